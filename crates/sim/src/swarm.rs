@@ -170,8 +170,7 @@ impl Swarm {
         let extents: Vec<u64> = (0..nodes).map(|_| least + small.below(least / 2)).collect();
         let (long_stops, drives_go) = (small.permille(100), small.permille(300));
         let restores = restores && clones == 0;
-        let cuts = Rng::new(seed ^ 0xc070).permille(250);
-        let narrow = Rng::new(seed ^ 0x1e55).permille(250);
+        let cuts = [0xc070, 0x1e55].map(|own| Rng::new(seed ^ own).permille(250));
         // (Views of a smaller volume would have an end of their own.)
         let grows = snapshots == 0 && (restores || Rng::new(seed ^ 0x9407).permille(600));
         let drifting = rng.permille(700);
@@ -185,10 +184,7 @@ impl Swarm {
             grows,
             operations: OPERATIONS + rng.below(100),
             span: Span::secs(rng.within(10, 36)),
-            faults: likes(&mut rng)
-                .into_iter()
-                .chain(more(tight, drives_go, restores, [cuts, narrow]))
-                .collect(),
+            faults: likes(&mut rng).into_iter().chain(more(tight, drives_go, restores, cuts)).collect(),
             fault_count: FAULTS + rng.below(15),
             aftershock: rng.pick(&[0, 0, 0, 150, 500]),
             drift: (0..nodes).map(|_| if drifting { drift(&mut rng) } else { 0 }).collect(),
