@@ -177,12 +177,13 @@ impl Service {
                     ),
                 ))
             } else if drive.down.is_some() {
+                let when = if outlook.out.contains(id) { "" } else { " after down_out" };
                 Some((
                     Health::Warn,
                     "DRIVE_DOWN",
                     "has failed".to_owned(),
                     self.room_for_all_on(state, outlook, &BTreeSet::from([*id]))
-                        .promise("its replicas are placed anew after down_out".to_owned(), "mend it"),
+                        .promise(format!("its replicas are placed anew{when}"), "mend it"),
                 ))
             } else if let Some((fill, since)) = drive.fill {
                 since_ms = Some(since);

@@ -2,7 +2,7 @@
 //!
 //! Desired: every branch with work to be done has a session; every chunk has its copies on drives that
 //! are not out; nothing more. A drive is *out* when it is retired, its node is drained, it was rolled
-//! back, or it has been down for longer than `down_out`. When more than a third of the nodes are down,
+//! back, has failed, or has been down for longer than `down_out`. When more than a third of the nodes are down,
 //! that is taken for a fault of something else (`steady`): nothing is placed anew for drives that are down.
 
 use crate::balance::Balance;
@@ -108,7 +108,10 @@ impl Service {
             let d = &state.drives()[id];
             let node = state.nodes().get(&d.node);
             let emptied = d.retired || d.stranger || node.is_none_or(|n| n.drain);
-            let gone = d.down.is_some_and(long) || node.and_then(|n| n.down).is_some_and(|(t, _)| long(t));
+            // One that has failed by its node's word is closed, and does not come back by itself.
+            let failed = self.liveness.drive(d.node, *id).is_some_and(|s| s.failed);
+            let gone = d.down.is_some_and(|t| failed || long(t))
+                || node.and_then(|n| n.down).is_some_and(|(t, _)| long(t));
             emptied || (gone && !mass_failure)
         };
         let is_full = |id: &DriveId| {

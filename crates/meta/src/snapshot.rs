@@ -63,6 +63,7 @@ impl MetaState {
         if row.protect_until_ms > at {
             return Err(AdminRefusal::Protected { name: full, until_ms: row.protect_until_ms });
         }
+        self.not_while_untold(row.volume)?;
         let clones = self.clones_of(key);
         if !clones.is_empty() {
             return Err(AdminRefusal::HasClones { name: full, clones });

@@ -86,7 +86,7 @@ impl MetaState {
     fn apply_volume_purge(&mut self, at: u64, id: VolumeId, early: bool) -> Decision {
         let row = self.trash.get(&id).ok_or_else(|| not_trashed(id.to_string()))?;
         let name = row.volume.name.clone();
-        if !early && row.until_ms > at {
+        if !early && (row.until_ms > at || self.has_frozen(id)) {
             return Err(AdminRefusal::Changed { name });
         }
         self.not_while_untold(id)?;
@@ -220,8 +220,7 @@ impl Service {
         let next =
             state.trash().values().filter(|t| t.until_ms > self.wall_ms).map(|t| due(t.until_ms)).min();
         self.resting.next = next.map_or(Time::FAR, |span| self.now + span);
-        let rests =
-            |id: VolumeId, t: &Trashed| t.until_ms > self.wall_ms || state.not_while_untold(id).is_err();
+        let rests = |id: VolumeId, t: &Trashed| t.until_ms > self.wall_ms || state.has_frozen(id);
         let rested = state.trash().iter().filter(|(id, t)| !rests(**id, t)).map(|(id, _)| *id);
         let rested: Vec<VolumeId> = rested.filter(|id| state.clones_of_volume(*id).is_empty()).collect();
         for volume in rested {

@@ -285,8 +285,8 @@ impl Node {
         self.run(now);
         // Guests' I/O alone changes nothing that is to be looked after; a resync and a shutdown feed on its completions.
         let feeds = self.pulls.is_busy() || self.stopping.is_some();
-        let mut due = self.next_deadline();
-        if self.stirred || feeds || due <= now {
+        let mut due = if self.stirred || feeds { now } else { self.next_deadline() };
+        if due <= now {
             self.maintain(now);
             due = self.next_deadline();
         }
@@ -596,6 +596,7 @@ impl Node {
                 | Reply::FlushBegun { .. }
                 | Reply::FlushDone { .. }
                 | Reply::Flushed
+                | Reply::Busy
         );
         if !self.far.is_empty() && self.far_answer(now, &frame) {
             return;

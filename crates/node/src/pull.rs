@@ -155,6 +155,10 @@ impl Pulls {
     pub fn guest_served(&mut self, now: Time) {
         self.pace.guest(now);
     }
+    /// Others that pull from here are told so.
+    pub fn serves_guests(&self, now: Time) -> bool {
+        self.pace.serves_guests(now)
+    }
     /// Attempts under way: (branch, attempt, extents left).
     pub fn attempts(&self) -> impl Iterator<Item = (BranchId, &Attempt, usize)> + '_ {
         self.jobs.values().map(|j| {
@@ -290,6 +294,9 @@ impl Pulls {
 
     /// An answer to one of our questions.
     pub fn reply(&mut self, now: Time, token: u64, reply: Reply) {
+        if matches!(reply, Reply::Busy) {
+            return self.pace.source_is_busy(now);
+        }
         let Some((key, what)) = self.tokens.remove(&token) else { return };
         match (what, reply) {
             (What::SourceDigest | What::OwnDigest, Reply::Digest { hash, extents }) => {

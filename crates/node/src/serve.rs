@@ -157,6 +157,10 @@ impl Node {
                 self.pulls.guest_served(now);
                 self.pass_on(now, source, frame);
             }
+            Request::Read { .. } if source != PULLS && self.pulls.serves_guests(now) => {
+                self.answer(now, source, frame.token, frame.scope, Reply::Busy);
+                self.pass_on(now, source, frame);
+            }
             _ => self.pass_on(now, source, frame),
         }
     }

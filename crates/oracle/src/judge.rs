@@ -12,6 +12,8 @@ pub struct Counts {
     pub linearizable: u64,
     /// Registers whose past was cut by a permitted loss and judged by the flush rule.
     pub flush: u64,
+    /// Answers that must not have been an error.
+    pub errors_forbidden: u64,
     pub errors_permitted: u64,
     pub flushes: u64,
     /// Registers of snapshots.
@@ -149,6 +151,7 @@ impl Judge {
         let fail = |rule, register, value, detail| {
             Err(Violation { rule, volume: op.volume, register, op: id, value, detail })
         };
+        self.counts.errors_forbidden += u64::from(!op.excused && !matches!(outcome, Outcome::Gone));
         match (outcome, &op.kind) {
             (Outcome::Gone, _) => Ok(()),
             (Outcome::Failed, _) if op.excused => {

@@ -341,6 +341,7 @@ fn reply(h: &Header, body: &[u8], payload: Payload) -> Result<Reply, FrameError>
             let (drive, flush) = whole(h, body)?;
             Reply::FlushDone { drive, flush }
         }
+        Kind::Busy => Reply::Busy,
         Kind::Flushed => Reply::Flushed,
         Kind::Report => {
             let report: Report = whole(h, body)?;

@@ -21,9 +21,9 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 /// First bytes of every frame.
 pub const MAGIC: [u8; 4] = *b"blkD";
 /// Protocol versions that this build speaks.
-pub const PROTOCOL: u16 = 6;
+pub const PROTOCOL: u16 = 7;
 /// No release ever spoke an older one.
-pub const PROTOCOL_MIN: u16 = 6;
+pub const PROTOCOL_MIN: u16 = 7;
 
 /// Why bytes of a peer are not believed. Each closes the connection that they came on, and nothing else.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -76,7 +76,7 @@ kinds! {
     Acks = 64; Refused = 65; FlushBegun = 66; FlushDone = 67; Flushed = 68; Report = 69; Done = 70;
     Progress = 71; Pulled = 72; AttemptFailed = 73; ReadDone = 74; ManifestPage = 75; DigestDone = 76;
     CreditGiven = 77; MapDone = 78; Verified = 79; Leased = 80; Revoke = 81; DriveState = 82;
-    AbsenceDone = 83; UsageDone = 84; Bad = 85;
+    AbsenceDone = 83; UsageDone = 84; Bad = 85; Busy = 86;
 }
 impl Kind {
     /// Part of the handshake: understood whatever versions the two sides speak.
@@ -110,6 +110,7 @@ impl Kind {
             | Kind::HandOver
             | Kind::Inherit
             | Kind::Flushed
+            | Kind::Busy
             | Kind::Done
             | Kind::Usage => 0,
             _ => FRAME_BODY_MAX,
@@ -471,6 +472,7 @@ pub fn encode_reply(out: &mut Vec<u8>, frame: &ReplyFrame) {
         }
         Reply::FlushBegun { drive, flush } => draft(out, Kind::FlushBegun).postcard(&(drive, flush)).end(),
         Reply::FlushDone { drive, flush } => draft(out, Kind::FlushDone).postcard(&(drive, flush)).end(),
+        Reply::Busy => draft(out, Kind::Busy).end(),
         Reply::Flushed => draft(out, Kind::Flushed).end(),
         Reply::Report(report) => draft(out, Kind::Report).postcard(report).end(),
         Reply::Done => draft(out, Kind::Done).end(),

@@ -361,6 +361,8 @@ pub enum Reply {
         incarnation: Incarnation,
         blocks: Vec<BadBlock>,
     },
+    /// Before the answer to a read of a resync, with its token: guests are served here, and the target is to rest for them.
+    Busy,
 }
 
 /// One frame from the session's side. `token` comes back with the answer; 0 where none is expected.

@@ -68,6 +68,7 @@ counted! {
     /// A property of section 11 (and the invariant, and promise 2).
     Property {
         Lin = "LIN",
+        Eio = "EIO",
         Flush = "FLUSH",
         AckSet = "ACKSET",
         Same = "SAME",

@@ -228,6 +228,7 @@ impl World {
             self.happen(due);
         }
         self.counts.checked(Property::Lin, self.judge.counts.linearizable);
+        self.counts.checked(Property::Eio, self.judge.counts.errors_forbidden);
         self.counts.checked(Property::Clones, self.judge.counts.beginnings);
         self.counts.checked(Property::Flush, self.judge.counts.flush + self.judge.counts.flushes);
     }

@@ -487,13 +487,14 @@ impl Store {
             return;
         }
         let hiding = self.bugs().drop_hiding_zero;
+        let starved = u64::from(self.disk().table.free_soon()) <= self.credits + self.promised();
         let mut found: BTreeMap<(u32, Generation, u32, Emptiness), Vec<u32>> = BTreeMap::new();
         let mut bits: BTreeMap<u32, Vec<(Generation, u32)>> = BTreeMap::new();
         let quiet = self.checkpoint.pause_at <= self.now;
         let looks = if quiet { EMPTY_LOOKS_QUIET } else { EMPTY_LOOKS };
         for _ in 0..self.checkpoint.empty.len().min(looks) {
             let Some(px) = self.checkpoint.empty.pop_front() else { break };
-            let verdict = self.disk().emptiness(px, &self.intake.users, hiding);
+            let verdict = self.disk().emptiness(px, &self.intake.users, starved, hiding);
             match verdict {
                 Emptiness::Droppable | Emptiness::Convertible => {
                     let e = self.disk().table.get(px);

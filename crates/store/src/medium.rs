@@ -315,7 +315,7 @@ impl Medium {
         }
     }
     fn settle(&mut self, at: u64, bytes: &Payload) {
-        if bytes.bytes().iter().all(|b| *b == 0) {
+        if bytes.bytes() == [0; BLOCK] {
             self.durable.remove(&at);
         } else {
             self.durable.insert(at, bytes.clone());

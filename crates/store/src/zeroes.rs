@@ -329,7 +329,7 @@ pub(crate) fn extents_of(window: u32, bits: &Bits) -> impl Iterator<Item = u32> 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Emptiness {
     Droppable,
-    /// A home whose blocks are all zero, over something that they hide: a bit does as well.
+    /// A home whose blocks are all zero, and somebody needs to know it: a bit does as well.
     Convertible,
     /// Empty, but somebody may still need to know.
     NotYet,
@@ -337,7 +337,14 @@ pub(crate) enum Emptiness {
 }
 
 impl Disk {
-    pub(crate) fn emptiness(&self, px: Px, users: &proto::Map<Px, u32>, hiding: bool) -> Emptiness {
+    /// `starved`: writes are refused for want of space. The durable mark may wait for one of them, so space does not wait for it.
+    pub(crate) fn emptiness(
+        &self,
+        px: Px,
+        users: &proto::Map<Px, u32>,
+        starved: bool,
+        hiding: bool,
+    ) -> Emptiness {
         if !self.table.is_there(px) {
             return Emptiness::Not;
         }
@@ -366,8 +373,15 @@ impl Disk {
                 (false, true, false) => Emptiness::NotYet,
             };
         }
-        let known = e.version() <= b.stored_durable && r.attempt.is_none();
-        if known { Emptiness::Droppable } else { Emptiness::NotYet }
+        if r.attempt.is_some() {
+            Emptiness::NotYet
+        } else if e.version() <= b.stored_durable {
+            Emptiness::Droppable
+        } else if starved && !bit && e.states == crate::disk::page::States::ALL_ZERO {
+            Emptiness::Convertible
+        } else {
+            Emptiness::NotYet
+        }
     }
     /// A bit that hides something goes only if the home of its own generation hides all of it, for good: what lies
     /// beside the journal may be given up after a power loss until it is flushed.

@@ -235,6 +235,7 @@ impl Session {
                 return;
             }
             w.refused |= bit(slot);
+            w.retried &= !bit(slot);
         }
         self.judge_refused(seq);
     }
@@ -255,7 +256,7 @@ impl Session {
         if refused == 0 {
             return false;
         }
-        let all = refused == required;
+        let all = refused & !w.retried == required;
         let have = slots(c.inter & w.acked).filter(|&s| !c.slots[s].lacking).fold(0, |m, s| m | bit(s));
         let few = c.nodes(have) < min;
         if self.phase == Phase::Rewriting && (all || c.nodes(required & !refused) < min) {
@@ -298,8 +299,9 @@ impl Session {
         if !self.space_waited {
             return;
         }
-        let refused = self.window.iter().filter(|(_, w)| w.live && !w.done && w.refused != 0);
-        let refused: Vec<(u64, u32, Mask)> = refused.map(|(seq, w)| (seq, w.chunk, w.refused)).collect();
+        let refused = self.window.iter().filter(|(_, w)| w.waits_for_space());
+        let refused: Vec<(u64, u32, Mask)> =
+            refused.map(|(seq, w)| (seq, w.chunk, w.refused & !w.retried)).collect();
         self.space_waited = !refused.is_empty();
         let full: Vec<bool> = self.drives.iter().map(|d| d.full_until > self.now).collect();
         for (seq, chunk, mask) in refused {
@@ -309,8 +311,19 @@ impl Session {
                     continue;
                 }
                 self.drives[drive].full_until = self.now + REWRITE_AGAIN;
+                self.window.get(seq).expect("listed above").retried |= bit(slot);
                 self.transmit(seq, slot);
             }
         }
+    }
+
+    /// The chunks in which a write waits for space on this drive. Until it has some, it acknowledges no such write, and
+    /// flushed(d) stays below it.
+    pub(crate) fn starved(&self, drive: usize) -> impl Iterator<Item = u32> + '_ {
+        let writes = self.window.iter().take_while(|_| self.space_waited).map(|(_, w)| w);
+        let here = move |w: &Sent| {
+            self.chunks[w.chunk as usize].slot_of(drive).is_some_and(|s| w.refused & bit(s) != 0)
+        };
+        writes.filter(move |w| w.waits_for_space() && here(w)).map(|w| w.chunk)
     }
 }

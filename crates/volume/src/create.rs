@@ -56,11 +56,23 @@ impl Creation {
 }
 
 impl Session {
+    /// The growth under way, once every chunk of it is known and in force.
+    fn grown(&self) -> Option<Geometry> {
+        let made = |g: &Geometry| {
+            self.chunks.len() >= g.chunks() as usize && self.chunks.iter().all(|c| c.number.0 > 0)
+        };
+        self.growing.filter(|g| self.phase == Phase::Serving && made(g))
+    }
+    /// The size that drives are to have on record. They hear of a growth before the guest does, and no message takes it back.
+    pub(crate) fn recorded(&self) -> Geometry {
+        self.grown().unwrap_or(self.geometry)
+    }
+
     pub(crate) fn branch_info(&self) -> BranchInfo {
         BranchInfo {
             branch: self.branch,
             name: self.attached.name.clone(),
-            geometry: self.geometry,
+            geometry: self.recorded(),
             parent: self.attached.origin,
             generation: self.generation,
         }
@@ -224,36 +236,36 @@ impl Session {
         self.grow();
     }
 
-    /// Whether the drive's record has this size; told so if it has not. Were metad lost, those that hold the old chunks would not know
+    /// Whether the drive's record has the size; told so if it has not. Were metad lost, those that hold the old chunks would not know
     /// that there are others, and the volume would be cut.
-    pub(crate) fn knows_size(&mut self, drive: usize, geometry: Geometry) -> bool {
-        let d = &self.drives[drive];
+    pub(crate) fn knows_size(&mut self, drive: usize) -> bool {
+        let (d, geometry) = (&self.drives[drive], self.recorded());
         if d.size == geometry.size {
             return true;
         }
         let asked = self.pending.values().any(|p| p.drive == drive && matches!(p.what, What::Size(_)));
         if !asked && self.linked(drive) && self.now >= d.sized_at + SIZE_AGAIN {
             self.drives[drive].sized_at = self.now;
-            let info = BranchInfo { geometry, ..self.branch_info() };
+            let info = self.branch_info();
             let token = self.ask(drive, What::Size(geometry.size));
             self.send_drive(drive, token, Request::Create { info, chunks: vec![] });
         }
         false
     }
-    fn all_know_size(&mut self, geometry: Geometry) -> bool {
+    fn all_know_size(&mut self) -> bool {
         if self.bugs.has(|b| b.grow_untold) {
             return true;
         }
         let needed: Vec<usize> = (0..self.drives.len()).filter(|d| self.drives[*d].required > 0).collect();
-        let lacking = needed.into_iter().filter(|d| !self.knows_size(*d, geometry)).count();
+        let lacking = needed.into_iter().filter(|d| !self.knows_size(*d)).count();
         lacking == 0
     }
 
     /// The guest sees the size once every chunk of it is known and in force, and every drive that it needs has it.
     fn grow(&mut self) {
         let Some(geometry) = self.growing.filter(|_| self.phase == Phase::Serving) else { return };
-        if self.chunks.len() >= geometry.chunks() as usize && self.chunks.iter().all(|c| c.number.0 > 0) {
-            if !self.all_know_size(geometry) {
+        if self.grown().is_some() {
+            if !self.all_know_size() {
                 return;
             }
             self.geometry = geometry;

@@ -28,12 +28,18 @@ pub(crate) struct Sent {
     pub fresh: Mask,
     /// Refused there for want of space.
     pub refused: Mask,
+    /// Of those: sent there again, and not answered yet. They may have it by now.
+    pub retried: Mask,
     pub at: Time,
     pub record: Record,
     pub payload: Option<Payload>,
 }
 
 impl Sent {
+    /// Some have it, and others have refused it.
+    pub fn waits_for_space(&self) -> bool {
+        self.live && !self.done && self.acked != 0 && self.refused != 0
+    }
     pub fn is_zero(&self) -> bool {
         self.record.kind == RecordKind::Zero
     }
@@ -155,6 +161,7 @@ impl Session {
             acked: 0,
             fresh,
             refused: 0,
+            retried: 0,
             at: self.now,
             record,
             payload,

@@ -117,6 +117,8 @@ impl Session {
                     || self.window.iter().all(|(seq, w)| !of_chunk(w) || seq >= v0 || listed(w));
                 if clear || self.bugs.has(|b| b.list_early) {
                     self.list(chunk);
+                } else if self.is_starved(chunk, source) {
+                    self.drop_attempt(chunk);
                 }
             }
             Step::Pulled => {
@@ -138,7 +140,7 @@ impl Session {
                 let leased = self.lease_held(drive, leases);
                 let flushed = !a.awaits_flush() || self.bugs.has(|b| b.flush_misses_target);
                 let flushed = flushed && self.others_have_flushed(chunk, a.need);
-                let ready = self.linked(drive) && flushed && leased && self.knows_size(drive, self.geometry);
+                let ready = self.linked(drive) && flushed && leased && self.knows_size(drive);
                 if ready && self.chunks[chunk as usize].undecided.is_none() {
                     self.promote(chunk);
                 }
@@ -153,8 +155,9 @@ impl Session {
     /// The members beside the target flush too before it is promoted: where it has nothing, because they had zeroed it, a loss
     /// of power must not bring back on them what was there before. Nothing would tell who is right. One that does not answer
     /// is not waited for, if another has flushed (and could tell): it may be that only the target's word lets it be dropped.
+    /// Nor is one on which a write waits for space: that write may wait for the target.
     fn others_have_flushed(&self, chunk: u32, upto: u64) -> bool {
-        let silent = |d: usize| !self.linked(d) || self.drives[d].overdue;
+        let silent = |d: usize| !self.linked(d) || self.drives[d].overdue || self.starved(d).next().is_some();
         let flushed = |d: usize| !self.lacks_flush(d, upto);
         self.beside_target(chunk).any(flushed) && self.beside_target(chunk).all(|d| flushed(d) || silent(d))
     }
@@ -261,12 +264,17 @@ impl Session {
         let good: Vec<usize> = slots(c.inter)
             .filter(|&s| {
                 let d = c.slots[s].drive;
-                self.linked(d) && !self.drives[d].doubt && !c.slots[s].lacking
+                self.linked(d) && !self.drives[d].doubt && !c.slots[s].lacking && !self.is_starved(chunk, s)
             })
             .collect();
         // Neighbours' attempts take turns, so the number's last bits say too little.
         let spread = self.attempt_number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33;
         good.get(usize::try_from(spread).expect("31 bits") % good.len().max(1)).copied()
+    }
+
+    /// It lacks a write of the chunk for want of space: it cannot be listed.
+    fn is_starved(&self, chunk: u32, slot: usize) -> bool {
+        self.starved(self.chunks[chunk as usize].slots[slot].drive).any(|c| c == chunk)
     }
 
     /// Attempt after attempt has met a bad block, though whoever has it whole could have mended it meanwhile. The rest must not be
@@ -327,10 +335,10 @@ impl Session {
             target: a.place,
             target_process,
             lossy: self.is_lossy(chunk),
-            size: self.geometry.size,
+            size: self.recorded().size,
         };
         let drive = c.slots[target].drive;
-        self.drives[drive].size = self.geometry.size;
+        self.drives[drive].size = attempt.size;
         let token = self.ask(drive, What::Begin { chunk, number });
         self.send_slot(chunk, target, token, Request::AttemptBegin { attempt });
     }

@@ -146,9 +146,22 @@ impl MetaState {
         if row.generation <= generation {
             row.generation = Generation(generation.0 + 1);
         }
-        let size = self.snapshots.get(&(parent, generation)).map_or(row.geometry.size, |s| s.size);
+        // Only the backup knows a view's size: the parent may have been made smaller since. What it never had reads as zeroes.
+        let most = size.min(u64::from(self.chunks[&parent].count()) * row.geometry.chunk_bytes());
+        let restored = self.recovery.as_ref().map_or(0, |r| r.restored_ms);
+        let known = self.snapshots.get(&(parent, generation)).filter(|s| s.created_ms < restored);
+        let size = known.map_or(most, |s| s.size);
         self.mark(Key::Branch(parent));
         (Some(Level { branch: parent, generation, size }), true)
+    }
+
+    /// What it was made of, or its past was, and no drive has told of. It was deleted, or its nodes have yet to come: only an
+    /// operator knows.
+    pub(super) fn unseen_parent(&self, branch: BranchId) -> Option<BranchId> {
+        let parent =
+            |b: &BranchId| self.found_of(*b).find_map(|(_, f)| f.parent).map(|p| p.0).filter(|p| p < b);
+        let line = std::iter::successors(parent(&branch), parent);
+        line.take_while(|p| !self.branches.contains_key(p)).find(|p| self.found_of(*p).next().is_none())
     }
 
     /// Where nothing but the drives is left, whatever is whole is taken up, under its own name if that is free.
@@ -158,6 +171,9 @@ impl MetaState {
         }
         let mut next = vec![branch];
         while let Some(b) = next.pop() {
+            if self.unseen_parent(b).is_some() {
+                continue;
+            }
             let adopted = match self.apply_adopt(at, b, None) {
                 Err(AdminRefusal::Exists { name, .. }) => {
                     self.apply_adopt(at, b, Some(&format!("{name}-{b}"))).is_ok()

@@ -121,10 +121,14 @@ impl MetaState {
         }
         Err(AdminRefusal::Frozen { name: self.branch_name(branch), waits: self.why_frozen(branch) })
     }
-    /// A volume that is frozen may have clones, of which drives have yet to tell: then it is not erased.
+    /// A volume that is frozen may have clones, of which drives have yet to tell: then neither it nor a snapshot of it is erased.
     pub(crate) fn not_while_untold(&self, volume: VolumeId) -> Result<(), AdminRefusal> {
-        let waits = |b: &BranchId| self.is_frozen(*b) && !self.untold().is_empty();
+        let waits = |b: &BranchId| self.is_frozen(*b) && matches!(self.settle(*b), Err(Wait::Drives(_)));
         self.branches_of(volume).find(waits).map_or(Ok(()), |b| self.not_while_frozen(b))
+    }
+    /// It may have left the trash since the backup, and lie on drives that are not there: only an operator has it erased.
+    pub(crate) fn has_frozen(&self, volume: VolumeId) -> bool {
+        self.branches_of(volume).any(|b| self.is_frozen(b))
     }
     /// A metad whose log is lost may have given it: what it is part of is not known here.
     pub(crate) fn may_be_of_others(&self, i: Incarnation) -> bool {

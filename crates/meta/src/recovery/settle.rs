@@ -40,6 +40,8 @@ pub(super) struct Settled {
     /// Replicas of each.
     pub copies: usize,
     pub geometry: Geometry,
+    /// Bytes of a snapshot that was found. Drives do not know it: rather too many, which read as zeroes.
+    pub view_size: u64,
     pub parent: Option<(BranchId, Generation)>,
     /// The newest epoch on any drive, and whose it was.
     pub epoch: Epoch,
@@ -176,6 +178,13 @@ impl Evidence<'_> {
         }
     }
 
+    /// Chunks beyond the end, as far as drives have them: the volume was made smaller, and its snapshots reach into them.
+    fn judge_beyond(&self, end: u32) -> Result<Vec<Configuration>, Wait> {
+        let judged = (end..).map(|chunk| self.judge(ChunkIndex(chunk)));
+        let there = judged.take_while(|j| !matches!(j, Err(Wait::Missing))).map_while(Result::transpose);
+        there.collect()
+    }
+
     /// Each session tells drives the volume's size, and again when it grows. What came of it without a session the state knows better.
     fn geometry(&self) -> Option<Geometry> {
         let newest = self.told_geometry();
@@ -215,7 +224,7 @@ impl MetaState {
         }
         let mut geometry = e.geometry().ok_or(Wait::Missing)?;
         let expected = geometry.chunks().max(e.chunks.map_or(0, Chunks::count));
-        let chunks = e.judge_all(expected)?;
+        let mut chunks = e.judge_all(expected)?;
         geometry.size = geometry.size.min(chunks.len() as u64 * geometry.chunk_bytes());
         if e.told.is_empty() && e.is_being_made() {
             return Ok(self.as_it_was(branch, chunks));
@@ -223,6 +232,12 @@ impl MetaState {
         let newest = e.told.iter().map(|(_, b)| *b).max_by_key(|b| (b.epoch, b.holder));
         let newest = newest.ok_or(Wait::Missing)?;
         let list = e.told.iter().map(|(_, b)| &b.list).max_by_key(|l| l.index).expect("one is the newest");
+        if !list.kept.is_empty() {
+            chunks.extend(e.judge_beyond(expected)?);
+        }
+        let shrunk = chunks.len() > geometry.chunks() as usize;
+        let known = geometry.size.max(e.row.map_or(0, |r| r.geometry.size));
+        let view_size = if shrunk { chunks.len() as u64 * geometry.chunk_bytes() } else { known };
         let written = e.told.iter().map(|(_, b)| b.generation).max().expect("one is the newest");
         let generation = e.row.map_or(written, |r| r.generation.max(written)).max(list.head);
         Ok(Settled {
@@ -230,6 +245,7 @@ impl MetaState {
             copies: e.copies(expected),
             chunks,
             geometry,
+            view_size,
             parent: newest.parent,
             epoch: newest.epoch,
             holder: newest.holder,
@@ -246,6 +262,7 @@ impl MetaState {
             chunks,
             copies: usize::from(row.class.copies),
             geometry: row.geometry,
+            view_size: row.geometry.size,
             parent: row.parent.map(|l| (l.branch, l.generation)),
             epoch: row.epoch,
             holder: NodeId(0),

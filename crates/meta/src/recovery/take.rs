@@ -264,7 +264,7 @@ impl MetaState {
                 volume,
                 name: name.clone(),
                 id,
-                size: s.geometry.size,
+                size: s.view_size,
                 state: SnapshotState::Sealed,
                 group: None,
                 labels: std::collections::BTreeMap::new(),

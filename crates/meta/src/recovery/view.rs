@@ -60,7 +60,10 @@ impl MetaState {
                 _ if self.has_lost_its_name(branch) => {
                     "a volume's past, kept for snapshots: it comes with what the volume is now".to_owned()
                 }
-                wait => wait.map_or_else(String::new, |w| self.in_words(&w)),
+                Some(wait) => self.in_words(&wait),
+                None => self.unseen_parent(branch).map_or_else(String::new, |parent| {
+                    format!("no drive has told of its parent {parent}: start all nodes. If it was flattened, `cluster adopt {branch}`")
+                }),
             };
             FoundView {
                 branch,

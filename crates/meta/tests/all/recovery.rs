@@ -97,6 +97,33 @@ fn names(w: &World, volume: VolumeId) -> Vec<String> {
     w.state.snapshots_of(volume).map(|(_, s)| s.name.clone()).collect()
 }
 
+/// A node that the state does not know, with its drive.
+fn returns(w: &mut World, n: u32) {
+    let (node, name, zone) = (NodeId(n), format!("node-{n}"), String::new());
+    let (identity, process) = (u128::from(n), ProcessNumber(1));
+    let back = Op::NodeReturn { node, name, zone, address: "a:1".into(), identity, process };
+    assert_eq!(w.admin(back), Ok(AdminAnswer::NodeAdded { node, cluster: ClusterId(77) }));
+    let add = Op::DriveAdd { node, drive: drive_of(n), capacity: 1 << 40, path: "p".into() };
+    w.admin(add).expect("its drive comes with it");
+}
+
+/// Of the first snapshot of a volume of 48 MiB.
+fn clone(w: &mut World, b: BranchId, on: [u32; 3]) -> BranchId {
+    let plan = Plan { groups: vec![on.map(drive_of).to_vec()], chunks: vec![0; 3] };
+    let clone = Op::CloneCreate {
+        branch: b,
+        generation: Generation(1),
+        name: "c".into(),
+        size: 48 * MIB,
+        class: meta::Class::default(),
+        plan,
+    };
+    w.admin(clone).expect("a clone is made");
+    let c = w.state.volume_named("c").unwrap().1.branch;
+    made(w, c, on[0]);
+    c
+}
+
 /// A new branch's records are made.
 fn made(w: &mut World, branch: BranchId, node: u32) {
     w.own(Op::Appoint { branch, epoch: w.epoch(branch), node: Some(NodeId(node)) });
@@ -608,12 +635,7 @@ fn a_volume_that_grew_onto_unknown_drives_waits_for_them() {
         take(&mut w, state);
         for n in 1..=6 {
             if from_drives || n > 3 {
-                let (node, name, zone) = (NodeId(n), format!("node-{n}"), String::new());
-                let (identity, process) = (u128::from(n), ProcessNumber(1));
-                let back = Op::NodeReturn { node, name, zone, address: "a:1".into(), identity, process };
-                w.admin(back).expect("a node that was there");
-                let add = Op::DriveAdd { node, drive: drive_of(n), capacity: 1 << 40, path: "p".into() };
-                w.admin(add).expect("its drive comes with it");
+                returns(&mut w, n);
             }
             let there = w.state.branches().contains_key(&b) && !w.state.is_frozen(b);
             assert!(!there, "it would be cut: {n} {from_drives}");
@@ -707,28 +729,10 @@ fn everything_comes_back_from_the_drives_alone() {
     let mut w = World::with_nodes(3);
     let (v, b) = w.volume("v", 48 * MIB, &[1, 2, 3]);
     snapshot(&mut w, v, "s");
-    let plan = Plan { groups: vec![vec![drive_of(1), drive_of(2), drive_of(3)]], chunks: vec![0; 3] };
-    let clone = Op::CloneCreate {
-        branch: b,
-        generation: Generation(1),
-        name: "c".into(),
-        size: 48 * MIB,
-        class: meta::Class::default(),
-        plan,
-    };
-    w.admin(clone).expect("a clone is made");
-    let c = w.state.volume_named("c").unwrap().1.branch;
-    made(&mut w, c, 1);
+    let c = clone(&mut w, b, [1, 2, 3]);
     let truth = w.state.clone();
     take(&mut w, MetaState::from_drives(ClusterId(77), "c", "t", LATER));
-    for n in 1..=3 {
-        let (node, name, zone) = (NodeId(n), format!("node-{n}"), String::new());
-        let (identity, process) = (u128::from(n), ProcessNumber(1));
-        let back = Op::NodeReturn { node, name, zone, address: "a:1".into(), identity, process };
-        assert_eq!(w.admin(back), Ok(AdminAnswer::NodeAdded { node, cluster: ClusterId(77) }));
-        let add = Op::DriveAdd { node, drive: drive_of(n), capacity: 1 << 40, path: "p".into() };
-        w.admin(add).expect("its drive comes with it");
-    }
+    (1..=3).for_each(|n| returns(&mut w, n));
     (1..=3).for_each(|n| tell(&mut w, &truth, n));
     assert_eq!(w.state.volume_named("v").unwrap().1.branch, b);
     assert_eq!(w.state.volume_named("c").unwrap().1.branch, c);
@@ -738,4 +742,74 @@ fn everything_comes_back_from_the_drives_alone() {
     let MetaAnswer::Attached(a) = attach(&mut w, c, 1, None) else { panic!("attached") };
     assert_eq!(a.parents.iter().map(|l| (l.branch, l.generation)).collect::<Vec<_>>(), [(b, Generation(1))]);
     assert_eq!((a.copies, a.min_in_sync), (3, 2));
+}
+
+#[test]
+fn snapshots_and_clones_of_a_volume_that_was_made_smaller_are_not_cut() {
+    let mut w = World::with_nodes(3);
+    let (v, b) = w.volume("v", 48 * MIB, &[1, 2, 3]);
+    snapshot(&mut w, v, "s");
+    let c = clone(&mut w, b, [1, 2, 3]);
+    let truth = w.state.clone();
+    take(&mut w, MetaState::from_drives(ClusterId(77), "c", "t", LATER));
+    for n in 1..=3 {
+        returns(&mut w, n);
+        let mut told = found(&truth, drive_of(n));
+        told[0].geometry.size = 16 * MIB;
+        tell_all(&mut w, n, told);
+    }
+    let row = &w.state.branches()[&b];
+    let sizes: Vec<u64> = w.state.snapshots_of(row.volume).map(|(_, s)| s.size).collect();
+    assert_eq!((row.geometry.size, sizes), (16 * MIB, vec![48 * MIB]));
+    assert_eq!(w.state.branches()[&c].parent, truth.branches()[&c].parent);
+    assert_eq!((states(&w.config(b, 2)), w.state.left_over().len()), (vec![InSync; 3], 0));
+}
+
+#[test]
+fn a_clone_whose_nodes_come_first_waits_for_its_parent() {
+    let mut w = World::with_nodes(6);
+    let (v, b) = w.volume("v", 48 * MIB, &[1, 2, 3]);
+    snapshot(&mut w, v, "s");
+    let c = clone(&mut w, b, [4, 5, 6]);
+    let truth = w.state.clone();
+    for (nodes, tied) in [(1..=6, true), (4..=6, false)] {
+        take(&mut w, MetaState::from_drives(ClusterId(77), "c", "t", LATER));
+        for n in nodes.rev() {
+            assert!(w.state.volume_named("c").is_none(), "what it inherits would read as zeroes");
+            returns(&mut w, n);
+            tell(&mut w, &truth, n);
+        }
+        if !tied {
+            w.admin(Op::Adopt { branch: c, name: None }).expect("an operator knows that it was flattened");
+        }
+        assert_eq!(w.state.branches()[&c].tied, tied);
+    }
+}
+
+#[test]
+fn no_snapshot_is_deleted_before_its_clones_are_told_of() {
+    let mut w = World::with_nodes(3);
+    let (v, b) = w.volume("v", 48 * MIB, &[1, 2, 3]);
+    snapshot(&mut w, v, "s");
+    let backup = w.state.clone();
+    clone(&mut w, b, [1, 2, 3]);
+    let truth = w.state.clone();
+    take(&mut w, backup.restored(LATER));
+    let delete = Op::SnapshotDelete { branch: b, generation: Generation(1), name: "s".into() };
+    assert!(matches!(w.admin(delete.clone()), Err(AdminRefusal::Frozen { .. })));
+    (1..=3).for_each(|n| tell(&mut w, &truth, n));
+    assert!(matches!(w.admin(delete), Err(AdminRefusal::HasClones { .. })));
+}
+
+#[test]
+fn the_trash_erases_nothing_by_itself_that_is_frozen() {
+    let mut w = World::with_nodes(3);
+    let (volume, _) = w.volume("v", 16 * MIB, &[1, 2, 3]);
+    w.admin(Op::VolumeTrash { volume, force: None, with_snapshots: false, despite_clones: false }).unwrap();
+    let state = w.state.clone().restored(LATER);
+    take(&mut w, state);
+    (1..=3).for_each(|n| drop(tell_all(&mut w, n, vec![])));
+    w.at_ms = w.state.trash()[&volume].until_ms + 1;
+    assert!(matches!(w.admin(Op::VolumePurge { volume, early: false }), Err(AdminRefusal::Changed { .. })));
+    assert_eq!(w.admin(Op::VolumePurge { volume, early: true }), Ok(AdminAnswer::Done));
 }

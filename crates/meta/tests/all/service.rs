@@ -662,3 +662,12 @@ fn deleting_a_volume_erases_its_replicas() {
     assert_eq!(f.nodes.values().map(|n| n.erased).sum::<usize>(), 19 * 3);
     assert!(f.state.drives().keys().all(|d: &DriveId| f.state.replicas_on(*d) == 0));
 }
+
+#[test]
+fn what_a_failed_drive_had_is_made_anew_without_waiting_for_it() {
+    let mut f = Fleet::new(4);
+    let branch = f.ready("v", 1000);
+    assert!(f.all_on(branch, 2) > 0);
+    f.nodes.get_mut(&NodeId(2)).unwrap().failed = true;
+    f.until("made anew", 90, |f| f.all_on(branch, 2) == 0 && f.waited("v", WaitFor::Healthy));
+}

@@ -185,10 +185,17 @@ impl Members {
             }
             return self.change(ChangeMembers::SetNodes(BTreeMap::from([(id, node)]))).await;
         }
-        let learned = tokio::time::timeout(CATCH_UP, self.raft.add_learner(id, node, true)).await;
-        learned
-            .map_err(|_| Status::deadline_exceeded("the new metad does not catch up; it stays a learner"))?
-            .map_err(|e| self.changed_error(e))?;
+        let behind = || Status::deadline_exceeded("the new metad does not catch up; it stays a learner");
+        let added = tokio::time::timeout(CATCH_UP, self.raft.add_learner(id, node, false)).await;
+        let added = added.map_err(|_| behind())?.map_err(|e| self.changed_error(e))?.log_id;
+        // openraft's own wait is content with a learner that has nothing of a short log. As a voter that one would be taken for one
+        // that has lost its state_dir. Who leads no more waits no more: the change below is refused.
+        let has_it = |m: &Metrics| m.replication.as_ref().is_none_or(|r| r.get(&id) >= Some(&Some(added)));
+        self.raft
+            .wait(Some(CATCH_UP))
+            .metrics(has_it, "the learner has the log")
+            .await
+            .map_err(|_| behind())?;
         self.change(ChangeMembers::AddVoterIds(BTreeSet::from([id]))).await
     }
 

@@ -398,3 +398,33 @@ async fn a_backup_begins_a_new_group_on_a_metad_without_a_cluster() {
 async fn made_token(m: &Running) -> String {
     m.client().await.token(v1::TokenRequest {}).await.unwrap().into_inner().token
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn who_joins_becomes_a_voter_only_when_it_has_the_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let (m1, m2) = (start(dir.path(), 1).await, start(dir.path(), 2).await);
+    let init = v1::InitRequest { name: "t".into(), members: Vec::new(), request: vec![1; 16] };
+    let token = m1.client().await.init(init).await.unwrap().into_inner().token;
+    for n in 0..20 {
+        add_node(&[&m1], &format!("n{n}")).await;
+    }
+    // The way there lets the first connection through, on which they meet, and then none for a second.
+    let way = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (address, there) = (way.local_addr().unwrap().to_string(), m2.address.clone());
+    tokio::spawn(async move {
+        let mut met: Option<Instant> = None;
+        while let Ok((mut from, _)) = way.accept().await {
+            if met.is_none_or(|t| t.elapsed() > Duration::from_secs(1)) {
+                met.get_or_insert_with(Instant::now);
+                let Ok(mut to) = tokio::net::TcpStream::connect(&there).await else { return };
+                tokio::spawn(async move { tokio::io::copy_bidirectional(&mut from, &mut to).await });
+            }
+        }
+    });
+    let mut client = m1.client().await;
+    let joins = client.add_metad(v1::AddMetadRequest { id: 2, address, token });
+    tokio::time::timeout(Duration::from_secs(20), joins).await.unwrap().unwrap();
+    add_node(&[&m1, &m2], "later").await;
+    m1.stop().await;
+    m2.stop().await;
+}

@@ -1,9 +1,9 @@
-//! How fast a node pulls: at full speed while its guests are quiet; else a few extents at a time, and then a rest in proportion
-//! to how long they took. So guests keep their speed on drives and networks of any speed.
+//! How fast a node pulls: at full speed while guests are quiet, here and at its sources; else a few extents at a time, and then a
+//! rest in proportion to how long they took. So guests keep their speed on drives and networks of any speed.
 
 use proto::{Span, Time};
 
-/// Extents on their way, over all attempts: at full speed, and of one round while guests are served here.
+/// Extents on their way, over all attempts: at full speed, and of one round while guests are served.
 pub(super) const WINDOW: usize = 32;
 pub(super) const ROUND: usize = 8;
 /// Guests count as served for so long after a request.
@@ -14,6 +14,9 @@ const REST_MAX: Span = Span::millis(500);
 
 #[derive(Default)]
 pub(super) struct Pace {
+    /// Guests are served here ...
+    guests_until: Time,
+    /// ... or at a source.
     busy_until: Time,
     /// Since when what is on its way was begun.
     since: Option<Time>,
@@ -23,7 +26,15 @@ pub(super) struct Pace {
 impl Pace {
     /// A guest is served.
     pub fn guest(&mut self, now: Time) {
-        self.busy_until = now + BUSY;
+        self.guests_until = now + BUSY;
+        self.busy_until = self.busy_until.max(self.guests_until);
+    }
+    pub fn serves_guests(&self, now: Time) -> bool {
+        now < self.guests_until
+    }
+    /// A source says it only when it is read: so it is believed for longer than a rest.
+    pub fn source_is_busy(&mut self, now: Time) {
+        self.busy_until = now + REST_MAX + BUSY;
     }
     /// How many extents may be on their way, where so many are.
     pub fn window(&mut self, now: Time, flying: usize) -> usize {

@@ -351,3 +351,23 @@ fn a_comparison_of_many_views_is_heard_of() {
     assert!(left.len() >= 10 && left.is_sorted_by(|a, b| a > b), "{left:?}");
     assert_eq!(said(drain(&mut p)), [Reply::Pulled { number: 7, bytes_moved: 0 }]);
 }
+
+#[test]
+fn guests_of_the_source_slow_the_pulls_down_too() {
+    let mut p = listed((0..100).map(|e| entry(e, 1)).collect(), vec![]);
+    let (window, _) = tokens(&drain(&mut p));
+    assert_eq!(window.len(), WINDOW);
+    let here = NOW + Span::millis(30);
+    for t in window {
+        p.reply(NOW, t, Reply::Busy);
+        p.reply(here, t, data(1));
+        let pulls = drain(&mut p);
+        let [Out::Pull { pull, .. }] = &pulls[..] else { panic!("{pulls:?}") };
+        p.pulled(here, pull.token, Ok(16));
+    }
+    assert!(!p.serves_guests(NOW), "two nodes that pull from each other would rest for ever");
+    let rested = here + Span::millis(30 * REST);
+    assert_eq!((drain(&mut p).len(), p.next_wake()), (0, rested));
+    p.push(rested);
+    assert_eq!(drain(&mut p).len(), ROUND);
+}

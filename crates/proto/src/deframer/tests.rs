@@ -276,6 +276,7 @@ fn reply_of() -> impl Strategy<Value = Reply> {
         (d, n).prop_map(|(drive, flush)| Reply::FlushBegun { drive, flush }),
         n.prop_map(|flush| Reply::FlushDone { drive: DriveId(2), flush }),
         Just(Reply::Flushed),
+        Just(Reply::Busy),
         report().prop_map(Reply::Report),
         Just(Reply::Done),
         any::<[u64; 4]>().prop_map(|[number, bytes_done, bytes_left, bytes_moved]| Reply::Progress {

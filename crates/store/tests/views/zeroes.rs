@@ -245,3 +245,21 @@ fn without_a_slot_zeroes_take_extents() {
     b.keep(list(200, 3100, 3100, &[1, 199, 3000]));
     assert_eq!(b.store.kept(BRANCH).unwrap().0, ListIndex(200));
 }
+
+/// The durable mark stays below a write that waits for space.
+#[test]
+fn a_drive_without_any_space_frees_what_is_discarded_above_the_durable_mark() {
+    let mut b = Bench::new(false);
+    b.write(1, 1, 0, &[1; 16]);
+    let refused = (64..1024).find(|e| !b.write_far(1, u64::from(*e), *e).is_empty()).expect("it is full");
+    assert!(b.zero(1, 2000, 0, 16).is_empty());
+    b.pass(Span::secs(5));
+    assert!(b.write_far(1, u64::from(refused), refused).is_empty());
+    b.pass(Span::secs(5));
+    b.restart(true);
+    assert_eq!((bits(&b), b.look(View::Head, false)[0]), (vec![(0, g(1))], None));
+    assert!(
+        reported(&mut b).iter().any(|(extent, _, v)| (*extent, v.seq) == (0, 2000)),
+        "it is not forgotten"
+    );
+}

@@ -237,3 +237,22 @@ proptest! {
         walk(seed);
     }
 }
+
+#[test]
+fn a_resync_beside_a_growth_tells_its_target_the_new_size() {
+    let mut w = World::new(1, 3, Metad::new(vec![configuration(1, &[1, 2, 3], 100)]));
+    w.metad.attached.geometry.size = CHUNK / 2;
+    w.attach(NodeId(1), SessionKind::Guest);
+    w.calm(20);
+    w.crash(NodeId(3), false);
+    guest::run(&mut w, 0, &[1, 2], 100);
+    let to = order(&mut w, 0, &[]);
+    tell(&mut w, to);
+    w.nodes.get_mut(&NodeId(3)).unwrap().up = true;
+    // The second one has yet to hear of it.
+    while w.drive(DriveId(30)).attempts.is_empty() {
+        guest::run(&mut w, 0, &[1, 3], 1);
+        assert_eq!(size(&w), CHUNK / 2);
+    }
+    assert_eq!(w.drive(DriveId(30)).size, CHUNK);
+}

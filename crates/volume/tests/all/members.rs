@@ -854,3 +854,36 @@ fn a_replica_far_slower_than_the_others_goes_and_comes_back_later() {
     }
     assert!(w.now.since(dropped) >= Span::secs(30), "{:?}", w.now.since(dropped));
 }
+
+/// 5.3, the rules that random walks hardly meet. The target takes one step at a time, and at each of them the others run ahead
+/// with a write and a flush of the guest.
+#[test]
+fn a_target_has_the_epoch_before_a_write_and_has_flushed_what_the_others_have() {
+    let mut required = 0;
+    for steps in 0..80 {
+        let mut w = served();
+        w.crash(NodeId(3), false);
+        write(&mut w, 0, 1, 7);
+        run(&mut w, 0, &[1, 2], 100);
+        w.nodes.get_mut(&NodeId(3)).unwrap().up = true;
+        run(&mut w, 0, &[1, 2, 3], steps);
+        let begins = sent(&w, 0, 3).iter().any(|r| matches!(r, Request::AttemptBegin { .. }));
+        write(&mut w, 0, 2, 8);
+        assert!(!begins || versions(&w, 0, 3).is_empty(), "{steps}: a write before the epoch is stored");
+        // It acknowledges, and ends no flush.
+        for _ in 0..5 {
+            while w.deliver_to_replica(0, NodeId(3)) {}
+            while w.deliver_to_session(0, NodeId(3)) {}
+            run(&mut w, 0, &[1, 2], 1);
+        }
+        let stale = |w: &World| state(w, 0, 3) == Some(MemberState::Stale);
+        let is_required = w.hosts[0].session.required(0).len() == 3;
+        required += u32::from(is_required && stale(&w));
+        let flush = ask(&mut w, 0, GuestOp::Flush);
+        run(&mut w, 0, &[1, 2], 40);
+        assert_eq!(answer(&w, flush).is_none(), is_required, "{steps}: a flush waits for who is required");
+        let flushed = w.drive(DriveId(30)).stable.contains_key(&(0, 1));
+        assert!(stale(&w) || flushed, "{steps}: promoted before it had flushed what it pulled");
+    }
+    assert!(required > 0, "no step lay between being required and being promoted");
+}

@@ -446,3 +446,40 @@ fn an_emptied_drive_is_refused_and_never_read_as_zeroes() {
     );
     w.same().unwrap();
 }
+
+/// The one that had it is dropped, and all who are left have refused it: but one of them has been asked again.
+#[test]
+fn a_write_that_is_on_its_way_again_is_not_refused_to_the_guest() {
+    let mut w = served();
+    for n in [10, 20] {
+        w.drive(DriveId(n)).refuse_writes = Some(Refusal::NoSpace);
+    }
+    let t = write(&mut w, 0, 5, 1);
+    w.calm(10);
+    w.drive(DriveId(20)).refuse_writes = None;
+    w.crash(NodeId(3), false);
+    run(&mut w, 0, &[1], 200);
+    assert_eq!((state(&w, 0, 3), answer(&w, t)), (Some(MemberState::Stale), None));
+    assert_eq!(versions(&w, 0, 2).len(), 1, "one sending at a time");
+    w.drive(DriveId(10)).refuse_writes = None;
+    w.calm(600);
+    assert_eq!(answer(&w, t), Some(Ok(vec![])));
+    w.same().unwrap();
+}
+
+#[test]
+fn a_write_that_waits_for_space_ends_when_another_replica_is_filled() {
+    // Whichever is taken for the source first.
+    for full in [1, 2] {
+        let mut w = served();
+        w.crash(NodeId(3), false);
+        run(&mut w, 0, &[1, 2], 100);
+        w.drive(DriveId(u64::from(full) * 10)).refuse_writes = Some(Refusal::NoSpace);
+        let t = write(&mut w, 0, 5, 1);
+        run(&mut w, 0, &[1, 2], 100);
+        assert_eq!((state(&w, 0, 3), answer(&w, t)), (Some(MemberState::Stale), None));
+        w.calm(600);
+        assert_eq!((answer(&w, t), w.drive(DriveId(30)).value(0, 5)), (Some(Ok(vec![])), 1));
+        w.same().unwrap();
+    }
+}

@@ -2,7 +2,7 @@
 
 use super::fio::{self, Figures, Job, Target};
 use crate::build::{self, Profile};
-use crate::cluster::{Cluster, replicas};
+use crate::cluster::Cluster;
 use crate::prove::asked_gib;
 use crate::tools;
 use anyhow::{Context, Result, bail};
@@ -29,14 +29,17 @@ pub fn prove() -> Result<String> {
     let c = Cluster::up(&bins, NODES, DRIVE, &[&format!("down_out={DOWN_OUT}s")])?;
     let gib = asked_gib(LOST_GIB);
     // Three quarters of what is written lie on each of the four nodes.
-    let data_mib = u32::try_from(gib * 1024 * 4 / 3 + 64)?;
+    let data_mib = u32::try_from(gib * 1024 * 4 / 3 + 256)?;
     for (name, mib) in [("data", data_mib), ("guest", WORK.size_mib)] {
         c.ctl(&["volume", "create", name, "--size", &format!("{mib}MiB")])?;
         c.wait(name, "healthy", 60)?;
         fill(&c.uri(1, name), mib)?;
     }
     let guest = || fio::run(&WORK, &Target::Nbd(c.uri(1, "guest")));
-    let victim = replicas(&c, "data")?.into_iter().find(|n| n != "n1").context("no replica but on n1")?;
+    let others = used(&c)?.into_iter().filter(|(node, _)| node != "n1");
+    let (victim, _) = others.max_by_key(|(_, bytes)| *bytes).context("no node but n1")?;
+    let survivors =
+        || Ok::<u64, anyhow::Error>(used(&c)?.iter().filter(|u| u.0 != victim).map(|u| u.1).sum());
     c.kill(&victim)?;
     let lost = Instant::now();
     let mut alone = vec![];
@@ -44,6 +47,7 @@ pub fn prove() -> Result<String> {
     while lost.elapsed() + Duration::from_secs(2 * u64::from(WORK.secs)) < Duration::from_secs(DOWN_OUT) {
         alone.push(guest()?);
     }
+    let had = survivors()?;
     while left(&c)? == 0 {
         if lost.elapsed() > Duration::from_secs(3 * DOWN_OUT) {
             bail!("nothing is made anew {} s after the loss", lost.elapsed().as_secs());
@@ -70,7 +74,23 @@ pub fn prove() -> Result<String> {
     for _ in 0..alone.len() {
         alone.push(guest()?);
     }
-    judge(gib, &alone, &beside, secs, &least)
+    for v in ["data", "guest"] {
+        c.ctl(&["volume", "verify", v])?;
+    }
+    let mib = survivors()?.saturating_sub(had) >> 20;
+    let figures = judge(mib, &alone, &beside, secs, &least)?;
+    if mib < gib << 10 {
+        bail!("{figures}that is less than {gib} GiB");
+    }
+    Ok(figures)
+}
+
+/// Bytes on each node, by its name.
+fn used(c: &Cluster) -> Result<Vec<(String, u64)>> {
+    let list = c.json(&["node", "list"])?;
+    let one = |n: &serde_json::Value| Some((n["name"].as_str()?.to_owned(), n["used_bytes"].as_u64()?));
+    let nodes = list["nodes"].as_array().and_then(|all| all.iter().map(one).collect());
+    nodes.with_context(|| format!("node list: {list}"))
 }
 
 fn fill(uri: &str, mib: u32) -> Result<()> {
@@ -129,14 +149,16 @@ fn median(runs: &[Figures], of: impl Fn(&Figures) -> f64) -> f64 {
     all.get(all.len() / 2).copied().unwrap_or(0.0)
 }
 
-fn judge(gib: u64, alone: &[Figures], beside: &[Figures], secs: u64, least: &[u64; 2]) -> Result<String> {
-    let (before, during) = (median(alone, |f| f.iops), median(beside, |f| f.iops));
+fn judge(mib: u64, alone: &[Figures], beside: &[Figures], secs: u64, least: &[u64; 2]) -> Result<String> {
+    // Not the median: that would hide runs in which the guest stood still.
+    let mean = |runs: &[Figures]| ios(runs) / runs.iter().map(|_| f64::from(WORK.secs)).sum::<f64>().max(1.0);
+    let (before, during) = (mean(alone), mean(beside));
     let kept = during / before.max(1.0);
     let mut figures = String::new();
     let _ = writeln!(
         figures,
-        "{gib} GiB made anew in {secs} s, {} MiB/s; no node had less than {} % of the reads and {} % of the writes",
-        (gib << 10) / secs.max(1),
+        "{mib} MiB made anew in {secs} s and verified, {} MiB/s; no node had less than {} % of the reads and {} % of the writes",
+        mib / secs.max(1),
         least[0],
         least[1]
     );
