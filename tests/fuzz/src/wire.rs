@@ -59,6 +59,8 @@ fn mend(bytes: &mut [u8]) {
     while let Some(Ok((mut header, rest))) = bytes.get(at..).map(RawHeader::read_from_prefix) {
         let body = header.body.get() as usize;
         let Some(text) = rest.get(..body) else { return };
+        // The corpus outlives protocol versions: else all of it would be refused at its header. Newer ones still are.
+        header.protocol = header.protocol.get().max(PROTOCOL).into();
         header.body_sum = crc32c::crc32c(text).into();
         header.sum = crc32c::crc32c(&header.as_bytes()[SUMMED..]).into();
         bytes[at..at + size_of::<RawHeader>()].copy_from_slice(header.as_bytes());

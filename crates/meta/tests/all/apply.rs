@@ -909,7 +909,10 @@ fn every_refusal_says_what_why_and_what_next() {
     let typed = setting.rsplit('=').next().unwrap();
     assert_eq!(Setting::parse("down_out", typed), Ok(Setting::DownOut(5_000)), "the remedy can be typed");
     let drive = AdminRefusal::StrangerDrive { drive: DriveId(0xab_cdef) };
-    assert_eq!(drive.fix(), "blockctl drive drain 0000000000abcdef, then format it anew");
+    assert_eq!(
+        drive.fix(),
+        "blockctl drive drain 0000000000abcdef, drive remove 0000000000abcdef, then drive add --force=REASON"
+    );
     assert_eq!(all[18].what(), "volume \"x\" is attached on n3 (epoch 41)");
     assert_eq!(all[22].what(), "3 copies need 3 nodes with a usable drive; there are 2");
 }

@@ -474,7 +474,7 @@ fn a_write_that_waits_for_space_ends_when_another_replica_is_filled() {
         let mut w = served();
         w.crash(NodeId(3), false);
         run(&mut w, 0, &[1, 2], 100);
-        w.drive(DriveId(u64::from(full) * 10)).refuse_writes = Some(Refusal::NoSpace);
+        w.drive(DriveId(full * 10)).refuse_writes = Some(Refusal::NoSpace);
         let t = write(&mut w, 0, 5, 1);
         run(&mut w, 0, &[1, 2], 100);
         assert_eq!((state(&w, 0, 3), answer(&w, t)), (Some(MemberState::Stale), None));

@@ -25,8 +25,9 @@ pub fn run() -> Result<String> {
     }
     tools::install_networks();
     let mut figures = String::new();
-    let bins =
-        build::build(Profile::Release, &["blockd", "metad", "client", "forgetful", "jepsen-like"], &[])?;
+    // Apart: FUSE wants another libc crate, and with it the daemons would be built a second time.
+    build::build(Profile::Release, &["forgetful"], &[])?;
+    let bins = build::build(Profile::Release, &["blockd", "metad", "client", "jepsen-like"], &[])?;
     for seed in SEEDS {
         let mut c = Command::new(bins.join("jepsen-like"));
         c.args(["--minutes", MINUTES, "--seed", &seed.to_string(), "--binaries"]).arg(&bins);
