@@ -17,6 +17,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 const DRIVE: u64 = 512 << 20;
+/// Of each chunk.
+const COPIES: usize = 3;
 const DRIVE_FILE: &str = "drive0";
 /// Where a node's forgetful drive is, in its folder.
 const FORGETFUL: &str = "forgetful";
@@ -100,6 +102,27 @@ impl Access {
         let replicas = shown["chunks"][0]["replicas"].as_array().into_iter().flatten();
         let nodes: Vec<u32> = replicas.filter_map(|r| r["node_id"].as_u64()?.try_into().ok()).collect();
         if nodes.is_empty() { bail!("{volume} has no replicas") } else { Ok(nodes) }
+    }
+
+    /// The volume as it is shown, if it has all its copies and no other is being made.
+    pub fn whole(&self, volume: &str) -> Result<Value> {
+        let shown = self.ctl(&["volume", "show", volume])?;
+        let settled = |chunk: &Value| chunk["replicas"].as_array().is_some_and(|r| r.len() == COPIES);
+        if shown["state"] != "healthy" || !shown["chunks"].as_array().is_some_and(|c| c.iter().all(settled)) {
+            bail!("it is not whole: {shown}");
+        }
+        Ok(shown)
+    }
+
+    /// Fails unless all replicas are read, and are good and equal. Bad blocks that this meets are mended soon after.
+    pub fn sound(&self, volume: &str) -> Result<()> {
+        // Whole before and after: only replicas that are in-sync are read.
+        let shown = self.whole(volume)?;
+        // Without a session the first try has one opened.
+        let node = shown["session"]["node_id"].as_u64().unwrap_or(1);
+        let socket = self.admin_socket(node.try_into()?).display().to_string();
+        self.ctl(&["volume", "verify", volume, "--socket", &socket, "--timeout", "20"])?;
+        self.whole(volume).map(drop)
     }
 
     /// How often a node's blockd met a bad block (repeats are left out of a log).

@@ -1,5 +1,6 @@
-//! An operator who does things at random: volumes, snapshots, clones, draining of nodes. While faults go on a command may be
-//! refused or not answered; afterwards each must do what it says. Snapshots of the registers are read, and judged as one moment.
+//! An operator who does things at random: volumes, snapshots, clones, draining of nodes, cancelling that.
+//! While faults go on a command may be refused or not answered; afterwards each must do what it says.
+//! Snapshots of the registers are read, and judged as one moment.
 
 use crate::chance::Chance;
 use crate::cluster::Access;
@@ -103,6 +104,10 @@ impl Operator<'_> {
     fn drain(&mut self) {
         match self.drained.take() {
             Some(node) => {
+                if self.chance.below(2) == 0 {
+                    self.cancel();
+                }
+                // Also after a cancel: the job may have been over, and then the node is still out of use.
                 if !self.ctl(&["node", "drain", &node, "--undo"]) {
                     self.drained = Some(node);
                 }
@@ -111,6 +116,18 @@ impl Operator<'_> {
                 let node = format!("n{}", self.chance.within(1, self.access.nodes.into()));
                 self.ctl(&["node", "drain", &node]);
                 self.drained = Some(node);
+            }
+        }
+    }
+
+    /// Calls off the drains that are under way.
+    fn cancel(&self) {
+        let Ok(all) = self.access.ctl(&["job", "list"]) else { return };
+        let jobs = all["jobs"].as_array().into_iter().flatten();
+        let running = jobs.filter(|j| j["kind"] == "drain" && j["state"] == "running");
+        for job in running.filter_map(|j| j["job"].as_str()) {
+            if self.ctl(&["job", "cancel", job]) {
+                self.history.did("jobs cancelled", 1);
             }
         }
     }

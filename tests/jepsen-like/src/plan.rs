@@ -8,6 +8,8 @@ use std::collections::BTreeSet;
 pub const METADS: u32 = 3;
 /// Nothing happens at first, milliseconds.
 const CALM: u64 = 2_000;
+/// When a drive rots first, and how long after that again, milliseconds.
+const ROT: (u64, u64) = (40_000, 120_000);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -38,6 +40,9 @@ pub enum Kind {
     Slow,
     /// Drives call themselves full: nothing new fits on them.
     Full,
+    /// Bytes of one drive change under the guests; whose turns out when it begins. The plan waits until they are mended:
+    /// another fault could leave a bad copy as the last one.
+    Rot,
     /// The guests go to the named node. No fault: they do so in good order, or cling to the old one for a while.
     Move,
 }
@@ -68,6 +73,7 @@ impl Kind {
             Kind::Machine => "node killed",
             Kind::Power => "power cut",
             Kind::Full => "drives full",
+            Kind::Rot => "drive rots",
             Kind::Leader => "metad leader killed",
             Kind::Everything => "all killed",
             Kind::Stop => "blockd stopped",
@@ -122,6 +128,21 @@ pub fn plan(seed: u64, nodes: u32, length_ms: u64) -> Vec<Fault> {
     ));
     all.extend(lane(&mut Chance::new(seed, 3), nodes, CALM, length_ms, &[Kind::Move], (5_000, 15_000)));
     all.sort_by_key(|f| f.at_ms);
+    all.extend(rots(&all));
+    all.sort_by_key(|f| f.at_ms);
+    all
+}
+
+/// In gaps between the other faults, which are given by their beginning.
+fn rots(others: &[Fault]) -> Vec<Fault> {
+    let (mut all, mut at_ms) = (Vec::new(), ROT.0);
+    for f in others {
+        if at_ms < f.at_ms {
+            all.push(Fault { at_ms, length_ms: 0, kind: Kind::Rot, nodes: Vec::new() });
+            at_ms += ROT.1;
+        }
+        at_ms = at_ms.max(f.end_ms() + 1);
+    }
     all
 }
 
@@ -232,7 +253,7 @@ impl World {
             Kind::Bridge => self.part(&f.nodes[..f.nodes.len() - 1], others()),
             Kind::OneWay => self.cut.extend(f.nodes[1..].iter().map(|to| (f.nodes[0], *to))),
             Kind::Slow => self.slow.extend(first),
-            Kind::Move => {}
+            Kind::Move | Kind::Rot => {}
         }
     }
 
@@ -276,7 +297,11 @@ mod tests {
         for seed in 0..200 {
             let all = plan(seed, 5, 3 * MINUTES);
             let kinds: BTreeSet<Kind> = all.iter().map(|f| f.kind).collect();
-            assert_eq!(kinds.len(), Kind::MAIN.len() + 1, "seed {seed}: {kinds:?}");
+            assert_eq!(kinds.len(), Kind::MAIN.len() + 2, "seed {seed}: {kinds:?}");
+            for rot in all.iter().filter(|f| f.kind == Kind::Rot) {
+                let then = all.iter().filter(|f| (f.at_ms..=f.end_ms()).contains(&rot.at_ms));
+                assert_eq!(then.count(), 1, "seed {seed}: rot comes alone");
+            }
             assert!(all.iter().all(|f| f.at_ms >= CALM && f.end_ms() <= 3 * MINUTES), "seed {seed}");
             assert!(all.iter().all(|f| f.nodes.iter().all(|n| (1..=5).contains(n))), "seed {seed}");
         }

@@ -3,7 +3,7 @@
 use crate::chance::Chance;
 use anyhow::Result;
 use proto::limits::BLOCK;
-use rustix::fs::{SeekFrom, seek};
+use rustix::fs::{OFlags, SeekFrom, fcntl_setfl, seek};
 use rustix::io::Errno;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -22,11 +22,16 @@ pub fn rot(drive: &Path, start: u64, chance: &mut Chance) -> Result<u64> {
     let mut places = written(&file, start)?;
     chance.shuffle(&mut places);
     places.truncate(BLOCKS);
+    // Past the page cache where that can be done: a dirty page under a direct write of blockd's can fail its next flush.
+    let _ = fcntl_setfl(&file, OFlags::DIRECT);
+    let mut room = vec![0_u8; 2 * BLOCK];
+    let aligned = room.as_ptr().align_offset(BLOCK);
+    let block = &mut room[aligned..aligned + BLOCK];
     for place in &places {
-        let at = place + chance.within(MARK.len() as u64, BLOCK as u64 - 1);
-        let mut byte = [0];
-        file.read_exact_at(&mut byte, at)?;
-        file.write_all_at(&[!byte[0]], at)?;
+        // What blockd writes there in between is a write that the drive lost: that is rot too.
+        file.read_exact_at(block, *place)?;
+        block[usize::try_from(chance.within(MARK.len() as u64, BLOCK as u64 - 1))?] ^= 0xff;
+        file.write_all_at(block, *place)?;
     }
     file.sync_data()?;
     Ok(places.len() as u64)

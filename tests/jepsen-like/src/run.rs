@@ -29,10 +29,11 @@ const ALL: [&str; 4] = [VOLUMES[0], VOLUMES[1], "bank", "files"];
 
 /// In so long a run, milliseconds, all of this happens, or it shows less than it claims.
 const LONG: u64 = 300_000;
-const NEVER_MISSING: [&str; 8] = [
+const NEVER_MISSING: [&str; 9] = [
     "power cuts",
     "pages lost or torn by them",
     "requests without space",
+    "blocks rotted under load",
     "rot noticed",
     "snapshots judged",
     "transfers",
@@ -80,6 +81,8 @@ pub fn run(options: &Options, dir: &Path) -> Result<u8> {
         history: &scene.history,
         threshold: full::Threshold::new(scene.access.clone()),
         start: scene.start,
+        chance: scene.chance(9),
+        rotting: None,
         seen: Vec::new(),
         fallen: Vec::new(),
     };
@@ -158,7 +161,8 @@ impl<'a> Scene<'a> {
     }
 
     fn chair<'s>(&'s self, volume: usize, guest: u32, stop: &'s AtomicBool) -> Chair<'s> {
-        let until = self.start + Duration::from_millis(self.options.length_ms()) + MARGIN;
+        // Twice: the plan waits while a drive rots.
+        let until = self.start + 2 * Duration::from_millis(self.options.length_ms()) + MARGIN;
         Chair { seat: &self.seats[volume], guest, volume: ALL[volume], access: &self.access, stop, until }
     }
 

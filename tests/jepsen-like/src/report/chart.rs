@@ -47,6 +47,7 @@ fn colour(kind: Kind) -> &'static str {
         Kind::Alone | Kind::Halves | Kind::Bridge | Kind::OneWay => "#457b9d",
         Kind::Slow => "#9ac1c9",
         Kind::Full => "#66a182",
+        Kind::Rot => "#8c5e34",
         Kind::Move => "none",
     }
 }

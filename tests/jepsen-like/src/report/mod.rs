@@ -115,7 +115,7 @@ impl Report<'_> {
 }
 
 const LEGEND: &str = "<figcaption><i style=\"background:#d1495b\"></i>killed <i style=\"background:#edae49\"></i>stopped \
-<i style=\"background:#457b9d\"></i>cut off <i style=\"background:#9ac1c9\"></i>slow link \
+<i style=\"background:#457b9d\"></i>cut off <i style=\"background:#9ac1c9\"></i>slow link <i style=\"background:#8c5e34\"></i>rot \
 <i style=\"background:#66a182\"></i>drives full <i class=\"line\" style=\"background:#1d3557\"></i>\
 <i class=\"line\" style=\"background:#8d3b97\"></i>where the guests are. Below: latency of each request, the darker the more; red \
 at the top: requests that were never answered.</figcaption>\n";
