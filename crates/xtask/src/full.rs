@@ -102,6 +102,11 @@ fn fio(uri: &str, args: &[&str]) -> Result<(i64, u64)> {
     Ok((job["error"].as_i64().context("fio reports no error field")?, bytes))
 }
 
+/// fio's data: this number and the offset, over and over. With a mere checksum, what an earlier pass left there would verify.
+fn pattern(pass: u32) -> String {
+    format!("--verify_pattern=0xb10c{pass:04x}%o")
+}
+
 /// survive-3: ten rounds on one and the same volume, whose space comes back by discards.
 pub fn ten() -> Result<String> {
     if let Some(get) = tools::install_clients() {
@@ -112,7 +117,9 @@ pub fn ten() -> Result<String> {
     let uri = c.uri(1, FILLED);
     let mut figures = String::new();
     for round in 1..=10 {
-        let (error, written) = fio(&uri, &["--rw=write", "--size=1g", "--verify=crc32c", "--do_verify=0"])?;
+        let (first, second) = (pattern(2 * round), pattern(2 * round + 1));
+        let (error, written) =
+            fio(&uri, &["--rw=write", "--size=1g", "--verify=pattern", &first, "--do_verify=0"])?;
         if error != ENOSPC || written == 0 {
             bail!(
                 "round {round}: fio ended with error {error} after {written} bytes, not by ENOSPC\n{figures}"
@@ -121,13 +128,13 @@ pub fn ten() -> Result<String> {
         is_full(&c, true)?;
         // The last ones were in flight together.
         let sure = format!("--size={}", written - (written % (1 << 20)) - (2 << 20));
-        let (error, read) = fio(&uri, &["--rw=read", "--verify=crc32c", "--verify_fatal=1", &sure])?;
+        let (error, read) = fio(&uri, &["--rw=read", "--verify=pattern", &first, "--verify_fatal=1", &sure])?;
         if error != 0 || read == 0 {
             bail!(
                 "round {round}: reading back what was written: error {error} after {read} bytes\n{figures}"
             );
         }
-        let (error, again) = fio(&uri, &["--rw=randwrite", "--size=64m", "--verify=crc32c"])?;
+        let (error, again) = fio(&uri, &["--rw=randwrite", "--size=64m", "--verify=pattern", &second])?;
         if error != 0 {
             bail!("round {round}: an overwrite on full drives: error {error} after {again} bytes\n{figures}");
         }

@@ -3,6 +3,7 @@
 use crate::cluster::Cluster;
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
+use std::fmt::Write as _;
 use std::process::Child;
 
 /// What `load --format json` says at its end.
@@ -61,6 +62,40 @@ pub fn broken_off(child: Child) -> Result<Report> {
         bail!("the load wrote nothing: {}", String::from_utf8_lossy(&out.stderr));
     }
     Ok(report)
+}
+
+/// Copies a log with only what was written from this byte on, and names the copy. That can be checked while a load writes below.
+pub fn log_from(log: &str, from: u64) -> Result<String> {
+    let mut kept = String::new();
+    for line in std::fs::read_to_string(log)?.lines() {
+        if let ["S", time, number, offset, len, fua] = line.split(' ').collect::<Vec<_>>()[..] {
+            let offset: u64 = offset.parse()?;
+            let (begin, end) = (offset.max(from), offset + len.parse::<u64>()?);
+            if begin < end {
+                writeln!(kept, "S {time} {number} {begin} {} {fua}", end - begin)?;
+            }
+        } else {
+            writeln!(kept, "{line}")?;
+        }
+    }
+    let copy = format!("{log}.from");
+    std::fs::write(&copy, kept)?;
+    Ok(copy)
+}
+
+/// Acknowledged writes that a completed flush covers, by the log of one run. A load has one flush under way at a time.
+pub fn flushed(log: &str) -> u64 {
+    let (mut acknowledged, mut asked, mut covered) = (0, 0, 0);
+    // A load that has just been started has no log yet.
+    for line in std::fs::read_to_string(log).unwrap_or_default().lines() {
+        match line.split(' ').next() {
+            Some("A") => acknowledged += 1,
+            Some("F") => asked = acknowledged,
+            Some("D") => covered = asked,
+            _ => {}
+        }
+    }
+    covered
 }
 
 /// Fails if anything acknowledged is missing or torn.

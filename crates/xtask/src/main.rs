@@ -14,6 +14,7 @@ mod load;
 mod machine;
 mod migration;
 mod moves;
+mod nightly;
 mod operator;
 mod power;
 mod prove;
@@ -44,6 +45,7 @@ cargo xtask COMMAND
   bench [quick|idle]     4k and 1M through NBD on seven nodes beside the raw file; CPU of an idle cluster
   bench snapshots [quick]  writes after snapshots, reads through snapshots and clones, beside those without
   fuzz [--secs 60] [TARGET..]  any bytes at every parser that meets the outside
+  nightly [--seeds N] [--from K]  each fuzz target for 60 s, then 100,000 simulator seeds that are new each day
   sim [ARGS..]           the simulator; `cargo xtask sim --help` lists its options
 ";
 
@@ -72,6 +74,7 @@ fn run() -> Result<()> {
         Some("bench") => bench::run(&rest),
         Some("prove") => prove::run(&rest),
         Some("fuzz") => fuzz::run(&rest),
+        Some("nightly") => nightly::run(&rest),
         Some("sim") => sim::run(&rest),
         None | Some("help" | "--help" | "-h") => {
             print!("{USAGE}");

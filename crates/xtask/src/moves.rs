@@ -1,4 +1,4 @@
-//! A node is emptied and filled again under load, by jobs; and which nodes may be stopped meanwhile.
+//! A node is emptied and filled again under load, by jobs; and which nodes may be stopped meanwhile. At last it is removed.
 
 use crate::cluster::{Cluster, replicas};
 use crate::load;
@@ -23,6 +23,7 @@ pub fn there_and_back(bins: &Path) -> Result<()> {
     if job["kind"] != "drain" || job["state"] != "done" || held(&c, &victim)? != 0 {
         bail!("{victim} is to be empty: {job}");
     }
+    cancelled(&c, "n1")?;
     c.ctl(&["node", "drain", &victim, "--undo"])?;
     let job = c.json(&["cluster", "balance"])?;
     let name = job["job"].as_str().context("cluster balance names no job")?;
@@ -41,7 +42,43 @@ pub fn there_and_back(bins: &Path) -> Result<()> {
     needed(&c, &victim)?;
     c.start(&victim)?;
     c.wait(VOLUME, "healthy", 60)?;
-    replaced(&c, &victim)
+    replaced(&c, &victim)?;
+    removed(&c, &victim)?;
+    c.wait(VOLUME, "healthy", 60)?;
+    load::check(&c, &uri, log)
+}
+
+/// With three nodes in use a drain has nowhere to go: so it still runs when it is cancelled.
+fn cancelled(c: &Cluster, node: &str) -> Result<()> {
+    let job = c.json(&["node", "drain", node])?;
+    let name = job["job"].as_str().context("node drain names no job")?;
+    c.ctl(&["job", "cancel", name])?;
+    let (job, shown) = (c.json(&["job", "show", name])?, c.json(&["node", "show", node])?);
+    if job["state"] != "cancelled" || shown["draining"] != false {
+        bail!("the drain is to be cancelled, and {node} in use again: {job} {shown}");
+    }
+    Ok(())
+}
+
+/// A node that is empty and down leaves the cluster, with its drive.
+fn removed(c: &Cluster, node: &str) -> Result<()> {
+    c.ctl(&["node", "drain", node, "--wait", "120"])?;
+    // It may have opened the volume to move replicas, and a node with a session is not removed.
+    c.wait(VOLUME, "detached", 60)?;
+    c.kill(node)?;
+    let start = Instant::now();
+    // Refused until metad has missed it.
+    while let Err(e) = c.ctl(&["node", "remove", node, "--yes"]) {
+        if start.elapsed() > Duration::from_secs(30) {
+            return Err(e);
+        }
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    let all = c.json(&["node", "list"])?;
+    if all["nodes"].as_array().map(Vec::len) != Some(3) || drive_of(c, node)?.is_some() {
+        bail!("{node} was removed, and it or its drive is still there: {all}");
+    }
+    Ok(())
 }
 
 /// A drive that is taken out of the cluster stays out when its node starts again, and can be formatted anew at once.

@@ -30,6 +30,18 @@ fn cut(c: &Cluster, disk: &mut Disk) -> Result<[u64; 3]> {
     Ok(lost)
 }
 
+/// Waits for a flush that covers a write: without one everything might be lost, and the check would be content.
+fn has_flushed(log: &str) -> Result<()> {
+    let start = Instant::now();
+    while load::flushed(log) == 0 {
+        if start.elapsed() > Duration::from_secs(45) {
+            bail!("no write was flushed within 45 s: {log}");
+        }
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    Ok(())
+}
+
 /// In short, where a file system can be mounted.
 pub fn short(bins: &Path) -> Result<Outcome> {
     match mount(bins)? {
@@ -72,9 +84,11 @@ fn cuts(mut disk: Disk, bins: &Path, nodes: u32, rounds: u64) -> Result<String> 
         let [one, other] = &guests;
         let begin = |(_, uri, log): &(_, String, String)| load::start(&c, uri, log, 60, &[]);
         let (one, other) = (begin(one)?, begin(other)?);
-        std::thread::sleep(Duration::from_millis(1500 + chance.below(2000)));
+        guests.iter().try_for_each(|(.., log)| has_flushed(log))?;
+        std::thread::sleep(Duration::from_millis(1200 + chance.below(2000)));
         let [unflushed, lost, torn] = cut(&c, &mut disk)?;
         let written = load::broken_off(one)?.acknowledged + load::broken_off(other)?.acknowledged;
+        let flushed: u64 = guests.iter().map(|(.., log)| load::flushed(log)).sum();
         disk.on()?;
         let start = Instant::now();
         c.start_with("all", &[("BLOCKD_TEST_BOOT_ID", &format!("{round:032x}"))])?;
@@ -94,9 +108,8 @@ fn cuts(mut disk: Disk, bins: &Path, nodes: u32, rounds: u64) -> Result<String> 
         all += lost + torn;
         let _ = writeln!(
             figures,
-            "power cut {round}: {} writes acknowledged; of {unflushed} unflushed pages {lost} lost and {torn} torn; nothing flushed is missing; \
-             healthy {whole:.1} s after the start",
-            written
+            "power cut {round}: {written} writes acknowledged, {flushed} flushed; of {unflushed} unflushed pages {lost} lost and {torn} torn; \
+             nothing flushed is missing; healthy {whole:.1} s after the start"
         );
     }
     if all == 0 {

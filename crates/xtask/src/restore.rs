@@ -178,7 +178,7 @@ fn replaced(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// There is no backup. The nodes run on, and a guest with them.
+/// There is no backup. First the nodes run on, and a guest with them; then they are killed with the metads.
 pub fn from_drives(bins: &Path) -> Result<()> {
     let c = Cluster::up(bins, 3, "512MiB", &[])?;
     let log = c.dir.join("load").display().to_string();
@@ -200,7 +200,26 @@ pub fn from_drives(bins: &Path) -> Result<()> {
     let guest = load::start(&c, &c.uri(1, "v"), &log, 25, &["--span", "16MiB"])?;
     std::thread::sleep(Duration::from_secs(2));
     lose_metads(&c)?;
-    begin(&c, &["cluster", "recover-from-drives", "--cluster", &cluster, "--name", "dev"])?;
+    let recover = ["cluster", "recover-from-drives", "--cluster", &cluster, "--name", "dev"];
+    begin(&c, &recover)?;
+    listed(&c)?;
+    let report = load::finish(guest)?;
+    if report.errors > 0 || report.acknowledged == 0 {
+        bail!("the guest heard of it: {report:?}");
+    }
+    let logs = [("v", &*log), ("w", &second), ("k", &clones), ("i", &first)];
+    as_written(&c, &logs, &first)?;
+
+    // Nodes that run on know much by heart. Now none does.
+    c.kill("all")?;
+    METADS.into_iter().try_for_each(|m| wipe(&c, m))?;
+    begin(&c, &recover)?;
+    c.start("all")?;
+    listed(&c).and_then(|()| as_written(&c, &logs, &first)).context("with every blockd started anew")
+}
+
+/// Waits until the volumes of `from_drives` are back.
+fn listed(c: &Cluster) -> Result<()> {
     let until = Instant::now() + Duration::from_secs(60);
     let missing = || -> Result<Vec<&str>> {
         let all: Value = c.json(&["volume", "list"])?;
@@ -214,20 +233,19 @@ pub fn from_drives(bins: &Path) -> Result<()> {
         }
         std::thread::sleep(Duration::from_millis(300));
     }
-    let report = load::finish(guest)?;
-    if report.errors > 0 || report.acknowledged == 0 {
-        bail!("the guest heard of it: {report:?}");
-    }
-    let found = snapshots(&c, "w")?;
-    let found = found.iter().find(|n| n.starts_with("w@found-")).context("the snapshot of w is gone")?;
-    for (volume, log) in [("v", &log), ("w", &second), ("k", &clones), ("i", &first), (found, &first)] {
-        if volume != found {
-            c.wait(volume, "healthy", 60)?;
-            c.ctl(&["volume", "verify", volume])?;
-        }
-        load::check(&c, &c.uri(2, volume), log).with_context(|| volume.to_owned())?;
-    }
     Ok(())
+}
+
+/// These volumes, and the snapshot of w, hold what their logs say.
+fn as_written(c: &Cluster, logs: &[(&str, &str)], of_snapshot: &str) -> Result<()> {
+    for &(volume, log) in logs {
+        c.wait(volume, "healthy", 60)?;
+        c.ctl(&["volume", "verify", volume])?;
+        load::check(c, &c.uri(2, volume), log).with_context(|| volume.to_owned())?;
+    }
+    let found = snapshots(c, "w")?;
+    let found = found.iter().find(|n| n.starts_with("w@found-")).context("the snapshot of w is gone")?;
+    load::check(c, &c.uri(2, found), of_snapshot).with_context(|| found.clone())
 }
 
 /// survive-5.
@@ -235,7 +253,8 @@ pub fn lost() -> Result<String> {
     let bins = build::daemons(Profile::Release)?;
     from_drives(&bins)?;
     let mut figures =
-        "all metads lost under load: the drives alone brought everything back, the guest heard nothing\n"
+        "all metads lost under load: the drives alone brought everything back, the guest heard nothing\n\
+         all metads lost again, and every blockd killed with them: everything is back, and verified\n"
             .to_owned();
     let busy = backup_older_by(&bins, 10_000)?;
     let _ = writeln!(

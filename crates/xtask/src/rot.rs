@@ -8,11 +8,14 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::process::Child;
 use std::time::{Duration, Instant};
 
 const BLOCK: usize = 4096;
 /// A block that `blockctl load` has written begins with it; then its run, its place in the volume, its number.
 const STAMP: &[u8] = b"blkdload";
+/// The load beside the rot writes only so many bytes of its volume.
+const SPAN: u64 = 24 << 20;
 
 /// Part of `verify`.
 pub fn mended(bins: &Path) -> Result<()> {
@@ -26,7 +29,8 @@ pub fn thousand() -> Result<String> {
 
 /// Changes bytes of that many blocks of a volume that nobody has open, and of another one under load.
 fn flipped(bins: &Path, places: usize) -> Result<String> {
-    let c = Cluster::up(bins, 3, "512MiB", &["scrub=20s"])?;
+    // No scrub at first: it would mend blocks before a read has met them.
+    let c = Cluster::up(bins, 3, "512MiB", &["scrub=0"])?;
     let log = |name: &str| -> Result<String> {
         Ok(c.dir.join(name).to_str().context("temporary folder's name is not UTF-8")?.to_owned())
     };
@@ -50,12 +54,13 @@ fn flipped(bins: &Path, places: usize) -> Result<String> {
     let hot = log("hot.log")?;
     load::finish(load::start(&c, &c.uri(1, "hot"), &hot, 3, &["--span", "48MiB"])?)?;
     at_home()?;
-    // Its reads go to the drive that rots: a node asks its own first.
-    let guest = load::start(&c, &c.uri(2, "hot"), &hot, 45, &["--depth", "8", "--span", "24MiB"])?;
+    let beyond = load::log_from(&hot, SPAN)?;
+    let mut guest =
+        load::start(&c, &c.uri(2, "hot"), &hot, 45, &["--depth", "8", "--span", &SPAN.to_string()])?;
     std::thread::sleep(Duration::from_secs(4));
     let mut chance = 0x9e37_79b9_7f4a_7c15_u64;
     let mut of_hot = Vec::new();
-    for from in [0, 24 << 20] {
+    for from in [0, SPAN] {
         let there: Vec<u64> = stamped(&drive, from)?.into_iter().filter(|at| !theirs.contains(at)).collect();
         of_hot.extend(some(&there, places / 8, &mut chance));
     }
@@ -70,9 +75,9 @@ fn flipped(bins: &Path, places: usize) -> Result<String> {
     }
     drive.sync_data()?;
     let start = Instant::now();
-    // The rotten replica may be the one that is asked: what is read is right all the same.
-    load::check(&c, &c.uri(2, "cold"), &cold).context("reading what has rotted on n2")?;
     let wanted = of_cold.len() as u64;
+    let met = read_rotten(&c, &mut guest, [("hot", &beyond, places as u64 / 8), ("cold", &cold, wanted)])?;
+    c.ctl(&["cluster", "config", "set", "scrub=20s"])?;
     until("all is mended, and counted in the events", 120, || Ok(events(&c, "cold")? == (wanted, wanted)))?;
     let took = start.elapsed().as_secs();
     let report = load::finish(guest)?;
@@ -87,7 +92,8 @@ fn flipped(bins: &Path, places: usize) -> Result<String> {
     }
     opens_again(&c, &drive, &pages)?;
     Ok(format!(
-        "bytes changed in {wanted} blocks of a volume at rest and {} of one under load, on one node's drive: every read right; \
+        "bytes changed in {wanted} blocks of a volume at rest and {} of one under load, on one node's drive: every read right, \
+         and reads beside the load met {met} of them before any scrub; \
          {wanted} and {healed} found and mended within {took} s, counted in the events (others were written over first); {} pages of the \
          drive's own table too; {} writes beside it, no error, longest gap {:.0} ms",
         of_hot.len(),
@@ -95,6 +101,26 @@ fn flipped(bins: &Path, places: usize) -> Result<String> {
         report.acknowledged,
         report.longest_gap_ms
     ))
+}
+
+/// The load only writes. So others read beside it, on n2, which asks its own drive first: each volume is checked against a log,
+/// until so many bad blocks were met. Returns how many these were in all.
+fn read_rotten(c: &Cluster, guest: &mut Child, volumes: [(&str, &str, u64); 2]) -> Result<u64> {
+    let met = || c.metric(3, "blockd_drive_bad_blocks_found_total");
+    let mut wanted = 0;
+    for (volume, log, rotten) in volumes {
+        wanted += rotten;
+        // Once may not do: a drive that is slow just now is passed over.
+        until(&format!("reads of {volume} meet {rotten} bad blocks"), 30, || {
+            load::check(c, &c.uri(2, volume), log)
+                .with_context(|| format!("reading what has rotted of {volume}"))?;
+            Ok(met()? >= wanted)
+        })?;
+    }
+    if guest.try_wait()?.is_some() {
+        bail!("the load ended before the rotten blocks were read");
+    }
+    met()
 }
 
 /// Whatever is left bad of the drive's own pages would refuse it when it is opened next.
