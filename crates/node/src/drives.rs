@@ -169,10 +169,13 @@ impl Drive {
         if epoch >= self.told_from {
             return None;
         }
+        let resized = |size| self.store.branch(branch).is_none_or(|b| b.size != size);
+        if let Request::AttemptBegin { attempt } = &frame.request {
+            return resized(attempt.size).then_some(Refusal::OldAttempt);
+        }
         if let Request::Create { info, chunks } = &frame.request {
             let unknown = chunks.iter().any(|c| self.store.replica(branch, c.chunk).is_none());
-            let resized = self.store.branch(branch).is_none_or(|b| b.size != info.geometry.size);
-            return (unknown || resized).then_some(Refusal::UnknownReplica);
+            return (unknown || resized(info.geometry.size)).then_some(Refusal::UnknownReplica);
         }
         let over = match &frame.request {
             Request::Fence { .. } => self.on_record(branch).is_some_and(|(known, _)| epoch > known),

@@ -73,7 +73,8 @@ impl World {
     /// Its machine loses power: alone, or else it has not lied.
     pub fn is_betrayed(&mut self, host: HostIndex, disk: usize) {
         let id = self.hosts[host].disks[disk].id;
-        let alone = self.may_lose(host, id) && self.phase == Phase::Faults;
+        // Who is cut off already is away too.
+        let alone = self.may_lose(host, id) && self.phase == Phase::Faults && self.net.cuts().is_empty();
         let d = &mut self.hosts[host].disks[disk];
         if !alone {
             return d.medium.come_clean();

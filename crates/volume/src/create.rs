@@ -57,7 +57,7 @@ impl Creation {
 
 impl Session {
     /// The growth under way, once every chunk of it is known and in force.
-    fn grown(&self) -> Option<Geometry> {
+    pub(crate) fn grown(&self) -> Option<Geometry> {
         let made = |g: &Geometry| {
             self.chunks.len() >= g.chunks() as usize && self.chunks.iter().all(|c| c.number.0 > 0)
         };

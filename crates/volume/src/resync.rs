@@ -155,11 +155,14 @@ impl Session {
     /// The members beside the target flush too before it is promoted: where it has nothing, because they had zeroed it, a loss
     /// of power must not bring back on them what was there before. Nothing would tell who is right. One that does not answer
     /// is not waited for, if another has flushed (and could tell): it may be that only the target's word lets it be dropped.
-    /// Nor is one on which a write waits for space: that write may wait for the target.
+    /// Nor is one on which a write waits for space: that write may wait for the target. It may stay, though; so must who could tell.
     fn others_have_flushed(&self, chunk: u32, upto: u64) -> bool {
-        let silent = |d: usize| !self.linked(d) || self.drives[d].overdue || self.starved(d).next().is_some();
+        let silent = |d: usize| !self.linked(d) || self.drives[d].overdue;
         let flushed = |d: usize| !self.lacks_flush(d, upto);
-        self.beside_target(chunk).any(flushed) && self.beside_target(chunk).all(|d| flushed(d) || silent(d))
+        let tells = |s: &Slot| s.state == MemberState::InSync && flushed(s.drive);
+        let witnessed = self.chunks[chunk as usize].members().any(|(_, s)| tells(s));
+        let excused = |d: usize| silent(d) || (witnessed && self.starved(d).next().is_some());
+        self.beside_target(chunk).any(flushed) && self.beside_target(chunk).all(|d| flushed(d) || excused(d))
     }
     pub(crate) fn beside_target(&self, chunk: u32) -> impl Iterator<Item = usize> + '_ {
         let c = &self.chunks[chunk as usize];
@@ -338,7 +341,10 @@ impl Session {
             size: self.recorded().size,
         };
         let drive = c.slots[target].drive;
-        self.drives[drive].size = attempt.size;
+        // A growth counts as known there only by an answer (`knows_size`).
+        if self.grown().is_none() {
+            self.drives[drive].size = attempt.size;
+        }
         let token = self.ask(drive, What::Begin { chunk, number });
         self.send_slot(chunk, target, token, Request::AttemptBegin { attempt });
     }

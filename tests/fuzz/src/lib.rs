@@ -21,6 +21,7 @@ pub const TARGETS: &[Target] = &[
     ("drive", drive::damaged),
     ("pages", drive::believed),
     ("batches", drive::believed_batches),
+    ("command-line", words::command_line),
     ("words", words::all),
 ];
 

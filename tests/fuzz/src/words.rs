@@ -33,3 +33,10 @@ pub fn all(data: &[u8]) {
         }
     }
 }
+
+/// blockctl's arguments, with a space between them. What is refused is refused in words.
+pub fn command_line(data: &[u8]) {
+    let Ok(text) = std::str::from_utf8(data) else { return };
+    let refused = client::cli::check(["blockctl"].into_iter().chain(text.split(' '))).err();
+    assert_ne!(refused.as_deref(), Some(""));
+}

@@ -49,6 +49,11 @@ pub fn main() -> ExitCode {
     }
 }
 
+/// Reads a command line, the program's name first, and does nothing of it. The error is what `main` would print.
+pub fn check<'a>(words: impl IntoIterator<Item = &'a str>) -> Result<(), String> {
+    Cli::try_parse_from(words).map(drop).map_err(|e| e.to_string())
+}
+
 fn run(cli: Cli) -> Result<Output, CliError> {
     let context = Context::new(cli.global);
     match cli.noun {

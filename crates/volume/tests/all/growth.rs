@@ -256,3 +256,23 @@ fn a_resync_beside_a_growth_tells_its_target_the_new_size() {
     }
     assert_eq!(w.drive(DriveId(30)).size, CHUNK);
 }
+
+#[test]
+fn a_resync_that_is_only_asked_for_tells_nobody_of_a_growth() {
+    let chunks = vec![configuration(1, &[1, 2, 3], 100), configuration(1, &[1, 2, 3], 110)];
+    let mut w = World::new(1, 3, Metad::new(chunks));
+    w.metad.attached.geometry.size = CHUNK + CHUNK / 2;
+    w.attach(NodeId(1), SessionKind::Guest);
+    w.calm(20);
+    // The third is dropped from one chunk, and needed for the other. From then on nothing reaches it.
+    w.drive(DriveId(30)).refuse_writes = Some(Refusal::NoSpace);
+    write(&mut w, 0, 1);
+    while w.deliver_to_replica(0, NodeId(3)) {}
+    while w.deliver_to_session(0, NodeId(3)) {}
+    let to = order(&mut w, 0, &[]);
+    tell(&mut w, to);
+    guest::run(&mut w, 0, &[1, 2], 300);
+    assert!(guest::sent(&w, 0, 3).iter().any(|r| matches!(r, message::Request::AttemptBegin { .. })));
+    assert_eq!(size(&w), CHUNK + CHUNK / 2);
+    grown(&mut w, 2 * CHUNK);
+}
