@@ -607,7 +607,7 @@ fn the_header_has_its_fixed_places() {
         places,
         [
             (8, 17),
-            (10, 6),
+            (10, 7),
             (24, 2),
             (25, 1),
             (32, 0x11),

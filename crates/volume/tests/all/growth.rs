@@ -264,6 +264,8 @@ fn a_resync_that_is_only_asked_for_tells_nobody_of_a_growth() {
     w.metad.attached.geometry.size = CHUNK + CHUNK / 2;
     w.attach(NodeId(1), SessionKind::Guest);
     w.calm(20);
+    write(&mut w, 0, 9);
+    w.calm(10);
     // The third is dropped from one chunk, and needed for the other. From then on nothing reaches it.
     w.drive(DriveId(30)).refuse_writes = Some(Refusal::NoSpace);
     write(&mut w, 0, 1);
