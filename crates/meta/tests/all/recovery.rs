@@ -119,7 +119,7 @@ fn clone(w: &mut World, b: BranchId, on: [u32; 3]) -> BranchId {
         plan,
     };
     w.admin(clone).expect("a clone is made");
-    let c = w.state.volume_named("c").unwrap().1.branch;
+    let c = w.state.volume_named("c").expect("it has its name").1.branch;
     made(w, c, on[0]);
     c
 }

@@ -859,15 +859,17 @@ fn a_replica_far_slower_than_the_others_goes_and_comes_back_later() {
 /// with a write and a flush of the guest.
 #[test]
 fn a_target_has_the_epoch_before_a_write_and_has_flushed_what_the_others_have() {
-    let mut required = 0;
+    let (mut begun, mut required) = (0, 0);
     for steps in 0..80 {
         let mut w = served();
         w.crash(NodeId(3), false);
         write(&mut w, 0, 1, 7);
         run(&mut w, 0, &[1, 2], 100);
         w.nodes.get_mut(&NodeId(3)).unwrap().up = true;
+        w.connect(0, NodeId(3));
         run(&mut w, 0, &[1, 2, 3], steps);
         let begins = sent(&w, 0, 3).iter().any(|r| matches!(r, Request::AttemptBegin { .. }));
+        begun += u32::from(begins);
         write(&mut w, 0, 2, 8);
         assert!(!begins || versions(&w, 0, 3).is_empty(), "{steps}: a write before the epoch is stored");
         // It acknowledges, and ends no flush.
@@ -885,5 +887,5 @@ fn a_target_has_the_epoch_before_a_write_and_has_flushed_what_the_others_have() 
         let flushed = w.drive(DriveId(30)).stable.contains_key(&(0, 1));
         assert!(stale(&w) || flushed, "{steps}: promoted before it had flushed what it pulled");
     }
-    assert!(required > 0, "no step lay between being required and being promoted");
+    assert!(begun > 0 && required > 0, "the steps that matter were not met: {begun}, {required}");
 }
