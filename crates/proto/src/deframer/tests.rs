@@ -123,6 +123,22 @@ fn attempt() -> impl Strategy<Value = Attempt> {
     })
 }
 
+fn create() -> impl Strategy<Value = Request> {
+    (info(), prop::collection::vec((any::<u32>(), any::<u64>(), configuration()), 0..5)).prop_map(
+        |(info, cs)| Request::Create {
+            info,
+            chunks: cs
+                .into_iter()
+                .map(|(c, i, configuration)| ChunkRecord {
+                    chunk: ChunkIndex(c),
+                    incarnation: Incarnation(i),
+                    configuration,
+                })
+                .collect(),
+        },
+    )
+}
+
 /// One of every sort: a kind that is added must be added here (`every_kind_is_tried`).
 fn request_of() -> impl Strategy<Value = Request> {
     let n = any::<u64>();
@@ -140,19 +156,7 @@ fn request_of() -> impl Strategy<Value = Request> {
             holder: NodeId(number ^ 5),
             size: u64::from(number)
         }),
-        (info(), prop::collection::vec((any::<u32>(), any::<u64>(), configuration()), 0..5)).prop_map(
-            |(info, cs)| Request::Create {
-                info,
-                chunks: cs
-                    .into_iter()
-                    .map(|(c, i, configuration)| ChunkRecord {
-                        chunk: ChunkIndex(c),
-                        incarnation: Incarnation(i),
-                        configuration
-                    })
-                    .collect()
-            }
-        ),
+        create(),
         attempt().prop_map(|attempt| Request::AttemptBegin { attempt }),
         n.prop_map(|number| Request::AttemptList { number }),
         n.prop_map(|number| Request::AttemptEnd { number }),

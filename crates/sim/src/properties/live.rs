@@ -10,6 +10,8 @@ use proto::{Span, Time};
 
 /// Blocks of one read of the last check.
 const STEP: u64 = 32;
+/// Drives stall no more for so long before the end: one that stalls often is too slow, and rightly held out for a minute.
+const STEADY: Span = Span::secs(90);
 
 impl World {
     /// What is not at rest yet, in words; none: everything is.
@@ -58,6 +60,9 @@ impl World {
     }
 
     pub fn check_rest(&mut self, until: Time) {
+        if self.now + STEADY > until {
+            self.hosts.iter_mut().flat_map(|h| &mut h.disks).for_each(|d| d.pace.stalls = 0);
+        }
         self.counts.checked(Property::Live, 1);
         match self.unrest() {
             None => self.read_everything(),
