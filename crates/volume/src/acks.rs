@@ -163,9 +163,7 @@ impl Session {
             self.advance();
         }
         self.fail_if_too_few(chunk);
-        if !self.parked.is_empty() {
-            self.unpark(chunk);
-        }
+        self.unpark();
         self.flush_dirty = true;
         self.dirty = true;
     }

@@ -19,8 +19,9 @@ use std::collections::{BTreeSet, VecDeque};
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
     pub ticket: Ticket,
-    /// Its first byte. What a write has put down is held until it is answered (`ordering`).
+    /// Its bytes. What a write has put down is held until it is answered (`ordering`).
     start: u64,
+    len: u64,
     holds: bool,
     /// Of a short one: its chunks.
     within: Option<(u32, u32)>,
@@ -229,21 +230,13 @@ impl Session {
                 q.error.get_or_insert(GuestError::Withdrawn);
             }
         }
-        let mut ended = vec![];
-        let (ops, requests) = (&self.ops, &self.requests);
-        self.parked.retain(|_, list| {
-            list.retain(|&id| {
-                let gone = ops[id].request.is_some_and(|r| tickets.contains(&requests[r].ticket));
-                if gone {
-                    ended.push(id);
-                }
-                !gone
-            });
-            !list.is_empty()
-        });
-        for id in ended {
+        let gone = |id: &mut usize| {
+            self.ops[*id].request.is_some_and(|r| tickets.contains(&self.requests[r].ticket))
+        };
+        for id in self.parked.extract_if(.., gone).collect::<Vec<_>>() {
             self.end_op(id, Err(GuestError::Withdrawn));
         }
+        self.unpark();
     }
 
     fn admit(&mut self, g: GuestRequest) {
@@ -298,6 +291,7 @@ impl Session {
         let r = self.requests.insert(Request {
             ticket,
             start: offset,
+            len,
             holds: false,
             within: (len <= HOLD_MAX)
                 .then(|| (self.geometry.locate(offset).0.0, self.geometry.locate(offset + len - 1).0.0)),
@@ -372,16 +366,29 @@ impl Session {
         (first..=last).find(|c| !self.enough(*c))
     }
 
+    /// An older write of some of its bytes is parked, and is not overtaken: a session before may have put it down, and a guest may have
+    /// read it. It would take effect twice, before this one and after. All of a short request waits.
+    fn is_behind_parked(&self, op: &Op) -> bool {
+        let Some(q) = op.request.map(|r| &self.requests[r]) else { return false };
+        let (start, len) = if q.within.is_some() { (q.start, q.len) } else { (op.piece.start, op.piece.len) };
+        let mut guests = self.parked.iter().map(|id| &self.ops[*id]).filter(|o| o.request.is_some());
+        guests.any(|o| o.piece.start < start + len && start < o.piece.start + o.piece.len)
+    }
+
     /// Hands an operation to the hold-back. A write that could not be acknowledged claims nothing, so that reads go on.
     pub(crate) fn submit(&mut self, id: usize) {
         let op = &self.ops[id];
-        if let Some(chunk) = op.writes().then(|| self.lacking(op)).flatten() {
-            if !self.attached.wait_when_degraded && self.chunks[chunk as usize].undecided.is_none() {
+        if op.writes() {
+            let lacking = self.lacking(op);
+            let decided = |chunk: u32| self.chunks[chunk as usize].undecided.is_none();
+            if !self.attached.wait_when_degraded && lacking.is_some_and(decided) {
                 return self.end_op(id, Err(GuestError::Io));
             }
-            self.parked.entry(chunk).or_default().push(id);
-            self.dirty = true;
-            return;
+            if lacking.is_some() || self.is_behind_parked(op) {
+                self.parked.push(id);
+                self.dirty = true;
+                return;
+            }
         }
         let exclusive = op.exclusive();
         let (chunk, range) = (op.piece.chunk, op.piece.range);
@@ -400,11 +407,9 @@ impl Session {
     }
 
     /// Writes that waited for more replicas.
-    pub(crate) fn unpark(&mut self, chunk: u32) {
-        if let Some(list) = self.parked.remove(&chunk) {
-            for id in list {
-                self.submit(id);
-            }
+    pub(crate) fn unpark(&mut self) {
+        for id in std::mem::take(&mut self.parked) {
+            self.submit(id);
         }
     }
 

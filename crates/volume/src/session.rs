@@ -201,8 +201,8 @@ pub struct Session {
     pub(crate) ready: VecDeque<usize>,
     /// Requests that have more pieces to yield.
     pub(crate) unsplit: VecDeque<usize>,
-    /// Writes of chunks with fewer than `min_in_sync` replicas: nothing claimed.
-    pub(crate) parked: BTreeMap<u32, Vec<usize>>,
+    /// Writes of chunks with fewer than `min_in_sync` replicas, and those behind them, in the order of arrival: nothing claimed.
+    pub(crate) parked: Vec<usize>,
     pub(crate) fetches: Slab<Fetch>,
     /// Parts of fetches that no replica can serve now.
     pub(crate) stuck: Vec<Segment>,
@@ -304,7 +304,7 @@ impl Session {
             arrivals: VecDeque::new(),
             ready: VecDeque::new(),
             unsplit: VecDeque::new(),
-            parked: BTreeMap::new(),
+            parked: Vec::new(),
             fetches: Slab::new(),
             stuck: vec![],
             stalled: vec![],

@@ -200,12 +200,7 @@ impl Session {
 
     /// It is called off: what is not sent never is.
     pub(crate) fn withdraw_zeroes(&mut self) {
-        let mut ended = vec![];
-        let ops = &self.ops;
-        self.parked.retain(|_, list| {
-            ended.extend(list.extract_if(.., |id| ops[*id].beyond));
-            !list.is_empty()
-        });
+        let ended: Vec<usize> = self.parked.extract_if(.., |id| self.ops[*id].beyond).collect();
         for id in ended {
             self.end_op(id, Err(GuestError::Withdrawn));
         }

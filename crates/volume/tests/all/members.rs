@@ -198,7 +198,8 @@ fn with_too_few_replicas_writes_wait_and_reads_and_flushes_go_on() {
     w.same().unwrap();
 }
 
-/// Nobody may write over the first half and be answered, only for the next session to do the whole write again.
+/// Nobody may write over the first half and be answered, only for the next session to do the whole write again. Nor before it:
+/// this may be the next session (seed 7354).
 #[test]
 fn a_write_over_two_chunks_waits_as_a_whole() {
     let mut w =
@@ -210,21 +211,21 @@ fn a_write_over_two_chunks_waits_as_a_whole() {
     assert_eq!(w.metad.chunks[1].in_sync_count(), 1);
     let both = GuestOp::Write { offset: 4095 * 4096, len: 8192, data: data(1, 2), fua: false };
     let both = ask(&mut w, 0, both);
-    let newer = write(&mut w, 0, 4095, 2);
+    let (newer, beside) = (write(&mut w, 0, 4095, 2), write(&mut w, 0, 4094, 3));
     run(&mut w, 0, &[1, 2, 3], 20);
     let r = read(&mut w, 0, 4095);
     run(&mut w, 0, &[1, 2, 3], 20);
     assert_eq!(
-        (answer(&w, both), answer(&w, newer), answer(&w, r)),
-        (None, Some(Ok(vec![])), Some(Ok(vec![2])))
+        [both, newer, beside, r].map(|t| answer(&w, t)),
+        [None, None, Some(Ok(vec![])), Some(Ok(vec![0]))]
     );
     w.call_down(vec![]);
     w.calm(400);
     assert_eq!(answer(&w, both), Some(Ok(vec![])));
-    for block in [4095, 4096] {
+    for (block, value) in [(4095, 2), (4096, 1)] {
         let r = read(&mut w, 0, block);
         w.calm(10);
-        assert_eq!(answer(&w, r), Some(Ok(vec![1])), "{block}");
+        assert_eq!(answer(&w, r), Some(Ok(vec![value])), "{block}");
     }
 }
 
