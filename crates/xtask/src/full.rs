@@ -58,6 +58,16 @@ fn is_full(c: &Cluster, full: bool) -> Result<Duration> {
     }
 }
 
+/// Writes until some write fails. On a busy machine one load does not get so far.
+fn fill(c: &Cluster, uri: &str, log: &str) -> Result<()> {
+    for _ in 0..20 {
+        if load::ended(load::start(c, uri, log, 3, &[])?)?.errors > 0 {
+            return Ok(());
+        }
+    }
+    bail!("a minute of writes fits on drives of 512 MiB")
+}
+
 /// In short, with our own client; the space comes back by deleting what took it.
 pub fn freed(bins: &Path) -> Result<()> {
     let c = up(bins)?;
@@ -66,10 +76,7 @@ pub fn freed(bins: &Path) -> Result<()> {
         // Each volume's own: the next one of the name knows nothing of it.
         let log = c.dir.join(format!("filled-{round}.log"));
         let log = log.to_str().context("temporary folder's name is not UTF-8")?;
-        let report = load::broken_off(load::start(&c, &uri, log, 8, &[])?)?;
-        if report.errors == 0 {
-            bail!("round {round}: 1 GiB fits on drives of 512 MiB: {report:?}");
-        }
+        fill(&c, &uri, log).with_context(|| format!("round {round}"))?;
         is_full(&c, true)?;
         load::check(&c, &uri, log)?;
         rewritten(&c, 1)?;

@@ -51,6 +51,11 @@ pub fn finish(child: Child) -> Result<Report> {
     Report::parse(&text)
 }
 
+/// The report, whether or not writes failed.
+pub fn ended(child: Child) -> Result<Report> {
+    Report::parse(&String::from_utf8_lossy(&child.wait_with_output()?.stdout))
+}
+
 /// The report of a load whose server was taken away.
 pub fn broken_off(child: Child) -> Result<Report> {
     let out = child.wait_with_output()?;

@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 use std::time::Instant;
 
 pub fn run() -> Result<String> {
-    shown("1000", &[], 180.0, "1000")
+    shown("1000", &[], 180.0, "2000")
 }
 
 /// snap-7: the same, wider: every seed's operator makes snapshots; of the half that is drawn so, clones and rollbacks too.
