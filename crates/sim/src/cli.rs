@@ -1,7 +1,7 @@
 //! The command line: many seeds on all cores, one seed in steps, all bugs.
 
 use sim::bugs::{self, Bug};
-use sim::counts::Fault;
+use sim::counts::{Fault, Guest};
 use sim::{Bugs, Counts, Options, Outcome, Surely};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -18,6 +18,7 @@ Usage: sim [--seeds N] [--from K] [--nodes N] [--bug NAME]     run N seeds (defa
        sim --bugs list                                         name the seeded bugs
        --snapshots, --clones: every seed makes snapshots, or many clones too (another history for the same seed)
        --restores: in every seed metads may be lost, and restored from a backup (the same)
+       --full: in every seed the drives hold little (the same)
        --threads T (default: all cores), --keep-going (do not stop at the first failing seed)";
 
 /// Seeds that are known to show each bug, and by which property; `name seed PROPERTY` a line.
@@ -71,6 +72,7 @@ impl Cli {
                 "--snapshots" => c.surely = Surely::Snapshots,
                 "--clones" => c.surely = Surely::Clones,
                 "--restores" => c.surely = Surely::Restores,
+                "--full" => c.surely = Surely::Full,
                 "--threads" => {
                     c.threads = usize::try_from(number(&value()?)?.max(1)).map_err(|e| e.to_string())?
                 }
@@ -131,6 +133,7 @@ impl Cli {
             Surely::Snapshots => " --snapshots",
             Surely::Clones => " --clones",
             Surely::Restores => " --restores",
+            Surely::Full => " --full",
         };
         format!("{command} --seed {seed}{nodes}{surely}{bug} --steps")
     }
@@ -214,9 +217,11 @@ impl Cli {
 
     fn nothing_missing(&self, counts: &Counts, done: u64) -> bool {
         let mut zeroes = counts.zeroes();
-        if self.surely == Surely::Restores {
-            // There are no clones then, nor what is done with them. But this must happen:
-            zeroes.retain(|z| *z == Fault::MetadRestored.name());
+        // With these there are no clones, nor what is done with them. But what they are about must happen.
+        match self.surely {
+            Surely::Restores => zeroes.retain(|z| *z == Fault::MetadRestored.name()),
+            Surely::Full => zeroes.retain(|z| *z == Guest::NoSpace.name()),
+            _ => {}
         }
         // A handful of seeds need not meet everything.
         if zeroes.is_empty() || done < 150 {

@@ -115,6 +115,8 @@ pub enum Surely {
     Clones,
     /// Restores metads from backups, and makes no clones.
     Restores,
+    /// Has drives that hold little, and makes no clones.
+    Full,
 }
 
 impl Surely {
@@ -130,7 +132,7 @@ impl Surely {
         };
         let snapshots = if clones > 0 { snapshots.max(12) } else { snapshots };
         match self {
-            Surely::Nothing | Surely::Restores => (snapshots, clones),
+            Surely::Nothing | Surely::Restores | Surely::Full => (snapshots, clones),
             Surely::Snapshots | Surely::Clones => (snapshots.max(4), clones),
         }
     }
@@ -152,7 +154,7 @@ impl Swarm {
         let snapshots = own.pick(&[0, 4, 12, 12, 40]);
         let (groups, snapshots_kept) = (own.pick(&[0, 200, 500]), own.pick(&[2, 4, 8]));
         let clones = own.pick(&[0, 0, 200, 400, 700]);
-        let tight = rng.permille(200);
+        let tight = rng.permille(200) || surely == Surely::Full;
         // Where metads are restored half of the seeds have no snapshots: there volumes grow.
         let restores = Rng::new(seed ^ 0xbac4).permille(250) || surely == Surely::Restores;
         let snapshots = if restores && seed.is_multiple_of(2) { 0 } else { snapshots };
@@ -166,7 +168,7 @@ impl Swarm {
         let two_drives = own.pick(&[0, 0, 300, 700]);
         // Draws of their own, again: extents of each node's drives.
         let mut small = Rng::new(seed ^ 0xf0_11);
-        let least = small.pick(&[80, 80, 110, 160, 400]);
+        let least = least_extents(&volumes, &mut small);
         let extents: Vec<u64> = (0..nodes).map(|_| least + small.below(least / 2)).collect();
         let (long_stops, drives_go) = (small.permille(100), small.permille(300));
         let restores = restores && clones == 0;
@@ -244,6 +246,14 @@ impl Swarm {
         let blocks = if self.ends_early { layout.first + layout.blocks } else { self.chunks * CHUNK_BLOCKS };
         (blocks * BLOCK as u64).max(VOLUME_SIZE_MIN)
     }
+}
+
+/// Extents of a drive that holds little. Mostly measured by what the guests write to: a fixed number is seldom filled.
+/// All volumes always fit once their snapshots are gone.
+fn least_extents(volumes: &[(Layout, Taste)], rng: &mut Rng) -> u64 {
+    let written: u64 = volumes.iter().map(|(layout, _)| layout.blocks / u64::from(BLOCKS_PER_EXTENT)).sum();
+    let snug = written * 3 / 2 + 8;
+    rng.pick(&[80, snug, snug, snug, 400])
 }
 
 fn layout(family: u32, rng: &mut Rng) -> Layout {

@@ -2,7 +2,8 @@
 //!
 //! It owns what was asked for and waits. A write in a new generation needs an extent also where the one of an older
 //! generation goes as soon as it is joined (`join`): on a full drive such a write gets one of those that are kept back, or
-//! waits for one to come free. So a snapshot that was deleted leaves a full drive as it found it.
+//! waits for one to come free. So a snapshot that was deleted leaves a full drive as it found it. Other writes wait for
+//! what was lent that way.
 
 use crate::event::{Notice, Source};
 use crate::records::Branch;
@@ -71,17 +72,24 @@ impl Store {
             self.void_credits(|b| b.record.branch != scope.branch && now.since(b.credited) > UNUSED);
             spare = self.spare_for_guests();
         }
-        let granted = if probe.is_some() {
+        let granted = if allocated {
+            // An overwrite needs none, but with one its session need not ask for the next. Half is left to those who do need one.
+            u32::from(want > 0 && spare > 0 && self.credits < free / 2)
+        } else if probe.is_some() {
             // For a write that is there already: it is refused only if the drive is full, not because others hold a stock.
             let (promised, reserve) = (self.promised(), self.reserve());
             let full = promised + if returns { 0 } else { self.kept_back() };
             let taken = self.credits + promised + reserve;
             let enough = |free: u64| want > 0 && free > full && free > taken;
             let soon = u64::from(self.disk().table.free_soon());
-            let comes = !allocated && want > 0 && (returns || enough(soon)) && !self.bugs().refuse_freed;
+            let lent = self.now < self.lent_until;
+            let comes = want > 0 && (returns || lent || enough(soon)) && !self.bugs().refuse_freed;
             if comes && !enough(free) && self.now < until {
                 self.asked.push(Asked { source, token, scope: *scope, want, probe, until });
                 return Ok(());
+            }
+            if returns && enough(free) {
+                self.lent_until = self.now + WAIT;
             }
             u32::from(enough(free))
         } else {
@@ -95,7 +103,7 @@ impl Store {
         let b = self.disk_mut().records.branch_mut(scope.branch).ok_or(Refusal::UnknownReplica)?;
         b.credits += u64::from(granted);
         (b.creditor, b.credited) = ((source, scope.epoch), now);
-        if granted < want && !std::mem::replace(&mut self.space_low, true) {
+        if granted < want && !allocated && !std::mem::replace(&mut self.space_low, true) {
             self.notice(Notice::SpaceLow { free_extents: free });
         } else if spare > 2 * self.kept_back() {
             // Said again when it comes again.

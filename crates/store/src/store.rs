@@ -133,6 +133,8 @@ pub struct Store {
     pub(crate) promises: Vec<crate::zeroes::Promise>,
     /// Questions that wait for an extent.
     pub(crate) asked: Vec<crate::credit::Asked>,
+    /// Until then extents may come back that writes have borrowed (`credit`).
+    pub(crate) lent_until: Time,
     /// Branches whose marks have risen.
     pub(crate) marks_dirty: VecDeque<BranchId>,
     pub(crate) marks_since: Option<Time>,
@@ -180,6 +182,7 @@ impl Store {
             credits: 0,
             promises: Vec::new(),
             asked: Vec::new(),
+            lent_until: Time::ZERO,
             marks_dirty: VecDeque::new(),
             marks_since: None,
             marks_stored: VecDeque::new(),

@@ -61,7 +61,7 @@ impl World {
 
     pub fn check_rest(&mut self, until: Time) {
         if self.now + STEADY > until {
-            self.hosts.iter_mut().flat_map(|h| &mut h.disks).for_each(|d| d.pace.stalls = 0);
+            self.end_stalls();
         }
         self.counts.checked(Property::Live, 1);
         match self.unrest() {
@@ -71,7 +71,15 @@ impl World {
         }
     }
 
+    fn end_stalls(&mut self) {
+        self.hosts.iter_mut().flat_map(|h| &mut h.disks).for_each(|d| d.pace.stalls = 0);
+    }
+
     fn read_everything(&mut self) {
+        // A write waits only half a second for space that is on its way back (docs/consistency.md, known limits).
+        if self.swarm.tight && self.swarm.has_views() {
+            self.end_stalls();
+        }
         self.check_all_views();
         self.check_space();
         self.phase = Phase::Reading { until: self.now + Span::secs(60) };

@@ -404,16 +404,30 @@ fn a_stock_of_credits_leaves_half_to_others_and_ends_with_its_session() {
     assert!(stock(&mut b, 2, u32::MAX) > 1, "the session before it is over");
 }
 
+/// Asks for a write of this block, or for stock. What was granted, and whether the block has an extent.
+fn credit(b: &mut Bench, want: u32, block: Option<u32>) -> (u32, bool) {
+    let probe =
+        block.map(|at| Probe { generation: Generation(1), range: BlockRange::new(at, 1), zero: false });
+    let replies = b.request(2, scope(), Request::Credit { want, probe });
+    let [Reply::Credit { granted, allocated }] = replies[..] else { panic!("{replies:?}") };
+    (granted, allocated)
+}
+
+#[test]
+fn overwrites_do_not_take_the_credits_that_a_new_extent_needs() {
+    let mut b = Bench::with_replica();
+    b.write(1, 0, 1, 1);
+    let free = b.store.usage().free_extents;
+    let overwrites: u32 = (0..free).map(|_| credit(&mut b, 1, Some(0)).0).sum();
+    assert_eq!(overwrites, free / 2, "more than all stocks, so that a session without one gets some");
+    assert_eq!(credit(&mut b, 1, Some(0)), (0, true));
+    assert_eq!(credit(&mut b, 1, Some(16)), (1, false));
+}
+
 #[test]
 fn credits_are_bounded_by_space_and_void_on_a_new_connection() {
     let mut b = Bench::with_replica();
-    let ask = |b: &mut Bench, want, probe: bool| {
-        let range = BlockRange::new(0, 1);
-        let probe = probe.then_some(Probe { generation: Generation(1), range, zero: false });
-        let replies = b.request(2, scope(), Request::Credit { want, probe });
-        let [Reply::Credit { granted, allocated }] = replies[..] else { panic!("{replies:?}") };
-        (granted, allocated)
-    };
+    let ask = |b: &mut Bench, want, probe: bool| credit(b, want, probe.then_some(0));
     // One in twenty is kept for resyncs and repairs.
     let kept = (b.store.usage().extents / 20).max(2);
     let free = b.store.usage().free_extents;

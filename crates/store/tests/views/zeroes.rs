@@ -30,6 +30,18 @@ fn reported(b: &mut Bench) -> Vec<(u32, Generation, Version)> {
     };
     report.runs.iter().flat_map(extents).collect()
 }
+/// May generation 2 have a new extent here? And: did the question wait?
+fn may_write(b: &mut Bench, extent: u32) -> (bool, bool) {
+    let probe = Probe { generation: g(2), range: BlockRange::new(extent * 16, 1), zero: false };
+    let mut replies = b.request(Request::Credit { want: 1, probe: Some(probe) });
+    let waits = replies.is_empty();
+    if waits {
+        b.pass(Span::millis(499));
+        replies = b.replies();
+    }
+    let [Reply::Credit { granted, allocated: false }] = replies[..] else { panic!("{replies:?}") };
+    (granted == 1, waits)
+}
 /// Writes until the drive has no space but its reserve.
 fn fill(b: &mut Bench, generation: u32) {
     for seq in 1001.. {
@@ -197,17 +209,6 @@ fn a_snapshot_that_was_deleted_leaves_a_full_drive_as_it_found_it() {
     let full = homes(&b);
     // A home that has more than is written anew: the rest must move before its space comes back.
     assert!(b.write(1, 1999, full[0].0 * 16, &[9; 8]).is_empty());
-    let may_write = |b: &mut Bench, extent: u32| {
-        let probe = Probe { generation: g(2), range: BlockRange::new(extent * 16, 1), zero: false };
-        let mut replies = b.request(Request::Credit { want: 1, probe: Some(probe) });
-        let waits = replies.is_empty();
-        if waits {
-            b.pass(Span::millis(499));
-            replies = b.replies();
-        }
-        let [Reply::Credit { granted, allocated: false }] = replies[..] else { panic!("{replies:?}") };
-        (granted == 1, waits)
-    };
     b.keep(list(1, 2, 2, &[1]));
     assert_eq!(may_write(&mut b, full[0].0), (false, false), "a snapshot holds it");
     b.keep(list(2, 2, 2, &[]));
@@ -221,6 +222,21 @@ fn a_snapshot_that_was_deleted_leaves_a_full_drive_as_it_found_it() {
     assert!(waited > 0 && full.len() > 50, "{waited} of {}", full.len());
     b.pass(Span::secs(40));
     assert_eq!(homes(&b), full.iter().map(|(extent, _)| (*extent, g(2))).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_write_to_new_space_waits_for_the_extents_that_overwrites_have_borrowed() {
+    let mut b = Bench::new(false);
+    b.event(store::Event::Full { percent: 90 });
+    fill(&mut b, 1);
+    b.event(store::Event::Full { percent: 95 });
+    b.keep(list(1, 2, 2, &[]));
+    let borrowed = b.store.usage().free_extents as usize - 2;
+    for (seq, (extent, _)) in (2000..).zip(&homes(&b)[..borrowed]) {
+        assert_eq!(may_write(&mut b, *extent), (true, false));
+        assert!(b.write(2, seq, extent * 16, &[seq]).is_empty());
+    }
+    assert_eq!(may_write(&mut b, 0), (true, true));
 }
 
 #[test]
