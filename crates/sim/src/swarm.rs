@@ -223,6 +223,11 @@ impl Swarm {
     pub fn has_views(&self) -> bool {
         self.snapshots > 0
     }
+    /// With the smallest journal each join waits for a flush. With the slowest flush, a dozen take longer than a write waits for space.
+    #[must_use]
+    pub fn joins_crawl(&self) -> bool {
+        self.has_views() && self.journal < 1 << 20 && self.disk_flush >= Span::millis(30)
+    }
     /// Bytes of each drive of a node.
     #[must_use]
     pub fn drive(&self, node: usize) -> u64 {

@@ -90,8 +90,9 @@ impl World {
             for first in (0..blocks).step_by(usize::try_from(STEP).expect("small")) {
                 self.ask(v, client, What::Read { first, count: STEP.min(blocks - first) });
             }
-            // The operator has made room: from now on nobody is refused for want of it.
-            if self.has_room() && std::mem::take(&mut self.volumes[v].tight) {
+            // The operator has made room: from now on nobody is refused for want of it, if it comes back in time.
+            if self.has_room() && self.volumes[v].tight {
+                self.volumes[v].tight = self.swarm.joins_crawl();
                 for block in (0..blocks).step_by(BLOCKS_PER_EXTENT as usize) {
                     self.ask(v, client, What::Write { block });
                 }
