@@ -68,10 +68,23 @@ pub fn unix(path: &Path, mode: u32) -> Result<UnixListener, DoorError> {
 /// Listens on a TCP port. Where the port is 0, `before` is tried first: the one that it had the last time.
 pub fn tcp(address: SocketAddr, before: Option<SocketAddr>) -> Result<(TcpListener, SocketAddr), DoorError> {
     let again = before.filter(|b| address.port() == 0 && b.ip() == address.ip());
-    let bound = again.and_then(|a| TcpListener::bind(a).ok()).map_or_else(|| TcpListener::bind(address), Ok);
+    let bound = again.and_then(|a| TcpListener::bind(a).ok()).map_or_else(|| bind_when_free(address), Ok);
     let listener = bound.map_err(|source| DoorError::Port { address, source })?;
     let actual = listener.local_addr().map_err(|source| DoorError::Port { address, source })?;
     Ok((listener, actual))
+}
+
+/// Waits for the listener of the process before to go.
+fn bind_when_free(address: SocketAddr) -> io::Result<TcpListener> {
+    let until = Instant::now() + LAST_BREATH;
+    loop {
+        match TcpListener::bind(address) {
+            Err(e) if e.kind() == io::ErrorKind::AddrInUse && Instant::now() < until => {
+                std::thread::sleep(Duration::from_millis(20));
+            }
+            bound => return bound,
+        }
+    }
 }
 
 /// The descriptor for the ring.
@@ -105,6 +118,19 @@ mod tests {
         std::fs::write(&path, "precious").unwrap();
         assert!(matches!(unix(&path, 0o660), Err(DoorError::NotSocket(_))));
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "precious");
+    }
+
+    #[test]
+    fn a_configured_port_is_waited_for_but_not_for_ever() {
+        let (before, address) = tcp("127.0.0.1:0".parse().unwrap(), None).unwrap();
+        let Err(DoorError::Port { source, .. }) = tcp(address, None) else { panic!("it is taken") };
+        assert_eq!(source.kind(), io::ErrorKind::AddrInUse);
+        let dying = std::thread::spawn(move || {
+            std::thread::sleep(Duration::from_millis(200));
+            drop(before);
+        });
+        assert_eq!(tcp(address, None).unwrap().1, address);
+        dying.join().unwrap();
     }
 
     #[test]
