@@ -77,7 +77,7 @@ impl World {
 
     fn read_everything(&mut self) {
         // A write waits only half a second for space that is on its way back (docs/consistency.md, known limits).
-        if self.swarm.tight && self.swarm.has_views() {
+        if self.swarm.borrows_all() {
             self.end_stalls();
         }
         self.check_all_views();
