@@ -61,4 +61,6 @@ refusals! {
     WrongNode = 20, "not the addressed node";
     /// What has changed since a view that is withdrawn, nobody can tell any more.
     Withdrawn = 21, "the snapshot to compare with is deleted";
+    /// To a probe that has waited: there is no extent yet, but the drive is freeing some. Ask again.
+    SpacePending = 22, "the drive is freeing space";
 }

@@ -10,8 +10,6 @@ use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, VOLUME_SIZE_MIN};
 /// Guest operations and faults of a seed, at least.
 pub const OPERATIONS: u64 = 2_000;
 pub const FAULTS: u64 = 20;
-/// With so many extents a drive must take the last writes, however slow it is.
-const ROOMY: u64 = 80;
 
 #[derive(Clone, Debug)]
 pub struct Swarm {
@@ -225,16 +223,6 @@ impl Swarm {
     pub fn has_views(&self) -> bool {
         self.snapshots > 0
     }
-    /// A drive is so small that the first writes after deleted snapshots may borrow all that is free.
-    #[must_use]
-    pub fn borrows_all(&self) -> bool {
-        self.tight && self.has_views() && self.extents.iter().any(|n| *n < ROOMY)
-    }
-    /// With the smallest journal each join waits for a flush. With the slowest flush, a dozen take longer than a write waits for space.
-    #[must_use]
-    pub fn joins_crawl(&self) -> bool {
-        self.borrows_all() && self.journal < 1 << 20 && self.disk_flush >= Span::millis(30)
-    }
     /// Bytes of each drive of a node.
     #[must_use]
     pub fn drive(&self, node: usize) -> u64 {
@@ -265,7 +253,7 @@ impl Swarm {
 fn least_extents(volumes: &[(Layout, Taste)], rng: &mut Rng) -> u64 {
     let written: u64 = volumes.iter().map(|(layout, _)| layout.blocks / u64::from(BLOCKS_PER_EXTENT)).sum();
     let snug = written * 3 / 2 + 8;
-    rng.pick(&[ROOMY, snug, snug, snug, 400])
+    rng.pick(&[80, snug, snug, snug, 400])
 }
 
 fn layout(family: u32, rng: &mut Rng) -> Layout {

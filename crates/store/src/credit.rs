@@ -3,7 +3,7 @@
 //! It owns what was asked for and waits. A write in a new generation needs an extent also where the one of an older
 //! generation goes as soon as it is joined (`join`): on a full drive such a write gets one of those that are kept back, or
 //! waits for one to come free. So a snapshot that was deleted leaves a full drive as it found it. Other writes wait for
-//! what was lent that way.
+//! what was lent that way. A drive that is still freeing extents when the wait is over says so, and the session asks again.
 
 use crate::event::{Notice, Source};
 use crate::records::Branch;
@@ -83,10 +83,14 @@ impl Store {
             let enough = |free: u64| want > 0 && free > full && free > taken;
             let soon = u64::from(self.disk().table.free_soon());
             let lent = self.now < self.lent_until;
-            let comes = want > 0 && (returns || lent || enough(soon)) && !self.bugs().refuse_freed;
-            if comes && !enough(free) && self.now < until {
-                self.asked.push(Asked { source, token, scope: *scope, want, probe, until });
-                return Ok(());
+            let freeing = self.sweeper.frees() || enough(soon);
+            if want > 0 && !enough(free) && !self.bugs().refuse_freed {
+                if (returns || lent || freeing) && self.now < until {
+                    self.asked.push(Asked { source, token, scope: *scope, want, probe, until });
+                    return Ok(());
+                } else if lent || freeing {
+                    return Err(Refusal::SpacePending);
+                }
             }
             if returns && enough(free) {
                 self.lent_until = self.now + WAIT;

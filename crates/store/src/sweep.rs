@@ -77,10 +77,16 @@ pub(crate) struct Sweeper {
     /// Something of the present go is in the way; joins wait for others.
     blocked: bool,
     full: bool,
+    /// Since it was last idle it has met something to join or to drop, or had no turn to look.
+    found: bool,
 }
 impl Sweeper {
     pub fn is_idle(&self) -> bool {
         self.queue.is_empty() && self.flying == 0 && self.joining == 0
+    }
+    /// It has found extents to free, and is not through with them.
+    pub fn frees(&self) -> bool {
+        self.flying > 0 || self.joining > 0 || self.found && !self.queue.is_empty()
     }
     pub fn deadline(&self) -> Time {
         if self.queue.is_empty() { Time::FAR } else { self.at }
@@ -135,11 +141,12 @@ impl Store {
     }
     /// Looks at some of what is marked, if it is time.
     pub(crate) fn push_sweep(&mut self) {
+        self.sweeper.found &= !self.sweeper.is_idle();
         if !matches!(self.phase, Phase::Open) || self.now < self.sweeper.deadline() {
             return;
         }
         if self.sweeper.flying >= FLYING || self.pressed() {
-            self.sweeper.at = self.now + LATER;
+            (self.sweeper.at, self.sweeper.found) = (self.now + LATER, true);
             return;
         }
         (self.sweeper.blocked, self.sweeper.full) = (false, false);
@@ -202,7 +209,9 @@ impl Store {
         let mut bits: Vec<(Generation, u32)> = Vec::new();
         for (at, &extent) in extents.iter().enumerate() {
             let unseen = self.unseen(replica, extent);
-            if let Some(pair) = self.pair(replica, extent, &unseen) {
+            let pair = self.pair(replica, extent, &unseen);
+            self.sweeper.found |= pair.is_some() || !unseen.is_empty();
+            if let Some(pair) = pair {
                 if !self.may_join(&pair) {
                     // Guests first: the rest is looked at when some of those under way are done.
                     extents[at..].iter().for_each(|e| self.mark(replica, *e));

@@ -17,6 +17,9 @@ const SPENT_SOON: Span = Span::millis(50);
 const LASTED: Span = Span::secs(2);
 /// A drive that had no space is not asked for stock again before this.
 const FULL_FOR: Span = Span::secs(1);
+/// A write asks so often while a drive is freeing space. The drive holds each probe for half a second: ten seconds in all, a
+/// third of what a Linux guest waits.
+const PROBES: u8 = 20;
 
 impl Session {
     /// Credits for one write of a chunk, from each of its drives. None: the operation waits, or has failed.
@@ -147,6 +150,9 @@ impl Session {
     pub(crate) fn probe_refused(&mut self, id: usize, drive: usize, refusal: Refusal) {
         if refusal == Refusal::NoSpace {
             self.ops[id].no_space = true;
+        } else if refusal == Refusal::SpacePending {
+            let c = &self.chunks[self.ops[id].piece.chunk as usize];
+            self.ops[id].space_pending |= c.slot_of(drive).is_some_and(|slot| c.required & bit(slot) != 0);
         } else {
             self.ops[id].lost = true;
             self.credits_after = self.now + TICK;
@@ -166,7 +172,10 @@ impl Session {
         if op.outstanding > 0 {
             return;
         }
-        if std::mem::take(&mut op.lost) {
+        let pending = std::mem::take(&mut op.space_pending);
+        op.put_off = op.put_off.saturating_add(u8::from(pending));
+        op.no_space |= pending && op.put_off >= PROBES;
+        if std::mem::take(&mut op.lost) || pending && !op.no_space {
             self.credit_waits.push_back(id);
             self.dirty = true;
         } else if op.no_space {

@@ -125,6 +125,9 @@ pub(crate) struct Op {
     pub probed: Option<Generation>,
     pub probing: Generation,
     pub no_space: bool,
+    /// A drive is freeing space; and how many probes have ended so.
+    pub space_pending: bool,
+    pub put_off: u8,
     /// An answer was lost with its connection: ask again.
     pub lost: bool,
     /// Blocks read for a merge: the first and the last.
@@ -171,6 +174,8 @@ impl Op {
             probed: None,
             probing: Generation(0),
             no_space: false,
+            space_pending: false,
+            put_off: 0,
             lost: false,
             edges: [None, None],
             fills: None,

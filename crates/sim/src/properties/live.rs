@@ -61,7 +61,7 @@ impl World {
 
     pub fn check_rest(&mut self, until: Time) {
         if self.now + STEADY > until {
-            self.end_stalls();
+            self.hosts.iter_mut().flat_map(|h| &mut h.disks).for_each(|d| d.pace.stalls = 0);
         }
         self.counts.checked(Property::Live, 1);
         match self.unrest() {
@@ -71,15 +71,7 @@ impl World {
         }
     }
 
-    fn end_stalls(&mut self) {
-        self.hosts.iter_mut().flat_map(|h| &mut h.disks).for_each(|d| d.pace.stalls = 0);
-    }
-
     fn read_everything(&mut self) {
-        // A write waits only half a second for space that is on its way back (docs/consistency.md, known limits).
-        if self.swarm.borrows_all() {
-            self.end_stalls();
-        }
         self.check_all_views();
         self.check_space();
         self.phase = Phase::Reading { until: self.now + Span::secs(60) };
@@ -90,9 +82,9 @@ impl World {
             for first in (0..blocks).step_by(usize::try_from(STEP).expect("small")) {
                 self.ask(v, client, What::Read { first, count: STEP.min(blocks - first) });
             }
-            // The operator has made room: from now on nobody is refused for want of it, if it comes back in time.
+            // The operator has made room: from now on nobody is refused for want of it.
             if self.has_room() && self.volumes[v].tight {
-                self.volumes[v].tight = self.swarm.joins_crawl();
+                self.volumes[v].tight = false;
                 for block in (0..blocks).step_by(BLOCKS_PER_EXTENT as usize) {
                     self.ask(v, client, What::Write { block });
                 }

@@ -23,6 +23,8 @@ pub struct Bench {
     pub now: Time,
     /// Everything is checked whenever time passes; dear.
     pub checks: bool,
+    /// No I/O completes.
+    pub stalls: bool,
     boot: u8,
     openings: u64,
     seen: Vec<Effect>,
@@ -58,6 +60,7 @@ impl Bench {
             store: Store::new(open_params(size, 1, 1)),
             now: Time(1),
             checks: true,
+            stalls: false,
             boot: 1,
             openings: 1,
             seen: Vec::new(),
@@ -87,7 +90,7 @@ impl Bench {
                     other => self.seen.push(other),
                 }
             }
-            let Some(io) = self.medium.in_flight().next() else { break };
+            let Some(io) = self.medium.in_flight().next().filter(|_| !self.stalls) else { break };
             let result = self.medium.complete(io);
             self.store.handle(self.now, Event::Io { io, result });
         }

@@ -224,8 +224,8 @@ fn a_snapshot_that_was_deleted_leaves_a_full_drive_as_it_found_it() {
     assert_eq!(homes(&b), full.iter().map(|(extent, _)| (*extent, g(2))).collect::<Vec<_>>());
 }
 
-#[test]
-fn a_write_to_new_space_waits_for_the_extents_that_overwrites_have_borrowed() {
+/// A drive that is full only by what overwrites have borrowed.
+fn lent_out() -> Bench {
     let mut b = Bench::new(false);
     b.event(store::Event::Full { percent: 90 });
     fill(&mut b, 1);
@@ -236,7 +236,30 @@ fn a_write_to_new_space_waits_for_the_extents_that_overwrites_have_borrowed() {
         assert_eq!(may_write(&mut b, *extent), (true, false));
         assert!(b.write(2, seq, extent * 16, &[seq]).is_empty());
     }
-    assert_eq!(may_write(&mut b, 0), (true, true));
+    b
+}
+
+#[test]
+fn a_write_to_new_space_waits_for_the_extents_that_overwrites_have_borrowed() {
+    assert_eq!(may_write(&mut lent_out(), 0), (true, true));
+}
+
+#[test]
+fn a_drive_that_is_slow_to_free_what_was_borrowed_does_not_call_itself_full() {
+    let mut b = lent_out();
+    (b.stalls, b.checks) = (true, false);
+    let probe = Some(Probe { generation: g(2), range: BlockRange::new(0, 1), zero: false });
+    for _ in 0..3 {
+        assert!(b.request(Request::Credit { want: 1, probe }).is_empty());
+        b.pass(Span::millis(500));
+        assert!(matches!(b.replies()[..], [Reply::Refused { refusal: Refusal::SpacePending, .. }]));
+    }
+    (b.stalls, b.checks) = (false, true);
+    b.settle();
+    assert!(may_write(&mut b, 0).0);
+    b.pass(Span::secs(5));
+    b.event(store::Event::Full { percent: 90 });
+    assert_eq!(may_write(&mut b, 0), (false, false), "with nothing left to free it says so at once");
 }
 
 #[test]

@@ -546,3 +546,21 @@ fn over_a_snapshot_zeroes_are_asked_for_and_a_discard_without_space_leaves_thing
     assert_eq!(zero(&mut w, zeroes()), (Some(Ok(vec![])), true));
     assert!(holds(&w, 0) && w.metad.chunks[0].in_sync_count() == 3);
 }
+
+#[test]
+fn a_write_asks_again_while_a_drive_frees_space_but_not_for_ever_and_not_if_another_is_full() {
+    let refused = Err(GuestError::NoSpace);
+    for (freeing, other_full, result, left, value) in
+        [(19, false, Ok(vec![]), 0, 11), (25, false, refused.clone(), 5, 0), (25, true, refused, 24, 0)]
+    {
+        let mut w = served();
+        w.drive(DriveId(20)).freeing = freeing;
+        w.drive(DriveId(30)).full = other_full;
+        let ticket = write(&mut w, 0, 1, 11);
+        w.calm(200);
+        assert_eq!(w.judge.ops[&ticket].result, Some(result));
+        assert_eq!(w.drive(DriveId(20)).freeing, left);
+        assert!(w.nodes.values().all(|n| n.drives[0].value(0, 1) == value));
+        assert_eq!(w.metad.chunks[0].in_sync_count(), 3);
+    }
+}

@@ -68,6 +68,8 @@ pub struct Drive {
     pub flush_wanted: Vec<(u64, u64, u64)>,
     pub self_flush: bool,
     pub full: bool,
+    /// So many probes hear that space is being freed; until then there is no stock.
+    pub freeing: u32,
     pub told: Vec<(u32, ConfigNumber)>,
     pub refuse_writes: Option<Refusal>,
     /// Dropped when the drive was opened.
@@ -99,6 +101,7 @@ impl Drive {
             flush_wanted: vec![],
             self_flush: false,
             full: false,
+            freeing: 0,
             told: vec![],
             refuse_writes: None,
             lost: None,
@@ -347,12 +350,16 @@ impl Drive {
                 self.apply(&record, &payload);
                 vec![frame(Reply::Done)]
             }
+            Request::Credit { probe: Some(_), .. } if self.freeing > 0 => {
+                self.freeing -= 1;
+                refused(Refusal::SpacePending, Version::ZERO)
+            }
             Request::Credit { want, probe } => {
                 let there = |p: &Probe| {
                     self.extent_version(scope.chunk.0, p.range.extent(), p.generation) != Version::ZERO
                 };
                 let allocated = probe.is_some_and(|p| there(&p) || (p.zero && !self.full));
-                let granted = if self.full { 0 } else { want };
+                let granted = if self.full || self.freeing > 0 { 0 } else { want };
                 vec![frame(Reply::Credit { granted, allocated })]
             }
             Request::Map { range, view } => {
