@@ -21,9 +21,9 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 /// First bytes of every frame.
 pub const MAGIC: [u8; 4] = *b"blkD";
 /// Protocol versions that this build speaks.
-pub const PROTOCOL: u16 = 7;
+pub const PROTOCOL: u16 = 8;
 /// No release ever spoke an older one.
-pub const PROTOCOL_MIN: u16 = 7;
+pub const PROTOCOL_MIN: u16 = 8;
 
 /// Why bytes of a peer are not believed. Each closes the connection that they came on, and nothing else.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]

@@ -257,7 +257,10 @@ impl Session {
         let all = refused & !w.retried == required;
         let have = slots(c.inter & w.acked).filter(|&s| !c.slots[s].lacking).fold(0, |m, s| m | bit(s));
         let few = c.nodes(have) < min;
-        if self.phase == Phase::Rewriting && (all || c.nodes(required & !refused) < min) {
+        // Nobody is dropped on the word of members in doubt (`evidence`).
+        let believed = |s: usize| self.attached.loss_accepted || !self.in_doubt(chunk, s);
+        let witnessed = slots(c.inter & !refused).any(|s| believed(s) && !c.slots[s].lacking);
+        if self.phase == Phase::Rewriting && (all || !witnessed || c.nodes(required & !refused) < min) {
             for s in slots(refused) {
                 let drive = self.chunks[chunk as usize].slots[s].drive;
                 self.drives[drive].full_until = self.now + REWRITE_AGAIN;
@@ -265,6 +268,7 @@ impl Session {
             self.open_afresh();
             return true;
         }
+        let w = self.window.get(seq).expect("seen above");
         if all {
             // a target may have it: it is not in-sync, and what it holds beyond its source is pulled over
             let sent = w.sent;

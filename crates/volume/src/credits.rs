@@ -5,7 +5,7 @@
 use crate::members::{Mask, bit, slots};
 use crate::ops::Yield;
 use crate::request::GuestError;
-use crate::session::{Session, TICK, What};
+use crate::session::{Phase, Session, TICK, What};
 use proto::message::{Probe, Request};
 use proto::{Generation, Refusal, Span};
 
@@ -20,6 +20,8 @@ const FULL_FOR: Span = Span::secs(1);
 /// A write asks so often while a drive is freeing space. The drive holds each probe for half a second: ten seconds in all, a
 /// third of what a Linux guest waits.
 const PROBES: u8 = 20;
+/// Once a write has waited in vain others ask only once, until none was refused for so long: their waits would add up.
+const IN_VAIN_FOR: Span = Span::secs(2);
 
 impl Session {
     /// Credits for one write of a chunk, from each of its drives. None: the operation waits, or has failed.
@@ -95,10 +97,11 @@ impl Session {
         let range = self.ops[id].piece.range;
         self.ops[id].no_space = false;
         self.ops[id].probing = self.generation;
-        let mut asked = 0;
+        let (mut asked, mut unasked) = (0, false);
         for slot in slots(missing) {
             let drive = self.chunks[chunk as usize].slots[slot].drive;
             if !self.linked(drive) {
+                unasked = true;
                 continue;
             }
             asked += 1;
@@ -110,6 +113,9 @@ impl Session {
         self.ops[id].outstanding = asked;
         if asked == 0 {
             self.credit_waits.push_back(id);
+        } else if unasked && self.ops[id].put_off > 0 {
+            // That drive may be the one that had no space: the others do not speak for it.
+            (self.ops[id].lost, self.credits_after) = (true, self.now + TICK);
         }
     }
 
@@ -174,7 +180,11 @@ impl Session {
         }
         let pending = std::mem::take(&mut op.space_pending);
         op.put_off = op.put_off.saturating_add(u8::from(pending));
-        op.no_space |= pending && op.put_off >= PROBES;
+        if pending && (op.put_off >= PROBES || self.now < self.in_vain_until) {
+            (op.no_space, self.in_vain_until) = (true, self.now + IN_VAIN_FOR);
+        }
+        // A close, and the next connection of a client, wait for this write; and not that long.
+        op.no_space |= pending && (op.abandoned || self.phase >= Phase::Draining);
         if std::mem::take(&mut op.lost) || pending && !op.no_space {
             self.credit_waits.push_back(id);
             self.dirty = true;

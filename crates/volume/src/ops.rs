@@ -128,6 +128,8 @@ pub(crate) struct Op {
     /// A drive is freeing space; and how many probes have ended so.
     pub space_pending: bool,
     pub put_off: u8,
+    /// Its client is gone.
+    pub abandoned: bool,
     /// An answer was lost with its connection: ask again.
     pub lost: bool,
     /// Blocks read for a merge: the first and the last.
@@ -176,6 +178,7 @@ impl Op {
             no_space: false,
             space_pending: false,
             put_off: 0,
+            abandoned: false,
             lost: false,
             edges: [None, None],
             fills: None,
@@ -235,9 +238,10 @@ impl Session {
                 q.error.get_or_insert(GuestError::Withdrawn);
             }
         }
-        let gone = |id: &mut usize| {
-            self.ops[*id].request.is_some_and(|r| tickets.contains(&self.requests[r].ticket))
-        };
+        for (_, op) in &mut self.ops {
+            op.abandoned |= op.request.is_some_and(|r| tickets.contains(&self.requests[r].ticket));
+        }
+        let gone = |id: &mut usize| self.ops[*id].abandoned;
         for id in self.parked.extract_if(.., gone).collect::<Vec<_>>() {
             self.end_op(id, Err(GuestError::Withdrawn));
         }

@@ -214,6 +214,8 @@ pub struct Session {
     pub(crate) credit_waits: VecDeque<usize>,
     /// They are not asked about again before this.
     pub(crate) credits_after: Time,
+    /// Until then no write waits long for a drive that is freeing space.
+    pub(crate) in_vain_until: Time,
     /// Writes wait for space on full drives.
     pub(crate) space_waited: bool,
     pub(crate) flushes: VecDeque<crate::flush::PendingFlush>,
@@ -312,6 +314,7 @@ impl Session {
             answerable: vec![],
             credit_waits: VecDeque::new(),
             credits_after: Time::ZERO,
+            in_vain_until: Time::ZERO,
             space_waited: false,
             flushes: VecDeque::new(),
             flush_dirty: false,

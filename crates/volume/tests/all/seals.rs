@@ -564,3 +564,44 @@ fn a_write_asks_again_while_a_drive_frees_space_but_not_for_ever_and_not_if_anot
         assert_eq!(w.metad.chunks[0].in_sync_count(), 3);
     }
 }
+
+/// Nobody is dropped on the word of members in doubt: one that was given up would hold the opening for ever.
+#[test]
+fn after_a_power_loss_of_all_an_opening_goes_on_when_a_full_member_has_space_again() {
+    let mut w = served();
+    write(&mut w, 0, 1, 11);
+    w.calm(10);
+    write(&mut w, 0, 1, 12);
+    while w.deliver_to_replica(0, NodeId(3)) {}
+    w.kill_session(0);
+    w.drive(DriveId(30)).self_flush = true;
+    w.drive_steps(NodeId(3));
+    (1..=3).for_each(|n| w.crash(NodeId(n), true));
+    w.drive(DriveId(20)).refuse_writes = Some(Refusal::NoSpace);
+    let h = w.attach(NodeId(2), SessionKind::Guest);
+    w.calm(400);
+    assert!(!w.hosts[h].session.is_serving());
+    w.drive(DriveId(20)).refuse_writes = None;
+    w.calm(400);
+    assert!(w.hosts[h].session.is_serving());
+    assert_eq!(w.metad.chunks[0].in_sync_count(), 3);
+    w.same().unwrap();
+}
+
+#[test]
+fn the_wait_for_space_is_not_repeated_by_the_next_write_and_ends_with_the_client_or_the_session() {
+    for (end, probes) in [("none", 21), ("client", 2), ("session", 2)] {
+        let mut w = served();
+        w.drive(DriveId(20)).freeing = 100;
+        let tickets = [write(&mut w, 0, 1, 11), write(&mut w, 0, 1, 12)];
+        match end {
+            "client" => w.event(0, Event::Withdraw { tickets: tickets.into() }),
+            "session" => w.event(0, Event::Close),
+            _ => {}
+        }
+        w.calm(200);
+        assert!(tickets.iter().all(|t| w.judge.ops[t].result == Some(Err(GuestError::NoSpace))), "{end}");
+        assert_eq!(w.drive(DriveId(20)).freeing, 100 - probes, "{end}");
+        assert_eq!(w.hosts[0].closed, (end == "session").then_some(CloseReason::Clean));
+    }
+}
