@@ -259,8 +259,9 @@ impl Session {
         let few = c.nodes(have) < min;
         // Nobody is dropped on the word of members in doubt (`evidence`).
         let believed = |s: usize| self.attached.loss_accepted || !self.in_doubt(chunk, s);
-        let witnessed = slots(c.inter & !refused).any(|s| believed(s) && !c.slots[s].lacking);
-        if self.phase == Phase::Rewriting && (all || !witnessed || c.nodes(required & !refused) < min) {
+        let stay = slots(c.inter & !refused).filter(|&s| !c.slots[s].lacking).fold(0, |m, s| m | bit(s));
+        if self.phase == Phase::Rewriting && (c.nodes(stay) < min || !slots(stay).any(believed)) {
+            self.rewrites_refused = true;
             for s in slots(refused) {
                 let drive = self.chunks[chunk as usize].slots[s].drive;
                 self.drives[drive].full_until = self.now + REWRITE_AGAIN;
@@ -290,7 +291,9 @@ impl Session {
             self.space_waited = true;
         } else if w.acked != 0 {
             for s in slots(refused) {
+                let before = self.chunks[chunk as usize].slots[s];
                 self.lacks(chunk, s);
+                self.chunks[chunk as usize].slots[s].only_full = before.only_full || !before.lacking;
             }
         }
         false

@@ -50,7 +50,8 @@ impl Session {
 
     /// A replica said itself that it does not hold what it should.
     pub(crate) fn lacks(&mut self, chunk: u32, slot: usize) {
-        self.chunks[chunk as usize].slots[slot].lacking = true;
+        let s = &mut self.chunks[chunk as usize].slots[slot];
+        (s.lacking, s.only_full) = (true, false);
         self.lacking.insert(chunk);
         self.dirty = true;
     }
@@ -431,8 +432,8 @@ impl Session {
                 hopeless |= d.chunks.iter().any(|&chunk| {
                     let c = &self.chunks[chunk as usize];
                     let any_doubt = slots(c.set).any(|s| self.in_doubt(chunk, s));
-                    any_doubt
-                        && !slots(c.set).any(|s| self.linked(c.slots[s].drive) && !self.in_doubt(chunk, s))
+                    let there = |s: usize| self.linked(c.slots[s].drive) && !c.slots[s].lacking;
+                    any_doubt && !slots(c.set).any(|s| there(s) && !self.in_doubt(chunk, s))
                 });
             }
         }

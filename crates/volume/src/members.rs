@@ -120,6 +120,8 @@ pub(crate) struct Slot {
     pub healed: u64,
     /// It said itself that it does not hold the replica, or refused a write.
     pub lacking: bool,
+    /// All that it lacks are writes that it had no space for.
+    pub only_full: bool,
     /// ... for its medium has lost what others know to be durable: they are witnesses though they are in doubt.
     pub lost: bool,
     /// No resync attempt before this.
@@ -227,6 +229,7 @@ impl Chunk {
                 told: (ConfigNumber(0), ConnNumber(0)),
                 healed: 0,
                 lacking: false,
+                only_full: false,
                 lost: false,
                 retry: Time::ZERO,
             };

@@ -30,7 +30,7 @@ impl Session {
     }
 
     /// Drives whose answers the opening needs.
-    fn needed(&self) -> impl Iterator<Item = usize> + '_ {
+    pub(crate) fn needed(&self) -> impl Iterator<Item = usize> + '_ {
         (0..self.drives.len()).filter(|&d| self.drives[d].required > 0)
     }
 
@@ -174,6 +174,10 @@ impl Session {
         self.committed = self.seq;
         for c in &mut self.chunks {
             c.in_flight = 0;
+            // Nothing was done without it, and it is sent that again. Those on whose word it was to go may be in doubt now.
+            for s in slots(c.inter) {
+                c.slots[s].lacking &= !c.slots[s].only_full;
+            }
         }
         for d in &mut self.drives {
             d.report = None;
@@ -185,6 +189,7 @@ impl Session {
     }
 
     pub(crate) fn rewritten(&mut self) {
+        self.rewrites_refused = false;
         // what is being sealed was perhaps never flushed by the predecessor
         let must = self.rewrites.count > 0 || self.rewrites.seals();
         if must && !self.bugs.has(|b| b.serve_before_flush) {

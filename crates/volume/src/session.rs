@@ -216,6 +216,8 @@ pub struct Session {
     pub(crate) credits_after: Time,
     /// Until then no write waits long for a drive that is freeing space.
     pub(crate) in_vain_until: Time,
+    /// The opening began anew for want of space.
+    pub(crate) rewrites_refused: bool,
     /// Writes wait for space on full drives.
     pub(crate) space_waited: bool,
     pub(crate) flushes: VecDeque<crate::flush::PendingFlush>,
@@ -315,6 +317,7 @@ impl Session {
             credit_waits: VecDeque::new(),
             credits_after: Time::ZERO,
             in_vain_until: Time::ZERO,
+            rewrites_refused: false,
             space_waited: false,
             flushes: VecDeque::new(),
             flush_dirty: false,

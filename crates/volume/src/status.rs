@@ -235,7 +235,9 @@ impl Session {
             let u = self.chunks[c as usize].undecided.as_ref();
             u.is_some_and(|u| u.tries > 1)
         });
-        let fencing = self.phase == Phase::Fencing && worth(self.began);
+        let answers = |d: usize| self.linked(d) && !self.drives[d].overdue;
+        let full = self.rewrites_refused && self.needed().all(answers);
+        let fencing = self.phase == Phase::Fencing && worth(self.began) && !full;
         let reported = || self.drives.iter().filter(|d| d.required > 0 && d.report.is_some());
         let doubt = fencing && reported().count() > 0 && reported().all(|d| d.doubt);
         let now = [
@@ -247,7 +249,7 @@ impl Session {
             (WaitReason::Lease, lease),
             (WaitReason::Sealing, self.held_since().is_some_and(worth)),
             (WaitReason::Parent, self.parents_waited_for(true).is_some_and(worth)),
-            (WaitReason::Space, self.space_waited),
+            (WaitReason::Space, self.space_waited || full),
         ];
         for (i, (reason, is)) in (0u8..).zip(now) {
             match (is, self.waits.contains_key(&i)) {

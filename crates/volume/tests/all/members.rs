@@ -890,3 +890,37 @@ fn a_target_has_the_epoch_before_a_write_and_has_flushed_what_the_others_have() 
     }
     assert!(begun > 0 && required > 0, "the steps that matter were not met: {begun}, {required}");
 }
+
+/// The others lose power before the full member is dropped, at whatever step: then it is the only one not in doubt.
+#[test]
+fn a_member_that_was_full_is_needed_again_when_all_others_lose_power() {
+    for (opening, steps) in [true, false].into_iter().flat_map(|o| (0..40).map(move |s| (o, s))) {
+        let mut w = served();
+        write(&mut w, 0, 5, 1);
+        w.calm(10);
+        w.drive(DriveId(10)).refuse_writes = Some(Refusal::NoSpace);
+        write(&mut w, 0, 5, 2);
+        let mut h = 0;
+        if opening {
+            while w.deliver_to_replica(0, NodeId(3)) {}
+            w.kill_session(0);
+            h = w.attach(NodeId(1), SessionKind::Guest);
+        } else {
+            for n in [3, 2, 1] {
+                while w.deliver_to_replica(0, NodeId(n)) {}
+                while w.deliver_to_session(0, NodeId(n)) {}
+            }
+        }
+        w.calm(steps);
+        (2..=3).for_each(|n| w.crash(NodeId(n), true));
+        w.drive(DriveId(10)).refuse_writes = None;
+        w.calm(400);
+        if w.hosts[h].closed.is_some() {
+            h = w.attach(NodeId(1), SessionKind::Guest);
+            w.calm(400);
+        }
+        let t = write(&mut w, h, 5, 3);
+        w.calm(400);
+        assert_eq!(answer(&w, t), Some(Ok(vec![])), "opening {opening}, {steps} steps");
+    }
+}

@@ -296,7 +296,7 @@ fn what_a_successor_rewrites_drops_nobody_below_the_least_for_want_of_space() {
     let h = w.attach(NodeId(2), SessionKind::Guest);
     w.calm(200);
     assert!(!w.hosts[h].session.is_serving());
-    assert_eq!(w.metad.chunks[0].in_sync_count(), 2, "one of them may be given up, and not the other");
+    assert_eq!(w.metad.chunks[0].in_sync_count(), 3, "to give up one of them would not help");
     for n in [1, 2] {
         w.nodes.get_mut(&NodeId(n)).unwrap().drives[0].refuse_writes = None;
     }
@@ -581,6 +581,7 @@ fn after_a_power_loss_of_all_an_opening_goes_on_when_a_full_member_has_space_aga
     let h = w.attach(NodeId(2), SessionKind::Guest);
     w.calm(400);
     assert!(!w.hosts[h].session.is_serving());
+    assert_eq!(w.hosts[h].session.waits().collect::<Vec<_>>(), [WaitReason::Space]);
     w.drive(DriveId(20)).refuse_writes = None;
     w.calm(400);
     assert!(w.hosts[h].session.is_serving());
