@@ -14,6 +14,9 @@ use std::time::{Duration, Instant};
 const MODULES: &[&str] =
     &["virtio_ring", "virtio", "virtio_pci_modern_dev", "virtio_pci_legacy_dev", "virtio_pci", "virtio_blk"];
 
+/// No multiple of 256 KiB. With one, QEMU 7.2 under TCG misses pages that change during a migration, and the kernel arrives corrupt.
+const MEMORY: &str = "262152K";
+
 /// Sixteen files of a megabyte are written anew in turn, and all are read from the disk and compared. A line on the console
 /// ends it.
 const INIT: &str = r#"#!/bin/busybox sh
@@ -114,7 +117,7 @@ impl Machine {
         let file = |end: &str| dir.join(format!("{name}.{end}"));
         let (monitor, console, keyboard) = (file("qmp"), file("console"), file("keyboard"));
         let mut c = Command::new("qemu-system-x86_64");
-        c.args(["-machine", "q35,accel=tcg", "-m", "256", "-nodefaults", "-display", "none"]);
+        c.args(["-machine", "q35,accel=tcg", "-m", MEMORY, "-nodefaults", "-display", "none"]);
         c.arg("-kernel").arg(&parts.kernel).arg("-initrd").arg(&parts.initrd);
         c.args(["-append", "console=ttyS0 quiet loglevel=4 panic=-1"]);
         c.arg("-chardev").arg(format!(
