@@ -611,7 +611,7 @@ fn the_header_has_its_fixed_places() {
         places,
         [
             (8, 17),
-            (10, 7),
+            (10, 8),
             (24, 2),
             (25, 1),
             (32, 0x11),
