@@ -122,7 +122,7 @@ pub(crate) struct Slot {
     pub lacking: bool,
     /// All that it lacks are writes that it had no space for.
     pub only_full: bool,
-    /// ... for its medium has lost what others know to be durable: they are witnesses though they are in doubt.
+    /// It lacks, for its medium has lost what others know to be durable: they are witnesses though they are in doubt.
     pub lost: bool,
     /// No resync attempt before this.
     pub retry: Time,

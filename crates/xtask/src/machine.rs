@@ -14,7 +14,8 @@ use std::time::{Duration, Instant};
 const MODULES: &[&str] =
     &["virtio_ring", "virtio", "virtio_pci_modern_dev", "virtio_pci_legacy_dev", "virtio_pci", "virtio_blk"];
 
-/// No multiple of 256 KiB. With one, QEMU 7.2 under TCG misses pages that change during a migration, and the kernel arrives corrupt.
+/// No multiple of 256 KiB. QEMU 7.2 under TCG can miss pages that change during a migration: without any disk, memory differed after
+/// 3 of 60 migrations with 256 MiB, and after none of 60 with this size.
 const MEMORY: &str = "262152K";
 
 /// Sixteen files of a megabyte are written anew in turn, and all are read from the disk and compared. A line on the console

@@ -22,6 +22,17 @@ fn write(w: &mut World, h: usize, block: u64, value: u64) -> Ticket {
     ticket
 }
 
+/// The session is dead. Block 1 holds 11; of the write of 12 only n3 has heard.
+fn died_in_a_write() -> World {
+    let mut w = served();
+    write(&mut w, 0, 1, 11);
+    w.calm(10);
+    write(&mut w, 0, 1, 12);
+    while w.deliver_to_replica(0, NodeId(3)) {}
+    w.kill_session(0);
+    w
+}
+
 fn read(w: &mut World, h: usize, block: u64) -> Ticket {
     let epoch = w.hosts[h].epoch;
     let ticket = w.judge.begin(Kind::Read, block, 1, epoch);
@@ -242,12 +253,7 @@ fn what_a_seal_that_was_called_off_left_open_is_drained_and_said() {
 
 #[test]
 fn a_successor_seals_what_it_finds() {
-    let mut w = served();
-    write(&mut w, 0, 1, 11);
-    w.calm(10);
-    write(&mut w, 0, 1, 12);
-    while w.deliver_to_replica(0, NodeId(3)) {}
-    w.kill_session(0);
+    let mut w = died_in_a_write();
     assert!(w.snapshot(false));
     let h = w.attach(NodeId(2), SessionKind::Maintenance);
     w.calm(60);
@@ -260,12 +266,7 @@ fn a_successor_seals_what_it_finds() {
 /// Else its replicas would differ for ever, and the guest's write be there or not by who is asked.
 #[test]
 fn what_a_successor_rewrites_waits_for_space_that_nobody_has() {
-    let mut w = served();
-    write(&mut w, 0, 1, 11);
-    w.calm(10);
-    write(&mut w, 0, 1, 12);
-    while w.deliver_to_replica(0, NodeId(3)) {}
-    w.kill_session(0);
+    let mut w = died_in_a_write();
     let all = |w: &mut World, refuse| w.nodes.values_mut().for_each(|n| n.drives[0].refuse_writes = refuse);
     all(&mut w, Some(proto::Refusal::NoSpace));
     let h = w.attach(NodeId(2), SessionKind::Guest);
@@ -284,12 +285,7 @@ fn what_a_successor_rewrites_waits_for_space_that_nobody_has() {
 /// not given up for what was not.
 #[test]
 fn what_a_successor_rewrites_drops_nobody_below_the_least_for_want_of_space() {
-    let mut w = served();
-    write(&mut w, 0, 1, 11);
-    w.calm(10);
-    write(&mut w, 0, 1, 12);
-    while w.deliver_to_replica(0, NodeId(3)) {}
-    w.kill_session(0);
+    let mut w = died_in_a_write();
     for n in [1, 2] {
         w.nodes.get_mut(&NodeId(n)).unwrap().drives[0].refuse_writes = Some(proto::Refusal::NoSpace);
     }
@@ -356,12 +352,7 @@ fn a_group_that_a_successor_finds_is_held_from_its_first_service() {
 
 #[test]
 fn a_seal_called_off_while_a_successor_opens_belongs_to_the_next_generation() {
-    let mut w = served();
-    write(&mut w, 0, 1, 11);
-    w.calm(10);
-    write(&mut w, 0, 1, 12);
-    while w.deliver_to_replica(0, NodeId(3)) {}
-    w.kill_session(0);
+    let mut w = died_in_a_write();
     assert!(w.snapshot(false));
     let h = w.attach(NodeId(2), SessionKind::Guest);
     // called off, and the drives have heard of it before the session has
@@ -568,12 +559,7 @@ fn a_write_asks_again_while_a_drive_frees_space_but_not_for_ever_and_not_if_anot
 /// Nobody is dropped on the word of members in doubt: one that was given up would hold the opening for ever.
 #[test]
 fn after_a_power_loss_of_all_an_opening_goes_on_when_a_full_member_has_space_again() {
-    let mut w = served();
-    write(&mut w, 0, 1, 11);
-    w.calm(10);
-    write(&mut w, 0, 1, 12);
-    while w.deliver_to_replica(0, NodeId(3)) {}
-    w.kill_session(0);
+    let mut w = died_in_a_write();
     w.drive(DriveId(30)).self_flush = true;
     w.drive_steps(NodeId(3));
     (1..=3).for_each(|n| w.crash(NodeId(n), true));
