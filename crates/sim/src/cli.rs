@@ -12,6 +12,7 @@ pub const HELP: &str = "\
 Usage: sim [--seeds N] [--from K] [--nodes N] [--bug NAME]     run N seeds (default 200) from K (default 1)
        sim --seed N [--bug NAME] [--steps]                     run one seed, with --steps: print every step
                     [--watch VOLUME,CHUNK,BLOCK]               ... and every change of that block on any replica
+       sim --fingerprints [--seeds N]                          print each seed's step count and hashes of its final state
        sim --bugs all [--seeds N]                              find a failing seed for every seeded bug
        sim --bugs recorded                                     run the recorded seed of every seeded bug
        sim --bugs record [--seeds N]                           find new seeds for those that show their bug no more: seeds.txt
@@ -31,6 +32,7 @@ enum What {
     RecordedBugs,
     RecordBugs,
     ListBugs,
+    Fingerprints,
 }
 
 pub struct Cli {
@@ -90,6 +92,7 @@ impl Cli {
                         other => return Err(format!("--bugs {other}: all, recorded, record or list")),
                     }
                 }
+                "--fingerprints" => c.what = What::Fingerprints,
                 "--steps" => c.steps = true,
                 "--watch" => c.watch = Some(watched(&value()?)?),
                 "--keep-going" => c.keep_going = true,
@@ -108,6 +111,7 @@ impl Cli {
             What::AllBugs => self.all_bugs(),
             What::RecordedBugs => self.recorded_bugs(),
             What::RecordBugs => self.record_bugs(),
+            What::Fingerprints => self.fingerprints(),
             What::ListBugs => {
                 for b in bugs::ALL {
                     println!("{:26} {}", b.name, b.what);
@@ -119,7 +123,9 @@ impl Cli {
     }
 
     fn options(&self, bugs: Bugs) -> Options {
-        Options { nodes: self.nodes, surely: self.surely, bugs, steps: self.steps, watch: self.watch }
+        let fingerprint = matches!(self.what, What::Fingerprints);
+        let (nodes, surely, steps, watch) = (self.nodes, self.surely, self.steps, self.watch);
+        Options { nodes, surely, bugs, steps, fingerprint, watch }
     }
     fn bugs(&self) -> Bugs {
         self.bug.map(Bug::bugs).unwrap_or_default()
@@ -213,6 +219,22 @@ impl Cli {
             millis / 1000
         );
         bad == 0 && self.nothing_missing(&counts, done)
+    }
+
+    /// Prints one line per seed. Two builds that print the same lines behave the same on those seeds.
+    fn fingerprints(&self) -> bool {
+        let mut outcomes = vec![];
+        self.each_seed(self.from, self.seeds, self.bugs(), |o| {
+            outcomes.push(o);
+            true
+        });
+        outcomes.sort_by_key(|o| o.seed);
+        for Outcome { seed, steps, digest, final_state: (drives, metadata), .. } in &outcomes {
+            println!(
+                "seed {seed} steps {steps} trace {digest:016x} drives {drives:016x} metadata {metadata:016x}"
+            );
+        }
+        outcomes.iter().all(|o| self.report(o, self.bug))
     }
 
     fn nothing_missing(&self, counts: &Counts, done: u64) -> bool {

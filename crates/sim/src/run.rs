@@ -4,6 +4,7 @@ use crate::bugs::Bugs;
 use crate::counts::Counts;
 use crate::swarm::{Surely, Swarm};
 use crate::world::{Failure, World};
+use proto::collections::stable_hash;
 use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -15,6 +16,8 @@ pub struct Options {
     pub bugs: Bugs,
     /// Print every step.
     pub steps: bool,
+    /// Hash the final state into [`Outcome::final_state`].
+    pub fingerprint: bool,
     /// With the steps: every change of a block, on any replica (volume, chunk, block).
     pub watch: Option<(usize, u32, u32)>,
 }
@@ -27,6 +30,8 @@ pub struct Outcome {
     pub counts: Counts,
     pub digest: u64,
     pub steps: u64,
+    /// Hashes of the final contents of all drives and of the metadata. Zero unless [`Options::fingerprint`] is set.
+    pub final_state: (u64, u64),
     /// Virtual milliseconds.
     pub millis: u64,
 }
@@ -79,6 +84,7 @@ pub fn run(seed: u64, options: Options) -> Outcome {
             counts: Counts::default(),
             digest: 0,
             steps: 0,
+            final_state: (0, 0),
             millis: 0,
         };
     };
@@ -88,6 +94,13 @@ pub fn run(seed: u64, options: Options) -> Outcome {
         counts: world.counts.clone(),
         digest: world.trace.digest(),
         steps: world.trace.steps(),
+        final_state: if options.fingerprint { final_state(&world) } else { (0, 0) },
         millis: world.now.0 / 1_000_000,
     }
+}
+
+fn final_state(world: &World) -> (u64, u64) {
+    let drives: Vec<_> = world.hosts.iter().flat_map(|h| &h.disks).map(|d| d.medium.content_hash()).collect();
+    let rows: Vec<_> = world.metad.state.rows().map(|r| (r.table as u8, r.key, r.value)).collect();
+    (stable_hash(&drives), stable_hash(&rows))
 }

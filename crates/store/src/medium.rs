@@ -124,6 +124,14 @@ impl Medium {
         out.freeze()
     }
 
+    /// Returns a hash of the drive's contents, for comparing the outcome of two simulator runs.
+    #[must_use]
+    pub fn content_hash(&self) -> u64 {
+        let sectors: BTreeSet<u64> = self.durable.keys().chain(self.recent.keys()).copied().collect();
+        let contents: Vec<_> = sectors.into_iter().map(|s| (s, self.newest(s).map(Payload::bytes))).collect();
+        proto::collections::stable_hash(&contents)
+    }
+
     /// An effect of a store begins. Panics on what no store may do: two writes in flight on one sector, or an
     /// I/O beyond the end.
     pub fn submit(&mut self, io: IoId, op: IoOp) {
