@@ -4,7 +4,7 @@ use super::error::{CliError, exit};
 use super::output::Output;
 use serde_json::json;
 
-const PAGES: &str = include_str!("../../../../docs/errors.md");
+const PAGES: &str = include_str!("../../../../docs/reference/errors.md");
 
 /// The text under `## E1203 ...`, or `## NODE_DOWN ...`.
 fn page(code: &str) -> Option<(String, String)> {
