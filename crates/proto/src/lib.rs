@@ -7,7 +7,6 @@
 pub mod collections;
 pub mod configuration;
 pub mod control;
-pub mod date;
 pub mod deframer;
 pub mod found;
 pub mod frame;
@@ -22,6 +21,7 @@ pub mod record;
 pub mod refusal;
 pub mod space;
 pub mod sum;
+pub mod text;
 pub mod time;
 pub mod units;
 pub mod views;
@@ -37,3 +37,13 @@ pub use refusal::Refusal;
 pub use time::{Span, Time};
 pub use units::{BlockRange, Geometry};
 pub use views::{BranchViews, KeepList, Level, ListIndex, Sealing};
+
+// TEMPORARY
+#[doc(hidden)]
+pub mod date {
+    pub use crate::text::format_date as show_date;
+    #[must_use]
+    pub fn parse_date(text: &str) -> Option<u64> {
+        crate::text::parse_date(text).ok()
+    }
+}
