@@ -210,7 +210,7 @@ where
 }
 
 /// A daemon that is stopped, or whose machine is gone, ends its calls: not all of them have a deadline.
-pub(crate) fn watched(endpoint: Endpoint) -> Endpoint {
+pub fn watched(endpoint: Endpoint) -> Endpoint {
     endpoint.http2_keep_alive_interval(Duration::from_secs(10)).keep_alive_timeout(Duration::from_secs(20))
 }
 
@@ -227,7 +227,7 @@ fn client(channel: Channel) -> Client {
 }
 
 /// `HOST:PORT`.
-pub(crate) fn is_endpoint(text: &str) -> bool {
+pub fn is_endpoint(text: &str) -> bool {
     text.rsplit_once(':').is_some_and(|(host, port)| {
         !host.is_empty() && !host.contains(['/', ' ']) && port.parse::<u16>().is_ok_and(|p| p != 0)
     })

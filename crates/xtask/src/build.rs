@@ -74,12 +74,12 @@ pub fn build(profile: Profile, packages: &[&str], features: &[&str]) -> Result<P
 
 /// The daemons and blockctl.
 pub fn daemons(profile: Profile) -> Result<PathBuf> {
-    build(profile, &["blockd", "metad", "client"], &[])
+    build(profile, &["blockd", "metad", "blockctl"], &[])
 }
 
 /// The daemons and blockctl as they are installed, in one folder. Only the data path is worth the longer build.
 pub fn dist() -> Result<PathBuf> {
-    let others = build(Profile::Release, &["metad", "client"], &[])?;
+    let others = build(Profile::Release, &["metad", "blockctl"], &[])?;
     let folder = build(Profile::Dist, &["blockd"], &[])?;
     for name in ["metad", "blockctl"] {
         let (from, to) = (others.join(name), folder.join(name));

@@ -1,6 +1,5 @@
 //! What people and files say to blockctl and metad in words.
 
-use client::cli::size::Size;
 use client::uri::Uri;
 use meta::Setting;
 
@@ -15,7 +14,7 @@ pub fn all(data: &[u8]) {
             }
         }
         1 => {
-            let _ = text.parse::<Size>();
+            let _ = proto::text::parse_size(text);
         }
         2 => {
             let _ = proto::date::parse_date(text);
@@ -37,6 +36,6 @@ pub fn all(data: &[u8]) {
 /// blockctl's arguments, with a space between them. What is refused is refused in words.
 pub fn command_line(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
-    let refused = client::cli::check(["blockctl"].into_iter().chain(text.split(' '))).err();
+    let refused = blockctl::check(["blockctl"].into_iter().chain(text.split(' '))).err();
     assert_ne!(refused.as_deref(), Some(""));
 }

@@ -33,7 +33,7 @@ fn build(release: bool) -> Result<PathBuf> {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo.current_dir(root()).args(["build", "--quiet", "--bins", "--profile", profile]);
     let status = cargo
-        .args(["-p", "blockd", "-p", "metad", "-p", "client", "-p", "forgetful"])
+        .args(["-p", "blockd", "-p", "metad", "-p", "blockctl", "-p", "forgetful"])
         .status()
         .context("cargo")?;
     if !status.success() {

@@ -3,7 +3,7 @@
 use crate::chance::Chance;
 use crate::history::History;
 use crate::seat::{Chair, Sitting};
-use client::load::{Found, Stamp};
+use blockctl::load::{Found, Stamp};
 use client::nbd_client::{Client, Error};
 use nbd::Errno;
 use nbd::client::{Command, Outcome as Said};

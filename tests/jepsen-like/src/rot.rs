@@ -13,7 +13,7 @@ use std::path::Path;
 const BLOCKS: usize = 5_000;
 /// Looked at together: an extent.
 const PIECE: u64 = 64 << 10;
-/// How a block of the guests begins (`client::load::Stamp`).
+/// How a block of the guests begins (`blockctl::load::Stamp`).
 const MARK: &[u8] = b"blkdload";
 
 /// Changes a byte in each of some blocks from `start` on; how many there were.
@@ -57,7 +57,7 @@ fn written(file: &File, start: u64) -> Result<Vec<u64>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use client::load::{Found, Stamp};
+    use blockctl::load::{Found, Stamp};
 
     #[test]
     fn only_blocks_of_guests_rot_and_only_from_there_on() {

@@ -27,7 +27,7 @@ pub fn run() -> Result<String> {
     let mut figures = String::new();
     // Apart: FUSE wants another libc crate, and with it the daemons would be built a second time.
     build::build(Profile::Release, &["forgetful"], &[])?;
-    let bins = build::build(Profile::Release, &["blockd", "metad", "client", "jepsen-like"], &[])?;
+    let bins = build::build(Profile::Release, &["blockd", "metad", "blockctl", "jepsen-like"], &[])?;
     for seed in SEEDS {
         let mut c = Command::new(bins.join("jepsen-like"));
         c.args(["--minutes", MINUTES, "--seed", &seed.to_string(), "--binaries"]).arg(&bins);

@@ -1,7 +1,0 @@
-//! The operator's tool.
-
-use std::process::ExitCode;
-
-fn main() -> ExitCode {
-    client::cli::main()
-}
