@@ -1,4 +1,4 @@
-//! Compiles the .proto files without `protoc`: protox reads them, tonic-prost-build writes the Rust.
+//! Generates Rust code from the `.proto` files. protox parses them, so the build does not need `protoc`.
 
 use std::error::Error;
 

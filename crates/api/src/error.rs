@@ -1,16 +1,16 @@
-//! `ErrorDetail` in and out of a gRPC status.
+//! Conversion between [`ErrorDetail`] and gRPC statuses.
 
 use crate::v1::ErrorDetail;
 use prost::Message;
 use tonic::{Code, Status};
 
-/// A status that carries `detail`; its message is the first line.
+/// Builds a status that carries `detail` and uses its `message` as the status message.
 #[must_use]
 pub fn status(code: Code, detail: &ErrorDetail) -> Status {
     Status::with_details(code, detail.message.clone(), detail.encode_to_vec().into())
 }
 
-/// What a status of ours carries; `None` if it is not one of ours (a broken connection, another server).
+/// Extracts the [`ErrorDetail`] from a status. Returns `None` if there is none, as with transport errors.
 #[must_use]
 pub fn detail(status: &Status) -> Option<ErrorDetail> {
     if status.details().is_empty() {
@@ -19,7 +19,7 @@ pub fn detail(status: &Status) -> Option<ErrorDetail> {
     ErrorDetail::decode(status.details()).ok()
 }
 
-/// "Ask the leader": `leader` is its `host:port`, if known.
+/// Builds the status that redirects a client to the leader. `leader` is the leader's `host:port`, if known.
 #[must_use]
 pub fn not_leader(leader: Option<String>) -> Status {
     status(
@@ -37,7 +37,7 @@ pub fn not_leader(leader: Option<String>) -> Status {
     )
 }
 
-/// Code of `not_leader`.
+/// Error code of [`not_leader`].
 pub const NOT_LEADER: u32 = 1901;
 
 #[cfg(test)]

@@ -1,17 +1,27 @@
-//! The control plane's words: generated from `proto/blockd/*.proto`, and the few helpers that all of its users share.
+//! The gRPC API of the control plane: code generated from `proto/blockd/*.proto`, and the shared error
+//! format.
 //!
-//! Nothing is decided here. `NodeService` carries `proto::control` as opaque bytes, `RaftService` carries openraft's
-//! messages as opaque bytes; what operators ask is typed.
+//! Start with the `.proto` files, which document every call:
+//!
+//! | File | Caller and server | Purpose |
+//! | --- | --- | --- |
+//! | `cluster.proto` | blockctl to metad | Cluster, node, drive, volume and snapshot management |
+//! | `admin.proto` | blockctl to blockd | Status, drives and shutdown of one node |
+//! | `node.proto` | blockd to metad | Registration, and `proto::control` messages as opaque bytes |
+//! | `raft.proto` | metad to metad | openraft's messages as opaque bytes |
+//! | `error.proto` | all | Structured errors, see [`error`] |
 #![forbid(unsafe_code)]
 
 pub mod error;
 
-/// All messages and services.
+/// Generated messages, clients and servers of the `blockd.v1` package.
 #[allow(clippy::all, clippy::pedantic, clippy::restriction, reason = "generated code")]
 pub mod v1 {
     tonic::include_proto!("blockd.v1");
 }
 
-/// Largest message of the control plane, bytes. `Attached` names all chunks of a volume: a million at most (16 TiB in chunks of
-/// 16 MiB), with up to 6 members of some 17 bytes each.
+/// Maximum size of a control-plane message, in bytes.
+///
+/// The largest message is the response to an attach, which lists every chunk of a volume: up to a million
+/// chunks (16 TiB in 16 MiB chunks), each with up to 6 members of about 17 bytes.
 pub const MESSAGE_MAX: usize = 256 << 20;

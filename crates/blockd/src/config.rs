@@ -1,21 +1,21 @@
-//! `blockd.toml`: node-local facts, nothing else (cluster settings live in Raft).
+//! Parsing and validation of `blockd.toml`.
 //!
-//! Owns the keys, their defaults and the rules between them. Never touches a drive or a socket. An unknown key is an
-//! error that names the nearest spelling: a setting that is silently ignored is a trap.
+//! The file holds only settings that are local to the node. Cluster-wide settings are stored in metad.
+//! Validation never touches a drive or a socket. `docs/reference/configuration.md` documents every key.
 
 use proto::{ClusterId, NodeId};
 use serde::Deserialize;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-/// Connections of guests at once, unless the file says otherwise.
+/// Default of `nbd_clients`.
 const CLIENTS_DEFAULT: u32 = 1024;
-/// Unix sockets' paths have at most 107 bytes (`sun_path` less its zero).
+/// Maximum length of a Unix socket path in bytes: the size of `sun_path` without the terminating zero.
 pub const SOCKET_PATH_MAX: usize = 107;
 
 pub use edge::LogFormat;
 
-/// The file as it is written.
+/// The contents of the file before validation. [`Config`] documents the fields.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct File {
@@ -64,7 +64,7 @@ impl Default for File {
     }
 }
 
-/// All keys, for the nearest spelling; a test holds it equal to `File`.
+/// The keys of [`ConfigFile`]. Tests keep this list equal to the struct and to the reference page.
 const KEYS: &[&str] = &[
     "node_id",
     "name",
@@ -86,33 +86,45 @@ const KEYS: &[&str] = &[
     "log_format",
 ];
 
-/// A checked configuration.
+/// The validated configuration of a node. Relative paths have been resolved.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Config {
-    /// Both may be missing: then `state_dir` knows them since the node joined.
+    /// Node id. Normally absent, because metad assigns it and `state_dir` stores it.
     pub node: Option<NodeId>,
+    /// Cluster id. Normally absent, like the node id.
     pub cluster: Option<ClusterId>,
+    /// Node name. If absent, the short host name is used.
     pub name: Option<String>,
-    /// Failure domain above the node; empty: none.
+    /// Failure domain that contains the node, such as a rack. Empty if there is none.
     pub zone: String,
-    /// What `cluster init` printed; needed once, to join.
+    /// Join token printed by `blockctl cluster init`. It is needed only for the first start.
     pub token: String,
+    /// Directory for the node's identity and other small state files.
     pub state_dir: PathBuf,
-    /// Port 0: the kernel chooses; what was chosen stands in `state_dir/data.addr`, and is tried first next time.
+    /// Listen address for other nodes. With port 0 the kernel picks a port, which is stored in
+    /// `state_dir/data.addr` and preferred at the next start.
     pub data_address: SocketAddr,
+    /// Unix socket for NBD clients.
     pub nbd_socket: PathBuf,
+    /// Optional TCP listen address for NBD clients.
     pub nbd_tcp: Option<SocketAddr>,
-    /// Connections of guests at once.
+    /// Maximum number of simultaneous NBD connections.
     pub nbd_clients: usize,
+    /// Unix socket for the admin API, `/metrics` and `/healthz`.
     pub admin_socket: PathBuf,
+    /// Optional TCP listen address for `/metrics` and `/healthz`.
     pub admin_address: Option<SocketAddr>,
-    /// `host:port` of each metad; read again from `metad_file` when it changes.
+    /// Addresses of the metads, as `host:port`.
     pub metad: Vec<String>,
+    /// File with further metad addresses. It is read again on SIGHUP and when a metad cannot be reached.
     pub metad_file: Option<PathBuf>,
+    /// Drives to mount at startup, in addition to those recorded in `state_dir`.
     pub drives: Vec<PathBuf>,
+    /// Allows listening on addresses other than loopback, although traffic is not encrypted.
     pub insecure_network: bool,
-    /// Filter of the log, as `info` or `info,node=debug`.
+    /// Log filter, such as `info` or `info,node=debug`.
     pub log: String,
+    /// Output format of the log.
     pub log_format: LogFormat,
 }
 
@@ -128,31 +140,39 @@ pub enum ConfigError {
     Value { path: PathBuf, key: &'static str, cause: BadValue },
 }
 
-/// Why a value of the right type cannot be used.
+/// The reason why a well-typed configuration value is invalid.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadValue {
+    /// The value is not a cluster id.
     #[error("not a cluster id: 32 hexadecimal digits")]
     Cluster,
+    /// The node id is 0.
     #[error("node ids are 1 and up")]
     NodeZero,
+    /// The connection limit is 0.
     #[error("0 would let no guest in")]
     NoClients,
+    /// A node or zone name is empty, too long or contains a forbidden character.
     #[error("a name has 1 to {} bytes, and no spaces or slashes", proto::limits::NAME_MAX)]
     Name,
     #[error(
         "{0} is not the loopback: there is no encryption yet. Set insecure_network = true if that network is trusted"
     )]
     NotLoopback(SocketAddr),
+    /// The data address is a wildcard address, which other nodes cannot connect to.
     #[error(
         "{0} can be reached by nobody: other nodes are told this address and dial it. Give this node's own"
     )]
     Unspecified(SocketAddr),
+    /// A socket path of this length does not fit into a socket address.
     #[error("{0} bytes, but a socket's path has at most {SOCKET_PATH_MAX}: use a shorter folder")]
     SocketPath(usize),
+    /// Neither `metad` nor `metad_file` is set.
     #[error("no metad: give metad = [\"host:port\", ..] or metad_file = \"PATH\"")]
     NoMetad,
     #[error("\"{0}\" is not host:port")]
     Endpoint(String),
+    /// This drive is listed twice.
     #[error("\"{0}\" stands there twice")]
     Twice(String),
     #[error("not a log filter: {0}")]
@@ -164,14 +184,20 @@ fn nearest_hint(nearest: &Option<&'static str>) -> String {
 }
 
 impl Config {
-    /// Reads and checks the file at `path`. Relative paths in it start at its folder.
+    /// Reads and validates the file at `path`. Relative paths in the file are resolved against its directory.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read, or as [`Config::parse`] does.
     pub fn load(path: &Path) -> Result<Config, ConfigError> {
         let text = std::fs::read_to_string(path)
             .map_err(|source| ConfigError::Read { path: path.into(), source })?;
         Config::parse(&text, path)
     }
 
-    /// The same, of a text; `path` is for messages and for relative paths.
+    /// Parses and validates `text` as if it were the contents of the file at `path`.
+    ///
+    /// # Errors
+    /// Fails on invalid TOML, an unknown key or an invalid value.
     pub fn parse(text: &str, path: &Path) -> Result<Config, ConfigError> {
         let syntax = |e: &toml::de::Error| ConfigError::Syntax { path: path.into(), message: e.to_string() };
         let table: toml::Table = text.parse().map_err(|e| syntax(&e))?;
@@ -265,7 +291,10 @@ impl File {
     }
 }
 
-/// A cluster id as 32 hexadecimal digits, as it is shown and typed.
+/// Parses a cluster id of 32 hexadecimal digits. Hyphens are ignored.
+///
+/// # Errors
+/// Returns [`BadValue::Cluster`] for any other text.
 pub fn parse_cluster(text: &str) -> Result<ClusterId, BadValue> {
     let digits: String = text.chars().filter(|c| *c != '-').collect();
     if digits.len() != 32 {
@@ -274,7 +303,7 @@ pub fn parse_cluster(text: &str) -> Result<ClusterId, BadValue> {
     u128::from_str_radix(&digits, 16).map(ClusterId).map_err(|_| BadValue::Cluster)
 }
 
-/// The other way round.
+/// Formats a cluster id as 32 hexadecimal digits.
 #[must_use]
 pub fn show_cluster(cluster: ClusterId) -> String {
     format!("{:032x}", cluster.0)

@@ -1,24 +1,25 @@
-//! The node as the shard sees it: a machine that decides everything.
+//! The interface between the shard and the state machine that it drives.
 
 use node::{DriveView, Effect, Event, LinkId, Node, SeatView, VerifyState};
 use proto::{RequestId, Time};
 
-/// `node::Node`; a trait so that the edge's own tests can put a plain machine in its place.
+/// The methods of [`Node`] that the shard uses. The trait exists so that tests can substitute a fake node.
 pub trait Core {
+    /// Processes one event at time `now`.
     fn handle(&mut self, now: Time, event: Event);
-    /// Bytes that came on a link.
+    /// Processes bytes received from another node.
     fn received(&mut self, now: Time, link: LinkId, bytes: &[u8]);
-    /// The next effect; drained before the next event.
+    /// Returns the next effect. The caller must drain all effects before it delivers the next event.
     fn poll(&mut self) -> Option<Effect>;
-    /// When `Event::Wake` is due; `Time::FAR`: never.
+    /// Returns when `Event::Wake` is due, or `Time::FAR` if no timer is set.
     fn next_wake(&self) -> Time;
-    /// A buffer of `Effect::Send`, sent.
+    /// Takes back the buffer of an `Effect::Send` for reuse.
     fn recycle(&mut self, buffer: Vec<u8>);
-    /// How far a `volume verify` is that this node's session does.
+    /// Returns the progress of a volume verification that runs on this node.
     fn verification(&self, request: RequestId) -> Option<VerifyState>;
-    /// Every drive that was handed in, by its handle.
+    /// Returns the state of every drive that was added.
     fn drives(&self) -> Vec<DriveView>;
-    /// Seats whose session metad has not granted yet.
+    /// Returns the attachments for which metad has not granted a session yet.
     fn attaching(&self) -> Vec<SeatView>;
 }
 

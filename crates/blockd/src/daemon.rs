@@ -1,4 +1,8 @@
-//! The daemon from its start to its end: what is opened in which order, and what is told to whom.
+//! Startup and shutdown of the daemon.
+//!
+//! [`run`] locks the state directory, binds the data port, joins the cluster if necessary, binds the
+//! remaining sockets, starts the mount threads and the control thread, and then runs the shard on the calling
+//! thread.
 
 use crate::config::{Config, show_cluster};
 use crate::control::ToShard;
@@ -26,17 +30,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
-/// A joining node says so often that it still waits.
+/// Interval between warnings while the node waits to join the cluster.
 const SAY_AGAIN: Duration = Duration::from_secs(10);
 
-/// The port for peers: metad is told of it, so it is bound before anything else.
+/// The listener for other nodes. It is bound first because the registration includes its address.
 struct DataDoor {
     listener: TcpListener,
     address: SocketAddr,
 }
 
-/// The other listening sockets, bound once this node is in a cluster: whoever connects earlier is refused at once
-/// instead of waiting for nobody knows what.
+/// The remaining listeners. They are bound only after the node has joined, so that an early client gets a
+/// connection error instead of hanging.
 struct Doors {
     nbd: UnixListener,
     nbd_port: Option<TcpListener>,
@@ -44,7 +48,11 @@ struct Doors {
     admin_port: Option<TcpListener>,
 }
 
-/// Runs the node until it is told to stop. `make` makes the node's core.
+/// Runs the node until it is asked to stop. `new_machine` creates the state machine once the node's identity
+/// is known.
+///
+/// # Errors
+/// Fails if a resource cannot be set up, if metad refuses to let the node join, or if io_uring fails.
 pub fn run<C: Core>(
     config: &Config,
     config_path: PathBuf,
@@ -80,7 +88,7 @@ pub fn run<C: Core>(
         boot: boot_id().context("boot id")?,
         seed: sys::random().context("getrandom")?,
     });
-    // The control thread ends with the process.
+    // Sending cannot fail in practice, because the control thread runs until the process exits.
     let mut shard = Shard::new(core, ring, (mailbox, wake), move |ask| drop(asks.send(ask)));
     let name =
         if member.request.name.is_empty() { identity.node.to_string() } else { member.request.name.clone() };
@@ -109,7 +117,8 @@ pub fn run<C: Core>(
     start_control(runtime, setup, mail)?;
     let _ = notify::notify("READY=1");
     let end = shard.run().context("the shard's ring")?;
-    // The control thread is not waited for.
+    // The control thread may not have recorded the latest drive failures, and the process does not wait for
+    // it.
     for drive in shard.failed_drives() {
         state.set_failed(&drive.to_string())?;
     }
@@ -134,7 +143,8 @@ fn start_control(
     Ok(())
 }
 
-/// Binds a TCP port, the same as the last time if the kernel chose it, and writes down which it is.
+/// Binds a TCP port and records the address in `file`. With port 0, the previously recorded port is
+/// preferred.
 fn open_port(state: &StateDir, file: &str, address: SocketAddr) -> anyhow::Result<(TcpListener, SocketAddr)> {
     let before = state.read(file)?.and_then(|t| t.trim().parse().ok());
     let (listener, actual) = door::tcp(address, before)?;
@@ -160,7 +170,8 @@ fn open_doors(config: &Config, state: &StateDir) -> anyhow::Result<Doors> {
     })
 }
 
-/// What metad is told at the start; without node and cluster, where they are not known yet.
+/// Builds the registration request, without node and cluster id. On the first start, this creates the random
+/// key that identifies the state directory.
 fn registration(config: &Config, state: &StateDir, data: &DataDoor) -> anyhow::Result<RegisterRequest> {
     let key = match state.read("join")? {
         Some(text) => u128::from_str_radix(text.trim(), 16).context("state_dir/join is damaged")?,
@@ -190,7 +201,8 @@ fn host_name() -> Option<String> {
     (!short.is_empty()).then_some(short)
 }
 
-/// Who this node is; a new one joins, and waits for metad until it may.
+/// Determines the node and cluster id and adds them to `request`. A new node joins the cluster first, which
+/// blocks until metad responds.
 fn identify(
     config: &Config,
     state: &StateDir,
@@ -216,7 +228,8 @@ fn identify(
     Ok((identity, request))
 }
 
-/// Asks until a metad answers; says now and then whom it asked, and what came of it.
+/// Registers a new node, retrying until a metad responds. Periodically logs the addresses tried and their
+/// errors.
 fn join(
     runtime: &tokio::runtime::Runtime,
     metad: &Metad,
@@ -244,7 +257,7 @@ fn join(
     }
 }
 
-/// Each drive by a thread of its own: one that is locked or slow holds up no other.
+/// Mounts each drive on its own thread, so that a locked or slow drive does not delay the others.
 fn open_drives(config: &Config, state: &StateDir, member: &Arc<Member>) -> anyhow::Result<()> {
     let mut paths = config.drives.clone();
     paths.extend(state.drives()?.into_iter().filter(|d| !config.drives.contains(d)));

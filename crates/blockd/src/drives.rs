@@ -1,7 +1,8 @@
-//! The drives that the shard works on: descriptor, claim and counts of each, from its opening until it has failed.
+//! The shard's table of drives: descriptors, claims and I/O counters.
 //!
-//! How a drive is stands in the node; here is only what the node does not know. A failed drive's descriptor is closed
-//! and its claim given up, so that it can be added again without a restart; its line stays until then.
+//! The state machine tracks the state of each drive and refers to it by a handle that this table assigns.
+//! When a drive fails, its descriptor and claim are released so that it can be added again without a restart.
+//! Its entry remains until then, for status reports.
 
 use crate::control::{DriveOpened, DriveStatus, ToControl};
 use crate::device::Drive;
@@ -15,39 +16,47 @@ use std::path::PathBuf;
 use store::event::Failure;
 use store::{IoId, IoOp, IoResult};
 
-/// For the metrics.
+/// I/O counters of one drive since it was mounted.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct DriveCounts {
+    /// Read operations submitted.
     pub reads: u64,
+    /// Write operations submitted.
     pub writes: u64,
+    /// Flushes submitted.
     pub flushes: u64,
+    /// Total size of the reads.
     pub bytes_read: u64,
+    /// Total size of the writes.
     pub bytes_written: u64,
 }
 
 struct Entry {
-    /// Until it has failed.
+    /// The descriptor and the claim, or `None` after the drive has failed.
     device: Option<(Fd, Option<Claim>)>,
     path: PathBuf,
+    /// Drive id from the superblock.
     id: DriveId,
-    /// 0 until it is open.
+    /// Drive id as reported to operators, which is 0 until the mount has succeeded.
     drive: u64,
     size: u64,
-    /// Who wants to know what became of the opening.
+    /// Receives the result of the mount.
     asked: Option<DriveOpened>,
     counts: DriveCounts,
 }
 
+/// The drives of a shard, by handle.
 #[derive(Default)]
 pub struct Drives {
     all: BTreeMap<u32, Entry>,
     next: u32,
-    /// Those that have failed and were not opened since.
+    /// Drives that have failed and have not been mounted since.
     failed: BTreeSet<DriveId>,
 }
 
 impl Drives {
-    /// Takes an opened device in; returns its handle. The line of the same path that has failed goes.
+    /// Adds an open device and returns its handle. It replaces the entry of a failed drive with the same
+    /// path.
     pub fn add(&mut self, ring: &mut Ring<Tag>, drive: Drive, asked: DriveOpened) -> u32 {
         self.all.retain(|_, e| e.device.is_some() || e.path != drive.path);
         let handle = self.next;
@@ -65,7 +74,7 @@ impl Drives {
         handle
     }
 
-    /// Begins an operation. On a drive that is closed it fails at once: the event for the node.
+    /// Submits an operation. If the drive is closed, returns the failure event for the state machine instead.
     pub fn io(&mut self, ring: &mut Ring<Tag>, handle: u32, io: IoId, op: IoOp) -> Option<Event> {
         let tag = Tag::Drive { handle, io };
         let Some((entry, fd)) = self.all.get_mut(&handle).and_then(|e| {
@@ -94,7 +103,7 @@ impl Drives {
         None
     }
 
-    /// `Effect::DriveOpened`. Returns what is to be remembered.
+    /// Handles a successful mount. Returns the message that updates the state directory.
     pub fn opened(&mut self, handle: u32, drive: DriveId) -> Option<ToControl> {
         let e = self.all.get_mut(&handle)?;
         e.drive = drive.0;
@@ -106,8 +115,11 @@ impl Drives {
         Some(ToControl::Opened { drive, path: e.path.clone() })
     }
 
-    /// `Effect::DriveFailed`: nothing more is done on it. Returns what is to be remembered: what was not flushed may be gone
-    /// with the device's cache, whether this process has opened it or one before.
+    /// Handles a drive failure by closing the drive. Returns the message that updates the state directory, if
+    /// any.
+    ///
+    /// An I/O error is recorded even during the mount, because the device may have lost unflushed writes of
+    /// an earlier process along with its cache.
     pub fn failed(&mut self, ring: &mut Ring<Tag>, handle: u32, failure: Failure) -> Option<ToControl> {
         let e = self.all.get_mut(&handle)?;
         let (path, drive) = (e.path.clone(), e.id);
@@ -137,12 +149,13 @@ impl Drives {
         Some(ToControl::Failed { drive })
     }
 
-    /// At the process's end: whoever was told of them may not have written it down yet.
+    /// Returns the failed drives, so that shutdown can record those that the control thread has not recorded
+    /// yet.
     pub fn all_failed(&self) -> impl Iterator<Item = DriveId> + '_ {
         self.failed.iter().copied()
     }
 
-    /// `views`: the node's.
+    /// Combines the table with the state machine's `views` of the drives.
     #[must_use]
     pub fn status(&self, views: Vec<DriveView>) -> Vec<DriveStatus> {
         let mut views: BTreeMap<u32, DriveView> = views.into_iter().map(|v| (v.handle, v)).collect();

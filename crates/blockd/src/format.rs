@@ -1,4 +1,7 @@
-//! Makes a drive ours: carries the store's plan out. Never over something that is there already, unless told to.
+//! Formatting drives and reading their superblocks.
+//!
+//! The `store` crate plans the layout and the writes, and this module executes the plan with blocking I/O. A
+//! drive that holds recognizable data is never formatted unless the operator forces it.
 
 use crate::device::{self, Access, DeviceError, Drive, signature};
 use crate::sys;
@@ -14,29 +17,37 @@ use store::event::Failure;
 use store::format::{FormatParams, FormatStep};
 use store::layout::{Layout, LayoutError, SUPERBLOCK_PAGES};
 
-/// Bytes of both superblocks, which stand at the start of a drive.
+/// Combined size in bytes of the two superblock copies at the start of a drive.
 const SUPERBLOCKS: u64 = 2 * SUPERBLOCK_PAGES * BLOCK as u64;
-/// Pages zeroed by one write.
+/// Number of pages zeroed per write.
 const ZERO_AT_ONCE: usize = 256;
 
+/// The reason why a drive could not be formatted.
 #[derive(Debug, thiserror::Error)]
 pub enum FormatError {
+    /// The device could not be opened or locked.
     #[error(transparent)]
     Device(#[from] DeviceError),
+    /// A system call failed.
     #[error("{path}: {source}")]
     Io { path: PathBuf, source: io::Error },
+    /// The path does not exist, and no size was given for creating a file.
     #[error("{path}: is not there. {}", .tool.new_file())]
     NoSize { path: PathBuf, tool: Tool },
+    /// The drive holds the data that `contents` describes, and formatting was not forced.
     #[error("{path}: holds {what}. Nothing was changed. To destroy it: {}", .tool.force())]
     Occupied { path: PathBuf, what: String, tool: Tool },
+    /// No layout fits a drive of this size.
     #[error("{path}: {source}, this one has {size}")]
     Layout { path: PathBuf, size: u64, source: LayoutError },
 }
 
-/// By what the operator asks for it: remedies name its own options.
+/// The program that the operator used, so that error messages can suggest its options.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Tool {
+    /// `blockctl drive add`.
     Blockctl,
+    /// `blockd-format`.
     BlockdFormat,
 }
 
@@ -57,30 +68,40 @@ impl Tool {
     }
 }
 
-/// What to format with.
+/// Parameters of [`format()`].
 #[derive(Clone, Debug)]
 pub struct Wish {
+    /// The program that requested the format.
     pub tool: Tool,
+    /// The cluster that will own the drive.
     pub cluster: ClusterId,
+    /// The node that will own the drive.
     pub node: NodeId,
-    /// Bytes; for a file that is not there yet.
+    /// Size in bytes of the file to create if the path does not exist.
     pub size: Option<u64>,
-    /// A file takes all its space now, and its journal is written once: no allocation later.
+    /// Whether a new file gets all its space allocated now instead of being sparse.
     pub preallocate: bool,
-    /// Over whatever is there.
+    /// Whether to overwrite existing data.
     pub force: bool,
 }
 
+/// Description of a newly formatted drive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Formatted {
+    /// The new, random drive id.
     pub drive: DriveId,
-    /// Bytes.
+    /// Size of the drive in bytes.
     pub size: u64,
+    /// Size of the journal in bytes.
     pub journal: u64,
+    /// Number of extents in the data zone.
     pub extents: u32,
 }
 
-/// Formats the drive at `path`.
+/// Formats the drive at `path`, creating a file if the path does not exist.
+///
+/// # Errors
+/// Fails if the drive is in use, is too small, holds data without `force`, or cannot be written.
 pub fn format(path: &Path, wish: &Wish) -> Result<Formatted, FormatError> {
     let failed = |source| FormatError::Io { path: path.into(), source };
     if !path.try_exists().map_err(failed)? {
@@ -112,7 +133,7 @@ fn layout(path: &Path, size: u64) -> Result<Layout, FormatError> {
     Layout::plan(size, None).map_err(|source| FormatError::Layout { path: path.into(), size, source })
 }
 
-/// What is there already.
+/// Describes the existing data on a drive, or returns `None` if it looks empty.
 fn occupant(file: &File, size: u64) -> io::Result<Option<String>> {
     if size >= SUPERBLOCKS
         && let Ok(found) = read_superblock(file)?
@@ -126,7 +147,8 @@ fn occupant(file: &File, size: u64) -> io::Result<Option<String>> {
     Ok(signature::find(file, size)?.map(String::from))
 }
 
-/// The drive's superblock, the newer of the two.
+/// Reads the newer of the two superblock copies. The outer error is an I/O error, and the inner one means
+/// that no copy is usable.
 pub fn read_superblock(file: &File) -> io::Result<Result<Superblock, Failure>> {
     let pages = usize::try_from(SUPERBLOCK_PAGES).expect("a few");
     let mut copies = [PageBuf::zeroed(pages), PageBuf::zeroed(pages)];
@@ -136,9 +158,10 @@ pub fn read_superblock(file: &File) -> io::Result<Result<Superblock, Failure>> {
     Ok(superblock::newest([copies[0].bytes(), copies[1].bytes()]).map(|(_, s)| s))
 }
 
-/// Why a drive's superblock was not found.
+/// The reason why a drive's superblock could not be read.
 #[derive(Debug, thiserror::Error)]
 pub enum SuperblockError {
+    /// Reading failed.
     #[error("{path}: {source}")]
     Io { path: PathBuf, source: io::Error },
     #[error(
@@ -146,12 +169,14 @@ pub enum SuperblockError {
          drive. Nothing was changed. If it was one, restore it from where it lies whole; what it held is on the other \
          replicas, too: then format it anew (blockctl drive add; as a file: blockd-format --size)"
     )]
+    /// The drive is too small to hold the superblocks.
     Cut { path: PathBuf, size: u64 },
+    /// Neither copy is a valid superblock of a supported format.
     #[error("{path}: {source}. {}", remedy(.source))]
     Bad { path: PathBuf, source: Failure },
 }
 
-/// What an operator does about a drive that cannot be opened, or has failed.
+/// Returns advice for the operator about a drive that cannot be mounted or has failed.
 #[must_use]
 pub fn remedy(failure: &Failure) -> &'static str {
     match failure {
@@ -183,7 +208,10 @@ pub fn remedy(failure: &Failure) -> &'static str {
     }
 }
 
-/// The same of a drive that is open already.
+/// Reads the newer superblock copy of an open drive.
+///
+/// # Errors
+/// Fails if the drive is too small, cannot be read, or has no valid superblock.
 pub fn superblock_of(drive: &Drive) -> Result<Superblock, SuperblockError> {
     let path = || drive.path.clone();
     if drive.size < SUPERBLOCKS {
@@ -194,8 +222,8 @@ pub fn superblock_of(drive: &Drive) -> Result<Superblock, SuperblockError> {
     found.map_err(|source| SuperblockError::Bad { path: path(), source })
 }
 
-/// Zeroes are written, in a file too: a journal write must never have to find room in a file system first, which is
-/// slow and can fail.
+/// Executes one step of the plan. Zeroes are really written, even to a file, so that a journal write never
+/// waits for the file system to allocate space. That would be slow and could fail.
 fn carry_out(file: &File, step: FormatStep) -> io::Result<()> {
     match step {
         FormatStep::Zero { offset, length } => write_zeroes(file, offset, length),
@@ -321,7 +349,7 @@ mod tests {
             let e = crate::inspect::inspect(&drive).unwrap_err().to_string();
             assert!(e.contains(&has), "{e}");
         }
-        // Longer than that, and yet shorter than it was: the superblock knows.
+        // A drive that is large enough for the superblocks is judged by their contents.
         std::fs::write(&path, vec![0; 1 << 20]).unwrap();
         let drive = device::open(&path, Access::ReadOnly, Duration::ZERO).unwrap();
         let e = superblock_of(&drive).unwrap_err().to_string();

@@ -1,5 +1,8 @@
-//! What a drive says of itself, read without opening it as a store: superblock, records, a summary of the table, the
-//! journal's chain. Read-only.
+//! Read-only dump of a drive's metadata: the superblock, the records, a summary of the extent table, and the
+//! journal.
+//!
+//! The structures are decoded directly, without mounting the store, so this also works on drives that blockd
+//! rejects. `docs/internals/disk-format.md` describes them.
 
 use crate::device::Drive;
 use crate::format::{SuperblockError, superblock_of};
@@ -19,18 +22,24 @@ use store::disk::page::{
 use store::disk::superblock::Superblock;
 use store::layout::Layout;
 
+/// The reason why a drive could not be inspected.
 #[derive(Debug, thiserror::Error)]
 pub enum InspectError {
+    /// Reading failed.
     #[error(transparent)]
     Io(#[from] io::Error),
+    /// The drive has no usable superblock.
     #[error(transparent)]
     Drive(#[from] SuperblockError),
 }
 
-/// Table pages read at once.
+/// Number of table or record pages read per I/O. Each page has two slots on disk.
 const AT_ONCE: u64 = 128;
 
-/// Everything, as JSON.
+/// Returns the drive's metadata as JSON. Damaged record and table pages are listed in the result.
+///
+/// # Errors
+/// Fails if the drive cannot be read or has no valid superblock.
 pub fn inspect(drive: &Drive) -> Result<Value, InspectError> {
     let file = File::from(drive.fd.try_clone()?);
     let s = superblock_of(drive)?;
@@ -84,7 +93,8 @@ fn read(file: &File, offset: u64, pages: usize) -> io::Result<PageBuf> {
     Ok(buf)
 }
 
-/// Calls `each` with every page of a zone: its index, and its newest slot's body, or none if both are damaged.
+/// Calls `each` for every page of a zone with the page's index and the body of its newest slot. The body is
+/// `None` if both slots are damaged. `at` maps a page index to its byte offset.
 fn pages(
     file: &File,
     drive: DriveId,
@@ -104,6 +114,7 @@ fn pages(
     Ok(())
 }
 
+/// Returns all records, and the indexes of the damaged record pages.
 fn records(file: &File, s: &Superblock) -> io::Result<(Vec<Value>, Vec<u64>)> {
     let l: &Layout = &s.layout;
     let (mut found, mut bad) = (Vec::new(), Vec::new());
@@ -212,7 +223,8 @@ fn table(file: &File, s: &Superblock) -> io::Result<Value> {
     }))
 }
 
-/// Follows the chain from the tail as recovery would, without its decisions.
+/// Follows the chain of batches from the journal's tail and reports where it ends. Unlike recovery, it does
+/// not check the payloads.
 fn journal(file: &File, s: &Superblock) -> io::Result<Value> {
     let l = &s.layout;
     let (mut position, mut seq, mut prev) = (s.tail, s.tail_seq, s.tail_prev);

@@ -1,7 +1,21 @@
-//! The node's edge: turns the effects of `node::Node` into system calls, and their completions into events.
+//! The storage node daemon, and the offline tools that work on its drives.
 //!
-//! Nothing is decided here. `unsafe` lives in this crate alone, in `ring` and in small calls of libc, each with its
-//! argument.
+//! All replication and storage decisions are made by `node::Node`, a state machine without I/O. This crate is
+//! its I/O layer: it turns the state machine's effects into system calls, and their completions into events.
+//! See `docs/internals/architecture.md`.
+//!
+//! # Threads
+//!
+//! - The **shard** thread runs the data path. It owns the state machine and one io_uring ([`ring`]), through
+//!   which it drives the NBD clients ([`export`]), the connections to other nodes ([`net`]) and the drives.
+//! - The **control** thread ([`control`]) runs a tokio runtime for everything that may be slow: requests to
+//!   metad, the admin API, metrics, name resolution and signals.
+//! - Short-lived threads open and lock drives ([`device`]) and then hand them to the shard.
+//!
+//! # Where to start reading
+//!
+//! [`startup::run`] assembles the daemon, and [`shard::Shard::run`] is its event loop. [`tools`] implements
+//! `blockd-format`, `blockd-inspect` and `blockd-salvage`. Unsafe code is confined to [`ring`] and [`sys`].
 
 pub mod config;
 pub mod control;
@@ -23,10 +37,10 @@ pub mod sys;
 
 pub use edge::{finish, logging, notify};
 
-/// Of this build.
+/// Version of this build.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// What `--version` says: the build, and what it can read and speak.
+/// Returns the text of `--version`: the build version and the supported disk format and protocol versions.
 #[must_use]
 pub fn long_version() -> &'static str {
     static TEXT: std::sync::OnceLock<String> = std::sync::OnceLock::new();

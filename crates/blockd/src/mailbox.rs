@@ -1,5 +1,7 @@
-//! Messages to the shard from other threads: a queue under a lock that the hot path does not touch, and an eventfd that
-//! wakes the ring.
+//! A queue for messages from other threads to the shard.
+//!
+//! A sender signals an eventfd when it makes the queue non-empty, which wakes the shard's io_uring. The shard
+//! takes the queue's lock only after such a wakeup, so guest I/O never touches it.
 
 use crate::sys;
 use std::fs::File;
@@ -12,7 +14,7 @@ struct Shared<T> {
     wake: File,
 }
 
-/// The sending end; any number, in any thread.
+/// The sending side of a [`Mailbox`]. It can be cloned and used from any thread.
 pub struct Sender<T>(Arc<Shared<T>>);
 
 impl<T> Clone for Sender<T> {
@@ -22,6 +24,7 @@ impl<T> Clone for Sender<T> {
 }
 
 impl<T> Sender<T> {
+    /// Queues a message and wakes the receiver.
     pub fn send(&self, message: T) {
         let was_empty = {
             let mut q = self.0.queue.lock().unwrap_or_else(PoisonError::into_inner);
@@ -29,31 +32,35 @@ impl<T> Sender<T> {
             q.len() == 1
         };
         if was_empty {
-            // It can only fail by overflow, and then the reader is awake.
+            // The write fails only if the counter overflows, and then a wakeup is already pending.
             let _ = (&self.0.wake).write(&1_u64.to_ne_bytes());
         }
     }
 }
 
-/// The receiving end, in the shard's thread.
+/// The receiving side, which the shard owns.
 pub struct Mailbox<T> {
     shared: Arc<Shared<T>>,
 }
 
 impl<T> Mailbox<T> {
-    /// A mailbox, and the eventfd that is to be watched for it.
+    /// Creates a mailbox and returns it with the eventfd that signals new messages.
+    ///
+    /// # Errors
+    /// Fails if the eventfd cannot be created.
     pub fn new() -> io::Result<(Mailbox<T>, OwnedFd)> {
         let wake = sys::eventfd()?;
         let watched = wake.try_clone()?;
         Ok((Mailbox { shared: Arc::new(Shared { queue: Mutex::default(), wake: wake.into() }) }, watched))
     }
 
+    /// Returns a new sender.
     #[must_use]
     pub fn sender(&self) -> Sender<T> {
         Sender(self.shared.clone())
     }
 
-    /// Everything sent so far. To be called after each event of the eventfd.
+    /// Removes and returns all queued messages. Call it after every wakeup of the eventfd.
     #[must_use]
     pub fn take(&self) -> Vec<T> {
         std::mem::take(&mut self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner))

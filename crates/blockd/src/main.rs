@@ -1,4 +1,4 @@
-//! The daemon of a node.
+//! Entry point of `blockd`, the storage node daemon. The library crate describes its design.
 
 use anyhow::Context;
 use blockd::config::{Config, LogFormat};
@@ -16,13 +16,13 @@ use std::process::ExitCode;
     about = "Replicated block storage: the daemon of a node"
 )]
 struct Arguments {
-    /// Where the configuration stands.
+    /// Path of the configuration file.
     #[arg(long, default_value = "/etc/blockd/blockd.toml")]
     config: PathBuf,
-    /// Read the configuration, say whether it is good, and end.
+    /// Validate the configuration file and exit.
     #[arg(long)]
     check_config: bool,
-    /// Overrides the configuration's.
+    /// Log format [default: log_format from the configuration file, or logfmt]
     #[arg(long)]
     log_format: Option<LogFormat>,
 }
@@ -38,7 +38,6 @@ fn run() -> anyhow::Result<ExitCode> {
         println!("{}: good", arguments.config.display());
         return Ok(ExitCode::SUCCESS);
     }
-    // No thread of a node outlives another one's bug: the process ends, and its peers take over.
     let say = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
         say(info);

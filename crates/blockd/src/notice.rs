@@ -1,8 +1,8 @@
-//! The node's notices as lines of the log.
+//! Writes the state machine's notices to the log.
 
 use node::event::Notice;
 
-/// One line each; how bad it is decides the level.
+/// Logs one notice at a level that matches its severity.
 pub fn log(notice: &Notice) {
     match notice {
         Notice::Store { drive, notice } => {

@@ -1,9 +1,14 @@
-//! What is left of a volume, read from drives off line: with no metad, and no blockd.
+//! Offline recovery of a volume from its drives, without metad or a running blockd.
 //!
-//! Each drive is opened as blockd opens it, its journal included, but nothing is written to it, and what is damaged is passed
-//! over. Then the replicas of a chunk are laid over each other. What a block is say the in-sync ones, by the newest configuration that
-//! any of the drives knows, and of these the soundest; its bytes may come from any replica that has them with that checksum.
-//! Only if every in-sync member has been heard is it certain that nothing newer exists.
+//! Each drive is mounted with the regular store, including journal replay, but all writes are discarded and
+//! damaged structures are skipped. The replicas of each chunk are then merged block by block:
+//!
+//! 1. The newest chunk configuration on any drive determines which replicas are in-sync.
+//! 2. The most trustworthy of those replicas determine each block's expected checksum.
+//! 3. The data may come from any replica whose copy matches that checksum.
+//!
+//! The result is known to be current only if every in-sync replica was read. Otherwise the [`Report`] marks
+//! the range as stale. See `docs/guides/salvage.md`.
 
 use crate::device::{Access, Drive, LOOK_WAIT, open};
 use crate::state_dir::boot_id;
@@ -23,105 +28,123 @@ use store::inspect::superblock;
 use store::view::{BlockView, BytesAt};
 use store::{Effect, OpenParams, Store};
 
-/// Drives that can be read together: a bit for each.
+/// Maximum number of drives in one run. Sets of drives are stored as 128-bit masks.
 pub const DRIVES_MAX: usize = 128;
 const BLOCKS: usize = BLOCKS_PER_EXTENT as usize;
 
+/// The reason why a salvage could not run.
 #[derive(Debug, thiserror::Error)]
 pub enum SalvageError {
+    /// No drive is readable. Holds one error per drive.
     #[error("none of the drives can be read:{}", .0.iter().map(|b| format!("\n  {b}")).collect::<String>())]
     NoDrive(Vec<String>),
+    /// The drives belong to at least these two clusters.
     #[error("the drives are of different clusters: {0} and {1}")]
     Clusters(String, String),
+    /// More than [`DRIVES_MAX`] drives were given.
     #[error("{0} drives: at most {DRIVES_MAX} can be read together")]
     TooMany(usize),
+    /// No volume or branch has this name.
     #[error("no volume \"{0}\" on these drives. Without a name all that are there are listed")]
     Unknown(String),
+    /// Several volumes have had this name.
     #[error("several volumes were called \"{name}\": {ids}. Name one by its id")]
     Several { name: String, ids: String },
     #[error(
         "{name} is no volume any more: what it was last is partly erased. Name one of the generations that are kept: {kept}"
     )]
+    /// The branch is no longer a volume, so only its retained generations are complete.
     Past { name: String, kept: String },
+    /// The requested generation is not retained.
     #[error("volume \"{name}\" keeps no generation {generation}; it has {kept}")]
     Generation { name: String, generation: u32, kept: String },
+    /// The image could not be written, or the boot id could not be read.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
-/// A drive, and the store that was opened over it.
+/// A drive and the store that was mounted on it.
 struct Piece {
     drive: Drive,
     file: File,
     store: Store,
-    /// Why blockd would not open it: something that was flushed is missing, and nobody knows what.
+    /// Why a regular mount fails, if it does. An unknown amount of flushed data is then missing.
     damage: Option<String>,
     found: Vec<FoundBranch>,
 }
 
-/// How far a replica's word counts. The rest of the order: what is more than nothing is in-sync, and knows the newest session.
+/// How far a replica can be trusted, in increasing order. Every level above `Low` is an in-sync replica that
+/// knows the newest epoch and configuration.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Trust {
-    /// Stale, or behind the others, or its drive is damaged.
+    /// The replica is stale, lags behind the others, or is on a damaged drive.
     Little,
-    /// It has lost a write in a power failure, and knows it.
+    /// The replica is known to have lost a write in a power failure.
     Lost,
-    /// Its drive has been through a power failure.
+    /// The drive has had a power failure, so the replica may have lost unflushed writes.
     Doubt,
     Full,
 }
 
-/// A replica of a chunk.
+/// One replica of a chunk. `source` is the index of its drive.
 #[derive(Clone, Copy)]
 struct Held {
     piece: usize,
     trust: Trust,
 }
 
-/// Replicas of a chunk on these drives.
+/// The replicas of one chunk that were found.
 #[derive(Default)]
 struct Copies {
     held: Vec<Held>,
-    /// Every in-sync member is among them: nobody can know more.
+    /// Whether they include every in-sync member, so that no newer data can exist elsewhere.
     all: bool,
 }
 
-/// What the drives together say of a branch: a volume, or what clones read from.
+/// A branch as the drives describe it: a volume, or an earlier state on which clones depend.
 pub struct Branch {
+    /// Branch id.
     pub id: BranchId,
+    /// Name of the volume, as stored on the drives.
     pub name: String,
+    /// Chunk size, and the largest volume size that any drive has recorded.
     pub geometry: Geometry,
+    /// For a clone, the branch and generation from which it inherits unwritten blocks.
     pub parent: Option<(BranchId, Generation)>,
-    /// A volume points at it.
+    /// Whether the branch is the current state of a volume.
     pub named: bool,
-    /// What its snapshots, and its clones, read.
+    /// The generations retained for snapshots and clones.
     pub kept: Generations,
-    /// Drives that hold in-sync replicas, and were not read.
+    /// Drives that hold in-sync replicas but were not read.
     pub missing: BTreeSet<(NodeId, DriveId)>,
+    /// Index of the newest retention list on any drive.
     list: ListIndex,
     chunks: BTreeMap<ChunkIndex, Copies>,
 }
 impl Branch {
-    /// Chunks of which some drive has a replica.
+    /// Returns the number of chunks for which at least one replica was found.
     #[must_use]
     pub fn chunks_found(&self) -> usize {
         self.chunks.keys().filter(|c| c.0 < self.geometry.chunks()).count()
     }
 }
 
-/// What was written out.
+/// The result of writing an image. Ranges are pairs of byte offset and length.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Report {
-    /// Bytes that hold data; the rest is holes.
+    /// Bytes of recovered data. The rest of the image reads as zeroes.
     pub data: u64,
-    /// Offset and length of what is zeroes now because no drive has it whole.
+    /// Ranges for which no drive has an intact copy. They read as zeroes.
     pub lost: Vec<(u64, u64)>,
-    /// ... of what may be older than what was acknowledged last: not every in-sync replica was read, or none that is sound.
+    /// Ranges that may lack acknowledged writes, because an in-sync replica was not read or none is
+    /// trustworthy.
     pub stale: Vec<(u64, u64)>,
-    /// ... of what the parent had, of which no drive has a replica. Nothing is missing there if the clone was flattened.
+    /// Ranges that would come from a parent of which no replica was found. Nothing is missing there if the
+    /// clone was flattened.
     pub parentless: Vec<(u64, u64)>,
 }
 
+/// Appends a range, merging it with the last one if they are adjacent.
 fn add(ranges: &mut Vec<(u64, u64)>, offset: u64, length: u64) {
     match ranges.last_mut() {
         Some((start, len)) if *start + *len == offset => *len += length,
@@ -129,15 +152,15 @@ fn add(ranges: &mut Vec<(u64, u64)>, offset: u64, length: u64) {
     }
 }
 
-/// Drives off line.
+/// A set of offline drives and the branches found on them.
 pub struct Salvage {
     pieces: Vec<Piece>,
     branches: BTreeMap<BranchId, Branch>,
-    /// Drives that say nothing, and why.
+    /// One error message per drive that could not be used at all.
     pub unreadable: Vec<String>,
 }
 
-/// Reads pages; those that the drive does not give are zeroes, which match no checksum.
+/// Reads `blocks` blocks. Unreadable blocks are returned as zeroes, which then fail their checksum.
 fn read(file: &File, offset: u64, blocks: usize) -> PageBuf {
     let mut buf = PageBuf::zeroed(blocks);
     if file.read_exact_at(buf.bytes_mut(), offset).is_err() {
@@ -150,7 +173,8 @@ fn read(file: &File, offset: u64, blocks: usize) -> PageBuf {
     buf
 }
 
-/// The drive's store, opened by what it reads; writes go nowhere.
+/// Drives `store` through its mount, executing reads and discarding writes. If `strict` is false, unreadable
+/// blocks read as zeroes instead of failing the mount.
 fn opened(drive: &Drive, file: &File, mut store: Store, strict: bool) -> Result<Store, String> {
     let mut asked = Vec::new();
     while !store.is_open() {
@@ -180,10 +204,11 @@ fn opened(drive: &Drive, file: &File, mut store: Store, strict: bool) -> Result<
 }
 
 impl Piece {
+    /// Mounts a drive normally, and falls back to the store's salvage mode if that fails.
     fn open(path: &Path, boot: [u8; 16]) -> anyhow::Result<(ClusterId, Piece)> {
         let drive = open(path, Access::ReadOnly, LOOK_WAIT)?;
         let file = File::from(drive.fd.try_clone()?);
-        // One copy is enough.
+        // Read leniently, because one intact superblock copy is enough.
         let copies = &mut |at, blocks: u32| Ok::<_, io::Error>(read(&file, at, blocks as usize).freeze());
         let (_, s) = superblock(copies).map_err(|e| anyhow::anyhow!("{}: {e}", path.display()))?;
         let params = OpenParams {
@@ -208,10 +233,10 @@ impl Piece {
 }
 
 impl Salvage {
-    /// Opens the drives that can be.
+    /// Mounts every usable drive read-only. The others are listed in [`Salvage::unreadable`].
     ///
     /// # Errors
-    /// None can be, they belong to different clusters, or there are too many.
+    /// Fails if no drive is usable, if the drives belong to different clusters, or if there are too many.
     pub fn open(paths: &[PathBuf]) -> Result<Salvage, SalvageError> {
         if paths.len() > DRIVES_MAX {
             return Err(SalvageError::TooMany(paths.len()));
@@ -238,15 +263,15 @@ impl Salvage {
         Ok(Salvage { pieces, branches, unreadable })
     }
 
-    /// All branches, by id.
+    /// Returns all branches, ordered by id.
     pub fn branches(&self) -> impl Iterator<Item = &Branch> {
         self.branches.values()
     }
 
-    /// A volume by its name, or any branch by its id ("b12").
+    /// Finds a volume by its name, or any branch by its id, such as `b12`.
     ///
     /// # Errors
-    /// There is none, or several.
+    /// Fails if nothing matches or if the name is ambiguous.
     pub fn find(&self, name: &str) -> Result<&Branch, SalvageError> {
         let named: Vec<&Branch> = self.branches().filter(|b| b.named && b.name == name).collect();
         match named[..] {
@@ -262,7 +287,8 @@ impl Salvage {
         }
     }
 
-    /// How large a branch is, as far as drives know: they hear it when chunks are added, and see what lies there.
+    /// Returns the size of a branch in bytes, as far as the drives know it. Drives record the size only when
+    /// chunks are added, so it is extended to cover any extents that lie beyond it.
     #[must_use]
     pub fn size(&self, branch: &Branch) -> u64 {
         let last = branch.chunks.last_key_value();
@@ -271,17 +297,18 @@ impl Salvage {
             let of = move |h: &Held| self.pieces[h.piece].store.extents(branch.id, *chunk);
             copies.held.iter().flat_map(of).map(move |(e, _)| start + u64::from(e) * EXTENT as u64)
         });
-        // An extent may reach over the end.
+        // The last extent may straddle the recorded end. Only an extent that starts beyond the end proves
+        // growth.
         let beyond = ends.max().filter(|begin| *begin >= branch.geometry.size);
         beyond.map_or(branch.geometry.size, |begin| begin + EXTENT as u64)
     }
 
-    /// Writes a branch into a new file of that size: as it is, or as a kept generation has it. `progress` hears how many bytes are
-    /// done.
+    /// Writes the current state of a branch, or its generation `at`, to the empty file `out`, which gets
+    /// `size` bytes. `progress` receives the number of bytes processed after each chunk.
     ///
     /// # Errors
-    /// The generation is not kept, or the file cannot be written. Drives that cannot be read are no error: the report says
-    /// what is missing.
+    /// Fails if the requested state is not retained or the file cannot be written. Unreadable data is not an
+    /// error and appears in the report.
     pub fn write_out(
         &self,
         branch: &Branch,
@@ -316,13 +343,13 @@ impl Salvage {
         Ok(report)
     }
 
-    /// The branch, then what it was made from, and so on: in whose replicas a block of this chunk is looked for.
+    /// Returns the branches to search for the blocks of `chunk`: the branch itself and then its ancestors.
     fn levels(&self, branch: &Branch, at: Option<Generation>, chunk: ChunkIndex) -> Vec<Level<'_>> {
         let mut levels = Vec::new();
         let mut next = Some((branch.id, at.map_or(View::Head, View::At)));
         while let Some((id, view)) = next.take() {
             let known = self.branches.get(&id);
-            // A parent may be smaller than its clone: what lies behind its end is zeroes.
+            // A parent can be smaller than its clone. Blocks beyond its end are zeroes.
             let copies = known.and_then(|b| b.chunks.get(&chunk));
             if copies.is_none() && known.is_some_and(|b| chunk.0 >= b.geometry.chunks()) {
                 break;
@@ -333,6 +360,8 @@ impl Salvage {
         levels
     }
 
+    /// Recovers the extent that starts at block `first` of `chunk`, writes it to `out` and updates the
+    /// report.
     #[expect(clippy::too_many_arguments, reason = "one extent's place, and where it goes")]
     fn extent(
         &self,
@@ -390,7 +419,8 @@ impl Salvage {
         if any { out.write_all_at(&buf.bytes()[..length], offset) } else { Ok(()) }
     }
 
-    /// Blocks that lie one behind the other on one drive are read together. What fails is read again, by itself.
+    /// Reads each block from its first candidate drive, coalescing adjacent blocks. The caller verifies the
+    /// checksums and retries failed blocks individually.
     fn read_at_once(
         &self,
         wanted: &[Wanted; BLOCKS],
@@ -421,15 +451,16 @@ impl Salvage {
         }
     }
 
-    /// What each block of an extent should be.
+    /// Determines the expected content of each block of an extent, and the drives that should have it.
     fn wanted(&self, levels: &[Level<'_>], chunk: ChunkIndex, first: u32) -> [Wanted; BLOCKS] {
         let mut wanted = [Wanted { level: 0, state: State::Zero, stale: false }; BLOCKS];
+        // `unresolved` has one bit for each block that no level has provided yet.
         let (mut open, mut stale) = (u16::MAX, false);
         for (number, level) in levels.iter().enumerate() {
             if open == 0 {
                 break;
             }
-            // Nobody can say whether there is anything here.
+            // No replica of this level was found, so the content of the unresolved blocks is unknown.
             let Some(copies) = level.copies else {
                 let rest = wanted.iter_mut().enumerate().filter(|(i, _)| open >> i & 1 == 1);
                 let state = if number == 0 { State::Lost } else { State::Parentless };
@@ -456,7 +487,7 @@ impl Salvage {
                     }
                 }
             }
-            // Who has no say may have the bytes all the same.
+            // Less trusted replicas do not determine the checksum, but they can supply matching data.
             for h in others {
                 for (best, (state, _)) in best.iter_mut().zip(view(h).into_iter().flatten()) {
                     best.2 |= u128::from(state == best.0) << h.piece;
@@ -475,43 +506,46 @@ impl Salvage {
                 open &= !(1 << i);
             }
         }
-        // Nothing was found of these.
+        // Blocks that no level has are zeroes, which is uncertain if any level was stale.
         wanted.iter_mut().enumerate().filter(|(i, _)| open >> i & 1 == 1).for_each(|(_, w)| w.stale = stale);
         wanted
     }
 
-    /// Paths of the drives that are read.
+    /// Returns the paths of the drives in use.
     pub fn drives(&self) -> impl Iterator<Item = &Path> {
         self.pieces.iter().map(|p| p.drive.path.as_path())
     }
 
-    /// What is wrong with those that are read all the same.
+    /// Returns one message per drive that is damaged but still in use.
     pub fn damaged(&self) -> impl Iterator<Item = &str> {
         self.pieces.iter().filter_map(|p| p.damage.as_deref())
     }
 }
 
-/// One branch that a block is looked for in.
+/// One branch in a clone's chain of ancestors, with its replicas of the current chunk.
 struct Level<'a> {
     branch: BranchId,
     view: View,
-    /// None: no drive has a replica.
+    /// `None` if no replica was found.
     copies: Option<&'a Copies>,
 }
 
+/// The expected content of one block.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     Zero,
-    /// These drives (a bit for each) have had it with this checksum.
+    /// Data with this checksum, which the drives in the bit mask `sources` should have.
     Data {
         sum: Sum,
         pieces: u128,
     },
+    /// No intact copy exists.
     Lost,
-    /// It would be in a parent of which no drive has a replica.
+    /// The block would come from a parent of which no replica was found.
     Parentless,
 }
 
+/// The expected content of a block, the level that provides it, and whether it may be out of date.
 #[derive(Clone, Copy)]
 struct Wanted {
     level: usize,
@@ -519,7 +553,7 @@ struct Wanted {
     stale: bool,
 }
 
-/// Generations as people read them: "3, 7..9".
+/// Formats a set of generations for display, such as `3, 7..9`.
 #[must_use]
 pub fn show_kept(kept: &Generations) -> String {
     let range = |(a, b): &(Generation, Generation)| {
@@ -531,7 +565,7 @@ pub fn show_kept(kept: &Generations) -> String {
     }
 }
 
-/// What all drives say, laid together: of each branch the newest list and the largest size.
+/// Merges the inventories of all drives. Each branch gets the newest retention list and the largest size.
 fn branches(pieces: &[Piece]) -> BTreeMap<BranchId, Branch> {
     let mut branches: BTreeMap<BranchId, Branch> = BTreeMap::new();
     let mut found: BTreeMap<(BranchId, ChunkIndex), Vec<Found<'_>>> = BTreeMap::new();
@@ -576,8 +610,9 @@ struct Found<'a> {
     replica: &'a FoundReplica,
 }
 
-/// Whose word counts for a chunk, and in-sync members that were not read. The rule is that of a metad that is made anew
-/// (`meta/src/recovery/settle.rs`).
+/// Assigns a trust level to each replica of a chunk, and lists the in-sync members that were not read. metad
+/// applies the same rule when it rebuilds its state from the drives. See
+/// `docs/internals/consistency.md#metadata-loss`.
 fn copies(pieces: &[Piece], branch: BranchId, found: &[Found<'_>]) -> (Copies, Vec<(NodeId, DriveId)>) {
     let lineage = |f: &Found<'_>| f.epoch.0 >> (32 - LINEAGE_BITS);
     let newest = found.iter().max_by_key(|f| (lineage(f), f.replica.configuration.number));

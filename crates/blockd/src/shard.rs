@@ -1,7 +1,12 @@
-//! The shard: one thread, one ring, the node and its sockets and drives.
+//! The shard: the single-threaded event loop that runs the node's data path.
 //!
-//! The loop waits, hands every completion to the node as an event, says `TurnEnd`, and submits what came of it: one
-//! system call per turn. It decides nothing. It sleeps when nothing is due.
+//! Each iteration submits the queued I/O and waits in one system call, delivers every completion to the state
+//! machine as an event, signals the end of the iteration, and sends the resulting output. Ending the
+//! iteration explicitly lets the state machine batch journal writes and acknowledgements. The loop sleeps
+//! when nothing is due.
+//!
+//! The state machine's effects are always drained before it receives the next event. Events that arise while
+//! draining are queued and delivered afterwards.
 
 use crate::control::{DriveOpened, Status, ToControl, ToShard};
 use crate::core::Core;
@@ -20,48 +25,58 @@ use std::io;
 use std::os::fd::OwnedFd;
 use store::{IoId, IoResult};
 
-/// An accept that failed (no descriptors left) is tried again after this.
+/// Delay before retrying a failed accept, which usually means that the process is out of descriptors.
 const ACCEPT_AGAIN: Span = Span::millis(100);
-/// Memory that was not needed for so long is given back, a bit of it every so often.
+/// Interval at which the buffer pool measures how much of its memory went unused.
 const TRIM_LOOK: Span = Span::secs(60);
+/// Interval at which the pool releases a part of that unused memory.
 const TRIM_EVERY: Span = Span::secs(1);
-/// From the order to stop to the end, at most.
+/// Maximum duration of a clean shutdown.
 const STOP_WITHIN: Span = Span::secs(9);
-/// After the node has stopped: for the last replies.
+/// How long the last replies may take to be sent after the state machine has stopped.
 const SAY_WITHIN: Span = Span::millis(500);
 
-/// Whose completion it is.
+/// Identifies the owner of a ring operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Tag {
+    /// Operation `io` of the state machine on the drive with this handle.
     Drive { handle: u32, io: IoId },
+    /// An operation on a link to another node.
     Link(LinkId, Way),
+    /// An operation on an NBD connection.
     Guest(ConnId, Way),
+    /// An accept on the listener with this index.
     Accept(usize),
+    /// A wakeup of the mailbox.
     Mail,
 }
 
+/// The kind of connection that a listener accepts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Visitor {
+    /// Another node.
     Peer,
+    /// An NBD client, over TCP or over a Unix socket.
     Guest { tcp: bool },
 }
 
 struct Door {
     fd: Fd,
     visitor: Visitor,
-    /// The accept failed; again at this time.
+    /// When to retry, if the last accept failed.
     again: Option<Time>,
 }
 
-/// How a shard ended.
+/// How the shard stopped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum End {
-    /// Drained, flushed, drives closed.
+    /// All sessions were drained and flushed, and the drives were closed.
     Clean,
-    /// Not in time: the next process recovers.
+    /// The shutdown did not finish in time. The next start recovers as after a crash.
     GivenUp,
 }
 
+/// The event loop, with the state machine `C` and all sockets and drives that it uses.
 pub struct Shard<C> {
     core: C,
     ring: Ring<Tag>,
@@ -70,21 +85,26 @@ pub struct Shard<C> {
     drives: Drives,
     doors: Vec<Door>,
     mailbox: Mailbox<ToShard>,
+    /// The mailbox's eventfd.
     mail: Fd,
+    /// Sends a message to the control thread.
     control: Box<dyn Fn(ToControl)>,
-    /// Ordered to stop, by then at the latest.
+    /// The shutdown deadline, once a stop was requested.
     stopping: Option<Time>,
+    /// Whether the state machine has finished its shutdown.
     stopped: bool,
     turns: u64,
-    /// When memory is looked at, and when some is given back.
+    /// When the buffer pool next measures its unused memory.
     trim_look: Time,
+    /// When the buffer pool next releases memory.
     trim_at: Time,
-    /// Events of links and drives, that came up while effects were drained.
+    /// Link and drive events that arose while effects were being drained.
     pending: VecDeque<Event>,
 }
 
 impl<C: Core> Shard<C> {
-    /// `wake` is the mailbox's eventfd; `control` takes messages for the control thread.
+    /// Creates a shard. `wake` is the mailbox's eventfd, and `control` forwards messages to the control
+    /// thread.
     pub fn new(
         core: C,
         mut ring: Ring<Tag>,
@@ -112,30 +132,35 @@ impl<C: Core> Shard<C> {
         }
     }
 
-    /// This node's name, and what its guests may take.
+    /// Sets the node name that NBD error messages use, and the limits for NBD clients.
     pub fn serve_as(&mut self, node: &str, limits: Limits) {
         self.exports.node = node.into();
         self.exports.limits = limits;
     }
 
-    /// Lets visitors in by a listening socket.
+    /// Starts accepting connections on a listening socket.
     pub fn listen(&mut self, socket: OwnedFd, visitor: Visitor) {
         let fd = self.ring.add(socket);
         self.ring.accept(fd, Tag::Accept(self.doors.len()));
         self.doors.push(Door { fd, visitor, again: None });
     }
 
-    /// Drives that have failed and were not opened since.
+    /// Returns the drives that have failed and have not been mounted since.
     pub fn failed_drives(&self) -> impl Iterator<Item = DriveId> + '_ {
         self.drives.all_failed()
     }
 
-    /// Runs until it is told to stop.
+    /// Runs the event loop until a requested shutdown has finished or timed out.
+    ///
+    /// # Errors
+    /// Fails if `io_uring_enter` fails.
     pub fn run(&mut self) -> io::Result<End> {
         loop {
             let (now, due) = (sys::now(), self.core.next_wake());
             self.ring.turn(self.wait(now, due))?;
-            // Only what completed before the clock is read is judged by it: whether a lease covers a read is asked with this time.
+            // Process only the completions that arrived before the clock is read. The state machine uses this
+            // time to check that a lease covered a read, so it must not be earlier than the read's
+            // completion.
             let ready = self.ring.ready();
             let now = sys::now();
             self.exports.turn(&mut self.ring, now);
@@ -143,7 +168,8 @@ impl<C: Core> Shard<C> {
                 let Some(done) = self.ring.completion() else { break };
                 self.completed(now, done);
             }
-            // As it was when the turn before ended: what has become due since then the end of this one sees.
+            // `due` dates from the end of the previous iteration. The end-of-iteration event covers any timer
+            // that has become due since.
             if due <= now {
                 self.event(now, Event::Wake);
             }
@@ -154,7 +180,8 @@ impl<C: Core> Shard<C> {
         }
     }
 
-    /// `due`: the core's.
+    /// Returns how long the ring may sleep, given the state machine's next timer `due`. `None` means
+    /// indefinitely.
     fn wait(&self, now: Time, due: Time) -> Option<Span> {
         let due = [
             Some(due.min(self.exports.next_wake())),
@@ -165,7 +192,8 @@ impl<C: Core> Shard<C> {
         (due != Time::FAR).then(|| due.since(now))
     }
 
-    /// Everything that was ready has been handed in.
+    /// Finishes an iteration after all completions were delivered. Repeats until sending output produces no
+    /// further events.
     fn end_turn(&mut self, now: Time) {
         self.turns += 1;
         if self.trim_at <= now {
@@ -180,7 +208,8 @@ impl<C: Core> Shard<C> {
                 self.ring.accept(self.doors[i].fd, Tag::Accept(i));
             }
         }
-        // Input that a connection held back is part of this turn: one batch, not two.
+        // Deliver buffered client input first, so that it joins this iteration's batch instead of forming a
+        // second one.
         self.exports.resume(&mut self.ring);
         while self.pump(now) {
             self.exports.resume(&mut self.ring);
@@ -202,6 +231,7 @@ impl<C: Core> Shard<C> {
         }
     }
 
+    /// Returns the outcome if the event loop should exit.
     fn ended(&mut self, now: Time) -> Option<End> {
         let deadline = self.stopping?;
         if self.stopped && (self.exports.is_quiet() || now >= deadline) {
@@ -210,13 +240,14 @@ impl<C: Core> Shard<C> {
         (now >= deadline).then_some(End::GivenUp)
     }
 
-    /// One event, and all that comes of it.
+    /// Delivers one event and executes its effects.
     fn event(&mut self, now: Time, event: Event) {
         self.core.handle(now, event);
         self.drain(now);
     }
 
-    /// Events that came up on this side; true if there were any.
+    /// Delivers the queued events and forwards the queued control messages. Returns true if there were
+    /// events.
     fn pump(&mut self, now: Time) -> bool {
         let mut any = false;
         while let Some(event) = self.pending.pop_front().or_else(|| self.exports.events.pop_front()) {
@@ -371,7 +402,7 @@ impl<C: Core> Shard<C> {
         self.event(now, Event::Shutdown);
     }
 
-    /// Turns the node's effects into operations; drained before the next event.
+    /// Executes all pending effects of the state machine.
     fn drain(&mut self, now: Time) {
         while let Some(effect) = self.core.poll() {
             match effect {
@@ -411,6 +442,7 @@ impl<C: Core> Shard<C> {
         }
     }
 
+    /// Connects to a peer. Host names go to the control thread first, because resolving them blocks.
     fn dial(&mut self, link: LinkId, address: String) {
         match address.parse() {
             Ok(address) => {
@@ -422,7 +454,7 @@ impl<C: Core> Shard<C> {
         }
     }
 
-    /// What the admin socket and the metrics tell.
+    /// Builds the snapshot for the admin API and the metrics.
     fn status(&self) -> Status {
         Status {
             drives: self.drives.status(self.core.drives()),

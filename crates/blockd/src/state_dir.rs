@@ -1,7 +1,7 @@
-//! A node's own folder: the lock that lets one process connect at a time, the counter that numbers the processes, and
-//! who this node is.
+//! The node's state directory: its lock, process counter, identity and drive lists.
 //!
-//! Whatever is written is whole and on the media before it counts: a new file, fsync, rename, fsync of the folder.
+//! The lock ensures that only one process acts as this node at a time. Every file is replaced atomically and
+//! durably: write a temporary file, fsync it, rename it, and fsync the directory.
 
 use crate::config::{parse_cluster, show_cluster};
 use crate::sys;
@@ -15,30 +15,37 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// How long a new process waits for the older one's last breath.
+/// How long a new process waits for the previous one to release the directory.
 const LOCK_WAIT: Duration = Duration::from_secs(10);
 
+/// An error in the state directory.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
+    /// A file could not be read or written.
     #[error("{path}: {source}")]
     Io { path: PathBuf, source: io::Error },
+    /// Another process holds the lock.
     #[error("{0}: another blockd runs on this folder. Stop it, or give this one its own state_dir")]
     InUse(PathBuf),
+    /// A file could not be parsed.
     #[error("{path}: damaged: {what}. It is a small text file; restore it from a backup")]
     Damaged { path: PathBuf, what: String },
+    /// The configuration names a different node or cluster than the directory.
     #[error("{path} says {known}, the configuration says {given}. A state_dir belongs to one node for ever")]
     Mismatch { path: PathBuf, known: String, given: String },
 }
 
-/// Drives that were added while running, one path a line.
+/// File that lists the drives added at run time, one path per line.
 const DRIVES: &str = "drives";
-/// Drives that have failed and were not opened since, one a line: an id, or a path.
+/// File that lists the drives that have failed and have not been mounted since, one id or path per line.
 const FAILED: &str = "failed";
 
-/// Who this node is, once it has joined a cluster.
+/// The identity of a node that has joined a cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Identity {
+    /// The cluster to which the node belongs.
     pub cluster: ClusterId,
+    /// The id that metad assigned.
     pub node: NodeId,
 }
 
@@ -48,19 +55,23 @@ struct IdentityFile {
     node: u32,
 }
 
-/// The folder, locked until this is dropped (or the process ends).
+/// An open state directory, which stays locked until this value is dropped.
 pub struct StateDir {
     path: PathBuf,
     _lock: File,
+    /// Number of this process. It is greater than that of every earlier process in this directory.
     pub process: ProcessNumber,
-    /// One change of a list at a time.
+    /// Serializes the read-modify-write updates of the list files.
     changing: Mutex<()>,
-    /// Drives that have failed since this process last began to open them.
+    /// Drives that have failed since this process last started to mount them.
     failed: Mutex<BTreeSet<String>>,
 }
 
 impl StateDir {
-    /// Makes the folder if need be, locks it, and counts this process.
+    /// Creates the directory if necessary, locks it, and increments the process counter.
+    ///
+    /// # Errors
+    /// Fails if the directory stays locked for ten seconds, is inaccessible, or has a corrupt counter.
     pub fn open(path: &Path) -> Result<StateDir, StateError> {
         StateDir::open_waiting(path, LOCK_WAIT)
     }
@@ -102,7 +113,10 @@ impl StateDir {
         Ok(dir)
     }
 
-    /// A file of the folder, if it is there.
+    /// Reads a file, or returns `None` if it does not exist.
+    ///
+    /// # Errors
+    /// Fails on any other I/O error.
     pub fn read(&self, name: &str) -> Result<Option<String>, StateError> {
         let path = self.path.join(name);
         match std::fs::read_to_string(&path) {
@@ -112,7 +126,10 @@ impl StateDir {
         }
     }
 
-    /// Replaces a file of the folder; durable when this returns.
+    /// Atomically replaces a file. The new content is durable when this returns.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
     pub fn write(&self, name: &str, text: &str) -> Result<(), StateError> {
         let (path, new) = (self.path.join(name), self.path.join(format!("{name}.new")));
         let replace = || {
@@ -125,7 +142,11 @@ impl StateDir {
         replace().map_err(|source| StateError::Io { path: path.clone(), source })
     }
 
-    /// Who this node is, from what it knows and what its configuration says; none before it has joined.
+    /// Returns the stored identity, or else the configured one if both ids are given. `None` means that the
+    /// node has to join.
+    ///
+    /// # Errors
+    /// Fails if the stored identity is unreadable or contradicts the configured `node` or `cluster`.
     pub fn identity(
         &self,
         node: Option<NodeId>,
@@ -159,13 +180,20 @@ impl StateDir {
         Ok(Some(known))
     }
 
-    /// Remembers who this node is.
+    /// Stores the node's identity.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
     pub fn set_identity(&self, identity: &Identity) -> Result<(), StateError> {
         let file = IdentityFile { cluster: show_cluster(identity.cluster), node: identity.node.0 };
         self.write("node.toml", &toml::to_string(&file).expect("two plain fields"))
     }
 
-    /// Remembers that a drive failed: what it had not flushed may be gone. By its id, or by its path where that is unknown.
+    /// Records that a drive has failed and may have lost unflushed writes. `drive` is its id, or its path if
+    /// the id is unknown.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
     pub fn set_failed(&self, drive: &str) -> Result<(), StateError> {
         let mut again = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
         if !again.contains(drive) {
@@ -179,14 +207,22 @@ impl StateDir {
         Ok(())
     }
 
-    /// An opening begins: has it failed since the last one?
+    /// Returns whether a failure is recorded for the drive. Call it at the start of a mount, because it also
+    /// allows [`StateDir::clear_failed`] to remove the record.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
     pub fn has_failed(&self, drive: &str) -> Result<bool, StateError> {
         self.failed.lock().unwrap_or_else(PoisonError::into_inner).remove(drive);
         Ok(self.list(FAILED)?.iter().any(|d| d == drive))
     }
 
-    /// It has been opened, and keeps itself what is in doubt. Unless it has failed again since: the two are told from
-    /// different threads.
+    /// Removes the failure record after a successful mount, since the store now tracks which replicas are in
+    /// doubt. The record stays if the drive has failed again since the mount began, because the two
+    /// notifications come from different threads and can be reordered.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
     pub fn clear_failed(&self, drive: &str) -> Result<(), StateError> {
         let again = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
         match again.contains(drive) {
@@ -195,11 +231,18 @@ impl StateDir {
         }
     }
 
-    /// Drives that were added while running.
+    /// Returns the drives that were added at run time.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
     pub fn drives(&self) -> Result<Vec<PathBuf>, StateError> {
         Ok(self.list(DRIVES)?.into_iter().map(PathBuf::from).collect())
     }
 
+    /// Adds a drive to the list that is mounted at startup.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
     pub fn add_drive(&self, drive: &Path) -> Result<(), StateError> {
         let drive = drive.display().to_string();
         self.change(DRIVES, |all| {
@@ -209,6 +252,10 @@ impl StateDir {
         })
     }
 
+    /// Removes a drive from the list that is mounted at startup.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
     pub fn remove_drive(&self, drive: &Path) -> Result<(), StateError> {
         let drive = drive.display().to_string();
         self.change(DRIVES, |all| all.retain(|d| *d != drive))
@@ -218,6 +265,7 @@ impl StateDir {
         Ok(self.read(name)?.unwrap_or_default().lines().map(str::to_owned).collect())
     }
 
+    /// Applies `change` to a list file, and rewrites the file only if the list changed.
     fn change(&self, name: &str, change: impl FnOnce(&mut Vec<String>)) -> Result<(), StateError> {
         let _one = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
         let mut list = self.list(name)?;
@@ -230,10 +278,15 @@ impl StateDir {
     }
 }
 
-/// Test setting, 32 hexadecimal digits: the boot id of a machine whose power was cut, as far as its drives can tell.
+/// Environment variable that overrides the boot id with 32 hexadecimal digits. Tests change it to simulate a
+/// power failure.
 const TEST_BOOT: &str = "BLOCKD_TEST_BOOT_ID";
 
-/// The kernel's boot id: another one means that what was not flushed may be gone.
+/// Returns the kernel's boot id. If it differs from the one on a drive, the machine has restarted and
+/// unflushed writes may be lost.
+///
+/// # Errors
+/// Fails if the id cannot be read or parsed.
 pub fn boot_id() -> io::Result<[u8; 16]> {
     let text = match std::env::var(TEST_BOOT) {
         Ok(text) => text,
@@ -300,7 +353,7 @@ mod tests {
             state.clear_failed("7").unwrap();
             assert!(!state.has_failed("7").unwrap());
         }
-        // It fails again before it is heard that it was opened.
+        // The drive fails again before the notification of its mount is processed.
         state.set_failed("/dev/b").unwrap();
         state.clear_failed("/dev/b").unwrap();
         assert!(state.has_failed("/dev/b").unwrap());

@@ -1,4 +1,6 @@
-//! The few system calls that std does not have, each behind a safe function.
+//! Safe wrappers for the system calls that the standard library lacks.
+//!
+//! The fallible functions return the operating system's error unchanged.
 
 use proto::Time;
 use std::fs::File;
@@ -6,11 +8,12 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
 use std::time::{Duration, Instant};
 
-/// CLOCK_BOOTTIME: it goes on while the machine is suspended, so a lease does not outlive a nap.
+/// Returns the time on `CLOCK_BOOTTIME`. That clock keeps running during suspend, so a suspend cannot extend
+/// a lease.
 #[must_use]
 pub fn now() -> Time {
     let mut t = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `t` is valid for writing; the clock exists on every Linux that has io_uring.
+    // SAFETY: the pointer refers to a local `timespec` that is valid for writes.
     let r = unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut t) };
     assert_eq!(r, 0, "CLOCK_BOOTTIME can be read");
     Time(t.tv_sec.cast_unsigned() * 1_000_000_000 + t.tv_nsec.cast_unsigned())
@@ -24,54 +27,57 @@ pub fn random() -> io::Result<u64> {
     if n == 8 { Ok(u64::from_ne_bytes(bytes)) } else { Err(io::Error::last_os_error()) }
 }
 
-/// An eventfd, blocking (the ring waits on it).
+/// Creates an eventfd. It is blocking so that io_uring waits on it instead of returning EAGAIN.
 pub fn eventfd() -> io::Result<OwnedFd> {
-    // SAFETY: no pointers; the result is checked before it is owned.
+    // SAFETY: the call takes no pointers, and its result is checked before use.
     let fd = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) };
     if fd < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: a new descriptor that nobody else owns.
+    // SAFETY: the descriptor was just created and has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-/// A TCP socket of the address's family, blocking (the ring waits), not connected yet.
+/// Creates an unconnected TCP socket for the family of `address`. It is blocking so that io_uring waits on
+/// it.
 pub fn tcp_socket(address: std::net::SocketAddr) -> io::Result<OwnedFd> {
     let family = if address.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
-    // SAFETY: no pointers; the result is checked before it is owned.
+    // SAFETY: the call takes no pointers, and its result is checked before use.
     let fd = unsafe { libc::socket(family, libc::SOCK_STREAM | libc::SOCK_CLOEXEC, 0) };
     if fd < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: a new descriptor that nobody else owns.
+    // SAFETY: the descriptor was just created and has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-/// TCP_NODELAY: a frame is not held back for the acknowledgement of the one before.
+/// Sets `TCP_NODELAY`, so that a frame is not delayed until the previous one is acknowledged.
 pub fn no_delay(fd: &impl AsFd) -> io::Result<()> {
     set(fd, libc::IPPROTO_TCP, libc::TCP_NODELAY, 1)
 }
 
-/// A client whose machine has gone without a word is missed after some 20 s: a connection holds its volume, and nobody
-/// else may have it meanwhile.
+/// Enables TCP keepalive so that a dead client is detected after about 20 seconds. Until then, its connection
+/// keeps the volume attached and no other node can open it.
 pub fn miss_the_dead(fd: &impl AsFd) -> io::Result<()> {
     set(fd, libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1)?;
     set(fd, libc::IPPROTO_TCP, libc::TCP_KEEPIDLE, 8)?;
     set(fd, libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, 3)?;
     set(fd, libc::IPPROTO_TCP, libc::TCP_KEEPCNT, 4)?;
-    // Also while something that was sent is not acknowledged. Milliseconds.
+    // Keepalive does not apply while sent data is unacknowledged. This timeout, in milliseconds, covers that
+    // case.
     set(fd, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, 20_000)
 }
 
 fn set(fd: &impl AsFd, level: libc::c_int, option: libc::c_int, value: libc::c_int) -> io::Result<()> {
     let len = libc::socklen_t::try_from(size_of::<libc::c_int>()).expect("a small constant");
-    // SAFETY: the value is valid for reading `len` bytes, the descriptor is open.
+    // SAFETY: `value` is valid for reads of `len` bytes, and the borrow keeps the descriptor open.
     let r =
         unsafe { libc::setsockopt(fd.as_fd().as_raw_fd(), level, option, (&raw const value).cast(), len) };
     if r == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// flock, exclusive, on this very description; waits up to `wait`. False if somebody else holds it still.
+/// Takes an exclusive `flock` on this open file, waiting up to `wait`. Returns false if the lock is still
+/// held elsewhere.
 pub fn lock(file: &File, wait: Duration) -> io::Result<bool> {
     let deadline = Instant::now() + wait;
     loop {
@@ -84,26 +90,26 @@ pub fn lock(file: &File, wait: Duration) -> io::Result<bool> {
     }
 }
 
-/// Size of a block device, bytes.
+/// Returns the size of a block device in bytes.
 pub fn device_size(file: &File) -> io::Result<u64> {
-    /// `_IOR(0x12, 114, size_t)`: BLKGETSIZE64.
+    /// `_IOR(0x12, 114, size_t)` from `linux/fs.h`.
     const BLKGETSIZE64: libc::c_ulong = 0x8008_1272;
     let mut size = 0_u64;
-    // SAFETY: this request writes one u64 to the pointer, which is valid.
+    // SAFETY: this request writes one `u64` through the pointer, which refers to a local `u64`.
     let r = unsafe { libc::ioctl(file.as_raw_fd(), BLKGETSIZE64, &raw mut size) };
     if r == 0 { Ok(size) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Major and minor number of a device file.
+/// Splits a device number into its major and minor number.
 #[must_use]
 pub fn device_numbers(rdev: u64) -> (u32, u32) {
     (libc::major(rdev), libc::minor(rdev))
 }
 
-/// Raises the limit of open files as far as it goes.
+/// Raises the soft limit on open files to the hard limit. Failures are ignored.
 pub fn raise_limits() {
     let mut files = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: the structure is valid for writing and reading.
+    // SAFETY: both pointers refer to a local `rlimit` that is valid for reads and writes.
     unsafe {
         if libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut files) == 0 {
             files.rlim_cur = files.rlim_max;
@@ -112,36 +118,36 @@ pub fn raise_limits() {
     }
 }
 
-/// How many descriptors this process may have (RLIMIT_NOFILE).
+/// Returns the soft limit on open files (`RLIMIT_NOFILE`).
 #[must_use]
 pub fn descriptors() -> u64 {
     let mut files = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: the structure is valid for writing.
+    // SAFETY: the pointer refers to a local `rlimit` that is valid for writes.
     let r = unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut files) };
     assert_eq!(r, 0, "RLIMIT_NOFILE can be read");
     files.rlim_cur
 }
 
-/// Ends this process at once, without destructors: for the second SIGTERM.
+/// Exits immediately, without running destructors or exit handlers.
 pub fn exit_now(code: i32) -> ! {
-    // SAFETY: does not return; the kernel finishes what is in flight.
+    // SAFETY: `_exit` has no preconditions and does not return. The kernel finishes any I/O in flight.
     unsafe { libc::_exit(code) }
 }
 
-/// Takes the space of the first `size` bytes of a file.
+/// Allocates disk space for the first `size` bytes of a file.
 pub fn allocate(file: &File, size: u64) -> io::Result<()> {
     let len = libc::off_t::try_from(size).map_err(|e| io::Error::new(io::ErrorKind::InvalidInput, e))?;
-    // SAFETY: no pointers; the descriptor is open.
+    // SAFETY: the call takes no pointers, and the borrow keeps the descriptor open.
     let r = unsafe { libc::posix_fallocate(file.as_raw_fd(), 0, len) };
     if r == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(r)) }
 }
 
-/// Keeps freed memory for the next request instead of giving it back: a megabyte that is mapped anew for each request
-/// costs a page fault for each of its pages, more than the request itself.
+/// Tunes glibc's allocator to retain freed memory. Otherwise every large request would map new memory, and
+/// the page faults would cost more than the request itself. Call it before starting other threads.
 pub fn keep_memory() {
-    /// Largest threshold that glibc takes, bytes.
+    /// The largest mmap threshold that glibc accepts, in bytes.
     const THRESHOLD: libc::c_int = 32 << 20;
-    // SAFETY: mallopt takes two numbers; called before other threads run.
+    // SAFETY: `mallopt` takes only integers, and no other thread is running yet.
     unsafe {
         libc::mallopt(libc::M_MMAP_THRESHOLD, THRESHOLD);
         libc::mallopt(libc::M_TRIM_THRESHOLD, 8 * THRESHOLD);

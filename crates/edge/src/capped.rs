@@ -1,21 +1,24 @@
-//! A log that does not outgrow its file. `blockctl dev` has no journald behind its daemons: it gives them a file as
-//! stderr, and says in the environment how large that may become. What is beyond goes on in a new file; the one before
-//! stays as `.old`.
+//! Size-based rotation of a log file that is connected to stderr.
+//!
+//! `blockctl dev` runs the daemons without journald. It redirects their stderr to a file and sets a size
+//! limit in the environment. When the file exceeds the limit, it is renamed with the extension `.old` and
+//! logging continues in a new file.
 
 use rustix::stdio::{dup2_stderr, dup2_stdout};
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-/// Environment: bytes of a log file, as a number.
+/// Environment variable that holds the maximum size of the log file, in bytes.
 pub const LOG_MAX: &str = "BLOCKD_LOG_MAX";
 
-/// Stderr, in a file with a limit if it is so.
+/// A writer for stderr that rotates the underlying file if a limit is set.
 #[derive(Debug, Default)]
 pub struct Stderr {
     capped: Option<Capped>,
 }
 
+/// The file behind stderr, with its size limit and current length in bytes.
 #[derive(Debug)]
 struct Capped {
     path: PathBuf,
@@ -24,19 +27,19 @@ struct Capped {
 }
 
 impl Stderr {
-    /// Capped if the environment names a limit and stderr is a file.
+    /// Enables rotation if [`LOG_MAX`] is set and stderr is a regular file.
     #[must_use]
     pub fn of_environment() -> Stderr {
         let max = std::env::var(LOG_MAX).ok().and_then(|t| t.parse().ok());
         Stderr { capped: max.and_then(Capped::of) }
     }
 
-    /// One line. Nobody can be told that stderr is gone.
+    /// Writes one line. Errors are ignored because there is nowhere left to report them.
     pub fn write(&mut self, line: &[u8]) {
         let _ = io::stderr().write_all(line);
         if let Some(capped) = &mut self.capped {
             capped.len += line.len() as u64;
-            // A file that cannot be renamed is tried again when it has grown as much again.
+            // If the rotation fails, it is retried after another `max` bytes.
             if capped.len > capped.max {
                 let _ = capped.turn();
             }
@@ -51,7 +54,7 @@ impl Capped {
         Some(Capped { path, max, len: file.len() })
     }
 
-    /// From here on a new file is stderr, and stdout where the two were one.
+    /// Redirects stderr to a new file. Stdout follows if it pointed to the same file.
     fn turn(&mut self) -> io::Result<()> {
         self.len = 0;
         let both = std::fs::read_link("/proc/self/fd/1").is_ok_and(|p| p == self.path);
@@ -64,10 +67,7 @@ impl Capped {
     }
 }
 
-/// Renames the log and makes an empty one.
-///
-/// # Errors
-/// Of the file system's.
+/// Renames the log file, replacing any earlier `.old` file, and creates an empty one in its place.
 pub fn put_aside(path: &Path) -> io::Result<File> {
     std::fs::rename(path, path.with_extension("old"))?;
     OpenOptions::new().create(true).append(true).open(path)

@@ -1,5 +1,7 @@
-//! Logs on stderr, one event a line, as logfmt or JSON. Repeats of one place in the code are rate-limited: what was
-//! left out is counted in the next line of that place.
+//! Structured logging to stderr, one event per line, as logfmt or JSON.
+//!
+//! Each log statement has its own rate limit, so a flood of one message cannot hide the others. The next line
+//! that a statement emits reports the number of dropped lines in the field `suppressed`.
 
 use crate::LogFormat;
 use crate::capped::Stderr;
@@ -12,16 +14,18 @@ use tracing::{Event, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, SubscriberExt};
 use tracing_subscriber::{EnvFilter, Layer, Registry, reload};
 
-/// Lines of one place that may follow one another at once, and how many a second go on after that.
+/// Number of lines that one log statement may emit in a burst.
 const BURST: u32 = 20;
+/// Sustained number of lines per second for one log statement.
 const PER_SECOND: u32 = 5;
 
-/// Changes the filter of a running process.
+/// A handle that changes the log filter of the running process.
 #[derive(Clone)]
 pub struct Reload(reload::Handle<EnvFilter, Registry>);
 
 impl Reload {
-    /// `filter` has been checked by the configuration.
+    /// Replaces the filter. An invalid filter is ignored, since loading the configuration has already
+    /// validated it.
     pub fn set(&self, filter: &str) {
         if let Ok(filter) = EnvFilter::try_new(filter) {
             let _ = self.0.reload(filter);
@@ -29,23 +33,24 @@ impl Reload {
     }
 }
 
-/// Sets up logging for the process.
+/// Installs the process-wide logger. `filter` uses the syntax of [`EnvFilter`].
 pub fn start(filter: &str, format: LogFormat) -> Reload {
     let (filter, handle) = reload::Layer::new(EnvFilter::new(filter));
     let lines = Lines { format, places: Mutex::default(), out: Mutex::new(Stderr::of_environment()) };
     let subscriber = Registry::default().with(filter).with(lines);
-    // Fails only if it was set up before (tests): then that one stays.
+    // This fails only if a logger is already installed, which happens in tests. That logger stays in place.
     let _ = tracing::subscriber::set_global_default(subscriber);
     Reload(handle)
 }
 
+/// The tracing layer that rate-limits, formats and writes events.
 struct Lines {
     format: LogFormat,
     places: Mutex<HashMap<tracing::callsite::Identifier, Place>>,
     out: Mutex<Stderr>,
 }
 
-/// A token bucket.
+/// The token bucket of one log statement.
 struct Place {
     tokens: u32,
     since: Instant,
@@ -56,7 +61,8 @@ impl Place {
     fn new(now: Instant) -> Place {
         Place { tokens: BURST, since: now, left_out: 0 }
     }
-    /// May this one be shown; and how many were not shown before it.
+    /// Returns `None` if the line must be dropped, and otherwise the number of lines dropped since the last
+    /// one.
     fn admit(&mut self, now: Instant) -> Option<u64> {
         let ticks = (now - self.since).as_millis() * u128::from(PER_SECOND) / 1000;
         if ticks > 0 {
@@ -76,7 +82,7 @@ impl<S: Subscriber> Layer<S> for Lines {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let now = Instant::now();
         let left_out = {
-            // A thread that panicked with the lock held aborts the process: it is never poisoned.
+            // A panic aborts the process, so the lock is never poisoned.
             let Ok(mut places) = self.places.lock() else { return };
             places.entry(event.metadata().callsite()).or_insert_with(|| Place::new(now)).admit(now)
         };
@@ -122,7 +128,7 @@ impl Fields {
     }
 }
 
-/// RFC 3339 in UTC, milliseconds.
+/// Formats a time since the Unix epoch as RFC 3339 in UTC, with milliseconds.
 fn stamp(since: Duration) -> String {
     let secs = since.as_secs();
     let (days, day) = (secs / 86_400, secs % 86_400);
@@ -150,6 +156,7 @@ fn logfmt(since: Duration, meta: &Metadata<'_>, fields: &Fields) -> String {
     line
 }
 
+/// Returns whether a logfmt value can be written without quotes.
 fn plain(value: &str) -> bool {
     !value.is_empty() && value.chars().all(|c| c.is_ascii_graphic() && c != '"' && c != '=' && c != '\\')
 }

@@ -1,4 +1,4 @@
-//! `metad.toml`: node-local facts. An unknown key is an error that names the nearest spelling.
+//! Parsing and validation of `metad.toml`. `docs/reference/configuration.md` documents every key.
 
 use serde::Deserialize;
 use std::net::SocketAddr;
@@ -6,26 +6,31 @@ use std::path::{Path, PathBuf};
 
 pub use edge::LogFormat;
 
-/// The file as it is written, and as it is used once checked.
+/// The configuration of one metad.
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// 1 and up, unique among the metads of a cluster, never changed.
+    /// Raft member id. It must be at least 1, unique within the cluster, and never change.
     pub id: u64,
+    /// Directory for the database and the Raft snapshots.
     pub state_dir: PathBuf,
-    /// gRPC for peers, nodes and operators. Port 0: the kernel chooses; what was chosen stands in
-    /// `state_dir/metad.addr` and is taken again at the next start.
+    /// gRPC listen address for other metads, nodes and operators. With port 0 the kernel picks a port, which
+    /// is stored in `state_dir/metad.addr` and reused at the next start.
     pub address: SocketAddr,
-    /// What the others are told, if it is not `address`: `host:port`.
+    /// The `host:port` at which others reach this metad, if it differs from `address`.
     pub advertise: Option<String>,
-    /// `/metrics` and `/healthz`; port 0 as above, in `state_dir/metrics.addr`.
+    /// Optional listen address for `/metrics` and `/healthz`. A port picked by the kernel is stored in
+    /// `state_dir/metrics.addr`.
     pub metrics_address: Option<SocketAddr>,
-    /// Allow other networks than the loopback: there is no encryption yet.
+    /// Allows listening on addresses other than loopback, although traffic is not encrypted.
     pub insecure_network: bool,
+    /// Interval between Raft heartbeats in milliseconds, from 20 to 5,000.
     pub heartbeat_ms: u64,
+    /// Minimum election timeout in milliseconds, from twice `heartbeat_ms` to 60,000.
     pub election_ms: u64,
-    /// Filter of the log, as `info` or `info,openraft=debug`.
+    /// Log filter, such as `info` or `info,openraft=debug`.
     pub log: String,
+    /// Output format of the log.
     pub log_format: LogFormat,
 }
 
@@ -46,7 +51,7 @@ impl Default for Config {
     }
 }
 
-/// All keys, for the nearest spelling; a test holds it equal to `Config`.
+/// The keys of [`Config`]. Tests keep this list equal to the struct and to the reference page.
 const KEYS: &[&str] = &[
     "id",
     "state_dir",
@@ -96,14 +101,20 @@ fn nearest_hint(nearest: &Option<&'static str>) -> String {
 }
 
 impl Config {
-    /// Reads and checks the file at `path`. Relative paths in it start at its folder.
+    /// Reads and validates the file at `path`. Relative paths in the file are resolved against its directory.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read, or as [`Config::parse`] does.
     pub fn load(path: &Path) -> Result<Config, ConfigError> {
         let text = std::fs::read_to_string(path)
             .map_err(|source| ConfigError::Read { path: path.into(), source })?;
         Config::parse(&text, path)
     }
 
-    /// The same, of a text; `path` is for messages and for relative paths.
+    /// Parses and validates `text` as if it were the contents of the file at `path`.
+    ///
+    /// # Errors
+    /// Fails on invalid TOML, an unknown key or an invalid value.
     pub fn parse(text: &str, path: &Path) -> Result<Config, ConfigError> {
         let syntax = |e: &toml::de::Error| ConfigError::Syntax { path: path.into(), message: e.to_string() };
         let table: toml::Table = text.parse().map_err(|e| syntax(&e))?;

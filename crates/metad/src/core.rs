@@ -1,8 +1,11 @@
-//! The task that owns the state and the service.
+//! The task that owns and drives `meta`'s two state machines.
 //!
-//! Owns `MetaState` and `meta::Service`, and decides nothing: committed entries go into the state, requests into the
-//! service, effects to Raft and to those who wait. What the service's contract asks of the edge is kept here: every
-//! proposal ends in exactly one `Applied` or `ProposalFailed`; `Applied` comes after the state has the command in it.
+//! `MetaState` is the replicated state, and `meta::Service` is the leader's logic. One task owns both, so
+//! they need no locks. It applies committed entries to the state, passes requests to the service, and
+//! executes the service's effects. Other tasks reach it through a [`Driver`] handle.
+//!
+//! The task upholds the service's contract: every proposal ends in exactly one `Applied` or `ProposalFailed`
+//! event, and `Applied` is delivered only after the state contains the command.
 
 use crate::raft::network::ClusterCell;
 use crate::raft::state_machine::{Committed, MachineCall, to_index};
@@ -19,37 +22,41 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-/// Updates that may wait for a slow node; one that is slower is cut off and starts afresh.
+/// Maximum number of queued updates per node. If a node falls further behind, its stream is closed and it has
+/// to open a new one.
 const WATCH_QUEUE: usize = 1024;
 
-/// Answer to an operator; `None`: this metad does not lead.
+/// The result of an admin request, or `None` if this metad is not the leader.
 pub type AdminResult = Option<Result<AdminAnswer, AdminRefusal>>;
 type Look = Box<dyn FnOnce(&MetaState) + Send>;
 
+/// A message to the driver task. Most variants correspond to a method of [`Driver`].
 pub enum CoreCall {
     Node { from: NodeId, request: MetaRequest, done: oneshot::Sender<MetaAnswer> },
     Admin { id: Option<RequestId>, request: AdminRequest, done: oneshot::Sender<AdminResult> },
     Watch { node: NodeId, process: ProcessNumber, updates: mpsc::Sender<WatchUpdate> },
+    /// The reader of the watch stream with this number has disconnected or fallen too far behind.
     WatchGone { node: NodeId, number: u64 },
     Look(Look),
+    /// Raft has finished with a proposal. `result` is `None` if it was rejected or its outcome is unknown.
     Proposed { proposal: Proposal, result: Option<(LogIndex, Answer)> },
     Lead(bool),
     Clock { node: NodeId, wall_ms: u64 },
 }
 
-/// The way to the core, for all who ask.
+/// A cloneable handle to the driver task.
 #[derive(Clone)]
 pub struct Core {
     calls: mpsc::UnboundedSender<CoreCall>,
 }
 
-/// The core ended: the process is about to.
+/// The driver task has ended, which happens only during shutdown.
 #[derive(Debug, thiserror::Error)]
 #[error("metad is shutting down")]
 pub struct Gone;
 
 impl Core {
-    /// Starts the task. `raft` is filled in before this metad can lead.
+    /// Spawns the task. `raft` must be set before this metad can become the leader.
     pub fn start(
         state: MetaState,
         machine: mpsc::Receiver<MachineCall>,
@@ -74,27 +81,30 @@ impl Core {
     }
 
     fn send(&self, call: CoreCall) {
-        // A core that is gone shows as a closed answer.
+        // If the task has ended, the caller notices through its closed response channel.
         let _ = self.calls.send(call);
     }
 
+    /// Handles a request from a storage node.
     pub async fn node(&self, from: NodeId, request: MetaRequest) -> Result<MetaAnswer, Gone> {
         let (done, wait) = oneshot::channel();
         self.send(CoreCall::Node { from, request, done });
         wait.await.map_err(|_| Gone)
     }
 
-    /// What a node's wall clock shows, with its heartbeat.
+    /// Reports the wall-clock time that a node sent with its heartbeat.
     pub fn clock(&self, node: NodeId, wall_ms: u64) {
         self.send(CoreCall::Clock { node, wall_ms });
     }
 
+    /// Handles an admin request. `id` deduplicates retries.
     pub async fn admin(&self, id: Option<RequestId>, request: AdminRequest) -> Result<AdminResult, Gone> {
         let (done, wait) = oneshot::channel();
         self.send(CoreCall::Admin { id, request, done });
         wait.await.map_err(|_| Gone)
     }
 
+    /// Runs `read` on the local state. For a linearizable result, confirm leadership first.
     pub async fn look<T: Send + 'static>(
         &self,
         look: impl FnOnce(&MetaState) -> T + Send + 'static,
@@ -104,23 +114,25 @@ impl Core {
         wait.await.map_err(|_| Gone)
     }
 
-    /// Updates for one process of a node; the stream ends when this metad leads no longer.
+    /// Opens the update stream for one process of a node. The stream ends when this metad loses leadership.
     pub fn watch(&self, node: NodeId, process: ProcessNumber) -> mpsc::Receiver<WatchUpdate> {
         let (updates, stream) = mpsc::channel(WATCH_QUEUE);
         self.send(CoreCall::Watch { node, process, updates });
         stream
     }
 
+    /// Reports that this metad has gained or lost leadership.
     pub fn lead(&self, leads: bool) {
         self.send(CoreCall::Lead(leads));
     }
 }
 
 struct WatchStream {
-    /// Tells a stream from its successor for the same node.
+    /// Distinguishes this stream from a later one for the same node.
     number: u64,
     updates: mpsc::Sender<WatchUpdate>,
-    /// Waits for the reader to go. It holds a sender too: while it lives, the reader hears of no end.
+    /// The task that waits for the reader to disconnect. It holds a sender, so it must be aborted for the
+    /// stream to end.
     waits: tokio::task::AbortHandle,
 }
 impl Drop for WatchStream {
@@ -136,9 +148,11 @@ struct Task {
     cluster: ClusterCell,
     started: Instant,
     calls: mpsc::UnboundedSender<CoreCall>,
-    /// Last number given to a request or a stream.
+    /// The last number assigned to a request or a stream.
     next: u64,
+    /// Response channels of the node requests in flight.
     nodes: BTreeMap<Token, oneshot::Sender<MetaAnswer>>,
+    /// Response channels of the admin requests in flight.
     admins: BTreeMap<Token, oneshot::Sender<AdminResult>>,
     watches: BTreeMap<NodeId, WatchStream>,
 }
@@ -153,7 +167,7 @@ impl Task {
         loop {
             let wake = self.service.next_wake();
             tokio::select! {
-                // What is committed comes first: answers are then as fresh as they can be.
+                // Apply committed entries first, so that responses reflect the newest state.
                 biased;
                 call = machine.recv() => match call {
                     Some(call) => self.machine(call),
@@ -210,6 +224,7 @@ impl Task {
         Ok((Reply(Some(outcome.answer)), outcome.changes))
     }
 
+    /// Publishes the cluster id to the Raft transport once the state has one.
     fn learn_cluster(&self) {
         if let Some(cluster) = &self.state.head().cluster
             && self.cluster.set(cluster.id).is_ok()
@@ -295,7 +310,8 @@ impl Task {
         }
     }
 
-    /// A node that does not keep up is cut off: it watches anew and is told everything from the start.
+    /// Queues an update for a node. If the queue is full, the stream is closed. The node then opens a new one
+    /// and receives the full state.
     fn push(&mut self, node: NodeId, update: WatchUpdate) {
         let Some(watch) = self.watches.get(&node) else { return };
         if let Err(mpsc::error::TrySendError::Full(_)) = watch.updates.try_send(update) {
@@ -318,7 +334,8 @@ impl Task {
     }
 }
 
-/// What Raft decided; `None` if it was not accepted or nobody knows.
+/// Replicates a command and returns its index and result. Returns `None` if it was rejected or its outcome is
+/// unknown.
 async fn propose(raft: &Raft, order: Order) -> Option<(LogIndex, Answer)> {
     match raft.client_write(order).await {
         Ok(written) => {

@@ -1,9 +1,23 @@
-//! The Raft edge: openraft, tonic and redb around `meta`'s pure machines.
+//! The metadata daemon: a Raft group that stores the cluster's nodes, drives, volumes and replica placement.
 //!
-//! Nothing is decided here. `raft` is the port through which a command comes back committed, `core` owns the state and
-//! the service, `rpc` translates. What it keeps: rows are committed with the applied index, votes and log never in
-//! another order than asked, reads only by a leader that has confirmed that it leads, and no Raft message is taken that
-//! was meant for another metad or cluster.
+//! All decisions are made by the state machines of the `meta` crate. This crate is their I/O layer, built on
+//! openraft, redb and tonic. See `docs/internals/architecture.md`.
+//!
+//! # Path of a request
+//!
+//! 1. A gRPC service in `rpc` checks that this metad is the leader and converts the request.
+//! 2. The task in `driver` passes it to `meta::Service`, which responds directly or proposes a command.
+//! 3. [`raft`] replicates the command. Once it is committed, the driver applies it to `meta::MetaState`, and
+//!    the changed rows are written to the database.
+//!
+//! Start reading at [`server::Metad::start`], which connects these parts.
+//!
+//! # Guarantees
+//!
+//! - Rows are committed in the same transaction as the applied index.
+//! - Votes and log entries reach the disk in the order in which Raft submitted them.
+//! - Reads are served only after the leader has confirmed its leadership with a quorum.
+//! - Raft messages that are addressed to another metad or another cluster are rejected.
 #![forbid(unsafe_code)]
 
 pub mod config;
@@ -17,10 +31,11 @@ mod state_dir;
 
 pub use edge::{finish, logging, notify};
 
-/// Of this build.
+/// Version of this build.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// What `--version` says: the build, what it can read, and what its members can follow.
+/// Returns the text of `--version`: the build version and the supported database, command and protocol
+/// versions.
 #[must_use]
 pub fn long_version() -> &'static str {
     static TEXT: std::sync::OnceLock<String> = std::sync::OnceLock::new();

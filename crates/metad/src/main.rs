@@ -1,4 +1,4 @@
-//! The daemon that holds who owns what.
+//! Entry point of `metad`, the metadata daemon. The library crate describes its design.
 
 use anyhow::Context;
 use clap::Parser;
@@ -18,13 +18,13 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
     about = "Replicated block storage: who owns what, by Raft"
 )]
 struct Arguments {
-    /// Where the configuration stands.
+    /// Path of the configuration file.
     #[arg(long, default_value = "/etc/blockd/metad.toml")]
     config: PathBuf,
-    /// Read the configuration, say whether it is good, and end.
+    /// Validate the configuration file and exit.
     #[arg(long)]
     check_config: bool,
-    /// Overrides the configuration's.
+    /// Log format [default: log_format from the configuration file, or logfmt]
     #[arg(long)]
     log_format: Option<LogFormat>,
 }
@@ -40,7 +40,6 @@ fn run() -> anyhow::Result<ExitCode> {
         println!("{}: good", arguments.config.display());
         return Ok(ExitCode::SUCCESS);
     }
-    // A task that panics would otherwise leave a metad that answers in part.
     let say = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
         say(info);
@@ -58,7 +57,7 @@ fn run() -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// What the process is told by signal.
+/// The signals that the process handles.
 struct Signals {
     terminate: Signal,
     interrupt: Signal,
@@ -74,7 +73,7 @@ impl Signals {
         })
     }
 
-    /// Until it is told to stop. Until then SIGHUP reads the configuration again.
+    /// Waits for SIGTERM or SIGINT. Meanwhile, SIGHUP reloads the configuration.
     async fn stop(&mut self, path: &Path, log: &Reload) {
         loop {
             tokio::select! {
@@ -86,7 +85,7 @@ impl Signals {
     }
 }
 
-/// What may change while running: the log's filter.
+/// Applies the log filter, which is the only setting that can change at run time.
 fn reload(path: &Path, log: &Reload) {
     match Config::load(path) {
         Ok(config) => {
@@ -98,7 +97,7 @@ fn reload(path: &Path, log: &Reload) {
 }
 
 async fn serve(config: &Config, path: PathBuf, log: Reload) -> anyhow::Result<()> {
-    // First of all: SIGHUP ends a process that does not listen to it.
+    // Install the handlers first, because an unhandled SIGHUP would terminate the process.
     let mut signals = Signals::listen().context("signals")?;
     let metad = Metad::start(config).await?;
     tracing::info!(id = config.id, address = metad.address, version = metad::VERSION, "metad starts");
@@ -108,7 +107,8 @@ async fn serve(config: &Config, path: PathBuf, log: Reload) -> anyhow::Result<()
         tracing::info!("stopping");
         let _ = notify("STOPPING=1");
         let _ = told.send(());
-        // A second time: now. What was answered is on disk.
+        // A second signal exits immediately. That is safe because every acknowledged change is already on
+        // disk.
         signals.stop(&path, &log).await;
         tracing::warn!("told to stop twice: now");
         std::process::exit(1);

@@ -1,4 +1,4 @@
-//! Puts a metad together, serves it, and ends it.
+//! Assembles a metad from its parts, serves its gRPC services and shuts it down.
 
 use crate::config::Config;
 use crate::core::Core;
@@ -30,15 +30,17 @@ use tokio::sync::mpsc;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 
-/// How long the port taken last time may still be taken by the process before.
+/// How long to wait for the previous process to release a listen address.
 const BIND_WAIT: Duration = Duration::from_secs(10);
-/// Open requests get so long to end after SIGTERM.
+/// How long requests in flight may take to finish during shutdown.
 const DRAIN: Duration = Duration::from_secs(3);
 const KEEPALIVE: Duration = Duration::from_secs(5);
 
-/// A metad that runs.
+/// A metad whose Raft instance is running. Call [`Metad::serve`] to accept requests.
 pub struct Metad {
+    /// The advertised address, as `host:port`.
     pub address: String,
+    /// The Raft instance.
     pub raft: Raft,
     pub lead: Lead,
     listener: TcpListener,
@@ -46,12 +48,16 @@ pub struct Metad {
     cluster: ClusterRpc,
     node: NodeRpc,
     peers: RaftRpc,
-    // The last to go.
+    // Declared last so that the directory's lock is released after everything else is dropped.
     _state_dir: StateDir,
 }
 
 impl Metad {
-    /// Opens the state and joins the group, if there is one.
+    /// Locks the state directory, binds the listeners, loads the state and starts Raft.
+    ///
+    /// # Errors
+    /// Fails if the directory is in use or belongs to another metad, if an address cannot be bound, or if the
+    /// database is unreadable.
     pub async fn start(config: &Config) -> anyhow::Result<Metad> {
         let dir = StateDir::open(&config.state_dir, config.id)?;
         let listener = bind(&dir, "metad.addr", config.address).await?;
@@ -118,7 +124,10 @@ impl Metad {
         })
     }
 
-    /// Serves until `stop` is ready, or Raft has stopped by itself (which is an error).
+    /// Serves requests until `stop` completes, and then shuts Raft down.
+    ///
+    /// # Errors
+    /// Fails if the gRPC server fails or Raft stops by itself, for example after a storage error.
     pub async fn serve(self, stop: impl Future<Output = ()> + Send + 'static) -> anyhow::Result<()> {
         if let Some(listener) = self.metrics {
             tokio::spawn(metrics::serve(listener, self.lead.clone()));
@@ -129,8 +138,8 @@ impl Metad {
             let _ = drained.send(());
         };
         let limit = api::MESSAGE_MAX;
-        // The server's own setting does not reach sockets that come from a listener of ours. Without it the kernel holds
-        // an answer's last packet back for 40 ms.
+        // tonic's own `TCP_NODELAY` setting does not apply to an external listener. Without the option, the
+        // kernel delays the last packet of a response by 40 ms.
         let incoming = TcpIncoming::from(self.listener).with_nodelay(Some(true));
         let server = Server::builder()
             .http2_keepalive_interval(Some(KEEPALIVE))
@@ -152,7 +161,7 @@ impl Metad {
             )
             .serve_with_incoming_shutdown(incoming, stop);
         let late = async move {
-            // Watches never end by themselves.
+            // Watch streams never end by themselves, so a graceful shutdown needs a deadline.
             match drain.await {
                 Ok(()) => tokio::time::sleep(DRAIN).await,
                 Err(_) => std::future::pending().await,
@@ -168,7 +177,7 @@ impl Metad {
     }
 }
 
-/// Ends with the reason when Raft has stopped.
+/// Waits until Raft has stopped and returns the reason.
 async fn fatal(raft: &Raft) -> anyhow::Error {
     let mut metrics = raft.metrics();
     loop {
@@ -181,7 +190,7 @@ async fn fatal(raft: &Raft) -> anyhow::Error {
     }
 }
 
-/// Listens where it did last time, and writes down where that is.
+/// Binds `configured` and records the address in `file`. With port 0, the previously recorded port is reused.
 async fn bind(dir: &StateDir, file: &str, wanted: SocketAddr) -> anyhow::Result<TcpListener> {
     let address = dir.address(file, wanted)?;
     let until = Instant::now() + BIND_WAIT;

@@ -1,4 +1,4 @@
-//! A metad's own folder: its lock, its id, the addresses it took.
+//! metad's state directory: its lock, the id of its owner, and the recorded listen addresses.
 
 use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, Write};
@@ -7,7 +7,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// How long a new process waits for the older one's end.
+/// How long a new process waits for the previous one to release the directory.
 const LOCK_WAIT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
@@ -22,14 +22,14 @@ pub enum StateError {
     OtherId { path: PathBuf, known: String, given: u64 },
 }
 
-/// Locked until it is dropped, or the process ends.
+/// An open state directory, which stays locked until this value is dropped.
 pub struct StateDir {
     path: PathBuf,
     _lock: File,
 }
 
 impl StateDir {
-    /// Makes the folder if need be, locks it, and checks whose it is.
+    /// Creates the directory if necessary, locks it, and checks that it belongs to metad `id`.
     pub fn open(path: &Path, id: u64) -> Result<StateDir, StateError> {
         let at = |path: &Path| {
             let path = path.to_path_buf();
@@ -66,6 +66,7 @@ impl StateDir {
         &self.path
     }
 
+    /// Reads a file, or returns `None` if it does not exist.
     pub fn read(&self, name: &str) -> Result<Option<String>, StateError> {
         let path = self.path.join(name);
         match std::fs::read_to_string(&path) {
@@ -75,7 +76,7 @@ impl StateDir {
         }
     }
 
-    /// Replaces a file of the folder; durable when this returns.
+    /// Atomically replaces a file. The new content is durable when this returns.
     pub fn write(&self, name: &str, text: &str) -> Result<(), StateError> {
         let (path, new) = (self.path.join(name), self.path.join(format!("{name}.new")));
         let replace = || {
@@ -88,7 +89,8 @@ impl StateDir {
         replace().map_err(|source| StateError::Io { path: path.clone(), source })
     }
 
-    /// The address to take: for port 0 the one taken last time, if there is one.
+    /// Returns the address to bind. If `configured` has port 0, that is the address recorded in the file
+    /// `name`, provided that its IP address matches.
     pub fn address(&self, name: &str, wanted: SocketAddr) -> Result<SocketAddr, StateError> {
         if wanted.port() != 0 {
             return Ok(wanted);

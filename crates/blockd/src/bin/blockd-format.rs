@@ -1,4 +1,4 @@
-//! Formats a drive for a node of a cluster.
+//! `blockd-format`: formats a drive for one node of a cluster and prints the result as JSON.
 
 use anyhow::Context;
 use blockd::config::parse_cluster;
@@ -11,21 +11,21 @@ use std::process::ExitCode;
 #[derive(Parser)]
 #[command(name = "blockd-format", version, about = "Formats a drive for blockd")]
 struct Arguments {
-    /// A block device, or a file (made if it is not there, with --size).
+    /// Block device or file to format. A missing file is created if --size is given.
     path: PathBuf,
-    /// The cluster's id, 32 hexadecimal digits.
+    /// Cluster id, 32 hexadecimal digits.
     #[arg(long, value_parser = |t: &str| parse_cluster(t).map_err(|e| e.to_string()))]
     cluster: ClusterId,
-    /// The node's number.
+    /// Id of the node that will own the drive.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     node: u32,
-    /// Size of a new file: 10GiB, 10G, 10GB.
+    /// Size of the file to create, such as 10GiB. Ignored if PATH exists.
     #[arg(long, value_parser = parse_size)]
     size: Option<u64>,
-    /// Take all the space of a file now.
+    /// Allocate all space of a new file now instead of creating a sparse file.
     #[arg(long)]
     preallocate: bool,
-    /// Over whatever is there: it is lost.
+    /// Overwrite existing data on the drive. That data is lost.
     #[arg(long)]
     force: bool,
 }

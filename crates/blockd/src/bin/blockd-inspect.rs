@@ -1,4 +1,4 @@
-//! Shows what a drive says of itself; changes nothing.
+//! `blockd-inspect`: prints the on-disk metadata of a drive as JSON. It never writes to the drive.
 
 use anyhow::Context;
 use blockd::device::{Access, LOOK_WAIT, open};
@@ -15,8 +15,9 @@ use std::process::ExitCode;
     about = "Shows a drive's superblock, records, table and journal as JSON"
 )]
 struct Arguments {
+    /// Block device or file to inspect.
     path: PathBuf,
-    /// Also while a blockd uses the drive: what is read then may not belong together.
+    /// Read the drive even if blockd is using it. The output may then be inconsistent.
     #[arg(long)]
     force: bool,
 }
@@ -31,7 +32,7 @@ fn run() -> anyhow::Result<ExitCode> {
     let drive =
         open(&a.path, access, LOOK_WAIT).context("cannot inspect (--force looks at a drive in use)")?;
     let report = inspect(&drive).context("cannot inspect")?;
-    // Whoever reads it may have seen enough.
+    // Ignore a closed pipe, as with `blockd-inspect DRIVE | head`.
     let _ = writeln!(std::io::stdout(), "{report:#}");
     Ok(ExitCode::SUCCESS)
 }

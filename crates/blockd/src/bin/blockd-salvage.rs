@@ -1,4 +1,4 @@
-//! Reads what is left of a volume from drives off line; changes nothing on them.
+//! `blockd-salvage`: recovers a volume from offline drives into an image file. It never writes to the drives.
 
 use anyhow::Context;
 use blockd::format::parse_size;
@@ -12,9 +12,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// The exit code if something is missing.
+/// Exit code if part of the volume is lost or may be out of date.
 const INCOMPLETE: u8 = 3;
-/// How often it is told how far it is.
+/// Interval between progress messages.
 const PROGRESS: Duration = Duration::from_secs(5);
 
 #[derive(Parser)]
@@ -27,18 +27,20 @@ const PROGRESS: Duration = Duration::from_secs(5);
                   the drives know. Ends with 0 if everything was there, and with 3 if something is missing"
 )]
 struct Arguments {
-    /// The volume's name, or a branch's id as listed ("b12").
+    /// Volume name, or a branch id from the listing, such as b12. Omit it to list the volumes.
     #[arg(requires = "out")]
     volume: Option<String>,
-    /// A new file that takes its bytes. What is zeroes becomes holes.
+    /// Image file to create. Zeroed ranges become holes.
     out: Option<PathBuf>,
-    /// Drives, with commas between them: block devices or files.
+    /// Comma-separated list of the block devices or files to read.
     #[arg(long, required = true, value_delimiter = ',', value_name = "PATH,..")]
     drives: Vec<PathBuf>,
-    /// As a snapshot has it: one of the kept generations that are listed.
+    /// Recover a snapshot, given as one of the retained generations in the listing [default: the current
+    /// state]
     #[arg(long, value_name = "N", requires = "volume")]
     generation: Option<u32>,
-    /// Its size, if it has grown since chunks were added last, or has shrunk: drives are not told.
+    /// Size of the image. Give it if the volume was resized, because drives learn the size only when chunks
+    /// are added [default: the size known to the drives]
     #[arg(long, value_parser = parse_size, requires = "volume")]
     size: Option<u64>,
 }
@@ -63,7 +65,7 @@ fn run() -> anyhow::Result<ExitCode> {
             if out.exists() {
                 anyhow::bail!("{} is there already, and is not overwritten", out.display());
             }
-            // What bears the name is complete.
+            // Write to a temporary name, so that a file with the final name is always finished.
             let part = PathBuf::from(format!("{}.part", out.display()));
             let file = OpenOptions::new().write(true).create_new(true).open(&part);
             let file = file.with_context(|| {
@@ -103,6 +105,7 @@ fn run() -> anyhow::Result<ExitCode> {
     Ok(if whole { ExitCode::SUCCESS } else { ExitCode::from(INCOMPLETE) })
 }
 
+/// Describes the result of recovering one volume.
 fn written(branch: &Branch, size: u64, report: &Report) -> Value {
     let ranges = |all: &[(u64, u64)]| -> Vec<Value> {
         all.iter().map(|(offset, length)| json!({ "offset": offset, "length": length })).collect()
@@ -119,6 +122,7 @@ fn written(branch: &Branch, size: u64, report: &Report) -> Value {
     })
 }
 
+/// Describes one branch for the listing.
 fn listed(b: &Branch) -> Value {
     json!({
         "branch": b.id.to_string(),
@@ -133,7 +137,7 @@ fn listed(b: &Branch) -> Value {
     })
 }
 
-/// Drives that should be named too.
+/// Names the drives that hold in-sync replicas of the branch but were not read.
 fn missing(b: &Branch) -> Vec<String> {
     b.missing.iter().map(|(node, drive)| format!("{drive} of {node}")).collect()
 }

@@ -1,4 +1,7 @@
-//! What an operator asks of this node: the admin service on its socket, `/metrics` and `/healthz` beside it.
+//! The node's admin API: the gRPC services on the admin socket, and the `/metrics` and `/healthz` pages.
+//!
+//! The handlers hold no state. They combine a status snapshot from the shard with the cluster information
+//! that [`Member`] has cached.
 
 use super::member::Member;
 use super::openings::{self, OpenError};
@@ -18,20 +21,25 @@ use std::time::Instant;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status as Refusal};
 
-/// What does not change while the process lives.
+/// Properties of the node that are constant for the life of the process.
 pub struct Facts {
+    /// Node name.
     pub name: String,
+    /// The bound address for connections from other nodes.
     pub data_address: String,
+    /// Path of the NBD socket.
     pub nbd_socket: String,
+    /// When the process started.
     pub started: Instant,
 }
 
+/// Implements the `BlockdAdmin` and `BlockdVerify` services.
 pub struct Admin {
     pub member: Arc<Member>,
     pub facts: Arc<Facts>,
 }
 
-/// What the admin port shows, and the socket too: nothing in it changes anything.
+/// Returns the read-only HTTP routes, which both the admin socket and the admin TCP port serve.
 pub fn pages(member: &Arc<Member>) -> Routes {
     let (m, h) = (member.clone(), member.clone());
     let pages = axum::Router::new()
@@ -40,7 +48,7 @@ pub fn pages(member: &Arc<Member>) -> Routes {
     Routes::from(pages)
 }
 
-/// All that is served on the admin socket: its file's permissions are the guard.
+/// Returns all routes of the admin socket. The socket's file permissions are the only access control.
 pub fn routes(member: &Arc<Member>, facts: &Arc<Facts>) -> Routes {
     let admin = || Admin { member: member.clone(), facts: facts.clone() };
     pages(member).add_service(BlockdAdminServer::new(admin())).add_service(BlockdVerifyServer::new(admin()))
@@ -60,7 +68,8 @@ async fn measures(member: &Member) -> Page {
     }
 }
 
-/// 200 while the shard turns, all drives serve and nobody waits; else the reasons.
+/// Responds with 200 if the shard is responsive and there are no problems, and otherwise with 503 and one
+/// line per problem.
 async fn health(member: &Member) -> Page {
     let notices = match member.shard_status().await {
         Some(s) => notices::all(member, &s),
@@ -159,7 +168,7 @@ impl BlockdAdmin for Admin {
         let (member, state, force) = (self.member.clone(), self.member.state.clone(), r.force);
         let added = tokio::task::spawn_blocking(move || {
             let answer = openings::add(&member, &path, wish.as_ref(), &force);
-            // One that takes long goes on being opened, and is this node's too.
+            // A slow mount continues in the background, so the drive must be recorded in that case too.
             if matches!(answer, Ok(_) | Err(OpenError::Slow { .. })) {
                 state.add_drive(&path).map_err(|e| Refusal::internal(e.to_string()))?;
             }

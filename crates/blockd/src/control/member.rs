@@ -1,4 +1,7 @@
-//! This node as a member of the cluster: registers it and its drives with metad, and passes metad's watch on.
+//! The node's membership in the cluster: registration with metad, the watch stream, and the shard's requests.
+//!
+//! Requests wait until metad has accepted a registration that lists every drive added so far. metad therefore
+//! never receives a message about a drive that it does not know.
 
 use super::metad::{CallError, Metad};
 use super::openings::Openings;
@@ -16,35 +19,49 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
-/// After a refusal that will not change by itself.
+/// Delay before registering again after a refusal, which usually needs an operator to resolve.
 const AGAIN_REFUSED: Duration = Duration::from_secs(5);
+/// Delay before retrying after metad was unreachable.
 const AGAIN: Duration = Duration::from_millis(100);
 
-/// What the node said and heard last, for the admin service.
+/// A copy of the latest heartbeat and node list, cached for the admin API.
 #[derive(Clone, Default)]
 pub struct Seen {
+    /// The drives in the latest heartbeat.
     pub drives: Vec<DriveStatus>,
+    /// The sessions in the latest heartbeat.
     pub sessions: Vec<SessionStatus>,
+    /// The peers that the latest heartbeat reported as reachable.
     pub reaches: Vec<NodeId>,
+    /// All nodes of the cluster, from the watch stream.
     pub nodes: Vec<NodeSummary>,
-    /// Why metad does not take this node, if it does not.
+    /// Why metad refused the latest registration, if it did.
     pub refused: Option<String>,
 }
 
+/// State that the control thread's tasks and the mount threads share.
 pub struct Member {
+    /// The client for requests to metad.
     pub metad: Metad,
+    /// This node's id.
     pub node: NodeId,
+    /// Id of the cluster to which the node belongs.
     pub cluster: ClusterId,
+    /// Number of this process, which increases with every start.
     pub process: ProcessNumber,
+    /// Template of the registration request. The drives are filled in for each attempt.
     pub request: RegisterRequest,
+    /// The drives that this process has claimed or failed to mount.
     pub openings: Openings,
+    /// The node's state directory.
     pub state: Arc<StateDir>,
     shard: Sender<ToShard>,
-    /// Drives to be registered, by id, and how many were ever added.
+    /// The drives to register, by id, and a counter that increases with every addition.
     drives: Mutex<(BTreeMap<u64, RegisterDrive>, u64)>,
-    /// A drive was added.
+    /// Wakes the registration task.
     more: Notify,
-    /// How many had been added when metad was told last; none: not yet.
+    /// The value of the addition counter at the last successful registration, or `None` if a registration is
+    /// needed.
     registered: watch::Sender<Option<u64>>,
     seen: Mutex<Seen>,
 }
@@ -54,6 +71,10 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Member {
+    /// Creates the membership of a node that has joined a cluster.
+    ///
+    /// # Panics
+    /// Panics if `request` has no 16-byte cluster id.
     #[must_use]
     pub fn new(
         metad: Metad,
@@ -78,12 +99,13 @@ impl Member {
         }
     }
 
+    /// Returns a copy of the cached cluster information.
     #[must_use]
     pub fn seen(&self) -> Seen {
         locked(&self.seen).clone()
     }
 
-    /// A drive was opened by this process: metad is to know it before the node speaks of it.
+    /// Queues a drive for registration. Requests to metad wait until it is registered.
     pub fn add_drive(&self, drive: RegisterDrive) {
         let mut drives = locked(&self.drives);
         drives.0.insert(drive.drive, drive);
@@ -95,7 +117,8 @@ impl Member {
         *self.registered.borrow() == Some(locked(&self.drives).1)
     }
 
-    /// Registers, again and again until metad takes it; then whenever a drive comes.
+    /// Registers the node, retrying until metad accepts, and registers again whenever a drive is added. Never
+    /// returns.
     pub async fn keep_registered(self: Arc<Self>) {
         loop {
             if self.is_registered() {
@@ -107,6 +130,7 @@ impl Member {
         }
     }
 
+    /// Makes one registration attempt and returns the delay before the next one.
     async fn register(&self) -> Duration {
         let (drives, added): (Vec<RegisterDrive>, u64) = {
             let drives = locked(&self.drives);
@@ -129,7 +153,7 @@ impl Member {
         }
     }
 
-    /// One request of the node's.
+    /// Sends one request to metad. Returns `Unavailable` if a pending registration takes more than a second.
     pub async fn call(&self, request: &MetaRequest) -> MetaAnswer {
         if let MetaRequest::Heartbeat { drives, sessions, reaches, .. } = request {
             let mut seen = locked(&self.seen);
@@ -146,16 +170,16 @@ impl Member {
         let unknown =
             matches!(answer, MetaAnswer::Refused(MetaRefusal::UnknownNode | MetaRefusal::UnknownDrive));
         if unknown && matches!(request, MetaRequest::Heartbeat { .. }) {
-            // A metad that was restored from a time before this node, or one of its drives, was added.
+            // metad was restored from a backup that predates this node or one of its drives.
             self.registered.send_replace(None);
             self.more.notify_one();
         }
         answer
     }
 
-    /// Follows the leader's watch for ever.
+    /// Forwards the leader's watch stream to the shard, reconnecting whenever it ends. Never returns.
     pub async fn keep_watching(self: Arc<Self>) {
-        // Not before metad has taken this node: of another version it would not be understood.
+        // Registration checks the protocol version. Before that, the updates might not be decodable.
         let mut registered = self.registered.subscribe();
         let _ = registered.wait_for(Option::is_some).await;
         loop {
@@ -189,14 +213,15 @@ impl Member {
         }
     }
 
-    /// Waits a moment for metad's word on a drive that was just opened. False: it was removed from the cluster.
+    /// Waits up to about two seconds for metad's verdict on a newly mounted drive. Returns false only if the
+    /// drive turns out to have been removed from the cluster.
     pub async fn is_taken(&self, drive: DriveId) -> bool {
         for _ in 0..40 {
-            // A shard that is too busy to answer says nothing of the drive.
+            // A shard that is too busy to respond is no evidence against the drive.
             let Some(status) = self.shard_status().await else { return true };
             match status.drives.iter().find(|d| d.drive == drive.0) {
                 None => return false,
-                // It may serve before metad has answered.
+                // The drive may start serving before metad has responded, so keep waiting.
                 Some(d) if !d.settled => {}
                 Some(_) => return true,
             }
@@ -205,7 +230,7 @@ impl Member {
         true
     }
 
-    /// A message of the shard's, answered into its mailbox.
+    /// Handles one message from the shard. Any response is sent to the shard's mailbox.
     pub async fn handle(self: Arc<Self>, message: ToControl) {
         match message {
             ToControl::Meta { token, request } => {
@@ -255,7 +280,7 @@ impl Member {
         }
     }
 
-    /// Changes the state folder, which may take as long as its disk.
+    /// Updates the state directory on a blocking thread, because the update waits for fsync.
     async fn remember(
         &self,
         change: impl FnOnce(&StateDir) -> Result<(), StateError> + Send + 'static,
@@ -264,23 +289,26 @@ impl Member {
         tokio::task::spawn_blocking(move || change(&state)).await.expect("it does not panic")
     }
 
-    /// What the shard tells of itself.
+    /// Requests a status snapshot from the shard. Returns `None` if the shard does not respond within two
+    /// seconds.
     pub async fn shard_status(&self) -> Option<super::Status> {
         let (tx, rx) = tokio::sync::oneshot::channel();
-        // The receiver is gone only if the asker has hung up.
+        // Sending fails only if the caller has stopped waiting.
         self.shard.send(ToShard::Status(Box::new(move |s| drop(tx.send(s)))));
         tokio::time::timeout(Duration::from_secs(2), rx).await.ok()?.ok()
     }
 
-    /// How far a `volume verify` is; `None`: not known here, or no answer.
+    /// Returns the progress of a volume verification, or `None` if the request is unknown or the shard does
+    /// not respond.
     pub async fn verification(&self, request: RequestId) -> Option<node::VerifyState> {
         let (tx, rx) = tokio::sync::oneshot::channel();
-        // The receiver is gone only if the asker has hung up.
+        // Sending fails only if the caller has stopped waiting.
         let reply = Box::new(move |s| drop(tx.send(s)));
         self.shard.send(ToShard::Verification { request, reply });
         tokio::time::timeout(Duration::from_secs(2), rx).await.ok()?.ok()?
     }
 
+    /// Returns the sender for messages to the shard.
     pub fn shard(&self) -> &Sender<ToShard> {
         &self.shard
     }

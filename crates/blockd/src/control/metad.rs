@@ -1,6 +1,8 @@
-//! The client of metad: finds the leader among the addresses it knows, and gives up when its patience ends.
+//! The gRPC client for metad, which finds the leader among the known addresses.
 //!
-//! An answer that did not come decides nothing: the node asks again. Whatever is repeated here is harmless to repeat.
+//! A call follows leader redirects and otherwise tries the addresses in turn until its deadline. A timeout
+//! does not tell whether the request took effect. That is safe because all requests are idempotent and the
+//! node retries them.
 
 use api::v1::node_service_client::NodeServiceClient;
 use api::v1::{NodeCall, RegisterAnswer, RegisterRequest, WatchEvent, WatchRequest};
@@ -13,36 +15,41 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status, Streaming};
 
 const CONNECT_WITHIN: Duration = Duration::from_millis(300);
-/// A connection on which nothing moves is asked for a sign of life after this, and given up after as much again.
+/// Idle time before an HTTP/2 ping is sent, and also the timeout of that ping.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(2);
-/// Between rounds through all addresses.
+/// Delay before trying the next address after a failure.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Where metads are, and which one led when it was asked last.
+/// The known metad addresses and their connections.
 struct Directory {
     addresses: Vec<String>,
     channels: HashMap<String, Channel>,
+    /// Index into `addresses` of the presumed leader.
     current: usize,
+    /// Address and time of the latest successful response.
     answered: Option<(String, Instant)>,
-    /// Why an address did not answer, the last time.
+    /// The latest error for each address.
     failed: HashMap<String, String>,
 }
 
+/// A client for the metad group. Concurrent calls share its connections and its knowledge of the leader.
 pub struct Metad {
     directory: Mutex<Directory>,
     file: Option<PathBuf>,
 }
 
-/// Why a call had no answer.
+/// The reason why a call to metad failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
+    /// No leader responded before the deadline. The call can be retried.
     #[error("no metad leads, or none can be reached")]
     Unavailable,
+    /// The leader rejected the request for this reason.
     #[error("metad refused: {0}")]
     Refused(String),
 }
 
-/// What a call failed of: the innermost error says it.
+/// Returns the message of the innermost error, which is the most specific one.
 fn cause(status: &Status) -> String {
     let mut innermost: &dyn std::error::Error = status;
     while let Some(source) = innermost.source() {
@@ -56,7 +63,7 @@ fn cause(status: &Status) -> String {
 }
 
 impl Metad {
-    /// `file` lists further addresses, one a line; it may change.
+    /// Creates a client. `file` optionally lists further addresses, one per line, and may change later.
     #[must_use]
     pub fn new(addresses: Vec<String>, file: Option<PathBuf>) -> Metad {
         let directory = Mutex::new(Directory {
@@ -75,7 +82,7 @@ impl Metad {
         self.directory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads the file of addresses again.
+    /// Adds the addresses that the address file currently lists. Addresses are never removed.
     pub fn reload(&self) {
         let Some(text) = self.file.as_ref().and_then(|f| std::fs::read_to_string(f).ok()) else { return };
         let lines = text.split_whitespace().filter(|l| crate::config::is_endpoint(l)).map(String::from);
@@ -91,13 +98,13 @@ impl Metad {
         }
     }
 
-    /// Who answered last, and how long ago.
+    /// Returns the address of the metad that responded last, and the time since that response.
     #[must_use]
     pub fn last_answer(&self) -> Option<(String, Duration)> {
         self.directory().answered.as_ref().map(|(a, t)| (a.clone(), t.elapsed()))
     }
 
-    /// Every address, and why it did not answer the last time; for whoever waits.
+    /// Lists every address with its latest error, for log messages.
     #[must_use]
     pub fn tried(&self) -> String {
         let d = self.directory();
@@ -110,7 +117,7 @@ impl Metad {
         self.directory().failed.insert(address.into(), why);
     }
 
-    /// The one to ask now.
+    /// Returns the address of the presumed leader and a client for it.
     fn pick(&self) -> Option<(String, NodeServiceClient<Channel>)> {
         let mut d = self.directory();
         let address = d.addresses.get(d.current)?.clone();
@@ -138,11 +145,12 @@ impl Metad {
         self.directory().answered = Some((address.into(), Instant::now()));
     }
 
-    /// `address` did not do it: ask `leader` next, or the one after it.
+    /// Moves on after a failure at `address`: to `leader` if a redirect named one, and otherwise to the next
+    /// address.
     fn turn(&self, address: &str, leader: Option<String>) {
         let mut d = self.directory();
         if d.addresses.get(d.current).is_some_and(|a| a != address) {
-            return; // another call has turned already
+            return; // A concurrent call has already moved on.
         }
         if let Some(leader) = leader.filter(|l| !l.is_empty() && l != address) {
             d.current = d.addresses.iter().position(|a| *a == leader).unwrap_or_else(|| {
@@ -154,7 +162,7 @@ impl Metad {
         d.current = (d.current + 1) % d.addresses.len().max(1);
     }
 
-    /// What to do after a failed try; an error if trying again is of no use.
+    /// Handles a failed attempt and waits before the next one. Returns an error if retrying is pointless.
     async fn failed(&self, address: &str, status: &Status) -> Result<(), CallError> {
         let detail = api::error::detail(status);
         let leader = detail.as_ref().and_then(|d| d.leader.clone());
@@ -174,12 +182,13 @@ impl Metad {
         if !hinted {
             self.reload();
         }
-        // With a hint too: two that point at each other are not asked in a tight circle.
+        // Wait briefly even after a redirect, so that two metads that name each other do not cause a busy
+        // loop.
         tokio::time::sleep(if hinted { PAUSE / 10 } else { PAUSE }).await;
         Ok(())
     }
 
-    /// Tries one call after another, at one metad after another, for so long.
+    /// Retries `call` until the leader responds, a metad refuses it, or `limit` has passed.
     async fn with_leader<A, F>(
         &self,
         limit: Duration,
@@ -198,7 +207,7 @@ impl Metad {
                 }
                 Ok(Err(status)) => self.failed(&address, &status).await?,
                 Err(_) => {
-                    // Connected, yet silent: stopped, or cut off.
+                    // The metad did not respond in time. It may be suspended or partitioned.
                     self.note_failure(&address, "no answer in time".into());
                     self.turn(&address, None);
                     return Err(CallError::Unavailable);
@@ -210,7 +219,7 @@ impl Metad {
         }
     }
 
-    /// One request of the node's, answered; `Unavailable` if it could not be.
+    /// Sends one request and returns the response, or `Unavailable` on any failure.
     pub async fn call(&self, request: &MetaRequest) -> MetaAnswer {
         let bytes = postcard::to_stdvec(request).expect("plain data is encoded");
         let answer = self
@@ -231,6 +240,10 @@ impl Metad {
         }
     }
 
+    /// Registers the node and learns the addresses of all metads from the response.
+    ///
+    /// # Errors
+    /// Fails if metad refuses the node or if no leader responds within two seconds.
     pub async fn register(&self, request: &RegisterRequest) -> Result<RegisterAnswer, CallError> {
         let answer = self
             .with_leader(Duration::from_secs(2), |mut c| {
@@ -242,7 +255,10 @@ impl Metad {
         Ok(answer)
     }
 
-    /// The leader's stream of updates.
+    /// Opens the leader's stream of updates for this node.
+    ///
+    /// # Errors
+    /// Fails if metad refuses the request or if no leader responds within two seconds.
     pub async fn watch(&self, request: WatchRequest) -> Result<Streaming<WatchEvent>, CallError> {
         self.with_leader(Duration::from_secs(2), |mut c| async move { c.watch(request).await }).await
     }

@@ -1,4 +1,8 @@
-//! The control plane of a node: metad's client, the admin service, metrics; all in one thread of their own.
+//! The control plane of a node, and the messages that it exchanges with the shard.
+//!
+//! One thread ([`thread`]) runs the metad client, the admin API and the metrics page, so none of them can
+//! delay guest I/O. The shard sends it [`ToControl`] messages over a channel, and it sends [`ToShard`]
+//! messages to the shard's mailbox. Neither side touches the other's state.
 
 pub mod admin;
 pub mod member;
@@ -21,142 +25,203 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use store::event::Failure;
 
-/// Who wants to know of volumes.
+/// The NBD option that caused a volume lookup, so that the response can be routed back.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Question {
-    /// NBD_OPT_LIST.
+    /// `NBD_OPT_LIST` on this connection.
     List(ConnId),
-    /// NBD_OPT_INFO of this name.
+    /// `NBD_OPT_INFO` on this connection, for this export name.
     Look(ConnId, String),
 }
 
-/// Which generations snapshots sealed that a guest wants to compare its export with.
+/// The generations against which an NBD client wants to query changed blocks.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Since {
-    /// The branch of the export; they all are of it.
+    /// The export's branch, to which all the generations belong.
     pub branch: BranchId,
-    /// `None`: there is none that it can be compared with.
+    /// One entry per requested snapshot. It is `None` if the snapshot does not exist or is not comparable
+    /// with the export.
     pub found: Vec<Option<Generation>>,
 }
 
-/// Told what became of a drive's opening, once.
+/// A callback that receives the result of mounting a drive.
 pub type DriveOpened = Box<dyn FnOnce(Result<DriveId, Failure>) + Send>;
 
-/// To the control thread.
+/// A message from the shard to the control thread.
 #[derive(Debug)]
 pub enum ToControl {
+    /// Send a request to metad and respond with [`ToShard::Meta`].
     Meta {
+        /// Identifies the request in the response.
         token: u64,
+        /// The request.
         request: MetaRequest,
     },
+    /// Look up volumes in metad and respond with [`ToShard::Volumes`].
     Volumes {
+        /// The NBD option that needs the result.
         question: Question,
+        /// A volume or `VOLUME@SNAPSHOT` name, or `None` for all volumes.
         name: Option<String>,
     },
-    /// Snapshots of the volume of this export.
+    /// Resolve snapshot names to generations and respond with [`ToShard::ChangeBases`].
     Since {
+        /// The NBD connection that needs the result.
         connection: ConnId,
+        /// Name of the export.
         export: String,
+        /// Names of snapshots of the export's volume.
         snapshots: Vec<String>,
     },
-    /// A peer's address that is a name.
+    /// Resolve a peer's host name and respond with [`ToShard::Resolved`].
     Resolve {
+        /// The link that is waiting for the address.
         link: LinkId,
+        /// The peer's `host:port`.
         address: String,
     },
-    /// This drive failed: its next opening must not trust it as if nothing had happened.
+    /// Record that a drive has failed, so that its next mount assumes that unflushed writes were lost.
     Failed {
+        /// The failed drive.
         drive: DriveId,
     },
-    /// It is open, and keeps itself what is in doubt.
+    /// Clear a drive's failure record. The drive is mounted, and its store now tracks which replicas are in
+    /// doubt.
     Opened {
+        /// The mounted drive.
         drive: DriveId,
+        /// Its path, under which a failure may also have been recorded.
         path: PathBuf,
     },
-    /// This drive is the cluster's no more: it is not opened again.
+    /// Forget a drive that was removed from the cluster, so that it is not mounted again.
     Removed {
+        /// The removed drive.
         drive: DriveId,
+        /// Its path.
         path: PathBuf,
     },
 }
 
-/// To the shard.
+/// A message to the shard from another thread.
 pub enum ToShard {
+    /// The response to [`ToControl::Meta`].
     Meta {
+        /// The token of the request.
         token: u64,
+        /// metad's response.
         answer: MetaAnswer,
     },
+    /// An update from metad's watch stream.
     Watch(WatchUpdate),
+    /// The response to [`ToControl::Volumes`].
     Volumes {
+        /// The NBD option that needs the result.
         question: Question,
+        /// metad's response.
         answer: MetaAnswer,
     },
-    /// `None`: metad does not answer.
+    /// The response to [`ToControl::ChangeBases`].
     Since {
+        /// The NBD connection that needs the result.
         connection: ConnId,
+        /// Name of the export.
         export: String,
+        /// The generations, or `None` if metad is unavailable.
         answer: Option<Since>,
     },
+    /// The response to [`ToControl::Resolve`].
     Resolved {
+        /// The link that is waiting for the address.
         link: LinkId,
+        /// The address, or `None` if the name could not be resolved.
         address: Option<SocketAddr>,
     },
-    /// Opened and locked.
+    /// Mount a drive.
     Drive {
+        /// The device, already opened and locked.
         drive: Drive,
+        /// Random id of this mount, for the drive's mount history.
         opening: OpenId,
+        /// Receives the result.
         opened: DriveOpened,
     },
+    /// Call the function with a status snapshot.
     Status(Box<dyn FnOnce(Status) + Send>),
-    /// How far a `volume verify` is.
+    /// Report the progress of a volume verification.
     Verification {
+        /// Request id of the verification.
         request: RequestId,
+        /// Receives the progress, or `None` if the id is unknown.
         reply: Box<dyn FnOnce(Option<VerifyState>) + Send>,
     },
-    /// Drain, flush, close, end.
+    /// Shut down cleanly: drain, flush, close the drives and leave the event loop.
     Stop,
 }
 
-/// What the shard tells of itself.
+/// A snapshot of the shard's state and counters, for the admin API and the metrics.
 #[derive(Clone, Default, Debug)]
 pub struct Status {
+    /// The drives that were handed to the shard.
     pub drives: Vec<DriveStatus>,
+    /// The volumes that clients have open or are opening.
     pub exports: Vec<ExportStatus>,
-    /// Seats whose session metad has not granted yet.
+    /// Attachments for which metad has not granted a session yet.
     pub attaching: Vec<SeatView>,
+    /// Number of NBD connections.
     pub clients: usize,
+    /// NBD connections that were rejected or dropped because of a limit, since startup.
     pub turned_away: u64,
+    /// Latency histograms of guest requests.
     pub latencies: Latencies,
+    /// Number of guest requests in flight.
     pub in_flight: usize,
+    /// Guest requests received since startup.
     pub requests: u64,
+    /// Number of connections to other nodes.
     pub links: usize,
+    /// Bytes received from other nodes since startup.
     pub link_bytes_in: u64,
+    /// Bytes queued for other nodes since startup.
     pub link_bytes_out: u64,
+    /// Event loop iterations since startup.
     pub turns: u64,
+    /// `io_uring_enter` calls since startup.
     pub enters: u64,
 }
 
+/// The exports of one volume or snapshot, summed up.
 #[derive(Clone, Debug)]
 pub struct ExportStatus {
+    /// The export name.
     pub volume: String,
-    /// Once open.
+    /// The volume's branch, once an export is open.
     pub branch: Option<BranchId>,
+    /// Number of connected clients.
     pub clients: usize,
+    /// Number of requests in flight.
     pub in_flight: usize,
 }
 
+/// The state of one drive in the shard.
 #[derive(Clone, Debug)]
 pub struct DriveStatus {
-    /// 0 until it is open.
+    /// Drive id, or 0 until the drive is mounted.
     pub drive: u64,
+    /// Path of the device or file.
     pub path: String,
+    /// Size in bytes.
     pub capacity: u64,
+    /// Lifecycle state.
     pub state: DriveState,
-    /// By the shard's clock; none: a moment ago.
+    /// When the drive entered this state, on the shard's clock. `None` if the node has not reported the drive
+    /// yet.
     pub since: Option<Time>,
-    /// metad has spoken of its opening, or it has failed.
+    /// Whether metad has responded to the mount, or the drive has failed.
     pub settled: bool,
+    /// I/O counters.
     pub counts: DriveCounts,
+    /// Size and usage of the journal.
     pub journal: node::JournalFill,
+    /// Bad block and scrub counters.
     pub rot: node::DriveRot,
 }

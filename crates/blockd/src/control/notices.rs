@@ -1,4 +1,7 @@
-//! Whatever is not well on this node, in words: what, since when, why, and what to do.
+//! Human-readable descriptions of the node's problems, for `/healthz` and the status call.
+//!
+//! Each line names the affected object, the duration of the problem, its cause and, where possible, the
+//! remedy.
 
 use super::Status;
 use super::member::Member;
@@ -11,25 +14,26 @@ use proto::control::MetaRefusal;
 use proto::{Span, Time};
 use std::time::Duration;
 
-/// What lasts shorter than this is no news: every session attaches, every drive opens.
+/// An attachment that has waited for less than this is normal and is not reported.
 const WORTH: Duration = Duration::from_secs(2);
 
-/// How long ago that was, by the shard's clock.
+/// Returns the time that has passed since `since` on the shard's clock.
 #[must_use]
 pub fn ago(since: Time) -> Span {
     sys::now().since(since)
 }
 
-/// A drive of this node, open or not.
+/// The reportable state of one drive, whether or not it is mounted.
 #[derive(Clone, Debug)]
 pub struct DriveLine {
-    /// 0 until it is known.
+    /// Drive id, or 0 until it is known.
     pub drive: u64,
     pub path: String,
     pub capacity: u64,
     pub state: &'static str,
-    /// Empty while it serves.
+    /// Why the drive is not serving. Empty while it is serving.
     pub reason: String,
+    /// Time since the drive entered this state.
     pub ago: Duration,
     pub counts: DriveCounts,
     pub journal: node::JournalFill,
@@ -43,7 +47,7 @@ impl DriveLine {
     }
 }
 
-/// The drives that the shard has, and those that could not be opened.
+/// Lists the shard's drives together with the drives that could not be mounted.
 #[must_use]
 pub fn drives(member: &Member, s: &Status) -> Vec<DriveLine> {
     let mut lines: Vec<DriveLine> = s
@@ -63,7 +67,7 @@ pub fn drives(member: &Member, s: &Status) -> Vec<DriveLine> {
         .collect();
     for m in member.openings.missing() {
         let path = m.path.display().to_string();
-        // Its next try is under way, or has brought it in.
+        // A retry is in progress or has succeeded, so the shard's entry is more recent.
         if lines.iter().any(|l| l.path == path && l.state != "failed") {
             continue;
         }
@@ -115,7 +119,7 @@ fn reason(state: &DriveState) -> String {
     }
 }
 
-/// Everything that is not well.
+/// Returns one line per current problem. The node is healthy if there are none.
 #[must_use]
 pub fn all(member: &Member, s: &Status) -> Vec<String> {
     let drives = drives(member, s).into_iter().filter(|d| !d.serves()).map(|d| {

@@ -1,7 +1,11 @@
-//! Opening drives: claim, lock, superblock, metad, shard, and what became of it.
+//! Mounting drives.
 //!
-//! A drive that cannot be opened when blockd starts is tried again by itself; one that was opened and has failed waits
-//! for the operator, who knows whether it is well again.
+//! A mount claims the drive within this process, locks it against other processes, checks its superblock,
+//! queues it for registration with metad and hands it to the shard. These steps block, so they run outside
+//! the control thread's runtime.
+//!
+//! A drive that cannot be mounted at startup is retried periodically. A drive that fails after it was mounted
+//! is not retried, because only the operator can tell whether the device works again.
 
 use super::ToShard;
 use super::member::Member;
@@ -19,47 +23,57 @@ use std::sync::{Mutex, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 use store::event::Failure;
 
-/// Between two tries to open a drive of this node.
+/// Interval between attempts to mount a drive.
 pub const AGAIN: Duration = Duration::from_secs(30);
-/// An operator's order is answered by then; the opening goes on.
+/// How long an `AddDrive` call waits for the mount. The mount continues after the timeout.
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
-/// A drive that stays away is spoken of again after so many tries.
+/// An unchanged mount error is logged again after this many attempts.
 const SAY_EACH: u32 = 20;
 
-/// Why a drive does not serve.
+/// The reason why a drive could not be mounted.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
+    /// The device could not be opened or locked.
     #[error(transparent)]
     Device(#[from] DeviceError),
+    /// Formatting failed.
     #[error(transparent)]
     Format(#[from] FormatError),
+    /// The superblock is unreadable or invalid.
     #[error(transparent)]
     Superblock(#[from] SuperblockError),
+    /// A system call failed.
     #[error("{path}: {source}")]
     Io { path: PathBuf, source: io::Error },
+    /// The store rejected the drive, or the drive belongs to another node.
     #[error("{path}: {source}. {}", remedy(.source))]
     Failed { path: PathBuf, source: Failure },
     #[error(
         "{path}: its journal is still being read after {} s; that goes on. blockd says in its log, and in `/healthz`, \
          when it is over", waited.as_secs()
     )]
+    /// Journal replay did not finish in time. It continues in the background.
     Slow { path: PathBuf, waited: Duration },
+    /// The shard stopped before the mount finished.
     #[error("{0}: blockd is stopping")]
     Stopping(PathBuf),
     #[error(
         "{0}: was removed from the cluster. What it held is on other drives: format it anew \
          (blockctl drive add --force=REASON)"
     )]
+    /// The drive was removed from the cluster.
     Removed(PathBuf),
+    /// The state directory could not be read or written.
     #[error(transparent)]
     State(#[from] StateError),
 }
 
 impl OpenError {
-    /// The device cannot be reached: should it come back, its cache may be gone. Which drive it is cannot be read.
+    /// Returns whether the device is unreachable. If it comes back, it may have lost its write cache. Its id
+    /// cannot be read, so the failure has to be recorded by path.
     fn is_away(&self) -> bool {
         match self {
-            // What is not allowed says nothing of the device.
+            // A permission error is no evidence about the device.
             OpenError::Device(DeviceError::Io { source, .. }) => {
                 source.kind() != io::ErrorKind::PermissionDenied
             }
@@ -69,15 +83,18 @@ impl OpenError {
     }
 }
 
-/// A drive that this node should have and that cannot be opened.
+/// A configured drive that cannot be mounted.
 #[derive(Clone, Debug)]
 pub struct Missing {
+    /// Path of the drive.
     pub path: PathBuf,
+    /// The latest error.
     pub error: String,
+    /// When the first attempt failed.
     pub since: Instant,
 }
 
-/// Drives that this process has, or would like to have.
+/// Tracks the drives that this process has claimed and those that it could not mount.
 #[derive(Default)]
 pub struct Openings {
     claims: Claims,
@@ -85,6 +102,7 @@ pub struct Openings {
 }
 
 impl Openings {
+    /// Returns the drives whose latest mount attempt failed.
     #[must_use]
     pub fn missing(&self) -> Vec<Missing> {
         self.missing.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
@@ -94,7 +112,7 @@ impl Openings {
         self.missing.lock().unwrap_or_else(PoisonError::into_inner).remove(path);
     }
 
-    /// True if the error is another one than before.
+    /// Records a failed attempt. Returns true if the error differs from the previous one.
     fn missed(&self, path: &Path, error: String) -> bool {
         let mut missing = self.missing.lock().unwrap_or_else(PoisonError::into_inner);
         let entry = missing.entry(path.into());
@@ -106,7 +124,14 @@ impl Openings {
     }
 }
 
-/// Claims the drive; formats it if wished; opens it; waits until the store has opened. Returns its id and size.
+/// Mounts a drive on an operator's request, and returns its id and its size in bytes.
+///
+/// If `options` is given, the drive is formatted first and `force` is logged as the reason. Blocks for up to
+/// a minute.
+///
+/// # Errors
+/// Fails if the drive cannot be claimed, formatted or mounted. After [`MountError::Slow`] the mount
+/// continues.
 pub fn add(
     member: &Member,
     path: &Path,
@@ -114,7 +139,7 @@ pub fn add(
     force: &str,
 ) -> Result<(DriveId, u64), OpenError> {
     let claim = match (member.openings.claims.claim(path), wish) {
-        // Says so better, and how a new file is made.
+        // `format` has the better error for a missing path, which explains how to create a file.
         (Err(DeviceError::Io { source, .. }), Some(wish)) if source.kind() == io::ErrorKind::NotFound => {
             format::format(path, wish)?;
             member.openings.claims.claim(path)?
@@ -132,7 +157,7 @@ pub fn add(
     Ok(opened)
 }
 
-/// `within`: how long the store may take; none: as long as it takes.
+/// Mounts a claimed drive and waits for the store's result, without a limit if `timeout` is `None`.
 fn open(
     member: &Member,
     path: &Path,
@@ -164,7 +189,7 @@ fn open(
     Ok((result.map_err(foreign)?, capacity))
 }
 
-/// Opens a drive of this node, and tries again and again where that fails. For a thread of its own.
+/// Mounts a drive at startup, retrying every `interval` until it succeeds. Run it on a dedicated thread.
 pub fn keep_opening(member: &Member, path: &Path, again: Duration) {
     for tries in 0_u32.. {
         let claimed = member.openings.claims.claim(path).map_err(OpenError::from);
@@ -175,7 +200,7 @@ pub fn keep_opening(member: &Member, path: &Path, again: Duration) {
                 }
                 break;
             }
-            // Somebody added it meanwhile.
+            // An operator has added the drive in the meantime, or the node is stopping.
             Err(OpenError::Device(DeviceError::Ours { .. }) | OpenError::Stopping(_)) => break,
             Err(error) => {
                 if error.is_away()

@@ -1,4 +1,4 @@
-//! What blockctl is told of a drive that was not taken in: code, exit code, and what to do.
+//! Converts mount errors into the structured errors that blockctl displays.
 
 use super::openings::OpenError;
 use crate::device::DeviceError;
@@ -8,7 +8,7 @@ use std::io;
 use store::event::Failure;
 use tonic::{Code, Status};
 
-/// docs/errors.md, and the exit code of docs/operations.md.
+/// Returns the error code (see `docs/reference/errors.md`) and blockctl's exit code.
 fn number(error: &OpenError) -> (u32, u32) {
     const IN_USE: (u32, u32) = (1970, 4);
     const OCCUPIED: (u32, u32) = (1971, 8);
@@ -47,7 +47,8 @@ fn number(error: &OpenError) -> (u32, u32) {
     }
 }
 
-/// The first sentence says what is wrong, the rest what helps.
+/// Builds the gRPC status for `error`. The first sentence of its text becomes the message and the rest the
+/// remedy.
 pub fn refusal(error: &OpenError) -> Status {
     let (code, exit) = number(error);
     let text = error.to_string();

@@ -1,17 +1,17 @@
-//! `blockd:changed:SNAPSHOT`: which generation it means for an export.
+//! Resolves the snapshots named in `blockd:changed:SNAPSHOT` metadata contexts to generations.
 //!
-//! A generation can be compared with a view of the same branch alone, and with a later one: everything else is said
-//! not to be there.
+//! NBD clients use these contexts to query the blocks that changed since a snapshot. A snapshot is comparable
+//! only with a later view of the same branch. Any other snapshot is reported as nonexistent.
 
 use super::Since;
 use proto::control::{MetaAnswer, MetaRefusal, MetaRequest};
 use proto::{BranchId, Generation};
 use std::future::Future;
 
-/// What the export shows: a branch, up to a generation.
+/// The view that an export or a snapshot presents: a branch up to a generation.
 type Shown = (BranchId, Generation);
 
-/// Asks metad about the export, then about each snapshot; `None`: it does not answer.
+/// Looks up the export and then each snapshot through `call`. Returns `None` if metad is unavailable.
 pub async fn since<F>(export: &str, snapshots: &[String], ask: impl Fn(MetaRequest) -> F) -> Option<Since>
 where
     F: Future<Output = MetaAnswer>,
@@ -34,11 +34,12 @@ where
     Some(Since { branch, found })
 }
 
-/// `None`: no answer. Within: there is no such thing.
+/// Extracts the view from a response. Returns `None` if metad is unavailable, and `Some(None)` if the name
+/// does not exist.
 fn shown(answer: MetaAnswer) -> Option<Option<Shown>> {
     match answer {
         MetaAnswer::Snapshot(s) => Some(s.levels.first().map(|l| (l.branch, l.generation))),
-        // The head is later than all snapshots.
+        // The head of a volume is later than all its snapshots.
         MetaAnswer::Volumes(v) => Some(v.first().map(|v| (v.branch, Generation(u32::MAX)))),
         MetaAnswer::Refused(MetaRefusal::NoSuchVolume | MetaRefusal::NoSuchSnapshot) => Some(None),
         _ => None,
@@ -55,7 +56,8 @@ mod tests {
         Geometry { size: 1 << 30, chunk_shift: 28 }
     }
 
-    /// Volume v is at branch 2; its snapshots: old of branch 1, a and b of branch 2.
+    /// A fake metad. Volume `v` is on branch 2. Its snapshot `old` is on branch 1, and `a` and `b` are on
+    /// branch 2.
     async fn metad(request: MetaRequest) -> MetaAnswer {
         let snapshot = |branch, generation| {
             let level = Level { branch: BranchId(branch), generation: Generation(generation), size: 1 << 30 };

@@ -1,4 +1,5 @@
-//! The control thread: a tokio runtime of one thread, apart from the data path.
+//! The control thread: a single-threaded tokio runtime that serves the admin API, talks to metad and handles
+//! signals.
 
 use super::admin::{self, Facts};
 use super::member::Member;
@@ -18,26 +19,39 @@ use tokio::sync::mpsc;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 
-/// From the first SIGTERM to the end of the process, whatever hangs.
+/// Time from the first SIGTERM until the process exits, even if the shard hangs.
 const STOP_WITHIN: Duration = Duration::from_secs(10);
 
-/// What the control thread works with.
+/// The resources that the control thread takes over at startup.
 pub struct Setup {
+    /// The node's cluster membership.
     pub member: Arc<Member>,
+    /// Constant properties of the node, for the status call.
     pub facts: Arc<Facts>,
+    /// Messages from the shard.
     pub shard_asks: mpsc::UnboundedReceiver<ToControl>,
+    /// The bound admin socket.
     pub admin_socket: UnixListener,
+    /// The bound admin TCP port, if configured.
     pub admin_port: Option<TcpListener>,
+    /// Handle for changing the log filter on SIGHUP.
     pub log: Reload,
+    /// Path of the configuration file, which SIGHUP reloads.
     pub config: PathBuf,
 }
 
-/// A runtime for the control thread (and for joining a cluster before it runs).
+/// Creates the control thread's runtime. Startup also uses it to join the cluster.
+///
+/// # Errors
+/// Fails if the operating system cannot provide the runtime's resources.
 pub fn runtime() -> io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
 
-/// Runs until the process ends.
+/// Runs the control plane until the shard is dropped.
+///
+/// # Errors
+/// Fails if a listening socket cannot be registered with the runtime.
 pub fn run(runtime: &tokio::runtime::Runtime, setup: Setup) -> io::Result<()> {
     runtime.block_on(async move {
         let Setup { member, facts, mut shard_asks, admin_socket, admin_port, log, config } = setup;
@@ -52,7 +66,7 @@ pub fn run(runtime: &tokio::runtime::Runtime, setup: Setup) -> io::Result<()> {
         if let Some(port) = admin_port {
             port.set_nonblocking(true)?;
             let port = TcpIncoming::from(tokio::net::TcpListener::from_std(port)?).with_nodelay(Some(true));
-            // Whoever reaches a port may look, not act.
+            // The TCP port has no access control, so it serves only the read-only pages.
             serve(server().add_routes(admin::pages(&member)).serve_with_incoming(port));
         }
         tokio::spawn(signals(member.clone(), log, config));
@@ -71,7 +85,8 @@ fn serve(server: impl Future<Output = Result<(), tonic::transport::Error>> + Sen
     });
 }
 
-/// SIGTERM and SIGINT stop, a second one stops now; SIGHUP reads the configuration again.
+/// Handles signals. The first SIGTERM or SIGINT starts a clean shutdown and a second one exits immediately.
+/// SIGHUP reloads the configuration.
 async fn signals(member: Arc<Member>, log: Reload, config: PathBuf) {
     let listen = |kind| signal(kind).expect("signals can be listened to");
     let mut term = listen(SignalKind::terminate());
@@ -103,7 +118,7 @@ async fn signals(member: Arc<Member>, log: Reload, config: PathBuf) {
     }
 }
 
-/// What may change while running: the log's filter and the addresses of metad.
+/// Applies the settings that can change at run time: the log filter and the contents of `metad_file`.
 fn reload(member: &Member, log: &Reload, path: &Path) {
     match Config::load(path) {
         Ok(config) => {

@@ -1,7 +1,8 @@
-//! Which drives this process has, by what they are and not by how they are called.
+//! Prevents one process from mounting the same drive twice.
 //!
-//! The lock of a drive tells processes apart, not parts of this one: so a drive is claimed before its lock is waited
-//! for, and whoever asks for it twice hears that it is here already.
+//! The drive lock cannot tell this process from another one, so a second mount would wait for the lock and
+//! then report a misleading error. A drive is therefore claimed here before it is locked. Claims identify the
+//! underlying device or inode, so they also detect aliases such as symbolic links.
 
 use super::DeviceError;
 use std::collections::BTreeMap;
@@ -10,7 +11,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// A device's number, or a file's file system and inode.
+/// The device number of a block device, or the file system and inode of a file.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Identity {
     Device(u64),
@@ -19,10 +20,11 @@ enum Identity {
 
 type Held = BTreeMap<Identity, PathBuf>;
 
+/// The set of drives that this process has claimed. Clones share the set.
 #[derive(Clone, Default, Debug)]
 pub struct Claims(Arc<Mutex<Held>>);
 
-/// This process's claim to a drive; it ends when this is dropped.
+/// A claim on one drive, which is released on drop.
 #[derive(Debug)]
 pub struct Claim {
     identity: Identity,
@@ -34,7 +36,11 @@ fn locked(held: &Mutex<Held>) -> MutexGuard<'_, Held> {
 }
 
 impl Claims {
-    /// Fails with `DeviceError::Ours` if this process has the drive already.
+    /// Claims the drive at `path`.
+    ///
+    /// # Errors
+    /// Returns [`DeviceError::AlreadyClaimed`] if this process has claimed the drive, or an I/O error if
+    /// `path` is inaccessible.
     pub fn claim(&self, path: &Path) -> Result<Claim, DeviceError> {
         let failed = |source: io::Error| DeviceError::Io { path: path.into(), source };
         let meta = std::fs::metadata(path).map_err(failed)?;

@@ -1,5 +1,8 @@
-//! Drives as blockd opens them: a block device or a file, by O_DIRECT, locked on the very descriptor that the ring will
-//! use. The lock is then released with the last write in flight, not with the process.
+//! Opening and locking the block devices and files that serve as drives.
+//!
+//! Drives are opened with `O_DIRECT`. The lock (`O_EXCL` for a device, `flock` for a file) is taken on the
+//! same descriptor that io_uring uses. If the process is killed, the kernel therefore holds the lock until
+//! the last in-flight write has finished, and a new process cannot race with those writes.
 
 pub mod claims;
 pub mod signature;
@@ -14,57 +17,73 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// How long an opening waits for the lock of the process before.
+/// How long a mount waits for the previous process to release the drive.
 pub const LOCK_WAIT: Duration = Duration::from_secs(10);
-/// ... and a look at a drive: a process that was killed just now has let go by then.
+/// How long a read-only tool waits for the lock. This is enough for a process that was just killed to release
+/// it.
 pub const LOOK_WAIT: Duration = Duration::from_secs(1);
 
+/// The reason why a drive could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum DeviceError {
+    /// A system call failed.
     #[error("{path}: {source}")]
     Io { path: PathBuf, source: io::Error },
+    /// The path is neither a block device nor a regular file.
     #[error("{0}: neither a block device nor a file")]
     Kind(PathBuf),
+    /// This process already uses the drive under the path `known`.
     #[error("{path}: this blockd has it already, as {known}")]
     Ours { path: PathBuf, known: PathBuf },
     #[error(
         "{path}: in use by another process (waited {waited:?}): another blockd, a mounted file system, or LVM. \
          Remedy: stop what uses it (lsof, lsblk), or name another drive"
     )]
+    /// Another process held the drive for the whole wait.
     InUse { path: PathBuf, waited: Duration },
+    /// The file system does not support `O_DIRECT`.
     #[error("{0}: its file system has no O_DIRECT. Remedy: ext4, xfs or a block device")]
     NoDirect(PathBuf),
 }
 
+/// How a drive is opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Access {
+    /// For reading and writing, with an exclusive lock.
     ReadWrite,
-    /// Without a lock: for `blockd-inspect --force` on a drive in use.
+    /// For reading, without a lock. `blockd-inspect --force` uses it on a drive that is in use.
     ReadOnlyShared,
+    /// For reading, with an exclusive lock.
     ReadOnly,
 }
 
-/// An open drive.
+/// An open drive and its properties.
 #[derive(Debug)]
 pub struct Drive {
+    /// The descriptor, which also holds the lock.
     pub fd: OwnedFd,
+    /// The path under which the drive was opened.
     pub path: PathBuf,
-    /// Bytes, whole blocks.
+    /// Size in bytes, rounded down to a multiple of the block size.
     pub size: u64,
-    /// What was written may be lost by a power cut until it is flushed.
+    /// Whether a power failure can lose writes that have not been flushed. Always true for a file.
     pub volatile_cache: bool,
+    /// True for a block device, false for a file.
     pub is_device: bool,
-    /// Of a drive that this process is to serve.
+    /// The claim on the drive, if this process is going to serve it.
     pub claim: Option<claims::Claim>,
-    /// As its superblock says; 0: that was not asked.
+    /// Drive id from the superblock, or 0 if the superblock has not been read.
     pub id: DriveId,
-    /// It has failed since it was last opened.
+    /// Whether the drive has failed since it was last mounted.
     pub failed: bool,
-    /// The kernel's number of the disk, or of the one that the file is on; 0: it has none.
+    /// The kernel's sequence number of the disk, or of the disk that holds the file. It is 0 if unavailable.
     pub disk: u64,
 }
 
-/// Opens and locks the drive at `path`, waiting up to `wait` for its lock.
+/// Opens the drive at `path`, waiting up to `wait` for its lock.
+///
+/// # Errors
+/// Fails if the path is inaccessible, is not usable as a drive, or stays locked.
 pub fn open(path: &Path, access: Access, wait: Duration) -> Result<Drive, DeviceError> {
     let failed = |source| DeviceError::Io { path: path.into(), source };
     let kind = std::fs::metadata(path).map_err(failed)?.file_type();
@@ -118,24 +137,28 @@ pub fn open(path: &Path, access: Access, wait: Duration) -> Result<Drive, Device
     })
 }
 
-/// What the kernel says of a block device's cache; "write back" unless it clearly says otherwise.
+/// Reads the cache mode from sysfs. The cache counts as volatile unless the kernel reports `write through`.
 fn has_volatile_cache(sys: &Path, numbers: (u32, u32)) -> bool {
     attribute(sys, numbers, "queue/write_cache").is_none_or(|text| text != "write through")
 }
 
-/// Linux counts disks as they appear (`diskseq`, since 5.15): one that was unplugged and is back has another number.
+/// Reads `diskseq` (Linux 5.15 and later). The number changes when a disk is unplugged and plugged in again.
 fn disk_number(sys: &Path, numbers: (u32, u32)) -> u64 {
     attribute(sys, numbers, "diskseq").and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-/// Of a block device; a partition's are those of its disk, one folder up.
+/// Reads a sysfs attribute of a block device. For a partition, it falls back to the parent directory, which
+/// is the disk.
 fn attribute(sys: &Path, (major, minor): (u32, u32), name: &str) -> Option<String> {
     let device = sys.join(format!("dev/block/{major}:{minor}"));
     let read = |at: &Path| std::fs::read_to_string(at.join(name)).ok();
     read(&device).or_else(|| read(&device.join(".."))).map(|text| text.trim().to_owned())
 }
 
-/// Makes a file of `size` bytes; sparse, or with all its space taken.
+/// Durably creates a file of `size` bytes, which is sparse unless `preallocate` is set.
+///
+/// # Errors
+/// Fails if the file exists or cannot be created or allocated.
 pub fn create_file(path: &Path, size: u64, preallocate: bool) -> io::Result<()> {
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     file.set_len(size)?;
@@ -168,7 +191,8 @@ mod tests {
         let second = open(&path, Access::ReadWrite, Duration::from_millis(40)).unwrap_err();
         assert!(second.to_string().contains("in use by another process"), "{second}");
         assert!(open(&path, Access::ReadOnlyShared, Duration::ZERO).is_ok());
-        // The lock goes with the last copy of the descriptor, as the ring's, not with the first.
+        // The lock is held until the last duplicate of the descriptor is closed, including io_uring's
+        // reference.
         let copy = d.fd.try_clone().unwrap();
         drop(d);
         assert!(matches!(open(&path, Access::ReadWrite, Duration::ZERO), Err(DeviceError::InUse { .. })));

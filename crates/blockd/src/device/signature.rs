@@ -1,4 +1,4 @@
-//! What lies on a drive already, so that nothing is formatted over by mistake.
+//! Detects existing data on a drive, so that formatting does not destroy it by accident.
 
 use proto::PageBuf;
 use proto::limits::BLOCK;
@@ -6,13 +6,14 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-/// Bytes looked at, from the start.
+/// Number of bytes examined at the start of the drive.
 const HEAD: usize = 256 << 10;
-/// Bytes looked at, up to the end.
+/// Number of bytes examined at the end of the drive.
 const TAIL: usize = 128 << 10;
-/// Bytes in which data of an unknown kind counts.
+/// Any nonzero byte within this many bytes of the start counts as data, even without a known signature.
 const UNKNOWN: usize = 64 << 10;
 
+/// A signature: `bytes` at byte offset `at` identify the format `name`.
 struct Magic {
     name: &'static str,
     at: usize,
@@ -23,7 +24,7 @@ const fn magic(name: &'static str, at: usize, bytes: &'static [u8]) -> Magic {
     Magic { name, at, bytes }
 }
 
-/// The more special first: a boot sector's mark is on several of them.
+/// Known signatures. The MBR signature comes last because several other formats also contain it.
 const MAGICS: &[Magic] = &[
     magic("an ext2, ext3 or ext4 file system", 1080, &[0x53, 0xef]),
     magic("an xfs file system", 0, b"XFSB"),
@@ -55,9 +56,13 @@ const MAGICS: &[Magic] = &[
     magic("an MBR partition table or boot sector", 510, &[0x55, 0xaa]),
 ];
 
-/// What is on the drive, in words; none if it looks empty. `size` in bytes, whole blocks.
+/// Describes the data on the drive, or returns `None` if it looks empty. `size` is in bytes and must be a
+/// multiple of the block size.
+///
+/// # Errors
+/// Fails if the drive cannot be read.
 pub fn find(file: &File, size: u64) -> io::Result<Option<&'static str>> {
-    // Whole, aligned pages: the file may be open by O_DIRECT.
+    // Read into aligned pages, because the file may be open with `O_DIRECT`.
     let mut head = PageBuf::zeroed(HEAD.min(usize::try_from(size).unwrap_or(HEAD)) / BLOCK);
     file.read_exact_at(head.bytes_mut(), 0)?;
     if let Some(name) = in_head(head.bytes()) {
@@ -74,7 +79,8 @@ fn in_tail(tail: &[u8]) -> Option<&'static str> {
     if [BLOCK - 512, 0].iter().any(|at| last[*at..].starts_with(b"EFI PART")) {
         return Some("the backup of a GPT partition table");
     }
-    // Linux RAID of the older formats, and that of disk controllers, is known by its end alone.
+    // Older Linux RAID formats and hardware RAID controllers keep their metadata only at the end of the
+    // drive.
     tail.iter().any(|b| *b != 0).then_some("data of an unknown kind at its end (a member of a RAID, perhaps)")
 }
 
@@ -109,7 +115,7 @@ mod tests {
         assert_eq!(find(&file, 2 << 20).unwrap(), None);
         file.write_all_at(b"EFI PART", (2 << 20) - 512).unwrap();
         assert_eq!(find(&file, 2 << 20).unwrap(), Some("the backup of a GPT partition table"));
-        // Linux RAID 1.0: 8 KiB before the end.
+        // Linux RAID metadata 1.0 is located 8 KiB before the end.
         file.write_all_at(&[0; 512], (2 << 20) - 512).unwrap();
         file.write_all_at(&[0xfc, 0x4e, 0x2b, 0xa9], (2 << 20) - 8192).unwrap();
         assert!(find(&file, 2 << 20).unwrap().unwrap().contains("at its end"));

@@ -1,4 +1,11 @@
-//! What one client may not take from all others: the time of a turn, and the node's memory.
+//! Limits that keep one NBD client from monopolizing the event loop or the node's memory.
+//!
+//! **Extent lookups.** Block status requests cost CPU time but no I/O, and one packet can contain thousands
+//! of them. Only a few start per event loop iteration and per volume. The others are deferred and served
+//! round-robin, first across volumes and then across a volume's connections.
+//!
+//! **Partial writes.** The buffer for a write is allocated when its header arrives. If such buffers exceed a
+//! node-wide limit, the connections that have been silent for longest are closed.
 
 use super::{ConnId, Exports, Phase};
 use crate::ring::Ring;
@@ -8,40 +15,46 @@ use proto::{BranchId, Span, Time};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 
-/// Lookups in the extent maps in one turn of the ring, for all clients together. Each is up to a millisecond of work and no
-/// I/O: a client may ask for thousands with one packet, and heartbeats and other guests' I/O must come in between.
+/// Maximum number of lookups started per event loop iteration, over all clients. Each takes up to a
+/// millisecond, and heartbeats and other guests' I/O must run in between.
 const LOOKUPS: usize = 2;
-/// Lookups of one volume that wait for their answers: another node may have the maps, and many more clients.
+/// Maximum number of lookups in flight per volume. They may run on another node, which also serves other
+/// clients.
 const OF_VOLUME: usize = 2;
-/// One that has waited so long costs nobody time: it waits for something else, and holds up no other.
+/// A lookup that is older than this is blocked on something other than CPU, and no longer counts against its
+/// volume.
 const STUCK: Span = Span::millis(500);
 
-/// A volume, or its snapshots.
+/// The unit of lookup accounting: a branch, and whether the export is read-only. A volume's snapshots share
+/// one entry.
 pub(super) type Looked = (BranchId, bool);
 
+/// Node-wide accounting of lookups and partial writes.
 #[derive(Default)]
 pub(super) struct Budget {
-    /// Of this turn.
+    /// Lookups started in the current iteration.
     lookups: usize,
-    /// Of volumes that have any.
+    /// The volumes that have lookups in flight or deferred.
     volumes: BTreeMap<Looked, Lookups>,
-    /// They take turns: whose was the last.
+    /// The volume that was served last, for round-robin.
     last: Looked,
-    /// Sum of what the connections hold.
+    /// Total bytes that all connections hold for partial writes.
     awaited: usize,
 }
 
+/// The lookups of one volume.
 #[derive(Default)]
 struct Lookups {
-    /// When they began, oldest first.
+    /// Start times of the lookups in flight, oldest first.
     unanswered: Vec<Time>,
-    /// Not begun, by client.
+    /// Lookups that have not started, by connection.
     later: BTreeMap<ConnId, VecDeque<(RequestId, Op)>>,
+    /// The connection that was served last, for round-robin.
     last: Option<ConnId>,
 }
 
 impl Lookups {
-    /// When the next one may begin.
+    /// Returns the earliest time at which another lookup may start.
     fn free_at(&self) -> Time {
         let nth = self.unanswered.len().checked_sub(OF_VOLUME);
         nth.map_or(Time::ZERO, |nth| self.unanswered[nth] + STUCK)
@@ -58,13 +71,14 @@ impl Lookups {
     }
 }
 
-/// The next key behind the last one, all in turn, whose value will do.
+/// Returns the first key after `last`, wrapping around, whose value satisfies `eligible`.
 fn next_of<K: Ord + Copy, V>(all: &BTreeMap<K, V>, last: Option<K>, will: impl Fn(&V) -> bool) -> Option<K> {
     let behind = last.map_or(Unbounded, Excluded);
     all.range((behind, Unbounded)).chain(all).find(|(_, v)| will(v)).map(|(k, _)| *k)
 }
 
 impl Budget {
+    /// Dequeues the next deferred lookup that may start.
     fn next(&mut self, now: Time) -> Option<(ConnId, RequestId, Op)> {
         let ready = |v: &Lookups| !v.later.is_empty() && v.free_at() <= now;
         self.last = next_of(&self.volumes, Some(self.last), ready)?;
@@ -79,12 +93,13 @@ impl Budget {
         }
     }
 
-    /// A lookup goes to the node.
+    /// Records that a lookup was passed to the state machine.
     pub fn begun(&mut self, now: Time, of: Looked) {
         self.lookups += 1;
         self.volumes.entry(of).or_default().unanswered.push(now);
     }
 
+    /// Records the completion of the lookup that started at `started`.
     pub fn answered(&mut self, begun: Time, of: Looked) {
         let v = self.volumes.get_mut(&of).expect("it has begun");
         let at = v.unanswered.iter().position(|t| *t == begun).expect("it was not answered before");
@@ -94,7 +109,7 @@ impl Budget {
 }
 
 impl Exports {
-    /// A turn begins: lookups that had no room before.
+    /// Resets the per-iteration limit and starts deferred lookups.
     pub(super) fn look_up_later(&mut self) {
         self.budget.lookups = 0;
         while self.budget.lookups < LOOKUPS
@@ -104,7 +119,7 @@ impl Exports {
         }
     }
 
-    /// Whose maps this looks up, if it does.
+    /// Returns the accounting key if `op` is a lookup on an open export.
     pub(super) fn looked_up(&self, id: ConnId, op: &Op) -> Option<Looked> {
         if !matches!(op, Op::Map { .. } | Op::Changes { .. }) {
             return None;
@@ -112,12 +127,12 @@ impl Exports {
         let export = self.connections.get(&id)?.export?;
         match &self.exports.get(&export)?.phase {
             Phase::Open(info) => Some((info.branch, info.read_only)),
-            // It is answered with an error.
+            // The request will fail without a lookup.
             Phase::Opening | Phase::Broken => None,
         }
     }
 
-    /// Puts a lookup off if its volume has had its share, or this turn; else gives it back.
+    /// Returns `op` if it may start now. A lookup that exceeds a limit is deferred instead.
     pub(super) fn has_room(&mut self, id: ConnId, request: RequestId, op: Op) -> Option<Op> {
         let Some(of) = self.looked_up(id, &op) else { return Some(op) };
         let busy = |v: &Lookups| v.free_at() > self.now || !v.later.is_empty();
@@ -129,8 +144,10 @@ impl Exports {
         None
     }
 
-    /// Takes note of what a connection holds for data on their way. When all hold too much, those go whose data have not
-    /// moved for the longest time: a client that stopped in the middle, not one that is slow.
+    /// Updates the memory that a connection holds for a partial write, and enforces the node-wide limit.
+    ///
+    /// Closing the connection that has been silent for longest removes stalled clients before merely slow
+    /// ones.
     pub(super) fn account(&mut self, ring: &mut Ring<Tag>, id: ConnId) {
         let Some(c) = self.connections.get_mut(&id) else { return };
         let held = c.server.awaited();
@@ -144,7 +161,7 @@ impl Exports {
         }
     }
 
-    /// A connection goes.
+    /// Releases the memory and the deferred lookups of a closed connection.
     pub(super) fn release(&mut self, id: ConnId, awaited: usize) {
         self.budget.awaited -= awaited;
         self.budget.volumes.retain(|_, v| {
@@ -153,7 +170,7 @@ impl Exports {
         });
     }
 
-    /// When the next turn is due for what was put off.
+    /// Returns when a deferred lookup can start, or `Time::FAR` if there is none.
     pub(super) fn later_wake(&self) -> Time {
         let waiting = self.budget.volumes.values().filter(|v| !v.later.is_empty());
         waiting.map(|v| v.free_at().max(self.now)).min().unwrap_or(Time::FAR)

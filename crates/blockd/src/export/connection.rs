@@ -1,4 +1,7 @@
-//! One guest's connection: its server machine, its socket, and input that the machine does not want yet.
+//! One NBD client connection: the protocol state machine, the socket, and the buffering between them.
+//!
+//! The connection receives only while the protocol machine accepts input, which gives the client backpressure
+//! through the socket.
 
 use crate::net::Stream;
 use crate::ring::{Fd, Outgoing, Ring};
@@ -7,29 +10,30 @@ use nbd::{Piece, Server};
 use proto::{BranchId, ExportId, PageBuf, Payload, Time};
 use std::sync::OnceLock;
 
-/// Bytes of one send; what else there is waits in the machine, where it counts against the client's credit.
+/// Approximate limit of one send, in bytes. Further output stays in the protocol machine, where it counts
+/// against the client's credit.
 const SEND_MAX: usize = 4 << 20;
 
 pub(super) struct Connection {
     pub server: Server,
     stream: Stream,
-    /// Received, not yet taken by the machine: the buffer, and what part of it.
+    /// Input that the protocol machine has not consumed: the buffer, and the start and end offsets in it.
     rest: Option<(Vec<u8>, usize, usize)>,
-    /// What it entered, or waits for. Its own: others that have the same volume open have theirs.
+    /// The export that the client has opened or is opening. Exports are not shared between connections.
     pub export: Option<ExportId>,
-    /// It is watched for its end, also while nothing is received.
+    /// Whether a poll for hang-up has been submitted.
     watched: bool,
-    /// Branches that contexts of changes which it was offered are of.
+    /// The branches of the changed-block contexts that were offered to the client.
     pub compared: Vec<BranchId>,
-    /// In the list of connections to be flushed.
+    /// Whether the connection is in the list of connections to flush.
     pub dirty: bool,
-    /// Was answered: may want input again.
+    /// Whether a request has completed, so that the protocol machine may accept input again.
     pub resume: bool,
-    /// Its client is to connect anew: paused until all is answered that was asked.
+    /// Whether the client must reconnect. Input is paused until all its requests have completed.
     pub leaves: bool,
-    /// Bytes held for a write whose data are on their way, as far as the budget knows.
+    /// Bytes held for a partial write, as last recorded in the budget.
     pub awaited: usize,
-    /// When something was received last.
+    /// When data was last received.
     pub heard: Time,
 }
 
@@ -54,12 +58,13 @@ impl Connection {
         self.stream.fd()
     }
 
+    /// Stores the first `len` bytes of `buf` as unconsumed input.
     pub fn received(&mut self, buf: Vec<u8>, n: usize) {
         self.stream.received();
         self.rest = Some((buf, 0, n));
     }
 
-    /// Offers the machine what was received; true if it took anything.
+    /// Passes unconsumed input to the protocol machine. Returns true if it consumed any.
     pub fn offer(&mut self) -> bool {
         let Some((buf, from, to)) = &mut self.rest else { return false };
         let taken = self.server.receive(&buf[*from..*to]);
@@ -72,8 +77,8 @@ impl Connection {
         taken > 0
     }
 
-    /// Receives more, if the machine has taken everything and wants more. Else nothing would tell that the client goes: its
-    /// requests must not wait for their turn when nobody is there.
+    /// Starts a receive if the protocol machine wants more input. Otherwise polls for hang-up, so that the
+    /// queued requests of a disconnected client are dropped even though nothing reads its socket.
     pub fn receive(&mut self, ring: &mut Ring<Tag>, tag: Tag) {
         if self.rest.is_none() && self.server.wants_input() {
             self.stream.receive(ring, tag);
@@ -83,7 +88,8 @@ impl Connection {
         }
     }
 
-    /// Takes what the machine has to say, if no send is in flight: it counts against its credit no longer.
+    /// Moves output from the protocol machine to the socket's queue, unless a send is in flight. This frees
+    /// the client's credit.
     pub fn collect(&mut self) {
         if self.stream.is_sending() {
             return;
@@ -99,7 +105,8 @@ impl Connection {
         }
     }
 
-    /// Sends that, if nothing is in flight; again, as long as all of it goes out at once. False if the client is gone.
+    /// Sends output until there is none left or a send has to wait. Returns false if the client has
+    /// disconnected.
     pub fn flush(&mut self, ring: &mut Ring<Tag>, tag: Tag) -> bool {
         self.collect();
         while let Some((result, out)) = self.stream.flush(ring, tag) {
@@ -112,7 +119,7 @@ impl Connection {
         true
     }
 
-    /// A send that was in flight is over.
+    /// Handles the completion of a send.
     pub fn sent(&mut self, out: Outgoing) {
         self.stream.sent();
         self.recycle(out);
@@ -123,28 +130,28 @@ impl Connection {
         }
     }
 
-    /// Holds input that the machine may take now.
+    /// Returns whether there is buffered input that the protocol machine would accept now.
     pub fn holds_input(&self) -> bool {
         self.rest.is_some() && self.server.wants_input()
     }
 
-    /// Nothing is left to be said.
+    /// Returns whether all output has been sent.
     pub fn is_quiet(&self) -> bool {
         !self.stream.is_sending() && self.server.output_len() == 0
     }
 
-    /// Its client is to connect anew, and misses no answer.
+    /// Returns whether the client must reconnect and has received a reply to every request.
     pub fn may_leave(&self) -> bool {
         self.leaves && self.server.is_idle() && self.is_quiet()
     }
 
-    /// The machine has ended and everything it said is sent.
+    /// Returns whether the protocol has ended and all output has been sent.
     pub fn is_over(&self) -> bool {
         self.server.finished().is_some() && self.is_quiet()
     }
 }
 
-/// Zeroes by pointing at the same page again and again, once they are many.
+/// Appends `len` zero bytes. Long runs reference one shared buffer repeatedly instead of allocating.
 fn zeroes(out: &mut Outgoing, mut len: usize) {
     static ZEROES: OnceLock<Payload> = OnceLock::new();
     let page = ZEROES.get_or_init(|| PageBuf::zeroed(64).freeze());

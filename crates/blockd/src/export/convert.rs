@@ -1,4 +1,4 @@
-//! NBD's words and the volume's, one into the other.
+//! Conversions between the types of the `nbd` crate and those of `volume`, `node` and metad.
 
 use super::refuse;
 use nbd::{Errno, Export, Listed, Op, ReadPiece, RefusalKind, Refused, RequestId, Server};
@@ -20,6 +20,7 @@ pub(super) fn guest_op(op: Op) -> GuestOp {
     }
 }
 
+/// Passes the result of a guest request to the NBD protocol machine.
 pub(super) fn complete(server: &mut Server, id: RequestId, result: Result<GuestReply, GuestError>) {
     match result {
         Ok(GuestReply::Done | GuestReply::Left) => server.done(id),
@@ -51,7 +52,7 @@ pub(super) fn export(info: &ExportInfo) -> Export {
     Export { size: info.geometry.size, read_only: info.read_only, description: String::new() }
 }
 
-/// Why this node does not give the volume to a guest.
+/// Builds the NBD refusal that explains why `volume` cannot be opened on this node.
 pub(super) fn refused(node: &str, volume: &str, error: &ExportError) -> Refused {
     let kind = match error {
         ExportError::NoSuchVolume | ExportError::NoSuchSnapshot => RefusalKind::Unknown,
@@ -69,13 +70,14 @@ fn volumes(answer: MetaAnswer) -> Result<Vec<VolumeSummary>, ExportError> {
     }
 }
 
+/// Builds the reply to `NBD_OPT_LIST`, which omits volumes that are not ready.
 pub(super) fn list(node: &str, answer: MetaAnswer) -> Result<Vec<Listed>, Refused> {
     let failed = |e| refuse(RefusalKind::Policy, format!("node {node} cannot list the volumes: {e}"));
     let ready = volumes(answer).map_err(failed)?.into_iter().filter(|v| v.ready);
     Ok(ready.map(|v| Listed { name: v.name, description: String::new() }).collect())
 }
 
-/// What metad says of one volume, or of one snapshot.
+/// Builds the reply to `NBD_OPT_INFO` from metad's description of a volume or snapshot.
 pub(super) fn looked(node: &str, name: &str, answer: MetaAnswer) -> Result<Export, Refused> {
     let refused = |e| refused(node, name, &e);
     match answer {

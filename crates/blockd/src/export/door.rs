@@ -1,4 +1,4 @@
-//! Where guests come in: the unix socket and, if wanted, a TCP port.
+//! Binding Unix and TCP listening sockets, including right after the previous process was killed.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -8,22 +8,28 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+/// The reason why a listening socket could not be bound.
 #[derive(Debug, thiserror::Error)]
 pub enum DoorError {
+    /// A system call on a Unix socket or its directory failed.
     #[error("{path}: {source}")]
     Socket { path: PathBuf, source: io::Error },
+    /// Another process is listening on the socket.
     #[error("{0}: another process answers on this socket. Stop it, or configure another path")]
     InUse(PathBuf),
+    /// The path exists and is not a socket.
     #[error("{0}: there is something that is no socket; it is left alone. Move it away")]
     NotSocket(PathBuf),
+    /// The TCP address could not be bound.
     #[error("{address}: {source}")]
     Port { address: SocketAddr, source: io::Error },
 }
 
-/// The listener of a process that was killed lives on for a moment: its ring is taken down behind its back.
+/// How long to wait for the listener of a killed process to close. The kernel tears down its io_uring
+/// asynchronously, which keeps the socket open briefly.
 const LAST_BREATH: Duration = Duration::from_secs(3);
 
-/// Whether somebody answers on this socket, and goes on to.
+/// Returns whether the socket still accepts connections after [`RELEASE_TIMEOUT`].
 fn still_answers(path: &Path) -> bool {
     let start = Instant::now();
     while UnixStream::connect(path).is_ok() {
@@ -35,8 +41,11 @@ fn still_answers(path: &Path) -> bool {
     false
 }
 
-/// Listens on a unix socket with these permissions. A stale socket file, on which nobody answers, is replaced; the new
-/// one appears with its permissions already set.
+/// Listens on a Unix socket, replacing a stale socket file. The new file appears atomically with permissions
+/// `mode`.
+///
+/// # Errors
+/// Fails if the path is in use, is not a socket, or cannot be created.
 pub fn unix(path: &Path, mode: u32) -> Result<UnixListener, DoorError> {
     let failed = |source| DoorError::Socket { path: path.into(), source };
     let folder = path.parent().filter(|f| !f.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -48,7 +57,8 @@ pub fn unix(path: &Path, mode: u32) -> Result<UnixListener, DoorError> {
         Ok(_) if still_answers(path) => return Err(DoorError::InUse(path.into())),
         Ok(_) => {}
     }
-    // By way of the folder's descriptor, so that the temporary name does not count against the path's 107 bytes.
+    // Bind through the directory's descriptor, so that the longer temporary name cannot exceed the 107-byte
+    // path limit.
     let name = path.file_name().ok_or_else(|| DoorError::NotSocket(path.into()))?;
     let dir = std::fs::File::open(folder).map_err(failed)?;
     let new = PathBuf::from(format!("/proc/self/fd/{}/.{}.new", dir.as_raw_fd(), name.display()));
@@ -65,7 +75,10 @@ pub fn unix(path: &Path, mode: u32) -> Result<UnixListener, DoorError> {
     bind().map_err(failed)
 }
 
-/// Listens on a TCP port. Where the port is 0, `before` is tried first: the one that it had the last time.
+/// Listens on a TCP address and returns the bound address. If the port is 0, `previous` is tried first.
+///
+/// # Errors
+/// Fails if the address cannot be bound, or is still in use after three seconds.
 pub fn tcp(address: SocketAddr, before: Option<SocketAddr>) -> Result<(TcpListener, SocketAddr), DoorError> {
     let again = before.filter(|b| address.port() == 0 && b.ip() == address.ip());
     let bound = again.and_then(|a| TcpListener::bind(a).ok()).map_or_else(|| bind_when_free(address), Ok);
@@ -74,7 +87,7 @@ pub fn tcp(address: SocketAddr, before: Option<SocketAddr>) -> Result<(TcpListen
     Ok((listener, actual))
 }
 
-/// Waits for the listener of the process before to go.
+/// Binds `address`, waiting for the previous process to release it.
 fn bind_when_free(address: SocketAddr) -> io::Result<TcpListener> {
     let until = Instant::now() + LAST_BREATH;
     loop {

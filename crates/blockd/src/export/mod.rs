@@ -1,9 +1,15 @@
-//! NBD exports of this node: the glue between `nbd::Server`, one per connection, and the node.
+//! The node's NBD exports: the glue between one `nbd::Server` per connection and the node's state machine.
 //!
-//! Owns connections, what they have open and tickets. Each connection has an export of its own, also where several have the
-//! same volume: so the node hears of each client that goes, and begins nothing more of what it asked. Decides nothing
-//! about volumes: it asks the node to open and close, and metad for what is merely looked at. A connection's memory is bounded
-//! by the server machine's credit; a client that hangs, sends rubbish or goes away harms no other.
+//! [`Exports`] owns the client connections, the exports that they have opened, and the requests in flight. It
+//! makes no decisions about volumes. It queues events for the state machine to open and close exports, and
+//! messages for the control thread when a client only lists or inspects volumes.
+//!
+//! # Invariants
+//!
+//! - Every connection has its own export, even if several open the same volume. The state machine therefore
+//!   learns of each disconnect and can drop that client's queued requests.
+//! - A connection's memory is bounded by the credit of its protocol machine, and [`Limits`] bounds the total.
+//!   A client that hangs, sends garbage or disconnects does not affect the others.
 
 mod budget;
 mod connection;
@@ -27,113 +33,125 @@ use std::collections::{BTreeMap, VecDeque};
 use std::os::fd::{AsRawFd, OwnedFd};
 use volume::{GuestError, GuestReply, GuestRequest};
 
-/// Number of a connection of a guest; never reused.
+/// Identifies an NBD connection. Ids are never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ConnId(pub u64);
 
+/// Lifecycle state of an export.
 enum Phase {
     Opening,
     Open(Box<ExportInfo>),
-    /// Over for good: its client hears nothing but errors.
+    /// The export has failed permanently. Every request gets an error until the client disconnects.
     Broken,
 }
 
-/// What one client has open, or waits for.
+/// A volume or snapshot that one client has opened or is opening.
 struct Export {
     volume: String,
     phase: Phase,
-    /// None: it has gone while it waited. The node's answer is awaited all the same.
+    /// `None` if the client disconnected during the open. The export is then closed as soon as the open
+    /// completes.
     client: Option<ConnId>,
 }
 
-/// Who asked for what: kept until the node completes it.
+/// A guest request that the state machine has not completed yet.
 struct Asked {
     connection: ConnId,
     request: RequestId,
     clock: Clock,
-    /// Whose maps are looked up for it.
+    /// The budget entry that the request counts against, if it is an extent lookup.
     lookup: Option<budget::Looked>,
 }
 
-/// What guests may take of this process.
+/// Limits on the resources that NBD clients may use.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Connections at once.
+    /// Maximum number of simultaneous connections.
     pub connections: usize,
-    /// From the connect until the client has entered an export.
+    /// Time that a client has from connecting until it selects an export.
     pub handshake: Span,
-    /// Descriptors that the process may have (RLIMIT_NOFILE).
+    /// The process's limit on open files (`RLIMIT_NOFILE`).
     pub descriptors: u64,
-    /// So many of them guests leave to peers, drives and metad.
+    /// Number of descriptors reserved for peers, drives and metad.
     pub kept_back: u64,
-    /// Bytes held for writes whose data are on their way, all clients together.
+    /// Maximum total bytes buffered for writes whose data has not fully arrived.
     pub awaited: usize,
 }
 
 impl Default for Limits {
     fn default() -> Limits {
         let descriptors = crate::sys::descriptors();
-        // Where there are few, guests get half.
+        // With a low limit on open files, guests still get half of the descriptors.
         let kept_back = KEPT_BACK.min(descriptors / 2);
         Limits { connections: CONNECTIONS, handshake: HANDSHAKE, descriptors, kept_back, awaited: AWAITED }
     }
 }
 
-/// Connections of guests at once, unless told otherwise.
+/// Default of [`Limits::connections`].
 const CONNECTIONS: usize = 1024;
-/// A client that has not entered an export by then goes.
+/// Default of [`Limits::handshake`].
 const HANDSHAKE: Span = Span::secs(30);
+/// Default of [`Limits::reserved_descriptors`].
 const KEPT_BACK: u64 = 256;
-/// Thirty writes of the largest size that is advertised.
+/// Default of [`Limits::partial_write_bytes`]. It holds about thirty writes of the largest advertised size.
 const AWAITED: usize = 1 << 30;
-/// What a client asked must be answered in this, if it is to connect anew.
+/// How long a requested reconnect waits for the client's requests to complete before it is abandoned.
 const LEAVE_WITHIN: Span = Span::secs(5);
-/// Snapshots in one list of contexts.
+/// Maximum number of snapshots in one request for changed-block contexts.
 const SINCE_MAX: usize = 16;
-/// Between two lines of the log about guests that were not let in.
+/// Minimum interval between log messages about rejected clients.
 const SAY_AGAIN: Span = Span::secs(10);
 
+/// All NBD connections of a shard. The shard drains [`Exports::events`] and [`Exports::to_control`] after
+/// calling its methods.
 #[derive(Default)]
 pub struct Exports {
-    /// This node's name, for messages.
+    /// The node's name, for error messages.
     pub node: String,
+    /// Resource limits for clients.
     pub limits: Limits,
-    /// The turn's.
+    /// Time of the current event loop iteration.
     now: Time,
-    /// Connections in their handshake and until when, oldest first; some have entered or gone meanwhile.
+    /// Handshake deadlines, earliest first. Entries of finished or closed connections are removed lazily.
     handshakes: VecDeque<(Time, ConnId)>,
-    /// Clients that are to connect anew, and until when.
+    /// The connections that must reconnect, with the deadline for draining each.
     leaving: Vec<(Time, ConnId)>,
-    /// Not before then it is said again that guests are not let in.
+    /// Earliest time for the next log message about rejected clients.
     quiet_until: Time,
-    /// Connections that were not let in, or went for their handshake's sake.
+    /// Number of connections that were rejected or dropped because of a limit.
     pub turned_away: u64,
+    /// Latency histograms of completed requests.
     pub latencies: Latencies,
     connections: Map<ConnId, Connection>,
     exports: Map<ExportId, Export>,
+    /// Requests in flight. The slab key is the request's ticket.
     tickets: Slab<Asked>,
+    /// Connections that may have output to send in this iteration.
     dirty: Vec<ConnId>,
-    /// Scratch of `flush`.
+    /// Scratch list of `flush`, kept to avoid allocation.
     held: Vec<ConnId>,
     next_connection: u64,
     next_export: u64,
+    /// Whether the node is shutting down.
     draining: bool,
     budget: Budget,
-    /// For the node, in order.
+    /// Events for the state machine, in order.
     pub events: VecDeque<Event>,
-    /// For the control thread.
+    /// Messages for the control thread.
     pub asks: Vec<ToControl>,
+    /// Number of guest requests received.
     pub requests: u64,
 }
 
 impl Exports {
-    /// A turn begins, at this time. Handshakes that are due end.
+    /// Starts an event loop iteration: enforces handshake and reconnect deadlines, and starts deferred
+    /// lookups.
     pub fn turn(&mut self, ring: &mut Ring<Tag>, now: Time) {
         self.now = now;
         while let Some(&(until, id)) = self.handshakes.front() {
             match self.connections.get(&id) {
                 Some(c) if c.server.export().is_none() && until > now => break,
-                // It waits for us: for a volume that is being opened, say.
+                // The client is waiting for this node to open a volume, so extend its deadline.
                 Some(c) if c.server.export().is_none() && c.export.is_some() => {
                     self.handshakes.push_back((now + self.limits.handshake, id));
                 }
@@ -149,14 +167,15 @@ impl Exports {
         self.look_up_later();
     }
 
-    /// When `turn` has something to do; `Time::FAR`: never.
+    /// Returns the next deadline that [`Exports::begin_iteration`] must handle, or `Time::FAR` if there is
+    /// none.
     #[must_use]
     pub fn next_wake(&self) -> Time {
         let leaving = self.leaving.first().map_or(Time::FAR, |(until, _)| *until);
         self.handshakes.front().map_or(Time::FAR, |(until, _)| *until).min(leaving).min(self.later_wake())
     }
 
-    /// Clients whose requests could not be answered in time keep their connections.
+    /// Resumes the connections whose requests did not complete in time for a reconnect.
     fn stay(&mut self) {
         let now = self.now;
         let late: Vec<ConnId> =
@@ -177,11 +196,12 @@ impl Exports {
         }
     }
 
-    /// `Effect::ExportReconnect`.
+    /// Closes the export's connection once its requests have completed, so that the client reconnects and
+    /// learns the volume's new size.
     pub fn reconnect(&mut self, export: ExportId) {
         let Some(id) = self.exports.get(&export).and_then(|e| e.client) else { return };
         let Some(c) = self.connections.get_mut(&id) else { return };
-        // Who is in its handshake learns the size there.
+        // A client that is still in its handshake will learn the new size there.
         if c.server.export().is_some() && !std::mem::replace(&mut c.leaves, true) {
             c.server.pause(true);
             self.leaving.push((self.now + LEAVE_WITHIN, id));
@@ -189,6 +209,7 @@ impl Exports {
         }
     }
 
+    /// Counts a rejected client and logs the reason, subject to a rate limit.
     fn turn_away(&mut self, why: &str) {
         self.turned_away += 1;
         if self.now >= self.quiet_until {
@@ -198,9 +219,10 @@ impl Exports {
         }
     }
 
-    /// Why this socket, just accepted, is not let in.
+    /// Returns the reason to reject a newly accepted socket, if a limit is reached.
     fn full(&self, socket: &OwnedFd) -> Option<&'static str> {
-        // The kernel gives the lowest number that is free: all below are taken.
+        // The kernel assigns the lowest free descriptor, so its number is a lower bound on the descriptors in
+        // use.
         let taken = u64::try_from(socket.as_raw_fd()).expect("a descriptor");
         if self.connections.len() >= self.limits.connections {
             Some("as many clients are connected as may be (nbd_clients)")
@@ -211,7 +233,7 @@ impl Exports {
         }
     }
 
-    /// A client has connected.
+    /// Takes over a newly accepted connection, or closes it if a limit is reached.
     pub fn accept(&mut self, ring: &mut Ring<Tag>, socket: OwnedFd) {
         if let Some(why) = self.full(&socket) {
             return self.turn_away(why);
@@ -227,6 +249,7 @@ impl Exports {
         self.pump(ring, id);
     }
 
+    /// Handles a completed receive. An error or the end of the stream closes the connection.
     pub fn received(&mut self, ring: &mut Ring<Tag>, id: ConnId, result: Result<usize, Errno>, buf: Vec<u8>) {
         let Some(c) = self.connections.get_mut(&id) else { return };
         match result {
@@ -239,11 +262,12 @@ impl Exports {
         }
     }
 
-    /// The client goes, or has gone, while nothing is received.
+    /// Handles a hang-up that was detected while no receive was in flight.
     pub fn hung_up(&mut self, ring: &mut Ring<Tag>, id: ConnId) {
         self.drop_connection(ring, id);
     }
 
+    /// Handles a completed send. An error closes the connection.
     pub fn sent(&mut self, ring: &mut Ring<Tag>, id: ConnId, result: Result<(), Errno>, out: Outgoing) {
         let Some(c) = self.connections.get_mut(&id) else { return };
         c.sent(out);
@@ -253,7 +277,8 @@ impl Exports {
         self.pump(ring, id);
     }
 
-    /// Lets a connection's machine go on as far as it can. True if it took input or asked for anything.
+    /// Runs a connection's protocol machine until it blocks. Returns true if it consumed input or produced a
+    /// request.
     fn pump(&mut self, ring: &mut Ring<Tag>, id: ConnId) -> bool {
         let mut any = false;
         loop {
@@ -277,6 +302,7 @@ impl Exports {
         any
     }
 
+    /// Schedules a connection for the flush at the end of this iteration.
     fn touch(&mut self, id: ConnId) {
         if let Some(c) = self.connections.get_mut(&id)
             && !std::mem::replace(&mut c.dirty, true)
@@ -285,6 +311,7 @@ impl Exports {
         }
     }
 
+    /// Dispatches one request of a protocol machine.
     fn ask(&mut self, id: ConnId, ask: Ask) {
         match ask {
             Ask::List => self.asks.push(ToControl::Volumes { question: Question::List(id), name: None }),
@@ -299,6 +326,7 @@ impl Exports {
         }
     }
 
+    /// Assigns a ticket to an I/O request and queues it for the state machine.
     fn request(&mut self, id: ConnId, request: RequestId, op: nbd::Op) {
         self.requests += 1;
         let c = self.connections.get(&id).expect("the asking connection");
@@ -317,7 +345,8 @@ impl Exports {
         self.events.push_back(Event::Guest { export, request });
     }
 
-    /// NBD_OPT_INFO: opens nothing. A volume that is open here needs no metad; the name of a snapshot may be another one's now.
+    /// Handles `NBD_OPT_INFO` without opening the volume. A volume that is already open here is described
+    /// without metad. Snapshots always need metad, because the name may now refer to a different snapshot.
     fn look(&mut self, id: ConnId, name: String) {
         let open = |e: &Export| match &e.phase {
             Phase::Open(info) if e.volume == name && !info.read_only => Some(convert::export(info)),
@@ -329,7 +358,7 @@ impl Exports {
         self.asks.push(ToControl::Volumes { question: Question::Look(id, name.clone()), name: Some(name) });
     }
 
-    /// What changed since these snapshots: metad knows their generations.
+    /// Handles a request for changed-block contexts by asking metad for the generations of the snapshots.
     fn contexts(&mut self, id: ConnId, name: String, since: Vec<String>) {
         if since.len() > SINCE_MAX {
             let message = format!("at most {SINCE_MAX} snapshots can be compared with at once");
@@ -346,7 +375,7 @@ impl Exports {
         }
     }
 
-    /// metad's answer to `ToControl::Since`.
+    /// Handles the response to [`ToControl::ChangeBases`].
     pub fn compared(&mut self, id: ConnId, name: &str, answer: Option<Since>) {
         let answer = match answer {
             Some(Since { branch, found }) => {
@@ -363,14 +392,14 @@ impl Exports {
         self.answer_contexts(id, answer);
     }
 
-    /// Whether what this connection is told of changes is of the branch that it was promised of: while it entered, the
-    /// volume may have been given another.
+    /// Returns whether the connection's changed-block contexts belong to the branch that it has open. A
+    /// rollback can give the volume a new branch between negotiating the contexts and opening the export.
     fn is_compared(&self, c: &Connection) -> bool {
         let open = c.export.and_then(|x| self.exports.get(&x)).map(|e| &e.phase);
         matches!(open, Some(Phase::Open(info)) if c.compared.iter().all(|b| *b == info.branch))
     }
 
-    /// NBD_OPT_GO.
+    /// Handles `NBD_OPT_GO` by asking the state machine to open an export.
     fn enter(&mut self, id: ConnId, name: String) {
         if self.draining {
             let refused = convert::refused(&self.node, &name, &ExportError::Closing);
@@ -384,6 +413,7 @@ impl Exports {
         self.events.push_back(Event::OpenExport { export, volume: name });
     }
 
+    /// Replies to `NBD_OPT_GO` or `NBD_OPT_INFO`.
     fn answer(&mut self, id: ConnId, answer: Result<nbd::Export, Refused>) {
         if let Some(c) = self.connections.get_mut(&id) {
             if answer.is_err() {
@@ -395,7 +425,7 @@ impl Exports {
         }
     }
 
-    /// `Effect::ExportOpened`.
+    /// Completes the client's handshake after the state machine has opened its export.
     pub fn opened(&mut self, export: ExportId, info: ExportInfo) {
         let Some(e) = self.exports.get_mut(&export) else { return };
         let described = convert::export(&info);
@@ -406,7 +436,7 @@ impl Exports {
         }
     }
 
-    /// `Effect::ExportRefused`.
+    /// Tells the client that the state machine refused to open its export.
     pub fn refused(&mut self, export: ExportId, error: &ExportError) {
         let Some(e) = self.exports.remove(&export) else { return };
         tracing::info!(volume = e.volume, %error, "export refused");
@@ -415,7 +445,7 @@ impl Exports {
         }
     }
 
-    /// `Effect::ExportResized`.
+    /// Applies a new volume size to an open export.
     pub fn resized(&mut self, export: ExportId, geometry: Geometry) {
         let Some(e) = self.exports.get_mut(&export) else { return };
         if let Phase::Open(info) = &mut e.phase {
@@ -426,7 +456,7 @@ impl Exports {
         }
     }
 
-    /// `Effect::ExportClosed`: the session is gone for good.
+    /// Disconnects the client of an export whose session has ended permanently.
     pub fn closed(&mut self, ring: &mut Ring<Tag>, export: ExportId) {
         let Some(e) = self.exports.remove(&export) else { return };
         tracing::warn!(volume = e.volume, "export closed: another session took the volume");
@@ -435,7 +465,7 @@ impl Exports {
         }
     }
 
-    /// `Effect::ExportBroken`: its client stays, and the node fails what it asks.
+    /// Marks an export as failed. The client stays connected, and the state machine fails all its requests.
     pub fn broken(&mut self, export: ExportId) {
         let Some(e) = self.exports.get_mut(&export) else { return };
         tracing::error!(
@@ -445,7 +475,10 @@ impl Exports {
         e.phase = Phase::Broken;
     }
 
-    /// `Effect::Complete`.
+    /// Queues the reply to a completed guest request and records its latency.
+    ///
+    /// # Panics
+    /// Panics if `ticket` is not in flight.
     pub fn complete(&mut self, now: Time, ticket: Ticket, result: Result<GuestReply, GuestError>) {
         let key = usize::try_from(ticket.0).expect("a key of `tickets`");
         let asked = self.tickets.remove(key);
@@ -453,8 +486,9 @@ impl Exports {
         self.latencies.add(asked.clock.kind, now.since(asked.clock.since));
         let Some(c) = self.connections.get_mut(&asked.connection) else { return };
         match result {
-            // A pause for the guest, not an error, if its client connects again. (Elsewhere it is one: another guest
-            // may have had the disk meanwhile.)
+            // During shutdown, send no reply. A client that reconnects then retries, and its guest sees a
+            // pause instead of an error. At any other time the error must be reported, because another guest
+            // may have used the volume.
             Err(GuestError::Gone) if self.draining => c.server.forsake(asked.request),
             result => convert::complete(&mut c.server, asked.request, result),
         }
@@ -462,7 +496,7 @@ impl Exports {
         self.touch(asked.connection);
     }
 
-    /// metad's answer to `ToControl::Volumes`.
+    /// Handles the response to [`ToControl::Volumes`].
     pub fn answered(&mut self, question: Question, answer: MetaAnswer) {
         match question {
             Question::List(id) => {
@@ -479,7 +513,7 @@ impl Exports {
         }
     }
 
-    /// Machines that were answered go on: held-back input may become events.
+    /// Resumes the protocol machines that received replies. Their buffered input may produce new events.
     pub fn resume(&mut self, ring: &mut Ring<Tag>) {
         let mut i = 0;
         while i < self.dirty.len() {
@@ -493,8 +527,8 @@ impl Exports {
         }
     }
 
-    /// The turn's end: what the machines said goes out, one send each. True if one of them, rid of what it had to say,
-    /// goes on with input that it held back.
+    /// Sends the output of all dirty connections at the end of an iteration. Returns true if sending freed
+    /// enough credit for a connection to process buffered input, in which case the iteration must continue.
     pub fn flush(&mut self, ring: &mut Ring<Tag>) -> bool {
         let mut held = std::mem::take(&mut self.held);
         while let Some(id) = self.dirty.pop() {
@@ -534,7 +568,7 @@ impl Exports {
         self.events.push_back(Event::CloseExport { export });
     }
 
-    /// Takes nothing new; what is in flight is completed by the node. Connections end then.
+    /// Stops accepting requests. Each connection closes once its requests in flight have completed.
     pub fn drain(&mut self) {
         self.draining = true;
         for c in self.connections.values_mut() {
@@ -545,13 +579,13 @@ impl Exports {
         }
     }
 
-    /// Nothing is left to be said to any client.
+    /// Returns whether all output has been sent to all clients.
     #[must_use]
     pub fn is_quiet(&self) -> bool {
         self.connections.values().all(Connection::is_quiet)
     }
 
-    /// Volumes that are open or opening, by name.
+    /// Returns one entry per volume that is open or opening, sorted by name.
     #[must_use]
     pub fn status(&self) -> Vec<ExportStatus> {
         let mut all: BTreeMap<&str, ExportStatus> = BTreeMap::new();
@@ -576,18 +610,20 @@ impl Exports {
         all.into_values().collect()
     }
 
+    /// Returns the number of guest requests in flight.
     #[must_use]
     pub fn in_flight(&self) -> usize {
         self.tickets.len()
     }
 
+    /// Returns the number of connections.
     #[must_use]
     pub fn clients(&self) -> usize {
         self.connections.len()
     }
 }
 
-/// A refusal in the words of NBD.
+/// Builds an NBD refusal.
 fn refuse(kind: RefusalKind, message: impl Into<String>) -> Refused {
     Refused { kind, message: message.into() }
 }

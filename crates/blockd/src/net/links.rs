@@ -1,6 +1,8 @@
-//! Connections between nodes: dials, accepts, bytes in and out. What they mean is the node's business.
+//! TCP connections between nodes. This module only moves bytes, and the state machine handles framing and
+//! handshakes.
 //!
-//! The node numbers the links it dials; those accepted get numbers with the top bit set.
+//! The state machine assigns the ids of outgoing links. Incoming links get ids with the top bit set, so the
+//! two ranges cannot collide.
 
 use super::{Stream, Way};
 use crate::ring::{Address, Errno, Ring};
@@ -12,29 +14,37 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 
-/// A peer that leaves so much unread is not slow but stuck: its link is closed. Bytes.
+/// Maximum unsent bytes per link. A peer that falls this far behind is considered hung, and its link is
+/// closed.
 const UNSENT_MAX: usize = 256 << 20;
+/// The bit that marks the id of an incoming link.
 const ACCEPTED: u64 = 1 << 63;
 
 struct Link {
     stream: Stream,
+    /// Whether the connection is established.
     up: bool,
+    /// Whether the link is in the list of links to flush.
     dirty: bool,
 }
 
+/// All links of a shard. Methods return the event, if any, that the caller must deliver to the state machine.
 #[derive(Default)]
 pub struct Links {
     links: Map<LinkId, Link>,
     dirty: Vec<LinkId>,
+    /// Number of incoming links so far.
     accepted: u64,
-    /// Buffers of what has been sent, for the node.
+    /// Buffers that have been sent, which the shard returns to the state machine for reuse.
     pub spent: Vec<Vec<u8>>,
+    /// Total bytes received.
     pub bytes_in: u64,
+    /// Total bytes queued for sending.
     pub bytes_out: u64,
 }
 
 impl Links {
-    /// A peer has connected to us.
+    /// Takes over an incoming connection.
     pub fn accept(&mut self, ring: &mut Ring<Tag>, socket: OwnedFd) -> Event {
         prepare(&socket);
         let link = LinkId(ACCEPTED | self.accepted);
@@ -45,7 +55,10 @@ impl Links {
         Event::Accepted { link }
     }
 
-    /// Connects. If that fails at once the event says so.
+    /// Starts an outgoing connection. Returns an event if it fails immediately.
+    ///
+    /// # Panics
+    /// Panics if the top bit of `link` is set.
     pub fn dial(&mut self, ring: &mut Ring<Tag>, link: LinkId, address: SocketAddr) -> Option<Event> {
         assert_eq!(link.0 & ACCEPTED, 0, "the top bit is the edge's");
         let socket = match sys::tcp_socket(address) {
@@ -62,6 +75,7 @@ impl Links {
         None
     }
 
+    /// Handles the completion of a connect.
     pub fn connected(
         &mut self,
         ring: &mut Ring<Tag>,
@@ -78,7 +92,8 @@ impl Links {
         Some(Event::Dialled { link })
     }
 
-    /// True if the bytes are for a link that is still there; then `again` must follow.
+    /// Handles a completed receive of `len` bytes. Returns true if the link still exists, in which case the
+    /// caller must deliver the bytes and then call [`Links::receive_next`].
     pub fn received(&mut self, link: LinkId, n: usize) -> bool {
         let Some(l) = self.links.get_mut(&link) else { return false };
         l.stream.received();
@@ -86,7 +101,7 @@ impl Links {
         true
     }
 
-    /// The received bytes have been handed in: receive more.
+    /// Starts the next receive, reusing `buf`.
     pub fn again(&mut self, ring: &mut Ring<Tag>, link: LinkId, buf: Vec<u8>) {
         if let Some(l) = self.links.get_mut(&link) {
             l.stream.reuse(buf);
@@ -94,7 +109,7 @@ impl Links {
         }
     }
 
-    /// Queues bytes; they go out at the turn's end. An event, if the link is given up for it.
+    /// Queues bytes for the next flush. Closes the link if too much is unsent.
     pub fn send(&mut self, ring: &mut Ring<Tag>, link: LinkId, bytes: Vec<u8>) -> Option<Event> {
         let l = self.links.get_mut(&link)?;
         self.bytes_out += bytes.len() as u64;
@@ -109,7 +124,7 @@ impl Links {
         None
     }
 
-    /// A send is over; what has come up meanwhile goes out next.
+    /// Handles a completed send, and sends the output that was queued in the meantime.
     pub fn sent(&mut self, ring: &mut Ring<Tag>, link: LinkId, result: Result<(), Errno>) -> Option<Event> {
         let l = self.links.get_mut(&link)?;
         l.stream.sent();
@@ -119,7 +134,8 @@ impl Links {
         self.push(ring, link)
     }
 
-    /// One send for every link with output and none in flight. Events of links that turn out to be gone.
+    /// Starts one send on every link that has output and no send in flight. Failures are appended to
+    /// `events`.
     pub fn flush(&mut self, ring: &mut Ring<Tag>, events: &mut VecDeque<Event>) {
         while let Some(link) = self.dirty.pop() {
             if let Some(l) = self.links.get_mut(&link) {
@@ -137,12 +153,12 @@ impl Links {
         if result.is_err() { self.lost(ring, link) } else { None }
     }
 
-    /// The connection is gone: says so once.
+    /// Closes a failed link. Returns the event only the first time.
     pub fn lost(&mut self, ring: &mut Ring<Tag>, link: LinkId) -> Option<Event> {
         self.close(ring, link).then_some(Event::LinkClosed { link })
     }
 
-    /// The node wants it closed. False if it was gone already.
+    /// Closes a link without producing an event. Returns false if it was already closed.
     pub fn close(&mut self, ring: &mut Ring<Tag>, link: LinkId) -> bool {
         match self.links.remove(&link) {
             Some(l) => {
@@ -153,13 +169,14 @@ impl Links {
         }
     }
 
+    /// Returns the number of links, including those that are still connecting.
     #[must_use]
     pub fn count(&self) -> usize {
         self.links.len()
     }
 }
 
-/// Without these a link works too, only slower: failures are not worth more than a line.
+/// Sets socket options. A failure only costs performance, so it is merely logged.
 fn prepare(socket: &OwnedFd) {
     if let Err(error) = sys::no_delay(socket) {
         tracing::debug!(%error, "TCP_NODELAY");

@@ -1,4 +1,4 @@
-//! Sockets of the data plane: streams with one receive and one send in flight each, and the links between nodes.
+//! Sockets of the data path: listeners, buffered streams, and the links between nodes.
 
 mod links;
 mod stream;
@@ -6,10 +6,13 @@ mod stream;
 pub use links::Links;
 pub use stream::Stream;
 
-/// What is under way on a stream, for the tag of its operation.
+/// The kind of a socket operation, which is part of its completion tag.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Way {
+    /// An outgoing connection attempt.
     Connect,
+    /// A receive, or a poll for hang-up.
     Receive,
+    /// A send.
     Send,
 }

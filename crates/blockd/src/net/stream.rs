@@ -1,10 +1,12 @@
-//! One connected socket: at most one receive and one send in flight, large ones.
+//! Buffering for one connected socket.
 
 use crate::ring::{Errno, Fd, Outgoing, Ring, Sent};
 
-/// One receive takes so much: many frames by one system call.
+/// Size of the receive buffer in bytes. It is large so that one operation receives many frames.
 const RECEIVE: usize = 256 << 10;
 
+/// A connected socket with at most one receive and one send in flight. Output that is queued during a send is
+/// batched into the next one.
 pub struct Stream {
     fd: Fd,
     /// The receive buffer, while no receive is in flight.
@@ -15,17 +17,19 @@ pub struct Stream {
 }
 
 impl Stream {
+    /// Wraps a socket that was added to the ring.
     #[must_use]
     pub fn new(fd: Fd) -> Stream {
         Stream { fd, buf: None, receiving: false, out: Outgoing::default(), sending: false }
     }
 
+    /// Returns the socket's descriptor in the ring.
     #[must_use]
     pub fn fd(&self) -> Fd {
         self.fd
     }
 
-    /// Begins a receive if none is in flight.
+    /// Starts a receive unless one is in flight.
     pub fn receive<T>(&mut self, ring: &mut Ring<T>, tag: T) {
         if !self.receiving {
             self.receiving = true;
@@ -34,27 +38,33 @@ impl Stream {
         }
     }
 
-    /// The receive is over; its buffer is to be given back by `reuse`.
+    /// Marks the receive as complete. Return its buffer with [`Stream::reuse`].
+    ///
+    /// # Panics
+    /// Panics if no receive is in flight.
     pub fn received(&mut self) {
         assert!(self.receiving, "one receive, one completion");
         self.receiving = false;
     }
 
+    /// Keeps `buf` for the next receive.
     pub fn reuse(&mut self, buf: Vec<u8>) {
         self.buf = Some(buf);
     }
 
-    /// Where output is appended.
+    /// Returns the queue to which output is appended.
     pub fn out(&mut self) -> &mut Outgoing {
         &mut self.out
     }
 
+    /// Returns whether a send is in flight.
     #[must_use]
     pub fn is_sending(&self) -> bool {
         self.sending
     }
 
-    /// Sends all output, if no send is in flight. What went out at once (or failed at once) comes back.
+    /// Sends all queued output unless a send is in flight. Returns the result and the buffers if the send
+    /// finished immediately.
     pub fn flush<T>(&mut self, ring: &mut Ring<T>, tag: T) -> Option<(Result<(), Errno>, Outgoing)> {
         if self.sending || self.out.is_empty() {
             return None;
@@ -68,7 +78,10 @@ impl Stream {
         }
     }
 
-    /// The send is over.
+    /// Marks the send as complete.
+    ///
+    /// # Panics
+    /// Panics if no send is in flight.
     pub fn sent(&mut self) {
         assert!(self.sending, "one send, one completion");
         self.sending = false;

@@ -1,24 +1,27 @@
-//! The descriptors that a ring works on: the ring owns them, so that none is closed, and its number given to another
-//! file, while an operation on it is in flight or about to be submitted.
+//! The table of file descriptors that a ring owns.
+//!
+//! A descriptor is closed only after its last operation has completed. Otherwise the kernel could reuse the
+//! number for another file while an operation on it is still queued.
 
 use io_uring::{IoUring, squeue, types};
 use slab::Slab;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 
-/// Size of the table of registered files; descriptors beyond it are used unregistered.
+/// Size of io_uring's registered-file table. Further descriptors are used without registration.
 const REGISTERED: u32 = 1024;
 
-/// A descriptor of a ring. Using one after `Ring::close` is a bug and asserts.
+/// A handle to a descriptor that a ring owns. Using it after `Ring::close` panics.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Fd {
     index: u32,
+    /// Distinguishes this descriptor from earlier ones in the same slot.
     serial: u32,
 }
 
 struct Entry {
     fd: OwnedFd,
     serial: u32,
-    /// Registered under the entry's own index.
+    /// Whether the descriptor is in the registered-file table, at the same index as this entry.
     registered: bool,
     in_flight: u32,
     closing: bool,
@@ -28,11 +31,11 @@ struct Entry {
 pub(super) struct Fds {
     entries: Slab<Entry>,
     serial: u32,
-    /// The table of registered files exists.
+    /// Whether the registered-file table exists.
     table: bool,
 }
 
-/// How an operation names its file.
+/// The descriptor or registered index that a submission uses, with the matching flags.
 #[derive(Clone, Copy)]
 pub(super) struct Target {
     pub fd: types::Fd,
@@ -40,7 +43,8 @@ pub(super) struct Target {
 }
 
 impl Fds {
-    /// Without a table (old kernel, limits) everything works, a little slower.
+    /// Creates the table. If the kernel refuses file registration, everything still works but is slightly
+    /// slower.
     pub(super) fn new(uring: &IoUring) -> Fds {
         Fds { table: uring.submitter().register_files_sparse(REGISTERED).is_ok(), ..Fds::default() }
     }
@@ -69,7 +73,7 @@ impl Fds {
         e
     }
 
-    /// Counts an operation in.
+    /// Counts a new operation on `fd` and returns its target.
     pub(super) fn begin(&mut self, fd: Fd) -> Target {
         let e = self.entry(fd);
         assert!(!e.closing, "no operation begins on a descriptor that is being closed");
@@ -77,7 +81,7 @@ impl Fds {
         target(e, fd)
     }
 
-    /// The same file again, for the rest of an operation that is counted in already.
+    /// Returns the target of `fd` without counting a new operation, for a resubmission or a cancellation.
     pub(super) fn again(&mut self, fd: Fd) -> Target {
         let e = self.entry(fd);
         target(e, fd)
@@ -91,7 +95,7 @@ impl Fds {
         self.entry(fd).fd.as_raw_fd()
     }
 
-    /// An operation is over; true if the descriptor has gone with it.
+    /// Counts an operation as complete. Returns true if this closed the descriptor.
     pub(super) fn end(&mut self, uring: &IoUring, fd: Fd) -> bool {
         let e = self.entry(fd);
         e.in_flight -= 1;
@@ -102,7 +106,8 @@ impl Fds {
         gone
     }
 
-    /// No new operation; true if the descriptor has gone at once, false if operations are still in flight.
+    /// Forbids new operations. Returns true if the descriptor was closed now, and false if operations are
+    /// still in flight.
     pub(super) fn close(&mut self, uring: &IoUring, fd: Fd) -> bool {
         let e = self.entry(fd);
         assert!(!e.closing, "closed once");
@@ -117,7 +122,7 @@ impl Fds {
     fn release(&mut self, uring: &IoUring, fd: Fd) {
         let e = self.entries.remove(fd.index as usize);
         if e.registered {
-            // The table's reference keeps the file open: a socket would not be closed, a lock not released.
+            // The registered-file table holds a reference, which would keep a socket open or a drive locked.
             let n = uring.submitter().register_files_update(fd.index, &[-1]);
             assert!(n.is_ok(), "a registered file can be taken out of its table: {n:?}");
         }

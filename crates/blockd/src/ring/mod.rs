@@ -1,8 +1,14 @@
-//! One io_uring, in safe clothes. The thread that makes a ring is the only one that uses it.
+//! A safe, single-threaded wrapper around io_uring.
 //!
-//! Owns the descriptors it works on and every buffer of an operation until its completion: a caller hands both in and
-//! gets buffers back with the outcome. So no order of calls, nor dropping the ring, lets the kernel write into memory
-//! that is somebody else's by now. One system call per turn: `turn` submits what was queued and waits.
+//! Callers queue operations, each with a tag of their choice. [`Ring::submit_and_wait`] submits them and
+//! waits in a single system call, and [`Ring::completion`] returns each result with its tag. Short reads,
+//! writes and sends are resubmitted internally.
+//!
+//! # Memory safety
+//!
+//! The ring takes ownership of descriptors and of every operation's buffers, and returns buffers only with
+//! the completion. No sequence of calls, including dropping the ring, can make the kernel access memory that
+//! was freed or reused. Only the thread that created a ring may use it.
 
 mod fds;
 mod op;
@@ -21,20 +27,20 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-/// How long a ring that is dropped waits for what is in flight.
+/// How long dropping a ring waits for operations in flight.
 const TEARDOWN: Duration = Duration::from_secs(10);
-/// `user_data` of cancellations.
+/// The `user_data` of cancellation requests, whose completions are ignored.
 const CANCEL: u64 = u64::MAX;
 
-/// Vectors kept to be used again.
+/// Maximum number of iovec arrays kept for reuse.
 const VECTORS_KEPT: usize = 64;
 
-/// What became of a send.
+/// The result of [`Ring::send`].
 #[must_use]
 pub enum Sent {
-    /// All of it has gone, or it has failed; the memory comes back.
+    /// The send completed or failed immediately, and the buffers are returned.
     Now(Result<(), Errno>, Outgoing),
-    /// Under way; an `Outcome::Sent` follows.
+    /// The send is in flight and will complete with [`Outcome::Sent`].
     Later,
 }
 
@@ -46,33 +52,41 @@ struct Pending<T> {
 
 /// A completed operation.
 pub struct Done<T> {
+    /// The tag that was passed when the operation was queued.
     pub tag: T,
+    /// The result.
     pub outcome: Outcome,
 }
 
+/// An io_uring instance whose operations carry tags of type `T`.
 pub struct Ring<T> {
     uring: IoUring,
     fds: fds::Fds,
+    /// Operations in flight. The slab key is the submission's `user_data`.
     ops: Slab<Pending<T>>,
     done: VecDeque<Done<T>>,
-    /// Vectors to be used again.
+    /// Spare iovec arrays.
     vectors: Vec<Vector>,
-    /// Scratch of `reap`.
+    /// Scratch list of `reap`, kept to avoid allocation.
     completed: Vec<(u64, i32)>,
-    /// Being dropped: nothing is tried again.
+    /// Set while the ring is being dropped, which disables retries.
     tearing: bool,
-    /// Test setting: zeroes that are written to a drive become a hole of its file.
+    /// Whether all-zero writes punch holes. See [`SPARSE_ZEROES`].
     sparse: bool,
-    /// Calls of io_uring_enter so far.
+    /// Number of `io_uring_enter` calls so far.
     pub enters: u64,
 }
 
-/// If it is set, a volume full of zeroes takes its extents on a file drive and none of the disk beneath: so large
-/// volumes can be measured on small machines. For tests: each write is looked through.
+/// Environment variable that turns all-zero writes into hole punches, for tests only. A volume full of zeroes
+/// then allocates extents on a file drive without using disk space, so large volumes can be measured on small
+/// machines. The cost is a scan of every write.
 const SPARSE_ZEROES: &str = "BLOCKD_TEST_SPARSE_ZEROES";
 
 impl<T> Ring<T> {
-    /// A ring for this thread.
+    /// Creates a ring for the calling thread.
+    ///
+    /// # Errors
+    /// Fails if io_uring is unavailable, forbidden or too old.
     pub fn new() -> Result<Ring<T>, RingError> {
         Ring::build(setup::build, setup::switched_off)
     }
@@ -96,21 +110,22 @@ impl<T> Ring<T> {
         })
     }
 
-    /// Hands a descriptor to the ring.
+    /// Takes ownership of a descriptor and returns its handle.
     pub fn add(&mut self, fd: OwnedFd) -> Fd {
         self.fds.add(&self.uring, fd)
     }
 
-    /// No further operation on it; what is in flight is cancelled (its outcomes still come) or, on a drive, ends. Then
-    /// the descriptor is closed.
+    /// Closes a descriptor once its operations have ended. Socket operations are cancelled, and drive
+    /// operations may run to completion. Each still produces a completion.
     pub fn close(&mut self, fd: Fd) {
         let raw = self.fds.raw(fd);
         let target = self.fds.again(fd);
         if self.fds.close(&self.uring, fd) {
             return;
         }
-        // Ends receives and sends of a socket; of anything else it is an error that means nothing.
-        // SAFETY: a system call on a descriptor that is open, without pointers.
+        // Shutting down a socket ends its receives and sends. On other files the call fails harmlessly.
+        // SAFETY: the call takes no pointers, and `raw` is open because `fds` keeps it while operations are
+        // in flight.
         unsafe { libc::shutdown(raw, libc::SHUT_RDWR) };
         let n = target.fd.0;
         let builder = if target.flags.contains(squeue::Flags::FIXED_FILE) {
@@ -121,13 +136,19 @@ impl<T> Ring<T> {
         self.push(&io_uring::opcode::AsyncCancel2::new(builder.all()).build().user_data(CANCEL));
     }
 
-    /// Reads `blocks` blocks at `offset` bytes.
+    /// Queues a read of `blocks` blocks at byte `offset`.
+    ///
+    /// # Panics
+    /// Panics if `blocks` is 0.
     pub fn read(&mut self, fd: Fd, offset: u64, blocks: usize, tag: T) {
         assert!(blocks > 0, "an empty read is a bug");
         self.begin(fd, tag, Job::Read { buf: PageBuf::for_overwrite(blocks), offset, done: 0 });
     }
 
-    /// Writes all pieces, one after the other, at `offset` bytes.
+    /// Queues a vectored write of `pieces` at byte `offset`.
+    ///
+    /// # Panics
+    /// Panics if there are no bytes to write.
     pub fn write(&mut self, fd: Fd, offset: u64, pieces: Vec<Payload>, tag: T) {
         assert!(pieces.iter().any(|p| !p.is_empty()), "an empty write is a bug");
         if self.sparse && pieces.iter().all(|p| p.bytes().iter().all(|b| *b == 0)) {
@@ -138,19 +159,25 @@ impl<T> Ring<T> {
         self.begin(fd, tag, Job::write(pieces, vector, offset));
     }
 
-    /// fdatasync: what completed before is on the media when this completes.
+    /// Queues an `fdatasync`, which makes all previously completed writes durable.
     pub fn flush(&mut self, fd: Fd, tag: T) {
         self.begin(fd, tag, Job::Flush);
     }
 
-    /// Receives into `buf` (its length counts); it comes back with the outcome.
+    /// Queues a receive of up to `buf.len()` bytes. The completion returns the buffer.
+    ///
+    /// # Panics
+    /// Panics if `buf` is empty.
     pub fn recv(&mut self, fd: Fd, buf: Vec<u8>, tag: T) {
         assert!(!buf.is_empty(), "an empty receive would look like the end");
         self.begin(fd, tag, Job::Recv { buf });
     }
 
-    /// Sends all of `out`. What the socket takes at once is sent here and now, without a completion: it would only wake
-    /// the loop for a turn in which nothing has happened. The rest, if any, is an operation like any other.
+    /// Sends all of `out`. It first tries a non-blocking system call, because a completion for an immediate
+    /// send would cost an extra event loop iteration. Any remainder is queued as a regular operation.
+    ///
+    /// # Panics
+    /// Panics if `out` is empty.
     pub fn send(&mut self, fd: Fd, out: Outgoing, tag: T) -> Sent {
         assert!(!out.is_empty(), "an empty send is a bug");
         let vector = self.vectors.pop().unwrap_or_default();
@@ -172,26 +199,27 @@ impl<T> Ring<T> {
         }
     }
 
-    /// Accepts one connection on a listening socket.
+    /// Queues an accept of one connection on a listening socket.
     pub fn accept(&mut self, fd: Fd, tag: T) {
         self.begin(fd, tag, Job::Accept);
     }
 
+    /// Queues a connect to `address`.
     pub fn connect(&mut self, fd: Fd, address: Address, tag: T) {
         self.begin(fd, tag, Job::Connect { address: Box::new(address) });
     }
 
-    /// Waits for an eventfd, once.
+    /// Queues a single wait for an eventfd.
     pub fn event(&mut self, fd: Fd, tag: T) {
         self.begin(fd, tag, Job::Event { value: vec![0; 8] });
     }
 
-    /// Waits until the other end of a socket has gone, though nobody reads: an `Outcome::HungUp`, once.
+    /// Queues a single wait for the peer of a socket to disconnect, without reading from the socket.
     pub fn hang_up(&mut self, fd: Fd, tag: T) {
         self.begin(fd, tag, Job::HangUp);
     }
 
-    /// Operations whose outcome has not been taken.
+    /// Returns the number of operations that have not completed.
     #[must_use]
     pub fn in_flight(&self) -> usize {
         self.ops.len()
@@ -205,21 +233,25 @@ impl<T> Ring<T> {
 
     fn push(&mut self, entry: &squeue::Entry) {
         for _ in 0..3 {
-            // SAFETY: what the entry points at is owned by the operation of the same key in `ops` (see `op`), which is
-            // removed only at its completion; a cancellation points at nothing. The descriptor is held by `fds`
-            // until no operation on it is in flight.
+            // SAFETY: all memory that the entry points to is owned by the operation with the same key in
+            // `ops` (see the `op` module), which is removed only when it completes. A cancellation points to
+            // no memory. `fds` keeps the descriptor open until no operation on it is in flight.
             if unsafe { self.uring.submission().push(entry) }.is_ok() {
                 return;
             }
             self.enters += 1;
-            // The queue is full: submit. On EBUSY or EINTR the next round tries again.
+            // The submission queue is full, so submit it. After EBUSY or EINTR the next round retries.
             let _ = self.uring.submit();
             self.reap();
         }
         unreachable!("the submission queue has room after a submit");
     }
 
-    /// Submits what was queued and waits for a completion, at most `wait` (none: for ever). Zero: does not wait.
+    /// Submits the queued operations and waits for a completion, for at most `wait`, or indefinitely if it is
+    /// `None`. It does not block if completions are already available.
+    ///
+    /// # Errors
+    /// Fails if `io_uring_enter` reports an error other than a timeout or a transient condition.
     pub fn turn(&mut self, wait: Option<Span>) -> io::Result<()> {
         let waits = if self.done.is_empty() { wait } else { Some(Span(0)) };
         self.enters += 1;
@@ -245,18 +277,18 @@ impl<T> Ring<T> {
         }
     }
 
-    /// So many outcomes are there. Queueing operations may add more.
+    /// Returns the number of available completions. Queueing an operation can increase it.
     #[must_use]
     pub fn ready(&self) -> usize {
         self.done.len()
     }
 
-    /// The next outcome that is there.
+    /// Returns the next available completion.
     pub fn completion(&mut self) -> Option<Done<T>> {
         self.done.pop_front()
     }
 
-    /// Takes completions out of the kernel's queue; the rest of short operations is queued for the next turn.
+    /// Drains the kernel's completion queue, and queues the remainder of interrupted or short operations.
     fn reap(&mut self) {
         let mut again = Vec::new();
         let mut completed = std::mem::take(&mut self.completed);
@@ -295,8 +327,8 @@ impl<T> Ring<T> {
 }
 
 impl<T> Drop for Ring<T> {
-    /// Cancels what can be cancelled and waits for the rest. What does not come back in time keeps its memory: leaked
-    /// rather than written by the kernel under a new owner.
+    /// Cancels all operations and waits for them. The buffers of operations that do not end in time are
+    /// leaked, because the kernel may still access them.
     fn drop(&mut self) {
         self.tearing = true;
         self.push(
@@ -310,7 +342,8 @@ impl<T> Drop for Ring<T> {
             self.done.clear();
         }
         std::mem::forget(std::mem::take(&mut self.ops));
-        // The kernel frees a ring some time after its close: locks and sockets in its table must not wait for that.
+        // The kernel frees a ring asynchronously. Unregister the files now so that locks and sockets are
+        // released promptly.
         let _ = self.uring.submitter().unregister_files();
     }
 }

@@ -1,8 +1,11 @@
-//! An operation in flight: what it does, and the memory that the kernel reads or writes meanwhile.
+//! Operations in flight, and the memory that the kernel accesses on their behalf.
 //!
-//! Invariant: everything that a submission points at is owned by its `Job` and lies on the heap, so it neither moves
-//! when the table of operations grows nor goes away before the completion. Memory that the kernel writes is held in a
-//! `Vec` (or `PageBuf`), never in a `Box`, and nothing looks at it until the completion.
+//! # Invariants
+//!
+//! - All memory that a submission points to is on the heap and owned by its `Operation`. It does not move
+//!   when the table of operations grows, and it is not freed before the completion.
+//! - Memory that the kernel writes is held in a `Vec` or `PageBuf`, never in a `Box`, whose moves assert
+//!   unique access. Nothing accesses that memory before the completion.
 
 use super::fds::Target;
 use io_uring::{opcode, squeue, types};
@@ -10,13 +13,13 @@ use proto::limits::BLOCK;
 use proto::{PageBuf, Payload};
 use std::os::fd::{FromRawFd, OwnedFd, RawFd};
 
-/// An errno.
+/// A positive `errno` value.
 pub type Errno = i32;
 
-/// Most pieces of one vectored operation (the kernel's IOV_MAX).
+/// Maximum number of segments in one vectored operation (the kernel's `IOV_MAX`).
 const PIECES_MAX: usize = 1024;
 
-/// Bytes to be sent, gathered from several places.
+/// A queue of bytes to send, gathered from several buffers.
 #[derive(Default)]
 pub struct Outgoing {
     pieces: Vec<Piece>,
@@ -28,27 +31,28 @@ enum Piece {
     Pages { payload: Payload, skip: usize, len: usize },
 }
 
-/// A piece of a payload that is smaller is copied rather than pointed at: cheaper than an element of a vector.
+/// Payload slices below this size in bytes are copied, which is cheaper than an additional iovec.
 const COPY_BELOW: usize = 16 << 10;
 
 impl Outgoing {
-    /// Bytes.
+    /// Returns the number of queued bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.len
     }
+    /// Returns whether no bytes are queued.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
-    /// Appends a buffer; no copy.
+    /// Appends a buffer without copying it.
     pub fn push(&mut self, bytes: Vec<u8>) {
         if !bytes.is_empty() {
             self.len += bytes.len();
             self.pieces.push(Piece::Bytes(bytes));
         }
     }
-    /// Appends a copy to the last buffer.
+    /// Appends a copy of `bytes`.
     pub fn write(&mut self, bytes: &[u8]) {
         self.tail().extend_from_slice(bytes);
         self.len += bytes.len();
@@ -59,7 +63,10 @@ impl Outgoing {
         t.resize(t.len() + len, 0);
         self.len += len;
     }
-    /// Appends `len` bytes from `skip` bytes into the payload.
+    /// Appends `len` bytes of `payload`, starting at offset `skip`.
+    ///
+    /// # Panics
+    /// Panics if the range exceeds the payload.
     pub fn payload(&mut self, payload: Payload, skip: usize, len: usize) {
         assert!(skip + len <= payload.len(), "within the payload");
         if len < COPY_BELOW {
@@ -74,6 +81,7 @@ impl Outgoing {
         self.pieces.append(&mut other.pieces);
         self.len += std::mem::take(&mut other.len);
     }
+    /// Returns the last byte buffer, starting a new one if there is none or it has grown large.
     fn tail(&mut self) -> &mut Vec<u8> {
         if !matches!(self.pieces.last(), Some(Piece::Bytes(b)) if b.len() < 256 << 10) {
             self.pieces.push(Piece::Bytes(Vec::with_capacity(4096)));
@@ -83,7 +91,7 @@ impl Outgoing {
             _ => unreachable!("a buffer was pushed if there was none"),
         }
     }
-    /// The buffers, once they are sent, for use again.
+    /// Returns the byte buffers for reuse after they have been sent.
     pub fn into_buffers(self) -> impl Iterator<Item = Vec<u8>> {
         self.pieces.into_iter().filter_map(|p| match p {
             Piece::Bytes(b) => Some(b),
@@ -98,12 +106,12 @@ impl Outgoing {
     }
 }
 
-/// Elements of a vectored operation. They point into what the same `Job` owns.
+/// The iovec array of a vectored operation. It points into buffers that the same `Operation` owns.
 #[derive(Default)]
 pub(super) struct Vector(Vec<libc::iovec>);
 
 impl Vector {
-    /// Points at `slices` without their first `skip` bytes.
+    /// Points the array at `slices`, omitting the first `skip` bytes.
     fn fill<'a>(&mut self, slices: impl Iterator<Item = &'a [u8]>, mut skip: usize) {
         self.0.clear();
         for s in slices {
@@ -117,7 +125,7 @@ impl Vector {
     }
 }
 
-/// What an operation does and owns.
+/// An operation and the memory that it owns. `done` counts the bytes transferred so far.
 pub(super) enum Job {
     Read {
         buf: PageBuf,
@@ -131,7 +139,7 @@ pub(super) enum Job {
         done: usize,
         len: usize,
     },
-    /// A hole instead of zeroes, in a file (`sparse_zeroes`).
+    /// Punches a hole in place of an all-zero write. Used only in tests.
     Punch {
         offset: u64,
         len: u64,
@@ -150,24 +158,25 @@ pub(super) enum Job {
     Connect {
         address: Box<Address>,
     },
-    /// Read of an eventfd's counter.
+    /// Reads the counter of an eventfd.
     Event {
         value: Vec<u8>,
     },
-    /// The other end of a socket goes.
+    /// Polls for the peer of a socket to disconnect.
     HangUp,
 }
 
-/// A socket address as the kernel reads it.
+/// A socket address in the kernel's representation.
 pub struct Address {
     storage: libc::sockaddr_storage,
     len: libc::socklen_t,
 }
 
 impl Address {
+    /// Converts a standard socket address.
     #[must_use]
     pub fn of(address: std::net::SocketAddr) -> Address {
-        // SAFETY: sockaddr_storage is plain old data; all zeroes is one of its values (AF_UNSPEC).
+        // SAFETY: `sockaddr_storage` is plain data, and all zeroes is a valid value (`AF_UNSPEC`).
         let mut storage: libc::sockaddr_storage = unsafe { std::mem::zeroed() };
         let len = match address {
             std::net::SocketAddr::V4(a) => {
@@ -177,7 +186,8 @@ impl Address {
                     sin_addr: libc::in_addr { s_addr: u32::from_ne_bytes(a.ip().octets()) },
                     sin_zero: [0; 8],
                 };
-                // SAFETY: sockaddr_storage is at least as large and as aligned as every sockaddr_*, and is ours.
+                // SAFETY: `sockaddr_storage` is at least as large and as aligned as `sockaddr_in`, and
+                // `storage` is a local with no other references.
                 unsafe { (&raw mut storage).cast::<libc::sockaddr_in>().write(s) };
                 size_of::<libc::sockaddr_in>()
             }
@@ -189,7 +199,8 @@ impl Address {
                     sin6_addr: libc::in6_addr { s6_addr: a.ip().octets() },
                     sin6_scope_id: a.scope_id(),
                 };
-                // SAFETY: as above.
+                // SAFETY: `sockaddr_storage` is at least as large and as aligned as `sockaddr_in6`, and
+                // `storage` is a local with no other references.
                 unsafe { (&raw mut storage).cast::<libc::sockaddr_in6>().write(s) };
                 size_of::<libc::sockaddr_in6>()
             }
@@ -198,21 +209,29 @@ impl Address {
     }
 }
 
-/// What came of an operation; memory comes back with it.
+/// The result of an operation, together with any buffers that return to the caller.
 pub enum Outcome {
+    /// A read, with its data.
     Read(Result<PageBuf, Errno>),
+    /// A write.
     Written(Result<(), Errno>),
+    /// A flush.
     Flushed(Result<(), Errno>),
-    /// Bytes received into the front of the buffer; 0 is the end of the stream.
+    /// A receive: the number of bytes at the front of the buffer, where 0 means the end of the stream.
     Received(Result<usize, Errno>, Vec<u8>),
+    /// A send, with its buffers.
     Sent(Result<(), Errno>, Outgoing),
+    /// An accept, with the new socket.
     Accepted(Result<OwnedFd, Errno>),
+    /// A connect.
     Connected(Result<(), Errno>),
+    /// An eventfd was signalled.
     Event,
+    /// The peer disconnected, or the poll was cancelled.
     HungUp,
 }
 
-/// After a completion: over, or to be submitted again for the rest.
+/// Whether a completion finishes its operation or requires a resubmission.
 pub(super) enum Step {
     Over(Outcome),
     Again,
@@ -228,19 +247,21 @@ impl Job {
         Job::Write { pieces, vector, offset, done: 0, len }
     }
     pub(super) fn send(out: Outgoing, vector: Vector) -> Job {
-        // SAFETY: msghdr is plain old data; all zeroes is a message without address, data and control.
+        // SAFETY: `msghdr` is plain data, and all zeroes is a valid message without address, data or control
+        // buffers.
         let header = Box::new(unsafe { std::mem::zeroed::<libc::msghdr>() });
         Job::Send { out, vector, header, done: 0 }
     }
 
-    /// Tries a send at once: none if something is left for later.
+    /// Attempts a send without blocking. Returns `None` if some bytes remain to be sent through the ring.
     pub(super) fn send_now(&mut self, fd: RawFd) -> Option<Result<(), Errno>> {
         let Job::Send { out, vector, header, done } = self else { unreachable!("only sends") };
         vector.fill(out.slices(), 0);
         header.msg_iov = vector.0.as_mut_ptr();
         header.msg_iovlen = vector.0.len();
-        // SAFETY: the message points at this job's vector, and that at this job's buffers, all borrowed here; the call
-        // does not wait and keeps no pointer.
+        // SAFETY: the header points to this operation's iovec array, which points to this operation's
+        // buffers. All are borrowed for the duration of the call, which does not block and retains no
+        // pointer.
         let n = unsafe { libc::sendmsg(fd, &raw const **header, libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL) };
         match usize::try_from(n) {
             Ok(n) if n == out.len => Some(Ok(())),
@@ -254,13 +275,13 @@ impl Job {
             },
         }
     }
-    /// A send that is over: its memory.
+    /// Returns the memory of a finished send.
     pub(super) fn into_outgoing(self) -> (Outgoing, Vector) {
         let Job::Send { out, vector, .. } = self else { unreachable!("only sends") };
         (out, vector)
     }
 
-    /// The submission for what is left to do.
+    /// Builds the submission for the remaining part of the operation.
     pub(super) fn entry(&mut self, target: Target) -> squeue::Entry {
         let fd = target.fd;
         let entry = match self {
@@ -297,7 +318,8 @@ impl Job {
                     opcode::SendMsg::new(fd, &raw const **header).flags(flags.cast_unsigned()).build()
                 }
             }
-            // Not SOCK_NONBLOCK: the ring would answer EAGAIN instead of waiting.
+            // Without `SOCK_NONBLOCK`, because io_uring would then return EAGAIN on the new socket instead of
+            // waiting.
             Job::Accept => opcode::Accept::new(fd, std::ptr::null_mut(), std::ptr::null_mut())
                 .flags(libc::SOCK_CLOEXEC)
                 .build(),
@@ -313,7 +335,7 @@ impl Job {
         entry.flags(target.flags)
     }
 
-    /// What a completion with `result` means; `retry` is false where the descriptor is being closed.
+    /// Interprets a completion's `result`. `retry` is false if the descriptor or the ring is being closed.
     pub(super) fn completed(&mut self, result: i32, retry: bool) -> Step {
         if retry && matches!(-result, libc::EINTR | libc::EAGAIN) {
             return Step::Again;
@@ -344,7 +366,7 @@ impl Job {
                 Step::Over(Outcome::Sent(whole, std::mem::take(out)))
             }
             Job::Accept => Step::Over(Outcome::Accepted(moved.map(|_| {
-                // SAFETY: a successful accept's result is a new descriptor that nobody else owns.
+                // SAFETY: the result of a successful accept is a new descriptor that has no other owner.
                 unsafe { OwnedFd::from_raw_fd(result) }
             }))),
             Job::Connect { .. } => Step::Over(Outcome::Connected(moved.map(drop))),
@@ -353,7 +375,7 @@ impl Job {
         }
     }
 
-    /// Memory to be used again.
+    /// Returns the iovec array for reuse, if the operation has one.
     pub(super) fn into_vector(self) -> Option<Vector> {
         match self {
             Job::Write { vector, .. } | Job::Send { vector, .. } => Some(vector),
@@ -362,8 +384,9 @@ impl Job {
     }
 }
 
-/// Progress of a read or write of a drive: true when whole. A drive does not end in mid-operation: nothing moved is
-/// an error. What is left begins at a whole block, for O_DIRECT.
+/// Advances `done` after a drive read or write, and returns true if the operation is complete. The remainder
+/// restarts at a block boundary, as `O_DIRECT` requires. Progress of less than a block is an error, because a
+/// drive does not end within a valid request.
 fn rest(moved: Result<usize, Errno>, done: &mut usize, len: usize) -> Result<bool, Errno> {
     let moved = moved?;
     let at = *done + moved;

@@ -1,41 +1,47 @@
-//! Making a ring, and saying clearly why there is none.
+//! Creates the io_uring instance, and translates setup failures into actionable errors.
 
 use io_uring::IoUring;
 use std::io;
 
-/// Entries of the submission queue; a turn that needs more submits twice.
+/// Size of the submission queue. An iteration that queues more operations makes an additional system call.
 const SUBMISSIONS: u32 = 512;
-/// Entries of the completion queue: everything in flight fits as a rule; the kernel keeps what does not.
+/// Size of the completion queue. It normally holds everything in flight, and the kernel buffers any overflow.
 const COMPLETIONS: u32 = 8192;
 
-/// Why io_uring is not to be had here. Each with its remedy.
+/// The reason why io_uring is unavailable.
 #[derive(Debug, thiserror::Error)]
 pub enum RingError {
+    /// The kernel was built without io_uring.
     #[error("this kernel has no io_uring (ENOSYS). Remedy: Linux 6.1 or newer with CONFIG_IO_URING")]
     Absent,
     #[error(
         "io_uring is switched off for this process: kernel.io_uring_disabled = {0}. Remedy: sysctl \
          kernel.io_uring_disabled=0, or 1 and blockd's group in kernel.io_uring_group"
     )]
+    /// The sysctl `kernel.io_uring_disabled` has this nonzero value.
     SwitchedOff(u32),
     #[error(
         "io_uring is forbidden to this process (EPERM), as a container's seccomp profile does. Remedy: allow \
          io_uring_setup, io_uring_enter and io_uring_register, or run outside of the container"
     )]
+    /// A security policy denies the system call.
     Forbidden,
     #[error(
         "this kernel's io_uring is too old: it lacks SINGLE_ISSUER or DEFER_TASKRUN (EINVAL). Remedy: Linux 6.1 or newer"
     )]
+    /// The kernel lacks a required setup flag.
     TooOld,
     #[error(
         "not enough locked memory for a ring (ENOMEM). Remedy: raise RLIMIT_MEMLOCK (LimitMEMLOCK=infinity)"
     )]
+    /// The limit on locked memory is too low.
     NoMemory,
+    /// Setup failed for another reason.
     #[error("io_uring_setup failed: {0}")]
     Other(io::Error),
 }
 
-/// Builds the ring of this thread.
+/// Creates a ring that only the calling thread may submit to.
 pub(super) fn build() -> io::Result<IoUring> {
     IoUring::builder()
         .setup_single_issuer()
@@ -47,12 +53,12 @@ pub(super) fn build() -> io::Result<IoUring> {
         .build(SUBMISSIONS)
 }
 
-/// `kernel.io_uring_disabled`, if this kernel has it.
+/// Reads `kernel.io_uring_disabled`, if the kernel has that setting.
 pub(super) fn switched_off() -> Option<u32> {
     std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").ok()?.trim().parse().ok()
 }
 
-/// What an error of setup means, given the value of `kernel.io_uring_disabled`.
+/// Classifies a setup error, given the value of `kernel.io_uring_disabled`.
 pub(super) fn explain(error: io::Error, disabled: Option<u32>) -> RingError {
     match error.raw_os_error() {
         Some(libc::ENOSYS) => RingError::Absent,

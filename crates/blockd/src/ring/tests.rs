@@ -1,4 +1,4 @@
-//! Real files with O_DIRECT, real sockets: what the operations do, and that nothing outlives its owner.
+//! Tests of the ring against real `O_DIRECT` files and sockets, including cancellation and teardown.
 
 use super::*;
 use proto::limits::BLOCK;
@@ -57,7 +57,7 @@ fn a_vectored_write_reads_back_from_the_media() {
     assert_eq!(r.in_flight(), 0);
 }
 
-/// The test setting: zeroes take nothing of the disk, and read as zeroes; bytes do as ever.
+/// With the sparse test setting, zeroes use no disk space and read back as zeroes. Other data is unaffected.
 #[test]
 fn zeroes_can_be_holes() {
     use std::os::unix::fs::MetadataExt;
@@ -161,10 +161,10 @@ fn echo_over_tcp_with_accept_and_connect_on_the_same_ring() {
     let mut r = ring();
     let l = r.add(listener.into());
     r.accept(l, 1);
-    // SAFETY: a system call without pointers; the result is checked and owned at once.
+    // SAFETY: the call takes no pointers, and its result is checked before use.
     let s = unsafe { libc::socket(libc::AF_INET, libc::SOCK_STREAM | libc::SOCK_CLOEXEC, 0) };
     assert!(s >= 0);
-    // SAFETY: a new descriptor that nobody else owns.
+    // SAFETY: the descriptor was just created and has no other owner.
     let client = r.add(unsafe { OwnedFd::from_raw_fd(s) });
     r.connect(client, Address::of(address), 2);
     let (mut accepted, mut connected) = (None, false);
@@ -238,7 +238,7 @@ fn a_ring_that_dies_waits_for_or_cancels_everything() {
     drop(r);
     assert!(t.elapsed() < Duration::from_secs(5));
     assert!(b.write_all(&[1; 16]).is_err() || b.read(&mut [0; 1]).unwrap() == 0, "nobody receives any more");
-    // A write that had not begun may have been cancelled; none goes on.
+    // A write that had not started may have been cancelled, but none may still be running.
     let read = || std::fs::read(dir.path().join("drive")).unwrap();
     let before = read();
     for write in before.chunks(16 * BLOCK).take(64) {
@@ -251,10 +251,10 @@ fn a_ring_that_dies_waits_for_or_cancels_everything() {
 #[test]
 fn an_idle_ring_sleeps_until_its_time_or_an_event() {
     let mut r = ring();
-    // SAFETY: a system call without pointers; the result is checked and owned at once.
+    // SAFETY: the call takes no pointers, and its result is checked before use.
     let e = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) };
     assert!(e >= 0);
-    // SAFETY: a new descriptor that nobody else owns.
+    // SAFETY: the descriptor was just created and has no other owner.
     let owned = unsafe { OwnedFd::from_raw_fd(e) };
     let mut other = std::fs::File::from(owned.try_clone().unwrap());
     let fd = r.add(owned);

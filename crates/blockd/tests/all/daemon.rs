@@ -1,5 +1,5 @@
-//! The daemon around a plain machine, with a small metad in this process: joining, registering, calls, the watch, the
-//! admin service, the end.
+//! Tests of the whole daemon with a fake node and a fake metad: joining, registration, the watch stream, the
+//! admin API and shutdown.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use crate::common;
@@ -28,7 +28,7 @@ use tonic::{Code, Request, Response, Status};
 
 const CLUSTER: u128 = 0xabc;
 
-/// Runs a daemon with a plain machine; `prepare` says how that one is.
+/// Starts the daemon on a new thread. `prepare` configures the fake node.
 fn daemon(
     config: &Config,
     prepare: impl FnOnce(&mut Plain) + Send + 'static,
@@ -48,7 +48,7 @@ fn daemon(
     (thread, told)
 }
 
-/// By its socket.
+/// Requests a shutdown through the admin socket.
 fn shut_down(config: &Config) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -58,7 +58,7 @@ fn shut_down(config: &Config) {
     });
 }
 
-/// A metad that leads, or says who does.
+/// A fake metad, which acts as the leader unless `leader` names another one.
 #[derive(Clone)]
 struct SmallMetad {
     leader: Option<String>,
@@ -101,7 +101,7 @@ impl NodeService for SmallMetad {
             return Err(api::error::not_leader(Some(leader.clone())));
         }
         assert_eq!(r.into_inner().node, 5);
-        // Nobody listens there: the plain machine's dial fails, and it says so.
+        // Nothing listens at this address, so the fake node's dial fails and it reports "link closed".
         let peer =
             NodeSummary { node: NodeId(9), name: "n9".into(), address: "localhost:1".into(), up: true };
         let update = postcard::to_stdvec(&WatchUpdate::Nodes(vec![peer])).unwrap();
@@ -110,7 +110,8 @@ impl NodeService for SmallMetad {
     }
 }
 
-/// Serves in a thread of its own until the test's process ends.
+/// Starts a fake metad that runs until the test process exits. Returns its address and the registrations it
+/// receives.
 fn serve(leader: Option<String>) -> (String, Arc<Mutex<Vec<RegisterRequest>>>) {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -193,7 +194,7 @@ fn a_node_joins_serves_tells_of_itself_and_ends_cleanly() {
     let (_looker, said) = Guest::connect(&config.nbd_socket, "", Goal::List);
     assert!(matches!(said, Said::Listed(l) if l.len() == 1), "metad's list");
 
-    // The drive is opened beside all that: it may come a moment later.
+    // The drive is mounted concurrently and may appear a little later.
     let sized = format!("drive\",drive=\"100\"}} {}", 256 << 20);
     let deadline = Instant::now() + Duration::from_secs(10);
     while !get(&admin, "/metrics").contains(&sized) && Instant::now() < deadline {
@@ -206,7 +207,7 @@ fn a_node_joins_serves_tells_of_itself_and_ends_cleanly() {
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        // By the port one may look, not act.
+        // The TCP port must not serve the admin API.
         let mut stranger = BlockdAdminClient::connect(format!("http://{admin}")).await.unwrap();
         let path = dir.path().join("drive").display().to_string();
         let add = AddDriveRequest { path, format: true, force: "mine now".into() };

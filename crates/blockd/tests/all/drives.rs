@@ -1,4 +1,4 @@
-//! Drives of a node: added, refused, failed, added again; the shard with a plain machine, real files and locks.
+//! Tests of mounting, rejecting and re-adding drives, with a fake node and real files and locks.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use crate::common;
@@ -101,7 +101,7 @@ fn the_answer_to_an_order_is_the_stores_own_and_a_failed_drive_can_be_added_agai
     let path = r.drive();
     let refused = r.add(&path).unwrap_err();
     assert!(refused.contains("I/O error 5 at offset 4096") && refused.contains("kernel's log"), "{refused}");
-    // Its descriptor is closed: whoever wants it may have it.
+    // The failed drive's descriptor is closed, so its lock is free.
     drop(device::open(&path, Access::ReadWrite, Duration::from_secs(1)).unwrap());
     assert!(r.add(&path).unwrap_err().contains("journal ends before"), "the store's second answer");
     assert_eq!(r.add(&path), Ok(256 << 20));
@@ -135,7 +135,7 @@ fn a_drive_that_is_not_there_at_the_start_comes_in_by_itself() {
     until("has 8192 bytes, less than the 131072");
     std::fs::remove_file(&path).unwrap();
     format(&path, &wish()).unwrap();
-    // Once the store refuses it, then it is good.
+    // The store rejects the first mount, and the next one succeeds.
     opener.join().unwrap();
     assert!(r.member.openings.missing().is_empty());
     assert!(r.add(&path).unwrap_err().contains("this blockd has it already"));

@@ -1,5 +1,5 @@
-//! The shard with a plain machine in the node's place: real sockets, real rings, clients that behave and clients that
-//! do not.
+//! Tests of the shard with a fake node, real sockets and a real ring, against well-behaved and misbehaving
+//! clients.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use crate::common;
@@ -47,7 +47,7 @@ fn start_with(limits: Limits) -> Running {
         let (mailbox, wake) = Mailbox::new().unwrap();
         let (mail, answers) = (mailbox.sender(), mailbox.sender());
         let plain = Plain::new(echo, tell);
-        // metad's part, said by the test itself.
+        // Stand in for the control thread and metad.
         let control = move |ask| {
             if let ToControl::Volumes { question, .. } = ask {
                 let answer = volumes(&question);
@@ -98,7 +98,7 @@ impl Running {
         self.mail.send(ToShard::Status(Box::new(move |s| tx.send(s).unwrap())));
         rx.recv_timeout(Duration::from_secs(5)).unwrap()
     }
-    /// Waits until the status is so.
+    /// Polls the status until `condition` holds.
     fn until(&self, what: impl Fn(&Status) -> bool) -> Status {
         let deadline = Instant::now() + Duration::from_secs(5);
         loop {
@@ -170,7 +170,7 @@ fn a_client_that_goes_while_nothing_is_read_of_it_is_missed() {
     let r = start();
     let (mut guest, said) = Guest::connect(&r.socket, "stuck", Goal::Go);
     assert!(matches!(said, Said::Ready(_)) && r.told() == "open");
-    // As many as it may have: until one is answered nothing more is taken of it, not even its end.
+    // Exhaust the client's credit, so that the server stops reading and cannot see the end of the stream.
     for _ in 0..EXPORT_CREDIT_REQUESTS {
         guest.client.submit(Command::Flush);
     }
@@ -212,12 +212,12 @@ fn looking_at_exports_opens_none_and_a_refusal_says_why() {
 #[test]
 fn a_snapshot_is_read_only_to_its_clients() {
     let r = start();
-    // looked at: metad says how large it is
+    // NBD_OPT_INFO reports the size that metad returns.
     let (_g, said) = Guest::connect(&r.socket, "mem@s", Goal::Info);
     let Said::Info(i) = said else { panic!("{said:?}") };
     assert!(i.size == SIZE / 2 && i.flags & nbd::wire::tflag::READ_ONLY != 0);
     assert!(r.told.try_recv().is_err(), "nothing was opened");
-    // opened
+    // NBD_OPT_GO opens the snapshot.
     let (mut g, said) = Guest::connect(&r.socket, "mem@s", Goal::Go);
     let Said::Ready(n) = said else { panic!("{said:?}") };
     assert!(n.flags & nbd::wire::tflag::READ_ONLY != 0);
@@ -238,7 +238,7 @@ fn clients_that_vanish_hang_or_send_rubbish_harm_no_other() {
     let mut rubbish = UnixStream::connect(&r.socket).unwrap();
     rubbish.write_all(&[0x55; 5000]).unwrap();
     let _silent = UnixStream::connect(&r.socket).unwrap();
-    // Half a request, then gone; and requests whose answers nobody reads.
+    // One client disconnects in the middle of a request, and another never reads its replies.
     let mut half = Guest::open(&r.socket);
     half.client.submit(Command::Write { offset: 0, data: &[1; 8192], fua: false });
     let mut out = Vec::new();
@@ -295,7 +295,7 @@ fn links_carry_megabytes_both_ways_and_a_lost_one_is_reported() {
     assert_eq!(echoed, 8 << 20);
     b.stop();
     assert_eq!(a.told(), "link closed");
-    // Nobody listens there any more.
+    // Nothing listens at this address.
     a.mail.send(ToShard::Watch(WatchUpdate::Nodes(vec![peer("127.0.0.1:1".into())])));
     assert_eq!(a.told(), "link closed");
     a.stop();
@@ -317,7 +317,7 @@ fn an_idle_shard_with_clients_and_links_does_not_turn() {
     r.stop();
 }
 
-/// True once the server has closed the connection.
+/// Returns true if the server closes the connection within five seconds.
 fn is_closed(mut socket: &UnixStream) -> bool {
     socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
     let mut rest = Vec::new();
@@ -346,7 +346,7 @@ fn no_more_guests_are_let_in_than_may_be_and_those_that_are_in_go_on() {
 fn clients_that_stop_in_the_middle_of_a_write_do_not_take_all_memory() {
     let r = start_with(Limits { awaited: 40 << 20, ..Limits::default() });
     let mut good = Guest::open(&r.socket);
-    // A large write each, of which only the head comes.
+    // Each client starts a large write and sends only its beginning.
     let stuck: Vec<Guest> = (0..3)
         .map(|_| {
             let mut g = Guest::open(&r.socket);
@@ -354,7 +354,7 @@ fn clients_that_stop_in_the_middle_of_a_write_do_not_take_all_memory() {
             let mut out = Vec::new();
             g.client.write_output(&mut out);
             g.socket.write_all(&out[..5000]).unwrap();
-            // One after the other.
+            // Start the clients one after another.
             r.until(|s| s.turned_away > 0 || s.in_flight == 0);
             g
         })
@@ -405,7 +405,7 @@ fn guests_leave_descriptors_to_peers() {
     let limits = Limits { descriptors: 1000, kept_back: 999, ..Limits::default() };
     let r = start_with(limits);
     assert!(is_closed(&UnixStream::connect(&r.socket).unwrap()), "any descriptor is one of the last 999");
-    // A peer is let in all the same.
+    // Peers are still accepted.
     let _peer = std::net::TcpStream::connect(r.data).unwrap();
     assert_eq!(r.told(), "accepted");
     assert_eq!(r.status().turned_away, 1);
@@ -417,7 +417,7 @@ fn a_client_that_enters_no_export_in_time_goes_and_one_that_did_stays() {
     let r = start_with(Limits { handshake: Span::millis(200), ..Limits::default() });
     let mut good = Guest::open(&r.socket);
     let silent = UnixStream::connect(&r.socket).unwrap();
-    // It talks all the time and never enters.
+    // This client keeps sending options but never selects an export.
     let mut lister = UnixStream::connect(&r.socket).unwrap();
     lister.write_all(&3_u32.to_be_bytes()).unwrap();
     let t = Instant::now();

@@ -1,11 +1,14 @@
-//! One redb database: Raft's log, its few marks, and the rows of the state.
+//! The redb database that holds the Raft log, Raft's metadata and the rows of the replicated state.
 //!
-//! Owns the file and the one thread that writes it. Everything that waits when a commit can start goes into that
-//! commit, in the order in which it was asked for: votes and log are never reordered, and several entries share one
-//! fsync. A failed commit stops the database for good: whoever asks later hears the same error.
+//! A single writer thread performs all writes with group commit: each transaction contains every write that
+//! is queued when it starts, in submission order. Votes and log entries are therefore never reordered, and
+//! several entries share one fsync. After a failed commit, all later writes fail with the same error.
 //!
-//! Invariants: the purged id is written with the purge; rows are written with the applied index; a snapshot's rows
-//! replace the old ones in one transaction.
+//! # Invariants
+//!
+//! - A purge and the id of the last purged entry are written in one transaction.
+//! - Changed rows and the applied index are written in one transaction.
+//! - The rows of a snapshot replace all previous rows in one transaction.
 
 use super::encoding::{self, DecodeError};
 use super::types::{LogId, StoredMembership, Vote};
@@ -18,9 +21,11 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
+/// The Raft log, by index.
 const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
+/// Single values, under the keys below.
 const MARKS: TableDefinition<&str, &[u8]> = TableDefinition::new("marks");
-/// Key: number of the `meta::Table`, then the row's key.
+/// The replicated state. A key is the number of the `meta::Table` followed by the row's key.
 const STATE: TableDefinition<&[u8], &[u8]> = TableDefinition::new("state");
 
 const VOTE: &str = "vote";
@@ -30,12 +35,12 @@ const APPLIED: &str = "applied";
 const MEMBERSHIP: &str = "membership";
 const FORMAT_MARK: &str = "format";
 
-/// Format of the database as a whole: tables, keys, rows. One without the mark is of format 1.
+/// Format version of the tables, keys and rows. A database without a stored version has format 1.
 const FORMAT: u32 = 5;
 
-/// How long the file may still be open elsewhere.
+/// How long to wait for the previous owner to close the file.
 const OPEN_WAIT: Duration = Duration::from_secs(10);
-/// Jobs of one commit at most: it must end.
+/// Maximum number of writes per transaction, which bounds the duration of a commit.
 const JOBS_PER_COMMIT: usize = 512;
 
 #[derive(Debug, thiserror::Error)]
@@ -59,32 +64,35 @@ fn redb<E: Into<redb::Error>>(e: E) -> DatabaseError {
     DatabaseError::Redb(Box::new(e.into()))
 }
 
-/// Where the rows are.
+/// The position in the Raft log that the stored rows reflect.
 #[derive(Clone, Debug, Default)]
 pub struct Applied {
     pub last: Option<LogId>,
     pub membership: StoredMembership,
 }
 
+/// A write for the writer thread.
 pub enum Write {
     Vote(Vote),
-    /// Needs no commit of its own: rides with the next one.
+    /// Stores the commit index. It does not start a transaction, and is written with the next one.
     Committed(Option<LogId>),
+    /// Appends encoded log entries, each with its index.
     Append(Vec<(u64, Vec<u8>)>),
-    /// Removes this index and all above.
+    /// Removes the entry at this index and all later ones.
     Truncate(u64),
-    /// Removes everything up to this one.
+    /// Removes all entries up to and including this one.
     Purge(LogId),
+    /// Stores the rows that applied entries have changed.
     Apply {
         changes: Vec<KeyChange>,
         applied: Applied,
     },
-    /// All rows anew.
+    /// Replaces all rows with those of a snapshot.
     Install {
         rows: Vec<Row>,
         applied: Applied,
     },
-    /// Only waits for what was asked before.
+    /// Writes nothing, and completes after all earlier writes.
     Barrier,
 }
 
@@ -93,7 +101,7 @@ struct Job {
     done: Option<oneshot::Sender<Result<(), DatabaseError>>>,
 }
 
-/// Ends the writer thread when the last user is gone.
+/// Owns the writer thread. Dropping it finishes the queued writes and joins the thread.
 struct Writer {
     jobs: Option<mpsc::Sender<Job>>,
     thread: Option<JoinHandle<()>>,
@@ -107,7 +115,7 @@ impl Drop for Writer {
     }
 }
 
-/// Opens the file; waits for the one who had it open before and is on the way out.
+/// Opens or creates the file, waiting for a previous owner that is still shutting down.
 fn create(path: &Path) -> Result<Database, redb::DatabaseError> {
     let until = Instant::now() + OPEN_WAIT;
     loop {
@@ -120,7 +128,7 @@ fn create(path: &Path) -> Result<Database, redb::DatabaseError> {
     }
 }
 
-/// Clones share the database and its writer.
+/// A handle to the database. Clones share the file and the writer thread.
 #[derive(Clone)]
 pub struct Db {
     redb: Arc<Database>,
@@ -128,14 +136,14 @@ pub struct Db {
 }
 
 impl Db {
-    /// Opens the database at `path`, or makes it.
+    /// Opens or creates the database at `path`. Fails if it has a different format version.
     pub fn open(path: &Path) -> Result<Db, DatabaseError> {
         let redb = Arc::new(create(path).map_err(redb)?);
-        // All tables exist from the first commit on, so that readers need not ask.
+        // Create all tables in the first transaction, so that readers can assume that they exist.
         let tx = redb.begin_write().map_err(self::redb)?;
         check_format(&tx, path)?;
         tx.commit().map_err(self::redb)?;
-        // A new file's name must last as long as the votes in it.
+        // Sync the directory, because a vote is durable only if the new file's directory entry is.
         let folder = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let synced = std::fs::File::open(folder).and_then(|d| d.sync_all());
         synced.map_err(|e| self::redb(redb::StorageError::Io(e)))?;
@@ -150,18 +158,19 @@ impl Db {
 
     fn send(&self, write: Write, done: Option<oneshot::Sender<Result<(), DatabaseError>>>) {
         let jobs = self.writer.jobs.as_ref().expect("taken only when the last user is gone");
-        // The thread ends only after the sender; a lost job shows as a closed `done`.
+        // The thread outlives the sender. If it has died anyway, the caller notices through the closed `done`
+        // channel.
         let _ = jobs.send(Job { write, done });
     }
 
-    /// Returns when it is on disk.
+    /// Performs a write and returns when it is durable.
     pub async fn write(&self, write: Write) -> Result<(), DatabaseError> {
         let (done, wait) = oneshot::channel();
         self.send(write, Some(done));
         wait.await.unwrap_or_else(|_| Err(DatabaseError::Stopped("the writer is gone".into())))
     }
 
-    /// Asks for it without waiting.
+    /// Queues a write without waiting for it.
     pub fn note(&self, write: Write) {
         self.send(write, None);
     }
@@ -193,7 +202,8 @@ impl Db {
         applied_in(&tx)
     }
 
-    /// Entries as they lie there, until `bytes` are reached; at least one, if there is one.
+    /// Returns the log entries in `range`, stopping once their encoded size reaches `bytes`. The first entry
+    /// is always included.
     pub fn log(
         &self,
         range: impl RangeBounds<u64>,
@@ -222,7 +232,8 @@ impl Db {
         Ok(Some(encoding::get_entry(value.value())?.log_id))
     }
 
-    /// Shows every row of one moment to `each`, and says which moment that was. Writers go on meanwhile.
+    /// Scans a consistent view of all rows without blocking writers. `head` first receives the applied
+    /// position of that view, and `each` then receives every key and value.
     pub fn rows<E: From<DatabaseError>>(
         &self,
         head: impl FnOnce(&Applied) -> Result<(), E>,
@@ -239,7 +250,7 @@ impl Db {
         Ok(applied)
     }
 
-    /// All rows, for the state in memory.
+    /// Reads all rows, from which the in-memory state is built.
     pub fn load(&self) -> Result<(Vec<Row>, Applied), DatabaseError> {
         let mut rows = Vec::new();
         let applied = self.rows::<DatabaseError>(
@@ -253,7 +264,7 @@ impl Db {
     }
 }
 
-/// Makes the tables of a new database and marks it; refuses one of another format.
+/// Creates the tables and stores the format version in a new database. Rejects a database of another format.
 fn check_format(tx: &redb::WriteTransaction, path: &Path) -> Result<(), DatabaseError> {
     let log = tx.open_table(LOG).map_err(self::redb)?;
     let state = tx.open_table(STATE).map_err(self::redb)?;
@@ -283,23 +294,25 @@ fn applied_in(tx: &redb::ReadTransaction) -> Result<Applied, DatabaseError> {
     })
 }
 
-/// A row as it lies in the database and in snapshots.
+/// Decodes a row from its representation in the database and in snapshots.
 pub fn to_row(key: &[u8], value: &[u8]) -> Result<Row, DatabaseError> {
     let (&number, key) = key.split_first().ok_or(DatabaseError::UnknownTable(0))?;
     let table = Table::from_number(number).ok_or(DatabaseError::UnknownTable(number))?;
     Ok(Row { table, key: key.to_vec(), value: value.into() })
 }
 
+/// Builds the stored key of a row.
 pub fn row_key(table: Table, key: &[u8]) -> Vec<u8> {
     [&[table as u8], key].concat()
 }
 
+/// The body of the writer thread.
 fn write_loop(redb: &Database, queue: &mpsc::Receiver<Job>) {
     let mut stopped: Option<Arc<str>> = None;
     while let Ok(first) = queue.recv() {
         let mut jobs = vec![first];
         while jobs.len() < JOBS_PER_COMMIT {
-            // Without anybody who waits the commit can wait too.
+            // While no caller waits for the batch, block for more writes instead of committing.
             let next =
                 if jobs.iter().all(|j| j.done.is_none()) { queue.recv().ok() } else { queue.try_recv().ok() };
             let Some(next) = next else { break };
@@ -335,6 +348,7 @@ fn commit(redb: &Database, writes: Vec<Write>) -> Result<(), DatabaseError> {
     tx.commit().map_err(self::redb)
 }
 
+/// Performs one write within a transaction.
 fn one(
     write: Write,
     log: &mut redb::Table<'_, u64, &[u8]>,

@@ -1,5 +1,7 @@
-//! How openraft's values lie in our database and snapshots: in an encoding of ours, so that another version of openraft
-//! opens what this one wrote. A format byte, then postcard.
+//! The on-disk encoding of openraft's types: a format byte followed by postcard.
+//!
+//! The types are mirrored by local `Disk*` structs, so that upgrading openraft cannot change the format.
+//! postcard encodes by position, so never reorder their fields or variants.
 
 use super::types::{Entry, LogId, Membership, MetadId, Order, SnapshotMeta, StoredMembership, Vote};
 use openraft::{BasicNode, CommittedLeaderId, EntryPayload};
@@ -7,10 +9,10 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Version of everything in this file.
+/// Version of the encoding of Raft entries, votes and memberships.
 pub const FORMAT: u8 = 1;
 
-/// The database or a snapshot holds what this metad cannot read: it must stop.
+/// A stored value cannot be decoded. The metad cannot continue.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DecodeError {
     #[error("{what} of format {format}; this metad knows {FORMAT}: upgrade it")]

@@ -1,4 +1,4 @@
-//! openraft's log and vote on our database.
+//! Implements openraft's log and vote storage on top of the database.
 
 use super::database::{DatabaseError, Db, Write};
 use super::encoding;
@@ -10,7 +10,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::RangeBounds;
 
-/// Entries of one message to a follower, bytes.
+/// Approximate limit on the entries in one message to a follower, in bytes.
 const BATCH_BYTES: usize = 4 << 20;
 
 #[derive(Clone)]
@@ -66,7 +66,8 @@ impl RaftLogStorage<Types> for LogStore {
         self.db.vote().map_err(|e| StorageIOError::read_vote(AnyError::new(&e)).into())
     }
 
-    /// Only a hint: what is applied is on disk before it is answered. So it rides with the next commit.
+    /// The commit index is only a hint, because applied entries are durable before they are acknowledged. It
+    /// is therefore written with the next transaction.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
         self.db.note(Write::Committed(committed));
         Ok(())

@@ -1,4 +1,7 @@
-//! Raft: the port through which a command is proposed and comes back committed. openraft is known here and in `rpc`.
+//! The storage, network and state machine adapters that openraft needs to replicate commands.
+//!
+//! The log and the state share one redb database (`database`). Snapshots are separate files (`snapshot`), and
+//! messages travel over gRPC (`network`).
 
 pub mod database;
 mod encoding;
@@ -17,12 +20,15 @@ pub use log_store::LogStore;
 use openraft::{Config, ConfigError, SnapshotPolicy};
 use std::sync::Arc;
 
-/// Entries between two snapshots, and those kept behind one for followers that lag a little.
+/// Number of log entries between two snapshots.
 const SNAPSHOT_EVERY: u64 = 10_000;
+/// Number of entries retained behind a snapshot, so that a follower with a small lag does not need the
+/// snapshot.
 const KEPT: u64 = 2_000;
 const SNAPSHOT_TIMEOUT_MS: u64 = 60_000;
 
-/// The election's timeout is random between `election_ms` and 1.8 times it; a leader counts as alive for the latter.
+/// Builds openraft's configuration. The election timeout is random between `election_ms` and 1.8 times that
+/// value. Followers consider a leader alive for the longer of the two.
 pub fn settings(heartbeat_ms: u64, election_ms: u64) -> Result<Arc<Config>, Box<ConfigError>> {
     let config = Config {
         cluster_name: "blockd".into(),

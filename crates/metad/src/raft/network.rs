@@ -1,5 +1,7 @@
-//! openraft's network on gRPC: one HTTP/2 channel per peer, opaque payloads in an envelope that names sender, receiver
-//! and cluster.
+//! Implements openraft's network on gRPC, with one HTTP/2 connection per peer.
+//!
+//! Each message is an opaque payload in an envelope that names the sender, the receiver and the cluster.
+//! `rpc::raft` validates the envelope and then calls the receiving functions at the end of this file.
 
 use super::silence::Silence;
 use super::snapshot::SnapshotFile;
@@ -31,21 +33,23 @@ use tonic::{Code, Status};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const KEEPALIVE: Duration = Duration::from_secs(2);
-/// Between two tries at a peer that cannot be reached.
+/// Delay between attempts to reach an unreachable peer.
 const BACKOFF: Duration = Duration::from_millis(200);
+/// Size of one snapshot chunk in bytes.
 const CHUNK: usize = 1 << 20;
 
-/// The cluster's id, as soon as there is one; shared with those who learn it.
+/// The cluster id, which is set once the replicated state has one.
 pub type ClusterCell = Arc<std::sync::OnceLock<proto::ClusterId>>;
 
-/// This metad's Raft, as soon as it runs.
+/// This metad's Raft handle, which is set once Raft has started.
 pub type RaftCell = Arc<std::sync::OnceLock<Raft>>;
 
+/// Returns the cluster id in its wire form, which is empty if the id is not known yet.
 pub fn cluster_bytes(cell: &ClusterCell) -> Vec<u8> {
     cell.get().map_or_else(Vec::new, |c| c.0.to_be_bytes().to_vec())
 }
 
-/// A lazy channel to `host:port`.
+/// Creates a channel to `host:port` that connects on first use.
 pub fn channel(address: &str) -> Result<Channel, tonic::transport::Error> {
     Ok(Endpoint::from_shared(format!("http://{address}"))?
         .connect_timeout(CONNECT_TIMEOUT)
@@ -55,10 +59,11 @@ pub fn channel(address: &str) -> Result<Channel, tonic::transport::Error> {
         .connect_lazy())
 }
 
-/// A peer's connection, as long as it answers. openraft wants a client of its own for each confirmation of the leader, that is for each
-/// order of an operator: they share it.
+/// The cached connection to a peer, which is cleared when a call fails. openraft creates a new client for
+/// every leadership confirmation, and thus for every admin request, so the clients must share the connection.
 type Shared = Arc<Mutex<Option<RaftServiceClient<Channel>>>>;
 
+/// Creates the clients that openraft uses to reach its peers.
 pub struct Network {
     id: MetadId,
     cluster: ClusterCell,
@@ -108,19 +113,19 @@ impl RaftNetworkFactory<Types> for Network {
     }
 }
 
-/// One peer.
+/// A client for one other metad.
 pub struct Peer {
     from: MetadId,
     to: MetadId,
     cluster: ClusterCell,
-    /// None: its address cannot be one.
+    /// `None` if the peer's address is invalid.
     client: Option<RaftServiceClient<Channel>>,
     shared: Shared,
     silence: Silence,
     raft: RaftCell,
 }
 
-/// What a call without an answer comes to.
+/// The reason why a call to a peer produced no response.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     #[error("metad {0} has an impossible address")]
@@ -135,7 +140,7 @@ pub enum CallError {
     Late(MetadId),
 }
 impl CallError {
-    /// A peer that cannot be reached is tried less often.
+    /// Returns whether openraft should back off before it retries.
     fn unreachable(&self) -> bool {
         !matches!(self, CallError::Malformed(..))
     }
@@ -182,7 +187,8 @@ impl Peer {
         self.client.clone().ok_or(CallError::Address(self.to))
     }
 
-    /// The answer, out of its bytes; what the peer's Raft refused stays an error of its own.
+    /// Decodes a response. The outer error is a transport failure, and the inner one comes from the peer's
+    /// Raft.
     fn answer<T: DeserializeOwned, E>(
         &self,
         result: Result<tonic::Response<api::v1::RaftAnswer>, Status>,
@@ -193,7 +199,7 @@ impl Peer {
         let bytes = result.map_err(|s| match s.code() {
             Code::FailedPrecondition | Code::InvalidArgument => CallError::Refused(self.to, Box::new(s)),
             _ => {
-                // It may hang half open for seconds: whoever comes next connects anew.
+                // The connection may stay half-open for seconds, so make the next client reconnect.
                 *connection(&self.shared) = None;
                 CallError::Unreachable(self.to, Box::new(s))
             }
@@ -271,14 +277,14 @@ impl IntoStreaming for StorageIOError {
     }
 }
 
-/// Head of a snapshot's stream.
+/// The payload of the first message of a snapshot stream.
 #[derive(Serialize, Deserialize)]
 pub struct SnapshotCall {
     pub vote: Vote,
     pub meta: SnapshotMeta,
 }
 
-/// Reads the file and puts it into the stream. A receiver that is gone is no error of ours.
+/// Streams a snapshot file into `parts`. It stops without an error if the receiver is dropped.
 fn send_parts(
     head: SnapshotHead,
     snapshot: &SnapshotFile,
@@ -305,12 +311,13 @@ fn send_parts(
     }
 }
 
-/// What this metad answers its peers with: openraft's own results, encoded.
+/// Handles a peer's AppendEntries request and returns the encoded result.
 pub async fn append(raft: &Raft, payload: &[u8]) -> Result<Vec<u8>, Status> {
     let result = raft.append_entries(decode(payload)?).await;
     Ok(encode(&result))
 }
 
+/// Handles a peer's vote request and returns the encoded result.
 pub async fn vote(raft: &Raft, payload: &[u8]) -> Result<Vec<u8>, Status> {
     let result = raft.vote(decode(payload)?).await;
     Ok(encode(&result))
@@ -321,6 +328,7 @@ pub fn decode<T: DeserializeOwned>(payload: &[u8]) -> Result<T, Status> {
         .map_err(|e| Status::invalid_argument(format!("malformed Raft message: {e}")))
 }
 
+/// Installs a snapshot that has been received completely and returns the encoded result.
 pub async fn install(raft: &Raft, call: SnapshotCall, file: SnapshotFile) -> Vec<u8> {
     let snapshot = Snapshot { meta: call.meta, snapshot: Box::new(file) };
     encode(&raft.install_full_snapshot(call.vote, snapshot).await)

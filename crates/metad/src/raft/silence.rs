@@ -1,23 +1,26 @@
-//! Which peers leave the leader's messages without an answer, and since when.
+//! Tracks how long each peer has been unresponsive, for health checks on the leader.
 //!
-//! openraft tells how far each peer's log is, which says nothing of a peer that died while nothing was written; but the
-//! leader sends every peer a heartbeat, and here is noted which of them were answered.
+//! openraft reports only the log position of each peer, which does not reveal a peer that died while the
+//! cluster was idle. The leader sends heartbeats to every peer, so the transport records here which of them
+//! get a response.
 
 use super::types::MetadId;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Messages further apart than this belong to different times of leadership: what was unanswered before does not count.
+/// Requests further apart than this belong to different periods of leadership, so the earlier ones are
+/// disregarded.
 const GAP: Duration = Duration::from_secs(5);
 
+/// Send times of the first and the latest request since a peer's last response.
 #[derive(Clone, Copy, Debug)]
 struct Unanswered {
     first: Instant,
     last: Instant,
 }
 
-/// Shared by the network, which notes, and by those who report.
+/// The unanswered requests by peer. The transport and the health checks share it through clones.
 #[derive(Clone, Debug, Default)]
 pub struct Silence {
     peers: Arc<Mutex<BTreeMap<MetadId, Unanswered>>>,
@@ -28,7 +31,7 @@ impl Silence {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A message goes to this peer.
+    /// Records that a request is being sent to `peer`.
     pub fn asked(&self, peer: MetadId, now: Instant) {
         let mut peers = self.peers();
         let unanswered = peers.entry(peer).or_insert(Unanswered { first: now, last: now });
@@ -38,12 +41,12 @@ impl Silence {
         unanswered.last = now;
     }
 
-    /// It has answered.
+    /// Records a response from `peer`.
     pub fn answered(&self, peer: MetadId) {
         self.peers().remove(&peer);
     }
 
-    /// Peers that have answered nothing for at least so long, each with for how long.
+    /// Returns the peers that have been unresponsive for at least `limit`, with the duration for each.
     #[must_use]
     pub fn silent(&self, now: Instant, limit: Duration) -> BTreeMap<MetadId, Duration> {
         let since = |u: &Unanswered| now.saturating_duration_since(u.first);

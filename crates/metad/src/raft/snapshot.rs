@@ -1,8 +1,17 @@
-//! Snapshots as files: written from one read transaction, streamed as they are, checked before they are installed.
+//! Raft snapshot files, which also serve as metadata backups.
 //!
-//! `snapshot` is the current one; `snapshot.N.part` are under way and are removed at every start, so that half a
-//! snapshot never survives. A file: magic, length and bytes of the head, rows (two lengths, key, value), an end mark,
-//! the number of rows and the CRC-32C of all before it.
+//! A snapshot is written from one read transaction, transferred unchanged, and verified before it is
+//! installed. The current one is named `snapshot`. Unfinished ones are named `snapshot.N.part` and are
+//! deleted at startup.
+//!
+//! # File format
+//!
+//! All integers are little-endian.
+//!
+//! 1. The 16-byte magic.
+//! 2. The length (`u32`) and the bytes of the encoded snapshot metadata.
+//! 3. For each row, the key length (`u32`), the value length (`u32`), the key and the value.
+//! 4. The end marker, the number of rows (`u64`), and the CRC-32C of all preceding bytes.
 
 use super::database::{Applied, DatabaseError, Db, row_key, to_row};
 use super::encoding::{self, DecodeError};
@@ -17,11 +26,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const MAGIC: &[u8; 16] = b"blockd-metadata2";
 const CURRENT: &str = "snapshot";
 const PART: &str = ".part";
-/// In place of a key's length.
+/// The end marker, which takes the place of a key length.
 const END: u32 = u32::MAX;
-/// Keys are a few ids.
+/// Sanity limit for key lengths in bytes. Real keys consist of a few ids.
 const KEY_MAX: u32 = 1 << 10;
-/// Rows are pages; none comes near this.
+/// Sanity limit for value lengths in bytes, far above the size of any real row.
 const VALUE_MAX: u32 = 1 << 28;
 
 #[derive(Debug, thiserror::Error)]
@@ -36,14 +45,14 @@ pub enum SnapshotError {
     Damaged(&'static str),
 }
 
-/// A snapshot that lies complete in a file.
+/// An open snapshot file.
 #[derive(Clone, Debug)]
 pub struct SnapshotFile {
     pub path: PathBuf,
     pub file: Arc<File>,
 }
 
-/// The folder of snapshots.
+/// The directory that holds the snapshots.
 #[derive(Clone, Debug)]
 pub struct Snapshots {
     dir: Arc<PathBuf>,
@@ -51,7 +60,8 @@ pub struct Snapshots {
 }
 
 impl Snapshots {
-    /// Removes what is under way, and the current one if it is damaged (it is only a copy of the database).
+    /// Opens the directory and deletes unfinished snapshots. A corrupt current snapshot is deleted too, since
+    /// the database can produce a new one.
     pub fn open(dir: &Path) -> Result<Snapshots, SnapshotError> {
         std::fs::create_dir_all(dir)?;
         for entry in std::fs::read_dir(dir)? {
@@ -71,7 +81,7 @@ impl Snapshots {
         Ok(all)
     }
 
-    /// An empty file for one that arrives.
+    /// Creates an empty temporary file for a new snapshot.
     pub fn begin(&self) -> Result<SnapshotFile, SnapshotError> {
         let n = self.next.fetch_add(1, Ordering::Relaxed);
         let path = self.dir.join(format!("{CURRENT}.{n}{PART}"));
@@ -79,22 +89,24 @@ impl Snapshots {
         Ok(SnapshotFile { path, file: Arc::new(file) })
     }
 
-    /// Makes it the current one.
+    /// Durably makes `snapshot` the current snapshot.
     pub fn keep(&self, snapshot: &SnapshotFile) -> Result<SnapshotFile, SnapshotError> {
         let path = self.dir.join(CURRENT);
         snapshot.file.sync_all()?;
         std::fs::rename(&snapshot.path, &path)?;
-        // The log before it is purged next.
+        // The rename must be durable before Raft purges the log that the snapshot covers.
         File::open(&*self.dir)?.sync_all()?;
         Ok(SnapshotFile { path, file: snapshot.file.clone() })
     }
 
+    /// Deletes `snapshot` if it is still a temporary file.
     pub fn discard(&self, snapshot: &SnapshotFile) {
         if snapshot.path.to_string_lossy().ends_with(PART) {
             let _ = std::fs::remove_file(&snapshot.path);
         }
     }
 
+    /// Opens the current snapshot, if there is one, and reads its metadata.
     pub fn current(&self) -> Result<Option<(SnapshotMeta, SnapshotFile)>, SnapshotError> {
         let path = self.dir.join(CURRENT);
         let file = match File::open(&path) {
@@ -107,7 +119,7 @@ impl Snapshots {
         Ok(Some((meta, SnapshotFile { path, file: Arc::new(file) })))
     }
 
-    /// Writes all rows of this moment into a file that is nobody's snapshot: whoever asked for it discards it.
+    /// Writes the current rows to a temporary file, for a backup. The caller must discard the file.
     pub fn copy(&self, db: &Db) -> Result<(SnapshotMeta, SnapshotFile), SnapshotError> {
         let target = self.begin()?;
         let written = self.write(db, &target);
@@ -117,7 +129,7 @@ impl Snapshots {
         Ok((written?, target))
     }
 
-    /// The same of rows that are in no database yet.
+    /// Writes the given rows to a temporary file, for a restore.
     pub fn of_rows(
         &self,
         meta: &SnapshotMeta,
@@ -136,7 +148,7 @@ impl Snapshots {
         Ok(target)
     }
 
-    /// Writes all rows of this moment.
+    /// Writes the current rows to a file and makes it the current snapshot.
     pub fn build(&self, db: &Db) -> Result<(SnapshotMeta, SnapshotFile), SnapshotError> {
         let target = self.begin()?;
         let result = self.write(db, &target).and_then(|meta| Ok((meta, self.keep(&target)?)));
@@ -178,7 +190,7 @@ fn length(bytes: &[u8]) -> Result<u32, SnapshotError> {
     u32::try_from(bytes.len()).map_err(|_| SnapshotError::Damaged("a row above 4 GiB"))
 }
 
-/// Reads and checks a whole snapshot.
+/// Reads a complete snapshot and verifies its checksum.
 pub fn read(snapshot: &SnapshotFile) -> Result<(SnapshotMeta, Vec<Row>), SnapshotError> {
     let mut file = &*snapshot.file;
     io::Seek::seek(&mut file, io::SeekFrom::Start(0))?;
@@ -205,7 +217,7 @@ pub fn read(snapshot: &SnapshotFile) -> Result<(SnapshotMeta, Vec<Row>), Snapsho
     Ok((meta, rows))
 }
 
-/// Sums what passes.
+/// A reader or writer that computes the CRC-32C of the bytes that pass through it.
 struct Checked<T> {
     inner: T,
     crc: u32,

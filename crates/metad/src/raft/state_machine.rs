@@ -1,5 +1,7 @@
-//! openraft's state machine: hands committed entries to the machine that owns the state, and commits the changed rows
-//! with the applied index.
+//! Implements openraft's state machine.
+//!
+//! The driver task owns the in-memory state. This adapter sends it committed entries, and then stores the
+//! changed rows together with the applied index.
 
 use super::database::{Applied, Db, Write};
 use super::snapshot::{self, SnapshotFile, Snapshots};
@@ -13,24 +15,24 @@ use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot};
 use proto::LogIndex;
 use tokio::sync::{mpsc, oneshot};
 
-/// A committed entry: its index, and its command if it has one.
+/// A committed log entry. Blank and membership entries have no command.
 pub struct Committed {
     pub index: LogIndex,
     pub order: Option<Order>,
 }
 
-/// What each entry came to, with the rows it changed.
+/// The result and the changed rows of each entry, or an error if a command cannot be decoded.
 pub type Outcomes = Result<Vec<(Reply, Vec<KeyChange>)>, meta::DecodeError>;
 
-/// To the one who owns the `MetaState`.
+/// A message to the owner of the `MetaState`.
 pub enum MachineCall {
-    /// Answers, in order, what each entry came to; an error: a command that this metad does not know.
+    /// Apply the entries in order and respond with their outcomes.
     Apply { entries: Vec<Committed>, done: oneshot::Sender<Outcomes> },
-    /// The state as of a snapshot that is committed to the database.
+    /// Replace the state with that of a snapshot, which is already stored in the database.
     Install { state: Box<MetaState>, done: oneshot::Sender<()> },
 }
 
-/// The index as the state counts it: 1 and up (openraft's first entry has 0).
+/// Converts openraft's zero-based log index to the one-based index that `MetaState` uses.
 pub fn to_index(id: LogId) -> LogIndex {
     LogIndex(id.index + 1)
 }
@@ -47,7 +49,7 @@ impl StateMachine {
     }
 }
 
-/// The machine ended: the process is about to.
+/// The driver task has ended, which happens only during shutdown.
 #[derive(Debug, thiserror::Error)]
 #[error("the state's owner is gone")]
 struct Gone;
@@ -62,12 +64,12 @@ fn copying(e: impl std::error::Error + Send + Sync + 'static) -> StorageError {
     StorageIOError::write_snapshot(None, AnyError::new(&e)).into()
 }
 
-/// Runs what waits for the disk, or takes long, beside the runtime's own threads.
+/// Runs blocking or CPU-intensive work on a separate thread at normal priority.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, StorageError> {
     tokio::task::spawn_blocking(|| edge::priority::ordinarily(work)).await.map_err(copying)
 }
 
-/// Rows that cannot be loaded must not replace those that can.
+/// The reason why a received snapshot cannot be loaded.
 #[derive(Debug, thiserror::Error)]
 enum InstallError {
     #[error(transparent)]
@@ -76,6 +78,8 @@ enum InstallError {
     Rows(#[from] meta::rows::LoadError),
 }
 
+/// Verifies a snapshot and builds the state from it. This happens before the database is touched, so that a
+/// bad snapshot cannot replace good rows.
 fn load(file: &SnapshotFile) -> Result<(Vec<meta::Row>, Box<MetaState>), InstallError> {
     let (_, rows) = snapshot::read(file)?;
     let state = MetaState::load(rows.iter().cloned())?;
@@ -146,8 +150,8 @@ impl RaftStateMachine<Types> for StateMachine {
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, StorageError> {
         let current = self.snapshots.current().map_err(reading)?;
-        // One that was installed when this metad was killed is in the database, and its file is not kept: the one before it
-        // does not reach the log any more. Raft makes another.
+        // A crash during an install can leave the new snapshot in the database but the previous file on disk.
+        // That file no longer connects to the log, so hide it and let Raft build a new one.
         let purged = self.db.purged().map_err(reading)?;
         let current = current.filter(|(meta, _)| meta.last_log_id >= purged);
         Ok(current.map(|(meta, file)| Snapshot { meta, snapshot: Box::new(file) }))

@@ -1,4 +1,4 @@
-//! openraft's own storage suite on our log and state.
+//! Runs openraft's storage conformance suite against the log store and the state machine.
 
 use super::database::Db;
 use super::log_store::LogStore;
@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 
 struct InFolder;
 
-/// Owns a state and nothing else.
+/// A minimal replacement for the driver task, which only applies entries and installs snapshots.
 async fn own(mut state: MetaState, mut calls: mpsc::Receiver<MachineCall>) {
     while let Some(call) = calls.recv().await {
         match call {

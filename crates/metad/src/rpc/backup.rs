@@ -1,7 +1,9 @@
-//! metad's state as a file: taken while it runs, and made the beginning of a new group.
+//! Online backup of the metadata, and restore into a new Raft group.
 //!
-//! A restored state is installed as a snapshot that a leader would send: from a vote that is nobody's, so that this metad follows
-//! nobody, and elects itself. What the state must become before that is `MetaState::restored`.
+//! A backup is a Raft snapshot file. To restore it, `MetaState::restored` first adapts the state. The result
+//! is then installed as if a leader had sent it as a snapshot, with this metad as the only member. That
+//! fictitious leader never sends a heartbeat, so this metad elects itself. See
+//! `docs/internals/consistency.md#metadata-loss`.
 
 use super::lead::Lead;
 use crate::core::wall_ms;
@@ -24,18 +26,19 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
-/// Bytes of one message.
+/// Size of one backup chunk in bytes.
 const CHUNK: usize = 1 << 20;
-/// No metad has this id.
+/// Id of the fictitious leader that sends the restored snapshot. No real metad has it.
 const NOBODY: MetadId = MetadId::MAX;
-/// Until this metad leads, alone.
+/// How long a restore waits for this metad to elect itself.
 const ELECTED: Duration = Duration::from_secs(10);
 
 pub type PartStream = Pin<Box<dyn Stream<Item = Result<BackupPart, Status>> + Send>>;
 
+/// Implements the backup, restore and recovery calls.
 pub struct Backups {
     pub id: MetadId,
-    /// As others reach it.
+    /// This metad's advertised address.
     pub address: String,
     pub raft: Raft,
     pub lead: Lead,
@@ -58,7 +61,8 @@ fn damaged(cause: impl std::fmt::Display) -> Status {
 }
 
 impl Backups {
-    /// Written to a file first: who reads slowly holds nothing up.
+    /// Streams a backup. It is written to a file first, so that a slow client does not keep a read
+    /// transaction open.
     pub fn backup(&self, head: BackupHead) -> PartStream {
         let (db, snapshots) = (self.db.clone(), self.snapshots.clone());
         let (parts, stream) = mpsc::channel(4);
@@ -79,6 +83,7 @@ impl Backups {
         Box::pin(ReceiverStream::new(stream))
     }
 
+    /// Receives a backup and starts a new group from it.
     pub async fn restore(&self, mut parts: Streaming<BackupPart>) -> Result<RestoreAnswer, Status> {
         self.must_be_new().await?;
         let file = self.snapshots.begin().map_err(internal)?;
@@ -94,12 +99,14 @@ impl Backups {
         self.begin_with(state?.restored(wall_ms())).await
     }
 
+    /// Starts a new group with an empty state, which the drives' inventories will fill.
     pub async fn from_drives(&self, cluster: ClusterId, name: &str) -> Result<RestoreAnswer, Status> {
         self.must_be_new().await?;
         let token = format!("{:032x}", random::u128().map_err(random::status)?);
         self.begin_with(MetaState::from_drives(cluster, name, &token, wall_ms())).await
     }
 
+    /// Fails if this metad is already a member of a Raft group.
     async fn must_be_new(&self) -> Result<(), Status> {
         if !self.raft.is_initialized().await.map_err(internal)? {
             return Ok(());
@@ -108,7 +115,7 @@ impl Backups {
         Err(refuse(1915, "this metad has a cluster", cause, "blockctl cluster status"))
     }
 
-    /// The first and only member of a new group.
+    /// Installs `state` in a new group whose only member is this metad, and waits until it is the leader.
     async fn begin_with(&self, state: MetaState) -> Result<RestoreAnswer, Status> {
         let cluster = state.head().cluster.as_ref().ok_or_else(|| damaged("it has no cluster"))?;
         let answer = RestoreAnswer {
@@ -139,12 +146,13 @@ impl Backups {
     }
 }
 
-/// The state that lies in the file.
+/// Verifies a backup file and builds the state from it.
 fn load(file: &SnapshotFile) -> Result<MetaState, Status> {
     let (_, rows) = snapshot::read(file).map_err(damaged)?;
     MetaState::load(rows).map_err(damaged)
 }
 
+/// Passes the file's chunks and then the tail to `put`.
 fn send(file: &SnapshotFile, put: impl Fn(Part) -> bool) -> std::io::Result<()> {
     let (mut length, mut crc) = (0_u64, 0);
     loop {
@@ -158,13 +166,13 @@ fn send(file: &SnapshotFile, put: impl Fn(Part) -> bool) -> std::io::Result<()> 
         crc = crc32c::crc32c_append(crc, &chunk);
         length += n as u64;
         if !put(Part::Chunk(chunk)) {
-            // Whoever asked has gone.
+            // The client has disconnected.
             return Ok(());
         }
     }
 }
 
-/// An error unless the tail is there and right.
+/// Writes the received chunks to `file`. Fails unless the stream ends with a matching tail.
 async fn receive(file: &SnapshotFile, parts: &mut Streaming<BackupPart>) -> Result<(), Status> {
     let (mut length, mut crc) = (0_u64, 0);
     while let Some(part) = parts.message().await? {

@@ -1,4 +1,7 @@
-//! What operators ask.
+//! Implements `ClusterService`, the admin API. `cluster.proto` documents the calls.
+//!
+//! Most handlers convert the request to a `meta::AdminRequest`, execute it on the leader, and convert the
+//! response.
 
 use super::backup::{Backups, PartStream};
 use super::convert::{self, request_id};
@@ -28,11 +31,12 @@ pub struct ClusterRpc {
 
 type Answer<T> = Result<Response<T>, Status>;
 
-/// So long one question waits for its answer at most.
+/// Maximum time that one `WaitVolume` call blocks.
 const WAIT_MAX: Duration = Duration::from_secs(1);
-/// Chunks in one answer at most.
+/// Maximum number of chunks in one `ShowVolume` response.
 const CHUNKS_MAX: u32 = 1 << 17;
 
+/// Converts a refusal into a gRPC status with an `ErrorDetail`.
 pub fn refused(r: &AdminRefusal) -> Status {
     use meta::refusal::exit;
     let code = match r.exit() {
@@ -66,7 +70,8 @@ fn unexpected(answer: &AdminAnswer) -> Status {
 }
 
 impl ClusterRpc {
-    /// Linearizable: this metad leads and has applied all that was committed before.
+    /// Confirms leadership, which makes the request linearizable, and executes it. `id` is the request id and
+    /// may be empty.
     async fn ask(&self, id: &[u8], request: AdminRequest) -> Result<AdminAnswer, Status> {
         let id = request_id(id)?;
         self.lead.confirm().await?;
@@ -76,6 +81,7 @@ impl ClusterRpc {
         }
     }
 
+    /// Executes a request whose response has no content.
     async fn done(&self, id: &[u8], request: AdminRequest) -> Answer<Done> {
         self.ask(id, request).await?;
         Ok(Response::new(Done {}))
@@ -271,7 +277,7 @@ impl ClusterService for ClusterRpc {
             name: r.name.clone(),
             zone: r.zone,
             address: r.data_address,
-            // Whichever process registers as this node first.
+            // Zero lets the first process that registers as this node claim it.
             identity: 0,
             token: None,
         };
@@ -422,7 +428,8 @@ impl ClusterService for ClusterRpc {
                 AdminAnswer::Waited(reached) => reached,
                 other => return Err(unexpected(&other)),
             };
-            // All states that can be waited for are changed by commands alone.
+            // Only commands change the states that can be awaited, so check again after the next applied
+            // entry.
             if reached || timeout_at(until, self.lead.applied_after(seen)).await.is_err() {
                 return Ok(Response::new(v1::VolumeWaited { reached }));
             }
@@ -558,7 +565,7 @@ impl ClusterService for ClusterRpc {
     async fn verify_volume(&self, request: Request<v1::VerifyVolumeRequest>) -> Answer<v1::VolumeVerifying> {
         let r = request.into_inner();
         let id = request_id(&r.request)?.ok_or_else(|| Status::invalid_argument("a request id is needed"))?;
-        // Not kept: a repeat gives the order again, and the node knows it by its id.
+        // Bypass deduplication. A retry must reach the node again, which recognizes it by its id.
         match self.ask(&[], AdminRequest::VolumeVerify { name: r.name, request: id }).await? {
             AdminAnswer::Verifying { node } => Ok(Response::new(v1::VolumeVerifying { node: node.0 })),
             other => Err(unexpected(&other)),
@@ -568,7 +575,7 @@ impl ClusterService for ClusterRpc {
     async fn measure_volume(&self, request: Request<v1::MeasureVolumeRequest>) -> Answer<v1::VolumeSpace> {
         let r = request.into_inner();
         let id = request_id(&r.request)?.ok_or_else(|| Status::invalid_argument("a request id is needed"))?;
-        // Not kept: a repeat asks how far it is.
+        // Bypass deduplication, because a retry polls for progress.
         match self.ask(&[], AdminRequest::VolumeSpace { name: r.name, request: id }).await? {
             AdminAnswer::Space(view) => Ok(Response::new(space::space(*view))),
             other => Err(unexpected(&other)),
@@ -648,6 +655,7 @@ impl ClusterService for ClusterRpc {
     }
 }
 
+/// Converts a chunk size in bytes to its base-2 logarithm. Zero selects the default.
 fn chunk_shift(bytes: u64) -> Result<Option<u8>, Status> {
     if bytes == 0 {
         return Ok(None);
@@ -659,6 +667,7 @@ fn chunk_shift(bytes: u64) -> Result<Option<u8>, Status> {
     Ok(Some(u8::try_from(bytes.trailing_zeros()).expect("64 bits")))
 }
 
+/// Builds the replication settings of a new volume, using defaults for fields that are 0.
 pub fn class(r: &v1::CreateVolumeRequest) -> Result<Class, Status> {
     let too_many =
         |_| refused(&AdminRefusal::BadCopies { copies: r.copies, most: proto::limits::COPIES_MAX });

@@ -1,4 +1,4 @@
-//! `meta`'s views as protobuf.
+//! Converts `meta`'s views of the cluster to protobuf messages, and parses ids.
 
 use api::v1;
 use meta::view::{
@@ -9,11 +9,12 @@ use proto::control::{SessionKind, SessionState};
 use proto::{ChunkIndex, Configuration, MemberState, RequestId};
 use tonic::Status;
 
+/// Parses a 16-byte id. `field` names it in the error.
 pub fn sixteen(what: &str, bytes: &[u8]) -> Result<[u8; 16], Status> {
     bytes.try_into().map_err(|_| Status::invalid_argument(format!("{what} must have 16 bytes")))
 }
 
-/// The id of a request that changes something; empty: it has none.
+/// Parses a request id. An empty field means that the request has none.
 pub fn request_id(bytes: &[u8]) -> Result<Option<RequestId>, Status> {
     if bytes.is_empty() {
         return Ok(None);
@@ -30,7 +31,7 @@ fn health(h: Health) -> i32 {
     .into()
 }
 
-/// The cluster as `meta` sees it, and its metads as their leader sees them.
+/// Combines the cluster's status from `meta` with the health of the Raft group.
 pub fn status(
     v: ClusterView,
     metad: v1::MetadAnswer,
@@ -101,7 +102,7 @@ pub fn node(v: NodeView) -> v1::Node {
     }
 }
 
-/// `metads`: those on its machine that the others need.
+/// `metads` lists the metads on the node's machine that the quorum depends on.
 pub fn stop(v: StopView, metads: Vec<u64>) -> v1::StopCheck {
     let loss = |l: meta::view::StopLoss| v1::StopLoss {
         volume: l.volume,

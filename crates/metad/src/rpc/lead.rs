@@ -1,5 +1,7 @@
-//! Who leads, and how a request gets there: another metad answers with the leader's address, and reads wait until this
-//! one has confirmed that it still leads and has applied all that was committed.
+//! Tracks whether this metad is the leader, and redirects requests if it is not.
+//!
+//! [`Leadership::check`] is a cheap local test. [`Leadership::confirm`] also contacts a quorum and waits for
+//! the state to catch up, which makes a following read linearizable.
 
 use crate::core::Core;
 use crate::raft::types::{MetadId, Metrics, Raft};
@@ -10,19 +12,19 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tonic::Status;
 
-/// A read that is not confirmed by then is refused: the client asks again, or elsewhere.
+/// How long a request waits for leadership to be confirmed before the client is told to retry.
 const CONFIRM: Duration = Duration::from_secs(2);
 const AGAIN: Duration = Duration::from_millis(10);
 
-/// Where this metad stands among the others.
+/// A cloneable view of this metad's Raft role.
 #[derive(Clone)]
 pub struct Lead {
     id: MetadId,
     raft: Raft,
     metrics: watch::Receiver<Metrics>,
-    /// A leader that has not heard a quorum for so long is none any more.
+    /// A leader that has had no response from a quorum for this long stops acting as the leader.
     patience: Duration,
-    /// The core acts as the leader: only then is it asked.
+    /// Whether the driver has been told that it is the leader. Requests are forwarded to it only then.
     acting: Arc<watch::Sender<bool>>,
 }
 
@@ -40,19 +42,20 @@ impl Lead {
         self.metrics.borrow().clone()
     }
 
-    /// Number of the last command that is in the state.
+    /// Returns the index of the last applied entry.
     pub fn applied(&self) -> u64 {
         applied(&self.metrics.borrow())
     }
 
-    /// Waits for a command after this one. (Metrics change with each heartbeat too.)
+    /// Waits until an entry after `index` has been applied. Other changes of the metrics, such as heartbeats,
+    /// are ignored.
     pub async fn applied_after(&self, seen: u64) {
         let mut metrics = self.metrics.clone();
-        // It ends with the Raft core: then the next question is refused.
+        // The wait fails only if Raft has stopped, and then the caller's next request is refused.
         let _ = metrics.wait_for(|m| applied(m) > seen).await;
     }
 
-    /// The term in which this metad leads, if it does.
+    /// Returns the current term if this metad is the leader and is in contact with a quorum.
     fn term(&self) -> Option<u64> {
         let m = self.metrics.borrow();
         let heard = m.millis_since_quorum_ack.is_none_or(|ms| Duration::from_millis(ms) < self.patience);
@@ -60,7 +63,7 @@ impl Lead {
             .then_some(m.current_term)
     }
 
-    /// Refuses with the leader's address if this one does not lead.
+    /// Fails with a redirect unless this metad believes that it is the leader.
     pub fn check(&self) -> Result<(), Status> {
         if self.term().is_some() && *self.acting.borrow() {
             return Ok(());
@@ -68,6 +71,7 @@ impl Lead {
         self.elsewhere()
     }
 
+    /// Always fails, with the leader's address if it is known.
     fn elsewhere(&self) -> Result<(), Status> {
         let m = self.metrics.borrow();
         let leader = m
@@ -77,7 +81,8 @@ impl Lead {
         Err(error::not_leader(leader))
     }
 
-    /// After this the state holds all that was committed when it was called, and the core acts as the leader.
+    /// Confirms leadership with a quorum. On success, the state contains everything that was committed before
+    /// the call, and the driver is acting as the leader.
     pub async fn confirm(&self) -> Result<(), Status> {
         self.linearize().await?;
         let mut acting = self.acting.subscribe();
@@ -95,8 +100,8 @@ impl Lead {
                 }
                 match self.raft.ensure_linearizable().await {
                     Ok(_) => return Ok(()),
-                    // A leader so new that nothing of its term is committed, or one that lost its quorum: the next
-                    // look tells.
+                    // The leader has not committed an entry of its term yet, or it has lost its quorum. The
+                    // next attempt distinguishes the two.
                     Err(e) => tracing::debug!(error = %e, "leadership is not confirmed"),
                 }
                 tokio::time::sleep(AGAIN).await;
@@ -108,7 +113,8 @@ impl Lead {
         }
     }
 
-    /// Tells the core when this metad begins and ends to lead. It begins only with the state of all earlier leaders.
+    /// Notifies the driver of leadership changes until Raft stops. The driver becomes the leader only after
+    /// it has applied the entries of all earlier leaders.
     pub async fn follow(mut self, core: Core) {
         let mut led: Option<u64> = None;
         loop {
@@ -130,7 +136,7 @@ impl Lead {
                 led = Some(term);
                 continue;
             }
-            // A leader's own clock counts too: it must notice that nobody answers.
+            // Also wake up periodically, because a leader must notice when its peers stop responding.
             let wait = tokio::time::timeout(self.patience / 4, self.metrics.changed());
             if let Ok(Err(_)) = wait.await {
                 return;

@@ -1,4 +1,7 @@
-//! Members of metad's own Raft group: the first ones, one more, one less.
+//! Membership of the Raft group: forming it, adding and removing metads, and reporting its health.
+//!
+//! Every new member is contacted first to verify its id and cluster, because a wrong member could cost the
+//! group its quorum.
 
 use super::lead::Lead;
 use super::quorum::{self, Peer};
@@ -13,23 +16,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 use tonic::{Code, Status};
 
-/// Until somebody leads after the first start.
+/// How long to wait for the first election of a new group.
 const FIRST_ELECTION: Duration = Duration::from_secs(5);
-/// Until a metad that is to become a member has said who it is.
+/// How long to wait for a prospective member to report its identity.
 const MEET: Duration = Duration::from_secs(2);
-/// Until the new one has the log.
+/// How long to wait for a new member to catch up with the log.
 const CATCH_UP: Duration = Duration::from_secs(60);
 
+/// Implements the calls that inspect and change the Raft group.
 #[derive(Clone)]
 pub struct Members {
     pub id: MetadId,
-    /// As others reach it.
+    /// This metad's advertised address.
     pub address: String,
     pub raft: Raft,
     pub lead: Lead,
     pub cluster: ClusterCell,
     pub silence: Silence,
-    /// A peer that leaves messages without an answer for so long is down.
+    /// A peer that has not responded for this long is reported as down.
     pub patience: Duration,
 }
 
@@ -51,7 +55,7 @@ fn check_address(id: MetadId, address: &str) -> Result<(), Status> {
     Err(refuse(Code::InvalidArgument, 1913, 2, text, "the others must be able to reach it there", fix))
 }
 
-/// Members by their ids; each id and each address once.
+/// Validates a list of members and indexes it by id. Ids and addresses must be unique.
 fn named(members: &[MetadMember]) -> Result<BTreeMap<MetadId, BasicNode>, Status> {
     let mut nodes = BTreeMap::new();
     let mut addresses = BTreeSet::new();
@@ -75,7 +79,7 @@ fn named(members: &[MetadMember]) -> Result<BTreeMap<MetadId, BasicNode>, Status
 }
 
 impl Members {
-    /// What this metad knows of itself and the others.
+    /// Returns this metad's local view of itself and the group.
     pub fn show(&self) -> MetadAnswer {
         let m: Metrics = self.lead.metrics();
         let role = match m.state {
@@ -117,19 +121,19 @@ impl Members {
         }
     }
 
-    /// What is not well with the metads, as the leader sees it, and whether they survive the loss of one more.
+    /// Returns the failed health checks of the group, and whether it would survive the loss of another metad.
     pub fn health(&self, wall_ms: u64) -> (Vec<Check>, bool) {
         let m: Metrics = self.lead.metrics();
         quorum::judge(m.membership_config.membership().get_joint_config(), &self.peers(&m), wall_ms)
     }
 
-    /// Metads on the machine of a node at this address that the others need for a majority.
+    /// Returns the metads that share a machine with the node at `address` and that the quorum depends on.
     pub fn needed_at(&self, address: &str) -> Vec<MetadId> {
         let m: Metrics = self.lead.metrics();
         quorum::needed_at(address, m.membership_config.membership().get_joint_config(), &self.peers(&m))
     }
 
-    /// The members as this metad sees them, if it leads.
+    /// Returns the lag and responsiveness of each member. The values are meaningful only on the leader.
     fn peers(&self, m: &Metrics) -> BTreeMap<MetadId, Peer> {
         let silent = self.silence.silent(Instant::now(), self.patience);
         let last = m.last_log_index.unwrap_or(0);
@@ -142,9 +146,10 @@ impl Members {
         m.membership_config.membership().nodes().map(peer).collect()
     }
 
-    /// Makes the first members a group, unless there is one, and waits until somebody leads it.
+    /// Forms the Raft group unless it exists, and waits for a leader.
     ///
-    /// A group's first members cannot be corrected afterwards: each is met before anything is written.
+    /// A wrong initial member cannot be corrected later, so all members are verified before anything is
+    /// written.
     pub async fn first(&self, members: &[MetadMember]) -> Result<(), Status> {
         let mut nodes = named(members)?;
         nodes.entry(self.id).or_insert_with(|| BasicNode::new(&self.address));
@@ -152,7 +157,7 @@ impl Members {
             self.meet_all(&nodes).await?;
         }
         match self.raft.initialize(nodes).await {
-            // Repeated, or the others were asked too: the group that exists counts.
+            // The group already exists, because this is a retry or another member was initialized too.
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
             Err(e) => return Err(Status::invalid_argument(e.to_string())),
         }
@@ -172,7 +177,7 @@ impl Members {
         Ok(())
     }
 
-    /// One more, or another address of one that is there.
+    /// Adds a voter, or changes the address of an existing one. A new member first catches up as a learner.
     pub async fn add(&self, id: MetadId, address: &str) -> Result<(), Status> {
         self.lead.confirm().await?;
         self.meet(id, address).await?;
@@ -188,8 +193,9 @@ impl Members {
         let behind = || Status::deadline_exceeded("the new metad does not catch up; it stays a learner");
         let added = tokio::time::timeout(CATCH_UP, self.raft.add_learner(id, node, false)).await;
         let added = added.map_err(|_| behind())?.map_err(|e| self.changed_error(e))?.log_id;
-        // openraft's own wait is content with a learner that has nothing of a short log. As a voter that one would be taken for one
-        // that has lost its state_dir. Who leads no more waits no more: the change below is refused.
+        // openraft's own wait accepts a small lag, so with a short log the learner may still have no entries.
+        // As a voter it would then look like a member that has lost its state. The wait also ends if
+        // leadership is lost, and the change below then fails.
         let has_it = |m: &Metrics| m.replication.as_ref().is_none_or(|r| r.get(&id) >= Some(&Some(added)));
         self.raft
             .wait(Some(CATCH_UP))
@@ -199,14 +205,15 @@ impl Members {
         self.change(ChangeMembers::AddVoterIds(BTreeSet::from([id]))).await
     }
 
-    /// All of them at once; the first refusal counts.
+    /// Verifies all initial members concurrently and returns the first error.
     async fn meet_all(&self, nodes: &BTreeMap<MetadId, BasicNode>) -> Result<(), Status> {
         let mut meetings = tokio::task::JoinSet::new();
         for (id, node) in nodes {
             let (me, id, address) = (self.clone(), *id, node.addr.clone());
             meetings.spawn(async move {
                 let met = me.meet(id, &address).await?;
-                // Of another group that has no cluster yet, or of this one whose making was begun elsewhere.
+                // The metad is in another group that has no cluster yet, or this group's formation was
+                // started on another member.
                 if met.members.iter().any(|m| m.id != id) {
                     let text = format!("metad {id} belongs to another group of metads");
                     return Err(other_metad(text, "its state_dir is not empty"));
@@ -220,7 +227,7 @@ impl Members {
         Ok(())
     }
 
-    /// The one that answers there must be the one that is meant, and of no other cluster.
+    /// Verifies that the metad at `address` has the expected id and does not belong to another cluster.
     async fn meet(&self, id: MetadId, address: &str) -> Result<MetadAnswer, Status> {
         check_address(id, address)?;
         let channel = channel(address).map_err(|e| Status::invalid_argument(e.to_string()))?;
@@ -245,6 +252,7 @@ impl Members {
         Err(other_metad(text, cause))
     }
 
+    /// Removes a member, unless the remaining voters would lack a responsive majority.
     pub async fn remove(&self, id: MetadId) -> Result<(), Status> {
         self.lead.confirm().await?;
         let metrics = self.lead.metrics();

@@ -1,4 +1,7 @@
-//! The gRPC services: translation between protobuf and `meta`, and the way to the leader. Nothing is decided here.
+//! metad's three gRPC services: `cluster` for operators, `node` for blockd and `raft` for other metads.
+//!
+//! The services convert between protobuf and `meta`'s types and redirect requests to the leader. Only Raft
+//! membership and backups are handled here, because they lie outside the replicated state.
 
 pub mod backup;
 pub mod cluster;

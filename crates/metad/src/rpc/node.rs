@@ -1,4 +1,4 @@
-//! What blockd asks.
+//! Implements `NodeService`, the API that blockd uses. `node.proto` documents the calls.
 
 use super::cluster::{refused, register_answer};
 use super::convert::sixteen;
@@ -23,7 +23,7 @@ pub fn gone(_: Gone) -> Status {
     Status::unavailable("metad is shutting down")
 }
 
-/// Who a request says it comes from.
+/// Returns the node that a request names as its sender, or node 0 if it names none.
 fn sender(request: &MetaRequest) -> NodeId {
     match request {
         MetaRequest::Heartbeat { node, .. }
@@ -49,7 +49,7 @@ fn sender(request: &MetaRequest) -> NodeId {
     }
 }
 
-/// Answered from the state: the state must be up to date.
+/// Returns whether the request is served directly from the state, which requires confirmed leadership.
 fn reads(request: &MetaRequest) -> bool {
     matches!(
         request,
@@ -61,8 +61,8 @@ fn reads(request: &MetaRequest) -> bool {
 }
 
 impl NodeRpc {
-    /// A node without an id is added, if it has the token; one with an id tells where it is now, if it is the one that
-    /// had it before.
+    /// Adds a new node if it has the join token, or updates the address of a known node if its identity
+    /// matches. A node that a restored state lacks is added back under its old id.
     async fn add(&self, r: &RegisterRequest) -> Result<NodeId, Status> {
         let identity = u128::from_be_bytes(sixteen("identity", &r.identity)?);
         if identity == 0 {
@@ -106,7 +106,8 @@ impl NodeService for NodeRpc {
         self.lead.confirm().await?;
         let cluster = self.core.look(|s| s.head().cluster.as_ref().map(|c| c.id)).await.map_err(gone)?;
         let cluster = cluster.ok_or_else(|| refused(&AdminRefusal::NoCluster))?;
-        // Who joins with the token need not know the cluster; a node's id counts in its own cluster only.
+        // A node that joins with the token may omit the cluster id. A node with an id must give it, because
+        // node ids are unique only within a cluster.
         let said = if r.cluster.is_empty() {
             None
         } else {
@@ -118,7 +119,7 @@ impl NodeService for NodeRpc {
         let node = self.add(&r).await?;
         for d in &r.drives {
             let id = DriveId(d.drive);
-            // It hears so when it asks to be confirmed.
+            // Skip a removed drive. The node learns of the removal when it asks metad to confirm the mount.
             if self.core.look(move |s| s.was_removed(id)).await.map_err(gone)? {
                 continue;
             }

@@ -1,4 +1,4 @@
-//! Policies: between protobuf and `meta`.
+//! Converts snapshot policies and quotas between protobuf and `meta`'s types.
 
 use api::v1;
 use meta::AdminRequest;

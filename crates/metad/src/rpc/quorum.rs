@@ -1,14 +1,14 @@
-//! What the loss of metads means: which are silent, and whether the others would still be a majority with one less.
-//! Pure: sets of voters in, checks out.
+//! Pure functions that assess the quorum of the Raft group: which metads are down or lagging, and whether a
+//! majority would remain without one more.
 
 use crate::raft::types::MetadId;
 use api::v1;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Fewer metads than this cannot lose one.
+/// The smallest group that survives the loss of one metad.
 const ENOUGH: usize = 3;
-/// Entries that a follower may lack and still count as one that follows.
+/// A follower that lags by more log entries than this does not count as healthy.
 const LAG_MAX: u64 = 1_000;
 
 /// One metad as the leader sees it.
@@ -16,9 +16,9 @@ const LAG_MAX: u64 = 1_000;
 pub struct Peer {
     pub id: MetadId,
     pub address: String,
-    /// Entries of the log that it lacks, as far as the leader knows.
+    /// Number of log entries that it is known to lack.
     pub lag: u64,
-    /// For how long it has not answered, if it does not.
+    /// How long it has been unresponsive, or `None` if it responds.
     pub silent: Option<Duration>,
 }
 
@@ -27,7 +27,7 @@ impl Peer {
         self.silent.is_none() && self.lag <= LAG_MAX
     }
 
-    /// What is wrong with it, if anything.
+    /// Returns the failed health check for this metad, if any.
     fn check(&self, wall_ms: u64) -> Option<v1::Check> {
         let Peer { id, address, lag, .. } = self;
         let (code, text, since_ms, action) = match self.silent {
@@ -49,9 +49,10 @@ impl Peer {
     }
 }
 
-/// What is not well with the metads, and whether they survive the loss of one more.
+/// Returns the failed health checks of the group, and whether it would survive the loss of another metad.
 ///
-/// `configs`: the voters; two sets while the members change, and each needs a majority of its own.
+/// `configs` holds the set of voters. During a membership change it holds two sets, and each needs its own
+/// majority.
 #[must_use]
 pub fn judge(
     configs: &[BTreeSet<MetadId>],
@@ -78,8 +79,8 @@ pub fn judge(
     (checks, configs.iter().all(survives))
 }
 
-/// Without metad `id` the other voters need a majority among themselves. Those who do not answer, if they are too many
-/// for that: such a change could never be decided, and nothing after it either.
+/// Checks whether the other voters have a responsive majority without metad `id`. If not, returns the
+/// unresponsive ones. Removing `id` would then block this change and every later one.
 #[must_use]
 pub fn missing_without(
     id: MetadId,
@@ -92,8 +93,11 @@ pub fn missing_without(
     ((rest.len() - missing.len()) * 2 <= rest.len()).then_some(missing)
 }
 
-/// The metads on the machine of a node at `address`, if the others are no majority without them. Machines are told apart by
-/// their addresses: of loopback nothing is known, for there every process has its own life.
+/// Returns the metads on the same machine as the node at `address`, if the other metads have no majority
+/// without them.
+///
+/// Machines are identified by the host part of their addresses. Loopback addresses are ignored, because
+/// processes on a development cluster are stopped individually.
 #[must_use]
 pub fn needed_at(
     address: &str,

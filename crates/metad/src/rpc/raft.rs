@@ -1,4 +1,4 @@
-//! Peers' calls: checks the envelope, then hands the bytes to Raft.
+//! Implements `RaftService`: validates the envelope of a peer's message and passes the payload to Raft.
 
 use crate::raft::network::{self, ClusterCell, SnapshotCall, cluster_bytes};
 use crate::raft::snapshot::{SnapshotFile, Snapshots};
@@ -10,7 +10,8 @@ use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tonic::{Request, Response, Status, Streaming};
 
-/// A group's first members have no entry yet when they elect their first leader, and may hear of the first few late.
+/// Initial members legitimately have an empty log during the first election and may receive the first entries
+/// late. An empty log indicates lost state only once the sender has more entries than this.
 const FIRST_ENTRIES: u64 = 16;
 
 pub struct RaftRpc {
@@ -18,9 +19,9 @@ pub struct RaftRpc {
     cluster: ClusterCell,
     raft: Raft,
     snapshots: Snapshots,
-    /// It has an entry, or has voted.
+    /// Caches that Raft is initialized, meaning that this metad has a log entry or has voted.
     begun: AtomicBool,
-    /// What follows from having lost them was said.
+    /// Whether the loss of the state has been logged.
     told: AtomicBool,
 }
 
@@ -29,8 +30,8 @@ impl RaftRpc {
         RaftRpc { id, cluster, raft, snapshots, begun: AtomicBool::new(false), told: AtomicBool::new(false) }
     }
 
-    /// A message for another metad, or of another cluster, must not be taken for ours: a vote or an acknowledgement
-    /// would count for the wrong one.
+    /// Rejects messages for another metad or another cluster. Otherwise a vote or an acknowledgement would be
+    /// credited to the wrong member.
     async fn check(&self, envelope: Option<&RaftEnvelope>) -> Result<(), Status> {
         let envelope = envelope.ok_or_else(|| Status::invalid_argument("no envelope"))?;
         if envelope.to != self.id {
@@ -47,8 +48,9 @@ impl RaftRpc {
         Ok(())
     }
 
-    /// A voter that had entries and has none has lost its state_dir. It has forgotten what it voted for and what it acknowledged:
-    /// with its vote somebody could lead who lacks what was committed.
+    /// Fails if this metad is uninitialized although it is an established voter, which means that it has lost
+    /// its state directory. It has then forgotten its votes and acknowledgements, and its vote could elect a
+    /// leader that lacks committed entries.
     async fn has_not_forgotten(&self) -> Result<(), Status> {
         if self.begun.load(Ordering::Relaxed) {
             return Ok(());
@@ -67,6 +69,7 @@ impl RaftRpc {
         Err(Status::failed_precondition(format!("metad {id} has lost its state_dir")))
     }
 
+    /// Receives a snapshot into a temporary file and installs it.
     async fn receive(
         &self,
         head: SnapshotHead,
@@ -87,7 +90,7 @@ fn internal(e: impl std::fmt::Display) -> Status {
     Status::internal(e.to_string())
 }
 
-/// Writes the chunks to the file; an error unless the tail is there and right.
+/// Writes the received chunks to `file`. Fails unless the stream ends with a matching tail.
 async fn fill(file: &SnapshotFile, parts: &mut Streaming<SnapshotPart>) -> Result<(), Status> {
     let (mut length, mut crc) = (0_u64, 0);
     while let Some(part) = parts.message().await? {

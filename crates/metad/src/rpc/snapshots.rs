@@ -1,4 +1,4 @@
-//! Snapshots: between protobuf and `meta`.
+//! Converts snapshot and clone requests between protobuf and `meta`'s types.
 
 use super::cluster::class;
 use super::convert::request_id;
@@ -38,7 +38,8 @@ pub fn create(r: v1::CreateSnapshotsRequest) -> Result<AdminRequest, Status> {
     Ok(AdminRequest::SnapshotCreate { items, labels: labels(r.labels), protect_until_ms: r.protect_until_ms })
 }
 
-/// Of the snapshot that an order needs first: an order that is given again finds it by this.
+/// Returns the id for the snapshot that a clone or rollback takes implicitly. It equals the request id if
+/// there is one, so that a retry finds the same snapshot.
 pub fn order_id(request: &[u8]) -> Result<u128, Status> {
     match request_id(request)? {
         Some(id) => Ok(id.0),

@@ -1,4 +1,4 @@
-//! Space figures: between protobuf and `meta`.
+//! Converts a volume's space usage from `meta`'s types to protobuf.
 
 use api::v1;
 use meta::view::{SpaceView, ViewSpace};

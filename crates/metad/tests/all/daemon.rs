@@ -1,4 +1,4 @@
-//! The process: what it says of itself, to systemd and in its log, and how it takes signals.
+//! Tests of the metad process: systemd notifications, logging, signals and command-line output.
 
 #![allow(clippy::unwrap_used, reason = "tests: a panic is the report")]
 
@@ -18,7 +18,7 @@ struct Daemon {
 }
 
 impl Daemon {
-    /// Runs in `dir`, its log in a file; returns when it has said that it is ready.
+    /// Starts metad in `dir` with its log in a file, and waits for its readiness notification.
     fn start(dir: &Path, config: &str, args: &[&str], log_max: u64) -> Daemon {
         let path = dir.join("metad.toml");
         std::fs::write(&path, config).unwrap();
@@ -67,7 +67,7 @@ impl Daemon {
 
 impl Drop for Daemon {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may already have exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

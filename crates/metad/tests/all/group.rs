@@ -1,5 +1,5 @@
-//! Real metads in one process: an election, a leader that goes, a member that is fed by a snapshot, members that
-//! come and go, a restart.
+//! Tests of a Raft group of real metads in one process: elections, failover, snapshots, membership changes,
+//! restarts and backups.
 
 #![allow(clippy::unwrap_used, reason = "tests: a panic is the report")]
 
@@ -47,7 +47,7 @@ impl Running {
     }
 }
 
-/// Asks one after the other until the leader has answered.
+/// Adds a node, trying each metad in turn until the leader accepts. Returns the time that this took.
 async fn add_node(all: &[&Running], name: &str) -> Duration {
     let begun = Instant::now();
     let mut id = name.as_bytes().to_vec();
@@ -76,7 +76,8 @@ async fn add_node(all: &[&Running], name: &str) -> Duration {
     panic!("nobody took {name}");
 }
 
-/// Waits until the leader's status says so.
+/// Waits until the leader reports exactly these `METAD_*` health checks and this value of
+/// `survives_one_node`.
 async fn status_is(all: &[&Running], codes: &[&str], survives: bool) {
     let begun = Instant::now();
     loop {
@@ -118,7 +119,7 @@ async fn a_group_outlives_its_leader_and_changes_its_members() {
     assert_eq!(again.cluster, made.cluster, "a repeat has the first answer");
     add_node(&[&m1, &m2, &m3], "a").await;
 
-    // The leader goes; another one takes over within seconds, and has what was committed.
+    // Stop the leader. Another metad takes over within seconds and has the committed state.
     let mut all = vec![m1, m2, m3];
     let at = all.iter().position(Running::leads).expect("somebody leads");
     let gone = all.remove(at);
@@ -126,21 +127,21 @@ async fn a_group_outlives_its_leader_and_changes_its_members() {
     gone.stop().await;
     let took = add_node(&[&all[0], &all[1]], "b").await;
     assert!(took < Duration::from_secs(5), "{took:?}");
-    // `cluster status` names the dead one, until it is back.
+    // The cluster status reports the stopped metad until it is back.
     status_is(&[&all[0], &all[1]], &["METAD_DOWN"], false).await;
-    // One that lives must not leave now: what is left could not even decide that.
+    // Removing a live metad must fail now, because the remaining voters could not commit the change.
     let lead = leader(&[&all[0], &all[1]]);
     for m in &all {
         assert_eq!(code(lead.client().await.remove_metad(v1::RemoveMetadRequest { id: m.id }).await), 1914);
     }
 
-    // It comes back, at the same address, and follows.
+    // The stopped metad restarts at the same address and catches up.
     let back = start(dir.path(), id).await;
     let index = leader(&[&all[0], &all[1]]).raft.metrics().borrow().last_applied.unwrap().index;
     applied(&back, index).await;
     status_is(&[&all[0], &all[1]], &[], true).await;
 
-    // A fourth one gets a snapshot: the log before it is gone.
+    // Purge the log, so that a fourth metad has to receive a snapshot.
     let lead = leader(&[&all[0], &all[1]]);
     lead.raft.trigger().snapshot().await.unwrap();
     let wait = lead.raft.wait(Some(Duration::from_secs(5)));
@@ -161,7 +162,8 @@ async fn a_group_outlives_its_leader_and_changes_its_members() {
     let shown = lead.client().await.metad(v1::MetadRequest {}).await.unwrap().into_inner();
     assert!(shown.members.iter().any(|m| m.id == 4 && m.voter) && shown.members.iter().all(|m| m.id != id));
 
-    // Of the four, only the new one and one more are left of a group of three: still a majority.
+    // Stop the removed metad and the leader. The new metad and one other are still a majority of the three
+    // members.
     back.stop().await;
     let at = all.iter().position(Running::leads).expect("somebody leads");
     all.remove(at).stop().await;
@@ -171,7 +173,7 @@ async fn a_group_outlives_its_leader_and_changes_its_members() {
     m4.stop().await;
 }
 
-/// What refused it, by its code.
+/// Returns the error code of a failed call.
 fn code<T: std::fmt::Debug>(answer: Result<T, tonic::Status>) -> u32 {
     api::error::detail(&answer.unwrap_err()).expect("a refusal of ours").code
 }
@@ -200,13 +202,13 @@ async fn a_node_id_alone_makes_nobody_that_node() {
     let again = v1::RegisterRequest { process: 2, data_address: "127.0.0.1:12".into(), ..owner.clone() };
     door.register(again.clone()).await.unwrap();
 
-    // Another state folder with the same node id, from elsewhere.
+    // A process with another state directory and address claims the same node id.
     let other = v1::RegisterRequest { identity: vec![8; 16], data_address: "127.0.0.1:13".into(), ..owner };
     let refused = door.register(other).await.unwrap_err();
     let said = api::error::detail(&refused).unwrap();
     assert_eq!((said.code, said.exit), (1107, 4));
     assert!(said.message.contains("127.0.0.1:13") && said.message.contains("127.0.0.1:12"), "{said:?}");
-    // A wrong cluster, none, an id that was never given, no identity, and a wrong token.
+    // Reject a wrong cluster id, a missing cluster id, an unknown node id, a zero identity and a wrong token.
     let wrong = v1::RegisterRequest { cluster: vec![3; 16], ..again.clone() };
     assert_eq!(code(door.register(wrong).await), 1108);
     let none = v1::RegisterRequest { cluster: Vec::new(), ..again.clone() };
@@ -216,7 +218,7 @@ async fn a_node_id_alone_makes_nobody_that_node() {
     assert_eq!(door.register(nobody).await.unwrap_err().code(), tonic::Code::InvalidArgument);
     let join = v1::RegisterRequest { node: 0, name: "b".into(), token: "x".into(), ..none };
     assert_eq!(code(door.register(join.clone()).await), 1003);
-    // The token is to be had as the refusal says.
+    // The Token call returns the token that lets the node join.
     let token = m1.client().await.token(v1::TokenRequest {}).await.unwrap().into_inner().token;
     assert_eq!(token, made.token);
     assert_eq!(door.register(v1::RegisterRequest { token, ..join }).await.unwrap().into_inner().node, 2);
@@ -252,12 +254,12 @@ async fn a_mistyped_first_member_costs_nothing() {
     let twice = vec![member(2, &m2.address), member(2, "127.0.0.1:9")];
     let init = v1::InitRequest { name: "t".into(), members: twice, request: vec![5; 16] };
     assert_eq!(code(m1.client().await.init(init).await), 1913);
-    // Spelled right, the same metad makes the cluster.
+    // With the correct member list, the same metad creates the cluster.
     let members = vec![member(2, &m2.address)];
     let init = v1::InitRequest { name: "t".into(), members, request: vec![6; 16] };
     m1.client().await.init(init).await.unwrap();
     add_node(&[&m1, &m2], "a").await;
-    // A member of that group is no first member of another.
+    // A member of that group cannot be an initial member of another.
     let m3 = start(dir.path(), 3).await;
     let members = vec![member(2, &m2.address)];
     let init = v1::InitRequest { name: "u".into(), members, request: vec![7; 16] };
@@ -288,7 +290,7 @@ async fn a_message_for_another_metad_or_cluster_is_refused() {
     m1.stop().await;
 }
 
-/// With its vote somebody could lead who lacks what it had acknowledged.
+/// Its vote could otherwise elect a leader that lacks entries which it had acknowledged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_whose_state_is_lost_neither_votes_nor_follows() {
     let dir = tempfile::tempdir().unwrap();
@@ -307,7 +309,7 @@ async fn a_member_whose_state_is_lost_neither_votes_nor_follows() {
         if m.id == lost { gone = Some(m) } else { all.push(m) }
     }
     gone.unwrap().stop().await;
-    // Reinstalled under its old id and address.
+    // Reinstall the metad with its old id and address.
     let state = dir.path().join(format!("m{lost}"));
     let address = std::fs::read(state.join("metad.addr")).unwrap();
     std::fs::remove_dir_all(&state).unwrap();
@@ -322,7 +324,7 @@ async fn a_member_whose_state_is_lost_neither_votes_nor_follows() {
     let envelope = v1::RaftEnvelope { to: lost, from: 1, cluster: Vec::new(), voter: true, last: 100 };
     let call = v1::RaftCall { envelope: Some(envelope), payload: Vec::new() };
     assert_eq!(peer.vote(call).await.unwrap_err().message(), format!("metad {lost} has lost its state_dir"));
-    // The way out.
+    // The remedy is to remove it and to add a metad with a new id.
     let leader = leader(&others);
     leader.client().await.remove_metad(v1::RemoveMetadRequest { id: lost }).await.unwrap();
     empty.stop().await;
@@ -382,7 +384,7 @@ async fn a_backup_begins_a_new_group_on_a_metad_without_a_cluster() {
     assert_eq!((made.cluster, made.token), (first.cluster, first.token));
     assert_eq!(code(restore(&m2, &parts).await), 1915, "once");
     add_node(&[&m2], "b").await;
-    // What was made of it lasts, and others join.
+    // The restored state survives a restart, and other metads can join.
     m2.stop().await;
     let (m2, m3) = (start(dir.path(), 2).await, start(dir.path(), 3).await);
     add_node(&[&m2], "c").await;
@@ -408,7 +410,8 @@ async fn who_joins_becomes_a_voter_only_when_it_has_the_log() {
     for n in 0..20 {
         add_node(&[&m1], &format!("n{n}")).await;
     }
-    // The way there lets the first connection through, on which they meet, and then none for a second.
+    // A proxy passes the first connection, which verifies the identity, and then drops all connections for
+    // one second.
     let way = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (address, there) = (way.local_addr().unwrap().to_string(), m2.address.clone());
     tokio::spawn(async move {

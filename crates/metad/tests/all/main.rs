@@ -1,4 +1,4 @@
-//! All tests of this crate from outside, in one program: what they share is built once.
+//! The crate's integration tests, in one binary so that the shared code is compiled and linked once.
 
 mod daemon;
 mod group;

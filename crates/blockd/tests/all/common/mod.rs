@@ -1,4 +1,4 @@
-//! A plain machine in the node's place, and a blocking NBD client.
+//! Test fixtures: a fake node for the shard to drive, and a blocking NBD client.
 #![allow(dead_code, clippy::unwrap_used, reason = "shared by several tests, each of which uses a part")]
 
 use blockd::core::Core;
@@ -18,21 +18,24 @@ use volume::{GuestError, GuestOp, GuestReply, ReadPiece};
 
 pub const SIZE: u64 = 64 << 20;
 
-/// One volume in memory, echoing links. Requests are completed at the turn's end, last first.
+/// A fake node with one in-memory volume. It echoes data on incoming links, and completes requests in reverse
+/// order at the end of each iteration.
 pub struct Plain {
     pub disk: MemoryDisk,
     pub effects: VecDeque<Effect>,
     pub held: Vec<(ExportId, Ticket, GuestOp)>,
-    /// Open exports, and those that `Fenced` has broken.
+    /// The open exports.
     pub open: Vec<ExportId>,
+    /// The exports that a fence has broken.
     pub broken: Vec<ExportId>,
-    /// What is asked of this one, opened as "stuck", is never answered.
+    /// The export opened under the name "stuck", whose requests never complete.
     pub stuck: Option<ExportId>,
-    /// Bytes that came back on links it dialled.
+    /// Receives the number of bytes that came back on each receive of an outgoing link.
     pub echoed: mpsc::Sender<usize>,
+    /// Receives a short name for each notable event.
     pub tell: mpsc::Sender<&'static str>,
     pub drives: Vec<DriveView>,
-    /// What becomes of the next drives that are opened; then they serve.
+    /// The states in which the next drives end up when they are mounted. Any further drives serve.
     pub fates: VecDeque<DriveState>,
     pub attaching: Vec<SeatView>,
 }
@@ -192,7 +195,7 @@ impl Core for Plain {
     fn recycle(&mut self, _: Vec<u8>) {}
 }
 
-/// A blocking client.
+/// A blocking NBD client.
 pub struct Guest {
     pub client: Client,
     pub socket: UnixStream,
