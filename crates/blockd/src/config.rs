@@ -13,7 +13,7 @@ const CLIENTS_DEFAULT: u32 = 1024;
 /// Maximum length of a Unix socket path in bytes: the size of `sun_path` without the terminating zero.
 pub const SOCKET_PATH_MAX: usize = 107;
 
-pub use edge::LogFormat;
+pub use daemon::LogFormat;
 
 /// The contents of the file before validation. [`Config`] documents the fields.
 #[derive(Clone, Debug, Deserialize)]

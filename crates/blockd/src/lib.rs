@@ -19,23 +19,15 @@
 
 pub mod config;
 pub mod control;
-pub mod core;
-pub mod daemon;
 pub mod device;
-pub mod drives;
 pub mod export;
-pub mod format;
-pub mod inspect;
-pub mod mailbox;
 pub mod net;
-pub mod notice;
 pub mod ring;
-pub mod salvage;
 pub mod shard;
+pub mod startup;
 pub mod state_dir;
 pub mod sys;
-
-pub use edge::{finish, logging, notify};
+pub mod tools;
 
 /// Version of this build.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

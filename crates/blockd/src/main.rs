@@ -3,8 +3,9 @@
 use anyhow::Context;
 use blockd::config::{Config, LogFormat};
 use blockd::shard::End;
-use blockd::{daemon, logging, sys};
+use blockd::{startup, sys};
 use clap::Parser;
+use daemon::logging;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -28,7 +29,7 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
-    blockd::finish(run())
+    daemon::finish(run())
 }
 
 fn run() -> anyhow::Result<ExitCode> {
@@ -45,7 +46,7 @@ fn run() -> anyhow::Result<ExitCode> {
     }));
     sys::keep_memory();
     let log = logging::start(&config.log, arguments.log_format.unwrap_or(config.log_format));
-    let end = daemon::run(&config, arguments.config, log, |params| node::Node::new(params, sys::now()))?;
+    let end = startup::run(&config, arguments.config, log, |params| node::Node::new(params, sys::now()))?;
     tracing::info!(clean = (end == End::Clean), "blockd ends");
     Ok(if end == End::Clean { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

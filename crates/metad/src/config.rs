@@ -4,7 +4,7 @@ use serde::Deserialize;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-pub use edge::LogFormat;
+pub use daemon::LogFormat;
 
 /// The configuration of one metad.
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize)]

@@ -21,15 +21,13 @@
 #![forbid(unsafe_code)]
 
 pub mod config;
-pub mod core;
+pub mod driver;
 mod metrics;
 pub mod raft;
 mod random;
 pub mod rpc;
 pub mod server;
 mod state_dir;
-
-pub use edge::{finish, logging, notify};
 
 /// Version of this build.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

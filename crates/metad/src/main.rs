@@ -2,9 +2,9 @@
 
 use anyhow::Context;
 use clap::Parser;
+use daemon::logging::Reload;
+use daemon::notify::notify;
 use metad::config::{Config, LogFormat};
-use metad::logging::Reload;
-use metad::notify::notify;
 use metad::server::Metad;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -30,7 +30,7 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
-    metad::finish(run())
+    daemon::finish(run())
 }
 
 fn run() -> anyhow::Result<ExitCode> {
@@ -45,8 +45,8 @@ fn run() -> anyhow::Result<ExitCode> {
         say(info);
         std::process::abort();
     }));
-    let log = metad::logging::start(&config.log, arguments.log_format.unwrap_or(config.log_format));
-    edge::priority::raise();
+    let log = daemon::logging::start(&config.log, arguments.log_format.unwrap_or(config.log_format));
+    daemon::priority::raise();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .thread_name("metad")

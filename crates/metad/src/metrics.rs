@@ -1,7 +1,7 @@
 //! `/metrics` (Prometheus) and `/healthz`, answered by hand: two pages need no web framework.
 
 use crate::raft::types::Metrics;
-use crate::rpc::lead::Lead;
+use crate::rpc::leadership::Lead;
 use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;

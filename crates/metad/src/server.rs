@@ -1,18 +1,18 @@
 //! Assembles a metad from its parts, serves its gRPC services and shuts it down.
 
 use crate::config::Config;
-use crate::core::Core;
+use crate::driver::Core;
 use crate::metrics;
 use crate::raft::database::Db;
 use crate::raft::network::{ClusterCell, Network};
-use crate::raft::silence::Silence;
+use crate::raft::responsiveness::Silence;
 use crate::raft::snapshot::Snapshots;
 use crate::raft::state_machine::StateMachine;
 use crate::raft::types::Raft;
 use crate::raft::{LogStore, settings};
 use crate::rpc::backup::Backups;
 use crate::rpc::cluster::ClusterRpc;
-use crate::rpc::lead::Lead;
+use crate::rpc::leadership::Lead;
 use crate::rpc::members::Members;
 use crate::rpc::node::NodeRpc;
 use crate::rpc::raft::RaftRpc;

@@ -2,7 +2,7 @@
 
 use anyhow::Context;
 use blockd::config::parse_cluster;
-use blockd::format::{Tool, Wish, format, parse_size};
+use blockd::tools::format::{Tool, Wish, format, parse_size};
 use clap::Parser;
 use proto::{ClusterId, NodeId};
 use std::path::PathBuf;
@@ -31,7 +31,7 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
-    blockd::finish(run())
+    daemon::finish(run())
 }
 
 fn run() -> anyhow::Result<ExitCode> {

@@ -2,7 +2,7 @@
 
 use anyhow::Context;
 use blockd::device::{Access, LOOK_WAIT, open};
-use blockd::inspect::inspect;
+use blockd::tools::inspect::inspect;
 use clap::Parser;
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -23,7 +23,7 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
-    blockd::finish(run())
+    daemon::finish(run())
 }
 
 fn run() -> anyhow::Result<ExitCode> {

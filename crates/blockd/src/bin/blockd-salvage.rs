@@ -1,8 +1,8 @@
 //! `blockd-salvage`: recovers a volume from offline drives into an image file. It never writes to the drives.
 
 use anyhow::Context;
-use blockd::format::parse_size;
-use blockd::salvage::{Branch, Report, Salvage, show_kept};
+use blockd::tools::format::parse_size;
+use blockd::tools::salvage::{Branch, Report, Salvage, show_kept};
 use clap::Parser;
 use proto::Generation;
 use serde_json::{Value, json};
@@ -46,7 +46,7 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
-    blockd::finish(run())
+    daemon::finish(run())
 }
 
 fn run() -> anyhow::Result<ExitCode> {

@@ -4,10 +4,10 @@
 //! that [`Member`] has cached.
 
 use super::member::Member;
-use super::openings::{self, OpenError};
+use super::mount::{self, OpenError};
 use super::refusal::refusal;
-use super::{Status, ToShard, metrics, notices};
-use crate::format;
+use super::{Status, ToShard, health, metrics};
+use crate::tools::format;
 use api::v1::blockd_admin_server::{BlockdAdmin, BlockdAdminServer};
 use api::v1::blockd_verify_server::{BlockdVerify, BlockdVerifyServer};
 use api::v1::{
@@ -61,7 +61,7 @@ const SILENT: &str = "the shard does not answer";
 async fn measures(member: &Member) -> Page {
     match member.shard_status().await {
         Some(s) => {
-            let drives = notices::drives(member, &s);
+            let drives = health::drives(member, &s);
             (axum::http::StatusCode::OK, metrics::page(&s, &drives, &member.seen()))
         }
         None => (axum::http::StatusCode::SERVICE_UNAVAILABLE, format!("{SILENT}\n")),
@@ -72,7 +72,7 @@ async fn measures(member: &Member) -> Page {
 /// line per problem.
 async fn health(member: &Member) -> Page {
     let notices = match member.shard_status().await {
-        Some(s) => notices::all(member, &s),
+        Some(s) => health::all(member, &s),
         None => vec![SILENT.into()],
     };
     if notices.is_empty() {
@@ -103,7 +103,7 @@ impl Admin {
 impl BlockdAdmin for Admin {
     async fn status(&self, _: Request<BlockdStatusRequest>) -> Result<Response<BlockdStatus>, Refusal> {
         let (s, seen) = (self.shard().await?, self.member.seen());
-        let drives = notices::drives(&self.member, &s);
+        let drives = health::drives(&self.member, &s);
         let drives = drives.iter().map(|d| {
             let told = seen.drives.iter().find(|t| t.drive.0 == d.drive);
             BlockdDrive {
@@ -119,7 +119,7 @@ impl BlockdAdmin for Admin {
         let attaching = s.attaching.iter().map(|a| BlockdAttaching {
             volume: a.volume.clone(),
             kind: kind_of(a.kind).into(),
-            since_ms: notices::ago(a.since).as_millis(),
+            since_ms: health::ago(a.since).as_millis(),
             reason: a.reason.clone(),
             exports: u32::try_from(a.exports).unwrap_or(u32::MAX),
             requests: a.requests as u64,
@@ -143,7 +143,7 @@ impl BlockdAdmin for Admin {
             peers: peers.collect(),
             metad_ago_ms: metad.as_ref().map_or(0, |(_, ago)| millis(*ago)),
             metad: metad.map(|(a, _)| a).unwrap_or_default(),
-            notices: notices::all(&self.member, &s),
+            notices: health::all(&self.member, &s),
             attaching: attaching.collect(),
         }))
     }
@@ -167,7 +167,7 @@ impl BlockdAdmin for Admin {
         });
         let (member, state, force) = (self.member.clone(), self.member.state.clone(), r.force);
         let added = tokio::task::spawn_blocking(move || {
-            let answer = openings::add(&member, &path, wish.as_ref(), &force);
+            let answer = mount::add(&member, &path, wish.as_ref(), &force);
             // A slow mount continues in the background, so the drive must be recorded in that case too.
             if matches!(answer, Ok(_) | Err(OpenError::Slow { .. })) {
                 state.add_drive(&path).map_err(|e| Refusal::internal(e.to_string()))?;

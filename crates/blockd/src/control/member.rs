@@ -3,11 +3,11 @@
 //! Requests wait until metad has accepted a registration that lists every drive added so far. metad therefore
 //! never receives a message about a drive that it does not know.
 
-use super::metad::{CallError, Metad};
-use super::openings::Openings;
-use super::since::since;
+use super::change_bases::since;
+use super::metad_client::{CallError, Metad};
+use super::mount::Openings;
 use super::{ToControl, ToShard};
-use crate::mailbox::Sender;
+use crate::shard::mailbox::Sender;
 use crate::state_dir::{StateDir, StateError};
 use api::v1::{RegisterDrive, RegisterRequest, WatchRequest};
 use proto::control::{

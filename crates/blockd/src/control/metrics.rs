@@ -1,8 +1,8 @@
 //! `/metrics`, as Prometheus reads it: base units, `_total` for what only grows.
 
 use super::Status;
+use super::health::DriveLine;
 use super::member::Seen;
-use super::notices::DriveLine;
 use crate::export::latency::{BOUNDS, Kind};
 use std::fmt::Write;
 
@@ -155,7 +155,7 @@ mod tests {
             state,
             reason: String::new(),
             ago: std::time::Duration::ZERO,
-            counts: crate::drives::DriveCounts::default(),
+            counts: crate::shard::drives::DriveCounts::default(),
             journal: node::JournalFill { used: 3, size: 9 },
             rot: node::DriveRot { bad: 4, found: 6, mended: 2, scrubbed: 0 },
         }

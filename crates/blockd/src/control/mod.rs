@@ -5,19 +5,19 @@
 //! messages to the shard's mailbox. Neither side touches the other's state.
 
 pub mod admin;
+mod change_bases;
+mod health;
 pub mod member;
-pub mod metad;
+pub mod metad_client;
 mod metrics;
-mod notices;
-pub mod openings;
+pub mod mount;
 mod refusal;
-pub mod since;
 pub mod thread;
 
 use crate::device::Drive;
-use crate::drives::DriveCounts;
 use crate::export::ConnId;
 use crate::export::latency::Latencies;
+use crate::shard::drives::DriveCounts;
 use node::{DriveState, LinkId, SeatView, VerifyState};
 use proto::control::{MetaAnswer, MetaRequest, WatchUpdate};
 use proto::{BranchId, DriveId, Generation, OpenId, RequestId, Time};

@@ -1,8 +1,8 @@
 //! Converts mount errors into the structured errors that blockctl displays.
 
-use super::openings::OpenError;
+use super::mount::OpenError;
 use crate::device::DeviceError;
-use crate::format::{FormatError, SuperblockError};
+use crate::tools::format::{FormatError, SuperblockError};
 use api::v1::ErrorDetail;
 use std::io;
 use store::event::Failure;
@@ -63,7 +63,7 @@ pub fn refusal(error: &OpenError) -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::format::Tool;
+    use crate::tools::format::Tool;
     use std::path::PathBuf;
     use std::time::Duration;
 

@@ -14,7 +14,6 @@
 mod budget;
 mod connection;
 mod convert;
-pub mod door;
 pub mod latency;
 
 use crate::control::{ExportStatus, Question, Since, ToControl};

@@ -1,6 +1,7 @@
 //! Sockets of the data path: listeners, buffered streams, and the links between nodes.
 
 mod links;
+pub mod listener;
 mod stream;
 
 pub use links::Links;

@@ -11,8 +11,8 @@ use api::v1::{
     RegisterRequest, ShutdownRequest, WatchEvent, WatchRequest,
 };
 use blockd::config::{Config, LogFormat};
-use blockd::daemon;
 use blockd::shard::End;
+use blockd::startup;
 use common::{Guest, Plain, SIZE};
 use nbd::client::{Event as Said, Goal};
 use proto::control::{MetaAnswer, MetaRequest, NodeSummary, VolumeSummary, WatchUpdate};
@@ -36,8 +36,8 @@ fn daemon(
     let ((tell, told), (echo, _)) = (mpsc::channel(), mpsc::channel());
     let (config, path) = (config.clone(), config.state_dir.join("../blockd.toml"));
     let thread = std::thread::spawn(move || {
-        let log = blockd::logging::start("warn", LogFormat::Logfmt);
-        daemon::run(&config, path, log, |params| {
+        let log = daemon::logging::start("warn", LogFormat::Logfmt);
+        startup::run(&config, path, log, |params| {
             assert_eq!((params.node, params.cluster.0, params.process.0), (NodeId(5), CLUSTER, 1));
             let mut plain = Plain::new(echo, tell);
             prepare(&mut plain);
@@ -170,15 +170,15 @@ fn a_node_joins_serves_tells_of_itself_and_ends_cleanly() {
     let (leader, registered) = serve(None);
     let (follower, _) = serve(Some(leader));
     let config = config(dir.path(), vec![follower]);
-    let wish = blockd::format::Wish {
-        tool: blockd::format::Tool::BlockdFormat,
+    let wish = blockd::tools::format::Wish {
+        tool: blockd::tools::format::Tool::BlockdFormat,
         cluster: proto::ClusterId(CLUSTER),
         node: NodeId(5),
         size: Some(256 << 20),
         preallocate: false,
         force: false,
     };
-    let drive = blockd::format::format(&dir.path().join("drive"), &wish).unwrap().drive;
+    let drive = blockd::tools::format::format(&dir.path().join("drive"), &wish).unwrap().drive;
     let (thread, told) = daemon(&config, |_| {});
     let data = wait_for(dir.path().join("state/data.addr"));
     let admin = wait_for(dir.path().join("state/admin.addr"));
@@ -243,8 +243,8 @@ fn what_does_not_serve_is_named_with_its_reason_and_what_to_do() {
     let mut config = config(dir.path(), vec![metad]);
     for name in ["drive", "gone"] {
         let path = dir.path().join(name);
-        let wish = blockd::format::Wish {
-            tool: blockd::format::Tool::BlockdFormat,
+        let wish = blockd::tools::format::Wish {
+            tool: blockd::tools::format::Tool::BlockdFormat,
             cluster: proto::ClusterId(CLUSTER),
             node: NodeId(5),
             size: Some(256 << 20),
@@ -252,7 +252,7 @@ fn what_does_not_serve_is_named_with_its_reason_and_what_to_do() {
             force: false,
         };
         if name == "drive" {
-            blockd::format::format(&path, &wish).unwrap();
+            blockd::tools::format::format(&path, &wish).unwrap();
         } else {
             config.drives.push(path);
         }

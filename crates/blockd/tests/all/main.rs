@@ -3,4 +3,4 @@
 mod common;
 mod daemon;
 mod drives;
-mod edge;
+mod shard;

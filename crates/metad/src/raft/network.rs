@@ -3,7 +3,7 @@
 //! Each message is an opaque payload in an envelope that names the sender, the receiver and the cluster.
 //! `rpc::raft` validates the envelope and then calls the receiving functions at the end of this file.
 
-use super::silence::Silence;
+use super::responsiveness::Silence;
 use super::snapshot::SnapshotFile;
 use super::types::{MetadId, Raft, SnapshotMeta, StorageIOError, Types, Vote};
 use api::v1::raft_service_client::RaftServiceClient;

@@ -66,7 +66,7 @@ fn copying(e: impl std::error::Error + Send + Sync + 'static) -> StorageError {
 
 /// Runs blocking or CPU-intensive work on a separate thread at normal priority.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, StorageError> {
-    tokio::task::spawn_blocking(|| edge::priority::ordinarily(work)).await.map_err(copying)
+    tokio::task::spawn_blocking(|| daemon::priority::ordinarily(work)).await.map_err(copying)
 }
 
 /// The reason why a received snapshot cannot be loaded.

@@ -5,8 +5,8 @@
 //! fictitious leader never sends a heartbeat, so this metad elects itself. See
 //! `docs/internals/consistency.md#metadata-loss`.
 
-use super::lead::Lead;
-use crate::core::wall_ms;
+use super::leadership::Lead;
+use crate::driver::wall_ms;
 use crate::raft::database::Db;
 use crate::raft::snapshot::{self, SnapshotFile, Snapshots};
 use crate::raft::types::{LogId, Membership, MetadId, Raft, SnapshotMeta, StoredMembership, Vote};

@@ -5,13 +5,13 @@
 
 use super::backup::{Backups, PartStream};
 use super::convert::{self, request_id};
-use super::lead::Lead;
+use super::leadership::Lead;
 use super::members::Members;
 use super::node::gone;
 use super::policies;
 use super::snapshots;
 use super::space;
-use crate::core::{Core, wall_ms};
+use crate::driver::{Core, wall_ms};
 use crate::random;
 use api::v1::cluster_service_server::ClusterService;
 use api::v1::{self, Done, ErrorDetail};

@@ -3,10 +3,10 @@
 //! Every new member is contacted first to verify its id and cluster, because a wrong member could cost the
 //! group its quorum.
 
-use super::lead::Lead;
+use super::leadership::Lead;
 use super::quorum::{self, Peer};
 use crate::raft::network::{ClusterCell, channel, cluster_bytes};
-use crate::raft::silence::Silence;
+use crate::raft::responsiveness::Silence;
 use crate::raft::types::{MetadId, Metrics, Raft};
 use api::v1::cluster_service_client::ClusterServiceClient;
 use api::v1::{Check, ErrorDetail, MetadAnswer, MetadMember, MetadRequest};

@@ -6,7 +6,7 @@
 pub mod backup;
 pub mod cluster;
 mod convert;
-pub mod lead;
+pub mod leadership;
 pub mod members;
 pub mod node;
 mod policies;

@@ -2,8 +2,8 @@
 
 use super::cluster::{refused, register_answer};
 use super::convert::sixteen;
-use super::lead::Lead;
-use crate::core::{Core, Gone};
+use super::leadership::Lead;
+use crate::driver::{Core, Gone};
 use api::v1::node_service_server::NodeService;
 use api::v1::{NodeAnswer, NodeCall, RegisterAnswer, RegisterRequest, WatchEvent, WatchRequest};
 use meta::{AdminAnswer, AdminRefusal, AdminRequest};

@@ -1,7 +1,7 @@
 //! Test fixtures: a fake node for the shard to drive, and a blocking NBD client.
 #![allow(dead_code, clippy::unwrap_used, reason = "shared by several tests, each of which uses a part")]
 
-use blockd::core::Core;
+use blockd::shard::machine::Core;
 use nbd::client::{Client, Command, Event as Said, Goal, Outcome, Wish};
 use nbd::memory::{MemoryDisk, Reply};
 use nbd::{Mode, Op};

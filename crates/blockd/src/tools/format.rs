@@ -346,7 +346,7 @@ mod tests {
             let e = superblock_of(&drive).unwrap_err().to_string();
             let has = format!("drive: has {} bytes, less than the 131072", size / 4096 * 4096);
             assert!(e.contains(&has) && e.contains("blockctl drive add"), "{e}");
-            let e = crate::inspect::inspect(&drive).unwrap_err().to_string();
+            let e = crate::tools::inspect::inspect(&drive).unwrap_err().to_string();
             assert!(e.contains(&has), "{e}");
         }
         // A drive that is large enough for the superblocks is judged by their contents.

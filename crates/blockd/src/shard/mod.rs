@@ -8,15 +8,20 @@
 //! The state machine's effects are always drained before it receives the next event. Events that arise while
 //! draining are queued and delivered afterwards.
 
+pub mod drives;
+pub mod machine;
+pub mod mailbox;
+mod notice;
+
 use crate::control::{DriveOpened, Status, ToControl, ToShard};
-use crate::core::Core;
 use crate::device::Drive;
-use crate::drives::Drives;
 use crate::export::{ConnId, Exports, Limits};
-use crate::mailbox::Mailbox;
 use crate::net::{Links, Way};
 use crate::ring::{Done, Errno, Fd, Outcome, Ring};
 use crate::sys;
+use drives::Drives;
+use machine::Core;
+use mailbox::Mailbox;
 use node::event::DriveParams;
 use node::{Effect, Event, LinkId};
 use proto::{DriveId, OpenId, Span, Time};
@@ -437,7 +442,7 @@ impl<C: Core> Shard<C> {
                     self.stopped = true;
                     self.stopping = self.stopping.map(|t| t.min(now + SAY_WITHIN));
                 }
-                Effect::Notice(notice) => crate::notice::log(&notice),
+                Effect::Notice(notice) => notice::log(&notice),
             }
         }
     }

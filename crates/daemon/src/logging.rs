@@ -4,7 +4,7 @@
 //! that a statement emits reports the number of dropped lines in the field `suppressed`.
 
 use crate::LogFormat;
-use crate::capped::Stderr;
+use crate::log_rotation::Stderr;
 use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::sync::Mutex;

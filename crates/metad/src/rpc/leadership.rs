@@ -3,7 +3,7 @@
 //! [`Leadership::check`] is a cheap local test. [`Leadership::confirm`] also contacts a quorum and waits for
 //! the state to catch up, which makes a following read linearizable.
 
-use crate::core::Core;
+use crate::driver::Core;
 use crate::raft::types::{MetadId, Metrics, Raft};
 use api::error;
 use openraft::ServerState;

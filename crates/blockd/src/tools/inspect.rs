@@ -5,7 +5,7 @@
 //! rejects. `docs/internals/disk-format.md` describes them.
 
 use crate::device::Drive;
-use crate::format::{SuperblockError, superblock_of};
+use crate::tools::format::{SuperblockError, superblock_of};
 use proto::limits::BLOCK;
 use proto::{DriveId, PageBuf};
 use serde_json::{Value, json};

@@ -9,7 +9,7 @@
 //! The crate root holds the helpers that a `main` function needs.
 #![deny(unsafe_code)]
 
-pub mod capped;
+pub mod log_rotation;
 pub mod logging;
 pub mod notify;
 pub mod priority;

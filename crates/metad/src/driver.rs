@@ -32,16 +32,37 @@ type Look = Box<dyn FnOnce(&MetaState) + Send>;
 
 /// A message to the driver task. Most variants correspond to a method of [`Driver`].
 pub enum CoreCall {
-    Node { from: NodeId, request: MetaRequest, done: oneshot::Sender<MetaAnswer> },
-    Admin { id: Option<RequestId>, request: AdminRequest, done: oneshot::Sender<AdminResult> },
-    Watch { node: NodeId, process: ProcessNumber, updates: mpsc::Sender<WatchUpdate> },
+    Node {
+        from: NodeId,
+        request: MetaRequest,
+        done: oneshot::Sender<MetaAnswer>,
+    },
+    Admin {
+        id: Option<RequestId>,
+        request: AdminRequest,
+        done: oneshot::Sender<AdminResult>,
+    },
+    Watch {
+        node: NodeId,
+        process: ProcessNumber,
+        updates: mpsc::Sender<WatchUpdate>,
+    },
     /// The reader of the watch stream with this number has disconnected or fallen too far behind.
-    WatchGone { node: NodeId, number: u64 },
+    WatchGone {
+        node: NodeId,
+        number: u64,
+    },
     Look(Look),
     /// Raft has finished with a proposal. `result` is `None` if it was rejected or its outcome is unknown.
-    Proposed { proposal: Proposal, result: Option<(LogIndex, Answer)> },
+    Proposed {
+        proposal: Proposal,
+        result: Option<(LogIndex, Answer)>,
+    },
     Lead(bool),
-    Clock { node: NodeId, wall_ms: u64 },
+    Clock {
+        node: NodeId,
+        wall_ms: u64,
+    },
 }
 
 /// A cloneable handle to the driver task.

@@ -8,19 +8,21 @@ use crate::config::{Config, show_cluster};
 use crate::control::ToShard;
 use crate::control::admin::Facts;
 use crate::control::member::Member;
-use crate::control::metad::{CallError, Metad};
-use crate::control::openings;
+use crate::control::metad_client::{CallError, Metad};
+use crate::control::mount;
 use crate::control::thread::{self, Setup};
-use crate::core::Core;
-use crate::export::{Limits, door};
-use crate::logging::Reload;
-use crate::mailbox::{Mailbox, Sender};
+use crate::export::Limits;
+use crate::net::listener;
 use crate::ring::Ring;
+use crate::shard::machine::Core;
+use crate::shard::mailbox::{Mailbox, Sender};
 use crate::shard::{End, Shard, Visitor};
 use crate::state_dir::{Identity, StateDir, boot_id};
-use crate::{notify, sys};
+use crate::sys;
 use anyhow::{Context, bail};
 use api::v1::RegisterRequest;
+use daemon::logging::Reload;
+use daemon::notify;
 use node::NodeParams;
 use proto::{ClusterId, NodeId};
 use std::net::{SocketAddr, TcpListener};
@@ -147,7 +149,7 @@ fn start_control(
 /// preferred.
 fn open_port(state: &StateDir, file: &str, address: SocketAddr) -> anyhow::Result<(TcpListener, SocketAddr)> {
     let before = state.read(file)?.and_then(|t| t.trim().parse().ok());
-    let (listener, actual) = door::tcp(address, before)?;
+    let (listener, actual) = listener::tcp(address, before)?;
     state.write(file, &format!("{actual}\n"))?;
     Ok((listener, actual))
 }
@@ -162,9 +164,9 @@ fn open_doors(config: &Config, state: &StateDir) -> anyhow::Result<Doors> {
         address.map(|a| Ok(open_port(state, file, a)?.0)).transpose()
     };
     Ok(Doors {
-        nbd: door::unix(&config.nbd_socket, 0o660).context("nbd_socket")?,
+        nbd: listener::unix(&config.nbd_socket, 0o660).context("nbd_socket")?,
         nbd_port: port("nbd.addr", config.nbd_tcp).map_err(|e: anyhow::Error| e.context("nbd_tcp"))?,
-        admin: door::unix(&config.admin_socket, 0o600).context("admin_socket")?,
+        admin: listener::unix(&config.admin_socket, 0o600).context("admin_socket")?,
         admin_port: port("admin.addr", config.admin_address)
             .map_err(|e: anyhow::Error| e.context("admin_address"))?,
     })
@@ -266,7 +268,7 @@ fn open_drives(config: &Config, state: &StateDir, member: &Arc<Member>) -> anyho
     }
     for path in paths {
         let member = member.clone();
-        let open = move || openings::keep_opening(&member, &path, openings::AGAIN);
+        let open = move || mount::keep_opening(&member, &path, mount::AGAIN);
         std::thread::Builder::new().name("open drive".into()).spawn(open).context("a thread")?;
     }
     Ok(())

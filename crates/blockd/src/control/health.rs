@@ -5,10 +5,10 @@
 
 use super::Status;
 use super::member::Member;
-use super::openings::AGAIN;
-use crate::drives::DriveCounts;
-use crate::format::remedy;
+use super::mount::AGAIN;
+use crate::shard::drives::DriveCounts;
 use crate::sys;
+use crate::tools::format::remedy;
 use node::DriveState;
 use proto::control::MetaRefusal;
 use proto::{Span, Time};

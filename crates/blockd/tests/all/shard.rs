@@ -6,10 +6,11 @@ use crate::common;
 
 use blockd::control::Status;
 use blockd::control::{Question, ToControl, ToShard};
+use blockd::export::Limits;
 use blockd::export::latency::Kind;
-use blockd::export::{Limits, door};
-use blockd::mailbox::{Mailbox, Sender};
+use blockd::net::listener;
 use blockd::ring::Ring;
+use blockd::shard::mailbox::{Mailbox, Sender};
 use blockd::shard::{End, Shard, Visitor};
 use common::{Guest, Plain, SIZE};
 use nbd::client::{Command, Event as Said, Goal, Outcome};
@@ -56,8 +57,8 @@ fn start_with(limits: Limits) -> Running {
         };
         let mut shard = Shard::new(plain, Ring::new().unwrap(), (mailbox, wake), control);
         shard.serve_as("n5", limits);
-        shard.listen(door::unix(&path, 0o660).unwrap().into(), Visitor::Guest { tcp: false });
-        let (listener, data) = door::tcp("127.0.0.1:0".parse().unwrap(), None).unwrap();
+        shard.listen(listener::unix(&path, 0o660).unwrap().into(), Visitor::Guest { tcp: false });
+        let (listener, data) = listener::tcp("127.0.0.1:0".parse().unwrap(), None).unwrap();
         shard.listen(listener.into(), Visitor::Peer);
         ready.send((mail, data)).unwrap();
         shard.run().unwrap()
