@@ -1,8 +1,8 @@
-//! Hash maps with a fixed hasher: the same seed gives the same run, everywhere.
+//! Hash maps with a fixed hasher, so that a simulator seed produces the same run in every process.
 
-/// A hash map whose iteration order depends only on what was inserted.
+/// A hash map whose iteration order depends only on the operations applied to it.
 pub type Map<K, V> = hashbrown::HashMap<K, V, rustc_hash::FxBuildHasher>;
-/// A hash set whose iteration order depends only on what was inserted.
+/// A hash set whose iteration order depends only on the operations applied to it.
 pub type Set<K> = hashbrown::HashSet<K, rustc_hash::FxBuildHasher>;
 
 /// Hashes `value` with the fixed hasher, so that the result is the same in every process.

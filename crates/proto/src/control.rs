@@ -1,7 +1,12 @@
-//! What a node says to metad and hears from it: the data path's view of the control plane.
-//! (blockctl's commands are `meta::Command`s; those here are said by blockd's node core.)
+//! The control-plane messages between a node and metad.
+//!
+//! A node sends [`MetaRequest`]s and receives [`MetaAnswer`]s, and metad pushes [`WatchUpdate`]s to it. All
+//! of them travel as postcard inside gRPC (`docs/internals/protocol.md`). The commands of `blockctl` are
+//! separate and are defined in the `meta` crate.
+//!
+//! Postcard encodes by position, so every change to the layout of these types must increment [`CONTROL`].
 
-use crate::configuration::{Configuration, Member, Place};
+use crate::configuration::{Configuration, Member};
 use crate::found::FoundBranch;
 use crate::ids::{
     BranchId, ChunkIndex, ConfigNumber, DriveId, Epoch, Generation, Incarnation, JobId, LogIndex, NodeId,
@@ -13,260 +18,463 @@ use crate::units::Geometry;
 use crate::views::{BranchViews, KeepList, Level, ListIndex};
 use serde::{Deserialize, Serialize};
 
-/// Version of what blockd and metad say to one another, everything in this file: its bytes do not say what they are.
-/// A blockd names it when it registers, and metad refuses every other one. Each change of the file raises it.
+/// The version of the control-plane messages, whose encoding is not self-describing. blockd sends it when it
+/// registers, and metad refuses any other version.
 pub const CONTROL: u32 = 12;
 
+/// The purpose of a session.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum SessionKind {
+    /// The session serves the I/O of a guest.
     Guest,
-    /// Appointed by metad where no guest is attached: creation, healing, sealing.
+    /// metad assigned the session to a node to create, resync or seal a volume that has no guest attached.
     Maintenance,
 }
 
+/// Identifies the volume to attach.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum VolumeRef {
+    /// The volume with this name.
     Name(String),
+    /// This branch, regardless of the name that points at it.
     Branch(BranchId),
 }
 
-/// Why a session asks for another configuration; for events, and for the rules of 5.2.
+/// The reason why a session proposes a configuration change. It appears in events and determines which
+/// evidence the change needs (`docs/internals/consistency.md#membership`).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum ChangeCause {
-    /// Connection lost and not back in time.
+    /// The connection to the member was lost and did not come back in time.
     Silent,
-    /// No answer in time, though connected.
+    /// The member is connected but did not respond in time.
     NoAnswer,
-    /// The member itself said so: I/O error, drive stopped, refusal.
+    /// The member reported an I/O error, a stopped drive or a refusal.
     Reported,
+    /// The member's drive may have lost writes that it acknowledged but did not flush.
     InDoubt,
+    /// The member responds, but much more slowly than the others.
     TooSlow,
-    /// Resync is finished: attempt of this number.
+    /// The resync attempt with this number has finished, and the member becomes in-sync.
     Promoted(u64),
-    /// A member that leaves is no longer needed.
+    /// A leaving member is no longer needed.
     Left,
-    /// The old set again, to settle an undecided change.
+    /// The session proposes the old members again, to settle a change whose outcome it does not know.
     Withdrawn,
 }
 
-/// One chunk's new members, computed from the configuration `from`. `apply` refuses it if the chunk has
-/// another number by now, or if no member would be left in-sync.
+/// A proposed configuration for one chunk. metad refuses it if the chunk's configuration has changed in the
+/// meantime, or if no member would remain in-sync.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ChunkChange {
+    /// The chunk's index within its branch.
     pub chunk: ChunkIndex,
+    /// The number of the configuration on which the proposal is based.
     pub from: ConfigNumber,
+    /// The complete new list of members.
     pub members: Vec<Member>,
+    /// The reason for the change.
     pub cause: ChangeCause,
-    /// 5.2: fewer than a majority vouch for the session: valid only if Raft calls these drives down.
+    /// The change is valid only if Raft marks these drives as down. A session uses this when fewer than a
+    /// majority of the members confirm that it is healthy itself.
     pub only_if_down: Vec<DriveId>,
 }
 
-/// State of one drive in a heartbeat.
+/// The state of one drive in a heartbeat.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DriveStatus {
+    /// The drive's ID.
     pub drive: DriveId,
+    /// Whether the drive has stopped after an I/O error.
     pub failed: bool,
+    /// Whether metad has confirmed the drive, so that it accepts I/O.
     pub serving: bool,
-    /// Bytes that data can take, and has taken.
+    /// The space available for data, in bytes.
     pub capacity: u64,
+    /// The space used by data, in bytes.
     pub used: u64,
-    /// Replicas that it can take besides those that it has.
+    /// The number of additional replicas that the drive can store records for.
     pub replicas_left: u32,
-    /// Path, for humans.
+    /// The device or file path, for display.
     pub path: String,
-    /// Branches whose replicas here may lack what was acknowledged and not flushed.
+    /// Branches whose replicas on this drive may lack writes that were acknowledged but not flushed.
     pub in_doubt: Vec<BranchId>,
-    /// Blocks that are bad there now.
+    /// The bad blocks that are currently on the drive, per branch.
     pub damage: Vec<Damage>,
-    /// How far the scrub's round over the drive is, percent.
+    /// The progress of the current scrub pass, in percent.
     pub scrubbed: u8,
 }
 
-/// Bad blocks of a branch on a drive, now.
+/// The current number of bad blocks of one branch on one drive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Damage {
+    /// The affected branch.
     pub branch: BranchId,
+    /// The number of bad blocks.
     pub blocks: u32,
-    /// No session has been there since it was told last: one is wanted, to mend them.
+    /// Whether metad should assign a session to repair the blocks, because none has been active since the
+    /// drive last reported them.
     pub wanted: bool,
 }
 
-/// What has rotted, for the log of events.
+/// A report of corruption, for the event log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Rot {
-    /// On one drive: bad blocks found, and mended from other replicas, since it was said last.
-    Drive { drive: DriveId, found: u64, mended: u64 },
-    /// Blocks without a good copy, and the first one's byte in the volume.
-    Everywhere { blocks: u64, first: u64 },
+    /// Bad blocks on one drive since the previous report.
+    Drive {
+        /// The drive that had the bad blocks.
+        drive: DriveId,
+        /// The number of bad blocks found.
+        found: u64,
+        /// The number of blocks repaired from other replicas.
+        mended: u64,
+    },
+    /// Blocks of which no replica has an intact copy.
+    Everywhere {
+        /// The number of such blocks.
+        blocks: u64,
+        /// The offset of the first one in the volume, in bytes.
+        first: u64,
+    },
 }
 
-/// What a session says of itself in a heartbeat (status only; nothing is decided by it).
+/// The state of one session in a heartbeat. It is used for status output and to repeat missed notifications,
+/// and no safety decision depends on it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SessionStatus {
+    /// The session's branch.
     pub branch: BranchId,
+    /// The session's epoch.
     pub epoch: Epoch,
+    /// The session's purpose.
     pub kind: SessionKind,
+    /// The session's phase.
     pub state: SessionState,
-    /// Resync: bytes still to compare or move, bytes moved by attempts of this session, bytes per second lately.
+    /// Bytes that resyncs still have to compare or copy.
     pub resync_left: u64,
+    /// Bytes that this session's resync attempts have copied.
     pub resync_moved: u64,
+    /// The recent resync rate, in bytes per second.
     pub resync_rate: u64,
-    /// Chunks with a replica that is not in-sync.
+    /// The number of chunks with a replica that is not in-sync.
     pub degraded_chunks: u32,
-    /// The generation that it writes: metad tells it again if it has not heard of a seal.
+    /// The generation that the session is writing. If it shows that the session has missed a seal, metad
+    /// notifies the session again.
     pub generation: Generation,
-    /// Why I/O waits, if it does; a code of `docs/operations.md`.
+    /// If I/O is blocked, the code of the reason (`docs/reference/errors.md`).
     pub waiting: Option<String>,
-    /// The job that it works at.
+    /// The job that the session is running.
     pub job: Option<JobStatus>,
-    /// Bytes that its guest sees.
+    /// The volume size that the guest sees, in bytes.
     pub size: u64,
 }
 
-/// A job that a session is to work at.
+/// A job that metad assigns to a session.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct JobOrder {
+    /// The job's ID.
     pub job: JobId,
+    /// The operation to perform.
     pub work: JobWork,
 }
 
+/// The operation that a job performs.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum JobWork {
-    /// A clone is written out.
+    /// Copies the parent's data into a clone, so that the clone no longer depends on the parent.
     Flatten,
-    /// What lies from `to` on, up to the end at `from` (bytes), is to read as zeroes; without `discard` only if nothing is
-    /// written there. For a maintenance session: no guest has the volume while the job runs.
-    Shrink { from: u64, to: u64, discard: bool },
+    /// Makes the end of a volume read as zeroes before it is removed. Only a maintenance session runs this
+    /// job, and no guest can attach meanwhile.
+    Shrink {
+        /// The current size in bytes.
+        from: u64,
+        /// The new size in bytes.
+        to: u64,
+        /// Whether data beyond the new size may be discarded. If not, the job fails when it finds any.
+        discard: bool,
+    },
 }
 
-/// How far a session is with a job.
+/// The progress of a job.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct JobStatus {
+    /// The job's ID.
     pub job: JobId,
-    /// Bytes looked at, of all.
+    /// Bytes processed so far.
     pub done: u64,
+    /// Bytes to process in total.
     pub total: u64,
+    /// The reason why the job is blocked, if it is.
     pub trouble: Option<JobTrouble>,
 }
 
-/// Why a job does not go on. It tries again by itself.
+/// The reason why a job makes no progress. The session retries automatically.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum JobTrouble {
+    /// A drive has no free space.
     NoSpace,
-    /// No replica of a parent has good bytes here.
+    /// No replica of a parent has an intact copy of a block.
     BadBlock {
+        /// The block's offset in the volume, in bytes.
         offset: u64,
     },
-    /// Nobody who has a parent's view can be asked.
+    /// No replica of the parent's view is reachable.
     Parent,
-    /// Of a flatten: the snapshot of this generation, and perhaps older ones, still reads from the parent.
+    /// A flatten cannot finish because a snapshot, and possibly older ones, still reads from the parent.
     Snapshot {
+        /// The snapshot's generation.
         generation: Generation,
     },
 }
 
+/// The phase of a session.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum SessionState {
+    /// The session is fencing and reconciling the replicas.
     Opening,
+    /// The session accepts I/O.
     Serving,
+    /// The session is draining and detaching.
     Closing,
 }
 
-/// A replica found on a drive (heartbeat of garbage collection and recovery).
+/// A replica that exists on a drive, as exchanged for garbage collection and recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct HeldReplica {
+    /// The replica's branch.
     pub branch: BranchId,
+    /// The chunk's index within its branch.
     pub chunk: ChunkIndex,
+    /// The incarnation of the replica.
     pub incarnation: Incarnation,
 }
 
-/// Said by a node. Those that change something carry a `RequestId`, or name epoch and numbers, so that a
-/// late or doubled one is harmless.
+/// A request from a node to metad.
+///
+/// A request that changes state carries a [`RequestId`], or names the epoch and numbers that it depends on.
+/// Delayed and duplicated requests are therefore harmless.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum MetaRequest {
-    /// Not a Raft command: the leader notes it. `reaches`: peers that the data network reaches.
+    /// Reports that the node is alive. The leader keeps heartbeats in memory and does not write them to the
+    /// Raft log.
     Heartbeat {
+        /// The sending node.
         node: NodeId,
+        /// The sender's process number.
         process: ProcessNumber,
+        /// The state of the node's drives.
         drives: Vec<DriveStatus>,
+        /// The peers that the node can reach over the data network.
         reaches: Vec<NodeId>,
+        /// The state of the node's sessions.
         sessions: Vec<SessionStatus>,
     },
-    /// A new session. Answer: `Attached`. Refusals are kept for a repeat of the same request id, too: whoever
-    /// was refused tries again with a new one; whoever heard nothing, with the same.
+    /// Starts a new session. The response is [`MetaAnswer::Attached`], or [`MetaAnswer::Elsewhere`] during a
+    /// live migration.
+    ///
+    /// metad caches refusals by request ID too. Retry with a new ID after a refusal, and with the same ID
+    /// after a timeout.
     Attach {
+        /// Identifies the request, so that a retry takes effect only once.
         request: RequestId,
+        /// The volume to attach.
         volume: VolumeRef,
+        /// The sending node.
         node: NodeId,
+        /// The sender's process number.
         process: ProcessNumber,
+        /// The purpose of the session.
         kind: SessionKind,
-        /// Displace a live guest session elsewhere.
+        /// Whether to displace a live guest session on another node.
         force: bool,
-        /// A guest goes on that last held this epoch here: refused if another node's guest attached after it.
+        /// If a connected guest continues, the epoch that it last used on this node. metad refuses the
+        /// request if a guest on another node has attached since.
         after: Option<Epoch>,
     },
-    /// The session is over. `clean`: drained, flushed, leases returned. Answer: `Ok`.
-    Detach { branch: BranchId, epoch: Epoch, clean: bool },
-    /// A clean detach in favour of another node, whose guest goes on with the disk (or it is this one's, and both have it
-    /// open: live migration). Answer: `Ok`.
-    HandOver { branch: BranchId, epoch: Epoch, to: NodeId },
-    /// Answer: `Configurations`, whatever was decided.
-    Propose { branch: BranchId, epoch: Epoch, changes: Vec<ChunkChange> },
-    /// Answer: `Configurations`.
-    Chunks { branch: BranchId, epoch: Epoch, chunks: Vec<ChunkIndex> },
-    /// Creation or growth: records are flushed on all drives but `failed`. Answer: `Created`.
-    Created { branch: BranchId, epoch: Epoch, placement: u32, failed: Vec<DriveId> },
-    /// A drive was opened: its last openings, newest last; the answer `DriveConfirmed` lets it serve.
+    /// Ends a session. The response is [`MetaAnswer::Ok`].
+    Detach {
+        /// The branch that the message concerns.
+        branch: BranchId,
+        /// The epoch of the sender's session.
+        epoch: Epoch,
+        /// Whether the session drained and flushed its writes and returned its leases.
+        clean: bool,
+    },
+    /// Detaches cleanly in favour of another node, whose guest continues to use the disk. During a live
+    /// migration both nodes have the volume open. The response is [`MetaAnswer::Ok`].
+    HandOver {
+        /// The branch that the message concerns.
+        branch: BranchId,
+        /// The epoch of the sender's session.
+        epoch: Epoch,
+        /// The handover target.
+        to: NodeId,
+    },
+    /// Proposes configuration changes. The response is [`MetaAnswer::Configurations`], whether or not they
+    /// were accepted.
+    Propose {
+        /// The branch that the message concerns.
+        branch: BranchId,
+        /// The epoch of the sender's session.
+        epoch: Epoch,
+        /// The proposals, one per chunk.
+        changes: Vec<ChunkChange>,
+    },
+    /// Requests current chunk configurations. The response is [`MetaAnswer::Configurations`].
+    Chunks {
+        /// The branch that the message concerns.
+        branch: BranchId,
+        /// The epoch of the sender's session.
+        epoch: Epoch,
+        /// The chunks to look up.
+        chunks: Vec<ChunkIndex>,
+    },
+    /// Reports that the replica records of a new or grown volume are flushed. The response is
+    /// [`MetaAnswer::Created`].
+    Created {
+        /// The branch that the message concerns.
+        branch: BranchId,
+        /// The epoch of the sender's session.
+        epoch: Epoch,
+        /// The number of the placement that was carried out.
+        placement: u32,
+        /// The drives on which the records could not be created.
+        failed: Vec<DriveId>,
+    },
+    /// Reports that a drive was mounted. The drive may serve I/O once metad responds with
+    /// [`MetaAnswer::DriveConfirmed`].
     DriveOpened {
+        /// The sending node.
         node: NodeId,
+        /// The drive that the message concerns.
         drive: DriveId,
+        /// The drive's recent mounts, newest last.
         openings: Vec<OpenId>,
+        /// The space available for data, in bytes.
         capacity: u64,
+        /// The replicas on the drive.
         replicas: Vec<HeldReplica>,
+        /// The device or file path, for display.
         path: String,
     },
-    /// These replicas were erased as told.
-    Deleted { drive: DriveId, replicas: Vec<HeldReplica> },
-    /// The session asks what Raft knows of its generations now. Answer: `Views`.
-    Views { branch: BranchId, epoch: Epoch },
-    /// The generation is drained and flushed on every required drive, and the session writes the next (of a group:
-    /// writes nothing). Answer: `Views`.
-    Sealed { branch: BranchId, epoch: Epoch, generation: Generation },
-    /// The keep-list of this index is on the drive, flushed. Answer: `Ok`.
-    Kept { drive: DriveId, branch: BranchId, index: ListIndex },
-    /// A flatten is done: nothing is absent in the head and in any kept view, on any in-sync replica, flushed. Answer:
-    /// `Views`; the tie is cut if the job was still wanted.
-    Cut { branch: BranchId, epoch: Epoch, job: JobId },
-    /// A shrink has ended: everything beyond the new end reads as zeroes, on every in-sync replica, flushed; or, with
-    /// nothing changed, this is the last byte there that is written. Answer: `Job`.
-    Shrunk { branch: BranchId, epoch: Epoch, job: JobId, written: Option<u64> },
-    /// The session opens though every member of some chunk is in doubt: unflushed writes may be gone. Who had the volume open
-    /// under an older epoch, and was given up for dead, must not go on as if they were there. Answer: `Ok`.
-    Lost { branch: BranchId, epoch: Epoch },
-    /// A reader wants a snapshot of a volume, by name. Answer: `Snapshot`.
-    Snapshot { volume: String, snapshot: String },
-    /// Volumes, for export lists and sizes. Answer: `Volumes`.
-    Volumes { name: Option<String> },
-    /// What was counted, as `WatchUpdate::Measure` ordered. Said once: metad orders again what it has not heard of. Answer: `Ok`.
-    Measured { node: NodeId, measured: Measured },
-    /// Counted once: a repeat has the same id. Answer: `Ok`.
-    Rot { request: RequestId, branch: BranchId, rot: Rot },
-    /// What is on a drive, as `WatchUpdate::Tell` ordered, in `parts` messages; this is the one of that number. Said once, as
-    /// the other. Answer: `Ok`.
-    Found {
-        node: NodeId,
+    /// Confirms a [`WatchUpdate::Delete`].
+    Deleted {
+        /// The drive that the message concerns.
         drive: DriveId,
-        /// As ordered: what metads before it decided in older epochs counts here no more.
+        /// The replicas that were erased.
+        replicas: Vec<HeldReplica>,
+    },
+    /// Requests the committed state of the branch's generations. The response is [`MetaAnswer::Views`].
+    Views {
+        /// The branch that the message concerns.
+        branch: BranchId,
+        /// The epoch of the sender's session.
+        epoch: Epoch,
+    },
+    /// Confirms a seal. The session now writes the next generation or, for a group snapshot, keeps writes
+    /// paused. The response is [`MetaAnswer::Views`].
+    Sealed {
+        /// The branch that the message concerns.
+        branch: BranchId,
+        /// The epoch of the sender's session.
+        epoch: Epoch,
+        /// The generation that is drained and flushed on every required drive.
+        generation: Generation,
+    },
+    /// Confirms that a drive has flushed a retention list. The response is [`MetaAnswer::Ok`].
+    Kept {
+        /// The drive that the message concerns.
+        drive: DriveId,
+        /// The branch that the message concerns.
+        branch: BranchId,
+        /// The list's commit index.
+        index: ListIndex,
+    },
+    /// Reports a finished flatten: on every in-sync replica, the head and all retained views have no absent
+    /// blocks and are flushed. metad detaches the branch from its parent unless the job was cancelled. The
+    /// response is [`MetaAnswer::Views`].
+    Cut {
+        /// The branch that the message concerns.
+        branch: BranchId,
+        /// The epoch of the sender's session.
+        epoch: Epoch,
+        /// The job's ID.
+        job: JobId,
+    },
+    /// Reports the end of a shrink job. The response is [`MetaAnswer::Job`].
+    Shrunk {
+        /// The branch that the message concerns.
+        branch: BranchId,
+        /// The epoch of the sender's session.
+        epoch: Epoch,
+        /// The job's ID.
+        job: JobId,
+        /// `None` if everything beyond the new size reads as zeroes and is flushed on every in-sync replica.
+        /// Otherwise nothing was changed, and this is the offset of the last written byte beyond the new
+        /// size.
+        written: Option<u64>,
+    },
+    /// Reports that the session opens although all members of some chunk are in doubt, so unflushed writes
+    /// may be lost. A guest from an older epoch that was presumed dead must not resume as if those writes
+    /// existed. The response is [`MetaAnswer::Ok`].
+    Lost {
+        /// The branch that the message concerns.
+        branch: BranchId,
+        /// The epoch of the sender's session.
+        epoch: Epoch,
+    },
+    /// Looks up a snapshot for a reader. The response is [`MetaAnswer::Snapshot`].
+    Snapshot {
+        /// The name of the volume.
+        volume: String,
+        /// The name of the snapshot.
+        snapshot: String,
+    },
+    /// Lists volumes, for NBD export lists and sizes. The response is [`MetaAnswer::Volumes`].
+    Volumes {
+        /// If set, only the volume with this name is listed.
+        name: Option<String>,
+    },
+    /// Reports the result of a [`WatchUpdate::Measure`]. The node sends it once, and metad repeats the
+    /// request if it is lost. The response is [`MetaAnswer::Ok`].
+    Measured {
+        /// The sending node.
+        node: NodeId,
+        /// The counted space.
+        measured: Measured,
+    },
+    /// Reports corruption. The response is [`MetaAnswer::Ok`].
+    Rot {
+        /// Identifies the request, so that a retry takes effect only once.
+        request: RequestId,
+        /// The branch that the message concerns.
+        branch: BranchId,
+        /// The blocks that were found or repaired.
+        rot: Rot,
+    },
+    /// Sends one part of a drive's inventory after a [`WatchUpdate::Tell`]. The node sends it once, and metad
+    /// repeats the request if it is lost. The response is [`MetaAnswer::Ok`].
+    Found {
+        /// The sending node.
+        node: NodeId,
+        /// The drive that the message concerns.
+        drive: DriveId,
+        /// The epoch from metad's request. The drive now ignores decisions that earlier metads made in lower
+        /// epochs.
         from: Epoch,
+        /// The drive's recent mounts, newest last.
         openings: Vec<OpenId>,
+        /// The number of this part.
         part: u32,
+        /// The total number of parts.
         parts: u32,
+        /// The branches and replicas in this part.
         branches: Vec<FoundBranch>,
     },
 }
 
 impl MetaRequest {
-    /// How long an edge looks for an answer before it says `Unavailable`: longer where the answer is large.
+    /// Returns how long the I/O layer waits for a response before it reports [`MetaAnswer::Unavailable`].
+    /// Requests with large responses get more time.
     #[must_use]
     pub fn patience(&self) -> Span {
         match self {
@@ -278,211 +486,338 @@ impl MetaRequest {
     }
 }
 
-/// What a session needs to open.
+/// Everything that a new session needs to start.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Attached {
+    /// The volume's ID.
     pub volume: VolumeId,
+    /// The volume's name.
     pub name: String,
+    /// The branch that the session writes.
     pub branch: BranchId,
+    /// The epoch assigned to the session.
     pub epoch: Epoch,
+    /// The session's purpose.
     pub kind: SessionKind,
+    /// The volume's size and chunk size.
     pub geometry: Geometry,
+    /// The state of the branch's generations.
     pub views: BranchViews,
-    /// Where absent blocks are read from, nearest first; none: they are zero.
+    /// The views from which absent blocks are read, nearest first. If there are none, absent blocks read as
+    /// zeroes.
     pub parents: Vec<Level>,
-    /// What the branch was made from, also when nothing is read from there any more: its replicas' records name it for
-    /// ever, for zeroes in such a branch are never dropped.
+    /// The branch and generation that this branch was cloned from, even after a flatten. Replica records name
+    /// it permanently, because such a branch must never drop zeroed blocks.
     pub origin: Option<(BranchId, Generation)>,
-    /// Running as of `views.index`.
+    /// The job that is running as of `views.index`.
     pub job: Option<JobOrder>,
+    /// The minimum number of in-sync replicas that a write needs.
     pub min_in_sync: u8,
-    /// Writes wait while fewer than `min_in_sync` are left (else they fail).
+    /// Whether writes wait, rather than fail, while fewer than `min_in_sync` replicas are in-sync.
     pub wait_when_degraded: bool,
+    /// Whether every write is flushed before it is acknowledged.
     pub write_through: bool,
+    /// The target number of replicas per chunk.
     pub copies: u8,
-    /// By chunk index; as of the log entry of the attach. Empty number 0: placed, records not yet made.
+    /// The configuration of each chunk as of the attach's log entry, by chunk index. Number 0 means that the
+    /// chunk is placed but its records are not created yet.
     pub configurations: Vec<Configuration>,
-    /// Placement to be made by this session (creation, growth): its number, or none.
+    /// The number of the placement whose replica records this session must create, if the volume is new or
+    /// has grown.
     pub placement: Option<u32>,
-    /// The last session detached cleanly: nothing to reconcile (the fence still happens).
+    /// Whether the previous session detached cleanly. The new session then fences the replicas but has
+    /// nothing to reconcile.
     pub clean: bool,
-    /// An operator accepted the loss of unflushed writes.
+    /// Whether an operator has accepted the loss of unflushed writes.
     pub loss_accepted: bool,
-    /// Drives that Raft calls down.
+    /// The drives that Raft marks as down.
     pub down: Vec<DriveId>,
 }
 
-/// What a reader of a snapshot needs: it asks for places by `MetaRequest::Chunks` under `READER_EPOCH`.
+/// Everything that a snapshot reader needs to start. It looks up replica locations with
+/// [`MetaRequest::Chunks`] under [`READER_EPOCH`](crate::limits::READER_EPOCH).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SnapshotFound {
+    /// The volume that the snapshot belongs to.
     pub volume: VolumeId,
+    /// The snapshot's size and chunk size.
     pub geometry: Geometry,
-    /// The snapshot's own branch and generation first, then what absent blocks are read from.
+    /// The snapshot's own view, followed by the views from which absent blocks are read.
     pub levels: Vec<Level>,
 }
 
+/// One volume in the response to [`MetaRequest::Volumes`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct VolumeSummary {
+    /// The volume's ID.
     pub volume: VolumeId,
+    /// The branch that the volume points at.
     pub branch: BranchId,
+    /// The volume's name.
     pub name: String,
+    /// The volume's size and chunk size.
     pub geometry: Geometry,
+    /// False while the volume is being created or deleted.
     pub ready: bool,
 }
 
-/// Why metad did not do it.
+/// The reason why metad refused a node's request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum MetaRefusal {
+    /// The volume or branch does not exist.
     NoSuchVolume,
-    /// Of a volume that exists; or it is not sealed yet.
+    /// The volume exists, but the snapshot does not exist or is not sealed yet.
     NoSuchSnapshot,
-    /// Still being created, or being deleted.
+    /// The volume is being created or deleted.
     NotReady,
-    /// A guest's session lives elsewhere.
+    /// A guest session on another node has the volume attached.
     Held {
+        /// The node that runs that session.
         node: NodeId,
+        /// That node's name.
         name: String,
+        /// That session's epoch.
         epoch: Epoch,
-        /** metad hears that node. */
+        /// Whether metad is receiving heartbeats from that node.
         live: bool,
     },
+    /// A newer session exists, so the sender is fenced.
     OldEpoch {
+        /// The current epoch.
         epoch: Epoch,
     },
-    /// Another node's guest attached after the epoch that this one last held: the disk may have changed.
+    /// A guest on another node attached after the epoch that the sender wants to resume. The disk may have
+    /// changed under the sender's guest.
     Superseded {
+        /// The epoch of the other guest's session.
         epoch: Epoch,
+        /// The node of the other guest, or 0 if the cause is a shrink or a loss of unflushed writes.
         node: NodeId,
     },
-    /// The drive's openings do not match: rolled back or copied.
+    /// The drive's mount history lacks the last mount that metad recorded. The drive was rolled back or
+    /// cloned, so its replicas cannot be trusted.
     Stranger,
+    /// The node is not registered.
     UnknownNode,
+    /// The drive is not registered.
     UnknownDrive,
+    /// The epochs or IDs of the current lineage are used up.
     Exhausted,
-    /// No guest has it while this job makes it smaller.
+    /// No guest can attach while the volume is being shrunk.
     Shrinking {
+        /// The shrink job.
         job: JobId,
     },
-    /// metad was restored: drives that may know more of the volume have not told it.
+    /// metad was restored from a backup, and drives that may have newer state of the volume have not reported
+    /// their inventory yet.
     Frozen,
-    /// The operator took this drive out of the cluster: its node lets go of it.
+    /// The operator removed the drive from the cluster, and its node must release it.
     Removed {
+        /// The removed drive.
         drive: DriveId,
     },
 }
 
-/// Where the session of a volume is that may be opened here all the same: its reads go there.
+/// The session on another node to which a remote attachment forwards its reads during a live migration.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Elsewhere {
+    /// The session's branch.
     pub branch: BranchId,
+    /// The volume's name.
     pub name: String,
+    /// The volume's size and chunk size.
     pub geometry: Geometry,
+    /// The node that runs the session.
     pub node: NodeId,
+    /// The session's epoch.
     pub epoch: Epoch,
 }
 
-/// metad's answer. No answer (lost, no leader) decides nothing: the node asks again.
+/// metad's response to a [`MetaRequest`]. If no response arrives, the outcome is unknown and the node
+/// retries.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum MetaAnswer {
+    /// The request succeeded and returns no data.
     Ok,
+    /// The session was started.
     Attached(Box<Attached>),
-    /// To a guest's attach that an operator's order (`volume migrate`) allows while another node has the session.
+    /// Another node has the session, but `blockctl volume migrate` allows this node's guest to open the
+    /// volume too.
     Elsewhere(Box<Elsewhere>),
-    /// Present configurations of the chunks asked about. If `epoch` is not the asker's, it is fenced.
+    /// The current configurations of the requested chunks.
     Configurations {
+        /// The branch's current epoch. If it differs from the requester's, the requester is fenced.
         epoch: Epoch,
+        /// The configuration of each requested chunk.
         chunks: Vec<(ChunkIndex, Configuration)>,
+        /// The drives that Raft marks as down.
         down: Vec<DriveId>,
-        /// As in `Attached`: said while the session was opening already, and waited for it.
+        /// As in [`Attached`]. It reaches a session that was already waiting for the operator's decision.
         loss_accepted: bool,
     },
-    /// The configurations now in force; or, where drives had failed, another placement to make.
+    /// The response to [`MetaRequest::Created`].
     Created {
+        /// The configurations that are now in force.
         configurations: Vec<(ChunkIndex, Configuration)>,
+        /// If drives failed, the number of a new placement whose records the session must create.
         placement: Option<u32>,
     },
+    /// The drive's mount history is valid, and the drive may serve I/O.
     DriveConfirmed {
+        /// The confirmed drive.
         drive: DriveId,
     },
-    /// What Raft knows of the branch's generations. If `epoch` is not the asker's, it is fenced.
+    /// The committed state of a branch's generations.
     Views {
+        /// The branch's current epoch. If it differs from the requester's, the requester is fenced.
         epoch: Epoch,
+        /// The state of the generations.
         views: BranchViews,
     },
+    /// The response to [`MetaRequest::Snapshot`].
     Snapshot(Box<SnapshotFound>),
+    /// The response to [`MetaRequest::Volumes`].
     Volumes(Vec<VolumeSummary>),
+    /// metad refused the request.
     Refused(MetaRefusal),
-    /// Not the leader, or no leader: ask again later (the edge goes to another metad).
+    /// This metad is not the leader, or there is no leader. The node retries later, and the I/O layer tries
+    /// another metad.
     Unavailable,
-    /// What Raft knows of the branch's job and size, as of this index. If `epoch` is not the asker's, it is fenced.
+    /// The committed state of a branch's job and size.
     Job {
+        /// The branch's current epoch. If it differs from the requester's, the requester is fenced.
         epoch: Epoch,
+        /// The commit index of this state.
         index: ListIndex,
+        /// The running job, if any.
         job: Option<JobOrder>,
+        /// The volume's size and chunk size.
         geometry: Geometry,
+        /// The number of the placement whose records the session must create, if any.
         placement: Option<u32>,
     },
 }
 
-/// A node as its peers need it.
+/// The information that a node needs about each peer.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NodeSummary {
+    /// The peer's ID.
     pub node: NodeId,
+    /// The peer's name.
     pub name: String,
-    /// Data plane, `host:port`.
+    /// The peer's data-plane address, as `host:port`.
     pub address: String,
+    /// Whether metad considers the peer alive.
     pub up: bool,
 }
 
-/// Pushed to nodes. A decision never rests on it alone: it says where to look.
+/// A notification that metad pushes to a node.
+///
+/// Notifications can be late, so a session never bases a safety decision on one alone. It first confirms the
+/// state with a request under its own epoch.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum WatchUpdate {
-    /// All nodes; sent first and at every change.
+    /// The complete list of nodes. It is the first update, and it is sent again after every change.
     Nodes(Vec<NodeSummary>),
-    /// Branches whose maintenance session this node is to hold (all of them, each time).
+    /// The complete list of branches for which this node should run maintenance sessions.
     Appointed(Vec<BranchId>),
-    /// The maintenance session that makes a new branch's records, opened by the command that made the branch. Unlike all
-    /// else here this gives an epoch; a node takes it at most once (`docs/decisions/0018`).
+    /// A maintenance session that was started by the command that created a branch, to create its replica
+    /// records. This is the only update that grants an epoch, so a node uses it at most once
+    /// (`docs/decisions/0018-create-opens-a-session.md`).
     Opened(Box<Attached>),
-    /// Something changed in these chunks (a placement, a state): the session asks for them.
-    ChunksChanged { branch: BranchId, chunks: Vec<ChunkIndex> },
-    /// The branch has another session now, or none, or is gone: `epoch` is the present one (or what would be
-    /// next), and a session of this node with an older one is over.
-    Fenced { branch: BranchId, epoch: Epoch },
-    /// Replicas to erase on a drive of this node, as of this log index.
-    Delete { drive: DriveId, replicas: Vec<HeldReplica>, index: LogIndex },
-    /// The branch's generations changed: a seal was asked for, confirmed or called off, or a snapshot is gone. The
-    /// session asks (decision 0013).
-    Views { branch: BranchId, views: BranchViews },
-    /// Keep-lists for a drive of this node. Told again until `Kept` says that each is on the drive.
-    Keep { drive: DriveId, lists: Vec<KeepList> },
-    /// Drives that Raft calls down now.
+    /// The configurations of some chunks have changed, and the session should request them.
+    ChunksChanged {
+        /// The branch that the message concerns.
+        branch: BranchId,
+        /// The chunks that changed.
+        chunks: Vec<ChunkIndex>,
+    },
+    /// The branch has another session, has no session, or was deleted. A session on this node with an older
+    /// epoch must end.
+    Fenced {
+        /// The branch that the message concerns.
+        branch: BranchId,
+        /// The current epoch, or the next one if there is no session.
+        epoch: Epoch,
+    },
+    /// Orders the node to erase replicas from one of its drives.
+    Delete {
+        /// The drive that the message concerns.
+        drive: DriveId,
+        /// The replicas to erase.
+        replicas: Vec<HeldReplica>,
+        /// The log index at which metad decided this.
+        index: LogIndex,
+    },
+    /// A seal was requested, confirmed or aborted, or a snapshot was deleted. The session confirms the state
+    /// with [`MetaRequest::Views`] before it acts (`docs/decisions/0013-seal-confirmation.md`).
+    Views {
+        /// The branch that the message concerns.
+        branch: BranchId,
+        /// The new state of the generations.
+        views: BranchViews,
+    },
+    /// Delivers retention lists for a drive. metad repeats each until [`MetaRequest::Kept`] confirms it.
+    Keep {
+        /// The drive that the message concerns.
+        drive: DriveId,
+        /// The lists, one per branch.
+        lists: Vec<KeepList>,
+    },
+    /// The complete list of drives that Raft marks as down.
     Down(Vec<DriveId>),
-    /// The job that the branch's session is to work at, or none any more; as of this index.
-    Job { branch: BranchId, index: ListIndex, job: Option<JobOrder> },
-    /// The volume's size as of this index. If it grows, its new chunks' records are to be made by the session, as this
-    /// placement; none: there are no new chunks, or they are made.
-    Resized { branch: BranchId, index: ListIndex, geometry: Geometry, placement: Option<u32> },
-    /// The order to read a volume's replicas again and compare them (`volume verify`).
-    Verify { branch: BranchId, request: RequestId },
-    /// The order to count what replicas on this node's drives take (`volume space`).
+    /// The job of the branch's session has changed.
+    Job {
+        /// The branch that the message concerns.
+        branch: BranchId,
+        /// The commit index of this state.
+        index: ListIndex,
+        /// The job to run, or `None` if the job has ended.
+        job: Option<JobOrder>,
+    },
+    /// The volume's size has changed.
+    Resized {
+        /// The branch that the message concerns.
+        branch: BranchId,
+        /// The commit index of this state.
+        index: ListIndex,
+        /// The volume's size and chunk size.
+        geometry: Geometry,
+        /// If the volume has new chunks without replica records, the number of the placement for which the
+        /// session must create them.
+        placement: Option<u32>,
+    },
+    /// Orders the session to read and compare all replicas, for `blockctl volume verify`.
+    Verify {
+        /// The branch that the message concerns.
+        branch: BranchId,
+        /// Identifies the operator's request.
+        request: RequestId,
+    },
+    /// Orders the node to count the space that replicas use, for `blockctl volume space`.
     Measure(Measure),
-    /// How long a round of the scrub takes; 0: there is none.
-    Scrub { period: Span },
-    /// The order to end the connections of the volume's clients, so that they connect anew and learn its size.
-    Reconnect { branch: BranchId },
-    /// From so many percent on the node's drives give no new space to guests.
-    Full { percent: u8 },
-    /// The order of a metad that was restored to tell everything that is on these drives of this node. What metads before it decided, in
-    /// epochs below `from`, and the drives do not know yet, they must not obey any more: it would not be what they told.
-    Tell { drives: Vec<DriveId>, from: Epoch },
-}
-
-/// Used by `Attached` readers: where the replicas of a branch lie.
-#[must_use]
-pub fn places(configurations: &[Configuration]) -> Vec<Place> {
-    let mut v: Vec<Place> = configurations.iter().flat_map(|c| c.members.iter().map(|m| m.place)).collect();
-    v.sort_unstable();
-    v.dedup();
-    v
+    /// Sets the pace of the scrub.
+    Scrub {
+        /// The duration of one pass over a drive. Zero disables scrubbing.
+        period: Span,
+    },
+    /// Orders the node to close the volume's client connections, so that the clients reconnect and learn the
+    /// new size.
+    Reconnect {
+        /// The branch that the message concerns.
+        branch: BranchId,
+    },
+    /// Sets the threshold at which a drive counts as full.
+    Full {
+        /// The usage at which the node's drives stop allocating space for guests.
+        percent: u8,
+    },
+    /// A restored metad orders the node to report the inventory of some drives.
+    Tell {
+        /// The drives to report.
+        drives: Vec<DriveId>,
+        /// From now on the drives must ignore decisions that earlier metads made in lower epochs. Applying
+        /// one would make the reported inventory wrong.
+        from: Epoch,
+    },
 }

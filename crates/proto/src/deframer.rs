@@ -1,8 +1,11 @@
-//! The deframer: bytes of a connection, in pieces of any size, become messages.
+//! The incremental decoder for data-plane frames.
 //!
-//! It owns what has arrived of one frame. A payload is copied once, into block-aligned memory of its own. What
-//! does not add up is a `FrameError`: the connection is closed, nobody else is harmed; no input panics. It
-//! never answers and never waits.
+//! A [`Deframer`] accepts the bytes of one connection in pieces of any size and buffers at most one frame. It
+//! copies each payload once, into its own block-aligned buffer.
+//!
+//! The input is untrusted and never causes a panic. Besides the checksums, the decoder checks that ranges and
+//! sizes fit the largest chunk or volume, so that later arithmetic on them cannot overflow. After a
+//! [`FrameError`] the caller must close the connection.
 
 use crate::frame::{FLAG_FRESH, FrameError, Header, Kind, RawAck, RawRun, RawVersion};
 use crate::ids::Generation;
@@ -20,37 +23,57 @@ use crate::units::BlockRange;
 use serde::de::DeserializeOwned;
 use zerocopy::FromBytes;
 
-/// What a frame said.
+/// A decoded frame.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[expect(
     clippy::large_enum_variant,
-    reason = "a request is moved once; a box would be an allocation per write"
+    reason = "boxing would add an allocation per write, and a request is moved only once"
 )]
 pub enum Message {
+    /// The peer's handshake.
     Hello(Box<Hello>),
+    /// The peer refused the handshake or is ending the connection.
     Refuse(Refusal),
+    /// A request from a node that runs sessions.
     Request(RequestFrame),
+    /// A reply from a node that stores replicas.
     Reply(ReplyFrame),
 }
 
-/// What has arrived of the frame that is under way.
+/// The part of the current frame that is being received.
 enum State {
-    /// This many bytes of the header.
+    /// The header, of which this many bytes have arrived.
     Header(usize),
     Body(Header),
-    /// The body is whole, and this many bytes of the payload.
+    /// The payload, of which this many bytes have arrived. The body is complete.
     Payload(Header, PageBuf, usize),
-    /// An error was returned: nothing more is read.
-    Broken(FrameError),
+    /// Decoding failed, and no more input is accepted.
+    Failed(FrameError),
 }
 
+/// Decodes the frames of one connection.
+///
+/// ```
+/// use proto::deframer::{Deframer, Message};
+/// use proto::frame::{PROTOCOL, encode_request};
+/// use proto::message::{Request, RequestFrame, Scope};
+///
+/// let ping = RequestFrame { token: 1, scope: Scope::default(), request: Request::Ping };
+/// let mut bytes = Vec::new();
+/// encode_request(&mut bytes, &ping);
+///
+/// let mut deframer = Deframer::new();
+/// deframer.agree(PROTOCOL);
+/// assert_eq!(deframer.next(&mut &bytes[..50]), Ok(None));
+/// assert_eq!(deframer.next(&mut &bytes[50..]), Ok(Some(Message::Request(ping))));
+/// ```
 pub struct Deframer {
     header: [u8; FRAME_HEADER],
-    /// The body as far as it has arrived; kept for its memory.
+    /// The part of the body that has arrived. The allocation is reused between frames.
     body: Vec<u8>,
     state: State,
-    /// The version that the handshake agreed on; until then only its own frames are read.
-    agreed: Option<u16>,
+    /// The negotiated protocol version. Until it is set, only handshake frames are accepted.
+    negotiated: Option<u16>,
 }
 
 impl Default for Deframer {
@@ -59,27 +82,32 @@ impl Default for Deframer {
     }
 }
 
-/// Extents of the largest chunk.
+/// The number of extents in the largest chunk.
 const EXTENTS_MAX: u32 = CHUNK_BLOCKS_MAX / BLOCKS_PER_EXTENT;
 
-/// A body's memory above this is not kept from frame to frame, bytes.
-const BODY_KEPT: usize = 64 << 10;
+/// A body buffer with a larger capacity in bytes is freed instead of being reused.
+const BODY_REUSE_MAX: usize = 64 << 10;
 
 impl Deframer {
+    /// Returns a deframer for a new connection, which accepts only handshake frames.
     #[must_use]
     pub fn new() -> Deframer {
-        Deframer { header: [0; FRAME_HEADER], body: Vec::new(), state: State::Header(0), agreed: None }
+        Deframer { header: [0; FRAME_HEADER], body: Vec::new(), state: State::Header(0), negotiated: None }
     }
-    /// The handshake is over: from here on all frames are of this version.
+    /// Ends the handshake. All later frames must have this protocol version.
     pub fn agree(&mut self, protocol: u16) {
-        self.agreed = Some(protocol);
+        self.negotiated = Some(protocol);
     }
-    /// Takes bytes from the front of `input` and returns the next message, or `None` when `input` is used up.
-    /// After an error every call returns that error.
+    /// Consumes bytes from the front of `input` and returns the next message, or `None` if more input is
+    /// needed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a frame is invalid. Every later call returns the same error.
     pub fn next(&mut self, input: &mut &[u8]) -> Result<Option<Message>, FrameError> {
         match self.advance(input) {
             Err(e) => {
-                self.state = State::Broken(e);
+                self.state = State::Failed(e);
                 Err(e)
             }
             other => other,
@@ -89,15 +117,15 @@ impl Deframer {
     fn advance(&mut self, input: &mut &[u8]) -> Result<Option<Message>, FrameError> {
         loop {
             match &mut self.state {
-                State::Header(have) => {
-                    let piece = take(input, FRAME_HEADER - *have);
-                    self.header[*have..*have + piece.len()].copy_from_slice(piece);
-                    *have += piece.len();
-                    if *have < FRAME_HEADER {
+                State::Header(received) => {
+                    let piece = take(input, FRAME_HEADER - *received);
+                    self.header[*received..*received + piece.len()].copy_from_slice(piece);
+                    *received += piece.len();
+                    if *received < FRAME_HEADER {
                         return Ok(None);
                     }
-                    let header = Header::read(&self.header, self.agreed)?;
-                    if self.body.capacity() > BODY_KEPT {
+                    let header = Header::read(&self.header, self.negotiated)?;
+                    if self.body.capacity() > BODY_REUSE_MAX {
                         self.body = Vec::new();
                     }
                     self.body.clear();
@@ -112,21 +140,21 @@ impl Deframer {
                     if crc32c::crc32c(&self.body) != header.body_sum {
                         return Err(FrameError::BodySum);
                     }
-                    let pages = PageBuf::for_overwrite(header.payload / crate::limits::BLOCK);
+                    let pages = PageBuf::for_overwrite(header.payload / BLOCK);
                     self.state = State::Payload(*header, pages, 0);
                 }
-                State::Payload(header, pages, have) => {
-                    let piece = take(input, header.payload - *have);
-                    pages.bytes_mut()[*have..*have + piece.len()].copy_from_slice(piece);
-                    *have += piece.len();
-                    if *have < header.payload {
+                State::Payload(header, pages, received) => {
+                    let piece = take(input, header.payload - *received);
+                    pages.bytes_mut()[*received..*received + piece.len()].copy_from_slice(piece);
+                    *received += piece.len();
+                    if *received < header.payload {
                         return Ok(None);
                     }
                     let (header, payload) = (*header, std::mem::take(pages).freeze());
                     self.state = State::Header(0);
                     return decode(&header, &self.body, payload).map(Some);
                 }
-                State::Broken(e) => return Err(*e),
+                State::Failed(e) => return Err(*e),
             }
         }
     }
@@ -138,45 +166,45 @@ fn take<'a>(input: &mut &'a [u8], want: usize) -> &'a [u8] {
     piece
 }
 
-fn decode(h: &Header, body: &[u8], payload: Payload) -> Result<Message, FrameError> {
-    Ok(match h.kind {
-        // Later versions may append fields: what is left over is not ours.
+fn decode(header: &Header, body: &[u8], payload: Payload) -> Result<Message, FrameError> {
+    Ok(match header.kind {
+        // Later versions may append fields, so trailing bytes are ignored.
         Kind::Hello => Message::Hello(Box::new(
-            postcard::take_from_bytes(body).map_err(|_| FrameError::Body(h.kind.code()))?.0,
+            postcard::take_from_bytes(body).map_err(|_| FrameError::Body(header.kind.code()))?.0,
         )),
         Kind::Refuse => {
-            let code: &[u8; 2] = body.first_chunk().ok_or(FrameError::Body(h.kind.code()))?;
-            // A reason that this version has no name for is a refusal all the same.
+            let code: &[u8; 2] = body.first_chunk().ok_or(FrameError::Body(header.kind.code()))?;
+            // A newer peer may send a code that this version does not know. It is still a refusal.
             Message::Refuse(Refusal::from_code(u16::from_le_bytes(*code)).unwrap_or(Refusal::WrongVersion))
         }
         k if k.is_reply() => Message::Reply(ReplyFrame {
-            token: h.token,
-            branch: h.scope.branch,
-            drive: h.scope.drive,
-            reply: reply(h, body, payload)?,
+            token: header.token,
+            branch: header.scope.branch,
+            drive: header.scope.drive,
+            reply: reply(header, body, payload)?,
         }),
         _ => Message::Request(RequestFrame {
-            token: h.token,
-            scope: h.scope,
-            request: request(h, body, payload)?,
+            token: header.token,
+            scope: header.scope,
+            request: request(header, body, payload)?,
         }),
     })
 }
 
-/// A postcard body, all of it.
-fn whole<T: DeserializeOwned>(h: &Header, body: &[u8]) -> Result<T, FrameError> {
+/// Decodes a postcard body and rejects trailing bytes.
+fn decode_body<T: DeserializeOwned>(header: &Header, body: &[u8]) -> Result<T, FrameError> {
     match postcard::take_from_bytes(body) {
         Ok((value, [])) => Ok(value),
-        _ => Err(FrameError::Body(h.kind.code())),
+        _ => Err(FrameError::Body(header.kind.code())),
     }
 }
 
-/// What would not fit into a chunk is no message at all: nobody's arithmetic meets it.
-fn possible(h: &Header, fits: bool) -> Result<(), FrameError> {
-    if fits { Ok(()) } else { Err(FrameError::Body(h.kind.code())) }
+/// Rejects the body as malformed unless `fits` is true.
+fn require(header: &Header, fits: bool) -> Result<(), FrameError> {
+    if fits { Ok(()) } else { Err(FrameError::Body(header.kind.code())) }
 }
 
-/// A view is listed against an older one.
+/// Returns whether `view` is newer than the generation that it is compared with.
 fn view_follows(view: View, after: Generation) -> bool {
     match view {
         View::Head => true,
@@ -188,135 +216,139 @@ fn blocks_of(runs: &[Run]) -> u64 {
     runs.iter().map(|r| u64::from(r.count)).sum()
 }
 
-fn refusal(h: &Header, code: u16) -> Result<Refusal, FrameError> {
-    Refusal::from_code(code).ok_or(FrameError::Body(h.kind.code()))
+fn refusal(header: &Header, code: u16) -> Result<Refusal, FrameError> {
+    Refusal::from_code(code).ok_or(FrameError::Body(header.kind.code()))
 }
 
-/// The record at the front of a body, and the payload that it speaks of.
-fn record(h: &Header, body: &[u8], payload: &Payload) -> Result<Record, FrameError> {
-    let bytes = body.get(..RECORD_BYTES).ok_or(FrameError::Body(h.kind.code()))?;
-    let record = Record::decode(bytes, None).map_err(|_| FrameError::Body(h.kind.code()))?;
+/// Decodes the record at the start of a body and verifies the payload against it.
+fn record(header: &Header, body: &[u8], payload: &Payload) -> Result<Record, FrameError> {
+    let bytes = body.get(..RECORD_BYTES).ok_or(FrameError::Body(header.kind.code()))?;
+    let record = Record::decode(bytes, None).map_err(|_| FrameError::Body(header.kind.code()))?;
     if record.matches(payload) { Ok(record) } else { Err(FrameError::PayloadSum) }
 }
 
-fn request(h: &Header, body: &[u8], payload: Payload) -> Result<Request, FrameError> {
-    Ok(match h.kind {
-        Kind::Write => {
-            Request::Write { record: record(h, body, &payload)?, payload, fresh: h.flags & FLAG_FRESH != 0 }
-        }
+fn request(header: &Header, body: &[u8], payload: Payload) -> Result<Request, FrameError> {
+    Ok(match header.kind {
+        Kind::Write => Request::Write {
+            record: record(header, body, &payload)?,
+            payload,
+            fresh: header.flags & FLAG_FRESH != 0,
+        },
         Kind::Repair => {
-            let record = record(h, body, &payload)?;
+            let record = record(header, body, &payload)?;
             let failed = RawVersion::read_from_bytes(&body[RECORD_BYTES..])
-                .map_err(|_| FrameError::Body(h.kind.code()))?
+                .map_err(|_| FrameError::Body(header.kind.code()))?
                 .get();
             Request::Repair { record, payload, failed }
         }
         Kind::Flush => Request::Flush,
         Kind::Marks => Request::Marks,
-        Kind::Configure => Request::Configure { configuration: whole(h, body)? },
+        Kind::Configure => Request::Configure { configuration: decode_body(header, body)? },
         Kind::Fence => {
-            let (number, holder, size) = whole(h, body)?;
-            possible(h, size <= VOLUME_SIZE_MAX)?;
+            let (number, holder, size) = decode_body(header, body)?;
+            require(header, size <= VOLUME_SIZE_MAX)?;
             Request::Fence { number, holder, size }
         }
         Kind::Create => {
-            let (info, chunks): (BranchInfo, _) = whole(h, body)?;
-            possible(h, info.geometry.is_possible())?;
+            let (info, chunks): (BranchInfo, _) = decode_body(header, body)?;
+            require(header, info.geometry.is_possible())?;
             Request::Create { info, chunks }
         }
         Kind::AttemptBegin => {
-            let attempt: Attempt = whole(h, body)?;
+            let attempt: Attempt = decode_body(header, body)?;
             let below = attempt.views.last().is_none_or(|g| g < attempt.generation);
-            possible(h, below && attempt.size <= VOLUME_SIZE_MAX)?;
+            require(header, below && attempt.size <= VOLUME_SIZE_MAX)?;
             Request::AttemptBegin { attempt }
         }
-        Kind::AttemptList => Request::AttemptList { number: whole(h, body)? },
-        Kind::AttemptEnd => Request::AttemptEnd { number: whole(h, body)? },
+        Kind::AttemptList => Request::AttemptList { number: decode_body(header, body)? },
+        Kind::AttemptEnd => Request::AttemptEnd { number: decode_body(header, body)? },
         Kind::EndDoubt => Request::EndDoubt,
-        Kind::Lease => Request::Lease { shown: whole(h, body)? },
-        Kind::LeaseReturn => Request::LeaseReturn { branches: whole(h, body)? },
+        Kind::Lease => Request::Lease { shown: decode_body(header, body)? },
+        Kind::LeaseReturn => Request::LeaseReturn { branches: decode_body(header, body)? },
         Kind::Ping => Request::Ping,
         Kind::HandOver => Request::HandOver,
         Kind::Inherit => Request::Inherit,
         Kind::GuestRead => {
-            let (offset, len): (u64, u32) = whole(h, body)?;
+            let (offset, len): (u64, u32) = decode_body(header, body)?;
             let blocks = offset.is_multiple_of(BLOCK as u64) && (len as usize).is_multiple_of(BLOCK);
-            possible(h, blocks && (1..=FRAME_PAYLOAD_MAX).contains(&(len as usize)))?;
-            possible(h, offset.checked_add(u64::from(len)).is_some_and(|end| end <= VOLUME_SIZE_MAX))?;
+            require(header, blocks && (1..=FRAME_PAYLOAD_MAX).contains(&(len as usize)))?;
+            require(header, offset.checked_add(u64::from(len)).is_some_and(|end| end <= VOLUME_SIZE_MAX))?;
             Request::GuestRead { offset, len }
         }
-        _ => question(h, body)?,
+        _ => query(header, body)?,
     })
 }
 
-/// What is asked of a replica and changes nothing.
-fn question(h: &Header, body: &[u8]) -> Result<Request, FrameError> {
-    Ok(match h.kind {
+/// Decodes the requests that query a replica without changing its data.
+fn query(header: &Header, body: &[u8]) -> Result<Request, FrameError> {
+    Ok(match header.kind {
         Kind::Read => {
-            let (view, range, media, source_process): (_, BlockRange, _, _) = whole(h, body)?;
-            possible(h, range.is_possible())?;
+            let (view, range, media, source_process): (_, BlockRange, _, _) = decode_body(header, body)?;
+            require(header, range.is_possible())?;
             Request::Read { view, range, media, source_process }
         }
         Kind::Manifest => {
-            let (view, after, from, source_process): (View, Generation, _, _) = whole(h, body)?;
-            possible(h, from <= EXTENTS_MAX && view_follows(view, after))?;
+            let (view, after, from, source_process): (View, Generation, _, _) = decode_body(header, body)?;
+            require(header, from <= EXTENTS_MAX && view_follows(view, after))?;
             Request::Manifest { view, after, from, source_process }
         }
         Kind::Digest => {
-            let (views, head, source_process) = whole(h, body)?;
+            let (views, head, source_process) = decode_body(header, body)?;
             Request::Digest { views, head, source_process }
         }
         Kind::Changes => {
-            let (view, after, range): (_, _, BlockRange) = whole(h, body)?;
-            possible(h, range.is_possible() && view_follows(view, after))?;
+            let (view, after, range): (_, _, BlockRange) = decode_body(header, body)?;
+            require(header, range.is_possible() && view_follows(view, after))?;
             Request::Changes { view, after, range }
         }
         Kind::Absent => {
-            let (views, head, blocks) = whole(h, body)?;
+            let (views, head, blocks) = decode_body(header, body)?;
             Request::Absent { views, head, blocks }
         }
         Kind::Usage => Request::Usage,
         Kind::Credit => {
-            let (want, probe): (_, Option<Probe>) = whole(h, body)?;
-            possible(h, probe.is_none_or(|p| p.generation.0 > 0 && p.range.is_possible()))?;
+            let (want, probe): (_, Option<Probe>) = decode_body(header, body)?;
+            require(header, probe.is_none_or(|p| p.generation.0 > 0 && p.range.is_possible()))?;
             Request::Credit { want, probe }
         }
         Kind::Map => {
-            let (view, range): (_, BlockRange) = whole(h, body)?;
-            possible(h, range.is_possible())?;
+            let (view, range): (_, BlockRange) = decode_body(header, body)?;
+            require(header, range.is_possible())?;
             Request::Map { view, range }
         }
         Kind::Verify => {
-            let (view, first_extent, extents): (_, u32, u32) = whole(h, body)?;
-            possible(h, first_extent.checked_add(extents).is_some_and(|end| end <= EXTENTS_MAX))?;
+            let (view, first_extent, extents): (_, u32, u32) = decode_body(header, body)?;
+            require(header, first_extent.checked_add(extents).is_some_and(|end| end <= EXTENTS_MAX))?;
             Request::Verify { view, first_extent, extents }
         }
         other => return Err(FrameError::Unexpected(other.code())),
     })
 }
 
-fn acks(h: &Header, body: &[u8]) -> Result<Reply, FrameError> {
-    let raw = <[RawAck]>::ref_from_bytes(body).map_err(|_| FrameError::Body(h.kind.code()))?;
-    Ok(Reply::Acks(raw.iter().map(|a| a.get(h.scope.drive)).collect()))
+fn acks(header: &Header, body: &[u8]) -> Result<Reply, FrameError> {
+    let raw = <[RawAck]>::ref_from_bytes(body).map_err(|_| FrameError::Body(header.kind.code()))?;
+    Ok(Reply::Acks(raw.iter().map(|a| a.get(header.scope.drive)).collect()))
 }
 
-fn read_done(h: &Header, body: &[u8], payload: Payload) -> Result<Reply, FrameError> {
-    let wrong = FrameError::Body(h.kind.code());
-    let (count, rest) = body.split_first_chunk::<4>().ok_or(wrong)?;
-    let runs_bytes = (u32::from_le_bytes(*count) as usize).checked_mul(size_of::<RawRun>()).ok_or(wrong)?;
-    let (runs, sums) = rest.split_at_checked(runs_bytes).ok_or(wrong)?;
-    let runs = <[RawRun]>::ref_from_bytes(runs).map_err(|_| wrong)?;
-    let runs: Vec<_> = runs.iter().map(|r| r.get()).collect::<Option<_>>().ok_or(wrong)?;
-    let sums = <[zerocopy::little_endian::U32]>::ref_from_bytes(sums).map_err(|_| wrong)?;
+fn read_done(header: &Header, body: &[u8], payload: Payload) -> Result<Reply, FrameError> {
+    let malformed = FrameError::Body(header.kind.code());
+    let (count, rest) = body.split_first_chunk::<4>().ok_or(malformed)?;
+    let runs_bytes =
+        (u32::from_le_bytes(*count) as usize).checked_mul(size_of::<RawRun>()).ok_or(malformed)?;
+    let (runs, sums) = rest.split_at_checked(runs_bytes).ok_or(malformed)?;
+    let runs = <[RawRun]>::ref_from_bytes(runs).map_err(|_| malformed)?;
+    let runs: Vec<_> = runs.iter().map(|r| r.get()).collect::<Option<_>>().ok_or(malformed)?;
+    let sums = <[zerocopy::little_endian::U32]>::ref_from_bytes(sums).map_err(|_| malformed)?;
     let sums: Vec<Sum> = sums.iter().map(|s| Sum(s.get())).collect();
-    let are = |state| runs.iter().filter(|r| r.state == state).map(|r| u64::from(r.count)).sum::<u64>();
-    let (data, bad) = (are(BlockState::Data), are(BlockState::Bad));
+    let count_blocks =
+        |state| runs.iter().filter(|r| r.state == state).map(|r| u64::from(r.count)).sum::<u64>();
+    let (data, bad) = (count_blocks(BlockState::Data), count_blocks(BlockState::Bad));
     let blocks = payload.blocks();
-    let more = sums.len().checked_sub(blocks).map(|n| n as u64);
-    possible(
-        h,
+    let extra_checksums = sums.len().checked_sub(blocks).map(|n| n as u64);
+    require(
+        header,
         data == blocks as u64
-            && (more == Some(0) || more == Some(bad))
+            && (extra_checksums == Some(0) || extra_checksums == Some(bad))
             && blocks_of(&runs) <= u64::from(CHUNK_BLOCKS_MAX),
     )?;
     if sums.iter().take(blocks).enumerate().any(|(i, s)| *s != Sum::of(payload.block(i))) {
@@ -325,95 +357,96 @@ fn read_done(h: &Header, body: &[u8], payload: Payload) -> Result<Reply, FrameEr
     Ok(Reply::ReadDone { runs, sums, payload })
 }
 
-fn reply(h: &Header, body: &[u8], payload: Payload) -> Result<Reply, FrameError> {
-    Ok(match h.kind {
-        Kind::Acks => acks(h, body)?,
-        Kind::ReadDone => read_done(h, body, payload)?,
+fn reply(header: &Header, body: &[u8], payload: Payload) -> Result<Reply, FrameError> {
+    Ok(match header.kind {
+        Kind::Acks => acks(header, body)?,
+        Kind::ReadDone => read_done(header, body, payload)?,
         Kind::Refused => {
-            let (code, version) = whole(h, body)?;
-            Reply::Refused { refusal: refusal(h, code)?, version }
+            let (code, version) = decode_body(header, body)?;
+            Reply::Refused { refusal: refusal(header, code)?, version }
         }
         Kind::FlushBegun => {
-            let (drive, flush) = whole(h, body)?;
+            let (drive, flush) = decode_body(header, body)?;
             Reply::FlushBegun { drive, flush }
         }
         Kind::FlushDone => {
-            let (drive, flush) = whole(h, body)?;
+            let (drive, flush) = decode_body(header, body)?;
             Reply::FlushDone { drive, flush }
         }
         Kind::Busy => Reply::Busy,
         Kind::Flushed => Reply::Flushed,
         Kind::Report => {
-            let report: Report = whole(h, body)?;
+            let report: Report = decode_body(header, body)?;
             let end = |r: &ReportedRun| r.first.checked_add(r.count).filter(|_| r.count > 0);
-            possible(h, report.runs.iter().all(|r| end(r).is_some_and(|e| e <= EXTENTS_MAX)))?;
+            require(header, report.runs.iter().all(|r| end(r).is_some_and(|e| e <= EXTENTS_MAX)))?;
             Reply::Report(report)
         }
         Kind::Done => Reply::Done,
         Kind::Progress => {
-            let (number, bytes_done, bytes_left, bytes_moved) = whole(h, body)?;
+            let (number, bytes_done, bytes_left, bytes_moved) = decode_body(header, body)?;
             Reply::Progress { number, bytes_done, bytes_left, bytes_moved }
         }
         Kind::Pulled => {
-            let (number, bytes_moved) = whole(h, body)?;
+            let (number, bytes_moved) = decode_body(header, body)?;
             Reply::Pulled { number, bytes_moved }
         }
         Kind::AttemptFailed => {
-            let (number, code) = whole(h, body)?;
-            Reply::AttemptFailed { number, refusal: refusal(h, code)? }
+            let (number, code) = decode_body(header, body)?;
+            Reply::AttemptFailed { number, refusal: refusal(header, code)? }
         }
         Kind::ManifestPage => {
-            let (entries, next): (Vec<ManifestEntry>, _) = whole(h, body)?;
-            possible(h, entries.iter().all(|e| e.extent < EXTENTS_MAX))?;
+            let (entries, next): (Vec<ManifestEntry>, _) = decode_body(header, body)?;
+            require(header, entries.iter().all(|e| e.extent < EXTENTS_MAX))?;
             Reply::Manifest { entries, next }
         }
         Kind::DigestDone => {
-            let (hash, extents) = whole(h, body)?;
+            let (hash, extents) = decode_body(header, body)?;
             Reply::Digest { hash, extents }
         }
         Kind::CreditGiven => {
-            let (granted, allocated) = whole(h, body)?;
+            let (granted, allocated) = decode_body(header, body)?;
             Reply::Credit { granted, allocated }
         }
         Kind::MapDone => {
-            let runs: Vec<Run> = whole(h, body)?;
-            possible(h, blocks_of(&runs) <= u64::from(CHUNK_BLOCKS_MAX))?;
+            let runs: Vec<Run> = decode_body(header, body)?;
+            require(header, blocks_of(&runs) <= u64::from(CHUNK_BLOCKS_MAX))?;
             Reply::Map { runs }
         }
-        Kind::AbsenceDone => Reply::Absence { any: whole(h, body)? },
-        Kind::UsageDone => Reply::Usage(whole(h, body)?),
+        Kind::AbsenceDone => Reply::Absence { any: decode_body(header, body)? },
+        Kind::UsageDone => Reply::Usage(decode_body(header, body)?),
         Kind::Verified => {
-            let (extents, bad): (Vec<(u32, u64)>, Vec<u32>) = whole(h, body)?;
-            let there = extents.iter().all(|e| e.0 < EXTENTS_MAX);
-            possible(h, there && bad.iter().all(|b| *b < CHUNK_BLOCKS_MAX))?;
+            let (extents, bad): (Vec<(u32, u64)>, Vec<u32>) = decode_body(header, body)?;
+            let in_range = extents.iter().all(|e| e.0 < EXTENTS_MAX);
+            require(header, in_range && bad.iter().all(|b| *b < CHUNK_BLOCKS_MAX))?;
             Reply::Verified { extents, bad }
         }
-        _ => unasked(h, body)?,
+        _ => lease_or_unsolicited(header, body)?,
     })
 }
 
-/// Leases, and what a replica says of its own accord.
-fn unasked(h: &Header, body: &[u8]) -> Result<Reply, FrameError> {
-    Ok(match h.kind {
+/// Decodes lease replies and unsolicited messages.
+fn lease_or_unsolicited(header: &Header, body: &[u8]) -> Result<Reply, FrameError> {
+    Ok(match header.kind {
         Kind::Leased => {
-            let (refused, unknown) = whole(h, body)?;
+            let (refused, unknown) = decode_body(header, body)?;
             Reply::Leased { refused, unknown }
         }
-        Kind::Revoke => Reply::Revoke { branches: whole(h, body)? },
+        Kind::Revoke => Reply::Revoke { branches: decode_body(header, body)? },
         Kind::DriveState => {
-            let (drive, failed, in_doubt) = whole(h, body)?;
+            let (drive, failed, in_doubt) = decode_body(header, body)?;
             Reply::DriveState { drive, failed, in_doubt }
         }
         Kind::Bad => {
-            let (chunk, incarnation, blocks): (_, _, Vec<BadBlock>) = whole(h, body)?;
-            possible(h, blocks.iter().all(|b| b.block < CHUNK_BLOCKS_MAX))?;
+            let (chunk, incarnation, blocks): (_, _, Vec<BadBlock>) = decode_body(header, body)?;
+            require(header, blocks.iter().all(|b| b.block < CHUNK_BLOCKS_MAX))?;
             Reply::Bad { chunk, incarnation, blocks }
         }
         other => return Err(FrameError::Unexpected(other.code())),
     })
 }
 
-// A payload is at most this, so `PageBuf::for_overwrite` is bounded by the header alone.
+// The payload buffer is allocated as soon as the body is complete, before any payload arrives, so its size
+// must stay small.
 const _: () = assert!(FRAME_PAYLOAD_MAX <= 1 << 20);
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
-//! What a drive's records say of a branch: told to a metad that was restored from a backup, or made anew, and knows less than
-//! the drives do. Rules: `docs/consistency.md`, "metad is lost".
+//! A drive's inventory: the branches and replicas that its records describe.
+//!
+//! A metad that was restored from a backup or initialized again knows less than the drives do, so it collects
+//! their inventories. See `docs/internals/consistency.md#metadata-loss`.
 
 use crate::configuration::Configuration;
 use crate::generations::Generations;
@@ -8,72 +10,81 @@ use crate::units::Geometry;
 use crate::views::ListIndex;
 use serde::{Deserialize, Serialize};
 
-/// Replicas in one message: far below a megabyte.
+/// The maximum number of replicas in one message. It keeps a message well below one megabyte.
 pub const REPLICAS_MAX: usize = 4096;
 
-/// A branch, as one drive has it.
+/// One drive's records of a branch.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FoundBranch {
+    /// The branch's ID.
     pub branch: BranchId,
+    /// The name of the volume.
     pub name: String,
-    /// As of when chunks were added last.
+    /// The volume's size and chunk size, as last stored on this drive.
     pub geometry: Geometry,
-    /// What it was made from, also if nothing is read from there any more.
+    /// The branch and generation that this branch was cloned from, even if it has since been flattened.
     pub parent: Option<(BranchId, Generation)>,
-    /// The newest epoch that was stored here, and whose it was (0: no session's that fenced here).
+    /// The newest epoch stored on this drive.
     pub epoch: Epoch,
+    /// The node whose session fenced this drive with that epoch, or 0 if no session did.
     pub holder: NodeId,
-    /// The newest epoch whose session has served, as far as its writes and marks say here.
+    /// The newest epoch whose session served I/O, judging by the writes and watermarks on this drive.
     pub served: Epoch,
-    /// The newest generation that anything here was written in, or that the drive was told of.
+    /// The newest generation that was written on this drive or reported to it.
     pub generation: Generation,
+    /// The newest retention list that the drive applied.
     pub list: FoundList,
-    /// By chunk.
+    /// The branch's replicas on this drive, ordered by chunk.
     pub replicas: Vec<FoundReplica>,
 }
 
-/// The newest keep-list that was obeyed.
+/// The part of a retention list that a drive stores.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct FoundList {
-    /// 0: there was none.
+    /// The list's commit index, or 0 if the drive never received a list.
     pub index: ListIndex,
-    /// All generations below are sealed.
+    /// All generations below this one are sealed.
     pub open: Generation,
-    /// The head's at that index. What is below and not in `kept` was let go.
+    /// The head generation at that index. Lower generations that are not retained have been released.
     pub head: Generation,
+    /// The retained generations.
     pub kept: Generations,
-    /// A volume pointed at the branch.
+    /// Whether a volume pointed at the branch.
     pub named: bool,
 }
 
+/// One drive's record of a replica.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FoundReplica {
+    /// The chunk's index within its branch.
     pub chunk: ChunkIndex,
+    /// The incarnation of the replica.
     pub incarnation: Incarnation,
-    /// As last told.
+    /// The last chunk configuration that the drive received.
     pub configuration: Configuration,
 }
 
-/// Cut into messages, at least one, of at most so many replicas each.
+/// Splits an inventory into messages of at most `max_replicas` replicas each. A branch may span several messages. The
+/// result has at least one message, even for an empty drive.
 #[must_use]
-pub fn parts(all: Vec<FoundBranch>, most: usize) -> Vec<Vec<FoundBranch>> {
+pub fn parts(branches: Vec<FoundBranch>, max_replicas: usize) -> Vec<Vec<FoundBranch>> {
     let mut parts = vec![Vec::new()];
-    let mut room = most;
-    for mut branch in all {
+    let mut remaining = max_replicas;
+    for mut branch in branches {
         loop {
-            let rest = branch.replicas.split_off(branch.replicas.len().min(room));
-            room -= branch.replicas.len();
+            let rest = branch.replicas.split_off(branch.replicas.len().min(remaining));
+            remaining -= branch.replicas.len();
             let more = FoundBranch { replicas: rest, ..branch.clone() };
-            parts.last_mut().expect("never empty").push(branch);
+            parts.last_mut().expect("there is always a current part").push(branch);
             if more.replicas.is_empty() {
                 break;
             }
             parts.push(Vec::new());
-            (branch, room) = (more, most);
+            (branch, remaining) = (more, max_replicas);
         }
-        if room == 0 {
+        if remaining == 0 {
             parts.push(Vec::new());
-            room = most;
+            remaining = max_replicas;
         }
     }
     parts
@@ -84,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_list_is_cut_and_nothing_is_lost() {
+    fn splitting_preserves_every_replica() {
         let branch = |b: u64, n: u32| FoundBranch {
             branch: BranchId(b),
             name: String::new(),
@@ -103,15 +114,15 @@ mod tests {
                 })
                 .collect(),
         };
-        let sizes = |all| -> Vec<Vec<(u64, usize)>> {
+        let sizes = |branches| -> Vec<Vec<(u64, usize)>> {
             let each = |p: &Vec<FoundBranch>| p.iter().map(|b| (b.branch.0, b.replicas.len())).collect();
-            parts(all, 4).iter().map(each).collect()
+            parts(branches, 4).iter().map(each).collect()
         };
-        assert_eq!(sizes(vec![]), [vec![]], "a drive without replicas has something to say, too");
+        assert_eq!(sizes(vec![]), [vec![]], "an empty drive still sends one message");
         assert_eq!(sizes(vec![branch(1, 3), branch(2, 2)]), [vec![(1, 3), (2, 1)], vec![(2, 1)]]);
         assert_eq!(sizes(vec![branch(1, 9)]), [vec![(1, 4)], vec![(1, 4)], vec![(1, 1)]]);
-        let cut = parts(vec![branch(1, 9)], 4);
-        let chunks: Vec<u32> = cut.iter().flatten().flat_map(|b| &b.replicas).map(|r| r.chunk.0).collect();
+        let split = parts(vec![branch(1, 9)], 4);
+        let chunks: Vec<u32> = split.iter().flatten().flat_map(|b| &b.replicas).map(|r| r.chunk.0).collect();
         assert_eq!(chunks, (0..9).collect::<Vec<_>>());
     }
 }

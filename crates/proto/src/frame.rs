@@ -1,11 +1,12 @@
-//! Frames: the bytes of everything that two nodes say to each other (`docs/protocol.md`).
+//! The frame format of the data plane, and its encoder. `docs/internals/protocol.md` is the specification.
 //!
-//! A frame is a header of 128 bytes with its own CRC, a body, and a payload of whole blocks. This module turns
-//! messages into bytes, appending to a buffer that is reused; `deframer` turns bytes into messages. The hot
-//! ones (`Write`, `Acks`, `ReadDone`) have fixed places, the others a postcard body.
+//! A frame consists of a 128-byte header with its own CRC, a body, and a payload of whole blocks. The
+//! `encode_*` functions append frames to a buffer that the caller reuses, and the
+//! [`deframer`](crate::deframer) decodes them. Writes, acknowledgements and read replies are on the hot path
+//! and have fixed layouts. The other bodies use postcard.
 //!
-//! Invariants: nothing that `encode_*` wrote is refused by the deframer of the same version; a header says
-//! every length before a byte of the body is believed.
+//! The deframer of the same version accepts the encoding of every valid message. All lengths are in the
+//! header, so the receiver validates them before it reads the body.
 
 use crate::ids::{BranchId, ChunkIndex, ConfigNumber, DriveId, Epoch, Generation, Incarnation};
 use crate::limits::{BLOCK, FRAME_BODY_MAX, FRAME_HEADER, FRAME_PAYLOAD_MAX};
@@ -18,48 +19,64 @@ use serde::Serialize;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// First bytes of every frame.
+/// The first four bytes of every frame.
 pub const MAGIC: [u8; 4] = *b"blkD";
-/// Protocol versions that this build speaks.
+/// The newest protocol version that this build supports.
 pub const PROTOCOL: u16 = 8;
-/// No release ever spoke an older one.
+/// The oldest protocol version that this build supports. No release used an older one.
 pub const PROTOCOL_MIN: u16 = 8;
 
-/// Why bytes of a peer are not believed. Each closes the connection that they came on, and nothing else.
+/// The reason why a received frame is invalid. The receiver closes that connection, and other connections are
+/// unaffected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum FrameError {
-    #[error("a frame does not begin with the magic bytes")]
+    /// The header does not start with [`MAGIC`].
+    #[error("frame does not start with the magic bytes")]
     Magic,
-    #[error("checksum of a frame's header does not match")]
+    /// The header's CRC is wrong.
+    #[error("frame header checksum mismatch")]
     HeaderSum,
-    #[error("protocol version {0} was not agreed on")]
+    /// The frame has this protocol version instead of the negotiated one.
+    #[error("frame has protocol version {0}, which was not negotiated")]
     Version(u16),
-    #[error("unknown kind of frame {0}")]
+    /// No frame kind has this code.
+    #[error("unknown frame kind {0}")]
     Kind(u16),
-    #[error("a frame of kind {0} is out of place here")]
+    /// This frame kind is not allowed in the connection's current state.
+    #[error("unexpected frame of kind {0}")]
     Unexpected(u16),
-    #[error("a body of {0} bytes is not possible")]
+    /// This body length exceeds the limit for the frame's kind.
+    #[error("invalid frame body length: {0} bytes")]
     BodyLength(u32),
-    #[error("a payload of {0} bytes is not possible")]
+    /// This payload length is too large, is not a multiple of the block size, or is not allowed for the
+    /// frame's kind.
+    #[error("invalid frame payload length: {0} bytes")]
     PayloadLength(u32),
-    #[error("checksum of a frame's body does not match")]
+    /// The body's CRC is wrong.
+    #[error("frame body checksum mismatch")]
     BodySum,
-    #[error("the body of a frame of kind {0} is malformed")]
+    /// The body of a frame of this kind cannot be decoded or contains out-of-range values.
+    #[error("malformed body in frame of kind {0}")]
     Body(u16),
-    #[error("a payload does not match its checksums")]
+    /// The payload does not match the block checksums in the body.
+    #[error("frame payload checksum mismatch")]
     PayloadSum,
 }
 
 macro_rules! kinds {
     ($($name:ident = $code:literal;)*) => {
-        /// What a frame is.
+        /// The type of a frame. Apart from the two handshake kinds, each corresponds to a variant of
+        /// [`Request`] or [`Reply`].
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         #[repr(u16)]
-        pub enum Kind { $($name = $code),* }
+        pub enum Kind { $(#[doc = concat!("Wire code ", $code, ".")] $name = $code),* }
         impl Kind {
+            /// Every kind.
             pub const ALL: &[Kind] = &[$(Kind::$name),*];
+            /// Returns the wire code.
             #[must_use]
             pub const fn code(self) -> u16 { self as u16 }
+            /// Returns the kind with this wire code, or `None` if the code is unknown.
             #[must_use]
             pub const fn from_code(code: u16) -> Option<Kind> {
                 match code { $($code => Some(Kind::$name),)* _ => None }
@@ -79,28 +96,28 @@ kinds! {
     AbsenceDone = 83; UsageDone = 84; Bad = 85; Busy = 86;
 }
 impl Kind {
-    /// Part of the handshake: understood whatever versions the two sides speak.
+    /// Returns whether the frame belongs to the handshake, which all protocol versions understand.
     #[must_use]
     pub const fn handshake(self) -> bool {
         matches!(self, Kind::Hello | Kind::Refuse)
     }
-    /// Said by the side that answers.
+    /// Returns whether the frame is a [`Reply`].
     #[must_use]
     pub const fn is_reply(self) -> bool {
         self.code() >= Kind::Acks.code()
     }
-    /// May carry a payload.
+    /// Returns whether the frame may carry a payload.
     #[must_use]
     pub const fn has_payload(self) -> bool {
         matches!(self, Kind::Write | Kind::Repair | Kind::ReadDone)
     }
-    /// Longest body, bytes.
+    /// Returns the maximum body length in bytes.
     #[must_use]
     pub const fn body_max(self) -> usize {
         match self {
             Kind::Write => RECORD_BYTES,
             Kind::Hello => 4 << 20,
-            // Room for what later versions may add.
+            // Later versions may append fields.
             Kind::Refuse => 1024,
             Kind::Repair => RECORD_BYTES + size_of::<RawVersion>(),
             Kind::Flush
@@ -118,56 +135,77 @@ impl Kind {
     }
 }
 
-/// The header's bytes. All numbers little-endian, no padding, any alignment.
+/// The binary layout of a frame header. Integers are little-endian, and there is no padding or alignment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub struct RawHeader {
+    /// Always [`MAGIC`].
     pub magic: [u8; 4],
-    /// CRC-32C of the 120 bytes that follow this field.
+    /// The CRC-32C of the 120 bytes that follow this field.
     pub sum: U32,
+    /// The code of the frame's [`Kind`].
     pub kind: U16,
+    /// The protocol version.
     pub protocol: U16,
+    /// The length of the body in bytes.
     pub body: U32,
+    /// The length of the payload in bytes.
     pub payload: U32,
+    /// The CRC-32C of the body.
     pub body_sum: U32,
+    /// Matches a reply to its request.
     pub token: U64,
+    /// See [`Scope::drive`].
     pub drive: U64,
+    /// See [`Scope::branch`].
     pub branch: U64,
+    /// See [`Scope::incarnation`].
     pub incarnation: U64,
+    /// See [`Scope::configuration`].
     pub configuration: U64,
+    /// See [`Scope::chunk`].
     pub chunk: U32,
+    /// See [`Scope::epoch`].
     pub epoch: U32,
+    /// The session's committed watermark.
     pub committed: RawVersion,
+    /// The session's durable watermark.
     pub durable: RawVersion,
-    /// Bit 0 of a `Write`: a credit for a new extent comes with it.
+    /// Only [`FLAG_FRESH`] is defined.
     pub flags: U32,
+    /// Sent as zeroes and ignored on receipt.
     pub reserved: [u8; 20],
 }
 const _: () = assert!(size_of::<RawHeader>() == FRAME_HEADER);
 
-/// A version in fixed places.
+/// The 16-byte binary layout of a [`Version`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub struct RawVersion {
+    /// See [`Version::epoch`].
     pub epoch: U32,
+    /// Sent as zero and ignored on receipt.
     pub reserved: U32,
+    /// See [`Version::seq`].
     pub seq: U64,
 }
 impl RawVersion {
+    /// Converts a version to its binary layout.
     #[must_use]
     pub fn of(v: Version) -> RawVersion {
         RawVersion { epoch: v.epoch.0.into(), reserved: U32::ZERO, seq: v.seq.into() }
     }
+    /// Returns the decoded version.
     #[must_use]
     pub fn get(self) -> Version {
         Version::new(Epoch(self.epoch.get()), self.seq.get())
     }
 }
 
-/// `flags` of a `Write`.
+/// The header flag of a write that spends a credit for a new extent.
 pub const FLAG_FRESH: u32 = 1;
 
-/// An acknowledgement: 32 bytes. The drive is the header's.
+/// The 32-byte binary layout of an [`Ack`]. The frame header supplies the drive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub struct RawAck {
@@ -201,7 +239,7 @@ impl RawAck {
     }
 }
 
-/// A run of blocks in the answer to a read: 24 bytes.
+/// The 24-byte binary layout of a [`Run`] in a read reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub struct RawRun {
@@ -245,22 +283,30 @@ impl RawRun {
     }
 }
 
-/// A header that was checked: magic, sum, lengths within their limits, a kind that is known.
+/// A validated frame header: its magic number and CRC are correct, its kind is known, and its lengths are
+/// within their limits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Header {
+    /// The type of the frame.
     pub kind: Kind,
+    /// The sender's protocol version.
     pub protocol: u16,
-    /// Bytes.
+    /// The length of the body in bytes.
     pub body: usize,
+    /// The length of the payload in bytes.
     pub payload: usize,
+    /// The expected CRC-32C of the body.
     pub body_sum: u32,
+    /// Matches a reply to its request.
     pub token: u64,
+    /// The frame's address and the session's state.
     pub scope: Scope,
+    /// Only [`FLAG_FRESH`] is defined.
     pub flags: u32,
 }
 
-/// Where the summed part of a header begins.
-const SUMMED: usize = 8;
+/// The offset at which the part of the header that its CRC covers starts.
+const CHECKSUMMED_FROM: usize = 8;
 
 impl Header {
     fn write(&self, to: &mut [u8]) {
@@ -284,21 +330,27 @@ impl Header {
             flags: self.flags.into(),
             reserved: [0; 20],
         };
-        raw.sum = crc32c::crc32c(&raw.as_bytes()[SUMMED..]).into();
+        raw.sum = crc32c::crc32c(&raw.as_bytes()[CHECKSUMMED_FROM..]).into();
         to.copy_from_slice(raw.as_bytes());
     }
-    /// Checks the bytes of a header; `agreed` is the protocol version of the handshake, if it is over.
-    pub fn read(bytes: &[u8; FRAME_HEADER], agreed: Option<u16>) -> Result<Header, FrameError> {
+    /// Decodes and validates a header. `negotiated` is the negotiated protocol version, or `None` during the
+    /// handshake.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the magic number, CRC, kind, version or a length is invalid, or if the kind is not allowed in
+    /// this phase of the connection.
+    pub fn read(bytes: &[u8; FRAME_HEADER], negotiated: Option<u16>) -> Result<Header, FrameError> {
         let raw: RawHeader = zerocopy::transmute!(*bytes);
         if raw.magic != MAGIC {
             return Err(FrameError::Magic);
         }
-        if raw.sum.get() != crc32c::crc32c(&bytes[SUMMED..]) {
+        if raw.sum.get() != crc32c::crc32c(&bytes[CHECKSUMMED_FROM..]) {
             return Err(FrameError::HeaderSum);
         }
         let code = raw.kind.get();
         let kind = Kind::from_code(code).ok_or(FrameError::Kind(code))?;
-        match agreed {
+        match negotiated {
             None if !kind.handshake() => return Err(FrameError::Unexpected(code)),
             Some(_) if kind == Kind::Hello => return Err(FrameError::Unexpected(code)),
             Some(v) if !kind.handshake() && raw.protocol.get() != v => {
@@ -335,8 +387,8 @@ impl Header {
     }
 }
 
-/// One frame under construction at the end of `out`.
-struct Draft<'a> {
+/// A frame under construction at the end of `out`. The header is filled in last, when the lengths are known.
+struct FrameBuilder<'a> {
     out: &'a mut Vec<u8>,
     start: usize,
     kind: Kind,
@@ -345,27 +397,28 @@ struct Draft<'a> {
     flags: u32,
 }
 
-impl Draft<'_> {
-    fn new(out: &mut Vec<u8>, kind: Kind, token: u64, scope: Scope) -> Draft<'_> {
+impl FrameBuilder<'_> {
+    fn new(out: &mut Vec<u8>, kind: Kind, token: u64, scope: Scope) -> FrameBuilder<'_> {
         let start = out.len();
         out.resize(start + FRAME_HEADER, 0);
-        Draft { out, start, kind, token, scope, flags: 0 }
+        FrameBuilder { out, start, kind, token, scope, flags: 0 }
     }
     fn bytes(self, body: &[u8]) -> Self {
         self.out.extend_from_slice(body);
         self
     }
     fn postcard(self, body: &impl Serialize) -> Self {
-        let whole = std::mem::take(self.out);
-        *self.out = postcard::to_extend(body, whole).expect("a vector takes all bytes");
+        let buffer = std::mem::take(self.out);
+        *self.out = postcard::to_extend(body, buffer).expect("writing to a Vec cannot fail");
         self
     }
+    /// Completes the frame by writing its header and appending the payload.
     fn payload(self, payload: &Payload) {
         let body_at = self.start + FRAME_HEADER;
         let body = self.out.len() - body_at;
-        assert!(body <= self.kind.body_max(), "a body of {body} bytes in a frame of kind {:?}", self.kind);
-        assert!(payload.len() <= FRAME_PAYLOAD_MAX, "a payload of {} bytes", payload.len());
-        assert!(payload.is_empty() || self.kind.has_payload(), "no payload in {:?}", self.kind);
+        assert!(body <= self.kind.body_max(), "body of {body} bytes is too long for {:?}", self.kind);
+        assert!(payload.len() <= FRAME_PAYLOAD_MAX, "payload of {} bytes is too long", payload.len());
+        assert!(payload.is_empty() || self.kind.has_payload(), "{:?} cannot carry a payload", self.kind);
         let header = Header {
             kind: self.kind,
             protocol: PROTOCOL,
@@ -384,123 +437,134 @@ impl Draft<'_> {
     }
 }
 
-/// Appends a `Hello`.
+/// Appends a [`Hello`] frame to `out`.
 pub fn encode_hello(out: &mut Vec<u8>, hello: &Hello) {
-    Draft::new(out, Kind::Hello, 0, Scope::default()).postcard(hello).end();
+    FrameBuilder::new(out, Kind::Hello, 0, Scope::default()).postcard(hello).end();
 }
 
-/// Appends the refusal that ends a handshake, or a connection.
+/// Appends a frame that refuses a handshake or ends a connection.
 pub fn encode_refuse(out: &mut Vec<u8>, refusal: Refusal) {
-    Draft::new(out, Kind::Refuse, 0, Scope::default()).bytes(&refusal.code().to_le_bytes()).end();
+    FrameBuilder::new(out, Kind::Refuse, 0, Scope::default()).bytes(&refusal.code().to_le_bytes()).end();
 }
 
-/// Appends a request.
+/// Appends a request frame to `out`.
+///
+/// # Panics
+///
+/// Panics if the body or payload exceeds its limit.
 pub fn encode_request(out: &mut Vec<u8>, frame: &RequestFrame) {
-    let draft = |out, kind| Draft::new(out, kind, frame.token, frame.scope);
+    let builder = |out, kind| FrameBuilder::new(out, kind, frame.token, frame.scope);
     match &frame.request {
         Request::Write { record, payload, fresh } => {
-            let mut d = draft(out, Kind::Write).bytes(&record.encode());
+            let mut d = builder(out, Kind::Write).bytes(&record.encode());
             d.flags = if *fresh { FLAG_FRESH } else { 0 };
             d.payload(payload);
         }
-        Request::Repair { record, payload, failed } => draft(out, Kind::Repair)
+        Request::Repair { record, payload, failed } => builder(out, Kind::Repair)
             .bytes(&record.encode())
             .bytes(RawVersion::of(*failed).as_bytes())
             .payload(payload),
-        Request::Flush => draft(out, Kind::Flush).end(),
-        Request::Marks => draft(out, Kind::Marks).end(),
-        Request::Configure { configuration } => draft(out, Kind::Configure).postcard(configuration).end(),
+        Request::Flush => builder(out, Kind::Flush).end(),
+        Request::Marks => builder(out, Kind::Marks).end(),
+        Request::Configure { configuration } => builder(out, Kind::Configure).postcard(configuration).end(),
         Request::Fence { number, holder, size } => {
-            draft(out, Kind::Fence).postcard(&(number, holder, size)).end();
+            builder(out, Kind::Fence).postcard(&(number, holder, size)).end();
         }
-        Request::Create { info, chunks } => draft(out, Kind::Create).postcard(&(info, chunks)).end(),
-        Request::AttemptBegin { attempt } => draft(out, Kind::AttemptBegin).postcard(attempt).end(),
-        Request::AttemptList { number } => draft(out, Kind::AttemptList).postcard(number).end(),
-        Request::AttemptEnd { number } => draft(out, Kind::AttemptEnd).postcard(number).end(),
-        Request::EndDoubt => draft(out, Kind::EndDoubt).end(),
+        Request::Create { info, chunks } => builder(out, Kind::Create).postcard(&(info, chunks)).end(),
+        Request::AttemptBegin { attempt } => builder(out, Kind::AttemptBegin).postcard(attempt).end(),
+        Request::AttemptList { number } => builder(out, Kind::AttemptList).postcard(number).end(),
+        Request::AttemptEnd { number } => builder(out, Kind::AttemptEnd).postcard(number).end(),
+        Request::EndDoubt => builder(out, Kind::EndDoubt).end(),
         Request::Read { view, range, media, source_process } => {
-            draft(out, Kind::Read).postcard(&(view, range, media, source_process)).end();
+            builder(out, Kind::Read).postcard(&(view, range, media, source_process)).end();
         }
         Request::Manifest { view, after, from, source_process } => {
-            draft(out, Kind::Manifest).postcard(&(view, after, from, source_process)).end();
+            builder(out, Kind::Manifest).postcard(&(view, after, from, source_process)).end();
         }
         Request::Digest { views, head, source_process } => {
-            draft(out, Kind::Digest).postcard(&(views, head, source_process)).end();
+            builder(out, Kind::Digest).postcard(&(views, head, source_process)).end();
         }
         Request::Changes { view, after, range } => {
-            draft(out, Kind::Changes).postcard(&(view, after, range)).end();
+            builder(out, Kind::Changes).postcard(&(view, after, range)).end();
         }
         Request::Absent { views, head, blocks } => {
-            draft(out, Kind::Absent).postcard(&(views, head, blocks)).end()
+            builder(out, Kind::Absent).postcard(&(views, head, blocks)).end()
         }
-        Request::Usage => draft(out, Kind::Usage).end(),
-        Request::Credit { want, probe } => draft(out, Kind::Credit).postcard(&(want, probe)).end(),
-        Request::Map { view, range } => draft(out, Kind::Map).postcard(&(view, range)).end(),
+        Request::Usage => builder(out, Kind::Usage).end(),
+        Request::Credit { want, probe } => builder(out, Kind::Credit).postcard(&(want, probe)).end(),
+        Request::Map { view, range } => builder(out, Kind::Map).postcard(&(view, range)).end(),
         Request::Verify { view, first_extent, extents } => {
-            draft(out, Kind::Verify).postcard(&(view, first_extent, extents)).end();
+            builder(out, Kind::Verify).postcard(&(view, first_extent, extents)).end();
         }
-        Request::Lease { shown } => draft(out, Kind::Lease).postcard(shown).end(),
-        Request::LeaseReturn { branches } => draft(out, Kind::LeaseReturn).postcard(branches).end(),
-        Request::Ping => draft(out, Kind::Ping).end(),
-        Request::GuestRead { offset, len } => draft(out, Kind::GuestRead).postcard(&(offset, len)).end(),
-        Request::HandOver => draft(out, Kind::HandOver).end(),
-        Request::Inherit => draft(out, Kind::Inherit).end(),
+        Request::Lease { shown } => builder(out, Kind::Lease).postcard(shown).end(),
+        Request::LeaseReturn { branches } => builder(out, Kind::LeaseReturn).postcard(branches).end(),
+        Request::Ping => builder(out, Kind::Ping).end(),
+        Request::GuestRead { offset, len } => builder(out, Kind::GuestRead).postcard(&(offset, len)).end(),
+        Request::HandOver => builder(out, Kind::HandOver).end(),
+        Request::Inherit => builder(out, Kind::Inherit).end(),
     }
 }
 
-/// Appends a reply. `Acks` are all of the frame's drive.
+/// Appends a reply frame to `out`.
+///
+/// # Panics
+///
+/// Panics if the body or payload exceeds its limit, an acknowledgement is for a drive other than the frame's,
+/// or a read reply has fewer checksums than blocks.
 pub fn encode_reply(out: &mut Vec<u8>, frame: &ReplyFrame) {
     let scope = Scope { drive: frame.drive, branch: frame.branch, ..Scope::default() };
-    let draft = |out, kind| Draft::new(out, kind, frame.token, scope);
+    let builder = |out, kind| FrameBuilder::new(out, kind, frame.token, scope);
     match &frame.reply {
         Reply::Acks(acks) => acks
             .iter()
-            .fold(draft(out, Kind::Acks), |d, ack| {
-                assert_eq!(ack.drive, frame.drive, "an Acks frame speaks of one drive");
+            .fold(builder(out, Kind::Acks), |d, ack| {
+                assert_eq!(ack.drive, frame.drive, "all acks in a frame must be for its drive");
                 d.bytes(RawAck::of(ack).as_bytes())
             })
             .end(),
         Reply::ReadDone { runs, sums, payload } => {
-            assert!(sums.len() >= payload.blocks(), "a checksum for each block that was read");
+            assert!(sums.len() >= payload.blocks(), "every block needs a checksum");
             let count = u32::try_from(runs.len()).expect("a run is at least one block");
-            let d = draft(out, Kind::ReadDone).bytes(&count.to_le_bytes());
+            let d = builder(out, Kind::ReadDone).bytes(&count.to_le_bytes());
             let d = runs.iter().fold(d, |d, run| d.bytes(RawRun::of(run).as_bytes()));
             sums.iter().fold(d, |d, sum| d.bytes(&sum.0.to_le_bytes())).payload(payload);
         }
         Reply::Refused { refusal, version } => {
-            draft(out, Kind::Refused).postcard(&(refusal.code(), version)).end();
+            builder(out, Kind::Refused).postcard(&(refusal.code(), version)).end();
         }
-        Reply::FlushBegun { drive, flush } => draft(out, Kind::FlushBegun).postcard(&(drive, flush)).end(),
-        Reply::FlushDone { drive, flush } => draft(out, Kind::FlushDone).postcard(&(drive, flush)).end(),
-        Reply::Busy => draft(out, Kind::Busy).end(),
-        Reply::Flushed => draft(out, Kind::Flushed).end(),
-        Reply::Report(report) => draft(out, Kind::Report).postcard(report).end(),
-        Reply::Done => draft(out, Kind::Done).end(),
+        Reply::FlushBegun { drive, flush } => builder(out, Kind::FlushBegun).postcard(&(drive, flush)).end(),
+        Reply::FlushDone { drive, flush } => builder(out, Kind::FlushDone).postcard(&(drive, flush)).end(),
+        Reply::Busy => builder(out, Kind::Busy).end(),
+        Reply::Flushed => builder(out, Kind::Flushed).end(),
+        Reply::Report(report) => builder(out, Kind::Report).postcard(report).end(),
+        Reply::Done => builder(out, Kind::Done).end(),
         Reply::Progress { number, bytes_done, bytes_left, bytes_moved } => {
-            draft(out, Kind::Progress).postcard(&(number, bytes_done, bytes_left, bytes_moved)).end();
+            builder(out, Kind::Progress).postcard(&(number, bytes_done, bytes_left, bytes_moved)).end();
         }
         Reply::Pulled { number, bytes_moved } => {
-            draft(out, Kind::Pulled).postcard(&(number, bytes_moved)).end();
+            builder(out, Kind::Pulled).postcard(&(number, bytes_moved)).end();
         }
         Reply::AttemptFailed { number, refusal } => {
-            draft(out, Kind::AttemptFailed).postcard(&(number, refusal.code())).end();
+            builder(out, Kind::AttemptFailed).postcard(&(number, refusal.code())).end();
         }
-        Reply::Manifest { entries, next } => draft(out, Kind::ManifestPage).postcard(&(entries, next)).end(),
-        Reply::Digest { hash, extents } => draft(out, Kind::DigestDone).postcard(&(hash, extents)).end(),
+        Reply::Manifest { entries, next } => {
+            builder(out, Kind::ManifestPage).postcard(&(entries, next)).end()
+        }
+        Reply::Digest { hash, extents } => builder(out, Kind::DigestDone).postcard(&(hash, extents)).end(),
         Reply::Credit { granted, allocated } => {
-            draft(out, Kind::CreditGiven).postcard(&(granted, allocated)).end();
+            builder(out, Kind::CreditGiven).postcard(&(granted, allocated)).end();
         }
-        Reply::Absence { any } => draft(out, Kind::AbsenceDone).postcard(any).end(),
-        Reply::Usage(usage) => draft(out, Kind::UsageDone).postcard(usage).end(),
-        Reply::Map { runs } => draft(out, Kind::MapDone).postcard(runs).end(),
-        Reply::Verified { extents, bad } => draft(out, Kind::Verified).postcard(&(extents, bad)).end(),
-        Reply::Leased { refused, unknown } => draft(out, Kind::Leased).postcard(&(refused, unknown)).end(),
-        Reply::Revoke { branches } => draft(out, Kind::Revoke).postcard(branches).end(),
+        Reply::Absence { any } => builder(out, Kind::AbsenceDone).postcard(any).end(),
+        Reply::Usage(usage) => builder(out, Kind::UsageDone).postcard(usage).end(),
+        Reply::Map { runs } => builder(out, Kind::MapDone).postcard(runs).end(),
+        Reply::Verified { extents, bad } => builder(out, Kind::Verified).postcard(&(extents, bad)).end(),
+        Reply::Leased { refused, unknown } => builder(out, Kind::Leased).postcard(&(refused, unknown)).end(),
+        Reply::Revoke { branches } => builder(out, Kind::Revoke).postcard(branches).end(),
         Reply::DriveState { drive, failed, in_doubt } => {
-            draft(out, Kind::DriveState).postcard(&(drive, failed, in_doubt)).end();
+            builder(out, Kind::DriveState).postcard(&(drive, failed, in_doubt)).end();
         }
         Reply::Bad { chunk, incarnation, blocks } => {
-            draft(out, Kind::Bad).postcard(&(chunk, incarnation, blocks)).end();
+            builder(out, Kind::Bad).postcard(&(chunk, incarnation, blocks)).end();
         }
     }
 }

@@ -1,36 +1,43 @@
-//! The handshake: the first frame in both directions, and what it must say.
+//! The handshake that starts every data-plane connection.
 //!
-//! The dialler sends its `Hello`; the other side answers with its own, or with a `Refuse` that says why, and
-//! closes. Nothing else is read before. Cluster, node, process and connection numbers bind the connection to
-//! one pair of processes; which of several connections of a pair is the newest, the node decides.
+//! The initiator sends a [`Hello`]. The acceptor either responds with its own, or sends a refusal and closes
+//! the connection. No other frame is accepted before that. The cluster, node, process and connection numbers
+//! bind the connection to one pair of processes. The `node` crate decides which of several connections
+//! between a pair is the newest.
 
 use crate::frame::{PROTOCOL, PROTOCOL_MIN};
 use crate::ids::{ClusterId, ConnNumber, NodeId, ProcessNumber};
 use crate::message::{DriveHello, Hello};
 use crate::refusal::Refusal;
 
-/// Feature bits that this build understands. A peer that requires another one is refused.
+/// The feature bits that this build supports. A peer that requires any other bit is refused.
 pub const FEATURES: u64 = 0;
 
-/// Who we are, in every handshake.
+/// The identity that the local process presents in every handshake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Identity {
+    /// The cluster that this node belongs to.
     pub cluster: ClusterId,
+    /// This node's ID.
     pub node: NodeId,
+    /// This process's number, which increases with every restart.
     pub process: ProcessNumber,
 }
 
-/// What a handshake came to.
+/// The result of a successful handshake.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Agreed {
-    /// Version of all later frames.
+    /// The protocol version of all later frames.
     pub protocol: u16,
-    /// Bits that both offered.
+    /// The feature bits that both sides offered.
     pub features: u64,
+    /// The peer's node ID.
     pub peer: NodeId,
+    /// The peer's process number.
     pub process: ProcessNumber,
+    /// The connection number that the initiator chose.
     pub connection: ConnNumber,
-    /// The peer's drives (told by the side that answers).
+    /// The peer's drives. Only the acceptor reports them.
     pub drives: Vec<DriveHello>,
 }
 
@@ -50,27 +57,38 @@ impl Identity {
             drives,
         }
     }
-    /// The dialler's first frame.
+    /// Returns the initiator's first frame.
     #[must_use]
     pub fn dial(&self, to: NodeId, connection: ConnNumber) -> Hello {
         self.hello(to, connection, Vec::new())
     }
-    /// The other side's view of the dialler's `Hello`: agreed, or refused. The answer is [`Identity::answer`].
+    /// Validates the initiator's `Hello` on the accepting side. On success, send [`Identity::answer`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal to send if the cluster or node is wrong, there is no common protocol version, or
+    /// the peer requires an unknown feature.
     pub fn accept(&self, hello: &Hello) -> Result<Agreed, Refusal> {
         self.check(hello)
     }
-    /// The answer to a `Hello` that was accepted.
+    /// Returns the response to an accepted `Hello`.
     #[must_use]
     pub fn answer(&self, agreed: &Agreed, drives: Vec<DriveHello>) -> Hello {
         self.hello(agreed.peer, agreed.connection, drives)
     }
-    /// The dialler's view of the answer to `dial(to, connection)`.
-    pub fn conclude(&self, to: NodeId, connection: ConnNumber, answer: &Hello) -> Result<Agreed, Refusal> {
-        let agreed = self.check(answer)?;
-        if answer.from != to {
+    /// Validates the acceptor's response on the initiating side. `to` and `connection` are the arguments that
+    /// were passed to [`Identity::dial`].
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Identity::accept`], and also if the response comes from another node or names another
+    /// connection.
+    pub fn conclude(&self, to: NodeId, connection: ConnNumber, response: &Hello) -> Result<Agreed, Refusal> {
+        let agreed = self.check(response)?;
+        if response.from != to {
             return Err(Refusal::WrongNode);
         }
-        if answer.connection != connection {
+        if response.connection != connection {
             return Err(Refusal::OldConnection);
         }
         Ok(agreed)
@@ -84,8 +102,8 @@ impl Identity {
             return Err(Refusal::WrongNode);
         }
         let protocol = PROTOCOL.min(hello.protocol);
-        let sane = hello.protocol_min <= hello.protocol;
-        if !sane || protocol < PROTOCOL_MIN || protocol < hello.protocol_min {
+        let ordered = hello.protocol_min <= hello.protocol;
+        if !ordered || protocol < PROTOCOL_MIN || protocol < hello.protocol_min {
             return Err(Refusal::WrongVersion);
         }
         if hello.features_required & !FEATURES != 0 {
@@ -111,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn two_nodes_of_a_cluster_agree() {
+    fn handshake_succeeds_within_a_cluster() {
         let (a, b) = (identity(1), identity(2));
         let hello = a.dial(NodeId(2), ConnNumber(9));
         let agreed = b.accept(&hello).unwrap();
@@ -123,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn each_wrong_field_has_its_refusal() {
+    fn each_invalid_field_is_refused() {
         type Edit = fn(&mut Hello);
         let b = identity(2);
         let cases: [(Edit, Refusal); 8] = [
@@ -144,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_peer_that_still_speaks_ours_is_taken() {
+    fn a_newer_compatible_peer_is_accepted() {
         let mut hello = identity(1).dial(NodeId(2), ConnNumber(9));
         (hello.protocol, hello.features_offered) = (PROTOCOL + 4, u64::MAX);
         let agreed = identity(2).accept(&hello).unwrap();
@@ -152,11 +170,11 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_of_another_node_or_connection_is_refused() {
+    fn a_response_from_another_node_or_connection_is_refused() {
         let (a, b) = (identity(1), identity(2));
         let agreed = b.accept(&a.dial(NodeId(2), ConnNumber(9))).unwrap();
-        let answer = b.answer(&agreed, vec![]);
-        assert_eq!(a.conclude(NodeId(3), ConnNumber(9), &answer), Err(Refusal::WrongNode));
-        assert_eq!(a.conclude(NodeId(2), ConnNumber(10), &answer), Err(Refusal::OldConnection));
+        let response = b.answer(&agreed, vec![]);
+        assert_eq!(a.conclude(NodeId(3), ConnNumber(9), &response), Err(Refusal::WrongNode));
+        assert_eq!(a.conclude(NodeId(2), ConnNumber(10), &response), Err(Refusal::OldConnection));
     }
 }

@@ -1,4 +1,4 @@
-//! Ids: each a type of its own, so that a drive is never taken for a node.
+//! Identifiers. Each is a distinct type, so that the compiler rejects a drive ID where a node ID is expected.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -17,45 +17,52 @@ macro_rules! id {
     };
 }
 
-id!(/// One cluster; random, made by `cluster init`. Stands in every handshake and superblock.
+id!(/// Identifies a cluster. `blockctl cluster init` chooses it randomly, and every handshake and superblock
+    /// contains it.
     ClusterId(u128), "cluster-");
-id!(/// One machine that runs blockd; 1 and up, never reused. Shown as `n3`.
+id!(/// Identifies a machine that runs blockd. IDs start at 1, are never reused, and are displayed as `n3`.
     NodeId(u32), "n");
-id!(/// One line of history: chunks, replicas, sessions, epochs and versions belong to a branch.
+id!(/// Identifies one line of a volume's history. Chunks, replicas, sessions, epochs and versions all belong
+    /// to a branch.
     BranchId(u64), "b");
-id!(/// A named volume; points at one branch.
+id!(/// Identifies a volume, which is a name that points at one branch.
     VolumeId(u64), "v");
-id!(/// Index of a chunk within its branch, 0 and up.
+id!(/// The index of a chunk within its branch, starting at 0.
     ChunkIndex(u32), "c");
-id!(/// Number of one placement of a replica; given by metad, unique in the cluster, grows with the log.
+id!(/// Identifies one placement of a replica on a drive. metad assigns incarnations in increasing order, and
+    /// they are unique within the cluster.
     Incarnation(u64), "i");
-id!(/// Counts the snapshots of a branch; a snapshot seals a generation. The first is 1; 0 is no generation.
+id!(/// Numbers the intervals between a branch's snapshots; each snapshot seals one generation. The first
+    /// generation is 1, and 0 means none.
     Generation(u32), "g");
-id!(/// Number of a chunk's configuration; every change raises it. 0 is "none seen".
+id!(/// The number of a chunk configuration. Every change increases it, and 0 means none.
     ConfigNumber(u64), "#");
-id!(/// Number of a session of one branch. The top 6 bits are the lineage (`limits::LINEAGE_BITS`),
-    /// which rises when metad is restored from a backup. 0 is "no session yet".
+id!(/// Numbers the sessions of a branch; 0 means that there has been none. The top
+    /// [`LINEAGE_BITS`](crate::limits::LINEAGE_BITS) bits are the lineage, which increases when metad is
+    /// restored from a backup.
     Epoch(u32), "e");
-id!(/// Number of one process of a node, counted in its state directory under its lock.
+id!(/// Numbers the blockd processes of a node. The counter is stored in the node's locked state directory.
     ProcessNumber(u64), "p");
-id!(/// Number of a connection, given by the dialling process; a replica serves the newest only.
+id!(/// Numbers the connections that a process initiates. The acceptor serves only the newest one.
     ConnNumber(u64), "conn");
-id!(/// Identifies one mutating request to metad; the first answer is kept, so a repeat is harmless. Random.
+id!(/// A random ID for a mutating request to metad. metad caches the first response, so retries are safe.
     RequestId(u128), "r");
-id!(/// Which key a block is encrypted with; 0 = not encrypted (the only value in use so far).
+id!(/// Identifies a block's encryption key. Only 0, which means unencrypted, is in use.
     KeyId(u32), "k");
-id!(/// Index of an entry in metad's Raft log.
+id!(/// The index of an entry in metad's Raft log.
     LogIndex(u64), "log");
-id!(/// A job: work that takes its time, and that an operator can look at and cancel. 1 and up.
+id!(/// Identifies a background job that an operator can inspect and cancel. IDs start at 1.
     JobId(u64), "j");
-id!(/// One opening of a drive; random; the drive keeps a list of them (time travel is found by it).
+id!(/// A random ID for one mount of a drive. The drive records its mounts, which lets metad detect a drive
+    /// that was rolled back or cloned.
     OpenId(u64), "open");
-id!(/// A guest's request as the export knows it: must be completed exactly once.
+id!(/// Identifies a guest request within its export. Each ticket must be completed exactly once.
     Ticket(u64), "t");
-id!(/// An open export of this process (an NBD export that clients are connected to).
+id!(/// Identifies an open export of this process, such as an NBD export with connected clients.
     ExportId(u64), "x");
 
-/// One drive, random at format; never reused. Shown everywhere as it is typed: 16 hexadecimal digits.
+/// Identifies a drive. It is chosen randomly when the drive is formatted and never reused. It is displayed
+/// and typed as 16 hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct DriveId(pub u64);
 impl fmt::Debug for DriveId {
@@ -70,7 +77,7 @@ impl fmt::Display for DriveId {
 }
 
 impl Epoch {
-    /// The epoch of the next session; `None` when the counter of this lineage is used up.
+    /// Returns the epoch of the next session, or `None` if this lineage has no epochs left.
     #[must_use]
     pub fn next(self) -> Option<Epoch> {
         let counter = self.0 & crate::limits::EPOCH_COUNTER_MAX;
@@ -78,11 +85,13 @@ impl Epoch {
     }
 }
 impl ConfigNumber {
+    /// Returns the number of the following configuration.
     #[must_use]
     pub fn next(self) -> ConfigNumber {
         ConfigNumber(self.0 + 1)
     }
 }
 impl Generation {
+    /// The generation that a new branch starts with.
     pub const FIRST: Generation = Generation(1);
 }

@@ -1,112 +1,144 @@
-//! All limits, with their relations proved at compile time.
+//! Sizes, limits and timeouts that several crates share.
+//!
+//! Compile-time assertions check the relations between them. `docs/reference/limits.md` lists those that
+//! concern operators.
 
 use crate::time::Span;
 
-/// Unit of checksums and of atomicity, bytes.
+/// The size of a block in bytes. A block is the unit of checksums and of atomic writes.
 pub const BLOCK: usize = 4096;
-/// Unit of space on a drive and of resync, bytes.
+/// The size of an extent in bytes. An extent is the unit of space allocation and of resync.
 pub const EXTENT: usize = 65536;
+/// The number of blocks in an extent.
 pub const BLOCKS_PER_EXTENT: u32 = 16;
-/// Sector that guests address, bytes; smaller than a block: merged by the session.
+/// The size in bytes of the sectors that guests address. The session handles writes smaller than a block by
+/// read-modify-write.
 pub const SECTOR: usize = 512;
 
-/// Chunk sizes: powers of two, as log2 of bytes.
-pub const CHUNK_SHIFT_MIN: u8 = 24; // 16 MiB
-pub const CHUNK_SHIFT_DEFAULT: u8 = 28; // 256 MiB
-pub const CHUNK_SHIFT_MAX: u8 = 32; // 4 GiB
-/// Blocks of the largest chunk.
+/// The base-2 logarithm of the smallest chunk size, 16 MiB.
+pub const CHUNK_SHIFT_MIN: u8 = 24;
+/// The base-2 logarithm of the default chunk size, 256 MiB.
+pub const CHUNK_SHIFT_DEFAULT: u8 = 28;
+/// The base-2 logarithm of the largest chunk size, 4 GiB.
+pub const CHUNK_SHIFT_MAX: u8 = 32;
+/// The number of blocks in the largest chunk.
 pub const CHUNK_BLOCKS_MAX: u32 = 1 << (CHUNK_SHIFT_MAX - 12);
 
+/// The smallest volume size in bytes.
 pub const VOLUME_SIZE_MIN: u64 = 1 << 20;
+/// The largest volume size in bytes.
 pub const VOLUME_SIZE_MAX: u64 = 16 << 40;
-/// Granularity of volume sizes.
+/// Volume sizes are multiples of this many bytes.
 pub const VOLUME_SIZE_STEP: u64 = BLOCK as u64;
-/// Longest volume, node and zone name, bytes (RFC 1123 label characters plus `_` and `.`).
+/// The maximum length in bytes of a volume, node or zone name. Names use the characters of an RFC 1123 label,
+/// plus `_` and `.`.
 pub const NAME_MAX: usize = 63;
 
-/// Copies of a chunk that a class may ask for.
+/// The default number of replicas per chunk.
 pub const COPIES_DEFAULT: u8 = 3;
+/// The maximum number of replicas per chunk that a class may specify.
 pub const COPIES_MAX: u8 = 5;
-/// Members of one configuration: copies plus those that replace others for a while.
+/// The maximum number of members in a chunk configuration, including replicas that are replacing others.
 pub const MEMBERS_MAX: usize = 8;
+/// The default number of in-sync replicas that a write needs.
 pub const MIN_IN_SYNC_DEFAULT: u8 = 2;
 
-/// Requests of a guest: what is advertised, and what is still accepted, bytes.
+/// The maximum length of a guest request that NBD advertises, in bytes.
 pub const REQUEST_ADVERTISED: u32 = 32 << 20;
+/// The maximum length of a guest read or write that is actually accepted, in bytes.
 pub const REQUEST_MAX: u32 = 64 << 20;
 
-/// Epoch = lineage (high bits) and a counter of sessions (low bits).
+/// The number of high bits of an epoch that hold the lineage. The remaining bits count sessions.
 pub const LINEAGE_BITS: u32 = 6;
+/// The largest session counter within one lineage.
 pub const EPOCH_COUNTER_MAX: u32 = (1 << (32 - LINEAGE_BITS)) - 1;
-/// The epoch that a reader of snapshots shows, who has no session: it is served sealed, kept, complete views, and
-/// nothing else. No session has it: the first one of a branch is 1.
+/// The epoch used by snapshot readers, which have no session. Replicas serve it only views that are sealed,
+/// retained and complete. No session has this epoch, because a branch's first epoch is 1.
 pub const READER_EPOCH: crate::ids::Epoch = crate::ids::Epoch(0);
 
-/// Frames: fixed header; body of one frame; payload of one frame (a read may answer up to this).
+/// The size of a frame header in bytes.
 pub const FRAME_HEADER: usize = 128;
-/// The longest body is `Create` for a volume of 65,536 chunks on one drive: some 60 bytes for each.
+/// The maximum size of a frame body in bytes. The largest body creates 65,536 replicas on one drive, at about
+/// 60 bytes each.
 pub const FRAME_BODY_MAX: usize = 16 << 20;
-/// Runs in one part of a report: below 30 bytes each.
+/// The maximum number of runs in one part of a fence report. A run takes less than 30 bytes.
 pub const REPORT_RUNS: usize = 1 << 18;
+/// The maximum size of a frame payload in bytes, and therefore of the data in one read reply.
 pub const FRAME_PAYLOAD_MAX: usize = 1 << 20;
 
-/// Leases (5.5): granted for, renewed each, given up by the holder, waited out by a replica.
+/// The nominal duration of a lease (`docs/internals/consistency.md#reads-and-leases`).
 pub const LEASE: Span = Span::secs(3);
+/// The interval at which the holder renews its lease.
 pub const LEASE_RENEW: Span = Span::secs(1);
+/// How long the holder relies on a lease, counted from before its request. The margin allows for clock drift.
 pub const LEASE_HELD: Span = Span::millis(2700);
+/// How long a replica waits after its last grant before it considers the lease expired.
 pub const LEASE_WAIT: Span = Span::millis(3030);
 
-/// 5.2: a connection that is not back, an answer that does not come.
+/// How long a session waits for a lost connection to come back before it suspects the replica
+/// (`docs/internals/consistency.md#membership`).
 pub const RECONNECT_GRACE: Span = Span::millis(300);
+/// How long a session waits for a connected replica to respond before it suspects the replica.
 pub const ANSWER_TIMEOUT: Span = Span::secs(2);
-/// Opening an export whose present holder may be dead, or is closing.
+/// How long opening an export waits while the current session holder is closing or may be dead.
 pub const OPEN_WAIT: Span = Span::secs(6);
-/// After the last disconnect of an export its session closes: late enough for one client after the other, and soon enough for a guest
-/// that goes on elsewhere.
+/// The delay between the last client's disconnect and the end of the session. It is long enough for
+/// consecutive clients to share a session, and short enough for a guest that continues on another node.
 pub const CLOSE_AFTER: Span = Span::millis(50);
-/// If that left writes without an answer, the session has so long to finish them; then another one decides. And so long a client has to
-/// come back where the end of its session could not be undone.
+/// The longer delay before an idle session ends. It applies if the client left writes unfinished, which the
+/// next session otherwise has to reconcile. It also applies if a returning client could not get the session
+/// back, because a handover is pending or metad has no leader.
 pub const SETTLE_MAX: Span = Span::secs(2);
 
-/// A node is dead for metad after so long without a heartbeat.
+/// The interval between a node's heartbeats to metad.
 pub const HEARTBEAT: Span = Span::millis(500);
+/// metad considers a node dead after this long without a heartbeat.
 pub const NODE_DEAD: Span = Span::secs(2);
-/// A dead node's replicas are placed anew after this (cluster setting `down_out`).
+/// The default of the cluster setting `down_out`: how long a node is dead before its replicas are rebuilt
+/// elsewhere.
 pub const DOWN_OUT_DEFAULT: Span = Span::secs(600);
-/// A drive is read as a whole once in so long, unless the cluster says otherwise: two weeks.
+/// The default duration of one scrub pass over a drive: two weeks.
 pub const SCRUB_DEFAULT: Span = Span::secs(14 * 86_400);
 
-/// From so many percent on a drive gives no new space to guests (cluster setting `full_percent`): what is left is for resyncs
-/// and repairs.
+/// The default of the cluster setting `full_percent`: the usage at which a drive stops allocating space for
+/// guests. The rest is reserved for resyncs and repairs.
 pub const FULL_PERCENT_DEFAULT: u8 = 95;
 
-/// A drive flushes by itself when anything is unflushed for so long, or so many bytes.
+/// A drive flushes without being asked when a write has been unflushed for this long.
 pub const SELF_FLUSH_AFTER: Span = Span::secs(1);
+/// A drive flushes without being asked when this many bytes are unflushed.
 pub const SELF_FLUSH_BYTES: u64 = 64 << 20;
 
-/// Journal: a sixteenth of the drive, within these bounds, bytes; replay after a crash is bounded.
+/// The journal's size is the drive's size divided by this number, clamped to [`JOURNAL_MIN`] and
+/// [`JOURNAL_MAX`].
 pub const JOURNAL_SHARE: u64 = 16;
+/// The smallest journal size in bytes.
 pub const JOURNAL_MIN: u64 = 64 << 20;
+/// The largest journal size in bytes.
 pub const JOURNAL_MAX: u64 = 2 << 30;
+/// The maximum number of journal bytes to replay after a crash. It bounds the recovery time.
 pub const REPLAY_MAX: u64 = 384 << 20;
-/// Smallest drive that can be formatted, bytes.
+/// The size in bytes of the smallest drive that can be formatted.
 pub const DRIVE_MIN: u64 = 256 << 20;
 
-/// Marks are told at least this often while they move (5.1).
+/// While the watermarks advance, they are sent to replicas and stored at least this often
+/// (`docs/internals/consistency.md#writes`).
 pub const MARKS_EVERY: Span = Span::secs(1);
 
-// A holder stops before the replica lets another one in; renewals fit in between.
+// The holder stops using a lease before the replica admits another session, and it has two chances to renew.
 const _: () = assert!(LEASE_HELD.0 < LEASE.0 && LEASE.0 < LEASE_WAIT.0);
 const _: () = assert!(2 * LEASE_RENEW.0 < LEASE_HELD.0);
-// A takeover after the death of a node: dead (2 s) + leases (3.03 s) leaves room within the 6 s a connect waits.
+// After a node dies, detection (2 s) and lease expiry (3.03 s) both fit in the 6 s that a connecting client
+// waits.
 const _: () = assert!(NODE_DEAD.0 + LEASE_WAIT.0 < OPEN_WAIT.0);
 const _: () = assert!(EXTENT == BLOCK * BLOCKS_PER_EXTENT as usize);
 const _: () = assert!(REQUEST_ADVERTISED <= REQUEST_MAX);
 const _: () = assert!(COPIES_MAX as usize + 2 <= MEMBERS_MAX);
-// A journal of the least size holds two self-flush intervals' worth of small writes' headers and more.
+// The smallest journal is at least as large as the amount of unflushed data that triggers a flush.
 const _: () = assert!(JOURNAL_MIN >= SELF_FLUSH_BYTES);
 
-/// What one export connection may have in flight, bytes (payloads of writes, answers of reads, replies not yet
-/// sent; exceeded by one request at most) and requests: beyond it the connection is not read.
+/// The maximum number of bytes in flight on one export connection: write payloads, read buffers and unsent
+/// replies. Beyond it the server stops reading, so it is exceeded by at most one request.
 pub const EXPORT_CREDIT_BYTES: usize = 32 << 20;
+/// The maximum number of requests in flight on one export connection.
 pub const EXPORT_CREDIT_REQUESTS: usize = 1024;

@@ -1,32 +1,45 @@
-//! The ruler: durable <= committed <= submitted, per volume.
+//! Write versions and the watermarks that track their progress.
+//!
+//! All writes of a branch are ordered by [`Version`]. A session maintains `durable <= committed <=
+//! submitted`, where `submitted` is the last version that it has sent. See
+//! `docs/internals/consistency.md#writes`.
 
 use crate::ids::Epoch;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Orders the writes of a branch: given at the moment of sending.
+/// The position of a write in the history of its branch. The session assigns it when it sends the write.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Version {
+    /// The epoch of the session that sent the write.
     pub epoch: Epoch,
-    /// 1 and up within an epoch; one sequence spans all chunks. 0 = before the epoch's first write.
+    /// The sequence number within the epoch, starting at 1 and shared by all chunks. 0 precedes the epoch's
+    /// first write.
     pub seq: u64,
 }
 impl Version {
+    /// The version that precedes every write.
     pub const ZERO: Version = Version { epoch: Epoch(0), seq: 0 };
+    /// Returns the version with this epoch and sequence number.
     #[must_use]
     pub const fn new(epoch: Epoch, seq: u64) -> Version {
         Version { epoch, seq }
     }
-    /// Nothing of this epoch yet: below all its writes, above all of older epochs.
+    /// Returns the version below all writes of `epoch` and above all writes of older epochs.
     #[must_use]
     pub const fn start_of(epoch: Epoch) -> Version {
         Version { epoch, seq: 0 }
     }
+    /// Returns the next version in the same epoch.
     #[must_use]
     pub const fn next(self) -> Version {
         Version { epoch: self.epoch, seq: self.seq + 1 }
     }
-    /// The version just below (seq must be 1 or more).
+    /// Returns the previous version in the same epoch.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the sequence number is 0.
     #[must_use]
     pub const fn before(self) -> Version {
         Version { epoch: self.epoch, seq: self.seq - 1 }
@@ -43,18 +56,18 @@ impl fmt::Display for Version {
     }
 }
 
-/// What a session tells its replicas and what they store with the next batch.
+/// The watermarks that a session sends to its replicas. A replica stores them with its next journal batch.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug, Serialize, Deserialize)]
 pub struct Marks {
-    /// Every write up to here is answered by all in-sync replicas.
+    /// All in-sync replicas have acknowledged every write up to this version.
     pub committed: Version,
-    /// Every write up to here is flushed on all in-sync replicas' drives.
+    /// All in-sync replicas have flushed every write up to this version.
     pub durable: Version,
 }
 impl Marks {
-    /// Marks only rise.
-    pub fn raise(&mut self, o: Marks) {
-        self.committed = self.committed.max(o.committed);
-        self.durable = self.durable.max(o.durable);
+    /// Raises each watermark to the given value if that is higher. Watermarks never decrease.
+    pub fn raise(&mut self, other: Marks) {
+        self.committed = self.committed.max(other.committed);
+        self.durable = self.durable.max(other.durable);
     }
 }

@@ -1,8 +1,11 @@
-//! What two nodes say to each other on a data connection.
+//! The data-plane messages that two nodes exchange.
 //!
-//! A connection is *directed*: the node that holds sessions dials (`Request`s flow from it), the node
-//! that holds replicas answers (`Reply`s flow back). Frames of one connection keep their order, and the
-//! replica side handles them in that order. Bytes: see `frame` and `docs/protocol.md`.
+//! A connection is *directed*. The node that runs sessions connects and sends [`Request`]s, and the node that
+//! stores replicas sends [`Reply`]s. Frames on one connection stay in order, and the replica side processes
+//! them in that order.
+//!
+//! The [`frame`](crate::frame) module encodes these types, and `docs/internals/protocol.md` specifies the
+//! encoding. Most are encoded by position, so fields and variants must never be reordered.
 
 use crate::configuration::{Configuration, Place};
 use crate::generations::Generations;
@@ -17,406 +20,646 @@ use crate::units::{BlockRange, Geometry};
 use crate::views::ListIndex;
 use serde::{Deserialize, Serialize};
 
-/// What every frame of a branch carries.
+/// The addressing and session state that the header of every request carries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Scope {
+    /// The drive that the request is addressed to.
     pub drive: DriveId,
+    /// The branch that the message concerns.
     pub branch: BranchId,
+    /// The chunk's index within its branch.
     pub chunk: ChunkIndex,
-    /// The session's epoch. Checked in the store's thread where the frame is admitted.
+    /// The session's epoch. The store checks it when it admits the request.
     pub epoch: Epoch,
-    /// The placement addressed; 0 where the frame is about a branch on a drive, not about one chunk.
+    /// The incarnation of the addressed replica, or 0 if the request concerns the branch on this drive rather
+    /// than one chunk.
     pub incarnation: Incarnation,
-    /// Configuration of the chunk as the session has it.
+    /// The number of the chunk configuration that the session is using.
     pub configuration: ConfigNumber,
+    /// The session's current watermarks.
     pub marks: Marks,
 }
 
-/// A state of the branch that can be read.
+/// A readable state of a branch.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum View {
+    /// The current state, including writes of generations that are not sealed.
     Head,
-    /// The newest state with generation <= g. To anybody but the branch's session only if g is sealed and kept, and
-    /// the replica holds it whole.
+    /// For each block, the newest content whose generation is at most the given one.
+    ///
+    /// The branch's own session may read any such view. Other readers are served only if the generation is
+    /// sealed and retained and the replica is complete.
     At(Generation),
 }
 
-/// What a replica keeps about a branch for recovery without metad (and to name it in messages).
+/// The branch metadata that a drive stores, for recovery without metad and for naming the volume in messages.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BranchInfo {
+    /// The branch's ID.
     pub branch: BranchId,
+    /// The name of the volume.
     pub name: String,
+    /// The volume's size and chunk size.
     pub geometry: Geometry,
-    /// (branch, generation) that absent blocks are read from.
+    /// For a clone, the branch and generation from which absent blocks are read.
     pub parent: Option<(BranchId, Generation)>,
-    /// Generation that new writes carry.
+    /// The generation of new writes.
     pub generation: Generation,
 }
 
-/// One replica to be made on a drive.
+/// A replica to create on a drive.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ChunkRecord {
+    /// The chunk's index within its branch.
     pub chunk: ChunkIndex,
+    /// The incarnation of the replica.
     pub incarnation: Incarnation,
+    /// The chunk's initial configuration.
     pub configuration: Configuration,
 }
 
-/// A resync attempt (5.3). If anything named here changes, it is over.
+/// One attempt to resync a stale replica (`docs/internals/consistency.md#resync`).
+///
+/// The fields list everything that the attempt depends on. If any of them changes, the attempt is aborted.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Attempt {
-    /// Unique within the session.
+    /// Identifies the attempt within its session.
     pub number: u64,
+    /// The epoch of the session that drives the attempt.
     pub epoch: Epoch,
+    /// The chunk's index within its branch.
     pub chunk: ChunkIndex,
+    /// The number of the chunk configuration under which the attempt started.
     pub configuration: ConfigNumber,
-    /// The generation that the session writes.
+    /// The generation that the session is writing.
     pub generation: Generation,
-    /// Kept views to be made equal before the head, all below `generation`.
+    /// The retained generations to synchronize before the head. All are below `generation`.
     pub views: Generations,
-    /// The head is a view, too (always so while a volume points at the branch).
+    /// Whether to synchronize the head too. This is true whenever a volume points at the branch.
     pub head: bool,
+    /// The in-sync replica to copy from.
     pub source: Place,
+    /// The process that serves the source.
     pub source_process: ProcessNumber,
+    /// The stale replica to copy to.
     pub target: Place,
+    /// The process that serves the target.
     pub target_process: ProcessNumber,
-    /// Blocks that the source has lost are taken for lost: nobody could mend them.
+    /// Whether the target accepts the source's bad blocks as bad, because no replica could repair them.
     pub lossy: bool,
-    /// Of the volume, bytes: as in `Request::Fence`.
+    /// The volume's size in bytes, as in [`Request::Fence`].
     pub size: u64,
 }
 
-/// A question about blocks that are to be written in a generation, before anything is sent.
+/// Asks whether specific blocks need new space, before the session sends the write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Probe {
+    /// The generation in which the blocks will be written.
     pub generation: Generation,
+    /// The blocks, relative to the start of the chunk.
     pub range: BlockRange,
-    /// They are to be zeroed: what that takes is kept for a while for a zero of just this range.
+    /// Whether the blocks will be zeroed. The drive then reserves the space for zeroing exactly this range,
+    /// for a limited time.
     pub zero: bool,
 }
 
-/// From the node that holds sessions.
+/// A message from the node that runs sessions to the node that stores replicas.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Request {
-    /// A guest's, a reconciliation's or a merged write. Acknowledged by `Reply::Acks` (no token), or refused.
-    /// `fresh`: the session gives a credit for a new extent with it.
-    Write { record: Record, payload: Payload, fresh: bool },
-    /// Flush the drive after everything of this connection before it. Answer: `Flushed` (after `FlushDone`).
+    /// Writes or zeroes blocks, for a guest, a reconciliation or a read-modify-write. The reply is
+    /// [`Reply::Acks`], which has no token, or [`Reply::Refused`].
+    Write {
+        /// The blocks to change, with their version and checksums.
+        record: Record,
+        /// The data. It is empty if the record zeroes blocks.
+        payload: Payload,
+        /// Whether the session spends a credit for a new extent on this write.
+        fresh: bool,
+    },
+    /// Flushes the drive after all earlier requests on this connection. The reply is [`Reply::Flushed`],
+    /// which follows [`Reply::FlushDone`].
     Flush,
-    /// Nothing but its scope's marks.
+    /// Delivers only the watermarks in the frame's [`Scope`]. There is no reply.
     Marks,
-    /// The chunk's configuration; stored no later than the next write of the chunk.
-    Configure { configuration: Configuration },
-    /// A newer session asks for the branch on this drive. Answer: `Report`, `LeasePending` never (the replica waits). `size`: the
-    /// volume's, bytes; the drive keeps it, for the day when metad is lost.
-    Fence { number: u32, holder: NodeId, size: u64 },
-    /// Make records for chunks of a branch on this drive, flushed. Without chunks: what is kept of a branch that is there, its size
-    /// above all. Answer: `Done`.
-    Create { info: BranchInfo, chunks: Vec<ChunkRecord> },
-    /// 5.3: store epoch and marks (flushed), start the bitmap. Answer: `Done`.
-    AttemptBegin { attempt: Attempt },
-    /// 5.3: all writes below v0 are acknowledged: compare with the source and pull. Answers: `Progress`.., `Pulled`.
-    AttemptList { number: u64 },
-    /// The attempt is over.
-    AttemptEnd { number: u64 },
-    /// Doubt of this branch on this drive is healed. Answer: `Done` once flushed.
+    /// Updates the chunk's configuration. The drive stores it no later than the chunk's next write. There is
+    /// no reply.
+    Configure {
+        /// The new configuration.
+        configuration: Configuration,
+    },
+    /// Makes the drive refuse older epochs of the branch from now on. The reply is [`Reply::Report`].
+    ///
+    /// If an older session still has a lease, the replica delays the reply. It never refuses with
+    /// [`Refusal::LeasePending`].
+    Fence {
+        /// Identifies this fence request. The report repeats it.
+        number: u32,
+        /// The node that runs the new session.
+        holder: NodeId,
+        /// The volume's size in bytes. The drive stores it for recovery after a loss of metadata.
+        size: u64,
+    },
+    /// Creates and flushes replica records on this drive. The reply is [`Reply::Done`].
+    Create {
+        /// The branch metadata to store.
+        info: BranchInfo,
+        /// The replicas to create. If it is empty, the request only updates the metadata of an existing
+        /// branch, most importantly its size.
+        chunks: Vec<ChunkRecord>,
+    },
+    /// Starts a resync on the target, which flushes the epoch and watermarks and begins to track new writes
+    /// in a bitmap. The reply is [`Reply::Done`].
+    AttemptBegin {
+        /// The parameters of the attempt.
+        attempt: Attempt,
+    },
+    /// Tells the target to compare its manifests with the source and fetch the differences. The session sends
+    /// it once all writes from before the start of the attempt are acknowledged. The replies are any number
+    /// of [`Reply::Progress`], then [`Reply::Pulled`] or [`Reply::AttemptFailed`].
+    AttemptList {
+        /// The number of the resync attempt.
+        number: u64,
+    },
+    /// Ends a resync attempt and releases its state on the target. There is no reply.
+    AttemptEnd {
+        /// The number of the resync attempt.
+        number: u64,
+    },
+    /// Clears the branch's in-doubt flag on this drive after its replicas have been reconciled. The reply is
+    /// [`Reply::Done`], once the change is flushed.
     EndDoubt,
-    /// Read blocks of a view. Answer: `ReadDone`. `media`: from the drive, not from memory.
-    /// `source_process`: refused (`OldAttempt`) by another process, if given.
-    Read { view: View, range: BlockRange, media: bool, source_process: Option<ProcessNumber> },
-    /// Extents whose content in a view differs from that in the view `after` (0: from nothing), from `from` (extent
-    /// index) on. Answer: `Manifest`.
-    Manifest { view: View, after: Generation, from: u32, source_process: Option<ProcessNumber> },
-    /// Hash over the manifests of these kept views, and of the head. Answer: `Digest`.
-    Digest { views: Generations, head: bool, source_process: Option<ProcessNumber> },
-    /// Write one block's bytes again, if it is still the one that failed: it is bad, its extent's version is `failed`, and
-    /// these are the bytes that are missing (5.8). Answer: `Done`.
-    Repair { record: Record, payload: Payload, failed: Version },
-    /// Credits for new extents on this drive: a stock, or with a `probe` one at most, for these very blocks. Answer: `Credit`.
-    Credit { want: u32, probe: Option<Probe> },
-    /// State of blocks for block status. Answer: `Map`.
-    Map { view: View, range: BlockRange },
-    /// Read extents from the media and hash them (`volume verify`). Answer: `Verified`.
-    Verify { view: View, first_extent: u32, extents: u32 },
-    /// What changed in a view since the generation `after`: blocks written or discarded in a generation above it, up
-    /// to the view. Answer: `Map`; a run that is absent there did not change.
-    Changes { view: View, after: Generation, range: BlockRange },
-    /// Is any of the replica's first blocks absent in one of these views (or the head)? Answer: `Absence`.
-    Absent { views: Generations, head: bool, blocks: u32 },
-    /// Extents of the replica by the views that see them. Answer: `Usage`.
+    /// Reads blocks of a view. The reply is [`Reply::ReadDone`].
+    Read {
+        /// The view to examine.
+        view: View,
+        /// The blocks, relative to the start of the chunk.
+        range: BlockRange,
+        /// Whether to read from the drive rather than from memory.
+        media: bool,
+        /// If set, any other process refuses the request with [`Refusal::OldAttempt`]. This keeps a resync
+        /// from continuing with a source that has restarted.
+        source_process: Option<ProcessNumber>,
+    },
+    /// Lists the extents whose content differs between two views. The reply is [`Reply::Manifest`].
+    Manifest {
+        /// The view to examine.
+        view: View,
+        /// The generation of the older view, or 0 to compare with an empty chunk.
+        after: Generation,
+        /// The index of the first extent to list.
+        from: u32,
+        /// If set, any other process refuses the request with [`Refusal::OldAttempt`]. This keeps a resync
+        /// from continuing with a source that has restarted.
+        source_process: Option<ProcessNumber>,
+    },
+    /// Computes one hash over the manifests of several views. The reply is [`Reply::Digest`].
+    Digest {
+        /// The retained generations to include.
+        views: Generations,
+        /// Whether to include the head.
+        head: bool,
+        /// If set, any other process refuses the request with [`Refusal::OldAttempt`]. This keeps a resync
+        /// from continuing with a source that has restarted.
+        source_process: Option<ProcessNumber>,
+    },
+    /// Rewrites a bad block (`docs/internals/consistency.md#corruption-and-repair`). The reply is
+    /// [`Reply::Done`].
+    ///
+    /// The repair applies only if the block is still bad, its extent still has the expected version, and the
+    /// data matches the block's stored checksum. Otherwise it is refused with [`Refusal::Changed`].
+    Repair {
+        /// The block to repair.
+        record: Record,
+        /// The correct data.
+        payload: Payload,
+        /// The version that the extent had when the block was found to be bad.
+        failed: Version,
+    },
+    /// Requests credits, each of which reserves one new extent on this drive. The reply is [`Reply::Credit`].
+    Credit {
+        /// The number of credits requested.
+        want: u32,
+        /// If set, at most one credit is granted, for exactly these blocks.
+        probe: Option<Probe>,
+    },
+    /// Requests the state of blocks, for NBD block status. The reply is [`Reply::Map`].
+    Map {
+        /// The view to examine.
+        view: View,
+        /// The blocks, relative to the start of the chunk.
+        range: BlockRange,
+    },
+    /// Reads extents from the drive and hashes them, for `blockctl volume verify`. The reply is
+    /// [`Reply::Verified`].
+    Verify {
+        /// The view to examine.
+        view: View,
+        /// The index of the first extent within the chunk.
+        first_extent: u32,
+        /// The number of extents.
+        extents: u32,
+    },
+    /// Requests the blocks of a view that were written or discarded after a generation. The reply is
+    /// [`Reply::Map`], in which unchanged runs are [`BlockState::Absent`].
+    Changes {
+        /// The view to examine.
+        view: View,
+        /// Only changes in generations above this one are reported.
+        after: Generation,
+        /// The blocks, relative to the start of the chunk.
+        range: BlockRange,
+    },
+    /// Asks whether any block at the start of the replica is absent in any of several views. The reply is
+    /// [`Reply::Absence`].
+    Absent {
+        /// The retained generations to examine.
+        views: Generations,
+        /// Whether to examine the head.
+        head: bool,
+        /// The number of blocks to examine, starting at block 0.
+        blocks: u32,
+    },
+    /// Counts the replica's extents by the views that reference them. The reply is [`Reply::Usage`].
     Usage,
-    /// Per node pair: renew the lease for the branches of which this node shows the epoch. Answer: `Leased`.
-    Lease { shown: Vec<(BranchId, Epoch)> },
-    /// Per node pair: these branches are served no more by this node.
-    LeaseReturn { branches: Vec<BranchId> },
-    /// Per node pair: is anybody there? Answer: `Done`.
+    /// Renews the lease between the two nodes. The reply is [`Reply::Leased`].
+    Lease {
+        /// The branches that the lease should cover, each with the epoch of the sender's session.
+        shown: Vec<(BranchId, Epoch)>,
+    },
+    /// Gives up the sender's lease for some branches. There is no reply.
+    LeaseReturn {
+        /// The branches that the sender has stopped serving.
+        branches: Vec<BranchId>,
+    },
+    /// Checks that the peer is alive. The reply is [`Reply::Done`].
     Ping,
-    /// To the node that has the branch's session: read the volume as its guest would; whole blocks, at most
-    /// `limits::FRAME_PAYLOAD_MAX` bytes. Answer: `ReadDone` with one run of data.
-    GuestRead { offset: u64, len: u32 },
-    /// To the same: drain, flush and detach in favour of the asker. Answer: `Done`; also if no session of the branch is
-    /// there.
+    /// Reads the volume through the receiver's session, as its guest would
+    /// (`docs/internals/consistency.md#live-migration`). The reply is [`Reply::ReadDone`] with one run of
+    /// data.
+    GuestRead {
+        /// The offset in the volume in bytes, a multiple of the block size.
+        offset: u64,
+        /// The length in bytes, a multiple of the block size and at most
+        /// [`FRAME_PAYLOAD_MAX`](crate::limits::FRAME_PAYLOAD_MAX).
+        len: u32,
+    },
+    /// Asks the receiver to drain, flush and detach its session in favour of the sender. The reply is
+    /// [`Reply::Done`], even if the receiver has no session for the branch.
     HandOver,
-    /// To the same: the same, but not before its own guests have left. Answer: `Done` then.
+    /// Like [`Request::HandOver`], but the receiver first waits until its own clients have disconnected.
     Inherit,
 }
 
-/// One acknowledged write.
+/// The acknowledgement of one write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Ack {
+    /// The branch that was written.
     pub branch: BranchId,
+    /// The drive that stored the write.
     pub drive: DriveId,
+    /// The version that identifies the write.
     pub version: Version,
+    /// The chunk's index within its branch.
     pub chunk: ChunkIndex,
-    /// New extents that this write took: what the session's credit loses.
+    /// The number of extents that the write allocated. The session subtracts it from its credit.
     pub extents: u32,
 }
 
-/// State of a run of blocks.
+/// The state of a block in a view.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum BlockState {
+    /// The block contains written data.
     Data,
+    /// The block was zeroed or discarded.
     Zero,
+    /// The block was never written in this branch. It reads from the parent, or as zeroes if there is none.
     Absent,
-    /// Written, but the checksum does not match.
+    /// The block was written, but its data does not match its checksum.
     Bad,
 }
 
-/// A run of blocks in the answer to a read. Data blocks lie in the payload, in order.
+/// Consecutive blocks in the same state. In a read reply, the payload contains the blocks of the data runs in
+/// order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Run {
+    /// The number of blocks.
     pub count: u32,
+    /// The state of all blocks in the run.
     pub state: BlockState,
-    /// Version of the extent that the run lies in (a run never spans extents unless absent).
+    /// The version of the extent that contains the run. Only absent runs span several extents.
     pub version: Version,
-    /// Generation the run was found in; 0 if absent.
+    /// The generation in which the blocks were found, or 0 if they are absent.
     pub generation: Generation,
 }
 
-/// A block whose bytes a replica has lost: what is to be mended, and on which condition.
+/// A corrupt block, with the information that a session needs to repair it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BadBlock {
+    /// The block's index within the chunk.
     pub block: u32,
-    /// In which it can be read elsewhere.
+    /// A view in which another replica can read the block.
     pub view: View,
-    /// That it lies in, on this drive, and the extent's version there.
+    /// The generation that contains the block on this drive.
     pub generation: Generation,
+    /// The version of the block's extent on this drive. The repair is conditional on it.
     pub version: Version,
 }
 
-/// One extent of a manifest.
+/// One extent in a manifest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ManifestEntry {
+    /// The extent's index within the chunk.
     pub extent: u32,
+    /// The extent's version.
     pub version: Version,
-    /// Hash of the 16 blocks' states as seen in the view. Not cryptographic.
+    /// A non-cryptographic hash of the states of the extent's 16 blocks in the view.
     pub hash: u64,
 }
 
-/// Neighbouring extents of one version that a fence's report names: changed above the replica's durable mark.
+/// Consecutive extents with the same version that changed above the replica's durable watermark.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ReportedRun {
+    /// The chunk's index within its branch.
     pub chunk: ChunkIndex,
+    /// The index of the first extent within the chunk.
     pub first: u32,
-    /// At least 1.
+    /// The number of extents, at least 1.
     pub count: u32,
+    /// The generation in which the extents changed.
     pub generation: Generation,
+    /// The version of the extents.
     pub version: Version,
 }
 
-/// Answer to a fence (5.4).
+/// A drive's reply to a fence. It tells the new session where the replicas may differ
+/// (`docs/internals/consistency.md#session-recovery`).
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Report {
-    /// The fence that this answers; another one's answer does not count.
+    /// The number of the fence request. The session ignores reports for other fences.
     pub fence: u32,
+    /// Whether the drive may have lost writes that it acknowledged but did not flush.
     pub in_doubt: bool,
-    /// In doubt: the oldest write of a chunk that this drive has dropped, for its data was not there any more. If others know it
-    /// to be durable, it was not only unflushed.
+    /// If the drive is in doubt: for each chunk, the oldest write that recovery dropped because its data was
+    /// missing. If another replica knows that write to be durable, this drive has lost flushed data.
     pub lost: Vec<(ChunkIndex, Version)>,
+    /// The watermarks that the drive has stored.
     pub marks: Marks,
-    /// Written, discarded or pulled above the durable mark. At most `limits::REPORT_RUNS`.
+    /// The extents that were written, discarded or resynced above the durable watermark. One report has at
+    /// most [`REPORT_RUNS`](crate::limits::REPORT_RUNS) runs.
     pub runs: Vec<ReportedRun>,
-    /// Another part follows. What is not `runs` counts in the last one.
+    /// Whether another part of the report follows. The fields other than `runs` are valid in the last part.
     pub more: bool,
-    /// Chunks of the branch that this drive has records of.
+    /// The branch's replicas on this drive.
     pub chunks: Vec<(ChunkIndex, Incarnation)>,
-    /// Credits are void: the session asks anew.
+    /// The number of extents on the drive that are free or about to be freed. A fence cancels all credits, so
+    /// the session must request new ones.
     pub free_extents: u64,
 }
 
-/// Physical extents of one replica by who sees them.
+/// The physical extents of a replica, counted by the views that reference them.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Usage {
-    /// The keep-list that this was counted by.
+    /// The index of the retention list that was used for counting.
     pub index: ListIndex,
-    /// All that the replica takes.
+    /// All extents allocated to the replica.
     pub total: u64,
-    /// What no view sees, and which is not freed yet.
+    /// Extents that no view references and that garbage collection has not freed yet.
     pub unseen: u64,
+    /// The usage of each retained generation, in ascending order.
     pub views: Vec<ViewUsage>,
-    /// Of the head; all zero if it is no view.
+    /// The usage of the head. It is zero if no volume points at the branch.
     pub head: ViewUsage,
 }
 
+/// The physical extents that one view references.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ViewUsage {
+    /// The view's generation.
     pub generation: Generation,
-    /// Extents of which the view sees a block.
+    /// Extents that contain at least one block of the view.
     pub seen: u64,
-    /// Those of them that no other view sees: what deleting it would free.
+    /// The referenced extents that no other view references. Deleting the view would free them.
     pub exclusive: u64,
 }
 
-/// To the node that holds sessions.
+/// A message from the node that stores replicas to the node that runs sessions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Reply {
-    /// Writes acknowledged, in the order in which they became so.
+    /// Acknowledges writes, in the order in which they completed.
     Acks(Vec<Ack>),
-    /// A request, or the write `version`, was not done.
+    /// A request was not carried out.
     Refused {
+        /// The reason.
         refusal: Refusal,
+        /// Identifies the refused write, since writes have no token.
         version: Version,
     },
-    /// In the stream of acknowledgements: a flush of this drive begins; numbers rise.
+    /// A drive flush has started. The message is ordered with the drive's acknowledgements.
     FlushBegun {
+        /// The drive that the message concerns.
         drive: DriveId,
+        /// The flush's number, which increases with each flush of the drive.
         flush: u64,
     },
-    /// ... and is done: what was acknowledged before *begun* is flushed.
+    /// A drive flush has finished. It covers every write that was acknowledged before the matching
+    /// [`Reply::FlushBegun`].
     FlushDone {
+        /// The drive that the message concerns.
         drive: DriveId,
+        /// The number from the matching [`Reply::FlushBegun`].
         flush: u64,
     },
-    /// The `Flush` with this token is done (its `FlushBegun` and `FlushDone` came before).
+    /// The [`Request::Flush`] with this token is complete. Its [`Reply::FlushBegun`] and [`Reply::FlushDone`]
+    /// were sent earlier.
     Flushed,
+    /// The reply to [`Request::Fence`], or one part of it.
     Report(Report),
+    /// A request that returns no data has succeeded.
     Done,
+    /// The progress of a resync attempt.
     Progress {
+        /// The number of the resync attempt.
         number: u64,
+        /// Bytes processed so far.
         bytes_done: u64,
+        /// Bytes that remain to be compared or copied.
         bytes_left: u64,
+        /// Bytes copied from the source so far.
         bytes_moved: u64,
     },
+    /// The target has fetched everything that differed from the source.
     Pulled {
+        /// The number of the resync attempt.
         number: u64,
+        /// Bytes copied from the source so far.
         bytes_moved: u64,
     },
-    /// The attempt failed at the target; the session may start another.
+    /// The resync attempt failed on the target. The session may start another one.
     AttemptFailed {
+        /// The number of the resync attempt.
         number: u64,
+        /// The reason.
         refusal: Refusal,
     },
+    /// The result of a read.
     ReadDone {
+        /// The states of the requested blocks, in order.
         runs: Vec<Run>,
-        /// Of each block of the payload; to a resync's target then of each bad block, too: what its bytes should be.
+        /// The checksum of each block in the payload. A reply to a resync target continues with the expected
+        /// checksum of each bad block.
         sums: Vec<Sum>,
+        /// The blocks of the data runs.
         payload: Payload,
     },
+    /// One page of a manifest.
     Manifest {
+        /// The extents that differ.
         entries: Vec<ManifestEntry>,
-        /** Where to go on; `None` at the end. */
+        /// The extent at which the next page starts, or `None` on the last page.
         next: Option<u32>,
     },
+    /// The reply to [`Request::Digest`].
     Digest {
+        /// The hash over all manifests.
         hash: u64,
+        /// The number of extents that the hash covers.
         extents: u64,
     },
+    /// The reply to [`Request::Credit`].
     Credit {
+        /// The number of credits granted.
         granted: u32,
-        /** Answer to the probe: a write needs no new extent; a zero has what it needs. */
+        /// The result of the probe: the write needs no new extent, or the space for zeroing is reserved.
         allocated: bool,
     },
+    /// The reply to [`Request::Map`] or [`Request::Changes`].
     Map {
+        /// The states of the requested blocks, in order.
         runs: Vec<Run>,
     },
+    /// The reply to [`Request::Absent`].
     Absence {
+        /// Whether at least one block is absent.
         any: bool,
     },
+    /// The reply to [`Request::Usage`].
     Usage(Usage),
+    /// The reply to [`Request::Verify`].
     Verified {
-        /** (extent, hash of its blocks' states and bytes) */
+        /// The index of each extent, with a hash of its blocks' states and data.
         extents: Vec<(u32, u64)>,
-        /** Blocks that fail their checksum. */
+        /// The blocks that do not match their checksums.
         bad: Vec<u32>,
     },
-    /// The lease is renewed (its span counts from before the holder asked), but not for these branches.
+    /// The lease is renewed for all requested branches except those listed. The holder counts its duration
+    /// from before it sent the request.
     Leased {
-        /** A newer epoch is known (or asking) here: the session is over. */
+        /// Branches for which a newer epoch is stored or is waiting to fence. Their sessions must end.
         refused: Vec<BranchId>,
-        /** The epoch is not known here (a drive is not open yet, or never had it): nothing is granted or decided. */
+        /// Branches whose epoch this node does not know, because a drive is not mounted yet or never stored
+        /// it. They are not covered, but their sessions may continue.
         unknown: Vec<BranchId>,
     },
-    /// Not asked for: a newer epoch asks for these branches; the older holder yields and sends `LeaseReturn`.
+    /// Unsolicited: newer sessions are waiting to fence these branches. The older sessions must stop and send
+    /// [`Request::LeaseReturn`].
     Revoke {
+        /// Each branch with the newer epoch.
         branches: Vec<(BranchId, Epoch)>,
     },
-    /// Not asked for: the drive stopped (I/O error) or fell into doubt (reset); `branches` are then in doubt.
+    /// Unsolicited: a drive has failed, has been reset, or has been confirmed by metad.
     DriveState {
+        /// The drive that the message concerns.
         drive: DriveId,
+        /// Whether the drive has stopped after an I/O error.
         failed: bool,
+        /// The branches that are now in doubt on the drive.
         in_doubt: Vec<BranchId>,
     },
-    /// Not asked for: blocks of a chunk of the frame's branch that are bad on its drive. Told again until they are not.
+    /// Unsolicited: a replica on the frame's drive has bad blocks. The message is repeated until they are
+    /// repaired.
     Bad {
+        /// The chunk's index within its branch.
         chunk: ChunkIndex,
+        /// The incarnation of the replica.
         incarnation: Incarnation,
+        /// The blocks to repair.
         blocks: Vec<BadBlock>,
     },
-    /// Before the answer to a read of a resync, with its token: guests are served here, and the target is to rest for them.
+    /// The resync source is also serving guests, so the target should pause between rounds. It precedes the
+    /// reply to a resync read and has the same token.
     Busy,
 }
 
-/// One frame from the session's side. `token` comes back with the answer; 0 where none is expected.
+/// A request with its frame header.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RequestFrame {
+    /// Returned in the reply. It is 0 if the sender expects no reply with a token.
     pub token: u64,
+    /// The request's address and the session's state.
     pub scope: Scope,
+    /// The message body.
     pub request: Request,
 }
 
-/// One frame from the replica's side.
+/// A reply with its frame header.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReplyFrame {
+    /// The token of the request, or 0 for acknowledgements and unsolicited messages.
     pub token: u64,
-    /// Branch and drive that the reply is about (0 where it is per node or in itself).
+    /// The branch that the reply concerns. It is 0 if the reply concerns the whole node or names its own
+    /// branches.
     pub branch: BranchId,
+    /// The drive that the reply concerns, or 0 if it concerns the whole node.
     pub drive: DriveId,
+    /// The message body.
     pub reply: Reply,
 }
 
-/// What a drive says of itself in a handshake.
+/// The state of one drive, as reported in the handshake.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DriveHello {
+    /// The drive's ID.
     pub drive: DriveId,
+    /// Whether the drive has stopped after an I/O error.
     pub failed: bool,
-    /// False until metad has matched its list of openings.
+    /// False until metad has checked the drive's mount history.
     pub serving: bool,
-    /// Branches that are in doubt there.
+    /// The branches that are in doubt on the drive.
     pub in_doubt: Vec<BranchId>,
 }
 
-/// First frame in both directions.
+/// The first frame in each direction. See [`handshake`](crate::handshake).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Hello {
-    /// Newest and oldest version that the sender speaks.
+    /// The newest protocol version that the sender supports.
     pub protocol: u16,
+    /// The oldest protocol version that the sender supports.
     pub protocol_min: u16,
+    /// Feature bits that the receiver must support.
     pub features_required: u64,
+    /// Feature bits that the sender supports.
     pub features_offered: u64,
+    /// The sender's cluster.
     pub cluster: crate::ids::ClusterId,
+    /// The sender.
     pub from: NodeId,
+    /// The node that the sender intends to reach.
     pub to: NodeId,
+    /// The sender's process number.
     pub process: ProcessNumber,
-    /// Given by the dialler; the answer repeats it.
+    /// Chosen by the initiator and repeated in the response.
     pub connection: crate::ids::ConnNumber,
-    /// Reserved for authentication; empty now.
+    /// Reserved for authentication. It is always empty.
     pub auth: Vec<u8>,
-    /// In the answer: the drives of the answering node.
+    /// In the response, the drives of the responding node.
     pub drives: Vec<DriveHello>,
 }
 
-/// Whose a drive is, in words for the one who tried to open it.
+/// The owner recorded on a drive, for the error message when a different node tries to mount it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HeldBy {
+    /// The cluster for which the drive was formatted.
     pub cluster: crate::ids::ClusterId,
+    /// The node for which the drive was formatted.
     pub node: NodeId,
 }

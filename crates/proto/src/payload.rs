@@ -1,77 +1,91 @@
-//! Block-aligned memory in safe Rust: what goes to a drive by O_DIRECT is aligned by its type.
+//! Block-aligned buffers for `O_DIRECT` I/O, without unsafe code.
+//!
+//! A [`PageBuf`] is filled and then frozen into a [`Payload`], which is shared without copying. The alignment
+//! comes from the [`Page`] type. Aligned allocation is slow and every request needs a buffer, so each thread
+//! keeps freed buffers in a pool with one free list per size class.
 
 use crate::limits::BLOCK;
 use std::cell::RefCell;
 use std::sync::Arc;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-/// One block of memory, aligned to its size.
+/// One block of memory, aligned to the block size.
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C, align(4096))]
 pub struct Page(pub [u8; BLOCK]);
 
 impl Page {
+    /// A page of zeroes.
     pub const ZERO: Page = Page([0; BLOCK]);
 }
 
-/// Memory that goes back to its thread's pool. Aligned memory is dear to allocate and small pieces come and go with each
-/// request: so what was given back last, and is still in the cache, is taken first.
+/// An allocation that returns to the current thread's pool when dropped. The pool reuses the most recently
+/// freed allocation first, because it is likely to be in the CPU cache.
 #[derive(Default)]
 struct Pages(Vec<Page>);
 
-/// Lengths that are kept, blocks: all up to an extent, then powers of two up to 1 MiB; what is between is rounded up.
-const EXACT: usize = 16;
-const LENGTHS: usize = EXACT + 4;
-const KEPT_BLOCKS: usize = EXACT << (LENGTHS - EXACT);
-/// Blocks that a thread keeps, 256 MiB: what it reads and writes at once comes back in thousands.
-const KEPT_IN_ALL: usize = 64 << 10;
+/// Each length up to this many blocks (one extent) has its own size class. Longer buffers are rounded up to a
+/// power of two.
+const EXACT_CLASSES: usize = 16;
+/// The number of size classes.
+const SIZE_CLASSES: usize = EXACT_CLASSES + 4;
+/// The length in blocks of the largest size class, 1 MiB. Longer buffers are not pooled.
+const POOLED_BLOCKS_MAX: usize = EXACT_CLASSES << (SIZE_CLASSES - EXACT_CLASSES);
+/// The maximum number of blocks in one thread's pool, 256 MiB. A busy thread frees thousands of buffers at
+/// once.
+const POOL_CAPACITY: usize = 64 << 10;
 
-/// Which of the lengths holds `blocks`; none: too long, or nothing.
+/// Returns the smallest size class that holds `blocks`, or `None` if the length is zero or too large for the
+/// pool.
 fn class(blocks: usize) -> Option<usize> {
     match blocks {
         0 => None,
-        1..=EXACT => Some(blocks - 1),
-        _ if blocks <= KEPT_BLOCKS => {
-            Some(EXACT - 1 + (blocks.next_power_of_two() / EXACT).trailing_zeros() as usize)
+        1..=EXACT_CLASSES => Some(blocks - 1),
+        _ if blocks <= POOLED_BLOCKS_MAX => {
+            Some(EXACT_CLASSES - 1 + (blocks.next_power_of_two() / EXACT_CLASSES).trailing_zeros() as usize)
         }
         _ => None,
     }
 }
-/// Its blocks.
-fn length(class: usize) -> usize {
-    if class < EXACT { class + 1 } else { EXACT << (class + 1 - EXACT) }
+/// Returns the length in blocks of a size class.
+fn class_blocks(class: usize) -> usize {
+    if class < EXACT_CLASSES { class + 1 } else { EXACT_CLASSES << (class + 1 - EXACT_CLASSES) }
 }
-/// Blocks that `trim` gives back at once: few, for it is called between I/Os.
-const TRIM_AT_ONCE: usize = 4 << 10;
+/// The number of blocks after which one call of `trim` stops. It is small because the call delays I/O.
+const TRIM_BATCH: usize = 4 << 10;
 
 #[derive(Default)]
 struct Pool {
-    /// By length.
-    free: [Vec<Vec<Page>>; LENGTHS],
+    /// The free buffers of each size class.
+    free: [Vec<Vec<Page>>; SIZE_CLASSES],
+    /// The total length of the free buffers in blocks.
     blocks: usize,
-    /// Least that lay unused since the last look.
+    /// The minimum of `blocks` during the current sampling period, which is the amount that was never needed.
     unused: usize,
-    /// To be given back.
+    /// The number of blocks that `trim` has yet to release.
     excess: usize,
 }
 
-/// Gives memory back that this thread's pool has not needed: some of it, at each call. `look`: what lay unused since the last
-/// look is not needed.
-pub fn trim(look: bool) {
+/// Releases a bounded amount of the current thread's unneeded pool memory to the allocator. Call it
+/// regularly.
+///
+/// `new_period` ends a sampling period. Memory that stayed in the pool for the entire period becomes
+/// unneeded.
+pub fn trim(new_period: bool) {
     let _ = POOL.try_with(|pool| {
         let mut pool = pool.borrow_mut();
-        if look {
+        if new_period {
             pool.excess = pool.unused;
             pool.unused = pool.blocks;
         }
-        let mut given = 0;
-        for class in (0..LENGTHS).rev() {
-            while given < pool.excess.min(TRIM_AT_ONCE) && pool.free[class].pop().is_some() {
-                given += length(class);
+        let mut released = 0;
+        for class in (0..SIZE_CLASSES).rev() {
+            while released < pool.excess.min(TRIM_BATCH) && pool.free[class].pop().is_some() {
+                released += class_blocks(class);
             }
         }
-        pool.blocks -= given;
-        pool.excess = pool.excess.saturating_sub(given).min(pool.blocks);
+        pool.blocks -= released;
+        pool.excess = pool.excess.saturating_sub(released).min(pool.blocks);
         pool.unused = pool.unused.min(pool.blocks);
     });
 }
@@ -81,20 +95,21 @@ thread_local! {
 }
 
 impl Pages {
-    /// Memory for `blocks` blocks or more: from the pool with whatever it held before, else zeroed. True if it is zeroed.
+    /// Returns at least `blocks` blocks, and whether they are zeroed. New memory is zeroed, and pooled memory
+    /// has its previous contents.
     fn take(blocks: usize) -> (Pages, bool) {
         let Some(class) = class(blocks) else { return (Pages(vec![Page::ZERO; blocks]), true) };
-        // None while the thread ends.
-        let kept = POOL.try_with(|pool| {
+        // The pool is inaccessible while the thread is exiting.
+        let pooled = POOL.try_with(|pool| {
             let mut pool = pool.borrow_mut();
             let taken = pool.free[class].pop()?;
             pool.blocks -= taken.len();
             pool.unused = pool.unused.min(pool.blocks);
             Some(Pages(taken))
         });
-        match kept {
+        match pooled {
             Ok(Some(pages)) => (pages, false),
-            _ => (Pages(vec![Page::ZERO; length(class)]), true),
+            _ => (Pages(vec![Page::ZERO; class_blocks(class)]), true),
         }
     }
 }
@@ -104,7 +119,7 @@ impl Drop for Pages {
         let Some(class) = class(blocks) else { return };
         let _ = POOL.try_with(|pool| {
             let mut pool = pool.borrow_mut();
-            if pool.blocks + blocks <= KEPT_IN_ALL {
+            if pool.blocks + blocks <= POOL_CAPACITY {
                 pool.blocks += blocks;
                 pool.free[class].push(std::mem::take(&mut self.0));
             }
@@ -112,16 +127,25 @@ impl Drop for Pages {
     }
 }
 
-/// Owned, writable, block-aligned memory: what a read fills, or what becomes a `Payload`.
+/// An owned, writable, block-aligned buffer.
+///
+/// ```
+/// use proto::PageBuf;
+///
+/// let mut buffer = PageBuf::zeroed(2);
+/// buffer.bytes_mut()[4096] = 7;
+/// let second = buffer.freeze().slice(1, 1);
+/// assert_eq!(second.bytes()[0], 7);
+/// ```
 #[derive(Default)]
 pub struct PageBuf {
     pages: Pages,
-    /// Blocks of it that count.
+    /// The length in blocks. The allocation may be longer.
     count: usize,
 }
 
 impl PageBuf {
-    /// Zeroed memory of `blocks` blocks.
+    /// Returns a buffer of `blocks` zeroed blocks.
     #[must_use]
     pub fn zeroed(blocks: usize) -> PageBuf {
         let (mut pages, zeroed) = Pages::take(blocks);
@@ -130,12 +154,13 @@ impl PageBuf {
         }
         PageBuf { pages, count: blocks }
     }
-    /// Memory that holds anything, of other requests too: for a caller who overwrites all of it, or throws it away.
+    /// Returns a buffer with arbitrary contents, which may be the data of another request. The caller must
+    /// overwrite all of it or discard it.
     #[must_use]
     pub fn for_overwrite(blocks: usize) -> PageBuf {
         PageBuf { pages: Pages::take(blocks).0, count: blocks }
     }
-    /// A copy of `bytes`, padded with zeroes to whole blocks.
+    /// Returns a copy of `bytes`, padded with zeroes to a multiple of the block size.
     #[must_use]
     pub fn copy_of(bytes: &[u8]) -> PageBuf {
         let mut b = PageBuf::for_overwrite(bytes.len().div_ceil(BLOCK));
@@ -144,24 +169,28 @@ impl PageBuf {
         padding.fill(0);
         b
     }
+    /// Returns the length in blocks.
     #[must_use]
     pub fn blocks(&self) -> usize {
         self.count
     }
+    /// Returns the contents.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         self.pages.0[..self.count].as_bytes()
     }
+    /// Returns the contents for writing.
     pub fn bytes_mut(&mut self) -> &mut [u8] {
         self.pages.0[..self.count].as_mut_bytes()
     }
+    /// Makes the buffer immutable and shareable, without copying it.
     #[must_use]
     pub fn freeze(self) -> Payload {
         Payload { pages: Arc::new(self.pages), start: 0, count: self.count }
     }
 }
 
-/// Shared, immutable, block-aligned memory. Cloning and slicing copy no bytes.
+/// A shared, immutable, block-aligned buffer. Cloning and slicing do not copy the data.
 #[derive(Clone)]
 pub struct Payload {
     pages: Arc<Pages>,
@@ -170,47 +199,59 @@ pub struct Payload {
 }
 
 impl Payload {
+    /// Returns a payload of zero blocks.
     #[must_use]
     pub fn empty() -> Payload {
         PageBuf::default().freeze()
     }
+    /// Returns a copy of `bytes`, padded with zeroes to a multiple of the block size.
     #[must_use]
     pub fn copy_of(bytes: &[u8]) -> Payload {
         PageBuf::copy_of(bytes).freeze()
     }
+    /// Returns whether the payload has no blocks.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
-    /// Length in blocks.
+    /// Returns the length in blocks.
     #[must_use]
     pub fn blocks(&self) -> usize {
         self.count
     }
-    /// Length in bytes.
+    /// Returns the length in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.count * BLOCK
     }
+    /// Returns the contents.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         self.pages.0[self.start..self.start + self.count].as_bytes()
     }
-    /// Bytes of one block.
+    /// Returns the contents of block `i`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `i` is out of bounds.
     #[must_use]
     pub fn block(&self, i: usize) -> &[u8] {
         &self.bytes()[i * BLOCK..(i + 1) * BLOCK]
     }
-    /// Blocks `first .. first + count` of this payload, sharing its memory. Panics beyond the end.
+    /// Returns `count` blocks starting at block `first`, sharing this payload's memory.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the range is out of bounds.
     #[must_use]
     pub fn slice(&self, first: usize, count: usize) -> Payload {
-        assert!(first + count <= self.count, "slice beyond the payload");
+        assert!(first + count <= self.count, "slice is out of bounds");
         Payload { pages: self.pages.clone(), start: self.start + first, count }
     }
 }
 impl PartialEq for Payload {
-    fn eq(&self, o: &Payload) -> bool {
-        self.bytes() == o.bytes()
+    fn eq(&self, other: &Payload) -> bool {
+        self.bytes() == other.bytes()
     }
 }
 impl Eq for Payload {}
@@ -225,8 +266,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_that_comes_back_is_used_again_and_shows_nothing_of_what_it_held() {
-        for blocks in [1, 2, EXACT, EXACT + 1, 2 * EXACT, KEPT_BLOCKS] {
+    fn reused_buffers_do_not_leak_old_data() {
+        for blocks in [1, 2, EXACT_CLASSES, EXACT_CLASSES + 1, 2 * EXACT_CLASSES, POOLED_BLOCKS_MAX] {
             let old = PageBuf::copy_of(&vec![7; blocks * BLOCK]).freeze();
             let (address, clone) = (old.bytes().as_ptr(), old.clone());
             drop(old);
@@ -243,39 +284,45 @@ mod tests {
     }
 
     #[test]
-    fn every_length_has_room_in_the_least_class_that_holds_it() {
-        for blocks in 1..=KEPT_BLOCKS {
+    fn each_length_uses_the_smallest_class_that_fits() {
+        for blocks in 1..=POOLED_BLOCKS_MAX {
             let class = class(blocks).unwrap();
-            assert!(length(class) >= blocks && (class == 0 || length(class - 1) < blocks), "{blocks}");
+            assert!(
+                class_blocks(class) >= blocks && (class == 0 || class_blocks(class - 1) < blocks),
+                "{blocks}"
+            );
         }
-        assert_eq!((class(0), class(KEPT_BLOCKS + 1), length(LENGTHS - 1)), (None, None, KEPT_BLOCKS));
+        assert_eq!(
+            (class(0), class(POOLED_BLOCKS_MAX + 1), class_blocks(SIZE_CLASSES - 1)),
+            (None, None, POOLED_BLOCKS_MAX)
+        );
         let odd = PageBuf::copy_of(&[3; 17 * BLOCK + 1]);
         assert_eq!((odd.blocks(), odd.bytes().len(), odd.freeze().len()), (18, 18 * BLOCK, 18 * BLOCK));
     }
 
     #[test]
-    fn what_nobody_has_needed_for_a_while_is_given_back_bit_by_bit() {
-        let kept = || POOL.with(|p| p.borrow().blocks);
+    fn unused_memory_is_released_gradually() {
+        let pooled = || POOL.with(|p| p.borrow().blocks);
         drop((0..10_000).map(|_| PageBuf::zeroed(1)).collect::<Vec<_>>());
-        assert_eq!(kept(), 10_000);
+        assert_eq!(pooled(), 10_000);
         trim(true);
         trim(false);
-        assert_eq!(kept(), 10_000, "just used");
+        assert_eq!(pooled(), 10_000, "recently used memory is not released");
         drop((0..3_000).map(|_| PageBuf::zeroed(1)).collect::<Vec<_>>());
         trim(true);
-        assert_eq!(kept(), 10_000 - TRIM_AT_ONCE, "7,000 lay unused; the rest of them later");
+        assert_eq!(pooled(), 10_000 - TRIM_BATCH, "7,000 blocks are released in steps");
         for _ in 0..5 {
             trim(false);
         }
-        assert_eq!(kept(), 3_000);
+        assert_eq!(pooled(), 3_000);
     }
 
     #[test]
-    fn a_thread_keeps_no_more_than_its_bound() {
+    fn the_pool_never_exceeds_its_capacity() {
         let many: Vec<PageBuf> =
-            (0..KEPT_IN_ALL / KEPT_BLOCKS + 10).map(|_| PageBuf::zeroed(KEPT_BLOCKS)).collect();
+            (0..POOL_CAPACITY / POOLED_BLOCKS_MAX + 10).map(|_| PageBuf::zeroed(POOLED_BLOCKS_MAX)).collect();
         drop(many);
-        drop(PageBuf::zeroed(KEPT_BLOCKS + 1));
-        assert!(POOL.with(|p| p.borrow().blocks) <= KEPT_IN_ALL);
+        drop(PageBuf::zeroed(POOLED_BLOCKS_MAX + 1));
+        assert!(POOL.with(|p| p.borrow().blocks) <= POOL_CAPACITY);
     }
 }

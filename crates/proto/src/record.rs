@@ -1,4 +1,6 @@
-//! The record: one write (or zeroing) of a branch. The same 128 bytes on the wire and in the journal.
+//! The record, which describes one write or zeroing of a branch.
+//!
+//! The same 128 bytes are used on the wire and in the journal. `docs/internals/protocol.md` gives the layout.
 
 use crate::ids::{BranchId, ChunkIndex, Epoch, Generation, Incarnation, KeyId};
 use crate::limits::{BLOCK, BLOCKS_PER_EXTENT, CHUNK_BLOCKS_MAX};
@@ -10,41 +12,52 @@ use serde::{Deserialize, Serialize};
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// Length of an encoded record, on the wire and in the journal, bytes.
+/// The length of an encoded record in bytes.
 pub const RECORD_BYTES: usize = 128;
-/// Codes of the kinds. The journal has further kinds of entries in the same 128 bytes (`store::journal`).
+/// The code of [`RecordKind::Write`].
 pub const KIND_WRITE: u8 = 1;
+/// The code of [`RecordKind::Zero`].
 pub const KIND_ZERO: u8 = 2;
-/// First code that only a journal uses; never on the wire.
+/// The first of the codes that the `store` crate uses for its own 128-byte journal entries. They never appear
+/// on the wire.
 pub const KIND_JOURNAL: u8 = 16;
 
-/// What a record does to its blocks.
+/// The effect of a record on its blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum RecordKind {
-    /// New bytes; the payload has one block per block of the range, which lies in one extent.
+    /// Stores new data. The range lies within one extent, and the payload has one block for each block in it.
     Write,
-    /// The blocks read as zeroes (discard, write zeroes); no payload; any range within the chunk.
+    /// Makes the blocks read as zeroes, for discard and write-zeroes. The range may be anywhere in the chunk,
+    /// and there is no payload.
     Zero,
 }
 
-/// One write of one session to one chunk.
+/// One write by one session to one chunk.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Record {
+    /// Whether the blocks are written or zeroed.
     pub kind: RecordKind,
+    /// The branch that is written.
     pub branch: BranchId,
+    /// The chunk's index within its branch.
     pub chunk: ChunkIndex,
-    /// Blocks within the chunk; a `Write` stays within one extent (`limits::BLOCKS_PER_EXTENT`).
+    /// The blocks, relative to the start of the chunk.
     pub range: BlockRange,
+    /// The write's position in the history of the branch.
     pub version: Version,
+    /// The generation that the write belongs to. It is never 0.
     pub generation: Generation,
+    /// The incarnation of the replica that the record is addressed to.
     pub incarnation: Incarnation,
+    /// The encryption key. It is always 0, which means unencrypted.
     pub key: KeyId,
-    /// Checksum of each block of a `Write`, in order; the rest is zero.
+    /// For a write, the checksum of each block in order. Unused entries are zero.
     pub sums: [Sum; BLOCKS_PER_EXTENT as usize],
 }
 
 impl Record {
-    /// A `Write` record for `payload`, sums computed from it. Panics if the range leaves its extent.
+    /// Returns the checksums of the blocks of `payload`, padded with zeroes, for use in a write record.
+    /// Blocks beyond the length of one extent are ignored.
     #[must_use]
     pub fn sums_of(payload: &crate::payload::Payload) -> [Sum; BLOCKS_PER_EXTENT as usize] {
         let mut sums = [Sum::default(); BLOCKS_PER_EXTENT as usize];
@@ -56,14 +69,18 @@ impl Record {
 }
 
 impl Record {
-    /// The 128 bytes, as they lie on the wire (`home` and `flags` are the journal's and 0 here).
+    /// Encodes the record for the wire. The fields that only the journal uses are zero.
     #[must_use]
     pub fn encode(&self) -> [u8; RECORD_BYTES] {
         RawRecord::of(self).to_bytes()
     }
-    /// What `bytes` say, checked for shape: kind, range, reserved fields. Whether the sums match the payload is
-    /// another question (`Record::matches`), asked where the write is admitted.
-    /// `chunk_blocks`, if known, bounds the range.
+    /// Decodes a record from the wire and validates its structure. If `chunk_blocks` is given, the range must
+    /// end within that many blocks. The payload is checked separately by [`Record::matches`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Refusal::Invalid`] if the length is wrong, a journal-only field is set, the range exceeds
+    /// the chunk, or [`RawRecord::record`] fails.
     pub fn decode(bytes: &[u8], chunk_blocks: Option<u32>) -> Result<Record, Refusal> {
         let raw = RawRecord::read(bytes).ok_or(Refusal::Invalid)?;
         if raw.home.get() != 0 || raw.flags != 0 {
@@ -75,7 +92,7 @@ impl Record {
             _ => Ok(record),
         }
     }
-    /// True if `payload` is what the record's sums speak of.
+    /// Returns whether `payload` has the length and checksums that the record specifies.
     #[must_use]
     pub fn matches(&self, payload: &crate::payload::Payload) -> bool {
         match self.kind {
@@ -88,32 +105,47 @@ impl Record {
     }
 }
 
-/// The bytes of a record. All numbers little-endian, no padding, any alignment.
+/// The binary layout of a [`Record`]. Integers are little-endian, and there is no padding or alignment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub struct RawRecord {
+    /// [`KIND_WRITE`], [`KIND_ZERO`], or a journal-only code.
     pub kind: u8,
-    /// Journal only.
+    /// Used only in the journal, and 0 on the wire.
     pub flags: u8,
+    /// Must be 0.
     pub reserved: U16,
+    /// See [`Record::key`].
     pub key: U32,
+    /// See [`Record::branch`].
     pub branch: U64,
+    /// See [`Record::chunk`].
     pub chunk: U32,
+    /// The first block of the range.
     pub first: U32,
+    /// The number of blocks in the range.
     pub count: U32,
+    /// See [`Record::generation`].
     pub generation: U32,
+    /// The epoch of the record's version.
     pub epoch: U32,
-    /// Journal only: number of the physical extent that is the blocks' home, plus 1. 0 on the wire.
+    /// In the journal, 1 plus the index of the physical extent to which the blocks will be written back. It
+    /// is 0 on the wire.
     pub home: U32,
+    /// The sequence number of the record's version.
     pub seq: U64,
+    /// See [`Record::incarnation`].
     pub incarnation: U64,
+    /// Must be 0.
     pub reserved2: U64,
+    /// See [`Record::sums`].
     pub sums: [U32; BLOCKS_PER_EXTENT as usize],
 }
 const _: () = assert!(size_of::<RawRecord>() == RECORD_BYTES);
 const _: () = assert!(std::mem::offset_of!(RawRecord, sums) == 64);
 
 impl RawRecord {
+    /// Converts a record to its binary layout, with the journal-only fields set to 0.
     #[must_use]
     pub fn of(r: &Record) -> RawRecord {
         RawRecord {
@@ -137,17 +169,22 @@ impl RawRecord {
             sums: r.sums.map(|s| U32::new(s.0)),
         }
     }
+    /// Returns the encoded bytes.
     #[must_use]
     pub fn to_bytes(self) -> [u8; RECORD_BYTES] {
         zerocopy::transmute!(self)
     }
-    /// `None` if `bytes` is not exactly one record long.
+    /// Reads the layout without validating it. Returns `None` unless `bytes` is exactly one record long.
     #[must_use]
     pub fn read(bytes: &[u8]) -> Option<RawRecord> {
         RawRecord::read_from_bytes(bytes).ok()
     }
-    /// The write or zeroing that these bytes are; `Invalid` for other kinds, impossible ranges, or reserved
-    /// fields that are not 0.
+    /// Validates the fields and converts them to a [`Record`]. The journal-only fields are ignored.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Refusal::Invalid`] if the kind is neither write nor zero, the range is invalid, the
+    /// generation is 0, or a reserved field or unused checksum is not 0.
     pub fn record(&self) -> Result<Record, Refusal> {
         let kind = match self.kind {
             KIND_WRITE => RecordKind::Write,
@@ -156,11 +193,14 @@ impl RawRecord {
         };
         let range = BlockRange::new(self.first.get(), self.count.get());
         let used = if kind == RecordKind::Write { range.count as usize } else { 0 };
-        let shape = range.count > 0
+        let valid_range = range.count > 0
             && range.first.checked_add(range.count).is_some_and(|end| end <= CHUNK_BLOCKS_MAX)
             && (kind == RecordKind::Zero || range.in_one_extent());
         let reserved = self.reserved.get() == 0 && self.reserved2.get() == 0;
-        if !shape || !reserved || self.generation.get() == 0 || self.sums[used..].iter().any(|s| s.get() != 0)
+        if !valid_range
+            || !reserved
+            || self.generation.get() == 0
+            || self.sums[used..].iter().any(|s| s.get() != 0)
         {
             return Err(Refusal::Invalid);
         }
@@ -203,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_where_the_format_says() {
+    fn field_offsets_match_the_format() {
         let (r, _) = write(33, 2);
         let b = r.encode();
         assert_eq!(b[0], KIND_WRITE);
@@ -219,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_are_checked_against_the_payload() {
+    fn checksums_are_verified_against_the_payload() {
         let (r, p) = write(0, 4);
         assert!(r.matches(&p));
         assert!(!r.matches(&p.slice(0, 3)));
@@ -229,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn shapes_that_cannot_be_are_refused() {
+    fn invalid_records_are_rejected() {
         let (good, _) = write(16, 16);
         assert!(Record::decode(&good.encode(), Some(32)).is_ok());
         assert_eq!(Record::decode(&good.encode(), Some(31)), Err(Refusal::Invalid));
@@ -276,7 +316,7 @@ mod tests {
         }
 
         #[test]
-        fn rubbish_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..256)) {
+        fn random_input_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..256)) {
             let _ = Record::decode(&bytes, Some(65536));
         }
     }

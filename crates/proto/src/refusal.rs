@@ -1,17 +1,23 @@
-//! Why something is refused: a small stable enum with a wire code. A refusal is neither a bug (an
-//! assert) nor a fault of media or peer (an event).
+//! The reasons why a node refuses a data-plane request.
+//!
+//! A refusal is an expected outcome with a stable wire code. In contrast, a bug is an assertion failure, and
+//! a fault of a drive or peer is an event.
 
 use serde::{Deserialize, Serialize};
 
 macro_rules! refusals {
     ($($(#[$doc:meta])* $name:ident = $code:literal, $text:literal;)*) => {
+        /// The reason why a request or a handshake was refused. The discriminant is the wire code.
         #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Serialize, Deserialize, thiserror::Error)]
         #[repr(u16)]
         pub enum Refusal { $($(#[$doc])* #[error($text)] $name = $code),* }
         impl Refusal {
+            /// Every refusal, in the order of their codes.
             pub const ALL: &[Refusal] = &[$(Refusal::$name),*];
+            /// Returns the wire code.
             #[must_use]
             pub const fn code(self) -> u16 { self as u16 }
+            /// Returns the refusal with this wire code, or `None` if the code is unknown.
             #[must_use]
             pub fn from_code(code: u16) -> Option<Refusal> {
                 match code { $($code => Some(Refusal::$name),)* _ => None }
@@ -21,46 +27,49 @@ macro_rules! refusals {
 }
 
 refusals! {
-    /// A newer session exists: the sender is fenced.
+    /// A newer session exists, so the sender is fenced.
     OldEpoch = 1, "a newer session of this volume exists";
-    /// The frame's epoch is newer than the stored one: it must fence first.
+    /// The frame's epoch is newer than the stored one. The session must fence the replica first.
     NotFenced = 2, "this session has not fenced the replica yet";
-    /// No record of that replica here, or another incarnation.
+    /// The drive has no such replica, or has another incarnation of it.
     UnknownReplica = 3, "no such replica on this drive";
-    /// The drive is not here, or stopped after an I/O error.
+    /// The node does not serve this drive.
     NoDrive = 4, "the drive is not served by this node";
+    /// The drive has stopped after an I/O error.
     DriveFailed = 5, "the drive has failed";
-    /// No space for a new extent; nothing was written.
+    /// The drive has no space for a new extent. Nothing was written.
     NoSpace = 6, "the drive has no free space";
-    /// Reads only: the block is bad on this drive.
-    BadBlock = 7, "checksum of a block does not match";
-    /// The source of a resync, or a reader, is in doubt or not in-sync.
+    /// A read found a block that does not match its checksum.
+    BadBlock = 7, "a block is corrupt (checksum mismatch)";
+    /// The replica is in doubt or not in-sync, so it cannot serve a reader or a resync.
     InDoubt = 8, "the replica is in doubt";
-    /// A view that this replica's keep-list no longer names, or never had.
-    UnknownView = 9, "the replica does not keep this view";
-    /// A malformed or impossible request: ranges beyond the chunk, wrong lengths.
+    /// The view is not in this replica's retention list.
+    UnknownView = 9, "the replica does not retain this view";
+    /// The request is malformed, for example because of a wrong length or a range beyond the chunk.
     Invalid = 10, "malformed request";
-    /// Sums in the record do not match the payload.
-    BadChecksum = 11, "checksum of the payload does not match";
-    /// The attempt named is not the present one.
-    OldAttempt = 12, "the resync attempt is over";
-    /// The block's version is no longer the one that failed: nothing to repair.
-    Changed = 13, "the block has changed meanwhile";
-    /// metad has not confirmed this drive yet, or calls it a stranger (rolled back or copied).
+    /// The checksums in the record do not match the payload.
+    BadChecksum = 11, "the payload does not match its checksums";
+    /// The request belongs to a resync attempt that is no longer current.
+    OldAttempt = 12, "the resync attempt was aborted";
+    /// The block has changed since it was found to be bad, so it needs no repair.
+    Changed = 13, "the block has changed since it was found to be bad";
+    /// metad has not confirmed this drive yet, or has found that it was rolled back or cloned.
     DriveNotConfirmed = 14, "metad has not confirmed this drive";
-    /// Handshake: another cluster, protocol version, or feature that is not understood.
-    WrongCluster = 15, "another cluster";
+    /// Handshake: the peer belongs to another cluster.
+    WrongCluster = 15, "the peer belongs to another cluster";
+    /// Handshake: there is no common protocol version, or the peer requires an unknown feature.
     WrongVersion = 16, "unsupported protocol version or feature";
-    /// Handshake: a newer connection or process of the same peer exists.
+    /// Handshake: the same peer already has a newer connection or process.
     OldConnection = 17, "a newer connection exists";
-    /// The older holder's lease has not run out yet; ask again.
-    LeasePending = 18, "an older lease is still running";
+    /// The lease of an older session has not expired yet. The sender should retry.
+    LeasePending = 18, "an older lease has not expired yet";
     /// The process is shutting down.
     Closing = 19, "the node is shutting down";
-    /// Handshake: this process is not the addressed node.
-    WrongNode = 20, "not the addressed node";
-    /// What has changed since a view that is withdrawn, nobody can tell any more.
-    Withdrawn = 21, "the snapshot to compare with is deleted";
-    /// To a probe that has waited: there is no extent yet, but the drive is freeing some. Ask again.
+    /// Handshake: this process is not the node that the peer intended to reach.
+    WrongNode = 20, "the connection reached a different node than intended";
+    /// The view to compare with was deleted, so the changes since then are no longer known.
+    Withdrawn = 21, "the snapshot to compare with was deleted";
+    /// A space probe has waited without getting an extent, but the drive is freeing some. The sender should
+    /// retry.
     SpacePending = 22, "the drive is freeing space";
 }

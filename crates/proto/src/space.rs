@@ -1,7 +1,8 @@
-//! Space figures: the order to count what replicas take by the views that see it, and what was counted.
+//! The messages with which metad measures the space that a volume and its snapshots use.
 //!
-//! Which views there are metad says (they are in Raft), not the drive's own keep-list: a drive that has not yet heard of a
-//! snapshot, or of the end of one, counts right all the same. Rules: `docs/architecture.md`, section 6.
+//! Each request lists the views from Raft, and the drive uses those instead of its own retention list. The
+//! result is therefore correct even if the drive has not yet learned that a snapshot was created or deleted.
+//! `docs/internals/protocol.md` describes the procedure.
 
 use crate::generations::Generations;
 use crate::ids::{BranchId, ChunkIndex, DriveId, Incarnation, RequestId};
@@ -9,59 +10,73 @@ use crate::message::{Usage, ViewUsage};
 use crate::views::ListIndex;
 use serde::{Deserialize, Serialize};
 
-/// Whose count it is: an answer counts only where exactly this order is waited for.
+/// Identifies a measurement request. metad accepts a result only if it is waiting for exactly this ID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct MeasureId {
-    /// The operator's.
+    /// The operator's request.
     pub request: RequestId,
-    /// When the measurement began, or began anew: it rises from leader to leader.
+    /// The commit index at which the measurement started or restarted. It increases across leader changes.
     pub begun: ListIndex,
-    /// The stretch of chunks that is counted.
+    /// The batch of chunks that is being counted.
     pub part: u32,
 }
 
-/// Counts these replicas of a branch.
+/// Asks a node to count the extents of some replicas of a branch.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Measure {
+    /// Repeated in the result.
     pub id: MeasureId,
+    /// The branch to measure.
     pub branch: BranchId,
-    /// The views that there are, below the head.
+    /// The retained generations below the head.
     pub kept: Generations,
-    /// The head is a view, too.
+    /// Whether a volume points at the branch, which makes the head a view too.
     pub named: bool,
+    /// The replicas to count, all on the receiving node.
     pub replicas: Vec<MeasuredReplica>,
 }
 
+/// One replica to count.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MeasuredReplica {
+    /// The drive that stores the replica.
     pub drive: DriveId,
+    /// The chunk's index within its branch.
     pub chunk: ChunkIndex,
+    /// The incarnation of the replica.
     pub incarnation: Incarnation,
-    /// The one of its chunk by which views are counted: it is in-sync. Of the others it counts what they take.
+    /// Whether to count usage per view. This is set for one in-sync replica of each chunk. The others
+    /// contribute only their totals.
     pub views: bool,
 }
 
-/// Sums over a `Measure`'s replicas. What is missing there (moved, or its drive does not serve) is missing here.
+/// The totals over the replicas of one request. Replicas that have moved or whose drive is not serving are
+/// left out.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Sums {
-    /// Over those by which views are counted; views that see nothing are left out.
+    /// The usage of the replicas that were counted per view. Views that reference no extent are omitted.
     pub views: Usage,
-    /// How many these are.
+    /// The number of replicas that were counted per view.
     pub chunks: u32,
-    /// Extents over all of them: taken, and of these seen by no view.
+    /// The extents allocated to all counted replicas.
     pub taken: u64,
+    /// The allocated extents that no view references.
     pub unseen: u64,
+    /// The number of replicas counted.
     pub replicas: u32,
 }
 
+/// A node's result for a [`Measure`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Measured {
+    /// The ID of the request.
     pub id: MeasureId,
+    /// The counted extents.
     pub sums: Sums,
 }
 
 impl Sums {
-    /// One more replica, counted to its end.
+    /// Adds the usage of one fully counted replica. `views` selects whether it also counts per view.
     pub fn put(&mut self, usage: &Usage, views: bool) {
         self.taken += usage.total;
         self.unseen += usage.unseen;
@@ -74,7 +89,7 @@ impl Sums {
 }
 
 impl Usage {
-    /// Other replicas of the same branch, by the same views.
+    /// Adds the usage of other replicas of the same branch, which must have been counted with the same views.
     pub fn add(&mut self, other: &Usage) {
         self.total += other.total;
         self.unseen += other.unseen;
@@ -90,7 +105,7 @@ impl Usage {
             }
         }
     }
-    /// What a view sees; nothing, if nobody said otherwise.
+    /// Returns the usage of one view, which is zero if the view is not listed.
     #[must_use]
     pub fn view(&self, generation: crate::ids::Generation) -> ViewUsage {
         let at = self.views.binary_search_by_key(&generation, |v| v.generation);
@@ -104,7 +119,7 @@ mod tests {
     use crate::ids::Generation;
 
     #[test]
-    fn sums_are_by_view_and_views_that_see_nothing_are_left_out() {
+    fn totals_are_per_view_and_omit_empty_views() {
         let view = |g, seen, exclusive| ViewUsage { generation: Generation(g), seen, exclusive };
         let usage = |views: &[ViewUsage]| Usage {
             total: 5,

@@ -1,23 +1,27 @@
-//! The sum of a block: what integrity is checked by, and what resync compares.
+//! The block checksum, which is used to detect corruption and to compare replicas during a resync.
 //!
-//! It is not a CRC (decision 0006). A CRC is linear: two blocks that differ only in a part that carries its own CRC of the
-//! same polynomial behind it (file systems' metadata, databases' pages, fio's verify headers) have *equal* CRCs, always.
-//! Here every 16 bytes are multiplied into one of eight lanes, 64 x 64 to 128 bits, high half folded onto the low one.
-//! The function is part of the disk format and of the protocol: it never changes.
+//! It is deliberately not a CRC (`docs/decisions/0006-block-checksum.md`). File system metadata, database
+//! pages and fio's verify headers often end with their own CRC. Because a CRC is linear, two blocks that
+//! differ only in such a part always have the same outer CRC of that polynomial, and a resync would consider
+//! them equal.
+//!
+//! Instead, each 16 bytes of the block are mixed into one of eight lanes by a 64 x 64 to 128-bit
+//! multiplication whose halves are XORed. The function is part of the disk format and of the protocol, so it
+//! must never change.
 
 use crate::limits::BLOCK;
 use serde::{Deserialize, Serialize};
 
-/// Sum of one block.
+/// The 32-bit checksum of one block.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct Sum(pub u32);
 
 const LANES: usize = 8;
-/// Bytes that all lanes take in one turn.
-const TURN: usize = LANES * 16;
-const _: () = assert!(BLOCK.is_multiple_of(TURN));
+/// The bytes consumed in one round over all lanes.
+const ROUND_BYTES: usize = LANES * 16;
+const _: () = assert!(BLOCK.is_multiple_of(ROUND_BYTES));
 
-/// Digits of the fractional part of pi: for the lanes, and for the end.
+/// One key per lane. These and `END` are the hexadecimal digits of the fractional part of pi.
 const KEYS: [u64; LANES] = [
     0x243f_6a88_85a3_08d3,
     0x1319_8a2e_0370_7344,
@@ -28,9 +32,10 @@ const KEYS: [u64; LANES] = [
     0xc0ac_29b7_c97c_50dd,
     0x3f84_d5b5_b547_0917,
 ];
+/// The key for combining the lanes.
 const END: u64 = 0x9216_d5d9_8979_fb1b;
 
-/// The product's two halves, one upon the other.
+/// Multiplies to 128 bits and XORs the two halves of the product.
 #[inline]
 fn fold(a: u64, b: u64) -> u64 {
     let wide = (u128::from(a) * u128::from(b)).to_le_bytes();
@@ -39,15 +44,17 @@ fn fold(a: u64, b: u64) -> u64 {
 }
 
 impl Sum {
+    /// Computes the checksum of `block`, which must be exactly [`BLOCK`] bytes long.
     #[must_use]
     pub fn of(block: &[u8]) -> Sum {
         debug_assert_eq!(block.len(), BLOCK);
         let word = |b: &[u8]| u64::from_le_bytes(b.try_into().expect("eight bytes"));
-        // Not the keys themselves: a pair's words would be interchangeable in the first turn.
+        // The lanes must not start as the keys themselves, or swapping the two words of a pair in the first
+        // round would not change the result.
         let mut lanes = KEYS.map(|k| k.rotate_left(29) ^ END);
-        for turn in block.chunks_exact(TURN) {
+        for round in block.chunks_exact(ROUND_BYTES) {
             for (i, lane) in lanes.iter_mut().enumerate() {
-                let pair = &turn[16 * i..16 * i + 16];
+                let pair = &round[16 * i..16 * i + 16];
                 *lane = fold(word(&pair[..8]) ^ KEYS[i], word(&pair[8..]) ^ *lane);
             }
         }
@@ -68,7 +75,8 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
-    /// A block as file systems, databases and fio write them: a head that ends with its own CRC-32C, and a body.
+    /// Returns a block as file systems, databases and fio write them: a header that ends with its own
+    /// CRC-32C, then a body.
     fn with_own_crc(count: u64) -> Vec<u8> {
         let mut block = vec![0x5a; BLOCK];
         block[..8].copy_from_slice(&count.to_le_bytes());
@@ -77,24 +85,24 @@ mod tests {
         block
     }
 
-    /// Found by fio: a replica that came back kept old blocks, for their CRCs were those of the new ones.
+    /// With a CRC as the checksum, a resync would keep the old version of such blocks.
     #[test]
-    fn blocks_that_carry_their_own_crc_have_different_sums() {
+    fn blocks_that_contain_their_own_crc_have_different_checksums() {
         let crcs: BTreeSet<u32> = (0..1000).map(|n| crc32c::crc32c(&with_own_crc(n))).collect();
-        assert_eq!(crcs.len(), 1, "a CRC cannot tell them apart");
+        assert_eq!(crcs.len(), 1, "all these blocks have the same CRC");
         let sums: BTreeSet<u32> = (0..1000).map(|n| Sum::of(&with_own_crc(n)).0).collect();
         assert_eq!(sums.len(), 1000);
     }
 
     #[test]
-    fn the_function_is_what_stands_on_the_drives() {
+    fn checksums_match_known_values() {
         let counting: Vec<u8> = (0..BLOCK).map(|i| u8::try_from(i % 251).expect("below 251")).collect();
         let sums = [Sum::of(&[0; BLOCK]), Sum::of(&[0xff; BLOCK]), Sum::of(&counting)];
         assert_eq!(sums, [Sum(0xdf15_4012), Sum(0x1d9c_f456), Sum(0x2612_2a4a)]);
     }
 
     #[test]
-    fn every_changed_bit_and_every_two_swapped_words_change_the_sum() {
+    fn bit_flips_and_word_swaps_change_the_checksum() {
         for fill in [0u8, 0xff, 0x5a] {
             let mut block = vec![fill; BLOCK];
             let mut seen = BTreeSet::from([Sum::of(&block).0]);
@@ -103,31 +111,31 @@ mod tests {
                 seen.insert(Sum::of(&block).0);
                 block[bit / 8] ^= 1 << (bit % 8);
             }
-            // 32,769 values of 32 bits: a collision among all pairs is not unlikely by itself.
+            // Among 32,769 values of 32 bits, a chance collision is plausible.
             assert!(seen.len() >= BLOCK * 8 - 2, "{}", seen.len());
         }
         let mut block: Vec<u8> = (0..512u64).flat_map(u64::to_le_bytes).collect();
-        let whole = Sum::of(&block);
+        let original = Sum::of(&block);
         for word in 1..512 {
             for i in 0..8 {
                 block.swap(i, word * 8 + i);
             }
-            assert_ne!(Sum::of(&block), whole, "{word}");
+            assert_ne!(Sum::of(&block), original, "{word}");
             for i in 0..8 {
                 block.swap(i, word * 8 + i);
             }
         }
     }
 
-    /// Half of the bits change, whichever bit is changed.
+    /// Avalanche test: each output bit flips for about half of all single-bit changes.
     #[test]
-    fn a_changed_bit_changes_half_of_the_sum() {
+    fn a_bit_flip_changes_half_of_the_checksum_bits() {
         let mut block = vec![0; BLOCK];
-        let whole = Sum::of(&block).0;
+        let original = Sum::of(&block).0;
         let mut changed = [0u32; 32];
         for bit in 0..BLOCK * 8 {
             block[bit / 8] ^= 1 << (bit % 8);
-            let differ = Sum::of(&block).0 ^ whole;
+            let differ = Sum::of(&block).0 ^ original;
             (0..32).for_each(|i| changed[i] += differ >> i & 1);
             block[bit / 8] ^= 1 << (bit % 8);
         }

@@ -1,39 +1,47 @@
-//! Time is an argument. `Time` is nanoseconds of the clock that the edge reads (CLOCK_BOOTTIME)
-//! or of the simulator; only differences mean anything, and only within one process.
+//! Monotonic time for state machines, which receive the current time as an argument and never read a clock.
+//!
+//! The daemon supplies `CLOCK_BOOTTIME`, and the simulator supplies virtual time. Only differences between
+//! times from the same process are meaningful.
 
 use serde::{Deserialize, Serialize};
 use std::ops::{Add, Sub};
 
-/// A moment, in nanoseconds of an arbitrary start.
+/// A point in time, in nanoseconds since an arbitrary origin. Arithmetic saturates.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug, Serialize, Deserialize)]
 pub struct Time(pub u64);
 
-/// A length of time, in nanoseconds.
+/// A duration in nanoseconds.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug, Serialize, Deserialize)]
 pub struct Span(pub u64);
 
 impl Span {
+    /// Returns a span of `n` milliseconds.
     #[must_use]
     pub const fn millis(n: u64) -> Span {
         Span(n * 1_000_000)
     }
+    /// Returns a span of `n` microseconds.
     #[must_use]
     pub const fn micros(n: u64) -> Span {
         Span(n * 1_000)
     }
+    /// Returns a span of `n` seconds.
     #[must_use]
     pub const fn secs(n: u64) -> Span {
         Span(n * 1_000_000_000)
     }
+    /// Returns the length in milliseconds, rounded down.
     #[must_use]
     pub const fn as_millis(self) -> u64 {
         self.0 / 1_000_000
     }
 }
 impl Time {
+    /// The earliest time.
     pub const ZERO: Time = Time(0);
+    /// A time that is never reached, for deadlines that are not set.
     pub const FAR: Time = Time(u64::MAX);
-    /// How long ago `earlier` was; zero if it lies ahead.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is in the future.
     #[must_use]
     pub const fn since(self, earlier: Time) -> Span {
         Span(self.0.saturating_sub(earlier.0))

@@ -1,4 +1,4 @@
-//! Units and geometry: bytes of a volume -> chunk, extent, block.
+//! Block ranges and volume geometry: the mapping from byte offsets to chunks, extents and blocks.
 
 use crate::ids::ChunkIndex;
 use crate::limits::{
@@ -6,25 +6,27 @@ use crate::limits::{
 };
 use serde::{Deserialize, Serialize};
 
-/// A run of blocks within one chunk.
+/// Consecutive blocks within one chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct BlockRange {
-    /// First block, index within the chunk.
+    /// The index of the first block within the chunk.
     pub first: u32,
-    /// Number of blocks, at least 1.
+    /// The number of blocks, at least 1.
     pub count: u32,
 }
 impl BlockRange {
+    /// Returns the range of `count` blocks that starts at `first`, without validating it.
     #[must_use]
     pub const fn new(first: u32, count: u32) -> BlockRange {
         BlockRange { first, count }
     }
-    /// One past the last block.
+    /// Returns the index after the last block.
     #[must_use]
     pub const fn end(self) -> u32 {
         self.first + self.count
     }
-    /// True if the range lies within the largest chunk: what comes from a peer must be asked.
+    /// Returns whether the range is non-empty and fits in the largest chunk. Check this for every range
+    /// received from a peer.
     #[must_use]
     pub const fn is_possible(self) -> bool {
         match self.first.checked_add(self.count) {
@@ -32,54 +34,66 @@ impl BlockRange {
             None => false,
         }
     }
+    /// Returns whether the two ranges have a block in common.
     #[must_use]
-    pub const fn overlaps(self, o: BlockRange) -> bool {
-        self.first < o.end() && o.first < self.end()
+    pub const fn overlaps(self, other: BlockRange) -> bool {
+        self.first < other.end() && other.first < self.end()
     }
-    /// Index of the extent (within the chunk) of the first block.
+    /// Returns the index, within the chunk, of the extent that contains the first block.
     #[must_use]
     pub const fn extent(self) -> u32 {
         self.first / BLOCKS_PER_EXTENT
     }
-    /// True if all blocks lie in one extent.
+    /// Returns whether the range is non-empty and lies within one extent.
     #[must_use]
     pub const fn in_one_extent(self) -> bool {
         self.count > 0 && self.extent() == (self.end() - 1) / BLOCKS_PER_EXTENT
     }
 }
 
-/// Size and chunking of a volume.
+/// The size of a volume and of its chunks.
+///
+/// ```
+/// use proto::{ChunkIndex, Geometry};
+///
+/// let geometry = Geometry { size: 1 << 30, chunk_shift: 28 };
+/// assert_eq!(geometry.chunks(), 4);
+/// assert_eq!(geometry.locate((256 << 20) + 8192), (ChunkIndex(1), 2));
+/// ```
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Geometry {
-    /// Bytes; a multiple of 4 KiB.
+    /// The volume's size in bytes, a multiple of 4 KiB.
     pub size: u64,
-    /// log2 of the chunk size in bytes, 24..=32.
+    /// The base-2 logarithm of the chunk size in bytes, from 24 to 32.
     pub chunk_shift: u8,
 }
 impl Geometry {
-    /// True within the limits: what comes from a peer must be asked.
+    /// Returns whether the chunk size is supported and the volume is not too large. Check this for every
+    /// geometry received from a peer.
     #[must_use]
     pub const fn is_possible(self) -> bool {
         self.chunk_shift >= CHUNK_SHIFT_MIN
             && self.chunk_shift <= CHUNK_SHIFT_MAX
             && self.size <= VOLUME_SIZE_MAX
     }
+    /// Returns the size of a chunk in bytes.
     #[must_use]
     pub const fn chunk_bytes(self) -> u64 {
         1 << self.chunk_shift
     }
+    /// Returns the size of a chunk in blocks.
     #[must_use]
     #[expect(clippy::cast_possible_truncation, reason = "a chunk is at most 4 GiB: 2^20 blocks")]
     pub const fn chunk_blocks(self) -> u32 {
         (self.chunk_bytes() / BLOCK as u64) as u32
     }
-    /// Number of chunks; the last may be partly beyond the size.
+    /// Returns the number of chunks. The last one may extend beyond the end of the volume.
     #[must_use]
     #[expect(clippy::cast_possible_truncation, reason = "16 TiB in chunks of 16 MiB are 2^20")]
     pub const fn chunks(self) -> u32 {
         self.size.div_ceil(self.chunk_bytes()) as u32
     }
-    /// The chunk and the block within it of a byte offset.
+    /// Returns the chunk that contains a byte offset, and the block's index within that chunk.
     #[must_use]
     #[expect(clippy::cast_possible_truncation, reason = "bounded by chunks() and chunk_blocks()")]
     pub const fn locate(self, offset: u64) -> (ChunkIndex, u32) {
@@ -87,7 +101,7 @@ impl Geometry {
         let block = ((offset & (self.chunk_bytes() - 1)) / BLOCK as u64) as u32;
         (ChunkIndex(chunk), block)
     }
-    /// Byte offset in the volume of a block of a chunk.
+    /// Returns the byte offset in the volume at which a block starts.
     #[must_use]
     pub const fn offset(self, chunk: ChunkIndex, block: u32) -> u64 {
         ((chunk.0 as u64) << self.chunk_shift) + block as u64 * BLOCK as u64

@@ -1,58 +1,75 @@
-//! Which views of a branch are kept, as metad tells it: to the session that writes the branch (`BranchViews`),
-//! and to the drives that store it (`KeepList`). Rules: `docs/architecture.md`, section 6; why completeness of a
-//! replica travels with the list: `docs/decisions/0010-keep-lists-carry-completeness.md`.
+//! The state of a branch's generations, as metad distributes it.
+//!
+//! The branch's session receives [`BranchViews`], and the drives that store the branch receive a
+//! [`KeepList`]. See `docs/internals/consistency.md#snapshots` for the rules, and
+//! `docs/decisions/0010-retention-lists.md` for why retention lists also say which replicas are complete.
 
 use crate::generations::Generations;
 use crate::ids::{BranchId, ChunkIndex, Generation, Incarnation, LogIndex};
 use crate::limits::LINEAGE_BITS;
 use serde::{Deserialize, Serialize};
 
-/// When metad said something: the lineage (top 6 bits), and the index of the log entry. So what a metad says that
-/// was restored from a backup is newer than all that was said before, though its log may be shorter.
+/// Orders the states that metad has committed. It combines the lineage (top 6 bits) with the Raft log index.
+///
+/// A metad that is restored from a backup has a higher lineage. Its states therefore compare as newer than
+/// all earlier ones, even though its log may be shorter.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug, Serialize, Deserialize)]
 pub struct ListIndex(pub u64);
 
 impl ListIndex {
+    /// Combines a lineage and a log index.
+    ///
     /// # Panics
-    /// If the log index does not fit into 58 bits: at a million commands a second that is 9,000 years.
+    ///
+    /// Panics if the lineage does not fit in 6 bits or the log index does not fit in 58. At a million
+    /// commands per second, 58 bits last for 9,000 years.
     #[must_use]
     pub fn new(lineage: u8, index: LogIndex) -> ListIndex {
         let shift = 64 - LINEAGE_BITS;
-        assert!(index.0 >> shift == 0 && lineage >> LINEAGE_BITS == 0, "a log index of 58 bits");
+        assert!(index.0 >> shift == 0 && lineage >> LINEAGE_BITS == 0, "lineage or log index out of range");
         ListIndex(u64::from(lineage) << shift | index.0)
     }
 }
 
-/// A generation that is being sealed: Raft has raised the head above it, and the session has not confirmed yet.
+/// A seal in progress: Raft has advanced the head, but the session has not confirmed the seal yet.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Sealing {
+    /// The generation that is being sealed.
     pub generation: Generation,
-    /// One of a group: the session stays drained until Raft says that all are sealed, or called off.
+    /// Whether the seal is part of a group snapshot. The session then keeps writes paused until Raft has
+    /// sealed all members of the group or aborted the seal.
     pub group: bool,
 }
 
-/// What the session of a branch knows of its generations. Committed state, and the head never falls: only what is
-/// newer is taken. A session acts on it only as an answer under its own epoch (decision 0013).
+/// The committed state of a branch's generations, as its session sees it.
+///
+/// The head never decreases, and a session ignores states that are not newer than the one it has. It acts on
+/// a state only if metad returned it under the session's own epoch
+/// (`docs/decisions/0013-seal-confirmation.md`).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BranchViews {
+    /// The commit index of this state.
     pub index: ListIndex,
-    /// The head's generation in Raft. A session writes an older one until it has drained and flushed that.
+    /// The head generation in Raft. A session keeps writing an older generation until it has drained and
+    /// flushed it.
     pub head: Generation,
-    /// Sessions may have written this one and all above since the branch was last drained and flushed: the head, or
-    /// less while a seal is under way or after one was called off (a session that has not heard of that goes on with
-    /// the older one). Asked by `open()`.
+    /// The oldest generation that sessions may have written since the branch was last drained and flushed. It
+    /// is below the head during a seal, and after an aborted seal, because a session that missed the seal
+    /// still writes the older generation. Read it through [`BranchViews::open`].
     pub unsealed: Generation,
+    /// The seal in progress, if any.
     pub sealing: Option<Sealing>,
-    /// Generations below the head that are kept: snapshots (also one that is being sealed) and fork points.
+    /// The retained generations below the head: snapshots, including one that is being sealed, and the
+    /// generations that clones were created from.
     pub kept: Generations,
-    /// A volume points at the branch: its head is a view, too.
+    /// Whether a volume points at the branch, which makes the head a view too.
     pub named: bool,
-    /// The parent is kept for this branch.
+    /// Whether the parent's view is retained for this branch, which is the case until a clone is flattened.
     pub tied: bool,
 }
 
 impl BranchViews {
-    /// Of a branch without snapshots.
+    /// Returns the state of a branch that has no snapshots and no parent.
     #[must_use]
     pub fn plain(head: Generation) -> BranchViews {
         BranchViews {
@@ -65,50 +82,60 @@ impl BranchViews {
             tied: false,
         }
     }
-    /// The least generation that is not sealed: replicas may differ in it and in all above. It is not always the one
-    /// below the head: a seal that was called off leaves the head where it is, and confirms nothing.
+    /// Returns the oldest generation that is not sealed. Replicas may differ in it and in all later ones.
+    ///
+    /// It can be more than one below the head, because an aborted seal leaves the head advanced without
+    /// sealing anything.
     #[must_use]
     pub fn open(&self) -> Generation {
         self.sealing.map_or(self.unsealed, |s| s.generation.min(self.unsealed))
     }
 }
 
-/// What a drive must know of a branch's views: which are kept, up to where they are sealed, and which of its
-/// replicas hold them all. Newer log indexes only; what is younger than the list is left alone.
+/// Tells a drive which generations of a branch to retain, which are sealed, and which of its replicas are
+/// complete.
+///
+/// A drive applies a list only if it is newer than the last one. A list does not affect generations or
+/// replicas that were created after it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct KeepList {
+    /// The branch that the list applies to.
     pub branch: BranchId,
+    /// The commit index at which metad computed the list.
     pub index: ListIndex,
-    /// Replicas placed later are none of this list's business.
+    /// The list does not apply to replicas with a higher incarnation, which were placed later.
     pub placed: Incarnation,
-    /// All generations below are sealed: no session writes them any more.
+    /// All generations below this one are sealed, so no session writes them any more.
     pub open: Generation,
-    /// The head's generation at `index`: `open` or above.
+    /// The head generation at `index`. It is at least the first unsealed generation.
     pub head: Generation,
-    /// The head is a view.
+    /// Whether a volume points at the branch, which makes the head a view too.
     pub named: bool,
-    /// All below `head`.
+    /// The retained generations, all below `head`.
     pub kept: Generations,
-    /// Replicas on this drive, placed by then, that Raft does not call in-sync: they get no view by this list. Those too
-    /// that Raft has let go and the drive may still hold: a reader with old places may ask them.
-    /// All others hold every kept generation below `open`.
+    /// The replicas on this drive that Raft does not consider in-sync, and which gain no readable view from
+    /// this list. This includes removed replicas that may still exist, because a reader with outdated
+    /// locations could ask them. All other replicas have every retained generation that is sealed.
     pub behind: Vec<(ChunkIndex, Incarnation)>,
 }
 
 impl KeepList {
-    /// What no metad says; from outside it must be asked.
+    /// Returns whether the generations are consistent with each other. Check this for every list received
+    /// over the network.
     #[must_use]
     pub fn is_possible(&self) -> bool {
         self.open.0 > 0 && self.open <= self.head && self.kept.last().is_none_or(|g| g < self.head)
     }
 }
 
-/// One level that a reader looks in: a view that never changes.
+/// One immutable view in the chain through which a clone or snapshot reads absent blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Level {
+    /// The branch that stores the view.
     pub branch: BranchId,
+    /// The view's generation.
     pub generation: Generation,
-    /// Bytes; beyond it the level is absent.
+    /// The view's size in bytes. Blocks beyond it are absent at this level.
     pub size: u64,
 }
 
@@ -117,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_restored_metad_speaks_later_than_all_before() {
+    fn a_higher_lineage_outranks_any_log_index() {
         let old = ListIndex::new(0, LogIndex((1 << 58) - 1));
         assert!(old < ListIndex::new(1, LogIndex(1)));
         assert!(ListIndex::new(1, LogIndex(1)) < ListIndex::new(1, LogIndex(2)));
@@ -125,19 +152,19 @@ mod tests {
     }
 
     #[test]
-    fn a_seal_that_was_called_off_leaves_generations_open() {
+    fn an_aborted_seal_leaves_generations_unsealed() {
         let mut v = BranchViews::plain(Generation(4));
         assert_eq!(v.open(), Generation(4));
         v.sealing = Some(Sealing { generation: Generation(3), group: false });
         assert_eq!(v.open(), Generation(3));
         v.unsealed = Generation(2);
-        assert_eq!(v.open(), Generation(2), "the one before was called off");
+        assert_eq!(v.open(), Generation(2), "the previous seal was aborted");
         v.sealing = None;
         assert_eq!(v.open(), Generation(2));
     }
 
     #[test]
-    fn a_list_names_only_what_lies_below_the_head() {
+    fn retained_generations_must_be_below_the_head() {
         let list = |open, head, kept: &[u32]| KeepList {
             branch: BranchId(1),
             index: ListIndex(1),
@@ -150,7 +177,7 @@ mod tests {
         };
         assert!(list(3, 3, &[1, 2]).is_possible());
         assert!(list(2, 3, &[1, 2]).is_possible());
-        assert!(list(1, 3, &[1]).is_possible(), "after seals that were called off");
+        assert!(list(1, 3, &[1]).is_possible(), "after aborted seals");
         for bad in [list(0, 0, &[]), list(3, 2, &[]), list(3, 3, &[3])] {
             assert!(!bad.is_possible(), "{bad:?}");
         }

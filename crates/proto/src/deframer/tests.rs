@@ -1,4 +1,4 @@
-//! Round trips of every message in pieces of every size, and rubbish of every sort.
+//! Round trips of every message with arbitrary fragmentation, and rejection of invalid input.
 
 use super::*;
 use crate::configuration::{Configuration, Member, MemberState, Place};
@@ -19,7 +19,7 @@ fn version() -> impl Strategy<Value = Version> {
 fn range() -> impl Strategy<Value = BlockRange> {
     (0..1000u32, 1..64u32).prop_map(|(f, c)| BlockRange::new(f, c))
 }
-fn place() -> impl Strategy<Value = Place> {
+fn location() -> impl Strategy<Value = Place> {
     (1..9u32, any::<u64>(), any::<u64>()).prop_map(|(n, d, i)| Place {
         node: NodeId(n),
         drive: DriveId(d),
@@ -27,12 +27,12 @@ fn place() -> impl Strategy<Value = Place> {
     })
 }
 fn configuration() -> impl Strategy<Value = Configuration> {
-    (any::<u64>(), prop::collection::vec((place(), 0..3u8), 0..8)).prop_map(|(n, ms)| Configuration {
+    (any::<u64>(), prop::collection::vec((location(), 0..3u8), 0..8)).prop_map(|(n, ms)| Configuration {
         number: ConfigNumber(n),
         members: ms
             .into_iter()
-            .map(|(place, s)| Member {
-                place,
+            .map(|(location, s)| Member {
+                place: location,
                 state: [MemberState::InSync, MemberState::Stale, MemberState::Leaving][s as usize],
             })
             .collect(),
@@ -81,7 +81,7 @@ fn write_record() -> impl Strategy<Value = (Record, Payload)> {
 fn view() -> impl Strategy<Value = View> {
     prop_oneof![Just(View::Head), any::<u32>().prop_map(|g| View::At(Generation(g)))]
 }
-/// A view, and one before it.
+/// Generates a view and an older generation.
 fn view_after() -> impl Strategy<Value = (View, Generation)> {
     prop_oneof![
         any::<u32>().prop_map(|g| (View::Head, Generation(g))),
@@ -106,7 +106,7 @@ fn info() -> impl Strategy<Value = BranchInfo> {
     )
 }
 fn attempt() -> impl Strategy<Value = Attempt> {
-    (any::<u64>(), generations(), place(), place()).prop_map(|(n, views, source, target)| Attempt {
+    (any::<u64>(), generations(), location(), location()).prop_map(|(n, views, source, target)| Attempt {
         number: n,
         epoch: Epoch(3),
         chunk: ChunkIndex(4),
@@ -139,7 +139,7 @@ fn create() -> impl Strategy<Value = Request> {
     )
 }
 
-/// One of every sort: a kind that is added must be added here (`every_kind_is_tried`).
+/// Generates every kind of request. `the_generators_cover_every_frame_kind` fails if one is missing.
 fn request_of() -> impl Strategy<Value = Request> {
     let n = any::<u64>();
     prop_oneof![
@@ -219,8 +219,9 @@ fn runs() -> impl Strategy<Value = Vec<Run>> {
 }
 fn read_done() -> impl Strategy<Value = Reply> {
     (runs(), any::<u8>(), any::<bool>()).prop_map(|(runs, fill, resync)| {
-        let are = |state| runs.iter().filter(|r| r.state == state).map(|r| r.count).sum::<u32>();
-        let (data, bad) = (are(BlockState::Data), if resync { are(BlockState::Bad) } else { 0 });
+        let count_blocks = |state| runs.iter().filter(|r| r.state == state).map(|r| r.count).sum::<u32>();
+        let (data, bad) =
+            (count_blocks(BlockState::Data), if resync { count_blocks(BlockState::Bad) } else { 0 });
         let payload = Payload::copy_of(&vec![fill; data as usize * BLOCK]);
         let sums = (0..payload.blocks()).map(|i| Sum::of(payload.block(i)));
         let sums = sums.chain((0..bad).map(Sum)).collect();
@@ -353,12 +354,13 @@ fn encode(out: &mut Vec<u8>, m: &Message) {
         Message::Reply(f) => encode_reply(out, f),
     }
 }
-fn agreed() -> Deframer {
+fn negotiated() -> Deframer {
     let mut d = Deframer::new();
     d.agree(PROTOCOL);
     d
 }
-/// Feeds `bytes` in pieces of these sizes (again and again); the messages up to the first error.
+/// Feeds `bytes` in pieces, cycling through the given sizes. Returns the messages up to the first error, and
+/// that error.
 fn feed(d: &mut Deframer, mut bytes: &[u8], pieces: &[usize]) -> (Vec<Message>, Option<FrameError>) {
     let (mut got, mut i) = (Vec::new(), 0);
     while !bytes.is_empty() {
@@ -379,19 +381,19 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn every_message_comes_back_whatever_the_pieces(
+    fn every_message_round_trips_with_any_fragmentation(
         messages in prop::collection::vec(message(), 1..6),
         pieces in prop::collection::vec(1..9000usize, 1..5),
     ) {
         let mut bytes = Vec::new();
         messages.iter().for_each(|m| encode(&mut bytes, m));
-        let (got, error) = feed(&mut agreed(), &bytes, &pieces);
+        let (got, error) = feed(&mut negotiated(), &bytes, &pieces);
         prop_assert_eq!(error, None);
         prop_assert_eq!(got, messages);
     }
 
     #[test]
-    fn a_changed_byte_is_noticed_and_nothing_after_it_is_read(
+    fn a_corrupt_byte_is_detected_and_stops_decoding(
         before in message(), hit in message(), at in any::<prop::sample::Index>(), with in 1..=255u8,
     ) {
         let mut bytes = Vec::new();
@@ -401,7 +403,7 @@ proptest! {
         let at = start + at.index(bytes.len() - start);
         bytes[at] ^= with;
         encode(&mut bytes, &before);
-        let mut d = agreed();
+        let mut d = negotiated();
         let (got, error) = feed(&mut d, &bytes, &[usize::MAX]);
         prop_assert_eq!(got, vec![before]);
         prop_assert!(error.is_some());
@@ -410,12 +412,12 @@ proptest! {
     }
 
     #[test]
-    fn rubbish_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
-        feed(&mut agreed(), &bytes, &[7]);
+    fn random_input_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
+        feed(&mut negotiated(), &bytes, &[7]);
         feed(&mut Deframer::new(), &bytes, &[usize::MAX]);
     }
 
-    /// A body of rubbish under a header that is right in itself: sums match, so the decoders see it.
+    /// The header and CRCs are valid, so the random body reaches the body decoders.
     #[test]
     fn a_malicious_body_never_panics(
         kind in 0..crate::frame::Kind::ALL.len(),
@@ -425,14 +427,14 @@ proptest! {
         let kind = crate::frame::Kind::ALL[kind];
         let mut bytes = Vec::new();
         encode_request(&mut bytes, &RequestFrame { token: 1, scope, request: Request::Ping });
-        reseal(&mut bytes, kind.code(), &body, blocks * BLOCK);
-        feed(&mut agreed(), &bytes, &[usize::MAX]);
+        rewrite_frame(&mut bytes, kind.code(), &body, blocks * BLOCK);
+        feed(&mut negotiated(), &bytes, &[usize::MAX]);
         feed(&mut Deframer::new(), &bytes, &[usize::MAX]);
     }
 }
 
-/// Makes the frame in `bytes` one of `kind` with this body and a payload of zeroes, sums right.
-fn reseal(bytes: &mut Vec<u8>, kind: u16, body: &[u8], payload: usize) {
+/// Rewrites the frame in `bytes` with this kind, this body, a payload of zeroes and valid CRCs.
+fn rewrite_frame(bytes: &mut Vec<u8>, kind: u16, body: &[u8], payload: usize) {
     bytes.truncate(FRAME_HEADER);
     bytes[8..10].copy_from_slice(&kind.to_le_bytes());
     bytes[12..16].copy_from_slice(&u32::try_from(body.len()).unwrap().to_le_bytes());
@@ -454,27 +456,27 @@ fn error_of(d: &mut Deframer, bytes: &[u8]) -> FrameError {
 }
 
 #[test]
-fn each_wrong_header_has_its_error() {
+fn each_invalid_header_field_is_reported() {
     let mut bytes = ping();
     assert_eq!(&bytes[..4], &MAGIC);
     bytes[0] = b'X';
-    assert_eq!(error_of(&mut agreed(), &bytes), FrameError::Magic);
+    assert_eq!(error_of(&mut negotiated(), &bytes), FrameError::Magic);
     let mut bytes = ping();
     bytes[40] ^= 1;
-    assert_eq!(error_of(&mut agreed(), &bytes), FrameError::HeaderSum);
+    assert_eq!(error_of(&mut negotiated(), &bytes), FrameError::HeaderSum);
     let mut bytes = ping();
-    reseal(&mut bytes, 999, &[], 0);
-    assert_eq!(error_of(&mut agreed(), &bytes), FrameError::Kind(999));
+    rewrite_frame(&mut bytes, 999, &[], 0);
+    assert_eq!(error_of(&mut negotiated(), &bytes), FrameError::Kind(999));
     let mut bytes = ping();
-    reseal(&mut bytes, Kind::Ping.code(), &[1], 0);
-    assert_eq!(error_of(&mut agreed(), &bytes), FrameError::BodyLength(1));
+    rewrite_frame(&mut bytes, Kind::Ping.code(), &[1], 0);
+    assert_eq!(error_of(&mut negotiated(), &bytes), FrameError::BodyLength(1));
     for (kind, length) in
         [(Kind::Ping, BLOCK), (Kind::Write, 100), (Kind::ReadDone, FRAME_PAYLOAD_MAX + BLOCK)]
     {
         let mut bytes = ping();
-        reseal(&mut bytes, kind.code(), &[], length);
+        rewrite_frame(&mut bytes, kind.code(), &[], length);
         let want = FrameError::PayloadLength(u32::try_from(length).unwrap());
-        assert_eq!(error_of(&mut agreed(), &bytes), want);
+        assert_eq!(error_of(&mut negotiated(), &bytes), want);
     }
     let mut later = Deframer::new();
     later.agree(PROTOCOL + 1);
@@ -482,7 +484,7 @@ fn each_wrong_header_has_its_error() {
 }
 
 #[test]
-fn nothing_but_a_handshake_comes_before_the_handshake() {
+fn only_handshake_frames_are_accepted_at_first() {
     assert_eq!(error_of(&mut Deframer::new(), &ping()), FrameError::Unexpected(Kind::Ping.code()));
     let hello =
         crate::handshake::Identity { cluster: ClusterId(1), node: NodeId(1), process: ProcessNumber(1) }
@@ -491,24 +493,24 @@ fn nothing_but_a_handshake_comes_before_the_handshake() {
     encode_hello(&mut bytes, &hello);
     let (got, error) = feed(&mut Deframer::new(), &bytes, &[11]);
     assert_eq!((got, error), (vec![Message::Hello(Box::new(hello))], None));
-    assert_eq!(error_of(&mut agreed(), &bytes), FrameError::Unexpected(Kind::Hello.code()));
+    assert_eq!(error_of(&mut negotiated(), &bytes), FrameError::Unexpected(Kind::Hello.code()));
 }
 
 #[test]
-fn a_huge_length_costs_nothing_until_its_bytes_come() {
+fn an_announced_body_length_allocates_no_memory() {
     let mut bytes = ping();
-    reseal(&mut bytes, Kind::Report.code(), &[], 0);
+    rewrite_frame(&mut bytes, Kind::Report.code(), &[], 0);
     let length = u32::try_from(crate::limits::FRAME_BODY_MAX).unwrap();
     bytes[12..16].copy_from_slice(&length.to_le_bytes());
     let sum = crc32c::crc32c(&bytes[8..FRAME_HEADER]);
     bytes[4..8].copy_from_slice(&sum.to_le_bytes());
-    let mut d = agreed();
+    let mut d = negotiated();
     assert_eq!(feed(&mut d, &bytes, &[usize::MAX]), (vec![], None));
     assert!(d.body.capacity() < 4096);
 }
 
 #[test]
-fn a_write_whose_payload_does_not_match_its_sums_is_refused() {
+fn a_write_with_a_corrupt_payload_is_rejected() {
     let payload = Payload::copy_of(&[7; BLOCK]);
     let record = Record {
         kind: RecordKind::Write,
@@ -527,14 +529,14 @@ fn a_write_whose_payload_does_not_match_its_sums_is_refused() {
     assert_eq!(bytes.len(), FRAME_HEADER + RECORD_BYTES + BLOCK);
     let last = bytes.len() - 1;
     bytes[last] ^= 1;
-    assert_eq!(error_of(&mut agreed(), &bytes), FrameError::PayloadSum);
+    assert_eq!(error_of(&mut negotiated(), &bytes), FrameError::PayloadSum);
 }
 
-/// Lengths that add up to more than their type holds must not reach anybody's arithmetic.
+/// Offsets and lengths that could overflow must be rejected before any other code computes with them.
 #[test]
-fn impossible_ranges_and_geometries_are_refused() {
-    let far = BlockRange::new(u32::MAX, 2);
-    let read = Request::Read { view: View::Head, range: far, media: false, source_process: None };
+fn invalid_ranges_and_geometries_are_rejected() {
+    let overflowing = BlockRange::new(u32::MAX, 2);
+    let read = Request::Read { view: View::Head, range: overflowing, media: false, source_process: None };
     let info = BranchInfo {
         branch: BranchId(1),
         name: String::new(),
@@ -549,7 +551,7 @@ fn impossible_ranges_and_geometries_are_refused() {
         (
             Request::Credit {
                 want: 1,
-                probe: Some(Probe { generation: Generation(1), range: far, zero: false }),
+                probe: Some(Probe { generation: Generation(1), range: overflowing, zero: false }),
             },
             Kind::Credit,
         ),
@@ -564,7 +566,7 @@ fn impossible_ranges_and_geometries_are_refused() {
             },
             Kind::Changes,
         ),
-        (Request::Changes { view: View::Head, after: Generation(5), range: far }, Kind::Changes),
+        (Request::Changes { view: View::Head, after: Generation(5), range: overflowing }, Kind::Changes),
         (Request::Create { info, chunks: vec![] }, Kind::Create),
         (Request::GuestRead { offset: 512, len: 4096 }, Kind::GuestRead),
         (Request::GuestRead { offset: u64::MAX << 12, len: 4096 }, Kind::GuestRead),
@@ -574,19 +576,19 @@ fn impossible_ranges_and_geometries_are_refused() {
     for (request, kind) in requests {
         let mut bytes = Vec::new();
         encode_request(&mut bytes, &RequestFrame { token: 0, scope: Scope::default(), request });
-        assert_eq!(error_of(&mut agreed(), &bytes), FrameError::Body(kind.code()));
+        assert_eq!(error_of(&mut negotiated(), &bytes), FrameError::Body(kind.code()));
     }
     let run =
         |count| Run { count, state: BlockState::Absent, version: Version::ZERO, generation: Generation(0) };
     let reply = Reply::Map { runs: vec![run(u32::MAX), run(u32::MAX)] };
     let mut bytes = Vec::new();
     encode_reply(&mut bytes, &ReplyFrame { token: 0, branch: BranchId(0), drive: DriveId(0), reply });
-    assert_eq!(error_of(&mut agreed(), &bytes), FrameError::Body(Kind::MapDone.code()));
+    assert_eq!(error_of(&mut negotiated(), &bytes), FrameError::Body(Kind::MapDone.code()));
 }
 
-/// Places in the header are the protocol: they never move.
+/// The header offsets are part of the protocol and must never change.
 #[test]
-fn the_header_has_its_fixed_places() {
+fn header_offsets_match_the_specification() {
     let frame = RequestFrame {
         token: 0x0102,
         scope: Scope {
@@ -605,10 +607,10 @@ fn the_header_has_its_fixed_places() {
     };
     let mut b = Vec::new();
     encode_request(&mut b, &frame);
-    let places: Vec<(usize, u8)> =
+    let offsets: Vec<(usize, u8)> =
         b.iter().copied().enumerate().skip(8).filter(|(_, byte)| *byte != 0).collect();
     assert_eq!(
-        places,
+        offsets,
         [
             (8, 17),
             (10, 8),
@@ -629,7 +631,7 @@ fn the_header_has_its_fixed_places() {
 }
 
 #[test]
-fn every_kind_is_tried() {
+fn the_generators_cover_every_frame_kind() {
     use proptest::strategy::ValueTree;
     use proptest::test_runner::TestRunner;
     let mut runner = TestRunner::deterministic();
