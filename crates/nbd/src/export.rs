@@ -1,10 +1,11 @@
-//! What an export is to its clients.
+//! The properties of an export that the server advertises to clients.
 
 use crate::wire::{BlockSizes, Mode, tflag};
 use proto::limits::{BLOCK, REQUEST_ADVERTISED, SECTOR};
 
-/// Block sizes of every export of ours: sectors are merged by the session, blocks are efficient.
-#[expect(clippy::cast_possible_truncation, reason = "512 and 4096")]
+/// The size constraints of every export. Whole blocks are efficient, and single sectors work through
+/// read-modify-write in the session.
+#[expect(clippy::cast_possible_truncation, reason = "the values are 512 and 4096")]
 pub const BLOCK_SIZES: BlockSizes =
     BlockSizes { min: SECTOR as u32, preferred: BLOCK as u32, max: REQUEST_ADVERTISED };
 
@@ -12,20 +13,22 @@ const _: () = assert!(BLOCK_SIZES.min.is_power_of_two() && BLOCK_SIZES.min <= 65
 const _: () = assert!(BLOCK_SIZES.preferred.is_power_of_two() && BLOCK_SIZES.preferred >= BLOCK_SIZES.min);
 const _: () = assert!(BLOCK_SIZES.max >= 1 << 20);
 
-/// A volume or a snapshot as the owner describes it.
+/// An exported volume or snapshot, as described by the server's backend.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Export {
-    /// Bytes; a multiple of 512.
+    /// The size in bytes, a multiple of 512.
     pub size: u64,
-    /// Snapshots, and what is attached for reading.
+    /// Whether writes are rejected, as for snapshots and read-only attachments.
     pub read_only: bool,
-    /// For people; may be empty.
+    /// A human-readable description, which may be empty.
     pub description: String,
 }
 
 impl Export {
-    /// Transmission flags under `mode`. MULTI_CONN holds because all connections of an export share one
-    /// session, and the session's flush covers every write that it has answered.
+    /// Returns the transmission flags to advertise in `mode`.
+    ///
+    /// `NBD_FLAG_CAN_MULTI_CONN` is safe because all connections to an export share one session, whose flush
+    /// covers every write that it has acknowledged.
     #[must_use]
     pub fn flags(&self, mode: Mode) -> u16 {
         let mut f = tflag::HAS_FLAGS

@@ -1,32 +1,33 @@
-//! Collects the bytes of one header or option from however they arrive. Bounded by the caller.
+//! Reassembles a header or option from input that arrives in arbitrary pieces. The caller bounds the size.
 
 #[derive(Default)]
 pub(crate) struct Gather {
-    have: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 impl Gather {
-    /// Moves bytes from the front of `input` until `need` are held. True when they are; then `take` them.
+    /// Moves bytes from the front of `input` until `need` bytes are buffered, and returns whether they are.
+    /// The caller must then call `take` or `clear`.
     pub fn fill(&mut self, need: usize, input: &mut &[u8]) -> bool {
-        debug_assert!(self.have.len() <= need, "a header grew smaller while it was read");
-        let n = (need - self.have.len()).min(input.len());
-        self.have.extend_from_slice(&input[..n]);
+        debug_assert!(self.buffer.len() <= need, "more bytes are buffered than needed");
+        let n = (need - self.buffer.len()).min(input.len());
+        self.buffer.extend_from_slice(&input[..n]);
         *input = &input[n..];
-        self.have.len() == need
+        self.buffer.len() == need
     }
     pub fn bytes(&self) -> &[u8] {
-        &self.have
+        &self.buffer
     }
     pub fn clear(&mut self) {
-        self.have.clear();
+        self.buffer.clear();
     }
-    /// The bytes themselves, leaving none.
+    /// Returns the buffered bytes and empties the buffer.
     pub fn take(&mut self) -> Vec<u8> {
-        std::mem::take(&mut self.have)
+        std::mem::take(&mut self.buffer)
     }
 }
 
-/// Drops up to `left` bytes from the front of `input`. True when none are left to drop.
+/// Skips up to `left` bytes at the front of `input` and reduces `left`. Returns whether it has reached zero.
 pub(crate) fn discard(left: &mut u64, input: &mut &[u8]) -> bool {
     let n = usize::try_from(*left).map_or(input.len(), |l| l.min(input.len()));
     *input = &input[n..];

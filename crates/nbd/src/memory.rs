@@ -1,5 +1,5 @@
-//! A disk in memory, and an owner for `Server` that serves it: the model of the tests, and the path without a
-//! volume when the path itself is measured.
+//! An in-memory disk and a [`Server`] backend that exports it, for tests and for benchmarks of the NBD path
+//! without a volume behind it.
 
 use crate::export::Export;
 use crate::server::{Ask, Listed, Op, ReadPiece, RefusalKind, Refused, RequestId, Server};
@@ -8,49 +8,59 @@ use proto::message::{BlockState, Run};
 use proto::{Generation, PageBuf, Payload, Version};
 use std::collections::{BTreeMap, VecDeque};
 
-/// Thin: blocks never written, discarded or zeroed take no memory and read as zeroes.
+/// A sparse in-memory disk. Blocks that were never written, or were discarded or zeroed, store no data and
+/// read as zeroes.
 pub struct MemoryDisk {
     size: u64,
     blocks: BTreeMap<u64, Payload>,
-    /// What is written now, and in which generation each block was last written or discarded.
+    /// The generation of new writes.
     generation: u32,
-    touched: BTreeMap<u64, u32>,
+    /// The generation in which each block was last written or discarded.
+    changed_in: BTreeMap<u64, u32>,
     snapshots: BTreeMap<String, Generation>,
 }
 
-/// What an operation gives.
+/// The result of an operation on a [`MemoryDisk`].
 #[derive(Debug)]
 pub enum Reply {
+    /// The operation returns no data.
     Done,
+    /// The data of a read.
     Read(Vec<ReadPiece>),
+    /// The block states for a block status request.
     Map(Vec<Run>),
 }
 
-const BYTES: u64 = BLOCK as u64;
+const BLOCK_BYTES: u64 = BLOCK as u64;
 
 impl MemoryDisk {
-    /// `size` in bytes, a multiple of 512.
+    /// Creates an empty disk of `size` bytes.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `size` is not a multiple of 512.
     #[must_use]
     pub fn new(size: u64) -> MemoryDisk {
-        assert!(size.is_multiple_of(SECTOR as u64), "a disk is made of sectors");
+        assert!(size.is_multiple_of(SECTOR as u64), "size must be a multiple of 512");
         MemoryDisk {
             size,
             blocks: BTreeMap::new(),
             generation: 1,
-            touched: BTreeMap::new(),
+            changed_in: BTreeMap::new(),
             snapshots: BTreeMap::new(),
         }
     }
-    /// Remembers this moment: only what changes from here on is asked about, its content is not kept.
+    /// Records a snapshot for change tracking. The disk's content at this point is not preserved.
     pub fn snapshot(&mut self, name: &str) {
         self.snapshots.insert(name.to_owned(), Generation(self.generation));
         self.generation += 1;
     }
+    /// Returns the size in bytes.
     #[must_use]
     pub fn size(&self) -> u64 {
         self.size
     }
-    /// The operation is within the disk: `Server` has checked it.
+    /// Executes an operation. It must lie within the disk, which [`Server`] has already checked.
     pub fn apply(&mut self, op: Op) -> Reply {
         match op {
             Op::Read { offset, len } => return Reply::Read(self.read(offset, len)),
@@ -64,56 +74,59 @@ impl MemoryDisk {
     }
 
     fn write(&mut self, offset: u64, len: u64, data: &Payload) {
-        self.touch(offset, len);
-        let first = offset / BYTES;
-        for (i, block) in (first..(offset + len).div_ceil(BYTES)).enumerate() {
-            let from = offset.max(block * BYTES) - block * BYTES;
-            let to = (offset + len).min((block + 1) * BYTES) - block * BYTES;
-            if to - from == BYTES {
+        self.mark_changed(offset, len);
+        let first = offset / BLOCK_BYTES;
+        for (i, block) in (first..(offset + len).div_ceil(BLOCK_BYTES)).enumerate() {
+            let from = offset.max(block * BLOCK_BYTES) - block * BLOCK_BYTES;
+            let to = (offset + len).min((block + 1) * BLOCK_BYTES) - block * BLOCK_BYTES;
+            if to - from == BLOCK_BYTES {
                 self.blocks.insert(block, data.slice(i, 1));
             } else {
-                self.merge(block, from, &data.block(i)[index(from)..index(to)]);
+                self.merge(block, from, &data.block(i)[to_usize(from)..to_usize(to)]);
             }
         }
     }
 
-    fn touch(&mut self, offset: u64, len: u64) {
-        let blocks = offset / BYTES..(offset + len).div_ceil(BYTES);
-        self.touched.extend(blocks.map(|block| (block, self.generation)));
+    fn mark_changed(&mut self, offset: u64, len: u64) {
+        let blocks = offset / BLOCK_BYTES..(offset + len).div_ceil(BLOCK_BYTES);
+        self.changed_in.extend(blocks.map(|block| (block, self.generation)));
     }
 
     fn merge(&mut self, block: u64, at: u64, bytes: &[u8]) {
         let mut page =
             self.blocks.get(&block).map_or_else(|| PageBuf::zeroed(1), |p| PageBuf::copy_of(p.bytes()));
-        page.bytes_mut()[index(at)..index(at) + bytes.len()].copy_from_slice(bytes);
+        page.bytes_mut()[to_usize(at)..to_usize(at) + bytes.len()].copy_from_slice(bytes);
         self.blocks.insert(block, page.freeze());
     }
 
     fn zero(&mut self, offset: u64, len: u64) {
-        self.touch(offset, len);
+        self.mark_changed(offset, len);
         let end = offset + len;
-        let written: Vec<u64> =
-            self.blocks.range(offset / BYTES..end.div_ceil(BYTES)).map(|(&block, _)| block).collect();
+        let written: Vec<u64> = self
+            .blocks
+            .range(offset / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES))
+            .map(|(&block, _)| block)
+            .collect();
         for block in written {
-            let from = offset.max(block * BYTES) - block * BYTES;
-            let to = end.min((block + 1) * BYTES) - block * BYTES;
-            if to - from == BYTES {
+            let from = offset.max(block * BLOCK_BYTES) - block * BLOCK_BYTES;
+            let to = end.min((block + 1) * BLOCK_BYTES) - block * BLOCK_BYTES;
+            if to - from == BLOCK_BYTES {
                 self.blocks.remove(&block);
             } else {
-                self.merge(block, from, &vec![0; index(to - from)]);
+                self.merge(block, from, &vec![0; to_usize(to - from)]);
             }
         }
     }
 
     fn read(&self, offset: u64, len: u32) -> Vec<ReadPiece> {
         let end = offset + u64::from(len);
-        (offset / BYTES..end.div_ceil(BYTES))
+        (offset / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES))
             .map(|block| {
-                let from = offset.max(block * BYTES) - block * BYTES;
-                let to = end.min((block + 1) * BYTES) - block * BYTES;
-                let len = small(to - from);
+                let from = offset.max(block * BLOCK_BYTES) - block * BLOCK_BYTES;
+                let to = end.min((block + 1) * BLOCK_BYTES) - block * BLOCK_BYTES;
+                let len = to_u32(to - from);
                 match self.blocks.get(&block) {
-                    Some(payload) => ReadPiece::Data { payload: payload.clone(), skip: small(from), len },
+                    Some(payload) => ReadPiece::Data { payload: payload.clone(), skip: to_u32(from), len },
                     None => ReadPiece::Zero { bytes: len },
                 }
             })
@@ -125,22 +138,23 @@ impl MemoryDisk {
     }
 
     fn changes(&self, offset: u64, len: u64, since: Generation) -> Vec<Run> {
-        let newer = |touched: &(&u64, &u32)| *touched.1 > since.0;
+        let newer = |changed_in: &(&u64, &u32)| *changed_in.1 > since.0;
         Self::runs(offset, len, |blocks| {
-            self.touched.range(blocks).filter(newer).map(|(block, _)| *block).collect()
+            self.changed_in.range(blocks).filter(newer).map(|(block, _)| *block).collect()
         })
     }
 
-    fn runs(offset: u64, len: u64, there: impl Fn(std::ops::Range<u64>) -> Vec<u64>) -> Vec<Run> {
+    /// Builds runs for a byte range. The blocks that `present` returns are data, and all others are absent.
+    fn runs(offset: u64, len: u64, present: impl Fn(std::ops::Range<u64>) -> Vec<u64>) -> Vec<Run> {
         let run = |count: u64, state| Run {
-            count: small(count),
+            count: to_u32(count),
             state,
             version: Version::default(),
             generation: Generation(0),
         };
-        let (mut at, end) = (offset / BYTES, (offset + len).div_ceil(BYTES));
+        let (mut at, end) = (offset / BLOCK_BYTES, (offset + len).div_ceil(BLOCK_BYTES));
         let mut runs = Vec::new();
-        for block in there(at..end) {
+        for block in present(at..end) {
             if block > at {
                 runs.push(run(block - at, BlockState::Absent));
             }
@@ -158,25 +172,29 @@ fn unknown(name: &str) -> Refused {
     Refused { kind: RefusalKind::Unknown, message: format!("no volume \"{name}\"") }
 }
 
-fn index(n: u64) -> usize {
+fn to_usize(n: u64) -> usize {
     usize::try_from(n).expect("within a block")
 }
-fn small(n: u64) -> u32 {
+fn to_u32(n: u64) -> u32 {
     u32::try_from(n).expect("a request's blocks fit 32 bits")
 }
 
-/// Owns a disk and answers a server's questions about it.
+/// A backend that exports one [`MemoryDisk`].
 pub struct MemoryOwner {
+    /// The export's name.
     pub name: String,
+    /// Whether the export is read-only.
     pub read_only: bool,
+    /// The export's content.
     pub disk: MemoryDisk,
 }
 
 impl MemoryOwner {
-    /// Answers everything that the server asks. Requests go to `held`, if given, instead of being applied.
+    /// Responds to all pending queries of `server`. If `held` is given, I/O requests are appended to it
+    /// instead of being executed, so that a test can complete them in any order.
     pub fn serve(&mut self, server: &mut Server, mut held: Option<&mut VecDeque<(RequestId, Op)>>) {
-        while let Some(ask) = server.poll() {
-            match ask {
+        while let Some(query) = server.poll() {
+            match query {
                 Ask::List => {
                     let description = "a disk in memory".to_owned();
                     server.answer_list(Ok(vec![Listed { name: self.name.clone(), description }]));
@@ -200,7 +218,7 @@ impl MemoryOwner {
         }
     }
 
-    /// Applies an operation and completes its request.
+    /// Executes an operation and completes its request.
     pub fn complete(&mut self, server: &mut Server, id: RequestId, op: Op) {
         match self.disk.apply(op) {
             Reply::Done => server.done(id),

@@ -1,29 +1,38 @@
-//! What goes to the peer: headers and small data joined in one buffer, large data as slices of the memory in
-//! which it already lies, so that an edge can send it without copying.
+//! The queue of bytes to send to the peer.
+//!
+//! Headers and small payloads are copied into one buffer. Large payloads are queued by reference, so that the
+//! I/O layer can send them without copying.
 
 use proto::Payload;
 use proto::limits::BLOCK;
 use std::collections::VecDeque;
 
-/// Data up to this many bytes is copied behind its header: cheaper than a piece of its own.
+/// Payloads up to this many bytes are copied after their header, which is cheaper than a separate piece.
 const INLINE_MAX: usize = 32 << 10;
 
-/// A piece of the stream, in order.
+/// One piece of the outgoing byte stream. Pieces must be sent in order.
 #[derive(Debug)]
 pub enum Piece {
+    /// Headers and small payloads.
     Bytes(Vec<u8>),
-    /// `len` bytes from `skip` bytes into the payload.
+    /// A part of a shared payload.
     Data {
+        /// The buffer that contains the data.
         payload: Payload,
+        /// The offset of the data in the buffer, in bytes.
         skip: usize,
+        /// The length in bytes.
         len: usize,
     },
+    /// A run of zero bytes.
     Zeroes {
+        /// The length in bytes.
         len: usize,
     },
 }
 
 impl Piece {
+    /// Returns the length in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         match self {
@@ -31,11 +40,12 @@ impl Piece {
             Piece::Data { len, .. } | Piece::Zeroes { len } => *len,
         }
     }
+    /// Returns whether the piece has no bytes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
-    /// Appends the piece's bytes.
+    /// Appends a copy of the piece's bytes to `out`.
     pub fn append_to(&self, out: &mut Vec<u8>) {
         match self {
             Piece::Bytes(b) => out.extend_from_slice(b),
@@ -48,13 +58,15 @@ impl Piece {
 #[derive(Default)]
 pub(crate) struct Output {
     queue: VecDeque<Piece>,
+    /// The buffer that is being filled. It follows everything in `queue`.
     tail: Vec<u8>,
+    /// A recycled buffer that becomes the next `tail`.
     spare: Option<Vec<u8>>,
     bytes: usize,
 }
 
 impl Output {
-    /// Bytes not yet taken.
+    /// Returns the number of bytes that `poll` has not returned yet.
     pub fn len(&self) -> usize {
         self.bytes
     }
@@ -80,7 +92,7 @@ impl Output {
         }
     }
     pub fn data(&mut self, payload: Payload, skip: usize, len: usize) {
-        assert!(skip + len <= payload.len(), "data beyond its payload");
+        assert!(skip + len <= payload.len(), "data range exceeds the payload");
         if len <= INLINE_MAX {
             self.put(&payload.bytes()[skip..skip + len]);
         } else {
@@ -88,32 +100,33 @@ impl Output {
         }
     }
     fn push(&mut self, piece: Piece) {
-        self.seal();
+        self.queue_tail();
         self.bytes += piece.len();
         self.queue.push_back(piece);
     }
-    fn seal(&mut self) {
+    /// Moves the current `tail` to the queue.
+    fn queue_tail(&mut self) {
         if !self.tail.is_empty() {
-            let fresh = self.spare.take().unwrap_or_default();
-            self.queue.push_back(Piece::Bytes(std::mem::replace(&mut self.tail, fresh)));
+            let next_tail = self.spare.take().unwrap_or_default();
+            self.queue.push_back(Piece::Bytes(std::mem::replace(&mut self.tail, next_tail)));
         }
     }
     pub fn poll(&mut self) -> Option<Piece> {
         if self.queue.is_empty() {
-            self.seal();
+            self.queue_tail();
         }
         let piece = self.queue.pop_front()?;
         self.bytes -= piece.len();
         Some(piece)
     }
-    /// Gives a buffer back that `poll` gave out, for reuse.
+    /// Takes back a buffer that `poll` returned, for reuse.
     pub fn recycle(&mut self, mut buffer: Vec<u8>) {
         buffer.clear();
         if self.spare.is_none() {
             self.spare = Some(buffer);
         }
     }
-    /// Appends everything to `out`, copying.
+    /// Copies all queued output to the end of `out`.
     pub fn drain_into(&mut self, out: &mut Vec<u8>) {
         while let Some(piece) = self.poll() {
             piece.append_to(out);

@@ -1,4 +1,5 @@
-//! The client's half of the newstyle handshake: one option after the other, less where the server has less.
+//! The client side of the newstyle handshake. It sends one option at a time, and falls back to a simpler mode
+//! if the server refuses an optional feature.
 
 use super::{Broken, Event, Goal, Negotiated, Wish};
 use crate::gather::Gather;
@@ -6,13 +7,13 @@ use crate::output::Output;
 use crate::server::Listed;
 use crate::wire::{self, BlockSizes, Mode, OPTION_REPLY_LEN, Reader, ZEROES, hello, info, opt, rep};
 
-/// Most data of one reply, bytes: a name, a description and change.
+/// The maximum data length of an option reply in bytes. It is ample for a name and a description.
 const REPLY_MAX: u32 = 1 << 16;
 
 pub(super) enum Step {
     Continue,
-    /// The handshake was all there is.
-    Answered(Event),
+    /// The connection ends with this event, without a transmission phase.
+    Finished(Event),
     Ready(Negotiated),
 }
 
@@ -23,26 +24,26 @@ enum State {
         kind: u32,
         len: u32,
     },
-    /// The answer to EXPORT_NAME.
+    /// Waiting for the reply to `NBD_OPT_EXPORT_NAME`, which has no header.
     ExportName,
 }
 
 pub(super) struct Handshake {
-    wish: Wish,
+    options: Wish,
     state: State,
     gather: Gather,
-    /// The option that is being answered.
+    /// The option whose replies are being received.
     option: u32,
     no_zeroes: bool,
-    found: Negotiated,
+    negotiated: Negotiated,
     has_export: bool,
     listed: Vec<Listed>,
     contexts: Vec<String>,
 }
 
 impl Handshake {
-    pub fn new(wish: Wish) -> Handshake {
-        let found = Negotiated {
+    pub fn new(options: Wish) -> Handshake {
+        let negotiated = Negotiated {
             mode: Mode::Simple,
             size: 0,
             flags: 0,
@@ -51,12 +52,12 @@ impl Handshake {
             context: None,
         };
         Handshake {
-            wish,
+            options,
             state: State::Greeting,
             gather: Gather::default(),
             option: 0,
             no_zeroes: false,
-            found,
+            negotiated,
             has_export: false,
             listed: Vec::new(),
             contexts: Vec::new(),
@@ -80,7 +81,7 @@ impl Handshake {
             State::ReplyData { kind, .. } => self.reply(kind, &bytes, out),
             State::ExportName => self.export_name(&bytes),
         };
-        result.unwrap_or_else(|| Step::Answered(Event::Broken(self.broken())))
+        result.unwrap_or_else(|| Step::Finished(Event::Broken(self.broken())))
     }
 
     fn broken(&self) -> Broken {
@@ -97,7 +98,7 @@ impl Handshake {
             return None;
         }
         let flags = r.u16()?;
-        if flags & hello::FIXED_NEWSTYLE == 0 && self.wish.goal != Goal::ExportName {
+        if flags & hello::FIXED_NEWSTYLE == 0 && self.options.goal != Goal::ExportName {
             return None;
         }
         self.no_zeroes = flags & hello::NO_ZEROES != 0;
@@ -106,14 +107,18 @@ impl Handshake {
         Some(Step::Continue)
     }
 
-    /// Sends the option that comes after the present one.
+    /// Sends the next option that the goal requires.
     fn next(&mut self, out: &mut Output) {
         self.state = State::ReplyHeader;
         let candidates =
-            [opt::EXTENDED_HEADERS, opt::STRUCTURED_REPLY, opt::SET_META_CONTEXT, self.wish.goal.option()];
-        // The list is walked once: begin behind the option that was just answered.
+            [opt::EXTENDED_HEADERS, opt::STRUCTURED_REPLY, opt::SET_META_CONTEXT, self.options.goal.option()];
+        // Each candidate is sent at most once, so continue after the option that just finished.
         let from = candidates.iter().position(|&o| o == self.option).map_or(0, |i| i + 1);
-        let option = candidates[from..].iter().copied().find(|&o| self.wants(o)).expect("the goal is wanted");
+        let option = candidates[from..]
+            .iter()
+            .copied()
+            .find(|&o| self.wants(o))
+            .expect("the goal's option is always sent");
         self.option = option;
         let data = self.option_data(option);
         if option == opt::EXPORT_NAME {
@@ -123,16 +128,18 @@ impl Handshake {
     }
 
     fn wants(&self, option: u32) -> bool {
-        let (goal, most) = (self.wish.goal, self.wish.mode);
+        let (goal, max_mode) = (self.options.goal, self.options.mode);
         match option {
-            // A goal that only lists needs none; the oldest option has no form for extended headers.
-            opt::EXTENDED_HEADERS => most == Mode::Extended && goal != Goal::ExportName && goal != Goal::List,
+            // Listing exports needs no reply mode, and `NBD_OPT_EXPORT_NAME` excludes extended headers.
+            opt::EXTENDED_HEADERS => {
+                max_mode == Mode::Extended && goal != Goal::ExportName && goal != Goal::List
+            }
             opt::STRUCTURED_REPLY => {
-                most >= Mode::Structured && self.found.mode == Mode::Simple && goal != Goal::List
+                max_mode >= Mode::Structured && self.negotiated.mode == Mode::Simple && goal != Goal::List
             }
             opt::SET_META_CONTEXT => {
-                self.wish.context.is_some()
-                    && self.found.mode >= Mode::Structured
+                self.options.context.is_some()
+                    && self.negotiated.mode >= Mode::Structured
                     && matches!(goal, Goal::Go | Goal::ExportName)
             }
             _ => true,
@@ -140,7 +147,7 @@ impl Handshake {
     }
 
     fn option_data(&self, option: u32) -> Vec<u8> {
-        let name = self.wish.export.as_bytes();
+        let name = self.options.export.as_bytes();
         let len = u32::try_from(name.len()).expect("an export's name is short");
         let mut data = Vec::new();
         match option {
@@ -157,7 +164,7 @@ impl Handshake {
                 data.extend_from_slice(name);
                 if option == opt::SET_META_CONTEXT {
                     data.extend_from_slice(&1u32.to_be_bytes());
-                    let query = self.wish.context.as_deref().unwrap_or_default().as_bytes();
+                    let query = self.options.context.as_deref().unwrap_or_default().as_bytes();
                     data.extend_from_slice(
                         &u32::try_from(query.len()).expect("a context's name is short").to_be_bytes(),
                     );
@@ -203,8 +210,8 @@ impl Handshake {
                 let mut r = Reader(data);
                 let id = r.u32()?;
                 let name = wire::text(r.0)?.to_owned();
-                if self.option == opt::SET_META_CONTEXT && self.wish.context.as_deref() == Some(&name) {
-                    self.found.context = Some(id);
+                if self.option == opt::SET_META_CONTEXT && self.options.context.as_deref() == Some(&name) {
+                    self.negotiated.context = Some(id);
                 }
                 self.contexts.push(name);
                 Some(Step::Continue)
@@ -217,30 +224,31 @@ impl Handshake {
         let mut r = Reader(data);
         match r.u16()? {
             info::EXPORT => {
-                self.found.size = r.u64()?;
-                self.found.flags = r.u16()?;
+                self.negotiated.size = r.u64()?;
+                self.negotiated.flags = r.u16()?;
                 self.has_export = true;
             }
             info::BLOCK_SIZE => {
-                self.found.blocks = Some(BlockSizes { min: r.u32()?, preferred: r.u32()?, max: r.u32()? });
+                self.negotiated.blocks =
+                    Some(BlockSizes { min: r.u32()?, preferred: r.u32()?, max: r.u32()? });
             }
-            info::DESCRIPTION => self.found.description = wire::text(r.0).map(str::to_owned),
-            _ => {} // unknown information is to be ignored
+            info::DESCRIPTION => self.negotiated.description = wire::text(r.0).map(str::to_owned),
+            _ => {} // The protocol requires clients to ignore unknown types.
         }
         Some(Step::Continue)
     }
 
     fn acknowledged(&mut self, out: &mut Output) -> Option<Step> {
         match self.option {
-            opt::EXTENDED_HEADERS => self.found.mode = Mode::Extended,
-            opt::STRUCTURED_REPLY => self.found.mode = Mode::Structured,
+            opt::EXTENDED_HEADERS => self.negotiated.mode = Mode::Extended,
+            opt::STRUCTURED_REPLY => self.negotiated.mode = Mode::Structured,
             opt::SET_META_CONTEXT => {}
             opt::GO | opt::INFO if !self.has_export => return None,
-            opt::GO => return Some(Step::Ready(self.found.clone())),
-            opt::INFO => return Some(Step::Answered(Event::Info(self.found.clone()))),
-            opt::LIST => return Some(Step::Answered(Event::Listed(std::mem::take(&mut self.listed)))),
+            opt::GO => return Some(Step::Ready(self.negotiated.clone())),
+            opt::INFO => return Some(Step::Finished(Event::Info(self.negotiated.clone()))),
+            opt::LIST => return Some(Step::Finished(Event::Listed(std::mem::take(&mut self.listed)))),
             opt::LIST_META_CONTEXT => {
-                return Some(Step::Answered(Event::Contexts(std::mem::take(&mut self.contexts))));
+                return Some(Step::Finished(Event::Contexts(std::mem::take(&mut self.contexts))));
             }
             _ => return None,
         }
@@ -251,25 +259,25 @@ impl Handshake {
     fn refused(&mut self, code: u32, data: &[u8], out: &mut Output) -> Step {
         let message = String::from_utf8_lossy(data).into_owned();
         match self.option {
-            // We can do with less.
+            // These features are optional, so continue without them.
             opt::EXTENDED_HEADERS | opt::STRUCTURED_REPLY => {
                 self.next(out);
                 Step::Continue
             }
             opt::SET_META_CONTEXT => {
-                self.found.context = None;
+                self.negotiated.context = None;
                 self.next(out);
                 Step::Continue
             }
-            _ => Step::Answered(Event::Refused { code, message }),
+            _ => Step::Finished(Event::Refused { code, message }),
         }
     }
 
     fn export_name(&mut self, bytes: &[u8]) -> Option<Step> {
         let mut r = Reader(bytes);
-        self.found.size = r.u64()?;
-        self.found.flags = r.u16()?;
-        Some(Step::Ready(self.found.clone()))
+        self.negotiated.size = r.u64()?;
+        self.negotiated.flags = r.u16()?;
+        Some(Step::Ready(self.negotiated.clone()))
     }
 }
 
@@ -288,6 +296,6 @@ impl Goal {
 pub(super) fn send_option(out: &mut Output, option: u32, data: &[u8]) {
     out.u64(wire::IHAVEOPT);
     out.u32(option);
-    out.u32(u32::try_from(data.len()).expect("options of ours are short"));
+    out.u32(u32::try_from(data.len()).expect("option data is far below 4 GiB"));
     out.put(data);
 }

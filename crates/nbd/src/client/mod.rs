@@ -1,7 +1,7 @@
-//! The client's end of one connection, for our own tools and tests.
+//! The client side of one NBD connection, for blockd's own tools and tests.
 //!
-//! The owner's loop: `receive` what came (all of it is taken), `poll` the events, send the output. It trusts
-//! the server with nothing but its data: replies that break the protocol end in `Event::Broken`.
+//! The caller passes received bytes to [`Client::receive`], polls for events, and sends the output. The
+//! client validates every reply, and a protocol violation ends the connection with [`Event::Broken`].
 
 mod handshake;
 mod transmission;
@@ -13,133 +13,188 @@ use handshake::{Handshake, Step};
 use std::collections::VecDeque;
 use transmission::Transmission;
 
-/// What to connect for.
+/// The purpose of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Goal {
-    /// Use the export.
+    /// Use the export, through `NBD_OPT_GO`.
     Go,
-    /// Use it, by the oldest option.
+    /// Use the export, through the legacy `NBD_OPT_EXPORT_NAME`.
     ExportName,
-    /// Only ask about it.
+    /// Only query the export's properties.
     Info,
-    /// Only ask which exports there are.
+    /// Only list the exports.
     List,
-    /// Only ask which meta contexts the export has.
+    /// Only list the export's metadata contexts.
     ListContexts,
 }
 
+/// The parameters of the handshake.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Wish {
+    /// The export's name.
     pub export: String,
+    /// The purpose of the connection.
     pub goal: Goal,
-    /// The most to be negotiated; a server that has less is accepted.
+    /// The most capable mode to negotiate. The client falls back if the server does not support it.
     pub mode: Mode,
-    /// Ask for this meta context, `base:allocation` or `blockd:changed:SNAPSHOT` (needs structured replies).
+    /// The metadata context to select, such as `base:allocation` or `blockd:changed:SNAPSHOT`. It requires
+    /// structured replies.
     pub context: Option<String>,
 }
 
-/// What the server said of the export.
+/// The result of the handshake.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Negotiated {
+    /// The reply format in use.
     pub mode: Mode,
-    /// Bytes.
+    /// The export's size in bytes.
     pub size: u64,
-    /// Transmission flags, `wire::tflag`.
+    /// The transmission flags; see [`tflag`](crate::wire::tflag).
     pub flags: u16,
+    /// The size constraints, if the server sent them.
     pub blocks: Option<BlockSizes>,
+    /// The export's description, if the server sent one.
     pub description: Option<String>,
-    /// Id of the context that was wished for, if the server has it.
+    /// The ID of the requested metadata context, if the server selected it.
     pub context: Option<u32>,
 }
 
-/// A run of one state.
+/// A block status descriptor: a range whose bytes have the same state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Extent {
-    /// Bytes.
+    /// The length in bytes.
     pub len: u64,
-    /// `wire::allocation`, or `wire::changed`.
+    /// The state; see [`allocation`](crate::wire::allocation) and [`changed`](crate::wire::changed).
     pub flags: u64,
 }
 
+/// The result of a successful request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {
+    /// The request returns no data.
     Done,
+    /// The data of a read.
     Read(Vec<u8>),
+    /// The descriptors of a block status request, starting at its offset.
     Status(Vec<Extent>),
 }
 
+/// A notification from the client to its caller.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Event {
-    /// The transmission phase has begun.
+    /// The handshake has finished, and requests may be submitted.
     Ready(Negotiated),
-    /// Answers of the goals that only ask; `abort` is the polite end.
+    /// The result of [`Goal::Info`]. After this and the two list results, call [`Client::disconnect`].
     Info(Negotiated),
+    /// The result of [`Goal::List`].
     Listed(Vec<Listed>),
+    /// The result of [`Goal::ListContexts`].
     Contexts(Vec<String>),
-    /// The server refused the goal.
+    /// The server refused the option that the goal requires.
     Refused {
+        /// The error reply type; see [`rep`](crate::wire::rep).
         code: u32,
+        /// The server's explanation.
         message: String,
     },
+    /// A request has completed.
     Completed {
+        /// The value that [`Client::submit`] returned.
         cookie: u64,
+        /// The request's result, or the server's error.
         result: Result<Outcome, Errno>,
     },
-    /// The server broke the protocol; nothing more comes.
+    /// The server violated the protocol. No further events follow.
     Broken(Broken),
 }
 
+/// A protocol violation by the server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Broken {
+    /// The greeting is not that of a supported newstyle server.
     #[error("not a newstyle NBD server")]
     Greeting,
-    #[error("a bad reply to option {0}")]
+    /// The reply to this option is malformed or unexpected.
+    #[error("invalid reply to option {0}")]
     OptionReply(u32),
-    #[error("a reply without a known magic number: {0:#x}")]
+    /// A reply starts with a magic number that the negotiated mode does not allow.
+    #[error("invalid reply magic number {0:#x}")]
     ReplyMagic(u32),
-    #[error("a reply to cookie {0}, which is not waited for")]
+    /// A reply does not match any pending request.
+    #[error("reply with cookie {0} matches no pending request")]
     Cookie(u64),
-    #[error("a chunk of type {kind} and {len} bytes that fits no request of ours")]
-    Chunk { kind: u16, len: u64 },
-    #[error("the reply to cookie {0} lacks data")]
+    /// A reply chunk is malformed or does not fit its request.
+    #[error("invalid reply chunk of type {kind} and length {len}")]
+    Chunk {
+        /// The chunk's type.
+        kind: u16,
+        /// The chunk's payload length in bytes.
+        len: u64,
+    },
+    /// The reply with this cookie ended without the data that the request needs.
+    #[error("reply with cookie {0} is incomplete")]
     Incomplete(u64),
 }
 
-/// A request. Offsets and lengths in bytes.
+/// A request to submit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Command<'a> {
-    /// `whole`: in one chunk.
+    /// `NBD_CMD_READ`.
     Read {
+        /// The offset in the export, in bytes.
         offset: u64,
+        /// The length in bytes.
         len: u32,
+        /// Whether the reply must be a single chunk (`NBD_CMD_FLAG_DF`).
         whole: bool,
     },
+    /// `NBD_CMD_WRITE`.
     Write {
+        /// The offset in the export, in bytes.
         offset: u64,
+        /// The bytes to write.
         data: &'a [u8],
+        /// Force unit access: the change must be durable before the request completes.
         fua: bool,
     },
+    /// `NBD_CMD_FLUSH`.
     Flush,
+    /// `NBD_CMD_TRIM`.
     Trim {
+        /// The offset in the export, in bytes.
         offset: u64,
+        /// The length in bytes.
         len: u64,
+        /// Force unit access: the change must be durable before the request completes.
         fua: bool,
     },
+    /// `NBD_CMD_WRITE_ZEROES`.
     WriteZeroes {
+        /// The offset in the export, in bytes.
         offset: u64,
+        /// The length in bytes.
         len: u64,
+        /// Force unit access: the change must be durable before the request completes.
         fua: bool,
+        /// Whether the range must stay allocated.
         no_hole: bool,
+        /// Whether the server must fail the request unless it is faster than a normal write.
         fast: bool,
     },
+    /// `NBD_CMD_CACHE`.
     Cache {
+        /// The offset in the export, in bytes.
         offset: u64,
+        /// The length in bytes.
         len: u64,
     },
-    /// `one`: only the first run.
+    /// `NBD_CMD_BLOCK_STATUS`.
     Status {
+        /// The offset in the export, in bytes.
         offset: u64,
+        /// The length in bytes.
         len: u64,
+        /// Whether to request only the first descriptor (`NBD_CMD_FLAG_REQ_ONE`).
         one: bool,
     },
 }
@@ -147,10 +202,10 @@ pub enum Command<'a> {
 enum Phase {
     Handshake(Box<Handshake>),
     Transmission(Box<Transmission>),
-    Over,
+    Closed,
 }
 
-/// One connection.
+/// The client state machine for one connection.
 pub struct Client {
     phase: Phase,
     out: Output,
@@ -158,24 +213,25 @@ pub struct Client {
 }
 
 impl Client {
+    /// Creates the state for a new connection, which waits for the server's greeting.
     #[must_use]
-    pub fn new(wish: Wish) -> Client {
+    pub fn new(options: Wish) -> Client {
         Client {
-            phase: Phase::Handshake(Box::new(Handshake::new(wish))),
+            phase: Phase::Handshake(Box::new(Handshake::new(options))),
             out: Output::default(),
             events: VecDeque::new(),
         }
     }
 
-    /// Takes all of `input`.
+    /// Consumes all of `input`.
     pub fn receive(&mut self, input: &[u8]) {
         let mut rest = input;
         while !rest.is_empty() {
             match &mut self.phase {
-                Phase::Handshake(h) => match h.step(&mut rest, &mut self.out) {
+                Phase::Handshake(handshake) => match handshake.step(&mut rest, &mut self.out) {
                     Step::Continue => {}
-                    Step::Answered(event) => {
-                        self.phase = Phase::Over;
+                    Step::Finished(event) => {
+                        self.phase = Phase::Closed;
                         self.events.push_back(event);
                     }
                     Step::Ready(negotiated) => {
@@ -183,53 +239,59 @@ impl Client {
                         self.events.push_back(Event::Ready(negotiated));
                     }
                 },
-                Phase::Transmission(t) => {
-                    if let Err(broken) = t.step(&mut rest, &mut self.events) {
-                        self.phase = Phase::Over;
+                Phase::Transmission(transmission) => {
+                    if let Err(broken) = transmission.step(&mut rest, &mut self.events) {
+                        self.phase = Phase::Closed;
                         self.events.push_back(Event::Broken(broken));
                     }
                 }
-                Phase::Over => return,
+                Phase::Closed => return,
             }
         }
     }
 
-    /// Sends a request; the cookie comes back with its completion. Panics before `Event::Ready`; after
-    /// `Event::Broken` nothing is sent and no completion comes.
+    /// Queues a request and returns the cookie that its completion will carry. After [`Event::Broken`] the
+    /// request is dropped and never completes.
+    ///
+    /// # Panics
+    ///
+    /// Panics during the handshake, or if the length needs more than 32 bits without extended headers.
     pub fn submit(&mut self, command: Command<'_>) -> u64 {
         match &mut self.phase {
-            Phase::Transmission(t) => t.submit(command, &mut self.out),
-            Phase::Handshake(_) => panic!("a request before the handshake is done"),
-            Phase::Over => 0,
+            Phase::Transmission(transmission) => transmission.submit(command, &mut self.out),
+            Phase::Handshake(_) => panic!("request submitted during the handshake"),
+            Phase::Closed => 0,
         }
     }
 
-    /// Requests without a completion.
+    /// Returns the number of requests that have not completed.
     #[must_use]
     pub fn in_flight(&self) -> usize {
         match &self.phase {
-            Phase::Transmission(t) => t.in_flight(),
+            Phase::Transmission(transmission) => transmission.in_flight(),
             _ => 0,
         }
     }
 
-    /// The polite end: NBD_CMD_DISC, or NBD_OPT_ABORT if there is no transmission.
+    /// Queues an orderly disconnect: `NBD_CMD_DISC` in the transmission phase, and `NBD_OPT_ABORT` otherwise.
     pub fn disconnect(&mut self) {
         match &mut self.phase {
-            Phase::Transmission(t) => t.disconnect(&mut self.out),
+            Phase::Transmission(transmission) => transmission.disconnect(&mut self.out),
             _ => handshake::send_option(&mut self.out, opt::ABORT, &[]),
         }
     }
 
+    /// Returns the next event.
     pub fn poll(&mut self) -> Option<Event> {
         self.events.pop_front()
     }
 
+    /// Removes and returns the next piece of output.
     pub fn poll_output(&mut self) -> Option<Piece> {
         self.out.poll()
     }
 
-    /// All output, copied to the end of `out`.
+    /// Copies all queued output to the end of `out` and removes it from the queue.
     pub fn write_output(&mut self, out: &mut Vec<u8>) {
         self.out.drain_into(out);
     }

@@ -1,4 +1,5 @@
-//! The client's half of the transmission phase: requests out, replies in any order, put together again.
+//! The client side of the transmission phase. It encodes requests and reassembles their replies, whose chunks
+//! may arrive in any order.
 
 use super::{Broken, Command, Event, Extent, Negotiated, Outcome};
 use crate::gather::{Gather, discard};
@@ -7,29 +8,29 @@ use crate::wire::{self, Errno, Mode, Reader, cflag, chunk, cmd};
 use proto::Map;
 use std::collections::VecDeque;
 
-/// Most of a chunk that is collected before it is looked at, bytes: 2^20 extents of 16 bytes.
+/// The maximum size in bytes of a buffered chunk: a block status with 2^20 descriptors of 16 bytes.
 const GATHER_MAX: u64 = 8 + (16 << 20);
 
 enum State {
     Magic,
     Simple,
     Chunk,
-    /// Collecting a chunk other than data.
+    /// Buffering the payload of a chunk that is not read data.
     Collect {
-        head: Head,
+        header: ChunkHeader,
     },
-    /// The offset in front of a chunk's data.
+    /// Reading the offset that precedes a chunk's data.
     DataOffset {
-        head: Head,
+        header: ChunkHeader,
     },
-    /// Data of a read.
+    /// Copying data into a read's buffer.
     Data {
         cookie: u64,
         at: usize,
         left: usize,
         done: bool,
     },
-    /// Dropping a chunk that we need not know.
+    /// Skipping the payload of an unknown error chunk.
     Skip {
         cookie: u64,
         left: u64,
@@ -38,7 +39,7 @@ enum State {
 }
 
 #[derive(Clone, Copy)]
-struct Head {
+struct ChunkHeader {
     done: bool,
     kind: u16,
     cookie: u64,
@@ -47,8 +48,14 @@ struct Head {
 
 enum Kind {
     Plain,
-    Status { extents: Vec<Extent> },
-    Read { data: Vec<u8>, got: Vec<(usize, usize)> },
+    Status {
+        extents: Vec<Extent>,
+    },
+    /// `received` lists the byte ranges of `data` that chunks have covered.
+    Read {
+        data: Vec<u8>,
+        received: Vec<(usize, usize)>,
+    },
 }
 
 struct Pending {
@@ -90,7 +97,7 @@ impl Transmission {
         let mut kind = Kind::Plain;
         let (code, flags, offset, len, payload): (u16, u16, u64, u64, &[u8]) = match command {
             Command::Read { offset, len, whole } => {
-                kind = Kind::Read { data: vec![0; len as usize], got: Vec::new() };
+                kind = Kind::Read { data: vec![0; len as usize], received: Vec::new() };
                 (cmd::READ, flag(whole, cflag::DF), offset, u64::from(len), &[])
             }
             Command::Write { offset, data, fua } => {
@@ -120,7 +127,7 @@ impl Transmission {
         self.send(out, cmd::DISC, 0, 0, 0, 0);
     }
 
-    /// Lengths beyond 32 bits need extended headers; asking for more without them is the caller's bug.
+    /// Queues a request header. Panics if `len` needs more than 32 bits without extended headers.
     fn send(&self, out: &mut Output, command: u16, flags: u16, cookie: u64, offset: u64, len: u64) {
         let extended = self.mode == Mode::Extended;
         out.u32(if extended { wire::EXTENDED_REQUEST } else { wire::COMPACT_REQUEST });
@@ -135,7 +142,7 @@ impl Transmission {
         }
     }
 
-    /// Reads from the front of `input` up to the end of one header or of one piece of data.
+    /// Consumes input up to the end of one header or one piece of data.
     pub fn step(&mut self, input: &mut &[u8], events: &mut VecDeque<Event>) -> Progress {
         match &mut self.state {
             State::Magic => {
@@ -160,33 +167,33 @@ impl Transmission {
                 let bytes = self.gather.take();
                 self.chunk(&bytes, events)
             }
-            State::Collect { head } => {
-                let head = *head;
-                let need = usize::try_from(head.len).expect("bounded by GATHER_MAX");
+            State::Collect { header } => {
+                let header = *header;
+                let need = usize::try_from(header.len).expect("bounded by GATHER_MAX");
                 if !self.gather.fill(need, input) {
                     return Ok(());
                 }
                 let bytes = self.gather.take();
-                self.collected(head, &bytes)?;
-                self.chunk_over(head.cookie, head.done, events)
+                self.collected(header, &bytes)?;
+                self.finish_chunk(header.cookie, header.done, events)
             }
-            State::DataOffset { head } => {
-                let head = *head;
+            State::DataOffset { header } => {
+                let header = *header;
                 if !self.gather.fill(8, input) {
                     return Ok(());
                 }
                 let bytes = self.gather.take();
                 let offset = Reader(&bytes).u64().expect("gathered");
-                let len = head.len - 8;
-                let at = self.covers(head, offset, len)?;
-                let left = usize::try_from(len).expect("within a read of ours");
-                self.state = State::Data { cookie: head.cookie, at, left, done: head.done };
+                let len = header.len - 8;
+                let at = self.covers(header, offset, len)?;
+                let left = usize::try_from(len).expect("within the read's buffer");
+                self.state = State::Data { cookie: header.cookie, at, left, done: header.done };
                 Ok(())
             }
             &mut State::Data { cookie, at, left, done } => self.data(cookie, at, left, done, input, events),
             State::Skip { cookie, left, done } => {
                 let (cookie, done) = (*cookie, *done);
-                if discard(left, input) { self.chunk_over(cookie, done, events) } else { Ok(()) }
+                if discard(left, input) { self.finish_chunk(cookie, done, events) } else { Ok(()) }
             }
         }
     }
@@ -208,17 +215,17 @@ impl Transmission {
         let (error, cookie) = (r.u32().expect("gathered"), r.u64().expect("gathered"));
         self.state = State::Magic;
         let mode = self.mode;
-        let p = self.pending.get_mut(&cookie).ok_or(Broken::Cookie(cookie))?;
+        let pending = self.pending.get_mut(&cookie).ok_or(Broken::Cookie(cookie))?;
         if error != 0 {
-            p.error = Some(Errno::from_code(error));
+            pending.error = Some(Errno::from_code(error));
         }
-        match &mut p.kind {
-            // With structured replies a read is never answered simply, a status only with an error.
+        match &mut pending.kind {
+            // In structured mode a read never gets a simple reply. A block status gets one only for an error.
             Kind::Read { .. } if mode != Mode::Simple => return Err(Broken::Incomplete(cookie)),
             Kind::Status { .. } if error == 0 => return Err(Broken::Incomplete(cookie)),
-            Kind::Read { data, got } if error == 0 => {
+            Kind::Read { data, received } if error == 0 => {
                 let left = data.len();
-                got.push((0, left));
+                received.push((0, left));
                 if left > 0 {
                     self.state = State::Data { cookie, at: 0, left, done: true };
                     return Ok(());
@@ -233,52 +240,53 @@ impl Transmission {
         let mut r = Reader(&bytes[4..]);
         let (flags, kind) = (r.u16().expect("gathered"), r.u16().expect("gathered"));
         let cookie = r.u64().expect("gathered");
-        let p = self.pending.get(&cookie).ok_or(Broken::Cookie(cookie))?;
+        let pending = self.pending.get(&cookie).ok_or(Broken::Cookie(cookie))?;
         let len = if self.mode == Mode::Extended {
-            if r.u64() != Some(p.offset) {
+            if r.u64() != Some(pending.offset) {
                 return Err(Broken::Cookie(cookie));
             }
             r.u64().expect("gathered")
         } else {
             u64::from(r.u32().expect("gathered"))
         };
-        let head = Head { done: flags & chunk::DONE != 0, kind, cookie, len };
-        let wrong = Err(Broken::Chunk { kind, len });
+        let header = ChunkHeader { done: flags & chunk::DONE != 0, kind, cookie, len };
+        let invalid = Err(Broken::Chunk { kind, len });
         self.state = match kind {
-            chunk::NONE if len == 0 && head.done => return self.chunk_over(cookie, true, events),
-            chunk::OFFSET_DATA if len > 8 => State::DataOffset { head },
-            chunk::OFFSET_HOLE if len == 12 => State::Collect { head },
+            chunk::NONE if len == 0 && header.done => return self.finish_chunk(cookie, true, events),
+            chunk::OFFSET_DATA if len > 8 => State::DataOffset { header },
+            chunk::OFFSET_HOLE if len == 12 => State::Collect { header },
             chunk::BLOCK_STATUS if self.mode == Mode::Structured && len <= GATHER_MAX && len > 4 => {
-                State::Collect { head }
+                State::Collect { header }
             }
             chunk::BLOCK_STATUS_EXT if self.mode == Mode::Extended && len <= GATHER_MAX && len > 8 => {
-                State::Collect { head }
+                State::Collect { header }
             }
-            chunk::ERROR | chunk::ERROR_OFFSET if (6..=1 << 16).contains(&len) => State::Collect { head },
+            chunk::ERROR | chunk::ERROR_OFFSET if (6..=1 << 16).contains(&len) => State::Collect { header },
             k if k & chunk::IS_ERROR != 0 && len > 0 => {
-                let p = self.pending.get_mut(&cookie).expect("found above");
-                p.error = p.error.or(Some(Errno::Invalid));
-                State::Skip { cookie, left: len, done: head.done }
+                let pending = self.pending.get_mut(&cookie).expect("found above");
+                pending.error = pending.error.or(Some(Errno::Invalid));
+                State::Skip { cookie, left: len, done: header.done }
             }
-            _ => return wrong,
+            _ => return invalid,
         };
         Ok(())
     }
 
-    /// Notes that a chunk speaks of `offset .. offset + len`; returns where in the read that lies.
-    fn covers(&mut self, head: Head, offset: u64, len: u64) -> Result<usize, Broken> {
-        let wrong = Broken::Chunk { kind: head.kind, len: head.len };
-        let p = self.pending.get_mut(&head.cookie).ok_or(wrong)?;
-        let Kind::Read { data, got } = &mut p.kind else { return Err(wrong) };
-        let at = offset.checked_sub(p.offset).and_then(|at| usize::try_from(at).ok()).ok_or(wrong)?;
-        let end = usize::try_from(len).ok().and_then(|len| at.checked_add(len)).ok_or(wrong)?;
-        if end > data.len() || got.iter().any(|&(from, to)| at < to && from < end) {
-            return Err(wrong);
+    /// Records that a chunk covers `offset..offset + len`, and returns that range's position in the read's
+    /// buffer. Fails if the range is outside the read or overlaps an earlier chunk.
+    fn covers(&mut self, header: ChunkHeader, offset: u64, len: u64) -> Result<usize, Broken> {
+        let invalid = Broken::Chunk { kind: header.kind, len: header.len };
+        let pending = self.pending.get_mut(&header.cookie).ok_or(invalid)?;
+        let Kind::Read { data, received } = &mut pending.kind else { return Err(invalid) };
+        let at = offset.checked_sub(pending.offset).and_then(|at| usize::try_from(at).ok()).ok_or(invalid)?;
+        let end = usize::try_from(len).ok().and_then(|len| at.checked_add(len)).ok_or(invalid)?;
+        if end > data.len() || received.iter().any(|&(from, to)| at < to && from < end) {
+            return Err(invalid);
         }
-        // Chunks mostly come in order: they join.
-        match got.last_mut() {
+        // Chunks usually arrive in order, so extend the last range if possible.
+        match received.last_mut() {
             Some(last) if last.1 == at => last.1 = end,
-            _ => got.push((at, end)),
+            _ => received.push((at, end)),
         }
         Ok(at)
     }
@@ -293,46 +301,46 @@ impl Transmission {
         events: &mut VecDeque<Event>,
     ) -> Progress {
         let n = left.min(input.len());
-        let p = self.pending.get_mut(&cookie).ok_or(Broken::Cookie(cookie))?;
-        let Kind::Read { data, .. } = &mut p.kind else { return Err(Broken::Cookie(cookie)) };
+        let pending = self.pending.get_mut(&cookie).ok_or(Broken::Cookie(cookie))?;
+        let Kind::Read { data, .. } = &mut pending.kind else { return Err(Broken::Cookie(cookie)) };
         data[at..at + n].copy_from_slice(&input[..n]);
         *input = &input[n..];
         if n < left {
             self.state = State::Data { cookie, at: at + n, left: left - n, done };
             return Ok(());
         }
-        self.chunk_over(cookie, done, events)
+        self.finish_chunk(cookie, done, events)
     }
 
-    fn collected(&mut self, head: Head, bytes: &[u8]) -> Progress {
-        let wrong = Broken::Chunk { kind: head.kind, len: head.len };
+    fn collected(&mut self, header: ChunkHeader, bytes: &[u8]) -> Progress {
+        let invalid = Broken::Chunk { kind: header.kind, len: header.len };
         let mut r = Reader(bytes);
-        match head.kind {
+        match header.kind {
             chunk::OFFSET_HOLE => {
-                let (offset, len) = (r.u64().ok_or(wrong)?, r.u32().ok_or(wrong)?);
-                self.covers(head, offset, u64::from(len)).map(|_| ()) // the buffer is zero already
+                let (offset, len) = (r.u64().ok_or(invalid)?, r.u32().ok_or(invalid)?);
+                self.covers(header, offset, u64::from(len)).map(|_| ()) // The buffer is already zeroed.
             }
-            chunk::BLOCK_STATUS | chunk::BLOCK_STATUS_EXT => self.extents(head, r).ok_or(wrong),
+            chunk::BLOCK_STATUS | chunk::BLOCK_STATUS_EXT => self.extents(header, r).ok_or(invalid),
             _ => {
-                let errno = Errno::from_code(r.u32().ok_or(wrong)?);
-                let p = self.pending.get_mut(&head.cookie).ok_or(wrong)?;
-                p.error = p.error.or(Some(errno));
+                let errno = Errno::from_code(r.u32().ok_or(invalid)?);
+                let pending = self.pending.get_mut(&header.cookie).ok_or(invalid)?;
+                pending.error = pending.error.or(Some(errno));
                 Ok(())
             }
         }
     }
 
-    fn extents(&mut self, head: Head, mut r: Reader<'_>) -> Option<()> {
-        let wide = head.kind == chunk::BLOCK_STATUS_EXT;
-        let p = self.pending.get_mut(&head.cookie)?;
-        let Kind::Status { extents } = &mut p.kind else { return None };
+    fn extents(&mut self, header: ChunkHeader, mut r: Reader<'_>) -> Option<()> {
+        let extended = header.kind == chunk::BLOCK_STATUS_EXT;
+        let pending = self.pending.get_mut(&header.cookie)?;
+        let Kind::Status { extents } = &mut pending.kind else { return None };
         if Some(r.u32()?) != self.context || !extents.is_empty() {
             return None;
         }
-        let count = if wide { Some(r.u32()?) } else { None };
+        let count = if extended { Some(r.u32()?) } else { None };
         while !r.is_empty() {
             let (len, flags) =
-                if wide { (r.u64()?, r.u64()?) } else { (u64::from(r.u32()?), u64::from(r.u32()?)) };
+                if extended { (r.u64()?, r.u64()?) } else { (u64::from(r.u32()?), u64::from(r.u32()?)) };
             if len == 0 {
                 return None;
             }
@@ -341,18 +349,18 @@ impl Transmission {
         (count.is_none_or(|c| c as usize == extents.len())).then_some(())
     }
 
-    fn chunk_over(&mut self, cookie: u64, done: bool, events: &mut VecDeque<Event>) -> Progress {
+    fn finish_chunk(&mut self, cookie: u64, done: bool, events: &mut VecDeque<Event>) -> Progress {
         self.state = State::Magic;
         if done { self.complete(cookie, events) } else { Ok(()) }
     }
 
     fn complete(&mut self, cookie: u64, events: &mut VecDeque<Event>) -> Progress {
-        let p = self.pending.remove(&cookie).ok_or(Broken::Cookie(cookie))?;
-        let result = match (p.error, p.kind) {
+        let pending = self.pending.remove(&cookie).ok_or(Broken::Cookie(cookie))?;
+        let result = match (pending.error, pending.kind) {
             (Some(errno), _) => Err(errno),
             (None, Kind::Plain) => Ok(Outcome::Done),
-            (None, Kind::Read { data, got }) => {
-                if got.iter().map(|&(from, to)| to - from).sum::<usize>() != data.len() {
+            (None, Kind::Read { data, received }) => {
+                if received.iter().map(|&(from, to)| to - from).sum::<usize>() != data.len() {
                     return Err(Broken::Incomplete(cookie));
                 }
                 Ok(Outcome::Read(data))

@@ -1,7 +1,10 @@
-//! The server's half of the newstyle handshake: one option at a time, in sync whatever the client sends.
+//! The server side of the newstyle handshake, which processes one option at a time.
 //!
-//! Invariants: while a question is with the owner no input is read; no option holds more memory than
-//! `OPTION_MAX`; every option but EXPORT_NAME gets exactly one final reply.
+//! Invariants:
+//!
+//! - No input is read while a query to the backend is pending.
+//! - No option buffers more than `OPTION_MAX` bytes.
+//! - Every option except `NBD_OPT_EXPORT_NAME` gets exactly one final reply.
 
 use super::option::{InfoRequest, Malformed, MetaRequest, parse_info, parse_meta};
 use super::{Ask, Close, Listed, RefusalKind, Refused, Violation};
@@ -14,35 +17,35 @@ use crate::wire::{
 use proto::Generation;
 use std::collections::VecDeque;
 
-/// Most data of one option that is looked at, bytes: a longest name and more queries than anyone has.
+/// The maximum data length of an option in bytes. It allows for the longest name and many queries.
 const OPTION_MAX: u32 = 64 << 10;
-/// Replies that wait to be sent stop the reading of options from here on, bytes: a client that only asks and
-/// never listens costs no more than this and one list.
+/// The server stops reading options when this many bytes of replies are unsent. A client that never reads
+/// therefore costs at most this much memory plus one export list.
 const REPLIES_MAX: usize = 64 << 10;
-/// Id of `base:allocation`; those of `blockd:changed:` follow it.
-const ALLOCATION_ID: u32 = 1;
+/// The ID of the first selected metadata context. `base:allocation` comes first if it is selected.
+const FIRST_CONTEXT_ID: u32 = 1;
 
-/// A context that was selected.
+/// A metadata context that the client selected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Context {
     pub id: u32,
-    /// `blockd:changed:` of the snapshot that sealed this generation; none: `base:allocation`.
+    /// For `blockd:changed:`, the generation that the snapshot sealed. `None` stands for `base:allocation`.
     pub since: Option<Generation>,
 }
 
 const _: () = assert!(OPTION_MAX as usize > 2 * STRING_MAX);
 
-/// What the transmission phase starts with.
-pub(crate) struct Agreed {
+/// The result of the handshake, with which the transmission phase starts.
+pub(crate) struct Negotiated {
     pub mode: Mode,
-    /// Those that were selected for this very export.
+    /// The contexts that were selected for this export.
     pub contexts: Vec<Context>,
     pub export: Export,
 }
 
 pub(crate) enum Step {
     Continue,
-    Transmission(Agreed),
+    Transmission(Negotiated),
     Close(Close),
 }
 
@@ -51,11 +54,11 @@ enum State {
     Option,
     Data { option: u32, len: u32 },
     Skip { option: u32, left: u64 },
-    Asking(Question),
+    Waiting(PendingOption),
 }
 
-/// What the owner was asked, and for which option.
-enum Question {
+/// The option that is waiting for the backend's response.
+enum PendingOption {
     List,
     ExportName { name: String },
     Info { option: u32, request: InfoRequest },
@@ -67,7 +70,7 @@ pub(crate) struct Handshake {
     gather: Gather,
     no_zeroes: bool,
     mode: Mode,
-    /// Contexts that are selected, and for which export.
+    /// The name of the export for which contexts were selected, and those contexts.
     selected: Option<(String, Vec<Context>)>,
     draining: bool,
 }
@@ -87,14 +90,14 @@ impl Handshake {
         }
     }
     pub fn wants_input(&self, out: &Output) -> bool {
-        !matches!(self.state, State::Asking(_)) && out.len() < REPLIES_MAX
+        !matches!(self.state, State::Waiting(_)) && out.len() < REPLIES_MAX
     }
     pub fn drain(&mut self) {
         self.draining = true;
     }
 
-    /// Reads from the front of `input` up to the end of one header or option.
-    pub fn step(&mut self, input: &mut &[u8], out: &mut Output, asks: &mut VecDeque<Ask>) -> Step {
+    /// Consumes input up to the end of one header or option.
+    pub fn step(&mut self, input: &mut &[u8], out: &mut Output, queries: &mut VecDeque<Ask>) -> Step {
         match &mut self.state {
             State::Flags => {
                 if !self.gather.fill(4, input) {
@@ -106,7 +109,7 @@ impl Handshake {
                 if !self.gather.fill(OPTION_LEN, input) {
                     return Step::Continue;
                 }
-                self.option(out, asks)
+                self.option(out, queries)
             }
             &mut State::Data { option, len } => {
                 if !self.gather.fill(len as usize, input) {
@@ -114,7 +117,7 @@ impl Handshake {
                 }
                 let data = self.gather.take();
                 self.state = State::Option;
-                self.data(option, &data, out, asks)
+                self.data(option, &data, out, queries)
             }
             State::Skip { option, left } => {
                 let option = *option;
@@ -124,7 +127,7 @@ impl Handshake {
                 }
                 Step::Continue
             }
-            State::Asking(_) => Step::Continue,
+            State::Waiting(_) => Step::Continue,
         }
     }
 
@@ -139,7 +142,7 @@ impl Handshake {
         Step::Continue
     }
 
-    fn option(&mut self, out: &mut Output, asks: &mut VecDeque<Ask>) -> Step {
+    fn option(&mut self, out: &mut Output, queries: &mut VecDeque<Ask>) -> Step {
         let mut r = Reader(self.gather.bytes());
         let (magic, option, len) = (r.u64(), r.u32(), r.u32());
         let (option, len) = (option.expect("gathered"), len.expect("gathered"));
@@ -148,10 +151,10 @@ impl Handshake {
             return Step::Close(Close::Violation(Violation::OptionMagic));
         }
         if option == opt::SET_META_CONTEXT {
-            self.selected = None; // whatever becomes of this selection, it replaces the earlier one
+            self.selected = None; // A new selection replaces the old one even if it fails.
         }
         if len == 0 {
-            return self.data(option, &[], out, asks);
+            return self.data(option, &[], out, queries);
         }
         if len > OPTION_MAX {
             if option == opt::EXPORT_NAME {
@@ -164,8 +167,8 @@ impl Handshake {
         Step::Continue
     }
 
-    /// A whole option has arrived.
-    fn data(&mut self, option: u32, data: &[u8], out: &mut Output, asks: &mut VecDeque<Ask>) -> Step {
+    /// Handles an option whose data has arrived completely.
+    fn data(&mut self, option: u32, data: &[u8], out: &mut Output, queries: &mut VecDeque<Ask>) -> Step {
         if self.draining && option != opt::ABORT {
             if option == opt::EXPORT_NAME {
                 return Step::Close(Close::Refused);
@@ -174,24 +177,25 @@ impl Handshake {
             return Step::Continue;
         }
         let result = match option {
-            opt::EXPORT_NAME => return self.export_name(data, asks),
+            opt::EXPORT_NAME => return self.export_name(data, queries),
             opt::ABORT => {
                 reply(out, option, rep::ACK, &[]);
                 return Step::Close(Close::Aborted);
             }
             opt::LIST => no_data(data).map(|()| {
-                asks.push_back(Ask::List);
-                self.state = State::Asking(Question::List);
+                queries.push_back(Ask::List);
+                self.state = State::Waiting(PendingOption::List);
             }),
             opt::INFO | opt::GO => parse_info(data).map(|request| {
-                asks.push_back(Ask::Export { name: request.name.clone(), open: option == opt::GO });
-                self.state = State::Asking(Question::Info { option, request });
+                queries.push_back(Ask::Export { name: request.name.clone(), open: option == opt::GO });
+                self.state = State::Waiting(PendingOption::Info { option, request });
             }),
             opt::STRUCTURED_REPLY | opt::EXTENDED_HEADERS => {
                 no_data(data).map(|()| self.upgrade(option, out))
             }
-            opt::LIST_META_CONTEXT | opt::SET_META_CONTEXT => self.meta(option, data, asks),
-            // PEEK_EXPORT was withdrawn, STARTTLS is not offered, the rest is unknown.
+            opt::LIST_META_CONTEXT | opt::SET_META_CONTEXT => self.meta(option, data, queries),
+            // `NBD_OPT_PEEK_EXPORT` is withdrawn, `NBD_OPT_STARTTLS` is not offered, and the rest are
+            // unknown.
             _ => {
                 refuse(out, option, rep::ERR_UNSUP, "option not supported");
                 Ok(())
@@ -203,13 +207,13 @@ impl Handshake {
         Step::Continue
     }
 
-    fn export_name(&mut self, data: &[u8], asks: &mut VecDeque<Ask>) -> Step {
-        // After extended headers this option is forbidden: its answer has no form there.
+    fn export_name(&mut self, data: &[u8], queries: &mut VecDeque<Ask>) -> Step {
+        // The protocol forbids this option once extended headers are negotiated.
         let Some(name) = wire::text(data).filter(|_| self.mode < Mode::Extended) else {
             return Step::Close(Close::Violation(Violation::ExportName));
         };
-        asks.push_back(Ask::Export { name: name.to_owned(), open: true });
-        self.state = State::Asking(Question::ExportName { name: name.to_owned() });
+        queries.push_back(Ask::Export { name: name.to_owned(), open: true });
+        self.state = State::Waiting(PendingOption::ExportName { name: name.to_owned() });
         Step::Continue
     }
 
@@ -225,25 +229,25 @@ impl Handshake {
         }
     }
 
-    fn meta(&mut self, option: u32, data: &[u8], asks: &mut VecDeque<Ask>) -> Result<(), Malformed> {
+    fn meta(&mut self, option: u32, data: &[u8], queries: &mut VecDeque<Ask>) -> Result<(), Malformed> {
         if self.mode < Mode::Structured {
             return Err(Malformed("structured replies were not negotiated"));
         }
         let request = parse_meta(option, data)?;
-        asks.push_back(if request.since.is_empty() {
+        queries.push_back(if request.since.is_empty() {
             Ask::Export { name: request.name.clone(), open: false }
         } else {
             Ask::Contexts { name: request.name.clone(), since: request.since.clone() }
         });
-        self.state = State::Asking(Question::Meta { option, request });
+        self.state = State::Waiting(PendingOption::Meta { option, request });
         Ok(())
     }
 
-    /// The owner's answer to `Ask::List`. Panics if that was not asked.
-    pub fn answer_list(&mut self, answer: Result<Vec<Listed>, Refused>, out: &mut Output) {
+    /// Handles the response to `Ask::List`. Panics if that query is not pending.
+    pub fn answer_list(&mut self, response: Result<Vec<Listed>, Refused>, out: &mut Output) {
         let state = std::mem::replace(&mut self.state, State::Option);
-        assert!(matches!(state, State::Asking(Question::List)), "an answer to a list that nobody asked for");
-        match answer {
+        assert!(matches!(state, State::Waiting(PendingOption::List)), "no list query is pending");
+        match response {
             Ok(exports) => {
                 for e in &exports {
                     let mut data = Vec::with_capacity(4 + e.name.len() + e.description.len());
@@ -258,51 +262,52 @@ impl Handshake {
         }
     }
 
-    /// The owner's answer to `Ask::Export`. Panics if that was not asked.
-    pub fn answer_export(&mut self, answer: Result<Export, Refused>, out: &mut Output) -> Step {
+    /// Handles the response to `Ask::Export`. Panics if that query is not pending.
+    pub fn answer_export(&mut self, response: Result<Export, Refused>, out: &mut Output) -> Step {
         match std::mem::replace(&mut self.state, State::Option) {
-            State::Asking(Question::ExportName { name }) => match answer {
+            State::Waiting(PendingOption::ExportName { name }) => match response {
                 Ok(export) => {
                     out.u64(export.size);
                     out.u16(export.flags(self.mode));
                     if !self.no_zeroes {
                         out.zeroes(ZEROES);
                     }
-                    self.agreed(&name, export)
+                    self.negotiated(&name, export)
                 }
                 Err(_) => Step::Close(Close::Refused),
             },
-            State::Asking(Question::Info { option, request }) => match answer {
+            State::Waiting(PendingOption::Info { option, request }) => match response {
                 Ok(export) => {
-                    self.informations(option, &request, &export, out);
+                    self.send_info(option, &request, &export, out);
                     reply(out, option, rep::ACK, &[]);
-                    if option == opt::GO { self.agreed(&request.name, export) } else { Step::Continue }
+                    if option == opt::GO { self.negotiated(&request.name, export) } else { Step::Continue }
                 }
                 Err(refused) => {
                     refuse(out, option, refused.code(), &refused.message);
                     Step::Continue
                 }
             },
-            State::Asking(Question::Meta { option, request }) if request.since.is_empty() => {
-                match answer {
+            State::Waiting(PendingOption::Meta { option, request }) if request.since.is_empty() => {
+                match response {
                     Ok(_) => self.contexts(option, request, &[], out),
                     Err(refused) => refuse(out, option, refused.code(), &refused.message),
                 }
                 Step::Continue
             }
-            _ => panic!("an answer about an export that nobody asked for"),
+            _ => panic!("no export query is pending"),
         }
     }
 
-    /// The owner's answer to `Ask::Contexts`, one for each snapshot. Panics if that was not asked.
-    pub fn answer_contexts(&mut self, answer: Result<Vec<Option<Generation>>, Refused>, out: &mut Output) {
+    /// Handles the response to `Ask::Contexts`, which has one entry per snapshot. Panics if that query is not
+    /// pending.
+    pub fn answer_contexts(&mut self, response: Result<Vec<Option<Generation>>, Refused>, out: &mut Output) {
         let state = std::mem::replace(&mut self.state, State::Option);
-        let State::Asking(Question::Meta { option, request }) = state else {
-            panic!("an answer about contexts that nobody asked for")
+        let State::Waiting(PendingOption::Meta { option, request }) = state else {
+            panic!("no context query is pending")
         };
-        match answer {
+        match response {
             Ok(found) => {
-                assert!(found.len() == request.since.len(), "an answer for each snapshot");
+                assert!(found.len() == request.since.len(), "expected one entry per snapshot");
                 self.contexts(option, request, &found, out);
             }
             Err(refused) => refuse(out, option, refused.code(), &refused.message),
@@ -321,7 +326,7 @@ impl Handshake {
         let names = request.since.iter().map(|s| format!("{}{s}", changed::PREFIX));
         let changed = names.zip(found).filter_map(|(name, g)| Some((name, Some((*g)?))));
         let allocation = request.allocation.then(|| (allocation::NAME.to_owned(), None));
-        for (id, (name, since)) in (ALLOCATION_ID..).zip(allocation.into_iter().chain(changed)) {
+        for (id, (name, since)) in (FIRST_CONTEXT_ID..).zip(allocation.into_iter().chain(changed)) {
             let mut data = if selecting { id } else { 0 }.to_be_bytes().to_vec();
             data.extend_from_slice(name.as_bytes());
             reply(out, option, rep::META_CONTEXT, &data);
@@ -333,12 +338,13 @@ impl Handshake {
         reply(out, option, rep::ACK, &[]);
     }
 
-    fn informations(&self, option: u32, request: &InfoRequest, export: &Export, out: &mut Output) {
+    fn send_info(&self, option: u32, request: &InfoRequest, export: &Export, out: &mut Output) {
         let mut data = info::EXPORT.to_be_bytes().to_vec();
         data.extend_from_slice(&export.size.to_be_bytes());
         data.extend_from_slice(&export.flags(self.mode).to_be_bytes());
         reply(out, option, rep::INFO, &data);
-        // Sent unasked: QEMU assumes other sizes when it is not told.
+        // Block sizes are sent even if they were not requested, because QEMU otherwise assumes different
+        // ones.
         let mut data = info::BLOCK_SIZE.to_be_bytes().to_vec();
         for size in [BLOCK_SIZES.min, BLOCK_SIZES.preferred, BLOCK_SIZES.max] {
             data.extend_from_slice(&size.to_be_bytes());
@@ -356,10 +362,10 @@ impl Handshake {
         }
     }
 
-    fn agreed(&self, name: &str, export: Export) -> Step {
-        let mine = self.selected.as_ref().filter(|(selected, _)| selected == name);
-        let contexts = mine.map(|(_, contexts)| contexts.clone()).unwrap_or_default();
-        Step::Transmission(Agreed { mode: self.mode, contexts, export })
+    fn negotiated(&self, name: &str, export: Export) -> Step {
+        let matching = self.selected.as_ref().filter(|(selected, _)| selected == name);
+        let contexts = matching.map(|(_, contexts)| contexts.clone()).unwrap_or_default();
+        Step::Transmission(Negotiated { mode: self.mode, contexts, export })
     }
 }
 
@@ -367,9 +373,9 @@ fn no_data(data: &[u8]) -> Result<(), Malformed> {
     if data.is_empty() { Ok(()) } else { Err(Malformed("the option takes no data")) }
 }
 
-/// Lengths of what we make ourselves; all far below 4 GiB.
+/// Converts the length of server-generated data, which is always far below 4 GiB.
 fn length(n: usize) -> u32 {
-    u32::try_from(n).expect("names and replies of options are short")
+    u32::try_from(n).expect("option replies are far below 4 GiB")
 }
 
 fn reply(out: &mut Output, option: u32, kind: u32, data: &[u8]) {
@@ -380,13 +386,13 @@ fn reply(out: &mut Output, option: u32, kind: u32, data: &[u8]) {
     out.put(data);
 }
 
-/// An error with its text, cut to what a string may hold.
+/// Sends an error reply with a message.
 fn refuse(out: &mut Output, option: u32, code: u32, message: &str) {
-    reply(out, option, code, cut(message).as_bytes());
+    reply(out, option, code, truncate(message).as_bytes());
 }
 
-/// The longest start of `message` that a string of the protocol may hold.
-pub(crate) fn cut(message: &str) -> &str {
+/// Truncates `message` to the protocol's maximum string length, at a character boundary.
+pub(crate) fn truncate(message: &str) -> &str {
     &message[..message.floor_char_boundary(STRING_MAX)]
 }
 

@@ -1,9 +1,7 @@
-//! The server's end of one connection. It opens nothing and knows no volume: what it cannot know it asks.
+//! The server side of one NBD connection.
 //!
-//! The owner's loop: while `wants_input()`, `receive` what came, and offer again later what was not taken;
-//! `poll` the questions and answer them, in any order for requests; take the output when the socket can take
-//! it (not earlier: output not taken is what holds a client back that does not read); when `finished()` and
-//! the output is sent, close the socket.
+//! `handshake` and `option` implement the negotiation. In the transmission phase, `request` validates
+//! requests, `transmission` tracks them, and `reply` encodes the replies.
 
 mod handshake;
 mod option;
@@ -20,143 +18,210 @@ use proto::{Generation, Payload};
 use std::collections::VecDeque;
 use transmission::Transmission;
 
-/// A request on its connection: must be completed exactly once. Never reused on a connection.
+/// Identifies a request within its connection. IDs are never reused, and each must be completed exactly once.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct RequestId(pub u64);
 
-/// What the machine wants of its owner.
+/// A query from the [`Server`] to its backend.
 #[derive(Clone, Debug)]
 pub enum Ask {
-    /// Which exports are there? `answer_list`.
+    /// List the exports, and respond with [`Server::answer_list`].
     List,
-    /// What is this export? `answer_export`. `open`: the client enters it; if the answer is a success the
-    /// export is open until this connection ends. Otherwise nothing is opened.
-    Export { name: String, open: bool },
-    /// Which generations did these snapshots of the export's volume seal? `answer_contexts`.
-    Contexts { name: String, since: Vec<String> },
-    /// `done`, `read_done`, `status_done` or `fail`.
-    Request { id: RequestId, op: Op },
+    /// Look up an export, and respond with [`Server::answer_export`].
+    Export {
+        /// The export's name.
+        name: String,
+        /// Whether the client wants to use the export. If so, a successful response keeps it open until the
+        /// connection ends.
+        open: bool,
+    },
+    /// Look up the generations that snapshots sealed, and respond with [`Server::answer_contexts`].
+    Contexts {
+        /// The export's name.
+        name: String,
+        /// The names of snapshots of the export's volume.
+        since: Vec<String>,
+    },
+    /// Execute an I/O request, and complete it with [`Server::done`], [`Server::read_done`],
+    /// [`Server::status_done`] or [`Server::fail`].
+    Request {
+        /// Identifies the request in its completion.
+        id: RequestId,
+        /// The operation to execute.
+        op: Op,
+    },
 }
 
-/// A guest's operation. Field by field the volume's `GuestOp`; aligned to 512 bytes, within the export,
-/// length > 0.
+/// A validated I/O operation. Its range is non-empty, aligned to 512 bytes and within the export. The
+/// variants mirror `GuestOp` in the `volume` crate.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Op {
+    /// Reads data.
     Read {
+        /// The offset in the export, in bytes.
         offset: u64,
+        /// The length in bytes.
         len: u32,
     },
-    /// `data` is whole blocks; the first byte lies at `offset % 4096`. What lies around means nothing.
+    /// Writes data.
     Write {
+        /// The offset in the export, in bytes.
         offset: u64,
+        /// The length in bytes.
         len: u32,
+        /// Whole blocks, in which the data starts at byte `offset % 4096`. The surrounding bytes are padding.
         data: Payload,
+        /// Force unit access: the change must be durable before the request completes.
         fua: bool,
     },
+    /// Makes all completed writes durable.
     Flush,
+    /// Discards a range (`NBD_CMD_TRIM`).
     Discard {
+        /// The offset in the export, in bytes.
         offset: u64,
+        /// The length in bytes.
         len: u64,
+        /// Force unit access: the change must be durable before the request completes.
         fua: bool,
     },
+    /// Makes a range read as zeroes.
     WriteZeroes {
+        /// The offset in the export, in bytes.
         offset: u64,
+        /// The length in bytes.
         len: u64,
+        /// Force unit access: the change must be durable before the request completes.
         fua: bool,
+        /// Whether the range must stay allocated.
         no_hole: bool,
     },
+    /// Returns the allocation state of a range.
     Map {
+        /// The offset in the export, in bytes.
         offset: u64,
+        /// The length in bytes.
         len: u64,
     },
-    /// Which blocks were written or discarded in a generation above `since`? Answered as a map: absent did not change.
+    /// Returns the blocks that were written or discarded after a generation. In the resulting map, unchanged
+    /// blocks are absent.
     Changes {
+        /// The offset in the export, in bytes.
         offset: u64,
+        /// The length in bytes.
         len: u64,
+        /// Only changes in generations above this one are reported.
         since: Generation,
     },
 }
 
-/// A piece of what a read returns, in order.
+/// One piece of a read's result.
 #[derive(Clone, Debug)]
 pub enum ReadPiece {
+    /// A run of zeroes.
     Zero {
+        /// The length in bytes.
         bytes: u32,
     },
-    /// `len` bytes from `skip` bytes into the payload.
+    /// A part of a shared payload.
     Data {
+        /// The buffer that contains the data.
         payload: Payload,
+        /// The offset of the data in the buffer, in bytes.
         skip: u32,
+        /// The length in bytes.
         len: u32,
     },
 }
 
-/// An export in a list.
+/// One entry in the reply to `NBD_OPT_LIST`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Listed {
+    /// The export's name.
     pub name: String,
-    /// For people; may be empty.
+    /// A human-readable description, which may be empty.
     pub description: String,
 }
 
-/// Why an export is not to be had.
+/// The reason why the backend refuses an export.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RefusalKind {
-    /// No such export.
+    /// The export does not exist (`NBD_REP_ERR_UNKNOWN`).
     Unknown,
-    /// It is there, but not for this client now: held elsewhere, not ready, not listed to anyone.
+    /// The client may not have it now, for example because the volume is attached elsewhere or not ready, or
+    /// because listing is disabled (`NBD_REP_ERR_POLICY`).
     Policy,
+    /// The server is shutting down (`NBD_REP_ERR_SHUTDOWN`).
     Shutdown,
 }
 
-/// A refusal and what to tell the client's user; at most 4,096 bytes of it are sent.
+/// The backend's refusal of a handshake query.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Refused {
+    /// Selects the error code.
     pub kind: RefusalKind,
+    /// The explanation for the client's user. It is truncated to 4,096 bytes.
     pub message: String,
 }
 
-/// Why a connection ends.
+/// The reason why a connection ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Close {
-    /// NBD_OPT_ABORT.
+    /// The client sent `NBD_OPT_ABORT`.
     Aborted,
-    /// NBD_CMD_DISC.
+    /// The client sent `NBD_CMD_DISC`.
     Disconnected,
-    /// The server goes. What it has not answered the client asks again, of the next one: a pause, not an error.
+    /// The server is going away. A client that reconnects resends its outstanding requests, so the guest sees
+    /// a pause instead of an error.
     Drained,
-    /// EXPORT_NAME could not be served; the protocol has no other answer.
+    /// The export in `NBD_OPT_EXPORT_NAME` was refused. That option has no error reply.
     Refused,
-    /// The client broke the protocol where it cannot be mended.
+    /// The client violated the protocol in a way that does not allow the connection to continue.
     Violation(Violation),
 }
 
+/// A fatal protocol violation by the client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Violation {
+    /// The client flags contain an unknown bit.
     #[error("unknown client flags {0:#x}")]
     ClientFlags(u32),
-    #[error("an option without its magic number")]
+    /// An option does not start with `IHAVEOPT`.
+    #[error("invalid option magic number")]
     OptionMagic,
-    #[error("a bad EXPORT_NAME")]
+    /// `NBD_OPT_EXPORT_NAME` has an invalid name, or was sent after extended headers were negotiated.
+    #[error("invalid NBD_OPT_EXPORT_NAME")]
     ExportName,
-    #[error("a request without its magic number")]
+    /// A request does not start with the magic number of the negotiated mode.
+    #[error("invalid request magic number")]
     RequestMagic,
-    #[error("a payload of {0} bytes")]
+    /// A rejected request announces a payload of this many bytes, which is too large to skip.
+    #[error("payload of {0} bytes is too large")]
     PayloadLength(u64),
 }
 
 enum Phase {
     Handshake(Handshake),
     Transmission(Box<Transmission>),
-    /// Ended in the handshake.
-    Over,
+    /// The connection ended during the handshake.
+    Closed,
 }
 
-/// One connection.
+/// The server state machine for one connection.
+///
+/// The server knows nothing about volumes and queries its *backend*, the code that drives it, for exports and
+/// data. The backend repeats these steps:
+///
+/// 1. While [`wants_input`](Self::wants_input) is true, pass received bytes to [`receive`](Self::receive).
+///    Keep the bytes that it does not consume.
+/// 2. [`poll`](Self::poll) for queries and respond to them. I/O requests may complete in any order.
+/// 3. Take output with [`poll_output`](Self::poll_output) only when the socket is writable. Queued output
+///    applies backpressure to a client that does not read its replies.
+/// 4. Once [`finished`](Self::finished) returns a reason and all output is sent, close the socket.
 pub struct Server {
     phase: Phase,
     out: Output,
-    asks: VecDeque<Ask>,
+    queries: VecDeque<Ask>,
     closing: Option<Close>,
     draining: bool,
 }
@@ -168,7 +233,7 @@ impl Default for Server {
 }
 
 impl Server {
-    /// A client has connected; the greeting is in the output.
+    /// Creates the state for a new connection and queues the server's greeting.
     #[must_use]
     pub fn new() -> Server {
         let mut out = Output::default();
@@ -176,25 +241,26 @@ impl Server {
         Server {
             phase: Phase::Handshake(handshake),
             out,
-            asks: VecDeque::new(),
+            queries: VecDeque::new(),
             closing: None,
             draining: false,
         }
     }
 
-    /// False while a question is open in the handshake, while the credit is used up, and after the end.
+    /// Returns whether the server accepts input. It does not while a handshake query is pending, while it is
+    /// paused or at its limit of in-flight requests or bytes, or once the connection is closing.
     #[must_use]
     pub fn wants_input(&self) -> bool {
         self.closing.is_none()
             && match &self.phase {
-                Phase::Handshake(h) => h.wants_input(&self.out),
-                Phase::Transmission(t) => t.wants_input(&self.out),
-                Phase::Over => false,
+                Phase::Handshake(handshake) => handshake.wants_input(&self.out),
+                Phase::Transmission(transmission) => transmission.wants_input(&self.out),
+                Phase::Closed => false,
             }
     }
 
-    /// Takes bytes from the front of `input`; returns how many. What is left is to be offered again, before
-    /// anything newer, once `wants_input()`.
+    /// Consumes a prefix of `input` and returns its length. Pass the remainder again, before any newer bytes,
+    /// when [`Server::wants_input`] is true.
     pub fn receive(&mut self, input: &[u8]) -> usize {
         let mut rest = input;
         while !rest.is_empty() && self.wants_input() {
@@ -205,190 +271,229 @@ impl Server {
 
     fn step(&mut self, rest: &mut &[u8]) {
         match &mut self.phase {
-            Phase::Handshake(h) => {
-                let step = h.step(rest, &mut self.out, &mut self.asks);
+            Phase::Handshake(handshake) => {
+                let step = handshake.step(rest, &mut self.out, &mut self.queries);
                 self.take_step(step);
             }
-            Phase::Transmission(t) => {
-                if let Some(close) = t.step(rest, &mut self.out, &mut self.asks) {
-                    t.close();
+            Phase::Transmission(transmission) => {
+                if let Some(close) = transmission.step(rest, &mut self.out, &mut self.queries) {
+                    transmission.close();
                     self.closing = Some(close);
                 }
             }
-            Phase::Over => {}
+            Phase::Closed => {}
         }
     }
 
     fn take_step(&mut self, step: Step) {
         match step {
             Step::Continue => {}
-            Step::Transmission(agreed) => {
-                self.phase = Phase::Transmission(Box::new(Transmission::new(agreed)));
+            Step::Transmission(negotiated) => {
+                self.phase = Phase::Transmission(Box::new(Transmission::new(negotiated)));
                 if self.draining {
-                    self.hang_up();
+                    self.close_after_in_flight();
                 }
             }
             Step::Close(close) => {
-                self.phase = Phase::Over;
+                self.phase = Phase::Closed;
                 self.closing = Some(close);
             }
         }
     }
 
-    /// The next question.
+    /// Returns the next query for the backend.
     pub fn poll(&mut self) -> Option<Ask> {
-        self.asks.pop_front()
+        self.queries.pop_front()
     }
 
-    /// Answers `Ask::List`.
-    pub fn answer_list(&mut self, answer: Result<Vec<Listed>, Refused>) {
-        let Phase::Handshake(h) = &mut self.phase else { panic!("no list was asked for") };
-        h.answer_list(answer, &mut self.out);
+    /// Responds to [`Ask::List`].
+    ///
+    /// # Panics
+    ///
+    /// Panics if no such query is pending.
+    pub fn answer_list(&mut self, response: Result<Vec<Listed>, Refused>) {
+        let Phase::Handshake(handshake) = &mut self.phase else { panic!("no list query is pending") };
+        handshake.answer_list(response, &mut self.out);
     }
 
-    /// Answers `Ask::Export`.
-    pub fn answer_export(&mut self, answer: Result<Export, Refused>) {
-        let Phase::Handshake(h) = &mut self.phase else { panic!("no export was asked for") };
-        let step = h.answer_export(answer, &mut self.out);
+    /// Responds to [`Ask::Export`].
+    ///
+    /// # Panics
+    ///
+    /// Panics if no such query is pending.
+    pub fn answer_export(&mut self, response: Result<Export, Refused>) {
+        let Phase::Handshake(handshake) = &mut self.phase else { panic!("no export query is pending") };
+        let step = handshake.answer_export(response, &mut self.out);
         self.take_step(step);
     }
 
-    /// Answers `Ask::Contexts`: the generation that each snapshot sealed; none: there is no such snapshot, or it is of
-    /// another line of history.
-    pub fn answer_contexts(&mut self, answer: Result<Vec<Option<Generation>>, Refused>) {
-        let Phase::Handshake(h) = &mut self.phase else { panic!("no contexts were asked for") };
-        h.answer_contexts(answer, &mut self.out);
+    /// Responds to [`Ask::Contexts`] with the generation that each snapshot sealed. An entry is `None` if the
+    /// snapshot does not exist or belongs to another branch.
+    ///
+    /// # Panics
+    ///
+    /// Panics if no such query is pending, or if there is not exactly one entry per snapshot.
+    pub fn answer_contexts(&mut self, response: Result<Vec<Option<Generation>>, Refused>) {
+        let Phase::Handshake(handshake) = &mut self.phase else { panic!("no context query is pending") };
+        handshake.answer_contexts(response, &mut self.out);
     }
 
-    /// Completes a write, flush, discard or write of zeroes.
+    /// Completes a write, flush, discard or write-zeroes request successfully.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `id` is not a pending request of such a kind.
     pub fn done(&mut self, id: RequestId) {
-        let (t, out) = self.transmission();
-        t.done(id, out);
+        let (transmission, out) = self.transmission();
+        transmission.done(id, out);
     }
 
-    /// Completes a read with pieces that cover it.
+    /// Completes a read with its data, in order.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `id` is not a pending read, or if the pieces do not add up to its length.
     pub fn read_done(&mut self, id: RequestId, pieces: impl IntoIterator<Item = ReadPiece>) {
-        let (t, out) = self.transmission();
-        t.read_done(id, pieces.into_iter(), out);
+        let (transmission, out) = self.transmission();
+        transmission.read_done(id, pieces.into_iter(), out);
     }
 
-    /// Completes a map with runs from the block in which it begins. May cover less than was asked for, not
-    /// nothing.
+    /// Completes an [`Op::Map`] or [`Op::Changes`] with runs that start at the request's first block. They
+    /// may cover less than the requested range. If they are empty, the client gets an I/O error.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `id` is not a pending request of such a kind.
     pub fn status_done(&mut self, id: RequestId, runs: &[Run]) {
-        let Phase::Transmission(t) = &mut self.phase else {
-            panic!("a status on a connection without requests")
+        let Phase::Transmission(transmission) = &mut self.phase else {
+            panic!("completion outside the transmission phase")
         };
-        t.status_done(id, runs, &mut self.out, &mut self.asks);
+        transmission.status_done(id, runs, &mut self.out, &mut self.queries);
     }
 
-    /// Completes any request with an error; `why` reaches clients that negotiated structured replies.
+    /// Completes any request with an error. Clients that negotiated structured replies also receive `why`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `id` is not pending.
     pub fn fail(&mut self, id: RequestId, errno: Errno, why: &str) {
-        let (t, out) = self.transmission();
-        t.fail(id, errno, why, out);
+        let (transmission, out) = self.transmission();
+        transmission.fail(id, errno, why, out);
     }
 
-    /// Nobody will answer this request: the connection ends after what is answered, so that the client asks again.
+    /// Drops a request without replying, and closes the connection once the other requests have completed.
+    /// The client then reconnects and resends it.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `id` is not pending.
     pub fn forsake(&mut self, id: RequestId) {
-        let (t, _) = self.transmission();
-        t.forsake(id);
-        self.hang_up();
+        let (transmission, _) = self.transmission();
+        transmission.forsake(id);
+        self.close_after_in_flight();
     }
 
-    fn hang_up(&mut self) {
-        if let Phase::Transmission(t) = &mut self.phase {
-            t.close();
+    fn close_after_in_flight(&mut self) {
+        if let Phase::Transmission(transmission) = &mut self.phase {
+            transmission.close();
             self.closing.get_or_insert(Close::Drained);
         }
     }
 
     fn transmission(&mut self) -> (&mut Transmission, &mut Output) {
         match &mut self.phase {
-            Phase::Transmission(t) => (t, &mut self.out),
-            _ => panic!("a completion on a connection without requests"),
+            Phase::Transmission(transmission) => (transmission, &mut self.out),
+            _ => panic!("completion outside the transmission phase"),
         }
     }
 
-    /// The export grew. The client learns of it by connecting anew; requests beyond the old end are served.
+    /// Sets the export's new size in bytes after it has grown. Requests beyond the old end are served from
+    /// now on, but the client learns the size only by reconnecting.
     pub fn resized(&mut self, size: u64) {
-        if let Phase::Transmission(t) = &mut self.phase {
-            t.resize(size);
+        if let Phase::Transmission(transmission) = &mut self.phase {
+            transmission.resize(size);
         }
     }
 
-    /// Takes no further request until it goes on: one that is half received still.
+    /// Pauses or resumes the intake of requests. A write whose payload is arriving is still read to its end.
     pub fn pause(&mut self, paused: bool) {
-        if let Phase::Transmission(t) = &mut self.phase {
-            t.pause(paused);
+        if let Phase::Transmission(transmission) = &mut self.phase {
+            transmission.pause(paused);
         }
     }
 
-    /// In transmission, with everything answered that was taken.
+    /// Returns whether the connection is in the transmission phase with no request in flight and no payload
+    /// arriving.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        matches!(&self.phase, Phase::Transmission(t) if t.is_idle())
+        matches!(&self.phase, Phase::Transmission(transmission) if transmission.is_idle())
     }
 
-    /// Takes no more requests, and refuses options; the connection ends when what is in flight is answered. (An error
-    /// would reach the guest: clients that connect again by themselves do so for a lost connection only.)
+    /// Starts a graceful shutdown: the server refuses options, reads no more requests, and closes the
+    /// connection when the in-flight requests have completed.
+    ///
+    /// Unread requests get no error reply. An error would reach the guest, whereas a lost connection makes
+    /// the client reconnect and retry.
     pub fn drain(&mut self) {
         self.draining = true;
         match &mut self.phase {
-            Phase::Handshake(h) => h.drain(),
-            Phase::Transmission(_) => self.hang_up(),
-            Phase::Over => {}
+            Phase::Handshake(handshake) => handshake.drain(),
+            Phase::Transmission(_) => self.close_after_in_flight(),
+            Phase::Closed => {}
         }
     }
 
-    /// The export that this connection has open.
+    /// Returns the open export, or `None` during the handshake.
     #[must_use]
     pub fn export(&self) -> Option<&Export> {
         match &self.phase {
-            Phase::Transmission(t) => Some(t.export()),
+            Phase::Transmission(transmission) => Some(transmission.export()),
             _ => None,
         }
     }
 
-    /// Requests handed out and not completed.
+    /// Returns the number of requests that were passed to the backend and have not completed.
     #[must_use]
     pub fn in_flight(&self) -> usize {
         match &self.phase {
-            Phase::Transmission(t) => t.in_flight(),
+            Phase::Transmission(transmission) => transmission.in_flight(),
             _ => 0,
         }
     }
 
-    /// Bytes of memory held for a write whose data have not all arrived.
+    /// Returns the size in bytes of the buffer held for a write whose payload is still arriving.
     #[must_use]
     pub fn awaited(&self) -> usize {
         match &self.phase {
-            Phase::Transmission(t) => t.awaited(),
+            Phase::Transmission(transmission) => transmission.awaited(),
             _ => 0,
         }
     }
 
-    /// Nothing more will come out than is in the output now: send it, then close the socket.
+    /// Returns the reason for closing once no further output will be produced. The caller then sends the
+    /// queued output and closes the socket.
     #[must_use]
     pub fn finished(&self) -> Option<Close> {
         self.closing.filter(|_| self.in_flight() == 0)
     }
 
-    /// Bytes waiting to be taken.
+    /// Returns the number of queued output bytes.
     #[must_use]
     pub fn output_len(&self) -> usize {
         self.out.len()
     }
 
-    /// The next piece of output. What was taken no longer counts against the client's credit.
+    /// Removes and returns the next piece of output. It no longer counts against the connection's byte limit.
     pub fn poll_output(&mut self) -> Option<Piece> {
         self.out.poll()
     }
 
-    /// Gives a buffer of `Piece::Bytes` back for reuse.
+    /// Returns the buffer of a sent [`Piece::Bytes`] to the server for reuse.
     pub fn recycle(&mut self, buffer: Vec<u8>) {
         self.out.recycle(buffer);
     }
 
-    /// All output, copied to the end of `out`.
+    /// Copies all queued output to the end of `out` and removes it from the queue.
     pub fn write_output(&mut self, out: &mut Vec<u8>) {
         self.out.drain_into(out);
     }

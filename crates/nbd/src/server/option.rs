@@ -1,67 +1,68 @@
-//! What options ask for: parsed, never trusted.
+//! Parsers for the untrusted data of handshake options.
 
 use crate::wire::{self, Reader, allocation, changed, opt};
 
-/// Most snapshots that one connection may ask about; others are not selected, as the protocol allows.
-pub(crate) const SINCE_MAX: usize = 4;
+/// The maximum number of `blockd:changed:` contexts per connection. Further queries are not selected, which
+/// the protocol allows.
+pub(crate) const CHANGED_CONTEXTS_MAX: usize = 4;
 
-/// The data of an option contradicts itself.
+/// The option's data is malformed. The string is the message for the client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Malformed(pub &'static str);
 
-/// Data of INFO and GO.
+/// The data of `NBD_OPT_INFO` and `NBD_OPT_GO`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct InfoRequest {
     pub name: String,
-    /// Kinds asked for beyond those that are always sent.
+    /// Whether the client requested `NBD_INFO_NAME`. The size, flags and block sizes are always sent.
     pub wants_name: bool,
     pub wants_description: bool,
 }
 
-/// Data of LIST_META_CONTEXT and SET_META_CONTEXT.
+/// The data of `NBD_OPT_LIST_META_CONTEXT` and `NBD_OPT_SET_META_CONTEXT`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct MetaRequest {
     pub name: String,
-    /// `base:allocation` is among what was asked for.
+    /// Whether the queries match `base:allocation`.
     pub allocation: bool,
-    /// Snapshots of which `blockd:changed:` was asked for, each once.
+    /// The snapshots named in `blockd:changed:` queries, without duplicates.
     pub since: Vec<String>,
 }
 
 pub(crate) fn parse_info(data: &[u8]) -> Result<InfoRequest, Malformed> {
     let mut r = Reader(data);
-    let name = r.string().ok_or(Malformed("bad export name"))?.to_owned();
-    let count = r.u16().ok_or(Malformed("no count of information requests"))?;
+    let name = r.string().ok_or(Malformed("invalid export name"))?.to_owned();
+    let count = r.u16().ok_or(Malformed("missing number of information requests"))?;
     let mut request = InfoRequest { name, wants_name: false, wants_description: false };
     for _ in 0..count {
-        match r.u16().ok_or(Malformed("fewer information requests than counted"))? {
+        match r.u16().ok_or(Malformed("fewer information requests than announced"))? {
             wire::info::NAME => request.wants_name = true,
             wire::info::DESCRIPTION => request.wants_description = true,
-            _ => {} // always sent, or unknown: ignored by the protocol's rule
+            _ => {} // Either always sent, or unknown and to be ignored.
         }
     }
     if !r.is_empty() {
-        return Err(Malformed("data behind the information requests"));
+        return Err(Malformed("trailing data after the information requests"));
     }
     Ok(request)
 }
 
-/// `option` decides about wildcards: a list may ask for a whole namespace, a selection may not.
+/// Parses context queries. Only a list option may use a wildcard for a whole namespace.
 pub(crate) fn parse_meta(option: u32, data: &[u8]) -> Result<MetaRequest, Malformed> {
     let listing = option == opt::LIST_META_CONTEXT;
     let mut r = Reader(data);
-    let name = r.string().ok_or(Malformed("bad export name"))?.to_owned();
-    let count = r.u32().ok_or(Malformed("no count of queries"))?;
+    let name = r.string().ok_or(Malformed("invalid export name"))?.to_owned();
+    let count = r.u32().ok_or(Malformed("missing number of queries"))?;
     let mut allocation = listing && count == 0;
     let mut since: Vec<String> = Vec::new();
     for _ in 0..count {
-        let query = r.string().ok_or(Malformed("bad query"))?;
+        let query = r.string().ok_or(Malformed("invalid query"))?;
         if !query.contains(':') {
             return Err(Malformed("a query without a namespace"));
         }
         if let Some(snapshot) = query.strip_prefix(changed::PREFIX)
             && !snapshot.is_empty()
-            && since.len() < SINCE_MAX
+            && since.len() < CHANGED_CONTEXTS_MAX
             && !since.iter().any(|s| s == snapshot)
         {
             since.push(snapshot.to_owned());
@@ -69,7 +70,7 @@ pub(crate) fn parse_meta(option: u32, data: &[u8]) -> Result<MetaRequest, Malfor
         allocation |= query == allocation::NAME || (listing && query == "base:");
     }
     if !r.is_empty() {
-        return Err(Malformed("data behind the queries"));
+        return Err(Malformed("trailing data after the queries"));
     }
     Ok(MetaRequest { name, allocation, since })
 }

@@ -1,16 +1,16 @@
-//! Replies, byte by byte, in the three forms that a client may have negotiated.
+//! Encodes replies in the simple, structured and extended formats.
 
 use super::ReadPiece;
-use super::handshake::cut;
+use super::handshake::truncate;
 use crate::output::Output;
 use crate::wire::{self, Errno, Mode, allocation, changed, chunk};
 use proto::limits::BLOCK;
 use proto::message::{BlockState, Run};
 
-/// Most extents in one block status; the protocol allows 2^20.
+/// The maximum number of extents in one block status reply. The protocol allows 2^20.
 const EXTENTS_MAX: usize = 1 << 16;
 
-/// A run of one state in a block status, bytes.
+/// A block status descriptor: `len` bytes with the same state flags.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Extent {
     pub len: u64,
@@ -23,7 +23,7 @@ fn simple(out: &mut Output, cookie: u64, error: u32) {
     out.u64(cookie);
 }
 
-/// Head of a structured or extended chunk. `offset` is the request's.
+/// Writes the header of a structured or extended chunk. `offset` is the request's offset.
 fn chunk(out: &mut Output, mode: Mode, done: bool, kind: u16, cookie: u64, offset: u64, len: u32) {
     out.u32(if mode == Mode::Extended { wire::EXTENDED_CHUNK } else { wire::STRUCTURED_CHUNK });
     out.u16(if done { chunk::DONE } else { 0 });
@@ -37,7 +37,7 @@ fn chunk(out: &mut Output, mode: Mode, done: bool, kind: u16, cookie: u64, offse
     }
 }
 
-/// Success of anything but a read or a status. Simple replies stay allowed beside structured ones.
+/// Reports the success of a request that returns no data. Structured mode still allows a simple reply here.
 pub(crate) fn success(out: &mut Output, mode: Mode, cookie: u64, offset: u64) {
     if mode == Mode::Extended {
         chunk(out, mode, true, chunk::NONE, cookie, offset, 0);
@@ -46,8 +46,8 @@ pub(crate) fn success(out: &mut Output, mode: Mode, cookie: u64, offset: u64) {
     }
 }
 
-/// Success of a read of nothing.
-pub(crate) fn success_of_read(out: &mut Output, mode: Mode, cookie: u64, offset: u64) {
+/// Reports the success of a zero-length read.
+pub(crate) fn empty_read(out: &mut Output, mode: Mode, cookie: u64, offset: u64) {
     if mode == Mode::Simple {
         simple(out, cookie, 0);
     } else {
@@ -55,26 +55,27 @@ pub(crate) fn success_of_read(out: &mut Output, mode: Mode, cookie: u64, offset:
     }
 }
 
-/// An error; with its text where the form has room for it.
+/// Reports an error. The message is omitted in simple mode.
 pub(crate) fn failure(out: &mut Output, mode: Mode, cookie: u64, offset: u64, errno: Errno, why: &str) {
     if mode == Mode::Simple {
         return simple(out, cookie, errno.code());
     }
-    let why = cut(why).as_bytes();
-    let len = u16::try_from(why.len()).expect("cut to 4,096 bytes");
+    let why = truncate(why).as_bytes();
+    let len = u16::try_from(why.len()).expect("truncated to 4,096 bytes");
     chunk(out, mode, true, chunk::ERROR, cookie, offset, 6 + u32::from(len));
     out.u32(errno.code());
     out.u16(len);
     out.put(why);
 }
 
-/// The data of a read. `whole`: in one chunk. The pieces are not empty and cover the request.
+/// Sends the data of a read. `pieces` must be non-empty and cover the request. With `dont_fragment`, the
+/// reply is a single chunk.
 pub(crate) fn read(
     out: &mut Output,
     mode: Mode,
     cookie: u64,
     offset: u64,
-    whole: bool,
+    dont_fragment: bool,
     pieces: &[ReadPiece],
 ) {
     if mode == Mode::Simple {
@@ -82,12 +83,12 @@ pub(crate) fn read(
         pieces.iter().for_each(|p| p.send(out));
         return;
     }
-    let all_alike = pieces.iter().all(|p| p.is_zero() == pieces[0].is_zero());
-    let one_chunk = whole || all_alike;
+    let uniform = pieces.iter().all(|p| p.is_zero() == pieces[0].is_zero());
+    let one_chunk = dont_fragment || uniform;
     let mut rest = pieces;
     let mut at = offset;
     while !rest.is_empty() {
-        let zero = if one_chunk { all_alike && rest[0].is_zero() } else { rest[0].is_zero() };
+        let zero = if one_chunk { uniform && rest[0].is_zero() } else { rest[0].is_zero() };
         let n = if one_chunk {
             rest.len()
         } else {
@@ -110,9 +111,12 @@ pub(crate) fn read(
     }
 }
 
-/// The map as extents of `base:allocation`, or of `blockd:changed:` (`changes`): runs begin with the block in which the request begins (`skip`
-/// bytes before it), and end at `limit` bytes. Nothing that reads as zero takes space, so hole = zero.
-pub(crate) fn extents(skip: u64, limit: u64, one: bool, changes: bool, runs: &[Run]) -> Vec<Extent> {
+/// Converts runs to descriptors for `base:allocation` or, if `changes` is set, for `blockd:changed:`.
+///
+/// The runs start `skip` bytes before the request, at a block boundary. The result covers at most `limit`
+/// bytes, and has one descriptor if `only_first` is set. Zeroed blocks take no space, so they are reported as
+/// holes.
+pub(crate) fn extents(skip: u64, limit: u64, only_first: bool, changes: bool, runs: &[Run]) -> Vec<Extent> {
     let mut list: Vec<Extent> = Vec::new();
     let (mut skip, mut left) = (skip, limit);
     for run in runs {
@@ -128,9 +132,9 @@ pub(crate) fn extents(skip: u64, limit: u64, one: bool, changes: bool, runs: &[R
             (_, true) => changed::CHANGED,
             (BlockState::Zero | BlockState::Absent, false) => allocation::HOLE | allocation::ZERO,
         };
-        let full = one && !list.is_empty() || list.len() == EXTENTS_MAX;
+        let full = only_first && !list.is_empty() || list.len() == EXTENTS_MAX;
         match list.last_mut() {
-            // Compact extents have 32 bits.
+            // Without extended headers, a descriptor's length has 32 bits.
             Some(last) if last.flags == flags && last.len + len <= u64::from(u32::MAX) => last.len += len,
             _ if full => break,
             _ => list.push(Extent { len, flags }),
@@ -140,7 +144,7 @@ pub(crate) fn extents(skip: u64, limit: u64, one: bool, changes: bool, runs: &[R
     list
 }
 
-/// A block status in one context (its id); `last`: no other follows.
+/// Sends the block status of the context `id`. `last` is set if no other context follows.
 pub(crate) fn status(
     out: &mut Output,
     mode: Mode,
@@ -162,14 +166,14 @@ pub(crate) fn status(
         chunk(out, mode, last, chunk::BLOCK_STATUS, cookie, offset, 4 + 8 * count);
         out.u32(id);
         for e in extents {
-            out.u32(u32::try_from(e.len).expect("joined to at most 32 bits"));
+            out.u32(u32::try_from(e.len).expect("merged to at most 32 bits"));
             out.u32(e.flags);
         }
     }
 }
 
 impl ReadPiece {
-    /// Bytes.
+    /// Returns the length in bytes.
     #[must_use]
     pub fn len(&self) -> u32 {
         match self {
@@ -177,6 +181,7 @@ impl ReadPiece {
             ReadPiece::Data { len, .. } => *len,
         }
     }
+    /// Returns whether the piece has no bytes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0

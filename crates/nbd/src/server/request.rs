@@ -1,10 +1,10 @@
-//! A request's header: decoded, then admitted or rejected. The error rules live here and nowhere else.
+//! Decodes and validates request headers. All rules that map invalid requests to errors are in this module.
 
 use crate::export::Export;
 use crate::wire::{self, Errno, Mode, Reader, cflag, cmd};
 use proto::limits::{REQUEST_MAX, SECTOR};
 
-/// A header as it came.
+/// A decoded request header that has not been validated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Header {
     pub flags: u16,
@@ -18,7 +18,7 @@ impl Header {
     pub fn size(mode: Mode) -> usize {
         if mode == Mode::Extended { wire::EXTENDED_REQUEST_LEN } else { wire::COMPACT_REQUEST_LEN }
     }
-    /// `None` if the magic number is wrong: nothing after it can be trusted.
+    /// Returns `None` if the magic number is wrong, in which case framing is lost.
     pub fn decode(mode: Mode, bytes: &[u8]) -> Option<Header> {
         let extended = mode == Mode::Extended;
         let mut r = Reader(bytes);
@@ -33,21 +33,24 @@ impl Header {
             length: if extended { r.u64()? } else { u64::from(r.u32()?) },
         })
     }
-    /// Bytes that follow the header on the wire. A write always brings its data: extended headers demand that
-    /// it says so by PAYLOAD_LEN, but QEMU (10.0 and before) does not, and its own server lets that pass.
+    /// Returns the number of payload bytes that follow the header.
+    ///
+    /// A write always has a payload. Extended headers require it to set `NBD_CMD_FLAG_PAYLOAD_LEN`, but QEMU
+    /// 10.0 and earlier do not, and QEMU's own server accepts that
+    /// (`docs/decisions/0005-nbd-extended-writes.md`).
     pub fn payload(&self, mode: Mode) -> u64 {
         let marked = mode == Mode::Extended && self.flags & cflag::PAYLOAD_LEN != 0;
         if marked || self.command == cmd::WRITE { self.length } else { 0 }
     }
 }
 
-/// A request that keeps all rules: aligned, within the export, of a bearable size, with known flags.
+/// A valid request: aligned, within the export, within the size limit, and with only known flags.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Admitted {
     Read {
         offset: u64,
         len: u32,
-        whole: bool,
+        dont_fragment: bool,
     },
     Write {
         offset: u64,
@@ -69,16 +72,16 @@ pub(crate) enum Admitted {
     Status {
         offset: u64,
         len: u64,
-        one: bool,
+        only_first: bool,
     },
-    /// Nothing to do: a cache hint, or a length of zero.
-    Nothing {
+    /// A cache hint or a zero-length request, which succeeds without any work.
+    NoOp {
         offset: u64,
     },
     Disconnect,
 }
 
-/// Why not, as the reply says it.
+/// The error and message with which an invalid request is rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Rejected {
     pub errno: Errno,
@@ -89,65 +92,68 @@ const fn rejected(errno: Errno, why: &'static str) -> Rejected {
     Rejected { errno, why }
 }
 
-/// What is in force on a connection.
+/// The negotiated state against which requests are validated.
 #[derive(Clone, Copy)]
 pub(crate) struct Rules<'a> {
     pub mode: Mode,
-    /// Some context was selected.
+    /// Whether at least one metadata context is selected.
     pub contexts: bool,
     pub export: &'a Export,
 }
 
 impl Rules<'_> {
-    /// Judges a header. The payload, if any, is consumed either way.
-    pub fn admit(&self, h: &Header) -> Result<Admitted, Rejected> {
-        if h.command == cmd::DISC {
+    /// Validates a header. The caller must consume any payload even if the request is rejected.
+    pub fn admit(&self, header: &Header) -> Result<Admitted, Rejected> {
+        if header.command == cmd::DISC {
             return Ok(Admitted::Disconnect);
         }
-        self.check_flags(h)?;
-        if h.command == cmd::FLUSH {
-            return Ok(Admitted::Flush); // offset and length are reserved; a whole flush covers any part
+        self.check_flags(header)?;
+        if header.command == cmd::FLUSH {
+            return Ok(Admitted::Flush); // Offset and length are reserved, and a full flush covers any range.
         }
-        self.check_range(h)?;
-        let (offset, len) = (h.offset, h.length);
-        let fua = h.flags & cflag::FUA != 0;
-        if h.command == cmd::BLOCK_STATUS {
+        self.check_range(header)?;
+        let (offset, len) = (header.offset, header.length);
+        let fua = header.flags & cflag::FUA != 0;
+        if header.command == cmd::BLOCK_STATUS {
             if len == 0 {
-                return Err(rejected(Errno::Invalid, "block status of nothing"));
+                return Err(rejected(Errno::Invalid, "block status with zero length"));
             }
-            return Ok(Admitted::Status { offset, len, one: h.flags & cflag::REQ_ONE != 0 });
+            return Ok(Admitted::Status { offset, len, only_first: header.flags & cflag::REQ_ONE != 0 });
         }
-        match h.command {
-            cmd::CACHE => Ok(Admitted::Nothing { offset }),
+        match header.command {
+            cmd::CACHE => Ok(Admitted::NoOp { offset }),
             cmd::TRIM if len > 0 => Ok(Admitted::Trim { offset, len, fua }),
-            // Space is kept by writing zeroes as data: no faster than any other write.
+            // Keeping the range allocated means writing zeroes as data, which is no faster than a normal
+            // write.
             cmd::WRITE_ZEROES
-                if h.flags & (cflag::NO_HOLE | cflag::FAST_ZERO) == cflag::NO_HOLE | cflag::FAST_ZERO =>
+                if header.flags & (cflag::NO_HOLE | cflag::FAST_ZERO)
+                    == cflag::NO_HOLE | cflag::FAST_ZERO =>
             {
-                Err(rejected(Errno::NotSupported, "zeroes that keep their space are not fast"))
+                Err(rejected(Errno::NotSupported, "FAST_ZERO is not supported with NO_HOLE"))
             }
             cmd::WRITE_ZEROES if len > 0 => {
-                Ok(Admitted::Zeroes { offset, len, fua, no_hole: h.flags & cflag::NO_HOLE != 0 })
+                Ok(Admitted::Zeroes { offset, len, fua, no_hole: header.flags & cflag::NO_HOLE != 0 })
             }
             cmd::WRITE if len > 0 => {
                 let too_long = rejected(Errno::Invalid, "write longer than 64 MiB");
                 Ok(Admitted::Write { offset, len: bounded(len).ok_or(too_long)?, fua })
             }
             cmd::READ => {
-                // Chunks could be split, memory could not: one answer is held at a time.
+                // The reply could be split into chunks, but all of its data would still be in memory at once.
                 let errno = if self.mode == Mode::Simple { Errno::Invalid } else { Errno::Overflow };
                 let len = bounded(len).ok_or(rejected(errno, "read longer than 64 MiB"))?;
-                Ok(Admitted::Read { offset, len, whole: h.flags & cflag::DF != 0 })
+                Ok(Admitted::Read { offset, len, dont_fragment: header.flags & cflag::DF != 0 })
             }
-            _ => Ok(Admitted::Nothing { offset }),
+            _ => Ok(Admitted::NoOp { offset }),
         }
     }
 
-    /// Known command, known flags, and those valid for it. FUA is accepted on every command.
-    fn check_flags(&self, h: &Header) -> Result<(), Rejected> {
+    /// Checks the command, its flags, and that it does not modify a read-only export. FUA is accepted on
+    /// every command.
+    fn check_flags(&self, header: &Header) -> Result<(), Rejected> {
         let structured = self.mode >= Mode::Structured;
         let mut allowed = cflag::FUA;
-        match h.command {
+        match header.command {
             cmd::READ if structured => allowed |= cflag::DF,
             cmd::READ | cmd::FLUSH | cmd::TRIM | cmd::CACHE => {}
             cmd::WRITE if self.mode == Mode::Extended => allowed |= cflag::PAYLOAD_LEN,
@@ -159,22 +165,22 @@ impl Rules<'_> {
             }
             _ => return Err(rejected(Errno::Invalid, "unknown command")),
         }
-        if h.flags & !allowed != 0 {
-            return Err(rejected(Errno::Invalid, "unknown flag, or not for this command"));
+        if header.flags & !allowed != 0 {
+            return Err(rejected(Errno::Invalid, "flag is unknown or invalid for this command"));
         }
-        if self.export.read_only && matches!(h.command, cmd::WRITE | cmd::TRIM | cmd::WRITE_ZEROES) {
+        if self.export.read_only && matches!(header.command, cmd::WRITE | cmd::TRIM | cmd::WRITE_ZEROES) {
             return Err(rejected(Errno::Perm, "the export is read-only"));
         }
         Ok(())
     }
 
-    fn check_range(&self, h: &Header) -> Result<(), Rejected> {
+    fn check_range(&self, header: &Header) -> Result<(), Rejected> {
         let sector = SECTOR as u64;
-        if !h.offset.is_multiple_of(sector) || !h.length.is_multiple_of(sector) {
+        if !header.offset.is_multiple_of(sector) || !header.length.is_multiple_of(sector) {
             return Err(rejected(Errno::Invalid, "not aligned to 512 bytes"));
         }
-        if h.offset.checked_add(h.length).is_none_or(|end| end > self.export.size) {
-            let grows = matches!(h.command, cmd::WRITE | cmd::WRITE_ZEROES);
+        if header.offset.checked_add(header.length).is_none_or(|end| end > self.export.size) {
+            let grows = matches!(header.command, cmd::WRITE | cmd::WRITE_ZEROES);
             let errno = if grows { Errno::NoSpace } else { Errno::Invalid };
             return Err(rejected(errno, "beyond the end of the export"));
         }
@@ -182,7 +188,7 @@ impl Rules<'_> {
     }
 }
 
-/// A length that one request may have in memory.
+/// Returns `len` if it is within the limit for the data of one request.
 fn bounded(len: u64) -> Option<u32> {
     u32::try_from(len).ok().filter(|&l| l <= REQUEST_MAX)
 }

@@ -1,10 +1,13 @@
-//! The server's half of the transmission phase: requests in, operations out, replies in any order.
+//! The server side of the transmission phase, which turns requests into operations and completions into
+//! replies, in any order.
 //!
-//! Invariants: an operation handed out is answered exactly once; the bytes in flight exceed `CREDIT_BYTES` by
-//! at most one request; after a rejected request the stream is in sync; a success is never sent for a request
-//! that the owner has not completed.
+//! Invariants:
+//!
+//! - Each operation is completed exactly once, and success is reported only after the backend completes it.
+//! - The bytes in flight exceed `EXPORT_CREDIT_BYTES` by at most one request.
+//! - The payload of a rejected request is skipped, so framing is preserved.
 
-use super::handshake::{Agreed, Context};
+use super::handshake::{Context, Negotiated};
 use super::reply;
 use super::request::{Admitted, Header, Rejected, Rules};
 use super::{Ask, Close, Op, ReadPiece, RequestId, Violation};
@@ -17,20 +20,20 @@ use proto::message::Run;
 use proto::{Map, PageBuf};
 use std::collections::VecDeque;
 
-/// A block status looks at no more than this at once, bytes: the rest is asked for again. It is 4,096 extents, about a
-/// millisecond in which the node does nothing else.
+/// The maximum number of bytes that one block status request examines; the client asks again for the rest.
+/// These 4,096 extents block the node's event loop for about a millisecond.
 const STATUS_MAX: u64 = 256 << 20;
 
 enum State {
     Header,
-    /// Filling a write's payload.
+    /// Receiving a write's payload into `buffer[at..end]`.
     Payload {
         write: Write,
         buffer: PageBuf,
         at: usize,
         end: usize,
     },
-    /// Dropping the payload of a request that was rejected.
+    /// Skipping the payload of a rejected request.
     Discard {
         left: u64,
         header: Header,
@@ -46,13 +49,13 @@ struct Write {
     fua: bool,
 }
 
-/// What a reply must know of its request.
+/// The details of an in-flight request that its reply needs.
 #[derive(Clone, Copy)]
 struct Pending {
     cookie: u64,
     offset: u64,
     kind: Kind,
-    /// Bytes of credit held.
+    /// The bytes that the request counts against the connection's limit.
     cost: usize,
 }
 
@@ -60,15 +63,15 @@ struct Pending {
 enum Kind {
     Read {
         len: u32,
-        whole: bool,
+        dont_fragment: bool,
     },
-    /// `context`: the one that is being looked up.
+    /// A block status request. `context` is the index of the context that is being looked up.
     Status {
         len: u64,
-        one: bool,
+        only_first: bool,
         context: usize,
     },
-    /// Only success or failure.
+    /// A request that returns only success or failure.
     Plain,
 }
 
@@ -81,20 +84,20 @@ pub(crate) struct Transmission {
     pending: Map<RequestId, Pending>,
     next: u64,
     in_flight: usize,
-    /// No further request is read.
+    /// Whether the intake of new requests is paused.
     paused: bool,
-    /// Pieces of the read that is being answered; kept for its capacity.
+    /// Scratch space for the pieces of a read, reused to avoid allocations.
     pieces: Vec<ReadPiece>,
 }
 
 impl Transmission {
-    pub fn new(agreed: Agreed) -> Transmission {
+    pub fn new(negotiated: Negotiated) -> Transmission {
         Transmission {
             state: State::Header,
             gather: Gather::default(),
-            mode: agreed.mode,
-            contexts: agreed.contexts,
-            export: agreed.export,
+            mode: negotiated.mode,
+            contexts: negotiated.contexts,
+            export: negotiated.export,
             pending: Map::default(),
             next: 0,
             in_flight: 0,
@@ -102,7 +105,8 @@ impl Transmission {
             pieces: Vec::new(),
         }
     }
-    /// Between requests only while there is credit; within one always, since its memory is already held.
+    /// A new request is read only within the limits. A payload is always read, because its memory is already
+    /// allocated.
     pub fn wants_input(&self, out: &Output) -> bool {
         match self.state {
             State::Header => {
@@ -117,31 +121,36 @@ impl Transmission {
     pub fn in_flight(&self) -> usize {
         self.pending.len()
     }
-    /// Bytes of memory held for a payload that has not arrived as a whole.
+    /// Returns the size in bytes of the buffer for a payload that is still arriving.
     pub fn awaited(&self) -> usize {
         if let State::Payload { buffer, .. } = &self.state { buffer.bytes().len() } else { 0 }
     }
     pub fn pause(&mut self, paused: bool) {
         self.paused = paused;
     }
-    /// Between two requests, and all are answered.
+    /// Returns whether no request is in flight and no payload is arriving.
     pub fn is_idle(&self) -> bool {
         self.pending.is_empty() && matches!(self.state, State::Header)
     }
-    /// Requests from now on are judged by the new size.
+    /// Sets the size against which later requests are validated.
     pub fn resize(&mut self, size: u64) {
         self.export.size = size;
     }
     pub fn export(&self) -> &Export {
         &self.export
     }
-    /// Reads no further; replies to what is in flight still go out.
+    /// Stops reading. Requests in flight still get their replies.
     pub fn close(&mut self) {
         self.state = State::Closed;
     }
 
-    /// Reads from the front of `input` up to the end of one header or payload.
-    pub fn step(&mut self, input: &mut &[u8], out: &mut Output, asks: &mut VecDeque<Ask>) -> Option<Close> {
+    /// Consumes input up to the end of one header or payload. Returns a reason if the connection must close.
+    pub fn step(
+        &mut self,
+        input: &mut &[u8],
+        out: &mut Output,
+        queries: &mut VecDeque<Ask>,
+    ) -> Option<Close> {
         match &mut self.state {
             State::Header => {
                 if !self.gather.fill(Header::size(self.mode), input) {
@@ -150,7 +159,7 @@ impl Transmission {
                 let header = Header::decode(self.mode, self.gather.bytes());
                 self.gather.clear();
                 match header {
-                    Some(h) => self.header(h, out, asks),
+                    Some(h) => self.header(h, out, queries),
                     None => Some(Close::Violation(Violation::RequestMagic)),
                 }
             }
@@ -160,7 +169,7 @@ impl Transmission {
                 *input = &input[n..];
                 *at += n;
                 if at == end {
-                    self.written(asks);
+                    self.finish_write(queries);
                 }
                 None
             }
@@ -176,18 +185,18 @@ impl Transmission {
         }
     }
 
-    fn header(&mut self, h: Header, out: &mut Output, asks: &mut VecDeque<Ask>) -> Option<Close> {
+    fn header(&mut self, h: Header, out: &mut Output, queries: &mut VecDeque<Ask>) -> Option<Close> {
         let rules = Rules { mode: self.mode, contexts: !self.contexts.is_empty(), export: &self.export };
-        let verdict = rules.admit(&h);
+        let admission = rules.admit(&h);
         let payload = h.payload(self.mode);
-        match verdict {
+        match admission {
             Ok(Admitted::Disconnect) => return Some(Close::Disconnected),
             Ok(Admitted::Write { offset, len, fua }) => {
                 self.begin_write(Write { cookie: h.cookie, offset, len, fua });
             }
             Ok(admitted) => {
                 assert!(payload == 0, "only a write with data is admitted with a payload");
-                self.admit(h.cookie, admitted, out, asks);
+                self.admit(h.cookie, admitted, out, queries);
             }
             Err(rejected) if payload > 0 => {
                 if payload > u64::from(u32::MAX) {
@@ -200,7 +209,8 @@ impl Transmission {
         None
     }
 
-    /// The payload is placed as the volume wants it: whole blocks, the first byte at its offset in its block.
+    /// Allocates the payload buffer in the layout that the volume needs: whole blocks, with the data at its
+    /// offset within the first block.
     fn begin_write(&mut self, write: Write) {
         let at = in_block(write.offset);
         let end = at + write.len as usize;
@@ -211,54 +221,59 @@ impl Transmission {
         self.state = State::Payload { write, buffer, at, end };
     }
 
-    fn written(&mut self, asks: &mut VecDeque<Ask>) {
+    fn finish_write(&mut self, queries: &mut VecDeque<Ask>) {
         let state = std::mem::replace(&mut self.state, State::Header);
-        let State::Payload { write, buffer, .. } = state else { unreachable!("called for a payload") };
+        let State::Payload { write, buffer, .. } = state else {
+            unreachable!("only called while receiving a payload")
+        };
         let Write { cookie, offset, len, fua } = write;
         let pending = Pending { cookie, offset, kind: Kind::Plain, cost: len as usize };
         let op = Op::Write { offset, len, data: buffer.freeze(), fua };
-        self.ask(pending, op, asks);
+        self.submit(pending, op, queries);
     }
 
-    fn admit(&mut self, cookie: u64, admitted: Admitted, out: &mut Output, asks: &mut VecDeque<Ask>) {
+    fn admit(&mut self, cookie: u64, admitted: Admitted, out: &mut Output, queries: &mut VecDeque<Ask>) {
         let plain = |offset| Pending { cookie, offset, kind: Kind::Plain, cost: 0 };
         let (pending, op) = match admitted {
             Admitted::Read { offset, len: 0, .. } => {
-                return reply::success_of_read(out, self.mode, cookie, offset);
+                return reply::empty_read(out, self.mode, cookie, offset);
             }
-            Admitted::Read { offset, len, whole } => {
+            Admitted::Read { offset, len, dont_fragment } => {
                 let cost = len as usize;
                 self.in_flight += cost;
-                (Pending { cookie, offset, kind: Kind::Read { len, whole }, cost }, Op::Read { offset, len })
+                (
+                    Pending { cookie, offset, kind: Kind::Read { len, dont_fragment }, cost },
+                    Op::Read { offset, len },
+                )
             }
-            Admitted::Status { offset, len, one } => {
+            Admitted::Status { offset, len, only_first } => {
                 let len = len.min(STATUS_MAX);
-                let kind = Kind::Status { len, one, context: 0 };
-                (Pending { cookie, offset, kind, cost: 0 }, self.look_up(0, offset, len))
+                let kind = Kind::Status { len, only_first, context: 0 };
+                (Pending { cookie, offset, kind, cost: 0 }, self.status_op(0, offset, len))
             }
             Admitted::Flush => (plain(0), Op::Flush),
             Admitted::Trim { offset, len, fua } => (plain(offset), Op::Discard { offset, len, fua }),
             Admitted::Zeroes { offset, len, fua, no_hole } => {
                 (plain(offset), Op::WriteZeroes { offset, len, fua, no_hole })
             }
-            Admitted::Nothing { offset } => return reply::success(out, self.mode, cookie, offset),
+            Admitted::NoOp { offset } => return reply::success(out, self.mode, cookie, offset),
             Admitted::Write { .. } | Admitted::Disconnect => unreachable!("handled with the header"),
         };
-        self.ask(pending, op, asks);
+        self.submit(pending, op, queries);
     }
 
-    fn look_up(&self, context: usize, offset: u64, len: u64) -> Op {
+    fn status_op(&self, context: usize, offset: u64, len: u64) -> Op {
         match self.contexts[context].since {
             None => Op::Map { offset, len },
             Some(since) => Op::Changes { offset, len, since },
         }
     }
 
-    fn ask(&mut self, pending: Pending, op: Op, asks: &mut VecDeque<Ask>) {
+    fn submit(&mut self, pending: Pending, op: Op, queries: &mut VecDeque<Ask>) {
         let id = RequestId(self.next);
         self.next += 1;
         self.pending.insert(id, pending);
-        asks.push_back(Ask::Request { id, op });
+        queries.push_back(Ask::Request { id, op });
     }
 
     fn reject(&self, h: &Header, r: Rejected, out: &mut Output) {
@@ -272,55 +287,74 @@ impl Transmission {
     }
 
     pub fn done(&mut self, id: RequestId, out: &mut Output) {
-        let p = self.retire(id);
-        assert!(p.kind == Kind::Plain, "a read or a status needs its data");
-        reply::success(out, self.mode, p.cookie, p.offset);
+        let request = self.retire(id);
+        assert!(request.kind == Kind::Plain, "reads and block status must complete with data");
+        reply::success(out, self.mode, request.cookie, request.offset);
     }
 
-    /// Leaves a request without an answer.
+    /// Drops a request without replying.
     pub fn forsake(&mut self, id: RequestId) {
         self.retire(id);
     }
 
     pub fn fail(&mut self, id: RequestId, errno: Errno, why: &str, out: &mut Output) {
-        let p = self.retire(id);
-        reply::failure(out, self.mode, p.cookie, p.offset, errno, why);
+        let request = self.retire(id);
+        reply::failure(out, self.mode, request.cookie, request.offset, errno, why);
     }
 
     pub fn read_done(&mut self, id: RequestId, pieces: impl Iterator<Item = ReadPiece>, out: &mut Output) {
-        let p = self.retire(id);
-        let Kind::Read { len, whole } = p.kind else { panic!("read data for another request: {:?}", p.kind) };
+        let request = self.retire(id);
+        let Kind::Read { len, dont_fragment } = request.kind else {
+            panic!("read data for a request of another kind: {:?}", request.kind)
+        };
         let mut held = std::mem::take(&mut self.pieces);
         held.extend(pieces.filter(|piece| !piece.is_empty()));
         let total: u64 = held.iter().map(|piece| u64::from(piece.len())).sum();
-        assert!(total == u64::from(len), "a read of {len} bytes was answered with {total}");
-        reply::read(out, self.mode, p.cookie, p.offset, whole, &held);
+        assert!(total == u64::from(len), "a read of {len} bytes was completed with {total}");
+        reply::read(out, self.mode, request.cookie, request.offset, dont_fragment, &held);
         held.clear();
         self.pieces = held;
     }
 
-    /// One chunk for each context, looked up one after the other.
-    pub fn status_done(&mut self, id: RequestId, runs: &[Run], out: &mut Output, asks: &mut VecDeque<Ask>) {
-        let p = self.retire(id);
-        let Kind::Status { len, one, context } = p.kind else {
-            panic!("a map for another request: {:?}", p.kind)
+    /// Sends the chunk for the current context, and queries the backend for the next context if there is one.
+    pub fn status_done(
+        &mut self,
+        id: RequestId,
+        runs: &[Run],
+        out: &mut Output,
+        queries: &mut VecDeque<Ask>,
+    ) {
+        let request = self.retire(id);
+        let Kind::Status { len, only_first, context } = request.kind else {
+            panic!("block status for a request of another kind: {:?}", request.kind)
         };
         let Context { id, since } = self.contexts[context];
-        let extents = reply::extents(in_block(p.offset) as u64, len, one, since.is_some(), runs);
+        let extents = reply::extents(in_block(request.offset) as u64, len, only_first, since.is_some(), runs);
         if extents.is_empty() {
-            return reply::failure(out, self.mode, p.cookie, p.offset, Errno::Io, "the map is empty");
+            return reply::failure(
+                out,
+                self.mode,
+                request.cookie,
+                request.offset,
+                Errno::Io,
+                "block status returned no extents",
+            );
         }
         let next = context + 1;
         let last = next == self.contexts.len();
-        reply::status(out, self.mode, p.cookie, p.offset, (id, last), &extents);
+        reply::status(out, self.mode, request.cookie, request.offset, (id, last), &extents);
         if !last {
-            let op = self.look_up(next, p.offset, len);
-            self.ask(Pending { kind: Kind::Status { len, one, context: next }, ..p }, op, asks);
+            let op = self.status_op(next, request.offset, len);
+            self.submit(
+                Pending { kind: Kind::Status { len, only_first, context: next }, ..request },
+                op,
+                queries,
+            );
         }
     }
 }
 
-/// Offset of a byte within its block.
+/// Returns the offset of a byte within its block.
 fn in_block(offset: u64) -> usize {
     usize::try_from(offset % BLOCK as u64).expect("less than a block")
 }

@@ -1,4 +1,4 @@
-//! All tests of this crate from outside, in one program: what they share is built once.
+//! The integration tests, in one binary so that shared helpers are compiled once.
 
 mod common;
 mod handshake;

@@ -1,13 +1,13 @@
-//! Client against server over arbitrary fragmentation and completion order, judged by a plain array of bytes;
-//! and both against bytes that nobody should send.
+//! Runs the client against the server with arbitrary fragmentation and completion order, and compares the
+//! results with a byte array. Also feeds invalid input to both sides.
 #![allow(
     clippy::cast_possible_truncation,
     clippy::unwrap_used,
-    reason = "a test's numbers are small, and its failures may panic"
+    reason = "test values are small, and tests may panic"
 )]
 
 use crate::common;
-use common::Rig;
+use common::Fixture;
 use nbd::client::{Client, Command, Event, Extent, Goal, Outcome, Wish};
 use nbd::memory::{MemoryDisk, MemoryOwner};
 use nbd::{Close, Errno, Mode, Op, RequestId, Server};
@@ -18,11 +18,11 @@ const SIZE: u64 = 64 * 4096;
 const SECTORS: u64 = SIZE / 512;
 
 #[derive(Clone, Debug)]
-enum Do {
+enum Action {
     Read {
         sector: u64,
         count: u64,
-        whole: bool,
+        dont_fragment: bool,
     },
     Write {
         sector: u64,
@@ -44,23 +44,23 @@ enum Do {
         one: bool,
     },
     Flush,
-    /// The owner completes the request at this place in its queue.
+    /// The backend completes the request at this position in its queue.
     Complete {
         which: prop::sample::Index,
     },
 }
 
-fn action() -> impl Strategy<Value = Do> {
+fn action() -> impl Strategy<Value = Action> {
     let range = || (0..SECTORS + 2, prop_oneof![Just(1u64), Just(8), 1..40u64, 1..SECTORS]);
     prop_oneof![
-        3 => (range(), any::<bool>()).prop_map(|((sector, count), whole)| Do::Read { sector, count, whole }),
+        3 => (range(), any::<bool>()).prop_map(|((sector, count), dont_fragment)| Action::Read { sector, count, dont_fragment }),
         4 => (range(), 1..255u8, any::<bool>())
-            .prop_map(|((sector, count), fill, fua)| Do::Write { sector, count, fill, fua }),
-        1 => range().prop_map(|(sector, count)| Do::Zeroes { sector, count }),
-        1 => range().prop_map(|(sector, count)| Do::Trim { sector, count }),
-        1 => (range(), any::<bool>()).prop_map(|((sector, count), one)| Do::Status { sector, count, one }),
-        1 => Just(Do::Flush),
-        4 => any::<prop::sample::Index>().prop_map(|which| Do::Complete { which }),
+            .prop_map(|((sector, count), fill, fua)| Action::Write { sector, count, fill, fua }),
+        1 => range().prop_map(|(sector, count)| Action::Zeroes { sector, count }),
+        1 => range().prop_map(|(sector, count)| Action::Trim { sector, count }),
+        1 => (range(), any::<bool>()).prop_map(|((sector, count), one)| Action::Status { sector, count, one }),
+        1 => Just(Action::Flush),
+        4 => any::<prop::sample::Index>().prop_map(|which| Action::Complete { which }),
     ]
 }
 
@@ -68,21 +68,22 @@ fn mode() -> impl Strategy<Value = Mode> {
     prop_oneof![Just(Mode::Simple), Just(Mode::Structured), Just(Mode::Extended)]
 }
 
-/// Both ends, with the wire cut into pieces of the given sizes, again and again.
+/// A connected client and server. Bytes move between them in pieces whose sizes cycle through `piece_sizes`.
 struct Pair {
     client: Client,
     server: Server,
-    owner: MemoryOwner,
+    backend: MemoryOwner,
     held: VecDeque<(RequestId, Op)>,
     to_server: Vec<u8>,
     to_client: Vec<u8>,
-    cuts: Vec<usize>,
-    turn: usize,
+    piece_sizes: Vec<usize>,
+    step: usize,
     mode: Mode,
     model: Vec<u8>,
-    /// Cookies in the order of the server's ids: requests reach the owner in the order in which they are sent.
+    /// The cookies of valid requests, indexed by the server's request ID. Requests reach the backend in the
+    /// order in which they were sent.
     admitted: Vec<u64>,
-    /// What each request must give.
+    /// The expected result of each request, by cookie.
     expected: BTreeMap<u64, Expected>,
 }
 
@@ -90,72 +91,76 @@ struct Pair {
 enum Expected {
     Pending,
     Exactly(Result<Outcome, Errno>),
-    /// Extents of the model as it was then.
+    /// A block status, with the model's content of the range at the time of completion.
     Status {
         now: Vec<u8>,
     },
 }
 
 impl Pair {
-    fn new(mode: Mode, goal: Goal, cuts: Vec<usize>) -> Pair {
-        let wish = Wish { export: "vol".into(), goal, mode, context: Some("base:allocation".into()) };
+    fn new(mode: Mode, goal: Goal, piece_sizes: Vec<usize>) -> Pair {
+        let options = Wish { export: "vol".into(), goal, mode, context: Some("base:allocation".into()) };
         let mut pair = Pair {
-            client: Client::new(wish),
+            client: Client::new(options),
             server: Server::new(),
-            owner: MemoryOwner { name: "vol".into(), read_only: false, disk: MemoryDisk::new(SIZE) },
+            backend: MemoryOwner { name: "vol".into(), read_only: false, disk: MemoryDisk::new(SIZE) },
             held: VecDeque::new(),
             to_server: Vec::new(),
             to_client: Vec::new(),
-            cuts,
-            turn: 0,
+            piece_sizes,
+            step: 0,
             mode: Mode::Simple,
             model: vec![0; SIZE as usize],
             admitted: Vec::new(),
             expected: BTreeMap::new(),
         };
-        pair.settle();
+        pair.pump();
         pair
     }
-    fn cut(&mut self, most: usize) -> usize {
-        self.turn += 1;
-        self.cuts[self.turn % self.cuts.len()].min(most)
+    fn next_piece_size(&mut self, most: usize) -> usize {
+        self.step += 1;
+        self.piece_sizes[self.step % self.piece_sizes.len()].min(most)
     }
-    /// Moves bytes until both ends are silent.
-    fn settle(&mut self) {
+    /// Moves bytes until neither side has anything left to send.
+    fn pump(&mut self) {
         loop {
             self.client.write_output(&mut self.to_server);
             self.server.write_output(&mut self.to_client);
-            let n = self.cut(self.to_client.len());
+            let n = self.next_piece_size(self.to_client.len());
             let bytes: Vec<u8> = self.to_client.drain(..n).collect();
             self.client.receive(&bytes);
-            let m = self.cut(self.to_server.len());
+            let m = self.next_piece_size(self.to_server.len());
             let taken = self.server.receive(&self.to_server[..m]);
             self.to_server.drain(..taken);
-            self.owner.serve(&mut self.server, Some(&mut self.held));
+            self.backend.serve(&mut self.server, Some(&mut self.held));
             self.client.write_output(&mut self.to_server);
-            let stuck = self.to_server.is_empty() || !self.server.wants_input();
-            if stuck && self.to_client.is_empty() && self.server.output_len() == 0 {
+            let blocked = self.to_server.is_empty() || !self.server.wants_input();
+            if blocked && self.to_client.is_empty() && self.server.output_len() == 0 {
                 return;
             }
         }
     }
-    fn act(&mut self, action: &Do) {
+    fn act(&mut self, action: &Action) {
         let structured = self.mode >= Mode::Structured;
         let data;
         let bytes = |sector: u64, count: u64| (sector * 512, count * 512);
         let fits = |sector: u64, count: u64| sector + count <= SECTORS;
         let (command, ok, error) = match *action {
-            Do::Read { sector, count, whole } => {
+            Action::Read { sector, count, dont_fragment } => {
                 let (offset, len) = bytes(sector, count);
-                let whole = whole && structured;
-                (Command::Read { offset, len: len as u32, whole }, fits(sector, count), Errno::Invalid)
+                let dont_fragment = dont_fragment && structured;
+                (
+                    Command::Read { offset, len: len as u32, whole: dont_fragment },
+                    fits(sector, count),
+                    Errno::Invalid,
+                )
             }
-            Do::Write { sector, count, fill, fua } => {
+            Action::Write { sector, count, fill, fua } => {
                 let (offset, len) = bytes(sector, count);
                 data = vec![fill; len as usize];
                 (Command::Write { offset, data: &data, fua }, fits(sector, count), Errno::NoSpace)
             }
-            Do::Zeroes { sector, count } => {
+            Action::Zeroes { sector, count } => {
                 let (offset, len) = bytes(sector, count);
                 let command = Command::WriteZeroes {
                     offset,
@@ -166,16 +171,16 @@ impl Pair {
                 };
                 (command, fits(sector, count), Errno::NoSpace)
             }
-            Do::Trim { sector, count } => {
+            Action::Trim { sector, count } => {
                 let (offset, len) = bytes(sector, count);
                 (Command::Trim { offset, len, fua: true }, fits(sector, count), Errno::Invalid)
             }
-            Do::Status { sector, count, one } => {
+            Action::Status { sector, count, one } => {
                 let (offset, len) = bytes(sector, count);
                 (Command::Status { offset, len, one }, structured && fits(sector, count), Errno::Invalid)
             }
-            Do::Flush => (Command::Flush, true, Errno::Io),
-            Do::Complete { which } => {
+            Action::Flush => (Command::Flush, true, Errno::Io),
+            Action::Complete { which } => {
                 if !self.held.is_empty() {
                     self.complete(which.index(self.held.len()));
                 }
@@ -189,10 +194,10 @@ impl Pair {
         } else {
             self.expected.insert(cookie, Expected::Exactly(Err(error)));
         }
-        self.settle();
-        self.judge();
+        self.pump();
+        self.check_completions();
     }
-    /// The owner completes one of the requests that it holds, and the model says what must come back.
+    /// Completes one held request, and computes its expected result from the model.
     fn complete(&mut self, i: usize) {
         let (id, op) = self.held.remove(i).unwrap();
         let part = |offset: u64, len: u64| offset as usize..(offset + len) as usize;
@@ -216,12 +221,12 @@ impl Pair {
         };
         let cookie = self.admitted[id.0 as usize];
         self.expected.insert(cookie, expected);
-        self.owner.complete(&mut self.server, id, op);
-        self.settle();
-        self.judge();
+        self.backend.complete(&mut self.server, id, op);
+        self.pump();
+        self.check_completions();
     }
-    /// Every completion is the one that is due.
-    fn judge(&mut self) {
+    /// Checks every completion against its expected result.
+    fn check_completions(&mut self) {
         while let Some(event) = self.client.poll() {
             match event {
                 Event::Ready(n) => {
@@ -237,7 +242,7 @@ impl Pair {
                             let Ok(Outcome::Status(extents)) = result else { panic!("{result:?}") };
                             check_extents(&now, &extents);
                         }
-                        Expected::Pending => panic!("completed before its owner did"),
+                        Expected::Pending => panic!("completed before the backend executed it"),
                     }
                 }
                 other => panic!("{other:?}"),
@@ -246,13 +251,13 @@ impl Pair {
     }
 }
 
-/// Extents cover no more than was asked for, something at least, and what is called zero is zero.
+/// Checks that the descriptors cover a non-empty prefix of the request, and that holes contain only zeroes.
 fn check_extents(now: &[u8], extents: &[Extent]) {
     let mut at = 0;
     for e in extents {
         let range = at..at + e.len as usize;
         match e.flags {
-            3 => assert!(now[range.clone()].iter().all(|&b| b == 0), "called a hole, but has data"),
+            3 => assert!(now[range.clone()].iter().all(|&b| b == 0), "reported as a hole, but has data"),
             0 => {}
             other => panic!("flags {other}"),
         }
@@ -265,17 +270,17 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
     #[test]
-    fn client_and_server_agree_with_an_array_of_bytes(
+    fn results_match_a_byte_array_model(
         mode in mode(),
-        oldest in any::<bool>(),
-        cuts in prop::collection::vec(prop_oneof![1..40usize, 1..5000usize, Just(1 << 20)], 1..6),
+        legacy in any::<bool>(),
+        piece_sizes in prop::collection::vec(prop_oneof![1..40usize, 1..5000usize, Just(1 << 20)], 1..6),
         actions in prop::collection::vec(action(), 1..60),
     ) {
-        let goal = if oldest { Goal::ExportName } else { Goal::Go };
-        let mut pair = Pair::new(mode, goal, cuts);
-        pair.judge();
+        let goal = if legacy { Goal::ExportName } else { Goal::Go };
+        let mut pair = Pair::new(mode, goal, piece_sizes);
+        pair.check_completions();
         prop_assert!(pair.server.export().is_some());
-        let reached = if oldest { mode.min(Mode::Structured) } else { mode };
+        let reached = if legacy { mode.min(Mode::Structured) } else { mode };
         prop_assert_eq!(pair.mode, reached);
         for a in &actions {
             pair.act(a);
@@ -286,41 +291,41 @@ proptest! {
         prop_assert_eq!(pair.client.in_flight(), 0);
         prop_assert!(pair.expected.is_empty());
         pair.client.disconnect();
-        pair.settle();
+        pair.pump();
         prop_assert_eq!(pair.server.finished(), Some(Close::Disconnected));
     }
 
-    /// Whatever comes, whenever: no panic, no endless loop, and nothing out of bounds reaches the owner.
+    /// Arbitrary input causes no panic or endless loop, and no out-of-bounds request reaches the backend.
     #[test]
-    fn noise_never_breaks_a_server(
+    fn arbitrary_input_never_breaks_the_server(
         mode in prop_oneof![Just(None), (0..3u8).prop_map(Some)],
-        noise in prop::collection::vec(noise(), 1..30),
+        inputs in prop::collection::vec(client_noise(), 1..30),
     ) {
-        let mut rig = Rig::new(SIZE);
+        let mut fixture = Fixture::new(SIZE);
         if let Some(mode) = mode {
-            rig.enter(mode);
+            fixture.connect(mode);
         }
-        for bytes in &noise {
+        for bytes in &inputs {
             let mut rest = &bytes[..];
-            while rig.server.wants_input() && !rest.is_empty() {
-                let n = rig.server.receive(rest);
+            while fixture.server.wants_input() && !rest.is_empty() {
+                let n = fixture.server.receive(rest);
                 prop_assert!(n > 0);
                 rest = &rest[n..];
-                // The memory disk panics beyond its end, the server on an answer that does not fit.
-                rig.owner.serve(&mut rig.server, None);
-                while rig.server.poll_output().is_some() {}
+                // The server panics if a completion does not fit its request.
+                fixture.backend.serve(&mut fixture.server, None);
+                while fixture.server.poll_output().is_some() {}
             }
         }
     }
 
-    /// The same for the client: a server may say anything at any time.
+    /// Arbitrary input from the server causes no panic in the client.
     #[test]
-    fn noise_never_breaks_a_client(
+    fn arbitrary_input_never_breaks_the_client(
         mode in mode(),
-        entered in any::<bool>(),
-        noise in prop::collection::vec(answer(), 1..30),
+        connected in any::<bool>(),
+        inputs in prop::collection::vec(server_noise(), 1..30),
     ) {
-        let mut client = if entered {
+        let mut client = if connected {
             let mut pair = Pair::new(mode, Goal::Go, vec![1 << 20]);
             pair.client.submit(Command::Read { offset: 0, len: 8192, whole: false });
             pair.client.submit(Command::Flush);
@@ -331,17 +336,17 @@ proptest! {
         } else {
             Client::new(Wish { export: "vol".into(), goal: Goal::Go, mode, context: Some("base:allocation".into()) })
         };
-        for bytes in &noise {
+        for bytes in &inputs {
             client.receive(bytes);
             while client.poll().is_some() {}
             client.write_output(&mut Vec::new());
         }
     }
 
-    /// A good stream with one byte changed: the server errs or serves, but never panics, and its answers are
-    /// still a stream that a client can read.
+    /// After one byte of a valid stream is changed, the server does not panic and its output is still well
+    /// framed.
     #[test]
-    fn one_wrong_byte_in_a_good_stream(
+    fn one_corrupt_byte_leaves_replies_well_framed(
         mode in 0..3u8,
         at in any::<prop::sample::Index>(),
         value in any::<u8>(),
@@ -361,26 +366,26 @@ proptest! {
         stream.extend(request(0, 3, 5, 0, 0));
         let at = at.index(stream.len());
         stream[at] = value;
-        let mut rig = Rig::entered(SIZE, mode);
+        let mut fixture = Fixture::connected(SIZE, mode);
         let mut rest = &stream[..];
-        while rig.server.wants_input() && !rest.is_empty() {
-            let n = rig.server.receive(rest);
+        while fixture.server.wants_input() && !rest.is_empty() {
+            let n = fixture.server.receive(rest);
             rest = &rest[n..];
-            rig.owner.serve(&mut rig.server, None);
+            fixture.backend.serve(&mut fixture.server, None);
         }
-        let mut answers = Vec::new();
-        rig.server.write_output(&mut answers);
-        prop_assert!(well_formed(&answers), "{:?}", answers);
+        let mut replies = Vec::new();
+        fixture.server.write_output(&mut replies);
+        prop_assert!(well_formed(&replies), "{:?}", replies);
     }
 }
 
-/// Do these bytes divide into replies? (Reads are the only ones with data behind a simple reply.)
+/// Returns whether `bytes` is a sequence of complete replies. Only reads have data after a simple reply.
 fn well_formed(mut bytes: &[u8]) -> bool {
     let word = |b: &[u8], at: usize| u32::from_be_bytes(b[at..at + 4].try_into().unwrap());
     while bytes.len() >= 16 {
         let skip = match word(bytes, 0) {
             0x6744_6698 => {
-                // Of a read that was mutated we do not know the length: look for the next reply.
+                // The length of a mutated read is unknown, so search for the next reply's magic number.
                 let next = bytes[16..].windows(4).position(|w| w == 0x6744_6698u32.to_be_bytes());
                 16 + next.unwrap_or(bytes.len() - 16)
             }
@@ -396,18 +401,18 @@ fn well_formed(mut bytes: &[u8]) -> bool {
     bytes.is_empty()
 }
 
-/// Bytes that resemble what a client sends, or do not.
-fn noise() -> impl Strategy<Value = Vec<u8>> {
+/// Generates random bytes and plausible client messages.
+fn client_noise() -> impl Strategy<Value = Vec<u8>> {
     let number = || prop_oneof![0..12u64, Just(512), Just(4096), Just(SIZE), any::<u64>()];
     let small = || prop_oneof![0..14u32, Just(4096), Just(65536), any::<u32>()];
     prop_oneof![
         prop::collection::vec(any::<u8>(), 0..64),
         (0..13u32, prop::collection::vec(any::<u8>(), 0..64)).prop_map(|(o, d)| common::option(o, &d)),
         (6..11u32, small(), small()).prop_map(|(o, n, count)| {
-            common::option(o, &common::B::new().u32(n).raw(b"vol").u32(count).raw(b"\0\0\0\x05base:").0)
+            common::option(o, &common::Bytes::new().u32(n).raw(b"vol").u32(count).raw(b"\0\0\0\x05base:").0)
         }),
         (0..13u32, small()).prop_map(|(o, len)| {
-            common::B::new().u64(0x4948_4156_454f_5054).u32(o).u32(len).raw(b"data").0
+            common::Bytes::new().u64(0x4948_4156_454f_5054).u32(o).u32(len).raw(b"data").0
         }),
         (0..64u16, 0..9u16, number(), number(), small())
             .prop_map(|(f, c, cookie, offset, len)| common::compact(f, c, cookie, offset, len)),
@@ -416,8 +421,8 @@ fn noise() -> impl Strategy<Value = Vec<u8>> {
     ]
 }
 
-/// Bytes that resemble what a server sends, or do not.
-fn answer() -> impl Strategy<Value = Vec<u8>> {
+/// Generates random bytes and plausible server messages.
+fn server_noise() -> impl Strategy<Value = Vec<u8>> {
     let number = || prop_oneof![0..12u64, Just(4096), any::<u64>()];
     let small = || prop_oneof![0..14u32, Just(4096), any::<u32>()];
     let data = || prop::collection::vec(any::<u8>(), 0..64);
@@ -437,59 +442,59 @@ fn answer() -> impl Strategy<Value = Vec<u8>> {
 }
 
 #[test]
-fn goals_that_only_ask_are_answered() {
-    let ask = |goal, export: &str| {
+fn info_and_list_goals_return_results() {
+    let query = |goal, export: &str| {
         let mut pair = Pair::new(Mode::Extended, goal, vec![7]);
         if export != "vol" {
-            let wish = Wish {
+            let options = Wish {
                 export: export.into(),
                 goal,
                 mode: Mode::Extended,
                 context: Some("base:allocation".into()),
             };
-            (pair.client, pair.server) = (Client::new(wish), Server::new());
-            pair.settle();
+            (pair.client, pair.server) = (Client::new(options), Server::new());
+            pair.pump();
         }
-        let event = pair.client.poll().expect("an answer");
+        let event = pair.client.poll().expect("the handshake produces an event");
         pair.client.disconnect();
-        pair.settle();
+        pair.pump();
         assert_eq!(pair.server.finished(), Some(Close::Aborted));
         event
     };
-    let Event::Info(n) = ask(Goal::Info, "vol") else { panic!() };
+    let Event::Info(n) = query(Goal::Info, "vol") else { panic!() };
     assert_eq!((n.size, n.mode, n.blocks), (SIZE, Mode::Extended, Some(nbd::BLOCK_SIZES)));
     assert_eq!(n.description.as_deref(), Some("a disk in memory"));
-    let Event::Listed(list) = ask(Goal::List, "vol") else { panic!() };
+    let Event::Listed(list) = query(Goal::List, "vol") else { panic!() };
     assert_eq!((list.len(), &list[0].name[..]), (1, "vol"));
-    assert_eq!(ask(Goal::ListContexts, "vol"), Event::Contexts(vec!["base:allocation".into()]));
-    let Event::Refused { code, message } = ask(Goal::Info, "nope") else { panic!() };
+    assert_eq!(query(Goal::ListContexts, "vol"), Event::Contexts(vec!["base:allocation".into()]));
+    let Event::Refused { code, message } = query(Goal::Info, "nope") else { panic!() };
     assert_eq!((code, &message[..]), (nbd::wire::rep::ERR_UNKNOWN, "no volume \"nope\""));
 }
 
 #[test]
-fn a_client_does_with_less_than_it_wished() {
+fn the_client_falls_back_to_simple_replies() {
     let mut client = Client::new(Wish {
         export: "v".into(),
         goal: Goal::Go,
         mode: Mode::Extended,
         context: Some("base:allocation".into()),
     });
-    let mut said = Vec::new();
+    let mut sent = Vec::new();
     client.receive(b"NBDMAGICIHAVEOPT\0\x03");
     client.receive(&common::error_reply(11, 1, "no"));
     client.receive(&common::error_reply(8, 1, "no"));
-    let export = common::B::new().u16(0).u64(4096).u16(1).0;
+    let export = common::Bytes::new().u16(0).u64(4096).u16(1).0;
     client.receive(&[common::option_reply(7, 3, &export), common::option_reply(7, 1, &[])].concat());
     let Some(Event::Ready(n)) = client.poll() else { panic!() };
     assert_eq!((n.mode, n.size, n.context), (Mode::Simple, 4096, None));
-    client.write_output(&mut said);
-    let go = common::option(7, &common::B::new().string("v").u16(2).u16(3).u16(2).0);
+    client.write_output(&mut sent);
+    let go = common::option(7, &common::Bytes::new().string("v").u16(2).u16(3).u16(2).0);
     let expected = [vec![0, 0, 0, 3], common::option(11, &[]), common::option(8, &[]), go].concat();
-    assert_eq!(said, expected);
+    assert_eq!(sent, expected);
 }
 
 #[test]
-fn a_read_reply_that_lacks_data_is_noticed() {
+fn an_incomplete_read_reply_is_detected() {
     let mut pair = Pair::new(Mode::Structured, Goal::Go, vec![1 << 20]);
     pair.client.poll();
     let cookie = pair.client.submit(Command::Read { offset: 4096, len: 8192, whole: false });
@@ -498,7 +503,7 @@ fn a_read_reply_that_lacks_data_is_noticed() {
 }
 
 #[test]
-fn overlapping_and_foreign_chunks_are_noticed() {
+fn overlapping_and_out_of_range_chunks_are_detected() {
     for (at, len) in [(4096, 4096), (0, 4096), (8192, 8192)] {
         let mut pair = Pair::new(Mode::Structured, Goal::Go, vec![1 << 20]);
         pair.client.poll();

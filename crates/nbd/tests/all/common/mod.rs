@@ -1,50 +1,51 @@
-//! Bytes, written as the fact sheet writes them.
+//! Test helpers. Messages are built from the literal values in the NBD protocol document, independently of
+//! `nbd::wire`, so that a wrong constant is detected.
 #![allow(
     dead_code,
     clippy::cast_possible_truncation,
     clippy::unwrap_used,
-    reason = "each test file uses its part; small numbers"
+    reason = "each test file uses a subset of the helpers, and test values are small"
 )]
 
 use nbd::memory::{MemoryDisk, MemoryOwner};
 use nbd::{Close, Server};
 
-/// Big-endian bytes, piece by piece.
+/// A builder for big-endian byte strings.
 #[derive(Clone, Default)]
-pub struct B(pub Vec<u8>);
+pub struct Bytes(pub Vec<u8>);
 
-impl B {
-    pub fn new() -> B {
-        B::default()
+impl Bytes {
+    pub fn new() -> Bytes {
+        Bytes::default()
     }
-    pub fn u16(mut self, v: u16) -> B {
+    pub fn u16(mut self, v: u16) -> Bytes {
         self.0.extend(v.to_be_bytes());
         self
     }
-    pub fn u32(mut self, v: u32) -> B {
+    pub fn u32(mut self, v: u32) -> Bytes {
         self.0.extend(v.to_be_bytes());
         self
     }
-    pub fn u64(mut self, v: u64) -> B {
+    pub fn u64(mut self, v: u64) -> Bytes {
         self.0.extend(v.to_be_bytes());
         self
     }
-    pub fn raw(mut self, v: &[u8]) -> B {
+    pub fn raw(mut self, v: &[u8]) -> Bytes {
         self.0.extend(v);
         self
     }
-    /// A string behind its 32-bit length.
-    pub fn string(self, v: &str) -> B {
+    /// Appends a string preceded by its 32-bit length.
+    pub fn string(self, v: &str) -> Bytes {
         self.u32(v.len() as u32).raw(v.as_bytes())
     }
 }
 
 pub fn option(option: u32, data: &[u8]) -> Vec<u8> {
-    B::new().u64(0x4948_4156_454f_5054).u32(option).u32(data.len() as u32).raw(data).0
+    Bytes::new().u64(0x4948_4156_454f_5054).u32(option).u32(data.len() as u32).raw(data).0
 }
 
 pub fn option_reply(option: u32, kind: u32, data: &[u8]) -> Vec<u8> {
-    B::new().u64(0x3_e889_0455_65a9).u32(option).u32(kind).u32(data.len() as u32).raw(data).0
+    Bytes::new().u64(0x3_e889_0455_65a9).u32(option).u32(kind).u32(data.len() as u32).raw(data).0
 }
 
 pub fn error_reply(option: u32, error: u32, message: &str) -> Vec<u8> {
@@ -52,74 +53,75 @@ pub fn error_reply(option: u32, error: u32, message: &str) -> Vec<u8> {
 }
 
 pub fn compact(flags: u16, command: u16, cookie: u64, offset: u64, len: u32) -> Vec<u8> {
-    B::new().u32(0x2560_9513).u16(flags).u16(command).u64(cookie).u64(offset).u32(len).0
+    Bytes::new().u32(0x2560_9513).u16(flags).u16(command).u64(cookie).u64(offset).u32(len).0
 }
 
 pub fn extended(flags: u16, command: u16, cookie: u64, offset: u64, len: u64) -> Vec<u8> {
-    B::new().u32(0x21e4_1c71).u16(flags).u16(command).u64(cookie).u64(offset).u64(len).0
+    Bytes::new().u32(0x21e4_1c71).u16(flags).u16(command).u64(cookie).u64(offset).u64(len).0
 }
 
-pub fn simple(error: u32, cookie: u64) -> B {
-    B::new().u32(0x6744_6698).u32(error).u64(cookie)
+pub fn simple(error: u32, cookie: u64) -> Bytes {
+    Bytes::new().u32(0x6744_6698).u32(error).u64(cookie)
 }
 
-pub fn chunk(flags: u16, kind: u16, cookie: u64, len: u32) -> B {
-    B::new().u32(0x668e_33ef).u16(flags).u16(kind).u64(cookie).u32(len)
+pub fn chunk(flags: u16, kind: u16, cookie: u64, len: u32) -> Bytes {
+    Bytes::new().u32(0x668e_33ef).u16(flags).u16(kind).u64(cookie).u32(len)
 }
 
-pub fn ext_chunk(flags: u16, kind: u16, cookie: u64, offset: u64, len: u64) -> B {
-    B::new().u32(0x6e8a_278c).u16(flags).u16(kind).u64(cookie).u64(offset).u64(len)
+pub fn ext_chunk(flags: u16, kind: u16, cookie: u64, offset: u64, len: u64) -> Bytes {
+    Bytes::new().u32(0x6e8a_278c).u16(flags).u16(kind).u64(cookie).u64(offset).u64(len)
 }
 
-/// A server with a disk behind it.
-pub struct Rig {
+/// A server with an in-memory disk, exported as `vol`.
+pub struct Fixture {
     pub server: Server,
-    pub owner: MemoryOwner,
+    pub backend: MemoryOwner,
 }
 
-impl Rig {
-    /// Greeting and client flags are exchanged.
-    pub fn new(size: u64) -> Rig {
-        let owner = MemoryOwner { name: "vol".into(), read_only: false, disk: MemoryDisk::new(size) };
-        let mut rig = Rig { server: Server::new(), owner };
-        let greeting = rig.say(&3u32.to_be_bytes());
-        assert_eq!(greeting, B::new().raw(b"NBDMAGICIHAVEOPT").u16(3).0);
-        rig
+impl Fixture {
+    /// Returns a server that has exchanged the greeting and client flags.
+    pub fn new(size: u64) -> Fixture {
+        let backend = MemoryOwner { name: "vol".into(), read_only: false, disk: MemoryDisk::new(size) };
+        let mut fixture = Fixture { server: Server::new(), backend };
+        let greeting = fixture.exchange(&3u32.to_be_bytes());
+        assert_eq!(greeting, Bytes::new().raw(b"NBDMAGICIHAVEOPT").u16(3).0);
+        fixture
     }
-    /// Negotiates replies of `mode` (0 simple, 1 structured, 2 extended) and block status, and enters.
-    pub fn entered(size: u64, mode: u8) -> Rig {
-        let mut rig = Rig::new(size);
-        rig.enter(mode);
-        rig
+    /// Returns a server in the transmission phase. `mode` is 0 for simple, 1 for structured and 2 for
+    /// extended replies. The last two also select `base:allocation`.
+    pub fn connected(size: u64, mode: u8) -> Fixture {
+        let mut fixture = Fixture::new(size);
+        fixture.connect(mode);
+        fixture
     }
-    pub fn enter(&mut self, mode: u8) {
+    pub fn connect(&mut self, mode: u8) {
         if mode > 0 {
             let upgrade = if mode == 1 { 8 } else { 11 };
-            assert_eq!(self.say(&option(upgrade, &[])), option_reply(upgrade, 1, &[]));
-            let meta = B::new().string("vol").u32(1).string("base:allocation").0;
-            let selected = B::new().u32(1).raw(b"base:allocation").0;
+            assert_eq!(self.exchange(&option(upgrade, &[])), option_reply(upgrade, 1, &[]));
+            let meta = Bytes::new().string("vol").u32(1).string("base:allocation").0;
+            let selected = Bytes::new().u32(1).raw(b"base:allocation").0;
             let expected = [option_reply(10, 4, &selected), option_reply(10, 1, &[])].concat();
-            assert_eq!(self.say(&option(10, &meta)), expected);
+            assert_eq!(self.exchange(&option(10, &meta)), expected);
         }
-        let go = B::new().string("vol").u16(0).0;
-        let answer = self.say(&option(7, &go));
-        assert!(answer.ends_with(&option_reply(7, 1, &[])), "GO was refused");
+        let go = Bytes::new().string("vol").u16(0).0;
+        let response = self.exchange(&option(7, &go));
+        assert!(response.ends_with(&option_reply(7, 1, &[])), "GO was refused");
         assert!(self.server.export().is_some());
     }
-    /// Sends bytes, serves, and returns what came back. All bytes must be taken.
-    pub fn say(&mut self, bytes: &[u8]) -> Vec<u8> {
+    /// Sends all of `bytes` to the server, runs the backend, and returns the server's output.
+    pub fn exchange(&mut self, bytes: &[u8]) -> Vec<u8> {
         let mut out = Vec::new();
         let mut rest = bytes;
         loop {
             let n = self.server.receive(rest);
             rest = &rest[n..];
-            self.owner.serve(&mut self.server, None);
+            self.backend.serve(&mut self.server, None);
             let before = out.len();
             self.server.write_output(&mut out);
             if rest.is_empty() || self.server.finished().is_some() {
                 return out;
             }
-            assert!(n > 0 || out.len() > before, "the server takes nothing and says nothing");
+            assert!(n > 0 || out.len() > before, "the server makes no progress");
         }
     }
     pub fn closed(&self) -> Option<Close> {
