@@ -1,52 +1,65 @@
-//! A history: what was asked and what was answered, in order. One entry is one line of JSON in the log of a real run.
+//! The checker's input: operations and their results, in the order in which they happened. A real run logs
+//! each [`Entry`] as one line of JSON.
 
 use crate::register::{Value, ZERO};
 use serde::{Deserialize, Serialize};
 
-/// One operation of a guest; unique in a history.
+/// Identifies a guest operation. It is unique within a history.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct OpId(pub u64);
 
-/// A volume, as the history numbers it.
+/// Identifies a volume within a history.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct VolumeNumber(pub u32);
 
-/// A snapshot, of one volume or of a group, as the history numbers it.
+/// Identifies a snapshot of one volume, or of a group of volumes, within a history.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct SnapshotNumber(pub u64);
 
-/// Registers `first .. first + count`; which unit they are is the log's own affair (blocks, or sectors).
+/// A range of registers. The history's author decides whether they are blocks or sectors.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Span {
+    /// The index of the first register.
     pub first: u64,
+    /// The number of registers.
     pub count: u64,
 }
 impl Span {
+    /// Returns the indexes of the registers.
     pub fn each(self) -> std::ops::Range<u64> {
         self.first..self.first + self.count
     }
 }
 
+/// A guest operation.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum OpKind {
+    /// Reads registers.
     Read {
+        /// The registers to read.
         span: Span,
     },
-    /// The same value into every register of the span; no other operation writes this value there.
+    /// Writes the same value to several registers.
     Write {
+        /// The registers to write.
         span: Span,
+        /// The value, which no other operation may write to these registers.
         value: Value,
+        /// Whether the write must be durable when it is acknowledged.
         fua: bool,
     },
-    /// Discard or write zeroes: [`ZERO`] into every register, not unique.
+    /// Discards or zeroes registers. Unlike other values, [`ZERO`] may be written many times.
     Zero {
+        /// The registers to zero.
         span: Span,
+        /// Whether the write must be durable when it is acknowledged.
         fua: bool,
     },
+    /// Makes all acknowledged writes durable.
     Flush,
 }
 impl OpKind {
-    /// What it writes, if it writes.
+    /// Returns the registers that the operation changes and their new value, or `None` if it changes nothing.
     #[must_use]
     pub fn writes(&self) -> Option<(Span, Value)> {
         match self {
@@ -55,76 +68,100 @@ impl OpKind {
             OpKind::Read { .. } | OpKind::Flush => None,
         }
     }
+    /// Returns whether the operation is a write with force unit access.
     #[must_use]
     pub fn fua(&self) -> bool {
         matches!(self, OpKind::Write { fua: true, .. } | OpKind::Zero { fua: true, .. })
     }
 }
 
+/// The result of an operation.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Outcome {
+    /// A write, zeroing or flush succeeded.
     Done,
-    /// One value per register of the span.
+    /// A read returned these values, one per register of its span.
     Read(Vec<Value>),
-    /// What block status says: that these registers hold these values. Of the others of the span it says nothing.
+    /// A block status revealed the values of some registers of its span, as `(register, value)` pairs.
     Partly(Vec<(u64, Value)>),
-    /// A block whose pieces are of different writes, or bytes that no write wrote: the register's index.
+    /// The register with this index contained a mix of several writes, or data that was never written.
     Torn(u64),
-    /// An I/O error: only where more is broken than section 2 promises to survive. A write that fails is unknown.
+    /// The operation returned an I/O error, which is allowed only under [`Entry::ErrorsPermitted`]. A failed
+    /// write may or may not have taken effect.
     Failed,
-    /// The connection or the session is gone: unknown.
+    /// The connection or session ended, so the operation may or may not have taken effect.
     Gone,
 }
 
+/// One event in a history.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Entry {
-    /// `client` numbers the attachments of a volume, rising: a guest that attaches anew, elsewhere or after a crash of
-    /// its node, is a new client.
+    /// A client starts an operation.
     Ask {
+        /// The operation's ID.
         op: OpId,
+        /// The volume that the entry concerns.
         volume: VolumeNumber,
+        /// Numbers the volume's attachments in increasing order. A guest that attaches again, on another node
+        /// or after a crash, is a new client.
         client: u32,
+        /// The operation.
         kind: OpKind,
     },
+    /// An operation completes.
     Answer {
+        /// The operation's ID.
         op: OpId,
+        /// The operation's result.
         outcome: Outcome,
     },
-    /// The volume is served to `client` for the first time: what older clients left unanswered has taken effect by now
-    /// or never will.
+    /// A client has attached the volume. The unfinished writes of older clients have taken effect by now or
+    /// never will.
     Serves {
+        /// The volume that the entry concerns.
         volume: VolumeNumber,
+        /// The new client.
         client: u32,
     },
-    /// Every in-sync replica of these registers has lost power since it was whole: what was not flushed may be lost
-    /// when the volume is served again.
+    /// All in-sync replicas of some registers have lost power. Unflushed writes to them may be missing when
+    /// the volume is next attached.
     LossPermitted {
+        /// The volume that the entry concerns.
         volume: VolumeNumber,
+        /// The affected registers.
         span: Span,
     },
-    /// A snapshot is asked for. What was acknowledged before is in it.
+    /// A snapshot is requested. It must contain all writes that were acknowledged earlier.
     SnapshotAsked {
+        /// The snapshot's number.
         snapshot: SnapshotNumber,
     },
-    /// It is there: what is asked from here on is not in it. The values that it holds, per volume and register; a
-    /// register that is not named is not judged.
+    /// A snapshot has been created. It must not contain writes that are invoked later.
     SnapshotMade {
+        /// The snapshot's number.
         snapshot: SnapshotNumber,
+        /// The snapshot's content as `(register, value)` pairs per volume. Registers that are not listed are
+        /// not checked.
         volumes: Vec<(VolumeNumber, Vec<(u64, Value)>)>,
     },
-    /// A clone, or a volume that was rolled back: its registers begin with what the view holds that it is made of; `None`: that
-    /// is not known yet, and may be said later. Said before anything is asked of the volume.
+    /// Gives the initial content of a clone or a rolled-back volume. It must precede the volume's first
+    /// operation.
     Begins {
+        /// The volume that the entry concerns.
         volume: VolumeNumber,
+        /// `(register, value)` pairs from the source view. `None` means that the value is not known yet, and
+        /// a later entry may supply it.
         values: Vec<(u64, Option<Value>)>,
     },
-    /// More is broken than is promised to survive: errors are permitted from here on (`true`), or no more.
+    /// Starts or ends a period with more faults than the system promises to tolerate.
     ErrorsPermitted {
+        /// The volume that the entry concerns.
         volume: VolumeNumber,
+        /// Whether I/O errors are allowed from now on.
         permitted: bool,
     },
 }
 
-/// A whole history, to be judged at once.
+/// A complete history, for checking offline.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct History(pub Vec<Entry>);

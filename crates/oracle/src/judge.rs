@@ -1,24 +1,27 @@
-//! The judge: feeds a history's entries to the registers, online.
+//! The checker, which routes the entries of a history to the registers and tracks flushes, clients and faults
+//! for each volume.
 
 use crate::history::{Entry, History, OpId, OpKind, Outcome, SnapshotNumber, Span, VolumeNumber};
 use crate::register::{Register, Stamp, Value};
 use crate::violation::{Rule, Violation};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How much was checked: a judge that checked nothing has judged nothing.
+/// Counts the checks that were performed, so that a test can assert that it exercised each rule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Counts {
-    /// Values of reads, and acknowledgements of writes, per register.
+    /// Values read and writes acknowledged, counted per register.
     pub linearizable: u64,
-    /// Registers whose past was cut by a permitted loss and judged by the flush rule.
+    /// Registers that started a new era after a permitted loss.
     pub flush: u64,
-    /// Answers that must not have been an error.
+    /// Completions for which an error would have been a violation.
     pub errors_forbidden: u64,
+    /// Errors that occurred while they were permitted.
     pub errors_permitted: u64,
+    /// Completed flushes.
     pub flushes: u64,
-    /// Registers of snapshots.
+    /// Register values checked in snapshots.
     pub cuts: u64,
-    /// Registers that begin with what their parent's view holds.
+    /// Initial register values given for clones and rolled-back volumes.
     pub beginnings: u64,
 }
 
@@ -27,86 +30,106 @@ struct Op {
     volume: VolumeNumber,
     client: u32,
     kind: OpKind,
-    asked: Stamp,
-    /// An error is permitted if it was so at any moment of the operation.
-    excused: bool,
+    invoked: Stamp,
+    /// Whether errors were permitted at any time during the operation.
+    error_permitted: bool,
 }
 
 #[derive(Default, Debug)]
 pub(crate) struct Volume {
     pub(crate) registers: BTreeMap<u64, Register>,
-    /// The youngest client served, and since when.
-    served: u32,
-    served_at: Stamp,
-    /// Latest question of a flush that was answered: what was complete by then is flushed.
+    /// The newest client that has attached, and when it did.
+    newest_client: u32,
+    attached_at: Stamp,
+    /// The invocation time of the latest completed flush. Writes that completed before it are durable.
     flushed: Stamp,
-    /// Questions of acknowledged forced writes.
+    /// The invocation times of acknowledged FUA writes.
     fua: BTreeSet<Stamp>,
-    /// Questions by client, for the deadlines of those that are replaced.
-    unanswered: BTreeMap<Stamp, u32>,
-    lossy: Vec<Span>,
+    /// The client of each pending write, by invocation time. It is needed to set deadlines when a client is
+    /// replaced.
+    pending_writes: BTreeMap<Stamp, u32>,
+    /// The registers that may lose unflushed writes at the next attach.
+    pending_loss: Vec<Span>,
     /// When a loss was last permitted.
-    lossy_since: Stamp,
-    /// When one was last settled: registers' pasts end there.
-    pub(crate) settled: Stamp,
+    loss_permitted_at: Stamp,
+    /// When a loss was last resolved by an attach. The affected registers have no history from before then.
+    pub(crate) loss_resolved_at: Stamp,
     errors_permitted: bool,
 }
 
-/// Judges a history as it happens.
+/// Checks a history incrementally, one entry at a time.
 #[derive(Default, Debug)]
 pub struct Judge {
     pub(crate) now: Stamp,
     ops: BTreeMap<OpId, Op>,
     pub(crate) volumes: BTreeMap<VolumeNumber, Volume>,
-    /// Snapshots asked for, and when.
+    /// The request time of each snapshot in progress.
     pub(crate) snapshots: BTreeMap<SnapshotNumber, Stamp>,
+    /// The checks performed so far.
     pub counts: Counts,
 }
 
 impl Judge {
-    /// Offline: the first violation of a whole history.
+    /// Checks a complete history.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first violation.
     pub fn whole(history: &History) -> Result<Counts, Violation> {
-        let mut j = Judge::default();
+        let mut checker = Judge::default();
         for e in &history.0 {
-            j.entry(e.clone())?;
+            checker.entry(e.clone())?;
         }
-        Ok(j.counts)
+        Ok(checker.counts)
     }
 
+    /// Checks the next entry of the history.
+    ///
+    /// # Errors
+    ///
+    /// Returns the violation that this entry reveals.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the ID of a pending operation is reused, or a non-zero value is written to a register twice.
     pub fn entry(&mut self, entry: Entry) -> Result<(), Violation> {
         self.now += 1;
         match entry {
-            Entry::Ask { op, volume, client, kind } => self.ask(op, volume, client, kind),
-            Entry::Answer { op, outcome } => return self.answer(op, &outcome),
-            Entry::Serves { volume, client } => self.serves(volume, client),
+            Entry::Ask { op, volume, client, kind } => self.invoke(op, volume, client, kind),
+            Entry::Answer { op, outcome } => return self.complete(op, &outcome),
+            Entry::Serves { volume, client } => self.attached(volume, client),
             Entry::LossPermitted { volume, span } => {
                 let now = self.now;
-                let v = self.volume(volume);
-                v.lossy.push(span);
-                v.lossy_since = now;
+                let state = self.volume(volume);
+                state.pending_loss.push(span);
+                state.loss_permitted_at = now;
             }
             Entry::SnapshotAsked { snapshot } => drop(self.snapshots.insert(snapshot, self.now)),
-            Entry::SnapshotMade { snapshot, volumes } => return self.snapshot_made(snapshot, &volumes),
-            Entry::Begins { volume, values } => return self.begins(volume, &values),
+            Entry::SnapshotMade { snapshot, volumes } => return self.snapshot_created(snapshot, &volumes),
+            Entry::Begins { volume, values } => return self.set_initial_values(volume, &values),
             Entry::ErrorsPermitted { volume, permitted } => {
                 self.volume(volume).errors_permitted = permitted;
                 for op in self.ops.values_mut().filter(|o| o.volume == volume) {
-                    op.excused |= permitted;
+                    op.error_permitted |= permitted;
                 }
             }
         }
         Ok(())
     }
 
-    pub(crate) fn volume(&mut self, v: VolumeNumber) -> &mut Volume {
-        self.volumes.entry(v).or_default()
+    pub(crate) fn volume(&mut self, number: VolumeNumber) -> &mut Volume {
+        self.volumes.entry(number).or_default()
     }
 
-    fn begins(&mut self, volume: VolumeNumber, values: &[(u64, Option<Value>)]) -> Result<(), Violation> {
+    fn set_initial_values(
+        &mut self,
+        volume: VolumeNumber,
+        values: &[(u64, Option<Value>)],
+    ) -> Result<(), Violation> {
         let now = self.now;
-        let v = self.volume(volume);
+        let state = self.volume(volume);
         for (register, value) in values {
-            let r = v.registers.entry(*register).or_default();
+            let r = state.registers.entry(*register).or_default();
             let (op, read) = (OpId(0), value.unwrap_or_default());
             let violation = |detail| Violation {
                 rule: Rule::Linearizable,
@@ -122,22 +145,23 @@ impl Judge {
         Ok(())
     }
 
-    fn ask(&mut self, id: OpId, volume: VolumeNumber, client: u32, kind: OpKind) {
+    fn invoke(&mut self, id: OpId, volume: VolumeNumber, client: u32, kind: OpKind) {
         let now = self.now;
-        let v = self.volume(volume);
-        let excused = v.errors_permitted;
+        let state = self.volume(volume);
+        let error_permitted = state.errors_permitted;
         if let Some((span, value)) = kind.writes() {
-            let deadline = if client < v.served { v.served_at } else { crate::register::NEVER };
+            let deadline =
+                if client < state.newest_client { state.attached_at } else { crate::register::NEVER };
             for r in span.each() {
-                v.registers.entry(r).or_default().asked(value, now, deadline);
+                state.registers.entry(r).or_default().asked(value, now, deadline);
             }
-            v.unanswered.insert(now, client);
+            state.pending_writes.insert(now, client);
         }
-        let double = self.ops.insert(id, Op { volume, client, kind, asked: now, excused });
-        assert!(double.is_none(), "an operation's number is used once");
+        let duplicate = self.ops.insert(id, Op { volume, client, kind, invoked: now, error_permitted });
+        assert!(duplicate.is_none(), "operation IDs must be unique");
     }
 
-    fn answer(&mut self, id: OpId, outcome: &Outcome) -> Result<(), Violation> {
+    fn complete(&mut self, id: OpId, outcome: &Outcome) -> Result<(), Violation> {
         let Some(op) = self.ops.remove(&id) else {
             return Err(Violation {
                 rule: Rule::Log,
@@ -145,41 +169,43 @@ impl Judge {
                 register: 0,
                 op: id,
                 value: 0,
-                detail: "an answer to what was not asked",
+                detail: "completion without an invocation",
             });
         };
         let fail = |rule, register, value, detail| {
             Err(Violation { rule, volume: op.volume, register, op: id, value, detail })
         };
-        self.counts.errors_forbidden += u64::from(!op.excused && !matches!(outcome, Outcome::Gone));
+        self.counts.errors_forbidden += u64::from(!op.error_permitted && !matches!(outcome, Outcome::Gone));
         match (outcome, &op.kind) {
             (Outcome::Gone, _) => Ok(()),
-            (Outcome::Failed, _) if op.excused => {
+            (Outcome::Failed, _) if op.error_permitted => {
                 self.counts.errors_permitted += 1;
                 Ok(())
             }
-            (Outcome::Failed, _) => fail(Rule::Error, 0, 0, "an I/O error within promised damage"),
+            (Outcome::Failed, _) => {
+                fail(Rule::Error, 0, 0, "I/O error although faults were within tolerance")
+            }
             (Outcome::Torn(register), _) => {
-                fail(Rule::Torn, *register, 0, "pieces of several writes, or foreign bytes")
+                fail(Rule::Torn, *register, 0, "block mixes several writes or has unknown data")
             }
             (Outcome::Read(values), OpKind::Read { span }) => {
                 if values.len() as u64 != span.count {
-                    return fail(Rule::Log, span.first, 0, "a read of another length");
+                    return fail(Rule::Log, span.first, 0, "read returned the wrong number of values");
                 }
                 let values = span.each().zip(values.iter().copied());
                 self.read_done(id, &op, values)
             }
             (Outcome::Partly(values), OpKind::Read { .. }) => self.read_done(id, &op, values.iter().copied()),
             (Outcome::Done, OpKind::Flush) => {
-                let v = self.volumes.entry(op.volume).or_default();
-                if op.client >= v.served {
-                    v.flushed = v.flushed.max(op.asked);
+                let state = self.volumes.entry(op.volume).or_default();
+                if op.client >= state.newest_client {
+                    state.flushed = state.flushed.max(op.invoked);
                     self.counts.flushes += 1;
                 }
                 Ok(())
             }
             (Outcome::Done, kind) if kind.writes().is_some() => self.write_done(id, &op),
-            _ => fail(Rule::Log, 0, 0, "an answer of the wrong kind"),
+            _ => fail(Rule::Log, 0, 0, "outcome does not match the kind of operation"),
         }
     }
 
@@ -189,11 +215,11 @@ impl Judge {
         op: &Op,
         values: impl Iterator<Item = (u64, Value)>,
     ) -> Result<(), Violation> {
-        let v = self.volumes.entry(op.volume).or_default();
+        let state = self.volumes.entry(op.volume).or_default();
         for (register, value) in values {
-            let r = v.registers.entry(register).or_default();
+            let r = state.registers.entry(register).or_default();
             self.counts.linearizable += 1;
-            if let Err(detail) = r.returned(value, op.asked, self.now) {
+            if let Err(detail) = r.returned(value, op.invoked, self.now) {
                 let rule = if detail.contains("flush") { Rule::Flush } else { Rule::Linearizable };
                 return Err(Violation { rule, volume: op.volume, register, op: id, value, detail });
             }
@@ -203,15 +229,15 @@ impl Judge {
 
     fn write_done(&mut self, id: OpId, op: &Op) -> Result<(), Violation> {
         let Some((span, value)) = op.kind.writes() else { return Ok(()) };
-        let v = self.volumes.entry(op.volume).or_default();
-        v.unanswered.remove(&op.asked);
+        let state = self.volumes.entry(op.volume).or_default();
+        state.pending_writes.remove(&op.invoked);
         if op.kind.fua() {
-            v.fua.insert(op.asked);
+            state.fua.insert(op.invoked);
         }
         for register in span.each() {
-            let r = v.registers.entry(register).or_default();
+            let r = state.registers.entry(register).or_default();
             self.counts.linearizable += 1;
-            if let Err(detail) = r.acknowledged(op.asked, self.now) {
+            if let Err(detail) = r.acknowledged(op.invoked, self.now) {
                 return Err(Violation {
                     rule: Rule::Linearizable,
                     volume: op.volume,
@@ -225,49 +251,49 @@ impl Judge {
         Ok(())
     }
 
-    /// What was acknowledged before a snapshot was asked for is flushed, if nothing was lost in between, or is to be
-    /// settled yet.
-    pub(crate) fn flushed_by_snapshot(&mut self, volume: VolumeNumber, asked: Stamp) {
-        let v = self.volume(volume);
-        if v.lossy_since < asked && v.lossy.is_empty() {
-            v.flushed = v.flushed.max(asked);
+    /// Treats a snapshot as a flush at the time of its request, unless a loss was permitted since then or is
+    /// still unresolved.
+    pub(crate) fn flushed_by_snapshot(&mut self, volume: VolumeNumber, invoked: Stamp) {
+        let state = self.volume(volume);
+        if state.loss_permitted_at < invoked && state.pending_loss.is_empty() {
+            state.flushed = state.flushed.max(invoked);
         }
     }
-    /// True if the register's past is open: a loss is permitted, and nobody has been served since.
-    pub(crate) fn is_lossy(&self, volume: VolumeNumber, register: u64) -> bool {
-        self.volumes
-            .get(&volume)
-            .is_some_and(|v| v.lossy.iter().any(|s| (s.first..s.first + s.count).contains(&register)))
+    /// Returns whether the register may have lost writes and no client has attached since.
+    pub(crate) fn has_pending_loss(&self, volume: VolumeNumber, register: u64) -> bool {
+        self.volumes.get(&volume).is_some_and(|state| {
+            state.pending_loss.iter().any(|s| (s.first..s.first + s.count).contains(&register))
+        })
     }
 
-    fn serves(&mut self, volume: VolumeNumber, client: u32) {
+    fn attached(&mut self, volume: VolumeNumber, client: u32) {
         let now = self.now;
-        let v = self.volumes.entry(volume).or_default();
-        if client < v.served {
-            return; // an opening that finished after a newer one: it can do nothing
+        let state = self.volumes.entry(volume).or_default();
+        if client < state.newest_client {
+            return; // This attach finished after a newer one, so it has no effect.
         }
-        if client > v.served {
-            let late: BTreeSet<Stamp> =
-                v.unanswered.iter().filter(|(_, c)| **c < client).map(|(s, _)| *s).collect();
-            if !late.is_empty() {
-                for r in v.registers.values_mut() {
-                    r.settle(now, |asked| late.contains(&asked));
+        if client > state.newest_client {
+            let replaced: BTreeSet<Stamp> =
+                state.pending_writes.iter().filter(|(_, c)| **c < client).map(|(s, _)| *s).collect();
+            if !replaced.is_empty() {
+                for r in state.registers.values_mut() {
+                    r.set_deadlines(now, |invoked| replaced.contains(&invoked));
                 }
-                v.unanswered.retain(|s, _| !late.contains(s));
+                state.pending_writes.retain(|s, _| !replaced.contains(s));
             }
-            v.served = client;
-            v.served_at = now;
+            state.newest_client = client;
+            state.attached_at = now;
         }
         let mut lost = BTreeSet::new();
-        for span in std::mem::take(&mut v.lossy) {
-            lost.extend(v.registers.range(span.each()).map(|(r, _)| *r));
+        for span in std::mem::take(&mut state.pending_loss) {
+            lost.extend(state.registers.range(span.each()).map(|(r, _)| *r));
         }
         if !lost.is_empty() {
-            v.settled = now;
+            state.loss_resolved_at = now;
         }
         for r in lost {
-            if let Some(register) = v.registers.get_mut(&r) {
-                register.lose(now, v.flushed, |asked| v.fua.contains(&asked));
+            if let Some(register) = state.registers.get_mut(&r) {
+                register.lose(now, state.flushed, |invoked| state.fua.contains(&invoked));
                 self.counts.flush += 1;
             }
         }

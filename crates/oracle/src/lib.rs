@@ -1,18 +1,45 @@
-//! The judge of histories: what guests asked, what they were told, and whether section 2 allows it.
+//! A consistency checker for histories of guest I/O.
 //!
-//! Owns: linearizability per register (a block, or a sector where a guest writes sectors), the flush rule after a
-//! power loss, the rules for errors. Never: does I/O, knows a cluster, a clock or the simulator. The same judge reads
-//! the simulator's guests and the logs of real runs ([`History`], one [`Entry`] a line).
+//! A history lists the invocations and completions of operations in the order in which they happened. The
+//! checker verifies the guarantees in `docs/internals/consistency.md`:
 //!
-//! Invariants: stamps rise with every entry; a write that was never answered is *unknown*: it may have taken effect at
-//! any moment since it was sent (until its client was replaced), or never.
+//! - Each *register* is linearizable. A register is a block, or a sector if the guest writes sectors.
+//! - A power loss discards only writes that were not flushed.
+//! - A snapshot shows its volumes at a single point in time.
+//! - I/O errors occur only while there are more faults than the system promises to tolerate.
+//!
+//! A write that never completes has an unknown outcome. It may take effect at any time until its client is
+//! replaced, or never.
+//!
+//! The crate performs no I/O and knows nothing about clusters, so it checks both simulated runs and the logs
+//! of real ones. Start with [`Entry`] for the input and [`Judge`] for the checker. The [`register`] module
+//! explains the algorithm.
+//!
+//! # Example
+//!
+//! A read that misses an acknowledged write is a violation:
+//!
+//! ```
+//! use oracle::history::Span;
+//! use oracle::{Entry, History, Judge, OpId, OpKind, Outcome, Rule, VolumeNumber, ZERO};
+//!
+//! let (volume, client, span) = (VolumeNumber(1), 1, Span { first: 0, count: 1 });
+//! let history = History(vec![
+//!     Entry::Ask { op: OpId(1), volume, client, kind: OpKind::Write { span, value: 7, fua: false } },
+//!     Entry::Answer { op: OpId(1), outcome: Outcome::Done },
+//!     Entry::Ask { op: OpId(2), volume, client, kind: OpKind::Read { span } },
+//!     Entry::Answer { op: OpId(2), outcome: Outcome::Read(vec![ZERO]) },
+//! ]);
+//! assert_eq!(Judge::whole(&history).unwrap_err().rule, Rule::Linearizable);
+//! ```
 #![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
-mod cut;
 mod exact;
 pub mod history;
 pub mod judge;
 pub mod register;
+mod snapshot;
 pub mod violation;
 
 pub use history::{Entry, History, OpId, OpKind, Outcome, SnapshotNumber, VolumeNumber};

@@ -1,47 +1,57 @@
-//! One register's linearizability, online: n log n by zones.
+//! An online linearizability check for one register, in O(n log n) time.
 //!
-//! Values are unique per register, zeroes apart. All that is known of a value is its *zone*: `first`, the earliest
-//! answer of an operation that wrote or returned it, and `last`, the latest question of such an operation. If
-//! `first < last` the register held the value throughout: a *forward* zone. Else it held it at some moment between:
-//! a *backward* zone. A history is linearizable if and only if no two forward zones overlap and none holds a backward
-//! zone (Gibbons and Korach). Both only grow towards a violation as answers arrive, so each is judged when it comes.
+//! Every value except zero is written at most once, so each read identifies its write. The write and its
+//! reads form the value's *zone*: `first` is the earliest completion among these operations, and `last` is
+//! the latest invocation.
 //!
-//! Zeroes are written by many: a read of zero is given to the newest zeroing that explains it; only if something then
-//! does not fit are all ways to give them tried (`exact`).
+//! - If `first < last`, the register held the value during that entire interval. This is a *forward* zone.
+//! - Otherwise, it held the value at some point in the interval. This is a *backward* zone.
+//!
+//! A history is linearizable if and only if no two forward zones overlap and no forward zone contains a
+//! backward zone (Gibbons and Korach, "Testing Shared Memories", 1997). Further completions can only add
+//! conflicts, so each is checked as it arrives.
+//!
+//! Zero may be written many times. A read of zero is assigned greedily to the newest zeroing that explains
+//! it. If that leads to a conflict, the `exact` module searches all assignments.
 
 use crate::exact;
 use std::collections::BTreeMap;
 
-/// Position of an entry in the history, 1 and up.
+/// A logical time: the position of an entry in the history, starting at 1.
 pub type Stamp = u64;
+/// Identifies the content of a register.
 pub type Value = u64;
-/// What nobody wrote, and what zeroing writes.
+/// The value of a register that was never written or was zeroed.
 pub const ZERO: Value = 0;
-/// Not answered, no deadline.
+/// The time of an event that has not happened. It also stands for an undetermined initial value.
 pub const NEVER: Stamp = Stamp::MAX;
 
-/// What is known of one write.
+/// One write to a register.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Write {
+pub(crate) struct Write {
+    /// The written value.
     pub value: Value,
-    pub asked: Stamp,
-    /// `NEVER`: not answered, or unknown.
-    pub answered: Stamp,
-    /// It has taken effect by then, or never will (its client was replaced).
+    /// When the write was invoked.
+    pub invoked: Stamp,
+    /// When the write was acknowledged, or [`NEVER`] if it is pending or its outcome is unknown.
+    pub completed: Stamp,
+    /// When the write's client was replaced, or [`NEVER`]. The write cannot take effect later.
     pub deadline: Stamp,
 }
 
-/// A read of zero, kept for `exact`.
+/// A read that returned zero, recorded for the exact search.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct ZeroRead {
-    pub asked: Stamp,
-    pub answered: Stamp,
+pub(crate) struct ZeroRead {
+    pub invoked: Stamp,
+    pub completed: Stamp,
 }
 
-/// Earliest answer, latest question.
+/// The interval that the operations on one value define. See the module documentation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Zone {
+pub(crate) struct Zone {
+    /// The earliest completion.
     pub first: Stamp,
+    /// The latest invocation.
     pub last: Stamp,
 }
 impl Zone {
@@ -49,17 +59,17 @@ impl Zone {
         self.first < self.last
     }
     #[must_use]
-    pub fn join(self, o: Zone) -> Zone {
-        Zone { first: self.first.min(o.first), last: self.last.max(o.last) }
+    pub fn merge(self, other: Zone) -> Zone {
+        Zone { first: self.first.min(other.first), last: self.last.max(other.last) }
     }
 }
 
-/// The zones of one register, so kept that a conflict is found in log n.
+/// The zones of one register, indexed to find conflicts quickly.
 #[derive(Clone, Default, Debug)]
-pub struct Zones {
-    /// first -> last; disjoint.
+pub(crate) struct Zones {
+    /// Maps `first` to `last`. The intervals are disjoint.
     forward: BTreeMap<Stamp, Stamp>,
-    /// first (the right end) -> last (the left end).
+    /// Maps `first`, the right end of the interval, to `last`, its left end.
     backward: BTreeMap<Stamp, Stamp>,
 }
 impl Zones {
@@ -70,26 +80,28 @@ impl Zones {
             self.backward.remove(&z.first)
         };
     }
-    /// False, and nothing is changed, if it does not fit.
+    /// Adds a zone. Returns false, without changing anything, if it conflicts with another.
     #[must_use]
     pub fn insert(&mut self, z: Zone) -> bool {
         if z.forward() {
-            let before = self.forward.range(..=z.first).next_back().is_some_and(|(_, last)| *last > z.first);
-            let within = self.forward.range(z.first..z.last).next().is_some();
-            let holds = self.backward.range(z.first..z.last).any(|(_, left)| *left > z.first);
-            if before || within || holds {
+            let overlaps_previous =
+                self.forward.range(..=z.first).next_back().is_some_and(|(_, last)| *last > z.first);
+            let overlaps_next = self.forward.range(z.first..z.last).next().is_some();
+            let contains_backward = self.backward.range(z.first..z.last).any(|(_, left)| *left > z.first);
+            if overlaps_previous || overlaps_next || contains_backward {
                 return false;
             }
             self.forward.insert(z.first, z.last);
         } else {
-            let held = self.forward.range(..z.last).next_back().is_some_and(|(_, last)| *last > z.first);
-            if held {
+            let contained = self.forward.range(..z.last).next_back().is_some_and(|(_, last)| *last > z.first);
+            if contained {
                 return false;
             }
             self.backward.insert(z.first, z.last);
         }
         true
     }
+    /// Replaces a zone. Returns false, without changing anything, if the new one conflicts with another.
     #[must_use]
     pub fn replace(&mut self, old: Option<Zone>, new: Zone) -> bool {
         if let Some(z) = old {
@@ -99,42 +111,46 @@ impl Zones {
             return true;
         }
         if let Some(z) = old {
-            let back = self.insert(z);
-            debug_assert!(back, "it fitted before");
+            let restored = self.insert(z);
+            debug_assert!(restored, "the previous zone had no conflict");
         }
         false
     }
 }
 
-/// Why an observation cannot be.
+/// The explanation of why an operation cannot be linearized.
 pub type Conflict = &'static str;
 
-/// What the parent's view holds.
+/// The state of knowledge about the value that a clone's register inherits from its parent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Origin {
-    /// It is among the beginnings, or does not matter any more.
+    /// The value is in `initial_values`, or no longer matters.
     Known,
-    /// This era may have begun with it: with any value.
-    Open,
-    /// It was not known when somebody read it.
+    /// The value is unknown, so the current era may have started with any value.
+    Unknown,
+    /// A read returned this value while the inherited value was unknown. The two must turn out equal.
     Pinned(Value),
 }
 
-/// One register. A new *era* begins when a permitted loss is settled: the register then starts with one value of a set.
+/// The checker state of one register.
+///
+/// The register's history is divided into *eras*. A new era starts after each permitted loss of unflushed
+/// writes, with one of the values that could have survived.
 #[derive(Clone, Debug)]
 pub struct Register {
-    /// The era's writes; the first is its beginning.
+    /// The writes of this era. The first entry stands for the initial value.
     writes: Vec<Write>,
+    /// The zone of each write, once it has been acknowledged or read.
     zone: Vec<Option<Zone>>,
     zones: Zones,
     zero_reads: Vec<ZeroRead>,
-    /// Values with which this era may have begun; one is left once somebody has read it.
-    beginnings: Vec<Value>,
-    /// What a clone's register holds before anybody writes it, as far as that is known.
+    /// The values with which this era may have started. The first read of one eliminates the others.
+    initial_values: Vec<Value>,
+    /// The value inherited from a clone's parent.
     origin: Origin,
-    /// This era began with a loss.
-    lost: bool,
-    /// Each value's write of this era (zeroes apart).
+    /// Whether this era started with a loss.
+    after_loss: bool,
+    /// The index in `writes` of each non-zero value.
     by_value: BTreeMap<Value, usize>,
 }
 
@@ -145,148 +161,169 @@ impl Default for Register {
             zone: vec![],
             zones: Zones::default(),
             zero_reads: vec![],
-            beginnings: vec![ZERO],
+            initial_values: vec![ZERO],
             origin: Origin::Known,
-            lost: false,
+            after_loss: false,
             by_value: BTreeMap::new(),
         };
-        r.begin(0);
+        r.start_era(0);
         r
     }
 }
 
 impl Register {
-    fn begin(&mut self, at: Stamp) {
-        let value = match self.beginnings[..] {
-            [value] if self.origin != Origin::Open => value,
+    fn start_era(&mut self, at: Stamp) {
+        let value = match self.initial_values[..] {
+            [value] if self.origin != Origin::Unknown => value,
             _ => NEVER,
         };
-        self.writes = vec![Write { value, asked: at, answered: at, deadline: NEVER }];
+        self.writes = vec![Write { value, invoked: at, completed: at, deadline: NEVER }];
         let z = Zone { first: at, last: at };
         self.zones = Zones::default();
-        let fits = self.zones.insert(z);
-        debug_assert!(fits, "nothing else is there");
+        let inserted = self.zones.insert(z);
+        debug_assert!(inserted, "the index is empty");
         self.zone = vec![Some(z)];
         self.zero_reads.clear();
         self.by_value.clear();
     }
 
-    /// The register is a clone's, and begins with what its parent's view holds; `None`: not known yet.
+    /// Sets the value that a clone's register inherits from its parent, or marks it as unknown with `None`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if an earlier read returned a different inherited value.
     pub fn begins(&mut self, value: Option<Value>, now: Stamp) -> Result<(), Conflict> {
         match (self.origin, value) {
             (Origin::Pinned(pinned), Some(value)) if pinned != value => {
-                return Err("began with something else than its parent's view holds");
+                return Err("initial value differs from the parent's view");
             }
             (Origin::Pinned(_), Some(_)) => self.origin = Origin::Known,
-            (Origin::Open, Some(value)) => {
+            (Origin::Unknown, Some(value)) => {
                 self.origin = Origin::Known;
-                if !self.beginnings.contains(&value) {
-                    self.beginnings.push(value);
+                if !self.initial_values.contains(&value) {
+                    self.initial_values.push(value);
                 }
-                if let [value] = self.beginnings[..] {
+                if let [value] = self.initial_values[..] {
                     self.writes[0].value = value;
                 }
             }
-            // Said again, when the era that it began is over.
-            (_, _) if self.writes.len() > 1 || self.writes[0].answered > 0 => {}
+            // The value is repeated after the register has moved on, so it is irrelevant.
+            (_, _) if self.writes.len() > 1 || self.writes[0].completed > 0 => {}
             (_, value) => {
-                self.origin = if value.is_some() { Origin::Known } else { Origin::Open };
-                self.beginnings = value.into_iter().collect();
-                self.begin(now);
+                self.origin = if value.is_some() { Origin::Known } else { Origin::Unknown };
+                self.initial_values = value.into_iter().collect();
+                self.start_era(now);
             }
         }
         Ok(())
     }
-    /// This era may have begun with the value.
+    /// Returns whether this era may have started with `value`.
     fn may_begin_with(&self, value: Value) -> bool {
-        self.beginnings.contains(&value) || self.origin == Origin::Open
+        self.initial_values.contains(&value) || self.origin == Origin::Unknown
     }
-    /// It has begun with the value.
-    fn has_begun_with(&mut self, value: Value) {
-        if self.origin == Origin::Open {
-            let other = self.beginnings.contains(&value);
+    /// Records that this era started with `value`.
+    fn fix_initial(&mut self, value: Value) {
+        if self.origin == Origin::Unknown {
+            let other = self.initial_values.contains(&value);
             self.origin = if other { Origin::Known } else { Origin::Pinned(value) };
         }
-        self.beginnings = vec![value];
+        self.initial_values = vec![value];
         self.writes[0].value = value;
     }
 
-    /// A write is sent; `deadline` before `asked` means that it must never take effect.
-    pub fn asked(&mut self, value: Value, asked: Stamp, deadline: Stamp) {
+    /// Records the invocation of a write. A `deadline` before the invocation means that the write must never
+    /// take effect.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a non-zero value is written twice in one era.
+    pub fn asked(&mut self, value: Value, invoked: Stamp, deadline: Stamp) {
         if value != ZERO {
-            let double = self.by_value.insert(value, self.writes.len());
-            assert!(double.is_none(), "a value is written once per register");
+            let duplicate = self.by_value.insert(value, self.writes.len());
+            assert!(duplicate.is_none(), "a value is written once per register");
         }
-        self.writes.push(Write { value, asked, answered: NEVER, deadline });
+        self.writes.push(Write { value, invoked, completed: NEVER, deadline });
         self.zone.push(None);
     }
 
-    /// The write asked at `asked` is acknowledged at `now`.
-    pub fn acknowledged(&mut self, asked: Stamp, now: Stamp) -> Result<(), Conflict> {
-        let Some(i) = self.find(asked) else { return Ok(()) }; // of an era that is over: it may have been lost
-        self.writes[i].answered = now;
-        if self.writes[i].deadline < asked {
-            return Err("acknowledged, though a newer client was served before it was sent");
+    /// Records that the write invoked at `invoked` was acknowledged at `now`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the history is no longer linearizable, or if the write's client had already been replaced.
+    pub fn acknowledged(&mut self, invoked: Stamp, now: Stamp) -> Result<(), Conflict> {
+        // A write from an earlier era is ignored, because it may have been lost.
+        let Some(i) = self.find(invoked) else { return Ok(()) };
+        self.writes[i].completed = now;
+        if self.writes[i].deadline < invoked {
+            return Err("write was acknowledged although a newer client attached before it was invoked");
         }
-        self.observe(i, asked, now)
+        self.observe(i, invoked, now)
     }
 
-    fn find(&self, asked: Stamp) -> Option<usize> {
-        self.writes.iter().rposition(|w| w.asked == asked)
+    fn find(&self, invoked: Stamp) -> Option<usize> {
+        self.writes.iter().rposition(|w| w.invoked == invoked)
     }
 
-    /// A read asked at `asked` returns `value` at `now`.
-    pub fn returned(&mut self, value: Value, asked: Stamp, now: Stamp) -> Result<(), Conflict> {
+    /// Records that a read invoked at `invoked` returned `value` at `now`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the history is no longer linearizable, or if the search over zeroings gives up.
+    pub fn returned(&mut self, value: Value, invoked: Stamp, now: Stamp) -> Result<(), Conflict> {
         if value == ZERO {
-            return self.returned_zero(asked, now);
+            return self.returned_zero(invoked, now);
         }
         if let Some(i) = self.by_value.get(&value).copied() {
-            if self.writes[i].deadline < self.writes[i].asked {
-                return Err("returned a write that was sent after a newer client was served");
+            if self.writes[i].deadline < self.writes[i].invoked {
+                return Err("read returned a write that was invoked after a newer client attached");
             }
-            return self.observe(i, asked, now);
+            return self.observe(i, invoked, now);
         }
         self.pin(value)?;
-        self.observe(0, asked, now)
+        self.observe(0, invoked, now)
     }
 
-    /// The era began with `value`.
+    /// Fixes the era's initial value, because a read returned `value` and no write of this era explains it.
     fn pin(&mut self, value: Value) -> Result<(), Conflict> {
         if self.writes[0].value != NEVER || !self.may_begin_with(value) {
-            return match self.lost {
-                _ if self.beginnings == [value] => Ok(()),
+            return match self.after_loss {
+                _ if self.initial_values == [value] => Ok(()),
                 true => {
-                    Err("returned what was never written, was lost before, or is older than a flush covers")
+                    // The checker reports `Rule::Flush` for this conflict because its text contains "flush".
+                    Err("read returned a value that was never written, was already lost, or predates a flush")
                 }
-                false => Err("returned what was never written, nor is what it began with"),
+                false => Err("read returned a value that is neither written nor initial"),
             };
         }
-        self.has_begun_with(value);
+        self.fix_initial(value);
         Ok(())
     }
 
-    fn returned_zero(&mut self, asked: Stamp, now: Stamp) -> Result<(), Conflict> {
-        self.zero_reads.push(ZeroRead { asked, answered: now });
+    fn returned_zero(&mut self, invoked: Stamp, now: Stamp) -> Result<(), Conflict> {
+        self.zero_reads.push(ZeroRead { invoked, completed: now });
         for i in (0..self.writes.len()).rev() {
             let w = self.writes[i];
-            let began = i == 0 && w.value == NEVER && self.may_begin_with(ZERO);
-            if (w.value != ZERO && !began) || w.asked > now || w.deadline < w.asked {
+            let is_initial = i == 0 && w.value == NEVER && self.may_begin_with(ZERO);
+            if (w.value != ZERO && !is_initial) || w.invoked > now || w.deadline < w.invoked {
                 continue;
             }
-            if self.fits(i, asked, now) {
-                if began {
-                    self.has_begun_with(ZERO);
+            if self.try_extend(i, invoked, now) {
+                if is_initial {
+                    self.fix_initial(ZERO);
                 }
                 return Ok(());
             }
         }
-        self.try_all("returned zeroes that nothing explains")
+        self.search_exact("read returned zeroes that no write or initial value explains")
     }
 
-    fn fits(&mut self, i: usize, asked: Stamp, now: Stamp) -> bool {
+    /// Extends the zone of write `i` by an operation. Returns false, without changing anything, on a
+    /// conflict.
+    fn try_extend(&mut self, i: usize, invoked: Stamp, now: Stamp) -> bool {
         let w = self.writes[i];
-        let seen = Zone { first: now.min(w.deadline), last: asked.max(w.asked) };
-        let new = self.zone[i].map_or(seen, |z| z.join(seen));
+        let seen = Zone { first: now.min(w.deadline), last: invoked.max(w.invoked) };
+        let new = self.zone[i].map_or(seen, |z| z.merge(seen));
         if self.zone[i] == Some(new) {
             return true;
         }
@@ -297,18 +334,19 @@ impl Register {
         true
     }
 
-    fn observe(&mut self, i: usize, asked: Stamp, now: Stamp) -> Result<(), Conflict> {
-        if self.fits(i, asked, now) {
+    /// Extends the zone of write `i` by an operation, and falls back to the exact search on a conflict.
+    fn observe(&mut self, i: usize, invoked: Stamp, now: Stamp) -> Result<(), Conflict> {
+        if self.try_extend(i, invoked, now) {
             return Ok(());
         }
         let w = self.writes[i];
-        let seen = Zone { first: now.min(w.deadline), last: asked.max(w.asked) };
-        self.zone[i] = Some(self.zone[i].map_or(seen, |z| z.join(seen)));
-        self.try_all("no order of the operations explains this")
+        let seen = Zone { first: now.min(w.deadline), last: invoked.max(w.invoked) };
+        self.zone[i] = Some(self.zone[i].map_or(seen, |z| z.merge(seen)));
+        self.search_exact("no order of the operations explains this result")
     }
 
-    /// Gives the reads of zero to the zeroings in every way.
-    fn try_all(&mut self, otherwise: Conflict) -> Result<(), Conflict> {
+    /// Searches all assignments of reads of zero to zeroings, and fails with `otherwise` if none is valid.
+    fn search_exact(&mut self, otherwise: Conflict) -> Result<(), Conflict> {
         let may_begin = self.writes[0].value == NEVER && self.may_begin_with(ZERO);
         let problem = exact::Problem {
             writes: &self.writes,
@@ -317,9 +355,9 @@ impl Register {
             may_begin_with_zero: may_begin,
         };
         match problem.solve() {
-            exact::Answer::No => Err(otherwise),
-            exact::Answer::TooHard => Err("too many overlapping zeroings to decide"),
-            exact::Answer::Yes { zones, index } => {
+            exact::Solution::Unsatisfiable => Err(otherwise),
+            exact::Solution::GaveUp => Err("too many overlapping zeroings to decide"),
+            exact::Solution::Found { zones, index } => {
                 self.zone = zones;
                 self.zones = index;
                 Ok(())
@@ -327,78 +365,79 @@ impl Register {
         }
     }
 
-    /// Writes of clients that are no more, by `mine`: effective by `now`, or never.
-    pub fn settle(&mut self, now: Stamp, mine: impl Fn(Stamp) -> bool) {
+    /// Sets `now` as the deadline of the pending writes whose client was replaced. `replaced` selects them by
+    /// their invocation time.
+    pub fn set_deadlines(&mut self, now: Stamp, replaced: impl Fn(Stamp) -> bool) {
         for w in &mut self.writes {
-            if w.answered == NEVER && w.deadline == NEVER && mine(w.asked) {
+            if w.completed == NEVER && w.deadline == NEVER && replaced(w.invoked) {
                 w.deadline = now;
             }
         }
     }
 
-    /// A permitted loss is settled: the next era begins with a value not older than any that was complete before
-    /// `flushed` (or is named by `fua`).
+    /// Starts a new era after a permitted loss of unflushed writes.
+    ///
+    /// A write is durable if it completed before `flushed`, or if it was acknowledged and `fua` selects its
+    /// invocation time. The new era may start with any value that is not strictly older than a durable write.
     pub fn lose(&mut self, now: Stamp, flushed: Stamp, fua: impl Fn(Stamp) -> bool) {
-        // A zeroing's zone is a guess: the reads given to it may have seen another one's zeroes.
+        // A zeroing's zone is only a guess, because its reads may have seen the zeroes of another write.
         let zone = |i: usize| self.zone[i].filter(|_| self.writes[i].value != ZERO);
-        let done = |i: usize| zone(i).map_or(NEVER, |z| z.first).min(self.writes[i].answered);
-        let since = |i: usize| zone(i).map_or(self.writes[i].asked, |z| z.last);
+        let done = |i: usize| zone(i).map_or(NEVER, |z| z.first).min(self.writes[i].completed);
+        let since = |i: usize| zone(i).map_or(self.writes[i].invoked, |z| z.last);
         let n = self.writes.len();
-        let covered: Vec<usize> = (0..n)
-            .filter(|&i| done(i) < flushed || (self.writes[i].answered != NEVER && fua(self.writes[i].asked)))
+        let durable: Vec<usize> = (0..n)
+            .filter(|&i| {
+                done(i) < flushed || (self.writes[i].completed != NEVER && fua(self.writes[i].invoked))
+            })
             .collect();
         let mut allowed = vec![];
-        let mut carried = vec![];
-        let mut open = false;
+        let mut pending = vec![];
+        let mut origin_unknown = false;
         for i in 0..n {
             let w = self.writes[i];
-            let too_old = covered.iter().any(|&c| c != i && done(i) < since(c));
-            let dead = w.deadline < w.asked;
-            if w.answered == NEVER && w.deadline == NEVER && i > 0 {
-                carried.push((w, self.zone[i].is_some()));
+            let too_old = durable.iter().any(|&c| c != i && done(i) < since(c));
+            let fenced = w.deadline < w.invoked;
+            if w.completed == NEVER && w.deadline == NEVER && i > 0 {
+                pending.push((w, self.zone[i].is_some()));
             }
-            if too_old || dead {
+            if too_old || fenced {
                 continue;
             }
             if i == 0 && w.value == NEVER {
-                allowed.extend(&self.beginnings);
-                open = self.origin == Origin::Open;
+                allowed.extend(&self.initial_values);
+                origin_unknown = self.origin == Origin::Unknown;
             } else {
                 allowed.push(w.value);
             }
         }
-        if self.origin == Origin::Open && !open {
+        if self.origin == Origin::Unknown && !origin_unknown {
             self.origin = Origin::Known;
         }
         allowed.sort_unstable();
         allowed.dedup();
-        self.beginnings = allowed;
-        self.lost = true;
-        self.begin(now);
-        for (w, seen) in carried {
-            // Sent by a client that lives on: it may still take effect, or do so again.
+        self.initial_values = allowed;
+        self.after_loss = true;
+        self.start_era(now);
+        for (w, seen) in pending {
+            // The write's client is still attached, so the write may yet take effect in the new era.
             if !seen {
-                self.asked(w.value, w.asked, NEVER);
+                self.asked(w.value, w.invoked, NEVER);
             }
         }
     }
 
-    /// The bounds that holding `value` sets to a moment: not before it was asked for, and not after the first answer of
-    /// what was asked when it was already done. Nothing is said of zeroes, which are written by many.
+    /// Returns the interval in which the register can have held `value`: from the invocation of its write to
+    /// the first completion of a write that was invoked after it had taken effect.
+    ///
+    /// Returns `None` for unknown values and for zero, which does not identify a write.
     #[must_use]
     pub fn bounds(&self, value: Value) -> Option<(Stamp, Stamp)> {
         let i = match self.by_value.get(&value) {
             Some(i) => *i,
             None => (value != ZERO && self.writes[0].value == value).then_some(0)?,
         };
-        let done = self.zone[i].map_or(NEVER, |z| z.first).min(self.writes[i].answered);
-        let after = self.writes.iter().filter(|w| w.asked > done).map(|w| w.answered);
-        Some((self.writes[i].asked, after.min().unwrap_or(NEVER)))
-    }
-
-    /// For messages: the writes of this era.
-    #[must_use]
-    pub fn writes(&self) -> &[Write] {
-        &self.writes
+        let done = self.zone[i].map_or(NEVER, |z| z.first).min(self.writes[i].completed);
+        let after = self.writes.iter().filter(|w| w.invoked > done).map(|w| w.completed);
+        Some((self.writes[i].invoked, after.min().unwrap_or(NEVER)))
     }
 }

@@ -1,34 +1,40 @@
-//! What the judge found.
+//! The violations that the checker reports.
 
 use crate::history::{OpId, VolumeNumber};
 use crate::register::Value;
 
-/// Which promise was broken.
+/// The guarantee that a history violates.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Rule {
-    /// No order of the operations explains what was returned.
+    /// No sequential order of the operations explains the values that reads returned.
     Linearizable,
-    /// After a power loss: older than a write that a completed flush covers, or two different pasts.
+    /// After a power loss, a read returned a value that is older than a flushed write, or that contradicts an
+    /// earlier read of what survived.
     Flush,
-    /// A snapshot is not what the volume held at one moment between its question and its answer.
+    /// A snapshot does not match the volume at any single point between its request and its completion.
     Cut,
-    /// A read returned bytes that nobody wrote there, or one block in pieces of two writes.
+    /// A read returned data that was never written there, or a block that mixes two writes.
     Torn,
-    /// An error that damage within the promises does not explain.
+    /// An operation failed although the faults were within the promised tolerance.
     Error,
-    /// The log itself makes no sense (an answer without a question).
+    /// The history itself is malformed, for example by a completion without an invocation.
     Log,
 }
 
+/// The first point at which a history violates a guarantee.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Violation {
+    /// The violated guarantee.
     pub rule: Rule,
+    /// The affected volume.
     pub volume: VolumeNumber,
-    /// Index of the register (block or sector).
+    /// The index of the affected block or sector.
     pub register: u64,
+    /// The operation, or the number of the snapshot, that revealed the violation.
     pub op: OpId,
-    /// What was returned, or what the write wrote.
+    /// The value that the operation read or wrote.
     pub value: Value,
+    /// A human-readable explanation.
     pub detail: &'static str,
 }
 

@@ -1,4 +1,4 @@
-//! The judge of registers against all orders, on small histories.
+//! Compares the register checker with a brute-force search over all orders, on small histories.
 
 use oracle::register::{NEVER, Register, Stamp, Value, ZERO};
 use proptest::prelude::*;
@@ -7,45 +7,48 @@ use proptest::prelude::*;
 struct Op {
     write: bool,
     value: Value,
-    asked: Stamp,
-    /// `NEVER`: unanswered.
-    answered: Stamp,
+    invoked: Stamp,
+    /// `NEVER` if the operation did not complete.
+    completed: Stamp,
 }
 
-/// True if some order of the operations, unanswered writes in or out, explains all reads.
+/// Returns whether some order of the remaining operations explains all reads. `done` is the bit set of
+/// operations already ordered, and `now` is the register's value. Unfinished writes may be included or left
+/// out.
 fn explained(ops: &[Op], done: u32, now: Value) -> bool {
-    let must = (0..ops.len()).filter(|i| done & (1 << i) == 0 && ops[*i].answered != NEVER);
-    let Some(least) = must.map(|i| ops[i].answered).min() else { return true };
+    let required = (0..ops.len()).filter(|i| done & (1 << i) == 0 && ops[*i].completed != NEVER);
+    let Some(earliest_completion) = required.map(|i| ops[i].completed).min() else { return true };
     (0..ops.len()).any(|i| {
-        let o = ops[i];
-        let usable = done & (1 << i) == 0 && o.asked < least && (o.write || o.answered != NEVER);
+        let op = ops[i];
+        let usable =
+            done & (1 << i) == 0 && op.invoked < earliest_completion && (op.write || op.completed != NEVER);
         usable
-            && (o.write || o.value == now)
-            && explained(ops, done | 1 << i, if o.write { o.value } else { now })
+            && (op.write || op.value == now)
+            && explained(ops, done | 1 << i, if op.write { op.value } else { now })
     })
 }
 
-/// The first answer at which the online judge objects.
-fn judged(ops: &[Op]) -> Option<Stamp> {
+/// Returns the time of the first completion at which the online checker reports a conflict.
+fn first_conflict(ops: &[Op]) -> Option<Stamp> {
     let mut events: Vec<(Stamp, usize, bool)> = vec![];
-    for (i, o) in ops.iter().enumerate() {
-        events.push((o.asked, i, true));
-        if o.answered != NEVER {
-            events.push((o.answered, i, false));
+    for (i, op) in ops.iter().enumerate() {
+        events.push((op.invoked, i, true));
+        if op.completed != NEVER {
+            events.push((op.completed, i, false));
         }
     }
     events.sort_unstable();
     let mut r = Register::default();
-    for (t, i, ask) in events {
-        let o = ops[i];
-        let verdict = match (ask, o.write) {
+    for (t, i, is_invocation) in events {
+        let op = ops[i];
+        let verdict = match (is_invocation, op.write) {
             (true, true) => {
-                r.asked(o.value, o.asked, NEVER);
+                r.asked(op.value, op.invoked, NEVER);
                 Ok(())
             }
             (true, false) => Ok(()),
-            (false, true) => r.acknowledged(o.asked, t),
-            (false, false) => r.returned(o.value, o.asked, t),
+            (false, true) => r.acknowledged(op.invoked, t),
+            (false, false) => r.returned(op.value, op.invoked, t),
         };
         if verdict.is_err() {
             return Some(t);
@@ -54,10 +57,10 @@ fn judged(ops: &[Op]) -> Option<Stamp> {
     None
 }
 
-/// What had happened by `t`.
+/// Returns the history as it was known at time `t`.
 fn until(ops: &[Op], t: Stamp) -> Vec<Op> {
-    let cut = |o: &Op| Op { answered: if o.answered > t { NEVER } else { o.answered }, ..*o };
-    ops.iter().filter(|o| o.asked <= t).map(cut).collect()
+    let truncate = |op: &Op| Op { completed: if op.completed > t { NEVER } else { op.completed }, ..*op };
+    ops.iter().filter(|op| op.invoked <= t).map(truncate).collect()
 }
 
 fn history() -> impl Strategy<Value = Vec<Op>> {
@@ -65,7 +68,7 @@ fn history() -> impl Strategy<Value = Vec<Op>> {
     prop::collection::vec(op, 2..9).prop_map(|raw| {
         let mut n = 0;
         let mut ops = vec![];
-        for (i, (kind, value, start, len, lost)) in raw.into_iter().enumerate() {
+        for (i, (kind, value, start, len, unfinished)) in raw.into_iter().enumerate() {
             let write = kind < 5;
             let zero = kind < 2;
             n += u64::from(write && !zero);
@@ -76,13 +79,13 @@ fn history() -> impl Strategy<Value = Vec<Op>> {
             } else {
                 n
             };
-            let asked = (start * 32) + i as u64 + 1;
-            let answered = if lost { NEVER } else { (start + len) * 32 + 16 + i as u64 };
-            ops.push(Op { write, value, asked, answered });
+            let invoked = (start * 32) + i as u64 + 1;
+            let completed = if unfinished { NEVER } else { (start + len) * 32 + 16 + i as u64 };
+            ops.push(Op { write, value, invoked, completed });
         }
-        // a read of what is never written is trivial
-        for o in ops.iter_mut().filter(|o| !o.write) {
-            o.value = o.value.min(n);
+        // Reads of values that are never written are trivially invalid, so avoid them.
+        for op in ops.iter_mut().filter(|op| !op.write) {
+            op.value = op.value.min(n);
         }
         ops
     })
@@ -91,19 +94,19 @@ fn history() -> impl Strategy<Value = Vec<Op>> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 20000, failure_persistence: None, ..ProptestConfig::default() })]
     #[test]
-    fn the_judge_agrees_with_all_orders(ops in history()) {
-        match judged(&ops) {
-            None => prop_assert!(explained(&ops, 0, ZERO), "the judge let it pass"),
+    fn the_checker_agrees_with_brute_force(ops in history()) {
+        match first_conflict(&ops) {
+            None => prop_assert!(explained(&ops, 0, ZERO), "the checker missed a violation"),
             Some(t) => {
-                prop_assert!(!explained(&until(&ops, t), 0, ZERO), "the judge objected in vain at {}", t);
-                prop_assert!(explained(&until(&ops, t - 1), 0, ZERO), "the judge was late");
+                prop_assert!(!explained(&until(&ops, t), 0, ZERO), "the checker reported a false violation at {}", t);
+                prop_assert!(explained(&until(&ops, t - 1), 0, ZERO), "the checker reported the violation late");
             }
         }
     }
 }
 
 #[test]
-fn the_generator_makes_good_and_bad_histories() {
+fn the_generator_produces_valid_and_invalid_histories() {
     use proptest::strategy::ValueTree;
     use proptest::test_runner::TestRunner;
     let mut runner = TestRunner::deterministic();

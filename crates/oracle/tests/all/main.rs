@@ -1,4 +1,4 @@
-//! All tests of this crate from outside, in one program: what they share is built once.
+//! The integration tests, in one binary so that shared code is compiled once.
 
 mod brute;
 mod rules;

@@ -1,4 +1,4 @@
-//! The judge's rules, one by one.
+//! Tests each rule of the checker with a short hand-written history.
 
 use oracle::history::Span;
 use oracle::{Entry, History, Judge, OpId, OpKind, Outcome, Rule, VolumeNumber};
@@ -8,234 +8,235 @@ const V: VolumeNumber = VolumeNumber(1);
 #[derive(Default)]
 struct Log(Vec<Entry>, u64);
 impl Log {
-    fn ask(&mut self, client: u32, kind: OpKind) -> OpId {
+    fn invoke(&mut self, client: u32, kind: OpKind) -> OpId {
         self.1 += 1;
         self.0.push(Entry::Ask { op: OpId(self.1), volume: V, client, kind });
         OpId(self.1)
     }
-    fn answer(&mut self, op: OpId, outcome: Outcome) {
+    fn complete(&mut self, op: OpId, outcome: Outcome) {
         self.0.push(Entry::Answer { op, outcome });
     }
     fn write(&mut self, client: u32, value: u64, fua: bool) {
-        let op = self.ask(client, OpKind::Write { span: Span { first: 7, count: 1 }, value, fua });
-        self.answer(op, Outcome::Done);
+        let op = self.invoke(client, OpKind::Write { span: Span { first: 7, count: 1 }, value, fua });
+        self.complete(op, Outcome::Done);
     }
     fn read(&mut self, client: u32, value: u64) {
-        let op = self.ask(client, OpKind::Read { span: Span { first: 7, count: 1 } });
-        self.answer(op, Outcome::Read(vec![value]));
+        let op = self.invoke(client, OpKind::Read { span: Span { first: 7, count: 1 } });
+        self.complete(op, Outcome::Read(vec![value]));
     }
     fn flush(&mut self) {
-        let op = self.ask(1, OpKind::Flush);
-        self.answer(op, Outcome::Done);
+        let op = self.invoke(1, OpKind::Flush);
+        self.complete(op, Outcome::Done);
     }
-    fn serves(&mut self, client: u32) {
+    fn attach(&mut self, client: u32) {
         self.0.push(Entry::Serves { volume: V, client });
     }
     fn loss(&mut self) {
         self.0.push(Entry::LossPermitted { volume: V, span: Span { first: 0, count: 100 } });
     }
-    fn broke(self) -> Option<Rule> {
+    fn violation(self) -> Option<Rule> {
         Judge::whole(&History(self.0)).err().map(|v| v.rule)
     }
 }
-fn log() -> Log {
-    let mut l = Log::default();
-    l.serves(1);
-    l
+fn attached_log() -> Log {
+    let mut log = Log::default();
+    log.attach(1);
+    log
 }
 
 #[test]
 fn a_lost_acknowledged_write_is_found() {
-    let mut l = log();
-    l.write(1, 5, false);
-    l.serves(2);
-    l.read(2, 0);
-    assert_eq!(l.broke(), Some(Rule::Linearizable));
+    let mut log = attached_log();
+    log.write(1, 5, false);
+    log.attach(2);
+    log.read(2, 0);
+    assert_eq!(log.violation(), Some(Rule::Linearizable));
 }
 
 #[test]
-fn an_unanswered_write_may_show_or_not_but_not_come_late() {
+fn an_unfinished_write_cannot_take_effect_after_a_new_attach() {
     for (first, second, bad) in [(5, 5, false), (0, 0, false), (5, 0, true), (0, 5, true)] {
-        let mut l = log();
-        l.ask(1, OpKind::Write { span: Span { first: 7, count: 1 }, value: 5, fua: false });
-        l.serves(2);
-        l.read(2, first);
-        l.read(2, second);
-        assert_eq!(l.broke().is_some(), bad, "{first} {second}");
+        let mut log = attached_log();
+        log.invoke(1, OpKind::Write { span: Span { first: 7, count: 1 }, value: 5, fua: false });
+        log.attach(2);
+        log.read(2, first);
+        log.read(2, second);
+        assert_eq!(log.violation().is_some(), bad, "{first} {second}");
     }
 }
 
 #[test]
-fn a_write_sent_after_a_newer_client_was_served_never_counts() {
-    let mut l = log();
-    l.serves(2);
-    let op = l.ask(1, OpKind::Write { span: Span { first: 7, count: 1 }, value: 5, fua: false });
-    l.read(2, 5);
-    l.answer(op, Outcome::Gone);
-    assert_eq!(l.broke(), Some(Rule::Linearizable));
+fn a_write_from_a_replaced_client_never_takes_effect() {
+    let mut log = attached_log();
+    log.attach(2);
+    let op = log.invoke(1, OpKind::Write { span: Span { first: 7, count: 1 }, value: 5, fua: false });
+    log.read(2, 5);
+    log.complete(op, Outcome::Gone);
+    assert_eq!(log.violation(), Some(Rule::Linearizable));
 }
 
 #[test]
-fn power_loss_takes_what_was_not_flushed_and_no_more() {
+fn power_loss_discards_only_unflushed_writes() {
     for (found, bad) in [(1, true), (2, false), (3, false), (4, false), (9, true)] {
-        let mut l = log();
-        l.write(1, 1, false);
-        l.write(1, 2, false);
-        l.flush();
-        l.write(1, 3, false);
-        l.write(1, 4, false);
-        l.loss();
-        l.serves(2);
-        l.read(2, found);
-        assert_eq!(l.broke().is_some(), bad, "{found}");
+        let mut log = attached_log();
+        log.write(1, 1, false);
+        log.write(1, 2, false);
+        log.flush();
+        log.write(1, 3, false);
+        log.write(1, 4, false);
+        log.loss();
+        log.attach(2);
+        log.read(2, found);
+        assert_eq!(log.violation().is_some(), bad, "{found}");
     }
 }
 
 #[test]
-fn what_was_lost_stays_lost() {
-    let mut l = log();
-    l.write(1, 1, false);
-    l.write(1, 2, false);
-    l.loss();
-    l.serves(2);
-    l.read(2, 1);
-    l.read(2, 2);
-    assert_eq!(l.broke(), Some(Rule::Flush));
+fn a_lost_write_cannot_reappear() {
+    let mut log = attached_log();
+    log.write(1, 1, false);
+    log.write(1, 2, false);
+    log.loss();
+    log.attach(2);
+    log.read(2, 1);
+    log.read(2, 2);
+    assert_eq!(log.violation(), Some(Rule::Flush));
 }
 
 #[test]
-fn a_forced_write_survives_power_loss() {
+fn a_fua_write_survives_power_loss() {
     for (found, bad) in [(0, true), (1, true), (2, false), (3, false)] {
-        let mut l = log();
-        l.write(1, 1, false);
-        l.write(1, 2, true);
-        l.write(1, 3, false);
-        l.loss();
-        l.serves(2);
-        l.read(2, found);
-        assert_eq!(l.broke().is_some(), bad, "{found}");
+        let mut log = attached_log();
+        log.write(1, 1, false);
+        log.write(1, 2, true);
+        log.write(1, 3, false);
+        log.loss();
+        log.attach(2);
+        log.read(2, found);
+        assert_eq!(log.violation().is_some(), bad, "{found}");
     }
 }
 
 #[test]
-fn a_second_power_loss_before_anybody_reads_widens_nothing() {
+fn a_second_power_loss_permits_no_older_values() {
     for (found, bad) in [(1, true), (2, false), (3, false)] {
-        let mut l = log();
-        l.write(1, 1, false);
-        l.write(1, 2, false);
-        l.flush();
-        l.write(1, 3, false);
-        l.loss();
-        l.serves(2);
-        l.loss();
-        l.serves(3);
-        l.read(3, found);
-        assert_eq!(l.broke().is_some(), bad, "{found}");
+        let mut log = attached_log();
+        log.write(1, 1, false);
+        log.write(1, 2, false);
+        log.flush();
+        log.write(1, 3, false);
+        log.loss();
+        log.attach(2);
+        log.loss();
+        log.attach(3);
+        log.read(3, found);
+        assert_eq!(log.violation().is_some(), bad, "{found}");
     }
 }
 
 #[test]
-fn an_error_needs_an_excuse() {
-    for excused in [false, true] {
-        let mut l = log();
-        let op = l.ask(1, OpKind::Read { span: Span { first: 7, count: 1 } });
-        if excused {
-            l.0.push(Entry::ErrorsPermitted { volume: V, permitted: true });
+fn errors_are_violations_unless_permitted() {
+    for permitted in [false, true] {
+        let mut log = attached_log();
+        let op = log.invoke(1, OpKind::Read { span: Span { first: 7, count: 1 } });
+        if permitted {
+            log.0.push(Entry::ErrorsPermitted { volume: V, permitted: true });
         }
-        l.answer(op, Outcome::Failed);
-        assert_eq!(l.broke(), (!excused).then_some(Rule::Error));
+        log.complete(op, Outcome::Failed);
+        assert_eq!(log.violation(), (!permitted).then_some(Rule::Error));
     }
 }
 
 #[test]
 fn torn_blocks_are_found() {
-    let mut l = log();
-    let op = l.ask(1, OpKind::Read { span: Span { first: 7, count: 1 } });
-    l.answer(op, Outcome::Torn(7));
-    assert_eq!(l.broke(), Some(Rule::Torn));
+    let mut log = attached_log();
+    let op = log.invoke(1, OpKind::Read { span: Span { first: 7, count: 1 } });
+    log.complete(op, Outcome::Torn(7));
+    assert_eq!(log.violation(), Some(Rule::Torn));
 }
 
 #[test]
-fn block_status_says_what_a_read_would() {
-    for (says, bad) in [(vec![(7, 5)], false), (vec![(7, 0)], true), (vec![], false), (vec![(6, 0)], false)] {
-        let mut l = log();
-        l.write(1, 5, false);
-        let op = l.ask(1, OpKind::Read { span: Span { first: 6, count: 2 } });
-        l.answer(op, Outcome::Partly(says.clone()));
-        assert_eq!(l.broke().is_some(), bad, "{says:?}");
+fn block_status_is_checked_like_a_read() {
+    for (status, bad) in [(vec![(7, 5)], false), (vec![(7, 0)], true), (vec![], false), (vec![(6, 0)], false)]
+    {
+        let mut log = attached_log();
+        log.write(1, 5, false);
+        let op = log.invoke(1, OpKind::Read { span: Span { first: 6, count: 2 } });
+        log.complete(op, Outcome::Partly(status.clone()));
+        assert_eq!(log.violation().is_some(), bad, "{status:?}");
     }
 }
 
-/// A clone whose register 7 begins with this, as far as it is known.
+/// Returns the log of a clone whose register 7 inherits `value`, or an unknown value.
 fn clone(value: Option<u64>) -> Log {
-    let mut l = Log::default();
-    l.begins(value);
-    l.serves(1);
-    l
+    let mut log = Log::default();
+    log.inherit(value);
+    log.attach(1);
+    log
 }
 impl Log {
-    fn begins(&mut self, value: Option<u64>) {
+    fn inherit(&mut self, value: Option<u64>) {
         self.0.push(Entry::Begins { volume: V, values: vec![(7, value)] });
     }
 }
 
 #[test]
-fn a_clone_reads_what_its_parents_view_holds() {
-    for (holds, found, bad) in [(5, 5, false), (5, 0, true), (5, 6, true), (0, 0, false), (0, 5, true)] {
-        let mut l = clone(Some(holds));
-        l.read(1, found);
-        l.write(1, 9, false);
-        l.read(1, 9);
-        assert_eq!(l.broke().is_some(), bad, "{holds} {found}");
+fn a_clone_starts_with_its_parents_values() {
+    for (inherited, found, bad) in [(5, 5, false), (5, 0, true), (5, 6, true), (0, 0, false), (0, 5, true)] {
+        let mut log = clone(Some(inherited));
+        log.read(1, found);
+        log.write(1, 9, false);
+        log.read(1, 9);
+        assert_eq!(log.violation().is_some(), bad, "{inherited} {found}");
     }
-    let mut l = clone(Some(5));
-    l.write(1, 9, false);
-    l.read(1, 5);
-    assert_eq!(l.broke(), Some(Rule::Linearizable));
+    let mut log = clone(Some(5));
+    log.write(1, 9, false);
+    log.read(1, 5);
+    assert_eq!(log.violation(), Some(Rule::Linearizable));
 }
 
 #[test]
-fn what_the_view_holds_is_pinned_by_the_first_read() {
+fn the_first_read_fixes_an_unknown_initial_value() {
     for (first, second, bad) in [(5, 5, false), (0, 0, false), (5, 0, true), (0, 5, true), (5, 6, true)] {
-        let mut l = clone(None);
-        l.read(1, first);
-        l.read(1, second);
-        assert_eq!(l.broke().is_some(), bad, "{first} {second}");
+        let mut log = clone(None);
+        log.read(1, first);
+        log.read(1, second);
+        assert_eq!(log.violation().is_some(), bad, "{first} {second}");
     }
 }
 
 #[test]
-fn what_was_pinned_must_be_what_the_view_turns_out_to_hold() {
-    for (found, holds, bad) in [(5, 5, false), (0, 0, false), (5, 0, true), (0, 5, true), (5, 6, true)] {
+fn a_late_initial_value_must_match_earlier_reads() {
+    for (found, inherited, bad) in [(5, 5, false), (0, 0, false), (5, 0, true), (0, 5, true), (5, 6, true)] {
         for late in [false, true] {
-            let mut l = clone(None);
+            let mut log = clone(None);
             let (first, second) = if late { (true, false) } else { (false, true) };
             if first {
-                l.read(1, found);
+                log.read(1, found);
             }
-            l.begins(Some(holds));
+            log.inherit(Some(inherited));
             if second {
-                l.read(1, found);
+                log.read(1, found);
             }
-            l.write(1, 9, false);
-            l.begins(Some(holds));
-            l.read(1, 9);
-            assert_eq!(l.broke().is_some(), bad, "{found} {holds} {late}");
+            log.write(1, 9, false);
+            log.inherit(Some(inherited));
+            log.read(1, 9);
+            assert_eq!(log.violation().is_some(), bad, "{found} {inherited} {late}");
         }
     }
 }
 
 #[test]
-fn a_clones_beginning_survives_power_loss_until_something_newer_is_flushed() {
-    for holds in [Some(5), None] {
+fn an_initial_value_may_return_until_a_newer_one_is_flushed() {
+    for inherited in [Some(5), None] {
         for (flushed, found, bad) in [(false, 5, false), (false, 9, false), (true, 5, true), (true, 9, false)]
         {
-            let mut l = clone(holds);
-            l.write(1, 9, flushed);
-            l.loss();
-            l.serves(2);
-            l.read(2, found);
-            assert_eq!(l.broke().is_some(), bad, "{holds:?} {flushed} {found}");
+            let mut log = clone(inherited);
+            log.write(1, 9, flushed);
+            log.loss();
+            log.attach(2);
+            log.read(2, found);
+            assert_eq!(log.violation().is_some(), bad, "{inherited:?} {flushed} {found}");
         }
     }
 }
