@@ -1,88 +1,57 @@
-//! Calendar time from Unix time, in UTC: no leap seconds, no zones, no daylight saving. Days are counted by the
-//! proleptic Gregorian calendar: 146,097 in 400 years.
+//! Conversion between Unix time and calendar dates, in UTC and without leap seconds.
 
+use chrono::{DateTime, Datelike, NaiveDate, Timelike};
+
+/// One minute in milliseconds.
 pub const MINUTE: u64 = 60_000;
+/// One hour in milliseconds.
 pub const HOUR: u64 = 60 * MINUTE;
+/// One day in milliseconds.
 pub const DAY: u64 = 24 * HOUR;
-/// Days from 0000-03-01 to 1970-01-01.
-const EPOCH: u64 = 719_468;
-/// Days of 400 years.
-const ERA: u64 = 146_097;
-/// The end of the calendar: 9999-12-31T23:59. Later times count as this one.
+/// The last supported minute, 9999-12-31T23:59, in Unix milliseconds. Later times are clamped to it.
 pub const LAST: u64 = 253_402_300_740_000;
 
-/// A minute.
+/// A date and time in UTC, with a resolution of one minute.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Moment {
+    /// From 1970 to 9999.
     pub year: u32,
-    /// 1..=12
+    /// From 1 to 12.
     pub month: u32,
-    /// 1..=31
+    /// From 1 to 31.
     pub day: u32,
+    /// From 0 to 23.
     pub hour: u32,
+    /// From 0 to 59.
     pub minute: u32,
 }
 
 impl Moment {
+    /// Returns the minute that contains `unix_ms`, clamped to [`LAST`].
     #[must_use]
     pub fn of(unix_ms: u64) -> Moment {
-        let ms = unix_ms.min(LAST);
-        let (days, rest) = (ms / DAY + EPOCH, ms % DAY);
-        let (era, day) = (days / ERA, days % ERA);
-        // Years of the era begin in March, so that the odd day of a leap year is the last one.
-        let year = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;
-        let of_year = day - (365 * year + year / 4 - year / 100);
-        let month = (5 * of_year + 2) / 153;
-        let of_month = of_year - (153 * month + 2) / 5;
-        let (month, turn) = if month < 10 { (month + 3, 0) } else { (month - 9, 1) };
-        Moment {
-            year: small(era * 400 + year + turn),
-            month: small(month),
-            day: small(of_month + 1),
-            hour: small(rest / HOUR),
-            minute: small(rest % HOUR / MINUTE),
-        }
+        let time = i64::try_from(unix_ms.min(LAST)).ok().and_then(DateTime::from_timestamp_millis);
+        let time = time.expect("chrono supports the years up to 9999");
+        let year = time.year().unsigned_abs();
+        Moment { year, month: time.month(), day: time.day(), hour: time.hour(), minute: time.minute() }
     }
-    /// Unix milliseconds of the minute's beginning; `None` before 1970, and for a date that does not exist.
+    /// Returns the start of the minute in Unix milliseconds, or `None` if a field is out of range or the date
+    /// does not exist.
     #[must_use]
     pub fn unix_ms(self) -> Option<u64> {
-        if self.month == 0 || self.month > 12 || self.day == 0 || self.day > days_in(self.year, self.month) {
-            return None;
-        }
-        if self.hour > 23 || self.minute > 59 || self.year > 9999 {
-            return None;
-        }
-        let (month, day) = (u64::from(self.month), u64::from(self.day));
-        let year = u64::from(self.year).checked_sub(u64::from(month <= 2))?;
-        let (era, of_era) = (year / 400, year % 400);
-        let month = if month > 2 { month - 3 } else { month + 9 };
-        let of_year = (153 * month + 2) / 5 + day - 1;
-        let days = era * ERA + of_era * 365 + of_era / 4 - of_era / 100 + of_year;
-        let days = days.checked_sub(EPOCH)?;
-        Some(days * DAY + u64::from(self.hour) * HOUR + u64::from(self.minute) * MINUTE)
+        let time = self.date()?.and_hms_opt(self.hour, self.minute, 0)?;
+        u64::try_from(time.and_utc().timestamp_millis()).ok()
     }
-    /// 0 is Sunday.
+    /// Returns the day of the week, from 0 for Sunday to 6. An invalid date also yields 0.
     #[must_use]
     pub fn weekday(self) -> u32 {
-        // 1970-01-01 was a Thursday.
-        self.unix_ms().map_or(0, |ms| small((ms / DAY + 4) % 7))
+        self.date().map_or(0, |date| date.weekday().num_days_from_sunday())
     }
-}
 
-/// Days of a month.
-#[must_use]
-pub fn days_in(year: u32, month: u32) -> u32 {
-    let leap = year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
-    match month {
-        4 | 6 | 9 | 11 => 30,
-        2 if leap => 29,
-        2 => 28,
-        _ => 31,
+    fn date(self) -> Option<NaiveDate> {
+        let year = i32::try_from(self.year).ok().filter(|year| (1970..=9999).contains(year))?;
+        NaiveDate::from_ymd_opt(year, self.month, self.day)
     }
-}
-
-fn small(n: u64) -> u32 {
-    u32::try_from(n).expect("years are below 10,000")
 }
 
 #[cfg(test)]
@@ -90,12 +59,16 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
+    fn days_in(year: u32, month: u32) -> u32 {
+        at(year, month, 1, 0, 0).date().unwrap().num_days_in_month().into()
+    }
+
     fn at(year: u32, month: u32, day: u32, hour: u32, minute: u32) -> Moment {
         Moment { year, month, day, hour, minute }
     }
 
     #[test]
-    fn known_days() {
+    fn known_times_convert_correctly() {
         assert_eq!(Moment::of(0), at(1970, 1, 1, 0, 0));
         assert_eq!(Moment::of(1_709_210_096_000), at(2024, 2, 29, 12, 34));
         assert_eq!(Moment::of(4_107_542_399_999), at(2100, 2, 28, 23, 59));
@@ -112,13 +85,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn there_and_back(minute in 0..=LAST / MINUTE) {
+        fn conversion_round_trips(minute in 0..=LAST / MINUTE) {
             let m = Moment::of(minute * MINUTE);
             prop_assert_eq!(m.unix_ms(), Some(minute * MINUTE));
             prop_assert!(m.day <= days_in(m.year, m.month));
         }
         #[test]
-        fn tomorrow_is_the_day_after(day in 0..LAST / DAY - 1) {
+        fn consecutive_days_have_consecutive_dates(day in 0..LAST / DAY - 1) {
             let (a, b) = (Moment::of(day * DAY), Moment::of((day + 1) * DAY));
             prop_assert_eq!((a.weekday() + 1) % 7, b.weekday());
             let next = if a.day < days_in(a.year, a.month) { (a.year, a.month, a.day + 1) }

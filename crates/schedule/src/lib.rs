@@ -1,8 +1,27 @@
-//! When a snapshot is due, and which ones are kept.
+//! Snapshot schedules and retention rules.
 //!
-//! Owns: calendar time (UTC), schedules (cron expressions and words), retention. Pure: it is asked with a time and never
-//! looks at a clock; so metad's state machine may use it, and the same log gives the same snapshots everywhere.
+//! A [`Schedule`] determines when a snapshot is due, and a [`Retention`] determines which snapshots to keep.
+//! All times are Unix milliseconds, interpreted in UTC.
+//!
+//! The crate never reads a clock. metad's replicated state machine calls it with times from the Raft log, so
+//! the results must be identical on every member and in every version.
+//!
+//! # Example
+//!
+//! ```
+//! use schedule::calendar::{DAY, HOUR};
+//! use schedule::{Retention, Schedule};
+//!
+//! let nightly = Schedule::parse("0 2 * * *")?;
+//! assert_eq!(nightly.next_after(3 * HOUR), Some(DAY + 2 * HOUR));
+//!
+//! // Keep the newest snapshot of each of the last two days.
+//! let retention = Retention { daily: 2, ..Retention::default() };
+//! assert_eq!(retention.kept(&[0, DAY, DAY + HOUR, 2 * DAY]), [2, 3].into());
+//! # Ok::<(), schedule::ScheduleError>(())
+//! ```
 #![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
 pub mod calendar;
 pub mod cron;
