@@ -1,21 +1,23 @@
-//! Frames: a header of 48 bytes, then what it says.
+//! The layout of a frame, which is a 48-byte header followed by a payload, and the JSON of the first and last
+//! frames.
 
 use serde::{Deserialize, Serialize};
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// First bytes of a stream.
+/// The first eight bytes of a stream.
 pub const MAGIC: [u8; 8] = *b"BLKDSTRM";
-/// Version of the format.
+/// The version of the format.
 pub const FORMAT: u32 = 1;
-/// Unit of what is sent, bytes.
+/// The alignment in bytes of all offsets and lengths in the volume.
 pub const BLOCK: u64 = 4096;
-/// Most bytes of the volume in one data frame, and in one frame of zeroes.
+/// The maximum number of volume bytes in one data frame.
 pub const PAYLOAD_MAX: u32 = 1 << 20;
+/// The maximum number of volume bytes that one zero frame covers.
 pub const ZERO_MAX: u64 = 1 << 40;
-/// Longest description (the first and the last frame), bytes.
+/// The maximum size in bytes of the JSON in the first and last frames.
 pub const TEXT_MAX: u32 = 64 << 10;
-/// Bytes of a frame's header.
+/// The size of a frame header in bytes.
 pub const HEADER: usize = size_of::<RawHeader>();
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -27,7 +29,7 @@ pub enum Kind {
     End = 4,
 }
 impl Kind {
-    pub const fn of(code: u16) -> Option<Kind> {
+    pub const fn from_code(code: u16) -> Option<Kind> {
         match code {
             1 => Some(Kind::Begin),
             2 => Some(Kind::Data),
@@ -38,7 +40,7 @@ impl Kind {
     }
 }
 
-/// How a payload is stored.
+/// The compression of a payload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u16)]
 pub enum Codec {
@@ -46,71 +48,82 @@ pub enum Codec {
     Lz4 = 1,
 }
 
-/// All numbers little-endian, no padding.
+/// The binary layout of a frame header. Integers are little-endian, and there is no padding.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub struct RawHeader {
-    /// CRC-32C over the chain of the frame before, and the rest of this header: a frame stands in its place or nowhere.
+    /// The CRC-32C of the previous frame's `chain` followed by the rest of this header. It makes the frame
+    /// valid only at its original position.
     pub chain: U32,
+    /// 1 for begin, 2 for data, 3 for zero and 4 for end.
     pub kind: U16,
+    /// 0 for an uncompressed payload, and 1 for an LZ4 block.
     pub codec: U16,
-    /// 0, 1, 2 ..
+    /// The frame's position in the stream, starting at 0.
     pub index: U64,
-    /// Where in the volume, bytes.
+    /// The offset in the volume, in bytes.
     pub offset: U64,
-    /// How many bytes of the volume (of the description: its length).
+    /// The number of volume bytes that the frame covers. For begin and end frames, the length of the JSON.
     pub length: U64,
-    /// Bytes that follow.
+    /// The size of the payload in bytes.
     pub stored: U32,
-    /// CRC-32C of the bytes that follow.
+    /// The CRC-32C of the payload as stored.
     pub sum: U32,
+    /// Written as zero.
     pub reserved: U64,
 }
 const _: () = assert!(HEADER == 48);
 
-/// Where the sum of a header begins.
-const SUMMED: usize = 4;
+/// The offset at which the part of the header that `chain` covers starts.
+const CHAINED_FROM: usize = 4;
 
 impl RawHeader {
-    /// The chain after this frame.
-    pub fn chained(&self, before: u32) -> u32 {
-        crc32c::crc32c_append(crc32c::crc32c(&before.to_le_bytes()), &self.as_bytes()[SUMMED..])
+    /// Computes this header's `chain` from that of the previous frame, which is 0 for the first frame.
+    pub fn chained(&self, previous: u32) -> u32 {
+        crc32c::crc32c_append(crc32c::crc32c(&previous.to_le_bytes()), &self.as_bytes()[CHAINED_FROM..])
     }
 }
 
-/// One end of what a stream holds: a snapshot, known by a number that travels with it.
+/// Identifies the snapshot that a stream starts from or leads to.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Point {
+    /// The snapshot's name.
     pub name: String,
-    /// 32 hexadecimal digits; the same in every cluster that it was imported to.
+    /// 32 hexadecimal digits, which stay the same in every cluster that imports the snapshot.
     pub id: String,
-    /// Unix milliseconds.
+    /// The creation time in Unix milliseconds.
     pub created_ms: u64,
 }
 
-/// The first frame: what this is.
+/// The content of the first frame, which describes the stream.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Begin {
+    /// The version of the format; see [`FORMAT`].
     pub format: u32,
-    /// Words that a reader must know to understand the rest; none so far.
+    /// Features that a reader must support to read the stream. None are defined yet.
     pub requires: Vec<String>,
-    /// Name of the cluster and of the volume that it was taken from, for humans.
+    /// The name of the source cluster, for display.
     pub cluster: String,
+    /// The name of the source volume, for display.
     pub volume: String,
-    /// Bytes of the volume in this snapshot.
+    /// The volume's size in bytes at the time of the snapshot.
     pub size: u64,
+    /// The base-2 logarithm of the source volume's chunk size in bytes.
     pub chunk_shift: u8,
-    /// Increment: only what changed since this one. None: a full copy, and what is not named is zero.
+    /// The base snapshot of an incremental stream. If it is `None`, the stream is a full copy, and ranges
+    /// that no frame covers are zero.
     pub from: Option<Point>,
+    /// The exported snapshot.
     pub to: Point,
 }
 
-/// The last frame: what there was.
+/// The content of the last frame: totals that the reader verifies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct End {
-    /// Frames before this one.
+    /// The number of frames before this one.
     pub frames: u64,
-    /// Bytes of the volume that came as data, and as zeroes.
+    /// The number of volume bytes in data frames.
     pub data: u64,
+    /// The number of volume bytes that zero frames cover.
     pub zeroes: u64,
 }

@@ -1,10 +1,41 @@
-//! The stream of a snapshot: a full copy, or what changed between two, as bytes for a file or a pipe
-//! (`docs/stream-format.md`).
+//! The stream format for exporting and importing snapshots, specified in `docs/internals/stream-format.md`.
 //!
-//! Owns the format: `Writer` turns content into bytes, `Reader` turns bytes in pieces of any size into content, or into
-//! an error that says what is wrong and where. Never does I/O. Invariants: what a reader hands out came whole, from one
-//! stream, in its order; a stream that does not end as it should is never called complete.
+//! A stream contains either a full snapshot or the changes between two. It is written and read sequentially,
+//! so it can go through a pipe. [`Writer`] encodes a stream and [`Reader`] decodes it, and neither performs
+//! I/O.
+//!
+//! The frames are checksummed and chained. Every item that a reader returns is therefore intact, from the
+//! same stream and in its original order, and a truncated stream is never reported as complete.
+//!
+//! # Example
+//!
+//! ```
+//! use stream::{Begin, FORMAT, Item, Point, Reader, Writer};
+//!
+//! let begin = Begin {
+//!     format: FORMAT,
+//!     requires: vec![],
+//!     cluster: "lab".into(),
+//!     volume: "web".into(),
+//!     size: 1 << 20,
+//!     chunk_shift: 28,
+//!     from: None,
+//!     to: Point { name: "monday".into(), id: "0".repeat(32), created_ms: 0 },
+//! };
+//! let mut bytes = Vec::new();
+//! let mut writer = Writer::begin(&mut bytes, &begin);
+//! writer.data(&mut bytes, 8192, &[7; 4096]);
+//! writer.end(&mut bytes);
+//!
+//! let (mut reader, mut input) = (Reader::new(), &bytes[..]);
+//! assert_eq!(reader.next(&mut input)?, Some(Item::Begin(Box::new(begin))));
+//! assert_eq!(reader.next(&mut input)?, Some(Item::Data { offset: 8192, bytes: vec![7; 4096] }));
+//! assert!(matches!(reader.next(&mut input)?, Some(Item::End(_))));
+//! reader.finish()?;
+//! # Ok::<(), stream::StreamError>(())
+//! ```
 #![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
 mod frame;
 mod reader;

@@ -1,5 +1,5 @@
-//! The reader: bytes in pieces of any size in, content out. No input panics, and none makes it take more memory than
-//! one frame has.
+//! The incremental decoder. It accepts untrusted input in pieces of any size, never panics, and buffers at
+//! most one frame.
 
 use crate::frame::{
     BLOCK, Begin, Codec, End, FORMAT, HEADER, Kind, MAGIC, PAYLOAD_MAX, RawHeader, TEXT_MAX, ZERO_MAX,
@@ -7,55 +7,72 @@ use crate::frame::{
 use serde::de::DeserializeOwned;
 use zerocopy::FromBytes;
 
-/// What a stream says, in order.
+/// The content of one verified frame.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Item {
-    /// First, once.
+    /// The stream's description. It is always the first item.
     Begin(Box<Begin>),
+    /// A range of the volume with its data.
     Data {
+        /// The offset in the volume, in bytes.
         offset: u64,
+        /// The uncompressed data.
         bytes: Vec<u8>,
     },
+    /// A range of the volume that reads as zeroes.
     Zero {
+        /// The offset in the volume, in bytes.
         offset: u64,
+        /// The length in bytes.
         length: u64,
     },
-    /// Last, once: the stream is complete.
+    /// The stream is complete. This is always the last item.
     End(End),
 }
 
-/// Why a stream is refused. Each names the frame, so that a human finds the place.
+/// The reason why a stream is rejected. A `u64` field is the index of the affected frame.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StreamError {
-    #[error("this is not a stream of a snapshot: it does not begin with BLKDSTRM")]
+    /// The input does not start with [`MAGIC`].
+    #[error("the input is not a snapshot stream: it does not start with BLKDSTRM")]
     Magic,
-    #[error("the stream ends in frame {0}: it was cut")]
+    /// The input ends before the end frame is complete.
+    #[error("the stream is truncated in frame {0}")]
     Cut(u64),
-    #[error("frame {0} is damaged, or is not the one that follows here")]
+    /// The frame's header is corrupt, or does not follow the previous frame.
+    #[error("frame {0} has a corrupt header or is out of sequence")]
     Chain(u64),
-    #[error("frame {0}: the bytes do not match their checksum")]
+    /// The frame's payload is corrupt.
+    #[error("frame {0} is corrupt: its payload does not match its checksum")]
     Sum(u64),
+    /// The frame's checksums are correct, but its content is invalid for the given reason.
     #[error("frame {0} is malformed: {1}")]
     Malformed(u64, &'static str),
-    #[error("the stream is of format {0}; this program knows format {FORMAT}")]
+    /// The stream has this unsupported format version.
+    #[error("the stream has format version {0}, but this program supports only version {FORMAT}")]
     Format(u32),
-    #[error("the stream needs {0}, which this program does not know")]
+    /// The stream requires this unsupported feature.
+    #[error("the stream requires the feature {0:?}, which this program does not support")]
     Requires(String),
-    #[error("bytes follow after the end of the stream")]
+    /// There is input after the end frame.
+    #[error("there is trailing data after the end of the stream")]
     Trailing,
-    #[error("the stream says that it has {0:?}, and has {1:?}")]
+    /// The totals in the end frame (first field) differ from those counted by the reader (second field).
+    #[error("the stream's end frame declares {0:?}, but the stream contains {1:?}")]
     Counts(End, End),
 }
 
-/// How far a stream is good: a writer can go on from here.
+/// The end of the verified prefix of a stream, from which [`Writer::resume`](crate::Writer::resume) can
+/// continue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Good {
-    /// Bytes of the stream up to the end of the last whole frame.
+    /// The length of the stream in bytes, up to the end of the last complete frame.
     pub bytes: u64,
     pub(crate) chain: u32,
     pub(crate) index: u64,
+    /// The volume offset at which the last range ended.
     pub(crate) position: u64,
-    pub(crate) told: End,
+    pub(crate) totals: End,
 }
 
 #[derive(Debug)]
@@ -63,17 +80,19 @@ enum State {
     Magic,
     Header,
     Payload(RawHeader, Kind),
-    Over,
-    Broken(StreamError),
+    Finished,
+    Failed(StreamError),
 }
 
+/// Decodes and verifies one stream.
 #[derive(Debug)]
 pub struct Reader {
     state: State,
-    /// What has arrived of the part under way.
-    have: Vec<u8>,
-    begun: Option<u64>,
-    good: Good,
+    /// The bytes received so far of the current magic, header or payload.
+    buffer: Vec<u8>,
+    /// The volume's size in bytes, once the begin frame has been read.
+    volume_size: Option<u64>,
+    verified: Good,
 }
 
 impl Default for Reader {
@@ -83,38 +102,41 @@ impl Default for Reader {
 }
 
 impl Reader {
+    /// Returns a reader that expects the start of a stream.
     #[must_use]
     pub fn new() -> Reader {
-        Reader { state: State::Magic, have: Vec::new(), begun: None, good: Good::default() }
+        Reader { state: State::Magic, buffer: Vec::new(), volume_size: None, verified: Good::default() }
     }
-    /// How far the stream is good.
+    /// Returns the end of the prefix that has been verified so far.
     #[must_use]
     pub fn good(&self) -> Good {
-        self.good
+        self.verified
     }
 
-    /// Takes bytes from the front of `input`; the next item, or `None` when the input is used up. After an error every
-    /// call returns that error.
+    /// Consumes bytes from the front of `input` and returns the next item, or `None` if more input is needed.
     ///
     /// # Errors
-    /// The stream is damaged, of a newer format, or no stream at all.
+    ///
+    /// Fails if the input is not a stream, is corrupt, or has an unsupported format. Every later call returns
+    /// the same error.
     pub fn next(&mut self, input: &mut &[u8]) -> Result<Option<Item>, StreamError> {
         let result = self.advance(input);
         if let Err(e) = &result {
-            self.state = State::Broken(e.clone());
+            self.state = State::Failed(e.clone());
         }
         result
     }
-    /// No more bytes come.
+    /// Checks that the stream is complete. Call it at the end of the input.
     ///
     /// # Errors
-    /// The stream is not complete.
+    ///
+    /// Fails if the end frame has not been read, or if decoding failed earlier.
     pub fn finish(&self) -> Result<(), StreamError> {
         match &self.state {
-            State::Over => Ok(()),
-            State::Broken(e) => Err(e.clone()),
-            State::Magic if self.have.is_empty() => Err(StreamError::Magic),
-            _ => Err(StreamError::Cut(self.good.index)),
+            State::Finished => Ok(()),
+            State::Failed(e) => Err(e.clone()),
+            State::Magic if self.buffer.is_empty() => Err(StreamError::Magic),
+            _ => Err(StreamError::Cut(self.verified.index)),
         }
     }
 
@@ -124,23 +146,23 @@ impl Reader {
                 State::Magic => MAGIC.len(),
                 State::Header => HEADER,
                 State::Payload(h, _) => h.stored.get() as usize,
-                State::Over if input.is_empty() => return Ok(None),
-                State::Over => return Err(StreamError::Trailing),
-                State::Broken(e) => return Err(e.clone()),
+                State::Finished if input.is_empty() => return Ok(None),
+                State::Finished => return Err(StreamError::Trailing),
+                State::Failed(e) => return Err(e.clone()),
             };
-            let (piece, rest) = input.split_at((want - self.have.len()).min(input.len()));
-            self.have.extend_from_slice(piece);
+            let (piece, rest) = input.split_at((want - self.buffer.len()).min(input.len()));
+            self.buffer.extend_from_slice(piece);
             *input = rest;
-            if self.have.len() < want {
+            if self.buffer.len() < want {
                 return Ok(None);
             }
-            let bytes = std::mem::take(&mut self.have);
+            let bytes = std::mem::take(&mut self.buffer);
             match &self.state {
                 State::Magic => {
                     if bytes != MAGIC {
                         return Err(StreamError::Magic);
                     }
-                    self.good.bytes = MAGIC.len() as u64;
+                    self.verified.bytes = MAGIC.len() as u64;
                     self.state = State::Header;
                 }
                 State::Header => {
@@ -151,124 +173,123 @@ impl Reader {
                     let (raw, kind) = (*raw, *kind);
                     return self.frame(&raw, kind, bytes).map(Some);
                 }
-                State::Over | State::Broken(_) => unreachable!("left above"),
+                State::Finished | State::Failed(_) => unreachable!("these states return above"),
             }
         }
     }
 
-    /// A header is believed only if it follows what came before it.
+    /// Validates a header. The chain is checked first, so that no field of a corrupt header is used.
     fn header(&self, bytes: &[u8]) -> Result<(RawHeader, Kind), StreamError> {
-        let at = self.good.index;
-        let raw = RawHeader::read_from_bytes(bytes).map_err(|_| StreamError::Chain(at))?;
-        if raw.chained(self.good.chain) != raw.chain.get() || raw.index.get() != at {
-            return Err(StreamError::Chain(at));
+        let index = self.verified.index;
+        let raw = RawHeader::read_from_bytes(bytes).map_err(|_| StreamError::Chain(index))?;
+        if raw.chained(self.verified.chain) != raw.chain.get() || raw.index.get() != index {
+            return Err(StreamError::Chain(index));
         }
-        let wrong = |why| Err(StreamError::Malformed(at, why));
-        let Some(kind) = Kind::of(raw.kind.get()) else { return wrong("an unknown kind") };
-        if (kind == Kind::Begin) != (at == 0) {
-            return wrong("the description comes first, and once");
+        let malformed = |why| Err(StreamError::Malformed(index, why));
+        let Some(kind) = Kind::from_code(raw.kind.get()) else { return malformed("unknown frame kind") };
+        if (kind == Kind::Begin) != (index == 0) {
+            return malformed("the first frame, and no other, must be a begin frame");
         }
         let (length, stored) = (raw.length.get(), raw.stored.get());
-        let fits = match kind {
+        let valid_length = match kind {
             Kind::Begin | Kind::End => stored <= TEXT_MAX && length == u64::from(stored),
             Kind::Data => {
-                let packed = raw.codec.get() == Codec::Lz4 as u16;
+                let compressed = raw.codec.get() == Codec::Lz4 as u16;
                 let raw_length = length == u64::from(stored);
-                length <= u64::from(PAYLOAD_MAX) && u64::from(stored) <= length && (packed || raw_length)
+                length <= u64::from(PAYLOAD_MAX) && u64::from(stored) <= length && (compressed || raw_length)
             }
             Kind::Zero => length <= ZERO_MAX && stored == 0,
         };
-        let coded = raw.codec.get() == Codec::Raw as u16
+        let valid_codec = raw.codec.get() == Codec::Raw as u16
             || (kind == Kind::Data && raw.codec.get() == Codec::Lz4 as u16);
-        if !fits || !coded {
-            return wrong("a length or a codec that cannot be");
+        if !valid_length || !valid_codec {
+            return malformed("invalid length or codec");
         }
         if matches!(kind, Kind::Data | Kind::Zero) {
-            let (offset, size) = (raw.offset.get(), self.begun.unwrap_or(0));
-            let blocks = length > 0 && offset.is_multiple_of(BLOCK) && length.is_multiple_of(BLOCK);
+            let (offset, size) = (raw.offset.get(), self.volume_size.unwrap_or(0));
+            let aligned = length > 0 && offset.is_multiple_of(BLOCK) && length.is_multiple_of(BLOCK);
             let within = offset.checked_add(length).is_some_and(|end| end <= size);
-            if !blocks || !within || offset < self.good.position {
-                return wrong("a range outside the volume, or out of order");
+            if !aligned || !within || offset < self.verified.position {
+                return malformed("range is unaligned, outside the volume, or out of order");
             }
         }
         Ok((raw, kind))
     }
 
     fn frame(&mut self, raw: &RawHeader, kind: Kind, stored: Vec<u8>) -> Result<Item, StreamError> {
-        let at = self.good.index;
+        let index = self.verified.index;
         if crc32c::crc32c(&stored) != raw.sum.get() {
-            return Err(StreamError::Sum(at));
+            return Err(StreamError::Sum(index));
         }
         let (offset, length) = (raw.offset.get(), raw.length.get());
-        let mut told = self.good.told;
+        let mut totals = self.verified.totals;
         let item = match kind {
             Kind::Begin => {
-                let begin = described(at, &stored)?;
-                self.begun = Some(begin.size);
+                let begin = parse_begin(index, &stored)?;
+                self.volume_size = Some(begin.size);
                 Item::Begin(Box::new(begin))
             }
             Kind::Data => {
-                told.data += length;
-                Item::Data { offset, bytes: unpacked(at, raw, stored)? }
+                totals.data += length;
+                Item::Data { offset, bytes: decompress(index, raw, stored)? }
             }
             Kind::Zero => {
-                told.zeroes += length;
+                totals.zeroes += length;
                 Item::Zero { offset, length }
             }
             Kind::End => {
-                let said: End = text(at, &stored)?;
-                let found = End { frames: at, ..told };
-                if said != found {
-                    return Err(StreamError::Counts(said, found));
+                let declared: End = parse_json(index, &stored)?;
+                let counted = End { frames: index, ..totals };
+                if declared != counted {
+                    return Err(StreamError::Counts(declared, counted));
                 }
-                Item::End(said)
+                Item::End(declared)
             }
         };
-        self.state = if kind == Kind::End { State::Over } else { State::Header };
+        self.state = if kind == Kind::End { State::Finished } else { State::Header };
         let position =
-            if matches!(kind, Kind::Data | Kind::Zero) { offset + length } else { self.good.position };
-        self.good = Good {
-            bytes: self.good.bytes + (HEADER + raw.stored.get() as usize) as u64,
+            if matches!(kind, Kind::Data | Kind::Zero) { offset + length } else { self.verified.position };
+        self.verified = Good {
+            bytes: self.verified.bytes + (HEADER + raw.stored.get() as usize) as u64,
             chain: raw.chain.get(),
-            index: at + 1,
+            index: index + 1,
             position,
-            told,
+            totals,
         };
         Ok(item)
     }
 }
 
-fn unpacked(at: u64, raw: &RawHeader, stored: Vec<u8>) -> Result<Vec<u8>, StreamError> {
+fn decompress(index: u64, raw: &RawHeader, stored: Vec<u8>) -> Result<Vec<u8>, StreamError> {
     if raw.codec.get() == Codec::Raw as u16 {
         return Ok(stored);
     }
-    let wrong = StreamError::Malformed(at, "the packed bytes cannot be unpacked");
-    let length = usize::try_from(raw.length.get()).map_err(|_| wrong.clone())?;
-    let bytes = lz4_flex::block::decompress(&stored, length).map_err(|_| wrong.clone())?;
-    if bytes.len() == length { Ok(bytes) } else { Err(wrong) }
+    let malformed = StreamError::Malformed(index, "invalid LZ4 data");
+    let length = usize::try_from(raw.length.get()).map_err(|_| malformed.clone())?;
+    let bytes = lz4_flex::block::decompress(&stored, length).map_err(|_| malformed.clone())?;
+    if bytes.len() == length { Ok(bytes) } else { Err(malformed) }
 }
 
-fn described(at: u64, stored: &[u8]) -> Result<Begin, StreamError> {
-    /// Understood whatever the format is.
+fn parse_begin(index: u64, stored: &[u8]) -> Result<Begin, StreamError> {
+    /// The one field that every format version has.
     #[derive(serde::Deserialize)]
     struct Version {
         format: u32,
     }
-    let version: Version = text(at, stored)?;
+    let version: Version = parse_json(index, stored)?;
     if version.format != FORMAT {
         return Err(StreamError::Format(version.format));
     }
-    let begin: Begin = text(at, stored)?;
+    let begin: Begin = parse_json(index, stored)?;
     if let Some(word) = begin.requires.first() {
         return Err(StreamError::Requires(word.clone()));
     }
     if begin.size == 0 || !begin.size.is_multiple_of(BLOCK) {
-        return Err(StreamError::Malformed(at, "a volume's size is a multiple of 4 KiB"));
+        return Err(StreamError::Malformed(index, "volume size is not a positive multiple of 4 KiB"));
     }
     Ok(begin)
 }
 
-fn text<T: DeserializeOwned>(at: u64, stored: &[u8]) -> Result<T, StreamError> {
-    serde_json::from_slice(stored)
-        .map_err(|_| StreamError::Malformed(at, "a description that is not what it should be"))
+fn parse_json<T: DeserializeOwned>(index: u64, stored: &[u8]) -> Result<T, StreamError> {
+    serde_json::from_slice(stored).map_err(|_| StreamError::Malformed(index, "invalid JSON"))
 }

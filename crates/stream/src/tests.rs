@@ -1,8 +1,10 @@
-//! Every stream comes back as it was; cut anywhere, or with any bit flipped, it is refused.
+//! Round trips of streams, and the detection of every truncation and bit flip.
 
 use super::*;
 use crate::frame::BLOCK;
 use proptest::prelude::*;
+use rand_xoshiro::Xoshiro256PlusPlus;
+use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 
 const SIZE: u64 = 64 << 20;
 
@@ -20,16 +22,16 @@ fn begin() -> Begin {
     }
 }
 
-/// A piece of content: blocks to skip, blocks, and a fill (0: zeroes; even: packs well; odd: does not).
+/// A range to generate: the blocks to skip, its length in blocks, and a fill. Fill 0 is a zero range, even
+/// fills compress well, and odd fills are incompressible.
 type Piece = (u64, u64, u8);
 
 fn bytes_of(blocks: u64, fill: u8) -> Vec<u8> {
-    let mut x = u64::from(fill) + 1;
-    let noise = |_| {
-        x = x.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        if fill.is_multiple_of(2) { fill } else { x.to_be_bytes()[0] }
-    };
-    (0..blocks * BLOCK).map(noise).collect()
+    let mut bytes = vec![fill; usize::try_from(blocks * BLOCK).unwrap()];
+    if !fill.is_multiple_of(2) {
+        Xoshiro256PlusPlus::seed_from_u64(fill.into()).fill_bytes(&mut bytes);
+    }
+    bytes
 }
 
 fn items(pieces: &[Piece]) -> Vec<Item> {
@@ -46,23 +48,24 @@ fn items(pieces: &[Piece]) -> Vec<Item> {
     out
 }
 
-fn tell(w: &mut Writer, out: &mut Vec<u8>, item: &Item) {
+fn write_item(writer: &mut Writer, out: &mut Vec<u8>, item: &Item) {
     match item {
-        Item::Zero { offset, length } => w.zero(out, *offset, *length),
-        Item::Data { offset, bytes } => w.data(out, *offset, bytes),
+        Item::Zero { offset, length } => writer.zero(out, *offset, *length),
+        Item::Data { offset, bytes } => writer.data(out, *offset, bytes),
         Item::Begin(_) | Item::End(_) => {}
     }
 }
 
-fn written(items: &[Item]) -> Vec<u8> {
+fn encode(items: &[Item]) -> Vec<u8> {
     let mut out = vec![];
-    let mut w = Writer::begin(&mut out, &begin());
-    items.iter().for_each(|i| tell(&mut w, &mut out, i));
-    w.end(&mut out);
+    let mut writer = Writer::begin(&mut out, &begin());
+    items.iter().for_each(|i| write_item(&mut writer, &mut out, i));
+    writer.end(&mut out);
     out
 }
 
-/// What a reader makes of bytes that come in pieces; the error, if it is no whole stream.
+/// Reads `bytes` in pieces of `step` bytes. Returns the items, the reader, and whether the stream was
+/// complete.
 fn read(bytes: &[u8], step: usize) -> (Vec<Item>, Reader, Result<(), StreamError>) {
     let (mut r, mut got) = (Reader::new(), vec![]);
     for mut piece in bytes.chunks(step.max(1)) {
@@ -86,37 +89,37 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn what_is_written_is_read(pieces in pieces(), step in 1..70_000usize) {
+    fn streams_round_trip(pieces in pieces(), step in 1..70_000usize) {
         let all = items(&pieces);
-        let (got, reader, end) = read(&written(&all), step);
+        let (got, reader, end) = read(&encode(&all), step);
         prop_assert_eq!(end, Ok(()));
         prop_assert_eq!(&got[0], &Item::Begin(Box::new(begin())));
         prop_assert_eq!(&got[1..=all.len()], &all[..]);
-        let Item::End(said) = got.last().unwrap() else { panic!("{:?}", got.last()) };
-        prop_assert_eq!(said.frames, all.len() as u64 + 1);
-        prop_assert_eq!(reader.good().bytes, written(&all).len() as u64);
+        let Item::End(totals) = got.last().unwrap() else { panic!("{:?}", got.last()) };
+        prop_assert_eq!(totals.frames, all.len() as u64 + 1);
+        prop_assert_eq!(reader.good().bytes, encode(&all).len() as u64);
     }
 
-    /// A writer that goes on after the last whole frame writes the very bytes that the first one would have.
+    /// A writer that resumes after the last complete frame produces the same bytes as an uninterrupted one.
     #[test]
-    fn a_stream_that_was_cut_is_resumed(pieces in pieces(), cut in any::<prop::sample::Index>()) {
+    fn a_truncated_stream_can_be_resumed(pieces in pieces(), truncate_at in any::<prop::sample::Index>()) {
         let all = items(&pieces);
-        let whole = written(&all);
-        let (got, reader, end) = read(&whole[..cut.index(whole.len())], 4096);
+        let complete = encode(&all);
+        let (got, reader, end) = read(&complete[..truncate_at.index(complete.len())], 4096);
         prop_assert!(end.is_err());
         let good = reader.good();
         if !got.is_empty() {
-            let mut out = whole[..usize::try_from(good.bytes).unwrap()].to_vec();
-            let mut w = Writer::resume(&begin(), &good);
-            all[got.len() - 1..].iter().for_each(|i| tell(&mut w, &mut out, i));
-            w.end(&mut out);
-            prop_assert_eq!(out, whole);
+            let mut out = complete[..usize::try_from(good.bytes).unwrap()].to_vec();
+            let mut writer = Writer::resume(&begin(), &good);
+            all[got.len() - 1..].iter().for_each(|i| write_item(&mut writer, &mut out, i));
+            writer.end(&mut out);
+            prop_assert_eq!(out, complete);
         }
     }
 
     #[test]
-    fn rubbish_is_refused_and_does_not_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..4000), like in any::<bool>()) {
-        if like {
+    fn random_input_is_rejected_without_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..4000), with_magic in any::<bool>()) {
+        if with_magic {
             bytes.splice(0..0, MAGIC);
         }
         prop_assert!(read(&bytes, 700).2.is_err());
@@ -124,45 +127,45 @@ proptest! {
 }
 
 fn small() -> Vec<u8> {
-    written(&items(&[(1, 1, 0), (0, 2, 2), (3, 1, 3), (0, 1, 0)]))
+    encode(&items(&[(1, 1, 0), (0, 2, 2), (3, 1, 3), (0, 1, 0)]))
 }
 
 #[test]
-fn a_stream_cut_anywhere_is_refused() {
-    let whole = small();
-    for end in 0..whole.len() {
-        let (_, _, result) = read(&whole[..end], whole.len());
-        assert!(result.is_err(), "cut at {end}");
+fn any_truncation_is_detected() {
+    let complete = small();
+    for end in 0..complete.len() {
+        let (_, _, result) = read(&complete[..end], complete.len());
+        assert!(result.is_err(), "truncated at {end}");
     }
 }
 
 #[test]
-fn any_flipped_bit_is_found() {
-    let whole = small();
-    for at in 0..whole.len() {
+fn any_bit_flip_is_detected() {
+    let complete = small();
+    for at in 0..complete.len() {
         for bit in 0..8 {
-            let mut bad = whole.clone();
+            let mut bad = complete.clone();
             bad[at] ^= 1 << bit;
-            let (got, _, result) = read(&bad, whole.len());
+            let (got, _, result) = read(&bad, complete.len());
             assert!(result.is_err(), "byte {at}, bit {bit}");
-            let (good, _, _) = read(&whole, whole.len());
-            assert!(good.starts_with(&got), "byte {at}, bit {bit}: what came before it was read as it is");
+            let (good, _, _) = read(&complete, complete.len());
+            assert!(good.starts_with(&got), "byte {at}, bit {bit}: earlier items must be intact");
         }
     }
 }
 
 #[test]
-fn frames_stand_in_their_places() {
+fn reordered_missing_and_repeated_frames_are_detected() {
     let all = items(&[(0, 1, 2), (0, 1, 2), (0, 1, 4)]);
-    let whole = written(&all);
+    let complete = encode(&all);
     let mut ends = vec![];
-    let (mut r, mut input) = (Reader::new(), &whole[..]);
+    let (mut r, mut input) = (Reader::new(), &complete[..]);
     while let Some(_item) = r.next(&mut input).unwrap() {
         ends.push(usize::try_from(r.good().bytes).unwrap());
     }
-    let frame = |i: usize| whole[ends[i - 1]..ends[i]].to_vec();
+    let frame = |i: usize| complete[ends[i - 1]..ends[i]].to_vec();
     let with = |frames: &[usize]| {
-        let mut bytes = whole[..ends[0]].to_vec();
+        let mut bytes = complete[..ends[0]].to_vec();
         frames.iter().for_each(|i| bytes.extend(frame(*i)));
         read(&bytes, bytes.len()).2
     };
@@ -175,7 +178,7 @@ fn frames_stand_in_their_places() {
 }
 
 #[test]
-fn newer_formats_are_refused_by_name() {
+fn unsupported_formats_and_features_are_named() {
     let of = |change: fn(&mut Begin)| {
         let mut b = begin();
         change(&mut b);
@@ -189,10 +192,10 @@ fn newer_formats_are_refused_by_name() {
 }
 
 #[test]
-#[should_panic(expected = "rising order")]
-fn a_writer_goes_forward() {
+#[should_panic(expected = "increasing order")]
+fn writing_out_of_order_panics() {
     let mut out = vec![];
-    let mut w = Writer::begin(&mut out, &begin());
-    w.zero(&mut out, 8192, 4096);
-    w.zero(&mut out, 4096, 4096);
+    let mut writer = Writer::begin(&mut out, &begin());
+    writer.zero(&mut out, 8192, 4096);
+    writer.zero(&mut out, 4096, 4096);
 }

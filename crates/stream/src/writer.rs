@@ -1,4 +1,4 @@
-//! The writer: content in, bytes out.
+//! The encoder. Its output depends only on its input, which allows an interrupted export to resume.
 
 use crate::frame::{BLOCK, Begin, Codec, End, Kind, MAGIC, PAYLOAD_MAX, RawHeader, TEXT_MAX, ZERO_MAX};
 use crate::reader::Good;
@@ -6,95 +6,104 @@ use serde::Serialize;
 use zerocopy::IntoBytes;
 use zerocopy::little_endian::{U32, U64};
 
-/// Writes one stream, in rising order of offsets.
+/// Encodes one stream. Ranges must be written in increasing order of offset.
 #[derive(Debug)]
 pub struct Writer {
     size: u64,
     chain: u32,
     index: u64,
-    /// All below has been told.
+    /// The volume offset at which the last range ended.
     position: u64,
-    told: End,
+    totals: End,
 }
 
 impl Writer {
-    /// Begins a stream.
+    /// Starts a stream by appending the magic bytes and the begin frame to `out`.
     ///
     /// # Panics
-    /// If the description is longer than 64 KiB.
+    ///
+    /// Panics if the JSON of `begin` exceeds 64 KiB.
     pub fn begin(out: &mut Vec<u8>, begin: &Begin) -> Writer {
         out.extend_from_slice(&MAGIC);
-        let mut w = Writer { size: begin.size, chain: 0, index: 0, position: 0, told: End::default() };
-        w.text(out, Kind::Begin, begin);
-        w
+        let mut writer = Writer { size: begin.size, chain: 0, index: 0, position: 0, totals: End::default() };
+        writer.json(out, Kind::Begin, begin);
+        writer
     }
-    /// Goes on with a stream of which a reader has seen a good beginning.
+    /// Continues a stream after the prefix that a [`Reader`](crate::Reader) has verified, which must include
+    /// the begin frame. The caller must first truncate the stream to that prefix.
     #[must_use]
-    pub fn resume(begin: &Begin, good: &Good) -> Writer {
-        let Good { chain, index, position, told, .. } = *good;
-        Writer { size: begin.size, chain, index, position, told }
+    pub fn resume(begin: &Begin, resume_point: &Good) -> Writer {
+        let Good { chain, index, position, totals, .. } = *resume_point;
+        Writer { size: begin.size, chain, index, position, totals }
     }
-    /// All below this offset has been told.
+    /// Returns the lowest volume offset at which the next range may start.
     #[must_use]
     pub fn position(&self) -> u64 {
         self.position
     }
-    /// What has been told so far.
+    /// Returns the numbers of data and zero bytes written so far. The `frames` field is always 0.
     #[must_use]
     pub fn told(&self) -> End {
-        self.told
+        self.totals
     }
 
-    /// Bytes of the volume.
+    /// Appends a data frame, compressed if that makes it smaller.
     ///
     /// # Panics
-    /// If they are not whole blocks within the volume, beyond what was told before, at most 1 MiB.
+    ///
+    /// Panics if the range is empty, exceeds [`PAYLOAD_MAX`], is not aligned to 4 KiB, extends beyond the
+    /// volume, or starts before [`Writer::position`].
     pub fn data(&mut self, out: &mut Vec<u8>, offset: u64, bytes: &[u8]) {
         assert!(bytes.len() <= PAYLOAD_MAX as usize, "a frame holds at most 1 MiB");
         self.advance(offset, bytes.len() as u64);
-        self.told.data += bytes.len() as u64;
-        let packed = lz4_flex::block::compress(bytes);
+        self.totals.data += bytes.len() as u64;
+        let compressed = lz4_flex::block::compress(bytes);
         let (codec, stored) =
-            if packed.len() < bytes.len() { (Codec::Lz4, &packed[..]) } else { (Codec::Raw, bytes) };
+            if compressed.len() < bytes.len() { (Codec::Lz4, &compressed[..]) } else { (Codec::Raw, bytes) };
         self.frame(out, Kind::Data, codec, (offset, bytes.len() as u64), stored);
     }
-    /// A range that reads as zeroes.
+    /// Appends frames for a range that reads as zeroes.
     ///
     /// # Panics
-    /// As `data`.
+    ///
+    /// Panics if the range is empty, is not aligned to 4 KiB, extends beyond the volume, or starts before
+    /// [`Writer::position`].
     pub fn zero(&mut self, out: &mut Vec<u8>, mut offset: u64, mut length: u64) {
         self.advance(offset, length);
-        self.told.zeroes += length;
+        self.totals.zeroes += length;
         while length > 0 {
             let piece = length.min(ZERO_MAX);
             self.frame(out, Kind::Zero, Codec::Raw, (offset, piece), &[]);
             (offset, length) = (offset + piece, length - piece);
         }
     }
-    /// The end: without it no reader calls the stream complete.
+    /// Appends the end frame, without which readers reject the stream as truncated.
     pub fn end(mut self, out: &mut Vec<u8>) {
-        let told = End { frames: self.index, ..self.told };
-        self.text(out, Kind::End, &told);
+        let totals = End { frames: self.index, ..self.totals };
+        self.json(out, Kind::End, &totals);
     }
 
     fn advance(&mut self, offset: u64, length: u64) {
-        let whole = length > 0 && offset.is_multiple_of(BLOCK) && length.is_multiple_of(BLOCK);
-        assert!(whole && offset >= self.position && offset + length <= self.size, "blocks in rising order");
+        let aligned = length > 0 && offset.is_multiple_of(BLOCK) && length.is_multiple_of(BLOCK);
+        assert!(
+            aligned && offset >= self.position && offset + length <= self.size,
+            "ranges must be aligned, within the volume, and in increasing order"
+        );
         self.position = offset + length;
     }
-    fn text(&mut self, out: &mut Vec<u8>, kind: Kind, what: &impl Serialize) {
-        let text = serde_json::to_vec(what).expect("writing to a vector does not fail");
-        assert!(text.len() <= TEXT_MAX as usize, "a short description");
-        self.frame(out, kind, Codec::Raw, (0, text.len() as u64), &text);
+    fn json(&mut self, out: &mut Vec<u8>, kind: Kind, value: &impl Serialize) {
+        let json = serde_json::to_vec(value).expect("writing to a vector does not fail");
+        assert!(json.len() <= TEXT_MAX as usize, "JSON exceeds 64 KiB");
+        self.frame(out, kind, Codec::Raw, (0, json.len() as u64), &json);
     }
-    fn frame(&mut self, out: &mut Vec<u8>, kind: Kind, codec: Codec, at: (u64, u64), stored: &[u8]) {
+    fn frame(&mut self, out: &mut Vec<u8>, kind: Kind, codec: Codec, range: (u64, u64), stored: &[u8]) {
         let mut header = RawHeader {
             chain: U32::ZERO,
             kind: (kind as u16).into(),
             codec: (codec as u16).into(),
             index: self.index.into(),
-            offset: at.0.into(),
-            length: at.1.into(),
+            offset: range.0.into(),
+            length: range.1.into(),
             stored: u32::try_from(stored.len()).expect("at most 1 MiB").into(),
             sum: crc32c::crc32c(stored).into(),
             reserved: U64::ZERO,
