@@ -1,42 +1,48 @@
-//! The shared words of blockd: ids, units, versions, marks, configurations, records, frames.
+//! The types and wire formats that all parts of blockd share.
 //!
-//! Pure: no I/O, clock, threads or chance. Everything that crosses a wire or lies on a drive is
-//! spelled here once, so that the record on the wire *is* the record in the journal.
+//! The crate performs no I/O and uses no clock, threads or randomness, so the daemons and the simulator run
+//! the same code. Each format is defined once: for example, the [`Record`] that describes a write on the wire
+//! is also the entry in a drive's journal.
+//!
+//! # Where to start
+//!
+//! - [`ids`], [`units`] and [`limits`] define the vocabulary. A volume points at a *branch*, which is divided
+//!   into *chunks* (the unit of placement), *extents* (allocation) and *blocks* (checksums).
+//! - [`replication`] defines the state that sessions, drives and metad agree on.
+//! - [`wire`] is the data plane between nodes. Read [`message`] first.
+//! - [`control`] is the control plane between a node and metad.
+//! - [`payload`], [`time`], [`collections`] and [`text`] are utilities.
+//!
+//! `docs/internals/protocol.md` specifies the encodings, and `docs/reference/glossary.md` defines the terms.
 #![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
 pub mod collections;
-pub mod configuration;
 pub mod control;
-pub mod deframer;
-pub mod found;
-pub mod frame;
-pub mod generations;
-pub mod handshake;
 pub mod ids;
 pub mod limits;
-pub mod marks;
-pub mod message;
 pub mod payload;
-pub mod record;
-pub mod refusal;
-pub mod space;
-pub mod sum;
+pub mod replication;
 pub mod text;
 pub mod time;
 pub mod units;
-pub mod views;
+pub mod wire;
+
+pub use control::{found, space};
+pub use replication::{checksum, configuration, generations, record, views, watermarks};
+pub use wire::{deframer, frame, handshake, message, refusal};
 
 pub use collections::{Map, Set};
 pub use configuration::{Configuration, Member, MemberState, Place};
 pub use generations::Generations;
 pub use ids::*;
-pub use marks::{Marks, Version};
 pub use payload::{Page, PageBuf, Payload};
 pub use record::{Record, RecordKind};
 pub use refusal::Refusal;
 pub use time::{Span, Time};
 pub use units::{BlockRange, Geometry};
 pub use views::{BranchViews, KeepList, Level, ListIndex, Sealing};
+pub use watermarks::{Marks, Version};
 
 // TEMPORARY
 #[doc(hidden)]

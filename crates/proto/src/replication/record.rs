@@ -2,12 +2,12 @@
 //!
 //! The same 128 bytes are used on the wire and in the journal. `docs/internals/protocol.md` gives the layout.
 
+pub use crate::checksum::Sum;
 use crate::ids::{BranchId, ChunkIndex, Epoch, Generation, Incarnation, KeyId};
 use crate::limits::{BLOCK, BLOCKS_PER_EXTENT, CHUNK_BLOCKS_MAX};
-use crate::marks::Version;
 use crate::refusal::Refusal;
-pub use crate::sum::Sum;
 use crate::units::BlockRange;
+use crate::watermarks::Version;
 use serde::{Deserialize, Serialize};
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};

@@ -6,6 +6,9 @@
 //!
 //! Postcard encodes by position, so every change to the layout of these types must increment [`CONTROL`].
 
+pub mod found;
+pub mod space;
+
 use crate::configuration::{Configuration, Member};
 use crate::found::FoundBranch;
 use crate::ids::{

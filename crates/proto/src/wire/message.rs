@@ -12,12 +12,12 @@ use crate::generations::Generations;
 use crate::ids::{
     BranchId, ChunkIndex, ConfigNumber, DriveId, Epoch, Generation, Incarnation, NodeId, ProcessNumber,
 };
-use crate::marks::{Marks, Version};
 use crate::payload::Payload;
 use crate::record::{Record, Sum};
 use crate::refusal::Refusal;
 use crate::units::{BlockRange, Geometry};
 use crate::views::ListIndex;
+use crate::watermarks::{Marks, Version};
 use serde::{Deserialize, Serialize};
 
 /// The addressing and session state that the header of every request carries.

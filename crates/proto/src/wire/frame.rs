@@ -10,11 +10,11 @@
 
 use crate::ids::{BranchId, ChunkIndex, ConfigNumber, DriveId, Epoch, Generation, Incarnation};
 use crate::limits::{BLOCK, FRAME_BODY_MAX, FRAME_HEADER, FRAME_PAYLOAD_MAX};
-use crate::marks::{Marks, Version};
 use crate::message::{Ack, BlockState, Hello, Reply, ReplyFrame, Request, RequestFrame, Run, Scope};
 use crate::payload::Payload;
 use crate::record::RECORD_BYTES;
 use crate::refusal::Refusal;
+use crate::watermarks::{Marks, Version};
 use serde::Serialize;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};

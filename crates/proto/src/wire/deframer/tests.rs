@@ -6,11 +6,11 @@ use crate::frame::{MAGIC, PROTOCOL, encode_hello, encode_refuse, encode_reply, e
 use crate::generations::Generations;
 use crate::ids::*;
 use crate::limits::{BLOCK, FRAME_HEADER};
-use crate::marks::{Marks, Version};
 use crate::message::*;
 use crate::record::RecordKind;
 use crate::units::{BlockRange, Geometry};
 use crate::views::ListIndex;
+use crate::watermarks::{Marks, Version};
 use proptest::prelude::*;
 
 fn version() -> impl Strategy<Value = Version> {
