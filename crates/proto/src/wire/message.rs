@@ -141,8 +141,8 @@ pub enum Request {
     Flush,
     /// Delivers only the watermarks in the frame's [`Scope`]. There is no reply.
     Marks,
-    /// Updates the chunk's configuration. The drive stores it no later than the chunk's next write. There is
-    /// no reply.
+    /// Updates the chunk's configuration. The drive stores it no later than the chunk's next write. The reply
+    /// is [`Reply::Done`], unless the token is 0.
     Configure {
         /// The new configuration.
         configuration: Configuration,
