@@ -26,7 +26,7 @@ pub fn not_leader(leader: Option<String>) -> Status {
         Code::Unavailable,
         &ErrorDetail {
             code: NOT_LEADER,
-            message: "this metad does not lead".into(),
+            message: "this metad is not the leader".into(),
             cause: leader
                 .as_ref()
                 .map_or_else(|| "no leader is known".into(), |l| format!("the leader is at {l}")),
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_detail_survives_the_status() {
+    fn error_detail_round_trips_through_a_status() {
         let s = not_leader(Some("127.0.0.1:7".into()));
         let d = detail(&s).unwrap();
         assert_eq!((d.code, d.leader.as_deref()), (NOT_LEADER, Some("127.0.0.1:7")));

@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 /// Default of `nbd_clients`.
-const CLIENTS_DEFAULT: u32 = 1024;
+const DEFAULT_NBD_CLIENTS: u32 = 1024;
 /// Maximum length of a Unix socket path in bytes: the size of `sun_path` without the terminating zero.
 pub const SOCKET_PATH_MAX: usize = 107;
 
@@ -18,7 +18,7 @@ pub use daemon::LogFormat;
 /// The contents of the file before validation. [`Config`] documents the fields.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct File {
+struct ConfigFile {
     node_id: Option<u32>,
     name: Option<String>,
     cluster: Option<String>,
@@ -39,9 +39,9 @@ struct File {
     log_format: LogFormat,
 }
 
-impl Default for File {
-    fn default() -> File {
-        File {
+impl Default for ConfigFile {
+    fn default() -> ConfigFile {
+        ConfigFile {
             node_id: None,
             name: None,
             cluster: None,
@@ -51,7 +51,7 @@ impl Default for File {
             data_address: SocketAddr::from(([127, 0, 0, 1], 0)),
             nbd_socket: "/run/blockd/nbd.sock".into(),
             nbd_tcp: None,
-            nbd_clients: CLIENTS_DEFAULT,
+            nbd_clients: DEFAULT_NBD_CLIENTS,
             admin_socket: "/run/blockd/admin.sock".into(),
             admin_address: None,
             metad: Vec::new(),
@@ -208,7 +208,7 @@ impl Config {
                 nearest: nearest(key),
             });
         }
-        let file: File = toml::from_str(text).map_err(|e| syntax(&e))?;
+        let file: ConfigFile = toml::from_str(text).map_err(|e| syntax(&e))?;
         file.check(path.parent().unwrap_or(Path::new("."))).map_err(|(key, cause)| ConfigError::Value {
             path: path.into(),
             key,
@@ -217,7 +217,7 @@ impl Config {
     }
 }
 
-impl File {
+impl ConfigFile {
     fn check(self, base: &Path) -> Result<Config, (&'static str, BadValue)> {
         let cluster = self.cluster.as_deref().map(parse_cluster).transpose().map_err(|e| ("cluster", e))?;
         if self.node_id == Some(0) {
@@ -305,7 +305,7 @@ pub fn parse_cluster(text: &str) -> Result<ClusterId, BadValue> {
 
 /// Formats a cluster id as 32 hexadecimal digits.
 #[must_use]
-pub fn show_cluster(cluster: ClusterId) -> String {
+pub fn format_cluster(cluster: ClusterId) -> String {
     format!("{:032x}", cluster.0)
 }
 
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_file_is_read_and_its_paths_start_at_its_folder() {
+    fn parses_a_full_file_and_resolves_relative_paths() {
         let c = parse(
             r#"
             node_id = 3
@@ -381,7 +381,7 @@ mod tests {
         .unwrap();
         assert_eq!(c.node, Some(NodeId(3)));
         assert_eq!(c.cluster, Some(ClusterId(0x0001_0203_0405_0607_0809_0a0b_0c0d_0e0f)));
-        assert_eq!(show_cluster(c.cluster.unwrap()), "000102030405060708090a0b0c0d0e0f");
+        assert_eq!(format_cluster(c.cluster.unwrap()), "000102030405060708090a0b0c0d0e0f");
         assert_eq!(c.state_dir, Path::new("/etc/blockd/state"));
         assert_eq!(c.admin_socket, Path::new("/etc/blockd/admin.sock"));
         assert_eq!(c.drives, [PathBuf::from("/etc/blockd/drive0"), "/dev/nvme0n1".into()]);
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_key_names_the_nearest_spelling() {
+    fn unknown_key_suggests_the_closest_match() {
         assert_eq!(
             parse("metads = ['a:1']").unwrap_err(),
             "/etc/blockd/blockd.toml: unknown key \"metads\"; did you mean \"metad\"?"
@@ -399,14 +399,14 @@ mod tests {
     }
 
     #[test]
-    fn every_key_of_the_file_is_in_the_list_of_spellings() {
-        let error = toml::from_str::<File>("banana = 1").unwrap_err().to_string();
+    fn key_list_matches_the_struct() {
+        let error = toml::from_str::<ConfigFile>("banana = 1").unwrap_err().to_string();
         let named: Vec<&str> = error.split('`').skip(3).step_by(2).collect();
         assert_eq!(named, KEYS);
     }
 
     #[test]
-    fn other_networks_than_the_loopback_need_the_key() {
+    fn non_loopback_addresses_require_insecure_network() {
         let e = parse("metad = ['a:1']\ndata_address = '10.0.0.1:7420'").unwrap_err();
         assert!(e.contains("data_address: 10.0.0.1:7420 is not the loopback"), "{e}");
         assert!(parse("metad = ['a:1']\nnbd_tcp = '0.0.0.0:10809'").is_err());
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn values_that_cannot_be_used_are_named_with_their_key() {
+    fn invalid_values_are_reported_with_their_key() {
         for (text, want) in [
             ("", "metad: no metad"),
             ("metad = ['a']", "metad: \"a\" is not host:port"),

@@ -2,19 +2,27 @@
 
 use anyhow::Context;
 use blockd::config::{Config, LogFormat};
-use blockd::shard::End;
+use blockd::shard::StopOutcome;
 use blockd::{startup, sys};
 use clap::Parser;
 use daemon::logging;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+const EXAMPLES: &str = "Examples:
+  blockd --config /etc/blockd/blockd.toml
+  blockd --config ./blockd.toml --check-config
+
+SIGTERM shuts down cleanly. SIGHUP reloads the log filter and metad_file.
+The configuration keys are described in docs/reference/configuration.md.";
+
 #[derive(Parser)]
 #[command(
     name = "blockd",
     version,
     long_version = blockd::long_version(),
-    about = "Replicated block storage: the daemon of a node"
+    about = "Run a storage node: store replicas on local drives and serve volumes over NBD",
+    after_help = EXAMPLES
 )]
 struct Arguments {
     /// Path of the configuration file.
@@ -34,19 +42,19 @@ fn main() -> ExitCode {
 
 fn run() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
-    let config = Config::load(&arguments.config).context("configuration")?;
+    let config = Config::load(&arguments.config).context("cannot load the configuration")?;
     if arguments.check_config {
-        println!("{}: good", arguments.config.display());
+        println!("{}: configuration is valid", arguments.config.display());
         return Ok(ExitCode::SUCCESS);
     }
-    let say = std::panic::take_hook();
+    let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
-        say(info);
+        default_hook(info);
         std::process::abort();
     }));
-    sys::keep_memory();
+    sys::retain_freed_memory();
     let log = logging::start(&config.log, arguments.log_format.unwrap_or(config.log_format));
-    let end = startup::run(&config, arguments.config, log, |params| node::Node::new(params, sys::now()))?;
-    tracing::info!(clean = (end == End::Clean), "blockd ends");
-    Ok(if end == End::Clean { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    let outcome = startup::run(&config, arguments.config, log, |params| node::Node::new(params, sys::now()))?;
+    tracing::info!(clean = (outcome == StopOutcome::Clean), "blockd stopped");
+    Ok(if outcome == StopOutcome::Clean { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

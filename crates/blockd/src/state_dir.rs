@@ -3,7 +3,7 @@
 //! The lock ensures that only one process acts as this node at a time. Every file is replaced atomically and
 //! durably: write a temporary file, fsync it, rename it, and fsync the directory.
 
-use crate::config::{parse_cluster, show_cluster};
+use crate::config::{format_cluster, parse_cluster};
 use crate::sys;
 use proto::{ClusterId, NodeId, ProcessNumber};
 use serde::{Deserialize, Serialize};
@@ -25,14 +25,17 @@ pub enum StateError {
     #[error("{path}: {source}")]
     Io { path: PathBuf, source: io::Error },
     /// Another process holds the lock.
-    #[error("{0}: another blockd runs on this folder. Stop it, or give this one its own state_dir")]
+    #[error("{0}: another blockd is using this directory. Stop it, or configure a different state_dir")]
     InUse(PathBuf),
     /// A file could not be parsed.
-    #[error("{path}: damaged: {what}. It is a small text file; restore it from a backup")]
-    Damaged { path: PathBuf, what: String },
+    #[error("{path}: the file is corrupt: {detail}. Correct this text file, or restore it from a backup")]
+    Damaged { path: PathBuf, detail: String },
     /// The configuration names a different node or cluster than the directory.
-    #[error("{path} says {known}, the configuration says {given}. A state_dir belongs to one node for ever")]
-    Mismatch { path: PathBuf, known: String, given: String },
+    #[error(
+        "{path} records {stored}, but the configuration has {configured}. A state_dir cannot be reused for \
+         another node or cluster"
+    )]
+    Mismatch { path: PathBuf, stored: String, configured: String },
 }
 
 /// File that lists the drives added at run time, one path per line.
@@ -62,7 +65,7 @@ pub struct StateDir {
     /// Number of this process. It is greater than that of every earlier process in this directory.
     pub process: ProcessNumber,
     /// Serializes the read-modify-write updates of the list files.
-    changing: Mutex<()>,
+    update_lock: Mutex<()>,
     /// Drives that have failed since this process last started to mount them.
     failed: Mutex<BTreeSet<String>>,
 }
@@ -97,7 +100,7 @@ impl StateDir {
             path: path.into(),
             _lock: file,
             process: ProcessNumber(0),
-            changing: Mutex::default(),
+            update_lock: Mutex::default(),
             failed: Mutex::default(),
         };
         let counter = path.join("process");
@@ -106,7 +109,7 @@ impl StateDir {
             Some(text) => text
                 .trim()
                 .parse::<u64>()
-                .map_err(|e| StateError::Damaged { path: counter.clone(), what: e.to_string() })?,
+                .map_err(|e| StateError::Damaged { path: counter.clone(), detail: e.to_string() })?,
         };
         dir.process = ProcessNumber(last + 1);
         dir.write("process", &format!("{}\n", last + 1))?;
@@ -156,28 +159,31 @@ impl StateDir {
         let Some(text) = self.read("node.toml")? else {
             return Ok(node.zip(cluster).map(|(node, cluster)| Identity { cluster, node }));
         };
-        let damaged = |what: String| StateError::Damaged { path: path.clone(), what };
+        let damaged = |detail: String| StateError::Damaged { path: path.clone(), detail };
         let file: IdentityFile = toml::from_str(&text).map_err(|e| damaged(e.to_string()))?;
-        let known = Identity {
+        let stored = Identity {
             cluster: parse_cluster(&file.cluster).map_err(|e| damaged(e.to_string()))?,
             node: NodeId(file.node),
         };
-        let mismatch =
-            |known: String, given: String| StateError::Mismatch { path: path.clone(), known, given };
-        if let Some(given) = node
-            && given != known.node
+        let mismatch = |stored: String, configured: String| StateError::Mismatch {
+            path: path.clone(),
+            stored,
+            configured,
+        };
+        if let Some(configured) = node
+            && configured != stored.node
         {
-            return Err(mismatch(format!("node {}", known.node.0), format!("node_id = {}", given.0)));
+            return Err(mismatch(format!("node {}", stored.node.0), format!("node_id = {}", configured.0)));
         }
-        if let Some(given) = cluster
-            && given != known.cluster
+        if let Some(configured) = cluster
+            && configured != stored.cluster
         {
             return Err(mismatch(
-                format!("cluster {}", show_cluster(known.cluster)),
-                format!("cluster = {}", show_cluster(given)),
+                format!("cluster {}", format_cluster(stored.cluster)),
+                format!("cluster = {}", format_cluster(configured)),
             ));
         }
-        Ok(Some(known))
+        Ok(Some(stored))
     }
 
     /// Stores the node's identity.
@@ -185,8 +191,8 @@ impl StateDir {
     /// # Errors
     /// Fails on an I/O error.
     pub fn set_identity(&self, identity: &Identity) -> Result<(), StateError> {
-        let file = IdentityFile { cluster: show_cluster(identity.cluster), node: identity.node.0 };
-        self.write("node.toml", &toml::to_string(&file).expect("two plain fields"))
+        let file = IdentityFile { cluster: format_cluster(identity.cluster), node: identity.node.0 };
+        self.write("node.toml", &toml::to_string(&file).expect("the identity is representable in TOML"))
     }
 
     /// Records that a drive has failed and may have lost unflushed writes. `drive` is its id, or its path if
@@ -195,14 +201,14 @@ impl StateDir {
     /// # Errors
     /// Fails on an I/O error.
     pub fn set_failed(&self, drive: &str) -> Result<(), StateError> {
-        let mut again = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
-        if !again.contains(drive) {
-            self.change(FAILED, |all| {
+        let mut failed_again = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        if !failed_again.contains(drive) {
+            self.update_list(FAILED, |all| {
                 if !all.iter().any(|d| d == drive) {
                     all.push(drive.into());
                 }
             })?;
-            again.insert(drive.into());
+            failed_again.insert(drive.into());
         }
         Ok(())
     }
@@ -224,10 +230,10 @@ impl StateDir {
     /// # Errors
     /// Fails on an I/O error.
     pub fn clear_failed(&self, drive: &str) -> Result<(), StateError> {
-        let again = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
-        match again.contains(drive) {
+        let failed_again = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        match failed_again.contains(drive) {
             true => Ok(()),
-            false => self.change(FAILED, |all| all.retain(|d| d != drive)),
+            false => self.update_list(FAILED, |all| all.retain(|d| d != drive)),
         }
     }
 
@@ -245,7 +251,7 @@ impl StateDir {
     /// Fails on an I/O error.
     pub fn add_drive(&self, drive: &Path) -> Result<(), StateError> {
         let drive = drive.display().to_string();
-        self.change(DRIVES, |all| {
+        self.update_list(DRIVES, |all| {
             if !all.contains(&drive) {
                 all.push(drive);
             }
@@ -258,7 +264,7 @@ impl StateDir {
     /// Fails on an I/O error.
     pub fn remove_drive(&self, drive: &Path) -> Result<(), StateError> {
         let drive = drive.display().to_string();
-        self.change(DRIVES, |all| all.retain(|d| *d != drive))
+        self.update_list(DRIVES, |all| all.retain(|d| *d != drive))
     }
 
     fn list(&self, name: &str) -> Result<Vec<String>, StateError> {
@@ -266,8 +272,8 @@ impl StateDir {
     }
 
     /// Applies `change` to a list file, and rewrites the file only if the list changed.
-    fn change(&self, name: &str, change: impl FnOnce(&mut Vec<String>)) -> Result<(), StateError> {
-        let _one = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
+    fn update_list(&self, name: &str, change: impl FnOnce(&mut Vec<String>)) -> Result<(), StateError> {
+        let _guard = self.update_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let mut list = self.list(name)?;
         let before = list.clone();
         change(&mut list);
@@ -280,7 +286,7 @@ impl StateDir {
 
 /// Environment variable that overrides the boot id with 32 hexadecimal digits. Tests change it to simulate a
 /// power failure.
-const TEST_BOOT: &str = "BLOCKD_TEST_BOOT_ID";
+const BOOT_ID_OVERRIDE: &str = "BLOCKD_TEST_BOOT_ID";
 
 /// Returns the kernel's boot id. If it differs from the one on a drive, the machine has restarted and
 /// unflushed writes may be lost.
@@ -288,7 +294,7 @@ const TEST_BOOT: &str = "BLOCKD_TEST_BOOT_ID";
 /// # Errors
 /// Fails if the id cannot be read or parsed.
 pub fn boot_id() -> io::Result<[u8; 16]> {
-    let text = match std::env::var(TEST_BOOT) {
+    let text = match std::env::var(BOOT_ID_OVERRIDE) {
         Ok(text) => text,
         Err(_) => std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?,
     };
@@ -303,7 +309,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_process_has_a_greater_number_and_only_one_runs() {
+    fn process_number_increases_and_the_lock_is_exclusive() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
         let first = StateDir::open(&path).unwrap();
@@ -317,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_process_waits_for_the_first_ones_end() {
+    fn second_process_waits_for_the_lock() {
         let dir = tempfile::tempdir().unwrap();
         let first = StateDir::open(dir.path()).unwrap();
         let t = std::thread::spawn(move || {
@@ -329,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn the_folder_knows_its_node_and_refuses_another_ones_configuration() {
+    fn stored_identity_rejects_a_conflicting_configuration() {
         let dir = tempfile::tempdir().unwrap();
         let state = StateDir::open(dir.path()).unwrap();
         assert_eq!(state.identity(None, None).unwrap(), None);
@@ -342,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_drive_is_remembered_until_it_has_been_opened() {
+    fn drive_failure_is_recorded_until_the_next_mount() {
         let dir = tempfile::tempdir().unwrap();
         let state = StateDir::open(dir.path()).unwrap();
         state.set_failed("7").unwrap();
@@ -371,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn the_boot_id_is_the_same_twice() {
+    fn boot_id_is_stable() {
         assert_eq!(boot_id().unwrap(), boot_id().unwrap());
     }
 }

@@ -58,7 +58,7 @@ pub fn no_delay(fd: &impl AsFd) -> io::Result<()> {
 
 /// Enables TCP keepalive so that a dead client is detected after about 20 seconds. Until then, its connection
 /// keeps the volume attached and no other node can open it.
-pub fn miss_the_dead(fd: &impl AsFd) -> io::Result<()> {
+pub fn enable_keepalive(fd: &impl AsFd) -> io::Result<()> {
     set(fd, libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1)?;
     set(fd, libc::IPPROTO_TCP, libc::TCP_KEEPIDLE, 8)?;
     set(fd, libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, 3)?;
@@ -144,7 +144,7 @@ pub fn allocate(file: &File, size: u64) -> io::Result<()> {
 
 /// Tunes glibc's allocator to retain freed memory. Otherwise every large request would map new memory, and
 /// the page faults would cost more than the request itself. Call it before starting other threads.
-pub fn keep_memory() {
+pub fn retain_freed_memory() {
     /// The largest mmap threshold that glibc accepts, in bytes.
     const THRESHOLD: libc::c_int = 32 << 20;
     // SAFETY: `mallopt` takes only integers, and no other thread is running yet.

@@ -15,12 +15,12 @@ pub const LOG_MAX: &str = "BLOCKD_LOG_MAX";
 /// A writer for stderr that rotates the underlying file if a limit is set.
 #[derive(Debug, Default)]
 pub struct Stderr {
-    capped: Option<Capped>,
+    file: Option<LogFile>,
 }
 
 /// The file behind stderr, with its size limit and current length in bytes.
 #[derive(Debug)]
-struct Capped {
+struct LogFile {
     path: PathBuf,
     max: u64,
     len: u64,
@@ -29,38 +29,38 @@ struct Capped {
 impl Stderr {
     /// Enables rotation if [`LOG_MAX`] is set and stderr is a regular file.
     #[must_use]
-    pub fn of_environment() -> Stderr {
+    pub fn from_environment() -> Stderr {
         let max = std::env::var(LOG_MAX).ok().and_then(|t| t.parse().ok());
-        Stderr { capped: max.and_then(Capped::of) }
+        Stderr { file: max.and_then(LogFile::behind_stderr) }
     }
 
     /// Writes one line. Errors are ignored because there is nowhere left to report them.
     pub fn write(&mut self, line: &[u8]) {
         let _ = io::stderr().write_all(line);
-        if let Some(capped) = &mut self.capped {
-            capped.len += line.len() as u64;
+        if let Some(file) = &mut self.file {
+            file.len += line.len() as u64;
             // If the rotation fails, it is retried after another `max` bytes.
-            if capped.len > capped.max {
-                let _ = capped.turn();
+            if file.len > file.max {
+                let _ = file.rotate();
             }
         }
     }
 }
 
-impl Capped {
-    fn of(max: u64) -> Option<Capped> {
+impl LogFile {
+    fn behind_stderr(max: u64) -> Option<LogFile> {
         let path = std::fs::read_link("/proc/self/fd/2").ok()?;
-        let file = std::fs::metadata(&path).ok().filter(std::fs::Metadata::is_file)?;
-        Some(Capped { path, max, len: file.len() })
+        let metadata = std::fs::metadata(&path).ok().filter(std::fs::Metadata::is_file)?;
+        Some(LogFile { path, max, len: metadata.len() })
     }
 
     /// Redirects stderr to a new file. Stdout follows if it pointed to the same file.
-    fn turn(&mut self) -> io::Result<()> {
+    fn rotate(&mut self) -> io::Result<()> {
         self.len = 0;
-        let both = std::fs::read_link("/proc/self/fd/1").is_ok_and(|p| p == self.path);
-        let file = put_aside(&self.path)?;
+        let shares_stdout = std::fs::read_link("/proc/self/fd/1").is_ok_and(|p| p == self.path);
+        let file = rotate_file(&self.path)?;
         dup2_stderr(&file)?;
-        if both {
+        if shares_stdout {
             dup2_stdout(&file)?;
         }
         Ok(())
@@ -68,7 +68,7 @@ impl Capped {
 }
 
 /// Renames the log file, replacing any earlier `.old` file, and creates an empty one in its place.
-pub fn put_aside(path: &Path) -> io::Result<File> {
+pub fn rotate_file(path: &Path) -> io::Result<File> {
     std::fs::rename(path, path.with_extension("old"))?;
     OpenOptions::new().create(true).append(true).open(path)
 }
@@ -78,12 +78,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_written_before_is_kept_once() {
+    fn rotation_keeps_one_old_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         for round in ["one", "two", "three"] {
             std::fs::write(&path, round).unwrap();
-            put_aside(&path).unwrap().write_all(b"new").unwrap();
+            rotate_file(&path).unwrap().write_all(b"new").unwrap();
             assert_eq!(std::fs::read_to_string(path.with_extension("old")).unwrap(), round);
             assert_eq!(std::fs::read_to_string(&path).unwrap(), "new");
         }

@@ -21,9 +21,9 @@ const PER_SECOND: u32 = 5;
 
 /// A handle that changes the log filter of the running process.
 #[derive(Clone)]
-pub struct Reload(reload::Handle<EnvFilter, Registry>);
+pub struct FilterHandle(reload::Handle<EnvFilter, Registry>);
 
-impl Reload {
+impl FilterHandle {
     /// Replaces the filter. An invalid filter is ignored, since loading the configuration has already
     /// validated it.
     pub fn set(&self, filter: &str) {
@@ -34,63 +34,64 @@ impl Reload {
 }
 
 /// Installs the process-wide logger. `filter` uses the syntax of [`EnvFilter`].
-pub fn start(filter: &str, format: LogFormat) -> Reload {
+pub fn start(filter: &str, format: LogFormat) -> FilterHandle {
     let (filter, handle) = reload::Layer::new(EnvFilter::new(filter));
-    let lines = Lines { format, places: Mutex::default(), out: Mutex::new(Stderr::of_environment()) };
-    let subscriber = Registry::default().with(filter).with(lines);
+    let layer = LineLayer { format, limits: Mutex::default(), out: Mutex::new(Stderr::from_environment()) };
+    let subscriber = Registry::default().with(filter).with(layer);
     // This fails only if a logger is already installed, which happens in tests. That logger stays in place.
     let _ = tracing::subscriber::set_global_default(subscriber);
-    Reload(handle)
+    FilterHandle(handle)
 }
 
 /// The tracing layer that rate-limits, formats and writes events.
-struct Lines {
+struct LineLayer {
     format: LogFormat,
-    places: Mutex<HashMap<tracing::callsite::Identifier, Place>>,
+    limits: Mutex<HashMap<tracing::callsite::Identifier, RateLimit>>,
     out: Mutex<Stderr>,
 }
 
 /// The token bucket of one log statement.
-struct Place {
+struct RateLimit {
     tokens: u32,
     since: Instant,
-    left_out: u64,
+    suppressed: u64,
 }
 
-impl Place {
-    fn new(now: Instant) -> Place {
-        Place { tokens: BURST, since: now, left_out: 0 }
+impl RateLimit {
+    fn new(now: Instant) -> RateLimit {
+        RateLimit { tokens: BURST, since: now, suppressed: 0 }
     }
     /// Returns `None` if the line must be dropped, and otherwise the number of lines dropped since the last
     /// one.
     fn admit(&mut self, now: Instant) -> Option<u64> {
         let ticks = (now - self.since).as_millis() * u128::from(PER_SECOND) / 1000;
         if ticks > 0 {
-            self.tokens = u32::try_from(ticks).map_or(BURST, |t| self.tokens.saturating_add(t).min(BURST));
+            self.tokens =
+                u32::try_from(ticks).map_or(BURST, |ticks| self.tokens.saturating_add(ticks).min(BURST));
             self.since = now;
         }
         if self.tokens == 0 {
-            self.left_out += 1;
+            self.suppressed += 1;
             return None;
         }
         self.tokens -= 1;
-        Some(std::mem::take(&mut self.left_out))
+        Some(std::mem::take(&mut self.suppressed))
     }
 }
 
-impl<S: Subscriber> Layer<S> for Lines {
+impl<S: Subscriber> Layer<S> for LineLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let now = Instant::now();
-        let left_out = {
+        let suppressed = {
             // A panic aborts the process, so the lock is never poisoned.
-            let Ok(mut places) = self.places.lock() else { return };
-            places.entry(event.metadata().callsite()).or_insert_with(|| Place::new(now)).admit(now)
+            let Ok(mut limits) = self.limits.lock() else { return };
+            limits.entry(event.metadata().callsite()).or_insert_with(|| RateLimit::new(now)).admit(now)
         };
-        let Some(left_out) = left_out else { return };
+        let Some(suppressed) = suppressed else { return };
         let mut fields = Fields::default();
         event.record(&mut fields);
-        if left_out > 0 {
-            fields.rest.push(("repeats_left_out", left_out.to_string()));
+        if suppressed > 0 {
+            fields.rest.push(("suppressed", suppressed.to_string()));
         }
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
         let line = match self.format {
@@ -111,15 +112,15 @@ struct Fields {
 
 impl Visit for Fields {
     fn record_str(&mut self, field: &Field, value: &str) {
-        self.take(field, value.to_string());
+        self.push(field, value.to_string());
     }
     fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {
-        self.take(field, format!("{value:?}"));
+        self.push(field, format!("{value:?}"));
     }
 }
 
 impl Fields {
-    fn take(&mut self, field: &Field, value: String) {
+    fn push(&mut self, field: &Field, value: String) {
         if field.name() == "message" {
             self.message = value;
         } else {
@@ -129,7 +130,7 @@ impl Fields {
 }
 
 /// Formats a time since the Unix epoch as RFC 3339 in UTC, with milliseconds.
-fn stamp(since: Duration) -> String {
+fn timestamp(since: Duration) -> String {
     let secs = since.as_secs();
     let (days, day) = (secs / 86_400, secs % 86_400);
     // Civil date of a day number, counted from 0000-03-01 in eras of 400 years.
@@ -146,10 +147,14 @@ fn stamp(since: Duration) -> String {
 
 fn logfmt(since: Duration, meta: &Metadata<'_>, fields: &Fields) -> String {
     let level = meta.level().as_str().to_lowercase();
-    let mut line =
-        format!("ts={} level={level} target={} msg={}", stamp(since), meta.target(), quoted(&fields.message));
+    let mut line = format!(
+        "ts={} level={level} target={} msg={}",
+        timestamp(since),
+        meta.target(),
+        quoted(&fields.message)
+    );
     for (name, value) in &fields.rest {
-        let value = if plain(value) { value.clone() } else { quoted(value) };
+        let value = if is_bare(value) { value.clone() } else { quoted(value) };
         let _ = write!(line, " {name}={value}");
     }
     line.push('\n');
@@ -157,7 +162,7 @@ fn logfmt(since: Duration, meta: &Metadata<'_>, fields: &Fields) -> String {
 }
 
 /// Returns whether a logfmt value can be written without quotes.
-fn plain(value: &str) -> bool {
+fn is_bare(value: &str) -> bool {
     !value.is_empty() && value.chars().all(|c| c.is_ascii_graphic() && c != '"' && c != '=' && c != '\\')
 }
 
@@ -168,7 +173,7 @@ fn quoted(value: &str) -> String {
 fn json(since: Duration, meta: &Metadata<'_>, fields: &Fields) -> String {
     let mut map = serde_json::Map::new();
     let mut put = |k: &str, v: String| map.insert(k.into(), v.into());
-    put("ts", stamp(since));
+    put("ts", timestamp(since));
     put("level", meta.level().as_str().to_lowercase());
     put("target", meta.target().into());
     put("msg", fields.message.clone());
@@ -183,26 +188,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_date_of_a_second_is_right() {
-        assert_eq!(stamp(Duration::ZERO), "1970-01-01T00:00:00.000Z");
-        assert_eq!(stamp(Duration::from_millis(951_827_696_789)), "2000-02-29T12:34:56.789Z");
-        assert_eq!(stamp(Duration::from_secs(1_795_258_800)), "2026-11-21T11:00:00.000Z");
+    fn timestamps_are_rfc_3339_with_milliseconds() {
+        assert_eq!(timestamp(Duration::ZERO), "1970-01-01T00:00:00.000Z");
+        assert_eq!(timestamp(Duration::from_millis(951_827_696_789)), "2000-02-29T12:34:56.789Z");
+        assert_eq!(timestamp(Duration::from_secs(1_795_258_800)), "2026-11-21T11:00:00.000Z");
     }
 
     #[test]
-    fn repeats_are_left_out_and_counted() {
-        let t = Instant::now();
-        let mut p = Place::new(t);
-        let shown = (0..100).filter(|_| p.admit(t).is_some()).count();
+    fn repeated_lines_are_suppressed_and_counted() {
+        let start = Instant::now();
+        let mut limit = RateLimit::new(start);
+        let shown = (0..100).filter(|_| limit.admit(start).is_some()).count();
         assert_eq!(shown, 20);
-        assert_eq!(p.admit(t + Duration::from_secs(1)), Some(80));
-        assert_eq!((0..100).filter(|_| p.admit(t + Duration::from_secs(1)).is_some()).count(), 4);
+        assert_eq!(limit.admit(start + Duration::from_secs(1)), Some(80));
+        assert_eq!((0..100).filter(|_| limit.admit(start + Duration::from_secs(1)).is_some()).count(), 4);
     }
 
     #[test]
-    fn values_with_blanks_are_quoted() {
-        assert!(plain("n3") && plain("/dev/nvme0n1"));
-        assert!(!plain("") && !plain("a b") && !plain("a=b"));
+    fn values_with_spaces_are_quoted() {
+        assert!(is_bare("n3") && is_bare("/dev/nvme0n1"));
+        assert!(!is_bare("") && !is_bare("a b") && !is_bare("a=b"));
         assert_eq!(quoted("a \"b\"\n"), r#""a \"b\"\n""#);
     }
 }

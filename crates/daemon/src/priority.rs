@@ -8,30 +8,30 @@
 use std::io;
 
 /// The lowest real-time priority, which still preempts every ordinary thread.
-const FIRST: libc::c_int = 1;
+const LOWEST_REALTIME_PRIORITY: libc::c_int = 1;
 
 fn schedule(policy: libc::c_int, priority: libc::c_int) -> io::Result<()> {
     let param = libc::sched_param { sched_priority: priority };
     // SAFETY: the call only reads `param`, which outlives it. Process id 0 selects the calling thread.
-    #[expect(unsafe_code, reason = "there is no safe binding")]
-    let failed = unsafe { libc::sched_setscheduler(0, policy, &raw const param) };
-    if failed == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    #[expect(unsafe_code, reason = "neither std nor rustix wraps sched_setscheduler")]
+    let status = unsafe { libc::sched_setscheduler(0, policy, &raw const param) };
+    if status == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Gives real-time priority to the calling thread and to the threads that it spawns afterwards, if permitted.
 pub fn raise() {
-    if let Err(error) = schedule(libc::SCHED_RR, FIRST) {
-        tracing::debug!(%error, "runs as any other: CAP_SYS_NICE would allow more");
+    if let Err(error) = schedule(libc::SCHED_RR, LOWEST_REALTIME_PRIORITY) {
+        tracing::debug!(%error, "running at normal priority; real-time priority requires CAP_SYS_NICE");
     }
 }
 
 /// Runs `work` at normal priority, so that a long computation cannot starve the machine, and then raises the
 /// priority again.
-pub fn ordinarily<T>(work: impl FnOnce() -> T) -> T {
+pub fn at_normal_priority<T>(work: impl FnOnce() -> T) -> T {
     let lowered = schedule(libc::SCHED_OTHER, 0).is_ok();
-    let done = work();
+    let result = work();
     if lowered {
         raise();
     }
-    done
+    result
 }

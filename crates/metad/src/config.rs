@@ -201,14 +201,14 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_read_and_its_paths_start_at_its_folder() {
+    fn parses_a_file_and_resolves_relative_paths() {
         let c = parse("id = 2\nstate_dir = 'm2'\naddress = '127.0.0.1:0'\nlog_format = 'json'").unwrap();
         assert_eq!((c.id, c.log_format), (2, LogFormat::Json));
         assert_eq!(c.state_dir, Path::new("/etc/blockd/m2"));
     }
 
     #[test]
-    fn an_unknown_key_names_the_nearest_spelling() {
+    fn unknown_key_suggests_the_closest_match() {
         assert_eq!(
             parse("adress = 'x'").unwrap_err(),
             "/etc/blockd/metad.toml: unknown key \"adress\"; did you mean \"address\"?"
@@ -217,14 +217,14 @@ mod tests {
     }
 
     #[test]
-    fn every_key_of_the_file_is_in_the_list_of_spellings() {
+    fn key_list_matches_the_struct() {
         let error = toml::from_str::<Config>("banana = 1").unwrap_err().to_string();
         let named: Vec<&str> = error.split('`').skip(3).step_by(2).collect();
         assert_eq!(named, KEYS);
     }
 
     #[test]
-    fn values_that_cannot_be_used_are_named_with_their_key() {
+    fn invalid_values_are_reported_with_their_key() {
         for (text, want) in [
             ("", "id: ids are 1 and up"),
             ("id = 1\naddress = '10.0.0.1:7400'", "address: 10.0.0.1:7400 is not the loopback"),

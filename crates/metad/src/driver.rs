@@ -9,7 +9,7 @@
 
 use crate::raft::network::ClusterCell;
 use crate::raft::state_machine::{Committed, MachineCall, to_index};
-use crate::raft::types::{Order, Raft, Reply};
+use crate::raft::types::{EncodedCommand, Raft, Reply};
 use meta::{
     AdminAnswer, AdminRefusal, AdminRequest, Answer, Command, KeyChange, MetaState, Proposal, Service,
     ServiceEffect, ServiceEvent, Token,
@@ -28,10 +28,10 @@ const WATCH_QUEUE: usize = 1024;
 
 /// The result of an admin request, or `None` if this metad is not the leader.
 pub type AdminResult = Option<Result<AdminAnswer, AdminRefusal>>;
-type Look = Box<dyn FnOnce(&MetaState) + Send>;
+type Read = Box<dyn FnOnce(&MetaState) + Send>;
 
 /// A message to the driver task. Most variants correspond to a method of [`Driver`].
-pub enum CoreCall {
+pub enum DriverCall {
     Node {
         from: NodeId,
         request: MetaRequest,
@@ -48,17 +48,17 @@ pub enum CoreCall {
         updates: mpsc::Sender<WatchUpdate>,
     },
     /// The reader of the watch stream with this number has disconnected or fallen too far behind.
-    WatchGone {
+    WatchClosed {
         node: NodeId,
         number: u64,
     },
-    Look(Look),
+    Read(Read),
     /// Raft has finished with a proposal. `result` is `None` if it was rejected or its outcome is unknown.
     Proposed {
         proposal: Proposal,
         result: Option<(LogIndex, Answer)>,
     },
-    Lead(bool),
+    SetLeader(bool),
     Clock {
         node: NodeId,
         wall_ms: u64,
@@ -67,23 +67,23 @@ pub enum CoreCall {
 
 /// A cloneable handle to the driver task.
 #[derive(Clone)]
-pub struct Core {
-    calls: mpsc::UnboundedSender<CoreCall>,
+pub struct Driver {
+    calls: mpsc::UnboundedSender<DriverCall>,
 }
 
 /// The driver task has ended, which happens only during shutdown.
 #[derive(Debug, thiserror::Error)]
 #[error("metad is shutting down")]
-pub struct Gone;
+pub struct ShuttingDown;
 
-impl Core {
+impl Driver {
     /// Spawns the task. `raft` must be set before this metad can become the leader.
     pub fn start(
         state: MetaState,
         machine: mpsc::Receiver<MachineCall>,
         raft: Arc<OnceLock<Raft>>,
         cluster: ClusterCell,
-    ) -> Core {
+    ) -> Driver {
         let (calls, queue) = mpsc::unbounded_channel();
         let task = Task {
             state,
@@ -98,53 +98,57 @@ impl Core {
             watches: BTreeMap::new(),
         };
         tokio::spawn(task.run(machine, queue));
-        Core { calls }
+        Driver { calls }
     }
 
-    fn send(&self, call: CoreCall) {
+    fn send(&self, call: DriverCall) {
         // If the task has ended, the caller notices through its closed response channel.
         let _ = self.calls.send(call);
     }
 
     /// Handles a request from a storage node.
-    pub async fn node(&self, from: NodeId, request: MetaRequest) -> Result<MetaAnswer, Gone> {
+    pub async fn node(&self, from: NodeId, request: MetaRequest) -> Result<MetaAnswer, ShuttingDown> {
         let (done, wait) = oneshot::channel();
-        self.send(CoreCall::Node { from, request, done });
-        wait.await.map_err(|_| Gone)
+        self.send(DriverCall::Node { from, request, done });
+        wait.await.map_err(|_| ShuttingDown)
     }
 
     /// Reports the wall-clock time that a node sent with its heartbeat.
     pub fn clock(&self, node: NodeId, wall_ms: u64) {
-        self.send(CoreCall::Clock { node, wall_ms });
+        self.send(DriverCall::Clock { node, wall_ms });
     }
 
     /// Handles an admin request. `id` deduplicates retries.
-    pub async fn admin(&self, id: Option<RequestId>, request: AdminRequest) -> Result<AdminResult, Gone> {
+    pub async fn admin(
+        &self,
+        id: Option<RequestId>,
+        request: AdminRequest,
+    ) -> Result<AdminResult, ShuttingDown> {
         let (done, wait) = oneshot::channel();
-        self.send(CoreCall::Admin { id, request, done });
-        wait.await.map_err(|_| Gone)
+        self.send(DriverCall::Admin { id, request, done });
+        wait.await.map_err(|_| ShuttingDown)
     }
 
     /// Runs `read` on the local state. For a linearizable result, confirm leadership first.
-    pub async fn look<T: Send + 'static>(
+    pub async fn read<T: Send + 'static>(
         &self,
-        look: impl FnOnce(&MetaState) -> T + Send + 'static,
-    ) -> Result<T, Gone> {
+        read: impl FnOnce(&MetaState) -> T + Send + 'static,
+    ) -> Result<T, ShuttingDown> {
         let (done, wait) = oneshot::channel();
-        self.send(CoreCall::Look(Box::new(move |state| drop(done.send(look(state))))));
-        wait.await.map_err(|_| Gone)
+        self.send(DriverCall::Read(Box::new(move |state| drop(done.send(read(state))))));
+        wait.await.map_err(|_| ShuttingDown)
     }
 
     /// Opens the update stream for one process of a node. The stream ends when this metad loses leadership.
     pub fn watch(&self, node: NodeId, process: ProcessNumber) -> mpsc::Receiver<WatchUpdate> {
         let (updates, stream) = mpsc::channel(WATCH_QUEUE);
-        self.send(CoreCall::Watch { node, process, updates });
+        self.send(DriverCall::Watch { node, process, updates });
         stream
     }
 
     /// Reports that this metad has gained or lost leadership.
-    pub fn lead(&self, leads: bool) {
-        self.send(CoreCall::Lead(leads));
+    pub fn set_leader(&self, is_leader: bool) {
+        self.send(DriverCall::SetLeader(is_leader));
     }
 }
 
@@ -154,11 +158,11 @@ struct WatchStream {
     updates: mpsc::Sender<WatchUpdate>,
     /// The task that waits for the reader to disconnect. It holds a sender, so it must be aborted for the
     /// stream to end.
-    waits: tokio::task::AbortHandle,
+    close_watcher: tokio::task::AbortHandle,
 }
 impl Drop for WatchStream {
     fn drop(&mut self) {
-        self.waits.abort();
+        self.close_watcher.abort();
     }
 }
 
@@ -168,7 +172,7 @@ struct Task {
     raft: Arc<OnceLock<Raft>>,
     cluster: ClusterCell,
     started: Instant,
-    calls: mpsc::UnboundedSender<CoreCall>,
+    calls: mpsc::UnboundedSender<DriverCall>,
     /// The last number assigned to a request or a stream.
     next: u64,
     /// Response channels of the node requests in flight.
@@ -182,9 +186,9 @@ impl Task {
     async fn run(
         mut self,
         mut machine: mpsc::Receiver<MachineCall>,
-        mut calls: mpsc::UnboundedReceiver<CoreCall>,
+        mut calls: mpsc::UnboundedReceiver<DriverCall>,
     ) {
-        self.learn_cluster();
+        self.publish_cluster_id();
         loop {
             let wake = self.service.next_wake();
             tokio::select! {
@@ -223,7 +227,7 @@ impl Task {
             MachineCall::Apply { entries, done } => {
                 let outcomes: Result<Vec<_>, _> = entries.into_iter().map(|e| self.apply(e)).collect();
                 if let Err(e) = &outcomes {
-                    tracing::error!(error = %e, "a command that this metad does not know: it stops");
+                    tracing::error!(error = %e, "cannot decode a committed command, so Raft will stop; upgrade this metad");
                 }
                 let _ = done.send(outcomes);
             }
@@ -232,28 +236,28 @@ impl Task {
                 let _ = done.send(());
             }
         }
-        self.learn_cluster();
+        self.publish_cluster_id();
         self.event(ServiceEvent::StateChanged);
     }
 
     fn apply(&mut self, entry: Committed) -> Result<(Reply, Vec<KeyChange>), meta::DecodeError> {
-        let Some(order) = entry.order else {
+        let Some(command) = entry.command else {
             return Ok((Reply(None), self.state.pass(entry.index)));
         };
-        let command = Command::decode(&order.0)?;
+        let command = Command::decode(&command.0)?;
         let outcome = self.state.apply(entry.index, &command);
         Ok((Reply(Some(outcome.answer)), outcome.changes))
     }
 
     /// Publishes the cluster id to the Raft transport once the state has one.
-    fn learn_cluster(&self) {
+    fn publish_cluster_id(&self) {
         if let Some(cluster) = &self.state.head().cluster
             && self.cluster.set(cluster.id).is_ok()
         {
             tracing::info!(
                 cluster = format!("{:032x}", cluster.id.0),
                 name = cluster.name,
-                "belongs to a cluster"
+                "cluster identity loaded"
             );
         }
     }
@@ -263,33 +267,33 @@ impl Task {
         Token(self.next)
     }
 
-    fn call(&mut self, call: CoreCall) {
+    fn call(&mut self, call: DriverCall) {
         match call {
-            CoreCall::Node { from, request, done } => {
+            DriverCall::Node { from, request, done } => {
                 let token = self.token();
                 self.nodes.insert(token, done);
                 self.event(ServiceEvent::Node { from, token, request });
             }
-            CoreCall::Admin { id, request, done } => {
+            DriverCall::Admin { id, request, done } => {
                 let token = self.token();
                 self.admins.insert(token, done);
                 self.event(ServiceEvent::Admin { token, id, request });
             }
-            CoreCall::Watch { node, process, updates } => self.open_watch(node, process, updates),
-            CoreCall::WatchGone { node, number } => {
+            DriverCall::Watch { node, process, updates } => self.open_watch(node, process, updates),
+            DriverCall::WatchClosed { node, number } => {
                 if self.watches.get(&node).is_some_and(|w| w.number == number) {
                     self.watches.remove(&node);
                     self.event(ServiceEvent::WatchClosed { node });
                 }
             }
-            CoreCall::Look(look) => look(&self.state),
-            CoreCall::Proposed { proposal, result } => self.event(match result {
+            DriverCall::Read(read) => read(&self.state),
+            DriverCall::Proposed { proposal, result } => self.event(match result {
                 Some((index, answer)) => ServiceEvent::Applied { proposal, index, answer },
                 None => ServiceEvent::ProposalFailed { proposal },
             }),
-            CoreCall::Clock { node, wall_ms } => self.event(ServiceEvent::Clock { node, wall_ms }),
-            CoreCall::Lead(true) => self.event(ServiceEvent::BecameLeader),
-            CoreCall::Lead(false) => {
+            DriverCall::Clock { node, wall_ms } => self.event(ServiceEvent::Clock { node, wall_ms }),
+            DriverCall::SetLeader(true) => self.event(ServiceEvent::BecameLeader),
+            DriverCall::SetLeader(false) => {
                 self.event(ServiceEvent::LostLeader);
                 for node in std::mem::take(&mut self.watches).into_keys() {
                     self.event(ServiceEvent::WatchClosed { node });
@@ -304,13 +308,13 @@ impl Task {
             return;
         }
         let Token(number) = self.token();
-        let (calls, gone) = (self.calls.clone(), updates.clone());
-        let waits = tokio::spawn(async move {
-            gone.closed().await;
-            let _ = calls.send(CoreCall::WatchGone { node, number });
+        let (calls, sender) = (self.calls.clone(), updates.clone());
+        let close_watcher = tokio::spawn(async move {
+            sender.closed().await;
+            let _ = calls.send(DriverCall::WatchClosed { node, number });
         })
         .abort_handle();
-        self.watches.insert(node, WatchStream { number, updates, waits });
+        self.watches.insert(node, WatchStream { number, updates, close_watcher });
         self.event(ServiceEvent::WatchOpened { node, process });
     }
 
@@ -336,35 +340,35 @@ impl Task {
     fn push(&mut self, node: NodeId, update: WatchUpdate) {
         let Some(watch) = self.watches.get(&node) else { return };
         if let Err(mpsc::error::TrySendError::Full(_)) = watch.updates.try_send(update) {
-            tracing::warn!(node = %node, "does not take its updates: its stream is ended");
+            tracing::warn!(node = %node, "closing the watch stream of a node that is not reading it");
             let number = watch.number;
-            let _ = self.calls.send(CoreCall::WatchGone { node, number });
+            let _ = self.calls.send(DriverCall::WatchClosed { node, number });
         }
     }
 
     fn propose(&mut self, proposal: Proposal, command: &Command) {
-        let order = Order(command.encode());
+        let command = EncodedCommand(command.encode());
         let (raft, calls) = (self.raft.get().cloned(), self.calls.clone());
         tokio::spawn(async move {
             let result = match raft {
-                Some(raft) => propose(&raft, order).await,
+                Some(raft) => propose(&raft, command).await,
                 None => None,
             };
-            let _ = calls.send(CoreCall::Proposed { proposal, result });
+            let _ = calls.send(DriverCall::Proposed { proposal, result });
         });
     }
 }
 
 /// Replicates a command and returns its index and result. Returns `None` if it was rejected or its outcome is
 /// unknown.
-async fn propose(raft: &Raft, order: Order) -> Option<(LogIndex, Answer)> {
-    match raft.client_write(order).await {
+async fn propose(raft: &Raft, command: EncodedCommand) -> Option<(LogIndex, Answer)> {
+    match raft.client_write(command).await {
         Ok(written) => {
-            let answer = written.data.0.expect("an entry with a command has an answer");
+            let answer = written.data.0.expect("an entry with a command has a result");
             Some((to_index(written.log_id), answer))
         }
         Err(e) => {
-            tracing::info!(error = %e, "a command was not accepted");
+            tracing::info!(error = %e, "Raft did not accept a command");
             None
         }
     }
@@ -381,20 +385,23 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_watch_ends_with_the_leading_and_by_its_successor() {
+    async fn watch_ends_when_leadership_is_lost_or_it_is_replaced() {
         let (_machine, calls) = mpsc::channel(1);
-        let core =
-            Core::start(MetaState::default(), calls, Arc::new(OnceLock::new()), Arc::new(OnceLock::new()));
+        let driver =
+            Driver::start(MetaState::default(), calls, Arc::new(OnceLock::new()), Arc::new(OnceLock::new()));
         let ends = async |mut stream: mpsc::Receiver<WatchUpdate>| {
             let all = async { while stream.recv().await.is_some() {} };
             tokio::time::timeout(Duration::from_secs(5), all).await.is_ok()
         };
-        assert!(ends(core.watch(NodeId(1), ProcessNumber(1))).await, "nobody leads");
-        core.lead(true);
-        let older = core.watch(NodeId(1), ProcessNumber(1));
-        let newer = core.watch(NodeId(1), ProcessNumber(2));
-        assert!(ends(older).await, "the node watches by another stream");
-        core.lead(false);
-        assert!(ends(newer).await, "it leads no longer");
+        assert!(
+            ends(driver.watch(NodeId(1), ProcessNumber(1))).await,
+            "a follower ends the stream immediately"
+        );
+        driver.set_leader(true);
+        let older = driver.watch(NodeId(1), ProcessNumber(1));
+        let newer = driver.watch(NodeId(1), ProcessNumber(2));
+        assert!(ends(older).await, "a newer stream replaces the older one");
+        driver.set_leader(false);
+        assert!(ends(newer).await, "losing leadership ends the stream");
     }
 }

@@ -2,7 +2,7 @@
 
 use anyhow::Context;
 use clap::Parser;
-use daemon::logging::Reload;
+use daemon::logging::FilterHandle;
 use daemon::notify::notify;
 use metad::config::{Config, LogFormat};
 use metad::server::Metad;
@@ -10,12 +10,20 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+const EXAMPLES: &str = "Examples:
+  metad --config /etc/blockd/metad.toml
+  metad --config ./metad.toml --check-config
+
+SIGTERM shuts down cleanly. SIGHUP reloads the log filter.
+The configuration keys are described in docs/reference/configuration.md.";
+
 #[derive(Parser)]
 #[command(
     name = "metad",
     version,
     long_version = metad::long_version(),
-    about = "Replicated block storage: who owns what, by Raft"
+    about = "Run a metadata server: one member of the Raft group that manages a blockd cluster",
+    after_help = EXAMPLES
 )]
 struct Arguments {
     /// Path of the configuration file.
@@ -35,14 +43,14 @@ fn main() -> ExitCode {
 
 fn run() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
-    let config = Config::load(&arguments.config).context("configuration")?;
+    let config = Config::load(&arguments.config).context("cannot load the configuration")?;
     if arguments.check_config {
-        println!("{}: good", arguments.config.display());
+        println!("{}: configuration is valid", arguments.config.display());
         return Ok(ExitCode::SUCCESS);
     }
-    let say = std::panic::take_hook();
+    let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
-        say(info);
+        default_hook(info);
         std::process::abort();
     }));
     let log = daemon::logging::start(&config.log, arguments.log_format.unwrap_or(config.log_format));
@@ -52,7 +60,7 @@ fn run() -> anyhow::Result<ExitCode> {
         .thread_name("metad")
         .enable_all()
         .build()
-        .context("the runtime")?;
+        .context("cannot start the async runtime")?;
     runtime.block_on(serve(&config, arguments.config, log))?;
     Ok(ExitCode::SUCCESS)
 }
@@ -74,7 +82,7 @@ impl Signals {
     }
 
     /// Waits for SIGTERM or SIGINT. Meanwhile, SIGHUP reloads the configuration.
-    async fn stop(&mut self, path: &Path, log: &Reload) {
+    async fn stop(&mut self, path: &Path, log: &FilterHandle) {
         loop {
             tokio::select! {
                 _ = self.terminate.recv() => return,
@@ -86,35 +94,35 @@ impl Signals {
 }
 
 /// Applies the log filter, which is the only setting that can change at run time.
-fn reload(path: &Path, log: &Reload) {
+fn reload(path: &Path, log: &FilterHandle) {
     match Config::load(path) {
         Ok(config) => {
             log.set(&config.log);
-            tracing::info!(log = config.log, "configuration read again");
+            tracing::info!(log = config.log, "configuration reloaded");
         }
-        Err(error) => tracing::error!(%error, "configuration not read again"),
+        Err(error) => tracing::error!(%error, "cannot reload the configuration; keeping the current one"),
     }
 }
 
-async fn serve(config: &Config, path: PathBuf, log: Reload) -> anyhow::Result<()> {
+async fn serve(config: &Config, path: PathBuf, log: FilterHandle) -> anyhow::Result<()> {
     // Install the handlers first, because an unhandled SIGHUP would terminate the process.
-    let mut signals = Signals::listen().context("signals")?;
+    let mut signals = Signals::listen().context("cannot install the signal handlers")?;
     let metad = Metad::start(config).await?;
-    tracing::info!(id = config.id, address = metad.address, version = metad::VERSION, "metad starts");
-    let (told, stop) = tokio::sync::oneshot::channel();
+    tracing::info!(id = config.id, address = metad.address, version = metad::VERSION, "metad starting");
+    let (stop_tx, stop) = tokio::sync::oneshot::channel();
     tokio::spawn(async move {
         signals.stop(&path, &log).await;
-        tracing::info!("stopping");
+        tracing::info!("shutting down");
         let _ = notify("STOPPING=1");
-        let _ = told.send(());
+        let _ = stop_tx.send(());
         // A second signal exits immediately. That is safe because every acknowledged change is already on
         // disk.
         signals.stop(&path, &log).await;
-        tracing::warn!("told to stop twice: now");
+        tracing::warn!("received a second stop signal; exiting immediately");
         std::process::exit(1);
     });
     let _ = notify("READY=1");
     metad.serve(async { drop(stop.await) }).await?;
-    tracing::info!("metad ends");
+    tracing::info!("metad stopped");
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! `/metrics` (Prometheus) and `/healthz`, answered by hand: two pages need no web framework.
 
 use crate::raft::types::Metrics;
-use crate::rpc::leadership::Lead;
+use crate::rpc::leadership::Leadership;
 use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 /// Connections answered at once; others wait.
 const AT_ONCE: usize = 16;
 
-pub async fn serve(listener: TcpListener, lead: Lead) {
+pub async fn serve(listener: TcpListener, leadership: Leadership) {
     let slots = Arc::new(Semaphore::new(AT_ONCE));
     loop {
         let Ok(slot) = slots.clone().acquire_owned().await else { return };
@@ -24,16 +24,16 @@ pub async fn serve(listener: TcpListener, lead: Lead) {
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         };
-        let lead = lead.clone();
+        let leadership = leadership.clone();
         tokio::spawn(async move {
             // Who asks and goes away is no concern of ours.
-            let _ = tokio::time::timeout(PATIENCE, answer(stream, &lead)).await;
+            let _ = tokio::time::timeout(PATIENCE, answer(stream, &leadership)).await;
             drop(slot);
         });
     }
 }
 
-async fn answer(mut stream: TcpStream, lead: &Lead) -> std::io::Result<()> {
+async fn answer(mut stream: TcpStream, leadership: &Leadership) -> std::io::Result<()> {
     let mut head = Vec::new();
     while !head.windows(4).any(|w| w == b"\r\n\r\n") {
         let mut piece = [0; 1024];
@@ -43,7 +43,7 @@ async fn answer(mut stream: TcpStream, lead: &Lead) -> std::io::Result<()> {
         }
         head.extend_from_slice(&piece[..n]);
     }
-    let (status, body) = page(&head, &lead.metrics());
+    let (status, body) = page(&head, &leadership.metrics());
     let reply = format!(
         "HTTP/1.1 {status}\r\nContent-Type: text/plain; version=0.0.4\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}",
         body.len()

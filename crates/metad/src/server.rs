@@ -1,18 +1,18 @@
 //! Assembles a metad from its parts, serves its gRPC services and shuts it down.
 
 use crate::config::Config;
-use crate::driver::Core;
+use crate::driver::Driver;
 use crate::metrics;
 use crate::raft::database::Db;
 use crate::raft::network::{ClusterCell, Network};
-use crate::raft::responsiveness::Silence;
+use crate::raft::responsiveness::Responsiveness;
 use crate::raft::snapshot::Snapshots;
 use crate::raft::state_machine::StateMachine;
 use crate::raft::types::Raft;
 use crate::raft::{LogStore, settings};
 use crate::rpc::backup::Backups;
 use crate::rpc::cluster::ClusterRpc;
-use crate::rpc::leadership::Lead;
+use crate::rpc::leadership::Leadership;
 use crate::rpc::members::Members;
 use crate::rpc::node::NodeRpc;
 use crate::rpc::raft::RaftRpc;
@@ -33,7 +33,7 @@ use tonic::transport::server::TcpIncoming;
 /// How long to wait for the previous process to release a listen address.
 const BIND_WAIT: Duration = Duration::from_secs(10);
 /// How long requests in flight may take to finish during shutdown.
-const DRAIN: Duration = Duration::from_secs(3);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 const KEEPALIVE: Duration = Duration::from_secs(5);
 
 /// A metad whose Raft instance is running. Call [`Metad::serve`] to accept requests.
@@ -42,7 +42,7 @@ pub struct Metad {
     pub address: String,
     /// The Raft instance.
     pub raft: Raft,
-    pub lead: Lead,
+    pub leadership: Leadership,
     listener: TcpListener,
     metrics: Option<TcpListener>,
     cluster: ClusterRpc,
@@ -72,42 +72,43 @@ impl Metad {
         let (db, state) = tokio::task::spawn_blocking(move || {
             let db = Db::open(&path)?;
             let (rows, _) = db.load()?;
-            let state = MetaState::load(rows).context("the state")?;
+            let state = MetaState::load(rows).context("cannot load the metadata")?;
             Ok::<_, anyhow::Error>((db, state))
         })
         .await??;
 
         let cluster = ClusterCell::default();
-        let silence = Silence::default();
+        let responsiveness = Responsiveness::default();
         let handle = Arc::new(OnceLock::new());
         let (calls, machine) = mpsc::channel(16);
-        let core = Core::start(state, machine, handle.clone(), cluster.clone());
+        let driver = Driver::start(state, machine, handle.clone(), cluster.clone());
         let raft = Raft::new(
             config.id,
             settings(config.heartbeat_ms, config.election_ms)?,
-            Network::new(config.id, cluster.clone(), silence.clone(), handle.clone()),
+            Network::new(config.id, cluster.clone(), responsiveness.clone(), handle.clone()),
             LogStore::new(db.clone()),
             StateMachine::new(db.clone(), snapshots.clone(), calls),
         )
         .await
-        .context("Raft does not start")?;
-        handle.set(raft.clone()).map_err(|_| anyhow!("set once"))?;
-        let lead = Lead::new(config.id, raft.clone(), Duration::from_millis(3 * config.election_ms));
-        tokio::spawn(lead.clone().follow(core.clone()));
+        .context("cannot start Raft")?;
+        handle.set(raft.clone()).map_err(|_| anyhow!("the Raft handle was already set"))?;
+        let leadership =
+            Leadership::new(config.id, raft.clone(), Duration::from_millis(3 * config.election_ms));
+        tokio::spawn(leadership.clone().follow(driver.clone()));
         let members = Members {
             id: config.id,
             address: address.clone(),
             raft: raft.clone(),
-            lead: lead.clone(),
+            leadership: leadership.clone(),
             cluster: cluster.clone(),
-            silence,
-            patience: Duration::from_millis(3 * config.election_ms),
+            responsiveness,
+            peer_timeout: Duration::from_millis(3 * config.election_ms),
         };
         let backups = Backups {
             id: config.id,
             address: address.clone(),
             raft: raft.clone(),
-            lead: lead.clone(),
+            leadership: leadership.clone(),
             db,
             snapshots: snapshots.clone(),
         };
@@ -115,11 +116,11 @@ impl Metad {
             address,
             listener,
             metrics,
-            cluster: ClusterRpc { core: core.clone(), lead: lead.clone(), members, backups },
-            node: NodeRpc { core, lead: lead.clone() },
+            cluster: ClusterRpc { driver: driver.clone(), leadership: leadership.clone(), members, backups },
+            node: NodeRpc { driver, leadership: leadership.clone() },
             peers: RaftRpc::new(config.id, cluster, raft.clone(), snapshots),
             raft,
-            lead,
+            leadership,
             _state_dir: dir,
         })
     }
@@ -130,7 +131,7 @@ impl Metad {
     /// Fails if the gRPC server fails or Raft stops by itself, for example after a storage error.
     pub async fn serve(self, stop: impl Future<Output = ()> + Send + 'static) -> anyhow::Result<()> {
         if let Some(listener) = self.metrics {
-            tokio::spawn(metrics::serve(listener, self.lead.clone()));
+            tokio::spawn(metrics::serve(listener, self.leadership.clone()));
         }
         let (drained, drain) = tokio::sync::oneshot::channel();
         let stop = async move {
@@ -160,19 +161,19 @@ impl Metad {
                     .max_encoding_message_size(limit),
             )
             .serve_with_incoming_shutdown(incoming, stop);
-        let late = async move {
+        let drain_timeout = async move {
             // Watch streams never end by themselves, so a graceful shutdown needs a deadline.
             match drain.await {
-                Ok(()) => tokio::time::sleep(DRAIN).await,
+                Ok(()) => tokio::time::sleep(DRAIN_TIMEOUT).await,
                 Err(_) => std::future::pending().await,
             }
         };
         let ended = tokio::select! {
-            result = server => result.context("gRPC"),
-            () = late => Ok(()),
+            result = server => result.context("the gRPC server failed"),
+            () = drain_timeout => Ok(()),
             e = fatal(&self.raft) => Err(e),
         };
-        self.raft.shutdown().await.context("Raft does not stop")?;
+        self.raft.shutdown().await.context("cannot shut down Raft")?;
         ended
     }
 }
@@ -191,13 +192,13 @@ async fn fatal(raft: &Raft) -> anyhow::Error {
 }
 
 /// Binds `configured` and records the address in `file`. With port 0, the previously recorded port is reused.
-async fn bind(dir: &StateDir, file: &str, wanted: SocketAddr) -> anyhow::Result<TcpListener> {
-    let address = dir.address(file, wanted)?;
-    let until = Instant::now() + BIND_WAIT;
+async fn bind(dir: &StateDir, file: &str, configured: SocketAddr) -> anyhow::Result<TcpListener> {
+    let address = dir.address(file, configured)?;
+    let deadline = Instant::now() + BIND_WAIT;
     let listener = loop {
         match TcpListener::bind(address).await {
             Ok(listener) => break listener,
-            Err(e) if e.kind() == std::io::ErrorKind::AddrInUse && Instant::now() < until => {
+            Err(e) if e.kind() == std::io::ErrorKind::AddrInUse && Instant::now() < deadline => {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
             Err(e) => return Err(e).with_context(|| format!("cannot listen on {address}")),

@@ -14,12 +14,13 @@ const LOCK_WAIT: Duration = Duration::from_secs(10);
 pub enum StateError {
     #[error("{path}: {source}")]
     Io { path: PathBuf, source: io::Error },
-    #[error("{0}: another metad runs on this folder. Stop it, or give this one its own state_dir")]
+    #[error("{0}: another metad is using this directory. Stop it, or configure a different state_dir")]
     InUse(PathBuf),
     #[error(
-        "{path} is metad {known}'s, the configuration says id = {given}. A state_dir belongs to one metad for ever"
+        "{path} belongs to metad {stored}, but the configuration has id = {configured}. A state_dir cannot \
+         be reused for another id"
     )]
-    OtherId { path: PathBuf, known: String, given: u64 },
+    OtherId { path: PathBuf, stored: String, configured: u64 },
 }
 
 /// An open state directory, which stays locked until this value is dropped.
@@ -39,11 +40,11 @@ impl StateDir {
         let file = path.join("lock");
         let mut options = OpenOptions::new();
         let lock = options.create(true).truncate(false).write(true).open(&file).map_err(at(&file))?;
-        let until = Instant::now() + LOCK_WAIT;
+        let deadline = Instant::now() + LOCK_WAIT;
         loop {
             match lock.try_lock() {
                 Ok(()) => break,
-                Err(TryLockError::WouldBlock) if Instant::now() < until => {
+                Err(TryLockError::WouldBlock) if Instant::now() < deadline => {
                     std::thread::sleep(Duration::from_millis(20));
                 }
                 Err(TryLockError::WouldBlock) => return Err(StateError::InUse(path.into())),
@@ -52,10 +53,10 @@ impl StateDir {
         }
         let dir = StateDir { path: path.into(), _lock: lock };
         match dir.read("id")? {
-            Some(known) if known.trim() == id.to_string() => {}
-            Some(known) => {
-                let known = known.trim().into();
-                return Err(StateError::OtherId { path: path.into(), known, given: id });
+            Some(stored) if stored.trim() == id.to_string() => {}
+            Some(stored) => {
+                let stored = stored.trim().into();
+                return Err(StateError::OtherId { path: path.into(), stored, configured: id });
             }
             None => dir.write("id", &format!("{id}\n"))?,
         }
@@ -91,12 +92,12 @@ impl StateDir {
 
     /// Returns the address to bind. If `configured` has port 0, that is the address recorded in the file
     /// `name`, provided that its IP address matches.
-    pub fn address(&self, name: &str, wanted: SocketAddr) -> Result<SocketAddr, StateError> {
-        if wanted.port() != 0 {
-            return Ok(wanted);
+    pub fn address(&self, name: &str, configured: SocketAddr) -> Result<SocketAddr, StateError> {
+        if configured.port() != 0 {
+            return Ok(configured);
         }
         let last = self.read(name)?.and_then(|t| t.trim().parse::<SocketAddr>().ok());
-        Ok(last.filter(|l| l.ip() == wanted.ip()).unwrap_or(wanted))
+        Ok(last.filter(|l| l.ip() == configured.ip()).unwrap_or(configured))
     }
 }
 
@@ -105,15 +106,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_belongs_to_one_metad() {
+    fn directory_rejects_another_metad_id() {
         let dir = tempfile::tempdir().unwrap();
         drop(StateDir::open(dir.path(), 1).unwrap());
         let error = StateDir::open(dir.path(), 2).err().unwrap().to_string();
-        assert!(error.contains("is metad 1's, the configuration says id = 2"), "{error}");
+        assert!(error.contains("belongs to metad 1, but the configuration has id = 2"), "{error}");
     }
 
     #[test]
-    fn the_port_taken_last_time_is_taken_again() {
+    fn previous_ephemeral_port_is_reused() {
         let dir = tempfile::tempdir().unwrap();
         let state = StateDir::open(dir.path(), 1).unwrap();
         let any = "127.0.0.1:0".parse().unwrap();

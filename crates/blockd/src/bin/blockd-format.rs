@@ -2,14 +2,20 @@
 
 use anyhow::Context;
 use blockd::config::parse_cluster;
-use blockd::tools::format::{Tool, Wish, format, parse_size};
+use blockd::tools::format::{FormatOptions, Tool, format, parse_size};
 use clap::Parser;
 use proto::{ClusterId, NodeId};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+const EXAMPLES: &str = "Examples:
+  blockd-format /dev/nvme0n1 --cluster 5f0c9d2e7a4b4c1d8e3f6a7b8c9d0e1f --node 3
+  blockd-format drive.img --size 10GiB --cluster 5f0c9d2e7a4b4c1d8e3f6a7b8c9d0e1f --node 3
+
+On a running node, `blockctl drive add` formats and mounts a drive in one step.";
+
 #[derive(Parser)]
-#[command(name = "blockd-format", version, about = "Formats a drive for blockd")]
+#[command(name = "blockd-format", version, about = "Format a drive for blockd", after_help = EXAMPLES)]
 struct Arguments {
     /// Block device or file to format. A missing file is created if --size is given.
     path: PathBuf,
@@ -35,23 +41,23 @@ fn main() -> ExitCode {
 }
 
 fn run() -> anyhow::Result<ExitCode> {
-    let a = Arguments::parse();
-    let wish = Wish {
+    let arguments = Arguments::parse();
+    let options = FormatOptions {
         tool: Tool::BlockdFormat,
-        cluster: a.cluster,
-        node: NodeId(a.node),
-        size: a.size,
-        preallocate: a.preallocate,
-        force: a.force,
+        cluster: arguments.cluster,
+        node: NodeId(arguments.node),
+        size: arguments.size,
+        preallocate: arguments.preallocate,
+        force: arguments.force,
     };
-    let done = format(&a.path, &wish).context("nothing was formatted")?;
+    let formatted = format(&arguments.path, &options).context("cannot format the drive")?;
     let report = serde_json::json!({
         "schema": "drive.format/1",
-        "path": a.path.display().to_string(),
-        "drive": done.drive.0,
-        "size": done.size,
-        "journal": done.journal,
-        "extents": done.extents,
+        "path": arguments.path.display().to_string(),
+        "drive": formatted.drive.0,
+        "size": formatted.size,
+        "journal": formatted.journal,
+        "extents": formatted.extents,
     });
     println!("{report}");
     Ok(ExitCode::SUCCESS)

@@ -1,7 +1,7 @@
 //! `blockd-inspect`: prints the on-disk metadata of a drive as JSON. It never writes to the drive.
 
 use anyhow::Context;
-use blockd::device::{Access, LOOK_WAIT, open};
+use blockd::device::{Access, READ_ONLY_LOCK_WAIT, open};
 use blockd::tools::inspect::inspect;
 use clap::Parser;
 use std::io::Write as _;
@@ -12,7 +12,8 @@ use std::process::ExitCode;
 #[command(
     name = "blockd-inspect",
     version,
-    about = "Shows a drive's superblock, records, table and journal as JSON"
+    about = "Print a drive's superblock, records, extent table and journal as JSON",
+    after_help = "Examples:\n  blockd-inspect /dev/nvme0n1\n  blockd-inspect --force /dev/nvme0n1 | jq .superblock"
 )]
 struct Arguments {
     /// Block device or file to inspect.
@@ -27,11 +28,11 @@ fn main() -> ExitCode {
 }
 
 fn run() -> anyhow::Result<ExitCode> {
-    let a = Arguments::parse();
-    let access = if a.force { Access::ReadOnlyShared } else { Access::ReadOnly };
-    let drive =
-        open(&a.path, access, LOOK_WAIT).context("cannot inspect (--force looks at a drive in use)")?;
-    let report = inspect(&drive).context("cannot inspect")?;
+    let arguments = Arguments::parse();
+    let access = if arguments.force { Access::ReadOnlyShared } else { Access::ReadOnly };
+    let drive = open(&arguments.path, access, READ_ONLY_LOCK_WAIT)
+        .context("cannot open the drive (use --force if blockd is running on it)")?;
+    let report = inspect(&drive).context("cannot inspect the drive")?;
     // Ignore a closed pipe, as with `blockd-inspect DRIVE | head`.
     let _ = writeln!(std::io::stdout(), "{report:#}");
     Ok(ExitCode::SUCCESS)

@@ -2,7 +2,7 @@
 
 use anyhow::Context;
 use blockd::tools::format::parse_size;
-use blockd::tools::salvage::{Branch, Report, Salvage, show_kept};
+use blockd::tools::salvage::{Branch, Report, Salvage, format_generations};
 use clap::Parser;
 use proto::Generation;
 use serde_json::{Value, json};
@@ -13,18 +13,26 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 /// Exit code if part of the volume is lost or may be out of date.
-const INCOMPLETE: u8 = 3;
+const EXIT_INCOMPLETE: u8 = 3;
 /// Interval between progress messages.
-const PROGRESS: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+const EXAMPLES: &str = "Examples:
+  blockd-salvage --drives /dev/sdb,/dev/sdc
+  blockd-salvage --drives /dev/sdb,/dev/sdc web web.img
+  blockd-salvage --drives /dev/sdb,/dev/sdc --generation 4 web web-snapshot.img";
 
 #[derive(Parser)]
 #[command(
     name = "blockd-salvage",
     version,
-    about = "Reads what is left of a volume from drives that no blockd uses",
-    long_about = "Reads what is left of a volume from drives that no blockd uses, and needs no metad. Name all drives that there are: \
-                  one alone may be older than what was written last. Nothing on them is changed. Without a volume it lists all that \
-                  the drives know. Ends with 0 if everything was there, and with 3 if something is missing"
+    after_help = EXAMPLES,
+    about = "Recover a volume from offline drives into an image file",
+    long_about = "Recover a volume from offline drives into an image file.\n\nStop blockd first. metad is not \
+         needed, and the drives are never modified. Give all drives that you have, because a single \
+         replica may lack the latest writes. Without a volume, the command lists the volumes on the \
+         drives.\n\nThe exit code is 0 if the image is complete, and 3 if data is missing or may be out of \
+         date."
 )]
 struct Arguments {
     /// Volume name, or a branch id from the listing, such as b12. Omit it to list the volumes.
@@ -50,63 +58,64 @@ fn main() -> ExitCode {
 }
 
 fn run() -> anyhow::Result<ExitCode> {
-    let a = Arguments::parse();
-    let salvage = Salvage::open(&a.drives).context("nothing was read")?;
-    for why in &salvage.unreadable {
-        eprintln!("passed over: {why}");
+    let arguments = Arguments::parse();
+    let salvage = Salvage::open(&arguments.drives).context("cannot open the drives")?;
+    for reason in &salvage.unreadable {
+        eprintln!("warning: skipping an unreadable drive: {reason}");
     }
-    for why in salvage.damaged() {
-        eprintln!("read as far as possible: {why}");
+    for reason in salvage.damaged() {
+        eprintln!("warning: reading a damaged drive as far as possible: {reason}");
     }
-    let (mut report, whole) = match (&a.volume, &a.out) {
+    let (mut report, complete) = match (&arguments.volume, &arguments.out) {
         (Some(name), Some(out)) => {
-            let branch = salvage.find(name).context("nothing was written")?;
-            let at = a.generation.map(Generation);
+            let branch = salvage.find(name).context("cannot select the volume")?;
+            let generation = arguments.generation.map(Generation);
             if out.exists() {
-                anyhow::bail!("{} is there already, and is not overwritten", out.display());
+                anyhow::bail!("{} already exists; choose another output file", out.display());
             }
             // Write to a temporary name, so that a file with the final name is always finished.
             let part = PathBuf::from(format!("{}.part", out.display()));
             let file = OpenOptions::new().write(true).create_new(true).open(&part);
             let file = file.with_context(|| {
-                format!("cannot make {} (left by a run that was broken off? Then remove it)", part.display())
+                format!("cannot create {} (remove it if an interrupted run left it behind)", part.display())
             })?;
-            let size = a.size.unwrap_or_else(|| salvage.size(branch));
-            let mut last = Instant::now();
+            let size = arguments.size.unwrap_or_else(|| salvage.size(branch));
+            let mut last_report = Instant::now();
             let progress = |done: u64| {
-                if last.elapsed() >= PROGRESS {
-                    last = Instant::now();
+                if last_report.elapsed() >= PROGRESS_INTERVAL {
+                    last_report = Instant::now();
                     eprintln!("{} of {} MiB", done >> 20, size >> 20);
                 }
             };
-            let report = salvage.write_out(branch, at, size, &file, progress);
+            let report = salvage.write_image(branch, generation, size, &file, progress);
             if report.is_err() {
                 let _ = std::fs::remove_file(&part);
             }
-            let report = report.with_context(|| format!("{} was not written", out.display()))?;
+            let report = report.with_context(|| format!("cannot write {}", out.display()))?;
             if out.exists() {
                 anyhow::bail!(
-                    "{} has appeared meanwhile; the volume is in {}",
+                    "another process has created {}; the image was left in {}",
                     out.display(),
                     part.display()
                 );
             }
-            std::fs::rename(&part, out).with_context(|| format!("cannot name it {}", out.display()))?;
-            let whole = report.lost.is_empty() && report.stale.is_empty() && report.parentless.is_empty();
-            (written(branch, size, &report), whole)
+            std::fs::rename(&part, out)
+                .with_context(|| format!("cannot rename the image to {}", out.display()))?;
+            let complete = report.lost.is_empty() && report.stale.is_empty() && report.parentless.is_empty();
+            (describe_image(branch, size, &report), complete)
         }
-        _ => (json!({ "volumes": salvage.branches().map(listed).collect::<Vec<_>>() }), true),
+        _ => (json!({ "volumes": salvage.branches().map(describe_branch).collect::<Vec<_>>() }), true),
     };
     report["schema"] = "volume.salvage/1".into();
     report["drives"] = salvage.drives().map(|p| p.display().to_string()).collect::<Vec<_>>().into();
     report["damaged"] = salvage.damaged().collect::<Vec<_>>().into();
     report["unreadable"] = salvage.unreadable.clone().into();
     let _ = writeln!(std::io::stdout(), "{report:#}");
-    Ok(if whole { ExitCode::SUCCESS } else { ExitCode::from(INCOMPLETE) })
+    Ok(if complete { ExitCode::SUCCESS } else { ExitCode::from(EXIT_INCOMPLETE) })
 }
 
 /// Describes the result of recovering one volume.
-fn written(branch: &Branch, size: u64, report: &Report) -> Value {
+fn describe_image(branch: &Branch, size: u64, report: &Report) -> Value {
     let ranges = |all: &[(u64, u64)]| -> Vec<Value> {
         all.iter().map(|(offset, length)| json!({ "offset": offset, "length": length })).collect()
     };
@@ -123,21 +132,21 @@ fn written(branch: &Branch, size: u64, report: &Report) -> Value {
 }
 
 /// Describes one branch for the listing.
-fn listed(b: &Branch) -> Value {
+fn describe_branch(branch: &Branch) -> Value {
     json!({
-        "branch": b.id.to_string(),
-        "name": b.name,
-        "size": b.geometry.size,
-        "is_volume": b.named,
-        "parent": b.parent.map(|(p, _)| p.to_string()),
-        "kept_generations": show_kept(&b.kept),
-        "chunks": b.geometry.chunks(),
-        "chunks_found": b.chunks_found(),
-        "missing_drives": missing(b),
+        "branch": branch.id.to_string(),
+        "name": branch.name,
+        "size": branch.geometry.size,
+        "is_volume": branch.is_volume,
+        "parent": branch.parent.map(|(p, _)| p.to_string()),
+        "retained_generations": format_generations(&branch.retained),
+        "chunks": branch.geometry.chunks(),
+        "chunks_found": branch.chunks_found(),
+        "missing_drives": missing(branch),
     })
 }
 
 /// Names the drives that hold in-sync replicas of the branch but were not read.
-fn missing(b: &Branch) -> Vec<String> {
-    b.missing.iter().map(|(node, drive)| format!("{drive} of {node}")).collect()
+fn missing(branch: &Branch) -> Vec<String> {
+    branch.missing.iter().map(|(node, drive)| format!("{drive} of {node}")).collect()
 }

@@ -4,7 +4,7 @@
 //! that [`Member`] has cached.
 
 use super::member::Member;
-use super::mount::{self, OpenError};
+use super::mount::{self, MountError};
 use super::refusal::refusal;
 use super::{Status, ToShard, health, metrics};
 use crate::tools::format;
@@ -19,10 +19,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 use tonic::service::Routes;
-use tonic::{Request, Response, Status as Refusal};
+use tonic::{Request, Response, Status as RpcStatus};
 
 /// Properties of the node that are constant for the life of the process.
-pub struct Facts {
+pub struct NodeInfo {
     /// Node name.
     pub name: String,
     /// The bound address for connections from other nodes.
@@ -36,57 +36,57 @@ pub struct Facts {
 /// Implements the `BlockdAdmin` and `BlockdVerify` services.
 pub struct Admin {
     pub member: Arc<Member>,
-    pub facts: Arc<Facts>,
+    pub info: Arc<NodeInfo>,
 }
 
 /// Returns the read-only HTTP routes, which both the admin socket and the admin TCP port serve.
 pub fn pages(member: &Arc<Member>) -> Routes {
-    let (m, h) = (member.clone(), member.clone());
+    let (for_metrics, for_health) = (member.clone(), member.clone());
     let pages = axum::Router::new()
-        .route("/metrics", axum::routing::get(move || async move { measures(&m).await }))
-        .route("/healthz", axum::routing::get(move || async move { health(&h).await }));
+        .route("/metrics", axum::routing::get(move || async move { metrics_page(&for_metrics).await }))
+        .route("/healthz", axum::routing::get(move || async move { health_page(&for_health).await }));
     Routes::from(pages)
 }
 
 /// Returns all routes of the admin socket. The socket's file permissions are the only access control.
-pub fn routes(member: &Arc<Member>, facts: &Arc<Facts>) -> Routes {
-    let admin = || Admin { member: member.clone(), facts: facts.clone() };
+pub fn routes(member: &Arc<Member>, info: &Arc<NodeInfo>) -> Routes {
+    let admin = || Admin { member: member.clone(), info: info.clone() };
     pages(member).add_service(BlockdAdminServer::new(admin())).add_service(BlockdVerifyServer::new(admin()))
 }
 
 type Page = (axum::http::StatusCode, String);
 
-const SILENT: &str = "the shard does not answer";
+const SHARD_UNRESPONSIVE: &str = "the event loop is not responding";
 
-async fn measures(member: &Member) -> Page {
+async fn metrics_page(member: &Member) -> Page {
     match member.shard_status().await {
-        Some(s) => {
-            let drives = health::drives(member, &s);
-            (axum::http::StatusCode::OK, metrics::page(&s, &drives, &member.seen()))
+        Some(status) => {
+            let drives = health::drives(member, &status);
+            (axum::http::StatusCode::OK, metrics::page(&status, &drives, &member.snapshot()))
         }
-        None => (axum::http::StatusCode::SERVICE_UNAVAILABLE, format!("{SILENT}\n")),
+        None => (axum::http::StatusCode::SERVICE_UNAVAILABLE, format!("{SHARD_UNRESPONSIVE}\n")),
     }
 }
 
 /// Responds with 200 if the shard is responsive and there are no problems, and otherwise with 503 and one
 /// line per problem.
-async fn health(member: &Member) -> Page {
-    let notices = match member.shard_status().await {
-        Some(s) => health::all(member, &s),
-        None => vec![SILENT.into()],
+async fn health_page(member: &Member) -> Page {
+    let problems = match member.shard_status().await {
+        Some(status) => health::problems(member, &status),
+        None => vec![SHARD_UNRESPONSIVE.into()],
     };
-    if notices.is_empty() {
+    if problems.is_empty() {
         (axum::http::StatusCode::OK, "ok\n".into())
     } else {
-        (axum::http::StatusCode::SERVICE_UNAVAILABLE, notices.join("\n") + "\n")
+        (axum::http::StatusCode::SERVICE_UNAVAILABLE, problems.join("\n") + "\n")
     }
 }
 
-fn millis(d: std::time::Duration) -> u64 {
-    u64::try_from(d.as_millis()).unwrap_or(u64::MAX)
+fn millis(duration: std::time::Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn kind_of(kind: proto::control::SessionKind) -> SessionKind {
+fn session_kind(kind: proto::control::SessionKind) -> SessionKind {
     match kind {
         proto::control::SessionKind::Guest => SessionKind::Guest,
         proto::control::SessionKind::Maintenance => SessionKind::Maintenance,
@@ -94,56 +94,56 @@ fn kind_of(kind: proto::control::SessionKind) -> SessionKind {
 }
 
 impl Admin {
-    async fn shard(&self) -> Result<Status, Refusal> {
-        self.member.shard_status().await.ok_or_else(|| Refusal::deadline_exceeded(SILENT))
+    async fn shard(&self) -> Result<Status, RpcStatus> {
+        self.member.shard_status().await.ok_or_else(|| RpcStatus::deadline_exceeded(SHARD_UNRESPONSIVE))
     }
 }
 
 #[tonic::async_trait]
 impl BlockdAdmin for Admin {
-    async fn status(&self, _: Request<BlockdStatusRequest>) -> Result<Response<BlockdStatus>, Refusal> {
-        let (s, seen) = (self.shard().await?, self.member.seen());
-        let drives = health::drives(&self.member, &s);
-        let drives = drives.iter().map(|d| {
-            let told = seen.drives.iter().find(|t| t.drive.0 == d.drive);
+    async fn status(&self, _: Request<BlockdStatusRequest>) -> Result<Response<BlockdStatus>, RpcStatus> {
+        let (status, snapshot) = (self.shard().await?, self.member.snapshot());
+        let drives = health::drives(&self.member, &status);
+        let drives = drives.iter().map(|drive| {
+            let reported = snapshot.drives.iter().find(|t| t.drive.0 == drive.drive);
             BlockdDrive {
-                drive: d.drive,
-                path: d.path.clone(),
-                capacity: d.capacity,
-                used: told.map_or(0, |t| t.used),
-                state: d.state.into(),
-                reason: d.reason.clone(),
-                since_ms: millis(d.ago),
+                drive: drive.drive,
+                path: drive.path.clone(),
+                capacity: drive.capacity,
+                used: reported.map_or(0, |t| t.used),
+                state: drive.state.into(),
+                reason: drive.reason.clone(),
+                since_ms: millis(drive.state_age),
             }
         });
-        let attaching = s.attaching.iter().map(|a| BlockdAttaching {
-            volume: a.volume.clone(),
-            kind: kind_of(a.kind).into(),
-            since_ms: health::ago(a.since).as_millis(),
-            reason: a.reason.clone(),
-            exports: u32::try_from(a.exports).unwrap_or(u32::MAX),
-            requests: a.requests as u64,
+        let attaching = status.attaching.iter().map(|attachment| BlockdAttaching {
+            volume: attachment.volume.clone(),
+            kind: session_kind(attachment.kind).into(),
+            since_ms: health::ago(attachment.since).as_millis(),
+            reason: attachment.reason.clone(),
+            exports: u32::try_from(attachment.exports).unwrap_or(u32::MAX),
+            requests: attachment.requests as u64,
         });
-        let peers = seen.nodes.iter().filter(|n| n.node != self.member.node).map(|n| BlockdPeer {
+        let peers = snapshot.nodes.iter().filter(|n| n.node != self.member.node).map(|n| BlockdPeer {
             node: n.node.0,
             address: n.address.clone(),
-            connected: seen.reaches.contains(&n.node),
+            connected: snapshot.reaches.contains(&n.node),
         });
-        let metad = self.member.metad.last_answer();
+        let metad = self.member.metad.last_response();
         Ok(Response::new(BlockdStatus {
             node: self.member.node.0,
-            name: self.facts.name.clone(),
+            name: self.info.name.clone(),
             cluster: self.member.cluster.0.to_be_bytes().to_vec(),
             process: self.member.process.0,
-            data_address: self.facts.data_address.clone(),
-            nbd_socket: self.facts.nbd_socket.clone(),
+            data_address: self.info.data_address.clone(),
+            nbd_socket: self.info.nbd_socket.clone(),
             version: crate::VERSION.into(),
-            uptime_ms: millis(self.facts.started.elapsed()),
+            uptime_ms: millis(self.info.started.elapsed()),
             drives: drives.collect(),
             peers: peers.collect(),
             metad_ago_ms: metad.as_ref().map_or(0, |(_, ago)| millis(*ago)),
-            metad: metad.map(|(a, _)| a).unwrap_or_default(),
-            notices: health::all(&self.member, &s),
+            metad: metad.map(|(address, _)| address).unwrap_or_default(),
+            notices: health::problems(&self.member, &status),
             attaching: attaching.collect(),
         }))
     }
@@ -151,46 +151,49 @@ impl BlockdAdmin for Admin {
     async fn add_drive(
         &self,
         request: Request<AddDriveRequest>,
-    ) -> Result<Response<AddDriveAnswer>, Refusal> {
-        let r = request.into_inner();
-        let path = PathBuf::from(&r.path);
+    ) -> Result<Response<AddDriveAnswer>, RpcStatus> {
+        let request = request.into_inner();
+        let path = PathBuf::from(&request.path);
         if !path.is_absolute() {
-            return Err(Refusal::invalid_argument("the path of a drive starts with /"));
+            return Err(RpcStatus::invalid_argument("the drive path must be absolute"));
         }
-        let wish = r.format.then(|| format::Wish {
+        let options = request.format.then(|| format::FormatOptions {
             tool: format::Tool::Blockctl,
             cluster: self.member.cluster,
             node: self.member.node,
             size: None,
             preallocate: false,
-            force: !r.force.is_empty(),
+            force: !request.force.is_empty(),
         });
-        let (member, state, force) = (self.member.clone(), self.member.state.clone(), r.force);
+        let (member, state, force) = (self.member.clone(), self.member.state.clone(), request.force);
         let added = tokio::task::spawn_blocking(move || {
-            let answer = mount::add(&member, &path, wish.as_ref(), &force);
+            let result = mount::add(&member, &path, options.as_ref(), &force);
             // A slow mount continues in the background, so the drive must be recorded in that case too.
-            if matches!(answer, Ok(_) | Err(OpenError::Slow { .. })) {
-                state.add_drive(&path).map_err(|e| Refusal::internal(e.to_string()))?;
+            if matches!(result, Ok(_) | Err(MountError::Slow { .. })) {
+                state.add_drive(&path).map_err(|e| RpcStatus::internal(e.to_string()))?;
             }
-            answer.map_err(|e| refusal(&e))
+            result.map_err(|e| refusal(&e))
         });
-        let (drive, capacity) = added.await.map_err(|e| Refusal::internal(e.to_string()))??;
-        if !self.member.is_taken(drive).await {
-            return Err(refusal(&OpenError::Removed(r.path.into())));
+        let (drive, capacity) = added.await.map_err(|e| RpcStatus::internal(e.to_string()))??;
+        if !self.member.is_accepted(drive).await {
+            return Err(refusal(&MountError::Removed(request.path.into())));
         }
         Ok(Response::new(AddDriveAnswer { drive: drive.0, capacity }))
     }
 
-    async fn sessions(&self, _: Request<BlockdSessionsRequest>) -> Result<Response<BlockdSessions>, Refusal> {
-        let (s, seen) = (self.shard().await?, self.member.seen());
-        let sessions = seen.sessions.iter().map(|x| {
-            let export = s.exports.iter().find(|e| e.branch == Some(x.branch));
+    async fn sessions(
+        &self,
+        _: Request<BlockdSessionsRequest>,
+    ) -> Result<Response<BlockdSessions>, RpcStatus> {
+        let (status, snapshot) = (self.shard().await?, self.member.snapshot());
+        let sessions = snapshot.sessions.iter().map(|session| {
+            let export = status.exports.iter().find(|e| e.branch == Some(session.branch));
             BlockdSession {
-                branch: x.branch.0,
+                branch: session.branch.0,
                 volume: export.map(|e| e.volume.clone()).unwrap_or_default(),
-                epoch: x.epoch.0,
-                kind: kind_of(x.kind).into(),
-                state: match x.state {
+                epoch: session.epoch.0,
+                kind: session_kind(session.kind).into(),
+                state: match session.state {
                     proto::control::SessionState::Opening => SessionState::Opening,
                     proto::control::SessionState::Serving => SessionState::Serving,
                     proto::control::SessionState::Closing => SessionState::Closing,
@@ -198,20 +201,23 @@ impl BlockdAdmin for Admin {
                 .into(),
                 clients: export.map_or(0, |e| u32::try_from(e.clients).unwrap_or(u32::MAX)),
                 in_flight: export.map_or(0, |e| e.in_flight as u64),
-                degraded_chunks: x.degraded_chunks,
+                degraded_chunks: session.degraded_chunks,
                 resync: Some(ResyncProgress {
-                    left_bytes: x.resync_left,
-                    moved_bytes: x.resync_moved,
-                    rate: x.resync_rate,
+                    left_bytes: session.resync_left,
+                    moved_bytes: session.resync_moved,
+                    rate: session.resync_rate,
                 }),
-                waiting: x.waiting.clone().unwrap_or_default(),
+                waiting: session.waiting.clone().unwrap_or_default(),
             }
         });
         Ok(Response::new(BlockdSessions { sessions: sessions.collect() }))
     }
 
-    async fn shutdown(&self, request: Request<ShutdownRequest>) -> Result<Response<ShutdownAnswer>, Refusal> {
-        tracing::warn!(reason = request.into_inner().reason, "told to stop");
+    async fn shutdown(
+        &self,
+        request: Request<ShutdownRequest>,
+    ) -> Result<Response<ShutdownAnswer>, RpcStatus> {
+        tracing::warn!(reason = request.into_inner().reason, "shutdown requested through the admin socket");
         self.member.shard().send(ToShard::Stop);
         Ok(Response::new(ShutdownAnswer {}))
     }
@@ -222,18 +228,18 @@ impl BlockdVerify for Admin {
     async fn verification(
         &self,
         request: Request<VerificationRequest>,
-    ) -> Result<Response<VerificationState>, Refusal> {
+    ) -> Result<Response<VerificationState>, RpcStatus> {
         let id = <[u8; 16]>::try_from(request.into_inner().request)
-            .map_err(|_| Refusal::invalid_argument("a request id has 16 bytes"))?;
+            .map_err(|_| RpcStatus::invalid_argument("the request id must be 16 bytes long"))?;
         let id = proto::RequestId(u128::from_be_bytes(id));
         let state = self.member.verification(id).await;
-        Ok(Response::new(state.map_or_else(VerificationState::default, |s| VerificationState {
+        Ok(Response::new(state.map_or_else(VerificationState::default, |progress| VerificationState {
             known: true,
-            finished: s.finished,
-            checked_bytes: s.done,
-            total_bytes: s.total,
-            differing: s.differing,
-            error: s.error.map(|e| e.to_string()).unwrap_or_default(),
+            finished: progress.finished,
+            checked_bytes: progress.done,
+            total_bytes: progress.total,
+            differing: progress.differing,
+            error: progress.error.map(|e| e.to_string()).unwrap_or_default(),
         })))
     }
 }

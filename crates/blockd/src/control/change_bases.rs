@@ -3,40 +3,44 @@
 //! NBD clients use these contexts to query the blocks that changed since a snapshot. A snapshot is comparable
 //! only with a later view of the same branch. Any other snapshot is reported as nonexistent.
 
-use super::Since;
+use super::ChangeBases;
 use proto::control::{MetaAnswer, MetaRefusal, MetaRequest};
 use proto::{BranchId, Generation};
 use std::future::Future;
 
 /// The view that an export or a snapshot presents: a branch up to a generation.
-type Shown = (BranchId, Generation);
+type View = (BranchId, Generation);
 
 /// Looks up the export and then each snapshot through `call`. Returns `None` if metad is unavailable.
-pub async fn since<F>(export: &str, snapshots: &[String], ask: impl Fn(MetaRequest) -> F) -> Option<Since>
+pub async fn resolve_bases<F>(
+    export: &str,
+    snapshots: &[String],
+    call: impl Fn(MetaRequest) -> F,
+) -> Option<ChangeBases>
 where
     F: Future<Output = MetaAnswer>,
 {
-    let named = |volume: &str, snapshot: &str| MetaRequest::Snapshot {
+    let lookup = |volume: &str, snapshot: &str| MetaRequest::Snapshot {
         volume: volume.to_owned(),
         snapshot: snapshot.to_owned(),
     };
     let (volume, request) = match export.split_once('@') {
-        Some((volume, snapshot)) => (volume, named(volume, snapshot)),
+        Some((volume, snapshot)) => (volume, lookup(volume, snapshot)),
         None => (export, MetaRequest::Volumes { name: Some(export.to_owned()) }),
     };
-    let nothing = Since { branch: BranchId(0), found: vec![None; snapshots.len()] };
-    let Some((branch, upto)) = shown(ask(request).await)? else { return Some(nothing) };
+    let nothing = ChangeBases { branch: BranchId(0), found: vec![None; snapshots.len()] };
+    let Some((branch, export_generation)) = view_in(call(request).await)? else { return Some(nothing) };
     let mut found = Vec::with_capacity(snapshots.len());
     for s in snapshots {
-        let of = shown(ask(named(volume, s)).await)?;
-        found.push(of.filter(|(b, g)| *b == branch && *g < upto).map(|(_, g)| g));
+        let base = view_in(call(lookup(volume, s)).await)?;
+        found.push(base.filter(|(b, g)| *b == branch && *g < export_generation).map(|(_, g)| g));
     }
-    Some(Since { branch, found })
+    Some(ChangeBases { branch, found })
 }
 
 /// Extracts the view from a response. Returns `None` if metad is unavailable, and `Some(None)` if the name
 /// does not exist.
-fn shown(answer: MetaAnswer) -> Option<Option<Shown>> {
+fn view_in(answer: MetaAnswer) -> Option<Option<View>> {
     match answer {
         MetaAnswer::Snapshot(s) => Some(s.levels.first().map(|l| (l.branch, l.generation))),
         // The head of a volume is later than all its snapshots.
@@ -91,8 +95,8 @@ mod tests {
 
     async fn found(export: &str, snapshots: &[&str]) -> Option<Vec<Option<u32>>> {
         let snapshots: Vec<String> = snapshots.iter().map(|s| (*s).to_owned()).collect();
-        let since = since(export, &snapshots, metad).await?;
-        Some(since.found.iter().map(|g| g.map(|g| g.0)).collect())
+        let bases = resolve_bases(export, &snapshots, metad).await?;
+        Some(bases.found.iter().map(|g| g.map(|g| g.0)).collect())
     }
 
     #[tokio::test]

@@ -5,7 +5,7 @@
 
 use super::Status;
 use super::member::Member;
-use super::mount::AGAIN;
+use super::mount::RETRY_INTERVAL;
 use crate::shard::drives::DriveCounts;
 use crate::sys;
 use crate::tools::format::remedy;
@@ -15,7 +15,7 @@ use proto::{Span, Time};
 use std::time::Duration;
 
 /// An attachment that has waited for less than this is normal and is not reported.
-const WORTH: Duration = Duration::from_secs(2);
+const ATTACH_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Returns the time that has passed since `since` on the shard's clock.
 #[must_use]
@@ -25,7 +25,7 @@ pub fn ago(since: Time) -> Span {
 
 /// The reportable state of one drive, whether or not it is mounted.
 #[derive(Clone, Debug)]
-pub struct DriveLine {
+pub struct DriveReport {
     /// Drive id, or 0 until it is known.
     pub drive: u64,
     pub path: String,
@@ -34,57 +34,61 @@ pub struct DriveLine {
     /// Why the drive is not serving. Empty while it is serving.
     pub reason: String,
     /// Time since the drive entered this state.
-    pub ago: Duration,
+    pub state_age: Duration,
     pub counts: DriveCounts,
     pub journal: node::JournalFill,
     pub rot: node::DriveRot,
 }
 
-impl DriveLine {
+impl DriveReport {
     #[must_use]
-    pub fn serves(&self) -> bool {
+    pub fn is_serving(&self) -> bool {
         self.state == "serving"
     }
 }
 
 /// Lists the shard's drives together with the drives that could not be mounted.
 #[must_use]
-pub fn drives(member: &Member, s: &Status) -> Vec<DriveLine> {
-    let mut lines: Vec<DriveLine> = s
+pub fn drives(member: &Member, status: &Status) -> Vec<DriveReport> {
+    let mut reports: Vec<DriveReport> = status
         .drives
         .iter()
-        .map(|d| DriveLine {
-            drive: d.drive,
-            path: d.path.clone(),
-            capacity: d.capacity,
-            state: name(&d.state),
-            reason: reason(&d.state),
-            ago: d.since.map_or(Duration::ZERO, |t| Duration::from_nanos(ago(t).0)),
-            counts: d.counts,
-            journal: d.journal,
-            rot: d.rot,
+        .map(|drive| DriveReport {
+            drive: drive.drive,
+            path: drive.path.clone(),
+            capacity: drive.capacity,
+            state: name(&drive.state),
+            reason: reason(&drive.state),
+            state_age: drive.since.map_or(Duration::ZERO, |t| Duration::from_nanos(ago(t).0)),
+            counts: drive.counts,
+            journal: drive.journal,
+            rot: drive.rot,
         })
         .collect();
-    for m in member.openings.missing() {
-        let path = m.path.display().to_string();
+    for missing in member.mounts.missing() {
+        let path = missing.path.display().to_string();
         // A retry is in progress or has succeeded, so the shard's entry is more recent.
-        if lines.iter().any(|l| l.path == path && l.state != "failed") {
+        if reports.iter().any(|l| l.path == path && l.state != "failed") {
             continue;
         }
-        lines.retain(|l| l.path != path);
-        lines.push(DriveLine {
+        reports.retain(|l| l.path != path);
+        reports.push(DriveReport {
             drive: 0,
             path,
             capacity: 0,
             state: "failed",
-            reason: format!("it cannot be opened: {}. Tried again every {} s", m.error, AGAIN.as_secs()),
-            ago: m.since.elapsed(),
+            reason: format!(
+                "cannot mount it: {}. Retrying every {} s",
+                missing.error,
+                RETRY_INTERVAL.as_secs()
+            ),
+            state_age: missing.since.elapsed(),
             counts: DriveCounts::default(),
             journal: node::JournalFill::default(),
             rot: node::DriveRot::default(),
         });
     }
-    lines
+    reports
 }
 
 fn name(state: &DriveState) -> &'static str {
@@ -92,7 +96,7 @@ fn name(state: &DriveState) -> &'static str {
         DriveState::Opening => "opening",
         DriveState::Confirming { .. } => "confirming",
         DriveState::Serving => "serving",
-        DriveState::Stranger => "stranger",
+        DriveState::Stranger => "rolled-back",
         DriveState::Failed(_) => "failed",
         DriveState::Closed => "closed",
     }
@@ -101,51 +105,61 @@ fn name(state: &DriveState) -> &'static str {
 fn reason(state: &DriveState) -> String {
     match state {
         DriveState::Serving => String::new(),
-        DriveState::Opening => "its journal is being read; no answer of the device for long: see the kernel's log".into(),
+        DriveState::Opening => {
+            "replaying the journal. If this takes long, check the kernel log for device errors".into()
+        }
         DriveState::Confirming { refused: None } => {
-            "metad has not confirmed its list of openings yet: it does when a metad leads".into()
+            "waiting for the metad leader to confirm the drive's mount history".into()
         }
         DriveState::Confirming { refused: Some(MetaRefusal::UnknownDrive) } => {
-            "metad does not know this drive: it was removed from the cluster, or is not registered yet. If it was \
-             removed, format it anew: blockctl drive add --force=REASON"
+            "metad does not know this drive. It is not registered yet, or it was removed from the cluster. \
+             To reuse a removed drive, reformat it: blockctl drive add --force=REASON"
                 .into()
         }
-        DriveState::Confirming { refused: Some(refusal) } => format!("metad does not confirm it: {}", node::in_words(refusal)),
-        DriveState::Stranger => "metad calls it a stranger: its contents were rolled back or copied. It serves nobody. Drain it \
-             (blockctl drive drain), then stop this blockd and format it anew (blockd-format --force)"
-            .into(),
+        DriveState::Confirming { refused: Some(refusal) } => {
+            format!("metad refused to confirm the drive: {}", node::in_words(refusal))
+        }
+        DriveState::Stranger => {
+            "the drive was rolled back or cloned, so its replicas cannot be trusted. Drain it (blockctl \
+             drive drain), then stop this blockd and reformat it (blockd-format --force)"
+                .into()
+        }
         DriveState::Failed(failure) => format!("{failure}. {}", remedy(failure)),
-        DriveState::Closed => "blockd is stopping".into(),
+        DriveState::Closed => "blockd is shutting down".into(),
     }
 }
 
 /// Returns one line per current problem. The node is healthy if there are none.
 #[must_use]
-pub fn all(member: &Member, s: &Status) -> Vec<String> {
-    let drives = drives(member, s).into_iter().filter(|d| !d.serves()).map(|d| {
-        let id = if d.drive == 0 { String::new() } else { format!(" ({})", proto::DriveId(d.drive)) };
-        let (state, secs) = (d.state, d.ago.as_secs());
-        format!("drive {}{id} does not serve ({state} for {secs} s): {}", d.path, d.reason)
+pub fn problems(member: &Member, status: &Status) -> Vec<String> {
+    let drives = drives(member, status).into_iter().filter(|drive| !drive.is_serving()).map(|drive| {
+        let id = if drive.drive == 0 { String::new() } else { format!(" ({})", proto::DriveId(drive.drive)) };
+        let (state, secs) = (drive.state, drive.state_age.as_secs());
+        format!("drive {}{id} is not serving ({state} for {secs} s): {}", drive.path, drive.reason)
     });
-    let seen = member.seen();
-    let waits = seen
-        .sessions
+    let snapshot = member.snapshot();
+    let blocked = snapshot.sessions.iter().filter_map(|session| {
+        session.waiting.as_ref().map(|w| format!("I/O on branch {} is blocked: {w}", session.branch.0))
+    });
+    let attaching = status
+        .attaching
         .iter()
-        .filter_map(|x| x.waiting.as_ref().map(|w| format!("I/O of branch {} waits: {w}", x.branch.0)));
-    let attaching = s.attaching.iter().filter(|a| Duration::from_nanos(ago(a.since).0) >= WORTH).map(|a| {
-        let secs = ago(a.since).as_millis() / 1000;
-        let (volume, exports, requests) = (&a.volume, a.exports, a.requests);
-        format!(
-            "volume {volume} is not attached for {secs} s ({exports} exports, {requests} requests wait): {}",
-            a.reason
-        )
-    });
-    let silent = match member.metad.last_answer() {
-        None => Some("no metad has answered yet".to_string()),
+        .filter(|attachment| Duration::from_nanos(ago(attachment.since).0) >= ATTACH_GRACE_PERIOD)
+        .map(|attachment| {
+            let secs = ago(attachment.since).as_millis() / 1000;
+            let (volume, exports, requests) = (&attachment.volume, attachment.exports, attachment.requests);
+            format!(
+                "volume {volume} has been waiting to attach for {secs} s ({exports} exports, {requests} \
+             requests blocked): {}",
+                attachment.reason
+            )
+        });
+    let metad_problem = match member.metad.last_response() {
+        None => Some("no metad has responded yet".to_string()),
         Some((_, ago)) if ago.as_secs() >= 5 => {
-            Some(format!("no metad has answered for {} s", ago.as_secs()))
+            Some(format!("no metad has responded for {} s", ago.as_secs()))
         }
         Some(_) => None,
     };
-    drives.chain(waits).chain(attaching).chain(silent).chain(seen.refused.clone()).collect()
+    drives.chain(blocked).chain(attaching).chain(metad_problem).chain(snapshot.refused.clone()).collect()
 }

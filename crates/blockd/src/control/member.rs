@@ -3,9 +3,9 @@
 //! Requests wait until metad has accepted a registration that lists every drive added so far. metad therefore
 //! never receives a message about a drive that it does not know.
 
-use super::change_bases::since;
-use super::metad_client::{CallError, Metad};
-use super::mount::Openings;
+use super::change_bases::resolve_bases;
+use super::metad_client::{CallError, MetadClient};
+use super::mount::Mounts;
 use super::{ToControl, ToShard};
 use crate::shard::mailbox::Sender;
 use crate::state_dir::{StateDir, StateError};
@@ -20,13 +20,13 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
 /// Delay before registering again after a refusal, which usually needs an operator to resolve.
-const AGAIN_REFUSED: Duration = Duration::from_secs(5);
+const REFUSED_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before retrying after metad was unreachable.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A copy of the latest heartbeat and node list, cached for the admin API.
 #[derive(Clone, Default)]
-pub struct Seen {
+pub struct ClusterSnapshot {
     /// The drives in the latest heartbeat.
     pub drives: Vec<DriveStatus>,
     /// The sessions in the latest heartbeat.
@@ -42,7 +42,7 @@ pub struct Seen {
 /// State that the control thread's tasks and the mount threads share.
 pub struct Member {
     /// The client for requests to metad.
-    pub metad: Metad,
+    pub metad: MetadClient,
     /// This node's id.
     pub node: NodeId,
     /// Id of the cluster to which the node belongs.
@@ -50,20 +50,20 @@ pub struct Member {
     /// Number of this process, which increases with every start.
     pub process: ProcessNumber,
     /// Template of the registration request. The drives are filled in for each attempt.
-    pub request: RegisterRequest,
+    pub registration: RegisterRequest,
     /// The drives that this process has claimed or failed to mount.
-    pub openings: Openings,
+    pub mounts: Mounts,
     /// The node's state directory.
     pub state: Arc<StateDir>,
     shard: Sender<ToShard>,
     /// The drives to register, by id, and a counter that increases with every addition.
     drives: Mutex<(BTreeMap<u64, RegisterDrive>, u64)>,
     /// Wakes the registration task.
-    more: Notify,
+    registration_needed: Notify,
     /// The value of the addition counter at the last successful registration, or `None` if a registration is
     /// needed.
     registered: watch::Sender<Option<u64>>,
-    seen: Mutex<Seen>,
+    snapshot: Mutex<ClusterSnapshot>,
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -77,32 +77,33 @@ impl Member {
     /// Panics if `request` has no 16-byte cluster id.
     #[must_use]
     pub fn new(
-        metad: Metad,
+        metad: MetadClient,
         request: RegisterRequest,
         state: Arc<StateDir>,
         shard: Sender<ToShard>,
     ) -> Member {
-        let cluster = <[u8; 16]>::try_from(request.cluster.as_slice()).expect("a member knows its cluster");
+        let cluster =
+            <[u8; 16]>::try_from(request.cluster.as_slice()).expect("the cluster id is known after joining");
         Member {
             metad,
             node: NodeId(request.node),
             cluster: ClusterId(u128::from_be_bytes(cluster)),
             process: ProcessNumber(request.process),
-            request,
-            openings: Openings::default(),
+            registration: request,
+            mounts: Mounts::default(),
             state,
             shard,
             drives: Mutex::default(),
-            more: Notify::new(),
+            registration_needed: Notify::new(),
             registered: watch::Sender::new(None),
-            seen: Mutex::default(),
+            snapshot: Mutex::default(),
         }
     }
 
     /// Returns a copy of the cached cluster information.
     #[must_use]
-    pub fn seen(&self) -> Seen {
-        locked(&self.seen).clone()
+    pub fn snapshot(&self) -> ClusterSnapshot {
+        locked(&self.snapshot).clone()
     }
 
     /// Queues a drive for registration. Requests to metad wait until it is registered.
@@ -110,7 +111,7 @@ impl Member {
         let mut drives = locked(&self.drives);
         drives.0.insert(drive.drive, drive);
         drives.1 += 1;
-        self.more.notify_one();
+        self.registration_needed.notify_one();
     }
 
     fn is_registered(&self) -> bool {
@@ -119,10 +120,10 @@ impl Member {
 
     /// Registers the node, retrying until metad accepts, and registers again whenever a drive is added. Never
     /// returns.
-    pub async fn keep_registered(self: Arc<Self>) {
+    pub async fn registration_loop(self: Arc<Self>) {
         loop {
             if self.is_registered() {
-                self.more.notified().await;
+                self.registration_needed.notified().await;
             } else {
                 let wait = self.register().await;
                 tokio::time::sleep(wait).await;
@@ -137,18 +138,18 @@ impl Member {
             (drives.0.values().cloned().collect(), drives.1)
         };
         let count = drives.len();
-        match self.metad.register(&RegisterRequest { drives, ..self.request.clone() }).await {
+        match self.metad.register(&RegisterRequest { drives, ..self.registration.clone() }).await {
             Ok(_) => {
                 tracing::info!(drives = count, "registered with metad");
-                locked(&self.seen).refused = None;
+                locked(&self.snapshot).refused = None;
                 self.registered.send_replace(Some(added));
                 Duration::ZERO
             }
-            Err(CallError::Unavailable) => AGAIN,
+            Err(CallError::Unavailable) => RETRY_INTERVAL,
             Err(error @ CallError::Refused(_)) => {
-                tracing::error!(%error, "metad does not take this node");
-                locked(&self.seen).refused = Some(error.to_string());
-                AGAIN_REFUSED
+                tracing::error!(%error, "metad refused to register this node");
+                locked(&self.snapshot).refused = Some(error.to_string());
+                REFUSED_RETRY_INTERVAL
             }
         }
     }
@@ -156,8 +157,9 @@ impl Member {
     /// Sends one request to metad. Returns `Unavailable` if a pending registration takes more than a second.
     pub async fn call(&self, request: &MetaRequest) -> MetaAnswer {
         if let MetaRequest::Heartbeat { drives, sessions, reaches, .. } = request {
-            let mut seen = locked(&self.seen);
-            (seen.drives, seen.sessions, seen.reaches) = (drives.clone(), sessions.clone(), reaches.clone());
+            let mut snapshot = locked(&self.snapshot);
+            (snapshot.drives, snapshot.sessions, snapshot.reaches) =
+                (drives.clone(), sessions.clone(), reaches.clone());
         }
         if !self.is_registered() {
             let mut registered = self.registered.subscribe();
@@ -172,13 +174,13 @@ impl Member {
         if unknown && matches!(request, MetaRequest::Heartbeat { .. }) {
             // metad was restored from a backup that predates this node or one of its drives.
             self.registered.send_replace(None);
-            self.more.notify_one();
+            self.registration_needed.notify_one();
         }
         answer
     }
 
     /// Forwards the leader's watch stream to the shard, reconnecting whenever it ends. Never returns.
-    pub async fn keep_watching(self: Arc<Self>) {
+    pub async fn watch_loop(self: Arc<Self>) {
         // Registration checks the protocol version. Before that, the updates might not be decodable.
         let mut registered = self.registered.subscribe();
         let _ = registered.wait_for(Option::is_some).await;
@@ -187,35 +189,37 @@ impl Member {
             match self.metad.watch(request).await {
                 Ok(mut stream) => loop {
                     match stream.message().await {
-                        Ok(Some(event)) => self.pass_on(&event.update),
+                        Ok(Some(event)) => self.forward_update(&event.update),
                         Ok(None) => break,
                         Err(status) => {
-                            tracing::debug!(status = status.message(), "the watch broke");
+                            tracing::debug!(status = status.message(), "metad watch stream failed");
                             break;
                         }
                     }
                 },
-                Err(error) => tracing::debug!(%error, "no watch"),
+                Err(error) => tracing::debug!(%error, "cannot open the metad watch stream"),
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
-    fn pass_on(&self, bytes: &[u8]) {
+    fn forward_update(&self, bytes: &[u8]) {
         match postcard::from_bytes::<WatchUpdate>(bytes) {
             Ok(update) => {
                 if let WatchUpdate::Nodes(nodes) = &update {
-                    locked(&self.seen).nodes.clone_from(nodes);
+                    locked(&self.snapshot).nodes.clone_from(nodes);
                 }
                 self.shard.send(ToShard::Watch(update));
             }
-            Err(error) => tracing::error!(%error, "a watch's update that this version does not understand"),
+            Err(error) => {
+                tracing::error!(%error, "cannot decode an update from metad; check that the versions match")
+            }
         }
     }
 
     /// Waits up to about two seconds for metad's verdict on a newly mounted drive. Returns false only if the
     /// drive turns out to have been removed from the cluster.
-    pub async fn is_taken(&self, drive: DriveId) -> bool {
+    pub async fn is_accepted(&self, drive: DriveId) -> bool {
         for _ in 0..40 {
             // A shard that is too busy to respond is no evidence against the drive.
             let Some(status) = self.shard_status().await else { return true };
@@ -237,7 +241,7 @@ impl Member {
                 let answer = self.call(&request).await;
                 self.shard.send(ToShard::Meta { token, answer });
             }
-            ToControl::Volumes { question, name } => {
+            ToControl::Volumes { query, name } => {
                 let snapshot = name.as_deref().and_then(|n| n.split_once('@'));
                 let request = match snapshot {
                     Some((volume, snapshot)) => {
@@ -246,47 +250,54 @@ impl Member {
                     None => MetaRequest::Volumes { name },
                 };
                 let answer = self.call(&request).await;
-                self.shard.send(ToShard::Volumes { question, answer });
+                self.shard.send(ToShard::Volumes { query, answer });
             }
-            ToControl::Since { connection, export, snapshots } => {
-                let answer = since(&export, &snapshots, async |request| self.call(&request).await).await;
-                self.shard.send(ToShard::Since { connection, export, answer });
+            ToControl::ChangeBases { connection, export, snapshots } => {
+                let answer =
+                    resolve_bases(&export, &snapshots, async |request| self.call(&request).await).await;
+                self.shard.send(ToShard::ChangeBases { connection, export, answer });
             }
             ToControl::Resolve { link, address } => {
                 let found = tokio::net::lookup_host(&address).await.map(|mut a| a.next());
                 if let Err(error) = &found {
-                    tracing::warn!(address, %error, "a peer's name is not found");
+                    tracing::warn!(address, %error, "cannot resolve a peer's address");
                 }
                 self.shard.send(ToShard::Resolved { link, address: found.ok().flatten() });
             }
             ToControl::Failed { drive } => {
-                if let Err(error) = self.remember(move |state| state.set_failed(&drive.to_string())).await {
-                    tracing::error!(%drive, %error, "not written down that the drive failed: replace it before blockd is restarted");
+                if let Err(error) =
+                    self.update_state_dir(move |state| state.set_failed(&drive.to_string())).await
+                {
+                    tracing::error!(%drive, %error, "cannot record the drive failure in state_dir; replace the drive before restarting \
+                         blockd");
                 }
             }
             ToControl::Opened { drive, path } => {
                 let names = [drive.to_string(), path.display().to_string()];
                 let clear = move |state: &StateDir| names.iter().try_for_each(|n| state.clear_failed(n));
-                if let Err(error) = self.remember(clear).await {
-                    tracing::warn!(%drive, %error, "still written down as failed: its next opening resyncs more than it must");
+                if let Err(error) = self.update_state_dir(clear).await {
+                    tracing::warn!(%drive, %error, "cannot clear the drive's failure record; its next mount will resync more than \
+                         necessary");
                 }
             }
             ToControl::Removed { drive, path } => {
                 locked(&self.drives).0.remove(&drive.0);
-                if let Err(error) = self.remember(move |state| state.remove_drive(&path)).await {
-                    tracing::error!(%drive, %error, "not written down that the drive was removed");
+                if let Err(error) = self.update_state_dir(move |state| state.remove_drive(&path)).await {
+                    tracing::error!(%drive, %error, "cannot record the drive's removal in state_dir");
                 }
             }
         }
     }
 
     /// Updates the state directory on a blocking thread, because the update waits for fsync.
-    async fn remember(
+    async fn update_state_dir(
         &self,
         change: impl FnOnce(&StateDir) -> Result<(), StateError> + Send + 'static,
     ) -> Result<(), StateError> {
         let state = self.state.clone();
-        tokio::task::spawn_blocking(move || change(&state)).await.expect("it does not panic")
+        tokio::task::spawn_blocking(move || change(&state))
+            .await
+            .expect("state directory updates do not panic")
     }
 
     /// Requests a status snapshot from the shard. Returns `None` if the shard does not respond within two

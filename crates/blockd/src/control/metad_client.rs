@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status, Streaming};
 
-const CONNECT_WITHIN: Duration = Duration::from_millis(300);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Idle time before an HTTP/2 ping is sent, and also the timeout of that ping.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(2);
+const KEEPALIVE: Duration = Duration::from_secs(2);
 /// Delay before trying the next address after a failure.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The known metad addresses and their connections.
 struct Directory {
@@ -27,13 +27,13 @@ struct Directory {
     /// Index into `addresses` of the presumed leader.
     current: usize,
     /// Address and time of the latest successful response.
-    answered: Option<(String, Instant)>,
+    last_success: Option<(String, Instant)>,
     /// The latest error for each address.
     failed: HashMap<String, String>,
 }
 
 /// A client for the metad group. Concurrent calls share its connections and its knowledge of the leader.
-pub struct Metad {
+pub struct MetadClient {
     directory: Mutex<Directory>,
     file: Option<PathBuf>,
 }
@@ -42,10 +42,10 @@ pub struct Metad {
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     /// No leader responded before the deadline. The call can be retried.
-    #[error("no metad leads, or none can be reached")]
+    #[error("no metad is reachable, or no leader is elected")]
     Unavailable,
     /// The leader rejected the request for this reason.
-    #[error("metad refused: {0}")]
+    #[error("metad refused the request: {0}")]
     Refused(String),
 }
 
@@ -62,18 +62,18 @@ fn cause(status: &Status) -> String {
     }
 }
 
-impl Metad {
+impl MetadClient {
     /// Creates a client. `file` optionally lists further addresses, one per line, and may change later.
     #[must_use]
-    pub fn new(addresses: Vec<String>, file: Option<PathBuf>) -> Metad {
+    pub fn new(addresses: Vec<String>, file: Option<PathBuf>) -> MetadClient {
         let directory = Mutex::new(Directory {
             addresses,
             channels: HashMap::new(),
             current: 0,
-            answered: None,
+            last_success: None,
             failed: HashMap::new(),
         });
-        let metad = Metad { directory, file };
+        let metad = MetadClient { directory, file };
         metad.reload();
         metad
     }
@@ -86,52 +86,52 @@ impl Metad {
     pub fn reload(&self) {
         let Some(text) = self.file.as_ref().and_then(|f| std::fs::read_to_string(f).ok()) else { return };
         let lines = text.split_whitespace().filter(|l| crate::config::is_endpoint(l)).map(String::from);
-        self.learn(lines);
+        self.add_addresses(lines);
     }
 
-    fn learn(&self, addresses: impl IntoIterator<Item = String>) {
-        let mut d = self.directory();
+    fn add_addresses(&self, addresses: impl IntoIterator<Item = String>) {
+        let mut directory = self.directory();
         for a in addresses {
-            if !d.addresses.contains(&a) {
-                d.addresses.push(a);
+            if !directory.addresses.contains(&a) {
+                directory.addresses.push(a);
             }
         }
     }
 
     /// Returns the address of the metad that responded last, and the time since that response.
     #[must_use]
-    pub fn last_answer(&self) -> Option<(String, Duration)> {
-        self.directory().answered.as_ref().map(|(a, t)| (a.clone(), t.elapsed()))
+    pub fn last_response(&self) -> Option<(String, Duration)> {
+        self.directory().last_success.as_ref().map(|(address, at)| (address.clone(), at.elapsed()))
     }
 
     /// Lists every address with its latest error, for log messages.
     #[must_use]
-    pub fn tried(&self) -> String {
-        let d = self.directory();
-        let why = |a: &String| d.failed.get(a).map_or("not asked yet", String::as_str).to_string();
-        let all: Vec<String> = d.addresses.iter().map(|a| format!("{a} ({})", why(a))).collect();
-        if all.is_empty() { "no address of a metad is known".into() } else { all.join(", ") }
+    pub fn describe_attempts(&self) -> String {
+        let directory = self.directory();
+        let reason = |a: &String| directory.failed.get(a).map_or("not tried yet", String::as_str).to_string();
+        let all: Vec<String> = directory.addresses.iter().map(|a| format!("{a} ({})", reason(a))).collect();
+        if all.is_empty() { "no metad address is known".into() } else { all.join(", ") }
     }
 
-    fn note_failure(&self, address: &str, why: String) {
-        self.directory().failed.insert(address.into(), why);
+    fn note_failure(&self, address: &str, reason: String) {
+        self.directory().failed.insert(address.into(), reason);
     }
 
     /// Returns the address of the presumed leader and a client for it.
-    fn pick(&self) -> Option<(String, NodeServiceClient<Channel>)> {
-        let mut d = self.directory();
-        let address = d.addresses.get(d.current)?.clone();
-        let channel = match d.channels.get(&address) {
+    fn current_client(&self) -> Option<(String, NodeServiceClient<Channel>)> {
+        let mut directory = self.directory();
+        let address = directory.addresses.get(directory.current)?.clone();
+        let channel = match directory.channels.get(&address) {
             Some(c) => c.clone(),
             None => {
                 let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
                 let channel = endpoint
-                    .connect_timeout(CONNECT_WITHIN)
+                    .connect_timeout(CONNECT_TIMEOUT)
                     .tcp_nodelay(true)
-                    .http2_keep_alive_interval(SIGN_OF_LIFE)
-                    .keep_alive_timeout(SIGN_OF_LIFE)
+                    .http2_keep_alive_interval(KEEPALIVE)
+                    .keep_alive_timeout(KEEPALIVE)
                     .connect_lazy();
-                d.channels.insert(address.clone(), channel.clone());
+                directory.channels.insert(address.clone(), channel.clone());
                 channel
             }
         };
@@ -141,33 +141,33 @@ impl Metad {
         Some((address, client))
     }
 
-    fn answered(&self, address: &str) {
-        self.directory().answered = Some((address.into(), Instant::now()));
+    fn note_success(&self, address: &str) {
+        self.directory().last_success = Some((address.into(), Instant::now()));
     }
 
     /// Moves on after a failure at `address`: to `leader` if a redirect named one, and otherwise to the next
     /// address.
-    fn turn(&self, address: &str, leader: Option<String>) {
-        let mut d = self.directory();
-        if d.addresses.get(d.current).is_some_and(|a| a != address) {
+    fn advance(&self, address: &str, leader: Option<String>) {
+        let mut directory = self.directory();
+        if directory.addresses.get(directory.current).is_some_and(|a| a != address) {
             return; // A concurrent call has already moved on.
         }
         if let Some(leader) = leader.filter(|l| !l.is_empty() && l != address) {
-            d.current = d.addresses.iter().position(|a| *a == leader).unwrap_or_else(|| {
-                d.addresses.push(leader);
-                d.addresses.len() - 1
+            directory.current = directory.addresses.iter().position(|a| *a == leader).unwrap_or_else(|| {
+                directory.addresses.push(leader);
+                directory.addresses.len() - 1
             });
             return;
         }
-        d.current = (d.current + 1) % d.addresses.len().max(1);
+        directory.current = (directory.current + 1) % directory.addresses.len().max(1);
     }
 
     /// Handles a failed attempt and waits before the next one. Returns an error if retrying is pointless.
-    async fn failed(&self, address: &str, status: &Status) -> Result<(), CallError> {
+    async fn handle_failure(&self, address: &str, status: &Status) -> Result<(), CallError> {
         let detail = api::error::detail(status);
         let leader = detail.as_ref().and_then(|d| d.leader.clone());
-        if let Some(d) = detail.filter(|d| d.code != api::error::NOT_LEADER && d.leader.is_none()) {
-            return Err(CallError::Refused(format!("{} ({}) {}", d.message, d.cause, d.fix)));
+        if let Some(detail) = detail.filter(|d| d.code != api::error::NOT_LEADER && d.leader.is_none()) {
+            return Err(CallError::Refused(format!("{} ({}) {}", detail.message, detail.cause, detail.fix)));
         }
         if !matches!(
             status.code(),
@@ -175,16 +175,16 @@ impl Metad {
         ) {
             return Err(CallError::Refused(status.message().into()));
         }
-        tracing::debug!(metad = address, status = %status.message(), "metad did not answer");
+        tracing::debug!(metad = address, status = %status.message(), "metad call failed; trying the next address");
         self.note_failure(address, cause(status));
-        let hinted = leader.as_ref().is_some_and(|l| !l.is_empty());
-        self.turn(address, leader);
-        if !hinted {
+        let redirected = leader.as_ref().is_some_and(|l| !l.is_empty());
+        self.advance(address, leader);
+        if !redirected {
             self.reload();
         }
         // Wait briefly even after a redirect, so that two metads that name each other do not cause a busy
         // loop.
-        tokio::time::sleep(if hinted { PAUSE / 10 } else { PAUSE }).await;
+        tokio::time::sleep(if redirected { RETRY_DELAY / 10 } else { RETRY_DELAY }).await;
         Ok(())
     }
 
@@ -199,17 +199,17 @@ impl Metad {
     {
         let deadline = tokio::time::Instant::now() + limit;
         loop {
-            let Some((address, client)) = self.pick() else { return Err(CallError::Unavailable) };
+            let Some((address, client)) = self.current_client() else { return Err(CallError::Unavailable) };
             match tokio::time::timeout_at(deadline, call(client)).await {
                 Ok(Ok(answer)) => {
-                    self.answered(&address);
+                    self.note_success(&address);
                     return Ok(answer.into_inner());
                 }
-                Ok(Err(status)) => self.failed(&address, &status).await?,
+                Ok(Err(status)) => self.handle_failure(&address, &status).await?,
                 Err(_) => {
                     // The metad did not respond in time. It may be suspended or partitioned.
-                    self.note_failure(&address, "no answer in time".into());
-                    self.turn(&address, None);
+                    self.note_failure(&address, "timed out".into());
+                    self.advance(&address, None);
                     return Err(CallError::Unavailable);
                 }
             }
@@ -221,7 +221,7 @@ impl Metad {
 
     /// Sends one request and returns the response, or `Unavailable` on any failure.
     pub async fn call(&self, request: &MetaRequest) -> MetaAnswer {
-        let bytes = postcard::to_stdvec(request).expect("plain data is encoded");
+        let bytes = postcard::to_stdvec(request).expect("encoding to a vector cannot fail");
         let answer = self
             .with_leader(Duration::from_nanos(request.patience().0), |mut c| {
                 let (request, wall_ms) = (bytes.clone(), wall_ms());
@@ -230,11 +230,11 @@ impl Metad {
             .await;
         match answer {
             Ok(a) => postcard::from_bytes(&a.answer).unwrap_or_else(|error| {
-                tracing::error!(%error, "an answer of metad that this version does not understand");
+                tracing::error!(%error, "cannot decode a response from metad; check that the versions match");
                 MetaAnswer::Unavailable
             }),
             Err(error) => {
-                tracing::debug!(%error, "no answer of metad");
+                tracing::debug!(%error, "request to metad failed");
                 MetaAnswer::Unavailable
             }
         }
@@ -251,7 +251,7 @@ impl Metad {
                 async move { c.register(request).await }
             })
             .await?;
-        self.learn(answer.metad.iter().cloned());
+        self.add_addresses(answer.metad.iter().cloned());
         Ok(answer)
     }
 
@@ -274,60 +274,67 @@ fn wall_ms() -> u64 {
 mod tests {
     use super::*;
 
-    fn names(n: usize) -> Metad {
-        Metad::new((0..n).map(|i| format!("m{i}:1")).collect(), None)
+    fn client_with(n: usize) -> MetadClient {
+        MetadClient::new((0..n).map(|i| format!("m{i}:1")).collect(), None)
     }
-    fn current(m: &Metad) -> String {
-        let d = m.directory();
-        d.addresses[d.current].clone()
-    }
-
-    #[test]
-    fn a_hint_is_followed_and_without_one_the_next_is_asked() {
-        let m = names(3);
-        m.turn("m0:1", Some("m2:1".into()));
-        assert_eq!(current(&m), "m2:1");
-        m.turn("m2:1", None);
-        assert_eq!(current(&m), "m0:1");
-        m.turn("m0:1", Some("m9:1".into()));
-        assert_eq!(current(&m), "m9:1", "one that was not known");
-        m.turn("m0:1", None);
-        assert_eq!(current(&m), "m9:1", "a late failure of another turns nothing");
+    fn current(client: &MetadClient) -> String {
+        let directory = client.directory();
+        directory.addresses[directory.current].clone()
     }
 
     #[test]
-    fn where_no_metad_is_the_answer_comes_within_a_second_and_says_so() {
+    fn follows_redirects_and_otherwise_tries_the_next_address() {
+        let client = client_with(3);
+        client.advance("m0:1", Some("m2:1".into()));
+        assert_eq!(current(&client), "m2:1");
+        client.advance("m2:1", None);
+        assert_eq!(current(&client), "m0:1");
+        client.advance("m0:1", Some("m9:1".into()));
+        assert_eq!(current(&client), "m9:1", "a redirect adds an unknown address");
+        client.advance("m0:1", None);
+        assert_eq!(current(&client), "m9:1", "a late failure of another address is ignored");
+    }
+
+    #[test]
+    fn call_fails_promptly_when_no_metad_is_reachable() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let m = Metad::new(vec!["127.0.0.1:1".into(), "127.0.0.1:2".into()], None);
-        let t = Instant::now();
-        let answer = runtime.block_on(m.call(&MetaRequest::Volumes { name: None }));
+        let client = MetadClient::new(vec!["127.0.0.1:1".into(), "127.0.0.1:2".into()], None);
+        let started = Instant::now();
+        let answer = runtime.block_on(client.call(&MetaRequest::Volumes { name: None }));
         assert_eq!(answer, MetaAnswer::Unavailable);
-        assert!(t.elapsed() < Duration::from_millis(1500), "{:?}", t.elapsed());
-        let tried = m.tried();
+        assert!(started.elapsed() < Duration::from_millis(1500), "{:?}", started.elapsed());
+        let tried = client.describe_attempts();
         assert!(tried.starts_with("127.0.0.1:1 (") && tried.contains(", 127.0.0.1:2 ("), "{tried}");
         assert!(tried.contains("refused"), "{tried}");
     }
 
     #[test]
-    fn a_metad_that_hangs_is_left_for_the_next() {
+    fn moves_on_from_a_hung_metad() {
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = silent.local_addr().unwrap().to_string();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let m = Metad::new(vec![address.clone(), "127.0.0.1:2".into()], None);
-        let t = Instant::now();
-        assert_eq!(runtime.block_on(m.call(&MetaRequest::Volumes { name: None })), MetaAnswer::Unavailable);
-        assert!(t.elapsed() < Duration::from_millis(1500), "{:?}", t.elapsed());
-        assert_ne!(current(&m), address);
-        assert!(m.tried().contains(&format!("{address} (no answer in time)")), "{}", m.tried());
+        let client = MetadClient::new(vec![address.clone(), "127.0.0.1:2".into()], None);
+        let started = Instant::now();
+        assert_eq!(
+            runtime.block_on(client.call(&MetaRequest::Volumes { name: None })),
+            MetaAnswer::Unavailable
+        );
+        assert!(started.elapsed() < Duration::from_millis(1500), "{:?}", started.elapsed());
+        assert_ne!(current(&client), address);
+        assert!(
+            client.describe_attempts().contains(&format!("{address} (timed out)")),
+            "{}",
+            client.describe_attempts()
+        );
     }
 
     #[test]
-    fn the_file_of_addresses_adds_to_the_list() {
+    fn address_file_extends_the_list() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("metad");
-        let m = Metad::new(vec!["a:1".into()], Some(file.clone()));
+        let client = MetadClient::new(vec!["a:1".into()], Some(file.clone()));
         std::fs::write(&file, "b:2\na:1\nrubbish\n").unwrap();
-        m.reload();
-        assert_eq!(m.directory().addresses, ["a:1", "b:2"]);
+        client.reload();
+        assert_eq!(client.directory().addresses, ["a:1", "b:2"]);
     }
 }

@@ -1,8 +1,8 @@
 //! `/metrics`, as Prometheus reads it: base units, `_total` for what only grows.
 
 use super::Status;
-use super::health::DriveLine;
-use super::member::Seen;
+use super::health::DriveReport;
+use super::member::ClusterSnapshot;
 use crate::export::latency::{BOUNDS, Kind};
 use std::fmt::Write;
 
@@ -31,21 +31,21 @@ fn label(text: &str) -> String {
 
 /// The page.
 #[must_use]
-pub fn page(s: &Status, lines: &[DriveLine], seen: &Seen) -> String {
+pub fn page(s: &Status, lines: &[DriveReport], snapshot: &ClusterSnapshot) -> String {
     let mut p = Page(String::with_capacity(4096));
     p.one("blockd_guest_connections", "gauge", "Connected NBD clients.", s.clients as u64);
     p.one("blockd_guest_requests_in_flight", "gauge", "Guest requests not yet answered.", s.in_flight as u64);
     p.one("blockd_guest_requests_total", "counter", "Guest requests taken in.", s.requests);
     let about = "NBD clients that were not let in, or entered no export in time.";
-    p.one("blockd_guest_connections_refused_total", "counter", about, s.turned_away);
+    p.one("blockd_guest_connections_refused_total", "counter", about, s.rejected);
     latencies(&mut p, s);
     p.one("blockd_links", "gauge", "Data-plane connections to other nodes.", s.links as u64);
     p.one("blockd_link_received_bytes_total", "counter", "Bytes received from other nodes.", s.link_bytes_in);
     p.one("blockd_link_sent_bytes_total", "counter", "Bytes sent to other nodes.", s.link_bytes_out);
-    p.one("blockd_shard_turns_total", "counter", "Turns of the shard's loop.", s.turns);
-    p.one("blockd_ring_enters_total", "counter", "System calls of the shard's ring.", s.enters);
-    drives(&mut p, lines, seen);
-    sessions(&mut p, s, seen);
+    p.one("blockd_shard_turns_total", "counter", "Turns of the shard's loop.", s.iterations);
+    p.one("blockd_ring_enters_total", "counter", "System calls of the shard's ring.", s.enter_calls);
+    drives(&mut p, lines, snapshot);
+    sessions(&mut p, s, snapshot);
     p.0
 }
 
@@ -71,13 +71,13 @@ fn latencies(p: &mut Page, s: &Status) {
     }
 }
 
-fn drives(p: &mut Page, lines: &[DriveLine], seen: &Seen) {
+fn drives(p: &mut Page, lines: &[DriveReport], snapshot: &ClusterSnapshot) {
     let rows: Vec<(String, _)> =
         lines.iter().map(|d| (format!("path=\"{}\",drive=\"{}\"", label(&d.path), d.drive), d)).collect();
-    type Get = fn(&DriveLine) -> u64;
+    type Get = fn(&DriveReport) -> u64;
     let gets: [(&str, &str, &str, Get); 13] = [
         ("blockd_drive_capacity_bytes", "gauge", "Size of the drive.", |d| d.capacity),
-        ("blockd_drive_serving", "gauge", "1 while the drive serves.", |d| u64::from(d.serves())),
+        ("blockd_drive_serving", "gauge", "1 while the drive serves.", |d| u64::from(d.is_serving())),
         ("blockd_drive_reads_total", "counter", "Reads of the drive.", |d| d.counts.reads),
         ("blockd_drive_writes_total", "counter", "Writes to the drive.", |d| d.counts.writes),
         ("blockd_drive_flushes_total", "counter", "Flushes of the drive.", |d| d.counts.flushes),
@@ -97,13 +97,13 @@ fn drives(p: &mut Page, lines: &[DriveLine], seen: &Seen) {
         }
     }
     p.head("blockd_drive_used_bytes", "gauge", "Space taken by extents.");
-    for d in &seen.drives {
+    for d in &snapshot.drives {
         let labels = format!("path=\"{}\",drive=\"{}\"", label(&d.path), d.drive.0);
         p.value("blockd_drive_used_bytes", &labels, d.used);
     }
 }
 
-fn sessions(p: &mut Page, s: &Status, seen: &Seen) {
+fn sessions(p: &mut Page, s: &Status, snapshot: &ClusterSnapshot) {
     p.head("blockd_export_connections", "gauge", "NBD clients of a volume.");
     for e in &s.exports {
         p.value("blockd_export_connections", &format!("volume=\"{}\"", label(&e.volume)), e.clients as u64);
@@ -112,15 +112,15 @@ fn sessions(p: &mut Page, s: &Status, seen: &Seen) {
         "blockd_sessions",
         "gauge",
         "Sessions of this node, maintenance included.",
-        seen.sessions.len() as u64,
+        snapshot.sessions.len() as u64,
     );
     p.head("blockd_session_degraded_chunks", "gauge", "Chunks with a replica that is not in-sync.");
-    for x in &seen.sessions {
+    for x in &snapshot.sessions {
         let labels = format!("branch=\"{}\"", x.branch.0);
         p.value("blockd_session_degraded_chunks", &labels, u64::from(x.degraded_chunks));
     }
     p.head("blockd_session_waiting", "gauge", "1 while I/O waits, by reason (see docs/operations.md).");
-    for x in &seen.sessions {
+    for x in &snapshot.sessions {
         if let Some(reason) = &x.waiting {
             let export = s.exports.iter().find(|e| e.branch == Some(x.branch));
             let volume = export.map_or("", |e| &e.volume);
@@ -138,7 +138,7 @@ fn sessions(p: &mut Page, s: &Status, seen: &Seen) {
         p.value("blockd_session_waiting", &labels, 1);
     }
     p.head("blockd_session_resync_left_bytes", "gauge", "Bytes still to compare or move.");
-    for x in &seen.sessions {
+    for x in &snapshot.sessions {
         p.value("blockd_session_resync_left_bytes", &format!("branch=\"{}\"", x.branch.0), x.resync_left);
     }
 }
@@ -147,14 +147,14 @@ fn sessions(p: &mut Page, s: &Status, seen: &Seen) {
 mod tests {
     use super::*;
 
-    fn line(path: &str, state: &'static str) -> DriveLine {
-        DriveLine {
+    fn line(path: &str, state: &'static str) -> DriveReport {
+        DriveReport {
             drive: 7,
             path: path.into(),
             capacity: 10,
             state,
             reason: String::new(),
-            ago: std::time::Duration::ZERO,
+            state_age: std::time::Duration::ZERO,
             counts: crate::shard::drives::DriveCounts::default(),
             journal: node::JournalFill { used: 3, size: 9 },
             rot: node::DriveRot { bad: 4, found: 6, mended: 2, scrubbed: 0 },
@@ -199,8 +199,8 @@ mod tests {
         };
         status.latencies.add(Kind::Read, proto::Span::micros(70));
         status.latencies.add(Kind::Read, proto::Span::secs(40));
-        let seen = Seen { sessions: vec![waiting()], ..Seen::default() };
-        let page = page(&status, &[line("/dev/a\"b", "serving"), line("/dev/c", "stranger")], &seen);
+        let snapshot = ClusterSnapshot { sessions: vec![waiting()], ..ClusterSnapshot::default() };
+        let page = page(&status, &[line("/dev/a\"b", "serving"), line("/dev/c", "stranger")], &snapshot);
         for want in [
             "blockd_drive_serving{path=\"/dev/a\\\"b\",drive=\"7\"} 1\n",
             "blockd_drive_serving{path=\"/dev/c\",drive=\"7\"} 0\n",

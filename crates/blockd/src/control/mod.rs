@@ -27,16 +27,16 @@ use store::event::Failure;
 
 /// The NBD option that caused a volume lookup, so that the response can be routed back.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Question {
+pub enum VolumeQuery {
     /// `NBD_OPT_LIST` on this connection.
     List(ConnId),
     /// `NBD_OPT_INFO` on this connection, for this export name.
-    Look(ConnId, String),
+    Info(ConnId, String),
 }
 
 /// The generations against which an NBD client wants to query changed blocks.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Since {
+pub struct ChangeBases {
     /// The export's branch, to which all the generations belong.
     pub branch: BranchId,
     /// One entry per requested snapshot. It is `None` if the snapshot does not exist or is not comparable
@@ -60,12 +60,12 @@ pub enum ToControl {
     /// Look up volumes in metad and respond with [`ToShard::Volumes`].
     Volumes {
         /// The NBD option that needs the result.
-        question: Question,
+        query: VolumeQuery,
         /// A volume or `VOLUME@SNAPSHOT` name, or `None` for all volumes.
         name: Option<String>,
     },
     /// Resolve snapshot names to generations and respond with [`ToShard::ChangeBases`].
-    Since {
+    ChangeBases {
         /// The NBD connection that needs the result.
         connection: ConnId,
         /// Name of the export.
@@ -116,18 +116,18 @@ pub enum ToShard {
     /// The response to [`ToControl::Volumes`].
     Volumes {
         /// The NBD option that needs the result.
-        question: Question,
+        query: VolumeQuery,
         /// metad's response.
         answer: MetaAnswer,
     },
     /// The response to [`ToControl::ChangeBases`].
-    Since {
+    ChangeBases {
         /// The NBD connection that needs the result.
         connection: ConnId,
         /// Name of the export.
         export: String,
         /// The generations, or `None` if metad is unavailable.
-        answer: Option<Since>,
+        answer: Option<ChangeBases>,
     },
     /// The response to [`ToControl::Resolve`].
     Resolved {
@@ -170,7 +170,7 @@ pub struct Status {
     /// Number of NBD connections.
     pub clients: usize,
     /// NBD connections that were rejected or dropped because of a limit, since startup.
-    pub turned_away: u64,
+    pub rejected: u64,
     /// Latency histograms of guest requests.
     pub latencies: Latencies,
     /// Number of guest requests in flight.
@@ -184,9 +184,9 @@ pub struct Status {
     /// Bytes queued for other nodes since startup.
     pub link_bytes_out: u64,
     /// Event loop iterations since startup.
-    pub turns: u64,
+    pub iterations: u64,
     /// `io_uring_enter` calls since startup.
-    pub enters: u64,
+    pub enter_calls: u64,
 }
 
 /// The exports of one volume or snapshot, summed up.

@@ -24,15 +24,15 @@ use std::time::{Duration, Instant};
 use store::event::Failure;
 
 /// Interval between attempts to mount a drive.
-pub const AGAIN: Duration = Duration::from_secs(30);
+pub const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// How long an `AddDrive` call waits for the mount. The mount continues after the timeout.
-const ANSWER_WITHIN: Duration = Duration::from_secs(60);
+const ADD_TIMEOUT: Duration = Duration::from_secs(60);
 /// An unchanged mount error is logged again after this many attempts.
-const SAY_EACH: u32 = 20;
+const LOG_EVERY_ATTEMPTS: u32 = 20;
 
 /// The reason why a drive could not be mounted.
 #[derive(Debug, thiserror::Error)]
-pub enum OpenError {
+pub enum MountError {
     /// The device could not be opened or locked.
     #[error(transparent)]
     Device(#[from] DeviceError),
@@ -49,17 +49,17 @@ pub enum OpenError {
     #[error("{path}: {source}. {}", remedy(.source))]
     Failed { path: PathBuf, source: Failure },
     #[error(
-        "{path}: its journal is still being read after {} s; that goes on. blockd says in its log, and in `/healthz`, \
-         when it is over", waited.as_secs()
+        "{path}: journal replay is still running after {} s and continues in the background. Check \
+         blockd's log or /healthz for the result", waited.as_secs()
     )]
     /// Journal replay did not finish in time. It continues in the background.
     Slow { path: PathBuf, waited: Duration },
     /// The shard stopped before the mount finished.
-    #[error("{0}: blockd is stopping")]
+    #[error("{0}: blockd is shutting down")]
     Stopping(PathBuf),
     #[error(
-        "{0}: was removed from the cluster. What it held is on other drives: format it anew \
-         (blockctl drive add --force=REASON)"
+        "{0}: the drive was removed from the cluster and its replicas were moved. To reuse it, reformat \
+         it: blockctl drive add --force=REASON"
     )]
     /// The drive was removed from the cluster.
     Removed(PathBuf),
@@ -68,16 +68,16 @@ pub enum OpenError {
     State(#[from] StateError),
 }
 
-impl OpenError {
+impl MountError {
     /// Returns whether the device is unreachable. If it comes back, it may have lost its write cache. Its id
     /// cannot be read, so the failure has to be recorded by path.
-    fn is_away(&self) -> bool {
+    fn is_unreachable(&self) -> bool {
         match self {
             // A permission error is no evidence about the device.
-            OpenError::Device(DeviceError::Io { source, .. }) => {
+            MountError::Device(DeviceError::Io { source, .. }) => {
                 source.kind() != io::ErrorKind::PermissionDenied
             }
-            OpenError::Superblock(SuperblockError::Io { .. } | SuperblockError::Cut { .. }) => true,
+            MountError::Superblock(SuperblockError::Io { .. } | SuperblockError::Truncated { .. }) => true,
             _ => false,
         }
     }
@@ -85,7 +85,7 @@ impl OpenError {
 
 /// A configured drive that cannot be mounted.
 #[derive(Clone, Debug)]
-pub struct Missing {
+pub struct MissingDrive {
     /// Path of the drive.
     pub path: PathBuf,
     /// The latest error.
@@ -96,31 +96,31 @@ pub struct Missing {
 
 /// Tracks the drives that this process has claimed and those that it could not mount.
 #[derive(Default)]
-pub struct Openings {
+pub struct Mounts {
     claims: Claims,
-    missing: Mutex<BTreeMap<PathBuf, Missing>>,
+    missing: Mutex<BTreeMap<PathBuf, MissingDrive>>,
 }
 
-impl Openings {
+impl Mounts {
     /// Returns the drives whose latest mount attempt failed.
     #[must_use]
-    pub fn missing(&self) -> Vec<Missing> {
+    pub fn missing(&self) -> Vec<MissingDrive> {
         self.missing.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
     }
 
-    fn found(&self, path: &Path) {
+    fn clear_missing(&self, path: &Path) {
         self.missing.lock().unwrap_or_else(PoisonError::into_inner).remove(path);
     }
 
     /// Records a failed attempt. Returns true if the error differs from the previous one.
-    fn missed(&self, path: &Path, error: String) -> bool {
+    fn record_missing(&self, path: &Path, error: String) -> bool {
         let mut missing = self.missing.lock().unwrap_or_else(PoisonError::into_inner);
         let entry = missing.entry(path.into());
-        let fresh = || Missing { path: path.into(), error: String::new(), since: Instant::now() };
-        let m = entry.or_insert_with(fresh);
-        let news = m.error != error;
-        m.error = error;
-        news
+        let fresh = || MissingDrive { path: path.into(), error: String::new(), since: Instant::now() };
+        let record = entry.or_insert_with(fresh);
+        let changed = record.error != error;
+        record.error = error;
+        changed
     }
 }
 
@@ -135,86 +135,88 @@ impl Openings {
 pub fn add(
     member: &Member,
     path: &Path,
-    wish: Option<&format::Wish>,
+    options: Option<&format::FormatOptions>,
     force: &str,
-) -> Result<(DriveId, u64), OpenError> {
-    let claim = match (member.openings.claims.claim(path), wish) {
+) -> Result<(DriveId, u64), MountError> {
+    let claim = match (member.mounts.claims.claim(path), options) {
         // `format` has the better error for a missing path, which explains how to create a file.
-        (Err(DeviceError::Io { source, .. }), Some(wish)) if source.kind() == io::ErrorKind::NotFound => {
-            format::format(path, wish)?;
-            member.openings.claims.claim(path)?
+        (Err(DeviceError::Io { source, .. }), Some(options)) if source.kind() == io::ErrorKind::NotFound => {
+            format::format(path, options)?;
+            member.mounts.claims.claim(path)?
         }
-        (claim, Some(wish)) => {
+        (claim, Some(options)) => {
             let claim = claim?;
-            let done = format::format(path, wish)?;
-            tracing::warn!(path = %path.display(), drive = done.drive.0, reason = force, "drive formatted");
+            let formatted = format::format(path, options)?;
+            tracing::warn!(path = %path.display(), drive = formatted.drive.0, reason = force, "drive formatted");
             claim
         }
         (claim, None) => claim?,
     };
-    let opened = open(member, path, claim, Some(ANSWER_WITHIN))?;
-    member.openings.found(path);
+    let opened = mount(member, path, claim, Some(ADD_TIMEOUT))?;
+    member.mounts.clear_missing(path);
     Ok(opened)
 }
 
 /// Mounts a claimed drive and waits for the store's result, without a limit if `timeout` is `None`.
-fn open(
+fn mount(
     member: &Member,
     path: &Path,
     claim: Claim,
-    within: Option<Duration>,
-) -> Result<(DriveId, u64), OpenError> {
-    let failed = |source| OpenError::Io { path: path.into(), source };
+    timeout: Option<Duration>,
+) -> Result<(DriveId, u64), MountError> {
+    let failed = |source| MountError::Io { path: path.into(), source };
     let mut drive = device::open(path, Access::ReadWrite, device::LOCK_WAIT)?;
-    let place = path.display().to_string();
-    let found = format::superblock_of(&drive)?;
-    let foreign = |source| OpenError::Failed { path: path.into(), source };
-    found.check_owner(member.cluster, member.node, drive.size).map_err(foreign)?;
+    let path_text = path.display().to_string();
+    let superblock = format::drive_superblock(&drive)?;
+    let rejected = |source| MountError::Failed { path: path.into(), source };
+    superblock.check_owner(member.cluster, member.node, drive.size).map_err(rejected)?;
     drive.claim = Some(claim);
-    drive.id = found.drive;
-    drive.failed = member.state.has_failed(&place)? | member.state.has_failed(&found.drive.to_string())?;
+    drive.id = superblock.drive;
+    drive.failed =
+        member.state.has_failed(&path_text)? | member.state.has_failed(&superblock.drive.to_string())?;
     let capacity = drive.size;
-    member.add_drive(RegisterDrive { drive: found.drive.0, capacity, path: path.display().to_string() });
+    member.add_drive(RegisterDrive { drive: superblock.drive.0, capacity, path: path.display().to_string() });
     let opening = OpenId(sys::random().map_err(failed)?);
-    let (tell, told) = mpsc::channel();
-    let opened = Box::new(move |result| drop(tell.send(result)));
+    let (result_tx, result_rx) = mpsc::channel();
+    let opened = Box::new(move |result| drop(result_tx.send(result)));
     member.shard().send(ToShard::Drive { drive, opening, opened });
-    let result = match within {
-        None => told.recv().map_err(|_| OpenError::Stopping(path.into()))?,
-        Some(waited) => told.recv_timeout(waited).map_err(|e| match e {
-            mpsc::RecvTimeoutError::Timeout => OpenError::Slow { path: path.into(), waited },
-            mpsc::RecvTimeoutError::Disconnected => OpenError::Stopping(path.into()),
+    let result = match timeout {
+        None => result_rx.recv().map_err(|_| MountError::Stopping(path.into()))?,
+        Some(waited) => result_rx.recv_timeout(waited).map_err(|e| match e {
+            mpsc::RecvTimeoutError::Timeout => MountError::Slow { path: path.into(), waited },
+            mpsc::RecvTimeoutError::Disconnected => MountError::Stopping(path.into()),
         })?,
     };
-    Ok((result.map_err(foreign)?, capacity))
+    Ok((result.map_err(rejected)?, capacity))
 }
 
 /// Mounts a drive at startup, retrying every `interval` until it succeeds. Run it on a dedicated thread.
-pub fn keep_opening(member: &Member, path: &Path, again: Duration) {
-    for tries in 0_u32.. {
-        let claimed = member.openings.claims.claim(path).map_err(OpenError::from);
-        match claimed.and_then(|claim| open(member, path, claim, None)) {
+pub fn mount_with_retry(member: &Member, path: &Path, interval: Duration) {
+    for attempts in 0_u32.. {
+        let claimed = member.mounts.claims.claim(path).map_err(MountError::from);
+        match claimed.and_then(|claim| mount(member, path, claim, None)) {
             Ok((drive, _)) => {
-                if tries > 0 {
-                    tracing::info!(%drive, path = %path.display(), tries, "drive opened at last");
+                if attempts > 0 {
+                    tracing::info!(%drive, path = %path.display(), attempts, "drive mounted after retries");
                 }
                 break;
             }
             // An operator has added the drive in the meantime, or the node is stopping.
-            Err(OpenError::Device(DeviceError::Ours { .. }) | OpenError::Stopping(_)) => break,
+            Err(MountError::Device(DeviceError::AlreadyClaimed { .. }) | MountError::Stopping(_)) => break,
             Err(error) => {
-                if error.is_away()
+                if error.is_unreachable()
                     && let Err(error) = member.state.set_failed(&path.display().to_string())
                 {
-                    tracing::error!(%error, "not written down that the drive was away");
+                    tracing::error!(%error, "cannot record in state_dir that the drive is unreachable");
                 }
-                let again = again.as_secs();
-                if member.openings.missed(path, error.to_string()) || tries % SAY_EACH == 0 {
-                    tracing::error!(%error, tries, "drive not opened; tried again every {again} s");
+                let interval = interval.as_secs();
+                if member.mounts.record_missing(path, error.to_string()) || attempts % LOG_EVERY_ATTEMPTS == 0
+                {
+                    tracing::error!(%error, attempts, "cannot mount the drive; retrying every {interval} s");
                 }
             }
         }
-        std::thread::sleep(again);
+        std::thread::sleep(interval);
     }
-    member.openings.found(path);
+    member.mounts.clear_missing(path);
 }

@@ -1,6 +1,6 @@
 //! Converts mount errors into the structured errors that blockctl displays.
 
-use super::mount::OpenError;
+use super::mount::MountError;
 use crate::device::DeviceError;
 use crate::tools::format::{FormatError, SuperblockError};
 use api::v1::ErrorDetail;
@@ -9,10 +9,10 @@ use store::event::Failure;
 use tonic::{Code, Status};
 
 /// Returns the error code (see `docs/reference/errors.md`) and blockctl's exit code.
-fn number(error: &OpenError) -> (u32, u32) {
+fn error_codes(error: &MountError) -> (u32, u32) {
     const IN_USE: (u32, u32) = (1970, 4);
     const OCCUPIED: (u32, u32) = (1971, 8);
-    const UNFIT: (u32, u32) = (1972, 8);
+    const UNUSABLE: (u32, u32) = (1972, 8);
     const BROKEN: (u32, u32) = (1973, 1);
     let of_io = |e: &io::Error| match e.kind() {
         io::ErrorKind::NotFound => (1974, 3),
@@ -21,42 +21,48 @@ fn number(error: &OpenError) -> (u32, u32) {
     };
     let of_device = |e: &DeviceError| match e {
         DeviceError::Io { source, .. } => of_io(source),
-        DeviceError::Ours { .. } | DeviceError::InUse { .. } => IN_USE,
-        DeviceError::Kind(_) | DeviceError::NoDirect(_) => UNFIT,
+        DeviceError::AlreadyClaimed { .. } | DeviceError::InUse { .. } => IN_USE,
+        DeviceError::UnsupportedType(_) | DeviceError::NoDirectIo(_) => UNUSABLE,
     };
     let of_failure = |e: &Failure| match e {
         Failure::Io { .. } | Failure::Flush { .. } => BROKEN,
-        _ => UNFIT,
+        _ => UNUSABLE,
     };
     match error {
-        OpenError::Device(e) | OpenError::Format(FormatError::Device(e)) => of_device(e),
-        OpenError::Io { source, .. }
-        | OpenError::Format(FormatError::Io { source, .. })
-        | OpenError::Superblock(SuperblockError::Io { source, .. }) => of_io(source),
-        OpenError::Format(FormatError::NoSize { .. }) => (1974, 3),
-        OpenError::Format(FormatError::Occupied { .. }) => OCCUPIED,
-        OpenError::Format(FormatError::Layout { .. })
-        | OpenError::Superblock(SuperblockError::Cut { .. }) => UNFIT,
-        OpenError::Superblock(SuperblockError::Bad { source, .. }) | OpenError::Failed { source, .. } => {
+        MountError::Device(e) | MountError::Format(FormatError::Device(e)) => of_device(e),
+        MountError::Io { source, .. }
+        | MountError::Format(FormatError::Io { source, .. })
+        | MountError::Superblock(SuperblockError::Io { source, .. }) => of_io(source),
+        MountError::Format(FormatError::NoSize { .. }) => (1974, 3),
+        MountError::Format(FormatError::Occupied { .. }) => OCCUPIED,
+        MountError::Format(FormatError::Layout { .. })
+        | MountError::Superblock(SuperblockError::Truncated { .. }) => UNUSABLE,
+        MountError::Superblock(SuperblockError::Bad { source, .. }) | MountError::Failed { source, .. } => {
             of_failure(source)
         }
-        OpenError::Slow { .. } => (1909, 21),
-        OpenError::Stopping(_) => (1908, 20),
-        OpenError::Removed(_) => (1110, 4),
-        OpenError::State(_) => (1930, 1),
+        MountError::Slow { .. } => (1909, 21),
+        MountError::Stopping(_) => (1908, 20),
+        MountError::Removed(_) => (1110, 4),
+        MountError::State(_) => (1930, 1),
     }
 }
 
 /// Builds the gRPC status for `error`. The first sentence of its text becomes the message and the rest the
 /// remedy.
-pub fn refusal(error: &OpenError) -> Status {
-    let (code, exit) = number(error);
+pub fn refusal(error: &MountError) -> Status {
+    let (code, exit) = error_codes(error);
     let text = error.to_string();
-    let (what, fix) =
-        text.split_once(". ").unwrap_or((&text, "blockd's log says more (journalctl -u blockd)"));
+    let (message, fix) =
+        text.split_once(". ").unwrap_or((&text, "see blockd's log for details (journalctl -u blockd)"));
     let fix = fix.strip_prefix("Remedy: ").unwrap_or(fix);
-    let detail =
-        ErrorDetail { code, message: what.into(), cause: String::new(), fix: fix.into(), leader: None, exit };
+    let detail = ErrorDetail {
+        code,
+        message: message.into(),
+        cause: String::new(),
+        fix: fix.into(),
+        leader: None,
+        exit,
+    };
     api::error::status(Code::FailedPrecondition, &detail)
 }
 
@@ -68,24 +74,24 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn causes_are_told_apart_and_say_what_helps() {
+    fn each_cause_has_its_own_code_and_remedy() {
         let path = || PathBuf::from("/dev/x");
         let occupied =
-            FormatError::Occupied { path: path(), what: "swap space".into(), tool: Tool::Blockctl };
-        let gone = DeviceError::Io { path: path(), source: io::ErrorKind::NotFound.into() };
+            FormatError::Occupied { path: path(), contents: "swap space".into(), tool: Tool::Blockctl };
+        let not_found = DeviceError::Io { path: path(), source: io::ErrorKind::NotFound.into() };
         let cases = [
             (
-                OpenError::from(occupied),
+                MountError::from(occupied),
                 1971,
                 8,
-                "Nothing was changed. To destroy it: blockctl drive add --force=REASON",
+                "Nothing was changed. To overwrite it: blockctl drive add --force=REASON",
             ),
-            (gone.into(), 1974, 3, "blockd's log says more (journalctl -u blockd)"),
+            (not_found.into(), 1974, 3, "see blockd's log for details (journalctl -u blockd)"),
             (
                 DeviceError::InUse { path: path(), waited: Duration::ZERO }.into(),
                 1970,
                 4,
-                "stop what uses it (lsof, lsblk), or name another drive",
+                "stop the process that uses it (see lsof and lsblk), or choose another drive",
             ),
         ];
         for (error, code, exit, fix) in cases {

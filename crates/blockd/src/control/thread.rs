@@ -1,12 +1,12 @@
 //! The control thread: a single-threaded tokio runtime that serves the admin API, talks to metad and handles
 //! signals.
 
-use super::admin::{self, Facts};
+use super::admin::{self, NodeInfo};
 use super::member::Member;
 use super::{ToControl, ToShard};
 use crate::config::Config;
 use crate::sys;
-use daemon::logging::Reload;
+use daemon::logging::FilterHandle;
 use daemon::notify;
 use std::future::Future;
 use std::io;
@@ -21,22 +21,22 @@ use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 
 /// Time from the first SIGTERM until the process exits, even if the shard hangs.
-const STOP_WITHIN: Duration = Duration::from_secs(10);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The resources that the control thread takes over at startup.
 pub struct Setup {
     /// The node's cluster membership.
     pub member: Arc<Member>,
     /// Constant properties of the node, for the status call.
-    pub facts: Arc<Facts>,
+    pub info: Arc<NodeInfo>,
     /// Messages from the shard.
-    pub shard_asks: mpsc::UnboundedReceiver<ToControl>,
+    pub from_shard: mpsc::UnboundedReceiver<ToControl>,
     /// The bound admin socket.
     pub admin_socket: UnixListener,
     /// The bound admin TCP port, if configured.
     pub admin_port: Option<TcpListener>,
     /// Handle for changing the log filter on SIGHUP.
-    pub log: Reload,
+    pub log: FilterHandle,
     /// Path of the configuration file, which SIGHUP reloads.
     pub config: PathBuf,
 }
@@ -55,15 +55,15 @@ pub fn runtime() -> io::Result<tokio::runtime::Runtime> {
 /// Fails if a listening socket cannot be registered with the runtime.
 pub fn run(runtime: &tokio::runtime::Runtime, setup: Setup) -> io::Result<()> {
     runtime.block_on(async move {
-        let Setup { member, facts, mut shard_asks, admin_socket, admin_port, log, config } = setup;
-        tokio::spawn(member.clone().keep_registered());
-        tokio::spawn(member.clone().keep_watching());
+        let Setup { member, info, mut from_shard, admin_socket, admin_port, log, config } = setup;
+        tokio::spawn(member.clone().registration_loop());
+        tokio::spawn(member.clone().watch_loop());
         admin_socket.set_nonblocking(true)?;
         let socket = tokio_stream::wrappers::UnixListenerStream::new(tokio::net::UnixListener::from_std(
             admin_socket,
         )?);
         let server = || Server::builder().accept_http1(true);
-        serve(server().add_routes(admin::routes(&member, &facts)).serve_with_incoming(socket));
+        serve(server().add_routes(admin::routes(&member, &info)).serve_with_incoming(socket));
         if let Some(port) = admin_port {
             port.set_nonblocking(true)?;
             let port = TcpIncoming::from(tokio::net::TcpListener::from_std(port)?).with_nodelay(Some(true));
@@ -71,7 +71,7 @@ pub fn run(runtime: &tokio::runtime::Runtime, setup: Setup) -> io::Result<()> {
             serve(server().add_routes(admin::pages(&member)).serve_with_incoming(port));
         }
         tokio::spawn(signals(member.clone(), log, config));
-        while let Some(message) = shard_asks.recv().await {
+        while let Some(message) = from_shard.recv().await {
             tokio::spawn(member.clone().handle(message));
         }
         Ok(())
@@ -81,15 +81,15 @@ pub fn run(runtime: &tokio::runtime::Runtime, setup: Setup) -> io::Result<()> {
 fn serve(server: impl Future<Output = Result<(), tonic::transport::Error>> + Send + 'static) {
     tokio::spawn(async move {
         if let Err(error) = server.await {
-            tracing::error!(%error, "the admin service ended");
+            tracing::error!(%error, "the admin server failed");
         }
     });
 }
 
 /// Handles signals. The first SIGTERM or SIGINT starts a clean shutdown and a second one exits immediately.
 /// SIGHUP reloads the configuration.
-async fn signals(member: Arc<Member>, log: Reload, config: PathBuf) {
-    let listen = |kind| signal(kind).expect("signals can be listened to");
+async fn signals(member: Arc<Member>, log: FilterHandle, config: PathBuf) {
+    let listen = |kind| signal(kind).expect("signal handlers can be installed");
     let mut term = listen(SignalKind::terminate());
     let mut int = listen(SignalKind::interrupt());
     let mut hup = listen(SignalKind::hangup());
@@ -104,29 +104,29 @@ async fn signals(member: Arc<Member>, log: Reload, config: PathBuf) {
             }
         }
         if stopping {
-            tracing::warn!("told to stop twice: now");
+            tracing::warn!("received a second stop signal; exiting immediately");
             sys::exit_now(1);
         }
         stopping = true;
-        tracing::info!("stopping: drain, flush, return leases");
+        tracing::info!("shutting down: draining sessions, flushing drives and returning leases");
         let _ = notify::notify("STOPPING=1");
         member.shard().send(ToShard::Stop);
         tokio::spawn(async {
-            tokio::time::sleep(STOP_WITHIN).await;
-            tracing::error!("not stopped within 10 s: the next process recovers");
+            tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
+            tracing::error!("shutdown timed out after 10 s; the next start will run crash recovery");
             sys::exit_now(1);
         });
     }
 }
 
 /// Applies the settings that can change at run time: the log filter and the contents of `metad_file`.
-fn reload(member: &Member, log: &Reload, path: &Path) {
+fn reload(member: &Member, log: &FilterHandle, path: &Path) {
     match Config::load(path) {
         Ok(config) => {
             log.set(&config.log);
             member.metad.reload();
-            tracing::info!(log = config.log, "configuration read again");
+            tracing::info!(log = config.log, "configuration reloaded");
         }
-        Err(error) => tracing::error!(%error, "configuration not read again"),
+        Err(error) => tracing::error!(%error, "cannot reload the configuration; keeping the current one"),
     }
 }

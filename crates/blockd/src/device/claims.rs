@@ -51,7 +51,7 @@ impl Claims {
         };
         let mut held = locked(&self.0);
         if let Some(known) = held.get(&identity) {
-            return Err(DeviceError::Ours { path: path.into(), known: known.clone() });
+            return Err(DeviceError::AlreadyClaimed { path: path.into(), known: known.clone() });
         }
         held.insert(identity, path.into());
         Ok(Claim { identity, held: self.0.clone() })
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_drive_is_claimed_once_whatever_it_is_called_and_again_after_its_end() {
+    fn claim_excludes_aliases_until_it_is_dropped() {
         let dir = tempfile::tempdir().unwrap();
         let (path, other) = (dir.path().join("drive"), dir.path().join("alias"));
         std::fs::write(&path, "x").unwrap();
@@ -78,7 +78,7 @@ mod tests {
         let claim = claims.claim(&path).unwrap();
         let refused = claims.claim(&other).unwrap_err().to_string();
         assert!(
-            refused.contains("alias: this blockd has it already, as ") && refused.contains("/drive"),
+            refused.contains("alias: already in use by this blockd as ") && refused.contains("/drive"),
             "{refused}"
         );
         drop(claim);

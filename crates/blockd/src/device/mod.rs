@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 pub const LOCK_WAIT: Duration = Duration::from_secs(10);
 /// How long a read-only tool waits for the lock. This is enough for a process that was just killed to release
 /// it.
-pub const LOOK_WAIT: Duration = Duration::from_secs(1);
+pub const READ_ONLY_LOCK_WAIT: Duration = Duration::from_secs(1);
 
 /// The reason why a drive could not be opened.
 #[derive(Debug, thiserror::Error)]
@@ -30,20 +30,20 @@ pub enum DeviceError {
     #[error("{path}: {source}")]
     Io { path: PathBuf, source: io::Error },
     /// The path is neither a block device nor a regular file.
-    #[error("{0}: neither a block device nor a file")]
-    Kind(PathBuf),
+    #[error("{0}: not a block device or a regular file")]
+    UnsupportedType(PathBuf),
     /// This process already uses the drive under the path `known`.
-    #[error("{path}: this blockd has it already, as {known}")]
-    Ours { path: PathBuf, known: PathBuf },
+    #[error("{path}: already in use by this blockd as {known}")]
+    AlreadyClaimed { path: PathBuf, known: PathBuf },
     #[error(
-        "{path}: in use by another process (waited {waited:?}): another blockd, a mounted file system, or LVM. \
-         Remedy: stop what uses it (lsof, lsblk), or name another drive"
+        "{path}: in use by another process, such as another blockd, a mounted file system or LVM (waited \
+         {waited:?}). Remedy: stop the process that uses it (see lsof and lsblk), or choose another drive"
     )]
     /// Another process held the drive for the whole wait.
     InUse { path: PathBuf, waited: Duration },
     /// The file system does not support `O_DIRECT`.
-    #[error("{0}: its file system has no O_DIRECT. Remedy: ext4, xfs or a block device")]
-    NoDirect(PathBuf),
+    #[error("{0}: the file system does not support O_DIRECT. Remedy: use ext4, xfs or a block device")]
+    NoDirectIo(PathBuf),
 }
 
 /// How a drive is opened.
@@ -88,7 +88,7 @@ pub fn open(path: &Path, access: Access, wait: Duration) -> Result<Drive, Device
     let failed = |source| DeviceError::Io { path: path.into(), source };
     let kind = std::fs::metadata(path).map_err(failed)?.file_type();
     if !kind.is_block_device() && !kind.is_file() {
-        return Err(DeviceError::Kind(path.into()));
+        return Err(DeviceError::UnsupportedType(path.into()));
     }
     let locked = access != Access::ReadOnlyShared;
     let exclusive = if kind.is_block_device() && locked { libc::O_EXCL } else { 0 };
@@ -109,7 +109,7 @@ pub fn open(path: &Path, access: Access, wait: Duration) -> Result<Drive, Device
                 std::thread::sleep(Duration::from_millis(20));
             }
             Err(e) if e.raw_os_error() == Some(libc::EINVAL) => {
-                return Err(DeviceError::NoDirect(path.into()));
+                return Err(DeviceError::NoDirectIo(path.into()));
             }
             Err(e) => return Err(failed(e)),
         }
@@ -183,54 +183,57 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_locked_on_the_descriptor_and_always_has_a_cache() {
+    fn file_is_locked_by_its_descriptor_and_has_a_volatile_cache() {
         let dir = tempfile::tempdir().unwrap();
         let path = file(&dir, (1 << 20) + 100);
-        let d = open(&path, Access::ReadWrite, Duration::ZERO).unwrap();
-        assert_eq!((d.size, d.volatile_cache, d.is_device), (1 << 20, true, false));
+        let drive = open(&path, Access::ReadWrite, Duration::ZERO).unwrap();
+        assert_eq!((drive.size, drive.volatile_cache, drive.is_device), (1 << 20, true, false));
         let second = open(&path, Access::ReadWrite, Duration::from_millis(40)).unwrap_err();
         assert!(second.to_string().contains("in use by another process"), "{second}");
         assert!(open(&path, Access::ReadOnlyShared, Duration::ZERO).is_ok());
         // The lock is held until the last duplicate of the descriptor is closed, including io_uring's
         // reference.
-        let copy = d.fd.try_clone().unwrap();
-        drop(d);
+        let copy = drive.fd.try_clone().unwrap();
+        drop(drive);
         assert!(matches!(open(&path, Access::ReadWrite, Duration::ZERO), Err(DeviceError::InUse { .. })));
         drop(copy);
         assert!(open(&path, Access::ReadWrite, Duration::ZERO).is_ok());
     }
 
     #[test]
-    fn the_lock_of_a_dying_process_is_waited_for() {
+    fn open_waits_for_the_lock() {
         let dir = tempfile::tempdir().unwrap();
         let path = file(&dir, 1 << 20);
-        let d = open(&path, Access::ReadWrite, Duration::ZERO).unwrap();
-        let t = std::thread::spawn(move || {
+        let drive = open(&path, Access::ReadWrite, Duration::ZERO).unwrap();
+        let holder = std::thread::spawn(move || {
             std::thread::sleep(Duration::from_millis(100));
-            drop(d);
+            drop(drive);
         });
         assert!(open(&path, Access::ReadWrite, LOCK_WAIT).is_ok());
-        t.join().unwrap();
+        holder.join().unwrap();
     }
 
     #[test]
-    fn what_is_not_a_drive_is_refused() {
+    fn unsupported_and_missing_paths_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(matches!(open(dir.path(), Access::ReadWrite, Duration::ZERO), Err(DeviceError::Kind(_))));
-        let gone = dir.path().join("gone");
-        assert!(matches!(open(&gone, Access::ReadWrite, Duration::ZERO), Err(DeviceError::Io { .. })));
+        assert!(matches!(
+            open(dir.path(), Access::ReadWrite, Duration::ZERO),
+            Err(DeviceError::UnsupportedType(_))
+        ));
+        let missing = dir.path().join("gone");
+        assert!(matches!(open(&missing, Access::ReadWrite, Duration::ZERO), Err(DeviceError::Io { .. })));
         assert!(matches!(
             open(Path::new("/dev/null"), Access::ReadWrite, Duration::ZERO),
-            Err(DeviceError::Kind(_))
+            Err(DeviceError::UnsupportedType(_))
         ));
     }
 
     #[test]
-    fn what_the_kernel_says_of_a_disk_holds_for_its_partitions() {
+    fn partition_inherits_the_attributes_of_its_disk() {
         let sys = tempfile::tempdir().unwrap();
         let partition = sys.path().join("dev/block/8:1");
         std::fs::create_dir_all(&partition).unwrap();
-        assert_eq!(disk_number(sys.path(), (8, 1)), 0, "an old kernel");
+        assert_eq!(disk_number(sys.path(), (8, 1)), 0, "old kernels have no diskseq");
         std::fs::write(sys.path().join("dev/block/diskseq"), "13\n").unwrap();
         assert_eq!(disk_number(sys.path(), (8, 1)), 13);
     }
@@ -239,7 +242,7 @@ mod tests {
     fn only_write_through_counts_as_no_cache() {
         let sys = tempfile::tempdir().unwrap();
         let queue = sys.path().join("dev/block/8:1/queue");
-        assert!(has_volatile_cache(sys.path(), (8, 1)), "unknown");
+        assert!(has_volatile_cache(sys.path(), (8, 1)), "an unknown cache mode counts as volatile");
         std::fs::create_dir_all(&queue).unwrap();
         std::fs::write(queue.join("write_cache"), "write back\n").unwrap();
         assert!(has_volatile_cache(sys.path(), (8, 1)));

@@ -7,11 +7,11 @@ use std::io;
 use std::os::unix::fs::FileExt;
 
 /// Number of bytes examined at the start of the drive.
-const HEAD: usize = 256 << 10;
+const HEAD_BYTES: usize = 256 << 10;
 /// Number of bytes examined at the end of the drive.
-const TAIL: usize = 128 << 10;
+const TAIL_BYTES: usize = 128 << 10;
 /// Any nonzero byte within this many bytes of the start counts as data, even without a known signature.
-const UNKNOWN: usize = 64 << 10;
+const UNKNOWN_DATA_BYTES: usize = 64 << 10;
 
 /// A signature: `bytes` at byte offset `at` identify the format `name`.
 struct Magic {
@@ -45,8 +45,8 @@ const MAGICS: &[Magic] = &[
     magic("an LVM physical volume", 1536, b"LABELONE"),
     magic("a LUKS container", 0, b"LUKS\xba\xbe"),
     magic("a LUKS container", 16_384, b"SKUL\xba\xbe"),
-    magic("a member of a Linux RAID", 4096, &[0xfc, 0x4e, 0x2b, 0xa9]),
-    magic("a member of a Linux RAID", 0, &[0xfc, 0x4e, 0x2b, 0xa9]),
+    magic("a Linux RAID member", 4096, &[0xfc, 0x4e, 0x2b, 0xa9]),
+    magic("a Linux RAID member", 0, &[0xfc, 0x4e, 0x2b, 0xa9]),
     magic("a bcache or bcachefs device", 4096 + 24, &[0xc6, 0x85, 0x73, 0xf6, 0x4e, 0x1a, 0x45, 0xca]),
     magic("a ZFS member", 128 << 10, &[0x0c, 0xb1, 0xba, 0]),
     magic("a Ceph BlueStore device", 0, b"bluestore block device"),
@@ -63,12 +63,12 @@ const MAGICS: &[Magic] = &[
 /// Fails if the drive cannot be read.
 pub fn find(file: &File, size: u64) -> io::Result<Option<&'static str>> {
     // Read into aligned pages, because the file may be open with `O_DIRECT`.
-    let mut head = PageBuf::zeroed(HEAD.min(usize::try_from(size).unwrap_or(HEAD)) / BLOCK);
+    let mut head = PageBuf::zeroed(HEAD_BYTES.min(usize::try_from(size).unwrap_or(HEAD_BYTES)) / BLOCK);
     file.read_exact_at(head.bytes_mut(), 0)?;
     if let Some(name) = in_head(head.bytes()) {
         return Ok(Some(name));
     }
-    let mut tail = PageBuf::zeroed(TAIL.min(usize::try_from(size).unwrap_or(TAIL)) / BLOCK);
+    let mut tail = PageBuf::zeroed(TAIL_BYTES.min(usize::try_from(size).unwrap_or(TAIL_BYTES)) / BLOCK);
     let from = size - tail.bytes().len() as u64;
     file.read_exact_at(tail.bytes_mut(), from)?;
     Ok(in_tail(tail.bytes()))
@@ -81,13 +81,13 @@ fn in_tail(tail: &[u8]) -> Option<&'static str> {
     }
     // Older Linux RAID formats and hardware RAID controllers keep their metadata only at the end of the
     // drive.
-    tail.iter().any(|b| *b != 0).then_some("data of an unknown kind at its end (a member of a RAID, perhaps)")
+    tail.iter().any(|b| *b != 0).then_some("unrecognized data at its end (possibly RAID metadata)")
 }
 
 fn in_head(head: &[u8]) -> Option<&'static str> {
     let known = MAGICS.iter().find(|m| head.get(m.at..m.at + m.bytes.len()) == Some(m.bytes));
     let unknown =
-        || head[..UNKNOWN.min(head.len())].iter().any(|b| *b != 0).then_some("data of an unknown kind");
+        || head[..UNKNOWN_DATA_BYTES.min(head.len())].iter().any(|b| *b != 0).then_some("unrecognized data");
     known.map(|m| m.name).or_else(unknown)
 }
 
@@ -96,18 +96,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_known_magic_is_found_under_its_name() {
+    fn every_known_signature_is_detected() {
         for m in MAGICS {
-            let mut head = vec![0; HEAD];
+            let mut head = vec![0; HEAD_BYTES];
             head[m.at..m.at + m.bytes.len()].copy_from_slice(m.bytes);
             assert_eq!(in_head(&head), Some(m.name));
         }
-        assert_eq!(in_head(&vec![0; HEAD]), None);
-        assert_eq!(in_head(&[0, 0, 7]), Some("data of an unknown kind"));
+        assert_eq!(in_head(&vec![0; HEAD_BYTES]), None);
+        assert_eq!(in_head(&[0, 0, 7]), Some("unrecognized data"));
     }
 
     #[test]
-    fn the_backup_table_at_the_end_is_found_too() {
+    fn signatures_at_the_end_of_the_drive_are_detected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("drive");
         let file = File::options().read(true).write(true).create_new(true).open(&path).unwrap();

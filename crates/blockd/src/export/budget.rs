@@ -17,17 +17,17 @@ use std::ops::Bound::{Excluded, Unbounded};
 
 /// Maximum number of lookups started per event loop iteration, over all clients. Each takes up to a
 /// millisecond, and heartbeats and other guests' I/O must run in between.
-const LOOKUPS: usize = 2;
+const LOOKUPS_PER_ITERATION: usize = 2;
 /// Maximum number of lookups in flight per volume. They may run on another node, which also serves other
 /// clients.
-const OF_VOLUME: usize = 2;
+const LOOKUPS_PER_VOLUME: usize = 2;
 /// A lookup that is older than this is blocked on something other than CPU, and no longer counts against its
 /// volume.
-const STUCK: Span = Span::millis(500);
+const LOOKUP_STALL_TIMEOUT: Span = Span::millis(500);
 
 /// The unit of lookup accounting: a branch, and whether the export is read-only. A volume's snapshots share
 /// one entry.
-pub(super) type Looked = (BranchId, bool);
+pub(super) type LookupKey = (BranchId, bool);
 
 /// Node-wide accounting of lookups and partial writes.
 #[derive(Default)]
@@ -35,20 +35,20 @@ pub(super) struct Budget {
     /// Lookups started in the current iteration.
     lookups: usize,
     /// The volumes that have lookups in flight or deferred.
-    volumes: BTreeMap<Looked, Lookups>,
+    volumes: BTreeMap<LookupKey, Lookups>,
     /// The volume that was served last, for round-robin.
-    last: Looked,
+    last: LookupKey,
     /// Total bytes that all connections hold for partial writes.
-    awaited: usize,
+    partial_write_bytes: usize,
 }
 
 /// The lookups of one volume.
 #[derive(Default)]
 struct Lookups {
     /// Start times of the lookups in flight, oldest first.
-    unanswered: Vec<Time>,
+    in_flight: Vec<Time>,
     /// Lookups that have not started, by connection.
-    later: BTreeMap<ConnId, VecDeque<(RequestId, Op)>>,
+    deferred: BTreeMap<ConnId, VecDeque<(RequestId, Op)>>,
     /// The connection that was served last, for round-robin.
     last: Option<ConnId>,
 }
@@ -56,15 +56,15 @@ struct Lookups {
 impl Lookups {
     /// Returns the earliest time at which another lookup may start.
     fn free_at(&self) -> Time {
-        let nth = self.unanswered.len().checked_sub(OF_VOLUME);
-        nth.map_or(Time::ZERO, |nth| self.unanswered[nth] + STUCK)
+        let nth = self.in_flight.len().checked_sub(LOOKUPS_PER_VOLUME);
+        nth.map_or(Time::ZERO, |nth| self.in_flight[nth] + LOOKUP_STALL_TIMEOUT)
     }
     fn next(&mut self) -> Option<(ConnId, RequestId, Op)> {
-        let id = next_of(&self.later, self.last, |_| true)?;
-        let queue = self.later.get_mut(&id)?;
+        let id = next_round_robin(&self.deferred, self.last, |_| true)?;
+        let queue = self.deferred.get_mut(&id)?;
         let (request, op) = queue.pop_front()?;
         if queue.is_empty() {
-            self.later.remove(&id);
+            self.deferred.remove(&id);
         }
         self.last = Some(id);
         Some((id, request, op))
@@ -72,55 +72,63 @@ impl Lookups {
 }
 
 /// Returns the first key after `last`, wrapping around, whose value satisfies `eligible`.
-fn next_of<K: Ord + Copy, V>(all: &BTreeMap<K, V>, last: Option<K>, will: impl Fn(&V) -> bool) -> Option<K> {
-    let behind = last.map_or(Unbounded, Excluded);
-    all.range((behind, Unbounded)).chain(all).find(|(_, v)| will(v)).map(|(k, _)| *k)
+fn next_round_robin<K: Ord + Copy, V>(
+    all: &BTreeMap<K, V>,
+    last: Option<K>,
+    eligible: impl Fn(&V) -> bool,
+) -> Option<K> {
+    let after = last.map_or(Unbounded, Excluded);
+    all.range((after, Unbounded)).chain(all).find(|(_, volume)| eligible(volume)).map(|(k, _)| *k)
 }
 
 impl Budget {
     /// Dequeues the next deferred lookup that may start.
     fn next(&mut self, now: Time) -> Option<(ConnId, RequestId, Op)> {
-        let ready = |v: &Lookups| !v.later.is_empty() && v.free_at() <= now;
-        self.last = next_of(&self.volumes, Some(self.last), ready)?;
+        let ready = |volume: &Lookups| !volume.deferred.is_empty() && volume.free_at() <= now;
+        self.last = next_round_robin(&self.volumes, Some(self.last), ready)?;
         let found = self.volumes.get_mut(&self.last)?.next();
-        self.tidy(self.last);
+        self.remove_if_idle(self.last);
         found
     }
 
-    fn tidy(&mut self, of: Looked) {
-        if self.volumes.get(&of).is_some_and(|v| v.unanswered.is_empty() && v.later.is_empty()) {
-            self.volumes.remove(&of);
+    fn remove_if_idle(&mut self, key: LookupKey) {
+        if self
+            .volumes
+            .get(&key)
+            .is_some_and(|volume| volume.in_flight.is_empty() && volume.deferred.is_empty())
+        {
+            self.volumes.remove(&key);
         }
     }
 
     /// Records that a lookup was passed to the state machine.
-    pub fn begun(&mut self, now: Time, of: Looked) {
+    pub fn start_lookup(&mut self, now: Time, key: LookupKey) {
         self.lookups += 1;
-        self.volumes.entry(of).or_default().unanswered.push(now);
+        self.volumes.entry(key).or_default().in_flight.push(now);
     }
 
     /// Records the completion of the lookup that started at `started`.
-    pub fn answered(&mut self, begun: Time, of: Looked) {
-        let v = self.volumes.get_mut(&of).expect("it has begun");
-        let at = v.unanswered.iter().position(|t| *t == begun).expect("it was not answered before");
-        v.unanswered.remove(at);
-        self.tidy(of);
+    pub fn finish_lookup(&mut self, started: Time, key: LookupKey) {
+        let volume = self.volumes.get_mut(&key).expect("the lookup was started");
+        let at = volume.in_flight.iter().position(|t| *t == started).expect("the lookup is in flight");
+        volume.in_flight.remove(at);
+        self.remove_if_idle(key);
     }
 }
 
 impl Exports {
     /// Resets the per-iteration limit and starts deferred lookups.
-    pub(super) fn look_up_later(&mut self) {
+    pub(super) fn start_deferred_lookups(&mut self) {
         self.budget.lookups = 0;
-        while self.budget.lookups < LOOKUPS
+        while self.budget.lookups < LOOKUPS_PER_ITERATION
             && let Some((id, request, op)) = self.budget.next(self.now)
         {
-            self.request(id, request, op);
+            self.submit_request(id, request, op);
         }
     }
 
     /// Returns the accounting key if `op` is a lookup on an open export.
-    pub(super) fn looked_up(&self, id: ConnId, op: &Op) -> Option<Looked> {
+    pub(super) fn lookup_key(&self, id: ConnId, op: &Op) -> Option<LookupKey> {
         if !matches!(op, Op::Map { .. } | Op::Changes { .. }) {
             return None;
         }
@@ -133,14 +141,14 @@ impl Exports {
     }
 
     /// Returns `op` if it may start now. A lookup that exceeds a limit is deferred instead.
-    pub(super) fn has_room(&mut self, id: ConnId, request: RequestId, op: Op) -> Option<Op> {
-        let Some(of) = self.looked_up(id, &op) else { return Some(op) };
-        let busy = |v: &Lookups| v.free_at() > self.now || !v.later.is_empty();
-        if self.budget.lookups < LOOKUPS && !self.budget.volumes.get(&of).is_some_and(busy) {
+    pub(super) fn admit(&mut self, id: ConnId, request: RequestId, op: Op) -> Option<Op> {
+        let Some(key) = self.lookup_key(id, &op) else { return Some(op) };
+        let busy = |volume: &Lookups| volume.free_at() > self.now || !volume.deferred.is_empty();
+        if self.budget.lookups < LOOKUPS_PER_ITERATION && !self.budget.volumes.get(&key).is_some_and(busy) {
             return Some(op);
         }
-        let v = self.budget.volumes.entry(of).or_default();
-        v.later.entry(id).or_default().push_back((request, op));
+        let volume = self.budget.volumes.entry(key).or_default();
+        volume.deferred.entry(id).or_default().push_back((request, op));
         None
     }
 
@@ -149,30 +157,33 @@ impl Exports {
     /// Closing the connection that has been silent for longest removes stalled clients before merely slow
     /// ones.
     pub(super) fn account(&mut self, ring: &mut Ring<Tag>, id: ConnId) {
-        let Some(c) = self.connections.get_mut(&id) else { return };
-        let held = c.server.awaited();
-        self.budget.awaited = self.budget.awaited + held - std::mem::replace(&mut c.awaited, held);
-        while self.budget.awaited > self.limits.awaited {
-            let waiting = self.connections.iter().filter(|(_, c)| c.awaited > 0);
-            let oldest = waiting.min_by_key(|(id, c)| (c.heard, id.0)).map(|(id, _)| *id);
-            let oldest = oldest.expect("somebody holds it");
-            self.turn_away("it stopped in the middle of a write, and such clients held too much memory");
+        let Some(connection) = self.connections.get_mut(&id) else { return };
+        let held = connection.server.awaited();
+        self.budget.partial_write_bytes = self.budget.partial_write_bytes + held
+            - std::mem::replace(&mut connection.partial_write_bytes, held);
+        while self.budget.partial_write_bytes > self.limits.partial_write_bytes {
+            let waiting =
+                self.connections.iter().filter(|(_, connection)| connection.partial_write_bytes > 0);
+            let oldest =
+                waiting.min_by_key(|(id, connection)| (connection.last_received, id.0)).map(|(id, _)| *id);
+            let oldest = oldest.expect("some connection holds a partial write");
+            self.reject("it stalled during a write while the memory limit for partial writes was exceeded");
             self.drop_connection(ring, oldest);
         }
     }
 
     /// Releases the memory and the deferred lookups of a closed connection.
-    pub(super) fn release(&mut self, id: ConnId, awaited: usize) {
-        self.budget.awaited -= awaited;
-        self.budget.volumes.retain(|_, v| {
-            v.later.remove(&id);
-            !v.unanswered.is_empty() || !v.later.is_empty()
+    pub(super) fn release(&mut self, id: ConnId, partial_write_bytes: usize) {
+        self.budget.partial_write_bytes -= partial_write_bytes;
+        self.budget.volumes.retain(|_, volume| {
+            volume.deferred.remove(&id);
+            !volume.in_flight.is_empty() || !volume.deferred.is_empty()
         });
     }
 
     /// Returns when a deferred lookup can start, or `Time::FAR` if there is none.
-    pub(super) fn later_wake(&self) -> Time {
-        let waiting = self.budget.volumes.values().filter(|v| !v.later.is_empty());
-        waiting.map(|v| v.free_at().max(self.now)).min().unwrap_or(Time::FAR)
+    pub(super) fn deferred_wake(&self) -> Time {
+        let waiting = self.budget.volumes.values().filter(|volume| !volume.deferred.is_empty());
+        waiting.map(|volume| volume.free_at().max(self.now)).min().unwrap_or(Time::FAR)
     }
 }

@@ -18,23 +18,23 @@ pub(super) struct Connection {
     pub server: Server,
     stream: Stream,
     /// Input that the protocol machine has not consumed: the buffer, and the start and end offsets in it.
-    rest: Option<(Vec<u8>, usize, usize)>,
+    input: Option<(Vec<u8>, usize, usize)>,
     /// The export that the client has opened or is opening. Exports are not shared between connections.
     pub export: Option<ExportId>,
     /// Whether a poll for hang-up has been submitted.
-    watched: bool,
+    hang_up_polled: bool,
     /// The branches of the changed-block contexts that were offered to the client.
-    pub compared: Vec<BranchId>,
+    pub context_branches: Vec<BranchId>,
     /// Whether the connection is in the list of connections to flush.
     pub dirty: bool,
     /// Whether a request has completed, so that the protocol machine may accept input again.
     pub resume: bool,
     /// Whether the client must reconnect. Input is paused until all its requests have completed.
-    pub leaves: bool,
+    pub must_reconnect: bool,
     /// Bytes held for a partial write, as last recorded in the budget.
-    pub awaited: usize,
+    pub partial_write_bytes: usize,
     /// When data was last received.
-    pub heard: Time,
+    pub last_received: Time,
 }
 
 impl Connection {
@@ -42,15 +42,15 @@ impl Connection {
         Connection {
             server: Server::new(),
             stream: Stream::new(fd),
-            rest: None,
+            input: None,
             export: None,
-            watched: false,
-            compared: Vec::new(),
+            hang_up_polled: false,
+            context_branches: Vec::new(),
             dirty: false,
             resume: false,
-            leaves: false,
-            awaited: 0,
-            heard: Time::ZERO,
+            must_reconnect: false,
+            partial_write_bytes: 0,
+            last_received: Time::ZERO,
         }
     }
 
@@ -61,16 +61,16 @@ impl Connection {
     /// Stores the first `len` bytes of `buf` as unconsumed input.
     pub fn received(&mut self, buf: Vec<u8>, n: usize) {
         self.stream.received();
-        self.rest = Some((buf, 0, n));
+        self.input = Some((buf, 0, n));
     }
 
     /// Passes unconsumed input to the protocol machine. Returns true if it consumed any.
-    pub fn offer(&mut self) -> bool {
-        let Some((buf, from, to)) = &mut self.rest else { return false };
+    pub fn feed_input(&mut self) -> bool {
+        let Some((buf, from, to)) = &mut self.input else { return false };
         let taken = self.server.receive(&buf[*from..*to]);
         *from += taken;
         if from == to
-            && let Some((buf, ..)) = self.rest.take()
+            && let Some((buf, ..)) = self.input.take()
         {
             self.stream.reuse(buf);
         }
@@ -80,10 +80,10 @@ impl Connection {
     /// Starts a receive if the protocol machine wants more input. Otherwise polls for hang-up, so that the
     /// queued requests of a disconnected client are dropped even though nothing reads its socket.
     pub fn receive(&mut self, ring: &mut Ring<Tag>, tag: Tag) {
-        if self.rest.is_none() && self.server.wants_input() {
+        if self.input.is_none() && self.server.wants_input() {
             self.stream.receive(ring, tag);
-        } else if !self.watched {
-            self.watched = true;
+        } else if !self.hang_up_polled {
+            self.hang_up_polled = true;
             ring.hang_up(self.fd(), tag);
         }
     }
@@ -132,22 +132,22 @@ impl Connection {
 
     /// Returns whether there is buffered input that the protocol machine would accept now.
     pub fn holds_input(&self) -> bool {
-        self.rest.is_some() && self.server.wants_input()
+        self.input.is_some() && self.server.wants_input()
     }
 
     /// Returns whether all output has been sent.
-    pub fn is_quiet(&self) -> bool {
+    pub fn is_flushed(&self) -> bool {
         !self.stream.is_sending() && self.server.output_len() == 0
     }
 
     /// Returns whether the client must reconnect and has received a reply to every request.
-    pub fn may_leave(&self) -> bool {
-        self.leaves && self.server.is_idle() && self.is_quiet()
+    pub fn can_reconnect(&self) -> bool {
+        self.must_reconnect && self.server.is_idle() && self.is_flushed()
     }
 
     /// Returns whether the protocol has ended and all output has been sent.
-    pub fn is_over(&self) -> bool {
-        self.server.finished().is_some() && self.is_quiet()
+    pub fn is_finished(&self) -> bool {
+        self.server.finished().is_some() && self.is_flushed()
     }
 }
 

@@ -26,7 +26,7 @@ pub(super) fn complete(server: &mut Server, id: RequestId, result: Result<GuestR
         Ok(GuestReply::Done | GuestReply::Left) => server.done(id),
         Ok(GuestReply::Read(pieces)) => server.read_done(id, pieces.into_iter().map(piece)),
         Ok(GuestReply::Map(runs)) => server.status_done(id, &runs),
-        Ok(GuestReply::Verified { .. }) => unreachable!("no NBD request asks for a verification"),
+        Ok(GuestReply::Verified { .. }) => unreachable!("NBD has no verify command"),
         Err(error) => server.fail(id, errno(error), &error.to_string()),
     }
 }
@@ -59,7 +59,7 @@ pub(super) fn refused(node: &str, volume: &str, error: &ExportError) -> Refused 
         ExportError::Closing => RefusalKind::Shutdown,
         _ => RefusalKind::Policy,
     };
-    refuse(kind, format!("volume \"{volume}\" cannot be had on node {node}: {error}"))
+    refuse(kind, format!("cannot open volume \"{volume}\" on node {node}: {error}"))
 }
 
 fn volumes(answer: MetaAnswer) -> Result<Vec<VolumeSummary>, ExportError> {
@@ -78,7 +78,7 @@ pub(super) fn list(node: &str, answer: MetaAnswer) -> Result<Vec<Listed>, Refuse
 }
 
 /// Builds the reply to `NBD_OPT_INFO` from metad's description of a volume or snapshot.
-pub(super) fn looked(node: &str, name: &str, answer: MetaAnswer) -> Result<Export, Refused> {
+pub(super) fn export_info(node: &str, name: &str, answer: MetaAnswer) -> Result<Export, Refused> {
     let refused = |e| refused(node, name, &e);
     match answer {
         MetaAnswer::Snapshot(found) => {

@@ -74,7 +74,7 @@ impl Latencies {
 
 /// Of a request on its way.
 #[derive(Clone, Copy, Debug)]
-pub struct Clock {
+pub struct Timer {
     pub kind: Kind,
     pub since: Time,
 }
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_falls_into_the_first_bucket_that_holds_it() {
+    fn latency_is_counted_in_the_first_bucket_that_covers_it() {
         let mut l = Latencies::default();
         for (nanos, bucket) in [(0, 0), (50_000, 0), (50_001, 1), (30_000_000_000, 14), (30_000_000_001, 15)]
         {

@@ -16,13 +16,13 @@ mod connection;
 mod convert;
 pub mod latency;
 
-use crate::control::{ExportStatus, Question, Since, ToControl};
-use crate::net::Way;
+use crate::control::{ChangeBases, ExportStatus, ToControl, VolumeQuery};
+use crate::net::SocketOp;
 use crate::ring::{Errno, Outgoing, Ring};
 use crate::shard::Tag;
 use budget::Budget;
 use connection::Connection;
-use latency::{Clock, Kind, Latencies};
+use latency::{Kind, Latencies, Timer};
 use nbd::{Ask, RefusalKind, Refused, RequestId};
 use node::{Event, ExportError, ExportInfo};
 use proto::control::MetaAnswer;
@@ -54,12 +54,12 @@ struct Export {
 }
 
 /// A guest request that the state machine has not completed yet.
-struct Asked {
+struct PendingRequest {
     connection: ConnId,
     request: RequestId,
-    clock: Clock,
+    timer: Timer,
     /// The budget entry that the request counts against, if it is an extent lookup.
-    lookup: Option<budget::Looked>,
+    lookup: Option<budget::LookupKey>,
 }
 
 /// Limits on the resources that NBD clients may use.
@@ -72,34 +72,40 @@ pub struct Limits {
     /// The process's limit on open files (`RLIMIT_NOFILE`).
     pub descriptors: u64,
     /// Number of descriptors reserved for peers, drives and metad.
-    pub kept_back: u64,
+    pub reserved_descriptors: u64,
     /// Maximum total bytes buffered for writes whose data has not fully arrived.
-    pub awaited: usize,
+    pub partial_write_bytes: usize,
 }
 
 impl Default for Limits {
     fn default() -> Limits {
         let descriptors = crate::sys::descriptors();
         // With a low limit on open files, guests still get half of the descriptors.
-        let kept_back = KEPT_BACK.min(descriptors / 2);
-        Limits { connections: CONNECTIONS, handshake: HANDSHAKE, descriptors, kept_back, awaited: AWAITED }
+        let reserved_descriptors = RESERVED_DESCRIPTORS.min(descriptors / 2);
+        Limits {
+            connections: DEFAULT_CONNECTIONS,
+            handshake: HANDSHAKE_TIMEOUT,
+            descriptors,
+            reserved_descriptors,
+            partial_write_bytes: PARTIAL_WRITE_BYTES,
+        }
     }
 }
 
 /// Default of [`Limits::connections`].
-const CONNECTIONS: usize = 1024;
+const DEFAULT_CONNECTIONS: usize = 1024;
 /// Default of [`Limits::handshake`].
-const HANDSHAKE: Span = Span::secs(30);
+const HANDSHAKE_TIMEOUT: Span = Span::secs(30);
 /// Default of [`Limits::reserved_descriptors`].
-const KEPT_BACK: u64 = 256;
+const RESERVED_DESCRIPTORS: u64 = 256;
 /// Default of [`Limits::partial_write_bytes`]. It holds about thirty writes of the largest advertised size.
-const AWAITED: usize = 1 << 30;
+const PARTIAL_WRITE_BYTES: usize = 1 << 30;
 /// How long a requested reconnect waits for the client's requests to complete before it is abandoned.
-const LEAVE_WITHIN: Span = Span::secs(5);
+const RECONNECT_TIMEOUT: Span = Span::secs(5);
 /// Maximum number of snapshots in one request for changed-block contexts.
-const SINCE_MAX: usize = 16;
+const CHANGE_BASES_MAX: usize = 16;
 /// Minimum interval between log messages about rejected clients.
-const SAY_AGAIN: Span = Span::secs(10);
+const REJECT_LOG_INTERVAL: Span = Span::secs(10);
 
 /// All NBD connections of a shard. The shard drains [`Exports::events`] and [`Exports::to_control`] after
 /// calling its methods.
@@ -114,17 +120,17 @@ pub struct Exports {
     /// Handshake deadlines, earliest first. Entries of finished or closed connections are removed lazily.
     handshakes: VecDeque<(Time, ConnId)>,
     /// The connections that must reconnect, with the deadline for draining each.
-    leaving: Vec<(Time, ConnId)>,
+    reconnecting: Vec<(Time, ConnId)>,
     /// Earliest time for the next log message about rejected clients.
-    quiet_until: Time,
+    next_reject_log: Time,
     /// Number of connections that were rejected or dropped because of a limit.
-    pub turned_away: u64,
+    pub rejected: u64,
     /// Latency histograms of completed requests.
     pub latencies: Latencies,
     connections: Map<ConnId, Connection>,
     exports: Map<ExportId, Export>,
     /// Requests in flight. The slab key is the request's ticket.
-    tickets: Slab<Asked>,
+    tickets: Slab<PendingRequest>,
     /// Connections that may have output to send in this iteration.
     dirty: Vec<ConnId>,
     /// Scratch list of `flush`, kept to avoid allocation.
@@ -137,7 +143,7 @@ pub struct Exports {
     /// Events for the state machine, in order.
     pub events: VecDeque<Event>,
     /// Messages for the control thread.
-    pub asks: Vec<ToControl>,
+    pub to_control: Vec<ToControl>,
     /// Number of guest requests received.
     pub requests: u64,
 }
@@ -145,88 +151,94 @@ pub struct Exports {
 impl Exports {
     /// Starts an event loop iteration: enforces handshake and reconnect deadlines, and starts deferred
     /// lookups.
-    pub fn turn(&mut self, ring: &mut Ring<Tag>, now: Time) {
+    pub fn begin_iteration(&mut self, ring: &mut Ring<Tag>, now: Time) {
         self.now = now;
-        while let Some(&(until, id)) = self.handshakes.front() {
+        while let Some(&(deadline, id)) = self.handshakes.front() {
             match self.connections.get(&id) {
-                Some(c) if c.server.export().is_none() && until > now => break,
+                Some(connection) if connection.server.export().is_none() && deadline > now => break,
                 // The client is waiting for this node to open a volume, so extend its deadline.
-                Some(c) if c.server.export().is_none() && c.export.is_some() => {
+                Some(connection) if connection.server.export().is_none() && connection.export.is_some() => {
                     self.handshakes.push_back((now + self.limits.handshake, id));
                 }
-                Some(c) if c.server.export().is_none() => {
-                    self.turn_away("it entered no export in time");
+                Some(connection) if connection.server.export().is_none() => {
+                    self.reject("it did not select an export before the handshake timeout");
                     self.drop_connection(ring, id);
                 }
                 _ => {}
             }
             self.handshakes.pop_front();
         }
-        self.stay();
-        self.look_up_later();
+        self.expire_reconnects();
+        self.start_deferred_lookups();
     }
 
     /// Returns the next deadline that [`Exports::begin_iteration`] must handle, or `Time::FAR` if there is
     /// none.
     #[must_use]
     pub fn next_wake(&self) -> Time {
-        let leaving = self.leaving.first().map_or(Time::FAR, |(until, _)| *until);
-        self.handshakes.front().map_or(Time::FAR, |(until, _)| *until).min(leaving).min(self.later_wake())
+        let reconnecting = self.reconnecting.first().map_or(Time::FAR, |(deadline, _)| *deadline);
+        self.handshakes
+            .front()
+            .map_or(Time::FAR, |(deadline, _)| *deadline)
+            .min(reconnecting)
+            .min(self.deferred_wake())
     }
 
     /// Resumes the connections whose requests did not complete in time for a reconnect.
-    fn stay(&mut self) {
+    fn expire_reconnects(&mut self) {
         let now = self.now;
         let late: Vec<ConnId> =
-            self.leaving.extract_if(.., |(until, _)| *until <= now).map(|l| l.1).collect();
+            self.reconnecting.extract_if(.., |(deadline, _)| *deadline <= now).map(|l| l.1).collect();
         for id in late {
-            let Some(c) = self.connections.get_mut(&id) else { continue };
-            c.leaves = false;
-            c.server.pause(false);
-            c.resume = true;
-            let in_flight = c.server.in_flight();
-            let volume = c.export.and_then(|x| self.exports.get(&x)).map(|e| e.volume.as_str());
+            let Some(connection) = self.connections.get_mut(&id) else { continue };
+            connection.must_reconnect = false;
+            connection.server.pause(false);
+            connection.resume = true;
+            let in_flight = connection.server.in_flight();
+            let volume =
+                connection.export.and_then(|x| self.exports.get(&x)).map(|entry| entry.volume.as_str());
             tracing::warn!(
                 volume,
                 in_flight,
-                "a client was to connect anew to learn the volume's size, and keeps its connection: what it asked is not answered"
+                "cannot make an NBD client reconnect to learn the new volume size: it still has requests \
+                 in flight"
             );
-            self.touch(id);
+            self.mark_dirty(id);
         }
     }
 
     /// Closes the export's connection once its requests have completed, so that the client reconnects and
     /// learns the volume's new size.
     pub fn reconnect(&mut self, export: ExportId) {
-        let Some(id) = self.exports.get(&export).and_then(|e| e.client) else { return };
-        let Some(c) = self.connections.get_mut(&id) else { return };
+        let Some(id) = self.exports.get(&export).and_then(|entry| entry.client) else { return };
+        let Some(connection) = self.connections.get_mut(&id) else { return };
         // A client that is still in its handshake will learn the new size there.
-        if c.server.export().is_some() && !std::mem::replace(&mut c.leaves, true) {
-            c.server.pause(true);
-            self.leaving.push((self.now + LEAVE_WITHIN, id));
-            self.touch(id);
+        if connection.server.export().is_some() && !std::mem::replace(&mut connection.must_reconnect, true) {
+            connection.server.pause(true);
+            self.reconnecting.push((self.now + RECONNECT_TIMEOUT, id));
+            self.mark_dirty(id);
         }
     }
 
     /// Counts a rejected client and logs the reason, subject to a rate limit.
-    fn turn_away(&mut self, why: &str) {
-        self.turned_away += 1;
-        if self.now >= self.quiet_until {
-            self.quiet_until = self.now + SAY_AGAIN;
-            let (total, connections) = (self.turned_away, self.connections.len());
-            tracing::warn!(total, connections, why, "an NBD client was turned away");
+    fn reject(&mut self, reason: &str) {
+        self.rejected += 1;
+        if self.now >= self.next_reject_log {
+            self.next_reject_log = self.now + REJECT_LOG_INTERVAL;
+            let (total, connections) = (self.rejected, self.connections.len());
+            tracing::warn!(total, connections, reason, "NBD client rejected");
         }
     }
 
     /// Returns the reason to reject a newly accepted socket, if a limit is reached.
-    fn full(&self, socket: &OwnedFd) -> Option<&'static str> {
+    fn rejection_reason(&self, socket: &OwnedFd) -> Option<&'static str> {
         // The kernel assigns the lowest free descriptor, so its number is a lower bound on the descriptors in
         // use.
-        let taken = u64::try_from(socket.as_raw_fd()).expect("a descriptor");
+        let taken = u64::try_from(socket.as_raw_fd()).expect("descriptors are not negative");
         if self.connections.len() >= self.limits.connections {
-            Some("as many clients are connected as may be (nbd_clients)")
-        } else if taken + self.limits.kept_back >= self.limits.descriptors {
-            Some("too few descriptors are left: raise the limit of open files (LimitNOFILE)")
+            Some("the connection limit (nbd_clients) is reached")
+        } else if taken + self.limits.reserved_descriptors >= self.limits.descriptors {
+            Some("too few file descriptors are left; raise the limit on open files (LimitNOFILE)")
         } else {
             None
         }
@@ -234,27 +246,27 @@ impl Exports {
 
     /// Takes over a newly accepted connection, or closes it if a limit is reached.
     pub fn accept(&mut self, ring: &mut Ring<Tag>, socket: OwnedFd) {
-        if let Some(why) = self.full(&socket) {
-            return self.turn_away(why);
+        if let Some(reason) = self.rejection_reason(&socket) {
+            return self.reject(reason);
         }
         let id = ConnId(self.next_connection);
         self.next_connection += 1;
-        let mut c = Connection::new(ring.add(socket));
+        let mut connection = Connection::new(ring.add(socket));
         if self.draining {
-            c.server.drain();
+            connection.server.drain();
         }
-        self.connections.insert(id, c);
+        self.connections.insert(id, connection);
         self.handshakes.push_back((self.now + self.limits.handshake, id));
         self.pump(ring, id);
     }
 
     /// Handles a completed receive. An error or the end of the stream closes the connection.
     pub fn received(&mut self, ring: &mut Ring<Tag>, id: ConnId, result: Result<usize, Errno>, buf: Vec<u8>) {
-        let Some(c) = self.connections.get_mut(&id) else { return };
+        let Some(connection) = self.connections.get_mut(&id) else { return };
         match result {
             Ok(n) if n > 0 => {
-                c.heard = self.now;
-                c.received(buf, n);
+                connection.last_received = self.now;
+                connection.received(buf, n);
                 self.pump(ring, id);
             }
             _ => self.drop_connection(ring, id),
@@ -268,8 +280,8 @@ impl Exports {
 
     /// Handles a completed send. An error closes the connection.
     pub fn sent(&mut self, ring: &mut Ring<Tag>, id: ConnId, result: Result<(), Errno>, out: Outgoing) {
-        let Some(c) = self.connections.get_mut(&id) else { return };
-        c.sent(out);
+        let Some(connection) = self.connections.get_mut(&id) else { return };
+        connection.sent(out);
         if result.is_err() {
             return self.drop_connection(ring, id);
         }
@@ -281,108 +293,115 @@ impl Exports {
     fn pump(&mut self, ring: &mut Ring<Tag>, id: ConnId) -> bool {
         let mut any = false;
         loop {
-            let Some(c) = self.connections.get_mut(&id) else { return any };
-            let progress = c.offer();
-            let mut asked = false;
-            while let Some(ask) = self.connections.get_mut(&id).and_then(|c| c.server.poll()) {
-                asked = true;
-                self.ask(id, ask);
+            let Some(connection) = self.connections.get_mut(&id) else { return any };
+            let progress = connection.feed_input();
+            let mut dispatched = false;
+            while let Some(ask) =
+                self.connections.get_mut(&id).and_then(|connection| connection.server.poll())
+            {
+                dispatched = true;
+                self.dispatch(id, ask);
             }
-            if !progress && !asked {
+            if !progress && !dispatched {
                 break;
             }
             any = true;
         }
-        if let Some(c) = self.connections.get_mut(&id) {
-            c.receive(ring, Tag::Guest(id, Way::Receive));
+        if let Some(connection) = self.connections.get_mut(&id) {
+            connection.receive(ring, Tag::Guest(id, SocketOp::Receive));
         }
         self.account(ring, id);
-        self.touch(id);
+        self.mark_dirty(id);
         any
     }
 
     /// Schedules a connection for the flush at the end of this iteration.
-    fn touch(&mut self, id: ConnId) {
-        if let Some(c) = self.connections.get_mut(&id)
-            && !std::mem::replace(&mut c.dirty, true)
+    fn mark_dirty(&mut self, id: ConnId) {
+        if let Some(connection) = self.connections.get_mut(&id)
+            && !std::mem::replace(&mut connection.dirty, true)
         {
             self.dirty.push(id);
         }
     }
 
     /// Dispatches one request of a protocol machine.
-    fn ask(&mut self, id: ConnId, ask: Ask) {
+    fn dispatch(&mut self, id: ConnId, ask: Ask) {
         match ask {
-            Ask::List => self.asks.push(ToControl::Volumes { question: Question::List(id), name: None }),
-            Ask::Export { name, open: true } => self.enter(id, name),
-            Ask::Export { name, open: false } => self.look(id, name),
-            Ask::Contexts { name, since } => self.contexts(id, name, since),
+            Ask::List => {
+                self.to_control.push(ToControl::Volumes { query: VolumeQuery::List(id), name: None })
+            }
+            Ask::Export { name, open: true } => self.open_export(id, name),
+            Ask::Export { name, open: false } => self.describe_export(id, name),
+            Ask::Contexts { name, since } => self.negotiate_contexts(id, name, since),
             Ask::Request { id: request, op } => {
-                if let Some(op) = self.has_room(id, request, op) {
-                    self.request(id, request, op);
+                if let Some(op) = self.admit(id, request, op) {
+                    self.submit_request(id, request, op);
                 }
             }
         }
     }
 
     /// Assigns a ticket to an I/O request and queues it for the state machine.
-    fn request(&mut self, id: ConnId, request: RequestId, op: nbd::Op) {
+    fn submit_request(&mut self, id: ConnId, request: RequestId, op: nbd::Op) {
         self.requests += 1;
-        let c = self.connections.get(&id).expect("the asking connection");
-        let export = c.export.expect("requests come after the export was opened");
-        if matches!(op, nbd::Op::Changes { .. }) && !self.is_compared(c) {
-            let c = self.connections.get_mut(&id).expect("the asking connection");
-            let why = "the volume has another line of history than the snapshot";
-            c.server.fail(request, nbd::Errno::Invalid, why);
-            return self.touch(id);
+        let connection = self.connections.get(&id).expect("the requesting connection exists");
+        let export = connection.export.expect("requests come after the export was opened");
+        if matches!(op, nbd::Op::Changes { .. }) && !self.contexts_match_branch(connection) {
+            let connection = self.connections.get_mut(&id).expect("the requesting connection exists");
+            let reason = "the volume is no longer on the same branch as the snapshot";
+            connection.server.fail(request, nbd::Errno::Invalid, reason);
+            return self.mark_dirty(id);
         }
-        let clock = Clock { kind: Kind::of(&op), since: self.now };
-        let lookup = self.looked_up(id, &op);
-        lookup.into_iter().for_each(|of| self.budget.begun(self.now, of));
-        let ticket = Ticket(self.tickets.insert(Asked { connection: id, request, clock, lookup }) as u64);
+        let timer = Timer { kind: Kind::of(&op), since: self.now };
+        let lookup = self.lookup_key(id, &op);
+        lookup.into_iter().for_each(|key| self.budget.start_lookup(self.now, key));
+        let ticket =
+            Ticket(self.tickets.insert(PendingRequest { connection: id, request, timer, lookup }) as u64);
         let request = GuestRequest { ticket, op: convert::guest_op(op) };
         self.events.push_back(Event::Guest { export, request });
     }
 
     /// Handles `NBD_OPT_INFO` without opening the volume. A volume that is already open here is described
     /// without metad. Snapshots always need metad, because the name may now refer to a different snapshot.
-    fn look(&mut self, id: ConnId, name: String) {
-        let open = |e: &Export| match &e.phase {
-            Phase::Open(info) if e.volume == name && !info.read_only => Some(convert::export(info)),
+    fn describe_export(&mut self, id: ConnId, name: String) {
+        let open = |entry: &Export| match &entry.phase {
+            Phase::Open(info) if entry.volume == name && !info.read_only => Some(convert::export(info)),
             _ => None,
         };
         if let Some(export) = self.exports.values().find_map(open) {
-            return self.answer(id, Ok(export));
+            return self.reply_export(id, Ok(export));
         }
-        self.asks.push(ToControl::Volumes { question: Question::Look(id, name.clone()), name: Some(name) });
+        self.to_control
+            .push(ToControl::Volumes { query: VolumeQuery::Info(id, name.clone()), name: Some(name) });
     }
 
     /// Handles a request for changed-block contexts by asking metad for the generations of the snapshots.
-    fn contexts(&mut self, id: ConnId, name: String, since: Vec<String>) {
-        if since.len() > SINCE_MAX {
-            let message = format!("at most {SINCE_MAX} snapshots can be compared with at once");
+    fn negotiate_contexts(&mut self, id: ConnId, name: String, since: Vec<String>) {
+        if since.len() > CHANGE_BASES_MAX {
+            let message =
+                format!("at most {CHANGE_BASES_MAX} changed-block contexts can be requested at once");
             return self.answer_contexts(id, Err(refuse(RefusalKind::Policy, message)));
         }
-        self.asks.push(ToControl::Since { connection: id, export: name, snapshots: since });
+        self.to_control.push(ToControl::ChangeBases { connection: id, export: name, snapshots: since });
     }
 
     fn answer_contexts(&mut self, id: ConnId, answer: Result<Vec<Option<Generation>>, Refused>) {
-        if let Some(c) = self.connections.get_mut(&id) {
-            c.server.answer_contexts(answer);
-            c.resume = true;
-            self.touch(id);
+        if let Some(connection) = self.connections.get_mut(&id) {
+            connection.server.answer_contexts(answer);
+            connection.resume = true;
+            self.mark_dirty(id);
         }
     }
 
     /// Handles the response to [`ToControl::ChangeBases`].
-    pub fn compared(&mut self, id: ConnId, name: &str, answer: Option<Since>) {
+    pub fn change_bases_resolved(&mut self, id: ConnId, name: &str, answer: Option<ChangeBases>) {
         let answer = match answer {
-            Some(Since { branch, found }) => {
-                if let Some(c) = self.connections.get_mut(&id)
+            Some(ChangeBases { branch, found }) => {
+                if let Some(connection) = self.connections.get_mut(&id)
                     && found.iter().any(Option::is_some)
-                    && !c.compared.contains(&branch)
+                    && !connection.context_branches.contains(&branch)
                 {
-                    c.compared.push(branch);
+                    connection.context_branches.push(branch);
                 }
                 Ok(found)
             }
@@ -393,85 +412,86 @@ impl Exports {
 
     /// Returns whether the connection's changed-block contexts belong to the branch that it has open. A
     /// rollback can give the volume a new branch between negotiating the contexts and opening the export.
-    fn is_compared(&self, c: &Connection) -> bool {
-        let open = c.export.and_then(|x| self.exports.get(&x)).map(|e| &e.phase);
-        matches!(open, Some(Phase::Open(info)) if c.compared.iter().all(|b| *b == info.branch))
+    fn contexts_match_branch(&self, connection: &Connection) -> bool {
+        let open = connection.export.and_then(|x| self.exports.get(&x)).map(|entry| &entry.phase);
+        matches!(open, Some(Phase::Open(info)) if connection.context_branches.iter().all(|b| *b == info.branch))
     }
 
     /// Handles `NBD_OPT_GO` by asking the state machine to open an export.
-    fn enter(&mut self, id: ConnId, name: String) {
+    fn open_export(&mut self, id: ConnId, name: String) {
         if self.draining {
             let refused = convert::refused(&self.node, &name, &ExportError::Closing);
-            return self.answer(id, Err(refused));
+            return self.reply_export(id, Err(refused));
         }
-        let Some(c) = self.connections.get_mut(&id) else { return };
+        let Some(connection) = self.connections.get_mut(&id) else { return };
         let export = ExportId(self.next_export);
         self.next_export += 1;
-        c.export = Some(export);
+        connection.export = Some(export);
         self.exports.insert(export, Export { volume: name.clone(), phase: Phase::Opening, client: Some(id) });
         self.events.push_back(Event::OpenExport { export, volume: name });
     }
 
     /// Replies to `NBD_OPT_GO` or `NBD_OPT_INFO`.
-    fn answer(&mut self, id: ConnId, answer: Result<nbd::Export, Refused>) {
-        if let Some(c) = self.connections.get_mut(&id) {
+    fn reply_export(&mut self, id: ConnId, answer: Result<nbd::Export, Refused>) {
+        if let Some(connection) = self.connections.get_mut(&id) {
             if answer.is_err() {
-                c.export = None;
+                connection.export = None;
             }
-            c.server.answer_export(answer);
-            c.resume = true;
-            self.touch(id);
+            connection.server.answer_export(answer);
+            connection.resume = true;
+            self.mark_dirty(id);
         }
     }
 
     /// Completes the client's handshake after the state machine has opened its export.
     pub fn opened(&mut self, export: ExportId, info: ExportInfo) {
-        let Some(e) = self.exports.get_mut(&export) else { return };
+        let Some(entry) = self.exports.get_mut(&export) else { return };
         let described = convert::export(&info);
-        e.phase = Phase::Open(Box::new(info));
-        match e.client {
-            Some(id) => self.answer(id, Ok(described)),
+        entry.phase = Phase::Open(Box::new(info));
+        match entry.client {
+            Some(id) => self.reply_export(id, Ok(described)),
             None => self.close(export),
         }
     }
 
     /// Tells the client that the state machine refused to open its export.
     pub fn refused(&mut self, export: ExportId, error: &ExportError) {
-        let Some(e) = self.exports.remove(&export) else { return };
-        tracing::info!(volume = e.volume, %error, "export refused");
-        if let Some(id) = e.client {
-            self.answer(id, Err(convert::refused(&self.node, &e.volume, error)));
+        let Some(entry) = self.exports.remove(&export) else { return };
+        tracing::info!(volume = entry.volume, %error, "export refused");
+        if let Some(id) = entry.client {
+            self.reply_export(id, Err(convert::refused(&self.node, &entry.volume, error)));
         }
     }
 
     /// Applies a new volume size to an open export.
     pub fn resized(&mut self, export: ExportId, geometry: Geometry) {
-        let Some(e) = self.exports.get_mut(&export) else { return };
-        if let Phase::Open(info) = &mut e.phase {
+        let Some(entry) = self.exports.get_mut(&export) else { return };
+        if let Phase::Open(info) = &mut entry.phase {
             info.geometry = geometry;
         }
-        if let Some(c) = e.client.and_then(|id| self.connections.get_mut(&id)) {
-            c.server.resized(geometry.size);
+        if let Some(connection) = entry.client.and_then(|id| self.connections.get_mut(&id)) {
+            connection.server.resized(geometry.size);
         }
     }
 
     /// Disconnects the client of an export whose session has ended permanently.
     pub fn closed(&mut self, ring: &mut Ring<Tag>, export: ExportId) {
-        let Some(e) = self.exports.remove(&export) else { return };
-        tracing::warn!(volume = e.volume, "export closed: another session took the volume");
-        if let Some(id) = e.client {
+        let Some(entry) = self.exports.remove(&export) else { return };
+        tracing::warn!(volume = entry.volume, "export closed: another session has taken over the volume");
+        if let Some(id) = entry.client {
             self.drop_connection(ring, id);
         }
     }
 
     /// Marks an export as failed. The client stays connected, and the state machine fails all its requests.
     pub fn broken(&mut self, export: ExportId) {
-        let Some(e) = self.exports.get_mut(&export) else { return };
+        let Some(entry) = self.exports.get_mut(&export) else { return };
         tracing::error!(
-            volume = e.volume,
-            "export broken: the disk is not what its client believes; it gets errors until it disconnects"
+            volume = entry.volume,
+            "export failed: the volume's contents may differ from what the client expects; its requests \
+             fail until it disconnects"
         );
-        e.phase = Phase::Broken;
+        entry.phase = Phase::Broken;
     }
 
     /// Queues the reply to a completed guest request and records its latency.
@@ -479,35 +499,35 @@ impl Exports {
     /// # Panics
     /// Panics if `ticket` is not in flight.
     pub fn complete(&mut self, now: Time, ticket: Ticket, result: Result<GuestReply, GuestError>) {
-        let key = usize::try_from(ticket.0).expect("a key of `tickets`");
-        let asked = self.tickets.remove(key);
-        asked.lookup.into_iter().for_each(|of| self.budget.answered(asked.clock.since, of));
-        self.latencies.add(asked.clock.kind, now.since(asked.clock.since));
-        let Some(c) = self.connections.get_mut(&asked.connection) else { return };
+        let key = usize::try_from(ticket.0).expect("a ticket is a slab key");
+        let pending = self.tickets.remove(key);
+        pending.lookup.into_iter().for_each(|key| self.budget.finish_lookup(pending.timer.since, key));
+        self.latencies.add(pending.timer.kind, now.since(pending.timer.since));
+        let Some(connection) = self.connections.get_mut(&pending.connection) else { return };
         match result {
             // During shutdown, send no reply. A client that reconnects then retries, and its guest sees a
             // pause instead of an error. At any other time the error must be reported, because another guest
             // may have used the volume.
-            Err(GuestError::Gone) if self.draining => c.server.forsake(asked.request),
-            result => convert::complete(&mut c.server, asked.request, result),
+            Err(GuestError::Gone) if self.draining => connection.server.forsake(pending.request),
+            result => convert::complete(&mut connection.server, pending.request, result),
         }
-        c.resume = true;
-        self.touch(asked.connection);
+        connection.resume = true;
+        self.mark_dirty(pending.connection);
     }
 
     /// Handles the response to [`ToControl::Volumes`].
-    pub fn answered(&mut self, question: Question, answer: MetaAnswer) {
-        match question {
-            Question::List(id) => {
-                if let Some(c) = self.connections.get_mut(&id) {
-                    c.server.answer_list(convert::list(&self.node, answer));
-                    c.resume = true;
-                    self.touch(id);
+    pub fn volumes_resolved(&mut self, query: VolumeQuery, answer: MetaAnswer) {
+        match query {
+            VolumeQuery::List(id) => {
+                if let Some(connection) = self.connections.get_mut(&id) {
+                    connection.server.answer_list(convert::list(&self.node, answer));
+                    connection.resume = true;
+                    self.mark_dirty(id);
                 }
             }
-            Question::Look(id, name) => {
-                let answer = convert::looked(&self.node, &name, answer);
-                self.answer(id, answer);
+            VolumeQuery::Info(id, name) => {
+                let answer = convert::export_info(&self.node, &name, answer);
+                self.reply_export(id, answer);
             }
         }
     }
@@ -518,9 +538,9 @@ impl Exports {
         while i < self.dirty.len() {
             let id = self.dirty[i];
             i += 1;
-            let Some(c) = self.connections.get_mut(&id) else { continue };
-            c.collect();
-            if std::mem::take(&mut c.resume) {
+            let Some(connection) = self.connections.get_mut(&id) else { continue };
+            connection.collect();
+            if std::mem::take(&mut connection.resume) {
                 self.pump(ring, id);
             }
         }
@@ -531,15 +551,15 @@ impl Exports {
     pub fn flush(&mut self, ring: &mut Ring<Tag>) -> bool {
         let mut held = std::mem::take(&mut self.held);
         while let Some(id) = self.dirty.pop() {
-            let Some(c) = self.connections.get_mut(&id) else { continue };
-            c.dirty = false;
-            let there = c.flush(ring, Tag::Guest(id, Way::Send));
-            if !there || c.is_over() || c.may_leave() {
+            let Some(connection) = self.connections.get_mut(&id) else { continue };
+            connection.dirty = false;
+            let connected = connection.flush(ring, Tag::Guest(id, SocketOp::Send));
+            if !connected || connection.is_finished() || connection.can_reconnect() {
                 self.drop_connection(ring, id);
-            } else if c.holds_input() {
+            } else if connection.holds_input() {
                 held.push(id);
             } else {
-                c.receive(ring, Tag::Guest(id, Way::Receive));
+                connection.receive(ring, Tag::Guest(id, SocketOp::Receive));
             }
         }
         let mut any = false;
@@ -551,12 +571,12 @@ impl Exports {
     }
 
     fn drop_connection(&mut self, ring: &mut Ring<Tag>, id: ConnId) {
-        let Some(c) = self.connections.remove(&id) else { return };
-        self.release(id, c.awaited);
-        ring.close(c.fd());
-        let Some(export) = c.export else { return };
+        let Some(connection) = self.connections.remove(&id) else { return };
+        self.release(id, connection.partial_write_bytes);
+        ring.close(connection.fd());
+        let Some(export) = connection.export else { return };
         match self.exports.get_mut(&export) {
-            Some(e) if matches!(e.phase, Phase::Opening) => e.client = None,
+            Some(entry) if matches!(entry.phase, Phase::Opening) => entry.client = None,
             Some(_) => self.close(export),
             None => {}
         }
@@ -570,40 +590,43 @@ impl Exports {
     /// Stops accepting requests. Each connection closes once its requests in flight have completed.
     pub fn drain(&mut self) {
         self.draining = true;
-        for c in self.connections.values_mut() {
-            c.server.drain();
+        for connection in self.connections.values_mut() {
+            connection.server.drain();
         }
         for id in self.connections.keys().copied().collect::<Vec<_>>() {
-            self.touch(id);
+            self.mark_dirty(id);
         }
     }
 
     /// Returns whether all output has been sent to all clients.
     #[must_use]
-    pub fn is_quiet(&self) -> bool {
-        self.connections.values().all(Connection::is_quiet)
+    pub fn is_flushed(&self) -> bool {
+        self.connections.values().all(Connection::is_flushed)
     }
 
     /// Returns one entry per volume that is open or opening, sorted by name.
     #[must_use]
     pub fn status(&self) -> Vec<ExportStatus> {
         let mut all: BTreeMap<&str, ExportStatus> = BTreeMap::new();
-        for e in self.exports.values().filter(|e| !matches!(e.phase, Phase::Broken)) {
-            let one = all.entry(&e.volume).or_insert_with(|| ExportStatus {
-                volume: e.volume.clone(),
+        for entry in self.exports.values().filter(|entry| !matches!(entry.phase, Phase::Broken)) {
+            let status = all.entry(&entry.volume).or_insert_with(|| ExportStatus {
+                volume: entry.volume.clone(),
                 branch: None,
                 clients: 0,
                 in_flight: 0,
             });
-            one.clients += usize::from(e.client.is_some());
-            if let Phase::Open(info) = &e.phase {
-                one.branch = Some(info.branch);
+            status.clients += usize::from(entry.client.is_some());
+            if let Phase::Open(info) = &entry.phase {
+                status.branch = Some(info.branch);
             }
         }
-        for (_, asked) in &self.tickets {
-            let export = self.connections.get(&asked.connection).and_then(|c| self.exports.get(&c.export?));
-            if let Some(one) = export.and_then(|e| all.get_mut(e.volume.as_str())) {
-                one.in_flight += 1;
+        for (_, pending) in &self.tickets {
+            let export = self
+                .connections
+                .get(&pending.connection)
+                .and_then(|connection| self.exports.get(&connection.export?));
+            if let Some(status) = export.and_then(|entry| all.get_mut(entry.volume.as_str())) {
+                status.in_flight += 1;
             }
         }
         all.into_values().collect()

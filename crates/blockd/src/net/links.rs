@@ -4,7 +4,7 @@
 //! The state machine assigns the ids of outgoing links. Incoming links get ids with the top bit set, so the
 //! two ranges cannot collide.
 
-use super::{Stream, Way};
+use super::{SocketOp, Stream};
 use crate::ring::{Address, Errno, Ring};
 use crate::shard::Tag;
 use crate::sys;
@@ -18,7 +18,7 @@ use std::os::fd::OwnedFd;
 /// closed.
 const UNSENT_MAX: usize = 256 << 20;
 /// The bit that marks the id of an incoming link.
-const ACCEPTED: u64 = 1 << 63;
+const INCOMING_BIT: u64 = 1 << 63;
 
 struct Link {
     stream: Stream,
@@ -36,7 +36,7 @@ pub struct Links {
     /// Number of incoming links so far.
     accepted: u64,
     /// Buffers that have been sent, which the shard returns to the state machine for reuse.
-    pub spent: Vec<Vec<u8>>,
+    pub sent_buffers: Vec<Vec<u8>>,
     /// Total bytes received.
     pub bytes_in: u64,
     /// Total bytes queued for sending.
@@ -46,11 +46,11 @@ pub struct Links {
 impl Links {
     /// Takes over an incoming connection.
     pub fn accept(&mut self, ring: &mut Ring<Tag>, socket: OwnedFd) -> Event {
-        prepare(&socket);
-        let link = LinkId(ACCEPTED | self.accepted);
+        set_socket_options(&socket);
+        let link = LinkId(INCOMING_BIT | self.accepted);
         self.accepted += 1;
         let mut stream = Stream::new(ring.add(socket));
-        stream.receive(ring, Tag::Link(link, Way::Receive));
+        stream.receive(ring, Tag::Link(link, SocketOp::Receive));
         self.links.insert(link, Link { stream, up: true, dirty: false });
         Event::Accepted { link }
     }
@@ -60,17 +60,17 @@ impl Links {
     /// # Panics
     /// Panics if the top bit of `link` is set.
     pub fn dial(&mut self, ring: &mut Ring<Tag>, link: LinkId, address: SocketAddr) -> Option<Event> {
-        assert_eq!(link.0 & ACCEPTED, 0, "the top bit is the edge's");
+        assert_eq!(link.0 & INCOMING_BIT, 0, "the top bit is reserved for incoming links");
         let socket = match sys::tcp_socket(address) {
             Ok(s) => s,
             Err(error) => {
-                tracing::warn!(%address, %error, "no socket for a link");
+                tracing::warn!(%address, %error, "cannot create a socket for a peer connection");
                 return Some(Event::LinkClosed { link });
             }
         };
-        prepare(&socket);
+        set_socket_options(&socket);
         let fd = ring.add(socket);
-        ring.connect(fd, Address::of(address), Tag::Link(link, Way::Connect));
+        ring.connect(fd, Address::of(address), Tag::Link(link, SocketOp::Connect));
         self.links.insert(link, Link { stream: Stream::new(fd), up: false, dirty: false });
         None
     }
@@ -82,43 +82,47 @@ impl Links {
         link: LinkId,
         result: Result<(), Errno>,
     ) -> Option<Event> {
-        let l = self.links.get_mut(&link)?;
+        let entry = self.links.get_mut(&link)?;
         if let Err(errno) = result {
-            tracing::debug!(link = link.0, error = %std::io::Error::from_raw_os_error(errno), "dial failed");
+            tracing::debug!(link = link.0, error = %std::io::Error::from_raw_os_error(errno), "cannot connect to a peer");
             return self.lost(ring, link);
         }
-        l.up = true;
-        l.stream.receive(ring, Tag::Link(link, Way::Receive));
+        entry.up = true;
+        entry.stream.receive(ring, Tag::Link(link, SocketOp::Receive));
         Some(Event::Dialled { link })
     }
 
     /// Handles a completed receive of `len` bytes. Returns true if the link still exists, in which case the
     /// caller must deliver the bytes and then call [`Links::receive_next`].
-    pub fn received(&mut self, link: LinkId, n: usize) -> bool {
-        let Some(l) = self.links.get_mut(&link) else { return false };
-        l.stream.received();
-        self.bytes_in += n as u64;
+    pub fn received(&mut self, link: LinkId, len: usize) -> bool {
+        let Some(entry) = self.links.get_mut(&link) else { return false };
+        entry.stream.received();
+        self.bytes_in += len as u64;
         true
     }
 
     /// Starts the next receive, reusing `buf`.
-    pub fn again(&mut self, ring: &mut Ring<Tag>, link: LinkId, buf: Vec<u8>) {
-        if let Some(l) = self.links.get_mut(&link) {
-            l.stream.reuse(buf);
-            l.stream.receive(ring, Tag::Link(link, Way::Receive));
+    pub fn receive_next(&mut self, ring: &mut Ring<Tag>, link: LinkId, buf: Vec<u8>) {
+        if let Some(entry) = self.links.get_mut(&link) {
+            entry.stream.reuse(buf);
+            entry.stream.receive(ring, Tag::Link(link, SocketOp::Receive));
         }
     }
 
     /// Queues bytes for the next flush. Closes the link if too much is unsent.
     pub fn send(&mut self, ring: &mut Ring<Tag>, link: LinkId, bytes: Vec<u8>) -> Option<Event> {
-        let l = self.links.get_mut(&link)?;
+        let entry = self.links.get_mut(&link)?;
         self.bytes_out += bytes.len() as u64;
-        l.stream.out().push(bytes);
-        if l.stream.out().len() > UNSENT_MAX {
-            tracing::warn!(link = link.0, unsent = UNSENT_MAX, "the peer does not read: link closed");
+        entry.stream.out().push(bytes);
+        if entry.stream.out().len() > UNSENT_MAX {
+            tracing::warn!(
+                link = link.0,
+                unsent_bytes = UNSENT_MAX,
+                "closing a peer connection: the peer is not reading"
+            );
             return self.lost(ring, link);
         }
-        if !std::mem::replace(&mut l.dirty, true) {
+        if !std::mem::replace(&mut entry.dirty, true) {
             self.dirty.push(link);
         }
         None
@@ -126,8 +130,8 @@ impl Links {
 
     /// Handles a completed send, and sends the output that was queued in the meantime.
     pub fn sent(&mut self, ring: &mut Ring<Tag>, link: LinkId, result: Result<(), Errno>) -> Option<Event> {
-        let l = self.links.get_mut(&link)?;
-        l.stream.sent();
+        let entry = self.links.get_mut(&link)?;
+        entry.stream.sent();
         if result.is_err() {
             return self.lost(ring, link);
         }
@@ -138,18 +142,18 @@ impl Links {
     /// `events`.
     pub fn flush(&mut self, ring: &mut Ring<Tag>, events: &mut VecDeque<Event>) {
         while let Some(link) = self.dirty.pop() {
-            if let Some(l) = self.links.get_mut(&link) {
-                l.dirty = false;
-                if l.up {
+            if let Some(entry) = self.links.get_mut(&link) {
+                entry.dirty = false;
+                if entry.up {
                     events.extend(self.push(ring, link));
                 }
             }
         }
     }
     fn push(&mut self, ring: &mut Ring<Tag>, link: LinkId) -> Option<Event> {
-        let l = self.links.get_mut(&link)?;
-        let (result, out) = l.stream.flush(ring, Tag::Link(link, Way::Send))?;
-        self.spent.extend(out.into_buffers());
+        let entry = self.links.get_mut(&link)?;
+        let (result, out) = entry.stream.flush(ring, Tag::Link(link, SocketOp::Send))?;
+        self.sent_buffers.extend(out.into_buffers());
         if result.is_err() { self.lost(ring, link) } else { None }
     }
 
@@ -161,8 +165,8 @@ impl Links {
     /// Closes a link without producing an event. Returns false if it was already closed.
     pub fn close(&mut self, ring: &mut Ring<Tag>, link: LinkId) -> bool {
         match self.links.remove(&link) {
-            Some(l) => {
-                ring.close(l.stream.fd());
+            Some(entry) => {
+                ring.close(entry.stream.fd());
                 true
             }
             None => false,
@@ -177,8 +181,8 @@ impl Links {
 }
 
 /// Sets socket options. A failure only costs performance, so it is merely logged.
-fn prepare(socket: &OwnedFd) {
+fn set_socket_options(socket: &OwnedFd) {
     if let Err(error) = sys::no_delay(socket) {
-        tracing::debug!(%error, "TCP_NODELAY");
+        tracing::debug!(%error, "cannot set TCP_NODELAY");
     }
 }

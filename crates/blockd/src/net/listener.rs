@@ -10,15 +10,15 @@ use std::time::{Duration, Instant};
 
 /// The reason why a listening socket could not be bound.
 #[derive(Debug, thiserror::Error)]
-pub enum DoorError {
+pub enum ListenError {
     /// A system call on a Unix socket or its directory failed.
     #[error("{path}: {source}")]
     Socket { path: PathBuf, source: io::Error },
     /// Another process is listening on the socket.
-    #[error("{0}: another process answers on this socket. Stop it, or configure another path")]
+    #[error("{0}: another process is listening on this socket. Stop it, or configure another path")]
     InUse(PathBuf),
     /// The path exists and is not a socket.
-    #[error("{0}: there is something that is no socket; it is left alone. Move it away")]
+    #[error("{0}: the path exists and is not a socket. Move it away, or configure another path")]
     NotSocket(PathBuf),
     /// The TCP address could not be bound.
     #[error("{address}: {source}")]
@@ -27,13 +27,13 @@ pub enum DoorError {
 
 /// How long to wait for the listener of a killed process to close. The kernel tears down its io_uring
 /// asynchronously, which keeps the socket open briefly.
-const LAST_BREATH: Duration = Duration::from_secs(3);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns whether the socket still accepts connections after [`RELEASE_TIMEOUT`].
-fn still_answers(path: &Path) -> bool {
+fn is_still_listening(path: &Path) -> bool {
     let start = Instant::now();
     while UnixStream::connect(path).is_ok() {
-        if start.elapsed() > LAST_BREATH {
+        if start.elapsed() > RELEASE_TIMEOUT {
             return true;
         }
         std::thread::sleep(Duration::from_millis(20));
@@ -46,30 +46,30 @@ fn still_answers(path: &Path) -> bool {
 ///
 /// # Errors
 /// Fails if the path is in use, is not a socket, or cannot be created.
-pub fn unix(path: &Path, mode: u32) -> Result<UnixListener, DoorError> {
-    let failed = |source| DoorError::Socket { path: path.into(), source };
-    let folder = path.parent().filter(|f| !f.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    std::fs::create_dir_all(folder).map_err(failed)?;
+pub fn unix(path: &Path, mode: u32) -> Result<UnixListener, ListenError> {
+    let failed = |source| ListenError::Socket { path: path.into(), source };
+    let parent = path.parent().filter(|f| !f.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    std::fs::create_dir_all(parent).map_err(failed)?;
     match std::fs::symlink_metadata(path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => {}
         Err(e) => return Err(failed(e)),
-        Ok(m) if !m.file_type().is_socket() => return Err(DoorError::NotSocket(path.into())),
-        Ok(_) if still_answers(path) => return Err(DoorError::InUse(path.into())),
+        Ok(m) if !m.file_type().is_socket() => return Err(ListenError::NotSocket(path.into())),
+        Ok(_) if is_still_listening(path) => return Err(ListenError::InUse(path.into())),
         Ok(_) => {}
     }
     // Bind through the directory's descriptor, so that the longer temporary name cannot exceed the 107-byte
     // path limit.
-    let name = path.file_name().ok_or_else(|| DoorError::NotSocket(path.into()))?;
-    let dir = std::fs::File::open(folder).map_err(failed)?;
-    let new = PathBuf::from(format!("/proc/self/fd/{}/.{}.new", dir.as_raw_fd(), name.display()));
+    let name = path.file_name().ok_or_else(|| ListenError::NotSocket(path.into()))?;
+    let dir = std::fs::File::open(parent).map_err(failed)?;
+    let temporary = PathBuf::from(format!("/proc/self/fd/{}/.{}.new", dir.as_raw_fd(), name.display()));
     let bind = || {
-        match std::fs::remove_file(&new) {
+        match std::fs::remove_file(&temporary) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
             _ => {}
         }
-        let listener = UnixListener::bind(&new)?;
-        std::fs::set_permissions(&new, std::fs::Permissions::from_mode(mode))?;
-        std::fs::rename(&new, path)?;
+        let listener = UnixListener::bind(&temporary)?;
+        std::fs::set_permissions(&temporary, std::fs::Permissions::from_mode(mode))?;
+        std::fs::rename(&temporary, path)?;
         Ok(listener)
     };
     bind().map_err(failed)
@@ -79,20 +79,23 @@ pub fn unix(path: &Path, mode: u32) -> Result<UnixListener, DoorError> {
 ///
 /// # Errors
 /// Fails if the address cannot be bound, or is still in use after three seconds.
-pub fn tcp(address: SocketAddr, before: Option<SocketAddr>) -> Result<(TcpListener, SocketAddr), DoorError> {
-    let again = before.filter(|b| address.port() == 0 && b.ip() == address.ip());
-    let bound = again.and_then(|a| TcpListener::bind(a).ok()).map_or_else(|| bind_when_free(address), Ok);
-    let listener = bound.map_err(|source| DoorError::Port { address, source })?;
-    let actual = listener.local_addr().map_err(|source| DoorError::Port { address, source })?;
+pub fn tcp(
+    address: SocketAddr,
+    previous: Option<SocketAddr>,
+) -> Result<(TcpListener, SocketAddr), ListenError> {
+    let preferred = previous.filter(|b| address.port() == 0 && b.ip() == address.ip());
+    let bound = preferred.and_then(|a| TcpListener::bind(a).ok()).map_or_else(|| bind_when_free(address), Ok);
+    let listener = bound.map_err(|source| ListenError::Port { address, source })?;
+    let actual = listener.local_addr().map_err(|source| ListenError::Port { address, source })?;
     Ok((listener, actual))
 }
 
 /// Binds `address`, waiting for the previous process to release it.
 fn bind_when_free(address: SocketAddr) -> io::Result<TcpListener> {
-    let until = Instant::now() + LAST_BREATH;
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
     loop {
         match TcpListener::bind(address) {
-            Err(e) if e.kind() == io::ErrorKind::AddrInUse && Instant::now() < until => {
+            Err(e) if e.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline => {
                 std::thread::sleep(Duration::from_millis(20));
             }
             bound => return bound,
@@ -116,42 +119,42 @@ mod tests {
         let path = dir.path().join("nbd.sock");
         let first = unix(&path, 0o660).unwrap();
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o660);
-        assert!(matches!(unix(&path, 0o660), Err(DoorError::InUse(_))));
+        assert!(matches!(unix(&path, 0o660), Err(ListenError::InUse(_))));
         drop(first);
         let _second = unix(&path, 0o600).unwrap();
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert!(UnixStream::connect(&path).is_ok());
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "nothing else is left");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "no temporary file remains");
     }
 
     #[test]
-    fn a_file_that_is_no_socket_is_left_alone() {
+    fn regular_file_is_not_replaced_by_a_socket() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("nbd.sock");
         std::fs::write(&path, "precious").unwrap();
-        assert!(matches!(unix(&path, 0o660), Err(DoorError::NotSocket(_))));
+        assert!(matches!(unix(&path, 0o660), Err(ListenError::NotSocket(_))));
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "precious");
     }
 
     #[test]
-    fn a_configured_port_is_waited_for_but_not_for_ever() {
-        let (before, address) = tcp("127.0.0.1:0".parse().unwrap(), None).unwrap();
-        let Err(DoorError::Port { source, .. }) = tcp(address, None) else { panic!("it is taken") };
+    fn busy_port_is_retried_until_a_timeout() {
+        let (previous, address) = tcp("127.0.0.1:0".parse().unwrap(), None).unwrap();
+        let Err(ListenError::Port { source, .. }) = tcp(address, None) else { panic!("the port is in use") };
         assert_eq!(source.kind(), io::ErrorKind::AddrInUse);
         let dying = std::thread::spawn(move || {
             std::thread::sleep(Duration::from_millis(200));
-            drop(before);
+            drop(previous);
         });
         assert_eq!(tcp(address, None).unwrap().1, address);
         dying.join().unwrap();
     }
 
     #[test]
-    fn a_port_that_the_kernel_chose_is_tried_first_the_next_time() {
+    fn previous_ephemeral_port_is_preferred() {
         let any: SocketAddr = "127.0.0.1:0".parse().unwrap();
         let (first, a) = tcp(any, None).unwrap();
         let (_other, b) = tcp(any, Some(a)).unwrap();
-        assert_ne!(a, b, "it is taken");
+        assert_ne!(a, b, "the port is in use");
         drop(first);
         assert_eq!(tcp(any, Some(a)).unwrap().1, a);
     }

@@ -9,7 +9,7 @@ pub use stream::Stream;
 
 /// The kind of a socket operation, which is part of its completion tag.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Way {
+pub enum SocketOp {
     /// An outgoing connection attempt.
     Connect,
     /// A receive, or a poll for hang-up.

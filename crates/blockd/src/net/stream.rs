@@ -3,7 +3,7 @@
 use crate::ring::{Errno, Fd, Outgoing, Ring, Sent};
 
 /// Size of the receive buffer in bytes. It is large so that one operation receives many frames.
-const RECEIVE: usize = 256 << 10;
+const RECEIVE_BYTES: usize = 256 << 10;
 
 /// A connected socket with at most one receive and one send in flight. Output that is queued during a send is
 /// batched into the next one.
@@ -33,7 +33,7 @@ impl Stream {
     pub fn receive<T>(&mut self, ring: &mut Ring<T>, tag: T) {
         if !self.receiving {
             self.receiving = true;
-            let buf = self.buf.take().unwrap_or_else(|| vec![0; RECEIVE]);
+            let buf = self.buf.take().unwrap_or_else(|| vec![0; RECEIVE_BYTES]);
             ring.recv(self.fd, buf, tag);
         }
     }
@@ -43,7 +43,7 @@ impl Stream {
     /// # Panics
     /// Panics if no receive is in flight.
     pub fn received(&mut self) {
-        assert!(self.receiving, "one receive, one completion");
+        assert!(self.receiving, "no receive is in flight");
         self.receiving = false;
     }
 
@@ -70,8 +70,8 @@ impl Stream {
             return None;
         }
         match ring.send(self.fd, std::mem::take(&mut self.out), tag) {
-            Sent::Now(result, out) => Some((result, out)),
-            Sent::Later => {
+            Sent::Finished(result, out) => Some((result, out)),
+            Sent::InFlight => {
                 self.sending = true;
                 None
             }
@@ -83,7 +83,7 @@ impl Stream {
     /// # Panics
     /// Panics if no send is in flight.
     pub fn sent(&mut self) {
-        assert!(self.sending, "one send, one completion");
+        assert!(self.sending, "no send is in flight");
         self.sending = false;
     }
 }

@@ -8,7 +8,7 @@ use slab::Slab;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 
 /// Size of io_uring's registered-file table. Further descriptors are used without registration.
-const REGISTERED: u32 = 1024;
+const REGISTERED_FILES: u32 = 1024;
 
 /// A handle to a descriptor that a ring owns. Using it after `Ring::close` panics.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -46,7 +46,7 @@ impl Fds {
     /// Creates the table. If the kernel refuses file registration, everything still works but is slightly
     /// slower.
     pub(super) fn new(uring: &IoUring) -> Fds {
-        Fds { table: uring.submitter().register_files_sparse(REGISTERED).is_ok(), ..Fds::default() }
+        Fds { table: uring.submitter().register_files_sparse(REGISTERED_FILES).is_ok(), ..Fds::default() }
     }
 
     pub(super) fn add(&mut self, uring: &IoUring, fd: OwnedFd) -> Fd {
@@ -60,7 +60,7 @@ impl Fds {
             closing: false,
         });
         let index32 = u32::try_from(index).expect("fewer descriptors than 2^32");
-        if self.table && index32 < REGISTERED {
+        if self.table && index32 < REGISTERED_FILES {
             self.entries[index].registered =
                 uring.submitter().register_files_update(index32, &[raw]).is_ok_and(|n| n == 1);
         }
@@ -68,23 +68,23 @@ impl Fds {
     }
 
     fn entry(&mut self, fd: Fd) -> &mut Entry {
-        let e = self.entries.get_mut(fd.index as usize).expect("a descriptor is not used after its close");
-        assert_eq!(e.serial, fd.serial, "a descriptor is not used after its close");
-        e
+        let entry = self.entries.get_mut(fd.index as usize).expect("descriptor used after close");
+        assert_eq!(entry.serial, fd.serial, "descriptor used after close");
+        entry
     }
 
     /// Counts a new operation on `fd` and returns its target.
     pub(super) fn begin(&mut self, fd: Fd) -> Target {
-        let e = self.entry(fd);
-        assert!(!e.closing, "no operation begins on a descriptor that is being closed");
-        e.in_flight += 1;
-        target(e, fd)
+        let entry = self.entry(fd);
+        assert!(!entry.closing, "operation started on a descriptor that is being closed");
+        entry.in_flight += 1;
+        target(entry, fd)
     }
 
     /// Returns the target of `fd` without counting a new operation, for a resubmission or a cancellation.
-    pub(super) fn again(&mut self, fd: Fd) -> Target {
-        let e = self.entry(fd);
-        target(e, fd)
+    pub(super) fn target_of(&mut self, fd: Fd) -> Target {
+        let entry = self.entry(fd);
+        target(entry, fd)
     }
 
     pub(super) fn is_closing(&mut self, fd: Fd) -> bool {
@@ -97,43 +97,43 @@ impl Fds {
 
     /// Counts an operation as complete. Returns true if this closed the descriptor.
     pub(super) fn end(&mut self, uring: &IoUring, fd: Fd) -> bool {
-        let e = self.entry(fd);
-        e.in_flight -= 1;
-        let gone = e.closing && e.in_flight == 0;
-        if gone {
+        let entry = self.entry(fd);
+        entry.in_flight -= 1;
+        let closed = entry.closing && entry.in_flight == 0;
+        if closed {
             self.release(uring, fd);
         }
-        gone
+        closed
     }
 
     /// Forbids new operations. Returns true if the descriptor was closed now, and false if operations are
     /// still in flight.
     pub(super) fn close(&mut self, uring: &IoUring, fd: Fd) -> bool {
-        let e = self.entry(fd);
-        assert!(!e.closing, "closed once");
-        e.closing = true;
-        let gone = e.in_flight == 0;
-        if gone {
+        let entry = self.entry(fd);
+        assert!(!entry.closing, "descriptor closed twice");
+        entry.closing = true;
+        let closed = entry.in_flight == 0;
+        if closed {
             self.release(uring, fd);
         }
-        gone
+        closed
     }
 
     fn release(&mut self, uring: &IoUring, fd: Fd) {
-        let e = self.entries.remove(fd.index as usize);
-        if e.registered {
+        let entry = self.entries.remove(fd.index as usize);
+        if entry.registered {
             // The registered-file table holds a reference, which would keep a socket open or a drive locked.
             let n = uring.submitter().register_files_update(fd.index, &[-1]);
-            assert!(n.is_ok(), "a registered file can be taken out of its table: {n:?}");
+            assert!(n.is_ok(), "cannot unregister a file: {n:?}");
         }
     }
 }
 
-fn target(e: &Entry, fd: Fd) -> Target {
-    if e.registered {
-        let index = i32::try_from(fd.index).expect("below REGISTERED");
+fn target(entry: &Entry, fd: Fd) -> Target {
+    if entry.registered {
+        let index = i32::try_from(fd.index).expect("the index is below REGISTERED_FILES");
         Target { fd: types::Fd(index), flags: squeue::Flags::FIXED_FILE }
     } else {
-        Target { fd: types::Fd(e.fd.as_raw_fd()), flags: squeue::Flags::empty() }
+        Target { fd: types::Fd(entry.fd.as_raw_fd()), flags: squeue::Flags::empty() }
     }
 }

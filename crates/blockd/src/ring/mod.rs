@@ -19,7 +19,7 @@ pub use op::{Address, Errno, Outcome, Outgoing};
 pub use setup::RingError;
 
 use io_uring::{IoUring, squeue, types};
-use op::{Job, Step, Vector};
+use op::{Operation, Step, Vector};
 use proto::{PageBuf, Payload, Span};
 use slab::Slab;
 use std::collections::VecDeque;
@@ -28,30 +28,30 @@ use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 /// How long dropping a ring waits for operations in flight.
-const TEARDOWN: Duration = Duration::from_secs(10);
+const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The `user_data` of cancellation requests, whose completions are ignored.
 const CANCEL: u64 = u64::MAX;
 
 /// Maximum number of iovec arrays kept for reuse.
-const VECTORS_KEPT: usize = 64;
+const SPARE_VECTORS_MAX: usize = 64;
 
 /// The result of [`Ring::send`].
 #[must_use]
 pub enum Sent {
     /// The send completed or failed immediately, and the buffers are returned.
-    Now(Result<(), Errno>, Outgoing),
+    Finished(Result<(), Errno>, Outgoing),
     /// The send is in flight and will complete with [`Outcome::Sent`].
-    Later,
+    InFlight,
 }
 
 struct Pending<T> {
     fd: Fd,
     tag: T,
-    job: Job,
+    operation: Operation,
 }
 
 /// A completed operation.
-pub struct Done<T> {
+pub struct Completion<T> {
     /// The tag that was passed when the operation was queued.
     pub tag: T,
     /// The result.
@@ -64,17 +64,17 @@ pub struct Ring<T> {
     fds: fds::Fds,
     /// Operations in flight. The slab key is the submission's `user_data`.
     ops: Slab<Pending<T>>,
-    done: VecDeque<Done<T>>,
+    done: VecDeque<Completion<T>>,
     /// Spare iovec arrays.
     vectors: Vec<Vector>,
     /// Scratch list of `reap`, kept to avoid allocation.
     completed: Vec<(u64, i32)>,
     /// Set while the ring is being dropped, which disables retries.
-    tearing: bool,
+    dropping: bool,
     /// Whether all-zero writes punch holes. See [`SPARSE_ZEROES`].
     sparse: bool,
     /// Number of `io_uring_enter` calls so far.
-    pub enters: u64,
+    pub enter_calls: u64,
 }
 
 /// Environment variable that turns all-zero writes into hole punches, for tests only. A volume full of zeroes
@@ -88,14 +88,14 @@ impl<T> Ring<T> {
     /// # Errors
     /// Fails if io_uring is unavailable, forbidden or too old.
     pub fn new() -> Result<Ring<T>, RingError> {
-        Ring::build(setup::build, setup::switched_off)
+        Ring::build(setup::build, setup::disabled_sysctl)
     }
 
     fn build(
         build: impl FnOnce() -> io::Result<IoUring>,
-        switched_off: impl FnOnce() -> Option<u32>,
+        disabled_sysctl: impl FnOnce() -> Option<u32>,
     ) -> Result<Ring<T>, RingError> {
-        let uring = build().map_err(|e| setup::explain(e, switched_off()))?;
+        let uring = build().map_err(|e| setup::explain(e, disabled_sysctl()))?;
         let fds = fds::Fds::new(&uring);
         Ok(Ring {
             uring,
@@ -104,9 +104,9 @@ impl<T> Ring<T> {
             done: VecDeque::new(),
             vectors: Vec::new(),
             completed: Vec::new(),
-            tearing: false,
+            dropping: false,
             sparse: std::env::var_os(SPARSE_ZEROES).is_some(),
-            enters: 0,
+            enter_calls: 0,
         })
     }
 
@@ -119,7 +119,7 @@ impl<T> Ring<T> {
     /// operations may run to completion. Each still produces a completion.
     pub fn close(&mut self, fd: Fd) {
         let raw = self.fds.raw(fd);
-        let target = self.fds.again(fd);
+        let target = self.fds.target_of(fd);
         if self.fds.close(&self.uring, fd) {
             return;
         }
@@ -141,8 +141,8 @@ impl<T> Ring<T> {
     /// # Panics
     /// Panics if `blocks` is 0.
     pub fn read(&mut self, fd: Fd, offset: u64, blocks: usize, tag: T) {
-        assert!(blocks > 0, "an empty read is a bug");
-        self.begin(fd, tag, Job::Read { buf: PageBuf::for_overwrite(blocks), offset, done: 0 });
+        assert!(blocks > 0, "a read must not be empty");
+        self.begin(fd, tag, Operation::Read { buf: PageBuf::for_overwrite(blocks), offset, done: 0 });
     }
 
     /// Queues a vectored write of `pieces` at byte `offset`.
@@ -150,18 +150,18 @@ impl<T> Ring<T> {
     /// # Panics
     /// Panics if there are no bytes to write.
     pub fn write(&mut self, fd: Fd, offset: u64, pieces: Vec<Payload>, tag: T) {
-        assert!(pieces.iter().any(|p| !p.is_empty()), "an empty write is a bug");
+        assert!(pieces.iter().any(|p| !p.is_empty()), "a write must not be empty");
         if self.sparse && pieces.iter().all(|p| p.bytes().iter().all(|b| *b == 0)) {
             let len = pieces.iter().map(|p| p.len() as u64).sum();
-            return self.begin(fd, tag, Job::Punch { offset, len });
+            return self.begin(fd, tag, Operation::Punch { offset, len });
         }
         let vector = self.vectors.pop().unwrap_or_default();
-        self.begin(fd, tag, Job::write(pieces, vector, offset));
+        self.begin(fd, tag, Operation::write(pieces, vector, offset));
     }
 
     /// Queues an `fdatasync`, which makes all previously completed writes durable.
     pub fn flush(&mut self, fd: Fd, tag: T) {
-        self.begin(fd, tag, Job::Flush);
+        self.begin(fd, tag, Operation::Flush);
     }
 
     /// Queues a receive of up to `buf.len()` bytes. The completion returns the buffer.
@@ -169,8 +169,8 @@ impl<T> Ring<T> {
     /// # Panics
     /// Panics if `buf` is empty.
     pub fn recv(&mut self, fd: Fd, buf: Vec<u8>, tag: T) {
-        assert!(!buf.is_empty(), "an empty receive would look like the end");
-        self.begin(fd, tag, Job::Recv { buf });
+        assert!(!buf.is_empty(), "an empty receive would look like the end of the stream");
+        self.begin(fd, tag, Operation::Recv { buf });
     }
 
     /// Sends all of `out`. It first tries a non-blocking system call, because a completion for an immediate
@@ -179,44 +179,44 @@ impl<T> Ring<T> {
     /// # Panics
     /// Panics if `out` is empty.
     pub fn send(&mut self, fd: Fd, out: Outgoing, tag: T) -> Sent {
-        assert!(!out.is_empty(), "an empty send is a bug");
+        assert!(!out.is_empty(), "a send must not be empty");
         let vector = self.vectors.pop().unwrap_or_default();
-        let mut job = Job::send(out, vector);
+        let mut operation = Operation::send(out, vector);
         let raw = self.fds.raw(fd);
-        let sent = job.send_now(raw);
+        let sent = operation.send_now(raw);
         match sent {
             None => {
-                self.begin(fd, tag, job);
-                Sent::Later
+                self.begin(fd, tag, operation);
+                Sent::InFlight
             }
             Some(result) => {
-                let (out, vector) = job.into_outgoing();
-                if self.vectors.len() < VECTORS_KEPT {
+                let (out, vector) = operation.into_outgoing();
+                if self.vectors.len() < SPARE_VECTORS_MAX {
                     self.vectors.push(vector);
                 }
-                Sent::Now(result, out)
+                Sent::Finished(result, out)
             }
         }
     }
 
     /// Queues an accept of one connection on a listening socket.
     pub fn accept(&mut self, fd: Fd, tag: T) {
-        self.begin(fd, tag, Job::Accept);
+        self.begin(fd, tag, Operation::Accept);
     }
 
     /// Queues a connect to `address`.
     pub fn connect(&mut self, fd: Fd, address: Address, tag: T) {
-        self.begin(fd, tag, Job::Connect { address: Box::new(address) });
+        self.begin(fd, tag, Operation::Connect { address: Box::new(address) });
     }
 
     /// Queues a single wait for an eventfd.
     pub fn event(&mut self, fd: Fd, tag: T) {
-        self.begin(fd, tag, Job::Event { value: vec![0; 8] });
+        self.begin(fd, tag, Operation::Event { value: vec![0; 8] });
     }
 
     /// Queues a single wait for the peer of a socket to disconnect, without reading from the socket.
     pub fn hang_up(&mut self, fd: Fd, tag: T) {
-        self.begin(fd, tag, Job::HangUp);
+        self.begin(fd, tag, Operation::HangUp);
     }
 
     /// Returns the number of operations that have not completed.
@@ -225,9 +225,9 @@ impl<T> Ring<T> {
         self.ops.len()
     }
 
-    fn begin(&mut self, fd: Fd, tag: T, mut job: Job) {
-        let entry = job.entry(self.fds.begin(fd));
-        let key = self.ops.insert(Pending { fd, tag, job });
+    fn begin(&mut self, fd: Fd, tag: T, mut operation: Operation) {
+        let entry = operation.entry(self.fds.begin(fd));
+        let key = self.ops.insert(Pending { fd, tag, operation });
         self.push(&entry.user_data(key as u64));
     }
 
@@ -239,7 +239,7 @@ impl<T> Ring<T> {
             if unsafe { self.uring.submission().push(entry) }.is_ok() {
                 return;
             }
-            self.enters += 1;
+            self.enter_calls += 1;
             // The submission queue is full, so submit it. After EBUSY or EINTR the next round retries.
             let _ = self.uring.submit();
             self.reap();
@@ -252,9 +252,9 @@ impl<T> Ring<T> {
     ///
     /// # Errors
     /// Fails if `io_uring_enter` reports an error other than a timeout or a transient condition.
-    pub fn turn(&mut self, wait: Option<Span>) -> io::Result<()> {
+    pub fn submit_and_wait(&mut self, wait: Option<Span>) -> io::Result<()> {
         let waits = if self.done.is_empty() { wait } else { Some(Span(0)) };
-        self.enters += 1;
+        self.enter_calls += 1;
         let result = match waits {
             None => self.uring.submit_and_wait(1),
             Some(span) => {
@@ -284,13 +284,13 @@ impl<T> Ring<T> {
     }
 
     /// Returns the next available completion.
-    pub fn completion(&mut self) -> Option<Done<T>> {
+    pub fn completion(&mut self) -> Option<Completion<T>> {
         self.done.pop_front()
     }
 
     /// Drains the kernel's completion queue, and queues the remainder of interrupted or short operations.
     fn reap(&mut self) {
-        let mut again = Vec::new();
+        let mut resubmit = Vec::new();
         let mut completed = std::mem::take(&mut self.completed);
         completed.extend(self.uring.completion().map(|c| (c.user_data(), c.result())));
         {
@@ -299,28 +299,28 @@ impl<T> Ring<T> {
                 if key == CANCEL {
                     continue;
                 }
-                let key = usize::try_from(key).expect("a key of `ops`");
+                let key = usize::try_from(key).expect("user_data is a slab key");
                 let pending = ops.get_mut(key).expect("a completion belongs to an operation in flight");
-                let retry = !self.tearing && !fds.is_closing(pending.fd);
-                match pending.job.completed(result, retry) {
-                    Step::Again => again.push(key),
-                    Step::Over(outcome) => {
+                let retry = !self.dropping && !fds.is_closing(pending.fd);
+                match pending.operation.completed(result, retry) {
+                    Step::Resubmit => resubmit.push(key),
+                    Step::Finished(outcome) => {
                         let p = ops.remove(key);
                         fds.end(uring, p.fd);
-                        if let Some(v) = p.job.into_vector()
-                            && vectors.len() < VECTORS_KEPT
+                        if let Some(v) = p.operation.into_vector()
+                            && vectors.len() < SPARE_VECTORS_MAX
                         {
                             vectors.push(v);
                         }
-                        done.push_back(Done { tag: p.tag, outcome });
+                        done.push_back(Completion { tag: p.tag, outcome });
                     }
                 }
             }
         }
         self.completed = completed;
-        for key in again {
+        for key in resubmit {
             let p = &mut self.ops[key];
-            let entry = p.job.entry(self.fds.again(p.fd)).user_data(key as u64);
+            let entry = p.operation.entry(self.fds.target_of(p.fd)).user_data(key as u64);
             self.push(&entry);
         }
     }
@@ -330,13 +330,13 @@ impl<T> Drop for Ring<T> {
     /// Cancels all operations and waits for them. The buffers of operations that do not end in time are
     /// leaked, because the kernel may still access them.
     fn drop(&mut self) {
-        self.tearing = true;
+        self.dropping = true;
         self.push(
             &io_uring::opcode::AsyncCancel2::new(types::CancelBuilder::any().all()).build().user_data(CANCEL),
         );
-        let deadline = Instant::now() + TEARDOWN;
+        let deadline = Instant::now() + TEARDOWN_TIMEOUT;
         while !self.ops.is_empty() && Instant::now() < deadline {
-            if self.turn(Some(Span::millis(100))).is_err() {
+            if self.submit_and_wait(Some(Span::millis(100))).is_err() {
                 break;
             }
             self.done.clear();

@@ -68,7 +68,7 @@ impl Outgoing {
     /// # Panics
     /// Panics if the range exceeds the payload.
     pub fn payload(&mut self, payload: Payload, skip: usize, len: usize) {
-        assert!(skip + len <= payload.len(), "within the payload");
+        assert!(skip + len <= payload.len(), "the range exceeds the payload");
         if len < COPY_BELOW {
             self.write(&payload.bytes()[skip..skip + len]);
         } else {
@@ -126,7 +126,7 @@ impl Vector {
 }
 
 /// An operation and the memory that it owns. `done` counts the bytes transferred so far.
-pub(super) enum Job {
+pub(super) enum Operation {
     Read {
         buf: PageBuf,
         offset: u64,
@@ -233,29 +233,31 @@ pub enum Outcome {
 
 /// Whether a completion finishes its operation or requires a resubmission.
 pub(super) enum Step {
-    Over(Outcome),
-    Again,
+    Finished(Outcome),
+    Resubmit,
 }
 
 fn len32(n: usize) -> u32 {
     u32::try_from(n).expect("one operation moves less than 4 GiB")
 }
 
-impl Job {
-    pub(super) fn write(pieces: Vec<Payload>, vector: Vector, offset: u64) -> Job {
+impl Operation {
+    pub(super) fn write(pieces: Vec<Payload>, vector: Vector, offset: u64) -> Operation {
         let len = pieces.iter().map(Payload::len).sum();
-        Job::Write { pieces, vector, offset, done: 0, len }
+        Operation::Write { pieces, vector, offset, done: 0, len }
     }
-    pub(super) fn send(out: Outgoing, vector: Vector) -> Job {
+    pub(super) fn send(out: Outgoing, vector: Vector) -> Operation {
         // SAFETY: `msghdr` is plain data, and all zeroes is a valid message without address, data or control
         // buffers.
         let header = Box::new(unsafe { std::mem::zeroed::<libc::msghdr>() });
-        Job::Send { out, vector, header, done: 0 }
+        Operation::Send { out, vector, header, done: 0 }
     }
 
     /// Attempts a send without blocking. Returns `None` if some bytes remain to be sent through the ring.
     pub(super) fn send_now(&mut self, fd: RawFd) -> Option<Result<(), Errno>> {
-        let Job::Send { out, vector, header, done } = self else { unreachable!("only sends") };
+        let Operation::Send { out, vector, header, done } = self else {
+            unreachable!("the operation is a send")
+        };
         vector.fill(out.slices(), 0);
         header.msg_iov = vector.0.as_mut_ptr();
         header.msg_iovlen = vector.0.len();
@@ -277,7 +279,7 @@ impl Job {
     }
     /// Returns the memory of a finished send.
     pub(super) fn into_outgoing(self) -> (Outgoing, Vector) {
-        let Job::Send { out, vector, .. } = self else { unreachable!("only sends") };
+        let Operation::Send { out, vector, .. } = self else { unreachable!("the operation is a send") };
         (out, vector)
     }
 
@@ -285,13 +287,13 @@ impl Job {
     pub(super) fn entry(&mut self, target: Target) -> squeue::Entry {
         let fd = target.fd;
         let entry = match self {
-            Job::Read { buf, offset, done } => {
+            Operation::Read { buf, offset, done } => {
                 let rest = &mut buf.bytes_mut()[*done..];
                 opcode::Read::new(fd, rest.as_mut_ptr(), len32(rest.len()))
                     .offset(*offset + *done as u64)
                     .build()
             }
-            Job::Write { pieces, vector, offset, done, .. } => {
+            Operation::Write { pieces, vector, offset, done, .. } => {
                 let at = *offset + *done as u64;
                 vector.fill(pieces.iter().map(Payload::bytes), *done);
                 match vector.0.as_slice() {
@@ -301,13 +303,13 @@ impl Job {
                     many => opcode::Writev::new(fd, many.as_ptr(), len32(many.len())).offset(at).build(),
                 }
             }
-            Job::Punch { offset, len } => opcode::Fallocate::new(fd, *len)
+            Operation::Punch { offset, len } => opcode::Fallocate::new(fd, *len)
                 .offset(*offset)
                 .mode(libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE)
                 .build(),
-            Job::Flush => opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build(),
-            Job::Recv { buf } => opcode::Recv::new(fd, buf.as_mut_ptr(), len32(buf.len())).build(),
-            Job::Send { out, vector, header, done } => {
+            Operation::Flush => opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build(),
+            Operation::Recv { buf } => opcode::Recv::new(fd, buf.as_mut_ptr(), len32(buf.len())).build(),
+            Operation::Send { out, vector, header, done } => {
                 let flags = libc::MSG_NOSIGNAL | libc::MSG_WAITALL;
                 vector.fill(out.slices(), *done);
                 if let [one] = vector.0.as_slice() {
@@ -320,15 +322,17 @@ impl Job {
             }
             // Without `SOCK_NONBLOCK`, because io_uring would then return EAGAIN on the new socket instead of
             // waiting.
-            Job::Accept => opcode::Accept::new(fd, std::ptr::null_mut(), std::ptr::null_mut())
+            Operation::Accept => opcode::Accept::new(fd, std::ptr::null_mut(), std::ptr::null_mut())
                 .flags(libc::SOCK_CLOEXEC)
                 .build(),
-            Job::Connect { address } => {
+            Operation::Connect { address } => {
                 opcode::Connect::new(fd, (&raw const address.storage).cast(), address.len).build()
             }
-            Job::Event { value } => opcode::Read::new(fd, value.as_mut_ptr(), len32(value.len())).build(),
-            Job::HangUp => {
-                let events = u32::try_from(libc::POLLRDHUP).expect("a flag of 16 bits");
+            Operation::Event { value } => {
+                opcode::Read::new(fd, value.as_mut_ptr(), len32(value.len())).build()
+            }
+            Operation::HangUp => {
+                let events = u32::try_from(libc::POLLRDHUP).expect("poll flags are positive");
                 opcode::PollAdd::new(fd, events).build()
             }
         };
@@ -338,47 +342,48 @@ impl Job {
     /// Interprets a completion's `result`. `retry` is false if the descriptor or the ring is being closed.
     pub(super) fn completed(&mut self, result: i32, retry: bool) -> Step {
         if retry && matches!(-result, libc::EINTR | libc::EAGAIN) {
-            return Step::Again;
+            return Step::Resubmit;
         }
-        let moved = usize::try_from(result).map_err(|_| -result);
+        let transferred = usize::try_from(result).map_err(|_| -result);
         match self {
-            Job::Read { buf, done, .. } => match rest(moved, done, buf.bytes().len()) {
-                Err(e) => Step::Over(Outcome::Read(Err(e))),
-                Ok(false) => Step::Again,
-                Ok(true) => Step::Over(Outcome::Read(Ok(std::mem::take(buf)))),
+            Operation::Read { buf, done, .. } => match advance(transferred, done, buf.bytes().len()) {
+                Err(e) => Step::Finished(Outcome::Read(Err(e))),
+                Ok(false) => Step::Resubmit,
+                Ok(true) => Step::Finished(Outcome::Read(Ok(std::mem::take(buf)))),
             },
-            Job::Write { done, len, .. } => match rest(moved, done, *len) {
-                Err(e) => Step::Over(Outcome::Written(Err(e))),
-                Ok(false) => Step::Again,
-                Ok(true) => Step::Over(Outcome::Written(Ok(()))),
+            Operation::Write { done, len, .. } => match advance(transferred, done, *len) {
+                Err(e) => Step::Finished(Outcome::Written(Err(e))),
+                Ok(false) => Step::Resubmit,
+                Ok(true) => Step::Finished(Outcome::Written(Ok(()))),
             },
-            Job::Punch { .. } => Step::Over(Outcome::Written(moved.map(drop))),
-            Job::Flush => Step::Over(Outcome::Flushed(moved.map(drop))),
-            Job::Recv { buf } => Step::Over(Outcome::Received(moved, std::mem::take(buf))),
-            Job::Send { out, done, .. } => {
-                if let Ok(n) = moved {
+            Operation::Punch { .. } => Step::Finished(Outcome::Written(transferred.map(drop))),
+            Operation::Flush => Step::Finished(Outcome::Flushed(transferred.map(drop))),
+            Operation::Recv { buf } => Step::Finished(Outcome::Received(transferred, std::mem::take(buf))),
+            Operation::Send { out, done, .. } => {
+                if let Ok(n) = transferred {
                     *done += n;
                     if *done < out.len && retry && n > 0 {
-                        return Step::Again;
+                        return Step::Resubmit;
                     }
                 }
-                let whole = if *done == out.len { Ok(()) } else { Err(moved.err().unwrap_or(libc::EPIPE)) };
-                Step::Over(Outcome::Sent(whole, std::mem::take(out)))
+                let result =
+                    if *done == out.len { Ok(()) } else { Err(transferred.err().unwrap_or(libc::EPIPE)) };
+                Step::Finished(Outcome::Sent(result, std::mem::take(out)))
             }
-            Job::Accept => Step::Over(Outcome::Accepted(moved.map(|_| {
+            Operation::Accept => Step::Finished(Outcome::Accepted(transferred.map(|_| {
                 // SAFETY: the result of a successful accept is a new descriptor that has no other owner.
                 unsafe { OwnedFd::from_raw_fd(result) }
             }))),
-            Job::Connect { .. } => Step::Over(Outcome::Connected(moved.map(drop))),
-            Job::Event { .. } => Step::Over(Outcome::Event),
-            Job::HangUp => Step::Over(Outcome::HungUp),
+            Operation::Connect { .. } => Step::Finished(Outcome::Connected(transferred.map(drop))),
+            Operation::Event { .. } => Step::Finished(Outcome::Event),
+            Operation::HangUp => Step::Finished(Outcome::HungUp),
         }
     }
 
     /// Returns the iovec array for reuse, if the operation has one.
     pub(super) fn into_vector(self) -> Option<Vector> {
         match self {
-            Job::Write { vector, .. } | Job::Send { vector, .. } => Some(vector),
+            Operation::Write { vector, .. } | Operation::Send { vector, .. } => Some(vector),
             _ => None,
         }
     }
@@ -387,13 +392,13 @@ impl Job {
 /// Advances `done` after a drive read or write, and returns true if the operation is complete. The remainder
 /// restarts at a block boundary, as `O_DIRECT` requires. Progress of less than a block is an error, because a
 /// drive does not end within a valid request.
-fn rest(moved: Result<usize, Errno>, done: &mut usize, len: usize) -> Result<bool, Errno> {
-    let moved = moved?;
-    let at = *done + moved;
+fn advance(transferred: Result<usize, Errno>, done: &mut usize, len: usize) -> Result<bool, Errno> {
+    let transferred = transferred?;
+    let at = *done + transferred;
     if at >= len {
         return Ok(true);
     }
-    if moved < BLOCK {
+    if transferred < BLOCK {
         return Err(libc::EIO);
     }
     *done = at / BLOCK * BLOCK;
@@ -404,43 +409,45 @@ fn rest(moved: Result<usize, Errno>, done: &mut usize, len: usize) -> Result<boo
 mod tests {
     use super::*;
 
-    fn step(job: &mut Job, result: i32) -> &'static str {
-        match job.completed(result, true) {
-            Step::Over(Outcome::Read(Ok(_)) | Outcome::Written(Ok(())) | Outcome::Sent(Ok(()), _)) => "done",
-            Step::Over(_) => "failed",
-            Step::Again => "again",
+    fn step(operation: &mut Operation, result: i32) -> &'static str {
+        match operation.completed(result, true) {
+            Step::Finished(Outcome::Read(Ok(_)) | Outcome::Written(Ok(())) | Outcome::Sent(Ok(()), _)) => {
+                "done"
+            }
+            Step::Finished(_) => "failed",
+            Step::Resubmit => "again",
         }
     }
 
     #[test]
-    fn a_short_write_goes_on_at_the_last_whole_block() {
-        let mut job = Job::write(vec![Payload::copy_of(&[7; 3 * BLOCK])], Vector::default(), 0);
-        assert_eq!(step(&mut job, 5000), "again");
-        assert!(matches!(job, Job::Write { done: BLOCK, .. }));
-        assert_eq!(step(&mut job, 2 * i32::try_from(BLOCK).unwrap()), "done");
+    fn short_write_resumes_at_a_block_boundary() {
+        let mut operation = Operation::write(vec![Payload::copy_of(&[7; 3 * BLOCK])], Vector::default(), 0);
+        assert_eq!(step(&mut operation, 5000), "again");
+        assert!(matches!(operation, Operation::Write { done: BLOCK, .. }));
+        assert_eq!(step(&mut operation, 2 * i32::try_from(BLOCK).unwrap()), "done");
     }
 
     #[test]
     fn interrupted_operations_are_repeated_and_errors_are_not() {
-        let mut job = Job::Read { buf: PageBuf::zeroed(2), offset: 0, done: 0 };
-        assert_eq!(step(&mut job, -libc::EINTR), "again");
-        assert_eq!(step(&mut job, -libc::EAGAIN), "again");
-        assert_eq!(step(&mut job, -libc::EIO), "failed");
-        assert_eq!(step(&mut job, 0), "failed", "the end of the file in the middle of a drive");
+        let mut operation = Operation::Read { buf: PageBuf::zeroed(2), offset: 0, done: 0 };
+        assert_eq!(step(&mut operation, -libc::EINTR), "again");
+        assert_eq!(step(&mut operation, -libc::EAGAIN), "again");
+        assert_eq!(step(&mut operation, -libc::EIO), "failed");
+        assert_eq!(step(&mut operation, 0), "failed", "a read that transfers nothing is an error");
     }
 
     #[test]
-    fn the_rest_of_a_send_skips_what_has_gone() {
+    fn partial_send_resumes_after_the_sent_bytes() {
         let mut out = Outgoing::default();
         out.push(vec![1; 10]);
         out.payload(Payload::copy_of(&[2; 8 * BLOCK]), 100, 20_000);
         out.write(&[3; 5]);
-        let mut job = Job::send(out, Vector::default());
-        assert_eq!(step(&mut job, 15), "again");
-        let Job::Send { out, vector, done, .. } = &mut job else { unreachable!() };
+        let mut operation = Operation::send(out, Vector::default());
+        assert_eq!(step(&mut operation, 15), "again");
+        let Operation::Send { out, vector, done, .. } = &mut operation else { unreachable!() };
         vector.fill(out.slices(), *done);
         let lens: Vec<usize> = vector.0.iter().map(|v| v.iov_len).collect();
         assert_eq!(lens, [20_000 - 5, 5]);
-        assert_eq!(step(&mut job, 20_000), "done");
+        assert_eq!(step(&mut operation, 20_000), "done");
     }
 }

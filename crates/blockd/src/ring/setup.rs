@@ -4,30 +4,30 @@ use io_uring::IoUring;
 use std::io;
 
 /// Size of the submission queue. An iteration that queues more operations makes an additional system call.
-const SUBMISSIONS: u32 = 512;
+const SUBMISSION_ENTRIES: u32 = 512;
 /// Size of the completion queue. It normally holds everything in flight, and the kernel buffers any overflow.
-const COMPLETIONS: u32 = 8192;
+const COMPLETION_ENTRIES: u32 = 8192;
 
 /// The reason why io_uring is unavailable.
 #[derive(Debug, thiserror::Error)]
 pub enum RingError {
     /// The kernel was built without io_uring.
-    #[error("this kernel has no io_uring (ENOSYS). Remedy: Linux 6.1 or newer with CONFIG_IO_URING")]
+    #[error("this kernel has no io_uring (ENOSYS). Remedy: use Linux 6.1 or newer with CONFIG_IO_URING")]
     Absent,
     #[error(
-        "io_uring is switched off for this process: kernel.io_uring_disabled = {0}. Remedy: sysctl \
-         kernel.io_uring_disabled=0, or 1 and blockd's group in kernel.io_uring_group"
+        "io_uring is disabled for this process: kernel.io_uring_disabled = {0}. Remedy: sysctl \
+         kernel.io_uring_disabled=0, or set it to 1 and set kernel.io_uring_group to blockd's group"
     )]
     /// The sysctl `kernel.io_uring_disabled` has this nonzero value.
-    SwitchedOff(u32),
+    Disabled(u32),
     #[error(
-        "io_uring is forbidden to this process (EPERM), as a container's seccomp profile does. Remedy: allow \
-         io_uring_setup, io_uring_enter and io_uring_register, or run outside of the container"
+        "io_uring is not permitted (EPERM), probably by a container's seccomp profile. Remedy: allow \
+         io_uring_setup, io_uring_enter and io_uring_register, or run blockd outside the container"
     )]
     /// A security policy denies the system call.
     Forbidden,
     #[error(
-        "this kernel's io_uring is too old: it lacks SINGLE_ISSUER or DEFER_TASKRUN (EINVAL). Remedy: Linux 6.1 or newer"
+        "this kernel's io_uring is too old: it lacks SINGLE_ISSUER or DEFER_TASKRUN (EINVAL). Remedy: use Linux 6.1 or newer"
     )]
     /// The kernel lacks a required setup flag.
     TooOld,
@@ -48,13 +48,13 @@ pub(super) fn build() -> io::Result<IoUring> {
         .setup_defer_taskrun()
         .setup_coop_taskrun()
         .setup_submit_all()
-        .setup_cqsize(COMPLETIONS)
+        .setup_cqsize(COMPLETION_ENTRIES)
         .setup_clamp()
-        .build(SUBMISSIONS)
+        .build(SUBMISSION_ENTRIES)
 }
 
 /// Reads `kernel.io_uring_disabled`, if the kernel has that setting.
-pub(super) fn switched_off() -> Option<u32> {
+pub(super) fn disabled_sysctl() -> Option<u32> {
     std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").ok()?.trim().parse().ok()
 }
 
@@ -63,7 +63,7 @@ pub(super) fn explain(error: io::Error, disabled: Option<u32>) -> RingError {
     match error.raw_os_error() {
         Some(libc::ENOSYS) => RingError::Absent,
         Some(libc::EPERM | libc::EACCES) => match disabled {
-            Some(n) if n > 0 => RingError::SwitchedOff(n),
+            Some(n) if n > 0 => RingError::Disabled(n),
             _ => RingError::Forbidden,
         },
         Some(libc::EINVAL) => RingError::TooOld,
@@ -77,11 +77,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_way_of_having_no_ring_names_its_cause_and_remedy() {
+    fn setup_errors_name_their_cause_and_remedy() {
         for (errno, disabled, words) in [
-            (libc::ENOSYS, None, "no io_uring (ENOSYS). Remedy: Linux 6.1"),
+            (libc::ENOSYS, None, "no io_uring (ENOSYS). Remedy: use Linux 6.1"),
             (libc::EPERM, Some(2), "kernel.io_uring_disabled = 2. Remedy: sysctl kernel.io_uring_disabled=0"),
-            (libc::EPERM, Some(0), "seccomp profile does. Remedy: allow io_uring_setup"),
+            (libc::EPERM, Some(0), "seccomp profile. Remedy: allow io_uring_setup"),
             (libc::EPERM, None, "seccomp"),
             (libc::EINVAL, Some(0), "too old"),
             (libc::ENOMEM, Some(0), "RLIMIT_MEMLOCK"),

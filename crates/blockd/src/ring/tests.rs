@@ -9,8 +9,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-fn ring() -> Ring<u32> {
-    Ring::new().expect("io_uring is there")
+fn new_ring() -> Ring<u32> {
+    Ring::new().expect("io_uring is available")
 }
 
 fn drive(dir: &Path, blocks: u64) -> OwnedFd {
@@ -25,12 +25,12 @@ fn drive(dir: &Path, blocks: u64) -> OwnedFd {
     f.into()
 }
 
-fn next(ring: &mut Ring<u32>) -> Done<u32> {
+fn next(ring: &mut Ring<u32>) -> Completion<u32> {
     loop {
         if let Some(d) = ring.completion() {
             return d;
         }
-        ring.turn(Some(Span::secs(10))).unwrap();
+        ring.submit_and_wait(Some(Span::secs(10))).unwrap();
     }
 }
 
@@ -43,78 +43,84 @@ fn pattern(blocks: usize, seed: u8) -> Payload {
 #[test]
 fn a_vectored_write_reads_back_from_the_media() {
     let dir = tempfile::tempdir().unwrap();
-    let mut r = ring();
-    let fd = r.add(drive(dir.path(), 64));
+    let mut ring = new_ring();
+    let fd = ring.add(drive(dir.path(), 64));
     let pieces = vec![pattern(1, 1), pattern(16, 2), pattern(3, 3).slice(1, 2)];
     let want: Vec<u8> = pieces.iter().flat_map(|p| p.bytes().to_vec()).collect();
-    r.write(fd, 8 * BLOCK as u64, pieces, 1);
-    assert!(matches!(next(&mut r), Done { tag: 1, outcome: Outcome::Written(Ok(())) }));
-    r.flush(fd, 2);
-    assert!(matches!(next(&mut r), Done { tag: 2, outcome: Outcome::Flushed(Ok(())) }));
-    r.read(fd, 8 * BLOCK as u64, 19, 3);
-    let Done { tag: 3, outcome: Outcome::Read(Ok(buf)) } = next(&mut r) else { panic!("the read failed") };
+    ring.write(fd, 8 * BLOCK as u64, pieces, 1);
+    assert!(matches!(next(&mut ring), Completion { tag: 1, outcome: Outcome::Written(Ok(())) }));
+    ring.flush(fd, 2);
+    assert!(matches!(next(&mut ring), Completion { tag: 2, outcome: Outcome::Flushed(Ok(())) }));
+    ring.read(fd, 8 * BLOCK as u64, 19, 3);
+    let Completion { tag: 3, outcome: Outcome::Read(Ok(buf)) } = next(&mut ring) else {
+        panic!("the read failed")
+    };
     assert_eq!(buf.bytes(), want);
-    assert_eq!(r.in_flight(), 0);
+    assert_eq!(ring.in_flight(), 0);
 }
 
 /// With the sparse test setting, zeroes use no disk space and read back as zeroes. Other data is unaffected.
 #[test]
-fn zeroes_can_be_holes() {
+fn sparse_mode_turns_zero_writes_into_holes() {
     use std::os::unix::fs::MetadataExt;
     let dir = tempfile::tempdir().unwrap();
-    let mut r = ring();
-    r.sparse = true;
-    let fd = r.add(drive(dir.path(), 64));
+    let mut ring = new_ring();
+    ring.sparse = true;
+    let fd = ring.add(drive(dir.path(), 64));
     let used = || std::fs::metadata(dir.path().join("drive")).unwrap().blocks() * 512;
     for (i, piece) in [pattern(32, 1), PageBuf::zeroed(16).freeze()].into_iter().enumerate() {
-        r.write(fd, 8 * BLOCK as u64, vec![piece], 1);
-        assert!(matches!(next(&mut r).outcome, Outcome::Written(Ok(()))), "{i}");
+        ring.write(fd, 8 * BLOCK as u64, vec![piece], 1);
+        assert!(matches!(next(&mut ring).outcome, Outcome::Written(Ok(()))), "{i}");
     }
-    r.flush(fd, 2);
-    next(&mut r);
+    ring.flush(fd, 2);
+    next(&mut ring);
     assert_eq!(used(), 16 * BLOCK as u64);
-    r.read(fd, 8 * BLOCK as u64, 32, 3);
-    let Done { outcome: Outcome::Read(Ok(buf)), .. } = next(&mut r) else { panic!("the read failed") };
+    ring.read(fd, 8 * BLOCK as u64, 32, 3);
+    let Completion { outcome: Outcome::Read(Ok(buf)), .. } = next(&mut ring) else {
+        panic!("the read failed")
+    };
     assert!(buf.bytes()[..16 * BLOCK].iter().all(|b| *b == 0));
     assert_eq!(buf.bytes()[16 * BLOCK..], pattern(32, 1).bytes()[16 * BLOCK..]);
 }
 
 #[test]
-fn a_read_over_the_end_of_a_drive_fails_and_one_before_it_is_whole() {
+fn read_past_the_end_fails_and_read_within_succeeds() {
     let dir = tempfile::tempdir().unwrap();
-    let mut r = ring();
-    let fd = r.add(drive(dir.path(), 4));
-    r.read(fd, 2 * BLOCK as u64, 4, 1);
-    let Done { outcome: Outcome::Read(Err(errno)), .. } = next(&mut r) else { panic!("it cannot succeed") };
+    let mut ring = new_ring();
+    let fd = ring.add(drive(dir.path(), 4));
+    ring.read(fd, 2 * BLOCK as u64, 4, 1);
+    let Completion { outcome: Outcome::Read(Err(errno)), .. } = next(&mut ring) else {
+        panic!("the read must fail")
+    };
     assert_eq!(errno, libc::EIO);
-    r.read(fd, 0, 4, 2);
-    assert!(matches!(next(&mut r).outcome, Outcome::Read(Ok(_))));
+    ring.read(fd, 0, 4, 2);
+    assert!(matches!(next(&mut ring).outcome, Outcome::Read(Ok(_))));
 }
 
 #[test]
 fn more_operations_than_the_queue_holds_all_complete() {
     let dir = tempfile::tempdir().unwrap();
-    let mut r = ring();
-    let fd = r.add(drive(dir.path(), 2048));
+    let mut ring = new_ring();
+    let fd = ring.add(drive(dir.path(), 2048));
     for i in 0..2000_u32 {
-        r.write(fd, u64::from(i) * BLOCK as u64, vec![pattern(1, u8::try_from(i % 200).unwrap())], i);
+        ring.write(fd, u64::from(i) * BLOCK as u64, vec![pattern(1, u8::try_from(i % 200).unwrap())], i);
     }
     let mut seen = vec![false; 2000];
     for _ in 0..2000 {
-        let d = next(&mut r);
+        let d = next(&mut ring);
         assert!(matches!(d.outcome, Outcome::Written(Ok(()))));
-        assert!(!std::mem::replace(&mut seen[d.tag as usize], true), "once each");
+        assert!(!std::mem::replace(&mut seen[d.tag as usize], true), "each operation completes once");
     }
-    r.read(fd, 1234 * BLOCK as u64, 1, 0);
-    let Done { outcome: Outcome::Read(Ok(b)), .. } = next(&mut r) else { panic!("the read failed") };
+    ring.read(fd, 1234 * BLOCK as u64, 1, 0);
+    let Completion { outcome: Outcome::Read(Ok(b)), .. } = next(&mut ring) else { panic!("the read failed") };
     assert_eq!(b.bytes(), pattern(1, 34).bytes());
 }
 
 #[test]
-fn a_send_larger_than_the_sockets_buffer_arrives_whole_and_in_order() {
+fn send_larger_than_the_socket_buffer_arrives_intact() {
     let (a, mut b) = UnixStream::pair().unwrap();
-    let mut r = ring();
-    let fd = r.add(a.into());
+    let mut ring = new_ring();
+    let fd = ring.add(a.into());
     let mut out = Outgoing::default();
     let mut want = Vec::new();
     for i in 0..40_u8 {
@@ -135,55 +141,57 @@ fn a_send_larger_than_the_sockets_buffer_arrives_whole_and_in_order() {
         }
         (got, b)
     });
-    assert!(matches!(r.send(fd, out, 9), Sent::Later), "more than a socket takes at once");
-    assert!(matches!(next(&mut r), Done { tag: 9, outcome: Outcome::Sent(Ok(()), _) }));
+    assert!(matches!(ring.send(fd, out, 9), Sent::InFlight), "the data exceeds the socket buffer");
+    assert!(matches!(next(&mut ring), Completion { tag: 9, outcome: Outcome::Sent(Ok(()), _) }));
     let (got, _b) = reader.join().unwrap();
     assert!(got == want);
 }
 
 #[test]
-fn a_send_to_a_peer_that_is_gone_fails_without_a_signal() {
+fn send_to_a_closed_peer_fails_without_sigpipe() {
     let (a, b) = UnixStream::pair().unwrap();
-    let mut r = ring();
-    let fd = r.add(a.into());
+    let mut ring = new_ring();
+    let fd = ring.add(a.into());
     drop(b);
     let mut out = Outgoing::default();
     out.push(vec![1; 1000]);
-    assert!(matches!(r.send(fd, out, 1), Sent::Now(Err(libc::EPIPE), _)));
-    r.recv(fd, vec![0; 100], 2);
-    assert!(matches!(next(&mut r).outcome, Outcome::Received(Ok(0), _)));
+    assert!(matches!(ring.send(fd, out, 1), Sent::Finished(Err(libc::EPIPE), _)));
+    ring.recv(fd, vec![0; 100], 2);
+    assert!(matches!(next(&mut ring).outcome, Outcome::Received(Ok(0), _)));
 }
 
 #[test]
 fn echo_over_tcp_with_accept_and_connect_on_the_same_ring() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
-    let mut r = ring();
-    let l = r.add(listener.into());
-    r.accept(l, 1);
+    let mut ring = new_ring();
+    let l = ring.add(listener.into());
+    ring.accept(l, 1);
     // SAFETY: the call takes no pointers, and its result is checked before use.
     let s = unsafe { libc::socket(libc::AF_INET, libc::SOCK_STREAM | libc::SOCK_CLOEXEC, 0) };
     assert!(s >= 0);
     // SAFETY: the descriptor was just created and has no other owner.
-    let client = r.add(unsafe { OwnedFd::from_raw_fd(s) });
-    r.connect(client, Address::of(address), 2);
+    let client = ring.add(unsafe { OwnedFd::from_raw_fd(s) });
+    ring.connect(client, Address::of(address), 2);
     let (mut accepted, mut connected) = (None, false);
     while accepted.is_none() || !connected {
-        match next(&mut r).outcome {
+        match next(&mut ring).outcome {
             Outcome::Accepted(fd) => accepted = Some(fd.unwrap()),
             Outcome::Connected(c) => connected = c.is_ok(),
             _ => panic!("nothing else is in flight"),
         }
     }
-    let server = r.add(accepted.unwrap());
+    let server = ring.add(accepted.unwrap());
     let mut out = Outgoing::default();
     out.push(b"hello".to_vec());
-    let Sent::Now(Ok(()), back) = r.send(client, out, 3) else { panic!("five bytes go at once") };
-    assert_eq!(back.into_buffers().count(), 1, "the memory comes back");
-    r.recv(server, vec![0; 64], 4);
+    let Sent::Finished(Ok(()), back) = ring.send(client, out, 3) else {
+        panic!("a small send finishes immediately")
+    };
+    assert_eq!(back.into_buffers().count(), 1, "the buffer is returned");
+    ring.recv(server, vec![0; 64], 4);
     let mut got = Vec::new();
     while got.is_empty() {
-        if let Outcome::Received(n, buf) = next(&mut r).outcome {
+        if let Outcome::Received(n, buf) = next(&mut ring).outcome {
             got = buf[..n.unwrap()].to_vec();
         }
     }
@@ -191,53 +199,53 @@ fn echo_over_tcp_with_accept_and_connect_on_the_same_ring() {
 }
 
 #[test]
-fn closing_gives_back_what_was_in_flight_and_then_closes_the_descriptor() {
+fn close_returns_buffers_and_then_closes_the_descriptor() {
     let (a, mut b) = UnixStream::pair().unwrap();
-    let mut r = ring();
-    let fd = r.add(a.into());
-    r.recv(fd, vec![0; 100], 1);
-    r.turn(Some(Span(0))).unwrap();
-    r.close(fd);
-    let Done { tag: 1, outcome: Outcome::Received(result, buf) } = next(&mut r) else {
-        panic!("the receive ends")
+    let mut ring = new_ring();
+    let fd = ring.add(a.into());
+    ring.recv(fd, vec![0; 100], 1);
+    ring.submit_and_wait(Some(Span(0))).unwrap();
+    ring.close(fd);
+    let Completion { tag: 1, outcome: Outcome::Received(result, buf) } = next(&mut ring) else {
+        panic!("expected the receive to complete")
     };
     assert!(matches!(result, Ok(0) | Err(libc::ECANCELED)));
     assert_eq!(buf.len(), 100);
-    assert_eq!(b.read(&mut [0; 8]).unwrap(), 0, "the other side sees the end");
+    assert_eq!(b.read(&mut [0; 8]).unwrap(), 0, "the peer sees the end of the stream");
     assert!(b.write(&[1]).is_err());
 }
 
 #[test]
-#[should_panic(expected = "not used after its close")]
+#[should_panic(expected = "descriptor used after close")]
 fn a_closed_descriptor_cannot_be_used() {
     let (a, _b) = UnixStream::pair().unwrap();
-    let mut r = ring();
-    let fd = r.add(a.as_fd().try_clone_to_owned().unwrap());
-    r.close(fd);
-    r.add(a.into());
-    r.recv(fd, vec![0; 1], 1);
+    let mut ring = new_ring();
+    let fd = ring.add(a.as_fd().try_clone_to_owned().unwrap());
+    ring.close(fd);
+    ring.add(a.into());
+    ring.recv(fd, vec![0; 1], 1);
 }
 
 #[test]
-fn a_ring_that_dies_waits_for_or_cancels_everything() {
+fn drop_completes_or_cancels_all_operations() {
     let dir = tempfile::tempdir().unwrap();
     let (a, mut b) = UnixStream::pair().unwrap();
     let (c, _d) = UnixStream::pair().unwrap();
-    let mut r = ring();
-    let (recv, send) = (r.add(a.into()), r.add(c.into()));
-    let file = r.add(drive(dir.path(), 1024));
-    r.recv(recv, vec![0; 4096], 1);
+    let mut ring = new_ring();
+    let (recv, send) = (ring.add(a.into()), ring.add(c.into()));
+    let file = ring.add(drive(dir.path(), 1024));
+    ring.recv(recv, vec![0; 4096], 1);
     let mut out = Outgoing::default();
     out.push(vec![7; 64 << 20]);
-    assert!(matches!(r.send(send, out, 2), Sent::Later));
+    assert!(matches!(ring.send(send, out, 2), Sent::InFlight));
     for i in 0..64_u32 {
-        r.write(file, u64::from(i) * 16 * BLOCK as u64, vec![pattern(16, 5)], 100 + i);
+        ring.write(file, u64::from(i) * 16 * BLOCK as u64, vec![pattern(16, 5)], 100 + i);
     }
-    r.turn(Some(Span(0))).unwrap();
+    ring.submit_and_wait(Some(Span(0))).unwrap();
     let t = Instant::now();
-    drop(r);
+    drop(ring);
     assert!(t.elapsed() < Duration::from_secs(5));
-    assert!(b.write_all(&[1; 16]).is_err() || b.read(&mut [0; 1]).unwrap() == 0, "nobody receives any more");
+    assert!(b.write_all(&[1; 16]).is_err() || b.read(&mut [0; 1]).unwrap() == 0, "the socket is closed");
     // A write that had not started may have been cancelled, but none may still be running.
     let read = || std::fs::read(dir.path().join("drive")).unwrap();
     let before = read();
@@ -245,36 +253,36 @@ fn a_ring_that_dies_waits_for_or_cancels_everything() {
         assert!(write == pattern(16, 5).bytes() || write.iter().all(|b| *b == 0));
     }
     std::thread::sleep(Duration::from_millis(50));
-    assert!(before == read(), "nothing is written after the ring has gone");
+    assert!(before == read(), "nothing is written after the ring is dropped");
 }
 
 #[test]
-fn an_idle_ring_sleeps_until_its_time_or_an_event() {
-    let mut r = ring();
+fn idle_ring_sleeps_until_a_timeout_or_an_event() {
+    let mut ring = new_ring();
     // SAFETY: the call takes no pointers, and its result is checked before use.
     let e = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) };
     assert!(e >= 0);
     // SAFETY: the descriptor was just created and has no other owner.
     let owned = unsafe { OwnedFd::from_raw_fd(e) };
     let mut other = std::fs::File::from(owned.try_clone().unwrap());
-    let fd = r.add(owned);
-    r.event(fd, 5);
+    let fd = ring.add(owned);
+    ring.event(fd, 5);
     let t = Instant::now();
-    r.turn(Some(Span::millis(50))).unwrap();
-    assert!(t.elapsed() >= Duration::from_millis(50) && r.completion().is_none());
-    let enters = r.enters;
+    ring.submit_and_wait(Some(Span::millis(50))).unwrap();
+    assert!(t.elapsed() >= Duration::from_millis(50) && ring.completion().is_none());
+    let enter_calls = ring.enter_calls;
     std::thread::spawn(move || {
         std::thread::sleep(Duration::from_millis(50));
         other.write_all(&1_u64.to_ne_bytes()).unwrap();
     });
-    r.turn(None).unwrap();
-    assert!(matches!(r.completion(), Some(Done { tag: 5, outcome: Outcome::Event })));
-    assert_eq!(r.enters, enters + 1, "one system call slept all the time");
+    ring.submit_and_wait(None).unwrap();
+    assert!(matches!(ring.completion(), Some(Completion { tag: 5, outcome: Outcome::Event })));
+    assert_eq!(ring.enter_calls, enter_calls + 1, "the wait took a single system call");
 }
 
 #[test]
-fn where_there_is_no_ring_the_error_says_why() {
+fn failed_setup_reports_the_cause() {
     let refused = || Err(io::Error::from_raw_os_error(libc::EPERM));
-    let Err(e) = Ring::<u32>::build(refused, || Some(2)) else { panic!("it cannot be built") };
+    let Err(e) = Ring::<u32>::build(refused, || Some(2)) else { panic!("setup must fail") };
     assert!(e.to_string().contains("sysctl kernel.io_uring_disabled=0"), "{e}");
 }

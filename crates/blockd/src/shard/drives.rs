@@ -41,7 +41,7 @@ struct Entry {
     drive: u64,
     size: u64,
     /// Receives the result of the mount.
-    asked: Option<DriveOpened>,
+    on_mounted: Option<DriveOpened>,
     counts: DriveCounts,
 }
 
@@ -57,8 +57,8 @@ pub struct Drives {
 impl Drives {
     /// Adds an open device and returns its handle. It replaces the entry of a failed drive with the same
     /// path.
-    pub fn add(&mut self, ring: &mut Ring<Tag>, drive: Drive, asked: DriveOpened) -> u32 {
-        self.all.retain(|_, e| e.device.is_some() || e.path != drive.path);
+    pub fn add(&mut self, ring: &mut Ring<Tag>, drive: Drive, on_mounted: DriveOpened) -> u32 {
+        self.all.retain(|_, entry| entry.device.is_some() || entry.path != drive.path);
         let handle = self.next;
         self.next += 1;
         let entry = Entry {
@@ -67,7 +67,7 @@ impl Drives {
             id: drive.id,
             drive: 0,
             size: drive.size,
-            asked: Some(asked),
+            on_mounted: Some(on_mounted),
             counts: DriveCounts::default(),
         };
         self.all.insert(handle, entry);
@@ -77,9 +77,9 @@ impl Drives {
     /// Submits an operation. If the drive is closed, returns the failure event for the state machine instead.
     pub fn io(&mut self, ring: &mut Ring<Tag>, handle: u32, io: IoId, op: IoOp) -> Option<Event> {
         let tag = Tag::Drive { handle, io };
-        let Some((entry, fd)) = self.all.get_mut(&handle).and_then(|e| {
-            let fd = e.device.as_ref()?.0;
-            Some((e, fd))
+        let Some((entry, fd)) = self.all.get_mut(&handle).and_then(|entry| {
+            let fd = entry.device.as_ref()?.0;
+            Some((entry, fd))
         }) else {
             return Some(Event::Io { handle, io, result: IoResult::Failed(libc::EBADF) });
         };
@@ -105,14 +105,14 @@ impl Drives {
 
     /// Handles a successful mount. Returns the message that updates the state directory.
     pub fn opened(&mut self, handle: u32, drive: DriveId) -> Option<ToControl> {
-        let e = self.all.get_mut(&handle)?;
-        e.drive = drive.0;
+        let entry = self.all.get_mut(&handle)?;
+        entry.drive = drive.0;
         self.failed.remove(&drive);
-        tracing::info!(%drive, path = %e.path.display(), size = e.size, "drive opened");
-        if let Some(tell) = e.asked.take() {
-            tell(Ok(drive));
+        tracing::info!(%drive, path = %entry.path.display(), size_bytes = entry.size, "drive mounted");
+        if let Some(callback) = entry.on_mounted.take() {
+            callback(Ok(drive));
         }
-        Some(ToControl::Opened { drive, path: e.path.clone() })
+        Some(ToControl::Opened { drive, path: entry.path.clone() })
     }
 
     /// Handles a drive failure by closing the drive. Returns the message that updates the state directory, if
@@ -121,28 +121,28 @@ impl Drives {
     /// An I/O error is recorded even during the mount, because the device may have lost unflushed writes of
     /// an earlier process along with its cache.
     pub fn failed(&mut self, ring: &mut Ring<Tag>, handle: u32, failure: Failure) -> Option<ToControl> {
-        let e = self.all.get_mut(&handle)?;
-        let (path, drive) = (e.path.clone(), e.id);
+        let entry = self.all.get_mut(&handle)?;
+        let (path, drive) = (entry.path.clone(), entry.id);
         let removed = failure == Failure::Removed;
-        let by_io = matches!(failure, Failure::Io { .. } | Failure::Flush { .. });
+        let io_error = matches!(failure, Failure::Io { .. } | Failure::Flush { .. });
         if removed {
-            tracing::warn!(%drive, path = %path.display(), "the drive was removed from the cluster: it is let go of");
+            tracing::warn!(%drive, path = %path.display(), "drive was removed from the cluster; releasing it");
         } else {
             tracing::error!(path = %path.display(), error = %failure, "drive failed");
         }
-        if let Some((fd, claim)) = e.device.take() {
+        if let Some((fd, claim)) = entry.device.take() {
             ring.close(fd);
             drop(claim);
         }
-        if let Some(tell) = e.asked.take() {
-            tell(Err(failure));
+        if let Some(callback) = entry.on_mounted.take() {
+            callback(Err(failure));
         }
         if removed {
             self.all.remove(&handle);
             self.failed.remove(&drive);
             return Some(ToControl::Removed { drive, path });
         }
-        if e.drive == 0 && !by_io {
+        if entry.drive == 0 && !io_error {
             return None;
         }
         self.failed.insert(drive);
@@ -159,20 +159,20 @@ impl Drives {
     #[must_use]
     pub fn status(&self, views: Vec<DriveView>) -> Vec<DriveStatus> {
         let mut views: BTreeMap<u32, DriveView> = views.into_iter().map(|v| (v.handle, v)).collect();
-        let one = |(handle, e): (&u32, &Entry)| {
+        let describe = |(handle, entry): (&u32, &Entry)| {
             let view = views.remove(handle);
             DriveStatus {
-                drive: e.drive,
-                path: e.path.display().to_string(),
-                capacity: e.size,
+                drive: entry.drive,
+                path: entry.path.display().to_string(),
+                capacity: entry.size,
                 since: view.as_ref().map(|v| v.since),
                 settled: view.as_ref().is_some_and(|v| v.settled),
                 journal: view.as_ref().map(|v| v.journal).unwrap_or_default(),
                 rot: view.as_ref().map(|v| v.rot).unwrap_or_default(),
                 state: view.map_or(DriveState::Opening, |v| v.state),
-                counts: e.counts,
+                counts: entry.counts,
             }
         };
-        self.all.iter().map(one).collect()
+        self.all.iter().map(describe).collect()
     }
 }

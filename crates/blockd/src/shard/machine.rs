@@ -4,7 +4,7 @@ use node::{DriveView, Effect, Event, LinkId, Node, SeatView, VerifyState};
 use proto::{RequestId, Time};
 
 /// The methods of [`Node`] that the shard uses. The trait exists so that tests can substitute a fake node.
-pub trait Core {
+pub trait StateMachine {
     /// Processes one event at time `now`.
     fn handle(&mut self, now: Time, event: Event);
     /// Processes bytes received from another node.
@@ -23,7 +23,7 @@ pub trait Core {
     fn attaching(&self) -> Vec<SeatView>;
 }
 
-impl Core for Node {
+impl StateMachine for Node {
     fn handle(&mut self, now: Time, event: Event) {
         Node::handle(self, now, event);
     }

@@ -27,9 +27,9 @@ impl<T> Sender<T> {
     /// Queues a message and wakes the receiver.
     pub fn send(&self, message: T) {
         let was_empty = {
-            let mut q = self.0.queue.lock().unwrap_or_else(PoisonError::into_inner);
-            q.push(message);
-            q.len() == 1
+            let mut queue = self.0.queue.lock().unwrap_or_else(PoisonError::into_inner);
+            queue.push(message);
+            queue.len() == 1
         };
         if was_empty {
             // The write fails only if the counter overflows, and then a wakeup is already pending.

@@ -16,11 +16,11 @@ mod notice;
 use crate::control::{DriveOpened, Status, ToControl, ToShard};
 use crate::device::Drive;
 use crate::export::{ConnId, Exports, Limits};
-use crate::net::{Links, Way};
-use crate::ring::{Done, Errno, Fd, Outcome, Ring};
+use crate::net::{Links, SocketOp};
+use crate::ring::{Completion, Errno, Fd, Outcome, Ring};
 use crate::sys;
 use drives::Drives;
-use machine::Core;
+use machine::StateMachine;
 use mailbox::Mailbox;
 use node::event::DriveParams;
 use node::{Effect, Event, LinkId};
@@ -31,15 +31,15 @@ use std::os::fd::OwnedFd;
 use store::{IoId, IoResult};
 
 /// Delay before retrying a failed accept, which usually means that the process is out of descriptors.
-const ACCEPT_AGAIN: Span = Span::millis(100);
+const ACCEPT_RETRY_DELAY: Span = Span::millis(100);
 /// Interval at which the buffer pool measures how much of its memory went unused.
-const TRIM_LOOK: Span = Span::secs(60);
+const TRIM_MEASURE_INTERVAL: Span = Span::secs(60);
 /// Interval at which the pool releases a part of that unused memory.
-const TRIM_EVERY: Span = Span::secs(1);
+const TRIM_INTERVAL: Span = Span::secs(1);
 /// Maximum duration of a clean shutdown.
-const STOP_WITHIN: Span = Span::secs(9);
+const SHUTDOWN_TIMEOUT: Span = Span::secs(9);
 /// How long the last replies may take to be sent after the state machine has stopped.
-const SAY_WITHIN: Span = Span::millis(500);
+const FINAL_REPLY_TIMEOUT: Span = Span::millis(500);
 
 /// Identifies the owner of a ring operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -47,9 +47,9 @@ pub enum Tag {
     /// Operation `io` of the state machine on the drive with this handle.
     Drive { handle: u32, io: IoId },
     /// An operation on a link to another node.
-    Link(LinkId, Way),
+    Link(LinkId, SocketOp),
     /// An operation on an NBD connection.
-    Guest(ConnId, Way),
+    Guest(ConnId, SocketOp),
     /// An accept on the listener with this index.
     Accept(usize),
     /// A wakeup of the mailbox.
@@ -58,60 +58,60 @@ pub enum Tag {
 
 /// The kind of connection that a listener accepts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Visitor {
+pub enum ConnectionKind {
     /// Another node.
     Peer,
     /// An NBD client, over TCP or over a Unix socket.
     Guest { tcp: bool },
 }
 
-struct Door {
+struct Listener {
     fd: Fd,
-    visitor: Visitor,
+    kind: ConnectionKind,
     /// When to retry, if the last accept failed.
-    again: Option<Time>,
+    retry_at: Option<Time>,
 }
 
 /// How the shard stopped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum End {
+pub enum StopOutcome {
     /// All sessions were drained and flushed, and the drives were closed.
     Clean,
     /// The shutdown did not finish in time. The next start recovers as after a crash.
-    GivenUp,
+    TimedOut,
 }
 
 /// The event loop, with the state machine `C` and all sockets and drives that it uses.
 pub struct Shard<C> {
-    core: C,
+    machine: C,
     ring: Ring<Tag>,
     links: Links,
     exports: Exports,
     drives: Drives,
-    doors: Vec<Door>,
+    listeners: Vec<Listener>,
     mailbox: Mailbox<ToShard>,
     /// The mailbox's eventfd.
     mail: Fd,
     /// Sends a message to the control thread.
     control: Box<dyn Fn(ToControl)>,
     /// The shutdown deadline, once a stop was requested.
-    stopping: Option<Time>,
+    stop_deadline: Option<Time>,
     /// Whether the state machine has finished its shutdown.
     stopped: bool,
-    turns: u64,
+    iterations: u64,
     /// When the buffer pool next measures its unused memory.
-    trim_look: Time,
+    trim_measure_at: Time,
     /// When the buffer pool next releases memory.
     trim_at: Time,
     /// Link and drive events that arose while effects were being drained.
     pending: VecDeque<Event>,
 }
 
-impl<C: Core> Shard<C> {
+impl<C: StateMachine> Shard<C> {
     /// Creates a shard. `wake` is the mailbox's eventfd, and `control` forwards messages to the control
     /// thread.
     pub fn new(
-        core: C,
+        machine: C,
         mut ring: Ring<Tag>,
         (mailbox, wake): (Mailbox<ToShard>, OwnedFd),
         control: impl Fn(ToControl) + 'static,
@@ -119,35 +119,35 @@ impl<C: Core> Shard<C> {
         let mail = ring.add(wake);
         ring.event(mail, Tag::Mail);
         Shard {
-            core,
+            machine,
             ring,
             links: Links::default(),
             exports: Exports::default(),
             drives: Drives::default(),
-            doors: Vec::new(),
+            listeners: Vec::new(),
             mailbox,
             mail,
             control: Box::new(control),
-            stopping: None,
+            stop_deadline: None,
             stopped: false,
-            turns: 0,
-            trim_look: Time::ZERO,
+            iterations: 0,
+            trim_measure_at: Time::ZERO,
             trim_at: Time::ZERO,
             pending: VecDeque::new(),
         }
     }
 
     /// Sets the node name that NBD error messages use, and the limits for NBD clients.
-    pub fn serve_as(&mut self, node: &str, limits: Limits) {
+    pub fn configure_exports(&mut self, node: &str, limits: Limits) {
         self.exports.node = node.into();
         self.exports.limits = limits;
     }
 
     /// Starts accepting connections on a listening socket.
-    pub fn listen(&mut self, socket: OwnedFd, visitor: Visitor) {
+    pub fn listen(&mut self, socket: OwnedFd, kind: ConnectionKind) {
         let fd = self.ring.add(socket);
-        self.ring.accept(fd, Tag::Accept(self.doors.len()));
-        self.doors.push(Door { fd, visitor, again: None });
+        self.ring.accept(fd, Tag::Accept(self.listeners.len()));
+        self.listeners.push(Listener { fd, kind, retry_at: None });
     }
 
     /// Returns the drives that have failed and have not been mounted since.
@@ -159,210 +159,210 @@ impl<C: Core> Shard<C> {
     ///
     /// # Errors
     /// Fails if `io_uring_enter` fails.
-    pub fn run(&mut self) -> io::Result<End> {
+    pub fn run(&mut self) -> io::Result<StopOutcome> {
         loop {
-            let (now, due) = (sys::now(), self.core.next_wake());
-            self.ring.turn(self.wait(now, due))?;
+            let (now, due) = (sys::now(), self.machine.next_wake());
+            self.ring.submit_and_wait(self.sleep_limit(now, due))?;
             // Process only the completions that arrived before the clock is read. The state machine uses this
             // time to check that a lease covered a read, so it must not be earlier than the read's
             // completion.
             let ready = self.ring.ready();
             let now = sys::now();
-            self.exports.turn(&mut self.ring, now);
+            self.exports.begin_iteration(&mut self.ring, now);
             for _ in 0..ready {
-                let Some(done) = self.ring.completion() else { break };
-                self.completed(now, done);
+                let Some(completion) = self.ring.completion() else { break };
+                self.completed(now, completion);
             }
             // `due` dates from the end of the previous iteration. The end-of-iteration event covers any timer
             // that has become due since.
             if due <= now {
-                self.event(now, Event::Wake);
+                self.deliver(now, Event::Wake);
             }
-            self.end_turn(now);
-            if let Some(end) = self.ended(now) {
-                return Ok(end);
+            self.end_iteration(now);
+            if let Some(outcome) = self.stop_outcome(now) {
+                return Ok(outcome);
             }
         }
     }
 
     /// Returns how long the ring may sleep, given the state machine's next timer `due`. `None` means
     /// indefinitely.
-    fn wait(&self, now: Time, due: Time) -> Option<Span> {
+    fn sleep_limit(&self, now: Time, due: Time) -> Option<Span> {
         let due = [
             Some(due.min(self.exports.next_wake())),
-            self.doors.iter().filter_map(|d| d.again).min(),
-            self.stopping,
+            self.listeners.iter().filter_map(|d| d.retry_at).min(),
+            self.stop_deadline,
         ];
-        let due = due.into_iter().flatten().min().expect("the node's is there");
+        let due = due.into_iter().flatten().min().expect("the first deadline is always present");
         (due != Time::FAR).then(|| due.since(now))
     }
 
     /// Finishes an iteration after all completions were delivered. Repeats until sending output produces no
     /// further events.
-    fn end_turn(&mut self, now: Time) {
-        self.turns += 1;
+    fn end_iteration(&mut self, now: Time) {
+        self.iterations += 1;
         if self.trim_at <= now {
-            let look = self.trim_look <= now;
-            proto::payload::trim(look);
-            self.trim_at = now + TRIM_EVERY;
-            self.trim_look = if look { now + TRIM_LOOK } else { self.trim_look };
+            let measure = self.trim_measure_at <= now;
+            proto::payload::trim(measure);
+            self.trim_at = now + TRIM_INTERVAL;
+            self.trim_measure_at = if measure { now + TRIM_MEASURE_INTERVAL } else { self.trim_measure_at };
         }
-        for i in 0..self.doors.len() {
-            if self.doors[i].again.is_some_and(|t| t <= now) {
-                self.doors[i].again = None;
-                self.ring.accept(self.doors[i].fd, Tag::Accept(i));
+        for i in 0..self.listeners.len() {
+            if self.listeners[i].retry_at.is_some_and(|t| t <= now) {
+                self.listeners[i].retry_at = None;
+                self.ring.accept(self.listeners[i].fd, Tag::Accept(i));
             }
         }
         // Deliver buffered client input first, so that it joins this iteration's batch instead of forming a
         // second one.
         self.exports.resume(&mut self.ring);
-        while self.pump(now) {
+        while self.deliver_pending(now) {
             self.exports.resume(&mut self.ring);
         }
         loop {
-            self.event(now, Event::TurnEnd);
+            self.deliver(now, Event::TurnEnd);
             self.exports.resume(&mut self.ring);
-            if self.pump(now) {
+            if self.deliver_pending(now) {
                 continue;
             }
             self.links.flush(&mut self.ring, &mut self.pending);
-            while let Some(buffer) = self.links.spent.pop() {
-                self.core.recycle(buffer);
+            while let Some(buffer) = self.links.sent_buffers.pop() {
+                self.machine.recycle(buffer);
             }
-            let goes_on = self.exports.flush(&mut self.ring);
-            if !self.pump(now) && !goes_on {
+            let resumed = self.exports.flush(&mut self.ring);
+            if !self.deliver_pending(now) && !resumed {
                 break;
             }
         }
     }
 
     /// Returns the outcome if the event loop should exit.
-    fn ended(&mut self, now: Time) -> Option<End> {
-        let deadline = self.stopping?;
-        if self.stopped && (self.exports.is_quiet() || now >= deadline) {
-            return Some(End::Clean);
+    fn stop_outcome(&mut self, now: Time) -> Option<StopOutcome> {
+        let deadline = self.stop_deadline?;
+        if self.stopped && (self.exports.is_flushed() || now >= deadline) {
+            return Some(StopOutcome::Clean);
         }
-        (now >= deadline).then_some(End::GivenUp)
+        (now >= deadline).then_some(StopOutcome::TimedOut)
     }
 
     /// Delivers one event and executes its effects.
-    fn event(&mut self, now: Time, event: Event) {
-        self.core.handle(now, event);
+    fn deliver(&mut self, now: Time, event: Event) {
+        self.machine.handle(now, event);
         self.drain(now);
     }
 
     /// Delivers the queued events and forwards the queued control messages. Returns true if there were
     /// events.
-    fn pump(&mut self, now: Time) -> bool {
+    fn deliver_pending(&mut self, now: Time) -> bool {
         let mut any = false;
         while let Some(event) = self.pending.pop_front().or_else(|| self.exports.events.pop_front()) {
             any = true;
-            self.event(now, event);
+            self.deliver(now, event);
         }
-        for ask in self.exports.asks.drain(..) {
-            (self.control)(ask);
+        for message in self.exports.to_control.drain(..) {
+            (self.control)(message);
         }
         any
     }
 
-    fn completed(&mut self, now: Time, done: Done<Tag>) {
-        match done.tag {
+    fn completed(&mut self, now: Time, completion: Completion<Tag>) {
+        match completion.tag {
             Tag::Drive { handle, io } => {
-                let event = Event::Io { handle, io, result: io_result(done.outcome) };
-                self.event(now, event);
+                let event = Event::Io { handle, io, result: io_result(completion.outcome) };
+                self.deliver(now, event);
             }
-            Tag::Link(link, _) => self.link(now, link, done.outcome),
-            Tag::Guest(id, _) => self.guest(now, id, done.outcome),
-            Tag::Accept(door) => self.accepted(now, door, done.outcome),
+            Tag::Link(link, _) => self.link_completed(now, link, completion.outcome),
+            Tag::Guest(id, _) => self.guest_completed(now, id, completion.outcome),
+            Tag::Accept(listener) => self.accepted(now, listener, completion.outcome),
             Tag::Mail => {
                 self.ring.event(self.mail, Tag::Mail);
                 for message in self.mailbox.take() {
-                    self.message(now, message);
+                    self.handle_message(now, message);
                 }
             }
         }
     }
 
-    fn link(&mut self, now: Time, link: LinkId, outcome: Outcome) {
+    fn link_completed(&mut self, now: Time, link: LinkId, outcome: Outcome) {
         let event = match outcome {
             Outcome::Connected(result) => self.links.connected(&mut self.ring, link, result),
             Outcome::Received(Ok(n), buf) if n > 0 => {
                 if self.links.received(link, n) {
-                    self.core.received(now, link, &buf[..n]);
+                    self.machine.received(now, link, &buf[..n]);
                     self.drain(now);
-                    self.links.again(&mut self.ring, link, buf);
+                    self.links.receive_next(&mut self.ring, link, buf);
                 }
                 None
             }
             Outcome::Received(..) => self.links.lost(&mut self.ring, link),
             Outcome::Sent(result, out) => {
                 for buffer in out.into_buffers() {
-                    self.core.recycle(buffer);
+                    self.machine.recycle(buffer);
                 }
                 self.links.sent(&mut self.ring, link, result)
             }
             _ => unreachable!("no other operation has a link's tag"),
         };
         if let Some(event) = event {
-            self.event(now, event);
+            self.deliver(now, event);
         }
     }
 
-    fn guest(&mut self, now: Time, id: ConnId, outcome: Outcome) {
+    fn guest_completed(&mut self, now: Time, id: ConnId, outcome: Outcome) {
         match outcome {
             Outcome::Received(result, buf) => self.exports.received(&mut self.ring, id, result, buf),
             Outcome::Sent(result, out) => self.exports.sent(&mut self.ring, id, result, out),
             Outcome::HungUp => self.exports.hung_up(&mut self.ring, id),
             _ => unreachable!("no other operation has a guest's tag"),
         }
-        self.pump(now);
+        self.deliver_pending(now);
     }
 
     fn accepted(&mut self, now: Time, index: usize, outcome: Outcome) {
-        let Outcome::Accepted(result) = outcome else { unreachable!("the tag of an accept") };
-        if self.stopping.is_some() {
+        let Outcome::Accepted(result) = outcome else { unreachable!("only an accept has a listener's tag") };
+        if self.stop_deadline.is_some() {
             return;
         }
-        let door = &mut self.doors[index];
+        let listener = &mut self.listeners[index];
         match result {
             Err(errno) => {
                 let error = io::Error::from_raw_os_error(errno);
                 tracing::warn!(%error, "cannot accept a connection");
-                door.again = Some(now + ACCEPT_AGAIN);
+                listener.retry_at = Some(now + ACCEPT_RETRY_DELAY);
             }
             Ok(socket) => {
-                self.ring.accept(door.fd, Tag::Accept(index));
-                match door.visitor {
-                    Visitor::Peer => {
+                self.ring.accept(listener.fd, Tag::Accept(index));
+                match listener.kind {
+                    ConnectionKind::Peer => {
                         let event = self.links.accept(&mut self.ring, socket);
-                        self.event(now, event);
+                        self.deliver(now, event);
                     }
-                    Visitor::Guest { tcp } => {
+                    ConnectionKind::Guest { tcp } => {
                         if tcp
                             && let Err(error) =
-                                sys::no_delay(&socket).and_then(|()| sys::miss_the_dead(&socket))
+                                sys::no_delay(&socket).and_then(|()| sys::enable_keepalive(&socket))
                         {
-                            tracing::debug!(%error, "options of a TCP socket");
+                            tracing::debug!(%error, "cannot set the options of an NBD TCP socket");
                         }
                         self.exports.accept(&mut self.ring, socket);
-                        self.pump(now);
+                        self.deliver_pending(now);
                     }
                 }
             }
         }
     }
 
-    fn message(&mut self, now: Time, message: ToShard) {
+    fn handle_message(&mut self, now: Time, message: ToShard) {
         match message {
-            ToShard::Meta { token, answer } => self.event(now, Event::Meta { token, answer }),
-            ToShard::Watch(update) => self.event(now, Event::Watch(update)),
-            ToShard::Volumes { question, answer } => {
-                self.exports.answered(question, answer);
-                self.pump(now);
+            ToShard::Meta { token, answer } => self.deliver(now, Event::Meta { token, answer }),
+            ToShard::Watch(update) => self.deliver(now, Event::Watch(update)),
+            ToShard::Volumes { query, answer } => {
+                self.exports.volumes_resolved(query, answer);
+                self.deliver_pending(now);
             }
-            ToShard::Since { connection, export, answer } => {
-                self.exports.compared(connection, &export, answer);
-                self.pump(now);
+            ToShard::ChangeBases { connection, export, answer } => {
+                self.exports.change_bases_resolved(connection, &export, answer);
+                self.deliver_pending(now);
             }
             ToShard::Resolved { link, address } => {
                 let event = match address {
@@ -370,12 +370,12 @@ impl<C: Core> Shard<C> {
                     None => Some(Event::LinkClosed { link }),
                 };
                 if let Some(event) = event {
-                    self.event(now, event);
+                    self.deliver(now, event);
                 }
             }
             ToShard::Drive { drive, opening, opened } => self.add_drive(now, drive, opening, opened),
             ToShard::Status(reply) => reply(self.status()),
-            ToShard::Verification { request, reply } => reply(self.core.verification(request)),
+            ToShard::Verification { request, reply } => reply(self.machine.verification(request)),
             ToShard::Stop => self.stop(now),
         }
     }
@@ -391,25 +391,25 @@ impl<C: Core> Shard<C> {
             disk: drive.disk,
         };
         params.handle = self.drives.add(&mut self.ring, drive, opened);
-        self.event(now, Event::AddDrive(params));
+        self.deliver(now, Event::AddDrive(params));
     }
 
     fn stop(&mut self, now: Time) {
-        if self.stopping.is_some() {
+        if self.stop_deadline.is_some() {
             return;
         }
-        self.stopping = Some(now + STOP_WITHIN);
-        for door in &self.doors {
-            self.ring.close(door.fd);
+        self.stop_deadline = Some(now + SHUTDOWN_TIMEOUT);
+        for listener in &self.listeners {
+            self.ring.close(listener.fd);
         }
-        self.doors.clear();
+        self.listeners.clear();
         self.exports.drain();
-        self.event(now, Event::Shutdown);
+        self.deliver(now, Event::Shutdown);
     }
 
     /// Executes all pending effects of the state machine.
     fn drain(&mut self, now: Time) {
-        while let Some(effect) = self.core.poll() {
+        while let Some(effect) = self.machine.poll() {
             match effect {
                 Effect::Io { handle, io, op } => {
                     self.pending.extend(self.drives.io(&mut self.ring, handle, io, op));
@@ -435,12 +435,12 @@ impl<C: Core> Shard<C> {
                     self.drives.opened(handle, drive).into_iter().for_each(&self.control);
                 }
                 Effect::DriveFailed { handle, failure } => {
-                    let news = self.drives.failed(&mut self.ring, handle, failure);
-                    news.into_iter().for_each(&self.control);
+                    let update = self.drives.failed(&mut self.ring, handle, failure);
+                    update.into_iter().for_each(&self.control);
                 }
                 Effect::Stopped => {
                     self.stopped = true;
-                    self.stopping = self.stopping.map(|t| t.min(now + SAY_WITHIN));
+                    self.stop_deadline = self.stop_deadline.map(|t| t.min(now + FINAL_REPLY_TIMEOUT));
                 }
                 Effect::Notice(notice) => notice::log(&notice),
             }
@@ -462,19 +462,19 @@ impl<C: Core> Shard<C> {
     /// Builds the snapshot for the admin API and the metrics.
     fn status(&self) -> Status {
         Status {
-            drives: self.drives.status(self.core.drives()),
+            drives: self.drives.status(self.machine.drives()),
             exports: self.exports.status(),
-            attaching: self.core.attaching(),
+            attaching: self.machine.attaching(),
             clients: self.exports.clients(),
-            turned_away: self.exports.turned_away,
+            rejected: self.exports.rejected,
             latencies: self.exports.latencies,
             in_flight: self.exports.in_flight(),
             requests: self.exports.requests,
             links: self.links.count(),
             link_bytes_in: self.links.bytes_in,
             link_bytes_out: self.links.bytes_out,
-            turns: self.turns,
-            enters: self.ring.enters,
+            iterations: self.iterations,
+            enter_calls: self.ring.enter_calls,
         }
     }
 }

@@ -1,64 +1,63 @@
 //! Writes the state machine's notices to the log.
 
 use node::event::Notice;
+use proto::BranchId;
+use store::event::Notice as StoreNotice;
+use tracing::{error, info, warn};
+use volume::event::Notice as VolumeNotice;
 
 /// Logs one notice at a level that matches its severity.
 pub fn log(notice: &Notice) {
     match notice {
-        Notice::Store { drive, notice } => {
-            let drive = drive.map(|d| d.to_string()).unwrap_or_default();
-            match notice {
-                store::event::Notice::BadBlock { branch, chunk, block } => {
-                    tracing::warn!(drive, %branch, %chunk, block, "bad block");
-                }
-                store::event::Notice::BadPage { records, page } => {
-                    tracing::warn!(
-                        drive,
-                        records,
-                        page,
-                        "a page of the drive's own has rotted: it is written again"
-                    );
-                }
-                store::event::Notice::SpaceLow { free_extents } => {
-                    tracing::warn!(drive, free_extents, "little space left");
-                }
-                other => tracing::info!(drive, notice = ?other, "drive"),
-            }
-        }
-        Notice::Volume { branch, name, notice } => match notice {
-            volume::event::Notice::Dropping { drive, chunks, cause } => {
-                tracing::warn!(volume = name, %branch, %drive, chunks, ?cause, "a replica is dropped");
-            }
-            volume::event::Notice::Waiting { reason } => {
-                tracing::warn!(volume = name, %branch, ?reason, "I/O waits");
-            }
-            volume::event::Notice::BadEverywhere { chunk, block } => {
-                tracing::error!(volume = name, %branch, %chunk, block, "no replica has a good copy");
-            }
-            volume::event::Notice::Held { generation, span } => {
-                let us = span.0 / 1000;
-                tracing::info!(volume = name, %branch, %generation, us, "writes were held for a snapshot");
-            }
-            other => tracing::info!(volume = name, %branch, notice = ?other, "volume"),
-        },
-        Notice::LinkUp { node } => tracing::info!(peer = %node, "link up"),
-        Notice::LinkDown { node } => tracing::warn!(peer = %node, "link down"),
+        Notice::Store { drive, notice } => log_store(&or_empty(drive.as_ref()), notice),
+        Notice::Volume { branch, name, notice } => log_volume(name, *branch, notice),
+        Notice::LinkUp { node } => info!(peer = %node, "link up"),
+        Notice::LinkDown { node } => warn!(peer = %node, "link down"),
         Notice::HandshakeRefused { node, refusal } => {
-            let peer = node.map(|n| n.to_string()).unwrap_or_default();
-            tracing::warn!(peer, %refusal, "handshake refused");
+            warn!(peer = or_empty(node.as_ref()), reason = %refusal, "handshake refused");
         }
         Notice::BadFrame { node, error } => {
-            let peer = node.map(|n| n.to_string()).unwrap_or_default();
-            tracing::warn!(peer, %error, "a peer's bytes were not understood: connection closed");
+            warn!(peer = or_empty(node.as_ref()), %error, "invalid frame from a peer; connection closed");
         }
-        Notice::Stranger { drive } => {
-            tracing::error!(%drive, "metad calls this drive rolled back or copied: it serves nobody");
-        }
+        Notice::Stranger { drive } => error!(%drive, "drive was rolled back or cloned and will not serve"),
         Notice::NotConfirmed { drive, refusal } => {
-            let refusal = node::in_words(refusal);
-            tracing::warn!(%drive, refusal, "metad does not confirm this drive: it serves nobody; asked again");
+            let reason = node::in_words(refusal);
+            warn!(%drive, reason, "metad refused to confirm the drive; retrying");
         }
-        Notice::Verified { request, state } => tracing::info!(%request, ?state, "volume verified"),
-        Notice::SessionClosed { branch, reason } => tracing::info!(%branch, ?reason, "session closed"),
+        Notice::Verified { request, state } => info!(%request, ?state, "volume verification finished"),
+        Notice::SessionClosed { branch, reason } => info!(%branch, ?reason, "session closed"),
     }
+}
+
+fn log_store(drive: &str, notice: &StoreNotice) {
+    match notice {
+        StoreNotice::BadBlock { branch, chunk, block } => warn!(drive, %branch, %chunk, block, "bad block"),
+        StoreNotice::BadPage { records, page } => {
+            let zone = if *records { "records" } else { "table" };
+            warn!(drive, zone, page, "corrupt metadata page; rewriting it");
+        }
+        StoreNotice::SpaceLow { free_extents } => warn!(drive, free_extents, "drive is low on space"),
+        other => info!(drive, event = ?other, "drive event"),
+    }
+}
+
+fn log_volume(volume: &str, branch: BranchId, notice: &VolumeNotice) {
+    match notice {
+        VolumeNotice::Dropping { drive, chunks, cause } => {
+            warn!(volume, %branch, %drive, chunks, ?cause, "marking replicas stale");
+        }
+        VolumeNotice::Waiting { reason } => warn!(volume, %branch, ?reason, "I/O is blocked"),
+        VolumeNotice::BadEverywhere { chunk, block } => {
+            error!(volume, %branch, %chunk, block, "block is corrupt on every replica");
+        }
+        VolumeNotice::Held { generation, span } => {
+            info!(volume, %branch, %generation, duration_us = span.0 / 1000, "writes paused for a snapshot");
+        }
+        other => info!(volume, %branch, event = ?other, "volume event"),
+    }
+}
+
+/// Formats an id that may not be known yet.
+fn or_empty(id: Option<&impl ToString>) -> String {
+    id.map(ToString::to_string).unwrap_or_default()
 }

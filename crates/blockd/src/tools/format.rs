@@ -18,9 +18,9 @@ use store::format::{FormatParams, FormatStep};
 use store::layout::{Layout, LayoutError, SUPERBLOCK_PAGES};
 
 /// Combined size in bytes of the two superblock copies at the start of a drive.
-const SUPERBLOCKS: u64 = 2 * SUPERBLOCK_PAGES * BLOCK as u64;
+const SUPERBLOCK_BYTES: u64 = 2 * SUPERBLOCK_PAGES * BLOCK as u64;
 /// Number of pages zeroed per write.
-const ZERO_AT_ONCE: usize = 256;
+const ZERO_BATCH_PAGES: usize = 256;
 
 /// The reason why a drive could not be formatted.
 #[derive(Debug, thiserror::Error)]
@@ -32,13 +32,13 @@ pub enum FormatError {
     #[error("{path}: {source}")]
     Io { path: PathBuf, source: io::Error },
     /// The path does not exist, and no size was given for creating a file.
-    #[error("{path}: is not there. {}", .tool.new_file())]
+    #[error("{path}: does not exist. {}", .tool.new_file())]
     NoSize { path: PathBuf, tool: Tool },
     /// The drive holds the data that `contents` describes, and formatting was not forced.
-    #[error("{path}: holds {what}. Nothing was changed. To destroy it: {}", .tool.force())]
-    Occupied { path: PathBuf, what: String, tool: Tool },
+    #[error("{path}: contains {contents}. Nothing was changed. To overwrite it: {}", .tool.force())]
+    Occupied { path: PathBuf, contents: String, tool: Tool },
     /// No layout fits a drive of this size.
-    #[error("{path}: {source}, this one has {size}")]
+    #[error("{path}: {source}; this drive has {size} bytes")]
     Layout { path: PathBuf, size: u64, source: LayoutError },
 }
 
@@ -61,16 +61,17 @@ impl Tool {
     const fn new_file(self) -> &'static str {
         match self {
             Tool::Blockctl => {
-                "To make a file that is a drive: blockd-format --size 10GiB, then drive add --no-format"
+                "To use a file as a drive, run blockd-format --size 10GiB and then blockctl drive add \
+                 --no-format"
             }
-            Tool::BlockdFormat => "A new file needs its size: blockd-format --size 10GiB",
+            Tool::BlockdFormat => "To create a file, give its size: --size 10GiB",
         }
     }
 }
 
 /// Parameters of [`format()`].
 #[derive(Clone, Debug)]
-pub struct Wish {
+pub struct FormatOptions {
     /// The program that requested the format.
     pub tool: Tool,
     /// The cluster that will own the drive.
@@ -102,28 +103,30 @@ pub struct Formatted {
 ///
 /// # Errors
 /// Fails if the drive is in use, is too small, holds data without `force`, or cannot be written.
-pub fn format(path: &Path, wish: &Wish) -> Result<Formatted, FormatError> {
+pub fn format(path: &Path, options: &FormatOptions) -> Result<Formatted, FormatError> {
     let failed = |source| FormatError::Io { path: path.into(), source };
     if !path.try_exists().map_err(failed)? {
-        let size = wish.size.ok_or_else(|| FormatError::NoSize { path: path.into(), tool: wish.tool })?;
+        let size =
+            options.size.ok_or_else(|| FormatError::NoSize { path: path.into(), tool: options.tool })?;
         layout(path, size)?;
-        device::create_file(path, size, wish.preallocate).map_err(failed)?;
+        device::create_file(path, size, options.preallocate).map_err(failed)?;
     }
     let drive = device::open(path, Access::ReadWrite, Duration::from_secs(1))?;
     let size = drive.size;
     let layout = layout(path, size)?;
     let file = File::from(drive.fd);
-    if !wish.force
-        && let Some(what) = occupant(&file, size).map_err(failed)?
+    if !options.force
+        && let Some(contents) = existing_contents(&file, size).map_err(failed)?
     {
-        return Err(FormatError::Occupied { path: path.into(), what, tool: wish.tool });
+        return Err(FormatError::Occupied { path: path.into(), contents, tool: options.tool });
     }
     let id = DriveId(sys::random().map_err(failed)?);
-    let params = FormatParams { size, cluster: wish.cluster, node: wish.node, drive: id, journal: None };
+    let params =
+        FormatParams { size, cluster: options.cluster, node: options.node, drive: id, journal: None };
     let steps =
         store::format(&params).map_err(|source| FormatError::Layout { path: path.into(), size, source })?;
     for step in steps {
-        carry_out(&file, step).map_err(failed)?;
+        execute_step(&file, step).map_err(failed)?;
     }
     let journal = layout.journal_pages * BLOCK as u64;
     Ok(Formatted { drive: id, size, journal, extents: layout.extents })
@@ -134,11 +137,11 @@ fn layout(path: &Path, size: u64) -> Result<Layout, FormatError> {
 }
 
 /// Describes the existing data on a drive, or returns `None` if it looks empty.
-fn occupant(file: &File, size: u64) -> io::Result<Option<String>> {
-    if size >= SUPERBLOCKS
+fn existing_contents(file: &File, size: u64) -> io::Result<Option<String>> {
+    if size >= SUPERBLOCK_BYTES
         && let Ok(found) = read_superblock(file)?
     {
-        let cluster = crate::config::show_cluster(found.cluster);
+        let cluster = crate::config::format_cluster(found.cluster);
         return Ok(Some(format!(
             "a blockd drive ({}) of node {} in cluster {cluster}",
             found.drive, found.node
@@ -150,7 +153,7 @@ fn occupant(file: &File, size: u64) -> io::Result<Option<String>> {
 /// Reads the newer of the two superblock copies. The outer error is an I/O error, and the inner one means
 /// that no copy is usable.
 pub fn read_superblock(file: &File) -> io::Result<Result<Superblock, Failure>> {
-    let pages = usize::try_from(SUPERBLOCK_PAGES).expect("a few");
+    let pages = usize::try_from(SUPERBLOCK_PAGES).expect("a small constant");
     let mut copies = [PageBuf::zeroed(pages), PageBuf::zeroed(pages)];
     for (slot, copy) in (0_u8..).zip(&mut copies) {
         file.read_exact_at(copy.bytes_mut(), Layout::superblock(slot))?;
@@ -165,12 +168,12 @@ pub enum SuperblockError {
     #[error("{path}: {source}")]
     Io { path: PathBuf, source: io::Error },
     #[error(
-        "{path}: has {size} bytes, less than the {SUPERBLOCKS} that a drive begins with: it was cut off, or never was a \
-         drive. Nothing was changed. If it was one, restore it from where it lies whole; what it held is on the other \
-         replicas, too: then format it anew (blockctl drive add; as a file: blockd-format --size)"
+        "{path}: has {size} bytes, less than the {SUPERBLOCK_BYTES} that the superblocks need, so it is \
+         truncated or is not a blockd drive. Nothing was changed. Restore a complete copy, or reformat it \
+         and let the other replicas refill it (blockctl drive add, or blockd-format --size for a file)"
     )]
     /// The drive is too small to hold the superblocks.
-    Cut { path: PathBuf, size: u64 },
+    Truncated { path: PathBuf, size: u64 },
     /// Neither copy is a valid superblock of a supported format.
     #[error("{path}: {source}. {}", remedy(.source))]
     Bad { path: PathBuf, source: Failure },
@@ -181,29 +184,30 @@ pub enum SuperblockError {
 pub fn remedy(failure: &Failure) -> &'static str {
     match failure {
         Failure::NoSuperblock | Failure::Foreign(_) => {
-            "Nothing was changed. To make it a drive of this node: blockctl drive add (over what is there: \
-             --force=REASON), or blockd-format"
+            "Nothing was changed. To format it for this node, run blockctl drive add (with --force=REASON \
+             to overwrite existing data) or blockd-format"
         }
-        Failure::Shrunk { .. } => "Nothing was changed: give it its size back",
+        Failure::Shrunk { .. } => "Nothing was changed. Restore the device to its original size",
         Failure::Version(_) => {
-            "Nothing was changed: the version of blockd that wrote it reads it; a drive that is formatted anew (blockctl drive \
-             add --force=REASON) gets its replicas from the others"
+            "Nothing was changed. Run the blockd version that wrote it, or reformat it (blockctl drive add \
+             --force=REASON) and let the other replicas refill it"
         }
         Failure::Twin => {
-            "The one that was open first goes on serving. Take the copy away, or format it anew: blockctl drive add --force=REASON"
+            "The drive that was mounted first keeps serving. Remove the copy, or reformat it: blockctl \
+             drive add --force=REASON"
         }
         Failure::Removed => {
-            "Take it out, or format it anew: blockctl drive add --force=REASON. If blockd.toml names it, remove it there"
+            "Remove the drive from the machine and from blockd.toml, or reformat it: blockctl drive add \
+             --force=REASON"
         }
-        Failure::Features(_) => {
-            "Nothing was changed: run the version of blockd that wrote it, or a newer one"
-        }
+        Failure::Features(_) => "Nothing was changed. Run the blockd version that wrote it, or a newer one",
         Failure::JournalLost | Failure::TableLost(_) | Failure::PageLost => {
-            "What it held cannot be trusted any more; the other replicas have it. Replace it, or format it anew: \
-             blockctl drive add --force=REASON"
+            "Its data cannot be trusted and must come from the other replicas. Replace the drive, or \
+             reformat it: blockctl drive add --force=REASON"
         }
         Failure::Io { .. } | Failure::Flush { .. } => {
-            "See the kernel's log. When the device is well again: blockctl drive add --no-format; else replace it"
+            "Check the kernel log. If the device works again, run blockctl drive add --no-format; \
+             otherwise replace it"
         }
     }
 }
@@ -212,10 +216,10 @@ pub fn remedy(failure: &Failure) -> &'static str {
 ///
 /// # Errors
 /// Fails if the drive is too small, cannot be read, or has no valid superblock.
-pub fn superblock_of(drive: &Drive) -> Result<Superblock, SuperblockError> {
+pub fn drive_superblock(drive: &Drive) -> Result<Superblock, SuperblockError> {
     let path = || drive.path.clone();
-    if drive.size < SUPERBLOCKS {
-        return Err(SuperblockError::Cut { path: path(), size: drive.size });
+    if drive.size < SUPERBLOCK_BYTES {
+        return Err(SuperblockError::Truncated { path: path(), size: drive.size });
     }
     let read = || read_superblock(&File::from(drive.fd.try_clone()?));
     let found = read().map_err(|source| SuperblockError::Io { path: path(), source })?;
@@ -224,7 +228,7 @@ pub fn superblock_of(drive: &Drive) -> Result<Superblock, SuperblockError> {
 
 /// Executes one step of the plan. Zeroes are really written, even to a file, so that a journal write never
 /// waits for the file system to allocate space. That would be slow and could fail.
-fn carry_out(file: &File, step: FormatStep) -> io::Result<()> {
+fn execute_step(file: &File, step: FormatStep) -> io::Result<()> {
     match step {
         FormatStep::Zero { offset, length } => write_zeroes(file, offset, length),
         FormatStep::Write { offset, bytes } => file.write_all_at(bytes.bytes(), offset),
@@ -233,7 +237,7 @@ fn carry_out(file: &File, step: FormatStep) -> io::Result<()> {
 }
 
 fn write_zeroes(file: &File, mut offset: u64, length: u64) -> io::Result<()> {
-    let zeroes = PageBuf::zeroed(ZERO_AT_ONCE);
+    let zeroes = PageBuf::zeroed(ZERO_BATCH_PAGES);
     let end = offset + length;
     while offset < end {
         let n = usize::try_from(end - offset).map_or(zeroes.bytes().len(), |n| n.min(zeroes.bytes().len()));
@@ -269,8 +273,8 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
 mod tests {
     use super::*;
 
-    fn wish() -> Wish {
-        Wish {
+    fn options() -> FormatOptions {
+        FormatOptions {
             tool: Tool::Blockctl,
             cluster: ClusterId(7),
             node: NodeId(3),
@@ -281,43 +285,44 @@ mod tests {
     }
 
     #[test]
-    fn a_new_file_becomes_a_drive_whose_journal_is_written_and_that_is_not_formatted_again() {
+    fn formats_a_new_file_and_reformats_only_with_force() {
         use std::os::unix::fs::MetadataExt;
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("drive");
-        let f = format(&path, &wish()).unwrap();
+        let f = format(&path, &options()).unwrap();
         assert_eq!((f.size, f.journal), (256 << 20, 64 << 20));
         let taken = std::fs::metadata(&path).unwrap().blocks() * 512;
         assert!(
             (64 << 20..80 << 20).contains(&taken),
-            "journal and tables are there, the rest is sparse: {taken}"
+            "only the journal and the tables are allocated: {taken}"
         );
         let drive = device::open(&path, Access::ReadOnly, Duration::ZERO).unwrap();
-        let s = superblock_of(&drive).unwrap();
+        let s = drive_superblock(&drive).unwrap();
         assert_eq!((s.cluster, s.node, s.drive), (ClusterId(7), NodeId(3), f.drive));
         drop(drive);
-        let again = format(&path, &wish()).unwrap_err().to_string();
+        let again = format(&path, &options()).unwrap_err().to_string();
         assert!(
-            again.contains("To destroy it: blockctl drive add --force=REASON")
-                && again.contains("holds a blockd drive")
+            again.contains("To overwrite it: blockctl drive add --force=REASON")
+                && again.contains("contains a blockd drive")
                 && again.contains("of node n3 in cluster 0"),
             "{again}"
         );
-        let by_hand = format(&path, &Wish { tool: Tool::BlockdFormat, ..wish() }).unwrap_err().to_string();
-        assert!(by_hand.ends_with("To destroy it: blockd-format --force"), "{by_hand}");
-        let forced = format(&path, &Wish { force: true, ..wish() }).unwrap();
+        let by_hand =
+            format(&path, &FormatOptions { tool: Tool::BlockdFormat, ..options() }).unwrap_err().to_string();
+        assert!(by_hand.ends_with("To overwrite it: blockd-format --force"), "{by_hand}");
+        let forced = format(&path, &FormatOptions { force: true, ..options() }).unwrap();
         assert_ne!(forced.drive, f.drive);
     }
 
     #[test]
-    fn a_file_system_is_refused_and_left_alone() {
+    fn existing_file_system_is_not_overwritten() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("disk");
         let mut bytes = vec![0; 256 << 20];
         bytes[1080..1082].copy_from_slice(&[0x53, 0xef]);
         std::fs::write(&path, &bytes).unwrap();
-        let e = format(&path, &wish()).unwrap_err().to_string();
-        assert!(e.contains("holds an ext2, ext3 or ext4 file system. Nothing was changed"), "{e}");
+        let e = format(&path, &options()).unwrap_err().to_string();
+        assert!(e.contains("contains an ext2, ext3 or ext4 file system. Nothing was changed"), "{e}");
         assert!(std::fs::read(&path).unwrap() == bytes);
     }
 
@@ -325,25 +330,28 @@ mod tests {
     fn a_drive_in_use_or_too_small_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("drive");
-        let small = Wish { size: Some(1 << 20), ..wish() };
+        let small = FormatOptions { size: Some(1 << 20), ..options() };
         assert!(matches!(format(&path, &small), Err(FormatError::Layout { .. })));
-        assert!(!path.exists(), "and not made");
-        assert!(matches!(format(&path, &Wish { size: None, ..wish() }), Err(FormatError::NoSize { .. })));
-        format(&path, &wish()).unwrap();
+        assert!(!path.exists(), "no file was created");
+        assert!(matches!(
+            format(&path, &FormatOptions { size: None, ..options() }),
+            Err(FormatError::NoSize { .. })
+        ));
+        format(&path, &options()).unwrap();
         let _held = device::open(&path, Access::ReadWrite, Duration::ZERO).unwrap();
-        let forced = format(&path, &Wish { force: true, ..wish() });
+        let forced = format(&path, &FormatOptions { force: true, ..options() });
         assert!(matches!(forced, Err(FormatError::Device(DeviceError::InUse { .. }))));
     }
 
     #[test]
-    fn a_drive_that_was_cut_off_is_told_by_its_size_with_a_remedy() {
+    fn truncated_drive_is_reported_with_its_size_and_a_remedy() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("drive");
-        format(&path, &wish()).unwrap();
+        format(&path, &options()).unwrap();
         for size in [0, 4096, 100_000] {
             std::fs::File::options().write(true).open(&path).unwrap().set_len(size).unwrap();
             let drive = device::open(&path, Access::ReadOnly, Duration::ZERO).unwrap();
-            let e = superblock_of(&drive).unwrap_err().to_string();
+            let e = drive_superblock(&drive).unwrap_err().to_string();
             let has = format!("drive: has {} bytes, less than the 131072", size / 4096 * 4096);
             assert!(e.contains(&has) && e.contains("blockctl drive add"), "{e}");
             let e = crate::tools::inspect::inspect(&drive).unwrap_err().to_string();
@@ -352,7 +360,7 @@ mod tests {
         // A drive that is large enough for the superblocks is judged by their contents.
         std::fs::write(&path, vec![0; 1 << 20]).unwrap();
         let drive = device::open(&path, Access::ReadOnly, Duration::ZERO).unwrap();
-        let e = superblock_of(&drive).unwrap_err().to_string();
+        let e = drive_superblock(&drive).unwrap_err().to_string();
         assert!(e.contains("not a blockd drive: no superblock. Nothing was changed."), "{e}");
     }
 

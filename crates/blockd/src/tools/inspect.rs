@@ -5,7 +5,7 @@
 //! rejects. `docs/internals/disk-format.md` describes them.
 
 use crate::device::Drive;
-use crate::tools::format::{SuperblockError, superblock_of};
+use crate::tools::format::{SuperblockError, drive_superblock};
 use proto::limits::BLOCK;
 use proto::{DriveId, PageBuf};
 use serde_json::{Value, json};
@@ -34,7 +34,7 @@ pub enum InspectError {
 }
 
 /// Number of table or record pages read per I/O. Each page has two slots on disk.
-const AT_ONCE: u64 = 128;
+const READ_BATCH_PAGES: u64 = 128;
 
 /// Returns the drive's metadata as JSON. Damaged record and table pages are listed in the result.
 ///
@@ -42,47 +42,47 @@ const AT_ONCE: u64 = 128;
 /// Fails if the drive cannot be read or has no valid superblock.
 pub fn inspect(drive: &Drive) -> Result<Value, InspectError> {
     let file = File::from(drive.fd.try_clone()?);
-    let s = superblock_of(drive)?;
-    let (records, bad_records) = records(&file, &s)?;
+    let superblock = drive_superblock(drive)?;
+    let (records, bad_records) = records(&file, &superblock)?;
     Ok(json!({
         "schema": "drive.inspect/1",
         "path": drive.path.display().to_string(),
         "size": drive.size,
-        "superblock": superblock(&s),
+        "superblock": describe_superblock(&superblock),
         "records": records,
         "damaged_record_pages": bad_records,
-        "table": table(&file, &s)?,
-        "journal": journal(&file, &s)?,
+        "table": table(&file, &superblock)?,
+        "journal": journal(&file, &superblock)?,
     }))
 }
 
-fn superblock(s: &Superblock) -> Value {
-    let l = &s.layout;
+fn describe_superblock(superblock: &Superblock) -> Value {
+    let layout = &superblock.layout;
     json!({
-        "cluster": crate::config::show_cluster(s.cluster),
-        "node": s.node.0,
-        "drive": s.drive.0,
-        "sequence": s.sequence,
-        "clean": s.clean,
-        "boot": s.boot.iter().map(|b| format!("{b:02x}")).collect::<String>(),
-        "open": s.open,
-        "tail": { "position": s.tail, "batch": s.tail_seq },
-        "chain_end": s.chain_end,
-        "flushed": s.flushed,
-        "doubt_at": s.doubt_at,
-        "confirmed": s.confirmed.0,
-        "openings": s.openings.iter().map(|o| o.0).collect::<Vec<_>>(),
-        "dropped": s.dropped.len(),
+        "cluster": crate::config::format_cluster(superblock.cluster),
+        "node": superblock.node.0,
+        "drive": superblock.drive.0,
+        "sequence": superblock.sequence,
+        "clean": superblock.clean,
+        "boot": superblock.boot.iter().map(|b| format!("{b:02x}")).collect::<String>(),
+        "mount_count": superblock.open,
+        "tail": { "position": superblock.tail, "batch": superblock.tail_seq },
+        "chain_end": superblock.chain_end,
+        "flushed": superblock.flushed,
+        "doubt_at": superblock.doubt_at,
+        "confirmed_mount": superblock.confirmed.0,
+        "mount_history": superblock.openings.iter().map(|o| o.0).collect::<Vec<_>>(),
+        "dropped": superblock.dropped.len(),
         "layout": {
-            "pages": l.pages,
-            "journal_start": l.journal_start,
-            "journal_pages": l.journal_pages,
-            "records_start": l.records_start,
-            "record_pages": l.record_pages,
-            "table_start": l.table_start,
-            "table_pages": l.table_pages,
-            "data_start": l.data_start,
-            "extents": l.extents,
+            "pages": layout.pages,
+            "journal_start": layout.journal_start,
+            "journal_pages": layout.journal_pages,
+            "records_start": layout.records_start,
+            "record_pages": layout.record_pages,
+            "table_start": layout.table_start,
+            "table_pages": layout.table_pages,
+            "data_start": layout.data_start,
+            "extents": layout.extents,
         },
     })
 }
@@ -104,82 +104,89 @@ fn pages(
 ) -> io::Result<()> {
     let mut page = 0;
     while page < count {
-        let n = AT_ONCE.min(count - page);
-        let buf = read(file, at(page), usize::try_from(2 * n).expect("a few"))?;
+        let page_count = READ_BATCH_PAGES.min(count - page);
+        let buf = read(file, at(page), usize::try_from(2 * page_count).expect("a small batch"))?;
         for (index, both) in (page..).zip(buf.bytes().chunks_exact(2 * BLOCK)) {
             each(index, newest_slot(both, zone, drive, index).map(|(_, _, body)| body));
         }
-        page += n;
+        page += page_count;
     }
     Ok(())
 }
 
 /// Returns all records, and the indexes of the damaged record pages.
-fn records(file: &File, s: &Superblock) -> io::Result<(Vec<Value>, Vec<u64>)> {
-    let l: &Layout = &s.layout;
-    let (mut found, mut bad) = (Vec::new(), Vec::new());
-    pages(file, s.drive, Zone::Records, (l.record_pages, |p| l.record_page(p, 0)), |index, body| {
-        let Some(body) = body else { return bad.push(index) };
-        for at in 0..RECORDS_PER_PAGE {
-            match slot_at(body, at) {
-                Some(Slot::Empty) => {}
-                Some(Slot::Branch(b)) => found.push(branch(&b)),
-                Some(Slot::Replica(r)) => found.push(replica(&r)),
-                Some(Slot::Keep(w)) => found.push(window(&w)),
-                Some(Slot::Zeroes(w)) => found.push(zeroes(&w)),
-                None => found.push(json!({ "kind": "unknown", "page": index, "slot": at })),
+fn records(file: &File, superblock: &Superblock) -> io::Result<(Vec<Value>, Vec<u64>)> {
+    let layout: &Layout = &superblock.layout;
+    let (mut found, mut damaged) = (Vec::new(), Vec::new());
+    pages(
+        file,
+        superblock.drive,
+        Zone::Records,
+        (layout.record_pages, |p| layout.record_page(p, 0)),
+        |index, body| {
+            let Some(body) = body else { return damaged.push(index) };
+            for at in 0..RECORDS_PER_PAGE {
+                match slot_at(body, at) {
+                    Some(Slot::Empty) => {}
+                    Some(Slot::Branch(record)) => found.push(branch(&record)),
+                    Some(Slot::Replica(record)) => found.push(replica(&record)),
+                    Some(Slot::Keep(window)) => found.push(retention_window(&window)),
+                    Some(Slot::Zeroes(window)) => found.push(zeroes(&window)),
+                    None => found.push(json!({ "kind": "unknown", "page": index, "slot": at })),
+                }
             }
-        }
-    })?;
-    Ok((found, bad))
+        },
+    )?;
+    Ok((found, damaged))
 }
 
-fn branch(b: &BranchRecord) -> Value {
+fn branch(record: &BranchRecord) -> Value {
     let version = |v: proto::Version| json!({ "epoch": v.epoch.0, "seq": v.seq });
     json!({
         "kind": "branch",
-        "branch": b.branch.0,
-        "name": b.name,
-        "epoch": b.epoch.0,
-        "holder": b.holder.0,
-        "generation": b.generation.0,
-        "committed": version(b.marks.committed),
-        "durable": version(b.marks.durable),
-        "doubt_cleared_at": b.clear_seq,
-        "size": b.geometry.size,
-        "chunk_bytes": b.geometry.chunk_bytes(),
-        "parent": b.parent.map(|(p, g)| json!({ "branch": p.0, "generation": g.0 })),
-        "keep_list": json!({
-            "index": b.list.index.0,
-            "open": b.list.open.0,
-            "head": b.list.head.0,
-            "placed": b.list.placed.0,
-            "named": b.list.named,
+        "branch": record.branch.0,
+        "name": record.name,
+        "epoch": record.epoch.0,
+        "holder": record.holder.0,
+        "generation": record.generation.0,
+        "committed": version(record.marks.committed),
+        "durable": version(record.marks.durable),
+        "doubt_cleared_at": record.clear_seq,
+        "size": record.geometry.size,
+        "chunk_bytes": record.geometry.chunk_bytes(),
+        "parent": record.parent.map(|(p, g)| json!({ "branch": p.0, "generation": g.0 })),
+        "retention_list": json!({
+            "index": record.list.index.0,
+            "first_unsealed": record.list.open.0,
+            "head": record.list.head.0,
+            "last_incarnation": record.list.placed.0,
+            "has_volume": record.list.named,
         }),
     })
 }
 
-fn window(w: &KeepWindow) -> Value {
-    let ranges: Vec<Value> = w.kept.ranges().iter().map(|(a, b)| json!([a.0, b.0])).collect();
-    json!({ "kind": "kept", "branch": w.branch.0, "window": w.window, "index": w.index.0, "generations": ranges })
+fn retention_window(window: &KeepWindow) -> Value {
+    let ranges: Vec<Value> =
+        window.kept.ranges().iter().map(|(first, last)| json!([first.0, last.0])).collect();
+    json!({ "kind": "retention", "branch": window.branch.0, "window": window.window, "index": window.index.0, "generations": ranges })
 }
 
-fn zeroes(w: &ZeroWindow) -> Value {
-    let extents: u32 = w.bits.iter().map(|b| b.count_ones()).sum();
+fn zeroes(window: &ZeroWindow) -> Value {
+    let extents: u32 = window.bits.iter().map(|word| word.count_ones()).sum();
     json!({
         "kind": "zeroes",
-        "branch": w.branch.0,
-        "chunk": w.chunk.0,
-        "incarnation": w.incarnation.0,
-        "generation": w.generation.0,
-        "window": w.window,
-        "version": w.version.to_string(),
+        "branch": window.branch.0,
+        "chunk": window.chunk.0,
+        "incarnation": window.incarnation.0,
+        "generation": window.generation.0,
+        "window": window.window,
+        "version": window.version.to_string(),
         "extents": extents,
     })
 }
 
-fn replica(r: &ReplicaRecord) -> Value {
-    let members: Vec<Value> = r
+fn replica(record: &ReplicaRecord) -> Value {
+    let members: Vec<Value> = record
         .configuration
         .members
         .iter()
@@ -187,81 +194,91 @@ fn replica(r: &ReplicaRecord) -> Value {
         .collect();
     json!({
         "kind": "replica",
-        "branch": r.branch.0,
-        "chunk": r.chunk.0,
-        "incarnation": r.incarnation.0,
-        "configuration": r.configuration.number.0,
-        "complete": r.complete.0,
-        "whole": r.whole,
+        "branch": record.branch.0,
+        "chunk": record.chunk.0,
+        "incarnation": record.incarnation.0,
+        "configuration": record.configuration.number.0,
+        "complete": record.complete.0,
+        "is_complete": record.whole,
         "members": members,
     })
 }
 
-fn table(file: &File, s: &Superblock) -> io::Result<Value> {
-    let l = &s.layout;
-    let (mut used, mut bad) = (0_u64, Vec::new());
+fn table(file: &File, superblock: &Superblock) -> io::Result<Value> {
+    let layout = &superblock.layout;
+    let (mut used, mut damaged) = (0_u64, Vec::new());
     let mut per_branch: BTreeMap<u64, u64> = BTreeMap::new();
-    pages(file, s.drive, Zone::Table, (l.table_pages, |p| l.table_page(p, 0)), |index, body| {
-        let Some(body) = body else { return bad.push(index) };
-        for at in 0..TABLE_PER_PAGE {
-            let e = extent_at(body, at);
-            if !e.is_free() {
-                used += 1;
-                *per_branch.entry(e.branch.get()).or_default() += 1;
+    pages(
+        file,
+        superblock.drive,
+        Zone::Table,
+        (layout.table_pages, |p| layout.table_page(p, 0)),
+        |index, body| {
+            let Some(body) = body else { return damaged.push(index) };
+            for at in 0..TABLE_PER_PAGE {
+                let extent = extent_at(body, at);
+                if !extent.is_free() {
+                    used += 1;
+                    *per_branch.entry(extent.branch.get()).or_default() += 1;
+                }
             }
-        }
-    })?;
+        },
+    )?;
     let branches: Vec<Value> = per_branch
         .into_iter()
         .map(|(branch, extents)| json!({ "branch": branch, "extents": extents }))
         .collect();
     Ok(json!({
-        "extents": l.extents,
+        "extents": layout.extents,
         "used": used,
         "branches": branches,
-        "damaged_pages": bad,
+        "damaged_pages": damaged,
     }))
 }
 
 /// Follows the chain of batches from the journal's tail and reports where it ends. Unlike recovery, it does
 /// not check the payloads.
-fn journal(file: &File, s: &Superblock) -> io::Result<Value> {
-    let l = &s.layout;
-    let (mut position, mut seq, mut prev) = (s.tail, s.tail_seq, s.tail_prev);
+fn journal(file: &File, superblock: &Superblock) -> io::Result<Value> {
+    let layout = &superblock.layout;
+    let (mut position, mut seq, mut prev) = (superblock.tail, superblock.tail_seq, superblock.tail_prev);
     let (mut batches, mut entries, mut blocks) = (0_u64, 0_u64, 0_u64);
     let end = loop {
-        position = l.batch_start(position);
-        let first = read(file, l.journal(position), 1)?;
-        let Some(n) = Header::claimed_pages(first.bytes(), s.drive) else { break "no header" };
-        let left = usize::try_from(l.journal_pages - l.ring(position)).unwrap_or(HEADER_PAGES_MAX);
-        if n > left {
-            break "a header over the end of the ring";
+        position = layout.batch_start(position);
+        let first = read(file, layout.journal(position), 1)?;
+        let Some(page_count) = Header::claimed_pages(first.bytes(), superblock.drive) else {
+            break "no header";
+        };
+        let left = usize::try_from(layout.journal_pages - layout.ring(position)).unwrap_or(HEADER_PAGES_MAX);
+        if page_count > left {
+            break "a header that crosses the end of the ring";
         }
-        let whole = read(file, l.journal(position), n)?;
-        let Some((h, crc, units)) = Header::decode(whole.bytes(), s.drive) else { break "a damaged header" };
-        if h.seq != seq || h.position != position || h.prev != prev {
+        let header_pages = read(file, layout.journal(position), page_count)?;
+        let Some((header, crc, units)) = Header::decode(header_pages.bytes(), superblock.drive) else {
+            break "a damaged header";
+        };
+        if header.seq != seq || header.position != position || header.prev != prev {
             break "an older header";
         }
-        if h.seq >= s.chain_end && h.open < s.open {
-            break "a header of an earlier opening";
+        if header.seq >= superblock.chain_end && header.open < superblock.open {
+            break "a header from an earlier mount";
         }
-        let Some(list) = entry::parse(units) else { break "entries that make no sense" };
+        let Some(list) = entry::parse(units) else { break "malformed entries" };
         batches += 1;
         entries += list.len() as u64;
-        blocks += u64::from(h.payload_blocks);
-        position += n as u64 + u64::from(h.payload_blocks);
+        blocks += u64::from(header.payload_blocks);
+        position += page_count as u64 + u64::from(header.payload_blocks);
         (seq, prev) = (seq + 1, crc);
-        if position - s.tail > l.journal_pages {
-            break "the whole ring";
+        if position - superblock.tail > layout.journal_pages {
+            break "a full pass around the ring";
         }
     };
     Ok(json!({
-        "tail": s.tail,
+        "tail": superblock.tail,
         "batches": batches,
         "next_batch": seq,
         "entries": entries,
         "payload_blocks": blocks,
-        "pages": position - s.tail,
+        "pages": position - superblock.tail,
         "ends_at": end,
     }))
 }

@@ -10,7 +10,7 @@
 //! The result is known to be current only if every in-sync replica was read. Otherwise the [`Report`] marks
 //! the range as stale. See `docs/guides/salvage.md`.
 
-use crate::device::{Access, Drive, LOOK_WAIT, open};
+use crate::device::{Access, Drive, READ_ONLY_LOCK_WAIT, open};
 use crate::state_dir::boot_id;
 use proto::found::{FoundBranch, FoundReplica};
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, EXTENT, LINEAGE_BITS};
@@ -39,24 +39,25 @@ pub enum SalvageError {
     #[error("none of the drives can be read:{}", .0.iter().map(|b| format!("\n  {b}")).collect::<String>())]
     NoDrive(Vec<String>),
     /// The drives belong to at least these two clusters.
-    #[error("the drives are of different clusters: {0} and {1}")]
+    #[error("the drives belong to different clusters: {0} and {1}")]
     Clusters(String, String),
     /// More than [`DRIVES_MAX`] drives were given.
-    #[error("{0} drives: at most {DRIVES_MAX} can be read together")]
+    #[error("{0} drives were given, but at most {DRIVES_MAX} are supported")]
     TooMany(usize),
     /// No volume or branch has this name.
-    #[error("no volume \"{0}\" on these drives. Without a name all that are there are listed")]
+    #[error("no volume \"{0}\" is on these drives. Omit the volume name to list all volumes")]
     Unknown(String),
     /// Several volumes have had this name.
-    #[error("several volumes were called \"{name}\": {ids}. Name one by its id")]
-    Several { name: String, ids: String },
+    #[error("several volumes have had the name \"{name}\": {ids}. Select one by its id")]
+    Ambiguous { name: String, ids: String },
     #[error(
-        "{name} is no volume any more: what it was last is partly erased. Name one of the generations that are kept: {kept}"
+        "{name} is no longer a volume, and its last state is partly erased. Select a retained generation \
+         with --generation: {kept}"
     )]
     /// The branch is no longer a volume, so only its retained generations are complete.
-    Past { name: String, kept: String },
+    NotAVolume { name: String, kept: String },
     /// The requested generation is not retained.
-    #[error("volume \"{name}\" keeps no generation {generation}; it has {kept}")]
+    #[error("volume \"{name}\" does not retain generation {generation}; its retained generations are {kept}")]
     Generation { name: String, generation: u32, kept: String },
     /// The image could not be written, or the boot id could not be read.
     #[error(transparent)]
@@ -64,7 +65,7 @@ pub enum SalvageError {
 }
 
 /// A drive and the store that was mounted on it.
-struct Piece {
+struct Source {
     drive: Drive,
     file: File,
     store: Store,
@@ -78,7 +79,7 @@ struct Piece {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Trust {
     /// The replica is stale, lags behind the others, or is on a damaged drive.
-    Little,
+    Low,
     /// The replica is known to have lost a write in a power failure.
     Lost,
     /// The drive has had a power failure, so the replica may have lost unflushed writes.
@@ -88,17 +89,17 @@ enum Trust {
 
 /// One replica of a chunk. `source` is the index of its drive.
 #[derive(Clone, Copy)]
-struct Held {
-    piece: usize,
+struct Replica {
+    source: usize,
     trust: Trust,
 }
 
 /// The replicas of one chunk that were found.
 #[derive(Default)]
-struct Copies {
-    held: Vec<Held>,
+struct ChunkReplicas {
+    replicas: Vec<Replica>,
     /// Whether they include every in-sync member, so that no newer data can exist elsewhere.
-    all: bool,
+    has_all_in_sync: bool,
 }
 
 /// A branch as the drives describe it: a volume, or an earlier state on which clones depend.
@@ -112,14 +113,14 @@ pub struct Branch {
     /// For a clone, the branch and generation from which it inherits unwritten blocks.
     pub parent: Option<(BranchId, Generation)>,
     /// Whether the branch is the current state of a volume.
-    pub named: bool,
+    pub is_volume: bool,
     /// The generations retained for snapshots and clones.
-    pub kept: Generations,
+    pub retained: Generations,
     /// Drives that hold in-sync replicas but were not read.
     pub missing: BTreeSet<(NodeId, DriveId)>,
     /// Index of the newest retention list on any drive.
     list: ListIndex,
-    chunks: BTreeMap<ChunkIndex, Copies>,
+    chunks: BTreeMap<ChunkIndex, ChunkReplicas>,
 }
 impl Branch {
     /// Returns the number of chunks for which at least one replica was found.
@@ -145,7 +146,7 @@ pub struct Report {
 }
 
 /// Appends a range, merging it with the last one if they are adjacent.
-fn add(ranges: &mut Vec<(u64, u64)>, offset: u64, length: u64) {
+fn push_range(ranges: &mut Vec<(u64, u64)>, offset: u64, length: u64) {
     match ranges.last_mut() {
         Some((start, len)) if *start + *len == offset => *len += length,
         _ => ranges.push((offset, length)),
@@ -154,7 +155,7 @@ fn add(ranges: &mut Vec<(u64, u64)>, offset: u64, length: u64) {
 
 /// A set of offline drives and the branches found on them.
 pub struct Salvage {
-    pieces: Vec<Piece>,
+    sources: Vec<Source>,
     branches: BTreeMap<BranchId, Branch>,
     /// One error message per drive that could not be used at all.
     pub unreadable: Vec<String>,
@@ -175,17 +176,17 @@ fn read(file: &File, offset: u64, blocks: usize) -> PageBuf {
 
 /// Drives `store` through its mount, executing reads and discarding writes. If `strict` is false, unreadable
 /// blocks read as zeroes instead of failing the mount.
-fn opened(drive: &Drive, file: &File, mut store: Store, strict: bool) -> Result<Store, String> {
-    let mut asked = Vec::new();
+fn mount_store(drive: &Drive, file: &File, mut store: Store, strict: bool) -> Result<Store, String> {
+    let mut pending_io = Vec::new();
     while !store.is_open() {
         while let Some(effect) = store.poll() {
             match effect {
-                Effect::Io { io, op } => asked.push((io, op)),
-                Effect::Failed(why) => return Err(format!("{}: {why}", drive.path.display())),
+                Effect::Io { io, op } => pending_io.push((io, op)),
+                Effect::Failed(reason) => return Err(format!("{}: {reason}", drive.path.display())),
                 _ => {}
             }
         }
-        let (io, op) = asked.pop().expect("a store that opens waits for its drive");
+        let (io, op) = pending_io.pop().expect("a mounting store always has I/O pending");
         let result = match op {
             IoOp::Read { offset, blocks } if strict => {
                 let mut buf = PageBuf::zeroed(blocks as usize);
@@ -203,32 +204,32 @@ fn opened(drive: &Drive, file: &File, mut store: Store, strict: bool) -> Result<
     Ok(store)
 }
 
-impl Piece {
+impl Source {
     /// Mounts a drive normally, and falls back to the store's salvage mode if that fails.
-    fn open(path: &Path, boot: [u8; 16]) -> anyhow::Result<(ClusterId, Piece)> {
-        let drive = open(path, Access::ReadOnly, LOOK_WAIT)?;
+    fn open(path: &Path, boot: [u8; 16]) -> anyhow::Result<(ClusterId, Source)> {
+        let drive = open(path, Access::ReadOnly, READ_ONLY_LOCK_WAIT)?;
         let file = File::from(drive.fd.try_clone()?);
         // Read leniently, because one intact superblock copy is enough.
         let copies = &mut |at, blocks: u32| Ok::<_, io::Error>(read(&file, at, blocks as usize).freeze());
-        let (_, s) = superblock(copies).map_err(|e| anyhow::anyhow!("{}: {e}", path.display()))?;
+        let (_, header) = superblock(copies).map_err(|e| anyhow::anyhow!("{}: {e}", path.display()))?;
         let params = OpenParams {
             size: drive.size,
             boot,
-            cluster: s.cluster,
-            node: s.node,
+            cluster: header.cluster,
+            node: header.node,
             opening: OpenId(0),
             volatile_cache: drive.volatile_cache,
             now: Time(0),
         };
-        let (store, damage) = match opened(&drive, &file, Store::new(params), true) {
+        let (store, damage) = match mount_store(&drive, &file, Store::new(params), true) {
             Ok(store) => (store, None),
-            Err(why) => {
-                let store = opened(&drive, &file, Store::salvage(params), false);
-                (store.map_err(anyhow::Error::msg)?, Some(why))
+            Err(reason) => {
+                let store = mount_store(&drive, &file, Store::salvage(params), false);
+                (store.map_err(anyhow::Error::msg)?, Some(reason))
             }
         };
         let found = store.found();
-        Ok((s.cluster, Piece { drive, file, store, damage, found }))
+        Ok((header.cluster, Source { drive, file, store, damage, found }))
     }
 }
 
@@ -242,25 +243,25 @@ impl Salvage {
             return Err(SalvageError::TooMany(paths.len()));
         }
         let boot = boot_id()?;
-        let (mut pieces, mut unreadable, mut cluster) = (Vec::new(), Vec::new(), None);
+        let (mut sources, mut unreadable, mut cluster) = (Vec::new(), Vec::new(), None);
         for path in paths {
-            match Piece::open(path, boot) {
-                Ok((of, piece)) => {
-                    let first = *cluster.get_or_insert(of);
-                    if first != of {
-                        let [a, b] = [first, of].map(crate::config::show_cluster);
+            match Source::open(path, boot) {
+                Ok((owner, source)) => {
+                    let first = *cluster.get_or_insert(owner);
+                    if first != owner {
+                        let [a, b] = [first, owner].map(crate::config::format_cluster);
                         return Err(SalvageError::Clusters(a, b));
                     }
-                    pieces.push(piece);
+                    sources.push(source);
                 }
-                Err(why) => unreadable.push(format!("{why:#}")),
+                Err(reason) => unreadable.push(format!("{reason:#}")),
             }
         }
-        if pieces.is_empty() {
+        if sources.is_empty() {
             return Err(SalvageError::NoDrive(unreadable));
         }
-        let branches = branches(&pieces);
-        Ok(Salvage { pieces, branches, unreadable })
+        let branches = branches(&sources);
+        Ok(Salvage { sources, branches, unreadable })
     }
 
     /// Returns all branches, ordered by id.
@@ -273,7 +274,7 @@ impl Salvage {
     /// # Errors
     /// Fails if nothing matches or if the name is ambiguous.
     pub fn find(&self, name: &str) -> Result<&Branch, SalvageError> {
-        let named: Vec<&Branch> = self.branches().filter(|b| b.named && b.name == name).collect();
+        let named: Vec<&Branch> = self.branches().filter(|b| b.is_volume && b.name == name).collect();
         match named[..] {
             [one] => Ok(one),
             [] => {
@@ -282,7 +283,7 @@ impl Salvage {
             }
             _ => {
                 let ids: Vec<String> = named.iter().map(|b| b.id.to_string()).collect();
-                Err(SalvageError::Several { name: name.into(), ids: ids.join(", ") })
+                Err(SalvageError::Ambiguous { name: name.into(), ids: ids.join(", ") })
             }
         }
     }
@@ -294,8 +295,9 @@ impl Salvage {
         let last = branch.chunks.last_key_value();
         let ends = last.into_iter().flat_map(|(chunk, copies)| {
             let start = u64::from(chunk.0) * branch.geometry.chunk_bytes();
-            let of = move |h: &Held| self.pieces[h.piece].store.extents(branch.id, *chunk);
-            copies.held.iter().flat_map(of).map(move |(e, _)| start + u64::from(e) * EXTENT as u64)
+            let extents =
+                move |replica: &Replica| self.sources[replica.source].store.extents(branch.id, *chunk);
+            copies.replicas.iter().flat_map(extents).map(move |(e, _)| start + u64::from(e) * EXTENT as u64)
         });
         // The last extent may straddle the recorded end. Only an extent that starts beyond the end proves
         // growth.
@@ -309,7 +311,7 @@ impl Salvage {
     /// # Errors
     /// Fails if the requested state is not retained or the file cannot be written. Unreadable data is not an
     /// error and appears in the report.
-    pub fn write_out(
+    pub fn write_image(
         &self,
         branch: &Branch,
         at: Option<Generation>,
@@ -317,13 +319,13 @@ impl Salvage {
         out: &File,
         mut progress: impl FnMut(u64),
     ) -> Result<Report, SalvageError> {
-        if let Some(g) = at.filter(|g| !branch.kept.contains(*g)) {
-            let kept = show_kept(&branch.kept);
+        if let Some(g) = at.filter(|g| !branch.retained.contains(*g)) {
+            let kept = format_generations(&branch.retained);
             return Err(SalvageError::Generation { name: branch.name.clone(), generation: g.0, kept });
         }
-        if at.is_none() && !branch.named {
-            let kept = show_kept(&branch.kept);
-            return Err(SalvageError::Past { name: branch.id.to_string(), kept });
+        if at.is_none() && !branch.is_volume {
+            let kept = format_generations(&branch.retained);
+            return Err(SalvageError::NotAVolume { name: branch.id.to_string(), kept });
         }
         out.set_len(size)?;
         let mut report = Report::default();
@@ -335,7 +337,7 @@ impl Salvage {
             let end = size.min(start + branch.geometry.chunk_bytes());
             for (first, offset) in (0..).step_by(BLOCKS).zip((start..end).step_by(EXTENT)) {
                 let length = usize::try_from(end - offset).map_or(EXTENT, |left| left.min(EXTENT));
-                self.extent(&levels, chunk, first, &mut buf, (offset, length), &mut report, out)?;
+                self.recover_extent(&levels, chunk, first, &mut buf, (offset, length), &mut report, out)?;
             }
             progress(end);
         }
@@ -362,8 +364,8 @@ impl Salvage {
 
     /// Recovers the extent that starts at block `first` of `chunk`, writes it to `out` and updates the
     /// report.
-    #[expect(clippy::too_many_arguments, reason = "one extent's place, and where it goes")]
-    fn extent(
+    #[expect(clippy::too_many_arguments, reason = "the arguments locate one extent and its destination")]
+    fn recover_extent(
         &self,
         levels: &[Level<'_>],
         chunk: ChunkIndex,
@@ -373,25 +375,25 @@ impl Salvage {
         report: &mut Report,
         out: &File,
     ) -> io::Result<()> {
-        let mut wanted = self.wanted(levels, chunk, first);
-        if wanted.iter().all(|w| w.state == State::Zero && !w.stale) {
+        let mut expected = self.expected(levels, chunk, first);
+        if expected.iter().all(|block| block.state == Content::Zero && !block.stale) {
             return Ok(());
         }
         buf.bytes_mut().fill(0);
-        let place = |w: &Wanted, i: u32, piece: usize| {
-            let level = &levels[w.level];
-            self.pieces[piece].store.bytes_at(level.branch, chunk, first + i, level.view)
+        let locate = |block: &Expected, i: u32, source: usize| {
+            let level = &levels[block.level];
+            self.sources[source].store.bytes_at(level.branch, chunk, first + i, level.view)
         };
-        self.read_at_once(&wanted, buf, &place);
-        for (i, w) in (0_u32..).zip(&mut wanted) {
-            let State::Data { sum, pieces } = w.state else { continue };
+        self.read_coalesced(&expected, buf, &locate);
+        for (i, block) in (0_u32..).zip(&mut expected) {
+            let Content::Data { sum, sources } = block.state else { continue };
             let bytes = &mut buf.bytes_mut()[i as usize * BLOCK..][..BLOCK];
-            let mut others = (0..self.pieces.len()).filter(|p| pieces >> p & 1 == 1);
+            let mut others = (0..self.sources.len()).filter(|p| sources >> p & 1 == 1);
             let good = Sum::of(bytes) == sum
-                || others.any(|piece| {
-                    match place(w, i, piece) {
+                || others.any(|source| {
+                    match locate(block, i, source) {
                         Some(BytesAt::Drive(at)) => {
-                            bytes.copy_from_slice(read(&self.pieces[piece].file, at, 1).bytes());
+                            bytes.copy_from_slice(read(&self.sources[source].file, at, 1).bytes());
                         }
                         Some(BytesAt::Memory(payload)) => bytes.copy_from_slice(payload.bytes()),
                         None => return false,
@@ -400,86 +402,86 @@ impl Salvage {
                 });
             if !good {
                 bytes.fill(0);
-                w.state = State::Lost;
+                block.state = Content::Lost;
             }
         }
-        for (i, w) in wanted.iter().enumerate().take_while(|(i, _)| i * BLOCK < length) {
+        for (i, block) in expected.iter().enumerate().take_while(|(i, _)| i * BLOCK < length) {
             let (from, bytes) = (offset + (i * BLOCK) as u64, (length - i * BLOCK).min(BLOCK) as u64);
-            match w.state {
-                State::Parentless => add(&mut report.parentless, from, bytes),
-                State::Lost => add(&mut report.lost, from, bytes),
-                State::Data { .. } => report.data += bytes,
-                State::Zero => {}
+            match block.state {
+                Content::Parentless => push_range(&mut report.parentless, from, bytes),
+                Content::Lost => push_range(&mut report.lost, from, bytes),
+                Content::Data { .. } => report.data += bytes,
+                Content::Zero => {}
             }
-            if w.stale && matches!(w.state, State::Data { .. } | State::Zero) {
-                add(&mut report.stale, from, bytes);
+            if block.stale && matches!(block.state, Content::Data { .. } | Content::Zero) {
+                push_range(&mut report.stale, from, bytes);
             }
         }
-        let any = wanted.iter().any(|w| matches!(w.state, State::Data { .. }));
+        let any = expected.iter().any(|block| matches!(block.state, Content::Data { .. }));
         if any { out.write_all_at(&buf.bytes()[..length], offset) } else { Ok(()) }
     }
 
     /// Reads each block from its first candidate drive, coalescing adjacent blocks. The caller verifies the
     /// checksums and retries failed blocks individually.
-    fn read_at_once(
+    fn read_coalesced(
         &self,
-        wanted: &[Wanted; BLOCKS],
+        expected: &[Expected; BLOCKS],
         buf: &mut PageBuf,
-        place: &impl Fn(&Wanted, u32, usize) -> Option<BytesAt>,
+        locate: &impl Fn(&Expected, u32, usize) -> Option<BytesAt>,
     ) {
         let mut runs: Vec<(usize, u64, usize, usize)> = Vec::with_capacity(BLOCKS);
-        for (i, w) in (0_u32..).zip(wanted) {
-            let State::Data { pieces, .. } = w.state else { continue };
-            let piece = pieces.trailing_zeros() as usize;
-            let Some(BytesAt::Drive(at)) = place(w, i, piece) else { continue };
+        for (i, block) in (0_u32..).zip(expected) {
+            let Content::Data { sources, .. } = block.state else { continue };
+            let source = sources.trailing_zeros() as usize;
+            let Some(BytesAt::Drive(at)) = locate(block, i, source) else { continue };
             match runs.last_mut() {
                 Some((p, start, first, count))
-                    if *p == piece
+                    if *p == source
                         && *start + (*count * BLOCK) as u64 == at
                         && *first + *count == i as usize =>
                 {
                     *count += 1;
                 }
-                _ => runs.push((piece, at, i as usize, 1)),
+                _ => runs.push((source, at, i as usize, 1)),
             }
         }
-        for (piece, at, first, count) in runs {
+        for (source, at, first, count) in runs {
             let bytes = &mut buf.bytes_mut()[first * BLOCK..][..count * BLOCK];
-            if self.pieces[piece].file.read_exact_at(bytes, at).is_err() {
+            if self.sources[source].file.read_exact_at(bytes, at).is_err() {
                 bytes.fill(0);
             }
         }
     }
 
     /// Determines the expected content of each block of an extent, and the drives that should have it.
-    fn wanted(&self, levels: &[Level<'_>], chunk: ChunkIndex, first: u32) -> [Wanted; BLOCKS] {
-        let mut wanted = [Wanted { level: 0, state: State::Zero, stale: false }; BLOCKS];
+    fn expected(&self, levels: &[Level<'_>], chunk: ChunkIndex, first: u32) -> [Expected; BLOCKS] {
+        let mut expected = [Expected { level: 0, state: Content::Zero, stale: false }; BLOCKS];
         // `unresolved` has one bit for each block that no level has provided yet.
-        let (mut open, mut stale) = (u16::MAX, false);
+        let (mut unresolved, mut stale) = (u16::MAX, false);
         for (number, level) in levels.iter().enumerate() {
-            if open == 0 {
+            if unresolved == 0 {
                 break;
             }
             // No replica of this level was found, so the content of the unresolved blocks is unknown.
             let Some(copies) = level.copies else {
-                let rest = wanted.iter_mut().enumerate().filter(|(i, _)| open >> i & 1 == 1);
-                let state = if number == 0 { State::Lost } else { State::Parentless };
-                rest.for_each(|(_, w)| w.state = state);
-                open = 0;
+                let rest = expected.iter_mut().enumerate().filter(|(i, _)| unresolved >> i & 1 == 1);
+                let state = if number == 0 { Content::Lost } else { Content::Parentless };
+                rest.for_each(|(_, block)| block.state = state);
+                unresolved = 0;
                 break;
             };
-            let trust = copies.held.iter().map(|h| h.trust).max().unwrap_or(Trust::Little);
-            stale |= trust == Trust::Little || !copies.all;
+            let trust = copies.replicas.iter().map(|replica| replica.trust).max().unwrap_or(Trust::Low);
+            stale |= trust == Trust::Low || !copies.has_all_in_sync;
             let mut best = [(BlockView::Absent, Version::ZERO, 0_u128); BLOCKS];
-            let (voters, others): (Vec<&Held>, Vec<&Held>) =
-                copies.held.iter().partition(|h| h.trust == trust);
-            let view = |h: &Held| {
+            let (voters, others): (Vec<&Replica>, Vec<&Replica>) =
+                copies.replicas.iter().partition(|replica| replica.trust == trust);
+            let view = |replica: &Replica| {
                 let blocks = first..first + BLOCKS_PER_EXTENT;
-                self.pieces[h.piece].store.blocks(level.branch, chunk, blocks, level.view)
+                self.sources[replica.source].store.blocks(level.branch, chunk, blocks, level.view)
             };
-            for h in voters {
-                for (best, (state, version)) in best.iter_mut().zip(view(h).into_iter().flatten()) {
-                    let bit = 1 << h.piece;
+            for replica in voters {
+                for (best, (state, version)) in best.iter_mut().zip(view(replica).into_iter().flatten()) {
+                    let bit = 1 << replica.source;
                     if state == best.0 {
                         *best = (state, version.max(best.1), best.2 | bit);
                     } else if version > best.1 {
@@ -488,37 +490,41 @@ impl Salvage {
                 }
             }
             // Less trusted replicas do not determine the checksum, but they can supply matching data.
-            for h in others {
-                for (best, (state, _)) in best.iter_mut().zip(view(h).into_iter().flatten()) {
-                    best.2 |= u128::from(state == best.0) << h.piece;
+            for replica in others {
+                for (best, (state, _)) in best.iter_mut().zip(view(replica).into_iter().flatten()) {
+                    best.2 |= u128::from(state == best.0) << replica.source;
                 }
             }
-            for (i, (state, _, pieces)) in best.into_iter().enumerate() {
-                if open >> i & 1 == 0 {
+            for (i, (state, _, sources)) in best.into_iter().enumerate() {
+                if unresolved >> i & 1 == 0 {
                     continue;
                 }
                 let state = match state {
                     BlockView::Absent => continue,
-                    BlockView::Zero => State::Zero,
-                    BlockView::Data(sum) => State::Data { sum, pieces },
+                    BlockView::Zero => Content::Zero,
+                    BlockView::Data(sum) => Content::Data { sum, sources },
                 };
-                wanted[i] = Wanted { level: number, state, stale };
-                open &= !(1 << i);
+                expected[i] = Expected { level: number, state, stale };
+                unresolved &= !(1 << i);
             }
         }
         // Blocks that no level has are zeroes, which is uncertain if any level was stale.
-        wanted.iter_mut().enumerate().filter(|(i, _)| open >> i & 1 == 1).for_each(|(_, w)| w.stale = stale);
-        wanted
+        expected
+            .iter_mut()
+            .enumerate()
+            .filter(|(i, _)| unresolved >> i & 1 == 1)
+            .for_each(|(_, block)| block.stale = stale);
+        expected
     }
 
     /// Returns the paths of the drives in use.
     pub fn drives(&self) -> impl Iterator<Item = &Path> {
-        self.pieces.iter().map(|p| p.drive.path.as_path())
+        self.sources.iter().map(|p| p.drive.path.as_path())
     }
 
     /// Returns one message per drive that is damaged but still in use.
     pub fn damaged(&self) -> impl Iterator<Item = &str> {
-        self.pieces.iter().filter_map(|p| p.damage.as_deref())
+        self.sources.iter().filter_map(|p| p.damage.as_deref())
     }
 }
 
@@ -527,17 +533,17 @@ struct Level<'a> {
     branch: BranchId,
     view: View,
     /// `None` if no replica was found.
-    copies: Option<&'a Copies>,
+    copies: Option<&'a ChunkReplicas>,
 }
 
 /// The expected content of one block.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum State {
+enum Content {
     Zero,
     /// Data with this checksum, which the drives in the bit mask `sources` should have.
     Data {
         sum: Sum,
-        pieces: u128,
+        sources: u128,
     },
     /// No intact copy exists.
     Lost,
@@ -547,15 +553,15 @@ enum State {
 
 /// The expected content of a block, the level that provides it, and whether it may be out of date.
 #[derive(Clone, Copy)]
-struct Wanted {
+struct Expected {
     level: usize,
-    state: State,
+    state: Content,
     stale: bool,
 }
 
 /// Formats a set of generations for display, such as `3, 7..9`.
 #[must_use]
-pub fn show_kept(kept: &Generations) -> String {
+pub fn format_generations(kept: &Generations) -> String {
     let range = |(a, b): &(Generation, Generation)| {
         if a == b { a.0.to_string() } else { format!("{}..{}", a.0, b.0) }
     };
@@ -566,46 +572,49 @@ pub fn show_kept(kept: &Generations) -> String {
 }
 
 /// Merges the inventories of all drives. Each branch gets the newest retention list and the largest size.
-fn branches(pieces: &[Piece]) -> BTreeMap<BranchId, Branch> {
+fn branches(sources: &[Source]) -> BTreeMap<BranchId, Branch> {
     let mut branches: BTreeMap<BranchId, Branch> = BTreeMap::new();
-    let mut found: BTreeMap<(BranchId, ChunkIndex), Vec<Found<'_>>> = BTreeMap::new();
-    for (piece, f) in pieces.iter().enumerate().flat_map(|(i, p)| p.found.iter().map(move |f| (i, f))) {
-        let named = f.list.index == ListIndex(0) || f.list.named;
-        let b = branches.entry(f.branch).or_insert_with(|| Branch {
-            id: f.branch,
-            name: f.name.clone(),
-            geometry: f.geometry,
-            parent: f.parent,
-            named,
-            kept: f.list.kept.clone(),
+    let mut found: BTreeMap<(BranchId, ChunkIndex), Vec<DriveReplica<'_>>> = BTreeMap::new();
+    for (source, inventory) in
+        sources.iter().enumerate().flat_map(|(i, p)| p.found.iter().map(move |inventory| (i, inventory)))
+    {
+        let named = inventory.list.index == ListIndex(0) || inventory.list.named;
+        let merged = branches.entry(inventory.branch).or_insert_with(|| Branch {
+            id: inventory.branch,
+            name: inventory.name.clone(),
+            geometry: inventory.geometry,
+            parent: inventory.parent,
+            is_volume: named,
+            retained: inventory.list.kept.clone(),
             missing: BTreeSet::new(),
-            list: f.list.index,
+            list: inventory.list.index,
             chunks: BTreeMap::new(),
         });
-        b.geometry.size = b.geometry.size.max(f.geometry.size);
-        if f.list.index > b.list {
-            (b.list, b.named, b.kept) = (f.list.index, named, f.list.kept.clone());
+        merged.geometry.size = merged.geometry.size.max(inventory.geometry.size);
+        if inventory.list.index > merged.list {
+            (merged.list, merged.is_volume, merged.retained) =
+                (inventory.list.index, named, inventory.list.kept.clone());
         }
-        for replica in &f.replicas {
-            found.entry((f.branch, replica.chunk)).or_default().push(Found {
-                piece,
-                epoch: f.epoch,
+        for replica in &inventory.replicas {
+            found.entry((inventory.branch, replica.chunk)).or_default().push(DriveReplica {
+                source,
+                epoch: inventory.epoch,
                 replica,
             });
         }
     }
     for ((branch, chunk), found) in found {
-        let b = branches.get_mut(&branch).expect("entered above");
-        let (copies, missing) = copies(pieces, branch, &found);
-        b.chunks.insert(chunk, copies);
-        b.missing.extend(missing);
+        let merged = branches.get_mut(&branch).expect("the first loop inserted every branch");
+        let (copies, missing) = copies(sources, branch, &found);
+        merged.chunks.insert(chunk, copies);
+        merged.missing.extend(missing);
     }
     branches
 }
 
 /// A replica as its drive describes it.
-struct Found<'a> {
-    piece: usize,
+struct DriveReplica<'a> {
+    source: usize,
     epoch: Epoch,
     replica: &'a FoundReplica,
 }
@@ -613,34 +622,44 @@ struct Found<'a> {
 /// Assigns a trust level to each replica of a chunk, and lists the in-sync members that were not read. metad
 /// applies the same rule when it rebuilds its state from the drives. See
 /// `docs/internals/consistency.md#metadata-loss`.
-fn copies(pieces: &[Piece], branch: BranchId, found: &[Found<'_>]) -> (Copies, Vec<(NodeId, DriveId)>) {
-    let lineage = |f: &Found<'_>| f.epoch.0 >> (32 - LINEAGE_BITS);
-    let newest = found.iter().max_by_key(|f| (lineage(f), f.replica.configuration.number));
-    let newest = &newest.expect("the caller has some").replica.configuration;
-    let of = |m: &Member| {
-        let is = |f: &&Found<'_>| {
-            pieces[f.piece].store.drive_id() == Some(m.place.drive)
-                && f.replica.incarnation == m.place.incarnation
+fn copies(
+    sources: &[Source],
+    branch: BranchId,
+    found: &[DriveReplica<'_>],
+) -> (ChunkReplicas, Vec<(NodeId, DriveId)>) {
+    let lineage = |candidate: &DriveReplica<'_>| candidate.epoch.0 >> (32 - LINEAGE_BITS);
+    let newest =
+        found.iter().max_by_key(|candidate| (lineage(candidate), candidate.replica.configuration.number));
+    let newest = &newest.expect("a chunk has at least one replica here").replica.configuration;
+    let replica_of = |member: &Member| {
+        let matches = |candidate: &&DriveReplica<'_>| {
+            sources[candidate.source].store.drive_id() == Some(member.place.drive)
+                && candidate.replica.incarnation == member.place.incarnation
         };
-        found.iter().find(is)
+        found.iter().find(matches)
     };
-    let rank = |f: &Found<'_>| (f.epoch, f.replica.configuration.number);
-    let best = newest.in_sync().filter_map(of).map(rank).max();
-    let missing: Vec<(NodeId, DriveId)> =
-        newest.in_sync().filter(|m| of(m).is_none()).map(|m| (m.place.node, m.place.drive)).collect();
-    let trust = |f: &Found<'_>| {
-        let p = &pieces[f.piece];
-        let member = newest.in_sync().any(|m| of(m).is_some_and(|o| o.piece == f.piece));
-        if !member || p.damage.is_some() || Some(rank(f)) != best {
-            Trust::Little
-        } else if p.store.has_lost(branch, f.replica.chunk) {
+    let rank = |candidate: &DriveReplica<'_>| (candidate.epoch, candidate.replica.configuration.number);
+    let best = newest.in_sync().filter_map(replica_of).map(rank).max();
+    let missing: Vec<(NodeId, DriveId)> = newest
+        .in_sync()
+        .filter(|member| replica_of(member).is_none())
+        .map(|member| (member.place.node, member.place.drive))
+        .collect();
+    let trust = |candidate: &DriveReplica<'_>| {
+        let source = &sources[candidate.source];
+        let in_sync =
+            newest.in_sync().any(|member| replica_of(member).is_some_and(|o| o.source == candidate.source));
+        if !in_sync || source.damage.is_some() || Some(rank(candidate)) != best {
+            Trust::Low
+        } else if source.store.has_lost(branch, candidate.replica.chunk) {
             Trust::Lost
-        } else if p.store.in_doubt().contains(&branch) {
+        } else if source.store.in_doubt().contains(&branch) {
             Trust::Doubt
         } else {
             Trust::Full
         }
     };
-    let held = found.iter().map(|f| Held { piece: f.piece, trust: trust(f) }).collect();
-    (Copies { held, all: missing.is_empty() }, missing)
+    let replicas =
+        found.iter().map(|candidate| Replica { source: candidate.source, trust: trust(candidate) }).collect();
+    (ChunkReplicas { replicas, has_all_in_sync: missing.is_empty() }, missing)
 }

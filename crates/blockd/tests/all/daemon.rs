@@ -1,6 +1,6 @@
 //! Tests of the whole daemon with a fake node and a fake metad: joining, registration, the watch stream, the
 //! admin API and shutdown.
-#![allow(clippy::unwrap_used, reason = "a test")]
+#![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use crate::common;
 
@@ -11,10 +11,10 @@ use api::v1::{
     RegisterRequest, ShutdownRequest, WatchEvent, WatchRequest,
 };
 use blockd::config::{Config, LogFormat};
-use blockd::shard::End;
+use blockd::shard::StopOutcome;
 use blockd::startup;
-use common::{Guest, Plain, SIZE};
-use nbd::client::{Event as Said, Goal};
+use common::{FakeNode, Guest, SIZE};
+use nbd::client::{Event as ClientEvent, Goal};
 use proto::control::{MetaAnswer, MetaRequest, NodeSummary, VolumeSummary, WatchUpdate};
 use proto::{BranchId, Geometry, NodeId, VolumeId};
 use std::io::{Read, Write};
@@ -29,23 +29,23 @@ use tonic::{Code, Request, Response, Status};
 const CLUSTER: u128 = 0xabc;
 
 /// Starts the daemon on a new thread. `prepare` configures the fake node.
-fn daemon(
+fn start_daemon(
     config: &Config,
-    prepare: impl FnOnce(&mut Plain) + Send + 'static,
-) -> (JoinHandle<End>, mpsc::Receiver<&'static str>) {
-    let ((tell, told), (echo, _)) = (mpsc::channel(), mpsc::channel());
+    prepare: impl FnOnce(&mut FakeNode) + Send + 'static,
+) -> (JoinHandle<StopOutcome>, mpsc::Receiver<&'static str>) {
+    let ((event_tx, events), (echo, _)) = (mpsc::channel(), mpsc::channel());
     let (config, path) = (config.clone(), config.state_dir.join("../blockd.toml"));
     let thread = std::thread::spawn(move || {
         let log = daemon::logging::start("warn", LogFormat::Logfmt);
         startup::run(&config, path, log, |params| {
             assert_eq!((params.node, params.cluster.0, params.process.0), (NodeId(5), CLUSTER, 1));
-            let mut plain = Plain::new(echo, tell);
-            prepare(&mut plain);
-            plain
+            let mut fake = FakeNode::new(echo, event_tx);
+            prepare(&mut fake);
+            fake
         })
         .unwrap()
     });
-    (thread, told)
+    (thread, events)
 }
 
 /// Requests a shutdown through the admin socket.
@@ -60,30 +60,30 @@ fn shut_down(config: &Config) {
 
 /// A fake metad, which acts as the leader unless `leader` names another one.
 #[derive(Clone)]
-struct SmallMetad {
+struct FakeMetad {
     leader: Option<String>,
     registered: Arc<Mutex<Vec<RegisterRequest>>>,
 }
 
 #[tonic::async_trait]
-impl NodeService for SmallMetad {
-    async fn register(&self, r: Request<RegisterRequest>) -> Result<Response<RegisterAnswer>, Status> {
+impl NodeService for FakeMetad {
+    async fn register(&self, request: Request<RegisterRequest>) -> Result<Response<RegisterAnswer>, Status> {
         if let Some(leader) = &self.leader {
             return Err(api::error::not_leader(Some(leader.clone())));
         }
-        let r = r.into_inner();
+        let request = request.into_inner();
         let answer = RegisterAnswer {
-            node: if r.node == 0 { 5 } else { r.node },
-            name: r.name.clone(),
+            node: if request.node == 0 { 5 } else { request.node },
+            name: request.name.clone(),
             cluster: CLUSTER.to_be_bytes().to_vec(),
             metad: Vec::new(),
         };
-        self.registered.lock().unwrap().push(r);
+        self.registered.lock().unwrap().push(request);
         Ok(Response::new(answer))
     }
-    async fn call(&self, r: Request<NodeCall>) -> Result<Response<NodeAnswer>, Status> {
-        let request: MetaRequest = postcard::from_bytes(&r.into_inner().request).unwrap();
-        let MetaRequest::Volumes { .. } = request else { panic!("the plain machine asks nothing else") };
+    async fn call(&self, request: Request<NodeCall>) -> Result<Response<NodeAnswer>, Status> {
+        let request: MetaRequest = postcard::from_bytes(&request.into_inner().request).unwrap();
+        let MetaRequest::Volumes { .. } = request else { panic!("the fake node sends no other request") };
         let geometry = Geometry { size: SIZE, chunk_shift: 24 };
         let summary = VolumeSummary {
             volume: VolumeId(1),
@@ -96,11 +96,11 @@ impl NodeService for SmallMetad {
         Ok(Response::new(NodeAnswer { answer }))
     }
     type WatchStream = std::pin::Pin<Box<dyn Stream<Item = Result<WatchEvent, Status>> + Send>>;
-    async fn watch(&self, r: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         if let Some(leader) = &self.leader {
             return Err(api::error::not_leader(Some(leader.clone())));
         }
-        assert_eq!(r.into_inner().node, 5);
+        assert_eq!(request.into_inner().node, 5);
         // Nothing listens at this address, so the fake node's dial fails and it reports "link closed".
         let peer =
             NodeSummary { node: NodeId(9), name: "n9".into(), address: "localhost:1".into(), up: true };
@@ -116,7 +116,7 @@ fn serve(leader: Option<String>) -> (String, Arc<Mutex<Vec<RegisterRequest>>>) {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     listener.set_nonblocking(true).unwrap();
-    let metad = SmallMetad { leader, registered: Arc::default() };
+    let metad = FakeMetad { leader, registered: Arc::default() };
     let registered = metad.registered.clone();
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -137,7 +137,7 @@ fn serve(leader: Option<String>) -> (String, Arc<Mutex<Vec<RegisterRequest>>>) {
 fn config(dir: &Path, metad: Vec<String>) -> Config {
     let list = metad.iter().map(|m| format!("\"{m}\"")).collect::<Vec<_>>().join(", ");
     let text = format!(
-        "name = \"edge\"\nstate_dir = \"state\"\nnbd_socket = \"nbd.sock\"\nadmin_socket = \"admin.sock\"\n\
+        "name = \"test\"\nstate_dir = \"state\"\nnbd_socket = \"nbd.sock\"\nadmin_socket = \"admin.sock\"\n\
          admin_address = \"127.0.0.1:0\"\ndrives = [\"drive\"]\nmetad = [{list}]\n"
     );
     let config = Config::parse(&text, &dir.join("blockd.toml")).unwrap();
@@ -165,12 +165,12 @@ fn get(address: &str, page: &str) -> String {
 }
 
 #[test]
-fn a_node_joins_serves_tells_of_itself_and_ends_cleanly() {
+fn node_joins_serves_reports_status_and_stops_cleanly() {
     let dir = tempfile::tempdir().unwrap();
     let (leader, registered) = serve(None);
     let (follower, _) = serve(Some(leader));
     let config = config(dir.path(), vec![follower]);
-    let wish = blockd::tools::format::Wish {
+    let options = blockd::tools::format::FormatOptions {
         tool: blockd::tools::format::Tool::BlockdFormat,
         cluster: proto::ClusterId(CLUSTER),
         node: NodeId(5),
@@ -178,21 +178,21 @@ fn a_node_joins_serves_tells_of_itself_and_ends_cleanly() {
         preallocate: false,
         force: false,
     };
-    let drive = blockd::tools::format::format(&dir.path().join("drive"), &wish).unwrap().drive;
-    let (thread, told) = daemon(&config, |_| {});
+    let drive = blockd::tools::format::format(&dir.path().join("drive"), &options).unwrap().drive;
+    let (thread, events) = start_daemon(&config, |_| {});
     let data = wait_for(dir.path().join("state/data.addr"));
     let admin = wait_for(dir.path().join("state/admin.addr"));
     assert_eq!(
-        told.recv_timeout(Duration::from_secs(10)).unwrap(),
+        events.recv_timeout(Duration::from_secs(10)).unwrap(),
         "link closed",
-        "the watch came, the dial failed"
+        "the watch update triggered a dial, which failed"
     );
 
     let mut guest = Guest::open(&config.nbd_socket);
     guest.write(4096, &[7; 4096]);
     assert_eq!(guest.read(4096, 4096), [7; 4096]);
-    let (_looker, said) = Guest::connect(&config.nbd_socket, "", Goal::List);
-    assert!(matches!(said, Said::Listed(l) if l.len() == 1), "metad's list");
+    let (_lister, event) = Guest::connect(&config.nbd_socket, "", Goal::List);
+    assert!(matches!(event, ClientEvent::Listed(l) if l.len() == 1), "the list comes from metad");
 
     // The drive is mounted concurrently and may appear a little later.
     let sized = format!("drive\",drive=\"100\"}} {}", 256 << 20);
@@ -208,13 +208,13 @@ fn a_node_joins_serves_tells_of_itself_and_ends_cleanly() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         // The TCP port must not serve the admin API.
-        let mut stranger = BlockdAdminClient::connect(format!("http://{admin}")).await.unwrap();
+        let mut tcp_client = BlockdAdminClient::connect(format!("http://{admin}")).await.unwrap();
         let path = dir.path().join("drive").display().to_string();
         let add = AddDriveRequest { path, format: true, force: "mine now".into() };
         for refused in [
-            stranger.shutdown(ShutdownRequest { reason: "by the port".into() }).await.map(|_| ()),
-            stranger.add_drive(add).await.map(|_| ()),
-            stranger.status(BlockdStatusRequest {}).await.map(|_| ()),
+            tcp_client.shutdown(ShutdownRequest { reason: "by the port".into() }).await.map(|_| ()),
+            tcp_client.add_drive(add).await.map(|_| ()),
+            tcp_client.status(BlockdStatusRequest {}).await.map(|_| ()),
         ] {
             assert_eq!(refused.unwrap_err().code(), Code::Unimplemented);
         }
@@ -227,23 +227,23 @@ fn a_node_joins_serves_tells_of_itself_and_ends_cleanly() {
         assert!(client.sessions(BlockdSessionsRequest {}).await.is_ok());
         client.shutdown(ShutdownRequest { reason: "the test ends".into() }).await.unwrap();
     });
-    assert_eq!(thread.join().unwrap(), End::Clean);
+    assert_eq!(thread.join().unwrap(), StopOutcome::Clean);
     assert!(!config.nbd_socket.exists() && !config.admin_socket.exists());
     let requests = registered.lock().unwrap();
-    assert_eq!(requests[0].node, 0, "it joined");
+    assert_eq!(requests[0].node, 0, "the first registration is a join");
     let last = requests.last().unwrap();
     assert_eq!((last.node, last.drives.len()), (5, 1));
     assert_eq!(last.drives[0].drive, drive.0);
 }
 
 #[test]
-fn what_does_not_serve_is_named_with_its_reason_and_what_to_do() {
+fn healthz_lists_each_problem_with_cause_and_remedy() {
     let dir = tempfile::tempdir().unwrap();
     let (metad, _) = serve(None);
     let mut config = config(dir.path(), vec![metad]);
     for name in ["drive", "gone"] {
         let path = dir.path().join(name);
-        let wish = blockd::tools::format::Wish {
+        let options = blockd::tools::format::FormatOptions {
             tool: blockd::tools::format::Tool::BlockdFormat,
             cluster: proto::ClusterId(CLUSTER),
             node: NodeId(5),
@@ -252,14 +252,14 @@ fn what_does_not_serve_is_named_with_its_reason_and_what_to_do() {
             force: false,
         };
         if name == "drive" {
-            blockd::tools::format::format(&path, &wish).unwrap();
+            blockd::tools::format::format(&path, &options).unwrap();
         } else {
             config.drives.push(path);
         }
     }
-    let (thread, _told) = daemon(&config, |plain| {
-        plain.fates.push_back(node::DriveState::Stranger);
-        plain.attaching.push(node::SeatView {
+    let (thread, _events) = start_daemon(&config, |fake| {
+        fake.mount_results.push_back(node::DriveState::Stranger);
+        fake.attaching.push(node::SeatView {
             volume: "v7".into(),
             kind: proto::control::SessionKind::Guest,
             since: proto::Time(1),
@@ -272,7 +272,7 @@ fn what_does_not_serve_is_named_with_its_reason_and_what_to_do() {
     let deadline = Instant::now() + Duration::from_secs(10);
     let page = loop {
         let page = get(&admin, "/healthz");
-        if page.contains("stranger") && page.contains("gone does not") {
+        if page.contains("rolled-back") && page.contains("gone is not") {
             break page;
         }
         assert!(Instant::now() < deadline, "{page}");
@@ -280,15 +280,15 @@ fn what_does_not_serve_is_named_with_its_reason_and_what_to_do() {
     };
     assert!(page.starts_with("HTTP/1.1 503"), "{page}");
     for want in [
-        "/drive (0000000000000064) does not serve (stranger for ",
-        " s): metad calls it a stranger",
+        "/drive (0000000000000064) is not serving (rolled-back for ",
+        " s): the drive was rolled back or cloned",
         "blockd-format --force",
-        "/gone does not serve (failed for ",
-        " s): it cannot be opened: ",
+        "/gone is not serving (failed for ",
+        " s): cannot mount it: ",
         "No such file",
-        "Tried again every 30 s",
-        "volume v7 is not attached for ",
-        "(1 exports, 4 requests wait): the volume is attached on node n3 (epoch 2)",
+        "Retrying every 30 s",
+        "volume v7 has been waiting to attach for ",
+        "(1 exports, 4 requests blocked): the volume is attached on node n3 (epoch 2)",
     ] {
         assert!(page.contains(want), "{want}: {page}");
     }
@@ -296,26 +296,26 @@ fn what_does_not_serve_is_named_with_its_reason_and_what_to_do() {
     assert!(metrics.contains("/drive\",drive=\"100\"} 0\n"), "{metrics}");
     assert!(metrics.contains("blockd_session_waiting{branch=\"\",volume=\"v7\",reason=\"attaching\"} 1\n"));
     shut_down(&config);
-    assert_eq!(thread.join().unwrap(), End::Clean);
+    assert_eq!(thread.join().unwrap(), StopOutcome::Clean);
 }
 
 #[test]
-fn a_node_that_waits_for_metad_lets_no_guest_in() {
+fn node_accepts_no_clients_before_it_has_joined() {
     let dir = tempfile::tempdir().unwrap();
-    let nobody = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = nobody.local_addr().unwrap();
-    drop(nobody);
+    let closed_port = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = closed_port.local_addr().unwrap();
+    drop(closed_port);
     let mut config = config(dir.path(), vec![address.to_string()]);
     let list = dir.path().join("metads");
     config.metad_file = Some(list.clone());
-    let (thread, _told) = daemon(&config, |_| {});
+    let (thread, _events) = start_daemon(&config, |_| {});
     wait_for(dir.path().join("state/data.addr"));
     std::thread::sleep(Duration::from_millis(300));
-    assert!(!config.nbd_socket.exists() && !config.admin_socket.exists(), "a guest is refused at once");
+    assert!(!config.nbd_socket.exists() && !config.admin_socket.exists(), "the sockets are not bound yet");
     let (metad, _) = serve(None);
     std::fs::write(&list, metad).unwrap();
     wait_for(dir.path().join("state/admin.addr"));
     Guest::open(&config.nbd_socket).write(0, &[1; 4096]);
     shut_down(&config);
-    assert_eq!(thread.join().unwrap(), End::Clean);
+    assert_eq!(thread.join().unwrap(), StopOutcome::Clean);
 }

@@ -1,19 +1,19 @@
 //! Tests of the shard with a fake node, real sockets and a real ring, against well-behaved and misbehaving
 //! clients.
-#![allow(clippy::unwrap_used, reason = "a test")]
+#![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use crate::common;
 
 use blockd::control::Status;
-use blockd::control::{Question, ToControl, ToShard};
+use blockd::control::{ToControl, ToShard, VolumeQuery};
 use blockd::export::Limits;
 use blockd::export::latency::Kind;
 use blockd::net::listener;
 use blockd::ring::Ring;
 use blockd::shard::mailbox::{Mailbox, Sender};
-use blockd::shard::{End, Shard, Visitor};
-use common::{Guest, Plain, SIZE};
-use nbd::client::{Command, Event as Said, Goal, Outcome};
+use blockd::shard::{ConnectionKind, Shard, StopOutcome};
+use common::{FakeNode, Guest, SIZE};
+use nbd::client::{Command, Event as ClientEvent, Goal, Outcome};
 use proto::control::{MetaAnswer, NodeSummary, SnapshotFound, VolumeSummary, WatchUpdate};
 use proto::limits::EXPORT_CREDIT_REQUESTS;
 use proto::{BranchId, Epoch, Geometry, NodeId, Span, VolumeId};
@@ -25,49 +25,49 @@ use std::sync::mpsc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-struct Running {
+struct TestShard {
     _dir: tempfile::TempDir,
     socket: PathBuf,
     data: SocketAddr,
     mail: Sender<ToShard>,
-    thread: JoinHandle<End>,
-    told: mpsc::Receiver<&'static str>,
+    thread: JoinHandle<StopOutcome>,
+    events: mpsc::Receiver<&'static str>,
     echoed: mpsc::Receiver<usize>,
 }
 
-fn start() -> Running {
+fn start() -> TestShard {
     start_with(Limits::default())
 }
 
-fn start_with(limits: Limits) -> Running {
+fn start_with(limits: Limits) -> TestShard {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("nbd.sock");
     let (path, (ready, started)) = (socket.clone(), mpsc::channel());
-    let ((tell, told), (echo, echoed)) = (mpsc::channel(), mpsc::channel());
+    let ((event_tx, events), (echo, echoed)) = (mpsc::channel(), mpsc::channel());
     let thread = std::thread::spawn(move || {
         let (mailbox, wake) = Mailbox::new().unwrap();
         let (mail, answers) = (mailbox.sender(), mailbox.sender());
-        let plain = Plain::new(echo, tell);
+        let fake = FakeNode::new(echo, event_tx);
         // Stand in for the control thread and metad.
-        let control = move |ask| {
-            if let ToControl::Volumes { question, .. } = ask {
-                let answer = volumes(&question);
-                answers.send(ToShard::Volumes { question, answer });
+        let control = move |message| {
+            if let ToControl::Volumes { query, .. } = message {
+                let answer = volumes(&query);
+                answers.send(ToShard::Volumes { query, answer });
             }
         };
-        let mut shard = Shard::new(plain, Ring::new().unwrap(), (mailbox, wake), control);
-        shard.serve_as("n5", limits);
-        shard.listen(listener::unix(&path, 0o660).unwrap().into(), Visitor::Guest { tcp: false });
+        let mut shard = Shard::new(fake, Ring::new().unwrap(), (mailbox, wake), control);
+        shard.configure_exports("n5", limits);
+        shard.listen(listener::unix(&path, 0o660).unwrap().into(), ConnectionKind::Guest { tcp: false });
         let (listener, data) = listener::tcp("127.0.0.1:0".parse().unwrap(), None).unwrap();
-        shard.listen(listener.into(), Visitor::Peer);
+        shard.listen(listener.into(), ConnectionKind::Peer);
         ready.send((mail, data)).unwrap();
         shard.run().unwrap()
     });
     let (mail, data) = started.recv().unwrap();
-    Running { _dir: dir, socket, data, mail, thread, told, echoed }
+    TestShard { _dir: dir, socket, data, mail, thread, events, echoed }
 }
 
-fn volumes(question: &Question) -> MetaAnswer {
+fn volumes(query: &VolumeQuery) -> MetaAnswer {
     let geometry = Geometry { size: SIZE, chunk_shift: 24 };
     let mut v = vec![
         VolumeSummary { volume: VolumeId(1), branch: BranchId(1), name: "mem".into(), geometry, ready: true },
@@ -79,7 +79,7 @@ fn volumes(question: &Question) -> MetaAnswer {
             ready: false,
         },
     ];
-    if let Question::Look(_, name) = question {
+    if let VolumeQuery::Info(_, name) = query {
         if name == "mem@s" {
             let (volume, geometry) = (VolumeId(1), Geometry { size: SIZE / 2, ..geometry });
             return MetaAnswer::Snapshot(Box::new(SnapshotFound { volume, geometry, levels: vec![] }));
@@ -89,10 +89,10 @@ fn volumes(question: &Question) -> MetaAnswer {
     MetaAnswer::Volumes(v)
 }
 
-impl Running {
+impl TestShard {
     fn stop(self) {
         self.mail.send(ToShard::Stop);
-        assert_eq!(self.thread.join().unwrap(), End::Clean);
+        assert_eq!(self.thread.join().unwrap(), StopOutcome::Clean);
     }
     fn status(&self) -> Status {
         let (tx, rx) = mpsc::channel();
@@ -100,187 +100,190 @@ impl Running {
         rx.recv_timeout(Duration::from_secs(5)).unwrap()
     }
     /// Polls the status until `condition` holds.
-    fn until(&self, what: impl Fn(&Status) -> bool) -> Status {
+    fn wait_until(&self, condition: impl Fn(&Status) -> bool) -> Status {
         let deadline = Instant::now() + Duration::from_secs(5);
         loop {
             let s = self.status();
-            if what(&s) {
+            if condition(&s) {
                 return s;
             }
             assert!(Instant::now() < deadline, "{s:?}");
             std::thread::sleep(Duration::from_millis(5));
         }
     }
-    fn told(&self) -> &'static str {
-        self.told.recv_timeout(Duration::from_secs(5)).expect("it happens")
+    fn next_event(&self) -> &'static str {
+        self.events.recv_timeout(Duration::from_secs(5)).expect("the fake node reports an event")
     }
 }
 
 #[test]
-fn what_a_guest_writes_it_reads_from_bytes_to_tens_of_megabytes() {
-    let r = start();
-    let mut g = Guest::open(&r.socket);
+fn writes_of_all_sizes_read_back() {
+    let shard = start();
+    let mut guest = Guest::open(&shard.socket);
     for (offset, len) in [(0, 512), (4096 * 3 + 512, 70_000 / 512 * 512), (8 << 20, 40 << 20)] {
         let data: Vec<u8> = (0..len).map(|i| u8::try_from((i / 512 + i % 251) % 256).unwrap()).collect();
-        g.write(offset, &data);
-        assert!(g.read(offset, u32::try_from(len).unwrap()) == data, "{offset} {len}");
+        guest.write(offset, &data);
+        assert!(guest.read(offset, u32::try_from(len).unwrap()) == data, "{offset} {len}");
     }
-    assert_eq!(g.call(Command::Flush), Outcome::Done);
+    assert_eq!(guest.call(Command::Flush), Outcome::Done);
     assert!(
-        matches!(g.call(Command::Status { offset: 0, len: SIZE, one: false }), Outcome::Status(v) if !v.is_empty())
+        matches!(guest.call(Command::Status { offset: 0, len: SIZE, one: false }), Outcome::Status(v) if !v.is_empty())
     );
-    r.stop();
+    shard.stop();
 }
 
 #[test]
 fn many_requests_in_flight_on_many_connections_of_one_export() {
-    let r = start();
+    let shard = start();
     let threads: Vec<_> = (0..4_u64)
         .map(|t| {
-            let path = r.socket.clone();
+            let path = shard.socket.clone();
             std::thread::spawn(move || {
-                let mut g = Guest::open(&path);
+                let mut guest = Guest::open(&path);
                 for round in 0..20_u8 {
                     let data = vec![round + 1; 4096];
                     for i in 0..300 {
-                        g.client.submit(Command::Write {
+                        guest.client.submit(Command::Write {
                             offset: (t * 300 + i) * 4096,
                             data: &data,
                             fua: false,
                         });
                     }
                     for _ in 0..300 {
-                        assert!(matches!(g.next(), Said::Completed { result: Ok(_), .. }));
+                        assert!(matches!(guest.next(), ClientEvent::Completed { result: Ok(_), .. }));
                     }
                 }
-                assert!(g.read(t * 300 * 4096, 300 * 4096).iter().all(|b| *b == 20));
+                assert!(guest.read(t * 300 * 4096, 300 * 4096).iter().all(|b| *b == 20));
             })
         })
         .collect();
     for t in threads {
         t.join().unwrap();
     }
-    let told: Vec<_> = (0..8).map(|_| r.told()).collect();
-    assert_eq!(told.iter().filter(|t| **t == "open").count(), 4, "each has its own: {told:?}");
-    assert_eq!(told.iter().filter(|t| **t == "close").count(), 4);
-    r.stop();
+    let events: Vec<_> = (0..8).map(|_| shard.next_event()).collect();
+    assert_eq!(
+        events.iter().filter(|t| **t == "open").count(),
+        4,
+        "each connection has its own export: {events:?}"
+    );
+    assert_eq!(events.iter().filter(|t| **t == "close").count(), 4);
+    shard.stop();
 }
 
 #[test]
-fn a_client_that_goes_while_nothing_is_read_of_it_is_missed() {
-    let r = start();
-    let (mut guest, said) = Guest::connect(&r.socket, "stuck", Goal::Go);
-    assert!(matches!(said, Said::Ready(_)) && r.told() == "open");
+fn disconnect_is_detected_while_input_is_paused() {
+    let shard = start();
+    let (mut guest, event) = Guest::connect(&shard.socket, "stuck", Goal::Go);
+    assert!(matches!(event, ClientEvent::Ready(_)) && shard.next_event() == "open");
     // Exhaust the client's credit, so that the server stops reading and cannot see the end of the stream.
     for _ in 0..EXPORT_CREDIT_REQUESTS {
         guest.client.submit(Command::Flush);
     }
     guest.flush();
-    r.until(|s| s.in_flight == EXPORT_CREDIT_REQUESTS);
+    shard.wait_until(|s| s.in_flight == EXPORT_CREDIT_REQUESTS);
     drop(guest);
-    assert_eq!(r.told(), "close");
-    r.until(|s| s.clients == 0);
-    r.stop();
+    assert_eq!(shard.next_event(), "close");
+    shard.wait_until(|s| s.clients == 0);
+    shard.stop();
 }
 
 #[test]
-fn looking_at_exports_opens_none_and_a_refusal_says_why() {
-    let r = start();
-    let (_g, said) = Guest::connect(&r.socket, "", Goal::List);
-    assert!(matches!(said, Said::Listed(l) if l.len() == 1 && l[0].name == "mem"));
-    let (_g, said) = Guest::connect(&r.socket, "mem", Goal::Info);
-    assert!(matches!(said, Said::Info(i) if i.size == SIZE));
-    assert!(r.told.try_recv().is_err(), "nothing was opened");
-    let (_g, said) = Guest::connect(&r.socket, "held", Goal::Go);
-    let Said::Refused { message, .. } = said else { panic!("{said:?}") };
+fn list_and_info_open_nothing_and_refusals_give_a_reason() {
+    let shard = start();
+    let (_g, event) = Guest::connect(&shard.socket, "", Goal::List);
+    assert!(matches!(event, ClientEvent::Listed(l) if l.len() == 1 && l[0].name == "mem"));
+    let (_g, event) = Guest::connect(&shard.socket, "mem", Goal::Info);
+    assert!(matches!(event, ClientEvent::Info(i) if i.size == SIZE));
+    assert!(shard.events.try_recv().is_err(), "nothing was opened");
+    let (_g, event) = Guest::connect(&shard.socket, "held", Goal::Go);
+    let ClientEvent::Refused { message, .. } = event else { panic!("{event:?}") };
     assert!(
-        message
-            .starts_with("volume \"held\" cannot be had on node n5: it is attached on node n7 (epoch 41). "),
+        message.starts_with("cannot open volume \"held\" on node n5: it is attached on node n7 (epoch 41). "),
         "{message}"
     );
     assert!(
         message.contains("Close its clients there, or stop the blockd of n7") && !message.contains("--force")
     );
-    let (_g, said) = Guest::connect(&r.socket, "none", Goal::Go);
-    let Said::Refused { message, .. } = said else { panic!("{said:?}") };
+    let (_g, event) = Guest::connect(&shard.socket, "none", Goal::Go);
+    let ClientEvent::Refused { message, .. } = event else { panic!("{event:?}") };
     assert!(
-        message.contains("volume \"none\" cannot be had on node n5: there is no volume of this name"),
+        message.contains("cannot open volume \"none\" on node n5: there is no volume of this name"),
         "{message}"
     );
-    r.stop();
+    shard.stop();
 }
 
 #[test]
 fn a_snapshot_is_read_only_to_its_clients() {
-    let r = start();
+    let shard = start();
     // NBD_OPT_INFO reports the size that metad returns.
-    let (_g, said) = Guest::connect(&r.socket, "mem@s", Goal::Info);
-    let Said::Info(i) = said else { panic!("{said:?}") };
+    let (_g, event) = Guest::connect(&shard.socket, "mem@s", Goal::Info);
+    let ClientEvent::Info(i) = event else { panic!("{event:?}") };
     assert!(i.size == SIZE / 2 && i.flags & nbd::wire::tflag::READ_ONLY != 0);
-    assert!(r.told.try_recv().is_err(), "nothing was opened");
+    assert!(shard.events.try_recv().is_err(), "nothing was opened");
     // NBD_OPT_GO opens the snapshot.
-    let (mut g, said) = Guest::connect(&r.socket, "mem@s", Goal::Go);
-    let Said::Ready(n) = said else { panic!("{said:?}") };
+    let (mut guest, event) = Guest::connect(&shard.socket, "mem@s", Goal::Go);
+    let ClientEvent::Ready(n) = event else { panic!("{event:?}") };
     assert!(n.flags & nbd::wire::tflag::READ_ONLY != 0);
-    assert_eq!(g.read(0, 4096), vec![0; 4096]);
-    g.client.submit(Command::Write { offset: 0, data: &[1; 512], fua: false });
-    let Said::Completed { result, .. } = g.next() else { panic!("a completion was due") };
+    assert_eq!(guest.read(0, 4096), vec![0; 4096]);
+    guest.client.submit(Command::Write { offset: 0, data: &[1; 512], fua: false });
+    let ClientEvent::Completed { result, .. } = guest.next() else { panic!("expected a completion") };
     assert_eq!(result.unwrap_err(), nbd::Errno::Perm);
-    let (_g, said) = Guest::connect(&r.socket, "mem@t", Goal::Go);
-    let Said::Refused { message, .. } = said else { panic!("{said:?}") };
+    let (_g, event) = Guest::connect(&shard.socket, "mem@t", Goal::Go);
+    let ClientEvent::Refused { message, .. } = event else { panic!("{event:?}") };
     assert!(message.contains("there is no such snapshot"), "{message}");
-    r.stop();
+    shard.stop();
 }
 
 #[test]
-fn clients_that_vanish_hang_or_send_rubbish_harm_no_other() {
-    let r = start();
-    let mut good = Guest::open(&r.socket);
-    let mut rubbish = UnixStream::connect(&r.socket).unwrap();
-    rubbish.write_all(&[0x55; 5000]).unwrap();
-    let _silent = UnixStream::connect(&r.socket).unwrap();
+fn misbehaving_clients_do_not_affect_others() {
+    let shard = start();
+    let mut good = Guest::open(&shard.socket);
+    let mut garbage = UnixStream::connect(&shard.socket).unwrap();
+    garbage.write_all(&[0x55; 5000]).unwrap();
+    let _silent = UnixStream::connect(&shard.socket).unwrap();
     // One client disconnects in the middle of a request, and another never reads its replies.
-    let mut half = Guest::open(&r.socket);
+    let mut half = Guest::open(&shard.socket);
     half.client.submit(Command::Write { offset: 0, data: &[1; 8192], fua: false });
     let mut out = Vec::new();
     half.client.write_output(&mut out);
     half.socket.write_all(&out[..5000]).unwrap();
     drop(half);
-    let mut deaf = Guest::open(&r.socket);
+    let mut non_reader = Guest::open(&shard.socket);
     for _ in 0..64 {
-        deaf.client.submit(Command::Read { offset: 0, len: 8 << 20, whole: false });
+        non_reader.client.submit(Command::Read { offset: 0, len: 8 << 20, whole: false });
     }
-    deaf.flush();
+    non_reader.flush();
     for i in 0..50 {
         good.write(i * 4096, &[9; 4096]);
         assert_eq!(good.read(i * 4096, 4096), [9; 4096]);
     }
-    drop(deaf);
+    drop(non_reader);
     good.write(0, &[8; 4096]);
-    r.stop();
+    shard.stop();
 }
 
 #[test]
-fn clients_of_a_broken_export_hear_errors_until_they_leave_and_others_open_anew() {
-    let r = start();
-    let (mut a, mut b) = (Guest::open(&r.socket), Guest::open(&r.socket));
+fn broken_export_fails_requests_while_new_clients_succeed() {
+    let shard = start();
+    let (mut a, mut b) = (Guest::open(&shard.socket), Guest::open(&shard.socket));
     a.write(0, &[1; 4096]);
-    assert_eq!([r.told(), r.told()], ["open"; 2]);
-    r.mail.send(ToShard::Watch(WatchUpdate::Fenced { branch: BranchId(1), epoch: Epoch(2) }));
-    assert_eq!([r.told(), r.told()], ["broken"; 2]);
-    for g in [&mut a, &mut b] {
-        g.client.submit(Command::Flush);
-        assert!(matches!(g.next(), Said::Completed { result: Err(nbd::Errno::Io), .. }));
+    assert_eq!([shard.next_event(), shard.next_event()], ["open"; 2]);
+    shard.mail.send(ToShard::Watch(WatchUpdate::Fenced { branch: BranchId(1), epoch: Epoch(2) }));
+    assert_eq!([shard.next_event(), shard.next_event()], ["broken"; 2]);
+    for guest in [&mut a, &mut b] {
+        guest.client.submit(Command::Flush);
+        assert!(matches!(guest.next(), ClientEvent::Completed { result: Err(nbd::Errno::Io), .. }));
     }
-    let mut c = Guest::open(&r.socket);
-    assert_eq!(r.told(), "open");
+    let mut c = Guest::open(&shard.socket);
+    assert_eq!(shard.next_event(), "open");
     assert_eq!(c.call(Command::Flush), Outcome::Done);
     drop(a);
-    assert_eq!(r.told(), "close");
+    assert_eq!(shard.next_event(), "close");
     drop(b);
-    assert_eq!(r.told(), "close");
+    assert_eq!(shard.next_event(), "close");
     assert_eq!(c.call(Command::Flush), Outcome::Done);
-    r.stop();
+    shard.stop();
 }
 
 #[test]
@@ -288,34 +291,34 @@ fn links_carry_megabytes_both_ways_and_a_lost_one_is_reported() {
     let (a, b) = (start(), start());
     let peer = |address: String| NodeSummary { node: NodeId(5), name: "n5".into(), address, up: true };
     a.mail.send(ToShard::Watch(WatchUpdate::Nodes(vec![peer(b.data.to_string())])));
-    assert_eq!(b.told(), "accepted");
+    assert_eq!(b.next_event(), "accepted");
     let mut echoed = 0;
     while echoed < 8 << 20 {
-        echoed += a.echoed.recv_timeout(Duration::from_secs(5)).expect("the echo comes");
+        echoed += a.echoed.recv_timeout(Duration::from_secs(5)).expect("the peer echoes the data");
     }
     assert_eq!(echoed, 8 << 20);
     b.stop();
-    assert_eq!(a.told(), "link closed");
+    assert_eq!(a.next_event(), "link closed");
     // Nothing listens at this address.
     a.mail.send(ToShard::Watch(WatchUpdate::Nodes(vec![peer("127.0.0.1:1".into())])));
-    assert_eq!(a.told(), "link closed");
+    assert_eq!(a.next_event(), "link closed");
     a.stop();
 }
 
 #[test]
-fn an_idle_shard_with_clients_and_links_does_not_turn() {
-    let r = start();
-    let _guests: Vec<Guest> = (0..10).map(|_| Guest::open(&r.socket)).collect();
-    let turns = |r: &Running| {
+fn idle_shard_with_clients_does_not_wake_up() {
+    let shard = start();
+    let _guests: Vec<Guest> = (0..10).map(|_| Guest::open(&shard.socket)).collect();
+    let enter_count = |shard: &TestShard| {
         let (tx, rx) = mpsc::channel();
-        r.mail.send(ToShard::Status(Box::new(move |s| tx.send(s.enters).unwrap())));
+        shard.mail.send(ToShard::Status(Box::new(move |s| tx.send(s.enter_calls).unwrap())));
         rx.recv().unwrap()
     };
-    let before = turns(&r);
+    let before = enter_count(&shard);
     let t = Instant::now();
     std::thread::sleep(Duration::from_millis(300));
-    assert!(turns(&r) - before <= 2, "{:?}", t.elapsed());
-    r.stop();
+    assert!(enter_count(&shard) - before <= 2, "{:?}", t.elapsed());
+    shard.stop();
 }
 
 /// Returns true if the server closes the connection within five seconds.
@@ -329,97 +332,100 @@ fn is_closed(mut socket: &UnixStream) -> bool {
 }
 
 #[test]
-fn no_more_guests_are_let_in_than_may_be_and_those_that_are_in_go_on() {
-    let r = start_with(Limits { connections: 2, ..Limits::default() });
-    let (mut a, b) = (Guest::open(&r.socket), Guest::open(&r.socket));
-    let third = UnixStream::connect(&r.socket).unwrap();
+fn connection_limit_rejects_only_new_clients() {
+    let shard = start_with(Limits { connections: 2, ..Limits::default() });
+    let (mut a, b) = (Guest::open(&shard.socket), Guest::open(&shard.socket));
+    let third = UnixStream::connect(&shard.socket).unwrap();
     assert!(is_closed(&third));
     a.write(0, &[1; 4096]);
-    let s = r.status();
-    assert_eq!((s.clients, s.turned_away), (2, 1));
+    let s = shard.status();
+    assert_eq!((s.clients, s.rejected), (2, 1));
     drop(b);
-    r.until(|s| s.clients == 1);
-    Guest::open(&r.socket).write(4096, &[2; 4096]);
-    r.stop();
+    shard.wait_until(|s| s.clients == 1);
+    Guest::open(&shard.socket).write(4096, &[2; 4096]);
+    shard.stop();
 }
 
 #[test]
-fn clients_that_stop_in_the_middle_of_a_write_do_not_take_all_memory() {
-    let r = start_with(Limits { awaited: 40 << 20, ..Limits::default() });
-    let mut good = Guest::open(&r.socket);
+fn stalled_writers_are_dropped_at_the_memory_limit() {
+    let shard = start_with(Limits { partial_write_bytes: 40 << 20, ..Limits::default() });
+    let mut good = Guest::open(&shard.socket);
     // Each client starts a large write and sends only its beginning.
     let stuck: Vec<Guest> = (0..3)
         .map(|_| {
-            let mut g = Guest::open(&r.socket);
-            g.client.submit(Command::Write { offset: 0, data: &vec![1; 16 << 20], fua: false });
+            let mut guest = Guest::open(&shard.socket);
+            guest.client.submit(Command::Write { offset: 0, data: &vec![1; 16 << 20], fua: false });
             let mut out = Vec::new();
-            g.client.write_output(&mut out);
-            g.socket.write_all(&out[..5000]).unwrap();
+            guest.client.write_output(&mut out);
+            guest.socket.write_all(&out[..5000]).unwrap();
             // Start the clients one after another.
-            r.until(|s| s.turned_away > 0 || s.in_flight == 0);
-            g
+            shard.wait_until(|s| s.rejected > 0 || s.in_flight == 0);
+            guest
         })
         .collect();
-    r.until(|s| s.turned_away == 1 && s.clients == 3);
-    assert!(is_closed(&stuck[0].socket), "the first one waits longest");
+    shard.wait_until(|s| s.rejected == 1 && s.clients == 3);
+    assert!(is_closed(&stuck[0].socket), "the client that stalled first is dropped");
     good.write(0, &vec![2; 16 << 20]);
     assert_eq!(good.read(0, 4096), [2; 4096]);
-    r.stop();
+    shard.stop();
 }
 
 #[test]
-fn lookups_that_came_with_one_packet_leave_turns_to_others() {
-    let r = start();
-    let mut g = Guest::open(&r.socket);
-    let before = r.status().enters;
+fn burst_of_lookups_is_spread_over_iterations() {
+    let shard = start();
+    let mut guest = Guest::open(&shard.socket);
+    let before = shard.status().enter_calls;
     for _ in 0..100 {
-        g.client.submit(Command::Status { offset: 0, len: SIZE, one: false });
+        guest.client.submit(Command::Status { offset: 0, len: SIZE, one: false });
     }
     for _ in 0..100 {
-        assert!(matches!(g.next(), Said::Completed { result: Ok(_), .. }));
+        assert!(matches!(guest.next(), ClientEvent::Completed { result: Ok(_), .. }));
     }
-    assert!(r.status().enters - before >= 50, "two a turn");
-    r.stop();
+    assert!(shard.status().enter_calls - before >= 50, "at most two lookups start per iteration");
+    shard.stop();
 }
 
 #[test]
-fn lookups_that_wait_for_ever_hold_up_no_others_of_their_volume() {
-    let r = start();
-    let (mut stuck, said) = Guest::connect(&r.socket, "stuck", Goal::Go);
-    assert!(matches!(said, Said::Ready(_)) && r.told() == "open");
+fn stalled_lookups_do_not_block_their_volume() {
+    let shard = start();
+    let (mut stuck, event) = Guest::connect(&shard.socket, "stuck", Goal::Go);
+    assert!(matches!(event, ClientEvent::Ready(_)) && shard.next_event() == "open");
     for _ in 0..2 {
         stuck.client.submit(Command::Status { offset: 0, len: SIZE, one: false });
     }
     stuck.flush();
-    r.until(|s| s.in_flight == 2);
-    let mut g = Guest::open(&r.socket);
+    shard.wait_until(|s| s.in_flight == 2);
+    let mut guest = Guest::open(&shard.socket);
     for _ in 0..3 {
-        g.client.submit(Command::Status { offset: 0, len: SIZE, one: false });
-        assert!(matches!(g.next(), Said::Completed { result: Ok(_), .. }));
+        guest.client.submit(Command::Status { offset: 0, len: SIZE, one: false });
+        assert!(matches!(guest.next(), ClientEvent::Completed { result: Ok(_), .. }));
     }
     drop(stuck);
-    r.stop();
+    shard.stop();
 }
 
 #[test]
-fn guests_leave_descriptors_to_peers() {
-    let limits = Limits { descriptors: 1000, kept_back: 999, ..Limits::default() };
-    let r = start_with(limits);
-    assert!(is_closed(&UnixStream::connect(&r.socket).unwrap()), "any descriptor is one of the last 999");
+fn descriptors_are_reserved_for_peers() {
+    let limits = Limits { descriptors: 1000, reserved_descriptors: 999, ..Limits::default() };
+    let shard = start_with(limits);
+    assert!(
+        is_closed(&UnixStream::connect(&shard.socket).unwrap()),
+        "every descriptor is in the reserved range"
+    );
     // Peers are still accepted.
-    let _peer = std::net::TcpStream::connect(r.data).unwrap();
-    assert_eq!(r.told(), "accepted");
-    assert_eq!(r.status().turned_away, 1);
-    r.stop();
+    let _peer = std::net::TcpStream::connect(shard.data).unwrap();
+    assert_eq!(shard.next_event(), "accepted");
+    assert_eq!(shard.status().rejected, 1);
+    shard.stop();
 }
 
 #[test]
-fn a_client_that_enters_no_export_in_time_goes_and_one_that_did_stays() {
-    let r = start_with(Limits { handshake: Span::millis(200), ..Limits::default() });
-    let mut good = Guest::open(&r.socket);
-    let silent = UnixStream::connect(&r.socket).unwrap();
+fn handshake_timeout_drops_only_clients_without_an_export() {
+    let shard = start_with(Limits { handshake: Span::millis(200), ..Limits::default() });
+    let mut good = Guest::open(&shard.socket);
+    let silent = UnixStream::connect(&shard.socket).unwrap();
     // This client keeps sending options but never selects an export.
-    let mut lister = UnixStream::connect(&r.socket).unwrap();
+    let mut lister = UnixStream::connect(&shard.socket).unwrap();
     lister.write_all(&3_u32.to_be_bytes()).unwrap();
     let t = Instant::now();
     let mut talking = true;
@@ -432,23 +438,23 @@ fn a_client_that_enters_no_export_in_time_goes_and_one_that_did_stays() {
     assert!(is_closed(&silent));
     std::thread::sleep(Duration::from_millis(250));
     good.write(0, &[1; 4096]);
-    let s = r.status();
-    assert_eq!((s.clients, s.turned_away), (1, 2));
-    r.stop();
+    let s = shard.status();
+    assert_eq!((s.clients, s.rejected), (1, 2));
+    shard.stop();
 }
 
 #[test]
-fn every_request_is_counted_by_its_kind_and_time() {
-    let r = start();
-    let mut g = Guest::open(&r.socket);
+fn request_latency_is_recorded_by_kind() {
+    let shard = start();
+    let mut guest = Guest::open(&shard.socket);
     for i in 0..5 {
-        g.write(i * 4096, &[1; 4096]);
+        guest.write(i * 4096, &[1; 4096]);
     }
-    g.read(0, 4096);
-    g.call(Command::Flush);
-    let s = r.status();
+    guest.read(0, 4096);
+    guest.call(Command::Flush);
+    let s = shard.status();
     let count = |kind| s.latencies.of(kind).buckets.iter().sum::<u64>();
     assert_eq!([Kind::Read, Kind::Write, Kind::Flush, Kind::Zero].map(count), [1, 5, 1, 0]);
     assert!(s.latencies.of(Kind::Write).sum < 5_000_000_000, "{:?}", s.latencies.of(Kind::Write));
-    r.stop();
+    shard.stop();
 }

@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 /// The Raft log, by index.
 const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
 /// Single values, under the keys below.
-const MARKS: TableDefinition<&str, &[u8]> = TableDefinition::new("marks");
+const METADATA: TableDefinition<&str, &[u8]> = TableDefinition::new("marks");
 /// The replicated state. A key is the number of the `meta::Table` followed by the row's key.
 const STATE: TableDefinition<&[u8], &[u8]> = TableDefinition::new("state");
 
@@ -33,7 +33,7 @@ const COMMITTED: &str = "committed";
 const PURGED: &str = "purged";
 const APPLIED: &str = "applied";
 const MEMBERSHIP: &str = "membership";
-const FORMAT_MARK: &str = "format";
+const FORMAT_KEY: &str = "format";
 
 /// Format version of the tables, keys and rows. A database without a stored version has format 1.
 const FORMAT: u32 = 5;
@@ -45,18 +45,19 @@ const JOBS_PER_COMMIT: usize = 512;
 
 #[derive(Debug, thiserror::Error)]
 pub enum DatabaseError {
-    #[error("the metadata database: {0}")]
+    #[error("metadata database error: {0}")]
     Redb(Box<redb::Error>),
     #[error(transparent)]
     Decode(#[from] DecodeError),
-    #[error("the database holds a row of the unknown table {0}: it is of a newer metad")]
+    #[error("the database has a row in unknown table {0}; it was written by a newer metad")]
     UnknownTable(u8),
     #[error(
-        "the metadata database {path} is of format {found}, and this metad reads format {FORMAT}: run the version of \
-         metad that wrote it; or, if the cluster may be made anew, move its state_dir away (and wipe the drives)"
+        "the metadata database {path} has format {found}, but this metad reads format {FORMAT}. Run the \
+         metad version that wrote it. To discard the cluster instead, move state_dir away and wipe the \
+         drives"
     )]
     Format { path: String, found: u32 },
-    #[error("the database stopped after an earlier error: {0}")]
+    #[error("the database rejects writes after an error: {0}")]
     Stopped(Arc<str>),
 }
 
@@ -117,10 +118,10 @@ impl Drop for Writer {
 
 /// Opens or creates the file, waiting for a previous owner that is still shutting down.
 fn create(path: &Path) -> Result<Database, redb::DatabaseError> {
-    let until = Instant::now() + OPEN_WAIT;
+    let deadline = Instant::now() + OPEN_WAIT;
     loop {
         match Database::create(path) {
-            Err(redb::DatabaseError::DatabaseAlreadyOpen) if Instant::now() < until => {
+            Err(redb::DatabaseError::DatabaseAlreadyOpen) if Instant::now() < deadline => {
                 std::thread::sleep(Duration::from_millis(10));
             }
             other => return other,
@@ -144,8 +145,8 @@ impl Db {
         check_format(&tx, path)?;
         tx.commit().map_err(self::redb)?;
         // Sync the directory, because a vote is durable only if the new file's directory entry is.
-        let folder = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let synced = std::fs::File::open(folder).and_then(|d| d.sync_all());
+        let parent = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let synced = std::fs::File::open(parent).and_then(|d| d.sync_all());
         synced.map_err(|e| self::redb(redb::StorageError::Io(e)))?;
         let (jobs, queue) = mpsc::channel();
         let database = redb.clone();
@@ -157,7 +158,7 @@ impl Db {
     }
 
     fn send(&self, write: Write, done: Option<oneshot::Sender<Result<(), DatabaseError>>>) {
-        let jobs = self.writer.jobs.as_ref().expect("taken only when the last user is gone");
+        let jobs = self.writer.jobs.as_ref().expect("the sender exists until the last handle is dropped");
         // The thread outlives the sender. If it has died anyway, the caller notices through the closed `done`
         // channel.
         let _ = jobs.send(Job { write, done });
@@ -167,26 +168,26 @@ impl Db {
     pub async fn write(&self, write: Write) -> Result<(), DatabaseError> {
         let (done, wait) = oneshot::channel();
         self.send(write, Some(done));
-        wait.await.unwrap_or_else(|_| Err(DatabaseError::Stopped("the writer is gone".into())))
+        wait.await.unwrap_or_else(|_| Err(DatabaseError::Stopped("the writer thread has exited".into())))
     }
 
     /// Queues a write without waiting for it.
-    pub fn note(&self, write: Write) {
+    pub fn write_detached(&self, write: Write) {
         self.send(write, None);
     }
 
-    fn mark(&self, key: &str) -> Result<Option<Vec<u8>>, DatabaseError> {
+    fn metadata_value(&self, key: &str) -> Result<Option<Vec<u8>>, DatabaseError> {
         let tx = self.redb.begin_read().map_err(redb)?;
-        let table = tx.open_table(MARKS).map_err(redb)?;
+        let table = tx.open_table(METADATA).map_err(redb)?;
         Ok(table.get(key).map_err(redb)?.map(|v| v.value().to_vec()))
     }
 
     fn log_id(&self, key: &str) -> Result<Option<LogId>, DatabaseError> {
-        Ok(self.mark(key)?.map(|b| encoding::get_log_id(&b)).transpose()?)
+        Ok(self.metadata_value(key)?.map(|b| encoding::get_log_id(&b)).transpose()?)
     }
 
     pub fn vote(&self) -> Result<Option<Vote>, DatabaseError> {
-        Ok(self.mark(VOTE)?.map(|b| encoding::get_vote(&b)).transpose()?)
+        Ok(self.metadata_value(VOTE)?.map(|b| encoding::get_vote(&b)).transpose()?)
     }
 
     pub fn committed(&self) -> Result<Option<LogId>, DatabaseError> {
@@ -213,12 +214,12 @@ impl Db {
         let table = tx.open_table(LOG).map_err(redb)?;
         let bounds = (range.start_bound().cloned(), range.end_bound().cloned());
         let mut entries = Vec::new();
-        let mut sum = 0;
+        let mut total_bytes = 0;
         for row in table.range::<u64>(bounds).map_err(redb)? {
             let (_, value) = row.map_err(redb)?;
             entries.push(encoding::get_entry(value.value())?);
-            sum += value.value().len();
-            if sum >= bytes {
+            total_bytes += value.value().len();
+            if total_bytes >= bytes {
                 break;
             }
         }
@@ -268,16 +269,16 @@ impl Db {
 fn check_format(tx: &redb::WriteTransaction, path: &Path) -> Result<(), DatabaseError> {
     let log = tx.open_table(LOG).map_err(self::redb)?;
     let state = tx.open_table(STATE).map_err(self::redb)?;
-    let mut marks = tx.open_table(MARKS).map_err(self::redb)?;
-    let mark = marks.get(FORMAT_MARK).map_err(redb)?.map(|v| v.value().to_vec());
+    let mut metadata = tx.open_table(METADATA).map_err(self::redb)?;
+    let stored = metadata.get(FORMAT_KEY).map_err(redb)?.map(|v| v.value().to_vec());
     let used = || -> Result<bool, redb::StorageError> {
-        Ok(!(log.is_empty()? && state.is_empty()? && marks.is_empty()?))
+        Ok(!(log.is_empty()? && state.is_empty()? && metadata.is_empty()?))
     };
-    let found = match mark {
+    let found = match stored {
         Some(bytes) => bytes.try_into().map_or(u32::MAX, u32::from_be_bytes),
         None if used().map_err(self::redb)? => 1,
         None => {
-            marks.insert(FORMAT_MARK, FORMAT.to_be_bytes().as_slice()).map_err(redb)?;
+            metadata.insert(FORMAT_KEY, FORMAT.to_be_bytes().as_slice()).map_err(redb)?;
             FORMAT
         }
     };
@@ -286,7 +287,7 @@ fn check_format(tx: &redb::WriteTransaction, path: &Path) -> Result<(), Database
 }
 
 fn applied_in(tx: &redb::ReadTransaction) -> Result<Applied, DatabaseError> {
-    let table = tx.open_table(MARKS).map_err(redb)?;
+    let table = tx.open_table(METADATA).map_err(redb)?;
     let get = |key| table.get(key).map_err(redb).map(|v| v.map(|v| v.value().to_vec()));
     Ok(Applied {
         last: get(APPLIED)?.map(|b| encoding::get_log_id(&b)).transpose()?,
@@ -339,32 +340,32 @@ fn commit(redb: &Database, writes: Vec<Write>) -> Result<(), DatabaseError> {
     tx.set_durability(Durability::Immediate).map_err(self::redb)?;
     {
         let mut log = tx.open_table(LOG).map_err(self::redb)?;
-        let mut marks = tx.open_table(MARKS).map_err(self::redb)?;
+        let mut metadata = tx.open_table(METADATA).map_err(self::redb)?;
         let mut state = tx.open_table(STATE).map_err(self::redb)?;
         for write in writes {
-            one(write, &mut log, &mut marks, &mut state)?;
+            apply_write(write, &mut log, &mut metadata, &mut state)?;
         }
     }
     tx.commit().map_err(self::redb)
 }
 
 /// Performs one write within a transaction.
-fn one(
+fn apply_write(
     write: Write,
     log: &mut redb::Table<'_, u64, &[u8]>,
-    marks: &mut redb::Table<'_, &str, &[u8]>,
+    metadata: &mut redb::Table<'_, &str, &[u8]>,
     state: &mut redb::Table<'_, &[u8], &[u8]>,
 ) -> Result<(), DatabaseError> {
     match write {
         Write::Barrier => {}
         Write::Vote(vote) => {
-            marks.insert(VOTE, encoding::put_vote(&vote).as_slice()).map_err(redb)?;
+            metadata.insert(VOTE, encoding::put_vote(&vote).as_slice()).map_err(redb)?;
         }
         Write::Committed(Some(id)) => {
-            marks.insert(COMMITTED, encoding::put_log_id(id).as_slice()).map_err(redb)?;
+            metadata.insert(COMMITTED, encoding::put_log_id(id).as_slice()).map_err(redb)?;
         }
         Write::Committed(None) => {
-            marks.remove(COMMITTED).map_err(redb)?;
+            metadata.remove(COMMITTED).map_err(redb)?;
         }
         Write::Append(entries) => {
             for (index, bytes) in entries {
@@ -374,7 +375,7 @@ fn one(
         Write::Truncate(from) => log.retain_in(from.., |_, _| false).map_err(redb)?,
         Write::Purge(id) => {
             log.retain_in(..=id.index, |_, _| false).map_err(redb)?;
-            marks.insert(PURGED, encoding::put_log_id(id).as_slice()).map_err(redb)?;
+            metadata.insert(PURGED, encoding::put_log_id(id).as_slice()).map_err(redb)?;
         }
         Write::Apply { changes, applied } => {
             for change in changes {
@@ -384,24 +385,24 @@ fn one(
                     None => drop(state.remove(key.as_slice()).map_err(redb)?),
                 }
             }
-            put_applied(marks, &applied)?;
+            put_applied(metadata, &applied)?;
         }
         Write::Install { rows, applied } => {
             state.retain(|_, _| false).map_err(redb)?;
             for row in rows {
                 state.insert(row_key(row.table, &row.key).as_slice(), &*row.value).map_err(redb)?;
             }
-            put_applied(marks, &applied)?;
+            put_applied(metadata, &applied)?;
         }
     }
     Ok(())
 }
 
-fn put_applied(marks: &mut redb::Table<'_, &str, &[u8]>, applied: &Applied) -> Result<(), DatabaseError> {
+fn put_applied(metadata: &mut redb::Table<'_, &str, &[u8]>, applied: &Applied) -> Result<(), DatabaseError> {
     if let Some(last) = applied.last {
-        marks.insert(APPLIED, encoding::put_log_id(last).as_slice()).map_err(redb)?;
+        metadata.insert(APPLIED, encoding::put_log_id(last).as_slice()).map_err(redb)?;
     }
-    marks.insert(MEMBERSHIP, encoding::put_membership(&applied.membership).as_slice()).map_err(redb)?;
+    metadata.insert(MEMBERSHIP, encoding::put_membership(&applied.membership).as_slice()).map_err(redb)?;
     Ok(())
 }
 
@@ -410,27 +411,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_database_of_another_format_is_refused_by_name() {
+    fn database_of_another_format_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("db");
         drop(Db::open(&path).unwrap());
-        drop(Db::open(&path).expect("its own format"));
-        let change = |mark: Option<u32>| {
+        drop(Db::open(&path).expect("the current format is accepted"));
+        let change = |stored: Option<u32>| {
             let raw = Database::create(&path).unwrap();
             let tx = raw.begin_write().unwrap();
             {
-                let mut marks = tx.open_table(MARKS).unwrap();
-                match mark {
-                    Some(n) => drop(marks.insert(FORMAT_MARK, n.to_be_bytes().as_slice()).unwrap()),
-                    None => drop(marks.remove(FORMAT_MARK).unwrap()),
+                let mut metadata = tx.open_table(METADATA).unwrap();
+                match stored {
+                    Some(n) => drop(metadata.insert(FORMAT_KEY, n.to_be_bytes().as_slice()).unwrap()),
+                    None => drop(metadata.remove(FORMAT_KEY).unwrap()),
                 }
-                marks.insert(VOTE, [1u8].as_slice()).unwrap();
+                metadata.insert(VOTE, [1u8].as_slice()).unwrap();
             }
             tx.commit().unwrap();
         };
-        for (mark, found) in [(Some(FORMAT + 1), FORMAT + 1), (None, 1)] {
-            change(mark);
-            let Err(e) = Db::open(&path) else { panic!("opened") };
+        for (stored, found) in [(Some(FORMAT + 1), FORMAT + 1), (None, 1)] {
+            change(stored);
+            let Err(e) = Db::open(&path) else { panic!("another format must be rejected") };
             assert!(matches!(&e, DatabaseError::Format { found: f, .. } if *f == found), "{e}");
             assert!(e.to_string().contains(&path.display().to_string()), "{e}");
         }

@@ -3,7 +3,7 @@
 //! The types are mirrored by local `Disk*` structs, so that upgrading openraft cannot change the format.
 //! postcard encodes by position, so never reorder their fields or variants.
 
-use super::types::{Entry, LogId, Membership, MetadId, Order, SnapshotMeta, StoredMembership, Vote};
+use super::types::{EncodedCommand, Entry, LogId, Membership, MetadId, SnapshotMeta, StoredMembership, Vote};
 use openraft::{BasicNode, CommittedLeaderId, EntryPayload};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -15,12 +15,12 @@ pub const FORMAT: u8 = 1;
 /// A stored value cannot be decoded. The metad cannot continue.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DecodeError {
-    #[error("{what} of format {format}; this metad knows {FORMAT}: upgrade it")]
-    Format { what: &'static str, format: u8 },
-    #[error("{what} cannot be read: {source}")]
-    Malformed { what: &'static str, source: postcard::Error },
-    #[error("{what} is empty")]
-    Empty { what: &'static str },
+    #[error("{kind} has format {format}, but this metad supports only format {FORMAT}; upgrade metad")]
+    Format { kind: &'static str, format: u8 },
+    #[error("cannot decode {kind}: {source}")]
+    Malformed { kind: &'static str, source: postcard::Error },
+    #[error("{kind} is empty")]
+    Empty { kind: &'static str },
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -46,7 +46,7 @@ struct DiskMembership {
 #[derive(Serialize, Deserialize)]
 enum DiskPayload {
     Blank,
-    Order(Vec<u8>),
+    Command(Vec<u8>),
     Membership(DiskMembership),
 }
 
@@ -73,12 +73,12 @@ fn put<T: Serialize>(value: &T) -> Vec<u8> {
     postcard::to_extend(value, vec![FORMAT]).expect("writing to a vector does not fail")
 }
 
-fn get<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, DecodeError> {
-    let (&format, body) = bytes.split_first().ok_or(DecodeError::Empty { what })?;
+fn get<T: DeserializeOwned>(kind: &'static str, bytes: &[u8]) -> Result<T, DecodeError> {
+    let (&format, body) = bytes.split_first().ok_or(DecodeError::Empty { kind })?;
     if format != FORMAT {
-        return Err(DecodeError::Format { what, format });
+        return Err(DecodeError::Format { kind, format });
     }
-    postcard::from_bytes(body).map_err(|source| DecodeError::Malformed { what, source })
+    postcard::from_bytes(body).map_err(|source| DecodeError::Malformed { kind, source })
 }
 
 impl From<LogId> for DiskLogId {
@@ -87,8 +87,8 @@ impl From<LogId> for DiskLogId {
     }
 }
 impl From<DiskLogId> for LogId {
-    fn from(d: DiskLogId) -> LogId {
-        LogId::new(CommittedLeaderId::new(d.term, d.leader), d.index)
+    fn from(disk: DiskLogId) -> LogId {
+        LogId::new(CommittedLeaderId::new(disk.term, disk.leader), disk.index)
     }
 }
 impl From<&Membership> for DiskMembership {
@@ -100,10 +100,10 @@ impl From<&Membership> for DiskMembership {
     }
 }
 impl From<DiskMembership> for Membership {
-    fn from(d: DiskMembership) -> Membership {
+    fn from(disk: DiskMembership) -> Membership {
         let nodes: BTreeMap<MetadId, BasicNode> =
-            d.nodes.into_iter().map(|(id, addr)| (id, BasicNode { addr })).collect();
-        Membership::new(d.configs, nodes)
+            disk.nodes.into_iter().map(|(id, addr)| (id, BasicNode { addr })).collect();
+        Membership::new(disk.configs, nodes)
     }
 }
 impl From<&StoredMembership> for DiskStored {
@@ -112,15 +112,15 @@ impl From<&StoredMembership> for DiskStored {
     }
 }
 impl From<DiskStored> for StoredMembership {
-    fn from(d: DiskStored) -> StoredMembership {
-        StoredMembership::new(d.at.map(LogId::from), d.membership.into())
+    fn from(disk: DiskStored) -> StoredMembership {
+        StoredMembership::new(disk.at.map(LogId::from), disk.membership.into())
     }
 }
 
 pub fn put_entry(entry: &Entry) -> Vec<u8> {
     let payload = match &entry.payload {
         EntryPayload::Blank => DiskPayload::Blank,
-        EntryPayload::Normal(order) => DiskPayload::Order(order.0.clone()),
+        EntryPayload::Normal(command) => DiskPayload::Command(command.0.clone()),
         EntryPayload::Membership(m) => DiskPayload::Membership(m.into()),
     };
     put(&DiskEntry { id: entry.log_id.into(), payload })
@@ -130,7 +130,7 @@ pub fn get_entry(bytes: &[u8]) -> Result<Entry, DecodeError> {
     let disk: DiskEntry = get("log entry", bytes)?;
     let payload = match disk.payload {
         DiskPayload::Blank => EntryPayload::Blank,
-        DiskPayload::Order(bytes) => EntryPayload::Normal(Order(bytes)),
+        DiskPayload::Command(bytes) => EntryPayload::Normal(EncodedCommand(bytes)),
         DiskPayload::Membership(m) => EntryPayload::Membership(m.into()),
     };
     Ok(Entry { log_id: disk.id.into(), payload })
@@ -149,8 +149,12 @@ pub fn put_vote(vote: &Vote) -> Vec<u8> {
 }
 
 pub fn get_vote(bytes: &[u8]) -> Result<Vote, DecodeError> {
-    let d: DiskVote = get("vote", bytes)?;
-    Ok(if d.committed { Vote::new_committed(d.term, d.candidate) } else { Vote::new(d.term, d.candidate) })
+    let disk: DiskVote = get("vote", bytes)?;
+    Ok(if disk.committed {
+        Vote::new_committed(disk.term, disk.candidate)
+    } else {
+        Vote::new(disk.term, disk.candidate)
+    })
 }
 
 pub fn put_membership(m: &StoredMembership) -> Vec<u8> {
@@ -170,11 +174,11 @@ pub fn put_snapshot_meta(m: &SnapshotMeta) -> Vec<u8> {
 }
 
 pub fn get_snapshot_meta(bytes: &[u8]) -> Result<SnapshotMeta, DecodeError> {
-    let d: DiskMeta = get("snapshot head", bytes)?;
+    let disk: DiskMeta = get("snapshot metadata", bytes)?;
     Ok(SnapshotMeta {
-        last_log_id: d.last.map(LogId::from),
-        last_membership: d.membership.into(),
-        snapshot_id: d.id,
+        last_log_id: disk.last.map(LogId::from),
+        last_membership: disk.membership.into(),
+        snapshot_id: disk.id,
     })
 }
 
@@ -183,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_votes_and_memberships_come_back() {
+    fn entries_votes_and_memberships_round_trip() {
         let id = LogId::new(CommittedLeaderId::new(3, 2), 77);
         let nodes = BTreeMap::from([
             (1, BasicNode::new("a:1")),
@@ -193,7 +197,7 @@ mod tests {
         let joint = Membership::new(vec![BTreeSet::from([1, 2]), BTreeSet::from([2, 3])], nodes);
         for payload in [
             EntryPayload::Blank,
-            EntryPayload::Normal(Order(vec![1, 2, 3])),
+            EntryPayload::Normal(EncodedCommand(vec![1, 2, 3])),
             EntryPayload::Membership(joint.clone()),
         ] {
             let entry = Entry { log_id: id, payload };
@@ -209,11 +213,11 @@ mod tests {
     }
 
     #[test]
-    fn another_format_is_named_and_not_guessed() {
+    fn unknown_format_and_malformed_values_are_rejected() {
         let mut bytes = put_vote(&Vote::new(1, 1));
         bytes[0] = 9;
-        assert_eq!(get_vote(&bytes), Err(DecodeError::Format { what: "vote", format: 9 }));
-        assert_eq!(get_log_id(&[]), Err(DecodeError::Empty { what: "log id" }));
+        assert_eq!(get_vote(&bytes), Err(DecodeError::Format { kind: "vote", format: 9 }));
+        assert_eq!(get_log_id(&[]), Err(DecodeError::Empty { kind: "log id" }));
         assert!(matches!(get_entry(&[FORMAT, 1]), Err(DecodeError::Malformed { .. })));
     }
 }

@@ -24,10 +24,10 @@ impl LogStore {
     }
 }
 
-fn reading(e: DatabaseError) -> StorageError {
+fn read_error(e: DatabaseError) -> StorageError {
     StorageIOError::read_logs(AnyError::new(&e)).into()
 }
-fn writing(e: DatabaseError) -> StorageError {
+fn write_error(e: DatabaseError) -> StorageError {
     StorageIOError::write_logs(AnyError::new(&e)).into()
 }
 
@@ -36,11 +36,11 @@ impl RaftLogReader<Types> for LogStore {
         &mut self,
         range: RB,
     ) -> Result<Vec<Entry>, StorageError> {
-        self.db.log(range, usize::MAX).map_err(reading)
+        self.db.log(range, usize::MAX).map_err(read_error)
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, StorageError> {
-        self.db.log(start..end, BATCH_BYTES).map_err(reading)
+        self.db.log(start..end, BATCH_BYTES).map_err(read_error)
     }
 }
 
@@ -48,8 +48,8 @@ impl RaftLogStorage<Types> for LogStore {
     type LogReader = LogStore;
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, StorageError> {
-        let last_purged_log_id = self.db.purged().map_err(reading)?;
-        let last_log_id = self.db.last_entry().map_err(reading)?.or(last_purged_log_id);
+        let last_purged_log_id = self.db.purged().map_err(read_error)?;
+        let last_log_id = self.db.last_entry().map_err(read_error)?.or(last_purged_log_id);
         Ok(LogState { last_purged_log_id, last_log_id })
     }
 
@@ -69,13 +69,13 @@ impl RaftLogStorage<Types> for LogStore {
     /// The commit index is only a hint, because applied entries are durable before they are acknowledged. It
     /// is therefore written with the next transaction.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
-        self.db.note(Write::Committed(committed));
+        self.db.write_detached(Write::Committed(committed));
         Ok(())
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
-        self.db.write(Write::Barrier).await.map_err(reading)?;
-        self.db.committed().map_err(reading)
+        self.db.write(Write::Barrier).await.map_err(read_error)?;
+        self.db.committed().map_err(read_error)
     }
 
     async fn append<I>(&mut self, entries: I, callback: LogFlushed<Types>) -> Result<(), StorageError>
@@ -91,16 +91,16 @@ impl RaftLogStorage<Types> for LogStore {
             }
             Err(e) => {
                 callback.log_io_completed(Err(io::Error::other(e.to_string())));
-                Err(writing(e))
+                Err(write_error(e))
             }
         }
     }
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        self.db.write(Write::Truncate(log_id.index)).await.map_err(writing)
+        self.db.write(Write::Truncate(log_id.index)).await.map_err(write_error)
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        self.db.write(Write::Purge(log_id)).await.map_err(writing)
+        self.db.write(Write::Purge(log_id)).await.map_err(write_error)
     }
 }

@@ -24,7 +24,7 @@ use std::sync::Arc;
 const SNAPSHOT_EVERY: u64 = 10_000;
 /// Number of entries retained behind a snapshot, so that a follower with a small lag does not need the
 /// snapshot.
-const KEPT: u64 = 2_000;
+const RETAINED_ENTRIES: u64 = 2_000;
 const SNAPSHOT_TIMEOUT_MS: u64 = 60_000;
 
 /// Builds openraft's configuration. The election timeout is random between `election_ms` and 1.8 times that
@@ -37,8 +37,8 @@ pub fn settings(heartbeat_ms: u64, election_ms: u64) -> Result<Arc<Config>, Box<
         election_timeout_max: election_ms * 9 / 5,
         max_payload_entries: 300,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_EVERY),
-        max_in_snapshot_log_to_keep: KEPT,
-        replication_lag_threshold: SNAPSHOT_EVERY + KEPT,
+        max_in_snapshot_log_to_keep: RETAINED_ENTRIES,
+        replication_lag_threshold: SNAPSHOT_EVERY + RETAINED_ENTRIES,
         purge_batch_size: 256,
         install_snapshot_timeout: SNAPSHOT_TIMEOUT_MS,
         ..Config::default()

@@ -3,7 +3,7 @@
 //! Each message is an opaque payload in an envelope that names the sender, the receiver and the cluster.
 //! `rpc::raft` validates the envelope and then calls the receiving functions at the end of this file.
 
-use super::responsiveness::Silence;
+use super::responsiveness::Responsiveness;
 use super::snapshot::SnapshotFile;
 use super::types::{MetadId, Raft, SnapshotMeta, StorageIOError, Types, Vote};
 use api::v1::raft_service_client::RaftServiceClient;
@@ -36,7 +36,7 @@ const KEEPALIVE: Duration = Duration::from_secs(2);
 /// Delay between attempts to reach an unreachable peer.
 const BACKOFF: Duration = Duration::from_millis(200);
 /// Size of one snapshot chunk in bytes.
-const CHUNK: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// The cluster id, which is set once the replicated state has one.
 pub type ClusterCell = Arc<std::sync::OnceLock<proto::ClusterId>>;
@@ -61,23 +61,23 @@ pub fn channel(address: &str) -> Result<Channel, tonic::transport::Error> {
 
 /// The cached connection to a peer, which is cleared when a call fails. openraft creates a new client for
 /// every leadership confirmation, and thus for every admin request, so the clients must share the connection.
-type Shared = Arc<Mutex<Option<RaftServiceClient<Channel>>>>;
+type SharedConnection = Arc<Mutex<Option<RaftServiceClient<Channel>>>>;
 
 /// Creates the clients that openraft uses to reach its peers.
 pub struct Network {
     id: MetadId,
     cluster: ClusterCell,
-    silence: Silence,
+    responsiveness: Responsiveness,
     raft: RaftCell,
-    connections: BTreeMap<(MetadId, String), Shared>,
+    connections: BTreeMap<(MetadId, String), SharedConnection>,
 }
 impl Network {
-    pub fn new(id: MetadId, cluster: ClusterCell, silence: Silence, raft: RaftCell) -> Network {
-        Network { id, cluster, silence, raft, connections: BTreeMap::new() }
+    pub fn new(id: MetadId, cluster: ClusterCell, responsiveness: Responsiveness, raft: RaftCell) -> Network {
+        Network { id, cluster, responsiveness, raft, connections: BTreeMap::new() }
     }
 }
 
-fn connection(shared: &Shared) -> MutexGuard<'_, Option<RaftServiceClient<Channel>>> {
+fn connection(shared: &SharedConnection) -> MutexGuard<'_, Option<RaftServiceClient<Channel>>> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -97,7 +97,7 @@ impl RaftNetworkFactory<Types> for Network {
                 Some(client)
             }
             Err(e) => {
-                tracing::error!(metad = target, address = node.addr, error = %e, "not an address");
+                tracing::error!(metad = target, address = node.addr, error = %e, "invalid metad address");
                 None
             }
         });
@@ -107,7 +107,7 @@ impl RaftNetworkFactory<Types> for Network {
             cluster: self.cluster.clone(),
             client,
             shared,
-            silence: self.silence.clone(),
+            responsiveness: self.responsiveness.clone(),
             raft: self.raft.clone(),
         }
     }
@@ -120,24 +120,24 @@ pub struct Peer {
     cluster: ClusterCell,
     /// `None` if the peer's address is invalid.
     client: Option<RaftServiceClient<Channel>>,
-    shared: Shared,
-    silence: Silence,
+    shared: SharedConnection,
+    responsiveness: Responsiveness,
     raft: RaftCell,
 }
 
 /// The reason why a call to a peer produced no response.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    #[error("metad {0} has an impossible address")]
+    #[error("metad {0} has an invalid address")]
     Address(MetadId),
     #[error("metad {0} cannot be reached: {1}")]
     Unreachable(MetadId, Box<Status>),
     #[error("metad {0}: {1}")]
     Refused(MetadId, Box<Status>),
-    #[error("metad {0} sent an answer that cannot be read: {1}")]
+    #[error("cannot decode the response of metad {0}: {1}")]
     Malformed(MetadId, postcard::Error),
-    #[error("no answer of metad {0} in time")]
-    Late(MetadId),
+    #[error("request to metad {0} timed out")]
+    TimedOut(MetadId),
 }
 impl CallError {
     /// Returns whether openraft should back off before it retries.
@@ -189,7 +189,7 @@ impl Peer {
 
     /// Decodes a response. The outer error is a transport failure, and the inner one comes from the peer's
     /// Raft.
-    fn answer<T: DeserializeOwned, E>(
+    fn decode_response<T: DeserializeOwned, E>(
         &self,
         result: Result<tonic::Response<api::v1::RaftAnswer>, Status>,
     ) -> Result<Result<T, E>, CallError>
@@ -217,10 +217,10 @@ impl RaftNetwork<Types> for Peer {
         option: RPCOption,
     ) -> RpcResult<AppendEntriesResponse<MetadId>> {
         let call = self.call(encode(&rpc), option.hard_ttl());
-        self.silence.asked(self.to, Instant::now());
+        self.responsiveness.record_request(self.to, Instant::now());
         let result = self.client()?.append(call).await;
-        let answer = self.answer::<_, RaftError<MetadId>>(result)?;
-        self.silence.answered(self.to);
+        let answer = self.decode_response::<_, RaftError<MetadId>>(result)?;
+        self.responsiveness.record_response(self.to);
         answer.map_err(|e| RPCError::RemoteError(RemoteError::new(self.to, e)))
     }
 
@@ -231,7 +231,7 @@ impl RaftNetwork<Types> for Peer {
     ) -> RpcResult<VoteResponse<MetadId>> {
         let call = self.call(encode(&rpc), option.hard_ttl());
         let result = self.client()?.vote(call).await;
-        self.answer::<_, RaftError<MetadId>>(result)?
+        self.decode_response::<_, RaftError<MetadId>>(result)?
             .map_err(|e| RPCError::RemoteError(RemoteError::new(self.to, e)))
     }
 
@@ -257,9 +257,9 @@ impl RaftNetwork<Types> for Peer {
         if let Ok(Err(e)) = reader.await {
             return Err(StorageIOError::read_snapshot(None, AnyError::new(&e)).into_streaming());
         }
-        let result = result.map_err(|_| CallError::Late(self.to))?;
-        let answer = self.answer::<_, Fatal<MetadId>>(result)?;
-        self.silence.answered(self.to);
+        let result = result.map_err(|_| CallError::TimedOut(self.to))?;
+        let answer = self.decode_response::<_, Fatal<MetadId>>(result)?;
+        self.responsiveness.record_response(self.to);
         answer.map_err(|e| StreamingError::RemoteError(RemoteError::new(self.to, e)))
     }
 
@@ -294,17 +294,17 @@ fn send_parts(
     if !put(Part::Head(head)) {
         return Ok(());
     }
-    let (mut at, mut crc) = (0_u64, 0);
+    let (mut offset, mut crc) = (0_u64, 0);
     loop {
-        let mut chunk = vec![0; CHUNK];
-        let n = snapshot.file.read_at(&mut chunk, at)?;
+        let mut chunk = vec![0; CHUNK_BYTES];
+        let n = snapshot.file.read_at(&mut chunk, offset)?;
         if n == 0 {
-            put(Part::Tail(SnapshotTail { length: at, crc32c: crc }));
+            put(Part::Tail(SnapshotTail { length: offset, crc32c: crc }));
             return Ok(());
         }
         chunk.truncate(n);
         crc = crc32c::crc32c_append(crc, &chunk);
-        at += n as u64;
+        offset += n as u64;
         if !put(Part::Chunk(chunk)) {
             return Ok(());
         }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 /// Requests further apart than this belong to different periods of leadership, so the earlier ones are
 /// disregarded.
-const GAP: Duration = Duration::from_secs(5);
+const LEADERSHIP_GAP: Duration = Duration::from_secs(5);
 
 /// Send times of the first and the latest request since a peer's last response.
 #[derive(Clone, Copy, Debug)]
@@ -22,33 +22,33 @@ struct Unanswered {
 
 /// The unanswered requests by peer. The transport and the health checks share it through clones.
 #[derive(Clone, Debug, Default)]
-pub struct Silence {
+pub struct Responsiveness {
     peers: Arc<Mutex<BTreeMap<MetadId, Unanswered>>>,
 }
 
-impl Silence {
+impl Responsiveness {
     fn peers(&self) -> MutexGuard<'_, BTreeMap<MetadId, Unanswered>> {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records that a request is being sent to `peer`.
-    pub fn asked(&self, peer: MetadId, now: Instant) {
+    pub fn record_request(&self, peer: MetadId, now: Instant) {
         let mut peers = self.peers();
         let unanswered = peers.entry(peer).or_insert(Unanswered { first: now, last: now });
-        if now.saturating_duration_since(unanswered.last) > GAP {
+        if now.saturating_duration_since(unanswered.last) > LEADERSHIP_GAP {
             unanswered.first = now;
         }
         unanswered.last = now;
     }
 
     /// Records a response from `peer`.
-    pub fn answered(&self, peer: MetadId) {
+    pub fn record_response(&self, peer: MetadId) {
         self.peers().remove(&peer);
     }
 
     /// Returns the peers that have been unresponsive for at least `limit`, with the duration for each.
     #[must_use]
-    pub fn silent(&self, now: Instant, limit: Duration) -> BTreeMap<MetadId, Duration> {
+    pub fn unresponsive(&self, now: Instant, limit: Duration) -> BTreeMap<MetadId, Duration> {
         let since = |u: &Unanswered| now.saturating_duration_since(u.first);
         self.peers().iter().map(|(id, u)| (*id, since(u))).filter(|(_, d)| *d >= limit).collect()
     }
@@ -61,27 +61,27 @@ mod tests {
     const LIMIT: Duration = Duration::from_secs(1);
 
     #[test]
-    fn silence_counts_from_the_first_message_without_an_answer() {
-        let (s, t) = (Silence::default(), Instant::now());
-        let at = |ms| t + Duration::from_millis(ms);
-        s.asked(2, at(0));
-        s.asked(3, at(0));
-        s.answered(3);
-        s.asked(2, at(600));
-        s.asked(3, at(600));
-        assert!(s.silent(at(900), LIMIT).is_empty(), "not for long enough");
-        assert_eq!(s.silent(at(1200), LIMIT), BTreeMap::from([(2, Duration::from_millis(1200))]));
-        s.answered(2);
-        assert!(s.silent(at(9000), LIMIT).keys().eq([&3]), "one that answers again is not silent");
+    fn duration_counts_from_the_first_unanswered_request() {
+        let (tracker, start) = (Responsiveness::default(), Instant::now());
+        let at = |ms| start + Duration::from_millis(ms);
+        tracker.record_request(2, at(0));
+        tracker.record_request(3, at(0));
+        tracker.record_response(3);
+        tracker.record_request(2, at(600));
+        tracker.record_request(3, at(600));
+        assert!(tracker.unresponsive(at(900), LIMIT).is_empty(), "the limit has not passed yet");
+        assert_eq!(tracker.unresponsive(at(1200), LIMIT), BTreeMap::from([(2, Duration::from_millis(1200))]));
+        tracker.record_response(2);
+        assert!(tracker.unresponsive(at(9000), LIMIT).keys().eq([&3]), "a response clears the peer's record");
     }
 
     #[test]
-    fn what_an_earlier_leadership_left_without_an_answer_does_not_count() {
-        let (s, t) = (Silence::default(), Instant::now());
-        s.asked(2, t);
-        let later = t + Duration::from_secs(60);
-        s.asked(2, later);
-        assert!(s.silent(later + LIMIT / 2, LIMIT).is_empty());
-        assert_eq!(s.silent(later + LIMIT, LIMIT).len(), 1);
+    fn requests_from_an_earlier_leadership_are_ignored() {
+        let (tracker, start) = (Responsiveness::default(), Instant::now());
+        tracker.record_request(2, start);
+        let later = start + Duration::from_secs(60);
+        tracker.record_request(2, later);
+        assert!(tracker.unresponsive(later + LIMIT / 2, LIMIT).is_empty());
+        assert_eq!(tracker.unresponsive(later + LIMIT, LIMIT).len(), 1);
     }
 }

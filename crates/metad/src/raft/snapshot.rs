@@ -41,7 +41,7 @@ pub enum SnapshotError {
     Database(#[from] DatabaseError),
     #[error("snapshot: {0}")]
     Decode(#[from] DecodeError),
-    #[error("not a snapshot, or a damaged one: {0}")]
+    #[error("invalid or corrupt snapshot: {0}")]
     Damaged(&'static str),
 }
 
@@ -75,7 +75,7 @@ impl Snapshots {
         if current.exists()
             && let Err(e) = all.current().and_then(|s| s.map_or(Ok(()), |(_, s)| read(&s).map(drop)))
         {
-            tracing::warn!(path = %current.display(), error = %e, "removing a damaged snapshot");
+            tracing::warn!(path = %current.display(), error = %e, "removing a corrupt Raft snapshot");
             std::fs::remove_file(&current)?;
         }
         Ok(all)
@@ -90,7 +90,7 @@ impl Snapshots {
     }
 
     /// Durably makes `snapshot` the current snapshot.
-    pub fn keep(&self, snapshot: &SnapshotFile) -> Result<SnapshotFile, SnapshotError> {
+    pub fn make_current(&self, snapshot: &SnapshotFile) -> Result<SnapshotFile, SnapshotError> {
         let path = self.dir.join(CURRENT);
         snapshot.file.sync_all()?;
         std::fs::rename(&snapshot.path, &path)?;
@@ -114,13 +114,13 @@ impl Snapshots {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(e) => return Err(e.into()),
         };
-        let mut input = Checked { inner: &file, crc: 0 };
+        let mut input = Checksummed { inner: &file, crc: 0 };
         let meta = input.head()?;
         Ok(Some((meta, SnapshotFile { path, file: Arc::new(file) })))
     }
 
     /// Writes the current rows to a temporary file, for a backup. The caller must discard the file.
-    pub fn copy(&self, db: &Db) -> Result<(SnapshotMeta, SnapshotFile), SnapshotError> {
+    pub fn write_temporary(&self, db: &Db) -> Result<(SnapshotMeta, SnapshotFile), SnapshotError> {
         let target = self.begin()?;
         let written = self.write(db, &target);
         if written.is_err() {
@@ -130,13 +130,13 @@ impl Snapshots {
     }
 
     /// Writes the given rows to a temporary file, for a restore.
-    pub fn of_rows(
+    pub fn write_rows(
         &self,
         meta: &SnapshotMeta,
         rows: impl Iterator<Item = Row>,
     ) -> Result<SnapshotFile, SnapshotError> {
         let target = self.begin()?;
-        let mut out = Checked { inner: BufWriter::new(&*target.file), crc: 0 };
+        let mut out = Checksummed { inner: BufWriter::new(&*target.file), crc: 0 };
         out.begin(meta)?;
         let mut count = 0_u64;
         for row in rows {
@@ -151,7 +151,7 @@ impl Snapshots {
     /// Writes the current rows to a file and makes it the current snapshot.
     pub fn build(&self, db: &Db) -> Result<(SnapshotMeta, SnapshotFile), SnapshotError> {
         let target = self.begin()?;
-        let result = self.write(db, &target).and_then(|meta| Ok((meta, self.keep(&target)?)));
+        let result = self.write(db, &target).and_then(|meta| Ok((meta, self.make_current(&target)?)));
         if result.is_err() {
             self.discard(&target);
         }
@@ -159,7 +159,7 @@ impl Snapshots {
     }
 
     fn write(&self, db: &Db, target: &SnapshotFile) -> Result<SnapshotMeta, SnapshotError> {
-        let out = std::cell::RefCell::new(Checked { inner: BufWriter::new(&*target.file), crc: 0 });
+        let out = std::cell::RefCell::new(Checksummed { inner: BufWriter::new(&*target.file), crc: 0 });
         let unique = self.next.fetch_add(1, Ordering::Relaxed);
         let to_meta = |a: &Applied| {
             let at = a.last.map_or_else(|| "0".into(), |l| format!("{}-{}", l.leader_id.term, l.index));
@@ -187,14 +187,14 @@ impl Snapshots {
 }
 
 fn length(bytes: &[u8]) -> Result<u32, SnapshotError> {
-    u32::try_from(bytes.len()).map_err(|_| SnapshotError::Damaged("a row above 4 GiB"))
+    u32::try_from(bytes.len()).map_err(|_| SnapshotError::Damaged("a row exceeds 4 GiB"))
 }
 
 /// Reads a complete snapshot and verifies its checksum.
 pub fn read(snapshot: &SnapshotFile) -> Result<(SnapshotMeta, Vec<Row>), SnapshotError> {
     let mut file = &*snapshot.file;
     io::Seek::seek(&mut file, io::SeekFrom::Start(0))?;
-    let mut input = Checked { inner: BufReader::new(file), crc: 0 };
+    let mut input = Checksummed { inner: BufReader::new(file), crc: 0 };
     let meta = input.head()?;
     let mut rows = Vec::new();
     loop {
@@ -204,7 +204,7 @@ pub fn read(snapshot: &SnapshotFile) -> Result<(SnapshotMeta, Vec<Row>), Snapsho
         }
         let value = input.number()?;
         if key > KEY_MAX || value > VALUE_MAX {
-            return Err(SnapshotError::Damaged("an impossible length"));
+            return Err(SnapshotError::Damaged("a length field is out of range"));
         }
         let (key, value) = (input.take(key)?, input.take(value)?);
         rows.push(to_row(&key, &value)?);
@@ -212,17 +212,17 @@ pub fn read(snapshot: &SnapshotFile) -> Result<(SnapshotMeta, Vec<Row>), Snapsho
     let count = u64::from_le_bytes(input.array()?);
     let crc = input.crc;
     if u32::from_le_bytes(input.array()?) != crc || usize::try_from(count) != Ok(rows.len()) {
-        return Err(SnapshotError::Damaged("its checksum or its number of rows"));
+        return Err(SnapshotError::Damaged("the checksum or the row count does not match"));
     }
     Ok((meta, rows))
 }
 
 /// A reader or writer that computes the CRC-32C of the bytes that pass through it.
-struct Checked<T> {
+struct Checksummed<T> {
     inner: T,
     crc: u32,
 }
-impl<T: Write> Checked<T> {
+impl<T: Write> Checksummed<T> {
     fn put(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
         self.crc = crc32c::crc32c_append(self.crc, bytes);
         Ok(self.inner.write_all(bytes)?)
@@ -247,30 +247,30 @@ impl<T: Write> Checked<T> {
         Ok(self.inner.flush()?)
     }
 }
-impl<T: Read> Checked<T> {
+impl<T: Read> Checksummed<T> {
     fn take(&mut self, len: u32) -> Result<Vec<u8>, SnapshotError> {
         let mut bytes = Vec::new();
         let got = (&mut self.inner).take(len.into()).read_to_end(&mut bytes)?;
         if u32::try_from(got) != Ok(len) {
-            return Err(SnapshotError::Damaged("it ends too early"));
+            return Err(SnapshotError::Damaged("the file is truncated"));
         }
         self.crc = crc32c::crc32c_append(self.crc, &bytes);
         Ok(bytes)
     }
     fn array<const N: usize>(&mut self) -> Result<[u8; N], SnapshotError> {
-        let bytes = self.take(u32::try_from(N).expect("a few bytes"))?;
-        Ok(bytes.try_into().expect("as many as asked for"))
+        let bytes = self.take(u32::try_from(N).expect("the array is small"))?;
+        Ok(bytes.try_into().expect("`take` returns exactly N bytes"))
     }
     fn number(&mut self) -> Result<u32, SnapshotError> {
         Ok(u32::from_le_bytes(self.array()?))
     }
     fn head(&mut self) -> Result<SnapshotMeta, SnapshotError> {
         if self.array()? != *MAGIC {
-            return Err(SnapshotError::Damaged("its first bytes"));
+            return Err(SnapshotError::Damaged("the magic number is wrong"));
         }
         let len = self.number()?;
         if len > VALUE_MAX {
-            return Err(SnapshotError::Damaged("an impossible length"));
+            return Err(SnapshotError::Damaged("a length field is out of range"));
         }
         Ok(encoding::get_snapshot_meta(&self.take(len)?)?)
     }
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn half_a_snapshot_does_not_survive_a_start() {
+    async fn partial_and_corrupt_snapshots_are_deleted_at_startup() {
         let dir = tempfile::tempdir().unwrap();
         let db = filled(dir.path()).await;
         let at = dir.path().join("s");

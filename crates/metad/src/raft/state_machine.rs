@@ -6,7 +6,7 @@
 use super::database::{Applied, Db, Write};
 use super::snapshot::{self, SnapshotFile, Snapshots};
 use super::types::{
-    Entry, LogId, Order, Reply, SnapshotMeta, StorageError, StorageIOError, StoredMembership, Types,
+    EncodedCommand, Entry, LogId, Reply, SnapshotMeta, StorageError, StorageIOError, StoredMembership, Types,
 };
 use meta::{KeyChange, MetaState};
 use openraft::AnyError;
@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, oneshot};
 /// A committed log entry. Blank and membership entries have no command.
 pub struct Committed {
     pub index: LogIndex,
-    pub order: Option<Order>,
+    pub command: Option<EncodedCommand>,
 }
 
 /// The result and the changed rows of each entry, or an error if a command cannot be decoded.
@@ -51,22 +51,22 @@ impl StateMachine {
 
 /// The driver task has ended, which happens only during shutdown.
 #[derive(Debug, thiserror::Error)]
-#[error("the state's owner is gone")]
-struct Gone;
+#[error("the driver task has stopped")]
+struct ShuttingDown;
 
-fn reading(e: impl std::error::Error + Send + Sync + 'static) -> StorageError {
+fn read_error(e: impl std::error::Error + Send + Sync + 'static) -> StorageError {
     StorageIOError::read_state_machine(AnyError::new(&e)).into()
 }
-fn writing(e: impl std::error::Error + Send + Sync + 'static) -> StorageError {
+fn write_error(e: impl std::error::Error + Send + Sync + 'static) -> StorageError {
     StorageIOError::write_state_machine(AnyError::new(&e)).into()
 }
-fn copying(e: impl std::error::Error + Send + Sync + 'static) -> StorageError {
+fn snapshot_error(e: impl std::error::Error + Send + Sync + 'static) -> StorageError {
     StorageIOError::write_snapshot(None, AnyError::new(&e)).into()
 }
 
 /// Runs blocking or CPU-intensive work on a separate thread at normal priority.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, StorageError> {
-    tokio::task::spawn_blocking(|| daemon::priority::ordinarily(work)).await.map_err(copying)
+    tokio::task::spawn_blocking(|| daemon::priority::at_normal_priority(work)).await.map_err(snapshot_error)
 }
 
 /// The reason why a received snapshot cannot be loaded.
@@ -90,7 +90,7 @@ impl RaftStateMachine<Types> for StateMachine {
     type SnapshotBuilder = Builder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
-        let applied = self.db.applied().map_err(reading)?;
+        let applied = self.db.applied().map_err(read_error)?;
         Ok((applied.last, applied.membership))
     }
 
@@ -99,29 +99,29 @@ impl RaftStateMachine<Types> for StateMachine {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let mut applied = self.db.applied().map_err(reading)?;
+        let mut applied = self.db.applied().map_err(read_error)?;
         let mut committed = Vec::new();
         for entry in entries {
             applied.last = Some(entry.log_id);
-            let order = match entry.payload {
+            let command = match entry.payload {
                 EntryPayload::Blank => None,
-                EntryPayload::Normal(order) => Some(order),
+                EntryPayload::Normal(command) => Some(command),
                 EntryPayload::Membership(m) => {
                     applied.membership = StoredMembership::new(Some(entry.log_id), m);
                     None
                 }
             };
-            committed.push(Committed { index: to_index(entry.log_id), order });
+            committed.push(Committed { index: to_index(entry.log_id), command });
         }
         let (done, wait) = oneshot::channel();
         self.machine
             .send(MachineCall::Apply { entries: committed, done })
             .await
-            .map_err(|_| writing(Gone))?;
-        let outcomes = wait.await.map_err(|_| writing(Gone))?.map_err(writing)?;
+            .map_err(|_| write_error(ShuttingDown))?;
+        let outcomes = wait.await.map_err(|_| write_error(ShuttingDown))?.map_err(write_error)?;
         let (replies, changes): (Vec<Reply>, Vec<Vec<KeyChange>>) = outcomes.into_iter().unzip();
         let changes = changes.into_iter().flatten().collect();
-        self.db.write(Write::Apply { changes, applied }).await.map_err(writing)?;
+        self.db.write(Write::Apply { changes, applied }).await.map_err(write_error)?;
         Ok(replies)
     }
 
@@ -130,7 +130,7 @@ impl RaftStateMachine<Types> for StateMachine {
     }
 
     async fn begin_receiving_snapshot(&mut self) -> Result<Box<SnapshotFile>, StorageError> {
-        Ok(Box::new(self.snapshots.begin().map_err(copying)?))
+        Ok(Box::new(self.snapshots.begin().map_err(snapshot_error)?))
     }
 
     async fn install_snapshot(
@@ -139,20 +139,23 @@ impl RaftStateMachine<Types> for StateMachine {
         snapshot: Box<SnapshotFile>,
     ) -> Result<(), StorageError> {
         let file = (*snapshot).clone();
-        let (rows, state) = blocking(move || load(&file)).await?.map_err(copying)?;
+        let (rows, state) = blocking(move || load(&file)).await?.map_err(snapshot_error)?;
         let applied = Applied { last: meta.last_log_id, membership: meta.last_membership.clone() };
-        self.db.write(Write::Install { rows, applied }).await.map_err(copying)?;
-        self.snapshots.keep(&snapshot).map_err(copying)?;
+        self.db.write(Write::Install { rows, applied }).await.map_err(snapshot_error)?;
+        self.snapshots.make_current(&snapshot).map_err(snapshot_error)?;
         let (done, wait) = oneshot::channel();
-        self.machine.send(MachineCall::Install { state, done }).await.map_err(|_| writing(Gone))?;
-        wait.await.map_err(|_| writing(Gone))
+        self.machine
+            .send(MachineCall::Install { state, done })
+            .await
+            .map_err(|_| write_error(ShuttingDown))?;
+        wait.await.map_err(|_| write_error(ShuttingDown))
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, StorageError> {
-        let current = self.snapshots.current().map_err(reading)?;
+        let current = self.snapshots.current().map_err(read_error)?;
         // A crash during an install can leave the new snapshot in the database but the previous file on disk.
         // That file no longer connects to the log, so hide it and let Raft build a new one.
-        let purged = self.db.purged().map_err(reading)?;
+        let purged = self.db.purged().map_err(read_error)?;
         let current = current.filter(|(meta, _)| meta.last_log_id >= purged);
         Ok(current.map(|(meta, file)| Snapshot { meta, snapshot: Box::new(file) }))
     }
@@ -166,7 +169,7 @@ pub struct Builder {
 impl RaftSnapshotBuilder<Types> for Builder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError> {
         let (db, snapshots) = (self.db.clone(), self.snapshots.clone());
-        let (meta, file) = blocking(move || snapshots.build(&db)).await?.map_err(copying)?;
+        let (meta, file) = blocking(move || snapshots.build(&db)).await?.map_err(snapshot_error)?;
         Ok(Snapshot { meta, snapshot: Box::new(file) })
     }
 }

@@ -10,17 +10,17 @@ use openraft::testing::{StoreBuilder, Suite};
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 
-struct InFolder;
+struct TempStoreBuilder;
 
 /// A minimal replacement for the driver task, which only applies entries and installs snapshots.
-async fn own(mut state: MetaState, mut calls: mpsc::Receiver<MachineCall>) {
+async fn run_state_owner(mut state: MetaState, mut calls: mpsc::Receiver<MachineCall>) {
     while let Some(call) = calls.recv().await {
         match call {
             MachineCall::Apply { entries, done } => {
-                let outcomes = entries.into_iter().map(|e| match e.order {
+                let outcomes = entries.into_iter().map(|e| match e.command {
                     None => Ok((Reply(None), state.pass(e.index))),
-                    Some(order) => {
-                        let outcome = state.apply(e.index, &Command::decode(&order.0)?);
+                    Some(command) => {
+                        let outcome = state.apply(e.index, &Command::decode(&command.0)?);
                         Ok((Reply(Some(outcome.answer)), outcome.changes))
                     }
                 });
@@ -34,18 +34,18 @@ async fn own(mut state: MetaState, mut calls: mpsc::Receiver<MachineCall>) {
     }
 }
 
-impl StoreBuilder<Types, LogStore, StateMachine, TempDir> for InFolder {
+impl StoreBuilder<Types, LogStore, StateMachine, TempDir> for TempStoreBuilder {
     async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError> {
         let dir = tempfile::tempdir().unwrap();
         let db = Db::open(&dir.path().join("db")).unwrap();
         let snapshots = Snapshots::open(&dir.path().join("snapshots")).unwrap();
         let (calls, machine) = mpsc::channel(4);
-        tokio::spawn(own(MetaState::new(), machine));
+        tokio::spawn(run_state_owner(MetaState::new(), machine));
         Ok((dir, LogStore::new(db.clone()), StateMachine::new(db, snapshots, calls)))
     }
 }
 
 #[test]
 fn openrafts_storage_suite_passes() {
-    Suite::test_all(InFolder).unwrap();
+    Suite::test_all(TempStoreBuilder).unwrap();
 }

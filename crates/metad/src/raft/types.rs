@@ -28,10 +28,10 @@ pub type Metrics = openraft::RaftMetrics<MetadId, openraft::BasicNode>;
 
 /// An encoded `meta::Command`, which is opaque to Raft.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Order(pub Vec<u8>);
-impl fmt::Debug for Order {
+pub struct EncodedCommand(pub Vec<u8>);
+impl fmt::Debug for EncodedCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Order({} bytes)", self.0.len())
+        write!(f, "EncodedCommand({} bytes)", self.0.len())
     }
 }
 
@@ -42,7 +42,7 @@ pub struct Reply(pub Option<meta::Answer>);
 openraft::declare_raft_types!(
     /// openraft's type configuration for metad.
     pub Types:
-        D = Order,
+        D = EncodedCommand,
         R = Reply,
         NodeId = MetadId,
         Node = openraft::BasicNode,

@@ -5,7 +5,7 @@
 //! fictitious leader never sends a heartbeat, so this metad elects itself. See
 //! `docs/internals/consistency.md#metadata-loss`.
 
-use super::leadership::Lead;
+use super::leadership::Leadership;
 use crate::driver::wall_ms;
 use crate::raft::database::Db;
 use crate::raft::snapshot::{self, SnapshotFile, Snapshots};
@@ -27,11 +27,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
 /// Size of one backup chunk in bytes.
-const CHUNK: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 /// Id of the fictitious leader that sends the restored snapshot. No real metad has it.
-const NOBODY: MetadId = MetadId::MAX;
+const FICTITIOUS_LEADER: MetadId = MetadId::MAX;
 /// How long a restore waits for this metad to elect itself.
-const ELECTED: Duration = Duration::from_secs(10);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub type PartStream = Pin<Box<dyn Stream<Item = Result<BackupPart, Status>> + Send>>;
 
@@ -41,7 +41,7 @@ pub struct Backups {
     /// This metad's advertised address.
     pub address: String,
     pub raft: Raft,
-    pub lead: Lead,
+    pub leadership: Leadership,
     pub db: Db,
     pub snapshots: Snapshots,
 }
@@ -56,8 +56,8 @@ fn refuse(code: u32, message: &str, cause: &str, fix: &str) -> Status {
     api::error::status(Code::FailedPrecondition, &detail)
 }
 
-fn damaged(cause: impl std::fmt::Display) -> Status {
-    refuse(1916, "this is not a backup that can be restored", &cause.to_string(), "take another one")
+fn invalid_backup(cause: impl std::fmt::Display) -> Status {
+    refuse(1916, "the backup cannot be restored", &cause.to_string(), "restore a different backup file")
 }
 
 impl Backups {
@@ -71,7 +71,7 @@ impl Backups {
             if !put(Ok(BackupPart { part: Some(Part::Head(head)) })) {
                 return;
             }
-            let sent = snapshots.copy(&db).map_err(internal).and_then(|(_, file)| {
+            let sent = snapshots.write_temporary(&db).map_err(internal).and_then(|(_, file)| {
                 let sent = send(&file, |part| put(Ok(BackupPart { part: Some(part) }))).map_err(internal);
                 snapshots.discard(&file);
                 sent
@@ -85,7 +85,7 @@ impl Backups {
 
     /// Receives a backup and starts a new group from it.
     pub async fn restore(&self, mut parts: Streaming<BackupPart>) -> Result<RestoreAnswer, Status> {
-        self.must_be_new().await?;
+        self.require_uninitialized().await?;
         let file = self.snapshots.begin().map_err(internal)?;
         let received = receive(&file, &mut parts).await;
         let state = match received {
@@ -96,67 +96,72 @@ impl Backups {
             Err(e) => Err(e),
         };
         self.snapshots.discard(&file);
-        self.begin_with(state?.restored(wall_ms())).await
+        self.start_group(state?.restored(wall_ms())).await
     }
 
     /// Starts a new group with an empty state, which the drives' inventories will fill.
-    pub async fn from_drives(&self, cluster: ClusterId, name: &str) -> Result<RestoreAnswer, Status> {
-        self.must_be_new().await?;
+    pub async fn recover_from_drives(&self, cluster: ClusterId, name: &str) -> Result<RestoreAnswer, Status> {
+        self.require_uninitialized().await?;
         let token = format!("{:032x}", random::u128().map_err(random::status)?);
-        self.begin_with(MetaState::from_drives(cluster, name, &token, wall_ms())).await
+        self.start_group(MetaState::from_drives(cluster, name, &token, wall_ms())).await
     }
 
     /// Fails if this metad is already a member of a Raft group.
-    async fn must_be_new(&self) -> Result<(), Status> {
+    async fn require_uninitialized(&self) -> Result<(), Status> {
         if !self.raft.is_initialized().await.map_err(internal)? {
             return Ok(());
         }
-        let cause = "a cluster is restored on a metad that has none, and whose state_dir is empty";
-        Err(refuse(1915, "this metad has a cluster", cause, "blockctl cluster status"))
+        let cause = "a restore requires a metad with an empty state_dir";
+        Err(refuse(1915, "this metad already belongs to a cluster", cause, "blockctl cluster status"))
     }
 
     /// Installs `state` in a new group whose only member is this metad, and waits until it is the leader.
-    async fn begin_with(&self, state: MetaState) -> Result<RestoreAnswer, Status> {
-        let cluster = state.head().cluster.as_ref().ok_or_else(|| damaged("it has no cluster"))?;
+    async fn start_group(&self, state: MetaState) -> Result<RestoreAnswer, Status> {
+        let cluster =
+            state.head().cluster.as_ref().ok_or_else(|| invalid_backup("the backup contains no cluster"))?;
         let answer = RestoreAnswer {
             cluster: cluster.id.0.to_be_bytes().to_vec(),
             name: cluster.name.clone(),
             token: cluster.token.clone(),
             volumes: state.volumes().len() as u64,
         };
-        let at = LogId::new(CommittedLeaderId::new(1, NOBODY), state.head().applied.0 - 1);
+        let log_id = LogId::new(CommittedLeaderId::new(1, FICTITIOUS_LEADER), state.head().applied.0 - 1);
         let nodes = BTreeMap::from([(self.id, BasicNode::new(&self.address))]);
         let membership = Membership::new(vec![BTreeSet::from([self.id])], nodes);
         let meta = SnapshotMeta {
-            last_log_id: Some(at),
-            last_membership: StoredMembership::new(Some(at), membership),
-            snapshot_id: format!("restored-{}", at.index),
+            last_log_id: Some(log_id),
+            last_membership: StoredMembership::new(Some(log_id), membership),
+            snapshot_id: format!("restored-{}", log_id.index),
         };
-        let (snapshots, of) = (self.snapshots.clone(), meta.clone());
-        let written = tokio::task::spawn_blocking(move || snapshots.of_rows(&of, state.rows()));
+        let (snapshots, snapshot_meta) = (self.snapshots.clone(), meta.clone());
+        let written = tokio::task::spawn_blocking(move || snapshots.write_rows(&snapshot_meta, state.rows()));
         let file = written.await.map_err(internal)?.map_err(internal)?;
         let snapshot = Snapshot { meta, snapshot: Box::new(file) };
-        let vote = Vote::new_committed(1, NOBODY);
+        let vote = Vote::new_committed(1, FICTITIOUS_LEADER);
         self.raft.install_full_snapshot(vote, snapshot).await.map_err(internal)?;
         let id = self.id;
-        let led = self.raft.wait(Some(ELECTED)).metrics(|m| m.current_leader == Some(id), "it leads").await;
-        led.map_err(internal)?;
-        self.lead.confirm().await?;
+        let elected = self
+            .raft
+            .wait(Some(ELECTION_TIMEOUT))
+            .metrics(|m| m.current_leader == Some(id), "this metad is elected")
+            .await;
+        elected.map_err(internal)?;
+        self.leadership.confirm().await?;
         Ok(answer)
     }
 }
 
 /// Verifies a backup file and builds the state from it.
 fn load(file: &SnapshotFile) -> Result<MetaState, Status> {
-    let (_, rows) = snapshot::read(file).map_err(damaged)?;
-    MetaState::load(rows).map_err(damaged)
+    let (_, rows) = snapshot::read(file).map_err(invalid_backup)?;
+    MetaState::load(rows).map_err(invalid_backup)
 }
 
 /// Passes the file's chunks and then the tail to `put`.
 fn send(file: &SnapshotFile, put: impl Fn(Part) -> bool) -> std::io::Result<()> {
     let (mut length, mut crc) = (0_u64, 0);
     loop {
-        let mut chunk = vec![0; CHUNK];
+        let mut chunk = vec![0; CHUNK_BYTES];
         let n = file.file.read_at(&mut chunk, length)?;
         if n == 0 {
             put(Part::Tail(BackupTail { length, crc32c: crc }));
@@ -183,8 +188,8 @@ async fn receive(file: &SnapshotFile, parts: &mut Streaming<BackupPart>) -> Resu
                 (&*file.file).write_all(&chunk).map_err(internal)?;
             }
             Some(Part::Tail(t)) if t.length == length && t.crc32c == crc => return Ok(()),
-            _ => return Err(damaged("it arrived damaged")),
+            _ => return Err(invalid_backup("the data was corrupted in transit")),
         }
     }
-    Err(damaged("it ended too early"))
+    Err(invalid_backup("the stream is truncated"))
 }

@@ -10,8 +10,8 @@ use proto::{ChunkIndex, Configuration, MemberState, RequestId};
 use tonic::Status;
 
 /// Parses a 16-byte id. `field` names it in the error.
-pub fn sixteen(what: &str, bytes: &[u8]) -> Result<[u8; 16], Status> {
-    bytes.try_into().map_err(|_| Status::invalid_argument(format!("{what} must have 16 bytes")))
+pub fn parse_id(field: &str, bytes: &[u8]) -> Result<[u8; 16], Status> {
+    bytes.try_into().map_err(|_| Status::invalid_argument(format!("{field} must be 16 bytes long")))
 }
 
 /// Parses a request id. An empty field means that the request has none.
@@ -19,7 +19,7 @@ pub fn request_id(bytes: &[u8]) -> Result<Option<RequestId>, Status> {
     if bytes.is_empty() {
         return Ok(None);
     }
-    Ok(Some(RequestId(u128::from_be_bytes(sixteen("request", bytes)?))))
+    Ok(Some(RequestId(u128::from_be_bytes(parse_id("request", bytes)?))))
 }
 
 fn health(h: Health) -> i32 {
@@ -33,7 +33,7 @@ fn health(h: Health) -> i32 {
 
 /// Combines the cluster's status from `meta` with the health of the Raft group.
 pub fn status(
-    v: ClusterView,
+    view: ClusterView,
     metad: v1::MetadAnswer,
     (mut checks, metads_survive): (Vec<v1::Check>, bool),
 ) -> v1::ClusterStatus {
@@ -45,225 +45,231 @@ pub fn status(
         action: c.action,
     };
     let worst = checks.iter().map(|c| c.health).max().unwrap_or_default();
-    checks.extend(v.checks.into_iter().map(check));
+    checks.extend(view.checks.into_iter().map(check));
     v1::ClusterStatus {
-        health: health(v.health).max(worst),
+        health: health(view.health).max(worst),
         checks,
-        survives_one_node: v.survives_one_node && metads_survive,
-        cluster: v.id.0.to_be_bytes().to_vec(),
-        name: v.name,
+        survives_one_node: view.survives_one_node && metads_survive,
+        cluster: view.id.0.to_be_bytes().to_vec(),
+        name: view.name,
         metad: Some(metad),
-        nodes: v.nodes,
-        nodes_up: v.nodes_up,
-        drives: v.drives,
-        drives_up: v.drives_up,
-        volumes: v.volumes,
-        volumes_unwell: v.volumes_unwell,
-        capacity: v.capacity,
-        used: v.used,
-        provisioned: v.provisioned,
-        resync_left: v.resync_left,
-        resync_rate: v.resync_rate,
+        nodes: view.nodes,
+        nodes_up: view.nodes_up,
+        drives: view.drives,
+        drives_up: view.drives_up,
+        volumes: view.volumes,
+        volumes_unwell: view.volumes_unwell,
+        capacity: view.capacity,
+        used: view.used,
+        provisioned: view.provisioned,
+        resync_left: view.resync_left,
+        resync_rate: view.resync_rate,
     }
 }
 
-pub fn job(j: JobView) -> v1::Job {
+pub fn job(view: JobView) -> v1::Job {
     v1::Job {
-        id: j.job.0,
-        kind: j.kind,
-        of: j.of,
-        state: j.state,
-        started_ms: j.started_ms,
-        ended_ms: j.ended_ms,
-        done: j.done,
-        total: j.total,
-        trouble: j.trouble,
-        seconds_left: j.seconds_left,
-        replicas_left: j.replicas_left,
+        id: view.job.0,
+        kind: view.kind,
+        of: view.of,
+        state: view.state,
+        started_ms: view.started_ms,
+        ended_ms: view.ended_ms,
+        done: view.done,
+        total: view.total,
+        trouble: view.trouble,
+        seconds_left: view.seconds_left,
+        replicas_left: view.replicas_left,
     }
 }
 
-pub fn node(v: NodeView) -> v1::Node {
+pub fn node(view: NodeView) -> v1::Node {
     v1::Node {
-        id: v.node.0,
-        name: v.name,
-        zone: v.zone,
-        data_address: v.address,
-        up: v.up,
-        down_since_ms: v.down_since_ms,
-        draining: v.draining,
-        falls: v.falls.into(),
-        held_out_ms: v.held_out_ms,
-        drives: v.drives.into_iter().map(|d| d.0).collect(),
-        replicas: v.replicas,
-        sessions: v.sessions,
-        capacity: v.capacity,
-        used: v.used,
+        id: view.node.0,
+        name: view.name,
+        zone: view.zone,
+        data_address: view.address,
+        up: view.up,
+        down_since_ms: view.down_since_ms,
+        draining: view.draining,
+        falls: view.falls.into(),
+        held_out_ms: view.held_out_ms,
+        drives: view.drives.into_iter().map(|d| d.0).collect(),
+        replicas: view.replicas,
+        sessions: view.sessions,
+        capacity: view.capacity,
+        used: view.used,
     }
 }
 
 /// `metads` lists the metads on the node's machine that the quorum depends on.
-pub fn stop(v: StopView, metads: Vec<u64>) -> v1::StopCheck {
+pub fn stop(view: StopView, metads: Vec<u64>) -> v1::StopCheck {
     let loss = |l: meta::view::StopLoss| v1::StopLoss {
         volume: l.volume,
         chunks: l.chunks,
         what: l.what.text().into(),
     };
     v1::StopCheck {
-        node: v.node.0,
-        name: v.name,
-        up: v.up,
-        ok: v.losses.is_empty() && metads.is_empty(),
-        losses: v.losses.into_iter().map(loss).collect(),
-        guests: v.guests,
+        node: view.node.0,
+        name: view.name,
+        up: view.up,
+        ok: view.losses.is_empty() && metads.is_empty(),
+        losses: view.losses.into_iter().map(loss).collect(),
+        guests: view.guests,
         metads,
     }
 }
 
-pub fn drive(v: DriveView) -> v1::Drive {
+pub fn drive(view: DriveView) -> v1::Drive {
     v1::Drive {
-        id: v.drive.0,
-        node: v.node.0,
-        node_name: v.node_name,
-        path: v.path,
-        state: v.state,
-        down_since_ms: v.down_since_ms,
-        capacity: v.capacity,
-        used: v.used,
-        replicas: v.replicas,
-        volumes: v.volumes,
-        bad_blocks: v.bad_blocks,
-        scrubbed: v.scrubbed.map(u32::from),
+        id: view.drive.0,
+        node: view.node.0,
+        node_name: view.node_name,
+        path: view.path,
+        state: view.state,
+        down_since_ms: view.down_since_ms,
+        capacity: view.capacity,
+        used: view.used,
+        replicas: view.replicas,
+        volumes: view.volumes,
+        bad_blocks: view.bad_blocks,
+        scrubbed: view.scrubbed.map(u32::from),
     }
 }
 
-pub fn event(v: EventView) -> v1::Event {
-    let severity = match v.severity {
+pub fn event(view: EventView) -> v1::Event {
+    let severity = match view.severity {
         meta::event::Severity::Info => "info",
         meta::event::Severity::Warning => "warn",
         meta::event::Severity::Error => "error",
     };
-    v1::Event { number: v.number, time_ms: v.at_ms, severity: severity.into(), kind: v.kind, text: v.text }
+    v1::Event {
+        number: view.number,
+        time_ms: view.at_ms,
+        severity: severity.into(),
+        kind: view.kind,
+        text: view.text,
+    }
 }
 
-pub fn line(v: VolumeLine) -> v1::VolumeLine {
+pub fn line(view: VolumeLine) -> v1::VolumeLine {
     v1::VolumeLine {
-        id: v.volume.0,
-        branch: v.branch.0,
-        name: v.name,
-        size: v.size,
-        copies: v.copies.into(),
-        state: v.state,
-        unwell_chunks: v.unwell_chunks,
-        attached: v.attached.map_or(0, |n| n.0),
+        id: view.volume.0,
+        branch: view.branch.0,
+        name: view.name,
+        size: view.size,
+        copies: view.copies.into(),
+        state: view.state,
+        unwell_chunks: view.unwell_chunks,
+        attached: view.attached.map_or(0, |n| n.0),
     }
 }
 
-fn fault(v: FaultView) -> v1::Fault {
+fn fault(view: FaultView) -> v1::Fault {
     v1::Fault {
-        drive: v.drive.0,
-        node: v.node.0,
-        node_name: v.node_name,
-        chunks: v.chunks,
-        why: v.why,
-        since_ms: v.since_ms,
-        action: v.action,
+        drive: view.drive.0,
+        node: view.node.0,
+        node_name: view.node_name,
+        chunks: view.chunks,
+        why: view.why,
+        since_ms: view.since_ms,
+        action: view.action,
     }
 }
 
-fn session(v: SessionView) -> v1::Session {
-    let kind = match v.kind {
+fn session(view: SessionView) -> v1::Session {
+    let kind = match view.kind {
         SessionKind::Guest => v1::SessionKind::Guest,
         SessionKind::Maintenance => v1::SessionKind::Maintenance,
     };
-    let state = match v.state {
+    let state = match view.state {
         None => v1::SessionState::Unspecified,
         Some(SessionState::Opening) => v1::SessionState::Opening,
         Some(SessionState::Serving) => v1::SessionState::Serving,
         Some(SessionState::Closing) => v1::SessionState::Closing,
     };
     v1::Session {
-        node: v.node.0,
-        node_name: v.node_name,
-        epoch: v.epoch.0,
+        node: view.node.0,
+        node_name: view.node_name,
+        epoch: view.epoch.0,
         kind: kind.into(),
         state: state.into(),
-        node_up: v.node_up,
-        since_ms: v.since_ms,
-        waiting: v.waiting.unwrap_or_default(),
+        node_up: view.node_up,
+        since_ms: view.since_ms,
+        waiting: view.waiting.unwrap_or_default(),
     }
 }
 
-pub fn volume(v: VolumeView) -> v1::Volume {
+pub fn volume(view: VolumeView) -> v1::Volume {
     v1::Volume {
-        id: v.volume.0,
-        branch: v.branch.0,
-        name: v.name,
-        size: v.size,
-        chunk_bytes: v.chunk_bytes,
-        chunks: v.chunks,
-        copies: v.class.copies.into(),
-        min_in_sync: v.class.min_in_sync.into(),
-        write_through: v.class.write_through,
-        wait_when_degraded: v.class.wait_when_degraded,
-        state: v.state,
-        unwell_chunks: v.unwell_chunks,
-        least_in_sync: v.least_in_sync.into(),
-        unwell_since_ms: v.unwell_since_ms,
-        faults: v.faults.into_iter().map(fault).collect(),
-        session: v.session.map(session),
+        id: view.volume.0,
+        branch: view.branch.0,
+        name: view.name,
+        size: view.size,
+        chunk_bytes: view.chunk_bytes,
+        chunks: view.chunks,
+        copies: view.class.copies.into(),
+        min_in_sync: view.class.min_in_sync.into(),
+        write_through: view.class.write_through,
+        wait_when_degraded: view.class.wait_when_degraded,
+        state: view.state,
+        unwell_chunks: view.unwell_chunks,
+        least_in_sync: view.least_in_sync.into(),
+        unwell_since_ms: view.unwell_since_ms,
+        faults: view.faults.into_iter().map(fault).collect(),
+        session: view.session.map(session),
         resync: Some(v1::ResyncProgress {
-            left_bytes: v.resync_left,
-            moved_bytes: v.resync_moved,
-            rate: v.resync_rate,
+            left_bytes: view.resync_left,
+            moved_bytes: view.resync_moved,
+            rate: view.resync_rate,
         }),
-        created_ms: v.created_ms,
-        shares: v
+        created_ms: view.created_ms,
+        shares: view
             .drives
             .into_iter()
             .map(|(node, drive, chunks)| v1::Share { node: node.0, drive: drive.0, chunks })
             .collect(),
-        snapshots: v.snapshots,
-        parent: v.parent.unwrap_or_default(),
-        policies: v.policies,
-        snapshot_quota: v.quota.map(|q| q.most),
-        quota_manual_only: v.quota.is_some_and(|q| q.manual_only),
-        bad_blocks: v.bad_blocks,
+        snapshots: view.snapshots,
+        parent: view.parent.unwrap_or_default(),
+        policies: view.policies,
+        snapshot_quota: view.quota.map(|q| q.most),
+        quota_manual_only: view.quota.is_some_and(|q| q.manual_only),
+        bad_blocks: view.bad_blocks,
     }
 }
 
-pub fn orphan(v: OrphanView) -> v1::Orphans {
+pub fn orphan(view: OrphanView) -> v1::Orphans {
     v1::Orphans {
-        drive: v.drive.0,
-        node: v.node.0,
-        node_name: v.node_name,
-        state: v.state,
-        down_since_ms: v.down_since_ms,
-        to_erase: v.to_erase,
-        unknown: v.unknown,
+        drive: view.drive.0,
+        node: view.node.0,
+        node_name: view.node_name,
+        state: view.state,
+        down_since_ms: view.down_since_ms,
+        to_erase: view.to_erase,
+        unknown: view.unknown,
     }
 }
 
-pub fn found(v: FoundView) -> v1::FoundVolume {
+pub fn found(view: FoundView) -> v1::FoundVolume {
     v1::FoundVolume {
-        branch: v.branch.0,
-        name: v.name,
-        size: v.size,
-        parent: v.parent.map_or(0, |p| p.0),
-        replicas: v.replicas,
-        waits: v.waits,
+        branch: view.branch.0,
+        name: view.name,
+        size: view.size,
+        parent: view.parent.map_or(0, |p| p.0),
+        replicas: view.replicas,
+        waits: view.waits,
     }
 }
 
-pub fn trashed(v: TrashView) -> v1::TrashedVolume {
+pub fn trashed(view: TrashView) -> v1::TrashedVolume {
     v1::TrashedVolume {
-        id: v.volume.0,
-        name: v.name,
-        size: v.size,
-        snapshots: v.snapshots,
-        trashed_ms: v.trashed_ms,
-        until_ms: v.until_ms,
-        clones: v.clones,
+        id: view.volume.0,
+        name: view.name,
+        size: view.size,
+        snapshots: view.snapshots,
+        trashed_ms: view.trashed_ms,
+        until_ms: view.until_ms,
+        clones: view.clones,
     }
 }
 

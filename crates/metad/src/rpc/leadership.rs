@@ -3,7 +3,7 @@
 //! [`Leadership::check`] is a cheap local test. [`Leadership::confirm`] also contacts a quorum and waits for
 //! the state to catch up, which makes a following read linearizable.
 
-use crate::driver::Core;
+use crate::driver::Driver;
 use crate::raft::types::{MetadId, Metrics, Raft};
 use api::error;
 use openraft::ServerState;
@@ -13,17 +13,17 @@ use tokio::sync::watch;
 use tonic::Status;
 
 /// How long a request waits for leadership to be confirmed before the client is told to retry.
-const CONFIRM: Duration = Duration::from_secs(2);
-const AGAIN: Duration = Duration::from_millis(10);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A cloneable view of this metad's Raft role.
 #[derive(Clone)]
-pub struct Lead {
+pub struct Leadership {
     id: MetadId,
     raft: Raft,
     metrics: watch::Receiver<Metrics>,
     /// A leader that has had no response from a quorum for this long stops acting as the leader.
-    patience: Duration,
+    quorum_timeout: Duration,
     /// Whether the driver has been told that it is the leader. Requests are forwarded to it only then.
     acting: Arc<watch::Sender<bool>>,
 }
@@ -32,10 +32,10 @@ fn applied(metrics: &Metrics) -> u64 {
     metrics.last_applied.map_or(0, |l| l.index)
 }
 
-impl Lead {
-    pub fn new(id: MetadId, raft: Raft, patience: Duration) -> Lead {
+impl Leadership {
+    pub fn new(id: MetadId, raft: Raft, quorum_timeout: Duration) -> Leadership {
         let metrics = raft.metrics();
-        Lead { id, raft, metrics, patience, acting: Arc::new(watch::Sender::new(false)) }
+        Leadership { id, raft, metrics, quorum_timeout, acting: Arc::new(watch::Sender::new(false)) }
     }
 
     pub fn metrics(&self) -> Metrics {
@@ -49,18 +49,19 @@ impl Lead {
 
     /// Waits until an entry after `index` has been applied. Other changes of the metrics, such as heartbeats,
     /// are ignored.
-    pub async fn applied_after(&self, seen: u64) {
+    pub async fn applied_after(&self, index: u64) {
         let mut metrics = self.metrics.clone();
         // The wait fails only if Raft has stopped, and then the caller's next request is refused.
-        let _ = metrics.wait_for(|m| applied(m) > seen).await;
+        let _ = metrics.wait_for(|metrics| applied(metrics) > index).await;
     }
 
     /// Returns the current term if this metad is the leader and is in contact with a quorum.
     fn term(&self) -> Option<u64> {
-        let m = self.metrics.borrow();
-        let heard = m.millis_since_quorum_ack.is_none_or(|ms| Duration::from_millis(ms) < self.patience);
-        (m.state == ServerState::Leader && m.current_leader == Some(self.id) && heard)
-            .then_some(m.current_term)
+        let metrics = self.metrics.borrow();
+        let has_quorum =
+            metrics.millis_since_quorum_ack.is_none_or(|ms| Duration::from_millis(ms) < self.quorum_timeout);
+        (metrics.state == ServerState::Leader && metrics.current_leader == Some(self.id) && has_quorum)
+            .then_some(metrics.current_term)
     }
 
     /// Fails with a redirect unless this metad believes that it is the leader.
@@ -68,16 +69,16 @@ impl Lead {
         if self.term().is_some() && *self.acting.borrow() {
             return Ok(());
         }
-        self.elsewhere()
+        self.redirect()
     }
 
     /// Always fails, with the leader's address if it is known.
-    fn elsewhere(&self) -> Result<(), Status> {
-        let m = self.metrics.borrow();
-        let leader = m
+    fn redirect(&self) -> Result<(), Status> {
+        let metrics = self.metrics.borrow();
+        let leader = metrics
             .current_leader
             .filter(|id| *id != self.id)
-            .and_then(|id| m.membership_config.membership().get_node(&id).map(|n| n.addr.clone()));
+            .and_then(|id| metrics.membership_config.membership().get_node(&id).map(|n| n.addr.clone()));
         Err(error::not_leader(leader))
     }
 
@@ -86,7 +87,7 @@ impl Lead {
     pub async fn confirm(&self) -> Result<(), Status> {
         self.linearize().await?;
         let mut acting = self.acting.subscribe();
-        match tokio::time::timeout(CONFIRM, acting.wait_for(|a| *a)).await {
+        match tokio::time::timeout(CONFIRM_TIMEOUT, acting.wait_for(|a| *a)).await {
             Ok(Ok(_)) => Ok(()),
             _ => Err(error::not_leader(None)),
         }
@@ -96,18 +97,18 @@ impl Lead {
         let confirmed = async {
             loop {
                 if self.term().is_none() {
-                    return self.elsewhere();
+                    return self.redirect();
                 }
                 match self.raft.ensure_linearizable().await {
                     Ok(_) => return Ok(()),
                     // The leader has not committed an entry of its term yet, or it has lost its quorum. The
                     // next attempt distinguishes the two.
-                    Err(e) => tracing::debug!(error = %e, "leadership is not confirmed"),
+                    Err(e) => tracing::debug!(error = %e, "cannot confirm leadership; retrying"),
                 }
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
         };
-        match tokio::time::timeout(CONFIRM, confirmed).await {
+        match tokio::time::timeout(CONFIRM_TIMEOUT, confirmed).await {
             Ok(result) => result,
             Err(_) => Err(error::not_leader(None)),
         }
@@ -115,29 +116,29 @@ impl Lead {
 
     /// Notifies the driver of leadership changes until Raft stops. The driver becomes the leader only after
     /// it has applied the entries of all earlier leaders.
-    pub async fn follow(mut self, core: Core) {
-        let mut led: Option<u64> = None;
+    pub async fn follow(mut self, driver: Driver) {
+        let mut leading_term: Option<u64> = None;
         loop {
             let term = self.term();
-            if led.is_some() && term != led {
-                tracing::info!(term = led, "leads no longer");
+            if leading_term.is_some() && term != leading_term {
+                tracing::info!(term = leading_term, "lost leadership");
                 self.acting.send_replace(false);
-                core.lead(false);
-                led = None;
+                driver.set_leader(false);
+                leading_term = None;
             }
             if let Some(term) = term
-                && led.is_none()
+                && leading_term.is_none()
                 && self.linearize().await.is_ok()
                 && self.term() == Some(term)
             {
-                tracing::info!(term, "leads");
-                core.lead(true);
+                tracing::info!(term, "became the leader");
+                driver.set_leader(true);
                 self.acting.send_replace(true);
-                led = Some(term);
+                leading_term = Some(term);
                 continue;
             }
             // Also wake up periodically, because a leader must notice when its peers stop responding.
-            let wait = tokio::time::timeout(self.patience / 4, self.metrics.changed());
+            let wait = tokio::time::timeout(self.quorum_timeout / 4, self.metrics.changed());
             if let Ok(Err(_)) = wait.await {
                 return;
             }

@@ -3,10 +3,10 @@
 //! Every new member is contacted first to verify its id and cluster, because a wrong member could cost the
 //! group its quorum.
 
-use super::leadership::Lead;
+use super::leadership::Leadership;
 use super::quorum::{self, Peer};
 use crate::raft::network::{ClusterCell, channel, cluster_bytes};
-use crate::raft::responsiveness::Silence;
+use crate::raft::responsiveness::Responsiveness;
 use crate::raft::types::{MetadId, Metrics, Raft};
 use api::v1::cluster_service_client::ClusterServiceClient;
 use api::v1::{Check, ErrorDetail, MetadAnswer, MetadMember, MetadRequest};
@@ -17,11 +17,11 @@ use std::time::{Duration, Instant};
 use tonic::{Code, Status};
 
 /// How long to wait for the first election of a new group.
-const FIRST_ELECTION: Duration = Duration::from_secs(5);
+const FIRST_ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a prospective member to report its identity.
-const MEET: Duration = Duration::from_secs(2);
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for a new member to catch up with the log.
-const CATCH_UP: Duration = Duration::from_secs(60);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Implements the calls that inspect and change the Raft group.
 #[derive(Clone)]
@@ -30,11 +30,11 @@ pub struct Members {
     /// This metad's advertised address.
     pub address: String,
     pub raft: Raft,
-    pub lead: Lead,
+    pub leadership: Leadership,
     pub cluster: ClusterCell,
-    pub silence: Silence,
+    pub responsiveness: Responsiveness,
     /// A peer that has not responded for this long is reported as down.
-    pub patience: Duration,
+    pub peer_timeout: Duration,
 }
 
 fn refuse(status: Code, code: u32, exit: u32, message: String, cause: &str, fix: &str) -> Status {
@@ -42,7 +42,7 @@ fn refuse(status: Code, code: u32, exit: u32, message: String, cause: &str, fix:
     api::error::status(status, &ErrorDetail { code, message, cause, fix, leader: None, exit })
 }
 
-fn other_metad(text: String, cause: &str) -> Status {
+fn wrong_metad(text: String, cause: &str) -> Status {
     refuse(Code::FailedPrecondition, 1904, 8, text, cause, "blockctl cluster status")
 }
 
@@ -50,28 +50,35 @@ fn check_address(id: MetadId, address: &str) -> Result<(), Status> {
     if crate::config::is_endpoint(address) {
         return Ok(());
     }
-    let text = format!("\"{address}\" is no address of metad {id}");
-    let fix = "write HOST:PORT, as in 10.0.0.1:7400";
-    Err(refuse(Code::InvalidArgument, 1913, 2, text, "the others must be able to reach it there", fix))
+    let text = format!("invalid address \"{address}\" for metad {id}");
+    let fix = "use the form HOST:PORT, such as 10.0.0.1:7400";
+    Err(refuse(
+        Code::InvalidArgument,
+        1913,
+        2,
+        text,
+        "the other metads must be able to connect to this address",
+        fix,
+    ))
 }
 
 /// Validates a list of members and indexes it by id. Ids and addresses must be unique.
-fn named(members: &[MetadMember]) -> Result<BTreeMap<MetadId, BasicNode>, Status> {
+fn index_members(members: &[MetadMember]) -> Result<BTreeMap<MetadId, BasicNode>, Status> {
     let mut nodes = BTreeMap::new();
     let mut addresses = BTreeSet::new();
     for m in members {
         check_address(m.id, &m.address)?;
-        let twice = nodes.insert(m.id, BasicNode::new(&m.address)).is_some();
-        if twice || m.id == 0 || !addresses.insert(&m.address) {
-            let text = format!("metad {} at {} cannot be a member as it is named", m.id, m.address);
-            let cause = "ids are 1 and up, and each metad has its own id and address";
+        let duplicate = nodes.insert(m.id, BasicNode::new(&m.address)).is_some();
+        if duplicate || m.id == 0 || !addresses.insert(&m.address) {
+            let text = format!("invalid member: metad {} at {}", m.id, m.address);
+            let cause = "ids must be at least 1, and ids and addresses must be unique";
             return Err(refuse(
                 Code::InvalidArgument,
                 1913,
                 2,
                 text,
                 cause,
-                "write each as ID=HOST:PORT, once",
+                "list each member once, as ID=HOST:PORT",
             ));
         }
     }
@@ -81,7 +88,7 @@ fn named(members: &[MetadMember]) -> Result<BTreeMap<MetadId, BasicNode>, Status
 impl Members {
     /// Returns this metad's local view of itself and the group.
     pub fn show(&self) -> MetadAnswer {
-        let m: Metrics = self.lead.metrics();
+        let m: Metrics = self.leadership.metrics();
         let role = match m.state {
             ServerState::Leader => "leader",
             ServerState::Follower => "follower",
@@ -123,25 +130,25 @@ impl Members {
 
     /// Returns the failed health checks of the group, and whether it would survive the loss of another metad.
     pub fn health(&self, wall_ms: u64) -> (Vec<Check>, bool) {
-        let m: Metrics = self.lead.metrics();
-        quorum::judge(m.membership_config.membership().get_joint_config(), &self.peers(&m), wall_ms)
+        let m: Metrics = self.leadership.metrics();
+        quorum::assess(m.membership_config.membership().get_joint_config(), &self.peers(&m), wall_ms)
     }
 
     /// Returns the metads that share a machine with the node at `address` and that the quorum depends on.
     pub fn needed_at(&self, address: &str) -> Vec<MetadId> {
-        let m: Metrics = self.lead.metrics();
+        let m: Metrics = self.leadership.metrics();
         quorum::needed_at(address, m.membership_config.membership().get_joint_config(), &self.peers(&m))
     }
 
     /// Returns the lag and responsiveness of each member. The values are meaningful only on the leader.
     fn peers(&self, m: &Metrics) -> BTreeMap<MetadId, Peer> {
-        let silent = self.silence.silent(Instant::now(), self.patience);
+        let unresponsive = self.responsiveness.unresponsive(Instant::now(), self.peer_timeout);
         let last = m.last_log_index.unwrap_or(0);
         let peer = |(id, node): (&MetadId, &BasicNode)| {
             let matched = m.replication.as_ref().and_then(|r| r.get(id)).map(|l| l.map_or(0, |l| l.index));
             let lag = matched.map_or(0, |l| last.saturating_sub(l));
-            let silent = silent.get(id).copied().filter(|_| *id != self.id);
-            (*id, Peer { id: *id, address: node.addr.clone(), lag, silent })
+            let unresponsive = unresponsive.get(id).copied().filter(|_| *id != self.id);
+            (*id, Peer { id: *id, address: node.addr.clone(), lag, unresponsive })
         };
         m.membership_config.membership().nodes().map(peer).collect()
     }
@@ -150,27 +157,30 @@ impl Members {
     ///
     /// A wrong initial member cannot be corrected later, so all members are verified before anything is
     /// written.
-    pub async fn first(&self, members: &[MetadMember]) -> Result<(), Status> {
-        let mut nodes = named(members)?;
+    pub async fn form_group(&self, members: &[MetadMember]) -> Result<(), Status> {
+        let mut nodes = index_members(members)?;
         nodes.entry(self.id).or_insert_with(|| BasicNode::new(&self.address));
         if !self.raft.is_initialized().await.map_err(|e| Status::internal(e.to_string()))? {
-            self.meet_all(&nodes).await?;
+            self.verify_all(&nodes).await?;
         }
         match self.raft.initialize(nodes).await {
             // The group already exists, because this is a retry or another member was initialized too.
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
             Err(e) => return Err(Status::invalid_argument(e.to_string())),
         }
-        let led =
-            self.raft.wait(Some(FIRST_ELECTION)).metrics(|m| m.current_leader.is_some(), "a leader").await;
-        led.map_err(|_| {
-            let text = "no leader was elected: are all of the members named running?";
+        let elected = self
+            .raft
+            .wait(Some(FIRST_ELECTION_TIMEOUT))
+            .metrics(|m| m.current_leader.is_some(), "a leader")
+            .await;
+        elected.map_err(|_| {
+            let text = "no leader was elected; check that all listed members are running";
             refuse(
                 Code::Unavailable,
                 1902,
                 20,
                 text.into(),
-                "a majority of them must answer",
+                "a majority of the members must respond",
                 "blockctl cluster status",
             )
         })?;
@@ -179,10 +189,10 @@ impl Members {
 
     /// Adds a voter, or changes the address of an existing one. A new member first catches up as a learner.
     pub async fn add(&self, id: MetadId, address: &str) -> Result<(), Status> {
-        self.lead.confirm().await?;
-        self.meet(id, address).await?;
+        self.leadership.confirm().await?;
+        self.verify(id, address).await?;
         let node = BasicNode::new(address);
-        let metrics = self.lead.metrics();
+        let metrics = self.leadership.metrics();
         let membership = metrics.membership_config.membership();
         if membership.voter_ids().any(|v| v == id) {
             if membership.get_node(&id) == Some(&node) {
@@ -190,95 +200,103 @@ impl Members {
             }
             return self.change(ChangeMembers::SetNodes(BTreeMap::from([(id, node)]))).await;
         }
-        let behind = || Status::deadline_exceeded("the new metad does not catch up; it stays a learner");
-        let added = tokio::time::timeout(CATCH_UP, self.raft.add_learner(id, node, false)).await;
-        let added = added.map_err(|_| behind())?.map_err(|e| self.changed_error(e))?.log_id;
+        let behind =
+            || Status::deadline_exceeded("the new metad did not catch up in time and remains a learner");
+        let added = tokio::time::timeout(CATCH_UP_TIMEOUT, self.raft.add_learner(id, node, false)).await;
+        let added = added.map_err(|_| behind())?.map_err(|e| self.membership_error(e))?.log_id;
         // openraft's own wait accepts a small lag, so with a short log the learner may still have no entries.
         // As a voter it would then look like a member that has lost its state. The wait also ends if
         // leadership is lost, and the change below then fails.
-        let has_it = |m: &Metrics| m.replication.as_ref().is_none_or(|r| r.get(&id) >= Some(&Some(added)));
+        let caught_up = |m: &Metrics| m.replication.as_ref().is_none_or(|r| r.get(&id) >= Some(&Some(added)));
         self.raft
-            .wait(Some(CATCH_UP))
-            .metrics(has_it, "the learner has the log")
+            .wait(Some(CATCH_UP_TIMEOUT))
+            .metrics(caught_up, "the learner has the log")
             .await
             .map_err(|_| behind())?;
         self.change(ChangeMembers::AddVoterIds(BTreeSet::from([id]))).await
     }
 
     /// Verifies all initial members concurrently and returns the first error.
-    async fn meet_all(&self, nodes: &BTreeMap<MetadId, BasicNode>) -> Result<(), Status> {
-        let mut meetings = tokio::task::JoinSet::new();
+    async fn verify_all(&self, nodes: &BTreeMap<MetadId, BasicNode>) -> Result<(), Status> {
+        let mut checks = tokio::task::JoinSet::new();
         for (id, node) in nodes {
-            let (me, id, address) = (self.clone(), *id, node.addr.clone());
-            meetings.spawn(async move {
-                let met = me.meet(id, &address).await?;
+            let (members, id, address) = (self.clone(), *id, node.addr.clone());
+            checks.spawn(async move {
+                let info = members.verify(id, &address).await?;
                 // The metad is in another group that has no cluster yet, or this group's formation was
                 // started on another member.
-                if met.members.iter().any(|m| m.id != id) {
-                    let text = format!("metad {id} belongs to another group of metads");
-                    return Err(other_metad(text, "its state_dir is not empty"));
+                if info.members.iter().any(|m| m.id != id) {
+                    let text = format!("metad {id} already belongs to another Raft group");
+                    return Err(wrong_metad(text, "its state_dir is not empty"));
                 }
                 Ok(())
             });
         }
-        while let Some(met) = meetings.join_next().await {
-            met.map_err(|e| Status::internal(e.to_string()))??;
+        while let Some(info) = checks.join_next().await {
+            info.map_err(|e| Status::internal(e.to_string()))??;
         }
         Ok(())
     }
 
     /// Verifies that the metad at `address` has the expected id and does not belong to another cluster.
-    async fn meet(&self, id: MetadId, address: &str) -> Result<MetadAnswer, Status> {
+    async fn verify(&self, id: MetadId, address: &str) -> Result<MetadAnswer, Status> {
         check_address(id, address)?;
         let channel = channel(address).map_err(|e| Status::invalid_argument(e.to_string()))?;
         let unreachable = |e: Status| {
-            let text = format!("metad {id} does not answer at {address}");
-            refuse(Code::FailedPrecondition, 1903, 8, text, e.message(), "start it, and look at its log")
+            let text = format!("metad {id} is not responding at {address}");
+            refuse(Code::FailedPrecondition, 1903, 8, text, e.message(), "start that metad and check its log")
         };
         let mut client = ClusterServiceClient::new(channel);
-        let met = tokio::time::timeout(MEET, client.metad(MetadRequest {})).await;
-        let met = met.unwrap_or_else(|_| Err(Status::deadline_exceeded("it is silent")));
-        let met = met.map_err(unreachable)?.into_inner();
-        let (text, cause) = if met.id != id {
+        let info = tokio::time::timeout(VERIFY_TIMEOUT, client.metad(MetadRequest {})).await;
+        let info = info.unwrap_or_else(|_| Err(Status::deadline_exceeded("the request timed out")));
+        let info = info.map_err(unreachable)?.into_inner();
+        let (text, cause) = if info.id != id {
             (
-                format!("at {address} runs metad {}, not {id}", met.id),
-                "each metad has its own id in metad.toml",
+                format!("the metad at {address} has id {}, not {id}", info.id),
+                "the id must match the one in that metad's metad.toml",
             )
-        } else if !met.cluster.is_empty() && met.cluster != cluster_bytes(&self.cluster) {
+        } else if !info.cluster.is_empty() && info.cluster != cluster_bytes(&self.cluster) {
             (format!("metad {id} belongs to another cluster"), "its state_dir is not empty")
         } else {
-            return Ok(met);
+            return Ok(info);
         };
-        Err(other_metad(text, cause))
+        Err(wrong_metad(text, cause))
     }
 
     /// Removes a member, unless the remaining voters would lack a responsive majority.
     pub async fn remove(&self, id: MetadId) -> Result<(), Status> {
-        self.lead.confirm().await?;
-        let metrics = self.lead.metrics();
+        self.leadership.confirm().await?;
+        let metrics = self.leadership.metrics();
         let membership = metrics.membership_config.membership();
         if membership.get_node(&id).is_none() {
-            let text = format!("no metad {id}");
-            return Err(refuse(Code::NotFound, 1905, 3, text, "it is no member", "blockctl cluster status"));
+            let text = format!("metad {id} not found");
+            return Err(refuse(
+                Code::NotFound,
+                1905,
+                3,
+                text,
+                "it is not a member of the Raft group",
+                "blockctl cluster status",
+            ));
         }
         if membership.voter_ids().any(|v| v == id) {
             if membership.voter_ids().count() == 1 {
-                let text = format!("metad {id} is the last one");
+                let text = format!("cannot remove metad {id}: it is the last voter");
                 return Err(refuse(
                     Code::FailedPrecondition,
                     1906,
                     8,
                     text,
-                    "a cluster needs one",
-                    "add another first",
+                    "a cluster needs at least one metad",
+                    "add another metad first: blockctl cluster join",
                 ));
             }
             let voters: BTreeSet<MetadId> = membership.voter_ids().collect();
             if let Some(missing) = quorum::missing_without(id, &voters, &self.peers(&metrics)) {
                 let ids: Vec<String> = missing.iter().map(ToString::to_string).collect();
-                let text = format!("without metad {id} the others would be no majority");
-                let cause = format!("of them metad {} does not answer", ids.join(" and "));
-                let fix = "start it; or let it leave first, if it is gone for good";
+                let text = format!("cannot remove metad {id}: the remaining metads would have no quorum");
+                let cause = format!("no response from metad {}", ids.join(" and "));
+                let fix = "start the unresponsive metad, or remove it first if it is permanently lost";
                 return Err(refuse(Code::FailedPrecondition, 1914, 8, text, &cause, fix));
             }
             self.change(ChangeMembers::RemoveVoters(BTreeSet::from([id]))).await
@@ -288,23 +306,23 @@ impl Members {
     }
 
     async fn change(&self, change: ChangeMembers<MetadId, BasicNode>) -> Result<(), Status> {
-        self.raft.change_membership(change, false).await.map_err(|e| self.changed_error(e)).map(drop)
+        self.raft.change_membership(change, false).await.map_err(|e| self.membership_error(e)).map(drop)
     }
 
-    fn changed_error(&self, e: RaftError<MetadId, ClientWriteError<MetadId, BasicNode>>) -> Status {
+    fn membership_error(&self, e: RaftError<MetadId, ClientWriteError<MetadId, BasicNode>>) -> Status {
         match e {
             RaftError::APIError(ClientWriteError::ForwardToLeader(f)) => {
                 api::error::not_leader(f.leader_node.map(|n| n.addr))
             }
             RaftError::APIError(ClientWriteError::ChangeMembershipError(e)) => {
-                let text = "the members were not changed".to_owned();
+                let text = "cannot change the members of the Raft group".to_owned();
                 refuse(
                     Code::FailedPrecondition,
                     1907,
                     5,
                     text,
                     &e.to_string(),
-                    "repeat it when the other change is over",
+                    "retry when the other membership change has finished",
                 )
             }
             RaftError::Fatal(e) => Status::internal(e.to_string()),

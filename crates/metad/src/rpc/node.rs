@@ -1,9 +1,9 @@
 //! Implements `NodeService`, the API that blockd uses. `node.proto` documents the calls.
 
 use super::cluster::{refused, register_answer};
-use super::convert::sixteen;
-use super::leadership::Lead;
-use crate::driver::{Core, Gone};
+use super::convert::parse_id;
+use super::leadership::Leadership;
+use crate::driver::{Driver, ShuttingDown};
 use api::v1::node_service_server::NodeService;
 use api::v1::{NodeAnswer, NodeCall, RegisterAnswer, RegisterRequest, WatchEvent, WatchRequest};
 use meta::{AdminAnswer, AdminRefusal, AdminRequest};
@@ -15,11 +15,11 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status};
 
 pub struct NodeRpc {
-    pub core: Core,
-    pub lead: Lead,
+    pub driver: Driver,
+    pub leadership: Leadership,
 }
 
-pub fn gone(_: Gone) -> Status {
+pub fn shutting_down(_: ShuttingDown) -> Status {
     Status::unavailable("metad is shutting down")
 }
 
@@ -50,7 +50,7 @@ fn sender(request: &MetaRequest) -> NodeId {
 }
 
 /// Returns whether the request is served directly from the state, which requires confirmed leadership.
-fn reads(request: &MetaRequest) -> bool {
+fn is_read(request: &MetaRequest) -> bool {
     matches!(
         request,
         MetaRequest::Chunks { .. }
@@ -63,20 +63,20 @@ fn reads(request: &MetaRequest) -> bool {
 impl NodeRpc {
     /// Adds a new node if it has the join token, or updates the address of a known node if its identity
     /// matches. A node that a restored state lacks is added back under its old id.
-    async fn add(&self, r: &RegisterRequest) -> Result<NodeId, Status> {
-        let identity = u128::from_be_bytes(sixteen("identity", &r.identity)?);
+    async fn register_node(&self, request: &RegisterRequest) -> Result<NodeId, Status> {
+        let identity = u128::from_be_bytes(parse_id("identity", &request.identity)?);
         if identity == 0 {
             return Err(Status::invalid_argument("identity must not be 0"));
         }
-        let (zone, address) = (r.zone.clone(), r.data_address.clone());
-        let request = if r.node == 0 {
-            let (name, token) = (r.name.clone(), Some(r.token.clone()));
+        let (zone, address) = (request.zone.clone(), request.data_address.clone());
+        let request = if request.node == 0 {
+            let (name, token) = (request.name.clone(), Some(request.token.clone()));
             AdminRequest::NodeAdd { name, zone, address, identity, token }
         } else {
-            let (node, process) = (NodeId(r.node), ProcessNumber(r.process));
+            let (node, process) = (NodeId(request.node), ProcessNumber(request.process));
             let returns = move |s: &meta::MetaState| !s.nodes().contains_key(&node) && s.was_node(node);
-            if self.core.look(returns).await.map_err(gone)? {
-                let name = r.name.clone();
+            if self.driver.read(returns).await.map_err(shutting_down)? {
+                let name = request.name.clone();
                 AdminRequest::NodeReturn { node, name, zone, address, identity, process }
             } else {
                 AdminRequest::NodeRegister { node, zone, address, identity, process }
@@ -84,14 +84,16 @@ impl NodeRpc {
         };
         match self.admin(request).await? {
             AdminAnswer::NodeAdded { node, .. } => Ok(node),
-            other => Err(Status::internal(format!("unexpected answer {other:?}"))),
+            other => {
+                Err(Status::internal(format!("unexpected response from the metadata service: {other:?}")))
+            }
         }
     }
 
     async fn admin(&self, request: AdminRequest) -> Result<AdminAnswer, Status> {
-        match self.core.admin(None, request).await.map_err(gone)? {
-            None => Err(self.lead.check().err().unwrap_or_else(|| api::error::not_leader(None))),
-            Some(answer) => answer.map_err(|r| refused(&r)),
+        match self.driver.admin(None, request).await.map_err(shutting_down)? {
+            None => Err(self.leadership.check().err().unwrap_or_else(|| api::error::not_leader(None))),
+            Some(answer) => answer.map_err(|refusal| refused(&refusal)),
         }
     }
 }
@@ -99,57 +101,62 @@ impl NodeRpc {
 #[tonic::async_trait]
 impl NodeService for NodeRpc {
     async fn register(&self, request: Request<RegisterRequest>) -> Result<Response<RegisterAnswer>, Status> {
-        let r = request.into_inner();
-        if r.control != CONTROL {
-            return Err(refused(&AdminRefusal::OtherControl { said: r.control, known: CONTROL }));
+        let request = request.into_inner();
+        if request.control != CONTROL {
+            return Err(refused(&AdminRefusal::OtherControl { said: request.control, known: CONTROL }));
         }
-        self.lead.confirm().await?;
-        let cluster = self.core.look(|s| s.head().cluster.as_ref().map(|c| c.id)).await.map_err(gone)?;
+        self.leadership.confirm().await?;
+        let cluster =
+            self.driver.read(|s| s.head().cluster.as_ref().map(|c| c.id)).await.map_err(shutting_down)?;
         let cluster = cluster.ok_or_else(|| refused(&AdminRefusal::NoCluster))?;
         // A node that joins with the token may omit the cluster id. A node with an id must give it, because
         // node ids are unique only within a cluster.
-        let said = if r.cluster.is_empty() {
+        let claimed = if request.cluster.is_empty() {
             None
         } else {
-            Some(ClusterId(u128::from_be_bytes(sixteen("cluster", &r.cluster)?)))
+            Some(ClusterId(u128::from_be_bytes(parse_id("cluster", &request.cluster)?)))
         };
-        if said.map_or(r.node != 0, |said| said != cluster) {
-            return Err(refused(&AdminRefusal::OtherCluster { node: NodeId(r.node), said, cluster }));
+        if claimed.map_or(request.node != 0, |claimed| claimed != cluster) {
+            return Err(refused(&AdminRefusal::OtherCluster {
+                node: NodeId(request.node),
+                said: claimed,
+                cluster,
+            }));
         }
-        let node = self.add(&r).await?;
-        for d in &r.drives {
-            let id = DriveId(d.drive);
+        let node = self.register_node(&request).await?;
+        for drive in &request.drives {
+            let id = DriveId(drive.drive);
             // Skip a removed drive. The node learns of the removal when it asks metad to confirm the mount.
-            if self.core.look(move |s| s.was_removed(id)).await.map_err(gone)? {
+            if self.driver.read(move |s| s.was_removed(id)).await.map_err(shutting_down)? {
                 continue;
             }
             self.admin(AdminRequest::DriveAdd {
                 node,
                 drive: id,
-                capacity: d.capacity,
-                path: d.path.clone(),
+                capacity: drive.capacity,
+                path: drive.path.clone(),
             })
             .await?;
         }
-        let name = self.core.look(move |s| s.node_name(node)).await.map_err(gone)?;
-        Ok(Response::new(register_answer(node, name, cluster, &self.lead)))
+        let name = self.driver.read(move |s| s.node_name(node)).await.map_err(shutting_down)?;
+        Ok(Response::new(register_answer(node, name, cluster, &self.leadership)))
     }
 
     async fn call(&self, request: Request<NodeCall>) -> Result<Response<NodeAnswer>, Status> {
         let call = request.into_inner();
         let request: MetaRequest = postcard::from_bytes(&call.request)
             .map_err(|e| Status::invalid_argument(format!("malformed request: {e}")))?;
-        if reads(&request) {
-            self.lead.confirm().await?;
+        if is_read(&request) {
+            self.leadership.confirm().await?;
         } else {
-            self.lead.check()?;
+            self.leadership.check()?;
         }
         if let MetaRequest::Heartbeat { node, .. } = request {
-            self.core.clock(node, call.wall_ms);
+            self.driver.clock(node, call.wall_ms);
         }
-        let answer = self.core.node(sender(&request), request).await.map_err(gone)?;
+        let answer = self.driver.node(sender(&request), request).await.map_err(shutting_down)?;
         if answer == MetaAnswer::Unavailable {
-            self.lead.check()?;
+            self.leadership.check()?;
         }
         let answer = postcard::to_stdvec(&answer).expect("writing to a vector does not fail");
         Ok(Response::new(NodeAnswer { answer }))
@@ -158,9 +165,9 @@ impl NodeService for NodeRpc {
     type WatchStream = Pin<Box<dyn Stream<Item = Result<WatchEvent, Status>> + Send>>;
 
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        self.lead.check()?;
+        self.leadership.check()?;
         let WatchRequest { node, process } = request.into_inner();
-        let updates = ReceiverStream::new(self.core.watch(NodeId(node), ProcessNumber(process)));
+        let updates = ReceiverStream::new(self.driver.watch(NodeId(node), ProcessNumber(process)));
         let events = updates.map(|update| {
             let update = postcard::to_stdvec(&update).expect("writing to a vector does not fail");
             Ok(WatchEvent { update })

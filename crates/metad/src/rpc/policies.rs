@@ -6,56 +6,61 @@ use meta::model::Quota;
 use meta::view::{PolicyView, PolicyVolume};
 use schedule::Retention;
 
-pub fn create(r: v1::CreatePolicyRequest) -> AdminRequest {
-    let k = r.retention.unwrap_or_default();
+pub fn create(request: v1::CreatePolicyRequest) -> AdminRequest {
+    let rules = request.retention.unwrap_or_default();
     let retention = Retention {
-        last: k.last,
-        hourly: k.hourly,
-        daily: k.daily,
-        weekly: k.weekly,
-        monthly: k.monthly,
-        yearly: k.yearly,
+        last: rules.last,
+        hourly: rules.hourly,
+        daily: rules.daily,
+        weekly: rules.weekly,
+        monthly: rules.monthly,
+        yearly: rules.yearly,
     };
-    AdminRequest::PolicyCreate { name: r.name, schedules: r.schedules, jitter_ms: r.jitter_ms, retention }
+    AdminRequest::PolicyCreate {
+        name: request.name,
+        schedules: request.schedules,
+        jitter_ms: request.jitter_ms,
+        retention,
+    }
 }
 
-pub fn attach(r: v1::AttachPolicyRequest) -> AdminRequest {
-    let (name, volume) = (r.name, r.volume);
-    if r.detach {
+pub fn attach(request: v1::AttachPolicyRequest) -> AdminRequest {
+    let (name, volume) = (request.name, request.volume);
+    if request.detach {
         AdminRequest::PolicyDetach { name, volume }
     } else {
         AdminRequest::PolicyAttach { name, volume }
     }
 }
 
-pub fn quota(r: v1::SetQuotaRequest) -> AdminRequest {
-    let quota = r.snapshots.map(|most| Quota { most, manual_only: r.manual_only });
-    AdminRequest::VolumeQuota { name: r.name, quota }
+pub fn quota(request: v1::SetQuotaRequest) -> AdminRequest {
+    let quota = request.snapshots.map(|most| Quota { most, manual_only: request.manual_only });
+    AdminRequest::VolumeQuota { name: request.name, quota }
 }
 
-pub fn policy(v: PolicyView) -> v1::Policy {
-    let k = v.retention;
-    let volume = |v: PolicyVolume| v1::PolicyVolume {
-        name: v.name,
-        ran_ms: v.ran_ms,
-        next_ms: v.next_ms,
-        late: v.late,
-        waits: v.waits,
+pub fn policy(view: PolicyView) -> v1::Policy {
+    let rules = view.retention;
+    let volume = |view: PolicyVolume| v1::PolicyVolume {
+        name: view.name,
+        ran_ms: view.ran_ms,
+        next_ms: view.next_ms,
+        late: view.late,
+        waits: view.waits,
     };
     v1::Policy {
-        name: v.name,
-        schedules: v.schedules,
-        jitter_ms: v.jitter_ms,
+        name: view.name,
+        schedules: view.schedules,
+        jitter_ms: view.jitter_ms,
         retention: Some(v1::Retention {
-            last: k.last,
-            hourly: k.hourly,
-            daily: k.daily,
-            weekly: k.weekly,
-            monthly: k.monthly,
-            yearly: k.yearly,
+            last: rules.last,
+            hourly: rules.hourly,
+            daily: rules.daily,
+            weekly: rules.weekly,
+            monthly: rules.monthly,
+            yearly: rules.yearly,
         }),
-        keeps: v.keeps,
-        created_ms: v.created_ms,
-        volumes: v.volumes.into_iter().map(volume).collect(),
+        keeps: view.keeps,
+        created_ms: view.created_ms,
+        volumes: view.volumes.into_iter().map(volume).collect(),
     }
 }

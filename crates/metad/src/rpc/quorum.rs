@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The smallest group that survives the loss of one metad.
-const ENOUGH: usize = 3;
+const MIN_FAULT_TOLERANT: usize = 3;
 /// A follower that lags by more log entries than this does not count as healthy.
 const LAG_MAX: u64 = 1_000;
 
@@ -19,29 +19,30 @@ pub struct Peer {
     /// Number of log entries that it is known to lack.
     pub lag: u64,
     /// How long it has been unresponsive, or `None` if it responds.
-    pub silent: Option<Duration>,
+    pub unresponsive: Option<Duration>,
 }
 
 impl Peer {
-    fn counts(&self) -> bool {
-        self.silent.is_none() && self.lag <= LAG_MAX
+    fn is_healthy(&self) -> bool {
+        self.unresponsive.is_none() && self.lag <= LAG_MAX
     }
 
     /// Returns the failed health check for this metad, if any.
     fn check(&self, wall_ms: u64) -> Option<v1::Check> {
         let Peer { id, address, lag, .. } = self;
-        let (code, text, since_ms, action) = match self.silent {
-            Some(for_so_long) => {
-                let ms = u64::try_from(for_so_long.as_millis()).unwrap_or(u64::MAX);
+        let (code, text, since_ms, action) = match self.unresponsive {
+            Some(duration) => {
+                let ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
                 let action = format!(
-                    "start it; if it is gone for good: blockctl cluster join for another, then blockctl cluster leave --id {id}"
+                    "start it; if it is permanently lost, add a replacement with blockctl cluster join and \
+                     then run blockctl cluster leave --id {id}"
                 );
-                let text = format!("metad {id} at {address} does not answer");
+                let text = format!("metad {id} at {address} is not responding");
                 ("METAD_DOWN", text, Some(wall_ms.saturating_sub(ms)), action)
             }
             None if *lag > LAG_MAX => {
-                let text = format!("metad {id} at {address} lacks {lag} entries of the log");
-                ("METAD_BEHIND", text, None, "it catches up".to_owned())
+                let text = format!("metad {id} at {address} is {lag} log entries behind");
+                ("METAD_BEHIND", text, None, "it is catching up automatically".to_owned())
             }
             None => return None,
         };
@@ -54,7 +55,7 @@ impl Peer {
 /// `configs` holds the set of voters. During a membership change it holds two sets, and each needs its own
 /// majority.
 #[must_use]
-pub fn judge(
+pub fn assess(
     configs: &[BTreeSet<MetadId>],
     peers: &BTreeMap<MetadId, Peer>,
     wall_ms: u64,
@@ -62,18 +63,21 @@ pub fn judge(
     let voters: BTreeSet<MetadId> = configs.iter().flatten().copied().collect();
     let mut checks: Vec<v1::Check> =
         voters.iter().filter_map(|id| peers.get(id)).filter_map(|p| p.check(wall_ms)).collect();
-    if voters.len() < ENOUGH {
+    if voters.len() < MIN_FAULT_TOLERANT {
         let n = voters.len();
         checks.push(v1::Check {
             health: v1::Health::Warn.into(),
             code: "METAD_FEW".into(),
-            text: format!("there are {n} metads: with one less none can lead"),
+            text: format!(
+                "the cluster has only {n} of the {MIN_FAULT_TOLERANT} metads needed to survive the loss of \
+                 one"
+            ),
             since_ms: None,
-            action: "start two more on other machines: blockctl cluster join".into(),
+            action: "add metads on other machines: blockctl cluster join".into(),
         });
     }
     let survives = |config: &BTreeSet<MetadId>| {
-        let good = config.iter().filter(|id| peers.get(*id).is_some_and(Peer::counts)).count();
+        let good = config.iter().filter(|id| peers.get(*id).is_some_and(Peer::is_healthy)).count();
         good > config.len() / 2 + 1
     };
     (checks, configs.iter().all(survives))
@@ -88,8 +92,8 @@ pub fn missing_without(
     peers: &BTreeMap<MetadId, Peer>,
 ) -> Option<Vec<MetadId>> {
     let rest: Vec<MetadId> = voters.iter().copied().filter(|v| *v != id).collect();
-    let silent = |v: &MetadId| peers.get(v).is_none_or(|p| p.silent.is_some());
-    let missing: Vec<MetadId> = rest.iter().copied().filter(silent).collect();
+    let unresponsive = |v: &MetadId| peers.get(v).is_none_or(|p| p.unresponsive.is_some());
+    let missing: Vec<MetadId> = rest.iter().copied().filter(unresponsive).collect();
     ((rest.len() - missing.len()) * 2 <= rest.len()).then_some(missing)
 }
 
@@ -106,13 +110,21 @@ pub fn needed_at(
 ) -> Vec<MetadId> {
     let host = |a: &str| a.rsplit_once(':').map(|(host, _)| host.trim_matches(['[', ']']).to_owned());
     let Some(machine) = host(address).filter(|h| !is_loopback(h)) else { return Vec::new() };
-    let there = |id: &MetadId| peers.get(id).is_some_and(|p| host(&p.address).as_deref() == Some(&machine));
+    let on_machine =
+        |id: &MetadId| peers.get(id).is_some_and(|p| host(&p.address).as_deref() == Some(&machine));
     let is_majority = |config: &BTreeSet<MetadId>| {
-        let good = config.iter().filter(|id| !there(id) && peers.get(*id).is_some_and(Peer::counts)).count();
+        let good = config
+            .iter()
+            .filter(|id| !on_machine(id) && peers.get(*id).is_some_and(Peer::is_healthy))
+            .count();
         good > config.len() / 2
     };
-    let here: BTreeSet<MetadId> = configs.iter().flatten().copied().filter(there).collect();
-    if here.is_empty() || configs.iter().all(is_majority) { Vec::new() } else { here.into_iter().collect() }
+    let colocated: BTreeSet<MetadId> = configs.iter().flatten().copied().filter(on_machine).collect();
+    if colocated.is_empty() || configs.iter().all(is_majority) {
+        Vec::new()
+    } else {
+        colocated.into_iter().collect()
+    }
 }
 
 fn is_loopback(host: &str) -> bool {
@@ -123,12 +135,12 @@ fn is_loopback(host: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn peers(n: u64, silent: &[u64]) -> (Vec<BTreeSet<MetadId>>, BTreeMap<MetadId, Peer>) {
+    fn peers(n: u64, unresponsive: &[u64]) -> (Vec<BTreeSet<MetadId>>, BTreeMap<MetadId, Peer>) {
         let peer = |id| Peer {
             id,
             address: format!("m{id}:1"),
             lag: 0,
-            silent: silent.contains(&id).then_some(Duration::from_secs(4)),
+            unresponsive: unresponsive.contains(&id).then_some(Duration::from_secs(4)),
         };
         (vec![(1..=n).collect()], (1..=n).map(|id| (id, peer(id))).collect())
     }
@@ -138,22 +150,22 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_metad_of_three_is_named_and_another_must_not_follow() {
+    fn three_metads_with_one_down_tolerate_no_further_loss() {
         let (voters, all) = peers(3, &[]);
-        assert_eq!(judge(&voters, &all, 9_000), (Vec::new(), true));
+        assert_eq!(assess(&voters, &all, 9_000), (Vec::new(), true));
         let (voters, all) = peers(3, &[2]);
-        let (checks, survives) = judge(&voters, &all, 9_000);
+        let (checks, survives) = assess(&voters, &all, 9_000);
         assert_eq!((codes(&checks), survives), (vec!["METAD_DOWN"], false));
         assert_eq!(checks[0].since_ms, Some(5_000));
-        assert_eq!(checks[0].text, "metad 2 at m2:1 does not answer");
+        assert_eq!(checks[0].text, "metad 2 at m2:1 is not responding");
     }
 
     #[test]
-    fn a_dead_metad_of_five_leaves_room_for_one_more() {
+    fn five_metads_with_one_down_tolerate_another_loss() {
         let (voters, all) = peers(5, &[2]);
-        assert!(judge(&voters, &all, 0).1);
+        assert!(assess(&voters, &all, 0).1);
         let (voters, all) = peers(5, &[2, 4]);
-        let (checks, survives) = judge(&voters, &all, 0);
+        let (checks, survives) = assess(&voters, &all, 0);
         assert_eq!((codes(&checks), survives), (vec!["METAD_DOWN", "METAD_DOWN"], false));
     }
 
@@ -161,49 +173,49 @@ mod tests {
     fn one_or_two_metads_are_too_few_to_lose_one() {
         for n in [1, 2] {
             let (voters, all) = peers(n, &[]);
-            let (checks, survives) = judge(&voters, &all, 0);
+            let (checks, survives) = assess(&voters, &all, 0);
             assert_eq!((codes(&checks), survives), (vec!["METAD_FEW"], false), "{n}");
         }
     }
 
     #[test]
-    fn one_that_answers_but_lags_does_not_count() {
+    fn lagging_metad_does_not_count_as_healthy() {
         let (voters, mut all) = peers(3, &[]);
         all.get_mut(&3).unwrap().lag = LAG_MAX + 1;
-        let (checks, survives) = judge(&voters, &all, 0);
+        let (checks, survives) = assess(&voters, &all, 0);
         assert_eq!((codes(&checks), survives), (vec!["METAD_BEHIND"], false));
     }
 
     #[test]
-    fn nobody_leaves_whose_vote_the_others_need() {
-        let without = |n, silent: &[u64], id| {
-            let (voters, all) = peers(n, silent);
+    fn removal_is_blocked_if_it_would_lose_the_quorum() {
+        let without = |n, unresponsive: &[u64], id| {
+            let (voters, all) = peers(n, unresponsive);
             missing_without(id, &voters[0], &all)
         };
         assert_eq!(without(3, &[], 2), None);
-        assert_eq!(without(3, &[2], 2), None, "the dead one itself may go");
-        assert_eq!(without(3, &[2], 3), Some(vec![2]), "one of two is no majority");
+        assert_eq!(without(3, &[2], 2), None, "the unresponsive metad itself can be removed");
+        assert_eq!(without(3, &[2], 3), Some(vec![2]), "one of two is not a majority");
         assert_eq!(without(4, &[2], 3), None);
         assert_eq!(without(5, &[1, 2], 3), Some(vec![1, 2]));
         assert_eq!(without(5, &[1, 2], 2), None);
     }
 
     #[test]
-    fn a_machine_is_needed_if_its_metad_is_the_majoritys_last_one() {
-        let needed = |n, silent: &[u64], address: &str| {
-            let (voters, all) = peers(n, silent);
+    fn machine_is_needed_if_the_quorum_depends_on_its_metad() {
+        let needed = |n, unresponsive: &[u64], address: &str| {
+            let (voters, all) = peers(n, unresponsive);
             needed_at(address, &voters, &all)
         };
         assert_eq!(needed(3, &[], "m2:7401"), Vec::<u64>::new());
         assert_eq!(needed(3, &[1], "m2:7401"), vec![2]);
-        assert_eq!(needed(3, &[2], "m2:7401"), Vec::<u64>::new(), "it is down already");
+        assert_eq!(needed(3, &[2], "m2:7401"), Vec::<u64>::new(), "that metad is already down");
         assert_eq!(needed(3, &[1], "m9:7401"), Vec::<u64>::new(), "no metad runs there");
         let (voters, mut all) = peers(3, &[]);
         all.values_mut().for_each(|p| p.address = "127.0.0.1:1".into());
         assert_eq!(
             needed_at("127.0.0.1:2", &voters, &all),
             Vec::<u64>::new(),
-            "who lives there is not known"
+            "loopback addresses do not identify a machine"
         );
         all.values_mut().for_each(|p| p.address = "[fd00::1]:1".into());
         assert_eq!(needed_at("[fd00::1]:2", &voters, &all), vec![1, 2, 3]);
@@ -213,7 +225,7 @@ mod tests {
     fn while_members_change_both_sets_must_survive() {
         let (_, all) = peers(5, &[5]);
         let (old, new) = (BTreeSet::from([1, 2, 3]), BTreeSet::from([3, 4, 5]));
-        assert!(judge(std::slice::from_ref(&old), &all, 0).1);
-        assert!(!judge(&[old, new], &all, 0).1);
+        assert!(assess(std::slice::from_ref(&old), &all, 0).1);
+        assert!(!assess(&[old, new], &all, 0).1);
     }
 }

@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 /// Initial members legitimately have an empty log during the first election and may receive the first entries
 /// late. An empty log indicates lost state only once the sender has more entries than this.
-const FIRST_ENTRIES: u64 = 16;
+const INITIAL_ENTRIES: u64 = 16;
 
 pub struct RaftRpc {
     id: MetadId,
@@ -20,20 +20,28 @@ pub struct RaftRpc {
     raft: Raft,
     snapshots: Snapshots,
     /// Caches that Raft is initialized, meaning that this metad has a log entry or has voted.
-    begun: AtomicBool,
+    initialized: AtomicBool,
     /// Whether the loss of the state has been logged.
-    told: AtomicBool,
+    loss_logged: AtomicBool,
 }
 
 impl RaftRpc {
     pub fn new(id: MetadId, cluster: ClusterCell, raft: Raft, snapshots: Snapshots) -> RaftRpc {
-        RaftRpc { id, cluster, raft, snapshots, begun: AtomicBool::new(false), told: AtomicBool::new(false) }
+        RaftRpc {
+            id,
+            cluster,
+            raft,
+            snapshots,
+            initialized: AtomicBool::new(false),
+            loss_logged: AtomicBool::new(false),
+        }
     }
 
     /// Rejects messages for another metad or another cluster. Otherwise a vote or an acknowledgement would be
     /// credited to the wrong member.
     async fn check(&self, envelope: Option<&RaftEnvelope>) -> Result<(), Status> {
-        let envelope = envelope.ok_or_else(|| Status::invalid_argument("no envelope"))?;
+        let envelope =
+            envelope.ok_or_else(|| Status::invalid_argument("the Raft message has no envelope"))?;
         if envelope.to != self.id {
             let text = format!("this is metad {}, not {}", self.id, envelope.to);
             return Err(Status::failed_precondition(text));
@@ -42,8 +50,8 @@ impl RaftRpc {
         if !ours.is_empty() && !envelope.cluster.is_empty() && ours != envelope.cluster {
             return Err(Status::failed_precondition("this metad belongs to another cluster"));
         }
-        if envelope.voter && envelope.last > FIRST_ENTRIES {
-            self.has_not_forgotten().await?;
+        if envelope.voter && envelope.last > INITIAL_ENTRIES {
+            self.check_state_not_lost().await?;
         }
         Ok(())
     }
@@ -51,19 +59,19 @@ impl RaftRpc {
     /// Fails if this metad is uninitialized although it is an established voter, which means that it has lost
     /// its state directory. It has then forgotten its votes and acknowledgements, and its vote could elect a
     /// leader that lacks committed entries.
-    async fn has_not_forgotten(&self) -> Result<(), Status> {
-        if self.begun.load(Ordering::Relaxed) {
+    async fn check_state_not_lost(&self) -> Result<(), Status> {
+        if self.initialized.load(Ordering::Relaxed) {
             return Ok(());
         }
         if self.raft.is_initialized().await.map_err(internal)? {
-            self.begun.store(true, Ordering::Relaxed);
+            self.initialized.store(true, Ordering::Relaxed);
             return Ok(());
         }
         let id = self.id;
-        if !self.told.swap(true, Ordering::Relaxed) {
+        if !self.loss_logged.swap(true, Ordering::Relaxed) {
             tracing::error!(
-                "metad {id} is a member, and its state_dir is empty: it neither votes nor follows. \
-                 `blockctl cluster leave --id {id}`, then let it join under another id"
+                "metad {id} is a cluster member but its state_dir is empty, so it will not vote or \
+                 replicate. Run `blockctl cluster leave --id {id}`, then join it again with a new id"
             );
         }
         Err(Status::failed_precondition(format!("metad {id} has lost its state_dir")))
@@ -77,7 +85,7 @@ impl RaftRpc {
     ) -> Result<Vec<u8>, Status> {
         let call: SnapshotCall = network::decode(&head.payload)?;
         let file = self.snapshots.begin().map_err(internal)?;
-        let result = match fill(&file, &mut parts).await {
+        let result = match receive_chunks(&file, &mut parts).await {
             Ok(()) => Ok(network::install(&self.raft, call, file.clone()).await),
             Err(e) => Err(e),
         };
@@ -91,7 +99,7 @@ fn internal(e: impl std::fmt::Display) -> Status {
 }
 
 /// Writes the received chunks to `file`. Fails unless the stream ends with a matching tail.
-async fn fill(file: &SnapshotFile, parts: &mut Streaming<SnapshotPart>) -> Result<(), Status> {
+async fn receive_chunks(file: &SnapshotFile, parts: &mut Streaming<SnapshotPart>) -> Result<(), Status> {
     let (mut length, mut crc) = (0_u64, 0);
     while let Some(part) = parts.message().await? {
         match part.part {
@@ -101,13 +109,13 @@ async fn fill(file: &SnapshotFile, parts: &mut Streaming<SnapshotPart>) -> Resul
                 (&*file.file).write_all(&chunk).map_err(internal)?;
             }
             Some(Part::Tail(tail)) if tail.length == length && tail.crc32c == crc => return Ok(()),
-            Some(Part::Tail(_)) => return Err(Status::data_loss("the snapshot arrived damaged")),
+            Some(Part::Tail(_)) => return Err(Status::data_loss("the snapshot was corrupted in transit")),
             Some(Part::Head(_)) | None => {
-                return Err(Status::invalid_argument("a chunk or the tail was due"));
+                return Err(Status::invalid_argument("expected a snapshot chunk or tail"));
             }
         }
     }
-    Err(Status::data_loss("the snapshot ended before its tail"))
+    Err(Status::data_loss("the snapshot stream is truncated"))
 }
 
 #[tonic::async_trait]
@@ -132,7 +140,7 @@ impl RaftService for RaftRpc {
     ) -> Result<Response<RaftAnswer>, Status> {
         let mut parts = request.into_inner();
         let Some(SnapshotPart { part: Some(Part::Head(head)) }) = parts.message().await? else {
-            return Err(Status::invalid_argument("the head was due"));
+            return Err(Status::invalid_argument("expected a snapshot head"));
         };
         self.check(head.envelope.as_ref()).await?;
         let payload = self.receive(head, parts).await?;

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use tonic::Status;
 
 pub fn name(name: Option<v1::SnapshotName>) -> Result<SnapshotName, Status> {
-    let n = name.ok_or_else(|| Status::invalid_argument("a snapshot is named by its volume and its name"))?;
+    let n = name.ok_or_else(|| Status::invalid_argument("a volume name and a snapshot name are required"))?;
     Ok(SnapshotName { volume: n.volume, snapshot: n.snapshot })
 }
 
@@ -20,68 +20,72 @@ pub fn labels(labels: Vec<v1::Label>) -> BTreeMap<String, String> {
     labels.into_iter().map(|l| (l.key, l.value)).collect()
 }
 
-pub fn create(r: v1::CreateSnapshotsRequest) -> Result<AdminRequest, Status> {
-    if !r.ids.is_empty() && r.ids.len() != r.names.len() {
-        return Err(Status::invalid_argument("an id for each snapshot, or none"));
+pub fn create(request: v1::CreateSnapshotsRequest) -> Result<AdminRequest, Status> {
+    if !request.ids.is_empty() && request.ids.len() != request.names.len() {
+        return Err(Status::invalid_argument("give either one id per snapshot or no ids"));
     }
-    let mut given = r.ids.into_iter();
-    let mut order = |n| {
+    let mut given = request.ids.into_iter();
+    let mut item = |n| {
         let id = match given.next() {
             Some(bytes) => <[u8; 16]>::try_from(bytes)
                 .map(u128::from_be_bytes)
-                .map_err(|_| Status::invalid_argument("the id of a snapshot has 16 bytes"))?,
+                .map_err(|_| Status::invalid_argument("a snapshot id must be 16 bytes long"))?,
             None => random::u128().map_err(random::status)?,
         };
         Ok(SnapshotOrder { name: name(Some(n))?, id })
     };
-    let items = r.names.into_iter().map(&mut order).collect::<Result<_, Status>>()?;
-    Ok(AdminRequest::SnapshotCreate { items, labels: labels(r.labels), protect_until_ms: r.protect_until_ms })
+    let items = request.names.into_iter().map(&mut item).collect::<Result<_, Status>>()?;
+    Ok(AdminRequest::SnapshotCreate {
+        items,
+        labels: labels(request.labels),
+        protect_until_ms: request.protect_until_ms,
+    })
 }
 
 /// Returns the id for the snapshot that a clone or rollback takes implicitly. It equals the request id if
 /// there is one, so that a retry finds the same snapshot.
-pub fn order_id(request: &[u8]) -> Result<u128, Status> {
+pub fn implicit_snapshot_id(request: &[u8]) -> Result<u128, Status> {
     match request_id(request)? {
         Some(id) => Ok(id.0),
         None => random::u128().map_err(random::status),
     }
 }
 
-pub fn clone(r: v1::CloneVolumeRequest) -> Result<AdminRequest, Status> {
-    let asked = v1::CreateVolumeRequest {
-        copies: r.copies,
-        min_in_sync: r.min_in_sync,
-        write_through: r.write_through,
-        fail_when_degraded: r.fail_when_degraded,
+pub fn clone(request: v1::CloneVolumeRequest) -> Result<AdminRequest, Status> {
+    let settings = v1::CreateVolumeRequest {
+        copies: request.copies,
+        min_in_sync: request.min_in_sync,
+        write_through: request.write_through,
+        fail_when_degraded: request.fail_when_degraded,
         ..v1::CreateVolumeRequest::default()
     };
-    let class = if r.copies == 0 { None } else { Some(class(&asked)?) };
+    let class = if request.copies == 0 { None } else { Some(class(&settings)?) };
     Ok(AdminRequest::VolumeClone {
-        id: order_id(&r.request)?,
-        source: r.source,
-        snapshot: (!r.snapshot.is_empty()).then_some(r.snapshot),
-        name: r.name,
-        size: (r.size != 0).then_some(r.size),
+        id: implicit_snapshot_id(&request.request)?,
+        source: request.source,
+        snapshot: (!request.snapshot.is_empty()).then_some(request.snapshot),
+        name: request.name,
+        size: (request.size != 0).then_some(request.size),
         class,
-        prefer: (r.near != 0).then_some(NodeId(r.near)),
+        prefer: (request.near != 0).then_some(NodeId(request.near)),
     })
 }
 
-pub fn snapshot(v: SnapshotView) -> v1::Snapshot {
+pub fn snapshot(view: SnapshotView) -> v1::Snapshot {
     v1::Snapshot {
-        name: Some(v1::SnapshotName { volume: v.volume, snapshot: v.name }),
-        id: v.id.to_be_bytes().to_vec(),
-        branch: v.branch.0,
-        generation: v.generation.0,
-        size: v.size,
-        sealed: v.sealed,
-        created_ms: v.created_ms,
-        group: v.group,
-        labels: v.labels.into_iter().map(|(key, value)| v1::Label { key, value }).collect(),
-        protect_until_ms: v.protect_until_ms,
-        clones: v.clones,
-        policy: v.policy.unwrap_or_default(),
-        unconfirmed: v.unconfirmed,
+        name: Some(v1::SnapshotName { volume: view.volume, snapshot: view.name }),
+        id: view.id.to_be_bytes().to_vec(),
+        branch: view.branch.0,
+        generation: view.generation.0,
+        size: view.size,
+        sealed: view.sealed,
+        created_ms: view.created_ms,
+        group: view.group,
+        labels: view.labels.into_iter().map(|(key, value)| v1::Label { key, value }).collect(),
+        protect_until_ms: view.protect_until_ms,
+        clones: view.clones,
+        policy: view.policy.unwrap_or_default(),
+        unconfirmed: view.unconfirmed,
     }
 }
 
@@ -91,17 +95,17 @@ mod tests {
 
     #[test]
     fn an_imported_snapshot_keeps_its_id_and_a_wrong_one_is_refused() {
-        let asked = |ids: Vec<Vec<u8>>| {
+        let create_with = |ids: Vec<Vec<u8>>| {
             let name = v1::SnapshotName { volume: "v".into(), snapshot: "s".into() };
             create(v1::CreateSnapshotsRequest { names: vec![name], ids, ..Default::default() })
         };
-        let id = |r| match r {
+        let id = |request| match request {
             Ok(AdminRequest::SnapshotCreate { items, .. }) => items[0].id,
             other => panic!("{other:?}"),
         };
-        assert_eq!(id(asked(vec![7u128.to_be_bytes().to_vec()])), 7);
-        assert_ne!(id(asked(vec![])), id(asked(vec![])));
-        assert!(asked(vec![vec![1; 15]]).is_err());
-        assert!(asked(vec![vec![1; 16]; 2]).is_err());
+        assert_eq!(id(create_with(vec![7u128.to_be_bytes().to_vec()])), 7);
+        assert_ne!(id(create_with(vec![])), id(create_with(vec![])));
+        assert!(create_with(vec![vec![1; 15]]).is_err());
+        assert!(create_with(vec![vec![1; 16]; 2]).is_err());
     }
 }

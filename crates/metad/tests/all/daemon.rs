@@ -1,6 +1,6 @@
 //! Tests of the metad process: systemd notifications, logging, signals and command-line output.
 
-#![allow(clippy::unwrap_used, reason = "tests: a panic is the report")]
+#![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::File;
@@ -38,11 +38,11 @@ impl Daemon {
             .spawn()
             .unwrap();
         let daemon = Daemon { child, log, notify };
-        assert_eq!(daemon.told(), "READY=1");
+        assert_eq!(daemon.notification(), "READY=1");
         daemon
     }
 
-    fn told(&self) -> String {
+    fn notification(&self) -> String {
         let mut bytes = [0; 64];
         let n = self.notify.recv(&mut bytes).unwrap();
         String::from_utf8_lossy(&bytes[..n]).into_owned()
@@ -56,10 +56,10 @@ impl Daemon {
         std::fs::read_to_string(&self.log).unwrap()
     }
 
-    fn logs(&self, text: &str) {
-        let begun = Instant::now();
+    fn wait_for_log(&self, text: &str) {
+        let started = Instant::now();
         while !self.log().contains(text) {
-            assert!(begun.elapsed() < Duration::from_secs(10), "no {text:?} in\n{}", self.log());
+            assert!(started.elapsed() < Duration::from_secs(10), "no {text:?} in\n{}", self.log());
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -78,47 +78,47 @@ fn config(log: &str) -> String {
 }
 
 #[test]
-fn a_hangup_reads_the_configuration_again_and_ends_nothing() {
+fn sighup_reloads_the_configuration_without_exiting() {
     let dir = tempfile::tempdir().unwrap();
     let mut metad =
         Daemon::start(dir.path(), &config("info,openraft=warn"), &["--log-format", "json"], 1 << 20);
     std::fs::write(dir.path().join("metad.toml"), config("debug,openraft=error")).unwrap();
     metad.signal(Signal::HUP);
-    metad.logs("configuration read again");
+    metad.wait_for_log("configuration reloaded");
     let log = metad.log();
     let line: serde_json::Value = serde_json::from_str(log.lines().next().unwrap()).unwrap();
-    assert_eq!((line["msg"].as_str(), line["level"].as_str()), (Some("metad starts"), Some("info")));
+    assert_eq!((line["msg"].as_str(), line["level"].as_str()), (Some("metad starting"), Some("info")));
     std::fs::write(dir.path().join("metad.toml"), "nonsense = 1").unwrap();
     metad.signal(Signal::HUP);
-    metad.logs("configuration not read again");
-    assert!(metad.child.try_wait().unwrap().is_none(), "it goes on");
+    metad.wait_for_log("cannot reload the configuration");
+    assert!(metad.child.try_wait().unwrap().is_none(), "metad keeps running");
     metad.signal(Signal::TERM);
-    assert_eq!(metad.told(), "STOPPING=1");
+    assert_eq!(metad.notification(), "STOPPING=1");
     assert!(metad.child.wait().unwrap().success());
 }
 
 #[test]
-fn a_log_in_a_file_keeps_to_its_size_while_running() {
+fn log_file_is_rotated_at_its_size_limit() {
     const MAX: u64 = 2000;
     let dir = tempfile::tempdir().unwrap();
     let metad = Daemon::start(dir.path(), &config("info,openraft=warn"), &[], MAX);
     let old = dir.path().join("log.old");
-    let begun = Instant::now();
+    let started = Instant::now();
     while !old.exists() {
-        assert!(begun.elapsed() < Duration::from_secs(60), "{}", metad.log());
+        assert!(started.elapsed() < Duration::from_secs(60), "{}", metad.log());
         metad.signal(Signal::HUP);
         std::thread::sleep(Duration::from_millis(20));
     }
     assert!(std::fs::metadata(&old).unwrap().len() < MAX + 500);
     metad.signal(Signal::HUP);
-    metad.logs("configuration read again");
-    assert!(metad.log().starts_with("ts="), "whole lines, and in logfmt");
+    metad.wait_for_log("configuration reloaded");
+    assert!(metad.log().starts_with("ts="), "the new file starts with a complete logfmt line");
 }
 
 #[test]
-fn the_version_names_what_it_reads_and_errors_are_lines_and_no_debug_output() {
-    let said = Command::new(METAD).arg("--version").output().unwrap();
-    let text = String::from_utf8_lossy(&said.stdout).into_owned();
+fn version_lists_formats_and_errors_have_no_backtrace() {
+    let output = Command::new(METAD).arg("--version").output().unwrap();
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
     for word in ["database format: 1", "commands: 1..=", "protocol: "] {
         assert!(text.contains(word), "{text}");
     }
@@ -126,11 +126,13 @@ fn the_version_names_what_it_reads_and_errors_are_lines_and_no_debug_output() {
     let path = dir.path().join("metad.toml");
     std::fs::write(&path, "id = 1\nadress = 'x'").unwrap();
     let refused = Command::new(METAD).arg("--config").arg(&path).env("RUST_BACKTRACE", "1").output().unwrap();
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
+    let output = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert_eq!(refused.status.code(), Some(1));
     let path = path.display();
     assert_eq!(
-        said,
-        format!("error: configuration\ncause: {path}: unknown key \"adress\"; did you mean \"address\"?\n")
+        output,
+        format!(
+            "error: cannot load the configuration\ncause: {path}: unknown key \"adress\"; did you mean \"address\"?\n"
+        )
     );
 }

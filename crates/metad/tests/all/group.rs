@@ -1,7 +1,7 @@
 //! Tests of a Raft group of real metads in one process: elections, failover, snapshots, membership changes,
 //! restarts and backups.
 
-#![allow(clippy::unwrap_used, reason = "tests: a panic is the report")]
+#![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use api::v1::cluster_service_client::ClusterServiceClient;
 use api::v1::node_service_client::NodeServiceClient;
@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 
-struct Running {
+struct TestMetad {
     id: u64,
     address: String,
     raft: Raft,
@@ -24,17 +24,17 @@ struct Running {
     task: JoinHandle<anyhow::Result<()>>,
 }
 
-async fn start(dir: &Path, id: u64) -> Running {
+async fn start(dir: &Path, id: u64) -> TestMetad {
     let text = format!("id = {id}\nstate_dir = \"m{id}\"\naddress = \"127.0.0.1:0\"\n");
     let config = Config::parse(&text, &dir.join("metad.toml")).unwrap();
     let metad = Metad::start(&config).await.unwrap();
     let (address, raft) = (metad.address.clone(), metad.raft.clone());
     let (stop, stopped) = oneshot::channel();
     let task = tokio::spawn(metad.serve(async { drop(stopped.await) }));
-    Running { id, address, raft, stop, task }
+    TestMetad { id, address, raft, stop, task }
 }
 
-impl Running {
+impl TestMetad {
     async fn stop(self) {
         self.stop.send(()).unwrap();
         self.task.await.unwrap().unwrap();
@@ -42,14 +42,14 @@ impl Running {
     async fn client(&self) -> ClusterServiceClient<Channel> {
         ClusterServiceClient::connect(format!("http://{}", self.address)).await.unwrap()
     }
-    fn leads(&self) -> bool {
+    fn is_leader(&self) -> bool {
         self.raft.metrics().borrow().current_leader == Some(self.id)
     }
 }
 
 /// Adds a node, trying each metad in turn until the leader accepts. Returns the time that this took.
-async fn add_node(all: &[&Running], name: &str) -> Duration {
-    let begun = Instant::now();
+async fn add_node(all: &[&TestMetad], name: &str) -> Duration {
+    let started = Instant::now();
     let mut id = name.as_bytes().to_vec();
     id.resize(16, 0);
     let request = v1::AddNodeRequest {
@@ -58,12 +58,12 @@ async fn add_node(all: &[&Running], name: &str) -> Duration {
         data_address: "127.0.0.1:1".into(),
         request: id,
     };
-    while begun.elapsed() < Duration::from_secs(10) {
+    while started.elapsed() < Duration::from_secs(10) {
         for m in all {
             match m.client().await.add_node(request.clone()).await {
                 Ok(node) => {
                     assert_eq!(node.get_ref().name, name);
-                    return begun.elapsed();
+                    return started.elapsed();
                 }
                 Err(s) => {
                     let detail = api::error::detail(&s).unwrap_or_default();
@@ -73,13 +73,13 @@ async fn add_node(all: &[&Running], name: &str) -> Duration {
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    panic!("nobody took {name}");
+    panic!("no metad accepted node {name}");
 }
 
 /// Waits until the leader reports exactly these `METAD_*` health checks and this value of
 /// `survives_one_node`.
-async fn status_is(all: &[&Running], codes: &[&str], survives: bool) {
-    let begun = Instant::now();
+async fn wait_for_status(all: &[&TestMetad], codes: &[&str], survives: bool) {
+    let started = Instant::now();
     loop {
         let status = leader(all).client().await.status(v1::StatusRequest {}).await.unwrap().into_inner();
         let metads: Vec<&str> =
@@ -87,26 +87,30 @@ async fn status_is(all: &[&Running], codes: &[&str], survives: bool) {
         if metads == codes && status.survives_one_node == survives {
             return;
         }
-        assert!(begun.elapsed() < Duration::from_secs(10), "{status:?}");
+        assert!(started.elapsed() < Duration::from_secs(10), "{status:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
-async fn names(m: &Running) -> Vec<String> {
+async fn names(m: &TestMetad) -> Vec<String> {
     let list = m.client().await.list_nodes(v1::ListNodesRequest {}).await.unwrap().into_inner();
     list.nodes.into_iter().map(|n| n.name).collect()
 }
 
-fn leader<'a>(all: &[&'a Running]) -> &'a Running {
-    all.iter().find(|m| m.leads()).expect("somebody leads")
+fn leader<'a>(all: &[&'a TestMetad]) -> &'a TestMetad {
+    all.iter().find(|m| m.is_leader()).expect("there is a leader")
 }
 
-async fn applied(m: &Running, index: u64) {
-    m.raft.wait(Some(Duration::from_secs(10))).applied_index_at_least(Some(index), "follows").await.unwrap();
+async fn applied(m: &TestMetad, index: u64) {
+    m.raft
+        .wait(Some(Duration::from_secs(10)))
+        .applied_index_at_least(Some(index), "the follower catches up")
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_outlives_its_leader_and_changes_its_members() {
+async fn group_survives_leader_loss_and_membership_changes() {
     let dir = tempfile::tempdir().unwrap();
     let (m1, m2, m3) = (start(dir.path(), 1).await, start(dir.path(), 2).await, start(dir.path(), 3).await);
     let members = [&m1, &m2, &m3]
@@ -114,21 +118,21 @@ async fn a_group_outlives_its_leader_and_changes_its_members() {
         .map(|m| MetadMember { id: m.id, address: m.address.clone(), voter: true, matched: None })
         .collect();
     let init = v1::InitRequest { name: "t".into(), members, request: vec![9; 16] };
-    let made = m1.client().await.init(init.clone()).await.unwrap().into_inner();
+    let created = m1.client().await.init(init.clone()).await.unwrap().into_inner();
     let again = leader(&[&m1, &m2, &m3]).client().await.init(init).await.unwrap().into_inner();
-    assert_eq!(again.cluster, made.cluster, "a repeat has the first answer");
+    assert_eq!(again.cluster, created.cluster, "a retry returns the original response");
     add_node(&[&m1, &m2, &m3], "a").await;
 
     // Stop the leader. Another metad takes over within seconds and has the committed state.
     let mut all = vec![m1, m2, m3];
-    let at = all.iter().position(Running::leads).expect("somebody leads");
-    let gone = all.remove(at);
-    let id = gone.id;
-    gone.stop().await;
+    let at = all.iter().position(TestMetad::is_leader).expect("there is a leader");
+    let stopped = all.remove(at);
+    let id = stopped.id;
+    stopped.stop().await;
     let took = add_node(&[&all[0], &all[1]], "b").await;
     assert!(took < Duration::from_secs(5), "{took:?}");
     // The cluster status reports the stopped metad until it is back.
-    status_is(&[&all[0], &all[1]], &["METAD_DOWN"], false).await;
+    wait_for_status(&[&all[0], &all[1]], &["METAD_DOWN"], false).await;
     // Removing a live metad must fail now, because the remaining voters could not commit the change.
     let lead = leader(&[&all[0], &all[1]]);
     for m in &all {
@@ -139,7 +143,7 @@ async fn a_group_outlives_its_leader_and_changes_its_members() {
     let back = start(dir.path(), id).await;
     let index = leader(&[&all[0], &all[1]]).raft.metrics().borrow().last_applied.unwrap().index;
     applied(&back, index).await;
-    status_is(&[&all[0], &all[1]], &[], true).await;
+    wait_for_status(&[&all[0], &all[1]], &[], true).await;
 
     // Purge the log, so that a fourth metad has to receive a snapshot.
     let lead = leader(&[&all[0], &all[1]]);
@@ -149,7 +153,7 @@ async fn a_group_outlives_its_leader_and_changes_its_members() {
     lead.raft.trigger().purge_log(index).await.unwrap();
     lead.raft.wait(Some(Duration::from_secs(5))).metrics(|m| m.purged.is_some(), "purged").await.unwrap();
     let m4 = start(dir.path(), 4).await;
-    let join = v1::AddMetadRequest { id: 4, address: m4.address.clone(), token: made.token.clone() };
+    let join = v1::AddMetadRequest { id: 4, address: m4.address.clone(), token: created.token.clone() };
     let wrong = v1::AddMetadRequest { token: "x".into(), ..join.clone() };
     assert_eq!(
         api::error::detail(&lead.client().await.add_metad(wrong).await.unwrap_err()).unwrap().code,
@@ -157,7 +161,9 @@ async fn a_group_outlives_its_leader_and_changes_its_members() {
     );
     lead.client().await.add_metad(join).await.unwrap();
     let wait = m4.raft.wait(Some(Duration::from_secs(5)));
-    wait.metrics(|m| m.snapshot.is_some_and(|s| s.index >= index), "it came as a snapshot").await.unwrap();
+    wait.metrics(|m| m.snapshot.is_some_and(|s| s.index >= index), "the snapshot is installed")
+        .await
+        .unwrap();
     lead.client().await.remove_metad(v1::RemoveMetadRequest { id }).await.unwrap();
     let shown = lead.client().await.metad(v1::MetadRequest {}).await.unwrap().into_inner();
     assert!(shown.members.iter().any(|m| m.id == 4 && m.voter) && shown.members.iter().all(|m| m.id != id));
@@ -165,7 +171,7 @@ async fn a_group_outlives_its_leader_and_changes_its_members() {
     // Stop the removed metad and the leader. The new metad and one other are still a majority of the three
     // members.
     back.stop().await;
-    let at = all.iter().position(Running::leads).expect("somebody leads");
+    let at = all.iter().position(TestMetad::is_leader).expect("there is a leader");
     all.remove(at).stop().await;
     add_node(&[&all[0], &m4], "c").await;
     assert_eq!(names(leader(&[&all[0], &m4])).await, ["a", "b", "c"]);
@@ -175,20 +181,20 @@ async fn a_group_outlives_its_leader_and_changes_its_members() {
 
 /// Returns the error code of a failed call.
 fn code<T: std::fmt::Debug>(answer: Result<T, tonic::Status>) -> u32 {
-    api::error::detail(&answer.unwrap_err()).expect("a refusal of ours").code
+    api::error::detail(&answer.unwrap_err()).expect("the status has an ErrorDetail").code
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_id_alone_makes_nobody_that_node() {
+async fn registration_requires_matching_identity_cluster_and_token() {
     let dir = tempfile::tempdir().unwrap();
     let m1 = start(dir.path(), 1).await;
     let init = v1::InitRequest { name: "t".into(), members: Vec::new(), request: vec![1; 16] };
-    let made = m1.client().await.init(init).await.unwrap().into_inner();
+    let created = m1.client().await.init(init).await.unwrap().into_inner();
     add_node(&[&m1], "a").await;
-    let mut door = NodeServiceClient::connect(format!("http://{}", m1.address)).await.unwrap();
+    let mut node_client = NodeServiceClient::connect(format!("http://{}", m1.address)).await.unwrap();
     let owner = v1::RegisterRequest {
         node: 1,
-        cluster: made.cluster.clone(),
+        cluster: created.cluster.clone(),
         name: "a".into(),
         data_address: "127.0.0.1:11".into(),
         identity: vec![7; 16],
@@ -197,38 +203,41 @@ async fn a_node_id_alone_makes_nobody_that_node() {
         ..Default::default()
     };
     let older = v1::RegisterRequest { control: 0, ..owner.clone() };
-    assert_eq!(code(door.register(older).await), 1109, "a blockd of another version");
-    assert_eq!(door.register(owner.clone()).await.unwrap().into_inner().node, 1);
+    assert_eq!(code(node_client.register(older).await), 1109, "a blockd of another version");
+    assert_eq!(node_client.register(owner.clone()).await.unwrap().into_inner().node, 1);
     let again = v1::RegisterRequest { process: 2, data_address: "127.0.0.1:12".into(), ..owner.clone() };
-    door.register(again.clone()).await.unwrap();
+    node_client.register(again.clone()).await.unwrap();
 
     // A process with another state directory and address claims the same node id.
     let other = v1::RegisterRequest { identity: vec![8; 16], data_address: "127.0.0.1:13".into(), ..owner };
-    let refused = door.register(other).await.unwrap_err();
-    let said = api::error::detail(&refused).unwrap();
-    assert_eq!((said.code, said.exit), (1107, 4));
-    assert!(said.message.contains("127.0.0.1:13") && said.message.contains("127.0.0.1:12"), "{said:?}");
+    let refused = node_client.register(other).await.unwrap_err();
+    let output = api::error::detail(&refused).unwrap();
+    assert_eq!((output.code, output.exit), (1107, 4));
+    assert!(output.message.contains("127.0.0.1:13") && output.message.contains("127.0.0.1:12"), "{output:?}");
     // Reject a wrong cluster id, a missing cluster id, an unknown node id, a zero identity and a wrong token.
     let wrong = v1::RegisterRequest { cluster: vec![3; 16], ..again.clone() };
-    assert_eq!(code(door.register(wrong).await), 1108);
+    assert_eq!(code(node_client.register(wrong).await), 1108);
     let none = v1::RegisterRequest { cluster: Vec::new(), ..again.clone() };
-    assert_eq!(code(door.register(none.clone()).await), 1108);
-    assert_eq!(code(door.register(v1::RegisterRequest { node: 9, ..again.clone() }).await), 1007);
-    let nobody = v1::RegisterRequest { identity: vec![0; 16], ..again };
-    assert_eq!(door.register(nobody).await.unwrap_err().code(), tonic::Code::InvalidArgument);
+    assert_eq!(code(node_client.register(none.clone()).await), 1108);
+    assert_eq!(code(node_client.register(v1::RegisterRequest { node: 9, ..again.clone() }).await), 1007);
+    let anonymous = v1::RegisterRequest { identity: vec![0; 16], ..again };
+    assert_eq!(node_client.register(anonymous).await.unwrap_err().code(), tonic::Code::InvalidArgument);
     let join = v1::RegisterRequest { node: 0, name: "b".into(), token: "x".into(), ..none };
-    assert_eq!(code(door.register(join.clone()).await), 1003);
+    assert_eq!(code(node_client.register(join.clone()).await), 1003);
     // The Token call returns the token that lets the node join.
     let token = m1.client().await.token(v1::TokenRequest {}).await.unwrap().into_inner().token;
-    assert_eq!(token, made.token);
-    assert_eq!(door.register(v1::RegisterRequest { token, ..join }).await.unwrap().into_inner().node, 2);
+    assert_eq!(token, created.token);
+    assert_eq!(
+        node_client.register(v1::RegisterRequest { token, ..join }).await.unwrap().into_inner().node,
+        2
+    );
     let nodes = m1.client().await.list_nodes(v1::ListNodesRequest {}).await.unwrap().into_inner().nodes;
-    assert_eq!(nodes[0].data_address, "127.0.0.1:12", "what was refused changed nothing");
+    assert_eq!(nodes[0].data_address, "127.0.0.1:12", "refused registrations change nothing");
     m1.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_mistyped_first_member_costs_nothing() {
+async fn init_with_a_wrong_member_fails_and_can_be_retried() {
     let dir = tempfile::tempdir().unwrap();
     let (m1, m2) = (start(dir.path(), 1).await, start(dir.path(), 2).await);
     let member = |id, address: &str| MetadMember { id, address: address.into(), voter: true, matched: None };
@@ -247,9 +256,9 @@ async fn a_mistyped_first_member_costs_nothing() {
             members,
             request: address.bytes().cycle().take(16).collect(),
         };
-        let begun = Instant::now();
+        let started = Instant::now();
         assert_eq!(code(m1.client().await.init(init).await), want, "{id}={address}");
-        assert!(begun.elapsed() < Duration::from_secs(3), "the client waits 5 s");
+        assert!(started.elapsed() < Duration::from_secs(3), "the client waits 5 s");
     }
     let twice = vec![member(2, &m2.address), member(2, "127.0.0.1:9")];
     let init = v1::InitRequest { name: "t".into(), members: twice, request: vec![5; 16] };
@@ -296,19 +305,19 @@ async fn a_member_whose_state_is_lost_neither_votes_nor_follows() {
     let dir = tempfile::tempdir().unwrap();
     let (m1, m2, m3) = (start(dir.path(), 1).await, start(dir.path(), 2).await, start(dir.path(), 3).await);
     let member =
-        |m: &Running| MetadMember { id: m.id, address: m.address.clone(), voter: true, matched: None };
+        |m: &TestMetad| MetadMember { id: m.id, address: m.address.clone(), voter: true, matched: None };
     let members = [&m1, &m2, &m3].map(member).to_vec();
     let init = v1::InitRequest { name: "t".into(), members, request: vec![9; 16] };
-    let made = m1.client().await.init(init).await.unwrap().into_inner();
+    let created = m1.client().await.init(init).await.unwrap().into_inner();
     for n in 0..20 {
         add_node(&[&m1, &m2, &m3], &format!("n{n}")).await;
     }
-    let lost = if m3.leads() { 2 } else { 3 };
-    let (mut all, mut gone) = (vec![m1], None);
+    let lost = if m3.is_leader() { 2 } else { 3 };
+    let (mut all, mut stopped) = (vec![m1], None);
     for m in [m2, m3] {
-        if m.id == lost { gone = Some(m) } else { all.push(m) }
+        if m.id == lost { stopped = Some(m) } else { all.push(m) }
     }
-    gone.unwrap().stop().await;
+    stopped.unwrap().stop().await;
     // Reinstall the metad with its old id and address.
     let state = dir.path().join(format!("m{lost}"));
     let address = std::fs::read(state.join("metad.addr")).unwrap();
@@ -316,9 +325,9 @@ async fn a_member_whose_state_is_lost_neither_votes_nor_follows() {
     std::fs::create_dir(&state).unwrap();
     std::fs::write(state.join("metad.addr"), address).unwrap();
     let empty = start(dir.path(), lost).await;
-    let others: Vec<&Running> = all.iter().collect();
+    let others: Vec<&TestMetad> = all.iter().collect();
     add_node(&others, "later").await;
-    status_is(&others, &["METAD_DOWN"], false).await;
+    wait_for_status(&others, &["METAD_DOWN"], false).await;
     assert_eq!(empty.raft.metrics().borrow().last_log_index, None);
     let mut peer = RaftServiceClient::connect(format!("http://{}", empty.address)).await.unwrap();
     let envelope = v1::RaftEnvelope { to: lost, from: 1, cluster: Vec::new(), voter: true, last: 100 };
@@ -330,16 +339,16 @@ async fn a_member_whose_state_is_lost_neither_votes_nor_follows() {
     empty.stop().await;
     std::fs::remove_dir_all(&state).unwrap();
     let new = start(dir.path(), 4).await;
-    let join = v1::AddMetadRequest { id: 4, address: new.address.clone(), token: made.token };
+    let join = v1::AddMetadRequest { id: 4, address: new.address.clone(), token: created.token };
     leader.client().await.add_metad(join).await.unwrap();
-    status_is(&others, &[], true).await;
+    wait_for_status(&others, &[], true).await;
     for m in all.into_iter().chain([new]) {
         m.stop().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_answered_is_there_after_a_restart() {
+async fn acknowledged_changes_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let m1 = start(dir.path(), 1).await;
     let init = v1::InitRequest { name: "t".into(), members: Vec::new(), request: vec![1; 16] };
@@ -350,14 +359,14 @@ async fn what_was_answered_is_there_after_a_restart() {
     let address = m1.address.clone();
     m1.stop().await;
     let m1 = start(dir.path(), 1).await;
-    assert_eq!(m1.address, address, "the port taken last time");
+    assert_eq!(m1.address, address, "the previous port is reused");
     add_node(&[&m1], "c").await;
     assert_eq!(names(&m1).await, ["a", "b", "c"]);
     m1.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_begins_a_new_group_on_a_metad_without_a_cluster() {
+async fn backup_restores_into_a_new_group() {
     let dir = tempfile::tempdir().unwrap();
     let m1 = start(dir.path(), 1).await;
     let init = v1::InitRequest { name: "t".into(), members: Vec::new(), request: vec![1; 16] };
@@ -375,20 +384,20 @@ async fn a_backup_begins_a_new_group_on_a_metad_without_a_cluster() {
     m1.stop().await;
 
     let m2 = start(dir.path(), 2).await;
-    let restore = async |m: &Running, parts: &[v1::BackupPart]| {
+    let restore = async |m: &TestMetad, parts: &[v1::BackupPart]| {
         m.client().await.restore(tokio_stream::iter(parts.to_vec())).await
     };
     let all_but_the_tail = &parts[..parts.len() - 1];
     assert_eq!(code(restore(&m2, all_but_the_tail).await), 1916);
-    let made = restore(&m2, &parts).await.unwrap().into_inner();
-    assert_eq!((made.cluster, made.token), (first.cluster, first.token));
-    assert_eq!(code(restore(&m2, &parts).await), 1915, "once");
+    let created = restore(&m2, &parts).await.unwrap().into_inner();
+    assert_eq!((created.cluster, created.token), (first.cluster, first.token));
+    assert_eq!(code(restore(&m2, &parts).await), 1915, "a second restore is refused");
     add_node(&[&m2], "b").await;
     // The restored state survives a restart, and other metads can join.
     m2.stop().await;
     let (m2, m3) = (start(dir.path(), 2).await, start(dir.path(), 3).await);
     add_node(&[&m2], "c").await;
-    let join = v1::AddMetadRequest { id: 3, address: m3.address.clone(), token: made_token(&m2).await };
+    let join = v1::AddMetadRequest { id: 3, address: m3.address.clone(), token: join_token(&m2).await };
     m2.client().await.add_metad(join).await.unwrap();
     let index = m2.raft.metrics().borrow().last_applied.unwrap().index;
     applied(&m3, index).await;
@@ -397,12 +406,12 @@ async fn a_backup_begins_a_new_group_on_a_metad_without_a_cluster() {
     m2.stop().await;
 }
 
-async fn made_token(m: &Running) -> String {
+async fn join_token(m: &TestMetad) -> String {
     m.client().await.token(v1::TokenRequest {}).await.unwrap().into_inner().token
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_joins_becomes_a_voter_only_when_it_has_the_log() {
+async fn new_member_becomes_a_voter_only_after_catching_up() {
     let dir = tempfile::tempdir().unwrap();
     let (m1, m2) = (start(dir.path(), 1).await, start(dir.path(), 2).await);
     let init = v1::InitRequest { name: "t".into(), members: Vec::new(), request: vec![1; 16] };
@@ -412,14 +421,14 @@ async fn who_joins_becomes_a_voter_only_when_it_has_the_log() {
     }
     // A proxy passes the first connection, which verifies the identity, and then drops all connections for
     // one second.
-    let way = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (address, there) = (way.local_addr().unwrap().to_string(), m2.address.clone());
+    let proxy = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (address, target) = (proxy.local_addr().unwrap().to_string(), m2.address.clone());
     tokio::spawn(async move {
-        let mut met: Option<Instant> = None;
-        while let Ok((mut from, _)) = way.accept().await {
-            if met.is_none_or(|t| t.elapsed() > Duration::from_secs(1)) {
-                met.get_or_insert_with(Instant::now);
-                let Ok(mut to) = tokio::net::TcpStream::connect(&there).await else { return };
+        let mut first_connection: Option<Instant> = None;
+        while let Ok((mut from, _)) = proxy.accept().await {
+            if first_connection.is_none_or(|t| t.elapsed() > Duration::from_secs(1)) {
+                first_connection.get_or_insert_with(Instant::now);
+                let Ok(mut to) = tokio::net::TcpStream::connect(&target).await else { return };
                 tokio::spawn(async move { tokio::io::copy_bidirectional(&mut from, &mut to).await });
             }
         }

@@ -1,8 +1,8 @@
 //! Test fixtures: a fake node for the shard to drive, and a blocking NBD client.
 #![allow(dead_code, clippy::unwrap_used, reason = "shared by several tests, each of which uses a part")]
 
-use blockd::shard::machine::Core;
-use nbd::client::{Client, Command, Event as Said, Goal, Outcome, Wish};
+use blockd::shard::machine::StateMachine;
+use nbd::client::{Client, Command, Event as ClientEvent, Goal, Outcome, Wish};
 use nbd::memory::{MemoryDisk, Reply};
 use nbd::{Mode, Op};
 use node::{DriveState, DriveView, Effect, Event, ExportError, ExportInfo, JournalFill, LinkId, SeatView};
@@ -20,7 +20,7 @@ pub const SIZE: u64 = 64 << 20;
 
 /// A fake node with one in-memory volume. It echoes data on incoming links, and completes requests in reverse
 /// order at the end of each iteration.
-pub struct Plain {
+pub struct FakeNode {
     pub disk: MemoryDisk,
     pub effects: VecDeque<Effect>,
     pub held: Vec<(ExportId, Ticket, GuestOp)>,
@@ -33,10 +33,10 @@ pub struct Plain {
     /// Receives the number of bytes that came back on each receive of an outgoing link.
     pub echoed: mpsc::Sender<usize>,
     /// Receives a short name for each notable event.
-    pub tell: mpsc::Sender<&'static str>,
+    pub event_tx: mpsc::Sender<&'static str>,
     pub drives: Vec<DriveView>,
     /// The states in which the next drives end up when they are mounted. Any further drives serve.
-    pub fates: VecDeque<DriveState>,
+    pub mount_results: VecDeque<DriveState>,
     pub attaching: Vec<SeatView>,
 }
 
@@ -49,7 +49,7 @@ fn op(op: GuestOp) -> Op {
         GuestOp::WriteZeroes { offset, len, fua, no_hole } => Op::WriteZeroes { offset, len, fua, no_hole },
         GuestOp::Map { offset, len } => Op::Map { offset, len },
         GuestOp::Changes { offset, len, since } => Op::Changes { offset, len, since },
-        GuestOp::Verify { .. } => panic!("no NBD request"),
+        GuestOp::Verify { .. } => panic!("NBD has no verify command"),
     }
 }
 
@@ -69,9 +69,9 @@ fn reply(reply: Reply) -> Result<GuestReply, GuestError> {
     })
 }
 
-impl Plain {
-    pub fn new(echoed: mpsc::Sender<usize>, tell: mpsc::Sender<&'static str>) -> Plain {
-        Plain {
+impl FakeNode {
+    pub fn new(echoed: mpsc::Sender<usize>, event_tx: mpsc::Sender<&'static str>) -> FakeNode {
+        FakeNode {
             disk: MemoryDisk::new(SIZE),
             effects: VecDeque::new(),
             held: Vec::new(),
@@ -79,16 +79,16 @@ impl Plain {
             stuck: None,
             broken: Vec::new(),
             echoed,
-            tell,
+            event_tx,
             drives: Vec::new(),
-            fates: VecDeque::new(),
+            mount_results: VecDeque::new(),
             attaching: Vec::new(),
         }
     }
 
     fn open_export(&mut self, export: ExportId, volume: String) {
         if ["mem", "mem@s", "stuck"].contains(&&*volume) {
-            self.tell.send("open").unwrap();
+            self.event_tx.send("open").unwrap();
             self.open.push(export);
             if volume == "stuck" {
                 self.stuck = Some(export);
@@ -107,7 +107,7 @@ impl Plain {
     }
 }
 
-impl Core for Plain {
+impl StateMachine for FakeNode {
     fn verification(&self, _: proto::RequestId) -> Option<node::VerifyState> {
         None
     }
@@ -120,11 +120,11 @@ impl Core for Plain {
     }
 
     fn handle(&mut self, now: Time, event: Event) {
-        assert!(self.effects.is_empty(), "drained before the next event");
+        assert!(self.effects.is_empty(), "effects are drained before the next event");
         match event {
             Event::OpenExport { export, volume, .. } => self.open_export(export, volume),
             Event::AddDrive(d) => {
-                let state = self.fates.pop_front().unwrap_or(DriveState::Serving);
+                let state = self.mount_results.pop_front().unwrap_or(DriveState::Serving);
                 let (handle, drive) = (d.handle, DriveId(u64::from(d.handle) + 100));
                 self.effects.push_back(match &state {
                     DriveState::Failed(failure) => Effect::DriveFailed { handle, failure: failure.clone() },
@@ -142,7 +142,7 @@ impl Core for Plain {
             }
             Event::CloseExport { export } => {
                 self.open.retain(|x| *x != export);
-                self.tell.send("close").unwrap();
+                self.event_tx.send("close").unwrap();
             }
             Event::Guest { export, .. } if self.stuck == Some(export) => {}
             Event::Guest { export, request } => self.held.push((export, request.ticket, request.op)),
@@ -165,7 +165,7 @@ impl Core for Plain {
                 for export in self.open.drain(..) {
                     self.broken.push(export);
                     self.effects.push_back(Effect::ExportBroken { export });
-                    self.tell.send("broken").unwrap();
+                    self.event_tx.send("broken").unwrap();
                 }
             }
             Event::Dialled { link } => {
@@ -173,8 +173,8 @@ impl Core for Plain {
                     self.effects.push_back(Effect::Send { link, bytes: vec![i; 1 << 20] });
                 }
             }
-            Event::Accepted { .. } => self.tell.send("accepted").unwrap(),
-            Event::LinkClosed { .. } => self.tell.send("link closed").unwrap(),
+            Event::Accepted { .. } => self.event_tx.send("accepted").unwrap(),
+            Event::LinkClosed { .. } => self.event_tx.send("link closed").unwrap(),
             Event::Shutdown => self.effects.push_back(Effect::Stopped),
             _ => {}
         }
@@ -202,29 +202,29 @@ pub struct Guest {
 }
 
 impl Guest {
-    pub fn connect(path: &Path, export: &str, goal: Goal) -> (Guest, Said) {
+    pub fn connect(path: &Path, export: &str, goal: Goal) -> (Guest, ClientEvent) {
         let wish = Wish {
             export: export.into(),
             goal,
             mode: Mode::Extended,
             context: Some("base:allocation".into()),
         };
-        let mut g = Guest { client: Client::new(wish), socket: UnixStream::connect(path).unwrap() };
-        g.socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-        let said = g.next();
-        (g, said)
+        let mut guest = Guest { client: Client::new(wish), socket: UnixStream::connect(path).unwrap() };
+        guest.socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        let event = guest.next();
+        (guest, event)
     }
     pub fn open(path: &Path) -> Guest {
-        let (g, said) = Guest::connect(path, "mem", Goal::Go);
-        assert!(matches!(said, Said::Ready(n) if n.size == SIZE));
-        g
+        let (guest, event) = Guest::connect(path, "mem", Goal::Go);
+        assert!(matches!(event, ClientEvent::Ready(n) if n.size == SIZE));
+        guest
     }
     pub fn flush(&mut self) {
         let mut out = Vec::new();
         self.client.write_output(&mut out);
         self.socket.write_all(&out).unwrap();
     }
-    pub fn next(&mut self) -> Said {
+    pub fn next(&mut self) -> ClientEvent {
         let mut buf = vec![0; 1 << 16];
         loop {
             if let Some(e) = self.client.poll() {
@@ -238,7 +238,7 @@ impl Guest {
     }
     pub fn call(&mut self, command: Command<'_>) -> Outcome {
         self.client.submit(command);
-        let Said::Completed { result, .. } = self.next() else { panic!("a completion was due") };
+        let ClientEvent::Completed { result, .. } = self.next() else { panic!("expected a completion") };
         result.unwrap()
     }
     pub fn write(&mut self, offset: u64, data: &[u8]) {
@@ -246,7 +246,7 @@ impl Guest {
     }
     pub fn read(&mut self, offset: u64, len: u32) -> Vec<u8> {
         let Outcome::Read(data) = self.call(Command::Read { offset, len, whole: false }) else {
-            panic!("a read")
+            panic!("expected read data")
         };
         data
     }
