@@ -11,11 +11,12 @@
 //! | `raft.proto` | metad to metad | openraft's messages as opaque bytes |
 //! | `error.proto` | all | Structured errors, see [`error`] |
 #![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
 pub mod error;
 
 /// Generated messages, clients and servers of the `blockd.v1` package.
-#[allow(clippy::all, clippy::pedantic, clippy::restriction, reason = "generated code")]
+#[allow(missing_docs, clippy::all, clippy::pedantic, clippy::restriction, reason = "generated code")]
 pub mod v1 {
     tonic::include_proto!("blockd.v1");
 }

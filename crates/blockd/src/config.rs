@@ -3,9 +3,12 @@
 //! The file holds only settings that are local to the node. Cluster-wide settings are stored in metad.
 //! Validation never touches a drive or a socket. `docs/reference/configuration.md` documents every key.
 
+use daemon::config::{self, ConfigError};
+use hex::FromHex;
+use proto::limits::NAME_MAX;
 use proto::{ClusterId, NodeId};
 use serde::Deserialize;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 /// Default of `nbd_clients`.
@@ -128,70 +131,13 @@ pub struct Config {
     pub log_format: LogFormat,
 }
 
-#[derive(Debug, thiserror::Error)]
-pub enum ConfigError {
-    #[error("cannot read {path}: {source}")]
-    Read { path: PathBuf, source: std::io::Error },
-    #[error("{path}: unknown key \"{key}\"{}", nearest_hint(nearest))]
-    UnknownKey { path: PathBuf, key: String, nearest: Option<&'static str> },
-    #[error("{path}: {message}")]
-    Syntax { path: PathBuf, message: String },
-    #[error("{path}: {key}: {cause}")]
-    Value { path: PathBuf, key: &'static str, cause: BadValue },
-}
-
-/// The reason why a well-typed configuration value is invalid.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadValue {
-    /// The value is not a cluster id.
-    #[error("not a cluster id: 32 hexadecimal digits")]
-    Cluster,
-    /// The node id is 0.
-    #[error("node ids are 1 and up")]
-    NodeZero,
-    /// The connection limit is 0.
-    #[error("0 would let no guest in")]
-    NoClients,
-    /// A node or zone name is empty, too long or contains a forbidden character.
-    #[error("a name has 1 to {} bytes, and no spaces or slashes", proto::limits::NAME_MAX)]
-    Name,
-    #[error(
-        "{0} is not the loopback: there is no encryption yet. Set insecure_network = true if that network is trusted"
-    )]
-    NotLoopback(SocketAddr),
-    /// The data address is a wildcard address, which other nodes cannot connect to.
-    #[error(
-        "{0} can be reached by nobody: other nodes are told this address and dial it. Give this node's own"
-    )]
-    Unspecified(SocketAddr),
-    /// A socket path of this length does not fit into a socket address.
-    #[error("{0} bytes, but a socket's path has at most {SOCKET_PATH_MAX}: use a shorter folder")]
-    SocketPath(usize),
-    /// Neither `metad` nor `metad_file` is set.
-    #[error("no metad: give metad = [\"host:port\", ..] or metad_file = \"PATH\"")]
-    NoMetad,
-    #[error("\"{0}\" is not host:port")]
-    Endpoint(String),
-    /// This drive is listed twice.
-    #[error("\"{0}\" stands there twice")]
-    Twice(String),
-    #[error("not a log filter: {0}")]
-    Filter(String),
-}
-
-fn nearest_hint(nearest: &Option<&'static str>) -> String {
-    nearest.map_or_else(|| format!("; known: {}", KEYS.join(", ")), |k| format!("; did you mean \"{k}\"?"))
-}
-
 impl Config {
     /// Reads and validates the file at `path`. Relative paths in the file are resolved against its directory.
     ///
     /// # Errors
     /// Fails if the file cannot be read, or as [`Config::parse`] does.
     pub fn load(path: &Path) -> Result<Config, ConfigError> {
-        let text = std::fs::read_to_string(path)
-            .map_err(|source| ConfigError::Read { path: path.into(), source })?;
-        Config::parse(&text, path)
+        Config::parse(&config::read(path)?, path)
     }
 
     /// Parses and validates `text` as if it were the contents of the file at `path`.
@@ -199,75 +145,53 @@ impl Config {
     /// # Errors
     /// Fails on invalid TOML, an unknown key or an invalid value.
     pub fn parse(text: &str, path: &Path) -> Result<Config, ConfigError> {
-        let syntax = |e: &toml::de::Error| ConfigError::Syntax { path: path.into(), message: e.to_string() };
-        let table: toml::Table = text.parse().map_err(|e| syntax(&e))?;
-        if let Some(key) = table.keys().find(|k| !KEYS.contains(&k.as_str())) {
-            return Err(ConfigError::UnknownKey {
-                path: path.into(),
-                key: key.clone(),
-                nearest: nearest(key),
-            });
-        }
-        let file: ConfigFile = toml::from_str(text).map_err(|e| syntax(&e))?;
-        file.check(path.parent().unwrap_or(Path::new("."))).map_err(|(key, cause)| ConfigError::Value {
-            path: path.into(),
-            key,
-            cause,
-        })
+        config::parse(text, path, KEYS, ConfigFile::validate)
     }
 }
 
 impl ConfigFile {
-    fn check(self, base: &Path) -> Result<Config, (&'static str, BadValue)> {
-        let cluster = self.cluster.as_deref().map(parse_cluster).transpose().map_err(|e| ("cluster", e))?;
+    /// Checks the values and resolves relative paths against `base`. An error starts with the offending key.
+    fn validate(self, base: &Path) -> Result<Config, String> {
+        let cluster = self.cluster.as_deref().map(parse_cluster).transpose();
+        let cluster = cluster.map_err(|error| format!("cluster: {error}"))?;
         if self.node_id == Some(0) {
-            return Err(("node_id", BadValue::NodeZero));
+            return Err("node_id: must be at least 1".into());
         }
         if self.nbd_clients == 0 {
-            return Err(("nbd_clients", BadValue::NoClients));
+            return Err("nbd_clients: must be at least 1".into());
         }
-        for (key, name) in
-            [("name", self.name.as_deref()), ("zone", Some(&*self.zone).filter(|z| !z.is_empty()))]
-        {
-            if name.is_some_and(|n| !is_name(n)) {
-                return Err((key, BadValue::Name));
+        let zone = Some(self.zone.as_str()).filter(|zone| !zone.is_empty());
+        for (key, name) in [("name", self.name.as_deref()), ("zone", zone)] {
+            if name.is_some_and(|name| !is_name(name)) {
+                return Err(format!("{key}: must be 1 to {NAME_MAX} ASCII letters, digits, '-', '_' or '.'"));
             }
         }
-        for (key, address) in [
-            ("data_address", Some(self.data_address)),
-            ("nbd_tcp", self.nbd_tcp),
-            ("admin_address", self.admin_address),
-        ] {
-            if let Some(a) = address
-                && !is_loopback(a.ip())
-                && !self.insecure_network
-            {
-                return Err((key, BadValue::NotLoopback(a)));
-            }
-        }
+        config::check_listen_address("data_address", Some(self.data_address), self.insecure_network)?;
+        config::check_listen_address("nbd_tcp", self.nbd_tcp, self.insecure_network)?;
+        config::check_listen_address("admin_address", self.admin_address, self.insecure_network)?;
         if self.data_address.ip().is_unspecified() {
-            return Err(("data_address", BadValue::Unspecified(self.data_address)));
+            return Err(format!(
+                "data_address: {} is a wildcard address, which other nodes cannot connect to. Use this \
+                 node's own address",
+                self.data_address
+            ));
         }
         let (nbd_socket, admin_socket) = (base.join(self.nbd_socket), base.join(self.admin_socket));
         for (key, socket) in [("nbd_socket", &nbd_socket), ("admin_socket", &admin_socket)] {
             let len = socket.as_os_str().len();
             if len > SOCKET_PATH_MAX {
-                return Err((key, BadValue::SocketPath(len)));
+                return Err(format!("{key}: the path has {len} bytes, but the limit is {SOCKET_PATH_MAX}"));
             }
         }
         if self.metad.is_empty() && self.metad_file.is_none() {
-            return Err(("metad", BadValue::NoMetad));
+            return Err("metad: no metad address is set. Set metad = [\"host:port\"] or metad_file".into());
         }
-        if let Some(bad) = self.metad.iter().find(|m| !is_endpoint(m)) {
-            return Err(("metad", BadValue::Endpoint(bad.clone())));
-        }
-        let drives: Vec<PathBuf> = self.drives.iter().map(|d| base.join(d)).collect();
+        config::check_endpoints("metad", &self.metad)?;
+        let drives: Vec<PathBuf> = self.drives.iter().map(|drive| base.join(drive)).collect();
         if let Some(i) = (1..drives.len()).find(|&i| drives[..i].contains(&drives[i])) {
-            return Err(("drives", BadValue::Twice(drives[i].display().to_string())));
+            return Err(format!("drives: \"{}\" is listed twice", drives[i].display()));
         }
-        if let Err(e) = tracing_subscriber::EnvFilter::try_new(&self.log) {
-            return Err(("log", BadValue::Filter(e.to_string())));
-        }
+        config::check_log_filter(&self.log)?;
         Ok(Config {
             node: self.node_id.map(NodeId),
             cluster,
@@ -294,13 +218,11 @@ impl ConfigFile {
 /// Parses a cluster id of 32 hexadecimal digits. Hyphens are ignored.
 ///
 /// # Errors
-/// Returns [`BadValue::Cluster`] for any other text.
-pub fn parse_cluster(text: &str) -> Result<ClusterId, BadValue> {
-    let digits: String = text.chars().filter(|c| *c != '-').collect();
-    if digits.len() != 32 {
-        return Err(BadValue::Cluster);
-    }
-    u128::from_str_radix(&digits, 16).map(ClusterId).map_err(|_| BadValue::Cluster)
+/// Fails for any other text.
+pub fn parse_cluster(text: &str) -> Result<ClusterId, &'static str> {
+    let bytes = FromHex::from_hex(text.replace('-', ""));
+    let bytes = bytes.map_err(|_| "a cluster id must be 32 hexadecimal digits")?;
+    Ok(ClusterId(u128::from_be_bytes(bytes)))
 }
 
 /// Formats a cluster id as 32 hexadecimal digits.
@@ -310,45 +232,8 @@ pub fn format_cluster(cluster: ClusterId) -> String {
 }
 
 fn is_name(name: &str) -> bool {
-    (1..=proto::limits::NAME_MAX).contains(&name.len())
+    (1..=NAME_MAX).contains(&name.len())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
-}
-
-fn is_loopback(ip: IpAddr) -> bool {
-    ip.is_loopback()
-}
-
-/// `host:port`, the host a name, an address, or an IPv6 address in brackets.
-#[must_use]
-pub fn is_endpoint(text: &str) -> bool {
-    text.rsplit_once(':').is_some_and(|(host, port)| {
-        !host.is_empty() && !host.contains(['/', ' ']) && port.parse::<u16>().is_ok_and(|p| p != 0)
-    })
-}
-
-/// The key nearest to `key`, if one is near enough to be what was meant.
-fn nearest(key: &str) -> Option<&'static str> {
-    KEYS.iter()
-        .map(|k| (distance(key, k), *k))
-        .min()
-        .filter(|(d, k)| *d <= (k.len() / 3).max(2))
-        .map(|(_, k)| k)
-}
-
-/// Letters to insert, drop or change to make `a` of `b`.
-fn distance(a: &str, b: &str) -> usize {
-    let b: Vec<char> = b.chars().collect();
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, x) in a.chars().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = i + 1;
-        for (j, y) in b.iter().enumerate() {
-            let change = diagonal + usize::from(x != *y);
-            diagonal = row[j + 1];
-            row[j + 1] = change.min(diagonal + 1).min(row[j] + 1);
-        }
-    }
-    row[b.len()]
 }
 
 #[cfg(test)]
@@ -395,7 +280,7 @@ mod tests {
             "/etc/blockd/blockd.toml: unknown key \"metads\"; did you mean \"metad\"?"
         );
         assert!(parse("data_adress = '127.0.0.1:1'").unwrap_err().contains("did you mean \"data_address\"?"));
-        assert!(parse("banana = 1").unwrap_err().contains("known: node_id, name"));
+        assert!(parse("banana = 1").unwrap_err().contains("valid keys: node_id, name"));
     }
 
     #[test]
@@ -408,7 +293,7 @@ mod tests {
     #[test]
     fn non_loopback_addresses_require_insecure_network() {
         let e = parse("metad = ['a:1']\ndata_address = '10.0.0.1:7420'").unwrap_err();
-        assert!(e.contains("data_address: 10.0.0.1:7420 is not the loopback"), "{e}");
+        assert!(e.contains("data_address: 10.0.0.1:7420 is not a loopback address"), "{e}");
         assert!(parse("metad = ['a:1']\nnbd_tcp = '0.0.0.0:10809'").is_err());
         assert!(parse("metad = ['a:1']\ndata_address = '10.0.0.1:7420'\ninsecure_network = true").is_ok());
     }
@@ -420,21 +305,33 @@ mod tests {
             ("metad = ['a']", "metad: \"a\" is not host:port"),
             (
                 "metad = ['a:1']\ndata_address = '0.0.0.0:7420'\ninsecure_network = true",
-                "data_address: 0.0.0.0:7420 can be reached by nobody",
+                "data_address: 0.0.0.0:7420 is a wildcard address",
             ),
-            ("metad = ['a:1']\ndata_address = '[::]:0'\ninsecure_network = true", "data_address: [::]:0 can"),
-            ("metad = ['a:1']\nnode_id = 0", "node_id: node ids are 1 and up"),
-            ("metad = ['a:1']\nnbd_clients = 0", "nbd_clients: 0 would let no guest in"),
-            ("metad = ['a:1']\nname = 'a b'", "name: a name has 1 to 63 bytes"),
-            ("metad = ['a:1']\ncluster = 'xyz'", "cluster: not a cluster id"),
-            ("metad = ['a:1']\ndrives = ['/x', '/x']", "drives: \"/x\" stands there twice"),
-            ("metad = ['a:1']\nlog = 'a=b=c'", "log: not a log filter"),
+            (
+                "metad = ['a:1']\ndata_address = '[::]:0'\ninsecure_network = true",
+                "data_address: [::]:0 is a wildcard",
+            ),
+            ("metad = ['a:1']\nnode_id = 0", "node_id: must be at least 1"),
+            ("metad = ['a:1']\nnbd_clients = 0", "nbd_clients: must be at least 1"),
+            ("metad = ['a:1']\nname = 'a b'", "name: must be 1 to 63 ASCII"),
+            ("metad = ['a:1']\ncluster = 'xyz'", "cluster: a cluster id must be"),
+            ("metad = ['a:1']\ndrives = ['/x', '/x']", "drives: \"/x\" is listed twice"),
+            ("metad = ['a:1']\nlog = 'a=b=c'", "log: invalid log filter"),
             ("metad = 3", "invalid type"),
         ] {
             let e = parse(text).unwrap_err();
             assert!(e.contains(want), "{text:?}: {e}");
         }
         let long = format!("metad = ['a:1']\nnbd_socket = '/{}'", "x".repeat(107));
-        assert!(parse(&long).unwrap_err().contains("108 bytes, but a socket's path has at most 107"));
+        assert!(parse(&long).unwrap_err().contains("108 bytes, but the limit is 107"));
+    }
+
+    #[test]
+    fn every_key_is_in_the_reference() {
+        let reference = include_str!("../../../docs/reference/configuration.md");
+        let section = reference.split("\n## ").find(|section| section.starts_with("blockd.toml")).unwrap();
+        for key in KEYS {
+            assert!(section.contains(&format!("\n| `{key}` |")), "{key} is not documented");
+        }
     }
 }

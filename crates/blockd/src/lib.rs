@@ -16,6 +16,7 @@
 //!
 //! [`startup::run`] assembles the daemon, and [`shard::Shard::run`] is its event loop. [`tools`] implements
 //! `blockd-format`, `blockd-inspect` and `blockd-salvage`. Unsafe code is confined to [`ring`] and [`sys`].
+#![warn(missing_docs)]
 
 pub mod config;
 pub mod control;

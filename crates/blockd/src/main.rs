@@ -47,11 +47,7 @@ fn run() -> anyhow::Result<ExitCode> {
         println!("{}: configuration is valid", arguments.config.display());
         return Ok(ExitCode::SUCCESS);
     }
-    let default_hook = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |info| {
-        default_hook(info);
-        std::process::abort();
-    }));
+    daemon::abort_on_panic();
     sys::retain_freed_memory();
     let log = logging::start(&config.log, arguments.log_format.unwrap_or(config.log_format));
     let outcome = startup::run(&config, arguments.config, log, |params| node::Node::new(params, sys::now()))?;

@@ -22,7 +22,6 @@ use crate::sys;
 use anyhow::{Context, bail};
 use api::v1::RegisterRequest;
 use daemon::logging::FilterHandle;
-use daemon::notify;
 use node::NodeParams;
 use proto::{ClusterId, NodeId};
 use std::net::{SocketAddr, TcpListener};
@@ -88,7 +87,7 @@ pub fn run<C: StateMachine>(
         node: identity.node,
         process: state.process,
         boot: boot_id().context("cannot read the kernel's boot id")?,
-        seed: sys::random().context("cannot get random bytes from the kernel")?,
+        seed: daemon::random_u64().context("cannot get random bytes from the kernel")?,
     });
     // Sending cannot fail in practice, because the control thread runs until the process exits.
     let mut shard = Shard::new(machine, ring, (mailbox, wake), move |message| drop(to_control.send(message)));
@@ -120,7 +119,7 @@ pub fn run<C: StateMachine>(
         config: config_path,
     };
     start_control(runtime, setup, to_shard)?;
-    let _ = notify::notify("READY=1");
+    daemon::notify_ready();
     let outcome = shard.run().context("the event loop failed")?;
     // The control thread may not have recorded the latest drive failures, and the process does not wait for
     // it.
@@ -186,7 +185,7 @@ fn registration(config: &Config, state: &StateDir, data: &DataListener) -> anyho
     let key = match state.read("join")? {
         Some(text) => u128::from_str_radix(text.trim(), 16).context("the file state_dir/join is corrupt")?,
         None => {
-            let key = u128::from(sys::random()?) << 64 | u128::from(sys::random()?);
+            let key = daemon::random_u128()?;
             state.write("join", &format!("{key:032x}\n"))?;
             key
         }

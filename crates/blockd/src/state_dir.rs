@@ -4,12 +4,13 @@
 //! durably: write a temporary file, fsync it, rename it, and fsync the directory.
 
 use crate::config::{format_cluster, parse_cluster};
-use crate::sys;
+use daemon::files;
+use hex::FromHex;
 use proto::{ClusterId, NodeId, ProcessNumber};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs::{DirBuilder, File, OpenOptions};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
@@ -20,6 +21,7 @@ const LOCK_WAIT: Duration = Duration::from_secs(10);
 
 /// An error in the state directory.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the error messages explain the fields")]
 pub enum StateError {
     /// A file could not be read or written.
     #[error("{path}: {source}")]
@@ -93,7 +95,7 @@ impl StateDir {
             .truncate(false)
             .open(&lock)
             .map_err(at(&lock))?;
-        if !sys::lock(&file, wait).map_err(at(&lock))? {
+        if !files::lock(&file, wait).map_err(at(&lock))? {
             return Err(StateError::InUse(path.into()));
         }
         let mut dir = StateDir {
@@ -122,11 +124,7 @@ impl StateDir {
     /// Fails on any other I/O error.
     pub fn read(&self, name: &str) -> Result<Option<String>, StateError> {
         let path = self.path.join(name);
-        match std::fs::read_to_string(&path) {
-            Ok(text) => Ok(Some(text)),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(source) => Err(StateError::Io { path, source }),
-        }
+        files::read_optional(&path).map_err(|source| StateError::Io { path, source })
     }
 
     /// Atomically replaces a file. The new content is durable when this returns.
@@ -134,15 +132,8 @@ impl StateDir {
     /// # Errors
     /// Fails on an I/O error.
     pub fn write(&self, name: &str, text: &str) -> Result<(), StateError> {
-        let (path, new) = (self.path.join(name), self.path.join(format!("{name}.new")));
-        let replace = || {
-            let mut f = File::create(&new)?;
-            f.write_all(text.as_bytes())?;
-            f.sync_all()?;
-            std::fs::rename(&new, &path)?;
-            File::open(&self.path)?.sync_all()
-        };
-        replace().map_err(|source| StateError::Io { path: path.clone(), source })
+        files::replace(&self.path, name, text)
+            .map_err(|source| StateError::Io { path: self.path.join(name), source })
     }
 
     /// Returns the stored identity, or else the configured one if both ids are given. `None` means that the
@@ -299,9 +290,7 @@ pub fn boot_id() -> io::Result<[u8; 16]> {
         Err(_) => std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?,
     };
     let digits: String = text.chars().filter(char::is_ascii_hexdigit).collect();
-    u128::from_str_radix(&digits, 16)
-        .map(u128::to_be_bytes)
-        .map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))
+    FromHex::from_hex(digits).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
 #[cfg(test)]

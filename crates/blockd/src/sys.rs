@@ -1,12 +1,13 @@
 //! Safe wrappers for the system calls that the standard library lacks.
 //!
+//! # Errors
+//!
 //! The fallible functions return the operating system's error unchanged.
 
 use proto::Time;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
-use std::time::{Duration, Instant};
 
 /// Returns the time on `CLOCK_BOOTTIME`. That clock keeps running during suspend, so a suspend cannot extend
 /// a lease.
@@ -17,14 +18,6 @@ pub fn now() -> Time {
     let r = unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut t) };
     assert_eq!(r, 0, "CLOCK_BOOTTIME can be read");
     Time(t.tv_sec.cast_unsigned() * 1_000_000_000 + t.tv_nsec.cast_unsigned())
-}
-
-/// Random bytes of the kernel, as a number.
-pub fn random() -> io::Result<u64> {
-    let mut bytes = [0_u8; 8];
-    // SAFETY: the buffer is valid for writing that many bytes. Requests up to 256 bytes are never short.
-    let n = unsafe { libc::getrandom(bytes.as_mut_ptr().cast(), bytes.len(), 0) };
-    if n == 8 { Ok(u64::from_ne_bytes(bytes)) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Creates an eventfd. It is blocking so that io_uring waits on it instead of returning EAGAIN.
@@ -74,20 +67,6 @@ fn set(fd: &impl AsFd, level: libc::c_int, option: libc::c_int, value: libc::c_i
     let r =
         unsafe { libc::setsockopt(fd.as_fd().as_raw_fd(), level, option, (&raw const value).cast(), len) };
     if r == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
-}
-
-/// Takes an exclusive `flock` on this open file, waiting up to `wait`. Returns false if the lock is still
-/// held elsewhere.
-pub fn lock(file: &File, wait: Duration) -> io::Result<bool> {
-    let deadline = Instant::now() + wait;
-    loop {
-        match file.try_lock() {
-            Ok(()) => return Ok(true),
-            Err(std::fs::TryLockError::WouldBlock) if Instant::now() >= deadline => return Ok(false),
-            Err(std::fs::TryLockError::WouldBlock) => std::thread::sleep(Duration::from_millis(20)),
-            Err(std::fs::TryLockError::Error(e)) => return Err(e),
-        }
-    }
 }
 
 /// Returns the size of a block device in bytes.

@@ -1,21 +1,26 @@
 //! Process infrastructure that blockd and metad share. It knows nothing about storage or clusters.
 //!
 //! - [`config`] loads a TOML file and reports errors with the offending key.
+//! - [`files`] locks and durably replaces the files of a state directory.
 //! - [`logging`] writes rate-limited logfmt or JSON lines to stderr.
 //! - [`metrics`] renders the `/metrics` page.
-//! - [`notify`] reports readiness and shutdown to systemd.
 //! - [`priority`] raises the scheduling priority of latency-sensitive threads.
 //!
-//! The crate root holds the helpers that a `main` function needs.
+//! The crate root holds the helpers for starting and ending a process, the wall clock and random ids.
 #![deny(unsafe_code)]
+#![warn(missing_docs)]
 
-pub mod log_rotation;
+pub mod config;
+pub mod files;
+mod log_rotation;
 pub mod logging;
-pub mod notify;
+pub mod metrics;
 pub mod priority;
 
+use sd_notify::NotifyState;
 use serde::Deserialize;
 use std::process::ExitCode;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Output format of the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Deserialize, Default, clap::ValueEnum)]
@@ -38,4 +43,49 @@ pub fn finish(result: anyhow::Result<ExitCode>) -> ExitCode {
         }
         ExitCode::FAILURE
     })
+}
+
+/// Makes a panic in any thread or task abort the process.
+///
+/// A daemon that has lost one thread would keep running while only partly working. If it exits instead, the
+/// rest of the cluster detects the failure and takes over.
+pub fn abort_on_panic() {
+    let default_hook = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |info| {
+        default_hook(info);
+        std::process::abort();
+    }));
+}
+
+/// Notifies systemd that the daemon is ready. Does nothing if `NOTIFY_SOCKET` is unset or unreachable.
+pub fn notify_ready() {
+    let _ = sd_notify::notify(false, &[NotifyState::Ready]);
+}
+
+/// Notifies systemd that the daemon is shutting down, under the same conditions as [`notify_ready`].
+pub fn notify_stopping() {
+    let _ = sd_notify::notify(false, &[NotifyState::Stopping]);
+}
+
+/// Returns the wall-clock time in Unix milliseconds. It can jump, so never use it for timeouts or leases.
+#[must_use]
+pub fn wall_ms() -> u64 {
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Returns a cryptographically secure random number from the kernel.
+///
+/// # Errors
+/// Fails if the kernel's random source is unavailable.
+pub fn random_u64() -> std::io::Result<u64> {
+    getrandom::u64().map_err(|error| std::io::Error::other(format!("getrandom: {error}")))
+}
+
+/// Like [`random_u64`], but returns 128 bits, for ids and tokens.
+///
+/// # Errors
+/// Fails if the kernel's random source is unavailable.
+pub fn random_u128() -> std::io::Result<u128> {
+    Ok(u128::from(random_u64()?) << 64 | u128::from(random_u64()?))
 }

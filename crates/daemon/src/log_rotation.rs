@@ -68,7 +68,7 @@ impl LogFile {
 }
 
 /// Renames the log file, replacing any earlier `.old` file, and creates an empty one in its place.
-pub fn rotate_file(path: &Path) -> io::Result<File> {
+fn rotate_file(path: &Path) -> io::Result<File> {
     std::fs::rename(path, path.with_extension("old"))?;
     OpenOptions::new().create(true).append(true).open(path)
 }

@@ -5,6 +5,7 @@
 
 use crate::LogFormat;
 use crate::log_rotation::Stderr;
+use chrono::{DateTime, SecondsFormat};
 use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::sync::Mutex;
@@ -131,18 +132,7 @@ impl Fields {
 
 /// Formats a time since the Unix epoch as RFC 3339 in UTC, with milliseconds.
 fn timestamp(since: Duration) -> String {
-    let secs = since.as_secs();
-    let (days, day) = (secs / 86_400, secs % 86_400);
-    // Civil date of a day number, counted from 0000-03-01 in eras of 400 years.
-    let z = days + 719_468;
-    let (era, doe) = (z / 146_097, z % 146_097);
-    let yoe = (doe - doe / 1460 + doe / 36_524 - doe / 146_096) / 365;
-    let doy = doe - (365 * yoe + yoe / 4 - yoe / 100);
-    let mp = (5 * doy + 2) / 153;
-    let (d, m) = (doy - (153 * mp + 2) / 5 + 1, if mp < 10 { mp + 3 } else { mp - 9 });
-    let y = yoe + era * 400 + u64::from(m <= 2);
-    let (h, min, s, ms) = (day / 3600, day / 60 % 60, day % 60, since.subsec_millis());
-    format!("{y:04}-{m:02}-{d:02}T{h:02}:{min:02}:{s:02}.{ms:03}Z")
+    (DateTime::UNIX_EPOCH + since).to_rfc3339_opts(SecondsFormat::Millis, true)
 }
 
 fn logfmt(since: Duration, meta: &Metadata<'_>, fields: &Fields) -> String {

@@ -18,7 +18,7 @@ use proto::control::{MetaAnswer, MetaRequest, WatchUpdate};
 use proto::{LogIndex, NodeId, ProcessNumber, RequestId, Time};
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -216,7 +216,7 @@ impl Task {
 
     fn event(&mut self, event: ServiceEvent) {
         let now = self.now();
-        self.service.handle(now, wall_ms(), &self.state, event);
+        self.service.handle(now, daemon::wall_ms(), &self.state, event);
         while let Some(effect) = self.service.poll() {
             self.effect(effect);
         }
@@ -372,12 +372,6 @@ async fn propose(raft: &Raft, command: EncodedCommand) -> Option<(LogIndex, Answ
             None
         }
     }
-}
-
-/// Unix milliseconds, for stamps that humans read.
-pub fn wall_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -19,13 +19,13 @@
 //! - Reads are served only after the leader has confirmed its leadership with a quorum.
 //! - Raft messages that are addressed to another metad or another cluster are rejected.
 #![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
 pub mod config;
-pub mod driver;
+mod driver;
 mod metrics;
 pub mod raft;
-mod random;
-pub mod rpc;
+mod rpc;
 pub mod server;
 mod state_dir;
 

@@ -3,7 +3,6 @@
 use anyhow::Context;
 use clap::Parser;
 use daemon::logging::FilterHandle;
-use daemon::notify::notify;
 use metad::config::{Config, LogFormat};
 use metad::server::Metad;
 use std::path::{Path, PathBuf};
@@ -48,11 +47,7 @@ fn run() -> anyhow::Result<ExitCode> {
         println!("{}: configuration is valid", arguments.config.display());
         return Ok(ExitCode::SUCCESS);
     }
-    let default_hook = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |info| {
-        default_hook(info);
-        std::process::abort();
-    }));
+    daemon::abort_on_panic();
     let log = daemon::logging::start(&config.log, arguments.log_format.unwrap_or(config.log_format));
     daemon::priority::raise();
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -113,7 +108,7 @@ async fn serve(config: &Config, path: PathBuf, log: FilterHandle) -> anyhow::Res
     tokio::spawn(async move {
         signals.stop(&path, &log).await;
         tracing::info!("shutting down");
-        let _ = notify("STOPPING=1");
+        daemon::notify_stopping();
         let _ = stop_tx.send(());
         // A second signal exits immediately. That is safe because every acknowledged change is already on
         // disk.
@@ -121,7 +116,7 @@ async fn serve(config: &Config, path: PathBuf, log: FilterHandle) -> anyhow::Res
         tracing::warn!("received a second stop signal; exiting immediately");
         std::process::exit(1);
     });
-    let _ = notify("READY=1");
+    daemon::notify_ready();
     metad.serve(async { drop(stop.await) }).await?;
     tracing::info!("metad stopped");
     Ok(())

@@ -1,126 +1,97 @@
-//! `/metrics` (Prometheus) and `/healthz`, answered by hand: two pages need no web framework.
+//! The HTTP server for `/metrics` and `/healthz`. Both pages are derived from Raft's own metrics.
 
-use crate::raft::types::Metrics;
-use crate::rpc::leadership::Leadership;
-use std::fmt::Write as _;
-use std::sync::Arc;
+use crate::raft::types::{LogId, Metrics};
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::routing::get;
+use daemon::metrics::{CONTENT_TYPE, Page, Value};
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tonic::transport::Server;
+use tonic::transport::server::TcpIncoming;
 
-/// A request's head, bytes; a longer one is refused.
-const HEAD_MAX: usize = 8 << 10;
-const PATIENCE: Duration = Duration::from_secs(5);
-/// Connections answered at once; others wait.
-const AT_ONCE: usize = 16;
+type Source = watch::Receiver<Metrics>;
 
-pub async fn serve(listener: TcpListener, leadership: Leadership) {
-    let slots = Arc::new(Semaphore::new(AT_ONCE));
-    loop {
-        let Ok(slot) = slots.clone().acquire_owned().await else { return };
-        let Ok((stream, _)) = listener.accept().await else {
-            // No descriptors: others will be closed.
-            tokio::time::sleep(Duration::from_millis(100)).await;
-            continue;
-        };
-        let leadership = leadership.clone();
-        tokio::spawn(async move {
-            // Who asks and goes away is no concern of ours.
-            let _ = tokio::time::timeout(PATIENCE, answer(stream, &leadership)).await;
-            drop(slot);
-        });
+/// Serves both pages until the process exits.
+pub async fn serve(listener: TcpListener, source: Source) {
+    let router = axum::Router::new()
+        .route("/metrics", get(async |State(raft): State<Source>| (CONTENT_TYPE, render(&raft.borrow()))))
+        .route("/healthz", get(async |State(raft): State<Source>| health(&raft.borrow())))
+        .with_state(source);
+    // tonic's server can run any axum router, which saves linking a second HTTP server.
+    let server = Server::builder().accept_http1(true).add_routes(router.into());
+    if let Err(error) = server.serve_with_incoming(TcpIncoming::from(listener)).await {
+        tracing::error!(%error, "the metrics server failed");
     }
 }
 
-async fn answer(mut stream: TcpStream, leadership: &Leadership) -> std::io::Result<()> {
-    let mut head = Vec::new();
-    while !head.windows(4).any(|w| w == b"\r\n\r\n") {
-        let mut piece = [0; 1024];
-        let n = stream.read(&mut piece).await?;
-        if n == 0 || head.len() + n > HEAD_MAX {
-            return Ok(());
-        }
-        head.extend_from_slice(&piece[..n]);
-    }
-    let (status, body) = page(&head, &leadership.metrics());
-    let reply = format!(
-        "HTTP/1.1 {status}\r\nContent-Type: text/plain; version=0.0.4\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}",
-        body.len()
-    );
-    stream.write_all(reply.as_bytes()).await?;
-    stream.shutdown().await
-}
-
-fn page(head: &[u8], metrics: &Metrics) -> (&'static str, String) {
-    let line = head.split(|b| *b == b'\r').next().unwrap_or_default();
-    let line = String::from_utf8_lossy(line);
-    let mut words = line.split(' ');
-    match (words.next(), words.next()) {
-        (Some("GET"), Some("/metrics")) => ("200 OK", text(metrics)),
-        (Some("GET"), Some("/healthz")) => match (&metrics.running_state, metrics.current_leader) {
-            (Err(e), _) => ("503 Service Unavailable", format!("stopped: {e}\n")),
-            (Ok(()), None) => ("503 Service Unavailable", "no leader is known\n".into()),
-            (Ok(()), Some(leader)) => ("200 OK", format!("ok, metad {leader} leads\n")),
-        },
-        (Some("GET"), Some(_)) => ("404 Not Found", "there are /metrics and /healthz\n".into()),
-        _ => ("405 Method Not Allowed", String::new()),
+/// A metad is healthy if Raft is running and a leader is known.
+fn health(raft: &Metrics) -> (StatusCode, String) {
+    match (&raft.running_state, raft.current_leader) {
+        (Err(error), _) => (StatusCode::SERVICE_UNAVAILABLE, format!("Raft has stopped: {error}\n")),
+        (Ok(()), None) => (StatusCode::SERVICE_UNAVAILABLE, "no leader is known\n".into()),
+        (Ok(()), Some(leader)) => (StatusCode::OK, format!("ok, the leader is metad {leader}\n")),
     }
 }
 
-fn text(m: &Metrics) -> String {
-    let mut out = String::new();
-    let mut gauge = |name: &str, help: &str, value: String| {
-        let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}");
-    };
-    let leads = m.current_leader == Some(m.id);
-    gauge("metad_leader", "1 if this metad leads.", u8::from(leads).to_string());
-    gauge("metad_leader_known", "1 if a leader is known.", u8::from(m.current_leader.is_some()).to_string());
-    gauge("metad_term", "Raft term.", m.current_term.to_string());
-    gauge("metad_log_index", "Index of the last log entry.", m.last_log_index.unwrap_or(0).to_string());
-    gauge(
-        "metad_applied_index",
-        "Index of the last entry applied.",
-        m.last_applied.map_or(0, |l| l.index).to_string(),
-    );
-    gauge(
-        "metad_snapshot_index",
-        "Index that the last snapshot holds.",
-        m.snapshot.map_or(0, |l| l.index).to_string(),
-    );
-    gauge(
-        "metad_purged_index",
-        "Index up to which the log is purged.",
-        m.purged.map_or(0, |l| l.index).to_string(),
-    );
-    let members = m.membership_config.membership().nodes().count();
-    gauge("metad_members", "Members of the Raft group.", members.to_string());
-    if let Some(ms) = m.millis_since_quorum_ack {
-        let seconds = Duration::from_millis(ms).as_secs_f64();
-        gauge(
-            "metad_quorum_ack_age_seconds",
-            "Since a quorum last answered the leader.",
-            seconds.to_string(),
-        );
+fn render(raft: &Metrics) -> String {
+    let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
+    let is_leader = raft.current_leader == Some(raft.id);
+    let members = raft.membership_config.membership().nodes().count();
+    let mut page = Page::default();
+    for (name, help, value) in [
+        ("metad_is_leader", "1 if this metad is the Raft leader", is_leader.into()),
+        ("metad_has_leader", "1 if this metad knows a leader", raft.current_leader.is_some().into()),
+        ("metad_raft_term", "Current Raft term", raft.current_term),
+        ("metad_raft_last_log_index", "Index of the last log entry", raft.last_log_index.unwrap_or(0)),
+        ("metad_raft_applied_index", "Index of the last applied log entry", index(raft.last_applied)),
+        ("metad_raft_snapshot_index", "Index of the last log entry in the snapshot", index(raft.snapshot)),
+        ("metad_raft_purged_index", "Index of the last purged log entry", index(raft.purged)),
+        ("metad_raft_members", "Number of voters and learners in the Raft group", members as u64),
+    ] {
+        page.add(name, help, Value::Gauge(value));
     }
-    out
+    if let Some(millis) = raft.millis_since_quorum_ack {
+        let age = Value::FloatGauge(Duration::from_millis(millis).as_secs_f64());
+        page.add("metad_raft_quorum_ack_age_seconds", "Time since a quorum acknowledged the leader", age);
+    }
+    page.render()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use openraft::RaftMetrics;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    #[tokio::test]
+    async fn serves_both_pages_and_rejects_other_requests() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let (raft, source) = watch::channel(Metrics::new_initial(3));
+        tokio::spawn(serve(listener, source));
+        let expect = async |request: &str, status: u16| {
+            let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
+            let request = format!("{request} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
+            stream.write_all(request.as_bytes()).await.unwrap();
+            let mut response = String::new();
+            stream.read_to_string(&mut response).await.unwrap();
+            assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{response}");
+            response
+        };
+        expect("GET /healthz", 503).await;
+        raft.send_modify(|metrics| metrics.current_leader = Some(3));
+        assert!(expect("GET /healthz", 200).await.ends_with("\r\n\r\nok, the leader is metad 3\n"));
+        assert!(expect("GET /metrics", 200).await.contains("\nmetad_is_leader 1\n"));
+        expect("GET /x", 404).await;
+        expect("POST /metrics", 405).await;
+        expect("garbage", 400).await;
+    }
 
     #[test]
-    fn pages_are_found_and_others_are_not() {
-        let mut m = RaftMetrics::new_initial(3);
-        assert_eq!(page(b"GET /healthz HTTP/1.1\r\n\r\n", &m).0, "503 Service Unavailable");
-        m.current_leader = Some(3);
-        assert_eq!(page(b"GET /healthz HTTP/1.1\r\n\r\n", &m), ("200 OK", "ok, metad 3 leads\n".into()));
-        let (status, body) = page(b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n", &m);
-        assert_eq!(status, "200 OK");
-        assert!(body.contains("\nmetad_leader 1\n"), "{body}");
-        assert_eq!(page(b"GET /x HTTP/1.1\r\n\r\n", &m).0, "404 Not Found");
-        assert_eq!(page(b"rubbish", &m).0, "405 Method Not Allowed");
+    fn every_metric_is_in_the_reference() {
+        let page = render(&Metrics { millis_since_quorum_ack: Some(1), ..Metrics::new_initial(3) });
+        let reference = include_str!("../../../docs/reference/metrics.md");
+        assert_eq!(daemon::metrics::undocumented(&page, reference), [""; 0]);
     }
 }

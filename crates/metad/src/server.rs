@@ -42,7 +42,6 @@ pub struct Metad {
     pub address: String,
     /// The Raft instance.
     pub raft: Raft,
-    pub leadership: Leadership,
     listener: TcpListener,
     metrics: Option<TcpListener>,
     cluster: ClusterRpc,
@@ -117,10 +116,9 @@ impl Metad {
             listener,
             metrics,
             cluster: ClusterRpc { driver: driver.clone(), leadership: leadership.clone(), members, backups },
-            node: NodeRpc { driver, leadership: leadership.clone() },
+            node: NodeRpc { driver, leadership },
             peers: RaftRpc::new(config.id, cluster, raft.clone(), snapshots),
             raft,
-            leadership,
             _state_dir: dir,
         })
     }
@@ -131,7 +129,7 @@ impl Metad {
     /// Fails if the gRPC server fails or Raft stops by itself, for example after a storage error.
     pub async fn serve(self, stop: impl Future<Output = ()> + Send + 'static) -> anyhow::Result<()> {
         if let Some(listener) = self.metrics {
-            tokio::spawn(metrics::serve(listener, self.leadership.clone()));
+            tokio::spawn(metrics::serve(listener, self.raft.metrics()));
         }
         let (drained, drain) = tokio::sync::oneshot::channel();
         let stop = async move {

@@ -1,11 +1,12 @@
 //! metad's state directory: its lock, the id of its owner, and the recorded listen addresses.
 
-use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
-use std::io::{self, Write};
+use daemon::files;
+use std::fs::{DirBuilder, File, OpenOptions};
+use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long a new process waits for the previous one to release the directory.
 const LOCK_WAIT: Duration = Duration::from_secs(10);
@@ -40,16 +41,8 @@ impl StateDir {
         let file = path.join("lock");
         let mut options = OpenOptions::new();
         let lock = options.create(true).truncate(false).write(true).open(&file).map_err(at(&file))?;
-        let deadline = Instant::now() + LOCK_WAIT;
-        loop {
-            match lock.try_lock() {
-                Ok(()) => break,
-                Err(TryLockError::WouldBlock) if Instant::now() < deadline => {
-                    std::thread::sleep(Duration::from_millis(20));
-                }
-                Err(TryLockError::WouldBlock) => return Err(StateError::InUse(path.into())),
-                Err(TryLockError::Error(source)) => return Err(StateError::Io { path: file, source }),
-            }
+        if !files::lock(&lock, LOCK_WAIT).map_err(at(&file))? {
+            return Err(StateError::InUse(path.into()));
         }
         let dir = StateDir { path: path.into(), _lock: lock };
         match dir.read("id")? {
@@ -70,24 +63,13 @@ impl StateDir {
     /// Reads a file, or returns `None` if it does not exist.
     pub fn read(&self, name: &str) -> Result<Option<String>, StateError> {
         let path = self.path.join(name);
-        match std::fs::read_to_string(&path) {
-            Ok(text) => Ok(Some(text)),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(source) => Err(StateError::Io { path, source }),
-        }
+        files::read_optional(&path).map_err(|source| StateError::Io { path, source })
     }
 
     /// Atomically replaces a file. The new content is durable when this returns.
     pub fn write(&self, name: &str, text: &str) -> Result<(), StateError> {
-        let (path, new) = (self.path.join(name), self.path.join(format!("{name}.new")));
-        let replace = || {
-            let mut f = File::create(&new)?;
-            f.write_all(text.as_bytes())?;
-            f.sync_all()?;
-            std::fs::rename(&new, &path)?;
-            File::open(&self.path)?.sync_all()
-        };
-        replace().map_err(|source| StateError::Io { path: path.clone(), source })
+        files::replace(&self.path, name, text)
+            .map_err(|source| StateError::Io { path: self.path.join(name), source })
     }
 
     /// Returns the address to bind. If `configured` has port 0, that is the address recorded in the file

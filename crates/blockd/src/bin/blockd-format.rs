@@ -2,8 +2,9 @@
 
 use anyhow::Context;
 use blockd::config::parse_cluster;
-use blockd::tools::format::{FormatOptions, Tool, format, parse_size};
+use blockd::tools::format::{FormatOptions, Tool, format};
 use clap::Parser;
+use proto::text::parse_size;
 use proto::{ClusterId, NodeId};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -20,7 +21,7 @@ struct Arguments {
     /// Block device or file to format. A missing file is created if --size is given.
     path: PathBuf,
     /// Cluster id, 32 hexadecimal digits.
-    #[arg(long, value_parser = |t: &str| parse_cluster(t).map_err(|e| e.to_string()))]
+    #[arg(long, value_parser = parse_cluster)]
     cluster: ClusterId,
     /// Id of the node that will own the drive.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]

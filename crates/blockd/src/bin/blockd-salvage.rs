@@ -1,10 +1,10 @@
 //! `blockd-salvage`: recovers a volume from offline drives into an image file. It never writes to the drives.
 
 use anyhow::Context;
-use blockd::tools::format::parse_size;
 use blockd::tools::salvage::{Branch, Report, Salvage, format_generations};
 use clap::Parser;
 use proto::Generation;
+use proto::text::{format_size, parse_size};
 use serde_json::{Value, json};
 use std::fs::OpenOptions;
 use std::io::Write as _;
@@ -84,7 +84,7 @@ fn run() -> anyhow::Result<ExitCode> {
             let progress = |done: u64| {
                 if last_report.elapsed() >= PROGRESS_INTERVAL {
                     last_report = Instant::now();
-                    eprintln!("{} of {} MiB", done >> 20, size >> 20);
+                    eprintln!("processed {} of {}", format_size(done), format_size(size));
                 }
             };
             let report = salvage.write_image(branch, generation, size, &file, progress);

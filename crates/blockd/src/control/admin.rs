@@ -15,6 +15,8 @@ use api::v1::{
     BlockdSessionsRequest, BlockdStatus, BlockdStatusRequest, ResyncProgress, SessionKind, SessionState,
     ShutdownAnswer, ShutdownRequest, VerificationRequest, VerificationState,
 };
+use axum::http::StatusCode;
+use axum::response::IntoResponse;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
@@ -34,9 +36,9 @@ pub struct NodeInfo {
 }
 
 /// Implements the `BlockdAdmin` and `BlockdVerify` services.
-pub struct Admin {
-    pub member: Arc<Member>,
-    pub info: Arc<NodeInfo>,
+struct Admin {
+    member: Arc<Member>,
+    info: Arc<NodeInfo>,
 }
 
 /// Returns the read-only HTTP routes, which both the admin socket and the admin TCP port serve.
@@ -54,18 +56,15 @@ pub fn routes(member: &Arc<Member>, info: &Arc<NodeInfo>) -> Routes {
     pages(member).add_service(BlockdAdminServer::new(admin())).add_service(BlockdVerifyServer::new(admin()))
 }
 
-type Page = (axum::http::StatusCode, String);
+type Page = (StatusCode, String);
 
 const SHARD_UNRESPONSIVE: &str = "the event loop is not responding";
 
-async fn metrics_page(member: &Member) -> Page {
-    match member.shard_status().await {
-        Some(status) => {
-            let drives = health::drives(member, &status);
-            (axum::http::StatusCode::OK, metrics::page(&status, &drives, &member.snapshot()))
-        }
-        None => (axum::http::StatusCode::SERVICE_UNAVAILABLE, format!("{SHARD_UNRESPONSIVE}\n")),
-    }
+async fn metrics_page(member: &Member) -> Result<impl IntoResponse + use<>, Page> {
+    let unresponsive = || (StatusCode::SERVICE_UNAVAILABLE, format!("{SHARD_UNRESPONSIVE}\n"));
+    let status = member.shard_status().await.ok_or_else(unresponsive)?;
+    let page = metrics::render(&status, &health::drives(member, &status), &member.snapshot());
+    Ok((daemon::metrics::CONTENT_TYPE, page))
 }
 
 /// Responds with 200 if the shard is responsive and there are no problems, and otherwise with 503 and one
@@ -76,9 +75,9 @@ async fn health_page(member: &Member) -> Page {
         None => vec![SHARD_UNRESPONSIVE.into()],
     };
     if problems.is_empty() {
-        (axum::http::StatusCode::OK, "ok\n".into())
+        (StatusCode::OK, "ok\n".into())
     } else {
-        (axum::http::StatusCode::SERVICE_UNAVAILABLE, problems.join("\n") + "\n")
+        (StatusCode::SERVICE_UNAVAILABLE, problems.join("\n") + "\n")
     }
 }
 

@@ -23,6 +23,11 @@ pub fn ago(since: Time) -> Span {
     sys::now().since(since)
 }
 
+/// Formats the duration of a problem in whole seconds.
+fn format_age(age: Duration) -> String {
+    proto::text::format_duration(Duration::from_secs(age.as_secs()))
+}
+
 /// The reportable state of one drive, whether or not it is mounted.
 #[derive(Clone, Debug)]
 pub struct DriveReport {
@@ -37,7 +42,7 @@ pub struct DriveReport {
     pub state_age: Duration,
     pub counts: DriveCounts,
     pub journal: node::JournalFill,
-    pub rot: node::DriveRot,
+    pub corruption: node::DriveRot,
 }
 
 impl DriveReport {
@@ -62,7 +67,7 @@ pub fn drives(member: &Member, status: &Status) -> Vec<DriveReport> {
             state_age: drive.since.map_or(Duration::ZERO, |t| Duration::from_nanos(ago(t).0)),
             counts: drive.counts,
             journal: drive.journal,
-            rot: drive.rot,
+            corruption: drive.corruption,
         })
         .collect();
     for missing in member.mounts.missing() {
@@ -85,7 +90,7 @@ pub fn drives(member: &Member, status: &Status) -> Vec<DriveReport> {
             state_age: missing.since.elapsed(),
             counts: DriveCounts::default(),
             journal: node::JournalFill::default(),
-            rot: node::DriveRot::default(),
+            corruption: node::DriveRot::default(),
         });
     }
     reports
@@ -134,22 +139,25 @@ fn reason(state: &DriveState) -> String {
 pub fn problems(member: &Member, status: &Status) -> Vec<String> {
     let drives = drives(member, status).into_iter().filter(|drive| !drive.is_serving()).map(|drive| {
         let id = if drive.drive == 0 { String::new() } else { format!(" ({})", proto::DriveId(drive.drive)) };
-        let (state, secs) = (drive.state, drive.state_age.as_secs());
-        format!("drive {}{id} is not serving ({state} for {secs} s): {}", drive.path, drive.reason)
+        let (state, age) = (drive.state, format_age(drive.state_age));
+        format!("drive {}{id} is not serving ({state} for {age}): {}", drive.path, drive.reason)
     });
     let snapshot = member.snapshot();
     let blocked = snapshot.sessions.iter().filter_map(|session| {
-        session.waiting.as_ref().map(|w| format!("I/O on branch {} is blocked: {w}", session.branch.0))
+        session
+            .waiting
+            .as_ref()
+            .map(|reason| format!("I/O on branch {} is blocked: {reason}", session.branch.0))
     });
     let attaching = status
         .attaching
         .iter()
         .filter(|attachment| Duration::from_nanos(ago(attachment.since).0) >= ATTACH_GRACE_PERIOD)
         .map(|attachment| {
-            let secs = ago(attachment.since).as_millis() / 1000;
+            let age = format_age(Duration::from_nanos(ago(attachment.since).0));
             let (volume, exports, requests) = (&attachment.volume, attachment.exports, attachment.requests);
             format!(
-                "volume {volume} has been waiting to attach for {secs} s ({exports} exports, {requests} \
+                "volume {volume} has been waiting to attach for {age} ({exports} exports, {requests} \
              requests blocked): {}",
                 attachment.reason
             )
@@ -157,7 +165,7 @@ pub fn problems(member: &Member, status: &Status) -> Vec<String> {
     let metad_problem = match member.metad.last_response() {
         None => Some("no metad has responded yet".to_string()),
         Some((_, ago)) if ago.as_secs() >= 5 => {
-            Some(format!("no metad has responded for {} s", ago.as_secs()))
+            Some(format!("no metad has responded for {}", format_age(ago)))
         }
         Some(_) => None,
     };

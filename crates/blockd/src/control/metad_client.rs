@@ -85,7 +85,7 @@ impl MetadClient {
     /// Adds the addresses that the address file currently lists. Addresses are never removed.
     pub fn reload(&self) {
         let Some(text) = self.file.as_ref().and_then(|f| std::fs::read_to_string(f).ok()) else { return };
-        let lines = text.split_whitespace().filter(|l| crate::config::is_endpoint(l)).map(String::from);
+        let lines = text.split_whitespace().filter(|l| daemon::config::is_endpoint(l)).map(String::from);
         self.add_addresses(lines);
     }
 
@@ -224,7 +224,7 @@ impl MetadClient {
         let bytes = postcard::to_stdvec(request).expect("encoding to a vector cannot fail");
         let answer = self
             .with_leader(Duration::from_nanos(request.patience().0), |mut c| {
-                let (request, wall_ms) = (bytes.clone(), wall_ms());
+                let (request, wall_ms) = (bytes.clone(), daemon::wall_ms());
                 async move { c.call(NodeCall { request, wall_ms }).await }
             })
             .await;
@@ -262,12 +262,6 @@ impl MetadClient {
     pub async fn watch(&self, request: WatchRequest) -> Result<Streaming<WatchEvent>, CallError> {
         self.with_leader(Duration::from_secs(2), |mut c| async move { c.watch(request).await }).await
     }
-}
-
-/// This machine's wall clock, Unix milliseconds.
-fn wall_ms() -> u64 {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -223,5 +223,5 @@ pub struct DriveStatus {
     /// Size and usage of the journal.
     pub journal: node::JournalFill,
     /// Bad block and scrub counters.
-    pub rot: node::DriveRot,
+    pub corruption: node::DriveRot,
 }

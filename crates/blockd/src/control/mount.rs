@@ -12,7 +12,6 @@ use super::member::Member;
 use crate::device::claims::{Claim, Claims};
 use crate::device::{self, Access, DeviceError};
 use crate::state_dir::StateError;
-use crate::sys;
 use crate::tools::format::{self, FormatError, SuperblockError, remedy};
 use api::v1::RegisterDrive;
 use proto::{DriveId, OpenId};
@@ -32,6 +31,7 @@ const LOG_EVERY_ATTEMPTS: u32 = 20;
 
 /// The reason why a drive could not be mounted.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the error messages explain the fields")]
 pub enum MountError {
     /// The device could not be opened or locked.
     #[error(transparent)]
@@ -176,7 +176,7 @@ fn mount(
         member.state.has_failed(&path_text)? | member.state.has_failed(&superblock.drive.to_string())?;
     let capacity = drive.size;
     member.add_drive(RegisterDrive { drive: superblock.drive.0, capacity, path: path.display().to_string() });
-    let opening = OpenId(sys::random().map_err(failed)?);
+    let opening = OpenId(daemon::random_u64().map_err(failed)?);
     let (result_tx, result_rx) = mpsc::channel();
     let opened = Box::new(move |result| drop(result_tx.send(result)));
     member.shard().send(ToShard::Drive { drive, opening, opened });

@@ -7,7 +7,6 @@ use super::{ToControl, ToShard};
 use crate::config::Config;
 use crate::sys;
 use daemon::logging::FilterHandle;
-use daemon::notify;
 use std::future::Future;
 use std::io;
 use std::net::TcpListener;
@@ -109,7 +108,7 @@ async fn signals(member: Arc<Member>, log: FilterHandle, config: PathBuf) {
         }
         stopping = true;
         tracing::info!("shutting down: draining sessions, flushing drives and returning leases");
-        let _ = notify::notify("STOPPING=1");
+        daemon::notify_stopping();
         member.shard().send(ToShard::Stop);
         tokio::spawn(async {
             tokio::time::sleep(SHUTDOWN_TIMEOUT).await;

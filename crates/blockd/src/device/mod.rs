@@ -25,6 +25,7 @@ pub const READ_ONLY_LOCK_WAIT: Duration = Duration::from_secs(1);
 
 /// The reason why a drive could not be opened.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the error messages explain the fields")]
 pub enum DeviceError {
     /// A system call failed.
     #[error("{path}: {source}")]
@@ -114,7 +115,7 @@ pub fn open(path: &Path, access: Access, wait: Duration) -> Result<Drive, Device
             Err(e) => return Err(failed(e)),
         }
     };
-    if kind.is_file() && locked && !sys::lock(&file, wait).map_err(failed)? {
+    if kind.is_file() && locked && !daemon::files::lock(&file, wait).map_err(failed)? {
         return Err(in_use());
     }
     let meta = file.metadata().map_err(failed)?;

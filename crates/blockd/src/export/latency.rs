@@ -1,30 +1,43 @@
-//! How long guests waited, counted in fixed buckets: two additions per request, no allocation, no clock of its own
-//! (times are those of the shard's turns).
+//! Latency histograms of guest requests, one per kind of request.
+//!
+//! Recording takes no lock and does not allocate, because the histograms have a fixed range. It does not read
+//! the clock either: a request's start and end are the times of the event loop iterations that handled them.
 
+use hdrhistogram::Histogram;
 use nbd::Op;
 use proto::{Span, Time};
 
-/// Upper ends of the buckets, microseconds; what took longer is in the one after the last.
+/// Upper bounds of the buckets that `/metrics` reports, in microseconds. A final bucket holds the rest.
 pub const BOUNDS: [u64; 15] = [
     50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000, 20_000, 50_000, 100_000, 500_000, 1_000_000, 5_000_000,
     30_000_000,
 ];
+const LAST_BOUND: u64 = BOUNDS[BOUNDS.len() - 1];
+/// The value that is recorded for every latency above the last bound.
+const OVERFLOW: u64 = 2 * LAST_BOUND;
+/// Precision of the histograms. Two digits give an error below 1% with about 20 KiB per histogram.
+const SIGNIFICANT_DIGITS: u8 = 2;
 
-/// What was asked for.
+/// The kind of a guest request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
+    /// A read.
     Read,
+    /// A write.
     Write,
+    /// A flush.
     Flush,
-    /// Discards and zeroes.
+    /// A discard or a write of zeroes.
     Zero,
-    /// Block status.
-    Map,
+    /// A query for allocated or changed blocks.
+    BlockStatus,
 }
 
 impl Kind {
-    pub const ALL: [Kind; 5] = [Kind::Read, Kind::Write, Kind::Flush, Kind::Zero, Kind::Map];
+    /// Every kind.
+    pub const ALL: [Kind; 5] = [Kind::Read, Kind::Write, Kind::Flush, Kind::Zero, Kind::BlockStatus];
 
+    /// Classifies an NBD request.
     #[must_use]
     pub fn of(op: &Op) -> Kind {
         match op {
@@ -32,49 +45,64 @@ impl Kind {
             Op::Write { .. } => Kind::Write,
             Op::Flush => Kind::Flush,
             Op::Discard { .. } | Op::WriteZeroes { .. } => Kind::Zero,
-            Op::Map { .. } | Op::Changes { .. } => Kind::Map,
+            Op::Map { .. } | Op::Changes { .. } => Kind::BlockStatus,
         }
     }
+
+    /// Returns the value of the `kind` label in `/metrics`.
     #[must_use]
     pub const fn name(self) -> &'static str {
-        match self {
-            Kind::Read => "read",
-            Kind::Write => "write",
-            Kind::Flush => "flush",
-            Kind::Zero => "zero",
-            Kind::Map => "map",
-        }
+        ["read", "write", "flush", "zero", "block_status"][self as usize]
     }
 }
 
-/// One kind's.
-#[derive(Clone, Copy, Default, Debug)]
-pub struct Histogram {
-    pub buckets: [u64; BOUNDS.len() + 1],
-    /// Nanoseconds, of all of them.
-    pub sum: u64,
+/// The latencies of all completed requests.
+#[derive(Clone, Debug)]
+pub struct Latencies {
+    /// Latencies in microseconds, by kind.
+    histograms: [Histogram<u64>; Kind::ALL.len()],
+    /// Exact sums of the latencies, by kind.
+    totals: [Span; Kind::ALL.len()],
 }
 
-#[derive(Clone, Copy, Default, Debug)]
-pub struct Latencies([Histogram; Kind::ALL.len()]);
+impl Default for Latencies {
+    fn default() -> Latencies {
+        let histogram = |_| Histogram::new_with_max(OVERFLOW, SIGNIFICANT_DIGITS).expect("valid constants");
+        Latencies { histograms: Kind::ALL.map(histogram), totals: [Span(0); Kind::ALL.len()] }
+    }
+}
 
 impl Latencies {
-    pub fn add(&mut self, kind: Kind, took: Span) {
-        let h = &mut self.0[kind as usize];
-        // A microsecond begun counts: what took 50.1 us did not take at most 50.
-        let micros = took.0.div_ceil(1000);
-        h.buckets[BOUNDS.partition_point(|&b| b < micros)] += 1;
-        h.sum = h.sum.saturating_add(took.0);
+    /// Records one completed request.
+    pub fn record(&mut self, kind: Kind, latency: Span) {
+        // Round up, because a request that took 50.1 us does not belong in the 50 us bucket.
+        let micros = latency.0.div_ceil(1000);
+        self.histograms[kind as usize].saturating_record(if micros > LAST_BOUND { OVERFLOW } else { micros });
+        self.totals[kind as usize].0 = self.total(kind).0.saturating_add(latency.0);
     }
+
+    /// Returns the sum of all latencies of one kind.
     #[must_use]
-    pub fn of(&self, kind: Kind) -> &Histogram {
-        &self.0[kind as usize]
+    pub fn total(&self, kind: Kind) -> Span {
+        self.totals[kind as usize]
+    }
+
+    /// Returns the number of requests in each bucket of [`BOUNDS`], followed by the number of slower ones.
+    #[must_use]
+    pub fn buckets(&self, kind: Kind) -> [u64; BOUNDS.len() + 1] {
+        let histogram = &self.histograms[kind as usize];
+        let mut buckets = [0; BOUNDS.len() + 1];
+        for step in histogram.iter_recorded() {
+            let micros = histogram.lowest_equivalent(step.value_iterated_to());
+            buckets[BOUNDS.partition_point(|&bound| bound < micros)] += step.count_at_value();
+        }
+        buckets
     }
 }
 
-/// Of a request on its way.
+/// The kind and the start time of a request in flight.
 #[derive(Clone, Copy, Debug)]
-pub struct Timer {
+pub(super) struct Timer {
     pub kind: Kind,
     pub since: Time,
 }
@@ -85,16 +113,16 @@ mod tests {
 
     #[test]
     fn latency_is_counted_in_the_first_bucket_that_covers_it() {
-        let mut l = Latencies::default();
+        let mut latencies = Latencies::default();
         for (nanos, bucket) in [(0, 0), (50_000, 0), (50_001, 1), (30_000_000_000, 14), (30_000_000_001, 15)]
         {
-            let before = l.of(Kind::Read).buckets[bucket];
-            l.add(Kind::Read, Span(nanos));
-            assert_eq!(l.of(Kind::Read).buckets[bucket], before + 1, "{nanos}");
+            let before = latencies.buckets(Kind::Read)[bucket];
+            latencies.record(Kind::Read, Span(nanos));
+            assert_eq!(latencies.buckets(Kind::Read)[bucket], before + 1, "{nanos}");
         }
-        assert_eq!(l.of(Kind::Read).buckets.iter().sum::<u64>(), 5);
-        assert_eq!(l.of(Kind::Read).sum, 60_000_100_002);
-        assert_eq!(l.of(Kind::Flush).buckets, [0; 16]);
+        assert_eq!(latencies.buckets(Kind::Read).iter().sum::<u64>(), 5);
+        assert_eq!(latencies.total(Kind::Read), Span(60_000_100_002));
+        assert_eq!(latencies.buckets(Kind::Flush), [0; 16]);
         assert!(BOUNDS.is_sorted());
     }
 }

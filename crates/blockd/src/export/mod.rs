@@ -502,7 +502,7 @@ impl Exports {
         let key = usize::try_from(ticket.0).expect("a ticket is a slab key");
         let pending = self.tickets.remove(key);
         pending.lookup.into_iter().for_each(|key| self.budget.finish_lookup(pending.timer.since, key));
-        self.latencies.add(pending.timer.kind, now.since(pending.timer.since));
+        self.latencies.record(pending.timer.kind, now.since(pending.timer.since));
         let Some(connection) = self.connections.get_mut(&pending.connection) else { return };
         match result {
             // During shutdown, send no reply. A client that reconnects then retries, and its guest sees a

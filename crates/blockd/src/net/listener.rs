@@ -2,7 +2,7 @@
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 /// The reason why a listening socket could not be bound.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the error messages explain the fields")]
 pub enum ListenError {
     /// A system call on a Unix socket or its directory failed.
     #[error("{path}: {source}")]
@@ -29,7 +30,7 @@ pub enum ListenError {
 /// asynchronously, which keeps the socket open briefly.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns whether the socket still accepts connections after [`RELEASE_TIMEOUT`].
+/// Returns whether the socket still accepts connections after `RELEASE_TIMEOUT`.
 fn is_still_listening(path: &Path) -> bool {
     let start = Instant::now();
     while UnixStream::connect(path).is_ok() {
@@ -101,12 +102,6 @@ fn bind_when_free(address: SocketAddr) -> io::Result<TcpListener> {
             bound => return bound,
         }
     }
-}
-
-/// The descriptor for the ring.
-#[must_use]
-pub fn descriptor(listener: impl Into<OwnedFd>) -> OwnedFd {
-    listener.into()
 }
 
 #[cfg(test)]

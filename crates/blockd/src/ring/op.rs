@@ -57,12 +57,6 @@ impl Outgoing {
         self.tail().extend_from_slice(bytes);
         self.len += bytes.len();
     }
-    /// Appends `len` zero bytes.
-    pub fn zeroes(&mut self, len: usize) {
-        let t = self.tail();
-        t.resize(t.len() + len, 0);
-        self.len += len;
-    }
     /// Appends `len` bytes of `payload`, starting at offset `skip`.
     ///
     /// # Panics
@@ -75,11 +69,6 @@ impl Outgoing {
             self.pieces.push(Piece::Pages { payload, skip, len });
             self.len += len;
         }
-    }
-    /// Takes all of `other` to its end.
-    pub fn append(&mut self, other: &mut Outgoing) {
-        self.pieces.append(&mut other.pieces);
-        self.len += std::mem::take(&mut other.len);
     }
     /// Returns the last byte buffer, starting a new one if there is none or it has grown large.
     fn tail(&mut self) -> &mut Vec<u8> {

@@ -168,7 +168,7 @@ impl Drives {
                 since: view.as_ref().map(|v| v.since),
                 settled: view.as_ref().is_some_and(|v| v.settled),
                 journal: view.as_ref().map(|v| v.journal).unwrap_or_default(),
-                rot: view.as_ref().map(|v| v.rot).unwrap_or_default(),
+                corruption: view.as_ref().map(|v| v.rot).unwrap_or_default(),
                 state: view.map_or(DriveState::Opening, |v| v.state),
                 counts: entry.counts,
             }

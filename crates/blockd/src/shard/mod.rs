@@ -44,8 +44,13 @@ const FINAL_REPLY_TIMEOUT: Span = Span::millis(500);
 /// Identifies the owner of a ring operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Tag {
-    /// Operation `io` of the state machine on the drive with this handle.
-    Drive { handle: u32, io: IoId },
+    /// An operation of the state machine on a drive.
+    Drive {
+        /// The handle of the drive.
+        handle: u32,
+        /// The id of the operation.
+        io: IoId,
+    },
     /// An operation on a link to another node.
     Link(LinkId, SocketOp),
     /// An operation on an NBD connection.
@@ -61,8 +66,11 @@ pub enum Tag {
 pub enum ConnectionKind {
     /// Another node.
     Peer,
-    /// An NBD client, over TCP or over a Unix socket.
-    Guest { tcp: bool },
+    /// An NBD client.
+    Guest {
+        /// True for TCP, false for a Unix socket.
+        tcp: bool,
+    },
 }
 
 struct Listener {
@@ -467,7 +475,7 @@ impl<C: StateMachine> Shard<C> {
             attaching: self.machine.attaching(),
             clients: self.exports.clients(),
             rejected: self.exports.rejected,
-            latencies: self.exports.latencies,
+            latencies: self.exports.latencies.clone(),
             in_flight: self.exports.in_flight(),
             requests: self.exports.requests,
             links: self.links.count(),

@@ -4,7 +4,6 @@
 //! drive that holds recognizable data is never formatted unless the operator forces it.
 
 use crate::device::{self, Access, DeviceError, Drive, signature};
-use crate::sys;
 use proto::limits::BLOCK;
 use proto::{ClusterId, DriveId, NodeId, PageBuf};
 use std::fs::File;
@@ -24,6 +23,7 @@ const ZERO_BATCH_PAGES: usize = 256;
 
 /// The reason why a drive could not be formatted.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the error messages explain the fields")]
 pub enum FormatError {
     /// The device could not be opened or locked.
     #[error(transparent)]
@@ -120,7 +120,7 @@ pub fn format(path: &Path, options: &FormatOptions) -> Result<Formatted, FormatE
     {
         return Err(FormatError::Occupied { path: path.into(), contents, tool: options.tool });
     }
-    let id = DriveId(sys::random().map_err(failed)?);
+    let id = DriveId(daemon::random_u64().map_err(failed)?);
     let params =
         FormatParams { size, cluster: options.cluster, node: options.node, drive: id, journal: None };
     let steps =
@@ -163,6 +163,7 @@ pub fn read_superblock(file: &File) -> io::Result<Result<Superblock, Failure>> {
 
 /// The reason why a drive's superblock could not be read.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the error messages explain the fields")]
 pub enum SuperblockError {
     /// Reading failed.
     #[error("{path}: {source}")]
@@ -247,31 +248,10 @@ fn write_zeroes(file: &File, mut offset: u64, length: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// `10GiB`, `10G`, `10Gi` (binary), `10GB` (decimal), or bytes.
-pub fn parse_size(text: &str) -> Result<u64, String> {
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let number: u64 = text[..digits].parse().map_err(|_| format!("\"{text}\" is no size, as 10GiB is"))?;
-    let unit = text[digits..].trim();
-    let power = match unit.chars().next().map(|c| c.to_ascii_uppercase()) {
-        None => return Ok(number),
-        Some('B') if unit.len() == 1 => return Ok(number),
-        Some('K') => 1,
-        Some('M') => 2,
-        Some('G') => 3,
-        Some('T') => 4,
-        _ => return Err(format!("\"{unit}\" is no unit: K, M, G, T with iB, i or B")),
-    };
-    let base: u64 = match unit[1..].to_ascii_lowercase().as_str() {
-        "" | "i" | "ib" => 1024,
-        "b" => 1000,
-        _ => return Err(format!("\"{unit}\" is no unit: K, M, G, T with iB, i or B")),
-    };
-    number.checked_mul(base.pow(power)).ok_or_else(|| format!("{text} is too much"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use proto::text::parse_size;
 
     fn options() -> FormatOptions {
         FormatOptions {

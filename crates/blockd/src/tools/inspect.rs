@@ -64,7 +64,7 @@ fn describe_superblock(superblock: &Superblock) -> Value {
         "drive": superblock.drive.0,
         "sequence": superblock.sequence,
         "clean": superblock.clean,
-        "boot": superblock.boot.iter().map(|b| format!("{b:02x}")).collect::<String>(),
+        "boot": hex::encode(superblock.boot),
         "mount_count": superblock.open,
         "tail": { "position": superblock.tail, "batch": superblock.tail_seq },
         "chain_end": superblock.chain_end,

@@ -34,6 +34,7 @@ const BLOCKS: usize = BLOCKS_PER_EXTENT as usize;
 
 /// The reason why a salvage could not run.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the error messages explain the fields")]
 pub enum SalvageError {
     /// No drive is readable. Holds one error per drive.
     #[error("none of the drives can be read:{}", .0.iter().map(|b| format!("\n  {b}")).collect::<String>())]

@@ -281,10 +281,10 @@ fn healthz_lists_each_problem_with_cause_and_remedy() {
     assert!(page.starts_with("HTTP/1.1 503"), "{page}");
     for want in [
         "/drive (0000000000000064) is not serving (rolled-back for ",
-        " s): the drive was rolled back or cloned",
+        "s): the drive was rolled back or cloned",
         "blockd-format --force",
         "/gone is not serving (failed for ",
-        " s): cannot mount it: ",
+        "s): cannot mount it: ",
         "No such file",
         "Retrying every 30 s",
         "volume v7 has been waiting to attach for ",

@@ -453,8 +453,8 @@ fn request_latency_is_recorded_by_kind() {
     guest.read(0, 4096);
     guest.call(Command::Flush);
     let s = shard.status();
-    let count = |kind| s.latencies.of(kind).buckets.iter().sum::<u64>();
+    let count = |kind| s.latencies.buckets(kind).iter().sum::<u64>();
     assert_eq!([Kind::Read, Kind::Write, Kind::Flush, Kind::Zero].map(count), [1, 5, 1, 0]);
-    assert!(s.latencies.of(Kind::Write).sum < 5_000_000_000, "{:?}", s.latencies.of(Kind::Write));
+    assert!(s.latencies.total(Kind::Write) < Span::secs(5), "{:?}", s.latencies.total(Kind::Write));
     shard.stop();
 }

@@ -3,19 +3,19 @@
 //! The log and the state share one redb database (`database`). Snapshots are separate files (`snapshot`), and
 //! messages travel over gRPC (`network`).
 
-pub mod database;
+pub(crate) mod database;
 mod encoding;
 mod log_store;
-pub mod network;
-pub mod responsiveness;
-pub mod snapshot;
-pub mod state_machine;
+pub(crate) mod network;
+pub(crate) mod responsiveness;
+pub(crate) mod snapshot;
+pub(crate) mod state_machine;
 #[cfg(test)]
 mod suite;
 pub mod types;
 
-pub use encoding::FORMAT;
-pub use log_store::LogStore;
+pub(crate) use encoding::FORMAT;
+pub(crate) use log_store::LogStore;
 
 use openraft::{Config, ConfigError, SnapshotPolicy};
 use std::sync::Arc;
@@ -29,7 +29,7 @@ const SNAPSHOT_TIMEOUT_MS: u64 = 60_000;
 
 /// Builds openraft's configuration. The election timeout is random between `election_ms` and 1.8 times that
 /// value. Followers consider a leader alive for the longer of the two.
-pub fn settings(heartbeat_ms: u64, election_ms: u64) -> Result<Arc<Config>, Box<ConfigError>> {
+pub(crate) fn settings(heartbeat_ms: u64, election_ms: u64) -> Result<Arc<Config>, Box<ConfigError>> {
     let config = Config {
         cluster_name: "blockd".into(),
         heartbeat_interval: heartbeat_ms,

@@ -6,13 +6,13 @@
 //! `docs/internals/consistency.md#metadata-loss`.
 
 use super::leadership::Leadership;
-use crate::driver::wall_ms;
+use super::{internal, random_id};
 use crate::raft::database::Db;
 use crate::raft::snapshot::{self, SnapshotFile, Snapshots};
 use crate::raft::types::{LogId, Membership, MetadId, Raft, SnapshotMeta, StoredMembership, Vote};
-use crate::random;
 use api::v1::backup_part::Part;
 use api::v1::{BackupHead, BackupPart, BackupTail, ErrorDetail, RestoreAnswer};
+use daemon::wall_ms;
 use meta::MetaState;
 use openraft::{BasicNode, CommittedLeaderId, Snapshot};
 use proto::ClusterId;
@@ -44,10 +44,6 @@ pub struct Backups {
     pub leadership: Leadership,
     pub db: Db,
     pub snapshots: Snapshots,
-}
-
-fn internal(e: impl std::fmt::Display) -> Status {
-    Status::internal(e.to_string())
 }
 
 fn refuse(code: u32, message: &str, cause: &str, fix: &str) -> Status {
@@ -102,7 +98,7 @@ impl Backups {
     /// Starts a new group with an empty state, which the drives' inventories will fill.
     pub async fn recover_from_drives(&self, cluster: ClusterId, name: &str) -> Result<RestoreAnswer, Status> {
         self.require_uninitialized().await?;
-        let token = format!("{:032x}", random::u128().map_err(random::status)?);
+        let token = format!("{:032x}", random_id()?);
         self.start_group(MetaState::from_drives(cluster, name, &token, wall_ms())).await
     }
 

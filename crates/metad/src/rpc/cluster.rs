@@ -9,12 +9,13 @@ use super::leadership::Leadership;
 use super::members::Members;
 use super::node::shutting_down;
 use super::policies;
+use super::random_id;
 use super::snapshots;
 use super::space;
-use crate::driver::{Driver, wall_ms};
-use crate::random;
+use crate::driver::Driver;
 use api::v1::cluster_service_server::ClusterService;
 use api::v1::{self, Done, ErrorDetail};
+use daemon::wall_ms;
 use meta::admin::Shrink;
 use meta::{AdminAnswer, AdminRefusal, AdminRequest, Class};
 use proto::{BranchId, ChunkIndex, ClusterId, DriveId, JobId, NodeId};
@@ -144,9 +145,9 @@ impl ClusterService for ClusterRpc {
         let args = request.into_inner();
         self.members.form_group(&args.members).await?;
         let operation = AdminRequest::ClusterInit {
-            cluster: ClusterId(random::u128().map_err(random::status)?),
+            cluster: ClusterId(random_id()?),
             name: args.name,
-            token: format!("{:032x}", random::u128().map_err(random::status)?),
+            token: format!("{:032x}", random_id()?),
         };
         match self.execute(&args.request, operation).await? {
             AdminAnswer::ClusterCreated { cluster, token } => {

@@ -3,6 +3,7 @@
 //! Every new member is contacted first to verify its id and cluster, because a wrong member could cost the
 //! group its quorum.
 
+use super::internal;
 use super::leadership::Leadership;
 use super::quorum::{self, Peer};
 use crate::raft::network::{ClusterCell, channel, cluster_bytes};
@@ -47,7 +48,7 @@ fn wrong_metad(text: String, cause: &str) -> Status {
 }
 
 fn check_address(id: MetadId, address: &str) -> Result<(), Status> {
-    if crate::config::is_endpoint(address) {
+    if daemon::config::is_endpoint(address) {
         return Ok(());
     }
     let text = format!("invalid address \"{address}\" for metad {id}");
@@ -160,7 +161,7 @@ impl Members {
     pub async fn form_group(&self, members: &[MetadMember]) -> Result<(), Status> {
         let mut nodes = index_members(members)?;
         nodes.entry(self.id).or_insert_with(|| BasicNode::new(&self.address));
-        if !self.raft.is_initialized().await.map_err(|e| Status::internal(e.to_string()))? {
+        if !self.raft.is_initialized().await.map_err(internal)? {
             self.verify_all(&nodes).await?;
         }
         match self.raft.initialize(nodes).await {
@@ -233,7 +234,7 @@ impl Members {
             });
         }
         while let Some(info) = checks.join_next().await {
-            info.map_err(|e| Status::internal(e.to_string()))??;
+            info.map_err(internal)??;
         }
         Ok(())
     }

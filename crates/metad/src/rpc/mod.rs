@@ -14,3 +14,15 @@ pub mod quorum;
 pub mod raft;
 mod snapshots;
 mod space;
+
+use tonic::Status;
+
+/// Reports an unexpected failure to the client.
+fn internal(error: impl std::fmt::Display) -> Status {
+    Status::internal(error.to_string())
+}
+
+/// Generates a cluster id, a snapshot id or a join token.
+fn random_id() -> Result<u128, Status> {
+    daemon::random_u128().map_err(internal)
+}

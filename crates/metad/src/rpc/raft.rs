@@ -1,5 +1,6 @@
 //! Implements `RaftService`: validates the envelope of a peer's message and passes the payload to Raft.
 
+use super::internal;
 use crate::raft::network::{self, ClusterCell, SnapshotCall, cluster_bytes};
 use crate::raft::snapshot::{SnapshotFile, Snapshots};
 use crate::raft::types::{MetadId, Raft};
@@ -92,10 +93,6 @@ impl RaftRpc {
         self.snapshots.discard(&file);
         result
     }
-}
-
-fn internal(e: impl std::fmt::Display) -> Status {
-    Status::internal(e.to_string())
 }
 
 /// Writes the received chunks to `file`. Fails unless the stream ends with a matching tail.

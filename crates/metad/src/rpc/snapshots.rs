@@ -2,7 +2,7 @@
 
 use super::cluster::class;
 use super::convert::request_id;
-use crate::random;
+use super::random_id;
 use api::v1;
 use meta::AdminRequest;
 use meta::admin::{SnapshotName, SnapshotOrder};
@@ -30,7 +30,7 @@ pub fn create(request: v1::CreateSnapshotsRequest) -> Result<AdminRequest, Statu
             Some(bytes) => <[u8; 16]>::try_from(bytes)
                 .map(u128::from_be_bytes)
                 .map_err(|_| Status::invalid_argument("a snapshot id must be 16 bytes long"))?,
-            None => random::u128().map_err(random::status)?,
+            None => random_id()?,
         };
         Ok(SnapshotOrder { name: name(Some(n))?, id })
     };
@@ -47,7 +47,7 @@ pub fn create(request: v1::CreateSnapshotsRequest) -> Result<AdminRequest, Statu
 pub fn implicit_snapshot_id(request: &[u8]) -> Result<u128, Status> {
     match request_id(request)? {
         Some(id) => Ok(id.0),
-        None => random::u128().map_err(random::status),
+        None => random_id(),
     }
 }
 

@@ -38,7 +38,7 @@ impl Daemon {
             .spawn()
             .unwrap();
         let daemon = Daemon { child, log, notify };
-        assert_eq!(daemon.notification(), "READY=1");
+        assert_eq!(daemon.notification(), "READY=1\n");
         daemon
     }
 
@@ -93,7 +93,7 @@ fn sighup_reloads_the_configuration_without_exiting() {
     metad.wait_for_log("cannot reload the configuration");
     assert!(metad.child.try_wait().unwrap().is_none(), "metad keeps running");
     metad.signal(Signal::TERM);
-    assert_eq!(metad.notification(), "STOPPING=1");
+    assert_eq!(metad.notification(), "STOPPING=1\n");
     assert!(metad.child.wait().unwrap().success());
 }
 

@@ -1,0 +1,116 @@
+//! Renders the `/metrics` page in the OpenMetrics text format, which Prometheus scrapes.
+//!
+//! The daemons keep their counters in plain fields, so that counting needs neither locks nor atomics. Each
+//! scrape builds a new [`Page`] from a snapshot of those fields. `docs/reference/metrics.md` lists the metrics.
+
+use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet, text};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::registry::Registry;
+use std::fmt;
+
+/// The `Content-Type` header of the page.
+pub const CONTENT_TYPE: [(&str, &str); 1] =
+    [("content-type", "application/openmetrics-text; version=1.0.0; charset=utf-8")];
+
+/// The label names and unescaped label values of one time series.
+pub type Labels = Vec<(&'static str, String)>;
+
+/// The current value of one time series.
+#[derive(Debug)]
+pub enum Value {
+    /// A total that only increases. The page appends `_total` to the metric's name.
+    Counter(u64),
+    /// An integer that can increase and decrease.
+    Gauge(u64),
+    /// A fractional number that can increase and decrease.
+    FloatGauge(f64),
+    /// A distribution of observations.
+    Histogram {
+        /// Sum of all observations.
+        sum: f64,
+        /// The upper bound and the non-cumulative count of each bucket. The last bound is `f64::MAX`.
+        buckets: Vec<(f64, u64)>,
+    },
+}
+
+/// A metrics page under construction.
+#[derive(Debug, Default)]
+pub struct Page(Registry);
+
+impl Page {
+    /// Adds a metric without labels. The page appends a full stop to `help`.
+    pub fn add(&mut self, name: &str, help: &str, value: Value) {
+        self.add_family(name, help, [(Labels::new(), value)]);
+    }
+
+    /// Adds a metric with one time series per label set. All values must be of the same variant. A metric
+    /// without any time series is omitted.
+    pub fn add_family(&mut self, name: &str, help: &str, series: impl IntoIterator<Item = (Labels, Value)>) {
+        let mut series: Vec<_> = series.into_iter().collect();
+        // prometheus-client writes label values verbatim, and paths may contain any character.
+        for (_, value) in series.iter_mut().flat_map(|(labels, _)| labels) {
+            *value = value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+        }
+        if !series.is_empty() {
+            self.0.register(name, help, Family(series));
+        }
+    }
+
+    /// Returns the text of the page.
+    ///
+    /// # Panics
+    /// Panics if an integer gauge exceeds `i64::MAX`.
+    #[must_use]
+    pub fn render(&self) -> String {
+        let mut page = String::new();
+        text::encode(&mut page, &self.0).expect("all values are representable");
+        page
+    }
+}
+
+/// The time series of one metric. There is at least one.
+#[derive(Debug)]
+struct Family(Vec<(Labels, Value)>);
+
+impl EncodeMetric for Family {
+    fn encode(&self, mut encoder: MetricEncoder) -> fmt::Result {
+        self.0.iter().try_for_each(|(labels, value)| match labels.is_empty() {
+            true => value.encode(&mut encoder),
+            false => value.encode(&mut encoder.encode_family(labels)?),
+        })
+    }
+
+    fn metric_type(&self) -> MetricType {
+        match self.0[0].1 {
+            Value::Counter(_) => MetricType::Counter,
+            Value::Gauge(_) | Value::FloatGauge(_) => MetricType::Gauge,
+            Value::Histogram { .. } => MetricType::Histogram,
+        }
+    }
+}
+
+impl Value {
+    fn encode(&self, encoder: &mut MetricEncoder) -> fmt::Result {
+        match self {
+            Value::Counter(total) => encoder.encode_counter::<NoLabelSet, _, u64>(total, None),
+            Value::Gauge(value) => encoder.encode_gauge(value),
+            Value::FloatGauge(value) => encoder.encode_gauge(value),
+            Value::Histogram { sum, buckets } => {
+                let count = buckets.iter().map(|(_, count)| count).sum();
+                encoder.encode_histogram::<NoLabelSet>(*sum, count, buckets, None)
+            }
+        }
+    }
+}
+
+/// Returns the metrics on `page` for which the Markdown text `reference` has no table row that starts with
+/// their name and type. The daemons' tests use it to keep `docs/reference/metrics.md` complete.
+#[must_use]
+pub fn undocumented<'a>(page: &'a str, reference: &str) -> Vec<&'a str> {
+    let metrics = page.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
+    let is_missing = |(name, kind): &(&str, &str)| {
+        let suffix = if *kind == "counter" { "_total" } else { "" };
+        !reference.contains(&format!("| `{name}{suffix}` | {kind} |"))
+    };
+    metrics.filter(is_missing).map(|(name, _)| name).collect()
+}
