@@ -5,29 +5,18 @@
 //! `Node::next_wake() -> Time`.
 #![forbid(unsafe_code)]
 
-mod afar;
-mod attach;
 mod bugs;
-mod desk;
-mod drives;
 pub mod event;
-mod guests;
-mod lease;
-mod link;
-mod links;
-mod measure;
+mod attachment;
+mod metad;
 mod node;
-mod pull;
-mod rot;
-mod seats;
-mod serve;
-mod shutdown;
+mod peer;
+mod replica;
 mod status;
-mod verify;
 
 pub use bugs::Bugs;
 pub use event::{Effect, Event, ExportError, ExportInfo, LinkId, NodeParams};
 pub use node::Node;
-pub use seats::in_words;
+pub use attachment::in_words;
 pub use status::{DriveRot, DriveState, DriveView, JournalFill, LeaseStatus, LinkStatus, SeatView};
-pub use verify::VerifyState;
+pub use attachment::verify::VerifyState;

@@ -1,7 +1,7 @@
 //! What a node says of itself: for the admin socket, and for the simulator, which judges by it.
 
 use crate::node::Node;
-use crate::seats::{Phase, Seat, in_words};
+use crate::attachment::{Phase, Seat, in_words};
 use proto::control::{DriveStatus, MetaRefusal, SessionKind, SessionStatus, VolumeRef};
 use proto::message::Attempt;
 use proto::{BranchId, DriveId, Epoch, ExportId, NodeId, ProcessNumber, Time};
@@ -91,7 +91,7 @@ impl Node {
     /// Every drive that was added, by its handle.
     #[must_use]
     pub fn drive_views(&self) -> Vec<DriveView> {
-        self.drives.iter().map(crate::drives::Drive::view).collect()
+        self.drives.iter().map(crate::replica::drives::Drive::view).collect()
     }
     /// Seats without a session.
     #[must_use]
@@ -132,13 +132,13 @@ impl Node {
     pub fn branch_of_export(&self, export: ExportId) -> Option<BranchId> {
         let seat = self.seats.all.get(self.seats.by_export.get(&export)?)?;
         match &seat.phase {
-            crate::seats::Phase::Afar(a) => Some(a.branch),
+            crate::attachment::Phase::Afar(a) => Some(a.branch),
             _ => seat.live().map(|l| l.branch),
         }
     }
     /// Drives that are open, with their stores.
     pub fn stores(&self) -> impl Iterator<Item = (DriveId, &Store)> + '_ {
-        let open = self.drives.iter().filter(|d| d.state == crate::drives::State::Open);
+        let open = self.drives.iter().filter(|d| d.state == crate::replica::drives::State::Open);
         open.map(|d| (d.id(), &d.store))
     }
     #[must_use]
@@ -167,7 +167,7 @@ impl Node {
         let Some((_, live)) = self.seats.of_branch(branch) else { return Time::ZERO };
         let (me, epoch) = (self.params.node, live.epoch);
         let (holder, granter) = (&self.holder, &self.granter);
-        live.session.lease_until(drive, &crate::seats::Counted { me, epoch, holder, granter })
+        live.session.lease_until(drive, &crate::attachment::Counted { me, epoch, holder, granter })
     }
     /// Peers with a connection of ours that is up.
     #[must_use]

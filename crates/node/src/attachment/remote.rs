@@ -13,9 +13,9 @@
 //! metad is asked only if the holder is silent. A write then takes the session by force, as a takeover would; a read waits for metad's
 //! word.
 
-use crate::attach::Attach;
+use crate::attachment::attach::Attach;
 use crate::node::{Job, Node};
-use crate::seats::{Asked, Client, Live, Phase, Seat, SeatId};
+use crate::attachment::{Asked, Client, Live, Phase, Seat, SeatId};
 use proto::control::{Elsewhere, VolumeRef};
 use proto::limits::{BLOCK, FRAME_PAYLOAD_MAX};
 use proto::message::{BlockState, Reply, ReplyFrame, Request, RequestFrame, Run, Scope};

@@ -5,10 +5,10 @@
 //! session is held while metad appoints it here, and gives way to a guest's. A snapshot needs no epoch: metad is asked
 //! where it is, and a reader sits there.
 
-use crate::desk::{ASK_AGAIN, Use};
+use crate::metad::{ASK_AGAIN, Use};
 use crate::event::{Effect, ExportError, Notice};
 use crate::node::{Endpoint, Node};
-use crate::seats::{Asked, Attaching, Client, Live, Opening, Phase, Reading, Seat, SeatId, error_of};
+use crate::attachment::{Asked, Attaching, Client, Live, Opening, Phase, Reading, Seat, SeatId, error_of};
 use proto::control::{Attached, MetaAnswer, MetaRefusal, MetaRequest, SessionKind, SnapshotFound, VolumeRef};
 use proto::limits::OPEN_WAIT;
 use proto::{BranchId, Epoch, ExportId, NodeId, RequestId, Span, Time};
@@ -439,7 +439,7 @@ impl Node {
         self.renamed(now, id);
         self.connect_local(id);
         for agreed in self.links.connected() {
-            self.tell(id, crate::serve::connected(agreed));
+            self.tell(id, crate::node::serve::connected(agreed));
         }
         for event in self.seats.early(branch) {
             self.tell(id, event);

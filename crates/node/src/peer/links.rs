@@ -8,7 +8,7 @@
 
 use crate::bugs::Seeded;
 use crate::event::{Effect, LinkId};
-use crate::link::{Link, Phase, Role};
+use crate::peer::link::{Link, Phase, Role};
 use proto::control::NodeSummary;
 use proto::frame;
 use proto::handshake::{Agreed, Identity};

@@ -3,10 +3,10 @@
 //! A drive serves when metad has matched its list of openings, or before that if the boot is the same (the store
 //! itself keeps that rule; the node says `Confirmed`). It never touches a drive's bytes.
 
-use crate::desk::{ASK_AGAIN, Use};
+use crate::metad::{ASK_AGAIN, Use};
 use crate::event::{DriveParams, Effect, Notice};
 use crate::node::{Endpoint, Job, Node, PULLS};
-use crate::seats::{Seat, SeatId};
+use crate::attachment::{Seat, SeatId};
 use crate::status::{DriveRot, DriveState, DriveView, JournalFill};
 use proto::control::{DriveStatus, HeldReplica, MetaAnswer, MetaRefusal, MetaRequest};
 use proto::found::{REPLICAS_MAX, parts};

@@ -7,7 +7,7 @@
 //! Invariants: a branch has at most one live session on this node; a guest's request stands in exactly one of
 //! `queue` and `flying` until it is completed.
 
-use crate::afar::{Afar, Heir};
+use crate::attachment::remote::{Afar, Heir};
 use crate::event::ExportError;
 use proto::control::{MetaRefusal, SessionKind, VolumeRef};
 use proto::limits::{CLOSE_AFTER, SETTLE_MAX};
@@ -365,8 +365,8 @@ impl Seats {
 pub(crate) struct Counted<'a> {
     pub me: NodeId,
     pub epoch: Epoch,
-    pub holder: &'a crate::lease::Holder,
-    pub granter: &'a crate::lease::Granter,
+    pub holder: &'a crate::peer::lease::Holder,
+    pub granter: &'a crate::peer::lease::Granter,
 }
 impl volume::Leases for Counted<'_> {
     fn until(&self, node: NodeId, branch: BranchId) -> Time {
@@ -409,7 +409,7 @@ mod tests {
         seats.leaves(a);
         assert_eq!(seats.of_token(wrap(7, a)), None, "an answer to a session that is gone is nobody's");
         assert_eq!(wrap(0, b), 0, "what is not asked for is nobody's");
-        assert_eq!(wrap(7, Instance(0x7fff)) & crate::pull::OWN_TOKEN, 0);
+        assert_eq!(wrap(7, Instance(0x7fff)) & crate::replica::resync::OWN_TOKEN, 0);
     }
 
     #[test]
@@ -423,3 +423,7 @@ mod tests {
         }
     }
 }
+pub(crate) mod attach;
+pub(crate) mod exports;
+pub(crate) mod remote;
+pub(crate) mod verify;

@@ -1,9 +1,9 @@
 //! The end: sessions close cleanly (drained, flushed, leases returned, detached), then drives, then links.
 
-use crate::drives::State;
+use crate::replica::drives::State;
 use crate::event::Effect;
 use crate::node::{Job, Node};
-use crate::seats::SeatId;
+use crate::attachment::SeatId;
 use proto::{Span, Time};
 use volume::GuestError;
 

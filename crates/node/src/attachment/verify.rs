@@ -3,7 +3,7 @@
 
 use crate::event::Notice;
 use crate::node::Node;
-use crate::seats::{Asked, Client};
+use crate::attachment::{Asked, Client};
 use proto::{BranchId, RequestId, Ticket};
 use std::collections::BTreeMap;
 use volume::{GuestError, GuestOp, GuestReply};

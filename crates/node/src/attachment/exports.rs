@@ -5,7 +5,7 @@
 
 use crate::event::{Effect, ExportError, ExportInfo};
 use crate::node::Node;
-use crate::seats::{Asked, Client, Opening, Phase, Seat, SeatId, to_session};
+use crate::attachment::{Asked, Client, Opening, Phase, Seat, SeatId, to_session};
 use proto::control::{SessionKind, VolumeRef};
 use proto::limits::OPEN_WAIT;
 use proto::{ExportId, Ticket, Time};

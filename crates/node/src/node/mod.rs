@@ -4,18 +4,18 @@
 //! what was said first is heard first. After each event the same `maintain` pushes whatever can be pushed.
 
 use crate::bugs::Seeded;
-use crate::desk::{Desk, Use};
-use crate::drives::Drive;
+use crate::metad::{Desk, Use};
+use crate::replica::drives::Drive;
 use crate::event::{Effect, Event, LinkId, NodeParams, Notice};
-use crate::lease::{Granter, Holder};
-use crate::links::{Links, Lost};
-use crate::measure::Measures;
-use crate::pull::Pulls;
-use crate::rot::Rots;
-use crate::seats::{Instance, Seat, SeatId, Seats};
-use crate::serve::HeldFence;
-use crate::shutdown::Stopping;
-use crate::verify::Verifies;
+use crate::peer::lease::{Granter, Holder};
+use crate::peer::links::{Links, Lost};
+use crate::replica::usage::Measures;
+use crate::replica::resync::Pulls;
+use crate::replica::corruption::Rots;
+use crate::attachment::{Instance, Seat, SeatId, Seats};
+use crate::node::serve::HeldFence;
+use crate::node::shutdown::Stopping;
+use crate::attachment::verify::Verifies;
 use proto::control::{HeldReplica, MetaAnswer, MetaRefusal, MetaRequest, WatchUpdate};
 use proto::handshake::Identity;
 use proto::message::{Reply, ReplyFrame, RequestFrame};
@@ -377,7 +377,7 @@ impl Node {
         let seat = self.seats.all.get_mut(&id);
         let Some(live) = seat.and_then(Seat::live_mut).filter(|l| l.instance == instance) else { return };
         let counted =
-            crate::seats::Counted { me, epoch: live.epoch, holder: &self.holder, granter: &self.granter };
+            crate::attachment::Counted { me, epoch: live.epoch, holder: &self.holder, granter: &self.granter };
         live.session.handle(now, &counted, event);
         loop {
             // A closed session leaves its seat, and takes what it still has to say with it.
@@ -400,7 +400,7 @@ impl Node {
             match r.reader.poll() {
                 None => return,
                 Some(ReaderEffect::Send { node, mut frame }) => {
-                    frame.token = crate::seats::wrap(frame.token, instance);
+                    frame.token = crate::attachment::wrap(frame.token, instance);
                     if node == self.me() {
                         self.serve(now, source, node, frame);
                     } else {
@@ -553,7 +553,7 @@ impl Node {
         self.stirred |= !matches!(effect, volume::Effect::Send { .. } | volume::Effect::Complete { .. });
         match effect {
             volume::Effect::Send { node, mut frame } => {
-                frame.token = crate::seats::wrap(frame.token, instance);
+                frame.token = crate::attachment::wrap(frame.token, instance);
                 if node == self.me() {
                     let live = self.seats.all.get(&id).and_then(Seat::live);
                     let source = live.expect("a session speaks from its seat").source;
@@ -603,12 +603,12 @@ impl Node {
         }
         match frame.reply {
             Reply::Leased { refused, unknown } => {
-                let not = crate::lease::granter::NotCovered { refused, unknown };
+                let not = crate::peer::lease::granter::NotCovered { refused, unknown };
                 self.leased(now, node, frame.token, &not);
             }
             Reply::Revoke { branches } => self.revoked(node, branches),
-            reply if frame.token & crate::pull::OWN_TOKEN != 0 => {
-                if frame.token & crate::desk::NO_PULL == 0 {
+            reply if frame.token & crate::replica::resync::OWN_TOKEN != 0 => {
+                if frame.token & crate::metad::NO_PULL == 0 {
                     self.pulls.reply(now, frame.token, reply);
                 }
             }
@@ -680,3 +680,5 @@ impl Node {
         }
     }
 }
+pub(crate) mod serve;
+pub(crate) mod shutdown;

@@ -1,6 +1,6 @@
 //! Questions to metad: whose each is, and what is told without being asked.
 
-use crate::seats::{Instance, SeatId};
+use crate::attachment::{Instance, SeatId};
 use proto::{BranchId, Epoch, RequestId, Span, Time};
 use std::collections::BTreeMap;
 
@@ -76,7 +76,7 @@ impl Desk {
     /// A token of the node's own questions to its peers, those of pulls apart.
     pub fn own_token(&mut self) -> u64 {
         self.next += 1;
-        crate::pull::OWN_TOKEN | NO_PULL | self.next
+        crate::replica::resync::OWN_TOKEN | NO_PULL | self.next
     }
     /// The next heartbeat goes out: what the one before came to tells whether a metad leads.
     pub fn beats(&mut self, token: u64) {

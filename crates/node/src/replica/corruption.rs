@@ -1,7 +1,7 @@
 //! What rots: our drives tell which blocks they found to be bad and which were mended, our sessions which are bad on every
 //! replica. Counted here, and told to metad for its log of events, each count once.
 
-use crate::desk::{ASK_AGAIN, Use};
+use crate::metad::{ASK_AGAIN, Use};
 use crate::node::Node;
 use proto::control::{MetaAnswer, MetaRequest, Rot};
 use proto::{BranchId, ChunkIndex, DriveId, RequestId, Span, Time};

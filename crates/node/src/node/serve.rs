@@ -4,11 +4,11 @@
 //! request that is about the node itself is answered here.
 
 use crate::event::{LinkId, Notice};
-use crate::lease::granter::{Asking, NotCovered};
-use crate::link::{Phase, Role};
+use crate::peer::lease::granter::{Asking, NotCovered};
+use crate::peer::link::{Phase, Role};
 use crate::node::{Endpoint, Job, Node, PULLS};
-use crate::pull::Out;
-use crate::seats::Seat;
+use crate::replica::resync::Out;
+use crate::attachment::Seat;
 use proto::deframer::Message;
 use proto::handshake::Agreed;
 use proto::message::{Hello, Reply, ReplyFrame, Request, RequestFrame, Scope};

@@ -1,0 +1,3 @@
+pub(crate) mod lease;
+pub(crate) mod link;
+pub(crate) mod links;

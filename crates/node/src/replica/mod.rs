@@ -1,0 +1,4 @@
+pub(crate) mod corruption;
+pub(crate) mod drives;
+pub(crate) mod resync;
+pub(crate) mod usage;
