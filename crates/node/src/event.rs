@@ -1,239 +1,375 @@
-//! What goes into a node, and what comes out.
+//! The interface between a node and its I/O layer: [`Event`]s go in, and [`Effect`]s come out.
 
-use proto::control::{MetaAnswer, MetaRequest, WatchUpdate};
+use crate::status::in_words;
+use proto::control::{MetaAnswer, MetaRefusal, MetaRequest, WatchUpdate};
 use proto::{BranchId, ClusterId, DriveId, ExportId, Geometry, NodeId, OpenId, ProcessNumber, Ticket};
 use store::event::Failure;
 use store::{IoId, IoOp, IoResult};
 use volume::{GuestError, GuestReply, GuestRequest};
 
-/// A TCP connection of the data plane; the node numbers those it dials, the edge those it accepts
-/// (edge's numbers have the top bit set).
+/// Identifies a TCP connection of the data plane.
+///
+/// The node assigns the ids of outgoing connections. The I/O layer assigns those of incoming connections, and must set
+/// their top bit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct LinkId(pub u64);
 
-/// What a node is started with.
+/// The identity of a node's process.
 #[derive(Clone, Debug)]
 pub struct NodeParams {
+    /// The cluster. Peers and drives of other clusters are refused.
     pub cluster: ClusterId,
+    /// The id that metad assigned to this node.
     pub node: NodeId,
-    /// Counted in the state directory, under its lock.
+    /// Increases with every start. The daemon counts it in its state directory, while holding that directory's lock.
     pub process: ProcessNumber,
     /// The kernel's boot id.
     pub boot: [u8; 16],
-    /// Seed for ids of requests and openings; all chance of a node comes from it.
+    /// The seed for request ids, which are the node's only use of randomness.
     pub seed: u64,
 }
 
-/// A drive handed to the node; the edge holds its lock and descriptor.
+/// A drive to add to a node. The I/O layer keeps its file descriptor and lock.
 #[derive(Clone, Debug)]
 pub struct DriveParams {
-    /// The edge's handle; the drive's own id is found in its superblock. Effects name this handle.
+    /// Identifies the drive in events and effects. Each added drive needs a new handle, even if it is the same device.
     pub handle: u32,
-    /// Bytes.
+    /// The size in bytes.
     pub size: u64,
-    /// False on a block device that reports no volatile write cache.
+    /// Whether unflushed writes can be lost. False only for a block device that reports no volatile write cache.
     pub volatile_cache: bool,
+    /// The path of the device or file. It also identifies a drive that is added again after a failure.
     pub path: String,
-    /// This opening's id.
+    /// A unique id for this mount, which is appended to the drive's mount history.
     pub opening: OpenId,
-    /// It failed while an earlier process had it open, and has not been opened since.
+    /// Whether the drive failed under an earlier process and has not been mounted since.
     pub failed: bool,
-    /// The kernel's number of the disk: another one when it was taken out, or lost its power, and came back. 0: unknown.
+    /// The kernel's sequence number for the disk, or 0 if unknown. It changes when the disk is unplugged or loses
+    /// power, and then returns.
     pub disk: u64,
 }
 
+/// An input to [`Node::handle`](crate::Node::handle).
 #[derive(Clone, Debug)]
 pub enum Event {
+    /// Mounts a drive. [`Effect::DriveOpened`] or [`Effect::DriveFailed`] follows.
     AddDrive(DriveParams),
+    /// An [`Effect::Io`] has completed.
     Io {
+        /// The drive.
         handle: u32,
+        /// The id of the operation.
         io: IoId,
+        /// The outcome.
         result: IoResult,
     },
-    /// A peer has connected to us.
+    /// A peer has connected to this node.
     Accepted {
+        /// The id that the I/O layer has assigned to the connection.
         link: LinkId,
     },
-    /// Our dial succeeded.
+    /// An [`Effect::Dial`] has succeeded.
     Dialled {
+        /// The connection.
         link: LinkId,
     },
-    /// Our dial failed, or an established connection is gone.
+    /// An [`Effect::Dial`] has failed, or an established connection has closed.
     LinkClosed {
+        /// The connection.
         link: LinkId,
     },
+    /// An [`Effect::Meta`] has completed.
     Meta {
+        /// The token of the request.
         token: u64,
+        /// metad's response, or `Unavailable` if none arrived in time.
         answer: MetaAnswer,
     },
+    /// metad has pushed an update on the node's watch stream.
     Watch(WatchUpdate),
-    /// The first client of an export wants the volume (NBD_OPT_GO). Answer: `ExportOpened` or `ExportRefused`.
+    /// The first client of an export has selected it (`NBD_OPT_GO`). [`Effect::ExportOpened`] or
+    /// [`Effect::ExportRefused`] follows.
     OpenExport {
+        /// An id chosen by the I/O layer that is not in use.
         export: ExportId,
+        /// The name of a volume, or `volume@snapshot`.
         volume: String,
     },
-    /// The last client has gone; the session closes after 2 s unless `OpenExport` of the volume comes again.
+    /// The last client of an export has disconnected.
+    ///
+    /// If no other export uses the volume, its session closes after [`CLOSE_AFTER`](proto::limits::CLOSE_AFTER)
+    /// (50 ms), unless the volume is opened again first. The delay is [`SETTLE_MAX`](proto::limits::SETTLE_MAX) (2 s)
+    /// if writes of the client are still in flight, a migration peer is waiting for the session, or metad has no leader.
     CloseExport {
+        /// The export.
         export: ExportId,
     },
+    /// A guest has sent an I/O request. Exactly one [`Effect::Complete`] follows.
     Guest {
+        /// The export that received the request.
         export: ExportId,
+        /// The operation and its ticket.
         request: GuestRequest,
     },
-    /// `volume verify` and the like: tickets of the node's own.
+    /// The time returned by [`Node::next_wake`](crate::Node::next_wake) has been reached. The node runs all timers
+    /// that are due. An early `Wake` is harmless.
     Wake,
-    /// All input that was ready has been handed in: seal batches, send what is to be sent.
+    /// All input of this event loop iteration has been delivered. The node submits its journal batches and sends its
+    /// buffered network output.
     TurnEnd,
-    /// Drain, flush, return leases, close drives. Ends with `Effect::Stopped`.
+    /// Closes the sessions cleanly, then the drives, then the links. [`Effect::Stopped`] follows.
     Shutdown,
 }
 
-/// What an export needs to know of the volume it serves.
+/// Describes the volume or snapshot behind an export.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ExportInfo {
+    /// The current name of the volume, or `volume@snapshot`.
     pub name: String,
+    /// The branch that holds the data.
     pub branch: BranchId,
+    /// The size and the chunk size.
     pub geometry: Geometry,
+    /// True for a snapshot.
     pub read_only: bool,
 }
 
-/// Why a volume is not to be had here. Whoever shows it names the volume and this node before it.
+/// The reason why an export could not be opened.
+///
+/// The message is meant to follow a prefix that names the volume and this node.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ExportError {
-    #[error("there is no volume of this name. blockctl volume list shows what there is")]
+    /// No volume has the requested name.
+    #[error("there is no such volume. Run `blockctl volume list` to see the existing volumes")]
     NoSuchVolume,
-    #[error("there is no such snapshot, or it is not sealed yet. blockctl snapshot list shows what there is")]
-    NoSuchSnapshot,
+    /// The volume has no sealed snapshot with the requested name.
     #[error(
-        "it is still being created, or is being deleted. blockctl volume wait --state ready waits for it"
+        "there is no such snapshot, or it is still being created. Run `blockctl snapshot list` to see the existing \
+         snapshots"
+    )]
+    NoSuchSnapshot,
+    /// The volume is being created or deleted.
+    #[error(
+        "it is being created or deleted. Run `blockctl volume wait --state ready` to wait for a new volume"
     )]
     NotReady,
+    /// A guest on another node has the volume's session.
     #[error(
-        "it is attached on node {holder} (epoch {epoch}). Close its clients there, or stop the blockd of {holder}: \
-         within about 6 s after that it can be attached here"
+        "it is attached on node {holder} (epoch {epoch}). Disconnect its clients there, or stop blockd on {holder}. \
+         The volume can be attached here within about 6 s after that"
     )]
-    Held { holder: String, epoch: u32 },
+    Held {
+        /// The name of that node.
+        holder: String,
+        /// The epoch of its session.
+        epoch: u32,
+    },
+    /// metad did not respond in time.
     #[error(
-        "metad cannot be reached, or none leads. See that a majority of the metads runs; then connect again"
+        "metad is unreachable or has no leader. Make sure that a majority of the metad servers is running, then retry"
     )]
     NoMetad,
-    #[error("it could not be opened within 6 s: {0}. Connect again, or see blockctl volume show")]
+    /// The volume could not be served in time, for the given reason.
+    #[error("it could not be opened within 6 s: {0}. Retry, or run `blockctl volume show` for details")]
     Timeout(String),
-    #[error("blockd is stopping there. Connect again once it runs, or to another node")]
+    /// The node is shutting down.
+    #[error("blockd is shutting down on that node. Retry after it has restarted, or connect to another node")]
     Closing,
 }
 
+impl ExportError {
+    /// Converts metad's refusal of an attach request.
+    pub(crate) fn from_refusal(refusal: &MetaRefusal) -> ExportError {
+        match refusal {
+            MetaRefusal::NoSuchVolume => ExportError::NoSuchVolume,
+            MetaRefusal::NoSuchSnapshot => ExportError::NoSuchSnapshot,
+            MetaRefusal::NotReady => ExportError::NotReady,
+            MetaRefusal::Held { name, epoch, .. } => {
+                ExportError::Held { holder: name.clone(), epoch: epoch.0 }
+            }
+            other => ExportError::Timeout(format!("metad refused: {}", in_words(other))),
+        }
+    }
+}
+
+/// An output of [`Node::poll`](crate::Node::poll), which the I/O layer must carry out.
 #[derive(Debug)]
 pub enum Effect {
+    /// Starts a read, write or flush on a drive. [`Event::Io`] must follow.
     Io {
+        /// The drive.
         handle: u32,
+        /// Identifies the operation in its completion.
         io: IoId,
+        /// The operation.
         op: IoOp,
     },
-    /// Connect to a peer's data address; `Dialled` or `LinkClosed` follows.
+    /// Connects to a peer. [`Event::Dialled`] or [`Event::LinkClosed`] must follow.
     Dial {
+        /// The id of the new connection.
         link: LinkId,
+        /// The peer.
         to: NodeId,
+        /// The peer's data-plane address, as `host:port`.
         address: String,
     },
-    /// One send per dirty link and turn. The buffer comes back by `Node::recycle` if the edge likes.
+    /// Sends bytes on a link. After the handshake there is at most one per link and event loop iteration.
     Send {
+        /// The connection.
         link: LinkId,
+        /// Encoded frames. The buffer can be returned with [`Node::recycle`](crate::Node::recycle).
         bytes: Vec<u8>,
     },
+    /// Closes a connection. The node ignores any further input for it.
     CloseLink {
+        /// The connection.
         link: LinkId,
     },
-    /// To metad. The edge finds the leader, and answers `Unavailable` when it cannot within a second.
+    /// Sends a request to the metad leader, which the I/O layer must find. [`Event::Meta`] must follow, with
+    /// `Unavailable` if there is no response within [`MetaRequest::patience`].
     Meta {
+        /// Identifies the request in its response.
         token: u64,
+        /// The request.
         request: MetaRequest,
     },
+    /// An export is ready for guest requests.
     ExportOpened {
+        /// The export.
         export: ExportId,
+        /// The volume or snapshot behind it.
         info: ExportInfo,
     },
+    /// An export could not be opened, and the node has forgotten it.
     ExportRefused {
+        /// The export.
         export: ExportId,
+        /// The reason.
         error: ExportError,
     },
+    /// The size of an open export's volume has changed.
     ExportResized {
+        /// The export.
         export: ExportId,
+        /// The new size.
         geometry: Geometry,
     },
-    /// Its clients are to connect anew, if what they have asked can be answered first.
+    /// Disconnects an export's clients once their pending requests have completed, so that they reconnect and learn
+    /// the volume's new size.
     ExportReconnect {
+        /// The export.
         export: ExportId,
     },
-    /// There will be no session for the export any more: drop its clients.
+    /// The node no longer serves an export, and its clients must be disconnected.
     ExportClosed {
+        /// The export.
         export: ExportId,
     },
-    /// What its clients believe of the disk is not true any more: another guest had it meanwhile, or what they had
-    /// written is gone. They stay, and every request of theirs fails, until `CloseExport`. Who comes anew opens anew.
+    /// The volume has changed behind an export's clients: another guest has used it, it was deleted, or acknowledged
+    /// writes were lost.
+    ///
+    /// The clients must stay connected, because they would otherwise reconnect and continue unaware. All their requests
+    /// fail until [`Event::CloseExport`]. New clients must get a new export.
     ExportBroken {
+        /// The export.
         export: ExportId,
     },
+    /// A guest request has completed.
     Complete {
+        /// The export that received the request.
         export: ExportId,
+        /// The ticket of the request.
         ticket: Ticket,
+        /// The outcome.
         result: Result<GuestReply, GuestError>,
     },
+    /// A drive has been mounted. It may still need metad's confirmation before it serves.
     DriveOpened {
+        /// The I/O layer's handle.
         handle: u32,
+        /// The id from the drive's superblock.
         drive: DriveId,
     },
+    /// A drive could not be mounted, has failed, or was removed from the cluster.
     DriveFailed {
+        /// The I/O layer's handle.
         handle: u32,
+        /// The cause.
         failure: Failure,
     },
+    /// The shutdown is complete, and the process may exit.
     Stopped,
+    /// Something happened that should be logged.
     Notice(Notice),
 }
 
-/// Worth a log line.
+/// An occurrence that should be logged. It requires no other action from the I/O layer.
 #[derive(Clone, Debug)]
 pub enum Notice {
+    /// A notice from a drive's store.
     Store {
+        /// The drive, or `None` if it is not mounted yet.
         drive: Option<DriveId>,
+        /// The store's notice.
         notice: store::event::Notice,
     },
+    /// A notice from a session.
     Volume {
+        /// The session's branch.
         branch: BranchId,
+        /// The volume's name.
         name: String,
+        /// The session's notice.
         notice: volume::event::Notice,
     },
+    /// An outgoing link has been established.
     LinkUp {
+        /// The peer.
         node: NodeId,
     },
+    /// An established outgoing link has closed.
     LinkDown {
+        /// The peer.
         node: NodeId,
     },
+    /// This node or the peer has refused a connection.
     HandshakeRefused {
+        /// The peer, if known.
         node: Option<NodeId>,
+        /// The reason.
         refusal: proto::Refusal,
     },
+    /// A session on this node has ended.
     SessionClosed {
+        /// The session's branch.
         branch: BranchId,
+        /// Why it ended.
         reason: volume::CloseReason,
     },
-    /// Bytes of a peer were not understood; the connection is closed.
+    /// A peer has sent an invalid frame, and the connection has been closed.
     BadFrame {
+        /// The peer, if known.
         node: Option<NodeId>,
+        /// The decoding error.
         error: proto::frame::FrameError,
     },
-    /// metad calls the drive rolled back or copied: it serves nobody.
+    /// metad has found that a drive was rolled back or cloned. The drive will not serve.
     Stranger {
+        /// The drive.
         drive: DriveId,
     },
-    /// metad does not confirm the drive's openings, and says why; asked again.
+    /// metad has refused to confirm a drive, for a new reason. The node keeps retrying.
     NotConfirmed {
+        /// The drive.
         drive: DriveId,
-        refusal: proto::control::MetaRefusal,
+        /// The reason.
+        refusal: MetaRefusal,
     },
-    /// `volume verify` has ended.
+    /// A `blockctl volume verify` has ended.
     Verified {
+        /// The id of the verification.
         request: proto::RequestId,
+        /// The result.
         state: crate::VerifyState,
     },
 }

@@ -1,22 +1,52 @@
-//! A whole node: sessions, stores, links, node-pair leases, credits and exports put together.
+//! The data plane of one blockd node, as a state machine without I/O.
 //!
-//! Pure. The edge (blockd's shard loop, or the simulator) turns effects into system calls and completions
-//! into events: `Node::handle(now, Event)`, `Node::received(now, link, &[u8])`, `Node::poll() -> Option<Effect>`,
-//! `Node::next_wake() -> Time`.
+//! A [`Node`] combines the stores of the local drives (crate `store`) with the sessions of the attached volumes (crate
+//! `volume`), and connects them to guests, to other nodes and to metad.
+//!
+//! # Driving a node
+//!
+//! The node has no clock, threads or sockets. An *I/O layer*, either the blockd daemon or the simulator, runs this loop:
+//!
+//! 1. Pass all ready input to [`Node::handle`] and [`Node::received`].
+//! 2. Pass [`Event::Wake`] if [`Node::next_wake`] has been reached.
+//! 3. Pass [`Event::TurnEnd`], which submits the batched journal writes and network output.
+//! 4. Wait for more input, or until [`Node::next_wake`].
+//!
+//! After each call, the I/O layer drains [`Node::poll`] and carries out every [`Effect`]. The same inputs always
+//! produce the same effects.
+//!
+//! # Design
+//!
+//! Each part owns its state, and `Node` routes messages between the parts.
+//!
+//! | module | responsibility |
+//! | --- | --- |
+//! | `node` | event dispatch, message routing and shutdown |
+//! | `attachment` | volumes in use on this node: exports, sessions, snapshot readers and live migration |
+//! | `replica` | local drives, the target side of resyncs, usage scans and corruption reports |
+//! | `peer` | links to other nodes, and read leases |
+//! | `metad` | requests to metad, and heartbeats |
+//! | `outbox` | the queues for effects and for work between the parts |
+//!
+//! Start with [`event`] for the interface, then read `node/mod.rs` and `attachment/mod.rs`. The reasons for the
+//! protocol's rules are in `docs/internals/consistency.md`.
 #![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
+mod attachment;
 mod bugs;
 pub mod event;
-mod attachment;
 mod metad;
 mod node;
+mod outbox;
 mod peer;
 mod replica;
 mod status;
+mod token;
 
 pub use bugs::Bugs;
 pub use event::{Effect, Event, ExportError, ExportInfo, LinkId, NodeParams};
 pub use node::Node;
-pub use attachment::in_words;
-pub use status::{DriveRot, DriveState, DriveView, JournalFill, LeaseStatus, LinkStatus, SeatView};
-pub use attachment::verify::VerifyState;
+pub use status::{
+    DriveRot, DriveState, DriveView, JournalFill, LeaseStatus, LinkStatus, SeatView, VerifyState, in_words,
+};

@@ -1,103 +1,166 @@
-//! Questions to metad: whose each is, and what is told without being asked.
+//! The node's client for metad: request tokens, request ids, heartbeats and the release of unused epochs.
+//!
+//! The I/O layer finds the leader and carries the messages. This module remembers the [`Purpose`] of each
+//! outstanding request, so that the response can be routed. Any request or response can be lost, and each sender
+//! retries its own requests.
 
-use crate::attachment::{Instance, SeatId};
+use crate::attachment::{AttachmentId, Instance};
+use crate::event::Effect;
+use crate::outbox::Outbox;
+use crate::replica::DriveIndex;
+use crate::token;
+use proto::control::{MetaAnswer, MetaRequest};
+use proto::limits::HEARTBEAT;
 use proto::{BranchId, Epoch, RequestId, Span, Time};
 use std::collections::BTreeMap;
 
-/// Who waits for an answer.
+/// A request is sent again if it has had no response for this long.
+pub(crate) const RESEND_INTERVAL: Span = Span::millis(1500);
+/// A request is sent again this long after a response that did not settle it, such as `Unavailable`.
+pub(crate) const RETRY_INTERVAL: Span = Span::millis(200);
+
+/// Identifies the recipient of a response from metad.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Use {
-    /// By the id of the request: whichever of its repeats is answered, the answer is the same.
-    Attach(SeatId, RequestId),
-    /// A session's own question, with its token.
-    Session(SeatId, Instance, u64),
-    /// A reader's.
-    Reader(SeatId, Instance, u64),
+pub(crate) enum Purpose {
+    /// An attach request or snapshot lookup. Retries share the request id, so any of their responses will do.
+    Attach(AttachmentId, RequestId),
+    /// A request from a session, with the session's own token.
+    Session(AttachmentId, Instance, u64),
+    /// A request from a snapshot reader, with the reader's own token.
+    Reader(AttachmentId, Instance, u64),
     Heartbeat,
-    /// A drive asks to be confirmed.
-    Opened(usize),
-    /// An epoch that came too late.
-    GiveBack(BranchId, Epoch),
-    /// So many erased replicas of a drive.
-    Erased(usize, usize),
-    /// What has rotted.
-    Rot(RequestId),
+    /// A request to confirm a drive's mount.
+    ConfirmDrive(DriveIndex),
+    /// The release of an epoch that no session uses.
+    ReleaseEpoch(BranchId, Epoch),
+    /// A report of this many deleted replicas on a drive.
+    ReportDeleted(DriveIndex, usize),
+    ReportCorruption(RequestId),
 }
 
-/// A question that no answer came to is asked again.
-pub(crate) const ASK_AGAIN: Span = Span::millis(1500);
-
-/// Own questions that are no pull's: an answer that nobody waits for any more must not be taken for one of a pull.
-pub(crate) const NO_PULL: u64 = 1 << 62;
-
-pub(crate) struct Desk {
-    uses: BTreeMap<u64, Use>,
-    next: u64,
-    /// State of the generator of request ids.
-    seed: u64,
-    pub heartbeat_at: Time,
-    /// The newest heartbeat's token.
-    pub heartbeat: Option<u64>,
-    /// As far as heartbeats were answered.
-    pub metad_leads: bool,
-    /// Epochs to be given back, and when to say so (again).
-    pub give_backs: BTreeMap<(BranchId, Epoch), Time>,
+/// The state of the node's communication with metad.
+pub(crate) struct MetadClient {
+    outstanding: BTreeMap<u64, Purpose>,
+    next_token: u64,
+    /// The state of the generator for request ids.
+    rng: u64,
+    heartbeat_at: Time,
+    /// The token of the latest heartbeat.
+    last_heartbeat: Option<u64>,
+    has_leader: bool,
+    /// Epochs to release, each with the time of the next attempt.
+    releases: BTreeMap<(BranchId, Epoch), Time>,
 }
 
-impl Desk {
-    pub fn new(seed: u64) -> Desk {
-        Desk {
-            uses: BTreeMap::new(),
-            next: 1,
-            seed,
+impl MetadClient {
+    pub fn new(seed: u64) -> MetadClient {
+        MetadClient {
+            outstanding: BTreeMap::new(),
+            next_token: 1,
+            rng: seed,
             heartbeat_at: Time::ZERO,
-            heartbeat: None,
-            metad_leads: false,
-            give_backs: BTreeMap::new(),
+            last_heartbeat: None,
+            has_leader: false,
+            releases: BTreeMap::new(),
         }
     }
+
+    /// Returns the time of the next heartbeat or epoch release.
     pub fn next_wake(&self) -> Time {
-        self.give_backs.values().copied().min().unwrap_or(Time::FAR).min(self.heartbeat_at)
+        self.releases.values().copied().fold(self.heartbeat_at, Time::min)
     }
-    pub fn token(&mut self, of: Use) -> u64 {
-        let token = self.next;
-        self.next += 1;
-        self.uses.insert(token, of);
-        token
+
+    /// Sends a request and returns its token.
+    pub fn request(&mut self, outbox: &mut Outbox, purpose: Purpose, request: MetaRequest) -> u64 {
+        self.outstanding.insert(self.next_token, purpose);
+        self.notify(outbox, request);
+        self.next_token - 1
     }
-    /// Of what is said once, whatever the answer: whoever wants to hear it makes us say it again.
-    pub fn token_for_nobody(&mut self) -> u64 {
-        self.next += 1;
-        self.next - 1
+
+    /// Sends a report whose response is ignored. If the report is lost, metad repeats the command that caused it.
+    pub fn notify(&mut self, outbox: &mut Outbox, request: MetaRequest) {
+        outbox.emit(Effect::Meta { token: self.next_token, request });
+        self.next_token += 1;
     }
-    pub fn answered(&mut self, token: u64) -> Option<Use> {
-        self.uses.remove(&token)
+
+    /// Removes an outstanding request and returns its purpose. Later responses with this token are ignored.
+    pub fn take(&mut self, token: u64) -> Option<Purpose> {
+        self.outstanding.remove(&token)
     }
-    /// A token of the node's own questions to its peers, those of pulls apart.
-    pub fn own_token(&mut self) -> u64 {
-        self.next += 1;
-        crate::replica::resync::OWN_TOKEN | NO_PULL | self.next
+
+    /// Allocates a token for a request from the node itself to a peer. These share the counter of metad requests.
+    pub fn next_peer_token(&mut self) -> u64 {
+        self.next_token += 1;
+        token::NODE_BASE | self.next_token
     }
-    /// The next heartbeat goes out: what the one before came to tells whether a metad leads.
-    pub fn beats(&mut self, token: u64) {
-        if let Some(older) = self.heartbeat.replace(token)
-            && self.uses.remove(&older).is_some()
-        {
-            self.metad_leads = false;
-        }
+
+    /// Generates a random id, by which metad recognizes the retries of a request.
+    pub fn new_request_id(&mut self) -> RequestId {
+        RequestId(u128::from(self.next_random()) << 64 | u128::from(self.next_random()))
     }
-    pub fn forget(&mut self, token: u64) {
-        self.uses.remove(&token);
-    }
-    /// 64 bits of the node's chance (splitmix64).
-    fn chance(&mut self) -> u64 {
-        self.seed = self.seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.seed;
+
+    /// Advances the SplitMix64 generator.
+    fn next_random(&mut self) -> u64 {
+        self.rng = self.rng.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut z = self.rng;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         z ^ (z >> 31)
     }
-    pub fn request_id(&mut self) -> RequestId {
-        RequestId(u128::from(self.chance()) << 64 | u128::from(self.chance()))
+
+    /// Returns whether metad has a reachable leader, judging by the responses to heartbeats.
+    pub fn has_leader(&self) -> bool {
+        self.has_leader
+    }
+
+    /// Makes the next heartbeat due immediately, so that metad learns of a change without delay.
+    pub fn expedite_heartbeat(&mut self, now: Time) {
+        self.heartbeat_at = now;
+    }
+
+    /// Sends the heartbeat built by `heartbeat` if one is due. If the previous heartbeat is still unanswered, the
+    /// leader counts as unreachable and a late response is ignored.
+    pub fn send_heartbeat(
+        &mut self,
+        now: Time,
+        outbox: &mut Outbox,
+        heartbeat: impl FnOnce() -> MetaRequest,
+    ) {
+        if now < self.heartbeat_at {
+            return;
+        }
+        self.heartbeat_at = now + HEARTBEAT;
+        let token = self.request(outbox, Purpose::Heartbeat, heartbeat());
+        if self.last_heartbeat.replace(token).and_then(|previous| self.take(previous)).is_some() {
+            self.has_leader = false;
+        }
+    }
+
+    pub fn on_heartbeat_response(&mut self, response: &MetaAnswer) {
+        self.has_leader = *response != MetaAnswer::Unavailable;
+    }
+
+    /// Schedules the release of an epoch that metad granted but no session will use. The release is an unclean
+    /// detach, so the next session reconciles the replicas.
+    pub fn release_epoch(&mut self, now: Time, branch: BranchId, epoch: Epoch) {
+        self.releases.insert((branch, epoch), now);
+    }
+
+    /// Sends the epoch releases that are due.
+    pub fn send_releases(&mut self, now: Time, outbox: &mut Outbox) {
+        let due: Vec<_> = self.releases.iter().filter(|(_, at)| **at <= now).map(|(key, _)| *key).collect();
+        for (branch, epoch) in due {
+            self.releases.insert((branch, epoch), now + RESEND_INTERVAL);
+            let request = MetaRequest::Detach { branch, epoch, clean: false };
+            self.request(outbox, Purpose::ReleaseEpoch(branch, epoch), request);
+        }
+    }
+
+    /// Completes a release, or schedules a retry. A refusal means that the epoch has ended anyway.
+    pub fn on_release_response(&mut self, now: Time, branch: BranchId, epoch: Epoch, response: &MetaAnswer) {
+        match response {
+            MetaAnswer::Ok | MetaAnswer::Refused(_) => self.releases.remove(&(branch, epoch)),
+            _ => self.releases.insert((branch, epoch), now + RETRY_INTERVAL),
+        };
     }
 }

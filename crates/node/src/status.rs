@@ -1,188 +1,156 @@
-//! What a node says of itself: for the admin socket, and for the simulator, which judges by it.
+//! Descriptions of a node's state, for the admin socket, metrics and tests.
 
-use crate::node::Node;
-use crate::attachment::{Phase, Seat, in_words};
-use proto::control::{DriveStatus, MetaRefusal, SessionKind, SessionStatus, VolumeRef};
-use proto::message::Attempt;
-use proto::{BranchId, DriveId, Epoch, ExportId, NodeId, ProcessNumber, Time};
-use store::Store;
+use proto::control::{MetaRefusal, SessionKind};
+use proto::{BranchId, DriveId, Epoch, NodeId, ProcessNumber, Time};
 use store::event::Failure;
-use volume::Session;
+use volume::GuestError;
 
-/// A lease that runs, seen from one of its two sides.
+/// A read lease that this node has granted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LeaseStatus {
-    /// The other side.
+    /// The node that holds the lease.
     pub node: NodeId,
+    /// The branch that the lease covers.
     pub branch: BranchId,
+    /// The epoch of the holder's session.
     pub epoch: Epoch,
-    /// Held: until when it is counted on. Granted: when it was last granted.
-    pub time: Time,
+    /// When the lease was last granted or renewed.
+    pub granted_at: Time,
 }
 
-/// A peer as the data network shows it.
+/// An established link to a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LinkStatus {
+    /// The peer.
     pub node: NodeId,
+    /// The peer's process number, from its handshake.
     pub process: ProcessNumber,
 }
 
-/// How a drive is, from its adding to its end.
+/// The lifecycle state of a drive.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum DriveState {
-    /// The store reads it.
+    /// The store is reading the drive's metadata and replaying its journal.
     Opening,
-    /// Open; metad has not matched its list of openings, so it serves nobody. What metad said last, if it refused.
+    /// The drive is mounted, but does not serve until metad has confirmed its mount history.
     Confirming {
+        /// metad's latest reason for not confirming the drive, if it has given one.
         refused: Option<MetaRefusal>,
     },
+    /// The drive is serving requests.
     Serving,
-    /// metad calls it rolled back or copied: it serves nobody.
+    /// metad has found that the drive was rolled back or cloned, so it does not serve.
     Stranger,
+    /// The drive has failed, or was removed from the cluster.
     Failed(Failure),
+    /// The drive was closed at shutdown, or has been mounted again under another handle.
     Closed,
 }
 
+/// The state and counters of a drive.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DriveView {
-    /// The edge's.
+    /// The I/O layer's handle for the drive.
     pub handle: u32,
-    /// 0 until it has opened.
+    /// The id from the superblock, or 0 if the drive was never mounted.
     pub drive: DriveId,
+    /// The lifecycle state.
     pub state: DriveState,
+    /// When the drive entered that state.
     pub since: Time,
-    /// metad has spoken of its opening, or it has failed.
+    /// Whether the outcome of the mount is known: the drive is confirmed, rolled back or failed.
     pub settled: bool,
+    /// The fill level of the journal.
     pub journal: JournalFill,
+    /// The counts of bad blocks.
     pub rot: DriveRot,
 }
 
-/// Blocks of a drive that are bad now; found and mended since it was opened; bytes that the scrub has read since then.
-/// Nothing while it is not open.
+/// A drive's bad-block and scrub counters. All are zero while the drive is not mounted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DriveRot {
+    /// Blocks that are currently known to be bad.
     pub bad: u64,
+    /// Bad blocks found since the mount.
     pub found: u64,
+    /// Bad blocks repaired since the mount.
     pub mended: u64,
+    /// Bytes read by the scrub since the mount.
     pub scrubbed: u64,
 }
 
-/// How full a drive's journal is, bytes. Nothing while it is not open.
+/// The fill level of a drive's journal. Both values are zero while the drive is not mounted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct JournalFill {
+    /// Bytes in use.
     pub used: u64,
+    /// The usable size in bytes.
     pub size: u64,
 }
 
-/// A volume's place here for which metad has not granted a session.
+/// An attachment that is waiting for metad to grant a session.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SeatView {
-    /// Its name; of a maintenance session, the branch.
+    /// The volume's name, or the branch id for a maintenance session.
     pub volume: String,
+    /// The kind of session requested.
     pub kind: SessionKind,
+    /// When the attachment began to wait.
     pub since: Time,
+    /// Why there is no session yet, as text for an operator.
     pub reason: String,
+    /// The number of exports that use the attachment or are waiting for it.
     pub exports: usize,
-    /// Guests' requests that wait.
+    /// The number of queued guest requests.
     pub requests: usize,
 }
 
-impl Node {
-    /// Every drive that was added, by its handle.
-    #[must_use]
-    pub fn drive_views(&self) -> Vec<DriveView> {
-        self.drives.iter().map(crate::replica::drives::Drive::view).collect()
-    }
-    /// Seats without a session.
-    #[must_use]
-    pub fn seats_attaching(&self) -> Vec<SeatView> {
-        let view = |s: &Seat| {
-            let Phase::Attaching(a) = &s.phase else { return None };
-            Some(SeatView {
-                volume: match &s.volume {
-                    VolumeRef::Name(name) => name.clone(),
-                    VolumeRef::Branch(branch) => branch.to_string(),
-                },
-                kind: s.kind,
-                since: a.since,
-                reason: a.refused.as_ref().map_or_else(|| "metad has not answered".into(), in_words),
-                exports: s.exports.len(),
-                requests: s.queue.len(),
-            })
-        };
-        self.seats.all.values().filter_map(view).collect()
-    }
-    #[must_use]
-    pub fn id(&self) -> NodeId {
-        self.params.node
-    }
-    #[must_use]
-    pub fn process(&self) -> ProcessNumber {
-        self.params.process
-    }
-    /// Live sessions, opening and closing ones too.
-    pub fn sessions(&self) -> impl Iterator<Item = &Session> + '_ {
-        self.seats.live().map(|(_, l)| &l.session)
-    }
-    pub fn session(&self, branch: BranchId) -> Option<&Session> {
-        self.seats.of_branch(branch).map(|(_, l)| &l.session)
-    }
-    /// The branch whose session an export is on.
-    #[must_use]
-    pub fn branch_of_export(&self, export: ExportId) -> Option<BranchId> {
-        let seat = self.seats.all.get(self.seats.by_export.get(&export)?)?;
-        match &seat.phase {
-            crate::attachment::Phase::Afar(a) => Some(a.branch),
-            _ => seat.live().map(|l| l.branch),
+/// The progress or result of `blockctl volume verify`.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct VerifyState {
+    /// The branch being verified.
+    pub branch: BranchId,
+    /// The size of the volume in bytes.
+    pub total: u64,
+    /// The number of bytes verified so far.
+    pub done: u64,
+    /// The byte offsets of the first 16 mismatches. Each is an extent that differs between replicas, or the first bad
+    /// block of an extent.
+    pub differing: Vec<u64>,
+    /// Whether the verification has ended, successfully or not.
+    pub finished: bool,
+    /// The error that ended the verification early.
+    pub error: Option<GuestError>,
+}
+
+/// Explains a refusal by metad to an operator. The text is a clause that can follow a colon.
+#[must_use]
+pub fn in_words(refusal: &MetaRefusal) -> String {
+    match refusal {
+        MetaRefusal::NoSuchVolume => "the volume does not exist".into(),
+        MetaRefusal::NoSuchSnapshot => "the snapshot does not exist or is still being created".into(),
+        MetaRefusal::NotReady => "the volume is being created or deleted".into(),
+        MetaRefusal::Held { name, epoch, live, .. } => {
+            let takeover = if *live { "" } else { ", which is not responding; its session is being taken over" };
+            format!("the volume is attached on node {name} (epoch {}){takeover}", epoch.0)
         }
-    }
-    /// Drives that are open, with their stores.
-    pub fn stores(&self) -> impl Iterator<Item = (DriveId, &Store)> + '_ {
-        let open = self.drives.iter().filter(|d| d.state == crate::replica::drives::State::Open);
-        open.map(|d| (d.id(), &d.store))
-    }
-    #[must_use]
-    pub fn session_statuses(&self) -> Vec<SessionStatus> {
-        self.sessions().map(Session::status).collect()
-    }
-    #[must_use]
-    pub fn drives(&self) -> Vec<DriveStatus> {
-        self.drive_statuses()
-    }
-    /// Leases that our sessions hold.
-    #[must_use]
-    pub fn leases_held(&self, now: Time) -> Vec<LeaseStatus> {
-        let running = self.holder.held().filter(|l| l.3 > now);
-        running.map(|(node, branch, epoch, time)| LeaseStatus { node, branch, epoch, time }).collect()
-    }
-    /// Leases that others hold from us.
-    #[must_use]
-    pub fn leases_granted(&self, now: Time) -> Vec<LeaseStatus> {
-        let running = self.granter.running(now);
-        running.map(|(node, branch, epoch, time)| LeaseStatus { node, branch, epoch, time }).collect()
-    }
-    /// Until when a session here may count on the lease of that drive's node; what the session itself is told.
-    #[must_use]
-    pub fn lease_until(&self, drive: DriveId, branch: BranchId) -> Time {
-        let Some((_, live)) = self.seats.of_branch(branch) else { return Time::ZERO };
-        let (me, epoch) = (self.params.node, live.epoch);
-        let (holder, granter) = (&self.holder, &self.granter);
-        live.session.lease_until(drive, &crate::attachment::Counted { me, epoch, holder, granter })
-    }
-    /// Peers with a connection of ours that is up.
-    #[must_use]
-    pub fn links(&self) -> Vec<LinkStatus> {
-        let up = self.links.connected();
-        up.into_iter().map(|a| LinkStatus { node: a.peer, process: a.process }).collect()
-    }
-    /// Resync attempts with a target here: branch, attempt, extents left to pull.
-    pub fn attempts(&self) -> impl Iterator<Item = (BranchId, &Attempt, usize)> + '_ {
-        self.pulls.attempts()
-    }
-    /// Guests' requests that are not completed: with a session, and waiting for one.
-    #[must_use]
-    pub fn open_requests(&self) -> (usize, usize) {
-        let seats = self.seats.all.values();
-        seats.fold((0, 0), |(f, q), s| (f + s.flying.len(), q + s.queue.len()))
+        MetaRefusal::OldEpoch { epoch } => format!("the session has been superseded by epoch {}", epoch.0),
+        MetaRefusal::Shrinking { job } => {
+            format!("the volume is being shrunk; run `blockctl job wait {job}` or `blockctl job cancel {job}`")
+        }
+        MetaRefusal::Superseded { node: NodeId(0), .. } => {
+            "since the volume was last attached here, it was shrunk or lost unflushed writes in a power failure".into()
+        }
+        MetaRefusal::Superseded { node, .. } => {
+            format!("a guest on node {node} has used the volume since it was last attached here")
+        }
+        MetaRefusal::Frozen => "metad was restored from a backup and is waiting for drives to report on the volume; \
+                                see `blockctl cluster status`"
+            .into(),
+        MetaRefusal::Stranger => "the drive was rolled back or cloned".into(),
+        MetaRefusal::UnknownNode => "this node is not registered with metad yet".into(),
+        MetaRefusal::UnknownDrive => "the drive is not registered with metad".into(),
+        MetaRefusal::Removed { .. } => "the drive was removed from the cluster".into(),
+        MetaRefusal::Exhausted => "the volume has run out of session epochs".into(),
     }
 }

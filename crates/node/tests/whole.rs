@@ -509,7 +509,7 @@ fn a_dead_holders_lease_is_waited_out_and_a_live_ones_is_returned() {
     w.run(Span::millis(1500));
     let granted = w.node(2).leases_granted(w.now);
     assert!(granted.iter().any(|l| l.node == NodeId(1) && l.branch == branch), "{granted:?}");
-    let last = granted.iter().map(|l| l.time).max().unwrap();
+    let last = granted.iter().map(|l| l.granted_at).max().unwrap();
     w.hosts.get_mut(&NodeId(1)).unwrap().frozen = true;
     w.open(2, 2, "v", true);
     let opened = w.until(Span::secs(6), |w| w.opened.contains_key(&ExportId(2)));

@@ -1,197 +1,331 @@
-//! Exports: opening and closing them, and the guests' requests.
+//! Opening and closing exports, and the path of a guest request through an attachment.
 //!
-//! Several exports of one volume share its session. While the session opens, or the node attaches again, requests
-//! queue: a guest sees a pause, never an error. Each request is completed exactly once.
+//! All exports of a volume share one attachment and its session. Requests that arrive while there is no serving
+//! session are queued, so the guest sees a pause rather than an error.
 
+use super::requests::{PendingRequest, Requester};
+use super::{Attachment, AttachmentId, Attachments, Context, Phase};
 use crate::event::{Effect, ExportError, ExportInfo};
-use crate::node::Node;
-use crate::attachment::{Asked, Client, Opening, Phase, Seat, SeatId, to_session};
+use crate::outbox::Outbox;
 use proto::control::{SessionKind, VolumeRef};
 use proto::limits::OPEN_WAIT;
-use proto::{ExportId, Ticket, Time};
-use std::collections::BTreeSet;
+use proto::{BranchId, ExportId, Geometry, Ticket, Time};
+use std::collections::{BTreeMap, VecDeque};
 use volume::{GuestError, GuestReply, GuestRequest, ReaderEvent};
 
-impl Node {
-    pub(crate) fn open_export(&mut self, now: Time, export: ExportId, volume: String) {
-        assert!(!self.seats.by_export.contains_key(&export), "an export is opened once");
-        if self.stopping.is_some() {
-            self.out.push_back(Effect::ExportRefused { export, error: ExportError::Closing });
-            return;
-        }
-        // The name of a snapshot may have been given to another one since: metad is asked for each client.
-        let shared = if volume.contains('@') { None } else { self.seats.guest_seat(&volume) };
-        let id = match shared {
-            Some(id) => id,
-            None => self.new_seat(now, VolumeRef::Name(volume), SessionKind::Guest),
-        };
-        let seat = self.seats.all.get_mut(&id).expect("found or made");
-        seat.exports.insert(export, Opening { since: now, opened: false, size: 0 });
-        if seat.leftovers.is_empty() {
-            seat.idle_since = None;
-        }
-        self.seats.by_export.insert(export, id);
-        self.open_exports(id);
+/// The state of an export within its attachment.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Export {
+    /// The export is refused unless the volume can be served by `deadline`.
+    Waiting { deadline: Time },
+    /// The export is open. `size` is the volume size in bytes that was last reported to it.
+    Open { size: u64 },
+}
+
+impl Export {
+    pub fn is_open(&self) -> bool {
+        matches!(self, Export::Open { .. })
     }
-    /// Says `ExportOpened` to those that wait, if the session serves; and to the others what size the volume has now.
-    pub(crate) fn open_exports(&mut self, id: SeatId) {
-        let Some(seat) = self.seats.all.get_mut(&id) else { return };
-        if !seat.leftovers.is_empty() {
-            return;
-        }
-        let info = match &seat.phase {
-            Phase::Live(live) if live.opened && !live.closing => ExportInfo {
-                name: live.name.clone(),
-                branch: live.branch,
-                geometry: live.geometry,
-                read_only: false,
-            },
-            // Where the session has left only those stay who were there.
-            Phase::Afar(a) if !a.handed => {
-                ExportInfo { name: a.name.clone(), branch: a.branch, geometry: a.geometry, read_only: false }
-            }
-            Phase::Reading(r) => ExportInfo {
-                name: r.name.clone(),
-                branch: r.reader.branch(),
-                geometry: r.reader.geometry(),
-                read_only: true,
-            },
+
+    pub fn deadline(&self) -> Time {
+        if let Export::Waiting { deadline } = self { *deadline } else { Time::FAR }
+    }
+}
+
+/// Removes the open exports from `exports` and returns their ids.
+pub(super) fn take_open(exports: &mut BTreeMap<ExportId, Export>) -> Vec<ExportId> {
+    exports.extract_if(.., |_, state| state.is_open()).map(|(export, _)| export).collect()
+}
+
+impl Attachment {
+    /// Opens the waiting exports if the volume can be served. Also notifies the open exports if the volume has grown
+    /// while they had no session.
+    pub(super) fn open_waiting_exports(&mut self, outbox: &mut Outbox) {
+        let info = match &self.phase {
+            _ if self.requests.abandoned_writes() > 0 => return,
+            Phase::Session(local) if local.is_serving() => local.export_info(),
+            Phase::Remote(remote) if remote.accepts_new_exports() => remote.export_info().clone(),
+            Phase::Snapshot(snapshot) => snapshot.export_info(),
             _ => return,
         };
-        for (&export, opening) in &mut seat.exports {
-            let (before, now) = (opening.size, info.geometry.size);
-            opening.size = before.max(now);
-            if !std::mem::replace(&mut opening.opened, true) {
-                self.out.push_back(Effect::ExportOpened { export, info: info.clone() });
-            } else if before < now {
-                // It grew while another session, or none, served it.
-                self.out.push_back(Effect::ExportResized { export, geometry: info.geometry });
+        let ExportInfo { geometry, .. } = info;
+        for (&export, state) in &mut self.exports {
+            match *state {
+                Export::Waiting { .. } => outbox.emit(Effect::ExportOpened { export, info: info.clone() }),
+                Export::Open { size } if size < geometry.size => {
+                    outbox.emit(Effect::ExportResized { export, geometry })
+                }
+                Export::Open { .. } => continue,
             }
-        }
-    }
-    pub(crate) fn close_export(&mut self, now: Time, export: ExportId) {
-        self.seats.broken.remove(&export);
-        let Some(id) = self.seats.by_export.remove(&export) else { return };
-        let Some(seat) = self.seats.all.get_mut(&id) else { return };
-        seat.exports.remove(&export);
-        // Its clients are gone: what they asked and was not handed in will not be.
-        let (gone, kept): (Vec<Asked>, Vec<Asked>) =
-            seat.queue.drain(..).partition(|a| a.client == Client::Export(export));
-        seat.queue = kept.into();
-        if seat.is_idle() && seat.kind == SessionKind::Guest {
-            seat.idle_since = Some(now);
-        }
-        for asked in gone {
-            self.complete(&asked, Err(GuestError::Gone));
-        }
-        self.withdraw(id, export);
-    }
-    /// What a closed export asked, and has no answer: none of it is begun any more; what is under way is waited for before
-    /// the next export opens.
-    fn withdraw(&mut self, id: SeatId, export: ExportId) {
-        let Some(seat) = self.seats.all.get_mut(&id) else { return };
-        if seat.live().is_none() {
-            return;
-        }
-        let of_export = |a: &Asked| a.client == Client::Export(export) && a.op.writes();
-        let tickets: BTreeSet<Ticket> =
-            seat.flying.iter().filter(|(_, a)| of_export(a)).map(|(t, _)| *t).collect();
-        if !tickets.is_empty() {
-            seat.leftovers.extend(&tickets);
-            self.tell(id, volume::Event::Withdraw { tickets });
-        }
-    }
-    /// An operator's order: the clients of the volume's exports learn its size by connecting anew.
-    pub(crate) fn reconnect_exports(&mut self, branch: proto::BranchId) {
-        let exports = self.seat_of(branch).map(|(_, seat)| seat.exports.iter().filter(|(_, o)| o.opened));
-        let exports: Vec<ExportId> = exports.into_iter().flatten().map(|(x, _)| *x).collect();
-        self.out.extend(exports.into_iter().map(|export| Effect::ExportReconnect { export }));
-    }
-    /// Exports that have waited long enough for their session.
-    pub(crate) fn expire_exports(&mut self, now: Time, id: SeatId) {
-        let Some(seat) = self.seats.all.get_mut(&id) else { return };
-        let late = |o: &Opening| !o.opened && o.since + OPEN_WAIT <= now;
-        if !seat.exports.values().any(late) {
-            return;
-        }
-        let why = seat.why();
-        let expired: Vec<ExportId> = seat.exports.iter().filter(|(_, o)| late(o)).map(|(x, _)| *x).collect();
-        for export in expired {
-            seat.exports.remove(&export);
-            self.seats.by_export.remove(&export);
-            self.out.push_back(Effect::ExportRefused { export, error: why.clone() });
-        }
-        if seat.exports.is_empty() && seat.live().is_some() {
-            seat.idle_since = Some(now);
+            *state = Export::Open { size: geometry.size };
         }
     }
 
-    // ------------------------------------------------------------------ requests
+    /// Reports a new volume size to the open exports.
+    pub(super) fn resize_exports(&mut self, outbox: &mut Outbox, geometry: Geometry) {
+        for (&export, state) in self.exports.iter_mut().filter(|(_, state)| state.is_open()) {
+            *state = Export::Open { size: geometry.size };
+            outbox.emit(Effect::ExportResized { export, geometry });
+        }
+    }
 
-    pub(crate) fn guest(&mut self, export: ExportId, request: GuestRequest) {
-        let asked = Asked { client: Client::Export(export), ticket: request.ticket, op: request.op };
-        match self.seats.by_export.get(&export) {
-            Some(&id) => self.submit(id, asked),
-            None if self.seats.broken.contains(&export) => self.complete(&asked, Err(GuestError::Io)),
-            None => self.complete(&asked, Err(GuestError::Gone)),
+    /// Passes a request to whatever serves the attachment, or queues it.
+    pub(super) fn submit(&mut self, cx: &mut Context, request: PendingRequest) {
+        match &mut self.phase {
+            Phase::Session(local) if local.is_serving() => {
+                local.send(cx.outbox, volume::Event::Guest(self.requests.start(request)));
+            }
+            Phase::Snapshot(snapshot) => {
+                snapshot.send(cx.outbox, ReaderEvent::Guest(self.requests.start(request)))
+            }
+            Phase::Remote(remote) => remote.submit(cx, &mut self.requests, request),
+            Phase::Session(_) | Phase::Attaching(_) => self.requests.enqueue(request),
         }
     }
-    /// Hands a request to the seat's session, or keeps it until there is one.
-    pub(crate) fn submit(&mut self, id: SeatId, asked: Asked) {
-        let ticket = self.seats.ticket();
-        let Some(seat) = self.seats.all.get_mut(&id) else {
-            return self.complete(&asked, Err(GuestError::Gone));
-        };
-        if seat.reading().is_some() {
-            let request = to_session(ticket, &asked);
-            seat.flying.insert(ticket, asked);
-            return self.tell_reader(id, ReaderEvent::Guest(request));
+
+    /// Opens the waiting exports and submits the queued requests, once the attachment can serve them.
+    pub(super) fn start_serving(&mut self, cx: &mut Context) {
+        self.open_waiting_exports(cx.outbox);
+        for request in self.requests.take_queued() {
+            self.submit(cx, request);
         }
-        if matches!(seat.phase, Phase::Afar(_)) {
-            return self.submit_afar(id, asked);
-        }
-        if !seat.live().is_some_and(|l| l.opened && !l.closing) {
-            seat.queue.push_back(asked);
-            return;
-        }
-        let request = to_session(ticket, &asked);
-        seat.flying.insert(ticket, asked);
-        self.tell(id, volume::Event::Guest(request));
     }
-    /// The session has completed a ticket.
-    pub(crate) fn completed(&mut self, id: SeatId, ticket: Ticket, result: Result<GuestReply, GuestError>) {
-        let seat = self.seats.all.get_mut(&id).expect("a session speaks from its seat");
-        // The session is over: what becomes of the request is decided when it has closed.
-        if matches!(result, Err(GuestError::Gone)) && seat.live().is_some() {
-            assert!(seat.flying.contains_key(&ticket), "{ticket} was handed in and not completed");
+
+    /// Handles the result of a request from the session or snapshot reader.
+    pub(super) fn on_completed(
+        &mut self,
+        cx: &mut Context,
+        ticket: Ticket,
+        result: Result<GuestReply, GuestError>,
+    ) {
+        if matches!(result, Err(GuestError::Gone)) && self.session().is_some() {
+            // The session is closing. Its close reason decides whether the request fails or is resubmitted.
+            assert!(self.requests.op(ticket).is_some(), "{ticket} is not in flight");
             return;
         }
-        let asked = seat.flying.remove(&ticket);
-        let asked = asked.expect("a ticket is completed once");
-        let last = !seat.leftovers.is_empty() && seat.leftovers.remove(&ticket) && seat.leftovers.is_empty();
-        if last && !seat.exports.is_empty() {
-            seat.idle_since = None;
-        }
-        // Who asked has gone: to the edge it is as if the session had.
+        let had_abandoned_writes = self.requests.abandoned_writes() > 0;
+        let request = self.requests.finish(ticket).expect("a ticket is completed only once");
+        // The requester of a withdrawn write has disconnected, so the I/O layer needs no separate error for it.
         let result =
             if matches!(result, Err(GuestError::Withdrawn)) { Err(GuestError::Gone) } else { result };
-        self.complete(&asked, result);
-        if last {
-            self.open_exports(id);
-        }
-    }
-    pub(crate) fn complete(&mut self, asked: &Asked, result: Result<GuestReply, GuestError>) {
-        match asked.client {
-            Client::Export(export) => {
-                self.out.push_back(Effect::Complete { export, ticket: asked.ticket, result });
+        cx.complete(&request, result);
+        if had_abandoned_writes && self.requests.abandoned_writes() == 0 {
+            if !self.exports.is_empty() {
+                self.idle_since = None;
             }
-            Client::Verify(request) => self.verified(request, result),
-            Client::Peer(source, branch) => self.answer_peer(source, branch, asked.ticket, result),
+            self.open_waiting_exports(cx.outbox);
         }
     }
-    /// For whoever asks in the name of the node.
-    pub(crate) fn seat_of(&self, branch: proto::BranchId) -> Option<(SeatId, &Seat)> {
-        let id = *self.seats.by_branch.get(&branch)?;
-        Some((id, self.seats.all.get(&id)?))
+
+    /// Queues the unfinished requests of open exports for the next session, and fails all others.
+    ///
+    /// Requests of closed exports must not be resubmitted, because another guest may write before the next session.
+    /// Verifications and remote reads are retried by their requesters.
+    pub(super) fn requeue_requests(&mut self, cx: &mut Context) {
+        for request in self.requests.take_all() {
+            match request.requester {
+                Requester::Export(export) if self.exports.get(&export).is_some_and(Export::is_open) => {
+                    self.requests.enqueue(request);
+                }
+                _ => cx.complete(&request, Err(GuestError::Gone)),
+            }
+        }
+    }
+
+    /// Explains why a waiting export could not be opened in time.
+    fn timeout_error(&self) -> ExportError {
+        let local = match &self.phase {
+            Phase::Attaching(attaching) => return attaching.timeout_error(),
+            Phase::Snapshot(_) => return ExportError::NoMetad,
+            Phase::Remote(remote) => {
+                return ExportError::Timeout(format!(
+                    "it is now in use by a guest on node {}",
+                    remote.holder()
+                ));
+            }
+            Phase::Session(local) => local,
+        };
+        let cause = match (self.requests.abandoned_writes(), local.wait_reason) {
+            (0, None) => "not all of its replicas have responded".to_owned(),
+            (0, Some(_)) => "its session is blocked".to_owned(),
+            (1, _) => "1 write of a disconnected client is still in flight".to_owned(),
+            (count, _) => format!("{count} writes of a disconnected client are still in flight"),
+        };
+        ExportError::Timeout(match local.wait_reason {
+            Some(reason) => {
+                format!("{cause} (wait reason {}, see docs/guides/troubleshooting.md)", reason.code())
+            }
+            None => cause,
+        })
+    }
+}
+
+impl Attachments {
+    /// Adds an export of the named volume or snapshot. It is opened or refused now or later.
+    pub fn open_export(&mut self, cx: &mut Context, export: ExportId, volume: String) {
+        assert!(!self.by_export.contains_key(&export), "{export} is opened twice");
+        if self.stopping {
+            return cx.outbox.emit(Effect::ExportRefused { export, error: ExportError::Closing });
+        }
+        // Snapshot attachments are not shared, because the name may refer to a different snapshot by now.
+        let id = match volume.contains('@') {
+            true => self.create(cx, VolumeRef::Name(volume), SessionKind::Guest),
+            false => self.find_or_create(cx, volume),
+        };
+        let attachment = self.add_exports(id, [(export, Export::Waiting { deadline: cx.now + OPEN_WAIT })]);
+        if attachment.requests.abandoned_writes() == 0 {
+            attachment.idle_since = None;
+        }
+        attachment.open_waiting_exports(cx.outbox);
+    }
+
+    /// Returns the guest attachment that a new export of the volume `name` shares, creating it if necessary.
+    /// Remote attachments are skipped: metad decides whether a new export may join one.
+    pub(super) fn find_or_create(&mut self, cx: &mut Context, name: String) -> AttachmentId {
+        let has_name = |attachment: &Attachment| match (&attachment.phase, &attachment.volume) {
+            (Phase::Session(local), _) => local.name == name,
+            (Phase::Remote(_), _) | (_, VolumeRef::Branch(_)) => false,
+            (_, VolumeRef::Name(requested)) => *requested == name,
+        };
+        match self
+            .all
+            .iter()
+            .find(|(_, attachment)| attachment.kind == SessionKind::Guest && has_name(attachment))
+        {
+            Some((id, _)) => *id,
+            None => self.create(cx, VolumeRef::Name(name), SessionKind::Guest),
+        }
+    }
+
+    /// Adds exports to the attachment `id` and returns the attachment.
+    pub(super) fn add_exports(
+        &mut self,
+        id: AttachmentId,
+        exports: impl IntoIterator<Item = (ExportId, Export)>,
+    ) -> &mut Attachment {
+        let attachment = self.all.get_mut(&id).expect("exports are added to an existing attachment");
+        for (export, state) in exports {
+            attachment.exports.insert(export, state);
+            self.by_export.insert(export, id);
+        }
+        attachment
+    }
+
+    /// Removes an export whose clients have disconnected. Its queued requests fail, and its writes that the session
+    /// has not started are withdrawn.
+    pub fn close_export(&mut self, cx: &mut Context, export: ExportId) {
+        self.broken_exports.remove(&export);
+        let Some(attachment) = self.by_export.remove(&export).and_then(|id| self.all.get_mut(&id)) else {
+            return;
+        };
+        attachment.exports.remove(&export);
+        if !attachment.has_open_exports() && attachment.kind == SessionKind::Guest {
+            attachment.idle_since = Some(cx.now);
+        }
+        for request in attachment.requests.take_queued_of(export) {
+            cx.complete(&request, Err(GuestError::Gone));
+        }
+        if let Phase::Session(local) = &attachment.phase {
+            let tickets = attachment.requests.abandon_writes_of(export);
+            if !tickets.is_empty() {
+                local.send(cx.outbox, volume::Event::Withdraw { tickets });
+            }
+        }
+    }
+
+    /// Handles a request from an export.
+    pub fn on_guest_request(&mut self, cx: &mut Context, export: ExportId, request: GuestRequest) {
+        let request =
+            PendingRequest { requester: Requester::Export(export), ticket: request.ticket, op: request.op };
+        match self.by_export.get(&export).and_then(|id| self.all.get_mut(id)) {
+            Some(attachment) => attachment.submit(cx, request),
+            None => self.fail(cx, &request),
+        }
+    }
+
+    /// Fails a request that no session will serve: with `Io` if its export is broken, and otherwise with `Gone`.
+    fn fail(&self, cx: &mut Context, request: &PendingRequest) {
+        let broken =
+            matches!(request.requester, Requester::Export(export) if self.broken_exports.contains(&export));
+        cx.complete(request, Err(if broken { GuestError::Io } else { GuestError::Gone }));
+    }
+
+    /// Asks the clients of a branch to reconnect, which is how NBD clients learn a new size.
+    pub fn reconnect_exports(&self, outbox: &mut Outbox, branch: BranchId) {
+        let Some(attachment) = self.by_branch.get(&branch).and_then(|id| self.all.get(id)) else { return };
+        for (&export, _) in attachment.exports.iter().filter(|(_, state)| state.is_open()) {
+            outbox.emit(Effect::ExportReconnect { export });
+        }
+    }
+
+    /// Refuses the waiting exports that have timed out.
+    pub(super) fn expire_exports(&mut self, cx: &mut Context, id: AttachmentId) {
+        let Some(attachment) = self.all.get(&id) else { return };
+        if attachment.exports.values().all(|state| state.deadline() > cx.now) {
+            return;
+        }
+        self.refuse_exports(cx, id, cx.now, &attachment.timeout_error());
+        let attachment = self.all.get_mut(&id).expect("refusing exports removes no attachment");
+        if attachment.exports.is_empty() && attachment.session().is_some() {
+            attachment.idle_since = Some(cx.now);
+        }
+    }
+
+    /// Refuses the waiting exports whose deadline is at or before `due_by`.
+    pub(super) fn refuse_exports(
+        &mut self,
+        cx: &mut Context,
+        id: AttachmentId,
+        due_by: Time,
+        error: &ExportError,
+    ) {
+        let Some(attachment) = self.all.get_mut(&id) else { return };
+        for (export, _) in
+            attachment.exports.extract_if(.., |_, state| !state.is_open() && state.deadline() <= due_by)
+        {
+            self.by_export.remove(&export);
+            cx.outbox.emit(Effect::ExportRefused { export, error: error.clone() });
+        }
+    }
+
+    /// Breaks the open exports of an attachment, because the volume was used by another guest, was deleted, or has
+    /// lost writes. Waiting exports have seen nothing of the volume yet, so they start over.
+    pub(super) fn break_open_exports(&mut self, cx: &mut Context, id: AttachmentId) {
+        let Some(attachment) = self.all.get_mut(&id) else { return };
+        attachment.last_session = None;
+        if let Phase::Attaching(attaching) = &mut attachment.phase {
+            attaching.restart(cx.now);
+        }
+        // Waiting exports send no requests, so all requests can be failed.
+        let (broken, requests) = (take_open(&mut attachment.exports), attachment.requests.take_all());
+        let unused = attachment.exports.is_empty();
+        self.break_exports(cx, broken, requests);
+        if unused {
+            self.remove(cx, id);
+        }
+    }
+
+    /// Marks exports as broken and fails `requests`. Both have already been removed from their attachment.
+    pub(super) fn break_exports(
+        &mut self,
+        cx: &mut Context,
+        exports: Vec<ExportId>,
+        requests: VecDeque<PendingRequest>,
+    ) {
+        for export in exports {
+            self.by_export.remove(&export);
+            self.broken_exports.insert(export);
+            cx.outbox.emit(Effect::ExportBroken { export });
+        }
+        requests.iter().for_each(|request| self.fail(cx, request));
+    }
+
+    /// Returns the branch that an export is attached to, locally or remotely.
+    pub fn branch_of_export(&self, export: ExportId) -> Option<BranchId> {
+        match &self.all.get(self.by_export.get(&export)?)?.phase {
+            Phase::Session(local) => Some(local.branch),
+            Phase::Remote(remote) => Some(remote.export_info().branch),
+            Phase::Attaching(_) | Phase::Snapshot(_) => None,
+        }
     }
 }

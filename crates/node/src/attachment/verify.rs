@@ -1,102 +1,94 @@
-//! `volume verify`: a session reads all its replicas again, piece by piece, and the result is kept for whoever
-//! asks the node.
+//! Tracks the progress of `blockctl volume verify`.
+//!
+//! The branch's session reads and compares all replicas, one range at a time. The result stays on this node until
+//! it is fetched over the admin socket or displaced by newer results.
 
+use super::requests::{PendingRequest, Requester};
 use crate::event::Notice;
-use crate::node::Node;
-use crate::attachment::{Asked, Client};
+use crate::outbox::Outbox;
+use crate::status::VerifyState;
 use proto::{BranchId, RequestId, Ticket};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use volume::{GuestError, GuestOp, GuestReply};
 
-/// Bytes of one piece.
-const PIECE: u64 = 16 << 20;
-/// Results that are kept.
-const KEPT: usize = 64;
-/// Places that differ, of one verification, at most.
-const PLACES: usize = 16;
+/// The number of bytes verified by one request to the session.
+const RANGE_BYTES: u64 = 16 << 20;
+/// The number of verifications that are remembered.
+const HISTORY_MAX: usize = 64;
+/// The number of mismatches recorded for one verification.
+const MISMATCHES_MAX: usize = 16;
 
-/// How far a verification is.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct VerifyState {
-    pub branch: BranchId,
-    /// Bytes of the volume, and verified so far.
-    pub total: u64,
-    pub done: u64,
-    /// Byte offsets of extents that differ, or of their first bad block; at most 16.
-    pub differing: Vec<u64>,
-    pub finished: bool,
-    /// Why it ended early.
-    pub error: Option<GuestError>,
-}
-
+/// Running and recently finished verifications.
 #[derive(Default)]
-pub(crate) struct Verifies {
-    pub all: BTreeMap<RequestId, VerifyState>,
-    /// In the order in which they came.
-    order: std::collections::VecDeque<RequestId>,
-    /// Pieces to be asked for.
-    next: Vec<RequestId>,
+pub(crate) struct Verifications {
+    all: BTreeMap<RequestId, VerifyState>,
+    /// The keys of `all`, oldest first.
+    order: VecDeque<RequestId>,
+    /// The verifications whose next range is ready to be submitted.
+    ready: Vec<RequestId>,
 }
 
-impl Verifies {
-    pub fn running(&self, branch: BranchId) -> bool {
-        self.all.values().any(|v| v.branch == branch && !v.finished)
+impl Verifications {
+    pub fn get(&self, id: RequestId) -> Option<&VerifyState> {
+        self.all.get(&id)
     }
-}
 
-impl Node {
-    /// metad's order; a repeat of one that is known changes nothing.
-    pub(crate) fn verify_wanted(&mut self, branch: BranchId, request: RequestId) {
-        let Some((_, live)) = self.seats.of_branch(branch) else { return };
-        let total = live.geometry.size;
-        if self.verifies.all.contains_key(&request) {
+    pub fn is_running(&self, branch: BranchId) -> bool {
+        self.all.values().any(|state| state.branch == branch && !state.finished)
+    }
+
+    /// Starts verifying a branch of `size` bytes. A repeated `id` is ignored.
+    pub fn start(&mut self, id: RequestId, branch: BranchId, size: u64) {
+        if self.all.contains_key(&id) {
             return;
         }
-        while self.verifies.order.len() >= KEPT {
-            let oldest = self.verifies.order.pop_front();
-            oldest.map(|r| self.verifies.all.remove(&r));
+        if self.order.len() == HISTORY_MAX
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.all.remove(&oldest);
         }
-        self.verifies.order.push_back(request);
-        self.verifies.all.insert(request, VerifyState { branch, total, ..VerifyState::default() });
-        self.verifies.next.push(request);
+        self.order.push_back(id);
+        self.all.insert(id, VerifyState { branch, total: size, ..VerifyState::default() });
+        self.ready.push(id);
     }
-    pub(crate) fn tend_verifies(&mut self) {
-        for request in std::mem::take(&mut self.verifies.next) {
-            let Some(state) = self.verifies.all.get_mut(&request) else { continue };
-            let (branch, offset, len) = (state.branch, state.done, PIECE.min(state.total - state.done));
-            match self.seat_of(branch) {
-                Some((id, _)) => {
-                    let op = GuestOp::Verify { offset, len };
-                    self.submit(id, Asked { client: Client::Verify(request), ticket: Ticket(0), op });
-                }
-                None => self.verified(request, Err(GuestError::Gone)),
-            }
-        }
+
+    /// Returns a request for the next range of each verification that has none in flight.
+    pub(super) fn take_next_ranges(&mut self) -> Vec<(BranchId, PendingRequest)> {
+        let next_range = |id| {
+            let state = self.all.get(&id)?;
+            let op = GuestOp::Verify { offset: state.done, len: RANGE_BYTES.min(state.total - state.done) };
+            Some((
+                state.branch,
+                PendingRequest { requester: Requester::Verification(id), ticket: Ticket(0), op },
+            ))
+        };
+        self.ready.drain(..).filter_map(next_range).collect()
     }
-    pub(crate) fn verified(&mut self, request: RequestId, result: Result<GuestReply, GuestError>) {
-        let Some(state) = self.verifies.all.get_mut(&request) else { return };
+
+    /// Records the result of one range. An error ends the verification.
+    pub(super) fn on_range_done(
+        &mut self,
+        id: RequestId,
+        result: Result<GuestReply, GuestError>,
+        outbox: &mut Outbox,
+    ) {
+        let Some(state) = self.all.get_mut(&id) else { return };
         match result {
             Ok(GuestReply::Verified { differing, .. }) => {
-                state.done += PIECE.min(state.total - state.done);
+                state.done += RANGE_BYTES.min(state.total - state.done);
                 state.differing.extend(differing);
-                state.differing.truncate(PLACES);
+                state.differing.truncate(MISMATCHES_MAX);
                 state.finished = state.done == state.total;
             }
-            Ok(_) => unreachable!("a verification is answered as one"),
+            Ok(_) => unreachable!("a session completes `Verify` with `Verified`"),
             Err(error) => (state.error, state.finished) = (Some(error), true),
         }
-        // The next piece is to be asked for; or the session may be idle now.
-        self.stirred = true;
+        // Maintenance submits the next range, or closes the session if it is now idle.
+        outbox.needs_maintenance = true;
         if state.finished {
-            let state = state.clone();
-            self.notice(Notice::Verified { request, state });
+            outbox.notice(Notice::Verified { request: id, state: state.clone() });
         } else {
-            self.verifies.next.push(request);
+            self.ready.push(id);
         }
-    }
-    /// Result of a `volume verify` that this node's session does.
-    #[must_use]
-    pub fn verify(&self, request: RequestId) -> Option<&VerifyState> {
-        self.verifies.all.get(&request)
     }
 }

@@ -1,320 +1,229 @@
-//! The replica's side of the node: handshakes, requests to our stores, fences and leases.
+//! Routes requests to the local replicas, and the effects of their stores.
 //!
-//! A fence goes on to its store only when the leases allow it (`lease::granter`); everything else at once. A
-//! request that is about the node itself is answered here.
+//! Requests come from other nodes, and from this node's own sessions, snapshot readers and resyncs. Most go straight
+//! to a store. A fence first waits for older leases, and requests about leases, resyncs and live migration go to the
+//! part that owns that state.
 
-use crate::event::{LinkId, Notice};
-use crate::peer::lease::granter::{Asking, NotCovered};
-use crate::peer::link::{Phase, Role};
-use crate::node::{Endpoint, Job, Node, PULLS};
-use crate::replica::resync::Out;
-use crate::attachment::Seat;
-use proto::deframer::Message;
-use proto::handshake::Agreed;
-use proto::message::{Hello, Reply, ReplyFrame, Request, RequestFrame, Scope};
-use proto::{BranchId, Marks, NodeId, Refusal, Time, Version};
+use super::Node;
+use crate::event::{Effect, Notice};
+use crate::peer::{Endpoint, Endpoints, Fence};
+use crate::replica::{DriveIndex, ResyncOutput};
+use proto::message::{Reply, ReplyFrame, Request, RequestFrame, Scope};
+use proto::{BranchId, DriveId, NodeId, Refusal, Time, Version};
 use store::Source;
 
-/// A fence that waits for older leases.
-pub(crate) struct HeldFence {
-    pub source: Source,
-    pub asking: Asking,
-    pub frame: RequestFrame,
-    /// As far as is known: a lease that is returned clears it sooner.
-    pub clear_at: Time,
-}
-
 impl Node {
-    pub(crate) fn message(&mut self, now: Time, id: LinkId, message: Message) {
-        let Some(link) = self.links.get(id) else { return };
-        self.stirred |= !link.is_up();
-        let (role, up) = (link.role, link.is_up());
-        let (peer, source) = (link.peer(), link.source);
-        match (message, role) {
-            (Message::Hello(hello), Role::Acceptor) if link.phase == Phase::Greeting => {
-                self.hello(now, id, &hello);
-            }
-            (Message::Hello(hello), Role::Dialler { to, connection }) if link.phase == Phase::Greeting => {
-                match self.identity().conclude(to, connection, &hello) {
-                    Ok(agreed) => self.link_up(now, id, agreed),
-                    Err(refusal) => self.handshake_refused(now, id, Some(to), refusal, false),
-                }
-            }
-            (Message::Refuse(refusal), _) => self.handshake_refused(now, id, peer, refusal, false),
-            (Message::Request(frame), Role::Acceptor) if up => {
-                let (source, peer) = (source.expect("up"), peer.expect("up"));
-                self.serve(now, source, peer, frame);
-            }
-            (Message::Reply(frame), Role::Dialler { to, .. }) if up => self.reply(now, to, frame),
-            // A peer that talks out of turn is not understood.
-            _ => self.handshake_refused(now, id, peer, Refusal::Invalid, true),
-        }
-    }
-    fn identity(&self) -> proto::handshake::Identity {
-        let p = &self.params;
-        proto::handshake::Identity { cluster: p.cluster, node: p.node, process: p.process }
-    }
-    fn hello(&mut self, now: Time, id: LinkId, hello: &Hello) {
-        let accepted = match self.identity().accept(hello) {
-            Ok(_) if self.stopping.is_some() => Err(Refusal::Closing),
-            Ok(agreed) => self.links.greeted(now, id, agreed),
-            Err(refusal) => Err(refusal),
-        };
-        match accepted {
-            Ok(()) => self.greet(now),
-            Err(refusal) => self.handshake_refused(now, id, Some(hello.from), refusal, true),
-        }
-    }
-    fn handshake_refused(
-        &mut self,
-        now: Time,
-        id: LinkId,
-        node: Option<NodeId>,
-        refusal: Refusal,
-        say: bool,
-    ) {
-        self.notice(Notice::HandshakeRefused { node, refusal });
-        let lost = match say {
-            true => self.links.refuse(now, id, refusal, &mut self.out),
-            false => self.links.close(now, id, &mut self.out),
-        };
-        self.lost(lost);
-    }
-    /// Answers the handshakes that waited for our drives.
-    pub(crate) fn greet(&mut self, now: Time) {
-        if !self.drives_settled() && now < self.greet_by {
-            return;
-        }
-        for id in self.links.settling() {
-            if !self.links.is_newest(id) {
-                self.handshake_refused(now, id, None, Refusal::OldConnection, true);
-                continue;
-            }
-            // The older connection ends first: what it admitted is dropped before the newer one says a word.
-            if let Some(older) = self.links.replaced_by(id) {
-                let lost = self.links.close(now, older, &mut self.out);
-                self.lost(lost);
-            }
-            let peer =
-                self.links.get(id).and_then(|l| l.peer()).expect("a link that settles has said who it is");
-            let source = self.source(Endpoint::Link(id, peer));
-            let drives = self.hellos();
-            let agreed = self.links.admit(now, id, source, drives, &mut self.out);
-            self.granter.connected(peer, agreed.process);
-        }
-    }
-    fn link_up(&mut self, now: Time, id: LinkId, agreed: Agreed) {
-        let node = agreed.peer;
-        self.links.concluded(now, id, agreed.clone());
-        self.holder.connected(node, now);
-        self.notice(Notice::LinkUp { node });
-        self.tell_readers(&volume::ReaderEvent::Connected { node });
-        self.tell_all(&connected(agreed));
-    }
-
-    /// A request of a session: of `node`, over the connection (or seat) `source`.
-    pub(crate) fn serve(&mut self, now: Time, source: Source, node: NodeId, frame: RequestFrame) {
-        self.stirred |=
+    /// Handles a request that `node` has sent through `source`.
+    pub(super) fn serve(&mut self, now: Time, source: Source, node: NodeId, frame: RequestFrame) {
+        self.outbox.needs_maintenance |=
             !matches!(frame.request, Request::Write { .. } | Request::Read { .. } | Request::Flush);
+        let (token, scope) = (frame.token, frame.scope);
         match &frame.request {
-            Request::Lease { shown } => {
-                let NotCovered { refused, unknown } = self.granter.lease(now, node, shown);
-                self.answer(now, source, frame.token, Scope::default(), Reply::Leased { refused, unknown });
+            Request::Lease { shown: epochs } => {
+                let reply = self.leases.grant(now, node, epochs);
+                self.reply(now, source, token, Scope::default(), reply);
             }
             Request::LeaseReturn { branches } => {
-                self.granter.returned(node, branches);
-                self.clear_fences(now);
+                self.leases.on_returned(node, branches);
+                self.release_fences(now);
             }
-            Request::Ping => self.answer(now, source, frame.token, Scope::default(), Reply::Done),
-            Request::GuestRead { offset, len } => self.read_for(now, source, node, &frame, *offset, *len),
-            Request::HandOver | Request::Inherit => self.hand_over(now, source, node, &frame),
-            Request::Fence { holder, .. } => match *holder == node {
-                true => self.fence(now, source, node, frame),
-                false => self.refuse(now, source, &frame, Refusal::Invalid),
-            },
-            Request::AttemptBegin { attempt } if attempt.target_process != self.params.process => {
-                self.refuse(now, source, &frame, Refusal::OldAttempt);
+            Request::Ping => self.reply(now, source, token, Scope::default(), Reply::Done),
+            Request::GuestRead { .. } | Request::HandOver | Request::Inherit => {
+                let result = self.with_attachments(now, |attachments, cx| match frame.request {
+                    Request::GuestRead { offset, len } => {
+                        attachments.on_remote_read(cx, (source, node), &frame, offset, len)
+                    }
+                    _ => attachments.on_handover_request(cx, (source, node), &frame),
+                });
+                result.unwrap_or_else(|refusal| self.refuse(now, source, &frame, refusal));
             }
-            Request::AttemptBegin { attempt } => {
-                self.pulls.begun(source, frame.scope.branch, attempt.clone());
-                self.pass_on(now, source, frame);
+            Request::Fence { holder, .. } if *holder != node => {
+                self.refuse(now, source, &frame, Refusal::Invalid)
             }
-            Request::AttemptList { number } => {
-                self.pulls.list(source, frame.scope.branch, frame.scope.drive, *number, frame.token);
-            }
-            Request::AttemptEnd { number } => {
-                self.pulls.ended(source, frame.scope.branch, *number);
-                self.pass_on(now, source, frame);
-            }
-            Request::Read { source_process: Some(p), .. }
-            | Request::Manifest { source_process: Some(p), .. }
-            | Request::Digest { source_process: Some(p), .. }
-                if *p != self.params.process =>
+            Request::Fence { .. } => self.on_fence(now, source, node, frame),
+            // A resync attempt is bound to the processes of its source and target, and does not survive a restart.
+            Request::AttemptBegin { attempt: proto::message::Attempt { target_process: process, .. } }
+            | Request::Read { source_process: Some(process), .. }
+            | Request::Manifest { source_process: Some(process), .. }
+            | Request::Digest { source_process: Some(process), .. }
+                if *process != self.params.process =>
             {
                 self.refuse(now, source, &frame, Refusal::OldAttempt);
             }
+            Request::AttemptBegin { attempt } => {
+                self.resyncs.begin(source, scope.branch, attempt.clone());
+                self.submit_to_store(now, source, frame);
+            }
+            Request::AttemptList { number } => {
+                self.resyncs.compare(source, scope.branch, scope.drive, *number, token)
+            }
+            Request::AttemptEnd { number } => {
+                self.resyncs.end(source, scope.branch, *number);
+                self.submit_to_store(now, source, frame);
+            }
             Request::Write { .. } | Request::Read { source_process: None, .. } => {
-                self.pulls.guest_served(now);
-                self.pass_on(now, source, frame);
+                self.resyncs.on_guest_io(now);
+                self.submit_to_store(now, source, frame);
             }
-            Request::Read { .. } if source != PULLS && self.pulls.serves_guests(now) => {
-                self.answer(now, source, frame.token, frame.scope, Reply::Busy);
-                self.pass_on(now, source, frame);
+            // Serve another node's resync read, but ask it to slow down.
+            Request::Read { .. } if source != Endpoints::RESYNC && self.resyncs.serves_guests(now) => {
+                self.reply(now, source, token, scope, Reply::Busy);
+                self.submit_to_store(now, source, frame);
             }
-            _ => self.pass_on(now, source, frame),
+            _ => self.submit_to_store(now, source, frame),
         }
     }
-    fn pass_on(&mut self, now: Time, source: Source, mut frame: RequestFrame) {
-        let Some(&ix) = self.by_drive.get(&frame.scope.drive) else {
-            return self.refuse(now, source, &frame, Refusal::NoDrive);
+
+    fn submit_to_store(&mut self, now: Time, source: Source, frame: RequestFrame) {
+        match self.drives.admit(&frame) {
+            Ok(drive) => {
+                // Like a fence, these requests store the session's epoch, which entitles it to a lease.
+                if matches!(frame.request, Request::AttemptBegin { .. } | Request::Create { .. }) {
+                    self.leases.record_epoch(frame.scope.branch, frame.scope.epoch);
+                }
+                drive.submit(&mut self.outbox, source, frame);
+            }
+            Err(refusal) => self.refuse(now, source, &frame, refusal),
+        }
+    }
+
+    /// Revokes the leases of older sessions and holds the fence until they have ended. See
+    /// `docs/internals/consistency.md#session-recovery`.
+    fn on_fence(&mut self, now: Time, source: Source, holder: NodeId, frame: RequestFrame) {
+        let Scope { branch, epoch, .. } = frame.scope;
+        let stored = match self.drives.admit(&frame) {
+            Ok(_) if self.leases.is_outdated(branch, epoch) => Err(Refusal::OldEpoch),
+            admitted => admitted.map(|drive| drive.stored_epoch(branch)),
         };
-        if let Some(refusal) = self.drives[ix].refuses() {
-            return self.refuse(now, source, &frame, refusal);
+        match stored {
+            Ok(stored) => {
+                self.leases.hold_fence(
+                    now,
+                    &mut self.links,
+                    source,
+                    Fence { branch, epoch, holder, stored },
+                    frame,
+                );
+                // An older local session must stop before the store sees the new epoch.
+                self.attachments.revoke(&mut self.outbox, self.params.node, branch, epoch);
+                self.release_fences(now);
+            }
+            Err(refusal) => self.refuse(now, source, &frame, refusal),
         }
-        if let Some(refusal) = self.drives[ix].outlived(&frame) {
-            return self.refuse(now, source, &frame, refusal);
-        }
-        if frame.scope.epoch < self.drives[ix].told_from {
-            // Committed may be by a set that the restored metad does not know: the next session looks at all of it.
-            frame.scope.marks = Marks::default();
-        }
-        // Both store the epoch: their session may count on our lease from then on (a fence has said so before).
-        if matches!(frame.request, Request::AttemptBegin { .. } | Request::Create { .. }) {
-            self.granter.recorded(frame.scope.branch, frame.scope.epoch);
-        }
-        self.drives[ix].sources.insert(source);
-        self.jobs.push_back(Job::Store(ix, store::Event::Request { source, frame }));
     }
-    pub(crate) fn refuse(&mut self, now: Time, source: Source, frame: &RequestFrame, refusal: Refusal) {
+
+    /// Passes the fences that no lease blocks any more to their stores.
+    pub(super) fn release_fences(&mut self, now: Time) {
+        for (source, frame) in self.leases.take_cleared_fences(now) {
+            self.submit_to_store(now, source, frame);
+        }
+    }
+
+    fn refuse(&mut self, now: Time, source: Source, frame: &RequestFrame, refusal: Refusal) {
+        // A session identifies a write by its version.
         let version = match &frame.request {
             Request::Write { record, .. } => record.version,
             _ => Version::ZERO,
         };
-        self.answer(now, source, frame.token, frame.scope, Reply::Refused { refusal, version });
+        self.reply(now, source, frame.token, frame.scope, Reply::Refused { refusal, version });
     }
-    pub(crate) fn answer(&mut self, now: Time, source: Source, token: u64, scope: Scope, reply: Reply) {
+
+    fn reply(&mut self, now: Time, source: Source, token: u64, scope: Scope, reply: Reply) {
         self.deliver(now, source, ReplyFrame { token, branch: scope.branch, drive: scope.drive, reply });
     }
-    /// A reply goes to the connection that was asked on, or nowhere.
-    pub(crate) fn deliver(&mut self, now: Time, source: Source, frame: ReplyFrame) {
-        match self.endpoints.get(&source) {
-            Some(Endpoint::Link(link, _)) => self.links.reply(now, *link, frame),
-            Some(Endpoint::Seat(id, instance))
-                if self.seats.all.get(id).and_then(Seat::instance) == Some(*instance) =>
+
+    /// Delivers a reply to `source`, or drops it if the source has closed.
+    pub(super) fn deliver(&mut self, now: Time, source: Source, frame: ReplyFrame) {
+        match self.endpoints.get(source) {
+            Some(Endpoint::Link(link)) => self.links.reply(now, link, frame),
+            Some(Endpoint::Attachment(id, instance))
+                if self.attachments.instance_of(id) == Some(instance) =>
             {
-                self.reply(now, self.me(), frame);
+                self.on_reply(now, self.params.node, frame);
             }
-            Some(Endpoint::Pulls) => self.pulls.reply(now, frame.token, frame.reply),
-            Some(Endpoint::Seat(..)) | None => {}
+            Some(Endpoint::Resync) => self.resyncs.on_reply(now, frame.token, frame.reply),
+            Some(Endpoint::Attachment(..)) | None => {}
         }
     }
 
-    /// 5.4, first steps: revoke the older lease, wait it out; then the store may have the fence.
-    fn fence(&mut self, now: Time, source: Source, holder: NodeId, frame: RequestFrame) {
-        let (branch, epoch) = (frame.scope.branch, frame.scope.epoch);
-        let Some(&drive) = self.by_drive.get(&frame.scope.drive) else {
-            return self.refuse(now, source, &frame, Refusal::NoDrive);
-        };
-        if let Some(refusal) = self.drives[drive].refuses() {
-            return self.refuse(now, source, &frame, refusal);
-        }
-        if epoch < self.granter.known(branch) || self.drives[drive].outlived(&frame).is_some() {
-            return self.refuse(now, source, &frame, Refusal::OldEpoch);
-        }
-        let on_record = self.drives[drive].on_record(branch);
-        let asking = Asking { branch, epoch, holder, on_record };
-        for node in self.granter.asks(now, asking) {
-            if let Some(link) = self.links.accepted_of(node) {
-                let reply = Reply::Revoke { branches: vec![(branch, epoch)] };
-                let frame = ReplyFrame { token: 0, branch, drive: proto::DriveId(0), reply };
-                self.links.reply(now, link, frame);
-            }
-        }
-        // A session of our own that holds an older epoch is over before the store hears of the new one.
-        self.revoke(self.me(), branch, epoch);
-        let clear_at = self.granter.clear_at(now, asking);
-        self.fences.push(HeldFence { source, asking, frame, clear_at });
-        self.clear_fences(now);
-    }
-    /// Hands on the fences whose way is clear, in the order in which they came.
-    pub(crate) fn clear_fences(&mut self, now: Time) {
-        if self.fences.is_empty() {
-            return;
-        }
-        let mut waiting = Vec::new();
-        for mut held in std::mem::take(&mut self.fences) {
-            held.clear_at = self.granter.clear_at(now, held.asking);
-            if held.clear_at > now {
-                waiting.push(held);
-            } else {
-                self.pass_on(now, held.source, held.frame);
-            }
-        }
-        self.fences = waiting;
-    }
-
-    /// What a resync of ours wants.
-    pub(crate) fn pull_out(&mut self, now: Time, out: Out) {
-        match out {
-            Out::Source { node, frame } if node == self.me() => self.serve(now, PULLS, node, frame),
-            Out::Source { node, frame } => {
+    pub(super) fn route_resync_output(&mut self, now: Time, output: ResyncOutput) {
+        let me = self.params.node;
+        match output {
+            ResyncOutput::Source { node, frame } if node != me => {
                 if !self.links.request(now, node, &frame) {
-                    self.pulls.source_lost(node);
+                    self.resyncs.on_source_lost(node);
                 }
             }
-            Out::Own(frame) => self.serve(now, PULLS, self.me(), frame),
-            Out::Pull { drive, pull } => match self.open_drive(drive) {
-                Some(ix) => self.jobs.push_back(Job::Store(ix, store::Event::Pull(*pull))),
-                None => self.pulls.pulled(now, pull.token, Err(Refusal::NoDrive)),
+            ResyncOutput::Source { frame, .. } | ResyncOutput::Target(frame) => {
+                self.serve(now, Endpoints::RESYNC, me, frame);
+            }
+            ResyncOutput::Apply { drive, pull } => match self.drives.mounted(drive) {
+                Some(drive) => drive.send(&mut self.outbox, store::Event::Pull(*pull)),
+                None => self.resyncs.on_applied(now, pull.token, Err(Refusal::NoDrive)),
             },
-            Out::Reply { source, frame } => self.deliver(now, source, frame),
+            ResyncOutput::Reply { source, frame } => self.deliver(now, source, frame),
         }
     }
 
-    // ------------------------------------------------------------------ leases that our sessions hold
-
-    pub(crate) fn ask_leases(&mut self, now: Time) {
-        for node in self.holder.due(now) {
-            let token = self.desk.own_token();
-            let shown = self.holder.ask(now, node, token);
-            self.request(now, node, token, Request::Lease { shown });
-        }
-    }
-    pub(crate) fn leased(&mut self, now: Time, node: NodeId, token: u64, not: &NotCovered) {
-        let answered = self.holder.leased(now, node, token, not);
-        for (branch, epoch) in answered.gained {
-            if let Some((id, live)) = self.seats.of_branch(branch)
-                && live.epoch == epoch
-            {
-                self.tell(id, volume::Event::LeaseGained { node });
+    /// Handles all pending effects of a drive's store.
+    pub(super) fn drain_store(&mut self, now: Time, index: DriveIndex) {
+        use store::Effect::*;
+        while let Some(effect) = self.drives[index].poll() {
+            self.outbox.needs_maintenance |=
+                !matches!(effect, Io { .. } | Reply { .. } | Broadcast { .. } | Pulled { .. });
+            let drive = &mut self.drives[index];
+            match effect {
+                Io { io, op } => self.outbox.emit(Effect::Io { handle: drive.handle(), io, op }),
+                Reply { source, frame } => self.deliver(now, source, frame),
+                Broadcast { frame } => {
+                    drive.sources().into_iter().for_each(|source| self.deliver(now, source, frame.clone()));
+                }
+                Pulled { token, result } => self.resyncs.on_applied(now, token, result),
+                Opened(mount) => self.on_drive_mounted(now, index, *mount),
+                Failed(failure) => {
+                    drive.on_failed(now, &mut self.outbox, failure);
+                    self.resyncs.on_drive_failed(drive.id().unwrap_or(DriveId(0)));
+                    self.metad.expedite_heartbeat(now);
+                }
+                Closed => drive.on_closed(now),
+                Deleted { replicas } => drive.on_replicas_deleted(now, replicas),
+                Kept { branch, index } => drive.on_retention_stored(now, branch, index),
+                Notice(notice) => self.on_store_notice(now, index, notice),
             }
         }
-        // A newer epoch is known there; which one, the next that refuses will say.
-        for (branch, epoch) in answered.refused {
-            self.revoke(node, branch, epoch.next().unwrap_or(epoch));
-        }
     }
-    pub(crate) fn revoked(&mut self, node: NodeId, branches: Vec<(BranchId, proto::Epoch)>) {
-        for &(branch, newer) in &branches {
-            self.holder.revoked(node, branch, newer);
-            self.revoke(node, branch, newer);
-        }
-        // Behind the sessions' events in the queue: by then nothing here counts on the lease.
-        let returned = branches.into_iter().map(|(b, _)| b).collect();
-        self.jobs.push_back(Job::ReturnLease(node, returned));
-    }
-    pub(crate) fn return_lease(&mut self, now: Time, node: NodeId, branches: Vec<BranchId>) {
-        self.request(now, node, 0, Request::LeaseReturn { branches });
-    }
-    /// Nothing here counts on leases of the branch any more.
-    pub(crate) fn forget_leases(&mut self, now: Time, branch: BranchId) {
-        for node in self.holder.forget(branch) {
-            self.return_lease(now, node, vec![branch]);
-        }
-    }
-}
 
-pub(crate) fn connected(agreed: Agreed) -> volume::Event {
-    let Agreed { peer, connection, process, drives, .. } = agreed;
-    volume::Event::Connected { node: peer, connection, process, drives }
+    fn on_store_notice(&mut self, now: Time, index: DriveIndex, notice: store::event::Notice) {
+        let drive = self.drives[index].id();
+        if let Some(drive) = drive {
+            self.corruption.on_store_notice(now, drive, &notice);
+        }
+        self.outbox.notice(Notice::Store { drive, notice });
+    }
+
+    fn on_drive_mounted(&mut self, now: Time, index: DriveIndex, mount: store::event::Opened) {
+        if !self.drives.on_mounted(now, index, mount, &mut self.leases, &mut self.outbox) {
+            return;
+        }
+        // Sessions learn a node's drives only from the handshake, so all of them have to reconnect.
+        for link in self.links.incoming() {
+            self.close_link(now, link);
+        }
+        self.with_attachments(now, |attachments, cx| attachments.on_drives_changed(cx));
+        self.metad.expedite_heartbeat(now);
+    }
+
+    /// Notifies all connected sessions that a drive has been confirmed and is serving.
+    pub(super) fn announce_serving(&mut self, now: Time, index: DriveIndex) {
+        let Some(drive) = self.drives[index].id() else { return };
+        let reply =
+            Reply::DriveState { drive, failed: false, in_doubt: self.drives[index].store().in_doubt() };
+        for source in self.endpoints.connections() {
+            self.deliver(
+                now,
+                source,
+                ReplyFrame { token: 0, branch: BranchId(0), drive, reply: reply.clone() },
+            );
+        }
+    }
 }

@@ -1,75 +1,55 @@
-//! The end: sessions close cleanly (drained, flushed, leases returned, detached), then drives, then links.
+//! The shutdown sequence: first the sessions close, then the drives, then the links.
+//!
+//! Sessions need the drives and links in order to drain, flush, return their leases and detach cleanly.
 
-use crate::replica::drives::State;
+use super::Node;
+use crate::attachment::Attachments;
 use crate::event::Effect;
-use crate::node::{Job, Node};
-use crate::attachment::SeatId;
 use proto::{Span, Time};
-use volume::GuestError;
 
+/// How long sessions get to close. This leaves time for the daemon to exit within 10 s. A session that takes longer is
+/// dropped, and the next session reconciles its replicas.
+const SESSION_CLOSE_TIMEOUT: Span = Span::secs(8);
+
+/// The progress of a shutdown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Stopping {
-    /// Sessions close until then.
-    Sessions(Time),
-    Drives,
+pub(super) enum Shutdown {
+    ClosingSessions { deadline: Time },
+    ClosingDrives,
     Stopped,
 }
 
-/// A session that has not closed by then is left to the next one's reconciliation. (A daemon exits within 10 s.)
-const SESSIONS_MAX: Span = Span::secs(8);
+impl Shutdown {
+    pub fn deadline(self) -> Time {
+        if let Shutdown::ClosingSessions { deadline } = self { deadline } else { Time::FAR }
+    }
+}
 
 impl Node {
-    pub(crate) fn shutdown(&mut self, now: Time) {
-        if self.stopping.is_some() {
-            return;
-        }
-        self.stopping = Some(Stopping::Sessions(now + SESSIONS_MAX));
-        let ids: Vec<SeatId> = self.seats.all.keys().copied().collect();
-        for id in ids {
-            self.refuse_exports(id, &crate::event::ExportError::Closing);
-            self.close_seat(now, id);
+    pub(super) fn begin_shutdown(&mut self, now: Time) {
+        if self.shutdown.is_none() {
+            self.shutdown = Some(Shutdown::ClosingSessions { deadline: now + SESSION_CLOSE_TIMEOUT });
+            self.with_attachments(now, Attachments::begin_shutdown);
         }
     }
-    pub(crate) fn stopping_wake(&self) -> Time {
-        match self.stopping {
-            Some(Stopping::Sessions(until)) => until,
-            _ => Time::FAR,
+
+    /// Moves to the next step of the shutdown if the current one is complete.
+    pub(super) fn advance_shutdown(&mut self, now: Time) {
+        if let Some(Shutdown::ClosingSessions { deadline }) = self.shutdown
+            && (self.attachments.is_empty() || deadline <= now)
+        {
+            self.with_attachments(now, Attachments::abandon_all);
+            self.shutdown = Some(Shutdown::ClosingDrives);
+            self.drives.all_mounted().for_each(|drive| drive.send(&mut self.outbox, store::Event::Close));
+            self.run_tasks(now);
         }
-    }
-    pub(crate) fn tend_shutdown(&mut self, now: Time) {
-        match self.stopping {
-            Some(Stopping::Sessions(until)) if self.seats.all.is_empty() || until <= now => {
-                let ids: Vec<SeatId> = self.seats.all.keys().copied().collect();
-                for id in ids {
-                    self.abandon(now, id);
-                }
-                self.stopping = Some(Stopping::Drives);
-                for (ix, _) in self.drives.iter().enumerate().filter(|(_, d)| d.state == State::Open) {
-                    self.jobs.push_back(Job::Store(ix, store::Event::Close));
-                }
+        if self.shutdown == Some(Shutdown::ClosingDrives) && self.drives.all_mounted().next().is_none() {
+            self.shutdown = Some(Shutdown::Stopped);
+            self.links.send_all(&mut self.outbox.effects);
+            for link in self.links.all() {
+                self.close_link(now, link);
             }
-            _ => {}
+            self.outbox.emit(Effect::Stopped);
         }
-        self.run(now);
-        let closed = |s: State| matches!(s, State::Closed | State::Failed | State::Opening);
-        if self.stopping == Some(Stopping::Drives) && self.drives.iter().all(|d| closed(d.state)) {
-            self.stopping = Some(Stopping::Stopped);
-            self.links.send_all(&mut self.out);
-            for link in self.links.all(|_| true) {
-                let lost = self.links.close(now, link, &mut self.out);
-                self.lost(lost);
-            }
-            self.out.push_back(Effect::Stopped);
-        }
-    }
-    fn abandon(&mut self, now: Time, id: SeatId) {
-        if self.seats.all.get(&id).is_some_and(|s| s.live().is_some()) {
-            self.end_live(now, id, volume::CloseReason::GivenUp);
-        }
-        self.remove_seat(id, GuestError::Gone);
-    }
-    #[must_use]
-    pub fn is_stopped(&self) -> bool {
-        self.stopping == Some(Stopping::Stopped)
     }
 }

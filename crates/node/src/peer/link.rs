@@ -1,10 +1,11 @@
-//! One connection of the data plane: its handshake, what has come, what is to go out.
+//! One TCP connection of the data plane: its handshake state and its input and output buffers.
 //!
-//! A link is directed: the side that dialled sends requests, the other side answers. It owns the deframer, the
-//! out buffer of this turn and the acknowledgements that wait to be put into one frame. Never decides which of
-//! two connections is the newer one (`links` does).
-//! Invariant: what was put in first goes out first; acknowledgements never overtake, nor are overtaken by,
-//! another reply.
+//! A link is directed: the side that dialled sends requests, and the side that accepted sends replies. Output
+//! is buffered until the end of the event loop iteration, so that consecutive write acknowledgements can
+//! share a frame. Choosing between two connections to the same peer is left to `Links`.
+//!
+//! Invariant: frames are sent in the order in which they were queued. Batching never reorders
+//! acknowledgements relative to other replies.
 
 use crate::event::LinkId;
 use proto::deframer::Deframer;
@@ -14,41 +15,47 @@ use proto::message::{Ack, Reply, ReplyFrame, RequestFrame};
 use proto::{BranchId, ConnNumber, DriveId, NodeId, Time};
 use store::Source;
 
+/// The side of the connection that this node is on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Role {
-    /// We dialled: our sessions' requests go out, replies come.
+pub(super) enum Role {
+    /// This node dialled. It sends requests and receives replies.
     Dialler { to: NodeId, connection: ConnNumber },
-    /// A peer dialled: requests come, replies go out.
+    /// The peer dialled. This node receives requests and sends replies.
     Acceptor,
 }
 
+/// The progress of the handshake.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Phase {
-    /// The edge is connecting.
+pub(super) enum Phase {
+    /// The I/O layer is establishing the TCP connection.
     Dialling,
-    /// Connected; the peer's `Hello` has not come.
-    Greeting,
-    /// Acceptor: the peer's `Hello` was good; our answer waits until our drives are open.
-    Settling(Box<Agreed>),
+    /// TCP is connected, but the peer's `Hello` has not arrived.
+    AwaitingHello,
+    /// The dialler's `Hello` was valid. The response lists the local drives, so it waits until they are
+    /// mounted.
+    AwaitingDrives(Box<Agreed>),
+    /// The handshake is complete.
     Up(Box<Agreed>),
 }
 
-pub(crate) struct Link {
+/// The state of one connection.
+pub(super) struct Link {
     pub id: LinkId,
     pub role: Role,
     pub phase: Phase,
-    /// The replica side's name for the connection, once it is up.
+    /// Identifies the connection to the local stores. Set on incoming links when they come up.
     pub source: Option<Source>,
     pub deframer: Deframer,
-    /// Since when the link is in its phase.
+    /// When the link entered its current phase.
     pub since: Time,
-    pub heard: Time,
-    pub said: Time,
-    /// The first time something was asked since a byte last came.
-    pub awaits: Option<Time>,
+    pub last_received: Time,
+    pub last_sent: Time,
+    /// When the first request was queued since bytes were last received. Starts the response timeout.
+    pub awaiting_since: Option<Time>,
     out: Vec<u8>,
     acks: Vec<Ack>,
-    acks_of: DriveId,
+    /// The drive that sent the batched `acks`.
+    acks_drive: DriveId,
 }
 
 impl Link {
@@ -60,73 +67,73 @@ impl Link {
             source: None,
             deframer: Deframer::new(),
             since: now,
-            heard: now,
-            said: now,
-            awaits: None,
+            last_received: now,
+            last_sent: now,
+            awaiting_since: None,
             out: Vec::new(),
             acks: Vec::new(),
-            acks_of: DriveId(0),
+            acks_drive: DriveId(0),
         }
     }
     pub fn is_up(&self) -> bool {
         matches!(self.phase, Phase::Up(_))
     }
-    /// The other side, once it has said so (or whom we dialled).
+    /// Returns the node that was dialled or, on an incoming link, the sender of a valid `Hello`.
     pub fn peer(&self) -> Option<NodeId> {
         match (&self.phase, self.role) {
-            (Phase::Up(a) | Phase::Settling(a), _) => Some(a.peer),
+            (Phase::Up(a) | Phase::AwaitingDrives(a), _) => Some(a.peer),
             (_, Role::Dialler { to, .. }) => Some(to),
             _ => None,
         }
     }
-    /// True if there is something to send.
-    pub fn is_dirty(&self) -> bool {
+    pub fn has_output(&self) -> bool {
         !self.out.is_empty() || !self.acks.is_empty()
     }
-    /// The buffer that handshake frames are put into.
-    pub fn raw(&mut self) -> &mut Vec<u8> {
+    /// Returns the output buffer, for encoding handshake frames.
+    pub fn output_buffer(&mut self) -> &mut Vec<u8> {
         &mut self.out
     }
     pub fn request(&mut self, now: Time, frame: &RequestFrame) {
         frame::encode_request(&mut self.out, frame);
-        self.said = now;
-        self.awaits = self.awaits.or(Some(now));
+        self.last_sent = now;
+        self.awaiting_since = self.awaiting_since.or(Some(now));
     }
-    /// Acknowledgements of one turn go out as one frame per drive; everything else after them, in order.
+    /// Queues a reply. Consecutive acknowledgements from one drive are merged into a single frame.
     pub fn reply(&mut self, frame: ReplyFrame) {
         if let Reply::Acks(acks) = frame.reply {
-            if frame.drive != self.acks_of {
-                self.seal_acks();
-                self.acks_of = frame.drive;
+            if frame.drive != self.acks_drive {
+                self.flush_acks();
+                self.acks_drive = frame.drive;
             }
             self.acks.extend(acks);
         } else {
-            self.seal_acks();
+            self.flush_acks();
             frame::encode_reply(&mut self.out, &frame);
         }
     }
-    fn seal_acks(&mut self) {
+    /// Encodes the batched acknowledgements, keeping the vector's allocation for the next batch.
+    fn flush_acks(&mut self) {
         if self.acks.is_empty() {
             return;
         }
         let acks = Reply::Acks(std::mem::take(&mut self.acks));
-        let frame = ReplyFrame { token: 0, branch: BranchId(0), drive: self.acks_of, reply: acks };
+        let frame = ReplyFrame { token: 0, branch: BranchId(0), drive: self.acks_drive, reply: acks };
         frame::encode_reply(&mut self.out, &frame);
-        if let Reply::Acks(mut kept) = frame.reply {
-            kept.clear();
-            self.acks = kept;
+        if let Reply::Acks(mut buffer) = frame.reply {
+            buffer.clear();
+            self.acks = buffer;
         }
     }
-    /// Everything that is to go out; `spare` becomes the next buffer.
-    pub fn take_out(&mut self, spare: Vec<u8>) -> Vec<u8> {
-        debug_assert!(spare.is_empty(), "a spare buffer is empty");
-        self.seal_acks();
+    /// Takes all queued output and continues with the empty buffer `spare`.
+    pub fn take_output(&mut self, spare: Vec<u8>) -> Vec<u8> {
+        debug_assert!(spare.is_empty(), "the spare buffer must be empty");
+        self.flush_acks();
         std::mem::replace(&mut self.out, spare)
     }
-    /// Bytes have come.
-    pub fn hears(&mut self, now: Time) {
-        self.heard = now;
-        self.awaits = None;
+    /// Records that bytes have arrived, which resets the timeouts.
+    pub fn on_bytes_received(&mut self, now: Time) {
+        self.last_received = now;
+        self.awaiting_since = None;
     }
 }
 
@@ -148,15 +155,15 @@ mod tests {
     }
 
     #[test]
-    fn acks_of_a_turn_share_a_frame_and_keep_their_place_in_the_stream() {
-        let mut link = Link::new(LinkId(1), Role::Acceptor, Phase::Greeting, Time::ZERO);
+    fn consecutive_acks_share_a_frame_and_are_not_reordered() {
+        let mut link = Link::new(LinkId(1), Role::Acceptor, Phase::AwaitingHello, Time::ZERO);
         let begun = Reply::FlushBegun { drive: DriveId(5), flush: 1 };
         let begun = ReplyFrame { token: 0, branch: BranchId(0), drive: DriveId(5), reply: begun };
         for frame in [ack(5, 1), ack(5, 2), begun, ack(5, 3), ack(6, 4)] {
             link.reply(frame);
         }
-        let bytes = link.take_out(Vec::new());
-        assert!(!link.is_dirty());
+        let bytes = link.take_output(Vec::new());
+        assert!(!link.has_output());
         let (mut input, mut deframer) = (&bytes[..], Deframer::new());
         deframer.agree(proto::frame::PROTOCOL);
         let mut seen = Vec::new();

@@ -1,71 +1,100 @@
-//! All connections, by peer: dialling, which one is the newest, who is silent.
+//! All data-plane connections of a node: dialling, handshakes, keepalives and timeouts.
 //!
-//! Every peer that metad's node table names is dialled (the node's reach is told to metad from it, and a session
-//! or a resync finds its connection ready), again after 50 ms to 1 s. It owns the numbers of connections. Never
-//! looks into requests and replies.
-//! Invariants: per peer at most one link of each direction is up, the newest; a link that is forgotten here is
-//! never heard again, whatever the edge still reports of it.
+//! Every peer in metad's node table is dialled, and redialled with a backoff of 50 ms to 1 s. Sessions and
+//! resyncs therefore find a connection ready, and heartbeats can tell metad which peers are reachable. This
+//! module assigns connection numbers, but never interprets requests or replies. The handshake is specified in
+//! `docs/internals/protocol.md`.
+//!
+//! # Invariants
+//!
+//! - At most one link per peer and direction is up, and it is the newest. Otherwise a write delayed on an old
+//!   connection could overwrite one sent later on the new connection.
+//! - Once a link has been removed, any further input that the I/O layer reports for it is ignored.
 
-use crate::bugs::Seeded;
+use super::link::{Link, Phase, Role};
+use crate::bugs::SeededBugs;
 use crate::event::{Effect, LinkId};
-use crate::peer::link::{Link, Phase, Role};
 use proto::control::NodeSummary;
-use proto::frame;
+use proto::deframer::Message;
+use proto::frame::{self, FrameError};
 use proto::handshake::{Agreed, Identity};
 use proto::message::{DriveHello, ReplyFrame, Request, RequestFrame, Scope};
 use proto::{BranchId, ConnNumber, DriveId, Map, NodeId, ProcessNumber, Refusal, Span, Time};
 use std::collections::{BTreeMap, VecDeque};
 use store::Source;
 
-/// Between attempts to connect.
-pub(crate) const BACKOFF_MIN: Span = Span::millis(50);
-pub(crate) const BACKOFF_MAX: Span = Span::secs(1);
-/// A connection that does not get through its handshake.
-const HANDSHAKE_MAX: Span = Span::secs(2);
-/// Something is awaited, and no byte comes.
-const SILENCE_MAX: Span = Span::secs(2);
-/// The dialler says something at least this often; the other side gives up after four times that.
-const PING_EVERY: Span = Span::secs(1);
-/// When one link is pinged, so are those that would be soon: an idle node is woken once for all of them.
-const PING_ALONG: Span = Span::millis(750);
-const UNHEARD_MAX: Span = Span::secs(4);
+/// The shortest and longest delay before redialling a peer.
+const BACKOFF_MIN: Span = Span::millis(50);
+const BACKOFF_MAX: Span = Span::secs(1);
+/// A link is closed if connecting, or waiting for the peer's `Hello`, takes this long.
+const HANDSHAKE_TIMEOUT: Span = Span::secs(2);
+/// An outgoing link is closed if no bytes arrive for this long after a request.
+const RESPONSE_TIMEOUT: Span = Span::secs(2);
+/// The dialler sends a ping when it has sent nothing for this long.
+const PING_INTERVAL: Span = Span::secs(1);
+/// When one link is due for a ping, all links idle for this long are pinged too, so that an idle node wakes
+/// once for all of them.
+const PING_COALESCE_AFTER: Span = Span::millis(750);
+/// An incoming link is closed if no bytes arrive for this long: four ping intervals.
+const IDLE_TIMEOUT: Span = Span::secs(4);
 
-pub(crate) struct Peer {
+/// The connection state of one other node.
+struct Peer {
     address: String,
-    /// In metad's table; a peer that has left it is not dialled.
+    /// Whether the peer is in metad's node table. Unlisted peers are not dialled.
     listed: bool,
     dialled: Option<LinkId>,
     accepted: Option<LinkId>,
-    /// The newest connection that was accepted: process, number.
+    /// The process and connection number of the newest valid `Hello` from this peer.
     newest: (ProcessNumber, ConnNumber),
     backoff: Span,
     dial_at: Time,
 }
 
-/// A link that was up is gone.
+/// Describes an established link that has closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Lost {
+pub(crate) struct ClosedLink {
     pub peer: NodeId,
-    /// Which of the two directions.
+    /// Whether this node had dialled the link.
     pub dialled: bool,
-    /// The replica side's source, if it was one.
+    /// The link's identity at the local stores, if it was an incoming link.
     pub source: Option<Source>,
 }
 
+/// The meaning of a message received on a link.
+pub(crate) enum Incoming {
+    /// A request on an incoming link.
+    Request { source: Source, peer: NodeId, frame: RequestFrame },
+    /// A reply on an outgoing link.
+    Reply { peer: NodeId, frame: ReplyFrame },
+    /// A valid `Hello` on an incoming link, which is now a pending handshake.
+    Hello,
+    /// An outgoing link has come up.
+    Connected(Agreed),
+    /// One side has refused the connection. The caller must close the link, after sending `refusal` if
+    /// `notify_peer` is set.
+    Refused { node: Option<NodeId>, refusal: Refusal, notify_peer: bool, was_up: bool },
+    /// The input is not a valid frame. The caller must close the link.
+    BadFrame { node: Option<NodeId>, error: FrameError },
+}
+
+/// The set of links. Methods that return several links sort them by id, so that the order of effects is
+/// deterministic.
 pub(crate) struct Links {
     me: Identity,
-    bugs: Seeded,
+    bugs: SeededBugs,
     peers: BTreeMap<NodeId, Peer>,
     links: Map<LinkId, Link>,
     next_link: u64,
     next_connection: u64,
+    /// Empty output buffers, kept for reuse.
     spare: Vec<Vec<u8>>,
+    /// Links with output to send at the end of this event loop iteration.
     dirty: Vec<LinkId>,
 }
 
-/// Links in the order of their numbers, wherever the order is seen outside.
 impl Links {
-    pub fn new(me: Identity, bugs: Seeded) -> Links {
+    pub fn new(me: Identity, bugs: SeededBugs) -> Links {
         Links {
             me,
             bugs,
@@ -78,14 +107,16 @@ impl Links {
         }
     }
     #[cfg(feature = "bugs")]
-    pub fn set_bugs(&mut self, bugs: Seeded) {
+    pub fn set_bugs(&mut self, bugs: SeededBugs) {
         self.bugs = bugs;
     }
-    /// Numbers of connections rise over all of a process's connections, the own node's too.
+    /// Allocates a connection number. Numbers increase across all connections of the process, including those
+    /// of a session to its own node.
     pub fn next_connection(&mut self) -> ConnNumber {
         self.next_connection += 1;
         ConnNumber(self.next_connection - 1)
     }
+    /// Applies metad's node table. A peer whose address has changed is redialled without backoff.
     pub fn set_nodes(&mut self, now: Time, nodes: &[NodeSummary]) {
         for peer in self.peers.values_mut() {
             peer.listed = false;
@@ -111,88 +142,134 @@ impl Links {
             dial_at: Time::ZERO,
         })
     }
-    pub fn get(&mut self, id: LinkId) -> Option<&mut Link> {
-        self.links.get_mut(&id)
+    /// Records that bytes have arrived on a link, which resets its timeouts.
+    pub fn on_bytes_received(&mut self, now: Time, id: LinkId) {
+        if let Some(link) = self.links.get_mut(&id) {
+            link.on_bytes_received(now);
+        }
     }
-    /// The link to `node` that our requests go out on, if it is up.
-    pub fn to(&mut self, node: NodeId) -> Option<&mut Link> {
+    /// Decodes the next message from `input` and advances the handshake if the message belongs to it.
+    ///
+    /// Returns `None` when `input` is used up or the link has closed. While `stopping`, new connections are
+    /// refused.
+    pub fn decode(&mut self, now: Time, id: LinkId, input: &mut &[u8], stopping: bool) -> Option<Incoming> {
+        let link = self.links.get_mut(&id)?;
+        let (node, was_up, awaits_hello) = (link.peer(), link.is_up(), link.phase == Phase::AwaitingHello);
+        let message = match link.deframer.next(input) {
+            Ok(message) => message?,
+            Err(error) => return Some(Incoming::BadFrame { node, error }),
+        };
+        let failed = |node, refusal, notify_peer| Incoming::Refused { node, refusal, notify_peer, was_up };
+        Some(match (message, link.role) {
+            (Message::Request(frame), Role::Acceptor) if was_up => {
+                let (source, peer) = link.source.zip(node).expect("an admitted link has a source and a peer");
+                Incoming::Request { source, peer, frame }
+            }
+            (Message::Reply(frame), Role::Dialler { to, .. }) if was_up => {
+                Incoming::Reply { peer: to, frame }
+            }
+            (Message::Hello(hello), Role::Acceptor) if awaits_hello => {
+                let result = match self.me.accept(&hello) {
+                    Ok(_) if stopping => Err(Refusal::Closing),
+                    result => result.and_then(|agreed| self.on_hello(now, id, agreed)),
+                };
+                result.map_or_else(|refusal| failed(Some(hello.from), refusal, true), |()| Incoming::Hello)
+            }
+            (Message::Hello(hello), Role::Dialler { to, connection }) if awaits_hello => {
+                match self.me.conclude(to, connection, &hello) {
+                    Ok(agreed) => {
+                        self.on_hello_response(now, id, agreed.clone());
+                        Incoming::Connected(agreed)
+                    }
+                    Err(refusal) => failed(node, refusal, false),
+                }
+            }
+            (Message::Refuse(refusal), _) => failed(node, refusal, false),
+            // The message is not valid for this role or phase.
+            _ => failed(node, Refusal::Invalid, true),
+        })
+    }
+    /// Returns the link that carries requests to `node`, if it is up.
+    fn outgoing_to(&mut self, node: NodeId) -> Option<&mut Link> {
         let id = self.peers.get(&node)?.dialled?;
         self.links.get_mut(&id).filter(|l| l.is_up())
     }
-    pub fn agreed_to(&self, node: NodeId) -> Option<&Agreed> {
+    fn negotiated_with(&self, node: NodeId) -> Option<&Agreed> {
         match &self.links.get(&self.peers.get(&node)?.dialled?)?.phase {
             Phase::Up(agreed) => Some(agreed),
             _ => None,
         }
     }
-    /// A peer's drive serves, or has failed, since the handshake: sessions that begin later are told so.
-    pub fn drive_changed(&mut self, node: NodeId, drive: DriveId, failed: bool, in_doubt: &[BranchId]) {
-        if let Some(Phase::Up(agreed)) = self.to(node).map(|l| &mut l.phase)
+    /// Updates the drive list from a peer's handshake, so that sessions started later see the drive's current
+    /// state.
+    pub fn on_peer_drive_state(&mut self, node: NodeId, drive: DriveId, failed: bool, in_doubt: &[BranchId]) {
+        if let Some(Phase::Up(agreed)) = self.outgoing_to(node).map(|l| &mut l.phase)
             && let Some(d) = agreed.drives.iter_mut().find(|d| d.drive == drive)
         {
             (d.failed, d.serving) = (failed, !failed);
             d.in_doubt = in_doubt.to_vec();
         }
     }
-    /// Peers that the data network reaches, in either direction.
-    pub fn reached(&self) -> Vec<NodeId> {
+    /// Returns the peers with an established link in either direction.
+    pub fn reachable_peers(&self) -> Vec<NodeId> {
         let up = |id: Option<LinkId>| id.and_then(|id| self.links.get(&id)).is_some_and(Link::is_up);
         self.peers.iter().filter(|(_, p)| up(p.dialled) || up(p.accepted)).map(|(n, _)| *n).collect()
     }
-    /// Peers with a connection of ours that is up, and what they said in the handshake.
-    pub fn connected(&self) -> Vec<Agreed> {
-        self.peers.keys().filter_map(|n| self.agreed_to(*n).cloned()).collect()
+    /// Returns the handshake results of all established outgoing links.
+    pub fn outgoing_handshakes(&self) -> Vec<Agreed> {
+        self.peers.keys().filter_map(|n| self.negotiated_with(*n).cloned()).collect()
     }
 
-    /// Queues a request to `node`; false if there is no connection.
+    /// Queues a request to `node`. Returns `false`, and drops the request, if there is no established link.
     pub fn request(&mut self, now: Time, node: NodeId, frame: &RequestFrame) -> bool {
-        let Some(link) = self.to(node) else { return false };
-        let clean = !link.is_dirty();
+        let Some(link) = self.outgoing_to(node) else { return false };
+        let clean = !link.has_output();
         link.request(now, frame);
         let id = link.id;
-        self.mark(id, clean);
+        self.mark_dirty(id, clean);
         true
     }
-    /// Queues a reply; dropped if the link is gone.
+    /// Queues a reply, or drops it if the link has closed.
     pub fn reply(&mut self, now: Time, id: LinkId, frame: ReplyFrame) {
         let Some(link) = self.links.get_mut(&id) else { return };
-        let clean = !link.is_dirty();
+        let clean = !link.has_output();
         link.reply(frame);
-        link.said = now;
-        self.mark(id, clean);
+        link.last_sent = now;
+        self.mark_dirty(id, clean);
     }
-    fn mark(&mut self, id: LinkId, was_clean: bool) {
+    fn mark_dirty(&mut self, id: LinkId, was_clean: bool) {
         if was_clean {
             self.dirty.push(id);
         }
     }
+    /// Keeps a sent buffer for reuse, unless it is very large or enough are kept already.
     pub fn recycle(&mut self, mut buffer: Vec<u8>) {
-        /// Buffers that are kept; larger ones are given back.
-        const KEPT: usize = 16;
-        const KEPT_BYTES: usize = 4 << 20;
-        if self.spare.len() < KEPT && buffer.capacity() <= KEPT_BYTES {
+        const SPARE_BUFFERS_MAX: usize = 16;
+        const SPARE_CAPACITY_MAX: usize = 4 << 20;
+        if self.spare.len() < SPARE_BUFFERS_MAX && buffer.capacity() <= SPARE_CAPACITY_MAX {
             buffer.clear();
             self.spare.push(buffer);
         }
     }
-    /// One send per link that has anything to say.
+    /// Emits one `Effect::Send` for each link with queued output.
     pub fn send_all(&mut self, out: &mut VecDeque<Effect>) {
         for id in std::mem::take(&mut self.dirty) {
             self.send(id, out);
         }
     }
     fn send(&mut self, id: LinkId, out: &mut VecDeque<Effect>) {
-        if let Some(link) = self.links.get_mut(&id).filter(|l| l.is_dirty()) {
-            let bytes = link.take_out(self.spare.pop().unwrap_or_default());
+        if let Some(link) = self.links.get_mut(&id).filter(|l| l.has_output()) {
+            let bytes = link.take_output(self.spare.pop().unwrap_or_default());
             out.push_back(Effect::Send { link: id, bytes });
         }
     }
-    /// True if something waits to be sent.
-    pub fn is_dirty(&self) -> bool {
+    /// Returns whether any link has queued output.
+    pub fn has_output(&self) -> bool {
         !self.dirty.is_empty()
     }
 
-    /// Dials who is due, pings who was not spoken to. Returns the links that have been silent too long.
+    /// Dials the peers whose backoff has expired and pings idle links. Returns the links that have timed out,
+    /// which the caller must close.
     pub fn maintain(&mut self, now: Time, out: &mut VecDeque<Effect>) -> Vec<LinkId> {
         let due: Vec<NodeId> = self
             .peers
@@ -203,36 +280,40 @@ impl Links {
         for node in due {
             self.dial(now, node, out);
         }
-        let mut ids: Vec<LinkId> = self.links.keys().copied().collect();
-        ids.sort_unstable();
-        let pinged = |l: &Link, after: Span| l.is_up() && l.role != Role::Acceptor && l.said + after <= now;
-        let any = self.links.values().any(|l| pinged(l, PING_EVERY));
-        for id in ids.iter().filter(|_| any) {
-            let link = self.links.get_mut(id).expect("just listed");
-            if pinged(link, PING_ALONG) {
-                let clean = !link.is_dirty();
+        let mut ids = self.all();
+        let needs_ping =
+            |l: &Link, after: Span| l.is_up() && l.role != Role::Acceptor && l.last_sent + after <= now;
+        let ping_due = self.links.values().any(|l| needs_ping(l, PING_INTERVAL));
+        for id in ids.iter().filter(|_| ping_due) {
+            let link = self.links.get_mut(id).expect("the id was taken from the map");
+            if needs_ping(link, PING_COALESCE_AFTER) {
+                let clean = !link.has_output();
                 let ping = RequestFrame { token: 0, scope: Scope::default(), request: Request::Ping };
                 link.request(now, &ping);
-                self.mark(*id, clean);
+                self.mark_dirty(*id, clean);
             }
         }
         ids.retain(|id| Links::deadline(&self.links[id]) <= now);
         ids
     }
-    /// When the link is to be given up if nothing is heard until then.
+    /// Returns the time at which the link times out unless it receives something.
     fn deadline(link: &Link) -> Time {
         match (&link.phase, link.role) {
-            (Phase::Up(_), Role::Dialler { .. }) => link.awaits.map_or(Time::FAR, |t| t + SILENCE_MAX),
-            (Phase::Up(_), Role::Acceptor) => link.heard + UNHEARD_MAX,
-            // The answer waits for our drives; the dialler gives up by itself.
-            (Phase::Settling(_), _) => link.since + UNHEARD_MAX,
-            _ => link.since + HANDSHAKE_MAX,
+            (Phase::Up(_), Role::Dialler { .. }) => {
+                link.awaiting_since.map_or(Time::FAR, |t| t + RESPONSE_TIMEOUT)
+            }
+            (Phase::Up(_), Role::Acceptor) => link.last_received + IDLE_TIMEOUT,
+            // The delay is on this side, so wait longer than the dialler, which has its own timeout.
+            (Phase::AwaitingDrives(_), _) => link.since + IDLE_TIMEOUT,
+            _ => link.since + HANDSHAKE_TIMEOUT,
         }
     }
+    /// Returns the time of the next dial, ping or timeout.
     pub fn next_wake(&self) -> Time {
         let dials = self.peers.values().filter(|p| p.listed && p.dialled.is_none()).map(|p| p.dial_at);
         let links = self.links.values().map(|l| {
-            let ping = if l.is_up() && l.role != Role::Acceptor { l.said + PING_EVERY } else { Time::FAR };
+            let ping =
+                if l.is_up() && l.role != Role::Acceptor { l.last_sent + PING_INTERVAL } else { Time::FAR };
             ping.min(Links::deadline(l))
         });
         dials.chain(links).min().unwrap_or(Time::FAR)
@@ -249,20 +330,21 @@ impl Links {
         self.links.insert(link, Link::new(link, role, Phase::Dialling, now));
         out.push_back(Effect::Dial { link, to: node, address });
     }
-    /// Our dial has got through: say hello.
-    pub fn dialled(&mut self, now: Time, id: LinkId, out: &mut VecDeque<Effect>) {
+    /// Sends the `Hello` on an outgoing link whose TCP connection has been established.
+    pub fn on_dialled(&mut self, now: Time, id: LinkId, out: &mut VecDeque<Effect>) {
         let Some(link) = self.links.get_mut(&id).filter(|l| l.phase == Phase::Dialling) else { return };
         let Role::Dialler { to, connection } = link.role else { return };
-        (link.phase, link.since) = (Phase::Greeting, now);
-        frame::encode_hello(link.raw(), &self.me.dial(to, connection));
+        (link.phase, link.since) = (Phase::AwaitingHello, now);
+        frame::encode_hello(link.output_buffer(), &self.me.dial(to, connection));
         self.send(id, out);
     }
-    pub fn accepted(&mut self, now: Time, id: LinkId) {
-        self.links.insert(id, Link::new(id, Role::Acceptor, Phase::Greeting, now));
+    pub fn on_accepted(&mut self, now: Time, id: LinkId) {
+        self.links.insert(id, Link::new(id, Role::Acceptor, Phase::AwaitingHello, now));
     }
 
-    /// The dialler's `Hello` has come. Refused, or to be answered by `admit` once the drives are open.
-    pub fn greeted(&mut self, now: Time, id: LinkId, agreed: Agreed) -> Result<(), Refusal> {
+    /// Records a valid `Hello` on an incoming link, which then waits for `admit`. Fails if a `Hello` with the
+    /// same or a newer connection number has been seen.
+    fn on_hello(&mut self, now: Time, id: LinkId, agreed: Agreed) -> Result<(), Refusal> {
         let (node, number) = (agreed.peer, (agreed.process, agreed.connection));
         let newest = self.peer(node).newest;
         if number <= newest && !self.bugs.has(|b| b.old_connection) {
@@ -270,27 +352,24 @@ impl Links {
         }
         self.peer(node).newest = number.max(newest);
         if let Some(link) = self.links.get_mut(&id) {
-            (link.phase, link.since) = (Phase::Settling(Box::new(agreed)), now);
+            (link.phase, link.since) = (Phase::AwaitingDrives(Box::new(agreed)), now);
         }
         Ok(())
     }
-    /// Links whose `Hello` waits for our drives.
-    pub fn settling(&self) -> Vec<LinkId> {
-        let waits = |l: &&Link| matches!(l.phase, Phase::Settling(_));
-        let mut ids: Vec<LinkId> = self.links.values().filter(waits).map(|l| l.id).collect();
-        ids.sort_unstable();
-        ids
+    /// Returns the incoming links whose `Hello` has not been answered yet.
+    pub fn pending_handshakes(&self) -> Vec<LinkId> {
+        self.matching(|link| matches!(link.phase, Phase::AwaitingDrives(_)))
     }
-    /// False if a newer connection of the same peer has greeted meanwhile.
+    /// Returns `false` if the same peer has since sent a `Hello` on a newer connection.
     pub fn is_newest(&self, id: LinkId) -> bool {
-        let Some(Link { phase: Phase::Settling(a) | Phase::Up(a), .. }) = self.links.get(&id) else {
+        let Some(Link { phase: Phase::AwaitingDrives(a) | Phase::Up(a), .. }) = self.links.get(&id) else {
             return false;
         };
         let newest = self.peers.get(&a.peer).is_none_or(|p| p.newest == (a.process, a.connection));
         newest || self.bugs.has(|b| b.old_connection)
     }
-    /// Answers a `Hello`: the link is up and the newest of its peer. Returns the peer, and the older link that it
-    /// replaces (to be dropped first).
+    /// Answers the `Hello` of a pending link and makes it the peer's incoming link. The caller must first
+    /// close the link returned by `superseded_by`.
     pub fn admit(
         &mut self,
         now: Time,
@@ -300,56 +379,59 @@ impl Links {
         out: &mut VecDeque<Effect>,
     ) -> Agreed {
         let me = self.me;
-        let link = self.links.get_mut(&id).expect("a link that settles");
-        let Phase::Settling(agreed) = link.phase.clone() else { unreachable!("a link that settles") };
-        frame::encode_hello(link.raw(), &me.answer(&agreed, drives));
+        let link = self.links.get_mut(&id).expect("only pending handshakes are admitted");
+        let Phase::AwaitingDrives(agreed) = link.phase.clone() else {
+            unreachable!("only pending handshakes are admitted")
+        };
+        frame::encode_hello(link.output_buffer(), &me.answer(&agreed, drives));
         link.deframer.agree(agreed.protocol);
         (link.phase, link.since, link.source) = (Phase::Up(agreed.clone()), now, Some(source));
-        link.hears(now);
+        link.on_bytes_received(now);
         self.send(id, out);
         self.peer(agreed.peer).accepted = Some(id);
         *agreed
     }
-    /// The accepted link of that peer that a newer one would replace.
-    pub fn replaced_by(&self, id: LinkId) -> Option<LinkId> {
+    /// Returns the peer's current incoming link, if admitting `id` would replace it.
+    pub fn superseded_by(&self, id: LinkId) -> Option<LinkId> {
         let peer = self.links.get(&id)?.peer()?;
         let older = self.peers.get(&peer)?.accepted?;
         (older != id && !self.bugs.has(|b| b.old_connection)).then_some(older)
     }
-    /// The answer to our `Hello` was good.
-    pub fn concluded(&mut self, now: Time, id: LinkId, agreed: Agreed) {
+    /// Marks an outgoing link as up after a valid response to its `Hello`.
+    fn on_hello_response(&mut self, now: Time, id: LinkId, agreed: Agreed) {
         self.peer(agreed.peer).backoff = BACKOFF_MIN;
         if let Some(link) = self.links.get_mut(&id) {
             link.deframer.agree(agreed.protocol);
             (link.phase, link.since) = (Phase::Up(Box::new(agreed)), now);
-            link.hears(now);
-            link.said = now;
+            link.on_bytes_received(now);
+            link.last_sent = now;
         }
     }
 
-    /// Says why, then closes.
+    /// Sends the reason for refusing the handshake, then closes the link.
     pub fn refuse(
         &mut self,
         now: Time,
         id: LinkId,
         refusal: Refusal,
         out: &mut VecDeque<Effect>,
-    ) -> Option<Lost> {
+    ) -> Option<ClosedLink> {
         if let Some(link) = self.links.get_mut(&id) {
-            frame::encode_refuse(link.raw(), refusal);
+            frame::encode_refuse(link.output_buffer(), refusal);
             self.send(id, out);
         }
         self.close(now, id, out)
     }
-    /// Closes by our own will.
-    pub fn close(&mut self, now: Time, id: LinkId, out: &mut VecDeque<Effect>) -> Option<Lost> {
+    /// Closes a link from this side. Returns its description if it was up.
+    pub fn close(&mut self, now: Time, id: LinkId, out: &mut VecDeque<Effect>) -> Option<ClosedLink> {
         if self.links.contains_key(&id) {
             out.push_back(Effect::CloseLink { link: id });
         }
-        self.closed(now, id)
+        self.on_closed(now, id)
     }
-    /// The link is gone. Returns what was lost if it was up.
-    pub fn closed(&mut self, now: Time, id: LinkId) -> Option<Lost> {
+    /// Removes a closed link and, if it was outgoing, schedules the redial. Returns its description if it was
+    /// up.
+    pub fn on_closed(&mut self, now: Time, id: LinkId) -> Option<ClosedLink> {
         let link = self.links.remove(&id)?;
         let node = link.peer()?;
         let was_up = link.is_up();
@@ -357,22 +439,29 @@ impl Links {
         let dialled = peer.dialled == Some(id);
         if dialled {
             peer.dialled = None;
-            // A connection that worked is dialled again soon; one that never did, later and later.
+            // Redial quickly after a working connection, and back off exponentially after failed attempts.
             peer.backoff = if was_up { BACKOFF_MIN } else { Span((peer.backoff.0 * 2).min(BACKOFF_MAX.0)) };
             peer.dial_at = now + peer.backoff;
         } else if peer.accepted == Some(id) {
             peer.accepted = None;
         }
-        was_up.then_some(Lost { peer: node, dialled, source: link.source })
+        was_up.then_some(ClosedLink { peer: node, dialled, source: link.source })
     }
-    /// All links, in order, that `which` picks.
-    pub fn all(&self, which: impl Fn(&Link) -> bool) -> Vec<LinkId> {
-        let mut ids: Vec<LinkId> = self.links.values().filter(|l| which(l)).map(|l| l.id).collect();
+    /// Returns the ids of all links.
+    pub fn all(&self) -> Vec<LinkId> {
+        self.matching(|_| true)
+    }
+    /// Returns the ids of the established incoming links.
+    pub fn incoming(&self) -> Vec<LinkId> {
+        self.matching(|link| link.is_up() && link.source.is_some())
+    }
+    fn matching(&self, filter: impl Fn(&Link) -> bool) -> Vec<LinkId> {
+        let mut ids: Vec<LinkId> = self.links.values().filter(|l| filter(l)).map(|l| l.id).collect();
         ids.sort_unstable();
         ids
     }
-    /// The link that carries `node`'s requests to us.
-    pub fn accepted_of(&self, node: NodeId) -> Option<LinkId> {
+    /// Returns the link that carries requests from `node`.
+    pub fn incoming_from(&self, node: NodeId) -> Option<LinkId> {
         self.peers.get(&node)?.accepted
     }
 }

@@ -1,93 +1,103 @@
-//! What rots: our drives tell which blocks they found to be bad and which were mended, our sessions which are bad on every
-//! replica. Counted here, and told to metad for its log of events, each count once.
+//! Reports bad blocks to metad's event log.
+//!
+//! Stores report the bad blocks that they find and repair, and sessions report blocks that are bad on every
+//! replica. This module adds them up and sends one report at a time. Retries reuse the report's request id, so
+//! metad counts each report once. See `docs/internals/consistency.md#corruption-and-repair`.
 
-use crate::metad::{ASK_AGAIN, Use};
-use crate::node::Node;
+use crate::metad::{MetadClient, Purpose, RESEND_INTERVAL};
+use crate::outbox::Outbox;
 use proto::control::{MetaAnswer, MetaRequest, Rot};
 use proto::{BranchId, ChunkIndex, DriveId, RequestId, Span, Time};
 use std::collections::BTreeMap;
+use store::event::Notice;
 
-/// What comes within so long is told together.
-const COLLECT: Span = Span::secs(2);
-/// Blocks without a good copy that are remembered, so that not every read of one is an event; and for how long.
-const LOST_KNOWN: usize = 4096;
-const LOST_FOR: Span = Span::secs(3600);
+/// The first report is delayed by this long, so that a burst of bad blocks becomes one event.
+const BATCH_DELAY: Span = Span::secs(2);
+/// How many unrecoverable blocks are remembered, and for how long, so that rereading one causes no new event.
+const RECENT_MAX: usize = 4096;
+const RECENT_EXPIRY: Span = Span::secs(3600);
 
+/// Bad blocks that have not been reported to metad yet.
 #[derive(Default)]
-pub(crate) struct Rots {
-    /// Found and mended since it was told.
-    drives: BTreeMap<(BranchId, DriveId), (u64, u64)>,
-    /// Bad everywhere: how many, and the first one's byte.
-    lost: BTreeMap<BranchId, (u64, u64)>,
-    known: BTreeMap<(BranchId, ChunkIndex, u32), Time>,
-    /// Under way.
-    saying: Option<(RequestId, BranchId, Rot)>,
-    /// When something is to be said, if there is anything.
-    at: Time,
+pub(crate) struct CorruptionReporter {
+    /// The numbers of blocks found bad and repaired.
+    on_drives: BTreeMap<(BranchId, DriveId), (u64, u64)>,
+    /// The number of blocks without a good copy, and the lowest of their byte offsets.
+    unrecoverable: BTreeMap<BranchId, (u64, u64)>,
+    /// When each remembered unrecoverable block was first seen.
+    recent: BTreeMap<(BranchId, ChunkIndex, u32), Time>,
+    in_flight: Option<(RequestId, BranchId, Rot)>,
+    /// When to send the next report. Meaningless while idle.
+    send_at: Time,
 }
 
-impl Rots {
+impl CorruptionReporter {
     fn is_idle(&self) -> bool {
-        self.drives.is_empty() && self.lost.is_empty() && self.saying.is_none()
+        self.on_drives.is_empty() && self.unrecoverable.is_empty() && self.in_flight.is_none()
     }
+
     pub fn next_wake(&self) -> Time {
-        if self.is_idle() { Time::FAR } else { self.at }
+        if self.is_idle() { Time::FAR } else { self.send_at }
     }
-    fn begin(&mut self, now: Time) {
+
+    fn start_batch(&mut self, now: Time) {
         if self.is_idle() {
-            self.at = now + COLLECT;
+            self.send_at = now + BATCH_DELAY;
         }
     }
-    pub fn on_drive(&mut self, now: Time, branch: BranchId, drive: DriveId, mended: bool) {
-        self.begin(now);
-        let (found, good) = self.drives.entry((branch, drive)).or_default();
-        *(if mended { good } else { found }) += 1;
+
+    /// Counts a store's notice if it is about a bad or repaired block.
+    pub fn on_store_notice(&mut self, now: Time, drive: DriveId, notice: &Notice) {
+        let (Notice::BadBlock { branch, .. } | Notice::Repaired { branch, .. }) = notice else { return };
+        self.start_batch(now);
+        let (found, repaired) = self.on_drives.entry((*branch, drive)).or_default();
+        *(if matches!(notice, Notice::Repaired { .. }) { repaired } else { found }) += 1;
     }
-    /// `offset`: bytes from the volume's beginning.
-    pub fn everywhere(
-        &mut self,
-        now: Time,
-        (branch, chunk, block): (BranchId, ChunkIndex, u32),
-        offset: u64,
-    ) {
-        self.known.retain(|_, since| now.since(*since) < LOST_FOR);
-        if self.known.len() >= LOST_KNOWN || self.known.contains_key(&(branch, chunk, block)) {
+
+    /// Counts a block that is bad on every replica. `offset` is its byte offset in the volume.
+    pub fn on_unrecoverable(&mut self, now: Time, block: (BranchId, ChunkIndex, u32), offset: u64) {
+        self.recent.retain(|_, seen_at| now.since(*seen_at) < RECENT_EXPIRY);
+        if self.recent.len() >= RECENT_MAX || self.recent.contains_key(&block) {
             return;
         }
-        self.begin(now);
-        self.known.insert((branch, chunk, block), now);
-        let (blocks, first) = self.lost.entry(branch).or_insert((0, offset));
-        (*blocks, *first) = (*blocks + 1, offset.min(*first));
+        self.start_batch(now);
+        self.recent.insert(block, now);
+        let (count, first_offset) = self.unrecoverable.entry(block.0).or_insert((0, offset));
+        (*count, *first_offset) = (*count + 1, offset.min(*first_offset));
     }
-    fn next(&mut self) -> Option<(BranchId, Rot)> {
-        if let Some((branch, (blocks, first))) = self.lost.pop_first() {
+
+    /// Removes the next report. Unrecoverable blocks come first.
+    fn take_report(&mut self) -> Option<(BranchId, Rot)> {
+        if let Some((branch, (blocks, first))) = self.unrecoverable.pop_first() {
             return Some((branch, Rot::Everywhere { blocks, first }));
         }
-        let ((branch, drive), (found, mended)) = self.drives.pop_first()?;
-        Some((branch, Rot::Drive { drive, found, mended }))
+        let ((branch, drive), (found, repaired)) = self.on_drives.pop_first()?;
+        Some((branch, Rot::Drive { drive, found, mended: repaired }))
     }
-}
 
-impl Node {
-    pub(crate) fn tend_rot(&mut self, now: Time) {
-        if self.rots.next_wake() > now {
+    /// Sends the next report, or resends the current one, if it is due.
+    pub fn maintain(&mut self, now: Time, metad: &mut MetadClient, outbox: &mut Outbox) {
+        if self.next_wake() > now {
             return;
         }
-        if self.rots.saying.is_none() {
-            let next = self.rots.next();
-            let id = self.desk.request_id();
-            self.rots.saying = next.map(|(branch, rot)| (id, branch, rot));
+        if self.in_flight.is_none() {
+            self.in_flight =
+                self.take_report().map(|(branch, report)| (metad.new_request_id(), branch, report));
         }
-        // Again under the same id, until somebody has heard it.
-        let Some((request, branch, rot)) = self.rots.saying else { return };
-        self.rots.at = now + ASK_AGAIN;
-        self.ask_metad(Use::Rot(request), MetaRequest::Rot { request, branch, rot });
+        let Some((request, branch, report)) = self.in_flight else { return };
+        self.send_at = now + RESEND_INTERVAL;
+        metad.request(
+            outbox,
+            Purpose::ReportCorruption(request),
+            MetaRequest::Rot { request, branch, rot: report },
+        );
     }
-    pub(crate) fn rot_heard(&mut self, now: Time, request: RequestId, answer: &MetaAnswer) {
-        let heard = *answer != MetaAnswer::Unavailable;
-        if heard && self.rots.saying.is_some_and(|s| s.0 == request) {
-            self.rots.saying = None;
-            self.rots.at = now;
+
+    /// Completes the current report unless metad was unavailable.
+    pub fn on_response(&mut self, now: Time, request: RequestId, response: &MetaAnswer) {
+        if *response != MetaAnswer::Unavailable && self.in_flight.take_if(|(id, ..)| *id == request).is_some()
+        {
+            self.send_at = now;
         }
     }
 }

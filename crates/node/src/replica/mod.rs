@@ -1,4 +1,12 @@
-pub(crate) mod corruption;
-pub(crate) mod drives;
-pub(crate) mod resync;
-pub(crate) mod usage;
+//! The replicas that this node holds: its drives, and the background work on them.
+
+mod corruption;
+mod drive;
+mod drives;
+mod resync;
+mod usage;
+
+pub(crate) use corruption::CorruptionReporter;
+pub(crate) use drives::{DriveIndex, Drives};
+pub(crate) use resync::{Output as ResyncOutput, Resyncs};
+pub(crate) use usage::UsageScans;

@@ -1,16 +1,28 @@
-//! The target's side of a resync attempt (architecture, 5.3): compare with the source, pull what differs.
+//! The target's side of a resync: comparing a stale replica with its source and fetching the differences.
 //!
-//! Owns the attempts that sessions began on drives of this node, the questions to their sources and to our own
-//! stores, and the pace. An attempt's views are made equal one after the other, oldest first, each listed on both sides
-//! when the one before it is pulled. It never decides what an extent's difference means (the store leaves out what the
-//! attempt's bitmap names), nor when an attempt may list (the session does).
-//! Invariants: `Pulled` is said only when every extent that differed has been pulled by the store; an attempt is
-//! over, without a word more, when its connection closes; when the source's process or connection goes, it fails.
+//! The session drives the resync (`docs/internals/consistency.md#resync`), but the data flows directly from
+//! the source node to this one. Each attempt goes through these steps:
+//!
+//! 1. `AttemptBegin` registers the attempt. Nothing happens until the session sends `AttemptList`.
+//! 2. Both replicas compute a digest. If the digests match, the attempt is done.
+//! 3. For each view, oldest first, both replicas list their manifest. Every extent that differs is read from
+//!    the source and handed to the local store. The next view is listed only after that, because a manifest
+//!    is relative to the previous view.
+//! 4. `Pulled` reports completion to the session.
+//!
+//! Guest writes continue during the attempt. The store, not this module, skips the blocks that they have
+//! overwritten.
+//!
+//! # Invariants
+//!
+//! - `Pulled` is sent only after the store has applied every extent that differed.
+//! - An attempt is dropped silently when the session's connection closes.
+//! - An attempt fails when the source restarts or the connection to it is lost.
 
-mod pace;
+mod throttle;
 
-use crate::bugs::Seeded;
-use pace::{Pace, WINDOW};
+use crate::bugs::SeededBugs;
+use crate::token;
 use proto::limits::{BLOCKS_PER_EXTENT, EXTENT};
 use proto::message::{
     Attempt, BlockState, ManifestEntry, Reply, ReplyFrame, Request, RequestFrame, Run, Scope, View,
@@ -18,82 +30,72 @@ use proto::message::{
 use proto::{BlockRange, BranchId, ChunkIndex, DriveId, Generation, NodeId, Refusal, Span, Time, Version};
 use std::collections::{BTreeMap, VecDeque};
 use store::Source;
+use throttle::{Throttle, WINDOW};
 
-const PROGRESS_EVERY: Span = Span::millis(200);
+/// The minimum interval between progress reports of one attempt.
+const PROGRESS_INTERVAL: Span = Span::millis(200);
 
-/// What is to be done for an attempt.
+/// A message that the node must route on behalf of an attempt.
 #[derive(Debug)]
-pub(crate) enum Out {
-    /// To the source's node (which may be ours).
-    Source {
-        node: NodeId,
-        frame: RequestFrame,
-    },
-    /// To the target's own store.
-    Own(RequestFrame),
-    Pull {
-        drive: DriveId,
-        pull: Box<store::event::Pull>,
-    },
-    /// To the session.
-    Reply {
-        source: Source,
-        frame: ReplyFrame,
-    },
+pub(crate) enum Output {
+    /// A request for the source replica's node, which may be this node.
+    Source { node: NodeId, frame: RequestFrame },
+    /// A request for the local store that holds the target replica.
+    Target(RequestFrame),
+    /// A fetched extent for the local store to apply.
+    Apply { drive: DriveId, pull: Box<store::event::Pull> },
+    /// A reply to the session that began the attempt.
+    Reply { source: Source, frame: ReplyFrame },
 }
 
-/// Hash and version of an extent. Equal versions say nothing by themselves; but different ones are pulled even where the
-/// hashes, of 32-bit sums, meet by chance.
-type Content = (u64, Version);
+/// The hash and version of an extent. Equal versions do not imply equal data, so the hash is needed. The hash
+/// is built from 32-bit checksums and can collide, so extents with different versions are always fetched.
+type ExtentState = (u64, Version);
 
-/// An attempt's name here: the connection that it was begun on, branch, number.
-type Key = (Source, BranchId, u64);
+/// Identifies an attempt: the session's connection, the branch, and the session's attempt number.
+type AttemptKey = (Source, BranchId, u64);
 
+/// The purpose of an outstanding request. `Read` and `Apply` carry the extent's index in the chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum What {
+enum Purpose {
     SourceDigest,
-    OwnDigest,
+    TargetDigest,
     SourcePage,
-    OwnPage,
+    TargetPage,
     Read(u32),
-    Pull(u32),
+    Apply(u32),
 }
 
+/// The current step of an attempt.
 #[derive(Debug)]
 enum Stage {
-    /// The session has not asked for the list.
+    /// Waiting for `AttemptList`.
     Begun,
-    Digests {
-        source: Option<(u64, u64)>,
-        own: Option<(u64, u64)>,
-    },
-    /// One view, on both sides.
-    Listing {
-        source: BTreeMap<u32, Content>,
-        own: BTreeMap<u32, Content>,
-        left: u8,
-    },
-    Pulling {
-        todo: VecDeque<u32>,
-        flying: usize,
-    },
+    /// Waiting for the (hash, extent count) digests of both replicas.
+    Digests { source: Option<(u64, u64)>, target: Option<(u64, u64)> },
+    /// Collecting both manifests of the current view.
+    Comparing { source: BTreeMap<u32, ExtentState>, target: BTreeMap<u32, ExtentState>, incomplete: u8 },
+    /// Fetching the extents that differ in the current view.
+    Fetching { queued: VecDeque<u32>, in_flight: usize },
 }
 
-/// A view to be made equal.
+/// One view to synchronize.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Step {
     view: View,
-    /// The view before, and the generation that is pulled into.
+    /// The generation of the previous view, which the manifests are relative to.
     after: Generation,
+    /// The generation that fetched extents are written into.
     into: Generation,
 }
 
+/// Lists the views of an attempt in the order in which they are synchronized.
 fn steps_of(attempt: &Attempt) -> Vec<Step> {
     let mut after = Generation(0);
     let mut steps: Vec<Step> = Vec::new();
-    for g in attempt.views.iter() {
-        steps.push(Step { view: View::At(g), after, into: g });
-        after = g;
+    for generation in attempt.views.iter() {
+        steps.push(Step { view: View::At(generation), after, into: generation });
+        after = generation;
     }
     if attempt.head {
         steps.push(Step { view: View::Head, after, into: attempt.generation });
@@ -101,387 +103,427 @@ fn steps_of(attempt: &Attempt) -> Vec<Step> {
     steps
 }
 
+/// The state of one attempt.
 #[derive(Debug)]
-struct Job {
+struct Resync {
     attempt: Attempt,
     branch: BranchId,
-    /// Token of `AttemptList`: what is said of it carries this.
+    /// The token of `AttemptList`, which all replies about the attempt carry.
     token: u64,
     stage: Stage,
-    /// Views in their order, and which one is being made equal.
     steps: Vec<Step>,
-    at: usize,
-    done: u64,
-    moved: u64,
+    /// The index in `steps` of the view being synchronized.
+    step: usize,
+    /// Bytes of the extents that have been applied, including their unwritten blocks.
+    bytes_done: u64,
+    /// Payload bytes received from the source.
+    bytes_moved: u64,
     progress_at: Time,
 }
 
-pub(crate) struct Pulls {
-    jobs: BTreeMap<Key, Job>,
-    tokens: BTreeMap<u64, (Key, What)>,
+/// All resync attempts whose target replica is on this node.
+pub(crate) struct Resyncs {
+    attempts: BTreeMap<AttemptKey, Resync>,
+    /// Outstanding requests by token.
+    tokens: BTreeMap<u64, (AttemptKey, Purpose)>,
     next_token: u64,
-    flying: usize,
-    pace: Pace,
-    out: VecDeque<Out>,
-    bugs: Seeded,
-    /// For a seeded bug alone: what attempts that came to nothing had not pulled yet.
-    left: BTreeMap<(BranchId, ChunkIndex), (usize, VecDeque<u32>)>,
+    /// Extents being fetched or applied, across all attempts.
+    in_flight: usize,
+    throttle: Throttle,
+    out: VecDeque<Output>,
+    bugs: SeededBugs,
+    /// The step and remaining extents of aborted attempts. Used only by the seeded bug `keep_attempt`.
+    aborted: BTreeMap<(BranchId, ChunkIndex), (usize, VecDeque<u32>)>,
 }
 
-/// Tokens of the node's own questions: sessions' tokens never have this bit.
-pub(crate) const OWN_TOKEN: u64 = 1 << 63;
-
-impl Pulls {
-    pub fn new() -> Pulls {
-        Pulls {
-            jobs: BTreeMap::new(),
+impl Resyncs {
+    pub fn new() -> Resyncs {
+        Resyncs {
+            attempts: BTreeMap::new(),
             tokens: BTreeMap::new(),
-            next_token: OWN_TOKEN,
-            flying: 0,
-            pace: Pace::default(),
+            next_token: token::RESYNC_BASE,
+            in_flight: 0,
+            throttle: Throttle::default(),
             out: VecDeque::new(),
-            bugs: Seeded::default(),
-            left: BTreeMap::new(),
+            bugs: SeededBugs::default(),
+            aborted: BTreeMap::new(),
         }
     }
     #[cfg(feature = "bugs")]
-    pub fn set_bugs(&mut self, bugs: Seeded) {
+    pub fn set_bugs(&mut self, bugs: SeededBugs) {
         self.bugs = bugs;
     }
-    pub fn poll(&mut self) -> Option<Out> {
+    pub fn poll(&mut self) -> Option<Output> {
         self.out.pop_front()
     }
-    /// Guest I/O goes first.
-    pub fn guest_served(&mut self, now: Time) {
-        self.pace.guest(now);
+    /// Records guest I/O on this node, which throttles resyncs.
+    pub fn on_guest_io(&mut self, now: Time) {
+        self.throttle.on_guest_io(now);
     }
-    /// Others that pull from here are told so.
+    /// Returns whether this node has served guest I/O recently. If so, nodes that fetch from it are asked to
+    /// slow down.
     pub fn serves_guests(&self, now: Time) -> bool {
-        self.pace.serves_guests(now)
+        self.throttle.serves_guests(now)
     }
-    /// Attempts under way: (branch, attempt, extents left).
+    /// Returns the branch and parameters of each attempt, and the extents left in its current view.
     pub fn attempts(&self) -> impl Iterator<Item = (BranchId, &Attempt, usize)> + '_ {
-        self.jobs.values().map(|j| {
-            let left = if let Stage::Pulling { todo, flying } = &j.stage { todo.len() + flying } else { 0 };
-            (j.branch, &j.attempt, left)
+        self.attempts.values().map(|resync| {
+            let left = if let Stage::Fetching { queued, in_flight } = &resync.stage {
+                queued.len() + in_flight
+            } else {
+                0
+            };
+            (resync.branch, &resync.attempt, left)
         })
     }
 
-    /// `AttemptBegin` goes by, on its way to the store. A session has one attempt per chunk. The next session of the
-    /// same node counts from 1 again, on the same connection: what an older one left behind is over. An older one's that
-    /// comes late begins nothing (the store will refuse it): the present one's goes on.
-    pub fn begun(&mut self, source: Source, branch: BranchId, attempt: Attempt) {
-        if self.jobs.iter().any(|(k, j)| k.1 == branch && j.attempt.epoch > attempt.epoch) {
+    /// Registers an attempt on `AttemptBegin`.
+    ///
+    /// The new attempt replaces an earlier one for the same replica, and all attempts of older epochs: a new
+    /// session on the same node reuses the connection and numbers its attempts from 1 again. A late request
+    /// from an older epoch is ignored here and refused by the store.
+    pub fn begin(&mut self, source: Source, branch: BranchId, attempt: Attempt) {
+        if self.attempts.iter().any(|(k, resync)| k.1 == branch && resync.attempt.epoch > attempt.epoch) {
             return;
         }
-        let older: Vec<Key> = self
-            .jobs
+        let older: Vec<AttemptKey> = self
+            .attempts
             .iter()
-            .filter(|(k, j)| {
-                let same = j.attempt.target == attempt.target && j.attempt.chunk == attempt.chunk;
-                k.1 == branch && (same || j.attempt.epoch < attempt.epoch)
+            .filter(|(k, resync)| {
+                let same = resync.attempt.target == attempt.target && resync.attempt.chunk == attempt.chunk;
+                k.1 == branch && (same || resync.attempt.epoch < attempt.epoch)
             })
             .map(|(k, _)| *k)
             .collect();
-        older.into_iter().for_each(|k| self.drop_job(k));
+        older.into_iter().for_each(|k| self.remove(k));
         let number = attempt.number;
-        let job = Job {
+        let resync = Resync {
             steps: steps_of(&attempt),
-            at: 0,
+            step: 0,
             attempt,
             branch,
             token: 0,
             stage: Stage::Begun,
-            done: 0,
-            moved: 0,
+            bytes_done: 0,
+            bytes_moved: 0,
             progress_at: Time::ZERO,
         };
-        self.jobs.insert((source, branch, number), job);
+        self.attempts.insert((source, branch, number), resync);
     }
-    /// `AttemptList`: ask both sides for their digest.
-    pub fn list(&mut self, source: Source, branch: BranchId, drive: DriveId, number: u64, token: u64) {
+    /// Starts the comparison on `AttemptList` by requesting both digests.
+    pub fn compare(&mut self, source: Source, branch: BranchId, drive: DriveId, number: u64, token: u64) {
         let key = (source, branch, number);
-        let Some(job) = self.jobs.get_mut(&key).filter(|j| matches!(j.stage, Stage::Begun)) else {
+        let Some(resync) = self.attempts.get_mut(&key).filter(|resync| matches!(resync.stage, Stage::Begun))
+        else {
             let reply = Reply::AttemptFailed { number, refusal: Refusal::OldAttempt };
             let frame = ReplyFrame { token, branch, drive, reply };
-            self.out.push_back(Out::Reply { source, frame });
+            self.out.push_back(Output::Reply { source, frame });
             return;
         };
-        job.token = token;
-        if let Some((at, todo)) = self.left.remove(&(branch, job.attempt.chunk)) {
-            job.at = at.min(job.steps.len() - 1);
-            job.stage = Stage::Pulling { todo, flying: 0 };
+        resync.token = token;
+        if let Some((step, queued)) = self.aborted.remove(&(branch, resync.attempt.chunk)) {
+            resync.step = step.min(resync.steps.len() - 1);
+            resync.stage = Stage::Fetching { queued, in_flight: 0 };
             return;
         }
-        job.stage = Stage::Digests { source: None, own: None };
-        let Attempt { views, head, source_process, .. } = job.attempt.clone();
+        resync.stage = Stage::Digests { source: None, target: None };
+        let Attempt { views, head, source_process, .. } = resync.attempt.clone();
         let digest = |source_process| Request::Digest { views: views.clone(), head, source_process };
-        self.ask(key, What::SourceDigest, digest(Some(source_process)));
-        self.ask(key, What::OwnDigest, digest(None));
+        self.request(key, Purpose::SourceDigest, digest(Some(source_process)));
+        self.request(key, Purpose::TargetDigest, digest(None));
     }
-    pub fn ended(&mut self, source: Source, branch: BranchId, number: u64) {
-        self.drop_job((source, branch, number));
+    /// Drops an attempt on `AttemptEnd`.
+    pub fn end(&mut self, source: Source, branch: BranchId, number: u64) {
+        self.remove((source, branch, number));
     }
-    /// The connection that attempts were begun on is gone.
-    pub fn connection_closed(&mut self, source: Source) {
-        let keys: Vec<Key> = self.jobs.keys().filter(|k| k.0 == source).copied().collect();
-        keys.into_iter().for_each(|k| self.drop_job(k));
+    /// Drops the attempts that were begun on a connection that has closed.
+    pub fn on_connection_closed(&mut self, source: Source) {
+        let keys: Vec<AttemptKey> = self.attempts.keys().filter(|k| k.0 == source).copied().collect();
+        keys.into_iter().for_each(|k| self.remove(k));
     }
-    /// No connection to `node`: attempts that pull from it have failed.
-    pub fn source_lost(&mut self, node: NodeId) {
-        let lost = |j: &Job| j.attempt.source.node == node && !matches!(j.stage, Stage::Begun);
-        let keys: Vec<Key> = self.jobs.iter().filter(|(_, j)| lost(j)).map(|(k, _)| *k).collect();
+    /// Fails the running attempts that fetch from `node`, which has become unreachable.
+    pub fn on_source_lost(&mut self, node: NodeId) {
+        let lost =
+            |resync: &Resync| resync.attempt.source.node == node && !matches!(resync.stage, Stage::Begun);
+        let keys: Vec<AttemptKey> =
+            self.attempts.iter().filter(|(_, resync)| lost(resync)).map(|(k, _)| *k).collect();
         keys.into_iter().for_each(|k| self.fail(k, Refusal::OldConnection));
     }
-    /// The target's drive answers no more.
-    pub fn drive_lost(&mut self, drive: DriveId) {
-        let lost = |j: &Job| j.attempt.target.drive == drive;
-        let keys: Vec<Key> = self.jobs.iter().filter(|(_, j)| lost(j)).map(|(k, _)| *k).collect();
+    /// Fails the attempts whose target is on a drive that has failed.
+    pub fn on_drive_failed(&mut self, drive: DriveId) {
+        let lost = |resync: &Resync| resync.attempt.target.drive == drive;
+        let keys: Vec<AttemptKey> =
+            self.attempts.iter().filter(|(_, resync)| lost(resync)).map(|(k, _)| *k).collect();
         keys.into_iter().for_each(|k| self.fail(k, Refusal::DriveFailed));
     }
 
-    fn drop_job(&mut self, key: Key) {
-        if let Some(Job { stage: Stage::Pulling { flying, todo }, attempt, at, .. }) = self.jobs.remove(&key)
+    fn remove(&mut self, key: AttemptKey) {
+        if let Some(Resync { stage: Stage::Fetching { in_flight, queued }, attempt, step, .. }) =
+            self.attempts.remove(&key)
         {
-            self.flying -= flying;
-            if !todo.is_empty() && self.bugs.has(|b| b.keep_attempt) {
-                self.left.insert((key.1, attempt.chunk), (at, todo));
+            self.in_flight -= in_flight;
+            if !queued.is_empty() && self.bugs.has(|b| b.keep_attempt) {
+                self.aborted.insert((key.1, attempt.chunk), (step, queued));
             }
         }
         self.tokens.retain(|_, (k, _)| *k != key);
     }
-    fn fail(&mut self, key: Key, refusal: Refusal) {
-        self.say(key, Reply::AttemptFailed { number: key.2, refusal });
-        self.drop_job(key);
+    fn fail(&mut self, key: AttemptKey, refusal: Refusal) {
+        self.reply_to_session(key, Reply::AttemptFailed { number: key.2, refusal });
+        self.remove(key);
     }
-    fn say(&mut self, key: Key, reply: Reply) {
-        let Some(job) = self.jobs.get(&key) else { return };
-        let frame =
-            ReplyFrame { token: job.token, branch: job.branch, drive: job.attempt.target.drive, reply };
-        self.out.push_back(Out::Reply { source: key.0, frame });
+    fn reply_to_session(&mut self, key: AttemptKey, reply: Reply) {
+        let Some(resync) = self.attempts.get(&key) else { return };
+        let frame = ReplyFrame {
+            token: resync.token,
+            branch: resync.branch,
+            drive: resync.attempt.target.drive,
+            reply,
+        };
+        self.out.push_back(Output::Reply { source: key.0, frame });
     }
-    fn token(&mut self, key: Key, what: What) -> u64 {
+    fn token(&mut self, key: AttemptKey, purpose: Purpose) -> u64 {
         self.next_token += 1;
-        self.tokens.insert(self.next_token, (key, what));
+        self.tokens.insert(self.next_token, (key, purpose));
         self.next_token
     }
-    fn ask(&mut self, key: Key, what: What, request: Request) {
-        let token = self.token(key, what);
-        let Some(Job { attempt: a, branch, .. }) = self.jobs.get(&key) else { return };
-        let own = matches!(what, What::OwnDigest | What::OwnPage);
-        let place = if own { a.target } else { a.source };
+    fn request(&mut self, key: AttemptKey, purpose: Purpose, request: Request) {
+        let token = self.token(key, purpose);
+        let Some(Resync { attempt, branch, .. }) = self.attempts.get(&key) else { return };
+        let is_target = matches!(purpose, Purpose::TargetDigest | Purpose::TargetPage);
+        let place = if is_target { attempt.target } else { attempt.source };
         let scope = Scope {
             drive: place.drive,
             branch: *branch,
-            chunk: a.chunk,
-            epoch: a.epoch,
+            chunk: attempt.chunk,
+            epoch: attempt.epoch,
             incarnation: place.incarnation,
-            configuration: a.configuration,
+            configuration: attempt.configuration,
             ..Scope::default()
         };
         let frame = RequestFrame { token, scope, request };
-        self.out.push_back(match own {
-            true => Out::Own(frame),
-            false => Out::Source { node: place.node, frame },
+        self.out.push_back(match is_target {
+            true => Output::Target(frame),
+            false => Output::Source { node: place.node, frame },
         });
     }
-    fn ask_page(&mut self, key: Key, what: What, from: u32) {
-        let Some(job) = self.jobs.get(&key) else { return };
-        let source_process = (what == What::SourcePage).then_some(job.attempt.source_process);
-        let Step { view, after, .. } = job.steps[job.at];
-        self.ask(key, what, Request::Manifest { view, after, from, source_process });
+    fn request_page(&mut self, key: AttemptKey, purpose: Purpose, from: u32) {
+        let Some(resync) = self.attempts.get(&key) else { return };
+        let source_process = (purpose == Purpose::SourcePage).then_some(resync.attempt.source_process);
+        let Step { view, after, .. } = resync.steps[resync.step];
+        self.request(key, purpose, Request::Manifest { view, after, from, source_process });
     }
 
-    /// An answer to one of our questions.
-    pub fn reply(&mut self, now: Time, token: u64, reply: Reply) {
+    /// Handles a reply from the source or the local store. `Busy` precedes the real reply and only affects
+    /// throttling.
+    pub fn on_reply(&mut self, now: Time, token: u64, reply: Reply) {
         if matches!(reply, Reply::Busy) {
-            return self.pace.source_is_busy(now);
+            return self.throttle.on_source_busy(now);
         }
-        let Some((key, what)) = self.tokens.remove(&token) else { return };
-        match (what, reply) {
-            (What::SourceDigest | What::OwnDigest, Reply::Digest { hash, extents }) => {
-                self.digest(key, what, (hash, extents));
+        let Some((key, purpose)) = self.tokens.remove(&token) else { return };
+        match (purpose, reply) {
+            (Purpose::SourceDigest | Purpose::TargetDigest, Reply::Digest { hash, extents }) => {
+                self.on_digest(key, purpose, (hash, extents));
             }
-            (What::SourcePage | What::OwnPage, Reply::Manifest { entries, next }) => {
-                self.page(now, key, what, &entries, next);
+            (Purpose::SourcePage | Purpose::TargetPage, Reply::Manifest { entries, next }) => {
+                self.on_page(now, key, purpose, &entries, next);
             }
-            (What::Read(extent), Reply::ReadDone { runs, sums, payload }) => {
-                self.read_done(key, extent, (runs, sums, payload));
+            (Purpose::Read(extent), Reply::ReadDone { runs, sums, payload }) => {
+                self.on_read(key, extent, (runs, sums, payload));
             }
             (_, Reply::Refused { refusal, .. }) => self.fail(key, refusal),
             _ => self.fail(key, Refusal::Invalid),
         }
     }
-    fn digest(&mut self, key: Key, what: What, value: (u64, u64)) {
-        let Some(Job { stage: Stage::Digests { source, own }, .. }) = self.jobs.get_mut(&key) else { return };
-        *(if what == What::OwnDigest { &mut *own } else { &mut *source }) = Some(value);
-        match (*source, *own) {
+    fn on_digest(&mut self, key: AttemptKey, purpose: Purpose, value: (u64, u64)) {
+        let Some(Resync { stage: Stage::Digests { source, target }, .. }) = self.attempts.get_mut(&key)
+        else {
+            return;
+        };
+        *(if purpose == Purpose::TargetDigest { &mut *target } else { &mut *source }) = Some(value);
+        match (*source, *target) {
             (Some(s), Some(o)) if s == o => self.finish(key),
             (Some(_), Some(_)) => self.list_view(key, 0),
             _ => {}
         }
     }
-    /// The next view, if there is one.
-    fn list_view(&mut self, key: Key, at: usize) {
-        let job = self.jobs.get_mut(&key).expect("the caller has found it");
-        if at == job.steps.len() {
+    /// Requests both manifests of view number `step`, or finishes the attempt if no view is left.
+    fn list_view(&mut self, key: AttemptKey, step: usize) {
+        let resync = self.attempts.get_mut(&key).expect("the attempt exists");
+        if step == resync.steps.len() {
             return self.finish(key);
         }
-        job.at = at;
-        job.stage = Stage::Listing { source: BTreeMap::new(), own: BTreeMap::new(), left: 2 };
-        self.ask_page(key, What::SourcePage, 0);
-        self.ask_page(key, What::OwnPage, 0);
+        resync.step = step;
+        resync.stage = Stage::Comparing { source: BTreeMap::new(), target: BTreeMap::new(), incomplete: 2 };
+        self.request_page(key, Purpose::SourcePage, 0);
+        self.request_page(key, Purpose::TargetPage, 0);
     }
-    fn page(&mut self, now: Time, key: Key, what: What, entries: &[ManifestEntry], next: Option<u32>) {
-        let (by_version, keep) = (self.bugs.has(|b| b.equal_versions), self.bugs.has(|b| b.keep_absent));
-        self.say_progress(now, key);
+    /// Adds a manifest page. Once both manifests are complete, starts fetching the extents that differ.
+    fn on_page(
+        &mut self,
+        now: Time,
+        key: AttemptKey,
+        purpose: Purpose,
+        entries: &[ManifestEntry],
+        next: Option<u32>,
+    ) {
+        let (by_version, keep_absent) =
+            (self.bugs.has(|b| b.equal_versions), self.bugs.has(|b| b.keep_absent));
+        self.report_progress(now, key);
         let content = |e: &ManifestEntry| (if by_version { 0 } else { e.hash }, e.version);
-        let Some(job) = self.jobs.get_mut(&key) else { return };
-        let Stage::Listing { source, own, left } = &mut job.stage else { return };
-        let into = if what == What::OwnPage { &mut *own } else { &mut *source };
+        let Some(resync) = self.attempts.get_mut(&key) else { return };
+        let Stage::Comparing { source, target, incomplete } = &mut resync.stage else { return };
+        let into = if purpose == Purpose::TargetPage { &mut *target } else { &mut *source };
         into.extend(entries.iter().map(|e| (e.extent, content(e))));
-        // A page that leads nowhere new would be asked for without end.
+        // A cursor that does not advance would cause an endless series of requests.
         let last = entries.last().map(|e| e.extent);
         if let Some(from) = next {
             return match last.is_some_and(|l| from > l) {
-                true => self.ask_page(key, what, from),
+                true => self.request_page(key, purpose, from),
                 false => self.fail(key, Refusal::Invalid),
             };
         }
-        *left -= 1;
-        if *left > 0 {
+        *incomplete -= 1;
+        if *incomplete > 0 {
             return;
         }
-        let mut differ: Vec<u32> =
-            source.iter().filter(|(e, h)| own.get(e) != Some(h)).map(|(e, _)| *e).collect();
-        differ.extend(own.keys().filter(|e| !source.contains_key(e) && !keep));
-        differ.sort_unstable();
-        job.stage = Stage::Pulling { todo: differ.into(), flying: 0 };
-        self.push(now);
+        let mut differing: Vec<u32> =
+            source.iter().filter(|(e, h)| target.get(e) != Some(h)).map(|(e, _)| *e).collect();
+        differing.extend(target.keys().filter(|e| !source.contains_key(e) && !keep_absent));
+        differing.sort_unstable();
+        resync.stage = Stage::Fetching { queued: differing.into(), in_flight: 0 };
+        self.advance(now);
     }
-    fn read_done(
+    /// Validates an extent read from the source and passes it to the local store.
+    fn on_read(
         &mut self,
-        key: Key,
+        key: AttemptKey,
         extent: u32,
         data: (Vec<Run>, Vec<proto::record::Sum>, proto::Payload),
     ) {
         let (runs, sums, payload) = data;
-        let lossy = self.jobs.get(&key).is_some_and(|j| j.attempt.lossy);
+        let lossy = self.attempts.get(&key).is_some_and(|resync| resync.attempt.lossy);
         if !lossy && runs.iter().any(|r| r.state == BlockState::Bad) {
             return self.fail(key, Refusal::BadBlock);
         }
         if runs.iter().map(|r| u64::from(r.count)).sum::<u64>() != u64::from(BLOCKS_PER_EXTENT) {
             return self.fail(key, Refusal::Invalid);
         }
-        let token = self.token(key, What::Pull(extent));
-        let Some(job) = self.jobs.get_mut(&key) else { return };
-        job.moved += payload.len() as u64;
+        let token = self.token(key, Purpose::Apply(extent));
+        let Some(resync) = self.attempts.get_mut(&key) else { return };
+        resync.bytes_moved += payload.len() as u64;
         let pull = store::event::Pull {
             token,
             attempt: key.2,
-            epoch: job.attempt.epoch,
+            epoch: resync.attempt.epoch,
             source: key.0,
-            branch: job.branch,
-            chunk: job.attempt.chunk,
+            branch: resync.branch,
+            chunk: resync.attempt.chunk,
             extent,
-            generation: job.steps[job.at].into,
-            after: job.steps[job.at].after,
+            generation: resync.steps[resync.step].into,
+            after: resync.steps[resync.step].after,
             version: runs.iter().map(|r| r.version).max().unwrap_or(Version::ZERO),
             runs,
             sums,
             payload,
         };
-        self.out.push_back(Out::Pull { drive: job.attempt.target.drive, pull: Box::new(pull) });
+        self.out.push_back(Output::Apply { drive: resync.attempt.target.drive, pull: Box::new(pull) });
     }
-    /// The store has pulled, or refused to.
-    pub fn pulled(&mut self, now: Time, token: u64, result: Result<u32, Refusal>) {
+    /// Handles the store's result for a fetched extent.
+    pub fn on_applied(&mut self, now: Time, token: u64, result: Result<u32, Refusal>) {
         let Some((key, _)) = self.tokens.remove(&token) else { return };
         if let Err(refusal) = result {
             return self.fail(key, refusal);
         }
-        let Some(job) = self.jobs.get_mut(&key) else { return };
-        let Stage::Pulling { todo, flying } = &mut job.stage else { return };
-        *flying -= 1;
-        self.flying -= 1;
-        job.done += EXTENT as u64;
-        if todo.len() + *flying > 0 {
-            self.say_progress(now, key);
+        let Some(resync) = self.attempts.get_mut(&key) else { return };
+        let Stage::Fetching { queued, in_flight } = &mut resync.stage else { return };
+        *in_flight -= 1;
+        self.in_flight -= 1;
+        resync.bytes_done += EXTENT as u64;
+        if queued.len() + *in_flight > 0 {
+            self.report_progress(now, key);
         }
-        self.push(now);
+        self.advance(now);
     }
-    /// Said also where views are compared and nothing differs: of a volume with many snapshots that takes a while, and who
-    /// hears nothing gives the attempt up. A view that is not compared yet counts as one extent.
-    fn say_progress(&mut self, now: Time, key: Key) {
-        let Some(job) = self.jobs.get_mut(&key) else { return };
-        if job.progress_at == Time::ZERO {
-            job.progress_at = now + PROGRESS_EVERY;
+    /// Reports progress to the session, at most once per `PROGRESS_INTERVAL`.
+    ///
+    /// Progress is also reported while comparing identical views. That takes a while for a volume with many
+    /// snapshots, and the session aborts an attempt that stays silent. Each view not yet compared counts as
+    /// one extent.
+    fn report_progress(&mut self, now: Time, key: AttemptKey) {
+        let Some(resync) = self.attempts.get_mut(&key) else { return };
+        if resync.progress_at == Time::ZERO {
+            resync.progress_at = now + PROGRESS_INTERVAL;
         }
-        if now < job.progress_at {
+        if now < resync.progress_at {
             return;
         }
-        let views = job.steps.len() - job.at;
-        let extents = if let Stage::Pulling { todo, flying } = &job.stage {
-            todo.len() + flying + views - 1
+        let views = resync.steps.len() - resync.step;
+        let extents = if let Stage::Fetching { queued, in_flight } = &resync.stage {
+            queued.len() + in_flight + views - 1
         } else {
             views
         };
-        job.progress_at = now + PROGRESS_EVERY;
-        let (bytes_done, bytes_moved) = (job.done, job.moved);
+        resync.progress_at = now + PROGRESS_INTERVAL;
+        let Resync { bytes_done, bytes_moved, .. } = *resync;
         let bytes_left = (extents * EXTENT) as u64;
-        self.say(key, Reply::Progress { number: key.2, bytes_done, bytes_left, bytes_moved });
+        self.reply_to_session(key, Reply::Progress { number: key.2, bytes_done, bytes_left, bytes_moved });
     }
-    /// Reads as many extents as the pace allows, in turn among the attempts.
-    pub fn push(&mut self, now: Time) {
-        let window = self.pace.window(now, self.flying);
+    /// Starts as many reads as the throttle allows, round-robin across attempts, and advances attempts whose
+    /// current view is complete.
+    pub fn advance(&mut self, now: Time) {
+        let window = self.throttle.window(now, self.in_flight);
         let mut finished = Vec::new();
         let mut reads = Vec::new();
         let mut more = true;
         while more {
             more = false;
-            for (key, job) in &mut self.jobs {
-                let Stage::Pulling { todo, flying } = &mut job.stage else { continue };
-                if self.flying < window
-                    && let Some(extent) = todo.pop_front()
+            for (key, resync) in &mut self.attempts {
+                let Stage::Fetching { queued, in_flight } = &mut resync.stage else { continue };
+                if self.in_flight < window
+                    && let Some(extent) = queued.pop_front()
                 {
-                    *flying += 1;
-                    self.flying += 1;
-                    reads.push((*key, extent, job.steps[job.at].view, job.attempt.source_process));
+                    *in_flight += 1;
+                    self.in_flight += 1;
+                    reads.push((*key, extent, resync.steps[resync.step].view, resync.attempt.source_process));
                     more = true;
-                } else if todo.is_empty() && *flying == 0 && !finished.contains(key) {
+                } else if queued.is_empty() && *in_flight == 0 && !finished.contains(key) {
                     finished.push(*key);
                 }
             }
         }
         if !reads.is_empty() {
-            self.pace.begun(now, self.flying);
+            self.throttle.on_reads_started(now, self.in_flight);
         }
         for (key, extent, view, process) in reads {
             let range = BlockRange::new(extent * BLOCKS_PER_EXTENT, BLOCKS_PER_EXTENT);
             let read = Request::Read { view, range, media: false, source_process: Some(process) };
-            self.ask(key, What::Read(extent), read);
+            self.request(key, Purpose::Read(extent), read);
         }
         for key in finished {
-            let next = self.jobs[&key].at + 1;
+            let next = self.attempts[&key].step + 1;
             self.list_view(key, next);
         }
     }
-    /// There is an attempt that may want to go on.
-    pub fn is_busy(&self) -> bool {
-        !self.jobs.is_empty()
+    /// Returns whether any attempt exists.
+    pub fn is_active(&self) -> bool {
+        !self.attempts.is_empty()
     }
-    /// The pace has a clock of its own only while guests hold it back.
+    /// Returns when the throttle next allows a read. Without throttling, completions drive the resync and no
+    /// timer is needed.
     pub fn next_wake(&self) -> Time {
-        let waits = |j: &Job| matches!(&j.stage, Stage::Pulling { todo, .. } if !todo.is_empty());
-        if self.flying < WINDOW && self.jobs.values().any(waits) {
-            self.pace.wake(self.flying)
+        let waits =
+            |resync: &Resync| matches!(&resync.stage, Stage::Fetching { queued, .. } if !queued.is_empty());
+        if self.in_flight < WINDOW && self.attempts.values().any(waits) {
+            self.throttle.next_wake(self.in_flight)
         } else {
             Time::FAR
         }
     }
-    fn finish(&mut self, key: Key) {
-        let Some(job) = self.jobs.get(&key) else { return };
-        self.say(key, Reply::Pulled { number: key.2, bytes_moved: job.moved });
-        self.drop_job(key);
+    fn finish(&mut self, key: AttemptKey) {
+        let Some(resync) = self.attempts.get(&key) else { return };
+        self.reply_to_session(key, Reply::Pulled { number: key.2, bytes_moved: resync.bytes_moved });
+        self.remove(key);
     }
 }
 

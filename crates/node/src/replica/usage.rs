@@ -1,94 +1,111 @@
-//! `volume space`: metad orders what our drives have of a volume to be counted; counted from memory, a slice at a time, so that
-//! no guest waits for it.
+//! Measures the space that a volume's replicas use on the local drives, for `blockctl volume space`.
 //!
-//! Owns the orders that wait. Keeps nothing of what was said: an answer that is lost is ordered, and counted, again.
+//! A scan reads only the stores' in-memory tables. It runs in short slices, so that it does not delay guest I/O.
+//! Results are not kept: if one is lost, metad repeats the request and the scan runs again.
 
-use crate::node::Node;
+use super::Drives;
+use crate::metad::MetadClient;
+use crate::outbox::Outbox;
 use proto::control::MetaRequest;
 use proto::space::{Measure, MeasureId, Measured, MeasuredReplica, Sums};
-use proto::{Span, Time};
+use proto::{NodeId, Span, Time};
 use std::collections::VecDeque;
 use store::Tally;
 
-/// Physical extents that are looked at in one turn: some 100 us. What a replica costs that has none, in the same measure.
-const SLICE: usize = 1024;
-const REPLICA: usize = 16;
-/// Between two slices: nine tenths of the time are others'.
-const PAUSE: Span = Span::millis(1);
-/// Orders that wait; more are dropped, metad gives them again.
-const WAITING: usize = 64;
+/// The number of physical extents examined in one slice, which takes about 100 µs.
+const SLICE_EXTENTS: usize = 1024;
+/// The fixed cost of visiting a replica, in extents, so that many empty replicas also fill a slice.
+const REPLICA_COST: usize = 16;
+/// The pause between slices, which limits scans to about a tenth of the time.
+const SLICE_INTERVAL: Span = Span::millis(1);
+/// The maximum number of queued scans. Further requests are dropped, and metad repeats them.
+const QUEUE_MAX: usize = 64;
 
-/// An order, and how far it is.
-struct Counting {
-    order: Measure,
-    /// The replica that is being counted, from this extent on.
-    at: usize,
-    from: u32,
+/// A measurement request and its progress.
+struct Scan {
+    request: Measure,
+    /// The index in `request.replicas` of the replica being scanned.
+    replica: usize,
+    /// The extent of that replica at which the scan continues.
+    next_extent: u32,
+    /// The usage of the current replica so far.
     tally: Tally,
-    sums: Sums,
+    /// The usage of the completed replicas.
+    totals: Sums,
 }
 
-#[derive(Default)]
-pub(crate) struct Measures {
-    orders: VecDeque<Counting>,
-    /// The next slice, not before.
-    at: Time,
-}
-
-impl Measures {
-    pub fn next_wake(&self) -> Time {
-        if self.orders.is_empty() { Time::FAR } else { self.at }
-    }
-    /// A repeat of one that waits changes nothing. One that began later takes the place of all earlier ones of its request.
-    pub fn take(&mut self, order: Measure) {
-        let MeasureId { request, begun, .. } = order.id;
-        self.orders.retain(|c| c.order.id.request != request || c.order.id.begun >= begun);
-        let known = self.orders.iter().any(|c| c.order.id == order.id);
-        if known || self.orders.len() == WAITING {
-            return;
-        }
-        let tally = Tally::new(&order.kept, order.named);
-        self.orders.push_back(Counting { order, at: 0, from: 0, tally, sums: Sums::default() });
-    }
-}
-
-impl Node {
-    pub(crate) fn tend_measures(&mut self, now: Time) {
-        if self.measures.at > now {
-            return;
-        }
-        let Some(mut counting) = self.measures.orders.pop_front() else { return };
-        self.measures.at = now + PAUSE;
-        let mut budget = SLICE;
-        while let Some(replica) = counting.order.replicas.get(counting.at).copied() {
-            if budget == 0 {
-                return self.measures.orders.push_front(counting);
-            }
-            budget = budget.saturating_sub(REPLICA);
-            self.count(&mut counting, replica, &mut budget);
-        }
-        // Said once: metad gives the order again until it has heard this.
-        let token = self.desk.token_for_nobody();
-        let measured = Measured { id: counting.order.id, sums: counting.sums };
-        let request = MetaRequest::Measured { node: self.me(), measured };
-        self.out.push_back(crate::Effect::Meta { token, request });
-    }
-    /// Goes on with a replica: to its end, or until the budget is used up. One that is not here counts for nothing.
-    fn count(&self, c: &mut Counting, replica: MeasuredReplica, budget: &mut usize) {
-        let MeasuredReplica { drive, chunk, incarnation, views } = replica;
-        let named = (c.order.branch, chunk, incarnation);
-        let serving = self.by_drive.get(&drive).map(|&ix| &self.drives[ix]).filter(|d| d.serving());
-        match serving.map(|d| d.store.tally(named, c.from, budget, &mut c.tally)) {
-            Some(Ok(Some(next))) => {
-                c.from = next;
+impl Scan {
+    /// Scans the current replica until it ends or `budget` is used up. A replica that is not on a serving local
+    /// drive is skipped.
+    fn advance(&mut self, drives: &Drives, replica: MeasuredReplica, budget: &mut usize) {
+        let key = (self.request.branch, replica.chunk, replica.incarnation);
+        let store = drives.serving_store(replica.drive);
+        match store.map(|store| store.tally(key, self.next_extent, budget, &mut self.tally)) {
+            Some(Ok(Some(next_extent))) => {
+                self.next_extent = next_extent;
                 return;
             }
             Some(Ok(None)) => {
-                let whole = std::mem::replace(&mut c.tally, Tally::new(&c.order.kept, c.order.named));
-                c.sums.put(&whole.usage(), views);
+                let usage = self.take_tally().usage();
+                self.totals.put(&usage, replica.views);
             }
-            Some(Err(_)) | None => c.tally = Tally::new(&c.order.kept, c.order.named),
+            Some(Err(_)) | None => drop(self.take_tally()),
         }
-        (c.at, c.from) = (c.at + 1, 0);
+        (self.replica, self.next_extent) = (self.replica + 1, 0);
+    }
+
+    fn take_tally(&mut self) -> Tally {
+        std::mem::replace(&mut self.tally, Tally::new(&self.request.kept, self.request.named))
+    }
+}
+
+/// The queue of usage scans, which run one at a time.
+#[derive(Default)]
+pub(crate) struct UsageScans {
+    queue: VecDeque<Scan>,
+    next_slice_at: Time,
+}
+
+impl UsageScans {
+    pub fn next_wake(&self) -> Time {
+        if self.queue.is_empty() { Time::FAR } else { self.next_slice_at }
+    }
+
+    /// Queues a scan unless it is queued already. If metad has restarted the measurement, the scans from its
+    /// earlier start are dropped.
+    pub fn enqueue(&mut self, request: Measure) {
+        let MeasureId { request: id, begun: started_at, .. } = request.id;
+        self.queue.retain(|scan| scan.request.id.request != id || scan.request.id.begun >= started_at);
+        if self.queue.len() == QUEUE_MAX || self.queue.iter().any(|scan| scan.request.id == request.id) {
+            return;
+        }
+        let tally = Tally::new(&request.kept, request.named);
+        self.queue.push_back(Scan { request, replica: 0, next_extent: 0, tally, totals: Sums::default() });
+    }
+
+    /// Runs one slice if it is due, and reports the result if the scan completes.
+    pub fn maintain(
+        &mut self,
+        now: Time,
+        node: NodeId,
+        drives: &Drives,
+        metad: &mut MetadClient,
+        outbox: &mut Outbox,
+    ) {
+        if self.next_slice_at > now {
+            return;
+        }
+        let Some(mut scan) = self.queue.pop_front() else { return };
+        self.next_slice_at = now + SLICE_INTERVAL;
+        let mut budget = SLICE_EXTENTS;
+        while let Some(replica) = scan.request.replicas.get(scan.replica).copied() {
+            if budget == 0 {
+                return self.queue.push_front(scan);
+            }
+            budget = budget.saturating_sub(REPLICA_COST);
+            scan.advance(drives, replica, &mut budget);
+        }
+        let measured = Measured { id: scan.request.id, sums: scan.totals };
+        metad.notify(outbox, MetaRequest::Measured { node, measured });
     }
 }

@@ -1,139 +1,152 @@
-//! The replica's side: who may serve reads counting on us, and when a newer epoch is let in.
+//! The replica's side of read leases: granting them, and deciding when a fence may proceed.
 //!
-//! Owns, per node, which branches its lease covers and when each was last granted; the newest epoch that
-//! is known here, per branch; and since when this process runs. Never talks to a drive: the node hands a fence
-//! to the store once `clear_at` says that it may.
-//! Invariants: a lease is granted only to the epoch that is known here: of what is not known (a drive is not open yet)
-//! nothing is granted. A fence of a newer epoch reaches a store only when no other node's lease for the branch can
-//! still be counted on: returned, run out (3.03 s after the last grant), or held by an older process of the
-//! same node. What processes before this one granted has run out 3.03 s after our start.
+//! The granter tracks the newest known epoch of each branch and, for each peer, when the lease on each branch
+//! was last granted. It never accesses a drive.
+//!
+//! # Invariants
+//!
+//! - A lease is granted only for exactly the newest known epoch. If the epoch is unknown, for example because
+//!   the drive is not mounted yet, nothing is granted.
+//! - A fence for a newer epoch reaches a store only when no other node can still rely on a lease for the
+//!   branch. Each such lease must have been returned, have expired (`LEASE_WAIT` after the last grant), or
+//!   belong to a process that has since been replaced.
+//! - Grants are not persisted. Leases granted by an earlier process of this node are assumed to last until
+//!   `LEASE_WAIT` after this process started.
 
-use crate::bugs::Seeded;
+use crate::bugs::SeededBugs;
 use proto::limits::LEASE_WAIT;
 use proto::{BranchId, Epoch, Map, NodeId, ProcessNumber, Time};
 use std::collections::BTreeMap;
 
+/// The latest grant of a lease on one branch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Cover {
+struct Grant {
     epoch: Epoch,
-    granted: Time,
+    granted_at: Time,
 }
 
+/// The leases granted to one peer.
 #[derive(Default, Debug)]
 struct Grantee {
     process: ProcessNumber,
-    covers: BTreeMap<BranchId, Cover>,
+    grants: BTreeMap<BranchId, Grant>,
 }
 
+/// The leases that this node has granted.
 #[derive(Debug)]
 pub(crate) struct Granter {
     started: Time,
-    bugs: Seeded,
+    bugs: SeededBugs,
     grantees: BTreeMap<NodeId, Grantee>,
-    /// The newest epoch that has asked here, or that a drive has on record.
+    /// The newest epoch of each branch, from fences and from the records on the local drives.
     known: Map<BranchId, Epoch>,
 }
 
-/// What a lease does not cover.
+/// The branches of a lease request for which no lease was granted.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub(crate) struct NotCovered {
-    /// A newer epoch is known.
+pub(crate) struct NotGranted {
+    /// Branches for which a newer epoch is known.
     pub refused: Vec<BranchId>,
-    /// The epoch shown is not known.
+    /// Branches for which the requested epoch is not known yet.
     pub unknown: Vec<BranchId>,
 }
 
-/// A fence as the leases see it.
+/// The parts of a fence request that matter for leases.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Asking {
+pub(crate) struct Fence {
     pub branch: BranchId,
     pub epoch: Epoch,
+    /// The node of the session that sent the fence.
     pub holder: NodeId,
-    /// What the drive has on record: the epoch and its holder.
-    pub on_record: Option<(Epoch, NodeId)>,
+    /// The epoch stored on the fenced drive, and the node that held it.
+    pub stored: Option<(Epoch, NodeId)>,
 }
 
 impl Granter {
-    pub fn new(started: Time, bugs: Seeded) -> Granter {
+    pub fn new(started: Time, bugs: SeededBugs) -> Granter {
         Granter { started, bugs, grantees: BTreeMap::new(), known: Map::default() }
     }
     #[cfg(any(feature = "bugs", test))]
-    pub fn set_bugs(&mut self, bugs: Seeded) {
+    pub fn set_bugs(&mut self, bugs: SeededBugs) {
         self.bugs = bugs;
     }
-    /// The newest epoch of the branch that is known here; zero: none.
+    /// Returns the newest known epoch of `branch`, or zero if there is none.
     pub fn known(&self, branch: BranchId) -> Epoch {
         self.known.get(&branch).copied().unwrap_or(Epoch(0))
     }
-    /// What a drive had on record when it was opened, or is about to have.
-    pub fn recorded(&mut self, branch: BranchId, epoch: Epoch) {
+    /// Records an epoch that a local drive has stored or is about to store.
+    pub fn record_epoch(&mut self, branch: BranchId, epoch: Epoch) {
         let known = self.known.entry(branch).or_insert(epoch);
         *known = epoch.max(*known);
     }
-    /// A connection of this process is the newest: what an older process of that node held is returned.
-    pub fn connected(&mut self, node: NodeId, process: ProcessNumber) {
+    /// Records the newest process of `node`. A new process implies that the old one has exited, so its leases
+    /// are dropped.
+    pub fn on_connected(&mut self, node: NodeId, process: ProcessNumber) {
         let grantee = self.grantees.entry(node).or_default();
         if grantee.process < process {
-            grantee.covers.clear();
+            grantee.grants.clear();
             grantee.process = process;
         }
     }
-    /// `node` asks for its lease.
-    pub fn lease(&mut self, now: Time, node: NodeId, shown: &[(BranchId, Epoch)]) -> NotCovered {
+    /// Grants or renews the leases that `node` requests, and returns the exceptions.
+    pub fn grant(&mut self, now: Time, node: NodeId, epochs: &[(BranchId, Epoch)]) -> NotGranted {
         let grantee = self.grantees.entry(node).or_default();
-        let mut not = NotCovered::default();
-        for &(branch, epoch) in shown {
+        let mut not_granted = NotGranted::default();
+        for &(branch, epoch) in epochs {
             match self.known.get(&branch) {
-                Some(known) if *known > epoch => not.refused.push(branch),
+                Some(known) if *known > epoch => not_granted.refused.push(branch),
                 Some(known) if *known == epoch => {
-                    grantee.covers.insert(branch, Cover { epoch, granted: now });
+                    grantee.grants.insert(branch, Grant { epoch, granted_at: now });
                 }
-                _ => not.unknown.push(branch),
+                _ => not_granted.unknown.push(branch),
             }
         }
-        grantee.covers.retain(|_, c| now < c.granted + LEASE_WAIT);
-        not
+        grantee.grants.retain(|_, c| now < c.granted_at + LEASE_WAIT);
+        not_granted
     }
-    pub fn returned(&mut self, node: NodeId, branches: &[BranchId]) {
+    pub fn on_returned(&mut self, node: NodeId, branches: &[BranchId]) {
         if let Some(grantee) = self.grantees.get_mut(&node) {
             for branch in branches {
-                grantee.covers.remove(branch);
+                grantee.grants.remove(branch);
             }
         }
     }
-    /// A newer epoch asks: from here on the older ones get no lease. Returns the nodes whose lease covers the
-    /// branch: they are to be told.
-    pub fn asks(&mut self, now: Time, asking: Asking) -> Vec<NodeId> {
-        self.recorded(asking.branch, asking.epoch);
-        self.in_the_way(now, asking).map(|(node, _)| node).collect()
+    /// Records the fence's epoch, which stops renewals for older epochs. Returns the nodes that must be asked
+    /// to return their lease.
+    pub fn on_fence(&mut self, now: Time, fence: Fence) -> Vec<NodeId> {
+        self.record_epoch(fence.branch, fence.epoch);
+        self.conflicting_leases(now, fence).map(|(node, _)| node).collect()
     }
-    fn in_the_way(&self, now: Time, asking: Asking) -> impl Iterator<Item = (NodeId, Cover)> + '_ {
-        self.grantees.iter().filter(move |(n, _)| **n != asking.holder).filter_map(move |(&n, g)| {
-            let cover = *g.covers.get(&asking.branch)?;
-            (cover.epoch < asking.epoch && now < cover.granted + LEASE_WAIT).then_some((n, cover))
+    /// Returns the unexpired leases that other nodes hold for older epochs of the branch.
+    fn conflicting_leases(&self, now: Time, fence: Fence) -> impl Iterator<Item = (NodeId, Grant)> + '_ {
+        self.grantees.iter().filter(move |(n, _)| **n != fence.holder).filter_map(move |(&n, g)| {
+            let grant = *g.grants.get(&fence.branch)?;
+            (grant.epoch < fence.epoch && now < grant.granted_at + LEASE_WAIT).then_some((n, grant))
         })
     }
-    /// When the fence may go on to the store, as far as is known now; not after `now`: at once.
-    pub fn clear_at(&self, now: Time, asking: Asking) -> Time {
+    /// Returns the earliest time at which the fence may be passed to the store. The wait gets shorter if a
+    /// lease is returned early.
+    pub fn clear_at(&self, now: Time, fence: Fence) -> Time {
         if self.bugs.has(|b| b.fence_before_lease) {
             return now;
         }
-        let leases = self.in_the_way(now, asking).map(|(_, c)| c.granted + LEASE_WAIT).max().unwrap_or(now);
-        let other = asking.on_record.is_some_and(|(e, node)| e < asking.epoch && node != asking.holder);
-        let grace = if other && !self.bugs.has(|b| b.lease_through_restart) {
+        let leases =
+            self.conflicting_leases(now, fence).map(|(_, c)| c.granted_at + LEASE_WAIT).max().unwrap_or(now);
+        let held_elsewhere = fence.stored.is_some_and(|(e, node)| e < fence.epoch && node != fence.holder);
+        let restart_grace = if held_elsewhere && !self.bugs.has(|b| b.lease_through_restart) {
             self.started + LEASE_WAIT
         } else {
             now
         };
-        leases.max(grace)
+        leases.max(restart_grace)
     }
-    /// Leases that run now: (holder, branch, epoch, granted).
-    pub fn running(&self, now: Time) -> impl Iterator<Item = (NodeId, BranchId, Epoch, Time)> + '_ {
+    /// Returns the unexpired leases as (holder, branch, epoch, time of the last grant).
+    pub fn active(&self, now: Time) -> impl Iterator<Item = (NodeId, BranchId, Epoch, Time)> + '_ {
         self.grantees.iter().flat_map(move |(&n, g)| {
-            g.covers
+            g.grants
                 .iter()
-                .filter(move |(_, c)| now < c.granted + LEASE_WAIT)
-                .map(move |(&b, c)| (n, b, c.epoch, c.granted))
+                .filter(move |(_, c)| now < c.granted_at + LEASE_WAIT)
+                .map(move |(&b, c)| (n, b, c.epoch, c.granted_at))
         })
     }
 }
@@ -144,96 +157,104 @@ mod tests {
     use crate::bugs::Bugs;
     use proto::Span;
 
-    const B: BranchId = BranchId(7);
+    const BRANCH: BranchId = BranchId(7);
     const LATE: Time = Time(10_000_000_000);
-    fn granter() -> Granter {
-        let mut g = Granter::new(Time::ZERO, Seeded::default());
-        g.recorded(B, Epoch(1));
-        g
+    fn new_granter() -> Granter {
+        let mut granter = Granter::new(Time::ZERO, SeededBugs::default());
+        granter.record_epoch(BRANCH, Epoch(1));
+        granter
     }
-    fn refused() -> NotCovered {
-        NotCovered { refused: vec![B], unknown: vec![] }
+    fn refused() -> NotGranted {
+        NotGranted { refused: vec![BRANCH], unknown: vec![] }
     }
-    fn ask(epoch: u32, holder: u32) -> Asking {
-        let on_record = Some((Epoch(1), NodeId(1)));
-        Asking { branch: B, epoch: Epoch(epoch), holder: NodeId(holder), on_record }
+    fn fence(epoch: u32, holder: u32) -> Fence {
+        let stored = Some((Epoch(1), NodeId(1)));
+        Fence { branch: BRANCH, epoch: Epoch(epoch), holder: NodeId(holder), stored }
     }
 
     #[test]
-    fn a_newer_epoch_waits_until_the_older_lease_has_run_out() {
-        let mut g = granter();
-        assert_eq!(g.lease(LATE, NodeId(1), &[(B, Epoch(1))]), NotCovered::default());
+    fn fence_waits_for_the_older_lease_to_expire() {
+        let mut granter = new_granter();
+        assert_eq!(granter.grant(LATE, NodeId(1), &[(BRANCH, Epoch(1))]), NotGranted::default());
         let later = LATE + Span::millis(500);
-        assert_eq!(g.asks(later, ask(2, 2)), [NodeId(1)]);
-        assert_eq!(g.clear_at(later, ask(2, 2)), LATE + LEASE_WAIT);
-        assert_eq!(g.lease(later, NodeId(1), &[(B, Epoch(1))]), refused(), "no renewal for the older epoch");
-        assert_eq!(g.clear_at(later, ask(2, 2)), LATE + LEASE_WAIT);
-        assert_eq!(g.clear_at(LATE + LEASE_WAIT, ask(2, 2)), LATE + LEASE_WAIT);
+        assert_eq!(granter.on_fence(later, fence(2, 2)), [NodeId(1)]);
+        assert_eq!(granter.clear_at(later, fence(2, 2)), LATE + LEASE_WAIT);
+        assert_eq!(
+            granter.grant(later, NodeId(1), &[(BRANCH, Epoch(1))]),
+            refused(),
+            "no renewal for the older epoch"
+        );
+        assert_eq!(granter.clear_at(later, fence(2, 2)), LATE + LEASE_WAIT);
+        assert_eq!(granter.clear_at(LATE + LEASE_WAIT, fence(2, 2)), LATE + LEASE_WAIT);
     }
 
     #[test]
-    fn what_is_not_known_here_is_neither_granted_nor_refused() {
-        let mut g = Granter::new(Time::ZERO, Seeded::default());
-        let unknown = NotCovered { refused: vec![], unknown: vec![B] };
-        assert_eq!(g.lease(LATE, NodeId(1), &[(B, Epoch(2))]), unknown, "no drive has said anything yet");
-        g.recorded(B, Epoch(1));
-        assert_eq!(g.lease(LATE, NodeId(1), &[(B, Epoch(2))]), unknown, "nor does an older record say it");
-        assert_eq!(g.running(LATE).count(), 0);
-        g.recorded(B, Epoch(2));
-        assert_eq!(g.lease(LATE, NodeId(1), &[(B, Epoch(2))]), NotCovered::default());
-        assert_eq!(g.running(LATE).count(), 1);
-        g.recorded(B, Epoch(3));
-        assert_eq!(g.lease(LATE, NodeId(1), &[(B, Epoch(2))]), refused());
+    fn unknown_epoch_is_neither_granted_nor_refused() {
+        let mut granter = Granter::new(Time::ZERO, SeededBugs::default());
+        let unknown = NotGranted { refused: vec![], unknown: vec![BRANCH] };
+        assert_eq!(granter.grant(LATE, NodeId(1), &[(BRANCH, Epoch(2))]), unknown, "no drive is mounted yet");
+        granter.record_epoch(BRANCH, Epoch(1));
+        assert_eq!(
+            granter.grant(LATE, NodeId(1), &[(BRANCH, Epoch(2))]),
+            unknown,
+            "only an older epoch is stored"
+        );
+        assert_eq!(granter.active(LATE).count(), 0);
+        granter.record_epoch(BRANCH, Epoch(2));
+        assert_eq!(granter.grant(LATE, NodeId(1), &[(BRANCH, Epoch(2))]), NotGranted::default());
+        assert_eq!(granter.active(LATE).count(), 1);
+        granter.record_epoch(BRANCH, Epoch(3));
+        assert_eq!(granter.grant(LATE, NodeId(1), &[(BRANCH, Epoch(2))]), refused());
     }
 
     #[test]
-    fn a_returned_lease_is_not_waited_for() {
-        let mut g = granter();
-        g.lease(LATE, NodeId(1), &[(B, Epoch(1))]);
-        g.asks(LATE, ask(2, 2));
-        g.returned(NodeId(1), &[B]);
-        assert_eq!(g.clear_at(LATE, ask(2, 2)), LATE);
+    fn fence_does_not_wait_for_a_returned_lease() {
+        let mut granter = new_granter();
+        granter.grant(LATE, NodeId(1), &[(BRANCH, Epoch(1))]);
+        granter.on_fence(LATE, fence(2, 2));
+        granter.on_returned(NodeId(1), &[BRANCH]);
+        assert_eq!(granter.clear_at(LATE, fence(2, 2)), LATE);
     }
 
     #[test]
-    fn a_newer_process_of_the_holder_returns_what_the_older_one_held() {
-        let mut g = granter();
-        g.connected(NodeId(1), ProcessNumber(4));
-        g.lease(LATE, NodeId(1), &[(B, Epoch(1))]);
-        g.connected(NodeId(1), ProcessNumber(4));
-        assert!(g.clear_at(LATE, ask(2, 2)) > LATE);
-        g.connected(NodeId(1), ProcessNumber(5));
-        assert_eq!(g.clear_at(LATE, ask(2, 2)), LATE);
+    fn holder_restart_drops_its_leases() {
+        let mut granter = new_granter();
+        granter.on_connected(NodeId(1), ProcessNumber(4));
+        granter.grant(LATE, NodeId(1), &[(BRANCH, Epoch(1))]);
+        granter.on_connected(NodeId(1), ProcessNumber(4));
+        assert!(granter.clear_at(LATE, fence(2, 2)) > LATE);
+        granter.on_connected(NodeId(1), ProcessNumber(5));
+        assert_eq!(granter.clear_at(LATE, fence(2, 2)), LATE);
     }
 
     #[test]
-    fn the_holder_itself_goes_on_at_once() {
-        let mut g = granter();
-        g.lease(LATE, NodeId(1), &[(B, Epoch(1))]);
-        assert_eq!(g.asks(LATE, ask(2, 1)), []);
-        assert_eq!(g.clear_at(LATE, ask(2, 1)), LATE);
+    fn fence_from_the_lease_holder_does_not_wait() {
+        let mut granter = new_granter();
+        granter.grant(LATE, NodeId(1), &[(BRANCH, Epoch(1))]);
+        assert_eq!(granter.on_fence(LATE, fence(2, 1)), []);
+        assert_eq!(granter.clear_at(LATE, fence(2, 1)), LATE);
     }
 
     #[test]
-    fn after_a_start_only_the_holder_on_record_is_let_in_at_once() {
-        let g = granter();
+    fn after_a_restart_only_the_stored_holder_fences_without_waiting() {
+        let granter = new_granter();
         let early = Time::ZERO + Span::millis(100);
-        assert_eq!(g.clear_at(early, ask(2, 2)), Time::ZERO + LEASE_WAIT);
-        assert_eq!(g.clear_at(early, ask(2, 1)), early);
-        let unknown = Asking { on_record: None, ..ask(2, 2) };
-        assert_eq!(g.clear_at(early, unknown), early);
-        assert_eq!(g.clear_at(LATE, ask(2, 2)), LATE);
+        assert_eq!(granter.clear_at(early, fence(2, 2)), Time::ZERO + LEASE_WAIT);
+        assert_eq!(granter.clear_at(early, fence(2, 1)), early);
+        let unknown = Fence { stored: None, ..fence(2, 2) };
+        assert_eq!(granter.clear_at(early, unknown), early);
+        assert_eq!(granter.clear_at(LATE, fence(2, 2)), LATE);
     }
 
     #[test]
-    fn each_seeded_bug_leaves_its_rule_out() {
+    fn seeded_bugs_skip_their_waits() {
         let early = Time::ZERO + Span::millis(100);
-        let mut g = granter();
-        g.lease(early, NodeId(1), &[(B, Epoch(1))]);
-        g.set_bugs(Seeded::new(Bugs { fence_before_lease: true, ..Bugs::default() }));
-        assert_eq!(g.clear_at(early, ask(2, 2)), early);
-        g.set_bugs(Seeded::new(Bugs { lease_through_restart: true, ..Bugs::default() }));
-        assert_eq!(g.clear_at(early, ask(2, 2)), early + LEASE_WAIT);
-        assert_eq!(g.clear_at(early, Asking { branch: BranchId(8), ..ask(2, 2) }), early);
+        let mut granter = new_granter();
+        granter.grant(early, NodeId(1), &[(BRANCH, Epoch(1))]);
+        granter.set_bugs(SeededBugs::new(Bugs { fence_before_lease: true, ..Bugs::default() }));
+        assert_eq!(granter.clear_at(early, fence(2, 2)), early);
+        granter.set_bugs(SeededBugs::new(Bugs { lease_through_restart: true, ..Bugs::default() }));
+        assert_eq!(granter.clear_at(early, fence(2, 2)), early + LEASE_WAIT);
+        assert_eq!(granter.clear_at(early, Fence { branch: BranchId(8), ..fence(2, 2) }), early);
     }
 }

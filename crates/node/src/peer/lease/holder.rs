@@ -1,146 +1,156 @@
-//! The session's side: until when we may count on each node's lease.
+//! The session's side of read leases: requesting them, and tracking how long each is valid.
 //!
-//! Owns, per node, what we show (the branches of which a session here holds the epoch there), what was asked
-//! and not answered, and until when each branch is covered. The span counts from before we asked, and is given
-//! up at 2.7 s. Never extends anything by itself: only an answer does.
+//! One request per peer renews the leases of all branches for which a local session has fenced that peer. A
+//! lease is valid for `LEASE_HELD`, counted from when the request was *sent*, so it always ends before the
+//! granter considers it expired. Only a reply extends a lease.
 
-use super::granter::NotCovered;
+use super::granter::NotGranted;
 use proto::limits::{LEASE_HELD, LEASE_RENEW};
 use proto::{BranchId, Epoch, NodeId, Time};
 use std::collections::{BTreeMap, VecDeque};
 
+/// A lease request that has not been answered.
 #[derive(Debug)]
-struct Asked {
+struct PendingRequest {
     token: u64,
-    at: Time,
-    shown: Vec<(BranchId, Epoch)>,
+    sent_at: Time,
+    epochs: Vec<(BranchId, Epoch)>,
 }
 
+/// The lease state for one granting peer.
 #[derive(Default, Debug)]
-struct Lessor {
+struct Peer {
     connected: bool,
-    /// When to ask next.
-    next: Time,
-    asked: VecDeque<Asked>,
-    shows: BTreeMap<BranchId, Epoch>,
-    covers: BTreeMap<BranchId, (Epoch, Time)>,
+    /// When to send the next request.
+    renew_at: Time,
+    /// Unanswered requests, oldest first.
+    pending: VecDeque<PendingRequest>,
+    /// The epoch to request a lease for, by branch.
+    wanted: BTreeMap<BranchId, Epoch>,
+    /// The epoch and expiry time of each granted lease.
+    granted: BTreeMap<BranchId, (Epoch, Time)>,
 }
 
+/// The leases that local sessions hold from other nodes.
 #[derive(Default, Debug)]
 pub(crate) struct Holder {
-    lessors: BTreeMap<NodeId, Lessor>,
+    peers: BTreeMap<NodeId, Peer>,
 }
 
-/// What an answer changed.
+/// The changes caused by a lease reply.
 #[derive(Default, PartialEq, Eq, Debug)]
-pub(crate) struct Answered {
-    /// Not held before, held now.
+pub(crate) struct LeaseChanges {
+    /// Leases that were not valid before the reply and are valid now.
     pub gained: Vec<(BranchId, Epoch)>,
-    /// A newer epoch is known there.
+    /// Leases refused because the peer knows a newer epoch.
     pub refused: Vec<(BranchId, Epoch)>,
 }
 
 impl Holder {
-    pub fn connected(&mut self, node: NodeId, now: Time) {
-        let lessor = self.lessors.entry(node).or_default();
-        lessor.connected = true;
-        lessor.asked.clear();
-        lessor.next = now;
+    pub fn on_connected(&mut self, node: NodeId, now: Time) {
+        let peer = self.peers.entry(node).or_default();
+        peer.connected = true;
+        peer.pending.clear();
+        peer.renew_at = now;
     }
-    /// What was asked will not be answered; what is held runs out by itself.
-    pub fn disconnected(&mut self, node: NodeId) {
-        if let Some(lessor) = self.lessors.get_mut(&node) {
-            lessor.connected = false;
-            lessor.asked.clear();
+    /// Forgets the unanswered requests to `node`. Leases already granted stay valid until they expire.
+    pub fn on_disconnected(&mut self, node: NodeId) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.connected = false;
+            peer.pending.clear();
         }
     }
-    /// A session holds `epoch` at `node`: from here on it is shown. True if that is news.
-    pub fn show(&mut self, now: Time, node: NodeId, branch: BranchId, epoch: Epoch) -> bool {
-        let lessor = self.lessors.entry(node).or_default();
-        if lessor.shows.get(&branch) == Some(&epoch) {
+    /// Starts requesting a lease from `node`, which has accepted a local session's `epoch`. Returns `false`
+    /// if the lease was already being requested.
+    pub fn track(&mut self, now: Time, node: NodeId, branch: BranchId, epoch: Epoch) -> bool {
+        let peer = self.peers.entry(node).or_default();
+        if peer.wanted.get(&branch) == Some(&epoch) {
             return false;
         }
-        lessor.shows.insert(branch, epoch);
-        lessor.covers.remove(&branch);
-        lessor.next = now;
+        peer.wanted.insert(branch, epoch);
+        peer.granted.remove(&branch);
+        peer.renew_at = now;
         true
     }
-    /// Until when the branch is covered under this epoch.
-    pub fn until(&self, node: NodeId, branch: BranchId, epoch: Epoch) -> Time {
-        match self.lessors.get(&node).and_then(|l| l.covers.get(&branch)) {
+    /// Returns the expiry time of the lease for exactly this epoch, or `Time::ZERO` if there is none.
+    pub fn valid_until(&self, node: NodeId, branch: BranchId, epoch: Epoch) -> Time {
+        match self.peers.get(&node).and_then(|peer| peer.granted.get(&branch)) {
             Some((e, until)) if *e == epoch => *until,
             _ => Time::ZERO,
         }
     }
-    /// The nodes to ask now.
+    /// Returns the nodes that are due for a lease request.
     pub fn due(&self, now: Time) -> Vec<NodeId> {
-        let due = |l: &Lessor| l.connected && !l.shows.is_empty() && l.next <= now;
-        self.lessors.iter().filter(|(_, l)| due(l)).map(|(n, _)| *n).collect()
+        let due = |peer: &Peer| peer.connected && !peer.wanted.is_empty() && peer.renew_at <= now;
+        self.peers.iter().filter(|(_, peer)| due(peer)).map(|(n, _)| *n).collect()
     }
     pub fn next_wake(&self) -> Time {
-        let wanted = self.lessors.values().filter(|l| l.connected && !l.shows.is_empty());
-        wanted.map(|l| l.next).min().unwrap_or(Time::FAR)
+        let active = self.peers.values().filter(|peer| peer.connected && !peer.wanted.is_empty());
+        active.map(|peer| peer.renew_at).min().unwrap_or(Time::FAR)
     }
-    /// What to show when asking `node` now; the answer comes with `token`.
-    pub fn ask(&mut self, now: Time, node: NodeId, token: u64) -> Vec<(BranchId, Epoch)> {
-        let lessor = self.lessors.entry(node).or_default();
-        let shown: Vec<_> = lessor.shows.iter().map(|(b, e)| (*b, *e)).collect();
-        lessor.next = now + LEASE_RENEW;
-        lessor.asked.push_back(Asked { token, at: now, shown: shown.clone() });
-        shown
+    /// Records a request to `node` with the given token, and returns the epochs that it must list.
+    pub fn start_request(&mut self, now: Time, node: NodeId, token: u64) -> Vec<(BranchId, Epoch)> {
+        let peer = self.peers.entry(node).or_default();
+        let epochs: Vec<_> = peer.wanted.iter().map(|(b, e)| (*b, *e)).collect();
+        peer.renew_at = now + LEASE_RENEW;
+        peer.pending.push_back(PendingRequest { token, sent_at: now, epochs: epochs.clone() });
+        epochs
     }
-    pub fn leased(&mut self, now: Time, node: NodeId, token: u64, not: &NotCovered) -> Answered {
-        let mut answered = Answered::default();
-        let Some(lessor) = self.lessors.get_mut(&node) else { return answered };
-        let Some(at) = lessor.asked.iter().position(|a| a.token == token) else { return answered };
-        let asked = lessor.asked.drain(..=at).next_back().expect("the one that was found");
-        for (branch, epoch) in asked.shown {
-            // A session that was replaced or revoked meanwhile is not covered by an answer to older words.
-            if lessor.shows.get(&branch) != Some(&epoch) {
+    /// Applies the reply to the request with `token`. Earlier unanswered requests are discarded.
+    pub fn on_reply(
+        &mut self,
+        now: Time,
+        node: NodeId,
+        token: u64,
+        not_granted: &NotGranted,
+    ) -> LeaseChanges {
+        let mut changes = LeaseChanges::default();
+        let Some(peer) = self.peers.get_mut(&node) else { return changes };
+        let Some(index) = peer.pending.iter().position(|a| a.token == token) else { return changes };
+        let request = peer.pending.drain(..=index).next_back().expect("the range is not empty");
+        for (branch, epoch) in request.epochs {
+            // The session was replaced or revoked after the request was sent.
+            if peer.wanted.get(&branch) != Some(&epoch) {
                 continue;
             }
-            // It is shown again next time: what was granted before runs out by itself.
-            if not.unknown.contains(&branch) {
+            // Retry with the next request. An earlier grant stays valid until it expires.
+            if not_granted.unknown.contains(&branch) {
                 continue;
             }
-            if not.refused.contains(&branch) {
-                lessor.shows.remove(&branch);
-                lessor.covers.remove(&branch);
-                answered.refused.push((branch, epoch));
+            if not_granted.refused.contains(&branch) {
+                peer.wanted.remove(&branch);
+                peer.granted.remove(&branch);
+                changes.refused.push((branch, epoch));
                 continue;
             }
-            let until = asked.at + LEASE_HELD;
-            let held = lessor.covers.insert(branch, (epoch, until)).map_or(Time::ZERO, |c| c.1);
-            if held <= now && until > now {
-                answered.gained.push((branch, epoch));
+            let until = request.sent_at + LEASE_HELD;
+            let previous_expiry = peer.granted.insert(branch, (epoch, until)).map_or(Time::ZERO, |c| c.1);
+            if previous_expiry <= now && until > now {
+                changes.gained.push((branch, epoch));
             }
         }
-        answered
+        changes
     }
-    /// `node` takes its lease back: at once not counted on, and not asked for again.
-    pub fn revoked(&mut self, node: NodeId, branch: BranchId, newer: Epoch) {
-        if let Some(lessor) = self.lessors.get_mut(&node)
-            && lessor.shows.get(&branch).is_some_and(|e| *e < newer)
+    /// Drops the lease from `node` and stops renewing it, if it is for an epoch older than `newer`.
+    pub fn on_revoked(&mut self, node: NodeId, branch: BranchId, newer: Epoch) {
+        if let Some(peer) = self.peers.get_mut(&node)
+            && peer.wanted.get(&branch).is_some_and(|e| *e < newer)
         {
-            lessor.shows.remove(&branch);
-            lessor.covers.remove(&branch);
+            peer.wanted.remove(&branch);
+            peer.granted.remove(&branch);
         }
     }
-    /// The session is over: nothing is counted on. The nodes that are to be told.
+    /// Drops all leases on `branch`. Returns the connected nodes to which they should be returned.
     pub fn forget(&mut self, branch: BranchId) -> Vec<NodeId> {
-        let mut tell = Vec::new();
-        for (&node, lessor) in &mut self.lessors {
-            let shown = lessor.shows.remove(&branch).is_some();
-            let covered = lessor.covers.remove(&branch).is_some();
-            if (shown || covered) && lessor.connected {
-                tell.push(node);
+        let mut granters = Vec::new();
+        for (&node, peer) in &mut self.peers {
+            let wanted = peer.wanted.remove(&branch).is_some();
+            let granted = peer.granted.remove(&branch).is_some();
+            if (wanted || granted) && peer.connected {
+                granters.push(node);
             }
         }
-        tell
-    }
-    /// Leases that are held: (lessor, branch, epoch, until).
-    pub fn held(&self) -> impl Iterator<Item = (NodeId, BranchId, Epoch, Time)> + '_ {
-        self.lessors.iter().flat_map(|(&n, l)| l.covers.iter().map(move |(&b, &(e, until))| (n, b, e, until)))
+        granters
     }
 }
 
@@ -149,86 +159,99 @@ mod tests {
     use super::*;
     use proto::Span;
 
-    const N: NodeId = NodeId(2);
-    const B: BranchId = BranchId(7);
-    const E: Epoch = Epoch(3);
+    const PEER: NodeId = NodeId(2);
+    const BRANCH: BranchId = BranchId(7);
+    const EPOCH: Epoch = Epoch(3);
     const NOW: Time = Time(5_000_000_000);
-    fn shown() -> Holder {
-        let mut h = Holder::default();
-        h.connected(N, NOW);
-        assert!(h.show(NOW, N, B, E));
-        assert!(!h.show(NOW, N, B, E));
-        h
+    fn tracking_holder() -> Holder {
+        let mut holder = Holder::default();
+        holder.on_connected(PEER, NOW);
+        assert!(holder.track(NOW, PEER, BRANCH, EPOCH));
+        assert!(!holder.track(NOW, PEER, BRANCH, EPOCH));
+        holder
     }
 
     #[test]
-    fn the_span_counts_from_before_it_was_asked() {
-        let mut h = shown();
-        assert_eq!(h.due(NOW), [N]);
-        assert_eq!(h.ask(NOW, N, 1), [(B, E)]);
-        assert_eq!(h.due(NOW), []);
+    fn validity_counts_from_when_the_request_was_sent() {
+        let mut holder = tracking_holder();
+        assert_eq!(holder.due(NOW), [PEER]);
+        assert_eq!(holder.start_request(NOW, PEER, 1), [(BRANCH, EPOCH)]);
+        assert_eq!(holder.due(NOW), []);
         let later = NOW + Span::millis(400);
-        assert_eq!(h.leased(later, N, 1, &NotCovered::default()).gained, [(B, E)]);
-        assert_eq!(h.until(N, B, E), NOW + LEASE_HELD);
-        assert_eq!(h.until(N, B, Epoch(4)), Time::ZERO);
-        assert_eq!(h.due(NOW + LEASE_RENEW), [N]);
-        h.ask(NOW + LEASE_RENEW, N, 2);
-        assert_eq!(h.leased(NOW + LEASE_RENEW, N, 2, &NotCovered::default()), Answered::default());
-        assert_eq!(h.until(N, B, E), NOW + LEASE_RENEW + LEASE_HELD);
+        assert_eq!(holder.on_reply(later, PEER, 1, &NotGranted::default()).gained, [(BRANCH, EPOCH)]);
+        assert_eq!(holder.valid_until(PEER, BRANCH, EPOCH), NOW + LEASE_HELD);
+        assert_eq!(holder.valid_until(PEER, BRANCH, Epoch(4)), Time::ZERO);
+        assert_eq!(holder.due(NOW + LEASE_RENEW), [PEER]);
+        holder.start_request(NOW + LEASE_RENEW, PEER, 2);
+        assert_eq!(
+            holder.on_reply(NOW + LEASE_RENEW, PEER, 2, &NotGranted::default()),
+            LeaseChanges::default()
+        );
+        assert_eq!(holder.valid_until(PEER, BRANCH, EPOCH), NOW + LEASE_RENEW + LEASE_HELD);
     }
 
     #[test]
-    fn an_answer_that_comes_too_late_gains_nothing() {
-        let mut h = shown();
-        h.ask(NOW, N, 1);
-        assert_eq!(h.leased(NOW + LEASE_HELD, N, 1, &NotCovered::default()), Answered::default());
+    fn late_reply_grants_nothing() {
+        let mut holder = tracking_holder();
+        holder.start_request(NOW, PEER, 1);
+        assert_eq!(
+            holder.on_reply(NOW + LEASE_HELD, PEER, 1, &NotGranted::default()),
+            LeaseChanges::default()
+        );
     }
 
     #[test]
-    fn a_refused_branch_is_not_held() {
-        let mut h = shown();
-        h.ask(NOW, N, 1);
-        assert_eq!(h.leased(NOW, N, 1, &NotCovered { refused: vec![B], unknown: vec![] }).refused, [(B, E)]);
-        assert_eq!(h.until(N, B, E), Time::ZERO);
-        assert_eq!(h.due(NOW + LEASE_RENEW), []);
+    fn refused_lease_is_dropped() {
+        let mut holder = tracking_holder();
+        holder.start_request(NOW, PEER, 1);
+        assert_eq!(
+            holder.on_reply(NOW, PEER, 1, &NotGranted { refused: vec![BRANCH], unknown: vec![] }).refused,
+            [(BRANCH, EPOCH)]
+        );
+        assert_eq!(holder.valid_until(PEER, BRANCH, EPOCH), Time::ZERO);
+        assert_eq!(holder.due(NOW + LEASE_RENEW), []);
     }
 
     #[test]
-    fn what_is_unknown_there_is_neither_held_nor_over() {
-        let mut h = shown();
-        h.ask(NOW, N, 1);
-        let unknown = NotCovered { refused: vec![], unknown: vec![B] };
-        assert_eq!(h.leased(NOW, N, 1, &unknown), Answered::default());
-        assert_eq!(h.until(N, B, E), Time::ZERO);
-        assert_eq!(h.ask(NOW + LEASE_RENEW, N, 2), [(B, E)], "shown again");
+    fn lease_for_an_unknown_epoch_is_requested_again() {
+        let mut holder = tracking_holder();
+        holder.start_request(NOW, PEER, 1);
+        let unknown = NotGranted { refused: vec![], unknown: vec![BRANCH] };
+        assert_eq!(holder.on_reply(NOW, PEER, 1, &unknown), LeaseChanges::default());
+        assert_eq!(holder.valid_until(PEER, BRANCH, EPOCH), Time::ZERO);
+        assert_eq!(
+            holder.start_request(NOW + LEASE_RENEW, PEER, 2),
+            [(BRANCH, EPOCH)],
+            "the lease is requested again"
+        );
     }
 
     #[test]
-    fn an_answer_to_older_words_does_not_cover_what_was_revoked_since() {
-        let mut h = shown();
-        h.ask(NOW, N, 1);
-        h.revoked(N, B, Epoch(4));
-        assert_eq!(h.leased(NOW, N, 1, &NotCovered::default()), Answered::default());
-        assert_eq!(h.until(N, B, E), Time::ZERO);
+    fn reply_does_not_restore_a_revoked_lease() {
+        let mut holder = tracking_holder();
+        holder.start_request(NOW, PEER, 1);
+        holder.on_revoked(PEER, BRANCH, Epoch(4));
+        assert_eq!(holder.on_reply(NOW, PEER, 1, &NotGranted::default()), LeaseChanges::default());
+        assert_eq!(holder.valid_until(PEER, BRANCH, EPOCH), Time::ZERO);
     }
 
     #[test]
-    fn an_answer_to_an_older_session_does_not_cover_the_next_one() {
-        let mut h = shown();
-        h.ask(NOW, N, 1);
-        assert_eq!(h.forget(B), [N]);
-        h.show(NOW, N, B, Epoch(5));
-        assert_eq!(h.leased(NOW, N, 1, &NotCovered::default()), Answered::default());
-        assert_eq!(h.until(N, B, Epoch(5)), Time::ZERO);
+    fn reply_for_an_older_session_does_not_cover_the_next_one() {
+        let mut holder = tracking_holder();
+        holder.start_request(NOW, PEER, 1);
+        assert_eq!(holder.forget(BRANCH), [PEER]);
+        holder.track(NOW, PEER, BRANCH, Epoch(5));
+        assert_eq!(holder.on_reply(NOW, PEER, 1, &NotGranted::default()), LeaseChanges::default());
+        assert_eq!(holder.valid_until(PEER, BRANCH, Epoch(5)), Time::ZERO);
     }
 
     #[test]
-    fn an_answer_on_a_lost_connection_is_nobodys() {
-        let mut h = shown();
-        h.ask(NOW, N, 1);
-        h.disconnected(N);
-        h.connected(N, NOW);
-        assert_eq!(h.leased(NOW, N, 1, &NotCovered::default()), Answered::default());
-        assert_eq!(h.due(NOW), [N], "asked again at once");
+    fn reply_from_before_a_reconnect_is_ignored() {
+        let mut holder = tracking_holder();
+        holder.start_request(NOW, PEER, 1);
+        holder.on_disconnected(PEER);
+        holder.on_connected(PEER, NOW);
+        assert_eq!(holder.on_reply(NOW, PEER, 1, &NotGranted::default()), LeaseChanges::default());
+        assert_eq!(holder.due(NOW), [PEER], "a new request is due immediately");
     }
 }

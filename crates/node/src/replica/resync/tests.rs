@@ -1,13 +1,13 @@
-//! Exact effects of an attempt's target side.
+//! Tests of the exact messages that the target of a resync sends.
 
-use super::pace::{BUSY, REST, ROUND};
+use super::throttle::{BATCH, GUEST_ACTIVE_FOR, PAUSE_FACTOR};
 use super::*;
 use proto::message::Attempt;
 use proto::record::Sum;
 use proto::{ChunkIndex, ConfigNumber, Epoch, Generation, Incarnation, Payload, Place, ProcessNumber};
 
 const SESSION: Source = Source(5);
-const B: BranchId = BranchId(3);
+const BRANCH: BranchId = BranchId(3);
 const NOW: Time = Time(1_000_000_000);
 
 fn place(n: u32) -> Place {
@@ -30,64 +30,64 @@ fn attempt(number: u64) -> Attempt {
         size: 64 << 20,
     }
 }
-/// Everything that is to be done, in order.
-fn drain(p: &mut Pulls) -> Vec<Out> {
-    std::iter::from_fn(|| p.poll()).collect()
+/// Returns all pending output, in order.
+fn drain(resyncs: &mut Resyncs) -> Vec<Output> {
+    std::iter::from_fn(|| resyncs.poll()).collect()
 }
-fn begun() -> Pulls {
-    let mut p = Pulls::new();
-    p.begun(SESSION, B, attempt(7));
-    assert!(drain(&mut p).is_empty(), "nothing is asked before the session says so");
-    p.list(SESSION, B, place(2).drive, 7, 77);
-    p
+fn started() -> Resyncs {
+    let mut resyncs = Resyncs::new();
+    resyncs.begin(SESSION, BRANCH, attempt(7));
+    assert!(drain(&mut resyncs).is_empty(), "nothing is requested before AttemptList");
+    resyncs.compare(SESSION, BRANCH, place(2).drive, 7, 77);
+    resyncs
 }
-/// The tokens of what was asked of the source and of our own store.
-fn tokens(outs: &[Out]) -> (Vec<u64>, Vec<u64>) {
-    let (mut source, mut own) = (vec![], vec![]);
+/// Returns the tokens of the requests to the source and to the local store.
+fn tokens(outs: &[Output]) -> (Vec<u64>, Vec<u64>) {
+    let (mut source, mut target) = (vec![], vec![]);
     for out in outs {
         match out {
-            Out::Source { node, frame } => {
+            Output::Source { node, frame } => {
                 assert_eq!(
                     (*node, frame.scope.drive, frame.scope.incarnation),
                     (NodeId(1), DriveId(101), Incarnation(1))
                 );
                 source.push(frame.token);
             }
-            Out::Own(frame) => {
+            Output::Target(frame) => {
                 assert_eq!((frame.scope.drive, frame.scope.incarnation), (DriveId(102), Incarnation(2)));
-                own.push(frame.token);
+                target.push(frame.token);
             }
             other => panic!("{other:?}"),
         }
     }
-    (source, own)
+    (source, target)
 }
-/// What was said to the session.
-fn said(outs: Vec<Out>) -> Vec<Reply> {
+/// Returns the replies to the session, and panics on any other output.
+fn session_replies(outs: Vec<Output>) -> Vec<Reply> {
     let reply = |out| match out {
-        Out::Reply {
+        Output::Reply {
             source: SESSION,
-            frame: ReplyFrame { token: 77, branch: B, drive: DriveId(102), reply },
+            frame: ReplyFrame { token: 77, branch: BRANCH, drive: DriveId(102), reply },
         } => reply,
         other => panic!("{other:?}"),
     };
     outs.into_iter().map(reply).collect()
 }
-fn digests(p: &mut Pulls, source: u64, own: u64) {
-    let (s, o) = tokens(&drain(p));
-    p.reply(NOW, s[0], Reply::Digest { hash: source, extents: 1 });
-    p.reply(NOW, o[0], Reply::Digest { hash: own, extents: 1 });
+fn digests(resyncs: &mut Resyncs, source_hash: u64, target_hash: u64) {
+    let (source, target) = tokens(&drain(resyncs));
+    resyncs.on_reply(NOW, source[0], Reply::Digest { hash: source_hash, extents: 1 });
+    resyncs.on_reply(NOW, target[0], Reply::Digest { hash: target_hash, extents: 1 });
 }
 fn entry(extent: u32, hash: u64) -> ManifestEntry {
     ManifestEntry { extent, version: Version::new(Epoch(1), 1), hash }
 }
-fn listed(source: Vec<ManifestEntry>, own: Vec<ManifestEntry>) -> Pulls {
-    let mut p = begun();
-    digests(&mut p, 1, 2);
-    let (s, o) = tokens(&drain(&mut p));
-    p.reply(NOW, s[0], Reply::Manifest { entries: source, next: None });
-    p.reply(NOW, o[0], Reply::Manifest { entries: own, next: None });
-    p
+fn listed(on_source: Vec<ManifestEntry>, on_target: Vec<ManifestEntry>) -> Resyncs {
+    let mut resyncs = started();
+    digests(&mut resyncs, 1, 2);
+    let (source, target) = tokens(&drain(&mut resyncs));
+    resyncs.on_reply(NOW, source[0], Reply::Manifest { entries: on_source, next: None });
+    resyncs.on_reply(NOW, target[0], Reply::Manifest { entries: on_target, next: None });
+    resyncs
 }
 fn data(seq: u64) -> Reply {
     let payload = Payload::copy_of(&[8; 4096]);
@@ -101,20 +101,20 @@ fn data(seq: u64) -> Reply {
 }
 
 #[test]
-fn an_equal_digest_needs_no_listing() {
-    let mut p = begun();
-    digests(&mut p, 5, 5);
-    assert_eq!(said(drain(&mut p)), [Reply::Pulled { number: 7, bytes_moved: 0 }]);
-    assert_eq!(p.attempts().count(), 0);
+fn equal_digests_skip_the_manifests() {
+    let mut resyncs = started();
+    digests(&mut resyncs, 5, 5);
+    assert_eq!(session_replies(drain(&mut resyncs)), [Reply::Pulled { number: 7, bytes_moved: 0 }]);
+    assert_eq!(resyncs.attempts().count(), 0);
 }
 
 #[test]
-fn what_differs_is_read_and_pulled_and_then_said() {
-    let mut p =
+fn differing_extents_are_fetched_before_completion_is_reported() {
+    let mut resyncs =
         listed(vec![entry(1, 5), entry(2, 6), entry(4, 7)], vec![entry(1, 5), entry(2, 0), entry(9, 1)]);
-    let reads = drain(&mut p);
-    let range = |o: &Out| match o {
-        Out::Source {
+    let reads = drain(&mut resyncs);
+    let range = |output: &Output| match output {
+        Output::Source {
             frame: RequestFrame { request: Request::Read { range, source_process, .. }, .. },
             ..
         } => {
@@ -123,47 +123,54 @@ fn what_differs_is_read_and_pulled_and_then_said() {
         }
         other => panic!("{other:?}"),
     };
-    assert_eq!(reads.iter().map(range).collect::<Vec<_>>(), [2, 4, 9], "what only we have is asked for too");
-    let mut said_at_last = vec![];
+    assert_eq!(
+        reads.iter().map(range).collect::<Vec<_>>(),
+        [2, 4, 9],
+        "extents that only the target has are fetched too"
+    );
+    let mut last_output = vec![];
     for (i, token) in tokens(&reads).0.into_iter().enumerate() {
-        p.reply(NOW, token, data(i as u64));
-        let outs = drain(&mut p);
-        let [Out::Pull { drive: DriveId(102), pull }] = &outs[..] else { panic!("{outs:?}") };
+        resyncs.on_reply(NOW, token, data(i as u64));
+        let outs = drain(&mut resyncs);
+        let [Output::Apply { drive: DriveId(102), pull }] = &outs[..] else { panic!("{outs:?}") };
         assert_eq!((pull.attempt, pull.source, pull.version.seq), (7, SESSION, i as u64));
         assert_eq!((pull.generation, pull.runs.len()), (Generation(1), 2));
-        p.pulled(NOW, pull.token, Ok(1));
-        said_at_last = drain(&mut p);
+        resyncs.on_applied(NOW, pull.token, Ok(1));
+        last_output = drain(&mut resyncs);
     }
-    assert_eq!(said(said_at_last), [Reply::Pulled { number: 7, bytes_moved: 3 * 4096 }]);
-    assert_eq!(p.flying, 0);
+    assert_eq!(session_replies(last_output), [Reply::Pulled { number: 7, bytes_moved: 3 * 4096 }]);
+    assert_eq!(resyncs.in_flight, 0);
 }
 
-/// Hashes are of 32-bit sums: where they meet by chance the versions still differ.
+/// Hashes are built from 32-bit checksums and can collide. The versions then still differ.
 #[test]
-fn an_extent_of_another_version_is_pulled_whatever_its_hash() {
+fn extent_with_another_version_is_fetched_despite_an_equal_hash() {
     let newer = ManifestEntry { version: Version::new(Epoch(1), 2), ..entry(2, 6) };
-    let mut p = listed(vec![entry(1, 5), newer], vec![entry(1, 5), entry(2, 6)]);
-    let reads = drain(&mut p);
+    let mut resyncs = listed(vec![entry(1, 5), newer], vec![entry(1, 5), entry(2, 6)]);
+    let reads = drain(&mut resyncs);
     assert_eq!(reads.len(), 1, "{reads:?}");
 }
 
 #[test]
-fn pages_are_asked_for_until_the_last_and_one_that_leads_nowhere_fails() {
-    let mut p = begun();
-    digests(&mut p, 1, 2);
-    let (s, _) = tokens(&drain(&mut p));
-    p.reply(NOW, s[0], Reply::Manifest { entries: vec![entry(3, 1)], next: Some(10) });
-    let outs = drain(&mut p);
+fn manifest_is_paged_and_a_stalled_cursor_fails_the_attempt() {
+    let mut resyncs = started();
+    digests(&mut resyncs, 1, 2);
+    let (source, _) = tokens(&drain(&mut resyncs));
+    resyncs.on_reply(NOW, source[0], Reply::Manifest { entries: vec![entry(3, 1)], next: Some(10) });
+    let outs = drain(&mut resyncs);
     let [
-        Out::Source {
+        Output::Source {
             frame: RequestFrame { token, request: Request::Manifest { from: 10, .. }, .. }, ..
         },
     ] = outs[..]
     else {
         panic!("{outs:?}")
     };
-    p.reply(NOW, token, Reply::Manifest { entries: vec![entry(12, 1)], next: Some(12) });
-    assert_eq!(said(drain(&mut p)), [Reply::AttemptFailed { number: 7, refusal: Refusal::Invalid }]);
+    resyncs.on_reply(NOW, token, Reply::Manifest { entries: vec![entry(12, 1)], next: Some(12) });
+    assert_eq!(
+        session_replies(drain(&mut resyncs)),
+        [Reply::AttemptFailed { number: 7, refusal: Refusal::Invalid }]
+    );
 }
 
 #[test]
@@ -172,202 +179,214 @@ fn a_bad_block_at_the_source_or_a_refusal_fails_the_attempt() {
     let bad = Reply::ReadDone { runs: vec![bad], sums: vec![Sum(1); 16], payload: Payload::empty() };
     let refused = Reply::Refused { refusal: Refusal::InDoubt, version: Version::ZERO };
     for (reply, refusal) in [(bad, Refusal::BadBlock), (refused, Refusal::InDoubt)] {
-        let mut p = listed(vec![entry(1, 5), entry(2, 5)], vec![]);
-        let (s, _) = tokens(&drain(&mut p));
-        p.reply(NOW, s[0], reply);
-        assert_eq!(said(drain(&mut p)), [Reply::AttemptFailed { number: 7, refusal }]);
-        p.reply(NOW, s[1], data(1));
-        assert!(drain(&mut p).is_empty(), "the rest of it is nobody's");
-        assert_eq!(p.flying, 0);
+        let mut resyncs = listed(vec![entry(1, 5), entry(2, 5)], vec![]);
+        let (source, _) = tokens(&drain(&mut resyncs));
+        resyncs.on_reply(NOW, source[0], reply);
+        assert_eq!(session_replies(drain(&mut resyncs)), [Reply::AttemptFailed { number: 7, refusal }]);
+        resyncs.on_reply(NOW, source[1], data(1));
+        assert!(drain(&mut resyncs).is_empty(), "further replies are ignored");
+        assert_eq!(resyncs.in_flight, 0);
     }
 }
 
 #[test]
 fn an_attempt_ends_with_its_connection_and_fails_with_its_source() {
-    let mut p = listed(vec![entry(1, 5)], vec![]);
-    p.connection_closed(SESSION);
-    let (s, _) = tokens(&drain(&mut p));
-    p.reply(NOW, s[0], data(1));
-    assert!(drain(&mut p).is_empty());
+    let mut resyncs = listed(vec![entry(1, 5)], vec![]);
+    resyncs.on_connection_closed(SESSION);
+    let (source, _) = tokens(&drain(&mut resyncs));
+    resyncs.on_reply(NOW, source[0], data(1));
+    assert!(drain(&mut resyncs).is_empty());
 
-    let mut p = listed(vec![entry(1, 5)], vec![]);
-    drain(&mut p);
-    p.source_lost(NodeId(3));
-    assert!(drain(&mut p).is_empty());
-    p.source_lost(NodeId(1));
-    assert_eq!(said(drain(&mut p)), [Reply::AttemptFailed { number: 7, refusal: Refusal::OldConnection }]);
+    let mut resyncs = listed(vec![entry(1, 5)], vec![]);
+    drain(&mut resyncs);
+    resyncs.on_source_lost(NodeId(3));
+    assert!(drain(&mut resyncs).is_empty());
+    resyncs.on_source_lost(NodeId(1));
+    assert_eq!(
+        session_replies(drain(&mut resyncs)),
+        [Reply::AttemptFailed { number: 7, refusal: Refusal::OldConnection }]
+    );
 }
 
 #[test]
-fn a_list_of_an_unknown_attempt_fails() {
-    let mut p = begun();
-    drain(&mut p);
-    p.ended(SESSION, B, 7);
-    p.list(SESSION, B, place(2).drive, 7, 77);
-    assert_eq!(said(drain(&mut p)), [Reply::AttemptFailed { number: 7, refusal: Refusal::OldAttempt }]);
+fn comparing_an_unknown_attempt_fails() {
+    let mut resyncs = started();
+    drain(&mut resyncs);
+    resyncs.end(SESSION, BRANCH, 7);
+    resyncs.compare(SESSION, BRANCH, place(2).drive, 7, 77);
+    assert_eq!(
+        session_replies(drain(&mut resyncs)),
+        [Reply::AttemptFailed { number: 7, refusal: Refusal::OldAttempt }]
+    );
 }
 
 #[test]
-fn guests_slow_the_pulls_down() {
+fn local_guest_io_throttles_the_resync() {
     let many: Vec<_> = (0..100).map(|e| entry(e, 1)).collect();
-    let mut p = Pulls::new();
-    p.guest_served(NOW);
-    p.begun(SESSION, B, attempt(7));
-    p.list(SESSION, B, place(2).drive, 7, 77);
-    digests(&mut p, 1, 2);
-    let (s, o) = tokens(&drain(&mut p));
-    p.reply(NOW, s[0], Reply::Manifest { entries: many, next: None });
-    p.reply(NOW, o[0], Reply::Manifest { entries: vec![], next: None });
-    let (round, _) = tokens(&drain(&mut p));
-    assert_eq!((round.len(), p.next_wake()), (ROUND, NOW + BUSY));
-    // The next ones wait until all are here, and a rest for each moment that they took.
-    let here = NOW + Span::millis(3);
-    for t in round {
-        p.push(here);
-        p.reply(here, t, data(1));
-        let pulls = drain(&mut p);
-        let [Out::Pull { pull, .. }] = &pulls[..] else { panic!("{pulls:?}") };
-        p.pulled(here, pull.token, Ok(16));
+    let mut resyncs = Resyncs::new();
+    resyncs.on_guest_io(NOW);
+    resyncs.begin(SESSION, BRANCH, attempt(7));
+    resyncs.compare(SESSION, BRANCH, place(2).drive, 7, 77);
+    digests(&mut resyncs, 1, 2);
+    let (source, target) = tokens(&drain(&mut resyncs));
+    resyncs.on_reply(NOW, source[0], Reply::Manifest { entries: many, next: None });
+    resyncs.on_reply(NOW, target[0], Reply::Manifest { entries: vec![], next: None });
+    let (batch, _) = tokens(&drain(&mut resyncs));
+    assert_eq!((batch.len(), resyncs.next_wake()), (BATCH, NOW + GUEST_ACTIVE_FOR));
+    // The next batch waits until this one completes, plus a pause proportional to its duration.
+    let completed = NOW + Span::millis(3);
+    for t in batch {
+        resyncs.advance(completed);
+        resyncs.on_reply(completed, t, data(1));
+        let pulls = drain(&mut resyncs);
+        let [Output::Apply { pull, .. }] = &pulls[..] else { panic!("{pulls:?}") };
+        resyncs.on_applied(completed, pull.token, Ok(16));
     }
-    let rested = here + Span::millis(3 * REST);
-    assert_eq!((drain(&mut p).len(), p.next_wake()), (0, rested));
-    p.push(rested);
-    assert_eq!(drain(&mut p).len(), ROUND);
-    // No guest has asked for anything since.
-    p.push(NOW + BUSY);
-    assert_eq!(drain(&mut p).len(), WINDOW - ROUND);
-    assert_eq!(p.next_wake(), Time::FAR);
+    let resumed = completed + Span::millis(3 * PAUSE_FACTOR);
+    assert_eq!((drain(&mut resyncs).len(), resyncs.next_wake()), (0, resumed));
+    resyncs.advance(resumed);
+    assert_eq!(drain(&mut resyncs).len(), BATCH);
+    // Without further guest I/O, the throttle lifts.
+    resyncs.advance(NOW + GUEST_ACTIVE_FOR);
+    assert_eq!(drain(&mut resyncs).len(), WINDOW - BATCH);
+    assert_eq!(resyncs.next_wake(), Time::FAR);
 }
 
 #[test]
-fn the_next_session_on_the_same_connection_is_not_answered_with_what_the_older_one_asked() {
-    let mut p = listed(vec![entry(1, 5)], vec![]);
-    let (asked, _) = tokens(&drain(&mut p));
+fn new_session_on_the_same_connection_discards_older_requests() {
+    let mut resyncs = listed(vec![entry(1, 5)], vec![]);
+    let (requests, _) = tokens(&drain(&mut resyncs));
     let next = Attempt { epoch: Epoch(5), chunk: ChunkIndex(3), ..attempt(7) };
-    p.begun(SESSION, B, next);
-    p.reply(NOW, asked[0], data(1));
-    assert!(drain(&mut p).is_empty(), "an extent of another chunk is not pulled into this one");
-    assert_eq!(p.flying, 0, "what the older one had under way counts no more");
+    resyncs.begin(SESSION, BRANCH, next);
+    resyncs.on_reply(NOW, requests[0], data(1));
+    assert!(drain(&mut resyncs).is_empty(), "an extent of another chunk is not applied to this one");
+    assert_eq!(resyncs.in_flight, 0, "the older attempt's reads no longer count");
 }
 
 #[test]
-fn an_older_sessions_attempt_that_begins_late_ends_nothing() {
-    let mut p = listed(vec![entry(1, 5)], vec![]);
-    let (asked, _) = tokens(&drain(&mut p));
+fn late_attempt_of_an_older_session_does_not_abort_the_current_one() {
+    let mut resyncs = listed(vec![entry(1, 5)], vec![]);
+    let (requests, _) = tokens(&drain(&mut resyncs));
     let old = Source(4);
-    p.begun(old, B, Attempt { epoch: Epoch(3), ..attempt(7) });
-    p.list(old, B, place(2).drive, 7, 78);
+    resyncs.begin(old, BRANCH, Attempt { epoch: Epoch(3), ..attempt(7) });
+    resyncs.compare(old, BRANCH, place(2).drive, 7, 78);
     let refused = Reply::AttemptFailed { number: 7, refusal: Refusal::OldAttempt };
-    let outs = drain(&mut p);
-    assert!(matches!(&outs[..], [Out::Reply { source, frame }] if *source == old && frame.reply == refused));
-    p.reply(NOW, asked[0], data(1));
-    let outs = drain(&mut p);
-    let [Out::Pull { pull, .. }] = &outs[..] else { panic!("{outs:?}") };
+    let outs = drain(&mut resyncs);
+    assert!(
+        matches!(&outs[..], [Output::Reply { source, frame }] if *source == old && frame.reply == refused)
+    );
+    resyncs.on_reply(NOW, requests[0], data(1));
+    let outs = drain(&mut resyncs);
+    let [Output::Apply { pull, .. }] = &outs[..] else { panic!("{outs:?}") };
     assert_eq!((pull.attempt, pull.epoch), (7, Epoch(4)));
-    p.pulled(NOW, pull.token, Ok(1));
-    assert_eq!(said(drain(&mut p)), [Reply::Pulled { number: 7, bytes_moved: 4096 }]);
+    resyncs.on_applied(NOW, pull.token, Ok(1));
+    assert_eq!(session_replies(drain(&mut resyncs)), [Reply::Pulled { number: 7, bytes_moved: 4096 }]);
 }
 
 #[test]
-fn views_are_made_equal_oldest_first_each_listed_when_the_one_before_is_pulled() {
+fn views_are_synchronized_one_at_a_time_oldest_first() {
     let views: proto::Generations = [Generation(2), Generation(5)].into_iter().collect();
-    let mut p = Pulls::new();
-    p.begun(SESSION, B, Attempt { generation: Generation(7), views: views.clone(), ..attempt(7) });
-    p.list(SESSION, B, place(2).drive, 7, 77);
-    let asked = drain(&mut p);
-    assert!(asked.iter().all(|o| matches!(o,
-        Out::Source { frame, .. } | Out::Own(frame)
+    let mut resyncs = Resyncs::new();
+    resyncs.begin(SESSION, BRANCH, Attempt { generation: Generation(7), views: views.clone(), ..attempt(7) });
+    resyncs.compare(SESSION, BRANCH, place(2).drive, 7, 77);
+    let requests = drain(&mut resyncs);
+    assert!(requests.iter().all(|output| matches!(output,
+        Output::Source { frame, .. } | Output::Target(frame)
             if matches!(&frame.request, Request::Digest { views: v, head: true, .. } if *v == views))));
-    let (s, o) = tokens(&asked);
-    p.reply(NOW, s[0], Reply::Digest { hash: 1, extents: 1 });
-    p.reply(NOW, o[0], Reply::Digest { hash: 2, extents: 1 });
-    let mut said_at_last = vec![];
+    let (source, target) = tokens(&requests);
+    resyncs.on_reply(NOW, source[0], Reply::Digest { hash: 1, extents: 1 });
+    resyncs.on_reply(NOW, target[0], Reply::Digest { hash: 2, extents: 1 });
+    let mut last_output = vec![];
     let at = |g| View::At(Generation(g));
     for (view, after, into) in [(at(2), 0, 2), (at(5), 2, 5), (View::Head, 5, 7)] {
-        let lists = drain(&mut p);
-        let asks = |o: &Out| match o {
-            Out::Source { frame, .. } | Out::Own(frame) => {
+        let lists = drain(&mut resyncs);
+        let is_manifest_request = |output: &Output| match output {
+            Output::Source { frame, .. } | Output::Target(frame) => {
                 matches!(frame.request, Request::Manifest { view: v, after: a, from: 0, .. } if (v, a) == (view, Generation(after)))
             }
             _ => false,
         };
-        assert!(lists.len() == 2 && lists.iter().all(asks), "{lists:?}");
-        let (s, o) = tokens(&lists);
-        p.reply(NOW, o[0], Reply::Manifest { entries: vec![], next: None });
-        assert!(drain(&mut p).is_empty(), "one side says nothing");
-        p.reply(NOW, s[0], Reply::Manifest { entries: vec![entry(3, 9)], next: None });
-        let reads = drain(&mut p);
-        let [Out::Source { frame, .. }] = &reads[..] else { panic!("{reads:?}") };
+        assert!(lists.len() == 2 && lists.iter().all(is_manifest_request), "{lists:?}");
+        let (source, target) = tokens(&lists);
+        resyncs.on_reply(NOW, target[0], Reply::Manifest { entries: vec![], next: None });
+        assert!(drain(&mut resyncs).is_empty(), "one manifest is not enough");
+        resyncs.on_reply(NOW, source[0], Reply::Manifest { entries: vec![entry(3, 9)], next: None });
+        let reads = drain(&mut resyncs);
+        let [Output::Source { frame, .. }] = &reads[..] else { panic!("{reads:?}") };
         assert!(matches!(frame.request, Request::Read { view: v, .. } if v == view));
-        p.reply(NOW, frame.token, data(1));
-        let outs = drain(&mut p);
-        let [Out::Pull { pull, .. }] = &outs[..] else { panic!("{outs:?}") };
+        resyncs.on_reply(NOW, frame.token, data(1));
+        let outs = drain(&mut resyncs);
+        let [Output::Apply { pull, .. }] = &outs[..] else { panic!("{outs:?}") };
         assert_eq!((pull.generation, pull.after), (Generation(into), Generation(after)));
         let token = pull.token;
-        p.pulled(NOW, token, Ok(1));
+        resyncs.on_applied(NOW, token, Ok(1));
         if view == View::Head {
-            said_at_last = drain(&mut p);
+            last_output = drain(&mut resyncs);
         }
     }
-    assert_eq!(said(said_at_last), [Reply::Pulled { number: 7, bytes_moved: 3 * 4096 }]);
-    assert_eq!((p.flying, p.attempts().count()), (0, 0));
+    assert_eq!(session_replies(last_output), [Reply::Pulled { number: 7, bytes_moved: 3 * 4096 }]);
+    assert_eq!((resyncs.in_flight, resyncs.attempts().count()), (0, 0));
 }
 
 #[test]
-fn an_attempt_without_any_view_has_nothing_to_pull() {
-    let mut p = Pulls::new();
-    p.begun(SESSION, B, Attempt { head: false, ..attempt(7) });
-    p.list(SESSION, B, place(2).drive, 7, 77);
-    digests(&mut p, 1, 2);
-    assert_eq!(said(drain(&mut p)), [Reply::Pulled { number: 7, bytes_moved: 0 }]);
+fn attempt_without_views_fetches_nothing() {
+    let mut resyncs = Resyncs::new();
+    resyncs.begin(SESSION, BRANCH, Attempt { head: false, ..attempt(7) });
+    resyncs.compare(SESSION, BRANCH, place(2).drive, 7, 77);
+    digests(&mut resyncs, 1, 2);
+    assert_eq!(session_replies(drain(&mut resyncs)), [Reply::Pulled { number: 7, bytes_moved: 0 }]);
 }
 
 #[test]
-fn a_comparison_of_many_views_is_heard_of() {
-    let mut p = Pulls::new();
+fn comparing_many_views_reports_progress() {
+    let mut resyncs = Resyncs::new();
     let views = (1..=50).map(Generation).collect();
-    p.begun(SESSION, B, Attempt { views, generation: Generation(51), ..attempt(7) });
-    p.list(SESSION, B, place(2).drive, 7, 77);
-    digests(&mut p, 1, 2);
+    resyncs.begin(SESSION, BRANCH, Attempt { views, generation: Generation(51), ..attempt(7) });
+    resyncs.compare(SESSION, BRANCH, place(2).drive, 7, 77);
+    digests(&mut resyncs, 1, 2);
     let mut left = vec![];
     for step in 0..51 {
         let now = NOW + Span::millis(50 * step);
-        let outs = drain(&mut p);
-        let asked = outs.iter().filter(|o| !matches!(o, Out::Reply { .. })).collect::<Vec<_>>();
-        let token = |o: &&Out| match o {
-            Out::Source { frame, .. } | Out::Own(frame) => frame.token,
+        let outs = drain(&mut resyncs);
+        let requests =
+            outs.iter().filter(|output| !matches!(output, Output::Reply { .. })).collect::<Vec<_>>();
+        let token = |output: &&Output| match output {
+            Output::Source { frame, .. } | Output::Target(frame) => frame.token,
             other => panic!("{other:?}"),
         };
-        for token in asked.iter().map(token) {
-            p.reply(now, token, Reply::Manifest { entries: vec![entry(1, 5)], next: None });
+        for token in requests.iter().map(token) {
+            resyncs.on_reply(now, token, Reply::Manifest { entries: vec![entry(1, 5)], next: None });
         }
-        left.extend(outs.iter().filter_map(|o| match o {
-            Out::Reply { frame: ReplyFrame { reply: Reply::Progress { bytes_left, .. }, .. }, .. } => {
+        left.extend(outs.iter().filter_map(|output| match output {
+            Output::Reply { frame: ReplyFrame { reply: Reply::Progress { bytes_left, .. }, .. }, .. } => {
                 Some(*bytes_left)
             }
             _ => None,
         }));
     }
     assert!(left.len() >= 10 && left.is_sorted_by(|a, b| a > b), "{left:?}");
-    assert_eq!(said(drain(&mut p)), [Reply::Pulled { number: 7, bytes_moved: 0 }]);
+    assert_eq!(session_replies(drain(&mut resyncs)), [Reply::Pulled { number: 7, bytes_moved: 0 }]);
 }
 
 #[test]
-fn guests_of_the_source_slow_the_pulls_down_too() {
-    let mut p = listed((0..100).map(|e| entry(e, 1)).collect(), vec![]);
-    let (window, _) = tokens(&drain(&mut p));
+fn guest_io_on_the_source_throttles_the_resync() {
+    let mut resyncs = listed((0..100).map(|e| entry(e, 1)).collect(), vec![]);
+    let (window, _) = tokens(&drain(&mut resyncs));
     assert_eq!(window.len(), WINDOW);
-    let here = NOW + Span::millis(30);
+    let completed = NOW + Span::millis(30);
     for t in window {
-        p.reply(NOW, t, Reply::Busy);
-        p.reply(here, t, data(1));
-        let pulls = drain(&mut p);
-        let [Out::Pull { pull, .. }] = &pulls[..] else { panic!("{pulls:?}") };
-        p.pulled(here, pull.token, Ok(16));
+        resyncs.on_reply(NOW, t, Reply::Busy);
+        resyncs.on_reply(completed, t, data(1));
+        let pulls = drain(&mut resyncs);
+        let [Output::Apply { pull, .. }] = &pulls[..] else { panic!("{pulls:?}") };
+        resyncs.on_applied(completed, pull.token, Ok(16));
     }
-    assert!(!p.serves_guests(NOW), "two nodes that pull from each other would rest for ever");
-    let rested = here + Span::millis(30 * REST);
-    assert_eq!((drain(&mut p).len(), p.next_wake()), (0, rested));
-    p.push(rested);
-    assert_eq!(drain(&mut p).len(), ROUND);
+    assert!(
+        !resyncs.serves_guests(NOW),
+        "Busy must not propagate, or two nodes would throttle each other forever"
+    );
+    let resumed = completed + Span::millis(30 * PAUSE_FACTOR);
+    assert_eq!((drain(&mut resyncs).len(), resyncs.next_wake()), (0, resumed));
+    resyncs.advance(resumed);
+    assert_eq!(drain(&mut resyncs).len(), BATCH);
 }

@@ -1,0 +1,97 @@
+//! The holder's record of which node gets its session next, during live migration.
+//!
+//! A remote attachment sends `HandOver` when its guest writes, which closes the session at once. It also keeps
+//! renewing an `Inherit` request, which asks for the session when the holder's own guests have left. Both are
+//! answered only after the session has closed: with `Done` if the requester may now attach, and otherwise with a
+//! refusal.
+
+use super::Context;
+use proto::message::Reply;
+use proto::{BranchId, NodeId, Refusal, Span, Time, Version};
+use store::Source;
+
+/// A standby request that has not been renewed for this long has expired, because its sender closed the volume.
+const STANDBY_EXPIRY: Span = Span::millis(2500);
+
+/// An unanswered request for the session.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Claim {
+    pub node: NodeId,
+    pub source: Source,
+    pub token: u64,
+}
+
+impl Claim {
+    fn reply(self, cx: &mut Context, branch: BranchId, granted: bool) {
+        let reply = match granted {
+            true => Reply::Done,
+            false => Reply::Refused { refusal: Refusal::Closing, version: Version::ZERO },
+        };
+        cx.reply_to_peer(self.source, self.token, branch, reply);
+    }
+}
+
+/// The requests of other nodes for one attachment's session.
+#[derive(Default)]
+pub(super) struct Handover {
+    /// The node for which the session is closing.
+    target: Option<Claim>,
+    /// Whether `target` was only a standby, and loses its claim if a local guest returns before the detach.
+    revocable: bool,
+    /// The node that wants the session once it is idle, and when it last asked.
+    standby: Option<(Claim, Time)>,
+}
+
+impl Handover {
+    pub fn has_standby(&self) -> bool {
+        self.standby.is_some()
+    }
+
+    /// Records a request for an immediate handover.
+    pub fn set_target(&mut self, claim: Claim) {
+        (self.target, self.revocable) = (Some(claim), false);
+    }
+
+    /// Records or renews a request for the session once it is idle.
+    pub fn set_standby(&mut self, now: Time, claim: Claim) {
+        self.standby = Some((claim, now));
+    }
+
+    /// Makes the standby the target of an idle session, unless it has expired or there is a target already.
+    pub fn promote_standby(&mut self, now: Time) {
+        if let Some((claim, renewed_at)) = self.standby.take()
+            && now.since(renewed_at) < STANDBY_EXPIRY
+            && self.target.is_none()
+        {
+            (self.target, self.revocable) = (Some(claim), true);
+        }
+    }
+
+    /// Returns the node to name in the detach request.
+    ///
+    /// A former standby is refused if the volume is `needed_locally` again. Once a node has been named the choice is
+    /// final, because metad may have committed it even if the request has to be resent.
+    pub fn commit(&mut self, cx: &mut Context, branch: BranchId, needed_locally: bool) -> Option<NodeId> {
+        if let Some(claim) = self.target.take_if(|_| self.revocable && needed_locally) {
+            claim.reply(cx, branch, false);
+        }
+        self.revocable = false;
+        self.target.map(|claim| claim.node)
+    }
+
+    /// Answers all requests after the session has closed. Returns the new holder if the close was `clean`.
+    pub fn finish(&mut self, cx: &mut Context, branch: BranchId, clean: bool) -> Option<NodeId> {
+        if let Some((claim, _)) = self.standby.take() {
+            claim.reply(cx, branch, false);
+        }
+        let target = self.target.take()?;
+        target.reply(cx, branch, clean);
+        clean.then_some(target.node)
+    }
+
+    /// Refuses all requests, because another local session is replacing this one.
+    pub fn refuse_all(&mut self, cx: &mut Context, branch: BranchId) {
+        let standby = self.standby.take().map(|(claim, _)| claim);
+        self.target.take().into_iter().chain(standby).for_each(|claim| claim.reply(cx, branch, false));
+    }
+}

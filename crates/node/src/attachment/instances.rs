@@ -1,0 +1,88 @@
+//! Distinguishes the successive sessions and snapshot readers of a process.
+//!
+//! Each of them numbers its requests from 1. The instance's tag is added to every token on the wire (see
+//! [`crate::token`]), so that a late reply to a closed session cannot reach the next session of the same branch.
+
+use super::AttachmentId;
+use crate::token::{INSTANCE_SHIFT, INSTANCE_TAG_MAX};
+use proto::Map;
+
+/// Identifies one session or snapshot reader within this process.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub(crate) struct Instance(u32);
+
+impl Instance {
+    fn tag(self) -> u64 {
+        u64::from(self.0) & INSTANCE_TAG_MAX
+    }
+
+    /// Converts the instance's own token to a wire token. Token 0 expects no reply and stays 0.
+    pub fn wire_token(self, token: u64) -> u64 {
+        assert!(token >> INSTANCE_SHIFT == 0, "a session sends fewer than 2^48 requests");
+        if token == 0 { 0 } else { self.tag() << INSTANCE_SHIFT | token }
+    }
+}
+
+/// The running instances.
+#[derive(Default)]
+pub(super) struct Instances {
+    by_tag: Map<u64, AttachmentId>,
+    last: u32,
+}
+
+impl Instances {
+    /// Allocates an instance whose tag is neither 0 nor in use.
+    pub fn allocate(&mut self, id: AttachmentId) -> Instance {
+        loop {
+            self.last += 1;
+            let instance = Instance(self.last);
+            if instance.tag() != 0 && !self.by_tag.contains_key(&instance.tag()) {
+                self.by_tag.insert(instance.tag(), id);
+                return instance;
+            }
+        }
+    }
+
+    pub fn remove(&mut self, instance: Instance) {
+        self.by_tag.remove(&instance.tag());
+    }
+
+    /// Splits a wire token into the attachment that sent the request and the instance's own token.
+    pub fn resolve(&self, wire_token: u64) -> Option<(AttachmentId, u64)> {
+        let id = *self.by_tag.get(&(wire_token >> INSTANCE_SHIFT))?;
+        Some((id, wire_token & ((1 << INSTANCE_SHIFT) - 1)))
+    }
+
+    #[cfg(debug_assertions)]
+    pub fn attachments(&self) -> impl Iterator<Item = AttachmentId> {
+        self.by_tag.values().copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wire_token_resolves_only_to_its_own_instance() {
+        let mut instances = Instances::default();
+        let (first, second) = (instances.allocate(AttachmentId(1)), instances.allocate(AttachmentId(2)));
+        assert_eq!(instances.resolve(first.wire_token(7)), Some((AttachmentId(1), 7)));
+        assert_eq!(instances.resolve(second.wire_token(7)), Some((AttachmentId(2), 7)));
+        instances.remove(first);
+        assert_eq!(instances.resolve(first.wire_token(7)), None, "a reply to a closed session is dropped");
+        assert_eq!(second.wire_token(0), 0, "token 0 is not tagged");
+        assert_eq!(Instance(0x7fff).wire_token(7) & crate::token::RESYNC_BASE, 0);
+    }
+
+    #[test]
+    fn running_instances_never_share_a_tag() {
+        let mut instances = Instances::default();
+        let old = instances.allocate(AttachmentId(1));
+        for round in 2..0x10_0000 {
+            let new = instances.allocate(AttachmentId(2));
+            assert!(new.tag() != 0 && new.tag() != old.tag(), "round {round}");
+            instances.remove(new);
+        }
+    }
+}

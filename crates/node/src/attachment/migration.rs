@@ -1,0 +1,199 @@
+//! Live migration: a volume that is open on two nodes, with one session that moves between them.
+//!
+//! The target's hypervisor opens the volume and reads from it long before the guest moves:
+//!
+//! 1. metad lets the target open the volume as a [`Remote`] attachment. Its reads are forwarded to the node that
+//!    holds the session.
+//! 2. The first write on the target requests the session. The holder drains, flushes and detaches in favour of the
+//!    target, which then attaches.
+//! 3. The two nodes have swapped roles. The source's exports stay open and forward their reads, and a write there
+//!    requests the session back.
+//!
+//! Whichever guest continues therefore gets the volume, and neither sees an error. If the holder's guests leave
+//! before any write on the other side, the remote attachment inherits the session.
+//!
+//! The two nodes form a pair. If any other session takes the volume, for example by force, the remote side's exports
+//! break. See `docs/internals/consistency.md#live-migration`.
+
+use super::attach::Attaching;
+use super::handover::Claim;
+use super::remote::{Departure, Remote};
+use super::requests::{PendingRequest, Requester};
+use super::session::LocalSession;
+use super::{Attachment, AttachmentId, Attachments, Context, Phase};
+use crate::bugs::SeededBugs;
+use crate::event::ExportInfo;
+use proto::control::{Elsewhere, SessionKind, VolumeRef};
+use proto::message::{Reply, ReplyFrame, Request, RequestFrame};
+use proto::{Epoch, NodeId, Refusal, Ticket};
+use store::Source;
+use volume::GuestOp;
+
+impl LocalSession {
+    /// Returns whether a remote attachment on `node` with the given epoch belongs to this session. It does if it was
+    /// opened during this session, or if it handed the session over.
+    fn is_paired_with(&self, node: NodeId, epoch: Epoch, bugs: SeededBugs) -> bool {
+        self.epoch == epoch
+            || self
+                .migration_peer
+                .is_some_and(|(peer, handover_epoch)| peer == node && epoch >= handover_epoch)
+            || bugs.has(|bugs| bugs.share_with_strangers)
+    }
+}
+
+impl Attachment {
+    pub(super) fn become_remote(&mut self, cx: &mut Context, remote: Remote) {
+        (self.phase, self.idle_since) = (Phase::Remote(remote), None);
+        cx.outbox.needs_maintenance = true;
+        self.start_serving(cx);
+    }
+
+    /// Keeps the open exports working after their session has been handed over to `holder`.
+    pub(super) fn follow_handover(&mut self, cx: &mut Context, holder: NodeId, info: ExportInfo) {
+        self.requeue_requests(cx);
+        self.become_remote(cx, Remote::after_handover(holder, info));
+    }
+
+    pub(super) fn maintain_remote(&mut self, cx: &mut Context) {
+        let epoch = self.last_session.map_or(Epoch::default(), |(_, epoch)| epoch);
+        if let Phase::Remote(remote) = &mut self.phase
+            && let Some(departure) = remote.maintain(cx, epoch, &self.requests)
+        {
+            self.leave_remote(cx, departure);
+        }
+    }
+
+    /// Stops forwarding and asks metad for the session.
+    fn leave_remote(&mut self, cx: &mut Context, departure: Departure) {
+        let previous = std::mem::replace(&mut self.phase, Phase::Attaching(Attaching::new(cx, true)));
+        let (Phase::Remote(remote), Phase::Attaching(attaching)) = (previous, &mut self.phase) else {
+            unreachable!("only a remote attachment leaves its holder");
+        };
+        attaching.continue_from(remote, departure);
+        // The forwarded reads go first, because the queued writes arrived after them.
+        let requests = self.requests.take_all();
+        self.requests.prepend(requests);
+        cx.outbox.needs_maintenance = true;
+    }
+}
+
+impl Attachments {
+    // The node without the session.
+
+    /// Opens a volume whose session is on another node, as metad has permitted.
+    pub(super) fn start_remote(&mut self, cx: &mut Context, id: AttachmentId, session: Elsewhere) {
+        let Elsewhere { branch, name, geometry, node, epoch } = session;
+        if !self.join_remote(cx, id, node, epoch)
+            && let Some(attachment) = self.all.get_mut(&id)
+        {
+            attachment.last_session = Some((branch, epoch));
+            attachment.become_remote(
+                cx,
+                Remote::new(node, ExportInfo { name, branch, geometry, read_only: false }),
+            );
+        }
+    }
+
+    /// Merges the attachment `id` into an existing remote attachment for the same volume, holder and epoch. Returns
+    /// `false` if there is none.
+    pub(super) fn join_remote(
+        &mut self,
+        cx: &mut Context,
+        id: AttachmentId,
+        holder: NodeId,
+        epoch: Epoch,
+    ) -> bool {
+        let Some(VolumeRef::Name(name)) = self.all.get(&id).map(|attachment| &attachment.volume) else {
+            return false;
+        };
+        let joinable = |other: &Attachment| {
+            let Phase::Remote(remote) = &other.phase else { return false };
+            other.last_session.is_some_and(|(_, shared)| shared == epoch)
+                && remote.accepts_new_exports()
+                && remote.holder() == holder
+                && remote.export_info().name == *name
+        };
+        let Some((&other, _)) = self.all.iter().find(|(_, other)| joinable(other)) else { return false };
+        let mut joining = self.all.remove(&id).expect("the joining attachment exists");
+        let joined = self.add_exports(other, joining.exports);
+        joined.idle_since = None;
+        joined.open_waiting_exports(cx.outbox);
+        for request in joining.requests.take_queued() {
+            joined.submit(cx, request);
+        }
+        true
+    }
+
+    /// Passes a reply to the remote attachment that is waiting for it, if any.
+    pub fn on_remote_reply(&mut self, cx: &mut Context, frame: &ReplyFrame) {
+        for attachment in self.all.values_mut() {
+            if let Phase::Remote(remote) = &mut attachment.phase
+                && let Some(departure) = remote.on_reply(cx, &mut attachment.requests, frame)
+            {
+                attachment.leave_remote(cx, departure);
+            }
+        }
+    }
+
+    // The node with the session.
+
+    /// Submits a read forwarded by a remote attachment on `node`, as if a local guest had sent it.
+    pub fn on_remote_read(
+        &mut self,
+        cx: &mut Context,
+        (source, node): (Source, NodeId),
+        frame: &RequestFrame,
+        offset: u64,
+        len: u32,
+    ) -> Result<(), Refusal> {
+        let branch = frame.scope.branch;
+        let attachment = self.by_branch.get(&branch).and_then(|id| self.all.get_mut(id));
+        let attachment =
+            attachment.filter(|attachment| attachment.kind == SessionKind::Guest).ok_or(Refusal::Closing)?;
+        let local = attachment.session().filter(|local| local.is_serving()).ok_or(Refusal::Closing)?;
+        if !local.is_paired_with(node, frame.scope.epoch, self.bugs) {
+            return Err(Refusal::OldEpoch);
+        }
+        if offset.checked_add(u64::from(len)).is_none_or(|end| end > local.geometry.size) {
+            return Err(Refusal::Invalid);
+        }
+        let (requester, ticket) = (Requester::Peer(source, branch), Ticket(frame.token));
+        attachment.submit(cx, PendingRequest { requester, ticket, op: GuestOp::Read { offset, len } });
+        Ok(())
+    }
+
+    /// Handles a `HandOver` or `Inherit` request from a remote attachment on `node`.
+    pub fn on_handover_request(
+        &mut self,
+        cx: &mut Context,
+        (source, node): (Source, NodeId),
+        frame: &RequestFrame,
+    ) -> Result<(), Refusal> {
+        let (branch, immediate) = (frame.scope.branch, frame.request == Request::HandOver);
+        let Some(attachment) = self.by_branch.get(&branch).and_then(|id| self.all.get_mut(id)) else {
+            // If a local attachment is between sessions, the peer must ask again once it has one. A peer that is not
+            // writing must wait too, because the local guest may be about to reconnect.
+            let reattaching = self.all.values().any(|attachment| {
+                matches!(attachment.phase, Phase::Attaching(_))
+                    && attachment.last_session.is_some_and(|(previous, _)| previous == branch)
+            });
+            if !immediate || reattaching {
+                return Err(Refusal::Closing);
+            }
+            cx.reply_to_peer(source, frame.token, branch, Reply::Done);
+            return Ok(());
+        };
+        let local = attachment.session().filter(|local| local.recovered).ok_or(Refusal::Closing)?;
+        if !local.is_paired_with(node, frame.scope.epoch, self.bugs) {
+            return Err(Refusal::OldEpoch);
+        }
+        let claim = Claim { node, source, token: frame.token };
+        if immediate {
+            attachment.handover.set_target(claim);
+            attachment.close_session(cx);
+        } else {
+            attachment.handover.set_standby(cx.now, claim);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,109 @@
+//! The I/O requests of one attachment that have not completed.
+//!
+//! A request is kept while a session works on it, so that it can be resubmitted if the session is replaced.
+//!
+//! Invariant: until it completes, a request is either queued or in flight, never both.
+
+use proto::{BranchId, ExportId, RequestId, Ticket};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use store::Source;
+use volume::{GuestOp, GuestRequest};
+
+/// The origin of a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Requester {
+    Export(ExportId),
+    /// One range of a `blockctl volume verify`.
+    Verification(RequestId),
+    /// A remote attachment on another node. The request's ticket is the token for the reply.
+    Peer(Source, BranchId),
+}
+
+/// A request that has not completed.
+#[derive(Clone, Debug)]
+pub(super) struct PendingRequest {
+    pub requester: Requester,
+    /// The requester's ticket. Sessions get a different one, because tickets of different exports can collide.
+    pub ticket: Ticket,
+    pub op: GuestOp,
+}
+
+/// The pending requests of an attachment.
+#[derive(Default)]
+pub(super) struct Requests {
+    /// Requests that are waiting for a session, oldest first.
+    queued: VecDeque<PendingRequest>,
+    /// Submitted requests by internal ticket, which is their order of submission.
+    in_flight: BTreeMap<Ticket, PendingRequest>,
+    /// In-flight writes whose export has closed. No export opens until they are done, because such a write must
+    /// not take effect after the next client has read the block.
+    abandoned_writes: BTreeSet<Ticket>,
+    last_ticket: u64,
+}
+
+impl Requests {
+    pub fn queued(&self) -> usize {
+        self.queued.len()
+    }
+
+    pub fn abandoned_writes(&self) -> usize {
+        self.abandoned_writes.len()
+    }
+
+    pub fn enqueue(&mut self, request: PendingRequest) {
+        self.queued.push_back(request);
+    }
+
+    /// Puts `older` requests ahead of those that are queued.
+    pub fn prepend(&mut self, mut older: VecDeque<PendingRequest>) {
+        older.append(&mut self.queued);
+        self.queued = older;
+    }
+
+    /// Marks a request as in flight and returns it with a new internal ticket.
+    pub fn start(&mut self, request: PendingRequest) -> GuestRequest {
+        self.last_ticket += 1;
+        let (ticket, op) = (Ticket(self.last_ticket), request.op.clone());
+        self.in_flight.insert(ticket, request);
+        GuestRequest { ticket, op }
+    }
+
+    /// Returns the operation of an in-flight request.
+    pub fn op(&self, ticket: Ticket) -> Option<&GuestOp> {
+        self.in_flight.get(&ticket).map(|request| &request.op)
+    }
+
+    /// Removes an in-flight request.
+    pub fn finish(&mut self, ticket: Ticket) -> Option<PendingRequest> {
+        self.abandoned_writes.remove(&ticket);
+        self.in_flight.remove(&ticket)
+    }
+
+    pub fn take_queued(&mut self) -> VecDeque<PendingRequest> {
+        std::mem::take(&mut self.queued)
+    }
+
+    /// Removes all requests in their original order. Call this only when no session is working on them.
+    pub fn take_all(&mut self) -> VecDeque<PendingRequest> {
+        self.abandoned_writes.clear();
+        std::mem::take(&mut self.in_flight).into_values().chain(self.take_queued()).collect()
+    }
+
+    /// Removes the queued requests of `export`.
+    pub fn take_queued_of(&mut self, export: ExportId) -> VecDeque<PendingRequest> {
+        let (taken, others) =
+            self.queued.drain(..).partition(|request| request.requester == Requester::Export(export));
+        self.queued = others;
+        taken
+    }
+
+    /// Marks the in-flight writes of a closed export as abandoned and returns their tickets.
+    pub fn abandon_writes_of(&mut self, export: ExportId) -> BTreeSet<Ticket> {
+        let of_export =
+            self.in_flight.iter().filter(|(_, request)| request.requester == Requester::Export(export));
+        let tickets =
+            of_export.filter(|(_, request)| request.op.writes()).map(|(ticket, _)| *ticket).collect();
+        self.abandoned_writes.extend(&tickets);
+        tickets
+    }
+}

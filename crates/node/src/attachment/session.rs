@@ -1,0 +1,524 @@
+//! The `Session` and `Snapshot` phases: starting, driving and ending sessions and snapshot readers.
+//!
+//! A guest session that is fenced attaches again by itself, unless another guest has had the volume. A maintenance
+//! session runs while metad assigns it to this node, and is displaced by a guest session. A snapshot reader needs
+//! no epoch and no lease, because its data never changes.
+
+use super::attach::Attaching;
+use super::exports::{self, Export};
+use super::requests::PendingRequest;
+use super::{Attachment, AttachmentId, Attachments, Context, Instance, Phase};
+use crate::event::{ExportInfo, Notice};
+use crate::metad::Purpose;
+use crate::outbox::{Outbox, Task};
+use crate::peer::{Endpoint, Leases};
+use proto::control::{Attached, MetaRequest, SessionKind, SnapshotFound, VolumeRef};
+use proto::handshake::Agreed;
+use proto::message::{Reply, ReplyFrame};
+use proto::{BranchId, Epoch, ExportId, Geometry, NodeId, RequestId, Time};
+use std::collections::{BTreeMap, VecDeque};
+use store::Source;
+use volume::event::WaitReason;
+use volume::{CloseReason, Reader, ReaderEffect, ReaderEvent, Session};
+
+/// A session running on this node.
+pub(super) struct LocalSession {
+    pub session: Session,
+    pub attachment: AttachmentId,
+    pub instance: Instance,
+    pub branch: BranchId,
+    pub epoch: Epoch,
+    pub name: String,
+    pub geometry: Geometry,
+    /// Identifies the session to the local stores. It changes whenever a drive is mounted.
+    pub source: Source,
+    /// Whether session recovery has finished.
+    pub recovered: bool,
+    /// Whether the session has been asked to close.
+    pub closing: bool,
+    pub wait_reason: Option<WaitReason>,
+    /// The node that handed the session over and still has the volume open, and the epoch at the handover. A request
+    /// from that node with an older epoch belongs to a different guest.
+    pub migration_peer: Option<(NodeId, Epoch)>,
+}
+
+impl LocalSession {
+    pub fn is_serving(&self) -> bool {
+        self.recovered && !self.closing
+    }
+
+    /// Queues an event for the session.
+    pub fn send(&self, outbox: &mut Outbox, event: volume::Event) {
+        outbox.defer(Task::Session(self.attachment, self.instance, event));
+    }
+
+    pub fn export_info(&self) -> ExportInfo {
+        ExportInfo { name: self.name.clone(), branch: self.branch, geometry: self.geometry, read_only: false }
+    }
+
+    /// Gives the session a new connection to its own node, from which it learns the current local drives.
+    fn reconnect_locally(&mut self, cx: &mut Context) {
+        cx.close_source(self.source);
+        self.source = cx.endpoints.open(Endpoint::Attachment(self.attachment, self.instance));
+        let (node, process) = (cx.params.node, cx.params.process);
+        let (connection, drives) = (cx.links.next_connection(), cx.drives.hellos());
+        self.send(cx.outbox, volume::Event::Connected { node, connection, process, drives });
+    }
+
+    fn on_notice(&mut self, cx: &mut Context, notice: volume::Notice) {
+        match notice {
+            volume::Notice::Waiting { reason } => self.wait_reason = Some(reason),
+            volume::Notice::WaitOver { .. } => self.wait_reason = None,
+            volume::Notice::BadEverywhere { chunk, block } => {
+                cx.corruption.on_unrecoverable(
+                    cx.now,
+                    (self.branch, chunk, block),
+                    self.geometry.offset(chunk, block),
+                );
+            }
+            _ => {}
+        }
+        cx.outbox.notice(Notice::Volume { branch: self.branch, name: self.name.clone(), notice });
+    }
+}
+
+/// A snapshot reader running on this node.
+pub(super) struct SnapshotReader {
+    pub reader: Reader,
+    pub attachment: AttachmentId,
+    pub instance: Instance,
+    /// The name in the form `volume@snapshot`.
+    pub name: String,
+    /// Identifies the reader to the local stores.
+    pub source: Source,
+}
+
+impl SnapshotReader {
+    /// Queues an event for the reader.
+    pub fn send(&self, outbox: &mut Outbox, event: ReaderEvent) {
+        outbox.defer(Task::Reader(self.attachment, self.instance, event));
+    }
+
+    pub fn export_info(&self) -> ExportInfo {
+        let (branch, geometry) = (self.reader.branch(), self.reader.geometry());
+        ExportInfo { name: self.name.clone(), branch, geometry, read_only: true }
+    }
+}
+
+/// The state that a new session takes over from the local session that it displaces.
+#[derive(Default)]
+struct Displaced {
+    exports: BTreeMap<ExportId, Export>,
+    requests: VecDeque<PendingRequest>,
+    migration_peer: Option<(NodeId, Epoch)>,
+}
+
+fn connected_event(handshake: Agreed) -> volume::Event {
+    let Agreed { peer, connection, process, drives, .. } = handshake;
+    volume::Event::Connected { node: peer, connection, process, drives }
+}
+
+impl Attachment {
+    /// Asks the session, if there is one, to drain, flush and detach.
+    pub(super) fn close_session(&mut self, cx: &mut Context) {
+        if let Some(local) = self.session_mut().filter(|local| !local.closing) {
+            local.closing = true;
+            local.send(cx.outbox, volume::Event::Close);
+            cx.metad.expedite_heartbeat(cx.now);
+        }
+    }
+
+    /// Closes a session that no open export uses, once its idle delay has passed.
+    ///
+    /// If abandoned writes are still stuck then, the recovery of the next session decides their outcome. A running
+    /// verification keeps the session open, so that its result comes from a single session.
+    pub(super) fn close_if_idle(&mut self, cx: &mut Context, stopping: bool) {
+        let Some(local) = self.session().filter(|local| !local.closing) else { return };
+        if !stopping {
+            let too_early = self.idle_deadline(cx.metad.has_leader()).is_some_and(|at| at > cx.now);
+            if too_early || cx.verifications.is_running(local.branch) {
+                return;
+            }
+            if self.exports.is_empty() {
+                self.handover.promote_standby(cx.now);
+            }
+        }
+        self.close_session(cx);
+    }
+}
+
+impl Attachments {
+    // Lookup.
+
+    pub(super) fn local_sessions(&self) -> impl Iterator<Item = &LocalSession> {
+        self.all.values().filter_map(Attachment::session)
+    }
+
+    pub(super) fn local_session(&self, branch: BranchId) -> Option<&LocalSession> {
+        self.all.get(self.by_branch.get(&branch)?)?.session()
+    }
+
+    pub(super) fn snapshots(&self) -> impl Iterator<Item = &SnapshotReader> {
+        self.all.values().filter_map(|attachment| match &attachment.phase {
+            Phase::Snapshot(snapshot) => Some(snapshot),
+            _ => None,
+        })
+    }
+
+    /// Returns all sessions, including those that are recovering or closing.
+    pub fn sessions(&self) -> impl Iterator<Item = &Session> {
+        self.local_sessions().map(|local| &local.session)
+    }
+
+    /// Returns the session of `branch` and the epoch that it was started with.
+    pub fn session(&self, branch: BranchId) -> Option<(&Session, Epoch)> {
+        self.local_session(branch).map(|local| (&local.session, local.epoch))
+    }
+
+    /// Returns the instance that currently serves an attachment.
+    pub fn instance_of(&self, id: AttachmentId) -> Option<Instance> {
+        match &self.all.get(&id)?.phase {
+            Phase::Session(local) => Some(local.instance),
+            Phase::Snapshot(snapshot) => Some(snapshot.instance),
+            Phase::Attaching(_) | Phase::Remote(_) => None,
+        }
+    }
+
+    /// Returns a session and its source, unless that instance has ended.
+    pub fn running_session(
+        &mut self,
+        id: AttachmentId,
+        instance: Instance,
+    ) -> Option<(&mut Session, Epoch, Source)> {
+        let local = self.all.get_mut(&id)?.session_mut().filter(|local| local.instance == instance)?;
+        Some((&mut local.session, local.epoch, local.source))
+    }
+
+    /// Returns a snapshot reader and its source, unless that instance has ended.
+    pub fn running_reader(&mut self, id: AttachmentId, instance: Instance) -> Option<(&mut Reader, Source)> {
+        match &mut self.all.get_mut(&id)?.phase {
+            Phase::Snapshot(snapshot) if snapshot.instance == instance => {
+                Some((&mut snapshot.reader, snapshot.source))
+            }
+            _ => None,
+        }
+    }
+
+    // Starting and ending.
+
+    /// Starts the session that metad has granted to the attachment `id`.
+    pub(super) fn start_session(&mut self, cx: &mut Context, id: AttachmentId, attached: Attached) {
+        let (branch, epoch) = (attached.branch, attached.epoch);
+        let attachment = &self.all[&id];
+        let resumed = attachment.last_session.filter(|_| attachment.has_open_exports());
+        if resumed.is_some_and(|(previous, _)| previous != branch) {
+            // This is not the branch that the open exports were using.
+            cx.metad.release_epoch(cx.now, branch, epoch);
+            return self.break_open_exports(cx, id);
+        }
+        // The previous holder is paired only with the guest that had the volume open at the time of the handover.
+        let migration_peer = match &attachment.phase {
+            Phase::Attaching(attaching) => attaching.handed_over_by().zip(resumed.map(|(_, epoch)| epoch)),
+            _ => None,
+        };
+        let displaced = match self.local_session(branch) {
+            // The response is late, and a newer session is already running.
+            Some(running) if running.epoch >= epoch => return self.remove(cx, id),
+            Some(running) => self.displace(cx, running.attachment, epoch),
+            None => Displaced::default(),
+        };
+        let instance = self.instances.allocate(id);
+        let mut local = LocalSession {
+            attachment: id,
+            instance,
+            branch,
+            epoch,
+            name: attached.name.clone(),
+            geometry: attached.geometry,
+            source: cx.endpoints.open(Endpoint::Attachment(id, instance)),
+            recovered: false,
+            closing: false,
+            wait_reason: None,
+            migration_peer: migration_peer.or(displaced.migration_peer),
+            session: Session::new(attached, cx.params.node, cx.params.process, cx.now),
+        };
+        #[cfg(feature = "bugs")]
+        local.session.set_bugs(self.session_bugs);
+        local.reconnect_locally(cx);
+        let connections = cx.links.outgoing_handshakes().into_iter().map(connected_event);
+        for event in connections.chain(self.early_updates.for_branch(branch)) {
+            local.send(cx.outbox, event);
+        }
+        self.by_branch.insert(branch, id);
+        let name = local.name.clone();
+        let attachment = self.add_exports(id, displaced.exports);
+        if attachment.has_open_exports() {
+            local.session.continues();
+        }
+        attachment.requests.prepend(displaced.requests);
+        (attachment.phase, attachment.last_session) = (Phase::Session(local), Some((branch, epoch)));
+        self.follow_rename(cx, id, name);
+    }
+
+    /// Ends the session of the attachment `id` in favour of a local session with the newer `epoch`. This happens
+    /// when a guest displaces a maintenance session, or opens a renamed volume under its new name.
+    fn displace(&mut self, cx: &mut Context, id: AttachmentId, epoch: Epoch) -> Displaced {
+        let attachment = self.all.get_mut(&id).expect("the displaced attachment exists");
+        let local = attachment.session().expect("the displaced attachment has a session");
+        let (branch, migration_peer) = (local.branch, local.migration_peer);
+        let consecutive = local.epoch.next() == Some(epoch);
+        attachment.handover.refuse_all(cx, branch);
+        self.end_session(cx, id, CloseReason::Fenced);
+        let mut attachment = self.all.remove(&id).expect("ending a session keeps its attachment");
+        attachment.requeue_requests(cx);
+        let (mut exports, requests) = (attachment.exports, attachment.requests.take_queued());
+        if consecutive {
+            return Displaced { exports, requests, migration_peer };
+        }
+        // Another session held the volume in between, and may have written to it.
+        self.break_exports(cx, exports::take_open(&mut exports), requests);
+        Displaced { exports, ..Displaced::default() }
+    }
+
+    /// Updates the attachment's name if the volume was renamed. Exports still waiting for the old name move to
+    /// another attachment, because that name now refers to a different volume or to none.
+    fn follow_rename(&mut self, cx: &mut Context, id: AttachmentId, name: String) {
+        let Some(Attachment { volume: VolumeRef::Name(current), exports, .. }) = self.all.get_mut(&id) else {
+            return;
+        };
+        if *current == name {
+            return;
+        }
+        let old_name = std::mem::replace(current, name);
+        let waiting: Vec<_> = exports.extract_if(.., |_, state| !state.is_open()).collect();
+        if !waiting.is_empty() {
+            let other = self.find_or_create(cx, old_name);
+            self.add_exports(other, waiting).open_waiting_exports(cx.outbox);
+        }
+    }
+
+    /// Starts reading a snapshot that metad has located.
+    pub(super) fn start_reader(&mut self, cx: &mut Context, id: AttachmentId, info: SnapshotFound) {
+        let Some(attachment) = self.all.get_mut(&id) else { return };
+        let Some((volume, snapshot)) = attachment.snapshot_name() else { return };
+        let instance = self.instances.allocate(id);
+        let snapshot = SnapshotReader {
+            attachment: id,
+            instance,
+            name: format!("{volume}@{snapshot}"),
+            source: cx.endpoints.open(Endpoint::Attachment(id, instance)),
+            reader: Reader::new(volume, snapshot, info, cx.params.node, cx.now),
+        };
+        for handshake in cx.links.outgoing_handshakes() {
+            snapshot.send(cx.outbox, ReaderEvent::Connected { node: handshake.peer });
+        }
+        snapshot.send(cx.outbox, ReaderEvent::Wake);
+        attachment.phase = Phase::Snapshot(snapshot);
+        attachment.open_waiting_exports(cx.outbox);
+    }
+
+    /// Drops the session of an attachment, if it has one, and returns the attachment to `Attaching`.
+    pub(super) fn end_session(&mut self, cx: &mut Context, id: AttachmentId, reason: CloseReason) {
+        let Some(attachment) = self.all.get_mut(&id) else { return };
+        let Some(&LocalSession { branch, instance, source, .. }) = attachment.session() else { return };
+        self.by_branch.remove(&branch);
+        self.instances.remove(instance);
+        cx.leases.release(cx.now, cx.links, branch);
+        cx.close_source(source);
+        cx.outbox.notice(Notice::SessionClosed { branch, reason });
+        attachment.phase = Phase::Attaching(Attaching::new(cx, reason == CloseReason::Fenced));
+        attachment.idle_since = None;
+    }
+
+    /// Decides what follows a session that has closed.
+    fn on_session_closed(
+        &mut self,
+        cx: &mut Context,
+        id: AttachmentId,
+        info: ExportInfo,
+        reason: CloseReason,
+    ) {
+        self.end_session(cx, id, reason);
+        let needed = self.is_needed(id);
+        let Some(attachment) = self.all.get_mut(&id) else { return };
+        let new_holder = attachment.handover.finish(cx, info.branch, reason == CloseReason::Clean);
+        match (new_holder, reason) {
+            _ if !needed => self.remove(cx, id),
+            (Some(holder), _) => attachment.follow_handover(cx, holder, info),
+            _ if attachment.kind == SessionKind::Maintenance => self.retry_maintenance_later(cx, id),
+            // Acknowledged writes may be lost, as when a disk is reset. The guest must not continue unaware.
+            (None, CloseReason::Doubt) => self.break_open_exports(cx, id),
+            (None, CloseReason::Fenced | CloseReason::Clean | CloseReason::GivenUp) => {
+                attachment.requeue_requests(cx)
+            }
+        }
+    }
+
+    // Effects.
+
+    /// Handles an effect of the session of the attachment `id`. The node routes `Send` itself.
+    pub fn on_session_effect(&mut self, cx: &mut Context, id: AttachmentId, effect: volume::Effect) {
+        let attachment = self.all.get_mut(&id).expect("a running session has an attachment");
+        let local = attachment.session_mut().expect("only a running session is polled");
+        match effect {
+            volume::Effect::Complete { ticket, result } => attachment.on_completed(cx, ticket, result),
+            volume::Effect::Meta { token, request } => {
+                let purpose = Purpose::Session(id, local.instance, token);
+                let request = self.prepare_detach(cx, id, request);
+                cx.metad.request(cx.outbox, purpose, request);
+            }
+            volume::Effect::Opened { geometry } => {
+                (local.recovered, local.geometry) = (true, geometry);
+                attachment.start_serving(cx);
+            }
+            volume::Effect::Resized { geometry } => {
+                local.geometry = geometry;
+                attachment.resize_exports(cx.outbox, geometry);
+            }
+            volume::Effect::Closed { reason } => {
+                let info = local.export_info();
+                self.on_session_closed(cx, id, info, reason);
+            }
+            volume::Effect::Notice(notice) => local.on_notice(cx, notice),
+            volume::Effect::Send { .. } => unreachable!("the node routes requests to replicas"),
+        }
+    }
+
+    /// Prepares for a session's `Detach`, and turns it into a `HandOver` if another node is to get the session. Any
+    /// other request is returned unchanged.
+    fn prepare_detach(&mut self, cx: &mut Context, id: AttachmentId, request: MetaRequest) -> MetaRequest {
+        let MetaRequest::Detach { branch, epoch, clean } = request else { return request };
+        // The session has stopped serving. Its leases are returned before the detach commits, so that the next
+        // session does not wait for them.
+        cx.leases.release(cx.now, cx.links, branch);
+        // This is the last chance to report the session's resync statistics.
+        cx.metad.expedite_heartbeat(cx.now);
+        let needed = self.is_needed(id);
+        let attachment = self.all.get_mut(&id).filter(|_| clean);
+        let target = attachment.and_then(|attachment| attachment.handover.commit(cx, branch, needed));
+        target.map_or(request, |to| MetaRequest::HandOver { branch, epoch, to })
+    }
+
+    /// Handles an effect of the snapshot reader of the attachment `id`. The node routes `Send` itself.
+    pub fn on_reader_effect(
+        &mut self,
+        cx: &mut Context,
+        id: AttachmentId,
+        instance: Instance,
+        effect: ReaderEffect,
+    ) {
+        match effect {
+            ReaderEffect::Complete { ticket, result } => {
+                self.all
+                    .get_mut(&id)
+                    .expect("a running reader has an attachment")
+                    .on_completed(cx, ticket, result);
+            }
+            // The snapshot was deleted. Its exports break, and new ones look the name up again.
+            ReaderEffect::Gone => self.remove(cx, id),
+            ReaderEffect::Meta { token, request } => {
+                cx.metad.request(cx.outbox, Purpose::Reader(id, instance, token), request);
+            }
+            ReaderEffect::Send { .. } => unreachable!("the node routes requests to replicas"),
+        }
+    }
+
+    // Input.
+
+    /// Queues an event for every session.
+    pub fn broadcast(&self, outbox: &mut Outbox, event: &volume::Event) {
+        self.local_sessions().for_each(|local| local.send(outbox, event.clone()));
+    }
+
+    /// Passes an update from metad to the session of `branch`, or to all sessions if `branch` is `None`.
+    pub fn on_metad_update(&mut self, outbox: &mut Outbox, branch: Option<BranchId>, event: volume::Event) {
+        if self.all.values().any(|attachment| matches!(attachment.phase, Phase::Attaching(_))) {
+            self.early_updates.record(branch, &event);
+        } else {
+            self.early_updates.clear();
+        }
+        match branch {
+            Some(branch) => self.send_to_branch(outbox, branch, event),
+            None => self.broadcast(outbox, &event),
+        }
+    }
+
+    /// Queues an event for the session of `branch`, if there is one.
+    pub fn send_to_branch(&self, outbox: &mut Outbox, branch: BranchId, event: volume::Event) {
+        if let Some(local) = self.local_session(branch) {
+            local.send(outbox, event);
+        }
+    }
+
+    /// Fences the session of `branch` if it is older than the epoch `newer`, which `node` has reported.
+    pub fn revoke(&self, outbox: &mut Outbox, node: NodeId, branch: BranchId, newer: Epoch) {
+        if let Some(local) = self.local_session(branch).filter(|local| local.epoch < newer) {
+            local.send(outbox, volume::Event::Revoked { node, epoch: newer });
+        }
+    }
+
+    /// Routes a reply from a replica on `node` to the session or reader that sent the request. An unsolicited reply
+    /// goes to the session of its branch.
+    pub fn route_reply(
+        &self,
+        now: Time,
+        node: NodeId,
+        mut frame: ReplyFrame,
+        leases: &mut Leases,
+        outbox: &mut Outbox,
+    ) {
+        let recipient = match frame.token {
+            0 => self.by_branch.get(&frame.branch).map(|id| (*id, 0)),
+            wire_token => self.instances.resolve(wire_token),
+        };
+        let Some((id, token)) = recipient else { return };
+        frame.token = token;
+        match self.all.get(&id).map(|attachment| &attachment.phase) {
+            Some(Phase::Session(local)) => {
+                if local.branch == frame.branch && matches!(frame.reply, Reply::Report(_) | Reply::Done) {
+                    // The replica has accepted the session's epoch, so its node can grant a lease.
+                    outbox.needs_maintenance |= leases.track(now, node, local.branch, local.epoch);
+                }
+                local.send(outbox, volume::Event::Reply { node, frame });
+            }
+            Some(Phase::Snapshot(snapshot)) => snapshot.send(outbox, ReaderEvent::Reply { frame }),
+            _ => {}
+        }
+    }
+
+    /// Announces a new outgoing link to all snapshot readers and sessions.
+    pub fn on_link_up(&self, outbox: &mut Outbox, handshake: Agreed) {
+        let node = handshake.peer;
+        self.snapshots().for_each(|snapshot| snapshot.send(outbox, ReaderEvent::Connected { node }));
+        self.broadcast(outbox, &connected_event(handshake));
+    }
+
+    /// Announces the loss of the outgoing link to `node` to all attachments.
+    pub fn on_link_down(&mut self, outbox: &mut Outbox, node: NodeId) {
+        self.broadcast(outbox, &volume::Event::Disconnected { node });
+        self.snapshots().for_each(|snapshot| snapshot.send(outbox, ReaderEvent::Disconnected { node }));
+        for attachment in self.all.values_mut() {
+            if let Phase::Remote(remote) = &mut attachment.phase
+                && remote.holder() == node
+            {
+                remote.forget_outstanding();
+                outbox.needs_maintenance = true;
+            }
+        }
+    }
+
+    /// Makes every session learn the current set of local drives.
+    pub fn on_drives_changed(&mut self, cx: &mut Context) {
+        self.all
+            .values_mut()
+            .filter_map(Attachment::session_mut)
+            .for_each(|local| local.reconnect_locally(cx));
+    }
+
+    /// Starts a verification if `branch` has a session on this node.
+    pub fn start_verification(&self, cx: &mut Context, branch: BranchId, id: RequestId) {
+        if let Some(local) = self.local_session(branch) {
+            cx.verifications.start(id, branch, local.geometry.size);
+        }
+    }
+}

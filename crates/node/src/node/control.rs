@@ -1,0 +1,113 @@
+//! Routes metad's responses and watch updates to the parts that they concern, and builds heartbeats.
+
+use super::Node;
+use crate::metad::Purpose;
+use crate::outbox::Task;
+use proto::Time;
+use proto::control::{MetaAnswer, MetaRefusal, MetaRequest, WatchUpdate};
+use volume::{ReaderEvent, Session};
+
+impl Node {
+    pub(super) fn send_heartbeat(&mut self, now: Time) {
+        self.metad.send_heartbeat(now, &mut self.outbox, || MetaRequest::Heartbeat {
+            node: self.params.node,
+            process: self.params.process,
+            drives: self.drives.heartbeat_statuses(),
+            reaches: self.links.reachable_peers(),
+            sessions: self.attachments.sessions().map(Session::status).collect(),
+        });
+    }
+
+    pub(super) fn on_metad_response(&mut self, now: Time, token: u64, response: MetaAnswer) {
+        let Some(purpose) = self.metad.take(token) else { return };
+        match purpose {
+            Purpose::Attach(id, request_id) => self.with_attachments(now, |attachments, cx| {
+                attachments.on_attach_response(cx, id, request_id, token, response);
+            }),
+            Purpose::Session(id, instance, token) => {
+                self.outbox.defer(Task::Session(
+                    id,
+                    instance,
+                    volume::Event::Meta { token, answer: response },
+                ));
+            }
+            Purpose::Reader(id, instance, token) => {
+                self.outbox.defer(Task::Reader(id, instance, ReaderEvent::Meta { token, answer: response }));
+            }
+            Purpose::ConfirmDrive(index) => {
+                let drive = &mut self.drives[index];
+                if drive.on_confirmation_response(now, token, &response, &mut self.metad, &mut self.outbox) {
+                    self.announce_serving(now, index);
+                }
+            }
+            Purpose::ReleaseEpoch(branch, epoch) => {
+                self.metad.on_release_response(now, branch, epoch, &response)
+            }
+            Purpose::ReportDeleted(index, count) => {
+                self.drives[index].on_deleted_response(now, count, &response)
+            }
+            Purpose::ReportCorruption(request_id) => self.corruption.on_response(now, request_id, &response),
+            Purpose::Heartbeat => {
+                self.metad.on_heartbeat_response(&response);
+                if let MetaAnswer::Refused(MetaRefusal::Removed { drive }) = response {
+                    self.drives.on_removed(now, drive, &mut self.outbox);
+                }
+            }
+        }
+    }
+
+    pub(super) fn on_watch_update(&mut self, now: Time, update: WatchUpdate) {
+        let Node { attachments, drives, outbox, .. } = self;
+        let me = self.params.node;
+        match update {
+            WatchUpdate::Nodes(nodes) => self.links.set_nodes(now, &nodes),
+
+            WatchUpdate::Appointed(branches) => attachments.set_assignments(now, &branches),
+            WatchUpdate::Opened(attached) => {
+                self.with_attachments(now, |attachments, cx| attachments.on_session_created(cx, *attached));
+            }
+            WatchUpdate::Fenced { branch, epoch } => attachments.revoke(outbox, me, branch, epoch),
+            WatchUpdate::Reconnect { branch } => attachments.reconnect_exports(outbox, branch),
+            WatchUpdate::Verify { branch, request } => {
+                self.with_attachments(now, |attachments, cx| {
+                    attachments.start_verification(cx, branch, request)
+                });
+            }
+
+            WatchUpdate::Down(drives) => {
+                attachments.on_metad_update(outbox, None, volume::Event::Down { drives })
+            }
+            WatchUpdate::ChunksChanged { branch, chunks } => {
+                attachments.on_metad_update(outbox, Some(branch), volume::Event::ChunksChanged { chunks });
+            }
+            WatchUpdate::Resized { branch, index, geometry, placement } => {
+                attachments.on_metad_update(
+                    outbox,
+                    Some(branch),
+                    volume::Event::Resized { index, geometry, placement },
+                );
+            }
+            WatchUpdate::Views { branch, views } => {
+                attachments.on_metad_update(outbox, Some(branch), volume::Event::Views { views });
+            }
+            WatchUpdate::Job { branch, index, job } => {
+                attachments.on_metad_update(outbox, Some(branch), volume::Event::Job { index, job });
+            }
+
+            WatchUpdate::Delete { drive, replicas, index } => {
+                drives.delete_replicas(drive, replicas, index, outbox)
+            }
+            WatchUpdate::Keep { drive, lists } => drives.set_retention(drive, lists, outbox),
+            WatchUpdate::Scrub { period } => drives.set_scrub_period(period, outbox),
+            WatchUpdate::Full { percent } => drives.set_full_percent(percent, outbox),
+            WatchUpdate::Measure(request) => self.usage_scans.enqueue(request),
+            WatchUpdate::Tell { drives: ids, from } => {
+                for id in ids {
+                    if let Some(drive) = drives.mounted(id) {
+                        drive.report_inventory(me, from, &mut self.metad, outbox);
+                    }
+                }
+            }
+        }
+    }
+}

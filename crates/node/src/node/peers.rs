@@ -1,0 +1,166 @@
+//! Routes input from links, completes handshakes, and passes replies from replicas to their requesters.
+
+use super::Node;
+use crate::event::{LinkId, Notice};
+use crate::outbox::Task;
+use crate::peer::{ClosedLink, Endpoint, Incoming, NotGranted};
+use crate::token;
+use proto::message::{Reply, ReplyFrame};
+use proto::{BranchId, DriveId, Epoch, NodeId, Refusal, Time};
+
+impl Node {
+    /// Processes bytes received on a link. They may end in the middle of a frame. The caller must then drain
+    /// [`poll`](Node::poll).
+    pub fn received(&mut self, now: Time, link: LinkId, mut bytes: &[u8]) {
+        self.cached_deadline = None;
+        self.links.on_bytes_received(now, link);
+        // If a message closes the link, the remaining bytes are discarded.
+        while let Some(incoming) = self.links.decode(now, link, &mut bytes, self.shutdown.is_some()) {
+            self.outbox.needs_maintenance |= matches!(
+                incoming,
+                Incoming::Hello | Incoming::Connected(_) | Incoming::Refused { was_up: false, .. }
+            );
+            match incoming {
+                Incoming::Request { source, peer, frame } => self.serve(now, source, peer, frame),
+                Incoming::Reply { peer, frame } => self.on_reply(now, peer, frame),
+                Incoming::Hello => self.answer_handshakes(now),
+                Incoming::Connected(handshake) => {
+                    self.leases.on_outgoing_link_up(now, handshake.peer);
+                    self.outbox.notice(Notice::LinkUp { node: handshake.peer });
+                    self.attachments.on_link_up(&mut self.outbox, handshake);
+                }
+                Incoming::Refused { node, refusal, notify_peer: true, .. } => {
+                    self.refuse_link(now, link, node, refusal)
+                }
+                Incoming::Refused { node, refusal, .. } => {
+                    self.outbox.notice(Notice::HandshakeRefused { node, refusal });
+                    self.close_link(now, link);
+                }
+                Incoming::BadFrame { node, error } => {
+                    self.outbox.notice(Notice::BadFrame { node, error });
+                    self.close_link(now, link);
+                }
+            }
+            self.run_tasks(now);
+        }
+        self.finish_input(now);
+    }
+
+    /// Answers the pending incoming handshakes, unless they should still wait for drives to be mounted.
+    pub(super) fn answer_handshakes(&mut self, now: Time) {
+        if self.drives.any_mounting() && now < self.mount_deadline {
+            return;
+        }
+        for link in self.links.pending_handshakes() {
+            if !self.links.is_newest(link) {
+                self.refuse_link(now, link, None, Refusal::OldConnection);
+                continue;
+            }
+            // Close the older connection first, so that its pending requests are dropped before any new one arrives.
+            if let Some(older) = self.links.superseded_by(link) {
+                self.close_link(now, older);
+            }
+            let source = self.endpoints.open(Endpoint::Link(link));
+            let handshake =
+                self.links.admit(now, link, source, self.drives.hellos(), &mut self.outbox.effects);
+            self.leases.on_incoming_link(handshake.peer, handshake.process);
+        }
+    }
+
+    fn refuse_link(&mut self, now: Time, link: LinkId, node: Option<NodeId>, refusal: Refusal) {
+        self.outbox.notice(Notice::HandshakeRefused { node, refusal });
+        let closed = self.links.refuse(now, link, refusal, &mut self.outbox.effects);
+        self.on_link_closed(now, closed);
+    }
+
+    pub(super) fn close_link(&mut self, now: Time, link: LinkId) {
+        let closed = self.links.close(now, link, &mut self.outbox.effects);
+        self.on_link_closed(now, closed);
+    }
+
+    /// Notifies the parts that used a closed link. `closed` is `None` if the link was never established.
+    pub(super) fn on_link_closed(&mut self, now: Time, closed: Option<ClosedLink>) {
+        let Some(ClosedLink { peer, dialled, source }) = closed else { return };
+        if dialled {
+            self.leases.on_outgoing_link_down(peer);
+            self.attachments.on_link_down(&mut self.outbox, peer);
+            self.resyncs.on_source_lost(peer);
+            self.outbox.notice(Notice::LinkDown { node: peer });
+        }
+        if let Some(source) = source {
+            self.with_attachments(now, |_, cx| cx.close_source(source));
+        }
+    }
+
+    /// Routes a reply from `node`, which may be this node. See [`token`] for how the requester is identified.
+    pub(super) fn on_reply(&mut self, now: Time, node: NodeId, frame: ReplyFrame) {
+        self.outbox.needs_maintenance |= !matches!(
+            frame.reply,
+            Reply::Acks(_)
+                | Reply::ReadDone { .. }
+                | Reply::FlushBegun { .. }
+                | Reply::FlushDone { .. }
+                | Reply::Flushed
+                | Reply::Busy
+        );
+        match frame.reply {
+            Reply::Leased { refused, unknown } => {
+                self.on_lease_reply(now, node, frame.token, &NotGranted { refused, unknown });
+            }
+            Reply::Revoke { branches } => self.on_leases_revoked(node, branches),
+            // Replies that name a drive come from a store, which also uses tokens of its own.
+            _ if frame.token >= token::NODE_BASE => {
+                if frame.drive == DriveId(0) {
+                    self.with_attachments(now, |attachments, cx| attachments.on_remote_reply(cx, &frame));
+                }
+            }
+            reply if frame.token >= token::RESYNC_BASE => self.resyncs.on_reply(now, frame.token, reply),
+            // These concern a whole drive, and therefore every session.
+            Reply::FlushBegun { .. } | Reply::FlushDone { .. } | Reply::DriveState { .. } => {
+                if let Reply::DriveState { drive, failed, in_doubt } = &frame.reply {
+                    self.links.on_peer_drive_state(node, *drive, *failed, in_doubt);
+                }
+                self.attachments.broadcast(&mut self.outbox, &volume::Event::Reply { node, frame });
+            }
+            // One frame can acknowledge the writes of several sessions.
+            Reply::Acks(acks) => {
+                for acks in acks.chunk_by(|a, b| a.branch == b.branch) {
+                    let (branch, reply) = (acks[0].branch, Reply::Acks(acks.to_vec()));
+                    let frame = ReplyFrame { token: 0, branch, drive: frame.drive, reply };
+                    self.attachments.send_to_branch(
+                        &mut self.outbox,
+                        branch,
+                        volume::Event::Reply { node, frame },
+                    );
+                }
+            }
+            _ => self.attachments.route_reply(now, node, frame, &mut self.leases, &mut self.outbox),
+        }
+    }
+
+    fn on_lease_reply(&mut self, now: Time, node: NodeId, token: u64, not_granted: &NotGranted) {
+        let changes = self.leases.on_reply(now, node, token, not_granted);
+        for (branch, epoch) in changes.gained {
+            if self.attachments.session(branch).is_some_and(|(_, current)| current == epoch) {
+                self.attachments.send_to_branch(
+                    &mut self.outbox,
+                    branch,
+                    volume::Event::LeaseGained { node },
+                );
+            }
+        }
+        // The peer knows a newer epoch but does not name it. The next one is a lower bound.
+        for (branch, epoch) in changes.refused {
+            self.attachments.revoke(&mut self.outbox, node, branch, epoch.next().unwrap_or(epoch));
+        }
+    }
+
+    /// Fences the sessions whose lease `node` has revoked, and then returns the leases.
+    fn on_leases_revoked(&mut self, node: NodeId, revoked: Vec<(BranchId, Epoch)>) {
+        for &(branch, newer) in &revoked {
+            self.leases.on_revoked(node, branch, newer);
+            self.attachments.revoke(&mut self.outbox, node, branch, newer);
+        }
+        self.outbox.defer(Task::ReturnLeases(node, revoked.into_iter().map(|(branch, _)| branch).collect()));
+    }
+}

@@ -1,0 +1,482 @@
+//! One local drive: its store, its lifecycle, and the reports that metad needs about it.
+//!
+//! The store mounts the drive, and the node then sends the drive's mount history to metad. metad confirms the
+//! mount unless the history shows that the drive was rolled back or cloned. A drive serves once it is confirmed.
+//! It also serves before that if it was last mounted in the same boot, so that blockd can restart while metad is
+//! down. The store enforces this rule itself. See `docs/internals/consistency.md#the-drive`.
+
+use super::DriveIndex;
+use crate::event::{DriveParams, Effect, Notice};
+use crate::metad::{MetadClient, Purpose, RESEND_INTERVAL, RETRY_INTERVAL};
+use crate::outbox::{Outbox, Task};
+use crate::status::{DriveRot, DriveState, DriveView, JournalFill};
+use proto::control::{DriveStatus, HeldReplica, MetaAnswer, MetaRefusal, MetaRequest};
+use proto::found::{self, REPLICAS_MAX};
+use proto::limits::{BLOCK, EXTENT};
+use proto::message::{DriveHello, Request, RequestFrame};
+use proto::{BranchId, DriveId, Epoch, ListIndex, Marks, NodeId, Refusal, Span, Time};
+use std::collections::{BTreeMap, BTreeSet};
+use store::event::{Failure, Opened};
+use store::{Source, Store};
+
+/// The delay before stored retention lists are reported. A clone or rollback produces several lists in a row, and
+/// reporting each one would slow down the commands that the user is waiting for.
+const RETENTION_REPORT_DELAY: Span = Span::millis(100);
+/// The delay before asking again after metad has refused to confirm a drive.
+const REFUSED_RETRY_INTERVAL: Span = Span::secs(5);
+
+/// The state of the drive's store.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum StoreState {
+    Mounting,
+    Mounted,
+    Failed,
+    Closed,
+}
+
+/// metad's verdict on the drive's mount history.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Confirmation {
+    /// There is no verdict yet. `token` belongs to the latest request.
+    Pending {
+        send_at: Time,
+        token: Option<u64>,
+    },
+    Confirmed,
+    /// The drive was rolled back or cloned, and must not serve.
+    RolledBack,
+}
+
+/// A drive that the I/O layer has added to the node.
+pub(crate) struct Drive {
+    index: DriveIndex,
+    params: DriveParams,
+    store: Store,
+    state: StoreState,
+    /// The result of the mount. It is kept after the drive fails or closes.
+    mount: Option<Opened>,
+    failure: Option<Failure>,
+    confirmation: Confirmation,
+    /// metad's latest reason for not confirming the drive.
+    refusal: Option<MetaRefusal>,
+    /// The open sources that have sent requests to this drive. They receive its broadcasts.
+    sources: BTreeSet<Source>,
+    /// Deleted replicas whose report metad has not acknowledged, oldest first.
+    deleted: Vec<HeldReplica>,
+    report_deleted_at: Time,
+    deleted_token: Option<u64>,
+    /// The newest stored retention list of each branch that has not been reported yet.
+    stored_retention: BTreeMap<BranchId, ListIndex>,
+    report_retention_at: Time,
+    /// The first epoch of the restored metad to which the drive has reported its inventory, or zero.
+    restored_epoch: Epoch,
+    /// The state shown to operators, and when the drive entered it.
+    status: DriveState,
+    status_since: Time,
+}
+
+impl Drive {
+    pub(super) fn new(now: Time, index: DriveIndex, params: DriveParams, store: Store) -> Drive {
+        Drive {
+            index,
+            params,
+            store,
+            state: StoreState::Mounting,
+            mount: None,
+            failure: None,
+            confirmation: Confirmation::Pending { send_at: now, token: None },
+            refusal: None,
+            sources: BTreeSet::new(),
+            deleted: Vec::new(),
+            report_deleted_at: now,
+            deleted_token: None,
+            stored_retention: BTreeMap::new(),
+            report_retention_at: now,
+            restored_epoch: Epoch::default(),
+            status: DriveState::Opening,
+            status_since: now,
+        }
+    }
+
+    /// Returns the id from the superblock, if the drive was ever mounted.
+    pub fn id(&self) -> Option<DriveId> {
+        self.mount.as_ref().map(|mount| mount.drive)
+    }
+
+    /// Returns the I/O layer's handle for the drive.
+    pub fn handle(&self) -> u32 {
+        self.params.handle
+    }
+
+    pub fn store(&self) -> &Store {
+        &self.store
+    }
+
+    /// Returns the sources that receive the drive's broadcasts.
+    pub fn sources(&self) -> Vec<Source> {
+        self.sources.iter().copied().collect()
+    }
+
+    pub(super) fn is_mounting(&self) -> bool {
+        self.state == StoreState::Mounting
+    }
+
+    pub(super) fn is_mounted(&self) -> bool {
+        self.state == StoreState::Mounted
+    }
+
+    pub(super) fn is_serving(&self) -> bool {
+        self.is_mounted()
+            && match self.confirmation {
+                Confirmation::Confirmed => true,
+                Confirmation::Pending { .. } => self.mount.as_ref().is_some_and(|mount| mount.same_boot),
+                Confirmation::RolledBack => false,
+            }
+    }
+
+    /// Returns whether this is the drive at `path` and it failed before its mount completed.
+    pub(super) fn failed_to_mount(&self, path: &str) -> bool {
+        self.state == StoreState::Failed && self.mount.is_none() && self.params.path == path
+    }
+
+    /// Returns whether this is the drive at `path` and it failed while it was mounted.
+    pub(super) fn failed_while_mounted(&self, path: &str) -> bool {
+        self.mount.is_some() && self.failure.is_some() && self.params.path == path
+    }
+
+    /// Returns the stored epoch of `branch` and the node that holds it.
+    ///
+    /// The node is 0 if the epoch was stored by a resync rather than a fence. The unknown session may still hold a
+    /// lease from this node.
+    pub fn stored_epoch(&self, branch: BranchId) -> Option<(Epoch, NodeId)> {
+        self.store.branch(branch).map(|view| (view.epoch, view.holder))
+    }
+
+    pub(super) fn next_wake(&self) -> Time {
+        let confirm = match self.confirmation {
+            Confirmation::Pending { send_at, .. } if self.is_mounted() => send_at,
+            _ => Time::FAR,
+        };
+        let deleted = if self.deleted.is_empty() { Time::FAR } else { self.report_deleted_at };
+        let retention = if self.stored_retention.is_empty() { Time::FAR } else { self.report_retention_at };
+        confirm.min(deleted).min(retention).min(self.store.next_wake())
+    }
+
+    // Input to the store.
+
+    /// Queues an event for the store.
+    pub fn send(&self, outbox: &mut Outbox, event: store::Event) {
+        outbox.defer(Task::Store(self.index, event));
+    }
+
+    pub(super) fn run(&mut self, now: Time, event: store::Event) {
+        self.store.handle(now, event);
+    }
+
+    /// Returns the store's next effect.
+    pub fn poll(&mut self) -> Option<store::Effect> {
+        self.store.poll()
+    }
+
+    /// Checks whether the store may receive a request.
+    pub(super) fn admit(&self, frame: &RequestFrame) -> Result<(), Refusal> {
+        match self.state {
+            StoreState::Mounted if self.confirmation == Confirmation::RolledBack => {
+                Err(Refusal::DriveNotConfirmed)
+            }
+            StoreState::Mounted => self.invalidates_inventory(frame).map_or(Ok(()), Err),
+            StoreState::Failed => Err(Refusal::DriveFailed),
+            StoreState::Mounting | StoreState::Closed => Err(Refusal::NoDrive),
+        }
+    }
+
+    /// Returns a refusal if the request would contradict the inventory reported to a restored metad.
+    ///
+    /// Sessions from before the restore may keep writing. But they can also carry decisions of the lost metad that
+    /// the restored one never learns, and those must not take effect:
+    ///
+    /// - A new session or a smaller in-sync set would let replicas fall behind while the restored metad considers
+    ///   them complete.
+    /// - Data written to a new replica, or beyond the reported size, would be lost.
+    ///
+    /// See `docs/internals/consistency.md#metadata-loss`.
+    fn invalidates_inventory(&self, frame: &RequestFrame) -> Option<Refusal> {
+        let (branch, epoch) = (frame.scope.branch, frame.scope.epoch);
+        if epoch >= self.restored_epoch {
+            return None;
+        }
+        let resized = |size| self.store.branch(branch).is_none_or(|stored| stored.size != size);
+        match &frame.request {
+            Request::AttemptBegin { attempt } => resized(attempt.size).then_some(Refusal::OldAttempt),
+            Request::Create { info, chunks } => {
+                let adds_replica = chunks.iter().any(|new| self.store.replica(branch, new.chunk).is_none());
+                (adds_replica || resized(info.geometry.size)).then_some(Refusal::UnknownReplica)
+            }
+            Request::Fence { .. } => self
+                .stored_epoch(branch)
+                .is_some_and(|(stored, _)| epoch > stored)
+                .then_some(Refusal::OldEpoch),
+            Request::Configure { configuration } => {
+                let stays_in_sync = |location| configuration.in_sync().any(|member| member.place == location);
+                let stored = self.store.configuration(branch, frame.scope.chunk)?;
+                let drops_member = stored.in_sync().any(|member| !stays_in_sync(member.place));
+                drops_member.then_some(Refusal::OldEpoch)
+            }
+            _ => None,
+        }
+    }
+
+    /// Queues an admitted request for the store.
+    pub fn submit(&mut self, outbox: &mut Outbox, source: Source, mut frame: RequestFrame) {
+        if frame.scope.epoch < self.restored_epoch {
+            // The watermarks may refer to an in-sync set that the restored metad does not know. Without them, the
+            // next session reconciles all of these writes.
+            frame.scope.marks = Marks::default();
+        }
+        self.sources.insert(source);
+        self.send(outbox, store::Event::Request { source, frame });
+    }
+
+    pub(super) fn on_source_closed(&mut self, outbox: &mut Outbox, source: Source) {
+        if self.sources.remove(&source) {
+            self.send(outbox, store::Event::SourceClosed { source });
+        }
+    }
+
+    // Lifecycle.
+
+    pub(super) fn on_mounted(&mut self, now: Time, mount: Opened) {
+        (self.state, self.mount) = (StoreState::Mounted, Some(mount));
+        self.confirmation = Confirmation::Pending { send_at: now, token: None };
+        self.update_status(now);
+    }
+
+    pub fn on_failed(&mut self, now: Time, outbox: &mut Outbox, failure: Failure) {
+        (self.state, self.failure) = (StoreState::Failed, Some(failure.clone()));
+        self.update_status(now);
+        outbox.emit(Effect::DriveFailed { handle: self.handle(), failure });
+    }
+
+    pub fn on_closed(&mut self, now: Time) {
+        self.state = StoreState::Closed;
+        self.update_status(now);
+    }
+
+    /// Stops using a drive that the operator has removed from the cluster.
+    pub(super) fn on_removed(&mut self, now: Time, outbox: &mut Outbox) {
+        match self.state {
+            StoreState::Mounted => self.send(outbox, store::Event::Fail(Failure::Removed)),
+            // A failed store ignores further events, so the new cause is recorded directly.
+            StoreState::Failed => self.on_failed(now, outbox, Failure::Removed),
+            StoreState::Mounting | StoreState::Closed => {}
+        }
+    }
+
+    // Reports to metad.
+
+    /// Schedules a report of replicas that the store has deleted.
+    pub fn on_replicas_deleted(&mut self, now: Time, replicas: Vec<HeldReplica>) {
+        self.deleted.extend(replicas);
+        self.report_deleted_at = now;
+    }
+
+    /// Schedules a report of a retention list that the store has flushed.
+    pub fn on_retention_stored(&mut self, now: Time, branch: BranchId, index: ListIndex) {
+        if self.stored_retention.is_empty() {
+            self.report_retention_at = now + RETENTION_REPORT_DELAY;
+        }
+        let newest = self.stored_retention.entry(branch).or_insert(index);
+        *newest = index.max(*newest);
+    }
+
+    /// Sends the reports and the confirmation request that are due.
+    pub(super) fn maintain(&mut self, now: Time, node: NodeId, metad: &mut MetadClient, outbox: &mut Outbox) {
+        let drive = self.id().unwrap_or(DriveId(0));
+        if self.report_retention_at <= now {
+            for (branch, index) in std::mem::take(&mut self.stored_retention) {
+                metad.notify(outbox, MetaRequest::Kept { drive, branch, index });
+            }
+        }
+        if !self.deleted.is_empty() && self.report_deleted_at <= now {
+            self.report_deleted_at = now + RESEND_INTERVAL;
+            let purpose = Purpose::ReportDeleted(self.index, self.deleted.len());
+            let token = metad.request(
+                outbox,
+                purpose,
+                MetaRequest::Deleted { drive, replicas: self.deleted.clone() },
+            );
+            if let Some(previous) = self.deleted_token.replace(token) {
+                metad.take(previous);
+            }
+        }
+        if let (StoreState::Mounted, Some(mount)) = (self.state, &self.mount)
+            && matches!(self.confirmation, Confirmation::Pending { send_at, .. } if send_at <= now)
+        {
+            let request = MetaRequest::DriveOpened {
+                node,
+                drive,
+                openings: mount.openings.clone(),
+                capacity: mount.capacity,
+                replicas: mount.replicas.clone(),
+                path: self.params.path.clone(),
+            };
+            // Earlier requests stay outstanding, so that a slow metad can still confirm the drive.
+            let token = Some(metad.request(outbox, Purpose::ConfirmDrive(self.index), request));
+            self.confirmation = Confirmation::Pending { send_at: now + RESEND_INTERVAL, token };
+        }
+    }
+
+    /// Handles the response to a report of the first `count` deleted replicas.
+    pub fn on_deleted_response(&mut self, now: Time, count: usize, response: &MetaAnswer) {
+        if *response == MetaAnswer::Ok {
+            // The list is only appended to, and only the latest report is outstanding, so the prefix is unchanged.
+            self.deleted.drain(..count);
+            (self.deleted_token, self.report_deleted_at) = (None, now);
+        }
+    }
+
+    /// Handles the response to a confirmation request. Returns `true` if a mounted drive has just been confirmed.
+    pub fn on_confirmation_response(
+        &mut self,
+        now: Time,
+        token: u64,
+        response: &MetaAnswer,
+        metad: &mut MetadClient,
+        outbox: &mut Outbox,
+    ) -> bool {
+        let Confirmation::Pending { token: latest, .. } = self.confirmation else { return false };
+        let drive = self.id().unwrap_or(DriveId(0));
+        let retry_after = |delay| Confirmation::Pending { send_at: now + delay, token: None };
+        match response {
+            // The timeout of an earlier request is irrelevant while a later one is outstanding.
+            MetaAnswer::Unavailable if latest != Some(token) => return false,
+            MetaAnswer::DriveConfirmed { drive: confirmed } if *confirmed == drive => {
+                (self.confirmation, self.refusal) = (Confirmation::Confirmed, None);
+                metad.expedite_heartbeat(now);
+            }
+            MetaAnswer::Refused(MetaRefusal::Removed { .. }) => {
+                self.send(outbox, store::Event::Fail(Failure::Removed));
+            }
+            MetaAnswer::Refused(MetaRefusal::Stranger) => {
+                self.confirmation = Confirmation::RolledBack;
+                outbox.notice(Notice::Stranger { drive });
+            }
+            MetaAnswer::Refused(refusal) => {
+                self.confirmation = retry_after(REFUSED_RETRY_INTERVAL);
+                // The request is retried indefinitely, so log only when the reason changes.
+                if self.refusal.replace(refusal.clone()).as_ref() != Some(refusal) {
+                    outbox.notice(Notice::NotConfirmed { drive, refusal: refusal.clone() });
+                }
+            }
+            _ => self.confirmation = retry_after(RETRY_INTERVAL),
+        }
+        self.update_status(now);
+        let confirmed = self.is_mounted() && self.confirmation == Confirmation::Confirmed;
+        if confirmed {
+            self.send(outbox, store::Event::Confirmed);
+        }
+        confirmed
+    }
+
+    /// Reports the drive's contents to a restored metad whose epochs start at `from`. From now on, requests from
+    /// older epochs are checked by `invalidates_inventory`.
+    pub fn report_inventory(
+        &mut self,
+        node: NodeId,
+        from: Epoch,
+        metad: &mut MetadClient,
+        outbox: &mut Outbox,
+    ) {
+        self.restored_epoch = from;
+        let mount = self.mount.as_ref().expect("only mounted drives report their inventory");
+        let inventory = found::parts(self.store.found(), REPLICAS_MAX);
+        let parts = u32::try_from(inventory.len()).expect("there are fewer parts than replicas");
+        for (part, branches) in (0..).zip(inventory) {
+            let (drive, openings) = (mount.drive, mount.openings.clone());
+            metad.notify(outbox, MetaRequest::Found { node, drive, from, openings, part, parts, branches });
+        }
+    }
+
+    // Status.
+
+    fn update_status(&mut self, now: Time) {
+        let status = match self.state {
+            StoreState::Mounting => DriveState::Opening,
+            StoreState::Failed => {
+                DriveState::Failed(self.failure.clone().expect("a failed drive has a failure"))
+            }
+            StoreState::Closed => DriveState::Closed,
+            StoreState::Mounted if self.confirmation == Confirmation::RolledBack => DriveState::Stranger,
+            StoreState::Mounted if self.is_serving() => DriveState::Serving,
+            StoreState::Mounted => DriveState::Confirming { refused: self.refusal.clone() },
+        };
+        if std::mem::discriminant(&status) != std::mem::discriminant(&self.status) {
+            self.status_since = now;
+        }
+        self.status = status;
+    }
+
+    /// Describes the drive for peers. Returns `None` if it was never mounted or is closed.
+    pub(super) fn hello(&self) -> Option<DriveHello> {
+        Some(DriveHello {
+            drive: self.id().filter(|_| self.state != StoreState::Closed)?,
+            failed: self.state == StoreState::Failed,
+            serving: self.is_serving(),
+            in_doubt: if self.is_mounted() { self.store.in_doubt() } else { Vec::new() },
+        })
+    }
+
+    /// Describes the drive for a heartbeat. Returns `None` if it was never mounted, is closed or was removed.
+    pub(super) fn heartbeat_status(&self) -> Option<DriveStatus> {
+        let mount = self.mount.as_ref().filter(|_| self.failure != Some(Failure::Removed))?;
+        let DriveHello { drive, failed, serving, in_doubt } = self.hello()?;
+        let mut status = DriveStatus {
+            drive,
+            failed,
+            serving,
+            capacity: mount.capacity,
+            used: 0,
+            replicas_left: u32::MAX,
+            path: self.params.path.clone(),
+            in_doubt,
+            damage: Vec::new(),
+            scrubbed: 0,
+        };
+        if self.is_mounted() {
+            let usage = self.store.usage();
+            let bytes = |extents: u32| u64::from(extents) * EXTENT as u64;
+            let free = usage.free_extents.saturating_sub(usage.stocked_extents);
+            (status.capacity, status.used) = (bytes(usage.extents), bytes(usage.extents - free));
+            (status.replicas_left, status.damage) = (usage.replicas_left, self.store.damage());
+            let scrub_percent = u64::from(usage.scrubbed) * 100 / u64::from(usage.extents.max(1));
+            status.scrubbed = u8::try_from(scrub_percent).unwrap_or(100);
+        }
+        Some(status)
+    }
+
+    /// Describes the drive for the admin socket and metrics.
+    pub(super) fn view(&self) -> DriveView {
+        let mut view = DriveView {
+            handle: self.handle(),
+            drive: self.id().unwrap_or(DriveId(0)),
+            state: self.status.clone(),
+            since: self.status_since,
+            settled: !matches!(self.confirmation, Confirmation::Pending { .. })
+                || self.state == StoreState::Failed,
+            journal: JournalFill::default(),
+            rot: DriveRot::default(),
+        };
+        if self.is_mounted() {
+            let (usage, block) = (self.store.usage(), BLOCK as u64);
+            view.journal =
+                JournalFill { used: usage.journal_used * block, size: usage.journal_window * block };
+            view.rot = DriveRot {
+                bad: usage.bad_blocks as u64,
+                found: usage.found_bad,
+                mended: usage.mended,
+                scrubbed: usage.scrubbed_bytes,
+            };
+        }
+        view
+    }
+}

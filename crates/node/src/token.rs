@@ -1,0 +1,21 @@
+//! The layout of the 64-bit tokens that match replies to data-plane requests.
+//!
+//! Sessions, snapshot readers, resyncs and the node itself share one link to each peer. The high bits of a token
+//! identify the sender, so that its reply can be routed:
+//!
+//! | bit 63 | bits 62 to 48 | sender |
+//! | --- | --- | --- |
+//! | 0 | instance tag, not 0 | a session or snapshot reader; bits 47 to 0 are its own token |
+//! | 1 | bit 62 clear | a resync |
+//! | 1 | bit 62 set | the node: lease requests and remote attachments |
+//!
+//! Token 0 marks a request that expects no reply, or a reply that was not requested.
+
+/// The first token of the resync range.
+pub(crate) const RESYNC_BASE: u64 = 1 << 63;
+/// The first token of the node's own range.
+pub(crate) const NODE_BASE: u64 = RESYNC_BASE | 1 << 62;
+/// The number of low bits available to a session or snapshot reader.
+pub(crate) const INSTANCE_SHIFT: u32 = 48;
+/// The largest instance tag.
+pub(crate) const INSTANCE_TAG_MAX: u64 = 0x7fff;
