@@ -7,94 +7,25 @@ use daemon::config::{self, ConfigError};
 use hex::FromHex;
 use proto::limits::NAME_MAX;
 use proto::{ClusterId, NodeId};
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer, Serialize};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 /// Default of `nbd_clients`.
-const DEFAULT_NBD_CLIENTS: u32 = 1024;
+const DEFAULT_NBD_CLIENTS: usize = 1024;
 /// Maximum length of a Unix socket path in bytes: the size of `sun_path` without the terminating zero.
 pub const SOCKET_PATH_MAX: usize = 107;
 
 pub use daemon::LogFormat;
 
-/// The contents of the file before validation. [`Config`] documents the fields.
-#[derive(Clone, Debug, Deserialize)]
+/// The configuration of a node. [`Config::parse`] validates it and resolves its relative paths.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct ConfigFile {
-    node_id: Option<u32>,
-    name: Option<String>,
-    cluster: Option<String>,
-    zone: String,
-    token: String,
-    state_dir: PathBuf,
-    data_address: SocketAddr,
-    nbd_socket: PathBuf,
-    nbd_tcp: Option<SocketAddr>,
-    nbd_clients: u32,
-    admin_socket: PathBuf,
-    admin_address: Option<SocketAddr>,
-    metad: Vec<String>,
-    metad_file: Option<PathBuf>,
-    drives: Vec<PathBuf>,
-    insecure_network: bool,
-    log: String,
-    log_format: LogFormat,
-}
-
-impl Default for ConfigFile {
-    fn default() -> ConfigFile {
-        ConfigFile {
-            node_id: None,
-            name: None,
-            cluster: None,
-            zone: String::new(),
-            token: String::new(),
-            state_dir: "/var/lib/blockd".into(),
-            data_address: SocketAddr::from(([127, 0, 0, 1], 0)),
-            nbd_socket: "/run/blockd/nbd.sock".into(),
-            nbd_tcp: None,
-            nbd_clients: DEFAULT_NBD_CLIENTS,
-            admin_socket: "/run/blockd/admin.sock".into(),
-            admin_address: None,
-            metad: Vec::new(),
-            metad_file: None,
-            drives: Vec::new(),
-            insecure_network: false,
-            log: "info".into(),
-            log_format: LogFormat::Logfmt,
-        }
-    }
-}
-
-/// The keys of [`ConfigFile`]. Tests keep this list equal to the struct and to the reference page.
-const KEYS: &[&str] = &[
-    "node_id",
-    "name",
-    "cluster",
-    "zone",
-    "token",
-    "state_dir",
-    "data_address",
-    "nbd_socket",
-    "nbd_tcp",
-    "nbd_clients",
-    "admin_socket",
-    "admin_address",
-    "metad",
-    "metad_file",
-    "drives",
-    "insecure_network",
-    "log",
-    "log_format",
-];
-
-/// The validated configuration of a node. Relative paths have been resolved.
-#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Config {
     /// Node id. Normally absent, because metad assigns it and `state_dir` stores it.
-    pub node: Option<NodeId>,
+    pub node_id: Option<NodeId>,
     /// Cluster id. Normally absent, like the node id.
+    #[serde(deserialize_with = "deserialize_cluster")]
     pub cluster: Option<ClusterId>,
     /// Node name. If absent, the short host name is used.
     pub name: Option<String>,
@@ -131,6 +62,31 @@ pub struct Config {
     pub log_format: LogFormat,
 }
 
+impl Default for Config {
+    fn default() -> Config {
+        Config {
+            node_id: None,
+            name: None,
+            cluster: None,
+            zone: String::new(),
+            token: String::new(),
+            state_dir: "/var/lib/blockd".into(),
+            data_address: SocketAddr::from(([127, 0, 0, 1], 0)),
+            nbd_socket: "/run/blockd/nbd.sock".into(),
+            nbd_tcp: None,
+            nbd_clients: DEFAULT_NBD_CLIENTS,
+            admin_socket: "/run/blockd/admin.sock".into(),
+            admin_address: None,
+            metad: Vec::new(),
+            metad_file: None,
+            drives: Vec::new(),
+            insecure_network: false,
+            log: "info".into(),
+            log_format: LogFormat::Logfmt,
+        }
+    }
+}
+
 impl Config {
     /// Reads and validates the file at `path`. Relative paths in the file are resolved against its directory.
     ///
@@ -145,16 +101,12 @@ impl Config {
     /// # Errors
     /// Fails on invalid TOML, an unknown key or an invalid value.
     pub fn parse(text: &str, path: &Path) -> Result<Config, ConfigError> {
-        config::parse(text, path, KEYS, ConfigFile::validate)
+        config::parse(text, path, Config::validate)
     }
-}
 
-impl ConfigFile {
     /// Checks the values and resolves relative paths against `base`. An error starts with the offending key.
     fn validate(self, base: &Path) -> Result<Config, String> {
-        let cluster = self.cluster.as_deref().map(parse_cluster).transpose();
-        let cluster = cluster.map_err(|error| format!("cluster: {error}"))?;
-        if self.node_id == Some(0) {
+        if self.node_id == Some(NodeId(0)) {
             return Err("node_id: must be at least 1".into());
         }
         if self.nbd_clients == 0 {
@@ -192,26 +144,9 @@ impl ConfigFile {
             return Err(format!("drives: \"{}\" is listed twice", drives[i].display()));
         }
         config::check_log_filter(&self.log)?;
-        Ok(Config {
-            node: self.node_id.map(NodeId),
-            cluster,
-            name: self.name,
-            zone: self.zone,
-            token: self.token,
-            state_dir: base.join(self.state_dir),
-            data_address: self.data_address,
-            nbd_socket,
-            nbd_tcp: self.nbd_tcp,
-            nbd_clients: self.nbd_clients as usize,
-            admin_socket,
-            admin_address: self.admin_address,
-            metad: self.metad,
-            metad_file: self.metad_file.map(|f| base.join(f)),
-            drives,
-            insecure_network: self.insecure_network,
-            log: self.log,
-            log_format: self.log_format,
-        })
+        let (state_dir, metad_file) =
+            (base.join(self.state_dir), self.metad_file.map(|file| base.join(file)));
+        Ok(Config { state_dir, nbd_socket, admin_socket, metad_file, drives, ..self })
     }
 }
 
@@ -223,6 +158,11 @@ pub fn parse_cluster(text: &str) -> Result<ClusterId, &'static str> {
     let bytes = FromHex::from_hex(text.replace('-', ""));
     let bytes = bytes.map_err(|_| "a cluster id must be 32 hexadecimal digits")?;
     Ok(ClusterId(u128::from_be_bytes(bytes)))
+}
+
+fn deserialize_cluster<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<ClusterId>, D::Error> {
+    let cluster = parse_cluster(&String::deserialize(deserializer)?);
+    cluster.map(Some).map_err(|error| serde::de::Error::custom(format!("cluster: {error}")))
 }
 
 /// Formats a cluster id as 32 hexadecimal digits.
@@ -264,7 +204,7 @@ mod tests {
             "#,
         )
         .unwrap();
-        assert_eq!(c.node, Some(NodeId(3)));
+        assert_eq!(c.node_id, Some(NodeId(3)));
         assert_eq!(c.cluster, Some(ClusterId(0x0001_0203_0405_0607_0809_0a0b_0c0d_0e0f)));
         assert_eq!(format_cluster(c.cluster.unwrap()), "000102030405060708090a0b0c0d0e0f");
         assert_eq!(c.state_dir, Path::new("/etc/blockd/state"));
@@ -280,14 +220,15 @@ mod tests {
             "/etc/blockd/blockd.toml: unknown key \"metads\"; did you mean \"metad\"?"
         );
         assert!(parse("data_adress = '127.0.0.1:1'").unwrap_err().contains("did you mean \"data_address\"?"));
-        assert!(parse("banana = 1").unwrap_err().contains("valid keys: node_id, name"));
+        assert!(parse("banana = 1").unwrap_err().contains("valid keys: admin_address, admin_socket"));
     }
 
     #[test]
     fn key_list_matches_the_struct() {
-        let error = toml::from_str::<ConfigFile>("banana = 1").unwrap_err().to_string();
-        let named: Vec<&str> = error.split('`').skip(3).step_by(2).collect();
-        assert_eq!(named, KEYS);
+        let error = toml::from_str::<Config>("banana = 1").unwrap_err().to_string();
+        let mut named: Vec<&str> = error.split('`').skip(3).step_by(2).collect();
+        named.sort_unstable();
+        assert_eq!(named, config::keys::<Config>());
     }
 
     #[test]
@@ -330,7 +271,7 @@ mod tests {
     fn every_key_is_in_the_reference() {
         let reference = include_str!("../../../docs/reference/configuration.md");
         let section = reference.split("\n## ").find(|section| section.starts_with("blockd.toml")).unwrap();
-        for key in KEYS {
+        for key in config::keys::<Config>() {
             assert!(section.contains(&format!("\n| `{key}` |")), "{key} is not documented");
         }
     }

@@ -219,17 +219,17 @@ fn identify(
     metad: &MetadClient,
     mut request: RegisterRequest,
 ) -> anyhow::Result<(Identity, RegisterRequest)> {
-    let identity = match state.identity(config.node, config.cluster)? {
+    let identity = match state.identity(config.node_id, config.cluster)? {
         Some(identity) => identity,
         None => {
             tracing::info!("this node is not in a cluster yet; joining");
-            request.node = config.node.map_or(0, |n| n.0);
+            request.node = config.node_id.map_or(0, |n| n.0);
             request.cluster = config.cluster.map(|c| c.0.to_be_bytes().to_vec()).unwrap_or_default();
-            let answer = join(runtime, metad, &request)?;
-            let cluster = <[u8; 16]>::try_from(answer.cluster.as_slice())
+            let response = join(runtime, metad, &request)?;
+            let cluster = <[u8; 16]>::try_from(response.cluster.as_slice())
                 .ok()
                 .context("metad's response has no cluster id")?;
-            Identity { cluster: ClusterId(u128::from_be_bytes(cluster)), node: NodeId(answer.node) }
+            Identity { cluster: ClusterId(u128::from_be_bytes(cluster)), node: NodeId(response.node) }
         }
     };
     state.set_identity(&identity)?;
@@ -249,7 +249,7 @@ fn join(
     let mut last_logged = start;
     loop {
         match runtime.block_on(metad.register(request)) {
-            Ok(answer) => return Ok(answer),
+            Ok(response) => return Ok(response),
             Err(CallError::Unavailable) => {}
             Err(refused) => bail!("cannot join the cluster: {refused}"),
         }

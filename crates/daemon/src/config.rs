@@ -3,6 +3,7 @@
 //! An unknown key is an error, because a misspelled setting would otherwise be ignored silently. The error
 //! suggests the closest valid key.
 
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -30,17 +31,17 @@ pub fn read(path: &Path) -> Result<String, ConfigError> {
 /// file's directory, against which relative paths are resolved.
 ///
 /// # Errors
-/// Fails if the text is not valid TOML for `F`, if it has a key outside `keys`, or if `validate` fails.
-pub fn parse<F: DeserializeOwned, C>(
+/// Fails if the text is not valid TOML for `C`, if it has an unknown key, or if `validate` fails.
+pub fn parse<C: Default + Serialize + DeserializeOwned>(
     text: &str,
     path: &Path,
-    keys: &[&str],
-    validate: impl FnOnce(F, &Path) -> Result<C, String>,
+    validate: impl FnOnce(C, &Path) -> Result<C, String>,
 ) -> Result<C, ConfigError> {
+    let keys = keys::<C>();
     let parse = || {
         let table: toml::Table = toml::from_str(text).map_err(|error| error.to_string())?;
-        if let Some(key) = table.keys().find(|key| !keys.contains(&key.as_str())) {
-            return Err(format!("unknown key \"{key}\"; {}", suggestion(key, keys)));
+        if let Some(key) = table.keys().find(|key| !keys.contains(key)) {
+            return Err(format!("unknown key \"{key}\"; {}", suggestion(key, &keys)));
         }
         let file = toml::from_str(text).map_err(|error| error.to_string())?;
         validate(file, path.parent().unwrap_or(Path::new(".")))
@@ -48,8 +49,19 @@ pub fn parse<F: DeserializeOwned, C>(
     parse().map_err(|message| ConfigError::Invalid(path.into(), message))
 }
 
+/// Returns the keys of the configuration struct `C`.
+///
+/// # Panics
+/// Panics if `C` does not serialize as a struct.
+#[must_use]
+pub fn keys<C: Default + Serialize>() -> Vec<String> {
+    // JSON rather than TOML, because TOML omits the fields that are `None`.
+    let defaults = serde_json::to_value(C::default()).expect("the defaults are serializable");
+    defaults.as_object().expect("the configuration is a struct").keys().cloned().collect()
+}
+
 /// Suggests the closest valid key, or lists all keys if none is close enough to be a likely typo.
-fn suggestion(unknown: &str, keys: &[&str]) -> String {
+fn suggestion(unknown: &str, keys: &[String]) -> String {
     match keys.iter().map(|key| (strsim::levenshtein(unknown, key), key)).min() {
         Some((distance, key)) if distance <= (key.len() / 3).max(2) => format!("did you mean \"{key}\"?"),
         _ => format!("valid keys: {}", keys.join(", ")),

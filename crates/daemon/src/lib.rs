@@ -18,12 +18,12 @@ pub mod metrics;
 pub mod priority;
 
 use sd_notify::NotifyState;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Output format of the log.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Deserialize, Default, clap::ValueEnum)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, Default, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
     /// One line of `key=value` pairs per event.

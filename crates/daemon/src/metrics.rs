@@ -1,7 +1,8 @@
 //! Renders the `/metrics` page in the OpenMetrics text format, which Prometheus scrapes.
 //!
 //! The daemons keep their counters in plain fields, so that counting needs neither locks nor atomics. Each
-//! scrape builds a new [`Page`] from a snapshot of those fields. `docs/reference/metrics.md` lists the metrics.
+//! scrape builds a new [`Page`] from a snapshot of those fields. `docs/reference/metrics.md` lists
+//! the metrics.
 
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet, text};
 use prometheus_client::metrics::MetricType;

@@ -1,14 +1,14 @@
 //! Parsing and validation of `metad.toml`. `docs/reference/configuration.md` documents every key.
 
 use daemon::config::{self, ConfigError};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 pub use daemon::LogFormat;
 
 /// The configuration of one metad.
-#[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
     /// Raft member id. It must be at least 1, unique within the cluster, and never change.
@@ -52,20 +52,6 @@ impl Default for Config {
     }
 }
 
-/// The keys of [`Config`]. Tests keep this list equal to the struct and to the reference page.
-const KEYS: &[&str] = &[
-    "id",
-    "state_dir",
-    "address",
-    "advertise",
-    "metrics_address",
-    "insecure_network",
-    "heartbeat_ms",
-    "election_ms",
-    "log",
-    "log_format",
-];
-
 impl Config {
     /// Reads and validates the file at `path`. Relative paths in the file are resolved against its directory.
     ///
@@ -80,7 +66,7 @@ impl Config {
     /// # Errors
     /// Fails on invalid TOML, an unknown key or an invalid value.
     pub fn parse(text: &str, path: &Path) -> Result<Config, ConfigError> {
-        config::parse(text, path, KEYS, Config::validate)
+        config::parse(text, path, Config::validate)
     }
 
     /// Checks the values and resolves `state_dir` against `base`. An error starts with the offending key.
@@ -132,14 +118,15 @@ mod tests {
             parse("adress = 'x'").unwrap_err(),
             "/etc/blockd/metad.toml: unknown key \"adress\"; did you mean \"address\"?"
         );
-        assert!(parse("banana = 1").unwrap_err().contains("valid keys: id, state_dir"));
+        assert!(parse("banana = 1").unwrap_err().contains("valid keys: address, advertise"));
     }
 
     #[test]
     fn key_list_matches_the_struct() {
         let error = toml::from_str::<Config>("banana = 1").unwrap_err().to_string();
-        let named: Vec<&str> = error.split('`').skip(3).step_by(2).collect();
-        assert_eq!(named, KEYS);
+        let mut named: Vec<&str> = error.split('`').skip(3).step_by(2).collect();
+        named.sort_unstable();
+        assert_eq!(named, config::keys::<Config>());
     }
 
     #[test]
@@ -163,7 +150,7 @@ mod tests {
     fn every_key_is_in_the_reference() {
         let reference = include_str!("../../../docs/reference/configuration.md");
         let section = reference.split("\n## ").find(|section| section.starts_with("metad.toml")).unwrap();
-        for key in KEYS {
+        for key in config::keys::<Config>() {
             assert!(section.contains(&format!("\n| `{key}` |")), "{key} is not documented");
         }
     }

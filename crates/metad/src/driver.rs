@@ -107,19 +107,23 @@ impl Driver {
     }
 
     /// Handles a request from a storage node.
-    pub async fn node(&self, from: NodeId, request: MetaRequest) -> Result<MetaAnswer, ShuttingDown> {
+    pub async fn handle_node_request(
+        &self,
+        from: NodeId,
+        request: MetaRequest,
+    ) -> Result<MetaAnswer, ShuttingDown> {
         let (done, wait) = oneshot::channel();
         self.send(DriverCall::Node { from, request, done });
         wait.await.map_err(|_| ShuttingDown)
     }
 
     /// Reports the wall-clock time that a node sent with its heartbeat.
-    pub fn clock(&self, node: NodeId, wall_ms: u64) {
+    pub fn report_clock(&self, node: NodeId, wall_ms: u64) {
         self.send(DriverCall::Clock { node, wall_ms });
     }
 
     /// Handles an admin request. `id` deduplicates retries.
-    pub async fn admin(
+    pub async fn handle_admin_request(
         &self,
         id: Option<RequestId>,
         request: AdminRequest,

@@ -28,20 +28,20 @@ where
         Some((volume, snapshot)) => (volume, lookup(volume, snapshot)),
         None => (export, MetaRequest::Volumes { name: Some(export.to_owned()) }),
     };
-    let nothing = ChangeBases { branch: BranchId(0), found: vec![None; snapshots.len()] };
-    let Some((branch, export_generation)) = view_in(call(request).await)? else { return Some(nothing) };
-    let mut found = Vec::with_capacity(snapshots.len());
+    let none_found = ChangeBases { branch: BranchId(0), generations: vec![None; snapshots.len()] };
+    let Some((branch, export_generation)) = view_in(call(request).await)? else { return Some(none_found) };
+    let mut generations = Vec::with_capacity(snapshots.len());
     for s in snapshots {
         let base = view_in(call(lookup(volume, s)).await)?;
-        found.push(base.filter(|(b, g)| *b == branch && *g < export_generation).map(|(_, g)| g));
+        generations.push(base.filter(|(b, g)| *b == branch && *g < export_generation).map(|(_, g)| g));
     }
-    Some(ChangeBases { branch, found })
+    Some(ChangeBases { branch, generations })
 }
 
 /// Extracts the view from a response. Returns `None` if metad is unavailable, and `Some(None)` if the name
 /// does not exist.
-fn view_in(answer: MetaAnswer) -> Option<Option<View>> {
-    match answer {
+fn view_in(response: MetaAnswer) -> Option<Option<View>> {
+    match response {
         MetaAnswer::Snapshot(s) => Some(s.levels.first().map(|l| (l.branch, l.generation))),
         // The head of a volume is later than all its snapshots.
         MetaAnswer::Volumes(v) => Some(v.first().map(|v| (v.branch, Generation(u32::MAX)))),
@@ -93,20 +93,20 @@ mod tests {
         }
     }
 
-    async fn found(export: &str, snapshots: &[&str]) -> Option<Vec<Option<u32>>> {
+    async fn generations(export: &str, snapshots: &[&str]) -> Option<Vec<Option<u32>>> {
         let snapshots: Vec<String> = snapshots.iter().map(|s| (*s).to_owned()).collect();
         let bases = resolve_bases(export, &snapshots, metad).await?;
-        Some(bases.found.iter().map(|g| g.map(|g| g.0)).collect())
+        Some(bases.generations.iter().map(|g| g.map(|g| g.0)).collect())
     }
 
     #[tokio::test]
     async fn only_older_snapshots_of_the_same_branch_are_offered() {
         let all = ["old", "a", "b", "none"];
-        assert_eq!(found("v", &all).await, Some(vec![None, Some(4), Some(6), None]));
-        assert_eq!(found("v@b", &all).await, Some(vec![None, Some(4), None, None]));
-        assert_eq!(found("v@a", &all).await, Some(vec![None; 4]));
-        assert_eq!(found("w", &all).await, Some(vec![None; 4]));
-        assert_eq!(found("v@gone", &["a"]).await, Some(vec![None]));
-        assert_eq!(found("v", &["a", "silent"]).await, None);
+        assert_eq!(generations("v", &all).await, Some(vec![None, Some(4), Some(6), None]));
+        assert_eq!(generations("v@b", &all).await, Some(vec![None, Some(4), None, None]));
+        assert_eq!(generations("v@a", &all).await, Some(vec![None; 4]));
+        assert_eq!(generations("w", &all).await, Some(vec![None; 4]));
+        assert_eq!(generations("v@gone", &["a"]).await, Some(vec![None]));
+        assert_eq!(generations("v", &["a", "silent"]).await, None);
     }
 }

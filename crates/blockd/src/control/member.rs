@@ -168,15 +168,15 @@ impl Member {
                 return MetaAnswer::Unavailable;
             }
         }
-        let answer = self.metad.call(request).await;
+        let response = self.metad.call(request).await;
         let unknown =
-            matches!(answer, MetaAnswer::Refused(MetaRefusal::UnknownNode | MetaRefusal::UnknownDrive));
+            matches!(response, MetaAnswer::Refused(MetaRefusal::UnknownNode | MetaRefusal::UnknownDrive));
         if unknown && matches!(request, MetaRequest::Heartbeat { .. }) {
             // metad was restored from a backup that predates this node or one of its drives.
             self.registered.send_replace(None);
             self.registration_needed.notify_one();
         }
-        answer
+        response
     }
 
     /// Forwards the leader's watch stream to the shard, reconnecting whenever it ends. Never returns.
@@ -238,8 +238,8 @@ impl Member {
     pub async fn handle(self: Arc<Self>, message: ToControl) {
         match message {
             ToControl::Meta { token, request } => {
-                let answer = self.call(&request).await;
-                self.shard.send(ToShard::Meta { token, answer });
+                let response = self.call(&request).await;
+                self.shard.send(ToShard::Meta { token, response });
             }
             ToControl::Volumes { query, name } => {
                 let snapshot = name.as_deref().and_then(|n| n.split_once('@'));
@@ -249,13 +249,13 @@ impl Member {
                     }
                     None => MetaRequest::Volumes { name },
                 };
-                let answer = self.call(&request).await;
-                self.shard.send(ToShard::Volumes { query, answer });
+                let response = self.call(&request).await;
+                self.shard.send(ToShard::Volumes { query, response });
             }
             ToControl::ChangeBases { connection, export, snapshots } => {
-                let answer =
+                let response =
                     resolve_bases(&export, &snapshots, async |request| self.call(&request).await).await;
-                self.shard.send(ToShard::ChangeBases { connection, export, answer });
+                self.shard.send(ToShard::ChangeBases { connection, export, response });
             }
             ToControl::Resolve { link, address } => {
                 let found = tokio::net::lookup_host(&address).await.map(|mut a| a.next());
@@ -272,7 +272,7 @@ impl Member {
                          blockd");
                 }
             }
-            ToControl::Opened { drive, path } => {
+            ToControl::Mounted { drive, path } => {
                 let names = [drive.to_string(), path.display().to_string()];
                 let clear = move |state: &StateDir| names.iter().try_for_each(|n| state.clear_failed(n));
                 if let Err(error) = self.update_state_dir(clear).await {

@@ -201,9 +201,9 @@ impl MetadClient {
         loop {
             let Some((address, client)) = self.current_client() else { return Err(CallError::Unavailable) };
             match tokio::time::timeout_at(deadline, call(client)).await {
-                Ok(Ok(answer)) => {
+                Ok(Ok(response)) => {
                     self.note_success(&address);
-                    return Ok(answer.into_inner());
+                    return Ok(response.into_inner());
                 }
                 Ok(Err(status)) => self.handle_failure(&address, &status).await?,
                 Err(_) => {
@@ -222,13 +222,13 @@ impl MetadClient {
     /// Sends one request and returns the response, or `Unavailable` on any failure.
     pub async fn call(&self, request: &MetaRequest) -> MetaAnswer {
         let bytes = postcard::to_stdvec(request).expect("encoding to a vector cannot fail");
-        let answer = self
+        let response = self
             .with_leader(Duration::from_nanos(request.patience().0), |mut c| {
                 let (request, wall_ms) = (bytes.clone(), daemon::wall_ms());
                 async move { c.call(NodeCall { request, wall_ms }).await }
             })
             .await;
-        match answer {
+        match response {
             Ok(a) => postcard::from_bytes(&a.answer).unwrap_or_else(|error| {
                 tracing::error!(%error, "cannot decode a response from metad; check that the versions match");
                 MetaAnswer::Unavailable
@@ -245,14 +245,14 @@ impl MetadClient {
     /// # Errors
     /// Fails if metad refuses the node or if no leader responds within two seconds.
     pub async fn register(&self, request: &RegisterRequest) -> Result<RegisterAnswer, CallError> {
-        let answer = self
+        let response = self
             .with_leader(Duration::from_secs(2), |mut c| {
                 let request = request.clone();
                 async move { c.register(request).await }
             })
             .await?;
-        self.add_addresses(answer.metad.iter().cloned());
-        Ok(answer)
+        self.add_addresses(response.metad.iter().cloned());
+        Ok(response)
     }
 
     /// Opens the leader's stream of updates for this node.
@@ -294,8 +294,8 @@ mod tests {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let client = MetadClient::new(vec!["127.0.0.1:1".into(), "127.0.0.1:2".into()], None);
         let started = Instant::now();
-        let answer = runtime.block_on(client.call(&MetaRequest::Volumes { name: None }));
-        assert_eq!(answer, MetaAnswer::Unavailable);
+        let response = runtime.block_on(client.call(&MetaRequest::Volumes { name: None }));
+        assert_eq!(response, MetaAnswer::Unavailable);
         assert!(started.elapsed() < Duration::from_millis(1500), "{:?}", started.elapsed());
         let tried = client.describe_attempts();
         assert!(tried.starts_with("127.0.0.1:1 (") && tried.contains(", 127.0.0.1:2 ("), "{tried}");

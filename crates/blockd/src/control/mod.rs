@@ -41,11 +41,11 @@ pub struct ChangeBases {
     pub branch: BranchId,
     /// One entry per requested snapshot. It is `None` if the snapshot does not exist or is not comparable
     /// with the export.
-    pub found: Vec<Option<Generation>>,
+    pub generations: Vec<Option<Generation>>,
 }
 
 /// A callback that receives the result of mounting a drive.
-pub type DriveOpened = Box<dyn FnOnce(Result<DriveId, Failure>) + Send>;
+pub type MountCallback = Box<dyn FnOnce(Result<DriveId, Failure>) + Send>;
 
 /// A message from the shard to the control thread.
 #[derive(Debug)]
@@ -87,7 +87,7 @@ pub enum ToControl {
     },
     /// Clear a drive's failure record. The drive is mounted, and its store now tracks which replicas are in
     /// doubt.
-    Opened {
+    Mounted {
         /// The mounted drive.
         drive: DriveId,
         /// Its path, under which a failure may also have been recorded.
@@ -109,7 +109,7 @@ pub enum ToShard {
         /// The token of the request.
         token: u64,
         /// metad's response.
-        answer: MetaAnswer,
+        response: MetaAnswer,
     },
     /// An update from metad's watch stream.
     Watch(WatchUpdate),
@@ -118,7 +118,7 @@ pub enum ToShard {
         /// The NBD option that needs the result.
         query: VolumeQuery,
         /// metad's response.
-        answer: MetaAnswer,
+        response: MetaAnswer,
     },
     /// The response to [`ToControl::ChangeBases`].
     ChangeBases {
@@ -127,7 +127,7 @@ pub enum ToShard {
         /// Name of the export.
         export: String,
         /// The generations, or `None` if metad is unavailable.
-        answer: Option<ChangeBases>,
+        response: Option<ChangeBases>,
     },
     /// The response to [`ToControl::Resolve`].
     Resolved {
@@ -141,9 +141,9 @@ pub enum ToShard {
         /// The device, already opened and locked.
         drive: Drive,
         /// Random id of this mount, for the drive's mount history.
-        opening: OpenId,
+        mount_id: OpenId,
         /// Receives the result.
-        opened: DriveOpened,
+        on_mounted: MountCallback,
     },
     /// Call the function with a status snapshot.
     Status(Box<dyn FnOnce(Status) + Send>),

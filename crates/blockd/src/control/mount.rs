@@ -152,9 +152,9 @@ pub fn add(
         }
         (claim, None) => claim?,
     };
-    let opened = mount(member, path, claim, Some(ADD_TIMEOUT))?;
+    let mounted = mount(member, path, claim, Some(ADD_TIMEOUT))?;
     member.mounts.clear_missing(path);
-    Ok(opened)
+    Ok(mounted)
 }
 
 /// Mounts a claimed drive and waits for the store's result, without a limit if `timeout` is `None`.
@@ -176,10 +176,10 @@ fn mount(
         member.state.has_failed(&path_text)? | member.state.has_failed(&superblock.drive.to_string())?;
     let capacity = drive.size;
     member.add_drive(RegisterDrive { drive: superblock.drive.0, capacity, path: path.display().to_string() });
-    let opening = OpenId(daemon::random_u64().map_err(failed)?);
+    let mount_id = OpenId(daemon::random_u64().map_err(failed)?);
     let (result_tx, result_rx) = mpsc::channel();
-    let opened = Box::new(move |result| drop(result_tx.send(result)));
-    member.shard().send(ToShard::Drive { drive, opening, opened });
+    let on_mounted = Box::new(move |result| drop(result_tx.send(result)));
+    member.shard().send(ToShard::Drive { drive, mount_id, on_mounted });
     let result = match timeout {
         None => result_rx.recv().map_err(|_| MountError::Stopping(path.into()))?,
         Some(waited) => result_rx.recv_timeout(waited).map_err(|e| match e {

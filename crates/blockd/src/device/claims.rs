@@ -18,21 +18,21 @@ enum Identity {
     File(u64, u64),
 }
 
-type Held = BTreeMap<Identity, PathBuf>;
+type ClaimTable = BTreeMap<Identity, PathBuf>;
 
 /// The set of drives that this process has claimed. Clones share the set.
 #[derive(Clone, Default, Debug)]
-pub struct Claims(Arc<Mutex<Held>>);
+pub struct Claims(Arc<Mutex<ClaimTable>>);
 
 /// A claim on one drive, which is released on drop.
 #[derive(Debug)]
 pub struct Claim {
     identity: Identity,
-    held: Arc<Mutex<Held>>,
+    claimed: Arc<Mutex<ClaimTable>>,
 }
 
-fn locked(held: &Mutex<Held>) -> MutexGuard<'_, Held> {
-    held.lock().unwrap_or_else(PoisonError::into_inner)
+fn locked(claimed: &Mutex<ClaimTable>) -> MutexGuard<'_, ClaimTable> {
+    claimed.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Claims {
@@ -49,18 +49,18 @@ impl Claims {
         } else {
             Identity::File(meta.dev(), meta.ino())
         };
-        let mut held = locked(&self.0);
-        if let Some(known) = held.get(&identity) {
+        let mut claimed = locked(&self.0);
+        if let Some(known) = claimed.get(&identity) {
             return Err(DeviceError::AlreadyClaimed { path: path.into(), known: known.clone() });
         }
-        held.insert(identity, path.into());
-        Ok(Claim { identity, held: self.0.clone() })
+        claimed.insert(identity, path.into());
+        Ok(Claim { identity, claimed: self.0.clone() })
     }
 }
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        locked(&self.held).remove(&self.identity);
+        locked(&self.claimed).remove(&self.identity);
     }
 }
 

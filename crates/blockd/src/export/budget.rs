@@ -158,9 +158,9 @@ impl Exports {
     /// ones.
     pub(super) fn account(&mut self, ring: &mut Ring<Tag>, id: ConnId) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
-        let held = connection.server.awaited();
-        self.budget.partial_write_bytes = self.budget.partial_write_bytes + held
-            - std::mem::replace(&mut connection.partial_write_bytes, held);
+        let bytes = connection.server.awaited();
+        self.budget.partial_write_bytes = self.budget.partial_write_bytes + bytes
+            - std::mem::replace(&mut connection.partial_write_bytes, bytes);
         while self.budget.partial_write_bytes > self.limits.partial_write_bytes {
             let waiting =
                 self.connections.iter().filter(|(_, connection)| connection.partial_write_bytes > 0);

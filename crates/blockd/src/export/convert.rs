@@ -62,8 +62,8 @@ pub(super) fn refused(node: &str, volume: &str, error: &ExportError) -> Refused 
     refuse(kind, format!("cannot open volume \"{volume}\" on node {node}: {error}"))
 }
 
-fn volumes(answer: MetaAnswer) -> Result<Vec<VolumeSummary>, ExportError> {
-    match answer {
+fn volumes(response: MetaAnswer) -> Result<Vec<VolumeSummary>, ExportError> {
+    match response {
         MetaAnswer::Volumes(v) => Ok(v),
         MetaAnswer::Refused(MetaRefusal::NoSuchVolume) => Ok(Vec::new()),
         _ => Err(ExportError::NoMetad),
@@ -71,16 +71,16 @@ fn volumes(answer: MetaAnswer) -> Result<Vec<VolumeSummary>, ExportError> {
 }
 
 /// Builds the reply to `NBD_OPT_LIST`, which omits volumes that are not ready.
-pub(super) fn list(node: &str, answer: MetaAnswer) -> Result<Vec<Listed>, Refused> {
+pub(super) fn list(node: &str, response: MetaAnswer) -> Result<Vec<Listed>, Refused> {
     let failed = |e| refuse(RefusalKind::Policy, format!("node {node} cannot list the volumes: {e}"));
-    let ready = volumes(answer).map_err(failed)?.into_iter().filter(|v| v.ready);
+    let ready = volumes(response).map_err(failed)?.into_iter().filter(|v| v.ready);
     Ok(ready.map(|v| Listed { name: v.name, description: String::new() }).collect())
 }
 
 /// Builds the reply to `NBD_OPT_INFO` from metad's description of a volume or snapshot.
-pub(super) fn export_info(node: &str, name: &str, answer: MetaAnswer) -> Result<Export, Refused> {
+pub(super) fn export_info(node: &str, name: &str, response: MetaAnswer) -> Result<Export, Refused> {
     let refused = |e| refused(node, name, &e);
-    match answer {
+    match response {
         MetaAnswer::Snapshot(found) => {
             let size = found.geometry.size;
             return Ok(Export { size, read_only: true, description: String::new() });
@@ -88,7 +88,7 @@ pub(super) fn export_info(node: &str, name: &str, answer: MetaAnswer) -> Result<
         MetaAnswer::Refused(MetaRefusal::NoSuchSnapshot) => return Err(refused(ExportError::NoSuchSnapshot)),
         _ => {}
     }
-    match volumes(answer).map_err(refused)?.as_slice() {
+    match volumes(response).map_err(refused)?.as_slice() {
         [v] if v.ready => Ok(Export { size: v.geometry.size, read_only: false, description: String::new() }),
         [_] => Err(refused(ExportError::NotReady)),
         _ => Err(refused(ExportError::NoSuchVolume)),

@@ -134,7 +134,7 @@ pub struct Exports {
     /// Connections that may have output to send in this iteration.
     dirty: Vec<ConnId>,
     /// Scratch list of `flush`, kept to avoid allocation.
-    held: Vec<ConnId>,
+    unblocked: Vec<ConnId>,
     next_connection: u64,
     next_export: u64,
     /// Whether the node is shutting down.
@@ -155,12 +155,12 @@ impl Exports {
         self.now = now;
         while let Some(&(deadline, id)) = self.handshakes.front() {
             match self.connections.get(&id) {
-                Some(connection) if connection.server.export().is_none() && deadline > now => break,
+                Some(conn) if conn.server.export().is_none() && deadline > now => break,
                 // The client is waiting for this node to open a volume, so extend its deadline.
-                Some(connection) if connection.server.export().is_none() && connection.export.is_some() => {
+                Some(conn) if conn.server.export().is_none() && conn.export.is_some() => {
                     self.handshakes.push_back((now + self.limits.handshake, id));
                 }
-                Some(connection) if connection.server.export().is_none() => {
+                Some(conn) if conn.server.export().is_none() => {
                     self.reject("it did not select an export before the handshake timeout");
                     self.drop_connection(ring, id);
                 }
@@ -190,13 +190,12 @@ impl Exports {
         let late: Vec<ConnId> =
             self.reconnecting.extract_if(.., |(deadline, _)| *deadline <= now).map(|l| l.1).collect();
         for id in late {
-            let Some(connection) = self.connections.get_mut(&id) else { continue };
-            connection.must_reconnect = false;
-            connection.server.pause(false);
-            connection.resume = true;
-            let in_flight = connection.server.in_flight();
-            let volume =
-                connection.export.and_then(|x| self.exports.get(&x)).map(|entry| entry.volume.as_str());
+            let Some(conn) = self.connections.get_mut(&id) else { continue };
+            conn.must_reconnect = false;
+            conn.server.pause(false);
+            conn.resume = true;
+            let in_flight = conn.server.in_flight();
+            let volume = conn.export.and_then(|x| self.exports.get(&x)).map(|entry| entry.volume.as_str());
             tracing::warn!(
                 volume,
                 in_flight,
@@ -211,10 +210,10 @@ impl Exports {
     /// learns the volume's new size.
     pub fn reconnect(&mut self, export: ExportId) {
         let Some(id) = self.exports.get(&export).and_then(|entry| entry.client) else { return };
-        let Some(connection) = self.connections.get_mut(&id) else { return };
+        let Some(conn) = self.connections.get_mut(&id) else { return };
         // A client that is still in its handshake will learn the new size there.
-        if connection.server.export().is_some() && !std::mem::replace(&mut connection.must_reconnect, true) {
-            connection.server.pause(true);
+        if conn.server.export().is_some() && !std::mem::replace(&mut conn.must_reconnect, true) {
+            conn.server.pause(true);
             self.reconnecting.push((self.now + RECONNECT_TIMEOUT, id));
             self.mark_dirty(id);
         }
@@ -251,22 +250,22 @@ impl Exports {
         }
         let id = ConnId(self.next_connection);
         self.next_connection += 1;
-        let mut connection = Connection::new(ring.add(socket));
+        let mut conn = Connection::new(ring.add(socket));
         if self.draining {
-            connection.server.drain();
+            conn.server.drain();
         }
-        self.connections.insert(id, connection);
+        self.connections.insert(id, conn);
         self.handshakes.push_back((self.now + self.limits.handshake, id));
         self.pump(ring, id);
     }
 
     /// Handles a completed receive. An error or the end of the stream closes the connection.
     pub fn received(&mut self, ring: &mut Ring<Tag>, id: ConnId, result: Result<usize, Errno>, buf: Vec<u8>) {
-        let Some(connection) = self.connections.get_mut(&id) else { return };
+        let Some(conn) = self.connections.get_mut(&id) else { return };
         match result {
             Ok(n) if n > 0 => {
-                connection.last_received = self.now;
-                connection.received(buf, n);
+                conn.last_received = self.now;
+                conn.received(buf, n);
                 self.pump(ring, id);
             }
             _ => self.drop_connection(ring, id),
@@ -280,8 +279,8 @@ impl Exports {
 
     /// Handles a completed send. An error closes the connection.
     pub fn sent(&mut self, ring: &mut Ring<Tag>, id: ConnId, result: Result<(), Errno>, out: Outgoing) {
-        let Some(connection) = self.connections.get_mut(&id) else { return };
-        connection.sent(out);
+        let Some(conn) = self.connections.get_mut(&id) else { return };
+        conn.sent(out);
         if result.is_err() {
             return self.drop_connection(ring, id);
         }
@@ -291,34 +290,32 @@ impl Exports {
     /// Runs a connection's protocol machine until it blocks. Returns true if it consumed input or produced a
     /// request.
     fn pump(&mut self, ring: &mut Ring<Tag>, id: ConnId) -> bool {
-        let mut any = false;
+        let mut progressed = false;
         loop {
-            let Some(connection) = self.connections.get_mut(&id) else { return any };
-            let progress = connection.feed_input();
+            let Some(conn) = self.connections.get_mut(&id) else { return progressed };
+            let progress = conn.feed_input();
             let mut dispatched = false;
-            while let Some(ask) =
-                self.connections.get_mut(&id).and_then(|connection| connection.server.poll())
-            {
+            while let Some(ask) = self.connections.get_mut(&id).and_then(|conn| conn.server.poll()) {
                 dispatched = true;
                 self.dispatch(id, ask);
             }
             if !progress && !dispatched {
                 break;
             }
-            any = true;
+            progressed = true;
         }
-        if let Some(connection) = self.connections.get_mut(&id) {
-            connection.receive(ring, Tag::Guest(id, SocketOp::Receive));
+        if let Some(conn) = self.connections.get_mut(&id) {
+            conn.receive(ring, Tag::Guest(id, SocketOp::Receive));
         }
         self.account(ring, id);
         self.mark_dirty(id);
-        any
+        progressed
     }
 
     /// Schedules a connection for the flush at the end of this iteration.
     fn mark_dirty(&mut self, id: ConnId) {
-        if let Some(connection) = self.connections.get_mut(&id)
-            && !std::mem::replace(&mut connection.dirty, true)
+        if let Some(conn) = self.connections.get_mut(&id)
+            && !std::mem::replace(&mut conn.dirty, true)
         {
             self.dirty.push(id);
         }
@@ -344,12 +341,12 @@ impl Exports {
     /// Assigns a ticket to an I/O request and queues it for the state machine.
     fn submit_request(&mut self, id: ConnId, request: RequestId, op: nbd::Op) {
         self.requests += 1;
-        let connection = self.connections.get(&id).expect("the requesting connection exists");
-        let export = connection.export.expect("requests come after the export was opened");
-        if matches!(op, nbd::Op::Changes { .. }) && !self.contexts_match_branch(connection) {
-            let connection = self.connections.get_mut(&id).expect("the requesting connection exists");
+        let conn = self.connections.get(&id).expect("the requesting connection exists");
+        let export = conn.export.expect("requests come after the export was opened");
+        if matches!(op, nbd::Op::Changes { .. }) && !self.contexts_match_branch(conn) {
+            let conn = self.connections.get_mut(&id).expect("the requesting connection exists");
             let reason = "the volume is no longer on the same branch as the snapshot";
-            connection.server.fail(request, nbd::Errno::Invalid, reason);
+            conn.server.fail(request, nbd::Errno::Invalid, reason);
             return self.mark_dirty(id);
         }
         let timer = Timer { kind: Kind::of(&op), since: self.now };
@@ -385,36 +382,36 @@ impl Exports {
         self.to_control.push(ToControl::ChangeBases { connection: id, export: name, snapshots: since });
     }
 
-    fn answer_contexts(&mut self, id: ConnId, answer: Result<Vec<Option<Generation>>, Refused>) {
-        if let Some(connection) = self.connections.get_mut(&id) {
-            connection.server.answer_contexts(answer);
-            connection.resume = true;
+    fn answer_contexts(&mut self, id: ConnId, response: Result<Vec<Option<Generation>>, Refused>) {
+        if let Some(conn) = self.connections.get_mut(&id) {
+            conn.server.answer_contexts(response);
+            conn.resume = true;
             self.mark_dirty(id);
         }
     }
 
     /// Handles the response to [`ToControl::ChangeBases`].
-    pub fn change_bases_resolved(&mut self, id: ConnId, name: &str, answer: Option<ChangeBases>) {
-        let answer = match answer {
-            Some(ChangeBases { branch, found }) => {
-                if let Some(connection) = self.connections.get_mut(&id)
-                    && found.iter().any(Option::is_some)
-                    && !connection.context_branches.contains(&branch)
+    pub fn change_bases_resolved(&mut self, id: ConnId, name: &str, response: Option<ChangeBases>) {
+        let response = match response {
+            Some(ChangeBases { branch, generations }) => {
+                if let Some(conn) = self.connections.get_mut(&id)
+                    && generations.iter().any(Option::is_some)
+                    && !conn.context_branches.contains(&branch)
                 {
-                    connection.context_branches.push(branch);
+                    conn.context_branches.push(branch);
                 }
-                Ok(found)
+                Ok(generations)
             }
             None => Err(convert::refused(&self.node, name, &ExportError::NoMetad)),
         };
-        self.answer_contexts(id, answer);
+        self.answer_contexts(id, response);
     }
 
     /// Returns whether the connection's changed-block contexts belong to the branch that it has open. A
     /// rollback can give the volume a new branch between negotiating the contexts and opening the export.
-    fn contexts_match_branch(&self, connection: &Connection) -> bool {
-        let open = connection.export.and_then(|x| self.exports.get(&x)).map(|entry| &entry.phase);
-        matches!(open, Some(Phase::Open(info)) if connection.context_branches.iter().all(|b| *b == info.branch))
+    fn contexts_match_branch(&self, conn: &Connection) -> bool {
+        let open = conn.export.and_then(|x| self.exports.get(&x)).map(|entry| &entry.phase);
+        matches!(open, Some(Phase::Open(info)) if conn.context_branches.iter().all(|b| *b == info.branch))
     }
 
     /// Handles `NBD_OPT_GO` by asking the state machine to open an export.
@@ -423,22 +420,22 @@ impl Exports {
             let refused = convert::refused(&self.node, &name, &ExportError::Closing);
             return self.reply_export(id, Err(refused));
         }
-        let Some(connection) = self.connections.get_mut(&id) else { return };
+        let Some(conn) = self.connections.get_mut(&id) else { return };
         let export = ExportId(self.next_export);
         self.next_export += 1;
-        connection.export = Some(export);
+        conn.export = Some(export);
         self.exports.insert(export, Export { volume: name.clone(), phase: Phase::Opening, client: Some(id) });
         self.events.push_back(Event::OpenExport { export, volume: name });
     }
 
     /// Replies to `NBD_OPT_GO` or `NBD_OPT_INFO`.
-    fn reply_export(&mut self, id: ConnId, answer: Result<nbd::Export, Refused>) {
-        if let Some(connection) = self.connections.get_mut(&id) {
-            if answer.is_err() {
-                connection.export = None;
+    fn reply_export(&mut self, id: ConnId, response: Result<nbd::Export, Refused>) {
+        if let Some(conn) = self.connections.get_mut(&id) {
+            if response.is_err() {
+                conn.export = None;
             }
-            connection.server.answer_export(answer);
-            connection.resume = true;
+            conn.server.answer_export(response);
+            conn.resume = true;
             self.mark_dirty(id);
         }
     }
@@ -469,8 +466,8 @@ impl Exports {
         if let Phase::Open(info) = &mut entry.phase {
             info.geometry = geometry;
         }
-        if let Some(connection) = entry.client.and_then(|id| self.connections.get_mut(&id)) {
-            connection.server.resized(geometry.size);
+        if let Some(conn) = entry.client.and_then(|id| self.connections.get_mut(&id)) {
+            conn.server.resized(geometry.size);
         }
     }
 
@@ -503,31 +500,31 @@ impl Exports {
         let pending = self.tickets.remove(key);
         pending.lookup.into_iter().for_each(|key| self.budget.finish_lookup(pending.timer.since, key));
         self.latencies.record(pending.timer.kind, now.since(pending.timer.since));
-        let Some(connection) = self.connections.get_mut(&pending.connection) else { return };
+        let Some(conn) = self.connections.get_mut(&pending.connection) else { return };
         match result {
             // During shutdown, send no reply. A client that reconnects then retries, and its guest sees a
             // pause instead of an error. At any other time the error must be reported, because another guest
             // may have used the volume.
-            Err(GuestError::Gone) if self.draining => connection.server.forsake(pending.request),
-            result => convert::complete(&mut connection.server, pending.request, result),
+            Err(GuestError::Gone) if self.draining => conn.server.forsake(pending.request),
+            result => convert::complete(&mut conn.server, pending.request, result),
         }
-        connection.resume = true;
+        conn.resume = true;
         self.mark_dirty(pending.connection);
     }
 
     /// Handles the response to [`ToControl::Volumes`].
-    pub fn volumes_resolved(&mut self, query: VolumeQuery, answer: MetaAnswer) {
+    pub fn volumes_resolved(&mut self, query: VolumeQuery, response: MetaAnswer) {
         match query {
             VolumeQuery::List(id) => {
-                if let Some(connection) = self.connections.get_mut(&id) {
-                    connection.server.answer_list(convert::list(&self.node, answer));
-                    connection.resume = true;
+                if let Some(conn) = self.connections.get_mut(&id) {
+                    conn.server.answer_list(convert::list(&self.node, response));
+                    conn.resume = true;
                     self.mark_dirty(id);
                 }
             }
             VolumeQuery::Info(id, name) => {
-                let answer = convert::export_info(&self.node, &name, answer);
-                self.reply_export(id, answer);
+                let response = convert::export_info(&self.node, &name, response);
+                self.reply_export(id, response);
             }
         }
     }
@@ -538,9 +535,9 @@ impl Exports {
         while i < self.dirty.len() {
             let id = self.dirty[i];
             i += 1;
-            let Some(connection) = self.connections.get_mut(&id) else { continue };
-            connection.collect();
-            if std::mem::take(&mut connection.resume) {
+            let Some(conn) = self.connections.get_mut(&id) else { continue };
+            conn.collect();
+            if std::mem::take(&mut conn.resume) {
                 self.pump(ring, id);
             }
         }
@@ -549,32 +546,32 @@ impl Exports {
     /// Sends the output of all dirty connections at the end of an iteration. Returns true if sending freed
     /// enough credit for a connection to process buffered input, in which case the iteration must continue.
     pub fn flush(&mut self, ring: &mut Ring<Tag>) -> bool {
-        let mut held = std::mem::take(&mut self.held);
+        let mut unblocked = std::mem::take(&mut self.unblocked);
         while let Some(id) = self.dirty.pop() {
-            let Some(connection) = self.connections.get_mut(&id) else { continue };
-            connection.dirty = false;
-            let connected = connection.flush(ring, Tag::Guest(id, SocketOp::Send));
-            if !connected || connection.is_finished() || connection.can_reconnect() {
+            let Some(conn) = self.connections.get_mut(&id) else { continue };
+            conn.dirty = false;
+            let connected = conn.flush(ring, Tag::Guest(id, SocketOp::Send));
+            if !connected || conn.is_finished() || conn.can_reconnect() {
                 self.drop_connection(ring, id);
-            } else if connection.holds_input() {
-                held.push(id);
+            } else if conn.holds_input() {
+                unblocked.push(id);
             } else {
-                connection.receive(ring, Tag::Guest(id, SocketOp::Receive));
+                conn.receive(ring, Tag::Guest(id, SocketOp::Receive));
             }
         }
-        let mut any = false;
-        for id in held.drain(..) {
-            any |= self.pump(ring, id);
+        let mut progressed = false;
+        for id in unblocked.drain(..) {
+            progressed |= self.pump(ring, id);
         }
-        self.held = held;
-        any
+        self.unblocked = unblocked;
+        progressed
     }
 
     fn drop_connection(&mut self, ring: &mut Ring<Tag>, id: ConnId) {
-        let Some(connection) = self.connections.remove(&id) else { return };
-        self.release(id, connection.partial_write_bytes);
-        ring.close(connection.fd());
-        let Some(export) = connection.export else { return };
+        let Some(conn) = self.connections.remove(&id) else { return };
+        self.release(id, conn.partial_write_bytes);
+        ring.close(conn.fd());
+        let Some(export) = conn.export else { return };
         match self.exports.get_mut(&export) {
             Some(entry) if matches!(entry.phase, Phase::Opening) => entry.client = None,
             Some(_) => self.close(export),
@@ -590,8 +587,8 @@ impl Exports {
     /// Stops accepting requests. Each connection closes once its requests in flight have completed.
     pub fn drain(&mut self) {
         self.draining = true;
-        for connection in self.connections.values_mut() {
-            connection.server.drain();
+        for conn in self.connections.values_mut() {
+            conn.server.drain();
         }
         for id in self.connections.keys().copied().collect::<Vec<_>>() {
             self.mark_dirty(id);
@@ -621,10 +618,8 @@ impl Exports {
             }
         }
         for (_, pending) in &self.tickets {
-            let export = self
-                .connections
-                .get(&pending.connection)
-                .and_then(|connection| self.exports.get(&connection.export?));
+            let export =
+                self.connections.get(&pending.connection).and_then(|conn| self.exports.get(&conn.export?));
             if let Some(status) = export.and_then(|entry| all.get_mut(entry.volume.as_str())) {
                 status.in_flight += 1;
             }

@@ -150,9 +150,9 @@ impl<T> Ring<T> {
     /// # Panics
     /// Panics if there are no bytes to write.
     pub fn write(&mut self, fd: Fd, offset: u64, pieces: Vec<Payload>, tag: T) {
-        assert!(pieces.iter().any(|p| !p.is_empty()), "a write must not be empty");
-        if self.sparse && pieces.iter().all(|p| p.bytes().iter().all(|b| *b == 0)) {
-            let len = pieces.iter().map(|p| p.len() as u64).sum();
+        assert!(pieces.iter().any(|pending| !pending.is_empty()), "a write must not be empty");
+        if self.sparse && pieces.iter().all(|pending| pending.bytes().iter().all(|b| *b == 0)) {
+            let len = pieces.iter().map(|pending| pending.len() as u64).sum();
             return self.begin(fd, tag, Operation::Punch { offset, len });
         }
         let vector = self.vectors.pop().unwrap_or_default();
@@ -253,9 +253,9 @@ impl<T> Ring<T> {
     /// # Errors
     /// Fails if `io_uring_enter` reports an error other than a timeout or a transient condition.
     pub fn submit_and_wait(&mut self, wait: Option<Span>) -> io::Result<()> {
-        let waits = if self.done.is_empty() { wait } else { Some(Span(0)) };
+        let timeout = if self.done.is_empty() { wait } else { Some(Span(0)) };
         self.enter_calls += 1;
-        let result = match waits {
+        let result = match timeout {
             None => self.uring.submit_and_wait(1),
             Some(span) => {
                 let time = types::Timespec::from(Duration::from_nanos(span.0));
@@ -305,22 +305,22 @@ impl<T> Ring<T> {
                 match pending.operation.completed(result, retry) {
                     Step::Resubmit => resubmit.push(key),
                     Step::Finished(outcome) => {
-                        let p = ops.remove(key);
-                        fds.end(uring, p.fd);
-                        if let Some(v) = p.operation.into_vector()
+                        let pending = ops.remove(key);
+                        fds.end(uring, pending.fd);
+                        if let Some(v) = pending.operation.into_vector()
                             && vectors.len() < SPARE_VECTORS_MAX
                         {
                             vectors.push(v);
                         }
-                        done.push_back(Completion { tag: p.tag, outcome });
+                        done.push_back(Completion { tag: pending.tag, outcome });
                     }
                 }
             }
         }
         self.completed = completed;
         for key in resubmit {
-            let p = &mut self.ops[key];
-            let entry = p.operation.entry(self.fds.target_of(p.fd)).user_data(key as u64);
+            let pending = &mut self.ops[key];
+            let entry = pending.operation.entry(self.fds.target_of(pending.fd)).user_data(key as u64);
             self.push(&entry);
         }
     }

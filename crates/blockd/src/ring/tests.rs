@@ -242,9 +242,9 @@ fn drop_completes_or_cancels_all_operations() {
         ring.write(file, u64::from(i) * 16 * BLOCK as u64, vec![pattern(16, 5)], 100 + i);
     }
     ring.submit_and_wait(Some(Span(0))).unwrap();
-    let t = Instant::now();
+    let started = Instant::now();
     drop(ring);
-    assert!(t.elapsed() < Duration::from_secs(5));
+    assert!(started.elapsed() < Duration::from_secs(5));
     assert!(b.write_all(&[1; 16]).is_err() || b.read(&mut [0; 1]).unwrap() == 0, "the socket is closed");
     // A write that had not started may have been cancelled, but none may still be running.
     let read = || std::fs::read(dir.path().join("drive")).unwrap();
@@ -267,9 +267,9 @@ fn idle_ring_sleeps_until_a_timeout_or_an_event() {
     let mut other = std::fs::File::from(owned.try_clone().unwrap());
     let fd = ring.add(owned);
     ring.event(fd, 5);
-    let t = Instant::now();
+    let started = Instant::now();
     ring.submit_and_wait(Some(Span::millis(50))).unwrap();
-    assert!(t.elapsed() >= Duration::from_millis(50) && ring.completion().is_none());
+    assert!(started.elapsed() >= Duration::from_millis(50) && ring.completion().is_none());
     let enter_calls = ring.enter_calls;
     std::thread::spawn(move || {
         std::thread::sleep(Duration::from_millis(50));

@@ -4,7 +4,7 @@
 //! When a drive fails, its descriptor and claim are released so that it can be added again without a restart.
 //! Its entry remains until then, for status reports.
 
-use crate::control::{DriveOpened, DriveStatus, ToControl};
+use crate::control::{DriveStatus, MountCallback, ToControl};
 use crate::device::Drive;
 use crate::device::claims::Claim;
 use crate::ring::{Fd, Ring};
@@ -41,7 +41,7 @@ struct Entry {
     drive: u64,
     size: u64,
     /// Receives the result of the mount.
-    on_mounted: Option<DriveOpened>,
+    on_mounted: Option<MountCallback>,
     counts: DriveCounts,
 }
 
@@ -57,7 +57,7 @@ pub struct Drives {
 impl Drives {
     /// Adds an open device and returns its handle. It replaces the entry of a failed drive with the same
     /// path.
-    pub fn add(&mut self, ring: &mut Ring<Tag>, drive: Drive, on_mounted: DriveOpened) -> u32 {
+    pub fn add(&mut self, ring: &mut Ring<Tag>, drive: Drive, on_mounted: MountCallback) -> u32 {
         self.all.retain(|_, entry| entry.device.is_some() || entry.path != drive.path);
         let handle = self.next;
         self.next += 1;
@@ -104,7 +104,7 @@ impl Drives {
     }
 
     /// Handles a successful mount. Returns the message that updates the state directory.
-    pub fn opened(&mut self, handle: u32, drive: DriveId) -> Option<ToControl> {
+    pub fn mounted(&mut self, handle: u32, drive: DriveId) -> Option<ToControl> {
         let entry = self.all.get_mut(&handle)?;
         entry.drive = drive.0;
         self.failed.remove(&drive);
@@ -112,7 +112,7 @@ impl Drives {
         if let Some(callback) = entry.on_mounted.take() {
             callback(Ok(drive));
         }
-        Some(ToControl::Opened { drive, path: entry.path.clone() })
+        Some(ToControl::Mounted { drive, path: entry.path.clone() })
     }
 
     /// Handles a drive failure by closing the drive. Returns the message that updates the state directory, if

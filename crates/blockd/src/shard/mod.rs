@@ -13,7 +13,7 @@ pub mod machine;
 pub mod mailbox;
 mod notice;
 
-use crate::control::{DriveOpened, Status, ToControl, ToShard};
+use crate::control::{MountCallback, Status, ToControl, ToShard};
 use crate::device::Drive;
 use crate::export::{ConnId, Exports, Limits};
 use crate::net::{Links, SocketOp};
@@ -362,14 +362,14 @@ impl<C: StateMachine> Shard<C> {
 
     fn handle_message(&mut self, now: Time, message: ToShard) {
         match message {
-            ToShard::Meta { token, answer } => self.deliver(now, Event::Meta { token, answer }),
+            ToShard::Meta { token, response } => self.deliver(now, Event::Meta { token, answer: response }),
             ToShard::Watch(update) => self.deliver(now, Event::Watch(update)),
-            ToShard::Volumes { query, answer } => {
-                self.exports.volumes_resolved(query, answer);
+            ToShard::Volumes { query, response } => {
+                self.exports.volumes_resolved(query, response);
                 self.deliver_pending(now);
             }
-            ToShard::ChangeBases { connection, export, answer } => {
-                self.exports.change_bases_resolved(connection, &export, answer);
+            ToShard::ChangeBases { connection, export, response } => {
+                self.exports.change_bases_resolved(connection, &export, response);
                 self.deliver_pending(now);
             }
             ToShard::Resolved { link, address } => {
@@ -381,24 +381,26 @@ impl<C: StateMachine> Shard<C> {
                     self.deliver(now, event);
                 }
             }
-            ToShard::Drive { drive, opening, opened } => self.add_drive(now, drive, opening, opened),
+            ToShard::Drive { drive, mount_id, on_mounted } => {
+                self.add_drive(now, drive, mount_id, on_mounted)
+            }
             ToShard::Status(reply) => reply(self.status()),
             ToShard::Verification { request, reply } => reply(self.machine.verification(request)),
             ToShard::Stop => self.stop(now),
         }
     }
 
-    fn add_drive(&mut self, now: Time, drive: Drive, opening: OpenId, opened: DriveOpened) {
+    fn add_drive(&mut self, now: Time, drive: Drive, mount_id: OpenId, on_mounted: MountCallback) {
         let mut params = DriveParams {
             handle: 0,
             size: drive.size,
             volatile_cache: drive.volatile_cache,
             path: drive.path.display().to_string(),
-            opening,
+            opening: mount_id,
             failed: drive.failed,
             disk: drive.disk,
         };
-        params.handle = self.drives.add(&mut self.ring, drive, opened);
+        params.handle = self.drives.add(&mut self.ring, drive, on_mounted);
         self.deliver(now, Event::AddDrive(params));
     }
 
@@ -440,7 +442,7 @@ impl<C: StateMachine> Shard<C> {
                 Effect::ExportBroken { export } => self.exports.broken(export),
                 Effect::Complete { ticket, result, .. } => self.exports.complete(now, ticket, result),
                 Effect::DriveOpened { handle, drive } => {
-                    self.drives.opened(handle, drive).into_iter().for_each(&self.control);
+                    self.drives.mounted(handle, drive).into_iter().for_each(&self.control);
                 }
                 Effect::DriveFailed { handle, failure } => {
                     let update = self.drives.failed(&mut self.ring, handle, failure);

@@ -13,7 +13,8 @@ use api::v1::{
 use blockd::config::{Config, LogFormat};
 use blockd::shard::StopOutcome;
 use blockd::startup;
-use common::{FakeNode, Guest, SIZE};
+use blockd::tools::format::format;
+use common::{CLUSTER, FakeNode, Guest, SIZE, format_options};
 use nbd::client::{Event as ClientEvent, Goal};
 use proto::control::{MetaAnswer, MetaRequest, NodeSummary, VolumeSummary, WatchUpdate};
 use proto::{BranchId, Geometry, NodeId, VolumeId};
@@ -25,8 +26,6 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio_stream::Stream;
 use tonic::{Code, Request, Response, Status};
-
-const CLUSTER: u128 = 0xabc;
 
 /// Starts the daemon on a new thread. `prepare` configures the fake node.
 fn start_daemon(
@@ -170,15 +169,7 @@ fn node_joins_serves_reports_status_and_stops_cleanly() {
     let (leader, registered) = serve(None);
     let (follower, _) = serve(Some(leader));
     let config = config(dir.path(), vec![follower]);
-    let options = blockd::tools::format::FormatOptions {
-        tool: blockd::tools::format::Tool::BlockdFormat,
-        cluster: proto::ClusterId(CLUSTER),
-        node: NodeId(5),
-        size: Some(256 << 20),
-        preallocate: false,
-        force: false,
-    };
-    let drive = blockd::tools::format::format(&dir.path().join("drive"), &options).unwrap().drive;
+    let drive = format(&dir.path().join("drive"), &format_options()).unwrap().drive;
     let (thread, events) = start_daemon(&config, |_| {});
     let data = wait_for(dir.path().join("state/data.addr"));
     let admin = wait_for(dir.path().join("state/admin.addr"));
@@ -241,22 +232,8 @@ fn healthz_lists_each_problem_with_cause_and_remedy() {
     let dir = tempfile::tempdir().unwrap();
     let (metad, _) = serve(None);
     let mut config = config(dir.path(), vec![metad]);
-    for name in ["drive", "gone"] {
-        let path = dir.path().join(name);
-        let options = blockd::tools::format::FormatOptions {
-            tool: blockd::tools::format::Tool::BlockdFormat,
-            cluster: proto::ClusterId(CLUSTER),
-            node: NodeId(5),
-            size: Some(256 << 20),
-            preallocate: false,
-            force: false,
-        };
-        if name == "drive" {
-            blockd::tools::format::format(&path, &options).unwrap();
-        } else {
-            config.drives.push(path);
-        }
-    }
+    format(&dir.path().join("drive"), &format_options()).unwrap();
+    config.drives.push(dir.path().join("gone"));
     let (thread, _events) = start_daemon(&config, |fake| {
         fake.mount_results.push_back(node::DriveState::Stranger);
         fake.attaching.push(node::SeatView {

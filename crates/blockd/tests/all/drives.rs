@@ -13,17 +13,14 @@ use blockd::ring::Ring;
 use blockd::shard::mailbox::Mailbox;
 use blockd::shard::{Shard, StopOutcome};
 use blockd::state_dir::StateDir;
-use blockd::tools::format::{FormatOptions, Tool, format};
-use common::FakeNode;
+use blockd::tools::format::{FormatOptions, format};
+use common::{CLUSTER, FakeNode, format_options};
 use node::DriveState;
-use proto::{ClusterId, NodeId};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use store::event::Failure;
-
-const CLUSTER: u128 = 0xabc;
 
 struct TestShard {
     dir: tempfile::TempDir,
@@ -49,21 +46,10 @@ fn start(mount_results: Vec<DriveState>) -> TestShard {
     TestShard { dir, member: Arc::new(member), thread }
 }
 
-fn options() -> FormatOptions {
-    FormatOptions {
-        tool: Tool::Blockctl,
-        cluster: ClusterId(CLUSTER),
-        node: NodeId(5),
-        size: Some(256 << 20),
-        preallocate: false,
-        force: false,
-    }
-}
-
 impl TestShard {
     fn drive(&self) -> PathBuf {
         let path = self.dir.path().join("drive");
-        format(&path, &options()).unwrap();
+        format(&path, &format_options()).unwrap();
         path
     }
     fn add(&self, path: &Path) -> Result<u64, String> {
@@ -82,19 +68,20 @@ fn adding_a_mounted_drive_fails_immediately() {
     assert_eq!(shard.add(&path), Ok(256 << 20));
     let alias = shard.dir.path().join("alias");
     std::os::unix::fs::symlink(&path, &alias).unwrap();
-    let t = Instant::now();
+    let started = Instant::now();
     for name in [&path, &alias] {
         let refused = shard.add(name).unwrap_err();
         assert!(refused.contains("already in use by this blockd as "), "{refused}");
-        let forced = add(&shard.member, name, Some(&FormatOptions { force: true, ..options() }), "why not")
-            .unwrap_err()
-            .to_string();
+        let forced =
+            add(&shard.member, name, Some(&FormatOptions { force: true, ..format_options() }), "why not")
+                .unwrap_err()
+                .to_string();
         assert!(
             forced.contains("already in use by this blockd"),
             "a mounted drive must not be formatted: {forced}"
         );
     }
-    assert!(t.elapsed() < Duration::from_secs(2), "the claim fails without waiting for the lock");
+    assert!(started.elapsed() < Duration::from_secs(2), "the claim fails without waiting for the lock");
     shard.stop();
 }
 
@@ -138,7 +125,7 @@ fn drive_missing_at_startup_is_mounted_when_it_appears() {
     std::fs::write(&path, [0; 8192]).unwrap();
     until("has 8192 bytes, less than the 131072");
     std::fs::remove_file(&path).unwrap();
-    format(&path, &options()).unwrap();
+    format(&path, &format_options()).unwrap();
     // The store rejects the first mount, and the next one succeeds.
     opener.join().unwrap();
     assert!(shard.member.mounts.missing().is_empty());

@@ -51,8 +51,8 @@ fn start_with(limits: Limits) -> TestShard {
         // Stand in for the control thread and metad.
         let control = move |message| {
             if let ToControl::Volumes { query, .. } = message {
-                let answer = volumes(&query);
-                answers.send(ToShard::Volumes { query, answer });
+                let response = volumes(&query);
+                answers.send(ToShard::Volumes { query, response });
             }
         };
         let mut shard = Shard::new(fake, Ring::new().unwrap(), (mailbox, wake), control);
@@ -96,18 +96,18 @@ impl TestShard {
     }
     fn status(&self) -> Status {
         let (tx, rx) = mpsc::channel();
-        self.mail.send(ToShard::Status(Box::new(move |s| tx.send(s).unwrap())));
+        self.mail.send(ToShard::Status(Box::new(move |status| tx.send(status).unwrap())));
         rx.recv_timeout(Duration::from_secs(5)).unwrap()
     }
     /// Polls the status until `condition` holds.
     fn wait_until(&self, condition: impl Fn(&Status) -> bool) -> Status {
         let deadline = Instant::now() + Duration::from_secs(5);
         loop {
-            let s = self.status();
-            if condition(&s) {
-                return s;
+            let status = self.status();
+            if condition(&status) {
+                return status;
             }
-            assert!(Instant::now() < deadline, "{s:?}");
+            assert!(Instant::now() < deadline, "{status:?}");
             std::thread::sleep(Duration::from_millis(5));
         }
     }
@@ -136,7 +136,7 @@ fn writes_of_all_sizes_read_back() {
 fn many_requests_in_flight_on_many_connections_of_one_export() {
     let shard = start();
     let threads: Vec<_> = (0..4_u64)
-        .map(|t| {
+        .map(|index| {
             let path = shard.socket.clone();
             std::thread::spawn(move || {
                 let mut guest = Guest::open(&path);
@@ -144,7 +144,7 @@ fn many_requests_in_flight_on_many_connections_of_one_export() {
                     let data = vec![round + 1; 4096];
                     for i in 0..300 {
                         guest.client.submit(Command::Write {
-                            offset: (t * 300 + i) * 4096,
+                            offset: (index * 300 + i) * 4096,
                             data: &data,
                             fua: false,
                         });
@@ -153,20 +153,20 @@ fn many_requests_in_flight_on_many_connections_of_one_export() {
                         assert!(matches!(guest.next(), ClientEvent::Completed { result: Ok(_), .. }));
                     }
                 }
-                assert!(guest.read(t * 300 * 4096, 300 * 4096).iter().all(|b| *b == 20));
+                assert!(guest.read(index * 300 * 4096, 300 * 4096).iter().all(|b| *b == 20));
             })
         })
         .collect();
-    for t in threads {
-        t.join().unwrap();
+    for thread in threads {
+        thread.join().unwrap();
     }
     let events: Vec<_> = (0..8).map(|_| shard.next_event()).collect();
     assert_eq!(
-        events.iter().filter(|t| **t == "open").count(),
+        events.iter().filter(|event| **event == "open").count(),
         4,
         "each connection has its own export: {events:?}"
     );
-    assert_eq!(events.iter().filter(|t| **t == "close").count(), 4);
+    assert_eq!(events.iter().filter(|event| **event == "close").count(), 4);
     shard.stop();
 }
 
@@ -180,10 +180,10 @@ fn disconnect_is_detected_while_input_is_paused() {
         guest.client.submit(Command::Flush);
     }
     guest.flush();
-    shard.wait_until(|s| s.in_flight == EXPORT_CREDIT_REQUESTS);
+    shard.wait_until(|status| status.in_flight == EXPORT_CREDIT_REQUESTS);
     drop(guest);
     assert_eq!(shard.next_event(), "close");
-    shard.wait_until(|s| s.clients == 0);
+    shard.wait_until(|status| status.clients == 0);
     shard.stop();
 }
 
@@ -311,13 +311,13 @@ fn idle_shard_with_clients_does_not_wake_up() {
     let _guests: Vec<Guest> = (0..10).map(|_| Guest::open(&shard.socket)).collect();
     let enter_count = |shard: &TestShard| {
         let (tx, rx) = mpsc::channel();
-        shard.mail.send(ToShard::Status(Box::new(move |s| tx.send(s.enter_calls).unwrap())));
+        shard.mail.send(ToShard::Status(Box::new(move |status| tx.send(status.enter_calls).unwrap())));
         rx.recv().unwrap()
     };
     let before = enter_count(&shard);
-    let t = Instant::now();
+    let started = Instant::now();
     std::thread::sleep(Duration::from_millis(300));
-    assert!(enter_count(&shard) - before <= 2, "{:?}", t.elapsed());
+    assert!(enter_count(&shard) - before <= 2, "{:?}", started.elapsed());
     shard.stop();
 }
 
@@ -338,10 +338,10 @@ fn connection_limit_rejects_only_new_clients() {
     let third = UnixStream::connect(&shard.socket).unwrap();
     assert!(is_closed(&third));
     a.write(0, &[1; 4096]);
-    let s = shard.status();
-    assert_eq!((s.clients, s.rejected), (2, 1));
+    let status = shard.status();
+    assert_eq!((status.clients, status.rejected), (2, 1));
     drop(b);
-    shard.wait_until(|s| s.clients == 1);
+    shard.wait_until(|status| status.clients == 1);
     Guest::open(&shard.socket).write(4096, &[2; 4096]);
     shard.stop();
 }
@@ -359,11 +359,11 @@ fn stalled_writers_are_dropped_at_the_memory_limit() {
             guest.client.write_output(&mut out);
             guest.socket.write_all(&out[..5000]).unwrap();
             // Start the clients one after another.
-            shard.wait_until(|s| s.rejected > 0 || s.in_flight == 0);
+            shard.wait_until(|status| status.rejected > 0 || status.in_flight == 0);
             guest
         })
         .collect();
-    shard.wait_until(|s| s.rejected == 1 && s.clients == 3);
+    shard.wait_until(|status| status.rejected == 1 && status.clients == 3);
     assert!(is_closed(&stuck[0].socket), "the client that stalled first is dropped");
     good.write(0, &vec![2; 16 << 20]);
     assert_eq!(good.read(0, 4096), [2; 4096]);
@@ -394,7 +394,7 @@ fn stalled_lookups_do_not_block_their_volume() {
         stuck.client.submit(Command::Status { offset: 0, len: SIZE, one: false });
     }
     stuck.flush();
-    shard.wait_until(|s| s.in_flight == 2);
+    shard.wait_until(|status| status.in_flight == 2);
     let mut guest = Guest::open(&shard.socket);
     for _ in 0..3 {
         guest.client.submit(Command::Status { offset: 0, len: SIZE, one: false });
@@ -427,19 +427,19 @@ fn handshake_timeout_drops_only_clients_without_an_export() {
     // This client keeps sending options but never selects an export.
     let mut lister = UnixStream::connect(&shard.socket).unwrap();
     lister.write_all(&3_u32.to_be_bytes()).unwrap();
-    let t = Instant::now();
+    let started = Instant::now();
     let mut talking = true;
-    while talking && t.elapsed() < Duration::from_secs(5) {
+    while talking && started.elapsed() < Duration::from_secs(5) {
         let list = [&b"IHAVEOPT"[..], &3_u32.to_be_bytes(), &0_u32.to_be_bytes()].concat();
         talking = lister.write_all(&list).is_ok();
         std::thread::sleep(Duration::from_millis(10));
     }
-    assert!(!talking && t.elapsed() >= Duration::from_millis(150), "{:?}", t.elapsed());
+    assert!(!talking && started.elapsed() >= Duration::from_millis(150), "{:?}", started.elapsed());
     assert!(is_closed(&silent));
     std::thread::sleep(Duration::from_millis(250));
     good.write(0, &[1; 4096]);
-    let s = shard.status();
-    assert_eq!((s.clients, s.rejected), (1, 2));
+    let status = shard.status();
+    assert_eq!((status.clients, status.rejected), (1, 2));
     shard.stop();
 }
 
@@ -452,9 +452,9 @@ fn request_latency_is_recorded_by_kind() {
     }
     guest.read(0, 4096);
     guest.call(Command::Flush);
-    let s = shard.status();
-    let count = |kind| s.latencies.buckets(kind).iter().sum::<u64>();
+    let status = shard.status();
+    let count = |kind| status.latencies.buckets(kind).iter().sum::<u64>();
     assert_eq!([Kind::Read, Kind::Write, Kind::Flush, Kind::Zero].map(count), [1, 5, 1, 0]);
-    assert!(s.latencies.total(Kind::Write) < Span::secs(5), "{:?}", s.latencies.total(Kind::Write));
+    assert!(status.latencies.total(Kind::Write) < Span::secs(5), "{:?}", status.latencies.total(Kind::Write));
     shard.stop();
 }

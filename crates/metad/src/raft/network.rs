@@ -23,7 +23,6 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
@@ -35,8 +34,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const KEEPALIVE: Duration = Duration::from_secs(2);
 /// Delay between attempts to reach an unreachable peer.
 const BACKOFF: Duration = Duration::from_millis(200);
-/// Size of one snapshot chunk in bytes.
-const CHUNK_BYTES: usize = 1 << 20;
 
 /// The cluster id, which is set once the replicated state has one.
 pub type ClusterCell = Arc<std::sync::OnceLock<proto::ClusterId>>;
@@ -291,24 +288,12 @@ fn send_parts(
     parts: &mpsc::Sender<SnapshotPart>,
 ) -> io::Result<()> {
     let put = |part| parts.blocking_send(SnapshotPart { part: Some(part) }).is_ok();
-    if !put(Part::Head(head)) {
-        return Ok(());
+    if put(Part::Head(head))
+        && let Some((length, crc32c)) = snapshot.send_chunks(|chunk| put(Part::Chunk(chunk)))?
+    {
+        put(Part::Tail(SnapshotTail { length, crc32c }));
     }
-    let (mut offset, mut crc) = (0_u64, 0);
-    loop {
-        let mut chunk = vec![0; CHUNK_BYTES];
-        let n = snapshot.file.read_at(&mut chunk, offset)?;
-        if n == 0 {
-            put(Part::Tail(SnapshotTail { length: offset, crc32c: crc }));
-            return Ok(());
-        }
-        chunk.truncate(n);
-        crc = crc32c::crc32c_append(crc, &chunk);
-        offset += n as u64;
-        if !put(Part::Chunk(chunk)) {
-            return Ok(());
-        }
-    }
+    Ok(())
 }
 
 /// Handles a peer's AppendEntries request and returns the encoded result.

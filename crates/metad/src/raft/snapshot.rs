@@ -19,6 +19,7 @@ use super::types::SnapshotMeta;
 use meta::Row;
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,6 +27,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const MAGIC: &[u8; 16] = b"blockd-metadata2";
 const CURRENT: &str = "snapshot";
 const PART: &str = ".part";
+/// Size of one chunk of a streamed snapshot or backup.
+const CHUNK_BYTES: usize = 1 << 20;
 /// The end marker, which takes the place of a key length.
 const END: u32 = u32::MAX;
 /// Sanity limit for key lengths in bytes. Real keys consist of a few ids.
@@ -50,6 +53,27 @@ pub enum SnapshotError {
 pub struct SnapshotFile {
     pub path: PathBuf,
     pub file: Arc<File>,
+}
+
+impl SnapshotFile {
+    /// Passes the file to `send` in chunks. Returns the total length and the CRC-32C, or `None` if `send`
+    /// returned false because the receiver has disconnected.
+    pub fn send_chunks(&self, send: impl Fn(Vec<u8>) -> bool) -> io::Result<Option<(u64, u32)>> {
+        let (mut length, mut crc) = (0, 0);
+        loop {
+            let mut chunk = vec![0; CHUNK_BYTES];
+            let read = self.file.read_at(&mut chunk, length)?;
+            if read == 0 {
+                return Ok(Some((length, crc)));
+            }
+            chunk.truncate(read);
+            crc = crc32c::crc32c_append(crc, &chunk);
+            length += read as u64;
+            if !send(chunk) {
+                return Ok(None);
+            }
+        }
+    }
 }
 
 /// The directory that holds the snapshots.

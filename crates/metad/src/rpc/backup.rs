@@ -18,7 +18,6 @@ use openraft::{BasicNode, CommittedLeaderId, Snapshot};
 use proto::ClusterId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
-use std::os::unix::fs::FileExt;
 use std::pin::Pin;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -26,8 +25,6 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
-/// Size of one backup chunk in bytes.
-const CHUNK_BYTES: usize = 1 << 20;
 /// Id of the fictitious leader that sends the restored snapshot. No real metad has it.
 const FICTITIOUS_LEADER: MetadId = MetadId::MAX;
 /// How long a restore waits for this metad to elect itself.
@@ -155,22 +152,10 @@ fn load(file: &SnapshotFile) -> Result<MetaState, Status> {
 
 /// Passes the file's chunks and then the tail to `put`.
 fn send(file: &SnapshotFile, put: impl Fn(Part) -> bool) -> std::io::Result<()> {
-    let (mut length, mut crc) = (0_u64, 0);
-    loop {
-        let mut chunk = vec![0; CHUNK_BYTES];
-        let n = file.file.read_at(&mut chunk, length)?;
-        if n == 0 {
-            put(Part::Tail(BackupTail { length, crc32c: crc }));
-            return Ok(());
-        }
-        chunk.truncate(n);
-        crc = crc32c::crc32c_append(crc, &chunk);
-        length += n as u64;
-        if !put(Part::Chunk(chunk)) {
-            // The client has disconnected.
-            return Ok(());
-        }
+    if let Some((length, crc32c)) = file.send_chunks(|chunk| put(Part::Chunk(chunk)))? {
+        put(Part::Tail(BackupTail { length, crc32c }));
     }
+    Ok(())
 }
 
 /// Writes the received chunks to `file`. Fails unless the stream ends with a matching tail.

@@ -81,14 +81,14 @@ impl ClusterRpc {
     async fn execute(&self, id: &[u8], request: AdminRequest) -> Result<AdminAnswer, Status> {
         let id = request_id(id)?;
         self.leadership.confirm().await?;
-        match self.driver.admin(id, request).await.map_err(shutting_down)? {
+        match self.driver.handle_admin_request(id, request).await.map_err(shutting_down)? {
             Some(answer) => answer.map_err(|refusal| refused(&refusal)),
             None => Err(self.leadership.check().err().unwrap_or_else(|| api::error::not_leader(None))),
         }
     }
 
     /// Executes a request whose response has no content.
-    async fn execute_empty(&self, id: &[u8], request: AdminRequest) -> RpcResult<Done> {
+    async fn perform(&self, id: &[u8], request: AdminRequest) -> RpcResult<Done> {
         self.execute(id, request).await?;
         Ok(Response::new(Done {}))
     }
@@ -120,13 +120,39 @@ impl ClusterRpc {
         }
     }
 
+    /// Executes a request that starts a job.
+    async fn start_job(&self, id: &[u8], request: AdminRequest) -> RpcResult<v1::Job> {
+        let job = self.start_optional_job(id, request).await?;
+        job.map(Response::new).ok_or_else(|| unexpected(&AdminAnswer::Done))
+    }
+
+    /// Executes a request that either completes immediately or starts a job.
+    async fn start_optional_job(&self, id: &[u8], request: AdminRequest) -> Result<Option<v1::Job>, Status> {
+        match self.execute(id, request).await? {
+            AdminAnswer::Done => Ok(None),
+            AdminAnswer::JobStarted { job } => Ok(Some(self.job(job).await?.into_inner())),
+            other => Err(unexpected(&other)),
+        }
+    }
+
     async fn drain(&self, id: &[u8], request: AdminRequest) -> RpcResult<v1::Draining> {
-        let job = match self.execute(id, request).await? {
-            AdminAnswer::Done => None,
-            AdminAnswer::JobStarted { job } => Some(self.job(job).await?.into_inner()),
-            other => return Err(unexpected(&other)),
-        };
-        Ok(Response::new(v1::Draining { job }))
+        Ok(Response::new(v1::Draining { job: self.start_optional_job(id, request).await? }))
+    }
+
+    /// Executes a request that results in a new volume.
+    async fn create(&self, id: &[u8], request: AdminRequest) -> RpcResult<v1::VolumeCreated> {
+        match self.execute(id, request).await? {
+            AdminAnswer::VolumeCreated { volume } => Ok(Response::new(v1::VolumeCreated { id: volume.0 })),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Executes a request that reports whether a condition is met.
+    async fn check_condition(&self, id: &[u8], request: AdminRequest) -> RpcResult<v1::VolumeWaited> {
+        match self.execute(id, request).await? {
+            AdminAnswer::Waited(reached) => Ok(Response::new(v1::VolumeWaited { reached })),
+            other => Err(unexpected(&other)),
+        }
     }
 
     async fn show_node_named(&self, node: String) -> RpcResult<v1::Node> {
@@ -144,12 +170,12 @@ impl ClusterService for ClusterRpc {
     async fn init(&self, request: Request<v1::InitRequest>) -> RpcResult<v1::InitAnswer> {
         let args = request.into_inner();
         self.members.form_group(&args.members).await?;
-        let operation = AdminRequest::ClusterInit {
+        let op = AdminRequest::ClusterInit {
             cluster: ClusterId(random_id()?),
             name: args.name,
             token: format!("{:032x}", random_id()?),
         };
-        match self.execute(&args.request, operation).await? {
+        match self.execute(&args.request, op).await? {
             AdminAnswer::ClusterCreated { cluster, token } => {
                 Ok(Response::new(v1::InitAnswer { cluster: cluster.0.to_be_bytes().to_vec(), token }))
             }
@@ -231,12 +257,12 @@ impl ClusterService for ClusterRpc {
 
     async fn discard_found(&self, request: Request<v1::DiscardFoundRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        self.execute_empty(&args.request, AdminRequest::Discard { branch: BranchId(args.branch) }).await
+        self.perform(&args.request, AdminRequest::Discard { branch: BranchId(args.branch) }).await
     }
 
     async fn lose_drive(&self, request: Request<v1::LoseDriveRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        self.execute_empty(&args.request, AdminRequest::DriveLost { drive: DriveId(args.drive) }).await
+        self.perform(&args.request, AdminRequest::DriveLost { drive: DriveId(args.drive) }).await
     }
 
     async fn status(&self, _: Request<v1::StatusRequest>) -> RpcResult<v1::ClusterStatus> {
@@ -286,7 +312,7 @@ impl ClusterService for ClusterRpc {
 
     async fn add_node(&self, request: Request<v1::AddNodeRequest>) -> RpcResult<v1::Node> {
         let args = request.into_inner();
-        let operation = AdminRequest::NodeAdd {
+        let op = AdminRequest::NodeAdd {
             name: args.name.clone(),
             zone: args.zone,
             address: args.data_address,
@@ -294,7 +320,7 @@ impl ClusterService for ClusterRpc {
             identity: 0,
             token: None,
         };
-        self.execute(&args.request, operation).await?;
+        self.execute(&args.request, op).await?;
         self.show_node_named(args.name).await
     }
 
@@ -305,7 +331,7 @@ impl ClusterService for ClusterRpc {
 
     async fn remove_node(&self, request: Request<v1::RemoveNodeRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        self.execute_empty(&args.request, AdminRequest::NodeRemove { node: args.node }).await
+        self.perform(&args.request, AdminRequest::NodeRemove { node: args.node }).await
     }
 
     async fn check_stop(&self, request: Request<v1::CheckStopRequest>) -> RpcResult<v1::StopCheck> {
@@ -321,11 +347,8 @@ impl ClusterService for ClusterRpc {
     async fn add_drive(&self, request: Request<v1::AddDriveToNodeRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
         let (node, drive) = (NodeId(args.node), DriveId(args.drive));
-        self.execute_empty(
-            &[],
-            AdminRequest::DriveAdd { node, drive, capacity: args.capacity, path: args.path },
-        )
-        .await
+        self.perform(&[], AdminRequest::DriveAdd { node, drive, capacity: args.capacity, path: args.path })
+            .await
     }
 
     async fn list_drives(&self, _: Request<v1::ListDrivesRequest>) -> RpcResult<v1::Drives> {
@@ -357,49 +380,40 @@ impl ClusterService for ClusterRpc {
     }
 
     async fn balance(&self, request: Request<v1::BalanceRequest>) -> RpcResult<v1::Job> {
-        match self.execute(&request.into_inner().request, AdminRequest::Balance).await? {
-            AdminAnswer::JobStarted { job } => self.job(job).await,
-            other => Err(unexpected(&other)),
-        }
+        self.start_job(&request.into_inner().request, AdminRequest::Balance).await
     }
 
     async fn remove_drive(&self, request: Request<v1::RemoveDriveRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        self.execute_empty(&args.request, AdminRequest::DriveRemove { drive: DriveId(args.drive) }).await
+        self.perform(&args.request, AdminRequest::DriveRemove { drive: DriveId(args.drive) }).await
     }
 
     async fn create_volume(&self, request: Request<v1::CreateVolumeRequest>) -> RpcResult<v1::VolumeCreated> {
         let args = request.into_inner();
-        let operation = AdminRequest::VolumeCreate {
+        let op = AdminRequest::VolumeCreate {
             size: args.size,
             chunk_shift: chunk_shift(args.chunk_bytes)?,
             class: class(&args)?,
             prefer: (args.near != 0).then_some(NodeId(args.near)),
             name: args.name,
         };
-        match self.execute(&args.request, operation).await? {
-            AdminAnswer::VolumeCreated { volume } => Ok(Response::new(v1::VolumeCreated { id: volume.0 })),
-            other => Err(unexpected(&other)),
-        }
+        self.create(&args.request, op).await
     }
 
     async fn clone_volume(&self, request: Request<v1::CloneVolumeRequest>) -> RpcResult<v1::VolumeCreated> {
         let args = request.into_inner();
-        let (id, operation) = (args.request.clone(), snapshots::clone(args)?);
-        match self.execute(&id, operation).await? {
-            AdminAnswer::VolumeCreated { volume } => Ok(Response::new(v1::VolumeCreated { id: volume.0 })),
-            other => Err(unexpected(&other)),
-        }
+        let (id, op) = (args.request.clone(), snapshots::clone(args)?);
+        self.create(&id, op).await
     }
 
     async fn rollback_volume(&self, request: Request<v1::RollbackVolumeRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
         let id = snapshots::implicit_snapshot_id(&args.request)?;
-        let operation = AdminRequest::VolumeRollback {
+        let op = AdminRequest::VolumeRollback {
             name: snapshots::name(args.name)?,
             safety: (!args.no_safety_snapshot).then_some(id),
         };
-        self.execute_empty(&args.request, operation).await
+        self.perform(&args.request, op).await
     }
 
     async fn list_volumes(&self, _: Request<v1::ListVolumesRequest>) -> RpcResult<v1::Volumes> {
@@ -442,13 +456,10 @@ impl ClusterService for ClusterRpc {
             api::error::status(Code::InvalidArgument, &detail)
         })?;
         let deadline = Instant::now() + Duration::from_millis(args.within_ms.into()).min(WAIT_MAX);
-        let operation = AdminRequest::VolumeWait { name: args.name, state };
+        let op = AdminRequest::VolumeWait { name: args.name, state };
         loop {
             let applied = self.leadership.applied();
-            let reached = match self.execute(&[], operation.clone()).await? {
-                AdminAnswer::Waited(reached) => reached,
-                other => return Err(unexpected(&other)),
-            };
+            let reached = self.check_condition(&[], op.clone()).await?.into_inner().reached;
             // Only commands change the states that can be awaited, so check again after the next applied
             // entry.
             if reached || timeout_at(deadline, self.leadership.applied_after(applied)).await.is_err() {
@@ -460,12 +471,8 @@ impl ClusterService for ClusterRpc {
     async fn resize_volume(&self, request: Request<v1::ResizeVolumeRequest>) -> RpcResult<v1::VolumeResized> {
         let args = request.into_inner();
         let shrink = args.shrink.then_some(Shrink { discard: args.discard });
-        let operation = AdminRequest::VolumeResize { name: args.name, size: args.size, shrink };
-        let job = match self.execute(&args.request, operation).await? {
-            AdminAnswer::Done => None,
-            AdminAnswer::JobStarted { job } => Some(self.job(job).await?.into_inner()),
-            other => return Err(unexpected(&other)),
-        };
+        let op = AdminRequest::VolumeResize { name: args.name, size: args.size, shrink };
+        let job = self.start_optional_job(&args.request, op).await?;
         Ok(Response::new(v1::VolumeResized { job }))
     }
 
@@ -476,32 +483,26 @@ impl ClusterService for ClusterRpc {
         let args = request.into_inner();
         let to = (!args.to.is_empty()).then_some(args.to);
         let force = (!args.force.is_empty()).then_some(args.force);
-        match self.execute(&args.request, AdminRequest::VolumeMigrate { name: args.name, to, force }).await? {
-            AdminAnswer::Waited(reached) => Ok(Response::new(v1::VolumeWaited { reached })),
-            other => Err(unexpected(&other)),
-        }
+        self.check_condition(&args.request, AdminRequest::VolumeMigrate { name: args.name, to, force }).await
     }
 
     async fn reconnect_volume(
         &self,
         request: Request<v1::ReconnectVolumeRequest>,
     ) -> RpcResult<v1::VolumeWaited> {
-        match self.execute(&[], AdminRequest::VolumeReconnect { name: request.into_inner().name }).await? {
-            AdminAnswer::Waited(reached) => Ok(Response::new(v1::VolumeWaited { reached })),
-            other => Err(unexpected(&other)),
-        }
+        self.check_condition(&[], AdminRequest::VolumeReconnect { name: request.into_inner().name }).await
     }
 
     async fn delete_volume(&self, request: Request<v1::DeleteVolumeRequest>) -> RpcResult<v1::VolumeDeleted> {
         let args = request.into_inner();
-        let operation = AdminRequest::VolumeDelete {
+        let op = AdminRequest::VolumeDelete {
             name: args.name,
             force: (!args.force.is_empty()).then_some(args.force),
             with_snapshots: args.with_snapshots,
             now: args.now,
             despite_clones: args.despite_clones,
         };
-        let rests_until_ms = match self.execute(&args.request, operation).await? {
+        let rests_until_ms = match self.execute(&args.request, op).await? {
             AdminAnswer::Done => None,
             AdminAnswer::Trashed { until_ms } => Some(until_ms),
             other => return Err(unexpected(&other)),
@@ -538,32 +539,26 @@ impl ClusterService for ClusterRpc {
         request: Request<v1::RestoreVolumeRequest>,
     ) -> RpcResult<v1::VolumeCreated> {
         let args = request.into_inner();
-        let operation =
+        let op =
             AdminRequest::VolumeRestore { name: args.name, to: (!args.to.is_empty()).then_some(args.to) };
-        match self.execute(&args.request, operation).await? {
-            AdminAnswer::VolumeCreated { volume } => Ok(Response::new(v1::VolumeCreated { id: volume.0 })),
-            other => Err(unexpected(&other)),
-        }
+        self.create(&args.request, op).await
     }
 
     async fn purge_volume(&self, request: Request<v1::PurgeVolumeRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        self.execute_empty(&args.request, AdminRequest::VolumePurge { name: args.name }).await
+        self.perform(&args.request, AdminRequest::VolumePurge { name: args.name }).await
     }
 
     async fn accept_loss(&self, request: Request<v1::AcceptLossRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        self.execute_empty(
-            &args.request,
-            AdminRequest::VolumeAcceptLoss { name: args.name, reason: args.reason },
-        )
-        .await
+        self.perform(&args.request, AdminRequest::VolumeAcceptLoss { name: args.name, reason: args.reason })
+            .await
     }
 
     async fn create_policy(&self, request: Request<v1::CreatePolicyRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
         let id = args.request.clone();
-        self.execute_empty(&id, policies::create(args)).await
+        self.perform(&id, policies::create(args)).await
     }
 
     async fn list_policies(&self, request: Request<v1::ListPoliciesRequest>) -> RpcResult<v1::Policies> {
@@ -579,19 +574,19 @@ impl ClusterService for ClusterRpc {
 
     async fn delete_policy(&self, request: Request<v1::DeletePolicyRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        self.execute_empty(&args.request, AdminRequest::PolicyDelete { name: args.name }).await
+        self.perform(&args.request, AdminRequest::PolicyDelete { name: args.name }).await
     }
 
     async fn attach_policy(&self, request: Request<v1::AttachPolicyRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
         let id = args.request.clone();
-        self.execute_empty(&id, policies::attach(args)).await
+        self.perform(&id, policies::attach(args)).await
     }
 
     async fn set_quota(&self, request: Request<v1::SetQuotaRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
         let id = args.request.clone();
-        self.execute_empty(&id, policies::quota(args)).await
+        self.perform(&id, policies::quota(args)).await
     }
 
     async fn verify_volume(
@@ -621,10 +616,7 @@ impl ClusterService for ClusterRpc {
 
     async fn flatten_volume(&self, request: Request<v1::FlattenVolumeRequest>) -> RpcResult<v1::Job> {
         let args = request.into_inner();
-        match self.execute(&args.request, AdminRequest::VolumeFlatten { name: args.name }).await? {
-            AdminAnswer::JobStarted { job } => self.job(job).await,
-            other => Err(unexpected(&other)),
-        }
+        self.start_job(&args.request, AdminRequest::VolumeFlatten { name: args.name }).await
     }
 
     async fn list_jobs(&self, _: Request<v1::ListJobsRequest>) -> RpcResult<v1::Jobs> {
@@ -642,7 +634,7 @@ impl ClusterService for ClusterRpc {
 
     async fn cancel_job(&self, request: Request<v1::CancelJobRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        self.execute_empty(&args.request, AdminRequest::JobCancel { job: JobId(args.id) }).await
+        self.perform(&args.request, AdminRequest::JobCancel { job: JobId(args.id) }).await
     }
 
     async fn create_snapshots(
@@ -672,31 +664,27 @@ impl ClusterService for ClusterRpc {
     async fn rename_snapshot(&self, request: Request<v1::RenameSnapshotRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
         let name = snapshots::name(args.name)?;
-        self.execute_empty(&args.request, AdminRequest::SnapshotRename { name, to: args.to }).await
+        self.perform(&args.request, AdminRequest::SnapshotRename { name, to: args.to }).await
     }
 
     async fn delete_snapshot(&self, request: Request<v1::DeleteSnapshotRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        self.execute_empty(&args.request, AdminRequest::SnapshotDelete { name: snapshots::name(args.name)? })
-            .await
+        self.perform(&args.request, AdminRequest::SnapshotDelete { name: snapshots::name(args.name)? }).await
     }
 
     async fn protect_snapshot(&self, request: Request<v1::ProtectSnapshotRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
         let force = (!args.force.is_empty()).then_some(args.force);
         let name = snapshots::name(args.name)?;
-        self.execute_empty(
-            &args.request,
-            AdminRequest::SnapshotProtect { name, until_ms: args.until_ms, force },
-        )
-        .await
+        self.perform(&args.request, AdminRequest::SnapshotProtect { name, until_ms: args.until_ms, force })
+            .await
     }
 
     async fn label_snapshot(&self, request: Request<v1::LabelSnapshotRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
         let (set, remove) = (snapshots::labels(args.set), args.remove.into_iter().collect());
         let name = snapshots::name(args.name)?;
-        self.execute_empty(&args.request, AdminRequest::SnapshotLabel { name, set, remove }).await
+        self.perform(&args.request, AdminRequest::SnapshotLabel { name, set, remove }).await
     }
 }
 

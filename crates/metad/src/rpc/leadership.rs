@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tonic::Status;
 
-/// How long a request waits for leadership to be confirmed before the client is told to retry.
+/// How long a request waits for leadership to be confirmed before it is rejected.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -24,7 +24,7 @@ pub struct Leadership {
     metrics: watch::Receiver<Metrics>,
     /// A leader that has had no response from a quorum for this long stops acting as the leader.
     quorum_timeout: Duration,
-    /// Whether the driver has been told that it is the leader. Requests are forwarded to it only then.
+    /// Whether the driver is acting as the leader. Requests are forwarded to it only then.
     acting: Arc<watch::Sender<bool>>,
 }
 

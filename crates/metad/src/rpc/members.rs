@@ -67,11 +67,11 @@ fn check_address(id: MetadId, address: &str) -> Result<(), Status> {
 fn index_members(members: &[MetadMember]) -> Result<BTreeMap<MetadId, BasicNode>, Status> {
     let mut nodes = BTreeMap::new();
     let mut addresses = BTreeSet::new();
-    for m in members {
-        check_address(m.id, &m.address)?;
-        let duplicate = nodes.insert(m.id, BasicNode::new(&m.address)).is_some();
-        if duplicate || m.id == 0 || !addresses.insert(&m.address) {
-            let text = format!("invalid member: metad {} at {}", m.id, m.address);
+    for member in members {
+        check_address(member.id, &member.address)?;
+        let duplicate = nodes.insert(member.id, BasicNode::new(&member.address)).is_some();
+        if duplicate || member.id == 0 || !addresses.insert(&member.address) {
+            let text = format!("invalid member: metad {} at {}", member.id, member.address);
             let cause = "ids must be at least 1, and ids and addresses must be unique";
             return Err(refuse(
                 Code::InvalidArgument,
@@ -86,20 +86,25 @@ fn index_members(members: &[MetadMember]) -> Result<BTreeMap<MetadId, BasicNode>
     Ok(nodes)
 }
 
+/// Returns the set of voters, or the old and the new set during a membership change.
+fn voter_sets(metrics: &Metrics) -> &[BTreeSet<MetadId>] {
+    metrics.membership_config.membership().get_joint_config()
+}
+
 impl Members {
     /// Returns this metad's local view of itself and the group.
     pub fn show(&self) -> MetadAnswer {
-        let m: Metrics = self.leadership.metrics();
-        let role = match m.state {
+        let metrics: Metrics = self.leadership.metrics();
+        let role = match metrics.state {
             ServerState::Leader => "leader",
             ServerState::Follower => "follower",
             ServerState::Candidate => "candidate",
             ServerState::Learner => "learner",
             ServerState::Shutdown => "shutdown",
         };
-        let membership = m.membership_config.membership();
+        let membership = metrics.membership_config.membership();
         let voters: BTreeSet<MetadId> = membership.voter_ids().collect();
-        let matched = |id: &MetadId| m.replication.as_ref()?.get(id)?.as_ref().map(|l| l.index);
+        let matched = |id: &MetadId| metrics.replication.as_ref()?.get(id)?.as_ref().map(|l| l.index);
         let members: Vec<MetadMember> = membership
             .nodes()
             .map(|(id, node)| MetadMember {
@@ -109,21 +114,21 @@ impl Members {
                 matched: matched(id),
             })
             .collect();
-        let leader = m.current_leader.unwrap_or(0);
+        let leader = metrics.current_leader.unwrap_or(0);
         MetadAnswer {
             id: self.id,
             address: self.address.clone(),
             cluster: cluster_bytes(&self.cluster),
             role: role.into(),
-            term: m.current_term,
+            term: metrics.current_term,
             leader,
             leader_address: members
                 .iter()
                 .find(|x| x.id == leader)
                 .map_or_else(String::new, |x| x.address.clone()),
-            last_log: m.last_log_index.unwrap_or(0),
-            applied: m.last_applied.map_or(0, |l| l.index),
-            snapshot: m.snapshot.map_or(0, |l| l.index),
+            last_log: metrics.last_log_index.unwrap_or(0),
+            applied: metrics.last_applied.map_or(0, |l| l.index),
+            snapshot: metrics.snapshot.map_or(0, |l| l.index),
             members,
             version: env!("CARGO_PKG_VERSION").into(),
         }
@@ -131,27 +136,28 @@ impl Members {
 
     /// Returns the failed health checks of the group, and whether it would survive the loss of another metad.
     pub fn health(&self, wall_ms: u64) -> (Vec<Check>, bool) {
-        let m: Metrics = self.leadership.metrics();
-        quorum::assess(m.membership_config.membership().get_joint_config(), &self.peers(&m), wall_ms)
+        let metrics: Metrics = self.leadership.metrics();
+        quorum::assess(voter_sets(&metrics), &self.peers(&metrics), wall_ms)
     }
 
     /// Returns the metads that share a machine with the node at `address` and that the quorum depends on.
     pub fn needed_at(&self, address: &str) -> Vec<MetadId> {
-        let m: Metrics = self.leadership.metrics();
-        quorum::needed_at(address, m.membership_config.membership().get_joint_config(), &self.peers(&m))
+        let metrics: Metrics = self.leadership.metrics();
+        quorum::needed_at(address, voter_sets(&metrics), &self.peers(&metrics))
     }
 
     /// Returns the lag and responsiveness of each member. The values are meaningful only on the leader.
-    fn peers(&self, m: &Metrics) -> BTreeMap<MetadId, Peer> {
+    fn peers(&self, metrics: &Metrics) -> BTreeMap<MetadId, Peer> {
         let unresponsive = self.responsiveness.unresponsive(Instant::now(), self.peer_timeout);
-        let last = m.last_log_index.unwrap_or(0);
+        let last = metrics.last_log_index.unwrap_or(0);
         let peer = |(id, node): (&MetadId, &BasicNode)| {
-            let matched = m.replication.as_ref().and_then(|r| r.get(id)).map(|l| l.map_or(0, |l| l.index));
+            let matched =
+                metrics.replication.as_ref().and_then(|r| r.get(id)).map(|l| l.map_or(0, |l| l.index));
             let lag = matched.map_or(0, |l| last.saturating_sub(l));
             let unresponsive = unresponsive.get(id).copied().filter(|_| *id != self.id);
             (*id, Peer { id: *id, address: node.addr.clone(), lag, unresponsive })
         };
-        m.membership_config.membership().nodes().map(peer).collect()
+        metrics.membership_config.membership().nodes().map(peer).collect()
     }
 
     /// Forms the Raft group unless it exists, and waits for a leader.
@@ -226,7 +232,7 @@ impl Members {
                 let info = members.verify(id, &address).await?;
                 // The metad is in another group that has no cluster yet, or this group's formation was
                 // started on another member.
-                if info.members.iter().any(|m| m.id != id) {
+                if info.members.iter().any(|member| member.id != id) {
                     let text = format!("metad {id} already belongs to another Raft group");
                     return Err(wrong_metad(text, "its state_dir is not empty"));
                 }

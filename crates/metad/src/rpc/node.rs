@@ -91,7 +91,7 @@ impl NodeRpc {
     }
 
     async fn admin(&self, request: AdminRequest) -> Result<AdminAnswer, Status> {
-        match self.driver.admin(None, request).await.map_err(shutting_down)? {
+        match self.driver.handle_admin_request(None, request).await.map_err(shutting_down)? {
             None => Err(self.leadership.check().err().unwrap_or_else(|| api::error::not_leader(None))),
             Some(answer) => answer.map_err(|refusal| refused(&refusal)),
         }
@@ -152,9 +152,10 @@ impl NodeService for NodeRpc {
             self.leadership.check()?;
         }
         if let MetaRequest::Heartbeat { node, .. } = request {
-            self.driver.clock(node, call.wall_ms);
+            self.driver.report_clock(node, call.wall_ms);
         }
-        let answer = self.driver.node(sender(&request), request).await.map_err(shutting_down)?;
+        let answer =
+            self.driver.handle_node_request(sender(&request), request).await.map_err(shutting_down)?;
         if answer == MetaAnswer::Unavailable {
             self.leadership.check()?;
         }

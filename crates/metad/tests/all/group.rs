@@ -42,6 +42,9 @@ impl TestMetad {
     async fn client(&self) -> ClusterServiceClient<Channel> {
         ClusterServiceClient::connect(format!("http://{}", self.address)).await.unwrap()
     }
+    fn member(&self) -> MetadMember {
+        MetadMember { id: self.id, address: self.address.clone(), voter: true, matched: None }
+    }
     fn is_leader(&self) -> bool {
         self.raft.metrics().borrow().current_leader == Some(self.id)
     }
@@ -113,10 +116,7 @@ async fn applied(m: &TestMetad, index: u64) {
 async fn group_survives_leader_loss_and_membership_changes() {
     let dir = tempfile::tempdir().unwrap();
     let (m1, m2, m3) = (start(dir.path(), 1).await, start(dir.path(), 2).await, start(dir.path(), 3).await);
-    let members = [&m1, &m2, &m3]
-        .iter()
-        .map(|m| MetadMember { id: m.id, address: m.address.clone(), voter: true, matched: None })
-        .collect();
+    let members = vec![m1.member(), m2.member(), m3.member()];
     let init = v1::InitRequest { name: "t".into(), members, request: vec![9; 16] };
     let created = m1.client().await.init(init.clone()).await.unwrap().into_inner();
     let again = leader(&[&m1, &m2, &m3]).client().await.init(init).await.unwrap().into_inner();
@@ -140,9 +140,9 @@ async fn group_survives_leader_loss_and_membership_changes() {
     }
 
     // The stopped metad restarts at the same address and catches up.
-    let back = start(dir.path(), id).await;
+    let restarted = start(dir.path(), id).await;
     let index = leader(&[&all[0], &all[1]]).raft.metrics().borrow().last_applied.unwrap().index;
-    applied(&back, index).await;
+    applied(&restarted, index).await;
     wait_for_status(&[&all[0], &all[1]], &[], true).await;
 
     // Purge the log, so that a fourth metad has to receive a snapshot.
@@ -170,7 +170,7 @@ async fn group_survives_leader_loss_and_membership_changes() {
 
     // Stop the removed metad and the leader. The new metad and one other are still a majority of the three
     // members.
-    back.stop().await;
+    restarted.stop().await;
     let at = all.iter().position(TestMetad::is_leader).expect("there is a leader");
     all.remove(at).stop().await;
     add_node(&[&all[0], &m4], "c").await;
@@ -304,9 +304,7 @@ async fn a_message_for_another_metad_or_cluster_is_refused() {
 async fn a_member_whose_state_is_lost_neither_votes_nor_follows() {
     let dir = tempfile::tempdir().unwrap();
     let (m1, m2, m3) = (start(dir.path(), 1).await, start(dir.path(), 2).await, start(dir.path(), 3).await);
-    let member =
-        |m: &TestMetad| MetadMember { id: m.id, address: m.address.clone(), voter: true, matched: None };
-    let members = [&m1, &m2, &m3].map(member).to_vec();
+    let members = vec![m1.member(), m2.member(), m3.member()];
     let init = v1::InitRequest { name: "t".into(), members, request: vec![9; 16] };
     let created = m1.client().await.init(init).await.unwrap().into_inner();
     for n in 0..20 {

@@ -2,12 +2,13 @@
 #![allow(dead_code, clippy::unwrap_used, reason = "shared by several tests, each of which uses a part")]
 
 use blockd::shard::machine::StateMachine;
+use blockd::tools::format::{FormatOptions, Tool};
 use nbd::client::{Client, Command, Event as ClientEvent, Goal, Outcome, Wish};
 use nbd::memory::{MemoryDisk, Reply};
 use nbd::{Mode, Op};
 use node::{DriveState, DriveView, Effect, Event, ExportError, ExportInfo, JournalFill, LinkId, SeatView};
 use proto::control::WatchUpdate;
-use proto::{BranchId, DriveId, ExportId, Geometry, Ticket, Time};
+use proto::{BranchId, ClusterId, DriveId, ExportId, Geometry, NodeId, Ticket, Time};
 use std::collections::VecDeque;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -16,7 +17,16 @@ use std::sync::mpsc;
 use std::time::Duration;
 use volume::{GuestError, GuestOp, GuestReply, ReadPiece};
 
+/// Size of the fake node's volume in bytes.
 pub const SIZE: u64 = 64 << 20;
+/// Id of the test cluster.
+pub const CLUSTER: u128 = 0xabc;
+
+/// Returns the options for formatting a 256 MiB file for node 5 of the test cluster.
+pub fn format_options() -> FormatOptions {
+    let (cluster, node, size) = (ClusterId(CLUSTER), NodeId(5), Some(256 << 20));
+    FormatOptions { tool: Tool::Blockctl, cluster, node, size, preallocate: false, force: false }
+}
 
 /// A fake node with one in-memory volume. It echoes data on incoming links, and completes requests in reverse
 /// order at the end of each iteration.
