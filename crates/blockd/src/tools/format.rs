@@ -352,11 +352,11 @@ mod tests {
             ("10G", 10 << 30),
             ("2Ki", 2048),
             ("1MB", 1_000_000),
-            ("7b", 7),
+            ("7B", 7),
         ] {
             assert_eq!(parse_size(text), Ok(want), "{text}");
         }
-        for bad in ["", "G", "1X", "1Gx", "99999999T", "-1"] {
+        for bad in ["", "G", "1X", "1Gx", "99999999T", "-1", "7b"] {
             assert!(parse_size(bad).is_err(), "{bad}");
         }
     }
