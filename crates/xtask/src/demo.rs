@@ -1,98 +1,114 @@
-//! `cargo xtask demo`: a whole cluster on this machine, a node killed under a write, nothing lost.
+//! `cargo xtask demo`: starts a local cluster, kills a node under load and shows that no write is lost.
+//!
+//! On a terminal the cluster then stays up until the user presses Ctrl-C.
 
-use crate::build::{self, Profile};
-use crate::cluster::{Cluster, replicas};
-use anyhow::{Context, Result, bail};
-use std::path::Path;
-use std::process::Command;
-use std::time::{Duration, Instant};
+use anyhow::{Context, Result, ensure};
+use e2e::{Cluster, Host, Json, settled};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
+use std::io::IsTerminal;
+use std::time::Instant;
 
 const NODES: u32 = 7;
-const SECS: &str = "8";
+/// Enough for the journals and three replicas of the data.
+const REQUIRED_SPACE_MIB: u64 = 2048;
+/// The number of writes before the node is killed, and again after it.
+const WRITES: u64 = 10_000;
 
-pub fn run(args: &[&str]) -> Result<()> {
-    if !args.is_empty() {
-        bail!("demo takes no arguments");
+pub fn run() -> Result<()> {
+    ensure_free_space()?;
+    eprintln!("Building blockd. The first build takes several minutes.");
+    let host = Host::exclusive()?;
+
+    // From here on, a signal must not end this process before it has removed the cluster.
+    let mut signals = Signals::new([SIGINT, SIGTERM, SIGHUP])?;
+    let start = Instant::now();
+    let cluster = host.cluster(NODES).drive_size("1GiB").start()?;
+    println!("\n1. Started {NODES} storage nodes and 3 metadata servers in {:.1?}.", start.elapsed());
+
+    let result = demonstrate_node_failure(&cluster);
+    // Ctrl-C also ends the client that is running at that moment, which is not a failure of the cluster.
+    let interrupted = signals.pending().next().is_some();
+    if !interrupted {
+        result?;
+        if std::io::stdin().is_terminal() && std::io::stdout().is_terminal() {
+            print_suggestions(&cluster);
+            signals.forever().next();
+        }
     }
-    eprintln!("building blockd, metad and blockctl (the first time takes minutes)");
-    let bins = build::daemons(Profile::Dev)?;
-    let said = play(&bins)?;
-    println!();
-    for (i, line) in said.iter().enumerate() {
-        println!("{:>2}. {line}", i + 1);
-    }
+    cluster.destroy()?;
+    println!("\nStopped the cluster and removed its files.");
+    ensure!(!interrupted, "the demo was interrupted");
     Ok(())
 }
 
-fn play(bins: &Path) -> Result<Vec<String>> {
-    let mut said = Vec::new();
-    has_room(&std::env::temp_dir())?;
+fn demonstrate_node_failure(cluster: &Cluster) -> Result<()> {
+    cluster.create_volume("demo", "512MiB")?;
+    println!("2. Created the volume demo (512 MiB, 3 replicas).");
+
+    let mut guest = cluster.start_load("n1", "demo", "demo.log", "")?;
+    guest.wait_for_writes(WRITES)?;
+    let victim = cluster.remote_replica("demo")?;
+    cluster.kill(&victim)?;
+    println!("3. Killed {victim}, which holds a replica, while a client was writing through NBD on n1.");
+    guest.wait_for_writes(WRITES)?;
+    let progress = guest.stop()?;
+    let (writes, pause) = (progress.writes, progress.longest_gap);
+    println!("4. The client saw no error in {writes} writes. Its longest pause was {pause:.0?}.");
+    cluster.wait_until_degraded("demo", &victim)?;
+    println!("5. The volume is reported as degraded.");
+
+    let reader = cluster.nodes().into_iter().rfind(|node| *node != victim).context("no node is left")?;
+    cluster.check(&reader, "demo", "demo.log")?;
+    println!("6. Read the volume back on {reader}. Every acknowledged write is there.");
+
+    cluster.start(&victim)?;
     let start = Instant::now();
-    let c = Cluster::up(bins, NODES, "1GiB", &[])?;
-    said.push(format!(
-        "started {NODES} nodes and 3 metads on loopback in {:.1} s",
-        start.elapsed().as_secs_f64()
-    ));
-    c.ctl(&["volume", "create", "demo", "--size", "512MiB"])?;
-    c.wait("demo", "healthy", 30)?;
-    said.push("made the volume \"demo\": 512 MiB, three copies".into());
-
-    let log = c.dir.join("demo.log");
-    let log = log.to_str().context("temporary folder's name is not UTF-8")?;
-    let writer = c.spawn(&["load", &c.uri(1, "demo"), "--log", log, "--secs", SECS, "--yes"])?;
-    std::thread::sleep(Duration::from_secs(2));
-    let victim = victim(&c)?;
-    c.kill(&victim)?;
-    said.push(format!(
-        "wrote to it through NBD on n1; 2 s later killed {victim}, which holds a copy of it (kill -9)"
-    ));
-    let out = writer.wait_with_output()?;
-    let report = String::from_utf8_lossy(&out.stdout);
-    if !out.status.success() {
-        bail!("the writer failed:\n{report}{}", String::from_utf8_lossy(&out.stderr));
-    }
-    said.push(format!("the writer went on without an error: {}", report.trim().replace('\n', "; ")));
-    let shown = c.json(&["volume", "show", "demo"])?;
-    said.push(format!("the volume says: {}", shown["state"].as_str().unwrap_or("?")));
-
-    let reader = (1..=NODES)
-        .rev()
-        .find(|n| format!("n{n}") != victim && *n != 1)
-        .context("no node is left to read on")?;
-    let checked = c.ctl(&["load", "check", &c.uri(reader, "demo"), log])?;
-    said.push(format!("read everything back on n{reader}: {}", checked.trim().replace('\n', "; ")));
-
-    c.start(&victim)?;
-    let start = Instant::now();
-    c.wait("demo", "healthy", 120)?;
-    let shown = c.json(&["volume", "show", "demo"])?;
-    let moved = shown["resync"]["moved_bytes"].as_u64().unwrap_or(0);
-    said.push(format!(
-        "started {victim} again: resync moved {} MiB, healthy after {:.1} s",
-        moved >> 20,
-        start.elapsed().as_secs_f64()
-    ));
-    let verified = c.ctl(&["volume", "verify", "demo"])?;
-    said.push(format!("volume verify: {}", verified.trim().lines().last().unwrap_or("").trim()));
-    drop(c);
-    said.push("stopped everything and removed the folder".into());
-    Ok(said)
-}
-
-/// Journals, and three copies of what is written.
-const ROOM: u64 = 2 << 30;
-
-fn has_room(dir: &Path) -> Result<()> {
-    let said = build::output(Command::new("df").args(["--output=avail", "-B1"]).arg(dir))?;
-    let free: u64 = said.lines().last().unwrap_or("").trim().parse().context("df's answer")?;
-    if free < ROOM {
-        let (path, free) = (dir.display(), free >> 20);
-        bail!("{path} has {free} MiB free, and the demo takes 2048: set TMPDIR to a folder with more room");
-    }
+    cluster.wait("demo", "healthy")?;
+    let resync_time = start.elapsed();
+    let mib = settled(|| cluster.show("demo")?.uint("resync/moved_bytes"))? >> 20;
+    println!(
+        "7. Restarted {victim}. It resynced {mib} MiB, and the volume was healthy after {resync_time:.1?}."
+    );
+    cluster.verify("demo")?;
+    println!("8. Verified that all three replicas are identical.");
     Ok(())
 }
 
-/// A node that holds a replica of the volume's first chunk and is not where the session lives.
-fn victim(c: &Cluster) -> Result<String> {
-    replicas(c, "demo")?.into_iter().find(|n| n != "n1").context("no replica on another node")
+fn print_suggestions(cluster: &Cluster) {
+    let blockctl = cluster.host().bin_dir().join("blockctl");
+    println!(
+        "
+The cluster is still running. Try these commands in another terminal:
+
+    alias blockctl='{blockctl} --dir {dir}'
+    blockctl cluster status
+    blockctl volume show demo
+    qemu-img info '{volume}'
+    blockctl snapshot create demo@first
+    qemu-img info '{snapshot}'
+    blockctl volume clone demo@first copy
+    blockctl dev kill n2
+    blockctl node list
+    blockctl dev start n2
+
+Press Ctrl-C to stop the cluster and remove its files.",
+        blockctl = blockctl.display(),
+        dir = cluster.dir().display(),
+        volume = cluster.uri("n1", "demo"),
+        snapshot = cluster.uri("n3", "demo@first"),
+    );
+}
+
+fn ensure_free_space() -> Result<()> {
+    let dir = std::env::temp_dir();
+    let file_system = rustix::fs::statvfs(&dir).with_context(|| format!("cannot use {}", dir.display()))?;
+    let free_mib = (file_system.f_bavail * file_system.f_frsize) >> 20;
+    ensure!(
+        free_mib >= REQUIRED_SPACE_MIB,
+        "the demo needs {REQUIRED_SPACE_MIB} MiB, but {} has only {free_mib} MiB free; \
+         set TMPDIR to another directory",
+        dir.display()
+    );
+    Ok(())
 }

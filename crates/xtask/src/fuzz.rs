@@ -1,119 +1,101 @@
-//! `cargo xtask fuzz`: libFuzzer at every parser that meets the outside (`tests/fuzz`).
+//! `cargo xtask fuzz`: runs libFuzzer on the targets in `tests/fuzz`, one target per core.
 
-use crate::build;
-use crate::steps::{Apart, Outcome, Steps};
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
+use e2e::Run;
+use e2e::binaries::{cargo, target_dir};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// Coverage for libFuzzer, with a stable compiler.
-const COVERAGE: &str = "-Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \
+/// The coverage instrumentation that libFuzzer needs, in a form that a stable compiler accepts.
+const COVERAGE_FLAGS: &str = "-Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \
     -Cllvm-args=-sanitizer-coverage-inline-8bit-counters -Cllvm-args=-sanitizer-coverage-pc-table \
     -Cllvm-args=-sanitizer-coverage-trace-compares -Ccodegen-units=1";
-const SECONDS: u64 = 60;
-/// Longer inputs say nothing new.
-const BYTES: u32 = 4096;
+/// Inputs longer than 4 KiB reach no further code.
+const LIBFUZZER_OPTIONS: &str = "-max_len=4096 -timeout=20 -rss_limit_mb=4096 -print_final_stats=1";
+/// Has a subdirectory of committed inputs for each target, and so also serves as the list of targets.
+const CORPUS_DIR: &str = "tests/fuzz/corpus";
+const DEFAULT_SECS: u64 = 60;
 
-struct Asked {
+#[derive(clap::Args)]
+pub struct Options {
+    /// Seconds to spend on each target
+    #[arg(long, default_value_t = DEFAULT_SECS, value_parser = clap::value_parser!(u64).range(1..))]
     secs: u64,
+    /// Targets to fuzz, named like the directories in tests/fuzz/corpus [default: all]
     targets: Vec<String>,
 }
 
-fn asked(args: &[&str]) -> Result<Asked> {
-    let mut asked = Asked { secs: SECONDS, targets: Vec::new() };
-    let mut args = args.iter();
-    while let Some(arg) = args.next() {
-        match *arg {
-            "--secs" => {
-                let secs = args.next().and_then(|s| s.parse().ok()).filter(|s| *s > 0);
-                asked.secs = secs.context("--secs wants a number of seconds")?;
+impl Default for Options {
+    fn default() -> Self {
+        Options { secs: DEFAULT_SECS, targets: Vec::new() }
+    }
+}
+
+pub fn run(options: &Options) -> Result<()> {
+    let mut known = Vec::new();
+    for entry in std::fs::read_dir(CORPUS_DIR)? {
+        known.push(entry?.file_name().to_string_lossy().into_owned());
+    }
+    known.sort();
+    if let Some(unknown) = options.targets.iter().find(|target| !known.contains(target)) {
+        bail!("unknown fuzz target `{unknown}`; choose from {}", known.join(", "));
+    }
+    let targets = if options.targets.is_empty() { &known } else { &options.targets };
+
+    let fuzzer = &build()?;
+    let mut failures = 0;
+    for batch in targets.chunks(std::thread::available_parallelism()?.get()) {
+        std::thread::scope(|scope| {
+            let runs =
+                Vec::from_iter(batch.iter().map(|t| scope.spawn(move || fuzz(fuzzer, t, options.secs))));
+            for error in runs.into_iter().filter_map(|run| run.join().expect("`fuzz` does not panic").err()) {
+                eprintln!("{error:#}");
+                failures += 1;
             }
-            name => asked.targets.push(name.to_owned()),
-        }
+        });
     }
-    let all = targets()?;
-    if let Some(unknown) = asked.targets.iter().find(|t| !all.contains(t)) {
-        bail!("no target \"{unknown}\"; there are {}", all.join(", "));
-    }
-    if asked.targets.is_empty() {
-        asked.targets = all;
-    }
-    Ok(asked)
-}
-
-fn corpus() -> PathBuf {
-    build::root().join("tests/fuzz/corpus")
-}
-
-/// Each has a corpus; its tests see to that.
-fn targets() -> Result<Vec<String>> {
-    let mut all = Vec::new();
-    for entry in std::fs::read_dir(corpus())? {
-        all.push(entry?.file_name().to_string_lossy().into_owned());
-    }
-    all.sort();
-    Ok(all)
-}
-
-pub fn run(args: &[&str]) -> Result<()> {
-    let asked = asked(args)?;
-    let program = built()?;
-    let mut steps = Steps::new();
-    let all: Vec<Apart> = asked
-        .targets
-        .iter()
-        .map(|name| -> Apart {
-            (name, Box::new(|| fuzzed(&program, name, &asked).map(|()| Outcome::Passed)))
-        })
-        .collect();
-    steps.side_by_side(std::thread::available_parallelism().map_or(1, usize::from), all);
-    if !steps.finish() {
-        bail!("something was found");
-    }
+    ensure!(failures == 0, "{failures} of {} fuzz targets failed", targets.len());
     Ok(())
 }
 
-fn built() -> Result<PathBuf> {
-    let version = build::output(Command::new("rustc").arg("-vV"))?;
-    let host = version.lines().find_map(|l| l.strip_prefix("host: ")).context("rustc names no host")?;
-    let folder = build::target_dir().join("fuzz");
-    let mut c = build::cargo();
-    // With a target named, what only builds is not slowed down.
-    c.args([
-        "build",
-        "--quiet",
-        "--release",
-        "--manifest-path",
-        "tests/fuzz/run/Cargo.toml",
-        "--target",
-        host,
-    ]);
-    build::run(c.arg("--target-dir").arg(&folder).env("RUSTFLAGS", COVERAGE))?;
-    Ok(folder.join(host).join("release/fuzz-run"))
+/// Builds the instrumented fuzzer and returns its path.
+fn build() -> Result<PathBuf> {
+    let version = Command::new("rustc").arg("-vV").run()?;
+    let host = version.lines().find_map(|l| l.strip_prefix("host: ")).context("`rustc -vV` shows no host")?;
+    let dir = target_dir().join("fuzz");
+    // With an explicit `--target`, cargo does not instrument build scripts and procedural macros.
+    let mut build = cargo("build --quiet --release --manifest-path tests/fuzz/run/Cargo.toml");
+    build
+        .args(["--target", host, "--target-dir"])
+        .arg(&dir)
+        .env("RUSTFLAGS", COVERAGE_FLAGS)
+        .run_attached()?;
+    Ok(dir.join(host).join("release/fuzz-run"))
 }
 
-fn fuzzed(program: &Path, target: &str, asked: &Asked) -> Result<()> {
-    let folder = build::target_dir().join("fuzz");
-    let (kept, found) = (corpus().join(target), folder.join("found").join(target));
-    std::fs::create_dir_all(&found)?;
-    let artifacts = format!("{}/{target}-", folder.display());
-    let mut c = Command::new(program);
-    c.env("FUZZ_TARGET", target).stdin(Stdio::null());
-    c.args([format!("-max_len={BYTES}"), "-timeout=20".into(), "-rss_limit_mb=4096".into()]);
-    c.args([format!("-max_total_time={}", asked.secs), format!("-artifact_prefix={artifacts}")]);
-    let out = c.arg("-print_final_stats=1").args([&found, &kept]).output().context("libFuzzer")?;
-    let said = String::from_utf8_lossy(&out.stderr);
-    if !out.status.success() {
-        // Why, where, and the input; between them are counts and what libFuzzer is made of.
-        let told = ["panicked at", "ERROR:", "Test unit written to"];
-        let why: Vec<&str> = said.lines().skip_while(|l| !told.iter().any(|t| l.contains(t))).collect();
+fn fuzz(fuzzer: &Path, target: &str, secs: u64) -> Result<()> {
+    let dir = target_dir().join("fuzz");
+    // libFuzzer adds new inputs to the first directory only, so the committed corpus stays unchanged.
+    let (generated, committed) = (dir.join("found").join(target), Path::new(CORPUS_DIR).join(target));
+    std::fs::create_dir_all(&generated)?;
+    let outcome = Command::new(fuzzer)
+        .env("FUZZ_TARGET", target)
+        .stdin(Stdio::null())
+        .words(LIBFUZZER_OPTIONS)
+        .args([format!("-max_total_time={secs}"), format!("-artifact_prefix={}/{target}-", dir.display())])
+        .args([&generated, &committed])
+        .outcome()?;
+    if !outcome.status.success() {
+        // Leave out the progress lines that precede the failure.
+        let markers = ["panicked at", "ERROR:", "Test unit written to"];
+        let failure = outcome.stderr.lines().skip_while(|line| !markers.iter().any(|m| line.contains(m)));
         bail!(
-            "{}\nkeep that input in {}, and `cargo test -p fuzz` tries it again",
-            why.join("\n"),
-            kept.display()
+            "{target} failed:\n{}\nCopy that input to {} so that `cargo test -p fuzz` replays it.",
+            Vec::from_iter(failure).join("\n"),
+            committed.display()
         );
     }
-    let runs = said.lines().find_map(|l| l.strip_prefix("stat::number_of_executed_units:"));
-    println!("{target}: {} inputs in {} s", runs.unwrap_or("?").trim(), asked.secs);
+    let runs = outcome.stderr.lines().find_map(|line| line.strip_prefix("stat::number_of_executed_units:"));
+    println!("{target}: {} inputs in {secs} s", runs.unwrap_or("?").trim());
     Ok(())
 }

@@ -1,85 +1,121 @@
-//! `cargo xtask`: the project's own commands. It links no daemon: it builds them with cargo and runs them as
-//! a user would.
+//! `cargo xtask`: the project's build chores. `cargo xtask --help` lists them.
+//!
+//! Cargo builds this program before any task can start, so it links none of the daemons. It builds them with
+//! cargo and runs them through the [`e2e`] library. Each larger task has a module of the same name.
 
-mod attack;
 mod bench;
-mod build;
-mod clones;
-mod cluster;
 mod demo;
-mod e2e;
-mod full;
 mod fuzz;
-mod load;
-mod machine;
-mod migration;
-mod moves;
-mod nightly;
-mod operator;
-mod power;
-mod prove;
-mod purity;
-mod qemu;
-mod resize;
-mod restore;
-mod rot;
-mod salvage;
-mod sim;
-mod space;
-mod steps;
-mod streams;
-mod tools;
-mod trash;
 mod verify;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, ensure};
+use clap::Parser;
+use e2e::{Run, binaries};
+use std::process::ExitCode;
+use std::time::{SystemTime, UNIX_EPOCH};
 
-const USAGE: &str = "\
-cargo xtask COMMAND
+/// From this many seeds on, link-time optimization saves more time than it costs.
+const LTO_MIN_SEEDS: u64 = 3_000;
+/// The distance between the first seeds of two consecutive nights.
+const SEEDS_PER_DAY: u64 = 1_000_000;
 
-  verify                 what CI runs: formatting, lints, tests, simulator seeds, end-to-end checks in short
-  e2e [WORD..]           the end-to-end checks of verify, alone; those with such a word in their name
-  demo                   a cluster of seven nodes on this machine, a node killed under load, nothing lost
-  dist                   builds the daemons and blockctl to be installed, and says where they are
-  prove [NAME..]         each claim shown in full: PASS or FAIL, and its figures
-  bench [quick|idle]     4k and 1M through NBD on seven nodes beside the raw file; CPU of an idle cluster
-  bench snapshots [quick]  writes after snapshots, reads through snapshots and clones, beside those without
-  fuzz [--secs 60] [TARGET..]  any bytes at every parser that meets the outside
-  nightly [--seeds N] [--from K]  each fuzz target for 60 s, then 100,000 simulator seeds that are new each day
-  sim [ARGS..]           the simulator; `cargo xtask sim --help` lists its options
-";
+/// Build, test and measure blockd.
+#[derive(Parser)]
+#[command(name = "xtask", bin_name = "cargo xtask")]
+enum Task {
+    /// Run everything that CI runs
+    ///
+    /// Checks formatting, the dependencies of the pure crates, clippy and rustdoc. Then runs `cargo test`,
+    /// 150 simulator seeds and the recorded seeds of the seeded bugs.
+    ///
+    /// As root on Debian, it first installs missing NBD clients and network tools with apt-get. Otherwise it
+    /// skips the tests that need them and lists these at the end. With CI=true, a skipped test is a failure.
+    Verify,
+    /// Start a local cluster, kill a node under load and show that no write is lost
+    ///
+    /// On a terminal the cluster then keeps running, for you to try, until you press Ctrl-C. It is created in
+    /// TMPDIR, which needs 2 GiB of free space.
+    Demo,
+    /// Build optimized binaries for installation and print their directory
+    Dist,
+    /// Measure performance and compare it with the project's targets
+    ///
+    /// Benchmarks need an otherwise idle machine, and fail if a target is missed. As root on Debian they
+    /// install fio and qemu-io if these are missing.
+    #[command(subcommand)]
+    Bench(bench::Benchmark),
+    /// Fuzz the parsers of untrusted input with libFuzzer (needs a C++ compiler)
+    Fuzz(fuzz::Options),
+    /// Fuzz each target for a minute, then run simulator seeds that differ every day
+    Nightly {
+        /// Number of seeds; the default takes about five hours on two cores
+        #[arg(long, default_value_t = 100_000)]
+        seeds: u64,
+        /// First seed [default: a million times the days since 1970]
+        #[arg(long, value_name = "SEED")]
+        from: Option<u64>,
+    },
+    /// Run an optimized build of the simulator; `cargo xtask sim --help` lists its options
+    #[command(disable_help_flag = true)]
+    Sim {
+        /// Arguments for the simulator
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        args: Vec<String>,
+    },
+}
 
-fn main() -> std::process::ExitCode {
-    match run() {
-        Ok(()) => std::process::ExitCode::SUCCESS,
+fn main() -> ExitCode {
+    match run(Task::parse()) {
+        Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
             eprintln!("error: {e:#}");
-            std::process::ExitCode::FAILURE
+            ExitCode::FAILURE
         }
     }
 }
 
-fn run() -> Result<()> {
-    let args: Vec<String> = std::env::args().skip(1).collect();
-    let rest: Vec<&str> = args.iter().skip(1).map(String::as_str).collect();
-    std::env::set_current_dir(build::root())?;
-    match args.first().map(String::as_str) {
-        Some("verify") => verify::run(&rest),
-        Some("e2e") => verify::end_to_end_only(&rest),
-        Some("demo") => demo::run(&rest),
-        Some("dist") => {
-            println!("{}", build::dist()?.display());
-            Ok(())
+fn run(task: Task) -> Result<()> {
+    std::env::set_current_dir(binaries::workspace_root())?;
+    match task {
+        Task::Verify => verify::run(),
+        Task::Demo => demo::run(),
+        Task::Dist => binaries::build_dist().map(|dir| println!("{}", dir.display())),
+        Task::Bench(benchmark) => benchmark.run(),
+        Task::Fuzz(options) => fuzz::run(&options),
+        Task::Nightly { seeds, from } => nightly(seeds, from),
+        Task::Sim { args } => {
+            let seeds = args.iter().skip_while(|arg| *arg != "--seeds").nth(1).and_then(|n| n.parse().ok());
+            binaries::simulator(seeds >= Some(LTO_MIN_SEEDS))?.args(args).run_attached()
         }
-        Some("bench") => bench::run(&rest),
-        Some("prove") => prove::run(&rest),
-        Some("fuzz") => fuzz::run(&rest),
-        Some("nightly") => nightly::run(&rest),
-        Some("sim") => sim::run(&rest),
-        None | Some("help" | "--help" | "-h") => {
-            print!("{USAGE}");
-            Ok(())
-        }
-        Some(other) => bail!("unknown command \"{other}\"\n{USAGE}"),
+    }
+}
+
+fn nightly(seeds: u64, from: Option<u64>) -> Result<()> {
+    let day = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() / 86_400;
+    let args = format!("--seeds {seeds} --from {}", from.unwrap_or(day * SEEDS_PER_DAY));
+    println!("To repeat tonight's seeds: cargo xtask sim {args}");
+    // A finding of the fuzzer must not cost the simulator its night.
+    let fuzzed = fuzz::run(&fuzz::Options::default()).inspect_err(|e| eprintln!("error: {e:#}"));
+    binaries::simulator(seeds >= LTO_MIN_SEEDS)?.words(&args).run_attached()?;
+    ensure!(fuzzed.is_ok(), "fuzzing failed; see above");
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::CommandFactory;
+
+    #[test]
+    fn argument_definitions_are_consistent() {
+        Task::command().debug_assert();
+    }
+
+    #[test]
+    fn sim_passes_all_options_through() {
+        let Task::Sim { args } = Task::parse_from(["xtask", "sim", "--help", "--seeds", "5"]) else {
+            panic!("expected the task `sim`");
+        };
+        assert_eq!(args, ["--help", "--seeds", "5"]);
     }
 }

@@ -1,119 +1,73 @@
-//! `cargo xtask verify`: what the README tells a user to run, and what CI runs. It changes nothing outside the
-//! target folder and temporary folders of its own.
+//! `cargo xtask verify`: the README's test command, which CI runs too.
+//!
+//! It must finish within 20 minutes on two cores, and compiling takes most of that time. The workspace is
+//! therefore compiled only once: the simulator and the daemons come from the build of `cargo test`.
 
-use crate::steps::{Apart, Outcome, Steps};
-use crate::{
-    attack, build, clones, e2e, full, moves, operator, power, purity, restore, rot, salvage, sim, space,
-    streams, tools, trash,
-};
-use anyhow::{Result, bail};
-use std::path::{Path, PathBuf};
+use anyhow::{Result, ensure};
+use e2e::binaries::{self, cargo};
+use e2e::{Run, prerequisites};
+use std::time::Instant;
 
-pub fn run(args: &[&str]) -> Result<()> {
-    if !args.is_empty() {
-        bail!("verify takes no arguments");
+/// The crates whose state machines the simulator runs. They must not do I/O, read clocks or draw randomness.
+const PURE_CRATES: &[&str] =
+    &["proto", "store", "volume", "nbd", "node", "meta", "oracle", "schedule", "stream"];
+/// Crates that would give a pure crate the means to do so.
+const IMPURE_CRATES: &[&str] =
+    &["libc", "io-uring", "tokio", "mio", "rustix", "nix", "rand", "getrandom", "tonic", "redb", "openraft"];
+
+/// Runs all steps, even after one has failed, and prints a summary.
+pub fn run() -> Result<()> {
+    prerequisites::install_if_root(&[prerequisites::CLIENTS, prerequisites::FAULT_INJECTION].concat());
+    let skip_log = tempfile::NamedTempFile::new()?;
+    // The debug simulator is a third slower than the optimized one, but building that would take longer
+    // still.
+    let simulate = |args| binaries::simulator_in(&binaries::dev()?).words(args).run_attached();
+    let steps: [(&str, &dyn Fn() -> Result<()>); 7] = [
+        ("formatting", &|| cargo("fmt --all --check").run_attached()),
+        ("dependencies of pure crates", &check_purity),
+        ("clippy", &|| cargo("clippy --quiet --all-targets -- -D warnings").run_attached()),
+        ("rustdoc", &|| cargo("doc --quiet --no-deps").env("RUSTDOCFLAGS", "-D warnings").run_attached()),
+        ("tests", &|| {
+            let mut tests = cargo("test --quiet --no-fail-fast");
+            tests.env(prerequisites::SKIP_LOG_VARIABLE, skip_log.path()).run_attached()
+        }),
+        ("simulator: 150 seeds", &|| simulate("--seeds 150")),
+        ("simulator: recorded seeds", &|| simulate("--bugs recorded")),
+    ];
+
+    let (start, mut summary, mut failures) = (Instant::now(), Vec::new(), 0);
+    for (name, step) in steps {
+        eprintln!("== {name}");
+        let step_start = Instant::now();
+        let result = step().inspect_err(|e| eprintln!("error: {e:#}"));
+        failures += u32::from(result.is_err());
+        let verdict = if result.is_ok() { "passed" } else { "FAILED" };
+        summary.push(format!("{name:<30}{:>5} s  {verdict}", step_start.elapsed().as_secs()));
     }
-    let mut s = Steps::new();
-    // First: the tests below use them too, and would skip in silence what is not there.
-    let missing = tools::install_clients();
-    s.step("formatting", || cargo(&["fmt", "--all", "--check"]));
-    s.step("pure crates stay pure", || purity::check().map(|()| Outcome::Passed));
-    s.step("lints", || cargo(&["clippy", "--quiet", "--workspace", "--all-targets", "--", "-D", "warnings"]));
-    s.step("unit and property tests", || {
-        let mut tests = build::cargo();
-        tests.args(["test", "--quiet", "--workspace", "--no-fail-fast"]);
-        if missing.is_none() {
-            // Nothing is missing: so nothing may be skipped.
-            tests.env("BLOCKD_NEED_CLIENTS", "1");
+    println!("\n{}\n{:<30}{:>5} s", summary.join("\n"), "total", start.elapsed().as_secs());
+
+    let skipped = std::fs::read_to_string(skip_log.path())?;
+    let mut notices: Vec<&str> = skipped.lines().collect();
+    notices.sort_unstable();
+    notices.dedup();
+    notices.iter().for_each(|notice| println!("{notice}"));
+    if let Some(packages) = prerequisites::missing_packages(prerequisites::CLIENTS) {
+        println!("SKIPPED in all crates: the tests that need `apt-get install {packages}`");
+    }
+    ensure!(failures == 0, "{failures} of {} steps failed", steps.len());
+    Ok(())
+}
+
+fn check_purity() -> Result<()> {
+    for pure in PURE_CRATES {
+        let tree = format!("tree --edges normal --package {pure}");
+        for line in cargo(&tree).words("--prefix none").run()?.lines() {
+            let dependency = line.split_whitespace().next().unwrap_or_default();
+            ensure!(
+                !IMPURE_CRATES.contains(&dependency),
+                "the pure crate {pure} depends on {dependency}; `cargo {tree}` shows through which crates"
+            );
         }
-        build::run(&mut tests).map(|()| with_clients(missing.as_deref()))
-    });
-    ends(&mut s, missing.as_deref());
-    if !s.finish() {
-        bail!("verify failed");
     }
     Ok(())
-}
-
-fn cargo(args: &[&str]) -> Result<Outcome> {
-    build::run(build::cargo().args(args)).map(|()| Outcome::Passed)
-}
-
-/// Of a step that uses real clients: passed, or skipped in part.
-fn with_clients(missing: Option<&str>) -> Outcome {
-    missing.map_or(Outcome::Passed, |get| {
-        Outcome::Skipped(format!("what needs clients that are not there; to have them: {get}"))
-    })
-}
-
-/// What needs the other crates' binaries.
-fn ends(s: &mut Steps, missing: Option<&str>) {
-    let Some(bins) = built(s) else { return };
-    // The tests' build of the simulator is a third slower than its own, which takes longer to build than that saves here.
-    s.step("simulator: 150 seeds", || passed(sim::run_in(&bins, &["--seeds", "150"])));
-    s.step("simulator: recorded seeds of the seeded bugs", || {
-        passed(sim::run_in(&bins, &["--bugs", "recorded"]))
-    });
-    end_to_end(s, &bins, missing);
-}
-
-fn built(s: &mut Steps) -> Option<PathBuf> {
-    build::beside_tests().map_err(|e| s.step("building the daemons", || Err(e))).ok()
-}
-
-/// `cargo xtask e2e`: the end-to-end checks of `verify`, alone; with words, those that have one in their name.
-pub fn end_to_end_only(args: &[&str]) -> Result<()> {
-    let missing = tools::install_clients();
-    let mut s = Steps::only(args);
-    if let Some(bins) = built(&mut s) {
-        end_to_end(&mut s, &bins, missing.as_deref());
-    }
-    if !s.finish() {
-        bail!("e2e failed");
-    }
-    Ok(())
-}
-
-fn passed(done: Result<()>) -> Result<Outcome> {
-    done.map(|()| Outcome::Passed)
-}
-
-fn apart<'a>(name: &'a str, body: impl FnOnce() -> Result<Outcome> + Send + 'a) -> Apart<'a> {
-    (name, Box::new(body))
-}
-
-/// Real processes, in short.
-fn end_to_end(s: &mut Steps, bins: &Path, missing: Option<&str>) {
-    // The longest first. Those that look at how long something takes, or need a quiet machine, are alone.
-    s.side_by_side(
-        3,
-        vec![
-            apart("end to end: clones, rollback and sizes", || {
-                clones::made(bins).map(|()| with_clients(missing))
-            }),
-            apart("end to end: snapshots by schedule", || passed(trash::scheduled(bins))),
-            apart("end to end: what rots is mended", || passed(rot::mended(bins))),
-            apart("end to end: a full cluster goes on when space is freed", || passed(full::freed(bins))),
-            apart("end to end: snapshots as streams", || passed(streams::moved(bins))),
-            apart("end to end: metad is lost, and made anew from the drives", || {
-                passed(restore::from_drives(bins))
-            }),
-            apart("end to end: a node emptied and filled again", || passed(moves::there_and_back(bins))),
-            apart("end to end: deleted volumes rest", || passed(trash::rested(bins))),
-            apart("end to end: metad is lost, and restored from a backup", || {
-                passed(restore::from_backup(bins))
-            }),
-            apart("end to end: volumes are read from damaged drives off line", || {
-                passed(salvage::read_back(bins))
-            }),
-            apart("end to end: power cuts", || power::short(bins)),
-            apart("end to end: space of volumes and snapshots", || passed(space::exact(bins))),
-        ],
-    );
-    s.step("end to end: own client", || passed(e2e::own_client(bins)));
-    s.step("end to end: a restart and rubbish disturb no guest", || passed(e2e::disturbed(bins)));
-    s.step("end to end: what an operator is told", || passed(operator::told(bins)));
-    s.step("end to end: a dev up that is broken off leaves nothing", || passed(e2e::broken_off(bins)));
-    s.step("end to end: real clients", || e2e::real_clients(bins).map(|()| with_clients(missing)));
-    s.step("end to end: a cluster under attack", || attack::short(bins));
 }

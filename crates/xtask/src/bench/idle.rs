@@ -1,63 +1,56 @@
-//! `cargo xtask bench idle`: seven nodes with ten volumes attached, and nothing to do.
+//! `cargo xtask bench idle`: the CPU usage of seven nodes and three metads with ten idle guests.
 
-use super::cpu;
-use crate::build;
-use crate::cluster::Cluster;
-use anyhow::{Result, bail};
+use super::cpu::CpuTimes;
+use anyhow::{Result, ensure};
+use e2e::{Cluster, Host};
+use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
+use std::thread::sleep;
 use std::time::Duration;
 
-const SECS: u64 = 20;
-const VOLUMES: u32 = 10;
-/// Share of one core that all processes of the cluster may use.
-pub const LIMIT: f64 = 0.03;
+const WARM_UP: Duration = Duration::from_secs(5);
+const WINDOW: Duration = Duration::from_secs(20);
+/// The limit for all daemons together, in percent of one core.
+const TARGET_PERCENT: f64 = 3.0;
 
 pub fn run() -> Result<()> {
-    let share = measure()?;
-    println!("idle: {:.2} % of one core in all (limit {:.0} %)", share * 100.0, LIMIT * 100.0);
-    if share >= LIMIT {
-        bail!("an idle cluster uses too much CPU");
+    let cluster = Host::dist()?.cluster(7).drive_size("1GiB").start()?;
+    let mut guests = Vec::new();
+    for (number, node) in (0..10).zip(cluster.nodes().iter().cycle()) {
+        let volume = format!("idle{number}");
+        cluster.create_volume(&volume, "64MiB")?;
+        guests.push(attach(&cluster, node, &volume)?);
     }
+    sleep(WARM_UP);
+    let pids = cluster.pids(None)?;
+    let before = CpuTimes::now(&pids, &pids)?;
+    sleep(WINDOW);
+    let used = Duration::from_micros(CpuTimes::now(&pids, &pids)?.since(before).measured);
+    drop(guests);
+    cluster.destroy()?;
+
+    let percent = used.div_duration_f64(WINDOW) * 100.0;
+    println!("The idle cluster uses {percent:.2} % of one core (target: less than {TARGET_PERCENT} %).");
+    ensure!(percent < TARGET_PERCENT, "the target was missed");
     Ok(())
 }
 
-/// Share of one core that blockd and metad processes used together.
-pub fn measure() -> Result<f64> {
-    let bins = build::dist()?;
-    let c = Cluster::up(&bins, 7, "1GiB", &[])?;
-    let mut attached = Vec::new();
-    for i in 0..VOLUMES {
-        let name = format!("idle{i}");
-        c.ctl(&["volume", "create", &name, "--size", "64MiB"])?;
-        c.wait(&name, "healthy", 60)?;
-        attached.push(hold(&c, i % 7 + 1, &name)?);
-    }
-    std::thread::sleep(Duration::from_secs(5));
-    let pids = c.pids(None)?;
-    let before = cpu::now(&pids, &pids)?;
-    std::thread::sleep(Duration::from_secs(SECS));
-    let used = cpu::now(&pids, &pids)?.since(before).servers;
-    drop(attached);
-    #[expect(clippy::cast_precision_loss, reason = "a share for a table")]
-    Ok(used as f64 / (SECS as f64 * 1e6))
-}
-
-/// An NBD client that has opened the export and says nothing more.
-fn hold(c: &Cluster, node: u32, volume: &str) -> Result<UnixStream> {
-    use std::io::{Read, Write};
-    let mut s = UnixStream::connect(c.socket(node))?;
-    s.set_read_timeout(Some(Duration::from_secs(10)))?;
-    let mut hello = [0; 18];
-    s.read_exact(&mut hello)?;
-    // NBD_OPT_EXPORT_NAME with no zeroes: the server answers 10 bytes (size, flags) and serves
-    let mut ask = Vec::new();
-    ask.extend(3_u32.to_be_bytes());
-    ask.extend(b"IHAVEOPT");
-    ask.extend(1_u32.to_be_bytes());
-    ask.extend(u32::try_from(volume.len())?.to_be_bytes());
-    ask.extend(volume.as_bytes());
-    s.write_all(&ask)?;
-    let mut answer = [0; 10];
-    s.read_exact(&mut answer)?;
-    Ok(s)
+/// Opens a volume with a minimal NBD handshake. The volume stays attached until the socket is dropped.
+fn attach(cluster: &Cluster, node: &str, volume: &str) -> Result<UnixStream> {
+    const FIXED_NEWSTYLE_AND_NO_ZEROES: u32 = 3;
+    const NBD_OPT_EXPORT_NAME: u32 = 1;
+    let mut socket = UnixStream::connect(cluster.nbd_socket(node))?;
+    socket.set_read_timeout(Some(Duration::from_secs(10)))?;
+    let (mut greeting, mut size_and_flags) = ([0; 18], [0; 10]);
+    socket.read_exact(&mut greeting)?;
+    let request = [
+        &FIXED_NEWSTYLE_AND_NO_ZEROES.to_be_bytes()[..],
+        b"IHAVEOPT",
+        &NBD_OPT_EXPORT_NAME.to_be_bytes(),
+        &u32::try_from(volume.len())?.to_be_bytes(),
+        volume.as_bytes(),
+    ];
+    socket.write_all(&request.concat())?;
+    socket.read_exact(&mut size_and_flags)?;
+    Ok(socket)
 }

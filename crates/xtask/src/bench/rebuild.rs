@@ -1,175 +1,135 @@
-//! survive-6: a node is lost for good, and what it had is made anew on the others while a guest works.
+//! `cargo xtask bench rebuild`: one of four nodes is lost, and its replicas are rebuilt while a guest works.
+//!
+//! The guest must keep most of its speed, and all surviving nodes must share the work.
 
-use super::fio::{self, Figures, Job, Target};
-use crate::build::{self, Profile};
-use crate::cluster::Cluster;
-use crate::prove::asked_gib;
-use crate::tools;
-use anyhow::{Context, Result, bail};
-use std::fmt::Write as _;
+use super::{Job, fill_options, median};
+use anyhow::{Context, Result, ensure};
+use e2e::fio::Stats;
+use e2e::{Cluster, Host, Json, prerequisites, wait_until};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-const NODES: u32 = 4;
-const DRIVE: &str = "18GiB";
-/// What the lost node had (`BLOCKD_PROVE_GIB` says otherwise).
-const LOST_GIB: u64 = 10;
-/// Time without a rebuild, for the guest's speed with the node gone. Then its replicas are placed anew.
-const DOWN_OUT: u64 = 60;
-const LIMIT: Duration = Duration::from_secs(20 * 60);
-/// The guest keeps so much of its speed.
-const GOAL: f64 = 0.7;
+/// The time from the node's failure to the start of the rebuild. The guest's baseline is measured in it.
+const DOWN_OUT_SECS: u64 = 60;
+const TIMEOUT: Duration = Duration::from_secs(20 * 60);
+/// The minimum ratio of the guest's IOPS during the rebuild to its baseline.
+const MIN_SPEED_RATIO: f64 = 0.7;
+/// The minimum share of the rebuild's reads, and of its writes, on each surviving node.
+const MIN_NODE_SHARE: f64 = 0.1;
+const GUEST: Job = Job { pattern: "randrw", block_size: "4k", queue_depth: 4, secs: 10, size_mib: 512 };
+const VOLUMES: [&str; 2] = ["data", "guest"];
 
-const WORK: Job = Job { name: "guest", rw: "randrw", bs: "4k", depth: 4, secs: 10, size_mib: 512 };
+/// The bytes that each live blockd has read from and written to its drive, in that order.
+type DriveTraffic = Vec<[f64; 2]>;
 
-pub fn prove() -> Result<String> {
-    if let Some(get) = tools::install_clients() {
-        bail!("clients are missing: {get}");
+pub fn run(gib: u64) -> Result<()> {
+    prerequisites::require(&["fio"])?;
+    let cluster =
+        Host::release()?.cluster(4).drive_size("18GiB").set(&format!("down_out={DOWN_OUT_SECS}s")).start()?;
+    // With three replicas on four nodes, each node holds three quarters of the data.
+    for (volume, mib) in VOLUMES.into_iter().zip([gib * 1024 * 4 / 3 + 256, GUEST.size_mib]) {
+        cluster.create_volume(volume, &format!("{mib}MiB"))?;
+        cluster.fio("n1", volume, &fill_options(mib))?.finish()?;
     }
-    let bins = build::daemons(Profile::Release)?;
-    let c = Cluster::up(&bins, NODES, DRIVE, &[&format!("down_out={DOWN_OUT}s")])?;
-    let gib = asked_gib(LOST_GIB);
-    // Three quarters of what is written lie on each of the four nodes.
-    let data_mib = u32::try_from(gib * 1024 * 4 / 3 + 256)?;
-    for (name, mib) in [("data", data_mib), ("guest", WORK.size_mib)] {
-        c.ctl(&["volume", "create", name, "--size", &format!("{mib}MiB")])?;
-        c.wait(name, "healthy", 60)?;
-        fill(&c.uri(1, name), mib)?;
-    }
-    let guest = || fio::run(&WORK, &Target::Nbd(c.uri(1, "guest")));
-    let others = used(&c)?.into_iter().filter(|(node, _)| node != "n1");
-    let (victim, _) = others.max_by_key(|(_, bytes)| *bytes).context("no node but n1")?;
-    let survivors =
-        || Ok::<u64, anyhow::Error>(used(&c)?.iter().filter(|u| u.0 != victim).map(|u| u.1).sum());
-    c.kill(&victim)?;
-    let lost = Instant::now();
-    let mut alone = vec![];
-    let quiet = traffic(&c)?;
-    while lost.elapsed() + Duration::from_secs(2 * u64::from(WORK.secs)) < Duration::from_secs(DOWN_OUT) {
-        alone.push(guest()?);
-    }
-    let had = survivors()?;
-    while left(&c)? == 0 {
-        if lost.elapsed() > Duration::from_secs(3 * DOWN_OUT) {
-            bail!("nothing is made anew {} s after the loss", lost.elapsed().as_secs());
-        }
-        std::thread::sleep(Duration::from_millis(200));
-    }
-    let (begun, before) = (Instant::now(), traffic(&c)?);
-    let guests = per_io(&quiet, &before, &alone);
-    let mut beside = vec![];
-    while left(&c)? > 0 {
-        if begun.elapsed() > LIMIT {
-            bail!("{} bytes are still to be made anew after {} s", left(&c)?, LIMIT.as_secs());
-        }
-        beside.push(guest()?);
-    }
-    let secs = begun.elapsed().as_secs();
-    let least = shares(&before, &traffic(&c)?, &guests, ios(&beside));
-    // The last one went on when all was done.
-    beside.pop();
-    for v in ["data", "guest"] {
-        c.wait(v, "healthy", 60)?;
-    }
-    // A machine's speed drifts within minutes: so it is looked at on both sides.
-    for _ in 0..alone.len() {
-        alone.push(guest()?);
-    }
-    for v in ["data", "guest"] {
-        c.ctl(&["volume", "verify", v])?;
-    }
-    let mib = survivors()?.saturating_sub(had) >> 20;
-    let figures = judge(mib, &alone, &beside, secs, &least)?;
-    if mib < gib << 10 {
-        bail!("{figures}that is less than {gib} GiB");
-    }
-    Ok(figures)
-}
-
-/// Bytes on each node, by its name.
-fn used(c: &Cluster) -> Result<Vec<(String, u64)>> {
-    let list = c.json(&["node", "list"])?;
-    let one = |n: &serde_json::Value| Some((n["name"].as_str()?.to_owned(), n["used_bytes"].as_u64()?));
-    let nodes = list["nodes"].as_array().and_then(|all| all.iter().map(one).collect());
-    nodes.with_context(|| format!("node list: {list}"))
-}
-
-fn fill(uri: &str, mib: u32) -> Result<()> {
-    let mut c = std::process::Command::new("fio");
-    c.args(["--name=fill", "--ioengine=nbd", "--rw=write", "--bs=1m", "--iodepth=8"]);
-    build::output(c.arg(format!("--uri={uri}")).arg(format!("--size={mib}m"))).map(|_| ())
-}
-
-/// Bytes that are still to be compared or moved, of both volumes.
-fn left(c: &Cluster) -> Result<u64> {
-    let of =
-        |v: &str| Ok::<_, anyhow::Error>(c.json(&["volume", "show", v])?["resync"]["left_bytes"].as_u64());
-    Ok(of("data")?.unwrap_or(0) + of("guest")?.unwrap_or(0))
-}
-
-/// What each blockd has read and written on its drive.
-fn traffic(c: &Cluster) -> Result<Vec<[u64; 2]>> {
-    let of = |pid: u32| {
-        let io = std::fs::read_to_string(format!("/proc/{pid}/io"))?;
-        let n = |key: &str| io.lines().find_map(|l| l.strip_prefix(key)?.trim().parse::<u64>().ok());
-        Ok([n("read_bytes:").context("no read_bytes")?, n("write_bytes:").context("no write_bytes")?])
+    let candidates = used_bytes_by_node(&cluster)?.into_iter().filter(|(node, _)| node != "n1");
+    let (victim, _) = candidates.max_by_key(|(_, bytes)| *bytes).context("there is no node but n1")?;
+    let used_by_survivors = || -> Result<u64> {
+        Ok(used_bytes_by_node(&cluster)?.iter().filter(|(node, _)| **node != victim).map(|(_, b)| b).sum())
     };
-    c.pids(Some("blockd"))?.into_iter().map(of).collect()
+
+    cluster.kill(&victim)?;
+    let (failure, traffic_at_failure) = (Instant::now(), drive_traffic(&cluster)?);
+    let mut baseline = Vec::new();
+    while failure.elapsed().as_secs() + 2 * GUEST.secs < DOWN_OUT_SECS {
+        baseline.push(GUEST.run(&cluster, "guest")?);
+    }
+    let used_before = used_by_survivors()?;
+    wait_until("the rebuild to start", 2 * DOWN_OUT_SECS, || Ok(remaining_bytes(&cluster)? > 0))?;
+
+    let (start, traffic_at_start) = (Instant::now(), drive_traffic(&cluster)?);
+    let mut during = Vec::new();
+    while remaining_bytes(&cluster)? > 0 {
+        ensure!(start.elapsed() < TIMEOUT, "the rebuild has not finished after {TIMEOUT:?}");
+        during.push(GUEST.run(&cluster, "guest")?);
+    }
+    let secs = start.elapsed().as_secs().max(1);
+    let guest_scale = total_ios(&during) / total_ios(&baseline).max(1.0);
+    let [read_share, write_share] =
+        smallest_shares([&traffic_at_failure, &traffic_at_start, &drive_traffic(&cluster)?], guest_scale);
+    // The rebuild ended during the last run.
+    during.pop();
+    ensure!(!during.is_empty(), "the rebuild was too short to measure; raise --gib");
+
+    VOLUMES.iter().try_for_each(|volume| cluster.wait(volume, "healthy"))?;
+    // The machine's speed drifts, so half of the baseline is measured afterwards.
+    for _ in 0..baseline.len() {
+        baseline.push(GUEST.run(&cluster, "guest")?);
+    }
+    VOLUMES.iter().try_for_each(|volume| cluster.verify(volume))?;
+    let mib = used_by_survivors()?.saturating_sub(used_before) >> 20;
+    cluster.destroy()?;
+
+    println!("Rebuilt and verified {mib} MiB in {secs} s ({} MiB/s).", mib / secs);
+    println!(
+        "Each node did at least {:.0} % of the reads and {:.0} % of the writes.",
+        read_share * 100.0,
+        write_share * 100.0
+    );
+    let ratio = report_guest("during the rebuild", &during) / report_guest("baseline", &baseline).max(1.0);
+    println!("The guest kept {ratio:.2} of its speed (target: {MIN_SPEED_RATIO}).");
+    ensure!(ratio >= MIN_SPEED_RATIO, "the guest was slowed down too much");
+    ensure!(read_share.min(write_share) >= MIN_NODE_SHARE, "the rebuild was not spread over all nodes");
+    ensure!(mib >= gib << 10, "less than {gib} GiB were rebuilt");
+    Ok(())
 }
 
-/// How many a guest has done in these runs.
-fn ios(runs: &[Figures]) -> f64 {
-    runs.iter().map(|f| f.iops * f64::from(WORK.secs)).sum()
+/// Prints the guest's speed and returns its mean IOPS. A median would hide runs in which the guest stalled.
+fn report_guest(phase: &str, runs: &[Stats]) -> f64 {
+    let iops = runs.iter().map(|run| run.iops).sum::<f64>() / runs.len() as f64;
+    println!("Guest {phase}: {iops:.0} IOPS, p99 {:.0} us.", median(runs.iter().map(|run| run.p99_us)));
+    iops
 }
 
-/// Bytes that each node reads and writes for one I/O of the guest.
-#[expect(clippy::cast_precision_loss, reason = "a share for a table")]
-fn per_io(before: &[[u64; 2]], after: &[[u64; 2]], runs: &[Figures]) -> Vec<[f64; 2]> {
-    let of = |(b, a): (&[u64; 2], &[u64; 2])| {
-        [0, 1].map(|side| a[side].saturating_sub(b[side]) as f64 / ios(runs).max(1.0))
-    };
-    before.iter().zip(after).map(of).collect()
+fn total_ios(runs: &[Stats]) -> f64 {
+    runs.iter().map(|run| run.ios as f64).sum()
 }
 
-/// Of all that was read, and written, meanwhile, what the guest did aside: the least part that one node had, in percent.
-#[expect(clippy::cast_precision_loss, reason = "a share for a table")]
-#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "at most 100")]
-fn shares(before: &[[u64; 2]], after: &[[u64; 2]], guests: &[[f64; 2]], ios: f64) -> [u64; 2] {
-    [0, 1].map(|side| {
-        let rest = |((b, a), g): ((&[u64; 2], &[u64; 2]), &[f64; 2])| {
-            (a[side].saturating_sub(b[side]) as f64 - g[side] * ios).max(0.0)
+fn used_bytes_by_node(cluster: &Cluster) -> Result<BTreeMap<String, u64>> {
+    let list = cluster.json("node list")?;
+    list.list("nodes")?
+        .iter()
+        .map(|node| Ok((node.string("name")?.into(), node.uint("used_bytes")?)))
+        .collect()
+}
+
+/// Returns the bytes that the resyncs of both volumes still have to compare or move.
+fn remaining_bytes(cluster: &Cluster) -> Result<u64> {
+    VOLUMES.iter().map(|volume| Ok(cluster.show(volume)?["resync"]["left_bytes"].as_u64().unwrap_or(0))).sum()
+}
+
+fn drive_traffic(cluster: &Cluster) -> Result<DriveTraffic> {
+    let of_process = |pid| {
+        let counters = std::fs::read_to_string(format!("/proc/{pid}/io"))?;
+        let counter = |name: &str| {
+            let value = counters.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
+            value.with_context(|| format!("/proc/{pid}/io lacks {name}"))
         };
-        let each: Vec<f64> = before.iter().zip(after).zip(guests).map(rest).collect();
-        (100.0 * each.iter().copied().fold(f64::MAX, f64::min) / each.iter().sum::<f64>().max(1.0)) as u64
+        Ok([counter("read_bytes:")?, counter("write_bytes:")?])
+    };
+    cluster.pids(Some("blockd"))?.into_iter().map(of_process).collect()
+}
+
+/// Returns the smallest share that any node had of the rebuild's reads, and of its writes.
+///
+/// The traffic between the failure and the start of the rebuild is the guest's alone. Multiplied by
+/// `guest_scale`, it estimates the guest's part of the traffic during the rebuild, which is subtracted.
+fn smallest_shares([at_failure, at_start, at_end]: [&DriveTraffic; 3], guest_scale: f64) -> [f64; 2] {
+    [0, 1].map(|direction| {
+        let per_node =
+            Vec::from_iter(at_failure.iter().zip(at_start).zip(at_end).map(|((failure, start), end)| {
+                let guest = (start[direction] - failure[direction]) * guest_scale;
+                (end[direction] - start[direction] - guest).max(0.0)
+            }));
+        per_node.iter().copied().fold(f64::MAX, f64::min) / per_node.iter().sum::<f64>().max(1.0)
     })
-}
-
-fn median(runs: &[Figures], of: impl Fn(&Figures) -> f64) -> f64 {
-    let mut all: Vec<f64> = runs.iter().map(of).collect();
-    all.sort_by(f64::total_cmp);
-    all.get(all.len() / 2).copied().unwrap_or(0.0)
-}
-
-fn judge(mib: u64, alone: &[Figures], beside: &[Figures], secs: u64, least: &[u64; 2]) -> Result<String> {
-    // Not the median: that would hide runs in which the guest stood still.
-    let mean = |runs: &[Figures]| ios(runs) / runs.iter().map(|_| f64::from(WORK.secs)).sum::<f64>().max(1.0);
-    let (before, during) = (mean(alone), mean(beside));
-    let kept = during / before.max(1.0);
-    let mut figures = String::new();
-    let _ = writeln!(
-        figures,
-        "{mib} MiB made anew in {secs} s and verified, {} MiB/s; no node had less than {} % of the reads and {} % of the writes",
-        mib / secs.max(1),
-        least[0],
-        least[1]
-    );
-    let _ = writeln!(
-        figures,
-        "the guest: {before:.0} I/Os a second without, {during:.0} beside it: {kept:.2} (goal {GOAL}); p99 {:.0} and {:.0} us",
-        median(alone, |f| f.p99_us),
-        median(beside, |f| f.p99_us)
-    );
-    if beside.is_empty() || kept < GOAL || least.iter().any(|l| *l < 10) {
-        bail!(figures);
-    }
-    Ok(figures)
 }

@@ -1,230 +1,204 @@
-//! `cargo xtask bench snapshots`: what snapshots and clones cost a guest: writes right after a snapshot and when everything
-//! has been written anew, reads through many snapshots and through a chain of clones.
+//! `cargo xtask bench snapshots`: the cost of snapshots and clones for a guest's I/O.
 //!
-//! Each figure is compared with one of the same round: the volume before its snapshot, or a volume without any.
+//! Each measurement is compared with the mean of two baseline runs, one before it and one after it. The
+//! baseline is the same volume without the snapshot, or a volume that never had one.
 
-use super::fio::{self, Figures, Job, Target};
-use super::report::{Bar, FOREIGN_MAX, bars, put};
-use super::{cpu, median, settle};
-use crate::build;
-use crate::cluster::Cluster;
-use crate::tools::{self, Chance, SPARSE, qemu_io};
-use anyhow::{Result, bail};
-use std::fmt::Write as _;
+use super::report::{self, Bar, Verdict};
+use super::{Job, Mode, cpu, median, median_stats, wait_for_writeback};
+use anyhow::Result;
+use e2e::fio::Stats;
+use e2e::{Cluster, Host, prerequisites, qemu};
+use rand::{Rng, SeedableRng};
+use rand_xoshiro::Xoshiro256PlusPlus;
 
 const ROUNDS: usize = 5;
-/// Large enough that a few seconds of random writes meet fresh extents most of the time.
-const WRITTEN_GIB: u32 = 8;
-const READ_MIB: u32 = 1024;
-const SNAPSHOTS: u32 = 50;
-const LEVELS: u32 = 10;
+const SNAPSHOTS: u64 = 50;
+const CLONE_DEPTH: u64 = 10;
+/// The volume is so large that most writes of one run are the first to their extent since the snapshot.
+const WRITE: Job =
+    Job { pattern: "randwrite", block_size: "4k", queue_depth: 32, secs: 3, size_mib: 8 << 10 };
+const READ: Job = Job { pattern: "randread", block_size: "4k", queue_depth: 32, secs: 4, size_mib: 1 << 10 };
 
-const WRITE: Job = Job {
-    name: "randwrite qd32",
-    rw: "randwrite",
-    bs: "4k",
-    depth: 32,
-    secs: 3,
-    size_mib: WRITTEN_GIB << 10,
-};
-const READ: Job =
-    Job { name: "randread qd32", rw: "randread", bs: "4k", depth: 32, secs: 4, size_mib: READ_MIB };
+const TABLE_HEADER: &str = "\
+| case | baseline IOPS | IOPS | ratio | baseline p99 us | p99 us | other CPU | target |
+| --- | ---: | ---: | ---: | ---: | ---: | ---: | --- |
+";
 
-/// One comparison's medians.
+/// One round of one case.
+struct Sample {
+    baseline: Stats,
+    measured: Stats,
+}
+
+impl Sample {
+    fn new(before: Stats, measured: Stats, after: Stats) -> Sample {
+        Sample { baseline: Stats { iops: f64::midpoint(before.iops, after.iops), ..before }, measured }
+    }
+}
+
+/// All rounds of one case.
 struct Row {
     name: &'static str,
-    base: Figures,
-    ours: Figures,
-    /// Least ratio of IOPS.
-    goal: f64,
-    foreign: f64,
+    /// The minimum ratio of IOPS to the baseline.
+    target: f64,
+    samples: Vec<Sample>,
+    /// The highest share of the machine that unrelated processes used in any run.
+    unrelated_load: f64,
 }
 
 impl Row {
-    fn of(name: &'static str, goal: f64, rounds: &[(Figures, Figures)], foreign: f64) -> Row {
-        let side =
-            |pick: fn(&(Figures, Figures)) -> Figures| median(&rounds.iter().map(pick).collect::<Vec<_>>());
-        // The median of the ratios, not the ratio of the medians: each is of one round.
-        let mut ratios: Vec<f64> = rounds.iter().map(|(a, b)| b.iops / a.iops.max(1.0)).collect();
-        let base = side(|r| r.0);
-        let ours = Figures { iops: base.iops * super::middle(&mut ratios), ..side(|r| r.1) };
-        Row { name, base, ours, goal, foreign }
-    }
+    /// Returns the median of the rounds' ratios. A ratio of medians would compare different rounds.
     fn ratio(&self) -> f64 {
-        self.ours.iops / self.base.iops.max(1.0)
+        median(self.samples.iter().map(|sample| sample.measured.iops / sample.baseline.iops.max(1.0)))
     }
-    /// None: others were busy.
-    fn met(&self) -> Option<bool> {
-        (self.foreign <= FOREIGN_MAX).then(|| self.ratio() >= self.goal)
+
+    fn verdict(&self) -> Verdict {
+        Verdict::new(self.ratio() >= self.target, self.unrelated_load)
     }
-    fn verdict(&self) -> &'static str {
-        match self.met() {
-            None => "no verdict (others were busy)",
-            Some(true) => "met",
-            Some(false) => "MISSED",
-        }
+
+    fn table_line(&self) -> String {
+        let baseline = median_stats(&Vec::from_iter(self.samples.iter().map(|sample| sample.baseline)));
+        format!(
+            "| {} | {:.0} | {:.0} | {:.2} | {:.0} | {:.0} | {:.1} % | >= {}: {} |\n",
+            self.name,
+            baseline.iops,
+            baseline.iops * self.ratio(),
+            self.ratio(),
+            baseline.p99_us,
+            median(self.samples.iter().map(|sample| sample.measured.p99_us)),
+            self.unrelated_load * 100.0,
+            self.target,
+            self.verdict()
+        )
     }
 }
 
-/// The table, if every goal is met.
-pub fn prove() -> Result<String> {
-    let rows = measure(ROUNDS)?;
-    if !rows.iter().all(|r| r.met() == Some(true)) {
-        bail!("not all goals are met\n{}", table(&rows));
+pub fn run(mode: Mode) -> Result<()> {
+    prerequisites::require(&["fio", "qemu-io"])?;
+    let rounds = if mode.quick { 1 } else { ROUNDS };
+    let cluster = Host::dist()?.cluster(3).drive_size("32GiB").set("trash=0s").sparse_zeroes().start()?;
+    let rows =
+        Vec::from_iter(measure_writes(&cluster, rounds)?.into_iter().chain(measure_reads(&cluster, rounds)?));
+    cluster.destroy()?;
+
+    let table = TABLE_HEADER.to_owned() + &String::from_iter(rows.iter().map(Row::table_line));
+    print!("{table}");
+    if mode.update_docs {
+        let bars =
+            rows.iter().map(|row| Bar { label: row.name, ratio: row.ratio(), target: Some(row.target) });
+        let title = "IOPS with snapshots or clones, relative to a volume without (tick: target)";
+        report::update_docs(
+            "bench snapshots",
+            &table,
+            "snapshots.svg",
+            &report::bar_chart(title, &Vec::from_iter(bars)),
+        )?;
     }
-    keep(&rows)?;
-    Ok(table(&rows))
+    if mode.quick { Ok(()) } else { report::ensure_met(&Vec::from_iter(rows.iter().map(Row::verdict))) }
 }
 
-/// In the documentation.
-fn keep(rows: &[Row]) -> Result<()> {
-    let all: Vec<Bar> =
-        rows.iter().map(|r| Bar { name: r.name, ratio: r.ratio(), goal: Some(r.goal) }).collect();
-    let plot = bars("IOPS with snapshots or clones, as a ratio to those without (tick: goal)", &all);
-    put("bench snapshots", &table(rows), "snapshots.svg", &plot)
+/// Runs a job and raises `unrelated_load` to the load that unrelated processes caused meanwhile.
+fn run_job(cluster: &Cluster, job: &Job, volume: &str, unrelated_load: &mut f64) -> Result<Stats> {
+    let measurement = cpu::measure(cluster, || job.run(cluster, volume))?;
+    *unrelated_load = unrelated_load.max(measurement.unrelated_load);
+    Ok(measurement.stats)
 }
 
-pub fn run(rounds: Option<usize>) -> Result<()> {
-    let rows = measure(rounds.unwrap_or(ROUNDS))?;
-    println!("{}", table(&rows));
-    if rounds.is_some() { Ok(()) } else { keep(&rows) }
-}
+/// Measures writes right after a snapshot, and again once the whole volume has been overwritten.
+fn measure_writes(cluster: &Cluster, rounds: usize) -> Result<[Row; 2]> {
+    cluster.create_volume("v", &format!("{}MiB --near n1", WRITE.size_mib))?;
+    let zero_all = Vec::from_iter((0..WRITE.size_mib >> 10).map(|gib| format!("write -z {gib}G 1G")));
+    let overwrite = || qemu::io(&cluster.uri("n1", "v"), &zero_all);
+    let (mut fresh, mut overwritten, mut unrelated_load) = (Vec::new(), Vec::new(), 0.0);
+    let mut write = || run_job(cluster, &WRITE, "v", &mut unrelated_load);
 
-fn measure(rounds: usize) -> Result<Vec<Row>> {
-    if let Some(get) = tools::install_clients() {
-        bail!("bench drives fio and qemu-io, which are missing: {get}");
-    }
-    let bins = build::dist()?;
-    let c = Cluster::up_with(&bins, 3, "32GiB", &["trash=0s"], &[(SPARSE, "1")])?;
-    let mut rows = written(&c, rounds)?;
-    rows.extend(read(&c, rounds)?);
-    Ok(rows)
-}
-
-fn table(rows: &[Row]) -> String {
-    let mut table = String::from(
-        "| | IOPS without | IOPS | ratio | p99 without us | p99 us | others' CPU | goal |\n\
-         | --- | ---: | ---: | ---: | ---: | ---: | ---: | --- |\n",
-    );
-    for r in rows {
-        let _ = writeln!(
-            table,
-            "| {} | {:.0} | {:.0} | {:.2} | {:.0} | {:.0} | {:.1} % | >= {}: {} |",
-            r.name,
-            r.base.iops,
-            r.ours.iops,
-            r.ratio(),
-            r.base.p99_us,
-            r.ours.p99_us,
-            r.foreign * 100.0,
-            r.goal,
-            r.verdict()
-        );
-    }
-    table
-}
-
-/// Runs fio and adds what others burnt meanwhile.
-fn timed(c: &Cluster, job: &Job, uri: &str, foreign: &mut f64) -> Result<Figures> {
-    let cores = std::thread::available_parallelism()?.get();
-    let (pids, all) = (c.pids(Some("blockd"))?, c.pids(None)?);
-    let before = cpu::now(&pids, &all)?;
-    let f = fio::run(job, &Target::Nbd(uri.to_owned()))?;
-    *foreign = foreign.max(cpu::now(&pids, &all)?.since(before).foreign(f.secs, cores));
-    Ok(f)
-}
-
-fn volume(c: &Cluster, name: &str, mib: u32) -> Result<()> {
-    c.ctl(&["volume", "create", name, "--size", &format!("{mib}MiB"), "--near", "n1"])?;
-    c.wait(name, "healthy", 60)
-}
-
-/// Writes before a snapshot, right after it, and when nothing of the old generation is seen by the head.
-fn written(c: &Cluster, rounds: usize) -> Result<Vec<Row>> {
-    volume(c, "w", WRITTEN_GIB << 10)?;
-    let uri = c.uri(1, "w");
-    let fill: Vec<String> = (0..WRITTEN_GIB).map(|g| format!("write -z {g}G 1G")).collect();
-    qemu_io(&uri, &fill)?;
-    let (mut right_after, mut later, mut foreign) = (Vec::new(), Vec::new(), 0.0);
-    settle(c)?;
-    let mut before = timed(c, &WRITE, &uri, &mut foreign)?;
+    overwrite()?;
+    wait_for_writeback(cluster)?;
+    let mut before = write()?;
     for round in 0..rounds {
-        settle(c)?;
-        let name = format!("w@s{round}");
-        c.ctl(&["snapshot", "create", &name])?;
-        let after = timed(c, &WRITE, &uri, &mut foreign)?;
-        qemu_io(&uri, &fill)?;
-        settle(c)?;
-        let copied = timed(c, &WRITE, &uri, &mut foreign)?;
-        c.ctl(&["snapshot", "delete", &name, "--yes"])?;
-        settle(c)?;
-        let behind = timed(c, &WRITE, &uri, &mut foreign)?;
-        let base = Figures { iops: f64::midpoint(before.iops, behind.iops), ..before };
-        right_after.push((base, after));
-        later.push((base, copied));
-        before = behind;
+        wait_for_writeback(cluster)?;
+        cluster.ctl(&format!("snapshot create v@s{round}"))?;
+        let after_snapshot = write()?;
+        overwrite()?;
+        wait_for_writeback(cluster)?;
+        let after_overwrite = write()?;
+        cluster.ctl(&format!("snapshot delete v@s{round} --yes"))?;
+        wait_for_writeback(cluster)?;
+        let after = write()?;
+        fresh.push(Sample::new(before, after_snapshot, after));
+        overwritten.push(Sample::new(before, after_overwrite, after));
+        before = after;
     }
-    c.wait("w", "detached", 60)?;
-    c.ctl(&["volume", "delete", "w", "--with-snapshots", "--yes"])?;
-    Ok(vec![
-        Row::of("4k randwrite qd32 right after a snapshot", 0.7, &right_after, foreign),
-        Row::of("the same when all has been written anew", 0.95, &later, foreign),
+    cluster.wait("v", "detached")?;
+    cluster.ctl("volume delete v --with-snapshots --yes")?;
+    Ok([
+        Row { name: "4k randwrite qd32 right after a snapshot", target: 0.7, samples: fresh, unrelated_load },
+        Row {
+            name: "4k randwrite qd32 after a full overwrite",
+            target: 0.95,
+            samples: overwritten,
+            unrelated_load,
+        },
     ])
 }
 
-/// Some extents of a volume, written in parts.
-fn scribble(uri: &str, number: u32) -> Result<()> {
-    let mut chance = Chance(u64::from(number) + 1);
-    let mut at = || chance.below(u64::from(READ_MIB) * 16 - 1) * 65536;
-    let all: Vec<String> = (0..60)
-        .map(|i| format!("write -P {} {} {}", 1 + number % 250, at(), if i % 3 == 0 { "64k" } else { "8k" }))
-        .collect();
-    qemu_io(uri, &all)
+/// Writes to 60 random extents, a third of them completely and the others in part.
+fn modify(cluster: &Cluster, volume: &str, seed: u64) -> Result<()> {
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+    let writes = ["64k", "8k", "8k"].into_iter().cycle().take(60).map(|len| {
+        let offset = rng.random_range(0..READ.size_mib * 16) << 16;
+        format!("write -P {} {offset} {len}", 1 + seed % 250)
+    });
+    qemu::io(&cluster.uri("n1", volume), &Vec::from_iter(writes))
 }
 
-/// Reads of a volume with many snapshots, and of the last of a chain of clones, beside a plain one's.
-fn read(c: &Cluster, rounds: usize) -> Result<Vec<Row>> {
-    let fill: Vec<String> =
-        (0..READ_MIB / 32).map(|i| format!("write -P {} {}M 32M", 1 + i % 250, i * 32)).collect();
-    for name in ["plain", "many", "template"] {
-        volume(c, name, READ_MIB)?;
-        qemu_io(&c.uri(1, name), &fill)?;
+/// Measures reads of a volume with many snapshots, and of the last clone in a chain.
+fn measure_reads(cluster: &Cluster, rounds: usize) -> Result<[Row; 2]> {
+    let fill = Vec::from_iter((0..READ.size_mib / 32).map(|i| format!("write -P {} {}M 32M", 1 + i, i * 32)));
+    for volume in ["plain", "snapshotted", "level0"] {
+        cluster.create_volume(volume, &format!("{}MiB --near n1", READ.size_mib))?;
+        qemu::io(&cluster.uri("n1", volume), &fill)?;
     }
-    for i in 0..SNAPSHOTS {
-        scribble(&c.uri(1, "many"), i)?;
-        scribble(&c.uri(1, "plain"), i)?;
-        c.ctl(&["snapshot", "create", &format!("many@s{i}")])?;
+    for number in 0..SNAPSHOTS {
+        modify(cluster, "snapshotted", number)?;
+        modify(cluster, "plain", number)?;
+        cluster.ctl(&format!("snapshot create snapshotted@s{number}"))?;
     }
-    let mut source = "template".to_owned();
-    for i in 0..LEVELS {
-        let name = format!("level{i}");
-        c.ctl(&["volume", "clone", &source, &name])?;
-        c.wait(&name, "healthy", 60)?;
-        scribble(&c.uri(1, &name), i)?;
-        source = name;
+    for level in 1..=CLONE_DEPTH {
+        let clone = format!("level{level}");
+        cluster.ctl(&format!("volume clone level{} {clone}", level - 1))?;
+        cluster.wait(&clone, "healthy")?;
+        modify(cluster, &clone, level)?;
     }
-    let (mut snapshots, mut clones, mut foreign) = (Vec::new(), Vec::new(), 0.0);
-    // Once for what is learnt at the first reads.
-    for name in ["plain", "many", &source] {
-        timed(c, &READ, &c.uri(1, name), &mut 0.0)?;
+    let deepest = format!("level{CLONE_DEPTH}");
+
+    // The first reads fill caches and are not measured.
+    for volume in ["plain", "snapshotted", &deepest] {
+        READ.run(cluster, volume)?;
     }
+    let (mut snapshots, mut clones, mut unrelated_load) = (Vec::new(), Vec::new(), 0.0);
+    let mut read = |volume: &str| run_job(cluster, &READ, volume, &mut unrelated_load);
     for _ in 0..rounds {
-        settle(c)?;
-        let mut read = |name: &str| timed(c, &READ, &c.uri(1, name), &mut foreign);
-        // A disk that has rested is faster at first. Each is compared with the plain one before it and behind it.
+        wait_for_writeback(cluster)?;
+        // A disk is faster for a moment after it was idle, so the first run is discarded.
         read("plain")?;
-        let before = read("plain")?;
-        let many = read("many")?;
-        let between = read("plain")?;
-        let deep = read(&source)?;
-        let behind = read("plain")?;
-        let base = |a: Figures, b: Figures| Figures { iops: f64::midpoint(a.iops, b.iops), ..a };
-        snapshots.push((base(before, between), many));
-        clones.push((base(between, behind), deep));
+        let (before, with_snapshots, between) = (read("plain")?, read("snapshotted")?, read("plain")?);
+        snapshots.push(Sample::new(before, with_snapshots, between));
+        clones.push(Sample::new(between, read(&deepest)?, read("plain")?));
     }
-    Ok(vec![
-        Row::of("4k randread qd32 through 50 snapshots", 0.9, &snapshots, foreign),
-        Row::of("4k randread qd32 through 10 levels of clones", 0.9, &clones, foreign),
+    Ok([
+        Row {
+            name: "4k randread qd32 through 50 snapshots",
+            target: 0.9,
+            samples: snapshots,
+            unrelated_load,
+        },
+        Row {
+            name: "4k randread qd32 through 10 levels of clones",
+            target: 0.9,
+            samples: clones,
+            unrelated_load,
+        },
     ])
 }
 
@@ -233,13 +207,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ratio_is_of_rounds_and_a_busy_machine_gives_no_verdict() {
-        let of = |iops| Figures { iops, ..Figures::default() };
-        let rounds = [(of(100.0), of(95.0)), (of(50.0), of(10.0)), (of(200.0), of(196.0))];
-        let row = Row::of("x", 0.95, &rounds, 0.01);
-        assert!((row.ratio() - 0.95).abs() < 1e-9);
-        assert_eq!(row.verdict(), "met");
-        assert_eq!(Row::of("x", 0.96, &rounds, 0.01).verdict(), "MISSED");
-        assert!(Row::of("x", 0.95, &rounds, 0.2).verdict().contains("no verdict"));
+    fn ratio_is_the_median_of_the_rounds_and_a_busy_machine_is_inconclusive() {
+        let stats = |iops| Stats { iops, ..Stats::default() };
+        let row = |target, unrelated_load| {
+            let rounds = [(100.0, 95.0), (50.0, 10.0), (200.0, 196.0)];
+            let samples = rounds.map(|(base, iops)| Sample { baseline: stats(base), measured: stats(iops) });
+            Row { name: "case", target, samples: samples.into(), unrelated_load }
+        };
+        assert!((row(0.95, 0.01).ratio() - 0.95).abs() < 1e-9);
+        assert_eq!(row(0.95, 0.01).verdict(), Verdict::Met);
+        assert_eq!(row(0.96, 0.01).verdict(), Verdict::Missed);
+        assert!(matches!(row(0.95, 0.2).verdict(), Verdict::Inconclusive(_)));
     }
 }

@@ -1,0 +1,138 @@
+//! The benchmarks that compare durations with fixed limits: `failover`, `control`, `simulator` and `verify`.
+
+use anyhow::{Result, ensure};
+use e2e::qemu::StorageDaemon;
+use e2e::{Host, Run, binaries, failover, prerequisites};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// Prints durations beside their limits and counts those that exceed them.
+#[derive(Default)]
+pub struct Limits {
+    missed: u32,
+}
+
+impl Limits {
+    pub fn check(&mut self, name: &str, measured: Duration, limit: Duration) {
+        let verdict = if measured <= limit { "met" } else { "MISSED" };
+        println!("{name:<60}{measured:>10.1?}   target {limit:?}: {verdict}");
+        self.missed += u32::from(measured > limit);
+    }
+
+    /// Fails if any limit was exceeded.
+    pub fn finish(self) -> Result<()> {
+        ensure!(self.missed == 0, "targets missed: {}", self.missed);
+        Ok(())
+    }
+}
+
+/// Runs `work` and returns how long it took.
+pub fn timed<T>(work: impl FnOnce() -> Result<T>) -> Result<Duration> {
+    let start = Instant::now();
+    work().map(|_| start.elapsed())
+}
+
+/// A killed process is noticed at once, because its connections close. A hung node, simulated with SIGSTOP,
+/// is noticed only by a timeout.
+pub fn failover() -> Result<()> {
+    let mut limits = Limits::default();
+    let cluster = failover::cluster("1GiB")?;
+    limits.check("stall: replica killed under fio", failover::kill_replica_under_fio(&cluster)?, SECOND);
+    let nodes = cluster.nodes();
+    for (name, nodes) in [("other nodes", &nodes[1..]), ("own node, beyond its downtime", &nodes[..1])] {
+        let stall = failover::rolling_restart(&cluster, nodes)?;
+        limits.check(&format!("stall: graceful restart of the {name}"), stall, SECOND);
+    }
+    cluster.destroy()?;
+
+    let cluster = failover::cluster("256MiB")?;
+    let faults = [
+        ("killed", "KILL", "", SECOND),
+        ("hung", "STOP", "", 5 * SECOND),
+        ("hung together with the metad leader", "STOP", "metad-leader", 5 * SECOND),
+    ];
+    for (name, signal, also, limit) in faults {
+        limits.check(
+            &format!("stall: replica {name}"),
+            failover::fail_replica(&cluster, signal, also)?,
+            limit,
+        );
+    }
+    limits.check(
+        "clean handover, longest of ten",
+        failover::hand_over(&cluster)?,
+        Duration::from_millis(200),
+    );
+    for (name, signal, also, _) in faults {
+        let takeover = failover::take_over_for_writing(&cluster, signal, also)?;
+        limits.check(&format!("takeover: guest's node {name}"), takeover, 6 * SECOND);
+    }
+    limits.check("takeover by a reader", failover::take_over_for_reading(&cluster)?, 6 * SECOND);
+    limits.check("stall: own blockd killed and restarted", failover::restart_after_crash(&cluster)?, SECOND);
+    let (stall, creation) = failover::kill_metad_leader(&cluster)?;
+    limits.check("stall: metad leader killed", stall, Duration::from_millis(100));
+    limits.check("volume created after the metad leader was killed", creation, 5 * SECOND);
+    cluster.destroy()?;
+    limits.finish()
+}
+
+pub fn control() -> Result<()> {
+    prerequisites::require(&["qemu-storage-daemon", "qemu-io"])?;
+    let mut limits = Limits::default();
+    let cluster = Host::release()?.cluster(3).drive_size("1GiB").start()?;
+    cluster.create_volume("v", "64MiB")?;
+    cluster.write("n1", "v", "v.log", 2, "--span 32MiB")?;
+    cluster.ctl("snapshot create v@a")?;
+    let cloning = timed(|| {
+        for number in 0..100 {
+            cluster.ctl(&format!("volume clone v@a clone{number} --no-wait"))?;
+        }
+        (0..100).try_for_each(|number| cluster.wait(&format!("clone{number}"), "ready"))
+    })?;
+    limits.check("100 clones, until all are ready", cloning, 10 * SECOND);
+
+    let mut source = StorageDaemon::start(&cluster, "n1", "v")?;
+    source.io(&["write -P 1 0 2M"])?;
+    cluster.ctl("volume migrate v --to n2")?;
+    let mut target = StorageDaemon::start(&cluster, "n2", "v")?;
+    let handover = timed(|| target.io(&["write -P 2 8k 4k", "read -P 1 4k 4k"]))?;
+    limits.check("first write on a migration's target, including qemu-io", handover, SECOND);
+    drop((source, target));
+
+    cluster.write("n1", "clone0", "clone0.log", 1, "--span 16MiB")?;
+    cluster.ctl("snapshot create clone0@a")?;
+    cluster.wait("clone0", "detached")?;
+    cluster.kill("n3")?;
+    for (name, volume) in [("an empty volume", "clone1"), ("a volume with a snapshot", "clone0")] {
+        let deletion = timed(|| cluster.ctl(&format!("volume delete {volume} --with-snapshots --yes")))?;
+        limits.check(&format!("deletion of {name} while a node is down"), deletion, 3 * SECOND);
+    }
+    cluster.destroy()?;
+    limits.finish()
+}
+
+pub fn simulator() -> Result<()> {
+    let mut limits = Limits::default();
+    for (args, minutes) in [("--seeds 1000", 3), ("--seeds 3000 --snapshots", 10), ("--seeds 10000", 30)] {
+        let mut simulator = binaries::simulator(true)?;
+        limits.check(&format!("sim {args}"), timed(|| simulator.words(args).run())?, minutes * MINUTE);
+    }
+    limits.finish()
+}
+
+pub fn verify() -> Result<()> {
+    prerequisites::require(&["debootstrap"])?;
+    let on_two_cores =
+        |args: &str| Command::new("taskset").words("-c 0,1 tools/clean-room.sh").words(args).run_attached();
+    // The first use bootstraps Debian, which is not part of the measurement.
+    on_two_cores("root true")?;
+    let mut limits = Limits::default();
+    for user in ["root", "user"] {
+        let duration = timed(|| on_two_cores(&format!("{user} cargo xtask verify")))?;
+        limits.check(&format!("verify as {user}, including the build"), duration, 20 * MINUTE);
+    }
+    limits.finish()
+}

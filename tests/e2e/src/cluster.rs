@@ -1,0 +1,320 @@
+//! A development cluster in a temporary directory, controlled through `blockctl`.
+
+use crate::{Host, Json, Outcome, Run, eventually};
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+use std::io::{Read, Write};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+/// How long [`Cluster::wait`] waits for a volume's state, in seconds.
+const STATE_TIMEOUT_SECS: u64 = 120;
+/// The number of lines of each daemon's log that are printed after a failure.
+const LOG_TAIL_LINES: usize = 15;
+
+/// The description of a cluster to start; see [`Host::cluster`].
+#[must_use]
+pub struct ClusterBuilder {
+    host: Host,
+    nodes: u32,
+    drive_size: String,
+    settings: Vec<String>,
+    parent: Option<PathBuf>,
+    sparse_zeroes: bool,
+}
+
+impl ClusterBuilder {
+    pub(crate) fn new(host: Host, nodes: u32) -> Self {
+        let drive_size = "512MiB".into();
+        ClusterBuilder { host, nodes, drive_size, settings: Vec::new(), parent: None, sparse_zeroes: false }
+    }
+
+    /// Sets the size of each node's drive, such as `2GiB`.
+    pub fn drive_size(self, size: &str) -> Self {
+        ClusterBuilder { drive_size: size.into(), ..self }
+    }
+
+    /// Adds a cluster setting, such as `down_out=10s`.
+    pub fn set(mut self, setting: &str) -> Self {
+        self.settings.push(format!("--set={setting}"));
+        self
+    }
+
+    /// Puts the drives and the daemons' state below `parent`. The work directory does not move.
+    pub fn stored_in(self, parent: &Path) -> Self {
+        ClusterBuilder { parent: Some(parent.into()), ..self }
+    }
+
+    /// Makes blockd punch holes in the drive files instead of writing extents of zeroes. A volume can then
+    /// have far more space in use than this machine's disk holds.
+    pub fn sparse_zeroes(self) -> Self {
+        ClusterBuilder { sparse_zeroes: true, ..self }
+    }
+
+    /// Starts the cluster and returns once it serves requests.
+    pub fn start(self) -> Result<Cluster> {
+        // Names are short because the path of a Unix socket is limited to 107 bytes.
+        let work_dir = tempfile::Builder::new().prefix("blockd-").tempdir()?.keep();
+        let dir = match self.parent {
+            Some(parent) => parent.join(work_dir.file_name().context("the work directory has no name")?),
+            None => work_dir.join("cluster"),
+        };
+        let watchdog = start_watchdog(&self.host, &dir, &work_dir)?;
+        let cluster =
+            Cluster { host: self.host, nodes: self.nodes, dir, work_dir, watchdog, succeeded: false };
+        let mut up =
+            cluster.command(&format!("dev up --nodes {} --drive-size {}", self.nodes, self.drive_size));
+        if self.sparse_zeroes {
+            up.env("BLOCKD_TEST_SPARSE_ZEROES", "1");
+        }
+        up.args(self.settings).run()?;
+        Ok(cluster)
+    }
+}
+
+/// Starts a shell that removes the cluster if this process dies without running destructors, as on Ctrl-C.
+/// The shell notices the death as the end of its standard input.
+fn start_watchdog(host: &Host, dir: &Path, work_dir: &Path) -> Result<Child> {
+    let script = r#"read -r line; "$0" --dir "$1" dev down --wipe --yes; rm -rf "$2""#;
+    let mut shell = Command::new("sh");
+    shell.args(["-c", script]).arg(host.bin_dir().join("blockctl")).arg(dir).arg(work_dir);
+    // In a process group of its own, the shell does not receive the terminal's signals.
+    shell.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+    shell.spawn().context("cannot start `sh`")
+}
+
+/// A running cluster with the metads `m1` to `m3` and the nodes `n1`, `n2` and so on.
+///
+/// Commands run in a temporary work directory, so they can refer to their files by plain names. Arguments are
+/// given as one string and split at whitespace.
+///
+/// End with [`Cluster::destroy`]. Dropping a cluster in any other way counts as a failure: the cluster is
+/// removed too, but the ends of the daemons' logs are printed and the full logs stay in the work directory.
+pub struct Cluster {
+    host: Host,
+    nodes: u32,
+    dir: PathBuf,
+    work_dir: PathBuf,
+    watchdog: Child,
+    succeeded: bool,
+}
+
+impl Cluster {
+    /// Stops the cluster and removes all its files.
+    pub fn destroy(mut self) -> Result<()> {
+        self.ctl("dev down")?;
+        self.succeeded = true;
+        Ok(())
+    }
+
+    /// Returns the host that the cluster runs on.
+    pub fn host(&self) -> &Host {
+        &self.host
+    }
+
+    /// Returns the directory that `blockctl --dir` takes. It has a subdirectory for each daemon.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Returns the path of a file in the work directory.
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.work_dir.join(name)
+    }
+
+    /// Returns the names of the storage nodes.
+    pub fn nodes(&self) -> Vec<String> {
+        (1..=self.nodes).map(|number| format!("n{number}")).collect()
+    }
+
+    /// Returns the file that holds a node's drive.
+    pub fn drive_path(&self, node: &str) -> PathBuf {
+        self.dir.join(node).join("drive0")
+    }
+
+    /// Returns a node's NBD socket.
+    pub fn nbd_socket(&self, node: &str) -> PathBuf {
+        self.dir.join(node).join("nbd.sock")
+    }
+
+    /// Returns a node's admin socket.
+    pub fn admin_socket(&self, node: &str) -> PathBuf {
+        self.dir.join(node).join("admin.sock")
+    }
+
+    /// Returns the NBD URI of `export`, a volume or `volume@snapshot`, on `node`.
+    pub fn uri(&self, node: &str, export: &str) -> String {
+        format!("nbd+unix:///{export}?socket={}", self.nbd_socket(node).display())
+    }
+
+    /// Returns a command that runs an installed program in the work directory.
+    pub fn program(&self, name: &str) -> Command {
+        let mut command = Command::new(name);
+        command.current_dir(&self.work_dir).stdin(Stdio::null());
+        command
+    }
+
+    /// Returns a `blockctl` command for this cluster.
+    pub fn command(&self, args: &str) -> Command {
+        let mut command = self.host.command("blockctl");
+        command.current_dir(&self.work_dir).arg("--dir").arg(&self.dir).words(args);
+        command
+    }
+
+    /// Runs `blockctl` and returns its standard output.
+    pub fn ctl(&self, args: &str) -> Result<String> {
+        self.command(args).run()
+    }
+
+    /// Runs `blockctl --format json` and parses its output.
+    pub fn json(&self, args: &str) -> Result<Value> {
+        self.command("--format json").words(args).outcome()?.success()?.json()
+    }
+
+    /// Runs a `blockctl` command that must fail with the error `code`.
+    pub fn refused(&self, args: &str, code: &str) -> Result<Outcome> {
+        self.command(args).outcome()?.error_code(code)
+    }
+
+    /// Sends SIGKILL to the named daemons. `all` and `metad-leader` are accepted too.
+    pub fn kill(&self, daemons: &str) -> Result<()> {
+        self.ctl(&format!("dev kill {daemons}")).map(drop)
+    }
+
+    /// Sends `signal`, such as `TERM` or `STOP`, to the named daemons.
+    pub fn signal(&self, daemons: &str, signal: &str) -> Result<()> {
+        self.kill(&format!("{daemons} --signal {signal}"))
+    }
+
+    /// Starts or resumes the named daemons and waits until they serve requests.
+    pub fn start(&self, daemons: &str) -> Result<()> {
+        self.ctl(&format!("dev start {daemons}")).map(drop)
+    }
+
+    /// Returns the IDs of the live processes with the given role (`blockd` or `metad`), or of all of them.
+    pub fn pids(&self, role: Option<&str>) -> Result<Vec<u32>> {
+        let status = self.json("dev status")?;
+        let processes =
+            status.list("processes")?.iter().filter(|p| role.is_none_or(|role| p["role"] == role));
+        Ok(processes.filter_map(|process| process["pid"].as_u64()?.try_into().ok()).collect())
+    }
+
+    /// Creates a volume and waits until it is healthy. Further options may follow the size.
+    pub fn create_volume(&self, volume: &str, size: &str) -> Result<()> {
+        self.ctl(&format!("volume create {volume} --size {size}"))?;
+        self.wait(volume, "healthy")
+    }
+
+    /// Waits up to two minutes for a volume to reach a state of `blockctl volume wait`.
+    pub fn wait(&self, volume: &str, state: &str) -> Result<()> {
+        self.ctl(&format!("volume wait {volume} --state {state} --timeout {STATE_TIMEOUT_SECS}")).map(drop)
+    }
+
+    /// Waits until `volume show` reports the volume as degraded and names `node` among the faults.
+    pub fn wait_until_degraded(&self, volume: &str, node: &str) -> Result<()> {
+        eventually(30, || {
+            let shown = self.show(volume)?;
+            let names_node = shown.list("faults")?.iter().any(|fault| fault["node"] == node);
+            ensure!(shown["state"] == "degraded" && names_node, "expected a fault of {node}: {shown}");
+            Ok(())
+        })
+    }
+
+    /// Returns the output of `volume show`.
+    pub fn show(&self, volume: &str) -> Result<Value> {
+        self.json(&format!("volume show {volume}"))
+    }
+
+    /// Fails unless all replicas of the volume are intact and equal.
+    pub fn verify(&self, volume: &str) -> Result<()> {
+        self.ctl(&format!("volume verify {volume}")).map(drop)
+    }
+
+    /// Returns the nodes that hold the replicas of the volume's first chunk.
+    pub fn replicas(&self, volume: &str) -> Result<Vec<String>> {
+        self.show(volume)?.strings("chunks/0/replicas", "node")
+    }
+
+    /// Returns a node other than `n1` that holds a replica of the volume's first chunk. Guests attach on `n1`
+    /// by convention, so this node can fail without breaking their connections.
+    pub fn remote_replica(&self, volume: &str) -> Result<String> {
+        let remote = self.replicas(volume)?.into_iter().find(|node| node != "n1");
+        remote.with_context(|| format!("volume {volume} has no replica outside n1"))
+    }
+
+    /// Returns the names of all volumes.
+    pub fn volumes(&self) -> Result<Vec<String>> {
+        self.json("volume list")?.strings("volumes", "name")
+    }
+
+    /// Returns the full names (`volume@snapshot`) of a volume's snapshots.
+    pub fn snapshots(&self, volume: &str) -> Result<Vec<String>> {
+        self.json(&format!("snapshot list {volume}"))?.strings("snapshots", "name")
+    }
+
+    /// Returns the bytes in use on all drives, as last reported to metad.
+    pub fn used_bytes(&self) -> Result<u64> {
+        self.json("drive list")?.list("drives")?.iter().map(|drive| drive.uint("used_bytes")).sum()
+    }
+
+    /// Returns the sum of a labelled integer metric over all nodes.
+    pub fn metric(&self, name: &str) -> Result<u64> {
+        self.nodes().iter().map(|node| self.node_metric(node, name)).sum()
+    }
+
+    /// Returns the sum of a labelled integer metric's samples on one node.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the node is down or does not export the metric.
+    pub fn node_metric(&self, node: &str, name: &str) -> Result<u64> {
+        let mut socket = UnixStream::connect(self.admin_socket(node))
+            .with_context(|| format!("cannot connect to the admin socket of {node}"))?;
+        socket.set_read_timeout(Some(Duration::from_secs(30)))?;
+        socket.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
+        let mut page = String::new();
+        socket.read_to_string(&mut page)?;
+        let samples = page.lines().filter_map(|l| l.strip_prefix(name)?.strip_prefix('{')?.rsplit_once(' '));
+        let values: Vec<u64> = samples.map(|(_, value)| value.parse()).collect::<Result<_, _>>()?;
+        ensure!(!values.is_empty(), "{node} does not export the metric {name}");
+        Ok(values.iter().sum())
+    }
+
+    /// Prints the end of each daemon's log and copies the logs to the work directory.
+    fn save_logs(&self) {
+        for daemon in ["m1", "m2", "m3"].map(String::from).into_iter().chain(self.nodes()) {
+            let Ok(log) = std::fs::read(self.dir.join(&daemon).join("log")) else { continue };
+            let text = String::from_utf8_lossy(&log);
+            let lines: Vec<&str> = text.lines().collect();
+            let tail = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n");
+            eprintln!("--- end of the log of {daemon} ---\n{tail}");
+            let _ = std::fs::write(self.path(&format!("daemon-{daemon}.log")), &log);
+        }
+        eprintln!("The daemons' full logs are in {}", self.work_dir.display());
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        if !self.succeeded {
+            self.save_logs();
+        }
+        let keep = std::env::var_os("BLOCKD_KEEP").is_some();
+        if let Err(e) = self.ctl(if keep { "dev down" } else { "dev down --wipe --yes" }) {
+            eprintln!("Cannot stop the cluster: {e:#}");
+        }
+        if keep {
+            eprintln!("Kept the cluster in {}", self.dir.display());
+        } else {
+            let _ = std::fs::remove_dir_all(&self.dir);
+            if self.succeeded {
+                let _ = std::fs::remove_dir_all(&self.work_dir);
+            }
+        }
+        let _ = self.watchdog.kill();
+        let _ = self.watchdog.wait();
+    }
+}

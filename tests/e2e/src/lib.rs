@@ -1,0 +1,55 @@
+//! Starts real blockd clusters on this machine and drives them the way a user would.
+//!
+//! The end-to-end tests in this package, the benchmarks and the demo are built on this library. It links
+//! none of the daemons: it builds them with cargo, starts them with `blockctl dev up` and talks to them
+//! through `blockctl` and NBD clients.
+//!
+//! ```no_run
+//! # fn main() -> anyhow::Result<()> {
+//! let cluster = e2e::Host::shared()?.cluster(4).start()?;
+//! cluster.create_volume("v", "64MiB")?;
+//! let mut guest = cluster.start_load("n1", "v", "v.log", "")?;
+//! cluster.kill(&cluster.remote_replica("v")?)?;
+//! guest.wait_for_writes(1000)?;
+//! guest.stop()?;
+//! cluster.check("n1", "v", "v.log")?;
+//! cluster.destroy()
+//! # }
+//! ```
+//!
+//! Start reading at [`Host`] and [`Cluster`]. [`load`], [`fio`] and [`qemu`] wrap the NBD clients, and
+//! [`failover`] holds the scenarios that both a test and a benchmark run.
+//!
+//! # Errors
+//!
+//! Nearly every function runs a program. It fails if the program cannot be started or exits unsuccessfully,
+//! and the error then holds the command line and its output. Functions document only their other errors.
+//!
+//! # Environment variables
+//!
+//! | Variable | Effect |
+//! | --- | --- |
+//! | `BLOCKD_BIN_DIR` | Use the binaries in this directory instead of building them. |
+//! | `BLOCKD_KEEP` | Keep every cluster's directory, including its drives. |
+//! | `CI` | If `true`, a test fails where it would otherwise be skipped. |
+//! | `TMPDIR` | Where clusters are created. It must support `O_DIRECT`. |
+
+#![warn(missing_docs)]
+
+pub mod binaries;
+mod cluster;
+mod command;
+pub mod failover;
+pub mod fio;
+mod host;
+mod json;
+pub mod load;
+pub mod prerequisites;
+pub mod qemu;
+mod wait;
+
+pub use cluster::{Cluster, ClusterBuilder};
+pub use command::{Outcome, Process, Run, send_signal};
+pub use host::Host;
+pub use json::Json;
+pub use wait::{eventually, settled, wait_until};

@@ -1,0 +1,90 @@
+//! Finds and installs the external programs that tests need, and reports skipped tests.
+//!
+//! Rust's test harness cannot skip a test at run time. A test with a missing prerequisite therefore prints a
+//! notice and passes, unless the environment variable `CI` is `true`.
+
+use crate::Run;
+use anyhow::{Result, ensure};
+use std::collections::BTreeSet;
+use std::io::Write;
+use std::process::{Command, Stdio};
+
+/// The environment variable that names a file to which skip notices are appended. `cargo xtask verify` sets
+/// it and repeats the notices at its end.
+pub const SKIP_LOG_VARIABLE: &str = "BLOCKD_SKIP_LOG";
+
+/// The third-party NBD clients.
+pub const CLIENTS: &[&str] = &["qemu-img", "qemu-io", "qemu-storage-daemon", "nbdinfo", "nbdcopy", "fio"];
+/// The programs that `jepsen-like` needs for its networks and its file system workload.
+pub const FAULT_INJECTION: &[&str] = &["ip", "tc", "nft", "mke2fs"];
+
+/// Returns the Debian 12 package that provides a program.
+fn package_of(program: &str) -> &str {
+    match program {
+        "qemu-img" | "qemu-io" => "qemu-utils",
+        "qemu-storage-daemon" => "qemu-system-common",
+        "qemu-system-x86_64" => "qemu-system-x86",
+        "nbdinfo" | "nbdcopy" => "libnbd-bin",
+        "ip" | "tc" => "iproute2",
+        "nft" => "nftables",
+        "mke2fs" | "e2fsck" => "e2fsprogs",
+        same_name => same_name,
+    }
+}
+
+/// Returns the Debian packages of those `programs` that are not on the `PATH`, separated by spaces.
+pub fn missing_packages(programs: &[&str]) -> Option<String> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let is_installed = |program: &str| std::env::split_paths(&path).any(|dir| dir.join(program).is_file());
+    let missing: BTreeSet<&str> =
+        programs.iter().filter(|p| !is_installed(p)).map(|p| package_of(p)).collect();
+    (!missing.is_empty()).then(|| Vec::from_iter(missing).join(" "))
+}
+
+/// Installs missing `programs` with `apt-get` if this process runs as root, and announces it. A failed
+/// installation is only a warning, because the code that needs a program reports its absence.
+pub fn install_if_root(programs: &[&str]) {
+    let Some(packages) = missing_packages(programs) else { return };
+    if !rustix::process::geteuid().is_root() || missing_packages(&["apt-get"]).is_some() {
+        return;
+    }
+    eprintln!("Running as root: installing the missing packages {packages}");
+    for args in ["update -q".to_owned(), format!("install -q -y --no-install-recommends {packages}")] {
+        let mut apt = Command::new("apt-get");
+        if let Err(e) = apt.env("DEBIAN_FRONTEND", "noninteractive").stdin(Stdio::null()).words(&args).run() {
+            eprintln!("warning: {e:#}");
+        }
+    }
+}
+
+/// Fails unless all `programs` are installed or can be. For long tests and benchmarks, which run only on
+/// request and are never skipped.
+pub fn require(programs: &[&str]) -> Result<()> {
+    install_if_root(programs);
+    missing_packages(programs)
+        .map_or(Ok(()), |packages| anyhow::bail!("programs are missing; run `apt-get install {packages}`"))
+}
+
+/// Returns whether all `programs` are installed. If not, it calls [`skip`], and the caller leaves out the
+/// checks that need them.
+pub fn available(programs: &[&str]) -> Result<bool> {
+    let Some(packages) = missing_packages(programs) else { return Ok(true) };
+    skip(&format!("needs `apt-get install {packages}`")).map(|()| false)
+}
+
+/// Reports that the current test is skipped, wholly or in part.
+///
+/// # Errors
+///
+/// Fails if `CI` is `true`.
+pub fn skip(reason: &str) -> Result<()> {
+    ensure!(!std::env::var("CI").is_ok_and(|ci| ci == "true"), "cannot skip with CI=true: {reason}");
+    // The test harness names each thread after its test.
+    let notice = format!("SKIPPED {}: {reason}\n", std::thread::current().name().unwrap_or("a test"));
+    // Unlike `eprintln!`, this is not captured by the harness, so it shows although the test passes.
+    std::io::stderr().write_all(notice.as_bytes())?;
+    if let Some(log) = std::env::var_os(SKIP_LOG_VARIABLE) {
+        std::fs::File::options().create(true).append(true).open(log)?.write_all(notice.as_bytes())?;
+    }
+    Ok(())
+}

@@ -1,0 +1,10 @@
+//! The cluster survives failures of processes, drives and power, and the loss of its metadata.
+
+mod corruption;
+mod drive_file;
+mod full_drives;
+mod metadata_loss;
+mod node_failure;
+mod power_loss;
+mod random_faults;
+mod salvage;

@@ -1,0 +1,122 @@
+//! `blockctl volume salvage` reads volumes from damaged drives while no daemon runs.
+
+use super::drive_file::DriveFile;
+use crate::{Blocks, MIB, nonzero_blocks, snapshot_content};
+use anyhow::{Context, Result, bail};
+use e2e::{Cluster, Host, Json, Run};
+use serde_json::Value;
+use std::ops::Range;
+
+/// The exit code of `volume salvage` if some data is missing or may be outdated.
+const EXIT_INCOMPLETE: i32 = 3;
+const ALL_NODES: &[&str] = &["n1", "n2", "n3", "n4"];
+
+/// The result of one run of `volume salvage`.
+struct Salvaged {
+    blocks: Blocks,
+    report: Value,
+    complete: bool,
+}
+
+impl Salvaged {
+    /// Returns the non-empty byte ranges that the report lists as `lost` or as `stale`.
+    fn ranges(&self, kind: &str) -> Result<Vec<Range<u64>>> {
+        let range = |r: &Value| Ok(r.uint("offset")?..r.uint("offset")? + r.uint("length")?);
+        let ranges: Vec<_> = self.report.list(kind)?.iter().map(range).collect::<Result<_>>()?;
+        Ok(ranges.into_iter().filter(|range| !range.is_empty()).collect())
+    }
+}
+
+fn drives_option(cluster: &Cluster, nodes: &[&str]) -> String {
+    let paths: Vec<String> =
+        nodes.iter().map(|node| cluster.drive_path(node).display().to_string()).collect();
+    format!("--drives={}", paths.join(","))
+}
+
+/// Salvages a volume from the drives of `nodes`. Further options may follow the volume's name.
+fn salvage(cluster: &Cluster, volume: &str, nodes: &[&str]) -> Result<Salvaged> {
+    let mut command = cluster.command(&format!("--format json volume salvage {volume} salvaged.raw"));
+    let outcome = command.arg(drives_option(cluster, nodes)).outcome()?;
+    let complete = outcome.status.success();
+    let report = if complete { outcome } else { outcome.exit_code(EXIT_INCOMPLETE)? }.json()?;
+    let image = cluster.path("salvaged.raw");
+    let blocks = nonzero_blocks(0, &std::fs::read(&image)?);
+    std::fs::remove_file(image)?;
+    Ok(Salvaged { blocks, report, complete })
+}
+
+/// Writes to the first `span` of a volume, takes `snapshot` and returns its content.
+fn write_and_snapshot(cluster: &Cluster, snapshot: &str, span: &str) -> Result<Blocks> {
+    let (volume, _) = snapshot.split_once('@').context("not a snapshot name")?;
+    cluster.write("n1", volume, &format!("{snapshot}.log"), 1, &format!("--span {span}"))?;
+    cluster.ctl(&format!("snapshot create {snapshot}"))?;
+    snapshot_content(cluster, snapshot)
+}
+
+/// The volume has snapshots and a clone, and was enlarged and written while one replica was down.
+#[test]
+fn volumes_are_salvaged_from_damaged_drives() -> Result<()> {
+    let cluster = Host::shared()?.cluster(4).start()?;
+    cluster.create_volume("v", "40MiB")?;
+    let early = write_and_snapshot(&cluster, "v@early", "32MiB")?;
+    cluster.ctl("volume clone v@early clone")?;
+    let clone = write_and_snapshot(&cluster, "clone@late", "4MiB")?;
+    let mut replicas = cluster.replicas("v")?;
+    // The stale replica must not be on n1, where the guest attaches.
+    replicas.sort_by_key(|node| node != "n1");
+    let [intact, corrupted, stale] = &replicas[..] else { bail!("expected three replicas: {replicas:?}") };
+    cluster.kill(stale)?;
+    cluster.ctl("volume resize v --size 60MiB")?;
+    let late = write_and_snapshot(&cluster, "v@late", "60MiB")?;
+    assert!(late.keys().any(|offset| *offset >= 40 * MIB), "nothing was written beyond the original size");
+
+    // A drive that a blockd has open is refused.
+    cluster
+        .command("volume salvage")
+        .arg(drives_option(&cluster, &[intact]))
+        .outcome()?
+        .error_code("E1946")?;
+    cluster.kill("all")?;
+
+    // A stale replica cannot know that it missed writes. That the other drives are absent is reason for
+    // doubt.
+    let result = salvage(&cluster, "v", &[stale])?;
+    assert!(!result.complete && !result.ranges("stale")?.is_empty(), "{}", result.report);
+    assert!(!result.report.list("missing_drives")?.is_empty(), "{}", result.report);
+
+    DriveFile::open(&cluster, stale)?.erase_table()?;
+    let mut drive = DriveFile::open(&cluster, corrupted)?;
+    drive.corrupt(drive.load_blocks(0)?, 100)?;
+
+    // Together the drives still yield everything.
+    let early_view = format!("v --generation {}", oldest_generation(&cluster, "v")?);
+    for (volume, expected) in [("v", &late), ("clone", &clone), (&early_view, &early)] {
+        let result = salvage(&cluster, volume, ALL_NODES)?;
+        assert!(result.complete && result.blocks == *expected, "{volume}: {}", result.report);
+    }
+
+    // The corrupted drive alone yields only correct blocks, and the report lists all the others.
+    let result = salvage(&cluster, "v", &[corrupted])?;
+    let lost = result.ranges("lost")?;
+    assert!(!result.complete && !lost.is_empty(), "{}", result.report);
+    assert!(result.blocks.iter().all(|(offset, block)| late.get(offset) == Some(block)), "wrong data");
+    for offset in late.keys().filter(|offset| !result.blocks.contains_key(offset)) {
+        assert!(lost.iter().any(|range| range.contains(offset)), "{offset} is not listed: {}", result.report);
+    }
+
+    // Without its extent table a drive cannot tell a lost block from one that was never written.
+    DriveFile::open(&cluster, intact)?.erase_table()?;
+    let result = salvage(&cluster, "v", &[intact])?;
+    assert!(!result.complete && !result.ranges("stale")?.is_empty(), "{}", result.report);
+    assert!(result.blocks.len() < late.len());
+    cluster.destroy()
+}
+
+/// Lists the volumes on all drives and returns the oldest retained generation of `volume`.
+fn oldest_generation(cluster: &Cluster, volume: &str) -> Result<String> {
+    let mut list = cluster.command("--format json volume salvage");
+    let listing = list.arg(drives_option(cluster, ALL_NODES)).outcome()?.success()?.json()?;
+    let entry = listing.list("volumes")?.iter().find(|entry| entry["name"] == volume);
+    let entry = entry.with_context(|| format!("{volume} is not listed: {listing}"))?;
+    Ok(entry.string("kept_generations")?.chars().take_while(char::is_ascii_digit).collect())
+}

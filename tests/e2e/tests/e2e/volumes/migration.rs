@@ -1,0 +1,103 @@
+//! Live migration of a volume between nodes. See `docs/internals/consistency.md#live-migration`.
+
+use super::virtual_machine::{BootImage, VirtualMachine};
+use anyhow::Result;
+use e2e::qemu::{self, StorageDaemon};
+use e2e::{Cluster, Host, Json, Run, prerequisites};
+use std::time::Duration;
+
+/// Longer than the 2 s for which blockd keeps an attachment after its last client has disconnected.
+const ATTACHMENT_CLOSE_DELAY: Duration = Duration::from_secs(3);
+
+/// Returns the node that runs the session of the volume `v`.
+fn session_node(cluster: &Cluster) -> Result<String> {
+    Ok(cluster.show("v")?.string("session/node")?.to_owned())
+}
+
+#[test]
+fn session_follows_the_writer_while_two_qemus_have_the_volume_open() -> Result<()> {
+    if !prerequisites::available(&["qemu-storage-daemon", "qemu-io"])? {
+        return Ok(());
+    }
+    let cluster = Host::shared()?.cluster(3).start()?;
+    cluster.create_volume("v", "64MiB")?;
+    let mut source = StorageDaemon::start(&cluster, "n1", "v")?;
+    source.io(&["write -P 1 0 2M"])?;
+    assert!(qemu::io(&cluster.uri("n2", "v"), &["read 0 4k"]).is_err(), "opened without `volume migrate`");
+
+    // Reads on the target see the source's writes and do not move the session.
+    cluster.ctl("volume migrate v --to n2")?;
+    let mut target = StorageDaemon::start(&cluster, "n2", "v")?;
+    target.io(&["read -P 1 0 2M"])?;
+    source.io(&["write -P 2 4k 4k", "flush"])?;
+    target.io(&["read -P 1 0 4k", "read -P 2 4k 4k"])?;
+    assert_eq!(session_node(&cluster)?, "n1");
+
+    // The guest resumes on the target, falls back to the source, and then moves for good.
+    target.io(&["write -P 3 8k 4k", "read -P 2 4k 4k"])?;
+    assert_eq!(session_node(&cluster)?, "n2");
+    source.io(&["read -P 3 8k 4k", "write -P 4 12k 4k"])?;
+    assert_eq!(session_node(&cluster)?, "n1");
+    target.io(&["read -P 4 12k 4k", "write -P 5 16k 4k", "flush"])?;
+
+    // Closing the source's attachment must not affect the target. The close has no visible effect to wait
+    // for.
+    drop(source);
+    std::thread::sleep(ATTACHMENT_CLOSE_DELAY);
+    target.io(&["write -P 6 20k 4k", "read -P 2 4k 4k", "read -P 3 8k 4k"])?;
+    target.io(&["read -P 4 12k 4k", "read -P 5 16k 4k"])?;
+    assert_eq!(session_node(&cluster)?, "n2");
+    cluster.verify("v")?;
+
+    // A forced migration takes the volume from a guest that hangs, and fences that guest.
+    cluster.ctl("volume migrate v --to n3 --force test")?;
+    qemu::io(&cluster.uri("n3", "v"), &["read -P 6 20k 4k", "write -P 7 24k 4k"])?;
+    assert_eq!(session_node(&cluster)?, "n3");
+    assert!(target.io(&["write -P 8 24k 4k"]).is_err(), "the fenced guest can still write");
+    drop(target);
+    cluster.destroy()
+}
+
+#[test]
+#[ignore = "takes several minutes; needs Debian on x86-64 and downloads its kernel"]
+fn virtual_machine_migrates_while_it_verifies_its_file_system() -> Result<()> {
+    let host = Host::release()?;
+    prerequisites::require(&["qemu-img", "qemu-system-x86_64", "mke2fs", "e2fsck", "cpio"])?;
+    let cluster = host.cluster(3).drive_size("2GiB").start()?;
+    let image = BootImage::build(&cluster)?;
+    cluster.create_volume("v", "256MiB")?;
+    cluster.program("mke2fs").words("-q -t ext4 disk.raw 256M").run()?;
+    cluster
+        .program("qemu-img")
+        .words("convert -n -f raw -O raw disk.raw")
+        .arg(cluster.uri("n1", "v"))
+        .run()?;
+    let mut vm = VirtualMachine::boot(&cluster, &image, "n1")?;
+    vm.wait_for_rounds(20)?;
+
+    // The order is that of Proxmox: the target opens the disk, then the memory is transferred.
+    let prepare_target = |name: &str, node: &str| {
+        cluster.ctl(&format!("volume migrate v --to {node}"))?;
+        VirtualMachine::await_migration(&cluster, &image, name, node)
+    };
+
+    let abandoned = prepare_target("abandoned", "n2")?;
+    vm.migrate_and_cancel(&abandoned)?;
+    vm.wait_for_rounds(20)?;
+    assert_eq!(session_node(&cluster)?, "n1");
+    drop(abandoned);
+
+    for (number, node) in ["n2", "n3", "n1", "n2"].into_iter().enumerate() {
+        let target = prepare_target(&format!("target{number}"), node)?;
+        println!("migrated to {node} with a downtime of {} ms", vm.migrate(&target)?);
+        vm = target;
+        vm.wait_for_rounds(20)?;
+        assert_eq!(session_node(&cluster)?, node);
+    }
+    vm.shut_down()?;
+
+    cluster.verify("v")?;
+    cluster.program("qemu-img").words("convert -O raw").args([&cluster.uri("n3", "v"), "disk.raw"]).run()?;
+    cluster.program("e2fsck").words("-f -n disk.raw").run()?;
+    cluster.destroy()
+}

@@ -1,0 +1,11 @@
+//! Operations on volumes and snapshots.
+
+mod clones;
+mod migration;
+mod policies;
+mod resize;
+mod snapshots;
+mod space;
+mod streams;
+mod trash;
+mod virtual_machine;
