@@ -64,8 +64,8 @@ pub struct FoundReplica {
     pub configuration: Configuration,
 }
 
-/// Splits an inventory into messages of at most `max_replicas` replicas each. A branch may span several messages. The
-/// result has at least one message, even for an empty drive.
+/// Splits an inventory into messages of at most `max_replicas` replicas each. A branch may span several
+/// messages. The result has at least one message, even for an empty drive.
 #[must_use]
 pub fn parts(branches: Vec<FoundBranch>, max_replicas: usize) -> Vec<Vec<FoundBranch>> {
     let mut parts = vec![Vec::new()];
