@@ -1,14 +1,17 @@
-//! Seeded bugs: each leaves out one rule, so that the simulator can show that it would notice.
+//! Seeded bugs. Each one disables a single rule of the store, so that tests can prove that the simulator
+//! detects the resulting failure.
 
 macro_rules! bugs {
     ($($(#[$doc:meta])* $name:ident;)*) => {
-        /// Rules left out. All false, and constantly so without the feature `bugs`.
+        /// The set of enabled seeded bugs. Without the `bugs` feature the store ignores this set.
         #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
         pub struct Bugs { $($(#[$doc])* pub $name: bool),* }
         impl Bugs {
+            /// No bug is enabled.
             pub const NONE: Bugs = Bugs { $($name: false),* };
+            /// The names of all bugs, in declaration order.
             pub const NAMES: &[&str] = &[$(stringify!($name)),*];
-            /// The bug of that name alone.
+            /// Returns a set with only the named bug enabled, or `None` if the name is unknown.
             #[must_use]
             pub fn named(name: &str) -> Option<Bugs> {
                 match name { $(stringify!($name) => Some(Bugs { $name: true, ..Bugs::NONE }),)* _ => None }
@@ -18,52 +21,53 @@ macro_rules! bugs {
 }
 
 bugs! {
-    /// Acknowledge a write before its journal write has completed.
+    /// Acknowledges a write before its journal write has completed.
     ack_before_journal;
-    /// Acknowledge a batch when an earlier one is not complete.
+    /// Acknowledges a batch while an earlier batch is still incomplete.
     ack_without_prefix;
-    /// Write a block home before a flush covers its journal entry.
+    /// Writes a block back to the data zone before its journal entry is flushed.
     home_before_flush;
-    /// Reuse a freed extent before the entry that frees it is flushed.
+    /// Reuses a freed extent before the entry that frees it is flushed.
     reuse_before_flush;
-    /// Write a table page ahead of the journal entries that it speaks of.
+    /// Writes a table page that reflects journal entries which are not flushed yet.
     page_ahead;
-    /// Let a large write's entry join late, over a newer one.
+    /// Journals the entry of a cancelled large write, possibly after a newer write to the same extent.
     late_join;
-    /// No doubt after a machine's power loss.
+    /// Does not mark branches as in doubt after a power loss.
     ignore_doubt;
-    /// A pull overwrites what was written since the attempt began.
+    /// Lets a resync fetch overwrite blocks that were written since the resync attempt began.
     pull_over_newer;
-    /// Admit writes of an older epoch.
+    /// Admits writes from an older epoch.
     skip_epoch_check;
-    /// List batches in the journal's index that are not flushed.
+    /// Lists unflushed batches in the journal index.
     index_early;
-    /// A discard leaves no trace in the report to a fence.
+    /// Omits discarded extents from the report that answers a fence.
     forget_discards;
-    /// A write goes to the newest home of its extent, whatever that one's generation.
+    /// Directs a write to the newest physical extent, even if that belongs to a sealed generation.
     write_into_sealed;
-    /// A write supersedes what the overlay holds of older generations.
+    /// Lets a write evict overlay blocks of older generations.
     supersede_sealed;
-    /// Free what kept views see, and the head does not.
+    /// Frees extents that retained views need but the head does not.
     free_kept;
-    /// A keep-list judges what is younger than it, too.
+    /// Applies a retention list to generations that are newer than the list.
     late_list_frees;
-    /// Drop a zero extent, or the bit that stands for one, although something lies beneath or the branch has a parent.
+    /// Drops a zero extent or zero marker although it hides an older generation or a parent branch.
     drop_hiding_zero;
-    /// Serve views that the replica does not hold whole.
+    /// Serves views that the replica does not hold completely.
     serve_incomplete;
-    /// Answer a fence before the epoch is flushed.
+    /// Answers a fence before the new epoch is flushed.
     epoch_unflushed;
-    /// Leave it to the next replay that a pull's entry has blocks that were written since the attempt began.
+    /// Journals a resync fetch with blocks that were written since the attempt began, and skips them only in
+    /// memory. The next replay then overwrites the newer data.
     replay_pull_over_newer;
-    /// Answer a fence while large writes of older sessions are still on their way.
+    /// Answers a fence while large writes of older sessions are still in flight.
     report_undrained;
-    /// A fence overtakes writes that were checked and wait for the journal.
+    /// Lets a fence overtake writes that passed the epoch check and are queued for the journal.
     check_before_queue;
-    /// Doubt ends with the next restart.
+    /// Clears the in-doubt state at the next restart.
     forget_doubt;
-    /// Admit a repair although the block is not what failed any more.
+    /// Admits a repair although the block has changed since it was found corrupt.
     repair_over_newer;
-    /// Call a drive full whose freed extents only wait for a flush.
+    /// Reports the drive as full although freed extents are only waiting for a flush.
     refuse_freed;
 }

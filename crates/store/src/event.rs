@@ -1,4 +1,4 @@
-//! What goes into an extent store, and what comes out.
+//! The store's interface: the [`Event`]s that it consumes and the [`Effect`]s that it produces.
 
 use proto::message::{HeldBy, ReplyFrame, RequestFrame, Run};
 use proto::record::Sum;
@@ -7,235 +7,320 @@ use proto::{
     Refusal, Span, Version,
 };
 
-/// Number of an I/O of this store; unique while the store lives.
+/// Identifies one I/O operation. Unique for the lifetime of a store.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct IoId(pub u64);
 
-/// The connection that a request came on (a link of the node, or a local session). An answer goes back to
-/// it, or nowhere.
+/// Identifies the connection that a request arrived on: a link to another node, or a local session. The
+/// response goes to the same connection, or is dropped if the connection has closed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Source(pub u64);
 
 /// One operation on the drive. Offsets and lengths are multiples of 4 KiB.
 #[derive(Clone, Debug)]
 pub enum IoOp {
+    /// Reads consecutive blocks.
     Read {
+        /// Byte offset on the drive.
         offset: u64,
+        /// Length in 4 KiB blocks.
         blocks: u32,
     },
-    /// One write at `offset` of all pieces, one after the other (a vectored write).
+    /// Writes all pieces consecutively, as one vectored write.
     Write {
+        /// Byte offset on the drive.
         offset: u64,
+        /// The buffers to write, in order.
         pieces: Vec<Payload>,
     },
-    /// Flush of the volatile cache (fdatasync on a file). Covers what completed before it began.
+    /// Flushes the drive's volatile cache (`fdatasync` on a file). Covers only writes that completed before
+    /// the flush was submitted.
     Flush,
 }
 
+/// The outcome of an [`IoOp`].
 #[derive(Clone, Debug)]
 pub enum IoResult {
+    /// The read succeeded and returned these bytes.
     Read(Payload),
+    /// The write completed. It is not necessarily durable yet.
     Written,
+    /// The flush completed.
     Flushed,
-    /// errno.
+    /// The operation failed with this `errno`.
     Failed(i32),
 }
 
+/// An input to [`Store::handle`](crate::Store::handle).
 #[derive(Clone, Debug)]
 #[expect(
     clippy::large_enum_variant,
     reason = "requests are the common case; a box would cost an allocation each"
 )]
 pub enum Event {
+    /// An operation requested by [`Effect::Io`] has completed.
     Io {
+        /// The operation's id.
         io: IoId,
+        /// The operation's outcome.
         result: IoResult,
     },
-    /// A request of a session, local or by a link. The store answers all of `proto::message::Request` save
-    /// `Lease`, `LeaseReturn`, `Ping` and `AttemptList`, which are the node's. For `Fence` the node has revoked
-    /// and waited out older leases before it hands it on.
+    /// A request from a local or remote session.
+    ///
+    /// The store handles every [`proto::message::Request`] except `Lease`, `LeaseReturn`, `Ping` and
+    /// `AttemptList`, which the node handles. Before the node forwards a `Fence`, it revokes older leases and
+    /// waits for them to expire.
     Request {
+        /// The connection to respond on.
         source: Source,
+        /// The request, with its token and scope.
         frame: RequestFrame,
     },
-    /// 5.3: what a target pulled. Journaled in order with everything else; blocks in the attempt's bitmap are
-    /// left out, judged at that moment. Answer: `Effect::Pulled`.
+    /// Stores an extent that a resync target fetched from its source. The result is [`Effect::Pulled`].
+    ///
+    /// The extent is journaled in order with all other writes. Blocks written since the resync attempt began
+    /// are newer and are left out. See `docs/internals/consistency.md#resync`.
     Pull(Pull),
-    /// The connection is gone, or a newer one of the same peer is there: nothing admitted on it and not yet in
-    /// a batch may take effect (large writes), and no answer goes to it. Attempts begun on it are over.
+    /// A connection has closed, or a newer connection from the same peer has replaced it.
+    ///
+    /// Its writes that are not yet part of a batch are cancelled, no more responses are sent to it, and the
+    /// resync attempts that it started end.
     SourceClosed {
+        /// The closed connection.
         source: Source,
     },
-    /// metad has matched the drive's list of openings: it may serve.
+    /// metad has verified the drive's mount history, so the store may serve requests.
     Confirmed,
-    /// The node has found that this drive cannot serve, before anything was asked of it.
+    /// The node has determined that this drive must not serve requests. The store stops.
     Fail(Failure),
-    /// metad's order to erase replicas, as of a log index (an older index than the newest seen is ignored).
+    /// metad orders replicas to be deleted. The result is [`Effect::Deleted`].
     Delete {
+        /// The replicas to delete. A replica with a different incarnation is not affected.
         replicas: Vec<proto::control::HeldReplica>,
+        /// The position of the order in metad's log. An order older than the newest one seen is ignored.
         index: LogIndex,
     },
-    /// Which views of a branch are kept here, as metad says; newer lists only. Answer: `Effect::Kept`.
+    /// A branch's retention list from metad. Only a list newer than the stored one is applied. The result is
+    /// [`Effect::Kept`].
     Keep(KeepList),
-    /// From so many percent on no new space is given to guests.
+    /// Sets the fill level at which guests are refused new space.
     Full {
+        /// Percentage of the drive's extents. Values above 100 count as 100.
         percent: u8,
     },
-    /// Everything at home is to be read once in so long; 0: never, as long as nothing is said.
+    /// Configures the scrub, which is disabled until this event arrives.
     Scrub {
+        /// Time for one pass over the whole data zone. Zero disables the scrub.
         period: Span,
     },
-    /// All input of this turn has been handed in: seal what waits into one batch.
+    /// The I/O layer has delivered all input of this event loop iteration. Queued entries are now sealed into
+    /// batches.
     TurnEnd,
-    /// The time given by `next_wake` has come.
+    /// The time returned by [`Store::next_wake`](crate::Store::next_wake) has arrived.
     Wake,
-    /// Close cleanly: everything flushed, clean mark written. Ends with `Effect::Closed`.
+    /// Shuts down cleanly: flushes everything and marks the superblock clean. Ends with [`Effect::Closed`].
     Close,
 }
 
-/// An extent's difference, pulled by a resync target into one generation.
+/// One extent of one view, fetched from a resync source, to be stored in one generation of the target.
 #[derive(Clone, Debug)]
 pub struct Pull {
+    /// Chosen by the caller and returned in [`Effect::Pulled`].
     pub token: u64,
-    /// Number of the attempt (`Attempt::number`) and its epoch (the next session counts from one again); another one's
-    /// pull is refused.
+    /// The number of the resync attempt. The fetch is refused unless this attempt is the replica's current
+    /// one.
     pub attempt: u64,
+    /// The epoch of the attempt. It is part of the attempt's identity, because each session numbers its
+    /// attempts from one.
     pub epoch: Epoch,
+    /// The connection that started the attempt (not the replica that the data came from).
     pub source: Source,
+    /// The branch of the target replica.
     pub branch: BranchId,
+    /// The chunk of the target replica.
     pub chunk: ChunkIndex,
+    /// Index of the extent within the chunk.
     pub extent: u32,
-    /// The view's; for the head, that which the session writes.
+    /// The generation to store into: the view's own, or for the head the generation that the session writes.
     pub generation: Generation,
-    /// The view that was pulled before (0: none). Whatever is in between is the target's own, and goes where the source is
-    /// absent.
+    /// The previously fetched view, or 0 if there is none. Generations between that view and `generation`
+    /// hold only the target's own unacknowledged writes. Their blocks are removed wherever the source has no
+    /// block.
     pub after: Generation,
-    /// The source's version of the extent.
+    /// The version of the extent on the source.
     pub version: Version,
-    /// The 16 blocks' states: `Data` blocks lie in the payload in order, with their sums. `Absent` removes.
+    /// The states of the extent's 16 blocks, as runs. An `Absent` block is removed from the target.
     pub runs: Vec<Run>,
+    /// Checksums of the `Data` blocks in order, followed by the expected checksums of the `Bad` blocks.
     pub sums: Vec<Sum>,
+    /// The bytes of the `Data` blocks, in order.
     pub payload: Payload,
 }
 
-/// What opening found: for metad and for the handshake.
+/// The result of mounting a drive. The node reports it to metad and uses it in handshakes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Opened {
+    /// The drive's id, from its superblock.
     pub drive: DriveId,
-    /// Bytes.
+    /// Size of the data zone in bytes.
     pub capacity: u64,
-    /// Openings, newest (this one) last.
+    /// The mount history, oldest first. The last entry is this mount.
     pub openings: Vec<OpenId>,
+    /// All replicas on the drive.
     pub replicas: Vec<proto::control::HeldReplica>,
+    /// Branches that may have lost acknowledged but unflushed writes.
     pub in_doubt: Vec<BranchId>,
-    /// Bytes of journal that the opening read.
+    /// Bytes of journal read during the mount.
     pub replayed: u64,
-    /// Same boot as the last opening: it may serve before metad confirms.
+    /// True if the previous mount was trusted and happened in the same boot. The drive then serves without
+    /// waiting for metad's confirmation.
     pub same_boot: bool,
 }
 
-/// Why a drive could not be opened, or stopped. Each has a line in docs/operations.md.
+/// The reason why a drive could not be mounted or has stopped. `docs/guides/troubleshooting.md` lists the
+/// remedies.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
+    /// Neither superblock copy is valid.
     #[error("not a blockd drive: no superblock")]
     NoSuperblock,
+    /// The drive was formatted for another node or cluster.
     #[error("the drive belongs to node {node} of cluster {cluster:032x}", node = .0.node, cluster = .0.cluster.0)]
     Foreign(HeldBy),
+    /// The drive is smaller than it was when it was formatted.
     #[error("the drive is smaller than when it was formatted: {now} < {then} bytes")]
     Shrunk { then: u64, now: u64 },
+    /// The superblock has these unknown incompatible or read-only feature bits.
     #[error("disk format needs feature bits {0:#x} that this version does not know")]
     Features(u64),
+    /// The superblock has this unsupported format version.
     #[error("the drive has format {0}, which this version of blockd does not read")]
     Version(u16),
-    /// Found by the node: two drives of the same id cannot both be what metad knows by it.
+    /// The node has already mounted a drive with the same id. metad cannot tell the two apart.
     #[error("a drive of the same id is open here already: one of the two is a copy")]
     Twin,
-    /// metad's word, by the node.
+    /// metad has told the node that the drive was removed from the cluster.
     #[error("the drive was removed from the cluster")]
     Removed,
+    /// The journal lacks batches that were recorded as flushed.
     #[error("the journal ends before what was recorded as flushed")]
     JournalLost,
+    /// The table page or record page with this number has no usable copy, or contradicts other metadata.
     #[error("both copies of table page {0} are damaged")]
     TableLost(u64),
+    /// The newest copy of a table page or record page is missing, and only an outdated copy remains.
     #[error("a page of the table or of the records has lost what was written to it last")]
     PageLost,
+    /// A read or write failed.
     #[error("I/O error {errno} at offset {offset}")]
     Io { errno: i32, offset: u64 },
+    /// A flush failed.
     #[error("I/O error {errno} of a flush")]
     Flush { errno: i32 },
 }
 
 impl Failure {
-    /// An I/O at this offset failed; none: a flush.
+    /// Describes a failed I/O at byte `offset`. A flush has no offset.
     pub(crate) fn of_io(at: Option<u64>, errno: i32) -> Failure {
         at.map_or(Failure::Flush { errno }, |offset| Failure::Io { errno, offset })
     }
 }
 
+/// An output of [`Store::poll`](crate::Store::poll), to be carried out by the I/O layer.
 #[derive(Clone, Debug)]
 pub enum Effect {
+    /// Submit an operation to the drive, and report its completion with [`Event::Io`].
     Io {
+        /// The id to report the completion with.
         io: IoId,
+        /// The operation.
         op: IoOp,
     },
-    /// An answer. The order of replies (and broadcasts) of one store is the order of its stream of
-    /// acknowledgements.
+    /// Send a response. The I/O layer must preserve the order of a store's replies and broadcasts, because
+    /// sessions infer from that order which writes a flush covers.
     Reply {
+        /// The connection to send on.
         source: Source,
+        /// The response.
         frame: ReplyFrame,
     },
-    /// `FlushBegun`, `FlushDone`, `DriveState`: to every connection that has sent this drive anything.
+    /// Send a frame (`FlushBegun`, `FlushDone`, `DriveState` or `Bad`) on every connection that has sent a
+    /// request to this drive.
     Broadcast {
+        /// The frame to send.
         frame: ReplyFrame,
     },
-    /// Done, or refused; `written` of the extent's blocks were pulled (others: the bitmap won).
+    /// An [`Event::Pull`] was applied or refused.
     Pulled {
+        /// The token of the fetch.
         token: u64,
+        /// The number of blocks stored. Blocks written since the attempt began are not counted.
         result: Result<u32, Refusal>,
     },
+    /// The drive is mounted.
     Opened(Box<Opened>),
-    /// The store serves nothing any more (also: could not be opened).
+    /// The drive could not be mounted, or has stopped serving.
     Failed(Failure),
+    /// The shutdown requested by [`Event::Close`] is complete.
     Closed,
-    /// Erased as ordered by `Delete`, durable.
+    /// The deletion requested by [`Event::Delete`] is durable.
     Deleted {
+        /// The replicas that the order named.
         replicas: Vec<proto::control::HeldReplica>,
     },
-    /// The list of this index, or a newer one, is obeyed, and that is durable.
+    /// A retention list has been applied durably.
     Kept {
+        /// The branch of the list.
         branch: BranchId,
+        /// The list with this index, or a newer list, is in force.
         index: ListIndex,
     },
-    /// For the log and the metrics.
+    /// Report a condition in the log and the metrics.
     Notice(Notice),
 }
 
-/// Worth a log line.
+/// A condition that an operator may want to know about.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// Said once, as long as it is bad.
+    /// A block is corrupt. Reported once for as long as the block stays corrupt.
     BadBlock {
+        /// The block's branch.
         branch: BranchId,
+        /// The block's chunk.
         chunk: ChunkIndex,
+        /// Index of the block within the chunk.
         block: u32,
     },
+    /// A corrupt block was repaired from another replica.
     Repaired {
+        /// The block's branch.
         branch: BranchId,
+        /// The block's chunk.
         chunk: ChunkIndex,
+        /// Index of the block within the chunk.
         block: u32,
     },
-    /// The newest copy of a page of the table, or of the records, has rotted: it is written again.
+    /// The newest copy of a metadata page is corrupt. The store rewrites it from memory.
     BadPage {
+        /// True for a record page, false for a table page.
         records: bool,
+        /// The page number within its zone.
         page: u32,
     },
+    /// The journal is full. Writes wait until a checkpoint frees room.
     JournalFull,
+    /// A session was granted fewer credits than it requested, because free space is low.
     SpaceLow {
+        /// Free extents on the drive.
         free_extents: u64,
     },
+    /// The mount replayed journal entries.
     Recovered {
+        /// Batches replayed.
         batches: u64,
+        /// Large writes discarded because their data did not survive.
         dropped: u64,
+        /// Bytes of journal read.
         bytes: u64,
     },
 }

@@ -1,4 +1,4 @@
-//! Formatting: the plan of writes that makes a drive ours.
+//! Formatting: the sequence of writes that initializes an empty drive.
 
 use crate::disk::superblock::Superblock;
 use crate::layout::{Layout, LayoutError};
@@ -6,36 +6,51 @@ use arrayvec::ArrayVec;
 use proto::limits::BLOCK;
 use proto::{ClusterId, DriveId, NodeId, OpenId, Payload};
 
-/// What a drive is formatted with.
+/// The parameters for formatting a drive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FormatParams {
-    /// Bytes; a rest of less than 4 KiB stays unused.
+    /// Size of the drive in bytes. A remainder of less than 4 KiB stays unused.
     pub size: u64,
+    /// The cluster that will own the drive.
     pub cluster: ClusterId,
+    /// The node that will own the drive.
     pub node: NodeId,
-    /// Random.
+    /// The drive's id, chosen at random by the caller.
     pub drive: DriveId,
-    /// Bytes of journal; `None`: a sixteenth of the drive, 64 MiB to 2 GiB. Tests ask for less, and may then
-    /// have drives of less than `DRIVE_MIN`.
+    /// Size of the journal in bytes. `None` selects a sixteenth of the drive, between 64 MiB and 2 GiB. Tests
+    /// set a smaller size, which also permits drives below `DRIVE_MIN`.
     pub journal: Option<u64>,
 }
 
-/// One step of formatting; all are done in order, then the drive is flushed.
+/// One step of formatting. The caller performs the steps in order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum FormatStep {
-    /// The range reads as zeroes afterwards (bytes).
+    /// Make a range read as zeroes.
     Zero {
+        /// Byte offset of the range.
         offset: u64,
+        /// Length of the range in bytes.
         length: u64,
     },
+    /// Write bytes.
     Write {
+        /// Byte offset on the drive.
         offset: u64,
+        /// The bytes to write.
         bytes: Payload,
     },
+    /// Make all previous steps durable.
     Flush,
 }
 
-/// The steps: first all that recovery reads is zeroed, flushed; then the superblock makes it valid.
+/// Returns the steps that format a drive.
+///
+/// All metadata zones are zeroed and flushed before the superblock is written, so an interrupted format never
+/// leaves a valid superblock in front of stale metadata.
+///
+/// # Errors
+///
+/// Fails if the drive is too small or too large.
 pub fn format(params: &FormatParams) -> Result<Vec<FormatStep>, LayoutError> {
     let layout = Layout::plan(params.size, params.journal)?;
     let superblock = Superblock {
@@ -74,7 +89,11 @@ pub fn format(params: &FormatParams) -> Result<Vec<FormatStep>, LayoutError> {
 }
 
 impl crate::medium::Medium {
-    /// Formats this (zeroed) medium.
+    /// Formats this medium, which must contain only zeroes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the medium is too small or too large.
     pub fn format(&mut self, params: &FormatParams) -> Result<(), LayoutError> {
         for step in format(params)? {
             if let FormatStep::Write { offset, bytes } = step {

@@ -1,10 +1,14 @@
-//! The journal's index: a copy of flushed batches' headers in one place, so that an opening need not read the ring.
+//! The journal index: a packed copy of the headers of flushed batches, which saves a mount from reading the
+//! ring.
 //!
-//! Headers are collected in chunks. A chunk is written when it is full and everything in it is flushed, so what it lists
-//! is known to be flushed, payload and all; once the chunk is flushed too, recovery no longer reads these batches in the
-//! ring. Each copy is a whole header with its own checksum and place in the chain and is judged like the original: a chunk
-//! that is missing or torn costs time, never data. It owns the numbers of chunks, which rise; chunk `n` lies in place
-//! `n` modulo their count. Invariant: no chunk is overwritten that the flushed superblock still leads to.
+//! Headers are collected in chunks. A chunk is written when it is full and all its batches are flushed, so a
+//! listed batch is known to be durable, including its payload. Each copied header keeps its checksum and
+//! chain link, and recovery validates it like the original. A missing or torn chunk therefore costs time but
+//! never data.
+//!
+//! Chunk numbers only increase, and chunk `n` is stored at position `n` modulo the capacity. A chunk is never
+//! overwritten while a mount from the flushed superblock would still read it. See
+//! `docs/decisions/0007-journal-index.md`.
 
 use crate::disk::chunk::{self, CHUNK_HEAD};
 use crate::event::IoOp;
@@ -13,42 +17,46 @@ use crate::store::{Job, Phase, Store};
 use proto::{DriveId, PageBuf, Payload};
 use std::collections::VecDeque;
 
-/// A chunk that is full.
+/// A full chunk of the index.
 pub struct Chunk {
     pub number: u64,
-    /// Its last batch.
+    /// The sequence number of the chunk's last batch.
     pub last: u64,
-    /// Its bytes, until they are written.
+    /// The encoded chunk, until its write is submitted.
     bytes: Option<Payload>,
-    /// When its write completed.
+    /// The write stamp of the chunk, once its write has completed.
     stamp: Option<u64>,
 }
 impl Chunk {
-    /// One that was found on the drive.
+    /// Describes a chunk that a mount found on the drive.
     #[must_use]
     pub fn found(number: u64, last: u64) -> Chunk {
         Chunk { number, last, bytes: None, stamp: Some(0) }
     }
 }
 
+/// The in-memory state of the journal index.
 pub struct Index {
     drive: DriveId,
     chunk_pages: usize,
-    /// Chunks that there is room for.
+    /// The number of chunks that fit in the index zone.
     places: u64,
-    /// Full ones that the ring may still need, by number without gaps.
+    /// The full chunks that a mount may still need, with consecutive numbers.
     full: VecDeque<Chunk>,
-    /// The one that is being filled: bytes, how many are used, its last batch.
+    /// The chunk being filled.
     filling: PageBuf,
+    /// Bytes used in `filling`.
     used: usize,
+    /// The last batch added.
     last: u64,
-    /// Its number.
+    /// The number of the chunk being filled.
     next: u64,
+    /// True while a chunk is being written.
     in_flight: bool,
 }
 
 impl Index {
-    /// What is there already, and the number of the next chunk.
+    /// Creates the index from the chunks on the drive and the number of the next chunk.
     #[must_use]
     pub fn new(layout: &Layout, drive: DriveId, full: VecDeque<Chunk>, next: u64) -> Index {
         let chunk_pages = layout.chunk_pages as usize;
@@ -64,7 +72,7 @@ impl Index {
             in_flight: false,
         }
     }
-    /// A header that has been sealed, without its padding.
+    /// Adds the header of a sealed batch, without its padding.
     pub fn add(&mut self, seq: u64, header: &[u8]) {
         if self.used + header.len() > self.filling.bytes().len() {
             self.close();
@@ -73,6 +81,7 @@ impl Index {
         self.used += header.len();
         self.last = seq;
     }
+    /// Queues the current chunk for writing and starts a new one.
     fn close(&mut self) {
         let mut bytes = std::mem::replace(&mut self.filling, PageBuf::zeroed(self.chunk_pages));
         if self.used > CHUNK_HEAD {
@@ -83,19 +92,21 @@ impl Index {
         }
         self.used = CHUNK_HEAD;
     }
-    /// The first chunk that leads on from batch `seq`.
+    /// Returns the number of the chunk where a replay from batch `seq` starts.
     #[must_use]
     pub fn chunk_of(&self, seq: u64) -> u64 {
         self.full.iter().find(|c| c.last >= seq).map_or(self.next, |c| c.number)
     }
-    /// The flushed superblock leads from batch `seq` to chunk `number`: what lies before is nobody's.
+    /// Discards obsolete chunks, after a superblock with its tail at batch `seq` and chunk `number` has been
+    /// flushed.
     pub fn pass(&mut self, number: u64, seq: u64) {
         while self.full.pop_front_if(|c| c.number < number).is_some() {}
         if self.last < seq && self.used > CHUNK_HEAD {
             self.used = CHUNK_HEAD;
         }
     }
-    /// The next chunk to be written, if everything in it is flushed; `from`: the flushed superblock leads to this one.
+    /// Takes the next chunk to write, if all its batches are flushed and it would not overwrite chunk `from`,
+    /// where the flushed superblock starts. One chunk is written at a time.
     fn writable(&mut self, flushed: u64, from: u64) -> Option<(u64, Payload)> {
         if self.in_flight {
             return None;
@@ -108,13 +119,14 @@ impl Index {
         self.in_flight = true;
         Some((c.number, c.bytes.take()?))
     }
+    /// Records the completion of a chunk's write.
     fn written(&mut self, number: u64, stamp: u64) {
         self.in_flight = false;
         if let Some(c) = self.full.iter_mut().find(|c| c.number == number) {
             c.stamp = Some(stamp);
         }
     }
-    /// Batches up to which recovery needs no ring, once everything with a stamp up to `mark` is flushed.
+    /// Returns the last batch in the chunks that are durable once all writes up to stamp `mark` are flushed.
     #[must_use]
     pub fn leads_to(&self, mark: u64) -> Option<u64> {
         self.full.iter().take_while(|c| c.stamp.is_some_and(|s| s <= mark)).last().map(|c| c.last)

@@ -1,4 +1,4 @@
-//! Looking at a drive without opening it: decodes what lies there, by a callback that reads. Never writes.
+//! Read-only decoding of a drive's metadata without mounting it. The caller supplies the function that reads.
 
 use crate::disk::entry::Entry;
 use crate::disk::page::{
@@ -13,61 +13,82 @@ use crate::table::Px;
 use proto::limits::BLOCK;
 use proto::{BranchId, ChunkIndex, Epoch, Generation, Incarnation, Payload, Version};
 
-/// Reads `blocks` blocks at a byte offset.
+/// A function that takes a byte offset and a number of 4 KiB blocks, and reads those blocks.
 pub type ReadFn<'a, E> = &'a mut dyn FnMut(u64, u32) -> Result<Payload, E>;
 
-/// Why something could not be shown.
+/// The reason why a drive could not be inspected.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum InspectError<E> {
+    /// The read function failed.
     #[error("cannot read the drive: {0}")]
     Read(E),
+    /// The drive's contents are not valid.
     #[error("{0}")]
     Format(Failure),
 }
 
-/// An extent's entry in the table.
+/// A decoded entry of the extent table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ExtentInfo {
+    /// Index of the physical extent in the data zone.
     pub px: Px,
+    /// The branch of the owning replica.
     pub branch: BranchId,
+    /// The chunk of the owning replica.
     pub chunk: ChunkIndex,
+    /// The incarnation of the owning replica.
     pub incarnation: Incarnation,
+    /// Index of the logical extent within the chunk.
     pub extent: u32,
+    /// The generation whose blocks the extent holds.
     pub generation: Generation,
+    /// The version of the newest write to the extent.
     pub version: Version,
+    /// The state of each block.
     pub states: States,
+    /// The checksum of each block that holds data.
     pub sums: [u32; 16],
 }
 
-/// A batch of the journal.
+/// A decoded journal batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BatchInfo {
+    /// The batch's sequence number.
     pub seq: u64,
-    /// Pages since format; and how many.
+    /// Journal position of the batch, in pages written since the format.
     pub position: u64,
+    /// Length in pages, including the header.
     pub pages: u64,
+    /// The entries, in journal order.
     pub entries: Vec<Entry>,
 }
 
-/// The journal as recovery would find it.
+/// The journal as a mount would find it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct JournalInfo {
+    /// The batches from the tail to the end of the chain.
     pub batches: Vec<BatchInfo>,
-    /// Batches up to here are recorded as flushed.
+    /// All batches up to this sequence number are recorded as flushed.
     pub flushed: u64,
-    /// Number and position of the next batch.
+    /// The sequence number of the next batch.
     pub next_seq: u64,
+    /// The journal position after the last batch.
     pub end: u64,
-    /// Something that was flushed is missing.
+    /// True if a flushed batch is missing.
     pub lost: bool,
 }
 
-/// A page that both slots of are damaged, or the head of the newer one.
+/// The header of a page's newer copy, or `None` if both copies are damaged.
 pub type PageInfo = Option<PageHead>;
 
+/// Pages requested per read.
 const CHUNK: u64 = 256;
 
-/// The newest superblock, and which copy it is.
+/// Reads the newest superblock, and returns the number of its copy (0 or 1) with it.
+///
+/// # Errors
+///
+/// Fails if the read fails, if neither copy is valid, or if the format is unsupported.
 pub fn superblock<E>(read: ReadFn<'_, E>) -> Result<(u8, Superblock), InspectError<E>> {
     let blocks = u32::try_from(2 * SUPERBLOCK_PAGES).expect("32");
     let bytes = read(0, blocks).map_err(InspectError::Read)?;
@@ -75,7 +96,11 @@ pub fn superblock<E>(read: ReadFn<'_, E>) -> Result<(u8, Superblock), InspectErr
     newest([a, b]).map_err(InspectError::Format)
 }
 
-/// All record slots that are not empty; `page` is told of each page.
+/// Returns all non-empty record slots with their numbers, and calls `page` for each record page.
+///
+/// # Errors
+///
+/// Fails if a read fails. Damaged pages are only reported to `page`.
 pub fn records<E>(
     s: &Superblock,
     read: ReadFn<'_, E>,
@@ -95,7 +120,11 @@ pub fn records<E>(
     Ok(found)
 }
 
-/// All extents that are not free, one by one; `page` is told of each page.
+/// Calls `extent` for each allocated extent, and `page` for each table page.
+///
+/// # Errors
+///
+/// Fails if a read fails. Damaged pages are only reported to `page`.
 pub fn table<E>(
     s: &Superblock,
     read: ReadFn<'_, E>,
@@ -146,7 +175,11 @@ fn for_pages<E>(
     Ok(())
 }
 
-/// The chain of the journal from the tail on, as the index and the ring have it.
+/// Follows the chain of journal batches from the tail, through the index and then the ring.
+///
+/// # Errors
+///
+/// Fails if a read fails.
 pub fn journal<E>(s: &Superblock, read: ReadFn<'_, E>) -> Result<JournalInfo, InspectError<E>> {
     let mut walk = Walk::new(s);
     let lost = loop {

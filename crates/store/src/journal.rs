@@ -1,8 +1,14 @@
-//! The journal ring: batches in flight and those whose effects are not yet everywhere, and what pins its tail.
+//! The journal: a ring on the drive that receives every change before the change is acknowledged.
 //!
-//! Owns positions, the chain of checksums, and per batch what keeps the tail from passing it. Invariants:
-//! batches take effect in order (prefix marks); `tail <= first live batch <= applied <= head`; a batch is passed
-//! only when its blocks are home, or superseded by *flushed* entries.
+//! [`Journal`] tracks the batches between tail and head, and the reasons why each must stay in the ring. The
+//! [`overlay`] maps blocks to their newest copy in the ring, and the [`index`] shortens recovery.
+//!
+//! # Invariants
+//!
+//! - Batches are applied and flushed in sequence order: `flushed <= applied < next_seq`.
+//! - The tail passes a batch only when each of its blocks has been written back, or superseded by a *flushed*
+//!   entry, and no read of the batch is in flight.
+//! - A mount never has to read more than [`REPLAY_PAGES`] pages.
 
 use crate::layout::Layout;
 use crate::op::Op;
@@ -10,36 +16,38 @@ use crate::table::Px;
 use proto::limits::{BLOCK, REPLAY_MAX};
 use std::collections::VecDeque;
 
-/// Most that recovery reads.
+/// Maximum pages of index and ring that a mount reads.
 pub const REPLAY_PAGES: u64 = REPLAY_MAX / BLOCK as u64;
-/// Journal writes in flight at once. More would make small batches.
+/// Maximum journal writes in flight. A higher limit would produce smaller batches.
 pub const IN_FLIGHT: usize = 2;
 
-/// A batch that the ring holds.
+/// A batch in the ring.
 pub struct Batch {
-    /// Where its header begins, in pages since format.
+    /// The position of the header, in pages since the format.
     pub position: u64,
+    /// Length in pages, including the header.
     pub pages: u64,
-    /// Of these its header.
+    /// Length of the header in pages.
     pub header: u64,
-    /// Checksum of its header.
+    /// The checksum of the header.
     pub crc: u32,
-    /// Overlay blocks that it holds the newest copy of.
+    /// The number of overlay blocks whose newest copy is in this batch.
     pub live: u32,
-    /// Least batch that must stay until this one is flushed: it holds what this one supersedes.
+    /// The oldest batch with a block that this batch supersedes. It must stay until this batch is flushed.
     pub hold: u64,
-    /// Homes of its blocks.
+    /// The physical extents that the batch's blocks belong in.
     pub homes: Vec<Px>,
-    /// Its entries, until they take effect.
+    /// The batch's operations, until it is applied.
     pub ops: Vec<Op>,
-    /// When its write completed.
+    /// The write stamp of the batch, once its write has completed.
     pub stamp: Option<u64>,
+    /// The number of large-write entries.
     pub larges: u32,
-    /// Reads of its blocks in flight: it stays.
+    /// Block reads in flight from this batch. The tail must not pass it while there are any.
     pub readers: u32,
 }
 impl Batch {
-    /// One at this place, with its header's pages and checksum, that holds nothing yet.
+    /// Creates a batch without operations or live blocks.
     #[must_use]
     pub fn new(position: u64, pages: u64, header: u64, crc: u32) -> Batch {
         Batch {
@@ -58,31 +66,38 @@ impl Batch {
     }
 }
 
+/// The in-memory state of the journal ring. Positions count pages since the format and never wrap.
 pub struct Journal {
     layout: Layout,
-    /// Flushed tail: the ring before it may be overwritten.
+    /// The tail in the flushed superblock. The ring before it may be overwritten.
     pub tail: u64,
+    /// The position after the newest batch.
     pub head: u64,
-    /// Number of the next batch, and checksum of the newest header.
+    /// The sequence number of the next batch.
     pub next_seq: u64,
+    /// The checksum of the newest header.
     pub crc: u32,
-    /// From `first_seq` on.
+    /// The batches from `first_seq` on.
     batches: VecDeque<Batch>,
     first_seq: u64,
-    /// Batches up to here have taken effect / are flushed.
+    /// All batches up to this sequence number have taken effect in memory.
     pub applied: u64,
+    /// All batches up to this sequence number are durable.
     pub flushed: u64,
+    /// Batch writes in flight.
     pub in_flight: usize,
-    /// Batches up to here are in the journal's index: recovery need not read them in the ring.
+    /// All batches up to this sequence number are in the flushed index, so a mount need not read them from
+    /// the ring.
     indexed: u64,
-    /// Pages of those that are not.
+    /// Total pages of the batches that are not indexed.
     unindexed: u64,
-    /// Large entries in batches that are not flushed.
+    /// The number of large-write entries in unflushed batches.
     pub unflushed_larges: u32,
 }
 
 impl Journal {
-    /// An empty ring whose next batch is `next_seq` at `head`, everything before it flushed.
+    /// Creates an empty journal whose first batch will be `first_seq` at position `tail`. `crc` is the
+    /// checksum of the preceding header.
     #[must_use]
     pub fn new(layout: Layout, tail: u64, first_seq: u64, crc: u32) -> Journal {
         Journal {
@@ -101,24 +116,26 @@ impl Journal {
             unflushed_larges: 0,
         }
     }
-    /// Pages of the ring.
+    /// Returns the size of the ring in pages.
     #[must_use]
     pub fn window(&self) -> u64 {
         self.layout.journal_pages
     }
-    /// Most pages outside of the index: with it they are what recovery may read at most.
+    /// Returns the maximum for `unindexed` that keeps a mount within [`REPLAY_PAGES`].
     fn limit(&self) -> u64 {
         let l = &self.layout;
-        // Behind the last chunk one more is looked at, and the last read of the ring may reach too far.
+        // A mount reads one index chunk beyond the last valid one, and its last read of the ring may
+        // overshoot.
         let too_far = u64::from(l.chunk_pages) + crate::recovery::chain::CHUNK + u64::from(l.batch_pages);
         REPLAY_PAGES - l.index_pages - too_far
     }
-    /// Only a flush, or two, can make room: the index is behind.
+    /// Returns true if the unindexed batches are close to their limit. Relief takes up to two flushes: one
+    /// for the batches and one for their index chunk.
     #[must_use]
     pub fn lags(&self) -> bool {
         self.unindexed * 8 > self.limit() * 7
     }
-    /// What recovery would read is counted right, and bounded; for checks.
+    /// Asserts that the amount a mount would read is counted correctly and is within its limit.
     pub fn check_replay(&self) {
         let listed = |i: usize| self.first_seq + i as u64 <= self.indexed;
         let sum: u64 =
@@ -127,30 +144,32 @@ impl Journal {
         assert!(self.unindexed <= self.limit(), "recovery reads no more than it may");
         assert!(self.indexed <= self.flushed, "what is not flushed is not in the index");
     }
-    /// Three quarters of the ring are in use.
+    /// Returns true if more than three quarters of the ring are in use.
     #[must_use]
     pub fn is_nearly_full(&self) -> bool {
         self.used() * 4 > self.window() * 3
     }
-    /// So full that room should be made.
+    /// Returns true if a checkpoint should free room now.
     #[must_use]
     pub fn is_pressed(&self) -> bool {
-        // What the index lacks waits for two flushes at most, one of the batches and one of their chunk: that alone must
-        // not be pressure, nor may the longest batches fill a short ring before it is.
+        // Both thresholds are high enough that the index's normal lag of two flushes does not count as
+        // pressure, and low enough that the longest batches cannot fill a short ring first.
         self.is_nearly_full() || self.lags()
     }
+    /// Returns the number of pages between tail and head.
     #[must_use]
     pub fn used(&self) -> u64 {
         self.head - self.tail
     }
-    /// Where a batch of `pages` would begin; `None` if there is no room, or recovery would have to read too much.
+    /// Returns the position for a new batch of `pages` pages. Returns `None` if the ring is full or a mount
+    /// would have to read too much.
     #[must_use]
     pub fn room(&self, pages: u64) -> Option<u64> {
         let start = self.layout.batch_start(self.head);
         let fits = start + pages <= self.tail + self.window();
         (fits && self.unindexed + pages <= self.limit()).then_some(start)
     }
-    /// A new batch at the head; its number.
+    /// Appends a batch and returns its sequence number.
     pub fn push(&mut self, batch: Batch) -> u64 {
         let seq = self.next_seq;
         self.head = batch.position + batch.pages;
@@ -161,7 +180,7 @@ impl Journal {
         self.batches.push_back(batch);
         seq
     }
-    /// The index leads on from batch `upto`, whatever becomes of the ring before it.
+    /// Records that the flushed index lists all batches up to `upto`.
     pub fn index_to(&mut self, upto: u64) {
         while self.indexed < upto {
             self.indexed += 1;
@@ -176,29 +195,30 @@ impl Journal {
         let at = usize::try_from(seq - self.first_seq).expect("a batch of the ring");
         &mut self.batches[at]
     }
-    /// The first batch that the ring still needs.
+    /// Returns the sequence number of the oldest batch in the ring.
     #[must_use]
     pub fn first_seq(&self) -> u64 {
         self.first_seq
     }
-    /// A block of batch `seq` entered the overlay, in place of one of batch `old` if there was one.
+    /// Records that a block of batch `seq` entered the overlay, replacing a block of batch `old` if given.
     pub fn block_in(&mut self, seq: u64, old: Option<u64>) {
         self.get_mut(seq).live += 1;
         if let Some(old) = old {
             self.block_superseded(old, seq);
         }
     }
-    /// What batch `old` held of a block is superseded by batch `by`.
+    /// Records that batch `by` superseded a block of batch `old`.
     pub fn block_superseded(&mut self, old: u64, by: u64) {
         self.get_mut(old).live -= 1;
         let b = self.get_mut(by);
         b.hold = b.hold.min(old);
     }
-    /// A block of batch `seq` is home and flushed.
+    /// Records that a block of batch `seq` is durable in the data zone and has left the overlay.
     pub fn block_out(&mut self, seq: u64) {
         self.get_mut(seq).live -= 1;
     }
-    /// The least batch that cannot be passed on account of the overlay and of who reads; `pages`: what the pages pin.
+    /// Returns the oldest batch that the tail must not pass. `pinned_by_pages` is the oldest batch whose
+    /// effect is missing from the flushed metadata pages.
     #[must_use]
     pub fn keep_from(&self, pages: u64) -> u64 {
         let unflushed = self.flushed + 1;
@@ -207,13 +227,14 @@ impl Journal {
         let needed = |b: &Batch| b.live > 0 || b.readers > 0;
         (self.first_seq..limit).find(|s| self.get(*s).is_some_and(needed)).unwrap_or(limit)
     }
-    /// Where the tail would be if it passed everything before batch `seq`: position, checksum before it.
+    /// Returns the position and preceding checksum for a tail at batch `seq`. `prev` is the checksum that
+    /// precedes the current tail.
     #[must_use]
     pub fn tail_at(&self, seq: u64, prev: u32) -> (u64, u32) {
         let crc = if seq == self.first_seq { prev } else { self.get(seq - 1).map_or(self.crc, |b| b.crc) };
         (self.get(seq).map_or(self.head, |b| b.position), crc)
     }
-    /// The tail is flushed at batch `seq`, position `tail`: what lies before is forgotten.
+    /// Forgets the batches before `seq`, after a superblock with the new tail has been flushed.
     pub fn pass(&mut self, seq: u64, tail: u64) {
         while self.first_seq < seq {
             let b = self.batches.pop_front().expect("the tail lies within the ring");
@@ -228,7 +249,7 @@ impl Journal {
         assert!(self.tail <= tail && tail <= self.head, "the tail moves forward within the ring");
         self.tail = tail;
     }
-    /// Batches up to `upto` are flushed.
+    /// Records that all batches up to `upto` are durable.
     pub fn flush_to(&mut self, upto: u64) {
         while self.flushed < upto {
             self.flushed += 1;
@@ -243,7 +264,7 @@ mod tests {
 
     #[test]
     fn what_the_index_does_not_list_is_bounded_whatever_room_the_ring_has() {
-        // The longest ring has the longest index: the least is left for what is not in it.
+        // The largest ring has the largest index, which leaves the smallest budget for unindexed batches.
         let layout = Layout::plan(1 << 40, None).unwrap();
         assert_eq!(layout.journal_pages * BLOCK as u64, proto::limits::JOURNAL_MAX);
         let mut j = Journal::new(layout, 0, 1, 0);

@@ -1,9 +1,17 @@
-//! Keep-lists: which views of a branch stay, up to where they are sealed, and which replicas hold them whole.
+//! Retention lists: metad's statement of which generations of a branch are retained, which are sealed, and
+//! which replicas hold them completely.
 //!
-//! It owns what a list changes and the order in which that becomes durable: windows (withdrawn views first of all),
-//! replicas, the branch with the list's index. It never frees: that is `sweep`'s, and comes after. Invariants: only newer
-//! lists count; a view that was withdrawn never comes back; `open` and `head` never fall; what is younger than the list
-//! (generations from its head's on, replicas placed after it) is left alone.
+//! A list is journaled in a fixed order: the windows of retained generations, then the replica records, then
+//! the branch record with the list's index. A crash leaves a prefix with the old index, so metad sends the
+//! list again. This module frees nothing; it only schedules garbage collection, whose entries follow the list
+//! in the journal.
+//!
+//! # Invariants
+//!
+//! - Only a list newer than the stored one is applied.
+//! - A withdrawn view is never retained again.
+//! - The `open` and `head` generations never decrease.
+//! - A list does not affect generations from its `head` on, or replicas placed after it was issued.
 
 use crate::event::Effect;
 use crate::op::{Answer, Then};
@@ -12,8 +20,11 @@ use crate::store::{Disk, Phase, Store};
 use proto::{ChunkIndex, Generation, Generations, Incarnation, KeepList};
 use std::collections::BTreeSet;
 
-/// What is kept once the list is obeyed: what it names, unless the one before could have named it and did not (a snapshot
-/// takes the head's generation of its day); and what is younger than the list.
+/// Returns the retained generations after applying `list`.
+///
+/// A generation in the list is accepted only if it was already retained or is too new for the previous list
+/// to have named it (a snapshot takes the generation of the head at that time). Generations too new for
+/// `list` stay as they are.
 fn obeyed(b: &Branch, list: &KeepList) -> Generations {
     let head_before = b.record.list.head;
     let named = list.kept.iter().filter(|g| *g >= head_before || b.kept.contains(*g));
@@ -21,9 +32,11 @@ fn obeyed(b: &Branch, list: &KeepList) -> Generations {
     named.chain(younger).collect()
 }
 
-/// Nothing that lies there is seen by fewer views now, and no two generations may be joined that could not be before: what was
-/// kept is, and so is every generation that the list judges for the first time, and the one before these. So it is with a
-/// snapshot of a volume that has one already: looking through all of its extents again would find nothing.
+/// Returns true if `list` cannot create garbage or allow new merges, so that scanning the branch's extents
+/// would find nothing.
+///
+/// That is so if every retained generation stays retained, and every newly sealed generation and its
+/// predecessor are retained too. The common example is another snapshot of a volume that already has one.
 fn only_adds(b: &Branch, kept: &Generations, list: &KeepList) -> bool {
     let was = &b.record.list;
     let first = was.open.0.saturating_sub(1).max(Generation::FIRST.0);
@@ -35,7 +48,7 @@ fn only_adds(b: &Branch, kept: &Generations, list: &KeepList) -> bool {
 }
 
 impl Store {
-    /// metad's word on a branch's views. In memory it holds at once; it is confirmed when it is flushed.
+    /// Applies a retention list. It takes effect in memory immediately and is confirmed once it is flushed.
     pub(crate) fn keep(&mut self, list: KeepList) {
         if !matches!(self.phase, Phase::Open) || !list.is_possible() {
             return;
@@ -43,7 +56,7 @@ impl Store {
         let (branch, index) = (list.branch, list.index);
         let records = &self.disk().records;
         let Some(number) = records.branch_number(branch) else {
-            // Nothing of it is here: what will be is younger.
+            // The branch has no replica here, and any replica placed later is newer than the list.
             return self.effect(Effect::Kept { branch, index });
         };
         let b = &records.branches[number as usize];
@@ -54,7 +67,8 @@ impl Store {
             return;
         }
         let kept = obeyed(b, &list);
-        // Without a slot for what is kept nothing is obeyed, and so nothing freed; metad tells it again.
+        // Without slots for the retained generations the list is ignored, so nothing is freed. metad will
+        // resend it.
         if records.windows_lacking(number, &kept) > records.free_slots() {
             return;
         }
@@ -77,12 +91,14 @@ impl Store {
         }
     }
 
-    /// Who holds every view from here on, and who no longer does.
+    /// Updates which replicas hold every retained view. A replica that falls behind remembers how far it was
+    /// complete.
     fn note_completeness(&mut self, list: &KeepList, replicas: &[u32], sealed_before: Generation) {
         let behind: BTreeSet<(ChunkIndex, Incarnation)> = list.behind.iter().copied().collect();
         for &number in replicas {
             let r = &mut self.disk_mut().records.replica_mut(number).record;
-            // One that was placed later, by a metad that was restored since, is not judged: it keeps what it held.
+            // A replica placed after the list was issued (possible after metad was restored) is not complete
+            // by this list, but keeps the views that it had.
             let judged = r.incarnation <= list.placed;
             let whole = judged && !behind.contains(&(r.chunk, r.incarnation));
             if whole == r.whole {
@@ -99,13 +115,14 @@ impl Store {
 }
 
 impl Disk {
-    /// The replica holds every kept generation up to here.
+    /// Returns the generation up to which the replica holds every retained view.
     pub(crate) fn complete(&self, replica: u32) -> Generation {
         let r = &self.records.replica(replica).record;
         let open = self.records.branch_of(replica).record.list.open;
         if r.whole { Generation(open.0.saturating_sub(1)) } else { r.complete }
     }
-    /// May somebody without a session read this view? `incomplete`: seeded bug.
+    /// Returns true if a reader without a session may read this view. `allow_incomplete` enables a seeded
+    /// bug.
     pub(crate) fn serves(&self, replica: u32, g: Generation, incomplete: bool) -> bool {
         let b = self.records.branch_of(replica);
         let sealed = g < b.record.list.open && b.kept.contains(g);

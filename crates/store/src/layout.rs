@@ -1,8 +1,11 @@
-//! Where the zones of a drive lie. Computed once, at format; then it stands in the superblock.
+//! The positions of a drive's zones. They are computed once, when the drive is formatted, and stored in the
+//! superblock.
 //!
 //! ```text
-//! | superblock A | superblock B | journal ring | journal index | record pages (2 slots each) | table pages (2 slots each) | data |
+//! | superblock A | superblock B | journal ring | journal index | record pages | table pages | data |
 //! ```
+//!
+//! Each record page and each table page is stored as two adjacent copies that are written alternately.
 
 use crate::disk::chunk::CHUNK_PAGES_MIN;
 use crate::disk::page::{RECORDS_PER_PAGE, TABLE_PER_PAGE};
@@ -10,58 +13,76 @@ use proto::limits::{
     BLOCK, BLOCKS_PER_EXTENT, DRIVE_MIN, JOURNAL_MAX, JOURNAL_MIN, JOURNAL_SHARE, REPLAY_MAX,
 };
 
-/// Pages of one superblock copy: one of fields, the rest for the list of dropped entries.
+/// Pages in one superblock copy: one for the fields, the rest for the list of dropped entries.
 pub const SUPERBLOCK_PAGES: u64 = 16;
-/// Most pages of one batch: header pages and 512 KiB of payload.
+/// Maximum pages in one batch: four header pages and 512 KiB of payload.
 pub const BATCH_PAGES: u32 = 4 + 128;
-/// Least journal that a test may ask for, pages.
+/// The smallest journal that a test may request, in pages.
 const JOURNAL_PAGES_MIN: u64 = 128;
-/// Least pages of the longest batch: header pages and one whole extent, and then some.
+/// Lower bound for [`Layout::batch_pages`]. A batch must fit its header pages and one full extent.
 const BATCH_PAGES_MIN: u32 = 24;
-/// The index has this share of the ring, in about so many chunks, of at most so many pages.
+/// The journal index is this fraction of the ring's size.
 const INDEX_SHARE: u64 = 16;
+/// The index is divided into about this many chunks, within the following bounds.
 const CHUNKS: u64 = 32;
 const CHUNK_PAGES_MAX: u32 = 32;
 const CHUNKS_MIN: u64 = 4;
-/// Record slots: one per two extents, within these bounds.
+/// Bounds for the number of record slots, which is otherwise one per two extents.
 const RECORDS_MIN: u64 = 512;
 const RECORDS_MAX: u64 = 262_144;
 
-/// All in pages of 4 KiB, from the start of the drive.
+/// The zones of a drive. Positions and lengths are in 4 KiB pages from the start of the drive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Layout {
-    /// Pages of the drive when it was formatted.
+    /// Size of the drive when it was formatted.
     pub pages: u64,
+    /// Start of the journal ring.
     pub journal_start: u64,
+    /// Length of the journal ring.
     pub journal_pages: u64,
-    /// Most pages of a batch; none begins closer than that to the end of the ring.
+    /// Maximum length of a batch. No batch starts closer than this to the end of the ring.
     pub batch_pages: u32,
-    /// The journal's index, and pages of one of its chunks.
+    /// Start of the journal index.
     pub index_start: u64,
+    /// Length of the journal index.
     pub index_pages: u64,
+    /// Length of one chunk of the journal index.
     pub chunk_pages: u32,
+    /// Start of the record zone.
     pub records_start: u64,
-    /// Pages, of which each has two slots.
+    /// Number of record pages. The zone is twice as long, because each page has two copies.
     pub record_pages: u64,
+    /// Start of the extent table.
     pub table_start: u64,
-    /// Pages, of which each has two slots.
+    /// Number of table pages. The zone is twice as long, because each page has two copies.
     pub table_pages: u64,
+    /// Start of the data zone, aligned to an extent.
     pub data_start: u64,
+    /// Number of 64 KiB physical extents in the data zone.
     pub extents: u32,
 }
 
-/// Why a drive cannot be laid out.
+/// The reason why a drive cannot be formatted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LayoutError {
+    /// The drive is below the minimum size.
     #[error("a drive must have at least {DRIVE_MIN} bytes")]
     TooSmall,
+    /// The drive is above the maximum size.
     #[error("a drive may have at most 128 TiB")]
     TooLarge,
 }
 
 impl Layout {
-    /// Zones for a drive of `size` bytes. `journal`: bytes of the ring, for tests; else a sixteenth of the drive,
-    /// 64 MiB to 2 GiB, and the drive has at least `DRIVE_MIN`.
+    /// Computes the zones for a drive of `size` bytes.
+    ///
+    /// `journal` overrides the size of the ring in bytes, for tests. By default the ring takes a sixteenth of
+    /// the drive, between 64 MiB and 2 GiB.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the drive exceeds 128 TiB, has room for fewer than 16 extents, or is smaller than
+    /// [`DRIVE_MIN`] while `journal` is `None`.
     pub fn plan(size: u64, journal: Option<u64>) -> Result<Layout, LayoutError> {
         let block = BLOCK as u64;
         if journal.is_none() && size < DRIVE_MIN {
@@ -116,67 +137,69 @@ impl Layout {
         })
     }
 
-    /// Byte offset of a superblock copy.
+    /// Returns the byte offset of superblock copy 0 or 1.
     #[must_use]
     pub fn superblock(slot: u8) -> u64 {
         u64::from(slot) * SUPERBLOCK_PAGES * BLOCK as u64
     }
-    /// Ring index of an absolute journal position (pages).
+    /// Converts a journal position (pages since the format) to a page index within the ring.
     #[must_use]
     pub fn ring(&self, position: u64) -> u64 {
         position % self.journal_pages
     }
-    /// Byte offset of an absolute journal position (pages).
+    /// Returns the byte offset of a journal position.
     #[must_use]
     pub fn journal(&self, position: u64) -> u64 {
         (self.journal_start + self.ring(position)) * BLOCK as u64
     }
-    /// Byte offset of a chunk of the journal's index.
+    /// Returns the byte offset of a chunk of the journal index.
     #[must_use]
     pub fn chunk(&self, number: u64) -> u64 {
         let pages = u64::from(self.chunk_pages);
         (self.index_start + number % (self.index_pages / pages) * pages) * BLOCK as u64
     }
-    /// Where a batch begins that would begin at `position`: not so close to the end of the ring that the
-    /// longest one would not fit.
+    /// Returns the first position at or after `position` where a batch may start. Batches never wrap, so the
+    /// end of the ring is skipped if the longest batch would not fit there.
     #[must_use]
     pub fn batch_start(&self, position: u64) -> u64 {
         let left = self.journal_pages - self.ring(position);
         if left < u64::from(self.batch_pages) { position + left } else { position }
     }
-    /// Pages of the ring that are read at once on their way home: at most 8 MiB. It is memory, and time that guests wait.
+    /// Returns how many pages of the ring are loaded at a time for writeback. The limit of 8 MiB bounds both
+    /// memory use and the delay for guest I/O.
     #[must_use]
     pub fn slice(&self) -> u64 {
         (self.journal_pages / 16).clamp(1, 2048)
     }
-    /// Byte offset of a slot of a record page.
+    /// Returns the byte offset of copy 0 or 1 of a record page.
     #[must_use]
     pub fn record_page(&self, page: u64, slot: u8) -> u64 {
         (self.records_start + 2 * page + u64::from(slot)) * BLOCK as u64
     }
-    /// Byte offset of a slot of a table page.
+    /// Returns the byte offset of copy 0 or 1 of a table page.
     #[must_use]
     pub fn table_page(&self, page: u64, slot: u8) -> u64 {
         (self.table_start + 2 * page + u64::from(slot)) * BLOCK as u64
     }
-    /// Byte offset of a block of a physical extent.
+    /// Returns the byte offset of a block of the physical extent with index `extent`.
     #[must_use]
     pub fn data(&self, extent: u32, block: u32) -> u64 {
         (self.data_start + u64::from(extent) * u64::from(BLOCKS_PER_EXTENT) + u64::from(block)) * BLOCK as u64
     }
-    /// Which block of its extent lies at this byte offset of the data.
+    /// Returns the index within its extent (0 to 15) of the block at a byte offset in the data zone.
     #[must_use]
     pub fn block_at(&self, offset: u64) -> u32 {
         let block = (offset / BLOCK as u64 - self.data_start) % u64::from(BLOCKS_PER_EXTENT);
         u32::try_from(block).expect("below 16")
     }
-    /// Number of record slots.
+    /// Returns the number of record slots.
     #[must_use]
     pub fn record_slots(&self) -> u32 {
         u32::try_from(self.record_pages).expect("at most RECORDS_MAX slots")
             * u32::try_from(RECORDS_PER_PAGE).expect("a few")
     }
-    /// True if the zones follow each other within the drive, as `plan` makes them.
+    /// Returns true if the zones are in order, fit the drive and respect the bounds that [`Layout::plan`]
+    /// uses.
     #[must_use]
     pub fn is_sound(&self) -> bool {
         let ends = [

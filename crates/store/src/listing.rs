@@ -1,8 +1,11 @@
-//! What a replica holds, told without reading it: manifests, digests, block maps. Computed from memory.
+//! Descriptions of a replica's content: manifests, digests and block maps. They are computed from memory
+//! without reading the drive.
 //!
-//! A manifest lists what changes from one view to the next: the 16 blocks' states *as seen*, however they are stored.
-//! Its versions are those of the extents that the view sees a block of, where it sees bytes at all: what nothing sees, and
-//! how zeroes are stored, counts for nothing, so that replicas that have freed or joined more or less are still equal.
+//! A manifest lists the extents that differ between two views, each with a hash and a version. The hash
+//! covers the 16 blocks as the view *sees* them, regardless of how they are stored. The version is the
+//! highest among the physical extents that contribute a block, and is zero if the view sees no data there.
+//! Replicas with the same content therefore compare equal even if they have freed or merged different
+//! extents.
 
 use crate::disk::page::Presence;
 use crate::event::Source;
@@ -13,10 +16,11 @@ use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{BlockState, ManifestEntry, Reply, Request, Run, Scope, View};
 use proto::{BlockRange, Generation, Generations, Refusal, Version};
 
-/// Entries of one answer.
+/// Maximum entries in one manifest response.
 const MANIFEST_MAX: usize = 8192;
 
-/// One step of a hash; not cryptographic, the same on every node and for ever.
+/// Mixes a word into a non-cryptographic hash. Replicas compare these hashes across nodes and software
+/// versions, so the function must never change.
 #[must_use]
 pub(crate) fn mix(hash: u64, word: u64) -> u64 {
     let wide = u128::from(hash ^ 0x9e37_79b9_7f4a_7c15) * u128::from(word ^ 0xd1b5_4a32_d192_ed03 | 1);
@@ -25,7 +29,7 @@ pub(crate) fn mix(hash: u64, word: u64) -> u64 {
     (low ^ high).rotate_left(29).wrapping_add(word)
 }
 
-/// The last generation that a view sees.
+/// Returns the newest generation that a view includes.
 pub(crate) fn last_of(view: View) -> Generation {
     match view {
         View::Head => Generation(u32::MAX),
@@ -33,19 +37,19 @@ pub(crate) fn last_of(view: View) -> Generation {
     }
 }
 
-/// One block as a view sees it: state and sum, and the extent that has it.
+/// One block as a view sees it: its state, its checksum, and the table entry that provides it.
 type Shown = (Presence, u32, Px);
-/// The 16 blocks of an extent.
+/// The 16 blocks of an extent as a view sees them.
 pub(crate) type States = [Shown; 16];
 const NOTHING: States = [(Presence::Absent, 0, NONE); 16];
 
-/// Blocks that are not absent.
+/// Returns the mask of the blocks that are not absent.
 pub(crate) fn there(states: &States) -> u16 {
     states.iter().rev().fold(0, |mask, s| mask << 1 | u16::from(s.0 != Presence::Absent))
 }
 
 impl Disk {
-    /// States and sums in one physical extent.
+    /// Returns the blocks of one physical extent, including its overlay blocks.
     fn states_in(&self, px: Px) -> States {
         let e = self.table.get(px);
         let mut out: States =
@@ -59,20 +63,21 @@ impl Disk {
         }
         out
     }
-    /// Blocks that a physical extent has, zeroes too.
+    /// Returns the mask of the data and zero blocks of one physical extent.
     pub(crate) fn present(&self, px: Px) -> u16 {
         there(&self.states_in(px))
     }
-    /// Any of its blocks has bytes.
+    /// Returns true if any block of the physical extent holds data.
     pub(crate) fn has_data(&self, px: Px) -> bool {
         self.states_in(px).iter().any(|s| s.0 == Presence::Data)
     }
-    /// The homes of an extent, oldest first.
+    /// Returns the chain that starts at `newest`, oldest entry first.
     pub(crate) fn chain(&self, newest: Px) -> Vec<Px> {
         let mut chain = Vec::new();
         self.list_chain(newest, &mut chain);
         chain
     }
+    /// Like [`Disk::chain`], but reuses the caller's vector.
     pub(crate) fn list_chain(&self, newest: Px, chain: &mut Vec<Px>) {
         chain.clear();
         let mut px = newest;
@@ -82,7 +87,7 @@ impl Disk {
         }
         chain.reverse();
     }
-    /// A physical extent covers what is older.
+    /// Lays the blocks of a physical extent over those of older generations.
     fn cover(&self, shown: &mut States, px: Px) {
         for (s, here) in shown.iter_mut().zip(self.states_in(px)) {
             if here.0 != Presence::Absent {
@@ -90,7 +95,7 @@ impl Disk {
             }
         }
     }
-    /// States and sums of an extent's 16 blocks as a view sees them.
+    /// Returns the blocks that a view sees in the chain that starts at `newest`.
     pub(crate) fn states(&self, newest: Px, view: View) -> States {
         let mut shown = NOTHING;
         for px in self.chain(newest) {
@@ -101,8 +106,8 @@ impl Disk {
         shown
     }
 
-    /// Hash and version of states; `None` if they are as good as nothing. Zero is nothing where the branch never had a
-    /// parent.
+    /// Returns the hash and version of an extent's visible blocks, or `None` if they are equivalent to an
+    /// unwritten extent. Zero equals absent unless the branch was created from a parent.
     fn content(&self, states: &States, has_parent: bool) -> Option<(u64, Version)> {
         let (mut hash, mut any, mut data, mut version) = (0, false, false, Version::ZERO);
         for (presence, sum, px) in states {
@@ -111,8 +116,8 @@ impl Disk {
                 Presence::Zero if has_parent => 2 << 32,
                 Presence::Zero | Presence::Absent => 0,
             };
-            // A bit knows its own but roughly. Whatever lies above it is younger; and what is zero as a whole is what it is
-            // without a version.
+            // A zero marker's version is only an upper bound, so it is ignored. Any block above the marker is
+            // newer, and an entirely zero extent needs no version.
             if *presence != Presence::Absent && !is_bit(*px) {
                 version = version.max(self.version(*px));
             }
@@ -123,8 +128,11 @@ impl Disk {
         any.then_some((hash, if data { version } else { Version::ZERO }))
     }
 
-    /// What an extent (its homes, oldest first) is in each of these views (ascending) where it differs from the view
-    /// before: the view, hash and version. An extent of which nothing is left differs, too.
+    /// Calls `each` with the hash and version of an extent for every view in which it differs from the
+    /// previous view.
+    ///
+    /// `chain` and `views` are ordered oldest first, and the first view is compared with `after`. An extent
+    /// that became empty also counts as changed.
     fn changes(
         &self,
         chain: &[Px],
@@ -158,6 +166,7 @@ impl Disk {
 }
 
 impl Store {
+    /// Computes the response to a request that describes a replica's content.
     pub(crate) fn list_request(
         &mut self,
         source: Source,
@@ -209,14 +218,15 @@ impl Store {
         Ok(())
     }
 
-    /// Views that may be listed together: none is withdrawn.
+    /// Refuses a set of views if any of them has been withdrawn.
     fn check_views(&self, replica: u32, views: &Generations) -> Result<(), Refusal> {
         let b = self.disk().records.branch_of(replica);
         let open = b.record.list.open;
         let all_kept = views.below(open).iter().all(|g| !b.is_withdrawn(g));
         if all_kept { Ok(()) } else { Err(Refusal::UnknownView) }
     }
-    /// The view that another one is compared with: older, and not withdrawn, for what is gone of it would look equal.
+    /// Validates the base view of a comparison. It must be older than `view`. It must also not be withdrawn,
+    /// because its freed blocks would hide differences.
     fn check_after(&self, replica: u32, view: View, after: Generation) -> Result<(), Refusal> {
         if after == Generation(0) {
             return Ok(());
@@ -249,8 +259,7 @@ impl Store {
         Reply::Manifest { entries, next: None }
     }
 
-    /// Over the manifests of these views and of the head, each against the one before it: equal hashes and versions give
-    /// equal digests.
+    /// Hashes the manifests of all `views` and optionally the head, each relative to the previous view.
     fn digest(&self, replica: u32, views: &Generations, head: bool) -> Reply {
         let disk = self.disk();
         let has_parent = disk.records.branch_of(replica).record.parent.is_some();
@@ -268,7 +277,8 @@ impl Store {
         Reply::Digest { hash, extents }
     }
 
-    /// Runs of equal state; versions and generations are left out (0), so that runs are long.
+    /// Returns the block states of a range as runs. Versions and generations are left at zero, so that the
+    /// runs are long.
     fn map(&self, replica: u32, range: BlockRange, state: impl Fn(Shown) -> Presence, view: View) -> Reply {
         let disk = self.disk();
         let mut runs: Vec<Run> = Vec::new();
@@ -301,7 +311,8 @@ impl Store {
         Reply::Map { runs }
     }
 
-    /// Is any of the first `blocks` absent in one of the views? What lies beyond the volume's end is not asked about.
+    /// Returns true if any of the chunk's first `blocks` blocks is absent in any of the views. Blocks beyond
+    /// the end of the volume are ignored.
     fn any_absent(&self, replica: u32, views: &Generations, head: bool, blocks: u32) -> bool {
         let disk = self.disk();
         let r = disk.records.replica(replica);
@@ -310,7 +321,7 @@ impl Store {
         let bytes = geometry.size.saturating_sub(begin).min(geometry.chunk_bytes());
         let whole = u32::try_from(bytes.div_ceil(proto::limits::BLOCK as u64)).expect("at most a chunk");
         let blocks = blocks.min(whole);
-        // The oldest view sees least: what is there is there in all later ones.
+        // A block present in the oldest view is present in all later ones, so checking that view is enough.
         let Some(oldest) = views.iter().next().map(View::At).or(head.then_some(View::Head)) else {
             return false;
         };

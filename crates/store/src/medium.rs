@@ -1,24 +1,28 @@
-//! A simulated medium: what a drive may do to the bytes it was given, and nothing kinder.
+//! A simulated drive that does the worst that real drives are allowed to do.
 //!
-//! Owns the contents of one drive: per 4 KiB sector what is durable, what was written since the last flush, and
-//! what is in flight. Never decides when an I/O completes, nor draws chance: the caller does both.
-//! Media assumptions (`docs/disk-format.md`): completions come in any order; a kill leaves every completed
-//! write, and any part of those in flight; a power loss leaves any subset of what no flush covers, sector by
-//! sector, and tears writes in flight; identical bytes written again harm nothing.
+//! For each 4 KiB sector, a [`Medium`] tracks the durable content, the writes that no flush covers yet, and
+//! the write in flight. The caller decides when each I/O completes and supplies all randomness.
+//!
+//! The model follows the media assumptions in `docs/internals/disk-format.md`:
+//!
+//! - I/Os complete in any order.
+//! - Killing the process keeps every completed write, and any subset of the sectors in flight.
+//! - A power loss keeps any subset of the unflushed sectors, and may tear sectors in flight.
+//! - Rewriting a sector with identical bytes never damages it.
 
 use crate::event::{IoId, IoOp, IoResult};
 use proto::limits::BLOCK;
 use proto::{Map, PageBuf, Payload};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Chance, from the caller: a number below the argument (which is at least 1).
+/// The caller's RNG. It returns a number below its argument, which is at least 1.
 pub type Dice<'a> = &'a mut dyn FnMut(u64) -> u64;
 
-/// Written, not yet durable.
+/// A write of one sector that is not durable yet.
 #[derive(Clone)]
 struct Copy {
     io: IoId,
-    /// When its write completed; `None` while in flight.
+    /// The write's position in completion order, or `None` while it is in flight.
     stamp: Option<u64>,
     bytes: Payload,
 }
@@ -33,34 +37,40 @@ enum Flight {
         first: u64,
         blocks: u64,
     },
-    /// Covers what had completed when it began.
+    /// Covers the writes whose stamps are at most `mark`.
     Flush {
         mark: u64,
     },
 }
 
-/// One simulated drive.
+/// A simulated drive.
 #[derive(Clone)]
 pub struct Medium {
-    /// Bytes.
+    /// Size in bytes.
     size: u64,
     volatile: bool,
-    /// Sectors that are not all zero.
+    /// The durable content of all sectors that are not entirely zero.
     durable: Map<u64, Payload>,
-    /// Copies that no flush covers yet, oldest first.
+    /// Per sector, the writes that no flush covers yet, oldest first.
     recent: BTreeMap<u64, Vec<Copy>>,
     flights: BTreeMap<IoId, Flight>,
+    /// The number of completed writes.
     stamp: u64,
-    /// Sectors that fail when read.
+    /// Sectors that fail when they are read.
     unreadable: BTreeSet<u64>,
-    /// Everything fails from now on.
+    /// True if every I/O fails.
     broken: bool,
-    /// Flushes do nothing; what they should have covered.
+    /// Set while flushes are ignored. Holds the stamp up to which they should have made writes durable.
     lied: Option<u64>,
 }
 
 impl Medium {
-    /// A zeroed drive. `volatile`: completed writes survive a power loss only once flushed.
+    /// Creates a zeroed drive of `size` bytes. If `volatile` is set, a completed write is only certain to
+    /// survive a power loss after a flush.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `size` is not a multiple of 4 KiB.
     #[must_use]
     pub fn new(size: u64, volatile: bool) -> Medium {
         assert!(size.is_multiple_of(BLOCK as u64), "a drive is whole sectors");
@@ -76,38 +86,39 @@ impl Medium {
             lied: None,
         }
     }
-    /// Bytes.
+    /// Returns the size in bytes.
     #[must_use]
     pub fn size(&self) -> u64 {
         self.size
     }
+    /// Returns true if the drive has a volatile write cache.
     #[must_use]
     pub fn is_volatile(&self) -> bool {
         self.volatile
     }
-    /// I/Os in flight, oldest first.
+    /// Returns the I/Os in flight, oldest first.
     pub fn in_flight(&self) -> impl Iterator<Item = IoId> + '_ {
         self.flights.keys().copied()
     }
-    /// True if nothing is in flight.
+    /// Returns true if no I/O is in flight.
     #[must_use]
     pub fn is_quiet(&self) -> bool {
         self.flights.is_empty()
     }
-    /// Sectors that a power loss could still change.
+    /// Returns the number of sectors that a power loss could still change.
     #[must_use]
     pub fn unflushed(&self) -> usize {
         self.recent.len()
     }
 
-    /// Writes durably, at once: for formatting.
+    /// Writes bytes immediately and durably, for formatting and for tests.
     pub fn put(&mut self, offset: u64, bytes: &Payload) {
         let first = self.sector(offset, bytes.blocks() as u64);
         for i in 0..bytes.blocks() {
             self.settle(first + i as u64, &bytes.slice(i, 1));
         }
     }
-    /// The bytes at rest: the newest completed write of each sector.
+    /// Reads blocks immediately. Each sector has the content of its newest completed write.
     #[must_use]
     pub fn get(&self, offset: u64, blocks: u32) -> Payload {
         let first = self.sector(offset, u64::from(blocks));
@@ -132,8 +143,12 @@ impl Medium {
         proto::collections::stable_hash(&contents)
     }
 
-    /// An effect of a store begins. Panics on what no store may do: two writes in flight on one sector, or an
-    /// I/O beyond the end.
+    /// Starts an I/O.
+    ///
+    /// # Panics
+    ///
+    /// Panics on operations that a correct store never issues: a second write in flight on a sector, an
+    /// unaligned or out-of-range I/O, or a duplicate id.
     pub fn submit(&mut self, io: IoId, op: IoOp) {
         let flight = match op {
             IoOp::Read { offset, blocks } => {
@@ -156,7 +171,11 @@ impl Medium {
         assert!(self.flights.insert(io, flight).is_none(), "an I/O's number is used once");
     }
 
-    /// An I/O in flight completes.
+    /// Completes an I/O and returns its result.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the I/O is not in flight.
     pub fn complete(&mut self, io: IoId) -> IoResult {
         let flight = self.flights.remove(&io).expect("only what is in flight completes");
         if self.broken {
@@ -182,18 +201,19 @@ impl Medium {
         }
     }
 
-    /// From now on it says that it has flushed, and has not.
+    /// From now on, reports flushes as successful without performing them.
     pub fn lie(&mut self) {
         self.lied.get_or_insert_default();
     }
-    /// It flushes as it should again, and what it said that it had.
+    /// Performs flushes again, and catches up on the ignored ones.
     pub fn come_clean(&mut self) {
         if let Some(lied) = self.lied.take() {
             self.flushed(lied);
         }
     }
 
-    /// The process dies: what completed stays, of what was in flight any part lands.
+    /// Simulates the death of the process. Completed writes remain, and a random subset of the sectors in
+    /// flight is written.
     pub fn kill(&mut self, dice: Dice<'_>) {
         let percent = [0, 50, 100][usize::try_from(dice(3)).expect("below 3")];
         self.stamp += 1;
@@ -211,7 +231,8 @@ impl Medium {
         }
     }
 
-    /// The machine loses power: each sector keeps what was durable or any later copy; in flight it may tear.
+    /// Simulates a power loss. Each sector keeps its durable content or any later write, and a write in
+    /// flight may be torn.
     pub fn power_loss(&mut self, dice: Dice<'_>) {
         let percent = [0, 20, 50, 80, 100][usize::try_from(dice(5)).expect("below 5")];
         for (at, copies) in std::mem::take(&mut self.recent) {
@@ -233,7 +254,7 @@ impl Medium {
         self.flights.clear();
     }
 
-    /// Bytes rot: one bit of the sector at rest flips.
+    /// Durably flips one bit of the sector at `offset`.
     pub fn rot(&mut self, offset: u64, bit: u32) {
         let at = self.sector(offset, 1);
         let mut page = PageBuf::copy_of(self.get(offset, 1).bytes());
@@ -241,7 +262,8 @@ impl Medium {
         self.recent.remove(&at);
         self.settle(at, &page.freeze());
     }
-    /// Other bytes lie in this sector from now on, durably: a fault. False: a write of it is in flight.
+    /// Durably replaces the sector at `offset`, to inject a fault. Returns false and does nothing if a write
+    /// of that sector is in flight.
     pub fn replace(&mut self, offset: u64, bytes: &Payload) -> bool {
         let at = self.sector(offset, 1);
         if self.recent.get(&at).is_some_and(|copies| copies.iter().any(|c| c.stamp.is_none())) {
@@ -251,17 +273,17 @@ impl Medium {
         self.settle(at, bytes);
         true
     }
-    /// Reads of this sector fail until it is written again.
+    /// Makes reads of the sector at `offset` fail until it is written again.
     pub fn make_unreadable(&mut self, offset: u64) {
         let at = self.sector(offset, 1);
         self.unreadable.insert(at);
     }
-    /// Every I/O fails from now on.
+    /// Makes every I/O fail from now on.
     pub fn break_down(&mut self) {
         self.broken = true;
     }
 
-    /// I/O succeeds again, on what is there.
+    /// Lets I/O succeed again. The contents are unchanged.
     pub fn mend(&mut self) {
         self.broken = false;
     }
@@ -298,7 +320,7 @@ impl Medium {
         let mut out = self.get(first * BLOCK as u64, blocks);
         let racing = |at: u64| self.recent.get(&at)?.iter().find(|c| c.stamp.is_none());
         if (first..first + u64::from(blocks)).any(|at| racing(at).is_some()) {
-            // A read that races a write gets half of each: whoever relies on it must not.
+            // A read that races a write returns half of each version, to expose code that allows such a race.
             let mut page = PageBuf::copy_of(out.bytes());
             for (i, chunk) in page.bytes_mut().chunks_exact_mut(BLOCK).enumerate() {
                 if let Some(c) = racing(first + i as u64) {
@@ -337,10 +359,11 @@ impl Medium {
     }
 }
 
-/// errno of an I/O error.
+/// The `errno` of a generic I/O error.
 const EIO: i32 = 5;
 
-/// A sector caught in the middle: some of the new bytes, the rest old, or rubbish where they differ.
+/// Returns a partially written sector: a prefix of the new bytes followed by the old bytes, sometimes with
+/// garbage where the two differ.
 fn torn(before: Option<&Payload>, after: &Payload, dice: Dice<'_>) -> Payload {
     let mut page = before.map_or_else(|| PageBuf::zeroed(1), |b| PageBuf::copy_of(b.bytes()));
     if page.bytes() == after.bytes() {
@@ -379,7 +402,7 @@ mod tests {
         write(&mut m, 3, 1, 2);
         m.complete(IoId(3));
         m.complete(IoId(2));
-        m.power_loss(&mut |_| 0); // nothing of what is unflushed survives
+        m.power_loss(&mut |_| 0); // No unflushed sector survives.
         assert_eq!(m.get(0, 1), page(1));
         assert_eq!(m.get(4096, 1), page(0));
     }
@@ -407,7 +430,7 @@ mod tests {
         write(&mut m, 1, 0, 1);
         m.complete(IoId(1));
         write(&mut m, 2, 0, 2);
-        m.kill(&mut |n| u64::from(n == 100) * 99); // nothing in flight lands
+        m.kill(&mut |n| u64::from(n == 100) * 99); // No sector in flight is written.
         assert_eq!(m.get(0, 1), page(1));
         assert!(m.is_quiet());
     }

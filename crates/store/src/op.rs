@@ -1,4 +1,4 @@
-//! An admitted operation: its journal entry, and what is owed when it has taken effect.
+//! An admitted operation: a journal entry, together with the action to take once it has been applied.
 
 use crate::disk::entry::{FLAG_LARGE, KIND_PULL, PullMasks, SLOT_UNITS};
 use crate::disk::page::RECORD_SLOT;
@@ -9,68 +9,74 @@ use proto::control::HeldReplica;
 use proto::record::{KIND_WRITE, KIND_ZERO, RawRecord};
 use proto::{BranchId, Generation, Payload, Version};
 
-/// An admitted operation.
+/// An operation between admission and application.
 pub struct Op {
+    /// The head unit of the journal entry.
     pub raw: RawRecord,
-    /// Bytes that go into the journal behind the header; until its batch is sealed.
+    /// The blocks that follow the batch header. Taken when the batch is sealed.
     pub payload: Option<Payload>,
-    /// A record slot's new content.
+    /// For a slot entry, the slot's new content.
     pub slot: Option<Box<[u8; RECORD_SLOT]>>,
-    /// Whole zero extents that this slot sets or clears.
+    /// For a slot entry, the zero markers that it sets or clears.
     pub bits: Option<Box<BitChange>>,
-    /// Number of the replica; `NONE` for changes of records.
+    /// The replica affected. A slot entry has [`ReplicaIndex::NONE`] unless it deletes the replica.
     pub replica: u32,
-    /// Home; `NONE` if it has none (of its own).
+    /// The physical extent written, or [`PhysicalExtent::NONE`].
     pub px: Px,
-    /// Homes that were there when a zero of many extents was admitted: it will write to them.
+    /// For a discard, the physical extents in its range at admission. The discard will write to them.
     pub zeroed: Option<Box<[Px]>>,
-    /// The hold that goes when it has taken effect; 0 if none.
+    /// The extent lock to release once the operation has been applied.
     pub hold: u64,
-    /// Period of admission: flushes wait for whole periods.
+    /// The admission period that the operation belongs to. Flush requests wait for whole periods.
     pub period: u64,
+    /// The connection to respond on.
     pub source: Source,
     pub then: Then,
 }
 
-/// Bits of one window that a slot entry changes.
+/// The change that a slot entry makes to one window of zero markers.
 pub struct BitChange {
     pub replica: u32,
     pub generation: Generation,
     pub window: u32,
     pub bits: Bits,
-    /// They are set, with this version; none: they go.
+    /// The version to set the markers with, or `None` to clear them.
     pub version: Option<Version>,
-    /// What they say was there before, at rest: in a home that gives way to them, or as the bits of an older generation.
+    /// True if the markers replace zeroes that were already stored, in a physical extent or in an older
+    /// generation's markers.
     pub moved: bool,
 }
 
-/// What is owed.
+/// The action to take when an operation has been applied.
 pub enum Then {
     Nothing,
-    /// An acknowledgement; `extents`: taken from the session's credit.
+    /// Acknowledge the write.
     Ack {
+        /// The number of extents charged to the session's credits.
         extents: u32,
     },
-    /// `Done`, and a notice.
+    /// Report the repair and respond with `Done`.
     Repaired {
         token: u64,
     },
+    /// Respond with `Done`.
     Done {
         token: u64,
     },
+    /// Report that a resync fetch stored `written` blocks.
     Pulled {
         token: u64,
         written: u32,
     },
-    /// The sweep may go on.
+    /// Notify the garbage collector that one of its drop entries has been applied.
     Swept,
-    /// ... and with joins.
+    /// Notify the garbage collector that one of its merges has been applied.
     Joined,
-    /// Once a flush covers it.
+    /// Send a response once the entry is flushed.
     Flushed(Box<Answer>),
 }
 
-/// Owed once a flush covers the entry.
+/// A response that must wait until its journal entry is flushed.
 pub enum Answer {
     Done { source: Source, token: u64, branch: BranchId },
     Report { source: Source, token: u64, branch: BranchId, fence: u32 },
@@ -80,7 +86,7 @@ pub enum Answer {
 }
 
 impl Op {
-    /// A change of records, for nobody.
+    /// Creates an operation without a payload, physical extent, lock or completion action.
     #[must_use]
     pub fn record(raw: RawRecord, slot: [u8; RECORD_SLOT], period: u64) -> Op {
         Op {
@@ -97,12 +103,12 @@ impl Op {
             then: Then::Nothing,
         }
     }
-    /// Units of 128 bytes in the header.
+    /// Returns the number of 128-byte units that the entry occupies in the batch header.
     #[must_use]
     pub fn units(&self) -> usize {
         if self.slot.is_some() { SLOT_UNITS } else { 1 }
     }
-    /// Blocks behind the header.
+    /// Returns the number of payload blocks that the entry adds to its batch.
     #[must_use]
     pub fn blocks(&self) -> usize {
         let blocks = match self.raw.kind {
@@ -112,11 +118,13 @@ impl Op {
         };
         blocks as usize
     }
+    /// Returns true for a large write, whose data bypasses the journal.
     #[must_use]
     pub fn is_large(&self) -> bool {
         self.raw.flags & FLAG_LARGE != 0
     }
-    /// True if it came from a session and may be dropped while it waits.
+    /// Returns true if the operation changes blocks. Only such operations may be cancelled while they are
+    /// queued.
     #[must_use]
     pub fn is_data(&self) -> bool {
         matches!(self.raw.kind, KIND_WRITE | KIND_ZERO | KIND_PULL)

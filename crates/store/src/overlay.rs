@@ -1,75 +1,85 @@
-//! The overlay: blocks that are in the journal and not yet at home. Per block only the newest.
+//! The overlay: the blocks whose newest version is in the journal and not yet durable in the data zone.
 //!
-//! It knows where their bytes are, and has none: those are in the journal, and are read from there, by a guest or on
-//! their way home (decision 0008).
+//! The overlay holds no data, only journal positions. Guest reads and writeback both read the bytes from the
+//! ring (`docs/decisions/0008-journal-data-not-cached.md`). A block leaves the overlay when its writeback is
+//! flushed or a newer write replaces it, so the overlay never holds more data blocks than the journal.
 //!
-//! Flat: a block is a slot of a slab, its extent knows the slots of its 16 blocks, and a number per physical extent of the
-//! drive says where that is: so finding a block touches three places of memory and no more. Steady work allocates nothing.
-//! Never more than the journal holds: a block leaves when it is home (and flushed) or when a newer one takes its place.
+//! A lookup touches three memory locations: an array indexed by physical extent, the extent's
+//! [`DirtyExtent`], and the [`Block`]. The last two live in preallocated slabs, so steady operation does not
+//! allocate.
 
 use crate::table::Px;
 use proto::Version;
 use slab::Slab;
 
-/// A slot of an extent that holds no block.
+/// Marks a block of a [`DirtyExtent`] that is not in the overlay.
 const NOTHING: u32 = u32::MAX;
 const SLOTS: usize = proto::limits::BLOCKS_PER_EXTENT as usize;
 
-/// What a block is.
+/// The content of an overlay block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum What {
+    /// The block's bytes are in the journal.
     Data,
+    /// The block reads as zeroes.
     Zero,
+    /// The block was removed from its generation.
     Absent,
-    /// Written, but the journal's copy does not match its checksum (found at recovery).
+    /// The block holds data, but only its checksum is known: the journal's copy is corrupt, or the resync
+    /// source had lost it.
     Bad,
 }
 
-/// How far it is on its way home.
+/// The progress of a block's writeback to the data zone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Way {
     Pending,
     Writing,
-    /// The home write has completed, with this stamp.
+    /// The write has completed with this write stamp and is waiting for a flush.
     Written(u64),
 }
 
-/// One block.
+/// A block in the overlay.
 #[derive(Clone, Debug)]
 pub struct Block {
+    /// Index of the block within its extent.
     pub block: u8,
     pub what: What,
     pub way: Way,
-    /// The batch that holds it.
+    /// The batch that contains the block's entry.
     pub seq: u64,
     pub sum: u32,
     pub version: Version,
-    /// Journal position of its bytes, in pages since format.
+    /// The journal position of the block's bytes, in pages since the format.
     pub position: u64,
 }
 
-/// The blocks of one physical extent.
+/// The overlay blocks of one physical extent.
 #[derive(Clone, Debug)]
 pub struct Dirty {
     px: Px,
-    /// Where its blocks are in the slab.
+    /// The slab key of each block, or [`NO_BLOCK`].
     slots: [u32; SLOTS],
+    /// The number of blocks present.
     pub count: u32,
-    /// The extent's version, as acknowledged.
+    /// The extent's version, including all acknowledged writes.
     pub version: Version,
 }
 
+/// The overlay of one drive.
 pub struct Overlay {
-    /// By physical extent: one more than its place in `extents`; 0 if nothing of it is here. Zeroed memory that nobody has
-    /// touched costs nothing.
+    /// For each physical extent, its key in `extents` plus one, or 0. Using 0 for "none" lets the operating
+    /// system leave untouched parts of the array unbacked.
     places: Vec<u32>,
     extents: Slab<Dirty>,
     blocks: Slab<Block>,
 }
 
 impl Overlay {
-    /// For a drive of so many extents, with a journal of so many blocks: room for them is reserved now, so that no growth
-    /// copies them later, in the middle of a guest's write. (One entry that zeroes many blocks may still outgrow it.)
+    /// Creates the overlay for a drive with `extents` physical extents and a journal of `blocks` pages.
+    ///
+    /// Capacity is reserved up front so that no guest write has to wait for a reallocation. A single discard
+    /// of many blocks can still exceed it.
     #[must_use]
     pub fn new(extents: u32, blocks: u64) -> Overlay {
         let room = usize::try_from(blocks).expect("a journal is small");
@@ -79,12 +89,13 @@ impl Overlay {
             blocks: Slab::with_capacity(room),
         }
     }
-    /// Blocks held.
+    /// Returns the number of blocks in the overlay.
     #[must_use]
     pub fn len(&self) -> usize {
         self.blocks.len()
     }
-    /// (A bit is none of the drive's extents: it has nothing here.)
+    /// Returns the extent's key in `extents`. A zero marker is outside the array and never has overlay
+    /// blocks.
     fn place(&self, px: Px) -> Option<usize> {
         (self.places.get(px as usize).copied().unwrap_or(0) as usize).checked_sub(1)
     }
@@ -96,7 +107,7 @@ impl Overlay {
         let place = self.place(px)?;
         self.extents.get_mut(place)
     }
-    /// The extent's, made if need be with the version that it has at home.
+    /// Returns the extent's overlay state, creating it with the version from the table if necessary.
     pub fn enter(&mut self, px: Px, home: Version) -> &mut Dirty {
         let place = self.place(px).unwrap_or_else(|| {
             let made = self.extents.insert(Dirty { px, slots: [NOTHING; SLOTS], count: 0, version: home });
@@ -117,7 +128,7 @@ impl Overlay {
     fn at(&self, slot: u32) -> Option<&Block> {
         if slot == NOTHING { None } else { self.blocks.get(slot as usize) }
     }
-    /// Blocks of an extent, ascending.
+    /// Returns the extent's overlay blocks in ascending order.
     pub fn of(&self, px: Px) -> impl Iterator<Item = &Block> {
         let slots = self.extent(px).map_or([NOTHING; SLOTS], |d| d.slots);
         slots.into_iter().filter_map(|slot| self.at(slot))
@@ -126,7 +137,8 @@ impl Overlay {
         let slot = self.extent(px)?.slots[block as usize];
         if slot == NOTHING { None } else { self.blocks.get_mut(slot as usize) }
     }
-    /// Puts a block in; its extent has been entered. Gives back the batch of the one that it takes the place of.
+    /// Inserts a block, and returns the batch of the block that it replaces. [`Overlay::get_or_insert`] must
+    /// have been called for the extent.
     pub fn put(&mut self, px: Px, new: Block) -> Option<u64> {
         let place = self.place(px).expect("entered before");
         let d = &mut self.extents[place];
@@ -138,7 +150,7 @@ impl Overlay {
         d.count += 1;
         None
     }
-    /// Takes a block out. With the last one the extent goes too, and its version is given back.
+    /// Removes a block. Removing the last block also removes the extent, whose version is then returned.
     pub fn remove(&mut self, px: Px, block: u32) -> (Block, Option<Version>) {
         let d = self.extent_mut(px).expect("the extent is here");
         let slot = std::mem::replace(&mut d.slots[block as usize], NOTHING);
@@ -150,13 +162,13 @@ impl Overlay {
         }
         (self.blocks.remove(slot as usize), version)
     }
-    /// Takes the whole extent out: the batches that held its blocks.
+    /// Removes all blocks of an extent, and returns the batch of each.
     pub fn clear(&mut self, px: Px) -> Vec<u64> {
         let Some(d) = self.leave(px) else { return Vec::new() };
         let held = d.slots.into_iter().filter(|slot| *slot != NOTHING);
         held.map(|slot| self.blocks.remove(slot as usize).seq).collect()
     }
-    /// All extents: for checks.
+    /// Returns all extents that have overlay state.
     pub fn iter(&self) -> impl Iterator<Item = (Px, &Dirty)> {
         self.extents.iter().map(|(_, d)| (d.px, d))
     }

@@ -1,36 +1,39 @@
-//! While the ring is nearly full, batches follow each other no faster than room is made: guests slow down, and need not
-//! stop whenever it is full.
+//! Backpressure for a nearly full journal.
+//!
+//! The throttle spaces out batches so that the remaining room lasts until the tail is expected to move again.
+//! Guests then slow down gradually instead of stalling whenever the ring fills up.
 
 use proto::{Span, Time};
 
-/// Longest wait between two batches on this account.
+/// The longest delay that the throttle puts between two batches.
 const LONGEST: Span = Span::millis(10);
-/// So many eighths of the room are shared out until the tail is expected to move: it may be late.
+/// Only this many eighths of the remaining room are budgeted, because the tail may move later than expected.
 const EIGHTHS: u64 = 7;
 
+/// Predicts the next move of the journal's tail and delays batches accordingly.
 #[derive(Default)]
 pub(crate) struct Pace {
-    /// No batch is sealed before.
+    /// The earliest time at which the next batch may be sealed.
     pub next: Time,
-    /// Since when the ring is nearly full, or when the tail moved last if it was so then.
+    /// When the ring became nearly full, or when the tail last moved while the ring stayed nearly full.
     since: Option<Time>,
-    /// How long the tail took to move, the last time.
+    /// How long the tail's last move took.
     took: Option<Span>,
 }
 
 impl Pace {
-    /// Room was made; is the ring nearly full still?
+    /// Records that the tail has moved. `full` is true if the ring is still nearly full.
     pub fn tail_moved(&mut self, now: Time, full: bool) {
         if let Some(since) = self.since {
             self.took = Some(now.since(since));
         }
         self.since = full.then_some(now);
     }
-    /// A batch of so many pages was sealed into a ring that is nearly full; so many are left.
+    /// Records that a batch of `pages` pages was sealed into a nearly full ring, leaving `left` pages free.
     pub fn sealed(&mut self, now: Time, pages: u64, left: u64) {
         let since = *self.since.get_or_insert(now);
         let Some(took) = self.took else { return };
-        // A round that takes longer than the last one: an eighth of it more, again and again.
+        // If the move is overdue, keep assuming that it needs another eighth of the previous duration.
         let ahead = (since + took).since(now).0.max(took.0 / 8);
         let share = (left * EIGHTHS / 8).max(1);
         self.next = now + Span(ahead.saturating_mul(pages) / share).min(LONGEST);
@@ -41,7 +44,8 @@ impl Pace {
 mod tests {
     use super::*;
 
-    /// What is left when the tail moves, and the longest wait, if guests always have more: pages of 8 a batch.
+    /// Simulates guests that always have an 8-page batch ready. Returns the pages left at `end` and the
+    /// longest delay.
     fn until(pace: &mut Pace, mut now: Time, end: Time, mut left: u64) -> (u64, Span) {
         let mut longest = Span(0);
         while now < end {
@@ -69,10 +73,10 @@ mod tests {
             p.tail_moved(at(100 * (round + 1)), true);
             left += 4096;
         }
-        // One that takes half as long again.
+        // This checkpoint takes 50% longer than the previous one.
         let (_, longest) = until(&mut p, at(2000), at(2150), left);
         assert!(longest <= LONGEST);
-        // The ring has room for a long time; that is no measure of how long the tail takes.
+        // A long period without pressure must not count as the duration of a checkpoint.
         p.tail_moved(at(2150), false);
         p.tail_moved(at(30_000), false);
         p.sealed(at(60_000), 8, 4096);

@@ -1,34 +1,37 @@
-//! Which pages of a zone must be written, and which of their slots is the newest flushed one.
+//! Dirty tracking for the pages of a metadata zone (the extent table or the records).
 //!
-//! A page pins the journal's tail at the oldest entry whose effect no flushed slot shows. Invariant: a write
-//! never goes to the slot that is the newest flushed one.
+//! A page pins the journal's tail at the oldest batch whose effect is missing from its flushed copy. Each
+//! page has two copies on the drive, and a write never goes to the newest flushed one.
 
 use std::collections::BTreeSet;
 
-/// One page of a zone.
+/// The state of one page.
 #[derive(Clone, Copy, Debug)]
 pub struct Page {
-    /// Of the newest flushed slot.
+    /// The sequence number of the newest flushed copy.
     sequence: u64,
+    /// Which copy (0 or 1) is the newest flushed one.
     slot: u8,
-    /// Least batch whose effect no write (begun or done) shows; `CLEAN` if none.
+    /// The oldest batch whose effect no submitted write includes, or [`CLEAN`].
     dirty: u64,
-    /// Least batch whose effect only the write that is under way shows.
+    /// The oldest batch whose effect only the unflushed write includes, or [`CLEAN`].
     building: u64,
-    /// `None`: nothing under way. `Some(None)`: in flight. `Some(Some(stamp))`: completed, not yet flushed.
+    /// The unflushed write, if there is one. The inner value is its write stamp, once it has completed.
     build: Option<Option<u64>>,
 }
+/// Stands for "no batch", and compares above all sequence numbers.
 const CLEAN: u64 = u64::MAX;
 
+/// The state of all pages of one zone.
 pub struct Pages {
     pages: Vec<Page>,
-    /// Pages that are dirty.
+    /// The numbers of the dirty pages.
     dirty: BTreeSet<u32>,
-    /// Pages with a write under way.
+    /// The numbers of the pages with an unflushed write.
     building: Vec<u32>,
-    /// Sum of the sequences of all newest flushed slots.
+    /// The sum of the sequence numbers of all pages.
     writes: u64,
-    /// Pages from here on are as the format left them, and no flushed entry touches them.
+    /// Pages from this number on were never written, and no flushed entry affects them.
     end: u32,
 }
 
@@ -39,7 +42,7 @@ impl Pages {
         let count = usize::try_from(count).expect("fits in memory");
         Pages { pages: vec![clean; count], dirty: BTreeSet::new(), building: Vec::new(), writes: 0, end: 0 }
     }
-    /// What was read at opening.
+    /// Records the newest copy of a page that the mount found.
     pub fn found(&mut self, page: u32, slot: u8, sequence: u64) {
         let p = &mut self.pages[page as usize];
         (p.slot, p.sequence) = (slot, sequence);
@@ -48,23 +51,25 @@ impl Pages {
             self.end = self.end.max(page + 1);
         }
     }
+    /// Returns the number of the first page after all pages that were ever written or dirtied.
     #[must_use]
     pub fn end(&self) -> u32 {
         self.end
     }
-    /// Writes that are flushed, of all pages since the format. What is found at an opening is no less, or a page's newest copy is
-    /// gone.
+    /// Returns the number of flushed page writes since the format. If a mount finds fewer than the superblock
+    /// records, the newest copy of some page was lost.
     #[must_use]
     pub fn writes(&self) -> u64 {
         self.writes
     }
-    /// Sequence of the newest flushed copy; `None`: there is none, or another one is to be written.
+    /// Returns the sequence number of the page's newest flushed copy, or `None` if the page was never written
+    /// or is about to be rewritten.
     #[must_use]
     pub fn newest(&self, page: u32) -> Option<u64> {
         let p = &self.pages[page as usize];
         (p.sequence > 0 && p.build.is_none() && p.dirty == CLEAN).then_some(p.sequence)
     }
-    /// The page must show an effect of batch `seq`.
+    /// Records that batch `seq` changed the page.
     pub fn touch(&mut self, page: u32, seq: u64) {
         let p = &mut self.pages[page as usize];
         if p.dirty == CLEAN {
@@ -73,12 +78,13 @@ impl Pages {
         p.dirty = p.dirty.min(seq);
         self.end = self.end.max(page + 1);
     }
-    /// Pages that no write shows the effects of batches up to `last` on, ascending.
+    /// Returns the pages that batches up to `last` have dirtied, in ascending order.
     #[must_use]
     pub fn dirty_pages(&self, last: u64) -> Vec<u32> {
         self.dirty.iter().copied().filter(|p| self.pages[*p as usize].dirty <= last).collect()
     }
-    /// A write of the page begins: the slot to write to, and the sequence. `None`: one is under way.
+    /// Starts a write of a dirty page, and returns the copy to write and its sequence number. Returns `None`
+    /// if the previous write is not flushed yet.
     pub fn begin(&mut self, page: u32) -> Option<(u8, u64)> {
         let p = &mut self.pages[page as usize];
         if p.build.is_some() {
@@ -92,10 +98,11 @@ impl Pages {
         self.building.push(page);
         Some((1 - p.slot, p.sequence + 1))
     }
+    /// Records the completion of a page's write.
     pub fn completed(&mut self, page: u32, stamp: u64) {
         self.pages[page as usize].build = Some(Some(stamp));
     }
-    /// The drive has flushed everything up to `stamp`.
+    /// Records that all writes up to `stamp` are durable.
     pub fn flushed(&mut self, stamp: u64) {
         let (pages, writes) = (&mut self.pages, &mut self.writes);
         self.building.retain(|page| {
@@ -109,12 +116,12 @@ impl Pages {
             !done
         });
     }
-    /// A write of some page is in flight, or not yet flushed.
+    /// Returns true if any page write is in flight or waiting for a flush.
     #[must_use]
     pub fn is_building(&self) -> bool {
         !self.building.is_empty()
     }
-    /// The least batch that some page pins.
+    /// Returns the oldest batch that any page pins, or [`CLEAN`].
     #[must_use]
     pub fn pinned(&self) -> u64 {
         let all = self.dirty.iter().chain(&self.building);

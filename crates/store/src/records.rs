@@ -1,7 +1,8 @@
-//! What the drive keeps about branches and replicas: in memory, each in a slot of the record pages.
+//! The in-memory records of the drive's branches and replicas, and the allocation of their record slots.
 //!
-//! The state here is the *admitted* one: a change is made at once and its entry pushed. Beside it stands what is
-//! flushed, slot by slot: that is what record pages show. Never decides who may change what: admission does.
+//! The records hold the *admitted* state: a change is made here immediately, and its journal entry is queued
+//! at the same time. A second copy of each slot holds the *flushed* state, which is the only state that
+//! record pages may show. Callers decide whether a change is permitted; this module does not.
 
 use crate::disk::page::{
     BranchRecord, KeepWindow, RECORD_SLOT, ReplicaRecord, Slot, WINDOW, ZEROES, ZeroBits, ZeroWindow,
@@ -13,75 +14,82 @@ use proto::{BranchId, ChunkIndex, Epoch, Generation, Generations, ListIndex, Map
 use slab::Slab;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// A branch with at least one replica here.
+/// A branch with at least one replica on this drive.
 pub struct Branch {
     pub record: BranchRecord,
     pub slot: u32,
+    /// True if the drive may have lost acknowledged writes of the branch that were not flushed.
     pub in_doubt: bool,
-    /// Chunk -> number of its replica.
+    /// The branch's replicas on this drive.
     pub replicas: BTreeMap<ChunkIndex, u32>,
-    /// Extents granted and not yet used; to which session, and on which connection: they are void when it closes; when the last
-    /// were asked for.
+    /// Extents granted to the branch's session and not used yet.
     pub credits: u64,
+    /// The connection and session that hold the credits. The credits are revoked when that connection closes.
     pub creditor: (Source, Epoch),
+    /// When the session last requested credits.
     pub credited: Time,
-    /// Marks have risen since they were last journaled.
+    /// True if the watermarks have risen since they were last journaled.
     pub marks_dirty: bool,
-    /// The durable mark that is stored and flushed.
+    /// The durable watermark as of the last flushed watermark entry.
     pub stored_durable: Version,
-    /// Generations that keep-lists named and none has withdrawn since.
+    /// The generations that a retention list has retained and no later list has withdrawn.
     pub kept: Generations,
-    /// Slots of the windows that say so; one for each window that is not empty.
+    /// The slot of each non-empty window of `retained`, by window number.
     pub windows: BTreeMap<u32, u32>,
-    /// The newest list that is obeyed and flushed.
+    /// The newest retention list whose effects are flushed.
     pub list_flushed: ListIndex,
 }
 impl Branch {
-    /// The view is withdrawn, or was never kept: what it saw may be gone.
+    /// Returns true if the generation is sealed but not retained. Blocks of that view may have been freed.
     #[must_use]
     pub fn is_withdrawn(&self, g: Generation) -> bool {
         g < self.record.list.open && !self.kept.contains(g)
     }
-    /// Some sealed, kept view sees what is written in this generation.
+    /// Returns true if a sealed, retained view would see a write to this generation.
     #[must_use]
     pub fn is_frozen(&self, g: Generation) -> bool {
         self.kept.at_or_above(g).is_some_and(|view| view < self.record.list.open)
     }
 }
 
-/// A resync attempt with a replica here as its target.
+/// A resync attempt whose target is a replica on this drive.
 pub struct AttemptState {
     pub number: u64,
+    /// The connection that started the attempt.
     pub source: Source,
-    /// That the session writes, and that the head is pulled into.
+    /// The generation that the session writes, and that the source's head is fetched into.
     pub generation: Generation,
-    /// Blocks written or discarded since it began; they win over what is pulled.
+    /// The blocks written or discarded since the attempt began. They take precedence over fetched blocks.
     pub written: BlockSet,
 }
 
+/// This drive's replica of one chunk.
 pub struct Replica {
     pub branch: u32,
     pub record: ReplicaRecord,
     pub slot: u32,
+    /// The replica's extents.
     pub index: ExtentIndex,
-    /// No extent has a newer version: what a fence asks for is not looked for where it cannot be.
+    /// An upper bound for the versions of the replica's extents. It lets a fence report skip replicas without
+    /// recent writes.
     pub newest: Version,
     pub attempt: Option<AttemptState>,
+    /// The extents that garbage collection still has to examine.
     pub marked: crate::sweep::Marked,
-    /// Extents that are zero as a whole, by generation and window: as admitted.
+    /// The admitted zero markers, by generation and window number.
     pub zeroes: BTreeMap<(Generation, u32), Zeroes>,
-    /// Slot entries of those that have not taken effect.
+    /// The number of journal entries for `markers` that have not been applied to the table yet.
     pub bits_pending: u32,
 }
 impl Replica {
-    /// The extent's bit is set.
+    /// Returns true if a zero marker for the extent has been admitted in this generation.
     #[must_use]
     pub fn has_bit(&self, generation: Generation, extent: u32) -> bool {
         let at = extent % ZEROES;
         let window = self.zeroes.get(&(generation, extent / ZEROES));
         window.is_some_and(|w| w.bits[(at / 64) as usize] >> (at % 64) & 1 == 1)
     }
-    /// Generations between these two (without them) in which the extent's bit is set.
+    /// Returns the generations strictly between `after` and `before` in which the extent has a zero marker.
     #[must_use]
     pub fn bits_between(&self, after: Generation, before: Generation, extent: u32) -> Vec<Generation> {
         let all = self.zeroes.keys().map(|k| k.0).filter(|g| *g > after && *g < before);
@@ -91,9 +99,9 @@ impl Replica {
     }
 }
 
-/// Bits of a window of extents.
+/// One bit for each extent of a window.
 pub type Bits = ZeroBits;
-/// A window of whole zero extents, and its slot.
+/// A window of zero markers, and the slot that stores it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Zeroes {
     pub slot: u32,
@@ -101,7 +109,7 @@ pub struct Zeroes {
     pub version: Version,
 }
 
-/// A set of blocks of a chunk.
+/// A set of blocks of one chunk.
 #[derive(Default, Clone, Debug)]
 pub struct BlockSet {
     words: Vec<u16>,
@@ -116,33 +124,33 @@ impl BlockSet {
             self.words[at] |= 1 << (b % BLOCKS_PER_EXTENT);
         }
     }
-    /// The blocks of one extent, a bit each.
+    /// Returns the members within one extent, as one bit per block.
     #[must_use]
     pub fn of_extent(&self, extent: u32) -> u16 {
         self.words.get(extent as usize).copied().unwrap_or(0)
     }
 }
 
-/// Bytes of a slot.
+/// The encoded content of a slot.
 pub type Image = Box<[u8; RECORD_SLOT]>;
 
-/// Whose a slot is.
+/// The object that a slot stores.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Owner {
     Nobody,
     Branch(u32),
     Replica(u32),
-    /// A window of a branch's kept generations.
+    /// A window of a branch's retained generations, with the window's number.
     Window(u32, u32),
-    /// A window of a replica's whole zero extents.
+    /// A window of a replica's zero markers, with the generation and the window's number.
     Zeroes(u32, Generation, u32),
 }
 
-/// The windows that a set of generations needs.
+/// Returns the numbers of the windows needed to store a set of generations.
 fn windows_of(kept: &Generations) -> BTreeSet<u32> {
     kept.ranges().iter().flat_map(|(a, b)| a.0 / WINDOW..=b.0 / WINDOW).collect()
 }
-/// What one window shows of it.
+/// Returns the part of a set of generations that falls into one window.
 fn in_window(kept: &Generations, window: u32) -> Generations {
     let first = window * WINDOW;
     let last = first + (WINDOW - 1);
@@ -151,27 +159,31 @@ fn in_window(kept: &Generations, window: u32) -> Generations {
     Generations::of_ranges(ranges).expect("parts of a set are one")
 }
 
+/// All branches and replicas of one drive.
 pub struct Records {
     pub branches: Slab<Branch>,
     pub replicas: Slab<Replica>,
-    /// Numbers of replicas that may have a resync attempt: all that have one are here.
+    /// A superset of the replicas that have a resync attempt.
     pub attempts: BTreeSet<u32>,
     by_branch: Map<BranchId, u32>,
     by_chunk: Map<(BranchId, ChunkIndex), u32>,
+    /// The admitted owner of each slot.
     owners: Vec<Owner>,
     free: Vec<u32>,
-    /// What flushed entries say of each slot, and what entries say that are not flushed, in their order.
+    /// The flushed content of each slot, or `None` if it is empty.
     stored: Vec<Option<Image>>,
+    /// Applied but unflushed slot entries with their batches, in journal order.
     unflushed: VecDeque<(u64, u32, Image)>,
-    /// Deleted replicas whose extents are not settled: until this batch is flushed.
+    /// Deleted replicas, each with the batch that frees its extents. Table entries refer to the replica until
+    /// that batch is flushed.
     dying: VecDeque<(u64, u32)>,
 }
 
 impl Records {
     #[must_use]
     pub fn new(slots: u32) -> Records {
-        // Room for as many as there can ever be. It takes no memory before it is used; growing by a copy of all of them would
-        // stop the whole node: 43 ms with 32,000 replicas.
+        // Reserve the maximum capacity. It costs no memory until it is used, whereas a reallocation stalls
+        // the whole node (43 ms with 32,000 replicas).
         let mut by_chunk = Map::default();
         by_chunk.reserve(slots as usize);
         Records {
@@ -213,23 +225,24 @@ impl Records {
     pub fn branch_of(&self, replica: u32) -> &Branch {
         &self.branches[self.replica(replica).branch as usize]
     }
-    /// Slots that nothing uses.
+    /// Returns the number of unused slots.
     #[must_use]
     pub fn free_slots(&self) -> usize {
         self.free.len()
     }
-    /// Slots that no new replica gets.
+    /// Returns the number of slots that new replicas may not take, so that retention lists can still be
+    /// stored.
     #[must_use]
     pub fn spare_slots(&self) -> usize {
         (self.owners.len() / 16).min(64)
     }
-    /// The replica is there, and not being erased.
+    /// Returns true if the replica exists and is not being deleted.
     #[must_use]
     pub fn is_live(&self, number: u32) -> bool {
         let r = self.replicas.get(number as usize);
         r.is_some_and(|r| self.replica_number(r.record.branch, r.record.chunk) == Some(number))
     }
-    /// Branches in the order of their ids.
+    /// Returns all branches, sorted by id.
     #[must_use]
     pub fn sorted(&self) -> Vec<&Branch> {
         let mut all: Vec<&Branch> = self.branches.iter().map(|(_, b)| b).collect();
@@ -237,7 +250,7 @@ impl Records {
         all
     }
 
-    /// A new branch, in a free slot (the caller has asked that there is one).
+    /// Adds a branch. The caller must have checked that a slot is free.
     pub fn add_branch(&mut self, record: BranchRecord) -> u32 {
         let slot = self.free.pop().expect("the caller has counted the slots");
         self.insert_branch(record, slot)
@@ -265,7 +278,7 @@ impl Records {
         self.owners[slot as usize] = Owner::Branch(number);
         number
     }
-    /// A new replica of a known branch, in a free slot.
+    /// Adds a replica of a known branch. The caller must have checked that a slot is free.
     pub fn add_replica(&mut self, record: ReplicaRecord) -> u32 {
         let slot = self.free.pop().expect("the caller has counted the slots");
         self.insert_replica(record, slot)
@@ -291,14 +304,15 @@ impl Records {
         number
     }
 
-    /// Slots that the branch lacks to say that these generations are kept.
+    /// Returns the number of additional slots that the branch needs to store this set of retained
+    /// generations.
     #[must_use]
     pub fn windows_lacking(&self, branch: u32, kept: &Generations) -> usize {
         let there = &self.branches[branch as usize].windows;
         windows_of(kept).iter().filter(|w| !there.contains_key(w)).count()
     }
-    /// These generations are kept from now on (the caller has counted the slots). Gives back the slots whose content
-    /// has changed; those of windows that are empty now are free.
+    /// Replaces a branch's retained generations, and returns the slots whose content changed. Slots of
+    /// windows that became empty are freed. The caller must have checked that enough slots are free.
     pub fn set_kept(&mut self, branch: u32, kept: Generations) -> Vec<u32> {
         let needed = windows_of(&kept);
         let b = &mut self.branches[branch as usize];
@@ -325,7 +339,8 @@ impl Records {
         changed
     }
 
-    /// Sets bits of a window, in a slot of its own (the caller has counted them): the slot whose content has changed.
+    /// Sets zero markers in one window, and returns its slot. The caller must have checked that a slot is
+    /// free if the window is new.
     pub fn set_bits(&mut self, replica: u32, key: (Generation, u32), bits: &Bits, version: Version) -> u32 {
         if !self.replica(replica).zeroes.contains_key(&key) {
             let slot = self.free.pop().expect("the caller has counted the slots");
@@ -338,7 +353,8 @@ impl Records {
         w.version = w.version.max(version);
         w.slot
     }
-    /// Clears bits of a window: the slot whose content has changed (it is free now if none is left), if any has.
+    /// Clears zero markers in one window, and returns its slot if anything changed. An empty window's slot is
+    /// freed.
     pub fn clear_bits(&mut self, replica: u32, key: (Generation, u32), bits: &Bits) -> Option<u32> {
         let w = self.replica_mut(replica).zeroes.get_mut(&key)?;
         let before = w.bits;
@@ -355,9 +371,12 @@ impl Records {
         Some(slot)
     }
 
-    /// Forgets a replica as far as requests go; its extents are still on the drive. Gives back the slots that are
-    /// empty now: those of its zeroes and its own, and with the last one its branch's and those of its windows. To be
-    /// emptied from the last one on: without its zeroes a replica that is still there would show what they hide.
+    /// Makes a replica invisible to requests. Its extents remain allocated until the deletion is applied.
+    ///
+    /// Returns the slots that became empty: the replica's marker windows and its own slot, then the branch's
+    /// windows and slot if this was its last replica. The caller must journal them in reverse order.
+    /// Otherwise a crash could leave the replica without its markers, which would expose the data that they
+    /// hide.
     pub fn delete_replica(&mut self, number: u32) -> Vec<u32> {
         let (branch, slot, key) = {
             let r = self.replica(number);
@@ -381,16 +400,17 @@ impl Records {
         }
         emptied
     }
-    /// The deletion is in this batch: what is left of the replica goes once that is flushed.
+    /// Schedules the removal of a deleted replica for when batch `seq` is flushed.
     pub fn bury(&mut self, number: u32, seq: u64) {
         self.dying.push_back((seq, number));
     }
-    /// An entry that sets this slot has taken effect.
+    /// Records that an entry of batch `seq` has set a slot.
     pub fn slot_entered(&mut self, seq: u64, slot: u32, image: Image) {
         self.unflushed.push_back((seq, slot, image));
     }
-    /// Entries up to `flushed` are flushed, and the table has settled. Tells `touched` of each slot whose page must
-    /// now show otherwise.
+    /// Updates the flushed state for all batches up to `flushed`. Calls `changed` with each affected slot and
+    /// its batch, so that the caller can dirty the record page. The extent table must have processed the
+    /// flush first.
     pub fn settle(&mut self, flushed: u64, mut touched: impl FnMut(u32, u64)) {
         while let Some((seq, slot, image)) = self.unflushed.pop_front_if(|u| u.0 <= flushed) {
             self.stored[slot as usize] = (image[0] != 0).then_some(image);
@@ -401,7 +421,7 @@ impl Records {
         }
     }
 
-    /// What a slot holds now: for its entry.
+    /// Returns the admitted content of a slot, for its journal entry.
     #[must_use]
     pub fn content(&self, slot: u32) -> Slot {
         match self.owners[slot as usize] {
@@ -422,8 +442,10 @@ impl Records {
             }
         }
     }
-    /// What a slot's page shows: what is flushed; a branch's marks as they are now (they only ever rise, and what
-    /// a session has told is true whether it is flushed here or not).
+    /// Returns the content of a slot for its record page, which is the flushed content.
+    ///
+    /// A branch's watermarks are the exception and are written as they are now. They only rise, and a
+    /// watermark from a session is true whether or not this drive has flushed it.
     #[must_use]
     pub fn stored(&self, slot: u32) -> Slot {
         let Some(image) = &self.stored[slot as usize] else { return Slot::Empty };
@@ -436,12 +458,14 @@ impl Records {
         }
         content
     }
+    /// Returns the total number of slots.
     #[must_use]
     pub fn slots(&self) -> u32 {
         u32::try_from(self.owners.len()).expect("made from a u32")
     }
 
-    /// A branch whose replicas were never made is forgotten.
+    /// Removes branches without replicas, which a crash in the middle of a creation or deletion can leave
+    /// behind.
     pub fn forget_empty_branches(&mut self) {
         let empty: Vec<u32> = self
             .by_branch
@@ -458,7 +482,7 @@ impl Records {
             }
         }
     }
-    /// For checks: each window of each branch is in its slot, and none is empty.
+    /// Asserts that each branch has exactly the retention windows that it needs, each in its own slot.
     pub fn check_windows(&self) {
         for (number, b) in &self.branches {
             let needed: BTreeSet<u32> = windows_of(&b.kept);
@@ -470,7 +494,7 @@ impl Records {
         }
     }
 
-    /// For checks: each window of zeroes is in its slot, and none is empty.
+    /// Asserts that each window of zero markers is non-empty and in its own slot.
     pub fn check_zeroes(&self) {
         for (_, n) in self.by_chunk.iter() {
             for ((generation, window), w) in &self.replica(*n).zeroes {
@@ -481,7 +505,8 @@ impl Records {
         }
     }
 
-    /// False if its replica is missing, as of one that was deleted.
+    /// Restores a window of zero markers. Returns false if its replica is missing, or if it is empty or a
+    /// duplicate.
     fn insert_zeroes(&mut self, w: &ZeroWindow, slot: u32) -> bool {
         let Some(n) = self.replica_number(w.branch, w.chunk) else { return false };
         let r = self.replica_mut(n);
@@ -494,7 +519,7 @@ impl Records {
         true
     }
 
-    /// False if its branch is missing, as of one that was deleted.
+    /// Restores a retention window. Returns false if its branch is missing, or if it is empty or a duplicate.
     fn insert_window(&mut self, w: &KeepWindow, slot: u32) -> bool {
         let Some(branch) = self.branch_number(w.branch) else { return false };
         let b = &mut self.branches[branch as usize];
@@ -507,7 +532,8 @@ impl Records {
         true
     }
 
-    /// During recovery: what no entry says, and the replica's page is to say from now on. Gives back its slot.
+    /// Records a write that replay dropped, and returns the replica's slot. No journal entry carries this
+    /// change, so it goes directly into the flushed state.
     pub fn set_lost(&mut self, number: u32, lost: Version) -> u32 {
         let r = self.replica_mut(number);
         r.record.lost = lost;
@@ -516,8 +542,10 @@ impl Records {
         slot
     }
 
-    /// After recovery: from what the slots hold. Replicas, windows and zeroes of what is missing are left out (their slots are
-    /// given back): cannot be, unless a page is damaged.
+    /// Rebuilds the records from the replayed slots.
+    ///
+    /// Also returns the slots that were discarded because their branch or replica is missing, which normally
+    /// requires a damaged page.
     pub fn restore(slots: Vec<Slot>) -> (Records, Vec<u32>) {
         let count = u32::try_from(slots.len()).expect("as many as the zone has");
         let mut records = Records::new(count);
@@ -536,7 +564,7 @@ impl Records {
                 Slot::Zeroes(w) => zeroes.push((number, w)),
             }
         }
-        // Two of one chunk cannot be either; the younger one would be the true one.
+        // Two replicas of one chunk should be impossible. If it happens, the newer incarnation wins.
         replicas.sort_by_key(|(_, r)| std::cmp::Reverse(r.incarnation));
         for (number, r) in replicas {
             let known = records.by_branch.contains_key(&r.branch);

@@ -1,10 +1,16 @@
-//! The extent table in memory: one entry of 96 bytes per physical extent, who uses it, and which are free. Beside them
-//! entries without a place, one for each extent that is zero as a whole in a generation (a *bit*): they stand in the same
-//! chains and look like an extent of sixteen zeroes.
+//! The in-memory extent table: the owner and content of each physical extent, and the free list.
 //!
-//! An entry tells what lies *at home* and is flushed; what has not gone home is the overlay's. Invariants: an
-//! extent that an acknowledged entry frees keeps its content here until that entry is flushed (its page must
-//! say so until then), and is handed out again only after that, and when nothing reads or writes it.
+//! An entry describes only the blocks that are durable in the data zone. Newer blocks are in the overlay.
+//!
+//! The entries of one logical extent form a *chain*, linked from the newest generation to the oldest. A
+//! replica's [`ExtentIndex`] points at the start of each chain. Zero markers (see [`super::markers`]) have
+//! entries too, and appear in the chains as extents of sixteen zero blocks that occupy no space.
+//!
+//! # Invariants
+//!
+//! - A freed extent keeps its entry until the journal entry that frees it is flushed, because its table page
+//!   must show it as owned until then.
+//! - A freed extent is reallocated only after that flush, and only when no I/O on it is in flight.
 
 use crate::disk::page::States;
 use proto::{Epoch, Generation, Map, Version};
@@ -24,38 +30,40 @@ pub const fn is_bit(px: Px) -> bool {
     px >= BITS && px != NONE
 }
 
-/// Who uses a physical extent.
+/// The allocation state of a physical extent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Use {
     Free,
-    /// Promised to an admitted write that is not acknowledged.
+    /// Set aside for an admitted write that has not been applied yet.
     Reserved,
-    /// Acknowledged, the entry not yet flushed: the table page still says free.
+    /// Allocated by an applied entry that is not flushed. The table page still shows the extent as free.
     Fresh,
+    /// Allocated by a flushed entry.
     Owned,
-    /// Freed by an entry that is not yet flushed: the table page still says owned.
+    /// Freed by an entry that is not flushed. The table page still shows the extent as owned.
     Freed,
-    /// Both: never in a page.
+    /// Allocated and freed again, with neither entry flushed. The table page shows the extent as free.
     FreshFreed,
-    /// Free, but a read or write of it is in flight.
+    /// Durably freed, but a read or write of the extent is still in flight.
     Limbo,
-    /// No extent of the drive: a whole zero extent.
+    /// The entry is a zero marker and has no space on the drive.
     Bit,
 }
 
-/// What is known of a physical extent.
+/// The table entry of a physical extent or zero marker.
 #[derive(Clone, Copy, Debug)]
 pub struct Extent {
     pub sums: [u32; 16],
     pub states: States,
-    /// Number of the replica (in `Records`).
+    /// The replica that owns the extent.
     pub replica: u32,
     pub generation: Generation,
     epoch: Epoch,
+    /// The sequence number of the version, split in two so that the entry needs only 4-byte alignment.
     seq: [u32; 2],
-    /// The same extent's home in the next older generation.
+    /// The next entry in the chain, which belongs to an older generation or is this generation's zero marker.
     pub next: Px,
-    /// Index within the chunk; a chunk has at most 65,536.
+    /// Index of the logical extent within the chunk, which has at most 65,536 extents.
     pub extent: u16,
     pub usage: Use,
 }
@@ -83,48 +91,52 @@ impl Extent {
         self.epoch = v.epoch;
         self.seq = [half(0), half(4)];
     }
-    /// True if the page that is written now says that it is owned.
+    /// Returns true if a table page written now must show the extent as owned.
     #[must_use]
     pub fn in_page(&self) -> bool {
         matches!(self.usage, Use::Owned | Use::Freed)
     }
 }
 
-/// I/Os in flight on an extent, in all and by block.
+/// Counts the I/Os in flight on an extent, in total and per block.
 #[derive(Default)]
 struct Busy {
     all: u32,
     blocks: [u32; proto::limits::BLOCKS_PER_EXTENT as usize],
 }
 
-/// A whole zero extent.
+/// A zero marker.
 struct Bit {
     entry: Extent,
-    /// The batch that set it.
+    /// The batch that last set the marker.
     seq: u64,
 }
 
-/// Extents whose entries come and go together: 64 MiB of the drive.
+/// Entries per segment. One segment covers 64 MiB of the drive.
 const SEGMENT: usize = 1024;
 
-/// All extents of the drive. Memory is taken for segments in which anything lies.
+/// The extent table of one drive. Memory for entries is allocated only for segments that are in use.
 pub struct Table {
     count: u32,
-    /// None: all free.
+    /// A segment is `None` if all its extents are free.
     segments: Vec<Option<Box<[Extent; SEGMENT]>>>,
     bits: Slab<Bit>,
-    /// A bit for each free extent.
+    /// A bitmap of the extents that can be allocated.
     free: Vec<u64>,
     free_count: u32,
+    /// The word of `free` where the last allocation was made.
     cursor: usize,
-    /// Words of `free` before the first whose extents nobody ever took, as far as is known.
+    /// The high-water mark: as far as is known, extents beyond this many words of `free` were never
+    /// allocated.
     used: usize,
-    /// By entries not yet flushed, in their order.
+    /// Extents allocated by unflushed entries, each with its batch, in journal order.
     fresh: VecDeque<(u64, Px)>,
+    /// Extents freed by unflushed entries, each with its batch, in journal order.
     freed: VecDeque<(u64, Px)>,
-    /// Reads and home writes in flight.
+    /// Extents with reads or writeback in flight.
     busy: Map<Px, Busy>,
-    /// Free extents that entries before this batch name, though they were never theirs: not taken while one is in the ring.
+    /// Free extents that must not be allocated, and the batch that the journal's tail must reach to release
+    /// them. See [`Table::quarantine`].
     void: (Vec<Px>, u64),
 }
 
@@ -151,6 +163,7 @@ impl Table {
             void: (Vec::new(), 0),
         }
     }
+    /// Returns the number of physical extents.
     #[must_use]
     pub fn len(&self) -> u32 {
         self.count
@@ -172,26 +185,26 @@ impl Table {
         let segment = &mut self.segments[px as usize / SEGMENT];
         &mut segment.get_or_insert_with(free_segment)[px as usize % SEGMENT]
     }
-    /// Bytes that the entries of extents take.
+    /// Returns the bytes of memory that the segments occupy.
     #[cfg(test)]
     fn memory(&self) -> usize {
         self.segments.iter().flatten().count() * size_of::<[Extent; SEGMENT]>()
     }
-    /// Whole zero extents that are known.
+    /// Returns the number of zero markers.
     #[must_use]
     pub fn bits(&self) -> usize {
         self.bits.len()
     }
-    /// All of them.
+    /// Returns all zero markers.
     pub fn all_bits(&self) -> impl Iterator<Item = Px> + '_ {
         self.bits.iter().map(|(i, _)| BITS + u32::try_from(i).expect("far fewer than numbers"))
     }
-    /// It is an extent, or a bit that is still there.
+    /// Returns true unless `physical` refers to a zero marker that has been removed.
     #[must_use]
     pub fn is_there(&self, px: Px) -> bool {
         px < BITS || self.bits.contains((px - BITS) as usize)
     }
-    /// A whole zero extent, set by this batch; not linked.
+    /// Creates a zero marker that batch `seq` set. The caller links it into its chain.
     pub fn add_bit(&mut self, replica: u32, extent: u32, generation: Generation, seq: u64) -> Px {
         let entry = Extent {
             states: States::ALL_ZERO,
@@ -203,11 +216,11 @@ impl Table {
         };
         BITS + u32::try_from(self.bits.insert(Bit { entry, seq })).expect("far fewer than numbers")
     }
-    /// It is gone; nothing links to it.
+    /// Removes a zero marker that is no longer linked.
     pub fn remove_bit(&mut self, px: Px) {
         self.bits.remove((px - BITS) as usize);
     }
-    /// The batch that set a bit last.
+    /// Returns the batch that last set a zero marker.
     #[must_use]
     pub fn bit_seq(&self, px: Px) -> u64 {
         self.bits[(px - BITS) as usize].seq
@@ -215,18 +228,18 @@ impl Table {
     pub fn set_bit_seq(&mut self, px: Px, seq: u64) {
         self.bits[(px - BITS) as usize].seq = seq;
     }
-    /// Extents that can be handed out.
+    /// Returns the number of extents that can be allocated now.
     #[must_use]
     pub fn free_count(&self) -> u32 {
         self.free_count
     }
-    /// ... and those that will be, once what frees them is flushed.
+    /// Returns the number of extents that can be allocated now or after the next flush.
     #[must_use]
     pub fn free_soon(&self) -> u32 {
         self.free_count + u32::try_from(self.freed.len()).expect("at most all extents")
     }
 
-    /// After recovery: every extent that nothing owns is free.
+    /// Builds the free list after replay from all extents without an owner.
     pub fn build_free_list(&mut self) {
         self.free.fill(0);
         self.free_count = 0;
@@ -253,7 +266,9 @@ impl Table {
             }
         }
     }
-    /// Those of these extents that are free are not to be taken until the ring begins with this batch, or a later one.
+    /// Withholds the free ones among `extents` from allocation until the journal's tail reaches batch
+    /// `until`. Entries before that batch refer to them although they never owned them, and a later replay
+    /// would otherwise claim them.
     pub fn keep_void(&mut self, mut extents: Vec<Px>, until: u64) {
         extents.retain(|px| self.free[*px as usize / 64] >> (px % 64) & 1 == 1);
         for px in &extents {
@@ -262,18 +277,18 @@ impl Table {
         self.free_count -= u32::try_from(extents.len()).expect("at most all extents");
         self.void = (extents, until);
     }
-    /// Free, and not to be taken yet.
+    /// Returns the number of quarantined extents.
     #[must_use]
     pub fn void_count(&self) -> u32 {
         u32::try_from(self.void.0.len()).expect("at most all extents")
     }
-    /// The ring begins with this batch now.
+    /// Releases the quarantined extents if the journal's tail, now at batch `tail`, has passed their entries.
     pub fn tail_moved(&mut self, tail: u64) {
         if tail >= self.void.1 {
             std::mem::take(&mut self.void.0).into_iter().for_each(|px| self.put_free(px));
         }
     }
-    /// Extents from here on nobody owns.
+    /// Returns all extents below the high-water mark, which include all owned extents.
     #[must_use]
     pub fn end(&self) -> Px {
         u32::try_from(self.used * 64).expect("fewer than extents").min(self.count)
@@ -292,8 +307,11 @@ impl Table {
         }
     }
 
-    /// Takes a free extent, the next one after the last taken, so that what is written together lies together. What nobody ever
-    /// took is left alone while a quarter of the rest is free: an SSD has more spare room then, and a sparse file stays small.
+    /// Reserves a free extent for a logical extent, or returns `None` if the drive is full.
+    ///
+    /// The search continues from the last allocation, so that data written together is stored together.
+    /// Extents above the high-water mark stay untouched while a quarter of those below it are free. This
+    /// leaves an SSD more spare area and keeps a sparse file small.
     pub fn reserve(&mut self, replica: u32, extent: u32, generation: Generation) -> Option<Px> {
         let words = self.free.len();
         let next = |from: usize| (0..=words).map(|i| (from + i) % words).find(|w| self.free[*w] != 0);
@@ -319,12 +337,13 @@ impl Table {
         };
         Some(px)
     }
-    /// A reservation that came to nothing.
+    /// Cancels a reservation.
     pub fn unreserve(&mut self, px: Px) {
         assert_eq!(self.get(px).usage, Use::Reserved, "only a reservation is taken back");
         self.put_free(px);
     }
-    /// An acknowledged entry makes the reservation real.
+    /// Records that an entry of batch `seq` wrote to the extent, which turns a reservation into an
+    /// allocation.
     pub fn own(&mut self, px: Px, seq: u64) {
         if self.get(px).usage == Use::Reserved {
             self.get_mut(px).usage = Use::Fresh;
@@ -332,7 +351,7 @@ impl Table {
         }
         debug_assert!(matches!(self.get(px).usage, Use::Fresh | Use::Owned), "written while freed: {px}");
     }
-    /// An acknowledged entry frees it.
+    /// Records that an entry of batch `seq` freed the extent.
     pub fn release(&mut self, px: Px, seq: u64) {
         let e = self.get_mut(px);
         e.usage = match e.usage {
@@ -342,7 +361,8 @@ impl Table {
         };
         self.freed.push_back((seq, px));
     }
-    /// Entries up to `flushed` are flushed. Tells `touched` of each extent that its page must now show otherwise.
+    /// Completes the allocations and frees of all batches up to `flushed`. Calls `changed` with each affected
+    /// extent and its batch, so that the caller can dirty the table page.
     pub fn settle(&mut self, flushed: u64, mut touched: impl FnMut(Px, u64)) {
         while let Some((seq, px)) = self.fresh.pop_front_if(|f| f.0 <= flushed) {
             let e = self.get_mut(px);
@@ -363,7 +383,7 @@ impl Table {
             }
         }
     }
-    /// Seeded bug `reuse_before_flush`: what is freed is handed out at once.
+    /// Implements the seeded bug `reuse_before_flush`: makes a freed extent available immediately.
     pub fn reuse_at_once(&mut self, px: Px) {
         self.freed.retain(|f| f.1 != px);
         self.fresh.retain(|f| f.1 != px);
@@ -374,7 +394,8 @@ impl Table {
         }
     }
 
-    /// A read or a home write of a block of it begins.
+    /// Records the start of a read or writeback of a block. A pinned extent is not reallocated, and a pinned
+    /// block is not written back.
     pub fn pin(&mut self, px: Px, block: u32) {
         let busy = self.busy.entry(px).or_default();
         busy.all += 1;
@@ -395,7 +416,7 @@ impl Table {
     pub fn is_pinned(&self, px: Px, block: u32) -> bool {
         self.busy.get(&px).is_some_and(|b| b.blocks[block as usize] > 0)
     }
-    /// Extents in each use, for checks: (free, reserved, owned in some way, limbo).
+    /// Counts the extents that are free, reserved, allocated in any form, and draining, in that order.
     #[must_use]
     pub fn census(&self) -> [u32; 4] {
         let mut n = [0; 4];
@@ -411,7 +432,8 @@ impl Table {
     }
 }
 
-/// Extents of one chunk -> their newest generation's home. Two levels: a thin chunk takes little.
+/// Maps the logical extents of one replica to the newest entries of their chains. It has two levels, so that
+/// a sparse chunk needs little memory.
 #[derive(Default)]
 pub struct ExtentIndex {
     leaves: Vec<Option<Box<[Px; LEAF]>>>,
@@ -419,6 +441,7 @@ pub struct ExtentIndex {
 const LEAF: usize = 64;
 
 impl ExtentIndex {
+    /// Returns the newest entry of the extent's chain, or [`PhysicalExtent::NONE`].
     #[must_use]
     pub fn get(&self, extent: u32) -> Px {
         let at = extent as usize;
@@ -434,7 +457,8 @@ impl ExtentIndex {
         }
         self.leaves[at / LEAF].get_or_insert_with(|| Box::new([NONE; LEAF]))[at % LEAF] = px;
     }
-    /// All extents with a home in `from .. to`, ascending.
+    /// Returns each logical extent in `from..to` that has a chain, with the chain's newest entry, in
+    /// ascending order.
     pub fn range(&self, from: u32, to: u32) -> impl Iterator<Item = (u32, Px)> + '_ {
         let first = from as usize / LEAF;
         let leaves = self.leaves.iter().enumerate().skip(first);
@@ -448,12 +472,12 @@ impl ExtentIndex {
 }
 
 impl Table {
-    /// The home of exactly this generation. A bit is none.
+    /// Returns the physical extent of exactly this generation. Zero markers are ignored.
     #[must_use]
     pub fn find(&self, index: &ExtentIndex, extent: u32, generation: Generation) -> Option<Px> {
         self.first_of(index, extent, generation).filter(|px| !is_bit(*px))
     }
-    /// The bit of exactly this generation.
+    /// Returns the zero marker of exactly this generation.
     #[must_use]
     pub fn find_bit(&self, index: &ExtentIndex, extent: u32, generation: Generation) -> Option<Px> {
         let px = self.first_of(index, extent, generation)?;
@@ -471,11 +495,16 @@ impl Table {
         }
         None
     }
-    /// Puts `px` (its key is set) into its chunk's index; nothing else may have its key.
+    /// Inserts an entry into its chain.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the chain already has an entry of the same kind and generation.
     pub fn link(&mut self, index: &mut ExtentIndex, px: Px) {
         assert!(self.try_link(index, px), "two homes of one extent: {px}");
     }
-    /// The same; false if something else has its key. A bit stands beneath the home of its generation.
+    /// Inserts an entry into its chain, or returns false if the chain already has one of the same kind and
+    /// generation. A zero marker goes directly below the physical extent of its generation.
     #[must_use]
     pub fn try_link(&mut self, index: &mut ExtentIndex, px: Px) -> bool {
         let (extent, generation) = (u32::from(self.get(px).extent), self.get(px).generation);
@@ -499,7 +528,7 @@ impl Table {
         }
         true
     }
-    /// Takes `px` out of its chunk's index.
+    /// Removes an entry from its chain.
     pub fn unlink(&mut self, index: &mut ExtentIndex, px: Px) {
         let (extent, next) = (u32::from(self.get(px).extent), self.get(px).next);
         let mut at = index.get(extent);

@@ -1,4 +1,5 @@
-//! Space by view: which extents of a replica each view sees, and which it alone sees. Counted from memory when asked.
+//! Space accounting per view: how many physical extents of a replica each view references, and how many it
+//! references exclusively. The numbers are computed from memory on request.
 
 use crate::store::{Disk, Store};
 use crate::table::{Px, is_bit};
@@ -6,25 +7,29 @@ use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{Scope, Usage, ViewUsage};
 use proto::{BranchId, ChunkIndex, Generation, Generations, Incarnation, Refusal};
 
-/// A count under way, of one replica, by these views.
+/// Accumulates the space usage of one replica for a given set of views. See [`Store::tally`].
 #[derive(Clone, Debug)]
 pub struct Tally {
+    /// The retained generations, in ascending order.
     kept: Vec<Generation>,
-    /// The head is a view.
+    /// True if the head counts as a view.
     named: bool,
     usage: Usage,
-    /// Extents that begin to be seen at a view, less those that end there.
+    /// A difference array: for each view, the change in the number of referenced extents from the previous
+    /// view.
     steps: Vec<i64>,
 }
 
 impl Tally {
+    /// Starts a count for the `retained` generations, and for the head if `named` is set.
     #[must_use]
     pub fn new(kept: &Generations, named: bool) -> Tally {
         let kept: Vec<Generation> = kept.iter().collect();
         let views = kept.iter().map(|g| ViewUsage { generation: *g, ..ViewUsage::default() }).collect();
         Tally { named, usage: Usage { views, ..Usage::default() }, steps: vec![0; kept.len() + 1], kept }
     }
-    /// A physical extent of this generation, of which nothing is seen from the other one on; none: the head sees some of it.
+    /// Counts a physical extent of `generation` that is entirely hidden from generation `hidden` on. `None`
+    /// means that the head still references it.
     fn put(&mut self, generation: Generation, hidden: Option<Generation>) {
         let first = self.kept.partition_point(|v| *v < generation);
         let end = hidden.map_or(self.kept.len(), |h| self.kept.partition_point(|v| *v < h)).max(first);
@@ -40,6 +45,7 @@ impl Tally {
             _ => {}
         }
     }
+    /// Finishes the count and returns the result.
     #[must_use]
     pub fn usage(mut self) -> Usage {
         let mut seen = 0;
@@ -52,11 +58,14 @@ impl Tally {
 }
 
 impl Store {
-    /// Counts on from this extent. `budget` is in physical extents and falls by those that were looked at; when it is used
-    /// up the answer is where to go on.
+    /// Adds a replica's extents to `counter`, starting at logical extent `from`.
+    ///
+    /// `budget` is reduced by the number of table entries examined. If it runs out, the result is the extent
+    /// at which to resume. The result is `None` when the replica is finished.
     ///
     /// # Errors
-    /// There is no such replica here.
+    ///
+    /// Fails if the drive is not mounted or does not hold this replica.
     pub fn tally(
         &self,
         (branch, chunk, incarnation): (BranchId, ChunkIndex, Incarnation),
@@ -72,11 +81,11 @@ impl Store {
 }
 
 impl Disk {
-    /// By the views that the drive's own list names.
+    /// Counts a replica's usage for the views in the drive's own retention list.
     pub(crate) fn usage_of(&self, replica: u32) -> Usage {
         let b = self.records.branch_of(replica);
         let list = b.record.list;
-        // Without a list the head is a view: no volume without snapshots has one.
+        // A volume without snapshots has no list, and its head is a view.
         let mut tally = Tally::new(&b.kept, list.named || list.index.0 == 0);
         let mut budget = usize::MAX;
         self.tally(replica, 0, &mut budget, &mut tally);
@@ -94,19 +103,20 @@ impl Disk {
         }
         None
     }
-    /// The homes of one extent, oldest first.
+    /// Counts the entries of one chain, which is given oldest first.
     fn tally_extent(&self, chain: &[Px], tally: &mut Tally) {
-        // By which generation each block is hidden, for what is older than where we are.
+        // For each block, the oldest generation visited so far that has it. That generation hides the block
+        // in older ones.
         let mut covered = [None; BLOCKS_PER_EXTENT as usize];
         for px in chain.iter().rev() {
             let (present, generation) = (self.present(*px), self.table.get(*px).generation);
-            // Of what has no block at all nothing is ever seen.
+            // An extent without any block is hidden from its own generation on.
             let mut hidden = Some(generation);
             for (_, by) in covered.iter_mut().enumerate().filter(|(block, _)| present >> block & 1 == 1) {
                 hidden = hidden.zip(*by).map(|(a, b): (Generation, Generation)| a.max(b));
                 *by = Some(generation);
             }
-            // A whole zero extent hides what is older, and takes no space.
+            // A zero marker hides older blocks but occupies no space.
             if !is_bit(*px) {
                 tally.put(generation, hidden);
             }

@@ -1,4 +1,7 @@
-//! The store's true state, read-only: for the simulator's properties, metrics and tests.
+//! Read-only access to a store's in-memory state, for metrics, salvage, tests and the simulator's checkers.
+//!
+//! Methods that take a branch or chunk return `None`, `false` or an empty collection if the drive is not
+//! mounted or does not hold the replica. Block and extent indexes are relative to the chunk.
 
 use crate::disk::page::Presence;
 use crate::op::{Op, Then};
@@ -21,81 +24,99 @@ fn found(r: &crate::records::Replica) -> FoundReplica {
     FoundReplica { chunk: r.chunk, incarnation: r.incarnation, configuration: r.configuration.clone() }
 }
 
-/// A block as the store's memory has it.
+/// The state of a block according to the store's metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BlockView {
-    /// Written; its checksum. Whether the drive still has the bytes is another question.
+    /// The block holds data with this checksum. The bytes on the drive may still be corrupt.
     Data(Sum),
+    /// The block was discarded or zeroed.
     Zero,
+    /// The block was never written.
     Absent,
 }
 
-/// Where the bytes of a block are.
+/// The location of a block's bytes.
 #[derive(Clone, Debug)]
 pub enum BytesAt {
+    /// In memory.
     Memory(Payload),
-    /// Bytes from the start of the drive: at home, or in the journal.
+    /// At this byte offset on the drive, in the data zone or the journal.
     Drive(u64),
 }
 
-/// A branch as the store's memory has it.
+/// The state of a branch on this drive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BranchView {
+    /// The newest session epoch seen.
     pub epoch: Epoch,
+    /// The node that fenced with this epoch, or 0 if unknown.
     pub holder: NodeId,
-    /// Of the volume, bytes, as it was told last.
+    /// The volume's size in bytes, as last reported by a session.
     pub size: u64,
+    /// The highest watermarks that a session has reported.
     pub marks: Marks,
+    /// True if the drive may have lost acknowledged writes of the branch that were not flushed.
     pub in_doubt: bool,
-    /// Extents granted to its session and not used.
+    /// Extents granted to the branch's session and not used yet.
     pub credits: u64,
 }
 
-/// Figures for metrics. Pages of 4 KiB, extents of 64 KiB.
+/// A drive's statistics. Extents are 64 KiB and pages are 4 KiB.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Usage {
+    /// Physical extents in the data zone.
     pub extents: u32,
+    /// Extents that can be allocated now.
     pub free_extents: u32,
+    /// Extents reserved by large writes in flight.
     pub reserved_extents: u32,
-    /// Free ones that sessions hold in stock, where there are few: nobody else gets them.
+    /// Free extents that sessions hold as credits and that others cannot use. Reported only while space is
+    /// low, and zero otherwise.
     pub stocked_extents: u32,
-    /// Replicas that it can take besides those that it has: each, and each branch, needs a slot of the record pages.
+    /// Record slots available for new replicas. Each replica needs one, and so does each branch.
     pub replicas_left: u32,
+    /// Pages of the journal in use.
     pub journal_used: u64,
+    /// Size of the journal in pages.
     pub journal_window: u64,
+    /// Blocks that are in the journal and not yet written back.
     pub overlay_blocks: usize,
+    /// Operations that are waiting for a batch, a lock or a large write.
     pub waiting: usize,
-    /// Blocks that are bad now; found and mended since the drive was opened.
+    /// Blocks currently known to be corrupt.
     pub bad_blocks: usize,
+    /// Corrupt blocks found since the mount.
     pub found_bad: u64,
+    /// Blocks repaired since the mount.
     pub mended: u64,
-    /// Bytes that the scrub has read since then, and how far it is in its round, extents.
+    /// Bytes that the scrub has read since the mount.
     pub scrubbed_bytes: u64,
+    /// The physical extent that the scrub reads next.
     pub scrubbed: u32,
 }
 
 impl Store {
-    /// True once the drive has been read, until it fails or is closed.
+    /// Returns true from the end of the mount until the store fails or has closed.
     #[must_use]
     pub fn is_open(&self) -> bool {
         matches!(self.phase, Phase::Open | Phase::Closing(_))
     }
-    /// True if requests are answered: open, and confirmed by metad (or the same boot).
+    /// Returns true if the store accepts requests: it is mounted, not closing, and trusted by metad.
     #[must_use]
     pub fn is_serving(&self) -> bool {
         matches!(self.phase, Phase::Open) && self.serving
     }
+    /// Returns true if the mount failed or the drive has stopped.
     #[must_use]
     pub fn has_failed(&self) -> bool {
         matches!(self.phase, Phase::Failed)
     }
-    /// From the superblock; `None` before it is read.
+    /// Returns the drive's id, or `None` until the mount has read the metadata.
     #[must_use]
     pub fn drive_id(&self) -> Option<DriveId> {
         self.disk.as_ref().map(|d| d.drive)
     }
-    /// State of a block (as acknowledged) in a view, and the version of the extent that it is in. `None` if there
-    /// is no replica of that chunk here.
+    /// Returns the acknowledged state of a block in a view, and the version of the extent that provides it.
     #[must_use]
     pub fn block(
         &self,
@@ -106,7 +127,7 @@ impl Store {
     ) -> Option<(BlockView, Version)> {
         self.blocks(branch, chunk, block..block + 1, view)?.next()
     }
-    /// The same of several blocks, in their order.
+    /// Like [`Store::block`], for a range of blocks.
     pub fn blocks(
         &self,
         branch: BranchId,
@@ -126,7 +147,8 @@ impl Store {
             (state, seen.version)
         }))
     }
-    /// The generation that a view finds a block in, on an extent of the drive; 0: it is absent, or zero without one.
+    /// Returns the generation of the physical extent that provides a block in a view. Returns generation 0 if
+    /// the block is absent or comes from a zero marker.
     #[must_use]
     pub fn generation(
         &self,
@@ -140,12 +162,12 @@ impl Store {
         let seen = disk.look(replica, block, view);
         Some(if is_bit(seen.px) { Generation(0) } else { seen.generation })
     }
-    /// True if what `block` tells of the head is there, and survives power loss: its entry and bytes are flushed.
+    /// Like [`Store::is_flushed_in`], for the head.
     #[must_use]
     pub fn is_flushed(&self, branch: BranchId, chunk: ChunkIndex, block: u32) -> bool {
         self.is_flushed_in(branch, chunk, block, View::Head)
     }
-    /// The same of any view.
+    /// Returns true if the block is present in the view and its current state would survive a power loss.
     #[must_use]
     pub fn is_flushed_in(&self, branch: BranchId, chunk: ChunkIndex, block: u32, view: View) -> bool {
         let Some(disk) = &self.disk else { return false };
@@ -166,12 +188,14 @@ impl Store {
         }
         false
     }
-    /// A join has taken effect that is not flushed: what it moved is still where it was.
+    /// Returns true if an extent merge has been applied but not flushed. After a power loss the merged blocks
+    /// may be back in their old extent.
     #[must_use]
     pub fn has_joined(&self) -> bool {
         self.disk.as_ref().is_some_and(|d| d.journal.flushed < self.sweeper.joined)
     }
-    /// What journal writes in flight (or behind one) set: after an end of the process it may be there, or not.
+    /// Returns the block ranges changed by batches that are submitted but not applied. If the process dies
+    /// now, each change may or may not survive.
     #[must_use]
     pub fn entering(&self) -> Vec<(BranchId, ChunkIndex, BlockRange)> {
         let Some(d) = &self.disk else { return Vec::new() };
@@ -190,7 +214,7 @@ impl Store {
         };
         batches.flat_map(|b| b.ops.iter().filter_map(range)).collect()
     }
-    /// Where the bytes of a written block are now; `None`: it is not written in this view.
+    /// Returns the location of a block's bytes, or `None` if the view has no readable data there.
     #[must_use]
     pub fn bytes_at(&self, branch: BranchId, chunk: ChunkIndex, block: u32, view: View) -> Option<BytesAt> {
         let disk = self.disk.as_ref()?;
@@ -201,12 +225,13 @@ impl Store {
             Bytes::Drive { offset, .. } => Some(BytesAt::Drive(offset)),
         }
     }
-    /// Where the block's bytes lie on the drive, if they are at home (bytes from the start): for fault injection.
+    /// Like [`Store::home_offset_in`], for the head.
     #[must_use]
     pub fn home_offset(&self, branch: BranchId, chunk: ChunkIndex, block: u32) -> Option<u64> {
         self.home_offset_in(branch, chunk, block, View::Head)
     }
-    /// The same as any view sees it.
+    /// Returns the byte offset of a block on the drive, if reads of it go to the data zone. Used for fault
+    /// injection.
     #[must_use]
     pub fn home_offset_in(&self, branch: BranchId, chunk: ChunkIndex, block: u32, view: View) -> Option<u64> {
         let disk = self.disk.as_ref()?;
@@ -216,8 +241,8 @@ impl Store {
             _ => None,
         }
     }
-    /// Whose block lies at this offset at home (bytes from the start), if some view sees it; and whether it is read from there
-    /// now, or still from the journal.
+    /// Returns the replica that owns the data-zone block at a byte offset, if any view references the block.
+    /// The flag is true if reads go to that offset, and false if they still go to the journal.
     #[must_use]
     pub fn home_at(&self, offset: u64) -> Option<(BranchId, ChunkIndex, bool)> {
         let disk = self.disk.as_ref()?;
@@ -235,7 +260,8 @@ impl Store {
         let r = &disk.records.replica(replica).record;
         Some((r.branch, r.chunk, home))
     }
-    /// Where all such blocks lie that are read from there, ascending. Dear: for fault injection.
+    /// Returns the byte offsets of all referenced blocks that are read from the data zone, in ascending
+    /// order. Scans the whole table; used for fault injection.
     #[must_use]
     pub fn homes(&self) -> Vec<u64> {
         let Some(disk) = &self.disk else { return Vec::new() };
@@ -244,6 +270,7 @@ impl Store {
         let offsets = blocks.map(|(px, b)| disk.layout.data(px, b));
         offsets.filter(|offset| self.home_at(*offset).is_some_and(|h| h.2)).collect()
     }
+    /// Returns the state of a branch.
     #[must_use]
     pub fn branch(&self, branch: BranchId) -> Option<BranchView> {
         let b = self.disk.as_ref()?.records.branch(branch)?;
@@ -256,43 +283,45 @@ impl Store {
             credits: b.credits,
         })
     }
-    /// Branches in doubt, in the order of their ids: for the handshake.
+    /// Returns the branches that are in doubt, sorted by id. The node reports them in handshakes.
     #[must_use]
     pub fn in_doubt(&self) -> Vec<BranchId> {
         let Some(d) = &self.disk else { return Vec::new() };
         d.records.sorted().iter().filter(|b| b.in_doubt).map(|b| b.record.branch).collect()
     }
-    /// A power failure took a write of this replica, and it knows that others may have it.
+    /// Returns true if a mount dropped a large write of this replica that other replicas may still have.
     #[must_use]
     pub fn has_lost(&self, branch: BranchId, chunk: ChunkIndex) -> bool {
         let Some(d) = &self.disk else { return false };
         let replica = d.records.replica_number(branch, chunk);
         replica.is_some_and(|n| d.records.replica(n).record.lost != Version::ZERO)
     }
-    /// Incarnation, and the number of the configuration as last told.
+    /// Returns a replica's incarnation and the number of its stored chunk configuration.
     #[must_use]
     pub fn replica(&self, branch: BranchId, chunk: ChunkIndex) -> Option<(Incarnation, ConfigNumber)> {
         let d = self.disk.as_ref()?;
         let r = &d.records.replica(d.records.replica_number(branch, chunk)?).record;
         Some((r.incarnation, r.configuration.number))
     }
-    /// The chunk's set, as last told.
+    /// Returns the newest chunk configuration that a session has sent.
     #[must_use]
     pub fn configuration(&self, branch: BranchId, chunk: ChunkIndex) -> Option<&Configuration> {
         let d = self.disk.as_ref()?;
         Some(&d.records.replica(d.records.replica_number(branch, chunk)?).record.configuration)
     }
-    /// All replicas, by branch and chunk.
+    /// Returns all replicas, sorted by branch and chunk.
     #[must_use]
     pub fn replicas(&self) -> Vec<HeldReplica> {
         let Some(d) = &self.disk else { return Vec::new() };
         d.records.sorted().iter().flat_map(|b| d.held(b)).collect()
     }
-    /// Everything that the records say, by branch and chunk, for a metad that was restored. A walk over the table.
+    /// Returns the drive's inventory for a metad that was restored from a backup, sorted by branch and chunk.
+    /// Scans the whole table.
     #[must_use]
     pub fn found(&self) -> Vec<FoundBranch> {
         let Some(d) = &self.disk else { return Vec::new() };
-        // The records hear of a new generation late, or never; what is written in it must not come to lie above the head.
+        // The records learn of a new generation late or never, so take it from the extents. Otherwise the
+        // restored head could be older than existing data.
         let mut newest: proto::Map<u32, (Generation, Epoch)> = proto::Map::default();
         for px in (0..d.table.len()).chain(d.table.all_bits()) {
             let e = d.table.get(px);
@@ -327,20 +356,22 @@ impl Store {
         };
         d.records.sorted().into_iter().map(branch).collect()
     }
-    /// What the newest keep-list left: its index, the least generation that is not sealed, and which are kept.
+    /// Returns the index of the branch's newest retention list, its first unsealed generation, and the
+    /// retained generations.
     #[must_use]
     pub fn kept(&self, branch: BranchId) -> Option<(ListIndex, Generation, Generations)> {
         let b = self.disk.as_ref()?.records.branch(branch)?;
         Some((b.record.list.index, b.record.list.open, b.kept.clone()))
     }
-    /// Would a reader without a session be served this view?
+    /// Returns true if a reader without a session may read this generation of the replica.
     #[must_use]
     pub fn serves(&self, branch: BranchId, chunk: ChunkIndex, g: Generation) -> bool {
         let Some(d) = &self.disk else { return false };
         let replica = d.records.replica_number(branch, chunk);
         replica.is_some_and(|n| d.serves(n, g, self.bugs().serve_incomplete))
     }
-    /// Physical extents of a replica: extent, generation. Those that an entry on its way frees are not among them.
+    /// Returns the logical extent and generation of each physical extent of a replica. Extents freed by an
+    /// applied entry are excluded.
     #[must_use]
     pub fn extents(&self, branch: BranchId, chunk: ChunkIndex) -> Vec<(u32, Generation)> {
         let Some(d) = &self.disk else { return Vec::new() };
@@ -349,7 +380,7 @@ impl Store {
         let each = |(e, newest)| d.chain(newest).into_iter().map(move |px| (e, px));
         homes.flat_map(each).filter(|h| !is_bit(h.1)).map(|(e, px)| (e, d.table.get(px).generation)).collect()
     }
-    /// Whole zero extents of a replica that take no space: extent, generation.
+    /// Returns the logical extent and generation of each zero marker of a replica.
     #[must_use]
     pub fn zero_extents(&self, branch: BranchId, chunk: ChunkIndex) -> Vec<(u32, Generation)> {
         let Some(d) = &self.disk else { return Vec::new() };
@@ -358,7 +389,8 @@ impl Store {
         let each = |(e, newest)| d.chain(newest).into_iter().map(move |px| (e, px));
         homes.flat_map(each).filter(|h| is_bit(h.1)).map(|(e, px)| (e, d.table.get(px).generation)).collect()
     }
-    /// Physical and whole zero extents of a replica that no view sees and that are not freed yet.
+    /// Returns the physical extents and zero markers that no view references and that garbage collection has
+    /// not freed yet.
     #[must_use]
     pub fn unseen_extents(&self, branch: BranchId, chunk: ChunkIndex) -> Vec<(u32, Generation)> {
         let Some(d) = &self.disk else { return Vec::new() };
@@ -368,13 +400,14 @@ impl Store {
             |extent| self.unseen(n, extent).into_iter().map(move |px| (extent, d.table.get(px).generation));
         homes.flat_map(|(extent, _)| of(extent)).collect()
     }
-    /// Number of the resync attempt whose target a replica is.
+    /// Returns the number of the resync attempt that targets the replica.
     #[must_use]
     pub fn attempt(&self, branch: BranchId, chunk: ChunkIndex) -> Option<u64> {
         let d = self.disk.as_ref()?;
         let r = d.records.replica(d.records.replica_number(branch, chunk)?);
         r.attempt.as_ref().map(|a| a.number)
     }
+    /// Returns the drive's statistics, which are all zero before the mount.
     #[must_use]
     pub fn usage(&self) -> Usage {
         let Some(d) = &self.disk else { return Usage::default() };
@@ -397,7 +430,7 @@ impl Store {
             scrubbed: self.scrubber.at,
         }
     }
-    /// True if nothing is under way and nothing remains to be done: all blocks home, the ring empty.
+    /// Returns true if no work is in flight or pending: all blocks are written back and the journal is empty.
     #[must_use]
     pub fn is_at_rest(&self) -> bool {
         let Some(d) = &self.disk else { return false };
@@ -409,7 +442,15 @@ impl Store {
             && d.writing.is_none()
     }
 
-    /// Checks everything that can be checked from memory; panics on a broken invariant. Dear: for tests.
+    /// Asserts every invariant that can be verified from memory. Does nothing unless the drive is mounted.
+    ///
+    /// The check scans the whole extent table, so [`Store::handle`] never runs it, even with debug
+    /// assertions. Only this crate's integration tests call it: the model test after every step, the others
+    /// at selected points. The simulator and the daemon do not call it.
+    ///
+    /// # Panics
+    ///
+    /// Panics if an invariant is violated.
     pub fn check(&self) {
         let Some(d) = &self.disk else { return };
         if !self.is_open() {
@@ -442,8 +483,9 @@ impl Store {
         assert_eq!(credits, self.credits, "credits add up");
     }
 
-    /// What is kept has its slots; and no sweep on its way frees what a view sees. (Windows and replicas may be ahead of the
-    /// branch's list: of one that a crash cut short.)
+    /// Asserts that retention state is stored consistently, and that no queued garbage collection entry frees
+    /// a referenced extent. Windows and replica records may be ahead of the branch's list, if a crash
+    /// interrupted a list.
     fn check_lists(&self) {
         let d = self.disk.as_ref().expect("the caller has looked");
         d.records.check_windows();
@@ -478,7 +520,8 @@ impl Store {
         }
     }
 
-    /// What the table shows of whole zero extents is what is admitted, where nothing is on its way.
+    /// Asserts that the table has exactly the admitted zero markers, except for replicas with pending marker
+    /// changes.
     fn check_bits(&self) {
         let d = self.disk.as_ref().expect("the caller has looked");
         let mut shown = 0;
@@ -502,7 +545,7 @@ impl Store {
         assert_eq!(shown, d.table.bits(), "each bit is in its chain");
     }
 
-    /// Every extent is either free, or promised, or some replica's.
+    /// Asserts that every extent is free, reserved or linked into exactly the chain that its entry names.
     fn check_extents(&self) {
         let d = self.disk.as_ref().expect("the caller has looked");
         let mut linked = 0;

@@ -1,4 +1,5 @@
-//! A chunk of the journal's index: a head of 128 bytes, then headers of batches, one behind the other, without padding.
+//! A chunk of the journal index: 128 bytes of fields, followed by consecutive batch headers without their
+//! padding.
 
 use super::crc_without;
 use super::header::HEADER_PAGES_MAX;
@@ -9,9 +10,9 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 const MAGIC: [u8; 8] = *b"BLOCKDJX";
 const CRC_AT: usize = 8;
-/// Bytes of the head.
+/// Length of a chunk's own fields in bytes.
 pub const CHUNK_HEAD: usize = RECORD_BYTES;
-/// Least pages of a chunk: the longest header and the head.
+/// Minimum length of a chunk in pages. It must fit its own fields and the longest batch header.
 pub const CHUNK_PAGES_MIN: u32 = 5;
 const _: () = assert!(CHUNK_PAGES_MIN as usize > HEADER_PAGES_MAX);
 
@@ -20,7 +21,7 @@ const _: () = assert!(CHUNK_PAGES_MIN as usize > HEADER_PAGES_MAX);
 struct Raw {
     magic: [u8; 8],
     crc: U32,
-    /// Bytes in use, the head included.
+    /// Bytes in use, including these fields.
     used: U32,
     drive: U64,
     number: U64,
@@ -28,7 +29,7 @@ struct Raw {
 }
 const _: () = assert!(size_of::<Raw>() == CHUNK_HEAD);
 
-/// Writes the head in front of what has been filled in.
+/// Writes the fields and checksum of a chunk whose headers occupy `bytes[CHUNK_HEAD..used]`.
 pub fn seal(bytes: &mut [u8], used: usize, drive: DriveId, number: u64) {
     let raw = Raw {
         magic: MAGIC,
@@ -43,7 +44,8 @@ pub fn seal(bytes: &mut [u8], used: usize, drive: DriveId, number: u64) {
     bytes[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// The headers in it; `None` if it is damaged, another's, or not this number.
+/// Returns the batch headers in a chunk, or `None` if the chunk is damaged, belongs to another drive or has a
+/// different number.
 #[must_use]
 pub fn open(bytes: &[u8], drive: DriveId, number: u64) -> Option<&[u8]> {
     let (raw, _) = Raw::read_from_prefix(bytes).ok()?;

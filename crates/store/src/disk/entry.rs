@@ -1,5 +1,8 @@
-//! Entries of the journal: records as they came by the wire, and what only a journal has. One to three units of
-//! 128 bytes each.
+//! Journal entries.
+//!
+//! An entry consists of one or three 128-byte *units*. Its first unit has the layout of a write record on the
+//! wire ([`RawRecord`]), so writes and discards are journaled almost as they arrive. The other kinds of entry
+//! exist only in the journal and reuse the record's fields.
 
 use super::page::{RECORD_SLOT, Slot};
 use proto::limits::BLOCKS_PER_EXTENT;
@@ -8,44 +11,53 @@ use proto::{BranchId, ChunkIndex, Epoch, Generation, Incarnation, Marks, Version
 use zerocopy::FromZeros;
 use zerocopy::little_endian::U32;
 
-/// An extent's difference, pulled from a resync's source.
+/// Entry kind: sets some blocks of one extent. Written by a resync fetch or an extent merge.
 pub const KIND_PULL: u8 = KIND_JOURNAL;
-/// Extents without any byte, or that no view sees, are freed.
+/// Entry kind: frees extents that hold no data or that no view references.
 pub const KIND_DROP: u8 = KIND_JOURNAL + 1;
-/// Marks of a branch.
+/// Entry kind: stores a branch's watermarks.
 pub const KIND_MARKS: u8 = KIND_JOURNAL + 2;
-/// A record slot's new content.
+/// Entry kind: replaces the content of a record slot.
 pub const KIND_SLOT: u8 = KIND_JOURNAL + 3;
-/// The payload is not in the journal: it was written to `home` before the entry joined.
+/// Entry flag: the payload is not in the journal. It was written directly to the physical extent before the
+/// entry was queued.
 pub const FLAG_LARGE: u8 = 1;
-/// The extent had no home in its generation before: `home` was taken for this entry.
+/// Entry flag: the physical extent was allocated for this entry, so earlier discards do not apply to it.
 pub const FLAG_NEW: u8 = 2;
-/// Units of a slot entry: its head and the slot's bytes.
+/// Units in a slot entry: the head, followed by the slot's bytes.
 pub const SLOT_UNITS: usize = 1 + RECORD_SLOT / RECORD_BYTES;
-/// Extents that one drop entry can name.
+/// Width of the range of extents that one drop entry can free.
 pub const DROP_EXTENTS: u32 = 512;
 
-/// An extent of a replica, in one generation: what a physical extent holds.
+/// Identifies the content of a physical extent: one logical extent of one replica in one generation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ExtentKey {
+    /// The replica's branch.
     pub branch: BranchId,
+    /// The replica's chunk.
     pub chunk: ChunkIndex,
+    /// The replica's incarnation.
     pub incarnation: Incarnation,
+    /// Index of the logical extent within the chunk.
     pub extent: u32,
+    /// The generation in which the blocks were written.
     pub generation: Generation,
 }
 
-/// Which blocks a pull sets, and to what: a bit for each block.
+/// The blocks that a fetch entry sets, with one bit per block. The four masks are disjoint.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PullMasks {
+    /// Blocks whose bytes are in the payload.
     pub data: u16,
+    /// Blocks that become zero.
     pub zero: u16,
+    /// Blocks that are removed, so that older generations show through.
     pub absent: u16,
-    /// Its source knows what should be there, and has lost it: nothing but the checksum.
+    /// Blocks that are corrupt on the source. Only their expected checksums are known.
     pub bad: u16,
 }
 impl PullMasks {
-    /// Of an entry that was made here.
+    /// Extracts the masks from an entry that this store built, without validating them.
     #[must_use]
     pub fn of(raw: &RawRecord) -> PullMasks {
         PullMasks::split(raw.reserved2.get())
@@ -61,23 +73,24 @@ impl PullMasks {
     fn unpack(bits: u64) -> Option<PullMasks> {
         let m = PullMasks::split(bits);
         let blocks = [m.data, m.zero, m.absent, m.bad].map(u16::count_ones).iter().sum::<u32>();
-        // No block is two things.
+        // Reject overlapping masks.
         (blocks == m.all().count_ones()).then_some(m)
     }
-    /// Nothing newer was left out: the extent's version is the source's from then on. Otherwise it is at least
-    /// that of what was left out, and must be reported as such.
+    /// Returns true if the entry sets all 16 blocks. The extent then takes the entry's version. Otherwise it
+    /// keeps the higher of the two versions, so that a fence report still covers the newer blocks that were
+    /// left out.
     #[must_use]
     pub fn is_whole(self) -> bool {
         self.all() == u16::MAX
     }
-    /// All blocks that are set.
+    /// Returns the union of the masks.
     #[must_use]
     pub fn all(self) -> u16 {
         self.data | self.zero | self.absent | self.bad
     }
 }
 
-/// The head unit of an entry: a record with the journal's own fields.
+/// Builds a fetch entry. `checksums` is indexed by block.
 #[must_use]
 pub fn pull(key: &ExtentKey, version: Version, masks: PullMasks, sums: &[Sum; 16]) -> RawRecord {
     let mut raw = head(KIND_PULL, key.branch, key.chunk, key.incarnation);
@@ -90,7 +103,7 @@ pub fn pull(key: &ExtentKey, version: Version, masks: PullMasks, sums: &[Sum; 16
     raw.sums = sums.map(|s| U32::new(s.0));
     raw
 }
-/// Frees the extents `first + i` for each bit i, in one generation.
+/// Builds an entry that frees extent `key.extent + i` of `key.generation` for each bit `i` that is set.
 #[must_use]
 pub fn drop_extents(key: &ExtentKey, bits: &[u32; 16]) -> RawRecord {
     let mut raw = head(KIND_DROP, key.branch, key.chunk, key.incarnation);
@@ -100,6 +113,7 @@ pub fn drop_extents(key: &ExtentKey, bits: &[u32; 16]) -> RawRecord {
     raw.sums = bits.map(U32::new);
     raw
 }
+/// Builds an entry that stores the watermarks of the branch in record slot `slot`.
 #[must_use]
 pub fn marks(branch: BranchId, slot: u32, marks: Marks) -> RawRecord {
     let mut raw = head(KIND_MARKS, branch, ChunkIndex(0), Incarnation(0));
@@ -112,6 +126,7 @@ pub fn marks(branch: BranchId, slot: u32, marks: Marks) -> RawRecord {
     raw.sums[2] = U32::from_bytes(durable[4..].try_into().expect("4 bytes"));
     raw
 }
+/// Builds the head unit of a slot entry. The slot's bytes must follow it.
 #[must_use]
 pub fn slot(branch: BranchId, slot: u32) -> RawRecord {
     let mut raw = head(KIND_SLOT, branch, ChunkIndex(0), Incarnation(0));
@@ -127,7 +142,7 @@ fn head(kind: u8, branch: BranchId, chunk: ChunkIndex, incarnation: Incarnation)
     raw
 }
 
-/// The extent of a replica that a record of one extent speaks of.
+/// Returns the key of the extent that contains the entry's first block.
 #[must_use]
 pub fn key_of(raw: &RawRecord) -> ExtentKey {
     ExtentKey {
@@ -138,63 +153,93 @@ pub fn key_of(raw: &RawRecord) -> ExtentKey {
         generation: Generation(raw.generation.get()),
     }
 }
+/// Returns the version stored in an entry.
 #[must_use]
 pub fn version_of(raw: &RawRecord) -> Version {
     Version::new(Epoch(raw.epoch.get()), raw.seq.get())
 }
 
-/// An entry as replay takes it.
+/// A decoded journal entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[expect(
     clippy::large_enum_variant,
     reason = "slots are few, and a drive's whole journal is never as many entries"
 )]
 pub enum Entry {
-    /// Blocks `first ..` of the extent; sums from index 0 on. `large`: the data is at home.
+    /// Writes consecutive blocks within one extent.
     Write {
+        /// The extent written.
         key: ExtentKey,
+        /// Index of the first block within the extent.
         first: u32,
+        /// Number of blocks.
         count: u32,
+        /// The version of the write.
         version: Version,
+        /// Index of the physical extent that the blocks belong in.
         home: u32,
+        /// True if the data is in the physical extent instead of the journal ([`FLAG_LARGE`]).
         large: bool,
-        /// The home is new with this entry.
+        /// True if the physical extent was allocated for this entry ([`FLAG_NEW`]).
         new: bool,
+        /// Checksums of the written blocks, starting at index 0.
         sums: [Sum; 16],
     },
-    /// Any range within the chunk; `home`: an extent that is new for it (then the range lies in one extent).
+    /// Zeroes a range of blocks, which may span extents of the chunk.
     Zero {
+        /// The extent that contains the first block.
         key: ExtentKey,
+        /// Index of the first block within the chunk.
         first: u32,
+        /// Number of blocks.
         count: u32,
+        /// The version of the discard.
         version: Version,
+        /// A physical extent allocated for this entry. If set, the range lies within one extent.
         home: Option<u32>,
     },
+    /// Sets some blocks of one extent, for a resync or a merge.
     Pull {
+        /// The extent changed.
         key: ExtentKey,
+        /// The version of the fetched or merged data.
         version: Version,
+        /// The blocks set, by their new state.
         masks: PullMasks,
+        /// Index of the physical extent, or `None` if the result needs no space.
         home: Option<u32>,
+        /// True if the physical extent was allocated for this entry ([`FLAG_NEW`]).
         new: bool,
+        /// Checksums, indexed by block.
         sums: [Sum; 16],
     },
+    /// Frees extents of one generation.
     Drop {
+        /// The extent that bit 0 refers to.
         key: ExtentKey,
+        /// A bitmap of [`DROP_EXTENTS`] extents.
         bits: [u32; 16],
     },
+    /// Raises a branch's watermarks.
     Marks {
+        /// The branch.
         branch: BranchId,
+        /// The record slot of the branch.
         slot: u32,
+        /// The new watermarks.
         marks: Marks,
     },
+    /// Replaces a record slot.
     Slot {
+        /// The slot's number.
         slot: u32,
+        /// The slot's new content.
         content: Slot,
     },
 }
 
 impl Entry {
-    /// Blocks of payload behind the header.
+    /// Returns the number of payload blocks that the entry contributes to its batch.
     #[must_use]
     pub fn payload_blocks(&self) -> u32 {
         match self {
@@ -205,13 +250,15 @@ impl Entry {
     }
 }
 
-/// One unit of bytes.
+/// Returns the unit with the given index.
 fn unit(bytes: &[u8], at: usize) -> Option<&[u8]> {
     bytes.get(at * RECORD_BYTES..(at + 1) * RECORD_BYTES)
 }
 
-/// All entries of a header's units; `None` if they make no sense (a checksum has vouched for them, so this is
-/// another version's, or a bug's).
+/// Decodes all units of a batch header.
+///
+/// Returns `None` if an entry is invalid. The header's checksum has already been verified, so that indicates
+/// a different software version or a bug.
 #[must_use]
 pub fn parse(units: &[u8]) -> Option<Vec<Entry>> {
     let mut entries = Vec::new();

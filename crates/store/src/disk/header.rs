@@ -1,5 +1,8 @@
-//! The header of a batch: 128 bytes, followed by its entries, filling whole pages; the payload lies behind it.
-//! Each header carries the checksum of the one before it, so that recovery follows one unbroken chain.
+//! The header of a journal batch.
+//!
+//! A header has 128 bytes of fields, followed by the batch's entries, and is padded to whole pages. The
+//! payload follows it. Each header contains the checksum of its predecessor, so recovery can verify that the
+//! batches form an unbroken chain.
 
 use super::crc_without;
 use proto::limits::BLOCK;
@@ -10,24 +13,25 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 const MAGIC: [u8; 8] = *b"BLOCKDJR";
 const CRC_AT: usize = 8;
-/// Most header pages of a batch.
+/// Maximum length of a header in pages.
 pub const HEADER_PAGES_MAX: usize = 4;
-/// Units (128 bytes) that fit behind the head in that many pages.
+/// Maximum number of 128-byte entry units in a header.
 pub const UNITS_MAX: usize = HEADER_PAGES_MAX * BLOCK / RECORD_BYTES - 1;
 
-/// What a header says besides its entries.
+/// The fields of a batch header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Header {
-    /// Number of the batch; 1 and up, without gaps.
+    /// The batch's sequence number. Numbers start at 1 and have no gaps.
     pub seq: u64,
-    /// The drive's open number when it was written.
+    /// The drive's mount count when the batch was written.
     pub open: u64,
-    /// Its place, in pages since format.
+    /// The batch's journal position, in pages since the format.
     pub position: u64,
-    /// Checksum of the header before it.
+    /// The checksum of the previous header.
     pub prev: u32,
-    /// Batches up to here were flushed when it was written.
+    /// All batches up to this sequence number were flushed when this one was sealed.
     pub flushed: u64,
+    /// Number of payload blocks after the header.
     pub payload_blocks: u32,
 }
 
@@ -50,14 +54,18 @@ struct Raw {
 }
 const _: () = assert!(size_of::<Raw>() == RECORD_BYTES);
 
-/// Header pages that `units` need.
+/// Returns the length in pages of a header with `units` entry units.
 #[must_use]
 pub fn header_pages(units: usize) -> usize {
     ((units + 1) * RECORD_BYTES).div_ceil(BLOCK)
 }
 
 impl Header {
-    /// The header's pages, and their checksum. `fill` writes the units.
+    /// Encodes the header, and returns its pages and its checksum. `fill` writes the entry units.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `units` exceeds [`UNITS_MAX`].
     #[must_use]
     pub fn encode(&self, drive: DriveId, units: usize, fill: impl FnOnce(&mut [u8])) -> (Payload, u32) {
         assert!(units <= UNITS_MAX, "a batch has at most UNITS_MAX units");
@@ -86,7 +94,8 @@ impl Header {
         (out.freeze(), crc)
     }
 
-    /// How many pages the header at the start of `page` claims to have; `None` if it is none of ours.
+    /// Returns the unverified length in pages of the header at the start of `page`, or `None` if the page
+    /// does not start with a header of this drive.
     #[must_use]
     pub fn claimed_pages(page: &[u8], drive: DriveId) -> Option<usize> {
         let (raw, _) = Raw::read_from_prefix(page).ok()?;
@@ -95,7 +104,8 @@ impl Header {
         (ours && (1..=HEADER_PAGES_MAX).contains(&pages)).then_some(pages)
     }
 
-    /// Bytes that the header at the start of `bytes` uses, the padding of its last page left out; `None` if it is none.
+    /// Returns the unverified length in bytes, without padding, of the header at the start of `bytes`, or
+    /// `None` if there is no header of this drive.
     #[must_use]
     pub fn used(bytes: &[u8], drive: DriveId) -> Option<usize> {
         Header::claimed_pages(bytes, drive)?;
@@ -104,7 +114,8 @@ impl Header {
         (units <= UNITS_MAX).then_some((units + 1) * RECORD_BYTES)
     }
 
-    /// A whole header (its claimed pages): what it says, its checksum, its units. `None` if it is damaged.
+    /// Verifies a header that fills `bytes` exactly, and returns its fields, its checksum and its entry
+    /// units. Returns `None` if it is damaged.
     #[must_use]
     pub fn decode(bytes: &[u8], drive: DriveId) -> Option<(Header, u32, &[u8])> {
         let pages = Header::claimed_pages(bytes, drive)?;

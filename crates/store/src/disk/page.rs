@@ -1,5 +1,10 @@
-//! Pages of the extent table and of the records: the effect of the journal up to a position that they name.
-//! Each page has two slots, which are written in turn.
+//! The pages of the extent table and of the record zone.
+//!
+//! A page is a checkpoint: it includes the effect of all journal batches up to the one named in its header.
+//! Each page has two copies that are written alternately, so a torn write leaves the previous copy intact.
+//!
+//! Table pages hold one [`RawExtent`] per physical extent. Record pages hold fixed-size [`Slot`]s that
+//! describe branches, replicas, retained generations and zero markers.
 
 use super::crc_without;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
@@ -11,20 +16,22 @@ use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 const HEADER: usize = 128;
-/// Bytes of one table entry.
+/// Size of a table entry in bytes.
 pub const TABLE_ENTRY: usize = 128;
+/// Table entries per page.
 pub const TABLE_PER_PAGE: usize = (BLOCK - HEADER) / TABLE_ENTRY;
-/// Bytes of one record slot.
+/// Size of a record slot in bytes.
 pub const RECORD_SLOT: usize = 256;
+/// Record slots per page.
 pub const RECORDS_PER_PAGE: usize = (BLOCK - HEADER) / RECORD_SLOT;
 const CRC_AT: usize = 8;
 
-/// The table page that an extent's entry is in.
+/// Returns the table page that holds the entry of the physical extent with this index.
 #[must_use]
 pub const fn table_page_of(extent: u32) -> u32 {
     extent / TABLE_PER_PAGE_U32
 }
-/// The record page that a slot is in.
+/// Returns the record page that holds a slot.
 #[must_use]
 pub const fn record_page_of(slot: u32) -> u32 {
     slot / RECORDS_PER_PAGE_U32
@@ -34,10 +41,12 @@ pub(crate) const RECORDS_PER_PAGE_U32: u32 = 15;
 const _: () = assert!(TABLE_PER_PAGE_U32 as usize == TABLE_PER_PAGE);
 const _: () = assert!(RECORDS_PER_PAGE_U32 as usize == RECORDS_PER_PAGE);
 
-/// Which zone a page belongs to.
+/// The zone that a metadata page belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Zone {
+    /// The extent table.
     Table,
+    /// The record zone.
     Records,
 }
 impl Zone {
@@ -63,16 +72,16 @@ struct RawHeader {
 }
 const _: () = assert!(size_of::<RawHeader>() == HEADER);
 
-/// A page's head, checked. The body follows in the same page.
+/// The verified header of one copy of a page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PageHead {
-    /// Rises with each write of this page; 0 if it was never written.
+    /// Counts the writes of this page. It is 0 if the page was never written.
     pub sequence: u64,
-    /// The page includes the effect of all batches up to this one.
+    /// The page includes the effect of all batches up to this sequence number.
     pub upto: u64,
 }
 
-/// Heads a page whose body is filled in.
+/// Writes the header and checksum of page number `index`, whose body is already filled in.
 pub fn seal_page(page: &mut PageBuf, zone: Zone, drive: DriveId, index: u64, head: PageHead) {
     let raw = RawHeader {
         magic: zone.magic(),
@@ -90,7 +99,12 @@ pub fn seal_page(page: &mut PageBuf, zone: Zone, drive: DriveId, index: u64, hea
     bytes[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// The head of one slot's page; `None` if it is damaged. A page of zeroes was never written: it is empty.
+/// Verifies one copy of a page and returns its header, or `None` if it is damaged. A copy that contains only
+/// zeroes is a valid empty page that was never written.
+///
+/// # Panics
+///
+/// Panics if `bytes` is not exactly one page long.
 #[must_use]
 pub fn open_page(bytes: &[u8], zone: Zone, drive: DriveId, index: u64) -> Option<PageHead> {
     assert_eq!(bytes.len(), BLOCK, "one page");
@@ -103,7 +117,12 @@ pub fn open_page(bytes: &[u8], zone: Zone, drive: DriveId, index: u64) -> Option
     whole.then(|| PageHead { sequence: raw.sequence.get(), upto: raw.upto.get() })
 }
 
-/// The newer of a page's two slots (`bytes`: both, one after the other): slot, head, body. `None`: both damaged.
+/// Selects the newer valid copy of a page, and returns its number (0 or 1), header and body. Returns `None`
+/// if both copies are damaged.
+///
+/// # Panics
+///
+/// Panics if `bytes` is not exactly two pages long.
 #[must_use]
 pub fn newest_slot(bytes: &[u8], zone: Zone, drive: DriveId, index: u64) -> Option<(u8, PageHead, &[u8])> {
     let (a, b) = bytes.split_at(BLOCK);
@@ -117,21 +136,27 @@ pub fn newest_slot(bytes: &[u8], zone: Zone, drive: DriveId, index: u64) -> Opti
     Some((slot, heads[usize::from(slot)]?, &page[HEADER..]))
 }
 
-/// State of one block of an extent in its generation.
+/// The state of one block within one generation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Presence {
+    /// Not written in this generation. Reads fall through to older generations.
     #[default]
     Absent,
+    /// Holds data.
     Data,
+    /// Reads as zeroes and hides older generations.
     Zero,
 }
 
-/// Two bits for each of 16 blocks.
+/// The [`Presence`] of an extent's 16 blocks, in two bits each.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub struct States(pub u32);
 impl States {
+    /// Every block holds data.
     pub const ALL_DATA: States = States(0x5555_5555);
+    /// Every block is zero.
     pub const ALL_ZERO: States = States(0xaaaa_aaaa);
+    /// Returns the state of a block (0 to 15).
     #[must_use]
     pub fn get(self, block: u32) -> Presence {
         match self.0 >> (2 * block) & 3 {
@@ -140,6 +165,7 @@ impl States {
             _ => Presence::Zero,
         }
     }
+    /// Sets the state of a block (0 to 15).
     pub fn set(&mut self, block: u32, p: Presence) {
         let bits = match p {
             Presence::Absent => 0,
@@ -148,15 +174,17 @@ impl States {
         };
         self.0 = self.0 & !(3 << (2 * block)) | bits << (2 * block);
     }
-    /// Any block with bytes?
+    /// Returns true if any block holds data.
     #[must_use]
     pub fn any_data(self) -> bool {
         self.0 & 0x5555_5555 != 0
     }
+    /// Returns true if any block is zero.
     #[must_use]
     pub fn any_zero(self) -> bool {
         self.0 & 0xaaaa_aaaa != 0
     }
+    /// Returns true if no block has the unused bit pattern `11`.
     #[must_use]
     pub fn is_valid(self) -> bool {
         self.0 & (self.0 >> 1) & 0x5555_5555 == 0
@@ -168,139 +196,179 @@ impl std::fmt::Debug for States {
     }
 }
 
-/// Entry of a physical extent in the table. `generation` 0: free.
+/// The on-disk table entry of a physical extent.
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned, Debug)]
 #[repr(C)]
 pub struct RawExtent {
+    /// The branch of the owning replica.
     pub branch: U64,
+    /// The incarnation of the owning replica.
     pub incarnation: U64,
+    /// The chunk of the owning replica.
     pub chunk: U32,
-    /// Index of the extent within the chunk.
+    /// Index of the logical extent within the chunk.
     pub extent: U32,
+    /// The generation whose blocks the extent holds, or 0 if the extent is free.
     pub generation: U32,
+    /// The epoch of the extent's version.
     pub epoch: U32,
+    /// The sequence number of the extent's version.
     pub seq: U64,
+    /// The blocks' [`States`].
     pub states: U32,
+    /// The encryption key id. Always 0, which means unencrypted.
     pub key: U32,
+    /// Always zero.
     pub reserved: [u8; 16],
+    /// The checksum of each block that holds data.
     pub sums: [U32; BLOCKS_PER_EXTENT as usize],
 }
 const _: () = assert!(size_of::<RawExtent>() == TABLE_ENTRY);
 
 impl RawExtent {
+    /// Returns true if the entry describes an unallocated extent.
     #[must_use]
     pub fn is_free(&self) -> bool {
         self.generation.get() == 0
     }
 }
 
-/// Puts an entry into a table page's buffer.
+/// Stores entry number `at` in the buffer of a table page.
 pub fn put_extent(page: &mut PageBuf, at: usize, e: &RawExtent) {
     let from = HEADER + at * TABLE_ENTRY;
     page.bytes_mut()[from..from + TABLE_ENTRY].copy_from_slice(e.as_bytes());
 }
-/// An entry of a page's body.
+/// Reads entry number `at` from the body of a table page.
 #[must_use]
 pub fn extent_at(body: &[u8], at: usize) -> RawExtent {
     RawExtent::read_from_bytes(&body[at * TABLE_ENTRY..(at + 1) * TABLE_ENTRY]).expect("its length")
 }
 
-/// What a replica's drive keeps about a branch.
+/// The persistent state of a branch that has replicas on this drive.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BranchRecord {
+    /// The branch's id.
     pub branch: BranchId,
+    /// The newest session epoch seen. Requests from older epochs are refused.
     pub epoch: Epoch,
+    /// The node that fenced with this epoch, or 0 if unknown.
     pub holder: NodeId,
+    /// The highest watermarks that a session has reported.
     pub marks: Marks,
-    /// Batch at which its doubt was last cleared (or the record made).
+    /// The journal sequence number at which the record was created or its in-doubt state was last cleared.
     pub clear_seq: u64,
+    /// The highest generation named by a `Create` request. Informational only.
     pub generation: Generation,
+    /// For a clone, the branch and generation that it was created from.
     pub parent: Option<(BranchId, Generation)>,
+    /// The volume's size and chunk size.
     pub geometry: Geometry,
+    /// The volume's name, for metadata recovery and salvage. At most 64 bytes are stored.
     pub name: String,
+    /// The newest retention list applied.
     pub list: ListRecord,
 }
 
-/// What the newest keep-list said that was obeyed; which generations are kept stands in windows of their own.
+/// The scalar fields of the newest retention list applied to a branch. The retained generations are stored
+/// separately, in [`KeepWindow`]s.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ListRecord {
-    /// 0: there was none.
+    /// The list's index, or 0 if no list was ever applied.
     pub index: ListIndex,
-    /// All generations below are sealed. Never falls.
+    /// All generations below this one are sealed. Never decreases.
     pub open: Generation,
-    /// The head's generation at that index. Never falls.
+    /// The head's generation when the list was issued. Never decreases.
     pub head: Generation,
+    /// The list does not apply to replicas with a higher incarnation, which were placed later.
     pub placed: Incarnation,
-    /// The head is a view.
+    /// True if a volume points at the branch, so that its head is a readable view.
     pub named: bool,
 }
 
 impl ListRecord {
-    /// A list speaks of the first generation at least.
+    /// Returns true if there is no list, or if the list's generations are in order.
     fn is_possible(&self) -> bool {
         self.index.0 == 0 || (Generation::FIRST <= self.open && self.open <= self.head)
     }
 }
 
-/// What a drive keeps about one chunk that it has a replica of.
+/// The persistent state of this drive's replica of one chunk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReplicaRecord {
+    /// The replica's branch.
     pub branch: BranchId,
+    /// The replica's chunk.
     pub chunk: ChunkIndex,
+    /// Distinguishes this placement of the replica from earlier and later ones.
     pub incarnation: Incarnation,
+    /// The newest chunk configuration that a session has sent.
     pub configuration: Configuration,
-    /// It holds every kept generation up to here (0: none); while it is `whole`, all below the list's `open` too.
+    /// The replica holds every retained generation up to this one (0 for none). Ignored while `whole` is set.
     pub complete: Generation,
-    /// The newest keep-list calls it in-sync.
+    /// True if the newest retention list counts the replica as in-sync. It then holds every retained
+    /// generation that is sealed.
     pub whole: bool,
-    /// The oldest large write that was dropped, for its data was not there when the drive opened; zero: none. Until the
-    /// branch's doubt ends, or the replica is filled anew.
+    /// The version of the oldest large write that a mount dropped because its data was missing, or zero.
+    /// Reset when the branch's doubt ends or a resync of the replica begins.
     pub lost: Version,
-    /// Batch at which that was last done.
+    /// The journal sequence number at which `lost` was last reset.
     pub clear_seq: u64,
 }
 
-/// Generations of a window.
+/// Generations covered by one [`KeepWindow`].
 pub const WINDOW: u32 = 1536;
 
-/// Which generations of a branch are kept, `WINDOW` of them: those named by a keep-list and not withdrawn since.
+/// The retained generations of a branch within one range of [`WINDOW`] generations.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KeepWindow {
+    /// The branch.
     pub branch: BranchId,
-    /// The first one is `window * WINDOW`.
+    /// The window starts at generation `window * WINDOW`.
     pub window: u32,
-    /// The list that changed it last; information only.
+    /// The retention list that last changed the window. Informational only.
     pub index: ListIndex,
+    /// The generations in the window that a list has retained and no later list has withdrawn.
     pub kept: Generations,
 }
 
-/// Extents that one slot of whole zero extents speaks of.
+/// Extents covered by one [`ZeroWindow`].
 pub const ZEROES: u32 = 1024;
-/// A bit for each of them.
+/// One bit for each extent of a [`ZeroWindow`].
 pub type ZeroBits = [u64; ZEROES as usize / 64];
 
-/// Extents of a replica that are zero as a whole in one generation, where that generation has nothing else.
+/// The zero markers of one generation of a replica, within one range of [`ZEROES`] extents. A marked extent
+/// reads as zeroes wherever the generation holds no other block.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ZeroWindow {
+    /// The replica's branch.
     pub branch: BranchId,
+    /// The replica's chunk.
     pub chunk: ChunkIndex,
+    /// The replica's incarnation.
     pub incarnation: Incarnation,
+    /// The generation that the markers belong to.
     pub generation: Generation,
-    /// The first extent is `window * ZEROES`.
+    /// The window starts at extent `window * ZEROES`.
     pub window: u32,
-    /// At least that of each of them.
+    /// An upper bound for the versions of all markers in the window.
     pub version: Version,
+    /// The marked extents.
     pub bits: ZeroBits,
 }
 
-/// What a record slot holds.
+/// The content of a record slot.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum Slot {
+    /// The slot is unused.
     #[default]
     Empty,
+    /// A branch.
     Branch(BranchRecord),
+    /// A replica.
     Replica(ReplicaRecord),
+    /// A window of a branch's retained generations.
     Keep(KeepWindow),
+    /// A window of a replica's zero markers.
     Zeroes(ZeroWindow),
 }
 
@@ -396,6 +464,7 @@ const KIND_KEEP: u8 = 3;
 const KIND_ZEROES: u8 = 4;
 
 impl Slot {
+    /// Encodes the slot. Unused bytes are zero.
     #[must_use]
     pub fn encode(&self) -> [u8; RECORD_SLOT] {
         let mut out = [0; RECORD_SLOT];
@@ -408,7 +477,7 @@ impl Slot {
         }
         out
     }
-    /// `None`: no slot that this code wrote.
+    /// Decodes a slot, or returns `None` if its kind is unknown or its fields are invalid.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Slot> {
         match bytes.first()? {
@@ -421,12 +490,12 @@ impl Slot {
         }
     }
 }
-/// Puts a record slot into a record page's buffer.
+/// Stores slot number `at` in the buffer of a record page.
 pub fn put_slot(page: &mut PageBuf, at: usize, slot: &Slot) {
     let from = HEADER + at * RECORD_SLOT;
     page.bytes_mut()[from..from + RECORD_SLOT].copy_from_slice(&slot.encode());
 }
-/// A slot of a record page's body.
+/// Decodes slot number `at` from the body of a record page.
 #[must_use]
 pub fn slot_at(body: &[u8], at: usize) -> Option<Slot> {
     Slot::decode(&body[at * RECORD_SLOT..(at + 1) * RECORD_SLOT])

@@ -1,5 +1,7 @@
-//! The superblock: whose the drive is, where its zones lie, where the journal begins, what opening found.
-//! Two copies of up to 16 pages; the newer valid one counts; the other one is overwritten next.
+//! The superblock: the drive's identity and layout, the journal's tail, and the outcome of the last mount.
+//!
+//! There are two copies of up to 16 pages each. The valid copy with the higher sequence number is current,
+//! and the next update overwrites the other copy.
 
 use super::crc_without;
 use crate::event::Failure;
@@ -12,15 +14,17 @@ use zerocopy::little_endian::{U16, U32, U64, U128};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 const MAGIC: [u8; 8] = *b"BLOCKDSB";
-/// Version of the format. A higher one is refused.
+/// The version of the disk format. A drive with any other version is refused.
 pub const VERSION: u16 = 6;
-/// Feature bits that this code knows. Unknown incompatible ones forbid opening; unknown read-only ones too,
-/// for there is no read-only opening yet; unknown compatible ones are kept and ignored.
+/// The incompatible feature bits that this code supports. Any other such bit prevents mounting. Unknown
+/// *compatible* bits are preserved and ignored.
 pub const KNOWN_INCOMPATIBLE: u64 = 0;
+/// The read-only feature bits that this code supports. Any other such bit also prevents mounting, because
+/// there is no read-only mount.
 pub const KNOWN_READ_ONLY: u64 = 0;
-/// Openings remembered.
+/// Maximum length of the mount history.
 pub const OPENINGS_MAX: usize = 32;
-/// Dropped entries that fit.
+/// Capacity of [`Superblock::dropped`].
 pub const DROPPED_MAX: usize = (COPY_PAGES - 1) * BLOCK / DROPPED_BYTES;
 const DROPPED_BYTES: usize = 12;
 const COPY_PAGES: usize = 16;
@@ -30,57 +34,70 @@ const FLAG_CLEAN: u32 = 1;
 const FLAG_TRUSTED: u32 = 2;
 const FLAG_WRITE_THROUGH: u32 = 4;
 
-/// An entry of the journal: its batch, and its place there.
+/// Identifies a journal entry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct EntryId {
+    /// The sequence number of the entry's batch.
     pub seq: u64,
+    /// The entry's index within the batch.
     pub index: u32,
 }
 
-/// What a superblock says, checked.
+/// A verified, decoded superblock.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Superblock {
-    /// Kept as found.
+    /// Compatible feature bits, preserved as they were read.
     pub compatible: u64,
+    /// Increases with each update. Identifies the newer copy.
     pub sequence: u64,
+    /// The cluster that owns the drive.
     pub cluster: ClusterId,
+    /// The node that owns the drive.
     pub node: NodeId,
+    /// The drive's id.
     pub drive: DriveId,
-    /// Closed cleanly: everything flushed.
+    /// True if the drive was shut down cleanly, with everything flushed.
     pub clean: bool,
-    /// metad has confirmed this opening, or the one before it in the same boot: it serves.
+    /// True if metad confirmed this mount, or an earlier mount in the same boot. Only a trusted drive serves.
     pub trusted: bool,
-    /// The drive had no volatile cache when it was opened.
+    /// True if the drive had no volatile cache when it was mounted.
     pub write_through: bool,
-    /// The kernel's boot id of the last opening; zero if never opened.
+    /// The kernel's boot id at the last mount, or zero if the drive was never mounted.
     pub boot: [u8; 16],
-    /// Counts the openings; headers of the journal carry it.
+    /// The number of mounts. Journal headers carry it, so that leftovers of earlier mounts can be recognized.
     pub open: u64,
-    /// Journal tail: position in pages, batch number, checksum of the header before it.
+    /// The journal position where replay starts, in pages since the format.
     pub tail: u64,
+    /// The sequence number of the batch at the tail.
     pub tail_seq: u64,
+    /// The checksum of the header before the tail.
     pub tail_prev: u32,
-    /// The chunk of the journal's index that leads on from the tail.
+    /// The chunk of the journal index where replay starts.
     pub tail_chunk: u64,
-    /// From this batch on only headers of this open number (or later) count.
+    /// The sequence number at which the last mount found the end of the journal. From here on, only headers
+    /// written by that mount or a later one are valid.
     pub chain_end: u64,
-    /// Batches up to here were flushed when this was written.
+    /// All batches up to this sequence number were flushed when the superblock was written.
     pub flushed: u64,
-    /// Branches whose doubt was last cleared before this batch are in doubt.
+    /// A branch is in doubt if its doubt was last cleared before this sequence number.
     pub doubt_at: u64,
-    /// The opening that metad confirmed last.
+    /// The last mount that metad confirmed.
     pub confirmed: OpenId,
-    /// Writes of table and record pages since the format that were flushed when this was written.
+    /// The total number of flushed writes of table and record pages when the superblock was written. A mount
+    /// that finds fewer has lost the newest copy of a page.
     pub page_writes: u64,
-    /// Record and table pages from here on were never written when this was, nor touched by what was flushed.
+    /// When the superblock was written, record pages from this number on had never been written and no
+    /// flushed entry affected them. A mount can skip them.
     pub record_end: u32,
+    /// The same bound for table pages.
     pub table_end: u32,
-    /// The physical extent with which the scrub goes on.
+    /// The physical extent at which the scrub resumes.
     pub scrubbed: u32,
+    /// The positions of the zones.
     pub layout: Layout,
-    /// Newest last.
+    /// The mount history, oldest first. metad uses it to detect a drive that was rolled back or cloned.
     pub openings: ArrayVec<OpenId, OPENINGS_MAX>,
-    /// Entries of large writes whose data did not survive.
+    /// Entries of large writes whose data did not survive a crash. Every later replay must skip them.
     pub dropped: Vec<EntryId>,
 }
 
@@ -109,7 +126,7 @@ struct Raw {
     flushed: U64,
     doubt_at: U64,
     confirmed: U64,
-    /// Key that the drive's blocks are encrypted with by default; 0 = none, the only value in use.
+    /// The default encryption key of the drive's blocks. Always 0, which means unencrypted.
     key: U32,
     extents: U32,
     drive_pages: U64,
@@ -135,7 +152,11 @@ struct Raw {
 const _: () = assert!(size_of::<Raw>() <= BLOCK);
 
 impl Superblock {
-    /// The bytes of one copy: as many pages as the list of dropped entries needs.
+    /// Encodes one copy, using only as many pages as the list of dropped entries needs.
+    ///
+    /// # Panics
+    ///
+    /// Panics if there are more than [`DROPPED_MAX`] dropped entries.
     #[must_use]
     pub fn encode(&self) -> Payload {
         assert!(self.dropped.len() <= DROPPED_MAX, "large entries are held back before the list overflows");
@@ -154,7 +175,8 @@ impl Superblock {
         out.freeze()
     }
 
-    /// One copy, from its 16 pages; `None` if it is no valid one. `Err` if it is valid and must not be opened.
+    /// Decodes one copy. Returns `None` if the bytes are not a valid superblock, and `Some(Err(_))` if they
+    /// are intact but have an unsupported version or feature.
     pub fn decode(bytes: &[u8]) -> Option<Result<Superblock, Failure>> {
         let (raw, _) = Raw::read_from_prefix(bytes).ok()?;
         let pages = usize::from(raw.pages.get());
@@ -176,7 +198,11 @@ impl Superblock {
         superblock.layout.is_sound().then_some(Ok(superblock))
     }
 
-    /// Refuses what is another's, or smaller than it was. `size` in bytes.
+    /// Checks that this node may mount the drive, which now has `size` bytes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the drive belongs to another cluster or node, or has shrunk since it was formatted.
     pub fn check_owner(&self, cluster: ClusterId, node: NodeId, size: u64) -> Result<(), Failure> {
         if (self.cluster, self.node) != (cluster, node) {
             return Err(Failure::Foreign(HeldBy { cluster: self.cluster, node: self.node }));
@@ -185,7 +211,8 @@ impl Superblock {
         if size < then { Err(Failure::Shrunk { then, now: size }) } else { Ok(()) }
     }
 
-    /// Adds this opening to the list; what metad confirmed last never leaves it.
+    /// Appends a mount to the history. A full history drops its oldest entry, but never the mount that metad
+    /// confirmed last.
     pub fn add_opening(&mut self, opening: OpenId) {
         if self.openings.is_full() {
             let oldest = self.openings.iter().position(|o| *o != self.confirmed).unwrap_or(0);
@@ -307,14 +334,18 @@ impl Raw {
     }
 }
 
-/// The copies found at their two places (16 pages each), and what to go on with: its slot, and itself.
+/// Selects the current superblock from the two copies, and returns the number of its copy (0 or 1) with it.
+///
+/// # Errors
+///
+/// Fails if neither copy is valid, or if either has an unsupported version or feature.
 pub fn newest(copies: [&[u8]; 2]) -> Result<(u8, Superblock), Failure> {
     let mut best: Option<(u8, Result<Superblock, Failure>)> = None;
     for (slot, bytes) in (0u8..).zip(copies) {
         let Some(found) = Superblock::decode(bytes) else { continue };
         let newer = match (&found, &best) {
             (Ok(s), Some((_, Ok(b)))) => s.sequence > b.sequence,
-            // A copy that a newer version of blockd wrote forbids to go on with an older one.
+            // A copy written by a newer version of blockd forbids falling back to the older copy.
             (Ok(_), Some((_, Err(_)))) => false,
             _ => true,
         };

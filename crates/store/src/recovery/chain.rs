@@ -1,7 +1,11 @@
-//! Following the journal's chain: from the tail, header by header, to where it ends: first in the index, which has them
-//! close together, then in the ring. Then the payload of those batches
-//! that nothing says are flushed: they count only if it is whole. What is flushed counts anyhow, and its payload is read
-//! when it is wanted.
+//! Finds the valid batches of the journal.
+//!
+//! [`Walk`] follows the chain of headers from the tail: first through the journal index, where headers are
+//! packed together, and then through the ring. It then verifies the payload of every batch that is not
+//! recorded as flushed, and ends the chain before the first torn one. Flushed batches are always valid, so
+//! their payload is not read until it is needed.
+//!
+//! The walk performs no I/O itself. [`Walk::step`] returns the next read that it needs.
 
 use super::decide::{BODY, Body, CHAIN, Chain, decide};
 use crate::disk::chunk;
@@ -15,64 +19,73 @@ use proto::record::Sum;
 use proto::{DriveId, PageBuf, Payload};
 use std::collections::{BTreeSet, VecDeque};
 
-/// Most pages of the ring that are read at once.
+/// Maximum pages per read of the ring.
 pub const CHUNK: u64 = 256;
 
 /// A batch of the chain.
 pub struct Link {
     pub seq: u64,
     pub position: u64,
+    /// Length in pages, including the header.
     pub pages: u64,
     pub crc: u32,
     pub entries: Vec<Entry>,
-    /// Position of its payload.
+    /// The journal position of the payload.
     pub body: u64,
-    /// Its header without padding, if the index does not have it.
+    /// The header without padding, if the batch was found in the ring and must be added to the index again.
     pub raw: Option<Box<[u8]>>,
 }
 
-/// What the walk wants next.
+/// The result of [`Walk::step`]: a read to perform, or the outcome of the walk.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Bytes of the ring: position and pages.
+    /// Read pages of the ring, and pass them to [`Walk::supply_pages`].
     Read {
         position: u64,
         pages: u64,
     },
-    /// A chunk of the index, by its number.
+    /// Read the index chunk with this number, and pass it to [`Walk::supply_chunk`].
     Chunk(u64),
-    /// What would end the chain cannot be read: it may have been acknowledged.
+    /// The page at this position would end the chain but is unreadable. It may hold an acknowledged write.
     Unreadable(u64),
+    /// The chain is complete.
     End,
+    /// A flushed batch is missing.
     Lost,
 }
 
-/// The walk along the ring.
+/// The state of a walk along the journal.
 pub struct Walk {
     layout: Layout,
     drive: DriveId,
     tail: u64,
+    /// Batches from `chain_end` on are valid only if their mount count is at least `min_mount_count`.
     chain_end: u64,
     least_open: u64,
-    /// Recorded as flushed, as far as is known.
+    /// The highest sequence number known to be flushed.
     pub flushed: u64,
-    /// Contiguous pieces of the ring, by position.
+    /// The parts of the ring read so far, sorted by position.
     chunks: Vec<(u64, Payload)>,
-    /// Pages of the ring that the drive does not give.
+    /// Positions of the ring that could not be read.
     unreadable: BTreeSet<u64>,
+    /// The batches found so far.
     pub links: Vec<Link>,
+    /// The position after the last link. The next three fields are also what the next header must follow.
     position: u64,
     next_seq: u64,
     prev: u32,
     open: u64,
+    /// The values of `prev` and `next_seq` at the tail.
     first_prev: u32,
     first_seq: u64,
-    /// All headers are known; payloads of links before this one have been looked at.
+    /// Set once all headers are known. The payloads of the links before this index have been verified.
     bodies: Option<usize>,
-    /// Chunks of the index that have been followed; the number of the next one; whether that is to be looked at.
+    /// The index chunks followed so far.
     chunks_found: VecDeque<Chunk>,
     next_chunk: u64,
+    /// True while the walk is still in the index.
     indexing: bool,
+    /// Pages of the index read so far.
     index_pages: u64,
 }
 
@@ -105,7 +118,7 @@ impl Walk {
     fn limit(&self) -> u64 {
         self.tail + self.layout.journal_pages
     }
-    /// A page of the ring, if it has been read.
+    /// Returns a page of the ring, if it has been read.
     #[must_use]
     pub fn page(&self, position: u64) -> Option<Payload> {
         let at = self.chunks.partition_point(|c| c.0 <= position).checked_sub(1)?;
@@ -113,17 +126,17 @@ impl Walk {
         let i = usize::try_from(position - start).ok()?;
         (i < bytes.blocks()).then(|| bytes.slice(i, 1))
     }
-    /// What `Step::Read` asked for.
+    /// Supplies the result of a [`Step::Read`].
     pub fn give(&mut self, position: u64, bytes: Payload) {
         let at = self.chunks.partition_point(|c| c.0 <= position);
         self.chunks.insert(at, (position, bytes));
     }
-    /// A page of the ring that cannot be read: it matches no checksum.
+    /// Records that a page of the ring is unreadable. It is treated as zeroes, which match no header.
     pub fn give_unreadable(&mut self, position: u64) {
         self.unreadable.insert(position);
         self.give(position, PageBuf::zeroed(1).freeze());
     }
-    /// Pages from here on that have not been read, at most `most`.
+    /// Requests up to `max_pages` unread pages from `position` on.
     fn want(&self, position: u64, most: u64) -> Step {
         let to_end = self.layout.journal_pages - self.layout.ring(position);
         let next = self.chunks.get(self.chunks.partition_point(|c| c.0 <= position));
@@ -131,7 +144,8 @@ impl Walk {
         let pages = most.min(to_end).min(unread).min((self.limit() - position).max(1));
         Step::Read { position, pages }
     }
-    /// What `Step::Chunk` asked for. Followed as a whole or not at all: then the ring leads on.
+    /// Supplies the result of a [`Step::Chunk`]. A chunk is accepted entirely or not at all. After a rejected
+    /// chunk the walk continues in the ring.
     pub fn give_chunk(&mut self, bytes: &Payload) {
         self.index_pages += bytes.blocks() as u64;
         let before = (self.links.len(), self.position, self.next_seq, self.prev, self.open);
@@ -142,12 +156,13 @@ impl Walk {
             self.indexing = false;
             return;
         };
-        // Only what is flushed gets into the index.
+        // The index lists only flushed batches.
         self.flushed = self.flushed.max(last);
         self.chunks_found.push_back(Chunk::found(self.next_chunk, last));
         self.next_chunk += 1;
     }
-    /// The headers of a chunk: the number of the last one, if each is the next link (or lies before the tail).
+    /// Links the headers of an index chunk and returns the last sequence number. Returns `None` unless every
+    /// header either precedes the tail or is the next link.
     fn follow(&mut self, mut headers: &[u8]) -> Option<u64> {
         let mut last = None;
         while !headers.is_empty() {
@@ -169,7 +184,7 @@ impl Walk {
         last
     }
 
-    /// Goes on as far as what has been read allows.
+    /// Advances as far as the data read so far allows.
     pub fn step(&mut self) -> Step {
         if let Some(from) = self.bodies {
             return self.look_at_bodies(from);
@@ -208,6 +223,8 @@ impl Walk {
         }
     }
 
+    /// Applies the [`CHAIN`] table to the header at `start`, and appends it to the chain if it is the next
+    /// link.
     fn judge(&mut self, start: u64, pages: u64, found: Option<&(Header, u32, &[u8])>) -> Chain {
         let entries = found.and_then(|(_, _, units)| parse(units));
         let facts = match found {
@@ -241,13 +258,15 @@ impl Walk {
         verdict
     }
 
-    /// After `Step::Lost`: what was flushed behind it is given up.
+    /// Ends the chain after a [`Step::Lost`], abandoning the flushed batches behind the gap. Used for
+    /// salvage.
     pub fn end_here(&mut self) {
         self.flushed = self.next_seq.saturating_sub(1);
         self.bodies = Some(0);
     }
 
-    /// All headers are known, and with them what was flushed: now the payloads.
+    /// Called once all headers are known, and with them the highest flushed batch. Continues with the
+    /// payloads.
     fn ended(&mut self) -> Step {
         if self.next_seq <= self.flushed {
             return Step::Lost;
@@ -291,23 +310,23 @@ impl Walk {
         at == link.position + link.pages
     }
 
-    /// Chunks of the index that were followed, and the number of the next one.
+    /// Takes the index chunks that were followed, and returns the number of the next chunk with them.
     pub fn take_chunks(&mut self) -> (VecDeque<Chunk>, u64) {
         (std::mem::take(&mut self.chunks_found), self.next_chunk)
     }
-    /// Pages of the ring and the index that have been read.
+    /// Returns the number of pages read from the ring and the index.
     #[must_use]
     pub fn pages_read(&self) -> u64 {
         self.index_pages + self.chunks.iter().map(|c| c.1.blocks() as u64).sum::<u64>()
     }
-    /// Where the next batch goes: position, number, checksum before it, highest open number seen.
+    /// Returns the point where the next batch continues the chain.
     #[must_use]
     pub fn end(&self) -> (u64, u64, u32, u64) {
         (self.position, self.next_seq, self.prev, self.open)
     }
 }
 
-/// Blocks whose bytes an entry has in the journal, in the order of its payload: block of the extent, sum.
+/// Returns the index within the extent and the checksum of each payload block of an entry, in payload order.
 pub fn block_sums(e: &Entry) -> Vec<(u32, Sum)> {
     match e {
         Entry::Write { first, count, large: false, sums, .. } => {

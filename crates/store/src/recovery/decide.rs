@@ -1,6 +1,8 @@
-//! The decisions of recovery, as data: a row for each case, the first that fits. Tested over all combinations.
+//! The decisions of recovery, written as tables with one row per case.
+//!
+//! Tests check that exactly one row matches each combination of facts, so no case can be overlooked.
 
-/// What a row asks of a fact.
+/// A row's condition on one fact.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Want {
     Yes,
@@ -9,11 +11,11 @@ pub enum Want {
 }
 use Want::{Any, No, Yes};
 
-/// One row: facts wanted, and what to do.
+/// One case: a condition for each fact, and the resulting decision.
 pub struct Row<const N: usize, T: 'static> {
     pub when: [Want; N],
     pub then: T,
-    /// Why: read by people, and by the tests.
+    /// The reason for the decision. It only documents the row.
     #[cfg_attr(not(test), expect(dead_code, reason = "for those who read the table"))]
     pub why: &'static str,
 }
@@ -22,22 +24,29 @@ fn fits<const N: usize>(when: &[Want; N], facts: &[bool; N]) -> bool {
     when.iter().zip(facts).all(|(w, f)| *w == Any || (*w == Yes) == *f)
 }
 
-/// The row that fits the facts. The tables are complete and free of overlap (tested).
+/// Returns the decision of the row that matches the facts.
 pub fn decide<const N: usize, T: Copy>(rows: &'static [Row<N, T>], facts: [bool; N]) -> T {
     rows.iter().find(|r| fits(&r.when, &facts)).expect("the table is complete").then
 }
 
-/// What to do with what lies where the next header should be.
+/// How to treat the bytes at the position where the next batch header is expected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Chain {
+    /// The header is the next link of the chain.
     Take,
     /// The chain ends here.
     End,
-    /// What is missing was flushed.
+    /// A batch that must not be skipped is missing or unusable, so the mount fails.
     Lost,
 }
-/// Facts: it is an intact header of this drive; it has the number and place that are due; it carries the checksum
-/// of the one before; its open number may stand here; we understand its entries; its number was flushed.
+/// Decides whether a header continues the chain. The facts are:
+///
+/// 1. It is an intact header of this drive.
+/// 2. It has the expected sequence number and position.
+/// 3. It contains the checksum of the previous header.
+/// 4. Its mount count is valid at this point of the chain.
+/// 5. Its entries can be decoded.
+/// 6. The expected sequence number was recorded as flushed.
 pub const CHAIN: &[Row<6, Chain>] = &[
     Row { when: [Yes, Yes, Yes, Yes, Yes, Any], then: Chain::Take, why: "the next link" },
     Row { when: [Yes, Yes, Yes, Yes, No, Any], then: Chain::Lost, why: "whole, and not ours to skip" },
@@ -51,33 +60,43 @@ pub const CHAIN: &[Row<6, Chain>] = &[
     Row { when: [Yes, Yes, Yes, No, Any, Yes], then: Chain::Lost, why: "it was flushed" },
 ];
 
-/// What to do with a batch of the chain, by its payload.
+/// How to treat a batch of the chain, given the state of its payload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Body {
+    /// The batch is replayed.
     Take,
-    /// The chain ends before it.
+    /// The chain ends before this batch.
     Cut,
-    /// Replayed, whatever its payload is: blocks that do not match are bad, to be repaired.
+    /// The batch is replayed without verifying its payload. Blocks that later fail their checksum are
+    /// repaired.
     TakeUnseen,
 }
-/// Facts: all payload has been read and matches its checksums; the batch was recorded as flushed.
+/// Decides whether a batch is replayed. The facts are:
+///
+/// 1. The whole payload was read and matches its checksums.
+/// 2. The batch was recorded as flushed.
 pub const BODY: &[Row<2, Body>] = &[
     Row { when: [Yes, Any], then: Body::Take, why: "whole" },
     Row { when: [No, No], then: Body::Cut, why: "torn: never acknowledged as flushed" },
     Row { when: [No, Yes], then: Body::TakeUnseen, why: "never drop what was flushed" },
 ];
 
-/// What to do with the entry of a large write.
+/// How to treat the entry of a large write, whose data bypassed the journal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Large {
+    /// The entry is replayed.
     Replay,
-    /// An earlier opening dropped it.
+    /// An earlier mount dropped the entry.
     Skip,
-    /// Its data did not survive: dropped, and recorded as such.
+    /// The data did not survive. The entry is dropped and listed in the superblock.
     Drop,
 }
-/// Facts: an earlier opening dropped it; the table page includes it; it was recorded as flushed, or nothing can have been lost
-/// since; each block that no newer entry covers matches its checksum.
+/// Decides whether the entry of a large write is replayed. The facts are:
+///
+/// 1. An earlier mount dropped the entry.
+/// 2. The extent's table page already includes the entry.
+/// 3. The entry was recorded as flushed, or no completed write can have been lost since.
+/// 4. Every block that no newer entry covers matches its checksum.
 pub const LARGE: &[Row<4, Large>] = &[
     Row { when: [Yes, Any, Any, Any], then: Large::Skip, why: "its extent may be another's by now" },
     Row { when: [No, Yes, Any, Any], then: Large::Replay, why: "pages speak only of what is flushed" },
@@ -86,8 +105,11 @@ pub const LARGE: &[Row<4, Large>] = &[
     Row { when: [No, No, No, No], then: Large::Drop, why: "its data did not survive" },
 ];
 
-/// Whether a drive's branches fall into doubt.
-/// Facts: closed cleanly; the same boot; the drive has a volatile cache, or had one.
+/// Decides whether a drive's branches are in doubt. The facts are:
+///
+/// 1. The drive was shut down cleanly.
+/// 2. The machine has not rebooted since the last mount.
+/// 3. The drive has a volatile cache, or had one at the last mount.
 pub const DOUBT: &[Row<3, bool>] = &[
     Row { when: [Yes, Any, Any], then: false, why: "everything was flushed" },
     Row { when: [No, Yes, Any], then: false, why: "the drive's cache has lived through it" },

@@ -1,13 +1,14 @@
-//! Ranges of numbers, merged: a ring may name a million discards of one chunk.
+//! A compact set of integers. The journal may hold a million discards of one chunk, so replay merges their
+//! ranges.
 
 use std::collections::BTreeMap;
 
-/// What has been inserted, as few ranges as it takes.
+/// A set stored as disjoint, non-adjacent ranges. The map leads from a range's start to its exclusive end.
 #[derive(Clone, Default, Debug)]
 pub struct Ranges(BTreeMap<u32, u32>);
 
 impl Ranges {
-    /// Everything in `first .. end`.
+    /// Adds `first..end` to the set.
     pub fn insert(&mut self, mut first: u32, mut end: u32) {
         if first >= end {
             return;
@@ -27,7 +28,7 @@ impl Ranges {
     pub fn contains(&self, at: u32) -> bool {
         self.0.range(..=at).next_back().is_some_and(|(_, end)| at < *end)
     }
-    /// Those parts of `first .. end` that are in it.
+    /// Returns the intersection of the set with `first..end`, as `(start, end)` pairs.
     pub fn within(&self, first: u32, end: u32) -> impl Iterator<Item = (u32, u32)> + '_ {
         let before = self.0.range(..first).next_back();
         let all = before.into_iter().chain(self.0.range(first..end.max(first)));

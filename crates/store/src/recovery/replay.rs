@@ -1,7 +1,11 @@
-//! Replay: the entries of the chain, in its order, over the pages as they were found.
+//! Rebuilds the in-memory state by applying the journal's entries to the checkpointed pages.
 //!
-//! What belongs to the table (who owns an extent) is left to a page that includes the entry; what belongs to the
-//! overlay is always done again. The order is the journal's, never the versions'.
+//! Entries are applied in journal order, never in version order. An entry's effect on the extent table (which
+//! replica owns a physical extent) is skipped if the table page already includes the entry. Its effect on the
+//! overlay is always repeated, because later entries supersede it in the same order as before.
+//!
+//! The mount calls [`Replay::new`], [`Replay::load_table`], [`Replay::select_large_checks`],
+//! [`Replay::verify_large`], [`Replay::run`] and [`Replay::finish`], in that order.
 
 use super::chain::{Link, Walk, block_sums};
 use super::decide::{LARGE, Large, decide};
@@ -27,18 +31,19 @@ use proto::{DriveId, Generation, Map, Payload, Set, Version};
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 
-/// An extent of a replica that is here: its number, the extent, the generation.
+/// A logical extent in one generation: the replica, the extent's index within the chunk, and the generation.
 type Key = (u32, u32, Generation);
 
-/// What the overlay will hold of an extent.
+/// The future overlay content of one extent.
 #[derive(Default)]
 struct Pending {
     version: Option<Version>,
-    /// Where its blocks begin in `Blocks`.
+    /// The head of the extent's list in [`Blocks`], as an index plus one.
     first: Option<NonZeroU32>,
 }
 
-/// Blocks of all extents, chained: a full ring has half a million, and none of them costs an allocation.
+/// The pending blocks of all extents, as linked lists in one vector. A full ring has half a million blocks,
+/// so an allocation per block or extent would be too slow.
 #[derive(Default)]
 struct Blocks(Vec<(Block, Option<NonZeroU32>)>);
 impl Blocks {
@@ -71,37 +76,45 @@ impl Blocks {
     }
 }
 
-/// An entry of a large write whose data must be looked at.
+/// A large write whose data must be verified.
 struct Check {
     id: EntryId,
     home: Px,
     key: Key,
     sums: [Sum; 16],
-    /// Blocks that no newer entry covers, those apart that must be looked at themselves.
+    /// The blocks to verify: those that no newer entry is certain to cover.
     bare: u16,
 }
 
+/// The state of a replay.
 pub(crate) struct Replay {
     walk: Walk,
     superblock: Superblock,
     pub records: Records,
+    /// Record slots whose branch or replica is missing. They are emptied.
     orphans: Vec<u32>,
+    /// Record slots that replay changed, each with the batch that changed it.
     touched_records: Vec<(u32, u64)>,
+    /// The entries of large writes to skip.
     pub dropped: Vec<EntryId>,
     table: Table,
-    /// Per table page: slot, sequence, and what it includes.
+    /// The newest copy of each table page.
     heads: Vec<(u8, u64, u64)>,
+    /// Table entries that replay changed, each with the batch that changed it.
     touched: Vec<(Px, u64)>,
-    /// Keys of the chain's entries, and ranges of its zeroes: whose owners are kept track of.
+    /// The extents that entries refer to. `owners` tracks only these and the ones in `zeroed`.
     wanted: Set<Key>,
+    /// Per replica, the extents that discards cover.
     zeroed: Map<u32, Ranges>,
+    /// The physical extents that hold each logical extent. There can be several, because table pages were
+    /// written at different times.
     owners: Map<Key, Vec<Px>>,
-    /// Which entry of the chain, counted from its first, took a home for an extent that had none; the last one, if several did. And
-    /// the entry that is being replayed.
+    /// For each physical extent, the last entry that allocated it, counted from the start of the chain.
     born: Map<Px, u64>,
+    /// The entry being replayed, counted in the same way.
     at: u64,
-    /// Homes that entries name, and that are not the extent's: of a large write that was dropped. While such an entry is in the
-    /// ring they are nobody's.
+    /// Physical extents of dropped large writes that later entries still refer to. They must not be allocated
+    /// while those entries are in the ring, or the next replay would claim them again.
     void: BTreeSet<Px>,
     checks: Vec<Check>,
     pending: Map<Key, Pending>,
@@ -110,6 +123,7 @@ pub(crate) struct Replay {
 }
 
 impl Replay {
+    /// Replays the entries that change records. `upto` holds the newest batch that each record page includes.
     pub fn new(
         walk: Walk,
         superblock: Superblock,
@@ -150,7 +164,7 @@ impl Replay {
         self.walk.end()
     }
 
-    /// The newest batch that a page of the table includes.
+    /// Returns the newest batch that any table page includes.
     pub fn pages_know(&self) -> u64 {
         self.heads.iter().map(|h| h.2).max().unwrap_or(0)
     }
@@ -158,11 +172,13 @@ impl Replay {
         self.walk.pages_read()
     }
 
+    /// Resolves an on-disk key. Returns `None` if its replica has been deleted.
     fn key(&self, k: &ExtentKey) -> Option<Key> {
         let n = self.records.replica_number(k.branch, k.chunk)?;
         (self.records.replica(n).record.incarnation == k.incarnation).then_some((n, k.extent, k.generation))
     }
 
+    /// Collects the extents that the journal refers to.
     fn list_keys(&mut self) {
         let mut wanted = Set::default();
         let mut zeroed: Map<u32, Ranges> = Map::default();
@@ -196,9 +212,8 @@ impl Replay {
         self.wanted.contains(key) || self.zeroed.get(&key.0).is_some_and(|z| z.contains(key.1))
     }
 
-    // ------------------------------------------------------------------------------------------ table
 
-    /// Table pages, both slots of each.
+    /// Loads table pages starting at page `from`. `bytes` holds both copies of each page.
     pub fn take_table(&mut self, from: u64, bytes: &Payload) -> Result<(), Failure> {
         let drive = self.superblock.drive;
         for (page, both) in (from..).zip(bytes.bytes().chunks_exact(2 * BLOCK)) {
@@ -243,19 +258,21 @@ impl Replay {
             self.owners.entry(key).or_default().push(px);
         }
     }
-    /// The extent's page includes the effect of this batch.
+    /// Returns true if the extent's table page includes the effect of batch `seq`.
     fn includes(&self, px: Px, seq: u64) -> bool {
         self.heads.get(px as usize / TABLE_PER_PAGE).is_some_and(|h| h.2 >= seq)
     }
-    /// The same, of an extent that an entry names and that may not exist.
+    /// Like [`Replay::includes`], for an extent number from the journal that may be out of range.
     fn included(&self, px: Px, seq: u64) -> bool {
         px < self.table.len() && self.includes(px, seq)
     }
 
-    // ------------------------------------------------------------------------------------------ large entries
 
-    /// Which large entries must be looked at: newest first, each block against the newest entry that covers it. `whole`: nothing that
-    /// had completed can be lost, and their data had: what does not match has rotted.
+    /// Selects the large writes whose data must be verified.
+    ///
+    /// The journal is scanned backwards, so that blocks overwritten by newer entries are excluded. If
+    /// `nothing_lost` is set, every completed write survived. A mismatch is then corruption and not a lost
+    /// write, so nothing needs verifying.
     pub fn list_larges(&mut self, whole: bool) {
         let already: BTreeSet<EntryId> = self.dropped.iter().copied().collect();
         let mut covered: Map<Key, u16> = Map::default();
@@ -285,7 +302,8 @@ impl Replay {
                             let bare = !(covered.get(&key).copied().unwrap_or(0) | over);
                             checks.push(Check { id, home: *home, key, sums: *sums, bare });
                         }
-                        // One that may be dropped covers nothing yet: what it hides must be whole then.
+                        // An entry that may still be dropped covers nothing, because the data beneath it
+                        // would become visible again.
                         if !skip && !unsure {
                             *covered.entry(key).or_insert(0) |= mask;
                         }
@@ -306,11 +324,12 @@ impl Replay {
         }
         self.checks = checks;
     }
-    /// The home of the `at`-th large entry to be looked at.
+    /// Returns the physical extent to read for check number `at`, or `None` if no check remains.
     pub fn large_home(&self, at: usize) -> Option<Px> {
         self.checks.get(at).map(|c| c.home).filter(|px| *px < self.table.len())
     }
-    /// `None`: it cannot be read.
+    /// Performs check number `at`, and drops the entry if its data is missing. `bytes` is `None` if the
+    /// extent is unreadable.
     pub fn take_large(&mut self, at: usize, bytes: Option<&Payload>) {
         let c = &self.checks[at];
         let hidden = self.checks[..at].iter().any(|n| n.key == c.key && !self.dropped.contains(&n.id));
@@ -321,8 +340,8 @@ impl Replay {
         }
     }
 
-    // ------------------------------------------------------------------------------------------ replay
 
+    /// Applies all entries, except the dropped ones, to the table and the pending overlay.
     pub fn run(&mut self) -> Result<(), Failure> {
         let dropped: BTreeSet<EntryId> = self.dropped.iter().copied().collect();
         self.dropped = dropped.iter().copied().filter(|d| d.seq >= self.superblock.tail_seq).collect();
@@ -343,7 +362,8 @@ impl Replay {
         Ok(())
     }
 
-    /// The replica's record says so until the doubt ends: who asks for it may know that the write had been flushed.
+    /// Records a dropped write in its replica's record until the doubt ends. The session that recovers the
+    /// volume may know from another replica that the write was durable, and must then resync this one.
     fn note_lost(&mut self, seq: u64, e: &Entry) {
         let Entry::Write { key, version, .. } = e else { return };
         let Some((n, ..)) = self.key(key) else { return };
@@ -355,6 +375,7 @@ impl Replay {
         }
     }
 
+    /// Applies one entry of batch `seq`, whose payload starts at journal position `at`.
     fn entry(&mut self, seq: u64, at: u64, e: &Entry) -> Result<(), Failure> {
         match e {
             Entry::Write { key, large: true, version, home, sums, .. } => {
@@ -372,8 +393,9 @@ impl Replay {
             Entry::Pull { key, version, masks, home, sums, .. } => {
                 if let Some(key) = self.key(key) {
                     let Some(home) = *home else {
-                        // There was no home then: what older entries say of the extent (zeroes that were bits) is over. One that
-                        // it was given since may stand in its page already.
+                        // The extent had no physical extent at that time, so the zeroes that older entries
+                        // left pending no longer apply. A physical extent allocated later may already be in
+                        // its table page.
                         self.pending.remove(&key);
                         return Ok(());
                     };
@@ -415,7 +437,8 @@ impl Replay {
         Ok(())
     }
 
-    /// The extent must have an owner from here on: the home that the entry names, unless it has one already.
+    /// Ensures that the logical extent has a physical extent. The one that the entry names is used unless
+    /// another is already assigned.
     fn claim(&mut self, seq: u64, key: Key, home: Px) -> Result<(), Failure> {
         let owners = self.owners.get(&key).map_or(&[][..], |o| o);
         let (owned, is_it) = (!owners.is_empty(), owners.contains(&home));
@@ -433,6 +456,7 @@ impl Replay {
         }
         self.take(seq, key, home, States::default(), [0; 16], Version::ZERO)
     }
+    /// Assigns a free physical extent to a logical extent.
     fn take(
         &mut self,
         seq: u64,
@@ -449,7 +473,8 @@ impl Replay {
         self.touched.push((px, seq));
         Ok(())
     }
-    /// Other homes of the same extent are free, unless their page knows better.
+    /// Frees the other physical extents of a logical extent, unless their table page is newer than batch
+    /// `seq`.
     fn free_others(&mut self, seq: u64, key: Key, but: Px) {
         let Some(all) = self.owners.remove(&key) else { return };
         let (gone, kept): (Vec<Px>, Vec<Px>) =
@@ -481,6 +506,7 @@ impl Replay {
         Ok(())
     }
 
+    /// Raises the version of an extent to at least `version`.
     fn raise(&mut self, key: Key, version: Version) {
         let p = self.pending.entry(key).or_default();
         let known = p.version.unwrap_or_else(|| {
@@ -490,12 +516,12 @@ impl Replay {
         p.version = Some(known.max(version));
     }
 
-    /// Blocks whose bytes the journal has.
+    /// Adds the blocks whose bytes are in the entry's payload.
     fn data(&mut self, seq: u64, at: u64, key: Key, version: Version, e: &Entry) {
         let pending = self.pending.entry(key).or_default();
         for (position, (block, sum)) in (at..).zip(block_sums(e)) {
             let page = self.walk.page(position);
-            // Bytes of what is flushed may not have been read: they are looked at when they are loaded.
+            // The payload of a flushed batch may not have been read. It is verified when it is loaded.
             let bad = page.as_ref().is_some_and(|p| Sum::of(p.bytes()) != sum);
             let what = if bad { What::Bad } else { What::Data };
             let mut b = Block::new(block, what, seq, version);
@@ -503,6 +529,7 @@ impl Replay {
             self.blocks.put(pending, b);
         }
     }
+    /// Adds the blocks in `mask`, which have no bytes in the journal.
     fn bare(&mut self, seq: u64, key: Key, version: Version, mask: u16, what: What) {
         if mask == 0 {
             return;
@@ -515,7 +542,8 @@ impl Replay {
     fn zero(&mut self, seq: u64, (n, g): (u32, Generation), (first, end): (u32, u32), version: Version) {
         for extent in first / BLOCKS_PER_EXTENT..end.div_ceil(BLOCKS_PER_EXTENT) {
             let key = (n, extent, g);
-            // A home that the extent was given later was never zeroed, whatever its page shows by now.
+            // The discard does not apply to a physical extent allocated after it, even if the table page
+            // already shows that extent.
             let there = |px: &Px| self.born.get(px).is_none_or(|at| *at <= self.at);
             let home = self.owners.get(&key).is_some_and(|o| o.iter().any(there));
             if home || self.pending.contains_key(&key) {
@@ -525,9 +553,8 @@ impl Replay {
         }
     }
 
-    // ------------------------------------------------------------------------------------------ results
 
-    /// The ring as it was found.
+    /// Adds the chain's batches to `journal`, and returns the matching index.
     pub fn fill_journal(&mut self, journal: &mut Journal, layout: &Layout, drive: DriveId) -> Index {
         let (chunks, next) = self.walk.take_chunks();
         let listed = chunks.back().map_or(0, |c| c.last);
@@ -545,7 +572,7 @@ impl Replay {
         index
     }
 
-    /// Hands everything over; gives back the blocks that the table may show at once: batch, extent, block.
+    /// Moves the results into `disk`. Returns the overlay blocks that need no writeback, in journal order.
     pub fn finish(mut self, disk: &mut Disk) -> Result<Vec<(u64, Px, u8)>, Failure> {
         let mut pages = Pages::new(self.superblock.layout.table_pages);
         for (page, (slot, sequence, _)) in (0..).zip(&self.heads) {
@@ -557,7 +584,7 @@ impl Replay {
         for (slot, seq) in &self.touched_records {
             disk.record_pages.touch(record_page_of(*slot), *seq);
         }
-        // A replica without its branch cannot be; its slot is empty from now on.
+        // Slots without their branch or replica can only result from damage. They are rewritten as empty.
         for slot in &self.orphans {
             disk.record_pages.touch(record_page_of(*slot), self.superblock.tail_seq);
         }
@@ -610,7 +637,8 @@ impl Replay {
     }
 }
 
-/// Entries on records, over the slots as their pages show them. Gives back which slots changed, and by which batch.
+/// Applies slot and watermark entries to the checkpointed slots. Returns each changed slot with the batch
+/// that changed it.
 fn replay_records(links: &[Link], slots: &mut [Slot], upto: &[u64]) -> Vec<(u32, u64)> {
     let mut touched = Vec::new();
     for link in links {
@@ -644,7 +672,8 @@ fn bits_of(bits: &[u32; 16]) -> impl Iterator<Item = u32> + '_ {
     (0..512u32).filter(|i| bits[(i / 32) as usize] >> (i % 32) & 1 == 1)
 }
 
-/// Blocks of an extent that lie in `first .. end` (blocks of the chunk).
+/// Returns the mask of the blocks of `extent` that lie in `first..end`, which are block indexes within the
+/// chunk.
 fn range_mask(extent: u32, first: u32, end: u32) -> u16 {
     let base = extent * BLOCKS_PER_EXTENT;
     let from = first.clamp(base, base + BLOCKS_PER_EXTENT) - base;
