@@ -1,48 +1,63 @@
-//! The extent store: one drive's journal, overlay, extent table and replica records.
+//! The extent store: the storage engine for one drive.
 //!
-//! Pure: a state machine. Requests and completions of I/O go in by [`Store::handle`], effects come out of
-//! [`Store::poll`] and are drained before the next event. The same code runs in blockd and in the simulator.
+//! A store keeps replicas of volume chunks in 64 KiB extents, with a checksum for every 4 KiB block. It
+//! knows nothing about other replicas; sessions replicate by sending the same writes to several stores.
+//!
+//! [`Store`] is a deterministic state machine without I/O, clocks or threads, so the same code runs in the
+//! daemon and in the simulator. The I/O layer passes each [`Event`] to [`Store::handle`], carries out the
+//! [`Effect`]s from [`Store::poll`], and sends [`Event::Wake`] at the time from [`Store::next_wake`].
+//!
+//! # Design
+//!
+//! Every change is appended to a **journal** and acknowledged when that write completes. An in-memory
+//! **overlay** maps the changed blocks to their positions in the journal. A background **checkpoint** later
+//! copies them to the **data zone**, writes the changed pages of the **extent table** and of the branch and
+//! replica **records**, and advances the journal's tail. Mounting a drive replays the journal from that tail.
+//!
+//! Snapshots are copy-free. Each write belongs to a **generation**, and a logical extent has a separate
+//! physical extent for every generation in which it was written. A **view** (a snapshot or the head) reads
+//! each block from the newest generation that it includes. Garbage collection frees the extents that no
+//! retained view needs.
+//!
+//! # Where to start reading
+//!
+//! | path | contents |
+//! | --- | --- |
+//! | `event.rs` | the interface |
+//! | `store.rs`, `context.rs`, `disk.rs` | the parts of the store and the state that they share |
+//! | `write/`, `read.rs` | the data path |
+//! | `journal/`, `checkpoint/` | the ring, and how it is emptied |
+//! | `recovery/` | mounting and replay |
+//! | `space/` | the extent table, credits and zero markers |
+//! | `replica/` | records, fencing, retention lists and manifests |
+//! | `background/` | garbage collection, scrubbing and bad blocks |
+//! | `format/` | the bytes on the drive, specified in `docs/internals/disk-format.md` |
+//! | `medium.rs` | a simulated drive for tests |
 #![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
-mod admin;
-mod admit;
+mod background;
 pub mod bugs;
 mod checkpoint;
-mod commit;
-mod credit;
-pub mod disk;
 pub mod event;
-mod flush;
 pub mod format;
-mod homes;
-mod index;
-pub mod inspect;
-mod intake;
-mod join;
 mod journal;
-mod keep;
-pub mod layout;
-mod listing;
-mod load;
 pub mod medium;
-mod op;
-mod overlay;
-mod pace;
-mod pages;
 mod read;
-mod records;
 mod recovery;
-mod rot;
-mod scrub;
+mod replica;
+mod space;
 mod store;
-mod sweep;
-mod table;
-mod usage;
 pub mod view;
-mod zeroes;
+mod write;
 
 pub use bugs::Bugs;
 pub use event::{Effect, Event, IoId, IoOp, IoResult, Source};
-pub use format::{FormatParams, FormatStep, format};
+pub use format::{FormatParams, FormatStep, format, inspect, layout};
+pub use space::usage::Tally;
 pub use store::{OpenParams, Store};
-pub use usage::Tally;
+
+/// The codecs of the on-disk structures, re-exported from [`mod@format`].
+pub mod disk {
+    pub use crate::format::{entry, header, page, superblock};
+}

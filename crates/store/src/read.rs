@@ -2,14 +2,14 @@
 //!
 //! Reads never wait for the journal. What is read from the drive is pinned meanwhile: nothing overwrites it.
 
-use crate::disk::page::Presence;
+use crate::background::merge::Joining;
+use crate::checkpoint::loader::MEDIA_ERRORS;
 use crate::event::{Failure, IoOp, IoResult, Source};
-use crate::join::Joining;
-use crate::listing::{last_of, mix};
-use crate::load::MEDIA_ERRORS;
-use crate::overlay::What;
+use crate::format::page::Presence;
+use crate::journal::overlay::What;
+use crate::replica::manifest::{last_of, mix};
+use crate::space::table::{NONE, Px, is_bit};
 use crate::store::{Disk, Job, Store};
-use crate::table::{NONE, Px, is_bit};
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, FRAME_PAYLOAD_MAX, READER_EPOCH};
 use proto::message::{BlockState, Reply, Request, Run, Scope, View};
 use proto::record::Sum;

@@ -2,26 +2,26 @@
 //!
 //! Owns all parts and hands events to them. After each event the same `maintain` pushes whatever can be pushed.
 
+use crate::background::bad_blocks::{Rot, Teller};
+use crate::background::gc::Sweeper;
+use crate::background::scrub::Scrubber;
 use crate::bugs::Bugs;
 use crate::checkpoint::Checkpoint;
-use crate::disk::page::{record_page_of, table_page_of};
-use crate::disk::superblock::Superblock;
+use crate::checkpoint::pages::Pages;
+use crate::checkpoint::writeback::Going;
 use crate::event::{Effect, Event, Failure, IoId, IoOp, IoResult, Notice, Source};
-use crate::flush::Flusher;
-use crate::homes::Going;
-use crate::index::Index;
-use crate::intake::Intake;
+use crate::format::layout::Layout;
+use crate::format::page::{record_page_of, table_page_of};
+use crate::format::superblock::Superblock;
 use crate::journal::Journal;
-use crate::layout::Layout;
-use crate::overlay::Overlay;
-use crate::pages::Pages;
+use crate::journal::index::Index;
+use crate::journal::overlay::Overlay;
 use crate::read::ReadJob;
-use crate::records::Records;
 use crate::recovery::{Loss, Recovery};
-use crate::rot::{Rot, Teller};
-use crate::scrub::Scrubber;
-use crate::sweep::Sweeper;
-use crate::table::{NONE, Px, Table};
+use crate::replica::records::Records;
+use crate::space::table::{NONE, Px, Table};
+use crate::write::flush::Flusher;
+use crate::write::intake::Intake;
 use proto::message::{Reply, ReplyFrame};
 use proto::{BranchId, ClusterId, DriveId, Map, NodeId, OpenId, Refusal, Set, Time, Version};
 use slab::Slab;
@@ -60,7 +60,7 @@ pub(crate) enum Job {
     /// Read job, and which of its parts.
     Read(usize, usize),
     /// Replayed blocks whose bytes are read.
-    Load(Vec<crate::load::Unread>),
+    Load(Vec<crate::checkpoint::loader::Unread>),
     /// A page of the records, or of the table, and the sequence that its newest copy has.
     ScrubPage(bool, u32, u64),
 }
@@ -121,7 +121,7 @@ pub struct Store {
     pub(crate) intake: Intake,
     pub(crate) flusher: Flusher,
     pub(crate) checkpoint: Checkpoint,
-    pub(crate) loader: crate::load::Loader,
+    pub(crate) loader: crate::checkpoint::loader::Loader,
     pub(crate) sweeper: Sweeper,
     pub(crate) teller: Teller,
     pub(crate) scrubber: Scrubber,
@@ -130,9 +130,9 @@ pub struct Store {
     pub(crate) sources: Set<Source>,
     pub(crate) credits: u64,
     /// Space kept for zeroes that sessions are about to send.
-    pub(crate) promises: Vec<crate::zeroes::Promise>,
+    pub(crate) promises: Vec<crate::space::markers::Promise>,
     /// Questions that wait for an extent.
-    pub(crate) asked: Vec<crate::credit::Asked>,
+    pub(crate) asked: Vec<crate::space::allocator::Asked>,
     /// Until then extents may come back that writes have borrowed (`credit`).
     pub(crate) lent_until: Time,
     /// Branches whose marks have risen.
@@ -173,7 +173,7 @@ impl Store {
             intake: Intake::default(),
             flusher: Flusher::default(),
             checkpoint: Checkpoint::default(),
-            loader: crate::load::Loader::default(),
+            loader: crate::checkpoint::loader::Loader::default(),
             sweeper: Sweeper::default(),
             teller: Teller::default(),
             scrubber: Scrubber::default(),

@@ -3,12 +3,12 @@
 //! Methods that take a branch or chunk return `None`, `false` or an empty collection if the drive is not
 //! mounted or does not hold the replica. Block and extent indexes are relative to the chunk.
 
-use crate::disk::page::Presence;
-use crate::op::{Op, Then};
-use crate::overlay::Way;
+use crate::format::page::Presence;
+use crate::journal::overlay::Way;
 use crate::read::Bytes;
+use crate::space::table::{NONE, Use, is_bit};
 use crate::store::{Phase, Store};
-use crate::table::{NONE, Use, is_bit};
+use crate::write::op::{Op, Then};
 use proto::control::HeldReplica;
 use proto::found::{FoundBranch, FoundList, FoundReplica};
 use proto::limits::BLOCKS_PER_EXTENT;
@@ -19,7 +19,7 @@ use proto::{
     Incarnation, ListIndex, Marks, NodeId, Payload, Version,
 };
 
-fn found(r: &crate::records::Replica) -> FoundReplica {
+fn found(r: &crate::replica::records::Replica) -> FoundReplica {
     let r = &r.record;
     FoundReplica { chunk: r.chunk, incarnation: r.incarnation, configuration: r.configuration.clone() }
 }
@@ -178,7 +178,7 @@ impl Store {
             let e = disk.table.get(px);
             let entry = disk.overlay.get(px, at).map(|b| b.seq);
             let there = entry.is_some() || e.states.get(at) != Presence::Absent;
-            if there && e.generation <= crate::listing::last_of(view) {
+            if there && e.generation <= crate::replica::manifest::last_of(view) {
                 if is_bit(px) {
                     return disk.table.bit_seq(px) <= disk.journal.flushed;
                 }
@@ -203,7 +203,7 @@ impl Store {
         let range = |op: &Op| {
             let branch = BranchId(op.raw.branch.get());
             if let Some(c) = op.bits.as_ref().filter(|c| c.version.is_some()) {
-                let set: Vec<u32> = crate::zeroes::extents_of(c.window, &c.bits).collect();
+                let set: Vec<u32> = crate::space::markers::extents_of(c.window, &c.bits).collect();
                 let first = set.first()? * BLOCKS_PER_EXTENT;
                 let count = (set.last()? + 1) * BLOCKS_PER_EXTENT - first;
                 let chunk = d.records.replicas.get(c.replica as usize)?.record.chunk;
@@ -331,7 +331,7 @@ impl Store {
                 *epoch = e.version().epoch.max(*epoch);
             }
         }
-        let branch = |b: &crate::records::Branch| {
+        let branch = |b: &crate::replica::records::Branch| {
             let r = &b.record;
             let newest = d.records.branch_number(r.branch).and_then(|n| newest.get(&n)).copied();
             let (written, served) = newest.unwrap_or_default();

@@ -8,12 +8,12 @@
 //! The walk performs no I/O itself. [`Walk::step`] returns the next read that it needs.
 
 use super::decide::{BODY, Body, CHAIN, Chain, decide};
-use crate::disk::chunk;
-use crate::disk::entry::{Entry, parse};
-use crate::disk::header::Header;
-use crate::disk::superblock::Superblock;
-use crate::index::Chunk;
-use crate::layout::Layout;
+use crate::format::chunk;
+use crate::format::entry::{Entry, parse};
+use crate::format::header::Header;
+use crate::format::layout::Layout;
+use crate::format::superblock::Superblock;
+use crate::journal::index::Chunk;
 use proto::limits::BLOCK;
 use proto::record::Sum;
 use proto::{DriveId, PageBuf, Payload};
@@ -40,10 +40,7 @@ pub struct Link {
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step {
     /// Read pages of the ring, and pass them to [`Walk::supply_pages`].
-    Read {
-        position: u64,
-        pages: u64,
-    },
+    Read { position: u64, pages: u64 },
     /// Read the index chunk with this number, and pass it to [`Walk::supply_chunk`].
     Chunk(u64),
     /// The page at this position would end the chain but is unreadable. It may hold an acknowledged write.

@@ -8,21 +8,21 @@ pub mod decide;
 mod ranges;
 pub mod replay;
 
-use crate::disk::entry::Entry;
-use crate::disk::page::{
+use crate::background::bad_blocks::Rot;
+use crate::checkpoint::pages::Pages;
+use crate::event::{Effect, Failure, IoOp, IoResult, Notice, Opened};
+use crate::format::entry::Entry;
+use crate::format::layout::{Layout, SUPERBLOCK_PAGES};
+use crate::format::page::{
     RECORDS_PER_PAGE, Slot, TABLE_PER_PAGE, Zone, extent_at, newest_slot, record_page_of, slot_at,
     table_page_of,
 };
-use crate::disk::superblock::{Superblock, newest};
-use crate::event::{Effect, Failure, IoOp, IoResult, Notice, Opened};
+use crate::format::superblock::{Superblock, newest};
 use crate::journal::Journal;
-use crate::layout::{Layout, SUPERBLOCK_PAGES};
-use crate::overlay::Overlay;
-use crate::pages::Pages;
-use crate::records::Records;
-use crate::rot::Rot;
+use crate::journal::overlay::Overlay;
+use crate::replica::records::Records;
+use crate::space::table::{Table, Use};
 use crate::store::{Disk, Job, Phase, Store, SuperblockWrite};
-use crate::table::{Table, Use};
 use chain::{Step, Walk};
 use decide::{DOUBT, decide};
 use proto::limits::BLOCK;
@@ -462,7 +462,7 @@ fn take_records(r: &mut Recovery, loss: Loss, from: u64, bytes: &Payload) -> Res
 }
 
 impl Disk {
-    pub(crate) fn held(&self, b: &crate::records::Branch) -> Vec<proto::control::HeldReplica> {
+    pub(crate) fn held(&self, b: &crate::replica::records::Branch) -> Vec<proto::control::HeldReplica> {
         let held = |n: &u32| {
             let r = &self.records.replica(*n).record;
             proto::control::HeldReplica { branch: r.branch, chunk: r.chunk, incarnation: r.incarnation }
@@ -472,7 +472,9 @@ impl Disk {
 }
 
 /// A page of the table: its entries that are not free.
-pub(crate) fn table_entries(body: &[u8]) -> impl Iterator<Item = (usize, crate::disk::page::RawExtent)> + '_ {
+pub(crate) fn table_entries(
+    body: &[u8],
+) -> impl Iterator<Item = (usize, crate::format::page::RawExtent)> + '_ {
     (0..TABLE_PER_PAGE).map(|at| (at, extent_at(body, at))).filter(|(_, e)| !e.is_free())
 }
 /// First generation: anything below is no generation.

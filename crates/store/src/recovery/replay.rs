@@ -11,20 +11,20 @@ use super::chain::{Link, Walk, block_sums};
 use super::decide::{LARGE, Large, decide};
 use super::ranges::Ranges;
 use super::{LEAST, Loss, table_entries};
-use crate::disk::entry::{Entry, ExtentKey};
-use crate::disk::page::{
+use crate::checkpoint::pages::Pages;
+use crate::event::Failure;
+use crate::format::entry::{Entry, ExtentKey};
+use crate::format::layout::Layout;
+use crate::format::page::{
     RECORDS_PER_PAGE, Slot, States, TABLE_PER_PAGE, Zone, newest_slot, record_page_of, table_page_of,
 };
-use crate::disk::superblock::{EntryId, Superblock};
-use crate::event::Failure;
-use crate::index::Index;
+use crate::format::superblock::{EntryId, Superblock};
+use crate::journal::index::Index;
+use crate::journal::overlay::{Block, What};
 use crate::journal::{Batch, Journal};
-use crate::layout::Layout;
-use crate::overlay::{Block, What};
-use crate::pages::Pages;
-use crate::records::Records;
+use crate::replica::records::Records;
+use crate::space::table::{NONE, Px, Table, Use};
 use crate::store::Disk;
-use crate::table::{NONE, Px, Table, Use};
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::record::Sum;
 use proto::{DriveId, Generation, Map, Payload, Set, Version};
@@ -212,7 +212,6 @@ impl Replay {
         self.wanted.contains(key) || self.zeroed.get(&key.0).is_some_and(|z| z.contains(key.1))
     }
 
-
     /// Loads table pages starting at page `from`. `bytes` holds both copies of each page.
     pub fn take_table(&mut self, from: u64, bytes: &Payload) -> Result<(), Failure> {
         let drive = self.superblock.drive;
@@ -266,7 +265,6 @@ impl Replay {
     fn included(&self, px: Px, seq: u64) -> bool {
         px < self.table.len() && self.includes(px, seq)
     }
-
 
     /// Selects the large writes whose data must be verified.
     ///
@@ -339,7 +337,6 @@ impl Replay {
             self.dropped.push(c.id);
         }
     }
-
 
     /// Applies all entries, except the dropped ones, to the table and the pending overlay.
     pub fn run(&mut self) -> Result<(), Failure> {
@@ -552,7 +549,6 @@ impl Replay {
             }
         }
     }
-
 
     /// Adds the chain's batches to `journal`, and returns the matching index.
     pub fn fill_journal(&mut self, journal: &mut Journal, layout: &Layout, drive: DriveId) -> Index {

@@ -1,0 +1,7 @@
+//! Branches and replicas: their records, the requests that change those records, and the requests that
+//! describe a replica's content.
+
+pub mod admin;
+pub mod manifest;
+pub mod records;
+pub mod retention;

@@ -1,0 +1,6 @@
+//! Space management: the extent table, allocation policy, zero markers and usage accounting.
+
+pub mod allocator;
+pub mod markers;
+pub mod table;
+pub mod usage;

@@ -1,0 +1,19 @@
+//! The write path, from a session's request to its acknowledgement.
+//!
+//! 1. [`admit`] validates the request, allocates its space and creates an [`op::Op`].
+//! 2. The operation waits in the [`intake`] until the end of the event loop iteration.
+//! 3. [`commit`] seals the queued operations into a batch and writes it to the journal.
+//! 4. When that write and all earlier ones have completed, the batch is applied and acknowledged.
+//! 5. A later [`flush`] makes the batch durable, which allows a checkpoint to write it back.
+//!
+//! A *large write* covers a whole extent and bypasses the journal. Its data goes directly to a newly
+//! allocated physical extent, and its entry is queued only after that write has completed.
+//!
+//! See `docs/internals/consistency.md#the-drive` for the reasons behind the rules.
+
+pub mod admit;
+pub mod commit;
+pub mod flush;
+pub mod intake;
+pub mod op;
+pub mod throttle;
