@@ -55,7 +55,7 @@ pub enum IoResult {
 #[derive(Clone, Debug)]
 #[expect(
     clippy::large_enum_variant,
-    reason = "requests are the common case; a box would cost an allocation each"
+    reason = "requests are the common case, and boxing them would add an allocation to each"
 )]
 pub enum Event {
     /// An operation requested by [`Effect::Io`] has completed.
@@ -188,41 +188,54 @@ pub enum Failure {
     #[error("the drive belongs to node {node} of cluster {cluster:032x}", node = .0.node, cluster = .0.cluster.0)]
     Foreign(HeldBy),
     /// The drive is smaller than it was when it was formatted.
-    #[error("the drive is smaller than when it was formatted: {now} < {then} bytes")]
-    Shrunk { then: u64, now: u64 },
+    #[error("the drive has {now} bytes but was formatted with {then} bytes")]
+    Shrunk {
+        /// The size in bytes when the drive was formatted.
+        then: u64,
+        /// The current size in bytes.
+        now: u64,
+    },
     /// The superblock has these unknown incompatible or read-only feature bits.
-    #[error("disk format needs feature bits {0:#x} that this version does not know")]
+    #[error("the drive uses feature bits {0:#x} that this version of blockd does not support")]
     Features(u64),
     /// The superblock has this unsupported format version.
-    #[error("the drive has format {0}, which this version of blockd does not read")]
+    #[error("the drive has format version {0}, which this version of blockd does not support")]
     Version(u16),
     /// The node has already mounted a drive with the same id. metad cannot tell the two apart.
-    #[error("a drive of the same id is open here already: one of the two is a copy")]
+    #[error("another drive with the same id is already mounted on this node; one of them is a copy")]
     Twin,
     /// metad has told the node that the drive was removed from the cluster.
     #[error("the drive was removed from the cluster")]
     Removed,
     /// The journal lacks batches that were recorded as flushed.
-    #[error("the journal ends before what was recorded as flushed")]
+    #[error("the journal ends before its last flushed batch; the drive has lost data")]
     JournalLost,
     /// The table page or record page with this number has no usable copy, or contradicts other metadata.
-    #[error("both copies of table page {0} are damaged")]
+    #[error("metadata page {0} is corrupt and has no usable copy")]
     TableLost(u64),
     /// The newest copy of a table page or record page is missing, and only an outdated copy remains.
-    #[error("a page of the table or of the records has lost what was written to it last")]
+    #[error("the newest copy of a metadata page is missing; the drive has lost data")]
     PageLost,
     /// A read or write failed.
     #[error("I/O error {errno} at offset {offset}")]
-    Io { errno: i32, offset: u64 },
+    Io {
+        /// The operating system's error number.
+        errno: i32,
+        /// The byte offset of the operation.
+        offset: u64,
+    },
     /// A flush failed.
-    #[error("I/O error {errno} of a flush")]
-    Flush { errno: i32 },
+    #[error("I/O error {errno} during a flush")]
+    Flush {
+        /// The operating system's error number.
+        errno: i32,
+    },
 }
 
 impl Failure {
     /// Describes a failed I/O at byte `offset`. A flush has no offset.
-    pub(crate) fn of_io(at: Option<u64>, errno: i32) -> Failure {
-        at.map_or(Failure::Flush { errno }, |offset| Failure::Io { errno, offset })
+    pub(crate) fn from_io(offset: Option<u64>, errno: i32) -> Failure {
+        offset.map_or(Failure::Flush { errno }, |offset| Failure::Io { errno, offset })
     }
 }
 

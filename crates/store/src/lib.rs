@@ -24,7 +24,7 @@
 //! | path | contents |
 //! | --- | --- |
 //! | `event.rs` | the interface |
-//! | `store.rs`, `context.rs`, `disk.rs` | the parts of the store and the state that they share |
+//! | `store.rs`, `context.rs`, `state.rs` | the parts of the store and the state that they share |
 //! | `write/`, `read.rs` | the data path |
 //! | `journal/`, `checkpoint/` | the ring, and how it is emptied |
 //! | `recovery/` | mounting and replay |
@@ -38,15 +38,19 @@
 
 mod background;
 pub mod bugs;
+mod check;
 mod checkpoint;
+mod context;
 pub mod event;
 pub mod format;
+mod ids;
 mod journal;
 pub mod medium;
 mod read;
 mod recovery;
 mod replica;
 mod space;
+mod state;
 mod store;
 pub mod view;
 mod write;

@@ -16,11 +16,11 @@ use proto::{Map, PageBuf, Payload};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The caller's RNG. It returns a number below its argument, which is at least 1.
-pub type Dice<'a> = &'a mut dyn FnMut(u64) -> u64;
+pub type Rng<'a> = &'a mut dyn FnMut(u64) -> u64;
 
 /// A write of one sector that is not durable yet.
 #[derive(Clone)]
-struct Copy {
+struct SectorWrite {
     io: IoId,
     /// The write's position in completion order, or `None` while it is in flight.
     stamp: Option<u64>,
@@ -28,7 +28,7 @@ struct Copy {
 }
 
 #[derive(Clone)]
-enum Flight {
+enum Pending {
     Read {
         first: u64,
         blocks: u32,
@@ -52,8 +52,8 @@ pub struct Medium {
     /// The durable content of all sectors that are not entirely zero.
     durable: Map<u64, Payload>,
     /// Per sector, the writes that no flush covers yet, oldest first.
-    recent: BTreeMap<u64, Vec<Copy>>,
-    flights: BTreeMap<IoId, Flight>,
+    unflushed: BTreeMap<u64, Vec<SectorWrite>>,
+    pending: BTreeMap<IoId, Pending>,
     /// The number of completed writes.
     stamp: u64,
     /// Sectors that fail when they are read.
@@ -61,7 +61,7 @@ pub struct Medium {
     /// True if every I/O fails.
     broken: bool,
     /// Set while flushes are ignored. Holds the stamp up to which they should have made writes durable.
-    lied: Option<u64>,
+    ignored_flush: Option<u64>,
 }
 
 impl Medium {
@@ -73,17 +73,17 @@ impl Medium {
     /// Panics if `size` is not a multiple of 4 KiB.
     #[must_use]
     pub fn new(size: u64, volatile: bool) -> Medium {
-        assert!(size.is_multiple_of(BLOCK as u64), "a drive is whole sectors");
+        assert!(size.is_multiple_of(BLOCK as u64), "the size must be a multiple of the sector size");
         Medium {
             size,
             volatile,
             durable: Map::default(),
-            recent: BTreeMap::new(),
-            flights: BTreeMap::new(),
+            unflushed: BTreeMap::new(),
+            pending: BTreeMap::new(),
             stamp: 0,
             unreadable: BTreeSet::new(),
             broken: false,
-            lied: None,
+            ignored_flush: None,
         }
     }
     /// Returns the size in bytes.
@@ -98,24 +98,24 @@ impl Medium {
     }
     /// Returns the I/Os in flight, oldest first.
     pub fn in_flight(&self) -> impl Iterator<Item = IoId> + '_ {
-        self.flights.keys().copied()
+        self.pending.keys().copied()
     }
     /// Returns true if no I/O is in flight.
     #[must_use]
     pub fn is_quiet(&self) -> bool {
-        self.flights.is_empty()
+        self.pending.is_empty()
     }
     /// Returns the number of sectors that a power loss could still change.
     #[must_use]
     pub fn unflushed(&self) -> usize {
-        self.recent.len()
+        self.unflushed.len()
     }
 
     /// Writes bytes immediately and durably, for formatting and for tests.
     pub fn put(&mut self, offset: u64, bytes: &Payload) {
         let first = self.sector(offset, bytes.blocks() as u64);
         for i in 0..bytes.blocks() {
-            self.settle(first + i as u64, &bytes.slice(i, 1));
+            self.make_durable(first + i as u64, &bytes.slice(i, 1));
         }
     }
     /// Reads blocks immediately. Each sector has the content of its newest completed write.
@@ -138,7 +138,7 @@ impl Medium {
     /// Returns a hash of the drive's contents, for comparing the outcome of two simulator runs.
     #[must_use]
     pub fn content_hash(&self) -> u64 {
-        let sectors: BTreeSet<u64> = self.durable.keys().chain(self.recent.keys()).copied().collect();
+        let sectors: BTreeSet<u64> = self.durable.keys().chain(self.unflushed.keys()).copied().collect();
         let contents: Vec<_> = sectors.into_iter().map(|s| (s, self.newest(s).map(Payload::bytes))).collect();
         proto::collections::stable_hash(&contents)
     }
@@ -150,9 +150,9 @@ impl Medium {
     /// Panics on operations that a correct store never issues: a second write in flight on a sector, an
     /// unaligned or out-of-range I/O, or a duplicate id.
     pub fn submit(&mut self, io: IoId, op: IoOp) {
-        let flight = match op {
+        let pending = match op {
             IoOp::Read { offset, blocks } => {
-                Flight::Read { first: self.sector(offset, u64::from(blocks)), blocks }
+                Pending::Read { first: self.sector(offset, u64::from(blocks)), blocks }
             }
             IoOp::Write { offset, pieces } => {
                 let blocks = pieces.iter().map(|p| p.blocks() as u64).sum();
@@ -164,11 +164,11 @@ impl Medium {
                         at += 1;
                     }
                 }
-                Flight::Write { first, blocks }
+                Pending::Write { first, blocks }
             }
-            IoOp::Flush => Flight::Flush { mark: self.stamp },
+            IoOp::Flush => Pending::Flush { mark: self.stamp },
         };
-        assert!(self.flights.insert(io, flight).is_none(), "an I/O's number is used once");
+        assert!(self.pending.insert(io, pending).is_none(), "the I/O id is already in flight");
     }
 
     /// Completes an I/O and returns its result.
@@ -177,24 +177,24 @@ impl Medium {
     ///
     /// Panics if the I/O is not in flight.
     pub fn complete(&mut self, io: IoId) -> IoResult {
-        let flight = self.flights.remove(&io).expect("only what is in flight completes");
+        let pending = self.pending.remove(&io).expect("the completed I/O was submitted");
         if self.broken {
-            self.forget(io);
+            self.discard_write(io);
             return IoResult::Failed(EIO);
         }
-        match flight {
-            Flight::Read { first, blocks } => self.complete_read(first, blocks),
-            Flight::Write { first, blocks } => {
+        match pending {
+            Pending::Read { first, blocks } => self.complete_read(first, blocks),
+            Pending::Write { first, blocks } => {
                 self.stamp += 1;
                 for at in first..first + blocks {
                     self.complete_sector(io, at);
                 }
                 IoResult::Written
             }
-            Flight::Flush { mark } => {
-                match &mut self.lied {
-                    Some(lied) => *lied = mark,
-                    None => self.flushed(mark),
+            Pending::Flush { mark } => {
+                match &mut self.ignored_flush {
+                    Some(ignored_flush) => *ignored_flush = mark,
+                    None => self.flush_to(mark),
                 }
                 IoResult::Flushed
             }
@@ -203,55 +203,55 @@ impl Medium {
 
     /// From now on, reports flushes as successful without performing them.
     pub fn lie(&mut self) {
-        self.lied.get_or_insert_default();
+        self.ignored_flush.get_or_insert_default();
     }
     /// Performs flushes again, and catches up on the ignored ones.
     pub fn come_clean(&mut self) {
-        if let Some(lied) = self.lied.take() {
-            self.flushed(lied);
+        if let Some(ignored_flush) = self.ignored_flush.take() {
+            self.flush_to(ignored_flush);
         }
     }
 
     /// Simulates the death of the process. Completed writes remain, and a random subset of the sectors in
     /// flight is written.
-    pub fn kill(&mut self, dice: Dice<'_>) {
-        let percent = [0, 50, 100][usize::try_from(dice(3)).expect("below 3")];
+    pub fn kill(&mut self, rng: Rng<'_>) {
+        let percent = [0, 50, 100][usize::try_from(rng(3)).expect("below 3")];
         self.stamp += 1;
         let stamp = self.stamp;
-        for copies in self.recent.values_mut() {
-            copies.retain_mut(|c| c.stamp.is_some() || dice(100) < percent);
-            for c in copies {
-                c.stamp.get_or_insert(stamp);
+        for writes in self.unflushed.values_mut() {
+            writes.retain_mut(|write| write.stamp.is_some() || rng(100) < percent);
+            for write in writes {
+                write.stamp.get_or_insert(stamp);
             }
         }
-        self.recent.retain(|_, copies| !copies.is_empty());
-        self.flights.clear();
+        self.unflushed.retain(|_, writes| !writes.is_empty());
+        self.pending.clear();
         if !self.volatile {
-            self.flushed(stamp);
+            self.flush_to(stamp);
         }
     }
 
     /// Simulates a power loss. Each sector keeps its durable content or any later write, and a write in
     /// flight may be torn.
-    pub fn power_loss(&mut self, dice: Dice<'_>) {
-        let percent = [0, 20, 50, 80, 100][usize::try_from(dice(5)).expect("below 5")];
-        for (at, copies) in std::mem::take(&mut self.recent) {
-            if dice(100) >= percent {
+    pub fn power_loss(&mut self, rng: Rng<'_>) {
+        let percent = [0, 20, 50, 80, 100][usize::try_from(rng(5)).expect("below 5")];
+        for (at, writes) in std::mem::take(&mut self.unflushed) {
+            if rng(100) >= percent {
                 continue;
             }
-            let last = copies.len() as u64 - 1;
-            let pick = if dice(100) < 70 { last } else { dice(last + 1) };
+            let last = writes.len() as u64 - 1;
+            let pick = if rng(100) < 70 { last } else { rng(last + 1) };
             let pick = usize::try_from(pick).expect("an index");
             let before = match pick {
                 0 => self.durable.get(&at).cloned(),
-                i => Some(copies[i - 1].bytes.clone()),
+                i => Some(writes[i - 1].bytes.clone()),
             };
-            let chosen = &copies[pick];
-            let tears = chosen.stamp.is_none() && dice(100) < 40;
-            let bytes = if tears { torn(before.as_ref(), &chosen.bytes, dice) } else { chosen.bytes.clone() };
-            self.settle(at, &bytes);
+            let chosen = &writes[pick];
+            let tears = chosen.stamp.is_none() && rng(100) < 40;
+            let bytes = if tears { torn(before.as_ref(), &chosen.bytes, rng) } else { chosen.bytes.clone() };
+            self.make_durable(at, &bytes);
         }
-        self.flights.clear();
+        self.pending.clear();
     }
 
     /// Durably flips one bit of the sector at `offset`.
@@ -259,18 +259,18 @@ impl Medium {
         let at = self.sector(offset, 1);
         let mut page = PageBuf::copy_of(self.get(offset, 1).bytes());
         page.bytes_mut()[(bit as usize / 8) % BLOCK] ^= 1 << (bit % 8);
-        self.recent.remove(&at);
-        self.settle(at, &page.freeze());
+        self.unflushed.remove(&at);
+        self.make_durable(at, &page.freeze());
     }
     /// Durably replaces the sector at `offset`, to inject a fault. Returns false and does nothing if a write
     /// of that sector is in flight.
     pub fn replace(&mut self, offset: u64, bytes: &Payload) -> bool {
         let at = self.sector(offset, 1);
-        if self.recent.get(&at).is_some_and(|copies| copies.iter().any(|c| c.stamp.is_none())) {
+        if self.unflushed.get(&at).is_some_and(|writes| writes.iter().any(|write| write.stamp.is_none())) {
             return false;
         }
-        self.recent.remove(&at);
-        self.settle(at, bytes);
+        self.unflushed.remove(&at);
+        self.make_durable(at, bytes);
         true
     }
     /// Makes reads of the sector at `offset` fail until it is written again.
@@ -289,28 +289,32 @@ impl Medium {
     }
 
     fn sector(&self, offset: u64, blocks: u64) -> u64 {
-        assert!(offset.is_multiple_of(BLOCK as u64), "an I/O is aligned");
-        assert!(blocks > 0 && offset + blocks * BLOCK as u64 <= self.size, "an I/O lies within the drive");
+        assert!(offset.is_multiple_of(BLOCK as u64), "the I/O is not aligned");
+        assert!(
+            blocks > 0 && offset + blocks * BLOCK as u64 <= self.size,
+            "the I/O is empty or beyond the end of the drive"
+        );
         offset / BLOCK as u64
     }
     fn newest(&self, at: u64) -> Option<&Payload> {
-        let recent = self.recent.get(&at).and_then(|c| c.iter().rev().find(|c| c.stamp.is_some()));
-        recent.map(|c| &c.bytes).or_else(|| self.durable.get(&at))
+        let unflushed =
+            self.unflushed.get(&at).and_then(|write| write.iter().rev().find(|write| write.stamp.is_some()));
+        unflushed.map(|write| &write.bytes).or_else(|| self.durable.get(&at))
     }
     fn begin_write(&mut self, io: IoId, at: u64, bytes: Payload) {
-        let copies = self.recent.entry(at).or_default();
-        assert!(copies.iter().all(|c| c.stamp.is_some()), "two writes in flight on sector {at}");
-        copies.push(Copy { io, stamp: None, bytes });
+        let writes = self.unflushed.entry(at).or_default();
+        assert!(writes.iter().all(|write| write.stamp.is_some()), "two writes in flight on sector {at}");
+        writes.push(SectorWrite { io, stamp: None, bytes });
     }
     fn complete_sector(&mut self, io: IoId, at: u64) {
         self.unreadable.remove(&at);
-        let copies = self.recent.get_mut(&at).expect("in flight on this sector");
-        let copy = copies.iter_mut().rfind(|c| c.io == io).expect("this write's copy");
+        let writes = self.unflushed.get_mut(&at).expect("in flight on this sector");
+        let copy = writes.iter_mut().rfind(|write| write.io == io).expect("this write's copy");
         copy.stamp = Some(self.stamp);
         if !self.volatile {
             let bytes = copy.bytes.clone();
-            self.recent.remove(&at);
-            self.settle(at, &bytes);
+            self.unflushed.remove(&at);
+            self.make_durable(at, &bytes);
         }
     }
     fn complete_read(&self, first: u64, blocks: u32) -> IoResult {
@@ -318,43 +322,43 @@ impl Medium {
             return IoResult::Failed(EIO);
         }
         let mut out = self.get(first * BLOCK as u64, blocks);
-        let racing = |at: u64| self.recent.get(&at)?.iter().find(|c| c.stamp.is_none());
+        let racing = |at: u64| self.unflushed.get(&at)?.iter().find(|write| write.stamp.is_none());
         if (first..first + u64::from(blocks)).any(|at| racing(at).is_some()) {
             // A read that races a write returns half of each version, to expose code that allows such a race.
             let mut page = PageBuf::copy_of(out.bytes());
             for (i, chunk) in page.bytes_mut().chunks_exact_mut(BLOCK).enumerate() {
-                if let Some(c) = racing(first + i as u64) {
-                    chunk[BLOCK / 2..].copy_from_slice(&c.bytes.bytes()[BLOCK / 2..]);
+                if let Some(write) = racing(first + i as u64) {
+                    chunk[BLOCK / 2..].copy_from_slice(&write.bytes.bytes()[BLOCK / 2..]);
                 }
             }
             out = page.freeze();
         }
         IoResult::Read(out)
     }
-    fn flushed(&mut self, mark: u64) {
+    fn flush_to(&mut self, mark: u64) {
         let mut settled = Vec::new();
-        self.recent.retain(|at, copies| {
-            if let Some(last) = copies.iter().rposition(|c| c.stamp.is_some_and(|s| s <= mark)) {
-                settled.push((*at, copies[last].bytes.clone()));
-                copies.drain(..=last);
+        self.unflushed.retain(|at, writes| {
+            if let Some(last) = writes.iter().rposition(|write| write.stamp.is_some_and(|s| s <= mark)) {
+                settled.push((*at, writes[last].bytes.clone()));
+                writes.drain(..=last);
             }
-            !copies.is_empty()
+            !writes.is_empty()
         });
         for (at, bytes) in settled {
-            self.settle(at, &bytes);
+            self.make_durable(at, &bytes);
         }
     }
-    fn settle(&mut self, at: u64, bytes: &Payload) {
+    fn make_durable(&mut self, at: u64, bytes: &Payload) {
         if bytes.bytes() == [0; BLOCK] {
             self.durable.remove(&at);
         } else {
             self.durable.insert(at, bytes.clone());
         }
     }
-    fn forget(&mut self, io: IoId) {
-        self.recent.retain(|_, copies| {
-            copies.retain(|c| c.io != io);
-            !copies.is_empty()
+    fn discard_write(&mut self, io: IoId) {
+        self.unflushed.retain(|_, writes| {
+            writes.retain(|write| write.io != io);
+            !writes.is_empty()
         });
     }
 }
@@ -364,15 +368,15 @@ const EIO: i32 = 5;
 
 /// Returns a partially written sector: a prefix of the new bytes followed by the old bytes, sometimes with
 /// garbage where the two differ.
-fn torn(before: Option<&Payload>, after: &Payload, dice: Dice<'_>) -> Payload {
+fn torn(before: Option<&Payload>, after: &Payload, rng: Rng<'_>) -> Payload {
     let mut page = before.map_or_else(|| PageBuf::zeroed(1), |b| PageBuf::copy_of(b.bytes()));
     if page.bytes() == after.bytes() {
         return after.clone();
     }
-    let cut = usize::try_from(dice(8)).expect("below 8") * (BLOCK / 8);
+    let cut = usize::try_from(rng(8)).expect("below 8") * (BLOCK / 8);
     page.bytes_mut()[..cut].copy_from_slice(&after.bytes()[..cut]);
-    if dice(4) == 0 {
-        let noise = dice(256).to_le_bytes()[0];
+    if rng(4) == 0 {
+        let noise = rng(256).to_le_bytes()[0];
         for (old, new) in page.bytes_mut().iter_mut().zip(after.bytes()).skip(cut).take(512) {
             if old != new {
                 *old ^= noise;
@@ -389,66 +393,66 @@ mod tests {
     fn page(fill: u8) -> Payload {
         Payload::copy_of(&[fill; BLOCK])
     }
-    fn write(m: &mut Medium, io: u64, at: u64, fill: u8) {
-        m.submit(IoId(io), IoOp::Write { offset: at * BLOCK as u64, pieces: vec![page(fill)] });
+    fn write(medium: &mut Medium, io: u64, at: u64, fill: u8) {
+        medium.submit(IoId(io), IoOp::Write { offset: at * BLOCK as u64, pieces: vec![page(fill)] });
     }
 
     #[test]
-    fn a_flush_covers_what_completed_before_it_began() {
-        let mut m = Medium::new(1 << 20, true);
-        write(&mut m, 1, 0, 1);
-        m.complete(IoId(1));
-        m.submit(IoId(2), IoOp::Flush);
-        write(&mut m, 3, 1, 2);
-        m.complete(IoId(3));
-        m.complete(IoId(2));
-        m.power_loss(&mut |_| 0); // No unflushed sector survives.
-        assert_eq!(m.get(0, 1), page(1));
-        assert_eq!(m.get(4096, 1), page(0));
+    fn a_flush_covers_only_earlier_completions() {
+        let mut medium = Medium::new(1 << 20, true);
+        write(&mut medium, 1, 0, 1);
+        medium.complete(IoId(1));
+        medium.submit(IoId(2), IoOp::Flush);
+        write(&mut medium, 3, 1, 2);
+        medium.complete(IoId(3));
+        medium.complete(IoId(2));
+        medium.power_loss(&mut |_| 0); // No unflushed sector survives.
+        assert_eq!(medium.get(0, 1), page(1));
+        assert_eq!(medium.get(4096, 1), page(0));
     }
 
     #[test]
-    fn a_drive_that_lies_loses_what_it_said_to_have_flushed() {
-        for lies in [false, true] {
-            let mut m = Medium::new(1 << 20, true);
-            m.lie();
-            write(&mut m, 1, 0, 1);
-            m.complete(IoId(1));
-            m.submit(IoId(2), IoOp::Flush);
-            m.complete(IoId(2));
-            if !lies {
-                m.come_clean();
+    fn an_ignored_flush_does_not_protect_writes() {
+        for ignored in [false, true] {
+            let mut medium = Medium::new(1 << 20, true);
+            medium.lie();
+            write(&mut medium, 1, 0, 1);
+            medium.complete(IoId(1));
+            medium.submit(IoId(2), IoOp::Flush);
+            medium.complete(IoId(2));
+            if !ignored {
+                medium.come_clean();
             }
-            m.power_loss(&mut |_| 0);
-            assert_eq!(m.get(0, 1), page(u8::from(!lies)));
+            medium.power_loss(&mut |_| 0);
+            assert_eq!(medium.get(0, 1), page(u8::from(!ignored)));
         }
     }
 
     #[test]
-    fn a_kill_leaves_what_completed() {
-        let mut m = Medium::new(1 << 20, true);
-        write(&mut m, 1, 0, 1);
-        m.complete(IoId(1));
-        write(&mut m, 2, 0, 2);
-        m.kill(&mut |n| u64::from(n == 100) * 99); // No sector in flight is written.
-        assert_eq!(m.get(0, 1), page(1));
-        assert!(m.is_quiet());
+    fn a_kill_keeps_completed_writes() {
+        let mut medium = Medium::new(1 << 20, true);
+        write(&mut medium, 1, 0, 1);
+        medium.complete(IoId(1));
+        write(&mut medium, 2, 0, 2);
+        medium.kill(&mut |n| u64::from(n == 100) * 99); // No sector in flight is written.
+        assert_eq!(medium.get(0, 1), page(1));
+        assert!(medium.is_quiet());
     }
 
     #[test]
-    fn without_a_cache_what_completed_is_durable() {
-        let mut m = Medium::new(1 << 20, false);
-        write(&mut m, 1, 0, 1);
-        m.complete(IoId(1));
-        m.power_loss(&mut |_| 0);
-        assert_eq!(m.get(0, 1), page(1));
+    fn without_a_cache_completed_writes_are_durable() {
+        let mut medium = Medium::new(1 << 20, false);
+        write(&mut medium, 1, 0, 1);
+        medium.complete(IoId(1));
+        medium.power_loss(&mut |_| 0);
+        assert_eq!(medium.get(0, 1), page(1));
     }
 
     #[test]
     #[should_panic(expected = "two writes in flight")]
     fn two_writes_in_flight_on_a_sector_are_a_bug() {
-        let mut m = Medium::new(1 << 20, true);
-        write(&mut m, 1, 0, 1);
-        write(&mut m, 2, 0, 2);
+        let mut medium = Medium::new(1 << 20, true);
+        write(&mut medium, 1, 0, 1);
+        write(&mut medium, 2, 0, 2);
     }
 }

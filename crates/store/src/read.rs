@@ -1,402 +1,418 @@
-//! Reads: the newest generation up to a view that has the block, from the overlay or from home, verified.
+//! The read path.
 //!
-//! Reads never wait for the journal. What is read from the drive is pinned meanwhile: nothing overwrites it.
+//! A read resolves each block to the newest generation within its view that has the block. It reads the bytes
+//! from the journal or the data zone, and verifies them against the checksum in memory. Reads never wait for
+//! writes: the locations that they use are pinned, so nothing overwrites them in the meantime.
 
-use crate::background::merge::Joining;
-use crate::checkpoint::loader::MEDIA_ERRORS;
-use crate::event::{Failure, IoOp, IoResult, Source};
+use crate::background::bad_blocks::BadBlockReporter;
+use crate::background::merge::Merge;
+use crate::bugs::Bugs;
+use crate::context::{Context, Job, ReplyTo};
+use crate::event::{Failure, IoOp, IoResult};
 use crate::format::page::Presence;
-use crate::journal::overlay::What;
-use crate::replica::manifest::{last_of, mix};
-use crate::space::table::{NONE, Px, is_bit};
-use crate::store::{Disk, Job, Store};
+use crate::ids::{PhysicalExtent, ReplicaIndex};
+use crate::journal::overlay::Content;
+use crate::replica::manifest::{mix, newest_generation};
+use crate::state::Disk;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, FRAME_PAYLOAD_MAX, READER_EPOCH};
 use proto::message::{BlockState, Reply, Request, Run, Scope, View};
 use proto::record::Sum;
-use proto::{BranchId, Generation, PageBuf, Payload, Refusal, Version};
+use proto::{BlockRange, Generation, PageBuf, Payload, Refusal, Version};
+use slab::Slab;
+use std::ops::Range;
 
-/// Extents that one `Verify` may ask for.
-const VERIFY_MAX: u32 = 256;
+/// Maximum extents in one `Verify` request.
+const MAX_VERIFY_EXTENTS: u32 = 256;
 
-/// Where a block's bytes are.
+/// The errors that indicate an unreadable sector: `EIO`, `ENODATA`, `EILSEQ` and `EREMOTEIO`. Any other error
+/// implies nothing about the block, and stops the drive.
+pub(crate) const MEDIA_ERRORS: [i32; 4] = [5, 61, 84, 121];
+
+/// The location of a block's bytes.
 #[derive(Clone)]
-pub(crate) enum Bytes {
+pub(crate) enum Location {
     None,
+    /// The bytes have been read and verified.
     Memory(Payload),
-    /// Byte offset on the drive, and what must stay while it is read.
+    /// The bytes are at this byte offset, and `pin` protects them during a read.
     Drive {
         offset: u64,
-        pins: Pins,
+        pin: Pin,
     },
 }
 
-/// What is pinned while a block is read.
+/// The object to pin while a block is being read.
 #[derive(Clone, Copy)]
-pub(crate) enum Pins {
-    /// The block, at home.
-    Home(Px),
-    /// The batch that holds it.
+pub(crate) enum Pin {
+    /// The block is in the data zone, in this extent.
+    Extent(PhysicalExtent),
+    /// The block is in the journal, in this batch.
     Batch(u64),
 }
 
-/// A block as seen in a view.
+/// A block as a view sees it.
 #[derive(Clone)]
-pub(crate) struct Seen {
+pub(crate) struct ResolvedBlock {
     pub state: BlockState,
+    /// The version of the extent that provides the block.
     pub version: Version,
     pub generation: Generation,
-    pub sum: Sum,
-    pub bytes: Bytes,
-    /// The extent that has it; it may be a bit.
-    pub px: Px,
+    pub checksum: Sum,
+    pub location: Location,
+    /// The physical extent or zero marker that provides the block.
+    pub physical: PhysicalExtent,
 }
 
-/// Consecutive blocks that one I/O reads.
-struct Part {
-    first: usize,
-    count: usize,
-}
+impl ResolvedBlock {
+    pub const ABSENT: ResolvedBlock = ResolvedBlock {
+        state: BlockState::Absent,
+        version: Version::ZERO,
+        generation: Generation(0),
+        checksum: Sum(0),
+        location: Location::None,
+        physical: PhysicalExtent::NONE,
+    };
 
-pub(crate) enum Kind {
-    /// `resync`: its target is to know what should be where blocks are bad.
-    Read {
-        resync: bool,
-    },
-    Verify {
-        first_extent: u32,
-    },
-    /// For ourselves.
-    Join(Box<Joining>),
-    /// For ourselves: whole extents, whoever's they are.
-    Scrub,
-}
+    /// Returns the byte offset to read the block from, in the journal or the data zone.
+    pub fn offset(&self) -> Option<u64> {
+        if let Location::Drive { offset, .. } = self.location { Some(offset) } else { None }
+    }
 
-pub(crate) struct ReadJob {
-    source: Source,
-    token: u64,
-    branch: BranchId,
-    first: u32,
-    kind: Kind,
-    blocks: Vec<Seen>,
-    parts: Vec<Part>,
-    waiting: usize,
-    /// All data came by one read, whole and good: it is the answer.
-    whole: Option<Payload>,
+    pub fn is_in_data_zone(&self) -> bool {
+        matches!(self.location, Location::Drive { pin: Pin::Extent(_), .. })
+    }
 }
 
 impl Disk {
-    /// A block of a replica as a view sees it.
-    pub(crate) fn look(&self, replica: u32, block: u32, view: View) -> Seen {
-        let (extent, at) = (block / BLOCKS_PER_EXTENT, block % BLOCKS_PER_EXTENT);
-        let mut px = self.records.replica(replica).index.get(extent);
-        let mut above = None;
-        while px != NONE {
-            let e = self.table.get(px);
-            if e.generation <= last_of(view) {
-                if let Some(mut seen) = self.look_at(px, at) {
-                    // A bit's version may be that of another extent. Whatever lies above is younger than the bit.
-                    if is_bit(px) {
-                        seen.version = above.unwrap_or(seen.version);
-                    }
-                    return seen;
+    /// Resolves a block of a replica in a view. `block` is relative to the chunk.
+    pub(crate) fn lookup(&self, replica: ReplicaIndex, block: u32, view: View) -> ResolvedBlock {
+        let chain = self.table.walk(self.newest(replica, block / BLOCKS_PER_EXTENT));
+        let mut newer_version = None;
+        for (physical, _) in chain.filter(|(_, entry)| entry.generation <= newest_generation(view)) {
+            if let Some(mut found) = self.lookup_in(physical, block % BLOCKS_PER_EXTENT) {
+                // A marker shares its stored version with its whole window. Prefer the version of the extent
+                // above it, which is newer than the marker's real one.
+                if physical.is_marker() {
+                    found.version = newer_version.unwrap_or(found.version);
                 }
-                above = Some(self.version(px));
+                return found;
             }
-            px = e.next;
+            newer_version = Some(self.version(physical));
         }
-        let nothing = Generation(0);
-        Seen {
-            state: BlockState::Absent,
-            version: Version::ZERO,
-            generation: nothing,
-            sum: Sum(0),
-            bytes: Bytes::None,
-            px: NONE,
-        }
+        ResolvedBlock::ABSENT
     }
-    /// ... in one physical extent; `None` if it does not have the block.
-    pub(crate) fn look_at(&self, px: Px, at: u32) -> Option<Seen> {
-        let e = self.table.get(px);
-        let (state, sum, bytes) = match self.overlay.get(px, at) {
-            Some(b) => match b.what {
-                What::Absent => return None,
-                What::Zero => (BlockState::Zero, Sum(0), Bytes::None),
-                What::Bad => (BlockState::Bad, Sum(b.sum), Bytes::None),
-                What::Data => {
-                    let offset = self.layout.journal(b.position);
-                    (BlockState::Data, Sum(b.sum), Bytes::Drive { offset, pins: Pins::Batch(b.seq) })
+
+    /// Resolves a block (0 to 15) within one physical extent. Returns `None` if it is absent there.
+    pub(crate) fn lookup_in(&self, physical: PhysicalExtent, block: u32) -> Option<ResolvedBlock> {
+        let entry = self.table.get(physical);
+        let (state, checksum, location) = match self.overlay.get(physical, block) {
+            Some(dirty) => match dirty.content {
+                Content::Absent => return None,
+                Content::Zero => (BlockState::Zero, 0, Location::None),
+                Content::Bad => (BlockState::Bad, dirty.checksum, Location::None),
+                Content::Data => {
+                    let offset = self.layout.journal(dirty.position);
+                    (BlockState::Data, dirty.checksum, Location::Drive { offset, pin: Pin::Batch(dirty.seq) })
                 }
             },
-            None => match e.states.get(at) {
+            None => match entry.states.get(block) {
                 Presence::Absent => return None,
-                Presence::Zero => (BlockState::Zero, Sum(0), Bytes::None),
+                Presence::Zero => (BlockState::Zero, 0, Location::None),
                 Presence::Data => {
-                    let bytes = Bytes::Drive { offset: self.layout.data(px, at), pins: Pins::Home(px) };
-                    (BlockState::Data, Sum(e.sums[at as usize]), bytes)
+                    let location = Location::Drive {
+                        offset: self.layout.data(physical.0, block),
+                        pin: Pin::Extent(physical),
+                    };
+                    (BlockState::Data, entry.checksums[block as usize], location)
                 }
             },
         };
-        Some(Seen { state, version: self.version(px), generation: e.generation, sum, bytes, px })
+        let (version, generation) = (self.version(physical), entry.generation);
+        Some(ResolvedBlock { state, version, generation, checksum: Sum(checksum), location, physical })
+    }
+
+    /// Checks that a request may read a view, and returns the replica.
+    ///
+    /// A session may read any view that has not been withdrawn. A reader without a session may read only the
+    /// sealed, retained views that this replica holds completely.
+    pub(crate) fn check_reader(
+        &self,
+        scope: &Scope,
+        view: View,
+        resync: bool,
+        bugs: Bugs,
+    ) -> Result<ReplicaIndex, Refusal> {
+        let View::At(generation) = view else { return self.check_session(scope, resync) };
+        let (replica, readable);
+        if scope.epoch == READER_EPOCH {
+            replica = self.check_replica(scope)?;
+            readable = !resync && self.serves(replica, generation, bugs.serve_incomplete);
+        } else {
+            replica = self.check_session(scope, resync)?;
+            readable = !self.records.branch_of(replica).is_withdrawn(generation);
+        }
+        if readable { Ok(replica) } else { Err(Refusal::UnknownView) }
+    }
+
+    /// Refuses sessions of an older epoch, and refuses to be the source of a resync while in doubt.
+    pub(crate) fn check_session(&self, scope: &Scope, resync: bool) -> Result<ReplicaIndex, Refusal> {
+        let replica = self.check_replica(scope)?;
+        let branch = self.records.branch_of(replica);
+        if scope.epoch < branch.record.epoch {
+            return Err(Refusal::OldEpoch);
+        }
+        if resync && branch.in_doubt { Err(Refusal::InDoubt) } else { Ok(replica) }
     }
 }
 
-impl Store {
-    pub(crate) fn read_request(
+/// The reason for a read, which determines where its result goes.
+pub(crate) enum Purpose {
+    /// A `Read` request. A resync also receives the expected checksums of bad blocks.
+    Read { to: ReplyTo, resync: bool },
+    /// A `Verify` request.
+    Verify { to: ReplyTo, first_extent: u32 },
+    /// The garbage collector is reading the blocks that a merge moves.
+    Merge(Box<Merge>),
+    /// The scrubber is reading whole extents, which may belong to different replicas.
+    Scrub,
+}
+
+/// A read of consecutive blocks, which may need several I/Os.
+pub(crate) struct ReadJob {
+    purpose: Purpose,
+    /// The index within the chunk of the first block. Internal reads start at an extent boundary and use 0.
+    first: u32,
+    blocks: Vec<ResolvedBlock>,
+    /// The ranges of `blocks` that are adjacent on the drive. Each is read by one I/O.
+    segments: Vec<Range<usize>>,
+    in_flight: usize,
+    /// The buffer of the only I/O, if all its blocks were intact. It can be sent without copying.
+    single_buffer: Option<Payload>,
+}
+
+/// The reads in flight.
+#[derive(Default)]
+pub(crate) struct Reader {
+    jobs: Slab<ReadJob>,
+}
+
+impl Reader {
+    /// Submits the I/Os of a job. If it needs none, the job is finished and is returned immediately.
+    #[must_use]
+    pub fn start(
         &mut self,
-        source: Source,
-        token: u64,
-        scope: &Scope,
-        request: &Request,
-    ) -> Result<(), Refusal> {
-        let (view, first, count, kind, resync) = match request {
-            // `media` asks for nothing more: every read is of the drive.
-            Request::Read { view, range, media: _, source_process } => {
-                let resync = source_process.is_some();
-                (*view, range.first, range.count, Kind::Read { resync }, resync)
+        cx: &mut Context,
+        reporter: &mut BadBlockReporter,
+        mut job: ReadJob,
+    ) -> Option<ReadJob> {
+        let mut expected = None;
+        for (index, offset) in job.blocks.iter().map(ResolvedBlock::offset).enumerate() {
+            match (offset, job.segments.last_mut()) {
+                (None, _) => {}
+                (_, Some(segment)) if offset == expected => segment.end += 1,
+                _ => job.segments.push(index..index + 1),
             }
-            Request::Verify { view, first_extent, extents } => {
-                if *extents > VERIFY_MAX {
-                    return Err(Refusal::Invalid);
+            expected = offset.map(|offset| offset + BLOCK as u64);
+        }
+        let key = self.jobs.insert(job);
+        for segment in 0..self.jobs[key].segments.len() {
+            self.jobs[key].submit_segment(cx, key, segment);
+        }
+        self.take_if_finished(cx, reporter, key)
+    }
+
+    /// Handles the completion of one segment's I/O, and returns the job if it is finished.
+    pub fn on_io(
+        &mut self,
+        cx: &mut Context,
+        reporter: &mut BadBlockReporter,
+        key: usize,
+        segment: usize,
+        offset: Option<u64>,
+        result: IoResult,
+    ) -> Option<ReadJob> {
+        let job = &mut self.jobs[key];
+        let range = job.segments[segment].clone();
+        let disk = cx.disk_mut();
+        for block in &job.blocks[range.clone()] {
+            match block.location {
+                Location::Drive { pin: Pin::Extent(physical), offset } => {
+                    disk.table.unpin(physical, disk.layout.block_at(offset))
                 }
-                let first = first_extent.checked_mul(BLOCKS_PER_EXTENT).ok_or(Refusal::Invalid)?;
-                let kind = Kind::Verify { first_extent: *first_extent };
-                (*view, first, extents * BLOCKS_PER_EXTENT, kind, false)
-            }
-            _ => return Err(Refusal::Invalid),
-        };
-        let replica = self.check_reader(scope, view, resync)?;
-        let end = first.checked_add(count).ok_or(Refusal::Invalid)?;
-        let whole_answer = matches!(kind, Kind::Read { .. }) && count as usize * BLOCK > FRAME_PAYLOAD_MAX;
-        if count == 0 || end > self.chunk_blocks(replica) || whole_answer {
-            return Err(Refusal::Invalid);
-        }
-        let blocks = (first..end).map(|b| self.disk().look(replica, b, view)).collect();
-        self.begin_read(ReadJob::new(source, token, scope.branch, first, kind, blocks));
-        Ok(())
-    }
-
-    /// Who may read: a session, of the newest epoch known here, all that is not withdrawn; whoever has none, what this
-    /// replica holds whole. Resync, only from a replica not in doubt.
-    pub(crate) fn check_reader(&self, scope: &Scope, view: View, resync: bool) -> Result<u32, Refusal> {
-        if scope.epoch == READER_EPOCH
-            && let View::At(g) = view
-        {
-            let replica = self.check_replica(scope)?;
-            let incomplete = self.bugs().serve_incomplete;
-            let serves = self.disk().serves(replica, g, incomplete) && !resync;
-            return if serves { Ok(replica) } else { Err(Refusal::UnknownView) };
-        }
-        let replica = self.check_session(scope, resync)?;
-        match view {
-            View::At(g) if self.disk().records.branch_of(replica).is_withdrawn(g) => {
-                Err(Refusal::UnknownView)
-            }
-            _ => Ok(replica),
-        }
-    }
-    /// Nobody of an older epoch.
-    pub(crate) fn check_session(&self, scope: &Scope, resync: bool) -> Result<u32, Refusal> {
-        let replica = self.check_replica(scope)?;
-        if self.branch_epoch(scope.branch).is_some_and(|e| scope.epoch < e) {
-            return Err(Refusal::OldEpoch);
-        }
-        if resync && self.disk().records.branch_of(replica).in_doubt {
-            return Err(Refusal::InDoubt);
-        }
-        Ok(replica)
-    }
-
-    pub(crate) fn begin_read(&mut self, mut job: ReadJob) {
-        let mut next_offset = None;
-        for (i, seen) in job.blocks.iter().enumerate() {
-            let Bytes::Drive { offset, .. } = seen.bytes else {
-                next_offset = None;
-                continue;
-            };
-            match job.parts.last_mut() {
-                Some(part) if next_offset == Some(offset) => part.count += 1,
-                _ => job.parts.push(Part { first: i, count: 1 }),
-            }
-            next_offset = Some(offset + BLOCK as u64);
-        }
-        job.waiting = job.parts.len();
-        let id = self.reads.insert(job);
-        for part in 0..self.reads[id].parts.len() {
-            self.issue_part(id, part);
-        }
-        if self.reads[id].waiting == 0 {
-            self.finish_read(id);
-        }
-    }
-
-    fn issue_part(&mut self, id: usize, part: usize) {
-        let job = &self.reads[id];
-        let Part { first, count } = job.parts[part];
-        let mut at = None;
-        let disk = self.disk.as_mut().expect("opened");
-        for seen in &job.blocks[first..first + count] {
-            let Bytes::Drive { offset, pins } = seen.bytes else { continue };
-            at.get_or_insert(offset);
-            match pins {
-                Pins::Home(px) => disk.table.pin(px, disk.layout.block_at(offset)),
-                Pins::Batch(seq) => disk.journal.get_mut(seq).readers += 1,
-            }
-        }
-        let blocks = u32::try_from(count).expect("at most a chunk");
-        self.io(
-            Job::Read(id, part),
-            IoOp::Read { offset: at.expect("parts are read from the drive"), blocks },
-        );
-    }
-
-    pub(crate) fn read_done(&mut self, id: usize, part: usize, at: Option<u64>, result: IoResult) {
-        let job = &mut self.reads[id];
-        let Part { first, count } = job.parts[part];
-        let disk = self.disk.as_mut().expect("opened");
-        for seen in &job.blocks[first..first + count] {
-            match seen.bytes {
-                Bytes::Drive { pins: Pins::Home(px), offset } => {
-                    disk.table.unpin(px, disk.layout.block_at(offset));
-                }
-                Bytes::Drive { pins: Pins::Batch(seq), .. } => disk.journal.get_mut(seq).readers -= 1,
+                Location::Drive { pin: Pin::Batch(seq), .. } => disk.journal.get_mut(seq).readers -= 1,
                 _ => {}
             }
         }
-        job.waiting -= 1;
+        job.in_flight -= 1;
         match result {
-            IoResult::Read(bytes) if bytes.blocks() == count => job.take(part, &bytes),
-            // Not the medium's fault: the block may be well.
+            IoResult::Read(bytes) if bytes.blocks() == range.len() => job.verify(range, &bytes),
             IoResult::Failed(errno) if !MEDIA_ERRORS.contains(&errno) => {
-                return self.fail(Failure::of_io(at, errno));
+                cx.fail(Failure::from_io(offset, errno));
+                return None;
             }
-            _ if count == 1 => job.blocks[first].state = BlockState::Bad,
+            _ if range.len() == 1 => job.blocks[range.start].state = BlockState::Bad,
             _ => {
-                // One bad sector must not spoil its neighbours: each block by itself.
-                for i in first..first + count {
-                    self.reads[id].parts.push(Part { first: i, count: 1 });
-                    self.reads[id].waiting += 1;
-                    let part = self.reads[id].parts.len() - 1;
-                    self.issue_part(id, part);
+                // Retry each block separately, so that one bad sector does not fail its neighbors.
+                for index in range {
+                    job.segments.push(index..index + 1);
+                    job.submit_segment(cx, key, job.segments.len() - 1);
                 }
             }
         }
-        if self.reads[id].waiting == 0 {
-            self.finish_read(id);
-        }
+        self.take_if_finished(cx, reporter, key)
     }
 
-    fn finish_read(&mut self, id: usize) {
-        let job = self.reads.remove(id);
-        for (i, seen) in job.blocks.iter().enumerate().filter(|(_, s)| s.state == BlockState::Bad) {
-            let block = job.first + u32::try_from(i).expect("within a chunk");
-            self.read_bad(block % BLOCKS_PER_EXTENT, seen);
+    /// Removes a job that has no I/O in flight, and reports the bad blocks that it found.
+    fn take_if_finished(
+        &mut self,
+        cx: &mut Context,
+        reporter: &mut BadBlockReporter,
+        key: usize,
+    ) -> Option<ReadJob> {
+        if self.jobs[key].in_flight > 0 {
+            return None;
         }
-        if matches!(job.kind, Kind::Scrub) {
-            return self.scrubbed();
+        let job = self.jobs.remove(key);
+        for (index, block) in
+            (job.first..).zip(&job.blocks).filter(|(_, block)| block.state == BlockState::Bad)
+        {
+            reporter.on_bad_read(cx, index % BLOCKS_PER_EXTENT, block);
         }
-        if let Kind::Join(joining) = &job.kind {
-            return self.joined(joining, &job.blocks, |count| job.payload(count));
-        }
-        let has_parent = self.disk().records.branch(job.branch).is_some_and(|b| b.record.parent.is_some());
-        let (source, token, branch) = (job.source, job.token, job.branch);
-        let reply = match job.kind {
-            Kind::Read { resync } => job.answer(resync),
-            Kind::Verify { first_extent } => job.verdict(first_extent, has_parent),
-            Kind::Join(_) | Kind::Scrub => unreachable!("looked at above"),
-        };
-        self.reply(source, token, branch, reply);
+        Some(job)
     }
 }
 
 impl ReadJob {
-    pub(crate) fn new(
-        source: Source,
-        token: u64,
-        branch: BranchId,
-        first: u32,
-        kind: Kind,
-        blocks: Vec<Seen>,
-    ) -> ReadJob {
-        let (parts, whole) = (Vec::new(), None);
-        ReadJob { source, token, branch, first, kind, blocks, parts, waiting: 0, whole }
+    pub fn new(purpose: Purpose, first: u32, blocks: Vec<ResolvedBlock>) -> ReadJob {
+        ReadJob { purpose, first, blocks, segments: Vec::new(), in_flight: 0, single_buffer: None }
     }
 
-    /// Bytes have come: each block is checked.
-    fn take(&mut self, part: usize, bytes: &Payload) {
-        let Part { first, count } = self.parts[part];
-        let mut good = true;
-        for i in 0..count {
-            let seen = &mut self.blocks[first + i];
-            if Sum::of(bytes.block(i)) == seen.sum {
-                seen.bytes = Bytes::Memory(bytes.slice(i, 1));
-            } else {
-                seen.state = BlockState::Bad;
-                good = false;
+    /// Validates a `Read` or `Verify` request and resolves its blocks.
+    pub fn for_request(
+        cx: &Context,
+        to: ReplyTo,
+        scope: &Scope,
+        request: &Request,
+    ) -> Result<ReadJob, Refusal> {
+        let (view, range, purpose) = match *request {
+            // The `media` flag changes nothing, because the store has no cache to bypass.
+            Request::Read { view, range, media: _, source_process } => {
+                (view, range, Purpose::Read { to, resync: source_process.is_some() })
             }
+            Request::Verify { view, first_extent, extents } if extents <= MAX_VERIFY_EXTENTS => {
+                let first = first_extent.checked_mul(BLOCKS_PER_EXTENT).ok_or(Refusal::Invalid)?;
+                (
+                    view,
+                    BlockRange { first, count: extents * BLOCKS_PER_EXTENT },
+                    Purpose::Verify { to, first_extent },
+                )
+            }
+            _ => return Err(Refusal::Invalid),
+        };
+        let disk = cx.disk();
+        let replica =
+            disk.check_reader(scope, view, matches!(purpose, Purpose::Read { resync: true, .. }), cx.bugs())?;
+        disk.check_range(replica, range)?;
+        if matches!(purpose, Purpose::Read { .. }) && range.count as usize * BLOCK > FRAME_PAYLOAD_MAX {
+            return Err(Refusal::Invalid);
         }
-        if good && self.parts.len() == 1 {
-            self.whole = Some(bytes.clone());
-        }
+        let blocks = (range.first..range.end()).map(|block| disk.lookup(replica, block, view)).collect();
+        Ok(ReadJob::new(purpose, range.first, blocks))
     }
 
-    fn answer(self, resync: bool) -> Reply {
-        let mut runs: Vec<Run> = Vec::new();
-        let mut sums = Vec::new();
-        for (i, s) in self.blocks.iter().enumerate() {
-            let new_extent = (self.first as usize + i).is_multiple_of(BLOCKS_PER_EXTENT as usize);
-            let same = |r: &Run| {
-                (r.state, r.version, r.generation) == (s.state, s.version, s.generation)
-                    && (!new_extent || s.state == BlockState::Absent)
-            };
-            match runs.last_mut() {
-                Some(r) if same(r) => r.count += 1,
-                _ => {
-                    runs.push(Run { count: 1, state: s.state, version: s.version, generation: s.generation })
+    pub fn purpose(&self) -> &Purpose {
+        &self.purpose
+    }
+
+    pub fn blocks(&self) -> &[ResolvedBlock] {
+        &self.blocks
+    }
+
+    fn submit_segment(&mut self, cx: &mut Context, key: usize, segment: usize) {
+        let blocks = &self.blocks[self.segments[segment].clone()];
+        let disk = cx.disk_mut();
+        for block in blocks {
+            match block.location {
+                Location::Drive { pin: Pin::Extent(physical), offset } => {
+                    disk.table.pin(physical, disk.layout.block_at(offset))
                 }
-            }
-            if s.state == BlockState::Data {
-                sums.push(s.sum);
+                Location::Drive { pin: Pin::Batch(seq), .. } => disk.journal.get_mut(seq).readers += 1,
+                _ => {}
             }
         }
-        let payload = self.payload(sums.len());
-        if resync {
-            sums.extend(self.blocks.iter().filter(|s| s.state == BlockState::Bad).map(|s| s.sum));
-        }
-        Reply::ReadDone { runs, sums, payload }
+        let offset = blocks[0].offset().expect("a segment's blocks are on the drive");
+        let blocks = u32::try_from(blocks.len()).expect("at most the blocks of a chunk");
+        self.in_flight += 1;
+        cx.submit(Job::Read { job: key, segment }, IoOp::Read { offset, blocks });
     }
 
-    /// The data blocks, in order: without a copy where they came in one piece.
-    fn payload(&self, count: usize) -> Payload {
-        if let Some(whole) = self.whole.as_ref().filter(|w| w.blocks() == count) {
-            return whole.clone();
+    /// Checks the bytes of a segment against the blocks' checksums, and marks mismatches as bad.
+    fn verify(&mut self, range: Range<usize>, bytes: &Payload) {
+        let mut intact = true;
+        for (index, block) in self.blocks[range].iter_mut().enumerate() {
+            if Sum::of(bytes.block(index)) == block.checksum {
+                block.location = Location::Memory(bytes.slice(index, 1));
+            } else {
+                block.state = BlockState::Bad;
+                intact = false;
+            }
         }
-        let data: Vec<Payload> = self
-            .blocks
-            .iter()
-            .filter(|s| s.state == BlockState::Data)
-            .filter_map(|s| if let Bytes::Memory(p) = &s.bytes { Some(p.clone()) } else { None })
-            .collect();
-        assert_eq!(data.len(), count, "each good block has its bytes");
-        if let [one] = &data[..] {
-            return one.clone();
+        if intact && self.segments.len() == 1 {
+            self.single_buffer = Some(bytes.clone());
         }
-        let mut out = PageBuf::zeroed(count);
-        for (to, from) in out.bytes_mut().chunks_exact_mut(BLOCK).zip(&data) {
+    }
+
+    /// Builds the response to a `Read`. Only runs of absent blocks may cross an extent boundary.
+    pub fn read_reply(&self, resync: bool) -> Reply {
+        let mut runs: Vec<Run> = Vec::new();
+        for (index, &ResolvedBlock { state, version, generation, .. }) in (self.first..).zip(&self.blocks) {
+            let may_extend = !index.is_multiple_of(BLOCKS_PER_EXTENT) || state == BlockState::Absent;
+            match runs.last_mut() {
+                Some(run)
+                    if may_extend
+                        && (run.state, run.version, run.generation) == (state, version, generation) =>
+                {
+                    run.count += 1
+                }
+                _ => runs.push(Run { count: 1, state, version, generation }),
+            }
+        }
+        let checksums_of =
+            |state| self.blocks.iter().filter(move |block| block.state == state).map(|block| block.checksum);
+        let mut checksums: Vec<Sum> = checksums_of(BlockState::Data).collect();
+        let payload = self.payload(checksums.len());
+        if resync {
+            checksums.extend(checksums_of(BlockState::Bad));
+        }
+        Reply::ReadDone { runs, sums: checksums, payload }
+    }
+
+    /// Returns the job's `count` intact data blocks in order. They are copied only if several I/Os read them.
+    pub fn payload(&self, count: usize) -> Payload {
+        if let Some(buffer) = self.single_buffer.as_ref().filter(|buffer| buffer.blocks() == count) {
+            return buffer.clone();
+        }
+        let data: Vec<&Payload> = self.blocks.iter().filter_map(verified_bytes).collect();
+        assert_eq!(data.len(), count, "every intact data block has been read");
+        if let [single] = data[..] {
+            return single.clone();
+        }
+        let mut buffer = PageBuf::zeroed(count);
+        for (to, from) in buffer.bytes_mut().chunks_exact_mut(BLOCK).zip(data) {
             to.copy_from_slice(from.bytes());
         }
-        out.freeze()
+        buffer.freeze()
     }
 
-    /// Hashes of states and bytes per extent, and the blocks that fail.
-    fn verdict(&self, first_extent: u32, has_parent: bool) -> Reply {
-        let mut extents = Vec::new();
-        let mut bad = Vec::new();
-        for (i, blocks) in (first_extent..).zip(self.blocks.chunks(BLOCKS_PER_EXTENT as usize)) {
+    /// Builds the response to a `Verify`: a hash of each extent's states and bytes, and the bad blocks.
+    pub fn verify_reply(&self, first_extent: u32, has_parent: bool) -> Reply {
+        let (mut extents, mut bad) = (Vec::new(), Vec::new());
+        for (extent, blocks) in (first_extent..).zip(self.blocks.chunks(BLOCKS_PER_EXTENT as usize)) {
             let mut hash = 0;
-            for (b, seen) in (0..).zip(blocks) {
-                let state = match seen.state {
+            for (index, block) in (0..).zip(blocks) {
+                let state = match block.state {
                     BlockState::Bad => {
-                        bad.push(i * BLOCKS_PER_EXTENT + b);
+                        bad.push(extent * BLOCKS_PER_EXTENT + index);
                         3
                     }
                     BlockState::Data => 1,
@@ -404,14 +420,20 @@ impl ReadJob {
                     BlockState::Zero | BlockState::Absent => 0,
                 };
                 hash = mix(hash, state);
-                if let (BlockState::Data, Bytes::Memory(p)) = (seen.state, &seen.bytes) {
-                    for word in p.bytes().chunks_exact(8) {
-                        hash = mix(hash, u64::from_le_bytes(word.try_into().expect("8 bytes")));
-                    }
+                for word in verified_bytes(block).map_or(&[][..], Payload::bytes).chunks_exact(8) {
+                    hash = mix(hash, u64::from_le_bytes(word.try_into().expect("8 bytes")));
                 }
             }
-            extents.push((i, hash));
+            extents.push((extent, hash));
         }
         Reply::Verified { extents, bad }
+    }
+}
+
+fn verified_bytes(block: &ResolvedBlock) -> Option<&Payload> {
+    if let (BlockState::Data, Location::Memory(bytes)) = (block.state, &block.location) {
+        Some(bytes)
+    } else {
+        None
     }
 }

@@ -1,409 +1,338 @@
-//! The machine: one drive's extent store.
+//! The state machine of one drive.
 //!
-//! Owns all parts and hands events to them. After each event the same `maintain` pushes whatever can be pushed.
+//! [`Store`] owns the parts and routes each event to them. Handlers mostly just record what happened.
+//! Afterwards [`Store::advance`] lets every part start whatever work has become possible, always in the same
+//! order. Operations that span several parts, such as admitting and applying a write, are methods of `Store`
+//! in [`crate::write`] and [`crate::replica`].
 
-use crate::background::bad_blocks::{Rot, Teller};
-use crate::background::gc::Sweeper;
+use crate::background::bad_blocks::BadBlockReporter;
+use crate::background::gc::{GarbageCollector, MergeDeps};
 use crate::background::scrub::Scrubber;
 use crate::bugs::Bugs;
-use crate::checkpoint::Checkpoint;
-use crate::checkpoint::pages::Pages;
-use crate::checkpoint::writeback::Going;
-use crate::event::{Effect, Event, Failure, IoId, IoOp, IoResult, Notice, Source};
-use crate::format::layout::Layout;
-use crate::format::page::{record_page_of, table_page_of};
-use crate::format::superblock::Superblock;
-use crate::journal::Journal;
-use crate::journal::index::Index;
-use crate::journal::overlay::Overlay;
-use crate::read::ReadJob;
-use crate::recovery::{Loss, Recovery};
-use crate::replica::records::Records;
-use crate::space::table::{NONE, Px, Table};
-use crate::write::flush::Flusher;
-use crate::write::intake::Intake;
-use proto::message::{Reply, ReplyFrame};
-use proto::{BranchId, ClusterId, DriveId, Map, NodeId, OpenId, Refusal, Set, Time, Version};
-use slab::Slab;
-use std::collections::VecDeque;
+use crate::checkpoint::Checkpointer;
+use crate::context::{Context, Job, Phase};
+use crate::event::{Effect, Event, Failure, IoId, IoOp, IoResult};
+use crate::read::{Purpose, ReadJob, Reader};
+use crate::recovery::{OnLoss, Progress, Recovery};
+use crate::replica::admin::{self, Tombstones};
+use crate::replica::retention;
+use crate::space::allocator::Allocator;
+use crate::space::reclaim::Reclaimer;
+use crate::state::Disk;
+use crate::write::watermarks::WatermarkWriter;
+use proto::message::Reply;
+use proto::{ClusterId, NodeId, OpenId, Time};
 
-/// What a store is opened with.
+/// The parameters for mounting a drive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OpenParams {
-    /// Bytes of the drive now.
+    /// The current size of the drive in bytes.
     pub size: u64,
-    /// The kernel's boot id.
+    /// The kernel's boot id. A change since the last mount means that the drive's cache may have been lost.
     pub boot: [u8; 16],
-    /// Whose drive it has to be.
+    /// The cluster that the drive must belong to.
     pub cluster: ClusterId,
+    /// The node that the drive must belong to.
     pub node: NodeId,
-    /// This opening's id; random.
+    /// The id of this mount, chosen at random by the caller.
     pub opening: OpenId,
-    /// False on a block device that reports no volatile write cache: then flushes cost nothing.
+    /// False for a block device that reports no volatile write cache, where completed writes are durable.
     pub volatile_cache: bool,
+    /// The current time.
     pub now: Time,
 }
 
-/// What an I/O in flight is for.
-pub(crate) enum Job {
-    Open,
-    Batch(u64),
-    Large(usize),
-    /// Blocks on their way home.
-    Home(Vec<Going>),
-    TablePage(u32),
-    RecordPage(u32),
-    /// A chunk of the journal's index.
-    Index(u64),
-    Superblock,
-    Flush,
-    /// Read job, and which of its parts.
-    Read(usize, usize),
-    /// Replayed blocks whose bytes are read.
-    Load(Vec<crate::checkpoint::loader::Unread>),
-    /// A page of the records, or of the table, and the sequence that its newest copy has.
-    ScrubPage(bool, u32, u64),
-}
-
-/// Where the store is in its life.
-pub(crate) enum Phase {
-    Opening(Box<Recovery>),
-    Open,
-    /// Closing: `true` once the clean mark is being written.
-    Closing(bool),
-    Closed,
-    Failed,
-}
-
-/// A write of the superblock that is under way.
-pub(crate) struct SuperblockWrite {
-    pub new: Superblock,
-    /// When it completed.
-    pub stamp: Option<u64>,
-}
-
-/// The parts that exist once the drive has been read.
-pub(crate) struct Disk {
-    pub layout: Layout,
-    pub drive: DriveId,
-    /// As flushed, and where.
-    pub superblock: Superblock,
-    pub slot: u8,
-    pub writing: Option<SuperblockWrite>,
-    /// metad has confirmed this opening and the superblock does not say so yet.
-    pub confirm: bool,
-    pub table: Table,
-    pub table_pages: Pages,
-    pub record_pages: Pages,
-    pub records: Records,
-    pub overlay: Overlay,
-    pub journal: Journal,
-    pub index: Index,
-    pub rot: Rot,
-}
-
-/// One drive's extent store.
+/// The extent store of one drive. See the [crate documentation](crate) for how to drive it.
 pub struct Store {
-    pub(crate) params: OpenParams,
-    bugs: Bugs,
-    pub(crate) now: Time,
-    pub(crate) phase: Phase,
-    /// metad has matched the openings, or the boot is the same.
-    pub(crate) serving: bool,
-    pub(crate) loss: Loss,
-    effects: VecDeque<Effect>,
-    next_io: u64,
-    /// In flight, and where on the drive; none: a flush.
-    pub(crate) jobs: Map<u64, (Job, Option<u64>)>,
-    /// Writes completed so far: orders completions against flushes.
-    pub(crate) stamp: u64,
-    pub(crate) disk: Option<Disk>,
-    pub(crate) intake: Intake,
-    pub(crate) flusher: Flusher,
-    pub(crate) checkpoint: Checkpoint,
-    pub(crate) loader: crate::checkpoint::loader::Loader,
-    pub(crate) sweeper: Sweeper,
-    pub(crate) teller: Teller,
+    pub(crate) cx: Context,
+    /// The mount in progress.
+    recovery: Option<Box<Recovery>>,
+    on_loss: OnLoss,
+    /// True once metad has confirmed this mount, or an earlier mount in the same boot.
+    pub(crate) trusted: bool,
+    pub(crate) watermarks: WatermarkWriter,
+    pub(crate) allocator: Allocator,
+    pub(crate) reclaimer: Reclaimer,
+    pub(crate) tombstones: Tombstones,
+    pub(crate) reader: Reader,
+    pub(crate) checkpointer: Checkpointer,
+    pub(crate) collector: GarbageCollector,
     pub(crate) scrubber: Scrubber,
-    pub(crate) reads: Slab<ReadJob>,
-    /// Connections that have sent something and are open.
-    pub(crate) sources: Set<Source>,
-    pub(crate) credits: u64,
-    /// Space kept for zeroes that sessions are about to send.
-    pub(crate) promises: Vec<crate::space::markers::Promise>,
-    /// Questions that wait for an extent.
-    pub(crate) asked: Vec<crate::space::allocator::Asked>,
-    /// Until then extents may come back that writes have borrowed (`credit`).
-    pub(crate) lent_until: Time,
-    /// Branches whose marks have risen.
-    pub(crate) marks_dirty: VecDeque<BranchId>,
-    pub(crate) marks_since: Option<Time>,
-    /// Journaled marks that wait for their flush.
-    pub(crate) marks_stored: VecDeque<(u64, BranchId, Version)>,
-    pub(crate) space_low: bool,
-    /// Guests get no new space from here on.
-    pub(crate) full_percent: u8,
+    pub(crate) reporter: BadBlockReporter,
 }
 
 impl Store {
-    /// Begins to open a drive: effects with reads follow, and in the end `Opened` or `Failed`.
+    /// Starts mounting a drive. The store emits I/O effects and finally [`Effect::Opened`] or
+    /// [`Effect::Failed`].
     #[must_use]
     pub fn new(params: OpenParams) -> Store {
-        Store::open(params, Loss::Refused)
+        Store::mount(params, OnLoss::Fail)
     }
-    /// The same of a drive that may be damaged, to see what is left (`view`): where something is missing it goes on without. What it
-    /// writes must not reach the drive; once it is open it does nothing more.
+
+    /// Starts mounting a possibly damaged drive, skipping any metadata that is lost.
+    ///
+    /// The caller must report the store's writes as successful without performing them. Once mounted, the
+    /// store does no background work, and the remaining data can be located with [`Store::bytes_at`].
     #[must_use]
     pub fn salvage(params: OpenParams) -> Store {
-        Store::open(params, Loss::Accepted)
+        Store::mount(params, OnLoss::Skip)
     }
-    fn open(params: OpenParams, loss: Loss) -> Store {
-        let mut store = Store {
-            params,
-            bugs: Bugs::NONE,
-            now: params.now,
-            phase: Phase::Opening(Box::default()),
-            serving: false,
-            loss,
-            effects: VecDeque::new(),
-            next_io: 1,
-            jobs: Map::default(),
-            stamp: 0,
-            disk: None,
-            intake: Intake::default(),
-            flusher: Flusher::default(),
-            checkpoint: Checkpoint::default(),
-            loader: crate::checkpoint::loader::Loader::default(),
-            sweeper: Sweeper::default(),
-            teller: Teller::default(),
+
+    fn mount(params: OpenParams, on_loss: OnLoss) -> Store {
+        let mut cx = Context::new(params.now);
+        Store {
+            recovery: Some(Box::new(Recovery::start(&mut cx, params, on_loss))),
+            cx,
+            on_loss,
+            trusted: false,
+            watermarks: WatermarkWriter::default(),
+            allocator: Allocator::new(),
+            reclaimer: Reclaimer::default(),
+            tombstones: Tombstones::default(),
+            reader: Reader::default(),
+            checkpointer: Checkpointer::default(),
+            collector: GarbageCollector::default(),
             scrubber: Scrubber::default(),
-            reads: Slab::new(),
-            sources: Set::default(),
-            credits: 0,
-            promises: Vec::new(),
-            asked: Vec::new(),
-            lent_until: Time::ZERO,
-            marks_dirty: VecDeque::new(),
-            marks_since: None,
-            marks_stored: VecDeque::new(),
-            space_low: false,
-            full_percent: proto::limits::FULL_PERCENT_DEFAULT,
-        };
-        store.begin_open();
-        store
+            reporter: BadBlockReporter::default(),
+        }
     }
-    /// Switches seeded bugs on.
+
+    /// Enables seeded bugs.
     #[cfg(feature = "bugs")]
     pub fn set_bugs(&mut self, bugs: Bugs) {
-        self.bugs = bugs;
-    }
-    /// Rules left out; constantly none without the feature.
-    pub(crate) fn bugs(&self) -> Bugs {
-        if cfg!(feature = "bugs") { self.bugs } else { Bugs::NONE }
+        self.cx.set_bugs(bugs);
     }
 
-    /// Takes one event. All effects must have been polled before (asserted).
+    /// Processes one event.
+    ///
+    /// # Panics
+    ///
+    /// Panics if effects of an earlier event have not been polled, or if the event completes an I/O that is
+    /// not in flight.
     pub fn handle(&mut self, now: Time, event: Event) {
-        assert!(self.effects.is_empty(), "effects are drained before the next event");
-        self.now = self.now.max(now);
+        assert!(!self.cx.has_effects(), "all effects must be polled before the next event");
+        self.cx.now = self.cx.now.max(now);
         match event {
-            Event::Io { io, result } => self.io_done(io, result),
-            Event::Request { source, frame } => self.request(source, frame),
-            Event::Pull(pull) => self.pull(pull),
-            Event::SourceClosed { source } => self.source_closed(source),
-            Event::Confirmed => self.confirmed(),
-            Event::Fail(failure) => self.fail(failure),
-            Event::Delete { replicas, index } => self.delete(replicas, index),
-            Event::TurnEnd | Event::Wake => self.intake.turn_ended = true,
-            Event::Keep(list) => self.keep(list),
-            Event::Full { percent } => self.full_percent = percent.min(100),
-            Event::Scrub { period } => self.set_scrub(period),
-            Event::Close => self.close(),
+            Event::Io { io, result } => self.on_io(io, result),
+            Event::Request { source, frame } => self.on_request(source, frame),
+            Event::Pull(fetched) => self.on_fetch(fetched),
+            Event::SourceClosed { source } => self.on_source_closed(source),
+            Event::Confirmed => self.on_confirmed(),
+            Event::Fail(failure) => self.cx.fail(failure),
+            Event::Delete { replicas, index } => self.on_delete(replicas, index),
+            Event::TurnEnd | Event::Wake => self.cx.intake.request_seal(),
+            Event::Keep(list) => retention::apply(&mut self.cx, &mut self.collector, &list),
+            Event::Full { percent } => self.allocator.set_full_percent(percent),
+            Event::Scrub { period } => self.scrubber.set_period(&self.cx, period),
+            Event::Close => self.on_close(),
         }
-        self.maintain();
+        self.advance();
     }
-    /// What is to be done, in order; `None` when all has been taken.
+
+    /// Returns the next effect, or `None` if there are no more. Effects must be carried out in this order.
     pub fn poll(&mut self) -> Option<Effect> {
-        self.effects.pop_front()
+        self.cx.poll()
     }
-    /// When `Event::Wake` is wanted next; `Time::FAR` if never.
+
+    /// Returns the time at which the store needs an [`Event::Wake`], or `Time::FAR` if it needs none.
     #[must_use]
     pub fn next_wake(&self) -> Time {
-        match self.phase {
-            Phase::Open | Phase::Closing(_) => self.next_deadline(),
-            _ => Time::FAR,
+        let cx = &self.cx;
+        if !cx.phase.is_mounted() {
+            return Time::FAR;
         }
+        let mut next = Time::FAR;
+        if self.can_seal() {
+            let unthrottled = cx.intake.throttle.next_batch_at();
+            if !cx.intake.has_queued() {
+                next = self.watermarks.deadline().max(unthrottled);
+            } else if unthrottled <= cx.now {
+                return cx.now;
+            } else {
+                next = unthrottled;
+            }
+        }
+        if cx.phase == Phase::Running {
+            next = next
+                .min(self.collector.deadline())
+                .min(self.scrubber.deadline())
+                .min(self.reporter.deadline());
+        }
+        next.min(cx.flusher.deadline()).min(self.checkpointer.deadline(cx)).min(self.allocator.deadline())
     }
 
-    /// Pushes whatever can be pushed; idempotent.
-    fn maintain(&mut self) {
-        if !matches!(self.phase, Phase::Open | Phase::Closing(_)) || self.loss == Loss::Accepted {
+    /// Starts all work that can proceed without another event.
+    fn advance(&mut self) {
+        if !self.cx.phase.is_mounted() || self.on_loss == OnLoss::Skip {
             return;
         }
-        self.unblock();
-        self.push_sweep();
-        self.push_credits();
-        self.push_scrub();
-        self.push_rot();
-        if self.intake.turn_ended {
-            self.intake.turn_ended = false;
-            self.seal();
+        self.admit_unblocked();
+        let Store { cx, allocator, reader, reporter, .. } = self;
+        self.collector.advance(cx, &mut MergeDeps { allocator, reader, reporter });
+        allocator.retry_waiting(cx, self.collector.is_freeing());
+        self.scrubber.advance(cx, reader, reporter);
+        reporter.advance(cx);
+        if cx.intake.take_seal_request() {
+            self.seal_batches();
         }
-        self.push_flush();
-        self.push_index();
-        self.push_load();
-        self.push_checkpoint();
-        self.push_flush();
-        self.push_superblock();
-        self.push_close();
+        self.cx.start_flush_if_due();
+        self.write_index_chunk();
+        self.checkpointer.advance(&mut self.cx, self.scrubber.position());
+        self.cx.start_flush_if_due();
+        if self.cx.phase == Phase::Running && self.cx.disk().superblock.needs_confirmation_write() {
+            self.cx.write_superblock(self.scrubber.position(), |_| ());
+        }
+        self.advance_close();
     }
 
-    fn next_deadline(&self) -> Time {
-        let can_seal = self.can_seal();
-        let paced = self.intake.pace.next;
-        let waits = self.intake.has_waiting() && can_seal;
-        if waits && paced <= self.now {
-            return self.now;
-        }
-        let writes = if waits { paced } else { Time::FAR };
-        let marks = self
-            .marks_since
-            .filter(|_| can_seal)
-            .map_or(Time::FAR, |t| (t + proto::limits::MARKS_EVERY).max(paced));
-        let background = self.sweep_deadline().min(self.scrub_deadline()).min(self.rot_deadline());
-        let background = background.min(self.credit_deadline());
-        self.flusher.deadline().min(writes).min(marks).min(self.checkpoint_deadline()).min(background)
-    }
-
-    fn io_done(&mut self, io: IoId, result: IoResult) {
-        let (job, at) = self.jobs.remove(&io.0).expect("only what was asked for completes");
-        if matches!(self.phase, Phase::Failed | Phase::Closed) {
-            return;
-        }
-        if matches!(result, IoResult::Written) {
-            self.stamp += 1;
-        }
+    fn on_io(&mut self, io: IoId, result: IoResult) {
+        let cx = &mut self.cx;
+        let Some((job, offset)) = cx.complete(io, &result) else { return };
+        let stamp = cx.stamp();
         match (job, result) {
-            (Job::Read(job, part), result) => self.read_done(job, part, at, result),
-            (Job::Open, result) => self.open_io(at, result),
-            (Job::Load(run), result) => self.load_done(run, at, result),
-            (Job::ScrubPage(records, page, sequence), result) => {
-                self.page_scrubbed(records, page, sequence, &result);
+            (Job::Read { job, segment }, result) => {
+                if let Some(job) = self.reader.on_io(cx, &mut self.reporter, job, segment, offset, result) {
+                    self.finish_read(&job);
+                }
             }
-            (_, IoResult::Failed(errno)) => self.fail(Failure::of_io(at, errno)),
-            (Job::Batch(seq), _) => self.batch_done(seq),
-            (Job::Large(id), _) => self.large_done(id),
-            (Job::Home(blocks), _) => self.home_done(&blocks),
-            (Job::TablePage(page), _) => self.page_done(false, page),
-            (Job::RecordPage(page), _) => self.page_done(true, page),
-            (Job::Index(number), _) => self.index_done(number),
-            (Job::Superblock, _) => self.superblock_done(),
-            (Job::Flush, _) => self.flush_done(),
+            (Job::Mount, result) => self.on_mount_io(offset, result),
+            (Job::Load(run), result) => {
+                self.checkpointer.loader_mut().on_io(cx, &mut self.reporter, run, offset, result);
+            }
+            (Job::ScrubPage { zone, page, sequence }, result) => {
+                Scrubber::on_page_read(cx, zone, page, sequence, &result);
+            }
+            // The reads above handle media errors themselves. A failed write or flush stops the drive.
+            (_, IoResult::Failed(errno)) => cx.fail(Failure::from_io(offset, errno)),
+            (Job::Batch(seq), _) => self.on_batch_written(seq),
+            (Job::LargeWrite(key), _) => cx.on_large_written(key),
+            (Job::Writeback(blocks), _) => self.checkpointer.on_blocks_written(cx, &blocks),
+            (Job::Page(zone, page), _) => self.checkpointer.on_page_written(cx, zone, page),
+            (Job::IndexChunk(number), _) => {
+                cx.disk_mut().index.on_written(number, stamp);
+                cx.flusher.request_if(cx.disk().journal.index_lags());
+            }
+            (Job::Superblock, _) => {
+                cx.disk_mut().superblock.on_written(stamp);
+                cx.flusher.request_if(cx.is_under_pressure() || cx.phase.is_closing());
+            }
+            (Job::Flush, _) => self.on_flushed(),
         }
     }
 
-    pub(crate) fn io(&mut self, job: Job, op: IoOp) {
-        if matches!(op, IoOp::Write { .. }) {
-            self.flusher.write_begins(self.now);
+    /// Passes the result of a finished read to the session or part that started it.
+    pub(crate) fn finish_read(&mut self, job: &ReadJob) {
+        match job.purpose() {
+            Purpose::Read { to, resync } => self.cx.reply(*to, job.read_reply(*resync)),
+            Purpose::Verify { to, first_extent } => {
+                let branch = self.cx.disk().records.branch(to.branch);
+                let has_parent = branch.is_some_and(|branch| branch.record.parent.is_some());
+                self.cx.reply(*to, job.verify_reply(*first_extent, has_parent));
+            }
+            Purpose::Merge(_) => self.collector.on_merge_read(&mut self.cx, job),
+            Purpose::Scrub => self.scrubber.on_slice_read(),
         }
-        let at = match op {
-            IoOp::Read { offset, .. } | IoOp::Write { offset, .. } => Some(offset),
-            IoOp::Flush => None,
-        };
-        let io = self.next_io;
-        self.next_io += 1;
-        self.jobs.insert(io, (job, at));
-        self.effects.push_back(Effect::Io { io: IoId(io), op });
     }
-    pub(crate) fn effect(&mut self, effect: Effect) {
-        self.effects.push_back(effect);
+
+    fn on_mount_io(&mut self, offset: Option<u64>, result: IoResult) {
+        let mut recovery = self.recovery.take().expect("a mount is in progress");
+        match recovery.on_io(&mut self.cx, offset, result) {
+            Ok(Progress::Pending) => self.recovery = Some(recovery),
+            Ok(Progress::Done) => self.on_mounted(&recovery),
+            Err(failure) => self.cx.fail(failure),
+        }
     }
-    pub(crate) fn notice(&mut self, notice: Notice) {
-        self.effects.push_back(Effect::Notice(notice));
+
+    /// Starts serving, and rediscovers the background work, none of which is stored on the drive.
+    fn on_mounted(&mut self, recovery: &Recovery) {
+        let cx = &mut self.cx;
+        recovery.finish(cx);
+        self.trusted = cx.disk().superblock.current().trusted;
+        self.reclaimer.scan_table(cx.disk());
+        for replica in cx.disk().records.replicas().map(|(index, _)| index).collect::<Vec<_>>() {
+            self.collector.schedule_if_listed(cx, replica);
+        }
+        self.scrubber.resume_at(cx.disk().superblock.current().scrubbed);
+        self.reporter.add_replayed(cx);
     }
-    /// An answer, unless the connection that asked is gone.
-    pub(crate) fn reply(&mut self, source: Source, token: u64, branch: BranchId, reply: Reply) {
-        if !self.sources.contains(&source) {
+
+    fn on_confirmed(&mut self) {
+        if self.cx.phase == Phase::Running && !std::mem::replace(&mut self.trusted, true) {
+            self.cx.disk_mut().superblock.confirm();
+        }
+    }
+
+    /// Completes everything that was waiting for the flush in flight.
+    fn on_flushed(&mut self) {
+        let cx = &mut self.cx;
+        let flush = cx.flusher.complete();
+        cx.intake.clear_stall();
+        cx.broadcast(Reply::FlushDone { drive: cx.drive(), flush: flush.number });
+        for to in flush.requests {
+            cx.reply(to, Reply::Flushed);
+        }
+        cx.on_superblock_flushed(flush.mark);
+        let disk = cx.disk.as_mut().expect("the drive is mounted");
+        disk.on_flushed(flush.mark, flush.upto);
+        cx.flusher.commit_blocks(disk, &mut self.reclaimer);
+        self.watermarks.on_flushed(disk);
+        let flushed = disk.journal.flushed;
+        while let Some(response) = cx.flusher.pop_deferred(flushed) {
+            admin::respond(cx, response);
+        }
+        self.reclaimer.run(cx, &self.allocator, self.checkpointer.guests_paused(cx.now));
+    }
+
+    fn write_index_chunk(&mut self) {
+        if self.cx.phase != Phase::Running {
             return;
         }
-        let drive = self.drive();
-        self.effects.push_back(Effect::Reply { source, frame: ReplyFrame { token, branch, drive, reply } });
-    }
-    pub(crate) fn broadcast(&mut self, reply: Reply) {
-        let frame = ReplyFrame { token: 0, branch: BranchId(0), drive: self.drive(), reply };
-        self.effects.push_back(Effect::Broadcast { frame });
-    }
-    pub(crate) fn drive(&self) -> DriveId {
-        self.disk.as_ref().map_or(DriveId(0), |d| d.drive)
+        let early = self.cx.bugs().index_early;
+        let disk = self.cx.disk_mut();
+        let flushed = if early { u64::MAX } else { disk.journal.flushed };
+        if let Some((number, bytes)) = disk.index.start_write(flushed, disk.superblock.current().tail_chunk) {
+            let offset = disk.layout.chunk(number);
+            self.cx.submit(Job::IndexChunk(number), IoOp::Write { offset, pieces: vec![bytes] });
+        }
     }
 
-    /// The drive stops: nothing is served any more, and nothing more is written.
-    pub(crate) fn fail(&mut self, failure: Failure) {
-        if matches!(self.phase, Phase::Failed) {
+    fn on_close(&mut self) {
+        match self.cx.phase {
+            Phase::Running => self.cx.phase = Phase::Draining,
+            Phase::Mounting => self.finish_close(),
+            _ => {}
+        }
+    }
+
+    /// Advances a clean shutdown: journals the queued entries, flushes, marks the superblock clean, and
+    /// flushes again.
+    fn advance_close(&mut self) {
+        if !self.cx.phase.is_closing() {
             return;
         }
-        let was_open = matches!(self.phase, Phase::Open | Phase::Closing(_));
-        self.phase = Phase::Failed;
-        if was_open {
-            for (source, token, branch, version) in self.intake.abandon() {
-                self.reply(source, token, branch, Reply::Refused { refusal: Refusal::DriveFailed, version });
+        if self.cx.intake.has_queued() && self.can_seal() {
+            self.seal_batches();
+        }
+        let cx = &mut self.cx;
+        let Disk { journal, superblock, .. } = cx.disk();
+        if !cx.intake.is_empty() || cx.has_io_in_flight() || superblock.is_writing() {
+            return;
+        }
+        if cx.phase == Phase::MarkingClean {
+            if superblock.current().clean {
+                self.finish_close();
             }
-            let drive = self.drive();
-            self.broadcast(Reply::DriveState { drive, failed: true, in_doubt: Vec::new() });
+        } else if journal.flushed < journal.applied || cx.stamp() > cx.flusher.durable_mark() {
+            cx.flusher.request();
+            cx.start_flush_if_due();
+        } else {
+            cx.phase = Phase::MarkingClean;
+            cx.write_superblock(self.scrubber.position(), |superblock| superblock.clean = true);
         }
-        self.effect(Effect::Failed(failure));
     }
 
-    /// What is there once the drive has been read. Panics before.
-    pub(crate) fn disk(&self) -> &Disk {
-        self.disk.as_ref().expect("opened")
-    }
-    pub(crate) fn disk_mut(&mut self) -> &mut Disk {
-        self.disk.as_mut().expect("opened")
-    }
-}
-
-impl Disk {
-    /// The table must show an effect of batch `seq` on this extent.
-    pub(crate) fn touch_extent(&mut self, px: Px, seq: u64) {
-        self.table_pages.touch(table_page_of(px), seq);
-    }
-    pub(crate) fn record_page(slot: u32) -> u32 {
-        record_page_of(slot)
-    }
-    /// The extent's version, as acknowledged.
-    pub(crate) fn version(&self, px: Px) -> Version {
-        self.overlay.extent(px).map_or_else(|| self.table.get(px).version(), |d| d.version)
-    }
-    /// The home of an extent of a replica in exactly this generation (reserved ones too).
-    pub(crate) fn find(&self, replica: u32, extent: u32, generation: proto::Generation) -> Option<Px> {
-        self.table.find(&self.records.replica(replica).index, extent, generation)
-    }
-    /// Does an older generation of the extent have a home?
-    pub(crate) fn has_beneath(&self, replica: u32, extent: u32, generation: proto::Generation) -> bool {
-        let mut px = self.records.replica(replica).index.get(extent);
-        while px != NONE && self.table.get(px).generation >= generation {
-            px = self.table.get(px).next;
-        }
-        px != NONE
-    }
-    /// The extent has this version, or an older one.
-    pub(crate) fn note_version(&mut self, px: Px, version: Version) {
-        let r = self.records.replica_mut(self.table.get(px).replica);
-        r.newest = r.newest.max(version);
-    }
-    pub(crate) fn link(&mut self, px: Px) {
-        self.note_version(px, self.table.get(px).version());
-        let replica = self.table.get(px).replica;
-        self.table.link(&mut self.records.replica_mut(replica).index, px);
-    }
-    pub(crate) fn try_link(&mut self, px: Px) -> bool {
-        self.note_version(px, self.table.get(px).version());
-        let replica = self.table.get(px).replica;
-        self.table.try_link(&mut self.records.replica_mut(replica).index, px)
-    }
-    pub(crate) fn unlink(&mut self, px: Px) {
-        let replica = self.table.get(px).replica;
-        self.table.unlink(&mut self.records.replica_mut(replica).index, px);
+    fn finish_close(&mut self) {
+        self.cx.phase = Phase::Closed;
+        self.cx.emit(Effect::Closed);
     }
 }

@@ -1,274 +1,278 @@
-//! Blocks that are known to be bad: their bytes are not what the table says that was written there.
+//! Tracking and reporting of corrupt blocks.
 //!
-//! Whoever reads a block compares it with the sum in the table: so a bit that flipped, a write that the drive lost and one that
-//! it put elsewhere are found alike. What was found is listed here, and the branch's session is told, for it mends the block
-//! from another replica (5.8): at once, and again, ever more rarely, until the block is good, overwritten or gone. A repair
-//! changes no content: it is admitted only for a block in this list, if its bytes are those that the table speaks of.
+//! Every read compares a block with the checksum in memory, which detects flipped bits, lost writes and
+//! misdirected writes alike. The store cannot repair a block itself. It reports the block to the branch's
+//! session, which rewrites it from another replica. The report is sent immediately and repeated with
+//! exponential backoff until the block is repaired, overwritten or freed.
+//!
+//! A repair never changes content: it is admitted only for a block in [`BadBlocks`], and only with data that
+//! matches the stored checksum. See `docs/internals/consistency.md#corruption-and-repair`.
 
+use crate::context::{Context, Phase};
 use crate::event::{Effect, Notice};
-use crate::format::page::Presence;
-use crate::journal::overlay::What;
-use crate::read::{Bytes, Seen};
-use crate::space::table::{Px, is_bit};
-use crate::store::{Disk, Phase, Store};
+use crate::format::page::ReplicaRecord;
+use crate::ids::{PhysicalExtent, ReplicaIndex};
+use crate::journal::overlay::Content;
+use crate::read::ResolvedBlock;
+use crate::space::table::TableEntry;
+use crate::state::Disk;
 use proto::control::Damage;
-use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{BadBlock, BlockState, Reply, ReplyFrame, View};
-use proto::{BranchId, Span, Time, Version};
+use proto::record::Sum;
+use proto::{BranchId, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Blocks remembered. Of more the next read, or the next round of the scrub, finds what is left.
-const KNOWN_MAX: usize = 16_384;
-/// Blocks that one frame names.
-const TOLD_AT_ONCE: usize = 256;
-/// Between the first two tries of a branch; doubled each time, up to the other one.
-const AGAIN: Span = Span::secs(10);
-const AGAIN_MAX: Span = Span::secs(3600);
-/// After a repair that met something on its way to the extent.
-const SOON: Span = Span::millis(50);
+/// Maximum bad blocks tracked. Later reads or scrub passes find any others again.
+const MAX_TRACKED: usize = 16_384;
+/// Maximum blocks in one report frame.
+const BLOCKS_PER_FRAME: usize = 256;
+/// The delay before a branch's report is first repeated. It doubles with each repetition.
+const INITIAL_BACKOFF: Span = Span::secs(10);
+const MAX_BACKOFF: Span = Span::secs(3600);
+/// The delay before a block is reported again after its repair collided with a write to the same extent.
+const REPAIR_RETRY_DELAY: Span = Span::millis(50);
 
-/// Whoever changes what a block is says so here: what is written over is not bad any more.
+/// A physical extent, and the index of a block within it.
+type BlockAddress = (PhysicalExtent, u32);
+
+/// The blocks that are known to be corrupt. Code that overwrites or frees a block must remove it here.
 #[derive(Default)]
-pub(crate) struct Rot {
-    blocks: BTreeSet<(Px, u8)>,
+pub(crate) struct BadBlocks {
+    blocks: BTreeSet<BlockAddress>,
 }
-impl Rot {
+
+impl BadBlocks {
     pub fn len(&self) -> usize {
         self.blocks.len()
     }
-    pub fn contains(&self, px: Px, block: u32) -> bool {
-        self.blocks.contains(&(px, low(block)))
+
+    pub fn iter(&self) -> impl Iterator<Item = BlockAddress> {
+        self.blocks.iter().copied()
     }
-    /// Something else is there now.
-    pub fn over(&mut self, px: Px, block: u8) {
+
+    pub fn remove(&mut self, physical: PhysicalExtent, block: u32) {
         if !self.blocks.is_empty() {
-            self.blocks.remove(&(px, block));
+            self.blocks.remove(&(physical, block));
         }
     }
-    /// The extent is free.
-    pub fn freed(&mut self, px: Px) {
+
+    pub fn remove_extent(&mut self, physical: PhysicalExtent) {
         if !self.blocks.is_empty() {
-            self.blocks.retain(|b| b.0 != px);
+            self.blocks.retain(|(extent, _)| *extent != physical);
         }
     }
 }
 
-/// When a branch's session is told (again).
+/// The schedule for repeating the report about one branch.
 #[derive(Clone, Copy)]
-struct Turn {
-    at: Time,
-    pause: Span,
-    /// A session has come since it was told last.
-    heard: bool,
+struct Reminder {
+    due: Time,
+    backoff: Span,
+    /// True if a session has fenced since the last scheduled report, and so has received the list.
+    session_seen: bool,
 }
 
+/// Reports bad blocks to sessions, and counts them.
 #[derive(Default)]
-pub(crate) struct Teller {
-    turns: BTreeMap<BranchId, Turn>,
-    /// To be told by themselves, not before.
-    fresh: Vec<(Px, u8)>,
-    fresh_at: Time,
-    /// Since the drive was opened.
-    pub found: u64,
-    pub mended: u64,
-}
-impl Teller {
-    fn soon(&mut self, block: (Px, u8), at: Time) {
-        self.fresh_at = if self.fresh.is_empty() { at } else { self.fresh_at.min(at) };
-        self.fresh.push(block);
-    }
-    fn deadline(&self) -> Time {
-        let fresh = if self.fresh.is_empty() { Time::FAR } else { self.fresh_at };
-        self.turns.values().map(|t| t.at).min().unwrap_or(Time::FAR).min(fresh)
-    }
-}
-
-fn low(block: u32) -> u8 {
-    u8::try_from(block).expect("16 blocks")
+pub(crate) struct BadBlockReporter {
+    reminders: BTreeMap<BranchId, Reminder>,
+    /// Blocks to report at `unreported_due`, independently of the reminders.
+    unreported: Vec<BlockAddress>,
+    unreported_due: Time,
+    found: u64,
+    repaired: u64,
 }
 
 impl Disk {
-    /// A view that sees this block: the head if it does. The head of a branch that has lost its volume is none: what is there
-    /// differs from replica to replica.
-    pub(crate) fn view_of(&self, px: Px, at: u32) -> Option<View> {
-        let e = self.table.get(px);
-        let block = u32::from(e.extent) * BLOCKS_PER_EXTENT + at;
-        let b = self.records.branch_of(e.replica);
-        let kept = b.kept.at_or_above(e.generation);
-        let head = (b.record.list.named || b.record.list.index.0 == 0).then_some(View::Head);
-        let mut views = head.into_iter().chain(kept.map(View::At));
-        views.find(|view| self.look(e.replica, block, *view).px == px)
+    /// Returns a view that reads this block of a physical extent, preferring the head. The head of an
+    /// unnamed branch does not count, because its content may differ between replicas.
+    pub(crate) fn view_of(&self, physical: PhysicalExtent, block: u32) -> Option<View> {
+        let entry = self.table.get(physical);
+        let branch = self.records.branch_of(entry.replica);
+        let head = branch.head_is_view().then_some(View::Head);
+        let mut views = head.into_iter().chain(branch.retained.at_or_above(entry.generation).map(View::At));
+        views.find(|view| self.lookup(entry.replica, entry.chunk_block(block), *view).physical == physical)
     }
-    /// The bytes that were found to be bad are those that are to be there.
-    fn is_still(&self, at: u32, seen: &Seen) -> bool {
-        let Some(now) = self.look_at(seen.px, at) else { return false };
-        let place = |b: &Bytes| if let Bytes::Drive { offset, .. } = b { Some(*offset) } else { None };
-        now.sum == seen.sum && (now.state == BlockState::Bad || place(&now.bytes) == place(&seen.bytes))
-    }
-    /// What the table says that a block is has this sum.
-    fn has_sum(&self, px: Px, at: u32, sum: proto::record::Sum) -> bool {
-        self.look_at(px, at)
-            .is_some_and(|b| b.sum == sum && matches!(b.state, BlockState::Data | BlockState::Bad))
+
+    /// Returns the replica that owns a physical extent, unless that replica has been deleted.
+    pub(crate) fn live_owner(&self, physical: PhysicalExtent) -> Option<&ReplicaRecord> {
+        let replica = self.table.get(physical).replica;
+        self.records.is_live(replica).then(|| &self.records.replica(replica).record)
     }
 }
 
-impl Store {
-    /// A read has met a bad block of an extent.
-    pub(crate) fn read_bad(&mut self, at: u32, seen: &Seen) {
-        if !is_bit(seen.px) && self.disk().is_still(at, seen) {
-            self.found_bad(seen.px, at);
+impl BadBlockReporter {
+    /// Returns the numbers of bad blocks found and repaired since the mount.
+    pub fn counts(&self) -> (u64, u64) {
+        (self.found, self.repaired)
+    }
+
+    pub fn on_repaired(&mut self) {
+        self.repaired += 1;
+    }
+
+    /// Records a block that failed a read, unless it was overwritten or moved while the read was in flight.
+    pub fn on_bad_read(&mut self, cx: &mut Context, block: u32, read: &ResolvedBlock) {
+        let unchanged = |now: ResolvedBlock| {
+            now.checksum == read.checksum && (now.state == BlockState::Bad || now.offset() == read.offset())
+        };
+        if !read.physical.is_marker() && cx.disk().lookup_in(read.physical, block).is_some_and(unchanged) {
+            self.add(cx, read.physical, block);
         }
     }
-    /// It is bad. Said once, as long as it is.
-    pub(crate) fn found_bad(&mut self, px: Px, at: u32) {
-        let now = self.now;
-        let disk = self.disk.as_mut().expect("opened");
-        let e = disk.table.get(px);
-        let live = disk.records.is_live(e.replica);
-        if !live || disk.rot.len() >= KNOWN_MAX || !disk.rot.blocks.insert((px, low(at))) {
+
+    /// Records a bad block and schedules its report. Does nothing if the block is already known.
+    pub fn add(&mut self, cx: &mut Context, physical: PhysicalExtent, block: u32) {
+        let disk = cx.disk_mut();
+        let Some(&ReplicaRecord { branch, chunk, .. }) = disk.live_owner(physical) else { return };
+        if disk.bad_blocks.len() >= MAX_TRACKED || !disk.bad_blocks.blocks.insert((physical, block)) {
             return;
         }
-        let r = &disk.records.replica(e.replica).record;
-        let (branch, chunk, block) = (r.branch, r.chunk, u32::from(e.extent) * BLOCKS_PER_EXTENT + at);
-        self.teller.found += 1;
-        self.teller.soon((px, low(at)), now);
-        self.teller.turns.insert(branch, Turn { at: now + AGAIN, pause: AGAIN, heard: false });
-        self.notice(Notice::BadBlock { branch, chunk, block });
+        self.found += 1;
+        self.report_at((physical, block), cx.now);
+        self.reminders.insert(
+            branch,
+            Reminder { due: cx.now + INITIAL_BACKOFF, backoff: INITIAL_BACKOFF, session_seen: false },
+        );
+        cx.notice(Notice::BadBlock {
+            branch,
+            chunk,
+            block: cx.disk().table.get(physical).chunk_block(block),
+        });
     }
-    /// What the journal's replay found to be bad.
-    pub(crate) fn list_replayed(&mut self) {
-        let disk = self.disk();
-        let bad = |px: Px| disk.overlay.of(px).filter(|b| b.what == What::Bad).map(move |b| (px, b.block));
-        let found: Vec<(Px, u8)> = disk.overlay.iter().flat_map(|(px, _)| bad(px)).collect();
-        found.into_iter().for_each(|(px, block)| self.found_bad(px, u32::from(block)));
+
+    /// Records the bad blocks that journal replay has put into the overlay.
+    pub fn add_replayed(&mut self, cx: &mut Context) {
+        let overlay = &cx.disk().overlay;
+        let bad_in = |physical| {
+            overlay
+                .blocks_of(physical)
+                .filter(|block| block.content == Content::Bad)
+                .map(move |block| block.reference(physical))
+        };
+        for at in overlay.iter().flat_map(|(physical, _)| bad_in(physical)).collect::<Vec<_>>() {
+            self.add(cx, at.physical, at.block);
+        }
     }
-    /// 5.8: is it still the block that failed? Nothing is on its way to its extent, and the bytes are those that are missing.
-    pub(crate) fn may_mend(
+
+    /// Returns true if the block is known to be bad and `checksum` is the one that it should have.
+    ///
+    /// `unchanged` is false if the extent has been written since the report, or is being written. The repair
+    /// is then refused and the block is reported again with the new version.
+    pub fn accepts_repair(
         &mut self,
-        px: Px,
-        at: u32,
-        sum: proto::record::Sum,
-        failed: Version,
-        quiet: bool,
+        cx: &Context,
+        physical: PhysicalExtent,
+        block: u32,
+        checksum: Sum,
+        unchanged: bool,
     ) -> bool {
-        let disk = self.disk();
-        if !disk.rot.contains(px, at) {
+        if !cx.disk().bad_blocks.blocks.contains(&(physical, block)) {
             return false;
         }
-        let ready = quiet && disk.version(px) == failed;
-        let mends = ready && disk.has_sum(px, at, sum);
-        if !ready {
-            let soon = self.now + SOON;
-            self.teller.soon((px, low(at)), soon);
+        if !unchanged {
+            self.report_at((physical, block), cx.now + REPAIR_RETRY_DELAY);
+            return false;
         }
-        mends
+        let stored = cx.disk().lookup_in(physical, block);
+        stored.is_some_and(|stored| {
+            stored.checksum == checksum && matches!(stored.state, BlockState::Data | BlockState::Bad)
+        })
     }
 
-    /// A session of the branch is here: it hears what is bad.
-    pub(crate) fn session_came(&mut self, branch: BranchId) {
-        if let Some(turn) = self.teller.turns.get_mut(&branch) {
-            turn.heard = true;
-            self.tell_all_bad(branch);
+    /// Reports a branch's bad blocks to the session that has just fenced it.
+    pub fn on_fence(&mut self, cx: &mut Context, branch: BranchId) {
+        if let Some(reminder) = self.reminders.get_mut(&branch) {
+            reminder.session_seen = true;
+            self.report_branch(cx, branch);
         }
     }
 
-    pub(crate) fn rot_deadline(&self) -> Time {
-        if matches!(self.phase, Phase::Open) { self.teller.deadline() } else { Time::FAR }
+    /// Returns the number of bad blocks per branch, and whether a session is needed to repair them.
+    pub fn damage(&self, disk: &Disk) -> Vec<Damage> {
+        let mut counts: BTreeMap<BranchId, u32> = BTreeMap::new();
+        for owner in disk.bad_blocks.iter().filter_map(|(physical, _)| disk.live_owner(physical)) {
+            *counts.entry(owner.branch).or_default() += 1;
+        }
+        let needs_session =
+            |branch| self.reminders.get(&branch).is_some_and(|reminder| !reminder.session_seen);
+        counts
+            .into_iter()
+            .map(|(branch, blocks)| Damage { branch, blocks, wanted: needs_session(branch) })
+            .collect()
     }
-    /// Tells sessions what it is time to tell.
-    pub(crate) fn push_rot(&mut self) {
-        if !matches!(self.phase, Phase::Open) || self.now < self.teller.deadline() {
+
+    pub fn deadline(&self) -> Time {
+        let unreported = if self.unreported.is_empty() { Time::FAR } else { self.unreported_due };
+        self.reminders.values().map(|reminder| reminder.due).fold(unreported, Time::min)
+    }
+
+    /// Sends the reports that are due.
+    pub fn advance(&mut self, cx: &mut Context) {
+        if cx.phase != Phase::Running || cx.now < self.deadline() {
             return;
         }
-        if self.teller.fresh_at <= self.now {
-            let mut fresh = std::mem::take(&mut self.teller.fresh);
-            fresh.retain(|b| self.disk().rot.blocks.contains(b));
-            self.tell_bad(&fresh);
+        if self.unreported_due <= cx.now {
+            let mut blocks = std::mem::take(&mut self.unreported);
+            blocks.retain(|address| cx.disk().bad_blocks.blocks.contains(address));
+            broadcast(cx, &blocks);
         }
-        let due: Vec<BranchId> =
-            self.teller.turns.iter().filter(|(_, t)| t.at <= self.now).map(|(b, _)| *b).collect();
-        for branch in due {
-            let now = self.now;
-            let turn = self.teller.turns.get_mut(&branch).expect("just listed");
-            turn.pause = Span((turn.pause.0 * 2).min(AGAIN_MAX.0));
-            (turn.at, turn.heard) = (now + turn.pause, false);
-            self.tell_all_bad(branch);
+        let mut due = Vec::new();
+        for (branch, reminder) in self.reminders.iter_mut().filter(|(_, reminder)| reminder.due <= cx.now) {
+            let backoff = Span((reminder.backoff.0 * 2).min(MAX_BACKOFF.0));
+            *reminder = Reminder { due: cx.now + backoff, backoff, session_seen: false };
+            due.push(*branch);
         }
+        due.into_iter().for_each(|branch| self.report_branch(cx, branch));
     }
-    fn bad_of(&self, branch: BranchId) -> Vec<(Px, u8)> {
-        let Disk { rot, table, records, .. } = self.disk();
-        let is_its = |px: Px| {
-            let n = table.get(px).replica;
-            records.is_live(n) && records.replica(n).record.branch == branch
+
+    fn report_at(&mut self, address: BlockAddress, due: Time) {
+        self.unreported_due = if self.unreported.is_empty() { due } else { self.unreported_due.min(due) };
+        self.unreported.push(address);
+    }
+
+    /// Reports all bad blocks of a branch, or cancels its reminder if none remain.
+    fn report_branch(&mut self, cx: &mut Context, branch: BranchId) {
+        let disk = cx.disk();
+        let in_branch = |(physical, _): &BlockAddress| {
+            disk.live_owner(*physical).is_some_and(|owner| owner.branch == branch)
         };
-        rot.blocks.iter().copied().filter(|b| is_its(b.0)).collect()
-    }
-    fn tell_all_bad(&mut self, branch: BranchId) {
-        let blocks = self.bad_of(branch);
+        let blocks: Vec<BlockAddress> = disk.bad_blocks.iter().filter(in_branch).collect();
         if blocks.is_empty() {
-            self.teller.turns.remove(&branch);
+            self.reminders.remove(&branch);
         }
-        self.tell_bad(&blocks);
+        broadcast(cx, &blocks);
     }
+}
 
-    /// Each replica's in frames of their own, to every connection: whoever holds the branch's session knows it.
-    fn tell_bad(&mut self, blocks: &[(Px, u8)]) {
-        let mut replicas: BTreeMap<u32, Vec<BadBlock>> = BTreeMap::new();
-        for &(px, at) in blocks {
-            let disk = self.disk.as_mut().expect("opened");
-            let (replica, generation) = (disk.table.get(px).replica, disk.table.get(px).generation);
-            if !disk.records.is_live(replica) {
-                continue;
-            }
-            let block = u32::from(disk.table.get(px).extent) * BLOCKS_PER_EXTENT + u32::from(at);
-            match disk.view_of(px, u32::from(at)) {
-                Some(view) => {
-                    let version = disk.version(px);
-                    replicas.entry(replica).or_default().push(BadBlock { block, view, generation, version });
-                }
-                // Nobody will ever read it.
-                None if generation < disk.records.branch_of(replica).record.list.open => {
-                    disk.rot.over(px, at)
-                }
-                None => {}
-            }
+/// Reports bad blocks in separate frames per replica. The frames go to every connection, because the store
+/// does not track which one leads to the branch's session.
+fn broadcast(cx: &mut Context, blocks: &[BlockAddress]) {
+    let mut by_replica: BTreeMap<ReplicaIndex, Vec<BadBlock>> = BTreeMap::new();
+    let disk = cx.disk_mut();
+    for &(physical, block) in blocks {
+        let entry @ TableEntry { replica, generation, .. } = *disk.table.get(physical);
+        if !disk.records.is_live(replica) {
+            continue;
         }
-        let drive = self.drive();
-        for (replica, blocks) in replicas {
-            let r = &self.disk().records.replica(replica).record;
-            let (branch, chunk, incarnation) = (r.branch, r.chunk, r.incarnation);
-            for blocks in blocks.chunks(TOLD_AT_ONCE) {
-                let reply = Reply::Bad { chunk, incarnation, blocks: blocks.to_vec() };
-                self.effect(Effect::Broadcast { frame: ReplyFrame { token: 0, branch, drive, reply } });
-            }
+        if let Some(view) = disk.view_of(physical, block) {
+            let bad = BadBlock {
+                block: entry.chunk_block(block),
+                view,
+                generation,
+                version: disk.version(physical),
+            };
+            by_replica.entry(replica).or_default().push(bad);
+        } else if generation < disk.records.branch_of(replica).record.list.open {
+            // The block is sealed and no view references it, so it will never be read again.
+            disk.bad_blocks.remove(physical, block);
         }
     }
-
-    /// What is bad here now, by branch.
-    #[must_use]
-    pub fn damage(&self) -> Vec<Damage> {
-        let Some(disk) = self.disk.as_ref().filter(|d| d.rot.len() > 0) else { return Vec::new() };
-        let mut counts: BTreeMap<BranchId, u32> = BTreeMap::new();
-        for (px, _) in &disk.rot.blocks {
-            let replica = disk.table.get(*px).replica;
-            if disk.records.is_live(replica) {
-                *counts.entry(disk.records.replica(replica).record.branch).or_default() += 1;
-            }
-        }
-        let wanted = |branch| self.teller.turns.get(&branch).is_some_and(|t| !t.heard);
-        let damage = |(branch, blocks)| Damage { branch, blocks, wanted: wanted(branch) };
-        counts.into_iter().map(damage).collect()
-    }
-
-    /// Invariant: what is listed is there, in an extent that somebody owns. For tests.
-    pub(crate) fn check_rot(&self) {
-        let d = self.disk();
-        for (px, at) in &d.rot.blocks {
-            let there = d.overlay.get(*px, u32::from(*at)).map_or_else(
-                || d.table.get(*px).states.get(u32::from(*at)) == Presence::Data,
-                |b| matches!(b.what, What::Data | What::Bad),
-            );
-            assert!(there, "block {at} of extent {px} is listed as bad, and holds no bytes");
+    for (replica, blocks) in by_replica {
+        let ReplicaRecord { branch, chunk, incarnation, .. } = cx.disk().records.replica(replica).record;
+        for blocks in blocks.chunks(BLOCKS_PER_FRAME) {
+            let reply = Reply::Bad { chunk, incarnation, blocks: blocks.to_vec() };
+            cx.emit(Effect::Broadcast { frame: ReplyFrame { token: 0, branch, drive: cx.drive(), reply } });
         }
     }
 }

@@ -1,51 +1,79 @@
-//! The sweep: extents of sealed generations of which no kept view sees a block are freed, in the background.
+//! Garbage collection: frees the extents of sealed generations that no retained view references.
 //!
-//! It owns, per replica, which extents are to be looked at: all when a list withdrew something and after an opening, one when a
-//! block took effect over something older. Invariants: nothing from the list's `open` on is freed; nothing that a kept
-//! view sees, or, if the branch has a name, the head as it was at the list (`head`; what is younger hides nothing); a drop
-//! comes into the journal behind the list that it rests on.
+//! The collector examines a replica's extents when they are *scheduled*. All of them are scheduled after a
+//! mount and after a retention list that may have created garbage. A single extent is scheduled when a write
+//! hides older blocks in it. The schedule is not stored on the drive. Extents that are only partly hidden are
+//! first merged (see [`super::merge`]).
+//!
+//! # Invariants
+//!
+//! - Nothing in an unsealed generation (from the retention list's `open` on) is freed.
+//! - Nothing is freed that a retained view references, or that the head of a named branch referenced when the
+//!   list was issued. Generations newer than the list hide nothing, because a snapshot that the drive does not
+//!   know yet may lie below them.
+//! - A drop entry follows the retention list that justifies it in the journal.
 
-use crate::format::entry::{DROP_EXTENTS, ExtentKey};
-use crate::space::table::{NONE, Px, Use, is_bit};
-use crate::store::{Disk, Phase, Store};
-use crate::write::op::Then;
+use crate::background::bad_blocks::BadBlockReporter;
+use crate::background::merge::MergePlan;
+use crate::bugs::Bugs;
+use crate::context::{Context, Phase};
+use crate::format::entry::DROP_EXTENTS;
+use crate::ids::{PhysicalExtent, ReplicaIndex};
+use crate::read::{Purpose, ReadJob, Reader};
+use crate::replica::records::{Records, Replica};
+use crate::space::allocator::Allocator;
+use crate::space::table::{Allocation, ExtentIndex};
+use crate::state::Disk;
+use crate::write::op::Completion;
 use proto::{Generation, Span, Time};
 use std::collections::{BTreeMap, VecDeque};
 
-/// Extents looked at in one go.
-const SLICE: usize = 256;
-/// Between two goes.
-const PAUSE: Span = Span::millis(1);
-/// Between two goes that join as much as they may.
-const JOIN_PAUSE: Span = Span::millis(4);
-/// After something was in the way; and how long new ones are collected.
-const LATER: Span = Span::millis(20);
-/// Drop entries on their way.
-const FLYING: usize = 4;
+/// Logical extents examined per step.
+const EXTENTS_PER_STEP: usize = 256;
+/// The delay between steps.
+const STEP_INTERVAL: Span = Span::millis(1);
+/// The delay between steps while merges are the bottleneck.
+const MERGE_INTERVAL: Span = Span::millis(4);
+/// The delay after a step that met busy extents. Newly scheduled single extents accumulate for as long.
+const RETRY_INTERVAL: Span = Span::millis(20);
+/// Maximum drop entries that are queued but not applied.
+const MAX_DROPS_IN_FLIGHT: usize = 4;
+/// Maximum merges in flight.
+const MAX_MERGES: usize = 8;
+/// The limit for merges into a writable generation while guests are active and space is not short. A merge
+/// locks its extent, so guest writes may have to wait for it.
+const MAX_MERGES_UNDER_LOAD: usize = 1;
+/// Guests count as active for this long after their last read or write.
+const GUEST_ACTIVITY: Span = Span::millis(10);
 
-/// Extents of one replica that are to be looked at.
+/// The logical extents of one replica that the collector has yet to examine.
 #[derive(Default, Clone, Debug)]
-pub struct Marked {
-    /// All from this one on.
-    from: Option<u32>,
+pub struct GcSchedule {
+    /// All extents from this one on are scheduled.
+    scan_from: Option<u32>,
+    /// A bitmap of individually scheduled extents.
     words: Vec<u64>,
+    /// True if the replica is in the collector's queue.
     queued: bool,
 }
-impl Marked {
+
+impl GcSchedule {
     fn insert(&mut self, extent: u32) {
-        let at = (extent / 64) as usize;
-        if at >= self.words.len() {
-            self.words.resize(at + 1, 0);
+        let word = (extent / 64) as usize;
+        if word >= self.words.len() {
+            self.words.resize(word + 1, 0);
         }
-        self.words[at] |= 1 << (extent % 64);
+        self.words[word] |= 1 << (extent % 64);
     }
+
     fn is_empty(&self) -> bool {
-        self.from.is_none() && self.words.is_empty()
+        self.scan_from.is_none() && self.words.is_empty()
     }
-    /// Takes some of the single ones out.
-    fn take(&mut self, most: usize) -> Vec<u32> {
+
+    /// Removes and returns up to `limit` extents, the individually scheduled ones first.
+    fn take(&mut self, index: &ExtentIndex, limit: usize) -> Vec<u32> {
         let mut taken = Vec::new();
-        while taken.len() < most
+        while taken.len() < limit
             && let Some(word) = self.words.last_mut()
         {
             if *word == 0 {
@@ -54,254 +82,305 @@ impl Marked {
             }
             let bit = word.trailing_zeros();
             *word &= *word - 1;
-            taken.push(u32::try_from(self.words.len() - 1).expect("extents of a chunk") * 64 + bit);
+            taken.push(u32::try_from(self.words.len() - 1).expect("within a chunk") * 64 + bit);
+        }
+        if taken.len() < limit
+            && let Some(from) = self.scan_from
+        {
+            taken.extend(index.range(from, u32::MAX).map(|(extent, _)| extent).take(limit - taken.len()));
+            self.scan_from = taken.last().filter(|_| taken.len() == limit).map(|extent| extent + 1);
         }
         taken
     }
 }
 
+/// The other parts of the store that a merge needs.
+pub(crate) struct MergeDeps<'a> {
+    pub allocator: &'a Allocator,
+    pub reader: &'a mut Reader,
+    pub reporter: &'a mut BadBlockReporter,
+}
+
+/// Finds and frees garbage in small, timed steps.
 #[derive(Default)]
-pub(crate) struct Sweeper {
-    /// Replicas with something marked.
-    queue: VecDeque<u32>,
-    /// Drop entries that have not taken effect.
-    pub flying: usize,
-    /// Joins that have not.
-    pub joining: usize,
-    /// The batch of the last one that has.
-    pub joined: u64,
-    /// The last request of a session for blocks.
-    pub heard: Time,
-    /// The next look.
-    at: Time,
-    /// Something of the present go is in the way; joins wait for others.
-    blocked: bool,
-    full: bool,
-    /// Since it was last idle it has met something to join or to drop, or had no turn to look.
-    found: bool,
+pub(crate) struct GarbageCollector {
+    /// The replicas with scheduled extents, served round-robin.
+    queue: VecDeque<ReplicaIndex>,
+    next_step: Time,
+    drops_in_flight: usize,
+    merges_in_flight: usize,
+    /// The batch of the last applied merge.
+    last_merge_seq: u64,
+    last_guest_io: Time,
+    /// True if the current step has postponed a busy extent.
+    met_busy_extent: bool,
+    /// True if the current step has reached the limit on merges.
+    met_merge_limit: bool,
+    /// True if, since it was last idle, the collector has found garbage or had to skip a step.
+    expects_garbage: bool,
 }
-impl Sweeper {
+
+impl GarbageCollector {
     pub fn is_idle(&self) -> bool {
-        self.queue.is_empty() && self.flying == 0 && self.joining == 0
+        self.queue.is_empty() && self.drops_in_flight == 0 && self.merges_in_flight == 0
     }
-    /// It has found extents to free, and is not through with them.
-    pub fn frees(&self) -> bool {
-        self.flying > 0 || self.joining > 0 || self.found && !self.queue.is_empty()
+
+    /// Returns true if extents are likely to be freed soon.
+    pub fn is_freeing(&self) -> bool {
+        self.drops_in_flight > 0
+            || self.merges_in_flight > 0
+            || self.expects_garbage && !self.queue.is_empty()
     }
+
+    pub fn last_merge_seq(&self) -> u64 {
+        self.last_merge_seq
+    }
+
     pub fn deadline(&self) -> Time {
-        if self.queue.is_empty() { Time::FAR } else { self.at }
+        if self.queue.is_empty() { Time::FAR } else { self.next_step }
     }
-}
 
-impl Store {
-    /// Everything of a replica is to be looked at.
-    pub(crate) fn sweep_all(&mut self, replica: u32) {
-        self.disk_mut().records.replica_mut(replica).marked.from = Some(0);
-        self.queue_sweep(replica, PAUSE);
+    pub fn on_guest_io(&mut self, now: Time) {
+        self.last_guest_io = now;
     }
-    /// An extent may hide something from now on, by a block of this physical extent.
-    pub(crate) fn sweep_beneath(&mut self, px: Px) {
-        let disk = self.disk();
-        let e = disk.table.get(px);
-        // The replica may be deleted already, and its branch with it.
-        if e.next == NONE || !disk.records.is_live(e.replica) {
-            return;
-        }
-        let list = disk.records.branch_of(e.replica).record.list;
-        if list.index.0 > 0 && e.generation <= list.head {
-            let (replica, extent) = (e.replica, u32::from(e.extent));
-            self.mark(replica, extent);
-        }
+
+    pub fn on_drop_applied(&mut self) {
+        self.drops_in_flight -= 1;
     }
-    /// What a resync pulls into an older generation may be of a view that was withdrawn meanwhile.
-    pub(crate) fn sweep_pulled(&mut self, px: Px) {
-        let disk = self.disk();
-        let e = disk.table.get(px);
-        let (replica, extent, generation) = (e.replica, u32::from(e.extent), e.generation);
-        if disk.records.is_live(replica) && generation < disk.records.branch_of(replica).record.list.open {
-            self.mark(replica, extent);
-        }
-        self.look_beneath(px);
-    }
-    fn mark(&mut self, replica: u32, extent: u32) {
-        self.disk_mut().records.replica_mut(replica).marked.insert(extent);
-        self.queue_sweep(replica, LATER);
-    }
-    fn queue_sweep(&mut self, replica: u32, wait: Span) {
-        if self.sweeper.queue.is_empty() {
-            self.sweeper.at = self.now + wait;
-        }
-        if !std::mem::replace(&mut self.disk_mut().records.replica_mut(replica).marked.queued, true) {
-            self.sweeper.queue.push_back(replica);
+
+    /// Continues a merge whose blocks have been read.
+    pub fn on_merge_read(&mut self, cx: &mut Context, job: &ReadJob) {
+        let Purpose::Merge(merge) = job.purpose() else { unreachable!("the job belongs to a merge") };
+        if !merge.queue_entry(cx, job) {
+            self.merges_in_flight -= 1;
         }
     }
 
-    pub(crate) fn sweep_deadline(&self) -> Time {
-        if matches!(self.phase, Phase::Open) { self.sweeper.deadline() } else { Time::FAR }
+    pub fn on_merge_applied(&mut self, seq: u64) {
+        self.merges_in_flight -= 1;
+        self.last_merge_seq = seq;
     }
-    /// Looks at some of what is marked, if it is time.
-    pub(crate) fn push_sweep(&mut self) {
-        self.sweeper.found &= !self.sweeper.is_idle();
-        if !matches!(self.phase, Phase::Open) || self.now < self.sweeper.deadline() {
+
+    /// Schedules all extents of a replica, if it exists and its branch has a retention list.
+    pub fn schedule_if_listed(&mut self, cx: &mut Context, replica: ReplicaIndex) {
+        let records = &cx.disk().records;
+        if records.is_live(replica) && records.branch_of(replica).has_list() {
+            self.schedule_all(cx, replica);
+        }
+    }
+
+    pub fn schedule_all(&mut self, cx: &mut Context, replica: ReplicaIndex) {
+        cx.disk_mut().records.replica_mut(replica).gc_schedule.scan_from = Some(0);
+        self.enqueue(cx, replica, STEP_INTERVAL);
+    }
+
+    /// Schedules the chain of `physical` if new blocks in it may have turned older entries into garbage.
+    pub fn schedule_older(&mut self, cx: &mut Context, physical: PhysicalExtent) {
+        let (entry, records) = (cx.disk().table.get(physical), &cx.disk().records);
+        // The replica may already be deleted, and its branch with it.
+        if entry.older.is_none() || !records.is_live(entry.replica) {
             return;
         }
-        if self.sweeper.flying >= FLYING || self.pressed() {
-            (self.sweeper.at, self.sweeper.found) = (self.now + LATER, true);
+        let branch = records.branch_of(entry.replica);
+        if branch.has_list() && entry.generation <= branch.record.list.head {
+            self.schedule(cx, entry.replica, u32::from(entry.extent));
+        }
+    }
+
+    /// Schedules the chain of `physical` if that extent belongs to a sealed generation.
+    pub fn schedule_if_sealed(&mut self, cx: &mut Context, physical: PhysicalExtent) {
+        let (entry, records) = (cx.disk().table.get(physical), &cx.disk().records);
+        if records.is_live(entry.replica)
+            && entry.generation < records.branch_of(entry.replica).record.list.open
+        {
+            self.schedule(cx, entry.replica, u32::from(entry.extent));
+        }
+    }
+
+    fn schedule(&mut self, cx: &mut Context, replica: ReplicaIndex, extent: u32) {
+        cx.disk_mut().records.replica_mut(replica).gc_schedule.insert(extent);
+        self.enqueue(cx, replica, RETRY_INTERVAL);
+    }
+
+    /// Schedules an extent again because it is busy now.
+    fn postpone(&mut self, cx: &mut Context, replica: ReplicaIndex, extent: u32) {
+        self.schedule(cx, replica, extent);
+        self.met_busy_extent = true;
+    }
+
+    fn enqueue(&mut self, cx: &mut Context, replica: ReplicaIndex, delay: Span) {
+        if self.queue.is_empty() {
+            self.next_step = cx.now + delay;
+        }
+        if !std::mem::replace(&mut cx.disk_mut().records.replica_mut(replica).gc_schedule.queued, true) {
+            self.queue.push_back(replica);
+        }
+    }
+
+    /// Runs one step if it is due.
+    pub fn advance(&mut self, cx: &mut Context, deps: &mut MergeDeps<'_>) {
+        self.expects_garbage &= !self.is_idle();
+        if cx.phase != Phase::Running || cx.now < self.deadline() {
             return;
         }
-        (self.sweeper.blocked, self.sweeper.full) = (false, false);
-        let mut looks = SLICE;
-        // Each once, and then it is the others' turn: what cannot be dropped yet is marked again at once.
-        for _ in 0..self.sweeper.queue.len() {
-            let Some(replica) = self.sweeper.queue.front().copied().filter(|_| looks > 0) else { break };
-            let extents = self.take_marked(replica, looks);
-            looks = looks.saturating_sub(extents.len().max(1));
-            self.sweep(replica, &extents);
-            let records = &mut self.disk_mut().records;
-            let rest = records.replicas.get_mut(replica as usize).is_some_and(|r| {
-                r.marked.queued = !r.marked.is_empty();
-                r.marked.queued
-            });
-            self.sweeper.queue.pop_front();
-            if rest {
-                self.sweeper.queue.push_back(replica);
+        if self.drops_in_flight >= MAX_DROPS_IN_FLIGHT || cx.is_under_pressure() {
+            (self.next_step, self.expects_garbage) = (cx.now + RETRY_INTERVAL, true);
+            return;
+        }
+        (self.met_busy_extent, self.met_merge_limit) = (false, false);
+        let mut remaining = EXTENTS_PER_STEP;
+        // Visit each replica at most once, because postponed extents are rescheduled immediately.
+        for _ in 0..self.queue.len() {
+            let Some(replica) = self.queue.front().copied().filter(|_| remaining > 0) else { break };
+            let extents = take_scheduled(&mut cx.disk_mut().records, replica, remaining);
+            remaining = remaining.saturating_sub(extents.len().max(1));
+            self.collect(cx, deps, replica, &extents);
+            self.queue.pop_front();
+            if let Some(Replica { gc_schedule, .. }) = cx.disk_mut().records.try_replica_mut(replica) {
+                gc_schedule.queued = !gc_schedule.is_empty();
+                self.queue.extend(gc_schedule.queued.then_some(replica));
             }
-            if self.sweeper.flying >= FLYING {
+            if self.drops_in_flight >= MAX_DROPS_IN_FLIGHT {
                 break;
             }
         }
-        let s = &mut self.sweeper;
-        // One extent that must wait does not hold up the joins of others.
-        let wait = if s.full || s.blocked && s.joining > 0 {
-            JOIN_PAUSE
-        } else if s.blocked {
-            LATER
+        // One busy extent must not slow down the merges of the others.
+        let delay = if self.met_merge_limit || self.met_busy_extent && self.merges_in_flight > 0 {
+            MERGE_INTERVAL
+        } else if self.met_busy_extent {
+            RETRY_INTERVAL
         } else {
-            PAUSE
+            STEP_INTERVAL
         };
-        s.at = self.now + wait;
-    }
-    fn take_marked(&mut self, replica: u32, most: usize) -> Vec<u32> {
-        let records = &mut self.disk_mut().records;
-        if !records.is_live(replica) {
-            if let Some(r) = records.replicas.get_mut(replica as usize) {
-                r.marked = Marked { queued: true, ..Marked::default() };
-            }
-            return Vec::new();
-        }
-        let r = records.replica_mut(replica);
-        let mut taken = r.marked.take(most);
-        if taken.len() < most
-            && let Some(from) = r.marked.from
-        {
-            let more: Vec<u32> =
-                r.index.range(from, u32::MAX).map(|e| e.0).take(most - taken.len()).collect();
-            let ends = more.len() < most - taken.len();
-            r.marked.from = more.last().map(|e| e + 1).filter(|_| !ends);
-            taken.extend(more);
-        }
-        taken
+        self.next_step = cx.now + delay;
     }
 
-    /// Drops what nobody sees of these extents.
-    fn sweep(&mut self, replica: u32, extents: &[u32]) {
-        let mut found: BTreeMap<(Generation, u32), Vec<u32>> = BTreeMap::new();
-        let mut bits: Vec<(Generation, u32)> = Vec::new();
-        for (at, &extent) in extents.iter().enumerate() {
-            let unseen = self.unseen(replica, extent);
-            let pair = self.pair(replica, extent, &unseen);
-            self.sweeper.found |= pair.is_some() || !unseen.is_empty();
-            if let Some(pair) = pair {
-                if !self.may_join(&pair) {
-                    // Guests first: the rest is looked at when some of those under way are done.
-                    extents[at..].iter().for_each(|e| self.mark(replica, *e));
-                    self.sweeper.full = true;
+    /// Frees the garbage in the chains of `extents`, and starts the merges that will create more.
+    fn collect(
+        &mut self,
+        cx: &mut Context,
+        deps: &mut MergeDeps<'_>,
+        replica: ReplicaIndex,
+        extents: &[u32],
+    ) {
+        // Extents are grouped so that one drop entry can free each group.
+        let mut groups: BTreeMap<(Generation, u32), Vec<u32>> = BTreeMap::new();
+        let mut markers = Vec::new();
+        for (index, &extent) in extents.iter().enumerate() {
+            let garbage = cx.disk().unreferenced(replica, extent, cx.bugs());
+            let plan = MergePlan::find(cx, deps.allocator, replica, extent, &garbage);
+            self.expects_garbage |= plan.is_some() || !garbage.is_empty();
+            if let Some(plan) = plan {
+                if !self.has_merge_capacity(cx, deps.allocator, &plan) {
+                    extents[index..].iter().for_each(|extent| self.schedule(cx, replica, *extent));
+                    self.met_merge_limit = true;
                     break;
                 }
-                // It is looked at again once the blocks have moved.
-                if !unseen.is_empty() || !self.join(replica, extent, pair) {
-                    self.mark(replica, extent);
-                    self.sweeper.blocked = true;
+                // A merge that starts schedules its extent again when it is applied.
+                if !garbage.is_empty() || !self.start_merge(cx, deps, plan) {
+                    self.postpone(cx, replica, extent);
                 }
             }
-            for px in unseen {
-                let e = self.disk().table.get(px);
-                let quiet = matches!(e.usage, Use::Owned | Use::Fresh | Use::Bit)
-                    && !self.intake.users.contains_key(&px)
-                    && (!is_bit(px) || self.disk().records.replica(replica).bits_pending == 0)
-                    && self.hides_for_good(replica, extent, px);
-                if quiet && is_bit(px) {
-                    bits.push((e.generation, extent));
-                } else if quiet {
-                    found.entry((e.generation, extent / DROP_EXTENTS)).or_default().push(extent);
+            for physical in garbage {
+                let generation = cx.disk().table.get(physical).generation;
+                if !can_free_now(cx, physical) {
+                    self.postpone(cx, replica, extent);
+                } else if physical.is_marker() {
+                    markers.push((generation, extent));
                 } else {
-                    self.mark(replica, extent);
-                    self.sweeper.blocked = true;
+                    groups.entry((generation, extent / DROP_EXTENTS)).or_default().push(extent);
                 }
             }
         }
-        for ((generation, _), extents) in found {
-            self.drop_unseen(replica, generation, &extents);
+        for ((generation, _), extents) in groups {
+            if cx.queue_drop(replica, generation, &extents, Completion::Collected) {
+                self.drops_in_flight += 1;
+            } else {
+                extents.iter().for_each(|extent| self.postpone(cx, replica, *extent));
+            }
         }
-        self.clear_unseen(replica, &bits);
+        cx.clear_marker_list(replica, &markers);
     }
 
-    /// One entry for some extents of one generation.
-    fn drop_unseen(&mut self, replica: u32, generation: Generation, extents: &[u32]) {
-        let r = &self.disk().records.replica(replica).record;
-        let (branch, chunk, incarnation) = (r.branch, r.chunk, r.incarnation);
-        let key = ExtentKey { branch, chunk, incarnation, extent: extents[0], generation };
-        if self.push_drop(&key, replica, extents, Then::Swept) {
-            self.sweeper.flying += 1;
-        } else {
-            extents.iter().for_each(|e| self.mark(replica, *e));
-            self.sweeper.blocked = true;
-        }
+    fn has_merge_capacity(&self, cx: &Context, allocator: &Allocator, plan: &MergePlan) -> bool {
+        let has_space = u64::from(cx.disk().table.free_count()) > allocator.headroom(cx.disk());
+        let yields = plan.target_is_writable() && has_space && cx.now < self.last_guest_io + GUEST_ACTIVITY;
+        self.merges_in_flight < if yields { MAX_MERGES_UNDER_LOAD } else { MAX_MERGES }
     }
 
-    /// What lies above is flushed. A whole extent is written beside the journal: after a power loss its entry may be
-    /// dropped while a later drop of what it hid stands, and then neither would be there.
-    fn hides_for_good(&self, replica: u32, extent: u32, px: Px) -> bool {
-        let disk = self.disk();
-        let chain = disk.chain(disk.records.replica(replica).index.get(extent));
-        let above = chain.iter().skip_while(|at| **at != px).skip(1);
-        above.into_iter().all(|px| disk.table.get(*px).usage != Use::Fresh)
-    }
-
-    /// The homes of an extent that the list judges and of which no view sees a block.
-    pub(crate) fn unseen(&self, replica: u32, extent: u32) -> Vec<Px> {
-        let disk = self.disk();
-        let (bugs, b) = (self.bugs(), disk.records.branch_of(replica));
-        let list = b.record.list;
-        if list.index.0 == 0 {
-            return Vec::new();
+    /// Starts a merge. Returns false if its extents are busy.
+    fn start_merge(&mut self, cx: &mut Context, deps: &mut MergeDeps<'_>, plan: MergePlan) -> bool {
+        if plan.is_busy(cx) {
+            return false;
         }
-        let open = if bugs.late_list_frees { Generation(u32::MAX) } else { list.open };
-        let chain = disk.chain(disk.records.replica(replica).index.get(extent));
-        let judged = chain.iter().enumerate().filter(|(_, px)| disk.table.get(**px).generation < open);
-        let unseen = judged.filter(|(i, px)| {
-            let g = disk.table.get(**px).generation;
-            let kept = if bugs.free_kept { None } else { b.kept.at_or_above(g) };
-            let head = list.named.then_some(list.head).filter(|head| *head >= g);
-            // The first view that sees anything of it sees most of it.
-            let Some(view) = kept.into_iter().chain(head).min() else { return true };
-            disk.shows(&chain[*i..], view) == 0
-        });
-        unseen.map(|(_, px)| *px).collect()
+        if plan.moves_marker() {
+            return plan.move_marker(cx);
+        }
+        self.merges_in_flight += 1;
+        let job = plan.lock_and_prepare_read(cx);
+        if let Some(job) = deps.reader.start(cx, deps.reporter, job) {
+            self.on_merge_read(cx, &job);
+        }
+        true
     }
+}
+
+/// Takes up to `limit` scheduled extents of a replica. The schedule of a deleted replica is discarded.
+fn take_scheduled(records: &mut Records, replica: ReplicaIndex, limit: usize) -> Vec<u32> {
+    let live = records.is_live(replica);
+    let Some(Replica { gc_schedule, index, .. }) = records.try_replica_mut(replica) else {
+        return Vec::new();
+    };
+    if !live {
+        *gc_schedule = GcSchedule { queued: true, ..GcSchedule::default() };
+    }
+    gc_schedule.take(index, limit)
+}
+
+/// Returns true if no pending operation involves this piece of garbage, and everything that hides it is
+/// flushed. A power loss can drop an unflushed large write but keep a later drop entry, which would lose
+/// both the new and the old data.
+fn can_free_now(cx: &Context, garbage: PhysicalExtent) -> bool {
+    let disk = cx.disk();
+    let entry = disk.table.get(garbage);
+    let chain = disk.table.walk(disk.newest(entry.replica, u32::from(entry.extent)));
+    let mut newer = chain.take_while(|(physical, _)| *physical != garbage);
+    matches!(entry.allocation, Allocation::Owned | Allocation::Unflushed | Allocation::Marker)
+        && !cx.intake.has_pending_write(garbage)
+        && (!garbage.is_marker() || disk.records.replica(entry.replica).pending_marker_changes == 0)
+        && newer.all(|(_, entry)| entry.allocation != Allocation::Unflushed)
 }
 
 impl Disk {
-    /// Blocks of the first of these homes (oldest first) that a view sees.
-    pub(crate) fn shows(&self, chain: &[Px], view: Generation) -> u16 {
-        let newer = chain[1..].iter().take_while(|px| self.table.get(**px).generation <= view);
-        let mut left = self.present(chain[0]);
-        for px in newer {
-            if left == 0 {
+    /// Returns the sealed entries of an extent's chain from which no view reads any block.
+    pub(crate) fn unreferenced(&self, replica: ReplicaIndex, extent: u32, bugs: Bugs) -> Vec<PhysicalExtent> {
+        let branch = self.records.branch_of(replica);
+        if !branch.has_list() {
+            return Vec::new();
+        }
+        let list = branch.record.list;
+        let open = if bugs.late_list_frees { Generation(u32::MAX) } else { list.open };
+        let chain = self.chain(self.newest(replica, extent));
+        let is_garbage = |index: &usize| {
+            let generation = self.table.get(chain[*index]).generation;
+            let retained = if bugs.free_kept { None } else { branch.retained.at_or_above(generation) };
+            let head = list.named.then_some(list.head).filter(|head| *head >= generation);
+            // Later views see only a subset of what the oldest view that includes this generation sees.
+            let oldest_view = retained.into_iter().chain(head).min();
+            generation < open && oldest_view.is_none_or(|view| self.visible_mask(&chain[*index..], view) == 0)
+        };
+        (0..chain.len()).filter(is_garbage).map(|index| chain[index]).collect()
+    }
+
+    /// Returns the blocks of `chain[0]` that a view sees. The other entries are newer, in ascending order.
+    pub(crate) fn visible_mask(&self, chain: &[PhysicalExtent], view: Generation) -> u16 {
+        let mut visible = self.present_mask(chain[0]);
+        for newer in chain[1..].iter().take_while(|newer| self.table.get(**newer).generation <= view) {
+            if visible == 0 {
                 break;
             }
-            left &= !self.present(*px);
+            visible &= !self.present_mask(*newer);
         }
-        left
+        visible
     }
 }

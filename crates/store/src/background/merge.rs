@@ -1,229 +1,239 @@
-//! Joins: of two neighbours in a chain that no kept view tells apart, what the newer one lacks moves into it, so that the
-//! sweep may free the older one. Then deleted snapshots give their space back to the extent.
+//! Extent merging, which lets deleted snapshots release partly overwritten extents.
 //!
-//! It owns the joins under way: blocks are read under a hold of their extent, checked, and journaled as a pull into the
-//! newer home; the older one is left to the sweep. Invariants: no view changes; nothing is taken from a generation from the
-//! list's `open` on, for it may still be written; a block that cannot be read is moved nowhere.
+//! If no retained view lies between two neighboring generations of a chain, the blocks that only the older
+//! one has are copied into the newer one. The older physical extent is then unreferenced, and the garbage
+//! collector frees it. A merge locks the logical extent, reads and verifies the blocks, and journals them as
+//! a fetch entry for the newer physical extent.
 //!
-//! The newer home may be the head's own: a snapshot that was made, read and deleted leaves nothing behind. Its generation is
-//! at most the list's `head`, so that every snapshot the drive has not heard of is newer than both.
+//! The target may belong to the head, so a snapshot that is created and deleted again leaves nothing behind.
+//!
+//! # Invariants
+//!
+//! - No view changes.
+//! - The source generation is sealed, so no write to it can follow.
+//! - The target generation is at most the retention list's `head`, so any snapshot that the drive does not
+//!   know yet is newer than both.
+//! - A merge that finds a bad block moves nothing.
 
+use crate::context::Context;
 use crate::event::Source;
-use crate::format::entry::{ExtentKey, PullMasks, pull as pull_entry};
-use crate::read::{Bytes, Kind, ReadJob, Seen};
-use crate::space::table::{NONE, Px, Use, is_bit};
-use crate::store::{Phase, Store};
-use crate::write::intake::Hold;
-use crate::write::op::{Op, Then};
+use crate::format::entry::{self, FetchMasks};
+use crate::ids::{PhysicalExtent, ReplicaIndex};
+use crate::read::{Purpose, ReadJob, ResolvedBlock};
+use crate::space::allocator::Allocator;
+use crate::space::table::Allocation;
+use crate::state::Disk;
+use crate::write::intake::{ExtentRange, LockId};
+use crate::write::op::{Completion, Op};
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::BlockState;
 use proto::record::Sum;
-use proto::{Generation, Incarnation, Payload, Span, Version};
+use proto::{Generation, Incarnation, Version};
 
-/// Joins under way; and of those into homes that guests write, which may wait for them, while guests are served and there
-/// is space.
-const JOINS: usize = 8;
-const JOINS_OPEN: usize = 1;
-/// After their last request guests are not served any more.
-const QUIET: Span = Span::millis(10);
-
-/// A pair of neighbours.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Pair {
-    /// The older generation's home, if it has one; what is seen of it, and the newer one lacks.
-    home: Px,
-    data: u16,
-    /// Nothing; but the older generation's bit moves into the newer one, where what that one has wins over it.
-    bit: bool,
-    old: Generation,
-    /// The newer generation's home.
-    into: Px,
-    /// That generation may be written.
-    open: bool,
-}
-
-/// A join whose blocks are being read.
-pub(crate) struct Joining {
-    replica: u32,
-    incarnation: Incarnation,
+/// A merge that is possible in one chain.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct MergePlan {
+    replica: ReplicaIndex,
     extent: u32,
-    pair: Pair,
-    version: Version,
-    hold: u64,
+    source: Layer,
+    target: Layer,
+    /// The blocks to copy. If there are none, the source's zero marker moves to the target instead.
+    blocks: u16,
+    target_is_writable: bool,
 }
 
-/// A generation's part of a chain.
-#[derive(Clone, Copy)]
-struct Link {
+/// The entries of one generation in a chain.
+#[derive(Clone, Copy, Debug)]
+struct Layer {
     generation: Generation,
-    home: Px,
-    bit: bool,
+    /// [`PhysicalExtent::NONE`] if the generation has only a marker.
+    physical: PhysicalExtent,
+    has_marker: bool,
 }
 
-impl Store {
-    pub(crate) fn may_join(&self, pair: &Pair) -> bool {
-        let free = u64::from(self.disk().table.free_count());
-        let yields = pair.open && free > self.kept_back() && self.now < self.sweeper.heard + QUIET;
-        self.sweeper.joining < if yields { JOINS_OPEN } else { JOINS }
+/// A merge whose blocks are being read.
+pub(crate) struct Merge {
+    plan: MergePlan,
+    /// Detects that the replica was deleted and its index reused during the read.
+    incarnation: Incarnation,
+    source_version: Version,
+    lock: LockId,
+}
+
+/// Groups the entries of a chain by generation, leaving out `garbage` and everything above `newest`.
+fn layers(
+    disk: &Disk,
+    chain: &[PhysicalExtent],
+    newest: Generation,
+    garbage: &[PhysicalExtent],
+) -> Vec<Layer> {
+    let mut layers: Vec<Layer> = Vec::new();
+    for &physical in chain {
+        let generation = disk.table.get(physical).generation;
+        if generation > newest || garbage.contains(&physical) {
+            continue;
+        }
+        if layers.last().is_none_or(|layer| layer.generation != generation) {
+            layers.push(Layer { generation, physical: PhysicalExtent::NONE, has_marker: false });
+        }
+        let layer = layers.last_mut().expect("a layer was just added");
+        if physical.is_marker() {
+            layer.has_marker = true;
+        } else {
+            layer.physical = physical;
+        }
     }
-    /// The oldest two neighbours of an extent that no kept view tells apart, besides those that nobody sees.
-    pub(crate) fn pair(&self, replica: u32, extent: u32, unseen: &[Px]) -> Option<Pair> {
-        let disk = self.disk();
-        let b = disk.records.branch_of(replica);
-        let list = b.record.list;
-        if list.index.0 == 0 {
-            return None;
-        }
-        // Of a branch without a name nobody sees the head. What a resync pulls into it is told from what it had.
-        let head = list.named && disk.records.replica(replica).attempt.is_none();
-        let upto = if head { list.head } else { Generation(list.open.0 - 1) };
-        let mut links: Vec<Link> = Vec::new();
-        let chain = disk.chain(disk.records.replica(replica).index.get(extent));
-        // Of a home, what a view sees. A fresh one's entry may be dropped after a power loss: it hides nothing for good.
-        let shown = |home: Px, view: Generation| {
-            let newer = chain.iter().skip_while(|px| **px != home).skip(1);
-            let lasting = newer.filter(|px| disk.table.get(**px).usage != Use::Fresh);
-            let chain: Vec<Px> = std::iter::once(home).chain(lasting.copied()).collect();
-            disk.shows(&chain, view)
+    layers
+}
+
+impl MergePlan {
+    /// Finds the oldest pair of neighbors in an extent's chain that can be merged, ignoring `garbage`.
+    pub fn find(
+        cx: &Context,
+        allocator: &Allocator,
+        replica: ReplicaIndex,
+        extent: u32,
+        garbage: &[PhysicalExtent],
+    ) -> Option<MergePlan> {
+        let disk = cx.disk();
+        let branch = disk.records.branch_of(replica);
+        let list = branch.has_list().then_some(branch.record.list)?;
+        // The head is no target if the branch is unnamed, because then it is not a view. It is no target
+        // during a resync either, because fetched blocks must stay distinguishable from the previous content.
+        let into_head = list.named && disk.records.replica(replica).attempt.is_none();
+        let newest = if into_head { list.head } else { Generation(list.open.0 - 1) };
+        let chain = disk.chain(disk.newest(replica, extent));
+        // Unflushed extents do not count as hiding anything, because a power loss may still drop them.
+        let visible = |physical: PhysicalExtent, view: Generation| {
+            let newer = chain.iter().copied().skip_while(|entry| *entry != physical).skip(1);
+            let durable = newer.filter(|entry| disk.table.get(*entry).allocation != Allocation::Unflushed);
+            disk.visible_mask(&std::iter::once(physical).chain(durable).collect::<Vec<_>>(), view)
         };
-        for &px in &chain {
-            let generation = disk.table.get(px).generation;
-            if generation > upto || unseen.contains(&px) {
-                continue;
-            }
-            if links.last().is_none_or(|l| l.generation != generation) {
-                links.push(Link { generation, home: NONE, bit: false });
-            }
-            let link = links.last_mut().expect("just made");
-            if is_bit(px) {
-                link.bit = true;
-            } else {
-                link.home = px;
-            }
-        }
-        links.windows(2).find_map(|pair| {
-            let [old, new] = [pair[0], pair[1]];
-            let apart = b.kept.at_or_above(old.generation).is_some_and(|view| view < new.generation);
-            // With its bit the newer one lacks nothing.
-            if apart || old.generation >= list.open || new.bit || new.home == NONE {
+        layers(disk, &chain, newest, garbage).windows(2).find_map(|pair| {
+            let (source, target) = (pair[0], pair[1]);
+            // A target with a marker already hides the whole source.
+            if branch.has_view_between(source.generation, target.generation)
+                || source.generation >= list.open
+                || target.has_marker
+                || target.physical.is_none()
+            {
                 return None;
             }
-            let open = new.generation >= list.open;
-            let lacks = !disk.present(new.home);
-            // What is newer than both may hide some of it. That is not read: it may be bad, and nobody has it any more to mend it.
-            let first = b.kept.at_or_above(old.generation).or(head.then_some(upto));
-            let has = match (old.home, first) {
-                (NONE, _) => 0,
-                (home, Some(view)) => shown(home, view),
-                (home, None) => disk.present(home),
+            // Skip the blocks that even newer generations hide. Such a block may be corrupt, and the other
+            // replicas may have freed it, so it could never be repaired.
+            let wanted = match branch.retained.at_or_above(source.generation).or(into_head.then_some(newest))
+            {
+                _ if source.physical.is_none() => 0,
+                Some(view) => visible(source.physical, view),
+                None => disk.present_mask(source.physical),
             };
-            let data = lacks & has;
-            // The bit after the blocks: it would hide them. (It takes no extent: below what is written it may stay.)
-            let bit = data == 0
-                && old.bit
-                && lacks != 0
-                && !open
-                && self.may_set(replica, new.generation, &[extent]);
-            let pair = Pair { home: old.home, data, bit, old: old.generation, into: new.home, open };
-            (data != 0 || bit).then_some(pair)
+            let missing = !disk.present_mask(target.physical);
+            let (blocks, target_is_writable) = (missing & wanted, target.generation >= list.open);
+            // A marker moves only after the blocks, which it would otherwise hide. It occupies no extent, so
+            // it may stay below a writable generation.
+            let marker_can_move = || {
+                source.has_marker
+                    && missing != 0
+                    && !target_is_writable
+                    && allocator.can_add_markers(cx, replica, target.generation, &[extent])
+            };
+            (blocks != 0 || marker_can_move()).then_some(MergePlan {
+                replica,
+                extent,
+                source,
+                target,
+                blocks,
+                target_is_writable,
+            })
         })
     }
 
-    /// Begins to join two neighbours; false if something is in the way.
-    pub(crate) fn join(&mut self, replica: u32, extent: u32, pair: Pair) -> bool {
-        let disk = self.disk();
-        let quiet = |px: Px| {
-            let usage = disk.table.get(px).usage;
-            matches!(usage, Use::Owned | Use::Fresh) && !self.intake.users.contains_key(&px)
+    /// Returns true if the target generation is not sealed, so that guest writes may wait for the merge.
+    pub fn target_is_writable(&self) -> bool {
+        self.target_is_writable
+    }
+
+    pub fn moves_marker(&self) -> bool {
+        self.blocks == 0
+    }
+
+    /// Returns true if the extent is locked, or if a write to the source or target is pending.
+    pub fn is_busy(&self, cx: &Context) -> bool {
+        let is_stable = |physical: PhysicalExtent| {
+            matches!(cx.disk().table.get(physical).allocation, Allocation::Owned | Allocation::Unflushed)
+                && !cx.intake.has_pending_write(physical)
         };
-        let want = Hold { replica, first: extent, end: extent + 1, id: 0, drops: None };
-        let free = quiet(pair.into) && (pair.home == NONE || quiet(pair.home));
-        if !free || self.intake.conflicts(&want, usize::MAX) {
+        let stable = is_stable(self.target.physical)
+            && (self.source.physical.is_none() || is_stable(self.source.physical));
+        !stable || cx.intake.conflicts(&ExtentRange::single(self.replica, self.extent))
+    }
+
+    /// Gives the target generation a marker, which turns the source's marker into garbage. Returns false if
+    /// the replica has pending marker changes.
+    pub fn move_marker(&self, cx: &mut Context) -> bool {
+        let disk = cx.disk();
+        let stable = disk.records.replica(self.replica).pending_marker_changes == 0;
+        let Some(marker) =
+            disk.find_marker(self.replica, self.extent, self.source.generation).filter(|_| stable)
+        else {
             return false;
-        }
-        if pair.bit {
-            return self.move_bit(replica, extent, pair);
-        }
-        let r = &disk.records.replica(replica).record;
-        let (branch, incarnation) = (r.branch, r.incarnation);
-        let version = if pair.home == NONE { Version::ZERO } else { disk.version(pair.home) };
-        let blocks = (0..BLOCKS_PER_EXTENT).map(|b| match pair.data >> b & 1 {
-            1 => disk.look_at(pair.home, b).expect("it has this block"),
-            _ => Seen::nothing(),
+        };
+        cx.set_markers(
+            self.replica,
+            self.target.generation,
+            &[self.extent],
+            disk.table.get(marker).version(),
+            true,
+        );
+        true
+    }
+
+    /// Locks the extent, and returns the job that reads the blocks to copy.
+    pub fn lock_and_prepare_read(self, cx: &mut Context) -> ReadJob {
+        let lock = cx.intake.lock(ExtentRange::single(self.replica, self.extent));
+        let disk = cx.disk();
+        let blocks = (0..BLOCKS_PER_EXTENT).map(|block| match self.blocks >> block & 1 {
+            1 => disk.lookup_in(self.source.physical, block).expect("the source has the block"),
+            _ => ResolvedBlock::ABSENT,
         });
-        let blocks: Vec<Seen> = blocks.collect();
-        let hold = self.intake.hold(replica, extent, extent + 1);
-        self.sweeper.joining += 1;
-        let joining = Joining { replica, incarnation, extent, pair, version, hold };
-        let first = extent * BLOCKS_PER_EXTENT;
-        let kind = Kind::Join(Box::new(joining));
-        self.begin_read(ReadJob::new(Source(0), 0, branch, first, kind, blocks));
-        true
-    }
-
-    /// The newer generation gets a bit as well; the older one's is seen by nobody then.
-    fn move_bit(&mut self, replica: u32, extent: u32, pair: Pair) -> bool {
-        let disk = self.disk();
-        let generation = disk.table.get(pair.into).generation;
-        let r = disk.records.replica(replica);
-        let Some(bit) = disk.find_bit(replica, extent, pair.old).filter(|_| r.bits_pending == 0) else {
-            return false;
-        };
-        let version = disk.table.get(bit).version();
-        self.set_bits(replica, generation, &[extent], version, true);
-        true
-    }
-
-    /// The older one's blocks have been read.
-    pub(crate) fn joined(&mut self, j: &Joining, blocks: &[Seen], payload: impl FnOnce(usize) -> Payload) {
-        let live = self.disk().records.is_live(j.replica)
-            && self.disk().records.replica(j.replica).record.incarnation == j.incarnation
-            && matches!(self.phase, Phase::Open | Phase::Closing(_));
-        let bad = blocks.iter().any(|s| s.state == BlockState::Bad);
-        if !live || bad {
-            self.sweeper.joining -= 1;
-            return self.intake.release(j.hold);
-        }
-        let mut masks = PullMasks::default();
-        let mut sums = [Sum(0); 16];
-        for (b, seen) in blocks.iter().enumerate() {
-            match seen.state {
-                BlockState::Data => {
-                    masks.data |= 1 << b;
-                    sums[b] = seen.sum;
-                }
-                BlockState::Zero => masks.zero |= 1 << b,
-                _ => {}
-            }
-        }
-        let disk = self.disk();
-        let r = &disk.records.replica(j.replica).record;
-        let generation = disk.table.get(j.pair.into).generation;
-        let key = ExtentKey {
-            branch: r.branch,
-            chunk: r.chunk,
-            incarnation: r.incarnation,
-            extent: j.extent,
-            generation,
-        };
-        let version = j.version.max(disk.version(j.pair.into));
-        let raw = pull_entry(&key, version, masks, &sums);
-        let data = masks.data.count_ones() as usize;
-        let bytes = (data > 0).then(|| payload(data));
-        let op = self.data_op(Source(0), raw, bytes, j.replica, j.pair.into);
-        self.push_data(Op { then: Then::Joined, hold: j.hold, ..op });
+        let incarnation = disk.records.replica(self.replica).record.incarnation;
+        let merge =
+            Merge { plan: self, incarnation, source_version: disk.version(self.source.physical), lock };
+        ReadJob::new(Purpose::Merge(Box::new(merge)), 0, blocks.collect())
     }
 }
 
-impl Seen {
-    pub(crate) fn nothing() -> Seen {
-        Seen {
-            state: BlockState::Absent,
-            version: Version::ZERO,
-            generation: Generation(0),
-            sum: Sum(0),
-            bytes: Bytes::None,
-            px: NONE,
+impl Merge {
+    /// Queues the entry that adds the blocks read by `job` to the target. If a block is bad or the replica
+    /// is gone, unlocks the extent and returns false instead.
+    pub fn queue_entry(&self, cx: &mut Context, job: &ReadJob) -> bool {
+        let MergePlan { replica, extent, target, .. } = self.plan;
+        let disk = cx.disk();
+        let live = disk.records.is_live(replica)
+            && disk.records.replica(replica).record.incarnation == self.incarnation;
+        if !live || !cx.phase.is_mounted() || job.blocks().iter().any(|block| block.state == BlockState::Bad)
+        {
+            cx.intake.unlock(Some(self.lock));
+            return false;
         }
+        let mut masks = FetchMasks::default();
+        let mut checksums = [Sum(0); 16];
+        for (index, block) in job.blocks().iter().enumerate() {
+            match block.state {
+                BlockState::Data => {
+                    masks.data |= 1 << index;
+                    checksums[index] = block.checksum;
+                }
+                BlockState::Zero => masks.zero |= 1 << index,
+                _ => {}
+            }
+        }
+        let key = disk.extent_key(replica, extent, disk.table.get(target.physical).generation);
+        let raw =
+            entry::fetch(&key, self.source_version.max(disk.version(target.physical)), masks, &checksums);
+        let payload = (masks.data != 0).then(|| job.payload(masks.data.count_ones() as usize));
+        let op = cx.data_op(Source(0), raw, payload, replica, target.physical);
+        cx.queue_data(Op { completion: Completion::Merged, lock: Some(self.lock), ..op });
+        true
     }
 }

@@ -1,128 +1,143 @@
-//! The scrub: all that is at home is read again, at a set pace, and compared with the table (4).
+//! The scrub, which periodically reads the whole data zone to find corruption before a guest does.
 //!
-//! It walks the extents in the order in which they lie on the drive, a slice at a time, one slice in flight: where the drive is
-//! busy it falls behind, and does not press. Owns where it is; the superblock keeps that when it is written for another reason. Blocks
-//! that are still in the journal are not its business: they are checked on their way home.
+//! The scrubber reads the physical extents in order, one slice at a time and with one slice in flight. On a
+//! busy drive it falls behind and does not catch up. Its position is saved whenever the superblock is written
+//! for another reason. It skips blocks that are still in the journal, because writeback verifies those.
 //!
-//! With each slice goes a page of the table or of the records. Memory knows what it is to say, so it is written again if its newest copy
-//! has rotted: found at the next opening only, that would refuse the drive.
+//! With each slice it also checks one table page or record page, and has a corrupt page rewritten from
+//! memory. Otherwise the damage would first be noticed by the next mount, which would fail.
 
+use crate::background::bad_blocks::BadBlockReporter;
+use crate::context::{Context, Job, Phase};
 use crate::event::{IoOp, IoResult, Notice};
 use crate::format::page::{Zone, newest_slot};
-use crate::read::{Bytes, Kind, Pins, ReadJob, Seen};
-use crate::space::table::{Px, Use};
-use crate::store::{Job, Phase, Store};
-use crate::write::op::Then;
+use crate::ids::PhysicalExtent;
+use crate::read::{Purpose, ReadJob, Reader, ResolvedBlock};
+use crate::space::table::Allocation;
+use crate::write::op::Completion;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
-use proto::{BranchId, Span, Time};
+use proto::{Span, Time};
 
-/// Extents of one slice: 1 MiB.
-const SLICE: u32 = 16;
+/// Physical extents per slice (1 MiB).
+const SLICE_EXTENTS: u32 = 16;
 
+/// The schedule and position of the scrub.
 #[derive(Default)]
 pub(crate) struct Scrubber {
-    /// In which all extents are to be looked at once; none: never.
+    /// The time for one pass, or `None` if the scrub is disabled.
     period: Option<Span>,
-    /// The next one.
-    pub at: Px,
-    next: Time,
+    /// The index of the first physical extent of the next slice.
+    position: u32,
+    next_slice_at: Time,
     in_flight: bool,
-    /// The page that is next, those of the records after those of the table.
-    page: u32,
-    /// Bytes read since the drive was opened.
-    pub bytes: u64,
+    /// The next metadata page, counting the table pages first and then the record pages.
+    next_page: u32,
+    bytes_read: u64,
 }
 
-impl Store {
-    /// The whole drive in so long; 0: no scrub.
-    pub(crate) fn set_scrub(&mut self, period: Span) {
-        self.scrubber.period = (period.0 > 0).then_some(period);
-        if self.disk.is_some() {
-            self.scrubber.next = self.now + self.scrub_pace();
+impl Scrubber {
+    pub fn position(&self) -> u32 {
+        self.position
+    }
+
+    pub fn resume_at(&mut self, position: u32) {
+        self.position = position;
+    }
+
+    /// Returns the bytes of data scrubbed since the mount.
+    pub fn bytes_read(&self) -> u64 {
+        self.bytes_read
+    }
+
+    /// Sets the time for one pass. Zero disables the scrub.
+    pub fn set_period(&mut self, cx: &Context, period: Span) {
+        self.period = (period.0 > 0).then_some(period);
+        if cx.disk.is_some() {
+            self.schedule_next_slice(cx);
         }
     }
-    fn scrub_pace(&self) -> Span {
-        let slices = u64::from(self.disk().table.len().div_ceil(SLICE)).max(1);
-        Span(self.scrubber.period.map_or(0, |p| p.0 / slices))
+
+    fn schedule_next_slice(&mut self, cx: &Context) {
+        let slices = u64::from(cx.disk().table.len().div_ceil(SLICE_EXTENTS)).max(1);
+        self.next_slice_at = cx.now + Span(self.period.map_or(0, |period| period.0 / slices));
     }
-    pub(crate) fn scrub_deadline(&self) -> Time {
-        let waits =
-            matches!(self.phase, Phase::Open) && self.scrubber.period.is_some() && !self.scrubber.in_flight;
-        if waits { self.scrubber.next } else { Time::FAR }
+
+    pub fn deadline(&self) -> Time {
+        if self.period.is_some() && !self.in_flight { self.next_slice_at } else { Time::FAR }
     }
-    pub(crate) fn push_scrub(&mut self) {
-        if self.now < self.scrub_deadline() {
+
+    /// Starts reading the next slice and metadata page if they are due.
+    pub fn advance(&mut self, cx: &mut Context, reader: &mut Reader, reporter: &mut BadBlockReporter) {
+        if cx.phase != Phase::Running || cx.now < self.deadline() {
             return;
         }
-        self.scrubber.next = self.now + self.scrub_pace();
-        let len = self.disk().table.len();
-        let first = if self.scrubber.at < len { self.scrubber.at } else { 0 };
-        let end = (first + SLICE).min(len);
-        self.scrubber.at = if end == len { 0 } else { end };
-        self.scrub_page();
-        let blocks: Vec<Seen> = (first..end).flat_map(|px| self.at_home(px)).collect();
-        let read = blocks.iter().filter(|s| matches!(s.bytes, Bytes::Drive { .. })).count();
-        if read > 0 {
-            self.scrubber.in_flight = true;
-            self.scrubber.bytes += (read * BLOCK) as u64;
-            let nobody = crate::event::Source(0);
-            let job = ReadJob::new(nobody, 0, BranchId(0), 0, Kind::Scrub, blocks);
-            self.begin_read(job);
+        self.schedule_next_slice(cx);
+        let extents = cx.disk().table.len();
+        let first = if self.position < extents { self.position } else { 0 };
+        let end = (first + SLICE_EXTENTS).min(extents);
+        self.position = if end == extents { 0 } else { end };
+        self.read_next_page(cx);
+        let disk = cx.disk();
+        let in_use = |physical: &PhysicalExtent| {
+            let entry = disk.table.get(*physical);
+            entry.allocation == Allocation::Owned && disk.records.is_live(entry.replica)
+        };
+        let resolve = |physical, block| {
+            disk.lookup_in(physical, block)
+                .filter(ResolvedBlock::is_in_data_zone)
+                .unwrap_or(ResolvedBlock::ABSENT)
+        };
+        let slice = (first..end).map(PhysicalExtent).filter(in_use);
+        let blocks: Vec<_> = slice
+            .flat_map(|physical| (0..BLOCKS_PER_EXTENT).map(move |block| resolve(physical, block)))
+            .collect();
+        let count = blocks.iter().filter(|block| block.is_in_data_zone()).count();
+        if count > 0 {
+            self.bytes_read += (count * BLOCK) as u64;
+            self.in_flight = reader.start(cx, reporter, ReadJob::new(Purpose::Scrub, 0, blocks)).is_none();
         }
     }
-    fn scrub_page(&mut self) {
-        let disk = self.disk();
-        let (table, records) = (disk.table_pages.end(), disk.record_pages.end());
-        let at = if self.scrubber.page < table + records { self.scrubber.page } else { 0 };
-        self.scrubber.page = at + 1;
-        let (of_records, page) = if at < table { (false, at) } else { (true, at - table) };
-        let disk = self.disk();
-        let pages = if of_records { &disk.record_pages } else { &disk.table_pages };
-        let Some(sequence) = (at < table + records).then(|| pages.newest(page)).flatten() else { return };
-        let number = u64::from(page);
-        let offset =
-            if of_records { disk.layout.record_page(number, 0) } else { disk.layout.table_page(number, 0) };
-        self.io(Job::ScrubPage(of_records, page, sequence), IoOp::Read { offset, blocks: 2 });
+
+    /// Allows the next slice to start. The reader has already reported any bad blocks.
+    pub fn on_slice_read(&mut self) {
+        self.in_flight = false;
     }
-    /// Both copies have been read, or could not be.
-    pub(crate) fn page_scrubbed(&mut self, records: bool, page: u32, sequence: u64, result: &IoResult) {
-        let open = matches!(self.phase, Phase::Open);
-        let disk = self.disk_mut();
-        let zone = if records { Zone::Records } else { Zone::Table };
-        let there = match result {
-            IoResult::Read(bytes) => newest_slot(bytes.bytes(), zone, disk.drive, u64::from(page)),
-            _ => None,
-        };
-        let good = there.is_some_and(|(_, head, _)| head.sequence >= sequence);
-        let (next, branch) = (disk.journal.next_seq, disk.records.branches.iter().next());
-        let branch = branch.map(|(_, b)| (b.record.branch, b.slot));
-        let pages = if records { &mut disk.record_pages } else { &mut disk.table_pages };
-        // It may have been written since.
-        let Some((branch, slot)) = branch.filter(|_| open && !good && pages.newest(page) == Some(sequence))
+
+    fn read_next_page(&mut self, cx: &mut Context) {
+        let disk = cx.disk_mut();
+        let table_pages = disk.table_pages.end();
+        let total = table_pages + disk.record_pages.end();
+        let index = if self.next_page < total { self.next_page } else { 0 };
+        self.next_page = index + 1;
+        let (zone, page) =
+            if index < table_pages { (Zone::Table, index) } else { (Zone::Records, index - table_pages) };
+        if index < total
+            && let Some(sequence) = disk.pages_mut(zone).clean_sequence(page)
+        {
+            let offset = disk.layout.page(zone, u64::from(page), 0);
+            cx.submit(Job::ScrubPage { zone, page, sequence }, IoOp::Read { offset, blocks: 2 });
+        }
+    }
+
+    /// Checks that a page has an intact copy with at least this `sequence` number, and dirties it if not.
+    pub fn on_page_read(cx: &mut Context, zone: Zone, page: u32, sequence: u64, result: &IoResult) {
+        let running = cx.phase == Phase::Running;
+        let disk = cx.disk_mut();
+        let intact = matches!(result, IoResult::Read(bytes)
+            if newest_slot(bytes.bytes(), zone, disk.drive, u64::from(page)).is_some_and(|(_, header, _)| header.sequence >= sequence));
+        // A checkpoint may have rewritten the page since the read was submitted.
+        if !running || intact || disk.pages_mut(zone).clean_sequence(page) != Some(sequence) {
+            return;
+        }
+        // Checkpoints write pages only on behalf of a batch, so journal any slot without changing it.
+        let Some((branch, slot)) =
+            disk.records.branches().next().map(|branch| (branch.record.branch, branch.slot))
         else {
             return;
         };
-        // Pages are written for the sake of a batch: this one changes nothing.
-        pages.touch(page, next);
-        self.push_slot(branch, slot, Then::Nothing);
-        self.notice(Notice::BadPage { records, page });
-    }
-    /// The 16 blocks of an extent, without those that are not at home.
-    fn at_home(&self, px: Px) -> Vec<Seen> {
-        let disk = self.disk();
-        let e = disk.table.get(px);
-        if e.usage != Use::Owned || !disk.records.is_live(e.replica) {
-            return Vec::new();
-        }
-        let here = |b| {
-            let seen = disk.look_at(px, b);
-            let home = |s: &Seen| matches!(s.bytes, Bytes::Drive { pins: Pins::Home(_), .. });
-            seen.filter(home).unwrap_or_else(Seen::nothing)
-        };
-        (0..BLOCKS_PER_EXTENT).map(here).collect()
-    }
-    /// A slice has been read, and what was bad is listed.
-    pub(crate) fn scrubbed(&mut self) {
-        self.scrubber.in_flight = false;
+        let seq = disk.journal.next_seq;
+        disk.pages_mut(zone).mark_dirty(page, seq);
+        cx.queue_slot(branch, slot, Completion::None);
+        cx.notice(Notice::BadPage { records: zone == Zone::Records, page });
     }
 }

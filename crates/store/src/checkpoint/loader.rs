@@ -1,191 +1,184 @@
-//! Blocks that go home: their bytes are read from the journal, in large pieces, in the order in which they lie there.
+//! Reads the blocks that need writeback from the journal, in large sequential reads.
 //!
-//! What was read stays until its slice of the ring is home. A block that does not match its checksum, or cannot be read, is
-//! bad from then on, to be repaired.
+//! The loader holds the bytes of one slice of the ring until that slice has been written back. It verifies
+//! each block, and marks a block as bad if it is unreadable or fails its checksum. Corruption is therefore
+//! reported for repair instead of being copied to the data zone.
 
+use crate::background::bad_blocks::BadBlockReporter;
+use crate::context::{Context, Job};
 use crate::event::{Failure, IoOp, IoResult};
-use crate::journal::overlay::{Way, What};
-use crate::space::table::Px;
-use crate::store::{Job, Phase, Store};
+use crate::ids::{BlockRef, PhysicalExtent};
+use crate::journal::overlay::{Block, Content};
+use crate::read::MEDIA_ERRORS;
+use crate::state::Disk;
 use proto::Payload;
 use proto::record::Sum;
 use std::collections::{BTreeMap, VecDeque};
 
-/// Pages read at once.
-const RUN: u64 = 256;
-/// Reads in flight.
-const DEPTH: usize = 2;
-/// A block that the drive does not read is tried again so often.
-const TRIES: u8 = 3;
-/// What a drive says of a sector that it cannot read: EIO, ENODATA, EILSEQ, EREMOTEIO. Anything else says nothing of the block.
-pub(crate) const MEDIA_ERRORS: [i32; 4] = [5, 61, 84, 121];
+/// Maximum pages per read (1 MiB).
+const MAX_READ_PAGES: u64 = 256;
+/// Maximum reads in flight.
+const QUEUE_DEPTH: usize = 2;
+/// How often an unreadable block is retried before it counts as bad.
+const MAX_RETRIES: u8 = 3;
 
-/// A block whose bytes are still to be read.
+/// A block that has yet to be read. Values sort by journal position.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct Unread {
-    /// Of the journal.
+pub(crate) struct PendingLoad {
     position: u64,
-    px: Px,
-    block: u8,
-    seq: u64,
-    /// Reads of it that have failed: after the first one it is read by itself.
-    failed: u8,
+    at: BlockRef,
+    /// Failed reads so far. After the first failure the block is read on its own.
+    failures: u8,
 }
-impl Unread {
-    fn alone(&self) -> bool {
-        self.failed > 0
+
+impl PendingLoad {
+    /// Returns the block, unless it has been overwritten or marked as bad since it was queued.
+    fn block<'a>(&self, disk: &'a Disk) -> Option<&'a Block> {
+        disk.current_block(self.at).filter(|block| block.content == Content::Data)
     }
 }
 
+/// Loads and holds one slice of the journal.
 #[derive(Default)]
 pub(crate) struct Loader {
-    todo: VecDeque<Unread>,
+    pending: VecDeque<PendingLoad>,
     in_flight: usize,
-    /// What was read: position of its first page, and the bytes.
+    /// The results of completed reads, by the journal position of their first page.
     loaded: BTreeMap<u64, Payload>,
 }
+
 impl Loader {
-    /// The page at a position of the ring, if it was read.
+    /// Returns the page at a journal position, if it has been loaded.
     pub fn bytes(&self, position: u64) -> Option<Payload> {
         let (first, run) = self.loaded.range(..=position).next_back()?;
-        let at = usize::try_from(position - first).ok()?;
-        (at < run.blocks()).then(|| run.slice(at, 1))
+        let index = usize::try_from(position - first).ok()?;
+        (index < run.blocks()).then(|| run.slice(index, 1))
     }
-    /// All that was read has gone home, or will be read again.
-    pub fn let_go(&mut self) {
+
+    /// Frees the loaded bytes. A later checkpoint reloads any block that was not written back.
+    pub fn release(&mut self) {
         self.loaded.clear();
     }
-    pub fn is_done(&self) -> bool {
-        self.todo.is_empty() && self.in_flight == 0
+
+    pub fn is_idle(&self) -> bool {
+        self.pending.is_empty() && self.in_flight == 0
     }
-    /// Two entries of one batch may be of one extent: each block is read once.
-    fn sort(&mut self) {
-        let mut todo: Vec<Unread> = std::mem::take(&mut self.todo).into();
-        todo.sort_unstable();
-        todo.dedup();
-        self.todo = todo.into();
+
+    /// Starts loading the slice that begins with batch `first` and ends with `last` at the latest. Returns
+    /// the batch after the slice, and the slice's extents in ascending order.
+    pub fn start_slice(
+        &mut self,
+        cx: &mut Context,
+        first: u64,
+        last: u64,
+    ) -> (u64, VecDeque<PhysicalExtent>) {
+        assert!(self.is_idle(), "the previous slice is still loading");
+        let disk = cx.disk();
+        let end = disk.journal.get(first).expect("the batch is in the ring").position + disk.layout.slice();
+        let in_slice = |seq: &u64| disk.journal.get(*seq).is_some_and(|batch| batch.position < end);
+        let last = (first..=last).take_while(in_slice).last().unwrap_or(last);
+        let (mut extents, mut pending) = (Vec::new(), Vec::from(std::mem::take(&mut self.pending)));
+        for seq in first..=last {
+            let Some(batch) = disk.journal.get(seq).filter(|batch| batch.live > 0) else { continue };
+            extents.extend(&batch.extents);
+            for &physical in &batch.extents {
+                let blocks = disk
+                    .overlay
+                    .blocks_of(physical)
+                    .filter(|block| block.seq == seq && block.needs_writeback());
+                pending.extend(blocks.map(|block| PendingLoad {
+                    position: block.position,
+                    at: block.reference(physical),
+                    failures: 0,
+                }));
+            }
+        }
+        extents.sort_unstable();
+        extents.dedup();
+        // A batch lists an extent once per entry, so a block may have been added more than once.
+        pending.sort_unstable();
+        pending.dedup();
+        self.pending = pending.into();
+        self.release();
+        self.submit_reads(cx);
+        (last + 1, extents.into())
+    }
+
+    pub fn submit_reads(&mut self, cx: &mut Context) {
+        while self.in_flight < QUEUE_DEPTH && !self.pending.is_empty() {
+            self.submit_read(cx);
+        }
+    }
+
+    /// Submits one read for the next pending blocks that are close together in the ring.
+    fn submit_read(&mut self, cx: &mut Context) {
+        let disk = cx.disk();
+        let mut run: Vec<PendingLoad> = Vec::new();
+        while let Some(next) = self.pending.front().copied() {
+            if next.block(disk).is_some() {
+                // Retried blocks are at the front of the queue and unordered, so test for them first.
+                let ends_run = |first: &PendingLoad| {
+                    first.failures > 0
+                        || next.failures > 0
+                        || next.position - first.position >= MAX_READ_PAGES
+                        || disk.layout.ring(next.position) <= disk.layout.ring(first.position)
+                };
+                if run.first().is_some_and(ends_run) {
+                    break;
+                }
+                run.push(next);
+            }
+            self.pending.pop_front();
+        }
+        let (Some(first), Some(last)) = (run.first(), run.last()) else { return };
+        let blocks = u32::try_from(last.position - first.position + 1).expect("at most MAX_READ_PAGES");
+        let offset = disk.layout.journal(first.position);
+        self.in_flight += 1;
+        cx.submit(Job::Load(run), IoOp::Read { offset, blocks });
+    }
+
+    pub fn on_io(
+        &mut self,
+        cx: &mut Context,
+        reporter: &mut BadBlockReporter,
+        run: Vec<PendingLoad>,
+        offset: Option<u64>,
+        result: IoResult,
+    ) {
+        self.in_flight -= 1;
+        let (first, last) = (run[0].position, run[run.len() - 1].position);
+        match result {
+            IoResult::Read(bytes) if bytes.blocks() as u64 > last - first => {
+                for load in run {
+                    let page = bytes.block(usize::try_from(load.position - first).expect("within the run"));
+                    if load.block(cx.disk()).is_some_and(|block| Sum::of(page) != Sum(block.checksum)) {
+                        mark_bad(cx, reporter, load.at);
+                    }
+                }
+                self.loaded.insert(first, bytes);
+            }
+            // The blocks may be intact, so stop the drive instead of declaring them bad.
+            IoResult::Failed(errno) if !MEDIA_ERRORS.contains(&errno) => {
+                cx.fail(Failure::from_io(offset, errno))
+            }
+            // Retry each block separately, so that neither a bad neighbor nor a transient error loses it.
+            _ => {
+                for load in run.into_iter().rev() {
+                    if load.failures < MAX_RETRIES {
+                        self.pending.push_front(PendingLoad { failures: load.failures + 1, ..load });
+                    } else if load.block(cx.disk()).is_some() {
+                        mark_bad(cx, reporter, load.at);
+                    }
+                }
+            }
+        }
     }
 }
 
-impl Store {
-    /// What a batch still holds: its extents, and their blocks.
-    fn list_batch(&mut self, seq: u64, homes: &mut Vec<Px>) {
-        let disk = self.disk.as_ref().expect("opened");
-        let Some(batch) = disk.journal.get(seq).filter(|b| b.live > 0) else { return };
-        homes.extend(&batch.homes);
-        for px in &batch.homes {
-            let held = disk.overlay.of(*px).filter(|b| b.seq == seq && b.what == What::Data);
-            for b in held.filter(|b| b.way == Way::Pending) {
-                let unread = Unread { position: b.position, px: *px, block: b.block, seq, failed: 0 };
-                self.loader.todo.push_back(unread);
-            }
-        }
-    }
-
-    /// The next batches that go home, from `next` to at most `last`: their extents, ascending. Their bytes
-    /// are read, in the order in which they lie in the ring. Gives the batch that comes after them.
-    pub(crate) fn list_slice(&mut self, next: u64, last: u64) -> (u64, VecDeque<Px>) {
-        assert!(self.loader.is_done(), "one slice at a time");
-        let disk = self.disk();
-        let begin = disk.journal.get(next).expect("the ring holds what is not home").position;
-        let end = begin + disk.layout.slice();
-        let upto =
-            (next..=last).take_while(|s| disk.journal.get(*s).is_some_and(|b| b.position < end)).last();
-        let upto = upto.unwrap_or(last);
-        let mut homes = Vec::new();
-        for seq in next..=upto {
-            self.list_batch(seq, &mut homes);
-        }
-        homes.sort_unstable();
-        homes.dedup();
-        self.loader.sort();
-        self.loader.let_go();
-        self.push_load();
-        (upto + 1, homes.into())
-    }
-
-    pub(crate) fn push_load(&mut self) {
-        if matches!(self.phase, Phase::Closing(_)) && !self.intake.stalled {
-            return;
-        }
-        while self.loader.in_flight < DEPTH && !self.loader.todo.is_empty() {
-            self.load_run();
-        }
-    }
-
-    /// One read for neighbours in the ring; what has been overwritten meanwhile is left out.
-    fn load_run(&mut self) {
-        let mut run: Vec<Unread> = Vec::new();
-        while let Some(next) = self.loader.todo.front().copied() {
-            if !self.is_unread(&next) {
-                self.loader.todo.pop_front();
-                continue;
-            }
-            if let Some(first) = run.first() {
-                // Those that are read alone stand before all others, but in no order among themselves.
-                if first.alone() || next.alone() {
-                    break;
-                }
-                let ring = |u: &Unread| self.disk().layout.ring(u.position);
-                if next.position - first.position >= RUN || ring(&next) <= ring(first) {
-                    break;
-                }
-            }
-            self.loader.todo.pop_front();
-            run.push(next);
-        }
-        let (Some(first), Some(last)) = (run.first(), run.last()) else { return };
-        let blocks = u32::try_from(last.position - first.position + 1).expect("at most a run");
-        let offset = self.disk().layout.journal(first.position);
-        self.loader.in_flight += 1;
-        self.io(Job::Load(run), IoOp::Read { offset, blocks });
-    }
-    fn is_unread(&self, u: &Unread) -> bool {
-        let found = self.disk().overlay.get(u.px, u32::from(u.block));
-        found.is_some_and(|b| b.seq == u.seq && b.what == What::Data)
-    }
-
-    pub(crate) fn load_done(&mut self, run: Vec<Unread>, at: Option<u64>, result: IoResult) {
-        self.loader.in_flight -= 1;
-        let (first, last) = (run.first().expect("a run has blocks").position, run[run.len() - 1].position);
-        let bytes = match result {
-            IoResult::Read(bytes) if bytes.blocks() as u64 > last - first => bytes,
-            // Not the medium's fault: what is well on it must not be given up for that.
-            IoResult::Failed(errno) if !MEDIA_ERRORS.contains(&errno) => {
-                return self.fail(Failure::of_io(at, errno));
-            }
-            _ => return self.load_failed(run),
-        };
-        for u in run {
-            if !self.is_unread(&u) {
-                continue;
-            }
-            let at = usize::try_from(u.position - first).expect("within the run");
-            let b = self.disk().overlay.get(u.px, u32::from(u.block)).expect("just seen");
-            if Sum::of(bytes.block(at)) != Sum(b.sum) {
-                self.give_up(&u);
-            }
-        }
-        self.loader.loaded.insert(first, bytes);
-    }
-
-    /// One bad sector must not spoil its neighbours, nor one failure a block.
-    fn load_failed(&mut self, run: Vec<Unread>) {
-        for u in run.into_iter().rev() {
-            if u.failed < TRIES {
-                self.loader.todo.push_front(Unread { failed: u.failed + 1, ..u });
-            } else if self.is_unread(&u) {
-                self.give_up(&u);
-            }
-        }
-    }
-
-    /// The journal has not what it should have: the block is bad until it is repaired or overwritten.
-    fn give_up(&mut self, u: &Unread) {
-        let found = self.disk_mut().overlay.find_mut(u.px, u32::from(u.block));
-        found.expect("just seen").what = What::Bad;
-        self.found_bad(u.px, u32::from(u.block));
-        self.flusher.bare.push_front((u.seq, u.px, u.block));
-        self.flusher.wanted = true;
-    }
+/// Gives up on a block's journal copy. The block stays bad until it is repaired or overwritten.
+fn mark_bad(cx: &mut Context, reporter: &mut BadBlockReporter, at: BlockRef) {
+    cx.disk_mut().overlay.get_mut(at.physical, at.block).expect("the block is in the overlay").content =
+        Content::Bad;
+    reporter.add(cx, at.physical, at.block);
+    cx.flusher.add_corrupt(at);
 }

@@ -3,6 +3,7 @@
 //! A page pins the journal's tail at the oldest batch whose effect is missing from its flushed copy. Each
 //! page has two copies on the drive, and a write never goes to the newest flushed one.
 
+use crate::recovery::FoundPage;
 use std::collections::BTreeSet;
 
 /// The state of one page.
@@ -11,13 +12,13 @@ pub struct Page {
     /// The sequence number of the newest flushed copy.
     sequence: u64,
     /// Which copy (0 or 1) is the newest flushed one.
-    slot: u8,
+    copy: u8,
     /// The oldest batch whose effect no submitted write includes, or [`CLEAN`].
     dirty: u64,
     /// The oldest batch whose effect only the unflushed write includes, or [`CLEAN`].
-    building: u64,
+    writing: u64,
     /// The unflushed write, if there is one. The inner value is its write stamp, once it has completed.
-    build: Option<Option<u64>>,
+    write: Option<Option<u64>>,
 }
 /// Stands for "no batch", and compares above all sequence numbers.
 const CLEAN: u64 = u64::MAX;
@@ -28,7 +29,7 @@ pub struct Pages {
     /// The numbers of the dirty pages.
     dirty: BTreeSet<u32>,
     /// The numbers of the pages with an unflushed write.
-    building: Vec<u32>,
+    writing: Vec<u32>,
     /// The sum of the sequence numbers of all pages.
     writes: u64,
     /// Pages from this number on were never written, and no flushed entry affects them.
@@ -38,18 +39,21 @@ pub struct Pages {
 impl Pages {
     #[must_use]
     pub fn new(count: u64) -> Pages {
-        let clean = Page { sequence: 0, slot: 0, dirty: CLEAN, building: CLEAN, build: None };
+        let clean = Page { sequence: 0, copy: 0, dirty: CLEAN, writing: CLEAN, write: None };
         let count = usize::try_from(count).expect("fits in memory");
-        Pages { pages: vec![clean; count], dirty: BTreeSet::new(), building: Vec::new(), writes: 0, end: 0 }
+        Pages { pages: vec![clean; count], dirty: BTreeSet::new(), writing: Vec::new(), writes: 0, end: 0 }
     }
-    /// Records the newest copy of a page that the mount found.
-    pub fn found(&mut self, page: u32, slot: u8, sequence: u64) {
-        let p = &mut self.pages[page as usize];
-        (p.slot, p.sequence) = (slot, sequence);
-        self.writes += sequence;
-        if sequence > 0 {
-            self.end = self.end.max(page + 1);
+    /// Creates the state of a zone with `count` pages, whose first pages a mount has read.
+    pub fn restore(count: u64, found: &[FoundPage]) -> Pages {
+        let mut zone = Pages::new(count);
+        for ((end, state), page) in (1..).zip(&mut zone.pages).zip(found) {
+            (state.copy, state.sequence) = (page.copy, page.header.sequence);
+            zone.writes += state.sequence;
+            if state.sequence > 0 {
+                zone.end = end;
+            }
         }
+        zone
     }
     /// Returns the number of the first page after all pages that were ever written or dirtied.
     #[must_use]
@@ -65,52 +69,52 @@ impl Pages {
     /// Returns the sequence number of the page's newest flushed copy, or `None` if the page was never written
     /// or is about to be rewritten.
     #[must_use]
-    pub fn newest(&self, page: u32) -> Option<u64> {
-        let p = &self.pages[page as usize];
-        (p.sequence > 0 && p.build.is_none() && p.dirty == CLEAN).then_some(p.sequence)
+    pub fn clean_sequence(&self, page: u32) -> Option<u64> {
+        let state = &self.pages[page as usize];
+        (state.sequence > 0 && state.write.is_none() && state.dirty == CLEAN).then_some(state.sequence)
     }
     /// Records that batch `seq` changed the page.
-    pub fn touch(&mut self, page: u32, seq: u64) {
-        let p = &mut self.pages[page as usize];
-        if p.dirty == CLEAN {
+    pub fn mark_dirty(&mut self, page: u32, seq: u64) {
+        let state = &mut self.pages[page as usize];
+        if state.dirty == CLEAN {
             self.dirty.insert(page);
         }
-        p.dirty = p.dirty.min(seq);
+        state.dirty = state.dirty.min(seq);
         self.end = self.end.max(page + 1);
     }
     /// Returns the pages that batches up to `last` have dirtied, in ascending order.
     #[must_use]
     pub fn dirty_pages(&self, last: u64) -> Vec<u32> {
-        self.dirty.iter().copied().filter(|p| self.pages[*p as usize].dirty <= last).collect()
+        self.dirty.iter().copied().filter(|page| self.pages[*page as usize].dirty <= last).collect()
     }
     /// Starts a write of a dirty page, and returns the copy to write and its sequence number. Returns `None`
     /// if the previous write is not flushed yet.
-    pub fn begin(&mut self, page: u32) -> Option<(u8, u64)> {
-        let p = &mut self.pages[page as usize];
-        if p.build.is_some() {
+    pub fn start_write(&mut self, page: u32) -> Option<(u8, u64)> {
+        let state = &mut self.pages[page as usize];
+        if state.write.is_some() {
             return None;
         }
-        assert_ne!(p.dirty, CLEAN, "only dirty pages are written");
-        p.build = Some(None);
-        p.building = p.dirty;
-        p.dirty = CLEAN;
+        assert_ne!(state.dirty, CLEAN, "only dirty pages are written");
+        state.write = Some(None);
+        state.writing = state.dirty;
+        state.dirty = CLEAN;
         self.dirty.remove(&page);
-        self.building.push(page);
-        Some((1 - p.slot, p.sequence + 1))
+        self.writing.push(page);
+        Some((1 - state.copy, state.sequence + 1))
     }
     /// Records the completion of a page's write.
-    pub fn completed(&mut self, page: u32, stamp: u64) {
-        self.pages[page as usize].build = Some(Some(stamp));
+    pub fn on_written(&mut self, page: u32, stamp: u64) {
+        self.pages[page as usize].write = Some(Some(stamp));
     }
     /// Records that all writes up to `stamp` are durable.
-    pub fn flushed(&mut self, stamp: u64) {
+    pub fn on_flushed(&mut self, stamp: u64) {
         let (pages, writes) = (&mut self.pages, &mut self.writes);
-        self.building.retain(|page| {
-            let p = &mut pages[*page as usize];
-            let done = matches!(p.build, Some(Some(s)) if s <= stamp);
+        self.writing.retain(|page| {
+            let state = &mut pages[*page as usize];
+            let done = matches!(state.write, Some(Some(s)) if s <= stamp);
             if done {
-                (p.slot, p.sequence) = (1 - p.slot, p.sequence + 1);
-                (p.build, p.building) = (None, CLEAN);
+                (state.copy, state.sequence) = (1 - state.copy, state.sequence + 1);
+                (state.write, state.writing) = (None, CLEAN);
                 *writes += 1;
             }
             !done
@@ -118,14 +122,17 @@ impl Pages {
     }
     /// Returns true if any page write is in flight or waiting for a flush.
     #[must_use]
-    pub fn is_building(&self) -> bool {
-        !self.building.is_empty()
+    pub fn has_unflushed(&self) -> bool {
+        !self.writing.is_empty()
     }
     /// Returns the oldest batch that any page pins, or [`CLEAN`].
     #[must_use]
     pub fn pinned(&self) -> u64 {
-        let all = self.dirty.iter().chain(&self.building);
-        all.map(|p| self.pages[*p as usize]).map(|p| p.dirty.min(p.building)).min().unwrap_or(CLEAN)
+        let all = self.dirty.iter().chain(&self.writing);
+        all.map(|page| self.pages[*page as usize])
+            .map(|state| state.dirty.min(state.writing))
+            .min()
+            .unwrap_or(CLEAN)
     }
 }
 
@@ -134,20 +141,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_pins_until_a_flush_covers_its_write() {
-        let mut p = Pages::new(2);
-        assert_eq!(p.pinned(), CLEAN);
-        p.touch(1, 7);
-        p.touch(1, 5);
-        assert_eq!((p.pinned(), p.dirty_pages(5), p.dirty_pages(4)), (5, vec![1], vec![]));
-        assert_eq!(p.begin(1), Some((1, 1)));
-        assert_eq!(p.begin(1), None);
-        p.touch(1, 9);
-        p.completed(1, 100);
-        p.flushed(99);
-        assert_eq!(p.pinned(), 5);
-        p.flushed(100);
-        assert_eq!(p.pinned(), 9);
-        assert_eq!(p.begin(1), Some((0, 2)), "the other slot, the next sequence");
+    fn a_page_pins_the_tail_until_a_flush_covers_its_write() {
+        let mut state = Pages::new(2);
+        assert_eq!(state.pinned(), CLEAN);
+        state.mark_dirty(1, 7);
+        state.mark_dirty(1, 5);
+        assert_eq!((state.pinned(), state.dirty_pages(5), state.dirty_pages(4)), (5, vec![1], vec![]));
+        assert_eq!(state.start_write(1), Some((1, 1)));
+        assert_eq!(state.start_write(1), None);
+        state.mark_dirty(1, 9);
+        state.on_written(1, 100);
+        state.on_flushed(99);
+        assert_eq!(state.pinned(), 5);
+        state.on_flushed(100);
+        assert_eq!(state.pinned(), 9);
+        assert_eq!(state.start_write(1), Some((0, 2)), "the other copy, with the next sequence number");
     }
 }

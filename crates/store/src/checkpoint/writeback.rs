@@ -1,94 +1,104 @@
-//! Blocks on their way home, as few writes as can be.
+//! Writes loaded journal blocks to the data zone, in as few I/Os as possible.
 //!
-//! Neighbours go by one write, over the borders of extents too. (To read what lies between pieces of an extent, and write it
-//! along, was tried: it is two I/Os instead of three or four, and dearer, by the bytes that are moved.) Everything in flight
-//! is pinned: its extent is not handed out again, and no second write begins there.
+//! Adjacent blocks share one write, even across extent boundaries. Gaps are not filled by reading the blocks
+//! in between: that needs two I/Os instead of three or four, but was measured to cost more because of the
+//! extra bytes. Each block in flight is pinned, so its extent is not reallocated and no second write to it
+//! starts.
 
+use crate::checkpoint::Checkpointer;
+use crate::context::{Context, Job};
 use crate::event::IoOp;
-use crate::journal::overlay::{Block, Way, What};
-use crate::space::table::{Px, Use};
-use crate::store::{Job, Store};
+use crate::ids::{BlockRef, PhysicalExtent};
+use crate::journal::overlay::Writeback;
+use crate::space::table::Allocation;
 use proto::Payload;
 use proto::limits::BLOCKS_PER_EXTENT;
 use std::collections::VecDeque;
 
-/// Longest home write, blocks.
-const RUN_MAX: usize = 256;
-/// A block that goes home: extent, block, batch.
-pub(crate) type Going = (Px, u8, u64);
+/// Maximum blocks in one write (1 MiB).
+const MAX_RUN_BLOCKS: usize = 256;
 
-impl Store {
-    /// Flushed blocks of `px` go home, together with what lies next to them in the following extents.
-    pub(crate) fn home_run(&mut self, px: Px, queue: &mut VecDeque<Px>) {
-        let mut run: Vec<Going> = Vec::new();
-        let mut payloads: Vec<Payload> = Vec::new();
-        let mut ready = std::mem::take(&mut self.checkpoint.ready);
-        let mut start = 0;
-        let mut at = Some(px);
-        while let Some(px) = at.take() {
-            self.ready_blocks(px, &mut ready);
-            for (block, seq, payload) in ready.drain(..) {
-                let place = u64::from(px) * u64::from(BLOCKS_PER_EXTENT) + u64::from(block);
-                if !run.is_empty() && (place != start + run.len() as u64 || run.len() >= RUN_MAX) {
-                    self.write_home(std::mem::take(&mut run), std::mem::take(&mut payloads));
+/// Returns the index of a block within the data zone.
+fn data_index(at: &BlockRef) -> u64 {
+    u64::from(at.physical.0) * u64::from(BLOCKS_PER_EXTENT) + u64::from(at.block)
+}
+
+impl Checkpointer {
+    /// Writes back the first of `extents`, and the following ones for as long as they continue its last run.
+    pub(super) fn write_back_next(&mut self, cx: &mut Context, extents: &mut VecDeque<PhysicalExtent>) {
+        let mut run: Vec<BlockRef> = Vec::new();
+        let mut pieces = Vec::new();
+        let mut ready = std::mem::take(&mut self.scratch);
+        let mut next = extents.pop_front();
+        while let Some(physical) = next.take() {
+            self.collect_ready(cx, physical, &mut ready);
+            for (at, bytes) in ready.drain(..) {
+                let has_gap = run.last().is_some_and(|last| data_index(last) + 1 != data_index(&at));
+                if has_gap || run.len() >= MAX_RUN_BLOCKS {
+                    self.submit_run(cx, std::mem::take(&mut run), std::mem::take(&mut pieces));
                 }
-                if run.is_empty() {
-                    start = place;
-                }
-                run.push((px, block, seq));
-                payloads.push(payload);
+                run.push(at);
+                pieces.push(bytes);
             }
-            let ends_here = run.last().is_some_and(|r| (r.0, u32::from(r.1)) == (px, BLOCKS_PER_EXTENT - 1));
-            if ends_here && run.len() < RUN_MAX {
-                at = queue.pop_front_if(|next| *next == px + 1);
+            let reaches_end = run
+                .last()
+                .is_some_and(|last| (last.physical, last.block) == (physical, BLOCKS_PER_EXTENT - 1));
+            if reaches_end && run.len() < MAX_RUN_BLOCKS {
+                next = extents.pop_front_if(|next| next.0 == physical.0 + 1);
             }
         }
-        self.checkpoint.ready = ready;
+        self.scratch = ready;
         if !run.is_empty() {
-            self.write_home(run, payloads);
+            self.submit_run(cx, run, pieces);
         }
     }
 
-    /// Blocks of an extent that may go home now, ascending; not those that are just read or written there. (Reads of other
-    /// blocks do not matter: they would keep a busy extent from going home for ever, and the ring full.)
-    fn ready_blocks(&self, px: Px, ready: &mut Vec<(u8, u64, Payload)>) {
-        let disk = self.disk();
-        let early = self.bugs().home_before_flush;
+    /// Appends the extent's blocks that are flushed, loaded and not pinned, in ascending order.
+    ///
+    /// Pins are checked per block. If any read of the extent postponed its writeback, a busy extent could
+    /// keep the journal full forever.
+    fn collect_ready(&self, cx: &Context, physical: PhysicalExtent, ready: &mut Vec<(BlockRef, Payload)>) {
+        let (disk, early) = (cx.disk(), cx.bugs().home_before_flush);
         let flushed = if early { disk.journal.applied } else { disk.journal.flushed };
-        let usage = disk.table.get(px).usage;
-        let owned = usage == Use::Owned || (early && usage == Use::Fresh);
-        if !owned {
+        let allocation = disk.table.get(physical).allocation;
+        if !(allocation == Allocation::Owned || early && allocation == Allocation::Unflushed) {
             return;
         }
-        let waits = |b: &&Block| {
-            let pinned = disk.table.is_pinned(px, u32::from(b.block));
-            b.what == What::Data && b.way == Way::Pending && b.seq <= flushed && !pinned
-        };
-        let blocks = disk.overlay.of(px).filter(waits);
-        ready.extend(blocks.filter_map(|b| Some((b.block, b.seq, self.loader.bytes(b.position)?))));
-    }
-
-    fn write_home(&mut self, run: Vec<Going>, pieces: Vec<Payload>) {
-        let disk = self.disk_mut();
-        for (px, block, _) in &run {
-            disk.overlay.find_mut(*px, u32::from(*block)).expect("just listed").way = Way::Writing;
-            disk.table.pin(*px, u32::from(*block));
+        for block in
+            disk.overlay.blocks_of(physical).filter(|block| block.needs_writeback() && block.seq <= flushed)
+        {
+            let at = block.reference(physical);
+            if !disk.table.is_pinned(physical, at.block) {
+                ready.extend(self.loader.bytes(block.position).map(|bytes| (at, bytes)));
+            }
         }
-        let offset = disk.layout.data(run[0].0, u32::from(run[0].1));
-        self.checkpoint.begins(run.len() as u64);
-        self.io(Job::Home(run), IoOp::Write { offset, pieces });
     }
 
-    pub(crate) fn home_done(&mut self, run: &[Going]) {
-        self.checkpoint.in_flight -= 1;
-        let stamp = self.stamp;
-        let disk = self.disk.as_mut().expect("opened");
-        for (px, block, seq) in run {
-            disk.table.unpin(*px, u32::from(*block));
-            let found = disk.overlay.find_mut(*px, u32::from(*block));
-            if let Some(b) = found.filter(|b| b.seq == *seq && b.way == Way::Writing) {
-                b.way = Way::Written(stamp);
-                self.flusher.written.push((stamp, *px, *block, *seq));
+    fn submit_run(&mut self, cx: &mut Context, run: Vec<BlockRef>, pieces: Vec<Payload>) {
+        let disk = cx.disk_mut();
+        for at in &run {
+            disk.overlay.get_mut(at.physical, at.block).expect("the block is in the overlay").writeback =
+                Writeback::Writing;
+            disk.table.pin(at.physical, at.block);
+        }
+        let offset = disk.layout.data(run[0].physical.0, run[0].block);
+        self.on_write_submitted(run.len() as u64);
+        cx.submit(Job::Writeback(run), IoOp::Write { offset, pieces });
+    }
+
+    /// Hands the written blocks to the flusher, except those that were overwritten in the meantime.
+    pub fn on_blocks_written(&mut self, cx: &mut Context, run: &[BlockRef]) {
+        self.in_flight -= 1;
+        let stamp = cx.stamp();
+        for at in run {
+            let disk = cx.disk_mut();
+            disk.table.unpin(at.physical, at.block);
+            let block = disk.overlay.get_mut(at.physical, at.block);
+            if let Some(block) =
+                block.filter(|block| block.seq == at.seq && block.writeback == Writeback::Writing)
+            {
+                block.writeback = Writeback::Written(stamp);
+                cx.flusher.add_written_back(stamp, *at);
             }
         }
     }

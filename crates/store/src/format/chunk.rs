@@ -63,7 +63,7 @@ mod tests {
     use proto::limits::BLOCK;
 
     #[test]
-    fn only_the_chunk_that_is_due_and_whole_is_taken() {
+    fn only_an_intact_chunk_with_the_expected_number_is_accepted() {
         let mut bytes = vec![0u8; 5 * BLOCK];
         let used = CHUNK_HEAD + 3 * RECORD_BYTES;
         bytes[CHUNK_HEAD..used].fill(7);

@@ -12,11 +12,11 @@ use zerocopy::FromZeros;
 use zerocopy::little_endian::U32;
 
 /// Entry kind: sets some blocks of one extent. Written by a resync fetch or an extent merge.
-pub const KIND_PULL: u8 = KIND_JOURNAL;
+pub const KIND_FETCH: u8 = KIND_JOURNAL;
 /// Entry kind: frees extents that hold no data or that no view references.
 pub const KIND_DROP: u8 = KIND_JOURNAL + 1;
 /// Entry kind: stores a branch's watermarks.
-pub const KIND_MARKS: u8 = KIND_JOURNAL + 2;
+pub const KIND_WATERMARKS: u8 = KIND_JOURNAL + 2;
 /// Entry kind: replaces the content of a record slot.
 pub const KIND_SLOT: u8 = KIND_JOURNAL + 3;
 /// Entry flag: the payload is not in the journal. It was written directly to the physical extent before the
@@ -46,7 +46,7 @@ pub struct ExtentKey {
 
 /// The blocks that a fetch entry sets, with one bit per block. The four masks are disjoint.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct PullMasks {
+pub struct FetchMasks {
     /// Blocks whose bytes are in the payload.
     pub data: u16,
     /// Blocks that become zero.
@@ -56,31 +56,32 @@ pub struct PullMasks {
     /// Blocks that are corrupt on the source. Only their expected checksums are known.
     pub bad: u16,
 }
-impl PullMasks {
+impl FetchMasks {
     /// Extracts the masks from an entry that this store built, without validating them.
     #[must_use]
-    pub fn of(raw: &RawRecord) -> PullMasks {
-        PullMasks::split(raw.reserved2.get())
+    pub fn of(raw: &RawRecord) -> FetchMasks {
+        FetchMasks::split(raw.reserved2.get())
     }
-    fn split(bits: u64) -> PullMasks {
+    fn split(bits: u64) -> FetchMasks {
         let part = |n: u32| u16::try_from(bits >> (16 * n) & 0xffff).expect("16 bits");
-        PullMasks { data: part(0), zero: part(1), absent: part(2), bad: part(3) }
+        FetchMasks { data: part(0), zero: part(1), absent: part(2), bad: part(3) }
     }
     fn pack(self) -> u64 {
         let part = |mask: u16, n: u32| u64::from(mask) << (16 * n);
         part(self.data, 0) | part(self.zero, 1) | part(self.absent, 2) | part(self.bad, 3)
     }
-    fn unpack(bits: u64) -> Option<PullMasks> {
-        let m = PullMasks::split(bits);
-        let blocks = [m.data, m.zero, m.absent, m.bad].map(u16::count_ones).iter().sum::<u32>();
+    fn unpack(bits: u64) -> Option<FetchMasks> {
+        let masks = FetchMasks::split(bits);
+        let blocks =
+            [masks.data, masks.zero, masks.absent, masks.bad].map(u16::count_ones).iter().sum::<u32>();
         // Reject overlapping masks.
-        (blocks == m.all().count_ones()).then_some(m)
+        (blocks == masks.all().count_ones()).then_some(masks)
     }
     /// Returns true if the entry sets all 16 blocks. The extent then takes the entry's version. Otherwise it
     /// keeps the higher of the two versions, so that a fence report still covers the newer blocks that were
     /// left out.
     #[must_use]
-    pub fn is_whole(self) -> bool {
+    pub fn covers_extent(self) -> bool {
         self.all() == u16::MAX
     }
     /// Returns the union of the masks.
@@ -92,15 +93,15 @@ impl PullMasks {
 
 /// Builds a fetch entry. `checksums` is indexed by block.
 #[must_use]
-pub fn pull(key: &ExtentKey, version: Version, masks: PullMasks, sums: &[Sum; 16]) -> RawRecord {
-    let mut raw = head(KIND_PULL, key.branch, key.chunk, key.incarnation);
+pub fn fetch(key: &ExtentKey, version: Version, masks: FetchMasks, checksums: &[Sum; 16]) -> RawRecord {
+    let mut raw = head(KIND_FETCH, key.branch, key.chunk, key.incarnation);
     raw.first = U32::new(key.extent * BLOCKS_PER_EXTENT);
     raw.count = U32::new(BLOCKS_PER_EXTENT);
     raw.generation = key.generation.0.into();
     raw.epoch = version.epoch.0.into();
     raw.seq = version.seq.into();
     raw.reserved2 = masks.pack().into();
-    raw.sums = sums.map(|s| U32::new(s.0));
+    raw.sums = checksums.map(|s| U32::new(s.0));
     raw
 }
 /// Builds an entry that frees extent `key.extent + i` of `key.generation` for each bit `i` that is set.
@@ -115,13 +116,13 @@ pub fn drop_extents(key: &ExtentKey, bits: &[u32; 16]) -> RawRecord {
 }
 /// Builds an entry that stores the watermarks of the branch in record slot `slot`.
 #[must_use]
-pub fn marks(branch: BranchId, slot: u32, marks: Marks) -> RawRecord {
-    let mut raw = head(KIND_MARKS, branch, ChunkIndex(0), Incarnation(0));
+pub fn watermarks(branch: BranchId, slot: u32, watermarks: Marks) -> RawRecord {
+    let mut raw = head(KIND_WATERMARKS, branch, ChunkIndex(0), Incarnation(0));
     raw.home = U32::new(slot + 1);
-    raw.epoch = marks.committed.epoch.0.into();
-    raw.seq = marks.committed.seq.into();
-    let durable = marks.durable.seq.to_le_bytes();
-    raw.sums[0] = marks.durable.epoch.0.into();
+    raw.epoch = watermarks.committed.epoch.0.into();
+    raw.seq = watermarks.committed.seq.into();
+    let durable = watermarks.durable.seq.to_le_bytes();
+    raw.sums[0] = watermarks.durable.epoch.0.into();
     raw.sums[1] = U32::from_bytes(durable[..4].try_into().expect("4 bytes"));
     raw.sums[2] = U32::from_bytes(durable[4..].try_into().expect("4 bytes"));
     raw
@@ -159,11 +160,22 @@ pub fn version_of(raw: &RawRecord) -> Version {
     Version::new(Epoch(raw.epoch.get()), raw.seq.get())
 }
 
+/// Returns the durable watermark stored in a watermarks entry.
+#[must_use]
+pub fn durable_of(raw: &RawRecord) -> Version {
+    Version::new(Epoch(raw.sums[0].get()), u64::from(raw.sums[1].get()) | u64::from(raw.sums[2].get()) << 32)
+}
+
+/// Returns the extents that a drop entry frees, given its first extent and its bitmap.
+pub fn dropped_extents(first: u32, bits: [u32; 16]) -> impl Iterator<Item = u32> {
+    (0..DROP_EXTENTS).filter(move |i| bits[(i / 32) as usize] >> (i % 32) & 1 == 1).map(move |i| first + i)
+}
+
 /// A decoded journal entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[expect(
     clippy::large_enum_variant,
-    reason = "slots are few, and a drive's whole journal is never as many entries"
+    reason = "entries exist only briefly during a mount, and boxing would add allocations"
 )]
 pub enum Entry {
     /// Writes consecutive blocks within one extent.
@@ -177,13 +189,13 @@ pub enum Entry {
         /// The version of the write.
         version: Version,
         /// Index of the physical extent that the blocks belong in.
-        home: u32,
+        physical: u32,
         /// True if the data is in the physical extent instead of the journal ([`FLAG_LARGE`]).
         large: bool,
         /// True if the physical extent was allocated for this entry ([`FLAG_NEW`]).
         new: bool,
         /// Checksums of the written blocks, starting at index 0.
-        sums: [Sum; 16],
+        checksums: [Sum; 16],
     },
     /// Zeroes a range of blocks, which may span extents of the chunk.
     Zero {
@@ -196,22 +208,22 @@ pub enum Entry {
         /// The version of the discard.
         version: Version,
         /// A physical extent allocated for this entry. If set, the range lies within one extent.
-        home: Option<u32>,
+        physical: Option<u32>,
     },
     /// Sets some blocks of one extent, for a resync or a merge.
-    Pull {
+    Fetch {
         /// The extent changed.
         key: ExtentKey,
         /// The version of the fetched or merged data.
         version: Version,
         /// The blocks set, by their new state.
-        masks: PullMasks,
+        masks: FetchMasks,
         /// Index of the physical extent, or `None` if the result needs no space.
-        home: Option<u32>,
+        physical: Option<u32>,
         /// True if the physical extent was allocated for this entry ([`FLAG_NEW`]).
         new: bool,
         /// Checksums, indexed by block.
-        sums: [Sum; 16],
+        checksums: [Sum; 16],
     },
     /// Frees extents of one generation.
     Drop {
@@ -221,13 +233,13 @@ pub enum Entry {
         bits: [u32; 16],
     },
     /// Raises a branch's watermarks.
-    Marks {
+    Watermarks {
         /// The branch.
         branch: BranchId,
         /// The record slot of the branch.
         slot: u32,
         /// The new watermarks.
-        marks: Marks,
+        watermarks: Marks,
     },
     /// Replaces a record slot.
     Slot {
@@ -244,7 +256,7 @@ impl Entry {
     pub fn payload_blocks(&self) -> u32 {
         match self {
             Entry::Write { count, large: false, .. } => *count,
-            Entry::Pull { masks, .. } => masks.data.count_ones(),
+            Entry::Fetch { masks, .. } => masks.data.count_ones(),
             _ => 0,
         }
     }
@@ -268,19 +280,19 @@ pub fn parse(units: &[u8]) -> Option<Vec<Entry>> {
         at += 1;
         entries.push(match raw.kind {
             KIND_WRITE | KIND_ZERO => write_or_zero(&raw)?,
-            KIND_PULL => Entry::Pull {
+            KIND_FETCH => Entry::Fetch {
                 key: key_of(&raw),
                 version: version_of(&raw),
-                masks: PullMasks::unpack(raw.reserved2.get())?,
-                home: raw.home.get().checked_sub(1),
+                masks: FetchMasks::unpack(raw.reserved2.get())?,
+                physical: raw.home.get().checked_sub(1),
                 new: raw.flags & FLAG_NEW != 0,
-                sums: raw.sums.map(|s| Sum(s.get())),
+                checksums: raw.sums.map(|s| Sum(s.get())),
             },
             KIND_DROP => Entry::Drop {
                 key: ExtentKey { extent: raw.first.get(), ..key_of(&raw) },
                 bits: raw.sums.map(U32::get),
             },
-            KIND_MARKS => parse_marks(&raw)?,
+            KIND_WATERMARKS => parse_watermarks(&raw)?,
             KIND_SLOT => {
                 let content = Slot::decode(units.get(at * RECORD_BYTES..at * RECORD_BYTES + RECORD_SLOT)?)?;
                 at += SLOT_UNITS - 1;
@@ -292,12 +304,10 @@ pub fn parse(units: &[u8]) -> Option<Vec<Entry>> {
     Some(entries)
 }
 
-fn parse_marks(raw: &RawRecord) -> Option<Entry> {
-    let seq = u64::from(raw.sums[1].get()) | u64::from(raw.sums[2].get()) << 32;
-    let durable = Version::new(Epoch(raw.sums[0].get()), seq);
-    let marks = Marks { committed: version_of(raw), durable };
+fn parse_watermarks(raw: &RawRecord) -> Option<Entry> {
+    let watermarks = Marks { committed: version_of(raw), durable: durable_of(raw) };
     let branch = BranchId(raw.branch.get());
-    Some(Entry::Marks { branch, slot: raw.home.get().checked_sub(1)?, marks })
+    Some(Entry::Watermarks { branch, slot: raw.home.get().checked_sub(1)?, watermarks })
 }
 
 fn write_or_zero(raw: &RawRecord) -> Option<Entry> {
@@ -307,12 +317,12 @@ fn write_or_zero(raw: &RawRecord) -> Option<Entry> {
     let record = plain.record().ok()?;
     let key = key_of(raw);
     let (first, count, version) = (record.range.first, record.range.count, record.version);
-    let home = raw.home.get().checked_sub(1);
+    let physical = raw.home.get().checked_sub(1);
     Some(if raw.kind == KIND_ZERO {
-        Entry::Zero { key, first, count, version, home }
+        Entry::Zero { key, first, count, version, physical }
     } else {
         let (large, new) = (raw.flags & FLAG_LARGE != 0, raw.flags & FLAG_NEW != 0);
-        let (first, sums) = (first % BLOCKS_PER_EXTENT, record.sums);
-        Entry::Write { key, first, count, version, home: home?, large, new, sums }
+        let (first, checksums) = (first % BLOCKS_PER_EXTENT, record.sums);
+        Entry::Write { key, first, count, version, physical: physical?, large, new, checksums }
     })
 }

@@ -4,12 +4,11 @@ use crate::event::Failure;
 use crate::format::entry::Entry;
 use crate::format::layout::SUPERBLOCK_PAGES;
 use crate::format::page::{
-    PageHead, RECORDS_PER_PAGE, Slot, States, TABLE_PER_PAGE, Zone, newest_slot, slot_at,
+    PageHead, RECORDS_PER_PAGE, Slot, States, TABLE_PER_PAGE, Zone, newest_slot, slot_at, table_entries,
 };
 use crate::format::superblock::{Superblock, newest};
-use crate::recovery::chain::{Step, Walk};
-use crate::recovery::table_entries;
-use crate::space::table::Px;
+use crate::recovery::chain::{ChainEnd, Step, Walk};
+
 use proto::limits::BLOCK;
 use proto::{BranchId, ChunkIndex, Epoch, Generation, Incarnation, Payload, Version};
 
@@ -31,7 +30,7 @@ pub enum InspectError<E> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ExtentInfo {
     /// Index of the physical extent in the data zone.
-    pub px: Px,
+    pub physical: u32,
     /// The branch of the owning replica.
     pub branch: BranchId,
     /// The chunk of the owning replica.
@@ -47,7 +46,7 @@ pub struct ExtentInfo {
     /// The state of each block.
     pub states: States,
     /// The checksum of each block that holds data.
-    pub sums: [u32; 16],
+    pub checksums: [u32; 16],
 }
 
 /// A decoded journal batch.
@@ -82,7 +81,7 @@ pub struct JournalInfo {
 pub type PageInfo = Option<PageHead>;
 
 /// Pages requested per read.
-const CHUNK: u64 = 256;
+const PAGES_PER_READ: u64 = 256;
 
 /// Reads the newest superblock, and returns the number of its copy (0 or 1) with it.
 ///
@@ -102,13 +101,13 @@ pub fn superblock<E>(read: ReadFn<'_, E>) -> Result<(u8, Superblock), InspectErr
 ///
 /// Fails if a read fails. Damaged pages are only reported to `page`.
 pub fn records<E>(
-    s: &Superblock,
+    superblock: &Superblock,
     read: ReadFn<'_, E>,
     mut page: impl FnMut(u64, PageInfo),
 ) -> Result<Vec<(u32, Slot)>, InspectError<E>> {
     let mut found = Vec::new();
-    for_pages(s, Zone::Records, read, |number, head, body| {
-        page(number, head);
+    for_pages(superblock, Zone::Records, read, |number, header, body| {
+        page(number, header);
         for at in 0..RECORDS_PER_PAGE {
             let slot = u32::try_from(number * RECORDS_PER_PAGE as u64 + at as u64).unwrap_or(u32::MAX);
             match body.and_then(|b| slot_at(b, at)) {
@@ -126,17 +125,17 @@ pub fn records<E>(
 ///
 /// Fails if a read fails. Damaged pages are only reported to `page`.
 pub fn table<E>(
-    s: &Superblock,
+    superblock: &Superblock,
     read: ReadFn<'_, E>,
     mut page: impl FnMut(u64, PageInfo),
     mut extent: impl FnMut(ExtentInfo),
 ) -> Result<(), InspectError<E>> {
-    for_pages(s, Zone::Table, read, |number, head, body| {
-        page(number, head);
+    for_pages(superblock, Zone::Table, read, |number, header, body| {
+        page(number, header);
         for (at, raw) in body.into_iter().flat_map(table_entries) {
-            let px = u32::try_from(number * TABLE_PER_PAGE as u64 + at as u64).unwrap_or(u32::MAX);
+            let physical = u32::try_from(number * TABLE_PER_PAGE as u64 + at as u64).unwrap_or(u32::MAX);
             extent(ExtentInfo {
-                px,
+                physical,
                 branch: BranchId(raw.branch.get()),
                 chunk: ChunkIndex(raw.chunk.get()),
                 incarnation: Incarnation(raw.incarnation.get()),
@@ -144,33 +143,33 @@ pub fn table<E>(
                 generation: Generation(raw.generation.get()),
                 version: Version::new(Epoch(raw.epoch.get()), raw.seq.get()),
                 states: States(raw.states.get()),
-                sums: raw.sums.map(|s| s.get()),
+                checksums: raw.sums.map(|superblock| superblock.get()),
             });
         }
     })
 }
 
 fn for_pages<E>(
-    s: &Superblock,
+    superblock: &Superblock,
     zone: Zone,
     read: ReadFn<'_, E>,
     mut each: impl FnMut(u64, PageInfo, Option<&[u8]>),
 ) -> Result<(), InspectError<E>> {
-    let count = if zone == Zone::Table { s.layout.table_pages } else { s.layout.record_pages };
+    let count =
+        if zone == Zone::Table { superblock.layout.table_pages } else { superblock.layout.record_pages };
     let mut from = 0;
     while from < count {
-        let n = CHUNK.min(count - from);
-        let at =
-            if zone == Zone::Table { s.layout.table_page(from, 0) } else { s.layout.record_page(from, 0) };
-        let blocks = u32::try_from(2 * n).expect("bounded by CHUNK");
+        let pages = PAGES_PER_READ.min(count - from);
+        let at = superblock.layout.page(zone, from, 0);
+        let blocks = u32::try_from(2 * pages).expect("at most 2 * PAGES_PER_READ");
         let bytes = read(at, blocks).map_err(InspectError::Read)?;
-        for (number, both) in (from..).zip(bytes.bytes().chunks_exact(2 * BLOCK)) {
-            match newest_slot(both, zone, s.drive, number) {
-                Some((_, head, body)) => each(number, Some(head), Some(body)),
+        for (number, copies) in (from..).zip(bytes.bytes().chunks_exact(2 * BLOCK)) {
+            match newest_slot(copies, zone, superblock.drive, number) {
+                Some((_, header, body)) => each(number, Some(header), Some(body)),
                 None => each(number, None, None),
             }
         }
-        from += n;
+        from += pages;
     }
     Ok(())
 }
@@ -180,28 +179,34 @@ fn for_pages<E>(
 /// # Errors
 ///
 /// Fails if a read fails.
-pub fn journal<E>(s: &Superblock, read: ReadFn<'_, E>) -> Result<JournalInfo, InspectError<E>> {
-    let mut walk = Walk::new(s);
+pub fn journal<E>(superblock: &Superblock, read: ReadFn<'_, E>) -> Result<JournalInfo, InspectError<E>> {
+    let mut walk = Walk::new(superblock);
     let lost = loop {
         match walk.step() {
             Step::Read { position, pages } => {
-                let blocks = u32::try_from(pages).expect("bounded by a chunk");
-                let bytes = read(s.layout.journal(position), blocks).map_err(InspectError::Read)?;
-                walk.give(position, bytes);
+                let blocks = u32::try_from(pages).expect("at most MAX_RING_READ_PAGES");
+                let bytes = read(superblock.layout.journal(position), blocks).map_err(InspectError::Read)?;
+                walk.supply_pages(position, bytes);
             }
             Step::Chunk(number) => {
-                let bytes = read(s.layout.chunk(number), s.layout.chunk_pages).map_err(InspectError::Read)?;
-                walk.give_chunk(&bytes);
+                let bytes = read(superblock.layout.chunk(number), superblock.layout.chunk_pages)
+                    .map_err(InspectError::Read)?;
+                walk.supply_chunk(&bytes);
             }
             Step::End | Step::Unreadable(_) => break false,
             Step::Lost => break true,
         }
     };
-    let (end, next_seq, _, _) = walk.end();
+    let ChainEnd { position: end, next_seq, .. } = walk.end();
     let batches = walk
         .links
         .iter()
-        .map(|l| BatchInfo { seq: l.seq, position: l.position, pages: l.pages, entries: l.entries.clone() })
+        .map(|link| BatchInfo {
+            seq: link.seq,
+            position: link.position,
+            pages: link.pages,
+            entries: link.entries.clone(),
+        })
         .collect();
     Ok(JournalInfo { batches, flushed: walk.flushed, next_seq, end, lost })
 }

@@ -8,7 +8,7 @@
 //! Each record page and each table page is stored as two adjacent copies that are written alternately.
 
 use crate::format::chunk::CHUNK_PAGES_MIN;
-use crate::format::page::{RECORDS_PER_PAGE, TABLE_PER_PAGE};
+use crate::format::page::{RECORDS_PER_PAGE, TABLE_PER_PAGE, Zone};
 use proto::limits::{
     BLOCK, BLOCKS_PER_EXTENT, DRIVE_MIN, JOURNAL_MAX, JOURNAL_MIN, JOURNAL_SHARE, REPLAY_MAX,
 };
@@ -66,10 +66,10 @@ pub struct Layout {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LayoutError {
     /// The drive is below the minimum size.
-    #[error("a drive must have at least {DRIVE_MIN} bytes")]
+    #[error("the drive is too small; use a drive of at least {DRIVE_MIN} bytes")]
     TooSmall,
     /// The drive is above the maximum size.
-    #[error("a drive may have at most 128 TiB")]
+    #[error("the drive is too large; use a drive or partition of at most 128 TiB")]
     TooLarge,
 }
 
@@ -103,8 +103,8 @@ impl Layout {
         let records_start = index_start + index_pages;
         let per_extent = u64::from(BLOCKS_PER_EXTENT);
         let small = size < DRIVE_MIN;
-        let least = if small { 64 } else { RECORDS_MIN };
-        let slots = (pages / per_extent / 2).clamp(least, RECORDS_MAX);
+        let min_slots = if small { 64 } else { RECORDS_MIN };
+        let slots = (pages / per_extent / 2).clamp(min_slots, RECORDS_MAX);
         let record_pages = slots.div_ceil(RECORDS_PER_PAGE as u64);
         let table_start = records_start + 2 * record_pages;
         let left = pages.checked_sub(table_start).ok_or(LayoutError::TooSmall)?;
@@ -139,8 +139,8 @@ impl Layout {
 
     /// Returns the byte offset of superblock copy 0 or 1.
     #[must_use]
-    pub fn superblock(slot: u8) -> u64 {
-        u64::from(slot) * SUPERBLOCK_PAGES * BLOCK as u64
+    pub fn superblock(copy: u8) -> u64 {
+        u64::from(copy) * SUPERBLOCK_PAGES * BLOCK as u64
     }
     /// Converts a journal position (pages since the format) to a page index within the ring.
     #[must_use]
@@ -173,14 +173,20 @@ impl Layout {
     }
     /// Returns the byte offset of copy 0 or 1 of a record page.
     #[must_use]
-    pub fn record_page(&self, page: u64, slot: u8) -> u64 {
-        (self.records_start + 2 * page + u64::from(slot)) * BLOCK as u64
+    pub fn record_page(&self, page: u64, copy: u8) -> u64 {
+        (self.records_start + 2 * page + u64::from(copy)) * BLOCK as u64
     }
     /// Returns the byte offset of copy 0 or 1 of a table page.
     #[must_use]
-    pub fn table_page(&self, page: u64, slot: u8) -> u64 {
-        (self.table_start + 2 * page + u64::from(slot)) * BLOCK as u64
+    pub fn table_page(&self, page: u64, copy: u8) -> u64 {
+        (self.table_start + 2 * page + u64::from(copy)) * BLOCK as u64
     }
+    /// Returns the byte offset of copy 0 or 1 of a page in either zone.
+    #[must_use]
+    pub fn page(&self, zone: Zone, page: u64, copy: u8) -> u64 {
+        if zone == Zone::Table { self.table_page(page, copy) } else { self.record_page(page, copy) }
+    }
+
     /// Returns the byte offset of a block of the physical extent with index `extent`.
     #[must_use]
     pub fn data(&self, extent: u32, block: u32) -> u64 {
@@ -196,7 +202,7 @@ impl Layout {
     #[must_use]
     pub fn record_slots(&self) -> u32 {
         u32::try_from(self.record_pages).expect("at most RECORDS_MAX slots")
-            * u32::try_from(RECORDS_PER_PAGE).expect("a few")
+            * u32::try_from(RECORDS_PER_PAGE).expect("a small constant")
     }
     /// Returns true if the zones are in order, fit the drive and respect the bounds that [`Layout::plan`]
     /// uses.
@@ -227,14 +233,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn zones_fit_whatever_the_size() {
+    fn zones_fit_on_drives_of_any_size() {
         for size in [256u64 << 20, 1 << 30, 10 << 30, (1 << 40) + 12288, 100 << 40] {
-            let l = Layout::plan(size, None).unwrap();
-            assert!(l.is_sound(), "{l:?}");
-            assert!((JOURNAL_MIN..=JOURNAL_MAX).contains(&(l.journal_pages * 4096)));
-            let data = u64::from(l.extents) * 65536;
+            let layout = Layout::plan(size, None).unwrap();
+            assert!(layout.is_sound(), "{layout:?}");
+            assert!((JOURNAL_MIN..=JOURNAL_MAX).contains(&(layout.journal_pages * 4096)));
+            let data = u64::from(layout.extents) * 65536;
             assert!(size >= 1 << 30 || data > size / 2);
-            assert!(size < 10 << 30 || data > size / 10 * 8, "{l:?}");
+            assert!(size < 10 << 30 || data > size / 10 * 8, "{layout:?}");
         }
         assert_eq!(Layout::plan(1 << 20, None), Err(LayoutError::TooSmall));
         assert!(Layout::plan(4 << 20, Some(512 << 10)).unwrap().is_sound());
@@ -242,10 +248,10 @@ mod tests {
 
     #[test]
     fn no_batch_crosses_the_end_of_the_ring() {
-        let l = Layout::plan(4 << 20, Some(512 << 10)).unwrap();
+        let layout = Layout::plan(4 << 20, Some(512 << 10)).unwrap();
         for p in 0..300 {
-            let s = l.batch_start(p);
-            assert!(s >= p && l.ring(s) + u64::from(l.batch_pages) <= l.journal_pages);
+            let s = layout.batch_start(p);
+            assert!(s >= p && layout.ring(s) + u64::from(layout.batch_pages) <= layout.journal_pages);
         }
     }
 }

@@ -110,11 +110,11 @@ pub fn open_page(bytes: &[u8], zone: Zone, drive: DriveId, index: u64) -> Option
     assert_eq!(bytes.len(), BLOCK, "one page");
     let (raw, _) = RawHeader::read_from_prefix(bytes).ok()?;
     if raw.magic == [0; 8] {
-        return bytes.iter().all(|b| *b == 0).then_some(PageHead::default());
+        return bytes.iter().all(|byte| *byte == 0).then_some(PageHead::default());
     }
     let ours = raw.magic == zone.magic() && raw.index.get() == index && raw.drive.get() == drive.0;
-    let whole = ours && crc_without(bytes, CRC_AT) == raw.crc.get();
-    whole.then(|| PageHead { sequence: raw.sequence.get(), upto: raw.upto.get() })
+    let intact = ours && crc_without(bytes, CRC_AT) == raw.crc.get();
+    intact.then(|| PageHead { sequence: raw.sequence.get(), upto: raw.upto.get() })
 }
 
 /// Selects the newer valid copy of a page, and returns its number (0 or 1), header and body. Returns `None`
@@ -192,7 +192,7 @@ impl States {
 }
 impl std::fmt::Debug for States {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        (0..16).try_for_each(|b| f.write_str(["-", "D", "0"][self.get(b) as usize]))
+        (0..16).try_for_each(|block| f.write_str(["-", "D", "0"][self.get(block) as usize]))
     }
 }
 
@@ -241,7 +241,13 @@ pub fn put_extent(page: &mut PageBuf, at: usize, e: &RawExtent) {
 /// Reads entry number `at` from the body of a table page.
 #[must_use]
 pub fn extent_at(body: &[u8], at: usize) -> RawExtent {
-    RawExtent::read_from_bytes(&body[at * TABLE_ENTRY..(at + 1) * TABLE_ENTRY]).expect("its length")
+    RawExtent::read_from_bytes(&body[at * TABLE_ENTRY..(at + 1) * TABLE_ENTRY])
+        .expect("the slice has the size of an entry")
+}
+
+/// Returns the allocated entries in the body of a table page, each with its index.
+pub(crate) fn table_entries(body: &[u8]) -> impl Iterator<Item = (usize, RawExtent)> + '_ {
+    (0..TABLE_PER_PAGE).map(|at| (at, extent_at(body, at))).filter(|(_, entry)| !entry.is_free())
 }
 
 /// The persistent state of a branch that has replicas on this drive.
@@ -470,10 +476,18 @@ impl Slot {
         let mut out = [0; RECORD_SLOT];
         match self {
             Slot::Empty => {}
-            Slot::Branch(b) => out[..size_of::<RawBranch>()].copy_from_slice(RawBranch::of(b).as_bytes()),
-            Slot::Replica(r) => out[..size_of::<RawReplica>()].copy_from_slice(RawReplica::of(r).as_bytes()),
-            Slot::Keep(w) => out[..size_of::<RawWindow>()].copy_from_slice(RawWindow::of(w).as_bytes()),
-            Slot::Zeroes(w) => out[..size_of::<RawZeroes>()].copy_from_slice(RawZeroes::of(w).as_bytes()),
+            Slot::Branch(branch) => {
+                out[..size_of::<RawBranch>()].copy_from_slice(RawBranch::of(branch).as_bytes())
+            }
+            Slot::Replica(replica) => {
+                out[..size_of::<RawReplica>()].copy_from_slice(RawReplica::of(replica).as_bytes())
+            }
+            Slot::Keep(window) => {
+                out[..size_of::<RawWindow>()].copy_from_slice(RawWindow::of(window).as_bytes())
+            }
+            Slot::Zeroes(window) => {
+                out[..size_of::<RawZeroes>()].copy_from_slice(RawZeroes::of(window).as_bytes())
+            }
         }
         out
     }
@@ -502,33 +516,33 @@ pub fn slot_at(body: &[u8], at: usize) -> Option<Slot> {
 }
 
 impl RawBranch {
-    fn of(b: &BranchRecord) -> RawBranch {
+    fn of(branch: &BranchRecord) -> RawBranch {
         let mut raw = RawBranch::new_zeroed();
-        let name = b.name.as_bytes();
+        let name = branch.name.as_bytes();
         let length = name.len().min(64);
         raw.kind = KIND_BRANCH;
-        raw.chunk_shift = b.geometry.chunk_shift;
+        raw.chunk_shift = branch.geometry.chunk_shift;
         raw.name_length = u8::try_from(length).expect("at most 64");
         raw.name[..length].copy_from_slice(&name[..length]);
-        raw.epoch = b.epoch.0.into();
-        raw.branch = b.branch.0.into();
-        raw.holder = b.holder.0.into();
-        raw.generation = b.generation.0.into();
-        raw.committed_epoch = b.marks.committed.epoch.0.into();
-        raw.committed_seq = b.marks.committed.seq.into();
-        raw.durable_epoch = b.marks.durable.epoch.0.into();
-        raw.durable_seq = b.marks.durable.seq.into();
-        raw.clear_seq = b.clear_seq.into();
-        raw.size = b.geometry.size.into();
-        if let Some((parent, generation)) = b.parent {
+        raw.epoch = branch.epoch.0.into();
+        raw.branch = branch.branch.0.into();
+        raw.holder = branch.holder.0.into();
+        raw.generation = branch.generation.0.into();
+        raw.committed_epoch = branch.marks.committed.epoch.0.into();
+        raw.committed_seq = branch.marks.committed.seq.into();
+        raw.durable_epoch = branch.marks.durable.epoch.0.into();
+        raw.durable_seq = branch.marks.durable.seq.into();
+        raw.clear_seq = branch.clear_seq.into();
+        raw.size = branch.geometry.size.into();
+        if let Some((parent, generation)) = branch.parent {
             raw.parent = parent.0.into();
             raw.parent_generation = generation.0.into();
         }
-        raw.list_index = b.list.index.0.into();
-        raw.list_open = b.list.open.0.into();
-        raw.list_head = b.list.head.0.into();
-        raw.list_placed = b.list.placed.0.into();
-        raw.list_named = u32::from(b.list.named).into();
+        raw.list_index = branch.list.index.0.into();
+        raw.list_open = branch.list.open.0.into();
+        raw.list_head = branch.list.head.0.into();
+        raw.list_placed = branch.list.placed.0.into();
+        raw.list_named = u32::from(branch.list.named).into();
         raw
     }
     fn record(&self) -> Option<BranchRecord> {
@@ -561,20 +575,20 @@ impl RawBranch {
 }
 
 impl RawReplica {
-    fn of(r: &ReplicaRecord) -> RawReplica {
+    fn of(replica: &ReplicaRecord) -> RawReplica {
         let mut raw = RawReplica::new_zeroed();
         raw.kind = KIND_REPLICA;
-        raw.members = u8::try_from(r.configuration.members.len()).expect("at most MEMBERS_MAX");
-        raw.chunk = r.chunk.0.into();
-        raw.branch = r.branch.0.into();
-        raw.incarnation = r.incarnation.0.into();
-        raw.number = r.configuration.number.0.into();
-        raw.complete = r.complete.0.into();
-        raw.whole = u8::from(r.whole);
-        raw.lost_epoch = r.lost.epoch.0.into();
-        raw.lost_seq = r.lost.seq.into();
-        raw.clear_seq = r.clear_seq.into();
-        for (raw, m) in raw.member.iter_mut().zip(&r.configuration.members) {
+        raw.members = u8::try_from(replica.configuration.members.len()).expect("at most MEMBERS_MAX");
+        raw.chunk = replica.chunk.0.into();
+        raw.branch = replica.branch.0.into();
+        raw.incarnation = replica.incarnation.0.into();
+        raw.number = replica.configuration.number.0.into();
+        raw.complete = replica.complete.0.into();
+        raw.whole = u8::from(replica.whole);
+        raw.lost_epoch = replica.lost.epoch.0.into();
+        raw.lost_seq = replica.lost.seq.into();
+        raw.clear_seq = replica.clear_seq.into();
+        for (raw, m) in raw.member.iter_mut().zip(&replica.configuration.members) {
             raw.drive = m.place.drive.0.into();
             raw.incarnation = m.place.incarnation.0.into();
             raw.node = m.place.node.0.into();
@@ -617,14 +631,14 @@ impl RawReplica {
 }
 
 impl RawWindow {
-    fn of(w: &KeepWindow) -> RawWindow {
+    fn of(window: &KeepWindow) -> RawWindow {
         let mut raw = RawWindow::new_zeroed();
         raw.kind = KIND_KEEP;
-        raw.window = w.window.into();
-        raw.branch = w.branch.0.into();
-        raw.index = w.index.0.into();
-        for g in w.kept.iter() {
-            assert_eq!(g.0 / WINDOW, w.window, "a window holds its own generations");
+        raw.window = window.window.into();
+        raw.branch = window.branch.0.into();
+        raw.index = window.index.0.into();
+        for g in window.kept.iter() {
+            assert_eq!(g.0 / WINDOW, window.window, "a generation lies outside its window");
             let at = (g.0 % WINDOW) as usize;
             raw.bits[at / 8] |= 1 << (at % 8);
         }
@@ -642,19 +656,19 @@ impl RawWindow {
 }
 
 impl RawZeroes {
-    fn of(w: &ZeroWindow) -> RawZeroes {
+    fn of(window: &ZeroWindow) -> RawZeroes {
         RawZeroes {
             kind: KIND_ZEROES,
             reserved: [0; 3],
-            window: w.window.into(),
-            branch: w.branch.0.into(),
-            incarnation: w.incarnation.0.into(),
-            chunk: w.chunk.0.into(),
-            generation: w.generation.0.into(),
-            epoch: w.version.epoch.0.into(),
+            window: window.window.into(),
+            branch: window.branch.0.into(),
+            incarnation: window.incarnation.0.into(),
+            chunk: window.chunk.0.into(),
+            generation: window.generation.0.into(),
+            epoch: window.version.epoch.0.into(),
             reserved2: U32::ZERO,
-            seq: w.version.seq.into(),
-            bits: w.bits.map(U64::new),
+            seq: window.version.seq.into(),
+            bits: window.bits.map(U64::new),
         }
     }
     fn window(&self) -> Option<ZeroWindow> {
@@ -681,7 +695,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn slots_come_back_as_they_were(
+        fn slots_survive_an_encoding_round_trip(
             numbers: [u64; 8], small: [u32; 6], named: bool, whole: bool, window in 0u32..2_000_000,
             bits in prop::collection::btree_set(0u32..WINDOW, 0..200), parent: bool, members in 0usize..8,
         ) {
@@ -704,7 +718,7 @@ mod tests {
                 configuration: Configuration { number: ConfigNumber(numbers[2]), members: std::iter::repeat_n(member, members).collect() },
                 complete: Generation(small[1]), whole, lost: Version::new(Epoch(small[2]), numbers[6]), clear_seq: numbers[7],
             });
-            let kept = bits.into_iter().map(|b| window * WINDOW + b).filter(|g| *g > 0).map(Generation).collect();
+            let kept = bits.into_iter().map(|bit| window * WINDOW + bit).filter(|g| *g > 0).map(Generation).collect();
             let keep = Slot::Keep(KeepWindow { branch: BranchId(numbers[3]), window, index: ListIndex(numbers[4]), kept });
             let zeroes = Slot::Zeroes(ZeroWindow {
                 branch: BranchId(numbers[3]), chunk: ChunkIndex(small[0]), incarnation: Incarnation(numbers[1]),
@@ -717,7 +731,7 @@ mod tests {
         }
 
         #[test]
-        fn rubbish_in_a_slot_never_panics(kind in 0u8..6, rest in prop::collection::vec(any::<u8>(), RECORD_SLOT - 1)) {
+        fn decoding_random_bytes_never_panics(kind in 0u8..6, rest in prop::collection::vec(any::<u8>(), RECORD_SLOT - 1)) {
             let bytes: Vec<u8> = std::iter::once(kind).chain(rest).collect();
             let _ = Slot::decode(&bytes);
         }

@@ -159,16 +159,16 @@ impl Superblock {
     /// Panics if there are more than [`DROPPED_MAX`] dropped entries.
     #[must_use]
     pub fn encode(&self) -> Payload {
-        assert!(self.dropped.len() <= DROPPED_MAX, "large entries are held back before the list overflows");
+        assert!(self.dropped.len() <= DROPPED_MAX, "too many dropped entries for the superblock");
         let pages = 1 + (self.dropped.len() * DROPPED_BYTES).div_ceil(BLOCK);
-        let mut raw = Raw::new_zeroed_for(self);
+        let mut raw = Raw::from_superblock(self);
         raw.pages = U16::new(u16::try_from(pages).expect("at most 16"));
         let mut out = PageBuf::zeroed(pages);
         let bytes = out.bytes_mut();
         bytes[..size_of::<Raw>()].copy_from_slice(raw.as_bytes());
-        for (at, d) in bytes[BLOCK..].chunks_exact_mut(DROPPED_BYTES).zip(&self.dropped) {
-            at[..8].copy_from_slice(&d.seq.to_le_bytes());
-            at[8..].copy_from_slice(&d.index.to_le_bytes());
+        for (at, entry) in bytes[BLOCK..].chunks_exact_mut(DROPPED_BYTES).zip(&self.dropped) {
+            at[..8].copy_from_slice(&entry.seq.to_le_bytes());
+            at[8..].copy_from_slice(&entry.index.to_le_bytes());
         }
         let crc = crc_without(bytes, CRC_AT);
         bytes[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
@@ -223,10 +223,10 @@ impl Superblock {
 }
 
 impl Raw {
-    fn new_zeroed_for(s: &Superblock) -> Raw {
-        let l = &s.layout;
+    fn from_superblock(superblock: &Superblock) -> Raw {
+        let layout = &superblock.layout;
         let mut opening = [U64::ZERO; OPENINGS_MAX];
-        for (raw, o) in opening.iter_mut().zip(&s.openings) {
+        for (raw, o) in opening.iter_mut().zip(&superblock.openings) {
             *raw = o.0.into();
         }
         Raw {
@@ -234,49 +234,49 @@ impl Raw {
             crc: U32::ZERO,
             version: VERSION.into(),
             pages: U16::ZERO,
-            compatible: s.compatible.into(),
+            compatible: superblock.compatible.into(),
             read_only: U64::ZERO,
             incompatible: U64::ZERO,
-            sequence: s.sequence.into(),
-            cluster: s.cluster.0.into(),
-            node: s.node.0.into(),
+            sequence: superblock.sequence.into(),
+            cluster: superblock.cluster.0.into(),
+            node: superblock.node.0.into(),
             flags: U32::new(
-                (u32::from(s.clean) * FLAG_CLEAN)
-                    | (u32::from(s.trusted) * FLAG_TRUSTED)
-                    | (u32::from(s.write_through) * FLAG_WRITE_THROUGH),
+                (u32::from(superblock.clean) * FLAG_CLEAN)
+                    | (u32::from(superblock.trusted) * FLAG_TRUSTED)
+                    | (u32::from(superblock.write_through) * FLAG_WRITE_THROUGH),
             ),
-            drive: s.drive.0.into(),
-            boot: s.boot,
-            open: s.open.into(),
-            tail: s.tail.into(),
-            tail_seq: s.tail_seq.into(),
-            tail_prev: s.tail_prev.into(),
-            batch_pages: l.batch_pages.into(),
-            chain_end: s.chain_end.into(),
-            flushed: s.flushed.into(),
-            doubt_at: s.doubt_at.into(),
-            confirmed: s.confirmed.0.into(),
+            drive: superblock.drive.0.into(),
+            boot: superblock.boot,
+            open: superblock.open.into(),
+            tail: superblock.tail.into(),
+            tail_seq: superblock.tail_seq.into(),
+            tail_prev: superblock.tail_prev.into(),
+            batch_pages: layout.batch_pages.into(),
+            chain_end: superblock.chain_end.into(),
+            flushed: superblock.flushed.into(),
+            doubt_at: superblock.doubt_at.into(),
+            confirmed: superblock.confirmed.0.into(),
             key: U32::ZERO,
-            extents: l.extents.into(),
-            drive_pages: l.pages.into(),
-            journal_start: l.journal_start.into(),
-            journal_pages: l.journal_pages.into(),
-            index_start: l.index_start.into(),
-            index_pages: l.index_pages.into(),
-            chunk_pages: l.chunk_pages.into(),
-            scrubbed: s.scrubbed.into(),
-            tail_chunk: s.tail_chunk.into(),
-            records_start: l.records_start.into(),
-            record_pages: l.record_pages.into(),
-            table_start: l.table_start.into(),
-            table_pages: l.table_pages.into(),
-            data_start: l.data_start.into(),
-            openings: U32::new(u32::try_from(s.openings.len()).expect("at most 32")),
-            dropped: U32::new(u32::try_from(s.dropped.len()).expect("at most DROPPED_MAX")),
+            extents: layout.extents.into(),
+            drive_pages: layout.pages.into(),
+            journal_start: layout.journal_start.into(),
+            journal_pages: layout.journal_pages.into(),
+            index_start: layout.index_start.into(),
+            index_pages: layout.index_pages.into(),
+            chunk_pages: layout.chunk_pages.into(),
+            scrubbed: superblock.scrubbed.into(),
+            tail_chunk: superblock.tail_chunk.into(),
+            records_start: layout.records_start.into(),
+            record_pages: layout.record_pages.into(),
+            table_start: layout.table_start.into(),
+            table_pages: layout.table_pages.into(),
+            data_start: layout.data_start.into(),
+            openings: U32::new(u32::try_from(superblock.openings.len()).expect("at most 32")),
+            dropped: U32::new(u32::try_from(superblock.dropped.len()).expect("at most DROPPED_MAX")),
             opening,
-            page_writes: s.page_writes.into(),
-            record_end: s.record_end.into(),
-            table_end: s.table_end.into(),
+            page_writes: superblock.page_writes.into(),
+            record_end: superblock.record_end.into(),
+            table_end: superblock.table_end.into(),
         }
     }
 
@@ -325,9 +325,9 @@ impl Raw {
             openings: openings.iter().map(|o| OpenId(o.get())).collect(),
             dropped: list
                 .chunks_exact(DROPPED_BYTES)
-                .map(|d| EntryId {
-                    seq: u64::from_le_bytes(d[..8].try_into().expect("8 bytes")),
-                    index: u32::from_le_bytes(d[8..].try_into().expect("4 bytes")),
+                .map(|entry| EntryId {
+                    seq: u64::from_le_bytes(entry[..8].try_into().expect("8 bytes")),
+                    index: u32::from_le_bytes(entry[8..].try_into().expect("4 bytes")),
                 })
                 .collect(),
         })
@@ -344,7 +344,7 @@ pub fn newest(copies: [&[u8]; 2]) -> Result<(u8, Superblock), Failure> {
     for (slot, bytes) in (0u8..).zip(copies) {
         let Some(found) = Superblock::decode(bytes) else { continue };
         let newer = match (&found, &best) {
-            (Ok(s), Some((_, Ok(b)))) => s.sequence > b.sequence,
+            (Ok(superblock), Some((_, Ok(b)))) => superblock.sequence > b.sequence,
             // A copy written by a newer version of blockd forbids falling back to the older copy.
             (Ok(_), Some((_, Err(_)))) => false,
             _ => true,
@@ -356,6 +356,6 @@ pub fn newest(copies: [&[u8]; 2]) -> Result<(u8, Superblock), Failure> {
     match best {
         None => Err(Failure::NoSuperblock),
         Some((_, Err(e))) => Err(e),
-        Some((slot, Ok(s))) => Ok((slot, s)),
+        Some((slot, Ok(superblock))) => Ok((slot, superblock)),
     }
 }

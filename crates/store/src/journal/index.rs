@@ -10,10 +10,8 @@
 //! overwritten while a mount from the flushed superblock would still read it. See
 //! `docs/decisions/0007-journal-index.md`.
 
-use crate::event::IoOp;
 use crate::format::chunk::{self, CHUNK_HEAD};
 use crate::format::layout::Layout;
-use crate::store::{Job, Phase, Store};
 use proto::{DriveId, PageBuf, Payload};
 use std::collections::VecDeque;
 
@@ -40,7 +38,7 @@ pub struct Index {
     drive: DriveId,
     chunk_pages: usize,
     /// The number of chunks that fit in the index zone.
-    places: u64,
+    capacity: u64,
     /// The full chunks that a mount may still need, with consecutive numbers.
     full: VecDeque<Chunk>,
     /// The chunk being filled.
@@ -63,7 +61,7 @@ impl Index {
         Index {
             drive,
             chunk_pages,
-            places: layout.index_pages / u64::from(layout.chunk_pages),
+            capacity: layout.index_pages / u64::from(layout.chunk_pages),
             full,
             filling: PageBuf::default(),
             used: 0,
@@ -75,14 +73,14 @@ impl Index {
     /// Adds the header of a sealed batch, without its padding.
     pub fn add(&mut self, seq: u64, header: &[u8]) {
         if self.used + header.len() > self.filling.bytes().len() {
-            self.close();
+            self.close_chunk();
         }
         self.filling.bytes_mut()[self.used..self.used + header.len()].copy_from_slice(header);
         self.used += header.len();
         self.last = seq;
     }
     /// Queues the current chunk for writing and starts a new one.
-    fn close(&mut self) {
+    fn close_chunk(&mut self) {
         let mut bytes = std::mem::replace(&mut self.filling, PageBuf::zeroed(self.chunk_pages));
         if self.used > CHUNK_HEAD {
             chunk::seal(bytes.bytes_mut(), self.used, self.drive, self.next);
@@ -95,69 +93,44 @@ impl Index {
     /// Returns the number of the chunk where a replay from batch `seq` starts.
     #[must_use]
     pub fn chunk_of(&self, seq: u64) -> u64 {
-        self.full.iter().find(|c| c.last >= seq).map_or(self.next, |c| c.number)
+        self.full.iter().find(|chunk| chunk.last >= seq).map_or(self.next, |chunk| chunk.number)
     }
     /// Discards obsolete chunks, after a superblock with its tail at batch `seq` and chunk `number` has been
     /// flushed.
-    pub fn pass(&mut self, number: u64, seq: u64) {
-        while self.full.pop_front_if(|c| c.number < number).is_some() {}
+    pub fn advance_tail(&mut self, number: u64, seq: u64) {
+        while self.full.pop_front_if(|chunk| chunk.number < number).is_some() {}
         if self.last < seq && self.used > CHUNK_HEAD {
             self.used = CHUNK_HEAD;
         }
     }
     /// Takes the next chunk to write, if all its batches are flushed and it would not overwrite chunk `from`,
     /// where the flushed superblock starts. One chunk is written at a time.
-    fn writable(&mut self, flushed: u64, from: u64) -> Option<(u64, Payload)> {
+    pub fn start_write(&mut self, flushed: u64, from: u64) -> Option<(u64, Payload)> {
         if self.in_flight {
             return None;
         }
-        let places = self.places;
-        let c = self.full.iter_mut().find(|c| c.bytes.is_some())?;
-        if c.last > flushed || c.number >= from + places {
+        let capacity = self.capacity;
+        let chunk = self.full.iter_mut().find(|chunk| chunk.bytes.is_some())?;
+        if chunk.last > flushed || chunk.number >= from + capacity {
             return None;
         }
         self.in_flight = true;
-        Some((c.number, c.bytes.take()?))
+        Some((chunk.number, chunk.bytes.take()?))
     }
     /// Records the completion of a chunk's write.
-    fn written(&mut self, number: u64, stamp: u64) {
+    pub fn on_written(&mut self, number: u64, stamp: u64) {
         self.in_flight = false;
-        if let Some(c) = self.full.iter_mut().find(|c| c.number == number) {
-            c.stamp = Some(stamp);
+        if let Some(chunk) = self.full.iter_mut().find(|chunk| chunk.number == number) {
+            chunk.stamp = Some(stamp);
         }
     }
     /// Returns the last batch in the chunks that are durable once all writes up to stamp `mark` are flushed.
     #[must_use]
-    pub fn leads_to(&self, mark: u64) -> Option<u64> {
-        self.full.iter().take_while(|c| c.stamp.is_some_and(|s| s <= mark)).last().map(|c| c.last)
-    }
-}
-
-impl Store {
-    /// Writes what is full and flushed, one chunk at a time.
-    pub(crate) fn push_index(&mut self) {
-        if !matches!(self.phase, Phase::Open) {
-            return;
-        }
-        let early = self.bugs().index_early;
-        let disk = self.disk_mut();
-        let flushed = if early { u64::MAX } else { disk.journal.flushed };
-        if let Some((number, bytes)) = disk.index.writable(flushed, disk.superblock.tail_chunk) {
-            let offset = disk.layout.chunk(number);
-            self.io(Job::Index(number), IoOp::Write { offset, pieces: vec![bytes] });
-        }
-    }
-    pub(crate) fn index_done(&mut self, number: u64) {
-        let stamp = self.stamp;
-        self.disk_mut().index.written(number, stamp);
-        self.flusher.wanted |= self.disk().journal.lags();
-    }
-    /// A flush is done.
-    pub(crate) fn index_flushed(&mut self, mark: u64) {
-        let disk = self.disk_mut();
-        if let Some(upto) = disk.index.leads_to(mark) {
-            let flushed = disk.journal.flushed;
-            disk.journal.index_to(upto.min(flushed));
-        }
+    pub fn last_durable_batch(&self, mark: u64) -> Option<u64> {
+        self.full
+            .iter()
+            .take_while(|chunk| chunk.stamp.is_some_and(|s| s <= mark))
+            .last()
+            .map(|chunk| chunk.last)
     }
 }

@@ -8,17 +8,18 @@
 //! [`DirtyExtent`], and the [`Block`]. The last two live in preallocated slabs, so steady operation does not
 //! allocate.
 
-use crate::space::table::Px;
+use crate::format::page::Presence;
+use crate::ids::{BlockRef, PhysicalExtent};
 use proto::Version;
 use slab::Slab;
 
 /// Marks a block of a [`DirtyExtent`] that is not in the overlay.
-const NOTHING: u32 = u32::MAX;
+const NO_BLOCK: u32 = u32::MAX;
 const SLOTS: usize = proto::limits::BLOCKS_PER_EXTENT as usize;
 
 /// The content of an overlay block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum What {
+pub enum Content {
     /// The block's bytes are in the journal.
     Data,
     /// The block reads as zeroes.
@@ -32,7 +33,7 @@ pub enum What {
 
 /// The progress of a block's writeback to the data zone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Way {
+pub enum Writeback {
     Pending,
     Writing,
     /// The write has completed with this write stamp and is waiting for a flush.
@@ -44,11 +45,11 @@ pub enum Way {
 pub struct Block {
     /// Index of the block within its extent.
     pub block: u8,
-    pub what: What,
-    pub way: Way,
+    pub content: Content,
+    pub writeback: Writeback,
     /// The batch that contains the block's entry.
     pub seq: u64,
-    pub sum: u32,
+    pub checksum: u32,
     pub version: Version,
     /// The journal position of the block's bytes, in pages since the format.
     pub position: u64,
@@ -56,8 +57,8 @@ pub struct Block {
 
 /// The overlay blocks of one physical extent.
 #[derive(Clone, Debug)]
-pub struct Dirty {
-    px: Px,
+pub struct DirtyExtent {
+    physical: PhysicalExtent,
     /// The slab key of each block, or [`NO_BLOCK`].
     slots: [u32; SLOTS],
     /// The number of blocks present.
@@ -70,8 +71,8 @@ pub struct Dirty {
 pub struct Overlay {
     /// For each physical extent, its key in `extents` plus one, or 0. Using 0 for "none" lets the operating
     /// system leave untouched parts of the array unbacked.
-    places: Vec<u32>,
-    extents: Slab<Dirty>,
+    keys: Vec<u32>,
+    extents: Slab<DirtyExtent>,
     blocks: Slab<Block>,
 }
 
@@ -82,11 +83,11 @@ impl Overlay {
     /// of many blocks can still exceed it.
     #[must_use]
     pub fn new(extents: u32, blocks: u64) -> Overlay {
-        let room = usize::try_from(blocks).expect("a journal is small");
+        let capacity = usize::try_from(blocks).expect("the journal's page count fits in memory");
         Overlay {
-            places: vec![0; extents as usize],
-            extents: Slab::with_capacity(room.min(extents as usize)),
-            blocks: Slab::with_capacity(room),
+            keys: vec![0; extents as usize],
+            extents: Slab::with_capacity(capacity.min(extents as usize)),
+            blocks: Slab::with_capacity(capacity),
         }
     }
     /// Returns the number of blocks in the overlay.
@@ -96,93 +97,120 @@ impl Overlay {
     }
     /// Returns the extent's key in `extents`. A zero marker is outside the array and never has overlay
     /// blocks.
-    fn place(&self, px: Px) -> Option<usize> {
-        (self.places.get(px as usize).copied().unwrap_or(0) as usize).checked_sub(1)
+    fn key(&self, physical: PhysicalExtent) -> Option<usize> {
+        (self.keys.get(physical.index()).copied().unwrap_or(0) as usize).checked_sub(1)
     }
     #[must_use]
-    pub fn extent(&self, px: Px) -> Option<&Dirty> {
-        self.extents.get(self.place(px)?)
+    pub fn extent(&self, physical: PhysicalExtent) -> Option<&DirtyExtent> {
+        self.extents.get(self.key(physical)?)
     }
-    fn extent_mut(&mut self, px: Px) -> Option<&mut Dirty> {
-        let place = self.place(px)?;
-        self.extents.get_mut(place)
+    fn extent_mut(&mut self, physical: PhysicalExtent) -> Option<&mut DirtyExtent> {
+        let key = self.key(physical)?;
+        self.extents.get_mut(key)
     }
     /// Returns the extent's overlay state, creating it with the version from the table if necessary.
-    pub fn enter(&mut self, px: Px, home: Version) -> &mut Dirty {
-        let place = self.place(px).unwrap_or_else(|| {
-            let made = self.extents.insert(Dirty { px, slots: [NOTHING; SLOTS], count: 0, version: home });
-            self.places[px as usize] = u32::try_from(made + 1).expect("no more than the drive's extents");
-            made
+    pub fn get_or_insert(&mut self, physical: PhysicalExtent, stored: Version) -> &mut DirtyExtent {
+        let key = self.key(physical).unwrap_or_else(|| {
+            let key = self.extents.insert(DirtyExtent {
+                physical,
+                slots: [NO_BLOCK; SLOTS],
+                count: 0,
+                version: stored,
+            });
+            self.keys[physical.index()] = u32::try_from(key + 1).expect("bounded by the extent count");
+            key
         });
-        &mut self.extents[place]
+        &mut self.extents[key]
     }
-    fn leave(&mut self, px: Px) -> Option<Dirty> {
-        let place = self.place(px)?;
-        self.places[px as usize] = 0;
-        Some(self.extents.remove(place))
+    fn remove_extent(&mut self, physical: PhysicalExtent) -> Option<DirtyExtent> {
+        let key = self.key(physical)?;
+        self.keys[physical.index()] = 0;
+        Some(self.extents.remove(key))
     }
     #[must_use]
-    pub fn get(&self, px: Px, block: u32) -> Option<&Block> {
-        self.at(self.extent(px)?.slots[block as usize])
+    pub fn get(&self, physical: PhysicalExtent, block: u32) -> Option<&Block> {
+        self.at(self.extent(physical)?.slots[block as usize])
     }
     fn at(&self, slot: u32) -> Option<&Block> {
-        if slot == NOTHING { None } else { self.blocks.get(slot as usize) }
+        if slot == NO_BLOCK { None } else { self.blocks.get(slot as usize) }
     }
     /// Returns the extent's overlay blocks in ascending order.
-    pub fn of(&self, px: Px) -> impl Iterator<Item = &Block> {
-        let slots = self.extent(px).map_or([NOTHING; SLOTS], |d| d.slots);
+    pub fn blocks_of(&self, physical: PhysicalExtent) -> impl Iterator<Item = &Block> {
+        let slots = self.extent(physical).map_or([NO_BLOCK; SLOTS], |dirty| dirty.slots);
         slots.into_iter().filter_map(|slot| self.at(slot))
     }
-    pub fn find_mut(&mut self, px: Px, block: u32) -> Option<&mut Block> {
-        let slot = self.extent(px)?.slots[block as usize];
-        if slot == NOTHING { None } else { self.blocks.get_mut(slot as usize) }
+    pub fn get_mut(&mut self, physical: PhysicalExtent, block: u32) -> Option<&mut Block> {
+        let slot = self.extent(physical)?.slots[block as usize];
+        if slot == NO_BLOCK { None } else { self.blocks.get_mut(slot as usize) }
     }
     /// Inserts a block, and returns the batch of the block that it replaces. [`Overlay::get_or_insert`] must
     /// have been called for the extent.
-    pub fn put(&mut self, px: Px, new: Block) -> Option<u64> {
-        let place = self.place(px).expect("entered before");
-        let d = &mut self.extents[place];
-        let slot = &mut d.slots[usize::from(new.block)];
-        if *slot != NOTHING {
+    pub fn insert(&mut self, physical: PhysicalExtent, new: Block) -> Option<u64> {
+        let key = self.key(physical).expect("the extent is in the overlay");
+        let dirty = &mut self.extents[key];
+        let slot = &mut dirty.slots[usize::from(new.block)];
+        if *slot != NO_BLOCK {
             return Some(std::mem::replace(&mut self.blocks[*slot as usize], new).seq);
         }
-        *slot = u32::try_from(self.blocks.insert(new)).expect("no more blocks than the journal holds");
-        d.count += 1;
+        *slot = u32::try_from(self.blocks.insert(new)).expect("the block count fits in 32 bits");
+        dirty.count += 1;
         None
     }
     /// Removes a block. Removing the last block also removes the extent, whose version is then returned.
-    pub fn remove(&mut self, px: Px, block: u32) -> (Block, Option<Version>) {
-        let d = self.extent_mut(px).expect("the extent is here");
-        let slot = std::mem::replace(&mut d.slots[block as usize], NOTHING);
-        assert_ne!(slot, NOTHING, "the block is here");
-        d.count -= 1;
-        let version = (d.count == 0).then_some(d.version);
+    pub fn remove(&mut self, physical: PhysicalExtent, block: u32) -> (Block, Option<Version>) {
+        let dirty = self.extent_mut(physical).expect("the extent is in the overlay");
+        let slot = std::mem::replace(&mut dirty.slots[block as usize], NO_BLOCK);
+        assert_ne!(slot, NO_BLOCK, "the block is not in the overlay");
+        dirty.count -= 1;
+        let version = (dirty.count == 0).then_some(dirty.version);
         if version.is_some() {
-            self.leave(px);
+            self.remove_extent(physical);
         }
         (self.blocks.remove(slot as usize), version)
     }
     /// Removes all blocks of an extent, and returns the batch of each.
-    pub fn clear(&mut self, px: Px) -> Vec<u64> {
-        let Some(d) = self.leave(px) else { return Vec::new() };
-        let held = d.slots.into_iter().filter(|slot| *slot != NOTHING);
+    pub fn clear(&mut self, physical: PhysicalExtent) -> Vec<u64> {
+        let Some(dirty) = self.remove_extent(physical) else { return Vec::new() };
+        let held = dirty.slots.into_iter().filter(|slot| *slot != NO_BLOCK);
         held.map(|slot| self.blocks.remove(slot as usize).seq).collect()
     }
     /// Returns all extents that have overlay state.
-    pub fn iter(&self) -> impl Iterator<Item = (Px, &Dirty)> {
-        self.extents.iter().map(|(_, d)| (d.px, d))
+    pub fn iter(&self) -> impl Iterator<Item = (PhysicalExtent, &DirtyExtent)> {
+        self.extents.iter().map(|(_, dirty)| (dirty.physical, dirty))
+    }
+}
+
+impl Content {
+    /// Returns the state that the extent table stores for this content. A bad block is stored as data with its
+    /// expected checksum, so reads keep detecting it.
+    pub fn presence(self) -> Presence {
+        match self {
+            Content::Data | Content::Bad => Presence::Data,
+            Content::Zero => Presence::Zero,
+            Content::Absent => Presence::Absent,
+        }
     }
 }
 
 impl Block {
+    /// Returns true if the block has bytes in the journal whose writeback has not started.
+    pub fn needs_writeback(&self) -> bool {
+        self.content == Content::Data && self.writeback == Writeback::Pending
+    }
+
+    /// Returns a reference to this version of the block, which belongs to `physical`.
+    pub fn reference(&self, physical: PhysicalExtent) -> BlockRef {
+        BlockRef { seq: self.seq, physical, block: u32::from(self.block) }
+    }
+
     #[must_use]
-    pub fn new(block: u32, what: What, seq: u64, version: Version) -> Block {
+    pub fn new(block: u32, content: Content, seq: u64, version: Version) -> Block {
         Block {
             block: u8::try_from(block).expect("16 blocks"),
-            what,
-            way: Way::Pending,
+            content,
+            writeback: Writeback::Pending,
             seq,
-            sum: 0,
+            checksum: 0,
             version,
             position: 0,
         }

@@ -7,20 +7,20 @@
 //!
 //! The walk performs no I/O itself. [`Walk::step`] returns the next read that it needs.
 
-use super::decide::{BODY, Body, CHAIN, Chain, decide};
 use crate::format::chunk;
 use crate::format::entry::{Entry, parse};
 use crate::format::header::Header;
 use crate::format::layout::Layout;
 use crate::format::superblock::Superblock;
 use crate::journal::index::Chunk;
+use crate::recovery::decide::{CHAIN, ChainVerdict, PAYLOAD, PayloadVerdict, decide};
 use proto::limits::BLOCK;
 use proto::record::Sum;
 use proto::{DriveId, PageBuf, Payload};
 use std::collections::{BTreeSet, VecDeque};
 
 /// Maximum pages per read of the ring.
-pub const CHUNK: u64 = 256;
+pub const MAX_RING_READ_PAGES: u64 = 256;
 
 /// A batch of the chain.
 pub struct Link {
@@ -31,9 +31,9 @@ pub struct Link {
     pub crc: u32,
     pub entries: Vec<Entry>,
     /// The journal position of the payload.
-    pub body: u64,
+    pub payload: u64,
     /// The header without padding, if the batch was found in the ring and must be added to the index again.
-    pub raw: Option<Box<[u8]>>,
+    pub raw_header: Option<Box<[u8]>>,
 }
 
 /// The result of [`Walk::step`]: a read to perform, or the outcome of the walk.
@@ -51,6 +51,16 @@ pub enum Step {
     Lost,
 }
 
+/// The point where the next batch continues the chain.
+pub struct ChainEnd {
+    pub position: u64,
+    pub next_seq: u64,
+    /// The checksum of the last header.
+    pub crc: u32,
+    /// The highest mount count in any header.
+    pub mount_count: u64,
+}
+
 /// The state of a walk along the journal.
 pub struct Walk {
     layout: Layout,
@@ -58,11 +68,11 @@ pub struct Walk {
     tail: u64,
     /// Batches from `chain_end` on are valid only if their mount count is at least `min_mount_count`.
     chain_end: u64,
-    least_open: u64,
+    min_mount_count: u64,
     /// The highest sequence number known to be flushed.
     pub flushed: u64,
     /// The parts of the ring read so far, sorted by position.
-    chunks: Vec<(u64, Payload)>,
+    pieces: Vec<(u64, Payload)>,
     /// Positions of the ring that could not be read.
     unreadable: BTreeSet<u64>,
     /// The batches found so far.
@@ -71,44 +81,44 @@ pub struct Walk {
     position: u64,
     next_seq: u64,
     prev: u32,
-    open: u64,
+    mount_count: u64,
     /// The values of `prev` and `next_seq` at the tail.
     first_prev: u32,
     first_seq: u64,
     /// Set once all headers are known. The payloads of the links before this index have been verified.
-    bodies: Option<usize>,
+    verified: Option<usize>,
     /// The index chunks followed so far.
-    chunks_found: VecDeque<Chunk>,
+    index_chunks: VecDeque<Chunk>,
     next_chunk: u64,
     /// True while the walk is still in the index.
-    indexing: bool,
+    in_index: bool,
     /// Pages of the index read so far.
     index_pages: u64,
 }
 
 impl Walk {
     #[must_use]
-    pub fn new(s: &Superblock) -> Walk {
+    pub fn new(superblock: &Superblock) -> Walk {
         Walk {
-            layout: s.layout,
-            drive: s.drive,
-            tail: s.tail,
-            chain_end: s.chain_end,
-            least_open: s.open,
-            flushed: s.flushed,
-            chunks: Vec::new(),
+            layout: superblock.layout,
+            drive: superblock.drive,
+            tail: superblock.tail,
+            chain_end: superblock.chain_end,
+            min_mount_count: superblock.open,
+            flushed: superblock.flushed,
+            pieces: Vec::new(),
             unreadable: BTreeSet::new(),
             links: Vec::new(),
-            position: s.tail,
-            next_seq: s.tail_seq,
-            prev: s.tail_prev,
-            open: 0,
-            first_prev: s.tail_prev,
-            first_seq: s.tail_seq,
-            bodies: None,
-            chunks_found: VecDeque::new(),
-            next_chunk: s.tail_chunk,
-            indexing: true,
+            position: superblock.tail,
+            next_seq: superblock.tail_seq,
+            prev: superblock.tail_prev,
+            mount_count: 0,
+            first_prev: superblock.tail_prev,
+            first_seq: superblock.tail_seq,
+            verified: None,
+            index_chunks: VecDeque::new(),
+            next_chunk: superblock.tail_chunk,
+            in_index: true,
             index_pages: 0,
         }
     }
@@ -118,44 +128,45 @@ impl Walk {
     /// Returns a page of the ring, if it has been read.
     #[must_use]
     pub fn page(&self, position: u64) -> Option<Payload> {
-        let at = self.chunks.partition_point(|c| c.0 <= position).checked_sub(1)?;
-        let (start, bytes) = &self.chunks[at];
+        let at = self.pieces.partition_point(|c| c.0 <= position).checked_sub(1)?;
+        let (start, bytes) = &self.pieces[at];
         let i = usize::try_from(position - start).ok()?;
         (i < bytes.blocks()).then(|| bytes.slice(i, 1))
     }
     /// Supplies the result of a [`Step::Read`].
-    pub fn give(&mut self, position: u64, bytes: Payload) {
-        let at = self.chunks.partition_point(|c| c.0 <= position);
-        self.chunks.insert(at, (position, bytes));
+    pub fn supply_pages(&mut self, position: u64, bytes: Payload) {
+        let at = self.pieces.partition_point(|c| c.0 <= position);
+        self.pieces.insert(at, (position, bytes));
     }
     /// Records that a page of the ring is unreadable. It is treated as zeroes, which match no header.
-    pub fn give_unreadable(&mut self, position: u64) {
+    pub fn supply_unreadable(&mut self, position: u64) {
         self.unreadable.insert(position);
-        self.give(position, PageBuf::zeroed(1).freeze());
+        self.supply_pages(position, PageBuf::zeroed(1).freeze());
     }
     /// Requests up to `max_pages` unread pages from `position` on.
-    fn want(&self, position: u64, most: u64) -> Step {
+    fn request(&self, position: u64, max_pages: u64) -> Step {
         let to_end = self.layout.journal_pages - self.layout.ring(position);
-        let next = self.chunks.get(self.chunks.partition_point(|c| c.0 <= position));
+        let next = self.pieces.get(self.pieces.partition_point(|c| c.0 <= position));
         let unread = next.map_or(u64::MAX, |c| c.0 - position);
-        let pages = most.min(to_end).min(unread).min((self.limit() - position).max(1));
+        let pages = max_pages.min(to_end).min(unread).min((self.limit() - position).max(1));
         Step::Read { position, pages }
     }
     /// Supplies the result of a [`Step::Chunk`]. A chunk is accepted entirely or not at all. After a rejected
     /// chunk the walk continues in the ring.
-    pub fn give_chunk(&mut self, bytes: &Payload) {
+    pub fn supply_chunk(&mut self, bytes: &Payload) {
         self.index_pages += bytes.blocks() as u64;
-        let before = (self.links.len(), self.position, self.next_seq, self.prev, self.open);
-        let followed = chunk::open(bytes.bytes(), self.drive, self.next_chunk).and_then(|h| self.follow(h));
+        let before = (self.links.len(), self.position, self.next_seq, self.prev, self.mount_count);
+        let followed =
+            chunk::open(bytes.bytes(), self.drive, self.next_chunk).and_then(|header| self.follow(header));
         let Some(last) = followed else {
             self.links.truncate(before.0);
-            (_, self.position, self.next_seq, self.prev, self.open) = before;
-            self.indexing = false;
+            (_, self.position, self.next_seq, self.prev, self.mount_count) = before;
+            self.in_index = false;
             return;
         };
         // The index lists only flushed batches.
         self.flushed = self.flushed.max(last);
-        self.chunks_found.push_back(Chunk::found(self.next_chunk, last));
+        self.index_chunks.push_back(Chunk::found(self.next_chunk, last));
         self.next_chunk += 1;
     }
     /// Links the headers of an index chunk and returns the last sequence number. Returns `None` unless every
@@ -174,7 +185,7 @@ impl Walk {
                 continue;
             }
             let start = self.layout.batch_start(self.position);
-            if self.judge(start, (padded.len() / BLOCK) as u64, Some(&found)) != Chain::Take {
+            if self.try_append(start, (padded.len() / BLOCK) as u64, Some(&found)) != ChainVerdict::Take {
                 return None;
             }
         }
@@ -183,73 +194,76 @@ impl Walk {
 
     /// Advances as far as the data read so far allows.
     pub fn step(&mut self) -> Step {
-        if let Some(from) = self.bodies {
-            return self.look_at_bodies(from);
+        if let Some(from) = self.verified {
+            return self.verify_payloads(from);
         }
-        if self.indexing {
+        if self.in_index {
             return Step::Chunk(self.next_chunk);
         }
         loop {
             let start = self.layout.batch_start(self.position);
             if start >= self.limit() {
-                return self.ended();
+                return self.finish_headers();
             }
-            let Some(first) = self.page(start) else { return self.want(start, CHUNK) };
+            let Some(first) = self.page(start) else { return self.request(start, MAX_RING_READ_PAGES) };
             let claimed = Header::claimed_pages(first.bytes(), self.drive).unwrap_or(1) as u64;
             if start + claimed > self.limit() {
-                return self.ended();
+                return self.finish_headers();
             }
             let mut bytes = first.bytes().to_vec();
             for p in start + 1..start + claimed {
-                let Some(page) = self.page(p) else { return self.want(p, start + claimed - p) };
+                let Some(page) = self.page(p) else { return self.request(p, start + claimed - p) };
                 bytes.extend_from_slice(page.bytes());
             }
             let found = Header::decode(&bytes, self.drive);
-            match self.judge(start, claimed, found.as_ref()) {
-                Chain::Take => {
+            match self.try_append(start, claimed, found.as_ref()) {
+                ChainVerdict::Take => {
                     let used = Header::used(&bytes, self.drive).unwrap_or(bytes.len());
-                    let link = self.links.last_mut().expect("just taken");
-                    link.raw = Some(bytes[..used].into());
+                    let link = self.links.last_mut().expect("a link was just appended");
+                    link.raw_header = Some(bytes[..used].into());
                 }
-                Chain::End => match self.unreadable.range(start..start + claimed).next() {
+                ChainVerdict::End => match self.unreadable.range(start..start + claimed).next() {
                     Some(position) => return Step::Unreadable(*position),
-                    None => return self.ended(),
+                    None => return self.finish_headers(),
                 },
-                Chain::Lost => return Step::Lost,
+                ChainVerdict::Lost => return Step::Lost,
             }
         }
     }
 
     /// Applies the [`CHAIN`] table to the header at `start`, and appends it to the chain if it is the next
     /// link.
-    fn judge(&mut self, start: u64, pages: u64, found: Option<&(Header, u32, &[u8])>) -> Chain {
+    fn try_append(&mut self, start: u64, pages: u64, found: Option<&(Header, u32, &[u8])>) -> ChainVerdict {
         let entries = found.and_then(|(_, _, units)| parse(units));
         let facts = match found {
             None => [false; 5],
-            Some((h, _, _)) => {
-                let end = start + pages + u64::from(h.payload_blocks);
-                let fresh = h.open >= self.open && (h.seq < self.chain_end || h.open >= self.least_open);
-                let room = self.layout.ring(start) + end - start <= self.layout.journal_pages;
-                let due = h.seq == self.next_seq && h.position == start && end <= self.limit() && room;
-                [true, due, h.prev == self.prev, fresh, entries.is_some()]
+            Some((header, _, _)) => {
+                let end = start + pages + u64::from(header.payload_blocks);
+                let current = header.open >= self.mount_count
+                    && (header.seq < self.chain_end || header.open >= self.min_mount_count);
+                let fits = self.layout.ring(start) + end - start <= self.layout.journal_pages;
+                let expected =
+                    header.seq == self.next_seq && header.position == start && end <= self.limit() && fits;
+                [true, expected, header.prev == self.prev, current, entries.is_some()]
             }
         };
-        let [a, b, c, d, e] = facts;
-        let verdict = decide(CHAIN, [a, b, c, d, e, self.next_seq <= self.flushed]);
-        if let (Chain::Take, Some((h, crc, _)), Some(entries)) = (verdict, found, entries) {
-            let body = start + pages;
+        let [intact, expected, linked, current, decoded] = facts;
+        let verdict =
+            decide(CHAIN, [intact, expected, linked, current, decoded, self.next_seq <= self.flushed]);
+        if let (ChainVerdict::Take, Some((header, crc, _)), Some(entries)) = (verdict, found, entries) {
+            let payload = start + pages;
             let link = Link {
-                seq: h.seq,
+                seq: header.seq,
                 position: start,
-                pages: pages + u64::from(h.payload_blocks),
+                pages: pages + u64::from(header.payload_blocks),
                 crc: *crc,
                 entries,
-                body,
-                raw: None,
+                payload,
+                raw_header: None,
             };
             self.position = start + link.pages;
-            self.flushed = self.flushed.max(h.flushed);
-            (self.next_seq, self.prev, self.open) = (h.seq + 1, *crc, h.open);
+            self.flushed = self.flushed.max(header.flushed);
+            (self.next_seq, self.prev, self.mount_count) = (header.seq + 1, *crc, header.open);
             self.links.push(link);
         }
         verdict
@@ -259,46 +273,46 @@ impl Walk {
     /// salvage.
     pub fn end_here(&mut self) {
         self.flushed = self.next_seq.saturating_sub(1);
-        self.bodies = Some(0);
+        self.verified = Some(0);
     }
 
     /// Called once all headers are known, and with them the highest flushed batch. Continues with the
     /// payloads.
-    fn ended(&mut self) -> Step {
+    fn finish_headers(&mut self) -> Step {
         if self.next_seq <= self.flushed {
             return Step::Lost;
         }
-        self.look_at_bodies(0)
+        self.verify_payloads(0)
     }
-    fn look_at_bodies(&mut self, from: usize) -> Step {
+    fn verify_payloads(&mut self, from: usize) -> Step {
         for i in from..self.links.len() {
             let link = &self.links[i];
             let flushed = link.seq <= self.flushed;
             let end = link.position + link.pages;
-            if !flushed && let Some(p) = (link.body..end).find(|p| self.page(*p).is_none()) {
-                self.bodies = Some(i);
-                return self.want(p, CHUNK.min(end - p));
+            if !flushed && let Some(p) = (link.payload..end).find(|p| self.page(*p).is_none()) {
+                self.verified = Some(i);
+                return self.request(p, MAX_RING_READ_PAGES.min(end - p));
             }
-            if decide(BODY, [!flushed && self.body_is_whole(link), flushed]) == Body::Cut {
-                if let Some(position) = self.unreadable.range(link.body..end).next() {
+            if decide(PAYLOAD, [!flushed && self.payload_is_intact(link), flushed]) == PayloadVerdict::Cut {
+                if let Some(position) = self.unreadable.range(link.payload..end).next() {
                     return Step::Unreadable(*position);
                 }
                 self.links.truncate(i);
                 break;
             }
         }
-        self.bodies = Some(self.links.len());
+        self.verified = Some(self.links.len());
         let last = self.links.last();
         self.position = last.map_or(self.tail, |l| l.position + l.pages);
         self.prev = last.map_or(self.first_prev, |l| l.crc);
         self.next_seq = last.map_or(self.first_seq, |l| l.seq + 1);
         Step::End
     }
-    fn body_is_whole(&self, link: &Link) -> bool {
-        let mut at = link.body;
-        for e in &link.entries {
-            for (_, sum) in block_sums(e) {
-                if self.page(at).is_none_or(|p| Sum::of(p.bytes()) != sum) {
+    fn payload_is_intact(&self, link: &Link) -> bool {
+        let mut at = link.payload;
+        for entry in &link.entries {
+            for (_, checksum) in block_checksums(entry) {
+                if self.page(at).is_none_or(|p| Sum::of(p.bytes()) != checksum) {
                     return false;
                 }
                 at += 1;
@@ -309,28 +323,33 @@ impl Walk {
 
     /// Takes the index chunks that were followed, and returns the number of the next chunk with them.
     pub fn take_chunks(&mut self) -> (VecDeque<Chunk>, u64) {
-        (std::mem::take(&mut self.chunks_found), self.next_chunk)
+        (std::mem::take(&mut self.index_chunks), self.next_chunk)
     }
     /// Returns the number of pages read from the ring and the index.
     #[must_use]
     pub fn pages_read(&self) -> u64 {
-        self.index_pages + self.chunks.iter().map(|c| c.1.blocks() as u64).sum::<u64>()
+        self.index_pages + self.pieces.iter().map(|c| c.1.blocks() as u64).sum::<u64>()
     }
     /// Returns the point where the next batch continues the chain.
     #[must_use]
-    pub fn end(&self) -> (u64, u64, u32, u64) {
-        (self.position, self.next_seq, self.prev, self.open)
+    pub fn end(&self) -> ChainEnd {
+        ChainEnd {
+            position: self.position,
+            next_seq: self.next_seq,
+            crc: self.prev,
+            mount_count: self.mount_count,
+        }
     }
 }
 
 /// Returns the index within the extent and the checksum of each payload block of an entry, in payload order.
-pub fn block_sums(e: &Entry) -> Vec<(u32, Sum)> {
-    match e {
-        Entry::Write { first, count, large: false, sums, .. } => {
-            (0..*count).map(|i| (first + i, sums[i as usize])).collect()
+pub fn block_checksums(entry: &Entry) -> Vec<(u32, Sum)> {
+    match entry {
+        Entry::Write { first, count, large: false, checksums, .. } => {
+            (0..*count).map(|i| (first + i, checksums[i as usize])).collect()
         }
-        Entry::Pull { masks, sums, .. } => {
-            (0..16u32).filter(|b| masks.data >> b & 1 == 1).map(|b| (b, sums[b as usize])).collect()
+        Entry::Fetch { masks, checksums, .. } => {
+            (0..16u32).filter(|b| masks.data >> b & 1 == 1).map(|b| (b, checksums[b as usize])).collect()
         }
         _ => Vec::new(),
     }

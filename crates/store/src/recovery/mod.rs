@@ -1,481 +1,446 @@
-//! Opening a drive: superblock, records, journal, table, replay, a flush, the new superblock, a flush.
+//! Mounting a drive, which includes recovery from a crash.
 //!
-//! Reads only, until everything is understood; the first write is preceded by a flush, so that what was read from
-//! the drive's cache is durable before anything rests on it.
+//! A mount performs these steps in order:
+//!
+//! 1. Read the superblock and check that the drive belongs to this node.
+//! 2. Find the valid batches of the journal ([`chain`]).
+//! 3. Read the record pages and then the table pages.
+//! 4. Verify the data of the large writes that a power loss may have affected.
+//! 5. Apply the journal to the pages in memory ([`replay`]).
+//! 6. Flush, write the superblock for this mount, and flush again.
+//!
+//! Nothing is written before the last step, so a failed or interrupted mount leaves the drive unchanged. The
+//! first flush makes everything that was read from the drive's cache durable before the new superblock relies
+//! on it. The case analysis is in [`mod@decide`].
 
 pub mod chain;
 pub mod decide;
 mod ranges;
 pub mod replay;
 
-use crate::background::bad_blocks::Rot;
-use crate::checkpoint::pages::Pages;
+use crate::bugs::Bugs;
+use crate::checkpoint::superblock::SuperblockState;
+use crate::context::{Context, Job, Phase};
 use crate::event::{Effect, Failure, IoOp, IoResult, Notice, Opened};
 use crate::format::entry::Entry;
-use crate::format::layout::{Layout, SUPERBLOCK_PAGES};
+use crate::format::layout::SUPERBLOCK_PAGES;
 use crate::format::page::{
-    RECORDS_PER_PAGE, Slot, TABLE_PER_PAGE, Zone, extent_at, newest_slot, record_page_of, slot_at,
-    table_page_of,
+    PageHead, RECORDS_PER_PAGE, Slot, Zone, newest_slot, record_page_of, slot_at, table_page_of,
 };
-use crate::format::superblock::{Superblock, newest};
-use crate::journal::Journal;
-use crate::journal::overlay::Overlay;
-use crate::replica::records::Records;
-use crate::space::table::{Table, Use};
-use crate::store::{Disk, Job, Phase, Store, SuperblockWrite};
-use chain::{Step, Walk};
-use decide::{DOUBT, decide};
-use proto::limits::BLOCK;
-use proto::{Generation, OpenId, Payload};
-use replay::Replay;
+use crate::format::superblock::{self, Superblock};
+use crate::recovery::chain::{Step, Walk};
+use crate::recovery::decide::{DOUBT, decide};
+use crate::recovery::replay::Replay;
+use crate::state::Disk;
+use crate::store::OpenParams;
+use proto::Payload;
+use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 
-/// Pages of a zone read at once (both slots counted).
-const CHUNK: u64 = 512;
+/// Maximum pages per read of the record or table zone, counting both copies.
+const MAX_ZONE_READ_PAGES: u64 = 512;
 
-/// What happens where something that was flushed is missing.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) enum Loss {
-    /// The drive does not open: the other replicas have it all.
-    #[default]
-    Refused,
-    /// For a salvage: it is passed over.
-    Accepted,
+/// The reaction to finding that flushed metadata is missing.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum OnLoss {
+    /// The mount fails. The other replicas still have the data.
+    Fail,
+    /// The mount continues without the missing metadata, for salvage.
+    Skip,
 }
-impl Loss {
-    pub fn of(self, failure: Failure) -> Result<(), Failure> {
-        if self == Loss::Accepted { Ok(()) } else { Err(failure) }
+
+impl OnLoss {
+    pub fn report(self, failure: Failure) -> Result<(), Failure> {
+        if self == OnLoss::Skip { Ok(()) } else { Err(failure) }
     }
 }
 
-#[derive(Default)]
-enum Stage {
-    #[default]
-    Superblock,
-    /// Zone pages from here on.
-    Records(u64),
-    /// The ring from here on, so many pages.
-    Journal(u64, u64),
-    /// A chunk of the journal's index.
-    Index,
-    Table(u64),
-    /// Data of large writes that no flush covers: which one is read.
-    Larges(usize),
-    FirstFlush,
-    Writing,
-    LastFlush,
+/// The newest copy of a metadata page. The default describes a page that was never written.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct FoundPage {
+    /// Which copy (0 or 1) is the newest.
+    pub copy: u8,
+    pub header: PageHead,
 }
 
-/// What opening has found so far.
-#[derive(Default)]
+/// The state of a mount after an I/O has completed.
+pub(crate) enum Progress {
+    Pending,
+    Done,
+}
+
+/// The I/O that the mount is waiting for.
+#[derive(Clone, Copy)]
+enum Stage {
+    ReadSuperblock,
+    ReadIndexChunk,
+    ReadRing {
+        position: u64,
+        pages: u64,
+    },
+    /// Pages of a zone, starting with the given page.
+    ReadZone(Zone, u64),
+    /// The data of the large write with this index in the replay's list.
+    ReadLargeWrite(usize),
+    FirstFlush,
+    WriteSuperblock,
+    FinalFlush,
+}
+
+/// A mount in progress.
 pub(crate) struct Recovery {
+    params: OpenParams,
+    on_loss: OnLoss,
     stage: Stage,
+    /// The superblock found on the drive, with the number of its copy.
     superblock: Option<(u8, Superblock)>,
-    slots: Vec<Slot>,
-    record_heads: Vec<(u8, u64, u64)>,
+    /// Present until the replay takes it over.
     walk: Option<Walk>,
     replay: Option<Replay>,
-    /// Record and table pages that may have been written.
-    ends: (u64, u64),
-    /// What is written when all is read.
-    next: Option<Superblock>,
-    replayed: u64,
-    same_boot: bool,
-    batches: u64,
-    /// Of the last read of the journal that failed.
+    slots: Vec<Slot>,
+    record_pages: Vec<FoundPage>,
+    /// The number of record pages that may ever have been written.
+    record_end: u64,
+    /// The number of table pages that may ever have been written.
+    table_end: u64,
+    replayed_bytes: u64,
+    replayed_batches: u64,
+    /// The error of the last unreadable journal page.
     errno: i32,
 }
 
 impl Recovery {
-    fn layout(&self) -> Layout {
-        self.superblock.as_ref().expect("read first").1.layout
-    }
-    fn superblock(&self) -> &Superblock {
-        &self.superblock.as_ref().expect("read first").1
-    }
-}
-
-impl Store {
-    pub(crate) fn begin_open(&mut self) {
-        let blocks = u32::try_from(2 * SUPERBLOCK_PAGES).expect("32");
-        if self.params.size < 2 * SUPERBLOCK_PAGES * BLOCK as u64 {
-            self.fail(Failure::NoSuperblock);
-            return;
+    /// Submits the read of the superblock.
+    pub fn start(cx: &mut Context, params: OpenParams, on_loss: OnLoss) -> Recovery {
+        if params.size < 2 * SUPERBLOCK_PAGES * BLOCK as u64 {
+            cx.fail(Failure::NoSuperblock);
+        } else {
+            let blocks = u32::try_from(2 * SUPERBLOCK_PAGES).expect("a small constant");
+            cx.submit(Job::Mount, IoOp::Read { offset: 0, blocks });
         }
-        self.io(Job::Open, IoOp::Read { offset: 0, blocks });
+        Recovery {
+            params,
+            on_loss,
+            stage: Stage::ReadSuperblock,
+            superblock: None,
+            walk: None,
+            replay: None,
+            slots: Vec::new(),
+            record_pages: Vec::new(),
+            record_end: 0,
+            table_end: 0,
+            replayed_bytes: 0,
+            replayed_batches: 0,
+            errno: 0,
+        }
     }
 
-    /// An I/O of the opening has completed.
-    pub(crate) fn open_io(&mut self, at: Option<u64>, result: IoResult) {
-        let mut r = match std::mem::replace(&mut self.phase, Phase::Failed) {
-            Phase::Opening(r) => r,
-            other => {
-                self.phase = other;
-                return;
-            }
-        };
+    fn superblock(&self) -> &Superblock {
+        &self.superblock.as_ref().expect("the superblock has been read").1
+    }
+
+    fn walk(&mut self) -> &mut Walk {
+        self.walk.as_mut().expect("the journal walk is in progress")
+    }
+
+    fn replay(&mut self) -> &mut Replay {
+        self.replay.as_mut().expect("the replay is in progress")
+    }
+
+    fn submit(&mut self, cx: &mut Context, stage: Stage, op: IoOp) {
+        self.stage = stage;
+        cx.submit(Job::Mount, op);
+    }
+
+    /// Processes the result of the current stage's I/O and submits the next one.
+    pub fn on_io(
+        &mut self,
+        cx: &mut Context,
+        offset: Option<u64>,
+        result: IoResult,
+    ) -> Result<Progress, Failure> {
         let bytes = match result {
             IoResult::Read(bytes) => bytes,
-            IoResult::Failed(errno) => {
-                let failure = match self.read_less(&mut r, errno) {
-                    Ok(true) => None,
-                    Ok(false) => Some(Failure::of_io(at, errno)),
-                    Err(failure) => Some(failure),
-                };
-                self.phase = Phase::Opening(r);
-                failure.into_iter().for_each(|f| self.fail(f));
-                return;
-            }
             IoResult::Written | IoResult::Flushed => Payload::empty(),
+            IoResult::Failed(errno) => {
+                return self.on_io_error(cx, offset, errno).map(|()| Progress::Pending);
+            }
         };
-        match self.open_step(&mut r, &bytes) {
-            Ok(true) => self.opened(*r),
-            Ok(false) => self.phase = Phase::Opening(r),
-            Err(failure) => {
-                self.phase = Phase::Opening(r);
-                self.fail(failure);
-            }
-        }
-    }
-
-    /// True when everything is done.
-    fn open_step(&mut self, r: &mut Recovery, bytes: &Payload) -> Result<bool, Failure> {
-        match std::mem::take(&mut r.stage) {
-            Stage::Superblock => {
-                let (a, b) = bytes.bytes().split_at(bytes.len() / 2);
-                let (slot, superblock) = newest([a, b])?;
+        match self.stage {
+            Stage::ReadSuperblock => {
+                let (first, second) = bytes.bytes().split_at(bytes.len() / 2);
+                let (copy, superblock) = superblock::newest([first, second])?;
                 superblock.check_owner(self.params.cluster, self.params.node, self.params.size)?;
-                r.superblock = Some((slot, superblock));
-                r.walk = Some(Walk::new(r.superblock()));
-                self.walk_on(r)?;
+                self.walk = Some(Walk::new(&superblock));
+                self.superblock = Some((copy, superblock));
+                self.continue_walk(cx)?;
             }
-            Stage::Records(from) => {
-                let next = from + bytes.blocks() as u64 / 2;
-                let more = next < r.ends.0;
-                if more {
-                    // The drive reads on while we look at these.
-                    self.read_zone(r, Stage::Records(next));
-                }
-                take_records(r, self.loss, from, bytes)?;
-                if !more {
-                    self.begin_replay(r)?;
-                }
+            Stage::ReadIndexChunk => {
+                self.walk().supply_chunk(&bytes);
+                self.continue_walk(cx)?;
             }
-            Stage::Journal(position, _) => {
-                r.walk.as_mut().expect("begun").give(position, bytes.clone());
-                self.walk_on(r)?;
+            Stage::ReadRing { position, .. } => {
+                self.walk().supply_pages(position, bytes);
+                self.continue_walk(cx)?;
             }
-            Stage::Index => {
-                r.walk.as_mut().expect("begun").give_chunk(bytes);
-                self.walk_on(r)?;
-            }
-            Stage::Table(from) => {
-                let next = from + bytes.blocks() as u64 / 2;
-                let more = next < r.ends.1;
-                if more {
-                    self.read_zone(r, Stage::Table(next));
-                }
-                r.replay.as_mut().expect("begun").take_table(from, bytes)?;
-                if !more {
-                    let replay = r.replay.as_mut().expect("begun");
-                    if replay.pages_know() >= replay.end().1 {
-                        self.loss.of(Failure::JournalLost)?;
-                    }
-                    let old = &r.superblock.as_ref().expect("read").1;
-                    let doubt = self.may_have_lost(old);
-                    replay.list_larges(!doubt);
-                    self.read_large(r, 0)?;
-                }
-            }
-            Stage::Larges(at) => {
-                r.replay.as_mut().expect("begun").take_large(at, Some(bytes));
-                self.read_large(r, at + 1)?;
+            Stage::ReadZone(zone, first) => self.on_zone_read(cx, zone, first, &bytes)?,
+            Stage::ReadLargeWrite(index) => {
+                self.replay().verify_large(index, Some(&bytes));
+                self.read_large_write(cx, index + 1)?;
             }
             Stage::FirstFlush => {
-                let next = r.next.as_ref().expect("made");
-                let offset = Layout::superblock(1 - r.superblock.as_ref().expect("read").0);
-                let pieces = vec![next.encode()];
-                r.stage = Stage::Writing;
-                self.io(Job::Open, IoOp::Write { offset, pieces });
+                let op = cx.disk().superblock.write_op();
+                self.submit(cx, Stage::WriteSuperblock, op);
             }
-            Stage::Writing => {
-                r.stage = Stage::LastFlush;
-                self.io(Job::Open, IoOp::Flush);
-            }
-            Stage::LastFlush => return Ok(true),
+            Stage::WriteSuperblock => self.submit(cx, Stage::FinalFlush, IoOp::Flush),
+            Stage::FinalFlush => return Ok(Progress::Done),
         }
-        Ok(false)
+        Ok(Progress::Pending)
     }
 
-    fn read_zone(&mut self, r: &mut Recovery, stage: Stage) {
-        let l = r.layout();
-        let (offset, left) = match stage {
-            Stage::Records(page) => (l.record_page(page, 0), r.ends.0 - page),
-            Stage::Table(page) => (l.table_page(page, 0), r.ends.1 - page),
-            _ => return,
-        };
-        r.stage = stage;
-        let blocks = u32::try_from((2 * left).min(CHUNK)).expect("bounded by CHUNK");
-        self.io(Job::Open, IoOp::Read { offset, blocks });
-    }
-
-    fn walk_on(&mut self, r: &mut Recovery) -> Result<(), Failure> {
-        match r.walk.as_mut().expect("begun").step() {
-            Step::Read { position, pages } => {
-                self.read_ring(r, position, pages);
+    /// Works around a failed read where that is safe, and fails the mount otherwise.
+    fn on_io_error(&mut self, cx: &mut Context, offset: Option<u64>, errno: i32) -> Result<(), Failure> {
+        match self.stage {
+            // Narrow the read down, so that a bad sector does not hide its neighbors.
+            Stage::ReadRing { position, pages } if pages > 1 => {
+                self.read_ring(cx, position, pages / 2);
                 Ok(())
             }
+            // The walk fails later if this page would end the chain.
+            Stage::ReadRing { position, .. } => {
+                self.errno = errno;
+                self.walk().supply_unreadable(position);
+                self.continue_walk(cx)
+            }
+            // The ring has the same headers as the index.
+            Stage::ReadIndexChunk => {
+                self.walk().supply_chunk(&Payload::empty());
+                self.continue_walk(cx)
+            }
+            // The write was never flushed, so it is allowed to be lost.
+            Stage::ReadLargeWrite(index) => {
+                self.replay().verify_large(index, None);
+                self.read_large_write(cx, index + 1)
+            }
+            _ => Err(Failure::from_io(offset, errno)),
+        }
+    }
+
+    fn continue_walk(&mut self, cx: &mut Context) -> Result<(), Failure> {
+        let layout = self.superblock().layout;
+        match self.walk().step() {
+            Step::Read { position, pages } => self.read_ring(cx, position, pages),
             Step::Chunk(number) => {
-                r.stage = Stage::Index;
-                let layout = r.layout();
-                self.io(Job::Open, IoOp::Read { offset: layout.chunk(number), blocks: layout.chunk_pages });
-                Ok(())
+                self.submit(
+                    cx,
+                    Stage::ReadIndexChunk,
+                    IoOp::Read { offset: layout.chunk(number), blocks: layout.chunk_pages },
+                );
             }
             Step::Lost => {
-                self.loss.of(Failure::JournalLost)?;
-                r.walk.as_mut().expect("begun").end_here();
-                self.walk_on(r)
+                self.on_loss.report(Failure::JournalLost)?;
+                self.walk().end_here();
+                return self.continue_walk(cx);
             }
             Step::Unreadable(position) => {
-                Err(Failure::Io { errno: r.errno, offset: r.layout().journal(position) })
+                return Err(Failure::Io { errno: self.errno, offset: layout.journal(position) });
             }
             Step::End => {
-                r.ends = ends(r);
-                self.read_zone(r, Stage::Records(0));
-                Ok(())
+                self.find_zone_ends();
+                self.read_zone(cx, Zone::Records, 0);
             }
         }
-    }
-
-    /// Records are read: they say whose the table's extents are.
-    fn begin_replay(&mut self, r: &mut Recovery) -> Result<(), Failure> {
-        let walk = r.walk.take().expect("begun");
-        let mut upto: Vec<u64> = r.record_heads.iter().map(|h| h.2).collect();
-        // A page speaks only of what was flushed: a chain that ends before that has lost something.
-        if upto.iter().any(|u| *u >= walk.end().1) {
-            self.loss.of(Failure::JournalLost)?;
-        }
-        upto.resize(usize::try_from(r.layout().record_pages).expect("fits in memory"), 0);
-        let mut slots = std::mem::take(&mut r.slots);
-        slots.resize(r.layout().record_slots() as usize, Slot::Empty);
-        let superblock = r.superblock().clone();
-        r.replay = Some(Replay::new(walk, superblock, slots, upto, self.loss));
-        self.read_zone(r, Stage::Table(0));
         Ok(())
     }
 
-    fn read_ring(&mut self, r: &mut Recovery, position: u64, pages: u64) {
-        r.stage = Stage::Journal(position, pages);
-        let offset = r.layout().journal(position);
-        let blocks = u32::try_from(pages).expect("bounded by a chunk");
-        self.io(Job::Open, IoOp::Read { offset, blocks });
-    }
-    /// A read has failed: one of the journal is tried in smaller pieces, so that a bad sector hides no other. A page of the
-    /// ring that cannot be read matches no checksum, and must not be what ends the chain; a chunk of the index that cannot
-    /// is one that is not there. What no flush covers may be lost: a home of it that cannot be read did not survive. False if
-    /// nothing can stand for what was to be read.
-    fn read_less(&mut self, r: &mut Recovery, errno: i32) -> Result<bool, Failure> {
-        match r.stage {
-            Stage::Journal(position, pages) if pages > 1 => self.read_ring(r, position, pages / 2),
-            Stage::Journal(position, _) => {
-                r.errno = errno;
-                r.walk.as_mut().expect("begun").give_unreadable(position);
-                self.walk_on(r)?;
-            }
-            Stage::Index => {
-                r.walk.as_mut().expect("begun").give_chunk(&Payload::empty());
-                self.walk_on(r)?;
-            }
-            Stage::Larges(at) => {
-                r.replay.as_mut().expect("begun").take_large(at, None);
-                self.read_large(r, at + 1)?;
-            }
-            _ => return Ok(false),
-        }
-        Ok(true)
+    fn read_ring(&mut self, cx: &mut Context, position: u64, pages: u64) {
+        let offset = self.superblock().layout.journal(position);
+        let blocks = u32::try_from(pages).expect("at most MAX_RING_READ_PAGES");
+        self.submit(cx, Stage::ReadRing { position, pages }, IoOp::Read { offset, blocks });
     }
 
-    fn read_large(&mut self, r: &mut Recovery, at: usize) -> Result<(), Failure> {
-        let replay = r.replay.as_mut().expect("begun");
-        if let Some(px) = replay.large_home(at) {
-            r.stage = Stage::Larges(at);
-            let offset = r.layout().data(px, 0);
-            self.io(Job::Open, IoOp::Read { offset, blocks: 16 });
+    /// Determines how many record and table pages must be read.
+    ///
+    /// The superblock bounds the pages written before it. A page written later reflects a flushed entry that
+    /// is still in the journal, so the entries bound the rest.
+    fn find_zone_ends(&mut self) {
+        let (mut max_slot, mut max_extent) = (0, 0);
+        for entry in self.walk().links.iter().flat_map(|link| &link.entries) {
+            match entry {
+                Entry::Write { physical, .. } => max_extent = max_extent.max(*physical),
+                Entry::Fetch { physical, .. } | Entry::Zero { physical, .. } => {
+                    max_extent = max_extent.max(physical.unwrap_or(0))
+                }
+                Entry::Watermarks { slot, .. } | Entry::Slot { slot, .. } => max_slot = max_slot.max(*slot),
+                Entry::Drop { .. } => {}
+            }
+        }
+        let Superblock { record_end, table_end, layout, .. } = *self.superblock();
+        self.record_end = u64::from(record_end.max(record_page_of(max_slot) + 1)).min(layout.record_pages);
+        self.table_end = u64::from(table_end.max(table_page_of(max_extent) + 1)).min(layout.table_pages);
+    }
+
+    fn zone_end(&self, zone: Zone) -> u64 {
+        if zone == Zone::Table { self.table_end } else { self.record_end }
+    }
+
+    fn read_zone(&mut self, cx: &mut Context, zone: Zone, first: u64) {
+        let offset = self.superblock().layout.page(zone, first, 0);
+        let pages = (2 * (self.zone_end(zone) - first)).min(MAX_ZONE_READ_PAGES);
+        let blocks = u32::try_from(pages).expect("at most MAX_ZONE_READ_PAGES");
+        self.submit(cx, Stage::ReadZone(zone, first), IoOp::Read { offset, blocks });
+    }
+
+    fn on_zone_read(
+        &mut self,
+        cx: &mut Context,
+        zone: Zone,
+        first: u64,
+        bytes: &Payload,
+    ) -> Result<(), Failure> {
+        let next = first + bytes.blocks() as u64 / 2;
+        let finished = next >= self.zone_end(zone);
+        if !finished {
+            self.read_zone(cx, zone, next);
+        }
+        match zone {
+            Zone::Records => self.load_records(first, bytes)?,
+            Zone::Table => self.replay().load_table(first, bytes)?,
+        }
+        match zone {
+            _ if !finished => Ok(()),
+            Zone::Records => self.start_replay(cx),
+            Zone::Table => {
+                if self.replay().newest_batch_in_table() >= self.replay().end().next_seq {
+                    self.on_loss.report(Failure::JournalLost)?;
+                }
+                let nothing_lost = !self.may_have_lost_writes();
+                self.replay().select_large_checks(nothing_lost);
+                self.read_large_write(cx, 0)
+            }
+        }
+    }
+
+    /// Decodes record pages starting at page `first`. `bytes` holds both copies of each page.
+    fn load_records(&mut self, first: u64, bytes: &Payload) -> Result<(), Failure> {
+        let (drive, on_loss) = (self.superblock().drive, self.on_loss);
+        for (page, copies) in (first..).zip(bytes.bytes().chunks_exact(2 * BLOCK)) {
+            let found = newest_slot(copies, Zone::Records, drive, page);
+            self.record_pages
+                .push(found.map_or(FoundPage::default(), |(copy, header, _)| FoundPage { copy, header }));
+            for index in 0..RECORDS_PER_PAGE {
+                let slot = found.and_then(|(_, _, body)| slot_at(body, index));
+                if slot.is_none() {
+                    on_loss.report(Failure::TableLost(page))?;
+                }
+                self.slots.push(slot.unwrap_or_default());
+            }
+        }
+        Ok(())
+    }
+
+    /// Replays the records, which are needed to resolve the owners in the table, and starts reading the table.
+    fn start_replay(&mut self, cx: &mut Context) -> Result<(), Failure> {
+        let walk = self.walk.take().expect("the journal walk is in progress");
+        let superblock = self.superblock().clone();
+        let mut upto: Vec<u64> = self.record_pages.iter().map(|page| page.header.upto).collect();
+        // Pages include only flushed batches, so a chain that ends before such a batch has lost it.
+        if upto.iter().any(|seq| *seq >= walk.end().next_seq) {
+            self.on_loss.report(Failure::JournalLost)?;
+        }
+        upto.resize(usize::try_from(superblock.layout.record_pages).expect("fits in memory"), 0);
+        let mut slots = std::mem::take(&mut self.slots);
+        slots.resize(superblock.layout.record_slots() as usize, Slot::Empty);
+        self.replay = Some(Replay::new(walk, superblock, slots, &upto, self.on_loss));
+        self.read_zone(cx, Zone::Table, 0);
+        Ok(())
+    }
+
+    /// Reads the next large write to verify. After the last one, runs the replay and submits the first flush.
+    fn read_large_write(&mut self, cx: &mut Context, index: usize) -> Result<(), Failure> {
+        if let Some(physical) = self.replay().large_extent(index) {
+            let offset = self.superblock().layout.data(physical.0, 0);
+            self.submit(cx, Stage::ReadLargeWrite(index), IoOp::Read { offset, blocks: BLOCKS_PER_EXTENT });
             return Ok(());
         }
-        let mut replay = r.replay.take().expect("begun");
+        let mut replay = self.replay.take().expect("the replay is in progress");
         replay.run()?;
-        self.build(r, replay)?;
-        r.stage = Stage::FirstFlush;
-        self.io(Job::Open, IoOp::Flush);
+        self.build_state(cx, replay)?;
+        self.submit(cx, Stage::FirstFlush, IoOp::Flush);
         Ok(())
     }
 
-    /// What counts is the cache that the drive had when it was written, too: it may have been switched off since.
-    fn may_have_lost(&self, old: &Superblock) -> bool {
+    /// Returns true if completed but unflushed writes may have been lost. The cache setting of the previous
+    /// mount counts too, because the cache may have been disabled since.
+    fn may_have_lost_writes(&self) -> bool {
+        let old = self.superblock();
         let cached = self.params.volatile_cache || !old.write_through;
         decide(DOUBT, [old.clean, old.boot == self.params.boot, cached])
     }
 
-    /// Everything is understood: memory as it will be, and the superblock that will say so.
-    fn build(&mut self, r: &mut Recovery, mut replay: Replay) -> Result<(), Failure> {
-        let (slot, old) = r.superblock.clone().expect("read first");
-        let (position, next_seq, crc, open) = replay.end();
-        r.batches = next_seq - old.tail_seq;
-        r.replayed = replay.pages_read() * BLOCK as u64;
-        let mut next = old.clone();
-        let same_boot = old.boot == self.params.boot;
-        r.same_boot = same_boot && old.trusted;
-        let doubt = self.may_have_lost(&old);
-        if doubt && !self.bugs().ignore_doubt {
-            next.doubt_at = next_seq;
-        } else if self.bugs().forget_doubt {
+    /// Returns the superblock that records this mount.
+    fn next_superblock(&self, replay: &Replay, bugs: Bugs) -> Superblock {
+        let (mut next, end) = (self.superblock().clone(), replay.end());
+        if self.may_have_lost_writes() && !bugs.ignore_doubt {
+            next.doubt_at = end.next_seq;
+        } else if bugs.forget_doubt {
             next.doubt_at = 0;
         }
         next.sequence += 1;
         next.clean = false;
-        next.trusted = r.same_boot;
+        next.trusted &= next.boot == self.params.boot;
         next.boot = self.params.boot;
         next.write_through = !self.params.volatile_cache;
-        next.open = old.open.max(open) + 1;
-        next.chain_end = next_seq;
-        next.flushed = next_seq - 1;
-        next.dropped.clone_from(&replay.dropped);
+        next.open = next.open.max(end.mount_count) + 1;
+        next.chain_end = end.next_seq;
+        next.flushed = end.next_seq - 1;
+        next.dropped = replay.dropped().to_vec();
         next.add_opening(self.params.opening);
-        let mut journal = Journal::new(old.layout, old.tail, old.tail_seq, old.tail_prev);
-        let index = replay.fill_journal(&mut journal, &old.layout, old.drive);
-        debug_assert_eq!((journal.head, journal.next_seq, journal.crc), (position, next_seq, crc));
-        let mut record_pages = Pages::new(old.layout.record_pages);
-        for (page, (slot, sequence, _)) in (0..).zip(&r.record_heads) {
-            record_pages.found(page, *slot, *sequence);
+        next
+    }
+
+    /// Builds the drive's in-memory state from the finished replay.
+    fn build_state(&mut self, cx: &mut Context, replay: Replay) -> Result<(), Failure> {
+        let next = self.next_superblock(&replay, cx.bugs());
+        let (copy, old) = self.superblock.take().expect("the superblock has been read");
+        self.replayed_batches = replay.end().next_seq - old.tail_seq;
+        self.replayed_bytes = replay.pages_read() * BLOCK as u64;
+        let (page_writes, doubt_at) = (old.page_writes, next.doubt_at);
+        let (mut disk, dataless) =
+            replay.finish(SuperblockState::new(old, copy, next), &self.record_pages)?;
+        if disk.table_pages.writes() + disk.record_pages.writes() < page_writes {
+            self.on_loss.report(Failure::PageLost)?;
         }
-        let overlay = Overlay::new(old.layout.extents, old.layout.journal_pages);
-        let mut disk = Disk {
-            layout: old.layout,
-            drive: old.drive,
-            superblock: old,
-            slot,
-            writing: Some(SuperblockWrite { new: next.clone(), stamp: None }),
-            confirm: false,
-            table: Table::new(0),
-            table_pages: Pages::new(0),
-            record_pages,
-            records: Records::new(0),
-            overlay,
-            journal,
-            index,
-            rot: Rot::default(),
-        };
-        let bare = replay.finish(&mut disk)?;
-        if disk.table_pages.writes() + disk.record_pages.writes() < disk.superblock.page_writes {
-            self.loss.of(Failure::PageLost)?;
+        for branch in disk.records.branches_mut() {
+            branch.in_doubt = branch.record.clear_seq < doubt_at;
         }
-        for (_, b) in &mut disk.records.branches {
-            b.in_doubt = b.record.clear_seq < next.doubt_at;
-        }
-        self.flusher.bare = bare.into();
-        self.disk = Some(disk);
-        r.next = Some(next);
+        dataless.into_iter().for_each(|block| cx.flusher.add_dataless(block));
+        cx.disk = Some(disk);
         Ok(())
     }
 
-    /// The drive serves.
-    fn opened(&mut self, r: Recovery) {
-        let next = r.next.expect("written");
-        let dropped = next.dropped.len() as u64;
-        let openings: Vec<OpenId> = next.openings.to_vec();
-        let stamp = self.stamp;
-        self.flusher.opened(stamp);
-        self.phase = Phase::Open;
-        self.serving = r.same_boot;
-        let disk = self.disk.as_mut().expect("built");
-        disk.writing = None;
-        disk.slot = 1 - disk.slot;
-        disk.superblock = next;
-        for px in 0..disk.table.end() {
-            let e = disk.table.get(px);
-            if e.usage == Use::Owned && !e.states.any_data() && disk.overlay.extent(px).is_none() {
-                self.checkpoint.empty.push_back(px);
-            }
-        }
-        self.checkpoint.empty.extend(disk.table.all_bits());
-        // What was to be swept is not written down anywhere.
-        let listed = disk.records.replicas.iter().map(|(n, _)| u32::try_from(n).expect("no more than slots"));
-        let listed: Vec<u32> =
-            listed.filter(|n| disk.records.branch_of(*n).record.list.index.0 > 0).collect();
-        listed.into_iter().for_each(|n| self.sweep_all(n));
-        let disk = self.disk();
-        let replicas = disk.records.sorted().iter().flat_map(|b| disk.held(b)).collect();
-        let in_doubt = disk.records.sorted().iter().filter(|b| b.in_doubt).map(|b| b.record.branch).collect();
-        let opened = Opened {
-            drive: disk.drive,
-            capacity: u64::from(disk.layout.extents) * proto::limits::EXTENT as u64,
-            openings,
-            replicas,
-            in_doubt,
-            replayed: r.replayed,
-            same_boot: r.same_boot,
+    /// Installs the flushed superblock and announces the mount.
+    pub fn finish(&self, cx: &mut Context) {
+        cx.flusher.on_mounted(cx.stamp());
+        cx.phase = Phase::Running;
+        cx.disk_mut().superblock.install();
+        let Disk { superblock, records, layout, drive, .. } = cx.disk();
+        let info = Opened {
+            drive: *drive,
+            capacity: u64::from(layout.extents) * proto::limits::EXTENT as u64,
+            openings: superblock.current().openings.to_vec(),
+            replicas: records.held_replicas(),
+            in_doubt: records.branches_in_doubt(),
+            replayed: self.replayed_bytes,
+            same_boot: superblock.current().trusted,
         };
-        if r.batches > 0 {
-            self.notice(Notice::Recovered { batches: r.batches, dropped, bytes: r.replayed });
+        if self.replayed_batches > 0 {
+            let dropped = superblock.current().dropped.len() as u64;
+            cx.notice(Notice::Recovered {
+                batches: self.replayed_batches,
+                dropped,
+                bytes: self.replayed_bytes,
+            });
         }
-        self.effect(Effect::Opened(Box::new(opened)));
-        self.scrubber.at = self.disk().superblock.scrubbed;
-        self.list_replayed();
-        // What was replayed and needs no home write shows in the table at once: it is flushed.
-        self.flusher.wanted = !self.flusher.bare.is_empty();
+        cx.emit(Effect::Opened(Box::new(info)));
     }
 }
-
-/// How many pages of records and table there are to read. What was written later than the superblock, beyond the ends that it
-/// names, an entry since the tail speaks of: a page is written only after the flush of what it shows.
-fn ends(r: &Recovery) -> (u64, u64) {
-    let (s, l) = (r.superblock(), r.layout());
-    let (mut slots, mut extents) = (0, 0);
-    for e in r.walk.as_ref().expect("walked").links.iter().flat_map(|l| &l.entries) {
-        match e {
-            Entry::Write { home, .. } => extents = extents.max(*home),
-            Entry::Pull { home, .. } | Entry::Zero { home, .. } => extents = extents.max(home.unwrap_or(0)),
-            Entry::Marks { slot, .. } | Entry::Slot { slot, .. } => slots = slots.max(*slot),
-            Entry::Drop { .. } => {}
-        }
-    }
-    let records = u64::from(s.record_end.max(record_page_of(slots) + 1)).min(l.record_pages);
-    let table = u64::from(s.table_end.max(table_page_of(extents) + 1)).min(l.table_pages);
-    (records, table)
-}
-
-fn take_records(r: &mut Recovery, loss: Loss, from: u64, bytes: &Payload) -> Result<(), Failure> {
-    let drive = r.superblock().drive;
-    for (page, both) in (from..).zip(bytes.bytes().chunks_exact(2 * BLOCK)) {
-        let lost = || loss.of(Failure::TableLost(page)).map(|()| Slot::Empty);
-        let Some((slot, head, body)) = newest_slot(both, Zone::Records, drive, page) else {
-            r.slots.extend(std::iter::repeat_n(lost()?, RECORDS_PER_PAGE));
-            r.record_heads.push((0, 0, 0));
-            continue;
-        };
-        r.record_heads.push((slot, head.sequence, head.upto));
-        for at in 0..RECORDS_PER_PAGE {
-            r.slots.push(slot_at(body, at).map_or_else(lost, Ok)?);
-        }
-    }
-    Ok(())
-}
-
-impl Disk {
-    pub(crate) fn held(&self, b: &crate::replica::records::Branch) -> Vec<proto::control::HeldReplica> {
-        let held = |n: &u32| {
-            let r = &self.records.replica(*n).record;
-            proto::control::HeldReplica { branch: r.branch, chunk: r.chunk, incarnation: r.incarnation }
-        };
-        b.replicas.values().map(held).collect()
-    }
-}
-
-/// A page of the table: its entries that are not free.
-pub(crate) fn table_entries(
-    body: &[u8],
-) -> impl Iterator<Item = (usize, crate::format::page::RawExtent)> + '_ {
-    (0..TABLE_PER_PAGE).map(|at| (at, extent_at(body, at))).filter(|(_, e)| !e.is_free())
-}
-/// First generation: anything below is no generation.
-pub(crate) const LEAST: Generation = Generation::FIRST;

@@ -43,14 +43,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_holds_what_was_inserted(all in proptest::collection::vec((0..60u32, 0..12u32), 0..30)) {
+        fn the_set_contains_exactly_the_inserted_ranges(all in proptest::collection::vec((0..60u32, 0..12u32), 0..30)) {
             let (mut ranges, mut model) = (Ranges::default(), [false; 80]);
             for (first, len) in all {
                 ranges.insert(first, first + len);
                 model[first as usize..(first + len) as usize].fill(true);
                 prop_assert!((0..80).all(|at| ranges.contains(at) == model[at as usize]));
                 let apart = ranges.0.iter().zip(ranges.0.iter().skip(1)).all(|(a, b)| a.1 < b.0);
-                prop_assert!(apart, "ranges that touch are one: {ranges:?}");
+                prop_assert!(apart, "adjacent ranges were not merged: {ranges:?}");
             }
             for first in 0..80u32 {
                 let mut seen = [false; 80];

@@ -7,32 +7,35 @@
 //! The mount calls [`Replay::new`], [`Replay::load_table`], [`Replay::select_large_checks`],
 //! [`Replay::verify_large`], [`Replay::run`] and [`Replay::finish`], in that order.
 
-use super::chain::{Link, Walk, block_sums};
-use super::decide::{LARGE, Large, decide};
-use super::ranges::Ranges;
-use super::{LEAST, Loss, table_entries};
+use crate::background::bad_blocks::BadBlocks;
 use crate::checkpoint::pages::Pages;
+use crate::checkpoint::superblock::SuperblockState;
 use crate::event::Failure;
-use crate::format::entry::{Entry, ExtentKey};
-use crate::format::layout::Layout;
+use crate::format::entry::{Entry, ExtentKey, dropped_extents};
 use crate::format::page::{
-    RECORDS_PER_PAGE, Slot, States, TABLE_PER_PAGE, Zone, newest_slot, record_page_of, table_page_of,
+    RECORDS_PER_PAGE, Slot, States, TABLE_PER_PAGE, Zone, newest_slot, record_page_of, table_entries,
+    table_page_of,
 };
 use crate::format::superblock::{EntryId, Superblock};
+use crate::ids::{BlockRef, PhysicalExtent, ReplicaIndex, SlotIndex, blocks_in};
 use crate::journal::index::Index;
-use crate::journal::overlay::{Block, What};
+use crate::journal::overlay::{Block, Content, Overlay};
 use crate::journal::{Batch, Journal};
+use crate::recovery::chain::{ChainEnd, Link, Walk, block_checksums};
+use crate::recovery::decide::{LARGE, LargeVerdict, decide};
+use crate::recovery::ranges::Ranges;
+use crate::recovery::{FoundPage, OnLoss};
 use crate::replica::records::Records;
-use crate::space::table::{NONE, Px, Table, Use};
-use crate::store::Disk;
+use crate::space::table::{Allocation, Table};
+use crate::state::Disk;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::record::Sum;
-use proto::{DriveId, Generation, Map, Payload, Set, Version};
+use proto::{Generation, Map, Payload, Set, Version};
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 
 /// A logical extent in one generation: the replica, the extent's index within the chunk, and the generation.
-type Key = (u32, u32, Generation);
+type Key = (ReplicaIndex, u32, Generation);
 
 /// The future overlay content of one extent.
 #[derive(Default)]
@@ -47,16 +50,16 @@ struct Pending {
 #[derive(Default)]
 struct Blocks(Vec<(Block, Option<NonZeroU32>)>);
 impl Blocks {
-    fn of(&self, p: &Pending) -> impl Iterator<Item = &Block> {
-        let mut at = p.first;
+    fn of(&self, pending: &Pending) -> impl Iterator<Item = &Block> {
+        let mut at = pending.first;
         std::iter::from_fn(move || {
             let (block, next) = &self.0[at?.get() as usize - 1];
             at = *next;
             Some(block)
         })
     }
-    fn find(&mut self, p: &Pending, block: u8) -> Option<&mut Block> {
-        let mut at = p.first;
+    fn find(&mut self, pending: &Pending, block: u8) -> Option<&mut Block> {
+        let mut at = pending.first;
         while let Some(i) = at {
             let i = i.get() as usize - 1;
             if self.0[i].0.block == block {
@@ -66,60 +69,61 @@ impl Blocks {
         }
         None
     }
-    fn put(&mut self, p: &mut Pending, b: Block) {
-        if let Some(old) = self.find(p, b.block) {
-            *old = b;
+    fn put(&mut self, pending: &mut Pending, block: Block) {
+        if let Some(old) = self.find(pending, block.block) {
+            *old = block;
             return;
         }
-        self.0.push((b, p.first));
-        p.first = NonZeroU32::new(u32::try_from(self.0.len()).expect("far fewer than numbers"));
+        self.0.push((block, pending.first));
+        pending.first =
+            NonZeroU32::new(u32::try_from(self.0.len()).expect("the block count fits in 32 bits"));
     }
 }
 
 /// A large write whose data must be verified.
 struct Check {
     id: EntryId,
-    home: Px,
+    physical: PhysicalExtent,
     key: Key,
-    sums: [Sum; 16],
+    checksums: [Sum; 16],
     /// The blocks to verify: those that no newer entry is certain to cover.
-    bare: u16,
+    exposed: u16,
 }
 
 /// The state of a replay.
 pub(crate) struct Replay {
     walk: Walk,
     superblock: Superblock,
-    pub records: Records,
+    records: Records,
     /// Record slots whose branch or replica is missing. They are emptied.
-    orphans: Vec<u32>,
+    orphans: Vec<SlotIndex>,
     /// Record slots that replay changed, each with the batch that changed it.
-    touched_records: Vec<(u32, u64)>,
+    changed_slots: Vec<(SlotIndex, u64)>,
     /// The entries of large writes to skip.
-    pub dropped: Vec<EntryId>,
+    dropped: Vec<EntryId>,
     table: Table,
     /// The newest copy of each table page.
-    heads: Vec<(u8, u64, u64)>,
+    table_pages: Vec<FoundPage>,
     /// Table entries that replay changed, each with the batch that changed it.
-    touched: Vec<(Px, u64)>,
+    changed_extents: Vec<(PhysicalExtent, u64)>,
     /// The extents that entries refer to. `owners` tracks only these and the ones in `zeroed`.
     wanted: Set<Key>,
     /// Per replica, the extents that discards cover.
-    zeroed: Map<u32, Ranges>,
+    zeroed: Map<ReplicaIndex, Ranges>,
     /// The physical extents that hold each logical extent. There can be several, because table pages were
     /// written at different times.
-    owners: Map<Key, Vec<Px>>,
+    owners: Map<Key, Vec<PhysicalExtent>>,
     /// For each physical extent, the last entry that allocated it, counted from the start of the chain.
-    born: Map<Px, u64>,
+    allocated_by: Map<PhysicalExtent, u64>,
     /// The entry being replayed, counted in the same way.
-    at: u64,
+    entry_number: u64,
     /// Physical extents of dropped large writes that later entries still refer to. They must not be allocated
     /// while those entries are in the ring, or the next replay would claim them again.
-    void: BTreeSet<Px>,
+    quarantined: BTreeSet<PhysicalExtent>,
     checks: Vec<Check>,
     pending: Map<Key, Pending>,
     blocks: Blocks,
-    loss: Loss,
+    on_loss: OnLoss,
 }
 
 impl Replay {
@@ -128,10 +132,10 @@ impl Replay {
         walk: Walk,
         superblock: Superblock,
         mut slots: Vec<Slot>,
-        upto: Vec<u64>,
-        loss: Loss,
+        upto: &[u64],
+        on_loss: OnLoss,
     ) -> Replay {
-        let touched_records = replay_records(&walk.links, &mut slots, &upto);
+        let changed_slots = replay_records(&walk.links, &mut slots, upto);
         slots.truncate(superblock.layout.record_slots() as usize);
         let (records, orphans) = Records::restore(slots);
         let table = Table::new(superblock.layout.extents);
@@ -141,94 +145,103 @@ impl Replay {
             superblock,
             records,
             orphans,
-            touched_records,
+            changed_slots,
             dropped,
             table,
-            heads: Vec::new(),
-            touched: Vec::new(),
+            table_pages: Vec::new(),
+            changed_extents: Vec::new(),
             wanted: Set::default(),
             zeroed: Map::default(),
             owners: Map::default(),
-            born: Map::default(),
-            at: 0,
-            void: BTreeSet::new(),
+            allocated_by: Map::default(),
+            entry_number: 0,
+            quarantined: BTreeSet::new(),
             checks: Vec::new(),
             pending: Map::default(),
             blocks: Blocks::default(),
-            loss,
+            on_loss,
         };
-        replay.list_keys();
+        replay.collect_keys();
         replay
     }
-    pub fn end(&self) -> (u64, u64, u32, u64) {
+    /// Returns the entries of large writes that this and later replays must skip.
+    pub fn dropped(&self) -> &[EntryId] {
+        &self.dropped
+    }
+
+    pub fn end(&self) -> ChainEnd {
         self.walk.end()
     }
 
     /// Returns the newest batch that any table page includes.
-    pub fn pages_know(&self) -> u64 {
-        self.heads.iter().map(|h| h.2).max().unwrap_or(0)
+    pub fn newest_batch_in_table(&self) -> u64 {
+        self.table_pages.iter().map(|page| page.header.upto).max().unwrap_or(0)
     }
     pub fn pages_read(&self) -> u64 {
         self.walk.pages_read()
     }
 
     /// Resolves an on-disk key. Returns `None` if its replica has been deleted.
-    fn key(&self, k: &ExtentKey) -> Option<Key> {
-        let n = self.records.replica_number(k.branch, k.chunk)?;
-        (self.records.replica(n).record.incarnation == k.incarnation).then_some((n, k.extent, k.generation))
+    fn key(&self, key: &ExtentKey) -> Option<Key> {
+        Some((self.records.find_replica(key.branch, key.chunk, key.incarnation)?, key.extent, key.generation))
     }
 
     /// Collects the extents that the journal refers to.
-    fn list_keys(&mut self) {
+    fn collect_keys(&mut self) {
         let mut wanted = Set::default();
-        let mut zeroed: Map<u32, Ranges> = Map::default();
-        let mut born = Map::default();
-        for (at, e) in (0..).zip(self.walk.links.iter().flat_map(|l| &l.entries)) {
-            match e {
-                Entry::Write { home, new: true, large: false, .. }
-                | Entry::Pull { home: Some(home), new: true, .. }
-                | Entry::Zero { home: Some(home), .. } => drop(born.insert(*home, at)),
+        let mut zeroed: Map<ReplicaIndex, Ranges> = Map::default();
+        let mut allocated_by = Map::default();
+        for (at, entry) in (0..).zip(self.walk.links.iter().flat_map(|l| &l.entries)) {
+            match entry {
+                Entry::Write { physical, new: true, large: false, .. }
+                | Entry::Fetch { physical: Some(physical), new: true, .. }
+                | Entry::Zero { physical: Some(physical), .. } => {
+                    drop(allocated_by.insert(PhysicalExtent(*physical), at))
+                }
                 _ => {}
             }
-            match e {
-                Entry::Write { key, .. } | Entry::Pull { key, .. } => wanted.extend(self.key(key)),
+            match entry {
+                Entry::Write { key, .. } | Entry::Fetch { key, .. } => wanted.extend(self.key(key)),
                 Entry::Zero { key, first, count, .. } => {
-                    if let Some((n, _, _)) = self.key(key) {
+                    if let Some((replica, _, _)) = self.key(key) {
                         let end = (first + count).div_ceil(BLOCKS_PER_EXTENT);
-                        zeroed.entry(n).or_default().insert(first / BLOCKS_PER_EXTENT, end);
+                        zeroed.entry(replica).or_default().insert(first / BLOCKS_PER_EXTENT, end);
                     }
                 }
                 Entry::Drop { key, bits } => {
-                    if let Some((n, first, g)) = self.key(key) {
-                        wanted.extend(bits_of(bits).map(|i| (n, first + i, g)));
+                    if let Some((replica, first, generation)) = self.key(key) {
+                        wanted.extend(
+                            dropped_extents(first, *bits).map(|extent| (replica, extent, generation)),
+                        );
                     }
                 }
-                Entry::Marks { .. } | Entry::Slot { .. } => {}
+                Entry::Watermarks { .. } | Entry::Slot { .. } => {}
             }
         }
-        (self.wanted, self.zeroed, self.born) = (wanted, zeroed, born);
+        (self.wanted, self.zeroed, self.allocated_by) = (wanted, zeroed, allocated_by);
     }
     fn is_wanted(&self, key: &Key) -> bool {
         self.wanted.contains(key) || self.zeroed.get(&key.0).is_some_and(|z| z.contains(key.1))
     }
 
     /// Loads table pages starting at page `from`. `bytes` holds both copies of each page.
-    pub fn take_table(&mut self, from: u64, bytes: &Payload) -> Result<(), Failure> {
+    pub fn load_table(&mut self, from: u64, bytes: &Payload) -> Result<(), Failure> {
         let drive = self.superblock.drive;
-        for (page, both) in (from..).zip(bytes.bytes().chunks_exact(2 * BLOCK)) {
+        for (page, copies) in (from..).zip(bytes.bytes().chunks_exact(2 * BLOCK)) {
             let lost = Failure::TableLost(page);
-            let Some((slot, head, body)) = newest_slot(both, Zone::Table, drive, page) else {
-                self.loss.of(lost)?;
-                self.heads.push((0, 0, 0));
+            let Some((copy, header, body)) = newest_slot(copies, Zone::Table, drive, page) else {
+                self.on_loss.report(lost)?;
+                self.table_pages.push(FoundPage::default());
                 continue;
             };
-            self.heads.push((slot, head.sequence, head.upto));
+            self.table_pages.push(FoundPage { copy, header });
             for (at, raw) in table_entries(body) {
-                let px = u32::try_from(page * TABLE_PER_PAGE as u64 + at as u64).map_err(|_| lost.clone())?;
+                let physical =
+                    u32::try_from(page * TABLE_PER_PAGE as u64 + at as u64).map_err(|_| lost.clone())?;
                 let states = States(raw.states.get());
-                let sound = px < self.table.len() && states.is_valid() && raw.extent.get() < 1 << 16;
-                if !sound || raw.generation.get() < LEAST.0 {
-                    self.loss.of(lost.clone())?;
+                let valid = physical < self.table.len() && states.is_valid() && raw.extent.get() < 1 << 16;
+                if !valid || raw.generation.get() < Generation::FIRST.0 {
+                    self.on_loss.report(lost.clone())?;
                     continue;
                 }
                 let key = ExtentKey {
@@ -241,29 +254,37 @@ impl Replay {
                 // An extent of a deleted replica is free.
                 if let Some(key) = self.key(&key) {
                     let version = Version::new(proto::Epoch(raw.epoch.get()), raw.seq.get());
-                    self.own(px, key, states, raw.sums.map(|s| s.get()), version);
+                    self.set_owner(PhysicalExtent(physical), key, states, raw.sums.map(|s| s.get()), version);
                 }
             }
         }
         Ok(())
     }
-    fn own(&mut self, px: Px, key: Key, states: States, sums: [u32; 16], version: Version) {
-        let e = self.table.get_mut(px);
-        e.usage = Use::Owned;
-        (e.replica, e.extent, e.generation) = (key.0, u16::try_from(key.1).expect("checked"), key.2);
-        (e.states, e.sums) = (states, sums);
-        e.set_version(version);
+    fn set_owner(
+        &mut self,
+        physical: PhysicalExtent,
+        key: Key,
+        states: States,
+        checksums: [u32; 16],
+        version: Version,
+    ) {
+        let entry = self.table.get_mut(physical);
+        entry.allocation = Allocation::Owned;
+        (entry.replica, entry.extent, entry.generation) =
+            (key.0, u16::try_from(key.1).expect("a chunk has at most 65,536 extents"), key.2);
+        (entry.states, entry.checksums) = (states, checksums);
+        entry.set_version(version);
         if self.is_wanted(&key) {
-            self.owners.entry(key).or_default().push(px);
+            self.owners.entry(key).or_default().push(physical);
         }
     }
     /// Returns true if the extent's table page includes the effect of batch `seq`.
-    fn includes(&self, px: Px, seq: u64) -> bool {
-        self.heads.get(px as usize / TABLE_PER_PAGE).is_some_and(|h| h.2 >= seq)
+    fn includes(&self, physical: PhysicalExtent, seq: u64) -> bool {
+        self.table_pages.get(physical.index() / TABLE_PER_PAGE).is_some_and(|page| page.header.upto >= seq)
     }
     /// Like [`Replay::includes`], for an extent number from the journal that may be out of range.
-    fn included(&self, px: Px, seq: u64) -> bool {
-        px < self.table.len() && self.includes(px, seq)
+    fn included(&self, physical: PhysicalExtent, seq: u64) -> bool {
+        physical.0 < self.table.len() && self.includes(physical, seq)
     }
 
     /// Selects the large writes whose data must be verified.
@@ -271,42 +292,49 @@ impl Replay {
     /// The journal is scanned backwards, so that blocks overwritten by newer entries are excluded. If
     /// `nothing_lost` is set, every completed write survived. A mismatch is then corruption and not a lost
     /// write, so nothing needs verifying.
-    pub fn list_larges(&mut self, whole: bool) {
-        let already: BTreeSet<EntryId> = self.dropped.iter().copied().collect();
+    pub fn select_large_checks(&mut self, nothing_lost: bool) {
+        let dropped: BTreeSet<EntryId> = self.dropped.iter().copied().collect();
         let mut covered: Map<Key, u16> = Map::default();
-        let mut zeroes: Map<(u32, Generation), Ranges> = Map::default();
+        let mut zeroes: Map<(ReplicaIndex, Generation), Ranges> = Map::default();
         let mut checks = Vec::new();
         let flushed = self.walk.flushed;
         for link in self.walk.links.iter().rev() {
-            for (index, e) in link.entries.iter().enumerate().rev() {
+            for (index, entry) in link.entries.iter().enumerate().rev() {
                 let index = u32::try_from(index).expect("a batch has few entries");
                 let id = EntryId { seq: link.seq, index };
-                match e {
-                    Entry::Write { key, first, count, large, home, sums, .. } => {
+                match entry {
+                    Entry::Write { key, first, count, large, physical, checksums, .. } => {
                         let Some(key) = self.key(key) else { continue };
                         let mask = u16::try_from((1u32 << count) - 1).expect("16 bits") << first;
                         let known = [
-                            already.contains(&id),
-                            self.included(*home, link.seq),
-                            whole || link.seq <= flushed,
+                            dropped.contains(&id),
+                            self.included(PhysicalExtent(*physical), link.seq),
+                            nothing_lost || link.seq <= flushed,
                         ];
                         let [skip, included, safe] = known;
-                        let unsure = *large && decide(LARGE, [skip, included, safe, false]) == Large::Drop;
-                        if unsure {
+                        let needs_check =
+                            *large && decide(LARGE, [skip, included, safe, false]) == LargeVerdict::Drop;
+                        if needs_check {
                             let (first, end) = (key.1 * BLOCKS_PER_EXTENT, (key.1 + 1) * BLOCKS_PER_EXTENT);
                             let zero =
                                 zeroes.get(&(key.0, key.2)).into_iter().flat_map(|z| z.within(first, end));
-                            let over = zero.fold(0, |m, z| m | range_mask(key.1, z.0, z.1));
-                            let bare = !(covered.get(&key).copied().unwrap_or(0) | over);
-                            checks.push(Check { id, home: *home, key, sums: *sums, bare });
+                            let zeroed_mask = zero.fold(0, |m, z| m | range_mask(key.1, z.0, z.1));
+                            let exposed = !(covered.get(&key).copied().unwrap_or(0) | zeroed_mask);
+                            checks.push(Check {
+                                id,
+                                physical: PhysicalExtent(*physical),
+                                key,
+                                checksums: *checksums,
+                                exposed,
+                            });
                         }
                         // An entry that may still be dropped covers nothing, because the data beneath it
                         // would become visible again.
-                        if !skip && !unsure {
+                        if !skip && !needs_check {
                             *covered.entry(key).or_insert(0) |= mask;
                         }
                     }
-                    Entry::Pull { key, masks, .. } => {
+                    Entry::Fetch { key, masks, .. } => {
                         if let Some(key) = self.key(key) {
                             *covered.entry(key).or_insert(0) |= masks.all();
                         }
@@ -323,18 +351,20 @@ impl Replay {
         self.checks = checks;
     }
     /// Returns the physical extent to read for check number `at`, or `None` if no check remains.
-    pub fn large_home(&self, at: usize) -> Option<Px> {
-        self.checks.get(at).map(|c| c.home).filter(|px| *px < self.table.len())
+    pub fn large_extent(&self, at: usize) -> Option<PhysicalExtent> {
+        self.checks.get(at).map(|check| check.physical).filter(|physical| physical.0 < self.table.len())
     }
     /// Performs check number `at`, and drops the entry if its data is missing. `bytes` is `None` if the
     /// extent is unreadable.
-    pub fn take_large(&mut self, at: usize, bytes: Option<&Payload>) {
-        let c = &self.checks[at];
-        let hidden = self.checks[..at].iter().any(|n| n.key == c.key && !self.dropped.contains(&n.id));
-        let matches = |b: usize| bytes.is_some_and(|bytes| Sum::of(bytes.block(b)) == c.sums[b]);
-        let good = hidden || (0..16usize).all(|b| c.bare >> b & 1 == 0 || matches(b));
-        if decide(LARGE, [false, false, false, good]) == Large::Drop {
-            self.dropped.push(c.id);
+    pub fn verify_large(&mut self, at: usize, bytes: Option<&Payload>) {
+        let check = &self.checks[at];
+        let hidden =
+            self.checks[..at].iter().any(|newer| newer.key == check.key && !self.dropped.contains(&newer.id));
+        let matches =
+            |block: usize| bytes.is_some_and(|bytes| Sum::of(bytes.block(block)) == check.checksums[block]);
+        let good = hidden || (0..16usize).all(|block| check.exposed >> block & 1 == 0 || matches(block));
+        if decide(LARGE, [false, false, false, good]) == LargeVerdict::Drop {
+            self.dropped.push(check.id);
         }
     }
 
@@ -344,15 +374,15 @@ impl Replay {
         self.dropped = dropped.iter().copied().filter(|d| d.seq >= self.superblock.tail_seq).collect();
         let links = std::mem::take(&mut self.walk.links);
         for link in &links {
-            let mut at = link.body;
-            for (index, e) in (0..).zip(&link.entries) {
+            let mut at = link.payload;
+            for (index, entry) in (0..).zip(&link.entries) {
                 if dropped.contains(&EntryId { seq: link.seq, index }) {
-                    self.note_lost(link.seq, e);
+                    self.record_lost_write(link.seq, entry);
                 } else {
-                    self.entry(link.seq, at, e)?;
+                    self.apply(link.seq, at, entry)?;
                 }
-                self.at += 1;
-                at += u64::from(e.payload_blocks());
+                self.entry_number += 1;
+                at += u64::from(entry.payload_blocks());
             }
         }
         self.walk.links = links;
@@ -361,292 +391,332 @@ impl Replay {
 
     /// Records a dropped write in its replica's record until the doubt ends. The session that recovers the
     /// volume may know from another replica that the write was durable, and must then resync this one.
-    fn note_lost(&mut self, seq: u64, e: &Entry) {
-        let Entry::Write { key, version, .. } = e else { return };
-        let Some((n, ..)) = self.key(key) else { return };
-        let cleared = self.records.branch_of(n).record.clear_seq;
-        let r = &self.records.replica(n).record;
+    fn record_lost_write(&mut self, seq: u64, entry: &Entry) {
+        let Entry::Write { key, version, .. } = entry else { return };
+        let Some((replica, ..)) = self.key(key) else { return };
+        let cleared = self.records.branch_of(replica).record.clear_seq;
+        let r = &self.records.replica(replica).record;
         if seq >= cleared.max(r.clear_seq) && (r.lost == Version::ZERO || *version < r.lost) {
-            let slot = self.records.set_lost(n, *version);
-            self.touched_records.push((slot, seq));
+            let slot = self.records.set_lost(replica, *version);
+            self.changed_slots.push((slot, seq));
         }
     }
 
     /// Applies one entry of batch `seq`, whose payload starts at journal position `at`.
-    fn entry(&mut self, seq: u64, at: u64, e: &Entry) -> Result<(), Failure> {
-        match e {
-            Entry::Write { key, large: true, version, home, sums, .. } => {
+    fn apply(&mut self, seq: u64, at: u64, entry: &Entry) -> Result<(), Failure> {
+        match entry {
+            Entry::Write { key, large: true, version, physical, checksums, .. } => {
                 if let Some(key) = self.key(key) {
-                    self.large(seq, key, *home, *version, sums)?;
+                    self.apply_large(seq, key, PhysicalExtent(*physical), *version, checksums)?;
                 }
             }
-            Entry::Write { key, version, home, .. } => {
+            Entry::Write { key, version, physical, .. } => {
                 if let Some(key) = self.key(key) {
-                    self.claim(seq, key, *home)?;
-                    self.raise(key, *version);
-                    self.data(seq, at, key, *version, e);
+                    self.claim(seq, key, PhysicalExtent(*physical))?;
+                    self.raise_version(key, *version);
+                    self.add_data(seq, at, key, *version, entry);
                 }
             }
-            Entry::Pull { key, version, masks, home, sums, .. } => {
+            Entry::Fetch { key, version, masks, physical, checksums, .. } => {
                 if let Some(key) = self.key(key) {
-                    let Some(home) = *home else {
+                    let Some(physical) = *physical else {
                         // The extent had no physical extent at that time, so the zeroes that older entries
                         // left pending no longer apply. A physical extent allocated later may already be in
                         // its table page.
                         self.pending.remove(&key);
                         return Ok(());
                     };
-                    self.claim(seq, key, home)?;
-                    if masks.is_whole() {
+                    self.claim(seq, key, PhysicalExtent(physical))?;
+                    if masks.covers_extent() {
                         self.pending.entry(key).or_default().version = Some(*version);
                     } else {
-                        self.raise(key, *version);
+                        self.raise_version(key, *version);
                     }
-                    self.data(seq, at, key, *version, e);
-                    self.bare(seq, key, *version, masks.zero, What::Zero);
-                    self.bare(seq, key, *version, masks.absent, What::Absent);
-                    self.bare(seq, key, *version, masks.bad, What::Bad);
-                    for block in (0..BLOCKS_PER_EXTENT).filter(|b| masks.bad >> b & 1 == 1) {
+                    self.add_data(seq, at, key, *version, entry);
+                    self.add_dataless(seq, key, *version, masks.zero, Content::Zero);
+                    self.add_dataless(seq, key, *version, masks.absent, Content::Absent);
+                    self.add_dataless(seq, key, *version, masks.bad, Content::Bad);
+                    for block in blocks_in(masks.bad) {
                         let put =
                             self.blocks.find(&self.pending[&key], u8::try_from(block).expect("below 16"));
-                        put.expect("just put there").sum = sums[block as usize].0;
+                        put.expect("the block was just added").checksum = checksums[block as usize].0;
                     }
                 }
             }
-            Entry::Zero { key, first, count, version, home } => {
-                if let Some((n, extent, g)) = self.key(key) {
-                    if let Some(home) = home {
-                        self.claim(seq, (n, extent, g), *home)?;
+            Entry::Zero { key, first, count, version, physical } => {
+                if let Some((replica, extent, generation)) = self.key(key) {
+                    if let Some(physical) = physical {
+                        self.claim(seq, (replica, extent, generation), PhysicalExtent(*physical))?;
                     }
-                    self.zero(seq, (n, g), (*first, first + count), *version);
+                    self.apply_zero(seq, (replica, generation), (*first, first + count), *version);
                 }
             }
             Entry::Drop { key, bits } => {
-                if let Some((n, first, g)) = self.key(key) {
-                    for key in bits_of(bits).map(|i| (n, first + i, g)) {
+                if let Some((replica, first, generation)) = self.key(key) {
+                    for key in dropped_extents(first, *bits).map(|extent| (replica, extent, generation)) {
                         self.pending.remove(&key);
-                        self.free_others(seq, key, NONE);
+                        self.free_others(seq, key, PhysicalExtent::NONE);
                     }
                 }
             }
-            Entry::Marks { .. } | Entry::Slot { .. } => {}
+            Entry::Watermarks { .. } | Entry::Slot { .. } => {}
         }
         Ok(())
     }
 
     /// Ensures that the logical extent has a physical extent. The one that the entry names is used unless
     /// another is already assigned.
-    fn claim(&mut self, seq: u64, key: Key, home: Px) -> Result<(), Failure> {
+    fn claim(&mut self, seq: u64, key: Key, physical: PhysicalExtent) -> Result<(), Failure> {
         let owners = self.owners.get(&key).map_or(&[][..], |o| o);
-        let (owned, is_it) = (!owners.is_empty(), owners.contains(&home));
-        if home >= self.table.len() {
-            return self.loss.of(Failure::TableLost(u64::from(home) / TABLE_PER_PAGE as u64));
+        let (owned, is_owner) = (!owners.is_empty(), owners.contains(&physical));
+        if physical.0 >= self.table.len() {
+            return self.on_loss.report(corrupt_entry(physical));
         }
-        if self.includes(home, seq) {
+        if self.includes(physical, seq) {
             return Ok(());
         }
         if owned {
-            if !is_it {
-                self.void.insert(home);
+            if !is_owner {
+                self.quarantined.insert(physical);
             }
             return Ok(());
         }
-        self.take(seq, key, home, States::default(), [0; 16], Version::ZERO)
+        self.assign(seq, key, physical, States::default(), [0; 16], Version::ZERO)
     }
     /// Assigns a free physical extent to a logical extent.
-    fn take(
+    fn assign(
         &mut self,
         seq: u64,
         key: Key,
-        px: Px,
+        physical: PhysicalExtent,
         states: States,
-        sums: [u32; 16],
+        checksums: [u32; 16],
         version: Version,
     ) -> Result<(), Failure> {
-        if self.table.get(px).usage != Use::Free {
-            return self.loss.of(Failure::TableLost(u64::from(px) / TABLE_PER_PAGE as u64));
+        if self.table.get(physical).allocation != Allocation::Free {
+            return self.on_loss.report(corrupt_entry(physical));
         }
-        self.own(px, key, states, sums, version);
-        self.touched.push((px, seq));
+        self.set_owner(physical, key, states, checksums, version);
+        self.changed_extents.push((physical, seq));
         Ok(())
     }
     /// Frees the other physical extents of a logical extent, unless their table page is newer than batch
     /// `seq`.
-    fn free_others(&mut self, seq: u64, key: Key, but: Px) {
+    fn free_others(&mut self, seq: u64, key: Key, except: PhysicalExtent) {
         let Some(all) = self.owners.remove(&key) else { return };
-        let (gone, kept): (Vec<Px>, Vec<Px>) =
-            all.into_iter().partition(|px| *px != but && !self.includes(*px, seq));
-        for px in gone {
-            self.table.get_mut(px).usage = Use::Free;
-            self.touched.push((px, seq));
+        let (freed, remaining): (Vec<PhysicalExtent>, Vec<PhysicalExtent>) =
+            all.into_iter().partition(|physical| *physical != except && !self.includes(*physical, seq));
+        for physical in freed {
+            self.table.get_mut(physical).allocation = Allocation::Free;
+            self.changed_extents.push((physical, seq));
         }
-        self.owners.insert(key, kept);
+        self.owners.insert(key, remaining);
     }
 
-    fn large(
+    fn apply_large(
         &mut self,
         seq: u64,
         key: Key,
-        home: Px,
+        physical: PhysicalExtent,
         version: Version,
-        sums: &[Sum; 16],
+        checksums: &[Sum; 16],
     ) -> Result<(), Failure> {
-        if home >= self.table.len() {
-            return self.loss.of(Failure::TableLost(u64::from(home) / TABLE_PER_PAGE as u64));
+        if physical.0 >= self.table.len() {
+            return self.on_loss.report(corrupt_entry(physical));
         }
-        self.free_others(seq, key, home);
-        if !self.includes(home, seq) {
-            self.take(seq, key, home, States::ALL_DATA, sums.map(|s| s.0), version)?;
+        self.free_others(seq, key, physical);
+        if !self.includes(physical, seq) {
+            self.assign(seq, key, physical, States::ALL_DATA, checksums.map(|s| s.0), version)?;
         }
-        let p = self.pending.entry(key).or_default();
-        (p.first, p.version) = (None, Some(version));
+        let pending = self.pending.entry(key).or_default();
+        (pending.first, pending.version) = (None, Some(version));
         Ok(())
     }
 
     /// Raises the version of an extent to at least `version`.
-    fn raise(&mut self, key: Key, version: Version) {
-        let p = self.pending.entry(key).or_default();
-        let known = p.version.unwrap_or_else(|| {
+    fn raise_version(&mut self, key: Key, version: Version) {
+        let pending = self.pending.entry(key).or_default();
+        let known = pending.version.unwrap_or_else(|| {
             let owner = self.owners.get(&key).and_then(|o| o.last());
-            owner.map_or(Version::ZERO, |px| self.table.get(*px).version())
+            owner.map_or(Version::ZERO, |physical| self.table.get(*physical).version())
         });
-        p.version = Some(known.max(version));
+        pending.version = Some(known.max(version));
     }
 
     /// Adds the blocks whose bytes are in the entry's payload.
-    fn data(&mut self, seq: u64, at: u64, key: Key, version: Version, e: &Entry) {
+    fn add_data(&mut self, seq: u64, at: u64, key: Key, version: Version, entry: &Entry) {
         let pending = self.pending.entry(key).or_default();
-        for (position, (block, sum)) in (at..).zip(block_sums(e)) {
+        for (position, (block, checksum)) in (at..).zip(block_checksums(entry)) {
             let page = self.walk.page(position);
             // The payload of a flushed batch may not have been read. It is verified when it is loaded.
-            let bad = page.as_ref().is_some_and(|p| Sum::of(p.bytes()) != sum);
-            let what = if bad { What::Bad } else { What::Data };
-            let mut b = Block::new(block, what, seq, version);
-            (b.sum, b.position) = (sum.0, position);
-            self.blocks.put(pending, b);
+            let bad = page.as_ref().is_some_and(|page| Sum::of(page.bytes()) != checksum);
+            let content = if bad { Content::Bad } else { Content::Data };
+            self.blocks.put(
+                pending,
+                Block { checksum: checksum.0, position, ..Block::new(block, content, seq, version) },
+            );
         }
     }
     /// Adds the blocks in `mask`, which have no bytes in the journal.
-    fn bare(&mut self, seq: u64, key: Key, version: Version, mask: u16, what: What) {
+    fn add_dataless(&mut self, seq: u64, key: Key, version: Version, mask: u16, content: Content) {
         if mask == 0 {
             return;
         }
         let pending = self.pending.entry(key).or_default();
-        for block in (0..BLOCKS_PER_EXTENT).filter(|b| mask >> b & 1 == 1) {
-            self.blocks.put(pending, Block::new(block, what, seq, version));
+        for block in blocks_in(mask) {
+            self.blocks.put(pending, Block::new(block, content, seq, version));
         }
     }
-    fn zero(&mut self, seq: u64, (n, g): (u32, Generation), (first, end): (u32, u32), version: Version) {
+    fn apply_zero(
+        &mut self,
+        seq: u64,
+        (replica, generation): (ReplicaIndex, Generation),
+        (first, end): (u32, u32),
+        version: Version,
+    ) {
         for extent in first / BLOCKS_PER_EXTENT..end.div_ceil(BLOCKS_PER_EXTENT) {
-            let key = (n, extent, g);
+            let key = (replica, extent, generation);
             // The discard does not apply to a physical extent allocated after it, even if the table page
             // already shows that extent.
-            let there = |px: &Px| self.born.get(px).is_none_or(|at| *at <= self.at);
-            let home = self.owners.get(&key).is_some_and(|o| o.iter().any(there));
-            if home || self.pending.contains_key(&key) {
-                self.raise(key, version);
-                self.bare(seq, key, version, range_mask(extent, first, end), What::Zero);
+            let existed = |physical: &PhysicalExtent| {
+                self.allocated_by.get(physical).is_none_or(|at| *at <= self.entry_number)
+            };
+            let physical = self.owners.get(&key).is_some_and(|o| o.iter().any(existed));
+            if physical || self.pending.contains_key(&key) {
+                self.raise_version(key, version);
+                self.add_dataless(seq, key, version, range_mask(extent, first, end), Content::Zero);
             }
         }
     }
 
-    /// Adds the chain's batches to `journal`, and returns the matching index.
-    pub fn fill_journal(&mut self, journal: &mut Journal, layout: &Layout, drive: DriveId) -> Index {
-        let (chunks, next) = self.walk.take_chunks();
-        let listed = chunks.back().map_or(0, |c| c.last);
-        let mut index = Index::new(layout, drive, chunks, next);
-        for l in &self.walk.links {
-            let batch = Batch::new(l.position, l.pages, l.body - l.position, l.crc);
-            journal.push(Batch { stamp: Some(0), ..batch });
-            if let Some(raw) = &l.raw {
-                index.add(l.seq, raw);
+    /// Rebuilds the journal and its index from the chain.
+    fn build_journal(&mut self) -> (Journal, Index) {
+        let Superblock { layout, drive, tail, tail_seq, tail_prev, .. } = self.superblock;
+        let mut journal = Journal::new(layout, tail, tail_seq, tail_prev);
+        let (chunks, next_chunk) = self.walk.take_chunks();
+        let indexed = chunks.back().map_or(0, |chunk| chunk.last);
+        let mut index = Index::new(&layout, drive, chunks, next_chunk);
+        for link in &self.walk.links {
+            let batch = Batch::new(link.position, link.pages, link.payload - link.position, link.crc);
+            journal.push(Batch { written: true, ..batch });
+            if let Some(header) = &link.raw_header {
+                index.add(link.seq, header);
             }
         }
         journal.applied = journal.next_seq - 1;
         journal.flushed = journal.applied;
-        journal.index_to(listed);
-        index
+        journal.index_to(indexed);
+        let end = self.walk.end();
+        debug_assert_eq!(
+            (journal.head, journal.next_seq, journal.crc),
+            (end.position, end.next_seq, end.crc)
+        );
+        (journal, index)
     }
 
-    /// Moves the results into `disk`. Returns the overlay blocks that need no writeback, in journal order.
-    pub fn finish(mut self, disk: &mut Disk) -> Result<Vec<(u64, Px, u8)>, Failure> {
-        let mut pages = Pages::new(self.superblock.layout.table_pages);
-        for (page, (slot, sequence, _)) in (0..).zip(&self.heads) {
-            pages.found(page, *slot, *sequence);
+    /// Builds the drive's in-memory state. Also returns the overlay blocks that need no writeback, in journal order.
+    pub fn finish(
+        mut self,
+        superblock: SuperblockState,
+        record_pages: &[FoundPage],
+    ) -> Result<(Disk, Vec<BlockRef>), Failure> {
+        let Superblock { layout, drive, tail_seq, .. } = self.superblock;
+        let (journal, index) = self.build_journal();
+        let mut table_pages = Pages::restore(layout.table_pages, &self.table_pages);
+        for (physical, seq) in self.changed_extents {
+            table_pages.mark_dirty(table_page_of(physical.0), seq);
         }
-        for (px, seq) in &self.touched {
-            pages.touch(table_page_of(*px), *seq);
+        let mut record_pages = Pages::restore(layout.record_pages, record_pages);
+        let orphans = self.orphans.into_iter().map(|slot| (slot, tail_seq));
+        for (slot, seq) in self.changed_slots.into_iter().chain(orphans) {
+            record_pages.mark_dirty(record_page_of(slot.0), seq);
         }
-        for (slot, seq) in &self.touched_records {
-            disk.record_pages.touch(record_page_of(*slot), *seq);
-        }
-        // Slots without their branch or replica can only result from damage. They are rewritten as empty.
-        for slot in &self.orphans {
-            disk.record_pages.touch(record_page_of(*slot), self.superblock.tail_seq);
-        }
-        self.table.build_free_list();
-        self.table.keep_void(self.void.into_iter().collect(), self.walk.end().1);
-        disk.table = self.table;
-        disk.table_pages = pages;
-        disk.records = self.records;
-        disk.records.forget_empty_branches();
-        for px in 0..disk.table.end() {
-            if disk.table.get(px).usage == Use::Owned && !disk.try_link(px) {
-                self.loss.of(Failure::TableLost(u64::from(px) / TABLE_PER_PAGE as u64))?;
+        let (mut table, mut records) = (self.table, self.records);
+        table.build_free_list();
+        table.quarantine(self.quarantined.into_iter().collect(), journal.next_seq);
+        records.remove_empty_branches();
+        let overlay = Overlay::new(layout.extents, layout.journal_pages);
+        let mut disk = Disk {
+            layout,
+            drive,
+            superblock,
+            table,
+            table_pages,
+            records,
+            record_pages,
+            overlay,
+            journal,
+            index,
+            bad_blocks: BadBlocks::default(),
+        };
+        for physical in disk.table.used_extents() {
+            if disk.table.get(physical).allocation == Allocation::Owned && !disk.try_link(physical) {
+                self.on_loss.report(corrupt_entry(physical))?;
             }
         }
-        disk.show_bits();
-        let mut bare = Vec::new();
-        let mut pending: Vec<(Key, Pending)> = self.pending.into_iter().collect();
-        pending.sort_unstable_by_key(|(key, _)| *key);
-        let mut blocks: Vec<Block> = Vec::new();
-        for ((n, extent, g), p) in pending {
-            blocks.clear();
-            blocks.extend(self.blocks.of(&p).cloned());
-            blocks.sort_unstable_by_key(|b| b.block);
-            let Some(px) = disk.find(n, extent, g) else {
-                if blocks.iter().any(|b| matches!(b.what, What::Data | What::Bad)) {
-                    self.loss.of(Failure::JournalLost)?;
-                }
-                continue;
-            };
-            let home = disk.table.get(px).version();
-            if !blocks.is_empty() {
-                let version = p.version.unwrap_or(home);
-                disk.overlay.enter(px, home).version = version;
-                disk.note_version(px, version);
-            }
-            for b in blocks.drain(..) {
-                let (seq, block) = (b.seq, b.block);
-                let homes = &mut disk.journal.get_mut(seq).homes;
-                if homes.last() != Some(&px) {
-                    homes.push(px);
-                }
-                if b.what != What::Data {
-                    bare.push((seq, px, block));
-                }
-                disk.put(px, b);
-            }
-        }
-        bare.sort_unstable();
-        Ok(bare)
+        disk.load_markers();
+        let dataless = fill_overlay(&mut disk, self.pending, &self.blocks, self.on_loss)?;
+        Ok((disk, dataless))
     }
+}
+
+/// Moves the pending blocks into the overlay, and returns those that need no writeback, in journal order.
+fn fill_overlay(
+    disk: &mut Disk,
+    pending: Map<Key, Pending>,
+    all_blocks: &Blocks,
+    on_loss: OnLoss,
+) -> Result<Vec<BlockRef>, Failure> {
+    let mut extents: Vec<(Key, Pending)> = pending.into_iter().collect();
+    extents.sort_unstable_by_key(|(key, _)| *key);
+    let (mut blocks, mut dataless): (Vec<Block>, Vec<BlockRef>) = Default::default();
+    for ((replica, extent, generation), pending) in extents {
+        blocks.clear();
+        blocks.extend(all_blocks.of(&pending).cloned());
+        blocks.sort_unstable_by_key(|block| block.block);
+        let Some(physical) = disk.find(replica, extent, generation) else {
+            if blocks.iter().any(|block| matches!(block.content, Content::Data | Content::Bad)) {
+                on_loss.report(Failure::JournalLost)?;
+            }
+            continue;
+        };
+        if !blocks.is_empty() {
+            let stored = disk.table.get(physical).version();
+            let version = pending.version.unwrap_or(stored);
+            disk.overlay.get_or_insert(physical, stored).version = version;
+            disk.note_version(physical, version);
+        }
+        for block in blocks.drain(..) {
+            let batch_extents = &mut disk.journal.get_mut(block.seq).extents;
+            if batch_extents.last() != Some(&physical) {
+                batch_extents.push(physical);
+            }
+            if block.content != Content::Data {
+                dataless.push(block.reference(physical));
+            }
+            disk.insert_block(physical, block);
+        }
+    }
+    dataless.sort_unstable();
+    Ok(dataless)
 }
 
 /// Applies slot and watermark entries to the checkpointed slots. Returns each changed slot with the batch
 /// that changed it.
-fn replay_records(links: &[Link], slots: &mut [Slot], upto: &[u64]) -> Vec<(u32, u64)> {
-    let mut touched = Vec::new();
+fn replay_records(links: &[Link], slots: &mut [Slot], upto: &[u64]) -> Vec<(SlotIndex, u64)> {
+    let mut changed = Vec::new();
     for link in links {
-        for e in &link.entries {
-            let (Entry::Marks { slot, .. } | Entry::Slot { slot, .. }) = e else { continue };
+        for entry in &link.entries {
+            let (Entry::Watermarks { slot, .. } | Entry::Slot { slot, .. }) = entry else { continue };
             let at = *slot as usize;
             if at >= slots.len() || upto[at / RECORDS_PER_PAGE] >= link.seq {
                 continue;
             }
-            match (e, &mut slots[at]) {
-                (Entry::Marks { branch, marks, .. }, Slot::Branch(b)) if b.branch == *branch => {
-                    b.marks.raise(*marks)
+            match (entry, &mut slots[at]) {
+                (Entry::Watermarks { branch, watermarks, .. }, Slot::Branch(record))
+                    if record.branch == *branch =>
+                {
+                    record.marks.raise(*watermarks)
                 }
                 (Entry::Slot { content: Slot::Branch(new), .. }, Slot::Branch(old))
                     if old.branch == new.branch =>
@@ -658,14 +728,15 @@ fn replay_records(links: &[Link], slots: &mut [Slot], upto: &[u64]) -> Vec<(u32,
                 (Entry::Slot { content, .. }, slot) => *slot = content.clone(),
                 _ => {}
             }
-            touched.push((*slot, link.seq));
+            changed.push((SlotIndex(*slot), link.seq));
         }
     }
-    touched
+    changed
 }
 
-fn bits_of(bits: &[u32; 16]) -> impl Iterator<Item = u32> + '_ {
-    (0..512u32).filter(|i| bits[(i / 32) as usize] >> (i % 32) & 1 == 1)
+/// Returns the failure for a table entry that contradicts the journal or another entry.
+fn corrupt_entry(physical: PhysicalExtent) -> Failure {
+    Failure::TableLost(u64::from(table_page_of(physical.0)))
 }
 
 /// Returns the mask of the blocks of `extent` that lie in `first..end`, which are block indexes within the
@@ -674,6 +745,6 @@ fn range_mask(extent: u32, first: u32, end: u32) -> u16 {
     let base = extent * BLOCKS_PER_EXTENT;
     let from = first.clamp(base, base + BLOCKS_PER_EXTENT) - base;
     let to = end.clamp(base, base + BLOCKS_PER_EXTENT) - base;
-    let below = |n: u32| u16::try_from((1u32 << n) - 1).expect("at most 16 bits");
+    let below = |count: u32| u16::try_from((1u32 << count) - 1).expect("at most 16 bits");
     below(to) & !below(from)
 }

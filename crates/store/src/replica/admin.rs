@@ -1,453 +1,427 @@
-//! Requests that change records: fences, placements, attempts, configurations, doubt, deletion.
+//! Requests that change records: fencing, creating and deleting replicas, starting a resync, updating a
+//! configuration and clearing doubt.
 //!
-//! A change is made in memory when it is admitted and its entry pushed at once, so that everything admitted
-//! later sees it; it is answered when a flush covers it.
+//! Each change is made in memory at admission, so that all later requests see it, and its journal entry is
+//! queued at the same time. The response is sent once that entry is flushed, except for a configuration
+//! update, which is confirmed when it is written.
 
+use crate::context::{Context, Phase, ReplyTo};
 use crate::event::{Effect, Source};
-use crate::format::entry::slot as slot_entry;
 use crate::format::page::{BranchRecord, ListRecord, ReplicaRecord};
-use crate::replica::records::{AttemptState, BlockSet};
-use crate::store::{Phase, Store};
-use crate::write::intake::Blocked;
-use crate::write::op::{Answer, Op, Then};
+use crate::ids::ReplicaIndex;
+use crate::replica::records::{AttemptState, BlockSet, Branch, Replica};
+use crate::space::table::TableEntry;
+use crate::state::Disk;
+use crate::store::Store;
+use crate::write::intake::BlockedRequest;
+use crate::write::op::{Completion, Deferred, Op};
 use proto::control::HeldReplica;
 use proto::limits::REPORT_RUNS;
 use proto::message::{Attempt, BranchInfo, ChunkRecord, Reply, Report, ReportedRun, Request, Scope};
-use proto::{BranchId, ChunkIndex, Configuration, Generation, Incarnation, LogIndex, Marks, NodeId, Refusal};
+use proto::{BranchId, Configuration, Generation, Incarnation, LogIndex, NodeId, Refusal, Version};
+use std::collections::BTreeSet;
 
-/// Deleted replicas that are remembered.
-const DELETED_MAX: usize = 65_536;
+/// Maximum deleted incarnations remembered.
+const MAX_TOMBSTONES: usize = 65_536;
 
-impl Store {
-    pub(crate) fn record_request(
-        &mut self,
-        source: Source,
-        token: u64,
-        scope: &Scope,
-        request: Request,
-    ) -> Result<(), Refusal> {
-        match request {
-            Request::Fence { number, holder, size } => {
-                self.fence(source, token, scope, number, (holder, size))
-            }
-            Request::Create { info, chunks } => self.create(source, token, scope, &info, &chunks),
-            Request::Configure { configuration } => self.configure(source, token, scope, configuration),
-            Request::AttemptBegin { attempt } => self.attempt_begin(source, token, scope, &attempt),
-            Request::AttemptEnd { number } => {
-                let replica = self.check_replica(scope)?;
-                self.end_attempts(|r, a| r == replica && a.number == number && a.source == source);
-                Ok(())
-            }
-            Request::EndDoubt => {
-                self.check_epoch(scope)?;
-                let seq = self.disk().journal.next_seq;
-                let b = self.disk_mut().records.branch_mut(scope.branch).ok_or(Refusal::UnknownReplica)?;
-                b.record.clear_seq = seq;
-                let slot = b.slot;
-                let replicas: Vec<u32> = b.replicas.values().copied().collect();
-                replicas.into_iter().for_each(|n| self.forget_lost(scope.branch, n));
-                let answer = Answer::DoubtEnded { source, token, branch: scope.branch };
-                self.push_slot(scope.branch, slot, Then::Flushed(Box::new(answer)));
-                Ok(())
-            }
-            _ => Err(Refusal::Invalid),
+/// Remembers metad's delete orders, so that a delayed `Create` cannot bring a deleted replica back. The
+/// tombstones are kept only in memory.
+#[derive(Default)]
+pub(crate) struct Tombstones {
+    /// The log index of the newest order.
+    newest_order: LogIndex,
+    /// The newest incarnations that orders named, whether or not they existed on this drive.
+    incarnations: BTreeSet<Incarnation>,
+}
+
+impl Tombstones {
+    /// Records a delete order. Returns false if it is older than one already seen and must be ignored.
+    fn record(&mut self, replicas: &[HeldReplica], index: LogIndex) -> bool {
+        if index < self.newest_order {
+            return false;
         }
+        self.newest_order = index;
+        self.incarnations.extend(replicas.iter().map(|replica| replica.incarnation));
+        while self.incarnations.len() > MAX_TOMBSTONES {
+            self.incarnations.pop_first();
+        }
+        true
     }
 
-    /// What a replica dropped when the drive was opened matters no more.
-    fn forget_lost(&mut self, branch: BranchId, replica: u32) {
-        let seq = self.disk().journal.next_seq;
-        let r = self.disk_mut().records.replica_mut(replica);
-        if r.record.lost != proto::Version::ZERO {
-            (r.record.lost, r.record.clear_seq) = (proto::Version::ZERO, seq);
-            let slot = r.slot;
-            self.push_slot(branch, slot, Then::Nothing);
-        }
-    }
-
-    /// The slot's present content becomes an entry.
-    pub(crate) fn push_slot(&mut self, branch: BranchId, slot: u32, then: Then) {
-        let disk = self.disk_mut();
-        let bytes = disk.records.content(slot).encode();
-        let period = self.intake.enter();
-        self.intake.waiting.push_back(Op { then, ..Op::record(slot_entry(branch, slot), bytes, period) });
-    }
-
-    /// A newer epoch is adopted: what was admitted under an older one and is in no batch comes to nothing,
-    /// attempts are over, credits void.
-    fn adopt_epoch(
-        &mut self,
-        branch: BranchId,
-        scope: &Scope,
-        holder: Option<NodeId>,
-    ) -> Result<(), Refusal> {
-        let b = self.disk_mut().records.branch_mut(branch).ok_or(Refusal::UnknownReplica)?;
-        if scope.epoch < b.record.epoch {
-            return Err(Refusal::OldEpoch);
-        }
-        let newer = scope.epoch > b.record.epoch;
-        b.record.epoch = scope.epoch;
-        if newer {
-            b.record.holder = NodeId(0);
-        }
-        if let Some(holder) = holder {
-            b.record.holder = holder;
-        }
-        b.record.marks.raise(scope.marks);
-        let replicas: Vec<u32> = b.replicas.values().copied().collect();
-        if newer {
-            let void = std::mem::take(&mut b.credits);
-            self.credits -= void;
-            self.break_promises(|_, r| replicas.contains(&r));
-            if !self.bugs().report_undrained {
-                self.doom_larges(|l| l.epoch < scope.epoch && replicas.contains(&l.op.replica));
-            }
-            self.end_attempts(|r, _| replicas.contains(&r));
-            self.drop_blocked(|b, want| matches!(b, Blocked::Pull(_)) && replicas.contains(&want.replica));
-        }
-        Ok(())
-    }
-
-    /// Writes and pulls of these replicas that have no place in the journal's order yet come to nothing: large ones whose
-    /// data is on its way, and what waits behind them.
-    fn forget_waiting(&mut self, replicas: &[u32]) {
-        if !self.bugs().report_undrained {
-            self.doom_larges(|l| replicas.contains(&l.op.replica));
-        }
-        self.drop_blocked(|_, want| replicas.contains(&want.replica));
-    }
-
-    /// 5.4. Small writes admitted before are finished: they precede the epoch in the journal.
-    fn fence(
-        &mut self,
-        source: Source,
-        token: u64,
-        scope: &Scope,
-        fence: u32,
-        (holder, size): (NodeId, u64),
-    ) -> Result<(), Refusal> {
-        self.adopt_epoch(scope.branch, scope, Some(holder))?;
-        let b = self.disk_mut().records.branch_mut(scope.branch).ok_or(Refusal::UnknownReplica)?;
-        b.record.geometry.size = size;
-        let void = std::mem::take(&mut b.credits);
-        let slot = b.slot;
-        let replicas: Vec<u32> = b.replicas.values().copied().collect();
-        self.credits -= void;
-        self.break_promises(|_, r| replicas.contains(&r));
-        self.forget_waiting(&replicas);
-        self.session_came(scope.branch);
-        let answer = Answer::Report { source, token, branch: scope.branch, fence };
-        self.push_slot(scope.branch, slot, Then::Flushed(Box::new(answer)));
-        if self.bugs().check_before_queue {
-            self.intake.waiting.rotate_right(1);
-        }
-        Ok(())
-    }
-
-    fn create(
-        &mut self,
-        source: Source,
-        token: u64,
-        scope: &Scope,
-        info: &BranchInfo,
-        chunks: &[ChunkRecord],
-    ) -> Result<(), Refusal> {
-        let sound = info.branch == scope.branch
-            && info.name.len() <= proto::limits::NAME_MAX
-            && (proto::limits::CHUNK_SHIFT_MIN..=proto::limits::CHUNK_SHIFT_MAX)
-                .contains(&info.geometry.chunk_shift);
-        if !sound {
-            return Err(Refusal::Invalid);
-        }
-        let known = self.disk().records.branch(info.branch).is_some();
-        if known {
-            self.adopt_epoch(info.branch, scope, None)?;
-        }
-        if !chunks.is_empty() {
-            self.check_chunks(info.branch, chunks, known)?;
-        } else if !known {
-            return Err(Refusal::UnknownReplica);
-        }
-        for c in chunks {
-            let old = self.disk().records.replica_number(info.branch, c.chunk);
-            if let Some(old) = old
-                && self.disk().records.replica(old).record.incarnation < c.incarnation
-            {
-                self.delete_replica(old, Then::Nothing);
-            }
-        }
-        let slot = self.note_branch(scope, info);
-        for c in chunks {
-            self.note_chunk(info.branch, c);
-        }
-        // The branch's entry comes last, and with it the answer; a first one came before its chunks.
-        let answer = Answer::Done { source, token, branch: info.branch };
-        self.push_slot(info.branch, slot, Then::Flushed(Box::new(answer)));
-        Ok(())
-    }
-
-    fn check_chunks(&self, branch: BranchId, chunks: &[ChunkRecord], known: bool) -> Result<(), Refusal> {
-        let records = &self.disk().records;
-        let mut slots = usize::from(!known);
-        for c in chunks {
-            if self.checkpoint.deleted.contains(&c.incarnation) {
-                return Err(Refusal::UnknownReplica);
-            }
-            match records.replica_number(branch, c.chunk).map(|n| records.replica(n).record.incarnation) {
-                None => slots += 1,
-                Some(there) if there > c.incarnation => return Err(Refusal::UnknownReplica),
-                Some(_) => {}
-            }
-        }
-        // A replaced replica's slot comes back before it is needed again; the branch's too. Some stay free for windows of
-        // kept generations: without them keep-lists could not be obeyed.
-        if slots + records.spare_slots() > records.free_slots() { Err(Refusal::NoSpace) } else { Ok(()) }
-    }
-
-    fn note_branch(&mut self, scope: &Scope, info: &BranchInfo) -> u32 {
-        let clear_seq = self.disk().journal.next_seq;
-        let records = &mut self.disk_mut().records;
-        if let Some(b) = records.branch_mut(info.branch) {
-            b.record.name.clone_from(&info.name);
-            b.record.geometry = info.geometry;
-            b.record.generation = b.record.generation.max(info.generation);
-            return b.slot;
-        }
-        let record = BranchRecord {
-            branch: info.branch,
-            epoch: scope.epoch,
-            holder: NodeId(0),
-            marks: scope.marks,
-            clear_seq,
-            generation: info.generation,
-            parent: info.parent,
-            geometry: info.geometry,
-            name: info.name.clone(),
-            list: ListRecord::default(),
-        };
-        let number = records.add_branch(record);
-        let slot = records.branches[number as usize].slot;
-        self.push_slot(info.branch, slot, Then::Nothing);
-        slot
-    }
-
-    fn note_chunk(&mut self, branch: BranchId, c: &ChunkRecord) {
-        let records = &mut self.disk_mut().records;
-        let number = match records.replica_number(branch, c.chunk) {
-            Some(n) => {
-                let r = &mut records.replica_mut(n).record;
-                if r.configuration.number < c.configuration.number {
-                    r.configuration = c.configuration.clone();
-                }
-                n
-            }
-            None => records.add_replica(ReplicaRecord {
-                branch,
-                chunk: c.chunk,
-                incarnation: c.incarnation,
-                configuration: c.configuration.clone(),
-                complete: Generation(0),
-                whole: false,
-                lost: proto::Version::ZERO,
-                clear_seq: 0,
-            }),
-        };
-        let slot = records.replica(number).slot;
-        self.push_slot(branch, slot, Then::Nothing);
-    }
-
-    fn configure(
-        &mut self,
-        source: Source,
-        token: u64,
-        scope: &Scope,
-        c: Configuration,
-    ) -> Result<(), Refusal> {
-        self.check_epoch(scope)?;
-        let replica = self.check_replica(scope)?;
-        let r = self.disk_mut().records.replica_mut(replica);
-        let slot = r.slot;
-        if r.record.configuration.number < c.number {
-            r.record.configuration = c;
-        }
-        let _ = source;
-        let then = if token == 0 { Then::Nothing } else { Then::Done { token } };
-        self.push_slot(scope.branch, slot, then);
-        if let Some(op) = self.intake.waiting.back_mut() {
-            op.source = source;
-        }
-        Ok(())
-    }
-
-    /// 5.3: what an older attempt or session left behind does not join any more; from here on every write of the
-    /// chunk is newer than what will be pulled.
-    fn attempt_begin(
-        &mut self,
-        source: Source,
-        token: u64,
-        scope: &Scope,
-        attempt: &Attempt,
-    ) -> Result<(), Refusal> {
-        let replica = self.check_replica(scope)?;
-        let target = attempt.target;
-        let r = self.disk().records.replica(replica);
-        if attempt.chunk != scope.chunk
-            || target.incarnation != r.record.incarnation
-            || target.drive != self.drive()
-        {
-            return Err(Refusal::Invalid);
-        }
-        self.adopt_epoch(scope.branch, scope, None)?;
-        self.forget_waiting(&[replica]);
-        self.forget_lost(scope.branch, replica);
-        let records = &mut self.disk_mut().records;
-        records.attempts.insert(replica);
-        records.replica_mut(replica).attempt = Some(AttemptState {
-            number: attempt.number,
-            source,
-            generation: attempt.generation,
-            written: BlockSet::default(),
-        });
-        let b = self.disk_mut().records.branch_mut(scope.branch).ok_or(Refusal::UnknownReplica)?;
-        b.record.geometry.size = attempt.size;
-        let slot = b.slot;
-        let answer = Answer::Done { source, token, branch: scope.branch };
-        self.push_slot(scope.branch, slot, Then::Flushed(Box::new(answer)));
-        Ok(())
-    }
-
-    /// metad's order: these exact replicas, whatever came later stays.
-    pub(crate) fn delete(&mut self, replicas: Vec<HeldReplica>, index: LogIndex) {
-        if !matches!(self.phase, Phase::Open) || index < self.checkpoint.deleted_upto {
-            return;
-        }
-        self.checkpoint.deleted_upto = index;
-        let deleted = &mut self.checkpoint.deleted;
-        deleted.extend(replicas.iter().map(|h| h.incarnation));
-        while deleted.len() > DELETED_MAX {
-            deleted.pop_first();
-        }
-        let found: Vec<u32> = replicas
-            .iter()
-            .filter_map(|h| {
-                let n = self.disk().records.replica_number(h.branch, h.chunk)?;
-                (self.disk().records.replica(n).record.incarnation == h.incarnation).then_some(n)
-            })
-            .collect();
-        let answer = Box::new(Answer::Deleted { replicas });
-        let Some((last, others)) = found.split_last() else {
-            self.answer(*answer);
-            return;
-        };
-        for n in others {
-            self.delete_replica(*n, Then::Nothing);
-        }
-        self.delete_replica(*last, Then::Flushed(answer));
-    }
-
-    /// Unknown to requests from here on; its extents are freed when the entry takes effect.
-    fn delete_replica(&mut self, number: u32, then: Then) {
-        let branch = self.disk().records.replica(number).record.branch;
-        let credits = self.disk().records.branch_of(number).credits;
-        self.doom_larges(|l| l.op.replica == number);
-        self.drop_blocked(|_, want| want.replica == number);
-        self.break_promises(|_, r| r == number);
-        let emptied = self.disk_mut().records.delete_replica(number);
-        if self.disk().records.branch_number(branch).is_none() {
-            self.credits -= credits;
-        }
-        let mut then = Some(then);
-        for slot in emptied.into_iter().rev() {
-            // The entry of the replica's own slot frees the extents and carries the answer.
-            let own = self.disk().records.replica(number).slot == slot;
-            let owed = if own { then.take().unwrap_or(Then::Nothing) } else { Then::Nothing };
-            self.push_slot(branch, slot, owed);
-            if own && let Some(op) = self.intake.waiting.back_mut() {
-                op.replica = number;
-            }
-        }
-    }
-
-    /// A flush covers it: the answer goes out.
-    pub(crate) fn answer(&mut self, answer: Answer) {
-        match answer {
-            Answer::Done { source, token, branch } => self.reply(source, token, branch, Reply::Done),
-            Answer::Deleted { replicas } => self.effect(Effect::Deleted { replicas }),
-            Answer::Kept { branch, index } => {
-                if let Some(b) = self.disk_mut().records.branch_mut(branch) {
-                    b.list_flushed = b.list_flushed.max(index);
-                }
-                self.effect(Effect::Kept { branch, index });
-            }
-            Answer::DoubtEnded { source, token, branch } => {
-                if let Some(b) = self.disk_mut().records.branch_mut(branch) {
-                    b.in_doubt = false;
-                }
-                self.reply(source, token, branch, Reply::Done);
-            }
-            Answer::Report { source, token, branch, fence } => {
-                if let Some(report) = self.report(branch, fence) {
-                    for part in parts(report, REPORT_RUNS) {
-                        self.reply(source, token, branch, Reply::Report(part));
-                    }
-                } else {
-                    let refusal = Refusal::UnknownReplica;
-                    let version = proto::Version::ZERO;
-                    self.reply(source, token, branch, Reply::Refused { refusal, version });
-                }
-            }
-        }
-    }
-
-    /// What was written, discarded or pulled above the durable mark.
-    fn report(&self, branch: BranchId, fence: u32) -> Option<Report> {
-        let disk = self.disk();
-        let b = disk.records.branch(branch)?;
-        let Marks { durable, .. } = b.record.marks;
-        let mut runs: Vec<ReportedRun> = Vec::new();
-        let mut chunks: Vec<(ChunkIndex, Incarnation)> = Vec::new();
-        let mut lost = Vec::new();
-        for (chunk, number) in &b.replicas {
-            let r = disk.records.replica(*number);
-            chunks.push((*chunk, r.record.incarnation));
-            if b.in_doubt && r.record.lost != proto::Version::ZERO {
-                lost.push((*chunk, r.record.lost));
-            }
-            // A volume of a tebibyte has 16 million extents, and few of them were written since the last flush.
-            let extents = if r.newest > durable { r.index.range(0, u32::MAX) } else { r.index.range(0, 0) };
-            for (extent, newest) in extents {
-                let mut px = newest;
-                while px != crate::space::table::NONE {
-                    let (version, e) = (disk.version(px), disk.table.get(px));
-                    if version > durable {
-                        let generation = e.generation;
-                        let next =
-                            ReportedRun { chunk: *chunk, first: extent, count: 1, generation, version };
-                        match runs.last_mut() {
-                            Some(r)
-                                if *r == (ReportedRun { first: r.first, count: r.count, ..next })
-                                    && r.first + r.count == extent =>
-                            {
-                                r.count += 1;
-                            }
-                            _ => runs.push(next),
-                        }
-                    }
-                    px = e.next;
-                }
-            }
-        }
-        let free_extents = u64::from(disk.table.free_soon());
-        let (in_doubt, marks) = (b.in_doubt, b.record.marks);
-        Some(Report { fence, in_doubt, lost, marks, runs, more: false, chunks, free_extents })
+    fn contains(&self, incarnation: Incarnation) -> bool {
+        self.incarnations.contains(&incarnation)
     }
 }
 
-/// A report of as many parts as it takes: the last one carries everything but the runs.
-fn parts(mut report: Report, most: usize) -> Vec<Report> {
+fn branch_mut(cx: &mut Context, id: BranchId) -> Result<&mut Branch, Refusal> {
+    cx.disk_mut().records.branch_mut(id).ok_or(Refusal::UnknownReplica)
+}
+
+impl Store {
+    /// Handles a request that changes records. Most of them end by journaling the branch's record.
+    pub(crate) fn on_record_request(
+        &mut self,
+        to: ReplyTo,
+        scope: &Scope,
+        request: Request,
+    ) -> Result<(), Refusal> {
+        let is_fence = matches!(request, Request::Fence { .. });
+        let response = match request {
+            Request::Fence { number, holder, size } => {
+                self.fence(scope, holder, size)?;
+                Deferred::Report { to, fence: number }
+            }
+            Request::Create { info, chunks } => {
+                self.create(scope, &info, &chunks)?;
+                Deferred::Done(to)
+            }
+            Request::AttemptBegin { attempt } => {
+                self.begin_attempt(to.source, scope, &attempt)?;
+                Deferred::Done(to)
+            }
+            Request::EndDoubt => {
+                end_doubt(&mut self.cx, scope)?;
+                Deferred::DoubtEnded(to)
+            }
+            Request::Configure { configuration } => return configure(&mut self.cx, to, scope, configuration),
+            Request::AttemptEnd { number } => {
+                let target = self.cx.disk().check_replica(scope)?;
+                self.end_attempts(|replica, attempt| {
+                    (replica, attempt.number, attempt.source) == (target, number, to.source)
+                });
+                return Ok(());
+            }
+            _ => return Err(Refusal::Invalid),
+        };
+        let slot = branch_mut(&mut self.cx, scope.branch)?.slot;
+        self.cx.queue_slot(scope.branch, slot, Completion::AfterFlush(Box::new(response)));
+        if is_fence && self.cx.bugs().check_before_queue {
+            self.cx.intake.overtake_queue();
+        }
+        Ok(())
+    }
+
+    /// Accepts the request's epoch unless it is outdated. A newer epoch cancels the previous session's large
+    /// writes, blocked fetches, resync attempts, credits and reservations.
+    fn adopt_epoch(&mut self, scope: &Scope) -> Result<(), Refusal> {
+        let branch = branch_mut(&mut self.cx, scope.branch)?;
+        if scope.epoch < branch.record.epoch {
+            return Err(Refusal::OldEpoch);
+        }
+        branch.record.marks.raise(scope.marks);
+        if scope.epoch == branch.record.epoch {
+            return Ok(());
+        }
+        (branch.record.epoch, branch.record.holder) = (scope.epoch, NodeId(0));
+        let replicas = branch.replica_list();
+        self.allocator.revoke_branch_credits(branch);
+        self.allocator.cancel_reservations(&replicas);
+        if !self.cx.bugs().report_undrained {
+            self.cx
+                .intake
+                .cancel_large(|large| large.epoch < scope.epoch && replicas.contains(&large.op.replica));
+        }
+        self.end_attempts(|replica, _| replicas.contains(&replica));
+        self.cx.cancel_blocked(|blocked| {
+            matches!(blocked.request, BlockedRequest::Fetch(_)) && replicas.contains(&blocked.range.replica)
+        });
+        Ok(())
+    }
+
+    /// Fences a branch. Small writes admitted earlier precede the fence in the journal, so its report covers
+    /// them. See `docs/internals/consistency.md#session-recovery`.
+    fn fence(&mut self, scope: &Scope, holder: NodeId, size: u64) -> Result<(), Refusal> {
+        self.adopt_epoch(scope)?;
+        let branch = branch_mut(&mut self.cx, scope.branch)?;
+        (branch.record.holder, branch.record.geometry.size) = (holder, size);
+        let replicas = branch.replica_list();
+        self.allocator.revoke_branch_credits(branch);
+        self.allocator.cancel_reservations(&replicas);
+        cancel_unordered(&mut self.cx, &replicas);
+        self.reporter.on_fence(&mut self.cx, scope.branch);
+        Ok(())
+    }
+
+    /// Creates or updates a branch and some of its replicas. An older incarnation of a replica is deleted.
+    fn create(&mut self, scope: &Scope, info: &BranchInfo, chunks: &[ChunkRecord]) -> Result<(), Refusal> {
+        let valid = info.branch == scope.branch
+            && info.name.len() <= proto::limits::NAME_MAX
+            && (proto::limits::CHUNK_SHIFT_MIN..=proto::limits::CHUNK_SHIFT_MAX)
+                .contains(&info.geometry.chunk_shift);
+        if !valid {
+            return Err(Refusal::Invalid);
+        }
+        let exists = self.cx.disk().records.branch(info.branch).is_some();
+        if exists {
+            self.adopt_epoch(scope)?;
+        }
+        if !chunks.is_empty() {
+            self.check_new_replicas(info.branch, chunks, exists)?;
+        } else if !exists {
+            return Err(Refusal::UnknownReplica);
+        }
+        for chunk in chunks {
+            let records = &self.cx.disk().records;
+            if let Some(old) = records.replica_index(info.branch, chunk.chunk)
+                && records.replica(old).record.incarnation < chunk.incarnation
+            {
+                self.delete_replica(old, Completion::None);
+            }
+        }
+        upsert_branch(&mut self.cx, scope, info);
+        for chunk in chunks {
+            upsert_replica(&mut self.cx, info.branch, chunk);
+        }
+        Ok(())
+    }
+
+    /// Refuses replicas that were deleted or superseded, or for which there are not enough record slots.
+    fn check_new_replicas(
+        &self,
+        branch: BranchId,
+        chunks: &[ChunkRecord],
+        branch_exists: bool,
+    ) -> Result<(), Refusal> {
+        let records = &self.cx.disk().records;
+        let mut slots = usize::from(!branch_exists);
+        for chunk in chunks {
+            let stored = records
+                .replica_index(branch, chunk.chunk)
+                .map(|index| records.replica(index).record.incarnation);
+            if self.tombstones.contains(chunk.incarnation)
+                || stored.is_some_and(|stored| stored > chunk.incarnation)
+            {
+                return Err(Refusal::UnknownReplica);
+            }
+            // Replacing a replica needs no slot, because the old one's slots are freed first.
+            slots += usize::from(stored.is_none());
+        }
+        if slots + records.spare_slots() > records.free_slots() { Err(Refusal::NoSpace) } else { Ok(()) }
+    }
+
+    /// Makes a replica the target of a resync attempt. Leftovers of earlier attempts and sessions are
+    /// cancelled, so every later write is newer than the data to be fetched. See
+    /// `docs/internals/consistency.md#resync`.
+    fn begin_attempt(&mut self, source: Source, scope: &Scope, attempt: &Attempt) -> Result<(), Refusal> {
+        let replica = self.cx.disk().check_replica(scope)?;
+        if (attempt.chunk, attempt.target.incarnation, attempt.target.drive)
+            != (scope.chunk, scope.incarnation, self.cx.drive())
+        {
+            return Err(Refusal::Invalid);
+        }
+        self.adopt_epoch(scope)?;
+        let cx = &mut self.cx;
+        cancel_unordered(cx, &[replica]);
+        clear_lost_write(cx, replica);
+        let Attempt { number, generation, size, .. } = *attempt;
+        let records = &mut cx.disk_mut().records;
+        records.begin_attempt(
+            replica,
+            AttemptState { number, source, generation, written: BlockSet::default() },
+        );
+        records.branch_of_mut(replica).record.geometry.size = size;
+        Ok(())
+    }
+
+    /// Carries out metad's order to delete exactly these incarnations.
+    pub(crate) fn on_delete(&mut self, replicas: Vec<HeldReplica>, index: LogIndex) {
+        if self.cx.phase != Phase::Running || !self.tombstones.record(&replicas, index) {
+            return;
+        }
+        let records = &self.cx.disk().records;
+        let present: Vec<ReplicaIndex> = replicas
+            .iter()
+            .filter_map(|held| records.find_replica(held.branch, held.chunk, held.incarnation))
+            .collect();
+        let response = Deferred::Deleted { replicas };
+        let Some((last, others)) = present.split_last() else { return respond(&mut self.cx, response) };
+        for replica in others {
+            self.delete_replica(*replica, Completion::None);
+        }
+        self.delete_replica(*last, Completion::AfterFlush(Box::new(response)));
+    }
+
+    /// Hides a replica from requests immediately. Its extents are freed when its slot entry is applied.
+    fn delete_replica(&mut self, replica: ReplicaIndex, mut completion: Completion) {
+        let cx = &mut self.cx;
+        cx.intake.cancel_large(|large| large.op.replica == replica);
+        cx.cancel_blocked(|blocked| blocked.range.replica == replica);
+        self.allocator.cancel_reservations(&[replica]);
+        let records = &mut cx.disk_mut().records;
+        let (branch, own_slot) = (records.replica(replica).record.branch, records.replica(replica).slot);
+        // The branch is deleted with its last replica.
+        if records.branch_of(replica).replicas.len() == 1 {
+            self.allocator.revoke_branch_credits(records.branch_of_mut(replica));
+        }
+        for slot in records.delete_replica(replica).into_iter().rev() {
+            let mut op = cx.slot_op(branch, slot);
+            if slot == own_slot {
+                (op.replica, op.completion) = (replica, std::mem::replace(&mut completion, Completion::None));
+            }
+            cx.intake.push(op);
+        }
+    }
+}
+
+/// Cancels the replicas' operations that have no position in the journal yet: large writes in flight, and
+/// blocked requests.
+fn cancel_unordered(cx: &mut Context, replicas: &[ReplicaIndex]) {
+    if !cx.bugs().report_undrained {
+        cx.intake.cancel_large(|large| replicas.contains(&large.op.replica));
+    }
+    cx.cancel_blocked(|blocked| replicas.contains(&blocked.range.replica));
+}
+
+/// Updates a branch's record to say that its doubt has ended. The in-memory flag follows after the flush.
+fn end_doubt(cx: &mut Context, scope: &Scope) -> Result<(), Refusal> {
+    cx.disk().check_epoch(scope, cx.bugs())?;
+    let seq = cx.disk().journal.next_seq;
+    let branch = branch_mut(cx, scope.branch)?;
+    branch.record.clear_seq = seq;
+    branch.replica_list().into_iter().for_each(|replica| clear_lost_write(cx, replica));
+    Ok(())
+}
+
+/// Forgets that a mount dropped a large write of this replica.
+fn clear_lost_write(cx: &mut Context, replica: ReplicaIndex) {
+    let seq = cx.disk().journal.next_seq;
+    let Replica { record, slot, .. } = cx.disk_mut().records.replica_mut(replica);
+    if record.lost != Version::ZERO {
+        (record.lost, record.clear_seq) = (Version::ZERO, seq);
+        let (branch, slot) = (record.branch, *slot);
+        cx.queue_slot(branch, slot, Completion::None);
+    }
+}
+
+/// Updates a branch's record or creates it. A new record is journaled now, because it must precede the
+/// records of its replicas.
+fn upsert_branch(cx: &mut Context, scope: &Scope, info: &BranchInfo) {
+    let Disk { records, journal, .. } = cx.disk_mut();
+    if let Some(Branch { record, .. }) = records.branch_mut(info.branch) {
+        record.name.clone_from(&info.name);
+        record.geometry = info.geometry;
+        record.generation = record.generation.max(info.generation);
+        return;
+    }
+    let slot = records.add_branch(BranchRecord {
+        branch: info.branch,
+        epoch: scope.epoch,
+        holder: NodeId(0),
+        marks: scope.marks,
+        clear_seq: journal.next_seq,
+        generation: info.generation,
+        parent: info.parent,
+        geometry: info.geometry,
+        name: info.name.clone(),
+        list: ListRecord::default(),
+    });
+    cx.queue_slot(info.branch, slot, Completion::None);
+}
+
+/// Updates a replica's configuration or creates the replica, and journals its record.
+fn upsert_replica(cx: &mut Context, branch: BranchId, chunk: &ChunkRecord) {
+    let records = &mut cx.disk_mut().records;
+    let slot = match records.replica_index(branch, chunk.chunk) {
+        Some(replica) => records.replica_mut(replica).update_configuration(&chunk.configuration),
+        None => records.add_replica(ReplicaRecord {
+            branch,
+            chunk: chunk.chunk,
+            incarnation: chunk.incarnation,
+            configuration: chunk.configuration.clone(),
+            complete: Generation(0),
+            whole: false,
+            lost: Version::ZERO,
+            clear_seq: 0,
+        }),
+    };
+    cx.queue_slot(branch, slot, Completion::None);
+}
+
+/// Stores a chunk configuration if it is newer. A request with token 0 gets no response.
+fn configure(
+    cx: &mut Context,
+    to: ReplyTo,
+    scope: &Scope,
+    configuration: Configuration,
+) -> Result<(), Refusal> {
+    cx.disk().check_epoch(scope, cx.bugs())?;
+    let replica = cx.disk().check_replica(scope)?;
+    let slot = cx.disk_mut().records.replica_mut(replica).update_configuration(&configuration);
+    let completion = if to.token == 0 { Completion::None } else { Completion::Done { token: to.token } };
+    let op = cx.slot_op(scope.branch, slot);
+    cx.intake.push(Op { completion, source: to.source, ..op });
+    Ok(())
+}
+
+/// Sends a response whose journal entry has been flushed.
+pub(crate) fn respond(cx: &mut Context, response: Deferred) {
+    match response {
+        Deferred::Done(to) => cx.reply(to, Reply::Done),
+        Deferred::Deleted { replicas } => cx.emit(Effect::Deleted { replicas }),
+        Deferred::RetentionApplied { branch, index } => {
+            if let Ok(branch) = branch_mut(cx, branch) {
+                branch.flushed_list = branch.flushed_list.max(index);
+            }
+            cx.emit(Effect::Kept { branch, index });
+        }
+        Deferred::DoubtEnded(to) => {
+            if let Ok(branch) = branch_mut(cx, to.branch) {
+                branch.in_doubt = false;
+            }
+            cx.reply(to, Reply::Done);
+        }
+        Deferred::Report { to, fence } => match fence_report(cx.disk(), to.branch, fence) {
+            Some(report) => split_report(report, REPORT_RUNS)
+                .into_iter()
+                .for_each(|part| cx.reply(to, Reply::Report(part))),
+            None => cx.refuse(to, Refusal::UnknownReplica, Version::ZERO),
+        },
+    }
+}
+
+/// Builds the response to a fence. It lists the extents changed above the durable watermark, which are the
+/// only ones in which in-sync replicas can differ. Returns `None` if the branch has been deleted.
+fn fence_report(disk: &Disk, branch: BranchId, fence: u32) -> Option<Report> {
+    let branch = disk.records.branch(branch)?;
+    let (in_doubt, watermarks) = (branch.in_doubt, branch.record.marks);
+    let mut runs: Vec<ReportedRun> = Vec::new();
+    let (mut chunks, mut lost) = (Vec::new(), Vec::new());
+    for (&chunk, &index) in &branch.replicas {
+        let replica = disk.records.replica(index);
+        chunks.push((chunk, replica.record.incarnation));
+        if in_doubt && replica.record.lost != Version::ZERO {
+            lost.push((chunk, replica.record.lost));
+        }
+        // A 1 TiB volume has 16 million extents, and few of its chunks were written since the last flush.
+        if replica.newest <= watermarks.durable {
+            continue;
+        }
+        for (extent, newest) in replica.index.range(0, u32::MAX) {
+            for (physical, &TableEntry { generation, .. }) in disk.table.walk(newest) {
+                let version = disk.version(physical);
+                match runs.last_mut() {
+                    _ if version <= watermarks.durable => {}
+                    Some(run)
+                        if (run.chunk, run.generation, run.version, run.first + run.count)
+                            == (chunk, generation, version, extent) =>
+                    {
+                        run.count += 1
+                    }
+                    _ => runs.push(ReportedRun { chunk, first: extent, count: 1, generation, version }),
+                }
+            }
+        }
+    }
+    let free_extents = u64::from(disk.table.free_soon());
+    Some(Report { fence, in_doubt, lost, marks: watermarks, runs, more: false, chunks, free_extents })
+}
+
+/// Splits a report into frames of at most `limit` runs and chunks. Only the last frame lists the chunks and
+/// the lost writes.
+fn split_report(mut report: Report, limit: usize) -> Vec<Report> {
     let mut parts = vec![];
-    while !report.runs.is_empty() && report.runs.len() + report.chunks.len() > most {
-        let rest = report.runs.split_off(report.runs.len().min(most));
+    while !report.runs.is_empty() && report.runs.len() + report.chunks.len() > limit {
+        let rest = report.runs.split_off(report.runs.len().min(limit));
         let runs = std::mem::replace(&mut report.runs, rest);
         let head = Report { runs, more: true, chunks: vec![], lost: vec![], ..report };
         parts.push(head);
@@ -459,10 +433,10 @@ fn parts(mut report: Report, most: usize) -> Vec<Report> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::Version;
+    use proto::ChunkIndex;
 
     #[test]
-    fn a_report_goes_out_in_parts_that_a_frame_has_room_for() {
+    fn a_large_report_is_split_into_frames() {
         let run = |first| ReportedRun {
             chunk: ChunkIndex(0),
             first,
@@ -472,12 +446,12 @@ mod tests {
         };
         let chunks = vec![(ChunkIndex(0), Incarnation(1)); 3];
         let report = Report { fence: 7, runs: (0..10).map(run).collect(), chunks, ..Report::default() };
-        let all = parts(report.clone(), 4);
+        let all = split_report(report.clone(), 4);
         assert_eq!(all.iter().map(|p| p.runs.len()).collect::<Vec<_>>(), [4, 4, 2, 0]);
         assert_eq!(all.iter().map(|p| p.more).collect::<Vec<_>>(), [true, true, true, false]);
         assert!(all.iter().all(|p| p.fence == 7));
         assert_eq!(all.iter().flat_map(|p| p.runs.clone()).collect::<Vec<_>>(), report.runs);
         assert_eq!(all[3].chunks, report.chunks);
-        assert_eq!(parts(report.clone(), 13), [report]);
+        assert_eq!(split_report(report.clone(), 13), [report]);
     }
 }

@@ -4,51 +4,77 @@
 //! at the same time. A second copy of each slot holds the *flushed* state, which is the only state that
 //! record pages may show. Callers decide whether a change is permitted; this module does not.
 
+use crate::background::gc::GcSchedule;
 use crate::event::Source;
 use crate::format::page::{
     BranchRecord, KeepWindow, RECORD_SLOT, ReplicaRecord, Slot, WINDOW, ZEROES, ZeroBits, ZeroWindow,
 };
+use crate::ids::{BranchIndex, ReplicaIndex, SlotIndex};
 use crate::space::table::ExtentIndex;
+use proto::control::HeldReplica;
 use proto::limits::BLOCKS_PER_EXTENT;
-use proto::{BranchId, ChunkIndex, Epoch, Generation, Generations, ListIndex, Map, Time, Version};
+use proto::{
+    BranchId, ChunkIndex, Configuration, Epoch, Generation, Generations, Incarnation, ListIndex, Map, Time,
+    Version,
+};
 use slab::Slab;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// A branch with at least one replica on this drive.
 pub struct Branch {
     pub record: BranchRecord,
-    pub slot: u32,
+    pub slot: SlotIndex,
     /// True if the drive may have lost acknowledged writes of the branch that were not flushed.
     pub in_doubt: bool,
     /// The branch's replicas on this drive.
-    pub replicas: BTreeMap<ChunkIndex, u32>,
+    pub replicas: BTreeMap<ChunkIndex, ReplicaIndex>,
     /// Extents granted to the branch's session and not used yet.
     pub credits: u64,
     /// The connection and session that hold the credits. The credits are revoked when that connection closes.
-    pub creditor: (Source, Epoch),
+    pub credit_holder: (Source, Epoch),
     /// When the session last requested credits.
-    pub credited: Time,
+    pub last_credit_request: Time,
     /// True if the watermarks have risen since they were last journaled.
-    pub marks_dirty: bool,
+    pub watermarks_dirty: bool,
     /// The durable watermark as of the last flushed watermark entry.
     pub stored_durable: Version,
     /// The generations that a retention list has retained and no later list has withdrawn.
-    pub kept: Generations,
+    pub retained: Generations,
     /// The slot of each non-empty window of `retained`, by window number.
-    pub windows: BTreeMap<u32, u32>,
+    pub windows: BTreeMap<u32, SlotIndex>,
     /// The newest retention list whose effects are flushed.
-    pub list_flushed: ListIndex,
+    pub flushed_list: ListIndex,
 }
 impl Branch {
+    /// Returns true if a retention list has been applied. A volume without snapshots has none.
+    pub fn has_list(&self) -> bool {
+        self.record.list.index.0 > 0
+    }
+
+    /// Returns true if a volume reads the head, which is assumed as long as there is no retention list.
+    pub fn head_is_view(&self) -> bool {
+        self.record.list.named || !self.has_list()
+    }
+
+    /// Returns true if a retained view includes generation `older` but not `newer`.
+    pub fn has_view_between(&self, older: Generation, newer: Generation) -> bool {
+        self.retained.at_or_above(older).is_some_and(|view| view < newer)
+    }
+
+    /// Returns the branch's replicas in chunk order.
+    pub fn replica_list(&self) -> Vec<ReplicaIndex> {
+        self.replicas.values().copied().collect()
+    }
+
     /// Returns true if the generation is sealed but not retained. Blocks of that view may have been freed.
     #[must_use]
-    pub fn is_withdrawn(&self, g: Generation) -> bool {
-        g < self.record.list.open && !self.kept.contains(g)
+    pub fn is_withdrawn(&self, generation: Generation) -> bool {
+        generation < self.record.list.open && !self.retained.contains(generation)
     }
     /// Returns true if a sealed, retained view would see a write to this generation.
     #[must_use]
-    pub fn is_frozen(&self, g: Generation) -> bool {
-        self.kept.at_or_above(g).is_some_and(|view| view < self.record.list.open)
+    pub fn is_immutable(&self, generation: Generation) -> bool {
+        self.has_view_between(generation, self.record.list.open)
     }
 }
 
@@ -65,9 +91,9 @@ pub struct AttemptState {
 
 /// This drive's replica of one chunk.
 pub struct Replica {
-    pub branch: u32,
+    pub branch: BranchIndex,
     pub record: ReplicaRecord,
-    pub slot: u32,
+    pub slot: SlotIndex,
     /// The replica's extents.
     pub index: ExtentIndex,
     /// An upper bound for the versions of the replica's extents. It lets a fence report skip replicas without
@@ -75,37 +101,45 @@ pub struct Replica {
     pub newest: Version,
     pub attempt: Option<AttemptState>,
     /// The extents that garbage collection still has to examine.
-    pub marked: crate::background::gc::Marked,
+    pub gc_schedule: GcSchedule,
     /// The admitted zero markers, by generation and window number.
-    pub zeroes: BTreeMap<(Generation, u32), Zeroes>,
+    pub markers: BTreeMap<(Generation, u32), MarkerWindow>,
     /// The number of journal entries for `markers` that have not been applied to the table yet.
-    pub bits_pending: u32,
+    pub pending_marker_changes: u32,
 }
 impl Replica {
+    /// Adopts a configuration if it is newer than the stored one, and returns the slot to journal.
+    pub fn update_configuration(&mut self, configuration: &Configuration) -> SlotIndex {
+        if self.record.configuration.number < configuration.number {
+            self.record.configuration.clone_from(configuration);
+        }
+        self.slot
+    }
+
     /// Returns true if a zero marker for the extent has been admitted in this generation.
     #[must_use]
-    pub fn has_bit(&self, generation: Generation, extent: u32) -> bool {
+    pub fn has_marker(&self, generation: Generation, extent: u32) -> bool {
         let at = extent % ZEROES;
-        let window = self.zeroes.get(&(generation, extent / ZEROES));
+        let window = self.markers.get(&(generation, extent / ZEROES));
         window.is_some_and(|w| w.bits[(at / 64) as usize] >> (at % 64) & 1 == 1)
     }
     /// Returns the generations strictly between `after` and `before` in which the extent has a zero marker.
     #[must_use]
-    pub fn bits_between(&self, after: Generation, before: Generation, extent: u32) -> Vec<Generation> {
-        let all = self.zeroes.keys().map(|k| k.0).filter(|g| *g > after && *g < before);
-        let mut found: Vec<Generation> = all.filter(|g| self.has_bit(*g, extent)).collect();
+    pub fn markers_between(&self, after: Generation, before: Generation, extent: u32) -> Vec<Generation> {
+        let all =
+            self.markers.keys().map(|k| k.0).filter(|generation| *generation > after && *generation < before);
+        let mut found: Vec<Generation> =
+            all.filter(|generation| self.has_marker(*generation, extent)).collect();
         found.dedup();
         found
     }
 }
 
-/// One bit for each extent of a window.
-pub type Bits = ZeroBits;
 /// A window of zero markers, and the slot that stores it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Zeroes {
-    pub slot: u32,
-    pub bits: Bits,
+pub struct MarkerWindow {
+    pub slot: SlotIndex,
+    pub bits: ZeroBits,
     pub version: Version,
 }
 
@@ -137,46 +171,46 @@ pub type Image = Box<[u8; RECORD_SLOT]>;
 /// The object that a slot stores.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Owner {
-    Nobody,
-    Branch(u32),
-    Replica(u32),
+    Free,
+    Branch(BranchIndex),
+    Replica(ReplicaIndex),
     /// A window of a branch's retained generations, with the window's number.
-    Window(u32, u32),
+    Window(BranchIndex, u32),
     /// A window of a replica's zero markers, with the generation and the window's number.
-    Zeroes(u32, Generation, u32),
+    Markers(ReplicaIndex, Generation, u32),
 }
 
 /// Returns the numbers of the windows needed to store a set of generations.
-fn windows_of(kept: &Generations) -> BTreeSet<u32> {
-    kept.ranges().iter().flat_map(|(a, b)| a.0 / WINDOW..=b.0 / WINDOW).collect()
+fn windows_of(retained: &Generations) -> BTreeSet<u32> {
+    retained.ranges().iter().flat_map(|(a, b)| a.0 / WINDOW..=b.0 / WINDOW).collect()
 }
 /// Returns the part of a set of generations that falls into one window.
-fn in_window(kept: &Generations, window: u32) -> Generations {
+fn in_window(retained: &Generations, window: u32) -> Generations {
     let first = window * WINDOW;
     let last = first + (WINDOW - 1);
-    let clipped = kept.ranges().iter().filter(|(a, b)| a.0 <= last && b.0 >= first);
+    let clipped = retained.ranges().iter().filter(|(a, b)| a.0 <= last && b.0 >= first);
     let ranges = clipped.map(|(a, b)| (Generation(a.0.max(first)), Generation(b.0.min(last)))).collect();
-    Generations::of_ranges(ranges).expect("parts of a set are one")
+    Generations::of_ranges(ranges).expect("clipping keeps the ranges valid")
 }
 
 /// All branches and replicas of one drive.
 pub struct Records {
-    pub branches: Slab<Branch>,
-    pub replicas: Slab<Replica>,
+    branches: Slab<Branch>,
+    replicas: Slab<Replica>,
     /// A superset of the replicas that have a resync attempt.
-    pub attempts: BTreeSet<u32>,
-    by_branch: Map<BranchId, u32>,
-    by_chunk: Map<(BranchId, ChunkIndex), u32>,
+    attempts: BTreeSet<ReplicaIndex>,
+    by_branch: Map<BranchId, BranchIndex>,
+    by_chunk: Map<(BranchId, ChunkIndex), ReplicaIndex>,
     /// The admitted owner of each slot.
     owners: Vec<Owner>,
-    free: Vec<u32>,
+    free: Vec<SlotIndex>,
     /// The flushed content of each slot, or `None` if it is empty.
     stored: Vec<Option<Image>>,
     /// Applied but unflushed slot entries with their batches, in journal order.
-    unflushed: VecDeque<(u64, u32, Image)>,
+    unflushed: VecDeque<(u64, SlotIndex, Image)>,
     /// Deleted replicas, each with the batch that frees its extents. Table entries refer to the replica until
     /// that batch is flushed.
-    dying: VecDeque<(u64, u32)>,
+    deleted: VecDeque<(u64, ReplicaIndex)>,
 }
 
 impl Records {
@@ -192,39 +226,118 @@ impl Records {
             attempts: BTreeSet::new(),
             by_branch: Map::default(),
             by_chunk,
-            owners: vec![Owner::Nobody; slots as usize],
-            free: (0..slots).rev().collect(),
+            owners: vec![Owner::Free; slots as usize],
+            free: (0..slots).rev().map(SlotIndex).collect(),
             stored: vec![None; slots as usize],
             unflushed: VecDeque::new(),
-            dying: VecDeque::new(),
+            deleted: VecDeque::new(),
         }
     }
     #[must_use]
-    pub fn branch_number(&self, branch: BranchId) -> Option<u32> {
+    pub fn branch_index(&self, branch: BranchId) -> Option<BranchIndex> {
         self.by_branch.get(&branch).copied()
     }
     #[must_use]
     pub fn branch(&self, branch: BranchId) -> Option<&Branch> {
-        self.branch_number(branch).map(|n| &self.branches[n as usize])
+        self.branch_index(branch).map(|n| &self.branches[n.index()])
     }
     pub fn branch_mut(&mut self, branch: BranchId) -> Option<&mut Branch> {
-        self.branch_number(branch).map(|n| &mut self.branches[n as usize])
+        self.branch_index(branch).map(|n| &mut self.branches[n.index()])
     }
     #[must_use]
-    pub fn replica_number(&self, branch: BranchId, chunk: ChunkIndex) -> Option<u32> {
+    pub fn replica_index(&self, branch: BranchId, chunk: ChunkIndex) -> Option<ReplicaIndex> {
         self.by_chunk.get(&(branch, chunk)).copied()
     }
     #[must_use]
-    pub fn replica(&self, number: u32) -> &Replica {
-        &self.replicas[number as usize]
+    pub fn replica(&self, index: ReplicaIndex) -> &Replica {
+        &self.replicas[index.index()]
     }
-    pub fn replica_mut(&mut self, number: u32) -> &mut Replica {
-        &mut self.replicas[number as usize]
+    pub fn replica_mut(&mut self, index: ReplicaIndex) -> &mut Replica {
+        &mut self.replicas[index.index()]
     }
     #[must_use]
-    pub fn branch_of(&self, replica: u32) -> &Branch {
-        &self.branches[self.replica(replica).branch as usize]
+    pub fn branch_of(&self, replica: ReplicaIndex) -> &Branch {
+        &self.branches[self.replica(replica).branch.index()]
     }
+    pub fn branch_of_mut(&mut self, replica: ReplicaIndex) -> &mut Branch {
+        &mut self.branches[self.replicas[replica.index()].branch.index()]
+    }
+
+    /// Returns the replica with this index, which may be in the middle of its deletion.
+    pub fn try_replica(&self, index: ReplicaIndex) -> Option<&Replica> {
+        self.replicas.get(index.index())
+    }
+
+    pub fn try_replica_mut(&mut self, index: ReplicaIndex) -> Option<&mut Replica> {
+        self.replicas.get_mut(index.index())
+    }
+
+    /// Returns the replica of a chunk if it has exactly this incarnation.
+    pub fn find_replica(
+        &self,
+        branch: BranchId,
+        chunk: ChunkIndex,
+        incarnation: Incarnation,
+    ) -> Option<ReplicaIndex> {
+        self.replica_index(branch, chunk)
+            .filter(|index| self.replica(*index).record.incarnation == incarnation)
+    }
+
+    /// Returns all replicas, including those in the middle of their deletion.
+    pub fn replicas(&self) -> impl Iterator<Item = (ReplicaIndex, &Replica)> {
+        self.replicas.iter().map(|(key, replica)| (ReplicaIndex::new(key), replica))
+    }
+
+    pub fn branches(&self) -> impl Iterator<Item = &Branch> {
+        self.branches.iter().map(|(_, branch)| branch)
+    }
+
+    pub fn branches_mut(&mut self) -> impl Iterator<Item = &mut Branch> {
+        self.branches.iter_mut().map(|(_, branch)| branch)
+    }
+
+    /// Returns the identities of all live replicas, sorted by branch and chunk.
+    pub fn held_replicas(&self) -> Vec<HeldReplica> {
+        let records = self
+            .sorted()
+            .into_iter()
+            .flat_map(|branch| branch.replicas.values())
+            .map(|index| &self.replica(*index).record);
+        records
+            .map(|&ReplicaRecord { branch, chunk, incarnation, .. }| HeldReplica {
+                branch,
+                chunk,
+                incarnation,
+            })
+            .collect()
+    }
+
+    /// Returns the branches that are in doubt, sorted by id.
+    pub fn branches_in_doubt(&self) -> Vec<BranchId> {
+        self.sorted().iter().filter(|branch| branch.in_doubt).map(|branch| branch.record.branch).collect()
+    }
+
+    /// Makes a replica the target of a resync attempt, replacing any earlier attempt.
+    pub fn begin_attempt(&mut self, replica: ReplicaIndex, attempt: AttemptState) {
+        self.attempts.insert(replica);
+        self.replica_mut(replica).attempt = Some(attempt);
+    }
+
+    /// Ends the matching resync attempts and returns their replicas.
+    pub fn end_attempts(
+        &mut self,
+        matches: impl Fn(ReplicaIndex, &AttemptState) -> bool,
+    ) -> Vec<ReplicaIndex> {
+        let mut ended = Vec::new();
+        self.attempts.retain(|&index| {
+            // The replica may have been deleted with its attempt, and its index reused.
+            let Some(replica) = self.replicas.get_mut(index.index()) else { return false };
+            ended.extend(replica.attempt.take_if(|attempt| matches(index, attempt)).map(|_| index));
+            replica.attempt.is_some()
+        });
+        ended
+    }
+
     /// Returns the number of unused slots.
     #[must_use]
     pub fn free_slots(&self) -> usize {
@@ -238,52 +351,53 @@ impl Records {
     }
     /// Returns true if the replica exists and is not being deleted.
     #[must_use]
-    pub fn is_live(&self, number: u32) -> bool {
-        let r = self.replicas.get(number as usize);
-        r.is_some_and(|r| self.replica_number(r.record.branch, r.record.chunk) == Some(number))
+    pub fn is_live(&self, index: ReplicaIndex) -> bool {
+        let r = self.replicas.get(index.index());
+        r.is_some_and(|r| self.replica_index(r.record.branch, r.record.chunk) == Some(index))
     }
     /// Returns all branches, sorted by id.
     #[must_use]
     pub fn sorted(&self) -> Vec<&Branch> {
-        let mut all: Vec<&Branch> = self.branches.iter().map(|(_, b)| b).collect();
+        let mut all: Vec<&Branch> = self.branches().collect();
         all.sort_by_key(|b| b.record.branch);
         all
     }
 
-    /// Adds a branch. The caller must have checked that a slot is free.
-    pub fn add_branch(&mut self, record: BranchRecord) -> u32 {
-        let slot = self.free.pop().expect("the caller has counted the slots");
-        self.insert_branch(record, slot)
+    /// Adds a branch and returns its slot. The caller must have checked that a slot is free.
+    pub fn add_branch(&mut self, record: BranchRecord) -> SlotIndex {
+        let slot = self.free.pop().expect("the caller checked that a slot is free");
+        self.insert_branch(record, slot);
+        slot
     }
-    fn insert_branch(&mut self, record: BranchRecord, slot: u32) -> u32 {
+    fn insert_branch(&mut self, record: BranchRecord, slot: SlotIndex) {
         let id = record.branch;
         let stored_durable = record.marks.durable;
-        let list_flushed = record.list.index;
+        let flushed_list = record.list.index;
         let branch = Branch {
             record,
             slot,
             in_doubt: false,
             replicas: BTreeMap::new(),
             credits: 0,
-            creditor: (Source(0), Epoch(0)),
-            credited: Time::ZERO,
-            marks_dirty: false,
+            credit_holder: (Source(0), Epoch(0)),
+            last_credit_request: Time::ZERO,
+            watermarks_dirty: false,
             stored_durable,
-            kept: Generations::new(),
+            retained: Generations::new(),
             windows: BTreeMap::new(),
-            list_flushed,
+            flushed_list,
         };
-        let number = u32::try_from(self.branches.insert(branch)).expect("no more than slots");
-        self.by_branch.insert(id, number);
-        self.owners[slot as usize] = Owner::Branch(number);
-        number
+        let index = BranchIndex::new(self.branches.insert(branch));
+        self.by_branch.insert(id, index);
+        self.owners[slot.index()] = Owner::Branch(index);
     }
-    /// Adds a replica of a known branch. The caller must have checked that a slot is free.
-    pub fn add_replica(&mut self, record: ReplicaRecord) -> u32 {
-        let slot = self.free.pop().expect("the caller has counted the slots");
-        self.insert_replica(record, slot)
+    /// Adds a replica of a known branch and returns its slot. The caller must have checked that a slot is free.
+    pub fn add_replica(&mut self, record: ReplicaRecord) -> SlotIndex {
+        let slot = self.free.pop().expect("the caller checked that a slot is free");
+        self.insert_replica(record, slot);
+        slot
     }
-    fn insert_replica(&mut self, record: ReplicaRecord, slot: u32) -> u32 {
+    fn insert_replica(&mut self, record: ReplicaRecord, slot: SlotIndex) {
         let branch = self.by_branch[&record.branch];
         let key = (record.branch, record.chunk);
         let replica = Replica {
@@ -293,46 +407,45 @@ impl Records {
             index: ExtentIndex::default(),
             newest: Version::ZERO,
             attempt: None,
-            marked: crate::background::gc::Marked::default(),
-            zeroes: BTreeMap::new(),
-            bits_pending: 0,
+            gc_schedule: GcSchedule::default(),
+            markers: BTreeMap::new(),
+            pending_marker_changes: 0,
         };
-        let number = u32::try_from(self.replicas.insert(replica)).expect("no more than slots");
-        self.by_chunk.insert(key, number);
-        self.branches[branch as usize].replicas.insert(key.1, number);
-        self.owners[slot as usize] = Owner::Replica(number);
-        number
+        let index = ReplicaIndex::new(self.replicas.insert(replica));
+        self.by_chunk.insert(key, index);
+        self.branches[branch.index()].replicas.insert(key.1, index);
+        self.owners[slot.index()] = Owner::Replica(index);
     }
 
     /// Returns the number of additional slots that the branch needs to store this set of retained
     /// generations.
     #[must_use]
-    pub fn windows_lacking(&self, branch: u32, kept: &Generations) -> usize {
-        let there = &self.branches[branch as usize].windows;
-        windows_of(kept).iter().filter(|w| !there.contains_key(w)).count()
+    pub fn missing_windows(&self, branch: BranchIndex, retained: &Generations) -> usize {
+        let existing = &self.branches[branch.index()].windows;
+        windows_of(retained).iter().filter(|w| !existing.contains_key(w)).count()
     }
     /// Replaces a branch's retained generations, and returns the slots whose content changed. Slots of
     /// windows that became empty are freed. The caller must have checked that enough slots are free.
-    pub fn set_kept(&mut self, branch: u32, kept: Generations) -> Vec<u32> {
-        let needed = windows_of(&kept);
-        let b = &mut self.branches[branch as usize];
-        let before = std::mem::replace(&mut b.kept, kept);
+    pub fn set_retained(&mut self, branch: BranchIndex, retained: Generations) -> Vec<SlotIndex> {
+        let needed = windows_of(&retained);
+        let b = &mut self.branches[branch.index()];
+        let before = std::mem::replace(&mut b.retained, retained);
         let all: BTreeSet<u32> = b.windows.keys().copied().chain(needed.iter().copied()).collect();
         let mut changed = Vec::new();
         for window in all {
             if let Some(slot) = b.windows.get(&window).copied() {
                 if !needed.contains(&window) {
                     b.windows.remove(&window);
-                    self.owners[slot as usize] = Owner::Nobody;
+                    self.owners[slot.index()] = Owner::Free;
                     self.free.push(slot);
-                } else if in_window(&before, window) == in_window(&b.kept, window) {
+                } else if in_window(&before, window) == in_window(&b.retained, window) {
                     continue;
                 }
                 changed.push(slot);
             } else {
-                let slot = self.free.pop().expect("the caller has counted the slots");
+                let slot = self.free.pop().expect("the caller checked that a slot is free");
                 b.windows.insert(window, slot);
-                self.owners[slot as usize] = Owner::Window(branch, window);
+                self.owners[slot.index()] = Owner::Window(branch, window);
                 changed.push(slot);
             }
         }
@@ -341,31 +454,42 @@ impl Records {
 
     /// Sets zero markers in one window, and returns its slot. The caller must have checked that a slot is
     /// free if the window is new.
-    pub fn set_bits(&mut self, replica: u32, key: (Generation, u32), bits: &Bits, version: Version) -> u32 {
-        if !self.replica(replica).zeroes.contains_key(&key) {
-            let slot = self.free.pop().expect("the caller has counted the slots");
-            self.owners[slot as usize] = Owner::Zeroes(replica, key.0, key.1);
-            let zeroes = Zeroes { slot, bits: Bits::default(), version: Version::ZERO };
-            self.replica_mut(replica).zeroes.insert(key, zeroes);
+    pub fn set_markers(
+        &mut self,
+        replica: ReplicaIndex,
+        key: (Generation, u32),
+        bits: &ZeroBits,
+        version: Version,
+    ) -> SlotIndex {
+        if !self.replica(replica).markers.contains_key(&key) {
+            let slot = self.free.pop().expect("the caller checked that a slot is free");
+            self.owners[slot.index()] = Owner::Markers(replica, key.0, key.1);
+            let markers = MarkerWindow { slot, bits: ZeroBits::default(), version: Version::ZERO };
+            self.replica_mut(replica).markers.insert(key, markers);
         }
-        let w = self.replica_mut(replica).zeroes.get_mut(&key).expect("just looked at");
+        let w = self.replica_mut(replica).markers.get_mut(&key).expect("the window exists");
         w.bits.iter_mut().zip(bits).for_each(|(to, from)| *to |= from);
         w.version = w.version.max(version);
         w.slot
     }
     /// Clears zero markers in one window, and returns its slot if anything changed. An empty window's slot is
     /// freed.
-    pub fn clear_bits(&mut self, replica: u32, key: (Generation, u32), bits: &Bits) -> Option<u32> {
-        let w = self.replica_mut(replica).zeroes.get_mut(&key)?;
+    pub fn clear_markers(
+        &mut self,
+        replica: ReplicaIndex,
+        key: (Generation, u32),
+        bits: &ZeroBits,
+    ) -> Option<SlotIndex> {
+        let w = self.replica_mut(replica).markers.get_mut(&key)?;
         let before = w.bits;
         w.bits.iter_mut().zip(bits).for_each(|(to, from)| *to &= !from);
-        let (slot, empty) = (w.slot, w.bits == Bits::default());
+        let (slot, empty) = (w.slot, w.bits == ZeroBits::default());
         if w.bits == before {
             return None;
         }
         if empty {
-            self.replica_mut(replica).zeroes.remove(&key);
-            self.owners[slot as usize] = Owner::Nobody;
+            self.replica_mut(replica).markers.remove(&key);
+            self.owners[slot.index()] = Owner::Free;
             self.free.push(slot);
         }
         Some(slot)
@@ -377,68 +501,68 @@ impl Records {
     /// windows and slot if this was its last replica. The caller must journal them in reverse order.
     /// Otherwise a crash could leave the replica without its markers, which would expose the data that they
     /// hide.
-    pub fn delete_replica(&mut self, number: u32) -> Vec<u32> {
+    pub fn delete_replica(&mut self, index: ReplicaIndex) -> Vec<SlotIndex> {
         let (branch, slot, key) = {
-            let r = self.replica(number);
+            let r = self.replica(index);
             (r.branch, r.slot, (r.record.branch, r.record.chunk))
         };
         self.by_chunk.remove(&key);
-        let zeroes = std::mem::take(&mut self.replica_mut(number).zeroes);
-        let mut emptied: Vec<u32> = zeroes.into_values().map(|w| w.slot).collect();
+        let markers = std::mem::take(&mut self.replica_mut(index).markers);
+        let mut emptied: Vec<SlotIndex> = markers.into_values().map(|w| w.slot).collect();
         emptied.push(slot);
-        let b = &mut self.branches[branch as usize];
+        let b = &mut self.branches[branch.index()];
         b.replicas.remove(&key.1);
         if b.replicas.is_empty() {
             emptied.extend(b.windows.values());
             emptied.push(b.slot);
             self.by_branch.remove(&key.0);
-            self.branches.remove(branch as usize);
+            self.branches.remove(branch.index());
         }
         for slot in &emptied {
-            self.owners[*slot as usize] = Owner::Nobody;
+            self.owners[slot.index()] = Owner::Free;
             self.free.push(*slot);
         }
         emptied
     }
     /// Schedules the removal of a deleted replica for when batch `seq` is flushed.
-    pub fn bury(&mut self, number: u32, seq: u64) {
-        self.dying.push_back((seq, number));
+    pub fn remove_after_flush(&mut self, index: ReplicaIndex, seq: u64) {
+        self.deleted.push_back((seq, index));
     }
     /// Records that an entry of batch `seq` has set a slot.
-    pub fn slot_entered(&mut self, seq: u64, slot: u32, image: Image) {
+    pub fn on_slot_applied(&mut self, seq: u64, slot: SlotIndex, image: Image) {
         self.unflushed.push_back((seq, slot, image));
     }
     /// Updates the flushed state for all batches up to `flushed`. Calls `changed` with each affected slot and
     /// its batch, so that the caller can dirty the record page. The extent table must have processed the
     /// flush first.
-    pub fn settle(&mut self, flushed: u64, mut touched: impl FnMut(u32, u64)) {
+    pub fn on_flushed(&mut self, flushed: u64, mut changed: impl FnMut(SlotIndex, u64)) {
         while let Some((seq, slot, image)) = self.unflushed.pop_front_if(|u| u.0 <= flushed) {
-            self.stored[slot as usize] = (image[0] != 0).then_some(image);
-            touched(slot, seq);
+            self.stored[slot.index()] = (image[0] != 0).then_some(image);
+            changed(slot, seq);
         }
-        while let Some((_, number)) = self.dying.pop_front_if(|d| d.0 <= flushed) {
-            self.replicas.remove(number as usize);
+        while let Some((_, index)) = self.deleted.pop_front_if(|d| d.0 <= flushed) {
+            self.replicas.remove(index.index());
         }
     }
 
     /// Returns the admitted content of a slot, for its journal entry.
     #[must_use]
-    pub fn content(&self, slot: u32) -> Slot {
-        match self.owners[slot as usize] {
-            Owner::Nobody => Slot::Empty,
-            Owner::Branch(n) => Slot::Branch(self.branches[n as usize].record.clone()),
+    pub fn content(&self, slot: SlotIndex) -> Slot {
+        match self.owners[slot.index()] {
+            Owner::Free => Slot::Empty,
+            Owner::Branch(n) => Slot::Branch(self.branches[n.index()].record.clone()),
             Owner::Replica(n) => Slot::Replica(self.replica(n).record.clone()),
-            Owner::Zeroes(n, generation, window) => {
+            Owner::Markers(n, generation, window) => {
                 let r = self.replica(n);
-                let w = &r.zeroes[&(generation, window)];
+                let w = &r.markers[&(generation, window)];
                 let (branch, chunk, incarnation) = (r.record.branch, r.record.chunk, r.record.incarnation);
                 let (version, bits) = (w.version, w.bits);
                 Slot::Zeroes(ZeroWindow { branch, chunk, incarnation, generation, window, version, bits })
             }
             Owner::Window(n, window) => {
-                let b = &self.branches[n as usize];
+                let b = &self.branches[n.index()];
                 let (branch, index) = (b.record.branch, b.record.list.index);
-                Slot::Keep(KeepWindow { branch, window, index, kept: in_window(&b.kept, window) })
+                Slot::Keep(KeepWindow { branch, window, index, kept: in_window(&b.retained, window) })
             }
         }
     }
@@ -447,11 +571,11 @@ impl Records {
     /// A branch's watermarks are the exception and are written as they are now. They only rise, and a
     /// watermark from a session is true whether or not this drive has flushed it.
     #[must_use]
-    pub fn stored(&self, slot: u32) -> Slot {
-        let Some(image) = &self.stored[slot as usize] else { return Slot::Empty };
-        let mut content = Slot::decode(&image[..]).expect("encoded by ourselves");
-        if let (Slot::Branch(b), Owner::Branch(n)) = (&mut content, self.owners[slot as usize]) {
-            let now = &self.branches[n as usize].record;
+    pub fn stored(&self, slot: SlotIndex) -> Slot {
+        let Some(image) = &self.stored[slot.index()] else { return Slot::Empty };
+        let mut content = Slot::decode(&image[..]).expect("the slot was encoded by this store");
+        if let (Slot::Branch(b), Owner::Branch(n)) = (&mut content, self.owners[slot.index()]) {
+            let now = &self.branches[n.index()].record;
             if now.branch == b.branch {
                 b.marks.raise(now.marks);
             }
@@ -461,84 +585,91 @@ impl Records {
     /// Returns the total number of slots.
     #[must_use]
     pub fn slots(&self) -> u32 {
-        u32::try_from(self.owners.len()).expect("made from a u32")
+        u32::try_from(self.owners.len()).expect("the slot count fits in 32 bits")
     }
 
     /// Removes branches without replicas, which a crash in the middle of a creation or deletion can leave
     /// behind.
-    pub fn forget_empty_branches(&mut self) {
-        let empty: Vec<u32> = self
+    pub fn remove_empty_branches(&mut self) {
+        let empty: Vec<BranchIndex> = self
             .by_branch
             .values()
             .copied()
-            .filter(|n| self.branches[*n as usize].replicas.is_empty())
+            .filter(|n| self.branches[n.index()].replicas.is_empty())
             .collect();
         for n in empty {
-            let b = self.branches.remove(n as usize);
+            let b = self.branches.remove(n.index());
             self.by_branch.remove(&b.record.branch);
             for slot in b.windows.into_values().chain([b.slot]) {
-                self.owners[slot as usize] = Owner::Nobody;
+                self.owners[slot.index()] = Owner::Free;
                 self.free.push(slot);
             }
         }
     }
     /// Asserts that each branch has exactly the retention windows that it needs, each in its own slot.
     pub fn check_windows(&self) {
-        for (number, b) in &self.branches {
-            let needed: BTreeSet<u32> = windows_of(&b.kept);
-            assert!(b.windows.keys().eq(needed.iter()), "a window for each part of what is kept");
+        for (index, b) in &self.branches {
+            let needed: BTreeSet<u32> = windows_of(&b.retained);
+            assert!(b.windows.keys().eq(needed.iter()), "the windows do not match the retained generations");
             for (window, slot) in &b.windows {
-                let number = u32::try_from(number).expect("no more than slots");
-                assert_eq!(self.owners[*slot as usize], Owner::Window(number, *window), "a window's slot");
+                let index = BranchIndex::new(index);
+                assert_eq!(
+                    self.owners[slot.index()],
+                    Owner::Window(index, *window),
+                    "a window's slot has another owner"
+                );
             }
         }
     }
 
     /// Asserts that each window of zero markers is non-empty and in its own slot.
-    pub fn check_zeroes(&self) {
+    pub fn check_markers(&self) {
         for (_, n) in self.by_chunk.iter() {
-            for ((generation, window), w) in &self.replica(*n).zeroes {
-                assert!(w.bits != Bits::default(), "a window without a bit has no slot");
-                let owner = Owner::Zeroes(*n, *generation, *window);
-                assert_eq!(self.owners[w.slot as usize], owner, "a window's slot");
+            for ((generation, window), w) in &self.replica(*n).markers {
+                assert!(w.bits != ZeroBits::default(), "an empty marker window has a slot");
+                let owner = Owner::Markers(*n, *generation, *window);
+                assert_eq!(self.owners[w.slot.index()], owner, "a window's slot has another owner");
             }
         }
     }
 
     /// Restores a window of zero markers. Returns false if its replica is missing, or if it is empty or a
     /// duplicate.
-    fn insert_zeroes(&mut self, w: &ZeroWindow, slot: u32) -> bool {
-        let Some(n) = self.replica_number(w.branch, w.chunk) else { return false };
+    fn insert_markers(&mut self, w: &ZeroWindow, slot: SlotIndex) -> bool {
+        let Some(n) = self.replica_index(w.branch, w.chunk) else { return false };
         let r = self.replica_mut(n);
         let key = (w.generation, w.window);
-        if r.record.incarnation != w.incarnation || r.zeroes.contains_key(&key) || w.bits == Bits::default() {
+        if r.record.incarnation != w.incarnation
+            || r.markers.contains_key(&key)
+            || w.bits == ZeroBits::default()
+        {
             return false;
         }
-        r.zeroes.insert(key, Zeroes { slot, bits: w.bits, version: w.version });
-        self.owners[slot as usize] = Owner::Zeroes(n, w.generation, w.window);
+        r.markers.insert(key, MarkerWindow { slot, bits: w.bits, version: w.version });
+        self.owners[slot.index()] = Owner::Markers(n, w.generation, w.window);
         true
     }
 
     /// Restores a retention window. Returns false if its branch is missing, or if it is empty or a duplicate.
-    fn insert_window(&mut self, w: &KeepWindow, slot: u32) -> bool {
-        let Some(branch) = self.branch_number(w.branch) else { return false };
-        let b = &mut self.branches[branch as usize];
+    fn insert_window(&mut self, w: &KeepWindow, slot: SlotIndex) -> bool {
+        let Some(branch) = self.branch_index(w.branch) else { return false };
+        let b = &mut self.branches[branch.index()];
         if b.windows.contains_key(&w.window) || w.kept.is_empty() {
             return false;
         }
         b.windows.insert(w.window, slot);
-        w.kept.iter().for_each(|g| b.kept.insert(g));
-        self.owners[slot as usize] = Owner::Window(branch, w.window);
+        w.kept.iter().for_each(|generation| b.retained.insert(generation));
+        self.owners[slot.index()] = Owner::Window(branch, w.window);
         true
     }
 
     /// Records a write that replay dropped, and returns the replica's slot. No journal entry carries this
     /// change, so it goes directly into the flushed state.
-    pub fn set_lost(&mut self, number: u32, lost: Version) -> u32 {
-        let r = self.replica_mut(number);
+    pub fn set_lost(&mut self, index: ReplicaIndex, lost: Version) -> SlotIndex {
+        let r = self.replica_mut(index);
         r.record.lost = lost;
         let (slot, record) = (r.slot, r.record.clone());
-        self.stored[slot as usize] = Some(Box::new(Slot::Replica(record).encode()));
+        self.stored[slot.index()] = Some(Box::new(Slot::Replica(record).encode()));
         slot
     }
 
@@ -546,41 +677,41 @@ impl Records {
     ///
     /// Also returns the slots that were discarded because their branch or replica is missing, which normally
     /// requires a damaged page.
-    pub fn restore(slots: Vec<Slot>) -> (Records, Vec<u32>) {
-        let count = u32::try_from(slots.len()).expect("as many as the zone has");
+    pub fn restore(slots: Vec<Slot>) -> (Records, Vec<SlotIndex>) {
+        let count = u32::try_from(slots.len()).expect("the slot count fits in 32 bits");
         let mut records = Records::new(count);
-        let (mut replicas, mut windows, mut zeroes) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut replicas, mut windows, mut markers) = (Vec::new(), Vec::new(), Vec::new());
         let mut orphans = Vec::new();
         let mut empty = Vec::new();
-        for (number, slot) in (0..count).zip(slots) {
-            records.stored[number as usize] = (slot != Slot::Empty).then(|| Box::new(slot.encode()));
+        for (index, slot) in (0..).map(SlotIndex::new).zip(slots) {
+            records.stored[index.index()] = (slot != Slot::Empty).then(|| Box::new(slot.encode()));
             match slot {
-                Slot::Empty => empty.push(number),
+                Slot::Empty => empty.push(index),
                 Slot::Branch(b) => {
-                    records.insert_branch(b, number);
+                    records.insert_branch(b, index);
                 }
-                Slot::Replica(r) => replicas.push((number, r)),
-                Slot::Keep(w) => windows.push((number, w)),
-                Slot::Zeroes(w) => zeroes.push((number, w)),
+                Slot::Replica(r) => replicas.push((index, r)),
+                Slot::Keep(w) => windows.push((index, w)),
+                Slot::Zeroes(w) => markers.push((index, w)),
             }
         }
         // Two replicas of one chunk should be impossible. If it happens, the newer incarnation wins.
         replicas.sort_by_key(|(_, r)| std::cmp::Reverse(r.incarnation));
-        for (number, r) in replicas {
+        for (index, r) in replicas {
             let known = records.by_branch.contains_key(&r.branch);
             if known && !records.by_chunk.contains_key(&(r.branch, r.chunk)) {
-                records.insert_replica(r, number);
+                records.insert_replica(r, index);
             } else {
-                orphans.push(number);
-                records.stored[number as usize] = None;
+                orphans.push(index);
+                records.stored[index.index()] = None;
             }
         }
-        let mut unknown: Vec<u32> = Vec::new();
+        let mut unknown: Vec<SlotIndex> = Vec::new();
         unknown.extend(windows.iter().filter(|(n, w)| !records.insert_window(w, *n)).map(|w| w.0));
-        unknown.extend(zeroes.iter().filter(|(n, w)| !records.insert_zeroes(w, *n)).map(|w| w.0));
-        for number in unknown {
-            orphans.push(number);
-            records.stored[number as usize] = None;
+        unknown.extend(markers.iter().filter(|(n, w)| !records.insert_markers(w, *n)).map(|w| w.0));
+        for index in unknown {
+            orphans.push(index);
+            records.stored[index.index()] = None;
         }
         records.free = empty.into_iter().chain(orphans.iter().copied()).rev().collect();
         (records, orphans)

@@ -13,10 +13,14 @@
 //! - The `open` and `head` generations never decrease.
 //! - A list does not affect generations from its `head` on, or replicas placed after it was issued.
 
+use crate::background::gc::GarbageCollector;
+use crate::context::{Context, Phase};
 use crate::event::Effect;
-use crate::replica::records::Branch;
-use crate::store::{Disk, Phase, Store};
-use crate::write::op::{Answer, Then};
+use crate::format::page::ListRecord;
+use crate::ids::ReplicaIndex;
+use crate::replica::records::{Branch, Replica};
+use crate::state::Disk;
+use crate::write::op::{Completion, Deferred};
 use proto::{ChunkIndex, Generation, Generations, Incarnation, KeepList};
 use std::collections::BTreeSet;
 
@@ -25,11 +29,14 @@ use std::collections::BTreeSet;
 /// A generation in the list is accepted only if it was already retained or is too new for the previous list
 /// to have named it (a snapshot takes the generation of the head at that time). Generations too new for
 /// `list` stay as they are.
-fn obeyed(b: &Branch, list: &KeepList) -> Generations {
-    let head_before = b.record.list.head;
-    let named = list.kept.iter().filter(|g| *g >= head_before || b.kept.contains(*g));
-    let younger = b.kept.iter().filter(|g| *g >= list.head);
-    named.chain(younger).collect()
+fn retained_after(branch: &Branch, list: &KeepList) -> Generations {
+    let head_before = branch.record.list.head;
+    let listed = list
+        .kept
+        .iter()
+        .filter(|generation| *generation >= head_before || branch.retained.contains(*generation));
+    let newer = branch.retained.iter().filter(|generation| *generation >= list.head);
+    listed.chain(newer).collect()
 }
 
 /// Returns true if `list` cannot create garbage or allow new merges, so that scanning the branch's extents
@@ -37,95 +44,100 @@ fn obeyed(b: &Branch, list: &KeepList) -> Generations {
 ///
 /// That is so if every retained generation stays retained, and every newly sealed generation and its
 /// predecessor are retained too. The common example is another snapshot of a volume that already has one.
-fn only_adds(b: &Branch, kept: &Generations, list: &KeepList) -> bool {
-    let was = &b.record.list;
-    let first = was.open.0.saturating_sub(1).max(Generation::FIRST.0);
-    let mut judged = (first..was.open.max(list.open).0).map(Generation);
-    was.index.0 > 0
-        && was.named == list.named
-        && b.kept.iter().all(|g| kept.contains(g))
-        && judged.all(|g| kept.contains(g))
+fn only_adds(branch: &Branch, retained: &Generations, list: &KeepList) -> bool {
+    let previous = &branch.record.list;
+    let first = previous.open.0.saturating_sub(1).max(Generation::FIRST.0);
+    let mut newly_sealed = (first..previous.open.max(list.open).0).map(Generation);
+    branch.has_list()
+        && previous.named == list.named
+        && branch.retained.iter().all(|generation| retained.contains(generation))
+        && newly_sealed.all(|generation| retained.contains(generation))
 }
 
-impl Store {
-    /// Applies a retention list. It takes effect in memory immediately and is confirmed once it is flushed.
-    pub(crate) fn keep(&mut self, list: KeepList) {
-        if !matches!(self.phase, Phase::Open) || !list.is_possible() {
-            return;
-        }
-        let (branch, index) = (list.branch, list.index);
-        let records = &self.disk().records;
-        let Some(number) = records.branch_number(branch) else {
-            // The branch has no replica here, and any replica placed later is newer than the list.
-            return self.effect(Effect::Kept { branch, index });
-        };
-        let b = &records.branches[number as usize];
-        if index <= b.record.list.index {
-            if index <= b.list_flushed {
-                self.effect(Effect::Kept { branch, index });
-            }
-            return;
-        }
-        let kept = obeyed(b, &list);
-        // Without slots for the retained generations the list is ignored, so nothing is freed. metad will
-        // resend it.
-        if records.windows_lacking(number, &kept) > records.free_slots() {
-            return;
-        }
-        let only_adds = only_adds(b, &kept, &list);
-        let sealed_before = b.record.list.open;
-        let slot = b.slot;
-        let replicas: Vec<u32> = b.replicas.values().copied().collect();
-        let r = &mut self.disk_mut().records.branches[number as usize].record.list;
-        r.index = index;
-        r.open = r.open.max(list.open);
-        r.head = r.head.max(list.head);
-        (r.placed, r.named) = (list.placed, list.named);
-        for window in self.disk_mut().records.set_kept(number, kept) {
-            self.push_slot(branch, window, Then::Nothing);
-        }
-        self.note_completeness(&list, &replicas, sealed_before);
-        self.push_slot(branch, slot, Then::Flushed(Box::new(Answer::Kept { branch, index })));
-        for replica in replicas.into_iter().filter(|_| !only_adds) {
-            self.sweep_all(replica);
-        }
+/// Applies a retention list. It takes effect in memory immediately and is confirmed once it is flushed.
+pub(crate) fn apply(cx: &mut Context, collector: &mut GarbageCollector, list: &KeepList) {
+    if cx.phase != Phase::Running || !list.is_possible() {
+        return;
     }
+    let (id, index) = (list.branch, list.index);
+    let records = &mut cx.disk_mut().records;
+    let Some((branch_index, branch)) = records.branch_index(id).zip(records.branch(id)) else {
+        // The branch has no replica here, and any replica placed later is newer than the list.
+        return cx.emit(Effect::Kept { branch: id, index });
+    };
+    let previous = branch.record.list;
+    if index <= previous.index {
+        if index <= branch.flushed_list {
+            cx.emit(Effect::Kept { branch: id, index });
+        }
+        return;
+    }
+    let retained = retained_after(branch, list);
+    // Without slots for the retained generations the list is ignored, so nothing is freed. metad will resend it.
+    if records.missing_windows(branch_index, &retained) > records.free_slots() {
+        return;
+    }
+    let creates_garbage = !only_adds(branch, &retained, list);
+    let (slot, replicas) = (branch.slot, branch.replica_list());
+    let (open, head) = (previous.open.max(list.open), previous.head.max(list.head));
+    records.branch_mut(id).expect("the branch exists").record.list =
+        ListRecord { index, open, head, placed: list.placed, named: list.named };
+    for window in records.set_retained(branch_index, retained) {
+        cx.queue_slot(id, window, Completion::None);
+    }
+    update_completeness(cx, list, &replicas, previous.open);
+    cx.queue_slot(
+        id,
+        slot,
+        Completion::AfterFlush(Box::new(Deferred::RetentionApplied { branch: id, index })),
+    );
+    if creates_garbage {
+        replicas.into_iter().for_each(|replica| collector.schedule_all(cx, replica));
+    }
+}
 
-    /// Updates which replicas hold every retained view. A replica that falls behind remembers how far it was
-    /// complete.
-    fn note_completeness(&mut self, list: &KeepList, replicas: &[u32], sealed_before: Generation) {
-        let behind: BTreeSet<(ChunkIndex, Incarnation)> = list.behind.iter().copied().collect();
-        for &number in replicas {
-            let r = &mut self.disk_mut().records.replica_mut(number).record;
-            // A replica placed after the list was issued (possible after metad was restored) is not complete
-            // by this list, but keeps the views that it had.
-            let judged = r.incarnation <= list.placed;
-            let whole = judged && !behind.contains(&(r.chunk, r.incarnation));
-            if whole == r.whole {
-                continue;
+/// Updates which replicas hold every retained view. A replica that falls behind keeps the views that were
+/// sealed by the previous list, which are those below `previous_open`.
+fn update_completeness(
+    cx: &mut Context,
+    list: &KeepList,
+    replicas: &[ReplicaIndex],
+    previous_open: Generation,
+) {
+    let behind: BTreeSet<(ChunkIndex, Incarnation)> = list.behind.iter().copied().collect();
+    for &replica in replicas {
+        let Replica { record, slot, .. } = cx.disk_mut().records.replica_mut(replica);
+        // The list cannot vouch for a replica that was placed later, for example by a restored metad.
+        let complete =
+            record.incarnation <= list.placed && !behind.contains(&(record.chunk, record.incarnation));
+        if complete != record.whole {
+            if !complete {
+                record.complete = Generation(previous_open.0.saturating_sub(1));
             }
-            if r.whole {
-                r.complete = Generation(sealed_before.0.saturating_sub(1));
-            }
-            r.whole = whole;
-            let slot = self.disk().records.replica(number).slot;
-            self.push_slot(list.branch, slot, Then::Nothing);
+            record.whole = complete;
+            let slot = *slot;
+            cx.queue_slot(list.branch, slot, Completion::None);
         }
     }
 }
 
 impl Disk {
     /// Returns the generation up to which the replica holds every retained view.
-    pub(crate) fn complete(&self, replica: u32) -> Generation {
-        let r = &self.records.replica(replica).record;
+    pub(crate) fn complete_through(&self, replica: ReplicaIndex) -> Generation {
+        let record = &self.records.replica(replica).record;
         let open = self.records.branch_of(replica).record.list.open;
-        if r.whole { Generation(open.0.saturating_sub(1)) } else { r.complete }
+        if record.whole { Generation(open.0.saturating_sub(1)) } else { record.complete }
     }
     /// Returns true if a reader without a session may read this view. `allow_incomplete` enables a seeded
     /// bug.
-    pub(crate) fn serves(&self, replica: u32, g: Generation, incomplete: bool) -> bool {
-        let b = self.records.branch_of(replica);
-        let sealed = g < b.record.list.open && b.kept.contains(g);
-        sealed && (incomplete || g <= self.complete(replica))
+    pub(crate) fn serves(
+        &self,
+        replica: ReplicaIndex,
+        generation: Generation,
+        allow_incomplete: bool,
+    ) -> bool {
+        let branch = self.records.branch_of(replica);
+        let sealed = generation < branch.record.list.open && branch.retained.contains(generation);
+        sealed && (allow_incomplete || generation <= self.complete_through(replica))
     }
 }

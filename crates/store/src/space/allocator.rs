@@ -1,167 +1,410 @@
-//! Credits: what lets a session write where a new extent may be needed.
+//! The policy for handing out free extents.
 //!
-//! It owns what was asked for and waits. A write in a new generation needs an extent also where the one of an older
-//! generation goes as soon as it is joined (`join`): on a full drive such a write gets one of those that are kept back, or
-//! waits for one to come free. So a snapshot that was deleted leaves a full drive as it found it. Other writes wait for
-//! what was lent that way. A drive that is still freeing extents when the wait is over says so, and the session asks again.
+//! A write that one replica refuses after others accepted it would make that replica stale. Sessions
+//! therefore secure space before they send: a *credit* guarantees one new extent for a write, and a
+//! *reservation* guarantees the extents and record slots for one particular discard.
+//!
+//! Part of the drive is withheld from guests. The *headroom* lies above the configured fill level. Within it,
+//! a small *emergency reserve* is withheld from resyncs too, for writes that must not fail.
+//!
+//! The first write after a snapshot needs a new extent even if the snapshot is already deleted, in which case
+//! the old extent is freed as soon as the two are merged. On a full drive such a write may borrow from the
+//! headroom, so that creating and deleting a snapshot does not make overwrites fail. Other credit requests
+//! wait for borrowed extents to return. If extents are still being freed when that wait times out, the
+//! request is refused with `SpacePending` and the session retries.
+//!
+//! See `docs/internals/consistency.md#full-drives`.
 
+use crate::context::{Context, ReplyTo};
 use crate::event::{Notice, Source};
+use crate::ids::{PhysicalExtent, ReplicaIndex};
 use crate::replica::records::Branch;
-use crate::space::table::{NONE, is_bit};
-use crate::store::Store;
+use crate::space::markers::ZeroPlan;
+use crate::state::Disk;
+use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{Probe, Reply, Scope};
-use proto::{Generation, Refusal, Span, Time, Version};
+use proto::{BlockRange, Generation, Refusal, Span, Time, Version};
 
-/// Credits of a session that has asked for none for so long are given to others, where space is short: it may have ended. If it has not,
-/// its writes are admitted as long as anything is left; where nothing is, that replica is behind.
-const UNUSED: Span = Span::secs(10);
-/// A question waits so long for an extent that is on its way back: less than a session takes for silence.
-const WAIT: Span = Span::millis(500);
+/// When space is short, the credits of a session that has not requested any for this long are revoked,
+/// because the session may have ended. If it has not, its writes are still admitted while any space remains.
+const CREDIT_IDLE_TIMEOUT: Span = Span::secs(10);
+/// How long a credit request waits for extents to be freed. It is shorter than the time after which a session
+/// considers a replica unresponsive.
+const CREDIT_WAIT: Span = Span::millis(500);
+/// How long a reservation lasts. A session sends the discard immediately or not at all.
+const RESERVATION_TIMEOUT: Span = Span::secs(10);
 
-/// A question that waits.
-pub(crate) struct Asked {
-    pub source: Source,
-    token: u64,
+/// The part of the free space that an allocation may use.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Budget {
+    /// One of the branch's credits. Treated as `Emergency` if the credits have been revoked.
+    Credit,
+    /// The redeemed reservation of a discard.
+    Reservation,
+    /// All space that is not promised to others, including the emergency reserve.
+    Emergency,
+    /// Space outside the emergency reserve, for allocations that may fail: resyncs and large overwrites.
+    Spare,
+}
+
+impl Budget {
+    /// Returns the budget for a write or discard without a credit. The emergency reserve is for replicas that
+    /// must accept every write. A resync target does not need it, because its attempt can be aborted.
+    pub fn without_credit(disk: &Disk, replica: ReplicaIndex) -> Budget {
+        if disk.records.replica(replica).attempt.is_some() { Budget::Spare } else { Budget::Emergency }
+    }
+}
+
+/// A session's request for credits, optionally with a probe that describes a write or discard it has ready.
+#[derive(Clone, Copy)]
+pub(crate) struct CreditRequest {
+    to: ReplyTo,
     scope: Scope,
     want: u32,
     probe: Option<Probe>,
-    until: Time,
+    /// The time after which the request no longer waits for space.
+    deadline: Time,
 }
 
-impl Store {
-    /// Credits for new extents, and whether a range could be written without any.
-    pub(crate) fn credit(
-        &mut self,
-        source: Source,
-        token: u64,
-        scope: &Scope,
-        want: u32,
-        probe: Option<Probe>,
-    ) -> Result<(), Refusal> {
-        let until = self.now + WAIT;
-        self.credit_until(source, token, scope, (want, probe), until)
+impl CreditRequest {
+    pub fn new(to: ReplyTo, scope: Scope, want: u32, probe: Option<Probe>, now: Time) -> CreditRequest {
+        CreditRequest { to, scope, want, probe, deadline: now + CREDIT_WAIT }
+    }
+}
+
+/// Space set aside for a discard that a session is about to send.
+struct Reservation {
+    source: Source,
+    replica: ReplicaIndex,
+    generation: Generation,
+    range: BlockRange,
+    extents: u64,
+    slots: usize,
+    expires: Time,
+}
+
+/// Accounts for credits and reservations, and decides which allocations may proceed.
+pub(crate) struct Allocator {
+    /// The sum of all branches' credits.
+    credits: u64,
+    reservations: Vec<Reservation>,
+    /// Credit requests that are waiting for extents to be freed.
+    waiting: Vec<CreditRequest>,
+    /// Until this time, extents borrowed from the headroom are expected to return.
+    borrowed_until: Time,
+    /// True from a `SpaceLow` notice until space has recovered.
+    space_low: bool,
+    /// The fill level in percent at which guests get no new space.
+    full_percent: u8,
+}
+
+fn emergency_reserve(disk: &Disk) -> u64 {
+    u64::from(disk.layout.extents / 128).clamp(2, 1024)
+}
+
+fn free_extents(disk: &Disk) -> u64 {
+    u64::from(disk.table.free_count())
+}
+
+/// Returns true if a write to this extent in `generation` would let a merge free the extent's current
+/// physical extent, because no retained view lies between the two.
+fn write_frees_older(disk: &Disk, replica: ReplicaIndex, extent: u32, generation: Generation) -> bool {
+    let branch = disk.records.branch_of(replica);
+    let (list, newest) = (branch.record.list, disk.newest(replica, extent));
+    // A list that predates `generation` may also lack a snapshot before it.
+    if newest.is_none() || newest.is_marker() || !list.named || generation > list.head {
+        return false;
+    }
+    let old = disk.table.get(newest).generation;
+    old < list.open
+        && !branch.has_view_between(old, generation)
+        && disk.records.replica(replica).attempt.is_none()
+}
+
+impl Allocator {
+    pub fn new() -> Allocator {
+        Allocator {
+            credits: 0,
+            reservations: Vec::new(),
+            waiting: Vec::new(),
+            borrowed_until: Time::ZERO,
+            space_low: false,
+            full_percent: proto::limits::FULL_PERCENT_DEFAULT,
+        }
     }
 
-    fn credit_until(
+    pub fn set_full_percent(&mut self, percent: u8) {
+        self.full_percent = percent.min(100);
+    }
+
+    pub fn credits(&self) -> u64 {
+        self.credits
+    }
+
+    pub fn is_space_low(&self) -> bool {
+        self.space_low
+    }
+
+    /// Returns the number of free extents for which guests get no credits.
+    pub fn headroom(&self, disk: &Disk) -> u64 {
+        emergency_reserve(disk).max(u64::from(disk.layout.extents) * u64::from(100 - self.full_percent) / 100)
+    }
+
+    /// Returns the number of free extents that are promised as credits or reservations.
+    pub fn committed(&self, now: Time) -> u64 {
+        self.credits + self.reserved_extents(now)
+    }
+
+    fn active_reservations(&self, now: Time) -> impl Iterator<Item = &Reservation> {
+        self.reservations.iter().filter(move |reservation| reservation.expires > now)
+    }
+
+    fn reserved_extents(&self, now: Time) -> u64 {
+        self.active_reservations(now).map(|reservation| reservation.extents).sum()
+    }
+
+    fn available_to_guests(&self, cx: &Context) -> u64 {
+        free_extents(cx.disk()).saturating_sub(self.committed(cx.now) + self.headroom(cx.disk()))
+    }
+
+    /// Reserves a physical extent if the budget allows it. The caller links the extent into its chain.
+    pub fn reserve(
         &mut self,
-        source: Source,
-        token: u64,
-        scope: &Scope,
-        (want, probe): (u32, Option<Probe>),
-        until: Time,
+        cx: &mut Context,
+        replica: ReplicaIndex,
+        extent: u32,
+        generation: Generation,
+        budget: Budget,
+    ) -> Option<PhysicalExtent> {
+        let committed = self.committed(cx.now);
+        let disk = cx.disk_mut();
+        let spends_credit = budget == Budget::Credit && disk.records.branch_of(replica).credits > 0;
+        let withheld = match budget {
+            Budget::Credit if spends_credit => 0,
+            Budget::Reservation => 0,
+            Budget::Credit | Budget::Emergency => committed,
+            Budget::Spare => committed + emergency_reserve(disk),
+        };
+        if free_extents(disk) <= withheld {
+            return None;
+        }
+        if spends_credit {
+            self.credits -= 1;
+            disk.records.branch_of_mut(replica).credits -= 1;
+        }
+        disk.table.reserve(replica, extent, generation)
+    }
+
+    /// Responds to a credit request, or queues it if space is about to be freed. `gc_freeing` is true if the
+    /// garbage collector is working on extents that it will free.
+    pub fn request_credits(
+        &mut self,
+        cx: &mut Context,
+        request: CreditRequest,
+        gc_freeing: bool,
     ) -> Result<(), Refusal> {
-        self.check_epoch(scope)?;
-        let (mut allocated, mut returns) = (false, false);
-        if let Some(p) = probe {
-            let replica = self.check_replica(scope)?;
-            if p.range.end() > self.chunk_blocks(replica) {
-                return Err(Refusal::Invalid);
-            }
-            let mut extents = p.range.extent()..p.range.end().div_ceil(16);
-            allocated = match p.zero {
-                true => self.promise(source, replica, p.generation, p.range),
-                false => extents.clone().all(|e| self.disk().find(replica, e, p.generation).is_some()),
-            };
-            returns = !p.zero && !allocated && extents.all(|e| self.gives_back(replica, e, p.generation));
+        let CreditRequest { to, scope, want, probe, .. } = request;
+        let (now, holder) = (cx.now, (to.source, scope.epoch));
+        cx.disk().check_epoch(&scope, cx.bugs())?;
+        let (allocated, frees_older) =
+            probe.map_or(Ok((false, false)), |probe| self.evaluate_probe(cx, to.source, &scope, probe))?;
+        self.revoke_credits(cx, |branch| {
+            branch.record.branch == scope.branch && branch.credit_holder != holder
+        });
+        if self.available_to_guests(cx) < u64::from(want) * 4 {
+            self.revoke_credits(cx, |branch| {
+                branch.record.branch != scope.branch
+                    && now.since(branch.last_credit_request) > CREDIT_IDLE_TIMEOUT
+            });
         }
-        self.void_credits(|b| b.record.branch == scope.branch && b.creditor != (source, scope.epoch));
-        let free = u64::from(self.disk().table.free_count());
-        let mut spare = self.spare_for_guests();
-        if spare < u64::from(want) * 4 {
-            let now = self.now;
-            self.void_credits(|b| b.record.branch != scope.branch && now.since(b.credited) > UNUSED);
-            spare = self.spare_for_guests();
-        }
+        let (free, available) = (free_extents(cx.disk()), self.available_to_guests(cx));
         let granted = if allocated {
-            // An overwrite needs none, but with one its session need not ask for the next. Half is left to those who do need one.
-            u32::from(want > 0 && spare > 0 && self.credits < free / 2)
+            // An overwrite needs no credit, but having one saves its session the next probe. Half of the
+            // free space stays available for writes that do need one.
+            u32::from(want > 0 && available > 0 && self.credits < free / 2)
         } else if probe.is_some() {
-            // For a write that is there already: it is refused only if the drive is full, not because others hold a stock.
-            let (promised, reserve) = (self.promised(), self.reserve());
-            let full = promised + if returns { 0 } else { self.kept_back() };
-            let taken = self.credits + promised + reserve;
-            let enough = |free: u64| want > 0 && free > full && free > taken;
-            let soon = u64::from(self.disk().table.free_soon());
-            let lent = self.now < self.lent_until;
-            let freeing = self.sweeper.frees() || enough(soon);
-            if want > 0 && !enough(free) && !self.bugs().refuse_freed {
-                if (returns || lent || freeing) && self.now < until {
-                    self.asked.push(Asked { source, token, scope: *scope, want, probe, until });
-                    return Ok(());
-                } else if lent || freeing {
-                    return Err(Refusal::SpacePending);
-                }
-            }
-            if returns && enough(free) {
-                self.lent_until = self.now + WAIT;
-            }
-            u32::from(enough(free))
+            let Some(granted) = self.grant_for_write(cx, request, frees_older, gc_freeing)? else {
+                return Ok(());
+            };
+            granted
         } else {
-            // Never all that is left: other sessions ask too, and what a resync pulls takes no credit. All stocks together are
-            // at most a quarter of what is free: those that nobody spends would starve the others.
-            let most = spare.div_ceil(4).min((free / 4).saturating_sub(self.credits));
-            u32::try_from(most).unwrap_or(u32::MAX).min(want)
+            // Credits in advance. Other sessions and resyncs need space too, so one request gets at most a
+            // quarter of what is available, and all unspent credits stay below a quarter of the free space.
+            let limit = available.div_ceil(4).min((free / 4).saturating_sub(self.credits));
+            u32::try_from(limit).unwrap_or(u32::MAX).min(want)
         };
         self.credits += u64::from(granted);
-        let now = self.now;
-        let b = self.disk_mut().records.branch_mut(scope.branch).ok_or(Refusal::UnknownReplica)?;
-        b.credits += u64::from(granted);
-        (b.creditor, b.credited) = ((source, scope.epoch), now);
+        let branch = cx.disk_mut().records.branch_mut(scope.branch).ok_or(Refusal::UnknownReplica)?;
+        branch.credits += u64::from(granted);
+        (branch.credit_holder, branch.last_credit_request) = (holder, now);
         if granted < want && !allocated && !std::mem::replace(&mut self.space_low, true) {
-            self.notice(Notice::SpaceLow { free_extents: free });
-        } else if spare > 2 * self.kept_back() {
-            // Said again when it comes again.
+            cx.notice(Notice::SpaceLow { free_extents: free });
+        } else if available > 2 * self.headroom(cx.disk()) {
             self.space_low = false;
         }
-        self.reply(source, token, scope.branch, Reply::Credit { granted, allocated });
+        cx.reply(to, Reply::Credit { granted, allocated });
         Ok(())
     }
 
-    fn spare_for_guests(&self) -> u64 {
-        let free = u64::from(self.disk().table.free_count());
-        free.saturating_sub(self.credits + self.promised() + self.kept_back())
-    }
-
-    /// What an extent has in an older generation goes once this generation has a home: no kept view tells them apart. (A list
-    /// that does not know the generation may not know a snapshot before it.)
-    fn gives_back(&self, replica: u32, extent: u32, generation: Generation) -> bool {
-        let disk = self.disk();
-        let b = disk.records.branch_of(replica);
-        let list = b.record.list;
-        let newest = disk.records.replica(replica).index.get(extent);
-        if newest == NONE || is_bit(newest) || !list.named || generation > list.head {
-            return false;
+    /// Returns whether the probed operation can proceed without a credit, and if not, whether each extent
+    /// that it allocates will free an older one. For a discard this makes the reservation.
+    fn evaluate_probe(
+        &mut self,
+        cx: &Context,
+        source: Source,
+        scope: &Scope,
+        probe: Probe,
+    ) -> Result<(bool, bool), Refusal> {
+        let (disk, Probe { generation, range, zero }) = (cx.disk(), probe);
+        let replica = disk.check_replica(scope)?;
+        if range.end() > disk.chunk_blocks(replica) {
+            return Err(Refusal::Invalid);
         }
-        let old = disk.table.get(newest).generation;
-        let apart = b.kept.at_or_above(old).is_some_and(|view| view < generation);
-        old < list.open && !apart && disk.records.replica(replica).attempt.is_none()
+        if zero {
+            return Ok((self.reserve_for_discard(cx, source, replica, generation, range), false));
+        }
+        let mut extents = range.extent()..range.end().div_ceil(BLOCKS_PER_EXTENT);
+        let allocated = extents.clone().all(|extent| disk.find(replica, extent, generation).is_some());
+        Ok((
+            allocated,
+            !allocated && extents.all(|extent| write_frees_older(disk, replica, extent, generation)),
+        ))
     }
 
-    pub(crate) fn credit_deadline(&self) -> Time {
-        self.asked.iter().map(|a| a.until).min().unwrap_or(Time::FAR)
+    /// Decides on one credit for a write that a guest is waiting for. Returns `None` if the request was
+    /// queued. The credit is denied only if the drive is full, not because others hold credits in advance.
+    fn grant_for_write(
+        &mut self,
+        cx: &Context,
+        request: CreditRequest,
+        frees_older: bool,
+        gc_freeing: bool,
+    ) -> Result<Option<u32>, Refusal> {
+        let disk = cx.disk();
+        let full_at = self.reserved_extents(cx.now) + if frees_older { 0 } else { self.headroom(disk) };
+        let promised = self.committed(cx.now) + emergency_reserve(disk);
+        let suffices = |free: u64| request.want > 0 && free > full_at && free > promised;
+        let granted = suffices(free_extents(disk));
+        if request.want > 0 && !granted && !cx.bugs().refuse_freed {
+            let space_pending =
+                cx.now < self.borrowed_until || gc_freeing || suffices(u64::from(disk.table.free_soon()));
+            if (frees_older || space_pending) && cx.now < request.deadline {
+                self.waiting.push(request);
+                return Ok(None);
+            } else if space_pending {
+                return Err(Refusal::SpacePending);
+            }
+        }
+        if frees_older && granted {
+            self.borrowed_until = cx.now + CREDIT_WAIT;
+        }
+        Ok(Some(u32::from(granted)))
     }
-    /// Asks again for those that wait: extents may have come free, or it is time to say no.
-    pub(crate) fn push_credits(&mut self) {
-        if self.asked.is_empty() {
+
+    pub fn deadline(&self) -> Time {
+        self.waiting.iter().map(|request| request.deadline).min().unwrap_or(Time::FAR)
+    }
+
+    /// Evaluates the waiting credit requests again, because space may be free or their time may be up.
+    pub fn retry_waiting(&mut self, cx: &mut Context, gc_freeing: bool) {
+        if self.waiting.is_empty() {
             return;
         }
-        // What was freed can be taken once that is flushed.
-        let journal = &self.disk().journal;
-        self.flusher.wanted |= journal.applied > journal.flushed;
-        for a in std::mem::take(&mut self.asked) {
-            if let Err(refusal) = self.credit_until(a.source, a.token, &a.scope, (a.want, a.probe), a.until) {
-                let version = Version::ZERO;
-                self.reply(a.source, a.token, a.scope.branch, Reply::Refused { refusal, version });
+        // Freed extents become available only after a flush.
+        cx.flusher.request_if(cx.disk().journal.applied > cx.disk().journal.flushed);
+        for request in std::mem::take(&mut self.waiting) {
+            if let Err(refusal) = self.request_credits(cx, request, gc_freeing) {
+                cx.refuse(request.to, refusal, Version::ZERO);
             }
         }
     }
 
-    /// What was granted on a connection that is gone is nobody's: its session asks anew.
-    pub(crate) fn void_credits(&mut self, whose: impl Fn(&Branch) -> bool) {
-        let mut void = 0;
-        for (_, b) in self.disk_mut().records.branches.iter_mut().filter(|(_, b)| whose(b)) {
-            void += std::mem::take(&mut b.credits);
+    fn revoke_credits(&mut self, cx: &mut Context, matches: impl Fn(&Branch) -> bool) {
+        for branch in cx.disk_mut().records.branches_mut().filter(|branch| matches(branch)) {
+            self.revoke_branch_credits(branch);
         }
-        self.credits -= void;
+    }
+
+    pub fn revoke_branch_credits(&mut self, branch: &mut Branch) {
+        self.credits -= std::mem::take(&mut branch.credits);
+    }
+
+    pub fn cancel_reservations(&mut self, replicas: &[ReplicaIndex]) {
+        self.reservations.retain(|reservation| !replicas.contains(&reservation.replica));
+    }
+
+    /// Revokes everything granted on a closed connection. Its session requests credits again after reconnecting.
+    pub fn on_source_closed(&mut self, cx: &mut Context, source: Source) {
+        self.revoke_credits(cx, |branch| branch.credit_holder.0 == source);
+        self.reservations.retain(|reservation| reservation.source != source);
+        self.waiting.retain(|request| request.to.source != source);
+    }
+
+    /// Returns true if there are enough record slots and memory to give these extents zero markers.
+    pub fn can_add_markers(
+        &self,
+        cx: &Context,
+        replica: ReplicaIndex,
+        generation: Generation,
+        extents: &[u32],
+    ) -> bool {
+        let records = &cx.disk().records;
+        let reserved: usize = self.active_reservations(cx.now).map(|reservation| reservation.slots).sum();
+        // A quarter of all slots stays available for branches, replicas and retention windows.
+        let withheld = (records.slots() as usize / 4).max(records.spare_slots()) + reserved;
+        cx.disk().marker_slots_needed(replica, generation, extents)
+            <= records.free_slots().saturating_sub(withheld)
+            && cx.disk().has_memory_for_markers(extents.len())
+    }
+
+    /// Reserves the space for a discard, replacing overlapping reservations. Returns false if there is not enough.
+    fn reserve_for_discard(
+        &mut self,
+        cx: &Context,
+        source: Source,
+        replica: ReplicaIndex,
+        generation: Generation,
+        range: BlockRange,
+    ) -> bool {
+        let (disk, now) = (cx.disk(), cx.now);
+        self.reservations
+            .retain(|old| old.expires > now && !(old.replica == replica && old.range.overlaps(range)));
+        let ZeroPlan { partial, whole, .. } = disk.plan_zero(replica, generation, range);
+        let (extents, slots) = if self.can_add_markers(cx, replica, generation, &whole) {
+            (partial.len() as u64, disk.marker_slots_needed(replica, generation, &whole))
+        } else {
+            ((partial.len() + whole.len()) as u64, 0)
+        };
+        // Half of the emergency reserve stays available for the rewrites of session recovery.
+        if extents > 0 && free_extents(disk) < self.committed(now) + emergency_reserve(disk) / 2 + extents {
+            return false;
+        }
+        if extents > 0 || slots > 0 {
+            let expires = now + RESERVATION_TIMEOUT;
+            self.reservations.push(Reservation {
+                source,
+                replica,
+                generation,
+                range,
+                extents,
+                slots,
+                expires,
+            });
+        }
+        true
+    }
+
+    /// Removes the reservation for exactly this discard, and returns the number of extents that it held.
+    pub fn redeem_reservation(
+        &mut self,
+        replica: ReplicaIndex,
+        generation: Generation,
+        range: BlockRange,
+    ) -> u64 {
+        let matches = |r: &Reservation| (r.replica, r.range, r.generation) == (replica, range, generation);
+        self.reservations
+            .iter()
+            .position(matches)
+            .map_or(0, |index| self.reservations.swap_remove(index).extents)
     }
 }

@@ -2,5 +2,6 @@
 
 pub mod allocator;
 pub mod markers;
+pub mod reclaim;
 pub mod table;
 pub mod usage;

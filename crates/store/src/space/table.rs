@@ -13,73 +13,61 @@
 //! - A freed extent is reallocated only after that flush, and only when no I/O on it is in flight.
 
 use crate::format::page::States;
+use crate::ids::{PhysicalExtent, ReplicaIndex};
 use proto::{Epoch, Generation, Map, Version};
 use slab::Slab;
 use std::collections::VecDeque;
 
-/// Number of a physical extent.
-pub type Px = u32;
-/// No extent.
-pub const NONE: u32 = u32::MAX;
-/// Numbers from here on are those of bits. (A drive has fewer extents.)
-const BITS: Px = 1 << 31;
-
-/// It is a whole zero extent: it has no place on the drive.
-#[must_use]
-pub const fn is_bit(px: Px) -> bool {
-    px >= BITS && px != NONE
-}
-
 /// The allocation state of a physical extent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Use {
+pub enum Allocation {
     Free,
     /// Set aside for an admitted write that has not been applied yet.
     Reserved,
     /// Allocated by an applied entry that is not flushed. The table page still shows the extent as free.
-    Fresh,
+    Unflushed,
     /// Allocated by a flushed entry.
     Owned,
     /// Freed by an entry that is not flushed. The table page still shows the extent as owned.
     Freed,
     /// Allocated and freed again, with neither entry flushed. The table page shows the extent as free.
-    FreshFreed,
+    UnflushedFreed,
     /// Durably freed, but a read or write of the extent is still in flight.
-    Limbo,
+    Draining,
     /// The entry is a zero marker and has no space on the drive.
-    Bit,
+    Marker,
 }
 
 /// The table entry of a physical extent or zero marker.
 #[derive(Clone, Copy, Debug)]
-pub struct Extent {
-    pub sums: [u32; 16],
+pub struct TableEntry {
+    pub checksums: [u32; 16],
     pub states: States,
     /// The replica that owns the extent.
-    pub replica: u32,
+    pub replica: ReplicaIndex,
     pub generation: Generation,
     epoch: Epoch,
     /// The sequence number of the version, split in two so that the entry needs only 4-byte alignment.
     seq: [u32; 2],
     /// The next entry in the chain, which belongs to an older generation or is this generation's zero marker.
-    pub next: Px,
+    pub older: PhysicalExtent,
     /// Index of the logical extent within the chunk, which has at most 65,536 extents.
     pub extent: u16,
-    pub usage: Use,
+    pub allocation: Allocation,
 }
-const _: () = assert!(size_of::<Extent>() <= 96);
+const _: () = assert!(size_of::<TableEntry>() <= 96);
 
-impl Extent {
-    const FREE: Extent = Extent {
-        sums: [0; 16],
+impl TableEntry {
+    const FREE: TableEntry = TableEntry {
+        checksums: [0; 16],
         states: States(0),
-        replica: NONE,
+        replica: ReplicaIndex::NONE,
         generation: Generation(0),
         epoch: Epoch(0),
         seq: [0; 2],
-        next: NONE,
+        older: PhysicalExtent::NONE,
         extent: 0,
-        usage: Use::Free,
+        allocation: Allocation::Free,
     };
     #[must_use]
     pub fn version(&self) -> Version {
@@ -91,23 +79,29 @@ impl Extent {
         self.epoch = v.epoch;
         self.seq = [half(0), half(4)];
     }
+    /// Converts the index of a block within this extent to its index within the chunk.
+    #[must_use]
+    pub fn chunk_block(&self, block: u32) -> u32 {
+        u32::from(self.extent) * proto::limits::BLOCKS_PER_EXTENT + block
+    }
+
     /// Returns true if a table page written now must show the extent as owned.
     #[must_use]
     pub fn in_page(&self) -> bool {
-        matches!(self.usage, Use::Owned | Use::Freed)
+        matches!(self.allocation, Allocation::Owned | Allocation::Freed)
     }
 }
 
 /// Counts the I/Os in flight on an extent, in total and per block.
 #[derive(Default)]
-struct Busy {
+struct Pins {
     all: u32,
     blocks: [u32; proto::limits::BLOCKS_PER_EXTENT as usize],
 }
 
 /// A zero marker.
-struct Bit {
-    entry: Extent,
+struct Marker {
+    entry: TableEntry,
     /// The batch that last set the marker.
     seq: u64,
 }
@@ -119,8 +113,8 @@ const SEGMENT: usize = 1024;
 pub struct Table {
     count: u32,
     /// A segment is `None` if all its extents are free.
-    segments: Vec<Option<Box<[Extent; SEGMENT]>>>,
-    bits: Slab<Bit>,
+    segments: Vec<Option<Box<[TableEntry; SEGMENT]>>>,
+    markers: Slab<Marker>,
     /// A bitmap of the extents that can be allocated.
     free: Vec<u64>,
     free_count: u32,
@@ -128,21 +122,29 @@ pub struct Table {
     cursor: usize,
     /// The high-water mark: as far as is known, extents beyond this many words of `free` were never
     /// allocated.
-    used: usize,
+    high_water: usize,
     /// Extents allocated by unflushed entries, each with its batch, in journal order.
-    fresh: VecDeque<(u64, Px)>,
+    unflushed: VecDeque<(u64, PhysicalExtent)>,
     /// Extents freed by unflushed entries, each with its batch, in journal order.
-    freed: VecDeque<(u64, Px)>,
+    freed: VecDeque<(u64, PhysicalExtent)>,
     /// Extents with reads or writeback in flight.
-    busy: Map<Px, Busy>,
+    pins: Map<PhysicalExtent, Pins>,
     /// Free extents that must not be allocated, and the batch that the journal's tail must reach to release
     /// them. See [`Table::quarantine`].
-    void: (Vec<Px>, u64),
+    quarantined: (Vec<PhysicalExtent>, u64),
 }
 
-fn free_segment() -> Box<[Extent; SEGMENT]> {
-    let entries = vec![Extent::FREE; SEGMENT].into_boxed_slice();
-    entries.try_into().unwrap_or_else(|_| unreachable!("of that length"))
+fn marker_key(marker: PhysicalExtent) -> usize {
+    marker.index() - PhysicalExtent::FIRST_MARKER.index()
+}
+
+fn marker_with_key(key: usize) -> PhysicalExtent {
+    PhysicalExtent::new(PhysicalExtent::FIRST_MARKER.index() + key)
+}
+
+fn free_segment() -> Box<[TableEntry; SEGMENT]> {
+    let entries = vec![TableEntry::FREE; SEGMENT].into_boxed_slice();
+    entries.try_into().unwrap_or_else(|_| unreachable!("the vector has SEGMENT entries"))
 }
 
 impl Table {
@@ -152,15 +154,15 @@ impl Table {
         Table {
             count: extents,
             segments: vec![None; n.div_ceil(SEGMENT)],
-            bits: Slab::new(),
+            markers: Slab::new(),
             free: vec![0; n.div_ceil(64)],
             free_count: 0,
             cursor: 0,
-            used: 0,
-            fresh: VecDeque::new(),
+            high_water: 0,
+            unflushed: VecDeque::new(),
             freed: VecDeque::new(),
-            busy: Map::default(),
-            void: (Vec::new(), 0),
+            pins: Map::default(),
+            quarantined: (Vec::new(), 0),
         }
     }
     /// Returns the number of physical extents.
@@ -169,64 +171,70 @@ impl Table {
         self.count
     }
     #[must_use]
-    pub fn get(&self, px: Px) -> &Extent {
-        if px >= BITS {
-            return &self.bits[(px - BITS) as usize].entry;
+    pub fn get(&self, physical: PhysicalExtent) -> &TableEntry {
+        if physical >= PhysicalExtent::FIRST_MARKER {
+            return &self.markers[marker_key(physical)].entry;
         }
-        match &self.segments[px as usize / SEGMENT] {
-            Some(s) => &s[px as usize % SEGMENT],
-            None => &Extent::FREE,
+        match &self.segments[physical.index() / SEGMENT] {
+            Some(s) => &s[physical.index() % SEGMENT],
+            None => &TableEntry::FREE,
         }
     }
-    pub fn get_mut(&mut self, px: Px) -> &mut Extent {
-        if px >= BITS {
-            return &mut self.bits[(px - BITS) as usize].entry;
+    pub fn get_mut(&mut self, physical: PhysicalExtent) -> &mut TableEntry {
+        if physical >= PhysicalExtent::FIRST_MARKER {
+            return &mut self.markers[marker_key(physical)].entry;
         }
-        let segment = &mut self.segments[px as usize / SEGMENT];
-        &mut segment.get_or_insert_with(free_segment)[px as usize % SEGMENT]
+        let segment = &mut self.segments[physical.index() / SEGMENT];
+        &mut segment.get_or_insert_with(free_segment)[physical.index() % SEGMENT]
     }
     /// Returns the bytes of memory that the segments occupy.
     #[cfg(test)]
     fn memory(&self) -> usize {
-        self.segments.iter().flatten().count() * size_of::<[Extent; SEGMENT]>()
+        self.segments.iter().flatten().count() * size_of::<[TableEntry; SEGMENT]>()
     }
     /// Returns the number of zero markers.
     #[must_use]
-    pub fn bits(&self) -> usize {
-        self.bits.len()
+    pub fn marker_count(&self) -> usize {
+        self.markers.len()
     }
     /// Returns all zero markers.
-    pub fn all_bits(&self) -> impl Iterator<Item = Px> + '_ {
-        self.bits.iter().map(|(i, _)| BITS + u32::try_from(i).expect("far fewer than numbers"))
+    pub fn markers(&self) -> impl Iterator<Item = PhysicalExtent> + '_ {
+        self.markers.iter().map(|(i, _)| marker_with_key(i))
     }
     /// Returns true unless `physical` refers to a zero marker that has been removed.
     #[must_use]
-    pub fn is_there(&self, px: Px) -> bool {
-        px < BITS || self.bits.contains((px - BITS) as usize)
+    pub fn exists(&self, physical: PhysicalExtent) -> bool {
+        physical < PhysicalExtent::FIRST_MARKER || self.markers.contains(marker_key(physical))
     }
     /// Creates a zero marker that batch `seq` set. The caller links it into its chain.
-    pub fn add_bit(&mut self, replica: u32, extent: u32, generation: Generation, seq: u64) -> Px {
-        let entry = Extent {
+    pub fn add_marker(
+        &mut self,
+        replica: ReplicaIndex,
+        extent: u32,
+        generation: Generation,
+        seq: u64,
+    ) -> PhysicalExtent {
+        let entry = TableEntry {
             states: States::ALL_ZERO,
             replica,
             generation,
             extent: u16::try_from(extent).expect("a chunk has at most 65,536 extents"),
-            usage: Use::Bit,
-            ..Extent::FREE
+            allocation: Allocation::Marker,
+            ..TableEntry::FREE
         };
-        BITS + u32::try_from(self.bits.insert(Bit { entry, seq })).expect("far fewer than numbers")
+        marker_with_key(self.markers.insert(Marker { entry, seq }))
     }
     /// Removes a zero marker that is no longer linked.
-    pub fn remove_bit(&mut self, px: Px) {
-        self.bits.remove((px - BITS) as usize);
+    pub fn remove_marker(&mut self, physical: PhysicalExtent) {
+        self.markers.remove(marker_key(physical));
     }
     /// Returns the batch that last set a zero marker.
     #[must_use]
-    pub fn bit_seq(&self, px: Px) -> u64 {
-        self.bits[(px - BITS) as usize].seq
+    pub fn marker_seq(&self, physical: PhysicalExtent) -> u64 {
+        self.markers[marker_key(physical)].seq
     }
-    pub fn set_bit_seq(&mut self, px: Px, seq: u64) {
-        self.bits[(px - BITS) as usize].seq = seq;
+    pub fn set_marker_seq(&mut self, physical: PhysicalExtent, seq: u64) {
+        self.markers[marker_key(physical)].seq = seq;
     }
     /// Returns the number of extents that can be allocated now.
     #[must_use]
@@ -236,7 +244,7 @@ impl Table {
     /// Returns the number of extents that can be allocated now or after the next flush.
     #[must_use]
     pub fn free_soon(&self) -> u32 {
-        self.free_count + u32::try_from(self.freed.len()).expect("at most all extents")
+        self.free_count + u32::try_from(self.freed.len()).expect("bounded by the extent count")
     }
 
     /// Builds the free list after replay from all extents without an owner.
@@ -245,7 +253,7 @@ impl Table {
         self.free_count = 0;
         for (segment, words) in self.free.chunks_mut(SEGMENT / 64).enumerate() {
             if self.segments[segment].is_none() {
-                let first = u32::try_from(segment * SEGMENT).expect("fewer than extents");
+                let first = u32::try_from(segment * SEGMENT).expect("bounded by the extent count");
                 let n = (self.count - first).min(1024);
                 words.fill(u64::MAX);
                 if !n.is_multiple_of(64) {
@@ -256,12 +264,12 @@ impl Table {
         }
         let taken = (0..self.segments.len()).filter(|s| self.segments[*s].is_some());
         for segment in taken.collect::<Vec<_>>() {
-            let first = u32::try_from(segment * SEGMENT).expect("fewer than extents");
-            for px in first..(first + 1024).min(self.count) {
-                if self.get(px).usage == Use::Free {
-                    self.put_free(px);
+            let first = u32::try_from(segment * SEGMENT).expect("bounded by the extent count");
+            for physical in (first..(first + 1024).min(self.count)).map(PhysicalExtent) {
+                if self.get(physical).allocation == Allocation::Free {
+                    self.put_free(physical);
                 } else {
-                    self.used = px as usize / 64 + 1;
+                    self.high_water = physical.index() / 64 + 1;
                 }
             }
         }
@@ -269,38 +277,38 @@ impl Table {
     /// Withholds the free ones among `extents` from allocation until the journal's tail reaches batch
     /// `until`. Entries before that batch refer to them although they never owned them, and a later replay
     /// would otherwise claim them.
-    pub fn keep_void(&mut self, mut extents: Vec<Px>, until: u64) {
-        extents.retain(|px| self.free[*px as usize / 64] >> (px % 64) & 1 == 1);
-        for px in &extents {
-            self.free[*px as usize / 64] &= !(1 << (px % 64));
+    pub fn quarantine(&mut self, mut extents: Vec<PhysicalExtent>, until: u64) {
+        extents.retain(|physical| self.free[physical.index() / 64] >> (physical.0 % 64) & 1 == 1);
+        for physical in &extents {
+            self.free[physical.index() / 64] &= !(1 << (physical.0 % 64));
         }
-        self.free_count -= u32::try_from(extents.len()).expect("at most all extents");
-        self.void = (extents, until);
+        self.free_count -= u32::try_from(extents.len()).expect("bounded by the extent count");
+        self.quarantined = (extents, until);
     }
     /// Returns the number of quarantined extents.
     #[must_use]
-    pub fn void_count(&self) -> u32 {
-        u32::try_from(self.void.0.len()).expect("at most all extents")
+    pub fn quarantined_count(&self) -> u32 {
+        u32::try_from(self.quarantined.0.len()).expect("bounded by the extent count")
     }
     /// Releases the quarantined extents if the journal's tail, now at batch `tail`, has passed their entries.
-    pub fn tail_moved(&mut self, tail: u64) {
-        if tail >= self.void.1 {
-            std::mem::take(&mut self.void.0).into_iter().for_each(|px| self.put_free(px));
+    pub fn on_tail_moved(&mut self, tail: u64) {
+        if tail >= self.quarantined.1 {
+            std::mem::take(&mut self.quarantined.0).into_iter().for_each(|physical| self.put_free(physical));
         }
     }
     /// Returns all extents below the high-water mark, which include all owned extents.
     #[must_use]
-    pub fn end(&self) -> Px {
-        u32::try_from(self.used * 64).expect("fewer than extents").min(self.count)
+    pub fn used_extents(&self) -> impl Iterator<Item = PhysicalExtent> + use<> {
+        (0..(self.high_water * 64).min(self.count as usize)).map(PhysicalExtent::new)
     }
-    fn put_free(&mut self, px: Px) {
-        self.free[px as usize / 64] |= 1 << (px % 64);
+    fn put_free(&mut self, physical: PhysicalExtent) {
+        self.free[physical.index() / 64] |= 1 << (physical.0 % 64);
         self.free_count += 1;
-        let segment = &mut self.segments[px as usize / SEGMENT];
+        let segment = &mut self.segments[physical.index() / SEGMENT];
         let Some(entries) = segment else { return };
-        entries[px as usize % SEGMENT] = Extent::FREE;
-        let first = px as usize / SEGMENT * (SEGMENT / 64);
-        if self.free[px as usize / 64] == u64::MAX
+        entries[physical.index() % SEGMENT] = TableEntry::FREE;
+        let first = physical.index() / SEGMENT * (SEGMENT / 64);
+        if self.free[physical.index() / 64] == u64::MAX
             && self.free[first..].iter().take(SEGMENT / 64).all(|w| *w == u64::MAX)
         {
             *segment = None;
@@ -312,119 +320,131 @@ impl Table {
     /// The search continues from the last allocation, so that data written together is stored together.
     /// Extents above the high-water mark stay untouched while a quarter of those below it are free. This
     /// leaves an SSD more spare area and keeps a sparse file small.
-    pub fn reserve(&mut self, replica: u32, extent: u32, generation: Generation) -> Option<Px> {
+    pub fn reserve(
+        &mut self,
+        replica: ReplicaIndex,
+        extent: u32,
+        generation: Generation,
+    ) -> Option<PhysicalExtent> {
         let words = self.free.len();
         let next = |from: usize| (0..=words).map(|i| (from + i) % words).find(|w| self.free[*w] != 0);
         let mut at = next(self.cursor)?;
-        if at >= self.used {
-            let never = self.free.len() * 64 - self.used * 64;
-            if self.free_count as usize >= never + self.used * 16 {
+        if at >= self.high_water {
+            let untouched = self.free.len() * 64 - self.high_water * 64;
+            if self.free_count as usize >= untouched + self.high_water * 16 {
                 at = next(0)?;
             }
-            self.used = self.used.max(at + 1);
+            self.high_water = self.high_water.max(at + 1);
         }
         let bit = self.free[at].trailing_zeros();
         self.free[at] &= self.free[at] - 1;
         self.cursor = at;
         self.free_count -= 1;
-        let px = u32::try_from(at).expect("fewer than extents") * 64 + bit;
-        *self.get_mut(px) = Extent {
+        let physical = PhysicalExtent::new(at * 64 + bit as usize);
+        *self.get_mut(physical) = TableEntry {
             replica,
             generation,
             extent: u16::try_from(extent).expect("a chunk has at most 65,536 extents"),
-            usage: Use::Reserved,
-            ..Extent::FREE
+            allocation: Allocation::Reserved,
+            ..TableEntry::FREE
         };
-        Some(px)
+        Some(physical)
     }
     /// Cancels a reservation.
-    pub fn unreserve(&mut self, px: Px) {
-        assert_eq!(self.get(px).usage, Use::Reserved, "only a reservation is taken back");
-        self.put_free(px);
+    pub fn unreserve(&mut self, physical: PhysicalExtent) {
+        assert_eq!(
+            self.get(physical).allocation,
+            Allocation::Reserved,
+            "only a reserved extent can be unreserved"
+        );
+        self.put_free(physical);
     }
     /// Records that an entry of batch `seq` wrote to the extent, which turns a reservation into an
     /// allocation.
-    pub fn own(&mut self, px: Px, seq: u64) {
-        if self.get(px).usage == Use::Reserved {
-            self.get_mut(px).usage = Use::Fresh;
-            self.fresh.push_back((seq, px));
+    pub fn allocate(&mut self, physical: PhysicalExtent, seq: u64) {
+        if self.get(physical).allocation == Allocation::Reserved {
+            self.get_mut(physical).allocation = Allocation::Unflushed;
+            self.unflushed.push_back((seq, physical));
         }
-        debug_assert!(matches!(self.get(px).usage, Use::Fresh | Use::Owned), "written while freed: {px}");
+        debug_assert!(
+            matches!(self.get(physical).allocation, Allocation::Unflushed | Allocation::Owned),
+            "{physical:?} was written after being freed"
+        );
     }
     /// Records that an entry of batch `seq` freed the extent.
-    pub fn release(&mut self, px: Px, seq: u64) {
-        let e = self.get_mut(px);
-        e.usage = match e.usage {
-            Use::Owned => Use::Freed,
-            Use::Fresh => Use::FreshFreed,
-            other => panic!("extent {px} is freed while {other:?}"),
+    pub fn free(&mut self, physical: PhysicalExtent, seq: u64) {
+        let entry = self.get_mut(physical);
+        entry.allocation = match entry.allocation {
+            Allocation::Owned => Allocation::Freed,
+            Allocation::Unflushed => Allocation::UnflushedFreed,
+            other => panic!("{physical:?} was freed in state {other:?}"),
         };
-        self.freed.push_back((seq, px));
+        self.freed.push_back((seq, physical));
     }
     /// Completes the allocations and frees of all batches up to `flushed`. Calls `changed` with each affected
     /// extent and its batch, so that the caller can dirty the table page.
-    pub fn settle(&mut self, flushed: u64, mut touched: impl FnMut(Px, u64)) {
-        while let Some((seq, px)) = self.fresh.pop_front_if(|f| f.0 <= flushed) {
-            let e = self.get_mut(px);
-            e.usage = match e.usage {
-                Use::Fresh => Use::Owned,
-                Use::FreshFreed => Use::Freed,
-                other => panic!("extent {px} settles while {other:?}"),
+    pub fn on_flushed(&mut self, flushed: u64, mut changed: impl FnMut(PhysicalExtent, u64)) {
+        while let Some((seq, physical)) = self.unflushed.pop_front_if(|f| f.0 <= flushed) {
+            let entry = self.get_mut(physical);
+            entry.allocation = match entry.allocation {
+                Allocation::Unflushed => Allocation::Owned,
+                Allocation::UnflushedFreed => Allocation::Freed,
+                other => panic!("the allocation of {physical:?} was flushed in state {other:?}"),
             };
-            touched(px, seq);
+            changed(physical, seq);
         }
-        while let Some((seq, px)) = self.freed.pop_front_if(|f| f.0 <= flushed) {
-            assert_eq!(self.get(px).usage, Use::Freed, "freed extents settle once");
-            touched(px, seq);
-            if self.busy.contains_key(&px) {
-                self.get_mut(px).usage = Use::Limbo;
+        while let Some((seq, physical)) = self.freed.pop_front_if(|f| f.0 <= flushed) {
+            assert_eq!(self.get(physical).allocation, Allocation::Freed, "an extent is freed only once");
+            changed(physical, seq);
+            if self.pins.contains_key(&physical) {
+                self.get_mut(physical).allocation = Allocation::Draining;
             } else {
-                self.put_free(px);
+                self.put_free(physical);
             }
         }
     }
     /// Implements the seeded bug `reuse_before_flush`: makes a freed extent available immediately.
-    pub fn reuse_at_once(&mut self, px: Px) {
-        self.freed.retain(|f| f.1 != px);
-        self.fresh.retain(|f| f.1 != px);
-        if !self.busy.contains_key(&px) {
-            self.put_free(px);
+    pub fn reuse_at_once(&mut self, physical: PhysicalExtent) {
+        self.freed.retain(|f| f.1 != physical);
+        self.unflushed.retain(|f| f.1 != physical);
+        if !self.pins.contains_key(&physical) {
+            self.put_free(physical);
         } else {
-            self.get_mut(px).usage = Use::Limbo;
+            self.get_mut(physical).allocation = Allocation::Draining;
         }
     }
 
     /// Records the start of a read or writeback of a block. A pinned extent is not reallocated, and a pinned
     /// block is not written back.
-    pub fn pin(&mut self, px: Px, block: u32) {
-        let busy = self.busy.entry(px).or_default();
-        busy.all += 1;
-        busy.blocks[block as usize] += 1;
+    pub fn pin(&mut self, physical: PhysicalExtent, block: u32) {
+        let pins = self.pins.entry(physical).or_default();
+        pins.all += 1;
+        pins.blocks[block as usize] += 1;
     }
-    pub fn unpin(&mut self, px: Px, block: u32) {
-        let busy = self.busy.get_mut(&px).expect("pinned before");
-        busy.all -= 1;
-        busy.blocks[block as usize] -= 1;
-        if busy.all == 0 {
-            self.busy.remove(&px);
-            if self.get(px).usage == Use::Limbo {
-                self.put_free(px);
+    pub fn unpin(&mut self, physical: PhysicalExtent, block: u32) {
+        let pins = self.pins.get_mut(&physical).expect("the extent is pinned");
+        pins.all -= 1;
+        pins.blocks[block as usize] -= 1;
+        if pins.all == 0 {
+            self.pins.remove(&physical);
+            if self.get(physical).allocation == Allocation::Draining {
+                self.put_free(physical);
             }
         }
     }
     #[must_use]
-    pub fn is_pinned(&self, px: Px, block: u32) -> bool {
-        self.busy.get(&px).is_some_and(|b| b.blocks[block as usize] > 0)
+    pub fn is_pinned(&self, physical: PhysicalExtent, block: u32) -> bool {
+        self.pins.get(&physical).is_some_and(|b| b.blocks[block as usize] > 0)
     }
     /// Counts the extents that are free, reserved, allocated in any form, and draining, in that order.
     #[must_use]
     pub fn census(&self) -> [u32; 4] {
         let mut n = [0; 4];
-        for px in 0..self.count {
-            n[match self.get(px).usage {
-                Use::Free => 0,
-                Use::Reserved => 1,
-                Use::Limbo => 3,
+        for physical in (0..self.count).map(PhysicalExtent) {
+            n[match self.get(physical).allocation {
+                Allocation::Free => 0,
+                Allocation::Reserved => 1,
+                Allocation::Draining => 3,
                 _ => 2,
             }] += 1;
         }
@@ -436,111 +456,119 @@ impl Table {
 /// a sparse chunk needs little memory.
 #[derive(Default)]
 pub struct ExtentIndex {
-    leaves: Vec<Option<Box<[Px; LEAF]>>>,
+    leaves: Vec<Option<Box<[PhysicalExtent; LEAF]>>>,
 }
 const LEAF: usize = 64;
 
 impl ExtentIndex {
     /// Returns the newest entry of the extent's chain, or [`PhysicalExtent::NONE`].
     #[must_use]
-    pub fn get(&self, extent: u32) -> Px {
+    pub fn get(&self, extent: u32) -> PhysicalExtent {
         let at = extent as usize;
         match self.leaves.get(at / LEAF) {
             Some(Some(leaf)) => leaf[at % LEAF],
-            _ => NONE,
+            _ => PhysicalExtent::NONE,
         }
     }
-    pub fn set(&mut self, extent: u32, px: Px) {
+    pub fn set(&mut self, extent: u32, physical: PhysicalExtent) {
         let at = extent as usize;
         if at / LEAF >= self.leaves.len() {
             self.leaves.resize_with(at / LEAF + 1, || None);
         }
-        self.leaves[at / LEAF].get_or_insert_with(|| Box::new([NONE; LEAF]))[at % LEAF] = px;
+        self.leaves[at / LEAF].get_or_insert_with(|| Box::new([PhysicalExtent::NONE; LEAF]))[at % LEAF] =
+            physical;
     }
     /// Returns each logical extent in `from..to` that has a chain, with the chain's newest entry, in
     /// ascending order.
-    pub fn range(&self, from: u32, to: u32) -> impl Iterator<Item = (u32, Px)> + '_ {
+    pub fn range(&self, from: u32, to: u32) -> impl Iterator<Item = (u32, PhysicalExtent)> + '_ {
         let first = from as usize / LEAF;
         let leaves = self.leaves.iter().enumerate().skip(first);
         leaves
             .filter_map(|(i, leaf)| leaf.as_ref().map(|l| (i, l)))
             .take_while(move |(i, _)| i * LEAF < to as usize)
-            .flat_map(|(i, leaf)| leaf.iter().enumerate().map(move |(j, px)| (i * LEAF + j, *px)))
-            .map(|(at, px)| (u32::try_from(at).expect("set by a u32"), px))
-            .filter(move |(at, px)| *px != NONE && *at >= from && *at < to)
+            .flat_map(|(i, leaf)| leaf.iter().enumerate().map(move |(j, physical)| (i * LEAF + j, *physical)))
+            .map(|(at, physical)| (u32::try_from(at).expect("set by a u32"), physical))
+            .filter(move |(at, physical)| physical.is_some() && *at >= from && *at < to)
     }
 }
 
 impl Table {
+    /// Iterates over the chain that starts at `newest`, from newer to older entries.
+    pub fn walk(&self, newest: PhysicalExtent) -> impl Iterator<Item = (PhysicalExtent, &TableEntry)> {
+        let mut next = newest;
+        std::iter::from_fn(move || {
+            let entry = next.is_some().then(|| self.get(next))?;
+            Some((std::mem::replace(&mut next, entry.older), entry))
+        })
+    }
+
     /// Returns the physical extent of exactly this generation. Zero markers are ignored.
     #[must_use]
-    pub fn find(&self, index: &ExtentIndex, extent: u32, generation: Generation) -> Option<Px> {
-        self.first_of(index, extent, generation).filter(|px| !is_bit(*px))
+    pub fn find(&self, index: &ExtentIndex, extent: u32, generation: Generation) -> Option<PhysicalExtent> {
+        self.first_in_generation(index, extent, generation).filter(|physical| !physical.is_marker())
     }
     /// Returns the zero marker of exactly this generation.
     #[must_use]
-    pub fn find_bit(&self, index: &ExtentIndex, extent: u32, generation: Generation) -> Option<Px> {
-        let px = self.first_of(index, extent, generation)?;
-        let at = if is_bit(px) { px } else { self.get(px).next };
-        (is_bit(at) && self.get(at).generation == generation).then_some(at)
+    pub fn find_marker(
+        &self,
+        index: &ExtentIndex,
+        extent: u32,
+        generation: Generation,
+    ) -> Option<PhysicalExtent> {
+        let physical = self.first_in_generation(index, extent, generation)?;
+        let at = if physical.is_marker() { physical } else { self.get(physical).older };
+        (at.is_marker() && self.get(at).generation == generation).then_some(at)
     }
-    fn first_of(&self, index: &ExtentIndex, extent: u32, generation: Generation) -> Option<Px> {
-        let mut px = index.get(extent);
-        while px != NONE {
-            let e = self.get(px);
-            if e.generation <= generation {
-                return (e.generation == generation).then_some(px);
-            }
-            px = e.next;
-        }
-        None
+    fn first_in_generation(
+        &self,
+        index: &ExtentIndex,
+        extent: u32,
+        generation: Generation,
+    ) -> Option<PhysicalExtent> {
+        let (physical, entry) =
+            self.walk(index.get(extent)).find(|(_, entry)| entry.generation <= generation)?;
+        (entry.generation == generation).then_some(physical)
     }
-    /// Inserts an entry into its chain.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the chain already has an entry of the same kind and generation.
-    pub fn link(&mut self, index: &mut ExtentIndex, px: Px) {
-        assert!(self.try_link(index, px), "two homes of one extent: {px}");
-    }
+
     /// Inserts an entry into its chain, or returns false if the chain already has one of the same kind and
     /// generation. A zero marker goes directly below the physical extent of its generation.
     #[must_use]
-    pub fn try_link(&mut self, index: &mut ExtentIndex, px: Px) -> bool {
-        let (extent, generation) = (u32::from(self.get(px).extent), self.get(px).generation);
-        let above_it = |e: &Extent, at: Px| {
-            e.generation > generation || (e.generation == generation && is_bit(px) && !is_bit(at))
+    pub fn try_link(&mut self, index: &mut ExtentIndex, physical: PhysicalExtent) -> bool {
+        let (extent, generation) = (u32::from(self.get(physical).extent), self.get(physical).generation);
+        let is_newer = |entry: &TableEntry, at: PhysicalExtent| {
+            entry.generation > generation
+                || (entry.generation == generation && physical.is_marker() && !at.is_marker())
         };
-        let mut above = NONE;
+        let mut newer = PhysicalExtent::NONE;
         let mut at = index.get(extent);
-        while at != NONE && above_it(self.get(at), at) {
-            above = at;
-            at = self.get(at).next;
+        while at.is_some() && is_newer(self.get(at), at) {
+            newer = at;
+            at = self.get(at).older;
         }
-        if at != NONE && self.get(at).generation == generation && is_bit(at) == is_bit(px) {
+        if at.is_some() && self.get(at).generation == generation && at.is_marker() == physical.is_marker() {
             return false;
         }
-        self.get_mut(px).next = at;
-        if above == NONE {
-            index.set(extent, px)
+        self.get_mut(physical).older = at;
+        if newer.is_none() {
+            index.set(extent, physical)
         } else {
-            self.get_mut(above).next = px
+            self.get_mut(newer).older = physical
         }
         true
     }
     /// Removes an entry from its chain.
-    pub fn unlink(&mut self, index: &mut ExtentIndex, px: Px) {
-        let (extent, next) = (u32::from(self.get(px).extent), self.get(px).next);
+    pub fn unlink(&mut self, index: &mut ExtentIndex, physical: PhysicalExtent) {
+        let (extent, next) = (u32::from(self.get(physical).extent), self.get(physical).older);
         let mut at = index.get(extent);
-        if at == px {
+        if at == physical {
             index.set(extent, next);
             return;
         }
-        while at != NONE && self.get(at).next != px {
-            at = self.get(at).next;
+        while at.is_some() && self.get(at).older != physical {
+            at = self.get(at).older;
         }
-        assert_ne!(at, NONE, "extent {px} is in its chunk's index");
-        self.get_mut(at).next = next;
+        assert!(at.is_some(), "{physical:?} is missing from its chain");
+        self.get_mut(at).older = next;
     }
 }
 
@@ -548,122 +576,152 @@ impl Table {
 mod tests {
     use super::*;
 
-    fn table(n: u32) -> Table {
-        let mut t = Table::new(n);
-        t.build_free_list();
-        t
+    const REPLICA: ReplicaIndex = ReplicaIndex(0);
+
+    fn empty_table(n: u32) -> Table {
+        let mut table = Table::new(n);
+        table.build_free_list();
+        table
     }
 
     #[test]
-    fn a_freed_extent_is_free_only_when_flushed_and_unread() {
-        let mut t = table(2);
-        let px = t.reserve(0, 5, Generation(1)).unwrap();
-        t.own(px, 1);
-        t.settle(1, |_, _| ());
-        t.release(px, 4);
-        t.pin(px, 3);
-        t.settle(3, |_, _| ());
-        assert_eq!((t.free_count(), t.get(px).usage, t.get(px).in_page()), (1, Use::Freed, true));
-        t.settle(4, |_, _| ());
-        assert_eq!((t.free_count(), t.get(px).usage, t.get(px).in_page()), (1, Use::Limbo, false));
-        t.unpin(px, 3);
-        assert_eq!((t.free_count(), t.get(px).usage), (2, Use::Free));
+    fn a_freed_extent_is_reusable_only_when_flushed_and_unpinned() {
+        let mut table = empty_table(2);
+        let physical = table.reserve(REPLICA, 5, Generation(1)).unwrap();
+        table.allocate(physical, 1);
+        table.on_flushed(1, |_, _| ());
+        table.free(physical, 4);
+        table.pin(physical, 3);
+        table.on_flushed(3, |_, _| ());
+        assert_eq!(
+            (table.free_count(), table.get(physical).allocation, table.get(physical).in_page()),
+            (1, Allocation::Freed, true)
+        );
+        table.on_flushed(4, |_, _| ());
+        assert_eq!(
+            (table.free_count(), table.get(physical).allocation, table.get(physical).in_page()),
+            (1, Allocation::Draining, false)
+        );
+        table.unpin(physical, 3);
+        assert_eq!((table.free_count(), table.get(physical).allocation), (2, Allocation::Free));
     }
 
     #[test]
-    fn what_is_born_and_freed_unflushed_is_never_in_a_page() {
-        let mut t = table(1);
-        let px = t.reserve(0, 0, Generation(1)).unwrap();
-        t.own(px, 5);
-        t.release(px, 6);
-        assert!(!t.get(px).in_page());
-        t.settle(5, |_, _| ());
-        assert!(t.get(px).in_page());
-        t.settle(6, |_, _| ());
-        assert_eq!(t.free_count(), 1);
+    fn a_page_shows_an_extent_only_between_its_flushed_allocation_and_free() {
+        let mut table = empty_table(1);
+        let physical = table.reserve(REPLICA, 0, Generation(1)).unwrap();
+        table.allocate(physical, 5);
+        table.free(physical, 6);
+        assert!(!table.get(physical).in_page());
+        table.on_flushed(5, |_, _| ());
+        assert!(table.get(physical).in_page());
+        table.on_flushed(6, |_, _| ());
+        assert_eq!(table.free_count(), 1);
     }
 
     #[test]
-    fn what_nobody_took_is_left_alone_while_there_is_room_elsewhere() {
-        let mut t = table(6400);
-        let mut homes: VecDeque<Px> = (0..640).map(|e| t.reserve(0, e, Generation(1)).unwrap()).collect();
-        homes.iter().for_each(|px| t.own(*px, 1));
+    fn allocation_prefers_extents_below_the_high_water_mark() {
+        let mut table = empty_table(6400);
+        let mut extents: VecDeque<PhysicalExtent> =
+            (0..640).map(|entry| table.reserve(REPLICA, entry, Generation(1)).unwrap()).collect();
+        extents.iter().for_each(|physical| table.allocate(*physical, 1));
         let mut highest = 0;
         for seq in 2..50_000 {
-            let px = t.reserve(0, 0, Generation(1)).unwrap();
-            t.own(px, seq);
-            t.release(homes.pop_front().unwrap(), seq);
-            t.settle(seq, |_, _| ());
-            homes.push_back(px);
-            highest = highest.max(px);
+            let physical = table.reserve(REPLICA, 0, Generation(1)).unwrap();
+            table.allocate(physical, seq);
+            table.free(extents.pop_front().unwrap(), seq);
+            table.on_flushed(seq, |_, _| ());
+            extents.push_back(physical);
+            highest = highest.max(physical.0);
         }
         assert!((640..640 * 4 / 3 + 128).contains(&highest), "{highest}");
-        let rest = std::iter::from_fn(|| t.reserve(0, 0, Generation(1))).count();
-        assert_eq!(rest, 6400 - 640, "all of it can be had");
+        let rest = std::iter::from_fn(|| table.reserve(REPLICA, 0, Generation(1))).count();
+        assert_eq!(rest, 6400 - 640, "every free extent can be allocated");
     }
 
     #[test]
     fn generations_of_an_extent_form_a_chain() {
-        let mut t = table(4);
-        let mut i = ExtentIndex::default();
+        let mut table = empty_table(4);
+        let mut index = ExtentIndex::default();
         for g in [2, 1, 3] {
-            let px = t.reserve(0, 9, Generation(g)).unwrap();
-            t.link(&mut i, px);
+            let physical = table.reserve(REPLICA, 9, Generation(g)).unwrap();
+            assert!(table.try_link(&mut index, physical));
         }
-        let at = |t: &Table, i: &ExtentIndex, g| t.find(i, 9, Generation(g));
-        assert_eq!(at(&t, &i, 4), None);
-        assert_eq!([at(&t, &i, 3), at(&t, &i, 2), at(&t, &i, 1)], [Some(2), Some(0), Some(1)]);
-        t.unlink(&mut i, 0);
-        assert_eq!([at(&t, &i, 3), at(&t, &i, 2), at(&t, &i, 1)], [Some(2), None, Some(1)]);
-        assert_eq!(i.range(0, 4096).collect::<Vec<_>>(), [(9, 2)]);
-        assert_eq!(i.range(10, 4096).count(), 0);
+        let at = |table: &Table, index: &ExtentIndex, g| table.find(index, 9, Generation(g));
+        assert_eq!(at(&table, &index, 4), None);
+        assert_eq!(
+            [at(&table, &index, 3), at(&table, &index, 2), at(&table, &index, 1)],
+            [Some(PhysicalExtent(2)), Some(PhysicalExtent(0)), Some(PhysicalExtent(1))]
+        );
+        table.unlink(&mut index, PhysicalExtent(0));
+        assert_eq!(
+            [at(&table, &index, 3), at(&table, &index, 2), at(&table, &index, 1)],
+            [Some(PhysicalExtent(2)), None, Some(PhysicalExtent(1))]
+        );
+        assert_eq!(index.range(0, 4096).collect::<Vec<_>>(), [(9, PhysicalExtent(2))]);
+        assert_eq!(index.range(10, 4096).count(), 0);
     }
 
     #[test]
-    fn a_bit_stands_beneath_the_home_of_its_generation() {
-        let mut t = table(4);
-        let mut i = ExtentIndex::default();
-        let first = t.add_bit(0, 9, Generation(2), 1);
-        t.link(&mut i, first);
-        assert_eq!((t.find(&i, 9, Generation(2)), t.find_bit(&i, 9, Generation(2))), (None, Some(first)));
+    fn a_marker_is_linked_below_the_extent_of_its_generation() {
+        let mut table = empty_table(4);
+        let mut index = ExtentIndex::default();
+        let first = table.add_marker(REPLICA, 9, Generation(2), 1);
+        assert!(table.try_link(&mut index, first));
+        assert_eq!(
+            (table.find(&index, 9, Generation(2)), table.find_marker(&index, 9, Generation(2))),
+            (None, Some(first))
+        );
         for g in [1, 2, 3] {
-            let px = t.reserve(0, 9, Generation(g)).unwrap();
-            t.link(&mut i, px);
+            let physical = table.reserve(REPLICA, 9, Generation(g)).unwrap();
+            assert!(table.try_link(&mut index, physical));
         }
-        assert_eq!((t.find(&i, 9, Generation(2)), t.find_bit(&i, 9, Generation(2))), (Some(1), Some(first)));
-        assert_eq!((t.get(1).next, t.get(first).next), (first, 0));
-        let late = t.add_bit(0, 9, Generation(3), 1);
-        t.link(&mut i, late);
-        assert_eq!((t.get(2).next, t.get(late).next), (late, 1));
-        let twice = t.add_bit(0, 9, Generation(3), 1);
-        assert!(!t.try_link(&mut i, twice));
-        t.unlink(&mut i, late);
-        t.remove_bit(late);
-        assert!(!t.is_there(late) && t.find_bit(&i, 9, Generation(3)).is_none());
-        assert_eq!((t.len(), t.bits()), (4, 2));
+        assert_eq!(
+            (table.find(&index, 9, Generation(2)), table.find_marker(&index, 9, Generation(2))),
+            (Some(PhysicalExtent(1)), Some(first))
+        );
+        assert_eq!((table.get(PhysicalExtent(1)).older, table.get(first).older), (first, PhysicalExtent(0)));
+        let late = table.add_marker(REPLICA, 9, Generation(3), 1);
+        assert!(table.try_link(&mut index, late));
+        assert_eq!((table.get(PhysicalExtent(2)).older, table.get(late).older), (late, PhysicalExtent(1)));
+        let twice = table.add_marker(REPLICA, 9, Generation(3), 1);
+        assert!(!table.try_link(&mut index, twice));
+        table.unlink(&mut index, late);
+        table.remove_marker(late);
+        assert!(!table.exists(late) && table.find_marker(&index, 9, Generation(3)).is_none());
+        assert_eq!((table.len(), table.marker_count()), (4, 2));
     }
 
     #[test]
-    fn memory_is_taken_where_something_lies() {
-        let mut t = table(1 << 20);
-        assert_eq!(t.memory(), 0);
-        let taken: Vec<Px> = (0..1500).map(|e| t.reserve(0, e, Generation(1)).unwrap()).collect();
-        let two = 2 * 1024 * size_of::<Extent>();
-        assert_eq!(t.memory(), two);
-        t.unreserve(taken[1200]);
-        assert_eq!((t.memory(), t.get(1200).usage, t.get(1201).usage), (two, Use::Free, Use::Reserved));
-        taken[..1024].iter().for_each(|px| t.unreserve(*px));
-        assert_eq!((t.memory(), t.free_count()), (two / 2, (1 << 20) - 475));
-        assert_eq!(t.census(), [(1 << 20) - 475, 475, 0, 0]);
+    fn only_segments_in_use_occupy_memory() {
+        let mut table = empty_table(1 << 20);
+        assert_eq!(table.memory(), 0);
+        let taken: Vec<PhysicalExtent> =
+            (0..1500).map(|entry| table.reserve(REPLICA, entry, Generation(1)).unwrap()).collect();
+        let two = 2 * 1024 * size_of::<TableEntry>();
+        assert_eq!(table.memory(), two);
+        table.unreserve(taken[1200]);
+        assert_eq!(
+            (
+                table.memory(),
+                table.get(PhysicalExtent(1200)).allocation,
+                table.get(PhysicalExtent(1201)).allocation
+            ),
+            (two, Allocation::Free, Allocation::Reserved)
+        );
+        taken[..1024].iter().for_each(|physical| table.unreserve(*physical));
+        assert_eq!((table.memory(), table.free_count()), (two / 2, (1 << 20) - 475));
+        assert_eq!(table.census(), [(1 << 20) - 475, 475, 0, 0]);
     }
 
     #[test]
-    fn a_full_table_hands_out_nothing() {
-        let mut t = table(65);
-        let taken: Vec<Px> = (0..65).map(|e| t.reserve(0, e, Generation(1)).unwrap()).collect();
-        assert_eq!(taken, (0..65).collect::<Vec<_>>());
-        assert_eq!(t.reserve(0, 65, Generation(1)), None);
-        t.unreserve(64);
-        assert_eq!(t.reserve(0, 65, Generation(1)), Some(64));
+    fn a_full_table_allocates_nothing() {
+        let mut table = empty_table(65);
+        let taken: Vec<PhysicalExtent> =
+            (0..65).map(|entry| table.reserve(REPLICA, entry, Generation(1)).unwrap()).collect();
+        assert_eq!(taken, (0..65).map(PhysicalExtent).collect::<Vec<_>>());
+        assert_eq!(table.reserve(REPLICA, 65, Generation(1)), None);
+        table.unreserve(PhysicalExtent(64));
+        assert_eq!(table.reserve(REPLICA, 65, Generation(1)), Some(PhysicalExtent(64)));
     }
 }

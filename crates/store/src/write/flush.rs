@@ -1,195 +1,184 @@
-//! Flushes of the drive: who asked, what they cover, and what becomes possible when one is done.
+//! Flushes of the drive's cache, and the work that waits for them.
 //!
-//! A flush covers what completed before it began, and never more. One is in flight at a time.
+//! A flush covers only the writes that completed before it was submitted, and at most one flush is in flight.
+//! A flush starts when a session requests one, when another part needs one, or when unflushed writes have
+//! exceeded [`SELF_FLUSH_BYTES`] or [`SELF_FLUSH_AFTER`].
 
-use crate::event::{IoOp, Source};
-use crate::journal::overlay::{Way, What};
-use crate::space::table::Px;
-use crate::store::{Job, Phase, Store};
-use crate::write::op::Answer;
+use crate::context::ReplyTo;
+use crate::event::Source;
+use crate::ids::BlockRef;
+use crate::journal::overlay::{Content, Writeback};
+use crate::space::reclaim::Reclaimer;
+use crate::state::Disk;
+use crate::write::op::Deferred;
+use proto::Time;
 use proto::limits::{SELF_FLUSH_AFTER, SELF_FLUSH_BYTES};
-use proto::message::Reply;
-use proto::{BranchId, Time};
 use std::collections::VecDeque;
 
-/// A session's flush that waits.
-struct Asked {
-    source: Source,
-    token: u64,
-    branch: BranchId,
-    /// All operations of this period and before must be acknowledged first.
-    period: u64,
+/// A flush that has been submitted.
+pub(crate) struct Flush {
+    /// Identifies the flush in the `FlushBegun` and `FlushDone` broadcasts.
+    pub number: u64,
+    /// The write stamp at submission. The flush covers all writes up to this stamp.
+    pub mark: u64,
+    /// The last batch that had been applied at submission.
+    pub upto: u64,
+    /// The sessions' flush requests that this flush satisfies.
+    pub requests: Vec<ReplyTo>,
 }
 
-struct InFlight {
-    mark: u64,
-    /// Batches up to here had taken effect when it began.
-    upto: u64,
-    answers: Vec<Asked>,
-}
-
+/// Decides when to flush, and holds the responses and blocks that are waiting for a flush.
 #[derive(Default)]
 pub(crate) struct Flusher {
-    /// Number of the flush; rises.
-    number: u64,
-    asked: VecDeque<Asked>,
-    in_flight: Option<InFlight>,
-    /// Somebody inside waits for a flush.
-    pub wanted: bool,
-    /// Everything with a stamp up to here is flushed.
-    pub mark: u64,
-    /// Since when something may be unflushed, and how many bytes of journal.
-    since: Option<Time>,
-    pub bytes: u64,
-    /// Answers owed when a batch is flushed, in the order of batches.
-    pub owed: VecDeque<(u64, Answer)>,
-    /// Blocks whose home write has completed: stamp, extent, block, batch.
-    pub written: Vec<(u64, Px, u8, u64)>,
-    /// Blocks without bytes that the table is to show, in the order of batches.
-    pub bare: VecDeque<(u64, Px, u8)>,
+    last_number: u64,
+    /// Flush requests from sessions. Each waits until the operations of its admission period are applied.
+    requests: VecDeque<(u64, ReplyTo)>,
+    in_flight: Option<Flush>,
+    /// True if a part of the store has requested a flush.
+    requested: bool,
+    /// The mark of the last completed flush.
+    durable_mark: u64,
+    /// The time of the oldest write that no submitted flush covers.
+    dirty_since: Option<Time>,
+    /// Bytes of batches and large writes since the last flush was submitted.
+    dirty_bytes: u64,
+    /// Responses to send once their batch is flushed, in journal order.
+    deferred: VecDeque<(u64, Deferred)>,
+    /// Overlay blocks whose writeback has completed, each with its write stamp.
+    written_back: Vec<(u64, BlockRef)>,
+    /// Overlay blocks that need no writeback (zero, absent or bad), in journal order.
+    dataless: VecDeque<BlockRef>,
 }
 
 impl Flusher {
-    pub fn write_begins(&mut self, now: Time) {
-        self.since.get_or_insert(now);
+    /// Requests a flush on behalf of a part of the store.
+    pub fn request(&mut self) {
+        self.requested = true;
     }
+
+    pub fn request_if(&mut self, needed: bool) {
+        self.requested |= needed;
+    }
+
+    /// Queues a session's flush request, which must cover the operations of admission period `period`.
+    pub fn request_for_session(&mut self, to: ReplyTo, period: u64) {
+        self.requests.push_back((period, to));
+    }
+
+    pub fn on_source_closed(&mut self, source: Source) {
+        self.requests.retain(|(_, to)| to.source != source);
+    }
+
+    pub fn on_write_submitted(&mut self, now: Time) {
+        self.dirty_since.get_or_insert(now);
+    }
+
+    pub fn add_dirty_bytes(&mut self, bytes: u64) {
+        self.dirty_bytes += bytes;
+    }
+
+    /// Records that the mount has flushed all writes up to `stamp`.
+    pub fn on_mounted(&mut self, stamp: u64) {
+        self.durable_mark = stamp;
+        self.dirty_since = None;
+        // Replayed blocks without data are already durable, but only a flush moves them into the table.
+        self.requested = !self.dataless.is_empty();
+    }
+
+    pub fn is_flushing(&self) -> bool {
+        self.in_flight.is_some()
+    }
+
+    /// Returns the write stamp up to which all writes are durable.
+    pub fn durable_mark(&self) -> u64 {
+        self.durable_mark
+    }
+
+    /// Returns the time at which unflushed writes trigger a flush.
     pub fn deadline(&self) -> Time {
-        match (&self.in_flight, self.since) {
+        match (&self.in_flight, self.dirty_since) {
             (None, Some(since)) => since + SELF_FLUSH_AFTER,
             _ => Time::FAR,
         }
     }
-    /// Opening has flushed everything.
-    pub fn opened(&mut self, stamp: u64) {
-        self.mark = stamp;
-        self.since = None;
-    }
-    pub fn source_closed(&mut self, source: Source) {
-        self.asked.retain(|a| a.source != source);
-    }
-}
 
-impl Store {
-    pub(crate) fn ask_flush(&mut self, source: Source, token: u64, branch: BranchId) {
-        let period = self.intake.close_period();
-        self.flusher.asked.push_back(Asked { source, token, branch, period });
+    /// Returns true if a flush should start now, given the oldest admission period with unapplied operations
+    /// and the last applied batch.
+    pub fn is_due(&self, now: Time, open_period: u64, applied: u64) -> bool {
+        self.requested
+            || self.requests.front().is_some_and(|(period, _)| *period < open_period)
+            || self.deferred.front().is_some_and(|(seq, _)| *seq <= applied)
+            || self.dirty_bytes >= SELF_FLUSH_BYTES
+            || self.deadline() <= now
     }
 
-    /// Begins a flush if somebody waits for one that would do.
-    pub(crate) fn push_flush(&mut self) {
-        if !matches!(self.phase, Phase::Open | Phase::Closing(_)) || self.flusher.in_flight.is_some() {
-            return;
+    /// Records the submission of a flush and returns its number. `dirty_since` is set if writes in flight
+    /// will need another flush.
+    pub fn start(&mut self, mark: u64, upto: u64, open_period: u64, dirty_since: Option<Time>) -> u64 {
+        self.last_number += 1;
+        (self.requested, self.dirty_since, self.dirty_bytes) = (false, dirty_since, 0);
+        let mut requests = Vec::new();
+        while let Some((_, to)) = self.requests.pop_front_if(|(period, _)| *period < open_period) {
+            requests.push(to);
         }
-        let done = self.intake.periods_done();
-        let asked = self.flusher.asked.front().is_some_and(|a| a.period < done);
-        let applied = self.disk().journal.applied;
-        let owed = self.flusher.owed.front().is_some_and(|o| o.0 <= applied);
-        let due = self.flusher.bytes >= SELF_FLUSH_BYTES || self.flusher.deadline() <= self.now;
-        if asked || owed || due || self.flusher.wanted {
-            self.begin_flush(done);
-        }
+        self.in_flight = Some(Flush { number: self.last_number, mark, upto, requests });
+        self.last_number
     }
 
-    fn begin_flush(&mut self, periods_done: u64) {
-        let f = &mut self.flusher;
-        f.number += 1;
-        f.wanted = false;
-        let mut answers = Vec::new();
-        while let Some(a) = f.asked.pop_front_if(|a| a.period < periods_done) {
-            answers.push(a);
-        }
-        // What is in flight now is not covered: the clock starts anew for it.
-        f.since =
-            self.jobs.values().any(|(j, _)| !matches!(j, Job::Read(..) | Job::Load(..))).then_some(self.now);
-        f.bytes = 0;
-        let upto = self.disk.as_ref().expect("opened").journal.applied;
-        f.in_flight = Some(InFlight { mark: self.stamp, upto, answers });
-        let (drive, flush) = (self.drive(), self.flusher.number);
-        self.broadcast(Reply::FlushBegun { drive, flush });
-        // Asked even of a drive without a volatile cache: one may have been switched on since.
-        self.io(Job::Flush, IoOp::Flush);
+    pub fn complete(&mut self) -> Flush {
+        let flush = self.in_flight.take().expect("a flush is in flight");
+        self.durable_mark = flush.mark;
+        flush
     }
 
-    pub(crate) fn flush_done(&mut self) {
-        let done = self.flusher.in_flight.take().expect("a flush was in flight");
-        self.flusher.mark = done.mark;
-        self.intake.stalled = false;
-        let (drive, flush) = (self.drive(), self.flusher.number);
-        self.broadcast(Reply::FlushDone { drive, flush });
-        for a in done.answers {
-            self.reply(a.source, a.token, a.branch, Reply::Flushed);
-        }
-        self.superblock_flushed(done.mark);
-        let disk = self.disk_mut();
-        disk.table_pages.flushed(done.mark);
-        disk.record_pages.flushed(done.mark);
-        disk.journal.flush_to(done.upto);
-        self.index_flushed(done.mark);
-        let disk = self.disk_mut();
-        let flushed = disk.journal.flushed;
-        let crate::store::Disk { table, table_pages, records, record_pages, .. } = disk;
-        table.settle(flushed, |px, seq| table_pages.touch(crate::format::page::table_page_of(px), seq));
-        records.settle(flushed, |slot, seq| record_pages.touch(crate::store::Disk::record_page(slot), seq));
-        self.commit_blocks(done.mark, flushed);
-        self.settle_marks(flushed);
-        while let Some((_, answer)) = self.flusher.owed.pop_front_if(|o| o.0 <= flushed) {
-            self.answer(answer);
-        }
-        self.drop_zero_extents();
+    /// Holds back a response until batch `seq` is flushed.
+    pub fn defer(&mut self, seq: u64, response: Deferred) {
+        self.deferred.push_back((seq, response));
     }
 
-    /// What is home and flushed leaves the overlay; the table shows it from now on.
-    fn commit_blocks(&mut self, mark: u64, flushed: u64) {
-        let written = std::mem::take(&mut self.flusher.written);
-        let disk = self.disk.as_mut().expect("opened");
-        let mut later = Vec::new();
-        for (stamp, px, block, seq) in written {
-            if stamp > mark {
-                later.push((stamp, px, block, seq));
-            } else if disk
-                .overlay
-                .get(px, u32::from(block))
-                .is_some_and(|b| b.seq == seq && b.way == Way::Written(stamp))
-            {
-                disk.commit(px, u32::from(block));
+    /// Takes the next response whose batch is at or before `flushed`.
+    pub fn pop_deferred(&mut self, flushed: u64) -> Option<Deferred> {
+        self.deferred.pop_front_if(|(seq, _)| *seq <= flushed).map(|(_, response)| response)
+    }
+
+    /// Schedules a block to enter the table once its writeback, completed at `stamp`, is flushed.
+    pub fn add_written_back(&mut self, stamp: u64, block: BlockRef) {
+        self.written_back.push((stamp, block));
+    }
+
+    pub fn has_unflushed_writeback(&self) -> bool {
+        !self.written_back.is_empty()
+    }
+
+    /// Schedules a block that needs no writeback to enter the table once its batch is flushed.
+    pub fn add_dataless(&mut self, block: BlockRef) {
+        self.dataless.push_back(block);
+    }
+
+    /// Schedules a block whose journal copy turned out to be corrupt to enter the table at the next flush.
+    /// Its batch is already flushed, so it goes to the front of the queue.
+    pub fn add_corrupt(&mut self, block: BlockRef) {
+        self.dataless.push_front(block);
+        self.requested = true;
+    }
+
+    /// Moves the blocks that the last flush made durable from the overlay into the table. Blocks that were
+    /// overwritten in the meantime are skipped.
+    pub fn commit_blocks(&mut self, disk: &mut Disk, reclaimer: &mut Reclaimer) {
+        self.written_back.retain(|&(stamp, at)| {
+            let durable = stamp <= self.durable_mark;
+            if durable && disk.current_block(at).is_some_and(|b| b.writeback == Writeback::Written(stamp)) {
+                disk.commit_block(at.physical, at.block);
             }
-        }
-        while let Some((seq, px, block)) = self.flusher.bare.pop_front_if(|b| b.0 <= flushed) {
-            let found = disk.overlay.get(px, u32::from(block));
-            if found.is_some_and(|b| b.seq == seq && b.what != What::Data) {
-                disk.commit(px, u32::from(block));
-                if disk.overlay.extent(px).is_none() && !disk.table.get(px).states.any_data() {
-                    self.checkpoint.empty.push_back(px);
+            !durable
+        });
+        while let Some(at) = self.dataless.pop_front_if(|at| at.seq <= disk.journal.flushed) {
+            if disk.current_block(at).is_some_and(|block| block.content != Content::Data) {
+                disk.commit_block(at.physical, at.block);
+                if disk.holds_no_data(at.physical) {
+                    reclaimer.add(at.physical);
                 }
             }
         }
-        self.flusher.written = later;
-    }
-
-    fn settle_marks(&mut self, flushed: u64) {
-        while let Some((_, branch, durable)) = self.marks_stored.pop_front_if(|m| m.0 <= flushed) {
-            if let Some(b) = self.disk_mut().records.branch_mut(branch) {
-                b.stored_durable = b.stored_durable.max(durable);
-            }
-        }
-    }
-}
-
-impl crate::store::Disk {
-    /// A block moves from the overlay into the table.
-    fn commit(&mut self, px: Px, block: u32) {
-        let (b, last) = self.overlay.remove(px, block);
-        let e = self.table.get_mut(px);
-        let presence = match b.what {
-            What::Data | What::Bad => crate::format::page::Presence::Data,
-            What::Zero => crate::format::page::Presence::Zero,
-            What::Absent => crate::format::page::Presence::Absent,
-        };
-        e.states.set(block, presence);
-        e.sums[block as usize] = b.sum;
-        let version = e.version().max(b.version);
-        e.set_version(last.unwrap_or(version));
-        self.journal.block_out(b.seq);
-        self.touch_extent(px, b.seq);
     }
 }

@@ -1,92 +1,200 @@
-//! What has been let in and waits: for its data, for those before it, for a batch.
+//! The waiting area for operations that are not yet part of a batch.
 //!
-//! Invariants: what waits for a batch is in the order of the journal; a large write's entry joins only when its
-//! data has completed; operations on one extent never overtake a large write (or a drop) of it.
+//! An operation can wait in three places: in the queue for the next batch, as a large write whose data is in
+//! flight, or blocked behind an extent lock. Large writes, merges and drops take such locks, because they
+//! replace or free a physical extent that other operations would use.
+//!
+//! Operations are also counted by *admission period*. A flush request ends the current period, and the flush
+//! starts once every operation of that period has been applied or cancelled.
+//!
+//! # Invariants
+//!
+//! - The queue is in journal order.
+//! - The entry of a large write is queued only after its data has been written.
+//! - An operation never overtakes a lock holder, or an earlier blocked request, on the same extent.
 
+use crate::context::ReplyTo;
 use crate::event::{Pull, Source};
-use crate::space::table::Px;
-use crate::write::op::Op;
-use crate::write::throttle::Pace;
+use crate::format::entry::version_of;
+use crate::ids::{PhysicalExtent, ReplicaIndex};
+use crate::write::admit::reply_address;
+use crate::write::op::{Completion, Op};
+use crate::write::throttle::Throttle;
 use proto::message::RequestFrame;
-use proto::{BranchId, Generation, Map, Version};
+use proto::{Epoch, Generation, Map, Time, Version};
 use slab::Slab;
 use std::collections::VecDeque;
 
-/// A large write whose data is on its way home.
-pub(crate) struct Large {
+/// A large write whose data is being written to its physical extent.
+pub(crate) struct LargeWrite {
     pub op: Op,
-    pub epoch: proto::Epoch,
-    /// Its connection is closed, its epoch or attempt is over: it will not join.
-    pub doomed: bool,
+    /// The branch's epoch at admission.
+    pub epoch: Epoch,
+    /// True if the write's connection, epoch or resync attempt has ended. Its entry must not be journaled.
+    pub cancelled: bool,
 }
 
-/// Extents that nothing else may touch until an operation has taken effect.
+/// A range of logical extents of one replica, to be locked or checked against the locks.
 #[derive(Clone, Copy)]
-pub(crate) struct Hold {
-    pub replica: u32,
+pub(crate) struct ExtentRange {
+    pub replica: ReplicaIndex,
     pub first: u32,
+    /// Exclusive.
     pub end: u32,
-    /// What names it; 0 for a wish.
-    pub id: u64,
-    /// It frees homes of this generation: those of another one can be freed beside it.
-    pub drops: Option<Generation>,
+    /// For a drop, the generation that it frees. Drops of different generations do not conflict.
+    pub dropped_generation: Option<Generation>,
 }
 
-/// Waits for a hold.
-#[expect(clippy::large_enum_variant, reason = "few, and rare")]
-pub(crate) enum Blocked {
-    Request(Source, RequestFrame),
-    Pull(Pull),
+impl ExtentRange {
+    pub fn single(replica: ReplicaIndex, extent: u32) -> ExtentRange {
+        ExtentRange { replica, first: extent, end: extent + 1, dropped_generation: None }
+    }
+
+    /// Returns the smallest range that contains all `extents`, of which there must be at least one.
+    pub fn spanning(replica: ReplicaIndex, extents: &[u32]) -> ExtentRange {
+        let (first, last) = extents.iter().min().zip(extents.iter().max()).expect("the list is not empty");
+        ExtentRange { replica, first: *first, end: last + 1, dropped_generation: None }
+    }
+
+    fn conflicts_with(&self, other: &ExtentRange) -> bool {
+        let independent = self.dropped_generation.zip(other.dropped_generation).is_some_and(|(a, b)| a != b);
+        self.replica == other.replica && self.first < other.end && other.first < self.end && !independent
+    }
 }
+
+/// Identifies an extent lock.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct LockId(u64);
+
+/// A request that will be admitted again once its extents are unlocked.
+#[expect(clippy::large_enum_variant, reason = "requests are rarely blocked, so their size does not matter")]
+pub(crate) enum BlockedRequest {
+    Write(Source, RequestFrame),
+    Fetch(Pull),
+}
+
+/// A blocked request, with the extents that it needs and its admission period.
+pub(crate) struct Blocked {
+    pub request: BlockedRequest,
+    pub range: ExtentRange,
+    pub period: u64,
+}
+
 impl Blocked {
     pub fn source(&self) -> Source {
-        match self {
-            Blocked::Request(source, _) => *source,
-            Blocked::Pull(p) => p.source,
+        match &self.request {
+            BlockedRequest::Write(source, _) => *source,
+            BlockedRequest::Fetch(fetched) => fetched.source,
         }
     }
 }
 
+/// The operations between admission and the journal.
 #[derive(Default)]
 pub(crate) struct Intake {
-    /// In the order of the journal.
-    pub waiting: VecDeque<Op>,
-    pub larges: Slab<Large>,
-    pub holds: Vec<Hold>,
-    next_hold: u64,
-    /// With the extents that they want: replica, first, end.
-    pub blocked: VecDeque<(Blocked, Hold, u64)>,
-    /// A hold has gone: the blocked may try again.
-    pub retry: bool,
-    pub turn_ended: bool,
-    /// The ring has no room for what waits, or too much of it is unflushed.
-    pub stalled: bool,
-    pub pace: Pace,
-    /// Entries that are not applied yet, by home.
-    pub users: Map<Px, u32>,
-    /// Operations under way in each period, from `first_period` on; the last one is open.
+    pub throttle: Throttle,
+    queue: VecDeque<Op>,
+    large_writes: Slab<LargeWrite>,
+    locks: Vec<(LockId, ExtentRange)>,
+    last_lock: u64,
+    blocked: VecDeque<Blocked>,
+    /// True if a blocked request may have become admissible.
+    retry_blocked: bool,
+    /// True if the queue should be sealed into batches after the current event.
+    seal_requested: bool,
+    /// True if the first queued entry cannot be sealed until a flush or checkpoint has made room.
+    stalled: bool,
+    /// For each physical extent, the number of unapplied operations that will write to it.
+    pending_writes: Map<PhysicalExtent, u32>,
+    /// The number of unfinished operations in each period from `first_period` on. The last one is current.
     periods: VecDeque<u32>,
     first_period: u64,
 }
 
 impl Intake {
-    pub fn has_waiting(&self) -> bool {
-        !self.waiting.is_empty()
+    /// Returns the number of operations that are queued, blocked or writing their data.
+    pub fn len(&self) -> usize {
+        self.queue.len() + self.large_writes.len() + self.blocked.len()
     }
-    /// An operation begins: its period.
-    pub fn enter(&mut self) -> u64 {
-        if self.periods.is_empty() {
-            self.periods.push_back(0);
+
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    pub fn has_queued(&self) -> bool {
+        !self.queue.is_empty()
+    }
+
+    /// Returns the queued operations in journal order.
+    pub fn queued(&self) -> impl Iterator<Item = &Op> {
+        self.queue.iter()
+    }
+
+    /// Appends an operation, which fixes its position in the journal.
+    pub fn push(&mut self, op: Op) {
+        self.queue.push_back(op);
+    }
+
+    /// Implements the seeded bug `check_before_queue`: moves the newest operation to the front.
+    pub fn overtake_queue(&mut self) {
+        self.queue.rotate_right(1);
+    }
+
+    pub fn take_batch(&mut self, count: usize) -> Vec<Op> {
+        self.queue.drain(..count).collect()
+    }
+
+    /// Removes and returns the queued data operations that match.
+    pub fn remove_queued(&mut self, matches: impl Fn(&Op) -> bool) -> Vec<Op> {
+        let (removed, rest): (Vec<Op>, Vec<Op>) =
+            self.queue.drain(..).partition(|op| op.is_data() && matches(op));
+        self.queue = rest.into();
+        removed
+    }
+
+    pub fn request_seal(&mut self) {
+        self.seal_requested = true;
+    }
+
+    pub fn take_seal_request(&mut self) -> bool {
+        std::mem::take(&mut self.seal_requested)
+    }
+
+    pub fn is_stalled(&self) -> bool {
+        self.stalled
+    }
+
+    /// Marks the intake as stalled, and returns true if it was not stalled before.
+    pub fn stall(&mut self) -> bool {
+        !std::mem::replace(&mut self.stalled, true)
+    }
+
+    pub fn clear_stall(&mut self) {
+        self.stalled = false;
+    }
+
+    /// Resumes sealing after the journal's tail has moved.
+    pub fn on_tail_moved(&mut self, now: Time, nearly_full: bool) {
+        self.seal_requested |= self.has_queued();
+        self.stalled = false;
+        self.throttle.on_tail_moved(now, nearly_full);
+    }
+
+    /// Counts a new operation in the current admission period, and returns that period.
+    pub fn enter_period(&mut self) -> u64 {
+        match self.periods.back_mut() {
+            Some(count) => *count += 1,
+            None => self.periods.push_back(1),
         }
-        *self.periods.back_mut().expect("just made") += 1;
         self.first_period + self.periods.len() as u64 - 1
     }
-    /// An operation is over.
-    pub fn leave(&mut self, period: u64) {
-        let at = usize::try_from(period - self.first_period).expect("a period under way");
-        self.periods[at] -= 1;
+
+    /// Records that an operation of `period` has been applied or cancelled.
+    pub fn leave_period(&mut self, period: u64) {
+        self.periods[usize::try_from(period - self.first_period).expect("the period is open")] -= 1;
     }
-    /// Ends the open period; its number.
+
+    /// Ends the current admission period and returns its number.
     pub fn close_period(&mut self) -> u64 {
         if self.periods.is_empty() {
             self.periods.push_back(0);
@@ -94,76 +202,144 @@ impl Intake {
         self.periods.push_back(0);
         self.first_period + self.periods.len() as u64 - 2
     }
-    /// All periods before this one are over.
-    pub fn periods_done(&mut self) -> u64 {
+
+    /// Returns the oldest period that is current or has unfinished operations.
+    pub fn oldest_open_period(&mut self) -> u64 {
         while self.periods.len() > 1 && self.periods[0] == 0 {
             self.periods.pop_front();
             self.first_period += 1;
         }
         self.first_period
     }
-    pub fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.larges.is_empty() && self.blocked.is_empty()
+
+    /// Returns true if an admitted operation has yet to write to the extent, whose content may thus change.
+    pub fn has_pending_write(&self, physical: PhysicalExtent) -> bool {
+        self.pending_writes.contains_key(&physical)
     }
 
-    /// One more entry will use this home.
-    pub fn use_home(&mut self, px: Px) {
-        *self.users.entry(px).or_insert(0) += 1;
+    pub fn add_pending_write(&mut self, physical: PhysicalExtent) {
+        *self.pending_writes.entry(physical).or_insert(0) += 1;
     }
-    /// ... and one less. True if it was the last one.
-    pub fn unuse_home(&mut self, px: Px) -> bool {
-        let n = self.users.get_mut(&px).expect("used before");
-        *n -= 1;
-        let last = *n == 0;
+
+    /// Records that an operation no longer needs the extent, and returns true if it was the last one.
+    pub fn remove_pending_write(&mut self, physical: PhysicalExtent) -> bool {
+        let count = self.pending_writes.get_mut(&physical).expect("the extent has a pending write");
+        *count -= 1;
+        let last = *count == 0;
         if last {
-            self.users.remove(&px);
+            self.pending_writes.remove(&physical);
         }
         last
     }
 
-    /// True if these extents must wait: for a hold, or for others that wait (`before`: only those).
-    pub fn conflicts(&self, want: &Hold, before: usize) -> bool {
-        if self.holds.is_empty() && self.blocked.is_empty() {
-            return false;
-        }
-        let apart = |h: &Hold| h.drops.zip(want.drops).is_some_and(|(a, b)| a != b);
-        let meets =
-            |h: &Hold| h.replica == want.replica && h.first < want.end && want.first < h.end && !apart(h);
-        self.holds.iter().any(meets) || self.blocked.iter().take(before).any(|b| meets(&b.1))
+    /// Returns true if an operation on these extents must wait for a lock or a blocked request.
+    pub fn conflicts(&self, range: &ExtentRange) -> bool {
+        self.conflicts_before(range, usize::MAX)
     }
-    pub fn hold(&mut self, replica: u32, first: u32, end: u32) -> u64 {
-        self.hold_as(Hold { replica, first, end, id: 0, drops: None })
+
+    /// Like [`Intake::conflicts`], but considers only the first `count` blocked requests.
+    fn conflicts_before(&self, range: &ExtentRange, count: usize) -> bool {
+        self.locks.iter().any(|(_, locked)| locked.conflicts_with(range))
+            || self.blocked.iter().take(count).any(|blocked| blocked.range.conflicts_with(range))
     }
-    pub fn hold_as(&mut self, want: Hold) -> u64 {
-        self.next_hold += 1;
-        self.holds.push(Hold { id: self.next_hold, ..want });
-        self.next_hold
+
+    pub fn lock(&mut self, range: ExtentRange) -> LockId {
+        self.last_lock += 1;
+        self.locks.push((LockId(self.last_lock), range));
+        LockId(self.last_lock)
     }
-    pub fn release(&mut self, id: u64) {
-        if id != 0 {
-            self.holds.retain(|h| h.id != id);
-            self.retry = !self.blocked.is_empty();
+
+    pub fn unlock(&mut self, lock: Option<LockId>) {
+        if let Some(lock) = lock {
+            self.locks.retain(|(id, _)| *id != lock);
+            self.retry_blocked = !self.blocked.is_empty();
         }
     }
 
-    /// Everything that waits for an answer, when the drive stops.
-    pub fn abandon(&mut self) -> Vec<(Source, u64, BranchId, Version)> {
-        let mut all = Vec::new();
-        for (b, _, _) in self.blocked.drain(..) {
-            if let Blocked::Request(source, frame) = b {
-                let version = match &frame.request {
-                    proto::message::Request::Write { record, .. } => record.version,
-                    _ => Version::ZERO,
-                };
-                all.push((source, frame.token, frame.scope.branch, version));
+    /// Parks a request until `range` has no conflicts.
+    pub fn block(&mut self, request: BlockedRequest, range: ExtentRange) {
+        let period = self.enter_period();
+        self.blocked.push_back(Blocked { request, range, period });
+    }
+
+    pub fn take_retry_request(&mut self) -> bool {
+        std::mem::take(&mut self.retry_blocked)
+    }
+
+    /// Takes the first admissible blocked request at or after `cursor`, together with all requests behind it.
+    ///
+    /// Those later requests must not block the admissible one a second time. The caller returns them with
+    /// [`Intake::restore_blocked`] after admitting it.
+    pub fn take_unblocked(&mut self, cursor: &mut usize) -> Option<(Blocked, VecDeque<Blocked>)> {
+        while self.conflicts_before(&self.blocked.get(*cursor)?.range, *cursor) {
+            *cursor += 1;
+        }
+        Some((self.blocked.remove(*cursor)?, self.blocked.split_off(*cursor)))
+    }
+
+    pub fn restore_blocked(&mut self, behind: VecDeque<Blocked>) {
+        self.blocked.extend(behind);
+    }
+
+    /// Removes and returns the blocked requests that match.
+    pub fn remove_blocked(&mut self, matches: impl Fn(&Blocked) -> bool) -> Vec<Blocked> {
+        let (removed, rest): (Vec<_>, Vec<_>) = self.blocked.drain(..).partition(matches);
+        self.blocked = rest.into();
+        self.retry_blocked = !self.blocked.is_empty();
+        for blocked in &removed {
+            self.leave_period(blocked.period);
+        }
+        removed
+    }
+
+    /// Registers a large write whose data is about to be submitted, and returns its key.
+    pub fn add_large(&mut self, op: Op, epoch: Epoch) -> usize {
+        self.large_writes.insert(LargeWrite { op, epoch, cancelled: false })
+    }
+
+    pub fn remove_large(&mut self, key: usize) -> LargeWrite {
+        self.large_writes.remove(key)
+    }
+
+    pub fn large_count(&self) -> usize {
+        self.large_writes.len()
+    }
+
+    /// Cancels the matching large writes. Their locks are released now, and their extents when the I/O ends.
+    pub fn cancel_large(&mut self, matches: impl Fn(&LargeWrite) -> bool) {
+        let cancelled = self.large_writes.iter_mut().filter(|(_, large)| !large.cancelled && matches(large));
+        let locks = cancelled.map(|(_, large)| {
+            large.cancelled = true;
+            large.op.lock
+        });
+        for lock in locks.collect::<Vec<_>>() {
+            self.unlock(lock);
+        }
+    }
+
+    /// Empties the intake when the drive fails, and returns the writes that must be refused.
+    pub fn abandon(&mut self) -> Vec<(ReplyTo, Version)> {
+        let mut writes = Vec::new();
+        for blocked in self.blocked.drain(..) {
+            if let BlockedRequest::Write(source, frame) = blocked.request {
+                writes.push(reply_address(source, &frame));
             }
         }
-        let larges = self.larges.drain().map(|l| l.op);
-        let ops: Vec<Op> = self.waiting.drain(..).chain(larges).collect();
-        for op in ops.iter().filter(|op| op.is_data()) {
-            let branch = BranchId(op.raw.branch.get());
-            all.push((op.source, 0, branch, crate::format::entry::version_of(&op.raw)));
-        }
-        all
+        let ops = self.queue.drain(..).chain(self.large_writes.drain().map(|large| large.op));
+        writes.extend(ops.filter(Op::is_data).map(|op| (op.reply_to(0), version_of(&op.raw))));
+        writes
+    }
+
+    /// Asserts that waiting operations are counted as pending writes, and that only slot entries defer their
+    /// response.
+    pub fn check(&self) {
+        let ops = self.queue.iter().chain(self.large_writes.iter().map(|(_, large)| &large.op));
+        let counted: usize = self.pending_writes.values().map(|count| *count as usize).sum();
+        assert!(ops.filter(|op| op.physical.is_some()).count() <= counted, "a pending write is not counted");
+        assert!(
+            self.queue
+                .iter()
+                .all(|op| !matches!(op.completion, Completion::AfterFlush(_)) || op.slot.is_some())
+        );
     }
 }

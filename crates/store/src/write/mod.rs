@@ -3,7 +3,7 @@
 //! 1. [`admit`] validates the request, allocates its space and creates an [`op::Op`].
 //! 2. The operation waits in the [`intake`] until the end of the event loop iteration.
 //! 3. [`commit`] seals the queued operations into a batch and writes it to the journal.
-//! 4. When that write and all earlier ones have completed, the batch is applied and acknowledged.
+//! 4. When that write and all earlier ones have completed, [`apply`] updates memory and acknowledges.
 //! 5. A later [`flush`] makes the batch durable, which allows a checkpoint to write it back.
 //!
 //! A *large write* covers a whole extent and bypasses the journal. Its data goes directly to a newly
@@ -12,8 +12,12 @@
 //! See `docs/internals/consistency.md#the-drive` for the reasons behind the rules.
 
 pub mod admit;
+pub mod apply;
 pub mod commit;
+pub mod entries;
 pub mod flush;
 pub mod intake;
 pub mod op;
+pub mod resync;
 pub mod throttle;
+pub mod watermarks;

@@ -1,16 +1,17 @@
 //! An admitted operation: a journal entry, together with the action to take once it has been applied.
 
+use crate::context::ReplyTo;
 use crate::event::Source;
-use crate::format::entry::{FLAG_LARGE, KIND_PULL, PullMasks, SLOT_UNITS};
-use crate::format::page::RECORD_SLOT;
-use crate::replica::records::Bits;
-use crate::space::table::{NONE, Px};
+use crate::format::entry::{self, FLAG_LARGE, FetchMasks, KIND_FETCH, SLOT_UNITS};
+use crate::format::page::{RECORD_SLOT, ZeroBits};
+use crate::ids::{PhysicalExtent, ReplicaIndex};
+use crate::write::intake::LockId;
 use proto::control::HeldReplica;
 use proto::record::{KIND_WRITE, KIND_ZERO, RawRecord};
 use proto::{BranchId, Generation, Payload, Version};
 
 /// An operation between admission and application.
-pub struct Op {
+pub(crate) struct Op {
     /// The head unit of the journal entry.
     pub raw: RawRecord,
     /// The blocks that follow the batch header. Taken when the batch is sealed.
@@ -18,28 +19,28 @@ pub struct Op {
     /// For a slot entry, the slot's new content.
     pub slot: Option<Box<[u8; RECORD_SLOT]>>,
     /// For a slot entry, the zero markers that it sets or clears.
-    pub bits: Option<Box<BitChange>>,
+    pub markers: Option<Box<MarkerChange>>,
     /// The replica affected. A slot entry has [`ReplicaIndex::NONE`] unless it deletes the replica.
-    pub replica: u32,
+    pub replica: ReplicaIndex,
     /// The physical extent written, or [`PhysicalExtent::NONE`].
-    pub px: Px,
+    pub physical: PhysicalExtent,
     /// For a discard, the physical extents in its range at admission. The discard will write to them.
-    pub zeroed: Option<Box<[Px]>>,
+    pub zeroed: Option<Box<[PhysicalExtent]>>,
     /// The extent lock to release once the operation has been applied.
-    pub hold: u64,
+    pub lock: Option<LockId>,
     /// The admission period that the operation belongs to. Flush requests wait for whole periods.
     pub period: u64,
     /// The connection to respond on.
     pub source: Source,
-    pub then: Then,
+    pub completion: Completion,
 }
 
 /// The change that a slot entry makes to one window of zero markers.
-pub struct BitChange {
-    pub replica: u32,
+pub struct MarkerChange {
+    pub replica: ReplicaIndex,
     pub generation: Generation,
     pub window: u32,
-    pub bits: Bits,
+    pub bits: ZeroBits,
     /// The version to set the markers with, or `None` to clear them.
     pub version: Option<Version>,
     /// True if the markers replace zeroes that were already stored, in a physical extent or in an older
@@ -48,8 +49,8 @@ pub struct BitChange {
 }
 
 /// The action to take when an operation has been applied.
-pub enum Then {
-    Nothing,
+pub(crate) enum Completion {
+    None,
     /// Acknowledge the write.
     Ack {
         /// The number of extents charged to the session's credits.
@@ -64,44 +65,66 @@ pub enum Then {
         token: u64,
     },
     /// Report that a resync fetch stored `written` blocks.
-    Pulled {
+    Fetched {
         token: u64,
         written: u32,
     },
     /// Notify the garbage collector that one of its drop entries has been applied.
-    Swept,
+    Collected,
     /// Notify the garbage collector that one of its merges has been applied.
-    Joined,
+    Merged,
     /// Send a response once the entry is flushed.
-    Flushed(Box<Answer>),
+    AfterFlush(Box<Deferred>),
 }
 
 /// A response that must wait until its journal entry is flushed.
-pub enum Answer {
-    Done { source: Source, token: u64, branch: BranchId },
-    Report { source: Source, token: u64, branch: BranchId, fence: u32 },
-    DoubtEnded { source: Source, token: u64, branch: BranchId },
-    Deleted { replicas: Vec<HeldReplica> },
-    Kept { branch: BranchId, index: proto::ListIndex },
+pub(crate) enum Deferred {
+    Done(ReplyTo),
+    /// The report for the fence with this number. It is built when it is sent.
+    Report {
+        to: ReplyTo,
+        fence: u32,
+    },
+    DoubtEnded(ReplyTo),
+    Deleted {
+        replicas: Vec<HeldReplica>,
+    },
+    RetentionApplied {
+        branch: BranchId,
+        index: proto::ListIndex,
+    },
 }
 
 impl Op {
     /// Creates an operation without a payload, physical extent, lock or completion action.
     #[must_use]
-    pub fn record(raw: RawRecord, slot: [u8; RECORD_SLOT], period: u64) -> Op {
+    pub fn new(raw: RawRecord, period: u64) -> Op {
         Op {
             raw,
             payload: None,
-            slot: Some(Box::new(slot)),
-            bits: None,
-            replica: NONE,
-            px: NONE,
+            slot: None,
+            markers: None,
+            replica: ReplicaIndex::NONE,
+            physical: PhysicalExtent::NONE,
             zeroed: None,
-            hold: 0,
+            lock: None,
             period,
             source: Source(0),
-            then: Then::Nothing,
+            completion: Completion::None,
         }
+    }
+
+    pub fn generation(&self) -> Generation {
+        Generation(self.raw.generation.get())
+    }
+
+    pub fn reply_to(&self, token: u64) -> ReplyTo {
+        ReplyTo { source: self.source, token, branch: BranchId(self.raw.branch.get()) }
+    }
+
+    /// Returns the logical extents that a drop entry frees.
+    pub fn dropped_extents(&self) -> impl Iterator<Item = u32> {
+        entry::dropped_extents(self.raw.first.get(), self.raw.sums.map(|word| word.get()))
     }
     /// Returns the number of 128-byte units that the entry occupies in the batch header.
     #[must_use]
@@ -113,7 +136,7 @@ impl Op {
     pub fn blocks(&self) -> usize {
         let blocks = match self.raw.kind {
             KIND_WRITE if !self.is_large() => self.raw.count.get(),
-            KIND_PULL => PullMasks::of(&self.raw).data.count_ones(),
+            KIND_FETCH => FetchMasks::of(&self.raw).data.count_ones(),
             _ => 0,
         };
         blocks as usize
@@ -127,6 +150,6 @@ impl Op {
     /// queued.
     #[must_use]
     pub fn is_data(&self) -> bool {
-        matches!(self.raw.kind, KIND_WRITE | KIND_ZERO | KIND_PULL)
+        matches!(self.raw.kind, KIND_WRITE | KIND_ZERO | KIND_FETCH)
     }
 }

@@ -1,0 +1,260 @@
+//! The state and services that all parts of the store share.
+//!
+//! A part such as the scrubber or the checkpointer keeps its own state private and borrows the [`Context`]
+//! to read the drive's state, submit I/O, queue journal entries and send responses. The methods that build
+//! journal entries are in [`crate::write::entries`].
+
+use crate::bugs::Bugs;
+use crate::checkpoint::loader::PendingLoad;
+use crate::event::{Effect, Failure, IoId, IoOp, IoResult, Notice, Source};
+use crate::format::page::Zone;
+use crate::ids::BlockRef;
+use crate::state::Disk;
+use crate::write::flush::Flusher;
+use crate::write::intake::Intake;
+use proto::message::{Reply, ReplyFrame};
+use proto::{BranchId, DriveId, Map, Refusal, Set, Time, Version};
+use std::collections::VecDeque;
+
+/// The purpose of an I/O in flight, which determines the part that handles its completion.
+pub(crate) enum Job {
+    Mount,
+    /// The write of the journal batch with this sequence number.
+    Batch(u64),
+    /// The data of the large write with this key in the intake.
+    LargeWrite(usize),
+    Writeback(Vec<BlockRef>),
+    Page(Zone, u32),
+    IndexChunk(u64),
+    Superblock,
+    Flush,
+    /// One contiguous segment of a read job.
+    Read {
+        job: usize,
+        segment: usize,
+    },
+    /// A read of journal blocks for writeback.
+    Load(Vec<PendingLoad>),
+    /// A read of both copies of a metadata page, whose newest copy should have this sequence number.
+    ScrubPage {
+        zone: Zone,
+        page: u32,
+        sequence: u64,
+    },
+}
+
+/// The lifecycle of a store.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Phase {
+    Mounting,
+    Running,
+    /// Shutting down: the remaining entries are being journaled and flushed.
+    Draining,
+    /// Shutting down: the superblock is being marked clean.
+    MarkingClean,
+    Closed,
+    Failed,
+}
+
+impl Phase {
+    pub fn is_closing(self) -> bool {
+        matches!(self, Phase::Draining | Phase::MarkingClean)
+    }
+
+    pub fn is_mounted(self) -> bool {
+        self == Phase::Running || self.is_closing()
+    }
+}
+
+/// The address of a response.
+#[derive(Clone, Copy)]
+pub(crate) struct ReplyTo {
+    pub source: Source,
+    pub token: u64,
+    pub branch: BranchId,
+}
+
+/// The state that parts of the store borrow while they handle an event.
+pub(crate) struct Context {
+    pub now: Time,
+    pub phase: Phase,
+    /// `None` until the mount has read the drive's metadata.
+    pub disk: Option<Disk>,
+    pub intake: Intake,
+    pub flusher: Flusher,
+    bugs: Bugs,
+    effects: VecDeque<Effect>,
+    next_io: u64,
+    /// The I/Os in flight, each with its byte offset. A flush has no offset.
+    in_flight: Map<IoId, (Job, Option<u64>)>,
+    stamp: u64,
+    /// The open connections that have sent a request.
+    sources: Set<Source>,
+}
+
+impl Context {
+    pub fn new(now: Time) -> Context {
+        Context {
+            now,
+            phase: Phase::Mounting,
+            disk: None,
+            intake: Intake::default(),
+            flusher: Flusher::default(),
+            bugs: Bugs::NONE,
+            effects: VecDeque::new(),
+            next_io: 1,
+            in_flight: Map::default(),
+            stamp: 0,
+            sources: Set::default(),
+        }
+    }
+
+    #[cfg(feature = "bugs")]
+    pub fn set_bugs(&mut self, bugs: Bugs) {
+        self.bugs = bugs;
+    }
+
+    /// Returns the enabled seeded bugs. Without the `bugs` feature this is a constant, so the compiler
+    /// removes their code.
+    pub fn bugs(&self) -> Bugs {
+        if cfg!(feature = "bugs") { self.bugs } else { Bugs::NONE }
+    }
+
+    /// Returns the drive's state. Panics if the mount has not read it yet.
+    pub fn disk(&self) -> &Disk {
+        self.disk.as_ref().expect("the drive is mounted")
+    }
+
+    pub fn disk_mut(&mut self) -> &mut Disk {
+        self.disk.as_mut().expect("the drive is mounted")
+    }
+
+    pub fn drive(&self) -> DriveId {
+        self.disk.as_ref().map_or(DriveId(0), |disk| disk.drive)
+    }
+
+    /// Returns the *write stamp*: the number of writes completed so far.
+    ///
+    /// A part notes the stamp when its write completes. A flush notes the stamp when it is submitted, as its
+    /// *mark*, and makes exactly the writes with a stamp up to that mark durable.
+    pub fn stamp(&self) -> u64 {
+        self.stamp
+    }
+
+    /// Returns true if writes are waiting for room in the journal, or soon will be.
+    pub fn is_under_pressure(&self) -> bool {
+        self.intake.is_stalled() || self.disk().journal.is_under_pressure()
+    }
+
+    /// Requests a flush if the journal is under pressure. Otherwise the next regular flush is soon enough.
+    pub fn flush_if_under_pressure(&mut self) {
+        self.flusher.request_if(self.is_under_pressure());
+    }
+
+    pub fn submit(&mut self, job: Job, op: IoOp) {
+        if matches!(op, IoOp::Write { .. }) {
+            self.flusher.on_write_submitted(self.now);
+        }
+        let offset = match op {
+            IoOp::Read { offset, .. } | IoOp::Write { offset, .. } => Some(offset),
+            IoOp::Flush => None,
+        };
+        let io = IoId(self.next_io);
+        self.next_io += 1;
+        self.in_flight.insert(io, (job, offset));
+        self.emit(Effect::Io { io, op });
+    }
+
+    /// Records the completion of an I/O and returns its job and offset, or `None` if the store has stopped.
+    pub fn complete(&mut self, io: IoId, result: &IoResult) -> Option<(Job, Option<u64>)> {
+        let job = self.in_flight.remove(&io).expect("the completed I/O was submitted");
+        if matches!(self.phase, Phase::Failed | Phase::Closed) {
+            return None;
+        }
+        self.stamp += u64::from(matches!(result, IoResult::Written));
+        Some(job)
+    }
+
+    pub fn has_io_in_flight(&self) -> bool {
+        !self.in_flight.is_empty()
+    }
+
+    /// Submits a flush if one is due and none is in flight.
+    pub fn start_flush_if_due(&mut self) {
+        if !self.phase.is_mounted() || self.flusher.is_flushing() {
+            return;
+        }
+        let open_period = self.intake.oldest_open_period();
+        let applied = self.disk().journal.applied;
+        if !self.flusher.is_due(self.now, open_period, applied) {
+            return;
+        }
+        // This flush does not cover I/O that is still in flight, so the timer restarts for that I/O.
+        let uncovered =
+            self.in_flight.values().any(|(job, _)| !matches!(job, Job::Read { .. } | Job::Load(..)));
+        let flush = self.flusher.start(self.stamp, applied, open_period, uncovered.then_some(self.now));
+        self.broadcast(Reply::FlushBegun { drive: self.drive(), flush });
+        // Flush even if the drive reported no volatile cache, because one may have been enabled since.
+        self.submit(Job::Flush, IoOp::Flush);
+    }
+
+    pub fn emit(&mut self, effect: Effect) {
+        self.effects.push_back(effect);
+    }
+
+    pub fn poll(&mut self) -> Option<Effect> {
+        self.effects.pop_front()
+    }
+
+    pub fn has_effects(&self) -> bool {
+        !self.effects.is_empty()
+    }
+
+    pub fn notice(&mut self, notice: Notice) {
+        self.emit(Effect::Notice(notice));
+    }
+
+    pub fn add_source(&mut self, source: Source) {
+        self.sources.insert(source);
+    }
+
+    /// Forgets a closed connection and its flush requests.
+    pub fn remove_source(&mut self, source: Source) {
+        self.sources.remove(&source);
+        self.flusher.on_source_closed(source);
+    }
+
+    /// Sends a response, unless its connection has closed.
+    pub fn reply(&mut self, ReplyTo { source, token, branch }: ReplyTo, reply: Reply) {
+        if self.sources.contains(&source) {
+            let frame = ReplyFrame { token, branch, drive: self.drive(), reply };
+            self.emit(Effect::Reply { source, frame });
+        }
+    }
+
+    /// Refuses a request. `version` identifies a refused write, and is zero for other requests.
+    pub fn refuse(&mut self, to: ReplyTo, refusal: Refusal, version: Version) {
+        self.reply(to, Reply::Refused { refusal, version });
+    }
+
+    /// Sends a message about the whole drive on every connection.
+    pub fn broadcast(&mut self, reply: Reply) {
+        let frame = ReplyFrame { token: 0, branch: BranchId(0), drive: self.drive(), reply };
+        self.emit(Effect::Broadcast { frame });
+    }
+
+    /// Stops the store: it refuses the waiting writes, and neither serves nor writes anything afterwards.
+    pub fn fail(&mut self, failure: Failure) {
+        let previous = std::mem::replace(&mut self.phase, Phase::Failed);
+        if previous == Phase::Failed {
+            return;
+        }
+        if previous.is_mounted() {
+            for (to, version) in self.intake.abandon() {
+                self.refuse(to, Refusal::DriveFailed, version);
+            }
+            self.broadcast(Reply::DriveState { drive: self.drive(), failed: true, in_doubt: Vec::new() });
+        }
+        self.emit(Effect::Failed(failure));
+    }
+}

@@ -1,0 +1,215 @@
+//! Builds, queues and cancels journal entries on behalf of all parts of the store.
+//!
+//! Queuing an entry fixes its position in the journal. A crash always leaves a prefix of the journal, so
+//! callers rely on the order of these calls: an entry can never survive without the entries queued before it.
+
+use crate::context::{Context, Job};
+use crate::event::{Effect, IoOp, Source};
+use crate::format::entry::{self, ExtentKey, FLAG_LARGE, FLAG_NEW};
+use crate::ids::{PhysicalExtent, ReplicaIndex, SlotIndex};
+use crate::space::markers::group_by_window;
+use crate::space::table::Allocation;
+use crate::write::intake::{Blocked, BlockedRequest, ExtentRange, LargeWrite};
+use crate::write::op::{Completion, MarkerChange, Op};
+use proto::record::{KIND_WRITE, KIND_ZERO, RawRecord};
+use proto::{BranchId, Generation, Payload, Record, Refusal, Version};
+use std::collections::BTreeMap;
+
+impl Context {
+    /// Creates an operation on a replica's blocks, and registers it as a pending write to `physical`. The
+    /// caller sets the completion action and then queues the operation.
+    pub fn data_op(
+        &mut self,
+        source: Source,
+        mut raw: RawRecord,
+        payload: Option<Payload>,
+        replica: ReplicaIndex,
+        physical: PhysicalExtent,
+    ) -> Op {
+        if physical.is_some() {
+            raw.home = (physical.0 + 1).into();
+            let reserved = self.disk().table.get(physical).allocation == Allocation::Reserved;
+            if reserved && !self.intake.has_pending_write(physical) {
+                raw.flags |= FLAG_NEW;
+            }
+            self.intake.add_pending_write(physical);
+        }
+        Op { payload, replica, physical, source, ..Op::new(raw, self.intake.enter_period()) }
+    }
+
+    /// Queues a data operation. During a resync, a session's write also protects its blocks from being
+    /// overwritten by older fetched data.
+    pub fn queue_data(&mut self, op: Op) {
+        let from_session = matches!(op.raw.kind, KIND_WRITE | KIND_ZERO)
+            && !matches!(op.completion, Completion::Fetched { .. });
+        if from_session
+            && let Some(attempt) = &mut self.disk_mut().records.replica_mut(op.replica).attempt
+            && op.generation() >= attempt.generation
+        {
+            attempt.written.insert(op.raw.first.get(), op.raw.count.get());
+        }
+        self.intake.push(op);
+    }
+
+    /// Creates an operation that journals the current content of a record slot. The caller must queue it.
+    pub fn slot_op(&mut self, branch: BranchId, slot: SlotIndex) -> Op {
+        let image = Box::new(self.disk().records.content(slot).encode());
+        Op { slot: Some(image), ..Op::new(entry::slot(branch, slot.0), self.intake.enter_period()) }
+    }
+
+    /// Queues an entry with the current content of a record slot.
+    pub fn queue_slot(&mut self, branch: BranchId, slot: SlotIndex, completion: Completion) {
+        let op = self.slot_op(branch, slot);
+        self.intake.push(Op { completion, ..op });
+    }
+
+    /// Locks `extents` and queues an entry that frees them in one generation. They must lie within
+    /// [`DROP_EXTENTS`] of each other. Returns false and does nothing if any extent in between is locked.
+    pub fn queue_drop(
+        &mut self,
+        replica: ReplicaIndex,
+        generation: Generation,
+        extents: &[u32],
+        completion: Completion,
+    ) -> bool {
+        let range =
+            ExtentRange { dropped_generation: Some(generation), ..ExtentRange::spanning(replica, extents) };
+        if self.intake.conflicts(&range) {
+            return false;
+        }
+        let mut bits = [0u32; 16];
+        for offset in extents.iter().map(|extent| extent - range.first) {
+            bits[(offset / 32) as usize] |= 1 << (offset % 32);
+        }
+        let raw = entry::drop_extents(&self.disk().extent_key(replica, range.first, generation), &bits);
+        let lock = Some(self.intake.lock(range));
+        let op = Op { replica, lock, completion, ..Op::new(raw, self.intake.enter_period()) };
+        self.intake.push(op);
+        true
+    }
+
+    /// Sets zero markers, or raises the version of existing ones. The caller must have checked
+    /// [`Allocator::can_add_markers`]. See [`MarkerChange::moved`] for `moved`.
+    pub fn set_markers(
+        &mut self,
+        replica: ReplicaIndex,
+        generation: Generation,
+        extents: &[u32],
+        version: Version,
+        moved: bool,
+    ) {
+        for (window, bits) in group_by_window(extents) {
+            let slot = self.disk_mut().records.set_markers(replica, (generation, window), &bits, version);
+            self.queue_markers(
+                slot,
+                MarkerChange { replica, generation, window, bits, version: Some(version), moved },
+            );
+        }
+    }
+
+    /// Clears the zero markers of those `extents` that have one.
+    pub fn clear_markers(&mut self, replica: ReplicaIndex, generation: Generation, extents: &[u32]) {
+        for (window, bits) in group_by_window(extents) {
+            if let Some(slot) = self.disk_mut().records.clear_markers(replica, (generation, window), &bits) {
+                self.queue_markers(
+                    slot,
+                    MarkerChange { replica, generation, window, bits, version: None, moved: false },
+                );
+            }
+        }
+    }
+
+    /// Clears zero markers of several generations, given as pairs of generation and logical extent.
+    pub fn clear_marker_list(&mut self, replica: ReplicaIndex, markers: &[(Generation, u32)]) {
+        let mut by_generation: BTreeMap<Generation, Vec<u32>> = BTreeMap::new();
+        for (generation, extent) in markers {
+            by_generation.entry(*generation).or_default().push(*extent);
+        }
+        for (generation, extents) in by_generation {
+            self.clear_markers(replica, generation, &extents);
+        }
+    }
+
+    fn queue_markers(&mut self, slot: SlotIndex, change: MarkerChange) {
+        let replica = self.disk_mut().records.replica_mut(change.replica);
+        replica.pending_marker_changes += 1;
+        let branch = replica.record.branch;
+        let op = self.slot_op(branch, slot);
+        self.intake.push(Op { markers: Some(Box::new(change)), ..op });
+    }
+
+    /// Locks the logical extent and writes a whole extent of data directly to the reserved `physical`.
+    pub fn start_large_write(
+        &mut self,
+        source: Source,
+        physical: PhysicalExtent,
+        record: &Record,
+        payload: Payload,
+        completion: Completion,
+    ) {
+        let replica = self.disk().table.get(physical).replica;
+        let raw = RawRecord { flags: FLAG_LARGE, ..RawRecord::of(record) };
+        let op = self.data_op(source, raw, None, replica, physical);
+        let lock = Some(self.intake.lock(ExtentRange::single(replica, record.range.extent())));
+        let epoch = self.disk().records.branch_of(replica).record.epoch;
+        let key = self.intake.add_large(Op { completion, lock, ..op }, epoch);
+        let offset = self.disk().layout.data(physical.0, 0);
+        self.flusher.add_dirty_bytes(payload.len() as u64);
+        self.submit(Job::LargeWrite(key), IoOp::Write { offset, pieces: vec![payload] });
+    }
+
+    /// Queues the entry of a large write whose data has been written, unless the write was cancelled.
+    pub fn on_large_written(&mut self, key: usize) {
+        let LargeWrite { op, cancelled, .. } = self.intake.remove_large(key);
+        let ExtentKey { branch, chunk, .. } = entry::key_of(&op.raw);
+        let exists = self.disk().records.replica_index(branch, chunk) == Some(op.replica);
+        if cancelled && !(exists && self.bugs().late_join) {
+            self.cancel(&op);
+        } else {
+            self.queue_data(op);
+        }
+    }
+
+    /// Cancels an operation that is not part of a batch. A cancelled fetch is reported, because the node
+    /// counts its fetches in flight.
+    pub fn cancel(&mut self, op: &Op) {
+        if let Completion::Fetched { token, .. } = op.completion {
+            self.emit(Effect::Pulled { token, result: Err(Refusal::OldAttempt) });
+        }
+        self.intake.leave_period(op.period);
+        self.intake.unlock(op.lock);
+        if op.physical.is_some() {
+            self.release_extent(op.physical, !op.is_large());
+        }
+        self.release_zeroed(op);
+    }
+
+    /// Cancels the blocked requests that match.
+    pub fn cancel_blocked(&mut self, matches: impl Fn(&Blocked) -> bool) {
+        for blocked in self.intake.remove_blocked(matches) {
+            if let BlockedRequest::Fetch(fetched) = blocked.request {
+                self.emit(Effect::Pulled { token: fetched.token, result: Err(Refusal::OldAttempt) });
+            }
+        }
+    }
+
+    /// Ends a discard's pending writes to the extents in its range.
+    pub fn release_zeroed(&mut self, op: &Op) {
+        for physical in op.zeroed.iter().flatten() {
+            self.release_extent(*physical, true);
+        }
+    }
+
+    /// Ends a pending write. If the extent is still only reserved and no other operation needs it, it is
+    /// freed. `linked` is false for a large write, whose extent enters its chain only when it is applied.
+    fn release_extent(&mut self, physical: PhysicalExtent, linked: bool) {
+        let last = self.intake.remove_pending_write(physical);
+        let disk = self.disk_mut();
+        if last && disk.table.get(physical).allocation == Allocation::Reserved {
+            if linked {
+                disk.unlink(physical);
+            }
+            disk.table.unreserve(physical);
+        }
+    }
+}

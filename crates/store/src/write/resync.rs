@@ -1,0 +1,262 @@
+//! Admission of the extents that a resync target has fetched from its source.
+//!
+//! A resync fetches the retained views oldest first and then the head, each into its own generation. After a
+//! fetch, the target's view of that extent equals the source's, except for blocks that the session has
+//! written since the attempt began. Those are newer and are never overwritten. See
+//! `docs/internals/consistency.md#resync`.
+
+use crate::context::Context;
+use crate::event::{Effect, Pull};
+use crate::format::entry::{self, ExtentKey, FetchMasks};
+use crate::ids::{PhysicalExtent, ReplicaIndex, blocks_in};
+use crate::replica::manifest::mask_of_present;
+use crate::replica::records::AttemptState;
+use crate::space::allocator::{Allocator, Budget};
+use crate::state::Disk;
+use crate::store::Store;
+use crate::write::intake::{BlockedRequest, ExtentRange};
+use crate::write::op::{Completion, Op};
+use proto::limits::BLOCKS_PER_EXTENT;
+use proto::message::{BlockState, View};
+use proto::record::Sum;
+use proto::{BlockRange, Generation, KeyId, Payload, Record, RecordKind, Refusal, Version};
+
+/// One checksum per block of an extent.
+type Checksums = [Sum; 16];
+
+impl Store {
+    pub(crate) fn on_fetch(&mut self, fetched: Pull) {
+        let token = fetched.token;
+        if let Err(refusal) = self.check_serving().and_then(|()| self.admit_fetch(fetched)) {
+            self.cx.emit(Effect::Pulled { token, result: Err(refusal) });
+        }
+    }
+
+    /// Ends the matching resync attempts, and reschedules the merges into the head that they held up.
+    pub(crate) fn end_attempts(&mut self, matches: impl Fn(ReplicaIndex, &AttemptState) -> bool) {
+        for replica in self.cx.disk_mut().records.end_attempts(matches) {
+            self.collector.schedule_if_listed(&mut self.cx, replica);
+        }
+    }
+
+    fn admit_fetch(&mut self, fetched: Pull) -> Result<(), Refusal> {
+        let Store { cx, allocator, .. } = self;
+        let Pull { token, source, extent, generation, .. } = fetched;
+        let disk = cx.disk();
+        let replica =
+            disk.records.replica_index(fetched.branch, fetched.chunk).ok_or(Refusal::UnknownReplica)?;
+        let attempt = disk.records.replica(replica).attempt.as_ref().ok_or(Refusal::OldAttempt)?;
+        let epoch = disk.records.branch_of(replica).record.epoch;
+        if (attempt.number, epoch, attempt.source) != (fetched.attempt, fetched.epoch, source) {
+            return Err(Refusal::OldAttempt);
+        }
+        let range = ExtentRange::single(replica, extent);
+        if cx.intake.conflicts(&range) {
+            cx.intake.block(BlockedRequest::Fetch(fetched), range);
+            return Ok(());
+        }
+        let (mut masks, checksums) = decode(disk, replica, &fetched)?;
+        // Since the manifests were compared, the source may have freed the previous view and with it the
+        // zeroes that hid that view. Here the view still exists, so such absent blocks must become zeroes.
+        let previous = disk.visible_blocks(disk.newest(replica, extent), View::At(fetched.after));
+        let hidden = masks.absent & mask_of_present(&previous);
+        // Writes since the attempt began belong to the head, so they do not affect fetches of older views.
+        let overwrite = cx.bugs().pull_over_newer || cx.bugs().replay_pull_over_newer;
+        let newer = if generation == attempt.generation && !overwrite {
+            attempt.written.of_extent(extent)
+        } else {
+            0
+        };
+        let payload = without_blocks(&fetched.payload, masks.data, newer);
+        masks = FetchMasks {
+            data: masks.data & !newer,
+            zero: (masks.zero | hidden) & !newer,
+            absent: masks.absent & !hidden & !newer,
+            // A block that is corrupt on the source may still be intact here.
+            bad: masks.bad & !newer & !already_present(disk, replica, &fetched, masks.bad, &checksums),
+        };
+        let key = disk.extent_key(replica, extent, generation);
+        // A full extent of data becomes a large write. It hides all older blocks, so none need clearing.
+        if masks.data == u16::MAX
+            && let Some(physical) = allocator.reserve(cx, replica, extent, generation, Budget::Spare)
+        {
+            let record = full_extent_record(&key, fetched.version, checksums);
+            let completion = Completion::Fetched { token, written: BLOCKS_PER_EXTENT };
+            cx.start_large_write(source, physical, &record, fetched.payload, completion);
+            return Ok(());
+        }
+        let physical = choose_extent(cx, allocator, replica, &fetched, masks)?;
+        if masks.absent != 0 {
+            clear_intermediate_generations(cx, replica, &fetched, masks.absent);
+            // This generation's own zero marker must not show through the absent blocks either. Its other
+            // blocks are fetched now, or were written during the attempt and so have a physical extent.
+            cx.clear_markers(replica, generation, &[extent]);
+        }
+        let stored = std::array::from_fn(|block| {
+            if (masks.data | masks.bad) >> block & 1 == 1 { checksums[block] } else { Sum(0) }
+        });
+        let op = cx.data_op(
+            source,
+            entry::fetch(&key, fetched.version, masks, &stored),
+            payload,
+            replica,
+            physical,
+        );
+        cx.queue_data(Op {
+            completion: Completion::Fetched { token, written: masks.all().count_ones() },
+            ..op
+        });
+        Ok(())
+    }
+}
+
+/// Validates a fetched extent against its checksums, and converts its runs to masks.
+fn decode(disk: &Disk, replica: ReplicaIndex, fetched: &Pull) -> Result<(FetchMasks, Checksums), Refusal> {
+    if fetched.extent >= disk.chunk_blocks(replica) / BLOCKS_PER_EXTENT
+        || fetched.generation < Generation::FIRST
+        || fetched.after >= fetched.generation
+    {
+        return Err(Refusal::Invalid);
+    }
+    let mut masks = FetchMasks::default();
+    let mut checksums = [Sum(0); 16];
+    // The checksums of bad blocks follow those of the data blocks.
+    let (mut block, mut next_data, mut next_bad) = (0, 0, fetched.payload.blocks());
+    for state in fetched.runs.iter().flat_map(|run| (0..run.count).map(|_| run.state)) {
+        let checksum = checksums.get_mut(block).ok_or(Refusal::Invalid)?;
+        let bit = 1u16 << block;
+        match state {
+            BlockState::Data => {
+                masks.data |= bit;
+                *checksum = *fetched.sums.get(next_data).ok_or(Refusal::Invalid)?;
+                if next_data >= fetched.payload.blocks()
+                    || Sum::of(fetched.payload.block(next_data)) != *checksum
+                {
+                    return Err(Refusal::BadChecksum);
+                }
+                next_data += 1;
+            }
+            BlockState::Zero => masks.zero |= bit,
+            BlockState::Absent => masks.absent |= bit,
+            BlockState::Bad => {
+                masks.bad |= bit;
+                *checksum = *fetched.sums.get(next_bad).ok_or(Refusal::BadBlock)?;
+                next_bad += 1;
+            }
+        }
+        block += 1;
+    }
+    let complete = block == checksums.len() && next_data == fetched.payload.blocks();
+    if complete { Ok((masks, checksums)) } else { Err(Refusal::Invalid) }
+}
+
+/// Returns the blocks in `mask` for which the target's view already has data with the expected checksum.
+fn already_present(
+    disk: &Disk,
+    replica: ReplicaIndex,
+    fetched: &Pull,
+    mask: u16,
+    checksums: &Checksums,
+) -> u16 {
+    let matches = |block: &u32| {
+        let local =
+            disk.lookup(replica, fetched.extent * BLOCKS_PER_EXTENT + block, View::At(fetched.generation));
+        local.state == BlockState::Data && local.checksum == checksums[*block as usize]
+    };
+    blocks_in(mask).filter(matches).fold(0, |present, block| present | 1 << block)
+}
+
+/// Finds or reserves the physical extent for fetched blocks. Returns [`PhysicalExtent::NONE`] if there is
+/// nothing to store, or if a zero marker suffices.
+fn choose_extent(
+    cx: &mut Context,
+    allocator: &mut Allocator,
+    replica: ReplicaIndex,
+    fetched: &Pull,
+    masks: FetchMasks,
+) -> Result<PhysicalExtent, Refusal> {
+    let (disk, extent, generation) = (cx.disk(), fetched.extent, fetched.generation);
+    if let Some(physical) = disk.find(replica, extent, generation) {
+        return Ok(physical);
+    }
+    let has_marker = disk.records.replica(replica).has_marker(generation, extent);
+    let hides_something =
+        has_marker || disk.has_older(replica, extent, generation) || disk.has_parent(replica);
+    if masks.data | masks.bad == 0 && !(masks.zero != 0 && hides_something) {
+        return Ok(PhysicalExtent::NONE);
+    }
+    if masks.zero == u16::MAX && (has_marker || allocator.can_add_markers(cx, replica, generation, &[extent]))
+    {
+        cx.set_markers(replica, generation, &[extent], fetched.version, false);
+        return Ok(PhysicalExtent::NONE);
+    }
+    let physical =
+        allocator.reserve(cx, replica, extent, generation, Budget::Spare).ok_or(Refusal::NoSpace)?;
+    cx.disk_mut().link(physical);
+    Ok(physical)
+}
+
+/// Removes the `absent` blocks from all generations between the previous view and the fetched one.
+///
+/// The source lacks these blocks, so on the target they can only be unacknowledged writes that must not show
+/// through. The entries precede the fetch's own entry in the journal.
+fn clear_intermediate_generations(cx: &mut Context, replica: ReplicaIndex, fetched: &Pull, absent: u16) {
+    let Pull { extent, after, generation, .. } = *fetched;
+    // Markers are removed entirely. The fetched blocks hide the part of them that is not absent.
+    for marked in cx.disk().records.replica(replica).markers_between(after, generation, extent) {
+        cx.clear_markers(replica, marked, &[extent]);
+    }
+    for physical in cx.disk().chain(cx.disk().newest(replica, extent)) {
+        let disk = cx.disk();
+        let own = disk.table.get(physical).generation;
+        if own <= after || own >= generation || physical.is_marker() {
+            continue;
+        }
+        // A pending write may add any block.
+        let absent = absent
+            & if cx.intake.has_pending_write(physical) { u16::MAX } else { disk.present_mask(physical) };
+        if absent != 0 {
+            let masks = FetchMasks { absent, ..FetchMasks::default() };
+            let raw = entry::fetch(
+                &disk.extent_key(replica, extent, own),
+                disk.version(physical),
+                masks,
+                &[Sum(0); 16],
+            );
+            let op = cx.data_op(fetched.source, raw, None, replica, physical);
+            cx.queue_data(op);
+        }
+    }
+}
+
+fn full_extent_record(key: &ExtentKey, version: Version, checksums: Checksums) -> Record {
+    let ExtentKey { branch, chunk, incarnation, extent, generation } = *key;
+    let range = BlockRange::new(extent * BLOCKS_PER_EXTENT, BLOCKS_PER_EXTENT);
+    Record {
+        kind: RecordKind::Write,
+        branch,
+        chunk,
+        range,
+        version,
+        generation,
+        incarnation,
+        key: KeyId(0),
+        sums: checksums,
+    }
+}
+
+/// Removes the `excluded` blocks from a payload that holds the blocks in `data`. Returns `None` if no block
+/// remains.
+fn without_blocks(payload: &Payload, data: u16, excluded: u16) -> Option<Payload> {
+    if data & !excluded == 0 {
+        return None;
+    }
+    if data & excluded == 0 {
+        return Some(payload.clone());
+    }
+    let mut bytes = Vec::new();
+    for (index, _) in blocks_in(data).enumerate().filter(|(_, block)| excluded >> block & 1 == 0) {
+        bytes.extend_from_slice(payload.block(index));
+    }
+    Some(Payload::copy_of(&bytes))
+}
