@@ -204,7 +204,7 @@ pub enum Failure {
     /// The node has already mounted a drive with the same id. metad cannot tell the two apart.
     #[error("another drive with the same id is already mounted on this node; one of them is a copy")]
     Twin,
-    /// metad has told the node that the drive was removed from the cluster.
+    /// metad has notified the node that the drive was removed from the cluster.
     #[error("the drive was removed from the cluster")]
     Removed,
     /// The journal lacks batches that were recorded as flushed.

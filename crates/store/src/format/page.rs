@@ -166,8 +166,8 @@ impl States {
         }
     }
     /// Sets the state of a block (0 to 15).
-    pub fn set(&mut self, block: u32, p: Presence) {
-        let bits = match p {
+    pub fn set(&mut self, block: u32, presence: Presence) {
+        let bits = match presence {
             Presence::Absent => 0,
             Presence::Data => 1,
             Presence::Zero => 2,
@@ -234,9 +234,9 @@ impl RawExtent {
 }
 
 /// Stores entry number `at` in the buffer of a table page.
-pub fn put_extent(page: &mut PageBuf, at: usize, e: &RawExtent) {
+pub fn put_extent(page: &mut PageBuf, at: usize, entry: &RawExtent) {
     let from = HEADER + at * TABLE_ENTRY;
-    page.bytes_mut()[from..from + TABLE_ENTRY].copy_from_slice(e.as_bytes());
+    page.bytes_mut()[from..from + TABLE_ENTRY].copy_from_slice(entry.as_bytes());
 }
 /// Reads entry number `at` from the body of a table page.
 #[must_use]
@@ -588,11 +588,11 @@ impl RawReplica {
         raw.lost_epoch = replica.lost.epoch.0.into();
         raw.lost_seq = replica.lost.seq.into();
         raw.clear_seq = replica.clear_seq.into();
-        for (raw, m) in raw.member.iter_mut().zip(&replica.configuration.members) {
-            raw.drive = m.place.drive.0.into();
-            raw.incarnation = m.place.incarnation.0.into();
-            raw.node = m.place.node.0.into();
-            raw.state = match m.state {
+        for (raw, member) in raw.member.iter_mut().zip(&replica.configuration.members) {
+            raw.drive = member.place.drive.0.into();
+            raw.incarnation = member.place.incarnation.0.into();
+            raw.node = member.place.node.0.into();
+            raw.state = match member.state {
                 MemberState::InSync => 1,
                 MemberState::Stale => 2,
                 MemberState::Leaving => 3,
@@ -603,13 +603,13 @@ impl RawReplica {
     fn record(&self) -> Option<ReplicaRecord> {
         let mut configuration =
             Configuration { number: ConfigNumber(self.number.get()), ..Default::default() };
-        for m in self.member.get(..usize::from(self.members))? {
+        for member in self.member.get(..usize::from(self.members))? {
             let place = Place {
-                node: NodeId(m.node.get()),
-                drive: DriveId(m.drive.get()),
-                incarnation: Incarnation(m.incarnation.get()),
+                node: NodeId(member.node.get()),
+                drive: DriveId(member.drive.get()),
+                incarnation: Incarnation(member.incarnation.get()),
             };
-            let state = match m.state {
+            let state = match member.state {
                 1 => MemberState::InSync,
                 2 => MemberState::Stale,
                 3 => MemberState::Leaving,

@@ -196,7 +196,7 @@ impl Replay {
                 Entry::Write { physical, new: true, large: false, .. }
                 | Entry::Fetch { physical: Some(physical), new: true, .. }
                 | Entry::Zero { physical: Some(physical), .. } => {
-                    drop(allocated_by.insert(PhysicalExtent(*physical), at))
+                    allocated_by.insert(PhysicalExtent(*physical), at);
                 }
                 _ => {}
             }
@@ -282,10 +282,6 @@ impl Replay {
     fn includes(&self, physical: PhysicalExtent, seq: u64) -> bool {
         self.table_pages.get(physical.index() / TABLE_PER_PAGE).is_some_and(|page| page.header.upto >= seq)
     }
-    /// Like [`Replay::includes`], for an extent number from the journal that may be out of range.
-    fn included(&self, physical: PhysicalExtent, seq: u64) -> bool {
-        physical.0 < self.table.len() && self.includes(physical, seq)
-    }
 
     /// Selects the large writes whose data must be verified.
     ///
@@ -306,12 +302,9 @@ impl Replay {
                     Entry::Write { key, first, count, large, physical, checksums, .. } => {
                         let Some(key) = self.key(key) else { continue };
                         let mask = u16::try_from((1u32 << count) - 1).expect("16 bits") << first;
-                        let known = [
-                            dropped.contains(&id),
-                            self.included(PhysicalExtent(*physical), link.seq),
-                            nothing_lost || link.seq <= flushed,
-                        ];
-                        let [skip, included, safe] = known;
+                        let (physical, skip) = (PhysicalExtent(*physical), dropped.contains(&id));
+                        let included = physical.0 < self.table.len() && self.includes(physical, link.seq);
+                        let safe = nothing_lost || link.seq <= flushed;
                         let needs_check =
                             *large && decide(LARGE, [skip, included, safe, false]) == LargeVerdict::Drop;
                         if needs_check {
@@ -320,13 +313,7 @@ impl Replay {
                                 zeroes.get(&(key.0, key.2)).into_iter().flat_map(|z| z.within(first, end));
                             let zeroed_mask = zero.fold(0, |m, z| m | range_mask(key.1, z.0, z.1));
                             let exposed = !(covered.get(&key).copied().unwrap_or(0) | zeroed_mask);
-                            checks.push(Check {
-                                id,
-                                physical: PhysicalExtent(*physical),
-                                key,
-                                checksums: *checksums,
-                                exposed,
-                            });
+                            checks.push(Check { id, physical, key, checksums: *checksums, exposed });
                         }
                         // An entry that may still be dropped covers nothing, because the data beneath it
                         // would become visible again.
@@ -340,8 +327,8 @@ impl Replay {
                         }
                     }
                     Entry::Zero { key, first, count, .. } => {
-                        if let Some(k) = self.key(key) {
-                            zeroes.entry((k.0, k.2)).or_default().insert(*first, first + count);
+                        if let Some(key) = self.key(key) {
+                            zeroes.entry((key.0, key.2)).or_default().insert(*first, first + count);
                         }
                     }
                     _ => {}
@@ -374,15 +361,15 @@ impl Replay {
         self.dropped = dropped.iter().copied().filter(|d| d.seq >= self.superblock.tail_seq).collect();
         let links = std::mem::take(&mut self.walk.links);
         for link in &links {
-            let mut at = link.payload;
+            let mut payload = link.payload;
             for (index, entry) in (0..).zip(&link.entries) {
                 if dropped.contains(&EntryId { seq: link.seq, index }) {
                     self.record_lost_write(link.seq, entry);
                 } else {
-                    self.apply(link.seq, at, entry)?;
+                    self.apply(link.seq, payload, entry)?;
                 }
                 self.entry_number += 1;
-                at += u64::from(entry.payload_blocks());
+                payload += u64::from(entry.payload_blocks());
             }
         }
         self.walk.links = links;
@@ -395,15 +382,15 @@ impl Replay {
         let Entry::Write { key, version, .. } = entry else { return };
         let Some((replica, ..)) = self.key(key) else { return };
         let cleared = self.records.branch_of(replica).record.clear_seq;
-        let r = &self.records.replica(replica).record;
-        if seq >= cleared.max(r.clear_seq) && (r.lost == Version::ZERO || *version < r.lost) {
+        let record = &self.records.replica(replica).record;
+        if seq >= cleared.max(record.clear_seq) && (record.lost == Version::ZERO || *version < record.lost) {
             let slot = self.records.set_lost(replica, *version);
             self.changed_slots.push((slot, seq));
         }
     }
 
-    /// Applies one entry of batch `seq`, whose payload starts at journal position `at`.
-    fn apply(&mut self, seq: u64, at: u64, entry: &Entry) -> Result<(), Failure> {
+    /// Applies one entry of batch `seq`, whose payload starts at journal position `payload`.
+    fn apply(&mut self, seq: u64, payload: u64, entry: &Entry) -> Result<(), Failure> {
         match entry {
             Entry::Write { key, large: true, version, physical, checksums, .. } => {
                 if let Some(key) = self.key(key) {
@@ -414,7 +401,7 @@ impl Replay {
                 if let Some(key) = self.key(key) {
                     self.claim(seq, key, PhysicalExtent(*physical))?;
                     self.raise_version(key, *version);
-                    self.add_data(seq, at, key, *version, entry);
+                    self.add_data(seq, payload, key, *version, entry);
                 }
             }
             Entry::Fetch { key, version, masks, physical, checksums, .. } => {
@@ -432,7 +419,7 @@ impl Replay {
                     } else {
                         self.raise_version(key, *version);
                     }
-                    self.add_data(seq, at, key, *version, entry);
+                    self.add_data(seq, payload, key, *version, entry);
                     self.add_dataless(seq, key, *version, masks.zero, Content::Zero);
                     self.add_dataless(seq, key, *version, masks.absent, Content::Absent);
                     self.add_dataless(seq, key, *version, masks.bad, Content::Bad);
@@ -544,9 +531,9 @@ impl Replay {
     }
 
     /// Adds the blocks whose bytes are in the entry's payload.
-    fn add_data(&mut self, seq: u64, at: u64, key: Key, version: Version, entry: &Entry) {
+    fn add_data(&mut self, seq: u64, payload: u64, key: Key, version: Version, entry: &Entry) {
         let pending = self.pending.entry(key).or_default();
-        for (position, (block, checksum)) in (at..).zip(block_checksums(entry)) {
+        for (position, (block, checksum)) in (payload..).zip(block_checksums(entry)) {
             let page = self.walk.page(position);
             // The payload of a flushed batch may not have been read. It is verified when it is loaded.
             let bad = page.as_ref().is_some_and(|page| Sum::of(page.bytes()) != checksum);
@@ -581,8 +568,8 @@ impl Replay {
             let existed = |physical: &PhysicalExtent| {
                 self.allocated_by.get(physical).is_none_or(|at| *at <= self.entry_number)
             };
-            let physical = self.owners.get(&key).is_some_and(|o| o.iter().any(existed));
-            if physical || self.pending.contains_key(&key) {
+            let allocated = self.owners.get(&key).is_some_and(|o| o.iter().any(existed));
+            if allocated || self.pending.contains_key(&key) {
                 self.raise_version(key, version);
                 self.add_dataless(seq, key, version, range_mask(extent, first, end), Content::Zero);
             }

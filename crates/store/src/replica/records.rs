@@ -150,12 +150,12 @@ pub struct BlockSet {
 }
 impl BlockSet {
     pub fn insert(&mut self, first: u32, count: u32) {
-        for b in first..first + count {
-            let at = (b / BLOCKS_PER_EXTENT) as usize;
+        for block in first..first + count {
+            let at = (block / BLOCKS_PER_EXTENT) as usize;
             if at >= self.words.len() {
                 self.words.resize(at + 1, 0);
             }
-            self.words[at] |= 1 << (b % BLOCKS_PER_EXTENT);
+            self.words[at] |= 1 << (block % BLOCKS_PER_EXTENT);
         }
     }
     /// Returns the members within one extent, as one bit per block.
@@ -352,8 +352,10 @@ impl Records {
     /// Returns true if the replica exists and is not being deleted.
     #[must_use]
     pub fn is_live(&self, index: ReplicaIndex) -> bool {
-        let r = self.replicas.get(index.index());
-        r.is_some_and(|r| self.replica_index(r.record.branch, r.record.chunk) == Some(index))
+        let replica = self.replicas.get(index.index());
+        replica.is_some_and(|replica| {
+            self.replica_index(replica.record.branch, replica.record.chunk) == Some(index)
+        })
     }
     /// Returns all branches, sorted by id.
     #[must_use]
@@ -428,23 +430,23 @@ impl Records {
     /// windows that became empty are freed. The caller must have checked that enough slots are free.
     pub fn set_retained(&mut self, branch: BranchIndex, retained: Generations) -> Vec<SlotIndex> {
         let needed = windows_of(&retained);
-        let b = &mut self.branches[branch.index()];
-        let before = std::mem::replace(&mut b.retained, retained);
-        let all: BTreeSet<u32> = b.windows.keys().copied().chain(needed.iter().copied()).collect();
+        let state = &mut self.branches[branch.index()];
+        let before = std::mem::replace(&mut state.retained, retained);
+        let all: BTreeSet<u32> = state.windows.keys().copied().chain(needed.iter().copied()).collect();
         let mut changed = Vec::new();
         for window in all {
-            if let Some(slot) = b.windows.get(&window).copied() {
+            if let Some(slot) = state.windows.get(&window).copied() {
                 if !needed.contains(&window) {
-                    b.windows.remove(&window);
+                    state.windows.remove(&window);
                     self.owners[slot.index()] = Owner::Free;
                     self.free.push(slot);
-                } else if in_window(&before, window) == in_window(&b.retained, window) {
+                } else if in_window(&before, window) == in_window(&state.retained, window) {
                     continue;
                 }
                 changed.push(slot);
             } else {
                 let slot = self.free.pop().expect("the caller checked that a slot is free");
-                b.windows.insert(window, slot);
+                state.windows.insert(window, slot);
                 self.owners[slot.index()] = Owner::Window(branch, window);
                 changed.push(slot);
             }
@@ -467,10 +469,10 @@ impl Records {
             let markers = MarkerWindow { slot, bits: ZeroBits::default(), version: Version::ZERO };
             self.replica_mut(replica).markers.insert(key, markers);
         }
-        let w = self.replica_mut(replica).markers.get_mut(&key).expect("the window exists");
-        w.bits.iter_mut().zip(bits).for_each(|(to, from)| *to |= from);
-        w.version = w.version.max(version);
-        w.slot
+        let window = self.replica_mut(replica).markers.get_mut(&key).expect("the window exists");
+        window.bits.iter_mut().zip(bits).for_each(|(to, from)| *to |= from);
+        window.version = window.version.max(version);
+        window.slot
     }
     /// Clears zero markers in one window, and returns its slot if anything changed. An empty window's slot is
     /// freed.
@@ -480,11 +482,11 @@ impl Records {
         key: (Generation, u32),
         bits: &ZeroBits,
     ) -> Option<SlotIndex> {
-        let w = self.replica_mut(replica).markers.get_mut(&key)?;
-        let before = w.bits;
-        w.bits.iter_mut().zip(bits).for_each(|(to, from)| *to &= !from);
-        let (slot, empty) = (w.slot, w.bits == ZeroBits::default());
-        if w.bits == before {
+        let window = self.replica_mut(replica).markers.get_mut(&key)?;
+        let before = window.bits;
+        window.bits.iter_mut().zip(bits).for_each(|(to, from)| *to &= !from);
+        let (slot, empty) = (window.slot, window.bits == ZeroBits::default());
+        if window.bits == before {
             return None;
         }
         if empty {
@@ -503,18 +505,18 @@ impl Records {
     /// hide.
     pub fn delete_replica(&mut self, index: ReplicaIndex) -> Vec<SlotIndex> {
         let (branch, slot, key) = {
-            let r = self.replica(index);
-            (r.branch, r.slot, (r.record.branch, r.record.chunk))
+            let replica = self.replica(index);
+            (replica.branch, replica.slot, (replica.record.branch, replica.record.chunk))
         };
         self.by_chunk.remove(&key);
         let markers = std::mem::take(&mut self.replica_mut(index).markers);
         let mut emptied: Vec<SlotIndex> = markers.into_values().map(|w| w.slot).collect();
         emptied.push(slot);
-        let b = &mut self.branches[branch.index()];
-        b.replicas.remove(&key.1);
-        if b.replicas.is_empty() {
-            emptied.extend(b.windows.values());
-            emptied.push(b.slot);
+        let state = &mut self.branches[branch.index()];
+        state.replicas.remove(&key.1);
+        if state.replicas.is_empty() {
+            emptied.extend(state.windows.values());
+            emptied.push(state.slot);
             self.by_branch.remove(&key.0);
             self.branches.remove(branch.index());
         }
@@ -550,19 +552,20 @@ impl Records {
     pub fn content(&self, slot: SlotIndex) -> Slot {
         match self.owners[slot.index()] {
             Owner::Free => Slot::Empty,
-            Owner::Branch(n) => Slot::Branch(self.branches[n.index()].record.clone()),
-            Owner::Replica(n) => Slot::Replica(self.replica(n).record.clone()),
-            Owner::Markers(n, generation, window) => {
-                let r = self.replica(n);
-                let w = &r.markers[&(generation, window)];
-                let (branch, chunk, incarnation) = (r.record.branch, r.record.chunk, r.record.incarnation);
-                let (version, bits) = (w.version, w.bits);
+            Owner::Branch(owner) => Slot::Branch(self.branches[owner.index()].record.clone()),
+            Owner::Replica(owner) => Slot::Replica(self.replica(owner).record.clone()),
+            Owner::Markers(owner, generation, window) => {
+                let replica = self.replica(owner);
+                let markers = &replica.markers[&(generation, window)];
+                let (branch, chunk, incarnation) =
+                    (replica.record.branch, replica.record.chunk, replica.record.incarnation);
+                let (version, bits) = (markers.version, markers.bits);
                 Slot::Zeroes(ZeroWindow { branch, chunk, incarnation, generation, window, version, bits })
             }
-            Owner::Window(n, window) => {
-                let b = &self.branches[n.index()];
-                let (branch, index) = (b.record.branch, b.record.list.index);
-                Slot::Keep(KeepWindow { branch, window, index, kept: in_window(&b.retained, window) })
+            Owner::Window(owner, window) => {
+                let state = &self.branches[owner.index()];
+                let (branch, index) = (state.record.branch, state.record.list.index);
+                Slot::Keep(KeepWindow { branch, window, index, kept: in_window(&state.retained, window) })
             }
         }
     }
@@ -574,10 +577,10 @@ impl Records {
     pub fn stored(&self, slot: SlotIndex) -> Slot {
         let Some(image) = &self.stored[slot.index()] else { return Slot::Empty };
         let mut content = Slot::decode(&image[..]).expect("the slot was encoded by this store");
-        if let (Slot::Branch(b), Owner::Branch(n)) = (&mut content, self.owners[slot.index()]) {
-            let now = &self.branches[n.index()].record;
-            if now.branch == b.branch {
-                b.marks.raise(now.marks);
+        if let (Slot::Branch(stored), Owner::Branch(owner)) = (&mut content, self.owners[slot.index()]) {
+            let now = &self.branches[owner.index()].record;
+            if now.branch == stored.branch {
+                stored.marks.raise(now.marks);
             }
         }
         content
@@ -595,12 +598,12 @@ impl Records {
             .by_branch
             .values()
             .copied()
-            .filter(|n| self.branches[n.index()].replicas.is_empty())
+            .filter(|index| self.branches[index.index()].replicas.is_empty())
             .collect();
-        for n in empty {
-            let b = self.branches.remove(n.index());
-            self.by_branch.remove(&b.record.branch);
-            for slot in b.windows.into_values().chain([b.slot]) {
+        for index in empty {
+            let branch = self.branches.remove(index.index());
+            self.by_branch.remove(&branch.record.branch);
+            for slot in branch.windows.into_values().chain([branch.slot]) {
                 self.owners[slot.index()] = Owner::Free;
                 self.free.push(slot);
             }
@@ -608,10 +611,13 @@ impl Records {
     }
     /// Asserts that each branch has exactly the retention windows that it needs, each in its own slot.
     pub fn check_windows(&self) {
-        for (index, b) in &self.branches {
-            let needed: BTreeSet<u32> = windows_of(&b.retained);
-            assert!(b.windows.keys().eq(needed.iter()), "the windows do not match the retained generations");
-            for (window, slot) in &b.windows {
+        for (index, branch) in &self.branches {
+            let needed: BTreeSet<u32> = windows_of(&branch.retained);
+            assert!(
+                branch.windows.keys().eq(needed.iter()),
+                "the windows do not match the retained generations"
+            );
+            for (window, slot) in &branch.windows {
                 let index = BranchIndex::new(index);
                 assert_eq!(
                     self.owners[slot.index()],
@@ -624,51 +630,51 @@ impl Records {
 
     /// Asserts that each window of zero markers is non-empty and in its own slot.
     pub fn check_markers(&self) {
-        for (_, n) in self.by_chunk.iter() {
-            for ((generation, window), w) in &self.replica(*n).markers {
-                assert!(w.bits != ZeroBits::default(), "an empty marker window has a slot");
-                let owner = Owner::Markers(*n, *generation, *window);
-                assert_eq!(self.owners[w.slot.index()], owner, "a window's slot has another owner");
+        for (_, replica) in self.by_chunk.iter() {
+            for ((generation, window), markers) in &self.replica(*replica).markers {
+                assert!(markers.bits != ZeroBits::default(), "an empty marker window has a slot");
+                let owner = Owner::Markers(*replica, *generation, *window);
+                assert_eq!(self.owners[markers.slot.index()], owner, "a window's slot has another owner");
             }
         }
     }
 
     /// Restores a window of zero markers. Returns false if its replica is missing, or if it is empty or a
     /// duplicate.
-    fn insert_markers(&mut self, w: &ZeroWindow, slot: SlotIndex) -> bool {
-        let Some(n) = self.replica_index(w.branch, w.chunk) else { return false };
-        let r = self.replica_mut(n);
-        let key = (w.generation, w.window);
-        if r.record.incarnation != w.incarnation
-            || r.markers.contains_key(&key)
-            || w.bits == ZeroBits::default()
+    fn insert_markers(&mut self, stored: &ZeroWindow, slot: SlotIndex) -> bool {
+        let Some(index) = self.replica_index(stored.branch, stored.chunk) else { return false };
+        let replica = self.replica_mut(index);
+        let key = (stored.generation, stored.window);
+        if replica.record.incarnation != stored.incarnation
+            || replica.markers.contains_key(&key)
+            || stored.bits == ZeroBits::default()
         {
             return false;
         }
-        r.markers.insert(key, MarkerWindow { slot, bits: w.bits, version: w.version });
-        self.owners[slot.index()] = Owner::Markers(n, w.generation, w.window);
+        replica.markers.insert(key, MarkerWindow { slot, bits: stored.bits, version: stored.version });
+        self.owners[slot.index()] = Owner::Markers(index, stored.generation, stored.window);
         true
     }
 
     /// Restores a retention window. Returns false if its branch is missing, or if it is empty or a duplicate.
-    fn insert_window(&mut self, w: &KeepWindow, slot: SlotIndex) -> bool {
-        let Some(branch) = self.branch_index(w.branch) else { return false };
-        let b = &mut self.branches[branch.index()];
-        if b.windows.contains_key(&w.window) || w.kept.is_empty() {
+    fn insert_window(&mut self, stored: &KeepWindow, slot: SlotIndex) -> bool {
+        let Some(branch) = self.branch_index(stored.branch) else { return false };
+        let state = &mut self.branches[branch.index()];
+        if state.windows.contains_key(&stored.window) || stored.kept.is_empty() {
             return false;
         }
-        b.windows.insert(w.window, slot);
-        w.kept.iter().for_each(|generation| b.retained.insert(generation));
-        self.owners[slot.index()] = Owner::Window(branch, w.window);
+        state.windows.insert(stored.window, slot);
+        stored.kept.iter().for_each(|generation| state.retained.insert(generation));
+        self.owners[slot.index()] = Owner::Window(branch, stored.window);
         true
     }
 
     /// Records a write that replay dropped, and returns the replica's slot. No journal entry carries this
     /// change, so it goes directly into the flushed state.
     pub fn set_lost(&mut self, index: ReplicaIndex, lost: Version) -> SlotIndex {
-        let r = self.replica_mut(index);
-        r.record.lost = lost;
-        let (slot, record) = (r.slot, r.record.clone());
+        let replica = self.replica_mut(index);
+        replica.record.lost = lost;
+        let (slot, record) = (replica.slot, replica.record.clone());
         self.stored[slot.index()] = Some(Box::new(Slot::Replica(record).encode()));
         slot
     }
@@ -687,28 +693,38 @@ impl Records {
             records.stored[index.index()] = (slot != Slot::Empty).then(|| Box::new(slot.encode()));
             match slot {
                 Slot::Empty => empty.push(index),
-                Slot::Branch(b) => {
-                    records.insert_branch(b, index);
+                Slot::Branch(branch) => {
+                    records.insert_branch(branch, index);
                 }
-                Slot::Replica(r) => replicas.push((index, r)),
-                Slot::Keep(w) => windows.push((index, w)),
-                Slot::Zeroes(w) => markers.push((index, w)),
+                Slot::Replica(replica) => replicas.push((index, replica)),
+                Slot::Keep(window) => windows.push((index, window)),
+                Slot::Zeroes(window) => markers.push((index, window)),
             }
         }
         // Two replicas of one chunk should be impossible. If it happens, the newer incarnation wins.
-        replicas.sort_by_key(|(_, r)| std::cmp::Reverse(r.incarnation));
-        for (index, r) in replicas {
-            let known = records.by_branch.contains_key(&r.branch);
-            if known && !records.by_chunk.contains_key(&(r.branch, r.chunk)) {
-                records.insert_replica(r, index);
+        replicas.sort_by_key(|(_, replica)| std::cmp::Reverse(replica.incarnation));
+        for (index, replica) in replicas {
+            let known = records.by_branch.contains_key(&replica.branch);
+            if known && !records.by_chunk.contains_key(&(replica.branch, replica.chunk)) {
+                records.insert_replica(replica, index);
             } else {
                 orphans.push(index);
                 records.stored[index.index()] = None;
             }
         }
         let mut unknown: Vec<SlotIndex> = Vec::new();
-        unknown.extend(windows.iter().filter(|(n, w)| !records.insert_window(w, *n)).map(|w| w.0));
-        unknown.extend(markers.iter().filter(|(n, w)| !records.insert_markers(w, *n)).map(|w| w.0));
+        unknown.extend(
+            windows
+                .iter()
+                .filter(|(slot, window)| !records.insert_window(window, *slot))
+                .map(|window| window.0),
+        );
+        unknown.extend(
+            markers
+                .iter()
+                .filter(|(slot, window)| !records.insert_markers(window, *slot))
+                .map(|window| window.0),
+        );
         for index in unknown {
             orphans.push(index);
             records.stored[index.index()] = None;

@@ -73,10 +73,10 @@ impl TableEntry {
     pub fn version(&self) -> Version {
         Version::new(self.epoch, u64::from(self.seq[0]) | u64::from(self.seq[1]) << 32)
     }
-    pub fn set_version(&mut self, v: Version) {
-        let b = v.seq.to_le_bytes();
-        let half = |i: usize| u32::from_le_bytes(b[i..i + 4].try_into().expect("4 bytes"));
-        self.epoch = v.epoch;
+    pub fn set_version(&mut self, version: Version) {
+        let bytes = version.seq.to_le_bytes();
+        let half = |i: usize| u32::from_le_bytes(bytes[i..i + 4].try_into().expect("4 bytes"));
+        self.epoch = version.epoch;
         self.seq = [half(0), half(4)];
     }
     /// Converts the index of a block within this extent to its index within the chunk.
@@ -254,12 +254,12 @@ impl Table {
         for (segment, words) in self.free.chunks_mut(SEGMENT / 64).enumerate() {
             if self.segments[segment].is_none() {
                 let first = u32::try_from(segment * SEGMENT).expect("bounded by the extent count");
-                let n = (self.count - first).min(1024);
+                let count = (self.count - first).min(1024);
                 words.fill(u64::MAX);
-                if !n.is_multiple_of(64) {
-                    words[n as usize / 64] = (1 << (n % 64)) - 1;
+                if !count.is_multiple_of(64) {
+                    words[count as usize / 64] = (1 << (count % 64)) - 1;
                 }
-                self.free_count += n;
+                self.free_count += count;
             }
         }
         let taken = (0..self.segments.len()).filter(|s| self.segments[*s].is_some());
@@ -439,16 +439,16 @@ impl Table {
     /// Counts the extents that are free, reserved, allocated in any form, and draining, in that order.
     #[must_use]
     pub fn census(&self) -> [u32; 4] {
-        let mut n = [0; 4];
+        let mut counts = [0; 4];
         for physical in (0..self.count).map(PhysicalExtent) {
-            n[match self.get(physical).allocation {
+            counts[match self.get(physical).allocation {
                 Allocation::Free => 0,
                 Allocation::Reserved => 1,
                 Allocation::Draining => 3,
                 _ => 2,
             }] += 1;
         }
-        n
+        counts
     }
 }
 
