@@ -202,14 +202,12 @@ fn list_and_info_open_nothing_and_refusals_give_a_reason() {
         "{message}"
     );
     assert!(
-        message.contains("Close its clients there, or stop the blockd of n7") && !message.contains("--force")
+        message.contains("Disconnect its clients there, or stop blockd on n7")
+            && !message.contains("--force")
     );
     let (_g, event) = Guest::connect(&shard.socket, "none", Goal::Go);
     let ClientEvent::Refused { message, .. } = event else { panic!("{event:?}") };
-    assert!(
-        message.contains("cannot open volume \"none\" on node n5: there is no volume of this name"),
-        "{message}"
-    );
+    assert!(message.contains("cannot open volume \"none\" on node n5: there is no such volume"), "{message}");
     shard.stop();
 }
 
