@@ -1,4 +1,4 @@
-//! What operators ask, and what they hear. The edge translates these to and from gRPC.
+//! Administrative requests and their responses. The I/O layer translates them to and from gRPC.
 
 use crate::model::{Class, Quota};
 use crate::view::{
@@ -10,156 +10,128 @@ use schedule::Retention;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A volume may get smaller.
+/// Permission for a resize to make the volume smaller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Shrink {
-    /// Whatever is written beyond the new end is given up.
+    /// Discard data beyond the new size, instead of failing if there is any.
     pub discard: bool,
 }
 
-/// Reads too: the edge hands a read on only after it made sure that this metad is the leader and has
-/// applied everything committed.
+/// A request from an administrator.
+///
+/// Sizes are in bytes and times in Unix milliseconds. A node given as a string is its name or its ID, such as
+/// `n3`. A `force` field holds the reason, which is recorded in the event log.
+///
+/// Reads are linearizable: the I/O layer passes one on only after confirming that this metad is the leader
+/// and has applied all committed entries.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
 pub enum AdminRequest {
-    // The cluster. `cluster` and `token` are random, made by the edge.
-    ClusterInit {
-        cluster: ClusterId,
-        name: String,
-        token: String,
-    },
+    // The cluster.
+    /// Initializes the cluster. The I/O layer generates `cluster` and `token` randomly.
+    ClusterInit { cluster: ClusterId, name: String, token: String },
+    /// Returns the cluster's health and totals.
     ClusterStatus,
+    /// Returns all settings.
     SettingsGet,
-    SettingSet {
-        key: String,
-        value: String,
-    },
-    /// Newest last; `after`: only later ones.
-    Events {
-        after: u64,
-        limit: usize,
-    },
+    /// Changes one setting.
+    SettingSet { key: String, value: String },
+    /// Returns the newest `limit` events whose number is greater than `after`, oldest first.
+    Events { after: u64, limit: usize },
 
-    // Nodes and drives. A node is named by its name or as `n3`.
+    // Nodes and drives.
+    /// Adds a node. `token` is set if the node joins by itself.
     NodeAdd {
         name: String,
         zone: String,
         address: String,
-        /// Of its state directory; 0: whichever registers first.
+        /// Random ID from the node's state directory. 0 accepts the first process that registers.
         identity: u128,
         token: Option<String>,
     },
-    /// A process of a node that was added before.
-    NodeRegister {
-        node: NodeId,
-        zone: String,
-        address: String,
-        identity: u128,
-        process: ProcessNumber,
-    },
+    /// Registers a blockd process of an existing node.
+    NodeRegister { node: NodeId, zone: String, address: String, identity: u128, process: ProcessNumber },
+    /// Lists all nodes.
     NodeList,
-    NodeShow {
-        node: String,
-    },
-    NodeDrain {
-        node: String,
-        drain: bool,
-    },
-    NodeRemove {
-        node: String,
-    },
-    /// What would be lost while it is stopped.
-    NodeStop {
-        node: String,
-    },
-    DriveAdd {
-        node: NodeId,
-        drive: DriveId,
-        capacity: u64,
-        path: String,
-    },
+    /// Returns one node.
+    NodeShow { node: String },
+    /// Starts or stops moving all replicas off a node.
+    NodeDrain { node: String, drain: bool },
+    /// Removes a node that is down and empty.
+    NodeRemove { node: String },
+    /// Reports how stopping the node would affect volumes. Changes nothing.
+    NodeStop { node: String },
+    /// Adds a drive to a node.
+    DriveAdd { node: NodeId, drive: DriveId, capacity: u64, path: String },
+    /// Lists all drives.
     DriveList,
-    DriveShow {
-        drive: DriveId,
-    },
-    DriveRetire {
-        drive: DriveId,
-        retire: bool,
-    },
-    DriveRemove {
-        drive: DriveId,
-    },
+    /// Returns one drive.
+    DriveShow { drive: DriveId },
+    /// Starts or stops moving all replicas off a drive.
+    DriveRetire { drive: DriveId, retire: bool },
+    /// Removes an empty drive.
+    DriveRemove { drive: DriveId },
 
     // Volumes.
+    /// Creates a volume.
     VolumeCreate {
         name: String,
         size: u64,
-        /// log2 of bytes; none: the default.
+        /// Base-2 logarithm of the chunk size. `None` selects the default.
         chunk_shift: Option<u8>,
         class: Class,
-        /// Place the first replicas here if it fits.
+        /// Place the first replica of each chunk on this node if possible.
         prefer: Option<NodeId>,
     },
+    /// Lists all volumes that are not in the trash.
     VolumeList,
-    VolumeShow {
-        name: String,
-    },
-    VolumeWait {
-        name: String,
-        state: WaitFor,
-    },
+    /// Returns the details of one volume.
+    VolumeShow { name: String },
+    /// Checks whether a volume is in the given state. The client polls.
+    VolumeWait { name: String, state: WaitFor },
+    /// Changes the size of a volume.
     VolumeResize {
         name: String,
         size: u64,
-        /// It may get smaller: by a job.
+        /// Allows a smaller size. Shrinking runs as a job.
         shrink: Option<Shrink>,
     },
-    /// Let its clients connect anew, to learn its size; only as soon as its session knows that.
-    VolumeReconnect {
-        name: String,
-    },
-    /// It may be opened on this node (a name, or as `n3`) while it is attached elsewhere; none: no longer. Answer: `Waited`,
-    /// false if nobody has it elsewhere.
+    /// Makes the volume's NBD clients reconnect so that they see a new size. Responds with `Waited(false)`
+    /// while the session does not know that size yet.
+    VolumeReconnect { name: String },
+    /// Permits node `to` to open the volume while it is attached elsewhere, or revokes the permit if `to` is
+    /// `None`. Responds with `Waited(false)` if the volume is not attached elsewhere.
     VolumeMigrate {
         name: String,
         to: Option<String>,
-        /// A reason: it is taken from whoever has it.
+        /// Take the volume over without the cooperation of the current holder.
         force: Option<String>,
     },
-    VolumeRename {
-        name: String,
-        to: String,
-    },
-    VolumeClass {
-        name: String,
-        class: Class,
-    },
+    /// Renames a volume.
+    VolumeRename { name: String, to: String },
+    /// Changes the replication settings of a volume.
+    VolumeClass { name: String, class: Class },
+    /// Deletes a volume, by default into the trash.
     VolumeDelete {
         name: String,
         force: Option<String>,
         with_snapshots: bool,
-        /// Not to the trash first.
+        /// Erase the volume immediately.
         now: bool,
-        /// To the trash, to rest until nobody reads from it.
+        /// Allow clones to exist. The volume stays in the trash until they are gone.
         despite_clones: bool,
     },
-    /// Replicas on drives that nobody needs.
+    /// Lists drives with replicas that belong to no volume.
     OrphanList,
-    /// Branches on drives that this state does not know: it was restored.
+    /// Lists branches that drives reported after a restore and that the metadata lacks.
     FoundList,
-    /// One of them becomes a volume; without a name: under its own.
-    Adopt {
-        branch: BranchId,
-        name: Option<String>,
-    },
-    /// One of them is erased.
-    Discard {
-        branch: BranchId,
-    },
-    /// A restored metad waits for this drive no more.
-    DriveLost {
-        drive: DriveId,
-    },
-    /// A node that a metad whose log is lost has added.
+    /// Turns a found branch into a volume. Without a name, the name recorded on the drives is used.
+    Adopt { branch: BranchId, name: Option<String> },
+    /// Erases a found branch.
+    Discard { branch: BranchId },
+    /// Stops waiting for a drive's inventory after a restore.
+    DriveLost { drive: DriveId },
+    /// Re-adds a node that joined after the restored backup was taken.
     NodeReturn {
         node: NodeId,
         name: String,
@@ -168,191 +140,158 @@ pub enum AdminRequest {
         identity: u128,
         process: ProcessNumber,
     },
-    /// What rests in the trash.
+    /// Lists the volumes in the trash.
     TrashList,
-    /// By its name, the one deleted last, or by its id.
+    /// Restores a volume from the trash. `name` is its ID, or the name of the most recently deleted match.
     VolumeRestore {
         name: String,
-        /// None: the one that it had.
+        /// The new name. `None` keeps the old one.
         to: Option<String>,
     },
-    /// Erase it before its time.
-    VolumePurge {
-        name: String,
-    },
-    /// Serve it without what was not flushed before a power failure: whoever could tell it does not come back.
-    VolumeAcceptLoss {
-        name: String,
-        reason: String,
-    },
-    /// Compare all replicas; needs a session (one is appointed if there is none).
-    VolumeVerify {
-        name: String,
-        request: RequestId,
-    },
-    /// What it takes: begins to count, or tells how far that is. By the request it is known which.
-    VolumeSpace {
-        name: String,
-        request: RequestId,
-    },
+    /// Erases a volume from the trash before its retention has expired.
+    VolumePurge { name: String },
+    /// Lets a volume be served without the writes that were unflushed at a power failure. For use when the
+    /// replicas that may have those writes will not return.
+    VolumeAcceptLoss { name: String, reason: String },
+    /// Compares all replicas of a volume. If it has no session, one is assigned and the client must retry.
+    VolumeVerify { name: String, request: RequestId },
+    /// Starts measuring a volume's space usage, or returns the progress of the measurement `request`.
+    VolumeSpace { name: String, request: RequestId },
 
     // Clones.
-    /// A volume that reads what it has not written from a snapshot; of none: from the volume as it is now.
+    /// Clones a snapshot of `source`, or its current contents if `snapshot` is `None`.
     VolumeClone {
         source: String,
         snapshot: Option<String>,
         name: String,
-        /// None: the source's.
+        /// Defaults to the size of the source.
         size: Option<u64>,
-        /// None: the source's.
+        /// Defaults to the replication settings of the source.
         class: Option<Class>,
         prefer: Option<NodeId>,
-        /// Random: names the fork point.
+        /// Random ID for the hidden snapshot that cloning the current contents needs.
         id: u128,
     },
+    /// Reverts a volume to one of its snapshots.
     VolumeRollback {
         name: SnapshotName,
-        /// Random: names the snapshot that is made of the volume first; none: it is not.
+        /// Random ID for a safety snapshot that is taken first. `None` takes no snapshot.
         safety: Option<u128>,
     },
 
-    /// A clone is written out until it needs its parent no more: a job.
-    VolumeFlatten {
-        name: String,
-    },
+    /// Starts a job that makes a clone independent of its parent.
+    VolumeFlatten { name: String },
 
-    // Jobs: the newest last.
+    // Jobs.
+    /// Lists running and recent jobs, oldest first.
     JobList,
-    JobShow {
-        job: JobId,
-    },
-    JobCancel {
-        job: JobId,
-    },
-    /// Even replicas out over the drives: a job.
+    /// Returns one job.
+    JobShow { job: JobId },
+    /// Cancels a running job.
+    JobCancel { job: JobId },
+    /// Starts a job that balances replicas across the drives.
     Balance,
 
     // Policies.
-    PolicyCreate {
-        name: String,
-        schedules: Vec<String>,
-        jitter_ms: u64,
-        retention: Retention,
-    },
-    /// All, or one.
-    PolicyList {
-        name: Option<String>,
-    },
-    PolicyDelete {
-        name: String,
-    },
-    PolicyAttach {
-        name: String,
-        volume: String,
-    },
-    PolicyDetach {
-        name: String,
-        volume: String,
-    },
-    /// How many snapshots a volume may have; none: as many as there can be.
-    VolumeQuota {
-        name: String,
-        quota: Option<Quota>,
-    },
+    /// Creates a snapshot policy.
+    PolicyCreate { name: String, schedules: Vec<String>, jitter_ms: u64, retention: Retention },
+    /// Lists all policies, or only the named one.
+    PolicyList { name: Option<String> },
+    /// Deletes a policy that is not attached.
+    PolicyDelete { name: String },
+    /// Attaches a policy to a volume.
+    PolicyAttach { name: String, volume: String },
+    /// Detaches a policy from a volume.
+    PolicyDetach { name: String, volume: String },
+    /// Sets or removes the snapshot quota of a volume.
+    VolumeQuota { name: String, quota: Option<Quota> },
 
     // Snapshots.
-    /// Several: a group, sealed at one moment. Answered when all are sealed.
-    SnapshotCreate {
-        items: Vec<SnapshotOrder>,
-        labels: BTreeMap<String, String>,
-        protect_until_ms: u64,
-    },
-    /// Of one volume, or all.
-    SnapshotList {
-        volume: Option<String>,
-    },
-    SnapshotShow {
-        name: SnapshotName,
-    },
-    SnapshotDelete {
-        name: SnapshotName,
-    },
-    SnapshotRename {
-        name: SnapshotName,
-        to: String,
-    },
-    SnapshotProtect {
-        name: SnapshotName,
-        until_ms: u64,
-        force: Option<String>,
-    },
-    SnapshotLabel {
-        name: SnapshotName,
-        set: BTreeMap<String, String>,
-        remove: BTreeSet<String>,
-    },
+    /// Takes snapshots, atomically if there are several. The response is sent once all are sealed.
+    SnapshotCreate { items: Vec<SnapshotOrder>, labels: BTreeMap<String, String>, protect_until_ms: u64 },
+    /// Lists the snapshots of one volume, or of all volumes.
+    SnapshotList { volume: Option<String> },
+    /// Returns one snapshot.
+    SnapshotShow { name: SnapshotName },
+    /// Deletes a snapshot.
+    SnapshotDelete { name: SnapshotName },
+    /// Renames a snapshot.
+    SnapshotRename { name: SnapshotName, to: String },
+    /// Protects a snapshot from deletion until the given time. Shortening a protection needs `force`.
+    SnapshotProtect { name: SnapshotName, until_ms: u64, force: Option<String> },
+    /// Sets and removes labels of a snapshot.
+    SnapshotLabel { name: SnapshotName, set: BTreeMap<String, String>, remove: BTreeSet<String> },
 }
 
-/// `volume@snapshot`.
+/// The full name of a snapshot, written `volume@snapshot`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct SnapshotName {
+    /// The part before the `@`.
     pub volume: String,
+    /// The part after the `@`.
     pub snapshot: String,
 }
 
-/// One snapshot to be made; `id` is random.
+/// One snapshot to create.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SnapshotOrder {
+    /// The volume to snapshot and the name of the new snapshot.
     pub name: SnapshotName,
+    /// Random, globally unique ID for the snapshot.
     pub id: u128,
 }
 
+/// The response to an [`AdminRequest`] that succeeded.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
 pub enum AdminAnswer {
+    /// The request has no result to return.
     Done,
-    ClusterCreated {
-        cluster: ClusterId,
-        token: String,
-    },
+    /// The new cluster's ID and join token.
+    ClusterCreated { cluster: ClusterId, token: String },
+    /// The cluster's status.
     Cluster(Box<ClusterView>),
-    /// Key and value.
+    /// Settings as pairs of key and formatted value.
     Settings(Vec<(String, String)>),
+    /// Events, oldest first.
     Events(Vec<EventView>),
-    NodeAdded {
-        node: NodeId,
-        cluster: ClusterId,
-    },
+    /// The ID of the node that was added or registered, and of its cluster.
+    NodeAdded { node: NodeId, cluster: ClusterId },
+    /// All nodes, or the requested one.
     Nodes(Vec<NodeView>),
+    /// The effect that stopping a node would have.
     Stop(Box<StopView>),
+    /// All drives, or the requested one.
     Drives(Vec<DriveView>),
-    VolumeCreated {
-        volume: VolumeId,
-    },
+    /// The ID of a volume that was created, cloned, restored or adopted.
+    VolumeCreated { volume: VolumeId },
+    /// All volumes.
     Volumes(Vec<VolumeLine>),
+    /// The details of one volume.
     Volume(Box<VolumeView>),
-    /// `VolumeWait`: whether it is so now.
+    /// Whether the condition of a `VolumeWait`, `VolumeReconnect` or `VolumeMigrate` request holds.
     Waited(bool),
-    /// `VolumeVerify`: the node whose session does it.
-    Verifying {
-        node: NodeId,
-    },
-    /// `VolumeSpace`, as far as it is.
+    /// The node whose session runs the requested verification.
+    Verifying { node: NodeId },
+    /// The progress or result of a space measurement.
     Space(Box<SpaceView>),
-    /// `SnapshotCreate` is in Raft: for the service, which waits until these are sealed.
-    SnapshotsMade {
-        keys: Vec<(BranchId, Generation)>,
-    },
+    /// The snapshots are committed but may not be sealed yet. The service holds this response back, and
+    /// replaces it with `Snapshots` when they are.
+    SnapshotsMade { keys: Vec<(BranchId, Generation)> },
+    /// The snapshots that were requested or created.
     Snapshots(Vec<SnapshotView>),
-    JobStarted {
-        job: JobId,
-    },
+    /// The ID of the new job, or of the identical job that was already running.
+    JobStarted { job: JobId },
+    /// All jobs, or the requested one.
     Jobs(Vec<JobView>),
-    /// `VolumeDelete`: it rests until then.
-    Trashed {
-        until_ms: u64,
-    },
+    /// The deleted volume is retained in the trash until this time, in Unix milliseconds.
+    Trashed { until_ms: u64 },
+    /// The volumes in the trash, most recently deleted first.
     Trash(Vec<TrashView>),
+    /// All policies, or the requested one.
     Policies(Vec<PolicyView>),
+    /// Drives with replicas that belong to no volume.
     Orphans(Vec<OrphanView>),
+    /// Branches that were found on drives after a restore.
     Found(Vec<FoundView>),
 }

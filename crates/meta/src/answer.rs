@@ -1,4 +1,4 @@
-//! What a command comes to.
+//! The result of applying a command.
 
 use crate::admin::AdminAnswer;
 use crate::refusal::AdminRefusal;
@@ -6,18 +6,22 @@ use crate::rows::KeyChange;
 use proto::control::MetaAnswer;
 use serde::{Deserialize, Serialize};
 
-/// The answer to the one who asked, as Raft decided it.
+/// The response to a command, for whoever proposed it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Answer {
+    /// The response to a node's request.
     Node(MetaAnswer),
+    /// The response to an administrator's request.
     Admin(Result<AdminAnswer, AdminRefusal>),
-    /// The planner's and liveness's own commands: whether anything changed.
+    /// The response to a command of the leader itself: whether it changed anything.
     Planned(bool),
 }
 
-/// Result of applying one command. The edge commits `changes` together with the applied index.
+/// The result of applying one command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Outcome {
+    /// The response for the proposer.
     pub answer: Answer,
+    /// The rows that changed. The I/O layer must commit them atomically with the applied index.
     pub changes: Vec<KeyChange>,
 }

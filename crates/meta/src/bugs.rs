@@ -1,18 +1,19 @@
-//! Named bugs for the simulator: each leaves out one rule. All off unless the feature `bugs` is built in.
+//! Seeded bugs that prove that the simulator detects violations. Each one disables a safety rule. They have
+//! no effect unless the `bugs` feature is enabled.
 
-/// Which rules are left out.
+/// The safety rules to disable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Bugs {
-    /// Apply a command that was computed from an old configuration of the chunk.
+    /// Apply a membership change that was computed from an outdated chunk configuration.
     pub apply_old_configuration: bool,
-    /// Apply a command of a session that is no longer current.
+    /// Apply a membership change from a session that has been fenced.
     pub apply_old_epoch: bool,
-    /// A session that is over may close its successor.
+    /// Let a fenced session detach its successor.
     pub detach_old_epoch: bool,
 }
 
 impl Bugs {
-    /// What is in force: nothing, unless the feature is built in.
+    /// Returns `self` if the `bugs` feature is enabled, and no bugs otherwise.
     pub(crate) fn effective(self) -> Bugs {
         if cfg!(feature = "bugs") { self } else { Bugs::default() }
     }

@@ -1,12 +1,18 @@
-//! Configurations of one branch's chunks, kept as they are stored: encoded pages.
+//! The chunk configurations of one branch, held in memory as encoded pages.
 //!
-//! 16 million chunks must fit into memory, so a page of 64 chunks is a few hundred bytes: a table of the
-//! drives it names, then per chunk its number and its members as indexes. What is in memory *is* the
-//! row, shared with it. Whoever wants configurations gets them decoded.
+//! A cluster can have 16 million chunks, and all must fit in memory. A page of 64 chunks therefore takes only
+//! a few hundred bytes: it lists its drives once, and members refer to them by index. The same buffer serves
+//! as the stored row. Configurations are decoded on each access.
 //!
-//! Page: format byte 1 | varint number of homes | per home varint node, 8 bytes drive (little endian)
-//! | varint least incarnation | varint number of chunks | per chunk varint number, byte member count,
-//! per member varint home, varint (incarnation - least) * 4 + state. Varints are LEB128.
+//! The page layout is as follows. Varints are LEB128.
+//!
+//! ```text
+//! u8      format (1)
+//! varint  number of drives; per drive: varint node, u64 drive (little-endian)
+//! varint  smallest incarnation in the page
+//! varint  number of chunks; per chunk: varint configuration number, u8 member count;
+//!         per member: varint drive index, varint (incarnation - smallest) * 4 + state
+//! ```
 
 use crate::model::Home;
 use arrayvec::ArrayVec;
@@ -16,18 +22,18 @@ use proto::{
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Chunks of one page.
+/// The number of chunks in a full page.
 pub const PAGE_CHUNKS: u32 = 64;
 const PAGE_FORMAT: u8 = 1;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Page {
     bytes: Arc<[u8]>,
-    /// Chunks that are not as they should be. Derived.
+    /// The number of unhealthy chunks, derived from `bytes`. It lets scans skip healthy pages.
     unwell: u32,
 }
 
-/// All chunks of a branch.
+/// The configurations of all chunks of a branch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Chunks {
     copies: u8,
@@ -36,7 +42,8 @@ pub struct Chunks {
     unwell: u32,
 }
 
-/// True if a chunk is as it should be: made, with so many members, all in-sync and none leaving.
+/// Returns whether a chunk is healthy: its records exist, and it has exactly `copies` members, all in-sync
+/// and none leaving. Whether their drives are up is not considered.
 #[must_use]
 pub fn is_well(c: &Configuration, copies: u8) -> bool {
     c.number > ConfigNumber(0)
@@ -49,20 +56,22 @@ impl Chunks {
         Chunks { copies, count: 0, pages: Vec::new(), unwell: 0 }
     }
 
+    /// Returns the number of chunks. After a shrink this includes chunks beyond the end of the volume.
     #[must_use]
     pub fn count(&self) -> u32 {
         self.count
     }
-    /// Chunks that are not as they should be.
+    /// Returns the number of chunks for which [`is_well`] is false.
     #[must_use]
     pub fn unwell(&self) -> u32 {
         self.unwell
     }
+    /// Returns the number of pages.
     #[must_use]
     pub fn pages(&self) -> u32 {
-        u32::try_from(self.pages.len()).expect("pages hold chunks, whose index is 32 bits")
+        u32::try_from(self.pages.len()).expect("chunk indexes are 32 bits")
     }
-    /// Bytes of all pages.
+    /// Returns the total encoded size in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.pages.iter().map(|p| p.bytes.len()).sum()
@@ -71,6 +80,7 @@ impl Chunks {
         self.pages.get(page as usize).map(|p| p.bytes.clone())
     }
 
+    /// Decodes the configuration of one chunk.
     #[must_use]
     pub fn get(&self, chunk: ChunkIndex) -> Option<Configuration> {
         let page = self.pages.get((chunk.0 / PAGE_CHUNKS) as usize)?;
@@ -78,7 +88,7 @@ impl Chunks {
         reader.nth((chunk.0 % PAGE_CHUNKS) as usize)
     }
 
-    /// The chunks of one page.
+    /// Decodes all chunks of one page. The result is empty if the page does not exist.
     #[must_use]
     pub fn page(&self, page: u32) -> Vec<(ChunkIndex, Configuration)> {
         let Some(p) = self.pages.get(page as usize) else { return Vec::new() };
@@ -86,25 +96,27 @@ impl Chunks {
         (page * PAGE_CHUNKS..).map(ChunkIndex).zip(reader).collect()
     }
 
+    /// Returns the number of unhealthy chunks in one page.
     #[must_use]
     pub fn page_unwell(&self, page: u32) -> u32 {
         self.pages.get(page as usize).map_or(0, |p| p.unwell)
     }
 
-    /// True if the page names that drive (without decoding its chunks).
+    /// Returns whether any chunk of the page has a replica on the drive, without decoding the chunks.
     #[must_use]
     pub fn page_names(&self, page: u32, drive: DriveId) -> bool {
         self.pages
             .get(page as usize)
             .and_then(|p| PageReader::new(&p.bytes))
-            .is_some_and(|r| r.homes.iter().any(|h| h.drive == drive))
+            .is_some_and(|r| r.drives.iter().any(|h| h.drive == drive))
     }
 
+    /// Iterates over all chunks in order.
     pub fn iter(&self) -> impl Iterator<Item = (ChunkIndex, Configuration)> + '_ {
         (0..self.pages()).flat_map(|p| self.page(p))
     }
 
-    /// Those of pages that have any chunk that is not well; the others are skipped unread.
+    /// Iterates over the unhealthy chunks. Healthy pages are not decoded.
     pub fn iter_unwell(&self) -> impl Iterator<Item = (ChunkIndex, Configuration)> + '_ {
         (0..self.pages())
             .filter(|p| self.page_unwell(*p) > 0)
@@ -112,17 +124,17 @@ impl Chunks {
             .filter(|(_, c)| !is_well(c, self.copies))
     }
 
-    /// Replaces configurations of existing chunks. Returns the pages that changed.
+    /// Replaces the configurations of existing chunks. Returns the pages that changed.
     pub(crate) fn set(&mut self, changes: &BTreeMap<ChunkIndex, Configuration>) -> Vec<u32> {
         let mut changed = Vec::new();
         let mut rest = changes.iter().peekable();
         while let Some((first, _)) = rest.peek() {
             let page = first.0 / PAGE_CHUNKS;
-            let mut all: Vec<Configuration> = self.page(page).into_iter().map(|(_, c)| c).collect();
+            let mut configs: Vec<Configuration> = self.page(page).into_iter().map(|(_, c)| c).collect();
             while let Some((c, new)) = rest.next_if(|(c, _)| c.0 / PAGE_CHUNKS == page) {
-                all[(c.0 % PAGE_CHUNKS) as usize] = new.clone();
+                configs[(c.0 % PAGE_CHUNKS) as usize] = new.clone();
             }
-            self.put_page(page, &all);
+            self.put_page(page, &configs);
             changed.push(page);
         }
         changed
@@ -134,52 +146,52 @@ impl Chunks {
         let mut changed = Vec::new();
         while !rest.is_empty() {
             let page = self.count / PAGE_CHUNKS;
-            let mut all: Vec<Configuration> = self.page(page).into_iter().map(|(_, c)| c).collect();
-            let take = rest.len().min(PAGE_CHUNKS as usize - all.len());
-            all.extend_from_slice(&rest[..take]);
-            rest = &rest[take..];
-            self.count += u32::try_from(take).expect("at most a page");
-            self.put_page(page, &all);
+            let mut configs: Vec<Configuration> = self.page(page).into_iter().map(|(_, c)| c).collect();
+            let count = rest.len().min(PAGE_CHUNKS as usize - configs.len());
+            configs.extend_from_slice(&rest[..count]);
+            rest = &rest[count..];
+            self.count += u32::try_from(count).expect("at most a page");
+            self.put_page(page, &configs);
             changed.push(page);
         }
         changed
     }
 
-    /// Another number of copies is wanted: judges all pages again.
+    /// Changes the desired number of copies and recounts the unhealthy chunks.
     pub(crate) fn set_copies(&mut self, copies: u8) {
         self.copies = copies;
         for page in 0..self.pages() {
-            let unwell = self.judge(self.page(page).iter().map(|(_, c)| c));
+            let unwell = self.count_unhealthy(self.page(page).iter().map(|(_, c)| c));
             self.pages[page as usize].unwell = unwell;
         }
         self.unwell = self.pages.iter().map(|p| p.unwell).sum();
     }
 
-    /// Takes a page as it was stored; pages come in order.
+    /// Appends a stored page. Returns `None` if it is malformed or out of order.
     pub(crate) fn load(&mut self, page: u32, bytes: &Arc<[u8]>) -> Option<()> {
         if page != self.pages() || self.count != page * PAGE_CHUNKS {
             return None;
         }
         let mut reader = PageReader::new(bytes)?;
-        let promised = reader.left;
-        let all: Vec<Configuration> = reader.by_ref().collect();
-        if all.len() != promised || all.len() > PAGE_CHUNKS as usize || !reader.rest.is_empty() {
+        let expected = reader.left;
+        let configs: Vec<Configuration> = reader.by_ref().collect();
+        if configs.len() != expected || configs.len() > PAGE_CHUNKS as usize || !reader.rest.is_empty() {
             return None;
         }
-        let unwell = self.judge(all.iter());
+        let unwell = self.count_unhealthy(configs.iter());
         self.unwell += unwell;
-        self.count += u32::try_from(all.len()).ok()?;
+        self.count += u32::try_from(configs.len()).ok()?;
         self.pages.push(Page { bytes: bytes.clone(), unwell });
         Some(())
     }
 
-    fn judge<'a>(&self, all: impl Iterator<Item = &'a Configuration>) -> u32 {
-        let unwell = all.filter(|c| !is_well(c, self.copies)).count();
+    fn count_unhealthy<'a>(&self, configs: impl Iterator<Item = &'a Configuration>) -> u32 {
+        let unwell = configs.filter(|c| !is_well(c, self.copies)).count();
         u32::try_from(unwell).expect("at most a page")
     }
 
-    fn put_page(&mut self, page: u32, all: &[Configuration]) {
-        let new = Page { bytes: encode(all).into(), unwell: self.judge(all.iter()) };
+    fn put_page(&mut self, page: u32, configs: &[Configuration]) {
+        let new = Page { bytes: encode(configs).into(), unwell: self.count_unhealthy(configs.iter()) };
         self.unwell += new.unwell;
         match self.pages.get_mut(page as usize) {
             Some(old) => {
@@ -191,34 +203,37 @@ impl Chunks {
     }
 }
 
-fn encode(all: &[Configuration]) -> Vec<u8> {
-    let mut homes: Vec<Home> = Vec::new();
-    let mut least = u64::MAX;
-    for m in all.iter().flat_map(|c| &c.members) {
-        let home = Home { node: m.place.node, drive: m.place.drive };
-        if !homes.contains(&home) {
-            homes.push(home);
+fn encode(configs: &[Configuration]) -> Vec<u8> {
+    let mut drives: Vec<Home> = Vec::new();
+    let mut min_incarnation = u64::MAX;
+    for member in configs.iter().flat_map(|config| &config.members) {
+        let location = Home { node: member.place.node, drive: member.place.drive };
+        if !drives.contains(&location) {
+            drives.push(location);
         }
-        least = least.min(m.place.incarnation.0);
+        min_incarnation = min_incarnation.min(member.place.incarnation.0);
     }
-    let least = if homes.is_empty() { 0 } else { least };
-    let mut out = Vec::with_capacity(16 + homes.len() * 10 + all.len() * 12);
+    let min_incarnation = if drives.is_empty() { 0 } else { min_incarnation };
+    let mut out = Vec::with_capacity(16 + drives.len() * 10 + configs.len() * 12);
     out.push(PAGE_FORMAT);
-    put(&mut out, homes.len() as u64);
-    for h in &homes {
-        put(&mut out, h.node.0.into());
+    put_varint(&mut out, drives.len() as u64);
+    for h in &drives {
+        put_varint(&mut out, h.node.0.into());
         out.extend_from_slice(&h.drive.0.to_le_bytes());
     }
-    put(&mut out, least);
-    put(&mut out, all.len() as u64);
-    for c in all {
-        put(&mut out, c.number.0);
-        out.push(u8::try_from(c.members.len()).expect("MEMBERS_MAX is small"));
-        for m in &c.members {
-            let home = Home { node: m.place.node, drive: m.place.drive };
-            let i = homes.iter().position(|h| *h == home).expect("listed above");
-            put(&mut out, i as u64);
-            put(&mut out, (m.place.incarnation.0 - least) * 4 + state_code(m.state));
+    put_varint(&mut out, min_incarnation);
+    put_varint(&mut out, configs.len() as u64);
+    for config in configs {
+        put_varint(&mut out, config.number.0);
+        out.push(u8::try_from(config.members.len()).expect("MEMBERS_MAX is small"));
+        for member in &config.members {
+            let location = Home { node: member.place.node, drive: member.place.drive };
+            let i = drives.iter().position(|h| *h == location).expect("listed above");
+            put_varint(&mut out, i as u64);
+            put_varint(
+                &mut out,
+                (member.place.incarnation.0 - min_incarnation) * 4 + state_code(member.state),
+            );
         }
     }
     out
@@ -232,7 +247,7 @@ fn state_code(s: MemberState) -> u64 {
     }
 }
 
-fn put(out: &mut Vec<u8>, mut v: u64) {
+fn put_varint(out: &mut Vec<u8>, mut v: u64) {
     while v >= 0x80 {
         out.push((v & 0x7f) as u8 | 0x80);
         v >>= 7;
@@ -240,10 +255,10 @@ fn put(out: &mut Vec<u8>, mut v: u64) {
     out.push((v & 0x7f) as u8);
 }
 
-/// Decodes a page, chunk by chunk; ends early if it is malformed.
+/// Decodes a page chunk by chunk. Iteration ends early if the page is malformed.
 struct PageReader<'a> {
-    homes: Vec<Home>,
-    least: u64,
+    drives: Vec<Home>,
+    min_incarnation: u64,
     left: usize,
     rest: &'a [u8],
 }
@@ -254,30 +269,30 @@ impl<'a> PageReader<'a> {
         if format != PAGE_FORMAT {
             return None;
         }
-        let n = take(&mut rest)?;
-        let mut homes = Vec::new();
+        let n = take_varint(&mut rest)?;
+        let mut drives = Vec::new();
         for _ in 0..n {
-            let node = NodeId(u32::try_from(take(&mut rest)?).ok()?);
+            let node = NodeId(u32::try_from(take_varint(&mut rest)?).ok()?);
             let (drive, tail) = rest.split_first_chunk::<8>()?;
             rest = tail;
-            homes.push(Home { node, drive: DriveId(u64::from_le_bytes(*drive)) });
+            drives.push(Home { node, drive: DriveId(u64::from_le_bytes(*drive)) });
         }
-        let least = take(&mut rest)?;
-        let left = usize::try_from(take(&mut rest)?).ok()?;
-        Some(PageReader { homes, least, left, rest })
+        let min_incarnation = take_varint(&mut rest)?;
+        let left = usize::try_from(take_varint(&mut rest)?).ok()?;
+        Some(PageReader { drives, min_incarnation, left, rest })
     }
 
     fn member(&mut self) -> Option<Member> {
-        let home = *self.homes.get(usize::try_from(take(&mut self.rest)?).ok()?)?;
-        let v = take(&mut self.rest)?;
+        let location = *self.drives.get(usize::try_from(take_varint(&mut self.rest)?).ok()?)?;
+        let v = take_varint(&mut self.rest)?;
         let state = match v & 3 {
             0 => MemberState::InSync,
             1 => MemberState::Stale,
             2 => MemberState::Leaving,
             _ => return None,
         };
-        let incarnation = Incarnation(self.least.checked_add(v / 4)?);
-        Some(Member { place: Place { node: home.node, drive: home.drive, incarnation }, state })
+        let incarnation = Incarnation(self.min_incarnation.checked_add(v / 4)?);
+        Some(Member { place: Place { node: location.node, drive: location.drive, incarnation }, state })
     }
 }
 
@@ -285,7 +300,7 @@ impl Iterator for PageReader<'_> {
     type Item = Configuration;
     fn next(&mut self) -> Option<Configuration> {
         self.left = self.left.checked_sub(1)?;
-        let number = ConfigNumber(take(&mut self.rest)?);
+        let number = ConfigNumber(take_varint(&mut self.rest)?);
         let (&n, rest) = self.rest.split_first()?;
         self.rest = rest;
         let mut members = ArrayVec::new();
@@ -296,7 +311,7 @@ impl Iterator for PageReader<'_> {
     }
 }
 
-fn take(rest: &mut &[u8]) -> Option<u64> {
+fn take_varint(rest: &mut &[u8]) -> Option<u64> {
     let mut v = 0u64;
     for shift in (0..64).step_by(7) {
         let (&b, tail) = rest.split_first()?;
@@ -332,16 +347,16 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
-        fn what_is_put_in_comes_out(
-            all in prop::collection::vec(configuration(), 1..150),
+        fn configurations_round_trip(
+            configs in prop::collection::vec(configuration(), 1..150),
             changes in prop::collection::btree_map(0..150u32, configuration(), 0..20),
         ) {
             let mut chunks = Chunks::new(3);
-            let half = all.len() / 2;
-            chunks.append(&all[..half]);
-            chunks.append(&all[half..]);
-            let mut model = all.clone();
-            let n = u32::try_from(all.len()).unwrap();
+            let half = configs.len() / 2;
+            chunks.append(&configs[..half]);
+            chunks.append(&configs[half..]);
+            let mut model = configs.clone();
+            let n = u32::try_from(configs.len()).unwrap();
             let changes: BTreeMap<ChunkIndex, Configuration> =
                 changes.into_iter().map(|(c, v)| (ChunkIndex(c % n), v)).collect();
             for (c, v) in &changes { model[c.0 as usize] = v.clone(); }
@@ -351,17 +366,17 @@ mod tests {
             prop_assert_eq!(chunks.unwell() as usize, model.iter().filter(|c| !is_well(c, 3)).count());
             prop_assert_eq!(chunks.get(ChunkIndex(n - 1)), model.last().cloned());
             prop_assert_eq!(chunks.get(ChunkIndex(n)), None);
-            let mut again = Chunks::new(3);
-            for p in 0..chunks.pages() { again.load(p, &chunks.row(p).unwrap()).unwrap(); }
-            prop_assert_eq!(again, chunks);
+            let mut reloaded = Chunks::new(3);
+            for p in 0..chunks.pages() { reloaded.load(p, &chunks.row(p).unwrap()).unwrap(); }
+            prop_assert_eq!(reloaded, chunks);
         }
 
         #[test]
-        fn a_damaged_page_is_refused_and_does_not_panic(
-            all in prop::collection::vec(configuration(), 1..10),
+        fn a_corrupt_page_is_rejected_without_panic(
+            configs in prop::collection::vec(configuration(), 1..10),
             cut in any::<prop::sample::Index>(), flip in any::<(prop::sample::Index, u8)>(),
         ) {
-            let bytes = encode(&all);
+            let bytes = encode(&configs);
             let mut damaged = bytes.clone();
             damaged[flip.0.index(bytes.len())] ^= flip.1;
             let _ = Chunks::new(3).load(0, &damaged.into());
@@ -371,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chunk_of_a_new_volume_takes_few_bytes() {
+    fn a_new_volume_needs_at_most_12_bytes_per_chunk() {
         let member = |k: u32, i: u64| Member {
             place: Place {
                 node: NodeId(k + 1),
@@ -380,13 +395,13 @@ mod tests {
             },
             state: MemberState::InSync,
         };
-        let all: Vec<Configuration> = (0..64u32)
+        let configs: Vec<Configuration> = (0..64u32)
             .map(|c| Configuration {
                 number: ConfigNumber(1),
                 members: (0..3).map(|k| member((c + k) % 7, 48_000_000 + u64::from(c * 3 + k))).collect(),
             })
             .collect();
-        let bytes = encode(&all).len();
+        let bytes = encode(&configs).len();
         assert!(bytes <= 64 * 12, "{bytes}");
     }
 }

@@ -1,8 +1,9 @@
-//! Whether the leader's wall clock can be believed: the nodes tell theirs with each heartbeat.
+//! Detects when the leader's wall clock is wrong, by comparing it with the clocks that nodes send in
+//! heartbeats.
 //!
-//! What a calendar decides alone (to erase what has rested long enough, snapshots by schedule and the end of those that
-//! are no longer kept) waits while the leader's clock is apart from most nodes', or while it has not heard them. An
-//! operator's own words are obeyed whatever the clocks say. Owns what was heard; decides nothing of safety.
+//! Actions that are triggered by the calendar alone (purging the trash, scheduled snapshots and their expiry)
+//! are paused while the leader's clock differs from the nodes' median, or while no node has reported.
+//! Administrative requests are always executed. Consistency never depends on these clocks.
 
 use crate::service::Service;
 use crate::state::MetaState;
@@ -10,28 +11,30 @@ use crate::view::{Health, HealthCheck};
 use proto::{NodeId, Span, Time};
 use std::collections::BTreeMap;
 
-/// The leader's clock may be this far from the nodes' median, in milliseconds.
-const APART_MS: u64 = 60_000;
-/// A clock that was told longer ago is not counted.
-const HEARD: Span = Span::secs(30);
+/// The largest tolerated difference between the leader's clock and the nodes' median.
+const SKEW_MAX_MS: u64 = 60_000;
+/// Samples older than this are ignored.
+const SAMPLE_MAX_AGE: Span = Span::secs(30);
 
 #[derive(Debug, Default)]
 pub(crate) struct Clocks {
-    /// When it was told, and by how many milliseconds it is ahead of the leader's.
+    /// For each node: when its sample arrived, and by how many milliseconds its clock was ahead of the
+    /// leader's.
     ahead: BTreeMap<NodeId, (Time, i64)>,
 }
 
 impl Clocks {
-    pub fn told(&mut self, now: Time, own_ms: u64, node: NodeId, wall_ms: u64) {
+    pub fn record(&mut self, now: Time, own_ms: u64, node: NodeId, wall_ms: u64) {
         let ms = |t: u64| i64::try_from(t).unwrap_or(i64::MAX);
         self.ahead.insert(node, (now, ms(wall_ms).saturating_sub(ms(own_ms))));
     }
-    /// By how much most nodes are ahead of the leader; `None`: nobody was heard lately.
+    /// Returns the median offset of the nodes' clocks, or `None` if there is no recent sample.
     fn median_ms(&self, now: Time) -> Option<i64> {
-        let lately = self.ahead.values().filter(|(at, _)| now.since(*at) < HEARD);
+        let lately = self.ahead.values().filter(|(at, _)| now.since(*at) < SAMPLE_MAX_AGE);
         let mut all: Vec<i64> = lately.map(|(_, ms)| *ms).collect();
         all.sort_unstable();
-        // The smaller of the two in the middle: of two nodes one that agrees is enough to stand against the other.
+        // With an even count, take the middle value closer to zero, so that a tie is decided in the leader's
+        // favor.
         let low = all.get(all.len().saturating_sub(1) / 2)?;
         let high = all.get(all.len() / 2)?;
         Some(if low.abs() <= high.abs() { *low } else { *high })
@@ -39,33 +42,34 @@ impl Clocks {
 }
 
 impl Service {
-    /// The time that a command is given: the nodes', while the leader's own clock is apart from most of theirs. What is deleted on
-    /// a day with a wrong clock rests as long as on any other.
+    /// Returns the timestamp for a new command. If the leader's clock is skewed, the nodes' median is used
+    /// instead, so that, for example, a deleted volume still gets its full time in the trash.
     pub(crate) fn stamp_ms(&self) -> u64 {
-        let ahead = self.clocks.median_ms(self.now).filter(|ms| ms.unsigned_abs() > APART_MS);
+        let ahead = self.clocks.median_ms(self.now).filter(|ms| ms.unsigned_abs() > SKEW_MAX_MS);
         self.wall_ms.saturating_add_signed(ahead.unwrap_or(0))
     }
 
-    /// May a calendar decide?
-    pub(crate) fn clock_is_sound(&self, state: &MetaState) -> bool {
+    /// Returns whether the wall clock may trigger scheduled actions.
+    pub(crate) fn clock_is_trusted(&self, state: &MetaState) -> bool {
         match self.clocks.median_ms(self.now) {
-            Some(ms) => ms.unsigned_abs() <= APART_MS,
+            Some(ms) => ms.unsigned_abs() <= SKEW_MAX_MS,
             None => state.nodes().is_empty(),
         }
     }
 
+    /// Adds a health warning if the leader's clock is skewed.
     pub(crate) fn clock_check(&self, checks: &mut Vec<HealthCheck>) {
-        let Some(ms) = self.clocks.median_ms(self.now).filter(|ms| ms.unsigned_abs() > APART_MS) else {
+        let Some(ms) = self.clocks.median_ms(self.now).filter(|ms| ms.unsigned_abs() > SKEW_MAX_MS) else {
             return;
         };
         let by = ms.unsigned_abs() / 1000;
-        let where_to = if ms > 0 { "behind" } else { "ahead of" };
+        let direction = if ms > 0 { "behind" } else { "ahead of" };
         checks.push(HealthCheck {
             health: Health::Warn,
-            code: "CLOCK_APART".into(),
-            text: format!("the clock of the leading metad is {by} s {where_to} those of the nodes"),
+            code: "CLOCK_SKEW".into(),
+            text: format!("The clock of the metad leader is {by} s {direction} the nodes' clocks"),
             since_ms: None,
-            action: "set it right (NTP): until then nothing leaves the trash by itself, and policies rest"
+            action: "synchronize the clocks (NTP); trash expiry and snapshot policies are paused until then"
                 .into(),
         });
     }
@@ -76,18 +80,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn most_nodes_decide_and_old_words_do_not_count() {
+    fn the_median_ignores_expired_samples() {
         let mut c = Clocks::default();
         let at = Time::ZERO + Span::secs(100);
         assert_eq!(c.median_ms(at), None);
-        c.told(at, 1_000_000, NodeId(1), 1_000_100);
+        c.record(at, 1_000_000, NodeId(1), 1_000_100);
         assert_eq!(c.median_ms(at), Some(100));
-        c.told(at, 1_000_000, NodeId(2), 9_000_000);
-        assert_eq!(c.median_ms(at), Some(100), "one of two");
-        c.told(at, 1_000_000, NodeId(3), 9_000_000);
+        c.record(at, 1_000_000, NodeId(2), 9_000_000);
+        assert_eq!(c.median_ms(at), Some(100), "one of two nodes agrees with the leader");
+        c.record(at, 1_000_000, NodeId(3), 9_000_000);
         assert_eq!(c.median_ms(at), Some(8_000_000));
-        assert_eq!(c.median_ms(at + HEARD), None);
-        c.told(at + HEARD, 1_000_000, NodeId(3), 900_000);
-        assert_eq!(c.median_ms(at + HEARD), Some(-100_000));
+        assert_eq!(c.median_ms(at + SAMPLE_MAX_AGE), None);
+        c.record(at + SAMPLE_MAX_AGE, 1_000_000, NodeId(3), 900_000);
+        assert_eq!(c.median_ms(at + SAMPLE_MAX_AGE), Some(-100_000));
     }
 }

@@ -1,9 +1,15 @@
-//! Clones and rollback: commands that make a branch which reads what it has not written from a snapshot.
+//! Clones and rollback. Both create a branch that reads its unwritten blocks from a snapshot.
 //!
-//! Nothing is copied. The parent's generation is kept for the fork (`keep`), whatever becomes of the snapshot's row. A clone
-//! of a volume as it is now takes two commands: a hidden snapshot (`ForkPoint`), and the clone, which takes the row away
-//! and leaves the fork. A rollback is a clone that takes over the volume: its old branch keeps the snapshots, and
-//! raises its generation, so that nothing of its last head is kept.
+//! No data is copied. The new branch's parent link retains the parent's generation (`retention.rs`), even if
+//! the snapshot's row is removed.
+//!
+//! Cloning the current contents of a volume takes two commands. `ForkPoint` takes a hidden snapshot, and
+//! `CloneCreate` replaces that snapshot with the parent link.
+//!
+//! A rollback is a clone that takes over the volume. The old branch keeps the snapshots. Its generation is
+//! incremented, so that the contents of its last head are no longer retained.
+//!
+//! See `docs/internals/consistency.md#clones`.
 
 use crate::admin::AdminAnswer;
 use crate::command::{Op, Plan, SnapshotItem};
@@ -12,7 +18,7 @@ use crate::model::{Class, JobState, Phase, Snapshot, SnapshotState};
 use crate::name::{check_copies, check_name, check_size};
 use crate::refusal::{AdminRefusal, Noun};
 use crate::rows::Key;
-use crate::seal::{SNAPSHOTS_MAX, Whose};
+use crate::seal::{SNAPSHOTS_MAX, SnapshotOwner};
 use crate::state::MetaState;
 use proto::{BranchId, Generation, Geometry, Level, VolumeId};
 use std::collections::BTreeMap;
@@ -20,13 +26,13 @@ use std::collections::BTreeMap;
 type Decision = Result<AdminAnswer, AdminRefusal>;
 type Point = (BranchId, Generation);
 
-/// The row's name of a fork point: none that an operator can give.
+/// Returns the name of a hidden snapshot. It is not a valid user name, so it cannot collide with one.
 pub(crate) fn hidden_name(id: u128) -> String {
     format!("~{id:032x}")
 }
 
 impl MetaState {
-    pub(crate) fn perform_clone(&mut self, at: u64, op: &Op) -> Decision {
+    pub(crate) fn dispatch_clone(&mut self, at: u64, op: &Op) -> Decision {
         match op {
             Op::ForkPoint { volume, branch, generation, id, name } => {
                 self.apply_fork_point(at, *volume, (*branch, *generation), *id, name.as_ref())
@@ -38,7 +44,7 @@ impl MetaState {
                 self.check_safety(*volume, *seen, *safety)?;
                 self.apply_rollback(at, *volume, *seen, (*branch, *generation), plan)
             }
-            _ => unreachable!("perform sends only clones' commands here"),
+            _ => unreachable!("the caller matched the variant"),
         }
     }
 
@@ -46,7 +52,7 @@ impl MetaState {
         &mut self,
         at: u64,
         volume: VolumeId,
-        (branch, seen): Point,
+        (branch, expected): Point,
         id: u128,
         name: Option<&String>,
     ) -> Decision {
@@ -57,14 +63,14 @@ impl MetaState {
         let item =
             SnapshotItem { volume, branch, name: name.cloned().unwrap_or_else(|| hidden_name(id)), id };
         self.check_item(&item)?;
-        if self.branches[&branch].generation != seen {
+        if self.branches[&branch].generation != expected {
             return Err(AdminRefusal::Changed { name: self.volumes[&volume].name.clone() });
         }
-        let whose = if name.is_none() { Whose::Nobody } else { Whose::Operator };
-        self.seal_all(at, &[item], &BTreeMap::new(), 0, whose)
+        let owner = if name.is_none() { SnapshotOwner::ForkPoint } else { SnapshotOwner::Operator };
+        self.begin_seal(at, &[item], &BTreeMap::new(), 0, owner)
     }
 
-    /// What can be forked: also a hidden snapshot.
+    /// Returns the snapshot at `point` if it can be cloned. Hidden snapshots qualify.
     fn sealed_point(&self, point: Point) -> Result<&Snapshot, AdminRefusal> {
         let full = || self.snapshot_name(point.0, point.1);
         let row = self.snapshots.get(&point).filter(|s| self.volumes.contains_key(&s.volume));
@@ -72,7 +78,7 @@ impl MetaState {
         if row.state == SnapshotState::Sealing {
             return Err(AdminRefusal::NotSealed { name: full() });
         }
-        self.not_while_frozen(point.0)?;
+        self.check_not_frozen(point.0)?;
         Ok(row)
     }
 
@@ -88,7 +94,7 @@ impl MetaState {
         check_name(name)?;
         check_size(size)?;
         check_copies(class.copies, class.min_in_sync)?;
-        if self.index.names.contains_key(name) {
+        if self.index.volume_names.contains_key(name) {
             return Err(AdminRefusal::Exists { noun: Noun::Volume, name: name.to_owned() });
         }
         let source = self.sealed_point(point)?;
@@ -103,39 +109,39 @@ impl MetaState {
         self.check_plan(plan, geometry.chunks(), class.copies)?;
         let (volume, branch) = self.add_volume(at, name, geometry, class, Some(level), plan);
         if hidden {
-            // What is kept stays the same: by the fork now.
+            // The parent link now retains the generation, so the retention lists do not change.
             self.remove_snapshot(point.0, point.1);
         }
-        self.log(at, EventKind::VolumeCloned { name: name.to_owned(), from });
-        self.appoint_maker(at, branch, plan);
+        self.log_event(at, EventKind::VolumeCloned { name: name.to_owned(), from });
+        self.assign_creator(at, branch, plan);
         Ok(AdminAnswer::VolumeCreated { volume })
     }
 
-    /// Takes a fork point away that has no fork.
+    /// Removes a hidden snapshot that no clone was created from.
     pub(crate) fn apply_fork_point_drop(&mut self, branch: BranchId, generation: Generation) -> bool {
         let row = self.snapshots.get(&(branch, generation));
         if !row.is_some_and(|s| s.hidden && s.state == SnapshotState::Sealed) {
             return false;
         }
         self.remove_snapshot(branch, generation);
-        self.owe(branch);
-        self.changed_views(branch);
-        self.reap(branch);
+        self.queue_retention_lists(branch);
+        self.views_changed(branch);
+        self.erase_if_unreferenced(branch);
         true
     }
 
-    /// Why the volume cannot go back to this snapshot now.
+    /// Checks that the volume still points at branch `expected` and can be rolled back to `point` now.
     pub(crate) fn check_rollback(
         &self,
         volume: VolumeId,
-        seen: BranchId,
+        expected: BranchId,
         point: Point,
     ) -> Result<(), AdminRefusal> {
         let row = self.volumes.get(&volume);
         let row =
             row.ok_or_else(|| AdminRefusal::NotFound { noun: Noun::Volume, name: volume.to_string() })?;
         let name = || row.name.clone();
-        if row.branch != seen {
+        if row.branch != expected {
             return Err(AdminRefusal::Changed { name: name() });
         }
         let source = self.sealed_point(point)?;
@@ -143,8 +149,8 @@ impl MetaState {
             let name = self.snapshot_name(point.0, point.1);
             return Err(AdminRefusal::NotFound { noun: Noun::Snapshot, name });
         }
-        self.not_while_frozen(seen)?;
-        let branch = &self.branches[&seen];
+        self.check_not_frozen(expected)?;
+        let branch = &self.branches[&expected];
         if let Some(s) = branch.guest() {
             let (node_name, epoch) = (self.node_name(s.node), branch.epoch);
             return Err(AdminRefusal::InUse { name: name(), node: s.node, node_name, epoch });
@@ -161,16 +167,17 @@ impl MetaState {
         Ok(())
     }
 
-    /// The snapshot that was made first has all that the volume has.
+    /// Checks that the safety snapshot, if any, still equals the volume: no session was opened since it was
+    /// sealed.
     fn check_safety(
         &self,
         volume: VolumeId,
-        seen: BranchId,
+        expected: BranchId,
         safety: Option<Generation>,
     ) -> Result<(), AdminRefusal> {
         let Some(generation) = safety else { return Ok(()) };
-        let epoch = self.branches.get(&seen).map(|b| b.epoch);
-        let row = self.snapshots.get(&(seen, generation)).filter(|s| s.state == SnapshotState::Sealed);
+        let epoch = self.branches.get(&expected).map(|b| b.epoch);
+        let row = self.snapshots.get(&(expected, generation)).filter(|s| s.state == SnapshotState::Sealed);
         if row.is_some_and(|s| Some(s.sealed_in) == epoch) {
             return Ok(());
         }
@@ -193,30 +200,31 @@ impl MetaState {
         let level = Level { branch: point.0, generation: point.1, size };
         let new = self.add_branch(at, volume, geometry, class, Some(level), plan);
         self.volumes.get_mut(&volume).expect("checked above").branch = new;
-        self.mark(Key::Volume(volume));
+        self.mark_dirty(Key::Volume(volume));
         self.end_job(at, old, JobState::Void);
-        self.lose_name(old);
+        self.retire_branch(old);
         let name = self.branch_name(new);
         let to = self.snapshot_name(point.0, point.1);
-        self.log(at, EventKind::RolledBack { name, to });
-        self.appoint_maker(at, new, plan);
+        self.log_event(at, EventKind::RolledBack { name, to });
+        self.assign_creator(at, new, plan);
         Ok(AdminAnswer::Done)
     }
 
-    /// No volume points at the branch any more: nobody writes it, and its last head is not kept.
-    fn lose_name(&mut self, branch: BranchId) {
+    /// Retires the branch that a rollback replaced. No guest writes it again, and its last head is not
+    /// retained.
+    fn retire_branch(&mut self, branch: BranchId) {
         self.end_session(branch);
-        self.set_appointed(branch, None);
+        self.set_assigned(branch, None);
         let row = self.branches.get_mut(&branch).expect("the caller looked it up");
         row.generation = Generation(row.generation.0 + 1);
         if row.clean && row.session.is_none() {
             row.unsealed = row.generation;
         } else {
-            // A maintenance session closes it: until then replicas may differ in what was its head.
+            // Replicas may differ in the last head until a maintenance session has closed the branch cleanly.
             self.index.unclosed.insert(branch);
         }
-        self.owe(branch);
-        self.changed_views(branch);
-        self.reap(branch);
+        self.queue_retention_lists(branch);
+        self.views_changed(branch);
+        self.erase_if_unreferenced(branch);
     }
 }

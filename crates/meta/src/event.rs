@@ -1,32 +1,47 @@
-//! The event log: what an operator may want to know afterwards. A ring of `EVENTS_MAX`, in the state.
+//! The event log that `blockctl events` shows.
+//!
+//! The log is part of the replicated state and holds the newest [`EVENTS_MAX`] events. Events are stored as
+//! structured data and formatted when they are read.
 
 use crate::model::{DownCause, Fill};
 use crate::rows::Key;
 use crate::settings::show_ms;
 use crate::state::MetaState;
 use proto::control::{ChangeCause, SessionKind};
-use proto::date::show_date;
+use proto::text::{format_date, format_size};
 use proto::{BranchId, DriveId, Epoch, NodeId};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Events kept.
+/// The number of events retained.
 pub const EVENTS_MAX: usize = 10_000;
 
+/// One entry of the event log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EventRecord {
+    /// When the event happened, in Unix milliseconds.
     pub at_ms: u64,
+    /// The event and its details.
     pub kind: EventKind,
 }
 
+/// How much attention an event needs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub enum Severity {
+    /// Normal operation.
     Info,
+    /// Redundancy is reduced, or an administrator overrode a safeguard.
     Warning,
+    /// Data is lost or at risk, or a drive is critically full.
     Error,
 }
 
+/// An event. The `Display` implementation gives the message and shows the meaning of each field.
+///
+/// `name` is the name that the object had at the time. `forced` holds the administrator's reason. Variants
+/// are stored by position, so new ones go at the end.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the `Display` implementation describes each variant")]
 pub enum EventKind {
     ClusterCreated { name: String },
     SettingChanged { key: String, value: String },
@@ -87,7 +102,7 @@ pub enum EventKind {
 }
 
 impl EventKind {
-    /// The kind, for filters.
+    /// Returns the name of the variant, which clients use to filter events.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -101,7 +116,7 @@ impl EventKind {
             EventKind::DriveAdded { .. } => "DriveAdded",
             EventKind::DriveDown { .. } => "DriveDown",
             EventKind::DriveUp { .. } => "DriveUp",
-            EventKind::DriveStranger { .. } => "DriveStranger",
+            EventKind::DriveStranger { .. } => "DriveRolledBack",
             EventKind::DriveRetired { .. } => "DriveRetired",
             EventKind::DriveRemoved { .. } => "DriveRemoved",
             EventKind::VolumeCreated { .. } => "VolumeCreated",
@@ -109,16 +124,16 @@ impl EventKind {
             EventKind::VolumeDeleted { .. } => "VolumeDeleted",
             EventKind::VolumeRenamed { .. } => "VolumeRenamed",
             EventKind::VolumeResized { .. } => "VolumeResized",
-            EventKind::VolumeClass { .. } => "VolumeClass",
+            EventKind::VolumeClass { .. } => "VolumeClassChanged",
             EventKind::Attached { .. } => "Attached",
             EventKind::Detached { .. } => "Detached",
             EventKind::Released { .. } => "Released",
             EventKind::Stale { .. } => "Stale",
             EventKind::InSync { .. } => "InSync",
-            EventKind::PlacedAround { .. } => "PlacedAround",
+            EventKind::PlacedAround { .. } => "PlacementRetried",
             EventKind::Replacing { .. } => "Replacing",
             EventKind::SnapshotSealed { .. } => "SnapshotSealed",
-            EventKind::SealCalledOff { .. } => "SealCalledOff",
+            EventKind::SealCalledOff { .. } => "SealAborted",
             EventKind::SnapshotDeleted { .. } => "SnapshotDeleted",
             EventKind::SnapshotRenamed { .. } => "SnapshotRenamed",
             EventKind::SnapshotProtected { .. } => "SnapshotProtected",
@@ -134,22 +149,23 @@ impl EventKind {
             EventKind::PolicyPruned { .. } => "PolicyPruned",
             EventKind::QuotaSet { .. } => "QuotaSet",
             EventKind::Shrinking { .. } => "Shrinking",
-            EventKind::DriveFill { .. } => "DriveFill",
-            EventKind::Emptied { .. } => "Emptied",
+            EventKind::DriveFill { .. } => "DriveUsage",
+            EventKind::Emptied { .. } => "Drained",
             EventKind::Balanced => "Balanced",
             EventKind::BadBlocks { .. } => "BadBlocks",
             EventKind::BlocksLost { .. } => "BlocksLost",
-            EventKind::Restored { .. } => "Restored",
-            EventKind::Thawed { .. } => "Thawed",
+            EventKind::Restored { .. } => "MetadataRestored",
+            EventKind::Thawed { .. } => "Unfrozen",
             EventKind::Adopted { .. } => "Adopted",
             EventKind::Discarded { .. } => "Discarded",
             EventKind::DriveLost { .. } => "DriveLost",
             EventKind::LossAccepted { .. } => "LossAccepted",
-            EventKind::Migrates { .. } => "Migrates",
+            EventKind::Migrates { .. } => "MigrationAllowed",
             EventKind::HandedOver { .. } => "HandedOver",
         }
     }
 
+    /// Returns how much attention the event needs.
     #[must_use]
     pub fn severity(&self) -> Severity {
         match self {
@@ -180,194 +196,221 @@ impl EventKind {
 }
 
 impl fmt::Display for EventKind {
-    #[expect(clippy::too_many_lines, reason = "a table: a line for each kind")]
+    #[expect(clippy::too_many_lines, reason = "one match arm per event kind")]
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            EventKind::ClusterCreated { name } => write!(f, "cluster {name} made"),
-            EventKind::SettingChanged { key, value } => write!(f, "{key} set to {value}"),
-            EventKind::NodeAdded { node, name } => write!(f, "node {name} ({node}) added"),
-            EventKind::NodeRemoved { node, name } => write!(f, "node {name} ({node}) removed"),
+            EventKind::ClusterCreated { name } => write!(f, "Created cluster {name}"),
+            EventKind::SettingChanged { key, value } => write!(f, "Set {key} to {value}"),
+            EventKind::NodeAdded { node, name } => write!(f, "Added node {name} ({node})"),
+            EventKind::NodeRemoved { node, name } => write!(f, "Removed node {name} ({node})"),
             EventKind::NodeDown { node, name, cause: DownCause::Silent } => {
-                write!(f, "node {name} ({node}) is down: no heartbeat")
+                write!(f, "Node {name} ({node}) is down: no heartbeat")
             }
             EventKind::NodeDown { node, name, cause: DownCause::Isolated } => {
-                write!(f, "node {name} ({node}) is down: it reaches fewer than half of its peers")
+                write!(f, "Node {name} ({node}) is down: it reaches fewer than half of its peers")
             }
             EventKind::NodeUp { node, name, down_ms } => {
-                write!(f, "node {name} ({node}) is up again after {}", show_ms(*down_ms))
+                write!(f, "Node {name} ({node}) is up after {}", show_ms(*down_ms))
             }
-            EventKind::NodeDrain { name, drain: true, .. } => write!(f, "node {name} is to be emptied"),
-            EventKind::NodeDrain { name, drain: false, .. } => write!(f, "node {name} takes replicas again"),
-            EventKind::DriveAdded { drive, node } => write!(f, "drive {drive} added on {node}"),
-            EventKind::DriveDown { drive, node } => write!(f, "drive {drive} on {node} has failed"),
+            EventKind::NodeDrain { name, drain: true, .. } => write!(f, "Draining node {name}"),
+            EventKind::NodeDrain { name, drain: false, .. } => {
+                write!(f, "Node {name} accepts replicas again")
+            }
+            EventKind::DriveAdded { drive, node } => write!(f, "Added drive {drive} on node {node}"),
+            EventKind::DriveDown { drive, node } => write!(f, "Drive {drive} on node {node} has failed"),
             EventKind::DriveUp { drive, node, down_ms } => {
-                write!(f, "drive {drive} on {node} serves again after {}", show_ms(*down_ms))
+                write!(f, "Drive {drive} on node {node} is up after {}", show_ms(*down_ms))
             }
             EventKind::DriveStranger { drive, node, stale, last } => write!(
                 f,
-                "drive {drive} on {node} was rolled back or copied: {stale} replicas stale, {last} chunks have no other"
+                "Drive {drive} on node {node} was rolled back or cloned: {stale} replicas marked \
+                 stale, {last} chunks have no other in-sync replica"
             ),
-            EventKind::DriveRetired { drive, retire: true } => write!(f, "drive {drive} is to be emptied"),
+            EventKind::DriveRetired { drive, retire: true } => write!(f, "Draining drive {drive}"),
             EventKind::DriveRetired { drive, retire: false } => {
-                write!(f, "drive {drive} takes replicas again")
+                write!(f, "Drive {drive} accepts replicas again")
             }
-            EventKind::DriveRemoved { drive } => write!(f, "drive {drive} removed"),
+            EventKind::DriveRemoved { drive } => write!(f, "Removed drive {drive}"),
             EventKind::DriveFill { drive, node, fill: Some(Fill::Full), percent } => {
-                write!(f, "drive {drive} on {node} is {percent} % full: it gives no new space")
+                write!(f, "Drive {drive} on node {node} is {percent}% full and refuses allocations")
             }
             EventKind::DriveFill { drive, node, fill: Some(_), percent } => {
-                write!(f, "drive {drive} on {node} is {percent} % full")
+                write!(f, "Drive {drive} on node {node} is {percent}% full")
             }
             EventKind::DriveFill { drive, node, fill: None, percent } => {
-                write!(f, "drive {drive} on {node} has room again: {percent} % are used")
+                write!(f, "Drive {drive} on node {node} is below all usage thresholds: {percent}% used")
             }
-            EventKind::Emptied { of } => write!(f, "{of} is empty"),
-            EventKind::Balanced => write!(f, "replicas are evened out over the drives"),
-            EventKind::VolumeCreated { name, size } => write!(f, "volume {name} of {size} bytes placed"),
-            EventKind::VolumeReady { name } => write!(f, "volume {name} is ready"),
-            EventKind::VolumeDeleted { name, forced: None } => write!(f, "volume {name} deleted"),
+            EventKind::Emptied { of } => write!(f, "Finished draining {of}"),
+            EventKind::Balanced => write!(f, "Finished balancing replicas across drives"),
+            EventKind::VolumeCreated { name, size } => {
+                write!(f, "Creating volume {name} ({})", format_size(*size))
+            }
+            EventKind::VolumeReady { name } => write!(f, "Volume {name} is ready"),
+            EventKind::VolumeDeleted { name, forced: None } => write!(f, "Deleted volume {name}"),
             EventKind::VolumeDeleted { name, forced: Some(reason) } => {
-                write!(f, "volume {name} deleted although attached: {reason}")
+                write!(f, "Force-deleted volume {name}: {reason}")
             }
-            EventKind::VolumeRenamed { from, to } => write!(f, "volume {from} is now {to}"),
+            EventKind::VolumeRenamed { from, to } => write!(f, "Renamed volume {from} to {to}"),
             EventKind::VolumeResized { name, from, to } => {
-                let how = if to > from { "grows" } else { "has shrunk" };
-                write!(f, "volume {name} {how} from {from} to {to}")
+                let verb = if to > from { "Grew" } else { "Shrank" };
+                write!(f, "{verb} volume {name} from {from} to {to} bytes")
             }
             EventKind::Shrinking { name, from, to, discard } => {
-                let what =
-                    if *discard { ", whatever is written there" } else { ", if nothing is written there" };
-                write!(f, "volume {name} is to shrink from {from} to {to}{what}")
+                let condition = if *discard {
+                    ", discarding data beyond the new size"
+                } else {
+                    ", if no data is beyond the new size"
+                };
+                write!(f, "Shrinking volume {name} from {from} to {to} bytes{condition}")
             }
             EventKind::LossAccepted { name, reason } => {
-                write!(f, "what volume {name} had not flushed may be lost: accepted ({reason})")
+                write!(f, "Accepted the possible loss of unflushed writes on volume {name}: {reason}")
             }
-            EventKind::VolumeClass { name } => write!(f, "volume {name} has another class"),
+            EventKind::VolumeClass { name } => write!(f, "Changed the replication settings of volume {name}"),
             EventKind::Migrates { name, from, to, force: None } => {
-                write!(f, "volume {name} may be opened on {to} while it is attached on {from}")
+                write!(f, "Allowed migration of volume {name} from node {from} to node {to}")
             }
             EventKind::Migrates { name, from, to, force: Some(reason) } => {
-                write!(f, "volume {name} may be taken from {from} by {to} ({reason})")
+                write!(f, "Allowed forced takeover of volume {name} from {from} by {to}: {reason}")
             }
-            EventKind::HandedOver { name, from, to } => write!(f, "volume {name} goes from {from} to {to}"),
+            EventKind::HandedOver { name, from, to } => {
+                write!(f, "Handed over volume {name} from node {from} to node {to}")
+            }
             EventKind::BadBlocks { name, drive, found, mended } => write!(
                 f,
-                "volume {name}: {found} bad blocks found on {drive}, {mended} mended from other replicas"
+                "Volume {name}: {found} bad blocks found on drive {drive}, {mended} repaired from \
+                 other replicas"
             ),
             EventKind::BlocksLost { name, blocks, first } => write!(
                 f,
-                "volume {name}: {blocks} blocks are bad on every replica, the first at byte {first}: reading them fails until \
-                 they are written again"
+                "Volume {name}: {blocks} blocks are corrupt on every replica, starting at byte \
+                 {first}; reads fail until the blocks are overwritten"
             ),
             EventKind::Attached { name, node, epoch, kind, forced } => {
                 let kind = if *kind == SessionKind::Guest { "attached" } else { "in maintenance" };
-                let forced = if *forced { ", by force" } else { "" };
-                write!(f, "volume {name} {kind} on {node} (epoch {}{forced})", epoch.0)
+                let forced = if *forced { ", forced" } else { "" };
+                write!(f, "Volume {name} is {kind} on node {node} (epoch {}{forced})", epoch.0)
             }
             EventKind::Detached { name, epoch, clean } => {
-                let how = if *clean { "cleanly" } else { "not cleanly" };
-                write!(f, "volume {name} detached {how} (epoch {})", epoch.0)
+                let how = if *clean { "cleanly" } else { "uncleanly" };
+                write!(f, "Volume {name} was detached {how} (epoch {})", epoch.0)
             }
             EventKind::Released { name, epoch } => {
-                write!(f, "volume {name}: the session of epoch {} is gone from its node", epoch.0)
+                write!(f, "Volume {name}: released the session of epoch {}", epoch.0)
             }
             EventKind::Stale { name, drive, chunks, cause, .. } => {
-                write!(f, "volume {name}: {chunks} replicas on {drive} are stale: {}", cause_text(*cause))
+                write!(
+                    f,
+                    "Volume {name}: {chunks} replicas on drive {drive} are stale: {}",
+                    cause_text(*cause)
+                )
             }
             EventKind::InSync { name, drive, chunks, .. } => {
-                write!(f, "volume {name}: {chunks} replicas on {drive} are in-sync")
+                write!(f, "Volume {name}: {chunks} replicas on drive {drive} are in-sync")
             }
             EventKind::PlacedAround { name, failed, chunks } => {
-                write!(f, "volume {name}: {chunks} chunks placed anew, around {} failed drives", failed.len())
+                write!(
+                    f,
+                    "Volume {name}: relocated {chunks} new chunks to avoid {} failed drives",
+                    failed.len()
+                )
             }
             EventKind::Replacing { name, chunks } => {
-                write!(f, "volume {name}: new replicas placed for {chunks} chunks")
+                write!(f, "Volume {name}: placed new replicas for {chunks} chunks")
             }
             EventKind::Restored { lineage } => {
-                write!(f, "metad restored (lineage {lineage}): volumes wait for what their drives tell")
+                write!(
+                    f,
+                    "Restored metadata (lineage {lineage}); volumes are frozen until their drives report"
+                )
             }
-            EventKind::Thawed { name } => write!(f, "volume {name}: its drives have told what they have"),
-            EventKind::Adopted { name, branch } => write!(f, "volume {name} adopted ({branch})"),
+            EventKind::Thawed { name } => write!(f, "Volume {name} is unfrozen: its drives have reported"),
+            EventKind::Adopted { name, branch } => write!(f, "Adopted volume {name} ({branch})"),
             EventKind::Discarded { name, branch } => {
-                write!(f, "what was found of {name} ({branch}) is erased")
+                write!(f, "Discarded the found replicas of volume {name} ({branch})")
             }
-            EventKind::DriveLost { drive } => write!(f, "drive {drive} is lost for good, an operator says"),
-            EventKind::SnapshotSealed { names } => write!(f, "snapshot {} sealed", names.join(", ")),
+            EventKind::DriveLost { drive } => write!(f, "Marked drive {drive} as permanently lost"),
+            EventKind::SnapshotSealed { names } => write!(f, "Created snapshot {}", names.join(", ")),
             EventKind::SealCalledOff { names } => {
-                write!(f, "snapshot {} called off: not drained and flushed in time", names.join(", "))
+                write!(f, "Aborted snapshot {}: writes were not flushed in time", names.join(", "))
             }
-            EventKind::SnapshotDeleted { name } => write!(f, "snapshot {name} deleted"),
-            EventKind::SnapshotRenamed { from, to } => write!(f, "snapshot {from} is now {to}"),
-            EventKind::VolumeCloned { name, from } => write!(f, "volume {name} is a clone of {from}"),
-            EventKind::Flattened { name } => write!(f, "volume {name} needs its parent no more"),
-            EventKind::RolledBack { name, to } => write!(f, "volume {name} rolled back to {to}"),
+            EventKind::SnapshotDeleted { name } => write!(f, "Deleted snapshot {name}"),
+            EventKind::SnapshotRenamed { from, to } => write!(f, "Renamed snapshot {from} to {to}"),
+            EventKind::VolumeCloned { name, from } => write!(f, "Created volume {name} as a clone of {from}"),
+            EventKind::Flattened { name } => write!(f, "Flattened volume {name}"),
+            EventKind::RolledBack { name, to } => write!(f, "Rolled back volume {name} to {to}"),
             EventKind::VolumeTrashed { name, until_ms, forced } => {
-                let reason =
-                    forced.as_ref().map_or_else(String::new, |r| format!(", although attached: {r}"));
-                write!(f, "volume {name} deleted; it rests until {}{reason}", show_date(*until_ms))
+                let reason = forced.as_ref().map_or_else(String::new, |r| format!("; forced: {r}"));
+                write!(f, "Moved volume {name} to the trash until {}{reason}", format_date(*until_ms))
             }
-            EventKind::PolicyCreated { name } => write!(f, "policy {name} is made"),
-            EventKind::PolicyDeleted { name } => write!(f, "policy {name} deleted"),
+            EventKind::PolicyCreated { name } => write!(f, "Created policy {name}"),
+            EventKind::PolicyDeleted { name } => write!(f, "Deleted policy {name}"),
             EventKind::PolicyAttached { policy, name } => {
-                write!(f, "volume {name} gets snapshots by policy {policy}")
+                write!(f, "Attached policy {policy} to volume {name}")
             }
             EventKind::PolicyDetached { policy, name } => {
-                write!(f, "volume {name} gets no snapshots by policy {policy} any more")
+                write!(f, "Detached policy {policy} from volume {name}")
             }
             EventKind::PolicyPruned { names } => {
-                write!(f, "snapshot {} deleted: its policy keeps it no more", names.join(", "))
+                write!(f, "Deleted snapshot {}: expired by its policy", names.join(", "))
             }
             EventKind::QuotaSet { name, most: Some(most) } => {
-                write!(f, "volume {name} may have {most} snapshots")
+                write!(f, "Set the snapshot quota of volume {name} to {most}")
             }
-            EventKind::QuotaSet { name, most: None } => write!(f, "volume {name} has no quota of snapshots"),
+            EventKind::QuotaSet { name, most: None } => {
+                write!(f, "Removed the snapshot quota of volume {name}")
+            }
             EventKind::VolumeRestored { name, was } if name == was => {
-                write!(f, "volume {name} restored from the trash")
+                write!(f, "Restored volume {name} from the trash")
             }
             EventKind::VolumeRestored { name, was } => {
-                write!(f, "volume {was} restored from the trash as {name}")
+                write!(f, "Restored volume {was} from the trash as {name}")
             }
             EventKind::SnapshotProtected { name, until_ms: 0, forced: None } => {
-                write!(f, "snapshot {name} is not protected any more")
+                write!(f, "Removed the protection of snapshot {name}")
             }
             EventKind::SnapshotProtected { name, until_ms, forced: None } => {
-                write!(f, "snapshot {name} is protected until {}", show_date(*until_ms))
+                write!(f, "Protected snapshot {name} until {}", format_date(*until_ms))
             }
             EventKind::SnapshotProtected { name, until_ms: 0, forced: Some(reason) } => {
-                write!(f, "snapshot {name} is not protected any more: {reason}")
+                write!(f, "Force-removed the protection of snapshot {name}: {reason}")
             }
             EventKind::SnapshotProtected { name, until_ms, forced: Some(reason) } => {
-                write!(f, "snapshot {name} is protected until {} only: {reason}", show_date(*until_ms))
+                write!(
+                    f,
+                    "Shortened the protection of snapshot {name} to {}: {reason}",
+                    format_date(*until_ms)
+                )
             }
         }
     }
 }
 
-/// Why a replica went stale, in words.
+/// Describes why a replica was marked stale.
 #[must_use]
 pub fn cause_text(cause: ChangeCause) -> &'static str {
     match cause {
         ChangeCause::Silent => "the connection was lost",
-        ChangeCause::NoAnswer => "no answer in time",
+        ChangeCause::NoAnswer => "a request timed out",
         ChangeCause::Reported => "its node reported a fault",
         ChangeCause::InDoubt => "its drive may have lost unflushed writes",
-        ChangeCause::TooSlow => "much slower than its peers",
-        ChangeCause::Promoted(_) => "others were promoted",
-        ChangeCause::Left => "it is not needed any more",
-        ChangeCause::Withdrawn => "a change was withdrawn",
+        ChangeCause::TooSlow => "the replica is much slower than its peers",
+        ChangeCause::Promoted(_) => "other replicas were promoted",
+        ChangeCause::Left => "the replica is no longer needed",
+        ChangeCause::Withdrawn => "a membership change was withdrawn",
     }
 }
 
 impl MetaState {
-    /// Adds an event; the oldest leaves when the ring is full.
-    pub(crate) fn log(&mut self, at_ms: u64, kind: EventKind) {
+    /// Appends an event, and evicts the oldest one if the log is full.
+    pub(crate) fn log_event(&mut self, at_ms: u64, kind: EventKind) {
         self.head.last_event += 1;
         let number = self.head.last_event;
         self.events.insert(number, EventRecord { at_ms, kind });
-        self.mark(Key::Event(number));
+        self.mark_dirty(Key::Event(number));
         while self.events.len() > EVENTS_MAX {
             if let Some((old, _)) = self.events.pop_first() {
-                self.mark(Key::Event(old));
+                self.mark_dirty(Key::Event(old));
             }
         }
     }

@@ -1,8 +1,10 @@
-//! The leader's part in clones and rollback: a snapshot first, where one is needed, then the command; and fork points that
-//! nobody forked.
+//! The leader's side of clone and rollback requests. The replicated side is `state/apply/clone.rs`.
 //!
-//! Owns nothing that must last. The snapshot's name comes from the order, so an order that is given again to another leader
-//! finds it; if none comes, a hidden one is taken away after a while.
+//! Cloning a volume's current contents, or rolling back with a safety snapshot, takes two steps: a snapshot,
+//! and then the actual command. This module sequences them and chooses drives for the new branch.
+//!
+//! Nothing here needs to survive a leader change. The snapshot's name is derived from the request, so a retry
+//! with the next leader finds it. A hidden snapshot that no retry claims is removed after a timeout.
 
 use crate::admin::{AdminRequest, SnapshotName};
 use crate::answer::Answer;
@@ -12,51 +14,51 @@ use crate::model::{Class, SnapshotState};
 use crate::name::{check_copies, check_name, check_size};
 use crate::placement::Placer;
 use crate::refusal::{AdminRefusal, Noun};
-use crate::requests::{find_snapshot, find_volume, share, too_few};
-use crate::service::{OwnKey, Service, Token};
+use crate::requests::{find_snapshot, find_volume, replicas_per_drive, too_few};
+use crate::service::{ProposalKey, Service, Token};
 use crate::state::MetaState;
 use proto::{BranchId, DriveId, Generation, Geometry, LogIndex, NodeId, RequestId, Span, Time, VolumeId};
 use std::collections::{BTreeMap, VecDeque};
 
-/// An order waits so long for its snapshot: a seal before it, and its own.
-const POINT_WAIT: Span = Span::secs(12);
-/// A fork point without a fork is left so long for an order that is given again.
-const UNFORKED: Span = Span::secs(60);
-/// Taking it away is proposed again if that came to nothing.
-const DROP_AGAIN: Span = Span::secs(1);
+/// How long a request waits for its snapshot. This covers an earlier seal plus its own.
+const SNAPSHOT_TIMEOUT: Span = Span::secs(12);
+/// How long an unused hidden snapshot is kept for a retry of its request.
+const UNUSED_FORK_POINT_TTL: Span = Span::secs(60);
+/// The delay before a removal that had no effect is proposed again.
+const DROP_RETRY: Span = Span::secs(1);
 
 type Point = (BranchId, Generation);
 
 #[derive(Debug)]
-struct Order {
+struct QueuedRequest {
     token: Token,
     id: Option<RequestId>,
     request: AdminRequest,
     since: Time,
-    /// Its snapshot was proposed.
-    asked: bool,
+    /// The request's snapshot has been proposed.
+    snapshot_proposed: bool,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Forking {
+pub(crate) struct CloneTracker {
     seen: LogIndex,
-    orders: VecDeque<Order>,
-    /// Fork points without a fork, and when each is taken away.
-    unforked: BTreeMap<Point, Time>,
+    queue: VecDeque<QueuedRequest>,
+    /// The hidden snapshots, and when to remove each.
+    unused: BTreeMap<Point, Time>,
 }
 
-impl Forking {
+impl CloneTracker {
     pub(crate) fn next_wake(&self) -> Time {
-        let orders = self.orders.iter().map(|o| o.since + POINT_WAIT);
-        self.unforked.values().copied().chain(orders).min().unwrap_or(Time::FAR)
+        let queue = self.queue.iter().map(|o| o.since + SNAPSHOT_TIMEOUT);
+        self.unused.values().copied().chain(queue).min().unwrap_or(Time::FAR)
     }
 }
 
-/// What an order needs before its command can be proposed.
+/// The first thing to do for a request.
 enum Step {
     Propose(Op),
-    /// This snapshot of the volume's head: hidden, or of this name.
-    First {
+    /// Snapshot the volume's head first. Without a name, the snapshot is hidden.
+    SnapshotFirst {
         volume: VolumeId,
         id: u128,
         name: Option<String>,
@@ -69,32 +71,37 @@ enum Progress {
 }
 
 impl Service {
-    pub(crate) fn fork_order(
+    pub(crate) fn fork_request(
         &mut self,
         state: &MetaState,
         token: Token,
         id: Option<RequestId>,
         request: AdminRequest,
     ) {
-        let order = Order { token, id, request, since: self.now, asked: false };
-        self.fork_step(state, order);
+        let queued = QueuedRequest { token, id, request, since: self.now, snapshot_proposed: false };
+        self.fork_step(state, queued);
     }
 
-    /// Proposes it, refuses it, or lets it wait.
-    fn fork_step(&mut self, state: &MetaState, mut order: Order) {
-        // A repeat of it may have been decided meanwhile.
-        if let Some(Answer::Admin(answer)) = order.id.and_then(|id| state.kept_answer(id)) {
-            return self.admin_decided(state, order.token, answer);
+    /// Proposes the request's command, refuses the request, or queues it.
+    fn fork_step(&mut self, state: &MetaState, mut queued: QueuedRequest) {
+        // A duplicate of the request may have been applied in the meantime.
+        if let Some(Answer::Admin(answer)) = queued.id.and_then(|id| state.cached_response(id)) {
+            return self.on_admin_result(state, queued.token, answer);
         }
-        match self.fork_command(state, &mut order) {
-            Ok(Some(op)) => drop(self.propose_for_admin(order.token, order.id, op)),
-            Ok(None) => self.forking.orders.push_back(order),
-            Err(refusal) => self.answer_admin(order.token, Err(refusal)),
+        match self.fork_command(state, &mut queued) {
+            Ok(Some(op)) => drop(self.propose_for_admin(queued.token, queued.id, op)),
+            Ok(None) => self.clones.queue.push_back(queued),
+            Err(refusal) => self.answer_admin(queued.token, Err(refusal)),
         }
     }
 
-    fn fork_command(&mut self, state: &MetaState, order: &mut Order) -> Result<Option<Op>, AdminRefusal> {
-        let step = match &order.request {
+    /// Returns the clone or rollback command, or `None` while the request waits for its snapshot.
+    fn fork_command(
+        &mut self,
+        state: &MetaState,
+        queued: &mut QueuedRequest,
+    ) -> Result<Option<Op>, AdminRefusal> {
+        let step = match &queued.request {
             AdminRequest::VolumeClone { source, snapshot, name, size, class, prefer, id } => {
                 if state.volume_named(name).is_some() {
                     return Err(AdminRefusal::Exists { noun: Noun::Volume, name: name.clone() });
@@ -106,7 +113,7 @@ impl Service {
                         let (point, _) = find_snapshot(state, &of)?;
                         Step::Propose(self.clone_op(state, point, name, *size, *class, *prefer)?)
                     }
-                    None => Step::First { volume: find_volume(state, source)?, id: *id, name: None },
+                    None => Step::SnapshotFirst { volume: find_volume(state, source)?, id: *id, name: None },
                 }
             }
             AdminRequest::VolumeRollback { name, safety } => {
@@ -116,20 +123,21 @@ impl Service {
                     None => Step::Propose(self.rollback_op(state, volume, point, None)?),
                     Some(id) => {
                         let name = Some(format!("before-rollback-{:08x}", id >> 96));
-                        Step::First { volume, id: *id, name }
+                        Step::SnapshotFirst { volume, id: *id, name }
                     }
                 }
             }
-            _ => unreachable!("only these are ordered here"),
+            _ => unreachable!("the caller matched the variant"),
         };
         let (volume, id, name) = match step {
             Step::Propose(op) => return Ok(Some(op)),
-            Step::First { volume, id, name } => (volume, id, name),
+            Step::SnapshotFirst { volume, id, name } => (volume, id, name),
         };
-        if let AdminRequest::VolumeRollback { name: to, .. } = &order.request
-            && !order.asked
+        if let AdminRequest::VolumeRollback { name: to, .. } = &queued.request
+            && !queued.snapshot_proposed
         {
-            // What stands in its way is said before a snapshot is made. A seal under way is waited for.
+            // Refuse an impossible rollback before taking the safety snapshot. A seal in progress only causes
+            // a wait.
             let (point, _) = find_snapshot(state, to)?;
             match state.check_rollback(volume, state.volumes()[&volume].branch, point) {
                 Ok(()) | Err(AdminRefusal::SealBusy { .. }) => {}
@@ -139,8 +147,10 @@ impl Service {
                 state.check_quota(volume)?;
             }
         }
-        let Progress::Ready(point) = self.first(state, order, volume, id, name)? else { return Ok(None) };
-        let op = match &order.request {
+        let Progress::Ready(point) = self.ensure_snapshot(state, queued, volume, id, name)? else {
+            return Ok(None);
+        };
+        let op = match &queued.request {
             AdminRequest::VolumeClone { name, size, class, prefer, .. } => {
                 self.clone_op(state, point, name, *size, *class, *prefer)?
             }
@@ -148,16 +158,16 @@ impl Service {
                 let (to, _) = find_snapshot(state, name)?;
                 self.rollback_op(state, volume, to, Some(point.1))?
             }
-            _ => unreachable!("only these are ordered here"),
+            _ => unreachable!("the caller matched the variant"),
         };
         Ok(Some(op))
     }
 
-    /// How far the snapshot is that the order needs first; asks for it.
-    fn first(
+    /// Proposes the snapshot that the request needs, if that has not been done, and returns its progress.
+    fn ensure_snapshot(
         &mut self,
         state: &MetaState,
-        order: &mut Order,
+        queued: &mut QueuedRequest,
         volume: VolumeId,
         id: u128,
         name: Option<String>,
@@ -166,20 +176,20 @@ impl Service {
         let branch = row.branch;
         let shown = name.clone().unwrap_or_else(|| hidden_name(id));
         let item = SnapshotItem { volume, branch, name: shown, id };
-        let late = self.now >= order.since + POINT_WAIT;
-        let called_off = || AdminRefusal::SealCalledOff { names: vec![row.name.clone()] };
+        let late = self.now >= queued.since + SNAPSHOT_TIMEOUT;
+        let aborted = || AdminRefusal::SealCalledOff { names: vec![row.name.clone()] };
         if let Some((point, s)) = state.snapshot_named(volume, &item.name).filter(|(_, s)| s.id == id) {
             return match s.state {
                 SnapshotState::Sealed => Ok(Progress::Ready(point)),
-                SnapshotState::Sealing if late => Err(called_off()),
+                SnapshotState::Sealing if late => Err(aborted()),
                 SnapshotState::Sealing => Ok(Progress::Wait),
             };
         }
-        if self.is_under_way(OwnKey::Point(order.token)) {
+        if self.is_in_flight(ProposalKey::ForkPoint(queued.token)) {
             return if late { Err(AdminRefusal::OutcomeUnknown) } else { Ok(Progress::Wait) };
         }
-        if order.asked {
-            return Err(called_off());
+        if queued.snapshot_proposed {
+            return Err(aborted());
         }
         match state.check_item(&item) {
             Err(AdminRefusal::SealBusy { .. }) if !late => return Ok(Progress::Wait),
@@ -187,8 +197,8 @@ impl Service {
         }
         let generation = state.branches()[&branch].generation;
         let op = Op::ForkPoint { volume, branch, generation, id, name };
-        self.propose_own(OwnKey::Point(order.token), op);
-        order.asked = true;
+        self.propose_internal(ProposalKey::ForkPoint(queued.token), op);
+        queued.snapshot_proposed = true;
         Ok(Progress::Wait)
     }
 
@@ -201,8 +211,8 @@ impl Service {
         class: Option<Class>,
         prefer: Option<NodeId>,
     ) -> Result<Op, AdminRefusal> {
-        let (row, least) = (&state.branches()[&branch], state.snapshots()[&(branch, generation)].size);
-        let (size, class) = (size.unwrap_or(least), class.unwrap_or(row.class));
+        let (row, source_size) = (&state.branches()[&branch], state.snapshots()[&(branch, generation)].size);
+        let (size, class) = (size.unwrap_or(source_size), class.unwrap_or(row.class));
         check_size(size)?;
         check_copies(class.copies, class.min_in_sync)?;
         let geometry = Geometry { size, chunk_shift: row.geometry.chunk_shift };
@@ -225,7 +235,8 @@ impl Service {
         Ok(Op::Rollback { volume, seen, branch, generation, plan, safety })
     }
 
-    /// Beside the parent's in-sync replicas, chunk by chunk, where these drives take more.
+    /// Plans the new branch so that each chunk is on the same drives as the parent's in-sync replicas, where
+    /// those drives accept more.
     fn plan_like(
         &self,
         state: &MetaState,
@@ -239,39 +250,42 @@ impl Service {
         };
         let like: Vec<Vec<DriveId>> =
             state.chunks(parent).map(|all| all.iter().map(|(_, c)| drives(c)).collect()).unwrap_or_default();
-        let candidates = self.candidates(state, share(state, geometry.chunks(), copies));
-        let taking = candidates.len();
+        let candidates = self.candidates(state, replicas_per_drive(state, geometry.chunks(), copies));
+        let accepting = candidates.len();
         let mut placer = Placer::new(candidates);
         let plan = placer.plan_like(copies, geometry.chunks(), 1 << geometry.chunk_shift, prefer, &like);
-        plan.map_err(|few| too_few(state, copies, few, taking))
+        plan.map_err(|few| too_few(state, copies, few, accepting))
     }
 
-    pub(crate) fn maintain_forking(&mut self, state: &MetaState) {
-        for order in std::mem::take(&mut self.forking.orders) {
-            self.fork_step(state, order);
+    pub(crate) fn maintain_clones(&mut self, state: &MetaState) {
+        for queued in std::mem::take(&mut self.clones.queue) {
+            self.fork_step(state, queued);
         }
         let now = self.now;
-        if self.forking.seen != state.applied() {
-            self.forking.seen = state.applied();
+        if self.clones.seen != state.applied() {
+            self.clones.seen = state.applied();
             let hidden = &state.index.hidden;
-            self.forking.unforked.retain(|point, _| hidden.contains(point));
+            self.clones.unused.retain(|point, _| hidden.contains(point));
             for point in hidden {
-                self.forking.unforked.entry(*point).or_insert(now + UNFORKED);
+                self.clones.unused.entry(*point).or_insert(now + UNUSED_FORK_POINT_TTL);
             }
         }
         let late: Vec<Point> =
-            self.forking.unforked.iter().filter(|(_, due)| **due <= now).map(|(point, _)| *point).collect();
+            self.clones.unused.iter().filter(|(_, due)| **due <= now).map(|(point, _)| *point).collect();
         for (branch, generation) in late {
-            self.forking.unforked.insert((branch, generation), now + DROP_AGAIN);
-            self.propose_own(OwnKey::Unforked(branch, generation), Op::ForkPointDrop { branch, generation });
+            self.clones.unused.insert((branch, generation), now + DROP_RETRY);
+            self.propose_internal(
+                ProposalKey::UnusedForkPoint(branch, generation),
+                Op::ForkPointDrop { branch, generation },
+            );
         }
     }
 
-    /// Leads no longer: whoever waits asks the next leader.
-    pub(crate) fn leave_forking(&mut self) {
-        for order in std::mem::take(&mut self.forking).orders {
-            // Its snapshot may have been made; the clone or the rollback was not proposed.
-            self.answer_not_leader(order.token);
+    /// Redirects all waiting requests after leadership was lost.
+    pub(crate) fn abandon_clones(&mut self) {
+        for queued in std::mem::take(&mut self.clones).queue {
+            // A retry is safe: the snapshot may exist, but the clone or rollback was not proposed.
+            self.answer_not_leader(queued.token);
         }
     }
 }

@@ -1,29 +1,32 @@
-//! Replicas that no configuration names any more: to be erased, until their node says that it is done.
+//! The queue of replicas to erase.
 //!
-//! A replica is known by its incarnation, which is given once: what is garbage stays garbage.
+//! A replica that leaves its chunk's configuration is recorded here until its node confirms the deletion.
+//! Replicas are identified by their incarnation, which is never reused, so a delayed deletion cannot hit a
+//! live replica.
 
 use crate::rows::{Key, page_of};
 use crate::state::MetaState;
-use crate::touch::Touch;
+use crate::touch::Change;
 use proto::control::HeldReplica;
 use proto::{BranchId, ChunkIndex, DriveId, Incarnation, LogIndex, Place};
 use std::collections::BTreeSet;
 
-/// (drive, branch, page) -> the replicas of that page's chunks.
+/// A drive, a branch and a chunk page. Grouping by page keeps the rows small.
 pub(crate) type GarbageKey = (DriveId, BranchId, u32);
 pub(crate) type GarbagePage = BTreeSet<(ChunkIndex, Incarnation)>;
 
 impl MetaState {
+    /// Queues a replica for deletion, unless its drive has been removed.
     pub(crate) fn discard(&mut self, branch: BranchId, chunk: ChunkIndex, place: Place) {
         if !self.drives.contains_key(&place.drive) {
             return;
         }
         let key = (place.drive, branch, page_of(chunk));
         self.garbage.entry(key).or_default().insert((chunk, place.incarnation));
-        self.mark(Key::Garbage(key.0, key.1, key.2));
+        self.mark_dirty(Key::Garbage(key.0, key.1, key.2));
     }
 
-    /// Replicas to erase on a drive, at most so many.
+    /// Returns up to `most` replicas that the drive has to erase.
     #[must_use]
     pub fn garbage(&self, drive: DriveId, most: usize) -> Vec<HeldReplica> {
         self.garbage
@@ -39,7 +42,7 @@ impl MetaState {
             .collect()
     }
 
-    /// Drives that have something to erase.
+    /// Returns the drives that have replicas to erase.
     pub(crate) fn garbage_drives(&self) -> BTreeSet<DriveId> {
         let mut drives = BTreeSet::new();
         let mut from = (DriveId(0), BranchId(0), 0);
@@ -51,7 +54,7 @@ impl MetaState {
         drives
     }
 
-    /// A node erased these. Returns whether any was known.
+    /// Handles a node's report that it erased these replicas. Returns whether any of them was queued.
     pub(crate) fn apply_deleted(&mut self, drive: DriveId, replicas: &[HeldReplica]) -> bool {
         let mut changed = false;
         for r in replicas {
@@ -64,17 +67,17 @@ impl MetaState {
                 self.garbage.remove(&key);
             }
             changed = true;
-            self.mark(Key::Garbage(key.0, key.1, key.2));
+            self.mark_dirty(Key::Garbage(key.0, key.1, key.2));
         }
         if changed {
-            self.touch(Touch::Garbage(drive));
+            self.record_change(Change::Garbage(drive));
         }
         changed
     }
 
-    /// True if this replica is one that metad placed once and that no configuration names now.
+    /// Returns whether this metadata placed the replica and no configuration contains it any more.
     pub(crate) fn is_orphan(&self, drive: DriveId, r: &HeldReplica) -> bool {
-        // Of a frozen branch nobody knows yet which replicas are needed.
+        // It is not yet known which replicas a frozen branch needs.
         self.was_placed(r) && !self.is_member(drive, r) && !self.is_frozen(r.branch)
     }
 
@@ -84,30 +87,30 @@ impl MetaState {
         })
     }
 
-    /// This metad, or one whose log it has, gave it its incarnation.
+    /// Returns whether the replica's incarnation was allocated in this metadata's own history.
     pub(crate) fn was_placed(&self, r: &HeldReplica) -> bool {
         let given = r.incarnation.0 != 0 && r.incarnation.0 <= self.head.last_incarnation;
-        given && !self.may_be_of_others(r.incarnation)
+        given && !self.is_lost_incarnation(r.incarnation)
     }
 
-    /// How many replicas are to be erased on a drive.
+    /// Returns the number of replicas that the drive has to erase.
     #[must_use]
     pub fn garbage_count(&self, drive: DriveId) -> u64 {
         let range = (drive, BranchId(0), 0)..=(drive, BranchId(u64::MAX), u32::MAX);
         self.garbage.range(range).map(|(_, page)| page.len() as u64).sum()
     }
 
-    /// Forgets what was to be erased on a drive that is removed.
+    /// Drops the deletion queue of a removed drive.
     pub(crate) fn forget_garbage(&mut self, drive: DriveId) {
         let range = (drive, BranchId(0), 0)..=(drive, BranchId(u64::MAX), u32::MAX);
         let keys: Vec<GarbageKey> = self.garbage.range(range).map(|(k, _)| *k).collect();
         for key in keys {
             self.garbage.remove(&key);
-            self.mark(Key::Garbage(key.0, key.1, key.2));
+            self.mark_dirty(Key::Garbage(key.0, key.1, key.2));
         }
     }
 
-    /// The log index that orders to erase carry.
+    /// Returns the index of the last applied log entry.
     #[must_use]
     pub fn applied(&self) -> LogIndex {
         self.head.applied

@@ -1,40 +1,48 @@
-//! `cluster status`: the verdict, its reasons, and whether the loss of one node would be survived.
-//! (Of metad's own members the edge knows; `metad` adds its lines.)
+//! Computes `blockctl cluster status`: the health checks, the overall health, and whether the cluster would
+//! survive a node failure.
+//!
+//! The health of the metad group itself is known only to the I/O layer, which adds its own checks.
 
 use crate::model::Fill;
-use crate::planner::Outlook;
+use crate::planner::DriveConditions;
 use crate::refusal::AdminRefusal;
-use crate::room::Room;
+use crate::room::Capacity;
 use crate::service::Service;
 use crate::state::MetaState;
 use crate::view::{ClusterView, Health, HealthCheck, total};
+use proto::text::format_size;
 use proto::{BranchId, DriveId};
 use std::collections::BTreeSet;
 
-/// What all surveys come to.
+/// The surveys of all branches, summed. The counts are numbers of branches.
 #[derive(Default)]
 struct Totals {
     degraded: u32,
+    /// Branches that are readable but have a chunk below `min_in_sync`.
     waiting: u32,
     unavailable: u32,
+    /// One more node failure would make some chunk unreadable or unwritable.
     fragile: bool,
+    /// Since when any branch has been unhealthy (Unix ms).
     since: Option<u64>,
+    /// Resync bytes remaining.
     left: u64,
+    /// Resync bytes per second.
     rate: u64,
-    /// For what is missing on drives that are down.
-    room: Room,
+    /// The capacity for rebuilding the replicas on drives that are down.
+    room: Capacity,
 }
 
 impl Service {
     pub(crate) fn cluster_view(&self, state: &MetaState) -> Result<ClusterView, AdminRefusal> {
         let cluster = state.head().cluster.as_ref().ok_or(AdminRefusal::NoCluster)?;
-        let outlook = self.outlook(state);
-        let totals = self.totals(state, &outlook);
+        let conditions = self.conditions(state);
+        let totals = self.totals(state, &conditions);
         let mut checks = Vec::new();
         frozen_checks(state, &mut checks);
         self.volume_checks(&totals, &mut checks);
-        self.node_checks(state, &outlook, &mut checks);
-        self.drive_checks(state, &outlook, &mut checks);
+        self.node_checks(state, &conditions, &mut checks);
+        self.drive_checks(state, &conditions, &mut checks);
         self.clock_check(&mut checks);
         self.run_checks(state, &mut checks);
         let space: Vec<(u64, u64)> = state.drives().keys().map(|d| self.space(state, *d)).collect();
@@ -59,27 +67,27 @@ impl Service {
         })
     }
 
-    fn totals(&self, state: &MetaState, outlook: &Outlook) -> Totals {
-        let mut t =
+    fn totals(&self, state: &MetaState, conditions: &DriveConditions) -> Totals {
+        let mut totals =
             Totals { fragile: state.branches().values().any(|b| b.class.copies == 1), ..Totals::default() };
-        let suspects = state.suspects();
+        let possibly_degraded = state.possibly_degraded();
         let down: BTreeSet<DriveId> =
             state.drives().keys().filter(|d| state.drive_down(**d)).copied().collect();
-        t.room = self.room_without(state, outlook, &down, &suspects);
-        for branch in suspects {
+        totals.room = self.capacity_without(state, conditions, &down, &possibly_degraded);
+        for branch in possibly_degraded {
             let survey = state.survey(branch);
-            t.degraded += u32::from(survey.degraded > 0);
-            t.unavailable += u32::from(survey.unavailable > 0);
-            t.waiting += u32::from(survey.below_min > 0 && survey.unavailable == 0);
-            t.fragile |= survey.fragile > 0;
-            t.since = earlier(t.since, self.unwell_since(state, branch));
+            totals.degraded += u32::from(survey.degraded > 0);
+            totals.unavailable += u32::from(survey.unavailable > 0);
+            totals.waiting += u32::from(survey.below_min > 0 && survey.unavailable == 0);
+            totals.fragile |= survey.fragile > 0;
+            totals.since = earlier(totals.since, self.unwell_since(state, branch));
             let row = &state.branches()[&branch];
             if let Some(status) = self.session_status(branch, row) {
-                t.left += status.resync_left;
-                t.rate += status.resync_rate;
+                totals.left += status.resync_left;
+                totals.rate += status.resync_rate;
             }
         }
-        t
+        totals
     }
 
     #[expect(clippy::unused_self, reason = "a step of the view")]
@@ -88,54 +96,55 @@ impl Service {
     }
 
     #[expect(clippy::unused_self, reason = "a step of the view")]
-    fn volume_checks(&self, t: &Totals, checks: &mut Vec<HealthCheck>) {
+    fn volume_checks(&self, totals: &Totals, checks: &mut Vec<HealthCheck>) {
         let mut add = |n: u32, health, code: &str, text: String, action: &str| {
             if n > 0 {
                 let (code, action) = (code.to_owned(), action.to_owned());
-                checks.push(HealthCheck { health, code, text, since_ms: t.since, action });
+                checks.push(HealthCheck { health, code, text, since_ms: totals.since, action });
             }
         };
         add(
-            t.unavailable,
+            totals.unavailable,
             Health::Err,
             "VOLUME_UNAVAILABLE",
-            format!("{} volumes have data that no node that is up holds", t.unavailable),
+            format!("{} volumes have data with no reachable in-sync replica", totals.unavailable),
             "start the nodes that are down",
         );
         add(
-            t.waiting,
+            totals.waiting,
             Health::Err,
             "VOLUME_BELOW_MIN",
-            format!("{} volumes have fewer replicas than min_in_sync: writes wait", t.waiting),
+            format!("{} volumes have fewer than min_in_sync replicas; writes are blocked", totals.waiting),
             "start the nodes that are down, or wait for resync",
         );
-        let action = match (t.left, t.rate) {
-            (0, _) => {
-                t.room.promise("resync, or new replicas after down_out".to_owned(), "start what is down")
-            }
-            (left, 0) => format!("resync: {left} bytes left"),
-            (left, rate) => format!("resync: {left} bytes left, {} s", left.div_ceil(rate)),
+        let action = match (totals.left, totals.rate) {
+            (0, _) => totals.room.describe(
+                "replicas will be resynced, or rebuilt after down_out".to_owned(),
+                "start the nodes that are down",
+            ),
+            (left, 0) => format!("resync: {} left", format_size(left)),
+            (left, rate) => format!("resync: {} left, {} s", format_size(left), left.div_ceil(rate)),
         };
         add(
-            t.degraded,
+            totals.degraded,
             Health::Warn,
             "VOLUME_DEGRADED",
-            format!("{} volumes have fewer replicas than they should", t.degraded),
+            format!("{} volumes are degraded", totals.degraded),
             &action,
         );
     }
 
-    fn node_checks(&self, state: &MetaState, outlook: &Outlook, checks: &mut Vec<HealthCheck>) {
+    fn node_checks(&self, state: &MetaState, conditions: &DriveConditions, checks: &mut Vec<HealthCheck>) {
         for (id, node) in state.nodes() {
             let Some((since, _)) = node.down else { continue };
-            if let Some(left) = self.held_out(state, *id) {
+            if let Some(left) = self.hold_down_left(state, *id) {
                 checks.push(HealthCheck {
                     health: Health::Warn,
                     code: "NODE_FLAPPING".into(),
-                    text: format!("node {} has gone down {} times in a row", node.name, state.falls(*id)),
+                    text: format!("Node {} has gone down {} times in a row", node.name, state.falls(*id)),
                     since_ms: Some(since),
                     action: format!(
-                        "it counts as up again in {} s if it stays: see its log, and its network",
+                        "it will be marked up in {} s if it stays reachable; check its log and network",
                         left.as_millis().div_ceil(1000)
                     ),
                 });
@@ -143,65 +152,69 @@ impl Service {
             }
             let left = self.seconds_until_out(state, since);
             let drives = state.drives().iter().filter(|(_, d)| d.node == *id).map(|(d, _)| *d).collect();
-            let room = self.room_for_all_on(state, outlook, &drives);
-            let promise = match left {
-                0 => "its replicas are placed anew".to_owned(),
-                s => format!("its replicas are placed anew in {s} s unless it returns"),
+            let room = self.capacity_to_evacuate(state, conditions, &drives);
+            let plan = match left {
+                0 => "rebuilding its replicas on other nodes".to_owned(),
+                s => format!("rebuild on other nodes starts in {s} s unless it returns"),
             };
-            let action = match (outlook.mass_failure, room.chunks) {
-                (true, _) => "healing rests: more than a third of the nodes are down".to_owned(),
-                (false, 0) => "nothing on it is missing elsewhere: start it, or remove it".to_owned(),
-                _ => room.promise(promise, &format!("start {}", node.name)),
+            let action = match (conditions.mass_failure, room.chunks) {
+                (true, _) => "rebuild is paused: more than a third of the nodes are down".to_owned(),
+                (false, 0) => "no replicas need rebuilding: start the node, or remove it".to_owned(),
+                _ => room.describe(plan, &format!("start {}", node.name)),
             };
             checks.push(HealthCheck {
                 health: Health::Warn,
                 code: "NODE_DOWN".into(),
-                text: format!("node {} is down", node.name),
+                text: format!("Node {} is down", node.name),
                 since_ms: Some(since),
                 action,
             });
         }
     }
 
-    fn drive_checks(&self, state: &MetaState, outlook: &Outlook, checks: &mut Vec<HealthCheck>) {
+    /// Adds at most one check per drive, for its most serious problem.
+    fn drive_checks(&self, state: &MetaState, conditions: &DriveConditions, checks: &mut Vec<HealthCheck>) {
         for (id, drive) in state.drives() {
-            let name = format!("drive {id} on {}", state.node_name(drive.node));
+            let name = format!("Drive {id} on node {}", state.node_name(drive.node));
             let mut since_ms = drive.down;
             let found = if drive.stranger {
                 Some((
                     Health::Err,
-                    "DRIVE_STRANGER",
-                    "was rolled back or copied".to_owned(),
+                    "DRIVE_ROLLED_BACK",
+                    "was rolled back or cloned".to_owned(),
                     format!(
-                        "it serves nobody: blockctl drive drain {id}, drive remove {id}, then drive add --force"
+                        "the drive is not in use; run blockctl drive drain {id}, drive remove {id}, \
+                         then drive add --force"
                     ),
                 ))
             } else if drive.down.is_some() {
-                let when = if outlook.out.contains(id) { "" } else { " after down_out" };
+                let when = if conditions.out.contains(id) { "" } else { " after down_out" };
                 Some((
                     Health::Warn,
                     "DRIVE_DOWN",
                     "has failed".to_owned(),
-                    self.room_for_all_on(state, outlook, &BTreeSet::from([*id]))
-                        .promise(format!("its replicas are placed anew{when}"), "mend it"),
+                    self.capacity_to_evacuate(state, conditions, &BTreeSet::from([*id])).describe(
+                        format!("its replicas are rebuilt on other drives{when}"),
+                        "repair the drive",
+                    ),
                 ))
             } else if let Some((fill, since)) = drive.fill {
                 since_ms = Some(since);
                 let (capacity, used) = self.space(state, *id);
                 let percent = used.saturating_mul(100).div_ceil(capacity.max(1));
                 Some(fill_check(fill, percent, state.settings().full_percent))
-            } else if !self.damage_on(state, *id).is_empty() {
+            } else if !self.bad_blocks_on(state, *id).is_empty() {
                 let action =
-                    "they are mended from other replicas; which have no good copy blockctl events says";
+                    "they are being repaired from other replicas; blockctl events lists unrecoverable blocks";
                 Some((Health::Warn, "DRIVE_BAD_BLOCKS", "has bad blocks".to_owned(), action.to_owned()))
             } else {
                 None
             };
-            if let Some((health, code, what, action)) = found {
+            if let Some((health, code, problem, action)) = found {
                 checks.push(HealthCheck {
                     health,
                     code: code.into(),
-                    text: format!("{name} {what}"),
+                    text: format!("{name} {problem}"),
                     since_ms,
                     action,
                 });
@@ -212,18 +225,18 @@ impl Service {
 
 fn fill_check(fill: Fill, percent: u64, full: u64) -> (Health, &'static str, String, String) {
     let (health, code) = match fill {
-        Fill::Warn => (Health::Warn, "DRIVE_FILLING"),
+        Fill::Warn => (Health::Warn, "DRIVE_USAGE_HIGH"),
         Fill::Critical => (Health::Err, "DRIVE_NEARLY_FULL"),
         Fill::Full => (Health::Err, "DRIVE_FULL"),
     };
     let action = match fill {
-        Fill::Full => "writes that need new space there fail (ENOSPC), all others go on".to_owned(),
-        _ => format!("from {full} % on it gives no new space"),
+        Fill::Full => "writes that allocate space on it fail with ENOSPC".to_owned(),
+        _ => format!("allocations will fail at {full}%"),
     };
-    (health, code, format!("is {percent} % full"), format!("{action}: free some, or add drives"))
+    (health, code, format!("is {percent}% full"), format!("{action}: free space, or add drives"))
 }
 
-/// After a restore: what waits for drives, and what they have that is not known.
+/// Adds the checks that follow a metadata restore: frozen volumes and found volumes.
 fn frozen_checks(state: &MetaState, checks: &mut Vec<HealthCheck>) {
     let Some(r) = state.recovery() else { return };
     let mut add = |health, code: &str, text, action| {
@@ -232,18 +245,18 @@ fn frozen_checks(state: &MetaState, checks: &mut Vec<HealthCheck>) {
     };
     if !state.frozen.is_empty() {
         let untold = state.untold().len();
-        let text = format!("{} volumes are frozen since metad was restored", state.frozen.len());
+        let text = format!("{} volumes are frozen after a metadata restore", state.frozen.len());
         let action = match untold {
-            0 => "blockctl volume list says which, volume show why".to_owned(),
-            n => format!("{n} drives have not told what they have: start their nodes"),
+            0 => "see blockctl volume list and blockctl volume show".to_owned(),
+            n => format!("{n} drives have not reported their replicas: start their nodes"),
         };
         add(Health::Err, "VOLUME_FROZEN", text, action);
     }
     let unknown: BTreeSet<BranchId> =
         state.found.keys().map(|(b, _)| *b).filter(|b| !state.branches().contains_key(b)).collect();
     if !unknown.is_empty() {
-        let text = format!("drives have {} volumes that metad does not know", unknown.len());
-        add(Health::Warn, "VOLUME_FOUND", text, "blockctl cluster orphans lists them".to_owned());
+        let text = format!("Found {} volumes on drives that are missing from the metadata", unknown.len());
+        add(Health::Warn, "VOLUME_FOUND", text, "see blockctl cluster orphans".to_owned());
     }
 }
 

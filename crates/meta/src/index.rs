@@ -1,62 +1,73 @@
-//! What is derived from the rows, to find things without looking at everything. Never stored.
+//! Secondary indexes over the rows, so that lookups need no full scan.
+//!
+//! The index is never stored. Command handlers update it together with the rows, and
+//! `MetaState::rebuild_index` derives it from scratch. `MetaState::check` verifies that both agree.
 
 use proto::{BranchId, Configuration, DriveId, Generation, JobId, Map, NodeId, RequestId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Index {
-    pub(crate) names: BTreeMap<String, VolumeId>,
+    pub(crate) volume_names: BTreeMap<String, VolumeId>,
     pub(crate) node_names: BTreeMap<String, NodeId>,
-    /// Kept answers in the order of arrival.
-    pub(crate) kept: BTreeMap<u64, RequestId>,
-    /// Replicas per drive and branch (also those of placements not made yet).
+    /// The request IDs of cached responses, in order of arrival.
+    pub(crate) responses: BTreeMap<u64, RequestId>,
+    /// Replica counts by drive and branch, including replicas whose records do not exist yet.
     pub(crate) uses: BTreeMap<DriveId, BTreeMap<BranchId, u32>>,
-    /// Replicas per drive.
+    /// Replica counts by drive.
     pub(crate) replicas: BTreeMap<DriveId, u64>,
-    /// Branches with a chunk that is not well, or with a placement to be made.
+    /// Branches with an unhealthy chunk. Chunks whose records do not exist yet count as unhealthy.
     pub(crate) unwell: BTreeSet<BranchId>,
+    /// The branches for which each node is assigned to run a maintenance session.
     pub(crate) appointed: BTreeMap<NodeId, BTreeSet<BranchId>>,
-    /// Branches with a session, by its node.
+    /// The branches that have a session on each node.
     pub(crate) sessions: BTreeMap<NodeId, BTreeSet<BranchId>>,
-    /// A volume's snapshots by name.
+    /// Snapshots by volume and name.
     pub(crate) snapshots: BTreeMap<(VolumeId, String), (BranchId, Generation)>,
-    /// Branches that keep a generation of their parent.
+    /// For each generation of a branch, the branches that have it as their parent.
     pub(crate) forks: BTreeMap<(BranchId, Generation), BTreeSet<BranchId>>,
-    /// Branches with a seal under way.
+    /// Branches with a seal in progress.
     pub(crate) sealing: BTreeSet<BranchId>,
-    /// A volume's branches: the one that it points at, and those that lost its name.
+    /// All branches of each volume: the current one, and those that rollbacks replaced.
     pub(crate) branches: BTreeSet<(VolumeId, BranchId)>,
-    /// Fork points in the making.
+    /// Hidden snapshots, which wait to become fork points.
     pub(crate) hidden: BTreeSet<(BranchId, Generation)>,
-    /// Branches without a name that were not closed cleanly since: nothing of their last head is freed until they are.
+    /// Branches that a rollback replaced and that have not been closed cleanly since. The space of their last
+    /// head is not freed until they are.
     pub(crate) unclosed: BTreeSet<BranchId>,
-    /// Running jobs of branches.
+    /// The running flatten or shrink job of each branch.
     pub(crate) jobs: BTreeMap<BranchId, JobId>,
-    /// Running jobs that move replicas.
+    /// Running drain and balance jobs.
     pub(crate) moves: BTreeSet<JobId>,
 }
 
 impl Index {
-    pub(crate) fn count(&mut self, branch: BranchId, c: &Configuration) {
+    /// Counts the replicas of one chunk.
+    pub(crate) fn add_replicas(&mut self, branch: BranchId, c: &Configuration) {
         for m in &c.members {
             *self.uses.entry(m.place.drive).or_default().entry(branch).or_default() += 1;
             *self.replicas.entry(m.place.drive).or_default() += 1;
         }
     }
 
-    /// The same for many: a branch lies on few drives, so they are added up first.
-    pub(crate) fn count_all<'a>(&mut self, branch: BranchId, all: impl Iterator<Item = &'a Configuration>) {
-        let mut sums: Map<DriveId, u32> = Map::default();
+    /// Counts the replicas of many chunks. A branch uses few drives, so summing per drive first is faster.
+    pub(crate) fn add_all_replicas<'a>(
+        &mut self,
+        branch: BranchId,
+        all: impl Iterator<Item = &'a Configuration>,
+    ) {
+        let mut per_drive: Map<DriveId, u32> = Map::default();
         for m in all.flat_map(|c| &c.members) {
-            *sums.entry(m.place.drive).or_default() += 1;
+            *per_drive.entry(m.place.drive).or_default() += 1;
         }
-        for (drive, n) in sums {
+        for (drive, n) in per_drive {
             *self.uses.entry(drive).or_default().entry(branch).or_default() += n;
             *self.replicas.entry(drive).or_default() += u64::from(n);
         }
     }
 
-    pub(crate) fn discount(&mut self, branch: BranchId, c: &Configuration) {
+    /// Reverses `add_replicas`. Entries that reach zero are removed.
+    pub(crate) fn remove_replicas(&mut self, branch: BranchId, c: &Configuration) {
         for m in &c.members {
             let drive = m.place.drive;
             let uses = self.uses.get_mut(&drive).expect("counted before");
@@ -77,10 +88,11 @@ impl Index {
     }
 }
 
-/// A set of branches per node, without empty sets.
+/// Adds a branch to a node's set.
 pub(crate) fn put(map: &mut BTreeMap<NodeId, BTreeSet<BranchId>>, node: NodeId, branch: BranchId) {
     map.entry(node).or_default().insert(branch);
 }
+/// Removes a branch from a node's set, and removes the set if it becomes empty.
 pub(crate) fn remove(map: &mut BTreeMap<NodeId, BTreeSet<BranchId>>, node: NodeId, branch: BranchId) {
     if let Some(set) = map.get_mut(&node) {
         set.remove(&branch);

@@ -1,8 +1,12 @@
-//! Jobs: work that takes its time, that an operator can look at and call off: here `flatten`; `shrink` has a room of its own,
-//! and so have those that move replicas (`moves`).
+//! Background jobs: their lifecycle, and the flatten job. The other kinds are in `shrink.rs` and `moves.rs`.
 //!
-//! A row stands for the order and its end. How far the work is only the session knows that does it; nothing of that must
-//! last. Invariants: a branch has one running job at most; a running flatten's branch has a volume, and is tied.
+//! A job's row records only that the job was requested and how it ended. Progress is known to the session
+//! that does the work and is not persisted.
+//!
+//! # Invariants
+//!
+//! - A branch has at most one running job.
+//! - The branch of a running flatten job has a parent link, and a volume points at it.
 
 use crate::admin::AdminAnswer;
 use crate::answer::Answer;
@@ -12,21 +16,23 @@ use crate::model::{Job, JobKind, JobState};
 use crate::refusal::{AdminRefusal, Noun};
 use crate::rows::Key;
 use crate::state::MetaState;
-use crate::touch::Touch;
+use crate::touch::Change;
 use proto::control::MetaAnswer;
 use proto::{BranchId, Epoch, JobId, VolumeId};
 
-/// Rows of jobs that have ended; older ones go.
-const ENDED_MAX: usize = 256;
+/// The number of finished jobs that remain listed.
+const FINISHED_JOBS_MAX: usize = 256;
 
 type Decision = Result<AdminAnswer, AdminRefusal>;
 
 impl MetaState {
-    pub(crate) fn perform_job(&mut self, at: u64, op: &Op) -> Answer {
+    pub(crate) fn dispatch_job(&mut self, at: u64, op: &Op) -> Answer {
         match op {
             Op::Flatten { volume, branch } => Answer::Admin(self.apply_flatten(at, *volume, *branch)),
             Op::JobCancel { job } => Answer::Admin(self.apply_job_cancel(at, *job)),
-            Op::Cut { branch, epoch, job } => Answer::Node(self.apply_cut(at, *branch, *epoch, *job)),
+            Op::Cut { branch, epoch, job } => {
+                Answer::Node(self.apply_detach_parent(at, *branch, *epoch, *job))
+            }
             Op::VolumeShrink { volume, branch, from, to, discard } => {
                 Answer::Admin(self.apply_volume_shrink(at, *volume, *branch, (*from, *to), *discard))
             }
@@ -37,12 +43,12 @@ impl MetaState {
                 let job = self.start_move(at, "all drives".to_owned(), JobKind::Balance);
                 Answer::Admin(Ok(AdminAnswer::JobStarted { job }))
             }
-            Op::Moved { job } => Answer::Planned(self.apply_moved(at, *job)),
-            _ => unreachable!("perform sends only jobs' commands here"),
+            Op::Moved { job } => Answer::Planned(self.apply_move_finished(at, *job)),
+            _ => unreachable!("the caller matched the variant"),
         }
     }
 
-    /// A clone is to stand by itself. Asked for twice it is one job.
+    /// Starts flattening a clone. If that job is already running, its ID is returned.
     pub(crate) fn apply_flatten(&mut self, at: u64, volume: VolumeId, branch: BranchId) -> Decision {
         let row = self.volumes.get(&volume);
         let row =
@@ -51,10 +57,14 @@ impl MetaState {
         if row.branch != branch {
             return Err(AdminRefusal::Changed { name });
         }
-        self.not_while_frozen(branch)?;
+        self.check_not_frozen(branch)?;
         if let Some(job) = self.index.jobs.get(&branch) {
             let same = self.jobs[job].kind == JobKind::Flatten;
-            return if same { Ok(AdminAnswer::JobStarted { job: *job }) } else { Err(self.job_runs(*job)) };
+            return if same {
+                Ok(AdminAnswer::JobStarted { job: *job })
+            } else {
+                Err(self.job_in_progress(*job))
+            };
         }
         let row = &self.branches[&branch];
         if row.tie().is_none() {
@@ -71,9 +81,9 @@ impl MetaState {
             Job { kind, branch, name, state: JobState::Running, started_ms: at, ended_ms: 0, replicas: 0 };
         self.jobs.insert(job, row);
         self.index.jobs.insert(branch, job);
-        self.mark(Key::Job(job));
-        self.touch(Touch::Job(branch));
-        self.touch(Touch::Branch(branch));
+        self.mark_dirty(Key::Job(job));
+        self.record_change(Change::Job(branch));
+        self.record_change(Change::Branch(branch));
         job
     }
 
@@ -95,46 +105,53 @@ impl MetaState {
         Ok(AdminAnswer::Done)
     }
 
-    /// The session has made sure that nothing is read from the parent any more. The answer is what Raft knows now, whatever
-    /// was decided.
-    pub(crate) fn apply_cut(&mut self, at: u64, branch: BranchId, epoch: Epoch, job: JobId) -> MetaAnswer {
-        let Some(row) = self.branches.get(&branch) else { return self.present_views(branch) };
+    /// Completes a flatten job, after the session has verified that nothing is read from the parent any more.
+    /// The response is the branch's current views, whether or not the report was accepted.
+    pub(crate) fn apply_detach_parent(
+        &mut self,
+        at: u64,
+        branch: BranchId,
+        epoch: Epoch,
+        job: JobId,
+    ) -> MetaAnswer {
+        let Some(row) = self.branches.get(&branch) else { return self.current_views(branch) };
         let current = row.epoch == epoch && row.session.is_some();
         let wanted = self.index.jobs.get(&branch) == Some(&job);
         if let Some(level) = row.tie().filter(|_| current && wanted) {
             self.branches.get_mut(&branch).expect("looked up above").tied = false;
-            self.changed_views(branch);
+            self.views_changed(branch);
             let parent = self.release(level, branch);
-            self.reap(parent);
+            self.erase_if_unreferenced(parent);
             self.end_job(at, branch, JobState::Done);
             let name = self.branch_name(branch);
-            self.log(at, EventKind::Flattened { name });
+            self.log_event(at, EventKind::Flattened { name });
         }
-        self.present_views(branch)
+        self.current_views(branch)
     }
 
-    /// The branch's job, if it has one, ends so.
+    /// Ends the branch's running job, if any, with the given state.
     pub(crate) fn end_job(&mut self, at: u64, branch: BranchId, state: JobState) {
         let Some(job) = self.index.jobs.remove(&branch) else { return };
         self.close_job(at, job, state);
-        self.touch(Touch::Job(branch));
-        self.touch(Touch::Branch(branch));
+        self.record_change(Change::Job(branch));
+        self.record_change(Change::Branch(branch));
     }
 
-    /// Writes its end down; whoever calls has taken it out of the index. Old ones go.
+    /// Records the end of a job and evicts the oldest finished jobs. The caller has removed it from the
+    /// index.
     pub(crate) fn close_job(&mut self, at: u64, job: JobId, state: JobState) {
         let row = self.jobs.get_mut(&job).expect("indexed as running");
         (row.state, row.ended_ms) = (state, at);
-        self.mark(Key::Job(job));
+        self.mark_dirty(Key::Job(job));
         let ended: Vec<JobId> =
             self.jobs.iter().filter(|(_, j)| j.state != JobState::Running).map(|(id, _)| *id).collect();
-        for old in &ended[..ended.len().saturating_sub(ENDED_MAX)] {
+        for old in &ended[..ended.len().saturating_sub(FINISHED_JOBS_MAX)] {
             self.jobs.remove(old);
-            self.mark(Key::Job(*old));
+            self.mark_dirty(Key::Job(*old));
         }
     }
 
-    /// The job that the branch's session is to work at.
+    /// Returns the job that the branch's session has to work on.
     #[must_use]
     pub fn running_job(&self, branch: BranchId) -> Option<JobId> {
         self.index.jobs.get(&branch).copied()

@@ -8,6 +8,7 @@
 //! Invariants of the state: no configuration with a number is without an in-sync member; numbers, epochs
 //! and incarnations only rise; rows handed out as changes rebuild the very same state.
 #![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
 pub mod admin;
 pub mod answer;

@@ -1,10 +1,17 @@
-//! Live migration: a volume in use is opened on one more node, and its session goes from the one to the other by agreement.
+//! Live migration: opening an attached volume on a second node, and handing its session over.
 //!
-//! An operator's order lets one node open the volume though a guest has it elsewhere. That node is told where the session is,
-//! and its reads go there; this uses the order up. The rest is between the two nodes: the holder detaches in favour of the
-//! other, which attaches as anybody does. So there is nothing here that would have to be ended, and an old order steals no disk.
+//! 1. An administrator permits one node to open the volume while a guest has it attached elsewhere.
+//! 2. That node tries to attach. It learns where the session is, and forwards its reads there. This consumes
+//!    the permit.
+//! 3. The two nodes agree on the handover. The holder detaches, which briefly reserves the volume for the
+//!    target.
+//! 4. The target attaches normally.
 //!
-//! By force the node takes the volume from whoever has it: the guest there hears errors from then on.
+//! Permits and reservations expire, so an abandoned migration needs no cleanup and an old permit cannot steal
+//! a volume. A forced permit lets the node take the volume over immediately; the previous guest then gets I/O
+//! errors.
+//!
+//! See `docs/internals/consistency.md#live-migration`.
 
 use crate::admin::AdminAnswer;
 use crate::event::EventKind;
@@ -15,14 +22,15 @@ use crate::state::MetaState;
 use proto::control::{Elsewhere, MetaAnswer, MetaRefusal};
 use proto::{BranchId, Epoch, NodeId, VolumeId};
 
-/// The volume has to be opened within so long.
-pub(crate) const OPEN_WITHIN_MS: u64 = 10 * 60 * 1000;
+/// How long a migration permit is valid.
+pub(crate) const PERMIT_VALID_MS: u64 = 10 * 60 * 1000;
 
-/// Who was handed the session attaches within so long, or others may.
-const PROMISE_MS: u64 = 10 * 1000;
+/// How long the volume is reserved for the target after a handover.
+const RESERVATION_MS: u64 = 10 * 1000;
 
 impl MetaState {
-    /// True if there is a session to come from: else the volume can just be opened there.
+    /// Sets or revokes the permit. Responds with `true` if the volume is in use on another node, and with
+    /// `false` if the target can simply open it.
     pub(crate) fn apply_migrate(
         &mut self,
         at: u64,
@@ -37,51 +45,58 @@ impl MetaState {
             return Err(AdminRefusal::NotFound { noun: Noun::Node, name: node.to_string() });
         }
         let row = self.branches.get_mut(&branch).expect("a volume has a branch");
-        let sits = row.guest().is_some();
+        let attached = row.guest().is_some();
         let from = row.in_use_on(at);
-        let order = to.filter(|to| from.is_some_and(|from| from != *to));
-        let until_ms = at + OPEN_WITHIN_MS;
-        row.migrates = order.map(|to| Migrates { to, until_ms, force: force.is_some() });
+        let target = to.filter(|to| from.is_some_and(|from| from != *to));
+        let until_ms = at + PERMIT_VALID_MS;
+        row.migrates = target.map(|to| Migrates { to, until_ms, force: force.is_some() });
         let epoch = row.epoch;
-        self.mark(Key::Branch(branch));
+        self.mark_dirty(Key::Branch(branch));
         if let (Some(from), Some(to)) = (from, to)
             && (from != to || force.is_some())
         {
-            self.log(at, EventKind::Migrates { name, from, to, force: force.map(str::to_owned) });
+            self.log_event(at, EventKind::Migrates { name, from, to, force: force.map(str::to_owned) });
         }
-        if let Some(node) = from.filter(|_| force.is_some() && from == to && sits) {
-            // It has the volume, and goes on with a new session; what is open beside it does not, wherever that one goes.
+        if let Some(node) = from.filter(|_| force.is_some() && from == to && attached) {
+            // The target already holds the volume. It continues with a new session, and any remote attachment
+            // elsewhere is invalidated.
             self.apply_release(at, branch, epoch);
             let row = self.branches.get_mut(&branch).expect("looked up above");
             row.note_guest(node, row.epoch);
             row.handed_since = row.epoch;
-            row.promised = Some((node, at + PROMISE_MS));
+            row.promised = Some((node, at + RESERVATION_MS));
         }
-        Ok(AdminAnswer::Waited(order.is_some()))
+        Ok(AdminAnswer::Waited(target.is_some()))
     }
 
-    /// What a guest on this node hears that is let in beside the one that has the session; only once.
-    pub(crate) fn let_in(&mut self, at: u64, branch: BranchId, node: NodeId) -> Option<MetaAnswer> {
+    /// Consumes the node's permit, if it has one, and returns the location of the current session.
+    pub(crate) fn admit_remote_attachment(
+        &mut self,
+        at: u64,
+        branch: BranchId,
+        node: NodeId,
+    ) -> Option<MetaAnswer> {
         let name = self.branch_name(branch);
         let row = self.branches.get_mut(&branch)?;
         row.migrates.filter(|m| m.to == node && at <= m.until_ms)?;
         let holder = row.guest()?.node;
         if row.phase != Phase::Ready {
-            // Its session does not show the new size yet.
+            // The session does not expose the new size yet.
             return Some(MetaAnswer::Refused(MetaRefusal::NotReady));
         }
         row.migrates = None;
         let elsewhere = Elsewhere { branch, name, geometry: row.geometry, node: holder, epoch: row.epoch };
-        self.mark(Key::Branch(branch));
+        self.mark_dirty(Key::Branch(branch));
         Some(MetaAnswer::Elsewhere(Box::new(elsewhere)))
     }
 
-    /// It may take the volume from whoever has it.
-    pub(crate) fn may_seize(&self, at: u64, branch: BranchId, node: NodeId) -> bool {
-        let order = self.branches.get(&branch).and_then(|b| b.migrates);
-        order.is_some_and(|m| m.force && m.to == node && at <= m.until_ms)
+    /// Returns whether the node has a valid forced permit.
+    pub(crate) fn may_take_over(&self, at: u64, branch: BranchId, node: NodeId) -> bool {
+        let target = self.branches.get(&branch).and_then(|b| b.migrates);
+        target.is_some_and(|m| m.force && m.to == node && at <= m.until_ms)
     }
 
+    /// Detaches the session cleanly and reserves the volume for node `to`.
     pub(crate) fn apply_hand_over(
         &mut self,
         at: u64,
@@ -93,11 +108,11 @@ impl MetaState {
         let answer = self.apply_detach(at, branch, epoch, true);
         if let (Some(from), MetaAnswer::Ok) = (from, &answer) {
             let row = self.branches.get_mut(&branch).expect("it had a session");
-            row.handed(from, to);
-            row.promised = Some((to, at + PROMISE_MS));
-            self.mark(Key::Branch(branch));
+            row.note_handover(from, to);
+            row.promised = Some((to, at + RESERVATION_MS));
+            self.mark_dirty(Key::Branch(branch));
             let name = self.branch_name(branch);
-            self.log(at, EventKind::HandedOver { name, from, to });
+            self.log_event(at, EventKind::HandedOver { name, from, to });
         }
         answer
     }

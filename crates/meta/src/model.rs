@@ -1,4 +1,7 @@
-//! The rows of the state: what is known of a node, a drive, a volume, a branch.
+//! The row types of the replicated state: nodes, drives, volumes, branches, snapshots, policies and jobs.
+//!
+//! Rows are stored with postcard, which encodes by position, so fields and variants must never be reordered.
+//! All fields that end in `_ms` and denote a point in time are Unix milliseconds.
 
 use proto::control::SessionKind;
 use proto::limits::{COPIES_DEFAULT, MIN_IN_SYNC_DEFAULT};
@@ -10,104 +13,137 @@ use schedule::{Retention, Schedule};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The cluster itself, and all counters. One row, written with every command.
+/// The cluster identity and all ID counters. This single row is rewritten by every command.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Head {
+    /// Index of the last applied Raft log entry.
     pub applied: LogIndex,
+    /// `None` until the cluster is initialized.
     pub cluster: Option<Cluster>,
-    /// High bits of epochs; raised when metad is restored from a backup.
+    /// The high bits of every new epoch. Each metadata restore increments it, so that new epochs exceed those
+    /// that the lost metadata may have issued.
     pub lineage: u8,
-    /// When more than a third of the nodes ceased to be down at once (Unix ms): from then on those that still are get the
-    /// full time to come back.
+    /// When the last mass failure (more than a third of the nodes down) ended. Nodes that are still down get
+    /// the full `down_out` interval from this time.
     pub mass_over_ms: u64,
-    /// Last ids given.
+    /// The last node ID allocated.
     pub last_node: u32,
+    /// The last volume ID allocated.
     pub last_volume: u64,
+    /// The last branch ID allocated.
     pub last_branch: u64,
+    /// The last replica incarnation allocated.
     pub last_incarnation: u64,
+    /// Sequence number of the newest event.
     pub last_event: u64,
-    /// Number of the last answer kept for repeats.
+    /// Sequence number of the newest cached response.
     pub last_kept: u64,
+    /// The last job ID allocated.
     pub last_job: u64,
+    /// The last policy ID allocated.
     pub last_policy: u64,
 }
 
+/// The identity of the cluster, fixed by `cluster init`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Cluster {
+    /// Random ID that distinguishes this cluster from all others.
     pub id: ClusterId,
+    /// Name chosen by the administrator.
     pub name: String,
+    /// Secret that a node must present to join.
     pub token: String,
+    /// When the cluster was initialized.
     pub created_ms: u64,
 }
 
+/// The reason why a node was marked down.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum DownCause {
-    /// Silent towards the leader for a full timeout.
+    /// The leader received no heartbeat for the whole `node_dead` timeout.
     Silent,
-    /// Its data network reaches fewer than half of its peers.
+    /// The node reaches fewer than half of its peers over the data network.
     Isolated,
 }
 
+/// A machine that runs blockd.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Node {
+    /// Unique within the cluster.
     pub name: String,
-    /// Failure domain above the node; empty: none.
+    /// The failure domain that contains the node, such as a rack. Empty if none is set.
     pub zone: String,
+    /// Data network address, as `host:port`.
     pub address: String,
-    /// Of its state directory; 0: nobody has registered as this node yet.
+    /// Random ID stored in the node's state directory. 0 until a process has registered as this node.
     pub identity: u128,
-    /// Newest process known.
+    /// The newest known blockd process on the node. The number increases with every restart.
     pub process: ProcessNumber,
-    /// Since when it is down (Unix ms), if it is.
+    /// When and why the node was marked down. `None` while it is up.
     pub down: Option<(u64, DownCause)>,
-    /// Number of changes between up and down.
+    /// Counts changes of the up/down state and of the process. Liveness commands carry the value that the
+    /// proposer saw, so delayed commands are ignored.
     pub changes: u64,
+    /// The node accepts no new replicas, and its existing replicas are moved elsewhere.
     pub drain: bool,
+    /// When the node was added.
     pub added_ms: u64,
-    /// Since when it was up last (Unix ms), and how often in a row it had gone down until then.
+    /// When the node last came up.
     pub up_ms: u64,
+    /// How many times in a row the node had gone down when it last came up. Used for flap damping.
     pub falls: u8,
 }
 
+/// A drive that stores replicas.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Drive {
+    /// The node that the drive is installed in. It never changes.
     pub node: NodeId,
+    /// Device or file path on that node.
     pub path: String,
-    /// Bytes.
+    /// Size in bytes.
     pub capacity: u64,
-    /// Openings that were told with a confirmed one, newest last; a late message of an older one is known by it.
+    /// IDs of the mounts that metad has confirmed, newest last. Older entries identify delayed messages from
+    /// earlier mounts. Empty until the first mount is confirmed.
     pub openings: Vec<OpenId>,
-    /// The list of openings did not match: rolled back or copied. For good.
+    /// The drive's own mount history lacked the last confirmed mount, so it was rolled back or cloned and its
+    /// replicas cannot be trusted. This is permanent.
     pub stranger: bool,
-    /// Since when it is down by itself (Unix ms), its node aside.
+    /// When the drive itself was marked down. The state of its node is not reflected here.
     pub down: Option<u64>,
+    /// Counts state changes, like [`Node::changes`].
     pub changes: u64,
-    /// To be emptied.
+    /// The drive accepts no new replicas, and its existing replicas are moved elsewhere.
     pub retired: bool,
-    /// Replicas on it that no metad of this cluster has placed, when it was opened last.
+    /// The number of replicas found at the last mount that this cluster never placed.
     pub unknown: u32,
-    /// A threshold that it has passed, and when (Unix ms).
+    /// The highest usage threshold that the drive exceeds, and when it reached that level.
     pub fill: Option<(Fill, u64)>,
+    /// When the drive was added.
     pub added_ms: u64,
 }
 
-/// How full a drive is, by the thresholds of the settings.
+/// The usage level of a drive, relative to the thresholds in [`Settings`](crate::Settings).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub enum Fill {
+    /// At or above `warn_percent`.
     Warn,
+    /// At or above `critical_percent`.
     Critical,
-    /// Guests get no new space there.
+    /// At or above `full_percent`. Guest writes cannot allocate space on the drive.
     Full,
 }
 
-/// What a volume asks of its replicas.
+/// The replication settings of a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Class {
+    /// The desired number of replicas of each chunk.
     pub copies: u8,
+    /// The fewest in-sync replicas with which a write may be acknowledged: 1 to `copies`.
     pub min_in_sync: u8,
-    /// Writes wait while fewer than `min_in_sync` are left (else they fail).
+    /// Whether writes block, rather than fail, while fewer than `min_in_sync` replicas are in-sync.
     pub wait_when_degraded: bool,
-    /// Every write is FUA.
+    /// Treat every write as FUA (force unit access): acknowledge it only once it is durable.
     pub write_through: bool,
 }
 impl Default for Class {
@@ -116,7 +152,7 @@ impl Default for Class {
     }
 }
 impl Class {
-    /// The defaults for so many copies.
+    /// Returns the default settings for the given number of copies.
     #[must_use]
     pub fn of_copies(copies: u8) -> Class {
         Class {
@@ -128,22 +164,29 @@ impl Class {
     }
 }
 
+/// A volume: a name that points at a branch.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Volume {
+    /// Unique among the volumes that are not in the trash.
     pub name: String,
+    /// The branch that holds the current contents. A rollback replaces it.
     pub branch: BranchId,
+    /// When the volume was created.
     pub created_ms: u64,
 }
 
-/// A deleted volume that can be restored for a while.
+/// A deleted volume that can still be restored.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Trashed {
+    /// The volume's row at the time of deletion.
     pub volume: Volume,
+    /// When the volume was deleted.
     pub trashed_ms: u64,
-    /// Erased from then on (Unix ms), once nobody reads from it.
+    /// The volume is purged after this time, once no clone depends on it.
     pub until_ms: u64,
 }
 
+/// Identifies a snapshot policy. Displayed as `p1`, `p2` and so on.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct PolicyId(pub u64);
 impl std::fmt::Display for PolicyId {
@@ -152,227 +195,274 @@ impl std::fmt::Display for PolicyId {
     }
 }
 
-/// When volumes get a snapshot, and which of these are kept.
+/// A snapshot policy: when to take snapshots, and which of them to retain.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Policy {
+    /// Unique within the cluster. It is also the prefix of the snapshots' names.
     pub name: String,
-    /// A time that several name is one slot.
+    /// The schedules that define the policy's time slots. A time that several schedules match is one slot.
     pub schedules: Vec<Schedule>,
-    /// Runs are spread over so many ms after their slot.
+    /// Runs are delayed by up to this many milliseconds, by an amount that depends on the volume.
     pub jitter_ms: u64,
+    /// Which of the policy's snapshots are retained.
     pub retention: Retention,
-    /// Snapshots of a volume that it comes to keep.
+    /// The number of snapshots per volume that the policy retains in the steady state.
     pub keeps: u64,
+    /// When the policy was created.
     pub created_ms: u64,
 }
 
-/// A policy attached to a volume.
+/// The binding of a policy to a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PolicyUse {
+    /// When the policy was attached.
     pub since_ms: u64,
-    /// The last slot that was run; or since when it is attached.
+    /// The last slot that was run. Equal to `since_ms` before the first run.
     pub ran_ms: u64,
-    /// The same before that run, which may come to nothing.
+    /// The previous value of `ran_ms`, which is restored if the run's seal is aborted.
     pub before_ms: u64,
 }
 
-/// How many snapshots a volume may have.
+/// A limit on the number of snapshots of a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Quota {
+    /// The maximum number of snapshots.
     pub most: u32,
-    /// What policies make does not count.
+    /// Do not count snapshots that policies create.
     pub manual_only: bool,
 }
 
-/// The run of a policy that made a snapshot.
+/// The policy run that created a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Made {
+    /// The policy, which may have been deleted since.
     pub policy: PolicyId,
+    /// The scheduled time of the run.
     pub slot_ms: u64,
 }
 
-/// Life of a branch.
+/// Whether the replica records of a branch exist on its drives.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum Phase {
-    /// Placed; its records are not all made.
+    /// The chunks are placed, but some replica records do not exist yet. Guests cannot attach.
     Creating,
+    /// The records of all chunks exist.
     Ready,
-    /// Chunks were added; their records are not all made.
+    /// A resize added chunks, and some of their records do not exist yet.
     Growing,
 }
 
-/// The one writer of a branch.
+/// The session that has the exclusive right to write a branch.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Session {
+    /// The node that runs the session.
     pub node: NodeId,
+    /// The blockd process on that node. A restart ends the session.
     pub process: ProcessNumber,
+    /// Whether the session serves a guest or only does maintenance.
     pub kind: SessionKind,
+    /// When the session was opened.
     pub since_ms: u64,
 }
 
-/// A seal under way: the head was raised, and not everything below it is drained and flushed yet.
+/// A seal in progress: the head generation was incremented, but the writes to older generations are not yet
+/// drained and flushed.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Seal {
-    /// The one below the head.
+    /// The generation being sealed, always one below the head.
     pub generation: Generation,
-    /// Of a group: the command that all of its volumes are sealed by.
+    /// For a group snapshot, the log index of the command that started it. It identifies the group.
     pub group: Option<LogIndex>,
-    /// Of a group: this one is drained and flushed; the others are waited for.
+    /// For a group snapshot: this branch is drained and flushed, and waits for the others.
     pub drained: bool,
 }
 
+/// One line of a volume's history, and the unit that a session opens and replicates.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Branch {
+    /// The volume that the branch belongs to. After a rollback the volume points at a different branch.
     pub volume: VolumeId,
+    /// The size of the branch and of its chunks.
     pub geometry: Geometry,
-    /// The head's. A seal raises it when it is asked for, and for good.
+    /// The head generation. Starting a seal increments it, and aborting the seal does not undo that.
     pub generation: Generation,
-    /// Sessions may have written this one and all above since the branch was last drained and flushed.
+    /// The oldest generation that a session may have written since the branch was last drained and flushed.
+    /// All older generations are sealed.
     pub unsealed: Generation,
+    /// The seal in progress, if any.
     pub sealing: Option<Seal>,
-    /// What is absent here is read from this view. Fixed when the branch is made.
+    /// The view that supplies the blocks which this branch has not written. Fixed at creation.
     pub parent: Option<Level>,
-    /// The parent's generation is kept for this branch.
+    /// The branch still depends on `parent`, so that generation is retained. Flattening clears this.
     pub tied: bool,
+    /// Replication settings.
     pub class: Class,
+    /// Whether the replica records exist yet.
     pub phase: Phase,
-    /// The last placement, and the first chunk that it is about.
+    /// Sequence number of the latest placement. It increases when chunks are added or relocated before their
+    /// records exist.
     pub placement: u32,
+    /// The first chunk that the latest placement covers.
     pub placement_first: u32,
+    /// The epoch of the newest session. Replicas reject requests with older epochs.
     pub epoch: Epoch,
+    /// The current session, if any.
     pub session: Option<Session>,
-    /// The newest guest attach, and the newest one by any other node than that. Node 0: what a guest had of it before is
-    /// not what is there now (`shrink`).
+    /// The newest guest attach, followed by the newest attach from any other node. These decide whether a
+    /// guest that lost its session may resume; see [`Branch::superseded`]. Node 0 means that the contents
+    /// changed without a guest, for example in a shrink.
     pub guests: [Option<(NodeId, Epoch)>; 2],
-    /// Since this epoch the disk has only been handed from guest to guest: each knows all that the others have written.
+    /// Since this epoch the volume has changed nodes only by live migration, so each guest knows everything
+    /// that its predecessors wrote.
     pub handed_since: Epoch,
-    /// The last session detached cleanly, or there was none.
+    /// The last session detached cleanly, or there has been no session.
     pub clean: bool,
+    /// An administrator has allowed the next session to open even if unflushed writes were lost.
     pub loss_accepted: bool,
-    /// Who is to hold a maintenance session.
+    /// The node that is assigned to run a maintenance session.
     pub appointed: Option<NodeId>,
-    /// Since when (Unix ms) some chunk is not as it should be.
+    /// Since when at least one chunk has been unhealthy.
     pub unwell_since: Option<u64>,
-    /// One node may open it although its guest's session is on another.
+    /// Permission for one node to open the volume while it is attached on another.
     pub migrates: Option<Migrates>,
-    /// A session was handed over to this node, which attaches in a moment: until then (Unix ms) it is that guest's.
+    /// After a handover, the target node and the time until which only that node may attach a guest.
     pub promised: Option<(NodeId, u64)>,
 }
 
-/// An order to let a node open a volume that is in use elsewhere.
+/// Permission for a node to open a volume that is attached elsewhere.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Migrates {
+    /// The node that may open the volume.
     pub to: NodeId,
-    /// It has to come by then (Unix ms): a forgotten order is none.
+    /// When the permit expires, so that a forgotten permit has no effect later.
     pub until_ms: u64,
-    /// It takes the volume from whoever has it.
+    /// The node takes the volume over without the cooperation of the current holder.
     pub force: bool,
 }
 
 impl Branch {
-    /// A seal that was called off has left this generation open, though no session writes it any more.
+    /// Returns whether an aborted seal left `generation` unsealed, although it is no longer the head.
     #[must_use]
     pub fn has_left(&self, generation: Generation) -> bool {
         let below = self.sealing.map_or(self.generation, |s| s.generation);
         (self.unsealed..below).contains(&generation)
     }
-    /// The newest guest attach of another node, if it came after the epoch that a guest of `node` last held.
+    /// Returns the newest guest attach from another node if it is later than `after`, the last epoch that the
+    /// guest on `node` held. In that case the guest must not resume, because the contents may have changed.
     #[must_use]
     pub fn superseded(&self, node: NodeId, after: Option<Epoch>) -> Option<(NodeId, Epoch)> {
         let after = after?;
-        // Two are enough: of two different nodes at least one is another one.
+        // Two entries suffice: they name different nodes, so at least one differs from `node`.
         self.guests.iter().flatten().find(|(n, _)| *n != node).filter(|(_, e)| *e > after).copied()
     }
+    /// Records a guest attach in `guests`.
     pub(crate) fn note_guest(&mut self, node: NodeId, epoch: Epoch) {
         if self.guests[0].is_some_and(|(n, _)| n != node) {
             self.guests[1] = self.guests[0];
         }
         self.guests[0] = Some((node, epoch));
     }
-    /// The guest on `from` has given the disk to the one on `to`, who knows all that it has written: so nobody stands between
-    /// what that one had of it and what is there now.
-    pub(crate) fn handed(&mut self, from: NodeId, to: NodeId) {
+    /// Records a live migration. The guest on `to` knows everything that the guest on `from` wrote, so the
+    /// attach on `from` must not supersede it.
+    pub(crate) fn note_handover(&mut self, from: NodeId, to: NodeId) {
         let third = self.guests.iter().flatten().find(|(n, _)| *n != from && *n != to);
-        // ... unless it is another guest there, from before the first of these: that one knows nothing of them.
+        // A guest on `to` from before the chain of handovers knows nothing of those writes, and stays
+        // superseded.
         let others = third.copied().into_iter().chain([(from, self.handed_since)]);
         self.guests = [Some((to, self.epoch)), others.max_by_key(|(_, epoch)| *epoch)];
     }
-    /// The placement that a session has to make records for.
+    /// Returns the number of the placement whose replica records a session still has to create.
     #[must_use]
     pub fn pending(&self) -> Option<u32> {
         (self.phase != Phase::Ready).then_some(self.placement)
     }
-    /// The view of the parent that is kept for this branch.
+    /// Returns the parent view, unless the branch has been flattened.
     #[must_use]
     pub fn tie(&self) -> Option<Level> {
         self.parent.filter(|_| self.tied)
     }
-    /// The node whose guest has the volume, or is about to.
+    /// Returns the node on which a guest is attached, or for which the volume is reserved at time `at`.
     #[must_use]
     pub fn in_use_on(&self, at: u64) -> Option<NodeId> {
         let promised = self.promised.filter(|(_, until)| at <= *until).map(|(node, _)| node);
         self.guest().map(|s| s.node).or(promised)
     }
-    /// The drives that a node's session may regard as its own node's come from here; `None`: no guest.
+    /// Returns the current session if it serves a guest.
     #[must_use]
     pub fn guest(&self) -> Option<&Session> {
         self.session.as_ref().filter(|s| s.kind == SessionKind::Guest)
     }
 }
 
+/// The progress of a snapshot's creation.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum SnapshotState {
-    /// Asked for; not to be read yet, and gone if it is called off.
+    /// The snapshot cannot be read yet, and is removed if the seal is aborted.
     Sealing,
+    /// The snapshot is complete and immutable.
     Sealed,
 }
 
-/// A named, kept generation of a branch. Its key is (branch, generation), which is never used again.
+/// A named, retained generation of a branch. Its key is `(branch, generation)`, which is never reused.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Snapshot {
+    /// The volume that owns the snapshot.
     pub volume: VolumeId,
     /// Unique among the volume's snapshots.
     pub name: String,
-    /// Random: tells it from every other one, in other clusters too.
+    /// Random ID that is unique even across clusters.
     pub id: u128,
-    /// Bytes of the volume at that time.
+    /// The size of the volume in bytes when the snapshot was taken.
     pub size: u64,
+    /// Whether the seal has completed.
     pub state: SnapshotState,
-    /// The command that sealed several volumes at one moment; none: it was alone.
+    /// For a group snapshot, the log index of the command that sealed all volumes of the group.
     pub group: Option<LogIndex>,
+    /// Key-value pairs set by the administrator.
     pub labels: BTreeMap<String, String>,
-    /// Not deleted before (Unix ms); 0: not protected.
+    /// The snapshot cannot be deleted before this time. 0 if it is not protected.
     pub protect_until_ms: u64,
+    /// When the snapshot was requested.
     pub created_ms: u64,
-    /// A fork point in the making, which no operator sees: gone when there is a fork of it, or after a while.
+    /// The snapshot is a temporary fork point that administrators do not see. It is removed when a clone is
+    /// created from it, or after a timeout.
     pub hidden: bool,
-    /// None: by hand.
+    /// The policy run that created the snapshot. `None` for a manual snapshot.
     pub policy: Option<Made>,
-    /// The branch's epoch when it was sealed: while it is still that, nobody was attached since.
+    /// The branch's epoch when the seal completed, or the default epoch if a guest was attached. While the
+    /// branch still has this epoch, the snapshot equals the volume.
     pub sealed_in: Epoch,
 }
 
+/// The work that a background job does.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum JobKind {
-    /// A clone is written out, and its tie to the parent cut.
+    /// Copies the parent's data into a clone, then detaches the clone from the parent.
     Flatten,
-    /// The volume gets smaller (bytes). Without `discard` only if nothing is written beyond the new end.
+    /// Reduces the size of a volume.
     Shrink {
+        /// The old size in bytes.
         from: u64,
+        /// The new size in bytes.
         to: u64,
+        /// Discard data beyond the new size. If false, such data makes the job fail.
         discard: bool,
     },
-    /// All replicas of a node, or a drive, go elsewhere.
+    /// Moves all replicas off a node.
     DrainNode {
+        /// The node to empty.
         node: NodeId,
     },
+    /// Moves all replicas off a drive.
     DrainDrive {
+        /// The drive to empty.
         drive: DriveId,
     },
-    /// Replicas go from full drives to emptier ones.
+    /// Moves replicas from fuller drives to emptier ones.
     Balance,
 }
 impl JobKind {
+    /// Returns the name shown to administrators.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -384,19 +474,25 @@ impl JobKind {
     }
 }
 
+/// Whether a job is running, or how it ended.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum JobState {
+    /// The job has not ended.
     Running,
+    /// The job completed its work.
     Done,
+    /// An administrator cancelled the job.
     Cancelled,
-    /// Its volume was deleted or rolled back.
+    /// The job's volume was deleted or rolled back, or the metadata was restored.
     Void,
-    /// Of a shrink: this byte, the last one, is written, and was not to be discarded.
+    /// A shrink without `discard` found data beyond the new size.
     Failed {
+        /// Offset of the last byte that holds data.
         written: u64,
     },
 }
 impl JobState {
+    /// Returns the name shown to administrators.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -409,24 +505,30 @@ impl JobState {
     }
 }
 
+/// A background job. Its progress is not stored; the leader derives that from heartbeats.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Job {
+    /// The work to do.
     pub kind: JobKind,
-    /// 0: it moves replicas of many.
+    /// The branch that the job works on. 0 for drain and balance jobs.
     pub branch: BranchId,
-    /// The volume's, or the node's or drive's, when it was ordered.
+    /// The name of the volume, node or drive when the job started.
     pub name: String,
+    /// Whether the job is running, or how it ended.
     pub state: JobState,
+    /// When the job started.
     pub started_ms: u64,
-    /// 0: it has not.
+    /// When the job ended. 0 while it runs.
     pub ended_ms: u64,
-    /// Of a drain: how many there were to be moved.
+    /// For a drain, the number of replicas to move when it started.
     pub replicas: u64,
 }
 
-/// A drive and the node it is in.
+/// A drive together with its node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct Home {
+    /// The node that contains the drive.
     pub node: NodeId,
+    /// The drive's cluster-wide ID.
     pub drive: DriveId,
 }

@@ -1,4 +1,4 @@
-//! Names and sizes, as an operator may give them.
+//! Validation of the names, sizes and labels that administrators supply.
 
 use crate::refusal::AdminRefusal;
 use proto::limits::{
@@ -8,23 +8,29 @@ use proto::limits::{
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// What is wrong with a name.
+/// The reason why a name is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum NameFault {
-    #[error("it is empty")]
+    /// The name has no characters.
+    #[error("the name is empty")]
     Empty,
-    #[error("it is longer than 63 bytes")]
+    /// The name exceeds [`NAME_MAX`] bytes.
+    #[error("the name is longer than 63 bytes")]
     TooLong,
-    #[error("it has a character other than letters, digits, '-', '_' and '.'")]
+    /// The name contains a character that is not allowed.
+    #[error("a name may contain only letters, digits, '-', '_' and '.'")]
     Character,
-    #[error("it must begin and end with a letter or a digit")]
+    /// The first or last character is punctuation.
+    #[error("a name must begin and end with a letter or a digit")]
     Edge,
 }
 
-/// Letters, digits, `-`, `_`, `.`; first and last a letter or digit; 1 to 63 bytes.
+/// Checks a name: 1 to 63 ASCII letters, digits, `-`, `_` or `.`, beginning and ending with a letter or
+/// digit.
 ///
 /// # Errors
-/// Says what is wrong with it.
+///
+/// Returns [`AdminRefusal::BadName`] with the rule that was violated.
 pub fn check_name(name: &str) -> Result<(), AdminRefusal> {
     let fault = if name.is_empty() {
         NameFault::Empty
@@ -42,7 +48,7 @@ pub fn check_name(name: &str) -> Result<(), AdminRefusal> {
     Err(AdminRefusal::BadName { name: name.chars().take(80).collect(), fault })
 }
 
-/// The nearest size that is possible.
+/// Returns the valid volume size that is closest to `size`, in bytes.
 #[must_use]
 pub fn nearest_size(size: u64) -> u64 {
     let rest = size % VOLUME_SIZE_STEP;
@@ -51,10 +57,11 @@ pub fn nearest_size(size: u64) -> u64 {
     near.clamp(VOLUME_SIZE_MIN, VOLUME_SIZE_MAX)
 }
 
-/// A multiple of 4 KiB, 1 MiB to 16 TiB.
+/// Checks that a volume size is a multiple of 4 KiB between 1 MiB and 16 TiB.
 ///
 /// # Errors
-/// Names the nearest possible size.
+///
+/// Returns [`AdminRefusal::BadSize`] with the nearest valid size.
 pub fn check_size(size: u64) -> Result<(), AdminRefusal> {
     if size.is_multiple_of(VOLUME_SIZE_STEP) && (VOLUME_SIZE_MIN..=VOLUME_SIZE_MAX).contains(&size) {
         return Ok(());
@@ -62,8 +69,11 @@ pub fn check_size(size: u64) -> Result<(), AdminRefusal> {
     Err(AdminRefusal::BadSize { size, nearest: nearest_size(size) })
 }
 
+/// Checks the base-2 logarithm of a chunk size.
+///
 /// # Errors
-/// Names the range.
+///
+/// Returns [`AdminRefusal::BadChunkSize`] with the valid range.
 pub fn check_chunk_shift(shift: u8) -> Result<(), AdminRefusal> {
     if (CHUNK_SHIFT_MIN..=CHUNK_SHIFT_MAX).contains(&shift) {
         return Ok(());
@@ -71,15 +81,16 @@ pub fn check_chunk_shift(shift: u8) -> Result<(), AdminRefusal> {
     Err(AdminRefusal::BadChunkSize { low: 1 << CHUNK_SHIFT_MIN, high: 1 << CHUNK_SHIFT_MAX })
 }
 
-/// Labels of one object.
+/// The maximum number of labels on one object.
 pub const LABELS_MAX: usize = 32;
-/// Bytes of a label's value.
+/// The maximum length of a label's value in bytes.
 pub const LABEL_MAX: usize = 255;
 
-/// Few labels; keys as names are, values short and printable.
+/// Checks the number of labels, that keys are valid names, and that values are short and printable.
 ///
 /// # Errors
-/// Names the label.
+///
+/// Returns [`AdminRefusal::BadLabel`] with the first offending key.
 pub fn check_labels(labels: &BTreeMap<String, String>) -> Result<(), AdminRefusal> {
     let bad = |(key, value): &(&String, &String)| {
         check_name(key).is_err() || value.len() > LABEL_MAX || value.chars().any(char::is_control)
@@ -91,8 +102,11 @@ pub fn check_labels(labels: &BTreeMap<String, String>) -> Result<(), AdminRefusa
     }
 }
 
+/// Checks that `1 <= min_in_sync <= copies <= COPIES_MAX`.
+///
 /// # Errors
-/// Names the range.
+///
+/// Returns [`AdminRefusal::BadCopies`] or [`AdminRefusal::BadMinInSync`] with the valid range.
 pub fn check_copies(copies: u8, min_in_sync: u8) -> Result<(), AdminRefusal> {
     if !(1..=COPIES_MAX).contains(&copies) {
         return Err(AdminRefusal::BadCopies { copies: copies.into(), most: COPIES_MAX });
@@ -108,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_refused_with_the_nearest() {
+    fn an_invalid_size_is_refused_with_the_nearest_valid_one() {
         for size in [1 << 20, (1 << 20) + 4096, 16 << 40] {
             assert_eq!(check_size(size), Ok(()));
         }
@@ -125,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_refused_with_the_fault() {
+    fn an_invalid_name_is_refused_with_the_reason() {
         for good in ["v", "vol-1", "a.b_c", "7", &"x".repeat(63)] {
             assert_eq!(check_name(good), Ok(()), "{good}");
         }

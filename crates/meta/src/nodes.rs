@@ -1,4 +1,8 @@
-//! Commands about the cluster, its nodes and drives.
+//! Commands that change the cluster identity, settings, nodes and drives.
+//!
+//! Liveness commands carry `seen`, the `changes` counter of the node or drive as the leader saw it. They have
+//! no effect if the counter has moved on, so a delayed command cannot undo a newer one. These handlers return
+//! whether they changed anything.
 
 use crate::admin::AdminAnswer;
 use crate::answer::Answer;
@@ -10,13 +14,13 @@ use crate::refusal::{AdminRefusal, Noun};
 use crate::rows::Key;
 use crate::settings::Setting;
 use crate::state::MetaState;
-use crate::touch::Touch;
+use crate::touch::Change;
 use proto::control::{ChangeCause, HeldReplica, MetaAnswer, MetaRefusal};
 use proto::{ChunkIndex, ClusterId, Configuration, DriveId, MemberState, NodeId, OpenId, ProcessNumber};
 use std::collections::BTreeMap;
 
-/// Openings of a drive that are remembered, to know late messages of older ones.
-const OPENINGS_MAX: usize = 256;
+/// The number of mounts remembered per drive, to recognize delayed messages from earlier mounts.
+const MOUNTS_MAX: usize = 256;
 
 type Decision = Result<AdminAnswer, AdminRefusal>;
 
@@ -28,20 +32,20 @@ impl MetaState {
         }
         let cluster = Cluster { id, name: name.to_owned(), token: token.to_owned(), created_ms: at };
         self.head.cluster = Some(cluster);
-        self.mark(Key::Settings);
-        self.log(at, EventKind::ClusterCreated { name: name.to_owned() });
+        self.mark_dirty(Key::Settings);
+        self.log_event(at, EventKind::ClusterCreated { name: name.to_owned() });
         Ok(AdminAnswer::ClusterCreated { cluster: id, token: token.to_owned() })
     }
 
     pub(crate) fn apply_setting(&mut self, at: u64, setting: Setting) -> Decision {
         self.settings.set(setting);
-        self.mark(Key::Settings);
-        self.touch(Touch::Settings);
-        self.log(at, EventKind::SettingChanged { key: setting.key().into(), value: setting.show() });
+        self.mark_dirty(Key::Settings);
+        self.record_change(Change::Settings);
+        self.log_event(at, EventKind::SettingChanged { key: setting.key().into(), value: setting.show() });
         Ok(AdminAnswer::Done)
     }
 
-    pub(crate) fn perform_node(&mut self, at: u64, op: &Op) -> Answer {
+    pub(crate) fn dispatch_node(&mut self, at: u64, op: &Op) -> Answer {
         match op {
             Op::NodeAdd { name, zone, address, identity, token } => {
                 Answer::Admin(self.apply_node_add(at, name, zone, address, *identity, token.as_deref()))
@@ -57,16 +61,16 @@ impl MetaState {
             Op::NodeUp { node, seen, process } => {
                 Answer::Planned(self.apply_node_up(at, *node, *seen, *process))
             }
-            _ => unreachable!("perform sends only nodes' commands here"),
+            _ => unreachable!("the caller matched the variant"),
         }
     }
 
-    pub(crate) fn perform_drive(&mut self, at: u64, op: &Op) -> Answer {
+    pub(crate) fn dispatch_drive(&mut self, at: u64, op: &Op) -> Answer {
         match op {
             Op::DriveAdd { node, drive, capacity, path } => {
                 Answer::Admin(self.apply_drive_add(at, *node, *drive, *capacity, path))
             }
-            Op::DriveOpened { .. } => Answer::Node(self.apply_drive_opened(at, op)),
+            Op::DriveOpened { .. } => Answer::Node(self.apply_drive_mounted(at, op)),
             Op::DriveDown { drive, seen } => Answer::Planned(self.apply_drive_down(at, *drive, *seen)),
             Op::DriveUp { drive, seen } => Answer::Planned(self.apply_drive_up(at, *drive, *seen)),
             Op::DriveRetire { drive, retire } => Answer::Admin(self.apply_drive_retire(at, *drive, *retire)),
@@ -74,7 +78,7 @@ impl MetaState {
             Op::DriveFill { drive, seen, fill, percent } => {
                 Answer::Planned(self.apply_drive_fill(at, *drive, *seen, *fill, *percent))
             }
-            _ => unreachable!("perform sends only drives' commands here"),
+            _ => unreachable!("the caller matched the variant"),
         }
     }
 
@@ -99,14 +103,15 @@ impl MetaState {
         let existing = self.index.node_names.get(name).copied();
         if let Some(id) = existing {
             let node = self.nodes.get_mut(&id).expect("indexed");
-            // Without an identity it is an operator's order, and that name is taken.
+            // Only the same machine may join again. Identity 0 means that an administrator is adding a new
+            // node.
             if node.identity != identity || identity == 0 {
                 return Err(AdminRefusal::Exists { noun: Noun::Node, name: name.to_owned() });
             }
             address.clone_into(&mut node.address);
             zone.clone_into(&mut node.zone);
-            self.mark(Key::Node(id));
-            self.touch(Touch::Nodes);
+            self.mark_dirty(Key::Node(id));
+            self.record_change(Change::Nodes);
             return Ok(AdminAnswer::NodeAdded { node: id, cluster: cluster_id });
         }
         self.head.last_node += 1;
@@ -117,7 +122,7 @@ impl MetaState {
             address: address.to_owned(),
             identity,
             process: ProcessNumber(0),
-            // Up when it is heard.
+            // The node is marked up after its first heartbeat.
             down: Some((at, DownCause::Silent)),
             changes: 0,
             drain: false,
@@ -127,14 +132,14 @@ impl MetaState {
         };
         self.nodes.insert(id, node);
         self.index.node_names.insert(name.to_owned(), id);
-        self.mark(Key::Node(id));
-        self.touch(Touch::Nodes);
-        self.log(at, EventKind::NodeAdded { node: id, name: name.to_owned() });
+        self.mark_dirty(Key::Node(id));
+        self.record_change(Change::Nodes);
+        self.log_event(at, EventKind::NodeAdded { node: id, name: name.to_owned() });
         Ok(AdminAnswer::NodeAdded { node: id, cluster: cluster_id })
     }
 
-    /// The first process that registers as a node makes it its own: what it keeps in its state directory tells it from
-    /// every other one that has the same node id in its configuration.
+    /// Registers a blockd process. The first process to register binds the node to the identity in its state
+    /// directory. Other machines that are configured with the same node ID are then refused.
     fn apply_node_register(
         &mut self,
         id: NodeId,
@@ -148,12 +153,12 @@ impl MetaState {
             check_name(zone)?;
         }
         let node = self.nodes.get_mut(&id).ok_or_else(|| no_node(id))?;
-        // Nodes added before identities were compared have one that nobody owns. Their own state directory is known by
-        // its count of processes, which goes on, at the same address.
-        let goes_on = node.address == address && node.process < process && node.process.0 > 0;
-        // Nor does a process that a newer one has replaced tell where the node is.
+        // A node added by an older release has a placeholder identity. Its real state directory is recognized
+        // by a process number that continues the sequence at the same address.
+        let continues = node.address == address && node.process < process && node.process.0 > 0;
+        // A process that has been replaced by a newer one must not change the address.
         let late = process < node.process;
-        if late || (node.identity != identity && node.identity != 0 && !goes_on) {
+        if late || (node.identity != identity && node.identity != 0 && !continues) {
             return Err(AdminRefusal::OtherProcess {
                 name: node.name.clone(),
                 node: id,
@@ -167,8 +172,8 @@ impl MetaState {
         if !zone.is_empty() {
             zone.clone_into(&mut node.zone);
         }
-        self.mark(Key::Node(id));
-        self.touch(Touch::Nodes);
+        self.mark_dirty(Key::Node(id));
+        self.record_change(Change::Nodes);
         Ok(AdminAnswer::NodeAdded { node: id, cluster })
     }
 
@@ -177,9 +182,9 @@ impl MetaState {
         let name = node.name.clone();
         if node.drain != drain {
             node.drain = drain;
-            self.mark(Key::Node(id));
-            self.touch(Touch::Nodes);
-            self.log(at, EventKind::NodeDrain { node: id, name: name.clone(), drain });
+            self.mark_dirty(Key::Node(id));
+            self.record_change(Change::Nodes);
+            self.log_event(at, EventKind::NodeDrain { node: id, name: name.clone(), drain });
         }
         let kind = JobKind::DrainNode { node: id };
         if drain {
@@ -211,14 +216,14 @@ impl MetaState {
             self.remove_drive(at, drive);
         }
         for branch in self.index.appointed.get(&id).cloned().unwrap_or_default() {
-            self.set_appointed(branch, None);
+            self.set_assigned(branch, None);
         }
         self.nodes.remove(&id);
-        self.note_mass(at, mass);
+        self.note_mass_failure_end(at, mass);
         self.index.node_names.remove(&name);
-        self.mark(Key::Node(id));
-        self.touch(Touch::Nodes);
-        self.log(at, EventKind::NodeRemoved { node: id, name });
+        self.mark_dirty(Key::Node(id));
+        self.record_change(Change::Nodes);
+        self.log_event(at, EventKind::NodeRemoved { node: id, name });
         Ok(AdminAnswer::Done)
     }
 
@@ -230,9 +235,9 @@ impl MetaState {
         node.down = Some((at, cause));
         node.changes += 1;
         let name = node.name.clone();
-        self.mark(Key::Node(id));
-        self.touch(Touch::Nodes);
-        self.log(at, EventKind::NodeDown { node: id, name, cause });
+        self.mark_dirty(Key::Node(id));
+        self.record_change(Change::Nodes);
+        self.log_event(at, EventKind::NodeDown { node: id, name, cause });
         true
     }
 
@@ -253,11 +258,11 @@ impl MetaState {
         node.changes += 1;
         node.process = process;
         let name = node.name.clone();
-        self.mark(Key::Node(id));
-        self.touch(Touch::Nodes);
-        self.note_mass(at, mass);
+        self.mark_dirty(Key::Node(id));
+        self.record_change(Change::Nodes);
+        self.note_mass_failure_end(at, mass);
         if let Some((since, _)) = came_back {
-            self.log(at, EventKind::NodeUp { node: id, name, down_ms: at.saturating_sub(since) });
+            self.log_event(at, EventKind::NodeUp { node: id, name, down_ms: at.saturating_sub(since) });
         }
         true
     }
@@ -290,18 +295,19 @@ impl MetaState {
             added_ms: at,
         };
         self.drives.insert(id, drive);
-        self.mark(Key::Drive(id));
-        self.touch(Touch::Nodes);
-        self.log(at, EventKind::DriveAdded { drive: id, node });
-        self.even_out(at);
+        self.mark_dirty(Key::Drive(id));
+        self.record_change(Change::Nodes);
+        self.log_event(at, EventKind::DriveAdded { drive: id, node });
+        self.start_balance(at);
         Ok(AdminAnswer::Done)
     }
 
-    /// The last opening that was confirmed must be in the list. A list whose newest was confirmed already
-    /// is a late double: the same answer.
-    fn apply_drive_opened(&mut self, at: u64, op: &Op) -> MetaAnswer {
+    /// Confirms a mount. The drive's mount history must contain the last confirmed mount; otherwise the drive
+    /// was rolled back or cloned. If its newest mount is already confirmed, the message is a duplicate and
+    /// gets the same response.
+    fn apply_drive_mounted(&mut self, at: u64, op: &Op) -> MetaAnswer {
         let Op::DriveOpened { node, drive: id, openings, capacity, path, orphans, unknown } = op else {
-            unreachable!("called for this command")
+            unreachable!("the caller matched the variant")
         };
         let Some(drive) = self.drives.get_mut(id) else {
             return MetaAnswer::Refused(match self.removed.contains_key(id) {
@@ -319,78 +325,82 @@ impl MetaState {
             return MetaAnswer::DriveConfirmed { drive: *id };
         }
         if drive.openings.last().is_some_and(|last| !openings.contains(last)) {
-            self.call_stranger(at, *id);
+            self.mark_rolled_back(at, *id);
             return MetaAnswer::Refused(MetaRefusal::Stranger);
         }
-        confirm(drive, openings);
+        confirm_mounts(drive, openings);
         drive.capacity = *capacity;
         drive.unknown = *unknown;
         path.clone_into(&mut drive.path);
         if let Some(since) = drive.down.take() {
             drive.changes += 1;
             let down_ms = at.saturating_sub(since);
-            self.log(at, EventKind::DriveUp { drive: *id, node: *node, down_ms });
+            self.log_event(at, EventKind::DriveUp { drive: *id, node: *node, down_ms });
         }
-        self.mark(Key::Drive(*id));
-        self.touch(Touch::Nodes);
-        self.opened_anew(*id);
-        self.take_orphans(*id, orphans);
+        self.mark_dirty(Key::Drive(*id));
+        self.record_change(Change::Nodes);
+        self.require_new_inventory(*id);
+        self.collect_orphans(*id, orphans);
         MetaAnswer::DriveConfirmed { drive: *id }
     }
 
-    fn take_orphans(&mut self, drive: DriveId, orphans: &[HeldReplica]) {
+    /// Queues for deletion those of the reported replicas that are still orphans.
+    fn collect_orphans(&mut self, drive: DriveId, orphans: &[HeldReplica]) {
         let node = self.drives[&drive].node;
         for r in orphans.iter().filter(|r| r.incarnation.0 != 0) {
             if self.is_orphan(drive, r) {
                 self.discard(r.branch, r.chunk, proto::Place { node, drive, incarnation: r.incarnation });
             }
         }
-        self.touch(Touch::Garbage(drive));
+        self.record_change(Change::Garbage(drive));
     }
 
-    /// Its replicas are stale wherever another is in-sync. Where none is, the chunk waits for an operator.
-    fn call_stranger(&mut self, at: u64, id: DriveId) {
+    /// Marks a drive as rolled back, and its replicas as stale. A replica that is the last in-sync member of
+    /// its chunk keeps its state, and the chunk stays unavailable until an administrator intervenes.
+    fn mark_rolled_back(&mut self, at: u64, id: DriveId) {
         let drive = self.drives.get_mut(&id).expect("looked up by the caller");
         drive.stranger = true;
         drive.changes += 1;
         let node = drive.node;
         let branches: Vec<_> =
             self.index.uses.get(&id).map(|u| u.keys().copied().collect()).unwrap_or_default();
-        // What a frozen branch is comes from all drives together.
+        // Frozen branches are skipped: they will be reconstructed from the inventories of all drives.
         let branches = branches.into_iter().filter(|b| !self.is_frozen(*b)).collect::<Vec<_>>();
         let (mut stale, mut last) = (0, 0);
         for branch in branches {
             let mut changes: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
             let chunks = &self.chunks[&branch];
-            for (chunk, mut c) in (0..chunks.pages())
+            for (chunk, mut config) in (0..chunks.pages())
                 .filter(|p| chunks.page_names(*p, id))
                 .flat_map(|p| chunks.page(p))
-                .filter(|(_, c)| c.number.0 > 0)
+                .filter(|(_, config)| config.number.0 > 0)
             {
-                let others = c.in_sync().any(|m| m.place.drive != id);
-                let Some(m) = c.members.iter_mut().find(|m| m.place.drive == id && m.in_sync()) else {
+                let others = config.in_sync().any(|member| member.place.drive != id);
+                let Some(member) =
+                    config.members.iter_mut().find(|member| member.place.drive == id && member.in_sync())
+                else {
                     continue;
                 };
                 if !others {
                     last += 1;
                     continue;
                 }
-                m.state = MemberState::Stale;
-                c.number = c.number.next();
+                member.state = MemberState::Stale;
+                config.number = config.number.next();
                 stale += 1;
-                changes.insert(chunk, c);
+                changes.insert(chunk, config);
             }
             let changed: Vec<ChunkIndex> = changes.keys().copied().collect();
             self.set_chunks(at, branch, &changes);
             if !changed.is_empty() {
                 let chunks = u32::try_from(changed.len()).expect("chunk indexes are 32 bits");
                 self.log_stale(at, branch, id, chunks, ChangeCause::Reported);
-                self.touch(Touch::Chunks(branch, changed));
+                self.record_change(Change::Chunks(branch, changed));
             }
         }
-        self.mark(Key::Drive(id));
-        self.touch(Touch::Nodes);
-        self.log(at, EventKind::DriveStranger { drive: id, node, stale, last });
+        self.mark_dirty(Key::Drive(id));
+        self.record_change(Change::Nodes);
+        self.log_event(at, EventKind::DriveStranger { drive: id, node, stale, last });
     }
 
     fn apply_drive_down(&mut self, at: u64, id: DriveId, seen: u64) -> bool {
@@ -401,9 +411,9 @@ impl MetaState {
         drive.down = Some(at);
         drive.changes += 1;
         let node = drive.node;
-        self.mark(Key::Drive(id));
-        self.touch(Touch::Nodes);
-        self.log(at, EventKind::DriveDown { drive: id, node });
+        self.mark_dirty(Key::Drive(id));
+        self.record_change(Change::Nodes);
+        self.log_event(at, EventKind::DriveDown { drive: id, node });
         true
     }
 
@@ -415,9 +425,9 @@ impl MetaState {
         let Some(since) = drive.down.take() else { return false };
         drive.changes += 1;
         let node = drive.node;
-        self.mark(Key::Drive(id));
-        self.touch(Touch::Nodes);
-        self.log(at, EventKind::DriveUp { drive: id, node, down_ms: at.saturating_sub(since) });
+        self.mark_dirty(Key::Drive(id));
+        self.record_change(Change::Nodes);
+        self.log_event(at, EventKind::DriveUp { drive: id, node, down_ms: at.saturating_sub(since) });
         true
     }
 
@@ -429,8 +439,8 @@ impl MetaState {
         drive.changes += 1;
         drive.fill = fill.map(|f| (f, at));
         let node = drive.node;
-        self.mark(Key::Drive(id));
-        self.log(at, EventKind::DriveFill { drive: id, node, fill, percent });
+        self.mark_dirty(Key::Drive(id));
+        self.log_event(at, EventKind::DriveFill { drive: id, node, fill, percent });
         true
     }
 
@@ -438,9 +448,9 @@ impl MetaState {
         let drive = self.drives.get_mut(&id).ok_or_else(|| no_drive(id))?;
         if drive.retired != retire {
             drive.retired = retire;
-            self.mark(Key::Drive(id));
-            self.touch(Touch::Nodes);
-            self.log(at, EventKind::DriveRetired { drive: id, retire });
+            self.mark_dirty(Key::Drive(id));
+            self.record_change(Change::Nodes);
+            self.log_event(at, EventKind::DriveRetired { drive: id, retire });
         }
         let kind = JobKind::DrainDrive { drive: id };
         if retire {
@@ -467,32 +477,32 @@ impl MetaState {
     fn remove_drive(&mut self, at: u64, id: DriveId) {
         self.end_move(at, JobKind::DrainDrive { drive: id }, JobState::Done);
         self.forget_garbage(id);
-        self.forget_owed_to(id);
-        self.forget_told(id);
+        self.drop_drive_lists(id);
+        self.forget_inventory(id);
         self.drives.remove(&id);
-        self.mark(Key::Drive(id));
+        self.mark_dirty(Key::Drive(id));
         self.removed.insert(id, at);
-        self.mark(Key::Removed(id));
-        self.touch(Touch::Nodes);
-        self.log(at, EventKind::DriveRemoved { drive: id });
-        self.look_again(at);
+        self.mark_dirty(Key::Removed(id));
+        self.record_change(Change::Nodes);
+        self.log_event(at, EventKind::DriveRemoved { drive: id });
+        self.retry_unfreeze(at);
     }
 }
 
-/// The newest opening is confirmed. Those before it that were never confirmed are known from now on too: what was said
-/// for one of them and comes late must not look like a drive that was rolled back.
-pub(crate) fn confirm(drive: &mut Drive, told: &[OpenId]) {
-    for opening in told {
-        if !drive.openings.contains(opening) {
-            drive.openings.push(*opening);
+/// Confirms the newest mount and records the earlier ones too. A delayed message from an earlier, unconfirmed
+/// mount would otherwise look like a rolled-back drive.
+pub(crate) fn confirm_mounts(drive: &mut Drive, mounts: &[OpenId]) {
+    for mount in mounts {
+        if !drive.openings.contains(mount) {
+            drive.openings.push(*mount);
         }
     }
-    let over = drive.openings.len().saturating_sub(OPENINGS_MAX);
-    drive.openings.drain(..over);
+    let excess = drive.openings.len().saturating_sub(MOUNTS_MAX);
+    drive.openings.drain(..excess);
 }
 
 impl MetaState {
-    /// It was taken out of the cluster.
+    /// Returns whether the drive was removed from the cluster.
     #[must_use]
     pub fn was_removed(&self, drive: DriveId) -> bool {
         self.removed.contains_key(&drive)

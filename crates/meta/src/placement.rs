@@ -1,61 +1,70 @@
-//! Where replicas go. Pure: drives with their free space and load in, a plan out.
+//! Chooses drives for replicas. This is a pure function of the candidate drives' free space and load.
 //!
-//! Replicas of a chunk lie on distinct nodes, in distinct zones too where enough zones are labelled.
-//! Only few sets of nodes are used (copysets): with every combination of a large cluster's nodes in use,
-//! the loss of any three nodes would hit some chunk. The sets are windows on two rings, in which nodes
-//! stand in an order of their own that a node's coming or going disturbs only near its place. Among the
-//! sets, the one whose fullest drive has most free space per replica is next.
+//! The replicas of a chunk go on distinct nodes, and in distinct zones if there are enough zones.
 //!
-//! Neighbouring chunks lie together, a few GiB of them: the fewer drives the writes of a session go to, the more of them
-//! share a journal batch, a message and a wake-up (docs/decisions/0009). A large volume is spread all the same.
+//! Only a small number of node combinations, the *copysets*, is used. If a large cluster used every
+//! combination, any three simultaneous node failures would lose some chunk. The copysets are sliding windows
+//! over two rings of nodes in hash order, so adding or removing a node changes only the copysets near it. The
+//! next chunk goes to the copyset whose fullest drive has the most free space per replica.
+//!
+//! Adjacent chunks share their drives in runs of a few GiB. When a session writes to fewer drives, more
+//! writes share a journal batch, a message and a wake-up (`docs/decisions/0009-adjacent-chunk-placement.md`).
+//! A large volume is still spread over the cluster.
 
 use crate::command::Plan;
 use proto::{DriveId, NodeId};
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
-/// Rings of nodes; each gives a node (2 * copies - 2) neighbours.
+/// The number of rings. Each ring gives a node `2 * copies - 2` neighbors.
 const RINGS: u64 = 2;
-/// Bytes of neighbouring chunks that lie on the same drives; no more than this part of what the fullest drive has free.
-const RUN: u64 = 4 << 30;
+/// The maximum size of a run of adjacent chunks on the same drives.
+const RUN_BYTES: u64 = 4 << 30;
+/// A run is also limited to `1 / RUN_SHARE` of the free space of the fullest drive.
 const RUN_SHARE: u64 = 4;
 
-/// A drive that takes new replicas.
+/// A drive that accepts new replicas.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Candidate {
+    /// The drive's ID.
     pub drive: DriveId,
+    /// The node that contains the drive.
     pub node: NodeId,
-    /// Empty: none.
+    /// The node's zone. Empty if none is set.
     pub zone: String,
-    /// Bytes.
+    /// Free space in bytes.
     pub free: u64,
-    /// Replicas there already.
+    /// The number of replicas already on the drive.
     pub load: u64,
 }
 impl Candidate {
-    /// Free bytes per replica, with one more: the drive with most is next.
+    /// Returns the free bytes per replica if one more were added. The drive with the highest score is
+    /// preferred.
     pub(crate) fn score(&self) -> u64 {
         self.score_with(0)
     }
-    /// The same when it has got so many.
+    /// Returns the score that the drive would have after receiving `more` replicas.
     pub(crate) fn score_with(&self, more: u64) -> u64 {
         self.free / (self.load + more + 1)
     }
 }
 
-/// Fewer failure domains than copies.
+/// There are fewer usable nodes than copies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TooFew {
+    /// The number of nodes with a usable drive.
     pub have: u32,
 }
 
+/// Places replicas on a set of candidate drives, and accounts for the load that it adds.
 #[derive(Clone, Debug)]
 pub struct Placer {
     candidates: Vec<Candidate>,
-    /// By node, indexes of its drives.
+    /// For each node, the indexes of its drives in `candidates`.
     nodes: BTreeMap<NodeId, Vec<usize>>,
 }
 
 impl Placer {
+    /// Creates a placer. The order of the candidates does not affect the result.
     #[must_use]
     pub fn new(mut candidates: Vec<Candidate>) -> Placer {
         candidates.sort_by_key(|c| (c.node, c.drive));
@@ -71,16 +80,17 @@ impl Placer {
         self.nodes.get(&node).and_then(|d| d.first()).map_or("", |i| &self.candidates[*i].zone)
     }
 
-    /// Zones count as failure domains if all nodes have one and there are enough of them.
-    fn zones_count(&self, copies: u8) -> bool {
+    /// Returns whether zones serve as failure domains: every node has one, and there are at least `copies`
+    /// zones.
+    fn use_zones(&self, copies: u8) -> bool {
         let zones: BTreeSet<&str> = self.nodes.keys().map(|n| self.zone(*n)).collect();
         !zones.contains("") && zones.len() >= usize::from(copies)
     }
 
-    /// The sets of nodes that may hold a chunk together.
+    /// Returns the copysets: the sorted sets of nodes that may store a chunk together.
     #[must_use]
     pub fn sets(&self, copies: u8) -> BTreeSet<Vec<NodeId>> {
-        let zoned = self.zones_count(copies);
+        let zoned = self.use_zones(copies);
         let mut sets = BTreeSet::new();
         for ring in 0..RINGS {
             let mut order: Vec<NodeId> = self.nodes.keys().copied().collect();
@@ -102,16 +112,18 @@ impl Placer {
         sets
     }
 
-    /// Chunks of this length that lie together.
+    /// Returns the number of adjacent chunks that share their drives.
     fn run(&self, chunk_bytes: u64) -> usize {
         let free = self.candidates.iter().map(|c| c.free).min().unwrap_or(0);
-        usize::try_from(RUN.min(free / RUN_SHARE) / chunk_bytes).unwrap_or(1).max(1)
+        usize::try_from(RUN_BYTES.min(free / RUN_SHARE) / chunk_bytes).unwrap_or(1).max(1)
     }
 
-    /// Drives for so many new chunks of a length; the first of each on the preferred node, if it has a drive.
+    /// Places `chunks` new chunks. Each chunk's first replica goes on node `prefer`, if that node has a
+    /// candidate drive.
     ///
     /// # Errors
-    /// Fewer usable nodes than copies.
+    ///
+    /// Fails if there are fewer usable nodes than copies.
     pub fn plan(
         &mut self,
         copies: u8,
@@ -134,15 +146,15 @@ impl Placer {
         let mut plan = Plan::default();
         let mut numbers: BTreeMap<u16, u16> = BTreeMap::new();
         while plan.chunks.len() < chunks as usize {
-            let (noted, std::cmp::Reverse(i)) = heap.pop().expect("there is a set, and each is put back");
+            let (queued_score, std::cmp::Reverse(i)) = heap.pop().expect("every popped group is pushed back");
             let group = &groups[usize::from(i)];
             let now = self.group_score(group);
-            if now < noted {
-                // Its drives were used by another set meanwhile.
+            if now < queued_score {
+                // Another group has added load to these drives since the score was computed.
                 heap.push((now, std::cmp::Reverse(i)));
                 continue;
             }
-            let next = u16::try_from(plan.groups.len()).expect("at most as many as groups");
+            let next = u16::try_from(plan.groups.len()).expect("the group count fits in u16");
             let number = *numbers.entry(i).or_insert(next);
             if number == next {
                 plan.groups.push(group.iter().map(|c| self.candidates[*c].drive).collect());
@@ -157,11 +169,12 @@ impl Placer {
         Ok(plan)
     }
 
-    /// As `plan`, but a chunk goes where the one that it is made of lies, if all of that takes replicas: `like` are the
-    /// drives of the source's first chunks, in their order.
+    /// Like [`Placer::plan`], but puts each chunk on the same drives as the corresponding chunk of a parent,
+    /// if they are all candidates. `like` lists the parent's drives for each chunk.
     ///
     /// # Errors
-    /// Fewer usable nodes than copies, and a chunk that cannot lie where its source does.
+    ///
+    /// Fails if a chunk cannot follow its parent and there are fewer usable nodes than copies.
     pub fn plan_like(
         &mut self,
         copies: u8,
@@ -172,14 +185,15 @@ impl Placer {
     ) -> Result<Plan, TooFew> {
         let mut plan = Plan::default();
         let mut numbers: BTreeMap<Vec<DriveId>, u16> = BTreeMap::new();
-        // Half of the numbers are left for what is placed anew.
+        // Reserve half of the group numbers for chunks that are placed independently.
         let most = usize::from(u16::MAX / 2);
-        let homes: BTreeMap<DriveId, NodeId> = self.candidates.iter().map(|c| (c.drive, c.node)).collect();
+        let locations: BTreeMap<DriveId, NodeId> =
+            self.candidates.iter().map(|c| (c.drive, c.node)).collect();
         let mut beside: Vec<Option<u16>> = Vec::with_capacity(chunks as usize);
         for i in 0..chunks as usize {
-            let group = like.get(i).and_then(|drives| same_place(&homes, copies, drives, prefer));
+            let group = like.get(i).and_then(|drives| same_drives(&locations, copies, drives, prefer));
             let number = group.and_then(|group| {
-                let next = u16::try_from(plan.groups.len()).expect("at most half of the numbers");
+                let next = u16::try_from(plan.groups.len()).expect("limited to half of the u16 range");
                 if let Some(n) = numbers.get(&group) {
                     return Some(*n);
                 }
@@ -192,20 +206,23 @@ impl Placer {
             beside.push(number);
         }
         let rest = beside.iter().filter(|n| n.is_none()).count();
-        let anew = match u32::try_from(rest).expect("at most all chunks") {
+        let fresh = match u32::try_from(rest).expect("the chunk count fits in u32") {
             0 => Plan::default(),
             n => self.plan(copies, n, chunk_bytes, prefer)?,
         };
-        let first = u16::try_from(plan.groups.len()).expect("at most half of the numbers");
+        let first = u16::try_from(plan.groups.len()).expect("limited to half of the u16 range");
         let room = u16::MAX - first;
-        plan.groups.extend(anew.groups.into_iter().take(usize::from(room)));
-        let mut anew_chunks = anew.chunks.into_iter().map(|n| first + n % room);
-        plan.chunks =
-            beside.into_iter().map(|n| n.or_else(|| anew_chunks.next()).expect("one for each")).collect();
+        plan.groups.extend(fresh.groups.into_iter().take(usize::from(room)));
+        let mut anew_chunks = fresh.chunks.into_iter().map(|n| first + n % room);
+        plan.chunks = beside
+            .into_iter()
+            .map(|n| n.or_else(|| anew_chunks.next()).expect("one placement per remaining chunk"))
+            .collect();
         Ok(plan)
     }
 
-    /// Per set of nodes, sets of drives: the k-th of each node, so that these stay few too.
+    /// Expands copysets into groups of drives. Group `k` takes drive `k` of each node, which keeps the number
+    /// of drive combinations small too.
     fn groups(&self, sets: &[Vec<NodeId>]) -> Vec<Vec<usize>> {
         let mut groups = Vec::new();
         for set in sets {
@@ -219,20 +236,23 @@ impl Placer {
         groups
     }
 
-    /// The fullest drive's score, then all together. Both only fall while a plan is made.
+    /// Returns the lowest score in the group, and the sum of the scores as a tie-breaker. Both only decrease
+    /// during planning, which lets `plan` update its heap lazily.
     fn group_score(&self, group: &[usize]) -> (u64, u64) {
         let scores = || group.iter().map(|c| self.candidates[*c].score());
         (scores().min().unwrap_or(0), scores().fold(0, u64::saturating_add))
     }
 
-    /// A drive for one more replica of a chunk whose other replicas lie on these nodes: apart from them
-    /// all, and from their zones if that can be; with them one of the sets, if that can be. Not one of `not`.
+    /// Chooses a drive for one more replica of a chunk whose other replicas are on the nodes `others`.
+    ///
+    /// The drive is on none of those nodes and is not in `excluded`. In order of priority, it is outside
+    /// `zones`, completes a copyset, and has the best score.
     pub fn one_more_of(
         &mut self,
         sets: &BTreeSet<Vec<NodeId>>,
         others: &[NodeId],
         zones: &[String],
-        not: &[DriveId],
+        excluded: &[DriveId],
     ) -> Option<DriveId> {
         let neighbours: BTreeSet<NodeId> = sets
             .iter()
@@ -243,7 +263,7 @@ impl Placer {
         let best = self
             .candidates
             .iter_mut()
-            .filter(|c| !others.contains(&c.node) && !not.contains(&c.drive))
+            .filter(|c| !others.contains(&c.node) && !excluded.contains(&c.drive))
             .max_by_key(|c| {
                 let apart = c.zone.is_empty() || !zones.contains(&c.zone);
                 (apart, neighbours.contains(&c.node), c.score(), std::cmp::Reverse(c.drive))
@@ -252,32 +272,33 @@ impl Placer {
         Some(best.drive)
     }
 
-    /// True if a drive on another node is to be had.
+    /// Returns whether a `usable` candidate exists on a node that is not in `others`.
     pub fn has_room(&self, others: &[NodeId], usable: impl Fn(DriveId) -> bool) -> bool {
         self.candidates.iter().any(|c| !others.contains(&c.node) && usable(c.drive))
     }
 }
 
-/// As many of these drives as there shall be copies, on nodes apart, the preferred node's first.
-fn same_place(
-    takers: &BTreeMap<DriveId, NodeId>,
+/// Selects `copies` of the given drives on distinct nodes, with the preferred node first. Returns `None` if
+/// there are too few, or if any of the drives is not a candidate.
+fn same_drives(
+    candidates: &BTreeMap<DriveId, NodeId>,
     copies: u8,
     drives: &[DriveId],
     prefer: Option<NodeId>,
 ) -> Option<Vec<DriveId>> {
-    let mut homes: Vec<(NodeId, DriveId)> = Vec::new();
+    let mut locations: Vec<(NodeId, DriveId)> = Vec::new();
     for drive in drives {
-        let node = *takers.get(drive)?;
-        if !homes.iter().any(|(n, _)| *n == node) {
-            homes.push((node, *drive));
+        let node = *candidates.get(drive)?;
+        if !locations.iter().any(|(n, _)| *n == node) {
+            locations.push((node, *drive));
         }
     }
-    homes.sort_by_key(|(n, _)| Some(*n) != prefer);
-    homes.truncate(usize::from(copies));
-    (homes.len() == usize::from(copies)).then(|| homes.into_iter().map(|(_, d)| d).collect())
+    locations.sort_by_key(|(n, _)| Some(*n) != prefer);
+    locations.truncate(usize::from(copies));
+    (locations.len() == usize::from(copies)).then(|| locations.into_iter().map(|(_, d)| d).collect())
 }
 
-/// A fixed scramble: the order of a ring.
+/// Hashes a node ID to its position in a ring (the SplitMix64 finalizer). Changing this changes all copysets.
 fn mix(ring: u64, n: u64) -> u64 {
     let mut x = n.wrapping_add(ring.wrapping_mul(0x9e37_79b9_7f4a_7c15)).wrapping_add(0x2545_f491_4f6c_dd1d);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -303,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn too_few_nodes_are_refused_with_their_number() {
+    fn too_few_nodes_is_an_error_with_the_node_count() {
         assert_eq!(Placer::new(cluster(2)).plan(3, 1, GIB, None), Err(TooFew { have: 2 }));
         assert_eq!(Placer::new(vec![]).plan(1, 1, GIB, None), Err(TooFew { have: 0 }));
         let one_node = vec![candidate(1, 1, "", GIB), candidate(1, 2, "", GIB), candidate(1, 3, "", GIB)];
@@ -324,19 +345,19 @@ mod tests {
         assert_eq!(count.values().sum::<u32>(), 1800);
         let (roomy, other) = (count[&NodeId(6)], count[&NodeId(1)]);
         assert!(roomy > other * 5 / 4, "the drive with twice the space holds more: {count:?}");
-        assert!(count.values().all(|c| *c > 150), "and everyone holds some: {count:?}");
+        assert!(count.values().all(|c| *c > 150), "every node holds some: {count:?}");
     }
 
     #[test]
-    fn neighbouring_chunks_lie_together_and_a_large_volume_is_spread() {
+    fn adjacent_chunks_share_drives_and_large_volumes_are_spread() {
         let sets = |plan: &Plan| plan.chunks.chunk_by(|a, b| a == b).map(<[u16]>::len).collect::<Vec<_>>();
         let small = Placer::new(cluster(7)).plan(3, 8, GIB / 4, None).unwrap();
         assert_eq!((sets(&small), small.groups.len()), (vec![8], 1), "2 GiB on three drives");
         let large = Placer::new(cluster(7)).plan(3, 400, GIB / 4, None).unwrap();
         assert!(sets(&large).iter().all(|run| run % 16 == 0), "4 GiB at a time: {:?}", sets(&large));
         let on: BTreeSet<DriveId> = large.groups.iter().flatten().copied().collect();
-        assert_eq!(on.len(), 7, "100 GiB lie everywhere");
-        // Little room: no more than a quarter of it at once, and a chunk at least.
+        assert_eq!(on.len(), 7, "100 GiB use all drives");
+        // With little free space, a run is at most a quarter of it, but at least one chunk.
         let mut little = cluster(7);
         little[3].free = 2 * GIB;
         let plan = Placer::new(little.clone()).plan(3, 20, GIB / 4, None).unwrap();
@@ -350,13 +371,13 @@ mod tests {
         let all = cluster(9);
         let plan = Placer::new(all.clone()).plan(3, 100, GIB, Some(NodeId(4))).unwrap();
         assert!(plan.groups.iter().all(|g| node_of(&all, g[0]) == NodeId(4)));
-        assert!(plan.groups.len() >= 2, "with more than one pair of others");
+        assert!(plan.groups.len() >= 2, "more than one copyset is used");
         let without = Placer::new(all).plan(3, 100, GIB, Some(NodeId(77))).unwrap();
-        assert_eq!(without.chunks.len(), 100, "a node that takes none is no reason to refuse");
+        assert_eq!(without.chunks.len(), 100, "an unusable preferred node is ignored");
     }
 
     #[test]
-    fn sets_of_nodes_stay_few_and_a_new_node_disturbs_few() {
+    fn copysets_are_few_and_stable_when_a_node_is_added() {
         let before = Placer::new(cluster(100)).sets(3);
         assert!(before.len() <= 200, "{}", before.len());
         let after = Placer::new(cluster(101)).sets(3);
@@ -364,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replacement_keeps_to_the_sets() {
+    fn a_replacement_completes_a_copyset() {
         let all = cluster(20);
         let sets = Placer::new(all.clone()).sets(3);
         for set in &sets {
@@ -378,14 +399,14 @@ mod tests {
         let sets = three.sets(3);
         let all = [NodeId(1), NodeId(2), NodeId(3)];
         assert_eq!(three.one_more_of(&sets, &all, &[], &[]), None);
-        assert_eq!(three.one_more_of(&sets, &all[..2], &[], &[DriveId(3)]), None, "not that drive again");
+        assert_eq!(three.one_more_of(&sets, &all[..2], &[], &[DriveId(3)]), None, "the drive is excluded");
         assert!(!three.has_room(&all, |_| true) && three.has_room(&all[..2], |_| true));
     }
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
-        fn every_chunk_has_its_copies_on_nodes_and_zones_apart(
+        fn replicas_are_on_distinct_nodes_and_zones(
             drives in prop::collection::vec((1..12u32, 0..4u8, 1..100u64), 1..40),
             copies in 1..=5u8, chunks in 1..40u32, prefer in prop::option::of(1..12u32),
         ) {

@@ -1,20 +1,25 @@
-//! Desired minus actual = commands. On the leader only; everything it proposes names what it saw.
+//! The planner compares the desired state with the actual state, and proposes commands that close the gap.
 //!
-//! Desired: every branch with work to be done has a session; every chunk has its copies on drives that
-//! are not out; nothing more. A drive is *out* when it is retired, its node is drained, it was rolled
-//! back, has failed, or has been down for longer than `down_out`. When more than a third of the nodes are down,
-//! that is taken for a fault of something else (`steady`): nothing is placed anew for drives that are down.
+//! In the desired state, every branch with pending work has a session, and every chunk has exactly its number
+//! of copies on drives that are not *out*. A drive is out if it or its node is being drained, it was rolled
+//! back, it has failed, or it has been down for longer than `down_out`. During a mass failure, being down or
+//! failed does not make a drive out.
+//!
+//! Branches are queued when the change log mentions them, and by a periodic scan. For each one, `plan_branch`
+//! assigns a maintenance session if needed, and then adds or removes replicas according to a
+//! `ChunkAssessment`. The session copies the data. Every command carries the state that the planner saw, so
+//! an outdated plan has no effect.
 
 use crate::balance::Balance;
 use crate::chunks::is_well;
 use crate::command::{Op, PlaceItem, PruneItem};
 use crate::model::{Branch, Phase};
 use crate::placement::Placer;
-use crate::progress::Fillings;
-use crate::requests::homes;
-use crate::service::{OwnKey, Service};
+use crate::progress::ResyncWatchdog;
+use crate::requests::nodes_and_zones;
+use crate::service::{ProposalKey, Service};
 use crate::state::MetaState;
-use crate::touch::Touch;
+use crate::touch::Change;
 use proto::control::SessionKind;
 use proto::limits::MEMBERS_MAX;
 use proto::{
@@ -22,93 +27,102 @@ use proto::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The round over all branches that are not well, while there are any, or drives that are down.
-const ROUND: Span = Span::secs(1);
-/// After a time without a leader nodes get so long to come back with it, or `down_out` if that is less.
-const BOOTING: Span = Span::secs(60);
-/// A branch is looked at no more often than this.
-const LOOK_AGAIN: Span = Span::millis(250);
-/// Nor is the queue.
-const LOOK_EVERY: Span = Span::millis(50);
-/// An appointed node that has not attached by then is given up for another.
-const APPOINTED_WAIT: Span = Span::secs(10);
-/// A guest whose node is gone may come back before a maintenance session takes its volume.
+/// The interval between scans, while anything could become due through the passing of time.
+const SCAN_INTERVAL: Span = Span::secs(1);
+/// After a leader change, nodes get this long to return before their drives are out, or `down_out` if that is
+/// shorter.
+const BOOT_GRACE: Span = Span::secs(60);
+/// The minimum interval between plans for one branch.
+const BRANCH_INTERVAL: Span = Span::millis(250);
+/// The minimum interval between passes over the queue.
+const QUEUE_INTERVAL: Span = Span::millis(50);
+/// An assigned node that has not attached within this time is replaced.
+const ASSIGN_TIMEOUT: Span = Span::secs(10);
+/// How long a guest whose node is down may return before a maintenance session takes its volume.
 const GUEST_GRACE: Span = Span::secs(10);
-/// An order that needs a session keeps it wanted for so long.
-const WANTED: Span = Span::secs(60);
-/// Maintenance sessions per node.
-pub(crate) const APPOINTED_MAX: usize = 16;
-/// A drive this full has no extent for a resync: what is left is kept for repairs (a 128th).
+/// How long a request for a session stays in effect.
+const SESSION_DEMAND_TTL: Span = Span::secs(60);
+pub(crate) const ASSIGNED_MAX: usize = 16;
+/// At this usage a drive has no extents left for a resync. The last 1/128 is reserved for repairs.
 const FULL_PERCENT: u64 = 99;
-/// Chunks of one command, replicas to be filled per branch, and branches looked at per round.
+/// The maximum number of chunks in one command.
 const ITEMS_MAX: usize = 256;
-const FILLING_MAX: usize = 256;
+/// The maximum number of chunks of one branch that resync at a time.
+const RESYNCING_MAX: usize = 256;
+/// The maximum number of branches handled in one pass.
 const BRANCHES_MAX: usize = 512;
 
 #[derive(Debug, Default)]
 pub(crate) struct Planner {
+    /// The log index up to which changes have been queued.
     seen: LogIndex,
     started: bool,
-    /// Branches to look at.
+    /// The branches to plan.
     queue: BTreeSet<BranchId>,
-    /// Where the round goes on.
+    /// The branch at which the next scan continues.
     cursor: BranchId,
-    /// When the round over everything is due, and when the queue is.
-    next_round: Time,
-    next_look: Time,
-    looked: BTreeMap<BranchId, Time>,
-    /// Appointments as this leader saw them begin.
+    /// When the next scan is due.
+    next_scan: Time,
+    /// When the next pass over the queue is due.
+    next_check: Time,
+    /// When each branch was last planned, within `BRANCH_INTERVAL`.
+    planned: BTreeMap<BranchId, Time>,
+    /// The current assignments, and when this leader first saw each.
     appointed: BTreeMap<BranchId, (NodeId, Time)>,
-    guest_gone: BTreeMap<BranchId, Time>,
+    /// When each branch's guest session was first seen to be dead.
+    guest_lost_at: BTreeMap<BranchId, Time>,
+    /// The branches for which a request needs a session, and when it asked.
     wanted: BTreeMap<BranchId, Time>,
     pub(crate) balance: Balance,
-    fillings: Fillings,
+    watchdog: ResyncWatchdog,
 }
 
 impl Planner {
-    /// Somebody needs a session of this branch, for an order.
+    /// Requests a session for the branch, on behalf of an administrative request.
     pub(crate) fn want_session(&mut self, branch: BranchId, now: Time) {
         self.wanted.insert(branch, now);
-        self.looked.remove(&branch);
+        self.planned.remove(&branch);
         self.queue.insert(branch);
-        self.next_look = now;
+        self.next_check = now;
     }
-    /// Something is to be done in these.
-    pub(crate) fn look_soon(&mut self, branches: &[BranchId], now: Time) {
+    /// Queues the branches for immediate planning.
+    pub(crate) fn enqueue(&mut self, branches: &[BranchId], now: Time) {
         self.queue.extend(branches);
-        self.next_look = now;
+        self.next_check = now;
     }
-    /// For how long a resync of the branch has come no further, if that is long.
+    /// Returns for how long the branch's resync has made no progress, if it counts as stalled.
     pub(crate) fn stalled(&self, branch: BranchId, now: Time) -> Option<Span> {
-        self.fillings.stalled(branch, now)
+        self.watchdog.stalled(branch, now)
     }
     pub(crate) fn next_wake(&self) -> Time {
-        let look = if self.queue.is_empty() { Time::FAR } else { self.next_look };
-        self.next_round.min(look)
+        let look = if self.queue.is_empty() { Time::FAR } else { self.next_check };
+        self.next_scan.min(look)
     }
 }
 
-/// Which drives are out, and why not.
+/// The condition of all drives at the time of planning.
 #[derive(Clone)]
-pub(crate) struct Outlook {
+pub(crate) struct DriveConditions {
+    /// Drives whose replicas must be rebuilt elsewhere.
     pub(crate) out: BTreeSet<DriveId>,
-    /// Nothing more can be pulled to these.
+    /// Drives that have no space for a resync.
     pub(crate) full: BTreeSet<DriveId>,
     pub(crate) down: BTreeSet<DriveId>,
     pub(crate) mass_failure: bool,
-    /// Of one branch: what is to be filled comes no further, and goes elsewhere.
+    /// Set while planning a branch whose resync has stalled. Its stale replicas are then replaced.
     pub(crate) stalled: bool,
 }
 
 impl Service {
-    pub(crate) fn outlook(&self, state: &MetaState) -> Outlook {
+    pub(crate) fn conditions(&self, state: &MetaState) -> DriveConditions {
         let mass_failure = state.is_mass_failure();
         let long = |since: u64| self.seconds_until_out(state, since) == 0;
         let is_out = |id: &DriveId| {
             let d = &state.drives()[id];
             let node = state.nodes().get(&d.node);
             let emptied = d.retired || d.stranger || node.is_none_or(|n| n.drain);
-            // One that has failed by its node's word is closed, and does not come back by itself.
+            // A drive that its node reports as failed is closed and will not return by itself, so it is out
+            // immediately.
             let failed = self.liveness.drive(d.node, *id).is_some_and(|s| s.failed);
             let gone = d.down.is_some_and(|t| failed || long(t))
                 || node.and_then(|n| n.down).is_some_and(|(t, _)| long(t));
@@ -119,7 +133,7 @@ impl Service {
             used.saturating_mul(100) >= capacity.saturating_mul(FULL_PERCENT) && used > 0
         };
         let drives = || state.drives().keys().copied();
-        Outlook {
+        DriveConditions {
             out: drives().filter(is_out).collect(),
             full: drives().filter(is_full).collect(),
             down: state.drives_down().into_iter().collect(),
@@ -128,13 +142,14 @@ impl Service {
         }
     }
 
-    /// Until what is down since then is placed anew.
+    /// Returns the seconds until a node or drive that went down at `since` (Unix ms) becomes out.
     pub(crate) fn seconds_until_out(&self, state: &MetaState, since: u64) -> u64 {
         let down_out = state.settings().down_out_ms;
-        let due = (state.away_since(since) + down_out).saturating_sub(self.stamp_ms());
-        // Perhaps nobody led for a while, and what seems to be away for long is about to be back with everything else.
-        let led = self.now.since(self.became).as_millis();
-        let booting = down_out.min(BOOTING.as_millis()).saturating_sub(led);
+        let due = (state.down_out_start(since) + down_out).saturating_sub(self.stamp_ms());
+        // After a cluster-wide outage, nodes appear to have been down for long although they are about to
+        // boot.
+        let led = self.now.since(self.leader_since).as_millis();
+        let booting = down_out.min(BOOT_GRACE.as_millis()).saturating_sub(led);
         due.max(booting).div_ceil(1000)
     }
 
@@ -143,59 +158,61 @@ impl Service {
         if self.now < self.planner.next_wake() {
             return;
         }
-        let outlook = self.outlook(state);
-        if self.now >= self.planner.next_round {
-            self.maintain_moves(state, &outlook);
-            self.fill_queue(state, &outlook);
-            self.planner.next_round = Time::FAR;
+        let conditions = self.conditions(state);
+        if self.now >= self.planner.next_scan {
+            self.maintain_moves(state, &conditions);
+            self.fill_queue(state, &conditions);
+            self.planner.next_scan = Time::FAR;
         }
         let mut placer = Placer::new(self.candidates(state, 1));
         let queue: Vec<BranchId> = self.planner.queue.iter().copied().collect();
-        let mut looked = 0;
+        let mut planned = 0;
         for branch in queue {
-            let before = self.planner.looked.get(&branch).copied();
-            let waits = before.is_some_and(|t| self.now < t + LOOK_AGAIN) && !is_awaited(state, branch);
-            if waits || looked == BRANCHES_MAX || self.is_under_way(OwnKey::Branch(branch)) {
+            let before = self.planner.planned.get(&branch).copied();
+            let waits = before.is_some_and(|t| self.now < t + BRANCH_INTERVAL) && !is_awaited(state, branch);
+            if waits || planned == BRANCHES_MAX || self.is_in_flight(ProposalKey::Branch(branch)) {
                 continue;
             }
-            looked += 1;
+            planned += 1;
             self.planner.queue.remove(&branch);
-            self.planner.looked.insert(branch, self.now);
-            self.look_at(state, branch, &outlook, &mut placer);
+            self.planner.planned.insert(branch, self.now);
+            self.plan_branch(state, branch, &conditions, &mut placer);
         }
-        self.planner.next_look = self.now + LOOK_EVERY;
+        self.planner.next_check = self.now + QUEUE_INTERVAL;
         self.forget(state);
         if self.is_busy(state) {
-            self.planner.next_round = self.planner.next_round.min(self.now + ROUND);
+            self.planner.next_scan = self.planner.next_scan.min(self.now + SCAN_INTERVAL);
         }
     }
 
+    /// Queues the branches that changed since the last call, or all branches with pending work if the change
+    /// log is incomplete.
     fn notice_changes(&mut self, state: &MetaState) {
         let first = !std::mem::replace(&mut self.planner.started, true);
         if !first && self.planner.seen == state.applied() {
             return;
         }
         let seen = std::mem::replace(&mut self.planner.seen, state.applied());
-        match state.touched_after(seen).filter(|_| !first) {
+        match state.changes_after(seen).filter(|_| !first) {
             None => {
                 self.planner.queue.extend(&state.index.unwell);
                 self.planner.queue.extend(&state.index.sealing);
                 self.planner.queue.extend(&state.index.unclosed);
                 self.planner.queue.extend(state.index.jobs.keys());
                 self.planner.queue.extend(state.index.appointed.values().flatten());
-                self.planner.next_round = self.now;
+                self.planner.next_scan = self.now;
             }
-            Some(touches) => {
-                for touch in touches {
-                    match touch {
-                        Touch::Branch(b) => {
+            Some(changes) => {
+                for record_change in changes {
+                    match record_change {
+                        Change::Branch(b) => {
                             self.planner.queue.insert(*b);
                             if is_awaited(state, *b) {
-                                self.planner.next_look = self.planner.next_look.min(self.now);
+                                self.planner.next_check = self.planner.next_check.min(self.now);
                             }
                         }
-                        Touch::Nodes | Touch::Settings => {
-                            self.planner.next_round = self.planner.next_round.min(self.now + LOOK_AGAIN);
+                        Change::Nodes | Change::Settings => {
+                            self.planner.next_scan = self.planner.next_scan.min(self.now + BRANCH_INTERVAL);
                         }
                         _ => {}
                     }
@@ -204,11 +221,11 @@ impl Service {
         }
     }
 
-    /// The round: branches that are not well or appointed, and those on drives that are out.
-    fn fill_queue(&mut self, state: &MetaState, outlook: &Outlook) {
+    /// The periodic scan: queues the next `BRANCHES_MAX` branches that may need work, in round-robin order.
+    fn fill_queue(&mut self, state: &MetaState, conditions: &DriveConditions) {
         let from = self.planner.cursor;
         let mut more: BTreeSet<BranchId> = BTreeSet::new();
-        let on_out = outlook.out.iter().filter_map(|d| state.index.uses.get(d)).flat_map(BTreeMap::keys);
+        let on_out = conditions.out.iter().filter_map(|d| state.index.uses.get(d)).flat_map(BTreeMap::keys);
         let appointed = state.index.appointed.values().flatten();
         let gone = state
             .index
@@ -231,7 +248,7 @@ impl Service {
         self.planner.queue.extend(next);
     }
 
-    /// Something may become due by the mere passing of time.
+    /// Returns whether work may become due without any state change, so that scans must continue.
     fn is_busy(&self, state: &MetaState) -> bool {
         !self.planner.wanted.is_empty()
             || !state.index.unwell.is_empty()
@@ -244,148 +261,166 @@ impl Service {
             || state.drives().values().any(|d| d.down.is_some() || d.stranger || d.retired)
     }
 
+    /// Drops bookkeeping that has expired or refers to deleted branches.
     fn forget(&mut self, state: &MetaState) {
         let now = self.now;
         let known = |b: &BranchId| state.branches().contains_key(b);
-        self.planner.wanted.retain(|b, t| known(b) && now.since(*t) < WANTED);
-        let under_way: BTreeSet<OwnKey> = self.own.values().copied().collect();
-        // What is over does not count against its node.
+        self.planner.wanted.retain(|b, t| known(b) && now.since(*t) < SESSION_DEMAND_TTL);
+        let in_flight: BTreeSet<ProposalKey> = self.internal.values().copied().collect();
+        // Assignments that have ended must not count towards their node's load.
         self.planner.appointed.retain(|b, (node, _)| {
             let stands = state.branches().get(b).is_some_and(|r| r.appointed == Some(*node));
-            stands || under_way.contains(&OwnKey::Branch(*b))
+            stands || in_flight.contains(&ProposalKey::Branch(*b))
         });
         self.resyncs.forget(state);
-        self.planner.fillings.forget(state);
-        self.planner.guest_gone.retain(|b, _| known(b));
-        self.planner.looked.retain(|_, t| now < *t + LOOK_AGAIN);
+        self.planner.watchdog.forget(state);
+        self.planner.guest_lost_at.retain(|b, _| known(b));
+        self.planner.planned.retain(|_, t| now < *t + BRANCH_INTERVAL);
     }
 
-    fn look_at(&mut self, state: &MetaState, branch: BranchId, outlook: &Outlook, placer: &mut Placer) {
+    /// Proposes the next step for one branch: clearing or making an assignment, healing, or balancing.
+    fn plan_branch(
+        &mut self,
+        state: &MetaState,
+        branch: BranchId,
+        conditions: &DriveConditions,
+        placer: &mut Placer,
+    ) {
         let Some(row) = state.branches().get(&branch).filter(|_| !state.is_frozen(branch)) else { return };
-        let needed = self.needs_session(state, branch, row, outlook, placer);
-        let served = self.is_served(state, branch, row);
+        let needed = self.needs_session(state, branch, row, conditions, placer);
+        let served = self.serving_session(state, branch, row);
         if !needed {
             let idle = served != Some(SessionKind::Guest) && row.appointed.is_some();
             if idle {
                 let op = Op::Appoint { branch, epoch: row.epoch, node: None };
-                self.propose_own(OwnKey::Branch(branch), op);
+                self.propose_internal(ProposalKey::Branch(branch), op);
             }
             return;
         }
         let Some(kind) = served else {
-            self.planner.fillings.end(branch);
-            return self.appoint(state, branch, row);
+            self.planner.watchdog.end(branch);
+            return self.assign(state, branch, row);
         };
-        let stalled = self.comes_no_further(state, branch, row, outlook);
-        let elsewhere = stalled.then(|| Outlook { stalled, ..outlook.clone() });
-        self.heal(state, branch, row, elsewhere.as_ref().unwrap_or(outlook), placer);
-        if !self.is_under_way(OwnKey::Branch(branch)) {
-            self.shift(state, branch, row);
+        let stalled = self.resync_is_stalled(state, branch, row, conditions);
+        let elsewhere = stalled.then(|| DriveConditions { stalled, ..conditions.clone() });
+        self.heal(state, branch, row, elsewhere.as_ref().unwrap_or(conditions), placer);
+        if !self.is_in_flight(ProposalKey::Branch(branch)) {
+            self.propose_moves(state, branch, row);
         }
-        // Nobody else can take it: another session may get on with what is there.
-        let begins_anew = stalled && kind == SessionKind::Maintenance;
-        if begins_anew && !self.is_under_way(OwnKey::Branch(branch)) {
-            self.appoint(state, branch, row);
+        // If no other drive can take the stalled replicas, a session on another node may make progress.
+        let restart = stalled && kind == SessionKind::Maintenance;
+        if restart && !self.is_in_flight(ProposalKey::Branch(branch)) {
+            self.assign(state, branch, row);
         }
     }
 
-    /// Replicas there could be filled, and for a minute nothing has moved; said once a minute.
-    fn comes_no_further(
+    /// Returns true, at most once a minute, if replicas could be resynced but nothing has progressed for a
+    /// minute.
+    fn resync_is_stalled(
         &mut self,
         state: &MetaState,
         branch: BranchId,
         row: &Branch,
-        outlook: &Outlook,
+        conditions: &DriveConditions,
     ) -> bool {
         let chunks = state.chunks(branch).filter(|_| state.index.unwell.contains(&branch));
         let up = |m: &&Member| !state.drive_down(m.place.drive);
-        let fillable = |c: &Configuration| {
+        let can_resync = |c: &Configuration| {
             c.in_sync().any(|m| up(&m)) && c.members.iter().filter(up).any(|m| m.state == MemberState::Stale)
         };
         let some =
-            !outlook.mass_failure && chunks.is_some_and(|c| c.iter_unwell().any(|(_, c)| fillable(&c)));
-        let said = self.session_status(branch, row).map(|s| (s.resync_left, s.resync_moved));
-        let (Some(chunks), Some((left, moved)), true) = (chunks, said, some) else {
-            self.planner.fillings.end(branch);
+            !conditions.mass_failure && chunks.is_some_and(|c| c.iter_unwell().any(|(_, c)| can_resync(&c)));
+        let reported = self.session_status(branch, row).map(|s| (s.resync_left, s.resync_moved));
+        let (Some(chunks), Some((left, moved)), true) = (chunks, reported, some) else {
+            self.planner.watchdog.end(branch);
             return false;
         };
-        self.planner.fillings.is_stuck(self.now, branch, (left, moved, chunks.unwell()))
+        self.planner.watchdog.should_retry(self.now, branch, (left, moved, chunks.unwell()))
     }
 
-    /// Who serves the branch now: a session whose node is up and runs the same process. A guest that is
-    /// gone counts for a while, and for as long as some node reaches its node.
-    fn is_served(&mut self, state: &MetaState, branch: BranchId, row: &Branch) -> Option<SessionKind> {
+    /// Returns the kind of the branch's live session. A session is live if its node is up and has not
+    /// restarted. A dead guest session still counts during `GUEST_GRACE`, and for as long as any node reaches
+    /// its node.
+    fn serving_session(&mut self, state: &MetaState, branch: BranchId, row: &Branch) -> Option<SessionKind> {
         let session = row.session?;
         let node = state.nodes().get(&session.node);
         let lives = node.is_some_and(|n| n.down.is_none() && n.process <= session.process);
         if lives {
-            self.planner.guest_gone.remove(&branch);
+            self.planner.guest_lost_at.remove(&branch);
             return Some(session.kind);
         }
         if session.kind == SessionKind::Maintenance {
             return None;
         }
         let now = self.now;
-        let since = *self.planner.guest_gone.entry(branch).or_insert(now);
-        let heard = state.node_down(session.node) && self.liveness.is_reached(now, state, session.node);
-        (heard || now.since(since) < GUEST_GRACE).then_some(SessionKind::Guest)
+        let since = *self.planner.guest_lost_at.entry(branch).or_insert(now);
+        let reachable = state.node_down(session.node) && self.liveness.is_reached(now, state, session.node);
+        (reachable || now.since(since) < GUEST_GRACE).then_some(SessionKind::Guest)
     }
 
+    /// Returns whether the branch has work that a session could do now.
     fn needs_session(
         &self,
         state: &MetaState,
         branch: BranchId,
         row: &Branch,
-        outlook: &Outlook,
+        conditions: &DriveConditions,
         placer: &Placer,
     ) -> bool {
         let to_seal = row.sealing.is_some_and(|s| !s.drained) || state.index.unclosed.contains(&branch);
         let job = state.running_job(branch).is_some();
         let ordered = self.planner.wanted.contains_key(&branch)
             || self.planner.balance.wants(branch)
-            || self.wants_mending(state, branch);
+            || self.needs_repair(state, branch);
         if row.pending().is_some() || to_seal || job || ordered {
             return true;
         }
         let Some(chunks) = state.chunks(branch) else { return false };
-        interesting(state, branch, outlook).into_iter().flat_map(|p| chunks.page(p)).any(|(_, c)| {
-            let j = Judged::of(&c, row.class.copies, outlook);
-            let fillable = c.members.iter().any(|m| {
+        pages_to_check(state, branch, conditions).into_iter().flat_map(|p| chunks.page(p)).any(|(_, c)| {
+            let chunk = ChunkAssessment::of(&c, row.class.copies, conditions);
+            let can_resync = c.members.iter().any(|m| {
                 m.state == MemberState::Stale
                     && !state.drive_down(m.place.drive)
-                    && !is_beside(&c, m, outlook)
+                    && !shares_node_with_member(&c, m, conditions)
             });
-            let (kept, _) = homes(state, &j.kept);
+            let (kept, _) = nodes_and_zones(state, &chunk.kept);
             let room = || placer.has_room(&kept, |d| c.member(d).is_none());
-            fillable || j.surplus.is_some() || j.takes.is_some() || (j.missing && j.may_grow() && room())
+            can_resync
+                || chunk.surplus.is_some()
+                || chunk.reassignment.is_some()
+                || (chunk.missing && chunk.may_grow() && room())
         })
     }
 
-    fn appoint(&mut self, state: &MetaState, branch: BranchId, row: &Branch) {
+    /// Assigns a node to run a maintenance session, unless the current assignee still has time to attach.
+    fn assign(&mut self, state: &MetaState, branch: BranchId, row: &Branch) {
         let now = self.now;
         if let Some(node) = row.appointed {
             let known = self.planner.appointed.get(&branch).filter(|(n, _)| *n == node).map(|(_, t)| *t);
             let since = known.unwrap_or(now);
             self.planner.appointed.insert(branch, (node, since));
-            if !state.node_down(node) && now.since(since) < APPOINTED_WAIT {
+            if !state.node_down(node) && now.since(since) < ASSIGN_TIMEOUT {
                 return;
             }
         }
-        let Some(node) = self.appointee(state, branch, row) else { return };
+        let Some(node) = self.choose_assignee(state, branch, row) else { return };
         self.planner.appointed.insert(branch, (node, now));
-        self.propose_own(OwnKey::Branch(branch), Op::Appoint { branch, epoch: row.epoch, node: Some(node) });
+        self.propose_internal(
+            ProposalKey::Branch(branch),
+            Op::Appoint { branch, epoch: row.epoch, node: Some(node) },
+        );
     }
 
-    /// A node that is up, not the one that failed to attach, holding replicas of the branch if possible,
-    /// with the fewest maintenance sessions.
-    fn appointee(&self, state: &MetaState, branch: BranchId, row: &Branch) -> Option<NodeId> {
+    /// Chooses a node that is up, preferring nodes that store the branch and then those with the fewest
+    /// assignments. The current assignee is chosen again only if there is no alternative.
+    fn choose_assignee(&self, state: &MetaState, branch: BranchId, row: &Branch) -> Option<NodeId> {
         let holders: BTreeSet<NodeId> = state
             .drives()
             .iter()
             .filter(|(d, _)| state.index.uses.get(*d).is_some_and(|u| u.contains_key(&branch)))
             .map(|(_, d)| d.node)
             .collect();
-        let asked = |n: &NodeId| {
+        let load = |n: &NodeId| {
             let promised = self.planner.appointed.values().filter(|(p, _)| p == n).count();
             state.index.appointed.get(n).map_or(0, BTreeSet::len).max(promised)
         };
@@ -394,44 +429,54 @@ impl Service {
             .iter()
             .filter(|(n, r)| r.down.is_none() && row.appointed != Some(**n))
             .map(|(n, _)| *n)
-            .filter(|n| asked(n) < APPOINTED_MAX)
-            .min_by_key(|n| (!holders.contains(n), asked(n), *n))
+            .filter(|n| load(n) < ASSIGNED_MAX)
+            .min_by_key(|n| (!holders.contains(n), load(n), *n))
             .or_else(|| row.appointed.filter(|n| !state.node_down(*n)))
     }
 
-    /// Places what is missing and removes what is too much, through the session that is there.
+    /// Proposes removing surplus replicas, or else adding missing ones. The branch must have a session.
     fn heal(
         &mut self,
         state: &MetaState,
         branch: BranchId,
         row: &Branch,
-        outlook: &Outlook,
+        conditions: &DriveConditions,
         placer: &mut Placer,
     ) {
         let Some(chunks) = state.chunks(branch) else { return };
         let copies = row.class.copies;
         let sets = placer.sets(copies);
         let (mut place, mut prune) = (Vec::new(), Vec::new());
-        let mut filling = 0;
-        for page in interesting(state, branch, outlook) {
-            for (chunk, c) in chunks.page(page) {
-                if is_well(&c, copies) && !c.members.iter().any(|m| outlook.out.contains(&m.place.drive)) {
+        let mut resyncing = 0;
+        for page in pages_to_check(state, branch, conditions) {
+            for (chunk, config) in chunks.page(page) {
+                if is_well(&config, copies)
+                    && !config.members.iter().any(|m| conditions.out.contains(&m.place.drive))
+                {
                     continue;
                 }
-                let j = Judged::of(&c, copies, outlook);
-                filling += usize::from(j.filling);
-                if let Some(drive) = j.surplus {
-                    prune.push(PruneItem { chunk, from: c.number, drive });
-                } else if let Some((drive, replaces)) = j.takes.filter(|_| place.len() < ITEMS_MAX) {
-                    place.push(PlaceItem { chunk, from: c.number, drive, replaces });
-                } else if let Some(drive) = j.makes_way.filter(|_| j.missing && !j.can_grow) {
-                    let (kept, _) = homes(state, &j.kept);
-                    if placer.has_room(&kept, |d| c.member(d).is_none()) {
-                        prune.push(PruneItem { chunk, from: c.number, drive });
+                let assessed = ChunkAssessment::of(&config, copies, conditions);
+                resyncing += usize::from(assessed.resyncing);
+                if let Some(drive) = assessed.surplus {
+                    prune.push(PruneItem { chunk, from: config.number, drive });
+                } else if let Some((drive, replaces)) =
+                    assessed.reassignment.filter(|_| place.len() < ITEMS_MAX)
+                {
+                    place.push(PlaceItem { chunk, from: config.number, drive, replaces });
+                } else if let Some(drive) =
+                    assessed.evictable.filter(|_| assessed.missing && !assessed.can_grow)
+                {
+                    let (kept, _) = nodes_and_zones(state, &assessed.kept);
+                    if placer.has_room(&kept, |d| config.member(d).is_none()) {
+                        prune.push(PruneItem { chunk, from: config.number, drive });
                     }
-                } else if j.missing && j.can_grow && filling < FILLING_MAX && place.len() < ITEMS_MAX {
-                    let item = one_more(state, chunk, &c, &j, &sets, placer);
-                    filling += usize::from(item.is_some());
+                } else if assessed.missing
+                    && assessed.can_grow
+                    && resyncing < RESYNCING_MAX
+                    && place.len() < ITEMS_MAX
+                {
+                    let item = place_one(state, chunk, &config, &assessed, &sets, placer);
+                    resyncing += usize::from(item.is_some());
                     place.extend(item);
                 }
             }
@@ -441,14 +486,15 @@ impl Service {
         }
         let epoch = row.epoch;
         if !prune.is_empty() {
-            self.propose_own(OwnKey::Branch(branch), Op::Prune { branch, epoch, items: prune });
+            self.propose_internal(ProposalKey::Branch(branch), Op::Prune { branch, epoch, items: prune });
         } else if !place.is_empty() {
-            self.propose_own(OwnKey::Branch(branch), Op::Place { branch, epoch, items: place });
+            self.propose_internal(ProposalKey::Branch(branch), Op::Place { branch, epoch, items: place });
         }
     }
 }
 
-/// An operator waits for a session that nobody is to open yet: the branch has no records, or a generation is being sealed.
+/// Returns whether an administrator is waiting for a creation or seal that has neither a session nor an
+/// assignee. Such a branch bypasses the rate limits.
 fn is_awaited(state: &MetaState, branch: BranchId) -> bool {
     state.branches().get(&branch).is_some_and(|b| {
         let ordered = b.phase == Phase::Creating || b.sealing.is_some_and(|s| !s.drained);
@@ -456,41 +502,42 @@ fn is_awaited(state: &MetaState, branch: BranchId) -> bool {
     })
 }
 
-/// Where one more replica of a chunk goes.
-fn one_more(
+/// Chooses a drive for one more replica of a chunk.
+fn place_one(
     state: &MetaState,
     chunk: ChunkIndex,
-    c: &Configuration,
-    j: &Judged,
+    config: &Configuration,
+    assessed: &ChunkAssessment,
     sets: &BTreeSet<Vec<NodeId>>,
     placer: &mut Placer,
 ) -> Option<PlaceItem> {
-    let all: Vec<DriveId> = c.members.iter().map(|m| m.place.drive).collect();
-    let (kept, mut zones) = homes(state, &j.kept);
+    let all: Vec<DriveId> = config.members.iter().map(|m| m.place.drive).collect();
+    let (kept, mut zones) = nodes_and_zones(state, &assessed.kept);
     zones.retain(|z| !z.is_empty());
-    // Best on a node that holds none at all; else beside the one that is to go.
-    let (every, _) = homes(state, &all);
+    // Prefer a node without any member. Otherwise use a node whose member is about to be removed.
+    let (every, _) = nodes_and_zones(state, &all);
     let apart = placer.one_more_of(sets, &every, &zones, &all);
     let drive = apart.or_else(|| placer.one_more_of(sets, &kept, &zones, &all))?;
-    // Beside a member that is to go it takes the place of that one.
+    // If the node already has an in-sync member, the new replica replaces that one.
     let node = state.drives().get(&drive)?.node;
-    let beside = c.members.iter().find(|m| m.state == MemberState::InSync && m.place.node == node);
-    let replaces = beside.map(|m| m.place.drive).or(j.victim);
-    Some(PlaceItem { chunk, from: c.number, drive, replaces })
+    let beside = config.members.iter().find(|m| m.state == MemberState::InSync && m.place.node == node);
+    let replaces = beside.map(|m| m.place.drive).or(assessed.victim);
+    Some(PlaceItem { chunk, from: config.number, drive, replaces })
 }
 
-/// Its node has the chunk, on another drive, and that one stays: two drives of one node are lost together.
-fn is_beside(c: &Configuration, m: &Member, outlook: &Outlook) -> bool {
-    c.members.iter().any(|o| {
+/// Returns whether the member's node has another in-sync replica of the chunk that stays. Two replicas on one
+/// node count as one copy, because they fail together.
+fn shares_node_with_member(config: &Configuration, m: &Member, conditions: &DriveConditions) -> bool {
+    config.members.iter().any(|o| {
         let (other, stays) = (o.place.drive, o.state == MemberState::InSync);
-        stays && o.place.node == m.place.node && other != m.place.drive && !outlook.out.contains(&other)
+        stays && o.place.node == m.place.node && other != m.place.drive && !conditions.out.contains(&other)
     })
 }
 
-/// Pages that may hold a chunk with something to do.
-fn interesting(state: &MetaState, branch: BranchId, outlook: &Outlook) -> Vec<u32> {
+/// Returns the pages that have an unhealthy chunk or a replica on a drive that is out.
+fn pages_to_check(state: &MetaState, branch: BranchId, conditions: &DriveConditions) -> Vec<u32> {
     let Some(chunks) = state.chunks(branch) else { return Vec::new() };
-    let out: Vec<DriveId> = outlook
+    let out: Vec<DriveId> = conditions
         .out
         .iter()
         .copied()
@@ -501,83 +548,87 @@ fn interesting(state: &MetaState, branch: BranchId, outlook: &Outlook) -> Vec<u3
         .collect()
 }
 
-/// What the planner thinks of one chunk.
-pub(crate) struct Judged {
-    /// A member that can be removed: as many others as there shall be are in-sync.
+/// The planner's assessment of one chunk.
+pub(crate) struct ChunkAssessment {
+    /// A member that can be removed, because `copies` others are in-sync.
     surplus: Option<DriveId>,
-    /// Fewer than `copies` members are in-sync or on the way to it, on drives that are not out.
+    /// Fewer than `copies` members are in-sync or resyncing on drives that are not out.
     pub(crate) missing: bool,
-    /// A member is being filled, or waits for its drive.
-    filling: bool,
+    /// A member is resyncing, or waiting for its drive to return.
+    resyncing: bool,
+    /// The configuration has a free slot for another member.
     can_grow: bool,
-    /// Where there are as many members as there may be: a stale one that will not be filled, and goes for another.
-    makes_way: Option<DriveId>,
-    /// Members that stay.
+    /// A stale member that cannot be resynced. It is removed if its slot is needed.
+    evictable: Option<DriveId>,
+    /// The drives of the members that stay.
     pub(crate) kept: Vec<DriveId>,
-    /// A member that takes a place, and whose: one that is being filled the place of an in-sync one that is to go; or one that
-    /// leaves its own again, for what was to come instead does not, and its drive is in use.
-    pub(crate) takes: Option<(DriveId, Option<DriveId>)>,
-    /// The in-sync member that a new one would replace.
+    /// An existing member to reassign, and the member that it replaces. Either a resyncing member replaces an
+    /// in-sync one on a drive that is out, or a leaving member stays because its replacement failed and its
+    /// own drive is usable.
+    pub(crate) reassignment: Option<(DriveId, Option<DriveId>)>,
+    /// The in-sync member that a new replica would replace.
     victim: Option<DriveId>,
 }
 
-impl Judged {
-    pub(crate) fn of(c: &Configuration, copies: u8, outlook: &Outlook) -> Judged {
+impl ChunkAssessment {
+    pub(crate) fn of(config: &Configuration, copies: u8, conditions: &DriveConditions) -> ChunkAssessment {
         let copies = usize::from(copies);
-        let is_out = |m: &Member| outlook.out.contains(&m.place.drive);
-        // One that is to be filled and cannot be is as good as none.
+        let is_out = |m: &Member| conditions.out.contains(&m.place.drive);
+        // A stale member that cannot be resynced does not count as a copy.
         let hopeless = |m: &Member| {
-            let lost = is_out(m) || outlook.full.contains(&m.place.drive) || outlook.stalled;
-            m.state == MemberState::Stale && (lost || is_beside(c, m, outlook))
+            let lost = is_out(m) || conditions.full.contains(&m.place.drive) || conditions.stalled;
+            m.state == MemberState::Stale && (lost || shares_node_with_member(config, m, conditions))
         };
         let keeps = |m: &&Member| m.state != MemberState::Leaving && !is_out(m) && !hopeless(m);
-        let kept: Vec<DriveId> = c.members.iter().filter(keeps).map(|m| m.place.drive).collect();
-        let good = c.members.iter().filter(keeps).filter(|m| m.state == MemberState::InSync).count();
-        let filling = c.members.iter().filter(keeps).any(|m| m.state == MemberState::Stale);
-        // Who goes first: on drives that are out, those that leave, stale ones, the newest.
+        let kept: Vec<DriveId> = config.members.iter().filter(keeps).map(|m| m.place.drive).collect();
+        let good = config.members.iter().filter(keeps).filter(|m| m.state == MemberState::InSync).count();
+        let resyncing = config.members.iter().filter(keeps).any(|m| m.state == MemberState::Stale);
+        // Order of removal: members on drives that are out, then stale or leaving members, then the newest.
         let rank = |m: &&Member| (is_out(m), m.state != MemberState::InSync, m.place.incarnation);
-        let surplus = (c.number.0 > 0 && good >= copies && c.members.len() > copies)
-            .then(|| c.members.iter().max_by_key(rank).map(|m| m.place.drive))
+        let surplus = (config.number.0 > 0 && good >= copies && config.members.len() > copies)
+            .then(|| config.members.iter().max_by_key(rank).map(|m| m.place.drive))
             .flatten();
-        // The newest first: one that was placed last held nothing before, older ones may be all that is left of the chunk
-        // if the ones in-sync are lost.
-        let sound = c
+        // Evict the newest member. It has the least data, whereas an older one could be the last copy if the
+        // in-sync members are lost.
+        let has_live_copy = config.members.iter().any(|m| {
+            m.state == MemberState::InSync && !is_out(m) && !conditions.down.contains(&m.place.drive)
+        });
+        let evictable = config
             .members
             .iter()
-            .any(|m| m.state == MemberState::InSync && !is_out(m) && !outlook.down.contains(&m.place.drive));
-        let makes_way = c
-            .members
-            .iter()
-            .filter(|m| sound && hopeless(m))
+            .filter(|m| has_live_copy && hopeless(m))
             .max_by_key(|m| m.place.incarnation)
             .map(|m| m.place.drive);
-        let missing = c.number.0 > 0 && kept.len() < copies;
+        let missing = config.number.0 > 0 && kept.len() < copies;
         let apart = |m: &&Member| {
-            !c.members.iter().any(|o| kept.contains(&o.place.drive) && o.place.node == m.place.node)
+            !config.members.iter().any(|o| kept.contains(&o.place.drive) && o.place.node == m.place.node)
         };
-        let stays = c
+        let stays = config
             .members
             .iter()
-            .filter(|m| missing && !outlook.stalled && m.state == MemberState::Leaving && !is_out(m))
+            .filter(|m| missing && !conditions.stalled && m.state == MemberState::Leaving && !is_out(m))
             .find(apart)
             .map(|m| (m.place.drive, None));
-        let victim =
-            c.members.iter().find(|m| is_out(m) && m.state == MemberState::InSync).map(|m| m.place.drive);
-        let heir = c.members.iter().filter(keeps).find(|m| m.state == MemberState::Stale);
-        let heir = heir.filter(|_| !missing && victim.is_some()).map(|m| (m.place.drive, victim));
-        Judged {
+        let victim = config
+            .members
+            .iter()
+            .find(|m| is_out(m) && m.state == MemberState::InSync)
+            .map(|m| m.place.drive);
+        let successor = config.members.iter().filter(keeps).find(|m| m.state == MemberState::Stale);
+        let successor = successor.filter(|_| !missing && victim.is_some()).map(|m| (m.place.drive, victim));
+        ChunkAssessment {
             surplus,
             missing,
-            takes: stays.or(heir),
-            filling,
-            can_grow: c.members.len() < MEMBERS_MAX.min(copies + 2),
-            makes_way,
+            reassignment: stays.or(successor),
+            resyncing,
+            can_grow: config.members.len() < MEMBERS_MAX.min(copies + 2),
+            evictable,
             kept,
             victim,
         }
     }
     fn may_grow(&self) -> bool {
-        self.can_grow || self.makes_way.is_some()
+        self.can_grow || self.evictable.is_some()
     }
 }
 
@@ -587,45 +638,46 @@ mod tests {
     use proto::{ConfigNumber, Incarnation, Place};
 
     #[test]
-    fn two_drives_of_one_node_are_no_two_copies() {
+    fn two_drives_of_one_node_count_as_one_copy() {
         let member = |node: u32, drive: u64, state| {
             let place = Place { node: NodeId(node), drive: DriveId(drive), incarnation: Incarnation(drive) };
             Member { place, state }
         };
-        let fine = Outlook {
+        let fine = DriveConditions {
             out: BTreeSet::new(),
             full: BTreeSet::new(),
             down: BTreeSet::new(),
             mass_failure: false,
             stalled: false,
         };
-        let judged = |members| Judged::of(&Configuration { number: ConfigNumber(5), members }, 3, &fine);
+        let assessment =
+            |members| ChunkAssessment::of(&Configuration { number: ConfigNumber(5), members }, 3, &fine);
         let (two, three) = (member(2, 20, MemberState::InSync), member(3, 30, MemberState::InSync));
         let fills = member(1, 11, MemberState::Stale);
-        // It takes the place of the one beside it.
-        let j = judged([member(1, 10, MemberState::Leaving), two, three, fills].into_iter().collect());
+        // The resyncing replica replaces the leaving one on the same node.
+        let j = assessment([member(1, 10, MemberState::Leaving), two, three, fills].into_iter().collect());
         assert_eq!((j.missing, j.surplus, j.kept.len()), (false, None, 3));
-        // The one beside it has come back, and stays.
-        let j = judged([member(1, 10, MemberState::InSync), two, three, fills].into_iter().collect());
+        // The replica on the same node is in-sync again, so the resyncing one is surplus.
+        let j = assessment([member(1, 10, MemberState::InSync), two, three, fills].into_iter().collect());
         assert_eq!((j.missing, j.surplus), (false, Some(DriveId(11))));
-        // ... and a third node is wanted.
-        let j = judged([member(1, 10, MemberState::InSync), two, fills].into_iter().collect());
+        // With replicas on only two nodes, a third node is needed.
+        let j = assessment([member(1, 10, MemberState::InSync), two, fills].into_iter().collect());
         assert!(j.missing && j.can_grow && j.kept == [DriveId(10), DriveId(20)]);
-        // One that was to leave stays instead.
+        // A leaving member stays instead.
         let leaves = member(3, 30, MemberState::Leaving);
-        let j = judged([member(1, 10, MemberState::InSync), two, fills, leaves].into_iter().collect());
-        assert_eq!((j.missing, j.takes), (true, Some((DriveId(30), None))));
-        // One that is being filled is there for the one that is to go.
-        let out = Outlook { out: BTreeSet::from([DriveId(30)]), ..fine.clone() };
+        let j = assessment([member(1, 10, MemberState::InSync), two, fills, leaves].into_iter().collect());
+        assert_eq!((j.missing, j.reassignment), (true, Some((DriveId(30), None))));
+        // A resyncing member replaces the one whose drive is out.
+        let out = DriveConditions { out: BTreeSet::from([DriveId(30)]), ..fine.clone() };
         let all = [two, three, member(1, 10, MemberState::InSync), member(4, 40, MemberState::Stale)];
         let c = Configuration { number: ConfigNumber(5), members: all.into_iter().collect() };
-        let j = Judged::of(&c, 3, &out);
-        assert_eq!((j.missing, j.takes), (false, Some((DriveId(40), Some(DriveId(30))))));
-        // ... also beside it, though that one came back first.
-        let out = Outlook { out: BTreeSet::from([DriveId(10)]), ..fine.clone() };
+        let j = ChunkAssessment::of(&c, 3, &out);
+        assert_eq!((j.missing, j.reassignment), (false, Some((DriveId(40), Some(DriveId(30))))));
+        // That also holds if both are on the same node.
+        let out = DriveConditions { out: BTreeSet::from([DriveId(10)]), ..fine.clone() };
         let all = [member(1, 10, MemberState::InSync), two, three, fills];
         let c = Configuration { number: ConfigNumber(5), members: all.into_iter().collect() };
-        let j = Judged::of(&c, 3, &out);
-        assert_eq!((j.missing, j.takes), (false, Some((DriveId(11), Some(DriveId(10))))));
+        let j = ChunkAssessment::of(&c, 3, &out);
+        assert_eq!((j.missing, j.reassignment), (false, Some((DriveId(11), Some(DriveId(10))))));
     }
 }

@@ -1,25 +1,35 @@
-//! Why an operator's order is refused: what, which object, why, and what to do next.
+//! The errors that administrative requests can return.
+//!
+//! Each refusal has a stable numeric code, an exit code for `blockctl`, and three lines of text: a message, a
+//! cause and a remedy. The texts are in `refusal_text.rs`, and `docs/reference/errors.md` lists the codes.
 
 use crate::name::NameFault;
-use proto::date::show_date;
+use proto::text::{format_date, format_size};
 use proto::{BranchId, ClusterId, DriveId, Epoch, NodeId, VolumeId};
 use serde::{Deserialize, Serialize};
 
-/// Objects that can be missing, or there already.
+/// The kind of object that a refusal is about.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum Noun {
+    /// A volume that is not in the trash.
     Volume,
+    /// A machine that runs blockd.
     Node,
+    /// A drive of a node.
     Drive,
+    /// A snapshot of a volume.
     Snapshot,
+    /// A background job.
     Job,
-    /// A deleted volume.
+    /// A volume in the trash.
     Trashed,
+    /// A snapshot policy.
     Policy,
-    /// A branch on drives that metad does not know.
+    /// A branch that was found on drives after a metadata restore.
     Found,
 }
 impl Noun {
+    /// Returns the term used in messages.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -35,288 +45,189 @@ impl Noun {
     }
 }
 
+/// The reason why an administrative request was refused.
+///
+/// `name` is the name of the object concerned, and sizes are in bytes. Refusals are stored in the response
+/// cache by position, so new variants go at the end.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
 pub enum AdminRefusal {
     // The cluster.
+    /// The cluster has not been initialized.
     NoCluster,
-    ClusterExists {
-        name: String,
-    },
+    /// The cluster is already initialized.
+    ClusterExists { name: String },
+    /// The join token is wrong.
     BadToken,
-    UnknownSetting {
-        key: String,
-        known: Vec<String>,
-    },
-    BadSetting {
-        key: String,
-        value: String,
-        low: String,
-        high: String,
-    },
-    // What was typed.
-    BadName {
-        name: String,
-        fault: NameFault,
-    },
-    BadSize {
-        size: u64,
-        nearest: u64,
-    },
-    BadChunkSize {
-        low: u64,
-        high: u64,
-    },
-    BadCopies {
-        copies: u32,
-        most: u8,
-    },
-    BadMinInSync {
-        min_in_sync: u32,
-        copies: u8,
-    },
+    /// No setting has this key. `known` lists the valid keys.
+    UnknownSetting { key: String, known: Vec<String> },
+    /// The value is malformed, or outside `low..=high`.
+    BadSetting { key: String, value: String, low: String, high: String },
+    // Invalid arguments.
+    /// The name violates the naming rules.
+    BadName { name: String, fault: NameFault },
+    /// The volume size is invalid. `nearest` is the closest valid size.
+    BadSize { size: u64, nearest: u64 },
+    /// The chunk size is not a power of two in `low..=high`.
+    BadChunkSize { low: u64, high: u64 },
+    /// The number of copies is out of range.
+    BadCopies { copies: u32, most: u8 },
+    /// `min_in_sync` is not between 1 and `copies`.
+    BadMinInSync { min_in_sync: u32, copies: u8 },
     // Objects.
-    NotFound {
-        noun: Noun,
-        name: String,
-    },
-    Exists {
-        noun: Noun,
-        name: String,
-    },
+    /// The object does not exist.
+    NotFound { noun: Noun, name: String },
+    /// The name is already in use.
+    Exists { noun: Noun, name: String },
     // Nodes and drives.
-    HoldsReplicas {
-        noun: Noun,
-        name: String,
-        replicas: u64,
-    },
-    NotDrained {
-        noun: Noun,
-        name: String,
-    },
-    HoldsSessions {
-        name: String,
-        sessions: u64,
-    },
-    NodeUp {
-        name: String,
-    },
-    OtherNode {
-        drive: DriveId,
-        node: NodeId,
-        name: String,
-    },
-    DriveRemoved {
-        drive: DriveId,
-    },
-    StrangerDrive {
-        drive: DriveId,
-    },
+    /// The node or drive cannot be removed because it stores replicas.
+    HoldsReplicas { noun: Noun, name: String, replicas: u64 },
+    /// The drive must be drained before it is removed.
+    NotDrained { noun: Noun, name: String },
+    /// The node cannot be removed because it holds sessions.
+    HoldsSessions { name: String, sessions: u64 },
+    /// The node cannot be removed because it is up.
+    NodeUp { name: String },
+    /// The drive is already registered on another node.
+    OtherNode { drive: DriveId, node: NodeId, name: String },
+    /// The drive was removed, and must be reformatted before it is added again.
+    DriveRemoved { drive: DriveId },
+    /// The drive was rolled back or cloned.
+    StrangerDrive { drive: DriveId },
     // Volumes.
-    Attached {
-        name: String,
-        node: NodeId,
-        node_name: String,
-        epoch: Epoch,
-    },
-    NotReady {
-        name: String,
-    },
-    Shrink {
-        name: String,
-        size: u64,
-        to: u64,
-    },
-    /// The volume changed between the look and the order.
-    Changed {
-        name: String,
-    },
-    /// Not so many failure domains with a drive that takes new replicas. `have`/`need` count nodes.
-    TooFewDomains {
-        need: u8,
-        have: u32,
-        nodes: u32,
-        full: u32,
-    },
-    /// A drive of the placement went away meanwhile; the order can be repeated.
+    /// The volume cannot be deleted without force because a guest is attached.
+    Attached { name: String, node: NodeId, node_name: String, epoch: Epoch },
+    /// The volume is being created or grown, or has no session for the request yet.
+    NotReady { name: String },
+    /// The requested size is smaller than the current one, and shrinking was not allowed.
+    Shrink { name: String, size: u64, to: u64 },
+    /// The volume changed between the preparation of the command and its commit.
+    Changed { name: String },
+    /// Too few nodes have a drive that accepts new replicas. `need` and `have` count such nodes, `nodes`
+    /// counts all nodes, and `full` counts drives that are up but accept no replicas.
+    TooFewDomains { need: u8, have: u32, nodes: u32, full: u32 },
+    /// A planned drive became unusable before the command was applied. The request can be retried.
     PlacementOutdated,
-    /// The order may or may not have been carried out: the leader changed meanwhile.
+    /// The leader changed, and the request may or may not have been executed.
     OutcomeUnknown,
-    /// Another state directory is this node already.
+    /// The node is registered with a different state directory, or with a newer process.
     OtherProcess {
         name: String,
         node: NodeId,
-        /// Where the known one is, and the one that asks.
+        /// The registered address.
         known: String,
+        /// The address of the refused process.
         address: String,
+        /// Whether the registered node is up.
         up: bool,
     },
-    /// The node says another cluster's id, or none.
+    /// The node is configured for another cluster, or for none.
     OtherCluster {
         node: NodeId,
-        /// Its word; none: it named no cluster.
+        /// The cluster ID that the node sent, if any.
         said: Option<ClusterId>,
         cluster: ClusterId,
     },
-    // Snapshots. Names are `volume@snapshot`, but of volumes.
-    /// Another seal of the volume is under way.
-    SealBusy {
-        name: String,
-    },
-    /// These were not sealed in time.
-    SealCalledOff {
-        names: Vec<String>,
-    },
-    /// Sessions of these volumes were not heard, or do not serve yet.
-    GroupNotReady {
-        names: Vec<String>,
-    },
-    NotSealed {
-        name: String,
-    },
-    /// It got another name between the look and the order.
-    SnapshotChanged {
-        name: String,
-    },
-    Protected {
-        name: String,
-        until_ms: u64,
-    },
-    /// A protection that is to be made shorter.
-    ProtectedLonger {
-        name: String,
-        until_ms: u64,
-    },
+    // Snapshots. A snapshot's name has the form `volume@snapshot`.
+    /// Another seal of the volume is in progress.
+    SealBusy { name: String },
+    /// The seal of these volumes was aborted.
+    SealCalledOff { names: Vec<String> },
+    /// The sessions of these volumes of a snapshot group are unreachable or not serving yet.
+    GroupNotReady { names: Vec<String> },
+    /// The snapshot is still being sealed.
+    NotSealed { name: String },
+    /// The snapshot was renamed between the preparation of the command and its commit.
+    SnapshotChanged { name: String },
+    /// The snapshot is protected from deletion until the given time (Unix ms).
+    Protected { name: String, until_ms: u64 },
+    /// Shortening the snapshot's protection requires force.
+    ProtectedLonger { name: String, until_ms: u64 },
+    /// The volume cannot be deleted because it has `count` snapshots.
     HasSnapshots {
         name: String,
         count: u64,
-        /// The first ones.
+        /// The names of the oldest few.
         snapshots: Vec<String>,
     },
-    HasClones {
-        name: String,
-        clones: Vec<String>,
-    },
-    TooManySnapshots {
-        name: String,
-        most: u64,
-    },
-    BadGroup {
-        most: u64,
-    },
-    BadLabel {
-        key: String,
-    },
-    /// A clone that is to be smaller than what it is made of.
-    CloneSmaller {
-        name: String,
-        size: u64,
-        to: u64,
-    },
-    /// No replica that lost power stands between it and its guest.
-    NothingInDoubt {
-        name: String,
-    },
-    /// Nothing of it is read from a parent.
-    NotAClone {
-        name: String,
-    },
-    /// It has ended.
-    JobOver {
-        name: String,
-        state: String,
-    },
-    /// The volume's quota allows fewer snapshots than there would be.
-    PolicyConflict {
-        policy: String,
-        name: String,
-        needs: u64,
-        most: u32,
-    },
+    /// The snapshot or volume cannot be deleted because clones depend on it.
+    HasClones { name: String, clones: Vec<String> },
+    /// The volume has reached the system's limit on snapshots.
+    TooManySnapshots { name: String, most: u64 },
+    /// The snapshot group is empty, too large, or lists a volume twice.
+    BadGroup { most: u64 },
+    /// A label is invalid, or there are too many.
+    BadLabel { key: String },
+    /// The requested size `to` of a clone is less than the `size` of its source.
+    CloneSmaller { name: String, size: u64, to: u64 },
+    /// No chunk of the volume is blocked by replicas in doubt, so there is no loss to accept.
+    NothingInDoubt { name: String },
+    /// The volume cannot be flattened because it has no parent link.
+    NotAClone { name: String },
+    /// The job cannot be cancelled because it has ended.
+    JobOver { name: String, state: String },
+    /// The volume's quota is lower than the number of snapshots that it `needs` with its policies.
+    PolicyConflict { policy: String, name: String, needs: u64, most: u32 },
+    /// A manual snapshot would exceed the volume's quota.
     QuotaFull {
         name: String,
         most: u32,
         by_hand: u64,
-        /// For policies.
+        /// The part of the quota that is reserved for policies.
         reserved: u64,
     },
-    PolicyInUse {
-        name: String,
-        volumes: Vec<String>,
-    },
-    PolicyNotAttached {
-        policy: String,
-        name: String,
-    },
-    BadPolicy {
-        name: String,
-        why: String,
-    },
-    /// The name of a deleted volume is another one's by now.
-    RestoreTaken {
-        name: String,
-        volume: VolumeId,
-    },
-    /// In the trash: the name of one volume, and the id of another.
-    AmbiguousTrashed {
-        word: String,
-        other: String,
-    },
-    /// A blockd of another version than metad.
-    OtherControl {
-        said: u32,
-        known: u32,
-    },
-    /// As `Attached`, for orders that no force carries out.
-    InUse {
-        name: String,
-        node: NodeId,
-        node_name: String,
-        epoch: Epoch,
-    },
-    /// What it has not written itself is its parent's, also beyond the new end.
-    ShrinkClone {
-        name: String,
-        parent: String,
-    },
-    /// It and this cannot be together.
-    JobRuns {
-        name: String,
-        job: String,
-        kind: String,
-    },
-    /// metad was restored, and drives may know more.
-    Frozen {
-        name: String,
-        waits: String,
-    },
-    /// It reads from another one that is not known either.
-    AdoptFirst {
-        name: String,
-        branch: BranchId,
-    },
-    /// As `HasClones`, of a volume in the trash.
-    TrashedHasClones {
-        name: String,
-        clones: Vec<String>,
-    },
+    /// The policy cannot be deleted because it is attached to these volumes.
+    PolicyInUse { name: String, volumes: Vec<String> },
+    /// The policy is not attached to the volume.
+    PolicyNotAttached { policy: String, name: String },
+    /// The policy definition is invalid.
+    BadPolicy { name: String, why: String },
+    /// The volume cannot be restored because another volume has the name.
+    RestoreTaken { name: String, volume: VolumeId },
+    /// `word` is the name of one volume in the trash, and the ID of the volume named `other`.
+    AmbiguousTrashed { word: String, other: String },
+    /// blockd and metad use different versions of the control protocol.
+    OtherControl { said: u32, known: u32 },
+    /// A guest is attached. Unlike `Attached`, this cannot be overridden with force.
+    InUse { name: String, node: NodeId, node_name: String, epoch: Epoch },
+    /// A clone cannot shrink, because it inherits its parent's data beyond the new size too.
+    ShrinkClone { name: String, parent: String },
+    /// The operation conflicts with a running job on the volume.
+    JobRuns { name: String, job: String, kind: String },
+    /// The volume is frozen after a metadata restore, or the found branch cannot be adopted yet.
+    Frozen { name: String, waits: String },
+    /// The found branch depends on this other found branch, which must be adopted first.
+    AdoptFirst { name: String, branch: BranchId },
+    /// Like `HasClones`, for a volume in the trash.
+    TrashedHasClones { name: String, clones: Vec<String> },
 }
 
-/// Exit codes of `blockctl` (operations.md).
+/// The exit codes of `blockctl`. See `docs/reference/errors.md`.
 pub mod exit {
+    /// The operation failed, and may succeed if it is retried.
     pub const FAILURE: u8 = 1;
+    /// An argument is invalid.
     pub const USAGE: u8 = 2;
+    /// The object does not exist.
     pub const NOT_FOUND: u8 = 3;
+    /// The object already exists, or was modified concurrently.
     pub const EXISTS: u8 = 4;
+    /// The object's current state does not allow the operation.
     pub const STATE: u8 = 5;
+    /// A token is wrong, or the object is protected.
     pub const PERMISSION: u8 = 6;
+    /// A capacity limit or quota has been reached.
     pub const FULL: u8 = 7;
+    /// The cluster does not meet a precondition, such as having enough nodes.
     pub const PRECONDITION: u8 = 8;
+    /// No metad leader could be reached.
     pub const UNREACHABLE: u8 = 20;
+    /// The request may or may not have been executed.
     pub const UNKNOWN_OUTCOME: u8 = 21;
 }
 
 impl AdminRefusal {
-    /// Stable number, shown as `E1203`.
+    /// Returns the stable error code, which is displayed like `E1203`.
     #[must_use]
     pub fn code(&self) -> u16 {
         match self {
@@ -378,6 +289,7 @@ impl AdminRefusal {
         }
     }
 
+    /// Returns the exit code for `blockctl`, one of the constants in [`exit`].
     #[must_use]
     pub fn exit(&self) -> u8 {
         match self {
@@ -440,268 +352,314 @@ impl AdminRefusal {
         }
     }
 
-    /// First line: what is refused, and of which object.
-    #[expect(clippy::too_many_lines, reason = "a table: a line for each kind")]
+    /// Returns the first line of the error: the problem, and the object that it concerns.
+    #[expect(clippy::too_many_lines, reason = "one match arm per refusal")]
     #[must_use]
     pub fn what(&self) -> String {
         match self {
-            AdminRefusal::NoCluster => "there is no cluster yet".into(),
-            AdminRefusal::ClusterExists { name } => format!("the cluster \"{name}\" exists already"),
-            AdminRefusal::BadToken => "the join token is not this cluster's".into(),
-            AdminRefusal::UnknownSetting { key, .. } => format!("no setting \"{key}\""),
-            AdminRefusal::BadSetting { key, value, .. } => format!("{key} cannot be \"{value}\""),
-            AdminRefusal::BadName { name, .. } => format!("\"{name}\" cannot be a name"),
-            AdminRefusal::NotFound { noun, name } => format!("no {} \"{name}\"", noun.word()),
-            AdminRefusal::Exists { noun, name } => format!("{} \"{name}\" exists already", noun.word()),
-            AdminRefusal::OutcomeUnknown => "no answer: the order may have been carried out, or not".into(),
+            AdminRefusal::NoCluster => "The cluster is not initialized".into(),
+            AdminRefusal::ClusterExists { name } => format!("Cluster {name} already exists"),
+            AdminRefusal::BadToken => "Invalid join token".into(),
+            AdminRefusal::UnknownSetting { key, .. } => format!("Unknown setting \"{key}\""),
+            AdminRefusal::BadSetting { key, value, .. } => format!("Invalid value \"{value}\" for {key}"),
+            AdminRefusal::BadName { name, .. } => format!("Invalid name \"{name}\""),
+            AdminRefusal::NotFound { noun, name } => format!("No such {}: {name}", noun.word()),
+            AdminRefusal::Exists { noun, name } => format!("A {} named {name} already exists", noun.word()),
+            AdminRefusal::OutcomeUnknown => "The outcome of the request is unknown".into(),
             AdminRefusal::HoldsReplicas { noun, name, replicas } => {
-                format!("{} {name} still holds {replicas} replicas", noun.word())
+                format!("Cannot remove {} {name}: it holds {replicas} replicas", noun.word())
             }
-            AdminRefusal::NotDrained { noun, name } => format!("{} {name} is in use", noun.word()),
+            AdminRefusal::NotDrained { noun, name } => {
+                format!("Cannot remove {} {name}: it is in use", noun.word())
+            }
             AdminRefusal::HoldsSessions { name, sessions } => {
-                format!("node {name} still holds {sessions} sessions")
+                format!("Cannot remove node {name}: it holds {sessions} sessions")
             }
-            AdminRefusal::NodeUp { name } => format!("node {name} is up"),
-            AdminRefusal::OtherNode { drive, name, .. } => format!("drive {drive} belongs to node {name}"),
-            AdminRefusal::DriveRemoved { drive } => format!("drive {drive} was removed from the cluster"),
-            AdminRefusal::StrangerDrive { drive } => format!("drive {drive} was rolled back or copied"),
+            AdminRefusal::NodeUp { name } => format!("Cannot remove node {name}: it is up"),
+            AdminRefusal::OtherNode { drive, name, .. } => format!("Drive {drive} belongs to node {name}"),
+            AdminRefusal::DriveRemoved { drive } => format!("Drive {drive} was removed from the cluster"),
+            AdminRefusal::StrangerDrive { drive } => format!("Drive {drive} was rolled back or cloned"),
             AdminRefusal::OtherProcess { name, known, address, .. } => {
-                format!("the process at {address} is not node {name}: that one is at {known}")
+                format!("The process at {address} is not node {name}, which is registered at {known}")
             }
             AdminRefusal::OtherCluster { node, said: Some(said), cluster } => {
-                format!("node {node} is of cluster {:032x}, not of {:032x}", said.0, cluster.0)
+                format!("Node {node} belongs to cluster {:032x}, not to {:032x}", said.0, cluster.0)
             }
             AdminRefusal::OtherCluster { node, said: None, cluster } => {
-                format!("node {node} names no cluster; this is {:032x}", cluster.0)
+                format!("Node {node} has no cluster ID; this cluster is {:032x}", cluster.0)
             }
-            AdminRefusal::SealBusy { name } => format!("another snapshot of volume \"{name}\" is under way"),
-            AdminRefusal::SealCalledOff { names } => format!("no snapshot was made: {}", names.join(", ")),
+            AdminRefusal::SealBusy { name } => format!("Another snapshot of volume {name} is in progress"),
+            AdminRefusal::SealCalledOff { names } => {
+                format!("The snapshot of {} was aborted", names.join(", "))
+            }
             AdminRefusal::GroupNotReady { names } => {
-                format!("not all volumes of the group can be sealed now: {}", names.join(", "))
+                format!("Volumes of the snapshot group are not ready: {}", names.join(", "))
             }
-            AdminRefusal::NotSealed { name } => format!("snapshot {name} is not sealed yet"),
-            AdminRefusal::SnapshotChanged { name } => format!("snapshot {name} was renamed meanwhile"),
+            AdminRefusal::NotSealed { name } => format!("Snapshot {name} is still being created"),
+            AdminRefusal::SnapshotChanged { name } => format!("Snapshot {name} was renamed concurrently"),
             AdminRefusal::Protected { name, until_ms } | AdminRefusal::ProtectedLonger { name, until_ms } => {
-                format!("snapshot {name} is protected until {}", show_date(*until_ms))
+                format!("Snapshot {name} is protected until {}", format_date(*until_ms))
             }
-            AdminRefusal::HasSnapshots { name, count: 1, .. } => format!("volume \"{name}\" has a snapshot"),
+            AdminRefusal::HasSnapshots { name, count: 1, .. } => format!("Volume {name} has a snapshot"),
             AdminRefusal::HasSnapshots { name, count, .. } => {
-                format!("volume \"{name}\" has {count} snapshots")
+                format!("Volume {name} has {count} snapshots")
             }
             AdminRefusal::HasClones { name, .. } => {
-                let noun = if name.contains('@') { "snapshot" } else { "volume" };
+                let noun = if name.contains('@') { "Snapshot" } else { "Volume" };
                 format!("{noun} {name} has clones")
             }
             AdminRefusal::TrashedHasClones { name, .. } => {
-                format!("volume \"{name}\", in the trash, has clones")
+                format!("Volume {name} in the trash has clones")
             }
             AdminRefusal::TooManySnapshots { name, most } => {
-                format!("volume \"{name}\" has {most} snapshots: no more are possible")
+                format!("Volume {name} has reached the limit of {most} snapshots")
             }
-            AdminRefusal::BadGroup { most } => format!("a group is 1 to {most} volumes, each once"),
-            AdminRefusal::BadLabel { key } => format!("\"{key}\" cannot be labelled so"),
+            AdminRefusal::BadGroup { most } => format!("A snapshot group needs 1 to {most} distinct volumes"),
+            AdminRefusal::BadLabel { key } => format!("Invalid label \"{key}\""),
             AdminRefusal::CloneSmaller { name, size, to } => {
-                format!("{name} has {size} bytes: a clone of it cannot have {to}")
+                format!("A clone of {name} ({size} bytes) cannot have the smaller size of {to} bytes")
             }
-            AdminRefusal::NothingInDoubt { name } => format!("volume \"{name}\" waits for no such loss"),
-            AdminRefusal::NotAClone { name } => format!("volume \"{name}\" reads nothing from a parent"),
-            AdminRefusal::JobOver { name, state } => format!("job {name} is {state}"),
+            AdminRefusal::NothingInDoubt { name } => format!("Volume {name} has no data loss to accept"),
+            AdminRefusal::NotAClone { name } => format!("Volume {name} has no parent"),
+            AdminRefusal::JobOver { name, state } => format!("Job {name} has already ended ({state})"),
             AdminRefusal::PolicyConflict { policy, name, needs, most } => {
                 format!(
-                    "volume \"{name}\" may have {most} snapshots; with policy {policy} it comes to {needs}"
+                    "Volume {name} has a quota of {most} snapshots, but needs {needs} with policy {policy}"
                 )
             }
             AdminRefusal::QuotaFull { name, most, .. } => {
-                format!("volume \"{name}\" may have {most} snapshots, and no more")
+                format!("Volume {name} has reached its quota of {most} snapshots")
             }
-            AdminRefusal::PolicyInUse { name, .. } => format!("policy {name} is attached"),
+            AdminRefusal::PolicyInUse { name, .. } => format!("Policy {name} is attached to volumes"),
             AdminRefusal::PolicyNotAttached { policy, name } => {
-                format!("policy {policy} is not attached to volume \"{name}\"")
+                format!("Policy {policy} is not attached to volume {name}")
             }
-            AdminRefusal::BadPolicy { name, .. } => format!("policy {name} cannot be made"),
+            AdminRefusal::BadPolicy { name, .. } => format!("Cannot create policy {name}"),
             AdminRefusal::RestoreTaken { name, .. } => {
-                format!("volume \"{name}\" exists: what was deleted cannot have that name again")
+                format!("Cannot restore the volume: the name {name} is in use")
             }
             AdminRefusal::AmbiguousTrashed { word, .. } => {
-                format!("\"{word}\" means two volumes in the trash: nothing was done")
+                format!("\"{word}\" matches two volumes in the trash")
             }
             AdminRefusal::OtherControl { said: 0, known } => {
-                format!("this blockd names no control protocol; metad speaks {known}")
+                format!("This blockd reports no control protocol version; metad uses version {known}")
             }
             AdminRefusal::OtherControl { said, known } => {
-                format!("this blockd speaks control protocol {said}; metad speaks {known}")
+                format!("This blockd uses control protocol version {said}; metad uses version {known}")
             }
-            AdminRefusal::BadSize { size, .. } => format!("{size} bytes cannot be a volume's size"),
-            AdminRefusal::BadChunkSize { .. } => "no such chunk size".into(),
+            AdminRefusal::BadSize { size, .. } => format!("Invalid volume size: {size} bytes"),
+            AdminRefusal::BadChunkSize { .. } => "Invalid chunk size".into(),
             AdminRefusal::Attached { name, node_name, epoch, .. }
             | AdminRefusal::InUse { name, node_name, epoch, .. } => {
-                format!("volume \"{name}\" is attached on {node_name} (epoch {})", epoch.0)
+                format!("Volume {name} is attached on node {node_name} (epoch {})", epoch.0)
             }
-            AdminRefusal::NotReady { name } => format!("volume \"{name}\" is still being made"),
+            AdminRefusal::NotReady { name } => format!("Volume {name} is not ready"),
             AdminRefusal::Shrink { name, size, to } => {
-                format!("volume \"{name}\" has {size} bytes: {to} are fewer")
+                format!("Refusing to shrink volume {name} from {size} to {to} bytes")
             }
-            AdminRefusal::Frozen { name, .. } => format!("volume \"{name}\" is frozen"),
+            AdminRefusal::Frozen { name, .. } => format!("Volume {name} is frozen"),
             AdminRefusal::AdoptFirst { name, branch } => {
-                format!("it reads from \"{name}\" ({branch}), which is not adopted")
+                format!("Parent volume {name} ({branch}) has not been adopted")
             }
             AdminRefusal::ShrinkClone { name, parent } => {
-                format!("volume \"{name}\" reads from {parent}: it cannot get smaller")
+                format!("Cannot shrink volume {name}: it depends on {parent}")
             }
             AdminRefusal::JobRuns { name, job, kind } => {
-                format!("volume \"{name}\" is worked at by job {job} ({kind})")
+                format!("Volume {name} is busy with job {job} ({kind})")
             }
-            AdminRefusal::Changed { name } => format!("volume \"{name}\" was changed meanwhile"),
+            AdminRefusal::Changed { name } => format!("Volume {name} was modified concurrently"),
             AdminRefusal::TooFewDomains { need, have, .. } => {
-                format!("{need} copies need {need} nodes with a usable drive; there are {have}")
+                format!("{need} copies need {need} nodes with a usable drive; available: {have}")
             }
-            AdminRefusal::PlacementOutdated => "a drive of the placement went away meanwhile".into(),
-            AdminRefusal::BadCopies { copies, .. } => format!("a volume cannot have {copies} copies"),
-            AdminRefusal::BadMinInSync { min_in_sync, .. } => format!("min_in_sync cannot be {min_in_sync}"),
+            AdminRefusal::PlacementOutdated => "A drive chosen for the volume is no longer usable".into(),
+            AdminRefusal::BadCopies { copies, .. } => format!("Invalid number of copies: {copies}"),
+            AdminRefusal::BadMinInSync { min_in_sync, .. } => format!("Invalid min_in_sync: {min_in_sync}"),
         }
     }
 
-    /// Second line: why.
-    #[expect(clippy::too_many_lines, reason = "a table: a line for each kind")]
+    /// Returns the second line of the error: the reason for the refusal.
+    #[expect(clippy::too_many_lines, reason = "one match arm per refusal")]
     #[must_use]
     pub fn cause(&self) -> String {
         match self {
-            AdminRefusal::NoCluster => "nodes, drives and volumes belong to a cluster".into(),
-            AdminRefusal::ClusterExists { .. } => "a cluster is made once".into(),
-            AdminRefusal::BadToken => "only the token that `cluster init` printed lets a node join".into(),
-            AdminRefusal::UnknownSetting { known, .. } => format!("known are {}", known.join(", ")),
-            AdminRefusal::BadSetting { low, high, .. } => format!("allowed is {low} to {high}"),
+            AdminRefusal::NoCluster => {
+                "a cluster must exist before nodes, drives or volumes are added".into()
+            }
+            AdminRefusal::ClusterExists { .. } => "a cluster can be initialized only once".into(),
+            AdminRefusal::BadToken => "a node needs the token printed by `cluster init` to join".into(),
+            AdminRefusal::UnknownSetting { known, .. } => format!("valid settings are {}", known.join(", ")),
+            AdminRefusal::BadSetting { low, high, .. } => {
+                format!("the value must be between {low} and {high}")
+            }
             AdminRefusal::BadName { fault, .. } => fault.to_string(),
-            AdminRefusal::NotFound { .. } => "it never existed, was removed, or is spelled otherwise".into(),
-            AdminRefusal::Exists { .. } => "names are unique".into(),
-            AdminRefusal::OutcomeUnknown => "metad's leader changed while it was under way".into(),
-            AdminRefusal::HoldsReplicas { .. } => "removing it would lose redundancy".into(),
-            AdminRefusal::NotDrained { .. } => "it must be emptied first".into(),
-            AdminRefusal::HoldsSessions { .. } => "guests are attached there".into(),
-            AdminRefusal::NodeUp { .. } => "a node that runs would go on by itself".into(),
-            AdminRefusal::OtherNode { node, .. } => format!("it was added on {node}; a drive does not move"),
-            AdminRefusal::DriveRemoved { .. } => "its replicas have moved elsewhere".into(),
+            AdminRefusal::NotFound { .. } => "the name is misspelled, or the object was removed".into(),
+            AdminRefusal::Exists { .. } => "names must be unique".into(),
+            AdminRefusal::OutcomeUnknown => {
+                "the metad leader changed while the request was in progress".into()
+            }
+            AdminRefusal::HoldsReplicas { .. } => "removing it would reduce redundancy".into(),
+            AdminRefusal::NotDrained { .. } => "it must be drained first".into(),
+            AdminRefusal::HoldsSessions { .. } => "volumes are attached on the node".into(),
+            AdminRefusal::NodeUp { .. } => "a running node would keep serving after its removal".into(),
+            AdminRefusal::OtherNode { node, .. } => {
+                format!("it was added on node {node}, and drives cannot move between nodes")
+            }
+            AdminRefusal::DriveRemoved { .. } => "its replicas were moved to other drives".into(),
             AdminRefusal::StrangerDrive { .. } => {
-                "its list of openings lacks the one confirmed last, so its contents are old".into()
+                "its mount history lacks the last mount that metad recorded, so its replicas cannot \
+                 be trusted"
+                    .into()
             }
             AdminRefusal::OtherProcess { up: true, .. } => {
-                "that one is up; this one has another state directory, or is older".into()
+                "the registered node is up, and this process is older or has a different state \
+                 directory"
+                    .into()
             }
             AdminRefusal::OtherProcess { .. } => {
-                "it has another state directory than that one, or is older".into()
+                "this process is older than the registered one or has a different state directory".into()
             }
-            AdminRefusal::OtherCluster { .. } => "a node id counts in one cluster only".into(),
-            AdminRefusal::SealBusy { .. } => "a volume is sealed once at a time".into(),
+            AdminRefusal::OtherCluster { .. } => "a node ID is valid in only one cluster".into(),
+            AdminRefusal::SealBusy { .. } => "a volume takes one snapshot at a time".into(),
             AdminRefusal::SealCalledOff { .. } => {
-                "the session did not drain and flush it in time (5 s; a group: 1 s), or the volume was deleted".into()
+                "writes were not drained and flushed in time (5 s, or 1 s for a group), or the \
+                 volume was deleted"
+                    .into()
             }
-            AdminRefusal::GroupNotReady { .. } => "their sessions do not serve, or are not heard".into(),
-            AdminRefusal::NotSealed { .. } => "its session drains and flushes it".into(),
-            AdminRefusal::SnapshotChanged { .. } => "somebody else gave another order".into(),
-            AdminRefusal::Protected { .. } => "until then it is not deleted, nor its volume".into(),
-            AdminRefusal::ProtectedLonger { .. } => "a protection is made longer, not shorter".into(),
+            AdminRefusal::GroupNotReady { .. } => "their sessions are not serving or are unreachable".into(),
+            AdminRefusal::NotSealed { .. } => "the volume's session is draining and flushing writes".into(),
+            AdminRefusal::SnapshotChanged { .. } => "another request changed it first".into(),
+            AdminRefusal::Protected { .. } => "a protected snapshot and its volume cannot be deleted".into(),
+            AdminRefusal::ProtectedLonger { .. } => "protection can be extended, but not shortened".into(),
             AdminRefusal::HasSnapshots { count, snapshots, .. } => {
-                let more = if *count > snapshots.len() as u64 { ", .." } else { "" };
-                format!("{}{more}", snapshots.join(", "))
+                let more = if *count > snapshots.len() as u64 { ", ..." } else { "" };
+                format!("snapshots: {}{more}", snapshots.join(", "))
             }
             AdminRefusal::HasClones { clones, .. } | AdminRefusal::TrashedHasClones { clones, .. } => {
-                format!("{} read from it what they have not written themselves", some_of(clones))
+                format!("these volumes depend on its data: {}", abbreviate(clones))
             }
-            AdminRefusal::TooManySnapshots { .. } => "the drives keep a list of them for each volume".into(),
-            AdminRefusal::BadGroup { .. } => "all volumes of a group are sealed at one moment".into(),
+            AdminRefusal::TooManySnapshots { .. } => {
+                "drives track a limited number of snapshots per volume".into()
+            }
+            AdminRefusal::BadGroup { .. } => {
+                "all volumes of a group are snapshotted at the same instant".into()
+            }
             AdminRefusal::BadLabel { .. } => {
-                "keys are written as names, values have up to 255 printable bytes, and there are up to 32 of them".into()
+                "keys follow the rules for names, values have at most 255 printable bytes, and at \
+                 most 32 labels are allowed"
+                    .into()
             }
-            AdminRefusal::CloneSmaller { .. } => "a clone has all that its snapshot has".into(),
+            AdminRefusal::CloneSmaller { .. } => "a clone must be at least as large as its source".into(),
             AdminRefusal::NothingInDoubt { .. } => {
-                "of each chunk a replica that kept its power can be reached, or none at all, or all of them".into()
+                "no chunk is blocked waiting for an offline replica after a power failure".into()
             }
-            AdminRefusal::NotAClone { .. } => "it is no clone, or was flattened".into(),
-            AdminRefusal::JobOver { .. } => "what has ended cannot be called off".into(),
+            AdminRefusal::NotAClone { .. } => "it is not a clone, or it has been flattened".into(),
+            AdminRefusal::JobOver { .. } => "only a running job can be cancelled".into(),
             AdminRefusal::PolicyConflict { .. } => {
-                "the quota counts what policies keep, and what is made by hand".into()
+                "the quota counts both manual snapshots and those that policies retain".into()
             }
-            AdminRefusal::QuotaFull { by_hand, reserved: 0, .. } => format!("{by_hand} are made by hand"),
+            AdminRefusal::QuotaFull { by_hand, reserved: 0, .. } => {
+                format!("it has {by_hand} manual snapshots")
+            }
             AdminRefusal::QuotaFull { by_hand, reserved, .. } => {
-                format!("{by_hand} are made by hand, and its policies come to keep {reserved}")
+                format!("it has {by_hand} manual snapshots, and {reserved} are reserved for its policies")
             }
             AdminRefusal::PolicyInUse { volumes, .. } => volumes.join(", "),
-            AdminRefusal::PolicyNotAttached { .. } => "it never was, or was detached".into(),
+            AdminRefusal::PolicyNotAttached { .. } => "it was never attached, or has been detached".into(),
             AdminRefusal::BadPolicy { why, .. } => why.clone(),
-            AdminRefusal::RestoreTaken { .. } => "the name of a deleted volume is free for others".into(),
+            AdminRefusal::RestoreTaken { .. } => "another volume took the name after the deletion".into(),
             AdminRefusal::AmbiguousTrashed { word, other } => {
-                format!("one has that name, and {word} is the id of the one named \"{other}\"")
+                format!("{word} is the name of one volume and the ID of volume {other}")
             }
-            AdminRefusal::OtherControl { .. } => "blockd and metad must be of one version".into(),
-            AdminRefusal::BadSize { .. } => "sizes are multiples of 4 KiB from 1 MiB to 16 TiB".into(),
-            AdminRefusal::BadChunkSize { low, high } => format!("powers of two from {low} to {high} bytes"),
-            AdminRefusal::Attached { .. } | AdminRefusal::InUse { .. } => "a guest uses it".into(),
-            AdminRefusal::NotReady { .. } => "the records of its chunks are not all on the drives yet".into(),
-            AdminRefusal::Shrink { .. } => "what lies beyond the new end would be gone".into(),
-            AdminRefusal::Frozen { waits, .. } => format!("metad was restored: {waits}"),
-            AdminRefusal::AdoptFirst { .. } => "metad was restored, and knows neither".into(),
-            AdminRefusal::ShrinkClone { .. } => "what it has not written is its parent's, beyond the new end too".into(),
-            AdminRefusal::JobRuns { .. } => "what is asked for cannot be until the job has ended".into(),
-            AdminRefusal::Changed { .. } => "somebody else gave another order".into(),
+            AdminRefusal::OtherControl { .. } => "blockd and metad must use the same protocol version".into(),
+            AdminRefusal::BadSize { .. } => {
+                "the size must be a multiple of 4 KiB between 1 MiB and 16 TiB".into()
+            }
+            AdminRefusal::BadChunkSize { low, high } => format!(
+                "the chunk size must be a power of two between {} and {}",
+                format_size(*low),
+                format_size(*high)
+            ),
+            AdminRefusal::Attached { .. } | AdminRefusal::InUse { .. } => {
+                "a guest is using the volume".into()
+            }
+            AdminRefusal::NotReady { .. } => {
+                "its replicas are still being created, or it has no session yet".into()
+            }
+            AdminRefusal::Shrink { .. } => "data beyond the new size would be lost".into(),
+            AdminRefusal::Frozen { waits, .. } => format!("metadata was restored: {waits}"),
+            AdminRefusal::AdoptFirst { .. } => {
+                "metadata was restored, and contains neither the clone nor its parent".into()
+            }
+            AdminRefusal::ShrinkClone { .. } => {
+                "a clone inherits its parent's data, including data beyond the new size".into()
+            }
+            AdminRefusal::JobRuns { .. } => "the operation conflicts with the running job".into(),
+            AdminRefusal::Changed { .. } => "another request changed it first".into(),
             AdminRefusal::TooFewDomains { nodes, full, .. } => {
                 format!(
-                    "of {nodes} nodes the others are down, drained or have no drive; drives that are full, or can take no more \
-                     replicas: {full}"
+                    "the cluster has {nodes} nodes, and the others are down, draining or have no \
+                     usable drive; drives that are full or accept no more replicas: {full}"
                 )
             }
             AdminRefusal::PlacementOutdated => {
-                "it failed or was removed between the plan and its commit".into()
+                "the drive failed or was removed before the placement was committed".into()
             }
-            AdminRefusal::BadCopies { most, .. } => format!("1 to {most} are possible"),
-            AdminRefusal::BadMinInSync { copies, .. } => format!("1 to {copies}, the number of copies"),
+            AdminRefusal::BadCopies { most, .. } => format!("the number must be between 1 and {most}"),
+            AdminRefusal::BadMinInSync { copies, .. } => {
+                format!("it must be between 1 and the number of copies ({copies})")
+            }
         }
     }
 
-    /// Third line: what to do.
-    #[expect(clippy::too_many_lines, reason = "a table: a line for each kind")]
+    /// Returns the third line of the error: a command or action that resolves it.
+    #[expect(clippy::too_many_lines, reason = "one match arm per refusal")]
     #[must_use]
     pub fn fix(&self) -> String {
         match self {
             AdminRefusal::NoCluster => "blockctl cluster init".into(),
             AdminRefusal::ClusterExists { .. } => "blockctl cluster status".into(),
-            AdminRefusal::BadToken => "ask a metad of the cluster for it: blockctl cluster token".into(),
+            AdminRefusal::BadToken => "get the token with: blockctl cluster token".into(),
             AdminRefusal::UnknownSetting { .. } => "blockctl cluster config get".into(),
             AdminRefusal::BadSetting { key, low, .. } => {
-                // As it is typed: in one word.
+                // Remove spaces, so that the value is a single shell word.
                 format!("blockctl cluster config set {key}={}", low.replace(' ', ""))
             }
-            AdminRefusal::BadName { .. } => "use another name, for instance vol-1".into(),
+            AdminRefusal::BadName { .. } => "choose another name, such as vol-1".into(),
             AdminRefusal::NotFound { noun: Noun::Trashed, .. } => "blockctl volume list --trash".into(),
             AdminRefusal::NotFound { noun: Noun::Found, .. } => "blockctl cluster orphans".into(),
             AdminRefusal::NotFound { noun, .. } => format!("blockctl {} list", noun.word()),
             AdminRefusal::Exists { noun, name } => format!("blockctl {} show {name}", noun.word()),
-            AdminRefusal::OutcomeUnknown => "look, and repeat the order if nothing happened".into(),
+            AdminRefusal::OutcomeUnknown => {
+                "check whether the request took effect, and retry it if not".into()
+            }
             AdminRefusal::HoldsReplicas { noun: Noun::Node, name, .. }
             | AdminRefusal::NotDrained { noun: Noun::Node, name } => format!("blockctl node drain {name}"),
             AdminRefusal::HoldsReplicas { noun, name, .. } | AdminRefusal::NotDrained { noun, name } => {
                 format!("blockctl {} drain {name}", noun.word())
             }
             AdminRefusal::HoldsSessions { .. } => "move or stop the guests".into(),
-            AdminRefusal::NodeUp { .. } => "stop its blockd, then remove it".into(),
-            AdminRefusal::OtherNode { .. } => "put it back, or format it anew under --force".into(),
-            AdminRefusal::DriveRemoved { .. } => "format it anew: blockctl drive add --force=REASON".into(),
+            AdminRefusal::NodeUp { .. } => "stop blockd on the node, then remove the node".into(),
+            AdminRefusal::OtherNode { .. } => {
+                "return the drive to that node, or reformat it with --force".into()
+            }
+            AdminRefusal::DriveRemoved { .. } => "reformat it: blockctl drive add --force=REASON".into(),
             AdminRefusal::StrangerDrive { drive } => {
                 format!("blockctl drive drain {drive}, drive remove {drive}, then drive add --force=REASON")
             }
             AdminRefusal::OtherProcess { node, .. } => format!(
-                "remove node_id = {} from its blockd.toml and join it with a token, or give it its state_dir back",
+                "remove node_id = {} from its blockd.toml and join with a token, or restore its state_dir",
                 node.0
             ),
             AdminRefusal::OtherCluster { cluster, .. } => {
                 format!(
-                    "cluster = \"{:032x}\" in its blockd.toml, if it is to be a node of this one",
+                    "to use the node in this cluster, set cluster = \"{:032x}\" in its blockd.toml",
                     cluster.0
                 )
             }
-            AdminRefusal::SealBusy { .. } => "repeat the order".into(),
+            AdminRefusal::SealBusy { .. } => "retry the command".into(),
             AdminRefusal::SealCalledOff { names } | AdminRefusal::GroupNotReady { names } => {
                 let volume = names.first().map_or("", |n| n.split('@').next().unwrap_or(n));
-                format!("blockctl volume show {volume}, and repeat the order")
+                format!("check blockctl volume show {volume}, then retry")
             }
             AdminRefusal::NotSealed { name } | AdminRefusal::SnapshotChanged { name } => {
                 format!("blockctl snapshot list {}", name.split('@').next().unwrap_or(name))
@@ -713,30 +671,35 @@ impl AdminRefusal {
                 format!("delete them, or: blockctl volume delete {name} --with-snapshots")
             }
             AdminRefusal::TrashedHasClones { .. } => {
-                "it goes by itself when they are gone: delete them, or: blockctl volume flatten CLONE; one in the trash: blockctl volume purge CLONE".into()
+                "it is purged automatically once its clones are gone: delete them, or run blockctl \
+                 volume flatten CLONE (for a clone in the trash: blockctl volume purge CLONE)"
+                    .into()
             }
             AdminRefusal::HasClones { name, .. } if !name.contains('@') => {
                 format!(
-                    "delete the clones, or: blockctl volume flatten CLONE; or let it rest until they are gone: blockctl volume delete {name} --to-trash"
+                    "delete the clones, or: blockctl volume flatten CLONE; or keep the volume in the \
+                     trash until they are gone: blockctl volume delete {name} --to-trash"
                 )
             }
             AdminRefusal::HasClones { .. } => {
                 "delete the clones first, or: blockctl volume flatten CLONE".into()
             }
             AdminRefusal::TooManySnapshots { name, .. } => {
-                format!("delete some: blockctl snapshot list {name}")
+                format!("delete some snapshots; see blockctl snapshot list {name}")
             }
-            AdminRefusal::BadGroup { .. } => "name each volume once: VOL@NAME VOL2@NAME".into(),
-            AdminRefusal::BadLabel { .. } => "--label app=db".into(),
+            AdminRefusal::BadGroup { .. } => "list each volume once: VOL@NAME VOL2@NAME".into(),
+            AdminRefusal::BadLabel { .. } => "for example: --label app=db".into(),
             AdminRefusal::PolicyConflict { name, needs, .. } => {
                 format!(
-                    "keep less, or: blockctl volume quota {name} --snapshots {needs}, or with --manual-only"
+                    "retain fewer snapshots, or: blockctl volume quota {name} --snapshots {needs}, \
+                     or set the quota with --manual-only"
                 )
             }
             AdminRefusal::QuotaFull { name, most, .. } => {
                 let more = most + 1;
                 format!(
-                    "delete some: blockctl snapshot list {name}; or: blockctl volume quota {name} --snapshots {more}"
+                    "delete some snapshots (blockctl snapshot list {name}), or: blockctl volume \
+                     quota {name} --snapshots {more}"
                 )
             }
             AdminRefusal::PolicyInUse { name, volumes } => {
@@ -745,38 +708,39 @@ impl AdminRefusal {
             }
             AdminRefusal::PolicyNotAttached { policy, .. } => format!("blockctl policy show {policy}"),
             AdminRefusal::BadPolicy { name, .. } => {
-                format!("for instance: blockctl policy create {name} --schedule daily --keep-daily 7")
+                format!("for example: blockctl policy create {name} --schedule daily --keep-daily 7")
             }
             AdminRefusal::RestoreTaken { name, volume } => {
                 format!("blockctl volume restore {volume} --as {name}-restored")
             }
             AdminRefusal::AmbiguousTrashed { word, .. } => {
-                format!(
-                    "say @{word} for the id; the name is clear when that one is gone. blockctl volume list --trash"
-                )
+                format!("use @{word} to select by ID; see blockctl volume list --trash")
             }
-            AdminRefusal::CloneSmaller { size, .. } => format!("leave --size out, or: --size {size}"),
+            AdminRefusal::CloneSmaller { size, .. } => format!("omit --size, or use --size {size}"),
             AdminRefusal::NothingInDoubt { name } => {
-                format!("blockctl volume show {name} says what it waits for")
+                format!("blockctl volume show {name}")
             }
             AdminRefusal::NotAClone { name } => format!("blockctl volume show {name}"),
             AdminRefusal::JobOver { .. } => "blockctl job list".into(),
-            AdminRefusal::OtherControl { said, known } if said > known => {
-                "install metad's newer version".into()
+            AdminRefusal::OtherControl { said, known } if said > known => "upgrade metad".into(),
+            AdminRefusal::OtherControl { .. } => "upgrade blockd on this node".into(),
+            AdminRefusal::BadSize { nearest, .. } => format!("the nearest valid size is {nearest} bytes"),
+            AdminRefusal::BadChunkSize { .. } => {
+                "omit the option; the default of 256 MiB suits most volumes".into()
             }
-            AdminRefusal::OtherControl { .. } => "install blockd's newer version on this node".into(),
-            AdminRefusal::BadSize { nearest, .. } => format!("the nearest is {nearest}"),
-            AdminRefusal::BadChunkSize { .. } => "leave it out: 256 MiB is right for most".into(),
             AdminRefusal::Attached { name, node_name, .. } => {
-                format!("detach it on {node_name}, or: blockctl volume delete {name} --force=REASON")
+                format!("detach it on node {node_name}, or: blockctl volume delete {name} --force=REASON")
             }
-            AdminRefusal::InUse { node_name, .. } => format!("detach it on {node_name}"),
+            AdminRefusal::InUse { node_name, .. } => format!("detach it on node {node_name}"),
             AdminRefusal::NotReady { name } => format!("blockctl volume wait {name} --state ready"),
             AdminRefusal::Shrink { name, to, .. } => {
-                format!("if nothing is written beyond: blockctl volume resize {name} --size {to} --force")
+                format!(
+                    "if no data is beyond the new size: blockctl volume resize {name} --size {to} \
+                 --force"
+                )
             }
             AdminRefusal::Frozen { .. } => {
-                "start the nodes that are down; of a drive that never returns: blockctl drive lost DRIVE"
+                "start the nodes that are down; if a drive is permanently lost: blockctl drive lost DRIVE"
                     .into()
             }
             AdminRefusal::AdoptFirst { branch, .. } => format!("blockctl cluster adopt {branch}"),
@@ -787,18 +751,22 @@ impl AdminRefusal {
             AdminRefusal::Changed { name } => format!("blockctl volume show {name}"),
             AdminRefusal::TooFewDomains { have, .. } => match have {
                 0 => "add nodes and drives: blockctl drive add".into(),
-                n => format!("add nodes, or ask for fewer copies: --copies {n}"),
+                n => format!("add nodes, or use fewer copies: --copies {n}"),
             },
-            AdminRefusal::PlacementOutdated => "repeat the order".into(),
+            AdminRefusal::PlacementOutdated => "retry the command".into(),
             AdminRefusal::BadCopies { .. } => "--copies 3".into(),
             AdminRefusal::BadMinInSync { .. } => "--min-in-sync 2".into(),
         }
     }
 }
 
-/// Enough of them to see what it is about.
-fn some_of(names: &[String]) -> String {
-    const NAMED: usize = 10;
-    let more = if names.len() > NAMED { format!(" and {} more", names.len() - NAMED) } else { String::new() };
-    format!("{}{more}", names[..names.len().min(NAMED)].join(", "))
+/// Joins the first few names, and counts the rest.
+fn abbreviate(names: &[String]) -> String {
+    const NAMES_SHOWN_MAX: usize = 10;
+    let more = if names.len() > NAMES_SHOWN_MAX {
+        format!(" and {} more", names.len() - NAMES_SHOWN_MAX)
+    } else {
+        String::new()
+    };
+    format!("{}{more}", names[..names.len().min(NAMES_SHOWN_MAX)].join(", "))
 }

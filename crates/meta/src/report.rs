@@ -1,12 +1,16 @@
-//! Views: functions of the state and of what nodes said last. They decide nothing.
+//! Answers read-only administrative requests.
+//!
+//! Each view is computed from the replicated state and the latest heartbeats. This module builds the views of
+//! nodes, drives, volumes, snapshots, jobs and events. Its submodules cover cluster health, `ok-to-stop`, and
+//! the progress of jobs and resyncs.
 
 use crate::admin::{AdminAnswer, AdminRequest};
 use crate::chunks::Chunks;
 use crate::model::{Branch, Job, JobKind, JobState, Phase, SnapshotState};
-use crate::recovery::Wait;
+use crate::recovery::Blocker;
 use crate::refusal::{AdminRefusal, Noun};
 use crate::requests::{find_node, find_snapshot, find_volume};
-use crate::runs::{policy_names, policy_word};
+use crate::runs::{policy_label, policy_names};
 use crate::service::Service;
 use crate::state::MetaState;
 use crate::survey::{Fault, Survey};
@@ -19,7 +23,7 @@ use proto::{BranchId, DriveId, Generation, JobId, NodeId, Span, VolumeId};
 use std::collections::BTreeSet;
 
 impl Service {
-    /// Answers to requests that change nothing.
+    /// Answers a request that changes nothing.
     pub(crate) fn read(&self, state: &MetaState, request: AdminRequest) -> Result<AdminAnswer, AdminRefusal> {
         Ok(match request {
             AdminRequest::ClusterStatus => AdminAnswer::Cluster(Box::new(self.cluster_view(state)?)),
@@ -73,9 +77,9 @@ impl Service {
                 AdminAnswer::Jobs(vec![self.job_view(state, job).ok_or_else(missing)?])
             }
             AdminRequest::VolumeWait { name, state: wanted } => {
-                AdminAnswer::Waited(is_reached(state, &name, wanted)?)
+                AdminAnswer::Waited(condition_holds(state, &name, wanted)?)
             }
-            // The rest is turned into commands before it comes here.
+            // All other requests are translated into commands before this function is called.
             _ => AdminAnswer::Done,
         })
     }
@@ -94,7 +98,7 @@ impl Service {
             down_since_ms: node.down.map(|(t, _)| t),
             draining: node.drain,
             falls: state.falls(id),
-            held_out_ms: self.held_out(state, id).map(Span::as_millis),
+            held_out_ms: self.hold_down_left(state, id).map(Span::as_millis),
             replicas: drives.iter().map(|d| state.replicas_on(*d)).sum(),
             drives,
             sessions: u32::try_from(state.sessions_on(id).len()).unwrap_or(u32::MAX),
@@ -103,7 +107,7 @@ impl Service {
         }
     }
 
-    /// Capacity and used bytes.
+    /// Returns the capacity and used bytes of a drive. Usage is 0 until its node has reported.
     pub(crate) fn space(&self, state: &MetaState, id: DriveId) -> (u64, u64) {
         let drive = &state.drives()[&id];
         self.liveness.space(drive.node, id).unwrap_or((drive.capacity, 0))
@@ -113,8 +117,8 @@ impl Service {
         let drive = &state.drives()[&id];
         let node = state.nodes().get(&drive.node);
         let down_since_ms = drive.down.or(node.and_then(|n| n.down).map(|d| d.0));
-        let word = if drive.stranger {
-            "stranger"
+        let label = if drive.stranger {
+            "rolled-back"
         } else if drive.openings.is_empty() {
             "unconfirmed"
         } else if down_since_ms.is_some() {
@@ -130,13 +134,13 @@ impl Service {
             node: drive.node,
             node_name: state.node_name(drive.node),
             path: drive.path.clone(),
-            state: word.to_owned(),
+            state: label.to_owned(),
             down_since_ms,
             capacity,
             used,
             replicas: state.replicas_on(id),
             volumes: state.index.uses.get(&id).map_or(0, |u| u32::try_from(u.len()).unwrap_or(u32::MAX)),
-            bad_blocks: self.damage_on(state, id).iter().map(|d| u64::from(d.blocks)).sum(),
+            bad_blocks: self.bad_blocks_on(state, id).iter().map(|d| u64::from(d.blocks)).sum(),
             scrubbed: self.liveness.drive(drive.node, id).map(|s| s.scrubbed),
         }
     }
@@ -147,17 +151,19 @@ impl Service {
             return Some(self.move_view(state, id, job));
         }
         let row = state.branches().get(&job.branch).filter(|_| job.state == JobState::Running);
-        let said = row.and_then(|row| self.session_status(job.branch, row));
-        let status = said.and_then(|s| s.job).filter(|s| s.job == id);
+        let reported = row.and_then(|row| self.session_status(job.branch, row));
+        let status = reported.and_then(|s| s.job).filter(|s| s.job == id);
         let trouble = match (row, status) {
-            (None, _) => ended(job),
-            (Some(_), None) => "waits for a session".to_owned(),
-            (Some(_), Some(s)) => s.trouble.map_or_else(String::new, |t| trouble(state, job.branch, t)),
+            (None, _) => failure_reason(job),
+            (Some(_), None) => "waiting for a session".to_owned(),
+            (Some(_), Some(s)) => {
+                s.trouble.map_or_else(String::new, |t| describe_problem(state, job.branch, t))
+            }
         };
         Some(JobView {
             job: id,
             kind: job.kind.word().to_owned(),
-            // By the name that it has now.
+            // A running job shows the volume's current name.
             of: format!("volume {}", row.map_or_else(|| job.name.clone(), |_| state.branch_name(job.branch))),
             state: job.state.word().to_owned(),
             started_ms: job.started_ms,
@@ -170,9 +176,9 @@ impl Service {
         })
     }
 
-    /// Of drives that have any.
+    /// Lists the drives that have garbage or unknown replicas.
     fn orphan_views(&self, state: &MetaState) -> Vec<OrphanView> {
-        // Of drives that have told what they have it is known better.
+        // After a restore, a drive's inventory is more accurate than the count from its last mount.
         let found = state.found_by_drive();
         let told = |d: &DriveId| state.recovery().is_some_and(|r| r.told.contains(d));
         let view = |(id, row): (&DriveId, &crate::model::Drive)| {
@@ -197,7 +203,7 @@ impl Service {
         let survey = state.survey(volume.branch);
         let status = self.session_status(volume.branch, row);
         let drives = state.drives_of(volume.branch);
-        // The session said this up to a heartbeat ago; Raft knows better when nothing is missing.
+        // The session's report may be one heartbeat old, so ignore it if the state shows nothing to resync.
         let resync = status.filter(|_| survey.degraded > 0 || row.unwell_since.is_some());
         VolumeView {
             volume: id,
@@ -205,12 +211,12 @@ impl Service {
             name: volume.name.clone(),
             size: row.geometry.size,
             chunk_bytes: row.geometry.chunk_bytes(),
-            // Also those beyond its end, where it was larger once: they are healed as the others.
+            // This includes chunks that remain from before a shrink, because they are healed like the others.
             chunks: state.chunks(volume.branch).map_or(0, Chunks::count),
             class: row.class,
             phase: row.phase,
             created_ms: volume.created_ms,
-            state: state_word(state, volume.branch, &survey).to_owned(),
+            state: volume_state(state, volume.branch, &survey).to_owned(),
             unwell_chunks: survey.degraded,
             least_in_sync: survey.least,
             unwell_since_ms: row.unwell_since,
@@ -227,15 +233,17 @@ impl Service {
             parent: row.tie().map(|tie| state.point_name(tie.branch, tie.generation)),
             policies: policy_names(state, id),
             quota: state.quota(id),
-            bad_blocks: self.damage_of(state, volume.branch),
+            bad_blocks: self.bad_block_count(state, volume.branch),
         }
     }
 
+    /// Returns the last reported status of the branch's current session.
     pub(crate) fn session_status(&self, branch: BranchId, row: &Branch) -> Option<&SessionStatus> {
         let session = row.session?;
         self.liveness.session(session.node, branch, row.epoch)
     }
 
+    /// Describes each fault of a branch and what is being done about it.
     fn fault_views(
         &self,
         state: &MetaState,
@@ -243,48 +251,48 @@ impl Service {
         row: &Branch,
         survey: &Survey,
     ) -> Vec<FaultView> {
-        let outlook = self.outlook(state);
+        let conditions = self.conditions(state);
         let view = |((drive, fault), chunks): (&(DriveId, Fault), &u32)| {
             let known = state.drives().get(drive);
             let node = known.map_or(NodeId(0), |d| d.node);
             let down = known.is_some() && state.drive_down(*drive);
             let since = known.and_then(|d| d.down.or_else(|| Some(state.nodes().get(&d.node)?.down?.0)));
-            let out = outlook.out.contains(drive);
+            let out = conditions.out.contains(drive);
             let lost = known.map(|_| *drive).into_iter().collect();
-            let room = self.room_without(state, &outlook, &lost, &BTreeSet::from([branch]));
+            let capacity = self.capacity_without(state, &conditions, &lost, &BTreeSet::from([branch]));
             let instead = match (fault, known) {
-                (Fault::Leaving, _) => "stop emptying it".to_owned(),
-                (_, Some(d)) if d.down.is_some() => "mend the drive".to_owned(),
+                (Fault::Leaving, _) => "cancel the drain".to_owned(),
+                (_, Some(d)) if d.down.is_some() => "repair the drive".to_owned(),
                 (_, Some(_)) => format!("start {}", state.node_name(node)),
-                (_, None) => "start what is down".to_owned(),
+                (_, None) => "start the nodes that are down".to_owned(),
             };
             let why = match (fault, down) {
-                (Fault::Missing, _) => "there are fewer replicas than copies",
-                (Fault::Leaving, _) => "it is being emptied",
-                (Fault::Down, _) => "its drive or node is down",
-                (Fault::Stale, true) => "it went down, and misses what was written since",
-                (Fault::Stale, false) => "it misses writes",
+                (Fault::Missing, _) => "too few replicas",
+                (Fault::Leaving, _) => "the replica is being moved",
+                (Fault::Down, _) => "the drive or its node is down",
+                (Fault::Stale, true) => "the drive is down and has missed writes",
+                (Fault::Stale, false) => "the replica has missed writes",
             };
             let idle = self.planner.stalled(branch, self.now).map_or(0, |t| t.as_millis() / 1000);
             let action = match (fault, down, out) {
                 (Fault::Stale, false, false) if idle > 0 => {
-                    format!("no progress for {idle} s: it begins anew each minute")
+                    format!("no progress for {idle} s; retrying every minute")
                 }
                 (Fault::Missing | Fault::Leaving, ..) => {
-                    room.promise("new replicas are placed and filled".to_owned(), &instead)
+                    capacity.describe("creating new replicas".to_owned(), &instead)
                 }
-                (Fault::Stale, false, false) if row.session.is_some() => "resync is under way".to_owned(),
+                (Fault::Stale, false, false) if row.session.is_some() => "resync is in progress".to_owned(),
                 (Fault::Stale, false, false) => "a maintenance session will resync it".to_owned(),
                 (_, _, true) => {
-                    room.promise("its replicas are placed anew on other nodes".to_owned(), &instead)
+                    capacity.describe("rebuilding its replicas on other nodes".to_owned(), &instead)
                 }
-                _ if outlook.mass_failure => {
-                    "healing rests: more than a third of the nodes are down".to_owned()
+                _ if conditions.mass_failure => {
+                    "rebuild is paused: more than a third of the nodes are down".to_owned()
                 }
                 _ => {
                     let left = since.map_or(0, |t| self.seconds_until_out(state, t));
-                    let promise = format!("placed anew on other nodes in {left} s unless it returns");
-                    room.promise(promise, &instead)
+                    let plan = format!("rebuild on other nodes starts in {left} s unless it returns");
+                    capacity.describe(plan, &instead)
                 }
             };
             FaultView {
@@ -316,16 +324,16 @@ pub(crate) fn snapshot_view(state: &MetaState, key: (BranchId, Generation)) -> O
         labels: s.labels.clone(),
         protect_until_ms: s.protect_until_ms,
         clones: state.clones_of(key),
-        policy: s.policy.map(|made| policy_word(state, made.policy)),
+        policy: s.policy.map(|made| policy_label(state, made.policy)),
         unconfirmed: u32::try_from(state.owed_of(key.0).len()).unwrap_or(u32::MAX),
     })
 }
 
-/// In the order of volumes' names, then oldest first.
+/// Lists snapshots by volume name, and oldest first within a volume.
 fn snapshot_views(state: &MetaState, volume: Option<VolumeId>) -> Vec<SnapshotView> {
     let volumes: Vec<VolumeId> = match volume {
         Some(v) => vec![v],
-        None => state.index.names.values().copied().collect(),
+        None => state.index.volume_names.values().copied().collect(),
     };
     let keys = volumes.into_iter().flat_map(|v| state.snapshots_of(v)).map(|(key, _)| key);
     keys.filter_map(|key| snapshot_view(state, key)).collect()
@@ -345,7 +353,7 @@ fn session_view(state: &MetaState, row: &Branch, status: Option<&SessionStatus>)
     })
 }
 
-/// What a frozen volume waits for.
+/// Describes what a frozen volume is waiting for. Empty if it is not frozen.
 fn frozen_faults(state: &MetaState, branch: BranchId) -> Vec<FaultView> {
     let Some(since) = state.frozen.get(&branch).copied() else { return Vec::new() };
     let fault = |drive: DriveId, why: String, action: String| {
@@ -353,22 +361,26 @@ fn frozen_faults(state: &MetaState, branch: BranchId) -> Vec<FaultView> {
         let (node_name, since_ms) = (state.node_name(node), Some(since));
         FaultView { drive, node, node_name, chunks: 0, why, since_ms, action }
     };
-    match state.waits(branch) {
-        Some(Wait::Drives(drives)) => {
+    match state.blocker(branch) {
+        Some(Blocker::Drives(drives)) => {
             let one = |d: DriveId| {
-                let why = "metad was restored, and it has not told what it has".to_owned();
-                fault(d, why, format!("start its node; if it never returns: blockctl drive lost {d}"))
+                let why = "metadata was restored and the drive has not reported its replicas".to_owned();
+                fault(
+                    d,
+                    why,
+                    format!("start its node; if the drive is permanently lost, run: blockctl drive lost {d}"),
+                )
             };
             drives.into_iter().map(one).collect()
         }
         _ => {
-            let action = "blockctl cluster orphans; or delete it".to_owned();
+            let action = "see blockctl cluster orphans, or delete the volume".to_owned();
             vec![fault(DriveId(0), state.why_frozen(branch), action)]
         }
     }
 }
 
-pub(crate) fn state_word(state: &MetaState, branch: BranchId, survey: &Survey) -> &'static str {
+pub(crate) fn volume_state(state: &MetaState, branch: BranchId, survey: &Survey) -> &'static str {
     match state.branches()[&branch].phase {
         _ if state.is_frozen(branch) => "frozen",
         Phase::Creating => "creating",
@@ -389,12 +401,13 @@ fn volume_line(state: &MetaState, id: VolumeId) -> VolumeLine {
         name: volume.name.clone(),
         size: row.geometry.size,
         copies: row.class.copies,
-        state: state_word(state, volume.branch, &survey).to_owned(),
+        state: volume_state(state, volume.branch, &survey).to_owned(),
         unwell_chunks: survey.degraded,
         attached: row.guest().map(|s| s.node),
     }
 }
 
+/// Returns the newest `limit` events whose number is greater than `after`.
 fn events(state: &MetaState, after: u64, limit: usize) -> Vec<EventView> {
     let newer = state.events().range(after.saturating_add(1)..);
     let skip = newer.clone().count().saturating_sub(limit);
@@ -410,8 +423,8 @@ fn events(state: &MetaState, after: u64, limit: usize) -> Vec<EventView> {
         .collect()
 }
 
-/// The predicate of `volume wait`.
-fn is_reached(state: &MetaState, name: &str, wanted: WaitFor) -> Result<bool, AdminRefusal> {
+/// Evaluates the condition of `blockctl volume wait`.
+fn condition_holds(state: &MetaState, name: &str, wanted: WaitFor) -> Result<bool, AdminRefusal> {
     let volume = match find_volume(state, name) {
         Err(_) if wanted == WaitFor::Deleted => return Ok(true),
         found => found?,
@@ -427,35 +440,40 @@ fn is_reached(state: &MetaState, name: &str, wanted: WaitFor) -> Result<bool, Ad
     })
 }
 
-/// Why a job has come to nothing, and what would help.
-fn ended(job: &Job) -> String {
+/// Describes why a job failed and what would help. The text is empty if it did not fail.
+fn failure_reason(job: &Job) -> String {
     match (job.state, job.kind) {
         (JobState::Failed { written }, JobKind::Shrink { to, .. }) => format!(
-            "byte {written} is written, and lies beyond the new end {to}: nothing was changed; move it, or --discard what is there"
+            "byte {written} holds data and is beyond the new size {to}; the volume is unchanged. \
+             Move the data, or use --discard"
         ),
         _ => String::new(),
     }
 }
 
-/// Why a job does not go on, and what would help.
-fn trouble(state: &MetaState, branch: BranchId, t: JobTrouble) -> String {
+/// Describes the problem that a session reports for its job, and what would help.
+fn describe_problem(state: &MetaState, branch: BranchId, t: JobTrouble) -> String {
     match t {
-        JobTrouble::NoSpace => "no space: add drives, or delete something".to_owned(),
+        JobTrouble::NoSpace => "out of space: add drives, or delete volumes or snapshots".to_owned(),
         JobTrouble::BadBlock { offset } => {
-            format!("bad in the parent on every replica, at byte {offset}: write there, or cancel the job")
+            format!(
+                "the parent's block at byte {offset} is corrupt on every replica: overwrite it, or \
+             cancel the job"
+            )
         }
-        JobTrouble::Parent => "nobody who has the parent's data can be reached".to_owned(),
+        JobTrouble::Parent => "no replica of the parent is reachable".to_owned(),
         JobTrouble::Snapshot { generation } => {
             if state.snapshots().contains_key(&(branch, generation)) {
                 let name = state.snapshot_name(branch, generation);
                 return format!(
-                    "{name} still reads from the parent, as older ones may: delete them, or cancel the job"
+                    "snapshot {name}, and possibly older ones, still depends on the parent: delete \
+                     them, or cancel the job"
                 );
             }
             let forks = state.index.forks.get(&(branch, generation)).into_iter().flatten();
             let names: Vec<String> = forks.map(|b| state.branch_name(*b)).collect();
             format!(
-                "its clones {} still read from the parent: flatten or delete them, or cancel the job",
+                "clones {} still depend on the parent: flatten or delete them, or cancel the job",
                 names.join(", ")
             )
         }

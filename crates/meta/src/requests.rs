@@ -1,4 +1,8 @@
-//! What nodes and operators ask: answered from the state, or turned into a command.
+//! Handles requests from nodes and administrators.
+//!
+//! A read is answered directly from the state. Any other request is translated into a command: names are
+//! resolved to IDs, and drives are chosen for new chunks. The command is validated again when it is applied,
+//! because the state may have changed by then.
 
 use crate::admin::{AdminAnswer, AdminRequest, Shrink, SnapshotName};
 use crate::answer::Answer;
@@ -30,19 +34,19 @@ impl Service {
             MetaRequest::Attach { volume, .. } if is_frozen(state, volume) => {
                 Some(MetaAnswer::Refused(MetaRefusal::Frozen))
             }
-            // As if nobody led: its session goes on.
-            r if about(r).is_some_and(|b| state.is_withheld(b)) => Some(MetaAnswer::Unavailable),
+            // After a restore, respond as if there were no leader, so that a running session keeps serving.
+            r if session_branch(r).is_some_and(|b| state.is_withheld(b)) => Some(MetaAnswer::Unavailable),
             _ => None,
         };
         match refused {
             Some(answer) => self.answer_node(token, answer),
-            None => self.node_question(state, from, token, request),
+            None => self.dispatch_node_request(state, from, token, request),
         }
     }
 
     fn heartbeat(&mut self, state: &MetaState, from: NodeId, request: MetaRequest) -> MetaAnswer {
         let MetaRequest::Heartbeat { node, process, drives, reaches, sessions } = request else {
-            unreachable!("called for this request")
+            unreachable!("the caller matched the variant")
         };
         if node != from || !state.nodes().contains_key(&node) {
             return MetaAnswer::Refused(MetaRefusal::UnknownNode);
@@ -51,19 +55,19 @@ impl Service {
         let removed = drives.iter().map(|d| d.drive).find(|d| state.was_removed(*d));
         let now = self.now;
         self.resyncs.observe(now, state);
-        self.resyncs.hear(state, &sessions);
-        self.look_at_damage(&drives);
-        self.liveness.hear(now, node, process, drives, reaches, sessions);
+        self.resyncs.record_heartbeat(state, &sessions);
+        self.note_corruption(&drives);
+        self.liveness.record_heartbeat(now, node, process, drives, reaches, sessions);
         match removed {
-            // Its node lets go of it.
+            // This makes the node close the drive.
             Some(drive) => MetaAnswer::Refused(MetaRefusal::Removed { drive }),
-            // It is registered anew by its node.
+            // This makes the node register the drive again.
             None if missing => MetaAnswer::Refused(MetaRefusal::UnknownDrive),
             None => MetaAnswer::Ok,
         }
     }
 
-    fn node_question(&mut self, state: &MetaState, from: NodeId, token: Token, request: MetaRequest) {
+    fn dispatch_node_request(&mut self, state: &MetaState, from: NodeId, token: Token, request: MetaRequest) {
         match request {
             MetaRequest::Heartbeat { .. } => {
                 let answer = self.heartbeat(state, from, request);
@@ -78,9 +82,9 @@ impl Service {
                 self.propose_for_node(token, None, Op::Propose { branch, epoch, changes });
             }
             MetaRequest::Chunks { branch, chunks, .. } => {
-                self.answer_node(token, state.present(branch, chunks))
+                self.answer_node(token, state.current_configurations(branch, chunks))
             }
-            MetaRequest::Views { branch, .. } => self.answer_node(token, state.present_views(branch)),
+            MetaRequest::Views { branch, .. } => self.answer_node(token, state.current_views(branch)),
             MetaRequest::Sealed { branch, epoch, generation } => {
                 let settles = state.branches().get(&branch).is_some_and(|b| b.has_left(generation));
                 let op = match settles {
@@ -89,8 +93,9 @@ impl Service {
                 };
                 self.propose_for_node(token, None, op);
             }
-            // What is settled already needs no command; should it not be, the list is told again.
-            MetaRequest::Kept { drive, branch, index } if state.is_settled_by(drive, branch, index) => {
+            // An acknowledgement that clears nothing needs no command. If a list is still pending, it is sent
+            // again.
+            MetaRequest::Kept { drive, branch, index } if state.acks_pending_list(drive, branch, index) => {
                 self.propose_for_node(token, None, Op::Kept { drive, branch, index });
             }
             MetaRequest::Kept { .. } => self.answer_node(token, MetaAnswer::Ok),
@@ -98,7 +103,7 @@ impl Service {
             | MetaRequest::HandOver { .. }
             | MetaRequest::Lost { .. }
             | MetaRequest::Cut { .. }
-            | MetaRequest::Shrunk { .. } => self.propose_for_node(token, None, of_session(request)),
+            | MetaRequest::Shrunk { .. } => self.propose_for_node(token, None, session_command(request)),
             MetaRequest::Snapshot { volume, snapshot } => {
                 let answer = state.find_snapshot(&volume, &snapshot);
                 self.answer_node(token, answer);
@@ -123,7 +128,8 @@ impl Service {
                 self.propose_for_node(token, Some(request), Op::Rot { branch, rot });
             }
             MetaRequest::Found { branches, .. } if !branches.iter().all(|b| b.geometry.is_possible()) => {
-                // No blockd of ours says so, and what is once in the log is applied for ever.
+                // A correct blockd never sends this. Reject it here, because a log entry cannot be taken
+                // back.
                 self.answer_node(token, MetaAnswer::Refused(MetaRefusal::UnknownDrive));
             }
             MetaRequest::Found { node, drive, from, openings, part, parts, branches } => {
@@ -138,14 +144,16 @@ impl Service {
         }
     }
 
-    /// No node that is heard reaches the node of the branch's session. A leader who has not listened yet cannot say so.
+    /// Returns whether no live node reaches the node that holds the branch's session. A new leader returns
+    /// false until it has listened for a full heartbeat timeout.
     fn holder_unheard(&self, state: &MetaState, branch: Option<BranchId>) -> bool {
         let session = branch.and_then(|b| state.branches().get(&b)).and_then(|b| b.session);
-        let silent = |node| self.has_listened(state) && !self.liveness.is_reached(self.now, state, node);
+        let silent =
+            |node| self.has_listened_full_period(state) && !self.liveness.is_reached(self.now, state, node);
         session.is_none_or(|s| silent(s.node))
     }
 
-    /// Other drives for the unmade chunks that a failed drive was to hold.
+    /// Chooses other drives for the uncreated chunks that were placed on a failed drive.
     fn replacements(&self, state: &MetaState, branch: BranchId, failed: &[DriveId]) -> Vec<Replacement> {
         let (Some(row), Some(chunks)) = (state.branches().get(&branch), state.chunks(branch)) else {
             return Vec::new();
@@ -165,7 +173,7 @@ impl Service {
                 continue;
             }
             while drives.len() < usize::from(row.class.copies) {
-                let (nodes, zones) = homes(state, &drives);
+                let (nodes, zones) = nodes_and_zones(state, &drives);
                 let Some(d) = placer.one_more_of(&sets, &nodes, &zones, failed) else { break };
                 drives.push(d);
             }
@@ -176,7 +184,7 @@ impl Service {
         out
     }
 
-    /// Drives that take so many new replicas of a branch now.
+    /// Returns the drives that can accept `replicas` new replicas now.
     pub(crate) fn candidates(&self, state: &MetaState, replicas: u32) -> Vec<Candidate> {
         let usable = state.drives().iter().filter(|(id, d)| {
             let node = state.nodes().get(&d.node);
@@ -208,14 +216,14 @@ impl Service {
         if !self.leader {
             return self.answer_not_leader(token);
         }
-        if let Some(Answer::Admin(answer)) = id.and_then(|id| state.kept_answer(id)) {
-            return self.admin_decided(state, token, answer);
+        if let Some(Answer::Admin(answer)) = id.and_then(|id| state.cached_response(id)) {
+            return self.on_admin_result(state, token, answer);
         }
         if let AdminRequest::SnapshotCreate { .. } = request {
-            return self.snapshot_order(state, token, id, request);
+            return self.snapshot_request(state, token, id, request);
         }
         if let AdminRequest::VolumeClone { .. } | AdminRequest::VolumeRollback { .. } = request {
-            return self.fork_order(state, token, id, request);
+            return self.fork_request(state, token, id, request);
         }
         match self.admin_decision(state, request) {
             Ok(Decided::Answer(answer)) => self.answer_admin(token, Ok(answer)),
@@ -226,6 +234,7 @@ impl Service {
         }
     }
 
+    /// Answers a read, or translates the request into a command.
     fn admin_decision(&mut self, state: &MetaState, request: AdminRequest) -> Result<Decided, AdminRefusal> {
         let command = |op| Ok(Decided::Command(op));
         match request {
@@ -277,7 +286,7 @@ impl Service {
             AdminRequest::Balance => command(Op::Balance),
             AdminRequest::VolumeMigrate { .. } => command(migrate(state, request)?),
             AdminRequest::VolumeReconnect { name } => {
-                self.reconnect(state, &name).map(|said| Decided::Answer(AdminAnswer::Waited(said)))
+                self.reconnect(state, &name).map(|done| Decided::Answer(AdminAnswer::Waited(done)))
             }
             AdminRequest::VolumeVerify { name, request } => {
                 self.verify(state, &name, request).map(Decided::Answer)
@@ -311,7 +320,8 @@ impl Service {
         check_size(geometry.size)?;
         check_chunk_shift(geometry.chunk_shift)?;
         check_copies(class.copies, class.min_in_sync)?;
-        // A name that exists is refused by `apply`, which knows of repeated requests: a plan is not needed.
+        // No plan is needed if `apply` will refuse. The refusal is left to `apply`, which recognizes
+        // duplicate requests.
         let plan = if state.head().cluster.is_none() || state.volume_named(&name).is_some() {
             Plan::default()
         } else {
@@ -336,8 +346,8 @@ impl Service {
             return Ok(Op::VolumeShrink { volume, branch, from, to: size, discard });
         }
         let geometry = Geometry { size, ..row.geometry };
-        let there = state.chunks(branch).map_or(0, Chunks::count);
-        let added = geometry.chunks().saturating_sub(there);
+        let existing = state.chunks(branch).map_or(0, Chunks::count);
+        let added = geometry.chunks().saturating_sub(existing);
         let plan = match added {
             0 => Plan::default(),
             n => self.plan(state, row.class.copies, n, geometry.chunk_shift, None)?,
@@ -353,13 +363,14 @@ impl Service {
         chunk_shift: u8,
         prefer: Option<NodeId>,
     ) -> Result<Plan, AdminRefusal> {
-        let candidates = self.candidates(state, share(state, chunks, copies));
-        let taking = candidates.len();
+        let candidates = self.candidates(state, replicas_per_drive(state, chunks, copies));
+        let accepting = candidates.len();
         let plan = Placer::new(candidates).plan(copies, chunks, 1 << chunk_shift, prefer);
-        plan.map_err(|few| too_few(state, copies, few, taking))
+        plan.map_err(|few| too_few(state, copies, few, accepting))
     }
 
-    /// Whether the order could be given, or there is nobody to give it to. Before that the session must know the size.
+    /// Tells the guest's node to make its clients reconnect. Returns true if that was sent or there is no
+    /// guest, and false if the session does not know the current size yet or its node is not watching.
     fn reconnect(&mut self, state: &MetaState, name: &str) -> Result<bool, AdminRefusal> {
         let volume = find_volume(state, name)?;
         let branch = state.volumes()[&volume].branch;
@@ -373,7 +384,8 @@ impl Service {
         Ok(true)
     }
 
-    /// The order goes to whoever holds the session; without one the planner appoints one first.
+    /// Sends a verify request to the volume's session. Without a session, asks the planner for one and
+    /// refuses, so that the client retries.
     fn verify(
         &mut self,
         state: &MetaState,
@@ -396,20 +408,20 @@ impl Service {
     }
 }
 
-/// What a session says of itself, or of its job, as a command.
-fn of_session(request: MetaRequest) -> Op {
+/// Translates the session requests that map directly to a command.
+fn session_command(request: MetaRequest) -> Op {
     match request {
         MetaRequest::Detach { branch, epoch, clean } => Op::Detach { branch, epoch, clean },
         MetaRequest::HandOver { branch, epoch, to } => Op::HandOver { branch, epoch, to },
         MetaRequest::Lost { branch, epoch } => Op::Lost { branch, epoch },
         MetaRequest::Cut { branch, epoch, job } => Op::Cut { branch, epoch, job },
         MetaRequest::Shrunk { branch, epoch, job, written } => Op::Shrunk { branch, epoch, job, written },
-        _ => unreachable!("only these are commands as they are"),
+        _ => unreachable!("not a session request"),
     }
 }
 
-/// The branch whose session asks.
-fn about(request: &MetaRequest) -> Option<BranchId> {
+/// Returns the branch whose session sent the request.
+fn session_branch(request: &MetaRequest) -> Option<BranchId> {
     match request {
         MetaRequest::Detach { branch, .. }
         | MetaRequest::HandOver { branch, .. }
@@ -439,11 +451,11 @@ fn drive_command(request: AdminRequest) -> Op {
         }
         AdminRequest::DriveRetire { drive, retire } => Op::DriveRetire { drive, retire },
         AdminRequest::DriveRemove { drive } => Op::DriveRemove { drive },
-        _ => unreachable!("only these are ordered here"),
+        _ => unreachable!("the caller matched the variant"),
     }
 }
 
-/// After a restore.
+/// Translates the requests that are used after a metadata restore.
 fn recovery_command(request: AdminRequest) -> Op {
     match request {
         AdminRequest::Adopt { branch, name } => Op::Adopt { branch, name },
@@ -452,7 +464,7 @@ fn recovery_command(request: AdminRequest) -> Op {
         AdminRequest::NodeReturn { node, name, zone, address, identity, process } => {
             Op::NodeReturn { node, name, zone, address, identity, process }
         }
-        _ => unreachable!("only these are ordered here"),
+        _ => unreachable!("the caller matched the variant"),
     }
 }
 
@@ -462,12 +474,12 @@ fn node_command(state: &MetaState, request: AdminRequest) -> Result<Op, AdminRef
             Ok(Op::NodeDrain { node: find_node(state, &node)?, drain })
         }
         AdminRequest::NodeRemove { node } => Ok(Op::NodeRemove { node: find_node(state, &node)? }),
-        _ => unreachable!("the caller has looked"),
+        _ => unreachable!("the caller matched the variant"),
     }
 }
 fn migrate(state: &MetaState, request: AdminRequest) -> Result<Op, AdminRefusal> {
     let AdminRequest::VolumeMigrate { name, to, force } = request else {
-        unreachable!("the caller has looked")
+        unreachable!("the caller matched the variant")
     };
     let to = to.map(|node| find_node(state, &node)).transpose()?;
     Ok(Op::Migrate { volume: find_volume(state, &name)?, to, force })
@@ -477,13 +489,13 @@ fn flatten(state: &MetaState, name: &str) -> Result<Op, AdminRefusal> {
     Ok(Op::Flatten { volume, branch: state.volumes()[&volume].branch })
 }
 
-/// Deleting, and what was deleted.
+/// Translates a request to delete, restore or purge a volume.
 fn trash_command(state: &MetaState, request: AdminRequest) -> Result<Op, AdminRefusal> {
     match request {
         AdminRequest::VolumeDelete { name, force, with_snapshots, now, despite_clones } => {
             let volume = find_volume(state, &name)?;
-            let rests = !now && (despite_clones || state.settings().trash_ms > 0);
-            Ok(if rests {
+            let to_trash = !now && (despite_clones || state.settings().trash_ms > 0);
+            Ok(if to_trash {
                 Op::VolumeTrash { volume, force, with_snapshots, despite_clones }
             } else {
                 Op::VolumeDelete { volume, force, with_snapshots }
@@ -497,11 +509,11 @@ fn trash_command(state: &MetaState, request: AdminRequest) -> Result<Op, AdminRe
         AdminRequest::VolumePurge { name } => {
             Ok(Op::VolumePurge { volume: state.find_trashed(&name)?, early: true })
         }
-        _ => unreachable!("only these are ordered here"),
+        _ => unreachable!("the caller matched the variant"),
     }
 }
 
-/// Orders about one snapshot that is there.
+/// Translates a request that modifies an existing snapshot.
 fn snapshot_command(state: &MetaState, request: AdminRequest) -> Result<Op, AdminRefusal> {
     match request {
         AdminRequest::SnapshotDelete { name } => {
@@ -520,42 +532,43 @@ fn snapshot_command(state: &MetaState, request: AdminRequest) -> Result<Op, Admi
             let ((branch, generation), name) = find_snapshot(state, &name)?;
             Ok(Op::SnapshotLabel { branch, generation, name, set, remove })
         }
-        _ => unreachable!("only these are ordered here"),
+        _ => unreachable!("the caller matched the variant"),
     }
 }
 
-/// Of the drives, so many take new replicas.
-pub(crate) fn too_few(state: &MetaState, copies: u8, few: TooFew, taking: usize) -> AdminRefusal {
+/// Builds the refusal for a failed placement. `accepting` is the number of drives that accept new replicas.
+pub(crate) fn too_few(state: &MetaState, copies: u8, few: TooFew, accepting: usize) -> AdminRefusal {
     let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
     let usable = state.drives().keys().filter(|d| !state.drive_down(**d)).count();
     AdminRefusal::TooFewDomains {
         need: copies,
         have: few.have,
         nodes: count(state.nodes().len()),
-        full: count(usable.saturating_sub(taking)),
+        full: count(usable.saturating_sub(accepting)),
     }
 }
 
+/// The result of handling an administrative request: an immediate response, or a command to propose.
 enum Decided {
     Answer(AdminAnswer),
     Command(Op),
 }
 
-/// Of a new branch's replicas, those that come to one drive if all get as many. One that gets more and has no room for them
-/// refuses: then they are placed around it.
-pub(crate) fn share(state: &MetaState, chunks: u32, copies: u8) -> u32 {
+/// Returns how many replicas of a new branch each drive gets if they are spread evenly. A drive that gets
+/// more than it can hold refuses them, and they are then relocated.
+pub(crate) fn replicas_per_drive(state: &MetaState, chunks: u32, copies: u8) -> u32 {
     let drives = state.drives().len().max(1) as u64;
     u32::try_from((u64::from(chunks) * u64::from(copies)).div_ceil(drives)).unwrap_or(u32::MAX)
 }
 
-/// Nodes and zones of these drives.
-pub(crate) fn homes(state: &MetaState, drives: &[DriveId]) -> (Vec<NodeId>, Vec<String>) {
+/// Returns the nodes and zones of the given drives.
+pub(crate) fn nodes_and_zones(state: &MetaState, drives: &[DriveId]) -> (Vec<NodeId>, Vec<String>) {
     let nodes: Vec<NodeId> = drives.iter().filter_map(|d| state.drives().get(d)).map(|d| d.node).collect();
     let zones = nodes.iter().filter_map(|n| state.nodes().get(n)).map(|n| n.zone.clone()).collect();
     (nodes, zones)
 }
 
-/// By its name, or as `n3`.
+/// Looks up a node by name, or by an ID such as `n3`.
 pub(crate) fn find_node(state: &MetaState, word: &str) -> Result<NodeId, AdminRefusal> {
     let by_number = || {
         let id = NodeId(word.strip_prefix('n')?.parse().ok()?);
@@ -574,7 +587,7 @@ pub(crate) fn find_volume(state: &MetaState, name: &str) -> Result<VolumeId, Adm
         .ok_or_else(|| AdminRefusal::NotFound { noun: Noun::Volume, name: name.to_owned() })
 }
 
-/// Its key and its name.
+/// Looks up a visible snapshot, and returns its key and name.
 pub(crate) fn find_snapshot(
     state: &MetaState,
     name: &SnapshotName,

@@ -1,8 +1,8 @@
-//! What resyncs have moved, per branch, counted over all sessions that worked at it.
+//! Counts the bytes that resyncs have copied for each branch, across all sessions.
 //!
-//! Owns a running total per branch, from what sessions say of themselves. In the leader's memory only: a new leader
-//! begins with what the present session says. It decides nothing.
-//! The figure shown is what was moved since the branch ceased to be whole, and stays when it is whole again.
+//! The count starts when a branch becomes unhealthy, and remains visible after it has recovered. It is only
+//! used for status output and lives in the leader's memory. A new leader starts from the figure that the
+//! current session reports.
 
 use crate::state::MetaState;
 use proto::control::SessionStatus;
@@ -11,20 +11,22 @@ use std::collections::BTreeMap;
 
 #[derive(Clone, Copy, Default, Debug)]
 struct Moved {
-    /// The session that was heard last, and what it had moved.
+    /// The epoch of the newest session that has reported.
     epoch: Epoch,
+    /// The bytes copied by that session.
     session: u64,
-    /// By sessions before it.
+    /// The bytes copied by earlier sessions.
     earlier: u64,
-    /// Since when the branch is, or was last, not whole; and the total at that time.
+    /// When the branch last became unhealthy (Unix ms).
     since: Option<u64>,
+    /// The value of `total()` at that time.
     base: u64,
 }
 impl Moved {
     fn total(&self) -> u64 {
         self.earlier + self.session
     }
-    fn begins(&mut self, since: Option<u64>) {
+    fn restart_if_new_fault(&mut self, since: Option<u64>) {
         if since.is_some() && self.since != since {
             (self.since, self.base) = (since, self.total());
         }
@@ -37,11 +39,12 @@ pub(crate) struct Resyncs {
     branches: BTreeMap<BranchId, Moved>,
 }
 
-/// How often faults are looked for.
+/// How often the state is checked for new faults.
 const OBSERVE_EVERY: Span = Span::millis(500);
 
 impl Resyncs {
-    /// Notes faults as they begin: a session that mends one may be over before it has said a word.
+    /// Notices new faults from the state, because a short resync can finish before its session has reported
+    /// anything.
     pub(crate) fn observe(&mut self, now: Time, state: &MetaState) {
         if now < self.observe_at {
             return;
@@ -49,19 +52,19 @@ impl Resyncs {
         self.observe_at = now + OBSERVE_EVERY;
         for branch in &state.index.unwell {
             let since = state.branches().get(branch).and_then(|row| row.unwell_since);
-            self.branches.entry(*branch).or_default().begins(since);
+            self.branches.entry(*branch).or_default().restart_if_new_fault(since);
         }
     }
 
-    pub(crate) fn hear(&mut self, state: &MetaState, sessions: &[SessionStatus]) {
+    pub(crate) fn record_heartbeat(&mut self, state: &MetaState, sessions: &[SessionStatus]) {
         for s in sessions {
             if let Some(row) = state.branches().get(&s.branch) {
-                self.one(s.branch, s.epoch, s.resync_moved, row.unwell_since);
+                self.record(s.branch, s.epoch, s.resync_moved, row.unwell_since);
             }
         }
     }
 
-    fn one(&mut self, branch: BranchId, epoch: Epoch, moved: u64, unwell_since: Option<u64>) {
+    fn record(&mut self, branch: BranchId, epoch: Epoch, moved: u64, unwell_since: Option<u64>) {
         if moved == 0 && unwell_since.is_none() && !self.branches.contains_key(&branch) {
             return;
         }
@@ -69,15 +72,15 @@ impl Resyncs {
         if epoch < m.epoch {
             return;
         }
-        // What this message adds was moved since.
-        m.begins(unwell_since);
+        // Reset first, so that the bytes in this report count towards the new fault.
+        m.restart_if_new_fault(unwell_since);
         if epoch > m.epoch {
             (m.epoch, m.earlier, m.session) = (epoch, m.total(), 0);
         }
         m.session = m.session.max(moved);
     }
 
-    /// Bytes, since the branch ceased to be whole.
+    /// Returns the bytes copied since the branch last became unhealthy.
     pub(crate) fn moved(&self, branch: BranchId) -> u64 {
         self.branches.get(&branch).map_or(0, |m| m.total() - m.base)
     }
@@ -93,37 +96,37 @@ mod tests {
 
     const B: BranchId = BranchId(1);
 
-    fn said(r: &mut Resyncs, epoch: u32, moved: u64, since: Option<u64>) -> u64 {
-        r.one(B, Epoch(epoch), moved, since);
+    fn report(r: &mut Resyncs, epoch: u32, moved: u64, since: Option<u64>) -> u64 {
+        r.record(B, Epoch(epoch), moved, since);
         r.moved(B)
     }
 
     #[test]
-    fn the_figure_counts_from_the_fault_on_and_stays_when_all_is_well() {
+    fn the_count_starts_at_the_fault_and_remains_after_recovery() {
         let mut r = Resyncs::default();
-        assert_eq!(said(&mut r, 1, 0, Some(5)), 0);
-        assert_eq!(said(&mut r, 1, 70, Some(5)), 70);
-        assert_eq!(said(&mut r, 1, 80, None), 80, "the last of it is heard afterwards");
-        assert_eq!(said(&mut r, 1, 80, Some(9)), 0, "another fault");
-        assert_eq!(said(&mut r, 1, 100, Some(9)), 20);
+        assert_eq!(report(&mut r, 1, 0, Some(5)), 0);
+        assert_eq!(report(&mut r, 1, 70, Some(5)), 70);
+        assert_eq!(report(&mut r, 1, 80, None), 80, "the last report arrives after recovery");
+        assert_eq!(report(&mut r, 1, 80, Some(9)), 0, "another fault");
+        assert_eq!(report(&mut r, 1, 100, Some(9)), 20);
     }
 
     #[test]
-    fn a_fault_that_no_session_speaks_of_begins_the_count_anew() {
+    fn a_fault_without_a_session_report_restarts_the_count() {
         let mut r = Resyncs::default();
-        said(&mut r, 1, 70, Some(5));
-        r.branches.entry(B).or_default().begins(Some(9));
+        report(&mut r, 1, 70, Some(5));
+        r.branches.entry(B).or_default().restart_if_new_fault(Some(9));
         assert_eq!(r.moved(B), 0);
-        assert_eq!(said(&mut r, 2, 30, None), 30, "whole again before it was heard");
+        assert_eq!(report(&mut r, 2, 30, None), 30, "recovered before the first report");
     }
 
     #[test]
-    fn sessions_add_up_and_late_words_of_older_ones_do_not() {
+    fn sessions_add_up_and_late_reports_are_ignored() {
         let mut r = Resyncs::default();
-        said(&mut r, 1, 70, Some(5));
-        assert_eq!(said(&mut r, 2, 0, Some(5)), 70);
-        assert_eq!(said(&mut r, 2, 30, Some(5)), 100);
-        assert_eq!(said(&mut r, 1, 75, Some(5)), 100);
-        assert_eq!(said(&mut r, 3, 0, None), 100, "healthy, and a guest has come");
+        report(&mut r, 1, 70, Some(5));
+        assert_eq!(report(&mut r, 2, 0, Some(5)), 70);
+        assert_eq!(report(&mut r, 2, 30, Some(5)), 100);
+        assert_eq!(report(&mut r, 1, 75, Some(5)), 100);
+        assert_eq!(report(&mut r, 3, 0, None), 100, "healthy, with a new guest session");
     }
 }

@@ -1,49 +1,56 @@
-//! Whether what is lost can be placed anew. The planner asks chunk by chunk before it begins; whoever promises healing
-//! asks here first.
+//! Predicts whether missing replicas can be rebuilt on other nodes.
+//!
+//! Status output uses this so that it does not announce a rebuild that cannot happen. It applies the same
+//! per-chunk test as the planner.
 
 use crate::placement::Placer;
-use crate::planner::{Judged, Outlook};
-use crate::requests::homes;
+use crate::planner::{ChunkAssessment, DriveConditions};
+use crate::requests::nodes_and_zones;
 use crate::service::Service;
 use crate::state::MetaState;
 use proto::{BranchId, DriveId};
 use std::collections::BTreeSet;
 
-/// Chunks that need a replica elsewhere, and those of them for which no other node has room.
+/// The demand for new replicas, and the part of it that cannot be met.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Room {
+pub(crate) struct Capacity {
+    /// The number of chunks that need a new replica.
     pub(crate) chunks: u32,
-    pub(crate) short: u32,
+    /// The number of those chunks for which no other node has a usable drive.
+    pub(crate) unplaceable: u32,
 }
 
-impl Room {
-    /// `promise`, as far as it can be kept; else what to do, `instead` of adding a node.
-    pub(crate) fn promise(self, promise: String, instead: &str) -> String {
+impl Capacity {
+    /// Returns `plan`, the description of the rebuild, corrected for the chunks that cannot be placed.
+    /// `instead` is the remedy to offer as an alternative to adding a node.
+    pub(crate) fn describe(self, plan: String, instead: &str) -> String {
         match self {
-            Room { short: 0, .. } => promise,
-            Room { chunks, short } if short == chunks => {
-                format!("no other node has room: add one, or {instead}")
+            Capacity { unplaceable: 0, .. } => plan,
+            Capacity { chunks, unplaceable } if unplaceable == chunks => {
+                format!("no other node has capacity: add a node, or {instead}")
             }
-            Room { chunks, short } => format!(
-                "{promise}; but for {short} of {chunks} chunks no other node has room: add one, or {instead}"
+            Capacity { chunks, unplaceable } => format!(
+                "{plan}, but no other node has capacity for {unplaceable} of {chunks} chunks: add a \
+                 node, or {instead}"
             ),
         }
     }
 }
 
 impl Service {
-    /// Room for what these branches would lack without the `lost` drives; with none, for what they lack by now.
-    pub(crate) fn room_without(
+    /// Assesses the given branches as if the `lost` drives were out. If `lost` is empty, assesses the
+    /// replicas that are missing now.
+    pub(crate) fn capacity_without(
         &self,
         state: &MetaState,
-        outlook: &Outlook,
+        conditions: &DriveConditions,
         lost: &BTreeSet<DriveId>,
         branches: &BTreeSet<BranchId>,
-    ) -> Room {
-        let out = outlook.out.union(lost).copied().collect();
-        let without = Outlook { out, mass_failure: false, ..outlook.clone() };
+    ) -> Capacity {
+        let out = conditions.out.union(lost).copied().collect();
+        let without = DriveConditions { out, mass_failure: false, ..conditions.clone() };
         let placer = Placer::new(self.candidates(state, 1));
-        let mut room = Room::default();
+        let mut capacity = Capacity::default();
         for branch in branches {
             let (Some(row), Some(chunks)) = (state.branches().get(branch), state.chunks(*branch)) else {
                 continue;
@@ -54,30 +61,30 @@ impl Service {
             };
             for (_, c) in (0..chunks.pages()).filter(concerns).flat_map(|p| chunks.page(p)) {
                 let hit = lost.is_empty() || c.members.iter().any(|m| lost.contains(&m.place.drive));
-                let judged = Judged::of(&c, row.class.copies, &without);
-                if !hit || !judged.missing || judged.takes.is_some() {
+                let assessment = ChunkAssessment::of(&c, row.class.copies, &without);
+                if !hit || !assessment.missing || assessment.reassignment.is_some() {
                     continue;
                 }
-                room.chunks += 1;
-                let (kept, _) = homes(state, &judged.kept);
-                room.short += u32::from(!placer.has_room(&kept, |d| c.member(d).is_none()));
+                capacity.chunks += 1;
+                let (kept, _) = nodes_and_zones(state, &assessment.kept);
+                capacity.unplaceable += u32::from(!placer.has_room(&kept, |d| c.member(d).is_none()));
             }
         }
-        room
+        capacity
     }
 
-    /// The same for one drive, or all of a node, and whatever lies on them.
-    pub(crate) fn room_for_all_on(
+    /// Assesses the loss of the given drives for all branches that they store.
+    pub(crate) fn capacity_to_evacuate(
         &self,
         state: &MetaState,
-        outlook: &Outlook,
+        conditions: &DriveConditions,
         lost: &BTreeSet<DriveId>,
-    ) -> Room {
+    ) -> Capacity {
         if lost.is_empty() {
-            return Room::default();
+            return Capacity::default();
         }
         let uses = lost.iter().filter_map(|d| state.index.uses.get(d));
         let branches: BTreeSet<BranchId> = uses.flat_map(|u| u.keys().copied()).collect();
-        self.room_without(state, outlook, lost, &branches)
+        self.capacity_without(state, conditions, lost, &branches)
     }
 }

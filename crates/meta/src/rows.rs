@@ -1,47 +1,62 @@
-//! The state as rows: what the edge commits to its database together with the applied index.
+//! The storage format of the state: tables of key-value rows.
+//!
+//! The I/O layer commits the rows that a command changed to its database, together with the applied index.
+//! Keys are big-endian IDs, so their byte order equals their numeric order.
 
 use crate::chunks::PAGE_CHUNKS;
 use crate::model::PolicyId;
 use proto::{BranchId, ChunkIndex, DriveId, Generation, JobId, NodeId, RequestId, VolumeId};
 use std::sync::Arc;
 
-/// Tables of the state. The numbers are on disk.
+/// The tables of the state. The discriminants are stored on disk and must not change.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum Table {
+    /// The single [`Head`](crate::model::Head) row.
     Head = 1,
+    /// The single row of cluster settings.
     Settings = 2,
+    /// Nodes by ID.
     Nodes = 3,
+    /// Drives by ID.
     Drives = 4,
+    /// Volumes by ID, except those in the trash.
     Volumes = 5,
+    /// Branches by ID.
     Branches = 6,
-    /// Configurations, in pages of `PAGE_CHUNKS` chunks.
+    /// Chunk configurations by branch and page of [`PAGE_CHUNKS`] chunks.
     Chunks = 7,
-    /// Replicas to be erased.
+    /// Replicas to erase, by drive, branch and page.
     Garbage = 8,
-    /// First answers of requests.
+    /// Cached responses by request ID.
     Kept = 9,
+    /// Events by sequence number.
     Events = 10,
+    /// Snapshots by branch and generation.
     Snapshots = 14,
-    /// Keep-lists that drives have not confirmed yet.
+    /// Unacknowledged retention lists by drive and branch.
     Owed = 15,
+    /// Jobs by ID.
     Jobs = 17,
+    /// Snapshot policies by ID.
     Policies = 16,
-    /// Which are attached to which volumes.
+    /// Policy bindings by volume and policy.
     PolicyUses = 19,
+    /// Snapshot quotas by volume.
     Quotas = 20,
-    /// Deleted volumes that rest.
+    /// Deleted volumes by ID.
     Trash = 18,
-    /// Of a metad that was restored.
+    /// The single row that tracks recovery from a metadata restore.
     Recovery = 21,
-    /// Branches that drives may know more of.
+    /// Branches that wait for drive inventories after a restore.
     Frozen = 22,
-    /// What drives have told, and no configuration names.
+    /// Reported replicas that no configuration contains, by branch and drive.
     Found = 23,
-    /// Drives that were taken out of the cluster, and when.
+    /// The removal time of each removed drive.
     Removed = 24,
 }
 impl Table {
+    /// Every table.
     pub const ALL: [Table; 21] = [
         Table::Head,
         Table::Settings,
@@ -65,38 +80,48 @@ impl Table {
         Table::Found,
         Table::Removed,
     ];
+    /// Returns the table with the given on-disk number.
     #[must_use]
     pub fn from_number(n: u8) -> Option<Table> {
         Table::ALL.into_iter().find(|t| *t as u8 == n)
     }
 }
 
-/// One row. Keys sort as their ids do.
+/// One stored row.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Row {
+    /// The table that contains the row.
     pub table: Table,
+    /// The encoded key.
     pub key: Vec<u8>,
+    /// The encoded value.
     pub value: Arc<[u8]>,
 }
 
-/// A row that was written, or removed (`value` is `None`).
+/// A row that a command wrote or removed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KeyChange {
+    /// The table that contains the row.
     pub table: Table,
+    /// The encoded key.
     pub key: Vec<u8>,
+    /// The new value, or `None` if the row was removed.
     pub value: Option<Arc<[u8]>>,
 }
 
-/// The rows could not be read: the database is damaged or newer than this metad, which must stop.
+/// The stored rows cannot be loaded, because the database is corrupt or was written by a newer metad.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
 pub enum LoadError {
-    #[error("row of table {table:?} cannot be read (key {key:02x?})")]
+    /// A key or value cannot be decoded.
+    #[error("cannot decode a row of table {table:?} (key {key:02x?})")]
     Row { table: Table, key: Vec<u8> },
-    #[error("rows contradict each other: {0}")]
+    /// The rows contradict each other, as described by the text.
+    #[error("metadata is inconsistent: {0}")]
     Torn(&'static str),
 }
 
-/// Names one row while a command is applied.
+/// The typed key of a row.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) enum Key {
     Head,
@@ -107,10 +132,10 @@ pub(crate) enum Key {
     Branch(BranchId),
     Chunks(BranchId, u32),
     Garbage(DriveId, BranchId, u32),
-    Kept(RequestId),
+    CachedResponse(RequestId),
     Event(u64),
     Snapshot(BranchId, Generation),
-    Owed(DriveId, BranchId),
+    PendingList(DriveId, BranchId),
     Job(JobId),
     Trash(VolumeId),
     Policy(PolicyId),
@@ -133,10 +158,10 @@ impl Key {
             Key::Branch(_) => Table::Branches,
             Key::Chunks(..) => Table::Chunks,
             Key::Garbage(..) => Table::Garbage,
-            Key::Kept(_) => Table::Kept,
+            Key::CachedResponse(_) => Table::Kept,
             Key::Event(_) => Table::Events,
             Key::Snapshot(..) => Table::Snapshots,
-            Key::Owed(..) => Table::Owed,
+            Key::PendingList(..) => Table::Owed,
             Key::Job(_) => Table::Jobs,
             Key::Trash(_) => Table::Trash,
             Key::Policy(_) => Table::Policies,
@@ -161,12 +186,12 @@ impl Key {
             Key::Garbage(d, b, page) => {
                 [&d.0.to_be_bytes()[..], &b.0.to_be_bytes(), &page.to_be_bytes()].concat()
             }
-            Key::Kept(r) => r.0.to_be_bytes().to_vec(),
+            Key::CachedResponse(r) => r.0.to_be_bytes().to_vec(),
             Key::Event(e) => e.to_be_bytes().to_vec(),
             Key::Snapshot(b, g) => [&b.0.to_be_bytes()[..], &g.0.to_be_bytes()].concat(),
             Key::Policy(p) => p.0.to_be_bytes().to_vec(),
             Key::PolicyUse(v, p) => [v.0.to_be_bytes(), p.0.to_be_bytes()].concat(),
-            Key::Owed(d, b) => [d.0.to_be_bytes(), b.0.to_be_bytes()].concat(),
+            Key::PendingList(d, b) => [d.0.to_be_bytes(), b.0.to_be_bytes()].concat(),
             Key::Job(j) => j.0.to_be_bytes().to_vec(),
         }
     }
@@ -185,7 +210,7 @@ impl Key {
                 BranchId(be64(key.get(8..16)?)?),
                 be32(key.get(16..)?)?,
             ),
-            Table::Kept => Key::Kept(RequestId(u128::from_be_bytes(key.try_into().ok()?))),
+            Table::Kept => Key::CachedResponse(RequestId(u128::from_be_bytes(key.try_into().ok()?))),
             Table::Events => Key::Event(be64(key)?),
             Table::Snapshots => {
                 Key::Snapshot(BranchId(be64(key.get(..8)?)?), Generation(be32(key.get(8..)?)?))
@@ -196,7 +221,7 @@ impl Key {
             Table::PolicyUses => {
                 Key::PolicyUse(VolumeId(be64(key.get(..8)?)?), PolicyId(be64(key.get(8..)?)?))
             }
-            Table::Owed => Key::Owed(DriveId(be64(key.get(..8)?)?), BranchId(be64(key.get(8..)?)?)),
+            Table::Owed => Key::PendingList(DriveId(be64(key.get(..8)?)?), BranchId(be64(key.get(8..)?)?)),
             Table::Jobs => Key::Job(JobId(be64(key)?)),
             Table::Recovery => Key::Recovery,
             Table::Frozen => Key::Frozen(BranchId(be64(key)?)),
@@ -206,7 +231,7 @@ impl Key {
     }
 }
 
-/// The page that a chunk lies in.
+/// Returns the number of the page that contains the chunk.
 pub(crate) fn page_of(chunk: ChunkIndex) -> u32 {
     chunk.0 / PAGE_CHUNKS
 }

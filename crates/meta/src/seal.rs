@@ -1,8 +1,12 @@
-//! Sealing: the head is raised when a snapshot is asked for, and for good; the snapshot is sealed when the session has drained
-//! and flushed everything below, or is called off. Of a group all are sealed by one command, or none.
+//! Creating snapshots by sealing a generation.
 //!
-//! The head never falls, and what was called off confirms nothing (`docs/decisions/0011`): so a session may act on any word of a
-//! seal, however late it comes, and every command here may come twice.
+//! A snapshot request increments the branch's head generation at once. The snapshot becomes sealed when the
+//! session reports that all writes to older generations are drained and flushed. If that takes too long, the
+//! leader aborts the seal. The snapshots of a group are all sealed by one command, or all aborted.
+//!
+//! The head never decreases, and an aborted seal is never confirmed (`docs/decisions/0011-aborted-seals.md`).
+//! A session can therefore act on any seal notification, however late it arrives, and every command here is
+//! idempotent.
 
 use crate::admin::AdminAnswer;
 use crate::command::SnapshotItem;
@@ -12,23 +16,23 @@ use crate::name::{check_labels, check_name};
 use crate::refusal::{AdminRefusal, Noun};
 use crate::rows::Key;
 use crate::state::MetaState;
-use crate::touch::Touch;
+use crate::touch::Change;
 use proto::control::{MetaAnswer, MetaRefusal};
 use proto::{BranchId, Epoch, Generation};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Snapshots of one volume.
+/// The maximum number of snapshots of one volume.
 pub const SNAPSHOTS_MAX: usize = 10_000;
-/// Whom a snapshot is made for.
+/// The reason why a snapshot is created.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Whose {
+pub(crate) enum SnapshotOwner {
     Operator,
-    /// A fork point: with a name that no operator can give.
-    Nobody,
+    /// A hidden snapshot for a clone. Its name is one that administrators cannot use.
+    ForkPoint,
     Policy(Made),
 }
 
-/// Volumes of one group.
+/// The maximum number of volumes in a snapshot group.
 pub const GROUP_MAX: usize = 256;
 
 impl MetaState {
@@ -44,29 +48,29 @@ impl MetaState {
             check_name(&item.name)?;
             self.check_quota(item.volume)?;
         }
-        self.seal_all(at, items, labels, protect_until_ms, Whose::Operator)
+        self.begin_seal(at, items, labels, protect_until_ms, SnapshotOwner::Operator)
     }
 
-    /// Begins to seal these volumes.
-    pub(crate) fn seal_all(
+    /// Starts sealing the given volumes. If all of them are cleanly detached, the seal completes immediately.
+    pub(crate) fn begin_seal(
         &mut self,
         at: u64,
         items: &[SnapshotItem],
         labels: &BTreeMap<String, String>,
         protect_until_ms: u64,
-        whose: Whose,
+        owner: SnapshotOwner,
     ) -> Result<AdminAnswer, AdminRefusal> {
         let branches: BTreeSet<BranchId> = items.iter().map(|i| i.branch).collect();
-        let hidden = whose == Whose::Nobody;
+        let hidden = owner == SnapshotOwner::ForkPoint;
         if items.is_empty() || items.len() > GROUP_MAX || branches.len() != items.len() {
             return Err(AdminRefusal::BadGroup { most: GROUP_MAX as u64 });
         }
-        // All are looked at before any is changed.
+        // Validate every item first, so that a refusal changes nothing.
         for item in items {
             self.check_item(item)?;
         }
         let group = (items.len() > 1).then_some(self.head.applied);
-        let made = items.iter().map(|item| {
+        let started = items.iter().map(|item| {
             let row = self.branches.get_mut(&item.branch).expect("checked above");
             let generation = row.generation;
             row.generation = Generation(generation.0 + 1);
@@ -83,7 +87,7 @@ impl MetaState {
                 protect_until_ms,
                 created_ms: at,
                 hidden,
-                policy: if let Whose::Policy(made) = whose { Some(made) } else { None },
+                policy: if let SnapshotOwner::Policy(origin) = owner { Some(origin) } else { None },
                 sealed_in: Epoch::default(),
             };
             self.snapshots.insert((item.branch, generation), snapshot);
@@ -92,18 +96,19 @@ impl MetaState {
             }
             self.index.snapshots.insert((item.volume, item.name.clone()), (item.branch, generation));
             self.index.sealing.insert(item.branch);
-            self.mark(Key::Snapshot(item.branch, generation));
-            self.changed_views(item.branch);
+            self.mark_dirty(Key::Snapshot(item.branch, generation));
+            self.views_changed(item.branch);
             (item.branch, generation, drained)
         });
-        let made: Vec<(BranchId, Generation, bool)> = made.collect();
-        if made.iter().all(|(.., drained)| *drained) {
-            self.all_sealed(at, &branches);
+        let started: Vec<(BranchId, Generation, bool)> = started.collect();
+        if started.iter().all(|(.., drained)| *drained) {
+            self.finish_seal(at, &branches);
         }
-        let keys = made.into_iter().map(|(b, g, _)| (b, g)).collect();
+        let keys = started.into_iter().map(|(b, g, _)| (b, g)).collect();
         Ok(AdminAnswer::SnapshotsMade { keys })
     }
 
+    /// Checks that the volume can start a seal for this snapshot now.
     pub(crate) fn check_item(&self, item: &SnapshotItem) -> Result<(), AdminRefusal> {
         let volume = self.volumes.get(&item.volume);
         let volume = volume
@@ -123,8 +128,8 @@ impl MetaState {
         if row.sealing.is_some() {
             return Err(AdminRefusal::SealBusy { name: name() });
         }
-        self.not_while_shrinking(item.branch)?;
-        self.not_while_frozen(item.branch)?;
+        self.check_not_shrinking(item.branch)?;
+        self.check_not_frozen(item.branch)?;
         let many = self.snapshots_of(item.volume).count() >= SNAPSHOTS_MAX;
         if many || row.generation.0 == u32::MAX {
             return Err(AdminRefusal::TooManySnapshots { name: name(), most: SNAPSHOTS_MAX as u64 });
@@ -132,7 +137,8 @@ impl MetaState {
         Ok(())
     }
 
-    /// The session says so. The answer is what Raft knows now, whatever was decided.
+    /// Handles a session's report that a generation is drained and flushed. The response is the branch's
+    /// current views, whether or not the report was accepted.
     pub(crate) fn apply_sealed(
         &mut self,
         at: u64,
@@ -147,11 +153,11 @@ impl MetaState {
         if current && row.sealing.is_some_and(|s| s.generation == generation) {
             self.drained(at, branch);
         }
-        self.present_views(branch)
+        self.current_views(branch)
     }
 
-    /// The session has drained and flushed what a seal that was called off had left open.
-    pub(crate) fn apply_settled(
+    /// Handles a session's report that it has drained and flushed a generation whose seal was aborted.
+    pub(crate) fn apply_aborted_seal_flushed(
         &mut self,
         branch: BranchId,
         epoch: Epoch,
@@ -163,108 +169,112 @@ impl MetaState {
             if row.unsealed == row.generation {
                 self.index.unclosed.remove(&branch);
             }
-            self.owe(branch);
-            self.changed_views(branch);
+            self.queue_retention_lists(branch);
+            self.views_changed(branch);
         }
-        self.present_views(branch)
+        self.current_views(branch)
     }
 
-    /// The branch was closed with everything drained and flushed: nothing below its head is written any more.
-    pub(crate) fn closed_cleanly(&mut self, at: u64, branch: BranchId) {
+    /// Handles a clean detach, which implies that all generations below the head are drained and flushed.
+    pub(crate) fn on_clean_close(&mut self, at: u64, branch: BranchId) {
         let row = &self.branches[&branch];
         if row.sealing.is_some() {
             self.drained(at, branch);
         } else if row.unsealed < row.generation {
             self.branches.get_mut(&branch).expect("looked up above").unsealed = row.generation;
             self.index.unclosed.remove(&branch);
-            self.owe(branch);
-            self.changed_views(branch);
+            self.queue_retention_lists(branch);
+            self.views_changed(branch);
         }
     }
 
-    /// Everything up to the generation that is being sealed is on all required drives, flushed.
+    /// Records that the generation being sealed is durable on all required drives. Completes the seal, unless
+    /// other members of its group are outstanding.
     fn drained(&mut self, at: u64, branch: BranchId) {
         let row = self.branches.get_mut(&branch).expect("looked up by the caller");
         let Some(seal) = row.sealing.as_mut().filter(|s| !s.drained) else { return };
         if seal.group.is_none() {
-            return self.all_sealed(at, &BTreeSet::from([branch]));
+            return self.finish_seal(at, &BTreeSet::from([branch]));
         }
         seal.drained = true;
         let group = seal.group;
-        self.mark(Key::Branch(branch));
-        let all = self.sealed_with(branch, group);
+        self.mark_dirty(Key::Branch(branch));
+        let all = self.seal_group(branch, group);
         let is_drained = |b: &BranchId| self.branches[b].sealing.is_some_and(|s| s.drained);
         if all.iter().all(is_drained) {
-            self.all_sealed(at, &all);
+            self.finish_seal(at, &all);
         }
     }
 
-    /// The branch, and those that are sealed by the same command.
-    fn sealed_with(&self, branch: BranchId, group: Option<proto::LogIndex>) -> BTreeSet<BranchId> {
+    /// Returns the branch and all others in the same snapshot group.
+    fn seal_group(&self, branch: BranchId, group: Option<proto::LogIndex>) -> BTreeSet<BranchId> {
         let same =
             |b: &&BranchId| group.is_some() && self.branches[*b].sealing.is_some_and(|s| s.group == group);
         self.index.sealing.iter().filter(same).chain([&branch]).copied().collect()
     }
 
-    fn all_sealed(&mut self, at: u64, branches: &BTreeSet<BranchId>) {
-        let (mut names, mut made) = (Vec::new(), Vec::new());
+    /// Marks the snapshots as sealed, and applies the retention rules of the policies that created them.
+    fn finish_seal(&mut self, at: u64, branches: &BTreeSet<BranchId>) {
+        let (mut names, mut origin) = (Vec::new(), Vec::new());
         for branch in branches {
             let row = self.branches.get_mut(branch).expect("the caller looked it up");
-            let seal = row.sealing.take().expect("only what is being sealed is sealed");
+            let seal = row.sealing.take().expect("the branch has a seal in progress");
             row.unsealed = row.generation;
-            // A guest goes on writing in the same epoch: the snapshot never has all that the volume has.
+            // An attached guest keeps writing in the same epoch, so the epoch cannot prove that the snapshot
+            // equals the volume.
             let sealed_in = if row.guest().is_some() { Epoch::default() } else { row.epoch };
             let key = (*branch, seal.generation);
             let snapshot = self.snapshots.get_mut(&key).expect("a seal has a snapshot");
             (snapshot.state, snapshot.sealed_in) = (SnapshotState::Sealed, sealed_in);
             self.index.sealing.remove(branch);
-            self.mark(Key::Snapshot(key.0, key.1));
-            self.owe(*branch);
-            self.changed_views(*branch);
+            self.mark_dirty(Key::Snapshot(key.0, key.1));
+            self.queue_retention_lists(*branch);
+            self.views_changed(*branch);
             let s = &self.snapshots[&key];
-            made.extend(s.policy.map(|made| (s.volume, made)));
+            origin.extend(s.policy.map(|origin| (s.volume, origin)));
             if !s.hidden {
                 names.push(self.snapshot_name(key.0, key.1));
             }
         }
         if !names.is_empty() {
-            self.log(at, EventKind::SnapshotSealed { names });
+            self.log_event(at, EventKind::SnapshotSealed { names });
         }
-        for (volume, made) in made {
-            self.retain(at, volume, made.policy);
+        for (volume, origin) in origin {
+            self.apply_retention(at, volume, origin.policy);
         }
     }
 
-    /// Called off, if it is not sealed yet. `unsealed` stays: who has not heard of it goes on with the older generation.
-    pub(crate) fn apply_seal_cancel(&mut self, at: u64, branch: BranchId, generation: Generation) -> bool {
+    /// Aborts the seal and its group, unless it has completed. `unsealed` is not advanced, because a session
+    /// that never learned of the seal still writes the older generation.
+    pub(crate) fn apply_seal_abort(&mut self, at: u64, branch: BranchId, generation: Generation) -> bool {
         let seal = self.branches.get(&branch).and_then(|b| b.sealing);
         let Some(seal) = seal.filter(|s| s.generation == generation) else { return false };
         let mut names = Vec::new();
-        for branch in self.sealed_with(branch, seal.group) {
+        for branch in self.seal_group(branch, seal.group) {
             let row = self.branches.get_mut(&branch).expect("indexed as being sealed");
             let seal = row.sealing.take().expect("indexed as being sealed");
             self.index.sealing.remove(&branch);
             let s = &self.snapshots[&(branch, seal.generation)];
-            let run = s.policy.map(|made| (s.volume, made));
+            let run = s.policy.map(|origin| (s.volume, origin));
             if !s.hidden {
                 names.push(self.snapshot_name(branch, seal.generation));
             }
-            if let Some((volume, made)) = run {
-                self.run_failed(volume, made);
+            if let Some((volume, origin)) = run {
+                self.on_run_aborted(volume, origin);
             }
             self.remove_snapshot(branch, seal.generation);
-            self.changed_views(branch);
+            self.views_changed(branch);
         }
         if !names.is_empty() {
-            self.log(at, EventKind::SealCalledOff { names });
+            self.log_event(at, EventKind::SealCalledOff { names });
         }
         true
     }
 
-    /// The branch's row, and what its session is to know, have changed.
-    pub(crate) fn changed_views(&mut self, branch: BranchId) {
-        self.mark(Key::Branch(branch));
-        self.touch(Touch::Views(branch));
-        self.touch(Touch::Branch(branch));
+    /// Records that the branch's generations changed, so that its session and the planner are notified.
+    pub(crate) fn views_changed(&mut self, branch: BranchId) {
+        self.mark_dirty(Key::Branch(branch));
+        self.record_change(Change::Views(branch));
+        self.record_change(Change::Branch(branch));
     }
 }

@@ -1,8 +1,11 @@
-//! The leader's part in sealing: orders that wait for a seal before them, or for sessions; seals that take too long; and askers,
-//! who hear of their snapshots when these are sealed or called off.
+//! The leader's side of taking snapshots. The replicated side is `state/apply/seal.rs`.
 //!
-//! Owns nothing that must last: a new leader counts the time of each seal from when it sees it first, and an asker who is told
-//! "outcome unknown" asks again under the same request id.
+//! This module queues a request while an earlier seal is in progress or the sessions of its group are not
+//! ready. It aborts seals that time out, and holds back the response until the snapshots are sealed or
+//! aborted.
+//!
+//! Nothing here needs to survive a leader change. A new leader times each seal from when it first sees it,
+//! and a client that gets "outcome unknown" retries with the same request ID.
 
 use crate::admin::{AdminAnswer, AdminRequest, SnapshotOrder};
 use crate::answer::Answer;
@@ -11,27 +14,28 @@ use crate::model::SnapshotState;
 use crate::refusal::AdminRefusal;
 use crate::report::snapshot_view;
 use crate::requests::find_volume;
-use crate::service::{OwnKey, Proposal, Service, Token};
+use crate::service::{Proposal, ProposalKey, Service, Token};
 use crate::state::MetaState;
 use proto::control::SessionState;
 use proto::limits::HEARTBEAT;
 use proto::{BranchId, Generation, LogIndex, RequestId, Span, Time};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// A seal that is not confirmed by then is called off.
-const SEAL: Span = Span::secs(5);
-/// The same for a group, whose sessions stand still meanwhile.
-const GROUP_SEAL: Span = Span::secs(1);
-/// Calling off is proposed again if that came to nothing.
-const CANCEL_AGAIN: Span = Span::secs(1);
-/// An order waits so long for the seal before it, or for the sessions of a group.
-const ORDER_WAIT: Span = Span::secs(5);
-const SESSIONS_WAIT: Span = Span::secs(10);
+/// A seal that is not confirmed within this time is aborted.
+const SEAL_TIMEOUT: Span = Span::secs(5);
+/// The timeout for a group. It is shorter because the group's sessions pause I/O meanwhile.
+const GROUP_SEAL_TIMEOUT: Span = Span::secs(1);
+/// The delay before an abort that had no effect is proposed again.
+const ABORT_RETRY: Span = Span::secs(1);
+/// How long a request may wait for an earlier seal.
+const QUEUE_TIMEOUT: Span = Span::secs(5);
+/// How long a group request may wait for earlier seals and for its sessions.
+const GROUP_QUEUE_TIMEOUT: Span = Span::secs(10);
 
 type Key = (BranchId, Generation);
 
 #[derive(Debug)]
-struct Order {
+struct QueuedRequest {
     token: Token,
     id: Option<RequestId>,
     request: AdminRequest,
@@ -39,44 +43,46 @@ struct Order {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Seals {
+pub(crate) struct SealTracker {
     seen: LogIndex,
-    /// Seals under way, and when each is to be called off.
-    under_way: BTreeMap<BranchId, (Generation, Time)>,
-    /// First come, first served.
-    queue: VecDeque<Order>,
-    /// Branches whose seal is proposed and not decided.
+    /// For each branch with a seal in progress: the generation, and when to abort.
+    in_flight: BTreeMap<BranchId, (Generation, Time)>,
+    /// Requests that cannot be proposed yet, in order of arrival.
+    queue: VecDeque<QueuedRequest>,
+    /// The branches of snapshot commands that are proposed but not applied yet.
     proposed: BTreeMap<Proposal, Vec<BranchId>>,
+    /// Requests whose snapshots are committed but not sealed yet.
     waiting: Vec<(Token, Vec<Key>)>,
 }
 
-impl Seals {
+impl SealTracker {
     pub(crate) fn ended(&mut self, proposal: Proposal) {
         self.proposed.remove(&proposal);
     }
     pub(crate) fn next_wake(&self) -> Time {
-        let orders = self.queue.iter().map(|o| o.since + wait_of(&o.request));
-        self.under_way.values().map(|(_, due)| *due).chain(orders).min().unwrap_or(Time::FAR)
+        let queued = self.queue.iter().map(|o| o.since + queue_timeout(&o.request));
+        self.in_flight.values().map(|(_, due)| *due).chain(queued).min().unwrap_or(Time::FAR)
     }
 }
 
-fn wait_of(request: &AdminRequest) -> Span {
+fn queue_timeout(request: &AdminRequest) -> Span {
     match request {
-        AdminRequest::SnapshotCreate { items, .. } if items.len() > 1 => SESSIONS_WAIT,
-        _ => ORDER_WAIT,
+        AdminRequest::SnapshotCreate { items, .. } if items.len() > 1 => GROUP_QUEUE_TIMEOUT,
+        _ => QUEUE_TIMEOUT,
     }
 }
 
 impl Service {
-    /// What Raft decided for an operator. Of snapshots he hears when they are sealed.
-    pub(crate) fn admin_decided(
+    /// Forwards the result of an administrative command. For new snapshots, the response is deferred until
+    /// they are sealed.
+    pub(crate) fn on_admin_result(
         &mut self,
         state: &MetaState,
         token: Token,
         answer: Result<AdminAnswer, AdminRefusal>,
     ) {
         match answer {
-            Ok(AdminAnswer::SnapshotsMade { keys }) => match made(state, &keys) {
+            Ok(AdminAnswer::SnapshotsMade { keys }) => match final_response(state, &keys) {
                 Some(answer) => self.answer_admin(token, answer),
                 None => self.seals.waiting.push((token, keys)),
             },
@@ -84,64 +90,65 @@ impl Service {
         }
     }
 
-    pub(crate) fn snapshot_order(
+    pub(crate) fn snapshot_request(
         &mut self,
         state: &MetaState,
         token: Token,
         id: Option<RequestId>,
         request: AdminRequest,
     ) {
-        let order = Order { token, id, request, since: self.now };
-        if let Some(order) = self.try_order(state, order) {
-            self.seals.queue.push_back(order);
+        let queued = QueuedRequest { token, id, request, since: self.now };
+        if let Some(queued) = self.try_propose(state, queued) {
+            self.seals.queue.push_back(queued);
         }
     }
 
-    /// Gives the order back if it has to wait.
-    fn try_order(&mut self, state: &MetaState, order: Order) -> Option<Order> {
-        // A repeat of it may have been decided meanwhile.
-        if let Some(Answer::Admin(answer)) = order.id.and_then(|id| state.kept_answer(id)) {
-            self.admin_decided(state, order.token, answer);
+    /// Proposes or refuses the request, or returns it if it has to wait.
+    fn try_propose(&mut self, state: &MetaState, queued: QueuedRequest) -> Option<QueuedRequest> {
+        // A duplicate of the request may have been applied in the meantime.
+        if let Some(Answer::Admin(answer)) = queued.id.and_then(|id| state.cached_response(id)) {
+            self.on_admin_result(state, queued.token, answer);
             return None;
         }
-        let AdminRequest::SnapshotCreate { items, labels, protect_until_ms } = &order.request else {
-            unreachable!("only these are ordered here")
+        let AdminRequest::SnapshotCreate { items, labels, protect_until_ms } = &queued.request else {
+            unreachable!("the caller matched the variant")
         };
-        let late = self.now >= order.since + wait_of(&order.request);
+        let late = self.now >= queued.since + queue_timeout(&queued.request);
         let items = match snapshot_items(state, items) {
             Ok(items) => items,
             Err(refusal) => {
-                self.answer_admin(order.token, Err(refusal));
+                self.answer_admin(queued.token, Err(refusal));
                 return None;
             }
         };
         if let Some(obstacle) = self.obstacle(state, &items) {
             if late {
-                self.answer_admin(order.token, Err(obstacle));
+                self.answer_admin(queued.token, Err(obstacle));
                 return None;
             }
-            return Some(order);
+            return Some(queued);
         }
         let branches = items.iter().map(|i| i.branch).collect();
         let op = Op::SnapshotCreate { items, labels: labels.clone(), protect_until_ms: *protect_until_ms };
-        let proposal = self.propose_for_admin(order.token, order.id, op);
+        let proposal = self.propose_for_admin(queued.token, queued.id, op);
         self.seals.proposed.insert(proposal, branches);
         None
     }
 
-    /// Why it cannot be proposed now, though it may be soon.
+    /// Returns a temporary reason why the snapshots cannot be proposed yet. Requests sessions for group
+    /// members that need one.
     fn obstacle(&mut self, state: &MetaState, items: &[SnapshotItem]) -> Option<AdminRefusal> {
         let name = |i: &SnapshotItem| state.volumes()[&i.volume].name.clone();
-        let asked: BTreeSet<BranchId> = self.seals.proposed.values().flatten().copied().collect();
+        let proposed: BTreeSet<BranchId> = self.seals.proposed.values().flatten().copied().collect();
         let busy =
-            |i: &&SnapshotItem| state.branches()[&i.branch].sealing.is_some() || asked.contains(&i.branch);
+            |i: &&SnapshotItem| state.branches()[&i.branch].sealing.is_some() || proposed.contains(&i.branch);
         if let Some(item) = items.iter().find(busy) {
             return Some(AdminRefusal::SealBusy { name: name(item) });
         }
         if items.len() < 2 {
             return None;
         }
-        // The sessions of a group stand still until all have drained: so all must be there before it begins.
+        // The sessions of a group pause until all have drained, so all must be ready before the seal starts.
         let not_ready: Vec<&SnapshotItem> =
             items.iter().filter(|i| !self.can_seal_now(state, i.branch)).collect();
         for item in &not_ready {
@@ -153,13 +160,14 @@ impl Service {
         (!names.is_empty()).then_some(AdminRefusal::GroupNotReady { names })
     }
 
-    /// Closed cleanly, or its session serves, as its node said within two heartbeats.
+    /// Returns whether the branch is cleanly detached, or its session was reported as serving within two
+    /// heartbeat intervals.
     fn can_seal_now(&self, state: &MetaState, branch: BranchId) -> bool {
         let row = &state.branches()[&branch];
         let Some(session) = row.session else { return row.clean };
-        let heard = self.liveness.current(self.now, Span(HEARTBEAT.0 * 2), session.node).is_some();
+        let alive = self.liveness.current(self.now, Span(HEARTBEAT.0 * 2), session.node).is_some();
         let status = self.liveness.session(session.node, branch, row.epoch);
-        heard && status.is_some_and(|s| s.state == SessionState::Serving)
+        alive && status.is_some_and(|s| s.state == SessionState::Serving)
     }
 
     pub(crate) fn maintain_seals(&mut self, state: &MetaState) {
@@ -167,57 +175,58 @@ impl Service {
             self.seals.seen = state.applied();
             self.notice_seals(state);
             for (token, keys) in std::mem::take(&mut self.seals.waiting) {
-                self.admin_decided(state, token, Ok(AdminAnswer::SnapshotsMade { keys }));
+                self.on_admin_result(state, token, Ok(AdminAnswer::SnapshotsMade { keys }));
             }
         }
-        self.call_off(state);
-        for order in std::mem::take(&mut self.seals.queue) {
-            if let Some(order) = self.try_order(state, order) {
-                self.seals.queue.push_back(order);
+        self.abort_overdue_seals(state);
+        for queued in std::mem::take(&mut self.seals.queue) {
+            if let Some(queued) = self.try_propose(state, queued) {
+                self.seals.queue.push_back(queued);
             }
         }
     }
 
+    /// Starts a timer for each new seal, and drops the timers of seals that have ended.
     fn notice_seals(&mut self, state: &MetaState) {
         let now = self.now;
         let seal = |b: &BranchId| state.branches().get(b).and_then(|r| r.sealing);
-        self.seals.under_way.retain(|b, (g, _)| seal(b).is_some_and(|s| s.generation == *g));
+        self.seals.in_flight.retain(|b, (g, _)| seal(b).is_some_and(|s| s.generation == *g));
         for branch in &state.index.sealing {
             let seal = seal(branch).expect("indexed as being sealed");
-            let limit = if seal.group.is_some() { GROUP_SEAL } else { SEAL };
-            self.seals.under_way.entry(*branch).or_insert((seal.generation, now + limit));
+            let limit = if seal.group.is_some() { GROUP_SEAL_TIMEOUT } else { SEAL_TIMEOUT };
+            self.seals.in_flight.entry(*branch).or_insert((seal.generation, now + limit));
         }
     }
 
-    fn call_off(&mut self, state: &MetaState) {
+    fn abort_overdue_seals(&mut self, state: &MetaState) {
         let now = self.now;
-        let late = self.seals.under_way.iter().filter(|(_, (_, due))| *due <= now);
+        let late = self.seals.in_flight.iter().filter(|(_, (_, due))| *due <= now);
         let late: Vec<Key> = late.map(|(b, (g, _))| (*b, *g)).collect();
         let mut groups = BTreeSet::new();
         for (branch, generation) in late {
-            self.seals.under_way.insert(branch, (generation, now + CANCEL_AGAIN));
+            self.seals.in_flight.insert(branch, (generation, now + ABORT_RETRY));
             let group = state.branches().get(&branch).and_then(|r| r.sealing).and_then(|s| s.group);
-            // One command is enough for a group.
+            // One command aborts the whole group.
             if group.is_none_or(|g| groups.insert(g)) {
-                self.propose_own(OwnKey::Seal(branch), Op::SealCancel { branch, generation });
+                self.propose_internal(ProposalKey::Seal(branch), Op::SealCancel { branch, generation });
             }
         }
     }
 
-    /// Leads no longer: whoever waits asks the next leader.
-    pub(crate) fn leave_seals(&mut self) {
+    /// Fails all waiting requests after leadership was lost. Their clients retry with the next leader.
+    pub(crate) fn abandon_seals(&mut self) {
         let seals = std::mem::take(&mut self.seals);
         for (token, _) in seals.waiting {
             self.answer_admin(token, Err(AdminRefusal::OutcomeUnknown));
         }
-        for order in seals.queue {
-            self.answer_not_leader(order.token);
+        for queued in seals.queue {
+            self.answer_not_leader(queued.token);
         }
     }
 }
 
-/// The answer about these, once all are sealed, or some are gone.
-fn made(state: &MetaState, keys: &[Key]) -> Option<Result<AdminAnswer, AdminRefusal>> {
+/// Returns the response once all snapshots are sealed or any is gone, and `None` until then.
+fn final_response(state: &MetaState, keys: &[Key]) -> Option<Result<AdminAnswer, AdminRefusal>> {
     let rows: Vec<_> = keys.iter().map(|key| state.snapshots().get(key)).collect();
     if rows.iter().any(Option::is_none) {
         let names = keys.iter().map(|(b, _)| state.branch_name(*b)).collect();
@@ -227,11 +236,11 @@ fn made(state: &MetaState, keys: &[Key]) -> Option<Result<AdminAnswer, AdminRefu
     all.then(|| Ok(AdminAnswer::Snapshots(keys.iter().filter_map(|k| snapshot_view(state, *k)).collect())))
 }
 
-fn snapshot_items(state: &MetaState, orders: &[SnapshotOrder]) -> Result<Vec<SnapshotItem>, AdminRefusal> {
+fn snapshot_items(state: &MetaState, specs: &[SnapshotOrder]) -> Result<Vec<SnapshotItem>, AdminRefusal> {
     let item = |o: &SnapshotOrder| {
         let volume = find_volume(state, &o.name.volume)?;
         let branch = state.volumes()[&volume].branch;
         Ok(SnapshotItem { volume, branch, name: o.name.snapshot.clone(), id: o.id })
     };
-    orders.iter().map(item).collect()
+    specs.iter().map(item).collect()
 }

@@ -1,162 +1,202 @@
-//! The leader's mind: who asks what, what becomes a command, who must be told.
+//! The event loop of the leader: events in, effects out.
 //!
-//! Pure, on every metad; it acts only between `BecameLeader` and `LostLeader`. It never changes the state:
-//! it proposes, and tells the asker what Raft decided. The edge keeps this contract:
-//! - every `Propose` ends in exactly one `Applied` or `ProposalFailed`, also after `LostLeader`;
-//! - `StateChanged` follows whenever commands were applied (one for many is enough), and `Applied` comes
-//!   after the state passed here has the command in it;
-//! - an admin's read is handed in only by a leader that has applied all that was committed when it came;
-//! - effects are drained before the next event.
+//! [`Service`] runs on every metad, but acts only between `BecameLeader` and `LostLeader`. It never modifies
+//! the replicated state. It proposes commands, and forwards their results to the requesters.
+//!
+//! The I/O layer must uphold this contract:
+//!
+//! - Every `Propose` is followed by exactly one `Applied` or `ProposalFailed`, even after `LostLeader`.
+//! - `StateChanged` follows whenever commands were applied. One event may cover many commands.
+//! - `Applied` is delivered only with a state that includes the command.
+//! - An administrative read is delivered only to a leader that has applied everything that was committed when
+//!   the read arrived.
+//! - All effects are drained before the next event.
 
 use crate::admin::{AdminAnswer, AdminRequest};
 use crate::answer::Answer;
 use crate::clocks::Clocks;
 use crate::command::{Command, Op};
-use crate::forking::Forking;
+use crate::forking::CloneTracker;
 use crate::liveness::Liveness;
 use crate::model::PolicyId;
 use crate::planner::Planner;
 use crate::progress::Progress;
-use crate::recovery::Telling;
+use crate::recovery::InventoryRequests;
 use crate::refusal::AdminRefusal;
 use crate::resyncs::Resyncs;
-use crate::runs::Runs;
-use crate::seals::Seals;
-use crate::space::Spaces;
+use crate::runs::PolicyScheduler;
+use crate::seals::SealTracker;
+use crate::space::SpaceMeasurements;
 use crate::state::MetaState;
-use crate::trash::Resting;
+use crate::trash::TrashTimer;
 use crate::watch::Watch;
 use proto::control::{MetaAnswer, MetaRequest, WatchUpdate};
 use proto::{LogIndex, NodeId, ProcessNumber, RequestId, Time};
 use std::collections::{BTreeMap, VecDeque};
 
-/// The edge's name of a request that waits for an answer.
+/// Identifies a request that awaits a response. The I/O layer chooses the value.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Token(pub u64);
 
-/// A command on its way through Raft; unique within one process.
+/// Identifies a command on its way through Raft. Unique within one process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Proposal(pub u64);
 
+/// An input to [`Service::handle`].
 #[derive(Clone, Debug)]
 pub enum ServiceEvent {
-    /// From a node, over the control network. `from` is who it says it is.
+    /// A request from a node, received over the control network.
     Node {
+        /// The node that the sender claims to be.
         from: NodeId,
+        /// Identifies the response.
         token: Token,
+        /// The node's request.
         request: MetaRequest,
     },
-    /// From an operator. `id`: given with what changes something, so that a repeat is harmless.
+    /// A request from an administrator.
     Admin {
+        /// Identifies the response.
         token: Token,
+        /// Set for requests that change something, to make retries idempotent.
         id: Option<RequestId>,
+        /// The administrator's request.
         request: AdminRequest,
     },
-    /// The command is committed and applied (here).
+    /// A proposed command was committed and has been applied on this metad.
     Applied {
+        /// The ID from the `Propose` effect.
         proposal: Proposal,
+        /// The command's position in the log.
         index: LogIndex,
+        /// The result of applying the command.
         answer: Answer,
     },
-    /// Not accepted, or nobody knows: leadership was lost.
+    /// A proposal was rejected, or its outcome is unknown because leadership was lost.
     ProposalFailed {
+        /// The ID from the `Propose` effect.
         proposal: Proposal,
     },
+    /// This metad has become the Raft leader.
     BecameLeader,
+    /// This metad is no longer the Raft leader.
     LostLeader,
-    /// A node's stream of updates is open; everything is told from the start.
+    /// A node has opened its watch stream, and will be sent the full state.
     WatchOpened {
+        /// The watching node.
         node: NodeId,
+        /// The blockd process that opened the stream.
         process: ProcessNumber,
     },
+    /// A node's watch stream has ended.
     WatchClosed {
+        /// The node that was watching.
         node: NodeId,
     },
-    /// A node's wall clock, Unix milliseconds, with its heartbeat.
+    /// A sample of a node's wall clock, delivered just before its heartbeat.
     Clock {
+        /// The node that sent the heartbeat.
         node: NodeId,
+        /// Its clock in Unix milliseconds.
         wall_ms: u64,
     },
-    /// Commands were applied.
+    /// One or more commands were applied.
     StateChanged,
-    /// The time given by `next_wake` has come.
+    /// The time returned by [`Service::next_wake`] has been reached.
     Wake,
 }
 
+/// An action for the I/O layer, returned by [`Service::poll`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ServiceEffect {
+    /// Append a command to the Raft log.
     Propose {
+        /// The ID to report in `Applied` or `ProposalFailed`.
         proposal: Proposal,
+        /// The command to replicate.
         command: Command,
     },
+    /// Respond to a node's request.
     AnswerNode {
+        /// The token of the request.
         token: Token,
+        /// The response to send.
         answer: MetaAnswer,
     },
-    /// `None`: not the leader: ask another metad.
+    /// Respond to an administrator's request.
     AnswerAdmin {
+        /// The token of the request.
         token: Token,
+        /// The response to send. `None` means that this metad is not the leader, and the client must try
+        /// another.
         answer: Option<Result<AdminAnswer, AdminRefusal>>,
     },
+    /// Send an update on a node's watch stream. It may be dropped if the stream is closed.
     Push {
+        /// The recipient.
         node: NodeId,
+        /// The update to send.
         update: WatchUpdate,
     },
 }
 
-/// Who waits for a proposal.
+/// The party that waits for the result of a proposal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Waiter {
     Node(Token),
     Admin(Token),
-    /// Liveness or the planner.
-    Own,
+    /// The leader proposed the command on its own initiative.
+    Internal,
 }
 
+/// The leader's state machine. Its state is volatile: a new leader rebuilds it from [`MetaState`] and
+/// heartbeats.
 #[derive(Debug)]
 pub struct Service {
     pub(crate) leader: bool,
-    /// When this metad became the leader; and since when it has heard everything that there was to hear.
-    pub(crate) became: Time,
+    /// When this metad became the leader.
+    pub(crate) leader_since: Time,
+    /// Since when this process has been listening without a stall. Missing heartbeats count only from this
+    /// time.
     pub(crate) since: Time,
     pub(crate) now: Time,
     pub(crate) wall_ms: u64,
     next_proposal: u64,
     pending: BTreeMap<Proposal, Waiter>,
-    /// Own commands under way; while there are any of a kind, no more of it are proposed.
-    pub(crate) own: BTreeMap<Proposal, OwnKey>,
+    /// Internal proposals in flight. At most one is in flight for each key.
+    pub(crate) internal: BTreeMap<Proposal, ProposalKey>,
     effects: VecDeque<ServiceEffect>,
     pub(crate) liveness: Liveness,
     pub(crate) resyncs: Resyncs,
     pub(crate) watch: Watch,
     pub(crate) planner: Planner,
-    pub(crate) seals: Seals,
-    pub(crate) forking: Forking,
-    pub(crate) resting: Resting,
-    pub(crate) runs: Runs,
+    pub(crate) seals: SealTracker,
+    pub(crate) clones: CloneTracker,
+    pub(crate) trash_timer: TrashTimer,
+    pub(crate) runs: PolicyScheduler,
     pub(crate) clocks: Clocks,
-    pub(crate) spaces: Spaces,
+    pub(crate) spaces: SpaceMeasurements,
     pub(crate) progress: Progress,
-    pub(crate) telling: Telling,
+    pub(crate) inventory: InventoryRequests,
 }
 
-/// What an own command is about.
+/// The subject of an internal proposal, used to avoid proposing the same thing twice.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(crate) enum OwnKey {
+pub(crate) enum ProposalKey {
     Node(NodeId),
     Drive(proto::DriveId),
     Branch(proto::BranchId),
     Seal(proto::BranchId),
-    /// A snapshot that this order needs first.
-    Point(Token),
-    /// A fork point that nobody forked.
-    Unforked(proto::BranchId, proto::Generation),
-    /// The end of one that moves replicas.
+    /// The snapshot that this clone or rollback request needs first.
+    ForkPoint(Token),
+    /// The removal of a hidden snapshot that no clone uses.
+    UnusedForkPoint(proto::BranchId, proto::Generation),
+    /// The completion of a drain or balance job.
     Job(proto::JobId),
-    /// The end of a volume's rest.
+    /// The purge of an expired volume from the trash.
     Purge(proto::VolumeId),
-    /// A policy's turn at a volume.
-    Run(proto::VolumeId, PolicyId),
+    /// A run of a policy on a volume.
+    PolicyRun(proto::VolumeId, PolicyId),
 }
 
 impl Default for Service {
@@ -166,36 +206,42 @@ impl Default for Service {
 }
 
 impl Service {
+    /// Returns a service that is not the leader.
     #[must_use]
     pub fn new() -> Service {
         Service {
             leader: false,
-            became: Time::ZERO,
+            leader_since: Time::ZERO,
             since: Time::ZERO,
             now: Time::ZERO,
             wall_ms: 0,
             next_proposal: 0,
             pending: BTreeMap::new(),
-            own: BTreeMap::new(),
+            internal: BTreeMap::new(),
             effects: VecDeque::new(),
             liveness: Liveness::default(),
             resyncs: Resyncs::default(),
             watch: Watch::default(),
             planner: Planner::default(),
-            seals: Seals::default(),
-            forking: Forking::default(),
-            resting: Resting::default(),
-            runs: Runs::default(),
+            seals: SealTracker::default(),
+            clones: CloneTracker::default(),
+            trash_timer: TrashTimer::default(),
+            runs: PolicyScheduler::default(),
             clocks: Clocks::default(),
-            spaces: Spaces::default(),
+            spaces: SpaceMeasurements::default(),
             progress: Progress::default(),
-            telling: Telling::default(),
+            inventory: InventoryRequests::default(),
         }
     }
 
-    /// `now` is this process's clock; `wall_ms` the wall clock, Unix ms, for stamps only.
+    /// Handles one event. `now` is the monotonic time. `wall_ms` is the wall clock in Unix milliseconds,
+    /// which is used for timestamps and schedules but never for consistency.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the effects of the previous event have not been drained with [`Service::poll`].
     pub fn handle(&mut self, now: Time, wall_ms: u64, state: &MetaState, event: ServiceEvent) {
-        assert!(self.effects.is_empty(), "effects are drained before the next event");
+        assert!(self.effects.is_empty(), "effects must be drained before the next event");
         let before = self.now;
         self.now = self.now.max(now);
         self.wall_ms = wall_ms;
@@ -207,35 +253,36 @@ impl Service {
             ServiceEvent::ProposalFailed { proposal } => self.failed(proposal),
             ServiceEvent::BecameLeader => {
                 self.leader = true;
-                (self.became, self.since) = (self.now, self.now);
+                (self.leader_since, self.since) = (self.now, self.now);
                 self.liveness = Liveness::default();
                 self.resyncs = Resyncs::default();
                 self.planner = Planner::default();
-                self.resting = Resting::default();
-                self.runs = Runs::default();
+                self.trash_timer = TrashTimer::default();
+                self.runs = PolicyScheduler::default();
                 self.clocks = Clocks::default();
-                self.spaces = Spaces::default();
+                self.spaces = SpaceMeasurements::default();
                 self.progress = Progress::default();
-                self.telling = Telling::default();
-                self.watch.start_over(state);
+                self.inventory = InventoryRequests::default();
+                self.watch.reset(state);
             }
             ServiceEvent::LostLeader => {
                 self.leader = false;
-                self.own.clear();
-                self.leave_seals();
-                self.leave_forking();
+                self.internal.clear();
+                self.abandon_seals();
+                self.abandon_clones();
             }
             ServiceEvent::WatchOpened { node, process } => {
                 self.watch.open(node, process);
-                self.telling.forget(state, node);
+                self.inventory.forget(state, node);
             }
             ServiceEvent::WatchClosed { node } => self.watch.close(node),
             ServiceEvent::Clock { node, wall_ms } => {
                 let known = self.leader && state.nodes().contains_key(&node);
                 if known {
-                    self.clocks.told(self.now, self.wall_ms, node, wall_ms);
+                    self.clocks.record(self.now, self.wall_ms, node, wall_ms);
                 }
-                // Its heartbeat follows, and whoever waits for a sound clock looks again by himself.
+                // No maintenance is needed: the heartbeat follows, and tasks that wait for a trusted clock
+                // have their own timers.
                 return;
             }
             ServiceEvent::StateChanged | ServiceEvent::Wake => {}
@@ -243,12 +290,13 @@ impl Service {
         self.maintain(state);
     }
 
+    /// Returns the next effect to perform.
     #[must_use]
     pub fn poll(&mut self) -> Option<ServiceEffect> {
         self.effects.pop_front()
     }
 
-    /// When to come back with `Wake`, if nothing else happens.
+    /// Returns when to deliver [`ServiceEvent::Wake`] if no other event arrives first.
     #[must_use]
     pub fn next_wake(&self) -> Time {
         if !self.leader {
@@ -257,33 +305,34 @@ impl Service {
         let seals = self
             .seals
             .next_wake()
-            .min(self.forking.next_wake())
-            .min(self.resting.next_wake())
+            .min(self.clones.next_wake())
+            .min(self.trash_timer.next_wake())
             .min(self.runs.next_wake())
             .min(self.spaces.next_wake())
-            .min(self.telling.next_wake());
+            .min(self.inventory.next_wake());
         self.liveness.next_wake().min(self.planner.next_wake()).min(self.watch.next_wake()).min(seals)
     }
 
+    /// Returns whether the service currently acts as the leader.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.leader
     }
 
-    /// Pushes whatever can be pushed.
+    /// Runs every background task. Each one returns quickly if it has nothing due.
     fn maintain(&mut self, state: &MetaState) {
         if !self.leader {
             return;
         }
         self.maintain_liveness(state);
         self.maintain_seals(state);
-        self.maintain_forking(state);
+        self.maintain_clones(state);
         self.maintain_trash(state);
-        self.maintain_runs(state);
+        self.maintain_policies(state);
         self.maintain_planner(state);
         self.maintain_spaces(state);
         self.maintain_watch(state);
-        self.maintain_telling(state);
+        self.request_inventories(state);
     }
 
     // Proposals.
@@ -303,54 +352,56 @@ impl Service {
     pub(crate) fn propose_for_admin(&mut self, token: Token, request: Option<RequestId>, op: Op) -> Proposal {
         self.submit(Waiter::Admin(token), request, op)
     }
-    /// A command of the leader's own, unless one about the same thing is under way.
-    pub(crate) fn propose_own(&mut self, key: OwnKey, op: Op) -> bool {
-        if self.is_under_way(key) {
+    /// Proposes a command on the leader's own initiative. Returns false, without proposing, if a command with
+    /// the same key is in flight.
+    pub(crate) fn propose_internal(&mut self, key: ProposalKey, op: Op) -> bool {
+        if self.is_in_flight(key) {
             return false;
         }
-        let proposal = self.submit(Waiter::Own, None, op);
-        self.own.insert(proposal, key);
+        let proposal = self.submit(Waiter::Internal, None, op);
+        self.internal.insert(proposal, key);
         true
     }
-    pub(crate) fn is_under_way(&self, key: OwnKey) -> bool {
-        self.own.values().any(|k| *k == key)
+    pub(crate) fn is_in_flight(&self, key: ProposalKey) -> bool {
+        self.internal.values().any(|k| *k == key)
     }
 
     fn applied(&mut self, state: &MetaState, proposal: Proposal, answer: Answer) {
-        let own = self.own.remove(&proposal);
+        let internal = self.internal.remove(&proposal);
         self.seals.ended(proposal);
-        if let (Some(OwnKey::Run(volume, policy)), Answer::Admin(answer)) = (own, &answer) {
+        if let (Some(ProposalKey::PolicyRun(volume, policy)), Answer::Admin(answer)) = (internal, &answer) {
             self.runs.decided((volume, policy), answer.as_ref().err());
         }
         match (self.pending.remove(&proposal), answer) {
             (Some(Waiter::Node(token)), Answer::Node(answer)) => self.answer_node(token, answer),
             (Some(Waiter::Node(token)), Answer::Planned(_)) => self.answer_node(token, MetaAnswer::Ok),
-            (Some(Waiter::Admin(token)), Answer::Admin(answer)) => self.admin_decided(state, token, answer),
-            (Some(Waiter::Own) | None, _) => {}
+            (Some(Waiter::Admin(token)), Answer::Admin(answer)) => self.on_admin_result(state, token, answer),
+            (Some(Waiter::Internal) | None, _) => {}
             (Some(waiter), answer) => {
-                // A request id that was used for another kind of request before: the asker's fault.
-                debug_assert!(!matches!(answer, Answer::Planned(_)), "an own command for {waiter:?}");
+                // The client reused a request ID for a different kind of request, so the cached response does
+                // not fit.
+                debug_assert!(!matches!(answer, Answer::Planned(_)), "internal response for {waiter:?}");
                 match waiter {
                     Waiter::Node(token) => self.answer_node(token, MetaAnswer::Unavailable),
                     Waiter::Admin(token) => self.answer_admin(token, Err(AdminRefusal::OutcomeUnknown)),
-                    Waiter::Own => {}
+                    Waiter::Internal => {}
                 }
             }
         }
     }
 
-    /// The outcome is not known: a node asks again, an operator is told so.
+    /// Reports an unknown outcome. A node retries by itself, and an administrator gets an error.
     fn failed(&mut self, proposal: Proposal) {
-        self.own.remove(&proposal);
+        self.internal.remove(&proposal);
         self.seals.ended(proposal);
         match self.pending.remove(&proposal) {
             Some(Waiter::Node(token)) => self.answer_node(token, MetaAnswer::Unavailable),
             Some(Waiter::Admin(token)) => self.answer_admin(token, Err(AdminRefusal::OutcomeUnknown)),
-            Some(Waiter::Own) | None => {}
+            Some(Waiter::Internal) | None => {}
         }
     }
 
-    // Answers.
+    // Responses.
 
     pub(crate) fn answer_node(&mut self, token: Token, answer: MetaAnswer) {
         self.effects.push_back(ServiceEffect::AnswerNode { token, answer });

@@ -1,17 +1,21 @@
-//! Commands of sessions: attach, detach, propose, created.
+//! Commands from sessions: attach, detach, membership changes, and reports of created records and bad blocks.
 //!
-//! A session proposes states of members that are there; only metad places. What a chunk's member may
-//! become is the table of `allowed`. Every answer carries the present configurations.
+//! Every attach allocates a higher epoch, and only the session with the current epoch can change a chunk. A
+//! session may change the states of existing members, within the rules of `is_allowed_transition`, but only
+//! metad adds members. The response to a proposal always contains the current configurations, so the session
+//! learns the outcome even of a rejected or duplicate proposal.
+//!
+//! See `docs/internals/consistency.md#membership`.
 
 use crate::answer::Answer;
 use crate::command::{Op, Replacement};
 use crate::event::EventKind;
 use crate::model::{Class, Phase, Session};
 use crate::rows::Key;
-use crate::shrink::NOBODY;
+use crate::shrink::NO_NODE;
 use crate::state::MetaState;
-use crate::touch::Touch;
-use crate::volume::unmade;
+use crate::touch::Change;
+use crate::volume::uncreated;
 use proto::control::{Attached, ChangeCause, ChunkChange, MetaAnswer, MetaRefusal, SessionKind, VolumeRef};
 use proto::{
     BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Epoch, MemberState, NodeId, Place,
@@ -19,8 +23,8 @@ use proto::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// An order to attach, as `Op::Attach` names it.
-struct AttachOrder<'a> {
+/// The fields of `Op::Attach`.
+struct AttachRequest<'a> {
     volume: &'a VolumeRef,
     node: NodeId,
     process: ProcessNumber,
@@ -35,11 +39,11 @@ fn refused(r: MetaRefusal) -> MetaAnswer {
 }
 
 impl MetaState {
-    pub(crate) fn perform_session(&mut self, at: u64, op: &Op) -> Answer {
+    pub(crate) fn dispatch_session(&mut self, at: u64, op: &Op) -> Answer {
         Answer::Node(match op {
             Op::Attach { volume, node, process, kind, force, holder_unheard, after } => self.apply_attach(
                 at,
-                &AttachOrder {
+                &AttachRequest {
                     volume,
                     node: *node,
                     process: *process,
@@ -58,15 +62,15 @@ impl MetaState {
             Op::Created { branch, epoch, placement, failed, replacements } => {
                 self.apply_created(at, *branch, *epoch, *placement, failed, replacements)
             }
-            Op::Lost { branch, epoch } => self.apply_lost(*branch, *epoch),
+            Op::Lost { branch, epoch } => self.apply_unflushed_lost(*branch, *epoch),
             Op::LossOver { branch, epoch } => {
-                return Answer::Planned(self.apply_loss_over(*branch, *epoch));
+                return Answer::Planned(self.apply_loss_acceptance_expired(*branch, *epoch));
             }
-            _ => unreachable!("perform sends only sessions' commands here"),
+            _ => unreachable!("the caller matched the variant"),
         })
     }
 
-    /// The branch that a node means.
+    /// Returns the branch that a volume reference denotes.
     #[must_use]
     pub fn resolve(&self, volume: &VolumeRef) -> Option<BranchId> {
         match volume {
@@ -75,7 +79,8 @@ impl MetaState {
         }
     }
 
-    /// Why there is no such branch: it may be that it is only not known yet.
+    /// Returns the refusal for a reference that does not resolve. After a restore, the branch may exist on
+    /// drives without being known yet.
     pub(crate) fn unresolved(&self, volume: &VolumeRef) -> MetaRefusal {
         match volume {
             VolumeRef::Branch(b) if self.is_withheld(*b) => MetaRefusal::Frozen,
@@ -83,78 +88,84 @@ impl MetaState {
         }
     }
 
-    fn apply_attach(&mut self, at: u64, o: &AttachOrder<'_>) -> MetaAnswer {
-        let Some(branch) = self.resolve(o.volume) else { return refused(self.unresolved(o.volume)) };
+    fn apply_attach(&mut self, at: u64, request: &AttachRequest<'_>) -> MetaAnswer {
+        let Some(branch) = self.resolve(request.volume) else {
+            return refused(self.unresolved(request.volume));
+        };
         if self.is_frozen(branch) {
             return refused(MetaRefusal::Frozen);
         }
-        // Its volume went back to a snapshot: what a guest held of it is nobody's head any more. Or it is in the trash.
-        if o.kind == SessionKind::Guest && !self.is_live(branch) {
+        // A guest cannot attach a branch that a rollback replaced, or a volume in the trash.
+        if request.kind == SessionKind::Guest && !self.is_live(branch) {
             return refused(MetaRefusal::NoSuchVolume);
         }
-        let Some(node) = self.nodes.get(&o.node) else { return refused(MetaRefusal::UnknownNode) };
+        let Some(node) = self.nodes.get(&request.node) else { return refused(MetaRefusal::UnknownNode) };
         let row = &self.branches[&branch];
         let current = row.epoch;
-        if o.process < node.process {
+        if request.process < node.process {
             return refused(MetaRefusal::OldEpoch { epoch: current });
         }
-        if let Some((node, epoch)) = row.superseded(o.node, o.after) {
+        if let Some((node, epoch)) = row.superseded(request.node, request.after) {
             return refused(MetaRefusal::Superseded { epoch, node });
         }
-        if let Some(job) = self.shrinking(branch).filter(|_| o.kind == SessionKind::Guest) {
+        if let Some(job) = self.shrinking(branch).filter(|_| request.kind == SessionKind::Guest) {
             return refused(MetaRefusal::Shrinking { job });
         }
-        match o.kind {
+        match request.kind {
             SessionKind::Guest if row.phase == Phase::Creating => return refused(MetaRefusal::NotReady),
-            SessionKind::Maintenance if row.appointed != Some(o.node) => {
+            SessionKind::Maintenance if row.appointed != Some(request.node) => {
                 return refused(MetaRefusal::OldEpoch { epoch: current });
             }
             _ => {}
         }
-        // It is for who starts there, not for who has had it open beside somebody else.
-        let ordered = o.after.is_none() && self.may_seize(at, branch, o.node);
-        let forced = o.force || ordered;
-        if let Some(held) =
-            self.held_against(at, branch, o).filter(|_| !forced || o.kind != SessionKind::Guest)
+        // A takeover permit applies only to a guest that starts fresh, not to one that resumes an earlier
+        // attachment.
+        let permitted = request.after.is_none() && self.may_take_over(at, branch, request.node);
+        let forced = request.force || permitted;
+        if let Some(held) = self
+            .blocking_holder(at, branch, request)
+            .filter(|_| !forced || request.kind != SessionKind::Guest)
         {
-            return self.let_in(at, branch, o.node).unwrap_or_else(|| refused(held));
+            return self.admit_remote_attachment(at, branch, request.node).unwrap_or_else(|| refused(held));
         }
         let Some(epoch) = self.next_epoch(branch) else { return refused(MetaRefusal::Exhausted) };
         let displaced = row.session;
         let clean = row.clean;
         let row = self.branches.get_mut(&branch).expect("resolved above");
         if let Some(seal) = &mut row.sealing {
-            // The new session reconciles what it finds, in this generation too: the others of a group wait for it.
+            // The new session may rewrite this generation while reconciling, so the group must wait for it
+            // again.
             seal.drained = false;
         }
-        if o.kind == SessionKind::Guest {
-            if ordered {
-                // Whoever had it before is out, on this node too.
-                row.note_guest(NOBODY, epoch);
+        if request.kind == SessionKind::Guest {
+            if permitted {
+                // No earlier guest may resume, not even one on this node.
+                row.note_guest(NO_NODE, epoch);
             }
-            row.note_guest(o.node, epoch);
-            if ordered || o.after.is_none_or(|known| known < row.handed_since) {
+            row.note_guest(request.node, epoch);
+            if permitted || request.after.is_none_or(|known| known < row.handed_since) {
                 row.handed_since = epoch;
             }
             row.migrates = None;
             row.promised = None;
         }
-        let session = Session { node: o.node, process: o.process, kind: o.kind, since_ms: at };
+        let session =
+            Session { node: request.node, process: request.process, kind: request.kind, since_ms: at };
         self.open_session(at, branch, epoch, session, forced);
-        if o.kind == SessionKind::Guest {
-            self.set_appointed(branch, None);
+        if request.kind == SessionKind::Guest {
+            self.set_assigned(branch, None);
         }
         if self.discards(branch) {
-            self.nobody_goes_on(branch);
+            self.invalidate_earlier_guests(branch);
         }
-        self.learn_process(o.node, o.process);
-        if let Some(old) = displaced.filter(|s| s.node != o.node) {
-            self.touch(Touch::Fenced(old.node, branch, epoch));
+        self.learn_process(request.node, request.process);
+        if let Some(old) = displaced.filter(|s| s.node != request.node) {
+            self.record_change(Change::Fenced(old.node, branch, epoch));
         }
         MetaAnswer::Attached(Box::new(self.attached(branch, clean).expect("resolved above")))
     }
 
-    /// A new epoch, and who holds it.
+    /// Advances the branch to `epoch` and records the session that holds it.
     pub(crate) fn open_session(
         &mut self,
         at: u64,
@@ -168,43 +179,51 @@ impl MetaState {
         row.clean = false;
         self.set_session(branch, Some(session));
         let name = self.branch_name(branch);
-        self.log(at, EventKind::Attached { name, node: session.node, epoch, kind: session.kind, forced });
+        self.log_event(
+            at,
+            EventKind::Attached { name, node: session.node, epoch, kind: session.kind, forced },
+        );
     }
 
-    /// A guest's session elsewhere stands in the way, unless it is dead: its node is down in Raft (or runs
-    /// a newer process) and no node's data network reaches it.
-    fn held_against(&self, at: u64, branch: BranchId, o: &AttachOrder<'_>) -> Option<MetaRefusal> {
+    /// Returns a refusal if a guest's session or a handover reservation blocks this attach.
+    ///
+    /// A session does not block if it is dead. That is the case if its node runs a newer process, or if its
+    /// node is marked down and no other node reaches it over the data network.
+    fn blocking_holder(&self, at: u64, branch: BranchId, request: &AttachRequest<'_>) -> Option<MetaRefusal> {
         let row = &self.branches[&branch];
         let held =
             |node, live| MetaRefusal::Held { node, name: self.node_name(node), epoch: row.epoch, live };
         if row.guest().is_none() {
-            // Between two sessions of a guest that moves.
-            let heir = row.in_use_on(at).filter(|n| *n != o.node && o.kind == SessionKind::Guest);
-            return heir.map(|node| held(node, !self.node_down(node)));
+            // During a live migration, the volume is reserved for the handover target.
+            let target =
+                row.in_use_on(at).filter(|n| *n != request.node && request.kind == SessionKind::Guest);
+            return target.map(|node| held(node, !self.node_down(node)));
         }
-        let holder = row.guest().filter(|s| s.node != o.node || o.kind == SessionKind::Maintenance)?;
+        let holder =
+            row.guest().filter(|s| s.node != request.node || request.kind == SessionKind::Maintenance)?;
         let down = self.node_down(holder.node);
         let gone = self.nodes.get(&holder.node).is_none_or(|n| n.process > holder.process);
-        let dead = gone || (down && o.holder_unheard);
+        let dead = gone || (down && request.holder_unheard);
         (!dead).then(|| held(holder.node, !down))
     }
 
+    /// Records a newer process number of the node.
     fn learn_process(&mut self, node: NodeId, process: ProcessNumber) {
         let row = self.nodes.get_mut(&node).expect("checked by the caller");
         if process > row.process {
             row.process = process;
             row.changes += 1;
-            self.mark(Key::Node(node));
+            self.mark_dirty(Key::Node(node));
         }
     }
 
-    /// What a session needs to open, as of now.
+    /// Returns everything that a session needs to open the branch.
     pub(crate) fn attached(&self, branch: BranchId, clean: bool) -> Option<Attached> {
         let row = self.branches.get(&branch)?;
         let Class { copies, min_in_sync, wait_when_degraded, write_through } = row.class;
         Some(Attached {
             volume: row.volume,
-            // What the drives' records keep: a name as operators give it, no longer than that.
+            // Replica records store this name, so it must be the plain volume name, within the length limit.
             name: self.any_volume(row.volume).map_or_else(|| branch.to_string(), |v| v.name.clone()),
             branch,
             epoch: row.epoch,
@@ -243,28 +262,31 @@ impl MetaState {
         row.clean = clean;
         self.set_session(branch, None);
         if clean {
-            // One that waited in vain, and goes, has not used it up.
+            // Only a clean detach consumes an accepted loss. A session that gave up while waiting did not use
+            // it.
             self.set_loss_accepted(branch, false);
-            self.closed_cleanly(at, branch);
+            self.on_clean_close(at, branch);
         }
         let name = self.branch_name(branch);
-        self.log(at, EventKind::Detached { name, epoch, clean });
+        self.log_event(at, EventKind::Detached { name, epoch, clean });
         MetaAnswer::Ok
     }
 
-    /// Whoever had the volume open before this session hears errors, should he come back: what he believes written may be gone.
-    fn apply_lost(&mut self, branch: BranchId, epoch: Epoch) -> MetaAnswer {
+    /// Records that unflushed writes may be lost. Earlier guests get errors if they try to resume, because
+    /// data that they believe written may be gone.
+    fn apply_unflushed_lost(&mut self, branch: BranchId, epoch: Epoch) -> MetaAnswer {
         let Some(row) = self.branches.get(&branch) else { return refused(MetaRefusal::NoSuchVolume) };
         if row.epoch != epoch || row.session.is_none() {
             return refused(MetaRefusal::OldEpoch { epoch: row.epoch });
         }
-        self.nobody_goes_on(branch);
+        self.invalidate_earlier_guests(branch);
         self.set_loss_accepted(branch, false);
         MetaAnswer::Ok
     }
 
-    /// The session may have needed it or not, or have begun before it was accepted.
-    fn apply_loss_over(&mut self, branch: BranchId, epoch: Epoch) -> bool {
+    /// Withdraws an accepted loss once the session is serving. The session may not have needed it, or may
+    /// have opened before it was accepted.
+    fn apply_loss_acceptance_expired(&mut self, branch: BranchId, epoch: Epoch) -> bool {
         let current = self.branches.get(&branch).is_some_and(|row| row.epoch == epoch);
         if current {
             self.set_loss_accepted(branch, false);
@@ -272,7 +294,7 @@ impl MetaState {
         current
     }
 
-    /// The session of this epoch is gone; should it live after all, the new epoch tells it so.
+    /// Ends a session that has disappeared. If it is alive after all, the new epoch fences it.
     pub(crate) fn apply_release(&mut self, at: u64, branch: BranchId, epoch: Epoch) -> bool {
         let current = self.branches.get(&branch).is_some_and(|b| b.epoch == epoch && b.session.is_some());
         if !current {
@@ -280,12 +302,12 @@ impl MetaState {
         }
         self.end_session(branch);
         let name = self.branch_name(branch);
-        self.log(at, EventKind::Released { name, epoch });
+        self.log_event(at, EventKind::Released { name, epoch });
         true
     }
 
-    /// The present configurations of these chunks (those that exist).
-    pub(crate) fn present(
+    /// Returns the current configurations of those of the given chunks that exist.
+    pub(crate) fn current_configurations(
         &self,
         branch: BranchId,
         chunks: impl IntoIterator<Item = ChunkIndex>,
@@ -296,6 +318,7 @@ impl MetaState {
         MetaAnswer::Configurations { epoch, chunks, down: self.drives_down(), loss_accepted }
     }
 
+    /// Applies each acceptable change independently, provided that the session is current.
     fn apply_propose(
         &mut self,
         at: u64,
@@ -311,7 +334,7 @@ impl MetaState {
         if current || self.bugs.apply_old_epoch {
             for change in changes {
                 let Some(old) = self.configuration(branch, change.chunk) else { continue };
-                if decided.contains_key(&change.chunk) || !self.acceptable(&old, change, copies) {
+                if decided.contains_key(&change.chunk) || !self.is_acceptable(&old, change, copies) {
                     continue;
                 }
                 tally.note(&old, change);
@@ -321,14 +344,16 @@ impl MetaState {
         }
         self.set_chunks(at, branch, &decided);
         self.log_tally(at, branch, tally);
-        self.present(branch, changes.iter().map(|c| c.chunk))
+        self.current_configurations(branch, changes.iter().map(|c| c.chunk))
     }
 
-    fn acceptable(&self, old: &Configuration, change: &ChunkChange, copies: u8) -> bool {
+    /// Returns whether a change is based on the current configuration, the drives that it requires to be down
+    /// are down, and its transitions are allowed.
+    fn is_acceptable(&self, old: &Configuration, change: &ChunkChange, copies: u8) -> bool {
         let numbered = old.number > ConfigNumber(0)
             && (change.from == old.number || (self.bugs.apply_old_configuration && change.from < old.number));
         let proven = change.only_if_down.iter().all(|d| self.drive_down(*d));
-        numbered && proven && allowed(old, change, copies)
+        numbered && proven && is_allowed_transition(old, change, copies)
     }
 
     fn log_tally(&mut self, at: u64, branch: BranchId, tally: Tally) {
@@ -337,10 +362,12 @@ impl MetaState {
             self.log_stale(at, branch, drive, chunks, cause.0);
         }
         for (drive, chunks) in tally.in_sync {
-            self.log(at, EventKind::InSync { branch, name: name.clone(), drive, chunks });
+            self.log_event(at, EventKind::InSync { branch, name: name.clone(), drive, chunks });
         }
     }
 
+    /// Handles a session's report that it has created the records of a placement on all drives except
+    /// `failed`.
     fn apply_created(
         &mut self,
         at: u64,
@@ -359,75 +386,84 @@ impl MetaState {
         }
         let (first, class) = (row.placement_first, row.class);
         let mut new: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
-        let mut anew = 0;
+        let mut relocated = 0;
         let chunks = &self.chunks[&branch];
-        let unmade: Vec<(ChunkIndex, Configuration)> =
-            chunks.iter_unwell().filter(|(i, c)| i.0 >= first && c.number == ConfigNumber(0)).collect();
+        let uncreated: Vec<(ChunkIndex, Configuration)> = chunks
+            .iter_unwell()
+            .filter(|(i, config)| i.0 >= first && config.number == ConfigNumber(0))
+            .collect();
         let replacements: BTreeMap<ChunkIndex, &Replacement> =
             replacements.iter().map(|r| (r.chunk, r)).collect();
-        let mut left = 0;
-        for (chunk, c) in unmade {
-            let made = self.made(&c, class, failed, replacements.get(&chunk).copied());
-            left += u32::from(made.number == ConfigNumber(0));
-            anew += u32::from(made.number == ConfigNumber(0) && made != c);
-            if made != c {
-                new.insert(chunk, made);
+        let mut remaining = 0;
+        for (chunk, config) in uncreated {
+            let created =
+                self.config_after_creation(&config, class, failed, replacements.get(&chunk).copied());
+            remaining += u32::from(created.number == ConfigNumber(0));
+            relocated += u32::from(created.number == ConfigNumber(0) && created != config);
+            if created != config {
+                new.insert(chunk, created);
             }
         }
-        if new.is_empty() && left > 0 {
-            // Too few drives: it stays as it is.
+        if new.is_empty() && remaining > 0 {
+            // Too few drives are usable, so the placement stays pending.
             return self.created_answer(branch);
         }
         let row = self.branches.get_mut(&branch).expect("looked up above");
-        if left == 0 {
+        if remaining == 0 {
             row.phase = Phase::Ready;
-        } else if anew > 0 {
+        } else if relocated > 0 {
             row.placement += 1;
         }
-        self.mark(Key::Branch(branch));
+        self.mark_dirty(Key::Branch(branch));
         self.set_chunks(at, branch, &new);
         let name = self.branch_name(branch);
-        if anew > 0 {
-            self.log(at, EventKind::PlacedAround { name, failed: failed.to_vec(), chunks: anew });
-        } else if left == 0 {
-            self.log(at, EventKind::VolumeReady { name });
+        if relocated > 0 {
+            self.log_event(at, EventKind::PlacedAround { name, failed: failed.to_vec(), chunks: relocated });
+        } else if remaining == 0 {
+            self.log_event(at, EventKind::VolumeReady { name });
         }
         self.created_answer(branch)
     }
 
-    /// What becomes of a placed chunk when records are flushed on all of its drives but the failed ones:
-    /// made; or placed anew on the replacement; or made without them, if enough are left; or still unmade.
-    fn made(
+    /// Returns the configuration of a chunk after its records were flushed on all drives except the failed
+    /// ones.
+    ///
+    /// 1. If none of its drives failed, the chunk is created.
+    /// 2. Otherwise, if there is a valid replacement, the chunk moves there and its records must be created
+    ///    again.
+    /// 3. Otherwise, if `min_in_sync` replicas remain, the chunk is created with the failed replicas stale.
+    /// 4. Otherwise the chunk is unchanged.
+    fn config_after_creation(
         &mut self,
-        c: &Configuration,
+        config: &Configuration,
         class: Class,
         failed: &[DriveId],
         replacement: Option<&Replacement>,
     ) -> Configuration {
         let is_failed = |p: &Place| failed.contains(&p.drive);
-        let lost = c.members.iter().filter(|m| is_failed(&m.place)).count();
+        let lost = config.members.iter().filter(|m| is_failed(&m.place)).count();
         if lost == 0 {
-            return Configuration { number: ConfigNumber(1), members: c.members.clone() };
+            return Configuration { number: ConfigNumber(1), members: config.members.clone() };
         }
         if let Some(drives) = replacement.map(|r| &r.drives)
-            && self.sound_group(drives, class.copies, failed)
+            && self.is_valid_group(drives, class.copies, failed)
         {
-            let kept = |d: &DriveId| c.member(*d).map(|m| m.place);
+            let kept = |d: &DriveId| config.member(*d).map(|m| m.place);
             let places: Vec<Place> =
-                drives.iter().map(|d| kept(d).unwrap_or_else(|| self.new_place(*d))).collect();
-            return unmade(places);
+                drives.iter().map(|d| kept(d).unwrap_or_else(|| self.new_location(*d))).collect();
+            return uncreated(places);
         }
-        if c.members.len() - lost >= usize::from(class.min_in_sync) {
-            let mut made = Configuration { number: ConfigNumber(1), members: c.members.clone() };
-            for m in made.members.iter_mut().filter(|m| is_failed(&m.place)) {
+        if config.members.len() - lost >= usize::from(class.min_in_sync) {
+            let mut created = Configuration { number: ConfigNumber(1), members: config.members.clone() };
+            for m in created.members.iter_mut().filter(|m| is_failed(&m.place)) {
                 m.state = MemberState::Stale;
             }
-            return made;
+            return created;
         }
-        c.clone()
+        config.clone()
     }
 
-    fn sound_group(&self, drives: &[DriveId], copies: u8, failed: &[DriveId]) -> bool {
+    fn is_valid_group(&self, drives: &[DriveId], copies: u8, failed: &[DriveId]) -> bool {
         let nodes: BTreeSet<NodeId> =
             drives.iter().filter_map(|d| self.drives.get(d)).map(|d| d.node).collect();
         drives.len() == usize::from(copies)
@@ -435,7 +471,7 @@ impl MetaState {
             && drives.iter().all(|d| !failed.contains(d) && self.drives.get(d).is_some_and(|r| !r.stranger))
     }
 
-    /// The configurations of the last placement, and the placement that is still to be made.
+    /// Returns the configurations of the latest placement, and its number if it is still pending.
     fn created_answer(&self, branch: BranchId) -> MetaAnswer {
         let row = &self.branches[&branch];
         let chunks = &self.chunks[&branch];
@@ -444,28 +480,28 @@ impl MetaState {
         MetaAnswer::Created { configurations, placement: row.pending() }
     }
 
-    /// Branches with a session on this node.
+    /// Returns the branches that have a session on the node.
     #[must_use]
     pub fn sessions_on(&self, node: NodeId) -> Vec<BranchId> {
         self.index.sessions.get(&node).map(|s| s.iter().copied().collect()).unwrap_or_default()
     }
-    /// Branches whose maintenance session this node is to hold.
+    /// Returns the branches for which the node is assigned to run a maintenance session.
     #[must_use]
     pub fn appointed_on(&self, node: NodeId) -> Vec<BranchId> {
         self.index.appointed.get(&node).map(|s| s.iter().copied().collect()).unwrap_or_default()
     }
 }
 
-/// What a session may make of a chunk's members. Rows: from; columns: to.
+/// Returns whether a session may make this change to a chunk's members.
 ///
-/// | from \ to | `InSync` | `Stale` | `Leaving` | gone |
+/// | from \ to | `InSync` | `Stale` | `Leaving` | removed |
 /// | --- | --- | --- | --- | --- |
 /// | `InSync` | yes | yes | no | no |
 /// | `Stale` | as a promotion | yes | no | if `copies` others stay in-sync |
 /// | `Leaving` | no | yes | yes | if `copies` others stay in-sync |
 ///
-/// It adds nobody, and someone stays in-sync.
-pub(crate) fn allowed(old: &Configuration, change: &ChunkChange, copies: u8) -> bool {
+/// The change must not add a member, and must leave at least one member in-sync.
+pub(crate) fn is_allowed_transition(old: &Configuration, change: &ChunkChange, copies: u8) -> bool {
     let distinct: BTreeSet<DriveId> = change.members.iter().map(|m| m.place.drive).collect();
     let known = |p: &Place| old.members.iter().any(|m| m.place == *p);
     if distinct.len() != change.members.len()
@@ -491,7 +527,7 @@ pub(crate) fn allowed(old: &Configuration, change: &ChunkChange, copies: u8) -> 
     })
 }
 
-/// `ChangeCause` in an order, for counting.
+/// Gives `ChangeCause` an ordering, so that it can be a map key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Cause(ChangeCause);
 impl Cause {
@@ -519,7 +555,7 @@ impl Ord for Cause {
     }
 }
 
-/// Counts what a proposal does, for the event log: one line per drive, not per chunk.
+/// Counts the effects of a proposal, so that the event log gets one entry per drive rather than per chunk.
 #[derive(Default)]
 struct Tally {
     stale: BTreeMap<(DriveId, Cause), u32>,

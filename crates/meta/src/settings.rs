@@ -1,4 +1,4 @@
-//! Settings of the cluster: held in Raft, changed by `blockctl cluster config set`.
+//! Cluster-wide settings. They are replicated through Raft and changed with `blockctl cluster config set`.
 
 use crate::model::Fill;
 use crate::refusal::AdminRefusal;
@@ -6,20 +6,22 @@ use proto::Span;
 use proto::limits::{DOWN_OUT_DEFAULT, FULL_PERCENT_DEFAULT, HEARTBEAT, NODE_DEAD, SCRUB_DEFAULT};
 use serde::{Deserialize, Serialize};
 
+/// The current values of all settings.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Settings {
-    /// A dead node's replicas are placed anew after so many milliseconds.
+    /// How long a node or drive may be down before its replicas are rebuilt elsewhere, in milliseconds.
     pub down_out_ms: u64,
-    /// A node is dead after so many milliseconds without a heartbeat.
+    /// How long a node may send no heartbeat before it is marked down, in milliseconds.
     pub node_dead_ms: u64,
-    /// A drive takes no new replicas, and guests get no new space on it, when so many percent of it are used.
+    /// The usage at which a drive accepts no new replicas and no new allocations by guests.
     pub full_percent: u64,
-    /// Deleted volumes rest for so many milliseconds; 0: they are erased at once.
+    /// How long deleted volumes are retained in the trash, in milliseconds. 0 erases them immediately.
     pub trash_ms: u64,
-    /// The operator is warned when so many percent of a drive are used, and again, louder.
+    /// The drive usage that raises a health warning.
     pub warn_percent: u64,
+    /// The drive usage that raises a health error.
     pub critical_percent: u64,
-    /// Every drive is read as a whole once in so many milliseconds; 0: never.
+    /// The interval in which every drive is scrubbed once, in milliseconds. 0 disables scrubbing.
     pub scrub_ms: u64,
 }
 impl Default for Settings {
@@ -39,19 +41,26 @@ impl Default for Settings {
 /// One setting with its value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Setting {
+    /// See [`Settings::down_out_ms`].
     DownOut(u64),
+    /// See [`Settings::node_dead_ms`].
     NodeDead(u64),
+    /// See [`Settings::full_percent`].
     FullPercent(u64),
+    /// See [`Settings::trash_ms`].
     Trash(u64),
-    // Since format 11 of commands.
+    // The following need command format 11.
+    /// See [`Settings::warn_percent`].
     WarnPercent(u64),
+    /// See [`Settings::critical_percent`].
     CriticalPercent(u64),
+    /// See [`Settings::scrub_ms`].
     Scrub(u64),
 }
 
 const MS_PER_DAY: u64 = 86_400_000;
-/// Key, smallest, largest (durations in ms), and whether it is a duration.
-const TABLE: &[(&str, u64, u64, bool)] = &[
+/// For each setting: its key, minimum, maximum, and whether it is a duration (in ms) or a percentage.
+const LIMITS: &[(&str, u64, u64, bool)] = &[
     ("down_out", 5_000, 30 * MS_PER_DAY, true),
     ("node_dead", 1_500, 60_000, true),
     ("full_percent", 50, 99, false),
@@ -60,17 +69,20 @@ const TABLE: &[(&str, u64, u64, bool)] = &[
     ("critical_percent", 1, 99, false),
     ("scrub", 0, 365 * MS_PER_DAY, true),
 ];
-// A node that misses one heartbeat is not dead.
-const _: () = assert!(TABLE[1].1 >= 3 * HEARTBEAT.as_millis());
+// One missed heartbeat must never mark a node down.
+const _: () = assert!(LIMITS[1].1 >= 3 * HEARTBEAT.as_millis());
 
 impl Setting {
-    /// Reads `key = value` as an operator types it: durations as `500ms`, `20s`, `10m` (or `10min`), `1h`, `1d`.
+    /// Parses a setting as an administrator types it. Durations use the syntax of [`parse_duration`], and
+    /// percentages may end in `%`.
     ///
     /// # Errors
-    /// Unknown key, unreadable value, out of range: each names what is allowed.
+    ///
+    /// Refuses an unknown key, or a value that is malformed or out of range. The refusal lists what is
+    /// allowed.
     pub fn parse(key: &str, value: &str) -> Result<Setting, AdminRefusal> {
-        let Some(&(name, low, high, duration)) = TABLE.iter().find(|t| t.0 == key) else {
-            let known = TABLE.iter().map(|t| t.0.to_owned()).collect();
+        let Some(&(name, low, high, duration)) = LIMITS.iter().find(|t| t.0 == key) else {
+            let known = LIMITS.iter().map(|t| t.0.to_owned()).collect();
             return Err(AdminRefusal::UnknownSetting { key: key.to_owned(), known });
         };
         let number = if duration { parse_ms(value) } else { value.trim_end_matches('%').parse().ok() };
@@ -93,6 +105,7 @@ impl Setting {
         })
     }
 
+    /// Returns the key under which administrators know the setting.
     #[must_use]
     pub fn key(self) -> &'static str {
         match self {
@@ -105,6 +118,7 @@ impl Setting {
             Setting::Scrub(_) => "scrub",
         }
     }
+    /// Formats the value so that [`Setting::parse`] accepts it.
     #[must_use]
     pub fn show(self) -> String {
         match self {
@@ -126,6 +140,7 @@ impl Settings {
             Setting::Scrub(n) => self.scrub_ms = n,
         }
     }
+    /// Returns every setting with its current value.
     #[must_use]
     pub fn all(&self) -> Vec<Setting> {
         vec![
@@ -138,20 +153,24 @@ impl Settings {
             Setting::Scrub(self.scrub_ms),
         ]
     }
-    /// How full a drive is with so many percent used. What it `was` ends one percent below where it begins, so that it
-    /// does not come and go.
+    /// Returns the usage level of a drive that is `percent` full. A drive keeps its `previous` level down to
+    /// one percent below the threshold, so that the level does not oscillate.
     #[must_use]
-    pub fn fill(&self, percent: u64, was: Option<Fill>) -> Option<Fill> {
+    pub fn fill(&self, percent: u64, previous: Option<Fill>) -> Option<Fill> {
         let levels = [
             (Fill::Full, self.full_percent),
             (Fill::Critical, self.critical_percent),
             (Fill::Warn, self.warn_percent),
         ];
-        levels.into_iter().find(|(f, from)| percent + u64::from(was >= Some(*f)) >= *from).map(|(f, _)| f)
+        levels
+            .into_iter()
+            .find(|(f, from)| percent + u64::from(previous >= Some(*f)) >= *from)
+            .map(|(f, _)| f)
     }
     pub(crate) fn full(&self) -> u8 {
         u8::try_from(self.full_percent).unwrap_or(FULL_PERCENT_DEFAULT)
     }
+    /// Returns the heartbeat timeout.
     #[must_use]
     pub fn node_dead(&self) -> Span {
         Span::millis(self.node_dead_ms)
@@ -169,7 +188,7 @@ fn parse_ms(text: &str) -> Option<u64> {
     text.strip_suffix(suffix)?.trim().parse::<u64>().ok()?.checked_mul(*unit)
 }
 
-/// The largest unit that leaves no rest.
+/// Formats a duration given in milliseconds.
 #[must_use]
 pub fn show_ms(ms: u64) -> String {
     let units = [("d", MS_PER_DAY), ("h", 3_600_000), ("min", 60_000), ("s", 1_000)];
@@ -187,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_read_and_shown() {
+    fn durations_are_parsed_and_formatted() {
         assert_eq!(Setting::parse("down_out", "20s"), Ok(Setting::DownOut(20_000)));
         assert_eq!(Setting::parse("down_out", "10min"), Ok(Setting::DownOut(600_000)));
         assert_eq!(Setting::parse("node_dead", "2500ms"), Ok(Setting::NodeDead(2500)));
@@ -200,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drive_is_called_full_by_its_thresholds_and_leaves_them_a_percent_lower() {
+    fn usage_thresholds_have_one_percent_of_hysteresis() {
         let s = Settings::default();
         let from_none =
             [(79, None), (80, Some(Fill::Warn)), (90, Some(Fill::Critical)), (95, Some(Fill::Full))];

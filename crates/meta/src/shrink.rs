@@ -1,10 +1,19 @@
-//! Shrinking: a job for a maintenance session, which makes sure that nothing is beyond the new end; then the size is set.
+//! The shrink job. A maintenance session ensures that no data is beyond the new size, and then the size is
+//! changed.
 //!
-//! While the job runs no guest attaches, nothing is sealed, and the volume does not grow: so what the session has seen beyond
-//! the end stays so until Raft decides. The chunks beyond stay placed, as long as the branch is there: snapshots may reach into
-//! them, and a later growth takes them up again. They read as zeroes in the head.
-//! Invariants: a branch has at least the chunks of its size; a running shrink's branch is a volume's, untied, ready, of the
-//! size that the job is from, without a guest and without a seal under way.
+//! While the job runs, guests cannot attach, snapshots cannot be taken and the volume cannot grow. The
+//! session's findings therefore remain true until they are committed.
+//!
+//! The chunks beyond the new size stay placed for the life of the branch, because snapshots may extend into
+//! them. In the head they read as zeroes, and growing the volume reuses them.
+//!
+//! # Invariants
+//!
+//! - A branch has at least as many chunks as its size needs.
+//! - The branch of a running shrink job is ready and has the job's original size, and a volume points at it.
+//!   It has no parent link, no guest and no seal in progress.
+//!
+//! See `docs/internals/consistency.md#resizing`.
 
 use crate::admin::AdminAnswer;
 use crate::event::EventKind;
@@ -13,17 +22,17 @@ use crate::name::check_size;
 use crate::refusal::{AdminRefusal, Noun};
 use crate::rows::Key;
 use crate::state::MetaState;
-use crate::touch::Touch;
+use crate::touch::Change;
 use proto::control::{JobOrder, JobWork, MetaAnswer, MetaRefusal};
 use proto::{BranchId, Epoch, JobId, NodeId, VolumeId};
 
 type Decision = Result<AdminAnswer, AdminRefusal>;
 
-/// Whom `Branch::note_guest` is told where nobody may go on: no node has this id.
-pub(crate) const NOBODY: NodeId = NodeId(0);
+/// A node ID that no node has. Recording it as the newest guest prevents all earlier guests from resuming.
+pub(crate) const NO_NODE: NodeId = NodeId(0);
 
 impl MetaState {
-    /// Asked for twice it is one job.
+    /// Starts shrinking a volume. If the same job is already running, its ID is returned.
     pub(crate) fn apply_volume_shrink(
         &mut self,
         at: u64,
@@ -44,11 +53,15 @@ impl MetaState {
         if row.phase != Phase::Ready {
             return Err(AdminRefusal::NotReady { name });
         }
-        self.not_while_frozen(branch)?;
+        self.check_not_frozen(branch)?;
         let kind = JobKind::Shrink { from, to, discard };
         if let Some(job) = self.index.jobs.get(&branch) {
             let same = self.jobs[job].kind == kind;
-            return if same { Ok(AdminAnswer::JobStarted { job: *job }) } else { Err(self.job_runs(*job)) };
+            return if same {
+                Ok(AdminAnswer::JobStarted { job: *job })
+            } else {
+                Err(self.job_in_progress(*job))
+            };
         }
         if let Some(s) = row.guest() {
             let (node_name, epoch) = (self.node_name(s.node), row.epoch);
@@ -63,14 +76,15 @@ impl MetaState {
         }
         let job = self.start_job(at, branch, name.clone(), kind);
         if discard {
-            // The session that is there may begin at once.
-            self.nobody_goes_on(branch);
+            // An existing maintenance session may start discarding immediately.
+            self.invalidate_earlier_guests(branch);
         }
-        self.log(at, EventKind::Shrinking { name, from, to, discard });
+        self.log_event(at, EventKind::Shrinking { name, from, to, discard });
         Ok(AdminAnswer::JobStarted { job })
     }
 
-    /// The session is done. The answer is what Raft knows now, whatever was decided.
+    /// Handles the session's result. The response is the branch's current job and geometry, whether or not
+    /// the result was accepted.
     pub(crate) fn apply_shrunk(
         &mut self,
         at: u64,
@@ -86,56 +100,56 @@ impl MetaState {
         if let Some(JobKind::Shrink { from, to, .. }) = kind {
             match written {
                 Some(last) => self.end_job(at, branch, JobState::Failed { written: last }),
-                None => self.set_smaller(at, branch, from, to),
+                None => self.commit_shrink(at, branch, from, to),
             }
         }
-        self.present_job(branch)
+        self.current_job(branch)
     }
 
-    fn set_smaller(&mut self, at: u64, branch: BranchId, from: u64, to: u64) {
+    fn commit_shrink(&mut self, at: u64, branch: BranchId, from: u64, to: u64) {
         let row = self.branches.get_mut(&branch).expect("looked up by the caller");
-        assert_eq!(row.geometry.size, from, "nothing changes the size while the job runs");
+        assert_eq!(row.geometry.size, from, "the size cannot change while a shrink job runs");
         row.geometry.size = to;
-        self.mark(Key::Branch(branch));
-        self.nobody_goes_on(branch);
+        self.mark_dirty(Key::Branch(branch));
+        self.invalidate_earlier_guests(branch);
         self.end_job(at, branch, JobState::Done);
-        self.touch(Touch::Resized(branch));
+        self.record_change(Change::Resized(branch));
         let name = self.branch_name(branch);
-        self.log(at, EventKind::VolumeResized { name, from, to });
+        self.log_event(at, EventKind::VolumeResized { name, from, to });
     }
 
-    /// Who had the volume open before, and lost it without a word (its node was given up for dead), may not go on as if the
-    /// disk were the same.
-    pub(crate) fn nobody_goes_on(&mut self, branch: BranchId) {
+    /// Prevents earlier guests from resuming. A guest that lost its session unknowingly, for example because
+    /// its node was presumed dead, must not continue as if the contents were unchanged.
+    pub(crate) fn invalidate_earlier_guests(&mut self, branch: BranchId) {
         let row = self.branches.get_mut(&branch).expect("the caller looked it up");
         let before = row.guests;
-        row.note_guest(NOBODY, row.epoch);
+        row.note_guest(NO_NODE, row.epoch);
         if row.guests != before {
-            self.mark(Key::Branch(branch));
+            self.mark_dirty(Key::Branch(branch));
         }
     }
 
-    /// The job that makes the volume smaller, if one runs.
+    /// Returns the branch's running shrink job, if any.
     pub(crate) fn shrinking(&self, branch: BranchId) -> Option<JobId> {
         let job = self.running_job(branch)?;
         matches!(self.jobs[&job].kind, JobKind::Shrink { .. }).then_some(job)
     }
-    /// The same, and it may change what is beyond the new end.
+    /// Returns whether a shrink job is running that may discard data.
     pub(crate) fn discards(&self, branch: BranchId) -> bool {
         let job = self.running_job(branch);
         job.is_some_and(|j| matches!(self.jobs[&j].kind, JobKind::Shrink { discard: true, .. }))
     }
-    /// Refuses what cannot be while the branch shrinks.
-    pub(crate) fn not_while_shrinking(&self, branch: BranchId) -> Result<(), AdminRefusal> {
-        self.shrinking(branch).map_or(Ok(()), |job| Err(self.job_runs(job)))
+    /// Refuses an operation that conflicts with a running shrink job.
+    pub(crate) fn check_not_shrinking(&self, branch: BranchId) -> Result<(), AdminRefusal> {
+        self.shrinking(branch).map_or(Ok(()), |job| Err(self.job_in_progress(job)))
     }
-    pub(crate) fn job_runs(&self, job: JobId) -> AdminRefusal {
+    pub(crate) fn job_in_progress(&self, job: JobId) -> AdminRefusal {
         let row = &self.jobs[&job];
         let (kind, name) = (row.kind.word().to_owned(), self.branch_name(row.branch));
         AdminRefusal::JobRuns { name, job: job.to_string(), kind }
     }
 
-    /// What the branch's session is to do.
+    /// Returns the description of the running job for the branch's session.
     pub(crate) fn job_order(&self, branch: BranchId) -> Option<JobOrder> {
         let job = self.running_job(branch)?;
         let work = match self.jobs[&job].kind {
@@ -146,7 +160,7 @@ impl MetaState {
         Some(JobOrder { job, work })
     }
 
-    fn present_job(&self, branch: BranchId) -> MetaAnswer {
+    fn current_job(&self, branch: BranchId) -> MetaAnswer {
         let Some(row) = self.branches.get(&branch) else {
             return MetaAnswer::Refused(MetaRefusal::NoSuchVolume);
         };
@@ -159,8 +173,8 @@ impl MetaState {
         }
     }
 
-    /// Of a running job: what it is about is as it must be.
-    pub(crate) fn fits(&self, branch: BranchId, kind: JobKind) -> bool {
+    /// Returns whether the branch satisfies the invariants of a running job of this kind.
+    pub(crate) fn job_preconditions_hold(&self, branch: BranchId, kind: JobKind) -> bool {
         let Some(row) = self.branches.get(&branch).filter(|_| self.is_named(branch)) else { return false };
         match kind {
             JobKind::Flatten => row.tie().is_some(),

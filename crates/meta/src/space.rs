@@ -1,12 +1,18 @@
-//! `volume space`: what a volume and its snapshots take, counted by the nodes that have the replicas, added up here.
+//! Measures the space used by a volume and its snapshots, for `blockctl volume space`.
 //!
-//! Owns the measurements under way, on the leader only: nothing of them is in Raft, and a new leader begins anew when it is asked
-//! again. All branches of a volume count: those too that a rollback has left, while snapshots keep them. Each is gone through in
-//! stretches of chunks: every replica on a drive that is up is counted where it is, and of each chunk one that is in-sync also by
-//! the views that Raft knows. The next stretch is taken from the configurations as they are then.
+//! The nodes count the extents of their replicas, and the leader adds up the results. All branches of the
+//! volume are included, also those that a rollback replaced. Each branch is processed in batches of chunks,
+//! using the configurations that are current when the batch starts. Every replica on a drive that is up
+//! contributes to the raw totals. One in-sync replica per chunk also breaks its usage down by view (the head
+//! or a retained generation).
 //!
-//! Invariants: all figures of a measurement are by one set of views; if a snapshot comes or goes meanwhile, all is counted
-//! again. What could not be counted is counted as such: a figure is never smaller in silence. It ends, whoever is silent.
+//! Measurements exist only in the leader's memory. A new leader starts over when the client polls again.
+//!
+//! # Invariants
+//!
+//! - All figures refer to one set of views. If a snapshot is created or deleted, the measurement restarts.
+//! - Chunks and replicas that could not be counted are reported as missing, never silently omitted.
+//! - A measurement finishes even if nodes do not respond.
 
 use crate::model::Branch;
 use crate::refusal::AdminRefusal;
@@ -25,19 +31,19 @@ use proto::{
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-/// Measurements at once. Who comes later waits until one is over.
-const AT_ONCE: usize = 8;
-/// One that nobody has asked about for so long is forgotten, done or not.
-const FORGOTTEN: Span = Span::secs(10);
-/// A part that was not answered is ordered again.
-const AGAIN: Span = Span::secs(2);
-/// A node that does not answer for so long, and is not called down, is not waited for.
-const SILENT: Span = Span::secs(60);
-/// Bytes of a volume that are counted at a time.
-const STRETCH: u64 = 16 << 30;
+/// The maximum number of concurrent measurements. Further requests wait.
+const CONCURRENT_MAX: usize = 8;
+/// A measurement that the client has not polled for this long is dropped, finished or not.
+const IDLE_TIMEOUT: Span = Span::secs(10);
+/// The delay before an unanswered request to a node is repeated.
+const RETRY_INTERVAL: Span = Span::secs(2);
+/// How long to wait for a node that does not respond but is not marked down.
+const NODE_TIMEOUT: Span = Span::secs(60);
+/// The number of bytes of a volume that one batch covers.
+const BATCH_BYTES: u64 = 16 << 30;
 
 #[derive(Debug, Default)]
-pub(crate) struct Spaces {
+pub(crate) struct SpaceMeasurements {
     all: BTreeMap<RequestId, Measurement>,
 }
 
@@ -45,53 +51,60 @@ pub(crate) struct Spaces {
 struct Measurement {
     request: RequestId,
     volume: VolumeId,
-    /// When it was asked about last.
-    asked: Time,
-    /// Its end was told.
-    told: bool,
+    /// When the client last polled.
+    polled_at: Time,
+    /// The client has been sent the final result.
+    result_delivered: bool,
+    /// The version of the state when counting started. It distinguishes responses from before a restart.
     begun: ListIndex,
-    /// How often snapshots came or went meanwhile.
+    /// The number of restarts caused by snapshot changes.
     again: u32,
-    /// The volume's, the oldest first.
-    branches: Vec<Counted>,
-    /// The stretch that is being counted: the branch's place in `branches`, first chunk, number of chunks.
+    /// The volume's branches, oldest first.
+    branches: Vec<BranchUsage>,
+    /// The index in `branches` of the current batch.
     branch: usize,
+    /// The first chunk of the current batch.
     chunk: u32,
+    /// The number of chunks in the current batch.
     len: u32,
+    /// The sequence number of the current batch.
     part: u32,
-    /// What nodes were ordered of it and have not answered.
-    orders: BTreeMap<NodeId, Ordered>,
+    /// The requests of the current batch that nodes have not answered.
+    pending: BTreeMap<NodeId, PendingRequest>,
 }
 
-/// A branch, and what is known of it so far, in extents.
+/// The usage of one branch as counted so far, in extents.
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Counted {
+struct BranchUsage {
     branch: BranchId,
     kept: Generations,
-    /// The volume's head is here.
+    /// This branch holds the volume's head.
     named: bool,
+    /// The usage of one copy, by view.
     views: Usage,
-    /// By all replicas that were counted.
+    /// The extents used by all counted replicas.
     taken: u64,
+    /// The part of `taken` that no view references.
     unseen: u64,
     replicas: u64,
-    /// Chunks without views, replicas without anything.
+    /// Chunks for which no replica supplied the usage by view.
     chunks_missing: u32,
+    /// Replicas that were not counted at all.
     replicas_missing: u64,
 }
 
 #[derive(Debug)]
-struct Ordered {
-    order: Measure,
-    /// Chunks that it counts by views.
+struct PendingRequest {
+    request: Measure,
+    /// The number of chunks that this node breaks down by view.
     chunks: u32,
-    tell_at: Time,
+    send_at: Time,
     until: Time,
 }
 
-impl Counted {
-    fn new(state: &MetaState, branch: BranchId) -> Counted {
-        Counted {
+impl BranchUsage {
+    fn new(state: &MetaState, branch: BranchId) -> BranchUsage {
+        BranchUsage {
             branch,
             kept: state.kept(branch),
             named: state.is_named(branch),
@@ -103,76 +116,79 @@ impl Counted {
             replicas_missing: 0,
         }
     }
-    fn lacks(&mut self, chunks: u32, replicas: u64) {
+    fn add_missing(&mut self, chunks: u32, replicas: u64) {
         self.chunks_missing += chunks;
         self.replicas_missing += replicas;
     }
 }
 
 impl Measurement {
-    fn new(state: &MetaState, request: RequestId, volume: VolumeId, asked: Time) -> Measurement {
+    fn new(state: &MetaState, request: RequestId, volume: VolumeId, polled_at: Time) -> Measurement {
         Measurement {
             request,
             volume,
-            asked,
-            told: false,
+            polled_at,
+            result_delivered: false,
             begun: state.list_index(),
             again: 0,
-            branches: state.branches_of(volume).map(|b| Counted::new(state, b)).collect(),
+            branches: state.branches_of(volume).map(|b| BranchUsage::new(state, b)).collect(),
             branch: 0,
             chunk: 0,
             len: 0,
             part: 0,
-            orders: BTreeMap::new(),
+            pending: BTreeMap::new(),
         }
     }
     fn is_done(&self) -> bool {
         self.branch == self.branches.len()
     }
-    /// The views are still those that it counts by.
-    fn is_of(&self, state: &MetaState) -> bool {
-        let same = |c: &Counted, b| c.branch == b && c.named == state.is_named(b) && c.kept == state.kept(b);
+    /// Returns whether the volume still has the branches and views that this measurement counts.
+    fn matches_views(&self, state: &MetaState) -> bool {
+        let same =
+            |c: &BranchUsage, b| c.branch == b && c.named == state.is_named(b) && c.kept == state.kept(b);
         let mut now = state.branches_of(self.volume);
         self.branches.iter().all(|c| now.next().is_some_and(|b| same(c, b))) && now.next().is_none()
     }
     fn next_wake(&self) -> Time {
-        let told = self.orders.values().map(|o| o.tell_at.min(o.until)).min();
-        let due = if self.is_done() { Time::FAR } else { told.unwrap_or(Time::ZERO) };
-        due.min(self.asked + FORGOTTEN)
+        let next_send = self.pending.values().map(|o| o.send_at.min(o.until)).min();
+        let due = if self.is_done() { Time::FAR } else { next_send.unwrap_or(Time::ZERO) };
+        due.min(self.polled_at + IDLE_TIMEOUT)
     }
 
-    /// Goes on as far as it can; at most by one stretch. What is to be told goes into `out`.
+    /// Expires unanswered requests, and starts at most one new batch. Requests to send are appended to `out`.
     fn step(&mut self, state: &MetaState, now: Time, out: &mut Vec<(NodeId, WatchUpdate)>) {
         if self.is_done() {
             return;
         }
         let lost: Vec<NodeId> = self
-            .orders
+            .pending
             .iter()
             .filter(|(n, o)| o.until <= now || state.node_down(**n))
             .map(|(n, _)| *n)
             .collect();
         for node in lost {
-            let lost = self.orders.remove(&node).expect("listed above");
-            self.branches[self.branch].lacks(lost.chunks, lost.order.replicas.len() as u64);
+            let lost = self.pending.remove(&node).expect("listed above");
+            self.branches[self.branch].add_missing(lost.chunks, lost.request.replicas.len() as u64);
         }
-        if self.orders.is_empty() {
+        if self.pending.is_empty() {
             self.chunk += self.len;
             self.len = 0;
-            if self.is_of(state) {
-                self.open_stretch(state, now);
+            if self.matches_views(state) {
+                self.start_batch(state, now);
             } else {
                 let again = self.again + 1;
-                *self =
-                    Measurement { again, ..Measurement::new(state, self.request, self.volume, self.asked) };
+                *self = Measurement {
+                    again,
+                    ..Measurement::new(state, self.request, self.volume, self.polled_at)
+                };
             }
         }
-        for (node, o) in self.orders.iter_mut().filter(|(_, o)| o.tell_at <= now) {
-            o.tell_at = now + AGAIN;
-            out.push((*node, WatchUpdate::Measure(o.order.clone())));
+        for (node, o) in self.pending.iter_mut().filter(|(_, o)| o.send_at <= now) {
+            o.send_at = now + RETRY_INTERVAL;
+            out.push((*node, WatchUpdate::Measure(o.request.clone())));
         }
     }
-    fn open_stretch(&mut self, state: &MetaState, now: Time) {
+    fn start_batch(&mut self, state: &MetaState, now: Time) {
         let counted = &mut self.branches[self.branch];
         let (row, chunks) = (&state.branches()[&counted.branch], state.chunks(counted.branch));
         let left = chunks.map_or(0, |c| c.count().saturating_sub(self.chunk));
@@ -180,44 +196,49 @@ impl Measurement {
             (self.branch, self.chunk) = (self.branch + 1, 0);
             return;
         };
-        self.len = left.min(stretch(row));
+        self.len = left.min(batch_chunks(row));
         self.part += 1;
         let id = MeasureId { request: self.request, begun: self.begun, part: self.part };
         for chunk in (self.chunk..self.chunk + self.len).map(ChunkIndex) {
-            // What is placed and not made takes nothing.
+            // A chunk whose records do not exist yet uses no space.
             let Some(c) = chunks.get(chunk).filter(|c| c.number.0 > 0) else { continue };
-            let chosen = chosen(state, chunk, &c);
-            counted.lacks(u32::from(chosen.is_none()), 0);
+            let representative = representative(state, chunk, &c);
+            counted.add_missing(u32::from(representative.is_none()), 0);
             for m in &c.members {
                 if state.drive_down(m.place.drive) {
-                    counted.lacks(0, 1);
+                    counted.add_missing(0, 1);
                     continue;
                 }
-                let order = || Measure {
+                let request = || Measure {
                     id,
                     branch: counted.branch,
                     kept: counted.kept.clone(),
                     named: counted.named,
                     replicas: Vec::new(),
                 };
-                let fresh = || Ordered { order: order(), chunks: 0, tell_at: now, until: now + SILENT };
-                let ordered = self.orders.entry(m.place.node).or_insert_with(fresh);
-                let views = chosen == Some(*m);
-                ordered.chunks += u32::from(views);
+                let fresh = || PendingRequest {
+                    request: request(),
+                    chunks: 0,
+                    send_at: now,
+                    until: now + NODE_TIMEOUT,
+                };
+                let pending = self.pending.entry(m.place.node).or_insert_with(fresh);
+                let views = representative == Some(*m);
+                pending.chunks += u32::from(views);
                 let (drive, incarnation) = (m.place.drive, m.place.incarnation);
-                ordered.order.replicas.push(MeasuredReplica { drive, chunk, incarnation, views });
+                pending.request.replicas.push(MeasuredReplica { drive, chunk, incarnation, views });
             }
         }
     }
-    /// A node's answer, if it is waited for.
+    /// Adds a node's response, unless it is a duplicate or belongs to an earlier batch.
     fn take(&mut self, node: NodeId, measured: &Measured) {
-        if self.orders.get(&node).is_none_or(|o| o.order.id != measured.id) {
+        if self.pending.get(&node).is_none_or(|o| o.request.id != measured.id) {
             return;
         }
-        let o = self.orders.remove(&node).expect("just found");
+        let o = self.pending.remove(&node).expect("just found");
         let (counted, sums) = (&mut self.branches[self.branch], &measured.sums);
-        let (asked, counted_there) = (o.order.replicas.len() as u64, u64::from(sums.replicas));
-        counted.lacks(o.chunks.saturating_sub(sums.chunks), asked.saturating_sub(counted_there));
+        let (requested, counted_there) = (o.request.replicas.len() as u64, u64::from(sums.replicas));
+        counted.add_missing(o.chunks.saturating_sub(sums.chunks), requested.saturating_sub(counted_there));
         counted.views.add(&sums.views);
         counted.taken += sums.taken;
         counted.unseen += sums.unseen;
@@ -225,25 +246,26 @@ impl Measurement {
     }
 }
 
-/// Chunks of a stretch.
-fn stretch(row: &Branch) -> u32 {
-    u32::try_from(STRETCH >> row.geometry.chunk_shift).expect("few").max(1)
+/// Returns the number of chunks in a full batch.
+fn batch_chunks(row: &Branch) -> u32 {
+    u32::try_from(BATCH_BYTES >> row.geometry.chunk_shift).expect("chunks are at least 16 MiB").max(1)
 }
 
-/// The replica by which a chunk's views are counted: in-sync, on a drive that is up, the work spread.
-fn chosen(state: &MetaState, chunk: ChunkIndex, c: &Configuration) -> Option<Member> {
+/// Chooses the replica that counts a chunk by view: an in-sync one on a drive that is up. The choice rotates
+/// with the chunk index to spread the work.
+fn representative(state: &MetaState, chunk: ChunkIndex, c: &Configuration) -> Option<Member> {
     let there: Vec<&Member> = c.in_sync().filter(|m| !state.drive_down(m.place.drive)).collect();
     there.get(chunk.0 as usize % there.len().max(1)).map(|m| **m)
 }
 
-impl Spaces {
+impl SpaceMeasurements {
     pub(crate) fn next_wake(&self) -> Time {
         self.all.values().map(Measurement::next_wake).min().unwrap_or(Time::FAR)
     }
 }
 
 impl Service {
-    /// Begins a measurement, or tells how far it is: it is known by its request.
+    /// Starts the measurement with this request ID, or returns its progress.
     pub(crate) fn measure_space(
         &mut self,
         state: &MetaState,
@@ -253,12 +275,14 @@ impl Service {
         let volume = find_volume(state, name)?;
         let all = &mut self.spaces.all;
         if all.get(&request).is_none_or(|m| m.volume != volume) {
-            // One whose end was told makes room. Should that answer be lost it is counted anew.
-            let over = all.values().filter(|m| m.told).min_by_key(|m| m.asked).map(|m| m.request);
-            if let (AT_ONCE.., Some(over)) = (all.len(), over) {
+            // Evict a measurement whose result was delivered. If that response was lost, the volume is
+            // measured again.
+            let over =
+                all.values().filter(|m| m.result_delivered).min_by_key(|m| m.polled_at).map(|m| m.request);
+            if let (CONCURRENT_MAX.., Some(over)) = (all.len(), over) {
                 all.remove(&over);
             }
-            if all.len() < AT_ONCE {
+            if all.len() < CONCURRENT_MAX {
                 all.insert(request, Measurement::new(state, request, volume, self.now));
             }
         }
@@ -267,15 +291,15 @@ impl Service {
             state,
             volume,
             m.map(|m| {
-                (m.asked, m.told) = (self.now, m.is_done());
+                (m.polled_at, m.result_delivered) = (self.now, m.is_done());
                 &*m
             }),
         ))
     }
 
-    /// A node has counted; it says who it is.
-    pub(crate) fn measured(&mut self, token: Token, (from, said): (NodeId, NodeId), measured: &Measured) {
-        if let Some(m) = self.spaces.all.get_mut(&measured.id.request).filter(|_| from == said) {
+    /// Handles a node's counts. They are ignored if the sender is not the node that it claims to be.
+    pub(crate) fn measured(&mut self, token: Token, (from, claimed): (NodeId, NodeId), measured: &Measured) {
+        if let Some(m) = self.spaces.all.get_mut(&measured.id.request).filter(|_| from == claimed) {
             m.take(from, measured);
         }
         self.answer_node(token, MetaAnswer::Ok);
@@ -283,56 +307,57 @@ impl Service {
 
     pub(crate) fn maintain_spaces(&mut self, state: &MetaState) {
         let now = self.now;
-        let live = |m: &Measurement| state.volumes().contains_key(&m.volume) && m.asked + FORGOTTEN > now;
+        let live =
+            |m: &Measurement| state.volumes().contains_key(&m.volume) && m.polled_at + IDLE_TIMEOUT > now;
         self.spaces.all.retain(|_, m| live(m));
         let mut out = Vec::new();
         for m in self.spaces.all.values_mut() {
             m.step(state, now, &mut out);
         }
         for (node, update) in out {
-            self.tell(node, update);
+            self.notify(node, update);
         }
     }
 }
 
-/// What is known so far; of none, that it waits.
-fn view(state: &MetaState, volume: VolumeId, m: Option<&Measurement>) -> SpaceView {
+/// Returns the figures so far. Without a measurement, the view says that the request is waiting.
+fn view(state: &MetaState, volume: VolumeId, measurement: Option<&Measurement>) -> SpaceView {
     let row = &state.volumes()[&volume];
     let head = &state.branches()[&row.branch];
-    let count = |b: BranchId| state.chunks(b).map_or(0, |c| u64::from(c.count()));
-    let mut v = SpaceView {
+    let count = |b: BranchId| state.chunks(b).map_or(0, |usage| u64::from(usage.count()));
+    let mut view = SpaceView {
         volume,
         name: row.name.clone(),
         size: head.geometry.size,
-        finished: m.is_some_and(Measurement::is_done),
-        waiting: m.is_none(),
+        finished: measurement.is_some_and(Measurement::is_done),
+        waiting: measurement.is_none(),
         parent: head.tie().map(|tie| state.point_name(tie.branch, tie.generation)),
         ..SpaceView::default()
     };
-    let Some(m) = m else { return v };
-    v.again = m.again;
-    for (at, c) in m.branches.iter().enumerate() {
-        v.chunks += count(c.branch);
-        v.chunks_done += match at.cmp(&m.branch) {
-            Ordering::Less => count(c.branch),
-            Ordering::Equal => u64::from(m.chunk),
+    let Some(measurement) = measurement else { return view };
+    view.again = measurement.again;
+    for (at, usage) in measurement.branches.iter().enumerate() {
+        view.chunks += count(usage.branch);
+        view.chunks_done += match at.cmp(&measurement.branch) {
+            Ordering::Less => count(usage.branch),
+            Ordering::Equal => u64::from(measurement.chunk),
             Ordering::Greater => 0,
         };
-        v.chunks_missing += u64::from(c.chunks_missing);
-        v.replicas += c.replicas;
-        v.replicas_missing += c.replicas_missing;
-        v.head.seen += bytes(c.views.head.seen);
-        v.head.exclusive += bytes(c.views.head.exclusive);
-        v.taken += bytes(c.views.total);
-        v.unseen += bytes(c.views.unseen);
-        v.taken_all += bytes(c.taken);
-        v.unseen_all += bytes(c.unseen);
-        if v.finished {
-            let one = |g| view_space(state, volume, (c.branch, g), c.views.view(g));
-            v.views.extend(c.kept.iter().map(one));
+        view.chunks_missing += u64::from(usage.chunks_missing);
+        view.replicas += usage.replicas;
+        view.replicas_missing += usage.replicas_missing;
+        view.head.seen += bytes(usage.views.head.seen);
+        view.head.exclusive += bytes(usage.views.head.exclusive);
+        view.taken += bytes(usage.views.total);
+        view.unseen += bytes(usage.views.unseen);
+        view.taken_all += bytes(usage.taken);
+        view.unseen_all += bytes(usage.unseen);
+        if view.finished {
+            let one = |g| view_space(state, volume, (usage.branch, g), usage.views.view(g));
+            view.views.extend(usage.kept.iter().map(one));
         }
     }
-    v
+    view
 }
 
 fn view_space(

@@ -1,14 +1,23 @@
-//! The replicated state, and `apply`.
+//! The replicated state machine.
 //!
-//! `apply` is a function of the state and the command: no clock, no chance, no iteration order that is
-//! not given by ids. Every change of a row goes through `mark`, so that the rows handed out as changes
-//! rebuild the very same state (`load`). What is refused changes nothing but the kept answer.
+//! [`MetaState::apply`] is deterministic: it reads no clock, uses no randomness, and iterates only in key
+//! order. Every metad that applies the same log therefore has the same state. Nothing in this module tree
+//! depends on the leader's logic.
+//!
+//! The state is a set of tables ([`model`], [`rows`]) plus an index derived from them. The command handlers
+//! are in `apply/`, and recovery from a metadata restore is in [`recovery`].
+//!
+//! # Invariants
+//!
+//! - Every row change goes through `mark_dirty`, so the changes that `apply` returns are enough for
+//!   [`MetaState::load`] to rebuild an identical state.
+//! - A refused command changes nothing except the applied index and the response cache.
 
 use crate::answer::{Answer, Outcome};
 use crate::bugs::Bugs;
 use crate::chunks::Chunks;
 use crate::command::{Command, Op};
-use crate::dedup::Kept;
+use crate::dedup::CachedResponse;
 use crate::event::EventRecord;
 use crate::garbage::{GarbageKey, GarbagePage};
 use crate::index::{self, Index};
@@ -19,7 +28,7 @@ use crate::model::{
 use crate::recovery::Recovery;
 use crate::rows::{Key, KeyChange, LoadError, Row, Table};
 use crate::settings::Settings;
-use crate::touch::Touched;
+use crate::touch::ChangeLog;
 use proto::found::FoundBranch;
 use proto::{
     BranchId, ChunkIndex, Configuration, DriveId, Generation, JobId, ListIndex, LogIndex, NodeId, RequestId,
@@ -30,6 +39,7 @@ use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+/// All cluster metadata, as of one Raft log index.
 #[derive(Clone, Debug, Default)]
 pub struct MetaState {
     pub(crate) head: Head,
@@ -42,89 +52,104 @@ pub struct MetaState {
     pub(crate) policy_uses: BTreeMap<(VolumeId, PolicyId), PolicyUse>,
     pub(crate) quotas: BTreeMap<VolumeId, Quota>,
     pub(crate) branches: BTreeMap<BranchId, Branch>,
+    /// The chunk configurations of each branch.
     pub(crate) chunks: BTreeMap<BranchId, Chunks>,
+    /// Replicas that drives still have to erase.
     pub(crate) garbage: BTreeMap<GarbageKey, GarbagePage>,
-    pub(crate) kept: BTreeMap<RequestId, Kept>,
+    /// Cached responses, for deduplicating requests.
+    pub(crate) responses: BTreeMap<RequestId, CachedResponse>,
     pub(crate) events: BTreeMap<u64, EventRecord>,
     pub(crate) snapshots: BTreeMap<(BranchId, Generation), Snapshot>,
-    /// Drives that have not confirmed the branch's keep-list, and when it last changed for them.
-    pub(crate) owed: BTreeMap<(DriveId, BranchId), ListIndex>,
+    /// Retention lists that drives have not acknowledged, with the index at which each list last changed.
+    pub(crate) pending_lists: BTreeMap<(DriveId, BranchId), ListIndex>,
     pub(crate) jobs: BTreeMap<JobId, Job>,
+    /// Set once the metadata has been restored.
     pub(crate) recovery: Option<Recovery>,
-    /// Since when (Unix ms).
+    /// Branches that wait for drive inventories after a restore, and since when (Unix ms).
     pub(crate) frozen: BTreeMap<BranchId, u64>,
+    /// Replicas that drives reported after a restore and that no configuration contains yet.
     pub(crate) found: BTreeMap<(BranchId, DriveId), FoundBranch>,
-    /// Drives that were taken out, and when (Unix ms): they do not come back by themselves.
+    /// Removed drives and the time of removal (Unix ms). They cannot rejoin without being reformatted.
     pub(crate) removed: BTreeMap<DriveId, u64>,
     pub(crate) index: Index,
-    /// Rows changed by the command being applied.
+    /// The rows changed by the command being applied.
     dirty: BTreeSet<Key>,
-    pub(crate) touched: Touched,
+    pub(crate) changelog: ChangeLog,
     pub(crate) bugs: Bugs,
 }
 
-/// Equal rows (and what is derived from them); what was touched lately does not count.
+/// Compares the rows and the index. The change log is not part of the replicated state.
 impl PartialEq for MetaState {
-    fn eq(&self, o: &MetaState) -> bool {
-        self.head == o.head
-            && self.settings == o.settings
-            && self.nodes == o.nodes
-            && self.drives == o.drives
-            && self.volumes == o.volumes
-            && self.trash == o.trash
-            && self.policies == o.policies
-            && self.policy_uses == o.policy_uses
-            && self.quotas == o.quotas
-            && self.branches == o.branches
-            && self.chunks == o.chunks
-            && self.garbage == o.garbage
-            && self.kept == o.kept
-            && self.events == o.events
-            && self.snapshots == o.snapshots
-            && self.owed == o.owed
-            && self.jobs == o.jobs
-            && self.recovery == o.recovery
-            && self.frozen == o.frozen
-            && self.found == o.found
-            && self.removed == o.removed
-            && self.index == o.index
+    fn eq(&self, other: &MetaState) -> bool {
+        self.head == other.head
+            && self.settings == other.settings
+            && self.nodes == other.nodes
+            && self.drives == other.drives
+            && self.volumes == other.volumes
+            && self.trash == other.trash
+            && self.policies == other.policies
+            && self.policy_uses == other.policy_uses
+            && self.quotas == other.quotas
+            && self.branches == other.branches
+            && self.chunks == other.chunks
+            && self.garbage == other.garbage
+            && self.responses == other.responses
+            && self.events == other.events
+            && self.snapshots == other.snapshots
+            && self.pending_lists == other.pending_lists
+            && self.jobs == other.jobs
+            && self.recovery == other.recovery
+            && self.frozen == other.frozen
+            && self.found == other.found
+            && self.removed == other.removed
+            && self.index == other.index
     }
 }
 
 impl MetaState {
+    /// Returns the empty state, before any log entry.
     #[must_use]
     pub fn new() -> MetaState {
         MetaState::default()
     }
 
-    /// For the simulator: leaves out the named rules.
+    /// Enables seeded bugs. Only the simulator calls this.
     pub fn set_bugs(&mut self, bugs: Bugs) {
         self.bugs = bugs.effective();
     }
 
-    /// Applies one committed command. Indexes rise; each is applied once.
+    /// Applies one committed command. A command whose request ID is cached only returns the cached response.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `index` is not greater than the last applied index.
     pub fn apply(&mut self, index: LogIndex, command: &Command) -> Outcome {
-        assert!(index > self.head.applied, "log entries are applied in order, once");
+        assert!(index > self.head.applied, "log entries must be applied once and in order");
         self.head.applied = index;
-        let kept = command.request.and_then(|r| self.kept_answer(r));
-        let answer = kept.unwrap_or_else(|| {
-            let answer = self.perform(command);
+        let cached = command.request.and_then(|r| self.cached_response(r));
+        let answer = cached.unwrap_or_else(|| {
+            let answer = self.dispatch(command);
             if let Some(request) = command.request {
-                self.keep(request, &answer);
+                self.cache_response(request, &answer);
             }
             answer
         });
         Outcome { answer, changes: self.take_changes() }
     }
 
-    /// A log entry without a command (an election, a change of metad's own members).
+    /// Advances past a log entry that has no command, such as an election or a Raft membership change.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `index` is not greater than the last applied index.
     pub fn pass(&mut self, index: LogIndex) -> Vec<KeyChange> {
-        assert!(index > self.head.applied, "log entries are applied in order, once");
+        assert!(index > self.head.applied, "log entries must be applied once and in order");
         self.head.applied = index;
         self.take_changes()
     }
 
-    fn perform(&mut self, command: &Command) -> Answer {
+    /// Routes a command to the handler for its topic.
+    fn dispatch(&mut self, command: &Command) -> Answer {
         let at = command.at_ms;
         match &command.op {
             Op::ClusterInit { cluster, name, token } => {
@@ -136,30 +161,30 @@ impl MetaState {
             | Op::NodeDrain { .. }
             | Op::NodeRemove { .. }
             | Op::NodeDown { .. }
-            | Op::NodeUp { .. } => self.perform_node(at, &command.op),
+            | Op::NodeUp { .. } => self.dispatch_node(at, &command.op),
             Op::DriveAdd { .. }
             | Op::DriveOpened { .. }
             | Op::DriveDown { .. }
             | Op::DriveUp { .. }
             | Op::DriveRetire { .. }
             | Op::DriveFill { .. }
-            | Op::DriveRemove { .. } => self.perform_drive(at, &command.op),
+            | Op::DriveRemove { .. } => self.dispatch_drive(at, &command.op),
             Op::VolumeCreate { .. }
             | Op::VolumeDelete { .. }
             | Op::VolumeRename { .. }
             | Op::VolumeResize { .. }
             | Op::LossAccept { .. }
             | Op::Migrate { .. }
-            | Op::VolumeClass { .. } => Answer::Admin(self.perform_volume(at, &command.op)),
+            | Op::VolumeClass { .. } => Answer::Admin(self.dispatch_volume(at, &command.op)),
             Op::VolumeTrash { .. } | Op::VolumeRestore { .. } | Op::VolumePurge { .. } => {
-                Answer::Admin(self.perform_trash(at, &command.op))
+                Answer::Admin(self.dispatch_trash(at, &command.op))
             }
             Op::PolicyCreate { .. }
             | Op::PolicyDelete { .. }
             | Op::PolicyAttach { .. }
             | Op::PolicyDetach { .. }
             | Op::QuotaSet { .. }
-            | Op::PolicyRun { .. } => Answer::Admin(self.perform_policy(at, &command.op)),
+            | Op::PolicyRun { .. } => Answer::Admin(self.dispatch_policy(at, &command.op)),
             Op::Attach { .. }
             | Op::Detach { .. }
             | Op::HandOver { .. }
@@ -167,60 +192,63 @@ impl MetaState {
             | Op::Propose { .. }
             | Op::Created { .. }
             | Op::Lost { .. }
-            | Op::LossOver { .. } => self.perform_session(at, &command.op),
+            | Op::LossOver { .. } => self.dispatch_session(at, &command.op),
             Op::Appoint { .. } | Op::Place { .. } | Op::Prune { .. } => {
-                Answer::Planned(self.perform_planned(at, &command.op))
+                Answer::Planned(self.dispatch_planned(at, &command.op))
             }
             Op::Deleted { drive, replicas } => Answer::Planned(self.apply_deleted(*drive, replicas)),
             Op::SnapshotCreate { .. }
             | Op::SnapshotDelete { .. }
             | Op::SnapshotRename { .. }
             | Op::SnapshotProtect { .. }
-            | Op::SnapshotLabel { .. } => Answer::Admin(self.perform_snapshot(at, &command.op)),
+            | Op::SnapshotLabel { .. } => Answer::Admin(self.dispatch_snapshot(at, &command.op)),
             Op::Sealed { .. } | Op::Settled { .. } | Op::SealCancel { .. } | Op::ForkPointDrop { .. } => {
-                self.perform_seal(at, &command.op)
+                self.dispatch_seal(at, &command.op)
             }
             Op::CloneCreate { .. } | Op::Rollback { .. } | Op::ForkPoint { .. } => {
-                Answer::Admin(self.perform_clone(at, &command.op))
+                Answer::Admin(self.dispatch_clone(at, &command.op))
             }
-            Op::Kept { drive, branch, index } => Answer::Planned(self.apply_kept(*drive, *branch, *index)),
+            Op::Kept { drive, branch, index } => {
+                Answer::Planned(self.apply_list_acked(*drive, *branch, *index))
+            }
             Op::Flatten { .. } | Op::JobCancel { .. } | Op::Cut { .. } | Op::Balance | Op::Moved { .. } => {
-                self.perform_job(at, &command.op)
+                self.dispatch_job(at, &command.op)
             }
-            Op::VolumeShrink { .. } | Op::Shrunk { .. } => self.perform_job(at, &command.op),
-            Op::Rot { branch, rot } => Answer::Node(self.apply_rot(at, *branch, *rot)),
+            Op::VolumeShrink { .. } | Op::Shrunk { .. } => self.dispatch_job(at, &command.op),
+            Op::Rot { branch, rot } => Answer::Node(self.apply_corruption_report(at, *branch, *rot)),
             Op::Found { .. }
             | Op::Adopt { .. }
             | Op::Discard { .. }
             | Op::DriveLost { .. }
-            | Op::NodeReturn { .. } => self.perform_recovery(at, &command.op),
+            | Op::NodeReturn { .. } => self.dispatch_recovery(at, &command.op),
         }
     }
 
-    fn perform_seal(&mut self, at: u64, op: &Op) -> Answer {
+    fn dispatch_seal(&mut self, at: u64, op: &Op) -> Answer {
         match op {
             Op::Sealed { branch, epoch, generation } => {
                 Answer::Node(self.apply_sealed(at, *branch, *epoch, *generation))
             }
             Op::Settled { branch, epoch, generation } => {
-                Answer::Node(self.apply_settled(*branch, *epoch, *generation))
+                Answer::Node(self.apply_aborted_seal_flushed(*branch, *epoch, *generation))
             }
             Op::SealCancel { branch, generation } => {
-                Answer::Planned(self.apply_seal_cancel(at, *branch, *generation))
+                Answer::Planned(self.apply_seal_abort(at, *branch, *generation))
             }
             Op::ForkPointDrop { branch, generation } => {
                 Answer::Planned(self.apply_fork_point_drop(*branch, *generation))
             }
-            _ => unreachable!("perform sends only seals' commands here"),
+            _ => unreachable!("the caller matched the variant"),
         }
     }
 
-    pub(crate) fn mark(&mut self, key: Key) {
+    /// Records that the current command has written or removed a row.
+    pub(crate) fn mark_dirty(&mut self, key: Key) {
         self.dirty.insert(key);
     }
 
-    /// Of a state that is stored as a whole.
-    pub(crate) fn forget_changes(&mut self) {
+    /// Forgets the changed rows. For use when the caller stores the complete state.
+    pub(crate) fn clear_dirty(&mut self) {
         self.dirty.clear();
     }
 
@@ -233,7 +261,7 @@ impl MetaState {
             .collect()
     }
 
-    /// The row as stored, if there is one.
+    /// Returns the encoded row, or `None` if it does not exist.
     fn row(&self, key: Key) -> Option<Arc<[u8]>> {
         match key {
             Key::Head => Some(encode(&self.head)),
@@ -248,10 +276,10 @@ impl MetaState {
             Key::Branch(b) => self.branches.get(&b).map(encode),
             Key::Chunks(b, page) => self.chunks.get(&b)?.row(page),
             Key::Garbage(d, b, page) => self.garbage.get(&(d, b, page)).map(encode),
-            Key::Kept(r) => self.kept.get(&r).map(encode),
+            Key::CachedResponse(r) => self.responses.get(&r).map(encode),
             Key::Event(e) => self.events.get(&e).map(encode),
             Key::Snapshot(b, g) => self.snapshots.get(&(b, g)).map(encode),
-            Key::Owed(d, b) => self.owed.get(&(d, b)).map(encode),
+            Key::PendingList(d, b) => self.pending_lists.get(&(d, b)).map(encode),
             Key::Job(j) => self.jobs.get(&j).map(encode),
             Key::Recovery => self.recovery.as_ref().map(encode),
             Key::Frozen(b) => self.frozen.get(&b).map(encode),
@@ -260,7 +288,7 @@ impl MetaState {
         }
     }
 
-    /// All rows, table by table: the snapshot.
+    /// Returns all rows, table by table. They form a Raft snapshot or a backup.
     pub fn rows(&self) -> impl Iterator<Item = Row> + '_ {
         let chunks = self.chunks.iter().flat_map(|(b, c)| (0..c.pages()).map(|p| Key::Chunks(*b, p)));
         [Key::Head, Key::Settings]
@@ -275,10 +303,10 @@ impl MetaState {
             .chain(self.branches.keys().map(|k| Key::Branch(*k)))
             .chain(chunks)
             .chain(self.garbage.keys().map(|(d, b, p)| Key::Garbage(*d, *b, *p)))
-            .chain(self.kept.keys().map(|k| Key::Kept(*k)))
+            .chain(self.responses.keys().map(|k| Key::CachedResponse(*k)))
             .chain(self.events.keys().map(|k| Key::Event(*k)))
             .chain(self.snapshots.keys().map(|(b, g)| Key::Snapshot(*b, *g)))
-            .chain(self.owed.keys().map(|(d, b)| Key::Owed(*d, *b)))
+            .chain(self.pending_lists.keys().map(|(d, b)| Key::PendingList(*d, *b)))
             .chain(self.jobs.keys().map(|j| Key::Job(*j)))
             .chain(self.recovery.iter().map(|_| Key::Recovery))
             .chain(self.frozen.keys().map(|b| Key::Frozen(*b)))
@@ -287,17 +315,18 @@ impl MetaState {
             .map(|k| Row {
                 table: k.table(),
                 key: k.bytes(),
-                value: self.row(k).expect("keys of existing rows"),
+                value: self.row(k).expect("the key was taken from an existing row"),
             })
     }
 
-    /// The state of these rows. They may come in any order of tables, but in the order of keys within one.
-    /// No rows: a new state.
+    /// Rebuilds the state from its rows. Tables may come in any order, but the rows of a table must be in key
+    /// order. No rows give the empty state.
     ///
     /// # Errors
-    /// A row that cannot be read, or rows that contradict each other: this metad must stop.
+    ///
+    /// Fails if a row cannot be decoded or the rows are inconsistent. The metad must then stop.
     pub fn load(rows: impl IntoIterator<Item = Row>) -> Result<MetaState, LoadError> {
-        let mut s = MetaState::new();
+        let mut state = MetaState::new();
         let mut pages = Vec::new();
         for row in rows {
             let refused = || LoadError::Row { table: row.table, key: row.key.clone() };
@@ -305,19 +334,22 @@ impl MetaState {
             if row.table == Table::Chunks {
                 pages.push((key, row.value));
             } else {
-                s.load_row(key, &row.value).ok_or_else(refused)?;
+                state.load_row(key, &row.value).ok_or_else(refused)?;
             }
         }
         for (key, value) in pages {
-            let Key::Chunks(branch, page) = key else { unreachable!("only pages are put here") };
+            let Key::Chunks(branch, page) = key else { unreachable!("only chunk pages are deferred") };
             let refused = || LoadError::Row { table: Table::Chunks, key: key.bytes() };
-            let b = s.branches.get(&branch).ok_or(LoadError::Torn("chunks of no branch"))?;
-            let chunks = s.chunks.entry(branch).or_insert_with(|| Chunks::new(b.class.copies));
+            let b = state
+                .branches
+                .get(&branch)
+                .ok_or(LoadError::Torn("a chunk page belongs to an unknown branch"))?;
+            let chunks = state.chunks.entry(branch).or_insert_with(|| Chunks::new(b.class.copies));
             chunks.load(page, &value).ok_or_else(refused)?;
         }
-        s.derive()?;
-        s.touched = Touched::starting_at(s.head.applied);
-        Ok(s)
+        state.rebuild_index()?;
+        state.changelog = ChangeLog::starting_at(state.head.applied);
+        Ok(state)
     }
 
     fn load_row(&mut self, key: Key, value: &[u8]) -> Option<()> {
@@ -334,10 +366,10 @@ impl MetaState {
             Key::Branch(b) => drop(self.branches.insert(b, decode(value)?)),
             Key::Chunks(..) => return None,
             Key::Garbage(d, b, page) => drop(self.garbage.insert((d, b, page), decode(value)?)),
-            Key::Kept(r) => drop(self.kept.insert(r, decode(value)?)),
+            Key::CachedResponse(r) => drop(self.responses.insert(r, decode(value)?)),
             Key::Event(e) => drop(self.events.insert(e, decode(value)?)),
             Key::Snapshot(b, g) => drop(self.snapshots.insert((b, g), decode(value)?)),
-            Key::Owed(d, b) => drop(self.owed.insert((d, b), decode(value)?)),
+            Key::PendingList(d, b) => drop(self.pending_lists.insert((d, b), decode(value)?)),
             Key::Job(j) => drop(self.jobs.insert(j, decode(value)?)),
             Key::Recovery => self.recovery = Some(decode(value)?),
             Key::Frozen(b) => drop(self.frozen.insert(b, decode(value)?)),
@@ -347,230 +379,267 @@ impl MetaState {
         Some(())
     }
 
-    pub(crate) fn derive(&mut self) -> Result<(), LoadError> {
-        let mut i = Index {
-            names: self.volumes.iter().map(|(v, r)| (r.name.clone(), *v)).collect(),
+    /// Derives the index from the rows, and validates the references between them.
+    pub(crate) fn rebuild_index(&mut self) -> Result<(), LoadError> {
+        let mut derived = Index {
+            volume_names: self.volumes.iter().map(|(v, r)| (r.name.clone(), *v)).collect(),
             node_names: self.nodes.iter().map(|(n, r)| (r.name.clone(), *n)).collect(),
-            kept: self.kept.iter().map(|(r, k)| (k.number, *r)).collect(),
+            responses: self.responses.iter().map(|(r, k)| (k.number, *r)).collect(),
             ..Index::default()
         };
-        for (id, b) in &self.branches {
-            let chunks = self.chunks.get(id).ok_or(LoadError::Torn("a branch without chunks"))?;
-            if chunks.count() < b.geometry.chunks() || self.any_volume(b.volume).is_none() {
-                return Err(LoadError::Torn("a branch with too few chunks, or without a volume"));
+        for (id, row) in &self.branches {
+            let chunks = self.chunks.get(id).ok_or(LoadError::Torn("a branch has no chunks"))?;
+            if chunks.count() < row.geometry.chunks() || self.any_volume(row.volume).is_none() {
+                return Err(LoadError::Torn("a branch has too few chunks or no volume"));
             }
             for page in 0..chunks.pages() {
-                i.count_all(*id, chunks.page(page).iter().map(|(_, c)| c));
+                derived.add_all_replicas(*id, chunks.page(page).iter().map(|(_, c)| c));
             }
             if chunks.unwell() > 0 {
-                i.unwell.insert(*id);
+                derived.unwell.insert(*id);
             }
-            if let Some(node) = b.appointed {
-                index::put(&mut i.appointed, node, *id);
+            if let Some(node) = row.appointed {
+                index::put(&mut derived.appointed, node, *id);
             }
-            if let Some(session) = b.session {
-                index::put(&mut i.sessions, session.node, *id);
+            if let Some(session) = row.session {
+                index::put(&mut derived.sessions, session.node, *id);
             }
-            if b.sealing.is_some() {
-                i.sealing.insert(*id);
+            if row.sealing.is_some() {
+                derived.sealing.insert(*id);
             }
-            if let Some(tie) = b.tie() {
+            if let Some(tie) = row.tie() {
                 let parent = self.branches.get(&tie.branch).filter(|p| p.generation > tie.generation);
                 if tie.branch >= *id || parent.is_none() {
-                    return Err(LoadError::Torn("a branch whose parent is gone, or has no such generation"));
+                    return Err(LoadError::Torn("a branch refers to a missing parent branch or generation"));
                 }
-                i.forks.entry((tie.branch, tie.generation)).or_default().insert(*id);
+                derived.forks.entry((tie.branch, tie.generation)).or_default().insert(*id);
             }
-            i.branches.insert((b.volume, *id));
-            if !self.is_named(*id) && b.unsealed < b.generation {
-                i.unclosed.insert(*id);
+            derived.branches.insert((row.volume, *id));
+            if !self.is_named(*id) && row.unsealed < row.generation {
+                derived.unclosed.insert(*id);
             }
         }
-        self.derive_snapshots(&mut i)?;
-        self.derive_jobs(&mut i)?;
+        self.index_snapshots(&mut derived)?;
+        self.index_jobs(&mut derived)?;
         let own =
             |(v, row): (&VolumeId, &Volume)| self.branches.get(&row.branch).is_some_and(|b| b.volume == *v);
         if !self.volumes.iter().chain(self.trash.iter().map(|(id, t)| (id, &t.volume))).all(own) {
-            return Err(LoadError::Torn("a volume without a branch"));
+            return Err(LoadError::Torn("a volume has no branch"));
         }
         let attached =
             |(v, p): &(VolumeId, PolicyId)| self.any_volume(*v).is_some() && self.policies.contains_key(p);
         if !self.policy_uses.keys().all(attached) || self.quotas.keys().any(|v| self.any_volume(*v).is_none())
         {
-            return Err(LoadError::Torn("a policy or a quota of a volume that is gone"));
+            return Err(LoadError::Torn("a policy binding or quota refers to a missing volume or policy"));
         }
         if self.frozen.keys().any(|b| !self.branches.contains_key(b)) {
-            return Err(LoadError::Torn("a frozen branch that is not there"));
+            return Err(LoadError::Torn("a frozen branch does not exist"));
         }
         if self.trash.keys().any(|id| self.volumes.contains_key(id)) {
-            return Err(LoadError::Torn("a volume that is in the trash and is not"));
+            return Err(LoadError::Torn("a volume is both live and in the trash"));
         }
-        self.index = i;
+        self.index = derived;
         Ok(())
     }
 
-    fn derive_jobs(&self, i: &mut Index) -> Result<(), LoadError> {
+    fn index_jobs(&self, derived: &mut Index) -> Result<(), LoadError> {
         for (job, row) in self.jobs.iter().filter(|(_, j)| j.state == JobState::Running) {
             if row.kind.is_move() {
-                if !self.may_move(row.kind) || i.moves.iter().any(|j| self.jobs[j].kind == row.kind) {
-                    return Err(LoadError::Torn("a job that empties what is in use, or the second one"));
+                if !self.move_preconditions_hold(row.kind)
+                    || derived.moves.iter().any(|j| self.jobs[j].kind == row.kind)
+                {
+                    return Err(LoadError::Torn(
+                        "a move job is a duplicate, or its node or drive is not draining",
+                    ));
                 }
-                i.moves.insert(*job);
-            } else if !self.fits(row.branch, row.kind) || i.jobs.insert(row.branch, *job).is_some() {
+                derived.moves.insert(*job);
+            } else if !self.job_preconditions_hold(row.branch, row.kind)
+                || derived.jobs.insert(row.branch, *job).is_some()
+            {
                 return Err(LoadError::Torn(
-                    "a job of a branch that is not as it must be, or the second one",
+                    "a branch has two running jobs, or its job's preconditions do not hold",
                 ));
             }
         }
         Ok(())
     }
 
-    fn derive_snapshots(&self, i: &mut Index) -> Result<(), LoadError> {
+    fn index_snapshots(&self, derived: &mut Index) -> Result<(), LoadError> {
         for ((branch, generation), s) in &self.snapshots {
             let Some(b) =
                 self.branches.get(branch).filter(|b| b.volume == s.volume && b.generation > *generation)
             else {
-                return Err(LoadError::Torn("a snapshot of no branch, or not below its head"));
+                return Err(LoadError::Torn(
+                    "a snapshot has no branch, or is not older than the branch's head",
+                ));
             };
             let sealing = b.sealing.is_some_and(|seal| seal.generation == *generation);
             if sealing != (s.state == SnapshotState::Sealing) {
-                return Err(LoadError::Torn("a snapshot and its branch differ on whether it is sealed"));
+                return Err(LoadError::Torn("a snapshot and its branch disagree on whether it is sealed"));
             }
             if s.hidden {
-                i.hidden.insert((*branch, *generation));
+                derived.hidden.insert((*branch, *generation));
             }
             let name = (s.volume, s.name.clone());
-            if i.snapshots.insert(name, (*branch, *generation)).is_some() {
-                return Err(LoadError::Torn("two snapshots of one name"));
+            if derived.snapshots.insert(name, (*branch, *generation)).is_some() {
+                return Err(LoadError::Torn("two snapshots of a volume have the same name"));
             }
         }
-        let kept = |(d, b): &(DriveId, BranchId)| i.uses.get(d).is_some_and(|u| u.contains_key(b));
-        if !self.owed.keys().all(kept) {
-            return Err(LoadError::Torn("a keep-list is owed to a drive without the branch"));
+        let kept = |(d, b): &(DriveId, BranchId)| derived.uses.get(d).is_some_and(|u| u.contains_key(b));
+        if !self.pending_lists.keys().all(kept) {
+            return Err(LoadError::Torn(
+                "a retention list is pending for a drive that does not store the branch",
+            ));
         }
         Ok(())
     }
 
-    /// Invariants that cost a walk over everything: for tests and the simulator.
+    /// Checks the invariants that need a full scan. For tests and the simulator.
     ///
     /// # Panics
-    /// If one is broken.
+    ///
+    /// Panics if an invariant is violated.
     pub fn check(&self) {
         for (id, chunks) in &self.chunks {
-            let b = &self.branches[id];
-            assert!(chunks.count() >= b.geometry.chunks(), "{id} has a configuration per chunk");
-            for (chunk, c) in chunks.iter() {
-                let made = c.number.0 > 0;
-                assert!(!made || c.in_sync_count() > 0, "{id} {chunk}: no in-sync member");
-                assert!(made || b.pending().is_some(), "{id} {chunk}: unmade in a branch that is ready");
-                let drives: BTreeSet<DriveId> = c.members.iter().map(|m| m.place.drive).collect();
-                assert_eq!(drives.len(), c.members.len(), "{id} {chunk}: a drive twice");
+            let row = &self.branches[id];
+            assert!(chunks.count() >= row.geometry.chunks(), "{id}: too few chunk configurations");
+            for (chunk, config) in chunks.iter() {
+                let created = config.number.0 > 0;
+                assert!(!created || config.in_sync_count() > 0, "{id} {chunk}: no in-sync member");
                 assert!(
-                    c.members.iter().all(|m| m.place.incarnation.0 <= self.head.last_incarnation),
-                    "{id} {chunk}: an incarnation that was never given"
+                    created || row.pending().is_some(),
+                    "{id} {chunk}: not created, but the branch is ready"
+                );
+                let drives: BTreeSet<DriveId> = config.members.iter().map(|m| m.place.drive).collect();
+                assert_eq!(drives.len(), config.members.len(), "{id} {chunk}: two members on one drive");
+                assert!(
+                    config.members.iter().all(|m| m.place.incarnation.0 <= self.head.last_incarnation),
+                    "{id} {chunk}: incarnation was never allocated"
                 );
             }
         }
-        for (id, b) in &self.branches {
-            assert!(b.unsealed <= b.generation, "{id}: open above the head");
+        for (id, row) in &self.branches {
+            assert!(row.unsealed <= row.generation, "{id}: unsealed generation is above the head");
             let needed = self.is_named(*id) || !self.kept(*id).is_empty() || self.is_frozen(*id);
-            assert!(needed, "{id}: no name, no snapshot, no fork");
-            assert!(b.sealing.is_none() || self.is_named(*id), "{id}: sealed, and no volume's");
-            if let Some(seal) = b.sealing {
-                assert_eq!(seal.generation.0 + 1, b.generation.0, "{id}: the one below the head is sealed");
-                assert!(b.unsealed <= seal.generation, "{id}: open above what is being sealed");
-                assert!(self.snapshots.contains_key(&(*id, seal.generation)), "{id}: sealed for nobody");
-                assert!(!seal.drained || seal.group.is_some(), "{id}: drained, and nobody to wait for");
+            assert!(needed, "{id}: no volume, snapshot or fork references the branch");
+            assert!(
+                row.sealing.is_none() || self.is_named(*id),
+                "{id}: sealing a branch that no volume points at"
+            );
+            if let Some(seal) = row.sealing {
+                assert_eq!(
+                    seal.generation.0 + 1,
+                    row.generation.0,
+                    "{id}: the seal must be just below the head"
+                );
+                assert!(row.unsealed <= seal.generation, "{id}: unsealed generation is above the seal");
+                assert!(
+                    self.snapshots.contains_key(&(*id, seal.generation)),
+                    "{id}: seal without a snapshot"
+                );
+                assert!(!seal.drained || seal.group.is_some(), "{id}: drained seal without a group");
             }
         }
         for ((id, g), s) in &self.snapshots {
             let open = self.branches[id].unsealed;
-            assert!(s.state == SnapshotState::Sealing || *g < open, "{id} {g}: sealed, and still open");
+            assert!(s.state == SnapshotState::Sealing || *g < open, "{id} {g}: sealed but still writable");
         }
         let mut fresh = self.clone();
-        fresh.derive().expect("rows agree");
-        assert_eq!(fresh.index, self.index, "what is derived is current");
+        fresh.rebuild_index().expect("the rows are consistent");
+        assert_eq!(fresh.index, self.index, "the index is out of date");
     }
 
-    // Readers.
+    // Read-only accessors.
 
+    /// Returns the cluster settings.
     #[must_use]
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
+    /// Returns the running jobs and the most recently finished ones.
     #[must_use]
     pub fn jobs(&self) -> &BTreeMap<JobId, Job> {
         &self.jobs
     }
+    /// Returns the cluster identity and the ID counters.
     #[must_use]
     pub fn head(&self) -> &Head {
         &self.head
     }
+    /// Returns all nodes.
     #[must_use]
     pub fn nodes(&self) -> &BTreeMap<NodeId, Node> {
         &self.nodes
     }
+    /// Returns all drives.
     #[must_use]
     pub fn drives(&self) -> &BTreeMap<DriveId, Drive> {
         &self.drives
     }
+    /// Returns the volumes that are not in the trash.
     #[must_use]
     pub fn volumes(&self) -> &BTreeMap<VolumeId, Volume> {
         &self.volumes
     }
+    /// Returns all branches, including those of volumes in the trash.
     #[must_use]
     pub fn branches(&self) -> &BTreeMap<BranchId, Branch> {
         &self.branches
     }
+    /// Returns the chunk configurations of a branch.
     #[must_use]
     pub fn chunks(&self, branch: BranchId) -> Option<&Chunks> {
         self.chunks.get(&branch)
     }
+    /// Returns the event log, keyed by sequence number.
     #[must_use]
     pub fn events(&self) -> &BTreeMap<u64, EventRecord> {
         &self.events
     }
+    /// Returns the configuration of one chunk.
     #[must_use]
     pub fn configuration(&self, branch: BranchId, chunk: ChunkIndex) -> Option<Configuration> {
         self.chunks.get(&branch)?.get(chunk)
     }
+    /// Looks up a volume by name. Volumes in the trash are not found.
     #[must_use]
     pub fn volume_named(&self, name: &str) -> Option<(VolumeId, &Volume)> {
-        let id = *self.index.names.get(name)?;
+        let id = *self.index.volume_names.get(name)?;
         Some((id, &self.volumes[&id]))
     }
+    /// Looks up a node by name.
     #[must_use]
     pub fn node_named(&self, name: &str) -> Option<NodeId> {
         self.index.node_names.get(name).copied()
     }
-    /// Replicas on a drive, those of placements not made yet included.
+    /// Returns the number of replicas on a drive, including those whose records do not exist yet.
     #[must_use]
     pub fn replicas_on(&self, drive: DriveId) -> u64 {
         self.index.replicas.get(&drive).copied().unwrap_or(0)
     }
-    /// Raft calls the node down (or does not know it).
+    /// Returns whether the node is marked down or unknown.
     #[must_use]
     pub fn node_down(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_none_or(|n| n.down.is_some())
     }
-    /// Raft calls the drive down: by itself, with its node, or because it is not known.
+    /// Returns whether the drive is marked down, rolled back, unknown, or on a node that is down.
     #[must_use]
     pub fn drive_down(&self, drive: DriveId) -> bool {
         self.drives.get(&drive).is_none_or(|d| d.down.is_some() || d.stranger || self.node_down(d.node))
     }
-    /// All drives that Raft calls down.
+    /// Returns all drives for which [`MetaState::drive_down`] is true.
     #[must_use]
     pub fn drives_down(&self) -> Vec<DriveId> {
         self.drives.keys().copied().filter(|d| self.drive_down(*d)).collect()
     }
-    /// Name of a node, for humans.
+    /// Returns the node's name for messages, or its ID if the node is unknown.
     #[must_use]
     pub fn node_name(&self, node: NodeId) -> String {
         self.nodes.get(&node).map_or_else(|| node.to_string(), |n| n.name.clone())
     }
 }
 
-/// First byte of every row, but of pages, which have their own.
+/// The version byte that starts every row. Chunk pages have their own.
 const ROW_FORMAT: u8 = 8;
 
 fn encode<T: Serialize>(value: &T) -> Arc<[u8]> {

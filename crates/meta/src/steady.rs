@@ -1,54 +1,57 @@
-//! Nodes that go down again and again, and many that go down at once.
+//! Flap damping and the detection of mass failures.
 //!
-//! A node that falls often costs guests a pause each time: the more often in a row, the longer it must be heard before it
-//! counts as up again, and is given anything to hold. What takes more than a third of the nodes at once is taken for a fault of
-//! something else (power, a switch): no node is blamed, and nothing is placed anew; when it is over, those that are
-//! still away have the whole of `down_out` to come back.
+//! Each failure of a node pauses guest I/O. A node that fails repeatedly is therefore *held down*: it must
+//! stay reachable for an increasing time before it is marked up and given work again.
+//!
+//! When more than a third of the nodes are down, the cause is assumed to be external, such as power or a
+//! switch. Such a *mass failure* does not count as a flap, and no replicas are rebuilt during it. When it
+//! ends, the nodes that are still down get the full `down_out` interval to return.
 
 use crate::state::MetaState;
 use proto::{NodeId, Span};
 
-/// Up for so long, a node has not fallen in a row.
-const STEADY_MS: u64 = 600_000;
-/// Falls in a row that cost nothing: a restart or two.
-const FREE_FALLS: u8 = 2;
-const HOLD: Span = Span::secs(5);
-const HOLD_MAX: Span = Span::secs(60);
+/// A node's flap count resets after it has been up for this long.
+const STABLE_AFTER_MS: u64 = 600_000;
+/// The number of consecutive failures without a hold-down, which allows for a restart or two.
+const FREE_FLAPS: u8 = 2;
+/// The first hold-down time. It doubles with each further failure.
+const HOLD_DOWN_BASE: Span = Span::secs(5);
+const HOLD_DOWN_MAX: Span = Span::secs(60);
 
-/// For how long a node must be heard without a gap before it is up again.
-pub(crate) fn hold(falls: u8) -> Span {
-    match falls.checked_sub(FREE_FALLS + 1) {
+/// Returns how long a node must be continuously reachable before it is marked up.
+pub(crate) fn hold_down(falls: u8) -> Span {
+    match falls.checked_sub(FREE_FLAPS + 1) {
         None => Span(0),
-        Some(n) => Span((HOLD.0 << n.min(8)).min(HOLD_MAX.0)),
+        Some(n) => Span((HOLD_DOWN_BASE.0 << n.min(8)).min(HOLD_DOWN_MAX.0)),
     }
 }
 
 impl MetaState {
-    /// Of the nodes that have ever come more than a third are down.
+    /// Returns whether more than a third of the nodes are down. Nodes that have never run are not counted.
     #[must_use]
     pub fn is_mass_failure(&self) -> bool {
         let known = || self.nodes.values().filter(|n| n.process.0 > 0);
         known().filter(|n| n.down.is_some()).count() * 3 > known().count()
     }
-    /// After a change of the nodes: it may be over.
-    pub(crate) fn note_mass(&mut self, at: u64, before: bool) {
+    /// Records the end of a mass failure. `before` is whether there was one before the nodes changed.
+    pub(crate) fn note_mass_failure_end(&mut self, at: u64, before: bool) {
         if before && !self.is_mass_failure() {
             self.head.mass_over_ms = at;
         }
     }
-    /// From when on the time of what is down counts (Unix ms).
-    pub(crate) fn away_since(&self, since: u64) -> u64 {
+    /// Returns when the `down_out` interval starts for a node or drive that went down at `since` (Unix ms).
+    pub(crate) fn down_out_start(&self, since: u64) -> u64 {
         since.max(self.head.mass_over_ms)
     }
 
-    /// How often in a row a node has gone down, this time included.
+    /// Returns how many times in a row the node has gone down, including the current outage.
     #[must_use]
     pub fn falls(&self, id: NodeId) -> u8 {
         let Some(node) = self.nodes.get(&id) else { return 0 };
         let Some((since, _)) = node.down else { return node.falls };
-        let before = if since.saturating_sub(node.up_ms) >= STEADY_MS { 0 } else { node.falls };
-        let of_all = self.is_mass_failure() || self.head.mass_over_ms >= since;
-        if of_all || node.process.0 == 0 { before } else { before.saturating_add(1) }
+        let before = if since.saturating_sub(node.up_ms) >= STABLE_AFTER_MS { 0 } else { node.falls };
+        let in_mass_failure = self.is_mass_failure() || self.head.mass_over_ms >= since;
+        if in_mass_failure || node.process.0 == 0 { before } else { before.saturating_add(1) }
     }
 }
 
@@ -57,9 +60,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_fall_costs_more_up_to_a_minute() {
-        let secs: Vec<u64> = (0..=9).map(|n| hold(n).as_millis() / 1000).collect();
+    fn hold_down_doubles_up_to_a_minute() {
+        let secs: Vec<u64> = (0..=9).map(|n| hold_down(n).as_millis() / 1000).collect();
         assert_eq!(secs, [0, 0, 0, 5, 10, 20, 40, 60, 60, 60]);
-        assert_eq!(hold(u8::MAX), HOLD_MAX);
+        assert_eq!(hold_down(u8::MAX), HOLD_DOWN_MAX);
     }
 }

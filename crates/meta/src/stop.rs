@@ -1,7 +1,8 @@
-//! `node ok-to-stop`: what volumes would lose while a node is stopped. It is asked before a restart, and changes nothing.
+//! Decisions that depend on which replicas are usable right now: `node ok-to-stop` and `volume accept-loss`.
 //!
-//! A replica counts if Raft calls it in-sync, the leader hears its node, its drive serves, and it is not in doubt. Whoever
-//! was not heard lately does not count: the answer errs towards *no*.
+//! A replica is usable if it is in-sync, its node has sent a recent heartbeat, its drive is serving, and it
+//! is not in doubt after a power failure. Missing information counts against a replica, so `ok-to-stop` errs
+//! on the side of "no".
 
 use crate::command::Op;
 use crate::refusal::AdminRefusal;
@@ -13,13 +14,14 @@ use proto::{BranchId, Configuration, DriveId, Member, MemberState, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Service {
+    /// Reports how stopping the node would affect volumes.
     pub(crate) fn stop_view(&self, state: &MetaState, id: NodeId) -> StopView {
         let node = &state.nodes()[&id];
         let drives = state.drives().iter().filter(|(_, d)| d.node == id).map(|(d, _)| *d);
         let drives: BTreeSet<DriveId> = drives.collect();
-        let on_it: BTreeSet<BranchId> =
+        let affected: BTreeSet<BranchId> =
             drives.iter().filter_map(|d| state.index.uses.get(d)).flat_map(|u| u.keys().copied()).collect();
-        let losses = on_it.into_iter().flat_map(|b| self.branch_losses(state, b, id, &drives)).collect();
+        let losses = affected.into_iter().flat_map(|b| self.branch_losses(state, b, id, &drives)).collect();
         let guests = state.sessions_on(id).into_iter().filter(|b| state.branches()[b].guest().is_some());
         StopView {
             node: id,
@@ -31,7 +33,7 @@ impl Service {
         }
     }
 
-    /// The worst first.
+    /// Counts the affected chunks of one branch by kind of impact, most severe first.
     fn branch_losses(
         &self,
         state: &MetaState,
@@ -43,8 +45,8 @@ impl Service {
         let class = state.branches()[&branch].class;
         let mut found: BTreeMap<Loss, u32> = BTreeMap::new();
         let pages = (0..chunks.pages()).filter(|p| drives.iter().any(|d| chunks.page_names(*p, *d)));
-        for (_, c) in pages.flat_map(|p| chunks.page(p)).filter(|(_, c)| c.number.0 > 0) {
-            if let Some(loss) = self.chunk_loss(state, branch, &c, id, class.min_in_sync) {
+        for (_, config) in pages.flat_map(|p| chunks.page(p)).filter(|(_, config)| config.number.0 > 0) {
+            if let Some(loss) = self.chunk_loss(state, branch, &config, id, class.min_in_sync) {
                 *found.entry(loss).or_default() += 1;
             }
         }
@@ -52,9 +54,12 @@ impl Service {
         found.into_iter().map(loss).collect()
     }
 
-    /// By an operator's order: whoever could tell more does not come back. It holds for all that the volume is made of and no
-    /// other volume has for its own: branches from before a rollback, and what a clone still reads of a source that was
-    /// deleted. Nobody could name these otherwise.
+    /// Builds the command that accepts the loss of unflushed writes, for the volume's branches that are
+    /// blocked in doubt.
+    ///
+    /// This includes the branches that the volume depends on, unless another volume points at them: those
+    /// replaced by a rollback, and those of a deleted clone source. An administrator has no other way to name
+    /// them.
     pub(crate) fn accept_loss(
         &self,
         state: &MetaState,
@@ -69,74 +74,83 @@ impl Service {
         let below = |b| state.levels_below(b).into_iter().map(|level| level.branch);
         let mut branches: BTreeSet<BranchId> =
             state.branches_of(volume).flat_map(|b| std::iter::once(b).chain(below(b))).collect();
-        branches.retain(|b| !of_another(b) && self.waits_in_doubt(state, *b) > 0);
+        branches.retain(|b| !of_another(b) && self.chunks_blocked_in_doubt(state, *b) > 0);
         if branches.is_empty() {
             return Err(AdminRefusal::NothingInDoubt { name });
         }
         Ok(Op::LossAccept { volume, reason, branches: branches.into_iter().collect() })
     }
 
-    /// Chunks that nobody serves because all that can be reached lost power, and one that cannot be reached may have more.
-    fn waits_in_doubt(&self, state: &MetaState, branch: BranchId) -> usize {
-        let waits = |c: &Configuration| {
-            let is = |held: Held| c.in_sync().any(|m| self.held(state, branch, m) == held);
-            // Not one that merely was not heard yet: this errs towards *no*, too.
-            let away = c.in_sync().any(|m| state.drive_down(m.place.drive));
-            is(Held::InDoubt) && away && !is(Held::Whole)
+    /// Counts the chunks that cannot be served because all reachable replicas lost power, and an unreachable
+    /// replica may have newer data.
+    fn chunks_blocked_in_doubt(&self, state: &MetaState, branch: BranchId) -> usize {
+        let waits = |config: &Configuration| {
+            let is = |availability: Availability| {
+                config.in_sync().any(|m| self.availability(state, branch, m) == availability)
+            };
+            // The drive must be marked down, not merely late with a heartbeat, so that loss is not accepted
+            // needlessly.
+            let unreachable = config.in_sync().any(|m| state.drive_down(m.place.drive));
+            is(Availability::InDoubt) && unreachable && !is(Availability::Complete)
         };
-        state.chunks(branch).map_or(0, |all| all.iter().filter(|(_, c)| waits(c)).count())
+        state.chunks(branch).map_or(0, |all| all.iter().filter(|(_, config)| waits(config)).count())
     }
 
+    /// Returns the impact on one chunk of stopping node `id`. `min` is the volume's `min_in_sync`.
     fn chunk_loss(
         &self,
         state: &MetaState,
         branch: BranchId,
-        c: &Configuration,
+        config: &Configuration,
         id: NodeId,
         min: u8,
     ) -> Option<Loss> {
         let here = |m: &&Member| m.place.node == id;
-        let count = |held: Held| {
-            let others = c.members.iter().filter(|m| !here(m));
-            others.filter(|m| self.held(state, branch, m) == held).count()
+        let count = |availability: Availability| {
+            let others = config.members.iter().filter(|m| !here(m));
+            others.filter(|m| self.availability(state, branch, m) == availability).count()
         };
-        let is = |held: Held| c.members.iter().filter(here).any(|m| self.held(state, branch, m) == held);
-        let (whole, in_doubt) = (count(Held::Whole), count(Held::InDoubt));
-        let short = whole < usize::from(min);
-        if is(Held::Whole) {
-            return match (whole, in_doubt) {
+        let is = |availability: Availability| {
+            config.members.iter().filter(here).any(|m| self.availability(state, branch, m) == availability)
+        };
+        let (complete, in_doubt) = (count(Availability::Complete), count(Availability::InDoubt));
+        let short = complete < usize::from(min);
+        if is(Availability::Complete) {
+            return match (complete, in_doubt) {
                 (0, 0) => Some(Loss::All),
                 (0, _) => Some(Loss::Sound),
                 _ => short.then_some(Loss::Writes),
             };
         }
-        // After power loss of a whole set nobody is served before all of them have answered.
-        if is(Held::InDoubt) && whole == 0 {
+        // If all replicas lost power, session recovery needs a response from every one of them.
+        if is(Availability::InDoubt) && complete == 0 {
             return Some(Loss::Sound);
         }
-        (short && (is(Held::Filling) || is(Held::InDoubt))).then_some(Loss::Repair)
+        (short && (is(Availability::Resyncing) || is(Availability::InDoubt))).then_some(Loss::Repair)
     }
 
-    fn held(&self, state: &MetaState, branch: BranchId, m: &Member) -> Held {
+    fn availability(&self, state: &MetaState, branch: BranchId, m: &Member) -> Availability {
         let place = m.place;
-        let heard = self.liveness.current(self.now, state.settings().node_dead(), place.node);
-        let status = heard.and_then(|h| h.drives.iter().find(|d| d.drive == place.drive));
+        let heartbeat = self.liveness.current(self.now, state.settings().node_dead(), place.node);
+        let status = heartbeat.and_then(|h| h.drives.iter().find(|d| d.drive == place.drive));
         match status.filter(|s| s.serving && !s.failed && !state.drive_down(place.drive)) {
-            None => Held::Away,
-            Some(_) if m.state == MemberState::Stale => Held::Filling,
-            Some(s) if s.in_doubt.contains(&branch) => Held::InDoubt,
-            Some(_) => Held::Whole,
+            None => Availability::Unreachable,
+            Some(_) if m.state == MemberState::Stale => Availability::Resyncing,
+            Some(s) if s.in_doubt.contains(&branch) => Availability::InDoubt,
+            Some(_) => Availability::Complete,
         }
     }
 }
 
-/// What a member is good for now.
+/// The current usability of a replica.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Held {
-    Away,
-    /// Stale, on a drive that serves: a session brings it back.
-    Filling,
-    /// It may lack what was acknowledged and not flushed.
+enum Availability {
+    /// Its node has no recent heartbeat, or its drive is not serving.
+    Unreachable,
+    /// It is stale but its drive is serving, so a session can resync it.
+    Resyncing,
+    /// It may have lost writes that were acknowledged but not flushed.
     InDoubt,
-    Whole,
+    /// It has every acknowledged write.
+    Complete,
 }

@@ -1,31 +1,39 @@
-//! How well a branch is: a walk over those chunks that may not be as they should, the others unread.
+//! Summarizes the redundancy of a branch, taking into account which drives are down.
+//!
+//! Only pages that have an unhealthy chunk or a drive that is down are decoded, so surveying a healthy branch
+//! is cheap.
 
 use crate::state::MetaState;
 use proto::{BranchId, ChunkIndex, Configuration, DriveId, MemberState, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Why a replica does not count.
+/// The reason why a replica is not a healthy copy.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Fault {
-    /// In-sync by Raft, on a drive that is down: nothing was written since.
+    /// The replica is in-sync but its drive is down. Nothing has been written since the drive went down.
     Down,
+    /// The replica has missed writes.
     Stale,
+    /// The replica is being replaced.
     Leaving,
-    /// Fewer members than copies; the drive is none.
+    /// The chunk has fewer members than copies. Recorded under drive ID 0.
     Missing,
 }
 
+/// Chunk counts of one branch. A *usable* replica is in-sync and on a drive that is up.
 #[derive(Debug, Default)]
 pub(crate) struct Survey {
-    /// Chunks with fewer in-sync replicas on drives that are up than there shall be copies.
+    /// Chunks with fewer usable replicas than the desired number of copies.
     pub(crate) degraded: u32,
-    /// Chunks with fewer than `min_in_sync` of them: their writes wait.
+    /// Chunks with fewer than `min_in_sync` usable replicas, which cannot be written.
     pub(crate) below_min: u32,
-    /// Chunks with none: they cannot be read.
+    /// Chunks with no usable replica, which cannot be read.
     pub(crate) unavailable: u32,
-    /// Chunks that would be without data, or could not be written, after the loss of one more node.
+    /// Chunks that would become unreadable or unwritable if one more node failed.
     pub(crate) fragile: u32,
+    /// The lowest number of usable replicas of any chunk.
     pub(crate) least: u8,
+    /// The number of affected chunks by drive and fault.
     pub(crate) faults: BTreeMap<(DriveId, Fault), u32>,
 }
 
@@ -36,7 +44,8 @@ impl MetaState {
         };
         let copies = row.class.copies;
         let mut survey = Survey { least: copies, ..Survey::default() };
-        // After the loss of a node: data, and writes if the class leaves room for a loss at all.
+        // The replicas needed after a node failure: `min_in_sync` if the class has a copy to spare, and at
+        // least one.
         let need = row.class.min_in_sync.min(copies.saturating_sub(1)).max(1);
         if copies == 1 {
             survey.fragile = chunks.count();
@@ -47,35 +56,35 @@ impl MetaState {
             if chunks.page_unwell(page) == 0 && !down.iter().any(|d| chunks.page_names(page, *d)) {
                 continue;
             }
-            for (_, c) in chunks.page(page).into_iter().filter(|(_, c)| c.number.0 > 0) {
-                self.survey_chunk(&mut survey, &c, copies, row.class.min_in_sync, need);
+            for (_, config) in chunks.page(page).into_iter().filter(|(_, config)| config.number.0 > 0) {
+                self.survey_chunk(&mut survey, &config, copies, row.class.min_in_sync, need);
             }
         }
         survey
     }
 
-    fn survey_chunk(&self, survey: &mut Survey, c: &Configuration, copies: u8, min: u8, need: u8) {
-        let mut on: BTreeSet<NodeId> = BTreeSet::new();
-        for m in &c.members {
-            let down = self.drive_down(m.place.drive);
-            let fault = match m.state {
+    fn survey_chunk(&self, survey: &mut Survey, config: &Configuration, copies: u8, min: u8, need: u8) {
+        let mut nodes: BTreeSet<NodeId> = BTreeSet::new();
+        for member in &config.members {
+            let down = self.drive_down(member.place.drive);
+            let fault = match member.state {
                 MemberState::Stale => Some(Fault::Stale),
                 _ if down => Some(Fault::Down),
                 MemberState::Leaving => Some(Fault::Leaving),
                 MemberState::InSync => None,
             };
             if let Some(fault) = fault {
-                *survey.faults.entry((m.place.drive, fault)).or_default() += 1;
+                *survey.faults.entry((member.place.drive, fault)).or_default() += 1;
             }
-            if m.in_sync() && !down {
-                on.insert(m.place.node);
+            if member.in_sync() && !down {
+                nodes.insert(member.place.node);
             }
         }
-        if c.members.len() < usize::from(copies) {
+        if config.members.len() < usize::from(copies) {
             *survey.faults.entry((DriveId(0), Fault::Missing)).or_default() += 1;
         }
-        // Two drives of one node are one copy: they are lost together.
-        let good = u8::try_from(on.len()).expect("few members");
+        // Replicas on the same node count as one copy, because they fail together.
+        let good = u8::try_from(nodes.len()).expect("few members");
         let after_loss = good.saturating_sub(1);
         survey.degraded += u32::from(good < copies);
         survey.below_min += u32::from(good < min);
@@ -84,28 +93,28 @@ impl MetaState {
         survey.least = survey.least.min(good);
     }
 
-    /// Drives that hold replicas of a branch, with their number.
+    /// Returns the drives that store the branch, each with its number of replicas.
     pub(crate) fn drives_of(&self, branch: BranchId) -> Vec<(DriveId, u32)> {
         self.index.uses.iter().filter_map(|(d, u)| Some((*d, *u.get(&branch)?))).collect()
     }
 
-    /// Branches that may have something wrong.
-    pub(crate) fn suspects(&self) -> BTreeSet<BranchId> {
+    /// Returns the branches that have an unhealthy chunk or a replica on a drive that is down.
+    pub(crate) fn possibly_degraded(&self) -> BTreeSet<BranchId> {
         let down = self.drives.keys().filter(|d| self.drive_down(**d));
         let on_down = down.filter_map(|d| self.index.uses.get(d)).flat_map(BTreeMap::keys);
         self.index.unwell.iter().chain(on_down).copied().collect()
     }
 
-    /// Every chunk has all copies in-sync, on drives that are up.
+    /// Returns whether the branch is ready and every chunk has all its copies in-sync on drives that are up.
     #[must_use]
     pub fn is_healthy(&self, branch: BranchId) -> bool {
-        let made = self.branches.get(&branch).is_some_and(|b| b.pending().is_none());
-        made && !self.is_frozen(branch) && self.survey(branch).degraded == 0
+        let created = self.branches.get(&branch).is_some_and(|b| b.pending().is_none());
+        created && !self.is_frozen(branch) && self.survey(branch).degraded == 0
     }
 
-    /// Chunks that are not as they should be, for the simulator's properties.
+    /// Returns the unhealthy chunks of a branch. The simulator's checks use this.
     #[must_use]
     pub fn unwell_chunks(&self, branch: BranchId) -> Vec<(ChunkIndex, Configuration)> {
-        self.chunks.get(&branch).map(|c| c.iter_unwell().collect()).unwrap_or_default()
+        self.chunks.get(&branch).map(|config| config.iter_unwell().collect()).unwrap_or_default()
     }
 }

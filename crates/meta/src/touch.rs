@@ -1,68 +1,74 @@
-//! What changed lately, for the leader's watch: a short memory beside the state, not part of it.
+//! A bounded log of recent changes, which tells the leader what to send to nodes and what to replan.
+//!
+//! The change log lives beside the replicated state. It is neither stored nor compared. A reader that has
+//! fallen too far behind rescans the full state instead.
 
 use crate::state::MetaState;
 use proto::{BranchId, ChunkIndex, DriveId, Epoch, LogIndex, NodeId};
 use std::collections::VecDeque;
 
-/// Touches remembered; whoever is further behind looks at everything.
-const TOUCHES_MAX: usize = 4096;
+/// The number of entries retained.
+const CHANGES_MAX: usize = 4096;
 
+/// The part of the state that a command changed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Touch {
-    /// The node table: names, addresses, up or down; a drive up or down.
+pub(crate) enum Change {
+    /// A node or drive was added, removed or changed.
     Nodes,
-    Appointed(NodeId),
-    /// The session that makes its records was opened with it.
+    /// The set of maintenance sessions assigned to the node.
+    Assigned(NodeId),
+    /// A branch was created, together with the session that creates its replica records.
     Opened(BranchId, Epoch),
-    /// Changed by another than the session.
+    /// Chunk configurations were changed by something other than the branch's session.
     Chunks(BranchId, Vec<ChunkIndex>),
     Resized(BranchId),
-    /// The session that this node held is not current any more.
+    /// The node's session on the branch was superseded by this epoch.
     Fenced(NodeId, BranchId, Epoch),
+    /// The replicas that the drive has to erase.
     Garbage(DriveId),
-    /// The branch's generations: for its session.
+    /// The branch's generations, which its session must learn.
     Views(BranchId),
-    /// Its job has begun or ended.
+    /// A job on the branch started or ended.
     Job(BranchId),
-    /// A keep-list is owed.
-    Keep(DriveId, BranchId),
-    /// Something that the planner may have to look at.
+    /// The drive needs a new retention list for the branch.
+    RetentionList(DriveId, BranchId),
+    /// Any change of the branch that the planner may have to act on.
     Branch(BranchId),
     Settings,
-    /// A policy came to a volume, left it, or ran.
+    /// A policy was attached, detached or run.
     Policies,
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Touched {
-    ring: VecDeque<(LogIndex, Touch)>,
-    /// Everything later than this is in the ring.
+pub(crate) struct ChangeLog {
+    ring: VecDeque<(LogIndex, Change)>,
+    /// The ring contains every change after this index.
     complete_after: LogIndex,
 }
 
-impl Touched {
-    pub(crate) fn starting_at(index: LogIndex) -> Touched {
-        Touched { ring: VecDeque::new(), complete_after: index }
+impl ChangeLog {
+    pub(crate) fn starting_at(index: LogIndex) -> ChangeLog {
+        ChangeLog { ring: VecDeque::new(), complete_after: index }
     }
-    fn push(&mut self, index: LogIndex, touch: Touch) {
-        if self.ring.len() == TOUCHES_MAX
+    fn push(&mut self, index: LogIndex, record_change: Change) {
+        if self.ring.len() == CHANGES_MAX
             && let Some((dropped, _)) = self.ring.pop_front()
         {
             self.complete_after = self.complete_after.max(dropped);
         }
-        self.ring.push_back((index, touch));
+        self.ring.push_back((index, record_change));
     }
 }
 
 impl MetaState {
-    pub(crate) fn touch(&mut self, touch: Touch) {
+    pub(crate) fn record_change(&mut self, record_change: Change) {
         let index = self.head.applied;
-        self.touched.push(index, touch);
+        self.changelog.push(index, record_change);
     }
 
-    /// What changed after `seen`; `None` if that is too long ago.
-    pub(crate) fn touched_after(&self, seen: LogIndex) -> Option<impl Iterator<Item = &Touch>> {
-        let complete = seen >= self.touched.complete_after;
-        complete.then(|| self.touched.ring.iter().filter(move |t| t.0 > seen).map(|t| &t.1))
+    /// Returns the changes after index `seen`, or `None` if some of them have been evicted.
+    pub(crate) fn changes_after(&self, seen: LogIndex) -> Option<impl Iterator<Item = &Change>> {
+        let complete = seen >= self.changelog.complete_after;
+        complete.then(|| self.changelog.ring.iter().filter(move |t| t.0 > seen).map(|t| &t.1))
     }
 }

@@ -1,9 +1,11 @@
-//! Deleted volumes that rest for a while: until then a volume can be restored, with all that it had.
+//! The trash, from which deleted volumes can be restored with their snapshots and policies.
 //!
-//! In the trash a volume has no name in the cluster: another one can take it. Nobody attaches it, opens its snapshots or
-//! makes clones of it; who reads from it already (clones do) reads on, and its replicas are healed as any others. It is
-//! erased by a command of the planner's at the end of its time, or earlier by an order; while other volumes read from it, it
-//! rests on. Neither deleting nor erasing waits for a node.
+//! A volume in the trash gives up its name, which another volume may take. It cannot be attached or cloned,
+//! and its snapshots cannot be opened. Existing clones keep reading from it, and its replicas are healed as
+//! usual.
+//!
+//! The leader purges the volume when its retention expires (`leader/trash.rs`), and an administrator can do
+//! so earlier. A volume with clones is never purged. Neither deleting nor purging waits for any node.
 
 use crate::admin::AdminAnswer;
 use crate::command::Op;
@@ -12,29 +14,29 @@ use crate::model::{JobState, Trashed, Volume};
 use crate::name::check_name;
 use crate::refusal::{AdminRefusal, Noun};
 use crate::rows::Key;
-use crate::service::{OwnKey, Service};
+use crate::service::{ProposalKey, Service};
 use crate::state::MetaState;
-use crate::touch::Touch;
+use crate::touch::Change;
 use crate::view::TrashView;
 use proto::{BranchId, LogIndex, Span, Time, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 type Decision = Result<AdminAnswer, AdminRefusal>;
 
-/// Wall clocks are looked at again after so long at the latest.
-const LOOK_AGAIN: Span = Span::secs(60);
-/// An erasure that came to nothing is proposed again.
-const PURGE_AGAIN: Span = Span::secs(5);
+/// The longest time between checks, so that changes of the wall clock are noticed.
+const RECHECK_INTERVAL: Span = Span::secs(60);
+/// The delay before a purge that had no effect is proposed again.
+const PURGE_RETRY: Span = Span::secs(5);
 
 impl MetaState {
-    pub(crate) fn perform_trash(&mut self, at: u64, op: &Op) -> Decision {
+    pub(crate) fn dispatch_trash(&mut self, at: u64, op: &Op) -> Decision {
         match op {
             Op::VolumeTrash { volume, force, with_snapshots, despite_clones } => {
                 self.apply_volume_trash(at, *volume, force.as_ref(), *with_snapshots, *despite_clones)
             }
             Op::VolumeRestore { volume, name } => self.apply_volume_restore(at, *volume, name),
             Op::VolumePurge { volume, early } => self.apply_volume_purge(at, *volume, *early),
-            _ => unreachable!("perform sends only the trash's commands here"),
+            _ => unreachable!("the caller matched the variant"),
         }
     }
 
@@ -52,78 +54,80 @@ impl MetaState {
             self.end_session(branch);
         }
         let volume = self.volumes.remove(&id).expect("checked above");
-        self.index.names.remove(&volume.name);
-        self.mark(Key::Volume(id));
-        self.mark(Key::Trash(id));
+        self.index.volume_names.remove(&volume.name);
+        self.mark_dirty(Key::Volume(id));
+        self.mark_dirty(Key::Trash(id));
         let until_ms = at.saturating_add(self.settings.trash_ms);
         let kind = EventKind::VolumeTrashed { name: volume.name.clone(), until_ms, forced: force.cloned() };
         self.trash.insert(id, Trashed { volume, trashed_ms: at, until_ms });
-        self.touch(Touch::Branch(branch));
-        self.log(at, kind);
+        self.record_change(Change::Branch(branch));
+        self.log_event(at, kind);
         Ok(AdminAnswer::Trashed { until_ms })
     }
 
-    /// Under a name that is free now.
+    /// Restores a volume under `name`, which must be unused.
     fn apply_volume_restore(&mut self, at: u64, id: VolumeId, name: &str) -> Decision {
         check_name(name)?;
         let row = self.trash.get(&id).ok_or_else(|| not_trashed(id.to_string()))?;
-        if self.index.names.contains_key(name) {
+        if self.index.volume_names.contains_key(name) {
             return Err(AdminRefusal::RestoreTaken { name: name.to_owned(), volume: id });
         }
         let (was, branch) = (row.volume.name.clone(), row.volume.branch);
         let mut volume = self.trash.remove(&id).expect("looked up above").volume;
         name.clone_into(&mut volume.name);
         self.volumes.insert(id, volume);
-        self.index.names.insert(name.to_owned(), id);
-        self.mark(Key::Trash(id));
-        self.mark(Key::Volume(id));
-        self.touch(Touch::Branch(branch));
-        self.log(at, EventKind::VolumeRestored { name: name.to_owned(), was });
+        self.index.volume_names.insert(name.to_owned(), id);
+        self.mark_dirty(Key::Trash(id));
+        self.mark_dirty(Key::Volume(id));
+        self.record_change(Change::Branch(branch));
+        self.log_event(at, EventKind::VolumeRestored { name: name.to_owned(), was });
         Ok(AdminAnswer::VolumeCreated { volume: id })
     }
 
-    /// `early`: an operator's order, before its time.
+    /// Erases a volume from the trash. `early` means that an administrator asked for it, regardless of its
+    /// retention.
     fn apply_volume_purge(&mut self, at: u64, id: VolumeId, early: bool) -> Decision {
         let row = self.trash.get(&id).ok_or_else(|| not_trashed(id.to_string()))?;
         let name = row.volume.name.clone();
         if !early && (row.until_ms > at || self.has_frozen(id)) {
             return Err(AdminRefusal::Changed { name });
         }
-        self.not_while_untold(id)?;
+        self.check_inventory_complete(id)?;
         let clones = self.clones_of_volume(id);
         if !clones.is_empty() {
             return Err(AdminRefusal::TrashedHasClones { name, clones });
         }
         let branch = row.volume.branch;
         self.trash.remove(&id);
-        self.mark(Key::Trash(id));
+        self.mark_dirty(Key::Trash(id));
         self.erase_volume(at, id, branch);
-        self.log(at, EventKind::VolumeDeleted { name, forced: None });
+        self.log_event(at, EventKind::VolumeDeleted { name, forced: None });
         Ok(AdminAnswer::Done)
     }
 
-    /// The volume's row is gone: so go its snapshots, and the branches that nobody else needs.
+    /// Erases the snapshots, policy bindings and unreferenced branches of a volume whose row has been
+    /// removed.
     pub(crate) fn erase_volume(&mut self, at: u64, id: VolumeId, branch: BranchId) {
-        // Of a group all are sealed, or none.
+        // A snapshot group is atomic, so the seals of the other members are aborted too.
         if let Some(seal) = self.branches[&branch].sealing {
-            self.apply_seal_cancel(at, branch, seal.generation);
+            self.apply_seal_abort(at, branch, seal.generation);
         }
         self.forget_policies(id);
-        // The newest first: forks are younger than what they fork.
+        // Newest first, because a fork must be erased before its parent.
         let branches: Vec<BranchId> = self.branches_of(id).rev().collect();
         for b in &branches {
             self.forget_snapshots(*b);
             if self.frozen.remove(b).is_some() {
-                self.mark(Key::Frozen(*b));
+                self.mark_dirty(Key::Frozen(*b));
             }
         }
         self.remove_branch(branch);
         for b in branches {
-            self.reap(b);
+            self.erase_if_unreferenced(b);
         }
     }
 
-    /// Names of other volumes that read from this one.
+    /// Returns the names of the other volumes that depend on this one.
     #[must_use]
     pub fn clones_of_volume(&self, id: VolumeId) -> Vec<String> {
         let found = self.branches_of(id).flat_map(|b| self.found_clones(b, None));
@@ -132,23 +136,25 @@ impl MetaState {
         all.into_iter().collect()
     }
 
-    /// In the cluster, or in the trash.
+    /// Looks up a volume, whether it is live or in the trash.
     pub(crate) fn any_volume(&self, id: VolumeId) -> Option<&Volume> {
         self.volumes.get(&id).or_else(|| self.trash.get(&id).map(|t| &t.volume))
     }
 
-    /// A volume that is not in the trash points at it.
+    /// Returns whether a volume that is not in the trash points at the branch.
     pub(crate) fn is_live(&self, branch: BranchId) -> bool {
         let volume = self.branches.get(&branch).and_then(|b| self.volumes.get(&b.volume));
         volume.is_some_and(|v| v.branch == branch)
     }
 
+    /// Returns the volumes in the trash.
     #[must_use]
     pub fn trash(&self) -> &BTreeMap<VolumeId, Trashed> {
         &self.trash
     }
 
-    /// By its name, the one that was deleted last, or by its id as it is listed (`v12`, or `@v12`, which is nobody's name).
+    /// Looks up a volume in the trash by name or by ID (`v12`). Among volumes with the same name, the most
+    /// recently deleted one is chosen. `@v12` always denotes an ID.
     pub(crate) fn find_trashed(&self, word: &str) -> Result<VolumeId, AdminRefusal> {
         let of_id = |id: &str| self.trash.keys().copied().find(|v| v.to_string() == id);
         if let Some(id) = word.strip_prefix('@') {
@@ -165,7 +171,7 @@ impl MetaState {
         }
     }
 
-    /// What was deleted last comes first.
+    /// Lists the trash, most recently deleted first.
     pub(crate) fn trash_views(&self) -> Vec<TrashView> {
         let view = |(id, t): (&VolumeId, &Trashed)| {
             let row = &self.branches[&t.volume.branch];
@@ -190,42 +196,42 @@ fn not_trashed(name: String) -> AdminRefusal {
     AdminRefusal::NotFound { noun: Noun::Trashed, name }
 }
 
-/// When the trash is to be looked at.
+/// Decides when the trash is checked next: after any command, or at `next`.
 #[derive(Debug, Default)]
-pub(crate) struct Resting {
+pub(crate) struct TrashTimer {
     seen: LogIndex,
     next: Time,
 }
-/// A clock that is not to be believed is looked at again after this.
-const CLOCK_AGAIN: Span = Span::secs(5);
+/// The delay before the next check while the wall clock is not trusted.
+const CLOCK_RETRY: Span = Span::secs(5);
 
-impl Resting {
+impl TrashTimer {
     pub(crate) fn next_wake(&self) -> Time {
         self.next
     }
 }
 
 impl Service {
-    /// Erases what has rested long enough, and what its clones have left alone.
+    /// Proposes purging each volume whose retention has expired and that has no clones.
     pub(crate) fn maintain_trash(&mut self, state: &MetaState) {
-        if self.resting.seen == state.applied() && self.now < self.resting.next {
+        if self.trash_timer.seen == state.applied() && self.now < self.trash_timer.next {
             return;
         }
-        self.resting.seen = state.applied();
-        if !self.clock_is_sound(state) {
-            self.resting.next = self.now + CLOCK_AGAIN;
+        self.trash_timer.seen = state.applied();
+        if !self.clock_is_trusted(state) {
+            self.trash_timer.next = self.now + CLOCK_RETRY;
             return;
         }
-        let due = |until: u64| Span::millis(until.saturating_sub(self.wall_ms)).min(LOOK_AGAIN);
+        let due = |until: u64| Span::millis(until.saturating_sub(self.wall_ms)).min(RECHECK_INTERVAL);
         let next =
             state.trash().values().filter(|t| t.until_ms > self.wall_ms).map(|t| due(t.until_ms)).min();
-        self.resting.next = next.map_or(Time::FAR, |span| self.now + span);
-        let rests = |id: VolumeId, t: &Trashed| t.until_ms > self.wall_ms || state.has_frozen(id);
-        let rested = state.trash().iter().filter(|(id, t)| !rests(**id, t)).map(|(id, _)| *id);
-        let rested: Vec<VolumeId> = rested.filter(|id| state.clones_of_volume(*id).is_empty()).collect();
-        for volume in rested {
-            self.propose_own(OwnKey::Purge(volume), Op::VolumePurge { volume, early: false });
-            self.resting.next = self.resting.next.min(self.now + PURGE_AGAIN);
+        self.trash_timer.next = next.map_or(Time::FAR, |span| self.now + span);
+        let is_retained = |id: VolumeId, t: &Trashed| t.until_ms > self.wall_ms || state.has_frozen(id);
+        let expired = state.trash().iter().filter(|(id, t)| !is_retained(**id, t)).map(|(id, _)| *id);
+        let expired: Vec<VolumeId> = expired.filter(|id| state.clones_of_volume(*id).is_empty()).collect();
+        for volume in expired {
+            self.propose_internal(ProposalKey::Purge(volume), Op::VolumePurge { volume, early: false });
+            self.trash_timer.next = self.trash_timer.next.min(self.now + PURGE_RETRY);
         }
     }
 }

@@ -1,4 +1,7 @@
-//! Commands about volumes, and the helpers that keep a branch's row, pages and indexes together.
+//! Commands that create, delete, rename, grow and reconfigure volumes.
+//!
+//! This module also has the helpers that all handlers use to modify a branch (`set_chunks`, `set_session`,
+//! `set_assigned`). They keep the branch's row, its chunk pages, the index and the change log consistent.
 
 use crate::admin::AdminAnswer;
 use crate::chunks::{Chunks, PAGE_CHUNKS};
@@ -7,11 +10,11 @@ use crate::event::EventKind;
 use crate::index;
 use crate::model::{Branch, Class, JobState, Phase, Session, Volume};
 use crate::name::{check_chunk_shift, check_copies, check_name, check_size};
-use crate::planner::APPOINTED_MAX;
+use crate::planner::ASSIGNED_MAX;
 use crate::refusal::{AdminRefusal, Noun};
 use crate::rows::{Key, page_of};
 use crate::state::MetaState;
-use crate::touch::Touch;
+use crate::touch::Change;
 use arrayvec::ArrayVec;
 use proto::control::{ChangeCause, SessionKind};
 use proto::limits::MEMBERS_MAX;
@@ -24,7 +27,7 @@ use std::collections::{BTreeMap, BTreeSet};
 type Decision = Result<AdminAnswer, AdminRefusal>;
 
 impl MetaState {
-    pub(crate) fn perform_volume(&mut self, at: u64, op: &Op) -> Decision {
+    pub(crate) fn dispatch_volume(&mut self, at: u64, op: &Op) -> Decision {
         match op {
             Op::VolumeCreate { name, geometry, class, plan } => {
                 self.apply_volume_create(at, name, *geometry, *class, plan)
@@ -41,23 +44,24 @@ impl MetaState {
             Op::LossAccept { volume, reason, branches } => {
                 self.apply_loss_accept(at, *volume, reason, branches)
             }
-            _ => unreachable!("perform sends only volumes' commands here"),
+            _ => unreachable!("the caller matched the variant"),
         }
     }
 
-    /// Until a session has opened over the loss, or without one.
+    /// Accepts the loss of unflushed writes. The acceptance lasts until the next session has opened, whether
+    /// or not that session needed it.
     fn apply_loss_accept(&mut self, at: u64, id: VolumeId, reason: &str, branches: &[BranchId]) -> Decision {
         let Some(volume) = self.any_volume(id) else {
             return Err(AdminRefusal::NotFound { noun: Noun::Volume, name: id.to_string() });
         };
         let name = volume.name.clone();
         for branch in branches {
-            self.not_while_frozen(*branch)?;
+            self.check_not_frozen(*branch)?;
         }
         for branch in branches {
             self.set_loss_accepted(*branch, true);
         }
-        self.log(at, EventKind::LossAccepted { name, reason: reason.to_owned() });
+        self.log_event(at, EventKind::LossAccepted { name, reason: reason.to_owned() });
         Ok(AdminAnswer::Done)
     }
 
@@ -65,7 +69,7 @@ impl MetaState {
         if let Some(row) = self.branches.get_mut(&branch)
             && std::mem::replace(&mut row.loss_accepted, accepted) != accepted
         {
-            self.mark(Key::Branch(branch));
+            self.mark_dirty(Key::Branch(branch));
         }
     }
 
@@ -84,13 +88,13 @@ impl MetaState {
         check_size(geometry.size)?;
         check_chunk_shift(geometry.chunk_shift)?;
         check_copies(class.copies, class.min_in_sync)?;
-        if self.index.names.contains_key(name) {
+        if self.index.volume_names.contains_key(name) {
             return Err(AdminRefusal::Exists { noun: Noun::Volume, name: name.to_owned() });
         }
         self.check_plan(plan, geometry.chunks(), class.copies)?;
         let (volume, branch) = self.add_volume(at, name, geometry, class, None, plan);
-        self.log(at, EventKind::VolumeCreated { name: name.to_owned(), size: geometry.size });
-        self.appoint_maker(at, branch, plan);
+        self.log_event(at, EventKind::VolumeCreated { name: name.to_owned(), size: geometry.size });
+        self.assign_creator(at, branch, plan);
         Ok(AdminAnswer::VolumeCreated { volume })
     }
 
@@ -107,12 +111,12 @@ impl MetaState {
         let volume = VolumeId(self.head.last_volume);
         let branch = self.add_branch(at, volume, geometry, class, parent, plan);
         self.volumes.insert(volume, Volume { name: name.to_owned(), branch, created_ms: at });
-        self.index.names.insert(name.to_owned(), volume);
-        self.mark(Key::Volume(volume));
+        self.index.volume_names.insert(name.to_owned(), volume);
+        self.mark_dirty(Key::Volume(volume));
         (volume, branch)
     }
 
-    /// A branch whose chunks are placed, and whose records are to be made.
+    /// Adds a branch with placed chunks. A session has yet to create their replica records.
     pub(crate) fn add_branch(
         &mut self,
         at: u64,
@@ -154,33 +158,36 @@ impl MetaState {
         if let Some(level) = parent {
             self.index.forks.entry((level.branch, level.generation)).or_default().insert(branch);
         }
-        self.mark(Key::Branch(branch));
+        self.mark_dirty(Key::Branch(branch));
         branch
     }
 
-    /// The records are made by a node that holds some of them. This very command opens its session, which the watch brings it:
-    /// whoever waits for the volume waits for two rounds of Raft less. If nobody can, the planner finds somebody.
-    pub(crate) fn appoint_maker(&mut self, at: u64, branch: BranchId, plan: &Plan) {
-        let asked = |n: &NodeId| self.index.appointed.get(n).map_or(0, BTreeSet::len);
+    /// Assigns the least loaded node among those that store the first chunk to create the replica records.
+    ///
+    /// The session is opened in this same command and delivered through the watch stream, which saves two
+    /// Raft round trips. If no node qualifies, the planner assigns one later.
+    pub(crate) fn assign_creator(&mut self, at: u64, branch: BranchId, plan: &Plan) {
+        let load = |n: &NodeId| self.index.appointed.get(n).map_or(0, BTreeSet::len);
         let drives = plan.chunks.first().into_iter().flat_map(|g| &plan.groups[usize::from(*g)]);
         let nodes = drives.filter(|d| !self.drive_down(**d)).map(|d| self.drives[d].node);
-        let maker = nodes.filter(|n| asked(n) < APPOINTED_MAX).min_by_key(asked);
-        self.set_appointed(branch, maker);
-        let Some(node) = maker else { return };
+        let creator = nodes.filter(|n| load(n) < ASSIGNED_MAX).min_by_key(load);
+        self.set_assigned(branch, creator);
+        let Some(node) = creator else { return };
         let process = self.nodes[&node].process;
-        // One that was never heard of is appointed only, and asks.
+        // A node that has never run has no process number. It is only assigned, and attaches by itself.
         if process > ProcessNumber(0)
             && let Some(epoch) = self.next_epoch(branch)
         {
             let session = Session { node, process, kind: SessionKind::Maintenance, since_ms: at };
             self.open_session(at, branch, epoch, session, false);
-            self.touch(Touch::Opened(branch, epoch));
+            self.record_change(Change::Opened(branch, epoch));
         }
     }
 
-    /// The plan names known drives that take replicas, each group on distinct nodes.
+    /// Checks that the plan covers `chunks` chunks, and that each group has `copies` usable drives on
+    /// distinct nodes.
     pub(crate) fn check_plan(&self, plan: &Plan, chunks: u32, copies: u8) -> Result<(), AdminRefusal> {
-        let sound = |group: &Vec<DriveId>| {
+        let valid = |group: &Vec<DriveId>| {
             let nodes: BTreeSet<NodeId> =
                 group.iter().filter_map(|d| self.drives.get(d)).map(|d| d.node).collect();
             let usable = |d: &DriveId| self.drives.get(d).is_some_and(|r| !r.retired && !r.stranger);
@@ -188,23 +195,24 @@ impl MetaState {
         };
         let complete = plan.chunks.len() == chunks as usize
             && plan.chunks.iter().all(|g| usize::from(*g) < plan.groups.len());
-        if complete && plan.groups.iter().all(sound) { Ok(()) } else { Err(AdminRefusal::PlacementOutdated) }
+        if complete && plan.groups.iter().all(valid) { Ok(()) } else { Err(AdminRefusal::PlacementOutdated) }
     }
 
-    /// Adds the plan's chunks with number 0: placed, records not made yet.
+    /// Appends the plan's chunks with configuration number 0, which means that their records do not exist
+    /// yet.
     fn append_chunks(&mut self, at: u64, branch: BranchId, plan: &Plan) {
         let mut new = Vec::with_capacity(plan.chunks.len());
         for group in &plan.chunks {
             let places =
-                plan.groups[usize::from(*group)].iter().map(|d| self.new_place(*d)).collect::<Vec<_>>();
-            new.push(unmade(places));
+                plan.groups[usize::from(*group)].iter().map(|d| self.new_location(*d)).collect::<Vec<_>>();
+            new.push(uncreated(places));
         }
-        self.index.count_all(branch, new.iter());
-        let chunks = self.chunks.get_mut(&branch).expect("the caller made it");
+        self.index.add_all_replicas(branch, new.iter());
+        let chunks = self.chunks.get_mut(&branch).expect("the caller created the branch");
         for page in chunks.append(&new) {
-            self.mark(Key::Chunks(branch, page));
+            self.mark_dirty(Key::Chunks(branch, page));
         }
-        self.judge_branch(at, branch);
+        self.update_branch_health(at, branch);
     }
 
     fn apply_volume_delete(
@@ -215,17 +223,17 @@ impl MetaState {
         with_snapshots: bool,
     ) -> Decision {
         let branch = self.check_delete(at, id, force, with_snapshots, false)?;
-        self.not_while_untold(id)?;
+        self.check_inventory_complete(id)?;
         let name = self.volumes.remove(&id).expect("checked above").name;
-        self.index.names.remove(&name);
-        self.mark(Key::Volume(id));
+        self.index.volume_names.remove(&name);
+        self.mark_dirty(Key::Volume(id));
         self.end_job(at, branch, JobState::Void);
         self.erase_volume(at, id, branch);
-        self.log(at, EventKind::VolumeDeleted { name, forced: force.cloned() });
+        self.log_event(at, EventKind::VolumeDeleted { name, forced: force.cloned() });
         Ok(AdminAnswer::Done)
     }
 
-    /// Why it cannot be deleted now; else its branch.
+    /// Checks that the volume can be deleted now, and returns its branch.
     pub(crate) fn check_delete(
         &self,
         at: u64,
@@ -242,7 +250,7 @@ impl MetaState {
             let (name, node_name) = (volume.name.clone(), self.node_name(node));
             return Err(AdminRefusal::Attached { name, node, node_name, epoch: row.epoch });
         }
-        self.snapshots_in_the_way(at, id, with_snapshots, despite_clones)?;
+        self.check_snapshots_allow_delete(at, id, with_snapshots, despite_clones)?;
         Ok(volume.branch)
     }
 
@@ -252,18 +260,19 @@ impl MetaState {
         if volume.name != from {
             return Err(AdminRefusal::Changed { name: volume.name.clone() });
         }
-        if self.index.names.contains_key(to) {
+        if self.index.volume_names.contains_key(to) {
             return Err(AdminRefusal::Exists { noun: Noun::Volume, name: to.to_owned() });
         }
-        self.index.names.remove(from);
-        self.index.names.insert(to.to_owned(), id);
+        self.index.volume_names.remove(from);
+        self.index.volume_names.insert(to.to_owned(), id);
         to.clone_into(&mut self.volumes.get_mut(&id).expect("looked up above").name);
-        self.mark(Key::Volume(id));
-        self.log(at, EventKind::VolumeRenamed { from: from.to_owned(), to: to.to_owned() });
+        self.mark_dirty(Key::Volume(id));
+        self.log_event(at, EventKind::VolumeRenamed { from: from.to_owned(), to: to.to_owned() });
         Ok(AdminAnswer::Done)
     }
 
-    /// Growth. The session that is there makes the new chunks' records; else one is appointed.
+    /// Grows a volume. The current session creates the records of the new chunks. If there is none, the
+    /// planner assigns one.
     fn apply_volume_resize(&mut self, at: u64, id: VolumeId, from: u64, to: u64, plan: &Plan) -> Decision {
         check_size(to)?;
         let volume = self.volumes.get(&id).ok_or_else(|| no_volume(id))?;
@@ -278,12 +287,12 @@ impl MetaState {
         if to < from {
             return Err(AdminRefusal::Shrink { name, size: from, to });
         }
-        self.not_while_shrinking(branch)?;
-        self.not_while_frozen(branch)?;
+        self.check_not_shrinking(branch)?;
+        self.check_not_frozen(branch)?;
         if to == from {
             return Ok(AdminAnswer::Done);
         }
-        // Chunks of a larger size that it once had are there.
+        // Chunks that remain from before a shrink are reused.
         let old_chunks = self.chunks[&branch].count();
         let geometry = Geometry { size: to, ..row.geometry };
         let added = geometry.chunks().saturating_sub(old_chunks);
@@ -296,9 +305,9 @@ impl MetaState {
             row.placement_first = old_chunks;
             self.append_chunks(at, branch, plan);
         }
-        self.mark(Key::Branch(branch));
-        self.touch(Touch::Resized(branch));
-        self.log(at, EventKind::VolumeResized { name, from, to });
+        self.mark_dirty(Key::Branch(branch));
+        self.record_change(Change::Resized(branch));
+        self.log_event(at, EventKind::VolumeResized { name, from, to });
         Ok(AdminAnswer::Done)
     }
 
@@ -306,7 +315,7 @@ impl MetaState {
         check_copies(class.copies, class.min_in_sync)?;
         let volume = self.volumes.get(&id).ok_or_else(|| no_volume(id))?;
         let (name, branch) = (volume.name.clone(), volume.branch);
-        self.not_while_frozen(branch)?;
+        self.check_not_frozen(branch)?;
         let row = self.branches.get_mut(&branch).expect("a volume has a branch");
         if row.class == class {
             return Ok(AdminAnswer::Done);
@@ -321,22 +330,23 @@ impl MetaState {
         row.class = class;
         self.end_session(branch);
         self.chunks.get_mut(&branch).expect("every branch has chunks").set_copies(class.copies);
-        self.judge_branch(at, branch);
-        self.mark(Key::Branch(branch));
-        self.log(at, EventKind::VolumeClass { name });
+        self.update_branch_health(at, branch);
+        self.mark_dirty(Key::Branch(branch));
+        self.log_event(at, EventKind::VolumeClass { name });
         Ok(AdminAnswer::Done)
     }
 
     // Helpers.
 
-    /// A place on a drive, with an incarnation never given before.
-    pub(crate) fn new_place(&mut self, drive: DriveId) -> Place {
+    /// Allocates a replica location on the drive, with a new, unique incarnation.
+    pub(crate) fn new_location(&mut self, drive: DriveId) -> Place {
         self.head.last_incarnation += 1;
         let node = self.drives[&drive].node;
         Place { node, drive, incarnation: Incarnation(self.head.last_incarnation) }
     }
 
-    /// Replaces configurations of existing chunks, keeping counts, rows and what is to be erased in step.
+    /// Replaces the configurations of existing chunks. Also updates the replica counts, queues removed
+    /// replicas for deletion, and queues retention lists for the affected drives.
     pub(crate) fn set_chunks(
         &mut self,
         at: u64,
@@ -353,15 +363,15 @@ impl MetaState {
                 page = self.chunks[&branch].page(page_of(*chunk));
             }
             let (_, old) = &page[(chunk.0 % PAGE_CHUNKS) as usize];
-            assert!(new.number >= old.number, "numbers only rise");
+            assert!(new.number >= old.number, "configuration numbers never decrease");
             let drives = |c: &Configuration| {
                 c.members.iter().map(|m| m.place.drive).collect::<ArrayVec<DriveId, MEMBERS_MAX>>()
             };
             if drives(old) != drives(new) {
-                self.index.discount(branch, old);
-                self.index.count(branch, new);
+                self.index.remove_replicas(branch, old);
+                self.index.add_replicas(branch, new);
             }
-            moved.extend(changed_sides(old, new));
+            moved.extend(drives_with_changed_membership(old, new));
             for m in &old.members {
                 if !new.members.iter().any(|n| n.place == m.place) {
                     self.discard(branch, *chunk, m.place);
@@ -371,18 +381,18 @@ impl MetaState {
         }
         let chunks = self.chunks.get_mut(&branch).expect("every branch has chunks");
         for page in chunks.set(changes) {
-            self.mark(Key::Chunks(branch, page));
+            self.mark_dirty(Key::Chunks(branch, page));
         }
-        self.owe_moved(branch, &moved);
-        self.judge_branch(at, branch);
+        self.queue_lists_for_changed(branch, &moved);
+        self.update_branch_health(at, branch);
     }
 
     fn touch_garbage(&mut self, drive: DriveId) {
-        self.touch(Touch::Garbage(drive));
+        self.record_change(Change::Garbage(drive));
     }
 
-    /// Notes whether the branch has chunks that are not well, and since when.
-    pub(crate) fn judge_branch(&mut self, at: u64, branch: BranchId) {
+    /// Records whether the branch has unhealthy chunks, and since when.
+    pub(crate) fn update_branch_health(&mut self, at: u64, branch: BranchId) {
         let unwell = self.chunks[&branch].unwell() > 0;
         let row = self.branches.get_mut(&branch).expect("every set of chunks has a branch");
         if unwell {
@@ -392,9 +402,9 @@ impl MetaState {
         }
         if row.unwell_since.is_some() != unwell {
             row.unwell_since = unwell.then_some(at);
-            self.mark(Key::Branch(branch));
+            self.mark_dirty(Key::Branch(branch));
         }
-        self.touch(Touch::Branch(branch));
+        self.record_change(Change::Branch(branch));
     }
 
     pub(crate) fn set_session(&mut self, branch: BranchId, session: Option<Session>) {
@@ -406,11 +416,11 @@ impl MetaState {
         if let Some(new) = session {
             index::put(&mut self.index.sessions, new.node, branch);
         }
-        self.mark(Key::Branch(branch));
-        self.touch(Touch::Branch(branch));
+        self.mark_dirty(Key::Branch(branch));
+        self.record_change(Change::Branch(branch));
     }
 
-    pub(crate) fn set_appointed(&mut self, branch: BranchId, node: Option<NodeId>) {
+    pub(crate) fn set_assigned(&mut self, branch: BranchId, node: Option<NodeId>) {
         let row = self.branches.get_mut(&branch).expect("the caller looked it up");
         let old = std::mem::replace(&mut row.appointed, node);
         if old == node {
@@ -418,17 +428,17 @@ impl MetaState {
         }
         if let Some(old) = old {
             index::remove(&mut self.index.appointed, old, branch);
-            self.touch(Touch::Appointed(old));
+            self.record_change(Change::Assigned(old));
         }
         if let Some(new) = node {
             index::put(&mut self.index.appointed, new, branch);
-            self.touch(Touch::Appointed(new));
+            self.record_change(Change::Assigned(new));
         }
-        self.mark(Key::Branch(branch));
-        self.touch(Touch::Branch(branch));
+        self.mark_dirty(Key::Branch(branch));
+        self.record_change(Change::Branch(branch));
     }
 
-    /// Ends a maintenance session by a new epoch that nobody holds.
+    /// Ends the current session, if any, by advancing to an epoch that no session holds.
     pub(crate) fn end_session(&mut self, branch: BranchId) {
         let Some(next) = self.next_epoch(branch) else { return };
         let row = self.branches.get_mut(&branch).expect("the caller looked it up");
@@ -436,9 +446,10 @@ impl MetaState {
         row.epoch = next;
         row.clean = false;
         self.set_session(branch, None);
-        self.touch(Touch::Fenced(session.node, branch, next));
+        self.record_change(Change::Fenced(session.node, branch, next));
     }
 
+    /// Returns a name for the branch in messages: its volume's name, qualified if it is not the live branch.
     pub(crate) fn branch_name(&self, branch: BranchId) -> String {
         let Some(v) = self.branches.get(&branch).and_then(|b| self.any_volume(b.volume)) else {
             return branch.to_string();
@@ -459,22 +470,25 @@ impl MetaState {
         cause: ChangeCause,
     ) {
         let name = self.branch_name(branch);
-        self.log(at, EventKind::Stale { branch, name, drive, chunks, cause });
+        self.log_event(at, EventKind::Stale { branch, name, drive, chunks, cause });
     }
 }
 
-/// A chunk that is placed and whose records are not made yet.
-pub(crate) fn unmade(places: impl IntoIterator<Item = Place>) -> Configuration {
+/// Returns the configuration of a chunk that is placed but whose records do not exist yet.
+pub(crate) fn uncreated(places: impl IntoIterator<Item = Place>) -> Configuration {
     let members = places.into_iter().map(|place| Member { place, state: MemberState::InSync }).collect();
     Configuration { number: ConfigNumber(0), members }
 }
 
-/// Drives whose replica of a chunk came into the in-sync set, left it, was placed, made or let go.
-fn changed_sides(old: &Configuration, new: &Configuration) -> ArrayVec<DriveId, { 2 * MEMBERS_MAX }> {
-    let made = (old.number == ConfigNumber(0)) != (new.number == ConfigNumber(0));
+/// Returns the drives whose replica was added, created or removed, or entered or left the in-sync set.
+fn drives_with_changed_membership(
+    old: &Configuration,
+    new: &Configuration,
+) -> ArrayVec<DriveId, { 2 * MEMBERS_MAX }> {
+    let created = (old.number == ConfigNumber(0)) != (new.number == ConfigNumber(0));
     let state = |c: &Configuration, p: &Place| c.members.iter().find(|m| m.place == *p).map(Member::in_sync);
     let places = old.members.iter().chain(&new.members).map(|m| m.place);
-    places.filter(|p| made || state(old, p) != state(new, p)).map(|p| p.drive).collect()
+    places.filter(|p| created || state(old, p) != state(new, p)).map(|p| p.drive).collect()
 }
 
 fn no_volume(id: VolumeId) -> AdminRefusal {

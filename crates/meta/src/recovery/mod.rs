@@ -1,11 +1,16 @@
-//! metad was restored from a backup, or made anew from the drives alone: the drives know more than it does.
+//! Recovery after the metadata was restored from a backup or rebuilt from the drives alone.
 //!
-//! Until they have told it (`Op::Found`) a branch is *frozen*: nobody attaches it, nothing of it is placed, collected or withdrawn,
-//! and what its running session asks is answered as if nobody led, so that it goes on. It thaws when every member of the newest
-//! configuration that the records name has told (`settle`). Branches that the state does not know are kept, listed, and taken up
-//! by an operator's word (`adopt`); those of a state that was made from the drives alone by themselves.
+//! In both cases the drives know more than the metadata does. Each drive therefore reports an *inventory* of
+//! its replicas (`Op::Found`), and until then every branch is *frozen*. A frozen branch cannot be attached,
+//! and none of its replicas are placed, erased or removed. Requests from a session that is still running are
+//! treated as if there were no leader, so its I/O continues.
 //!
-//! The histories that these rules prevent: `docs/consistency.md`, "metad is lost".
+//! A branch is unfrozen once all members of its newest configurations have reported. Branches that exist only
+//! on drives are listed as *found* until an administrator adopts or discards them. When rebuilding from the
+//! drives alone, they are adopted automatically.
+//!
+//! Read `restore.rs`, `inventory.rs`, `reconstruct.rs` and `adopt.rs` in that order. See
+//! `docs/internals/consistency.md#metadata-loss` for the failures that these rules prevent.
 
 mod adopt;
 mod restore;
@@ -14,9 +19,9 @@ mod take;
 mod tell;
 mod view;
 
+pub(crate) use settle::Blocker;
 pub use settle::NUMBERS;
-pub(crate) use settle::Wait;
-pub(crate) use tell::Telling;
+pub(crate) use tell::InventoryRequests;
 
 use crate::refusal::AdminRefusal;
 use crate::rows::Key;
@@ -27,32 +32,39 @@ use proto::{BranchId, DriveId, Epoch, Generation, Incarnation, ListIndex, NodeId
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// One row, there since the first time.
+/// The progress of recovery. The row exists from the first restore onwards.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Recovery {
+    /// When the metadata was last restored, in Unix milliseconds.
     pub restored_ms: u64,
-    /// As of when the state knew what had happened to each branch that it had. One that was frozen then already is known as of before.
+    /// For each branch in the backup, the version up to which the backup knows its history. A branch that was
+    /// already frozen in the backup keeps its earlier version.
     pub known_of: BTreeMap<BranchId, ListIndex>,
-    /// What is whole is taken up by itself.
+    /// There was no backup, so complete branches are adopted automatically.
     pub from_drives: bool,
+    /// For each restore, the IDs that the lost metadata may have allocated.
     pub lost: Vec<LostIds>,
-    /// Drives that have told everything, and those of which some parts have come, by the opening that they are of.
+    /// Drives whose inventory is complete.
     pub told: BTreeSet<DriveId>,
+    /// For drives with a partial inventory: the mount that is reporting, and the parts received.
     pub parts: BTreeMap<DriveId, (OpenId, BTreeSet<u32>)>,
-    /// They never return, an operator says.
+    /// Drives that an administrator has declared permanently lost.
     pub gone: BTreeSet<DriveId>,
 }
 
-/// Ids that metads whose log is lost may have given: above the first, up to the second.
+/// The IDs that the lost metadata may have allocated. Each range excludes its start and includes its end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LostIds {
+    /// The range of node IDs.
     pub nodes: (u32, u32),
+    /// The range of branch IDs.
     pub branches: (u64, u64),
+    /// The range of replica incarnations.
     pub incarnations: (u64, u64),
 }
 
 impl Recovery {
-    /// As of when the state knew what had happened to this branch.
+    /// Returns the version up to which the backup knows the branch's history.
     pub(crate) fn known_of(&self, branch: BranchId) -> ListIndex {
         self.known_of.get(&branch).copied().unwrap_or_default()
     }
@@ -62,96 +74,104 @@ fn within<T: PartialOrd>(id: T, range: (T, T)) -> bool {
     range.0 < id && id <= range.1
 }
 
-/// What snapshots are called whose name is lost.
+/// Returns the generated name for a snapshot whose real name was lost.
 fn found_name(branch: BranchId, generation: Generation) -> String {
     format!("found-{branch}-{generation}")
 }
 
 impl MetaState {
+    /// Returns the recovery state, or `None` if the metadata was never restored.
     #[must_use]
     pub fn recovery(&self) -> Option<&Recovery> {
         self.recovery.as_ref()
     }
+    /// Returns whether the branch is in the backup and has not been reconstructed yet.
     #[must_use]
     pub fn is_frozen(&self, branch: BranchId) -> bool {
         self.frozen.contains_key(&branch)
     }
-    /// What drives have told of a branch and no configuration names.
+    /// Returns, by drive, the reported replicas of a branch that are not in a current configuration.
     pub(crate) fn found_of(&self, branch: BranchId) -> impl Iterator<Item = (DriveId, &FoundBranch)> {
         let range = (branch, DriveId(0))..=(branch, DriveId(u64::MAX));
         self.found.range(range).map(|((_, d), f)| (*d, f))
     }
-    /// Branches that are what they were found to be, and of which drives have replicas that nobody needs any more. An operator's
-    /// word erases them.
+    /// Returns the recovered branches that have leftover replicas on some drive. An administrator can discard
+    /// those replicas.
     #[must_use]
     pub fn left_over(&self) -> BTreeSet<BranchId> {
         let known = |b: &BranchId| self.branches.contains_key(b) && !self.is_frozen(*b);
         self.found.keys().map(|(b, _)| *b).filter(known).collect()
     }
-    /// Of this state's lineage: no metad whose log is lost has given it, nor one above.
+    /// Returns the first epoch of the current lineage. It exceeds every epoch that the lost metadata issued.
     #[must_use]
     pub fn first_epoch(&self) -> Epoch {
         Epoch(u32::from(self.head.lineage) << (32 - LINEAGE_BITS))
     }
-    /// Drives that may know more than this state, and have not told.
+    /// Returns the drives whose inventory is still awaited.
     #[must_use]
     pub fn untold(&self) -> BTreeSet<DriveId> {
-        self.drives.keys().copied().filter(|d| self.is_to_tell(*d)).collect()
+        self.drives.keys().copied().filter(|d| self.awaits_inventory(*d)).collect()
     }
-    pub(crate) fn is_to_tell(&self, drive: DriveId) -> bool {
+    pub(crate) fn awaits_inventory(&self, drive: DriveId) -> bool {
         self.recovery.as_ref().is_some_and(|r| !r.told.contains(&drive) && !r.gone.contains(&drive))
     }
-    /// This state does not know the branch, and some drive has it, or may have it.
+    /// Returns whether the branch is missing from the metadata although a drive has it or may have it.
     fn is_lost(&self, branch: BranchId) -> bool {
         let Some(r) = &self.recovery else { return false };
         let given = r.lost.iter().any(|l| within(branch.0, l.branches));
-        // Of a state that began with nothing not even the nodes are known at first.
+        // When rebuilding from the drives alone, not even the set of drives is known at first.
         let somewhere =
             || r.from_drives || self.found_of(branch).next().is_some() || !self.untold().is_empty();
         given && !self.branches.contains_key(&branch) && somewhere()
     }
-    /// Nothing is decided about the branch now.
+    /// Returns whether all decisions about the branch are suspended, because it is frozen or may yet be
+    /// found.
     #[must_use]
     pub fn is_withheld(&self, branch: BranchId) -> bool {
         self.is_frozen(branch) || self.is_lost(branch)
     }
-    pub(crate) fn not_while_frozen(&self, branch: BranchId) -> Result<(), AdminRefusal> {
+    pub(crate) fn check_not_frozen(&self, branch: BranchId) -> Result<(), AdminRefusal> {
         if !self.is_frozen(branch) {
             return Ok(());
         }
         Err(AdminRefusal::Frozen { name: self.branch_name(branch), waits: self.why_frozen(branch) })
     }
-    /// A volume that is frozen may have clones, of which drives have yet to tell: then neither it nor a snapshot of it is erased.
-    pub(crate) fn not_while_untold(&self, volume: VolumeId) -> Result<(), AdminRefusal> {
-        let waits = |b: &BranchId| self.is_frozen(*b) && matches!(self.settle(*b), Err(Wait::Drives(_)));
-        self.branches_of(volume).find(waits).map_or(Ok(()), |b| self.not_while_frozen(b))
+    /// Refuses to erase a frozen volume or its snapshots while inventories are outstanding, because they may
+    /// reveal clones.
+    pub(crate) fn check_inventory_complete(&self, volume: VolumeId) -> Result<(), AdminRefusal> {
+        let waits =
+            |b: &BranchId| self.is_frozen(*b) && matches!(self.reconstruct(*b), Err(Blocker::Drives(_)));
+        self.branches_of(volume).find(waits).map_or(Ok(()), |b| self.check_not_frozen(b))
     }
-    /// It may have left the trash since the backup, and lie on drives that are not there: only an operator has it erased.
+    /// Returns whether any branch of the volume is frozen. Such a volume is not purged automatically: it may
+    /// have been restored from the trash after the backup, and be stored on drives that are offline.
     pub(crate) fn has_frozen(&self, volume: VolumeId) -> bool {
         self.branches_of(volume).any(|b| self.is_frozen(b))
     }
-    /// A metad whose log is lost may have given it: what it is part of is not known here.
-    pub(crate) fn may_be_of_others(&self, i: Incarnation) -> bool {
+    /// Returns whether the lost metadata may have allocated the incarnation. Such a replica must not be
+    /// treated as an orphan.
+    pub(crate) fn is_lost_incarnation(&self, i: Incarnation) -> bool {
         self.recovery.iter().flat_map(|r| &r.lost).any(|l| within(i.0, l.incarnations))
     }
-    /// A drive that is not known: a metad whose log is lost may have known it.
+    /// Returns whether an unknown drive may have been added after the backup was taken.
     pub(crate) fn may_be_added_since(&self, drive: DriveId) -> bool {
         !self.drives.contains_key(&drive) && self.recovery.as_ref().is_some_and(|r| !r.told.contains(&drive))
     }
-    /// A metad whose log is lost may have added it.
+    /// Returns whether the lost metadata may have allocated the node ID.
     #[must_use]
     pub fn was_node(&self, node: NodeId) -> bool {
         self.recovery.iter().flat_map(|r| &r.lost).any(|l| within(node.0, l.nodes))
     }
 
-    /// Branches that are not taken up and read from this one; of one generation, or of any.
+    /// Returns the unadopted branches that are forked from this branch: from generation `of`, or from any if
+    /// it is `None`.
     pub(crate) fn found_forks(&self, branch: BranchId, of: Option<Generation>) -> BTreeSet<BranchId> {
         let reads =
             |f: &FoundBranch| f.parent.is_some_and(|(p, g)| p == branch && of.is_none_or(|of| of == g));
         let unknown = self.found.iter().filter(|((b, _), f)| !self.branches.contains_key(b) && reads(f));
         unknown.map(|((b, _), _)| *b).collect()
     }
-    /// The same, by name.
+    /// Like `found_forks`, but returns names for messages.
     pub(crate) fn found_clones(&self, branch: BranchId, of: Option<Generation>) -> Vec<String> {
         let named = |b: BranchId| {
             let name = self.found_of(b).next().map_or("", |(_, f)| f.name.as_str());
@@ -160,39 +180,42 @@ impl MetaState {
         self.found_forks(branch, of).into_iter().map(named).collect()
     }
 
-    /// Another process has the drive: it has forgotten that it told, and may have obeyed lost metads since. It tells once more while
-    /// anything may depend on it.
-    pub(crate) fn opened_anew(&mut self, drive: DriveId) {
+    /// Requires a new inventory from a remounted drive, as long as recovery is unfinished. The new process
+    /// does not remember having reported, and may have followed the lost metad group in the meantime.
+    pub(crate) fn require_new_inventory(&mut self, drive: DriveId) {
         let matters = !self.frozen.is_empty() || !self.found.is_empty();
         let Some(r) = self.recovery.as_mut().filter(|_| matters) else { return };
         if r.told.remove(&drive) {
-            // It may have been given up for what it lacks; it is here, and has the rest.
+            // The drive may have been declared lost because it lacked some replicas. It is online, and has
+            // the others.
             r.gone.remove(&drive);
-            self.mark(Key::Recovery);
+            self.mark_dirty(Key::Recovery);
             self.forget_found(drive);
         }
     }
-    /// What was told so far was told to a metad of another lineage.
-    fn all_tell_again(&mut self) {
+    /// Discards all inventories after the lineage changed, because the drives reported them under the old
+    /// lineage.
+    fn reset_inventories(&mut self) {
         let drives: BTreeSet<DriveId> = self.found.keys().map(|(_, d)| *d).collect();
         drives.into_iter().for_each(|d| self.forget_found(d));
         let Some(r) = &mut self.recovery else { return };
         r.told.clear();
         r.parts.clear();
-        self.mark(Key::Recovery);
+        self.mark_dirty(Key::Recovery);
     }
-    /// Epochs only rise, and those of a new session are of this lineage: drives that have told obey no older ones.
+    /// Returns the epoch for the branch's next session, or `None` if epochs are exhausted. The epoch is in
+    /// the current lineage, because drives that have reported reject older ones.
     pub(crate) fn next_epoch(&self, branch: BranchId) -> Option<Epoch> {
         let next = self.branches.get(&branch)?.epoch.next()?;
         Some(next.max(self.first_epoch()))
     }
 
-    /// The drive is gone from the cluster.
-    pub(crate) fn forget_told(&mut self, drive: DriveId) {
+    /// Discards the inventory of a removed drive.
+    pub(crate) fn forget_inventory(&mut self, drive: DriveId) {
         let Some(r) = &mut self.recovery else { return };
-        // That it has told is not forgotten: it is not taken for one that nobody knew.
+        // The drive stays in `told`, so that it is not mistaken for a drive that was added after the backup.
         r.parts.remove(&drive);
-        self.mark(Key::Recovery);
+        self.mark_dirty(Key::Recovery);
         self.forget_found(drive);
     }
 
@@ -201,7 +224,7 @@ impl MetaState {
             self.found.keys().filter(|(_, d)| *d == drive).map(|(b, _)| *b).collect();
         for branch in branches {
             self.found.remove(&(branch, drive));
-            self.mark(Key::Found(branch, drive));
+            self.mark_dirty(Key::Found(branch, drive));
         }
     }
 }

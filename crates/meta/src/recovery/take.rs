@@ -1,7 +1,10 @@
-//! Drives tell what they have, and branches thaw.
+//! Receives drive inventories, and unfreezes each branch once it can be reconstructed.
+//!
+//! An inventory arrives in parts, and counts only when all parts from one mount have been applied. This
+//! module also handles the commands that declare a drive lost and that re-add a node.
 
 use super::restore::LINEAGE_MAX;
-use super::settle::{Settled, lineage};
+use super::settle::{Reconstructed, lineage};
 use crate::admin::AdminAnswer;
 use crate::answer::Answer;
 use crate::chunks::Chunks;
@@ -9,11 +12,11 @@ use crate::command::Op;
 use crate::event::EventKind;
 use crate::model::{DownCause, Node, Phase, Snapshot, SnapshotState};
 use crate::name::check_name;
-use crate::nodes::confirm;
+use crate::nodes::confirm_mounts;
 use crate::refusal::{AdminRefusal, Noun};
 use crate::rows::Key;
 use crate::state::MetaState;
-use crate::touch::Touch;
+use crate::touch::Change;
 use proto::control::{MetaAnswer, MetaRefusal};
 use proto::found::FoundBranch;
 use proto::limits::LINEAGE_BITS;
@@ -23,15 +26,16 @@ use std::collections::BTreeSet;
 type Decision = Result<AdminAnswer, AdminRefusal>;
 
 impl MetaState {
-    pub(crate) fn perform_recovery(&mut self, at: u64, op: &Op) -> Answer {
+    pub(crate) fn dispatch_recovery(&mut self, at: u64, op: &Op) -> Answer {
         Answer::Admin(match op {
             Op::Found { node, drive, from, openings, part, parts, branches } => {
                 let part = (*part, *parts);
                 if *from < self.first_epoch() {
-                    // It may obey metads since whose sessions have newer epochs than it was told. It is asked again.
+                    // The drive was fenced with an older lineage, so it may since have accepted sessions from
+                    // the lost metad group. The leader will request its inventory again.
                     return Answer::Node(MetaAnswer::Ok);
                 }
-                return Answer::Node(self.apply_found(at, (*node, *drive), openings, part, branches));
+                return Answer::Node(self.apply_inventory(at, (*node, *drive), openings, part, branches));
             }
             Op::Adopt { branch, name } => self.apply_adopt(at, *branch, name.as_ref()),
             Op::Discard { branch } => self.apply_discard(at, *branch),
@@ -39,11 +43,12 @@ impl MetaState {
             Op::NodeReturn { node, name, zone, address, identity, process } => {
                 self.apply_node_return(at, *node, name, (zone, address), *identity, *process)
             }
-            _ => unreachable!("perform sends only a recovery's commands here"),
+            _ => unreachable!("the caller matched the variant"),
         })
     }
 
-    fn apply_found(
+    /// Applies one part of a drive's inventory.
+    fn apply_inventory(
         &mut self,
         at: u64,
         (node, drive): (NodeId, DriveId),
@@ -57,92 +62,96 @@ impl MetaState {
         };
         let row = &self.drives[&drive];
         if !row.stranger && row.openings.last().is_some_and(|last| !openings.contains(last)) {
-            // It comes late, from a process that is gone.
+            // This is a delayed message from an earlier mount.
             return MetaAnswer::Ok;
         }
         let Some(r) = self.recovery.as_mut().filter(|r| !r.told.contains(&drive)) else {
             return MetaAnswer::Ok;
         };
-        let (of, have) = r.parts.entry(drive).or_insert_with(|| (opening, BTreeSet::new()));
-        let anew = *of != opening;
-        if anew {
-            // Another process tells it from the start.
-            (*of, *have) = (opening, BTreeSet::new());
+        let (mount, received) = r.parts.entry(drive).or_insert_with(|| (opening, BTreeSet::new()));
+        let restarted = *mount != opening;
+        if restarted {
+            // The drive was remounted, and its inventory starts over.
+            (*mount, *received) = (opening, BTreeSet::new());
         }
-        if part >= parts || !have.insert(part) {
+        if part >= parts || !received.insert(part) {
             return MetaAnswer::Ok;
         }
-        let all = have.len() == parts as usize;
+        let all = received.len() == parts as usize;
         if all {
             r.parts.remove(&drive);
             r.told.insert(drive);
             r.gone.remove(&drive);
         }
-        self.mark(Key::Recovery);
-        if anew {
+        self.mark_dirty(Key::Recovery);
+        if restarted {
             self.forget_found(drive);
         }
-        for b in branches {
-            if self.note_found(drive, b) && self.outdo(b) {
-                self.all_tell_again();
+        for reported in branches {
+            if self.note_found(drive, reported) && self.advance_past(reported) {
+                self.reset_inventories();
                 return MetaAnswer::Ok;
             }
         }
         if all {
             let row = self.drives.get_mut(&drive).expect("looked up above");
             if row.openings.is_empty() {
-                // It has been open since before, and asks nobody to confirm it.
-                confirm(row, openings);
+                // The drive was mounted before the restore, so it will not ask for confirmation separately.
+                confirm_mounts(row, openings);
             }
-            self.mark(Key::Drive(drive));
-            self.touch(Touch::Nodes);
-            self.drive_has_told(at, drive);
+            self.mark_dirty(Key::Drive(drive));
+            self.record_change(Change::Nodes);
+            self.on_inventory_complete(at, drive);
         }
         MetaAnswer::Ok
     }
 
-    /// False: nothing is left of it.
-    fn note_found(&mut self, drive: DriveId, b: &FoundBranch) -> bool {
-        let key = (b.branch, drive);
-        // What is being erased already is not found.
-        let pages = self.garbage.range((drive, b.branch, 0)..=(drive, b.branch, u32::MAX));
-        let let_go: BTreeSet<_> = pages.flat_map(|(_, page)| page.iter().copied()).collect();
-        let mut b = b.clone();
-        b.replicas.retain(|r| !let_go.contains(&(r.chunk, r.incarnation)));
-        if b.replicas.is_empty() && !let_go.is_empty() {
+    /// Stores the reported replicas of one branch. Returns false if all of them are already queued for
+    /// deletion.
+    fn note_found(&mut self, drive: DriveId, reported: &FoundBranch) -> bool {
+        let key = (reported.branch, drive);
+        // Replicas that are queued for deletion do not count as found.
+        let pages = self.garbage.range((drive, reported.branch, 0)..=(drive, reported.branch, u32::MAX));
+        let discarded: BTreeSet<_> = pages.flat_map(|(_, page)| page.iter().copied()).collect();
+        let mut reported = reported.clone();
+        reported.replicas.retain(|r| !discarded.contains(&(r.chunk, r.incarnation)));
+        if reported.replicas.is_empty() && !discarded.is_empty() {
             return false;
         }
         match self.found.get_mut(&key) {
-            None => drop(self.found.insert(key, b)),
-            // The next part of it.
+            None => drop(self.found.insert(key, reported)),
+            // A further part of the same branch.
             Some(row) => {
-                row.replicas.extend(b.replicas);
+                row.replicas.extend(reported.replicas);
                 row.replicas.sort_by_key(|r| r.chunk);
                 row.replicas.dedup_by_key(|r| r.chunk);
             }
         }
-        self.mark(Key::Found(key.0, drive));
+        self.mark_dirty(Key::Found(key.0, drive));
         true
     }
 
-    /// The backup may have been restored before: that lineage is used up. And clocks may have been wrong: ids that were given are
-    /// never given again. True if the lineage is another one now.
-    fn outdo(&mut self, b: &FoundBranch) -> bool {
-        let placed = b.replicas.iter().map(|r| r.incarnation.0).max().unwrap_or(0);
+    /// Advances the ID counters and the lineage past everything that a drive reported. Returns whether the
+    /// lineage changed.
+    ///
+    /// The lineage may be used up if the same backup was restored before. The counters may be too low if
+    /// clocks were wrong.
+    fn advance_past(&mut self, reported: &FoundBranch) -> bool {
+        let placed = reported.replicas.iter().map(|r| r.incarnation.0).max().unwrap_or(0);
         let head = &mut self.head;
         if let Some(lost) = self.recovery.as_mut().and_then(|r| r.lost.last_mut())
-            && (b.branch.0 > head.last_branch || placed > head.last_incarnation)
+            && (reported.branch.0 > head.last_branch || placed > head.last_incarnation)
         {
-            head.last_branch = head.last_branch.max(b.branch.0);
+            head.last_branch = head.last_branch.max(reported.branch.0);
             head.last_incarnation = head.last_incarnation.max(placed);
-            lost.branches.1 = lost.branches.1.max(b.branch.0);
+            lost.branches.1 = lost.branches.1.max(reported.branch.0);
             lost.incarnations.1 = lost.incarnations.1.max(placed);
         }
-        if !self.is_withheld(b.branch) {
+        if !self.is_withheld(reported.branch) {
             return false;
         }
-        let list = u8::try_from(b.list.index.0 >> (64 - LINEAGE_BITS)).expect("a few bits");
-        let found = u8::try_from(lineage(b.epoch)).expect("a few bits").max(list);
+        let list = u8::try_from(reported.list.index.0 >> (64 - LINEAGE_BITS)).expect("a few bits");
+        let found = u8::try_from(lineage(reported.epoch)).expect("a few bits").max(list);
         let before = self.head.lineage;
         if found >= before {
             self.head.lineage = (found + 1).min(LINEAGE_MAX);
@@ -150,80 +159,81 @@ impl MetaState {
         self.head.lineage != before
     }
 
-    /// Everything that may have waited for it is looked at.
-    fn drive_has_told(&mut self, at: u64, drive: DriveId) {
+    /// Re-examines every branch that may have been waiting for this drive.
+    fn on_inventory_complete(&mut self, at: u64, drive: DriveId) {
         let found = self.found.keys().filter(|(_, d)| *d == drive).map(|(b, _)| *b);
         let used = self.index.uses.get(&drive).into_iter().flat_map(|u| u.keys().copied());
         let mut branches: BTreeSet<BranchId> = found.chain(used).collect();
         if self.untold().is_empty() {
-            // Some waited for whoever might have known more.
+            // Some branches wait for all drives, not only for their own.
             branches.extend(self.frozen.keys().chain(self.found.keys().map(|(b, _)| b)));
         }
         for branch in branches {
             if self.is_frozen(branch) {
-                self.thaw(at, branch);
+                self.try_unfreeze(at, branch);
             } else if self.branches.contains_key(&branch) {
-                self.forget_named(branch);
+                self.drop_found_members(branch);
             } else {
-                self.adopt_by_itself(at, branch);
+                self.auto_adopt(at, branch);
             }
         }
     }
 
-    /// A drive that had not told is gone.
-    pub(crate) fn look_again(&mut self, at: u64) {
+    /// Tries to unfreeze all branches after a drive was removed, in case it was the last one awaited.
+    pub(crate) fn retry_unfreeze(&mut self, at: u64) {
         if self.untold().is_empty() {
             let frozen: Vec<BranchId> = self.frozen.keys().copied().collect();
-            frozen.into_iter().for_each(|b| self.thaw(at, b));
+            frozen.into_iter().for_each(|b| self.try_unfreeze(at, b));
         }
     }
 
-    pub(super) fn thaw(&mut self, at: u64, branch: BranchId) {
-        if self.is_named(branch) && self.has_lost_its_name(branch) {
+    pub(super) fn try_unfreeze(&mut self, at: u64, branch: BranchId) {
+        if self.is_named(branch) && self.was_replaced_by_rollback(branch) {
             return;
         }
-        if let Ok(settled) = self.settle(branch) {
-            self.take_up(at, branch, settled);
+        if let Ok(reconstructed) = self.reconstruct(branch) {
+            self.install(at, branch, reconstructed);
             let name = self.branch_name(branch);
-            self.log(at, EventKind::Thawed { name });
-            self.reap(branch);
+            self.log_event(at, EventKind::Thawed { name });
+            self.erase_if_unreferenced(branch);
         }
     }
 
-    /// The branch's row is there; from here on it is what it was found to be.
-    pub(super) fn take_up(&mut self, at: u64, branch: BranchId, s: Settled) {
+    /// Replaces the state of an existing branch with its reconstruction, and unfreezes it.
+    pub(super) fn install(&mut self, at: u64, branch: BranchId, found: Reconstructed) {
         let old = self.chunks.remove(&branch).expect("every branch has chunks");
         for (_, c) in old.iter() {
-            self.index.discount(branch, &c);
+            self.index.remove_replicas(branch, &c);
         }
-        self.index.count_all(branch, s.chunks.iter());
+        self.index.add_all_replicas(branch, found.chunks.iter());
         let mut chunks = Chunks::new(self.branches[&branch].class.copies);
-        for page in chunks.append(&s.chunks) {
-            self.mark(Key::Chunks(branch, page));
+        for page in chunks.append(&found.chunks) {
+            self.mark_dirty(Key::Chunks(branch, page));
         }
         self.chunks.insert(branch, chunks);
-        let epoch = self.epoch_above(s.epoch.max(self.branches[&branch].epoch));
-        let row = self.branches.get_mut(&branch).expect("the caller made it, or looked it up");
-        if s.epoch > row.epoch {
-            // Who had it between the backup and the end is not known: whoever held the last epoch may go on, and nobody else.
-            row.guests = [Some((s.holder, s.epoch)), Some((NodeId(0), s.epoch))];
+        let epoch = self.epoch_above(found.epoch.max(self.branches[&branch].epoch));
+        let row = self.branches.get_mut(&branch).expect("the caller created or looked up the branch");
+        if found.epoch > row.epoch {
+            // The guests between the backup and the last epoch are unknown, so only the holder of the last
+            // epoch may resume.
+            row.guests = [Some((found.holder, found.epoch)), Some((NodeId(0), found.epoch))];
         }
-        let unmade = s.chunks.iter().any(|c| c.number == ConfigNumber(0));
-        let phase = if unmade { row.phase } else { Phase::Ready };
-        (row.epoch, row.geometry, row.phase, row.clean) = (epoch, s.geometry, phase, false);
-        row.generation = row.generation.max(s.generation);
-        row.unsealed = row.unsealed.max(s.list.open);
+        let uncreated = found.chunks.iter().any(|c| c.number == ConfigNumber(0));
+        let phase = if uncreated { row.phase } else { Phase::Ready };
+        (row.epoch, row.geometry, row.phase, row.clean) = (epoch, found.geometry, phase, false);
+        row.generation = row.generation.max(found.generation);
+        row.unsealed = row.unsealed.max(found.list.open);
         self.frozen.remove(&branch);
-        self.mark(Key::Frozen(branch));
-        self.mark(Key::Branch(branch));
-        self.take_up_views(at, branch, &s);
-        self.forget_named(branch);
-        self.judge_branch(at, branch);
+        self.mark_dirty(Key::Frozen(branch));
+        self.mark_dirty(Key::Branch(branch));
+        self.install_snapshots(at, branch, &found);
+        self.drop_found_members(branch);
+        self.update_branch_health(at, branch);
         self.note_unclosed(branch);
-        if s.list.index.0 > 0 || !self.kept(branch).is_empty() {
-            self.owe(branch);
+        if found.list.index.0 > 0 || !self.kept(branch).is_empty() {
+            self.queue_retention_lists(branch);
         }
-        self.changed_views(branch);
+        self.views_changed(branch);
     }
 
     pub(super) fn note_unclosed(&mut self, branch: BranchId) {
@@ -235,28 +245,35 @@ impl MetaState {
         }
     }
 
+    /// Returns an epoch that fences every session up to and including `found`.
     fn epoch_above(&self, found: Epoch) -> Epoch {
         let fresh = self.first_epoch();
-        // Lineages are used up: then it is far above at least.
+        // If the lineages are exhausted, leave a large gap instead.
         if fresh > found { fresh } else { Epoch(found.0.saturating_add(1 << 16)) }
     }
 
-    /// Snapshots that were made, or deleted, since the backup. Of those made the names are lost.
-    fn take_up_views(&mut self, at: u64, branch: BranchId, s: &Settled) {
+    /// Applies the snapshot creations and deletions since the backup, according to the newest retention list.
+    /// New snapshots get generated names, because drives do not store snapshot names.
+    fn install_snapshots(&mut self, at: u64, branch: BranchId, found: &Reconstructed) {
         let known = self.recovery.as_ref().map_or(proto::ListIndex(0), |r| r.known_of(branch));
-        if s.list.index <= known {
+        if found.list.index <= known {
             return;
         }
-        let all = (branch, Generation(0))..(branch, s.list.head);
-        let deleted: Vec<Generation> =
-            self.snapshots.range(all).map(|((_, g), _)| *g).filter(|g| !s.list.kept.contains(*g)).collect();
+        let all = (branch, Generation(0))..(branch, found.list.head);
+        let deleted: Vec<Generation> = self
+            .snapshots
+            .range(all)
+            .map(|((_, g), _)| *g)
+            .filter(|g| !found.list.kept.contains(*g))
+            .collect();
         for generation in deleted {
             self.remove_snapshot(branch, generation);
         }
         let (volume, open) = (self.branches[&branch].volume, self.branches[&branch].unsealed);
-        let there = self.kept(branch);
-        let made: Vec<Generation> = s.list.kept.iter().filter(|g| *g < open && !there.contains(*g)).collect();
-        for generation in made {
+        let retained = self.kept(branch);
+        let created: Vec<Generation> =
+            found.list.kept.iter().filter(|g| *g < open && !retained.contains(*g)).collect();
+        for generation in created {
             let key = (branch, generation);
             let name = self.free_snapshot_name(volume, key);
             let id = u128::from(at) << 80 | u128::from(branch.0) << 32 | u128::from(generation.0);
@@ -264,7 +281,7 @@ impl MetaState {
                 volume,
                 name: name.clone(),
                 id,
-                size: s.view_size,
+                size: found.view_size,
                 state: SnapshotState::Sealed,
                 group: None,
                 labels: std::collections::BTreeMap::new(),
@@ -276,12 +293,12 @@ impl MetaState {
             };
             self.snapshots.insert(key, snapshot);
             self.index.snapshots.insert((volume, name), key);
-            self.mark(Key::Snapshot(branch, generation));
+            self.mark_dirty(Key::Snapshot(branch, generation));
         }
     }
 
-    /// Of what was found only that stays which no configuration names.
-    fn forget_named(&mut self, branch: BranchId) {
+    /// Drops the found replicas that are now members of a configuration. The remainder are leftovers.
+    fn drop_found_members(&mut self, branch: BranchId) {
         let drives: Vec<DriveId> = self.found_of(branch).map(|(d, _)| d).collect();
         let mut changed = Vec::new();
         let chunks = &self.chunks[&branch];
@@ -300,30 +317,31 @@ impl MetaState {
             }
             changed.push(Key::Found(branch, drive));
         }
-        changed.into_iter().for_each(|key| self.mark(key));
+        changed.into_iter().for_each(|key| self.mark_dirty(key));
     }
 
-    /// Nobody waits for it any more.
+    /// Declares a drive permanently lost, and retries the branches that waited for it.
     fn apply_drive_lost(&mut self, at: u64, drive: DriveId) -> Decision {
         let named = |b: &FoundBranch| b.replicas.iter().any(|r| r.configuration.member(drive).is_some());
         let known = self.drives.contains_key(&drive) || self.found.values().any(named);
         let Some(r) = self.recovery.as_mut().filter(|_| known) else {
             return Err(AdminRefusal::NotFound { noun: Noun::Drive, name: drive.to_string() });
         };
-        // It may have told already, and not what it ought to have: one that was rolled back is such.
+        // This is allowed even if the drive has reported: a rolled-back drive reports without the expected
+        // replicas.
         if !r.gone.insert(drive) {
             return Ok(AdminAnswer::Done);
         }
-        self.mark(Key::Recovery);
-        self.log(at, EventKind::DriveLost { drive });
+        self.mark_dirty(Key::Recovery);
+        self.log_event(at, EventKind::DriveLost { drive });
         let frozen: Vec<BranchId> = self.frozen.keys().copied().collect();
-        frozen.into_iter().for_each(|b| self.thaw(at, b));
+        frozen.into_iter().for_each(|b| self.try_unfreeze(at, b));
         let unknown: BTreeSet<BranchId> = self.found.keys().map(|(b, _)| *b).collect();
-        unknown.into_iter().for_each(|b| self.adopt_by_itself(at, b));
+        unknown.into_iter().for_each(|b| self.auto_adopt(at, b));
         Ok(AdminAnswer::Done)
     }
 
-    /// A node that was added since the backup, under the id that its drives know.
+    /// Re-adds a node that joined after the backup, under the ID that its drives record.
     fn apply_node_return(
         &mut self,
         at: u64,
@@ -356,9 +374,9 @@ impl MetaState {
         };
         self.nodes.insert(id, node);
         self.index.node_names.insert(name.clone(), id);
-        self.mark(Key::Node(id));
-        self.touch(Touch::Nodes);
-        self.log(at, EventKind::NodeAdded { node: id, name });
+        self.mark_dirty(Key::Node(id));
+        self.record_change(Change::Nodes);
+        self.log_event(at, EventKind::NodeAdded { node: id, name });
         Ok(AdminAnswer::NodeAdded { node: id, cluster })
     }
 }

@@ -1,68 +1,73 @@
-//! What an operator is told of frozen volumes, and of what was found.
+//! Describes frozen volumes and found branches for administrators.
 
-use super::Wait;
+use super::Blocker;
 use crate::state::MetaState;
 use crate::view::FoundView;
 use proto::{BranchId, DriveId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Drives named at most.
-const NAMED: usize = 4;
+/// The maximum number of drives listed in a message.
+const NAMES_SHOWN_MAX: usize = 4;
 
 impl MetaState {
-    /// What a frozen branch waits for, in words.
+    /// Describes why a frozen branch cannot be unfrozen yet. The text is empty if nothing blocks it.
     #[must_use]
     pub fn why_frozen(&self, branch: BranchId) -> String {
-        self.waits(branch).map_or_else(String::new, |w| self.in_words(&w))
+        self.blocker(branch).map_or_else(String::new, |w| self.describe_blocker(&w))
     }
 
-    pub(super) fn in_words(&self, wait: &Wait) -> String {
+    pub(super) fn describe_blocker(&self, wait: &Blocker) -> String {
         match wait {
-            Wait::Drives(drives) => {
+            Blocker::Drives(drives) => {
                 let one = |d: &DriveId| match self.drives.get(d) {
                     Some(row) => format!("{d} on {}", self.node_name(row.node)),
                     None => format!("{d}, whose node has not come"),
                 };
-                let named: Vec<String> = drives.iter().take(NAMED).map(one).collect();
-                let more = drives.len().saturating_sub(NAMED);
+                let named: Vec<String> = drives.iter().take(NAMES_SHOWN_MAX).map(one).collect();
+                let more = drives.len().saturating_sub(NAMES_SHOWN_MAX);
                 let more = if more > 0 { format!(" and {more} more") } else { String::new() };
                 format!("drive {}{more} may know more of it, and has not told", named.join(", "))
             }
-            Wait::Missing => {
+            Blocker::Missing => {
                 "drives that had it have let it go: it was deleted, or others have it that are not there"
                     .to_owned()
             }
-            Wait::Past => {
+            Blocker::RolledBack => {
                 "its volume went back to a snapshot since: what it is now is listed by `cluster orphans`"
                     .to_owned()
             }
         }
     }
 
-    /// How many found replicas lie on each drive.
+    /// Returns the number of found replicas on each drive.
     pub(crate) fn found_by_drive(&self) -> BTreeMap<DriveId, u32> {
-        let mut sums = BTreeMap::new();
+        let mut counts = BTreeMap::new();
         for ((_, drive), f) in &self.found {
-            *sums.entry(*drive).or_default() += u32::try_from(f.replicas.len()).unwrap_or(u32::MAX);
+            *counts.entry(*drive).or_default() += u32::try_from(f.replicas.len()).unwrap_or(u32::MAX);
         }
-        sums
+        counts
     }
 
-    /// Branches that are not known, and what is left over of those that are. (Frozen ones are shown as volumes.)
+    /// Lists the found branches, and the leftover replicas of known branches. Frozen branches are omitted
+    /// because they are shown as volumes.
     pub(crate) fn found_views(&self) -> Vec<FoundView> {
         let all: BTreeSet<BranchId> = self.found.keys().map(|(b, _)| *b).collect();
         let view = |branch: BranchId| {
             let rows: Vec<_> = self.found_of(branch).map(|(_, f)| f).collect();
-            let newest = rows.iter().max_by_key(|f| f.epoch).expect("a row names it");
+            let newest = rows.iter().max_by_key(|f| f.epoch).expect("the branch was taken from a found row");
             let known = self.branches.contains_key(&branch);
-            let waits = match self.waits(branch) {
-                _ if known => "left over: the volume has newer replicas".to_owned(),
-                _ if self.has_lost_its_name(branch) => {
-                    "a volume's past, kept for snapshots: it comes with what the volume is now".to_owned()
+            let waits = match self.blocker(branch) {
+                _ if known => "leftover replicas; the volume has newer ones".to_owned(),
+                _ if self.was_replaced_by_rollback(branch) => {
+                    "pre-rollback branch that holds snapshots; adopted together with the current branch"
+                        .to_owned()
                 }
-                Some(wait) => self.in_words(&wait),
-                None => self.unseen_parent(branch).map_or_else(String::new, |parent| {
-                    format!("no drive has told of its parent {parent}: start all nodes. If it was flattened, `cluster adopt {branch}`")
+                Some(wait) => self.describe_blocker(&wait),
+                None => self.unreported_ancestor(branch).map_or_else(String::new, |parent| {
+                    format!(
+                        "no drive has reported its parent {parent}: start all nodes, or run `cluster \
+                     adopt {branch}` if the volume was flattened"
+                    )
                 }),
             };
             FoundView {
