@@ -1,69 +1,44 @@
-//! Who owns what: nodes, drives, volumes, branches, chunk configurations, sessions.
+//! Cluster metadata: nodes, drives, volumes, snapshots, replica placement and sessions.
 //!
-//! Two machines. [`MetaState`] is the replicated state: `apply` is a function of the log and nothing
-//! else. [`Service`] runs on every metad and acts on the leader: who is alive, what each node must be
-//! told, and the planner, which proposes what is missing. The edge (`metad`, or the simulator) puts
-//! commands into the log and carries messages; it decides nothing.
+//! The crate has two deterministic state machines and performs no I/O. The I/O layer (`metad`, or the simulator)
+//! runs Raft, stores rows and carries messages, but makes no decisions.
 //!
-//! Invariants of the state: no configuration with a number is without an in-sync member; numbers, epochs
-//! and incarnations only rise; rows handed out as changes rebuild the very same state.
+//! - [`MetaState`] is the replicated state. It is a function of the Raft log and nothing else.
+//! - [`Service`] is active on the Raft leader. It handles requests, detects failures, plans repairs and notifies
+//!   nodes. It reads the state, and changes it only by proposing commands.
+//!
+//! ```text
+//! request or heartbeat -> Service -> Command -> Raft log -> MetaState::apply -> changed rows
+//!                            ^                                    |
+//!                            +------------- response -------------+
+//! ```
+//!
+//! Guest I/O never passes through this crate. It decides which session may write a volume, and which replicas are
+//! in-sync; see `docs/internals/consistency.md#the-invariant`.
+//!
+//! # Where to start reading
+//!
+//! 1. [`model`] defines the rows of the state, and [`command`] everything that can change them.
+//! 2. [`state`] applies the commands. The handlers are in `state/apply/`, and `session.rs` has the rules on which
+//!    consistency depends.
+//! 3. [`service`] is the entry point of `leader/`.
+//!
+//! # Invariants
+//!
+//! - Every chunk that has been created has at least one in-sync member.
+//! - Configuration numbers, epochs and incarnations never decrease.
+//! - The row changes that [`MetaState::apply`] returns are enough to rebuild an identical state.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
-pub mod admin;
-pub mod answer;
-mod balance;
+mod api;
 pub mod bugs;
-pub mod chunks;
-mod clocks;
-mod clone;
-pub mod command;
-mod dedup;
-pub mod event;
-mod fork;
-mod forking;
-mod garbage;
-mod health;
-mod index;
-mod job;
-mod keep;
-mod liveness;
-mod migration;
-pub mod model;
-mod moves;
-pub mod name;
-mod nodes;
-pub mod placement;
-mod planned;
-mod planner;
-pub mod policy;
-mod progress;
-pub mod recovery;
-pub mod refusal;
-mod report;
-mod requests;
-mod resyncs;
-mod room;
-mod rot;
-pub mod rows;
-mod runs;
-mod seal;
-mod seals;
-pub mod service;
-mod session;
-pub mod settings;
-mod shrink;
-mod snapshot;
-mod space;
+mod leader;
 pub mod state;
-mod steady;
-mod stop;
-mod survey;
-mod touch;
-mod trash;
-pub mod view;
-mod volume;
-mod watch;
+
+pub use api::{admin, answer, command, refusal, validate, validate as name, view};
+pub use leader::{planner::placement, service};
+pub use state::{apply::policy, chunks, event, model, recovery, rows, settings};
 
 pub use admin::{AdminAnswer, AdminRequest};
 pub use answer::{Answer, Outcome};

@@ -1,0 +1,506 @@
+//! The commands that are replicated through the Raft log.
+//!
+//! A command is encoded as one format version byte followed by postcard. A metad that cannot decode a command
+//! must stop, because skipping it would make its state diverge. Applying a command is deterministic: the
+//! proposer supplies the time and all random values.
+//!
+//! New [`Op`] variants go at the end of the enum and increase [`COMMAND_FORMAT`]. Each command is written in
+//! the oldest format that supports it, which allows rolling upgrades of metad.
+
+use crate::state::model::{Class, DownCause, Fill, PolicyId, Quota};
+use crate::state::settings::Setting;
+use proto::control::{ChunkChange, HeldReplica, Rot, SessionKind, VolumeRef};
+use proto::found::FoundBranch;
+use proto::{
+    BranchId, ChunkIndex, ClusterId, ConfigNumber, DriveId, Epoch, Generation, Geometry, JobId, ListIndex,
+    NodeId, OpenId, ProcessNumber, RequestId, VolumeId,
+};
+use schedule::{Retention, Schedule};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The newest command format that this build can decode.
+pub const COMMAND_FORMAT: u8 = 19;
+
+/// One entry of the Raft log.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Command {
+    /// The proposer's wall clock in Unix milliseconds. It is used for timestamps and expiry, never for
+    /// consistency.
+    pub at_ms: u64,
+    /// The client's request ID. If it is set, the response is cached and returned again for duplicates.
+    pub request: Option<RequestId>,
+    /// The operation to apply.
+    pub op: Op,
+}
+
+/// The placement of new chunks: each chunk refers to a group of drives.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Plan {
+    /// The groups of drives. Within a group, the preferred node's drive comes first.
+    pub groups: Vec<Vec<DriveId>>,
+    /// For each new chunk, an index into `groups`.
+    pub chunks: Vec<u16>,
+}
+
+/// New drives for a chunk whose replica records could not all be created.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Replacement {
+    /// The chunk to relocate.
+    pub chunk: ChunkIndex,
+    /// The complete new set of drives, including those that did not fail.
+    pub drives: Vec<DriveId>,
+}
+
+/// A request to add one replica to a chunk. The replica starts out stale.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PlaceItem {
+    /// The chunk that gets the replica.
+    pub chunk: ChunkIndex,
+    /// The configuration number that the planner saw. The item is ignored if it has changed.
+    pub from: ConfigNumber,
+    /// The drive for the new replica.
+    pub drive: DriveId,
+    /// The member being replaced. It becomes `Leaving` if it is in-sync.
+    pub replaces: Option<DriveId>,
+}
+
+/// A request to remove a surplus replica from a chunk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PruneItem {
+    /// The chunk that loses the replica.
+    pub chunk: ChunkIndex,
+    /// The configuration number that the planner saw. The item is ignored if it has changed.
+    pub from: ConfigNumber,
+    /// The drive of the replica to remove.
+    pub drive: DriveId,
+}
+
+/// One snapshot to create.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SnapshotItem {
+    /// The volume to snapshot.
+    pub volume: VolumeId,
+    /// The volume's branch as the proposer saw it. The command is refused if it has changed.
+    pub branch: BranchId,
+    /// The snapshot's name, without the `volume@` prefix.
+    pub name: String,
+    /// The snapshot's globally unique ID.
+    pub id: u128,
+}
+
+/// An operation on the replicated state.
+///
+/// A command may be applied late or twice. Most operations therefore carry the state that their proposer saw
+/// (an epoch, a branch, a name, a change counter) and have no effect if it has changed. Sizes are in bytes. A
+/// `force` field holds the administrator's reason, which is recorded in the event log.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
+pub enum Op {
+    // The cluster.
+    /// Initializes the cluster.
+    ClusterInit {
+        cluster: ClusterId,
+        name: String,
+        /// The secret that nodes present to join.
+        token: String,
+    },
+    /// Changes one cluster setting.
+    SettingSet { setting: Setting },
+
+    // Nodes. `seen` is the node's or drive's `changes` counter as the proposer saw it.
+    /// Adds a node, or updates the address and zone of the node with the same name and identity.
+    NodeAdd {
+        name: String,
+        zone: String,
+        /// Data network address, as `host:port`.
+        address: String,
+        /// Random ID from the node's state directory. It makes a repeated join idempotent.
+        identity: u128,
+        /// The join token. `None` if an administrator adds the node.
+        token: Option<String>,
+    },
+    /// Starts or stops moving all replicas off a node.
+    NodeDrain { node: NodeId, drain: bool },
+    /// Removes a node that is down and has no replicas or sessions.
+    NodeRemove { node: NodeId },
+    /// Marks a node down.
+    NodeDown { node: NodeId, seen: u64, cause: DownCause },
+    /// Marks a node up, or records that blockd has restarted on it.
+    NodeUp { node: NodeId, seen: u64, process: ProcessNumber },
+
+    // Drives.
+    /// Adds a drive to a node.
+    DriveAdd { node: NodeId, drive: DriveId, capacity: u64, path: String },
+    /// Confirms a mount of a drive, or detects that the drive was rolled back.
+    DriveOpened {
+        node: NodeId,
+        drive: DriveId,
+        /// The drive's mount history, newest last.
+        openings: Vec<OpenId>,
+        capacity: u64,
+        path: String,
+        /// Replicas on the drive that the leader found in no configuration. They are checked again on apply.
+        orphans: Vec<HeldReplica>,
+        /// The number of replicas on the drive that this cluster never placed.
+        unknown: u32,
+    },
+    /// Marks a drive down.
+    DriveDown { drive: DriveId, seen: u64 },
+    /// Marks a drive up.
+    DriveUp { drive: DriveId, seen: u64 },
+    /// Starts or stops moving all replicas off a drive.
+    DriveRetire { drive: DriveId, retire: bool },
+    /// Removes an empty drive.
+    DriveRemove { drive: DriveId },
+
+    // Volumes.
+    /// Creates a volume, and opens the maintenance session that creates its replica records.
+    VolumeCreate { name: String, geometry: Geometry, class: Class, plan: Plan },
+    /// Deletes a volume immediately, bypassing the trash.
+    VolumeDelete {
+        volume: VolumeId,
+        /// Delete the volume even if a guest is attached.
+        force: Option<String>,
+        /// Also delete its snapshots. Protected snapshots still prevent the deletion.
+        with_snapshots: bool,
+    },
+    /// Renames a volume.
+    VolumeRename { volume: VolumeId, from: String, to: String },
+    /// Grows a volume. `plan` places the added chunks.
+    VolumeResize { volume: VolumeId, from: u64, to: u64, plan: Plan },
+    /// Changes the replication settings of a volume that has no guest.
+    VolumeClass { volume: VolumeId, class: Class },
+
+    // Sessions.
+    /// Opens a session with a new epoch, which fences the previous session.
+    Attach {
+        volume: VolumeRef,
+        node: NodeId,
+        process: ProcessNumber,
+        kind: SessionKind,
+        force: bool,
+        /// According to the heartbeats, no node reaches the current holder over the data network.
+        holder_unheard: bool,
+        /// For a guest that resumes after losing its session, the last epoch that it held.
+        after: Option<Epoch>,
+    },
+    /// Closes a session. `clean` means that all writes were drained and flushed.
+    Detach { branch: BranchId, epoch: Epoch, clean: bool },
+    /// Ends a session that its live node does not report: it was never started, or has disappeared.
+    Release { branch: BranchId, epoch: Epoch },
+    /// Applies a session's changes to the states of chunk members.
+    Propose { branch: BranchId, epoch: Epoch, changes: Vec<ChunkChange> },
+    /// Reports that a session has created the records of a placement on all drives except `failed`.
+    Created {
+        branch: BranchId,
+        epoch: Epoch,
+        placement: u32,
+        failed: Vec<DriveId>,
+        replacements: Vec<Replacement>,
+    },
+
+    // Planner commands.
+    /// Assigns a node to run the branch's maintenance session, or clears the assignment.
+    Appoint {
+        branch: BranchId,
+        /// The epoch that the planner saw.
+        epoch: Epoch,
+        node: Option<NodeId>,
+    },
+    /// Adds replicas to chunks.
+    Place { branch: BranchId, epoch: Epoch, items: Vec<PlaceItem> },
+    /// Removes surplus replicas from chunks.
+    Prune { branch: BranchId, epoch: Epoch, items: Vec<PruneItem> },
+    /// Reports that a drive has erased these garbage replicas.
+    Deleted { drive: DriveId, replicas: Vec<HeldReplica> },
+
+    // Format 2.
+    /// Registers a blockd process of an existing node, and updates the node's address.
+    NodeRegister {
+        node: NodeId,
+        /// Empty to leave the zone unchanged.
+        zone: String,
+        address: String,
+        /// Random ID from the state directory. A different ID means a different machine.
+        identity: u128,
+        process: ProcessNumber,
+    },
+
+    // Format 3: snapshots. A command identifies a snapshot by (branch, generation), which is never reused,
+    // and by the name that the proposer saw.
+    /// Starts sealing snapshots. Several items form a group, which is sealed atomically.
+    SnapshotCreate { items: Vec<SnapshotItem>, labels: BTreeMap<String, String>, protect_until_ms: u64 },
+    /// Reports that the session has drained and flushed the generation.
+    Sealed { branch: BranchId, epoch: Epoch, generation: Generation },
+    /// Aborts a seal that timed out, together with the rest of its group.
+    SealCancel { branch: BranchId, generation: Generation },
+    /// Deletes a snapshot that is not protected and has no clones.
+    SnapshotDelete { branch: BranchId, generation: Generation, name: String },
+    /// Renames a snapshot.
+    SnapshotRename { branch: BranchId, generation: Generation, from: String, to: String },
+    /// Sets the time until which a snapshot cannot be deleted.
+    SnapshotProtect {
+        branch: BranchId,
+        generation: Generation,
+        name: String,
+        /// Unix milliseconds. 0 removes the protection.
+        until_ms: u64,
+        /// Allows shortening a protection that is in force.
+        force: Option<String>,
+    },
+    /// Sets and removes labels of a snapshot.
+    SnapshotLabel {
+        branch: BranchId,
+        generation: Generation,
+        name: String,
+        set: BTreeMap<String, String>,
+        remove: BTreeSet<String>,
+    },
+    /// Reports that a drive has durably stored the branch's retention list with this index.
+    Kept { drive: DriveId, branch: BranchId, index: ListIndex },
+
+    // Format 4: clones.
+    /// Takes the snapshot that a clone or rollback needs first. Without a name, the snapshot is hidden.
+    ForkPoint {
+        volume: VolumeId,
+        branch: BranchId,
+        /// The head generation that the proposer saw. It prevents a delayed duplicate from taking a second
+        /// snapshot.
+        generation: Generation,
+        id: u128,
+        name: Option<String>,
+    },
+    /// Removes a hidden snapshot that no clone was created from.
+    ForkPointDrop { branch: BranchId, generation: Generation },
+    /// Creates a volume that reads its unwritten blocks from the snapshot `(branch, generation)`.
+    CloneCreate {
+        branch: BranchId,
+        generation: Generation,
+        name: String,
+        size: u64,
+        class: Class,
+        plan: Plan,
+    },
+    /// Points the volume at a new branch that is a clone of its snapshot `(branch, generation)`. The old
+    /// branch remains as long as it holds snapshots.
+    Rollback {
+        volume: VolumeId,
+        /// The volume's branch as the proposer saw it.
+        seen: BranchId,
+        branch: BranchId,
+        generation: Generation,
+        plan: Plan,
+        /// The safety snapshot of the current branch. The rollback is refused if a session was opened after
+        /// that snapshot, because the snapshot could then lack writes.
+        safety: Option<Generation>,
+    },
+
+    // Format 5: jobs.
+    /// Starts a job that makes a clone independent of its parent.
+    Flatten {
+        volume: VolumeId,
+        /// The volume's branch as the proposer saw it.
+        branch: BranchId,
+    },
+    /// Cancels a running job.
+    JobCancel { job: JobId },
+    /// Completes a flatten job: the session has verified that no retained view needs the parent.
+    Cut { branch: BranchId, epoch: Epoch, job: JobId },
+
+    // Format 6: the trash.
+    /// Moves a volume to the trash.
+    VolumeTrash {
+        volume: VolumeId,
+        /// Delete the volume even if a guest is attached.
+        force: Option<String>,
+        with_snapshots: bool,
+        /// Allow clones to exist. The volume stays in the trash until they are gone.
+        despite_clones: bool,
+    },
+    /// Restores a volume from the trash under the given name.
+    VolumeRestore { volume: VolumeId, name: String },
+    /// Erases a volume from the trash. `early` allows that before its retention has expired.
+    VolumePurge { volume: VolumeId, early: bool },
+
+    // Format 7: policies.
+    /// Creates a snapshot policy.
+    PolicyCreate {
+        name: String,
+        schedules: Vec<Schedule>,
+        jitter_ms: u64,
+        retention: Retention,
+        /// The number of snapshots per volume retained in the steady state, computed by the proposer.
+        keeps: u64,
+    },
+    /// Deletes a policy that is attached to no live volume.
+    PolicyDelete { policy: PolicyId },
+    /// Attaches a policy to a volume.
+    PolicyAttach { policy: PolicyId, volume: VolumeId },
+    /// Detaches a policy from a volume. Its snapshots remain.
+    PolicyDetach { policy: PolicyId, volume: VolumeId },
+    /// Sets or removes the snapshot quota of a volume.
+    QuotaSet { volume: VolumeId, quota: Option<Quota> },
+    /// Takes a policy's snapshot for a slot. Refused unless the slot is later than the last one run.
+    PolicyRun { policy: PolicyId, item: SnapshotItem, slot_ms: u64 },
+
+    // Format 9: shrinking.
+    /// Starts a job that shrinks a volume.
+    VolumeShrink {
+        volume: VolumeId,
+        /// The volume's branch as the proposer saw it.
+        branch: BranchId,
+        from: u64,
+        to: u64,
+        discard: bool,
+    },
+    /// Completes a shrink job. If `written` is set, the session found data beyond the new size, up to that
+    /// offset, and the job fails.
+    Shrunk { branch: BranchId, epoch: Epoch, job: JobId, written: Option<u64> },
+
+    // Format 10.
+    /// Reports that the session opens although unflushed writes may have been lost.
+    Lost { branch: BranchId, epoch: Epoch },
+
+    // Format 11.
+    /// Records that a drive's usage level has changed.
+    DriveFill { drive: DriveId, seen: u64, fill: Option<Fill>, percent: u8 },
+    /// Starts a job that balances replicas across the drives.
+    Balance,
+    /// Completes a drain or balance job: the planner has nothing left to move.
+    Moved { job: JobId },
+    /// Records bad blocks in the event log.
+    Rot { branch: BranchId, rot: Rot },
+    // Recovery after a metadata restore.
+    /// Delivers part `part` of `parts` of a drive's inventory. Ignored if `from` predates the current
+    /// lineage.
+    Found {
+        node: NodeId,
+        drive: DriveId,
+        from: Epoch,
+        openings: Vec<OpenId>,
+        part: u32,
+        parts: u32,
+        branches: Vec<FoundBranch>,
+    },
+    /// Turns a found branch into a volume. Without a name, the name recorded on the drives is used.
+    Adopt { branch: BranchId, name: Option<String> },
+    /// Erases the found replicas of a branch.
+    Discard { branch: BranchId },
+    /// Declares that a drive will never report its inventory, so recovery stops waiting for it.
+    DriveLost { drive: DriveId },
+    /// Re-adds a node that joined after the backup was taken, under its original ID.
+    NodeReturn {
+        node: NodeId,
+        name: String,
+        zone: String,
+        address: String,
+        identity: u128,
+        process: ProcessNumber,
+    },
+
+    // Format 12.
+    /// Allows the next sessions of these branches of a volume to open even if unflushed writes were lost in a
+    /// power failure.
+    LossAccept { volume: VolumeId, reason: String, branches: Vec<BranchId> },
+    /// Withdraws an accepted loss once a session is serving, so that it does not apply to later sessions.
+    LossOver { branch: BranchId, epoch: Epoch },
+    /// Reports that everything up to this generation is drained and flushed, after its seal was aborted.
+    Settled { branch: BranchId, epoch: Epoch, generation: Generation },
+
+    // Format 16: live migration.
+    /// Permits node `to` to open a volume that is attached elsewhere, or revokes the permit if `to` is
+    /// `None`. With `force`, the node takes the volume over.
+    Migrate { volume: VolumeId, to: Option<NodeId>, force: Option<String> },
+    /// Detaches a session cleanly and reserves the volume for node `to`.
+    HandOver { branch: BranchId, epoch: Epoch, to: NodeId },
+}
+
+impl Op {
+    /// Returns the oldest command format that supports this operation with its current meaning.
+    fn format(&self) -> u8 {
+        match self {
+            Op::Flatten { .. } | Op::JobCancel { .. } | Op::Cut { .. } => 5,
+            Op::NodeRegister { .. } => 2,
+            // These gained a field in the given format.
+            Op::VolumeDelete { .. } => 3,
+            Op::DriveOpened { .. } => 7,
+            Op::SnapshotCreate { .. }
+            | Op::Sealed { .. }
+            | Op::SealCancel { .. }
+            | Op::SnapshotDelete { .. }
+            | Op::SnapshotRename { .. }
+            | Op::SnapshotProtect { .. }
+            | Op::SnapshotLabel { .. }
+            | Op::Kept { .. } => 3,
+            Op::ForkPoint { .. } | Op::ForkPointDrop { .. } => 4,
+            Op::VolumeTrash { .. } | Op::VolumeRestore { .. } | Op::VolumePurge { .. } => 6,
+            Op::PolicyCreate { .. }
+            | Op::PolicyDelete { .. }
+            | Op::PolicyAttach { .. }
+            | Op::PolicyDetach { .. }
+            | Op::QuotaSet { .. }
+            | Op::PolicyRun { .. } => 7,
+            Op::VolumeShrink { .. } | Op::Shrunk { .. } => 9,
+            Op::Lost { .. } => 10,
+            Op::SettingSet { setting: Setting::WarnPercent(_) | Setting::CriticalPercent(_) }
+            | Op::DriveFill { .. }
+            | Op::Balance
+            | Op::Moved { .. } => 11,
+            Op::Rot { .. } | Op::SettingSet { setting: Setting::Scrub(_) } => 11,
+            // Since format 13, `Place` can reassign existing members, and `Adopt` always skips generations.
+            Op::Place { .. } | Op::Adopt { .. } => 13,
+            Op::Found { .. } => 19,
+            Op::Discard { .. } | Op::DriveLost { .. } | Op::NodeReturn { .. } => 11,
+            Op::LossOver { .. } => 12,
+            // Since format 17 the command lists the branches.
+            Op::LossAccept { .. } => 17,
+            // Since format 12 the IDs of removed drives are remembered.
+            Op::DriveRemove { .. } | Op::NodeRemove { .. } => 12,
+            Op::Settled { .. } => 14,
+            Op::Migrate { .. } | Op::HandOver { .. } => 16,
+            // Since format 15 these also open a session.
+            Op::VolumeCreate { .. } | Op::CloneCreate { .. } | Op::Rollback { .. } => 15,
+            _ => 1,
+        }
+    }
+}
+
+/// A log entry cannot be decoded. The metad must stop, because it cannot follow the log.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum DecodeError {
+    /// The format byte is 0 or newer than [`COMMAND_FORMAT`].
+    #[error("command has format {0}, but this metad supports formats up to {COMMAND_FORMAT}; upgrade metad")]
+    Format(u8),
+    /// The entry has no bytes.
+    #[error("empty command")]
+    Empty,
+    /// The body is not a valid command.
+    #[error("malformed or unknown command: {0}")]
+    Malformed(#[from] postcard::Error),
+    /// This many bytes follow the command.
+    #[error("{0} unexpected bytes after the end of the command")]
+    Trailing(usize),
+}
+
+impl Command {
+    /// Encodes the command for the Raft log.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        postcard::to_extend(self, vec![self.op.format()]).expect("writing to a vector does not fail")
+    }
+
+    /// Decodes a Raft log entry.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the entry is malformed or has a newer format. The caller must then stop.
+    pub fn decode(bytes: &[u8]) -> Result<Command, DecodeError> {
+        let (&format, body) = bytes.split_first().ok_or(DecodeError::Empty)?;
+        if format == 0 || format > COMMAND_FORMAT {
+            return Err(DecodeError::Format(format));
+        }
+        let (command, rest) = postcard::take_from_bytes(body)?;
+        if rest.is_empty() { Ok(command) } else { Err(DecodeError::Trailing(rest.len())) }
+    }
+}

@@ -1,0 +1,353 @@
+//! The errors that administrative requests can return.
+//!
+//! Each refusal has a stable numeric code, an exit code for `blockctl`, and three lines of text: a message, a
+//! cause and a remedy. The texts are in `refusal_text.rs`, and `docs/reference/errors.md` lists the codes.
+
+use crate::api::validate::NameFault;
+use proto::{BranchId, ClusterId, DriveId, Epoch, NodeId, VolumeId};
+use serde::{Deserialize, Serialize};
+
+/// The kind of object that a refusal is about.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+pub enum Noun {
+    /// A volume that is not in the trash.
+    Volume,
+    /// A machine that runs blockd.
+    Node,
+    /// A drive of a node.
+    Drive,
+    /// A snapshot of a volume.
+    Snapshot,
+    /// A background job.
+    Job,
+    /// A volume in the trash.
+    Trashed,
+    /// A snapshot policy.
+    Policy,
+    /// A branch that was found on drives after a metadata restore.
+    Found,
+}
+impl Noun {
+    /// Returns the term used in messages.
+    #[must_use]
+    pub fn word(self) -> &'static str {
+        match self {
+            Noun::Volume => "volume",
+            Noun::Node => "node",
+            Noun::Drive => "drive",
+            Noun::Snapshot => "snapshot",
+            Noun::Job => "job",
+            Noun::Trashed => "deleted volume",
+            Noun::Policy => "policy",
+            Noun::Found => "found volume",
+        }
+    }
+}
+
+/// The reason why an administrative request was refused.
+///
+/// `name` is the name of the object concerned, and sizes are in bytes. Refusals are stored in the response
+/// cache by position, so new variants go at the end.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
+pub enum AdminRefusal {
+    // The cluster.
+    /// The cluster has not been initialized.
+    NoCluster,
+    /// The cluster is already initialized.
+    ClusterExists { name: String },
+    /// The join token is wrong.
+    BadToken,
+    /// No setting has this key. `known` lists the valid keys.
+    UnknownSetting { key: String, known: Vec<String> },
+    /// The value is malformed, or outside `low..=high`.
+    BadSetting { key: String, value: String, low: String, high: String },
+    // Invalid arguments.
+    /// The name violates the naming rules.
+    BadName { name: String, fault: NameFault },
+    /// The volume size is invalid. `nearest` is the closest valid size.
+    BadSize { size: u64, nearest: u64 },
+    /// The chunk size is not a power of two in `low..=high`.
+    BadChunkSize { low: u64, high: u64 },
+    /// The number of copies is out of range.
+    BadCopies { copies: u32, most: u8 },
+    /// `min_in_sync` is not between 1 and `copies`.
+    BadMinInSync { min_in_sync: u32, copies: u8 },
+    // Objects.
+    /// The object does not exist.
+    NotFound { noun: Noun, name: String },
+    /// The name is already in use.
+    Exists { noun: Noun, name: String },
+    // Nodes and drives.
+    /// The node or drive cannot be removed because it stores replicas.
+    HoldsReplicas { noun: Noun, name: String, replicas: u64 },
+    /// The drive must be drained before it is removed.
+    NotDrained { noun: Noun, name: String },
+    /// The node cannot be removed because it holds sessions.
+    HoldsSessions { name: String, sessions: u64 },
+    /// The node cannot be removed because it is up.
+    NodeUp { name: String },
+    /// The drive is already registered on another node.
+    OtherNode { drive: DriveId, node: NodeId, name: String },
+    /// The drive was removed, and must be reformatted before it is added again.
+    DriveRemoved { drive: DriveId },
+    /// The drive was rolled back or cloned.
+    StrangerDrive { drive: DriveId },
+    // Volumes.
+    /// The volume cannot be deleted without force because a guest is attached.
+    Attached { name: String, node: NodeId, node_name: String, epoch: Epoch },
+    /// The volume is being created or grown, or has no session for the request yet.
+    NotReady { name: String },
+    /// The requested size is smaller than the current one, and shrinking was not allowed.
+    Shrink { name: String, size: u64, to: u64 },
+    /// The volume changed between the preparation of the command and its commit.
+    Changed { name: String },
+    /// Too few nodes have a drive that accepts new replicas. `need` and `have` count such nodes, `nodes`
+    /// counts all nodes, and `full` counts drives that are up but accept no replicas.
+    TooFewDomains { need: u8, have: u32, nodes: u32, full: u32 },
+    /// A planned drive became unusable before the command was applied. The request can be retried.
+    PlacementOutdated,
+    /// The leader changed, and the request may or may not have been executed.
+    OutcomeUnknown,
+    /// The node is registered with a different state directory, or with a newer process.
+    OtherProcess {
+        name: String,
+        node: NodeId,
+        /// The registered address.
+        known: String,
+        /// The address of the refused process.
+        address: String,
+        /// Whether the registered node is up.
+        up: bool,
+    },
+    /// The node is configured for another cluster, or for none.
+    OtherCluster {
+        node: NodeId,
+        /// The cluster ID that the node sent, if any.
+        said: Option<ClusterId>,
+        cluster: ClusterId,
+    },
+    // Snapshots. A snapshot's name has the form `volume@snapshot`.
+    /// Another seal of the volume is in progress.
+    SealBusy { name: String },
+    /// The seal of these volumes was aborted.
+    SealCalledOff { names: Vec<String> },
+    /// The sessions of these volumes of a snapshot group are unreachable or not serving yet.
+    GroupNotReady { names: Vec<String> },
+    /// The snapshot is still being sealed.
+    NotSealed { name: String },
+    /// The snapshot was renamed between the preparation of the command and its commit.
+    SnapshotChanged { name: String },
+    /// The snapshot is protected from deletion until the given time (Unix ms).
+    Protected { name: String, until_ms: u64 },
+    /// Shortening the snapshot's protection requires force.
+    ProtectedLonger { name: String, until_ms: u64 },
+    /// The volume cannot be deleted because it has `count` snapshots.
+    HasSnapshots {
+        name: String,
+        count: u64,
+        /// The names of the oldest few.
+        snapshots: Vec<String>,
+    },
+    /// The snapshot or volume cannot be deleted because clones depend on it.
+    HasClones { name: String, clones: Vec<String> },
+    /// The volume has reached the system's limit on snapshots.
+    TooManySnapshots { name: String, most: u64 },
+    /// The snapshot group is empty, too large, or lists a volume twice.
+    BadGroup { most: u64 },
+    /// A label is invalid, or there are too many.
+    BadLabel { key: String },
+    /// The requested size `to` of a clone is less than the `size` of its source.
+    CloneSmaller { name: String, size: u64, to: u64 },
+    /// No chunk of the volume is blocked by replicas in doubt, so there is no loss to accept.
+    NothingInDoubt { name: String },
+    /// The volume cannot be flattened because it has no parent link.
+    NotAClone { name: String },
+    /// The job cannot be cancelled because it has ended.
+    JobOver { name: String, state: String },
+    /// The volume's quota is lower than the number of snapshots that it `needs` with its policies.
+    PolicyConflict { policy: String, name: String, needs: u64, most: u32 },
+    /// A manual snapshot would exceed the volume's quota.
+    QuotaFull {
+        name: String,
+        most: u32,
+        by_hand: u64,
+        /// The part of the quota that is reserved for policies.
+        reserved: u64,
+    },
+    /// The policy cannot be deleted because it is attached to these volumes.
+    PolicyInUse { name: String, volumes: Vec<String> },
+    /// The policy is not attached to the volume.
+    PolicyNotAttached { policy: String, name: String },
+    /// The policy definition is invalid.
+    BadPolicy { name: String, why: String },
+    /// The volume cannot be restored because another volume has the name.
+    RestoreTaken { name: String, volume: VolumeId },
+    /// `word` is the name of one volume in the trash, and the ID of the volume named `other`.
+    AmbiguousTrashed { word: String, other: String },
+    /// blockd and metad use different versions of the control protocol.
+    OtherControl { said: u32, known: u32 },
+    /// A guest is attached. Unlike `Attached`, this cannot be overridden with force.
+    InUse { name: String, node: NodeId, node_name: String, epoch: Epoch },
+    /// A clone cannot shrink, because it inherits its parent's data beyond the new size too.
+    ShrinkClone { name: String, parent: String },
+    /// The operation conflicts with a running job on the volume.
+    JobRuns { name: String, job: String, kind: String },
+    /// The volume is frozen after a metadata restore, or the found branch cannot be adopted yet.
+    Frozen { name: String, waits: String },
+    /// The found branch depends on this other found branch, which must be adopted first.
+    AdoptFirst { name: String, branch: BranchId },
+    /// Like `HasClones`, for a volume in the trash.
+    TrashedHasClones { name: String, clones: Vec<String> },
+}
+
+/// The exit codes of `blockctl`. See `docs/reference/errors.md`.
+pub mod exit {
+    /// The operation failed, and may succeed if it is retried.
+    pub const FAILURE: u8 = 1;
+    /// An argument is invalid.
+    pub const USAGE: u8 = 2;
+    /// The object does not exist.
+    pub const NOT_FOUND: u8 = 3;
+    /// The object already exists, or was modified concurrently.
+    pub const EXISTS: u8 = 4;
+    /// The object's current state does not allow the operation.
+    pub const STATE: u8 = 5;
+    /// A token is wrong, or the object is protected.
+    pub const PERMISSION: u8 = 6;
+    /// A capacity limit or quota has been reached.
+    pub const FULL: u8 = 7;
+    /// The cluster does not meet a precondition, such as having enough nodes.
+    pub const PRECONDITION: u8 = 8;
+    /// No metad leader could be reached.
+    pub const UNREACHABLE: u8 = 20;
+    /// The request may or may not have been executed.
+    pub const UNKNOWN_OUTCOME: u8 = 21;
+}
+
+impl AdminRefusal {
+    /// Returns the stable error code, which is displayed like `E1203`.
+    #[must_use]
+    pub fn code(&self) -> u16 {
+        match self {
+            AdminRefusal::NoCluster => 1001,
+            AdminRefusal::ClusterExists { .. } => 1002,
+            AdminRefusal::BadToken => 1003,
+            AdminRefusal::UnknownSetting { .. } => 1004,
+            AdminRefusal::BadSetting { .. } => 1005,
+            AdminRefusal::BadName { .. } => 1006,
+            AdminRefusal::NotFound { .. } => 1007,
+            AdminRefusal::Exists { .. } => 1008,
+            AdminRefusal::OutcomeUnknown => 1009,
+            AdminRefusal::HoldsReplicas { .. } => 1101,
+            AdminRefusal::NotDrained { .. } => 1102,
+            AdminRefusal::HoldsSessions { .. } => 1103,
+            AdminRefusal::NodeUp { .. } => 1104,
+            AdminRefusal::OtherNode { .. } => 1105,
+            AdminRefusal::StrangerDrive { .. } => 1106,
+            AdminRefusal::OtherProcess { .. } => 1107,
+            AdminRefusal::OtherCluster { .. } => 1108,
+            AdminRefusal::OtherControl { .. } => 1109,
+            AdminRefusal::DriveRemoved { .. } => 1110,
+            AdminRefusal::SealBusy { .. } => 1401,
+            AdminRefusal::SealCalledOff { .. } => 1402,
+            AdminRefusal::GroupNotReady { .. } => 1403,
+            AdminRefusal::NotSealed { .. } => 1404,
+            AdminRefusal::SnapshotChanged { .. } => 1405,
+            AdminRefusal::Protected { .. } | AdminRefusal::ProtectedLonger { .. } => 1406,
+            AdminRefusal::HasSnapshots { .. } => 1407,
+            AdminRefusal::HasClones { .. } | AdminRefusal::TrashedHasClones { .. } => 1408,
+            AdminRefusal::TooManySnapshots { .. } => 1409,
+            AdminRefusal::BadGroup { .. } => 1410,
+            AdminRefusal::BadLabel { .. } => 1411,
+            AdminRefusal::CloneSmaller { .. } => 1501,
+            AdminRefusal::NotAClone { .. } => 1502,
+            AdminRefusal::NothingInDoubt { .. } => 1218,
+            AdminRefusal::JobOver { .. } => 1503,
+            AdminRefusal::RestoreTaken { .. } => 1504,
+            AdminRefusal::AmbiguousTrashed { .. } => 1505,
+            AdminRefusal::JobRuns { .. } => 1506,
+            AdminRefusal::ShrinkClone { .. } => 1507,
+            AdminRefusal::PolicyConflict { .. } => 1601,
+            AdminRefusal::QuotaFull { .. } => 1602,
+            AdminRefusal::PolicyInUse { .. } => 1603,
+            AdminRefusal::PolicyNotAttached { .. } => 1604,
+            AdminRefusal::BadPolicy { .. } => 1605,
+            AdminRefusal::BadSize { .. } => 1201,
+            AdminRefusal::BadChunkSize { .. } => 1202,
+            AdminRefusal::Attached { .. } | AdminRefusal::InUse { .. } => 1203,
+            AdminRefusal::NotReady { .. } => 1204,
+            AdminRefusal::Shrink { .. } => 1205,
+            AdminRefusal::Changed { .. } => 1206,
+            AdminRefusal::TooFewDomains { .. } => 1207,
+            AdminRefusal::PlacementOutdated => 1208,
+            AdminRefusal::BadCopies { .. } => 1209,
+            AdminRefusal::BadMinInSync { .. } => 1210,
+            AdminRefusal::Frozen { .. } => 1701,
+            AdminRefusal::AdoptFirst { .. } => 1702,
+        }
+    }
+
+    /// Returns the exit code for `blockctl`, one of the constants in [`exit`].
+    #[must_use]
+    pub fn exit(&self) -> u8 {
+        match self {
+            AdminRefusal::UnknownSetting { .. }
+            | AdminRefusal::BadSetting { .. }
+            | AdminRefusal::BadName { .. }
+            | AdminRefusal::BadSize { .. }
+            | AdminRefusal::BadChunkSize { .. }
+            | AdminRefusal::BadCopies { .. }
+            | AdminRefusal::BadMinInSync { .. }
+            | AdminRefusal::BadGroup { .. }
+            | AdminRefusal::CloneSmaller { .. }
+            | AdminRefusal::BadPolicy { .. }
+            | AdminRefusal::BadLabel { .. } => exit::USAGE,
+            AdminRefusal::NotFound { .. } | AdminRefusal::PolicyNotAttached { .. } => exit::NOT_FOUND,
+            AdminRefusal::ClusterExists { .. }
+            | AdminRefusal::Exists { .. }
+            | AdminRefusal::RestoreTaken { .. }
+            | AdminRefusal::AmbiguousTrashed { .. }
+            | AdminRefusal::OtherNode { .. }
+            | AdminRefusal::DriveRemoved { .. }
+            | AdminRefusal::OtherProcess { .. }
+            | AdminRefusal::SnapshotChanged { .. }
+            | AdminRefusal::Changed { .. } => exit::EXISTS,
+            AdminRefusal::HoldsReplicas { .. }
+            | AdminRefusal::NotDrained { .. }
+            | AdminRefusal::HoldsSessions { .. }
+            | AdminRefusal::NodeUp { .. }
+            | AdminRefusal::StrangerDrive { .. }
+            | AdminRefusal::Attached { .. }
+            | AdminRefusal::InUse { .. }
+            | AdminRefusal::NotReady { .. }
+            | AdminRefusal::SealBusy { .. }
+            | AdminRefusal::NotSealed { .. }
+            | AdminRefusal::HasSnapshots { .. }
+            | AdminRefusal::HasClones { .. }
+            | AdminRefusal::TrashedHasClones { .. }
+            | AdminRefusal::PolicyConflict { .. }
+            | AdminRefusal::PolicyInUse { .. }
+            | AdminRefusal::NotAClone { .. }
+            | AdminRefusal::NothingInDoubt { .. }
+            | AdminRefusal::JobOver { .. }
+            | AdminRefusal::ShrinkClone { .. }
+            | AdminRefusal::Frozen { .. }
+            | AdminRefusal::AdoptFirst { .. }
+            | AdminRefusal::JobRuns { .. }
+            | AdminRefusal::Shrink { .. } => exit::STATE,
+            AdminRefusal::Protected { .. }
+            | AdminRefusal::ProtectedLonger { .. }
+            | AdminRefusal::BadToken => exit::PERMISSION,
+            AdminRefusal::NoCluster
+            | AdminRefusal::TooFewDomains { .. }
+            | AdminRefusal::OtherCluster { .. }
+            | AdminRefusal::OtherControl { .. } => exit::PRECONDITION,
+            AdminRefusal::PlacementOutdated
+            | AdminRefusal::SealCalledOff { .. }
+            | AdminRefusal::GroupNotReady { .. } => exit::FAILURE,
+            AdminRefusal::TooManySnapshots { .. } | AdminRefusal::QuotaFull { .. } => exit::FULL,
+            AdminRefusal::OutcomeUnknown => exit::UNKNOWN_OUTCOME,
+        }
+    }
+}

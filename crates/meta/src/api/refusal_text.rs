@@ -1,0 +1,427 @@
+//! The text that an administrator sees for each refusal: the message, the cause and the remedy.
+//!
+//! The message is a sentence that names the object. The cause and the remedy follow a `cause:` or `fix:` label,
+//! so they start in lowercase. A remedy is a complete `blockctl` command where possible.
+
+use crate::api::refusal::{AdminRefusal, Noun};
+use proto::text::{format_date, format_size};
+
+impl AdminRefusal {
+    /// Returns the first line of the error: the problem, and the object that it concerns.
+    #[expect(clippy::too_many_lines, reason = "one match arm per refusal")]
+    #[must_use]
+    pub fn what(&self) -> String {
+        match self {
+            AdminRefusal::NoCluster => "The cluster is not initialized".into(),
+            AdminRefusal::ClusterExists { name } => format!("Cluster {name} already exists"),
+            AdminRefusal::BadToken => "Invalid join token".into(),
+            AdminRefusal::UnknownSetting { key, .. } => format!("Unknown setting \"{key}\""),
+            AdminRefusal::BadSetting { key, value, .. } => format!("Invalid value \"{value}\" for {key}"),
+            AdminRefusal::BadName { name, .. } => format!("Invalid name \"{name}\""),
+            AdminRefusal::NotFound { noun, name } => format!("No such {}: {name}", noun.word()),
+            AdminRefusal::Exists { noun, name } => format!("A {} named {name} already exists", noun.word()),
+            AdminRefusal::OutcomeUnknown => "The outcome of the request is unknown".into(),
+            AdminRefusal::HoldsReplicas { noun, name, replicas } => {
+                format!("Cannot remove {} {name}: it holds {replicas} replicas", noun.word())
+            }
+            AdminRefusal::NotDrained { noun, name } => {
+                format!("Cannot remove {} {name}: it is in use", noun.word())
+            }
+            AdminRefusal::HoldsSessions { name, sessions } => {
+                format!("Cannot remove node {name}: it holds {sessions} sessions")
+            }
+            AdminRefusal::NodeUp { name } => format!("Cannot remove node {name}: it is up"),
+            AdminRefusal::OtherNode { drive, name, .. } => format!("Drive {drive} belongs to node {name}"),
+            AdminRefusal::DriveRemoved { drive } => format!("Drive {drive} was removed from the cluster"),
+            AdminRefusal::StrangerDrive { drive } => format!("Drive {drive} was rolled back or cloned"),
+            AdminRefusal::OtherProcess { name, known, address, .. } => {
+                format!("The process at {address} is not node {name}, which is registered at {known}")
+            }
+            AdminRefusal::OtherCluster { node, said: Some(said), cluster } => {
+                format!("Node {node} belongs to cluster {:032x}, not to {:032x}", said.0, cluster.0)
+            }
+            AdminRefusal::OtherCluster { node, said: None, cluster } => {
+                format!("Node {node} has no cluster ID; this cluster is {:032x}", cluster.0)
+            }
+            AdminRefusal::SealBusy { name } => format!("Another snapshot of volume {name} is in progress"),
+            AdminRefusal::SealCalledOff { names } => {
+                format!("The snapshot of {} was aborted", names.join(", "))
+            }
+            AdminRefusal::GroupNotReady { names } => {
+                format!("Volumes of the snapshot group are not ready: {}", names.join(", "))
+            }
+            AdminRefusal::NotSealed { name } => format!("Snapshot {name} is still being created"),
+            AdminRefusal::SnapshotChanged { name } => format!("Snapshot {name} was renamed concurrently"),
+            AdminRefusal::Protected { name, until_ms } | AdminRefusal::ProtectedLonger { name, until_ms } => {
+                format!("Snapshot {name} is protected until {}", format_date(*until_ms))
+            }
+            AdminRefusal::HasSnapshots { name, count: 1, .. } => format!("Volume {name} has a snapshot"),
+            AdminRefusal::HasSnapshots { name, count, .. } => {
+                format!("Volume {name} has {count} snapshots")
+            }
+            AdminRefusal::HasClones { name, .. } => {
+                let noun = if name.contains('@') { "Snapshot" } else { "Volume" };
+                format!("{noun} {name} has clones")
+            }
+            AdminRefusal::TrashedHasClones { name, .. } => {
+                format!("Volume {name} in the trash has clones")
+            }
+            AdminRefusal::TooManySnapshots { name, most } => {
+                format!("Volume {name} has reached the limit of {most} snapshots")
+            }
+            AdminRefusal::BadGroup { most } => format!("A snapshot group needs 1 to {most} distinct volumes"),
+            AdminRefusal::BadLabel { key } => format!("Invalid label \"{key}\""),
+            AdminRefusal::CloneSmaller { name, size, to } => {
+                format!("A clone of {name} ({size} bytes) cannot have the smaller size of {to} bytes")
+            }
+            AdminRefusal::NothingInDoubt { name } => format!("Volume {name} has no data loss to accept"),
+            AdminRefusal::NotAClone { name } => format!("Volume {name} has no parent"),
+            AdminRefusal::JobOver { name, state } => format!("Job {name} has already ended ({state})"),
+            AdminRefusal::PolicyConflict { policy, name, needs, most } => {
+                format!(
+                    "Volume {name} has a quota of {most} snapshots, but needs {needs} with policy {policy}"
+                )
+            }
+            AdminRefusal::QuotaFull { name, most, .. } => {
+                format!("Volume {name} has reached its quota of {most} snapshots")
+            }
+            AdminRefusal::PolicyInUse { name, .. } => format!("Policy {name} is attached to volumes"),
+            AdminRefusal::PolicyNotAttached { policy, name } => {
+                format!("Policy {policy} is not attached to volume {name}")
+            }
+            AdminRefusal::BadPolicy { name, .. } => format!("Cannot create policy {name}"),
+            AdminRefusal::RestoreTaken { name, .. } => {
+                format!("Cannot restore the volume: the name {name} is in use")
+            }
+            AdminRefusal::AmbiguousTrashed { word, .. } => {
+                format!("\"{word}\" matches two volumes in the trash")
+            }
+            AdminRefusal::OtherControl { said: 0, known } => {
+                format!("This blockd reports no control protocol version; metad uses version {known}")
+            }
+            AdminRefusal::OtherControl { said, known } => {
+                format!("This blockd uses control protocol version {said}; metad uses version {known}")
+            }
+            AdminRefusal::BadSize { size, .. } => format!("Invalid volume size: {size} bytes"),
+            AdminRefusal::BadChunkSize { .. } => "Invalid chunk size".into(),
+            AdminRefusal::Attached { name, node_name, epoch, .. }
+            | AdminRefusal::InUse { name, node_name, epoch, .. } => {
+                format!("Volume {name} is attached on node {node_name} (epoch {})", epoch.0)
+            }
+            AdminRefusal::NotReady { name } => format!("Volume {name} is not ready"),
+            AdminRefusal::Shrink { name, size, to } => {
+                format!("Refusing to shrink volume {name} from {size} to {to} bytes")
+            }
+            AdminRefusal::Frozen { name, .. } => format!("Volume {name} is frozen"),
+            AdminRefusal::AdoptFirst { name, branch } => {
+                format!("Parent volume {name} ({branch}) has not been adopted")
+            }
+            AdminRefusal::ShrinkClone { name, parent } => {
+                format!("Cannot shrink volume {name}: it depends on {parent}")
+            }
+            AdminRefusal::JobRuns { name, job, kind } => {
+                format!("Volume {name} is busy with job {job} ({kind})")
+            }
+            AdminRefusal::Changed { name } => format!("Volume {name} was modified concurrently"),
+            AdminRefusal::TooFewDomains { need, have, .. } => {
+                format!("{need} copies need {need} nodes with a usable drive; available: {have}")
+            }
+            AdminRefusal::PlacementOutdated => "A drive chosen for the volume is no longer usable".into(),
+            AdminRefusal::BadCopies { copies, .. } => format!("Invalid number of copies: {copies}"),
+            AdminRefusal::BadMinInSync { min_in_sync, .. } => format!("Invalid min_in_sync: {min_in_sync}"),
+        }
+    }
+
+    /// Returns the second line of the error: the reason for the refusal.
+    #[expect(clippy::too_many_lines, reason = "one match arm per refusal")]
+    #[must_use]
+    pub fn cause(&self) -> String {
+        match self {
+            AdminRefusal::NoCluster => {
+                "a cluster must exist before nodes, drives or volumes are added".into()
+            }
+            AdminRefusal::ClusterExists { .. } => "a cluster can be initialized only once".into(),
+            AdminRefusal::BadToken => "a node needs the token printed by `cluster init` to join".into(),
+            AdminRefusal::UnknownSetting { known, .. } => format!("valid settings are {}", known.join(", ")),
+            AdminRefusal::BadSetting { low, high, .. } => {
+                format!("the value must be between {low} and {high}")
+            }
+            AdminRefusal::BadName { fault, .. } => fault.to_string(),
+            AdminRefusal::NotFound { .. } => "the name is misspelled, or the object was removed".into(),
+            AdminRefusal::Exists { .. } => "names must be unique".into(),
+            AdminRefusal::OutcomeUnknown => {
+                "the metad leader changed while the request was in progress".into()
+            }
+            AdminRefusal::HoldsReplicas { .. } => "removing it would reduce redundancy".into(),
+            AdminRefusal::NotDrained { .. } => "it must be drained first".into(),
+            AdminRefusal::HoldsSessions { .. } => "volumes are attached on the node".into(),
+            AdminRefusal::NodeUp { .. } => "a running node would keep serving after its removal".into(),
+            AdminRefusal::OtherNode { node, .. } => {
+                format!("it was added on node {node}, and drives cannot move between nodes")
+            }
+            AdminRefusal::DriveRemoved { .. } => "its replicas were moved to other drives".into(),
+            AdminRefusal::StrangerDrive { .. } => {
+                "its mount history lacks the last mount that metad recorded, so its replicas cannot \
+                 be trusted"
+                    .into()
+            }
+            AdminRefusal::OtherProcess { up: true, .. } => {
+                "the registered node is up, and this process is older or has a different state \
+                 directory"
+                    .into()
+            }
+            AdminRefusal::OtherProcess { .. } => {
+                "this process is older than the registered one or has a different state directory".into()
+            }
+            AdminRefusal::OtherCluster { .. } => "a node ID is valid in only one cluster".into(),
+            AdminRefusal::SealBusy { .. } => "a volume takes one snapshot at a time".into(),
+            AdminRefusal::SealCalledOff { .. } => {
+                "writes were not drained and flushed in time (5 s, or 1 s for a group), or the \
+                 volume was deleted"
+                    .into()
+            }
+            AdminRefusal::GroupNotReady { .. } => "their sessions are not serving or are unreachable".into(),
+            AdminRefusal::NotSealed { .. } => "the volume's session is draining and flushing writes".into(),
+            AdminRefusal::SnapshotChanged { .. } => "another request changed it first".into(),
+            AdminRefusal::Protected { .. } => "a protected snapshot and its volume cannot be deleted".into(),
+            AdminRefusal::ProtectedLonger { .. } => "protection can be extended, but not shortened".into(),
+            AdminRefusal::HasSnapshots { count, snapshots, .. } => {
+                let more = if *count > snapshots.len() as u64 { ", ..." } else { "" };
+                format!("snapshots: {}{more}", snapshots.join(", "))
+            }
+            AdminRefusal::HasClones { clones, .. } | AdminRefusal::TrashedHasClones { clones, .. } => {
+                format!("these volumes depend on its data: {}", abbreviate(clones))
+            }
+            AdminRefusal::TooManySnapshots { .. } => {
+                "drives track a limited number of snapshots per volume".into()
+            }
+            AdminRefusal::BadGroup { .. } => {
+                "all volumes of a group are snapshotted at the same instant".into()
+            }
+            AdminRefusal::BadLabel { .. } => {
+                "keys follow the rules for names, values have at most 255 printable bytes, and at \
+                 most 32 labels are allowed"
+                    .into()
+            }
+            AdminRefusal::CloneSmaller { .. } => "a clone must be at least as large as its source".into(),
+            AdminRefusal::NothingInDoubt { .. } => {
+                "no chunk is blocked waiting for an offline replica after a power failure".into()
+            }
+            AdminRefusal::NotAClone { .. } => "it is not a clone, or it has been flattened".into(),
+            AdminRefusal::JobOver { .. } => "only a running job can be cancelled".into(),
+            AdminRefusal::PolicyConflict { .. } => {
+                "the quota counts both manual snapshots and those that policies retain".into()
+            }
+            AdminRefusal::QuotaFull { by_hand, reserved: 0, .. } => {
+                format!("it has {by_hand} manual snapshots")
+            }
+            AdminRefusal::QuotaFull { by_hand, reserved, .. } => {
+                format!("it has {by_hand} manual snapshots, and {reserved} are reserved for its policies")
+            }
+            AdminRefusal::PolicyInUse { volumes, .. } => volumes.join(", "),
+            AdminRefusal::PolicyNotAttached { .. } => "it was never attached, or has been detached".into(),
+            AdminRefusal::BadPolicy { why, .. } => why.clone(),
+            AdminRefusal::RestoreTaken { .. } => "another volume took the name after the deletion".into(),
+            AdminRefusal::AmbiguousTrashed { word, other } => {
+                format!("{word} is the name of one volume and the ID of volume {other}")
+            }
+            AdminRefusal::OtherControl { .. } => "blockd and metad must use the same protocol version".into(),
+            AdminRefusal::BadSize { .. } => {
+                "the size must be a multiple of 4 KiB between 1 MiB and 16 TiB".into()
+            }
+            AdminRefusal::BadChunkSize { low, high } => format!(
+                "the chunk size must be a power of two between {} and {}",
+                format_size(*low),
+                format_size(*high)
+            ),
+            AdminRefusal::Attached { .. } | AdminRefusal::InUse { .. } => {
+                "a guest is using the volume".into()
+            }
+            AdminRefusal::NotReady { .. } => {
+                "its replicas are still being created, or it has no session yet".into()
+            }
+            AdminRefusal::Shrink { .. } => "data beyond the new size would be lost".into(),
+            AdminRefusal::Frozen { waits, .. } => format!("metadata was restored: {waits}"),
+            AdminRefusal::AdoptFirst { .. } => {
+                "metadata was restored, and contains neither the clone nor its parent".into()
+            }
+            AdminRefusal::ShrinkClone { .. } => {
+                "a clone inherits its parent's data, including data beyond the new size".into()
+            }
+            AdminRefusal::JobRuns { .. } => "the operation conflicts with the running job".into(),
+            AdminRefusal::Changed { .. } => "another request changed it first".into(),
+            AdminRefusal::TooFewDomains { nodes, full, .. } => {
+                format!(
+                    "the cluster has {nodes} nodes, and the others are down, draining or have no \
+                     usable drive; drives that are full or accept no more replicas: {full}"
+                )
+            }
+            AdminRefusal::PlacementOutdated => {
+                "the drive failed or was removed before the placement was committed".into()
+            }
+            AdminRefusal::BadCopies { most, .. } => format!("the number must be between 1 and {most}"),
+            AdminRefusal::BadMinInSync { copies, .. } => {
+                format!("it must be between 1 and the number of copies ({copies})")
+            }
+        }
+    }
+
+    /// Returns the third line of the error: a command or action that resolves it.
+    #[expect(clippy::too_many_lines, reason = "one match arm per refusal")]
+    #[must_use]
+    pub fn fix(&self) -> String {
+        match self {
+            AdminRefusal::NoCluster => "blockctl cluster init".into(),
+            AdminRefusal::ClusterExists { .. } => "blockctl cluster status".into(),
+            AdminRefusal::BadToken => "get the token with: blockctl cluster token".into(),
+            AdminRefusal::UnknownSetting { .. } => "blockctl cluster config get".into(),
+            AdminRefusal::BadSetting { key, low, .. } => {
+                // Remove spaces, so that the value is a single shell word.
+                format!("blockctl cluster config set {key}={}", low.replace(' ', ""))
+            }
+            AdminRefusal::BadName { .. } => "choose another name, such as vol-1".into(),
+            AdminRefusal::NotFound { noun: Noun::Trashed, .. } => "blockctl volume list --trash".into(),
+            AdminRefusal::NotFound { noun: Noun::Found, .. } => "blockctl cluster orphans".into(),
+            AdminRefusal::NotFound { noun, .. } => format!("blockctl {} list", noun.word()),
+            AdminRefusal::Exists { noun, name } => format!("blockctl {} show {name}", noun.word()),
+            AdminRefusal::OutcomeUnknown => {
+                "check whether the request took effect, and retry it if not".into()
+            }
+            AdminRefusal::HoldsReplicas { noun: Noun::Node, name, .. }
+            | AdminRefusal::NotDrained { noun: Noun::Node, name } => format!("blockctl node drain {name}"),
+            AdminRefusal::HoldsReplicas { noun, name, .. } | AdminRefusal::NotDrained { noun, name } => {
+                format!("blockctl {} drain {name}", noun.word())
+            }
+            AdminRefusal::HoldsSessions { .. } => "move or stop the guests".into(),
+            AdminRefusal::NodeUp { .. } => "stop blockd on the node, then remove the node".into(),
+            AdminRefusal::OtherNode { .. } => {
+                "return the drive to that node, or reformat it with --force".into()
+            }
+            AdminRefusal::DriveRemoved { .. } => "reformat it: blockctl drive add --force=REASON".into(),
+            AdminRefusal::StrangerDrive { drive } => {
+                format!("blockctl drive drain {drive}, drive remove {drive}, then drive add --force=REASON")
+            }
+            AdminRefusal::OtherProcess { node, .. } => format!(
+                "remove node_id = {} from its blockd.toml and join with a token, or restore its state_dir",
+                node.0
+            ),
+            AdminRefusal::OtherCluster { cluster, .. } => {
+                format!(
+                    "to use the node in this cluster, set cluster = \"{:032x}\" in its blockd.toml",
+                    cluster.0
+                )
+            }
+            AdminRefusal::SealBusy { .. } => "retry the command".into(),
+            AdminRefusal::SealCalledOff { names } | AdminRefusal::GroupNotReady { names } => {
+                let volume = names.first().map_or("", |n| n.split('@').next().unwrap_or(n));
+                format!("check blockctl volume show {volume}, then retry")
+            }
+            AdminRefusal::NotSealed { name } | AdminRefusal::SnapshotChanged { name } => {
+                format!("blockctl snapshot list {}", name.split('@').next().unwrap_or(name))
+            }
+            AdminRefusal::Protected { name, .. } | AdminRefusal::ProtectedLonger { name, .. } => {
+                format!("wait, or: blockctl snapshot protect {name} --until none --force=REASON")
+            }
+            AdminRefusal::HasSnapshots { name, .. } => {
+                format!("delete them, or: blockctl volume delete {name} --with-snapshots")
+            }
+            AdminRefusal::TrashedHasClones { .. } => {
+                "it is purged automatically once its clones are gone: delete them, or run blockctl \
+                 volume flatten CLONE (for a clone in the trash: blockctl volume purge CLONE)"
+                    .into()
+            }
+            AdminRefusal::HasClones { name, .. } if !name.contains('@') => {
+                format!(
+                    "delete the clones, or: blockctl volume flatten CLONE; or keep the volume in the \
+                     trash until they are gone: blockctl volume delete {name} --to-trash"
+                )
+            }
+            AdminRefusal::HasClones { .. } => {
+                "delete the clones first, or: blockctl volume flatten CLONE".into()
+            }
+            AdminRefusal::TooManySnapshots { name, .. } => {
+                format!("delete some snapshots; see blockctl snapshot list {name}")
+            }
+            AdminRefusal::BadGroup { .. } => "list each volume once: VOL@NAME VOL2@NAME".into(),
+            AdminRefusal::BadLabel { .. } => "for example: --label app=db".into(),
+            AdminRefusal::PolicyConflict { name, needs, .. } => {
+                format!(
+                    "retain fewer snapshots, or: blockctl volume quota {name} --snapshots {needs}, \
+                     or set the quota with --manual-only"
+                )
+            }
+            AdminRefusal::QuotaFull { name, most, .. } => {
+                let more = most + 1;
+                format!(
+                    "delete some snapshots (blockctl snapshot list {name}), or: blockctl volume \
+                     quota {name} --snapshots {more}"
+                )
+            }
+            AdminRefusal::PolicyInUse { name, volumes } => {
+                let volume = volumes.first().map_or("VOL", |v| v.split(' ').next().unwrap_or(v));
+                format!("blockctl policy detach {name} {volume}")
+            }
+            AdminRefusal::PolicyNotAttached { policy, .. } => format!("blockctl policy show {policy}"),
+            AdminRefusal::BadPolicy { name, .. } => {
+                format!("for example: blockctl policy create {name} --schedule daily --keep-daily 7")
+            }
+            AdminRefusal::RestoreTaken { name, volume } => {
+                format!("blockctl volume restore {volume} --as {name}-restored")
+            }
+            AdminRefusal::AmbiguousTrashed { word, .. } => {
+                format!("use @{word} to select by ID; see blockctl volume list --trash")
+            }
+            AdminRefusal::CloneSmaller { size, .. } => format!("omit --size, or use --size {size}"),
+            AdminRefusal::NothingInDoubt { name } => {
+                format!("blockctl volume show {name}")
+            }
+            AdminRefusal::NotAClone { name } => format!("blockctl volume show {name}"),
+            AdminRefusal::JobOver { .. } => "blockctl job list".into(),
+            AdminRefusal::OtherControl { said, known } if said > known => "upgrade metad".into(),
+            AdminRefusal::OtherControl { .. } => "upgrade blockd on this node".into(),
+            AdminRefusal::BadSize { nearest, .. } => format!("the nearest valid size is {nearest} bytes"),
+            AdminRefusal::BadChunkSize { .. } => {
+                "omit the option; the default of 256 MiB suits most volumes".into()
+            }
+            AdminRefusal::Attached { name, node_name, .. } => {
+                format!("detach it on node {node_name}, or: blockctl volume delete {name} --force=REASON")
+            }
+            AdminRefusal::InUse { node_name, .. } => format!("detach it on node {node_name}"),
+            AdminRefusal::NotReady { name } => format!("blockctl volume wait {name} --state ready"),
+            AdminRefusal::Shrink { name, to, .. } => {
+                format!(
+                    "if no data is beyond the new size: blockctl volume resize {name} --size {to} \
+                 --force"
+                )
+            }
+            AdminRefusal::Frozen { .. } => {
+                "start the nodes that are down; if a drive is permanently lost: blockctl drive lost DRIVE"
+                    .into()
+            }
+            AdminRefusal::AdoptFirst { branch, .. } => format!("blockctl cluster adopt {branch}"),
+            AdminRefusal::ShrinkClone { name, .. } => format!("blockctl volume flatten {name} --wait"),
+            AdminRefusal::JobRuns { job, .. } => {
+                format!("blockctl job wait {job}, or: blockctl job cancel {job}")
+            }
+            AdminRefusal::Changed { name } => format!("blockctl volume show {name}"),
+            AdminRefusal::TooFewDomains { have, .. } => match have {
+                0 => "add nodes and drives: blockctl drive add".into(),
+                n => format!("add nodes, or use fewer copies: --copies {n}"),
+            },
+            AdminRefusal::PlacementOutdated => "retry the command".into(),
+            AdminRefusal::BadCopies { .. } => "--copies 3".into(),
+            AdminRefusal::BadMinInSync { .. } => "--min-in-sync 2".into(),
+        }
+    }
+}
+
+/// Joins the first few names, and counts the rest.
+fn abbreviate(names: &[String]) -> String {
+    const NAMES_SHOWN_MAX: usize = 10;
+    let more = if names.len() > NAMES_SHOWN_MAX {
+        format!(" and {} more", names.len() - NAMES_SHOWN_MAX)
+    } else {
+        String::new()
+    };
+    format!("{}{more}", names[..names.len().min(NAMES_SHOWN_MAX)].join(", "))
+}

@@ -1,0 +1,172 @@
+//! Validation of the names, sizes and labels that administrators supply.
+
+use crate::api::refusal::AdminRefusal;
+use proto::limits::{
+    CHUNK_SHIFT_MAX, CHUNK_SHIFT_MIN, COPIES_MAX, NAME_MAX, VOLUME_SIZE_MAX, VOLUME_SIZE_MIN,
+    VOLUME_SIZE_STEP,
+};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The reason why a name is invalid.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize, thiserror::Error)]
+pub enum NameFault {
+    /// The name has no characters.
+    #[error("the name is empty")]
+    Empty,
+    /// The name exceeds [`NAME_MAX`] bytes.
+    #[error("the name is longer than 63 bytes")]
+    TooLong,
+    /// The name contains a character that is not allowed.
+    #[error("a name may contain only letters, digits, '-', '_' and '.'")]
+    Character,
+    /// The first or last character is punctuation.
+    #[error("a name must begin and end with a letter or a digit")]
+    Edge,
+}
+
+/// Checks a name: 1 to 63 ASCII letters, digits, `-`, `_` or `.`, beginning and ending with a letter or
+/// digit.
+///
+/// # Errors
+///
+/// Returns [`AdminRefusal::BadName`] with the rule that was violated.
+pub fn check_name(name: &str) -> Result<(), AdminRefusal> {
+    let fault = if name.is_empty() {
+        NameFault::Empty
+    } else if name.len() > NAME_MAX {
+        NameFault::TooLong
+    } else if !name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.')) {
+        NameFault::Character
+    } else if !name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        || !name.ends_with(|c: char| c.is_ascii_alphanumeric())
+    {
+        NameFault::Edge
+    } else {
+        return Ok(());
+    };
+    Err(AdminRefusal::BadName { name: name.chars().take(80).collect(), fault })
+}
+
+/// Returns the valid volume size that is closest to `size`, in bytes.
+#[must_use]
+pub fn nearest_size(size: u64) -> u64 {
+    let rest = size % VOLUME_SIZE_STEP;
+    let down = size - rest;
+    let near = if rest * 2 >= VOLUME_SIZE_STEP { down.saturating_add(VOLUME_SIZE_STEP) } else { down };
+    near.clamp(VOLUME_SIZE_MIN, VOLUME_SIZE_MAX)
+}
+
+/// Checks that a volume size is a multiple of 4 KiB between 1 MiB and 16 TiB.
+///
+/// # Errors
+///
+/// Returns [`AdminRefusal::BadSize`] with the nearest valid size.
+pub fn check_size(size: u64) -> Result<(), AdminRefusal> {
+    if size.is_multiple_of(VOLUME_SIZE_STEP) && (VOLUME_SIZE_MIN..=VOLUME_SIZE_MAX).contains(&size) {
+        return Ok(());
+    }
+    Err(AdminRefusal::BadSize { size, nearest: nearest_size(size) })
+}
+
+/// Checks the base-2 logarithm of a chunk size.
+///
+/// # Errors
+///
+/// Returns [`AdminRefusal::BadChunkSize`] with the valid range.
+pub fn check_chunk_shift(shift: u8) -> Result<(), AdminRefusal> {
+    if (CHUNK_SHIFT_MIN..=CHUNK_SHIFT_MAX).contains(&shift) {
+        return Ok(());
+    }
+    Err(AdminRefusal::BadChunkSize { low: 1 << CHUNK_SHIFT_MIN, high: 1 << CHUNK_SHIFT_MAX })
+}
+
+/// The maximum number of labels on one object.
+pub const LABELS_MAX: usize = 32;
+/// The maximum length of a label's value in bytes.
+pub const LABEL_MAX: usize = 255;
+
+/// Checks the number of labels, that keys are valid names, and that values are short and printable.
+///
+/// # Errors
+///
+/// Returns [`AdminRefusal::BadLabel`] with the first offending key.
+pub fn check_labels(labels: &BTreeMap<String, String>) -> Result<(), AdminRefusal> {
+    let bad = |(key, value): &(&String, &String)| {
+        check_name(key).is_err() || value.len() > LABEL_MAX || value.chars().any(char::is_control)
+    };
+    let too_many = || labels.iter().nth(LABELS_MAX);
+    match labels.iter().find(bad).or_else(too_many) {
+        Some((key, _)) => Err(AdminRefusal::BadLabel { key: key.chars().take(80).collect() }),
+        None => Ok(()),
+    }
+}
+
+/// Checks that `1 <= min_in_sync <= copies <= COPIES_MAX`.
+///
+/// # Errors
+///
+/// Returns [`AdminRefusal::BadCopies`] or [`AdminRefusal::BadMinInSync`] with the valid range.
+pub fn check_copies(copies: u8, min_in_sync: u8) -> Result<(), AdminRefusal> {
+    if !(1..=COPIES_MAX).contains(&copies) {
+        return Err(AdminRefusal::BadCopies { copies: copies.into(), most: COPIES_MAX });
+    }
+    if !(1..=copies).contains(&min_in_sync) {
+        return Err(AdminRefusal::BadMinInSync { min_in_sync: min_in_sync.into(), copies });
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_invalid_size_is_refused_with_the_nearest_valid_one() {
+        for size in [1 << 20, (1 << 20) + 4096, 16 << 40] {
+            assert_eq!(check_size(size), Ok(()));
+        }
+        for (size, nearest) in [
+            (0, 1 << 20),
+            (4096, 1 << 20),
+            ((1 << 20) + 1, 1 << 20),
+            ((1 << 20) + 2048, (1 << 20) + 4096),
+            ((16 << 40) + 4096, 16 << 40),
+            (u64::MAX, 16 << 40),
+        ] {
+            assert_eq!(check_size(size), Err(AdminRefusal::BadSize { size, nearest }));
+        }
+    }
+
+    #[test]
+    fn an_invalid_name_is_refused_with_the_reason() {
+        for good in ["v", "vol-1", "a.b_c", "7", &"x".repeat(63)] {
+            assert_eq!(check_name(good), Ok(()), "{good}");
+        }
+        for (bad, fault) in [
+            ("", NameFault::Empty),
+            (&"x".repeat(64) as &str, NameFault::TooLong),
+            ("a b", NameFault::Character),
+            ("a@s", NameFault::Character),
+            ("a/b", NameFault::Character),
+            ("\u{e9}", NameFault::Character),
+            ("-a", NameFault::Edge),
+            ("a.", NameFault::Edge),
+            ("..", NameFault::Edge),
+        ] {
+            assert_eq!(check_name(bad), Err(AdminRefusal::BadName { name: bad.to_owned(), fault }));
+        }
+    }
+
+    #[test]
+    fn copies_and_min_in_sync_have_ranges() {
+        assert_eq!(check_copies(3, 2), Ok(()));
+        assert_eq!(check_copies(1, 1), Ok(()));
+        assert_eq!(check_copies(0, 0), Err(AdminRefusal::BadCopies { copies: 0, most: 5 }));
+        assert_eq!(check_copies(6, 2), Err(AdminRefusal::BadCopies { copies: 6, most: 5 }));
+        assert_eq!(check_copies(2, 3), Err(AdminRefusal::BadMinInSync { min_in_sync: 3, copies: 2 }));
+        assert!(
+            check_chunk_shift(28).is_ok() && check_chunk_shift(23).is_err() && check_chunk_shift(33).is_err()
+        );
+    }
+}

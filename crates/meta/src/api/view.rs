@@ -1,0 +1,591 @@
+//! The status data that `blockctl` displays.
+//!
+//! Views are plain data, computed by the leader from the replicated state and the latest heartbeats. Sizes
+//! are in bytes. Fields that end in `_ms` are Unix milliseconds unless they are described as durations.
+
+use crate::state::event::Severity;
+use crate::state::model::{Class, Phase, Quota};
+use proto::control::{SessionKind, SessionState};
+use proto::{BranchId, ClusterId, DriveId, Epoch, Generation, JobId, NodeId, VolumeId};
+use schedule::Retention;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The health of the cluster, or the severity of a health check.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+pub enum Health {
+    /// No check has failed.
+    Ok,
+    /// Redundancy is reduced, or something needs attention soon.
+    Warn,
+    /// Data is unavailable, or something needs attention now.
+    Err,
+}
+impl Health {
+    /// Returns the label shown in `cluster status`.
+    #[must_use]
+    pub fn word(self) -> &'static str {
+        match self {
+            Health::Ok => "HEALTH_OK",
+            Health::Warn => "HEALTH_WARN",
+            Health::Err => "HEALTH_ERR",
+        }
+    }
+}
+
+/// A problem that affects the cluster's health.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct HealthCheck {
+    /// The severity of the problem.
+    pub health: Health,
+    /// A stable identifier, such as `NODE_DOWN`.
+    pub code: String,
+    /// A description of the problem.
+    pub text: String,
+    /// When the problem began, if that is known.
+    pub since_ms: Option<u64>,
+    /// What the cluster is doing about it, or what the administrator should do.
+    pub action: String,
+}
+
+/// The output of `cluster status`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ClusterView {
+    /// The cluster's random ID.
+    pub id: ClusterId,
+    /// The name given at initialization.
+    pub name: String,
+    /// The highest severity among `checks`.
+    pub health: Health,
+    /// All current problems.
+    pub checks: Vec<HealthCheck>,
+    /// All data would remain readable and writable if any one node failed.
+    pub survives_one_node: bool,
+    /// The number of nodes.
+    pub nodes: u32,
+    /// The number of nodes that are up.
+    pub nodes_up: u32,
+    /// The number of drives.
+    pub drives: u32,
+    /// The number of drives that are up.
+    pub drives_up: u32,
+    /// The number of volumes, excluding the trash.
+    pub volumes: u32,
+    /// The number of branches with reduced redundancy.
+    pub volumes_unwell: u32,
+    /// The raw capacity of all drives.
+    pub capacity: u64,
+    /// The raw space used on all drives.
+    pub used: u64,
+    /// The sum of the sizes of all branches, before replication.
+    pub provisioned: u64,
+    /// The bytes that running resyncs still have to compare or copy.
+    pub resync_left: u64,
+    /// The combined resync rate in bytes per second.
+    pub resync_rate: u64,
+}
+
+/// The status of a node.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct NodeView {
+    /// The node's ID.
+    pub node: NodeId,
+    /// The node's unique name.
+    pub name: String,
+    /// Its failure domain. Empty if none is set.
+    pub zone: String,
+    /// Its data network address.
+    pub address: String,
+    /// Whether the node is marked up.
+    pub up: bool,
+    /// When the node was marked down.
+    pub down_since_ms: Option<u64>,
+    /// The node accepts no replicas, and is being emptied.
+    pub draining: bool,
+    /// How many times in a row the node has gone down.
+    pub falls: u8,
+    /// If the node is alive but kept down by flap damping, the remaining duration.
+    pub held_out_ms: Option<u64>,
+    /// The node's drives.
+    pub drives: Vec<DriveId>,
+    /// The number of replicas on its drives.
+    pub replicas: u64,
+    /// The number of sessions that it runs.
+    pub sessions: u32,
+    /// The raw capacity of its drives.
+    pub capacity: u64,
+    /// The raw space used on its drives.
+    pub used: u64,
+}
+
+/// The output of `node ok-to-stop`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct StopView {
+    /// The node's ID.
+    pub node: NodeId,
+    /// The node's unique name.
+    pub name: String,
+    /// Its data network address.
+    pub address: String,
+    /// Whether the node is marked up.
+    pub up: bool,
+    /// The effects on volumes. If this is empty, the node can be stopped safely.
+    pub losses: Vec<StopLoss>,
+    /// The volumes attached on the node. Their I/O pauses while its blockd is stopped.
+    pub guests: Vec<String>,
+}
+
+/// One effect that stopping a node would have on a volume.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct StopLoss {
+    /// The volume's name.
+    pub volume: String,
+    /// The number of affected chunks.
+    pub chunks: u32,
+    /// How they would be affected.
+    pub what: Loss,
+}
+
+/// The effect on a chunk of stopping a node, most severe first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+pub enum Loss {
+    /// The node has the only reachable in-sync replica.
+    All,
+    /// The other replicas are in doubt after a power failure, and cannot be used without this one.
+    Sound,
+    /// Fewer than `min_in_sync` replicas would remain, so writes would block.
+    Writes,
+    /// Writes are already blocked, and wait for the replica on this node to resync.
+    Repair,
+}
+impl Loss {
+    /// Describes the effect for an administrator.
+    #[must_use]
+    pub fn text(self) -> &'static str {
+        match self {
+            Loss::All => "no other in-sync replica is reachable: reads and writes would block",
+            Loss::Sound => "the other replicas may have lost unflushed writes: reads and writes would block",
+            Loss::Writes => "fewer than min_in_sync replicas would remain: writes would block",
+            Loss::Repair => "writes are already blocked until a replica on this node has resynced",
+        }
+    }
+}
+
+/// The status of a drive.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DriveView {
+    /// The drive's ID.
+    pub drive: DriveId,
+    /// The node that contains the drive.
+    pub node: NodeId,
+    /// The name of that node.
+    pub node_name: String,
+    /// The device or file path on that node.
+    pub path: String,
+    /// One of `up`, `down`, `draining`, `rolled-back` and `unconfirmed` (no mount has been confirmed yet).
+    pub state: String,
+    /// When the drive or its node was marked down.
+    pub down_since_ms: Option<u64>,
+    /// The drive's size.
+    pub capacity: u64,
+    /// The space used, as last reported.
+    pub used: u64,
+    /// The number of replicas on the drive.
+    pub replicas: u64,
+    /// The number of branches with a replica on the drive.
+    pub volumes: u32,
+    /// The number of known bad blocks that have not been repaired.
+    pub bad_blocks: u64,
+    /// The progress of the current scrub in percent. `None` if the node has not reported.
+    pub scrubbed: Option<u8>,
+}
+
+/// The unhealthy replicas of a volume on one drive.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct FaultView {
+    /// The affected drive. 0 if the fault concerns no particular drive.
+    pub drive: DriveId,
+    /// The drive's node. 0 if there is none.
+    pub node: NodeId,
+    /// The name of that node.
+    pub node_name: String,
+    /// The number of affected chunks.
+    pub chunks: u32,
+    /// A description of the fault.
+    pub why: String,
+    /// When the fault began, if that is known.
+    pub since_ms: Option<u64>,
+    /// What the cluster is doing about it, or what the administrator should do.
+    pub action: String,
+}
+
+/// The status of a volume's session.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SessionView {
+    /// The node that runs the session.
+    pub node: NodeId,
+    /// The name of that node.
+    pub node_name: String,
+    /// Whether the session serves a guest or only does maintenance.
+    pub kind: SessionKind,
+    /// The session's epoch.
+    pub epoch: Epoch,
+    /// When the session was opened.
+    pub since_ms: u64,
+    /// Whether the node is marked up.
+    pub node_up: bool,
+    /// The state in the last heartbeat. `None` if the session has not been reported.
+    pub state: Option<SessionState>,
+    /// What the session is waiting for, if anything.
+    pub waiting: Option<String>,
+}
+
+/// The output of `volume show`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct VolumeView {
+    /// The volume's ID.
+    pub volume: VolumeId,
+    /// Its current branch.
+    pub branch: BranchId,
+    /// Its unique name.
+    pub name: String,
+    /// The size that guests see.
+    pub size: u64,
+    /// The size of each chunk.
+    pub chunk_bytes: u64,
+    /// The number of chunks, including those that remain from before a shrink.
+    pub chunks: u32,
+    /// The replication settings.
+    pub class: Class,
+    /// Whether all replica records exist.
+    pub phase: Phase,
+    /// When the volume was created.
+    pub created_ms: u64,
+    /// One of `healthy`, `degraded`, `unavailable`, `creating`, `growing` and `frozen`.
+    pub state: String,
+    /// The number of chunks with fewer usable replicas than desired.
+    pub unwell_chunks: u32,
+    /// The lowest number of usable in-sync replicas of any chunk.
+    pub least_in_sync: u8,
+    /// Since when at least one chunk has been unhealthy.
+    pub unwell_since_ms: Option<u64>,
+    /// The unhealthy replicas, by drive.
+    pub faults: Vec<FaultView>,
+    /// The current session, if any.
+    pub session: Option<SessionView>,
+    /// The bytes that the resync still has to compare or copy.
+    pub resync_left: u64,
+    /// The bytes copied since the volume last became unhealthy. The value remains after it has recovered.
+    pub resync_moved: u64,
+    /// The resync rate in bytes per second.
+    pub resync_rate: u64,
+    /// The drives that store the volume, each with its number of replicas.
+    pub drives: Vec<(NodeId, DriveId, u32)>,
+    /// The names of the volume's snapshots, oldest first.
+    pub snapshots: Vec<String>,
+    /// The snapshot or volume that supplies the unwritten blocks of a clone.
+    pub parent: Option<String>,
+    /// The names of the attached policies.
+    pub policies: Vec<String>,
+    /// The snapshot quota, if one is set.
+    pub quota: Option<Quota>,
+    /// The number of known bad blocks on all drives.
+    pub bad_blocks: u64,
+}
+impl VolumeView {
+    /// Estimates the seconds until full redundancy. Returns `None` if no resync is progressing.
+    #[must_use]
+    pub fn resync_seconds(&self) -> Option<u64> {
+        (self.resync_left > 0 && self.resync_rate > 0).then(|| self.resync_left.div_ceil(self.resync_rate))
+    }
+}
+
+/// The status of a snapshot.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SnapshotView {
+    /// The name of its volume.
+    pub volume: String,
+    /// Its name within that volume.
+    pub name: String,
+    /// Its globally unique ID.
+    pub id: u128,
+    /// The branch that holds its data.
+    pub branch: BranchId,
+    /// The generation that it retains.
+    pub generation: Generation,
+    /// The size of the volume when the snapshot was taken.
+    pub size: u64,
+    /// False while the snapshot is being created.
+    pub sealed: bool,
+    /// When the snapshot was requested.
+    pub created_ms: u64,
+    /// A number shared by the snapshots of one atomic group. 0 for a single snapshot.
+    pub group: u64,
+    /// Key-value pairs set by the administrator.
+    pub labels: BTreeMap<String, String>,
+    /// The snapshot cannot be deleted before this time. 0 if it is not protected.
+    pub protect_until_ms: u64,
+    /// The names of the volumes that are cloned from it.
+    pub clones: Vec<String>,
+    /// The policy that created it. `None` for a manual snapshot.
+    pub policy: Option<String>,
+    /// The number of drives that have not acknowledged the branch's newest retention list.
+    pub unconfirmed: u32,
+}
+
+/// The output of `volume space`. Space is counted in whole extents of 64 KiB, even if only one block is
+/// written.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct SpaceView {
+    /// The volume's ID.
+    pub volume: VolumeId,
+    /// The volume's name.
+    pub name: String,
+    /// The size that guests see.
+    pub size: u64,
+    /// Every chunk has been counted or recorded as missing. Until then, the figures are partial.
+    pub finished: bool,
+    /// The measurement has not started, because too many others are running.
+    pub waiting: bool,
+    /// How often the measurement restarted because snapshots were created or deleted.
+    pub again: u32,
+    /// The number of chunks in all branches of the volume.
+    pub chunks: u64,
+    /// The number of chunks processed so far.
+    pub chunks_done: u64,
+    /// Chunks without a reachable in-sync replica. The single-copy figures omit them.
+    pub chunks_missing: u64,
+    /// The number of replicas counted.
+    pub replicas: u64,
+    /// Replicas that could not be counted. The raw figures omit them.
+    pub replicas_missing: u64,
+    /// The usage of the volume's current contents.
+    pub head: ViewBytes,
+    /// The usage of each snapshot and fork point, oldest first. Empty until the measurement has finished.
+    pub views: Vec<ViewSpace>,
+    /// The space used by one copy of the volume and its snapshots.
+    pub taken: u64,
+    /// The part of `taken` that nothing references and that has not been freed yet.
+    pub unseen: u64,
+    /// Like `taken`, summed over all replicas.
+    pub taken_all: u64,
+    /// Like `unseen`, summed over all replicas.
+    pub unseen_all: u64,
+    /// The parent of a clone. Its space is not included here.
+    pub parent: Option<String>,
+}
+
+/// The space usage of one view of a volume, for one copy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ViewBytes {
+    /// The space of all extents that the view references.
+    pub seen: u64,
+    /// The space of the extents that only this view references.
+    pub exclusive: u64,
+}
+
+/// The space usage of a snapshot, or of an unnamed generation that is retained for a clone.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ViewSpace {
+    /// The snapshot's name, if it has one.
+    pub name: Option<String>,
+    /// The branch that holds the data.
+    pub branch: BranchId,
+    /// The retained generation.
+    pub generation: Generation,
+    /// The space of all extents that the view references.
+    pub seen: u64,
+    /// The space of the extents that only this view references.
+    pub exclusive: u64,
+    /// The space that deleting this snapshot alone would free. 0 if a clone or rollback depends on it.
+    pub frees: u64,
+    /// The names of the volumes that are cloned from it.
+    pub clones: Vec<String>,
+    /// The volume itself was rolled back to this generation and depends on it.
+    pub own: bool,
+}
+
+/// The status of a background job.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct JobView {
+    /// The job's ID.
+    pub job: JobId,
+    /// One of `flatten`, `shrink`, `drain` and `balance`.
+    pub kind: String,
+    /// The object that the job works on, such as `volume web`, `node n3` or `all drives`.
+    pub of: String,
+    /// One of `running`, `done`, `cancelled`, `aborted` and `failed`.
+    pub state: String,
+    /// When the job started.
+    pub started_ms: u64,
+    /// When the job ended. 0 while it runs.
+    pub ended_ms: u64,
+    /// The bytes processed so far.
+    pub done: u64,
+    /// The total bytes to process. 0 while no session works on the job.
+    pub total: u64,
+    /// The estimated time to completion. `None` without recent progress.
+    pub seconds_left: Option<u64>,
+    /// For a drain, the number of replicas that still have to move.
+    pub replicas_left: u64,
+    /// Why the job is not progressing, or why it failed. Empty otherwise.
+    pub trouble: String,
+}
+
+/// The definition and status of a snapshot policy.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PolicyView {
+    /// The policy's unique name.
+    pub name: String,
+    /// The schedules as the administrator wrote them.
+    pub schedules: Vec<String>,
+    /// The maximum duration by which runs are delayed to spread the load.
+    pub jitter_ms: u64,
+    /// Which snapshots are retained.
+    pub retention: Retention,
+    /// The number of snapshots per volume that the policy retains in the steady state.
+    pub keeps: u64,
+    /// When the policy was created.
+    pub created_ms: u64,
+    /// The volumes that it is attached to.
+    pub volumes: Vec<PolicyVolume>,
+}
+/// The status of a policy on one volume.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PolicyVolume {
+    /// The volume's name.
+    pub name: String,
+    /// The last slot that was run.
+    pub ran_ms: Option<u64>,
+    /// When the next run is due. In the past if the run is late, and 0 if there is none.
+    pub next_ms: u64,
+    /// A run is due and has not happened.
+    pub late: bool,
+    /// Why the run is late. Empty if it is not.
+    pub waits: String,
+}
+
+/// The replicas on one drive that belong to no volume.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct OrphanView {
+    /// The drive's ID.
+    pub drive: DriveId,
+    /// The node that contains the drive.
+    pub node: NodeId,
+    /// The name of that node.
+    pub node_name: String,
+    /// See [`DriveView::state`].
+    pub state: String,
+    /// When the drive or its node was marked down.
+    pub down_since_ms: Option<u64>,
+    /// Replicas that are queued for deletion and not yet confirmed as erased.
+    pub to_erase: u64,
+    /// Replicas that this metadata never placed. They are not erased automatically.
+    pub unknown: u32,
+}
+
+/// A branch that exists on drives but not in the metadata, or the leftover replicas of a known branch.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct FoundView {
+    /// The ID with which to adopt or discard the branch.
+    pub branch: BranchId,
+    /// The volume name recorded on the drives.
+    pub name: String,
+    /// The volume size recorded on the drives.
+    pub size: u64,
+    /// The branch that it was forked from.
+    pub parent: Option<BranchId>,
+    /// The number of replicas found.
+    pub replicas: u64,
+    /// Why the branch cannot be adopted. Empty if it can.
+    pub waits: String,
+}
+
+/// A deleted volume that can be restored.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct TrashView {
+    /// The volume's ID, which distinguishes deleted volumes with the same name.
+    pub volume: VolumeId,
+    /// The name at the time of deletion.
+    pub name: String,
+    /// The size that guests saw.
+    pub size: u64,
+    /// The number of its snapshots.
+    pub snapshots: u32,
+    /// When the volume was deleted.
+    pub trashed_ms: u64,
+    /// When its retention expires.
+    pub until_ms: u64,
+    /// The volumes that depend on it. It is not purged while any exist.
+    pub clones: Vec<String>,
+}
+
+/// One line of `volume list`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct VolumeLine {
+    /// The volume's ID.
+    pub volume: VolumeId,
+    /// Its current branch.
+    pub branch: BranchId,
+    /// Its unique name.
+    pub name: String,
+    /// The size that guests see.
+    pub size: u64,
+    /// The desired number of replicas of each chunk.
+    pub copies: u8,
+    /// See [`VolumeView::state`].
+    pub state: String,
+    /// The number of chunks with fewer usable replicas than desired.
+    pub unwell_chunks: u32,
+    /// The node on which a guest is attached.
+    pub attached: Option<NodeId>,
+}
+
+/// A formatted entry of the event log.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct EventView {
+    /// The event's sequence number.
+    pub number: u64,
+    /// When the event happened.
+    pub at_ms: u64,
+    /// How much attention the event needs.
+    pub severity: Severity,
+    /// The name of the event kind, such as `NodeDown`.
+    pub kind: String,
+    /// The message for the administrator.
+    pub text: String,
+}
+
+/// A condition for `volume wait --state`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+pub enum WaitFor {
+    /// All replica records exist and the volume is not frozen, so it can be attached.
+    Ready,
+    /// Every chunk has all its copies in-sync on drives that are up.
+    Healthy,
+    /// A guest is attached.
+    Attached,
+    /// No guest is attached.
+    Detached,
+    /// No volume has the name.
+    Deleted,
+}
+impl WaitFor {
+    /// Parses the lowercase name of a condition.
+    #[must_use]
+    pub fn parse(word: &str) -> Option<WaitFor> {
+        Some(match word {
+            "ready" => WaitFor::Ready,
+            "healthy" => WaitFor::Healthy,
+            "attached" => WaitFor::Attached,
+            "detached" => WaitFor::Detached,
+            "deleted" => WaitFor::Deleted,
+            _ => return None,
+        })
+    }
+}
+
+/// Sums byte counts with saturation, because values reported by nodes must not cause an overflow.
+pub(crate) fn total(bytes: impl Iterator<Item = u64>) -> u64 {
+    bytes.fold(0, u64::saturating_add)
+}

@@ -1,0 +1,30 @@
+//! The logic that runs on the Raft leader.
+//!
+//! Code in this module tree only reads the replicated state, and changes it by proposing commands. Its own state
+//! (heartbeats, timers, queued requests) is volatile, and a new leader rebuilds it.
+//!
+//! | module | responsibility |
+//! | --- | --- |
+//! | `service`, `requests` | the event loop, and translating requests into commands |
+//! | `liveness`, `clocks`, `corruption` | conclusions drawn from heartbeats |
+//! | `watch` | pushing changes to nodes |
+//! | `planner` | placement, healing, draining and balancing |
+//! | `snapshot`, `clone`, `space` | requests that take several steps |
+//! | `policy`, `trash` | actions triggered by the wall clock |
+//! | `recovery` | requesting drive inventories after a metadata restore |
+//! | `status` | read-only views and health checks |
+
+mod clocks;
+mod clone;
+mod corruption;
+mod liveness;
+pub(crate) mod planner;
+mod policy;
+mod recovery;
+mod requests;
+pub mod service;
+mod snapshot;
+mod space;
+mod status;
+mod trash;
+mod watch;

@@ -1,0 +1,618 @@
+//! Handles requests from nodes and administrators.
+//!
+//! A read is answered directly from the state. Any other request is translated into a command: names are
+//! resolved to IDs, and drives are chosen for new chunks. The command is validated again when it is applied,
+//! because the state may have changed by then.
+
+use crate::api::admin::{AdminAnswer, AdminRequest, Shrink, SnapshotName};
+use crate::api::answer::Answer;
+use crate::api::command::{Op, Plan, Replacement};
+use crate::api::refusal::{AdminRefusal, Noun};
+use crate::api::validate::{check_chunk_shift, check_copies, check_name, check_size};
+use crate::leader::planner::placement::{Candidate, Placer, TooFew};
+use crate::leader::service::{Service, Token};
+use crate::state::MetaState;
+use crate::state::chunks::Chunks;
+use crate::state::model::{Class, Phase};
+use crate::state::settings::Setting;
+use proto::control::{
+    HeldReplica, MetaAnswer, MetaRefusal, MetaRequest, VolumeRef, VolumeSummary, WatchUpdate,
+};
+use proto::limits::CHUNK_SHIFT_DEFAULT;
+use proto::{BranchId, DriveId, Generation, Geometry, NodeId, RequestId, VolumeId};
+
+impl Service {
+    pub(crate) fn node_request(
+        &mut self,
+        state: &MetaState,
+        from: NodeId,
+        token: Token,
+        request: MetaRequest,
+    ) {
+        let refused = match &request {
+            _ if !self.leader => Some(MetaAnswer::Unavailable),
+            MetaRequest::Attach { volume, .. } if is_frozen(state, volume) => {
+                Some(MetaAnswer::Refused(MetaRefusal::Frozen))
+            }
+            // After a restore, respond as if there were no leader, so that a running session keeps serving.
+            r if session_branch(r).is_some_and(|b| state.is_withheld(b)) => Some(MetaAnswer::Unavailable),
+            _ => None,
+        };
+        match refused {
+            Some(answer) => self.answer_node(token, answer),
+            None => self.dispatch_node_request(state, from, token, request),
+        }
+    }
+
+    fn heartbeat(&mut self, state: &MetaState, from: NodeId, request: MetaRequest) -> MetaAnswer {
+        let MetaRequest::Heartbeat { node, process, drives, reaches, sessions } = request else {
+            unreachable!("the caller matched the variant")
+        };
+        if node != from || !state.nodes().contains_key(&node) {
+            return MetaAnswer::Refused(MetaRefusal::UnknownNode);
+        }
+        let missing = drives.iter().any(|d| state.may_be_added_since(d.drive));
+        let removed = drives.iter().map(|d| d.drive).find(|d| state.was_removed(*d));
+        let now = self.now;
+        self.resyncs.observe(now, state);
+        self.resyncs.record_heartbeat(state, &sessions);
+        self.note_corruption(&drives);
+        self.liveness.record_heartbeat(now, node, process, drives, reaches, sessions);
+        match removed {
+            // This makes the node close the drive.
+            Some(drive) => MetaAnswer::Refused(MetaRefusal::Removed { drive }),
+            // This makes the node register the drive again.
+            None if missing => MetaAnswer::Refused(MetaRefusal::UnknownDrive),
+            None => MetaAnswer::Ok,
+        }
+    }
+
+    fn dispatch_node_request(&mut self, state: &MetaState, from: NodeId, token: Token, request: MetaRequest) {
+        match request {
+            MetaRequest::Heartbeat { .. } => {
+                let answer = self.heartbeat(state, from, request);
+                self.answer_node(token, answer);
+            }
+            MetaRequest::Attach { request, volume, node, process, kind, force, after } => {
+                let holder_unheard = self.holder_unheard(state, state.resolve(&volume));
+                let op = Op::Attach { volume, node, process, kind, force, holder_unheard, after };
+                self.propose_for_node(token, Some(request), op);
+            }
+            MetaRequest::Propose { branch, epoch, changes } => {
+                self.propose_for_node(token, None, Op::Propose { branch, epoch, changes });
+            }
+            MetaRequest::Chunks { branch, chunks, .. } => {
+                self.answer_node(token, state.current_configurations(branch, chunks))
+            }
+            MetaRequest::Views { branch, .. } => self.answer_node(token, state.current_views(branch)),
+            MetaRequest::Sealed { branch, epoch, generation } => {
+                let settles = state.branches().get(&branch).is_some_and(|b| b.has_left(generation));
+                let op = match settles {
+                    true => Op::Settled { branch, epoch, generation },
+                    false => Op::Sealed { branch, epoch, generation },
+                };
+                self.propose_for_node(token, None, op);
+            }
+            // An acknowledgement that clears nothing needs no command. If a list is still pending, it is sent
+            // again.
+            MetaRequest::Kept { drive, branch, index } if state.acks_pending_list(drive, branch, index) => {
+                self.propose_for_node(token, None, Op::Kept { drive, branch, index });
+            }
+            MetaRequest::Kept { .. } => self.answer_node(token, MetaAnswer::Ok),
+            MetaRequest::Detach { .. }
+            | MetaRequest::HandOver { .. }
+            | MetaRequest::Lost { .. }
+            | MetaRequest::Cut { .. }
+            | MetaRequest::Shrunk { .. } => self.propose_for_node(token, None, session_command(request)),
+            MetaRequest::Snapshot { volume, snapshot } => {
+                let answer = state.find_snapshot(&volume, &snapshot);
+                self.answer_node(token, answer);
+            }
+            MetaRequest::Created { branch, epoch, placement, failed } => {
+                let replacements = self.replacements(state, branch, &failed);
+                let op = Op::Created { branch, epoch, placement, failed, replacements };
+                self.propose_for_node(token, None, op);
+            }
+            MetaRequest::DriveOpened { node, drive, openings, capacity, replicas, path } => {
+                let is_known = |r: &HeldReplica| state.was_placed(r) || state.is_member(drive, r);
+                let unknown = replicas.iter().filter(|r| !is_known(r)).count();
+                let unknown = u32::try_from(unknown).unwrap_or(u32::MAX);
+                let orphans = replicas.into_iter().filter(|r| state.is_orphan(drive, r)).collect();
+                let op = Op::DriveOpened { node, drive, openings, capacity, path, orphans, unknown };
+                self.propose_for_node(token, None, op);
+            }
+            MetaRequest::Deleted { drive, replicas } => {
+                self.propose_for_node(token, None, Op::Deleted { drive, replicas });
+            }
+            MetaRequest::Rot { request, branch, rot } => {
+                self.propose_for_node(token, Some(request), Op::Rot { branch, rot });
+            }
+            MetaRequest::Found { branches, .. } if !branches.iter().all(|b| b.geometry.is_possible()) => {
+                // A correct blockd never sends this. Reject it here, because a log entry cannot be taken
+                // back.
+                self.answer_node(token, MetaAnswer::Refused(MetaRefusal::UnknownDrive));
+            }
+            MetaRequest::Found { node, drive, from, openings, part, parts, branches } => {
+                let op = Op::Found { node, drive, from, openings, part, parts, branches };
+                self.propose_for_node(token, None, op);
+            }
+            MetaRequest::Measured { node, measured } => self.measured(token, (from, node), &measured),
+            MetaRequest::Volumes { name } => {
+                let answer = MetaAnswer::Volumes(summaries(state, name.as_deref()));
+                self.answer_node(token, answer);
+            }
+        }
+    }
+
+    /// Returns whether no live node reaches the node that holds the branch's session. A new leader returns
+    /// false until it has listened for a full heartbeat timeout.
+    fn holder_unheard(&self, state: &MetaState, branch: Option<BranchId>) -> bool {
+        let session = branch.and_then(|b| state.branches().get(&b)).and_then(|b| b.session);
+        let silent =
+            |node| self.has_listened_full_period(state) && !self.liveness.is_reached(self.now, state, node);
+        session.is_none_or(|s| silent(s.node))
+    }
+
+    /// Chooses other drives for the uncreated chunks that were placed on a failed drive.
+    fn replacements(&self, state: &MetaState, branch: BranchId, failed: &[DriveId]) -> Vec<Replacement> {
+        let (Some(row), Some(chunks)) = (state.branches().get(&branch), state.chunks(branch)) else {
+            return Vec::new();
+        };
+        if failed.is_empty() {
+            return Vec::new();
+        }
+        let candidates =
+            self.candidates(state, 1).into_iter().filter(|c| !failed.contains(&c.drive)).collect();
+        let mut placer = Placer::new(candidates);
+        let sets = placer.sets(row.class.copies);
+        let mut out = Vec::new();
+        for (chunk, c) in chunks.iter_unwell().filter(|(_, c)| c.number.0 == 0) {
+            let mut drives: Vec<DriveId> =
+                c.members.iter().map(|m| m.place.drive).filter(|d| !failed.contains(d)).collect();
+            if drives.len() == c.members.len() {
+                continue;
+            }
+            while drives.len() < usize::from(row.class.copies) {
+                let (nodes, zones) = nodes_and_zones(state, &drives);
+                let Some(d) = placer.one_more_of(&sets, &nodes, &zones, failed) else { break };
+                drives.push(d);
+            }
+            if drives.len() == usize::from(row.class.copies) {
+                out.push(Replacement { chunk, drives });
+            }
+        }
+        out
+    }
+
+    /// Returns the drives that can accept `replicas` new replicas now.
+    pub(crate) fn candidates(&self, state: &MetaState, replicas: u32) -> Vec<Candidate> {
+        let usable = state.drives().iter().filter(|(id, d)| {
+            let node = state.nodes().get(&d.node);
+            !state.drive_down(**id) && !d.retired && !d.openings.is_empty() && node.is_some_and(|n| !n.drain)
+        });
+        usable
+            .filter_map(|(id, d)| {
+                let (capacity, used) = self.liveness.space(d.node, *id).unwrap_or((d.capacity, 0));
+                let full = used.saturating_mul(100) >= capacity.saturating_mul(state.settings().full_percent)
+                    || self.liveness.drive(d.node, *id).is_some_and(|d| d.replicas_left <= replicas);
+                (!full).then(|| Candidate {
+                    drive: *id,
+                    node: d.node,
+                    zone: state.nodes()[&d.node].zone.clone(),
+                    free: capacity.saturating_sub(used),
+                    load: state.replicas_on(*id),
+                })
+            })
+            .collect()
+    }
+
+    pub(crate) fn admin_request(
+        &mut self,
+        state: &MetaState,
+        token: Token,
+        id: Option<RequestId>,
+        request: AdminRequest,
+    ) {
+        if !self.leader {
+            return self.answer_not_leader(token);
+        }
+        if let Some(Answer::Admin(answer)) = id.and_then(|id| state.cached_response(id)) {
+            return self.on_admin_result(state, token, answer);
+        }
+        if let AdminRequest::SnapshotCreate { .. } = request {
+            return self.snapshot_request(state, token, id, request);
+        }
+        if let AdminRequest::VolumeClone { .. } | AdminRequest::VolumeRollback { .. } = request {
+            return self.fork_request(state, token, id, request);
+        }
+        match self.admin_decision(state, request) {
+            Ok(Decided::Answer(answer)) => self.answer_admin(token, Ok(answer)),
+            Ok(Decided::Command(op)) => {
+                self.propose_for_admin(token, id, op);
+            }
+            Err(refusal) => self.answer_admin(token, Err(refusal)),
+        }
+    }
+
+    /// Answers a read, or translates the request into a command.
+    fn admin_decision(&mut self, state: &MetaState, request: AdminRequest) -> Result<Decided, AdminRefusal> {
+        let command = |op| Ok(Decided::Command(op));
+        match request {
+            AdminRequest::ClusterInit { cluster, name, token } => {
+                command(Op::ClusterInit { cluster, name, token })
+            }
+            AdminRequest::SettingSet { key, value } => {
+                command(Op::SettingSet { setting: Setting::parse(&key, &value)? })
+            }
+            AdminRequest::NodeAdd { name, zone, address, identity, token } => {
+                command(Op::NodeAdd { name, zone, address, identity, token })
+            }
+            AdminRequest::NodeRegister { node, zone, address, identity, process } => {
+                command(Op::NodeRegister { node, zone, address, identity, process })
+            }
+            AdminRequest::NodeDrain { .. } | AdminRequest::NodeRemove { .. } => {
+                command(node_command(state, request)?)
+            }
+            AdminRequest::DriveAdd { .. }
+            | AdminRequest::DriveRetire { .. }
+            | AdminRequest::DriveRemove { .. } => command(drive_command(request)),
+            AdminRequest::VolumeCreate { name, size, chunk_shift, class, prefer } => {
+                let chunk_shift = chunk_shift.unwrap_or(CHUNK_SHIFT_DEFAULT);
+                command(self.create(state, name, Geometry { size, chunk_shift }, class, prefer)?)
+            }
+            AdminRequest::VolumeResize { name, size, shrink } => {
+                command(self.resize(state, &name, size, shrink)?)
+            }
+            AdminRequest::VolumeRename { name, to } => {
+                check_name(&to)?;
+                command(Op::VolumeRename { volume: find_volume(state, &name)?, from: name, to })
+            }
+            AdminRequest::VolumeClass { name, class } => {
+                check_copies(class.copies, class.min_in_sync)?;
+                command(Op::VolumeClass { volume: find_volume(state, &name)?, class })
+            }
+            AdminRequest::VolumeAcceptLoss { name, reason } => {
+                command(self.accept_loss(state, name, reason)?)
+            }
+            AdminRequest::VolumeDelete { .. }
+            | AdminRequest::VolumeRestore { .. }
+            | AdminRequest::VolumePurge { .. } => command(trash_command(state, request)?),
+            AdminRequest::Adopt { .. }
+            | AdminRequest::Discard { .. }
+            | AdminRequest::DriveLost { .. }
+            | AdminRequest::NodeReturn { .. } => command(recovery_command(request)),
+            AdminRequest::VolumeFlatten { name } => command(flatten(state, &name)?),
+            AdminRequest::JobCancel { job } => command(Op::JobCancel { job }),
+            AdminRequest::Balance => command(Op::Balance),
+            AdminRequest::VolumeMigrate { .. } => command(migrate(state, request)?),
+            AdminRequest::VolumeReconnect { name } => {
+                self.reconnect(state, &name).map(|done| Decided::Answer(AdminAnswer::Waited(done)))
+            }
+            AdminRequest::VolumeVerify { name, request } => {
+                self.verify(state, &name, request).map(Decided::Answer)
+            }
+            AdminRequest::VolumeSpace { name, request } => {
+                let view = self.measure_space(state, &name, request)?;
+                Ok(Decided::Answer(AdminAnswer::Space(Box::new(view))))
+            }
+            AdminRequest::PolicyCreate { .. }
+            | AdminRequest::PolicyDelete { .. }
+            | AdminRequest::PolicyAttach { .. }
+            | AdminRequest::PolicyDetach { .. }
+            | AdminRequest::VolumeQuota { .. } => command(self.policy_command(state, request)?),
+            AdminRequest::SnapshotDelete { .. }
+            | AdminRequest::SnapshotRename { .. }
+            | AdminRequest::SnapshotProtect { .. }
+            | AdminRequest::SnapshotLabel { .. } => command(snapshot_command(state, request)?),
+            read => self.read(state, read).map(Decided::Answer),
+        }
+    }
+
+    fn create(
+        &self,
+        state: &MetaState,
+        name: String,
+        geometry: Geometry,
+        class: Class,
+        prefer: Option<NodeId>,
+    ) -> Result<Op, AdminRefusal> {
+        check_name(&name)?;
+        check_size(geometry.size)?;
+        check_chunk_shift(geometry.chunk_shift)?;
+        check_copies(class.copies, class.min_in_sync)?;
+        // No plan is needed if `apply` will refuse. The refusal is left to `apply`, which recognizes
+        // duplicate requests.
+        let plan = if state.head().cluster.is_none() || state.volume_named(&name).is_some() {
+            Plan::default()
+        } else {
+            self.plan(state, class.copies, geometry.chunks(), geometry.chunk_shift, prefer)?
+        };
+        Ok(Op::VolumeCreate { name, geometry, class, plan })
+    }
+
+    fn resize(
+        &self,
+        state: &MetaState,
+        name: &str,
+        size: u64,
+        shrink: Option<Shrink>,
+    ) -> Result<Op, AdminRefusal> {
+        check_size(size)?;
+        let volume = find_volume(state, name)?;
+        let branch = state.volumes()[&volume].branch;
+        let row = &state.branches()[&branch];
+        let from = row.geometry.size;
+        if let Some(Shrink { discard }) = shrink.filter(|_| size < from) {
+            return Ok(Op::VolumeShrink { volume, branch, from, to: size, discard });
+        }
+        let geometry = Geometry { size, ..row.geometry };
+        let existing = state.chunks(branch).map_or(0, Chunks::count);
+        let added = geometry.chunks().saturating_sub(existing);
+        let plan = match added {
+            0 => Plan::default(),
+            n => self.plan(state, row.class.copies, n, geometry.chunk_shift, None)?,
+        };
+        Ok(Op::VolumeResize { volume, from, to: size, plan })
+    }
+
+    fn plan(
+        &self,
+        state: &MetaState,
+        copies: u8,
+        chunks: u32,
+        chunk_shift: u8,
+        prefer: Option<NodeId>,
+    ) -> Result<Plan, AdminRefusal> {
+        let candidates = self.candidates(state, replicas_per_drive(state, chunks, copies));
+        let accepting = candidates.len();
+        let plan = Placer::new(candidates).plan(copies, chunks, 1 << chunk_shift, prefer);
+        plan.map_err(|few| too_few(state, copies, few, accepting))
+    }
+
+    /// Tells the guest's node to make its clients reconnect. Returns true if that was sent or there is no
+    /// guest, and false if the session does not know the current size yet or its node is not watching.
+    fn reconnect(&mut self, state: &MetaState, name: &str) -> Result<bool, AdminRefusal> {
+        let volume = find_volume(state, name)?;
+        let branch = state.volumes()[&volume].branch;
+        let row = &state.branches()[&branch];
+        let Some(session) = row.guest() else { return Ok(true) };
+        let knows = self.session_status(branch, row).is_some_and(|s| s.size == row.geometry.size);
+        if !knows || !self.watch.is_watched(session.node) {
+            return Ok(false);
+        }
+        self.push(session.node, WatchUpdate::Reconnect { branch });
+        Ok(true)
+    }
+
+    /// Sends a verify request to the volume's session. Without a session, asks the planner for one and
+    /// refuses, so that the client retries.
+    fn verify(
+        &mut self,
+        state: &MetaState,
+        name: &str,
+        request: RequestId,
+    ) -> Result<AdminAnswer, AdminRefusal> {
+        let volume = find_volume(state, name)?;
+        let branch = state.volumes()[&volume].branch;
+        let row = &state.branches()[&branch];
+        match row.session.filter(|s| !state.node_down(s.node)) {
+            Some(session) if row.pending().is_none() => {
+                self.push(session.node, WatchUpdate::Verify { branch, request });
+                Ok(AdminAnswer::Verifying { node: session.node })
+            }
+            _ => {
+                self.planner.want_session(branch, self.now);
+                Err(AdminRefusal::NotReady { name: name.to_owned() })
+            }
+        }
+    }
+}
+
+/// Translates the session requests that map directly to a command.
+fn session_command(request: MetaRequest) -> Op {
+    match request {
+        MetaRequest::Detach { branch, epoch, clean } => Op::Detach { branch, epoch, clean },
+        MetaRequest::HandOver { branch, epoch, to } => Op::HandOver { branch, epoch, to },
+        MetaRequest::Lost { branch, epoch } => Op::Lost { branch, epoch },
+        MetaRequest::Cut { branch, epoch, job } => Op::Cut { branch, epoch, job },
+        MetaRequest::Shrunk { branch, epoch, job, written } => Op::Shrunk { branch, epoch, job, written },
+        _ => unreachable!("not a session request"),
+    }
+}
+
+/// Returns the branch whose session sent the request.
+fn session_branch(request: &MetaRequest) -> Option<BranchId> {
+    match request {
+        MetaRequest::Detach { branch, .. }
+        | MetaRequest::HandOver { branch, .. }
+        | MetaRequest::Propose { branch, .. }
+        | MetaRequest::Chunks { branch, .. }
+        | MetaRequest::Created { branch, .. }
+        | MetaRequest::Views { branch, .. }
+        | MetaRequest::Sealed { branch, .. }
+        | MetaRequest::Cut { branch, .. }
+        | MetaRequest::Lost { branch, .. }
+        | MetaRequest::Shrunk { branch, .. } => Some(*branch),
+        _ => None,
+    }
+}
+
+fn is_frozen(state: &MetaState, volume: &VolumeRef) -> bool {
+    match state.resolve(volume) {
+        Some(branch) => state.is_frozen(branch),
+        None => state.unresolved(volume) == MetaRefusal::Frozen,
+    }
+}
+
+fn drive_command(request: AdminRequest) -> Op {
+    match request {
+        AdminRequest::DriveAdd { node, drive, capacity, path } => {
+            Op::DriveAdd { node, drive, capacity, path }
+        }
+        AdminRequest::DriveRetire { drive, retire } => Op::DriveRetire { drive, retire },
+        AdminRequest::DriveRemove { drive } => Op::DriveRemove { drive },
+        _ => unreachable!("the caller matched the variant"),
+    }
+}
+
+/// Translates the requests that are used after a metadata restore.
+fn recovery_command(request: AdminRequest) -> Op {
+    match request {
+        AdminRequest::Adopt { branch, name } => Op::Adopt { branch, name },
+        AdminRequest::Discard { branch } => Op::Discard { branch },
+        AdminRequest::DriveLost { drive } => Op::DriveLost { drive },
+        AdminRequest::NodeReturn { node, name, zone, address, identity, process } => {
+            Op::NodeReturn { node, name, zone, address, identity, process }
+        }
+        _ => unreachable!("the caller matched the variant"),
+    }
+}
+
+fn node_command(state: &MetaState, request: AdminRequest) -> Result<Op, AdminRefusal> {
+    match request {
+        AdminRequest::NodeDrain { node, drain } => {
+            Ok(Op::NodeDrain { node: find_node(state, &node)?, drain })
+        }
+        AdminRequest::NodeRemove { node } => Ok(Op::NodeRemove { node: find_node(state, &node)? }),
+        _ => unreachable!("the caller matched the variant"),
+    }
+}
+fn migrate(state: &MetaState, request: AdminRequest) -> Result<Op, AdminRefusal> {
+    let AdminRequest::VolumeMigrate { name, to, force } = request else {
+        unreachable!("the caller matched the variant")
+    };
+    let to = to.map(|node| find_node(state, &node)).transpose()?;
+    Ok(Op::Migrate { volume: find_volume(state, &name)?, to, force })
+}
+fn flatten(state: &MetaState, name: &str) -> Result<Op, AdminRefusal> {
+    let volume = find_volume(state, name)?;
+    Ok(Op::Flatten { volume, branch: state.volumes()[&volume].branch })
+}
+
+/// Translates a request to delete, restore or purge a volume.
+fn trash_command(state: &MetaState, request: AdminRequest) -> Result<Op, AdminRefusal> {
+    match request {
+        AdminRequest::VolumeDelete { name, force, with_snapshots, now, despite_clones } => {
+            let volume = find_volume(state, &name)?;
+            let to_trash = !now && (despite_clones || state.settings().trash_ms > 0);
+            Ok(if to_trash {
+                Op::VolumeTrash { volume, force, with_snapshots, despite_clones }
+            } else {
+                Op::VolumeDelete { volume, force, with_snapshots }
+            })
+        }
+        AdminRequest::VolumeRestore { name, to } => {
+            let volume = state.find_trashed(&name)?;
+            let name = to.unwrap_or_else(|| state.trash()[&volume].volume.name.clone());
+            Ok(Op::VolumeRestore { volume, name })
+        }
+        AdminRequest::VolumePurge { name } => {
+            Ok(Op::VolumePurge { volume: state.find_trashed(&name)?, early: true })
+        }
+        _ => unreachable!("the caller matched the variant"),
+    }
+}
+
+/// Translates a request that modifies an existing snapshot.
+fn snapshot_command(state: &MetaState, request: AdminRequest) -> Result<Op, AdminRefusal> {
+    match request {
+        AdminRequest::SnapshotDelete { name } => {
+            let ((branch, generation), name) = find_snapshot(state, &name)?;
+            Ok(Op::SnapshotDelete { branch, generation, name })
+        }
+        AdminRequest::SnapshotRename { name, to } => {
+            let ((branch, generation), from) = find_snapshot(state, &name)?;
+            Ok(Op::SnapshotRename { branch, generation, from, to })
+        }
+        AdminRequest::SnapshotProtect { name, until_ms, force } => {
+            let ((branch, generation), name) = find_snapshot(state, &name)?;
+            Ok(Op::SnapshotProtect { branch, generation, name, until_ms, force })
+        }
+        AdminRequest::SnapshotLabel { name, set, remove } => {
+            let ((branch, generation), name) = find_snapshot(state, &name)?;
+            Ok(Op::SnapshotLabel { branch, generation, name, set, remove })
+        }
+        _ => unreachable!("the caller matched the variant"),
+    }
+}
+
+/// Builds the refusal for a failed placement. `accepting` is the number of drives that accept new replicas.
+pub(crate) fn too_few(state: &MetaState, copies: u8, few: TooFew, accepting: usize) -> AdminRefusal {
+    let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
+    let usable = state.drives().keys().filter(|d| !state.drive_down(**d)).count();
+    AdminRefusal::TooFewDomains {
+        need: copies,
+        have: few.have,
+        nodes: count(state.nodes().len()),
+        full: count(usable.saturating_sub(accepting)),
+    }
+}
+
+/// The result of handling an administrative request: an immediate response, or a command to propose.
+enum Decided {
+    Answer(AdminAnswer),
+    Command(Op),
+}
+
+/// Returns how many replicas of a new branch each drive gets if they are spread evenly. A drive that gets
+/// more than it can hold refuses them, and they are then relocated.
+pub(crate) fn replicas_per_drive(state: &MetaState, chunks: u32, copies: u8) -> u32 {
+    let drives = state.drives().len().max(1) as u64;
+    u32::try_from((u64::from(chunks) * u64::from(copies)).div_ceil(drives)).unwrap_or(u32::MAX)
+}
+
+/// Returns the nodes and zones of the given drives.
+pub(crate) fn nodes_and_zones(state: &MetaState, drives: &[DriveId]) -> (Vec<NodeId>, Vec<String>) {
+    let nodes: Vec<NodeId> = drives.iter().filter_map(|d| state.drives().get(d)).map(|d| d.node).collect();
+    let zones = nodes.iter().filter_map(|n| state.nodes().get(n)).map(|n| n.zone.clone()).collect();
+    (nodes, zones)
+}
+
+/// Looks up a node by name, or by an ID such as `n3`.
+pub(crate) fn find_node(state: &MetaState, word: &str) -> Result<NodeId, AdminRefusal> {
+    let by_number = || {
+        let id = NodeId(word.strip_prefix('n')?.parse().ok()?);
+        state.nodes().contains_key(&id).then_some(id)
+    };
+    state
+        .node_named(word)
+        .or_else(by_number)
+        .ok_or_else(|| AdminRefusal::NotFound { noun: Noun::Node, name: word.to_owned() })
+}
+
+pub(crate) fn find_volume(state: &MetaState, name: &str) -> Result<VolumeId, AdminRefusal> {
+    state
+        .volume_named(name)
+        .map(|(id, _)| id)
+        .ok_or_else(|| AdminRefusal::NotFound { noun: Noun::Volume, name: name.to_owned() })
+}
+
+/// Looks up a visible snapshot, and returns its key and name.
+pub(crate) fn find_snapshot(
+    state: &MetaState,
+    name: &SnapshotName,
+) -> Result<((BranchId, Generation), String), AdminRefusal> {
+    let volume = find_volume(state, &name.volume)?;
+    let found = state.snapshot_named(volume, &name.snapshot).filter(|(_, s)| !s.hidden);
+    let full = || format!("{}@{}", name.volume, name.snapshot);
+    let (key, row) = found.ok_or_else(|| AdminRefusal::NotFound { noun: Noun::Snapshot, name: full() })?;
+    Ok((key, row.name.clone()))
+}
+
+fn summaries(state: &MetaState, name: Option<&str>) -> Vec<VolumeSummary> {
+    let summary = |id: VolumeId| {
+        let volume = &state.volumes()[&id];
+        let row = &state.branches()[&volume.branch];
+        VolumeSummary {
+            volume: id,
+            branch: volume.branch,
+            name: volume.name.clone(),
+            geometry: row.geometry,
+            ready: row.phase != Phase::Creating,
+        }
+    };
+    match name {
+        Some(name) => state.volume_named(name).map(|(id, _)| summary(id)).into_iter().collect(),
+        None => state.volumes().keys().map(|id| summary(*id)).collect(),
+    }
+}

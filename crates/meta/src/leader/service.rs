@@ -1,0 +1,418 @@
+//! The event loop of the leader: events in, effects out.
+//!
+//! [`Service`] runs on every metad, but acts only between `BecameLeader` and `LostLeader`. It never modifies
+//! the replicated state. It proposes commands, and forwards their results to the requesters.
+//!
+//! The I/O layer must uphold this contract:
+//!
+//! - Every `Propose` is followed by exactly one `Applied` or `ProposalFailed`, even after `LostLeader`.
+//! - `StateChanged` follows whenever commands were applied. One event may cover many commands.
+//! - `Applied` is delivered only with a state that includes the command.
+//! - An administrative read is delivered only to a leader that has applied everything that was committed when
+//!   the read arrived.
+//! - All effects are drained before the next event.
+
+use crate::api::admin::{AdminAnswer, AdminRequest};
+use crate::api::answer::Answer;
+use crate::api::command::{Command, Op};
+use crate::api::refusal::AdminRefusal;
+use crate::leader::clocks::Clocks;
+use crate::leader::clone::CloneTracker;
+use crate::leader::liveness::Liveness;
+use crate::leader::planner::Planner;
+use crate::leader::policy::PolicyScheduler;
+use crate::leader::recovery::InventoryRequests;
+use crate::leader::snapshot::SealTracker;
+use crate::leader::space::SpaceMeasurements;
+use crate::leader::status::progress::Progress;
+use crate::leader::status::resyncs::Resyncs;
+use crate::leader::trash::TrashTimer;
+use crate::leader::watch::Watch;
+use crate::state::MetaState;
+use crate::state::model::PolicyId;
+use proto::control::{MetaAnswer, MetaRequest, WatchUpdate};
+use proto::{LogIndex, NodeId, ProcessNumber, RequestId, Time};
+use std::collections::{BTreeMap, VecDeque};
+
+/// Identifies a request that awaits a response. The I/O layer chooses the value.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct Token(pub u64);
+
+/// Identifies a command on its way through Raft. Unique within one process.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct Proposal(pub u64);
+
+/// An input to [`Service::handle`].
+#[derive(Clone, Debug)]
+pub enum ServiceEvent {
+    /// A request from a node, received over the control network.
+    Node {
+        /// The node that the sender claims to be.
+        from: NodeId,
+        /// Identifies the response.
+        token: Token,
+        /// The node's request.
+        request: MetaRequest,
+    },
+    /// A request from an administrator.
+    Admin {
+        /// Identifies the response.
+        token: Token,
+        /// Set for requests that change something, to make retries idempotent.
+        id: Option<RequestId>,
+        /// The administrator's request.
+        request: AdminRequest,
+    },
+    /// A proposed command was committed and has been applied on this metad.
+    Applied {
+        /// The ID from the `Propose` effect.
+        proposal: Proposal,
+        /// The command's position in the log.
+        index: LogIndex,
+        /// The result of applying the command.
+        answer: Answer,
+    },
+    /// A proposal was rejected, or its outcome is unknown because leadership was lost.
+    ProposalFailed {
+        /// The ID from the `Propose` effect.
+        proposal: Proposal,
+    },
+    /// This metad has become the Raft leader.
+    BecameLeader,
+    /// This metad is no longer the Raft leader.
+    LostLeader,
+    /// A node has opened its watch stream, and will be sent the full state.
+    WatchOpened {
+        /// The watching node.
+        node: NodeId,
+        /// The blockd process that opened the stream.
+        process: ProcessNumber,
+    },
+    /// A node's watch stream has ended.
+    WatchClosed {
+        /// The node that was watching.
+        node: NodeId,
+    },
+    /// A sample of a node's wall clock, delivered just before its heartbeat.
+    Clock {
+        /// The node that sent the heartbeat.
+        node: NodeId,
+        /// Its clock in Unix milliseconds.
+        wall_ms: u64,
+    },
+    /// One or more commands were applied.
+    StateChanged,
+    /// The time returned by [`Service::next_wake`] has been reached.
+    Wake,
+}
+
+/// An action for the I/O layer, returned by [`Service::poll`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ServiceEffect {
+    /// Append a command to the Raft log.
+    Propose {
+        /// The ID to report in `Applied` or `ProposalFailed`.
+        proposal: Proposal,
+        /// The command to replicate.
+        command: Command,
+    },
+    /// Respond to a node's request.
+    AnswerNode {
+        /// The token of the request.
+        token: Token,
+        /// The response to send.
+        answer: MetaAnswer,
+    },
+    /// Respond to an administrator's request.
+    AnswerAdmin {
+        /// The token of the request.
+        token: Token,
+        /// The response to send. `None` means that this metad is not the leader, and the client must try
+        /// another.
+        answer: Option<Result<AdminAnswer, AdminRefusal>>,
+    },
+    /// Send an update on a node's watch stream. It may be dropped if the stream is closed.
+    Push {
+        /// The recipient.
+        node: NodeId,
+        /// The update to send.
+        update: WatchUpdate,
+    },
+}
+
+/// The party that waits for the result of a proposal.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Waiter {
+    Node(Token),
+    Admin(Token),
+    /// The leader proposed the command on its own initiative.
+    Internal,
+}
+
+/// The leader's state machine. Its state is volatile: a new leader rebuilds it from [`MetaState`] and
+/// heartbeats.
+#[derive(Debug)]
+pub struct Service {
+    pub(crate) leader: bool,
+    /// When this metad became the leader.
+    pub(crate) leader_since: Time,
+    /// Since when this process has been listening without a stall. Missing heartbeats count only from this
+    /// time.
+    pub(crate) since: Time,
+    pub(crate) now: Time,
+    pub(crate) wall_ms: u64,
+    next_proposal: u64,
+    pending: BTreeMap<Proposal, Waiter>,
+    /// Internal proposals in flight. At most one is in flight for each key.
+    pub(crate) internal: BTreeMap<Proposal, ProposalKey>,
+    effects: VecDeque<ServiceEffect>,
+    pub(crate) liveness: Liveness,
+    pub(crate) resyncs: Resyncs,
+    pub(crate) watch: Watch,
+    pub(crate) planner: Planner,
+    pub(crate) seals: SealTracker,
+    pub(crate) clones: CloneTracker,
+    pub(crate) trash_timer: TrashTimer,
+    pub(crate) runs: PolicyScheduler,
+    pub(crate) clocks: Clocks,
+    pub(crate) spaces: SpaceMeasurements,
+    pub(crate) progress: Progress,
+    pub(crate) inventory: InventoryRequests,
+}
+
+/// The subject of an internal proposal, used to avoid proposing the same thing twice.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub(crate) enum ProposalKey {
+    Node(NodeId),
+    Drive(proto::DriveId),
+    Branch(proto::BranchId),
+    Seal(proto::BranchId),
+    /// The snapshot that this clone or rollback request needs first.
+    ForkPoint(Token),
+    /// The removal of a hidden snapshot that no clone uses.
+    UnusedForkPoint(proto::BranchId, proto::Generation),
+    /// The completion of a drain or balance job.
+    Job(proto::JobId),
+    /// The purge of an expired volume from the trash.
+    Purge(proto::VolumeId),
+    /// A run of a policy on a volume.
+    PolicyRun(proto::VolumeId, PolicyId),
+}
+
+impl Default for Service {
+    fn default() -> Service {
+        Service::new()
+    }
+}
+
+impl Service {
+    /// Returns a service that is not the leader.
+    #[must_use]
+    pub fn new() -> Service {
+        Service {
+            leader: false,
+            leader_since: Time::ZERO,
+            since: Time::ZERO,
+            now: Time::ZERO,
+            wall_ms: 0,
+            next_proposal: 0,
+            pending: BTreeMap::new(),
+            internal: BTreeMap::new(),
+            effects: VecDeque::new(),
+            liveness: Liveness::default(),
+            resyncs: Resyncs::default(),
+            watch: Watch::default(),
+            planner: Planner::default(),
+            seals: SealTracker::default(),
+            clones: CloneTracker::default(),
+            trash_timer: TrashTimer::default(),
+            runs: PolicyScheduler::default(),
+            clocks: Clocks::default(),
+            spaces: SpaceMeasurements::default(),
+            progress: Progress::default(),
+            inventory: InventoryRequests::default(),
+        }
+    }
+
+    /// Handles one event. `now` is the monotonic time. `wall_ms` is the wall clock in Unix milliseconds,
+    /// which is used for timestamps and schedules but never for consistency.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the effects of the previous event have not been drained with [`Service::poll`].
+    pub fn handle(&mut self, now: Time, wall_ms: u64, state: &MetaState, event: ServiceEvent) {
+        assert!(self.effects.is_empty(), "effects must be drained before the next event");
+        let before = self.now;
+        self.now = self.now.max(now);
+        self.wall_ms = wall_ms;
+        self.notice_own_stall(state, before);
+        match event {
+            ServiceEvent::Node { from, token, request } => self.node_request(state, from, token, request),
+            ServiceEvent::Admin { token, id, request } => self.admin_request(state, token, id, request),
+            ServiceEvent::Applied { proposal, answer, .. } => self.applied(state, proposal, answer),
+            ServiceEvent::ProposalFailed { proposal } => self.failed(proposal),
+            ServiceEvent::BecameLeader => {
+                self.leader = true;
+                (self.leader_since, self.since) = (self.now, self.now);
+                self.liveness = Liveness::default();
+                self.resyncs = Resyncs::default();
+                self.planner = Planner::default();
+                self.trash_timer = TrashTimer::default();
+                self.runs = PolicyScheduler::default();
+                self.clocks = Clocks::default();
+                self.spaces = SpaceMeasurements::default();
+                self.progress = Progress::default();
+                self.inventory = InventoryRequests::default();
+                self.watch.reset(state);
+            }
+            ServiceEvent::LostLeader => {
+                self.leader = false;
+                self.internal.clear();
+                self.abandon_seals();
+                self.abandon_clones();
+            }
+            ServiceEvent::WatchOpened { node, process } => {
+                self.watch.open(node, process);
+                self.inventory.forget(state, node);
+            }
+            ServiceEvent::WatchClosed { node } => self.watch.close(node),
+            ServiceEvent::Clock { node, wall_ms } => {
+                let known = self.leader && state.nodes().contains_key(&node);
+                if known {
+                    self.clocks.record(self.now, self.wall_ms, node, wall_ms);
+                }
+                // No maintenance is needed: the heartbeat follows, and tasks that wait for a trusted clock
+                // have their own timers.
+                return;
+            }
+            ServiceEvent::StateChanged | ServiceEvent::Wake => {}
+        }
+        self.maintain(state);
+    }
+
+    /// Returns the next effect to perform.
+    #[must_use]
+    pub fn poll(&mut self) -> Option<ServiceEffect> {
+        self.effects.pop_front()
+    }
+
+    /// Returns when to deliver [`ServiceEvent::Wake`] if no other event arrives first.
+    #[must_use]
+    pub fn next_wake(&self) -> Time {
+        if !self.leader {
+            return Time::FAR;
+        }
+        let seals = self
+            .seals
+            .next_wake()
+            .min(self.clones.next_wake())
+            .min(self.trash_timer.next_wake())
+            .min(self.runs.next_wake())
+            .min(self.spaces.next_wake())
+            .min(self.inventory.next_wake());
+        self.liveness.next_wake().min(self.planner.next_wake()).min(self.watch.next_wake()).min(seals)
+    }
+
+    /// Returns whether the service currently acts as the leader.
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        self.leader
+    }
+
+    /// Runs every background task. Each one returns quickly if it has nothing due.
+    fn maintain(&mut self, state: &MetaState) {
+        if !self.leader {
+            return;
+        }
+        self.maintain_liveness(state);
+        self.maintain_seals(state);
+        self.maintain_clones(state);
+        self.maintain_trash(state);
+        self.maintain_policies(state);
+        self.maintain_planner(state);
+        self.maintain_spaces(state);
+        self.maintain_watch(state);
+        self.request_inventories(state);
+    }
+
+    // Proposals.
+
+    fn submit(&mut self, waiter: Waiter, request: Option<RequestId>, op: Op) -> Proposal {
+        self.next_proposal += 1;
+        let proposal = Proposal(self.next_proposal);
+        self.pending.insert(proposal, waiter);
+        let command = Command { at_ms: self.stamp_ms(), request, op };
+        self.effects.push_back(ServiceEffect::Propose { proposal, command });
+        proposal
+    }
+
+    pub(crate) fn propose_for_node(&mut self, token: Token, request: Option<RequestId>, op: Op) {
+        self.submit(Waiter::Node(token), request, op);
+    }
+    pub(crate) fn propose_for_admin(&mut self, token: Token, request: Option<RequestId>, op: Op) -> Proposal {
+        self.submit(Waiter::Admin(token), request, op)
+    }
+    /// Proposes a command on the leader's own initiative. Returns false, without proposing, if a command with
+    /// the same key is in flight.
+    pub(crate) fn propose_internal(&mut self, key: ProposalKey, op: Op) -> bool {
+        if self.is_in_flight(key) {
+            return false;
+        }
+        let proposal = self.submit(Waiter::Internal, None, op);
+        self.internal.insert(proposal, key);
+        true
+    }
+    pub(crate) fn is_in_flight(&self, key: ProposalKey) -> bool {
+        self.internal.values().any(|k| *k == key)
+    }
+
+    fn applied(&mut self, state: &MetaState, proposal: Proposal, answer: Answer) {
+        let internal = self.internal.remove(&proposal);
+        self.seals.ended(proposal);
+        if let (Some(ProposalKey::PolicyRun(volume, policy)), Answer::Admin(answer)) = (internal, &answer) {
+            self.runs.decided((volume, policy), answer.as_ref().err());
+        }
+        match (self.pending.remove(&proposal), answer) {
+            (Some(Waiter::Node(token)), Answer::Node(answer)) => self.answer_node(token, answer),
+            (Some(Waiter::Node(token)), Answer::Planned(_)) => self.answer_node(token, MetaAnswer::Ok),
+            (Some(Waiter::Admin(token)), Answer::Admin(answer)) => self.on_admin_result(state, token, answer),
+            (Some(Waiter::Internal) | None, _) => {}
+            (Some(waiter), answer) => {
+                // The client reused a request ID for a different kind of request, so the cached response does
+                // not fit.
+                debug_assert!(!matches!(answer, Answer::Planned(_)), "internal response for {waiter:?}");
+                match waiter {
+                    Waiter::Node(token) => self.answer_node(token, MetaAnswer::Unavailable),
+                    Waiter::Admin(token) => self.answer_admin(token, Err(AdminRefusal::OutcomeUnknown)),
+                    Waiter::Internal => {}
+                }
+            }
+        }
+    }
+
+    /// Reports an unknown outcome. A node retries by itself, and an administrator gets an error.
+    fn failed(&mut self, proposal: Proposal) {
+        self.internal.remove(&proposal);
+        self.seals.ended(proposal);
+        match self.pending.remove(&proposal) {
+            Some(Waiter::Node(token)) => self.answer_node(token, MetaAnswer::Unavailable),
+            Some(Waiter::Admin(token)) => self.answer_admin(token, Err(AdminRefusal::OutcomeUnknown)),
+            Some(Waiter::Internal) | None => {}
+        }
+    }
+
+    // Responses.
+
+    pub(crate) fn answer_node(&mut self, token: Token, answer: MetaAnswer) {
+        self.effects.push_back(ServiceEffect::AnswerNode { token, answer });
+    }
+    pub(crate) fn answer_admin(&mut self, token: Token, answer: Result<AdminAnswer, AdminRefusal>) {
+        self.effects.push_back(ServiceEffect::AnswerAdmin { token, answer: Some(answer) });
+    }
+    pub(crate) fn answer_not_leader(&mut self, token: Token) {
+        self.effects.push_back(ServiceEffect::AnswerAdmin { token, answer: None });
+    }
+    pub(crate) fn push(&mut self, node: NodeId, update: WatchUpdate) {
+        self.effects.push_back(ServiceEffect::Push { node, update });
+    }
+}

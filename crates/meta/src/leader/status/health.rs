@@ -1,0 +1,268 @@
+//! Computes `blockctl cluster status`: the health checks, the overall health, and whether the cluster would
+//! survive a node failure.
+//!
+//! The health of the metad group itself is known only to the I/O layer, which adds its own checks.
+
+use crate::api::refusal::AdminRefusal;
+use crate::api::view::{ClusterView, Health, HealthCheck, total};
+use crate::leader::planner::DriveConditions;
+use crate::leader::planner::capacity::Capacity;
+use crate::leader::service::Service;
+use crate::state::MetaState;
+use crate::state::model::Fill;
+use proto::text::format_size;
+use proto::{BranchId, DriveId};
+use std::collections::BTreeSet;
+
+/// The surveys of all branches, summed. The counts are numbers of branches.
+#[derive(Default)]
+struct Totals {
+    degraded: u32,
+    /// Branches that are readable but have a chunk below `min_in_sync`.
+    waiting: u32,
+    unavailable: u32,
+    /// One more node failure would make some chunk unreadable or unwritable.
+    fragile: bool,
+    /// Since when any branch has been unhealthy (Unix ms).
+    since: Option<u64>,
+    /// Resync bytes remaining.
+    left: u64,
+    /// Resync bytes per second.
+    rate: u64,
+    /// The capacity for rebuilding the replicas on drives that are down.
+    room: Capacity,
+}
+
+impl Service {
+    pub(crate) fn cluster_view(&self, state: &MetaState) -> Result<ClusterView, AdminRefusal> {
+        let cluster = state.head().cluster.as_ref().ok_or(AdminRefusal::NoCluster)?;
+        let conditions = self.conditions(state);
+        let totals = self.totals(state, &conditions);
+        let mut checks = Vec::new();
+        frozen_checks(state, &mut checks);
+        self.volume_checks(&totals, &mut checks);
+        self.node_checks(state, &conditions, &mut checks);
+        self.drive_checks(state, &conditions, &mut checks);
+        self.clock_check(&mut checks);
+        self.run_checks(state, &mut checks);
+        let space: Vec<(u64, u64)> = state.drives().keys().map(|d| self.space(state, *d)).collect();
+        let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
+        Ok(ClusterView {
+            id: cluster.id,
+            name: cluster.name.clone(),
+            health: checks.iter().map(|c| c.health).max().unwrap_or(Health::Ok),
+            survives_one_node: !totals.fragile,
+            checks,
+            nodes: count(state.nodes().len()),
+            nodes_up: count(state.nodes().values().filter(|n| n.down.is_none()).count()),
+            drives: count(state.drives().len()),
+            drives_up: count(state.drives().keys().filter(|d| !state.drive_down(**d)).count()),
+            volumes: count(state.volumes().len()),
+            volumes_unwell: totals.degraded,
+            capacity: total(space.iter().map(|s| s.0)),
+            used: total(space.iter().map(|s| s.1)),
+            provisioned: total(state.branches().values().map(|b| b.geometry.size)),
+            resync_left: totals.left,
+            resync_rate: totals.rate,
+        })
+    }
+
+    fn totals(&self, state: &MetaState, conditions: &DriveConditions) -> Totals {
+        let mut totals =
+            Totals { fragile: state.branches().values().any(|b| b.class.copies == 1), ..Totals::default() };
+        let possibly_degraded = state.possibly_degraded();
+        let down: BTreeSet<DriveId> =
+            state.drives().keys().filter(|d| state.drive_down(**d)).copied().collect();
+        totals.room = self.capacity_without(state, conditions, &down, &possibly_degraded);
+        for branch in possibly_degraded {
+            let survey = state.survey(branch);
+            totals.degraded += u32::from(survey.degraded > 0);
+            totals.unavailable += u32::from(survey.unavailable > 0);
+            totals.waiting += u32::from(survey.below_min > 0 && survey.unavailable == 0);
+            totals.fragile |= survey.fragile > 0;
+            totals.since = earlier(totals.since, self.unwell_since(state, branch));
+            let row = &state.branches()[&branch];
+            if let Some(status) = self.session_status(branch, row) {
+                totals.left += status.resync_left;
+                totals.rate += status.resync_rate;
+            }
+        }
+        totals
+    }
+
+    #[expect(clippy::unused_self, reason = "a step of the view")]
+    fn unwell_since(&self, state: &MetaState, branch: BranchId) -> Option<u64> {
+        state.branches().get(&branch)?.unwell_since
+    }
+
+    #[expect(clippy::unused_self, reason = "a step of the view")]
+    fn volume_checks(&self, totals: &Totals, checks: &mut Vec<HealthCheck>) {
+        let mut add = |n: u32, health, code: &str, text: String, action: &str| {
+            if n > 0 {
+                let (code, action) = (code.to_owned(), action.to_owned());
+                checks.push(HealthCheck { health, code, text, since_ms: totals.since, action });
+            }
+        };
+        add(
+            totals.unavailable,
+            Health::Err,
+            "VOLUME_UNAVAILABLE",
+            format!("{} volumes have data with no reachable in-sync replica", totals.unavailable),
+            "start the nodes that are down",
+        );
+        add(
+            totals.waiting,
+            Health::Err,
+            "VOLUME_BELOW_MIN",
+            format!("{} volumes have fewer than min_in_sync replicas; writes are blocked", totals.waiting),
+            "start the nodes that are down, or wait for resync",
+        );
+        let action = match (totals.left, totals.rate) {
+            (0, _) => totals.room.describe(
+                "replicas will be resynced, or rebuilt after down_out".to_owned(),
+                "start the nodes that are down",
+            ),
+            (left, 0) => format!("resync: {} left", format_size(left)),
+            (left, rate) => format!("resync: {} left, {} s", format_size(left), left.div_ceil(rate)),
+        };
+        add(
+            totals.degraded,
+            Health::Warn,
+            "VOLUME_DEGRADED",
+            format!("{} volumes are degraded", totals.degraded),
+            &action,
+        );
+    }
+
+    fn node_checks(&self, state: &MetaState, conditions: &DriveConditions, checks: &mut Vec<HealthCheck>) {
+        for (id, node) in state.nodes() {
+            let Some((since, _)) = node.down else { continue };
+            if let Some(left) = self.hold_down_left(state, *id) {
+                checks.push(HealthCheck {
+                    health: Health::Warn,
+                    code: "NODE_FLAPPING".into(),
+                    text: format!("Node {} has gone down {} times in a row", node.name, state.falls(*id)),
+                    since_ms: Some(since),
+                    action: format!(
+                        "it will be marked up in {} s if it stays reachable; check its log and network",
+                        left.as_millis().div_ceil(1000)
+                    ),
+                });
+                continue;
+            }
+            let left = self.seconds_until_out(state, since);
+            let drives = state.drives().iter().filter(|(_, d)| d.node == *id).map(|(d, _)| *d).collect();
+            let room = self.capacity_to_evacuate(state, conditions, &drives);
+            let plan = match left {
+                0 => "rebuilding its replicas on other nodes".to_owned(),
+                s => format!("rebuild on other nodes starts in {s} s unless it returns"),
+            };
+            let action = match (conditions.mass_failure, room.chunks) {
+                (true, _) => "rebuild is paused: more than a third of the nodes are down".to_owned(),
+                (false, 0) => "no replicas need rebuilding: start the node, or remove it".to_owned(),
+                _ => room.describe(plan, &format!("start {}", node.name)),
+            };
+            checks.push(HealthCheck {
+                health: Health::Warn,
+                code: "NODE_DOWN".into(),
+                text: format!("Node {} is down", node.name),
+                since_ms: Some(since),
+                action,
+            });
+        }
+    }
+
+    /// Adds at most one check per drive, for its most serious problem.
+    fn drive_checks(&self, state: &MetaState, conditions: &DriveConditions, checks: &mut Vec<HealthCheck>) {
+        for (id, drive) in state.drives() {
+            let name = format!("Drive {id} on node {}", state.node_name(drive.node));
+            let mut since_ms = drive.down;
+            let found = if drive.stranger {
+                Some((
+                    Health::Err,
+                    "DRIVE_ROLLED_BACK",
+                    "was rolled back or cloned".to_owned(),
+                    format!(
+                        "the drive is not in use; run blockctl drive drain {id}, drive remove {id}, \
+                         then drive add --force"
+                    ),
+                ))
+            } else if drive.down.is_some() {
+                let when = if conditions.out.contains(id) { "" } else { " after down_out" };
+                Some((
+                    Health::Warn,
+                    "DRIVE_DOWN",
+                    "has failed".to_owned(),
+                    self.capacity_to_evacuate(state, conditions, &BTreeSet::from([*id])).describe(
+                        format!("its replicas are rebuilt on other drives{when}"),
+                        "repair the drive",
+                    ),
+                ))
+            } else if let Some((fill, since)) = drive.fill {
+                since_ms = Some(since);
+                let (capacity, used) = self.space(state, *id);
+                let percent = used.saturating_mul(100).div_ceil(capacity.max(1));
+                Some(fill_check(fill, percent, state.settings().full_percent))
+            } else if !self.bad_blocks_on(state, *id).is_empty() {
+                let action =
+                    "they are being repaired from other replicas; blockctl events lists unrecoverable blocks";
+                Some((Health::Warn, "DRIVE_BAD_BLOCKS", "has bad blocks".to_owned(), action.to_owned()))
+            } else {
+                None
+            };
+            if let Some((health, code, problem, action)) = found {
+                checks.push(HealthCheck {
+                    health,
+                    code: code.into(),
+                    text: format!("{name} {problem}"),
+                    since_ms,
+                    action,
+                });
+            }
+        }
+    }
+}
+
+fn fill_check(fill: Fill, percent: u64, full: u64) -> (Health, &'static str, String, String) {
+    let (health, code) = match fill {
+        Fill::Warn => (Health::Warn, "DRIVE_USAGE_HIGH"),
+        Fill::Critical => (Health::Err, "DRIVE_NEARLY_FULL"),
+        Fill::Full => (Health::Err, "DRIVE_FULL"),
+    };
+    let action = match fill {
+        Fill::Full => "writes that allocate space on it fail with ENOSPC".to_owned(),
+        _ => format!("allocations will fail at {full}%"),
+    };
+    (health, code, format!("is {percent}% full"), format!("{action}: free space, or add drives"))
+}
+
+/// Adds the checks that follow a metadata restore: frozen volumes and found volumes.
+fn frozen_checks(state: &MetaState, checks: &mut Vec<HealthCheck>) {
+    let Some(r) = state.recovery() else { return };
+    let mut add = |health, code: &str, text, action| {
+        let (code, since_ms) = (code.to_owned(), Some(r.restored_ms));
+        checks.push(HealthCheck { health, code, text, since_ms, action });
+    };
+    if !state.frozen.is_empty() {
+        let untold = state.untold().len();
+        let text = format!("{} volumes are frozen after a metadata restore", state.frozen.len());
+        let action = match untold {
+            0 => "see blockctl volume list and blockctl volume show".to_owned(),
+            n => format!("{n} drives have not reported their replicas: start their nodes"),
+        };
+        add(Health::Err, "VOLUME_FROZEN", text, action);
+    }
+    let unknown: BTreeSet<BranchId> =
+        state.found.keys().map(|(b, _)| *b).filter(|b| !state.branches().contains_key(b)).collect();
+    if !unknown.is_empty() {
+        let text = format!("Found {} volumes on drives that are missing from the metadata", unknown.len());
+        add(Health::Warn, "VOLUME_FOUND", text, "see blockctl cluster orphans".to_owned());
+    }
+}
+
+fn earlier(a: Option<u64>, b: Option<u64>) -> Option<u64> {
+    match (a, b) {
+        (Some(a), Some(b)) => Some(a.min(b)),
+        (a, b) => a.or(b),
+    }
+}

@@ -1,0 +1,486 @@
+//! Answers read-only administrative requests.
+//!
+//! Each view is computed from the replicated state and the latest heartbeats. This module builds the views of
+//! nodes, drives, volumes, snapshots, jobs and events. Its submodules cover cluster health, `ok-to-stop`, and
+//! the progress of jobs and resyncs.
+
+mod health;
+mod ok_to_stop;
+pub(super) mod progress;
+pub(super) mod resyncs;
+
+use crate::api::admin::{AdminAnswer, AdminRequest};
+use crate::api::refusal::{AdminRefusal, Noun};
+use crate::api::view::{
+    DriveView, EventView, FaultView, JobView, NodeView, OrphanView, SessionView, SnapshotView, VolumeLine,
+    VolumeView, WaitFor, total,
+};
+use crate::leader::policy::{policy_label, policy_names};
+use crate::leader::requests::{find_node, find_snapshot, find_volume};
+use crate::leader::service::Service;
+use crate::state::MetaState;
+use crate::state::chunks::Chunks;
+use crate::state::model::{Branch, Job, JobKind, JobState, Phase, SnapshotState};
+use crate::state::recovery::Blocker;
+use crate::state::survey::{Fault, Survey};
+use proto::control::{JobTrouble, SessionStatus};
+use proto::{BranchId, DriveId, Generation, JobId, NodeId, Span, VolumeId};
+use std::collections::BTreeSet;
+
+impl Service {
+    /// Answers a request that changes nothing.
+    pub(crate) fn read(&self, state: &MetaState, request: AdminRequest) -> Result<AdminAnswer, AdminRefusal> {
+        Ok(match request {
+            AdminRequest::ClusterStatus => AdminAnswer::Cluster(Box::new(self.cluster_view(state)?)),
+            AdminRequest::SettingsGet => AdminAnswer::Settings(
+                state.settings().all().into_iter().map(|s| (s.key().to_owned(), s.show())).collect(),
+            ),
+            AdminRequest::Events { after, limit } => AdminAnswer::Events(events(state, after, limit)),
+            AdminRequest::NodeList => {
+                AdminAnswer::Nodes(state.nodes().keys().map(|n| self.node_view(state, *n)).collect())
+            }
+            AdminRequest::NodeShow { node } => {
+                AdminAnswer::Nodes(vec![self.node_view(state, find_node(state, &node)?)])
+            }
+            AdminRequest::NodeStop { node } => {
+                AdminAnswer::Stop(Box::new(self.stop_view(state, find_node(state, &node)?)))
+            }
+            AdminRequest::DriveList => {
+                AdminAnswer::Drives(state.drives().keys().map(|d| self.drive_view(state, *d)).collect())
+            }
+            AdminRequest::DriveShow { drive } if state.drives().contains_key(&drive) => {
+                AdminAnswer::Drives(vec![self.drive_view(state, drive)])
+            }
+            AdminRequest::DriveShow { drive } => {
+                return Err(AdminRefusal::NotFound { noun: Noun::Drive, name: drive.to_string() });
+            }
+            AdminRequest::VolumeList => {
+                AdminAnswer::Volumes(state.volumes().keys().map(|v| volume_line(state, *v)).collect())
+            }
+            AdminRequest::VolumeShow { name } => {
+                AdminAnswer::Volume(Box::new(self.volume_view(state, find_volume(state, &name)?)))
+            }
+            AdminRequest::PolicyList { name } => {
+                AdminAnswer::Policies(self.policy_views(state, name.as_deref())?)
+            }
+            AdminRequest::OrphanList => AdminAnswer::Orphans(self.orphan_views(state)),
+            AdminRequest::FoundList => AdminAnswer::Found(state.found_views()),
+            AdminRequest::TrashList => AdminAnswer::Trash(state.trash_views()),
+            AdminRequest::SnapshotList { volume } => {
+                let volume = volume.map(|name| find_volume(state, &name)).transpose()?;
+                AdminAnswer::Snapshots(snapshot_views(state, volume))
+            }
+            AdminRequest::SnapshotShow { name } => {
+                let (key, _) = find_snapshot(state, &name)?;
+                AdminAnswer::Snapshots(snapshot_view(state, key).into_iter().collect())
+            }
+            AdminRequest::JobList => {
+                AdminAnswer::Jobs(state.jobs().keys().filter_map(|j| self.job_view(state, *j)).collect())
+            }
+            AdminRequest::JobShow { job } => {
+                let missing = || AdminRefusal::NotFound { noun: Noun::Job, name: job.to_string() };
+                AdminAnswer::Jobs(vec![self.job_view(state, job).ok_or_else(missing)?])
+            }
+            AdminRequest::VolumeWait { name, state: wanted } => {
+                AdminAnswer::Waited(condition_holds(state, &name, wanted)?)
+            }
+            // All other requests are translated into commands before this function is called.
+            _ => AdminAnswer::Done,
+        })
+    }
+
+    pub(crate) fn node_view(&self, state: &MetaState, id: NodeId) -> NodeView {
+        let node = &state.nodes()[&id];
+        let drives: Vec<DriveId> =
+            state.drives().iter().filter(|(_, d)| d.node == id).map(|(i, _)| *i).collect();
+        let space: Vec<(u64, u64)> = drives.iter().map(|d| self.space(state, *d)).collect();
+        NodeView {
+            node: id,
+            name: node.name.clone(),
+            zone: node.zone.clone(),
+            address: node.address.clone(),
+            up: node.down.is_none(),
+            down_since_ms: node.down.map(|(t, _)| t),
+            draining: node.drain,
+            falls: state.falls(id),
+            held_out_ms: self.hold_down_left(state, id).map(Span::as_millis),
+            replicas: drives.iter().map(|d| state.replicas_on(*d)).sum(),
+            drives,
+            sessions: u32::try_from(state.sessions_on(id).len()).unwrap_or(u32::MAX),
+            capacity: total(space.iter().map(|s| s.0)),
+            used: total(space.iter().map(|s| s.1)),
+        }
+    }
+
+    /// Returns the capacity and used bytes of a drive. Usage is 0 until its node has reported.
+    pub(crate) fn space(&self, state: &MetaState, id: DriveId) -> (u64, u64) {
+        let drive = &state.drives()[&id];
+        self.liveness.space(drive.node, id).unwrap_or((drive.capacity, 0))
+    }
+
+    pub(crate) fn drive_view(&self, state: &MetaState, id: DriveId) -> DriveView {
+        let drive = &state.drives()[&id];
+        let node = state.nodes().get(&drive.node);
+        let down_since_ms = drive.down.or(node.and_then(|n| n.down).map(|d| d.0));
+        let label = if drive.stranger {
+            "rolled-back"
+        } else if drive.openings.is_empty() {
+            "unconfirmed"
+        } else if down_since_ms.is_some() {
+            "down"
+        } else if drive.retired || node.is_some_and(|n| n.drain) {
+            "draining"
+        } else {
+            "up"
+        };
+        let (capacity, used) = self.space(state, id);
+        DriveView {
+            drive: id,
+            node: drive.node,
+            node_name: state.node_name(drive.node),
+            path: drive.path.clone(),
+            state: label.to_owned(),
+            down_since_ms,
+            capacity,
+            used,
+            replicas: state.replicas_on(id),
+            volumes: state.index.uses.get(&id).map_or(0, |u| u32::try_from(u.len()).unwrap_or(u32::MAX)),
+            bad_blocks: self.bad_blocks_on(state, id).iter().map(|d| u64::from(d.blocks)).sum(),
+            scrubbed: self.liveness.drive(drive.node, id).map(|s| s.scrubbed),
+        }
+    }
+
+    fn job_view(&self, state: &MetaState, id: JobId) -> Option<JobView> {
+        let job = state.jobs().get(&id)?;
+        if job.kind.is_move() {
+            return Some(self.move_view(state, id, job));
+        }
+        let row = state.branches().get(&job.branch).filter(|_| job.state == JobState::Running);
+        let reported = row.and_then(|row| self.session_status(job.branch, row));
+        let status = reported.and_then(|s| s.job).filter(|s| s.job == id);
+        let trouble = match (row, status) {
+            (None, _) => failure_reason(job),
+            (Some(_), None) => "waiting for a session".to_owned(),
+            (Some(_), Some(s)) => {
+                s.trouble.map_or_else(String::new, |t| describe_problem(state, job.branch, t))
+            }
+        };
+        Some(JobView {
+            job: id,
+            kind: job.kind.word().to_owned(),
+            // A running job shows the volume's current name.
+            of: format!("volume {}", row.map_or_else(|| job.name.clone(), |_| state.branch_name(job.branch))),
+            state: job.state.word().to_owned(),
+            started_ms: job.started_ms,
+            ended_ms: job.ended_ms,
+            done: status.map_or(0, |s| s.done),
+            total: status.map_or(0, |s| s.total),
+            seconds_left: self.progress.seconds_left(id).filter(|_| status.is_some()),
+            replicas_left: 0,
+            trouble,
+        })
+    }
+
+    /// Lists the drives that have garbage or unknown replicas.
+    fn orphan_views(&self, state: &MetaState) -> Vec<OrphanView> {
+        // After a restore, a drive's inventory is more accurate than the count from its last mount.
+        let found = state.found_by_drive();
+        let told = |d: &DriveId| state.recovery().is_some_and(|r| r.told.contains(d));
+        let view = |(id, row): (&DriveId, &crate::state::model::Drive)| {
+            let (to_erase, drive) = (state.garbage_count(*id), self.drive_view(state, *id));
+            let unknown = if told(id) { found.get(id).copied().unwrap_or(0) } else { row.unknown };
+            (to_erase > 0 || unknown > 0).then_some(OrphanView {
+                drive: *id,
+                node: drive.node,
+                node_name: drive.node_name,
+                state: drive.state,
+                down_since_ms: drive.down_since_ms,
+                to_erase,
+                unknown,
+            })
+        };
+        state.drives().iter().filter_map(view).collect()
+    }
+
+    fn volume_view(&self, state: &MetaState, id: VolumeId) -> VolumeView {
+        let volume = &state.volumes()[&id];
+        let row = &state.branches()[&volume.branch];
+        let survey = state.survey(volume.branch);
+        let status = self.session_status(volume.branch, row);
+        let drives = state.drives_of(volume.branch);
+        // The session's report may be one heartbeat old, so ignore it if the state shows nothing to resync.
+        let resync = status.filter(|_| survey.degraded > 0 || row.unwell_since.is_some());
+        VolumeView {
+            volume: id,
+            branch: volume.branch,
+            name: volume.name.clone(),
+            size: row.geometry.size,
+            chunk_bytes: row.geometry.chunk_bytes(),
+            // This includes chunks that remain from before a shrink, because they are healed like the others.
+            chunks: state.chunks(volume.branch).map_or(0, Chunks::count),
+            class: row.class,
+            phase: row.phase,
+            created_ms: volume.created_ms,
+            state: volume_state(state, volume.branch, &survey).to_owned(),
+            unwell_chunks: survey.degraded,
+            least_in_sync: survey.least,
+            unwell_since_ms: row.unwell_since,
+            faults: match frozen_faults(state, volume.branch) {
+                faults if faults.is_empty() => self.fault_views(state, volume.branch, row, &survey),
+                faults => faults,
+            },
+            session: session_view(state, row, status),
+            resync_left: resync.map_or(0, |s| s.resync_left),
+            resync_moved: self.resyncs.moved(volume.branch),
+            resync_rate: resync.map_or(0, |s| s.resync_rate),
+            drives: drives.into_iter().map(|(d, n)| (state.drives()[&d].node, d, n)).collect(),
+            snapshots: state.snapshots_of(id).map(|(_, s)| s.name.clone()).collect(),
+            parent: row.tie().map(|tie| state.point_name(tie.branch, tie.generation)),
+            policies: policy_names(state, id),
+            quota: state.quota(id),
+            bad_blocks: self.bad_block_count(state, volume.branch),
+        }
+    }
+
+    /// Returns the last reported status of the branch's current session.
+    pub(crate) fn session_status(&self, branch: BranchId, row: &Branch) -> Option<&SessionStatus> {
+        let session = row.session?;
+        self.liveness.session(session.node, branch, row.epoch)
+    }
+
+    /// Describes each fault of a branch and what is being done about it.
+    fn fault_views(
+        &self,
+        state: &MetaState,
+        branch: BranchId,
+        row: &Branch,
+        survey: &Survey,
+    ) -> Vec<FaultView> {
+        let conditions = self.conditions(state);
+        let view = |((drive, fault), chunks): (&(DriveId, Fault), &u32)| {
+            let known = state.drives().get(drive);
+            let node = known.map_or(NodeId(0), |d| d.node);
+            let down = known.is_some() && state.drive_down(*drive);
+            let since = known.and_then(|d| d.down.or_else(|| Some(state.nodes().get(&d.node)?.down?.0)));
+            let out = conditions.out.contains(drive);
+            let lost = known.map(|_| *drive).into_iter().collect();
+            let capacity = self.capacity_without(state, &conditions, &lost, &BTreeSet::from([branch]));
+            let instead = match (fault, known) {
+                (Fault::Leaving, _) => "cancel the drain".to_owned(),
+                (_, Some(d)) if d.down.is_some() => "repair the drive".to_owned(),
+                (_, Some(_)) => format!("start {}", state.node_name(node)),
+                (_, None) => "start the nodes that are down".to_owned(),
+            };
+            let why = match (fault, down) {
+                (Fault::Missing, _) => "too few replicas",
+                (Fault::Leaving, _) => "the replica is being moved",
+                (Fault::Down, _) => "the drive or its node is down",
+                (Fault::Stale, true) => "the drive is down and has missed writes",
+                (Fault::Stale, false) => "the replica has missed writes",
+            };
+            let idle = self.planner.stalled(branch, self.now).map_or(0, |t| t.as_millis() / 1000);
+            let action = match (fault, down, out) {
+                (Fault::Stale, false, false) if idle > 0 => {
+                    format!("no progress for {idle} s; retrying every minute")
+                }
+                (Fault::Missing | Fault::Leaving, ..) => {
+                    capacity.describe("creating new replicas".to_owned(), &instead)
+                }
+                (Fault::Stale, false, false) if row.session.is_some() => "resync is in progress".to_owned(),
+                (Fault::Stale, false, false) => "a maintenance session will resync it".to_owned(),
+                (_, _, true) => {
+                    capacity.describe("rebuilding its replicas on other nodes".to_owned(), &instead)
+                }
+                _ if conditions.mass_failure => {
+                    "rebuild is paused: more than a third of the nodes are down".to_owned()
+                }
+                _ => {
+                    let left = since.map_or(0, |t| self.seconds_until_out(state, t));
+                    let plan = format!("rebuild on other nodes starts in {left} s unless it returns");
+                    capacity.describe(plan, &instead)
+                }
+            };
+            FaultView {
+                drive: *drive,
+                node,
+                node_name: state.node_name(node),
+                chunks: *chunks,
+                why: why.to_owned(),
+                since_ms: since.or(row.unwell_since),
+                action,
+            }
+        };
+        survey.faults.iter().map(view).collect()
+    }
+}
+
+pub(crate) fn snapshot_view(state: &MetaState, key: (BranchId, Generation)) -> Option<SnapshotView> {
+    let s = state.snapshots().get(&key)?;
+    Some(SnapshotView {
+        volume: state.any_volume(s.volume).map(|v| v.name.clone()).unwrap_or_default(),
+        name: s.name.clone(),
+        id: s.id,
+        branch: key.0,
+        generation: key.1,
+        size: s.size,
+        sealed: s.state == SnapshotState::Sealed,
+        created_ms: s.created_ms,
+        group: s.group.map_or(0, |g| g.0),
+        labels: s.labels.clone(),
+        protect_until_ms: s.protect_until_ms,
+        clones: state.clones_of(key),
+        policy: s.policy.map(|made| policy_label(state, made.policy)),
+        unconfirmed: u32::try_from(state.owed_of(key.0).len()).unwrap_or(u32::MAX),
+    })
+}
+
+/// Lists snapshots by volume name, and oldest first within a volume.
+fn snapshot_views(state: &MetaState, volume: Option<VolumeId>) -> Vec<SnapshotView> {
+    let volumes: Vec<VolumeId> = match volume {
+        Some(v) => vec![v],
+        None => state.index.volume_names.values().copied().collect(),
+    };
+    let keys = volumes.into_iter().flat_map(|v| state.snapshots_of(v)).map(|(key, _)| key);
+    keys.filter_map(|key| snapshot_view(state, key)).collect()
+}
+
+fn session_view(state: &MetaState, row: &Branch, status: Option<&SessionStatus>) -> Option<SessionView> {
+    let session = row.session?;
+    Some(SessionView {
+        node: session.node,
+        node_name: state.node_name(session.node),
+        kind: session.kind,
+        epoch: row.epoch,
+        since_ms: session.since_ms,
+        node_up: !state.node_down(session.node),
+        state: status.map(|s| s.state),
+        waiting: status.and_then(|s| s.waiting.clone()),
+    })
+}
+
+/// Describes what a frozen volume is waiting for. Empty if it is not frozen.
+fn frozen_faults(state: &MetaState, branch: BranchId) -> Vec<FaultView> {
+    let Some(since) = state.frozen.get(&branch).copied() else { return Vec::new() };
+    let fault = |drive: DriveId, why: String, action: String| {
+        let node = state.drives().get(&drive).map_or(NodeId(0), |d| d.node);
+        let (node_name, since_ms) = (state.node_name(node), Some(since));
+        FaultView { drive, node, node_name, chunks: 0, why, since_ms, action }
+    };
+    match state.blocker(branch) {
+        Some(Blocker::Drives(drives)) => {
+            let one = |d: DriveId| {
+                let why = "metadata was restored and the drive has not reported its replicas".to_owned();
+                fault(
+                    d,
+                    why,
+                    format!("start its node; if the drive is permanently lost, run: blockctl drive lost {d}"),
+                )
+            };
+            drives.into_iter().map(one).collect()
+        }
+        _ => {
+            let action = "see blockctl cluster orphans, or delete the volume".to_owned();
+            vec![fault(DriveId(0), state.why_frozen(branch), action)]
+        }
+    }
+}
+
+pub(crate) fn volume_state(state: &MetaState, branch: BranchId, survey: &Survey) -> &'static str {
+    match state.branches()[&branch].phase {
+        _ if state.is_frozen(branch) => "frozen",
+        Phase::Creating => "creating",
+        _ if survey.unavailable > 0 => "unavailable",
+        _ if survey.degraded > 0 => "degraded",
+        Phase::Growing => "growing",
+        Phase::Ready => "healthy",
+    }
+}
+
+fn volume_line(state: &MetaState, id: VolumeId) -> VolumeLine {
+    let volume = &state.volumes()[&id];
+    let row = &state.branches()[&volume.branch];
+    let survey = state.survey(volume.branch);
+    VolumeLine {
+        volume: id,
+        branch: volume.branch,
+        name: volume.name.clone(),
+        size: row.geometry.size,
+        copies: row.class.copies,
+        state: volume_state(state, volume.branch, &survey).to_owned(),
+        unwell_chunks: survey.degraded,
+        attached: row.guest().map(|s| s.node),
+    }
+}
+
+/// Returns the newest `limit` events whose number is greater than `after`.
+fn events(state: &MetaState, after: u64, limit: usize) -> Vec<EventView> {
+    let newer = state.events().range(after.saturating_add(1)..);
+    let skip = newer.clone().count().saturating_sub(limit);
+    newer
+        .skip(skip)
+        .map(|(number, e)| EventView {
+            number: *number,
+            at_ms: e.at_ms,
+            severity: e.kind.severity(),
+            kind: e.kind.name().to_owned(),
+            text: e.kind.to_string(),
+        })
+        .collect()
+}
+
+/// Evaluates the condition of `blockctl volume wait`.
+fn condition_holds(state: &MetaState, name: &str, wanted: WaitFor) -> Result<bool, AdminRefusal> {
+    let volume = match find_volume(state, name) {
+        Err(_) if wanted == WaitFor::Deleted => return Ok(true),
+        found => found?,
+    };
+    let branch = state.volumes()[&volume].branch;
+    let row = &state.branches()[&branch];
+    Ok(match wanted {
+        WaitFor::Ready => row.pending().is_none() && !state.is_frozen(branch),
+        WaitFor::Healthy => state.is_healthy(branch),
+        WaitFor::Attached => row.guest().is_some(),
+        WaitFor::Detached => row.guest().is_none(),
+        WaitFor::Deleted => false,
+    })
+}
+
+/// Describes why a job failed and what would help. The text is empty if it did not fail.
+fn failure_reason(job: &Job) -> String {
+    match (job.state, job.kind) {
+        (JobState::Failed { written }, JobKind::Shrink { to, .. }) => format!(
+            "byte {written} holds data and is beyond the new size {to}; the volume is unchanged. \
+             Move the data, or use --discard"
+        ),
+        _ => String::new(),
+    }
+}
+
+/// Describes the problem that a session reports for its job, and what would help.
+fn describe_problem(state: &MetaState, branch: BranchId, t: JobTrouble) -> String {
+    match t {
+        JobTrouble::NoSpace => "out of space: add drives, or delete volumes or snapshots".to_owned(),
+        JobTrouble::BadBlock { offset } => {
+            format!(
+                "the parent's block at byte {offset} is corrupt on every replica: overwrite it, or \
+             cancel the job"
+            )
+        }
+        JobTrouble::Parent => "no replica of the parent is reachable".to_owned(),
+        JobTrouble::Snapshot { generation } => {
+            if state.snapshots().contains_key(&(branch, generation)) {
+                let name = state.snapshot_name(branch, generation);
+                return format!(
+                    "snapshot {name}, and possibly older ones, still depends on the parent: delete \
+                     them, or cancel the job"
+                );
+            }
+            let forks = state.index.forks.get(&(branch, generation)).into_iter().flatten();
+            let names: Vec<String> = forks.map(|b| state.branch_name(*b)).collect();
+            format!(
+                "clones {} still depend on the parent: flatten or delete them, or cancel the job",
+                names.join(", ")
+            )
+        }
+    }
+}

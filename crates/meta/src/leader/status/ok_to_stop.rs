@@ -1,0 +1,156 @@
+//! Decisions that depend on which replicas are usable right now: `node ok-to-stop` and `volume accept-loss`.
+//!
+//! A replica is usable if it is in-sync, its node has sent a recent heartbeat, its drive is serving, and it
+//! is not in doubt after a power failure. Missing information counts against a replica, so `ok-to-stop` errs
+//! on the side of "no".
+
+use crate::api::command::Op;
+use crate::api::refusal::AdminRefusal;
+use crate::api::view::{Loss, StopLoss, StopView};
+use crate::leader::requests::find_volume;
+use crate::leader::service::Service;
+use crate::state::MetaState;
+use proto::{BranchId, Configuration, DriveId, Member, MemberState, NodeId};
+use std::collections::{BTreeMap, BTreeSet};
+
+impl Service {
+    /// Reports how stopping the node would affect volumes.
+    pub(crate) fn stop_view(&self, state: &MetaState, id: NodeId) -> StopView {
+        let node = &state.nodes()[&id];
+        let drives = state.drives().iter().filter(|(_, d)| d.node == id).map(|(d, _)| *d);
+        let drives: BTreeSet<DriveId> = drives.collect();
+        let affected: BTreeSet<BranchId> =
+            drives.iter().filter_map(|d| state.index.uses.get(d)).flat_map(|u| u.keys().copied()).collect();
+        let losses = affected.into_iter().flat_map(|b| self.branch_losses(state, b, id, &drives)).collect();
+        let guests = state.sessions_on(id).into_iter().filter(|b| state.branches()[b].guest().is_some());
+        StopView {
+            node: id,
+            name: node.name.clone(),
+            address: node.address.clone(),
+            up: node.down.is_none(),
+            losses,
+            guests: guests.map(|b| state.branch_name(b)).collect(),
+        }
+    }
+
+    /// Counts the affected chunks of one branch by kind of impact, most severe first.
+    fn branch_losses(
+        &self,
+        state: &MetaState,
+        branch: BranchId,
+        id: NodeId,
+        drives: &BTreeSet<DriveId>,
+    ) -> Vec<StopLoss> {
+        let Some(chunks) = state.chunks(branch) else { return Vec::new() };
+        let class = state.branches()[&branch].class;
+        let mut found: BTreeMap<Loss, u32> = BTreeMap::new();
+        let pages = (0..chunks.pages()).filter(|p| drives.iter().any(|d| chunks.page_names(*p, *d)));
+        for (_, config) in pages.flat_map(|p| chunks.page(p)).filter(|(_, config)| config.number.0 > 0) {
+            if let Some(loss) = self.chunk_loss(state, branch, &config, id, class.min_in_sync) {
+                *found.entry(loss).or_default() += 1;
+            }
+        }
+        let loss = |(what, chunks)| StopLoss { volume: state.branch_name(branch), what, chunks };
+        found.into_iter().map(loss).collect()
+    }
+
+    /// Builds the command that accepts the loss of unflushed writes, for the volume's branches that are
+    /// blocked in doubt.
+    ///
+    /// This includes the branches that the volume depends on, unless another volume points at them: those
+    /// replaced by a rollback, and those of a deleted clone source. An administrator has no other way to name
+    /// them.
+    pub(crate) fn accept_loss(
+        &self,
+        state: &MetaState,
+        name: String,
+        reason: String,
+    ) -> Result<Op, AdminRefusal> {
+        let volume = find_volume(state, &name).or_else(|e| state.find_trashed(&name).map_err(|_| e))?;
+        let of_another = |b: &BranchId| {
+            let of = state.branches()[b].volume;
+            of != volume && state.any_volume(of).is_some_and(|v| v.branch == *b)
+        };
+        let below = |b| state.levels_below(b).into_iter().map(|level| level.branch);
+        let mut branches: BTreeSet<BranchId> =
+            state.branches_of(volume).flat_map(|b| std::iter::once(b).chain(below(b))).collect();
+        branches.retain(|b| !of_another(b) && self.chunks_blocked_in_doubt(state, *b) > 0);
+        if branches.is_empty() {
+            return Err(AdminRefusal::NothingInDoubt { name });
+        }
+        Ok(Op::LossAccept { volume, reason, branches: branches.into_iter().collect() })
+    }
+
+    /// Counts the chunks that cannot be served because all reachable replicas lost power, and an unreachable
+    /// replica may have newer data.
+    fn chunks_blocked_in_doubt(&self, state: &MetaState, branch: BranchId) -> usize {
+        let waits = |config: &Configuration| {
+            let is = |availability: Availability| {
+                config.in_sync().any(|m| self.availability(state, branch, m) == availability)
+            };
+            // The drive must be marked down, not merely late with a heartbeat, so that loss is not accepted
+            // needlessly.
+            let unreachable = config.in_sync().any(|m| state.drive_down(m.place.drive));
+            is(Availability::InDoubt) && unreachable && !is(Availability::Complete)
+        };
+        state.chunks(branch).map_or(0, |all| all.iter().filter(|(_, config)| waits(config)).count())
+    }
+
+    /// Returns the impact on one chunk of stopping node `id`. `min` is the volume's `min_in_sync`.
+    fn chunk_loss(
+        &self,
+        state: &MetaState,
+        branch: BranchId,
+        config: &Configuration,
+        id: NodeId,
+        min: u8,
+    ) -> Option<Loss> {
+        let here = |m: &&Member| m.place.node == id;
+        let count = |availability: Availability| {
+            let others = config.members.iter().filter(|m| !here(m));
+            others.filter(|m| self.availability(state, branch, m) == availability).count()
+        };
+        let is = |availability: Availability| {
+            config.members.iter().filter(here).any(|m| self.availability(state, branch, m) == availability)
+        };
+        let (complete, in_doubt) = (count(Availability::Complete), count(Availability::InDoubt));
+        let short = complete < usize::from(min);
+        if is(Availability::Complete) {
+            return match (complete, in_doubt) {
+                (0, 0) => Some(Loss::All),
+                (0, _) => Some(Loss::Sound),
+                _ => short.then_some(Loss::Writes),
+            };
+        }
+        // If all replicas lost power, session recovery needs a response from every one of them.
+        if is(Availability::InDoubt) && complete == 0 {
+            return Some(Loss::Sound);
+        }
+        (short && (is(Availability::Resyncing) || is(Availability::InDoubt))).then_some(Loss::Repair)
+    }
+
+    fn availability(&self, state: &MetaState, branch: BranchId, m: &Member) -> Availability {
+        let place = m.place;
+        let heartbeat = self.liveness.current(self.now, state.settings().node_dead(), place.node);
+        let status = heartbeat.and_then(|h| h.drives.iter().find(|d| d.drive == place.drive));
+        match status.filter(|s| s.serving && !s.failed && !state.drive_down(place.drive)) {
+            None => Availability::Unreachable,
+            Some(_) if m.state == MemberState::Stale => Availability::Resyncing,
+            Some(s) if s.in_doubt.contains(&branch) => Availability::InDoubt,
+            Some(_) => Availability::Complete,
+        }
+    }
+}
+
+/// The current usability of a replica.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Availability {
+    /// Its node has no recent heartbeat, or its drive is not serving.
+    Unreachable,
+    /// It is stale but its drive is serving, so a session can resync it.
+    Resyncing,
+    /// It may have lost writes that were acknowledged but not flushed.
+    InDoubt,
+    /// It has every acknowledged write.
+    Complete,
+}

@@ -1,0 +1,55 @@
+//! Purges volumes from the trash when their retention expires. The trash itself is `state/apply/trash.rs`.
+//!
+//! Purging destroys data on the strength of the wall clock alone, so it is paused while that clock is not
+//! trusted (`clocks.rs`).
+
+use crate::api::command::Op;
+use crate::leader::service::{ProposalKey, Service};
+use crate::state::MetaState;
+use crate::state::model::Trashed;
+use proto::{LogIndex, Span, Time, VolumeId};
+
+/// The longest time between checks, so that changes of the wall clock are noticed.
+const RECHECK_INTERVAL: Span = Span::secs(60);
+/// The delay before a purge that had no effect is proposed again.
+const PURGE_RETRY: Span = Span::secs(5);
+/// The delay before the next check while the wall clock is not trusted.
+const CLOCK_RETRY: Span = Span::secs(5);
+
+/// Decides when the trash is checked next: after any command, or at `next`.
+#[derive(Debug, Default)]
+pub(crate) struct TrashTimer {
+    seen: LogIndex,
+    next: Time,
+}
+
+impl TrashTimer {
+    pub(crate) fn next_wake(&self) -> Time {
+        self.next
+    }
+}
+
+impl Service {
+    /// Proposes purging each volume whose retention has expired and that has no clones.
+    pub(crate) fn maintain_trash(&mut self, state: &MetaState) {
+        if self.trash_timer.seen == state.applied() && self.now < self.trash_timer.next {
+            return;
+        }
+        self.trash_timer.seen = state.applied();
+        if !self.clock_is_trusted(state) {
+            self.trash_timer.next = self.now + CLOCK_RETRY;
+            return;
+        }
+        let due = |until: u64| Span::millis(until.saturating_sub(self.wall_ms)).min(RECHECK_INTERVAL);
+        let next =
+            state.trash().values().filter(|t| t.until_ms > self.wall_ms).map(|t| due(t.until_ms)).min();
+        self.trash_timer.next = next.map_or(Time::FAR, |span| self.now + span);
+        let is_retained = |id: VolumeId, t: &Trashed| t.until_ms > self.wall_ms || state.has_frozen(id);
+        let expired = state.trash().iter().filter(|(id, t)| !is_retained(**id, t)).map(|(id, _)| *id);
+        let expired: Vec<VolumeId> = expired.filter(|id| state.clones_of_volume(*id).is_empty()).collect();
+        for volume in expired {
+            self.propose_internal(ProposalKey::Purge(volume), Op::VolumePurge { volume, early: false });
+            self.trash_timer.next = self.trash_timer.next.min(self.now + PURGE_RETRY);
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! The tree of branches formed by parent links, and the removal of unreferenced branches.
+//!
+//! A branch exists while a volume points at it, a snapshot names one of its generations, or another branch is
+//! forked from it. The replicas of an erased branch are queued for deletion (`garbage.rs`). Its parent's
+//! drives get new retention lists (`retention.rs`).
+//!
+//! A fork always has a higher ID than its parent, so parent links cannot form a cycle.
+
+use crate::state::MetaState;
+use crate::state::changelog::Change;
+use crate::state::rows::Key;
+use proto::{BranchId, Generation, Level, VolumeId};
+
+impl MetaState {
+    /// Returns the chain of parent views that supply the branch's unwritten blocks, nearest first.
+    #[must_use]
+    pub fn levels_below(&self, branch: BranchId) -> Vec<Level> {
+        let tie = |b: BranchId| self.branches.get(&b).and_then(crate::state::model::Branch::tie);
+        std::iter::successors(tie(branch), |level| tie(level.branch)).collect()
+    }
+
+    /// Returns all branches of a volume, oldest first.
+    pub fn branches_of(&self, volume: VolumeId) -> impl DoubleEndedIterator<Item = BranchId> + '_ {
+        let range = (volume, BranchId(0))..=(volume, BranchId(u64::MAX));
+        self.index.branches.range(range).map(|(_, b)| *b)
+    }
+
+    /// Returns the generations of the volume's branches that other branches are forked from.
+    pub(crate) fn fork_points(&self, volume: VolumeId) -> impl Iterator<Item = (BranchId, Generation)> + '_ {
+        let of = |b: BranchId| self.index.forks.range((b, Generation(0))..=(b, Generation(u32::MAX)));
+        self.branches_of(volume).flat_map(of).map(|(key, _)| *key)
+    }
+
+    /// Erases the branch if nothing references it, and then each ancestor that becomes unreferenced.
+    pub(crate) fn erase_if_unreferenced(&mut self, branch: BranchId) {
+        let mut next = Some(branch);
+        while let Some(b) = next.filter(|b| self.is_unreferenced(*b)) {
+            next = self.erase_branch(b);
+        }
+    }
+
+    fn is_unreferenced(&self, branch: BranchId) -> bool {
+        self.branches.contains_key(&branch)
+            && !self.is_named(branch)
+            && self.kept(branch).is_empty()
+            && !self.is_frozen(branch)
+            && self.found_forks(branch, None).is_empty()
+    }
+
+    /// Erases the branch of a deleted volume, and then each ancestor that becomes unreferenced.
+    pub(crate) fn remove_branch(&mut self, branch: BranchId) {
+        assert!(self.kept(branch).is_empty(), "the caller checked for snapshots and forks");
+        if let Some(parent) = self.erase_branch(branch) {
+            self.erase_if_unreferenced(parent);
+        }
+    }
+
+    /// Fences the branch's session, queues its replicas for deletion and removes its rows. Returns its
+    /// parent, if it had a parent link.
+    fn erase_branch(&mut self, branch: BranchId) -> Option<BranchId> {
+        let row = &self.branches[&branch];
+        let (epoch, tie, volume) = (row.epoch, row.tie(), row.volume);
+        if let Some(s) = row.session {
+            self.record_change(Change::Fenced(s.node, branch, epoch.next().unwrap_or(epoch)));
+        }
+        self.set_session(branch, None);
+        self.set_assigned(branch, None);
+        let chunks = self.chunks.remove(&branch).expect("every branch has chunks");
+        for page in 0..chunks.pages() {
+            for (chunk, c) in chunks.page(page) {
+                self.index.remove_replicas(branch, &c);
+                for m in &c.members {
+                    self.discard(branch, chunk, m.place);
+                }
+            }
+            self.mark_dirty(Key::Chunks(branch, page));
+        }
+        for drive in self.garbage_drives() {
+            self.record_change(Change::Garbage(drive));
+        }
+        self.drop_branch_lists(branch);
+        self.discard_found(branch);
+        if self.frozen.remove(&branch).is_some() {
+            self.mark_dirty(Key::Frozen(branch));
+        }
+        self.branches.remove(&branch);
+        self.index.unwell.remove(&branch);
+        self.index.unclosed.remove(&branch);
+        self.index.branches.remove(&(volume, branch));
+        self.mark_dirty(Key::Branch(branch));
+        tie.map(|level| self.release(level, branch))
+    }
+
+    /// Drops the reference of `fork` to its parent's generation. Returns the parent branch.
+    pub(crate) fn release(&mut self, level: Level, fork: BranchId) -> BranchId {
+        let key = (level.branch, level.generation);
+        let forks =
+            self.index.forks.get_mut(&key).expect("a linked branch is indexed as a fork of its parent");
+        forks.remove(&fork);
+        if forks.is_empty() {
+            self.index.forks.remove(&key);
+        }
+        if !self.kept(level.branch).contains(level.generation) {
+            self.queue_retention_lists(level.branch);
+            self.views_changed(level.branch);
+        }
+        level.branch
+    }
+}

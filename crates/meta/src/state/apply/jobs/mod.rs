@@ -1,0 +1,162 @@
+//! Background jobs: their lifecycle, and the flatten job. The other kinds are in `shrink.rs` and `moves.rs`.
+//!
+//! A job's row records only that the job was requested and how it ended. Progress is known to the session
+//! that does the work and is not persisted.
+//!
+//! # Invariants
+//!
+//! - A branch has at most one running job.
+//! - The branch of a running flatten job has a parent link, and a volume points at it.
+
+mod moves;
+pub(super) mod shrink;
+
+use crate::api::admin::AdminAnswer;
+use crate::api::answer::Answer;
+use crate::api::command::Op;
+use crate::api::refusal::{AdminRefusal, Noun};
+use crate::state::MetaState;
+use crate::state::changelog::Change;
+use crate::state::event::EventKind;
+use crate::state::model::{Job, JobKind, JobState};
+use crate::state::rows::Key;
+use proto::control::MetaAnswer;
+use proto::{BranchId, Epoch, JobId, VolumeId};
+
+/// The number of finished jobs that remain listed.
+const FINISHED_JOBS_MAX: usize = 256;
+
+type Decision = Result<AdminAnswer, AdminRefusal>;
+
+impl MetaState {
+    pub(crate) fn dispatch_job(&mut self, at: u64, op: &Op) -> Answer {
+        match op {
+            Op::Flatten { volume, branch } => Answer::Admin(self.apply_flatten(at, *volume, *branch)),
+            Op::JobCancel { job } => Answer::Admin(self.apply_job_cancel(at, *job)),
+            Op::Cut { branch, epoch, job } => {
+                Answer::Node(self.apply_detach_parent(at, *branch, *epoch, *job))
+            }
+            Op::VolumeShrink { volume, branch, from, to, discard } => {
+                Answer::Admin(self.apply_volume_shrink(at, *volume, *branch, (*from, *to), *discard))
+            }
+            Op::Shrunk { branch, epoch, job, written } => {
+                Answer::Node(self.apply_shrunk(at, *branch, *epoch, *job, *written))
+            }
+            Op::Balance => {
+                let job = self.start_move(at, "all drives".to_owned(), JobKind::Balance);
+                Answer::Admin(Ok(AdminAnswer::JobStarted { job }))
+            }
+            Op::Moved { job } => Answer::Planned(self.apply_move_finished(at, *job)),
+            _ => unreachable!("the caller matched the variant"),
+        }
+    }
+
+    /// Starts flattening a clone. If that job is already running, its ID is returned.
+    pub(crate) fn apply_flatten(&mut self, at: u64, volume: VolumeId, branch: BranchId) -> Decision {
+        let row = self.volumes.get(&volume);
+        let row =
+            row.ok_or_else(|| AdminRefusal::NotFound { noun: Noun::Volume, name: volume.to_string() })?;
+        let name = row.name.clone();
+        if row.branch != branch {
+            return Err(AdminRefusal::Changed { name });
+        }
+        self.check_not_frozen(branch)?;
+        if let Some(job) = self.index.jobs.get(&branch) {
+            let same = self.jobs[job].kind == JobKind::Flatten;
+            return if same {
+                Ok(AdminAnswer::JobStarted { job: *job })
+            } else {
+                Err(self.job_in_progress(*job))
+            };
+        }
+        let row = &self.branches[&branch];
+        if row.tie().is_none() {
+            return Err(AdminRefusal::NotAClone { name });
+        }
+        let job = self.start_job(at, branch, name, JobKind::Flatten);
+        Ok(AdminAnswer::JobStarted { job })
+    }
+
+    pub(crate) fn start_job(&mut self, at: u64, branch: BranchId, name: String, kind: JobKind) -> JobId {
+        self.head.last_job += 1;
+        let job = JobId(self.head.last_job);
+        let row =
+            Job { kind, branch, name, state: JobState::Running, started_ms: at, ended_ms: 0, replicas: 0 };
+        self.jobs.insert(job, row);
+        self.index.jobs.insert(branch, job);
+        self.mark_dirty(Key::Job(job));
+        self.record_change(Change::Job(branch));
+        self.record_change(Change::Branch(branch));
+        job
+    }
+
+    pub(crate) fn apply_job_cancel(&mut self, at: u64, job: JobId) -> Decision {
+        let row = self.jobs.get(&job);
+        let row = row.ok_or_else(|| AdminRefusal::NotFound { noun: Noun::Job, name: job.to_string() })?;
+        if row.state != JobState::Running {
+            return Err(AdminRefusal::JobOver { name: job.to_string(), state: row.state.word().to_owned() });
+        }
+        match row.kind {
+            JobKind::DrainNode { node } => return self.apply_node_drain(at, node, false),
+            JobKind::DrainDrive { drive } => return self.apply_drive_retire(at, drive, false),
+            JobKind::Balance => self.end_move(at, JobKind::Balance, JobState::Cancelled),
+            JobKind::Flatten | JobKind::Shrink { .. } => {
+                let branch = row.branch;
+                self.end_job(at, branch, JobState::Cancelled);
+            }
+        }
+        Ok(AdminAnswer::Done)
+    }
+
+    /// Completes a flatten job, after the session has verified that nothing is read from the parent any more.
+    /// The response is the branch's current views, whether or not the report was accepted.
+    pub(crate) fn apply_detach_parent(
+        &mut self,
+        at: u64,
+        branch: BranchId,
+        epoch: Epoch,
+        job: JobId,
+    ) -> MetaAnswer {
+        let Some(row) = self.branches.get(&branch) else { return self.current_views(branch) };
+        let current = row.epoch == epoch && row.session.is_some();
+        let wanted = self.index.jobs.get(&branch) == Some(&job);
+        if let Some(level) = row.tie().filter(|_| current && wanted) {
+            self.branches.get_mut(&branch).expect("looked up above").tied = false;
+            self.views_changed(branch);
+            let parent = self.release(level, branch);
+            self.erase_if_unreferenced(parent);
+            self.end_job(at, branch, JobState::Done);
+            let name = self.branch_name(branch);
+            self.log_event(at, EventKind::Flattened { name });
+        }
+        self.current_views(branch)
+    }
+
+    /// Ends the branch's running job, if any, with the given state.
+    pub(crate) fn end_job(&mut self, at: u64, branch: BranchId, state: JobState) {
+        let Some(job) = self.index.jobs.remove(&branch) else { return };
+        self.close_job(at, job, state);
+        self.record_change(Change::Job(branch));
+        self.record_change(Change::Branch(branch));
+    }
+
+    /// Records the end of a job and evicts the oldest finished jobs. The caller has removed it from the
+    /// index.
+    pub(crate) fn close_job(&mut self, at: u64, job: JobId, state: JobState) {
+        let row = self.jobs.get_mut(&job).expect("indexed as running");
+        (row.state, row.ended_ms) = (state, at);
+        self.mark_dirty(Key::Job(job));
+        let ended: Vec<JobId> =
+            self.jobs.iter().filter(|(_, j)| j.state != JobState::Running).map(|(id, _)| *id).collect();
+        for old in &ended[..ended.len().saturating_sub(FINISHED_JOBS_MAX)] {
+            self.jobs.remove(old);
+            self.mark_dirty(Key::Job(*old));
+        }
+    }
+
+    /// Returns the job that the branch's session has to work on.
+    #[must_use]
+    pub fn running_job(&self, branch: BranchId) -> Option<JobId> {
+        self.index.jobs.get(&branch).copied()
+    }
+}

@@ -1,0 +1,111 @@
+//! Jobs that move replicas: draining a node or drive, and balancing.
+//!
+//! The job's row only records the request and its end. The planner chooses the moves and sessions copy the
+//! data. A new replica is resynced before the old one is removed, so a move never reduces redundancy.
+//!
+//! The `drain` flag of a node and the `retired` flag of a drive outlast the job. A drained node or drive
+//! accepts no replicas until an administrator clears the flag.
+//!
+//! # Invariants
+//!
+//! - At most one job runs for each `JobKind` value.
+//! - The node or drive of a running drain job has its flag set.
+
+use crate::state::MetaState;
+use crate::state::changelog::Change;
+use crate::state::event::EventKind;
+use crate::state::model::{Job, JobKind, JobState};
+use crate::state::rows::Key;
+use proto::{BranchId, DriveId, JobId};
+
+impl JobKind {
+    /// Returns whether the job moves replicas of many branches, rather than working on one branch.
+    pub(crate) fn is_move(self) -> bool {
+        matches!(self, JobKind::DrainNode { .. } | JobKind::DrainDrive { .. } | JobKind::Balance)
+    }
+}
+
+impl MetaState {
+    pub(crate) fn running_move(&self, kind: JobKind) -> Option<JobId> {
+        self.index.moves.iter().copied().find(|j| self.jobs[j].kind == kind)
+    }
+    /// Returns the drives that the job empties. A balance job has none.
+    pub(crate) fn drained_drives(&self, kind: JobKind) -> Vec<DriveId> {
+        match kind {
+            JobKind::DrainNode { node } => {
+                self.drives.iter().filter(|(_, d)| d.node == node).map(|(d, _)| *d).collect()
+            }
+            JobKind::DrainDrive { drive } => vec![drive],
+            _ => Vec::new(),
+        }
+    }
+    /// Returns the number of replicas that remain on the drives being drained.
+    pub(crate) fn replicas_to_move(&self, kind: JobKind) -> u64 {
+        self.drained_drives(kind).into_iter().map(|d| self.replicas_on(d)).sum()
+    }
+
+    /// Starts a drain or balance job. If the same job is already running, its ID is returned.
+    pub(crate) fn start_move(&mut self, at: u64, name: String, kind: JobKind) -> JobId {
+        if let Some(job) = self.running_move(kind) {
+            return job;
+        }
+        self.head.last_job += 1;
+        let job = JobId(self.head.last_job);
+        let row = Job {
+            kind,
+            branch: BranchId(0),
+            name,
+            state: JobState::Running,
+            started_ms: at,
+            ended_ms: 0,
+            replicas: self.replicas_to_move(kind),
+        };
+        self.jobs.insert(job, row);
+        self.index.moves.insert(job);
+        self.mark_dirty(Key::Job(job));
+        self.record_change(Change::Nodes);
+        job
+    }
+
+    /// Ends the running job of this kind, if any, with the given state.
+    pub(crate) fn end_move(&mut self, at: u64, kind: JobKind, state: JobState) {
+        let Some(job) = self.running_move(kind) else { return };
+        self.index.moves.remove(&job);
+        self.close_job(at, job, state);
+        self.record_change(Change::Nodes);
+    }
+
+    /// Completes a job for which the planner has nothing left to move. Returns whether it ended.
+    pub(crate) fn apply_move_finished(&mut self, at: u64, job: JobId) -> bool {
+        let Some(kind) = self.jobs.get(&job).map(|j| j.kind).filter(|_| self.index.moves.contains(&job))
+        else {
+            return false;
+        };
+        if self.replicas_to_move(kind) > 0 {
+            return false;
+        }
+        self.end_move(at, kind, JobState::Done);
+        let event = match kind {
+            JobKind::Balance => EventKind::Balanced,
+            _ => EventKind::Emptied { of: self.jobs[&job].name.clone() },
+        };
+        self.log_event(at, event);
+        true
+    }
+
+    /// Starts balancing after a drive was added, unless the cluster stores no replicas yet.
+    pub(crate) fn start_balance(&mut self, at: u64) {
+        if !self.index.replicas.is_empty() {
+            self.start_move(at, "all drives".to_owned(), JobKind::Balance);
+        }
+    }
+
+    /// Returns whether the node or drive of a running drain job is flagged for draining.
+    pub(crate) fn move_preconditions_hold(&self, kind: JobKind) -> bool {
+        match kind {
+            JobKind::DrainNode { node } => self.nodes.get(&node).is_some_and(|n| n.drain),
+            JobKind::DrainDrive { drive } => self.drives.get(&drive).is_some_and(|d| d.retired),
+            _ => true,
+        }
+    }
+}

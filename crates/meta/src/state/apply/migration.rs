@@ -1,0 +1,119 @@
+//! Live migration: opening an attached volume on a second node, and handing its session over.
+//!
+//! 1. An administrator permits one node to open the volume while a guest has it attached elsewhere.
+//! 2. That node tries to attach. It learns where the session is, and forwards its reads there. This consumes
+//!    the permit.
+//! 3. The two nodes agree on the handover. The holder detaches, which briefly reserves the volume for the
+//!    target.
+//! 4. The target attaches normally.
+//!
+//! Permits and reservations expire, so an abandoned migration needs no cleanup and an old permit cannot steal
+//! a volume. A forced permit lets the node take the volume over immediately; the previous guest then gets I/O
+//! errors.
+//!
+//! See `docs/internals/consistency.md#live-migration`.
+
+use crate::api::admin::AdminAnswer;
+use crate::api::refusal::{AdminRefusal, Noun};
+use crate::state::MetaState;
+use crate::state::event::EventKind;
+use crate::state::model::{Migrates, Phase};
+use crate::state::rows::Key;
+use proto::control::{Elsewhere, MetaAnswer, MetaRefusal};
+use proto::{BranchId, Epoch, NodeId, VolumeId};
+
+/// How long a migration permit is valid.
+pub(crate) const PERMIT_VALID_MS: u64 = 10 * 60 * 1000;
+
+/// How long the volume is reserved for the target after a handover.
+const RESERVATION_MS: u64 = 10 * 1000;
+
+impl MetaState {
+    /// Sets or revokes the permit. Responds with `true` if the volume is in use on another node, and with
+    /// `false` if the target can simply open it.
+    pub(crate) fn apply_migrate(
+        &mut self,
+        at: u64,
+        id: VolumeId,
+        to: Option<NodeId>,
+        force: Option<&str>,
+    ) -> Result<AdminAnswer, AdminRefusal> {
+        let not_found = || AdminRefusal::NotFound { noun: Noun::Volume, name: id.to_string() };
+        let volume = self.volumes.get(&id).ok_or_else(not_found)?;
+        let (name, branch) = (volume.name.clone(), volume.branch);
+        if let Some(node) = to.filter(|n| !self.nodes.contains_key(n)) {
+            return Err(AdminRefusal::NotFound { noun: Noun::Node, name: node.to_string() });
+        }
+        let row = self.branches.get_mut(&branch).expect("a volume has a branch");
+        let attached = row.guest().is_some();
+        let from = row.in_use_on(at);
+        let target = to.filter(|to| from.is_some_and(|from| from != *to));
+        let until_ms = at + PERMIT_VALID_MS;
+        row.migrates = target.map(|to| Migrates { to, until_ms, force: force.is_some() });
+        let epoch = row.epoch;
+        self.mark_dirty(Key::Branch(branch));
+        if let (Some(from), Some(to)) = (from, to)
+            && (from != to || force.is_some())
+        {
+            self.log_event(at, EventKind::Migrates { name, from, to, force: force.map(str::to_owned) });
+        }
+        if let Some(node) = from.filter(|_| force.is_some() && from == to && attached) {
+            // The target already holds the volume. It continues with a new session, and any remote attachment
+            // elsewhere is invalidated.
+            self.apply_release(at, branch, epoch);
+            let row = self.branches.get_mut(&branch).expect("looked up above");
+            row.note_guest(node, row.epoch);
+            row.handed_since = row.epoch;
+            row.promised = Some((node, at + RESERVATION_MS));
+        }
+        Ok(AdminAnswer::Waited(target.is_some()))
+    }
+
+    /// Consumes the node's permit, if it has one, and returns the location of the current session.
+    pub(crate) fn admit_remote_attachment(
+        &mut self,
+        at: u64,
+        branch: BranchId,
+        node: NodeId,
+    ) -> Option<MetaAnswer> {
+        let name = self.branch_name(branch);
+        let row = self.branches.get_mut(&branch)?;
+        row.migrates.filter(|m| m.to == node && at <= m.until_ms)?;
+        let holder = row.guest()?.node;
+        if row.phase != Phase::Ready {
+            // The session does not expose the new size yet.
+            return Some(MetaAnswer::Refused(MetaRefusal::NotReady));
+        }
+        row.migrates = None;
+        let elsewhere = Elsewhere { branch, name, geometry: row.geometry, node: holder, epoch: row.epoch };
+        self.mark_dirty(Key::Branch(branch));
+        Some(MetaAnswer::Elsewhere(Box::new(elsewhere)))
+    }
+
+    /// Returns whether the node has a valid forced permit.
+    pub(crate) fn may_take_over(&self, at: u64, branch: BranchId, node: NodeId) -> bool {
+        let target = self.branches.get(&branch).and_then(|b| b.migrates);
+        target.is_some_and(|m| m.force && m.to == node && at <= m.until_ms)
+    }
+
+    /// Detaches the session cleanly and reserves the volume for node `to`.
+    pub(crate) fn apply_hand_over(
+        &mut self,
+        at: u64,
+        branch: BranchId,
+        epoch: Epoch,
+        to: NodeId,
+    ) -> MetaAnswer {
+        let from = self.branches.get(&branch).and_then(|b| b.guest()).map(|s| s.node);
+        let answer = self.apply_detach(at, branch, epoch, true);
+        if let (Some(from), MetaAnswer::Ok) = (from, &answer) {
+            let row = self.branches.get_mut(&branch).expect("it had a session");
+            row.note_handover(from, to);
+            row.promised = Some((to, at + RESERVATION_MS));
+            self.mark_dirty(Key::Branch(branch));
+            let name = self.branch_name(branch);
+            self.log_event(at, EventKind::HandedOver { name, from, to });
+        }
+        answer
+    }
+}

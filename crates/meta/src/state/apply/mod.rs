@@ -1,0 +1,124 @@
+//! The command handlers of the state machine, one module per topic.
+//!
+//! `MetaState::dispatch` routes each operation to an `apply_*` method. The handlers share these conventions:
+//!
+//! - `at` is the command's timestamp in Unix milliseconds. It is the only time that a handler may use.
+//! - A handler validates everything before it changes anything, so a refusal leaves the state untouched.
+//! - After changing a row, a handler calls `mark_dirty` to have it stored and updates the index. It calls
+//!   `record_change` if the leader has to react, and `log_event` if administrators should know.
+
+mod branch_tree;
+pub(crate) mod clone;
+pub(crate) mod flapping;
+pub(super) mod garbage;
+mod jobs;
+mod migration;
+pub(super) mod nodes;
+mod planned;
+pub mod policy;
+mod retention;
+mod seal;
+mod session;
+mod snapshot;
+mod trash;
+pub(crate) mod volume;
+
+use crate::api::answer::Answer;
+use crate::api::command::{Command, Op};
+use crate::state::MetaState;
+
+impl MetaState {
+    /// Routes a command to the handler for its topic.
+    pub(super) fn dispatch(&mut self, command: &Command) -> Answer {
+        let at = command.at_ms;
+        match &command.op {
+            Op::ClusterInit { cluster, name, token } => {
+                Answer::Admin(self.apply_cluster_init(at, *cluster, name, token))
+            }
+            Op::SettingSet { setting } => Answer::Admin(self.apply_setting(at, *setting)),
+            Op::NodeAdd { .. }
+            | Op::NodeRegister { .. }
+            | Op::NodeDrain { .. }
+            | Op::NodeRemove { .. }
+            | Op::NodeDown { .. }
+            | Op::NodeUp { .. } => self.dispatch_node(at, &command.op),
+            Op::DriveAdd { .. }
+            | Op::DriveOpened { .. }
+            | Op::DriveDown { .. }
+            | Op::DriveUp { .. }
+            | Op::DriveRetire { .. }
+            | Op::DriveFill { .. }
+            | Op::DriveRemove { .. } => self.dispatch_drive(at, &command.op),
+            Op::VolumeCreate { .. }
+            | Op::VolumeDelete { .. }
+            | Op::VolumeRename { .. }
+            | Op::VolumeResize { .. }
+            | Op::LossAccept { .. }
+            | Op::Migrate { .. }
+            | Op::VolumeClass { .. } => Answer::Admin(self.dispatch_volume(at, &command.op)),
+            Op::VolumeTrash { .. } | Op::VolumeRestore { .. } | Op::VolumePurge { .. } => {
+                Answer::Admin(self.dispatch_trash(at, &command.op))
+            }
+            Op::PolicyCreate { .. }
+            | Op::PolicyDelete { .. }
+            | Op::PolicyAttach { .. }
+            | Op::PolicyDetach { .. }
+            | Op::QuotaSet { .. }
+            | Op::PolicyRun { .. } => Answer::Admin(self.dispatch_policy(at, &command.op)),
+            Op::Attach { .. }
+            | Op::Detach { .. }
+            | Op::HandOver { .. }
+            | Op::Release { .. }
+            | Op::Propose { .. }
+            | Op::Created { .. }
+            | Op::Lost { .. }
+            | Op::LossOver { .. } => self.dispatch_session(at, &command.op),
+            Op::Appoint { .. } | Op::Place { .. } | Op::Prune { .. } => {
+                Answer::Planned(self.dispatch_planned(at, &command.op))
+            }
+            Op::Deleted { drive, replicas } => Answer::Planned(self.apply_deleted(*drive, replicas)),
+            Op::SnapshotCreate { .. }
+            | Op::SnapshotDelete { .. }
+            | Op::SnapshotRename { .. }
+            | Op::SnapshotProtect { .. }
+            | Op::SnapshotLabel { .. } => Answer::Admin(self.dispatch_snapshot(at, &command.op)),
+            Op::Sealed { .. } | Op::Settled { .. } | Op::SealCancel { .. } | Op::ForkPointDrop { .. } => {
+                self.dispatch_seal(at, &command.op)
+            }
+            Op::CloneCreate { .. } | Op::Rollback { .. } | Op::ForkPoint { .. } => {
+                Answer::Admin(self.dispatch_clone(at, &command.op))
+            }
+            Op::Kept { drive, branch, index } => {
+                Answer::Planned(self.apply_list_acked(*drive, *branch, *index))
+            }
+            Op::Flatten { .. } | Op::JobCancel { .. } | Op::Cut { .. } | Op::Balance | Op::Moved { .. } => {
+                self.dispatch_job(at, &command.op)
+            }
+            Op::VolumeShrink { .. } | Op::Shrunk { .. } => self.dispatch_job(at, &command.op),
+            Op::Rot { branch, rot } => Answer::Node(self.apply_corruption_report(at, *branch, *rot)),
+            Op::Found { .. }
+            | Op::Adopt { .. }
+            | Op::Discard { .. }
+            | Op::DriveLost { .. }
+            | Op::NodeReturn { .. } => self.dispatch_recovery(at, &command.op),
+        }
+    }
+
+    fn dispatch_seal(&mut self, at: u64, op: &Op) -> Answer {
+        match op {
+            Op::Sealed { branch, epoch, generation } => {
+                Answer::Node(self.apply_sealed(at, *branch, *epoch, *generation))
+            }
+            Op::Settled { branch, epoch, generation } => {
+                Answer::Node(self.apply_aborted_seal_flushed(*branch, *epoch, *generation))
+            }
+            Op::SealCancel { branch, generation } => {
+                Answer::Planned(self.apply_seal_abort(at, *branch, *generation))
+            }
+            Op::ForkPointDrop { branch, generation } => {
+                Answer::Planned(self.apply_fork_point_drop(*branch, *generation))
+            }
+            _ => unreachable!("the caller matched the variant"),
+        }
+    }
+}

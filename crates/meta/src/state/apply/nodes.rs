@@ -1,0 +1,517 @@
+//! Commands that change the cluster identity, settings, nodes and drives.
+//!
+//! Liveness commands carry `seen`, the `changes` counter of the node or drive as the leader saw it. They have
+//! no effect if the counter has moved on, so a delayed command cannot undo a newer one. These handlers return
+//! whether they changed anything.
+
+use crate::api::admin::AdminAnswer;
+use crate::api::answer::Answer;
+use crate::api::command::Op;
+use crate::api::refusal::{AdminRefusal, Noun};
+use crate::api::validate::check_name;
+use crate::state::MetaState;
+use crate::state::changelog::Change;
+use crate::state::event::EventKind;
+use crate::state::model::{Cluster, DownCause, Drive, Fill, JobKind, JobState, Node};
+use crate::state::rows::Key;
+use crate::state::settings::Setting;
+use proto::control::{ChangeCause, HeldReplica, MetaAnswer, MetaRefusal};
+use proto::{ChunkIndex, ClusterId, Configuration, DriveId, MemberState, NodeId, OpenId, ProcessNumber};
+use std::collections::BTreeMap;
+
+/// The number of mounts remembered per drive, to recognize delayed messages from earlier mounts.
+const MOUNTS_MAX: usize = 256;
+
+type Decision = Result<AdminAnswer, AdminRefusal>;
+
+impl MetaState {
+    pub(crate) fn apply_cluster_init(&mut self, at: u64, id: ClusterId, name: &str, token: &str) -> Decision {
+        check_name(name)?;
+        if let Some(c) = &self.head.cluster {
+            return Err(AdminRefusal::ClusterExists { name: c.name.clone() });
+        }
+        let cluster = Cluster { id, name: name.to_owned(), token: token.to_owned(), created_ms: at };
+        self.head.cluster = Some(cluster);
+        self.mark_dirty(Key::Settings);
+        self.log_event(at, EventKind::ClusterCreated { name: name.to_owned() });
+        Ok(AdminAnswer::ClusterCreated { cluster: id, token: token.to_owned() })
+    }
+
+    pub(crate) fn apply_setting(&mut self, at: u64, setting: Setting) -> Decision {
+        self.settings.set(setting);
+        self.mark_dirty(Key::Settings);
+        self.record_change(Change::Settings);
+        self.log_event(at, EventKind::SettingChanged { key: setting.key().into(), value: setting.show() });
+        Ok(AdminAnswer::Done)
+    }
+
+    pub(crate) fn dispatch_node(&mut self, at: u64, op: &Op) -> Answer {
+        match op {
+            Op::NodeAdd { name, zone, address, identity, token } => {
+                Answer::Admin(self.apply_node_add(at, name, zone, address, *identity, token.as_deref()))
+            }
+            Op::NodeRegister { node, zone, address, identity, process } => {
+                Answer::Admin(self.apply_node_register(*node, zone, address, *identity, *process))
+            }
+            Op::NodeDrain { node, drain } => Answer::Admin(self.apply_node_drain(at, *node, *drain)),
+            Op::NodeRemove { node } => Answer::Admin(self.apply_node_remove(at, *node)),
+            Op::NodeDown { node, seen, cause } => {
+                Answer::Planned(self.apply_node_down(at, *node, *seen, *cause))
+            }
+            Op::NodeUp { node, seen, process } => {
+                Answer::Planned(self.apply_node_up(at, *node, *seen, *process))
+            }
+            _ => unreachable!("the caller matched the variant"),
+        }
+    }
+
+    pub(crate) fn dispatch_drive(&mut self, at: u64, op: &Op) -> Answer {
+        match op {
+            Op::DriveAdd { node, drive, capacity, path } => {
+                Answer::Admin(self.apply_drive_add(at, *node, *drive, *capacity, path))
+            }
+            Op::DriveOpened { .. } => Answer::Node(self.apply_drive_mounted(at, op)),
+            Op::DriveDown { drive, seen } => Answer::Planned(self.apply_drive_down(at, *drive, *seen)),
+            Op::DriveUp { drive, seen } => Answer::Planned(self.apply_drive_up(at, *drive, *seen)),
+            Op::DriveRetire { drive, retire } => Answer::Admin(self.apply_drive_retire(at, *drive, *retire)),
+            Op::DriveRemove { drive } => Answer::Admin(self.apply_drive_remove(at, *drive)),
+            Op::DriveFill { drive, seen, fill, percent } => {
+                Answer::Planned(self.apply_drive_fill(at, *drive, *seen, *fill, *percent))
+            }
+            _ => unreachable!("the caller matched the variant"),
+        }
+    }
+
+    fn apply_node_add(
+        &mut self,
+        at: u64,
+        name: &str,
+        zone: &str,
+        address: &str,
+        identity: u128,
+        token: Option<&str>,
+    ) -> Decision {
+        let cluster = self.head.cluster.as_ref().ok_or(AdminRefusal::NoCluster)?;
+        let cluster_id = cluster.id;
+        if token.is_some_and(|t| t != cluster.token) {
+            return Err(AdminRefusal::BadToken);
+        }
+        check_name(name)?;
+        if !zone.is_empty() {
+            check_name(zone)?;
+        }
+        let existing = self.index.node_names.get(name).copied();
+        if let Some(id) = existing {
+            let node = self.nodes.get_mut(&id).expect("indexed");
+            // Only the same machine may join again. Identity 0 means that an administrator is adding a new
+            // node.
+            if node.identity != identity || identity == 0 {
+                return Err(AdminRefusal::Exists { noun: Noun::Node, name: name.to_owned() });
+            }
+            address.clone_into(&mut node.address);
+            zone.clone_into(&mut node.zone);
+            self.mark_dirty(Key::Node(id));
+            self.record_change(Change::Nodes);
+            return Ok(AdminAnswer::NodeAdded { node: id, cluster: cluster_id });
+        }
+        self.head.last_node += 1;
+        let id = NodeId(self.head.last_node);
+        let node = Node {
+            name: name.to_owned(),
+            zone: zone.to_owned(),
+            address: address.to_owned(),
+            identity,
+            process: ProcessNumber(0),
+            // The node is marked up after its first heartbeat.
+            down: Some((at, DownCause::Silent)),
+            changes: 0,
+            drain: false,
+            added_ms: at,
+            up_ms: 0,
+            falls: 0,
+        };
+        self.nodes.insert(id, node);
+        self.index.node_names.insert(name.to_owned(), id);
+        self.mark_dirty(Key::Node(id));
+        self.record_change(Change::Nodes);
+        self.log_event(at, EventKind::NodeAdded { node: id, name: name.to_owned() });
+        Ok(AdminAnswer::NodeAdded { node: id, cluster: cluster_id })
+    }
+
+    /// Registers a blockd process. The first process to register binds the node to the identity in its state
+    /// directory. Other machines that are configured with the same node ID are then refused.
+    fn apply_node_register(
+        &mut self,
+        id: NodeId,
+        zone: &str,
+        address: &str,
+        identity: u128,
+        process: ProcessNumber,
+    ) -> Decision {
+        let cluster = self.head.cluster.as_ref().ok_or(AdminRefusal::NoCluster)?.id;
+        if !zone.is_empty() {
+            check_name(zone)?;
+        }
+        let node = self.nodes.get_mut(&id).ok_or_else(|| no_node(id))?;
+        // A node added by an older release has a placeholder identity. Its real state directory is recognized
+        // by a process number that continues the sequence at the same address.
+        let continues = node.address == address && node.process < process && node.process.0 > 0;
+        // A process that has been replaced by a newer one must not change the address.
+        let late = process < node.process;
+        if late || (node.identity != identity && node.identity != 0 && !continues) {
+            return Err(AdminRefusal::OtherProcess {
+                name: node.name.clone(),
+                node: id,
+                known: node.address.clone(),
+                address: address.to_owned(),
+                up: node.down.is_none(),
+            });
+        }
+        node.identity = identity;
+        address.clone_into(&mut node.address);
+        if !zone.is_empty() {
+            zone.clone_into(&mut node.zone);
+        }
+        self.mark_dirty(Key::Node(id));
+        self.record_change(Change::Nodes);
+        Ok(AdminAnswer::NodeAdded { node: id, cluster })
+    }
+
+    pub(crate) fn apply_node_drain(&mut self, at: u64, id: NodeId, drain: bool) -> Decision {
+        let node = self.nodes.get_mut(&id).ok_or_else(|| no_node(id))?;
+        let name = node.name.clone();
+        if node.drain != drain {
+            node.drain = drain;
+            self.mark_dirty(Key::Node(id));
+            self.record_change(Change::Nodes);
+            self.log_event(at, EventKind::NodeDrain { node: id, name: name.clone(), drain });
+        }
+        let kind = JobKind::DrainNode { node: id };
+        if drain {
+            return Ok(AdminAnswer::JobStarted { job: self.start_move(at, format!("node {name}"), kind) });
+        }
+        self.end_move(at, kind, JobState::Cancelled);
+        Ok(AdminAnswer::Done)
+    }
+
+    fn apply_node_remove(&mut self, at: u64, id: NodeId) -> Decision {
+        let mass = self.is_mass_failure();
+        let node = self.nodes.get(&id).ok_or_else(|| no_node(id))?;
+        let name = node.name.clone();
+        let drives: Vec<DriveId> =
+            self.drives.iter().filter(|(_, d)| d.node == id).map(|(d, _)| *d).collect();
+        let replicas: u64 = drives.iter().map(|d| self.replicas_on(*d)).sum();
+        if replicas > 0 {
+            return Err(AdminRefusal::HoldsReplicas { noun: Noun::Node, name, replicas });
+        }
+        if node.down.is_none() {
+            return Err(AdminRefusal::NodeUp { name });
+        }
+        let sessions = self.index.sessions.get(&id).map_or(0, |s| s.len() as u64);
+        if sessions > 0 {
+            return Err(AdminRefusal::HoldsSessions { name, sessions });
+        }
+        self.end_move(at, JobKind::DrainNode { node: id }, JobState::Done);
+        for drive in drives {
+            self.remove_drive(at, drive);
+        }
+        for branch in self.index.appointed.get(&id).cloned().unwrap_or_default() {
+            self.set_assigned(branch, None);
+        }
+        self.nodes.remove(&id);
+        self.note_mass_failure_end(at, mass);
+        self.index.node_names.remove(&name);
+        self.mark_dirty(Key::Node(id));
+        self.record_change(Change::Nodes);
+        self.log_event(at, EventKind::NodeRemoved { node: id, name });
+        Ok(AdminAnswer::Done)
+    }
+
+    fn apply_node_down(&mut self, at: u64, id: NodeId, seen: u64, cause: DownCause) -> bool {
+        let Some(node) = self.nodes.get_mut(&id) else { return false };
+        if node.changes != seen || node.down.is_some() {
+            return false;
+        }
+        node.down = Some((at, cause));
+        node.changes += 1;
+        let name = node.name.clone();
+        self.mark_dirty(Key::Node(id));
+        self.record_change(Change::Nodes);
+        self.log_event(at, EventKind::NodeDown { node: id, name, cause });
+        true
+    }
+
+    fn apply_node_up(&mut self, at: u64, id: NodeId, seen: u64, process: ProcessNumber) -> bool {
+        let Some(node) = self.nodes.get_mut(&id) else { return false };
+        if node.changes != seen || process < node.process {
+            return false;
+        }
+        if node.down.is_none() && process == node.process {
+            return false;
+        }
+        let (falls, mass) = (self.falls(id), self.is_mass_failure());
+        let node = self.nodes.get_mut(&id).expect("just seen");
+        let came_back = node.down.take();
+        if came_back.is_some() {
+            (node.up_ms, node.falls) = (at, falls);
+        }
+        node.changes += 1;
+        node.process = process;
+        let name = node.name.clone();
+        self.mark_dirty(Key::Node(id));
+        self.record_change(Change::Nodes);
+        self.note_mass_failure_end(at, mass);
+        if let Some((since, _)) = came_back {
+            self.log_event(at, EventKind::NodeUp { node: id, name, down_ms: at.saturating_sub(since) });
+        }
+        true
+    }
+
+    fn apply_drive_add(&mut self, at: u64, node: NodeId, id: DriveId, capacity: u64, path: &str) -> Decision {
+        if !self.nodes.contains_key(&node) {
+            return Err(no_node(node));
+        }
+        if self.removed.contains_key(&id) {
+            return Err(AdminRefusal::DriveRemoved { drive: id });
+        }
+        if let Some(d) = self.drives.get(&id) {
+            if d.node == node {
+                return Ok(AdminAnswer::Done);
+            }
+            let (node, name) = (d.node, self.node_name(d.node));
+            return Err(AdminRefusal::OtherNode { drive: id, node, name });
+        }
+        let drive = Drive {
+            node,
+            path: path.to_owned(),
+            capacity,
+            openings: Vec::new(),
+            stranger: false,
+            down: None,
+            changes: 0,
+            retired: false,
+            unknown: 0,
+            fill: None,
+            added_ms: at,
+        };
+        self.drives.insert(id, drive);
+        self.mark_dirty(Key::Drive(id));
+        self.record_change(Change::Nodes);
+        self.log_event(at, EventKind::DriveAdded { drive: id, node });
+        self.start_balance(at);
+        Ok(AdminAnswer::Done)
+    }
+
+    /// Confirms a mount. The drive's mount history must contain the last confirmed mount; otherwise the drive
+    /// was rolled back or cloned. If its newest mount is already confirmed, the message is a duplicate and
+    /// gets the same response.
+    fn apply_drive_mounted(&mut self, at: u64, op: &Op) -> MetaAnswer {
+        let Op::DriveOpened { node, drive: id, openings, capacity, path, orphans, unknown } = op else {
+            unreachable!("the caller matched the variant")
+        };
+        let Some(drive) = self.drives.get_mut(id) else {
+            return MetaAnswer::Refused(match self.removed.contains_key(id) {
+                true => MetaRefusal::Removed { drive: *id },
+                false => MetaRefusal::UnknownDrive,
+            });
+        };
+        let Some(newest) = openings.last().filter(|_| drive.node == *node) else {
+            return MetaAnswer::Refused(MetaRefusal::UnknownDrive);
+        };
+        if drive.stranger {
+            return MetaAnswer::Refused(MetaRefusal::Stranger);
+        }
+        if drive.openings.contains(newest) {
+            return MetaAnswer::DriveConfirmed { drive: *id };
+        }
+        if drive.openings.last().is_some_and(|last| !openings.contains(last)) {
+            self.mark_rolled_back(at, *id);
+            return MetaAnswer::Refused(MetaRefusal::Stranger);
+        }
+        confirm_mounts(drive, openings);
+        drive.capacity = *capacity;
+        drive.unknown = *unknown;
+        path.clone_into(&mut drive.path);
+        if let Some(since) = drive.down.take() {
+            drive.changes += 1;
+            let down_ms = at.saturating_sub(since);
+            self.log_event(at, EventKind::DriveUp { drive: *id, node: *node, down_ms });
+        }
+        self.mark_dirty(Key::Drive(*id));
+        self.record_change(Change::Nodes);
+        self.require_new_inventory(*id);
+        self.collect_orphans(*id, orphans);
+        MetaAnswer::DriveConfirmed { drive: *id }
+    }
+
+    /// Queues for deletion those of the reported replicas that are still orphans.
+    fn collect_orphans(&mut self, drive: DriveId, orphans: &[HeldReplica]) {
+        let node = self.drives[&drive].node;
+        for r in orphans.iter().filter(|r| r.incarnation.0 != 0) {
+            if self.is_orphan(drive, r) {
+                self.discard(r.branch, r.chunk, proto::Place { node, drive, incarnation: r.incarnation });
+            }
+        }
+        self.record_change(Change::Garbage(drive));
+    }
+
+    /// Marks a drive as rolled back, and its replicas as stale. A replica that is the last in-sync member of
+    /// its chunk keeps its state, and the chunk stays unavailable until an administrator intervenes.
+    fn mark_rolled_back(&mut self, at: u64, id: DriveId) {
+        let drive = self.drives.get_mut(&id).expect("looked up by the caller");
+        drive.stranger = true;
+        drive.changes += 1;
+        let node = drive.node;
+        let branches: Vec<_> =
+            self.index.uses.get(&id).map(|u| u.keys().copied().collect()).unwrap_or_default();
+        // Frozen branches are skipped: they will be reconstructed from the inventories of all drives.
+        let branches = branches.into_iter().filter(|b| !self.is_frozen(*b)).collect::<Vec<_>>();
+        let (mut stale, mut last) = (0, 0);
+        for branch in branches {
+            let mut changes: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
+            let chunks = &self.chunks[&branch];
+            for (chunk, mut config) in (0..chunks.pages())
+                .filter(|p| chunks.page_names(*p, id))
+                .flat_map(|p| chunks.page(p))
+                .filter(|(_, config)| config.number.0 > 0)
+            {
+                let others = config.in_sync().any(|member| member.place.drive != id);
+                let Some(member) =
+                    config.members.iter_mut().find(|member| member.place.drive == id && member.in_sync())
+                else {
+                    continue;
+                };
+                if !others {
+                    last += 1;
+                    continue;
+                }
+                member.state = MemberState::Stale;
+                config.number = config.number.next();
+                stale += 1;
+                changes.insert(chunk, config);
+            }
+            let changed: Vec<ChunkIndex> = changes.keys().copied().collect();
+            self.set_chunks(at, branch, &changes);
+            if !changed.is_empty() {
+                let chunks = u32::try_from(changed.len()).expect("chunk indexes are 32 bits");
+                self.log_stale(at, branch, id, chunks, ChangeCause::Reported);
+                self.record_change(Change::Chunks(branch, changed));
+            }
+        }
+        self.mark_dirty(Key::Drive(id));
+        self.record_change(Change::Nodes);
+        self.log_event(at, EventKind::DriveStranger { drive: id, node, stale, last });
+    }
+
+    fn apply_drive_down(&mut self, at: u64, id: DriveId, seen: u64) -> bool {
+        let Some(drive) = self.drives.get_mut(&id) else { return false };
+        if drive.changes != seen || drive.down.is_some() {
+            return false;
+        }
+        drive.down = Some(at);
+        drive.changes += 1;
+        let node = drive.node;
+        self.mark_dirty(Key::Drive(id));
+        self.record_change(Change::Nodes);
+        self.log_event(at, EventKind::DriveDown { drive: id, node });
+        true
+    }
+
+    fn apply_drive_up(&mut self, at: u64, id: DriveId, seen: u64) -> bool {
+        let Some(drive) = self.drives.get_mut(&id) else { return false };
+        if drive.changes != seen || drive.stranger {
+            return false;
+        }
+        let Some(since) = drive.down.take() else { return false };
+        drive.changes += 1;
+        let node = drive.node;
+        self.mark_dirty(Key::Drive(id));
+        self.record_change(Change::Nodes);
+        self.log_event(at, EventKind::DriveUp { drive: id, node, down_ms: at.saturating_sub(since) });
+        true
+    }
+
+    fn apply_drive_fill(&mut self, at: u64, id: DriveId, seen: u64, fill: Option<Fill>, percent: u8) -> bool {
+        let Some(drive) = self.drives.get_mut(&id) else { return false };
+        if drive.changes != seen || drive.fill.map(|(f, _)| f) == fill {
+            return false;
+        }
+        drive.changes += 1;
+        drive.fill = fill.map(|f| (f, at));
+        let node = drive.node;
+        self.mark_dirty(Key::Drive(id));
+        self.log_event(at, EventKind::DriveFill { drive: id, node, fill, percent });
+        true
+    }
+
+    pub(crate) fn apply_drive_retire(&mut self, at: u64, id: DriveId, retire: bool) -> Decision {
+        let drive = self.drives.get_mut(&id).ok_or_else(|| no_drive(id))?;
+        if drive.retired != retire {
+            drive.retired = retire;
+            self.mark_dirty(Key::Drive(id));
+            self.record_change(Change::Nodes);
+            self.log_event(at, EventKind::DriveRetired { drive: id, retire });
+        }
+        let kind = JobKind::DrainDrive { drive: id };
+        if retire {
+            return Ok(AdminAnswer::JobStarted { job: self.start_move(at, format!("drive {id}"), kind) });
+        }
+        self.end_move(at, kind, JobState::Cancelled);
+        Ok(AdminAnswer::Done)
+    }
+
+    fn apply_drive_remove(&mut self, at: u64, id: DriveId) -> Decision {
+        let drive = self.drives.get(&id).ok_or_else(|| no_drive(id))?;
+        let name = id.to_string();
+        let replicas = self.replicas_on(id);
+        if replicas > 0 {
+            return Err(AdminRefusal::HoldsReplicas { noun: Noun::Drive, name, replicas });
+        }
+        if !drive.retired && !drive.stranger {
+            return Err(AdminRefusal::NotDrained { noun: Noun::Drive, name });
+        }
+        self.remove_drive(at, id);
+        Ok(AdminAnswer::Done)
+    }
+
+    fn remove_drive(&mut self, at: u64, id: DriveId) {
+        self.end_move(at, JobKind::DrainDrive { drive: id }, JobState::Done);
+        self.forget_garbage(id);
+        self.drop_drive_lists(id);
+        self.forget_inventory(id);
+        self.drives.remove(&id);
+        self.mark_dirty(Key::Drive(id));
+        self.removed.insert(id, at);
+        self.mark_dirty(Key::Removed(id));
+        self.record_change(Change::Nodes);
+        self.log_event(at, EventKind::DriveRemoved { drive: id });
+        self.retry_unfreeze(at);
+    }
+}
+
+/// Confirms the newest mount and records the earlier ones too. A delayed message from an earlier, unconfirmed
+/// mount would otherwise look like a rolled-back drive.
+pub(crate) fn confirm_mounts(drive: &mut Drive, mounts: &[OpenId]) {
+    for mount in mounts {
+        if !drive.openings.contains(mount) {
+            drive.openings.push(*mount);
+        }
+    }
+    let excess = drive.openings.len().saturating_sub(MOUNTS_MAX);
+    drive.openings.drain(..excess);
+}
+
+impl MetaState {
+    /// Returns whether the drive was removed from the cluster.
+    #[must_use]
+    pub fn was_removed(&self, drive: DriveId) -> bool {
+        self.removed.contains_key(&drive)
+    }
+}
+
+fn no_node(id: NodeId) -> AdminRefusal {
+    AdminRefusal::NotFound { noun: Noun::Node, name: id.to_string() }
+}
+fn no_drive(id: DriveId) -> AdminRefusal {
+    AdminRefusal::NotFound { noun: Noun::Drive, name: id.to_string() }
+}

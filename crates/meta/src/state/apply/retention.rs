@@ -1,0 +1,191 @@
+//! Tracks which generations of a branch are retained, and which drives still have to learn that.
+//!
+//! The branch's session gets this information as *views*. Each drive that stores the branch gets a *retention
+//! list*, and frees the data that no retained generation references.
+//!
+//! Lists are computed from the rows when they are sent, and are never stored. A `pending_lists` row only
+//! records that a drive has not yet acknowledged a recent enough list. A branch that never had a snapshot
+//! needs no lists.
+//!
+//! A list also names the drive's incomplete replicas; `docs/decisions/0010-retention-lists.md` explains why.
+
+use crate::state::MetaState;
+use crate::state::changelog::Change;
+use crate::state::rows::Key;
+use proto::control::{MetaAnswer, MetaRefusal};
+use proto::{
+    BranchId, BranchViews, ChunkIndex, DriveId, Generation, Generations, Incarnation, KeepList, ListIndex,
+    Sealing,
+};
+use std::collections::BTreeSet;
+
+/// The upper bound for range queries over a branch's generations.
+const LAST: Generation = Generation(u32::MAX);
+
+impl MetaState {
+    /// Returns the version of the current state, which orders retention lists and views.
+    #[must_use]
+    pub fn list_index(&self) -> ListIndex {
+        ListIndex::new(self.head.lineage, self.head.applied)
+    }
+
+    /// Returns the retained generations below the head: snapshots, including those being sealed, and fork
+    /// points.
+    #[must_use]
+    pub fn kept(&self, branch: BranchId) -> Generations {
+        let range = (branch, Generation(0))..=(branch, LAST);
+        let snapshots = self.snapshots.range(range.clone()).map(|((_, g), _)| *g);
+        let forks = self.index.forks.range(range).map(|((_, g), _)| *g);
+        snapshots.chain(forks).collect()
+    }
+
+    /// Returns the current generations of the branch, as its session needs them.
+    #[must_use]
+    pub fn views(&self, branch: BranchId) -> Option<BranchViews> {
+        let row = self.branches.get(&branch)?;
+        let sealing =
+            |s: crate::state::model::Seal| Sealing { generation: s.generation, group: s.group.is_some() };
+        Some(BranchViews {
+            index: self.list_index(),
+            head: row.generation,
+            unsealed: row.unsealed,
+            sealing: row.sealing.map(sealing),
+            kept: self.kept(branch),
+            named: self.is_named(branch),
+            tied: row.tied,
+        })
+    }
+
+    pub(crate) fn current_views(&self, branch: BranchId) -> MetaAnswer {
+        let (Some(row), Some(views)) = (self.branches.get(&branch), self.views(branch)) else {
+            return MetaAnswer::Refused(MetaRefusal::NoSuchVolume);
+        };
+        MetaAnswer::Views { epoch: row.epoch, views }
+    }
+
+    /// Returns whether a volume, live or in the trash, points at the branch.
+    pub(crate) fn is_named(&self, branch: BranchId) -> bool {
+        let volume = self.branches.get(&branch).and_then(|b| self.any_volume(b.volume));
+        volume.is_some_and(|v| v.branch == branch)
+    }
+
+    /// Computes the current retention list of a branch for one drive.
+    #[must_use]
+    pub fn keep_list(&self, branch: BranchId, drive: DriveId) -> Option<KeepList> {
+        let row = self.branches.get(&branch)?;
+        // A stale replica makes its chunk unhealthy, so only unhealthy chunks need to be scanned.
+        let behind = |(chunk, c): (ChunkIndex, proto::Configuration)| {
+            let m = c.member(drive).filter(|m| !m.in_sync())?;
+            Some((chunk, m.place.incarnation))
+        };
+        // A discarded replica may still be on the drive. It must not look complete to a reader with outdated
+        // locations.
+        let pages = self.garbage.range((drive, branch, 0)..=(drive, branch, u32::MAX));
+        let discarded = pages.flat_map(|(_, page)| page.iter().copied());
+        // The same holds for replicas that were found after a restore and belong to no configuration.
+        let left = self.found.get(&(branch, drive)).into_iter().flat_map(|f| &f.replicas);
+        let discarded = discarded.chain(left.map(|r| (r.chunk, r.incarnation)));
+        Some(KeepList {
+            branch,
+            index: self.list_index(),
+            placed: Incarnation(self.head.last_incarnation),
+            open: row.unsealed,
+            head: row.generation,
+            named: self.is_named(branch),
+            kept: self.kept(branch),
+            behind: self.chunks.get(&branch)?.iter_unwell().filter_map(behind).chain(discarded).collect(),
+        })
+    }
+
+    /// Returns the unacknowledged lists in drive order, each with the index at which it last changed.
+    pub fn owed(&self) -> impl Iterator<Item = (DriveId, BranchId, ListIndex)> + '_ {
+        self.pending_lists.iter().map(|((d, b), index)| (*d, *b, *index))
+    }
+
+    /// Returns the drives that have not acknowledged the branch's newest list.
+    #[must_use]
+    pub fn owed_of(&self, branch: BranchId) -> Vec<DriveId> {
+        let drives = self.index.uses.iter().filter(|(_, u)| u.contains_key(&branch)).map(|(d, _)| *d);
+        drives.filter(|d| self.pending_lists.contains_key(&(*d, branch))).collect()
+    }
+
+    /// Queues a list for every drive of the branch, after its retained or sealed generations changed.
+    pub(crate) fn queue_retention_lists(&mut self, branch: BranchId) {
+        for (drive, _) in self.drives_of(branch) {
+            self.queue_retention_list(drive, branch);
+        }
+    }
+
+    fn queue_retention_list(&mut self, drive: DriveId, branch: BranchId) {
+        if self.is_frozen(branch) {
+            // The drives may know snapshots that the restored metadata lacks. The list is queued when the
+            // branch is unfrozen.
+            return;
+        }
+        self.pending_lists.insert((drive, branch), self.list_index());
+        self.mark_dirty(Key::PendingList(drive, branch));
+        self.record_change(Change::RetentionList(drive, branch));
+    }
+
+    /// Queues lists for drives whose replicas were created or removed, or entered or left the in-sync set. A
+    /// drive that no longer stores the branch needs no list.
+    pub(crate) fn queue_lists_for_changed(&mut self, branch: BranchId, drives: &BTreeSet<DriveId>) {
+        if drives.is_empty() {
+            return;
+        }
+        let any = self.has_views(branch);
+        for drive in drives {
+            if !self.index.uses.get(drive).is_some_and(|u| u.contains_key(&branch)) {
+                if self.pending_lists.remove(&(*drive, branch)).is_some() {
+                    self.mark_dirty(Key::PendingList(*drive, branch));
+                }
+            } else if any {
+                self.queue_retention_list(*drive, branch);
+            }
+        }
+    }
+
+    /// Returns whether a sealed generation is retained. Only then does it matter which replicas are complete.
+    fn has_views(&self, branch: BranchId) -> bool {
+        let Some(row) = self.branches.get(&branch) else { return false };
+        let sealed = (branch, Generation(0))..(branch, row.unsealed);
+        self.snapshots.range(sealed.clone()).next().is_some()
+            || self.index.forks.range(sealed).next().is_some()
+    }
+
+    /// Handles a drive's acknowledgement of a list. Returns whether it cleared the pending entry.
+    pub(crate) fn apply_list_acked(&mut self, drive: DriveId, branch: BranchId, index: ListIndex) -> bool {
+        let acked = self.acks_pending_list(drive, branch, index);
+        if acked {
+            self.pending_lists.remove(&(drive, branch));
+            self.mark_dirty(Key::PendingList(drive, branch));
+        }
+        acked
+    }
+
+    /// Returns whether a list is pending and `index` is recent enough to acknowledge it.
+    pub(crate) fn acks_pending_list(&self, drive: DriveId, branch: BranchId, index: ListIndex) -> bool {
+        self.pending_lists.get(&(drive, branch)).is_some_and(|owed| *owed <= index)
+    }
+
+    /// Drops the pending lists of an erased branch.
+    pub(crate) fn drop_branch_lists(&mut self, branch: BranchId) {
+        let keys: Vec<(DriveId, BranchId)> =
+            self.pending_lists.keys().filter(|(_, b)| *b == branch).copied().collect();
+        self.drop_pending_lists(keys);
+    }
+
+    /// Drops the pending lists of a removed drive.
+    pub(crate) fn drop_drive_lists(&mut self, drive: DriveId) {
+        let range = (drive, BranchId(0))..=(drive, BranchId(u64::MAX));
+        let keys: Vec<(DriveId, BranchId)> = self.pending_lists.range(range).map(|(k, _)| *k).collect();
+        self.drop_pending_lists(keys);
+    }
+
+    fn drop_pending_lists(&mut self, keys: Vec<(DriveId, BranchId)>) {
+        for (drive, branch) in keys {
+            self.pending_lists.remove(&(drive, branch));
+            self.mark_dirty(Key::PendingList(drive, branch));
+        }
+    }
+}

@@ -1,0 +1,591 @@
+//! Commands from sessions: attach, detach, membership changes, and reports of created records and bad blocks.
+//!
+//! Every attach allocates a higher epoch, and only the session with the current epoch can change a chunk. A
+//! session may change the states of existing members, within the rules of `is_allowed_transition`, but only
+//! metad adds members. The response to a proposal always contains the current configurations, so the session
+//! learns the outcome even of a rejected or duplicate proposal.
+//!
+//! See `docs/internals/consistency.md#membership`.
+
+use crate::api::answer::Answer;
+use crate::api::command::{Op, Replacement};
+use crate::state::MetaState;
+use crate::state::apply::jobs::shrink::NO_NODE;
+use crate::state::apply::volume::uncreated;
+use crate::state::changelog::Change;
+use crate::state::event::EventKind;
+use crate::state::model::{Class, Phase, Session};
+use crate::state::rows::Key;
+use proto::control::{
+    Attached, ChangeCause, ChunkChange, MetaAnswer, MetaRefusal, Rot, SessionKind, VolumeRef,
+};
+use proto::{
+    BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Epoch, MemberState, NodeId, Place,
+    ProcessNumber,
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The fields of `Op::Attach`.
+struct AttachRequest<'a> {
+    volume: &'a VolumeRef,
+    node: NodeId,
+    process: ProcessNumber,
+    kind: SessionKind,
+    force: bool,
+    holder_unheard: bool,
+    after: Option<Epoch>,
+}
+
+fn refused(r: MetaRefusal) -> MetaAnswer {
+    MetaAnswer::Refused(r)
+}
+
+impl MetaState {
+    pub(crate) fn dispatch_session(&mut self, at: u64, op: &Op) -> Answer {
+        Answer::Node(match op {
+            Op::Attach { volume, node, process, kind, force, holder_unheard, after } => self.apply_attach(
+                at,
+                &AttachRequest {
+                    volume,
+                    node: *node,
+                    process: *process,
+                    kind: *kind,
+                    force: *force,
+                    holder_unheard: *holder_unheard,
+                    after: *after,
+                },
+            ),
+            Op::Detach { branch, epoch, clean } => self.apply_detach(at, *branch, *epoch, *clean),
+            Op::HandOver { branch, epoch, to } => self.apply_hand_over(at, *branch, *epoch, *to),
+            Op::Release { branch, epoch } => {
+                return Answer::Planned(self.apply_release(at, *branch, *epoch));
+            }
+            Op::Propose { branch, epoch, changes } => self.apply_propose(at, *branch, *epoch, changes),
+            Op::Created { branch, epoch, placement, failed, replacements } => {
+                self.apply_created(at, *branch, *epoch, *placement, failed, replacements)
+            }
+            Op::Lost { branch, epoch } => self.apply_unflushed_lost(*branch, *epoch),
+            Op::LossOver { branch, epoch } => {
+                return Answer::Planned(self.apply_loss_acceptance_expired(*branch, *epoch));
+            }
+            _ => unreachable!("the caller matched the variant"),
+        })
+    }
+
+    /// Returns the branch that a volume reference denotes.
+    #[must_use]
+    pub fn resolve(&self, volume: &VolumeRef) -> Option<BranchId> {
+        match volume {
+            VolumeRef::Name(name) => self.volume_named(name).map(|(_, v)| v.branch),
+            VolumeRef::Branch(b) => self.branches.contains_key(b).then_some(*b),
+        }
+    }
+
+    /// Returns the refusal for a reference that does not resolve. After a restore, the branch may exist on
+    /// drives without being known yet.
+    pub(crate) fn unresolved(&self, volume: &VolumeRef) -> MetaRefusal {
+        match volume {
+            VolumeRef::Branch(b) if self.is_withheld(*b) => MetaRefusal::Frozen,
+            _ => MetaRefusal::NoSuchVolume,
+        }
+    }
+
+    fn apply_attach(&mut self, at: u64, request: &AttachRequest<'_>) -> MetaAnswer {
+        let Some(branch) = self.resolve(request.volume) else {
+            return refused(self.unresolved(request.volume));
+        };
+        if self.is_frozen(branch) {
+            return refused(MetaRefusal::Frozen);
+        }
+        // A guest cannot attach a branch that a rollback replaced, or a volume in the trash.
+        if request.kind == SessionKind::Guest && !self.is_live(branch) {
+            return refused(MetaRefusal::NoSuchVolume);
+        }
+        let Some(node) = self.nodes.get(&request.node) else { return refused(MetaRefusal::UnknownNode) };
+        let row = &self.branches[&branch];
+        let current = row.epoch;
+        if request.process < node.process {
+            return refused(MetaRefusal::OldEpoch { epoch: current });
+        }
+        if let Some((node, epoch)) = row.superseded(request.node, request.after) {
+            return refused(MetaRefusal::Superseded { epoch, node });
+        }
+        if let Some(job) = self.shrinking(branch).filter(|_| request.kind == SessionKind::Guest) {
+            return refused(MetaRefusal::Shrinking { job });
+        }
+        match request.kind {
+            SessionKind::Guest if row.phase == Phase::Creating => return refused(MetaRefusal::NotReady),
+            SessionKind::Maintenance if row.appointed != Some(request.node) => {
+                return refused(MetaRefusal::OldEpoch { epoch: current });
+            }
+            _ => {}
+        }
+        // A takeover permit applies only to a guest that starts fresh, not to one that resumes an earlier
+        // attachment.
+        let permitted = request.after.is_none() && self.may_take_over(at, branch, request.node);
+        let forced = request.force || permitted;
+        if let Some(held) = self
+            .blocking_holder(at, branch, request)
+            .filter(|_| !forced || request.kind != SessionKind::Guest)
+        {
+            return self.admit_remote_attachment(at, branch, request.node).unwrap_or_else(|| refused(held));
+        }
+        let Some(epoch) = self.next_epoch(branch) else { return refused(MetaRefusal::Exhausted) };
+        let displaced = row.session;
+        let clean = row.clean;
+        let row = self.branches.get_mut(&branch).expect("resolved above");
+        if let Some(seal) = &mut row.sealing {
+            // The new session may rewrite this generation while reconciling, so the group must wait for it
+            // again.
+            seal.drained = false;
+        }
+        if request.kind == SessionKind::Guest {
+            if permitted {
+                // No earlier guest may resume, not even one on this node.
+                row.note_guest(NO_NODE, epoch);
+            }
+            row.note_guest(request.node, epoch);
+            if permitted || request.after.is_none_or(|known| known < row.handed_since) {
+                row.handed_since = epoch;
+            }
+            row.migrates = None;
+            row.promised = None;
+        }
+        let session =
+            Session { node: request.node, process: request.process, kind: request.kind, since_ms: at };
+        self.open_session(at, branch, epoch, session, forced);
+        if request.kind == SessionKind::Guest {
+            self.set_assigned(branch, None);
+        }
+        if self.discards(branch) {
+            self.invalidate_earlier_guests(branch);
+        }
+        self.learn_process(request.node, request.process);
+        if let Some(old) = displaced.filter(|s| s.node != request.node) {
+            self.record_change(Change::Fenced(old.node, branch, epoch));
+        }
+        MetaAnswer::Attached(Box::new(self.attached(branch, clean).expect("resolved above")))
+    }
+
+    /// Advances the branch to `epoch` and records the session that holds it.
+    pub(crate) fn open_session(
+        &mut self,
+        at: u64,
+        branch: BranchId,
+        epoch: Epoch,
+        session: Session,
+        forced: bool,
+    ) {
+        let row = self.branches.get_mut(&branch).expect("the caller looked it up");
+        row.epoch = epoch;
+        row.clean = false;
+        self.set_session(branch, Some(session));
+        let name = self.branch_name(branch);
+        self.log_event(
+            at,
+            EventKind::Attached { name, node: session.node, epoch, kind: session.kind, forced },
+        );
+    }
+
+    /// Returns a refusal if a guest's session or a handover reservation blocks this attach.
+    ///
+    /// A session does not block if it is dead. That is the case if its node runs a newer process, or if its
+    /// node is marked down and no other node reaches it over the data network.
+    fn blocking_holder(&self, at: u64, branch: BranchId, request: &AttachRequest<'_>) -> Option<MetaRefusal> {
+        let row = &self.branches[&branch];
+        let held =
+            |node, live| MetaRefusal::Held { node, name: self.node_name(node), epoch: row.epoch, live };
+        if row.guest().is_none() {
+            // During a live migration, the volume is reserved for the handover target.
+            let target =
+                row.in_use_on(at).filter(|n| *n != request.node && request.kind == SessionKind::Guest);
+            return target.map(|node| held(node, !self.node_down(node)));
+        }
+        let holder =
+            row.guest().filter(|s| s.node != request.node || request.kind == SessionKind::Maintenance)?;
+        let down = self.node_down(holder.node);
+        let gone = self.nodes.get(&holder.node).is_none_or(|n| n.process > holder.process);
+        let dead = gone || (down && request.holder_unheard);
+        (!dead).then(|| held(holder.node, !down))
+    }
+
+    /// Records a newer process number of the node.
+    fn learn_process(&mut self, node: NodeId, process: ProcessNumber) {
+        let row = self.nodes.get_mut(&node).expect("checked by the caller");
+        if process > row.process {
+            row.process = process;
+            row.changes += 1;
+            self.mark_dirty(Key::Node(node));
+        }
+    }
+
+    /// Returns everything that a session needs to open the branch.
+    pub(crate) fn attached(&self, branch: BranchId, clean: bool) -> Option<Attached> {
+        let row = self.branches.get(&branch)?;
+        let Class { copies, min_in_sync, wait_when_degraded, write_through } = row.class;
+        Some(Attached {
+            volume: row.volume,
+            // Replica records store this name, so it must be the plain volume name, within the length limit.
+            name: self.any_volume(row.volume).map_or_else(|| branch.to_string(), |v| v.name.clone()),
+            branch,
+            epoch: row.epoch,
+            kind: row.session.map_or(SessionKind::Guest, |s| s.kind),
+            geometry: row.geometry,
+            views: self.views(branch)?,
+            parents: self.levels_below(branch),
+            origin: row.parent.map(|l| (l.branch, l.generation)),
+            job: self.job_order(branch),
+            min_in_sync,
+            wait_when_degraded,
+            write_through,
+            copies,
+            configurations: self.chunks.get(&branch)?.iter().map(|(_, c)| c).collect(),
+            placement: row.pending(),
+            clean,
+            loss_accepted: row.loss_accepted,
+            down: self.drives_down(),
+        })
+    }
+
+    pub(crate) fn apply_detach(
+        &mut self,
+        at: u64,
+        branch: BranchId,
+        epoch: Epoch,
+        clean: bool,
+    ) -> MetaAnswer {
+        let Some(row) = self.branches.get_mut(&branch) else { return refused(MetaRefusal::NoSuchVolume) };
+        if row.epoch != epoch && !self.bugs.detach_old_epoch {
+            return refused(MetaRefusal::OldEpoch { epoch: row.epoch });
+        }
+        if row.session.is_none() {
+            return MetaAnswer::Ok;
+        }
+        row.clean = clean;
+        self.set_session(branch, None);
+        if clean {
+            // Only a clean detach consumes an accepted loss. A session that gave up while waiting did not use
+            // it.
+            self.set_loss_accepted(branch, false);
+            self.on_clean_close(at, branch);
+        }
+        let name = self.branch_name(branch);
+        self.log_event(at, EventKind::Detached { name, epoch, clean });
+        MetaAnswer::Ok
+    }
+
+    /// Records that unflushed writes may be lost. Earlier guests get errors if they try to resume, because
+    /// data that they believe written may be gone.
+    fn apply_unflushed_lost(&mut self, branch: BranchId, epoch: Epoch) -> MetaAnswer {
+        let Some(row) = self.branches.get(&branch) else { return refused(MetaRefusal::NoSuchVolume) };
+        if row.epoch != epoch || row.session.is_none() {
+            return refused(MetaRefusal::OldEpoch { epoch: row.epoch });
+        }
+        self.invalidate_earlier_guests(branch);
+        self.set_loss_accepted(branch, false);
+        MetaAnswer::Ok
+    }
+
+    /// Withdraws an accepted loss once the session is serving. The session may not have needed it, or may
+    /// have opened before it was accepted.
+    fn apply_loss_acceptance_expired(&mut self, branch: BranchId, epoch: Epoch) -> bool {
+        let current = self.branches.get(&branch).is_some_and(|row| row.epoch == epoch);
+        if current {
+            self.set_loss_accepted(branch, false);
+        }
+        current
+    }
+
+    /// Ends a session that has disappeared. If it is alive after all, the new epoch fences it.
+    pub(crate) fn apply_release(&mut self, at: u64, branch: BranchId, epoch: Epoch) -> bool {
+        let current = self.branches.get(&branch).is_some_and(|b| b.epoch == epoch && b.session.is_some());
+        if !current {
+            return false;
+        }
+        self.end_session(branch);
+        let name = self.branch_name(branch);
+        self.log_event(at, EventKind::Released { name, epoch });
+        true
+    }
+
+    /// Returns the current configurations of those of the given chunks that exist.
+    pub(crate) fn current_configurations(
+        &self,
+        branch: BranchId,
+        chunks: impl IntoIterator<Item = ChunkIndex>,
+    ) -> MetaAnswer {
+        let Some(row) = self.branches.get(&branch) else { return refused(MetaRefusal::NoSuchVolume) };
+        let chunks = chunks.into_iter().filter_map(|c| Some((c, self.configuration(branch, c)?))).collect();
+        let (epoch, loss_accepted) = (row.epoch, row.loss_accepted);
+        MetaAnswer::Configurations { epoch, chunks, down: self.drives_down(), loss_accepted }
+    }
+
+    /// Applies each acceptable change independently, provided that the session is current.
+    fn apply_propose(
+        &mut self,
+        at: u64,
+        branch: BranchId,
+        epoch: Epoch,
+        changes: &[ChunkChange],
+    ) -> MetaAnswer {
+        let Some(row) = self.branches.get(&branch) else { return refused(MetaRefusal::NoSuchVolume) };
+        let copies = row.class.copies;
+        let current = row.epoch == epoch && row.session.is_some();
+        let mut decided: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
+        let mut tally = Tally::default();
+        if current || self.bugs.apply_old_epoch {
+            for change in changes {
+                let Some(old) = self.configuration(branch, change.chunk) else { continue };
+                if decided.contains_key(&change.chunk) || !self.is_acceptable(&old, change, copies) {
+                    continue;
+                }
+                tally.note(&old, change);
+                let members = change.members.iter().copied().collect();
+                decided.insert(change.chunk, Configuration { number: old.number.next(), members });
+            }
+        }
+        self.set_chunks(at, branch, &decided);
+        self.log_tally(at, branch, tally);
+        self.current_configurations(branch, changes.iter().map(|c| c.chunk))
+    }
+
+    /// Returns whether a change is based on the current configuration, the drives that it requires to be down
+    /// are down, and its transitions are allowed.
+    fn is_acceptable(&self, old: &Configuration, change: &ChunkChange, copies: u8) -> bool {
+        let numbered = old.number > ConfigNumber(0)
+            && (change.from == old.number || (self.bugs.apply_old_configuration && change.from < old.number));
+        let proven = change.only_if_down.iter().all(|d| self.drive_down(*d));
+        numbered && proven && is_allowed_transition(old, change, copies)
+    }
+
+    fn log_tally(&mut self, at: u64, branch: BranchId, tally: Tally) {
+        let name = self.branch_name(branch);
+        for ((drive, cause), chunks) in tally.stale {
+            self.log_stale(at, branch, drive, chunks, cause.0);
+        }
+        for (drive, chunks) in tally.in_sync {
+            self.log_event(at, EventKind::InSync { branch, name: name.clone(), drive, chunks });
+        }
+    }
+
+    /// Handles a session's report that it has created the records of a placement on all drives except
+    /// `failed`.
+    fn apply_created(
+        &mut self,
+        at: u64,
+        branch: BranchId,
+        epoch: Epoch,
+        placement: u32,
+        failed: &[DriveId],
+        replacements: &[Replacement],
+    ) -> MetaAnswer {
+        let Some(row) = self.branches.get(&branch) else { return refused(MetaRefusal::NoSuchVolume) };
+        if row.epoch != epoch || row.session.is_none() {
+            return refused(MetaRefusal::OldEpoch { epoch: row.epoch });
+        }
+        if row.pending() != Some(placement) {
+            return self.created_answer(branch);
+        }
+        let (first, class) = (row.placement_first, row.class);
+        let mut new: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
+        let mut relocated = 0;
+        let chunks = &self.chunks[&branch];
+        let uncreated: Vec<(ChunkIndex, Configuration)> = chunks
+            .iter_unwell()
+            .filter(|(i, config)| i.0 >= first && config.number == ConfigNumber(0))
+            .collect();
+        let replacements: BTreeMap<ChunkIndex, &Replacement> =
+            replacements.iter().map(|r| (r.chunk, r)).collect();
+        let mut remaining = 0;
+        for (chunk, config) in uncreated {
+            let created =
+                self.config_after_creation(&config, class, failed, replacements.get(&chunk).copied());
+            remaining += u32::from(created.number == ConfigNumber(0));
+            relocated += u32::from(created.number == ConfigNumber(0) && created != config);
+            if created != config {
+                new.insert(chunk, created);
+            }
+        }
+        if new.is_empty() && remaining > 0 {
+            // Too few drives are usable, so the placement stays pending.
+            return self.created_answer(branch);
+        }
+        let row = self.branches.get_mut(&branch).expect("looked up above");
+        if remaining == 0 {
+            row.phase = Phase::Ready;
+        } else if relocated > 0 {
+            row.placement += 1;
+        }
+        self.mark_dirty(Key::Branch(branch));
+        self.set_chunks(at, branch, &new);
+        let name = self.branch_name(branch);
+        if relocated > 0 {
+            self.log_event(at, EventKind::PlacedAround { name, failed: failed.to_vec(), chunks: relocated });
+        } else if remaining == 0 {
+            self.log_event(at, EventKind::VolumeReady { name });
+        }
+        self.created_answer(branch)
+    }
+
+    /// Returns the configuration of a chunk after its records were flushed on all drives except the failed
+    /// ones.
+    ///
+    /// 1. If none of its drives failed, the chunk is created.
+    /// 2. Otherwise, if there is a valid replacement, the chunk moves there and its records must be created
+    ///    again.
+    /// 3. Otherwise, if `min_in_sync` replicas remain, the chunk is created with the failed replicas stale.
+    /// 4. Otherwise the chunk is unchanged.
+    fn config_after_creation(
+        &mut self,
+        config: &Configuration,
+        class: Class,
+        failed: &[DriveId],
+        replacement: Option<&Replacement>,
+    ) -> Configuration {
+        let is_failed = |p: &Place| failed.contains(&p.drive);
+        let lost = config.members.iter().filter(|m| is_failed(&m.place)).count();
+        if lost == 0 {
+            return Configuration { number: ConfigNumber(1), members: config.members.clone() };
+        }
+        if let Some(drives) = replacement.map(|r| &r.drives)
+            && self.is_valid_group(drives, class.copies, failed)
+        {
+            let kept = |d: &DriveId| config.member(*d).map(|m| m.place);
+            let places: Vec<Place> =
+                drives.iter().map(|d| kept(d).unwrap_or_else(|| self.new_location(*d))).collect();
+            return uncreated(places);
+        }
+        if config.members.len() - lost >= usize::from(class.min_in_sync) {
+            let mut created = Configuration { number: ConfigNumber(1), members: config.members.clone() };
+            for m in created.members.iter_mut().filter(|m| is_failed(&m.place)) {
+                m.state = MemberState::Stale;
+            }
+            return created;
+        }
+        config.clone()
+    }
+
+    fn is_valid_group(&self, drives: &[DriveId], copies: u8, failed: &[DriveId]) -> bool {
+        let nodes: BTreeSet<NodeId> =
+            drives.iter().filter_map(|d| self.drives.get(d)).map(|d| d.node).collect();
+        drives.len() == usize::from(copies)
+            && nodes.len() == drives.len()
+            && drives.iter().all(|d| !failed.contains(d) && self.drives.get(d).is_some_and(|r| !r.stranger))
+    }
+
+    /// Returns the configurations of the latest placement, and its number if it is still pending.
+    fn created_answer(&self, branch: BranchId) -> MetaAnswer {
+        let row = &self.branches[&branch];
+        let chunks = &self.chunks[&branch];
+        let first = row.placement_first;
+        let configurations = chunks.iter().filter(|(c, _)| c.0 >= first).collect();
+        MetaAnswer::Created { configurations, placement: row.pending() }
+    }
+
+    /// Records a session's report of bad blocks in the event log.
+    pub(crate) fn apply_corruption_report(&mut self, at: u64, branch: BranchId, rot: Rot) -> MetaAnswer {
+        // Reports about a branch that has been deleted since are dropped.
+        if self.branches.contains_key(&branch) {
+            let name = self.branch_name(branch);
+            let event = match rot {
+                Rot::Drive { drive, found, mended } => EventKind::BadBlocks { name, drive, found, mended },
+                Rot::Everywhere { blocks, first } => EventKind::BlocksLost { name, blocks, first },
+            };
+            self.log_event(at, event);
+        }
+        MetaAnswer::Ok
+    }
+
+    /// Returns the branches that have a session on the node.
+    #[must_use]
+    pub fn sessions_on(&self, node: NodeId) -> Vec<BranchId> {
+        self.index.sessions.get(&node).map(|s| s.iter().copied().collect()).unwrap_or_default()
+    }
+    /// Returns the branches for which the node is assigned to run a maintenance session.
+    #[must_use]
+    pub fn appointed_on(&self, node: NodeId) -> Vec<BranchId> {
+        self.index.appointed.get(&node).map(|s| s.iter().copied().collect()).unwrap_or_default()
+    }
+}
+
+/// Returns whether a session may make this change to a chunk's members.
+///
+/// | from \ to | `InSync` | `Stale` | `Leaving` | removed |
+/// | --- | --- | --- | --- | --- |
+/// | `InSync` | yes | yes | no | no |
+/// | `Stale` | as a promotion | yes | no | if `copies` others stay in-sync |
+/// | `Leaving` | no | yes | yes | if `copies` others stay in-sync |
+///
+/// The change must not add a member, and must leave at least one member in-sync.
+pub(crate) fn is_allowed_transition(old: &Configuration, change: &ChunkChange, copies: u8) -> bool {
+    let distinct: BTreeSet<DriveId> = change.members.iter().map(|m| m.place.drive).collect();
+    let known = |p: &Place| old.members.iter().any(|m| m.place == *p);
+    if distinct.len() != change.members.len()
+        || !change.members.iter().all(|m| known(&m.place))
+        || !change.members.iter().any(|m| m.in_sync())
+    {
+        return false;
+    }
+    let staying = change.members.iter().filter(|m| m.state == MemberState::InSync).count();
+    let promotion = matches!(change.cause, ChangeCause::Promoted(_));
+    old.members.iter().all(|from| {
+        let to = change.members.iter().find(|m| m.place == from.place).map(|m| m.state);
+        match (from.state, to) {
+            (MemberState::InSync, Some(MemberState::InSync | MemberState::Stale))
+            | (MemberState::Stale, Some(MemberState::Stale))
+            | (MemberState::Leaving, Some(MemberState::Leaving | MemberState::Stale)) => true,
+            (MemberState::Stale, Some(MemberState::InSync)) => promotion,
+            (MemberState::Stale | MemberState::Leaving, None) => staying >= usize::from(copies),
+            (MemberState::InSync, Some(MemberState::Leaving) | None)
+            | (MemberState::Stale, Some(MemberState::Leaving))
+            | (MemberState::Leaving, Some(MemberState::InSync)) => false,
+        }
+    })
+}
+
+/// Gives `ChangeCause` an ordering, so that it can be a map key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Cause(ChangeCause);
+impl Cause {
+    fn rank(self) -> (u8, u64) {
+        match self.0 {
+            ChangeCause::Silent => (0, 0),
+            ChangeCause::NoAnswer => (1, 0),
+            ChangeCause::Reported => (2, 0),
+            ChangeCause::InDoubt => (3, 0),
+            ChangeCause::TooSlow => (4, 0),
+            ChangeCause::Promoted(n) => (5, n),
+            ChangeCause::Left => (6, 0),
+            ChangeCause::Withdrawn => (7, 0),
+        }
+    }
+}
+impl PartialOrd for Cause {
+    fn partial_cmp(&self, o: &Cause) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(o))
+    }
+}
+impl Ord for Cause {
+    fn cmp(&self, o: &Cause) -> std::cmp::Ordering {
+        self.rank().cmp(&o.rank())
+    }
+}
+
+/// Counts the effects of a proposal, so that the event log gets one entry per drive rather than per chunk.
+#[derive(Default)]
+struct Tally {
+    stale: BTreeMap<(DriveId, Cause), u32>,
+    in_sync: BTreeMap<DriveId, u32>,
+}
+impl Tally {
+    fn note(&mut self, old: &Configuration, change: &ChunkChange) {
+        for m in &change.members {
+            let was = old.members.iter().any(|o| o.place == m.place && o.in_sync());
+            if was && !m.in_sync() {
+                *self.stale.entry((m.place.drive, Cause(change.cause))).or_default() += 1;
+            } else if !was && m.in_sync() {
+                *self.in_sync.entry(m.place.drive).or_default() += 1;
+            }
+        }
+    }
+}

@@ -1,0 +1,261 @@
+//! Operations on existing snapshots: lookup, rename, protection, labels and deletion. `seal.rs` creates
+//! snapshots.
+//!
+//! Deleting a snapshot removes its row and queues new retention lists (`retention.rs`). The drives free the
+//! space later; the command never waits for them.
+
+use crate::api::admin::AdminAnswer;
+use crate::api::command::Op;
+use crate::api::refusal::{AdminRefusal, Noun};
+use crate::api::validate::{check_labels, check_name};
+use crate::state::MetaState;
+use crate::state::event::EventKind;
+use crate::state::model::{Snapshot, SnapshotState};
+use crate::state::rows::Key;
+use proto::control::{MetaAnswer, MetaRefusal, SnapshotFound};
+use proto::{BranchId, Generation, Geometry, Level, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
+
+type Decision = Result<AdminAnswer, AdminRefusal>;
+type SnapshotKey = (BranchId, Generation);
+
+/// The maximum number of names listed in a refusal.
+const NAMES_SHOWN_MAX: usize = 10;
+
+impl MetaState {
+    pub(crate) fn dispatch_snapshot(&mut self, at: u64, op: &Op) -> Decision {
+        match op {
+            Op::SnapshotCreate { items, labels, protect_until_ms } => {
+                self.apply_snapshot_create(at, items, labels, *protect_until_ms)
+            }
+            Op::SnapshotDelete { branch, generation, name } => {
+                self.apply_snapshot_delete(at, (*branch, *generation), name)
+            }
+            Op::SnapshotRename { branch, generation, from, to } => {
+                self.apply_snapshot_rename(at, (*branch, *generation), from, to)
+            }
+            Op::SnapshotProtect { branch, generation, name, until_ms, force } => {
+                self.apply_snapshot_protect(at, (*branch, *generation), name, *until_ms, force.as_ref())
+            }
+            Op::SnapshotLabel { branch, generation, name, set, remove } => {
+                self.apply_snapshot_label((*branch, *generation), name, set, remove)
+            }
+            _ => unreachable!("the caller matched the variant"),
+        }
+    }
+
+    /// Returns the snapshot if it is visible, sealed, and still has the expected name.
+    pub(crate) fn sealed_snapshot(&self, key: SnapshotKey, name: &str) -> Result<&Snapshot, AdminRefusal> {
+        let not_found = || AdminRefusal::NotFound { noun: Noun::Snapshot, name: name.to_owned() };
+        let live = |s: &&Snapshot| !s.hidden && self.volumes.contains_key(&s.volume);
+        let row = self.snapshots.get(&key).filter(live).ok_or_else(not_found)?;
+        let full_name = self.snapshot_name(key.0, key.1);
+        if row.name != name {
+            return Err(AdminRefusal::SnapshotChanged { name: full_name });
+        }
+        if row.state == SnapshotState::Sealing {
+            return Err(AdminRefusal::NotSealed { name: full_name });
+        }
+        Ok(row)
+    }
+
+    fn apply_snapshot_delete(&mut self, at: u64, key: SnapshotKey, name: &str) -> Decision {
+        let row = self.sealed_snapshot(key, name)?;
+        let full_name = self.snapshot_name(key.0, key.1);
+        if row.protect_until_ms > at {
+            return Err(AdminRefusal::Protected { name: full_name, until_ms: row.protect_until_ms });
+        }
+        self.check_inventory_complete(row.volume)?;
+        let clones = self.clones_of(key);
+        if !clones.is_empty() {
+            return Err(AdminRefusal::HasClones { name: full_name, clones });
+        }
+        self.remove_snapshot(key.0, key.1);
+        self.queue_retention_lists(key.0);
+        self.views_changed(key.0);
+        self.log_event(at, EventKind::SnapshotDeleted { name: full_name });
+        self.erase_if_unreferenced(key.0);
+        Ok(AdminAnswer::Done)
+    }
+
+    fn apply_snapshot_rename(&mut self, at: u64, key: SnapshotKey, from: &str, to: &str) -> Decision {
+        check_name(to)?;
+        let volume = self.sealed_snapshot(key, from)?.volume;
+        let old = self.snapshot_name(key.0, key.1);
+        if self.index.snapshots.contains_key(&(volume, to.to_owned())) {
+            let name = format!("{}@{to}", self.volumes[&volume].name);
+            return Err(AdminRefusal::Exists { noun: Noun::Snapshot, name });
+        }
+        self.index.snapshots.remove(&(volume, from.to_owned()));
+        self.index.snapshots.insert((volume, to.to_owned()), key);
+        to.clone_into(&mut self.snapshots.get_mut(&key).expect("looked up above").name);
+        self.mark_dirty(Key::Snapshot(key.0, key.1));
+        let new = self.snapshot_name(key.0, key.1);
+        self.log_event(at, EventKind::SnapshotRenamed { from: old, to: new });
+        Ok(AdminAnswer::Done)
+    }
+
+    /// Sets the protection. Shortening a protection that is in force requires `force`.
+    fn apply_snapshot_protect(
+        &mut self,
+        at: u64,
+        key: SnapshotKey,
+        name: &str,
+        until_ms: u64,
+        force: Option<&String>,
+    ) -> Decision {
+        let old = self.sealed_snapshot(key, name)?.protect_until_ms;
+        let full_name = self.snapshot_name(key.0, key.1);
+        let shorter = old > at && until_ms < old;
+        if shorter && force.is_none() {
+            return Err(AdminRefusal::ProtectedLonger { name: full_name, until_ms: old });
+        }
+        self.snapshots.get_mut(&key).expect("looked up above").protect_until_ms = until_ms;
+        self.mark_dirty(Key::Snapshot(key.0, key.1));
+        let forced = force.filter(|_| shorter).cloned();
+        self.log_event(at, EventKind::SnapshotProtected { name: full_name, until_ms, forced });
+        Ok(AdminAnswer::Done)
+    }
+
+    fn apply_snapshot_label(
+        &mut self,
+        key: SnapshotKey,
+        name: &str,
+        set: &BTreeMap<String, String>,
+        remove: &BTreeSet<String>,
+    ) -> Decision {
+        let mut labels = self.sealed_snapshot(key, name)?.labels.clone();
+        labels.retain(|k, _| !remove.contains(k));
+        labels.extend(set.iter().map(|(k, v)| (k.clone(), v.clone())));
+        check_labels(&labels)?;
+        self.snapshots.get_mut(&key).expect("looked up above").labels = labels;
+        self.mark_dirty(Key::Snapshot(key.0, key.1));
+        Ok(AdminAnswer::Done)
+    }
+
+    // Deleting a volume with snapshots.
+
+    /// Refuses the deletion of a volume that has a protected snapshot, or has clones or snapshots that the
+    /// flags do not allow.
+    pub(crate) fn check_snapshots_allow_delete(
+        &self,
+        at: u64,
+        volume: VolumeId,
+        with_snapshots: bool,
+        despite_clones: bool,
+    ) -> Result<(), AdminRefusal> {
+        let name = || self.volumes[&volume].name.clone();
+        let mut all = self.snapshots_of(volume);
+        if let Some((_, s)) = all.find(|(_, s)| s.protect_until_ms > at) {
+            let full_name = format!("{}@{}", name(), s.name);
+            return Err(AdminRefusal::Protected { name: full_name, until_ms: s.protect_until_ms });
+        }
+        // This includes clones whose fork point has no snapshot.
+        let clones = if despite_clones { vec![] } else { self.clones_of_volume(volume) };
+        if !clones.is_empty() {
+            return Err(AdminRefusal::HasClones { name: name(), clones });
+        }
+        let count = self.snapshots_of(volume).count() as u64;
+        if count > 0 && !with_snapshots {
+            let snapshots =
+                self.snapshots_of(volume).take(NAMES_SHOWN_MAX).map(|(_, s)| s.name.clone()).collect();
+            return Err(AdminRefusal::HasSnapshots { name: name(), count, snapshots });
+        }
+        Ok(())
+    }
+
+    /// Removes all snapshots of a branch that is being erased, and any seal in progress.
+    pub(crate) fn forget_snapshots(&mut self, branch: BranchId) {
+        for generation in self.kept(branch).iter() {
+            self.remove_snapshot(branch, generation);
+        }
+        self.branches.get_mut(&branch).expect("the caller looked it up").sealing = None;
+        self.index.sealing.remove(&branch);
+        self.mark_dirty(Key::Branch(branch));
+    }
+
+    pub(crate) fn remove_snapshot(&mut self, branch: BranchId, generation: Generation) {
+        if let Some(s) = self.snapshots.remove(&(branch, generation)) {
+            self.index.snapshots.remove(&(s.volume, s.name));
+            self.index.hidden.remove(&(branch, generation));
+            self.mark_dirty(Key::Snapshot(branch, generation));
+        }
+    }
+
+    /// Returns the names of the other volumes that are cloned from this generation.
+    ///
+    /// A volume that was rolled back to its own snapshot is not listed. Its parent link retains the
+    /// generation, so the snapshot may be deleted.
+    pub(crate) fn clones_of(&self, key: SnapshotKey) -> Vec<String> {
+        let own = self.branches.get(&key.0).map(|b| b.volume);
+        let forks = self.index.forks.get(&key).into_iter().flatten();
+        let others = forks.filter(|b| self.branches.get(b).map(|b| b.volume) != own);
+        let known = others.map(|b| self.branch_name(*b));
+        known.chain(self.found_clones(key.0, Some(key.1))).collect()
+    }
+
+    // Read-only accessors.
+
+    /// Returns all snapshots, including hidden ones and those being sealed.
+    #[must_use]
+    pub fn snapshots(&self) -> &BTreeMap<(BranchId, Generation), Snapshot> {
+        &self.snapshots
+    }
+
+    /// Returns the visible snapshots of a volume, oldest first.
+    pub fn snapshots_of(&self, volume: VolumeId) -> impl Iterator<Item = (SnapshotKey, &Snapshot)> {
+        let first = (volume, String::new());
+        let named = self.index.snapshots.range(first..).take_while(move |((v, _), _)| *v == volume);
+        let keys: BTreeSet<SnapshotKey> = named.map(|(_, key)| *key).collect();
+        keys.into_iter().map(|key| (key, &self.snapshots[&key])).filter(|(_, s)| !s.hidden)
+    }
+
+    /// Looks up a snapshot of a volume by name. Hidden snapshots are found too.
+    #[must_use]
+    pub fn snapshot_named(&self, volume: VolumeId, name: &str) -> Option<(SnapshotKey, &Snapshot)> {
+        let key = *self.index.snapshots.get(&(volume, name.to_owned()))?;
+        Some((key, &self.snapshots[&key]))
+    }
+
+    /// Returns `volume@snapshot`, or `branch@generation` if there is no such snapshot.
+    #[must_use]
+    pub fn snapshot_name(&self, branch: BranchId, generation: Generation) -> String {
+        let Some(s) = self.snapshots.get(&(branch, generation)) else {
+            return format!("{branch}@{generation}");
+        };
+        let volume = self.any_volume(s.volume).map_or_else(|| s.volume.to_string(), |v| v.name.clone());
+        format!("{volume}@{}", s.name)
+    }
+
+    /// Returns `volume@snapshot`, or only the volume's name if the generation has no visible snapshot.
+    pub(crate) fn point_name(&self, branch: BranchId, generation: Generation) -> String {
+        match self.snapshots.get(&(branch, generation)) {
+            Some(s) if !s.hidden => self.snapshot_name(branch, generation),
+            _ => self.branch_name(branch),
+        }
+    }
+
+    /// Returns the geometry and the chain of levels that a node needs to read a snapshot.
+    pub(crate) fn find_snapshot(&self, volume: &str, snapshot: &str) -> MetaAnswer {
+        let Some((id, _)) = self.volume_named(volume) else {
+            return MetaAnswer::Refused(MetaRefusal::NoSuchVolume);
+        };
+        if self.is_frozen(self.volumes[&id].branch) {
+            return MetaAnswer::Refused(MetaRefusal::Frozen);
+        }
+        let readable = |s: &Snapshot| s.state == SnapshotState::Sealed && !s.hidden;
+        let found = self.snapshot_named(id, snapshot).filter(|(_, s)| readable(s));
+        let Some(((branch, generation), s)) = found else {
+            return MetaAnswer::Refused(MetaRefusal::NoSuchSnapshot);
+        };
+        let chunk_shift = self.branches[&branch].geometry.chunk_shift;
+        MetaAnswer::Snapshot(Box::new(SnapshotFound {
+            volume: id,
+            geometry: Geometry { size: s.size, chunk_shift },
+            levels: [Level { branch, generation, size: s.size }]
+                .into_iter()
+                .chain(self.levels_below(branch))
+                .collect(),
+        }))
+    }
+}

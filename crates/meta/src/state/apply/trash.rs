@@ -1,0 +1,191 @@
+//! The trash, from which deleted volumes can be restored with their snapshots and policies.
+//!
+//! A volume in the trash gives up its name, which another volume may take. It cannot be attached or cloned,
+//! and its snapshots cannot be opened. Existing clones keep reading from it, and its replicas are healed as
+//! usual.
+//!
+//! The leader purges the volume when its retention expires (`leader/trash.rs`), and an administrator can do
+//! so earlier. A volume with clones is never purged. Neither deleting nor purging waits for any node.
+
+use crate::api::admin::AdminAnswer;
+use crate::api::command::Op;
+use crate::api::refusal::{AdminRefusal, Noun};
+use crate::api::validate::check_name;
+use crate::api::view::TrashView;
+use crate::state::MetaState;
+use crate::state::changelog::Change;
+use crate::state::event::EventKind;
+use crate::state::model::{JobState, Trashed, Volume};
+use crate::state::rows::Key;
+use proto::{BranchId, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
+
+type Decision = Result<AdminAnswer, AdminRefusal>;
+
+impl MetaState {
+    pub(crate) fn dispatch_trash(&mut self, at: u64, op: &Op) -> Decision {
+        match op {
+            Op::VolumeTrash { volume, force, with_snapshots, despite_clones } => {
+                self.apply_volume_trash(at, *volume, force.as_ref(), *with_snapshots, *despite_clones)
+            }
+            Op::VolumeRestore { volume, name } => self.apply_volume_restore(at, *volume, name),
+            Op::VolumePurge { volume, early } => self.apply_volume_purge(at, *volume, *early),
+            _ => unreachable!("the caller matched the variant"),
+        }
+    }
+
+    fn apply_volume_trash(
+        &mut self,
+        at: u64,
+        id: VolumeId,
+        force: Option<&String>,
+        with_snapshots: bool,
+        despite_clones: bool,
+    ) -> Decision {
+        let branch = self.check_delete(at, id, force, with_snapshots, despite_clones)?;
+        self.end_job(at, branch, JobState::Void);
+        if self.branches[&branch].guest().is_some() {
+            self.end_session(branch);
+        }
+        let volume = self.volumes.remove(&id).expect("checked above");
+        self.index.volume_names.remove(&volume.name);
+        self.mark_dirty(Key::Volume(id));
+        self.mark_dirty(Key::Trash(id));
+        let until_ms = at.saturating_add(self.settings.trash_ms);
+        let kind = EventKind::VolumeTrashed { name: volume.name.clone(), until_ms, forced: force.cloned() };
+        self.trash.insert(id, Trashed { volume, trashed_ms: at, until_ms });
+        self.record_change(Change::Branch(branch));
+        self.log_event(at, kind);
+        Ok(AdminAnswer::Trashed { until_ms })
+    }
+
+    /// Restores a volume under `name`, which must be unused.
+    fn apply_volume_restore(&mut self, at: u64, id: VolumeId, name: &str) -> Decision {
+        check_name(name)?;
+        let row = self.trash.get(&id).ok_or_else(|| not_trashed(id.to_string()))?;
+        if self.index.volume_names.contains_key(name) {
+            return Err(AdminRefusal::RestoreTaken { name: name.to_owned(), volume: id });
+        }
+        let (was, branch) = (row.volume.name.clone(), row.volume.branch);
+        let mut volume = self.trash.remove(&id).expect("looked up above").volume;
+        name.clone_into(&mut volume.name);
+        self.volumes.insert(id, volume);
+        self.index.volume_names.insert(name.to_owned(), id);
+        self.mark_dirty(Key::Trash(id));
+        self.mark_dirty(Key::Volume(id));
+        self.record_change(Change::Branch(branch));
+        self.log_event(at, EventKind::VolumeRestored { name: name.to_owned(), was });
+        Ok(AdminAnswer::VolumeCreated { volume: id })
+    }
+
+    /// Erases a volume from the trash. `early` means that an administrator asked for it, regardless of its
+    /// retention.
+    fn apply_volume_purge(&mut self, at: u64, id: VolumeId, early: bool) -> Decision {
+        let row = self.trash.get(&id).ok_or_else(|| not_trashed(id.to_string()))?;
+        let name = row.volume.name.clone();
+        if !early && (row.until_ms > at || self.has_frozen(id)) {
+            return Err(AdminRefusal::Changed { name });
+        }
+        self.check_inventory_complete(id)?;
+        let clones = self.clones_of_volume(id);
+        if !clones.is_empty() {
+            return Err(AdminRefusal::TrashedHasClones { name, clones });
+        }
+        let branch = row.volume.branch;
+        self.trash.remove(&id);
+        self.mark_dirty(Key::Trash(id));
+        self.erase_volume(at, id, branch);
+        self.log_event(at, EventKind::VolumeDeleted { name, forced: None });
+        Ok(AdminAnswer::Done)
+    }
+
+    /// Erases the snapshots, policy bindings and unreferenced branches of a volume whose row has been
+    /// removed.
+    pub(crate) fn erase_volume(&mut self, at: u64, id: VolumeId, branch: BranchId) {
+        // A snapshot group is atomic, so the seals of the other members are aborted too.
+        if let Some(seal) = self.branches[&branch].sealing {
+            self.apply_seal_abort(at, branch, seal.generation);
+        }
+        self.forget_policies(id);
+        // Newest first, because a fork must be erased before its parent.
+        let branches: Vec<BranchId> = self.branches_of(id).rev().collect();
+        for b in &branches {
+            self.forget_snapshots(*b);
+            if self.frozen.remove(b).is_some() {
+                self.mark_dirty(Key::Frozen(*b));
+            }
+        }
+        self.remove_branch(branch);
+        for b in branches {
+            self.erase_if_unreferenced(b);
+        }
+    }
+
+    /// Returns the names of the other volumes that depend on this one.
+    #[must_use]
+    pub fn clones_of_volume(&self, id: VolumeId) -> Vec<String> {
+        let found = self.branches_of(id).flat_map(|b| self.found_clones(b, None));
+        let all: BTreeSet<String> =
+            self.fork_points(id).flat_map(|key| self.clones_of(key)).chain(found).collect();
+        all.into_iter().collect()
+    }
+
+    /// Looks up a volume, whether it is live or in the trash.
+    pub(crate) fn any_volume(&self, id: VolumeId) -> Option<&Volume> {
+        self.volumes.get(&id).or_else(|| self.trash.get(&id).map(|t| &t.volume))
+    }
+
+    /// Returns whether a volume that is not in the trash points at the branch.
+    pub(crate) fn is_live(&self, branch: BranchId) -> bool {
+        let volume = self.branches.get(&branch).and_then(|b| self.volumes.get(&b.volume));
+        volume.is_some_and(|v| v.branch == branch)
+    }
+
+    /// Returns the volumes in the trash.
+    #[must_use]
+    pub fn trash(&self) -> &BTreeMap<VolumeId, Trashed> {
+        &self.trash
+    }
+
+    /// Looks up a volume in the trash by name or by ID (`v12`). Among volumes with the same name, the most
+    /// recently deleted one is chosen. `@v12` always denotes an ID.
+    pub(crate) fn find_trashed(&self, word: &str) -> Result<VolumeId, AdminRefusal> {
+        let of_id = |id: &str| self.trash.keys().copied().find(|v| v.to_string() == id);
+        if let Some(id) = word.strip_prefix('@') {
+            return of_id(id).ok_or_else(|| not_trashed(word.to_owned()));
+        }
+        let named = self.trash.iter().filter(|(_, t)| t.volume.name == word);
+        let newest = named.max_by_key(|(id, t)| (t.trashed_ms, **id)).map(|(id, _)| *id);
+        match (newest, of_id(word)) {
+            (Some(named), Some(other)) if named != other => Err(AdminRefusal::AmbiguousTrashed {
+                word: word.to_owned(),
+                other: self.trash[&other].volume.name.clone(),
+            }),
+            (named, other) => named.or(other).ok_or_else(|| not_trashed(word.to_owned())),
+        }
+    }
+
+    /// Lists the trash, most recently deleted first.
+    pub(crate) fn trash_views(&self) -> Vec<TrashView> {
+        let view = |(id, t): (&VolumeId, &Trashed)| {
+            let row = &self.branches[&t.volume.branch];
+            let snapshots = self.snapshots_of(*id).count();
+            TrashView {
+                volume: *id,
+                name: t.volume.name.clone(),
+                size: row.geometry.size,
+                snapshots: u32::try_from(snapshots).unwrap_or(u32::MAX),
+                trashed_ms: t.trashed_ms,
+                until_ms: t.until_ms,
+                clones: self.clones_of_volume(*id),
+            }
+        };
+        let mut all: Vec<TrashView> = self.trash.iter().map(view).collect();
+        all.sort_by_key(|t| std::cmp::Reverse((t.trashed_ms, t.volume)));
+        all
+    }
+}
+
+fn not_trashed(name: String) -> AdminRefusal {
+    AdminRefusal::NotFound { noun: Noun::Trashed, name }
+}

@@ -1,0 +1,417 @@
+//! The event log that `blockctl events` shows.
+//!
+//! The log is part of the replicated state and holds the newest [`EVENTS_MAX`] events. Events are stored as
+//! structured data and formatted when they are read.
+
+use crate::state::MetaState;
+use crate::state::model::{DownCause, Fill};
+use crate::state::rows::Key;
+use crate::state::settings::show_ms;
+use proto::control::{ChangeCause, SessionKind};
+use proto::text::{format_date, format_size};
+use proto::{BranchId, DriveId, Epoch, NodeId};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// The number of events retained.
+pub const EVENTS_MAX: usize = 10_000;
+
+/// One entry of the event log.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct EventRecord {
+    /// When the event happened, in Unix milliseconds.
+    pub at_ms: u64,
+    /// The event and its details.
+    pub kind: EventKind,
+}
+
+/// How much attention an event needs.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+pub enum Severity {
+    /// Normal operation.
+    Info,
+    /// Redundancy is reduced, or an administrator overrode a safeguard.
+    Warning,
+    /// Data is lost or at risk, or a drive is critically full.
+    Error,
+}
+
+/// An event. The `Display` implementation gives the message and shows the meaning of each field.
+///
+/// `name` is the name that the object had at the time. `forced` holds the administrator's reason. Variants
+/// are stored by position, so new ones go at the end.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the `Display` implementation describes each variant")]
+pub enum EventKind {
+    ClusterCreated { name: String },
+    SettingChanged { key: String, value: String },
+    NodeAdded { node: NodeId, name: String },
+    NodeRemoved { node: NodeId, name: String },
+    NodeDown { node: NodeId, name: String, cause: DownCause },
+    NodeUp { node: NodeId, name: String, down_ms: u64 },
+    NodeDrain { node: NodeId, name: String, drain: bool },
+    DriveAdded { drive: DriveId, node: NodeId },
+    DriveDown { drive: DriveId, node: NodeId },
+    DriveUp { drive: DriveId, node: NodeId, down_ms: u64 },
+    DriveStranger { drive: DriveId, node: NodeId, stale: u32, last: u32 },
+    DriveRetired { drive: DriveId, retire: bool },
+    DriveRemoved { drive: DriveId },
+    VolumeCreated { name: String, size: u64 },
+    VolumeReady { name: String },
+    VolumeDeleted { name: String, forced: Option<String> },
+    VolumeRenamed { from: String, to: String },
+    VolumeResized { name: String, from: u64, to: u64 },
+    VolumeClass { name: String },
+    Attached { name: String, node: NodeId, epoch: Epoch, kind: SessionKind, forced: bool },
+    Detached { name: String, epoch: Epoch, clean: bool },
+    Released { name: String, epoch: Epoch },
+    Stale { branch: BranchId, name: String, drive: DriveId, chunks: u32, cause: ChangeCause },
+    InSync { branch: BranchId, name: String, drive: DriveId, chunks: u32 },
+    PlacedAround { name: String, failed: Vec<DriveId>, chunks: u32 },
+    Replacing { name: String, chunks: u32 },
+    SnapshotSealed { names: Vec<String> },
+    SealCalledOff { names: Vec<String> },
+    SnapshotDeleted { name: String },
+    SnapshotRenamed { from: String, to: String },
+    VolumeCloned { name: String, from: String },
+    RolledBack { name: String, to: String },
+    Flattened { name: String },
+    SnapshotProtected { name: String, until_ms: u64, forced: Option<String> },
+    VolumeTrashed { name: String, until_ms: u64, forced: Option<String> },
+    VolumeRestored { name: String, was: String },
+    PolicyCreated { name: String },
+    PolicyDeleted { name: String },
+    PolicyAttached { policy: String, name: String },
+    PolicyDetached { policy: String, name: String },
+    PolicyPruned { names: Vec<String> },
+    QuotaSet { name: String, most: Option<u32> },
+    Shrinking { name: String, from: u64, to: u64, discard: bool },
+    DriveFill { drive: DriveId, node: NodeId, fill: Option<Fill>, percent: u8 },
+    Emptied { of: String },
+    Balanced,
+    BadBlocks { name: String, drive: DriveId, found: u64, mended: u64 },
+    BlocksLost { name: String, blocks: u64, first: u64 },
+    Restored { lineage: u8 },
+    Thawed { name: String },
+    Adopted { name: String, branch: BranchId },
+    Discarded { name: String, branch: BranchId },
+    DriveLost { drive: DriveId },
+    LossAccepted { name: String, reason: String },
+    Migrates { name: String, from: NodeId, to: NodeId, force: Option<String> },
+    HandedOver { name: String, from: NodeId, to: NodeId },
+}
+
+impl EventKind {
+    /// Returns the name of the variant, which clients use to filter events.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        match self {
+            EventKind::ClusterCreated { .. } => "ClusterCreated",
+            EventKind::SettingChanged { .. } => "SettingChanged",
+            EventKind::NodeAdded { .. } => "NodeAdded",
+            EventKind::NodeRemoved { .. } => "NodeRemoved",
+            EventKind::NodeDown { .. } => "NodeDown",
+            EventKind::NodeUp { .. } => "NodeUp",
+            EventKind::NodeDrain { .. } => "NodeDrain",
+            EventKind::DriveAdded { .. } => "DriveAdded",
+            EventKind::DriveDown { .. } => "DriveDown",
+            EventKind::DriveUp { .. } => "DriveUp",
+            EventKind::DriveStranger { .. } => "DriveRolledBack",
+            EventKind::DriveRetired { .. } => "DriveRetired",
+            EventKind::DriveRemoved { .. } => "DriveRemoved",
+            EventKind::VolumeCreated { .. } => "VolumeCreated",
+            EventKind::VolumeReady { .. } => "VolumeReady",
+            EventKind::VolumeDeleted { .. } => "VolumeDeleted",
+            EventKind::VolumeRenamed { .. } => "VolumeRenamed",
+            EventKind::VolumeResized { .. } => "VolumeResized",
+            EventKind::VolumeClass { .. } => "VolumeClassChanged",
+            EventKind::Attached { .. } => "Attached",
+            EventKind::Detached { .. } => "Detached",
+            EventKind::Released { .. } => "Released",
+            EventKind::Stale { .. } => "Stale",
+            EventKind::InSync { .. } => "InSync",
+            EventKind::PlacedAround { .. } => "PlacementRetried",
+            EventKind::Replacing { .. } => "Replacing",
+            EventKind::SnapshotSealed { .. } => "SnapshotSealed",
+            EventKind::SealCalledOff { .. } => "SealAborted",
+            EventKind::SnapshotDeleted { .. } => "SnapshotDeleted",
+            EventKind::SnapshotRenamed { .. } => "SnapshotRenamed",
+            EventKind::SnapshotProtected { .. } => "SnapshotProtected",
+            EventKind::VolumeCloned { .. } => "VolumeCloned",
+            EventKind::RolledBack { .. } => "RolledBack",
+            EventKind::Flattened { .. } => "Flattened",
+            EventKind::VolumeTrashed { .. } => "VolumeTrashed",
+            EventKind::VolumeRestored { .. } => "VolumeRestored",
+            EventKind::PolicyCreated { .. } => "PolicyCreated",
+            EventKind::PolicyDeleted { .. } => "PolicyDeleted",
+            EventKind::PolicyAttached { .. } => "PolicyAttached",
+            EventKind::PolicyDetached { .. } => "PolicyDetached",
+            EventKind::PolicyPruned { .. } => "PolicyPruned",
+            EventKind::QuotaSet { .. } => "QuotaSet",
+            EventKind::Shrinking { .. } => "Shrinking",
+            EventKind::DriveFill { .. } => "DriveUsage",
+            EventKind::Emptied { .. } => "Drained",
+            EventKind::Balanced => "Balanced",
+            EventKind::BadBlocks { .. } => "BadBlocks",
+            EventKind::BlocksLost { .. } => "BlocksLost",
+            EventKind::Restored { .. } => "MetadataRestored",
+            EventKind::Thawed { .. } => "Unfrozen",
+            EventKind::Adopted { .. } => "Adopted",
+            EventKind::Discarded { .. } => "Discarded",
+            EventKind::DriveLost { .. } => "DriveLost",
+            EventKind::LossAccepted { .. } => "LossAccepted",
+            EventKind::Migrates { .. } => "MigrationAllowed",
+            EventKind::HandedOver { .. } => "HandedOver",
+        }
+    }
+
+    /// Returns how much attention the event needs.
+    #[must_use]
+    pub fn severity(&self) -> Severity {
+        match self {
+            EventKind::DriveStranger { .. }
+            | EventKind::BlocksLost { .. }
+            | EventKind::DriveFill { fill: Some(Fill::Critical | Fill::Full), .. } => Severity::Error,
+            EventKind::DriveFill { fill: Some(Fill::Warn), .. }
+            | EventKind::NodeDown { .. }
+            | EventKind::DriveDown { .. }
+            | EventKind::Released { .. }
+            | EventKind::SealCalledOff { .. }
+            | EventKind::SnapshotProtected { forced: Some(_), .. }
+            | EventKind::Shrinking { discard: true, .. }
+            | EventKind::BadBlocks { found: 1.., .. }
+            | EventKind::Restored { .. }
+            | EventKind::Discarded { .. }
+            | EventKind::DriveLost { .. }
+            | EventKind::LossAccepted { .. }
+            | EventKind::PlacedAround { .. } => Severity::Warning,
+            EventKind::Stale { cause, .. } if *cause != ChangeCause::Withdrawn => Severity::Warning,
+            EventKind::VolumeDeleted { forced: Some(_), .. } | EventKind::Attached { forced: true, .. } => {
+                Severity::Warning
+            }
+            EventKind::Detached { clean: false, .. } => Severity::Warning,
+            _ => Severity::Info,
+        }
+    }
+}
+
+impl fmt::Display for EventKind {
+    #[expect(clippy::too_many_lines, reason = "one match arm per event kind")]
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            EventKind::ClusterCreated { name } => write!(f, "Created cluster {name}"),
+            EventKind::SettingChanged { key, value } => write!(f, "Set {key} to {value}"),
+            EventKind::NodeAdded { node, name } => write!(f, "Added node {name} ({node})"),
+            EventKind::NodeRemoved { node, name } => write!(f, "Removed node {name} ({node})"),
+            EventKind::NodeDown { node, name, cause: DownCause::Silent } => {
+                write!(f, "Node {name} ({node}) is down: no heartbeat")
+            }
+            EventKind::NodeDown { node, name, cause: DownCause::Isolated } => {
+                write!(f, "Node {name} ({node}) is down: it reaches fewer than half of its peers")
+            }
+            EventKind::NodeUp { node, name, down_ms } => {
+                write!(f, "Node {name} ({node}) is up after {}", show_ms(*down_ms))
+            }
+            EventKind::NodeDrain { name, drain: true, .. } => write!(f, "Draining node {name}"),
+            EventKind::NodeDrain { name, drain: false, .. } => {
+                write!(f, "Node {name} accepts replicas again")
+            }
+            EventKind::DriveAdded { drive, node } => write!(f, "Added drive {drive} on node {node}"),
+            EventKind::DriveDown { drive, node } => write!(f, "Drive {drive} on node {node} has failed"),
+            EventKind::DriveUp { drive, node, down_ms } => {
+                write!(f, "Drive {drive} on node {node} is up after {}", show_ms(*down_ms))
+            }
+            EventKind::DriveStranger { drive, node, stale, last } => write!(
+                f,
+                "Drive {drive} on node {node} was rolled back or cloned: {stale} replicas marked \
+                 stale, {last} chunks have no other in-sync replica"
+            ),
+            EventKind::DriveRetired { drive, retire: true } => write!(f, "Draining drive {drive}"),
+            EventKind::DriveRetired { drive, retire: false } => {
+                write!(f, "Drive {drive} accepts replicas again")
+            }
+            EventKind::DriveRemoved { drive } => write!(f, "Removed drive {drive}"),
+            EventKind::DriveFill { drive, node, fill: Some(Fill::Full), percent } => {
+                write!(f, "Drive {drive} on node {node} is {percent}% full and refuses allocations")
+            }
+            EventKind::DriveFill { drive, node, fill: Some(_), percent } => {
+                write!(f, "Drive {drive} on node {node} is {percent}% full")
+            }
+            EventKind::DriveFill { drive, node, fill: None, percent } => {
+                write!(f, "Drive {drive} on node {node} is below all usage thresholds: {percent}% used")
+            }
+            EventKind::Emptied { of } => write!(f, "Finished draining {of}"),
+            EventKind::Balanced => write!(f, "Finished balancing replicas across drives"),
+            EventKind::VolumeCreated { name, size } => {
+                write!(f, "Creating volume {name} ({})", format_size(*size))
+            }
+            EventKind::VolumeReady { name } => write!(f, "Volume {name} is ready"),
+            EventKind::VolumeDeleted { name, forced: None } => write!(f, "Deleted volume {name}"),
+            EventKind::VolumeDeleted { name, forced: Some(reason) } => {
+                write!(f, "Force-deleted volume {name}: {reason}")
+            }
+            EventKind::VolumeRenamed { from, to } => write!(f, "Renamed volume {from} to {to}"),
+            EventKind::VolumeResized { name, from, to } => {
+                let verb = if to > from { "Grew" } else { "Shrank" };
+                write!(f, "{verb} volume {name} from {from} to {to} bytes")
+            }
+            EventKind::Shrinking { name, from, to, discard } => {
+                let condition = if *discard {
+                    ", discarding data beyond the new size"
+                } else {
+                    ", if no data is beyond the new size"
+                };
+                write!(f, "Shrinking volume {name} from {from} to {to} bytes{condition}")
+            }
+            EventKind::LossAccepted { name, reason } => {
+                write!(f, "Accepted the possible loss of unflushed writes on volume {name}: {reason}")
+            }
+            EventKind::VolumeClass { name } => write!(f, "Changed the replication settings of volume {name}"),
+            EventKind::Migrates { name, from, to, force: None } => {
+                write!(f, "Allowed migration of volume {name} from node {from} to node {to}")
+            }
+            EventKind::Migrates { name, from, to, force: Some(reason) } => {
+                write!(f, "Allowed forced takeover of volume {name} from {from} by {to}: {reason}")
+            }
+            EventKind::HandedOver { name, from, to } => {
+                write!(f, "Handed over volume {name} from node {from} to node {to}")
+            }
+            EventKind::BadBlocks { name, drive, found, mended } => write!(
+                f,
+                "Volume {name}: {found} bad blocks found on drive {drive}, {mended} repaired from \
+                 other replicas"
+            ),
+            EventKind::BlocksLost { name, blocks, first } => write!(
+                f,
+                "Volume {name}: {blocks} blocks are corrupt on every replica, starting at byte \
+                 {first}; reads fail until the blocks are overwritten"
+            ),
+            EventKind::Attached { name, node, epoch, kind, forced } => {
+                let kind = if *kind == SessionKind::Guest { "attached" } else { "in maintenance" };
+                let forced = if *forced { ", forced" } else { "" };
+                write!(f, "Volume {name} is {kind} on node {node} (epoch {}{forced})", epoch.0)
+            }
+            EventKind::Detached { name, epoch, clean } => {
+                let how = if *clean { "cleanly" } else { "uncleanly" };
+                write!(f, "Volume {name} was detached {how} (epoch {})", epoch.0)
+            }
+            EventKind::Released { name, epoch } => {
+                write!(f, "Volume {name}: released the session of epoch {}", epoch.0)
+            }
+            EventKind::Stale { name, drive, chunks, cause, .. } => {
+                write!(
+                    f,
+                    "Volume {name}: {chunks} replicas on drive {drive} are stale: {}",
+                    cause_text(*cause)
+                )
+            }
+            EventKind::InSync { name, drive, chunks, .. } => {
+                write!(f, "Volume {name}: {chunks} replicas on drive {drive} are in-sync")
+            }
+            EventKind::PlacedAround { name, failed, chunks } => {
+                write!(
+                    f,
+                    "Volume {name}: relocated {chunks} new chunks to avoid {} failed drives",
+                    failed.len()
+                )
+            }
+            EventKind::Replacing { name, chunks } => {
+                write!(f, "Volume {name}: placed new replicas for {chunks} chunks")
+            }
+            EventKind::Restored { lineage } => {
+                write!(
+                    f,
+                    "Restored metadata (lineage {lineage}); volumes are frozen until their drives report"
+                )
+            }
+            EventKind::Thawed { name } => write!(f, "Volume {name} is unfrozen: its drives have reported"),
+            EventKind::Adopted { name, branch } => write!(f, "Adopted volume {name} ({branch})"),
+            EventKind::Discarded { name, branch } => {
+                write!(f, "Discarded the found replicas of volume {name} ({branch})")
+            }
+            EventKind::DriveLost { drive } => write!(f, "Marked drive {drive} as permanently lost"),
+            EventKind::SnapshotSealed { names } => write!(f, "Created snapshot {}", names.join(", ")),
+            EventKind::SealCalledOff { names } => {
+                write!(f, "Aborted snapshot {}: writes were not flushed in time", names.join(", "))
+            }
+            EventKind::SnapshotDeleted { name } => write!(f, "Deleted snapshot {name}"),
+            EventKind::SnapshotRenamed { from, to } => write!(f, "Renamed snapshot {from} to {to}"),
+            EventKind::VolumeCloned { name, from } => write!(f, "Created volume {name} as a clone of {from}"),
+            EventKind::Flattened { name } => write!(f, "Flattened volume {name}"),
+            EventKind::RolledBack { name, to } => write!(f, "Rolled back volume {name} to {to}"),
+            EventKind::VolumeTrashed { name, until_ms, forced } => {
+                let reason = forced.as_ref().map_or_else(String::new, |r| format!("; forced: {r}"));
+                write!(f, "Moved volume {name} to the trash until {}{reason}", format_date(*until_ms))
+            }
+            EventKind::PolicyCreated { name } => write!(f, "Created policy {name}"),
+            EventKind::PolicyDeleted { name } => write!(f, "Deleted policy {name}"),
+            EventKind::PolicyAttached { policy, name } => {
+                write!(f, "Attached policy {policy} to volume {name}")
+            }
+            EventKind::PolicyDetached { policy, name } => {
+                write!(f, "Detached policy {policy} from volume {name}")
+            }
+            EventKind::PolicyPruned { names } => {
+                write!(f, "Deleted snapshot {}: expired by its policy", names.join(", "))
+            }
+            EventKind::QuotaSet { name, most: Some(most) } => {
+                write!(f, "Set the snapshot quota of volume {name} to {most}")
+            }
+            EventKind::QuotaSet { name, most: None } => {
+                write!(f, "Removed the snapshot quota of volume {name}")
+            }
+            EventKind::VolumeRestored { name, was } if name == was => {
+                write!(f, "Restored volume {name} from the trash")
+            }
+            EventKind::VolumeRestored { name, was } => {
+                write!(f, "Restored volume {was} from the trash as {name}")
+            }
+            EventKind::SnapshotProtected { name, until_ms: 0, forced: None } => {
+                write!(f, "Removed the protection of snapshot {name}")
+            }
+            EventKind::SnapshotProtected { name, until_ms, forced: None } => {
+                write!(f, "Protected snapshot {name} until {}", format_date(*until_ms))
+            }
+            EventKind::SnapshotProtected { name, until_ms: 0, forced: Some(reason) } => {
+                write!(f, "Force-removed the protection of snapshot {name}: {reason}")
+            }
+            EventKind::SnapshotProtected { name, until_ms, forced: Some(reason) } => {
+                write!(
+                    f,
+                    "Shortened the protection of snapshot {name} to {}: {reason}",
+                    format_date(*until_ms)
+                )
+            }
+        }
+    }
+}
+
+/// Describes why a replica was marked stale.
+#[must_use]
+pub fn cause_text(cause: ChangeCause) -> &'static str {
+    match cause {
+        ChangeCause::Silent => "the connection was lost",
+        ChangeCause::NoAnswer => "a request timed out",
+        ChangeCause::Reported => "its node reported a fault",
+        ChangeCause::InDoubt => "its drive may have lost unflushed writes",
+        ChangeCause::TooSlow => "the replica is much slower than its peers",
+        ChangeCause::Promoted(_) => "other replicas were promoted",
+        ChangeCause::Left => "the replica is no longer needed",
+        ChangeCause::Withdrawn => "a membership change was withdrawn",
+    }
+}
+
+impl MetaState {
+    /// Appends an event, and evicts the oldest one if the log is full.
+    pub(crate) fn log_event(&mut self, at_ms: u64, kind: EventKind) {
+        self.head.last_event += 1;
+        let number = self.head.last_event;
+        self.events.insert(number, EventRecord { at_ms, kind });
+        self.mark_dirty(Key::Event(number));
+        while self.events.len() > EVENTS_MAX {
+            if let Some((old, _)) = self.events.pop_first() {
+                self.mark_dirty(Key::Event(old));
+            }
+        }
+    }
+}

@@ -1,0 +1,267 @@
+//! The replicated state machine.
+//!
+//! [`MetaState::apply`] is deterministic: it reads no clock, uses no randomness, and iterates only in key
+//! order. Every metad that applies the same log therefore has the same state. Nothing in this module tree
+//! depends on the leader's logic.
+//!
+//! The state is a set of tables ([`model`], [`rows`]) plus an index derived from them. The command handlers
+//! are in `apply/`, and recovery from a metadata restore is in [`recovery`].
+//!
+//! # Invariants
+//!
+//! - Every row change goes through `mark_dirty`, so the changes that `apply` returns are enough for
+//!   [`MetaState::load`] to rebuild an identical state.
+//! - A refused command changes nothing except the applied index and the response cache.
+
+pub(crate) mod apply;
+pub(crate) mod changelog;
+pub mod chunks;
+mod dedup;
+pub mod event;
+mod index;
+pub mod model;
+mod persist;
+pub mod recovery;
+pub mod rows;
+pub mod settings;
+pub(crate) mod survey;
+
+use crate::api::answer::Outcome;
+use crate::api::command::Command;
+use crate::bugs::Bugs;
+use crate::state::apply::garbage::{GarbageKey, GarbagePage};
+use crate::state::changelog::ChangeLog;
+use crate::state::chunks::Chunks;
+use crate::state::dedup::CachedResponse;
+use crate::state::event::EventRecord;
+use crate::state::index::Index;
+use crate::state::model::{
+    Branch, Drive, Head, Job, Node, Policy, PolicyId, PolicyUse, Quota, Snapshot, Trashed, Volume,
+};
+use crate::state::recovery::Recovery;
+use crate::state::rows::{Key, KeyChange};
+use crate::state::settings::Settings;
+use proto::found::FoundBranch;
+use proto::{
+    BranchId, ChunkIndex, Configuration, DriveId, Generation, JobId, ListIndex, LogIndex, NodeId, RequestId,
+    VolumeId,
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// All cluster metadata, as of one Raft log index.
+#[derive(Clone, Debug, Default)]
+pub struct MetaState {
+    pub(crate) head: Head,
+    pub(crate) settings: Settings,
+    pub(crate) nodes: BTreeMap<NodeId, Node>,
+    pub(crate) drives: BTreeMap<DriveId, Drive>,
+    pub(crate) volumes: BTreeMap<VolumeId, Volume>,
+    pub(crate) trash: BTreeMap<VolumeId, Trashed>,
+    pub(crate) policies: BTreeMap<PolicyId, Policy>,
+    pub(crate) policy_uses: BTreeMap<(VolumeId, PolicyId), PolicyUse>,
+    pub(crate) quotas: BTreeMap<VolumeId, Quota>,
+    pub(crate) branches: BTreeMap<BranchId, Branch>,
+    /// The chunk configurations of each branch.
+    pub(crate) chunks: BTreeMap<BranchId, Chunks>,
+    /// Replicas that drives still have to erase.
+    pub(crate) garbage: BTreeMap<GarbageKey, GarbagePage>,
+    /// Cached responses, for deduplicating requests.
+    pub(crate) responses: BTreeMap<RequestId, CachedResponse>,
+    pub(crate) events: BTreeMap<u64, EventRecord>,
+    pub(crate) snapshots: BTreeMap<(BranchId, Generation), Snapshot>,
+    /// Retention lists that drives have not acknowledged, with the index at which each list last changed.
+    pub(crate) pending_lists: BTreeMap<(DriveId, BranchId), ListIndex>,
+    pub(crate) jobs: BTreeMap<JobId, Job>,
+    /// Set once the metadata has been restored.
+    pub(crate) recovery: Option<Recovery>,
+    /// Branches that wait for drive inventories after a restore, and since when (Unix ms).
+    pub(crate) frozen: BTreeMap<BranchId, u64>,
+    /// Replicas that drives reported after a restore and that no configuration contains yet.
+    pub(crate) found: BTreeMap<(BranchId, DriveId), FoundBranch>,
+    /// Removed drives and the time of removal (Unix ms). They cannot rejoin without being reformatted.
+    pub(crate) removed: BTreeMap<DriveId, u64>,
+    pub(crate) index: Index,
+    /// The rows changed by the command being applied.
+    dirty: BTreeSet<Key>,
+    pub(crate) changelog: ChangeLog,
+    pub(crate) bugs: Bugs,
+}
+
+/// Compares the rows and the index. The change log is not part of the replicated state.
+impl PartialEq for MetaState {
+    fn eq(&self, other: &MetaState) -> bool {
+        self.head == other.head
+            && self.settings == other.settings
+            && self.nodes == other.nodes
+            && self.drives == other.drives
+            && self.volumes == other.volumes
+            && self.trash == other.trash
+            && self.policies == other.policies
+            && self.policy_uses == other.policy_uses
+            && self.quotas == other.quotas
+            && self.branches == other.branches
+            && self.chunks == other.chunks
+            && self.garbage == other.garbage
+            && self.responses == other.responses
+            && self.events == other.events
+            && self.snapshots == other.snapshots
+            && self.pending_lists == other.pending_lists
+            && self.jobs == other.jobs
+            && self.recovery == other.recovery
+            && self.frozen == other.frozen
+            && self.found == other.found
+            && self.removed == other.removed
+            && self.index == other.index
+    }
+}
+
+impl MetaState {
+    /// Returns the empty state, before any log entry.
+    #[must_use]
+    pub fn new() -> MetaState {
+        MetaState::default()
+    }
+
+    /// Enables seeded bugs. Only the simulator calls this.
+    pub fn set_bugs(&mut self, bugs: Bugs) {
+        self.bugs = bugs.effective();
+    }
+
+    /// Applies one committed command. A command whose request ID is cached only returns the cached response.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `index` is not greater than the last applied index.
+    pub fn apply(&mut self, index: LogIndex, command: &Command) -> Outcome {
+        assert!(index > self.head.applied, "log entries must be applied once and in order");
+        self.head.applied = index;
+        let cached = command.request.and_then(|r| self.cached_response(r));
+        let answer = cached.unwrap_or_else(|| {
+            let answer = self.dispatch(command);
+            if let Some(request) = command.request {
+                self.cache_response(request, &answer);
+            }
+            answer
+        });
+        Outcome { answer, changes: self.take_changes() }
+    }
+
+    /// Advances past a log entry that has no command, such as an election or a Raft membership change.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `index` is not greater than the last applied index.
+    pub fn pass(&mut self, index: LogIndex) -> Vec<KeyChange> {
+        assert!(index > self.head.applied, "log entries must be applied once and in order");
+        self.head.applied = index;
+        self.take_changes()
+    }
+
+    /// Records that the current command has written or removed a row.
+    pub(crate) fn mark_dirty(&mut self, key: Key) {
+        self.dirty.insert(key);
+    }
+
+    /// Forgets the changed rows. For use when the caller stores the complete state.
+    pub(crate) fn clear_dirty(&mut self) {
+        self.dirty.clear();
+    }
+
+    fn take_changes(&mut self) -> Vec<KeyChange> {
+        self.dirty.insert(Key::Head);
+        let dirty = std::mem::take(&mut self.dirty);
+        dirty
+            .into_iter()
+            .map(|k| KeyChange { table: k.table(), key: k.bytes(), value: self.row(k) })
+            .collect()
+    }
+
+    // Read-only accessors.
+
+    /// Returns the cluster settings.
+    #[must_use]
+    pub fn settings(&self) -> &Settings {
+        &self.settings
+    }
+    /// Returns the running jobs and the most recently finished ones.
+    #[must_use]
+    pub fn jobs(&self) -> &BTreeMap<JobId, Job> {
+        &self.jobs
+    }
+    /// Returns the cluster identity and the ID counters.
+    #[must_use]
+    pub fn head(&self) -> &Head {
+        &self.head
+    }
+    /// Returns all nodes.
+    #[must_use]
+    pub fn nodes(&self) -> &BTreeMap<NodeId, Node> {
+        &self.nodes
+    }
+    /// Returns all drives.
+    #[must_use]
+    pub fn drives(&self) -> &BTreeMap<DriveId, Drive> {
+        &self.drives
+    }
+    /// Returns the volumes that are not in the trash.
+    #[must_use]
+    pub fn volumes(&self) -> &BTreeMap<VolumeId, Volume> {
+        &self.volumes
+    }
+    /// Returns all branches, including those of volumes in the trash.
+    #[must_use]
+    pub fn branches(&self) -> &BTreeMap<BranchId, Branch> {
+        &self.branches
+    }
+    /// Returns the chunk configurations of a branch.
+    #[must_use]
+    pub fn chunks(&self, branch: BranchId) -> Option<&Chunks> {
+        self.chunks.get(&branch)
+    }
+    /// Returns the event log, keyed by sequence number.
+    #[must_use]
+    pub fn events(&self) -> &BTreeMap<u64, EventRecord> {
+        &self.events
+    }
+    /// Returns the configuration of one chunk.
+    #[must_use]
+    pub fn configuration(&self, branch: BranchId, chunk: ChunkIndex) -> Option<Configuration> {
+        self.chunks.get(&branch)?.get(chunk)
+    }
+    /// Looks up a volume by name. Volumes in the trash are not found.
+    #[must_use]
+    pub fn volume_named(&self, name: &str) -> Option<(VolumeId, &Volume)> {
+        let id = *self.index.volume_names.get(name)?;
+        Some((id, &self.volumes[&id]))
+    }
+    /// Looks up a node by name.
+    #[must_use]
+    pub fn node_named(&self, name: &str) -> Option<NodeId> {
+        self.index.node_names.get(name).copied()
+    }
+    /// Returns the number of replicas on a drive, including those whose records do not exist yet.
+    #[must_use]
+    pub fn replicas_on(&self, drive: DriveId) -> u64 {
+        self.index.replicas.get(&drive).copied().unwrap_or(0)
+    }
+    /// Returns whether the node is marked down or unknown.
+    #[must_use]
+    pub fn node_down(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_none_or(|n| n.down.is_some())
+    }
+    /// Returns whether the drive is marked down, rolled back, unknown, or on a node that is down.
+    #[must_use]
+    pub fn drive_down(&self, drive: DriveId) -> bool {
+        self.drives.get(&drive).is_none_or(|d| d.down.is_some() || d.stranger || self.node_down(d.node))
+    }
+    /// Returns all drives for which [`MetaState::drive_down`] is true.
+    #[must_use]
+    pub fn drives_down(&self) -> Vec<DriveId> {
+        self.drives.keys().copied().filter(|d| self.drive_down(*d)).collect()
+    }
+    /// Returns the node's name for messages, or its ID if the node is unknown.
+    #[must_use]
+    pub fn node_name(&self, node: NodeId) -> String {
+        self.nodes.get(&node).map_or_else(|| node.to_string(), |n| n.name.clone())
+    }
+}

@@ -1,0 +1,236 @@
+//! Adopting or discarding *found* branches, which exist on drives but not in the restored metadata.
+//!
+//! A branch is adopted only after its parent. If its volume was rolled back after the backup, the branches
+//! that the rollbacks replaced are adopted with it, because they hold the volume's snapshots.
+
+use super::reconstruct::{Blocker, Reconstructed};
+use crate::api::admin::AdminAnswer;
+use crate::api::refusal::{AdminRefusal, Noun};
+use crate::api::validate::check_name;
+use crate::state::MetaState;
+use crate::state::changelog::Change;
+use crate::state::chunks::Chunks;
+use crate::state::event::EventKind;
+use crate::state::model::{Branch, Class, Phase, Volume};
+use crate::state::rows::Key;
+use proto::limits::COPIES_MAX;
+use proto::{BranchId, Epoch, Generation, Level, Place, VolumeId};
+
+type Decision = Result<AdminAnswer, AdminRefusal>;
+
+/// The branches that must be adopted together: the requested one, and the ancestors that rollbacks replaced.
+struct Adoption {
+    /// The branches that the metadata lacks, newest first.
+    new: Vec<(BranchId, Reconstructed)>,
+    /// The branch that a known volume pointed at in the backup, if the adopted branch replaces it.
+    replaced: Option<(BranchId, Reconstructed)>,
+}
+
+impl MetaState {
+    /// Adopts a found branch as a volume. `name` defaults to the name recorded on the drives.
+    pub(super) fn apply_adopt(&mut self, at: u64, branch: BranchId, name: Option<&String>) -> Decision {
+        let adoption = self.adoption(branch)?;
+        let recorded = &adoption.new[0].1.name;
+        let name = name.unwrap_or(recorded).clone();
+        check_name(&name)?;
+        let replaced = adoption.replaced.as_ref().map(|(b, _)| self.branches[b].volume);
+        let volume = replaced.filter(|v| self.volumes.get(v).is_some_and(|v| v.name == name));
+        if volume.is_none() && self.index.volume_names.contains_key(&name) {
+            return Err(AdminRefusal::Exists { noun: Noun::Volume, name });
+        }
+        if volume.is_none() && adoption.replaced.is_some() {
+            // Under another name, the known volume would keep pointing at the parent, which would stay
+            // frozen.
+            let waits = "its volume went back to a snapshot, and this is what it is now".to_owned();
+            return Err(AdminRefusal::Frozen { name, waits });
+        }
+        let volume = volume.unwrap_or_else(|| {
+            self.head.last_volume += 1;
+            VolumeId(self.head.last_volume)
+        });
+        self.volumes.insert(volume, Volume { name: name.clone(), branch, created_ms: at });
+        self.index.volume_names.insert(name.clone(), volume);
+        self.mark_dirty(Key::Volume(volume));
+        if let Some((old, reconstructed)) = adoption.replaced {
+            self.install(at, old, reconstructed);
+        }
+        for (b, reconstructed) in adoption.new.into_iter().rev() {
+            self.insert_found(at, b, volume, reconstructed);
+        }
+        self.log_event(at, EventKind::Adopted { name, branch });
+        Ok(AdminAnswer::VolumeCreated { volume })
+    }
+
+    /// Reconstructs the branch and the ancestors that must be adopted with it, or explains why that is not
+    /// possible yet.
+    fn adoption(&self, branch: BranchId) -> Result<Adoption, AdminRefusal> {
+        let unknown = |b: BranchId| !self.branches.contains_key(&b) && self.found_of(b).next().is_some();
+        if !unknown(branch) {
+            return Err(AdminRefusal::NotFound { noun: Noun::Found, name: branch.to_string() });
+        }
+        let reconstructed = |b: BranchId| {
+            let refuse =
+                |w: Blocker| AdminRefusal::Frozen { name: b.to_string(), waits: self.describe_blocker(&w) };
+            self.reconstruct(b).map_err(refuse)
+        };
+        if self.was_replaced_by_rollback(branch) {
+            let waits = self.describe_blocker(&Blocker::RolledBack);
+            return Err(AdminRefusal::Frozen { name: branch.to_string(), waits });
+        }
+        let mut new = vec![(branch, reconstructed(branch)?)];
+        loop {
+            let parent = new.last().and_then(|(b, found)| found.parent.filter(|(p, _)| p < b));
+            let Some((parent, _)) = parent else { return Ok(Adoption { new, replaced: None }) };
+            if unknown(parent) {
+                let found = reconstructed(parent)?;
+                if !self.was_replaced_by_rollback(parent) {
+                    return Err(AdminRefusal::AdoptFirst { name: found.name, branch: parent });
+                }
+                new.push((parent, found));
+            } else if !self.branches.contains_key(&parent) {
+                let untold = self.untold();
+                if untold.is_empty() {
+                    // All drives have reported, so the parent was deleted and the branch no longer depends on
+                    // it.
+                    return Ok(Adoption { new, replaced: None });
+                }
+                let waits = self.describe_blocker(&Blocker::Drives(untold));
+                return Err(AdminRefusal::Frozen { name: branch.to_string(), waits });
+            } else if self.is_frozen(parent) && self.is_named(parent) && self.was_replaced_by_rollback(parent)
+            {
+                return Ok(Adoption { new, replaced: Some((parent, reconstructed(parent)?)) });
+            } else {
+                return self.check_not_frozen(parent).map(|()| Adoption { new, replaced: None });
+            }
+        }
+    }
+
+    /// Creates the rows of an adopted branch.
+    fn insert_found(&mut self, at: u64, branch: BranchId, volume: VolumeId, found: Reconstructed) {
+        let copies = u8::try_from(found.copies).unwrap_or(COPIES_MAX);
+        let class = Class::of_copies(copies.clamp(1, COPIES_MAX));
+        let parent = found.parent.filter(|(p, _)| *p < branch);
+        let (level, tied) = match parent {
+            Some((p, g)) => self.link_to_parent(p, g, found.geometry.size),
+            None => (None, false),
+        };
+        let row = Branch {
+            volume,
+            geometry: found.geometry,
+            generation: Generation::FIRST,
+            unsealed: Generation::FIRST,
+            sealing: None,
+            parent: level,
+            tied,
+            class,
+            phase: Phase::Ready,
+            placement: 1,
+            placement_first: 0,
+            epoch: Epoch(0),
+            session: None,
+            guests: [None; 2],
+            handed_since: Epoch::default(),
+            clean: false,
+            loss_accepted: false,
+            appointed: None,
+            unwell_since: None,
+            migrates: None,
+            promised: None,
+        };
+        self.branches.insert(branch, row);
+        self.chunks.insert(branch, Chunks::new(class.copies));
+        self.index.branches.insert((volume, branch));
+        if let Some(level) = level.filter(|_| tied) {
+            self.index.forks.entry((level.branch, level.generation)).or_default().insert(branch);
+            self.queue_retention_lists(level.branch);
+            self.views_changed(level.branch);
+        }
+        self.install(at, branch, found);
+    }
+
+    /// Returns the parent view of an adopted branch, and whether to link to it. The drives do not record
+    /// whether the branch was flattened. If it was, the link is harmless, because nothing is read through it.
+    fn link_to_parent(
+        &mut self,
+        parent: BranchId,
+        generation: Generation,
+        size: u64,
+    ) -> (Option<Level>, bool) {
+        let Some(row) = self.branches.get_mut(&parent) else {
+            return (Some(Level { branch: parent, generation, size }), false);
+        };
+        if row.generation <= generation {
+            row.generation = Generation(generation.0 + 1);
+        }
+        // Only the backup knows the size of a snapshot, and the parent may have shrunk since. Otherwise
+        // assume the largest possible size; blocks that never existed read as zeroes.
+        let max_size = size.min(u64::from(self.chunks[&parent].count()) * row.geometry.chunk_bytes());
+        let restored = self.recovery.as_ref().map_or(0, |r| r.restored_ms);
+        let known = self.snapshots.get(&(parent, generation)).filter(|s| s.created_ms < restored);
+        let size = known.map_or(max_size, |s| s.size);
+        self.mark_dirty(Key::Branch(parent));
+        (Some(Level { branch: parent, generation, size }), true)
+    }
+
+    /// Returns an ancestor of a found branch that is neither in the metadata nor in any inventory. Only an
+    /// administrator can know whether it was deleted or its nodes are still offline.
+    pub(super) fn unreported_ancestor(&self, branch: BranchId) -> Option<BranchId> {
+        let parent =
+            |b: &BranchId| self.found_of(*b).find_map(|(_, f)| f.parent).map(|p| p.0).filter(|p| p < b);
+        let ancestors = std::iter::successors(parent(&branch), parent);
+        ancestors.take_while(|p| !self.branches.contains_key(p)).find(|p| self.found_of(*p).next().is_none())
+    }
+
+    /// Adopts a found branch and its forks as soon as they are complete, if the metadata is being rebuilt
+    /// from the drives alone. If the name is taken, the branch ID is appended.
+    pub(super) fn auto_adopt(&mut self, at: u64, branch: BranchId) {
+        if !self.recovery.as_ref().is_some_and(|r| r.from_drives) {
+            return;
+        }
+        let mut next = vec![branch];
+        while let Some(b) = next.pop() {
+            if self.unreported_ancestor(b).is_some() {
+                continue;
+            }
+            let adopted = match self.apply_adopt(at, b, None) {
+                Err(AdminRefusal::Exists { name, .. }) => {
+                    self.apply_adopt(at, b, Some(&format!("{name}-{b}"))).is_ok()
+                }
+                other => other.is_ok(),
+            };
+            if adopted {
+                next.extend(self.found_forks(b, None));
+            }
+        }
+    }
+
+    /// Erases the replicas of a found branch, or the leftover replicas of a known branch.
+    pub(super) fn apply_discard(&mut self, at: u64, branch: BranchId) -> Decision {
+        self.check_not_frozen(branch)?;
+        let clones = self.found_clones(branch, None);
+        if !clones.is_empty() {
+            return Err(AdminRefusal::HasClones { name: branch.to_string(), clones });
+        }
+        let name = self.found_of(branch).next().map(|(_, f)| f.name.clone());
+        let Some(name) = name else {
+            return Err(AdminRefusal::NotFound { noun: Noun::Found, name: branch.to_string() });
+        };
+        self.discard_found(branch);
+        self.log_event(at, EventKind::Discarded { name, branch });
+        Ok(AdminAnswer::Done)
+    }
+
+    /// Queues all found replicas of the branch for deletion.
+    pub(crate) fn discard_found(&mut self, branch: BranchId) {
+        let rows: Vec<_> = self.found_of(branch).map(|(d, f)| (d, f.clone())).collect();
+        for (drive, f) in rows {
+            let Some(node) = self.drives.get(&drive).map(|d| d.node) else { continue };
+            for r in f.replicas {
+                self.discard(branch, r.chunk, Place { node, drive, incarnation: r.incarnation });
+            }
+            self.found.remove(&(branch, drive));
+            self.mark_dirty(Key::Found(branch, drive));
+            self.record_change(Change::Garbage(drive));
+        }
+    }
+}

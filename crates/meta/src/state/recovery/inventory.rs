@@ -1,0 +1,382 @@
+//! Receives drive inventories, and unfreezes each branch once it can be reconstructed.
+//!
+//! An inventory arrives in parts, and counts only when all parts from one mount have been applied. This
+//! module also handles the commands that declare a drive lost and that re-add a node.
+
+use super::reconstruct::{Reconstructed, lineage};
+use super::restore::LINEAGE_MAX;
+use crate::api::admin::AdminAnswer;
+use crate::api::answer::Answer;
+use crate::api::command::Op;
+use crate::api::refusal::{AdminRefusal, Noun};
+use crate::api::validate::check_name;
+use crate::state::MetaState;
+use crate::state::apply::nodes::confirm_mounts;
+use crate::state::changelog::Change;
+use crate::state::chunks::Chunks;
+use crate::state::event::EventKind;
+use crate::state::model::{DownCause, Node, Phase, Snapshot, SnapshotState};
+use crate::state::rows::Key;
+use proto::control::{MetaAnswer, MetaRefusal};
+use proto::found::FoundBranch;
+use proto::limits::LINEAGE_BITS;
+use proto::{BranchId, ConfigNumber, DriveId, Epoch, Generation, NodeId, OpenId, ProcessNumber};
+use std::collections::BTreeSet;
+
+type Decision = Result<AdminAnswer, AdminRefusal>;
+
+impl MetaState {
+    pub(crate) fn dispatch_recovery(&mut self, at: u64, op: &Op) -> Answer {
+        Answer::Admin(match op {
+            Op::Found { node, drive, from, openings, part, parts, branches } => {
+                let part = (*part, *parts);
+                if *from < self.first_epoch() {
+                    // The drive was fenced with an older lineage, so it may since have accepted sessions from
+                    // the lost metad group. The leader will request its inventory again.
+                    return Answer::Node(MetaAnswer::Ok);
+                }
+                return Answer::Node(self.apply_inventory(at, (*node, *drive), openings, part, branches));
+            }
+            Op::Adopt { branch, name } => self.apply_adopt(at, *branch, name.as_ref()),
+            Op::Discard { branch } => self.apply_discard(at, *branch),
+            Op::DriveLost { drive } => self.apply_drive_lost(at, *drive),
+            Op::NodeReturn { node, name, zone, address, identity, process } => {
+                self.apply_node_return(at, *node, name, (zone, address), *identity, *process)
+            }
+            _ => unreachable!("the caller matched the variant"),
+        })
+    }
+
+    /// Applies one part of a drive's inventory.
+    fn apply_inventory(
+        &mut self,
+        at: u64,
+        (node, drive): (NodeId, DriveId),
+        openings: &[OpenId],
+        (part, parts): (u32, u32),
+        branches: &[FoundBranch],
+    ) -> MetaAnswer {
+        let known = self.drives.get(&drive).is_some_and(|d| d.node == node);
+        let Some(opening) = openings.last().copied().filter(|_| known) else {
+            return MetaAnswer::Refused(MetaRefusal::UnknownDrive);
+        };
+        let row = &self.drives[&drive];
+        if !row.stranger && row.openings.last().is_some_and(|last| !openings.contains(last)) {
+            // This is a delayed message from an earlier mount.
+            return MetaAnswer::Ok;
+        }
+        let Some(r) = self.recovery.as_mut().filter(|r| !r.told.contains(&drive)) else {
+            return MetaAnswer::Ok;
+        };
+        let (mount, received) = r.parts.entry(drive).or_insert_with(|| (opening, BTreeSet::new()));
+        let restarted = *mount != opening;
+        if restarted {
+            // The drive was remounted, and its inventory starts over.
+            (*mount, *received) = (opening, BTreeSet::new());
+        }
+        if part >= parts || !received.insert(part) {
+            return MetaAnswer::Ok;
+        }
+        let all = received.len() == parts as usize;
+        if all {
+            r.parts.remove(&drive);
+            r.told.insert(drive);
+            r.gone.remove(&drive);
+        }
+        self.mark_dirty(Key::Recovery);
+        if restarted {
+            self.forget_found(drive);
+        }
+        for reported in branches {
+            if self.note_found(drive, reported) && self.advance_past(reported) {
+                self.reset_inventories();
+                return MetaAnswer::Ok;
+            }
+        }
+        if all {
+            let row = self.drives.get_mut(&drive).expect("looked up above");
+            if row.openings.is_empty() {
+                // The drive was mounted before the restore, so it will not ask for confirmation separately.
+                confirm_mounts(row, openings);
+            }
+            self.mark_dirty(Key::Drive(drive));
+            self.record_change(Change::Nodes);
+            self.on_inventory_complete(at, drive);
+        }
+        MetaAnswer::Ok
+    }
+
+    /// Stores the reported replicas of one branch. Returns false if all of them are already queued for
+    /// deletion.
+    fn note_found(&mut self, drive: DriveId, reported: &FoundBranch) -> bool {
+        let key = (reported.branch, drive);
+        // Replicas that are queued for deletion do not count as found.
+        let pages = self.garbage.range((drive, reported.branch, 0)..=(drive, reported.branch, u32::MAX));
+        let discarded: BTreeSet<_> = pages.flat_map(|(_, page)| page.iter().copied()).collect();
+        let mut reported = reported.clone();
+        reported.replicas.retain(|r| !discarded.contains(&(r.chunk, r.incarnation)));
+        if reported.replicas.is_empty() && !discarded.is_empty() {
+            return false;
+        }
+        match self.found.get_mut(&key) {
+            None => drop(self.found.insert(key, reported)),
+            // A further part of the same branch.
+            Some(row) => {
+                row.replicas.extend(reported.replicas);
+                row.replicas.sort_by_key(|r| r.chunk);
+                row.replicas.dedup_by_key(|r| r.chunk);
+            }
+        }
+        self.mark_dirty(Key::Found(key.0, drive));
+        true
+    }
+
+    /// Advances the ID counters and the lineage past everything that a drive reported. Returns whether the
+    /// lineage changed.
+    ///
+    /// The lineage may be used up if the same backup was restored before. The counters may be too low if
+    /// clocks were wrong.
+    fn advance_past(&mut self, reported: &FoundBranch) -> bool {
+        let placed = reported.replicas.iter().map(|r| r.incarnation.0).max().unwrap_or(0);
+        let head = &mut self.head;
+        if let Some(lost) = self.recovery.as_mut().and_then(|r| r.lost.last_mut())
+            && (reported.branch.0 > head.last_branch || placed > head.last_incarnation)
+        {
+            head.last_branch = head.last_branch.max(reported.branch.0);
+            head.last_incarnation = head.last_incarnation.max(placed);
+            lost.branches.1 = lost.branches.1.max(reported.branch.0);
+            lost.incarnations.1 = lost.incarnations.1.max(placed);
+        }
+        if !self.is_withheld(reported.branch) {
+            return false;
+        }
+        let list = u8::try_from(reported.list.index.0 >> (64 - LINEAGE_BITS)).expect("a few bits");
+        let found = u8::try_from(lineage(reported.epoch)).expect("a few bits").max(list);
+        let before = self.head.lineage;
+        if found >= before {
+            self.head.lineage = (found + 1).min(LINEAGE_MAX);
+        }
+        self.head.lineage != before
+    }
+
+    /// Re-examines every branch that may have been waiting for this drive.
+    fn on_inventory_complete(&mut self, at: u64, drive: DriveId) {
+        let found = self.found.keys().filter(|(_, d)| *d == drive).map(|(b, _)| *b);
+        let used = self.index.uses.get(&drive).into_iter().flat_map(|u| u.keys().copied());
+        let mut branches: BTreeSet<BranchId> = found.chain(used).collect();
+        if self.untold().is_empty() {
+            // Some branches wait for all drives, not only for their own.
+            branches.extend(self.frozen.keys().chain(self.found.keys().map(|(b, _)| b)));
+        }
+        for branch in branches {
+            if self.is_frozen(branch) {
+                self.try_unfreeze(at, branch);
+            } else if self.branches.contains_key(&branch) {
+                self.drop_found_members(branch);
+            } else {
+                self.auto_adopt(at, branch);
+            }
+        }
+    }
+
+    /// Tries to unfreeze all branches after a drive was removed, in case it was the last one awaited.
+    pub(crate) fn retry_unfreeze(&mut self, at: u64) {
+        if self.untold().is_empty() {
+            let frozen: Vec<BranchId> = self.frozen.keys().copied().collect();
+            frozen.into_iter().for_each(|b| self.try_unfreeze(at, b));
+        }
+    }
+
+    pub(super) fn try_unfreeze(&mut self, at: u64, branch: BranchId) {
+        if self.is_named(branch) && self.was_replaced_by_rollback(branch) {
+            return;
+        }
+        if let Ok(reconstructed) = self.reconstruct(branch) {
+            self.install(at, branch, reconstructed);
+            let name = self.branch_name(branch);
+            self.log_event(at, EventKind::Thawed { name });
+            self.erase_if_unreferenced(branch);
+        }
+    }
+
+    /// Replaces the state of an existing branch with its reconstruction, and unfreezes it.
+    pub(super) fn install(&mut self, at: u64, branch: BranchId, found: Reconstructed) {
+        let old = self.chunks.remove(&branch).expect("every branch has chunks");
+        for (_, c) in old.iter() {
+            self.index.remove_replicas(branch, &c);
+        }
+        self.index.add_all_replicas(branch, found.chunks.iter());
+        let mut chunks = Chunks::new(self.branches[&branch].class.copies);
+        for page in chunks.append(&found.chunks) {
+            self.mark_dirty(Key::Chunks(branch, page));
+        }
+        self.chunks.insert(branch, chunks);
+        let epoch = self.epoch_above(found.epoch.max(self.branches[&branch].epoch));
+        let row = self.branches.get_mut(&branch).expect("the caller created or looked up the branch");
+        if found.epoch > row.epoch {
+            // The guests between the backup and the last epoch are unknown, so only the holder of the last
+            // epoch may resume.
+            row.guests = [Some((found.holder, found.epoch)), Some((NodeId(0), found.epoch))];
+        }
+        let uncreated = found.chunks.iter().any(|c| c.number == ConfigNumber(0));
+        let phase = if uncreated { row.phase } else { Phase::Ready };
+        (row.epoch, row.geometry, row.phase, row.clean) = (epoch, found.geometry, phase, false);
+        row.generation = row.generation.max(found.generation);
+        row.unsealed = row.unsealed.max(found.list.open);
+        self.frozen.remove(&branch);
+        self.mark_dirty(Key::Frozen(branch));
+        self.mark_dirty(Key::Branch(branch));
+        self.install_snapshots(at, branch, &found);
+        self.drop_found_members(branch);
+        self.update_branch_health(at, branch);
+        self.note_unclosed(branch);
+        if found.list.index.0 > 0 || !self.kept(branch).is_empty() {
+            self.queue_retention_lists(branch);
+        }
+        self.views_changed(branch);
+    }
+
+    pub(super) fn note_unclosed(&mut self, branch: BranchId) {
+        let row = &self.branches[&branch];
+        if !self.is_named(branch) && row.unsealed < row.generation {
+            self.index.unclosed.insert(branch);
+        } else {
+            self.index.unclosed.remove(&branch);
+        }
+    }
+
+    /// Returns an epoch that fences every session up to and including `found`.
+    fn epoch_above(&self, found: Epoch) -> Epoch {
+        let fresh = self.first_epoch();
+        // If the lineages are exhausted, leave a large gap instead.
+        if fresh > found { fresh } else { Epoch(found.0.saturating_add(1 << 16)) }
+    }
+
+    /// Applies the snapshot creations and deletions since the backup, according to the newest retention list.
+    /// New snapshots get generated names, because drives do not store snapshot names.
+    fn install_snapshots(&mut self, at: u64, branch: BranchId, found: &Reconstructed) {
+        let known = self.recovery.as_ref().map_or(proto::ListIndex(0), |r| r.known_of(branch));
+        if found.list.index <= known {
+            return;
+        }
+        let all = (branch, Generation(0))..(branch, found.list.head);
+        let deleted: Vec<Generation> = self
+            .snapshots
+            .range(all)
+            .map(|((_, g), _)| *g)
+            .filter(|g| !found.list.kept.contains(*g))
+            .collect();
+        for generation in deleted {
+            self.remove_snapshot(branch, generation);
+        }
+        let (volume, open) = (self.branches[&branch].volume, self.branches[&branch].unsealed);
+        let retained = self.kept(branch);
+        let created: Vec<Generation> =
+            found.list.kept.iter().filter(|g| *g < open && !retained.contains(*g)).collect();
+        for generation in created {
+            let key = (branch, generation);
+            let name = self.free_snapshot_name(volume, key);
+            let id = u128::from(at) << 80 | u128::from(branch.0) << 32 | u128::from(generation.0);
+            let snapshot = Snapshot {
+                volume,
+                name: name.clone(),
+                id,
+                size: found.view_size,
+                state: SnapshotState::Sealed,
+                group: None,
+                labels: std::collections::BTreeMap::new(),
+                protect_until_ms: 0,
+                created_ms: at,
+                hidden: false,
+                policy: None,
+                sealed_in: Epoch::default(),
+            };
+            self.snapshots.insert(key, snapshot);
+            self.index.snapshots.insert((volume, name), key);
+            self.mark_dirty(Key::Snapshot(branch, generation));
+        }
+    }
+
+    /// Drops the found replicas that are now members of a configuration. The remainder are leftovers.
+    fn drop_found_members(&mut self, branch: BranchId) {
+        let drives: Vec<DriveId> = self.found_of(branch).map(|(d, _)| d).collect();
+        let mut changed = Vec::new();
+        let chunks = &self.chunks[&branch];
+        for drive in drives {
+            let row = self.found.get_mut(&(branch, drive)).expect("listed above");
+            let before = row.replicas.len();
+            row.replicas.retain(|r| {
+                let is_it =
+                    |m: &proto::Member| m.place.drive == drive && m.place.incarnation == r.incarnation;
+                !chunks.get(r.chunk).is_some_and(|c| c.members.iter().any(is_it))
+            });
+            if row.replicas.is_empty() {
+                self.found.remove(&(branch, drive));
+            } else if row.replicas.len() == before {
+                continue;
+            }
+            changed.push(Key::Found(branch, drive));
+        }
+        changed.into_iter().for_each(|key| self.mark_dirty(key));
+    }
+
+    /// Declares a drive permanently lost, and retries the branches that waited for it.
+    fn apply_drive_lost(&mut self, at: u64, drive: DriveId) -> Decision {
+        let named = |b: &FoundBranch| b.replicas.iter().any(|r| r.configuration.member(drive).is_some());
+        let known = self.drives.contains_key(&drive) || self.found.values().any(named);
+        let Some(r) = self.recovery.as_mut().filter(|_| known) else {
+            return Err(AdminRefusal::NotFound { noun: Noun::Drive, name: drive.to_string() });
+        };
+        // This is allowed even if the drive has reported: a rolled-back drive reports without the expected
+        // replicas.
+        if !r.gone.insert(drive) {
+            return Ok(AdminAnswer::Done);
+        }
+        self.mark_dirty(Key::Recovery);
+        self.log_event(at, EventKind::DriveLost { drive });
+        let frozen: Vec<BranchId> = self.frozen.keys().copied().collect();
+        frozen.into_iter().for_each(|b| self.try_unfreeze(at, b));
+        let unknown: BTreeSet<BranchId> = self.found.keys().map(|(b, _)| *b).collect();
+        unknown.into_iter().for_each(|b| self.auto_adopt(at, b));
+        Ok(AdminAnswer::Done)
+    }
+
+    /// Re-adds a node that joined after the backup, under the ID that its drives record.
+    fn apply_node_return(
+        &mut self,
+        at: u64,
+        id: NodeId,
+        name: &str,
+        (zone, address): (&str, &str),
+        identity: u128,
+        process: ProcessNumber,
+    ) -> Decision {
+        let cluster = self.head.cluster.as_ref().ok_or(AdminRefusal::NoCluster)?.id;
+        check_name(name)?;
+        if self.nodes.contains_key(&id) || !self.was_node(id) {
+            return Err(AdminRefusal::NotFound { noun: Noun::Node, name: id.to_string() });
+        }
+        let taken = self.index.node_names.contains_key(name);
+        let name = if taken { format!("{name}-{id}") } else { name.to_owned() };
+        check_name(&name)?;
+        let node = Node {
+            name: name.clone(),
+            zone: zone.to_owned(),
+            address: address.to_owned(),
+            identity,
+            process,
+            down: Some((at, DownCause::Silent)),
+            changes: 0,
+            drain: false,
+            added_ms: at,
+            up_ms: at,
+            falls: 0,
+        };
+        self.nodes.insert(id, node);
+        self.index.node_names.insert(name.clone(), id);
+        self.mark_dirty(Key::Node(id));
+        self.record_change(Change::Nodes);
+        self.log_event(at, EventKind::NodeAdded { node: id, name });
+        Ok(AdminAnswer::NodeAdded { node: id, cluster })
+    }
+}

@@ -1,0 +1,84 @@
+//! Describes frozen volumes and found branches for administrators.
+
+use super::Blocker;
+use crate::api::view::FoundView;
+use crate::state::MetaState;
+use proto::{BranchId, DriveId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The maximum number of drives listed in a message.
+const NAMES_SHOWN_MAX: usize = 4;
+
+impl MetaState {
+    /// Describes why a frozen branch cannot be unfrozen yet. The text is empty if nothing blocks it.
+    #[must_use]
+    pub fn why_frozen(&self, branch: BranchId) -> String {
+        self.blocker(branch).map_or_else(String::new, |w| self.describe_blocker(&w))
+    }
+
+    pub(super) fn describe_blocker(&self, wait: &Blocker) -> String {
+        match wait {
+            Blocker::Drives(drives) => {
+                let one = |d: &DriveId| match self.drives.get(d) {
+                    Some(row) => format!("{d} on {}", self.node_name(row.node)),
+                    None => format!("{d}, whose node has not come"),
+                };
+                let named: Vec<String> = drives.iter().take(NAMES_SHOWN_MAX).map(one).collect();
+                let more = drives.len().saturating_sub(NAMES_SHOWN_MAX);
+                let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+                format!("drive {}{more} may know more of it, and has not told", named.join(", "))
+            }
+            Blocker::Missing => {
+                "drives that had it have let it go: it was deleted, or others have it that are not there"
+                    .to_owned()
+            }
+            Blocker::RolledBack => {
+                "its volume went back to a snapshot since: what it is now is listed by `cluster orphans`"
+                    .to_owned()
+            }
+        }
+    }
+
+    /// Returns the number of found replicas on each drive.
+    pub(crate) fn found_by_drive(&self) -> BTreeMap<DriveId, u32> {
+        let mut counts = BTreeMap::new();
+        for ((_, drive), f) in &self.found {
+            *counts.entry(*drive).or_default() += u32::try_from(f.replicas.len()).unwrap_or(u32::MAX);
+        }
+        counts
+    }
+
+    /// Lists the found branches, and the leftover replicas of known branches. Frozen branches are omitted
+    /// because they are shown as volumes.
+    pub(crate) fn found_views(&self) -> Vec<FoundView> {
+        let all: BTreeSet<BranchId> = self.found.keys().map(|(b, _)| *b).collect();
+        let view = |branch: BranchId| {
+            let rows: Vec<_> = self.found_of(branch).map(|(_, f)| f).collect();
+            let newest = rows.iter().max_by_key(|f| f.epoch).expect("the branch was taken from a found row");
+            let known = self.branches.contains_key(&branch);
+            let waits = match self.blocker(branch) {
+                _ if known => "leftover replicas; the volume has newer ones".to_owned(),
+                _ if self.was_replaced_by_rollback(branch) => {
+                    "pre-rollback branch that holds snapshots; adopted together with the current branch"
+                        .to_owned()
+                }
+                Some(wait) => self.describe_blocker(&wait),
+                None => self.unreported_ancestor(branch).map_or_else(String::new, |parent| {
+                    format!(
+                        "no drive has reported its parent {parent}: start all nodes, or run `cluster \
+                     adopt {branch}` if the volume was flattened"
+                    )
+                }),
+            };
+            FoundView {
+                branch,
+                name: newest.name.clone(),
+                size: newest.geometry.size,
+                parent: newest.parent.map(|(p, _)| p),
+                replicas: rows.iter().map(|f| f.replicas.len() as u64).sum(),
+                waits,
+            }
+        };
+        all.into_iter().filter(|b| !self.is_frozen(*b)).map(view).collect()
+    }
+}

@@ -1,0 +1,244 @@
+//! The storage format of the state: tables of key-value rows.
+//!
+//! The I/O layer commits the rows that a command changed to its database, together with the applied index.
+//! Keys are big-endian IDs, so their byte order equals their numeric order.
+
+use crate::state::chunks::PAGE_CHUNKS;
+use crate::state::model::PolicyId;
+use proto::{BranchId, ChunkIndex, DriveId, Generation, JobId, NodeId, RequestId, VolumeId};
+use std::sync::Arc;
+
+/// The tables of the state. The discriminants are stored on disk and must not change.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[repr(u8)]
+pub enum Table {
+    /// The single [`Head`](crate::state::model::Head) row.
+    Head = 1,
+    /// The single row of cluster settings.
+    Settings = 2,
+    /// Nodes by ID.
+    Nodes = 3,
+    /// Drives by ID.
+    Drives = 4,
+    /// Volumes by ID, except those in the trash.
+    Volumes = 5,
+    /// Branches by ID.
+    Branches = 6,
+    /// Chunk configurations by branch and page of [`PAGE_CHUNKS`] chunks.
+    Chunks = 7,
+    /// Replicas to erase, by drive, branch and page.
+    Garbage = 8,
+    /// Cached responses by request ID.
+    Kept = 9,
+    /// Events by sequence number.
+    Events = 10,
+    /// Snapshots by branch and generation.
+    Snapshots = 14,
+    /// Unacknowledged retention lists by drive and branch.
+    Owed = 15,
+    /// Jobs by ID.
+    Jobs = 17,
+    /// Snapshot policies by ID.
+    Policies = 16,
+    /// Policy bindings by volume and policy.
+    PolicyUses = 19,
+    /// Snapshot quotas by volume.
+    Quotas = 20,
+    /// Deleted volumes by ID.
+    Trash = 18,
+    /// The single row that tracks recovery from a metadata restore.
+    Recovery = 21,
+    /// Branches that wait for drive inventories after a restore.
+    Frozen = 22,
+    /// Reported replicas that no configuration contains, by branch and drive.
+    Found = 23,
+    /// The removal time of each removed drive.
+    Removed = 24,
+}
+impl Table {
+    /// Every table.
+    pub const ALL: [Table; 21] = [
+        Table::Head,
+        Table::Settings,
+        Table::Nodes,
+        Table::Drives,
+        Table::Volumes,
+        Table::Branches,
+        Table::Chunks,
+        Table::Garbage,
+        Table::Kept,
+        Table::Events,
+        Table::Snapshots,
+        Table::Owed,
+        Table::Jobs,
+        Table::Trash,
+        Table::Policies,
+        Table::PolicyUses,
+        Table::Quotas,
+        Table::Recovery,
+        Table::Frozen,
+        Table::Found,
+        Table::Removed,
+    ];
+    /// Returns the table with the given on-disk number.
+    #[must_use]
+    pub fn from_number(n: u8) -> Option<Table> {
+        Table::ALL.into_iter().find(|t| *t as u8 == n)
+    }
+}
+
+/// One stored row.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Row {
+    /// The table that contains the row.
+    pub table: Table,
+    /// The encoded key.
+    pub key: Vec<u8>,
+    /// The encoded value.
+    pub value: Arc<[u8]>,
+}
+
+/// A row that a command wrote or removed.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct KeyChange {
+    /// The table that contains the row.
+    pub table: Table,
+    /// The encoded key.
+    pub key: Vec<u8>,
+    /// The new value, or `None` if the row was removed.
+    pub value: Option<Arc<[u8]>>,
+}
+
+/// The stored rows cannot be loaded, because the database is corrupt or was written by a newer metad.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
+pub enum LoadError {
+    /// A key or value cannot be decoded.
+    #[error("cannot decode a row of table {table:?} (key {key:02x?})")]
+    Row { table: Table, key: Vec<u8> },
+    /// The rows contradict each other, as described by the text.
+    #[error("metadata is inconsistent: {0}")]
+    Torn(&'static str),
+}
+
+/// The typed key of a row.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub(crate) enum Key {
+    Head,
+    Settings,
+    Node(NodeId),
+    Drive(DriveId),
+    Volume(VolumeId),
+    Branch(BranchId),
+    Chunks(BranchId, u32),
+    Garbage(DriveId, BranchId, u32),
+    CachedResponse(RequestId),
+    Event(u64),
+    Snapshot(BranchId, Generation),
+    PendingList(DriveId, BranchId),
+    Job(JobId),
+    Trash(VolumeId),
+    Policy(PolicyId),
+    PolicyUse(VolumeId, PolicyId),
+    Quota(VolumeId),
+    Recovery,
+    Frozen(BranchId),
+    Found(BranchId, DriveId),
+    Removed(DriveId),
+}
+
+impl Key {
+    pub(crate) fn table(self) -> Table {
+        match self {
+            Key::Head => Table::Head,
+            Key::Settings => Table::Settings,
+            Key::Node(_) => Table::Nodes,
+            Key::Drive(_) => Table::Drives,
+            Key::Volume(_) => Table::Volumes,
+            Key::Branch(_) => Table::Branches,
+            Key::Chunks(..) => Table::Chunks,
+            Key::Garbage(..) => Table::Garbage,
+            Key::CachedResponse(_) => Table::Kept,
+            Key::Event(_) => Table::Events,
+            Key::Snapshot(..) => Table::Snapshots,
+            Key::PendingList(..) => Table::Owed,
+            Key::Job(_) => Table::Jobs,
+            Key::Trash(_) => Table::Trash,
+            Key::Policy(_) => Table::Policies,
+            Key::PolicyUse(..) => Table::PolicyUses,
+            Key::Quota(_) => Table::Quotas,
+            Key::Recovery => Table::Recovery,
+            Key::Frozen(_) => Table::Frozen,
+            Key::Found(..) => Table::Found,
+            Key::Removed(_) => Table::Removed,
+        }
+    }
+
+    pub(crate) fn bytes(self) -> Vec<u8> {
+        match self {
+            Key::Head | Key::Settings | Key::Recovery => vec![0],
+            Key::Node(n) => n.0.to_be_bytes().to_vec(),
+            Key::Drive(d) | Key::Removed(d) => d.0.to_be_bytes().to_vec(),
+            Key::Volume(v) | Key::Trash(v) | Key::Quota(v) => v.0.to_be_bytes().to_vec(),
+            Key::Branch(b) | Key::Frozen(b) => b.0.to_be_bytes().to_vec(),
+            Key::Found(b, d) => [b.0.to_be_bytes(), d.0.to_be_bytes()].concat(),
+            Key::Chunks(b, page) => [&b.0.to_be_bytes()[..], &page.to_be_bytes()].concat(),
+            Key::Garbage(d, b, page) => {
+                [&d.0.to_be_bytes()[..], &b.0.to_be_bytes(), &page.to_be_bytes()].concat()
+            }
+            Key::CachedResponse(r) => r.0.to_be_bytes().to_vec(),
+            Key::Event(e) => e.to_be_bytes().to_vec(),
+            Key::Snapshot(b, g) => [&b.0.to_be_bytes()[..], &g.0.to_be_bytes()].concat(),
+            Key::Policy(p) => p.0.to_be_bytes().to_vec(),
+            Key::PolicyUse(v, p) => [v.0.to_be_bytes(), p.0.to_be_bytes()].concat(),
+            Key::PendingList(d, b) => [d.0.to_be_bytes(), b.0.to_be_bytes()].concat(),
+            Key::Job(j) => j.0.to_be_bytes().to_vec(),
+        }
+    }
+
+    pub(crate) fn parse(table: Table, key: &[u8]) -> Option<Key> {
+        Some(match table {
+            Table::Head => Key::Head,
+            Table::Settings => Key::Settings,
+            Table::Nodes => Key::Node(NodeId(be32(key)?)),
+            Table::Drives => Key::Drive(DriveId(be64(key)?)),
+            Table::Volumes => Key::Volume(VolumeId(be64(key)?)),
+            Table::Branches => Key::Branch(BranchId(be64(key)?)),
+            Table::Chunks => Key::Chunks(BranchId(be64(key.get(..8)?)?), be32(key.get(8..)?)?),
+            Table::Garbage => Key::Garbage(
+                DriveId(be64(key.get(..8)?)?),
+                BranchId(be64(key.get(8..16)?)?),
+                be32(key.get(16..)?)?,
+            ),
+            Table::Kept => Key::CachedResponse(RequestId(u128::from_be_bytes(key.try_into().ok()?))),
+            Table::Events => Key::Event(be64(key)?),
+            Table::Snapshots => {
+                Key::Snapshot(BranchId(be64(key.get(..8)?)?), Generation(be32(key.get(8..)?)?))
+            }
+            Table::Trash => Key::Trash(VolumeId(be64(key)?)),
+            Table::Quotas => Key::Quota(VolumeId(be64(key)?)),
+            Table::Policies => Key::Policy(PolicyId(be64(key)?)),
+            Table::PolicyUses => {
+                Key::PolicyUse(VolumeId(be64(key.get(..8)?)?), PolicyId(be64(key.get(8..)?)?))
+            }
+            Table::Owed => Key::PendingList(DriveId(be64(key.get(..8)?)?), BranchId(be64(key.get(8..)?)?)),
+            Table::Jobs => Key::Job(JobId(be64(key)?)),
+            Table::Recovery => Key::Recovery,
+            Table::Frozen => Key::Frozen(BranchId(be64(key)?)),
+            Table::Removed => Key::Removed(DriveId(be64(key)?)),
+            Table::Found => Key::Found(BranchId(be64(key.get(..8)?)?), DriveId(be64(key.get(8..)?)?)),
+        })
+    }
+}
+
+/// Returns the number of the page that contains the chunk.
+pub(crate) fn page_of(chunk: ChunkIndex) -> u32 {
+    chunk.0 / PAGE_CHUNKS
+}
+
+fn be32(b: &[u8]) -> Option<u32> {
+    Some(u32::from_be_bytes(b.try_into().ok()?))
+}
+fn be64(b: &[u8]) -> Option<u64> {
+    Some(u64::from_be_bytes(b.try_into().ok()?))
+}

@@ -1,0 +1,243 @@
+//! Cluster-wide settings. They are replicated through Raft and changed with `blockctl cluster config set`.
+
+use crate::api::refusal::AdminRefusal;
+use crate::state::model::Fill;
+use proto::Span;
+use proto::limits::{DOWN_OUT_DEFAULT, FULL_PERCENT_DEFAULT, HEARTBEAT, NODE_DEAD, SCRUB_DEFAULT};
+use serde::{Deserialize, Serialize};
+
+/// The current values of all settings.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Settings {
+    /// How long a node or drive may be down before its replicas are rebuilt elsewhere, in milliseconds.
+    pub down_out_ms: u64,
+    /// How long a node may send no heartbeat before it is marked down, in milliseconds.
+    pub node_dead_ms: u64,
+    /// The usage at which a drive accepts no new replicas and no new allocations by guests.
+    pub full_percent: u64,
+    /// How long deleted volumes are retained in the trash, in milliseconds. 0 erases them immediately.
+    pub trash_ms: u64,
+    /// The drive usage that raises a health warning.
+    pub warn_percent: u64,
+    /// The drive usage that raises a health error.
+    pub critical_percent: u64,
+    /// The interval in which every drive is scrubbed once, in milliseconds. 0 disables scrubbing.
+    pub scrub_ms: u64,
+}
+impl Default for Settings {
+    fn default() -> Settings {
+        Settings {
+            down_out_ms: DOWN_OUT_DEFAULT.as_millis(),
+            node_dead_ms: NODE_DEAD.as_millis(),
+            full_percent: FULL_PERCENT_DEFAULT.into(),
+            trash_ms: MS_PER_DAY,
+            warn_percent: 80,
+            critical_percent: 90,
+            scrub_ms: SCRUB_DEFAULT.as_millis(),
+        }
+    }
+}
+
+/// One setting with its value.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Setting {
+    /// See [`Settings::down_out_ms`].
+    DownOut(u64),
+    /// See [`Settings::node_dead_ms`].
+    NodeDead(u64),
+    /// See [`Settings::full_percent`].
+    FullPercent(u64),
+    /// See [`Settings::trash_ms`].
+    Trash(u64),
+    // The following need command format 11.
+    /// See [`Settings::warn_percent`].
+    WarnPercent(u64),
+    /// See [`Settings::critical_percent`].
+    CriticalPercent(u64),
+    /// See [`Settings::scrub_ms`].
+    Scrub(u64),
+}
+
+const MS_PER_DAY: u64 = 86_400_000;
+/// For each setting: its key, minimum, maximum, and whether it is a duration (in ms) or a percentage.
+const LIMITS: &[(&str, u64, u64, bool)] = &[
+    ("down_out", 5_000, 30 * MS_PER_DAY, true),
+    ("node_dead", 1_500, 60_000, true),
+    ("full_percent", 50, 99, false),
+    ("trash", 0, 90 * MS_PER_DAY, true),
+    ("warn_percent", 1, 99, false),
+    ("critical_percent", 1, 99, false),
+    ("scrub", 0, 365 * MS_PER_DAY, true),
+];
+// One missed heartbeat must never mark a node down.
+const _: () = assert!(LIMITS[1].1 >= 3 * HEARTBEAT.as_millis());
+
+impl Setting {
+    /// Parses a setting as an administrator types it. Durations use the syntax of [`parse_duration`], and
+    /// percentages may end in `%`.
+    ///
+    /// # Errors
+    ///
+    /// Refuses an unknown key, or a value that is malformed or out of range. The refusal lists what is
+    /// allowed.
+    pub fn parse(key: &str, value: &str) -> Result<Setting, AdminRefusal> {
+        let Some(&(name, low, high, duration)) = LIMITS.iter().find(|t| t.0 == key) else {
+            let known = LIMITS.iter().map(|t| t.0.to_owned()).collect();
+            return Err(AdminRefusal::UnknownSetting { key: key.to_owned(), known });
+        };
+        let number = if duration { parse_ms(value) } else { value.trim_end_matches('%').parse().ok() };
+        let show = |n: u64| if duration { show_ms(n) } else { n.to_string() };
+        let refused = || AdminRefusal::BadSetting {
+            key: name.to_owned(),
+            value: value.to_owned(),
+            low: show(low),
+            high: show(high),
+        };
+        let n = number.filter(|n| (low..=high).contains(n)).ok_or_else(refused)?;
+        Ok(match name {
+            "down_out" => Setting::DownOut(n),
+            "node_dead" => Setting::NodeDead(n),
+            "trash" => Setting::Trash(n),
+            "warn_percent" => Setting::WarnPercent(n),
+            "critical_percent" => Setting::CriticalPercent(n),
+            "scrub" => Setting::Scrub(n),
+            _ => Setting::FullPercent(n),
+        })
+    }
+
+    /// Returns the key under which administrators know the setting.
+    #[must_use]
+    pub fn key(self) -> &'static str {
+        match self {
+            Setting::DownOut(_) => "down_out",
+            Setting::NodeDead(_) => "node_dead",
+            Setting::FullPercent(_) => "full_percent",
+            Setting::Trash(_) => "trash",
+            Setting::WarnPercent(_) => "warn_percent",
+            Setting::CriticalPercent(_) => "critical_percent",
+            Setting::Scrub(_) => "scrub",
+        }
+    }
+    /// Formats the value so that [`Setting::parse`] accepts it.
+    #[must_use]
+    pub fn show(self) -> String {
+        match self {
+            Setting::DownOut(n) | Setting::NodeDead(n) | Setting::Trash(n) | Setting::Scrub(n) => show_ms(n),
+            Setting::FullPercent(n) | Setting::WarnPercent(n) | Setting::CriticalPercent(n) => n.to_string(),
+        }
+    }
+}
+
+impl Settings {
+    pub(crate) fn set(&mut self, setting: Setting) {
+        match setting {
+            Setting::DownOut(n) => self.down_out_ms = n,
+            Setting::NodeDead(n) => self.node_dead_ms = n,
+            Setting::FullPercent(n) => self.full_percent = n,
+            Setting::Trash(n) => self.trash_ms = n,
+            Setting::WarnPercent(n) => self.warn_percent = n,
+            Setting::CriticalPercent(n) => self.critical_percent = n,
+            Setting::Scrub(n) => self.scrub_ms = n,
+        }
+    }
+    /// Returns every setting with its current value.
+    #[must_use]
+    pub fn all(&self) -> Vec<Setting> {
+        vec![
+            Setting::DownOut(self.down_out_ms),
+            Setting::NodeDead(self.node_dead_ms),
+            Setting::FullPercent(self.full_percent),
+            Setting::Trash(self.trash_ms),
+            Setting::WarnPercent(self.warn_percent),
+            Setting::CriticalPercent(self.critical_percent),
+            Setting::Scrub(self.scrub_ms),
+        ]
+    }
+    /// Returns the usage level of a drive that is `percent` full. A drive keeps its `previous` level down to
+    /// one percent below the threshold, so that the level does not oscillate.
+    #[must_use]
+    pub fn fill(&self, percent: u64, previous: Option<Fill>) -> Option<Fill> {
+        let levels = [
+            (Fill::Full, self.full_percent),
+            (Fill::Critical, self.critical_percent),
+            (Fill::Warn, self.warn_percent),
+        ];
+        levels
+            .into_iter()
+            .find(|(f, from)| percent + u64::from(previous >= Some(*f)) >= *from)
+            .map(|(f, _)| f)
+    }
+    pub(crate) fn full(&self) -> u8 {
+        u8::try_from(self.full_percent).unwrap_or(FULL_PERCENT_DEFAULT)
+    }
+    /// Returns the heartbeat timeout.
+    #[must_use]
+    pub fn node_dead(&self) -> Span {
+        Span::millis(self.node_dead_ms)
+    }
+}
+
+const UNITS: &[(&str, u64)] =
+    &[("ms", 1), ("min", 60_000), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", MS_PER_DAY)];
+
+fn parse_ms(text: &str) -> Option<u64> {
+    if text == "0" {
+        return Some(0);
+    }
+    let (suffix, unit) = UNITS.iter().find(|u| text.ends_with(u.0))?;
+    text.strip_suffix(suffix)?.trim().parse::<u64>().ok()?.checked_mul(*unit)
+}
+
+/// Formats a duration given in milliseconds.
+#[must_use]
+pub fn show_ms(ms: u64) -> String {
+    let units = [("d", MS_PER_DAY), ("h", 3_600_000), ("min", 60_000), ("s", 1_000)];
+    if ms == 0 {
+        return "0 s".to_owned();
+    }
+    match units.iter().find(|u| ms >= u.1 && ms.is_multiple_of(u.1)) {
+        Some((name, unit)) => format!("{} {name}", ms / unit),
+        None => format!("{ms} ms"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_are_parsed_and_formatted() {
+        assert_eq!(Setting::parse("down_out", "20s"), Ok(Setting::DownOut(20_000)));
+        assert_eq!(Setting::parse("down_out", "10min"), Ok(Setting::DownOut(600_000)));
+        assert_eq!(Setting::parse("node_dead", "2500ms"), Ok(Setting::NodeDead(2500)));
+        assert_eq!(Setting::parse("full_percent", "90%"), Ok(Setting::FullPercent(90)));
+        assert_eq!(Setting::parse("trash", "0"), Ok(Setting::Trash(0)));
+        assert_eq!(Setting::parse("trash", "3d"), Ok(Setting::Trash(3 * MS_PER_DAY)));
+        assert_eq!(Setting::parse("scrub", "7d"), Ok(Setting::Scrub(7 * MS_PER_DAY)));
+        assert_eq!((show_ms(0), show_ms(600_000)), ("0 s".into(), "10 min".into()));
+        assert_eq!(show_ms(2_500), "2500 ms");
+    }
+
+    #[test]
+    fn usage_thresholds_have_one_percent_of_hysteresis() {
+        let s = Settings::default();
+        let from_none =
+            [(79, None), (80, Some(Fill::Warn)), (90, Some(Fill::Critical)), (95, Some(Fill::Full))];
+        for (percent, fill) in from_none {
+            assert_eq!(s.fill(percent, None), fill, "{percent}");
+        }
+        assert_eq!(s.fill(94, Some(Fill::Full)), Some(Fill::Full));
+        assert_eq!(s.fill(93, Some(Fill::Full)), Some(Fill::Critical));
+        assert_eq!(s.fill(79, Some(Fill::Critical)), Some(Fill::Warn));
+        assert_eq!(s.fill(78, Some(Fill::Full)), None);
+    }
+
+    #[test]
+    fn a_value_out_of_range_is_refused_with_the_range() {
+        let refused = Setting::parse("down_out", "1s").unwrap_err();
+        let AdminRefusal::BadSetting { low, high, .. } = refused else { panic!("{refused:?}") };
+        assert_eq!((low.as_str(), high.as_str()), ("5 s", "30 d"));
+        assert!(matches!(Setting::parse("down_out", "soon"), Err(AdminRefusal::BadSetting { .. })));
+        assert!(matches!(Setting::parse("down_put", "20s"), Err(AdminRefusal::UnknownSetting { .. })));
+    }
+}
