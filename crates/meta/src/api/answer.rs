@@ -6,7 +6,7 @@ use crate::state::rows::KeyChange;
 use proto::control::MetaAnswer;
 use serde::{Deserialize, Serialize};
 
-/// The response to a command, for whoever proposed it.
+/// The response to a command, for its proposer.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Answer {
     /// The response to a node's request.

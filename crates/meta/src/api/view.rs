@@ -44,7 +44,7 @@ pub struct HealthCheck {
     pub text: String,
     /// When the problem began, if that is known.
     pub since_ms: Option<u64>,
-    /// What the cluster is doing about it, or what the administrator should do.
+    /// The automatic repair in progress, or the action that the administrator should take.
     pub action: String,
 }
 
@@ -215,7 +215,7 @@ pub struct FaultView {
     pub why: String,
     /// When the fault began, if that is known.
     pub since_ms: Option<u64>,
-    /// What the cluster is doing about it, or what the administrator should do.
+    /// The automatic repair in progress, or the action that the administrator should take.
     pub action: String,
 }
 
@@ -236,7 +236,7 @@ pub struct SessionView {
     pub node_up: bool,
     /// The state in the last heartbeat. `None` if the session has not been reported.
     pub state: Option<SessionState>,
-    /// What the session is waiting for, if anything.
+    /// The reason why the session is blocked, if it is.
     pub waiting: Option<String>,
 }
 

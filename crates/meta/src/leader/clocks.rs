@@ -30,8 +30,8 @@ impl Clocks {
     }
     /// Returns the median offset of the nodes' clocks, or `None` if there is no recent sample.
     fn median_ms(&self, now: Time) -> Option<i64> {
-        let lately = self.ahead.values().filter(|(at, _)| now.since(*at) < SAMPLE_MAX_AGE);
-        let mut all: Vec<i64> = lately.map(|(_, ms)| *ms).collect();
+        let recent = self.ahead.values().filter(|(at, _)| now.since(*at) < SAMPLE_MAX_AGE);
+        let mut all: Vec<i64> = recent.map(|(_, ms)| *ms).collect();
         all.sort_unstable();
         // With an even count, take the middle value closer to zero, so that a tie is decided in the leader's
         // favor.

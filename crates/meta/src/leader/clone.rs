@@ -85,13 +85,13 @@ impl Service {
     /// Proposes the request's command, refuses the request, or queues it.
     fn fork_step(&mut self, state: &MetaState, mut queued: QueuedRequest) {
         // A duplicate of the request may have been applied in the meantime.
-        if let Some(Answer::Admin(answer)) = queued.id.and_then(|id| state.cached_response(id)) {
-            return self.on_admin_result(state, queued.token, answer);
+        if let Some(Answer::Admin(response)) = queued.id.and_then(|id| state.cached_response(id)) {
+            return self.on_admin_result(state, queued.token, response);
         }
         match self.fork_command(state, &mut queued) {
             Ok(Some(op)) => drop(self.propose_for_admin(queued.token, queued.id, op)),
             Ok(None) => self.clones.queue.push_back(queued),
-            Err(refusal) => self.answer_admin(queued.token, Err(refusal)),
+            Err(refusal) => self.respond_to_admin(queued.token, Err(refusal)),
         }
     }
 
@@ -285,7 +285,7 @@ impl Service {
     pub(crate) fn abandon_clones(&mut self) {
         for queued in std::mem::take(&mut self.clones).queue {
             // A retry is safe: the snapshot may exist, but the clone or rollback was not proposed.
-            self.answer_not_leader(queued.token);
+            self.respond_not_leader(queued.token);
         }
     }
 }

@@ -205,13 +205,13 @@ impl Service {
 
     fn check_drives(&mut self, state: &MetaState, node: NodeId, period: Span) {
         let now = self.now;
-        let mine: Vec<DriveId> = state
+        let own_drives: Vec<DriveId> = state
             .drives()
             .iter()
             .filter(|(_, d)| d.node == node && !d.openings.is_empty())
             .map(|(i, _)| *i)
             .collect();
-        for id in mine {
+        for id in own_drives {
             let drive = &state.drives()[&id];
             let status = self.liveness.drive(node, id);
             let failed = status.is_some_and(|s| s.failed);

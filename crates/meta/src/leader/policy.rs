@@ -241,7 +241,7 @@ fn max_retained(schedules: &[Schedule], r: &Retention, wall_ms: u64) -> u64 {
         // The policy will be refused for exceeding the limit, so an exact count is unnecessary.
         return requested;
     }
-    most_kept(schedules, r, wall_ms).map_or(0, |most| most.saturating_sub(1))
+    most_kept(schedules, r, wall_ms).map_or(0, |max| max.saturating_sub(1))
 }
 
 /// Derives a globally unique snapshot ID without an RNG. The cluster ID is random, and the other inputs are

@@ -39,7 +39,7 @@ impl Service {
             _ => None,
         };
         match refused {
-            Some(answer) => self.answer_node(token, answer),
+            Some(response) => self.respond_to_node(token, response),
             None => self.dispatch_node_request(state, from, token, request),
         }
     }
@@ -70,11 +70,11 @@ impl Service {
     fn dispatch_node_request(&mut self, state: &MetaState, from: NodeId, token: Token, request: MetaRequest) {
         match request {
             MetaRequest::Heartbeat { .. } => {
-                let answer = self.heartbeat(state, from, request);
-                self.answer_node(token, answer);
+                let response = self.heartbeat(state, from, request);
+                self.respond_to_node(token, response);
             }
             MetaRequest::Attach { request, volume, node, process, kind, force, after } => {
-                let holder_unheard = self.holder_unheard(state, state.resolve(&volume));
+                let holder_unheard = self.is_holder_unreachable(state, state.resolve(&volume));
                 let op = Op::Attach { volume, node, process, kind, force, holder_unheard, after };
                 self.propose_for_node(token, Some(request), op);
             }
@@ -82,12 +82,12 @@ impl Service {
                 self.propose_for_node(token, None, Op::Propose { branch, epoch, changes });
             }
             MetaRequest::Chunks { branch, chunks, .. } => {
-                self.answer_node(token, state.current_configurations(branch, chunks))
+                self.respond_to_node(token, state.current_configurations(branch, chunks))
             }
-            MetaRequest::Views { branch, .. } => self.answer_node(token, state.current_views(branch)),
+            MetaRequest::Views { branch, .. } => self.respond_to_node(token, state.current_views(branch)),
             MetaRequest::Sealed { branch, epoch, generation } => {
-                let settles = state.branches().get(&branch).is_some_and(|b| b.has_left(generation));
-                let op = match settles {
+                let after_abort = state.branches().get(&branch).is_some_and(|b| b.has_left(generation));
+                let op = match after_abort {
                     true => Op::Settled { branch, epoch, generation },
                     false => Op::Sealed { branch, epoch, generation },
                 };
@@ -98,15 +98,15 @@ impl Service {
             MetaRequest::Kept { drive, branch, index } if state.acks_pending_list(drive, branch, index) => {
                 self.propose_for_node(token, None, Op::Kept { drive, branch, index });
             }
-            MetaRequest::Kept { .. } => self.answer_node(token, MetaAnswer::Ok),
+            MetaRequest::Kept { .. } => self.respond_to_node(token, MetaAnswer::Ok),
             MetaRequest::Detach { .. }
             | MetaRequest::HandOver { .. }
             | MetaRequest::Lost { .. }
             | MetaRequest::Cut { .. }
             | MetaRequest::Shrunk { .. } => self.propose_for_node(token, None, session_command(request)),
             MetaRequest::Snapshot { volume, snapshot } => {
-                let answer = state.find_snapshot(&volume, &snapshot);
-                self.answer_node(token, answer);
+                let response = state.find_snapshot(&volume, &snapshot);
+                self.respond_to_node(token, response);
             }
             MetaRequest::Created { branch, epoch, placement, failed } => {
                 let replacements = self.replacements(state, branch, &failed);
@@ -130,7 +130,7 @@ impl Service {
             MetaRequest::Found { branches, .. } if !branches.iter().all(|b| b.geometry.is_possible()) => {
                 // A correct blockd never sends this. Reject it here, because a log entry cannot be taken
                 // back.
-                self.answer_node(token, MetaAnswer::Refused(MetaRefusal::UnknownDrive));
+                self.respond_to_node(token, MetaAnswer::Refused(MetaRefusal::UnknownDrive));
             }
             MetaRequest::Found { node, drive, from, openings, part, parts, branches } => {
                 let op = Op::Found { node, drive, from, openings, part, parts, branches };
@@ -138,15 +138,15 @@ impl Service {
             }
             MetaRequest::Measured { node, measured } => self.measured(token, (from, node), &measured),
             MetaRequest::Volumes { name } => {
-                let answer = MetaAnswer::Volumes(summaries(state, name.as_deref()));
-                self.answer_node(token, answer);
+                let response = MetaAnswer::Volumes(summaries(state, name.as_deref()));
+                self.respond_to_node(token, response);
             }
         }
     }
 
     /// Returns whether no live node reaches the node that holds the branch's session. A new leader returns
     /// false until it has listened for a full heartbeat timeout.
-    fn holder_unheard(&self, state: &MetaState, branch: Option<BranchId>) -> bool {
+    fn is_holder_unreachable(&self, state: &MetaState, branch: Option<BranchId>) -> bool {
         let session = branch.and_then(|b| state.branches().get(&b)).and_then(|b| b.session);
         let silent =
             |node| self.has_listened_full_period(state) && !self.liveness.is_reached(self.now, state, node);
@@ -214,10 +214,10 @@ impl Service {
         request: AdminRequest,
     ) {
         if !self.leader {
-            return self.answer_not_leader(token);
+            return self.respond_not_leader(token);
         }
-        if let Some(Answer::Admin(answer)) = id.and_then(|id| state.cached_response(id)) {
-            return self.on_admin_result(state, token, answer);
+        if let Some(Answer::Admin(response)) = id.and_then(|id| state.cached_response(id)) {
+            return self.on_admin_result(state, token, response);
         }
         if let AdminRequest::SnapshotCreate { .. } = request {
             return self.snapshot_request(state, token, id, request);
@@ -226,11 +226,11 @@ impl Service {
             return self.fork_request(state, token, id, request);
         }
         match self.admin_decision(state, request) {
-            Ok(Decided::Answer(answer)) => self.answer_admin(token, Ok(answer)),
+            Ok(Decided::Answer(response)) => self.respond_to_admin(token, Ok(response)),
             Ok(Decided::Command(op)) => {
                 self.propose_for_admin(token, id, op);
             }
-            Err(refusal) => self.answer_admin(token, Err(refusal)),
+            Err(refusal) => self.respond_to_admin(token, Err(refusal)),
         }
     }
 
@@ -376,8 +376,8 @@ impl Service {
         let branch = state.volumes()[&volume].branch;
         let row = &state.branches()[&branch];
         let Some(session) = row.guest() else { return Ok(true) };
-        let knows = self.session_status(branch, row).is_some_and(|s| s.size == row.geometry.size);
-        if !knows || !self.watch.is_watched(session.node) {
+        let size_known = self.session_status(branch, row).is_some_and(|s| s.size == row.geometry.size);
+        if !size_known || !self.watch.is_watched(session.node) {
             return Ok(false);
         }
         self.push(session.node, WatchUpdate::Reconnect { branch });

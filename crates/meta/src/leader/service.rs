@@ -366,24 +366,27 @@ impl Service {
         self.internal.values().any(|k| *k == key)
     }
 
-    fn applied(&mut self, state: &MetaState, proposal: Proposal, answer: Answer) {
+    fn applied(&mut self, state: &MetaState, proposal: Proposal, response: Answer) {
         let internal = self.internal.remove(&proposal);
         self.seals.ended(proposal);
-        if let (Some(ProposalKey::PolicyRun(volume, policy)), Answer::Admin(answer)) = (internal, &answer) {
-            self.runs.decided((volume, policy), answer.as_ref().err());
+        if let (Some(ProposalKey::PolicyRun(volume, policy)), Answer::Admin(response)) = (internal, &response)
+        {
+            self.runs.decided((volume, policy), response.as_ref().err());
         }
-        match (self.pending.remove(&proposal), answer) {
-            (Some(Waiter::Node(token)), Answer::Node(answer)) => self.answer_node(token, answer),
-            (Some(Waiter::Node(token)), Answer::Planned(_)) => self.answer_node(token, MetaAnswer::Ok),
-            (Some(Waiter::Admin(token)), Answer::Admin(answer)) => self.on_admin_result(state, token, answer),
+        match (self.pending.remove(&proposal), response) {
+            (Some(Waiter::Node(token)), Answer::Node(response)) => self.respond_to_node(token, response),
+            (Some(Waiter::Node(token)), Answer::Planned(_)) => self.respond_to_node(token, MetaAnswer::Ok),
+            (Some(Waiter::Admin(token)), Answer::Admin(response)) => {
+                self.on_admin_result(state, token, response)
+            }
             (Some(Waiter::Internal) | None, _) => {}
-            (Some(waiter), answer) => {
+            (Some(waiter), response) => {
                 // The client reused a request ID for a different kind of request, so the cached response does
                 // not fit.
-                debug_assert!(!matches!(answer, Answer::Planned(_)), "internal response for {waiter:?}");
+                debug_assert!(!matches!(response, Answer::Planned(_)), "internal response for {waiter:?}");
                 match waiter {
-                    Waiter::Node(token) => self.answer_node(token, MetaAnswer::Unavailable),
-                    Waiter::Admin(token) => self.answer_admin(token, Err(AdminRefusal::OutcomeUnknown)),
+                    Waiter::Node(token) => self.respond_to_node(token, MetaAnswer::Unavailable),
+                    Waiter::Admin(token) => self.respond_to_admin(token, Err(AdminRefusal::OutcomeUnknown)),
                     Waiter::Internal => {}
                 }
             }
@@ -395,21 +398,21 @@ impl Service {
         self.internal.remove(&proposal);
         self.seals.ended(proposal);
         match self.pending.remove(&proposal) {
-            Some(Waiter::Node(token)) => self.answer_node(token, MetaAnswer::Unavailable),
-            Some(Waiter::Admin(token)) => self.answer_admin(token, Err(AdminRefusal::OutcomeUnknown)),
+            Some(Waiter::Node(token)) => self.respond_to_node(token, MetaAnswer::Unavailable),
+            Some(Waiter::Admin(token)) => self.respond_to_admin(token, Err(AdminRefusal::OutcomeUnknown)),
             Some(Waiter::Internal) | None => {}
         }
     }
 
     // Responses.
 
-    pub(crate) fn answer_node(&mut self, token: Token, answer: MetaAnswer) {
+    pub(crate) fn respond_to_node(&mut self, token: Token, answer: MetaAnswer) {
         self.effects.push_back(ServiceEffect::AnswerNode { token, answer });
     }
-    pub(crate) fn answer_admin(&mut self, token: Token, answer: Result<AdminAnswer, AdminRefusal>) {
-        self.effects.push_back(ServiceEffect::AnswerAdmin { token, answer: Some(answer) });
+    pub(crate) fn respond_to_admin(&mut self, token: Token, response: Result<AdminAnswer, AdminRefusal>) {
+        self.effects.push_back(ServiceEffect::AnswerAdmin { token, answer: Some(response) });
     }
-    pub(crate) fn answer_not_leader(&mut self, token: Token) {
+    pub(crate) fn respond_not_leader(&mut self, token: Token) {
         self.effects.push_back(ServiceEffect::AnswerAdmin { token, answer: None });
     }
     pub(crate) fn push(&mut self, node: NodeId, update: WatchUpdate) {

@@ -79,14 +79,14 @@ impl Service {
         &mut self,
         state: &MetaState,
         token: Token,
-        answer: Result<AdminAnswer, AdminRefusal>,
+        response: Result<AdminAnswer, AdminRefusal>,
     ) {
-        match answer {
+        match response {
             Ok(AdminAnswer::SnapshotsMade { keys }) => match final_response(state, &keys) {
-                Some(answer) => self.answer_admin(token, answer),
+                Some(response) => self.respond_to_admin(token, response),
                 None => self.seals.waiting.push((token, keys)),
             },
-            other => self.answer_admin(token, other),
+            other => self.respond_to_admin(token, other),
         }
     }
 
@@ -106,8 +106,8 @@ impl Service {
     /// Proposes or refuses the request, or returns it if it has to wait.
     fn try_propose(&mut self, state: &MetaState, queued: QueuedRequest) -> Option<QueuedRequest> {
         // A duplicate of the request may have been applied in the meantime.
-        if let Some(Answer::Admin(answer)) = queued.id.and_then(|id| state.cached_response(id)) {
-            self.on_admin_result(state, queued.token, answer);
+        if let Some(Answer::Admin(response)) = queued.id.and_then(|id| state.cached_response(id)) {
+            self.on_admin_result(state, queued.token, response);
             return None;
         }
         let AdminRequest::SnapshotCreate { items, labels, protect_until_ms } = &queued.request else {
@@ -117,13 +117,13 @@ impl Service {
         let items = match snapshot_items(state, items) {
             Ok(items) => items,
             Err(refusal) => {
-                self.answer_admin(queued.token, Err(refusal));
+                self.respond_to_admin(queued.token, Err(refusal));
                 return None;
             }
         };
         if let Some(obstacle) = self.obstacle(state, &items) {
             if late {
-                self.answer_admin(queued.token, Err(obstacle));
+                self.respond_to_admin(queued.token, Err(obstacle));
                 return None;
             }
             return Some(queued);
@@ -217,10 +217,10 @@ impl Service {
     pub(crate) fn abandon_seals(&mut self) {
         let seals = std::mem::take(&mut self.seals);
         for (token, _) in seals.waiting {
-            self.answer_admin(token, Err(AdminRefusal::OutcomeUnknown));
+            self.respond_to_admin(token, Err(AdminRefusal::OutcomeUnknown));
         }
         for queued in seals.queue {
-            self.answer_not_leader(queued.token);
+            self.respond_not_leader(queued.token);
         }
     }
 }

@@ -58,7 +58,7 @@ struct Measurement {
     /// The version of the state when counting started. It distinguishes responses from before a restart.
     begun: ListIndex,
     /// The number of restarts caused by snapshot changes.
-    again: u32,
+    restarts: u32,
     /// The volume's branches, oldest first.
     branches: Vec<BranchUsage>,
     /// The index in `branches` of the current batch.
@@ -130,7 +130,7 @@ impl Measurement {
             polled_at,
             result_delivered: false,
             begun: state.list_index(),
-            again: 0,
+            restarts: 0,
             branches: state.branches_of(volume).map(|b| BranchUsage::new(state, b)).collect(),
             branch: 0,
             chunk: 0,
@@ -176,9 +176,9 @@ impl Measurement {
             if self.matches_views(state) {
                 self.start_batch(state, now);
             } else {
-                let again = self.again + 1;
+                let restarts = self.restarts + 1;
                 *self = Measurement {
-                    again,
+                    restarts,
                     ..Measurement::new(state, self.request, self.volume, self.polled_at)
                 };
             }
@@ -209,7 +209,7 @@ impl Measurement {
                     counted.add_missing(0, 1);
                     continue;
                 }
-                let request = || Measure {
+                let new_request = || Measure {
                     id,
                     branch: counted.branch,
                     kept: counted.kept.clone(),
@@ -217,7 +217,7 @@ impl Measurement {
                     replicas: Vec::new(),
                 };
                 let fresh = || PendingRequest {
-                    request: request(),
+                    request: new_request(),
                     chunks: 0,
                     send_at: now,
                     until: now + NODE_TIMEOUT,
@@ -254,8 +254,8 @@ fn batch_chunks(row: &Branch) -> u32 {
 /// Chooses the replica that counts a chunk by view: an in-sync one on a drive that is up. The choice rotates
 /// with the chunk index to spread the work.
 fn representative(state: &MetaState, chunk: ChunkIndex, c: &Configuration) -> Option<Member> {
-    let there: Vec<&Member> = c.in_sync().filter(|m| !state.drive_down(m.place.drive)).collect();
-    there.get(chunk.0 as usize % there.len().max(1)).map(|m| **m)
+    let present: Vec<&Member> = c.in_sync().filter(|m| !state.drive_down(m.place.drive)).collect();
+    present.get(chunk.0 as usize % present.len().max(1)).map(|m| **m)
 }
 
 impl SpaceMeasurements {
@@ -302,7 +302,7 @@ impl Service {
         if let Some(m) = self.spaces.all.get_mut(&measured.id.request).filter(|_| from == claimed) {
             m.take(from, measured);
         }
-        self.answer_node(token, MetaAnswer::Ok);
+        self.respond_to_node(token, MetaAnswer::Ok);
     }
 
     pub(crate) fn maintain_spaces(&mut self, state: &MetaState) {
@@ -331,11 +331,11 @@ fn view(state: &MetaState, volume: VolumeId, measurement: Option<&Measurement>) 
         size: head.geometry.size,
         finished: measurement.is_some_and(Measurement::is_done),
         waiting: measurement.is_none(),
-        parent: head.tie().map(|tie| state.point_name(tie.branch, tie.generation)),
+        parent: head.tie().map(|link| state.point_name(link.branch, link.generation)),
         ..SpaceView::default()
     };
     let Some(measurement) = measurement else { return view };
-    view.again = measurement.again;
+    view.again = measurement.restarts;
     for (at, usage) in measurement.branches.iter().enumerate() {
         view.chunks += count(usage.branch);
         view.chunks_done += match at.cmp(&measurement.branch) {

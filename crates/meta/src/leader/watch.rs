@@ -89,7 +89,7 @@ struct DeleteSchedule {
 struct ChangeSet {
     nodes: bool,
     settings: bool,
-    appointed: BTreeSet<NodeId>,
+    assigned: BTreeSet<NodeId>,
     opened: Vec<(BranchId, Epoch)>,
     chunks: BTreeMap<BranchId, BTreeSet<ChunkIndex>>,
     resized: BTreeSet<BranchId>,
@@ -160,7 +160,7 @@ impl Service {
         for (branch, epoch) in &changed.opened {
             self.send_opened(state, *branch, *epoch);
         }
-        for node in &changed.appointed {
+        for node in &changed.assigned {
             self.notify(*node, WatchUpdate::Appointed(state.appointed_on(*node)));
         }
         for (node, branch, epoch) in &changed.fenced {
@@ -199,9 +199,9 @@ impl Service {
         let Some(session) = row.and_then(|row| row.session) else { return };
         // Only the process that owns the session may receive it. A node without the node table attaches later
         // instead.
-        let listens = self.watch.watchers.get(&session.node) == Some(&session.process)
+        let watching = self.watch.watchers.get(&session.node) == Some(&session.process)
             && !self.watch.needs_full_state.contains(&session.node);
-        if let Some(attached) = state.attached(branch, true).filter(|_| listens) {
+        if let Some(attached) = state.attached(branch, true).filter(|_| watching) {
             self.notify(session.node, WatchUpdate::Opened(Box::new(attached)));
         }
     }
@@ -352,7 +352,7 @@ fn gather(state: &MetaState, seen: LogIndex) -> Option<ChangeSet> {
     for record_change in state.changes_after(seen)? {
         match record_change {
             Change::Nodes => set.nodes = true,
-            Change::Assigned(node) => drop(set.appointed.insert(*node)),
+            Change::Assigned(node) => drop(set.assigned.insert(*node)),
             Change::Opened(branch, epoch) => set.opened.push((*branch, *epoch)),
             Change::Chunks(branch, chunks) => set.chunks.entry(*branch).or_default().extend(chunks),
             Change::Resized(branch) => drop(set.resized.insert(*branch)),

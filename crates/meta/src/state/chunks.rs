@@ -30,7 +30,7 @@ const PAGE_FORMAT: u8 = 1;
 struct Page {
     bytes: Arc<[u8]>,
     /// The number of unhealthy chunks, derived from `bytes`. It lets scans skip healthy pages.
-    unwell: u32,
+    unhealthy: u32,
 }
 
 /// The configurations of all chunks of a branch.
@@ -39,7 +39,7 @@ pub struct Chunks {
     copies: u8,
     count: u32,
     pages: Vec<Page>,
-    unwell: u32,
+    unhealthy: u32,
 }
 
 /// Returns whether a chunk is healthy: its records exist, and it has exactly `copies` members, all in-sync
@@ -53,7 +53,7 @@ pub fn is_well(c: &Configuration, copies: u8) -> bool {
 
 impl Chunks {
     pub(crate) fn new(copies: u8) -> Chunks {
-        Chunks { copies, count: 0, pages: Vec::new(), unwell: 0 }
+        Chunks { copies, count: 0, pages: Vec::new(), unhealthy: 0 }
     }
 
     /// Returns the number of chunks. After a shrink this includes chunks beyond the end of the volume.
@@ -64,7 +64,7 @@ impl Chunks {
     /// Returns the number of chunks for which [`is_well`] is false.
     #[must_use]
     pub fn unwell(&self) -> u32 {
-        self.unwell
+        self.unhealthy
     }
     /// Returns the number of pages.
     #[must_use]
@@ -99,7 +99,7 @@ impl Chunks {
     /// Returns the number of unhealthy chunks in one page.
     #[must_use]
     pub fn page_unwell(&self, page: u32) -> u32 {
-        self.pages.get(page as usize).map_or(0, |p| p.unwell)
+        self.pages.get(page as usize).map_or(0, |p| p.unhealthy)
     }
 
     /// Returns whether any chunk of the page has a replica on the drive, without decoding the chunks.
@@ -161,10 +161,10 @@ impl Chunks {
     pub(crate) fn set_copies(&mut self, copies: u8) {
         self.copies = copies;
         for page in 0..self.pages() {
-            let unwell = self.count_unhealthy(self.page(page).iter().map(|(_, c)| c));
-            self.pages[page as usize].unwell = unwell;
+            let unhealthy = self.count_unhealthy(self.page(page).iter().map(|(_, c)| c));
+            self.pages[page as usize].unhealthy = unhealthy;
         }
-        self.unwell = self.pages.iter().map(|p| p.unwell).sum();
+        self.unhealthy = self.pages.iter().map(|p| p.unhealthy).sum();
     }
 
     /// Appends a stored page. Returns `None` if it is malformed or out of order.
@@ -178,24 +178,24 @@ impl Chunks {
         if configs.len() != expected || configs.len() > PAGE_CHUNKS as usize || !reader.rest.is_empty() {
             return None;
         }
-        let unwell = self.count_unhealthy(configs.iter());
-        self.unwell += unwell;
+        let unhealthy = self.count_unhealthy(configs.iter());
+        self.unhealthy += unhealthy;
         self.count += u32::try_from(configs.len()).ok()?;
-        self.pages.push(Page { bytes: bytes.clone(), unwell });
+        self.pages.push(Page { bytes: bytes.clone(), unhealthy });
         Some(())
     }
 
     fn count_unhealthy<'a>(&self, configs: impl Iterator<Item = &'a Configuration>) -> u32 {
-        let unwell = configs.filter(|c| !is_well(c, self.copies)).count();
-        u32::try_from(unwell).expect("at most a page")
+        let unhealthy = configs.filter(|c| !is_well(c, self.copies)).count();
+        u32::try_from(unhealthy).expect("at most a page")
     }
 
     fn put_page(&mut self, page: u32, configs: &[Configuration]) {
-        let new = Page { bytes: encode(configs).into(), unwell: self.count_unhealthy(configs.iter()) };
-        self.unwell += new.unwell;
+        let new = Page { bytes: encode(configs).into(), unhealthy: self.count_unhealthy(configs.iter()) };
+        self.unhealthy += new.unhealthy;
         match self.pages.get_mut(page as usize) {
             Some(old) => {
-                self.unwell -= old.unwell;
+                self.unhealthy -= old.unhealthy;
                 *old = new;
             }
             None => self.pages.push(new),

@@ -18,13 +18,13 @@ pub(crate) const CACHED_RESPONSES_MAX: usize = 10_000;
 pub(crate) struct CachedResponse {
     /// Sequence number that determines the order of eviction.
     pub(crate) number: u64,
-    pub(crate) answer: CachedAnswer,
+    pub(crate) response: StoredResponse,
 }
 
 /// The stored form of a response. An attach response can be megabytes long, so only the parts that cannot be
 /// recomputed are stored.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) enum CachedAnswer {
+pub(crate) enum StoredResponse {
     Plain(Answer),
     Attached { branch: BranchId, epoch: Epoch, clean: bool },
 }
@@ -33,9 +33,9 @@ impl MetaState {
     /// Returns the response to a request that was already applied. A duplicate attach is refused if its
     /// session has ended since.
     pub(crate) fn cached_response(&self, request: RequestId) -> Option<Answer> {
-        Some(match &self.responses.get(&request)?.answer {
-            CachedAnswer::Plain(answer) => answer.clone(),
-            CachedAnswer::Attached { branch, epoch, clean } => {
+        Some(match &self.responses.get(&request)?.response {
+            StoredResponse::Plain(response) => response.clone(),
+            StoredResponse::Attached { branch, epoch, clean } => {
                 Answer::Node(match self.branches.get(branch) {
                     None => MetaAnswer::Refused(MetaRefusal::NoSuchVolume),
                     Some(b) if b.epoch == *epoch && b.session.is_some() => MetaAnswer::Attached(Box::new(
@@ -47,16 +47,16 @@ impl MetaState {
         })
     }
 
-    pub(crate) fn cache_response(&mut self, request: RequestId, answer: &Answer) {
-        let answer = match answer {
+    pub(crate) fn cache_response(&mut self, request: RequestId, response: &Answer) {
+        let response = match response {
             Answer::Node(MetaAnswer::Attached(a)) => {
-                CachedAnswer::Attached { branch: a.branch, epoch: a.epoch, clean: a.clean }
+                StoredResponse::Attached { branch: a.branch, epoch: a.epoch, clean: a.clean }
             }
-            other => CachedAnswer::Plain(other.clone()),
+            other => StoredResponse::Plain(other.clone()),
         };
         self.head.last_kept += 1;
         let number = self.head.last_kept;
-        self.responses.insert(request, CachedResponse { number, answer });
+        self.responses.insert(request, CachedResponse { number, response });
         self.index.responses.insert(number, request);
         self.mark_dirty(Key::CachedResponse(request));
         while self.index.responses.len() > CACHED_RESPONSES_MAX {

@@ -354,8 +354,8 @@ impl fmt::Display for EventKind {
             EventKind::PolicyPruned { names } => {
                 write!(f, "Deleted snapshot {}: expired by its policy", names.join(", "))
             }
-            EventKind::QuotaSet { name, most: Some(most) } => {
-                write!(f, "Set the snapshot quota of volume {name} to {most}")
+            EventKind::QuotaSet { name, most: Some(max) } => {
+                write!(f, "Set the snapshot quota of volume {name} to {max}")
             }
             EventKind::QuotaSet { name, most: None } => {
                 write!(f, "Removed the snapshot quota of volume {name}")

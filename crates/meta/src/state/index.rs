@@ -17,9 +17,9 @@ pub(crate) struct Index {
     /// Replica counts by drive.
     pub(crate) replicas: BTreeMap<DriveId, u64>,
     /// Branches with an unhealthy chunk. Chunks whose records do not exist yet count as unhealthy.
-    pub(crate) unwell: BTreeSet<BranchId>,
+    pub(crate) unhealthy: BTreeSet<BranchId>,
     /// The branches for which each node is assigned to run a maintenance session.
-    pub(crate) appointed: BTreeMap<NodeId, BTreeSet<BranchId>>,
+    pub(crate) assigned: BTreeMap<NodeId, BTreeSet<BranchId>>,
     /// The branches that have a session on each node.
     pub(crate) sessions: BTreeMap<NodeId, BTreeSet<BranchId>>,
     /// Snapshots by volume and name.

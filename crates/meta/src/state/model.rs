@@ -384,8 +384,8 @@ impl Branch {
     /// Returns the node on which a guest is attached, or for which the volume is reserved at time `at`.
     #[must_use]
     pub fn in_use_on(&self, at: u64) -> Option<NodeId> {
-        let promised = self.promised.filter(|(_, until)| at <= *until).map(|(node, _)| node);
-        self.guest().map(|s| s.node).or(promised)
+        let reserved = self.promised.filter(|(_, until)| at <= *until).map(|(node, _)| node);
+        self.guest().map(|s| s.node).or(reserved)
     }
     /// Returns the current session if it serves a guest.
     #[must_use]

@@ -151,10 +151,10 @@ impl MetaState {
                 derived.add_all_replicas(*id, chunks.page(page).iter().map(|(_, c)| c));
             }
             if chunks.unwell() > 0 {
-                derived.unwell.insert(*id);
+                derived.unhealthy.insert(*id);
             }
             if let Some(node) = row.appointed {
-                index::put(&mut derived.appointed, node, *id);
+                index::put(&mut derived.assigned, node, *id);
             }
             if let Some(session) = row.session {
                 index::put(&mut derived.sessions, session.node, *id);
@@ -162,12 +162,12 @@ impl MetaState {
             if row.sealing.is_some() {
                 derived.sealing.insert(*id);
             }
-            if let Some(tie) = row.tie() {
-                let parent = self.branches.get(&tie.branch).filter(|p| p.generation > tie.generation);
-                if tie.branch >= *id || parent.is_none() {
+            if let Some(link) = row.tie() {
+                let parent = self.branches.get(&link.branch).filter(|p| p.generation > link.generation);
+                if link.branch >= *id || parent.is_none() {
                     return Err(LoadError::Torn("a branch refers to a missing parent branch or generation"));
                 }
-                derived.forks.entry((tie.branch, tie.generation)).or_default().insert(*id);
+                derived.forks.entry((link.branch, link.generation)).or_default().insert(*id);
             }
             derived.branches.insert((row.volume, *id));
             if !self.is_named(*id) && row.unsealed < row.generation {

@@ -32,7 +32,7 @@ pub(crate) struct Survey {
     /// Chunks that would become unreadable or unwritable if one more node failed.
     pub(crate) fragile: u32,
     /// The lowest number of usable replicas of any chunk.
-    pub(crate) least: u8,
+    pub(crate) min_usable: u8,
     /// The number of affected chunks by drive and fault.
     pub(crate) faults: BTreeMap<(DriveId, Fault), u32>,
 }
@@ -43,7 +43,7 @@ impl MetaState {
             return Survey::default();
         };
         let copies = row.class.copies;
-        let mut survey = Survey { least: copies, ..Survey::default() };
+        let mut survey = Survey { min_usable: copies, ..Survey::default() };
         // The replicas needed after a node failure: `min_in_sync` if the class has a copy to spare, and at
         // least one.
         let need = row.class.min_in_sync.min(copies.saturating_sub(1)).max(1);
@@ -90,7 +90,7 @@ impl MetaState {
         survey.below_min += u32::from(good < min);
         survey.unavailable += u32::from(good == 0);
         survey.fragile += u32::from(after_loss < need && copies > 1);
-        survey.least = survey.least.min(good);
+        survey.min_usable = survey.min_usable.min(good);
     }
 
     /// Returns the drives that store the branch, each with its number of replicas.
@@ -102,7 +102,7 @@ impl MetaState {
     pub(crate) fn possibly_degraded(&self) -> BTreeSet<BranchId> {
         let down = self.drives.keys().filter(|d| self.drive_down(**d));
         let on_down = down.filter_map(|d| self.index.uses.get(d)).flat_map(BTreeMap::keys);
-        self.index.unwell.iter().chain(on_down).copied().collect()
+        self.index.unhealthy.iter().chain(on_down).copied().collect()
     }
 
     /// Returns whether the branch is ready and every chunk has all its copies in-sync on drives that are up.
@@ -115,6 +115,6 @@ impl MetaState {
     /// Returns the unhealthy chunks of a branch. The simulator's checks use this.
     #[must_use]
     pub fn unwell_chunks(&self, branch: BranchId) -> Vec<(ChunkIndex, Configuration)> {
-        self.chunks.get(&branch).map(|config| config.iter_unwell().collect()).unwrap_or_default()
+        self.chunks.get(&branch).map(|chunks| chunks.iter_unwell().collect()).unwrap_or_default()
     }
 }

@@ -69,10 +69,10 @@ impl Service {
 
     /// Chooses the next moves. Returns true if the cluster is balanced and all moves have completed.
     fn find_moves(&mut self, state: &MetaState, conditions: &DriveConditions) -> bool {
-        let unwell: u32 =
-            state.index.unwell.iter().filter_map(|b| state.chunks(*b)).map(|c| c.unwell()).sum();
+        let unhealthy: u32 =
+            state.index.unhealthy.iter().filter_map(|b| state.chunks(*b)).map(|c| c.unwell()).sum();
         let up = state.nodes().values().filter(|n| n.down.is_none()).count();
-        let budget = (PER_NODE * up).saturating_sub(unwell as usize);
+        let budget = (PER_NODE * up).saturating_sub(unhealthy as usize);
         // Drains take priority, because they change where replicas belong.
         let drains = state.index.moves.len() > 1;
         if drains || !conditions.down.is_empty() || !self.planner.balance.wanted.is_empty() || budget == 0 {
@@ -101,7 +101,7 @@ impl Service {
         let wanted: Vec<BranchId> = found.keys().copied().collect();
         b.wanted = found;
         self.planner.enqueue(&wanted, self.now);
-        self.planner.balance.scanned_without_result >= count && unwell == 0
+        self.planner.balance.scanned_without_result >= count && unhealthy == 0
     }
 
     /// Proposes the branch's chosen moves that are still valid. The branch must have a session.
@@ -150,13 +150,13 @@ impl Service {
     fn move_problem(&self, state: &MetaState, id: JobId, kind: JobKind) -> String {
         let conditions = self.conditions(state);
         if kind == JobKind::Balance {
-            let why = match (conditions.down.is_empty(), state.index.moves.len()) {
+            let reason = match (conditions.down.is_empty(), state.index.moves.len()) {
                 (false, _) => "paused until all nodes and drives are up",
                 (true, 2..) => "paused until running drains have finished",
                 _ if self.progress.stalled(self.now, id).is_some() => "paused while volumes are degraded",
                 _ => "",
             };
-            return why.to_owned();
+            return reason.to_owned();
         }
         let drives: BTreeSet<DriveId> = state.drained_drives(kind).into_iter().collect();
         let capacity = self.capacity_to_evacuate(state, &conditions, &drives);
@@ -170,14 +170,14 @@ impl Service {
         let on = drives.iter().filter_map(|d| state.index.uses.get(d)).flat_map(|u| u.keys());
         let waits = on.filter_map(|b| {
             let row = state.branches().get(b)?;
-            let why = match self.session_status(*b, row) {
+            let reason = match self.session_status(*b, row) {
                 None => "it has no session".to_owned(),
                 Some(s) => s.waiting.clone()?,
             };
-            Some(format!(": volume {} is waiting ({why})", state.branch_name(*b)))
+            Some(format!(": volume {} is waiting ({reason})", state.branch_name(*b)))
         });
-        let why = waits.min().unwrap_or_else(|| ": retrying every minute".to_owned());
-        format!("no progress for {} s{why}", idle.as_millis() / 1000)
+        let reason = waits.min().unwrap_or_else(|| ": retrying every minute".to_owned());
+        format!("no progress for {} s{reason}", idle.as_millis() / 1000)
     }
 }
 
@@ -204,7 +204,7 @@ impl Loads {
     }
 
     /// Chooses up to `most` moves for one branch.
-    fn moves(&mut self, state: &MetaState, branch: BranchId, row: &Branch, most: usize) -> Vec<ReplicaMove> {
+    fn moves(&mut self, state: &MetaState, branch: BranchId, row: &Branch, max: usize) -> Vec<ReplicaMove> {
         let copies = row.class.copies;
         if !self.sets.contains_key(&copies) {
             let all: Vec<Candidate> = self.targets.iter().map(|d| self.with_zone(state, *d)).collect();
@@ -213,7 +213,7 @@ impl Loads {
         let Some(chunks) = state.chunks(branch) else { return Vec::new() };
         let mut found = Vec::new();
         for (chunk, c) in (0..chunks.pages()).flat_map(|p| chunks.page(p)) {
-            if found.len() == most {
+            if found.len() == max {
                 break;
             }
             let members: Vec<DriveId> = c.members.iter().map(|m| m.place.drive).collect();

@@ -72,7 +72,7 @@ pub(crate) struct Planner {
     /// When each branch was last planned, within `BRANCH_INTERVAL`.
     planned: BTreeMap<BranchId, Time>,
     /// The current assignments, and when this leader first saw each.
-    appointed: BTreeMap<BranchId, (NodeId, Time)>,
+    assigned: BTreeMap<BranchId, (NodeId, Time)>,
     /// When each branch's guest session was first seen to be dead.
     guest_lost_at: BTreeMap<BranchId, Time>,
     /// The branches for which a request needs a session, and when it asked.
@@ -120,7 +120,7 @@ pub(crate) struct DriveConditions {
 impl Service {
     pub(crate) fn conditions(&self, state: &MetaState) -> DriveConditions {
         let mass_failure = state.is_mass_failure();
-        let long = |since: u64| self.seconds_until_out(state, since) == 0;
+        let expired = |since: u64| self.seconds_until_out(state, since) == 0;
         let is_out = |id: &DriveId| {
             let d = &state.drives()[id];
             let node = state.nodes().get(&d.node);
@@ -128,9 +128,9 @@ impl Service {
             // A drive that its node reports as failed is closed and will not return by itself, so it is out
             // immediately.
             let failed = self.liveness.drive(d.node, *id).is_some_and(|s| s.failed);
-            let gone = d.down.is_some_and(|t| failed || long(t))
-                || node.and_then(|n| n.down).is_some_and(|(t, _)| long(t));
-            emptied || (gone && !mass_failure)
+            let lost = d.down.is_some_and(|t| failed || expired(t))
+                || node.and_then(|n| n.down).is_some_and(|(t, _)| expired(t));
+            emptied || (lost && !mass_failure)
         };
         let is_full = |id: &DriveId| {
             let (capacity, used) = self.space(state, *id);
@@ -152,8 +152,8 @@ impl Service {
         let due = (state.down_out_start(since) + down_out).saturating_sub(self.stamp_ms());
         // After a cluster-wide outage, nodes appear to have been down for long although they are about to
         // boot.
-        let led = self.now.since(self.leader_since).as_millis();
-        let booting = down_out.min(BOOT_GRACE.as_millis()).saturating_sub(led);
+        let led_ms = self.now.since(self.leader_since).as_millis();
+        let booting = down_out.min(BOOT_GRACE.as_millis()).saturating_sub(led_ms);
         due.max(booting).div_ceil(1000)
     }
 
@@ -199,11 +199,11 @@ impl Service {
         let seen = std::mem::replace(&mut self.planner.seen, state.applied());
         match state.changes_after(seen).filter(|_| !first) {
             None => {
-                self.planner.queue.extend(&state.index.unwell);
+                self.planner.queue.extend(&state.index.unhealthy);
                 self.planner.queue.extend(&state.index.sealing);
                 self.planner.queue.extend(&state.index.unclosed);
                 self.planner.queue.extend(state.index.jobs.keys());
-                self.planner.queue.extend(state.index.appointed.values().flatten());
+                self.planner.queue.extend(state.index.assigned.values().flatten());
                 self.planner.next_scan = self.now;
             }
             Some(changes) => {
@@ -230,15 +230,15 @@ impl Service {
         let from = self.planner.cursor;
         let mut more: BTreeSet<BranchId> = BTreeSet::new();
         let on_out = conditions.out.iter().filter_map(|d| state.index.uses.get(d)).flat_map(BTreeMap::keys);
-        let appointed = state.index.appointed.values().flatten();
-        let gone = state
+        let assigned = state.index.assigned.values().flatten();
+        let session_down = state
             .index
             .sessions
             .iter()
             .filter(|(n, _)| state.node_down(**n))
             .flat_map(|(_, b)| b)
-            .filter(|b| state.index.unwell.contains(b));
-        more.extend(state.index.unwell.iter().chain(on_out).chain(appointed).chain(gone));
+            .filter(|b| state.index.unhealthy.contains(b));
+        more.extend(state.index.unhealthy.iter().chain(on_out).chain(assigned).chain(session_down));
         more.extend(self.planner.wanted.keys());
         more.extend(self.planner.balance.wanted());
         more.extend(&state.index.sealing);
@@ -255,12 +255,12 @@ impl Service {
     /// Returns whether work may become due without any state change, so that scans must continue.
     fn is_busy(&self, state: &MetaState) -> bool {
         !self.planner.wanted.is_empty()
-            || !state.index.unwell.is_empty()
+            || !state.index.unhealthy.is_empty()
             || !state.index.sealing.is_empty()
             || !state.index.unclosed.is_empty()
             || !state.index.jobs.is_empty()
             || !state.index.moves.is_empty()
-            || !state.index.appointed.is_empty()
+            || !state.index.assigned.is_empty()
             || state.nodes().values().any(|n| n.down.is_some() || n.drain)
             || state.drives().values().any(|d| d.down.is_some() || d.stranger || d.retired)
     }
@@ -272,9 +272,9 @@ impl Service {
         self.planner.wanted.retain(|b, t| known(b) && now.since(*t) < SESSION_DEMAND_TTL);
         let in_flight: BTreeSet<ProposalKey> = self.internal.values().copied().collect();
         // Assignments that have ended must not count towards their node's load.
-        self.planner.appointed.retain(|b, (node, _)| {
-            let stands = state.branches().get(b).is_some_and(|r| r.appointed == Some(*node));
-            stands || in_flight.contains(&ProposalKey::Branch(*b))
+        self.planner.assigned.retain(|b, (node, _)| {
+            let active = state.branches().get(b).is_some_and(|r| r.appointed == Some(*node));
+            active || in_flight.contains(&ProposalKey::Branch(*b))
         });
         self.resyncs.forget(state);
         self.planner.watchdog.forget(state);
@@ -327,15 +327,15 @@ impl Service {
         row: &Branch,
         conditions: &DriveConditions,
     ) -> bool {
-        let chunks = state.chunks(branch).filter(|_| state.index.unwell.contains(&branch));
+        let chunks = state.chunks(branch).filter(|_| state.index.unhealthy.contains(&branch));
         let up = |m: &&Member| !state.drive_down(m.place.drive);
         let can_resync = |c: &Configuration| {
             c.in_sync().any(|m| up(&m)) && c.members.iter().filter(up).any(|m| m.state == MemberState::Stale)
         };
-        let some =
+        let has_work =
             !conditions.mass_failure && chunks.is_some_and(|c| c.iter_unwell().any(|(_, c)| can_resync(&c)));
         let reported = self.session_status(branch, row).map(|s| (s.resync_left, s.resync_moved));
-        let (Some(chunks), Some((left, moved)), true) = (chunks, reported, some) else {
+        let (Some(chunks), Some((left, moved)), true) = (chunks, reported, has_work) else {
             self.planner.watchdog.end(branch);
             return false;
         };
@@ -348,8 +348,8 @@ impl Service {
     fn serving_session(&mut self, state: &MetaState, branch: BranchId, row: &Branch) -> Option<SessionKind> {
         let session = row.session?;
         let node = state.nodes().get(&session.node);
-        let lives = node.is_some_and(|n| n.down.is_none() && n.process <= session.process);
-        if lives {
+        let alive = node.is_some_and(|n| n.down.is_none() && n.process <= session.process);
+        if alive {
             self.planner.guest_lost_at.remove(&branch);
             return Some(session.kind);
         }
@@ -400,15 +400,15 @@ impl Service {
     fn assign(&mut self, state: &MetaState, branch: BranchId, row: &Branch) {
         let now = self.now;
         if let Some(node) = row.appointed {
-            let known = self.planner.appointed.get(&branch).filter(|(n, _)| *n == node).map(|(_, t)| *t);
+            let known = self.planner.assigned.get(&branch).filter(|(n, _)| *n == node).map(|(_, t)| *t);
             let since = known.unwrap_or(now);
-            self.planner.appointed.insert(branch, (node, since));
+            self.planner.assigned.insert(branch, (node, since));
             if !state.node_down(node) && now.since(since) < ASSIGN_TIMEOUT {
                 return;
             }
         }
         let Some(node) = self.choose_assignee(state, branch, row) else { return };
-        self.planner.appointed.insert(branch, (node, now));
+        self.planner.assigned.insert(branch, (node, now));
         self.propose_internal(
             ProposalKey::Branch(branch),
             Op::Appoint { branch, epoch: row.epoch, node: Some(node) },
@@ -425,8 +425,8 @@ impl Service {
             .map(|(_, d)| d.node)
             .collect();
         let load = |n: &NodeId| {
-            let promised = self.planner.appointed.values().filter(|(p, _)| p == n).count();
-            state.index.appointed.get(n).map_or(0, BTreeSet::len).max(promised)
+            let reserved = self.planner.assigned.values().filter(|(p, _)| p == n).count();
+            state.index.assigned.get(n).map_or(0, BTreeSet::len).max(reserved)
         };
         state
             .nodes()
@@ -524,8 +524,8 @@ fn place_one(
     let drive = apart.or_else(|| placer.one_more_of(sets, &kept, &zones, &all))?;
     // If the node already has an in-sync member, the new replica replaces that one.
     let node = state.drives().get(&drive)?.node;
-    let beside = config.members.iter().find(|m| m.state == MemberState::InSync && m.place.node == node);
-    let replaces = beside.map(|m| m.place.drive).or(assessed.victim);
+    let colocated = config.members.iter().find(|m| m.state == MemberState::InSync && m.place.node == node);
+    let replaces = colocated.map(|m| m.place.drive).or(assessed.victim);
     Some(PlaceItem { chunk, from: config.number, drive, replaces })
 }
 
@@ -579,11 +579,11 @@ impl ChunkAssessment {
         let copies = usize::from(copies);
         let is_out = |m: &Member| conditions.out.contains(&m.place.drive);
         // A stale member that cannot be resynced does not count as a copy.
-        let hopeless = |m: &Member| {
+        let cannot_resync = |m: &Member| {
             let lost = is_out(m) || conditions.full.contains(&m.place.drive) || conditions.stalled;
             m.state == MemberState::Stale && (lost || shares_node_with_member(config, m, conditions))
         };
-        let keeps = |m: &&Member| m.state != MemberState::Leaving && !is_out(m) && !hopeless(m);
+        let keeps = |m: &&Member| m.state != MemberState::Leaving && !is_out(m) && !cannot_resync(m);
         let kept: Vec<DriveId> = config.members.iter().filter(keeps).map(|m| m.place.drive).collect();
         let good = config.members.iter().filter(keeps).filter(|m| m.state == MemberState::InSync).count();
         let resyncing = config.members.iter().filter(keeps).any(|m| m.state == MemberState::Stale);
@@ -600,7 +600,7 @@ impl ChunkAssessment {
         let evictable = config
             .members
             .iter()
-            .filter(|m| has_live_copy && hopeless(m))
+            .filter(|m| has_live_copy && cannot_resync(m))
             .max_by_key(|m| m.place.incarnation)
             .map(|m| m.place.drive);
         let missing = config.number.0 > 0 && kept.len() < copies;

@@ -186,10 +186,10 @@ impl Placer {
         let mut plan = Plan::default();
         let mut numbers: BTreeMap<Vec<DriveId>, u16> = BTreeMap::new();
         // Reserve half of the group numbers for chunks that are placed independently.
-        let most = usize::from(u16::MAX / 2);
+        let max = usize::from(u16::MAX / 2);
         let locations: BTreeMap<DriveId, NodeId> =
             self.candidates.iter().map(|c| (c.drive, c.node)).collect();
-        let mut beside: Vec<Option<u16>> = Vec::with_capacity(chunks as usize);
+        let mut colocated: Vec<Option<u16>> = Vec::with_capacity(chunks as usize);
         for i in 0..chunks as usize {
             let group = like.get(i).and_then(|drives| same_drives(&locations, copies, drives, prefer));
             let number = group.and_then(|group| {
@@ -197,15 +197,15 @@ impl Placer {
                 if let Some(n) = numbers.get(&group) {
                     return Some(*n);
                 }
-                (plan.groups.len() < most).then(|| {
+                (plan.groups.len() < max).then(|| {
                     plan.groups.push(group.clone());
                     numbers.insert(group, next);
                     next
                 })
             });
-            beside.push(number);
+            colocated.push(number);
         }
-        let rest = beside.iter().filter(|n| n.is_none()).count();
+        let rest = colocated.iter().filter(|n| n.is_none()).count();
         let fresh = match u32::try_from(rest).expect("the chunk count fits in u32") {
             0 => Plan::default(),
             n => self.plan(copies, n, chunk_bytes, prefer)?,
@@ -213,10 +213,10 @@ impl Placer {
         let first = u16::try_from(plan.groups.len()).expect("limited to half of the u16 range");
         let room = u16::MAX - first;
         plan.groups.extend(fresh.groups.into_iter().take(usize::from(room)));
-        let mut anew_chunks = fresh.chunks.into_iter().map(|n| first + n % room);
-        plan.chunks = beside
+        let mut fresh_chunks = fresh.chunks.into_iter().map(|n| first + n % room);
+        plan.chunks = colocated
             .into_iter()
-            .map(|n| n.or_else(|| anew_chunks.next()).expect("one placement per remaining chunk"))
+            .map(|n| n.or_else(|| fresh_chunks.next()).expect("one placement per remaining chunk"))
             .collect();
         Ok(plan)
     }
@@ -226,8 +226,8 @@ impl Placer {
     fn groups(&self, sets: &[Vec<NodeId>]) -> Vec<Vec<usize>> {
         let mut groups = Vec::new();
         for set in sets {
-            let most = set.iter().map(|n| self.nodes[n].len()).max().unwrap_or(0);
-            for k in 0..most {
+            let max = set.iter().map(|n| self.nodes[n].len()).max().unwrap_or(0);
+            for k in 0..max {
                 let group = set.iter().map(|n| self.nodes[n][k % self.nodes[n].len()]).collect();
                 groups.push(group);
             }

@@ -244,9 +244,9 @@ fn frozen_checks(state: &MetaState, checks: &mut Vec<HealthCheck>) {
         checks.push(HealthCheck { health, code, text, since_ms, action });
     };
     if !state.frozen.is_empty() {
-        let untold = state.untold().len();
+        let unreported = state.untold().len();
         let text = format!("{} volumes are frozen after a metadata restore", state.frozen.len());
-        let action = match untold {
+        let action = match unreported {
             0 => "see blockctl volume list and blockctl volume show".to_owned(),
             n => format!("{n} drives have not reported their replicas: start their nodes"),
         };

@@ -185,10 +185,10 @@ impl Service {
     fn orphan_views(&self, state: &MetaState) -> Vec<OrphanView> {
         // After a restore, a drive's inventory is more accurate than the count from its last mount.
         let found = state.found_by_drive();
-        let told = |d: &DriveId| state.recovery().is_some_and(|r| r.told.contains(d));
+        let reported = |d: &DriveId| state.recovery().is_some_and(|r| r.told.contains(d));
         let view = |(id, row): (&DriveId, &crate::state::model::Drive)| {
             let (to_erase, drive) = (state.garbage_count(*id), self.drive_view(state, *id));
-            let unknown = if told(id) { found.get(id).copied().unwrap_or(0) } else { row.unknown };
+            let unknown = if reported(id) { found.get(id).copied().unwrap_or(0) } else { row.unknown };
             (to_erase > 0 || unknown > 0).then_some(OrphanView {
                 drive: *id,
                 node: drive.node,
@@ -223,7 +223,7 @@ impl Service {
             created_ms: volume.created_ms,
             state: volume_state(state, volume.branch, &survey).to_owned(),
             unwell_chunks: survey.degraded,
-            least_in_sync: survey.least,
+            least_in_sync: survey.min_usable,
             unwell_since_ms: row.unwell_since,
             faults: match frozen_faults(state, volume.branch) {
                 faults if faults.is_empty() => self.fault_views(state, volume.branch, row, &survey),
@@ -235,7 +235,7 @@ impl Service {
             resync_rate: resync.map_or(0, |s| s.resync_rate),
             drives: drives.into_iter().map(|(d, n)| (state.drives()[&d].node, d, n)).collect(),
             snapshots: state.snapshots_of(id).map(|(_, s)| s.name.clone()).collect(),
-            parent: row.tie().map(|tie| state.point_name(tie.branch, tie.generation)),
+            parent: row.tie().map(|link| state.point_name(link.branch, link.generation)),
             policies: policy_names(state, id),
             quota: state.quota(id),
             bad_blocks: self.bad_block_count(state, volume.branch),
@@ -271,7 +271,7 @@ impl Service {
                 (_, Some(_)) => format!("start {}", state.node_name(node)),
                 (_, None) => "start the nodes that are down".to_owned(),
             };
-            let why = match (fault, down) {
+            let reason = match (fault, down) {
                 (Fault::Missing, _) => "too few replicas",
                 (Fault::Leaving, _) => "the replica is being moved",
                 (Fault::Down, _) => "the drive or its node is down",
@@ -305,7 +305,7 @@ impl Service {
                 node,
                 node_name: state.node_name(node),
                 chunks: *chunks,
-                why: why.to_owned(),
+                why: reason.to_owned(),
                 since_ms: since.or(row.unwell_since),
                 action,
             }

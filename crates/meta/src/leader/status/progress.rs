@@ -84,11 +84,12 @@ impl ResyncWatchdog {
     pub(crate) fn should_retry(&mut self, now: Time, branch: BranchId, seen: (u64, u64, u32)) -> bool {
         let new = || ResyncProgress { best: seen, moved_at: now, tried_at: now };
         let f = self.all.entry(branch).or_insert_with(new);
-        let (left, moved, unwell) = f.best;
+        let (left, moved, unhealthy) = f.best;
         // A different number of unhealthy chunks means a completed chunk or a new fault, so the baseline is
         // reset.
-        if seen.0 < left || seen.1 > moved || seen.2 != unwell {
-            let best = if seen.2 == unwell { (left.min(seen.0), moved.max(seen.1), unwell) } else { seen };
+        if seen.0 < left || seen.1 > moved || seen.2 != unhealthy {
+            let best =
+                if seen.2 == unhealthy { (left.min(seen.0), moved.max(seen.1), unhealthy) } else { seen };
             *f = ResyncProgress { best, moved_at: now, tried_at: now };
         }
         let retry = now.since(f.tried_at) >= STALL_TIMEOUT;
@@ -105,7 +106,7 @@ impl ResyncWatchdog {
         (idle >= STALL_TIMEOUT).then_some(idle)
     }
     pub(crate) fn forget(&mut self, state: &MetaState) {
-        self.all.retain(|b, _| state.index.unwell.contains(b));
+        self.all.retain(|b, _| state.index.unhealthy.contains(b));
     }
 }
 
@@ -137,7 +138,7 @@ impl Service {
     fn move_counters(&self, state: &MetaState, kind: JobKind) -> (u64, Counters) {
         let drives = state.drained_drives(kind);
         let on: BTreeSet<BranchId> = match kind {
-            JobKind::Balance => state.index.unwell.clone(),
+            JobKind::Balance => state.index.unhealthy.clone(),
             _ => drives
                 .iter()
                 .filter_map(|d| state.index.uses.get(d))
@@ -158,9 +159,10 @@ impl Service {
     /// replicas that only await deletion.
     pub(crate) fn bytes_to_move(&self, state: &MetaState, kind: JobKind) -> u64 {
         let one = |drive| {
-            let (there, gone) = (state.replicas_on(drive), state.garbage_count(drive));
+            let (present, garbage) = (state.replicas_on(drive), state.garbage_count(drive));
             let used = u128::from(self.space(state, drive).1);
-            u64::try_from(used * u128::from(there) / u128::from((there + gone).max(1))).unwrap_or(u64::MAX)
+            u64::try_from(used * u128::from(present) / u128::from((present + garbage).max(1)))
+                .unwrap_or(u64::MAX)
         };
         state.drained_drives(kind).into_iter().map(one).sum()
     }

@@ -50,7 +50,7 @@ impl Resyncs {
             return;
         }
         self.observe_at = now + OBSERVE_EVERY;
-        for branch in &state.index.unwell {
+        for branch in &state.index.unhealthy {
             let since = state.branches().get(branch).and_then(|row| row.unwell_since);
             self.branches.entry(*branch).or_default().restart_if_new_fault(since);
         }

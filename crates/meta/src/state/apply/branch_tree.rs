@@ -15,8 +15,8 @@ impl MetaState {
     /// Returns the chain of parent views that supply the branch's unwritten blocks, nearest first.
     #[must_use]
     pub fn levels_below(&self, branch: BranchId) -> Vec<Level> {
-        let tie = |b: BranchId| self.branches.get(&b).and_then(crate::state::model::Branch::tie);
-        std::iter::successors(tie(branch), |level| tie(level.branch)).collect()
+        let link = |b: BranchId| self.branches.get(&b).and_then(crate::state::model::Branch::tie);
+        std::iter::successors(link(branch), |level| link(level.branch)).collect()
     }
 
     /// Returns all branches of a volume, oldest first.
@@ -59,7 +59,7 @@ impl MetaState {
     /// parent, if it had a parent link.
     fn erase_branch(&mut self, branch: BranchId) -> Option<BranchId> {
         let row = &self.branches[&branch];
-        let (epoch, tie, volume) = (row.epoch, row.tie(), row.volume);
+        let (epoch, link, volume) = (row.epoch, row.tie(), row.volume);
         if let Some(s) = row.session {
             self.record_change(Change::Fenced(s.node, branch, epoch.next().unwrap_or(epoch)));
         }
@@ -84,11 +84,11 @@ impl MetaState {
             self.mark_dirty(Key::Frozen(branch));
         }
         self.branches.remove(&branch);
-        self.index.unwell.remove(&branch);
+        self.index.unhealthy.remove(&branch);
         self.index.unclosed.remove(&branch);
         self.index.branches.remove(&(volume, branch));
         self.mark_dirty(Key::Branch(branch));
-        tie.map(|level| self.release(level, branch))
+        link.map(|level| self.release(level, branch))
     }
 
     /// Drops the reference of `fork` to its parent's generation. Returns the parent branch.

@@ -19,8 +19,8 @@ const HOLD_DOWN_BASE: Span = Span::secs(5);
 const HOLD_DOWN_MAX: Span = Span::secs(60);
 
 /// Returns how long a node must be continuously reachable before it is marked up.
-pub(crate) fn hold_down(falls: u8) -> Span {
-    match falls.checked_sub(FREE_FLAPS + 1) {
+pub(crate) fn hold_down(flap_count: u8) -> Span {
+    match flap_count.checked_sub(FREE_FLAPS + 1) {
         None => Span(0),
         Some(n) => Span((HOLD_DOWN_BASE.0 << n.min(8)).min(HOLD_DOWN_MAX.0)),
     }

@@ -28,7 +28,7 @@ impl MetaState {
 
     /// Returns up to `most` replicas that the drive has to erase.
     #[must_use]
-    pub fn garbage(&self, drive: DriveId, most: usize) -> Vec<HeldReplica> {
+    pub fn garbage(&self, drive: DriveId, max: usize) -> Vec<HeldReplica> {
         self.garbage
             .range((drive, BranchId(0), 0)..=(drive, BranchId(u64::MAX), u32::MAX))
             .flat_map(|(key, page)| {
@@ -38,7 +38,7 @@ impl MetaState {
                     incarnation: *incarnation,
                 })
             })
-            .take(most)
+            .take(max)
             .collect()
     }
 

@@ -105,8 +105,8 @@ impl MetaState {
         to: NodeId,
     ) -> MetaAnswer {
         let from = self.branches.get(&branch).and_then(|b| b.guest()).map(|s| s.node);
-        let answer = self.apply_detach(at, branch, epoch, true);
-        if let (Some(from), MetaAnswer::Ok) = (from, &answer) {
+        let response = self.apply_detach(at, branch, epoch, true);
+        if let (Some(from), MetaAnswer::Ok) = (from, &response) {
             let row = self.branches.get_mut(&branch).expect("it had a session");
             row.note_handover(from, to);
             row.promised = Some((to, at + RESERVATION_MS));
@@ -114,6 +114,6 @@ impl MetaState {
             let name = self.branch_name(branch);
             self.log_event(at, EventKind::HandedOver { name, from, to });
         }
-        answer
+        response
     }
 }

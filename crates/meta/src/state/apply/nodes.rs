@@ -195,7 +195,7 @@ impl MetaState {
     }
 
     fn apply_node_remove(&mut self, at: u64, id: NodeId) -> Decision {
-        let mass = self.is_mass_failure();
+        let was_mass_failure = self.is_mass_failure();
         let node = self.nodes.get(&id).ok_or_else(|| no_node(id))?;
         let name = node.name.clone();
         let drives: Vec<DriveId> =
@@ -215,11 +215,11 @@ impl MetaState {
         for drive in drives {
             self.remove_drive(at, drive);
         }
-        for branch in self.index.appointed.get(&id).cloned().unwrap_or_default() {
+        for branch in self.index.assigned.get(&id).cloned().unwrap_or_default() {
             self.set_assigned(branch, None);
         }
         self.nodes.remove(&id);
-        self.note_mass_failure_end(at, mass);
+        self.note_mass_failure_end(at, was_mass_failure);
         self.index.node_names.remove(&name);
         self.mark_dirty(Key::Node(id));
         self.record_change(Change::Nodes);
@@ -249,18 +249,18 @@ impl MetaState {
         if node.down.is_none() && process == node.process {
             return false;
         }
-        let (falls, mass) = (self.falls(id), self.is_mass_failure());
+        let (flap_count, was_mass_failure) = (self.falls(id), self.is_mass_failure());
         let node = self.nodes.get_mut(&id).expect("just seen");
         let came_back = node.down.take();
         if came_back.is_some() {
-            (node.up_ms, node.falls) = (at, falls);
+            (node.up_ms, node.falls) = (at, flap_count);
         }
         node.changes += 1;
         node.process = process;
         let name = node.name.clone();
         self.mark_dirty(Key::Node(id));
         self.record_change(Change::Nodes);
-        self.note_mass_failure_end(at, mass);
+        self.note_mass_failure_end(at, was_mass_failure);
         if let Some((since, _)) = came_back {
             self.log_event(at, EventKind::NodeUp { node: id, name, down_ms: at.saturating_sub(since) });
         }

@@ -167,16 +167,16 @@ impl MetaState {
     /// attached policy and of `more`. A policy that has more snapshots than that, because some are protected
     /// or have clones, counts with its actual number.
     fn quota_demand(&self, volume: VolumeId, more: Option<PolicyId>) -> u64 {
-        let (mut by_hand, mut by_policy) = (0, BTreeMap::<PolicyId, u64>::new());
+        let (mut manual, mut by_policy) = (0, BTreeMap::<PolicyId, u64>::new());
         for (_, s) in self.snapshots_of(volume) {
             match s.policy.filter(|_| !self.is_manual(s)) {
                 Some(m) => *by_policy.entry(m.policy).or_default() += 1,
-                None => by_hand += 1,
+                None => manual += 1,
             }
         }
         let all: BTreeSet<PolicyId> = self.uses_of(volume).chain(more).collect();
         let has = |p: &PolicyId| by_policy.get(p).copied().unwrap_or(0);
-        by_hand + all.iter().filter_map(|p| Some(self.policies.get(p)?.keeps.max(has(p)))).sum::<u64>()
+        manual + all.iter().filter_map(|p| Some(self.policies.get(p)?.keeps.max(has(p)))).sum::<u64>()
     }
 
     /// Starts the snapshot for a slot. It is sealed like any other snapshot.
@@ -192,7 +192,7 @@ impl MetaState {
         }
         check_name(&item.name)?;
         let origin = Made { policy: id, slot_ms };
-        let answer = self.begin_seal(
+        let response = self.begin_seal(
             at,
             std::slice::from_ref(item),
             &BTreeMap::new(),
@@ -203,7 +203,7 @@ impl MetaState {
         (row.before_ms, row.ran_ms) = (row.ran_ms, slot_ms);
         self.mark_dirty(Key::PolicyUse(key.0, key.1));
         self.record_change(Change::Policies);
-        Ok(answer)
+        Ok(response)
     }
 
     /// Makes the slot due again after the seal of its run was aborted.

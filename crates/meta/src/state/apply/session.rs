@@ -32,7 +32,7 @@ struct AttachRequest<'a> {
     process: ProcessNumber,
     kind: SessionKind,
     force: bool,
-    holder_unheard: bool,
+    holder_unreachable: bool,
     after: Option<Epoch>,
 }
 
@@ -51,7 +51,7 @@ impl MetaState {
                     process: *process,
                     kind: *kind,
                     force: *force,
-                    holder_unheard: *holder_unheard,
+                    holder_unreachable: *holder_unheard,
                     after: *after,
                 },
             ),
@@ -204,8 +204,8 @@ impl MetaState {
         let holder =
             row.guest().filter(|s| s.node != request.node || request.kind == SessionKind::Maintenance)?;
         let down = self.node_down(holder.node);
-        let gone = self.nodes.get(&holder.node).is_none_or(|n| n.process > holder.process);
-        let dead = gone || (down && request.holder_unheard);
+        let restarted = self.nodes.get(&holder.node).is_none_or(|n| n.process > holder.process);
+        let dead = restarted || (down && request.holder_unreachable);
         (!dead).then(|| held(holder.node, !down))
     }
 
@@ -384,7 +384,7 @@ impl MetaState {
             return refused(MetaRefusal::OldEpoch { epoch: row.epoch });
         }
         if row.pending() != Some(placement) {
-            return self.created_answer(branch);
+            return self.created_response(branch);
         }
         let (first, class) = (row.placement_first, row.class);
         let mut new: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
@@ -408,7 +408,7 @@ impl MetaState {
         }
         if new.is_empty() && remaining > 0 {
             // Too few drives are usable, so the placement stays pending.
-            return self.created_answer(branch);
+            return self.created_response(branch);
         }
         let row = self.branches.get_mut(&branch).expect("looked up above");
         if remaining == 0 {
@@ -424,7 +424,7 @@ impl MetaState {
         } else if remaining == 0 {
             self.log_event(at, EventKind::VolumeReady { name });
         }
-        self.created_answer(branch)
+        self.created_response(branch)
     }
 
     /// Returns the configuration of a chunk after its records were flushed on all drives except the failed
@@ -474,7 +474,7 @@ impl MetaState {
     }
 
     /// Returns the configurations of the latest placement, and its number if it is still pending.
-    fn created_answer(&self, branch: BranchId) -> MetaAnswer {
+    fn created_response(&self, branch: BranchId) -> MetaAnswer {
         let row = &self.branches[&branch];
         let chunks = &self.chunks[&branch];
         let first = row.placement_first;
@@ -483,11 +483,11 @@ impl MetaState {
     }
 
     /// Records a session's report of bad blocks in the event log.
-    pub(crate) fn apply_corruption_report(&mut self, at: u64, branch: BranchId, rot: Rot) -> MetaAnswer {
+    pub(crate) fn apply_corruption_report(&mut self, at: u64, branch: BranchId, report: Rot) -> MetaAnswer {
         // Reports about a branch that has been deleted since are dropped.
         if self.branches.contains_key(&branch) {
             let name = self.branch_name(branch);
-            let event = match rot {
+            let event = match report {
                 Rot::Drive { drive, found, mended } => EventKind::BadBlocks { name, drive, found, mended },
                 Rot::Everywhere { blocks, first } => EventKind::BlocksLost { name, blocks, first },
             };
@@ -504,7 +504,7 @@ impl MetaState {
     /// Returns the branches for which the node is assigned to run a maintenance session.
     #[must_use]
     pub fn appointed_on(&self, node: NodeId) -> Vec<BranchId> {
-        self.index.appointed.get(&node).map(|s| s.iter().copied().collect()).unwrap_or_default()
+        self.index.assigned.get(&node).map(|s| s.iter().copied().collect()).unwrap_or_default()
     }
 }
 

@@ -142,7 +142,7 @@ impl MetaState {
         at: u64,
         volume: VolumeId,
         with_snapshots: bool,
-        despite_clones: bool,
+        allow_clones: bool,
     ) -> Result<(), AdminRefusal> {
         let name = || self.volumes[&volume].name.clone();
         let mut all = self.snapshots_of(volume);
@@ -151,7 +151,7 @@ impl MetaState {
             return Err(AdminRefusal::Protected { name: full_name, until_ms: s.protect_until_ms });
         }
         // This includes clones whose fork point has no snapshot.
-        let clones = if despite_clones { vec![] } else { self.clones_of_volume(volume) };
+        let clones = if allow_clones { vec![] } else { self.clones_of_volume(volume) };
         if !clones.is_empty() {
             return Err(AdminRefusal::HasClones { name: name(), clones });
         }

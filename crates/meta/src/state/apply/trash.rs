@@ -40,9 +40,9 @@ impl MetaState {
         id: VolumeId,
         force: Option<&String>,
         with_snapshots: bool,
-        despite_clones: bool,
+        allow_clones: bool,
     ) -> Decision {
-        let branch = self.check_delete(at, id, force, with_snapshots, despite_clones)?;
+        let branch = self.check_delete(at, id, force, with_snapshots, allow_clones)?;
         self.end_job(at, branch, JobState::Void);
         if self.branches[&branch].guest().is_some() {
             self.end_session(branch);

@@ -169,7 +169,7 @@ impl MetaState {
     /// The session is opened in this same command and delivered through the watch stream, which saves two
     /// Raft round trips. If no node qualifies, the planner assigns one later.
     pub(crate) fn assign_creator(&mut self, at: u64, branch: BranchId, plan: &Plan) {
-        let load = |n: &NodeId| self.index.appointed.get(n).map_or(0, BTreeSet::len);
+        let load = |n: &NodeId| self.index.assigned.get(n).map_or(0, BTreeSet::len);
         let drives = plan.chunks.first().into_iter().flat_map(|g| &plan.groups[usize::from(*g)]);
         let nodes = drives.filter(|d| !self.drive_down(**d)).map(|d| self.drives[d].node);
         let creator = nodes.filter(|n| load(n) < ASSIGNED_MAX).min_by_key(load);
@@ -242,7 +242,7 @@ impl MetaState {
         id: VolumeId,
         force: Option<&String>,
         with_snapshots: bool,
-        despite_clones: bool,
+        allow_clones: bool,
     ) -> Result<BranchId, AdminRefusal> {
         let volume = self.volumes.get(&id).ok_or_else(|| no_volume(id))?;
         let row = &self.branches[&volume.branch];
@@ -252,7 +252,7 @@ impl MetaState {
             let (name, node_name) = (volume.name.clone(), self.node_name(node));
             return Err(AdminRefusal::Attached { name, node, node_name, epoch: row.epoch });
         }
-        self.check_snapshots_allow_delete(at, id, with_snapshots, despite_clones)?;
+        self.check_snapshots_allow_delete(at, id, with_snapshots, allow_clones)?;
         Ok(volume.branch)
     }
 
@@ -377,7 +377,7 @@ impl MetaState {
             for m in &old.members {
                 if !new.members.iter().any(|n| n.place == m.place) {
                     self.discard(branch, *chunk, m.place);
-                    self.touch_garbage(m.place.drive);
+                    self.record_change(Change::Garbage(m.place.drive));
                 }
             }
         }
@@ -389,21 +389,17 @@ impl MetaState {
         self.update_branch_health(at, branch);
     }
 
-    fn touch_garbage(&mut self, drive: DriveId) {
-        self.record_change(Change::Garbage(drive));
-    }
-
     /// Records whether the branch has unhealthy chunks, and since when.
     pub(crate) fn update_branch_health(&mut self, at: u64, branch: BranchId) {
-        let unwell = self.chunks[&branch].unwell() > 0;
+        let unhealthy = self.chunks[&branch].unwell() > 0;
         let row = self.branches.get_mut(&branch).expect("every set of chunks has a branch");
-        if unwell {
-            self.index.unwell.insert(branch);
+        if unhealthy {
+            self.index.unhealthy.insert(branch);
         } else {
-            self.index.unwell.remove(&branch);
+            self.index.unhealthy.remove(&branch);
         }
-        if row.unwell_since.is_some() != unwell {
-            row.unwell_since = unwell.then_some(at);
+        if row.unwell_since.is_some() != unhealthy {
+            row.unwell_since = unhealthy.then_some(at);
             self.mark_dirty(Key::Branch(branch));
         }
         self.record_change(Change::Branch(branch));
@@ -429,11 +425,11 @@ impl MetaState {
             return;
         }
         if let Some(old) = old {
-            index::remove(&mut self.index.appointed, old, branch);
+            index::remove(&mut self.index.assigned, old, branch);
             self.record_change(Change::Assigned(old));
         }
         if let Some(new) = node {
-            index::put(&mut self.index.appointed, new, branch);
+            index::put(&mut self.index.assigned, new, branch);
             self.record_change(Change::Assigned(new));
         }
         self.mark_dirty(Key::Branch(branch));

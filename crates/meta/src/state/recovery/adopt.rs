@@ -88,13 +88,13 @@ impl MetaState {
                 }
                 new.push((parent, found));
             } else if !self.branches.contains_key(&parent) {
-                let untold = self.untold();
-                if untold.is_empty() {
+                let unreported = self.untold();
+                if unreported.is_empty() {
                     // All drives have reported, so the parent was deleted and the branch no longer depends on
                     // it.
                     return Ok(Adoption { new, replaced: None });
                 }
-                let waits = self.describe_blocker(&Blocker::Drives(untold));
+                let waits = self.describe_blocker(&Blocker::Drives(unreported));
                 return Err(AdminRefusal::Frozen { name: branch.to_string(), waits });
             } else if self.is_frozen(parent) && self.is_named(parent) && self.was_replaced_by_rollback(parent)
             {

@@ -52,16 +52,16 @@ impl MetaState {
         &mut self,
         at: u64,
         (node, drive): (NodeId, DriveId),
-        openings: &[OpenId],
+        mounts: &[OpenId],
         (part, parts): (u32, u32),
         branches: &[FoundBranch],
     ) -> MetaAnswer {
         let known = self.drives.get(&drive).is_some_and(|d| d.node == node);
-        let Some(opening) = openings.last().copied().filter(|_| known) else {
+        let Some(opening) = mounts.last().copied().filter(|_| known) else {
             return MetaAnswer::Refused(MetaRefusal::UnknownDrive);
         };
         let row = &self.drives[&drive];
-        if !row.stranger && row.openings.last().is_some_and(|last| !openings.contains(last)) {
+        if !row.stranger && row.openings.last().is_some_and(|last| !mounts.contains(last)) {
             // This is a delayed message from an earlier mount.
             return MetaAnswer::Ok;
         }
@@ -97,7 +97,7 @@ impl MetaState {
             let row = self.drives.get_mut(&drive).expect("looked up above");
             if row.openings.is_empty() {
                 // The drive was mounted before the restore, so it will not ask for confirmation separately.
-                confirm_mounts(row, openings);
+                confirm_mounts(row, mounts);
             }
             self.mark_dirty(Key::Drive(drive));
             self.record_change(Change::Nodes);
@@ -306,9 +306,9 @@ impl MetaState {
             let row = self.found.get_mut(&(branch, drive)).expect("listed above");
             let before = row.replicas.len();
             row.replicas.retain(|r| {
-                let is_it =
+                let matches =
                     |m: &proto::Member| m.place.drive == drive && m.place.incarnation == r.incarnation;
-                !chunks.get(r.chunk).is_some_and(|c| c.members.iter().any(is_it))
+                !chunks.get(r.chunk).is_some_and(|c| c.members.iter().any(matches))
             });
             if row.replicas.is_empty() {
                 self.found.remove(&(branch, drive));

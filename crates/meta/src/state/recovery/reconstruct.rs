@@ -71,12 +71,12 @@ struct Sources<'a> {
     recovery: &'a Recovery,
     row: Option<&'a Branch>,
     chunks: Option<&'a Chunks>,
-    told: Vec<(DriveId, &'a FoundBranch)>,
+    reported: Vec<(DriveId, &'a FoundBranch)>,
 }
 
 impl Sources<'_> {
     fn replica(&self, drive: DriveId, chunk: ChunkIndex) -> Option<(&FoundBranch, &FoundReplica)> {
-        let (_, b) = self.told.iter().find(|(d, _)| *d == drive)?;
+        let (_, b) = self.reported.iter().find(|(d, _)| *d == drive)?;
         let at = b.replicas.binary_search_by_key(&chunk, |r| r.chunk).ok()?;
         Some((b, &b.replicas[at]))
     }
@@ -86,7 +86,7 @@ impl Sources<'_> {
         let known = self.recovery.known_of(self.branch).0;
         let known = u32::try_from(known >> (64 - LINEAGE_BITS)).expect("a few bits");
         let backup = self.chunks.and_then(|c| c.get(chunk)).map(|c| (known, c));
-        let found = self.told.iter().filter_map(|(d, _)| self.replica(*d, chunk));
+        let found = self.reported.iter().filter_map(|(d, _)| self.replica(*d, chunk));
         let found = found.map(|(b, r)| (lineage(b.epoch), r.configuration.clone()));
         backup.into_iter().chain(found).max_by_key(|(l, c)| (*l, c.number)).map(|(_, c)| c)
     }
@@ -96,12 +96,12 @@ impl Sources<'_> {
     fn reconstruct_chunk(&self, chunk: ChunkIndex) -> Result<Option<Configuration>, Blocker> {
         let Some(newest) = self.newest(chunk) else { return Ok(None) };
         // A drive that was declared lost still counts if it has reported the replica.
-        let gone = |m: &Member| {
+        let is_lost = |m: &Member| {
             let has =
                 self.replica(m.place.drive, chunk).is_some_and(|(_, r)| r.incarnation == m.place.incarnation);
             self.recovery.gone.contains(&m.place.drive) && !has
         };
-        let members: Vec<&Member> = newest.members.iter().filter(|m| !gone(m)).collect();
+        let members: Vec<&Member> = newest.members.iter().filter(|m| !is_lost(m)).collect();
         let unreported: BTreeSet<DriveId> =
             members.iter().map(|m| m.place.drive).filter(|d| !self.recovery.told.contains(d)).collect();
         if !unreported.is_empty() {
@@ -120,7 +120,7 @@ impl Sources<'_> {
         let in_sync: Vec<&&Member> = members.iter().filter(|m| m.in_sync()).collect();
         let uncreated = newest.number == ConfigNumber(0);
         let grows = self.row.is_some_and(|r| r.phase == Phase::Growing);
-        let lost = if grows { !self.is_unused(chunk) } else { newest.members.iter().any(gone) };
+        let lost = if grows { !self.is_unused(chunk) } else { newest.members.iter().any(is_lost) };
         if uncreated && self.is_being_created() && !lost && newest.members.iter().all(|m| rank(m).is_none()) {
             // No member has a record yet, so creation is simply still pending. That conclusion is not safe if
             // a lost drive may have had the records and later writes, or if the volume has already used this
@@ -132,8 +132,8 @@ impl Sources<'_> {
         if !uncreated && in_sync.iter().any(|m| rank(m).is_none()) {
             return Err(Blocker::Missing);
         }
-        let stranger = |m: &Member| self.state.drives.get(&m.place.drive).is_none_or(|d| d.stranger);
-        let known: Vec<_> = in_sync.iter().filter(|m| !stranger(m)).filter_map(|m| rank(m)).collect();
+        let rolled_back = |m: &Member| self.state.drives.get(&m.place.drive).is_none_or(|d| d.stranger);
+        let known: Vec<_> = in_sync.iter().filter(|m| !rolled_back(m)).filter_map(|m| rank(m)).collect();
         let (Some(furthest), Some(newest_reported)) = (known.iter().max(), known.iter().map(|r| r.1).max())
         else {
             return Err(Blocker::Missing);
@@ -153,8 +153,8 @@ impl Sources<'_> {
         let any_complete = known.iter().any(has_all);
         let resolved = |m: &Member| {
             let stays = |r: (Epoch, ConfigNumber)| if any_complete { has_all(&r) } else { r == *furthest };
-            let keeps = m.in_sync() && !stranger(m) && rank(m).is_some_and(stays);
-            Member { state: if keeps { m.state } else { MemberState::Stale }, ..*m }
+            let stays_in_sync = m.in_sync() && !rolled_back(m) && rank(m).is_some_and(stays);
+            Member { state: if stays_in_sync { m.state } else { MemberState::Stale }, ..*m }
         };
         let number = ConfigNumber(newest.number.0 + NUMBERS);
         Ok(Some(Configuration { number, members: members.into_iter().map(resolved).collect() }))
@@ -166,7 +166,7 @@ impl Sources<'_> {
     }
     /// Returns the geometry that the newest session stored on the drives.
     fn reported_geometry(&self) -> Option<(Epoch, Geometry)> {
-        self.told.iter().map(|(_, b)| (b.epoch, b.geometry)).max_by_key(|(evidence, g)| (*evidence, g.size))
+        self.reported.iter().map(|(_, b)| (b.epoch, b.geometry)).max_by_key(|(epoch, g)| (*epoch, g.size))
     }
 
     /// Returns whether the branch was being created or grown when the backup was taken.
@@ -203,8 +203,9 @@ impl Sources<'_> {
     /// shrink, and snapshots extend into them.
     fn reconstruct_beyond_end(&self, end: u32) -> Result<Vec<Configuration>, Blocker> {
         let resolved = (end..).map(|chunk| self.reconstruct_chunk(ChunkIndex(chunk)));
-        let there = resolved.take_while(|j| !matches!(j, Err(Blocker::Missing))).map_while(Result::transpose);
-        there.collect()
+        let present =
+            resolved.take_while(|j| !matches!(j, Err(Blocker::Missing))).map_while(Result::transpose);
+        present.collect()
     }
 
     /// Returns the most recent geometry. Sessions store it on the drives when they open and when the volume
@@ -234,47 +235,47 @@ impl Sources<'_> {
 impl MetaState {
     fn sources(&self, branch: BranchId) -> Option<Sources<'_>> {
         let recovery = self.recovery.as_ref()?;
-        let told = self.found_of(branch).filter(|(d, _)| recovery.told.contains(d)).collect();
+        let reported = self.found_of(branch).filter(|(d, _)| recovery.told.contains(d)).collect();
         let (row, chunks) = (self.branches.get(&branch), self.chunks.get(&branch));
-        Some(Sources { branch, state: self, recovery, row, chunks, told })
+        Some(Sources { branch, state: self, recovery, row, chunks, reported })
     }
 
     /// Reconstructs a branch, or returns the reason why that is not possible yet.
     pub(super) fn reconstruct(&self, branch: BranchId) -> Result<Reconstructed, Blocker> {
-        let evidence = self.sources(branch).ok_or(Blocker::Missing)?;
-        let untold = self.untold();
-        if evidence.row.is_some() && !untold.is_empty() {
+        let sources = self.sources(branch).ok_or(Blocker::Missing)?;
+        let unreported = self.untold();
+        if sources.row.is_some() && !unreported.is_empty() {
             // A known branch may have grown onto drives that no known configuration names, so wait for all of
             // them.
-            return Err(Blocker::Drives(untold));
+            return Err(Blocker::Drives(unreported));
         }
-        let mut geometry = evidence.geometry().ok_or(Blocker::Missing)?;
-        let expected = geometry.chunks().max(evidence.chunks.map_or(0, Chunks::count));
-        let mut chunks = evidence.reconstruct_chunks(expected)?;
+        let mut geometry = sources.geometry().ok_or(Blocker::Missing)?;
+        let expected = geometry.chunks().max(sources.chunks.map_or(0, Chunks::count));
+        let mut chunks = sources.reconstruct_chunks(expected)?;
         geometry.size = geometry.size.min(chunks.len() as u64 * geometry.chunk_bytes());
-        if evidence.told.is_empty() && evidence.is_being_created() {
+        if sources.reported.is_empty() && sources.is_being_created() {
             return Ok(self.from_backup_only(branch, chunks));
         }
-        let newest = evidence.told.iter().map(|(_, b)| *b).max_by_key(|b| (b.epoch, b.holder));
+        let newest = sources.reported.iter().map(|(_, b)| *b).max_by_key(|b| (b.epoch, b.holder));
         let newest = newest.ok_or(Blocker::Missing)?;
-        let list = evidence
-            .told
+        let list = sources
+            .reported
             .iter()
             .map(|(_, b)| &b.list)
             .max_by_key(|l| l.index)
             .expect("at least one drive reported");
         if !list.kept.is_empty() {
-            chunks.extend(evidence.reconstruct_beyond_end(expected)?);
+            chunks.extend(sources.reconstruct_beyond_end(expected)?);
         }
         let shrunk = chunks.len() > geometry.chunks() as usize;
-        let known = geometry.size.max(evidence.row.map_or(0, |r| r.geometry.size));
+        let known = geometry.size.max(sources.row.map_or(0, |r| r.geometry.size));
         let view_size = if shrunk { chunks.len() as u64 * geometry.chunk_bytes() } else { known };
         let written =
-            evidence.told.iter().map(|(_, b)| b.generation).max().expect("at least one drive reported");
-        let generation = evidence.row.map_or(written, |r| r.generation.max(written)).max(list.head);
+            sources.reported.iter().map(|(_, b)| b.generation).max().expect("at least one drive reported");
+        let generation = sources.row.map_or(written, |r| r.generation.max(written)).max(list.head);
         Ok(Reconstructed {
             name: newest.name.clone(),
-            copies: evidence.copies(expected),
+            copies: sources.copies(expected),
             chunks,
             geometry,
             view_size,

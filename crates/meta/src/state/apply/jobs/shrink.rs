@@ -67,8 +67,8 @@ impl MetaState {
             let (node_name, epoch) = (self.node_name(s.node), row.epoch);
             return Err(AdminRefusal::InUse { name, node: s.node, node_name, epoch });
         }
-        if let Some(tie) = row.tie() {
-            let parent = self.point_name(tie.branch, tie.generation);
+        if let Some(link) = row.tie() {
+            let parent = self.point_name(link.branch, link.generation);
             return Err(AdminRefusal::ShrinkClone { name, parent });
         }
         if row.sealing.is_some() {
