@@ -1,11 +1,11 @@
 //! Cluster metadata: nodes, drives, volumes, snapshots, replica placement and sessions.
 //!
-//! The crate has two deterministic state machines and performs no I/O. The I/O layer (`metad`, or the simulator)
-//! runs Raft, stores rows and carries messages, but makes no decisions.
+//! The crate has two deterministic state machines and performs no I/O. The I/O layer (`metad`, or the
+//! simulator) runs Raft, stores rows and carries messages, but makes no decisions.
 //!
 //! - [`MetaState`] is the replicated state. It is a function of the Raft log and nothing else.
-//! - [`Service`] is active on the Raft leader. It handles requests, detects failures, plans repairs and notifies
-//!   nodes. It reads the state, and changes it only by proposing commands.
+//! - [`Service`] is active on the Raft leader. It handles requests, detects failures, plans repairs and
+//!   notifies nodes. It reads the state, and changes it only by proposing commands.
 //!
 //! ```text
 //! request or heartbeat -> Service -> Command -> Raft log -> MetaState::apply -> changed rows
@@ -13,14 +13,14 @@
 //!                            +------------- response -------------+
 //! ```
 //!
-//! Guest I/O never passes through this crate. It decides which session may write a volume, and which replicas are
-//! in-sync; see `docs/internals/consistency.md#the-invariant`.
+//! Guest I/O never passes through this crate. The metadata only decides which session may write a volume,
+//! and which replicas are in-sync; see `docs/internals/consistency.md#the-invariant`.
 //!
 //! # Where to start reading
 //!
 //! 1. [`model`] defines the rows of the state, and [`command`] everything that can change them.
-//! 2. [`state`] applies the commands. The handlers are in `state/apply/`, and `session.rs` has the rules on which
-//!    consistency depends.
+//! 2. [`state`] applies the commands. The handlers are in `state/apply/`, and `session.rs` has the rules
+//!    on which consistency depends.
 //! 3. [`service`] is the entry point of `leader/`.
 //!
 //! # Invariants

@@ -1,7 +1,7 @@
 //! The text that an administrator sees for each refusal: the message, the cause and the remedy.
 //!
-//! The message is a sentence that names the object. The cause and the remedy follow a `cause:` or `fix:` label,
-//! so they start in lowercase. A remedy is a complete `blockctl` command where possible.
+//! The message is a sentence that names the object. The cause and the remedy follow a `cause:` or `fix:`
+//! label, so they start in lowercase. A remedy is a complete `blockctl` command where possible.
 
 use crate::api::refusal::{AdminRefusal, Noun};
 use proto::text::{format_date, format_size};

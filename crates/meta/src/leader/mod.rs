@@ -1,7 +1,7 @@
 //! The logic that runs on the Raft leader.
 //!
-//! Code in this module tree only reads the replicated state, and changes it by proposing commands. Its own state
-//! (heartbeats, timers, queued requests) is volatile, and a new leader rebuilds it.
+//! Code in this module tree only reads the replicated state, and changes it by proposing commands. Its own
+//! state (heartbeats, timers, queued requests) is volatile, and a new leader rebuilds it.
 //!
 //! | module | responsibility |
 //! | --- | --- |

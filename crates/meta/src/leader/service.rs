@@ -151,7 +151,7 @@ pub(crate) enum Waiter {
 
 /// The leader's state machine. Its state is volatile: a new leader rebuilds it from [`MetaState`] and
 /// heartbeats.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Service {
     pub(crate) leader: bool,
     /// When this metad became the leader.
@@ -199,39 +199,11 @@ pub(crate) enum ProposalKey {
     PolicyRun(proto::VolumeId, PolicyId),
 }
 
-impl Default for Service {
-    fn default() -> Service {
-        Service::new()
-    }
-}
-
 impl Service {
     /// Returns a service that is not the leader.
     #[must_use]
     pub fn new() -> Service {
-        Service {
-            leader: false,
-            leader_since: Time::ZERO,
-            since: Time::ZERO,
-            now: Time::ZERO,
-            wall_ms: 0,
-            next_proposal: 0,
-            pending: BTreeMap::new(),
-            internal: BTreeMap::new(),
-            effects: VecDeque::new(),
-            liveness: Liveness::default(),
-            resyncs: Resyncs::default(),
-            watch: Watch::default(),
-            planner: Planner::default(),
-            seals: SealTracker::default(),
-            clones: CloneTracker::default(),
-            trash_timer: TrashTimer::default(),
-            runs: PolicyScheduler::default(),
-            clocks: Clocks::default(),
-            spaces: SpaceMeasurements::default(),
-            progress: Progress::default(),
-            inventory: InventoryRequests::default(),
-        }
+        Service::default()
     }
 
     /// Handles one event. `now` is the monotonic time. `wall_ms` is the wall clock in Unix milliseconds,

@@ -80,8 +80,8 @@ impl Service {
             totals.unavailable += u32::from(survey.unavailable > 0);
             totals.waiting += u32::from(survey.below_min > 0 && survey.unavailable == 0);
             totals.fragile |= survey.fragile > 0;
-            totals.since = earlier(totals.since, self.unwell_since(state, branch));
             let row = &state.branches()[&branch];
+            totals.since = totals.since.into_iter().chain(row.unwell_since).min();
             if let Some(status) = self.session_status(branch, row) {
                 totals.left += status.resync_left;
                 totals.rate += status.resync_rate;
@@ -90,12 +90,7 @@ impl Service {
         totals
     }
 
-    #[expect(clippy::unused_self, reason = "a step of the view")]
-    fn unwell_since(&self, state: &MetaState, branch: BranchId) -> Option<u64> {
-        state.branches().get(&branch)?.unwell_since
-    }
-
-    #[expect(clippy::unused_self, reason = "a step of the view")]
+    #[expect(clippy::unused_self, reason = "all health checks are methods of the service")]
     fn volume_checks(&self, totals: &Totals, checks: &mut Vec<HealthCheck>) {
         let mut add = |n: u32, health, code: &str, text: String, action: &str| {
             if n > 0 {
@@ -257,12 +252,5 @@ fn frozen_checks(state: &MetaState, checks: &mut Vec<HealthCheck>) {
     if !unknown.is_empty() {
         let text = format!("Found {} volumes on drives that are missing from the metadata", unknown.len());
         add(Health::Warn, "VOLUME_FOUND", text, "see blockctl cluster orphans".to_owned());
-    }
-}
-
-fn earlier(a: Option<u64>, b: Option<u64>) -> Option<u64> {
-    match (a, b) {
-        (Some(a), Some(b)) => Some(a.min(b)),
-        (a, b) => a.or(b),
     }
 }

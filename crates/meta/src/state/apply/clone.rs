@@ -16,6 +16,7 @@ use crate::api::command::{Op, Plan, SnapshotItem};
 use crate::api::refusal::{AdminRefusal, Noun};
 use crate::api::validate::{check_copies, check_name, check_size};
 use crate::state::MetaState;
+use crate::state::apply::Decision;
 use crate::state::apply::seal::{SNAPSHOTS_MAX, SnapshotOwner};
 use crate::state::event::EventKind;
 use crate::state::model::{Class, JobState, Phase, Snapshot, SnapshotState};
@@ -23,7 +24,6 @@ use crate::state::rows::Key;
 use proto::{BranchId, Generation, Geometry, Level, VolumeId};
 use std::collections::BTreeMap;
 
-type Decision = Result<AdminAnswer, AdminRefusal>;
 type Point = (BranchId, Generation);
 
 /// Returns the name of a hidden snapshot. It is not a valid user name, so it cannot collide with one.
@@ -137,9 +137,7 @@ impl MetaState {
         expected: BranchId,
         point: Point,
     ) -> Result<(), AdminRefusal> {
-        let row = self.volumes.get(&volume);
-        let row =
-            row.ok_or_else(|| AdminRefusal::NotFound { noun: Noun::Volume, name: volume.to_string() })?;
+        let row = self.live_volume(volume)?;
         let name = || row.name.clone();
         if row.branch != expected {
             return Err(AdminRefusal::Changed { name: name() });

@@ -38,8 +38,7 @@ impl MetaState {
         to: Option<NodeId>,
         force: Option<&str>,
     ) -> Result<AdminAnswer, AdminRefusal> {
-        let not_found = || AdminRefusal::NotFound { noun: Noun::Volume, name: id.to_string() };
-        let volume = self.volumes.get(&id).ok_or_else(not_found)?;
+        let volume = self.live_volume(id)?;
         let (name, branch) = (volume.name.clone(), volume.branch);
         if let Some(node) = to.filter(|n| !self.nodes.contains_key(n)) {
             return Err(AdminRefusal::NotFound { noun: Noun::Node, name: node.to_string() });

@@ -23,9 +23,14 @@ mod snapshot;
 mod trash;
 pub(crate) mod volume;
 
+use crate::api::admin::AdminAnswer;
 use crate::api::answer::Answer;
 use crate::api::command::{Command, Op};
+use crate::api::refusal::AdminRefusal;
 use crate::state::MetaState;
+
+/// The result of an administrative command.
+pub(super) type Decision = Result<AdminAnswer, AdminRefusal>;
 
 impl MetaState {
     /// Routes a command to the handler for its topic.

@@ -10,6 +10,7 @@ use crate::api::command::Op;
 use crate::api::refusal::{AdminRefusal, Noun};
 use crate::api::validate::check_name;
 use crate::state::MetaState;
+use crate::state::apply::Decision;
 use crate::state::changelog::Change;
 use crate::state::event::EventKind;
 use crate::state::model::{Cluster, DownCause, Drive, Fill, JobKind, JobState, Node};
@@ -21,8 +22,6 @@ use std::collections::BTreeMap;
 
 /// The number of mounts remembered per drive, to recognize delayed messages from earlier mounts.
 const MOUNTS_MAX: usize = 256;
-
-type Decision = Result<AdminAnswer, AdminRefusal>;
 
 impl MetaState {
     pub(crate) fn apply_cluster_init(&mut self, at: u64, id: ClusterId, name: &str, token: &str) -> Decision {

@@ -13,6 +13,7 @@ use crate::api::command::{Op, SnapshotItem};
 use crate::api::refusal::{AdminRefusal, Noun};
 use crate::api::validate::check_name;
 use crate::state::MetaState;
+use crate::state::apply::Decision;
 use crate::state::apply::seal::SnapshotOwner;
 use crate::state::changelog::Change;
 use crate::state::event::EventKind;
@@ -22,8 +23,6 @@ use proto::limits::NAME_MAX;
 use proto::{BranchId, Generation, VolumeId};
 use schedule::{Moment, Retention, Schedule};
 use std::collections::{BTreeMap, BTreeSet};
-
-type Decision = Result<AdminAnswer, AdminRefusal>;
 
 /// The maximum number of schedules in one policy.
 pub const SCHEDULES_MAX: usize = 8;
@@ -257,9 +256,7 @@ impl MetaState {
 
     /// Returns the name of a volume, or a refusal if it is missing or in the trash.
     pub(crate) fn live_name(&self, volume: VolumeId) -> Result<String, AdminRefusal> {
-        let row = self.volumes.get(&volume);
-        let not_found = || AdminRefusal::NotFound { noun: Noun::Volume, name: volume.to_string() };
-        row.map(|v| v.name.clone()).ok_or_else(not_found)
+        Ok(self.live_volume(volume)?.name.clone())
     }
 
     // Read-only accessors.

@@ -110,9 +110,7 @@ impl MetaState {
 
     /// Checks that the volume can start a seal for this snapshot now.
     pub(crate) fn check_item(&self, item: &SnapshotItem) -> Result<(), AdminRefusal> {
-        let volume = self.volumes.get(&item.volume);
-        let volume = volume
-            .ok_or_else(|| AdminRefusal::NotFound { noun: Noun::Volume, name: item.volume.to_string() })?;
+        let volume = self.live_volume(item.volume)?;
         let name = || volume.name.clone();
         if volume.branch != item.branch {
             return Err(AdminRefusal::Changed { name: name() });

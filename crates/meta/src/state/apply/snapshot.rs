@@ -9,6 +9,7 @@ use crate::api::command::Op;
 use crate::api::refusal::{AdminRefusal, Noun};
 use crate::api::validate::{check_labels, check_name};
 use crate::state::MetaState;
+use crate::state::apply::Decision;
 use crate::state::event::EventKind;
 use crate::state::model::{Snapshot, SnapshotState};
 use crate::state::rows::Key;
@@ -16,7 +17,6 @@ use proto::control::{MetaAnswer, MetaRefusal, SnapshotFound};
 use proto::{BranchId, Generation, Geometry, Level, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
-type Decision = Result<AdminAnswer, AdminRefusal>;
 type SnapshotKey = (BranchId, Generation);
 
 /// The maximum number of names listed in a refusal.

@@ -13,14 +13,13 @@ use crate::api::refusal::{AdminRefusal, Noun};
 use crate::api::validate::check_name;
 use crate::api::view::TrashView;
 use crate::state::MetaState;
+use crate::state::apply::Decision;
 use crate::state::changelog::Change;
 use crate::state::event::EventKind;
 use crate::state::model::{JobState, Trashed, Volume};
 use crate::state::rows::Key;
 use proto::{BranchId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
-
-type Decision = Result<AdminAnswer, AdminRefusal>;
 
 impl MetaState {
     pub(crate) fn dispatch_trash(&mut self, at: u64, op: &Op) -> Decision {

@@ -8,6 +8,7 @@ use crate::api::command::{Op, Plan};
 use crate::api::refusal::{AdminRefusal, Noun};
 use crate::api::validate::{check_chunk_shift, check_copies, check_name, check_size};
 use crate::state::MetaState;
+use crate::state::apply::Decision;
 use crate::state::changelog::Change;
 use crate::state::chunks::{Chunks, PAGE_CHUNKS};
 use crate::state::event::EventKind;
@@ -25,8 +26,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of maintenance sessions assigned to one node.
 pub(crate) const ASSIGNED_MAX: usize = 16;
-
-type Decision = Result<AdminAnswer, AdminRefusal>;
 
 impl MetaState {
     pub(crate) fn dispatch_volume(&mut self, at: u64, op: &Op) -> Decision {
@@ -53,9 +52,7 @@ impl MetaState {
     /// Accepts the loss of unflushed writes. The acceptance lasts until the next session has opened, whether
     /// or not that session needed it.
     fn apply_loss_accept(&mut self, at: u64, id: VolumeId, reason: &str, branches: &[BranchId]) -> Decision {
-        let Some(volume) = self.any_volume(id) else {
-            return Err(AdminRefusal::NotFound { noun: Noun::Volume, name: id.to_string() });
-        };
+        let volume = self.any_volume(id).ok_or_else(|| no_volume(id))?;
         let name = volume.name.clone();
         for branch in branches {
             self.check_not_frozen(*branch)?;
@@ -244,7 +241,7 @@ impl MetaState {
         with_snapshots: bool,
         allow_clones: bool,
     ) -> Result<BranchId, AdminRefusal> {
-        let volume = self.volumes.get(&id).ok_or_else(|| no_volume(id))?;
+        let volume = self.live_volume(id)?;
         let row = &self.branches[&volume.branch];
         if let Some(node) = row.in_use_on(at)
             && force.is_none()
@@ -258,7 +255,7 @@ impl MetaState {
 
     fn apply_volume_rename(&mut self, at: u64, id: VolumeId, from: &str, to: &str) -> Decision {
         check_name(to)?;
-        let volume = self.volumes.get(&id).ok_or_else(|| no_volume(id))?;
+        let volume = self.live_volume(id)?;
         if volume.name != from {
             return Err(AdminRefusal::Changed { name: volume.name.clone() });
         }
@@ -277,7 +274,7 @@ impl MetaState {
     /// planner assigns one.
     fn apply_volume_resize(&mut self, at: u64, id: VolumeId, from: u64, to: u64, plan: &Plan) -> Decision {
         check_size(to)?;
-        let volume = self.volumes.get(&id).ok_or_else(|| no_volume(id))?;
+        let volume = self.live_volume(id)?;
         let (name, branch) = (volume.name.clone(), volume.branch);
         let row = &self.branches[&branch];
         if row.geometry.size != from {
@@ -315,7 +312,7 @@ impl MetaState {
 
     fn apply_volume_class(&mut self, at: u64, id: VolumeId, class: Class) -> Decision {
         check_copies(class.copies, class.min_in_sync)?;
-        let volume = self.volumes.get(&id).ok_or_else(|| no_volume(id))?;
+        let volume = self.live_volume(id)?;
         let (name, branch) = (volume.name.clone(), volume.branch);
         self.check_not_frozen(branch)?;
         let row = self.branches.get_mut(&branch).expect("a volume has a branch");
@@ -339,6 +336,11 @@ impl MetaState {
     }
 
     // Helpers.
+
+    /// Returns the volume, or a refusal if it does not exist or is in the trash.
+    pub(crate) fn live_volume(&self, id: VolumeId) -> Result<&Volume, AdminRefusal> {
+        self.volumes.get(&id).ok_or_else(|| no_volume(id))
+    }
 
     /// Allocates a replica location on the drive, with a new, unique incarnation.
     pub(crate) fn new_location(&mut self, drive: DriveId) -> Place {

@@ -8,6 +8,7 @@ use crate::api::admin::AdminAnswer;
 use crate::api::refusal::{AdminRefusal, Noun};
 use crate::api::validate::check_name;
 use crate::state::MetaState;
+use crate::state::apply::Decision;
 use crate::state::changelog::Change;
 use crate::state::chunks::Chunks;
 use crate::state::event::EventKind;
@@ -15,8 +16,6 @@ use crate::state::model::{Branch, Class, Phase, Volume};
 use crate::state::rows::Key;
 use proto::limits::COPIES_MAX;
 use proto::{BranchId, Epoch, Generation, Level, Place, VolumeId};
-
-type Decision = Result<AdminAnswer, AdminRefusal>;
 
 /// The branches that must be adopted together: the requested one, and the ancestors that rollbacks replaced.
 struct Adoption {

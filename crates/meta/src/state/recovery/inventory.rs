@@ -11,6 +11,7 @@ use crate::api::command::Op;
 use crate::api::refusal::{AdminRefusal, Noun};
 use crate::api::validate::check_name;
 use crate::state::MetaState;
+use crate::state::apply::Decision;
 use crate::state::apply::nodes::confirm_mounts;
 use crate::state::changelog::Change;
 use crate::state::chunks::Chunks;
@@ -22,8 +23,6 @@ use proto::found::FoundBranch;
 use proto::limits::LINEAGE_BITS;
 use proto::{BranchId, ConfigNumber, DriveId, Epoch, Generation, NodeId, OpenId, ProcessNumber};
 use std::collections::BTreeSet;
-
-type Decision = Result<AdminAnswer, AdminRefusal>;
 
 impl MetaState {
     pub(crate) fn dispatch_recovery(&mut self, at: u64, op: &Op) -> Answer {

@@ -16,6 +16,7 @@ use crate::api::answer::Answer;
 use crate::api::command::Op;
 use crate::api::refusal::{AdminRefusal, Noun};
 use crate::state::MetaState;
+use crate::state::apply::Decision;
 use crate::state::changelog::Change;
 use crate::state::event::EventKind;
 use crate::state::model::{Job, JobKind, JobState};
@@ -25,8 +26,6 @@ use proto::{BranchId, Epoch, JobId, VolumeId};
 
 /// The number of finished jobs that remain listed.
 const FINISHED_JOBS_MAX: usize = 256;
-
-type Decision = Result<AdminAnswer, AdminRefusal>;
 
 impl MetaState {
     pub(crate) fn dispatch_job(&mut self, at: u64, op: &Op) -> Answer {
@@ -53,9 +52,7 @@ impl MetaState {
 
     /// Starts flattening a clone. If that job is already running, its ID is returned.
     pub(crate) fn apply_flatten(&mut self, at: u64, volume: VolumeId, branch: BranchId) -> Decision {
-        let row = self.volumes.get(&volume);
-        let row =
-            row.ok_or_else(|| AdminRefusal::NotFound { noun: Noun::Volume, name: volume.to_string() })?;
+        let row = self.live_volume(volume)?;
         let name = row.name.clone();
         if row.branch != branch {
             return Err(AdminRefusal::Changed { name });

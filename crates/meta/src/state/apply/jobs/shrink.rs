@@ -16,17 +16,16 @@
 //! See `docs/internals/consistency.md#resizing`.
 
 use crate::api::admin::AdminAnswer;
-use crate::api::refusal::{AdminRefusal, Noun};
+use crate::api::refusal::AdminRefusal;
 use crate::api::validate::check_size;
 use crate::state::MetaState;
+use crate::state::apply::Decision;
 use crate::state::changelog::Change;
 use crate::state::event::EventKind;
 use crate::state::model::{JobKind, JobState, Phase};
 use crate::state::rows::Key;
 use proto::control::{JobOrder, JobWork, MetaAnswer, MetaRefusal};
 use proto::{BranchId, Epoch, JobId, NodeId, VolumeId};
-
-type Decision = Result<AdminAnswer, AdminRefusal>;
 
 /// A node ID that no node has. Recording it as the newest guest prevents all earlier guests from resuming.
 pub(crate) const NO_NODE: NodeId = NodeId(0);
@@ -42,9 +41,7 @@ impl MetaState {
         discard: bool,
     ) -> Decision {
         check_size(to)?;
-        let found = self.volumes.get(&volume);
-        let found =
-            found.ok_or_else(|| AdminRefusal::NotFound { noun: Noun::Volume, name: volume.to_string() })?;
+        let found = self.live_volume(volume)?;
         let name = found.name.clone();
         let row = &self.branches[&found.branch];
         if found.branch != branch || row.geometry.size != from || to >= from {
