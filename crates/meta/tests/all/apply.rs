@@ -913,8 +913,8 @@ fn every_refusal_says_what_why_and_what_next() {
         drive.fix(),
         "blockctl drive drain 0000000000abcdef, drive remove 0000000000abcdef, then drive add --force=REASON"
     );
-    assert_eq!(all[18].what(), "volume \"x\" is attached on n3 (epoch 41)");
-    assert_eq!(all[22].what(), "3 copies need 3 nodes with a usable drive; there are 2");
+    assert_eq!(all[18].what(), "Volume x is attached on node n3 (epoch 41)");
+    assert_eq!(all[22].what(), "3 copies need 3 nodes with a usable drive; available: 2");
 }
 
 #[test]

@@ -22,14 +22,14 @@ fn used(f: &mut Fleet, percent: u64) -> Option<(Health, String)> {
     let mut all = checks(f);
     assert!(all.len() <= 1, "{all:?}");
     let (health, code, text, since) = all.pop()?;
-    assert_eq!((text, since), (format!("drive {} on node-2 is {percent} % full", drive(2)), true));
+    assert_eq!((text, since), (format!("Drive {} on node node-2 is {percent}% full", drive(2)), true));
     Some((health, code))
 }
 fn events(f: &mut Fleet) -> Vec<String> {
     let Ok(AdminAnswer::Events(all)) = f.admin(AdminRequest::Events { after: 0, limit: 100 }) else {
         panic!()
     };
-    all.into_iter().filter(|e| e.kind == "DriveFill").map(|e| e.text).collect()
+    all.into_iter().filter(|e| e.kind == "DriveUsage").map(|e| e.text).collect()
 }
 
 #[test]
@@ -37,18 +37,18 @@ fn a_drive_that_fills_up_is_told_of_at_each_threshold_once() {
     let mut f = Fleet::new(3);
     let is = |health, code: &str| Some((health, code.to_owned()));
     assert_eq!(used(&mut f, 79), None);
-    assert_eq!(used(&mut f, 80), is(Health::Warn, "DRIVE_FILLING"));
+    assert_eq!(used(&mut f, 80), is(Health::Warn, "DRIVE_USAGE_HIGH"));
     assert_eq!(used(&mut f, 90), is(Health::Err, "DRIVE_NEARLY_FULL"));
     assert_eq!(used(&mut f, 96), is(Health::Err, "DRIVE_FULL"));
     assert_eq!(used(&mut f, 94), is(Health::Err, "DRIVE_FULL"), "it does not come and go");
     assert_eq!(used(&mut f, 96), is(Health::Err, "DRIVE_FULL"));
     assert_eq!(used(&mut f, 10), None);
-    let said = |what: &str| format!("drive {} on n2 {what}", drive(2));
+    let said = |what: &str| format!("Drive {} on node n2 {what}", drive(2));
     let wanted = [
-        said("is 80 % full"),
-        said("is 90 % full"),
-        said("is 96 % full: it gives no new space"),
-        said("has room again: 10 % are used"),
+        said("is 80% full"),
+        said("is 90% full"),
+        said("is 96% full and refuses allocations"),
+        said("is below all usage thresholds: 10% used"),
     ];
     assert_eq!(events(&mut f), wanted);
     // Late, it changes nothing.
@@ -95,7 +95,7 @@ fn no_policy_makes_snapshots_on_a_full_drive_and_says_so() {
     assert_eq!((shown[0].volumes[0].late, &shown[0].volumes[0].waits), (true, &waits));
     f.run(Span::secs(10 * 60));
     let late = checks(&mut f).into_iter().find(|c| c.1 == "POLICY_LATE").expect("it is said");
-    assert_eq!(late.2, "policy p does not get to volume v");
+    assert_eq!(late.2, "Policy p is overdue on volume v");
     f.used.insert(NodeId(2), 50 * PERCENT);
     f.run(Span::secs(70));
     assert_eq!(f.state.snapshots().len(), 1);

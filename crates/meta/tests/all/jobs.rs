@@ -174,7 +174,7 @@ fn the_order_reaches_a_session_whether_one_is_there_or_not() {
     f.trouble = Some(JobTrouble::Snapshot { generation: Generation(1) });
     let flatten = AdminRequest::VolumeFlatten { name: "c".into() };
     assert_eq!(f.admin(flatten.clone()), Ok(AdminAnswer::JobStarted { job: JobId(1) }));
-    assert_eq!(views(&mut f), [("running".to_owned(), "waits for a session".to_owned())]);
+    assert_eq!(views(&mut f), [("running".to_owned(), "waiting for a session".to_owned())]);
     f.until("appointed", 10, |f| f.state.branches()[&branch].session.is_some());
     f.run(Span::secs(2));
     let (word, trouble) = views(&mut f).remove(0);

@@ -78,7 +78,7 @@ fn a_drain_without_room_says_so_and_goes_on_when_there_is_some() {
     f.admin(drain(2, true)).expect("a job");
     f.run(Span::secs(90));
     let waits = job(&mut f, 1);
-    assert!(waits.trouble.starts_with("for 4 chunks no other node has room"), "{waits:?}");
+    assert!(waits.trouble.starts_with("no other node has capacity for 4 chunks"), "{waits:?}");
     f.add(4);
     ends(&mut f, 1, branch, 60);
     assert_eq!((f.all_on(branch, 2), f.all_on(branch, 4)), (0, 4));
@@ -123,7 +123,7 @@ fn a_balance_rests_while_a_node_is_down_and_can_be_called_off() {
     f.add(5);
     f.run(Span::secs(20));
     assert_eq!(f.all_on(branch, 5), 0);
-    assert_eq!(job(&mut f, 1).trouble, "it rests until all nodes and drives are up");
+    assert_eq!(job(&mut f, 1).trouble, "paused until all nodes and drives are up");
     f.admin(AdminRequest::JobCancel { job: JobId(1) }).expect("it runs");
     f.start(3);
     f.until("healthy", 60, |f| f.waited("v", WaitFor::Healthy));

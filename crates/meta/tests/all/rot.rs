@@ -54,11 +54,11 @@ fn what_was_mended_is_an_event_once_however_often_it_is_said() {
     };
     let texts: Vec<&str> = events.iter().map(|e| e.text.as_str()).collect();
     assert!(
-        texts[0].starts_with("volume v: 5 bad blocks found on ") && texts[0].contains(", 4 mended"),
+        texts[0].starts_with("Volume v: 5 bad blocks found on ") && texts[0].contains(", 4 repaired"),
         "{texts:?}"
     );
     assert!(
-        texts[1].starts_with("volume v: 1 blocks are bad on every replica, the first at byte 4096"),
+        texts[1].starts_with("Volume v: 1 blocks are corrupt on every replica, starting at byte 4096"),
         "{texts:?}"
     );
 }

@@ -447,7 +447,7 @@ fn a_mass_failure_starts_no_healing() {
     f.run(Span::secs(90));
     assert!(!f.log.iter().any(|op| matches!(op, Op::Place { .. })));
     let Ok(AdminAnswer::Cluster(status)) = f.admin(AdminRequest::ClusterStatus) else { panic!() };
-    assert!(status.checks.iter().any(|c| c.action.contains("healing rests")), "{status:?}");
+    assert!(status.checks.iter().any(|c| c.action.contains("rebuild is paused")), "{status:?}");
     for n in [4, 5, 6] {
         f.start(n);
     }
@@ -544,7 +544,7 @@ fn healing_is_promised_only_where_another_node_has_room() {
         Ok(AdminAnswer::Cluster(c)) => c.checks.iter().find(|c| c.code == code).unwrap().action.clone(),
         other => panic!("{other:?}"),
     };
-    let without = "no other node has room: add one, or start node-2";
+    let without = "no other node has capacity: add a node, or start node-2";
     let mut f = Fleet::new(3);
     f.ready("v", 100);
     f.kill(2);
@@ -552,7 +552,7 @@ fn healing_is_promised_only_where_another_node_has_room() {
     assert_eq!(action(&mut f, "NODE_DOWN"), without);
     assert_eq!(
         action(&mut f, "VOLUME_DEGRADED"),
-        "no other node has room: add one, or start what is down",
+        "no other node has capacity: add a node, or start the nodes that are down",
         "three copies on three nodes"
     );
     assert_eq!(f.show("v").faults[0].action, without);
@@ -560,13 +560,13 @@ fn healing_is_promised_only_where_another_node_has_room() {
     f.add(4);
     f.run(Span::secs(2));
     let promise = action(&mut f, "NODE_DOWN");
-    assert!(promise.starts_with("its replicas are placed anew in "), "{promise}");
+    assert!(promise.starts_with("rebuild on other nodes starts in "), "{promise}");
     let fault = f.show("v").faults[0].action.clone();
-    assert!(fault.starts_with("placed anew on other nodes in "), "{fault}");
+    assert!(fault.starts_with("rebuild on other nodes starts in "), "{fault}");
     // The promise is kept.
     down_out(&mut f, "5s");
     f.until("healed", 60, |f| f.waited("v", WaitFor::Healthy));
-    assert_eq!(action(&mut f, "NODE_DOWN"), "nothing on it is missing elsewhere: start it, or remove it");
+    assert_eq!(action(&mut f, "NODE_DOWN"), "no replicas need rebuilding: start the node, or remove it");
 }
 
 #[test]

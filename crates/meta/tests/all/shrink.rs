@@ -53,7 +53,7 @@ fn what_stands_in_the_way_is_named() {
     assert_eq!(w.admin(op(SIZE, 100)).map_err(|e| e.code()), Err(1201));
     let epoch = w.attached(b, 2, SessionKind::Guest).epoch;
     let refused = w.admin(shrink(v, b, LESS, true)).expect_err("a guest has it");
-    assert_eq!((refused.code(), refused.fix()), (1203, "detach it on node-2".into()));
+    assert_eq!((refused.code(), refused.fix()), (1203, "detach it on node node-2".into()));
     w.node(Op::Detach { branch: b, epoch, clean: false });
     // A seal under way.
     snap(&mut w, v, "a").expect("asked for");
@@ -73,7 +73,7 @@ fn what_stands_in_the_way_is_named() {
     assert_eq!(w.admin(shrink(c, cb, LESS, true)), Err(clone));
     w.admin(Op::Flatten { volume: c, branch: cb }).expect("a clone");
     let refused = w.admin(shrink(c, cb, LESS, true)).expect_err("a job runs");
-    assert_eq!(refused.what(), "volume \"c\" is worked at by job j1 (flatten)");
+    assert_eq!(refused.what(), "Volume c is busy with job j1 (flatten)");
     w.node(Op::Cut { branch: cb, epoch, job: JOB });
     assert_eq!(w.admin(shrink(c, cb, LESS, true)), Ok(AdminAnswer::JobStarted { job: JobId(2) }));
     assert_eq!(w.admin(Op::Flatten { volume: c, branch: cb }).map_err(|e| e.code()), Err(1506));
@@ -252,7 +252,7 @@ fn the_order_finds_a_session_and_survives_a_leader() {
     let all = Some(Shrink { discard: true });
     assert_eq!(f.admin(resize(10, all)), Ok(AdminAnswer::JobStarted { job: JobId(2) }));
     f.run(Span::secs(3));
-    assert!(jobs(&mut f).pop().expect("it runs").1.contains("no space"));
+    assert!(jobs(&mut f).pop().expect("it runs").1.contains("out of space"));
     let name = SnapshotName { volume: "v".into(), snapshot: "x".into() };
     let items = vec![SnapshotOrder { name, id: 6 }];
     let create = AdminRequest::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 };

@@ -52,9 +52,9 @@ fn who_is_held_out_is_told_and_must_stay_up_all_the_time() {
     f.run(Span::secs(4));
     let Ok(AdminAnswer::Cluster(c)) = f.admin(AdminRequest::ClusterStatus) else { panic!() };
     assert_eq!((c.checks.len(), c.checks[0].code.as_str()), (1, "NODE_FLAPPING"));
-    assert_eq!(c.checks[0].text, "node node-2 has gone down 4 times in a row");
+    assert_eq!(c.checks[0].text, "Node node-2 has gone down 4 times in a row");
     assert!(
-        c.checks[0].action.starts_with("it counts as up again in 7 s if it stays"),
+        c.checks[0].action.starts_with("it will be marked up in 7 s if it stays"),
         "{}",
         c.checks[0].action
     );

@@ -336,7 +336,7 @@ fn nothing_leaves_the_trash_by_a_clock_that_the_nodes_do_not_share() {
     f.run(Span::secs(DAY / 1000 + 60));
     assert_eq!(f.state.trash().len(), 1);
     let Ok(AdminAnswer::Cluster(view)) = f.admin(AdminRequest::ClusterStatus) else { panic!("no view") };
-    assert!(view.checks.iter().any(|c| c.code == "CLOCK_APART"), "{:?}", view.checks);
+    assert!(view.checks.iter().any(|c| c.code == "CLOCK_SKEW"), "{:?}", view.checks);
     f.behind_ms = 0;
     f.run(Span::secs(60));
     assert!(f.state.trash().is_empty());
