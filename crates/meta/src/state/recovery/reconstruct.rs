@@ -186,9 +186,9 @@ impl Sources<'_> {
                 Ok(None) => {
                     // Drives learn a size only after all its chunks exist, so this chunk must be on other
                     // drives.
-                    let untold = self.state.untold();
-                    missing |= untold.is_empty();
-                    unreported.extend(untold);
+                    let outstanding = self.state.untold();
+                    missing |= outstanding.is_empty();
+                    unreported.extend(outstanding);
                 }
             }
         }
@@ -254,7 +254,7 @@ impl MetaState {
         let mut chunks = sources.reconstruct_chunks(expected)?;
         geometry.size = geometry.size.min(chunks.len() as u64 * geometry.chunk_bytes());
         if sources.reported.is_empty() && sources.is_being_created() {
-            return Ok(self.from_backup_only(branch, chunks));
+            return Ok(self.backup_only(branch, chunks));
         }
         let newest = sources.reported.iter().map(|(_, b)| *b).max_by_key(|b| (b.epoch, b.holder));
         let newest = newest.ok_or(Blocker::Missing)?;
@@ -288,7 +288,7 @@ impl MetaState {
     }
 
     /// Returns the branch as it is in the backup. Used when it was being created and no drive has it yet.
-    fn from_backup_only(&self, branch: BranchId, chunks: Vec<Configuration>) -> Reconstructed {
+    fn backup_only(&self, branch: BranchId, chunks: Vec<Configuration>) -> Reconstructed {
         let row = &self.branches[&branch];
         Reconstructed {
             name: self.branch_name(branch),
