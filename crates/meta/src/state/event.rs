@@ -6,7 +6,7 @@
 use crate::state::MetaState;
 use crate::state::model::{DownCause, Fill};
 use crate::state::rows::Key;
-use crate::state::settings::show_ms;
+use crate::state::settings::format_ms;
 use proto::control::{ChangeCause, SessionKind};
 use proto::text::{format_date, format_size};
 use proto::{BranchId, DriveId, Epoch, NodeId};
@@ -210,7 +210,7 @@ impl fmt::Display for EventKind {
                 write!(f, "Node {name} ({node}) is down: it reaches fewer than half of its peers")
             }
             EventKind::NodeUp { node, name, down_ms } => {
-                write!(f, "Node {name} ({node}) is up after {}", show_ms(*down_ms))
+                write!(f, "Node {name} ({node}) is up after {}", format_ms(*down_ms))
             }
             EventKind::NodeDrain { name, drain: true, .. } => write!(f, "Draining node {name}"),
             EventKind::NodeDrain { name, drain: false, .. } => {
@@ -219,7 +219,7 @@ impl fmt::Display for EventKind {
             EventKind::DriveAdded { drive, node } => write!(f, "Added drive {drive} on node {node}"),
             EventKind::DriveDown { drive, node } => write!(f, "Drive {drive} on node {node} has failed"),
             EventKind::DriveUp { drive, node, down_ms } => {
-                write!(f, "Drive {drive} on node {node} is up after {}", show_ms(*down_ms))
+                write!(f, "Drive {drive} on node {node} is up after {}", format_ms(*down_ms))
             }
             EventKind::DriveStranger { drive, node, stale, last } => write!(
                 f,

@@ -499,7 +499,7 @@ impl JobState {
             JobState::Running => "running",
             JobState::Done => "done",
             JobState::Cancelled => "cancelled",
-            JobState::Void => "void",
+            JobState::Void => "aborted",
             JobState::Failed { .. } => "failed",
         }
     }

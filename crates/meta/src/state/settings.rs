@@ -4,7 +4,9 @@ use crate::api::refusal::AdminRefusal;
 use crate::state::model::Fill;
 use proto::Span;
 use proto::limits::{DOWN_OUT_DEFAULT, FULL_PERCENT_DEFAULT, HEARTBEAT, NODE_DEAD, SCRUB_DEFAULT};
+use proto::text::{format_duration, parse_duration};
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
 /// The current values of all settings.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -86,7 +88,7 @@ impl Setting {
             return Err(AdminRefusal::UnknownSetting { key: key.to_owned(), known });
         };
         let number = if duration { parse_ms(value) } else { value.trim_end_matches('%').parse().ok() };
-        let show = |n: u64| if duration { show_ms(n) } else { n.to_string() };
+        let show = |n: u64| if duration { format_ms(n) } else { n.to_string() };
         let refused = || AdminRefusal::BadSetting {
             key: name.to_owned(),
             value: value.to_owned(),
@@ -122,7 +124,9 @@ impl Setting {
     #[must_use]
     pub fn show(self) -> String {
         match self {
-            Setting::DownOut(n) | Setting::NodeDead(n) | Setting::Trash(n) | Setting::Scrub(n) => show_ms(n),
+            Setting::DownOut(n) | Setting::NodeDead(n) | Setting::Trash(n) | Setting::Scrub(n) => {
+                format_ms(n)
+            }
             Setting::FullPercent(n) | Setting::WarnPercent(n) | Setting::CriticalPercent(n) => n.to_string(),
         }
     }
@@ -177,28 +181,14 @@ impl Settings {
     }
 }
 
-const UNITS: &[(&str, u64)] =
-    &[("ms", 1), ("min", 60_000), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", MS_PER_DAY)];
-
+/// Parses a duration into milliseconds. Returns `None` if it is malformed or overflows.
 fn parse_ms(text: &str) -> Option<u64> {
-    if text == "0" {
-        return Some(0);
-    }
-    let (suffix, unit) = UNITS.iter().find(|u| text.ends_with(u.0))?;
-    text.strip_suffix(suffix)?.trim().parse::<u64>().ok()?.checked_mul(*unit)
+    parse_duration(text).ok()?.as_millis().try_into().ok()
 }
 
 /// Formats a duration given in milliseconds.
-#[must_use]
-pub fn show_ms(ms: u64) -> String {
-    let units = [("d", MS_PER_DAY), ("h", 3_600_000), ("min", 60_000), ("s", 1_000)];
-    if ms == 0 {
-        return "0 s".to_owned();
-    }
-    match units.iter().find(|u| ms >= u.1 && ms.is_multiple_of(u.1)) {
-        Some((name, unit)) => format!("{} {name}", ms / unit),
-        None => format!("{ms} ms"),
-    }
+pub(crate) fn format_ms(ms: u64) -> String {
+    format_duration(Duration::from_millis(ms))
 }
 
 #[cfg(test)]
@@ -214,8 +204,8 @@ mod tests {
         assert_eq!(Setting::parse("trash", "0"), Ok(Setting::Trash(0)));
         assert_eq!(Setting::parse("trash", "3d"), Ok(Setting::Trash(3 * MS_PER_DAY)));
         assert_eq!(Setting::parse("scrub", "7d"), Ok(Setting::Scrub(7 * MS_PER_DAY)));
-        assert_eq!((show_ms(0), show_ms(600_000)), ("0 s".into(), "10 min".into()));
-        assert_eq!(show_ms(2_500), "2500 ms");
+        assert_eq!((format_ms(0), format_ms(600_000)), ("0s".into(), "10m".into()));
+        assert_eq!(format_ms(2_500), "2s 500ms");
     }
 
     #[test]
@@ -236,7 +226,7 @@ mod tests {
     fn a_value_out_of_range_is_refused_with_the_range() {
         let refused = Setting::parse("down_out", "1s").unwrap_err();
         let AdminRefusal::BadSetting { low, high, .. } = refused else { panic!("{refused:?}") };
-        assert_eq!((low.as_str(), high.as_str()), ("5 s", "30 d"));
+        assert_eq!((low.as_str(), high.as_str()), ("5s", "30d"));
         assert!(matches!(Setting::parse("down_out", "soon"), Err(AdminRefusal::BadSetting { .. })));
         assert!(matches!(Setting::parse("down_put", "20s"), Err(AdminRefusal::UnknownSetting { .. })));
     }

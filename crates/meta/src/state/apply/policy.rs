@@ -320,7 +320,7 @@ pub fn check_policy(
         return bad(format!("a policy needs 1 to {SCHEDULES_MAX} schedules"));
     }
     if retention.keeps_all() || keeps == 0 {
-        return bad("it does not say what to keep".into());
+        return bad("a policy needs a retention rule".into());
     }
     if keeps > KEEP_MAX {
         return bad(format!("it would retain {keeps} snapshots per volume; the limit is {KEEP_MAX}"));

@@ -40,7 +40,8 @@ impl MetaState {
         if volume.is_none() && adoption.replaced.is_some() {
             // Under another name, the known volume would keep pointing at the parent, which would stay
             // frozen.
-            let waits = "its volume went back to a snapshot, and this is what it is now".to_owned();
+            let waits = "this branch is the result of a rollback and must be adopted under its volume's name"
+                .to_owned();
             return Err(AdminRefusal::Frozen { name, waits });
         }
         let volume = volume.unwrap_or_else(|| {

@@ -21,19 +21,19 @@ impl MetaState {
             Blocker::Drives(drives) => {
                 let one = |d: &DriveId| match self.drives.get(d) {
                     Some(row) => format!("{d} on {}", self.node_name(row.node)),
-                    None => format!("{d}, whose node has not come"),
+                    None => format!("{d} on an unregistered node"),
                 };
                 let named: Vec<String> = drives.iter().take(NAMES_SHOWN_MAX).map(one).collect();
                 let more = drives.len().saturating_sub(NAMES_SHOWN_MAX);
                 let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-                format!("drive {}{more} may know more of it, and has not told", named.join(", "))
+                format!("waiting for drive {}{more} to report its replicas", named.join(", "))
             }
             Blocker::Missing => {
-                "drives that had it have let it go: it was deleted, or others have it that are not there"
+                "its drives no longer store it; it was deleted, or moved to drives that are offline"
                     .to_owned()
             }
             Blocker::RolledBack => {
-                "its volume went back to a snapshot since: what it is now is listed by `cluster orphans`"
+                "the volume was rolled back after the backup; `cluster orphans` lists its current branch"
                     .to_owned()
             }
         }
