@@ -63,7 +63,7 @@ fn policies_are_made_attached_detached_and_deleted() {
     let exists = AdminRefusal::Exists { noun: Noun::Policy, name: "d".into() };
     assert_eq!(w.admin(create("d", keep(3))), Err(exists));
     for (bad, why) in [
-        (create("e", Retention::default()), "what to keep"),
+        (create("e", Retention::default()), "retention rule"),
         (create("e", keep(1001)), "1001"),
         (create(&"e".repeat(48), keep(1)), "47 bytes"),
         (
