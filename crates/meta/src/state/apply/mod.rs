@@ -35,8 +35,8 @@ pub(super) type Decision = Result<AdminAnswer, AdminRefusal>;
 impl MetaState {
     /// Routes a command to the handler for its topic.
     pub(super) fn dispatch(&mut self, command: &Command) -> Answer {
-        let at = command.at_ms;
-        match &command.op {
+        let (at, op) = (command.at_ms, &command.op);
+        match op {
             Op::ClusterInit { cluster, name, token } => {
                 Answer::Admin(self.apply_cluster_init(at, *cluster, name, token))
             }
@@ -46,30 +46,30 @@ impl MetaState {
             | Op::NodeDrain { .. }
             | Op::NodeRemove { .. }
             | Op::NodeDown { .. }
-            | Op::NodeUp { .. } => self.dispatch_node(at, &command.op),
+            | Op::NodeUp { .. } => self.dispatch_node(at, op),
             Op::DriveAdd { .. }
             | Op::DriveOpened { .. }
             | Op::DriveDown { .. }
             | Op::DriveUp { .. }
             | Op::DriveRetire { .. }
             | Op::DriveFill { .. }
-            | Op::DriveRemove { .. } => self.dispatch_drive(at, &command.op),
+            | Op::DriveRemove { .. } => self.dispatch_drive(at, op),
             Op::VolumeCreate { .. }
             | Op::VolumeDelete { .. }
             | Op::VolumeRename { .. }
             | Op::VolumeResize { .. }
             | Op::LossAccept { .. }
             | Op::Migrate { .. }
-            | Op::VolumeClass { .. } => Answer::Admin(self.dispatch_volume(at, &command.op)),
+            | Op::VolumeClass { .. } => Answer::Admin(self.dispatch_volume(at, op)),
             Op::VolumeTrash { .. } | Op::VolumeRestore { .. } | Op::VolumePurge { .. } => {
-                Answer::Admin(self.dispatch_trash(at, &command.op))
+                Answer::Admin(self.dispatch_trash(at, op))
             }
             Op::PolicyCreate { .. }
             | Op::PolicyDelete { .. }
             | Op::PolicyAttach { .. }
             | Op::PolicyDetach { .. }
             | Op::QuotaSet { .. }
-            | Op::PolicyRun { .. } => Answer::Admin(self.dispatch_policy(at, &command.op)),
+            | Op::PolicyRun { .. } => Answer::Admin(self.dispatch_policy(at, op)),
             Op::Attach { .. }
             | Op::Detach { .. }
             | Op::HandOver { .. }
@@ -77,35 +77,35 @@ impl MetaState {
             | Op::Propose { .. }
             | Op::Created { .. }
             | Op::Lost { .. }
-            | Op::LossOver { .. } => self.dispatch_session(at, &command.op),
+            | Op::LossOver { .. } => self.dispatch_session(at, op),
             Op::Appoint { .. } | Op::Place { .. } | Op::Prune { .. } => {
-                Answer::Planned(self.dispatch_planned(at, &command.op))
+                Answer::Planned(self.dispatch_planned(at, op))
             }
             Op::Deleted { drive, replicas } => Answer::Planned(self.apply_deleted(*drive, replicas)),
             Op::SnapshotCreate { .. }
             | Op::SnapshotDelete { .. }
             | Op::SnapshotRename { .. }
             | Op::SnapshotProtect { .. }
-            | Op::SnapshotLabel { .. } => Answer::Admin(self.dispatch_snapshot(at, &command.op)),
+            | Op::SnapshotLabel { .. } => Answer::Admin(self.dispatch_snapshot(at, op)),
             Op::Sealed { .. } | Op::Settled { .. } | Op::SealCancel { .. } | Op::ForkPointDrop { .. } => {
-                self.dispatch_seal(at, &command.op)
+                self.dispatch_seal(at, op)
             }
             Op::CloneCreate { .. } | Op::Rollback { .. } | Op::ForkPoint { .. } => {
-                Answer::Admin(self.dispatch_clone(at, &command.op))
+                Answer::Admin(self.dispatch_clone(at, op))
             }
             Op::Kept { drive, branch, index } => {
                 Answer::Planned(self.apply_list_acked(*drive, *branch, *index))
             }
             Op::Flatten { .. } | Op::JobCancel { .. } | Op::Cut { .. } | Op::Balance | Op::Moved { .. } => {
-                self.dispatch_job(at, &command.op)
+                self.dispatch_job(at, op)
             }
-            Op::VolumeShrink { .. } | Op::Shrunk { .. } => self.dispatch_job(at, &command.op),
+            Op::VolumeShrink { .. } | Op::Shrunk { .. } => self.dispatch_job(at, op),
             Op::Rot { branch, rot } => Answer::Node(self.apply_corruption_report(at, *branch, *rot)),
             Op::Found { .. }
             | Op::Adopt { .. }
             | Op::Discard { .. }
             | Op::DriveLost { .. }
-            | Op::NodeReturn { .. } => self.dispatch_recovery(at, &command.op),
+            | Op::NodeReturn { .. } => self.dispatch_recovery(at, op),
         }
     }
 
