@@ -733,6 +733,6 @@ mod tests {
         assert_eq!(code(&request(3, 256)), Some(1210));
         assert_eq!(code(&request(3, 2)), None);
         let error = class(&request(300, 0)).unwrap_err();
-        assert_eq!(error.message(), "a volume cannot have 300 copies");
+        assert_eq!(error.message(), "Invalid number of copies: 300");
     }
 }
