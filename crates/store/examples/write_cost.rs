@@ -1,8 +1,18 @@
-//! CPU cost of a 4 KiB write in the store, the drive left out: `cargo run --release -p store --example write_cost`.
-#![allow(clippy::disallowed_types, clippy::unwrap_used, clippy::too_many_lines, reason = "a measurement")]
+//! Measures the store's CPU time per random 4 KiB write at several queue depths. All I/O completes
+//! immediately.
+//!
+//! Run it with `cargo run --release -p store --example write_cost`.
+#![allow(
+    clippy::disallowed_types,
+    clippy::unwrap_used,
+    clippy::too_many_lines,
+    reason = "a benchmark needs a clock and may panic"
+)]
 
 use proto::message::{BranchInfo, ChunkRecord, Request, RequestFrame, Scope};
 use proto::*;
+use rand::{Rng, SeedableRng};
+use rand_xoshiro::Xoshiro256PlusPlus;
 use std::collections::VecDeque;
 use store::{Effect, Event, FormatParams, IoId, IoOp, IoResult, OpenParams, Source, Store};
 
@@ -79,12 +89,11 @@ fn main() {
         let mut seq = depth << 32;
         let mut now = Time(1_000_000_000);
         let start = std::time::Instant::now();
-        let mut x = 1u64;
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
         while seq < (depth << 32) + writes {
             for _ in 0..depth {
                 seq += 1;
-                x = x.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-                let block = u32::try_from(x >> 33).unwrap() % (8 * 65536);
+                let block: u32 = rng.random_range(0..8 * 65536);
                 scope.chunk = ChunkIndex(block / 65536);
                 scope.marks.committed = Version::new(Epoch(1), seq - depth);
                 let record = Record {

@@ -1,4 +1,5 @@
-//! A store and its drive, and requests to them.
+//! A test fixture: a store on a simulated drive, with helpers to send it requests. The fuzz targets use it
+//! too.
 
 use proto::message::{BlockState, BranchInfo, ChunkRecord, Reply, Request, RequestFrame, Scope, View};
 use proto::*;
@@ -18,6 +19,7 @@ pub fn format_params() -> FormatParams {
         journal: Some(1 << 20),
     }
 }
+/// Returns the mount parameters for a boot id and a mount id.
 pub fn params(boot: u8, opening: u64) -> OpenParams {
     OpenParams {
         size: SIZE,
@@ -29,43 +31,52 @@ pub fn params(boot: u8, opening: u64) -> OpenParams {
         now: Time(1),
     }
 }
+/// Returns a freshly formatted drive.
 pub fn medium() -> Medium {
     let mut m = Medium::new(SIZE, true);
     m.format(&format_params()).unwrap();
     m
 }
 
-/// A store and its drive; every I/O completes at once.
+/// A store and its drive. Every I/O completes immediately.
 pub struct Bench {
     pub medium: Medium,
     pub store: Store,
     pub now: Time,
+    /// The effects other than I/O that the store has emitted.
     pub seen: Vec<Effect>,
 }
 impl Bench {
-    pub fn open(medium: Medium, p: OpenParams) -> Bench {
-        let mut b = Bench { medium, store: Store::new(p), now: Time(1), seen: Vec::new() };
-        b.settle();
-        b
+    pub fn open(medium: Medium, params: OpenParams) -> Bench {
+        let mut bench = Bench { medium, store: Store::new(params), now: Time(1), seen: Vec::new() };
+        bench.settle();
+        bench
     }
+    /// Collects the store's effects and completes its I/O until there is none left.
     pub fn settle(&mut self) {
         loop {
-            let mut ios: Vec<IoId> = Vec::new();
-            while let Some(e) = self.store.poll() {
-                match e {
-                    Effect::Io { io, op } => {
-                        self.medium.submit(io, op);
-                        ios.push(io);
-                    }
-                    other => self.seen.push(other),
-                }
-            }
+            let mut ios = self.collect_effects();
             ios.extend(self.medium.in_flight());
             let Some(io) = ios.first().copied() else { break };
             let result = self.medium.complete(io);
             self.store.handle(self.now, Event::Io { io, result });
         }
     }
+    /// Submits the store's I/O without completing it, records its other effects, and returns the new I/O's ids.
+    pub fn collect_effects(&mut self) -> Vec<IoId> {
+        let mut ios = Vec::new();
+        while let Some(effect) = self.store.poll() {
+            match effect {
+                Effect::Io { io, op } => {
+                    self.medium.submit(io, op);
+                    ios.push(io);
+                }
+                other => self.seen.push(other),
+            }
+        }
+        ios
+    }
+
     pub fn event(&mut self, e: Event) {
         self.store.handle(self.now, e);
         self.settle();
@@ -89,6 +100,7 @@ impl Bench {
     pub fn failure(&self) -> Option<&Failure> {
         self.seen.iter().find_map(|e| if let Effect::Failed(f) = e { Some(f) } else { None })
     }
+    /// Lets time pass, and wakes the store whenever it asks.
     pub fn pass(&mut self, span: Span) {
         let end = self.now + span;
         while self.store.next_wake() <= end {
@@ -97,17 +109,17 @@ impl Bench {
         }
         self.now = end;
     }
-    /// Confirmed, with one replica.
+    /// Returns a confirmed store with one empty replica.
     pub fn with_replica() -> Bench {
         Bench::with_replica_on(medium())
     }
     pub fn with_replica_on(medium: Medium) -> Bench {
         let size = medium.size();
-        let mut b = Bench::open(medium, OpenParams { size, ..params(1, 10) });
-        b.event(Event::Confirmed);
-        let replies = b.create(1, 7);
+        let mut bench = Bench::open(medium, OpenParams { size, ..params(1, 10) });
+        bench.event(Event::Confirmed);
+        let replies = bench.create(1, 7);
         assert_eq!(replies, [Reply::Done]);
-        b
+        bench
     }
     pub fn create(&mut self, token: u64, incarnation: u64) -> Vec<Reply> {
         let info = BranchInfo {
@@ -128,20 +140,10 @@ impl Bench {
         self.write_payload(seq, first, Payload::copy_of(&vec![fill; blocks as usize * 4096]))
     }
     pub fn write_payload(&mut self, seq: u64, first: u32, payload: Payload) -> Vec<Reply> {
-        let blocks = u32::try_from(payload.blocks()).unwrap();
-        let record = Record {
-            kind: RecordKind::Write,
-            branch: BRANCH,
-            chunk: ChunkIndex(0),
-            range: BlockRange::new(first, blocks),
-            version: Version::new(Epoch(1), seq),
-            generation: Generation(1),
-            incarnation: Incarnation(7),
-            key: KeyId(0),
-            sums: Record::sums_of(&payload),
-        };
+        let record = write_record(seq, first, &payload);
         self.request(0, scope(), Request::Write { record, payload, fresh: true })
     }
+    /// Reads from the head, and returns the runs of block states and the data.
     pub fn read(&mut self, first: u32, count: u32) -> (Vec<(u32, BlockState)>, Payload) {
         let range = BlockRange::new(first, count);
         let request = Request::Read { view: View::Head, range, media: false, source_process: None };
@@ -163,4 +165,19 @@ pub fn scope() -> Scope {
 }
 pub fn refusal(replies: &[Reply]) -> Option<Refusal> {
     replies.iter().find_map(|r| if let Reply::Refused { refusal, .. } = r { Some(*refusal) } else { None })
+}
+
+/// Builds the record for a write of `payload` at block `first` of the fixture's replica.
+pub fn write_record(seq: u64, first: u32, payload: &Payload) -> Record {
+    Record {
+        kind: RecordKind::Write,
+        branch: BRANCH,
+        chunk: ChunkIndex(0),
+        range: BlockRange::new(first, u32::try_from(payload.blocks()).unwrap()),
+        version: Version::new(Epoch(1), seq),
+        generation: Generation(1),
+        incarnation: Incarnation(7),
+        key: KeyId(0),
+        sums: Record::sums_of(payload),
+    }
 }

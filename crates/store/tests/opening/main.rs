@@ -1,30 +1,31 @@
-//! What opening refuses, what closing leaves, and what damage does: exact effects, one rule each.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! Tests of mounting, shutdown, drive failures, credits and fencing. Each test checks one rule.
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 mod bench;
 mod journal;
 mod large;
 
-use bench::{BRANCH, Bench, SIZE, medium, params, refusal, scope};
+use bench::{BRANCH, Bench, SIZE, medium, params, refusal, scope, write_record};
 use proto::message::{BlockState, HeldBy, Probe, Reply, Request, RequestFrame, Run, Scope};
 use proto::*;
 use store::event::{Failure, Pull};
+use store::format::page::{Zone, newest_slot};
 use store::medium::Medium;
 use store::{Effect, Event, OpenParams, Source, Store, inspect};
 
 #[test]
-fn a_file_system_is_no_blockd_drive() {
-    let mut m = Medium::new(SIZE, true);
-    m.put(0, &Payload::copy_of(&[0x53; 8192]));
-    let b = Bench::open(m, params(1, 1));
-    assert_eq!(b.failure(), Some(&Failure::NoSuperblock));
+fn a_drive_without_a_superblock_is_refused() {
+    let mut medium = Medium::new(SIZE, true);
+    medium.put(0, &Payload::copy_of(&[0x53; 8192]));
+    let bench = Bench::open(medium, params(1, 1));
+    assert_eq!(bench.failure(), Some(&Failure::NoSuperblock));
     let small = OpenParams { size: 4096, ..params(1, 1) };
     let mut store = Store::new(small);
     assert!(matches!(store.poll(), Some(Effect::Failed(Failure::NoSuperblock))));
 }
 
 #[test]
-fn another_nodes_or_clusters_drive_is_refused_by_name() {
+fn a_drive_of_another_node_or_cluster_is_refused() {
     let held = HeldBy { cluster: ClusterId(1), node: NodeId(2) };
     for p in
         [OpenParams { node: NodeId(9), ..params(1, 1) }, OpenParams { cluster: ClusterId(9), ..params(1, 1) }]
@@ -36,537 +37,510 @@ fn another_nodes_or_clusters_drive_is_refused_by_name() {
 #[test]
 fn a_drive_that_shrank_is_refused() {
     let now = SIZE - 65536;
-    let b = Bench::open(medium(), OpenParams { size: now, ..params(1, 1) });
-    assert_eq!(b.failure(), Some(&Failure::Shrunk { then: SIZE, now }));
+    let bench = Bench::open(medium(), OpenParams { size: now, ..params(1, 1) });
+    assert_eq!(bench.failure(), Some(&Failure::Shrunk { then: SIZE, now }));
 }
 
 #[test]
 fn unknown_features_are_refused_and_nothing_is_written() {
-    let mut m = medium();
-    let mut bytes = PageBuf::copy_of(m.get(0, 1).bytes());
-    bytes.bytes_mut()[32] = 4; // an incompatible bit
+    let mut medium = medium();
+    let mut bytes = PageBuf::copy_of(medium.get(0, 1).bytes());
+    bytes.bytes_mut()[32] = 4; // Set an unknown incompatible feature bit.
     bytes.bytes_mut()[8..12].fill(0);
     let crc = crc32c::crc32c(bytes.bytes());
     bytes.bytes_mut()[8..12].copy_from_slice(&crc.to_le_bytes());
-    m.put(0, &bytes.freeze());
-    let before = m.get(0, 32);
-    let b = Bench::open(m, params(1, 1));
-    assert_eq!(b.failure(), Some(&Failure::Features(4)));
-    assert_eq!(b.medium.get(0, 32), before);
+    medium.put(0, &bytes.freeze());
+    let before = medium.get(0, 32);
+    let bench = Bench::open(medium, params(1, 1));
+    assert_eq!(bench.failure(), Some(&Failure::Features(4)));
+    assert_eq!(bench.medium.get(0, 32), before);
 }
 
 #[test]
-fn nobody_is_served_before_metad_has_confirmed() {
-    let mut b = Bench::open(medium(), params(1, 10));
-    assert_eq!(b.opened().openings, [OpenId(10)]);
-    assert!(!b.opened().same_boot);
-    let replies = b.request(1, scope(), Request::Flush);
+fn requests_are_refused_until_metad_confirms_the_mount() {
+    let mut bench = Bench::open(medium(), params(1, 10));
+    assert_eq!(bench.opened().openings, [OpenId(10)]);
+    assert!(!bench.opened().same_boot);
+    let replies = bench.request(1, scope(), Request::Flush);
     assert_eq!(refusal(&replies), Some(Refusal::DriveNotConfirmed));
-    b.event(Event::Confirmed);
-    b.pass(Span::secs(3));
-    // A restart within the same boot needs no new confirmation; another boot does.
-    let again = Bench::open(b.medium, params(1, 11));
-    assert!(again.opened().same_boot && again.store.is_serving());
-    let rebooted = Bench::open(again.medium, params(2, 12));
+    bench.event(Event::Confirmed);
+    bench.pass(Span::secs(3));
+    // A restart within the same boot needs no new confirmation, but a reboot does.
+    let remounted = Bench::open(bench.medium, params(1, 11));
+    assert!(remounted.opened().same_boot && remounted.store.is_serving());
+    let rebooted = Bench::open(remounted.medium, params(2, 12));
     assert!(!rebooted.opened().same_boot && !rebooted.store.is_serving());
     assert_eq!(rebooted.opened().openings, [OpenId(10), OpenId(11), OpenId(12)]);
 }
 
 #[test]
-fn an_unconfirmed_opening_does_not_serve_after_a_restart_in_the_same_boot() {
-    let b = Bench::open(medium(), params(1, 10));
-    let again = Bench::open(b.medium, params(1, 11));
-    assert!(!again.opened().same_boot && !again.store.is_serving());
+fn an_unconfirmed_mount_stays_untrusted_after_a_restart_in_the_same_boot() {
+    let bench = Bench::open(medium(), params(1, 10));
+    let remounted = Bench::open(bench.medium, params(1, 11));
+    assert!(!remounted.opened().same_boot && !remounted.store.is_serving());
 }
 
 #[test]
-fn a_write_is_acknowledged_read_and_survives() {
-    let mut b = Bench::with_replica();
-    let replies = b.write(1, 3, 0xaa, 2);
+fn a_write_is_acknowledged_readable_and_survives_a_restart() {
+    let mut bench = Bench::with_replica();
+    let replies = bench.write(1, 3, 0xaa, 2);
     let [Reply::Acks(acks)] = &replies[..] else { panic!("{replies:?}") };
     assert_eq!((acks[0].version, acks[0].extents), (Version::new(Epoch(1), 1), 1));
-    let (runs, payload) = b.read(2, 4);
+    let (runs, payload) = bench.read(2, 4);
     assert_eq!(runs, [(1, BlockState::Absent), (2, BlockState::Data), (1, BlockState::Absent)]);
     assert_eq!(payload.bytes(), [0xaa; 8192]);
-    let mut again = Bench::open(b.medium, params(1, 11));
-    assert_eq!(again.read(3, 2).1.bytes(), [0xaa; 8192]);
+    let mut remounted = Bench::open(bench.medium, params(1, 11));
+    assert_eq!(remounted.read(3, 2).1.bytes(), [0xaa; 8192]);
 }
 
 #[test]
-fn wrong_sums_ranges_and_incarnations_are_refused() {
-    let mut b = Bench::with_replica();
+fn invalid_checksums_ranges_and_scopes_are_refused() {
+    let mut bench = Bench::with_replica();
     let payload = Payload::copy_of(&[1; 4096]);
-    let good = Record {
-        kind: RecordKind::Write,
-        branch: BRANCH,
-        chunk: ChunkIndex(0),
-        range: BlockRange::new(0, 1),
-        version: Version::new(Epoch(1), 1),
-        generation: Generation(1),
-        incarnation: Incarnation(7),
-        key: KeyId(0),
-        sums: Record::sums_of(&payload),
-    };
+    let good = write_record(1, 0, &payload);
     let mut ask = |change: fn(&mut Record, &mut Scope)| {
-        let (mut record, mut s) = (good.clone(), scope());
-        change(&mut record, &mut s);
+        let (mut record, mut scope) = (good.clone(), scope());
+        change(&mut record, &mut scope);
         let request = Request::Write { record, payload: payload.clone(), fresh: true };
-        refusal(&b.request(0, s, request))
+        refusal(&bench.request(0, scope, request))
     };
     assert_eq!(ask(|r, _| r.sums[0].0 ^= 1), Some(Refusal::BadChecksum));
     assert_eq!(ask(|r, _| r.range.first = 4096), Some(Refusal::Invalid));
     assert_eq!(ask(|r, _| r.range.first = u32::MAX), Some(Refusal::Invalid));
-    assert_eq!(ask(|_, s| s.incarnation = Incarnation(8)), Some(Refusal::UnknownReplica));
-    assert_eq!(ask(|_, s| s.branch = BranchId(6)), Some(Refusal::UnknownReplica));
-    assert_eq!(ask(|_, s| s.epoch = Epoch(0)), Some(Refusal::OldEpoch));
-    assert_eq!(ask(|_, s| s.epoch = Epoch(2)), Some(Refusal::NotFenced));
+    assert_eq!(ask(|_, scope| scope.incarnation = Incarnation(8)), Some(Refusal::UnknownReplica));
+    assert_eq!(ask(|_, scope| scope.branch = BranchId(6)), Some(Refusal::UnknownReplica));
+    assert_eq!(ask(|_, scope| scope.epoch = Epoch(0)), Some(Refusal::OldEpoch));
+    assert_eq!(ask(|_, scope| scope.epoch = Epoch(2)), Some(Refusal::NotFenced));
     assert_eq!(ask(|_, _| ()), None);
 }
 
 #[test]
-fn a_rotten_block_at_home_is_bad_and_its_neighbours_are_not() {
-    let mut b = Bench::with_replica();
-    b.write(1, 0, 0x11, 16);
-    b.pass(Span::secs(20));
-    let offset = b.store.home_offset(BRANCH, ChunkIndex(0), 5).unwrap();
-    b.medium.rot(offset, 77);
-    let (runs, payload) = b.read(0, 16);
+fn a_corrupt_block_does_not_affect_its_neighbors() {
+    let mut bench = Bench::with_replica();
+    bench.write(1, 0, 0x11, 16);
+    bench.pass(Span::secs(20));
+    let offset = bench.store.home_offset(BRANCH, ChunkIndex(0), 5).unwrap();
+    bench.medium.rot(offset, 77);
+    let (runs, payload) = bench.read(0, 16);
     assert_eq!(runs, [(5, BlockState::Data), (1, BlockState::Bad), (10, BlockState::Data)]);
     assert_eq!(payload.blocks(), 15);
-    b.medium.make_unreadable(offset + 4096);
-    assert_eq!(b.read(4, 4).0, [(1, BlockState::Data), (2, BlockState::Bad), (1, BlockState::Data)]);
+    bench.medium.make_unreadable(offset + 4096);
+    assert_eq!(bench.read(4, 4).0, [(1, BlockState::Data), (2, BlockState::Bad), (1, BlockState::Data)]);
 }
 
-/// No batch came after the flush, so nothing on the drive says that the write was flushed. Others may know.
+/// No batch followed the flush, so the drive has no record that the write was flushed. Other replicas may
+/// know that it was.
 #[test]
-fn a_large_write_that_rotted_before_a_power_loss_is_dropped_and_reported_until_the_doubt_ends() {
-    let mut b = Bench::with_replica();
-    b.write(1, 0, 0x11, 1);
-    b.write(2, 0, 0x22, 16);
-    b.request(3, scope(), Request::Flush);
-    let offset = b.store.home_offset(BRANCH, ChunkIndex(0), 5).unwrap();
-    b.medium.rot(offset, 77);
-    let mut medium = b.medium;
+fn a_large_write_lost_in_a_power_failure_is_reported_until_the_doubt_ends() {
+    let mut bench = Bench::with_replica();
+    bench.write(1, 0, 0x11, 1);
+    bench.write(2, 0, 0x22, 16);
+    bench.request(3, scope(), Request::Flush);
+    let offset = bench.store.home_offset(BRANCH, ChunkIndex(0), 5).unwrap();
+    bench.medium.rot(offset, 77);
+    let mut medium = bench.medium;
     let lost = |medium: Medium, epoch: u32| {
-        let mut b = Bench::open(medium, params(epoch.to_le_bytes()[0], 10 + u64::from(epoch)));
-        b.event(Event::Confirmed);
+        let mut bench = Bench::open(medium, params(epoch.to_le_bytes()[0], 10 + u64::from(epoch)));
+        bench.event(Event::Confirmed);
         let fence = Request::Fence { number: 1, holder: NodeId(2), size: 64 << 20 };
-        let replies = b.request(4, Scope { epoch: Epoch(epoch), ..scope() }, fence);
+        let replies = bench.request(4, Scope { epoch: Epoch(epoch), ..scope() }, fence);
         let report = replies.iter().find_map(|r| if let Reply::Report(r) = r { Some(r) } else { None });
         let report = report.unwrap().clone();
-        (report.in_doubt, report.lost.first().map(|l| l.1), b)
+        (report.in_doubt, report.lost.first().map(|l| l.1), bench)
     };
     for epoch in 2..4 {
         medium.power_loss(&mut |_| 0);
-        let (in_doubt, version, mut b) = lost(medium, epoch);
+        let (in_doubt, version, mut bench) = lost(medium, epoch);
         assert_eq!((in_doubt, version), (true, Some(Version::new(Epoch(1), 2))));
-        // The journal is let go of, and with it the entry.
-        b.pass(Span::secs(60));
-        medium = b.medium;
+        // Let a checkpoint move the tail past the entry.
+        bench.pass(Span::secs(60));
+        medium = bench.medium;
     }
-    let (.., mut b) = lost(medium, 4);
-    assert_eq!(b.request(5, Scope { epoch: Epoch(4), ..scope() }, Request::EndDoubt), [Reply::Done]);
-    let (in_doubt, version, _) = lost(b.medium, 5);
-    assert_eq!((in_doubt, version), (true, None), "another boot, another doubt");
+    let (.., mut bench) = lost(medium, 4);
+    assert_eq!(bench.request(5, Scope { epoch: Epoch(4), ..scope() }, Request::EndDoubt), [Reply::Done]);
+    let (in_doubt, version, _) = lost(bench.medium, 5);
+    assert_eq!(
+        (in_doubt, version),
+        (true, None),
+        "the reboot causes new doubt, but the lost write is forgotten"
+    );
 }
 
 #[test]
-fn a_repair_is_done_only_if_the_extent_is_still_what_failed() {
-    let mut b = Bench::with_replica();
-    b.write(1, 0, 0x11, 16);
-    b.pass(Span::secs(20));
-    let offset = b.store.home_offset(BRANCH, ChunkIndex(0), 5).unwrap();
-    b.medium.rot(offset, 77);
-    assert_eq!(b.read(5, 1).0, [(1, BlockState::Bad)]);
+fn a_repair_requires_the_version_that_was_reported() {
+    let mut bench = Bench::with_replica();
+    bench.write(1, 0, 0x11, 16);
+    bench.pass(Span::secs(20));
+    let offset = bench.store.home_offset(BRANCH, ChunkIndex(0), 5).unwrap();
+    bench.medium.rot(offset, 77);
+    assert_eq!(bench.read(5, 1).0, [(1, BlockState::Bad)]);
     let payload = Payload::copy_of(&[0x11; 4096]);
-    let record = Record {
-        kind: RecordKind::Write,
-        branch: BRANCH,
-        chunk: ChunkIndex(0),
-        range: BlockRange::new(5, 1),
-        version: Version::new(Epoch(1), 1),
-        generation: Generation(1),
-        incarnation: Incarnation(7),
-        key: KeyId(0),
-        sums: Record::sums_of(&payload),
-    };
+    let record = write_record(1, 5, &payload);
     let repair = |failed| Request::Repair { record: record.clone(), payload: payload.clone(), failed };
-    let late = b.request(4, scope(), repair(Version::new(Epoch(1), 9)));
+    let late = bench.request(4, scope(), repair(Version::new(Epoch(1), 9)));
     assert_eq!(refusal(&late), Some(Refusal::Changed));
-    assert_eq!(b.request(4, scope(), repair(Version::new(Epoch(1), 1))), [Reply::Done]);
-    assert_eq!(b.read(5, 1).0, [(1, BlockState::Data)]);
-    b.pass(Span::secs(20));
-    assert!(b.store.is_at_rest());
-    assert_eq!(b.read(0, 16).0, [(16, BlockState::Data)]);
+    assert_eq!(bench.request(4, scope(), repair(Version::new(Epoch(1), 1))), [Reply::Done]);
+    assert_eq!(bench.read(5, 1).0, [(1, BlockState::Data)]);
+    bench.pass(Span::secs(20));
+    assert!(bench.store.is_at_rest());
+    assert_eq!(bench.read(0, 16).0, [(16, BlockState::Data)]);
 }
 
 #[test]
-fn a_page_whose_newest_copy_has_rotted_is_not_taken_for_what_it_was_before() {
-    let mut b = Bench::with_replica();
+fn a_mount_fails_if_the_newest_copy_of_a_page_is_corrupt() {
+    let mut bench = Bench::with_replica();
     for i in 0..3_u8 {
-        b.write(1 + u64::from(i), u32::from(i), 0x11 + i, 1);
-        b.pass(Span::secs(60));
+        bench.write(1 + u64::from(i), u32::from(i), 0x11 + i, 1);
+        bench.pass(Span::secs(60));
     }
-    b.event(Event::Close);
-    let (_, s) = inspect::superblock(&mut |at, n| Ok::<_, ()>(b.medium.get(at, n))).unwrap();
-    assert!(s.clean && s.page_writes > 3, "{s:?}");
-    let both = b.medium.get(s.layout.table_page(0, 0), 2);
-    let zone = store::disk::page::Zone::Table;
-    let newest = store::disk::page::newest_slot(both.bytes(), zone, s.drive, 0).unwrap().0;
+    bench.event(Event::Close);
+    let (_, superblock) = inspect::superblock(&mut |at, n| Ok::<_, ()>(bench.medium.get(at, n))).unwrap();
+    assert!(superblock.clean && superblock.page_writes > 3, "{superblock:?}");
+    let both = bench.medium.get(superblock.layout.table_page(0, 0), 2);
+    let zone = Zone::Table;
+    let newest = newest_slot(both.bytes(), zone, superblock.drive, 0).unwrap().0;
     for (slot, lost) in [(1 - newest, None), (newest, Some(&Failure::PageLost))] {
-        let mut medium = b.medium.clone();
-        medium.rot(s.layout.table_page(0, slot), 99);
+        let mut medium = bench.medium.clone();
+        medium.rot(superblock.layout.table_page(0, slot), 99);
         assert_eq!(Bench::open(medium, params(1, 11)).failure(), lost);
     }
 }
 
-/// Found at an opening it would refuse the drive: so it is looked for while the drive serves.
+/// A mount would fail on this page, so the scrub must find it while the drive is still serving.
 #[test]
-fn a_page_that_has_rotted_is_found_by_the_scrub_and_written_again() {
-    let mut b = Bench::with_replica();
+fn the_scrub_finds_and_rewrites_a_corrupt_page() {
+    let mut bench = Bench::with_replica();
     for i in 0..3_u8 {
-        b.write(1 + u64::from(i), u32::from(i), 0x11 + i, 1);
-        b.pass(Span::secs(60));
+        bench.write(1 + u64::from(i), u32::from(i), 0x11 + i, 1);
+        bench.pass(Span::secs(60));
     }
-    let (_, s) = inspect::superblock(&mut |at, n| Ok::<_, ()>(b.medium.get(at, n))).unwrap();
+    let (_, superblock) = inspect::superblock(&mut |at, n| Ok::<_, ()>(bench.medium.get(at, n))).unwrap();
     let pages = [
-        (store::disk::page::Zone::Table, s.layout.table_page(0, 0)),
-        (store::disk::page::Zone::Records, s.layout.record_page(0, 0)),
+        (Zone::Table, superblock.layout.table_page(0, 0)),
+        (Zone::Records, superblock.layout.record_page(0, 0)),
     ];
-    let newest = |m: &Medium, (zone, at): (store::disk::page::Zone, u64)| {
-        let both = m.get(at, 2);
-        store::disk::page::newest_slot(both.bytes(), zone, s.drive, 0)
+    let newest = |medium: &Medium, (zone, at): (Zone, u64)| {
+        let both = medium.get(at, 2);
+        newest_slot(both.bytes(), zone, superblock.drive, 0)
             .map(|(slot, head, _)| (slot, head.sequence))
             .unwrap()
     };
     for page in pages {
-        let (slot, sequence) = newest(&b.medium, page);
-        b.medium.rot(page.1 + u64::from(slot) * 4096, 99);
-        b.seen.clear();
-        b.event(Event::Scrub { period: Span::secs(10) });
-        b.pass(Span::secs(60));
-        let said = |e: &&Effect| matches!(e, Effect::Notice(store::event::Notice::BadPage { .. }));
-        assert_eq!(b.seen.iter().filter(said).count(), 1, "once");
-        assert!(newest(&b.medium, page).1 > sequence);
+        let (slot, sequence) = newest(&bench.medium, page);
+        bench.medium.rot(page.1 + u64::from(slot) * 4096, 99);
+        bench.seen.clear();
+        bench.event(Event::Scrub { period: Span::secs(10) });
+        bench.pass(Span::secs(60));
+        let is_bad_page = |e: &&Effect| matches!(e, Effect::Notice(store::event::Notice::BadPage { .. }));
+        assert_eq!(bench.seen.iter().filter(is_bad_page).count(), 1, "the page is reported once");
+        assert!(newest(&bench.medium, page).1 > sequence);
     }
-    let mut again = Bench::open(b.medium, params(2, 11));
-    assert_eq!(again.failure(), None);
-    again.event(Event::Confirmed);
-    assert_eq!(again.read(0, 3).0, [(3, BlockState::Data)]);
+    let mut remounted = Bench::open(bench.medium, params(2, 11));
+    assert_eq!(remounted.failure(), None);
+    remounted.event(Event::Confirmed);
+    assert_eq!(remounted.read(0, 3).0, [(3, BlockState::Data)]);
 }
 
-/// The superblock that would name them did not get there: the journal does.
+/// The superblock that counts the new pages was lost, so the mount must infer them from the journal.
 #[test]
-fn pages_that_were_written_since_the_superblock_are_found() {
-    let mut b = Bench::with_replica();
-    let before = b.medium.get(0, 32);
+fn a_mount_finds_pages_written_after_the_superblock() {
+    let mut bench = Bench::with_replica();
+    let before = bench.medium.get(0, 32);
     let mut seq = 0;
-    let mut write = |b: &mut Bench, extents: std::ops::Range<u32>, fill| {
+    let mut write = |bench: &mut Bench, extents: std::ops::Range<u32>, fill| {
         for extent in extents {
             seq += 1;
-            b.write(seq, extent * 16, fill, 1);
+            bench.write(seq, extent * 16, fill, 1);
         }
     };
-    // The last of these stand in the second page of the table, which is written again and again.
-    write(&mut b, 0..40, 1);
+    // The last of these extents are in the second table page, which is then rewritten repeatedly.
+    write(&mut bench, 0..40, 1);
     for fill in 2..7 {
-        b.pass(Span::secs(60));
-        write(&mut b, 36..40, fill);
+        bench.pass(Span::secs(60));
+        write(&mut bench, 36..40, fill);
     }
-    b.pass(Span::secs(60));
-    let (_, s) = inspect::superblock(&mut |at, n| Ok::<_, ()>(b.medium.get(at, n))).unwrap();
-    let written = |b: &Bench| {
-        let both = b.medium.get(s.layout.table_page(1, 0), 2);
-        let zone = store::disk::page::Zone::Table;
-        store::disk::page::newest_slot(both.bytes(), zone, s.drive, 1).unwrap().1.sequence
+    bench.pass(Span::secs(60));
+    let (_, superblock) = inspect::superblock(&mut |at, n| Ok::<_, ()>(bench.medium.get(at, n))).unwrap();
+    let written = |bench: &Bench| {
+        let both = bench.medium.get(superblock.layout.table_page(1, 0), 2);
+        let zone = Zone::Table;
+        newest_slot(both.bytes(), zone, superblock.drive, 1).unwrap().1.sequence
     };
-    let often = written(&b);
-    b.medium.put(0, &before);
-    let mut b = Bench::open(b.medium, params(1, 11));
-    b.event(Event::Confirmed);
-    write(&mut b, 36..40, 7);
-    b.pass(Span::secs(60));
-    assert!(often > 3 && written(&b) > often, "counted on, or an older copy would look newer: {often}");
-    let mut b = Bench::open(b.medium, params(1, 12));
-    b.event(Event::Confirmed);
+    let sequence = written(&bench);
+    bench.medium.put(0, &before);
+    let mut bench = Bench::open(bench.medium, params(1, 11));
+    bench.event(Event::Confirmed);
+    write(&mut bench, 36..40, 7);
+    bench.pass(Span::secs(60));
+    assert!(
+        sequence > 3 && written(&bench) > sequence,
+        "the sequence must continue, or an older copy would look newer: {sequence}"
+    );
+    let mut bench = Bench::open(bench.medium, params(1, 12));
+    bench.event(Event::Confirmed);
     for (extent, fill) in [(0, 1), (35, 1), (36, 7), (39, 7)] {
-        let (runs, payload) = b.read(extent * 16, 1);
+        let (runs, payload) = bench.read(extent * 16, 1);
         assert_eq!((runs, payload.bytes()), (vec![(1, BlockState::Data)], &[fill; 4096][..]), "{extent}");
     }
 }
 
 #[test]
-fn an_error_on_the_journal_stops_the_drive() {
-    let mut b = Bench::with_replica();
-    b.medium.break_down();
-    let replies = b.write(1, 0, 1, 1);
+fn a_journal_write_error_stops_the_drive() {
+    let mut bench = Bench::with_replica();
+    bench.medium.break_down();
+    let replies = bench.write(1, 0, 1, 1);
     assert!(replies.iter().all(|r| !matches!(r, Reply::Acks(_))));
-    assert!(b.store.has_failed());
-    assert_eq!(refusal(&b.write(2, 0, 1, 1)), Some(Refusal::DriveFailed));
+    assert!(bench.store.has_failed());
+    assert_eq!(refusal(&bench.write(2, 0, 1, 1)), Some(Refusal::DriveFailed));
 }
 
 #[test]
-fn a_failed_io_is_reported_with_its_place_and_a_failed_flush_as_a_flush() {
-    let mut b = Bench::with_replica();
-    b.write(1, 0, 1, 1);
-    b.medium.break_down();
-    b.seen.clear();
-    b.event(Event::Close);
-    assert!(matches!(b.failure(), Some(Failure::Flush { errno: 5 })), "{:?}", b.failure());
+fn io_failures_report_their_offset_or_the_flush() {
+    let mut bench = Bench::with_replica();
+    bench.write(1, 0, 1, 1);
+    bench.medium.break_down();
+    bench.seen.clear();
+    bench.event(Event::Close);
+    assert!(matches!(bench.failure(), Some(Failure::Flush { errno: 5 })), "{:?}", bench.failure());
     let mut broken = medium();
     broken.break_down();
     let at_start = Bench::open(broken, params(1, 10));
     assert_eq!(at_start.failure(), Some(&Failure::Io { errno: 5, offset: 0 }));
-    // A batch goes to the journal, which does not begin at the drive's start.
-    let mut b = Bench::with_replica();
-    b.medium.break_down();
+    // A batch is written to the journal, so its offset is not zero.
+    let mut bench = Bench::with_replica();
+    bench.medium.break_down();
     let scope =
         Scope { marks: Marks { committed: Version::new(Epoch(1), 1), ..Marks::default() }, ..scope() };
-    b.seen.clear();
-    b.event(Event::Request {
+    bench.seen.clear();
+    bench.event(Event::Request {
         source: Source(1),
         frame: RequestFrame { token: 1, scope, request: Request::Marks },
     });
-    b.event(Event::TurnEnd);
-    b.pass(Span::secs(2));
-    assert!(matches!(b.failure(), Some(Failure::Io { errno: 5, offset: 1.. })), "{:?}", b.failure());
+    bench.event(Event::TurnEnd);
+    bench.pass(Span::secs(2));
+    assert!(matches!(bench.failure(), Some(Failure::Io { errno: 5, offset: 1.. })), "{:?}", bench.failure());
 }
 
 #[test]
-fn a_clean_close_leaves_no_doubt_and_a_power_loss_does() {
-    let mut b = Bench::with_replica();
-    b.write(1, 0, 1, 1);
-    b.event(Event::Close);
-    assert!(b.seen.iter().any(|e| matches!(e, Effect::Closed)));
-    b.medium.power_loss(&mut |_| 0);
-    let mut b = Bench::open(b.medium, params(2, 11));
-    assert!(b.opened().in_doubt.is_empty());
-    b.event(Event::Confirmed);
-    b.medium.power_loss(&mut |_| 0);
-    // Doubt lasts through a second restart, and ends by order.
-    let b = Bench::open(b.medium, params(3, 12));
-    assert_eq!(b.opened().in_doubt, [BRANCH]);
-    let mut b = Bench::open(b.medium, params(3, 13));
-    assert_eq!(b.opened().in_doubt, [BRANCH]);
-    b.event(Event::Confirmed);
-    assert_eq!(b.request(5, scope(), Request::EndDoubt), [Reply::Done]);
-    let b = Bench::open(b.medium, params(3, 14));
-    assert!(b.opened().in_doubt.is_empty());
+fn a_power_loss_causes_doubt_unless_the_drive_was_closed_cleanly() {
+    let mut bench = Bench::with_replica();
+    bench.write(1, 0, 1, 1);
+    bench.event(Event::Close);
+    assert!(bench.seen.iter().any(|e| matches!(e, Effect::Closed)));
+    bench.medium.power_loss(&mut |_| 0);
+    let mut bench = Bench::open(bench.medium, params(2, 11));
+    assert!(bench.opened().in_doubt.is_empty());
+    bench.event(Event::Confirmed);
+    bench.medium.power_loss(&mut |_| 0);
+    // Doubt survives a second restart, and ends only on request.
+    let bench = Bench::open(bench.medium, params(3, 12));
+    assert_eq!(bench.opened().in_doubt, [BRANCH]);
+    let mut bench = Bench::open(bench.medium, params(3, 13));
+    assert_eq!(bench.opened().in_doubt, [BRANCH]);
+    bench.event(Event::Confirmed);
+    assert_eq!(bench.request(5, scope(), Request::EndDoubt), [Reply::Done]);
+    let bench = Bench::open(bench.medium, params(3, 14));
+    assert!(bench.opened().in_doubt.is_empty());
 }
 
-/// A battery has died since, or an operator has switched the cache off.
+/// The cache's battery may have failed since, or an operator may have disabled the cache.
 #[test]
-fn a_cache_that_was_there_when_the_power_went_is_not_forgotten() {
-    let mut b = Bench::with_replica();
-    b.write(1, 0, 1, 1);
-    b.medium.power_loss(&mut |_| 0);
+fn doubt_considers_the_cache_setting_of_the_previous_mount() {
+    let mut bench = Bench::with_replica();
+    bench.write(1, 0, 1, 1);
+    bench.medium.power_loss(&mut |_| 0);
     let through = |boot, opening| OpenParams { volatile_cache: false, ..params(boot, opening) };
-    let mut b = Bench::open(b.medium, through(2, 11));
-    assert_eq!(b.opened().in_doubt, [BRANCH]);
-    b.event(Event::Confirmed);
-    assert_eq!(b.request(5, scope(), Request::EndDoubt), [Reply::Done]);
-    let b = Bench::open(b.medium, through(3, 12));
-    assert!(b.opened().in_doubt.is_empty(), "from then on what completes is durable");
-    let b = Bench::open(b.medium, params(4, 13));
-    assert_eq!(b.opened().in_doubt, [BRANCH], "it has one again");
+    let mut bench = Bench::open(bench.medium, through(2, 11));
+    assert_eq!(bench.opened().in_doubt, [BRANCH]);
+    bench.event(Event::Confirmed);
+    assert_eq!(bench.request(5, scope(), Request::EndDoubt), [Reply::Done]);
+    let bench = Bench::open(bench.medium, through(3, 12));
+    assert!(bench.opened().in_doubt.is_empty(), "without a cache, completed writes are durable");
+    let bench = Bench::open(bench.medium, params(4, 13));
+    assert_eq!(bench.opened().in_doubt, [BRANCH], "the cache is enabled again");
 }
 
 #[test]
-fn at_rest_everything_is_home_and_nothing_wakes() {
-    let mut b = Bench::with_replica();
+fn an_idle_store_has_an_empty_journal_and_needs_no_wakeup() {
+    let mut bench = Bench::with_replica();
     for i in 0..40 {
-        b.write(i + 1, u32::try_from(i * 7).unwrap(), 3, 1);
+        bench.write(i + 1, u32::try_from(i * 7).unwrap(), 3, 1);
     }
-    b.pass(Span::secs(30));
-    b.store.check();
-    assert!(b.store.is_at_rest(), "{:?}", b.store.usage());
-    assert_eq!(b.store.next_wake(), Time::FAR);
-    assert_eq!(b.store.usage().journal_used, 0);
+    bench.pass(Span::secs(30));
+    bench.store.check();
+    assert!(bench.store.is_at_rest(), "{:?}", bench.store.usage());
+    assert_eq!(bench.store.next_wake(), Time::FAR);
+    assert_eq!(bench.store.usage().journal_used, 0);
 }
 
 #[test]
-fn a_stock_of_credits_leaves_half_to_others_and_ends_with_its_session() {
-    let mut b = Bench::with_replica();
-    let stock = |b: &mut Bench, epoch, want| {
+fn advance_credits_are_limited_and_end_with_their_session() {
+    let mut bench = Bench::with_replica();
+    let request_credits = |bench: &mut Bench, epoch, want| {
         let scope = Scope { epoch: Epoch(epoch), ..scope() };
-        let replies = b.request(2, scope, Request::Credit { want, probe: None });
+        let replies = bench.request(2, scope, Request::Credit { want, probe: None });
         let [Reply::Credit { granted, .. }] = replies[..] else { panic!("{replies:?}") };
         granted
     };
-    let quarter = b.store.usage().free_extents / 4;
+    let quarter = bench.store.usage().free_extents / 4;
     let mut granted = 0;
-    while let more @ 1.. = stock(&mut b, 1, u32::MAX) {
+    while let more @ 1.. = request_credits(&mut bench, 1, u32::MAX) {
         granted += more;
     }
-    assert_eq!(granted, quarter, "not one by one until nothing is left");
+    assert_eq!(granted, quarter, "credits in advance are limited to a quarter of the free space");
     let fence = Scope { epoch: Epoch(2), ..scope() };
-    b.request(3, fence, Request::Fence { number: 1, holder: NodeId(1), size: 64 << 20 });
-    assert!(stock(&mut b, 2, u32::MAX) > 1, "the session before it is over");
+    bench.request(3, fence, Request::Fence { number: 1, holder: NodeId(1), size: 64 << 20 });
+    assert!(request_credits(&mut bench, 2, u32::MAX) > 1, "the previous session's credits were revoked");
 }
 
-/// Asks for a write of this block, or for stock. What was granted, and whether the block has an extent.
-fn credit(b: &mut Bench, want: u32, block: Option<u32>) -> (u32, bool) {
+/// Requests credits for a write of `block`, or in advance if it is `None`. Returns the number granted, and
+/// whether the block already has an extent.
+fn credit(bench: &mut Bench, want: u32, block: Option<u32>) -> (u32, bool) {
     let probe =
         block.map(|at| Probe { generation: Generation(1), range: BlockRange::new(at, 1), zero: false });
-    let replies = b.request(2, scope(), Request::Credit { want, probe });
+    let replies = bench.request(2, scope(), Request::Credit { want, probe });
     let [Reply::Credit { granted, allocated }] = replies[..] else { panic!("{replies:?}") };
     (granted, allocated)
 }
 
 #[test]
 fn overwrites_do_not_take_the_credits_that_a_new_extent_needs() {
-    let mut b = Bench::with_replica();
-    b.write(1, 0, 1, 1);
-    let free = b.store.usage().free_extents;
-    let overwrites: u32 = (0..free).map(|_| credit(&mut b, 1, Some(0)).0).sum();
-    assert_eq!(overwrites, free / 2, "more than all stocks, so that a session without one gets some");
-    assert_eq!(credit(&mut b, 1, Some(0)), (0, true));
-    assert_eq!(credit(&mut b, 1, Some(16)), (1, false));
+    let mut bench = Bench::with_replica();
+    bench.write(1, 0, 1, 1);
+    let free = bench.store.usage().free_extents;
+    let overwrites: u32 = (0..free).map(|_| credit(&mut bench, 1, Some(0)).0).sum();
+    assert_eq!(overwrites, free / 2, "overwrites may hold half of the free space as credits");
+    assert_eq!(credit(&mut bench, 1, Some(0)), (0, true));
+    assert_eq!(credit(&mut bench, 1, Some(16)), (1, false));
 }
 
 #[test]
-fn credits_are_bounded_by_space_and_void_on_a_new_connection() {
-    let mut b = Bench::with_replica();
-    let ask = |b: &mut Bench, want, probe: bool| credit(b, want, probe.then_some(0));
-    // One in twenty is kept for resyncs and repairs.
-    let kept = (b.store.usage().extents / 20).max(2);
-    let free = b.store.usage().free_extents;
-    // a quarter of what is left at a time, so that others get some too
-    assert_eq!(ask(&mut b, u32::MAX, false), ((free - kept).div_ceil(4), false));
-    while ask(&mut b, u32::MAX, false).0 > 0 {}
-    // What others hold refuses no write that is there already, until there is nothing left but what repairs need.
+fn credits_are_limited_by_space_and_revoked_when_the_connection_closes() {
+    let mut bench = Bench::with_replica();
+    let ask = |bench: &mut Bench, want, probe: bool| credit(bench, want, probe.then_some(0));
+    // The headroom is 5% of the drive.
+    let headroom = (bench.store.usage().extents / 20).max(2);
+    let free = bench.store.usage().free_extents;
+    // One request gets a quarter of the available space, which leaves some for other sessions.
+    assert_eq!(ask(&mut bench, u32::MAX, false), ((free - headroom).div_ceil(4), false));
+    while ask(&mut bench, u32::MAX, false).0 > 0 {}
+    // Credits granted in advance do not block a waiting write until only the emergency reserve remains.
     let mut singles = 0;
-    while let (one @ 1.., _) = ask(&mut b, 1, true) {
+    while let (one @ 1.., _) = ask(&mut bench, 1, true) {
         assert_eq!(one, 1);
         singles += 1;
     }
     assert_eq!(singles, free - free / 4 - 2);
-    assert_eq!(ask(&mut b, 1, true), (0, false));
-    b.write(1, 0, 1, 1);
-    assert_eq!(ask(&mut b, 1, true), (0, true));
-    b.event(Event::SourceClosed { source: Source(1) });
-    assert_eq!(ask(&mut b, u32::MAX, false), ((free - kept - 1).div_ceil(4), false));
-    // metad knows of another limit: here at once, and only for what is new.
-    b.event(Event::SourceClosed { source: Source(1) });
-    b.event(Event::Full { percent: 0 });
-    assert_eq!(ask(&mut b, 1, true), (0, true));
-    assert_eq!(ask(&mut b, u32::MAX, false), (0, false));
-    b.event(Event::Full { percent: 100 });
-    assert_eq!(ask(&mut b, u32::MAX, false), ((free - 3).div_ceil(4), false), "two are for repairs always");
+    assert_eq!(ask(&mut bench, 1, true), (0, false));
+    bench.write(1, 0, 1, 1);
+    assert_eq!(ask(&mut bench, 1, true), (0, true));
+    bench.event(Event::SourceClosed { source: Source(1) });
+    assert_eq!(ask(&mut bench, u32::MAX, false), ((free - headroom - 1).div_ceil(4), false));
+    // A new fill limit applies immediately, and only to new extents.
+    bench.event(Event::SourceClosed { source: Source(1) });
+    bench.event(Event::Full { percent: 0 });
+    assert_eq!(ask(&mut bench, 1, true), (0, true));
+    assert_eq!(ask(&mut bench, u32::MAX, false), (0, false));
+    bench.event(Event::Full { percent: 100 });
+    assert_eq!(
+        ask(&mut bench, u32::MAX, false),
+        ((free - 3).div_ceil(4), false),
+        "the emergency reserve of two extents always remains"
+    );
 }
 
 #[test]
-fn deleting_names_an_incarnation_and_frees_its_extents() {
-    let mut b = Bench::with_replica();
-    let free = b.store.usage().free_extents;
-    b.write(1, 0, 1, 16);
-    b.write(2, 40, 1, 1);
+fn deletion_matches_the_incarnation_and_frees_its_extents() {
+    let mut bench = Bench::with_replica();
+    let free = bench.store.usage().free_extents;
+    bench.write(1, 0, 1, 16);
+    bench.write(2, 40, 1, 1);
     let held =
         |i| proto::control::HeldReplica { branch: BRANCH, chunk: ChunkIndex(0), incarnation: Incarnation(i) };
-    b.event(Event::Delete { replicas: vec![held(6)], index: LogIndex(4) });
-    b.event(Event::TurnEnd);
-    assert_eq!(b.store.replicas(), [held(7)]);
-    b.event(Event::Delete { replicas: vec![held(7)], index: LogIndex(5) });
-    b.event(Event::TurnEnd);
-    assert!(b.store.replicas().is_empty());
-    assert!(b.seen.iter().any(|e| matches!(e, Effect::Deleted { replicas } if *replicas == [held(7)])));
-    assert_eq!(b.store.usage().free_extents, free);
-    assert_eq!(refusal(&b.write(3, 0, 1, 1)), Some(Refusal::UnknownReplica));
-    // Asked for before metad's order, and late: it is nobody's.
+    bench.event(Event::Delete { replicas: vec![held(6)], index: LogIndex(4) });
+    bench.event(Event::TurnEnd);
+    assert_eq!(bench.store.replicas(), [held(7)]);
+    bench.event(Event::Delete { replicas: vec![held(7)], index: LogIndex(5) });
+    bench.event(Event::TurnEnd);
+    assert!(bench.store.replicas().is_empty());
+    assert!(bench.seen.iter().any(|e| matches!(e, Effect::Deleted { replicas } if *replicas == [held(7)])));
+    assert_eq!(bench.store.usage().free_extents, free);
+    assert_eq!(refusal(&bench.write(3, 0, 1, 1)), Some(Refusal::UnknownReplica));
+    // A `Create` that was sent before metad's order but arrives after it must be refused.
     for incarnation in [6, 7] {
-        assert_eq!(refusal(&b.create(5, incarnation)), Some(Refusal::UnknownReplica));
+        assert_eq!(refusal(&bench.create(5, incarnation)), Some(Refusal::UnknownReplica));
     }
-    assert!(b.store.replicas().is_empty());
-    let b = Bench::open(b.medium, params(1, 11));
-    assert!(b.opened().replicas.is_empty());
-    assert_eq!(b.store.usage().free_extents, free);
+    assert!(bench.store.replicas().is_empty());
+    let bench = Bench::open(bench.medium, params(1, 11));
+    assert!(bench.opened().replicas.is_empty());
+    assert_eq!(bench.store.usage().free_extents, free);
 }
 
 #[test]
-fn equal_content_of_equal_version_gives_equal_digests_however_it_is_stored() {
-    let digest = |b: &mut Bench| {
-        b.request(
+fn digests_depend_on_content_and_version_but_not_on_layout() {
+    let digest = |bench: &mut Bench| {
+        bench.request(
             3,
             scope(),
             Request::Digest { views: proto::Generations::new(), head: true, source_process: None },
         )
     };
-    let mut a = Bench::with_replica();
-    a.write(16, 0, 7, 16);
-    a.write(19, 20, 8, 1);
-    let mut b = Bench::with_replica();
+    let mut reference = Bench::with_replica();
+    reference.write(16, 0, 7, 16);
+    reference.write(19, 20, 8, 1);
+    let mut bench = Bench::with_replica();
     for block in 0..16 {
-        b.write(u64::from(block) + 1, block, 7, 1);
+        bench.write(u64::from(block) + 1, block, 7, 1);
     }
-    b.write(17, 20, 9, 2);
-    assert_ne!(digest(&mut a), digest(&mut b));
-    b.write(18, 20, 8, 1);
+    bench.write(17, 20, 9, 2);
+    assert_ne!(digest(&mut reference), digest(&mut bench));
+    bench.write(18, 20, 8, 1);
     let zero = Record {
         kind: RecordKind::Zero,
-        branch: BRANCH,
-        chunk: ChunkIndex(0),
         range: BlockRange::new(21, 300),
-        version: Version::new(Epoch(1), 19),
-        generation: Generation(1),
-        incarnation: Incarnation(7),
-        key: KeyId(0),
         sums: Default::default(),
+        ..write_record(19, 21, &Payload::empty())
     };
-    b.request(0, scope(), Request::Write { record: zero, payload: Payload::empty(), fresh: false });
-    b.pass(Span::secs(30));
-    assert_eq!(digest(&mut a), digest(&mut b));
+    bench.request(0, scope(), Request::Write { record: zero, payload: Payload::empty(), fresh: false });
+    bench.pass(Span::secs(30));
+    assert_eq!(digest(&mut reference), digest(&mut bench));
 }
 
 #[test]
-fn inspection_shows_what_was_written() {
-    let mut b = Bench::with_replica();
-    b.write(1, 3, 0xaa, 2);
-    let medium = b.medium;
+fn inspection_decodes_the_superblock_and_journal() {
+    let mut bench = Bench::with_replica();
+    bench.write(1, 3, 0xaa, 2);
+    let medium = bench.medium;
     let mut read = |offset: u64, blocks: u32| Ok::<_, ()>(medium.get(offset, blocks));
-    let (_, s) = inspect::superblock(&mut read).unwrap();
-    assert_eq!((s.drive, s.node, s.open), (DriveId(3), NodeId(2), 1));
-    let j = inspect::journal(&s, &mut read).unwrap();
+    let (_, superblock) = inspect::superblock(&mut read).unwrap();
+    assert_eq!((superblock.drive, superblock.node, superblock.open), (DriveId(3), NodeId(2), 1));
+    let j = inspect::journal(&superblock, &mut read).unwrap();
     let last = j.batches.last().unwrap().entries.last().unwrap();
     assert!(matches!(last, store::disk::entry::Entry::Write { first: 3, count: 2, .. }), "{last:?}");
     assert!(!j.lost && j.batches.len() >= 2);
-    assert!(inspect::records(&s, &mut read, |_, head| assert!(head.is_some())).unwrap().is_empty());
+    assert!(inspect::records(&superblock, &mut read, |_, head| assert!(head.is_some())).unwrap().is_empty());
 }
 
-/// A large write whose data is on its way, and a small one that waits behind it; then `request`; then all I/O ends.
-/// Returns what was acknowledged.
-fn behind_a_large_write(b: &mut Bench, request: Request) -> Vec<u64> {
-    let mut now = |frame: RequestFrame| {
-        b.store.handle(b.now, Event::Request { source: Source(1), frame });
-        while let Some(e) = b.store.poll() {
-            match e {
-                Effect::Io { io, op } => b.medium.submit(io, op),
-                other => b.seen.push(other),
-            }
-        }
+/// Starts a large write and blocks a small write behind it. Then sends `request` and completes all I/O.
+/// Returns the sequence numbers of the acknowledged writes.
+fn behind_a_large_write(bench: &mut Bench, request: Request) -> Vec<u64> {
+    let mut send = |frame: RequestFrame| {
+        bench.store.handle(bench.now, Event::Request { source: Source(1), frame });
+        bench.collect_effects();
     };
     for (seq, blocks) in [(1, 16), (2, 1)] {
         let payload = Payload::copy_of(&vec![9; blocks as usize * 4096]);
-        let record = Record {
-            kind: RecordKind::Write,
-            branch: BRANCH,
-            chunk: ChunkIndex(0),
-            range: BlockRange::new(0, blocks),
-            version: Version::new(Epoch(1), seq),
-            generation: Generation(1),
-            incarnation: Incarnation(7),
-            key: KeyId(0),
-            sums: Record::sums_of(&payload),
-        };
-        now(RequestFrame {
+        let record = write_record(seq, 0, &payload);
+        send(RequestFrame {
             token: 0,
             scope: scope(),
             request: Request::Write { record, payload, fresh: true },
         });
     }
-    now(RequestFrame { token: 5, scope: scope(), request });
-    b.event(Event::TurnEnd);
-    b.pass(Span::secs(3));
-    let acks = b.replies().into_iter().flat_map(|r| if let Reply::Acks(v) = r { v } else { vec![] });
+    send(RequestFrame { token: 5, scope: scope(), request });
+    bench.event(Event::TurnEnd);
+    bench.pass(Span::secs(3));
+    let acks = bench.replies().into_iter().flat_map(|r| if let Reply::Acks(v) = r { v } else { vec![] });
     acks.map(|a| a.version.seq).collect()
 }
 
@@ -590,31 +564,21 @@ fn attempt(number: u64, epoch: Epoch) -> proto::message::Attempt {
 }
 
 #[test]
-fn what_waits_behind_a_large_write_does_not_join_a_newer_attempt() {
-    let mut b = Bench::with_replica();
+fn a_new_resync_attempt_cancels_large_and_blocked_writes() {
+    let mut bench = Bench::with_replica();
     let attempt = attempt(2, Epoch(1));
-    assert_eq!(behind_a_large_write(&mut b, Request::AttemptBegin { attempt }), []);
-    assert_eq!(b.read(0, 1).0, [(1, BlockState::Absent)]);
-    b.store.check();
+    assert_eq!(behind_a_large_write(&mut bench, Request::AttemptBegin { attempt }), []);
+    assert_eq!(bench.read(0, 1).0, [(1, BlockState::Absent)]);
+    bench.store.check();
 }
 
-/// The next session counts its attempts from one again, on the same connection.
+/// The next session numbers its attempts from one again, and may use the same connection.
 #[test]
-fn a_pull_that_waits_does_not_join_the_next_sessions_attempt_of_the_same_number() {
-    let mut b = Bench::with_replica();
-    b.request(1, scope(), Request::AttemptBegin { attempt: attempt(1, Epoch(1)) });
+fn a_blocked_fetch_is_refused_by_the_next_sessions_attempt_of_the_same_number() {
+    let mut bench = Bench::with_replica();
+    bench.request(1, scope(), Request::AttemptBegin { attempt: attempt(1, Epoch(1)) });
     let payload = Payload::copy_of(&[9; 16 * 4096]);
-    let record = Record {
-        kind: RecordKind::Write,
-        branch: BRANCH,
-        chunk: ChunkIndex(0),
-        range: BlockRange::new(0, 16),
-        version: Version::new(Epoch(1), 1),
-        generation: Generation(1),
-        incarnation: Incarnation(7),
-        key: KeyId(0),
-        sums: Record::sums_of(&payload),
-    };
+    let record = write_record(1, 0, &payload);
     let block = Payload::copy_of(&[8; 4096]);
     let run =
         |count, state| Run { count, state, version: Version::new(Epoch(1), 1), generation: Generation(1) };
@@ -638,49 +602,44 @@ fn a_pull_that_waits_does_not_join_the_next_sessions_attempt_of_the_same_number(
         frame: RequestFrame { token: 0, scope, request },
     };
     let next = Scope { epoch: Epoch(2), ..scope() };
-    // Its data is on its way when the pull comes, and has not arrived when the next session begins.
+    // The large write is still in flight when the fetch arrives and when the next session begins.
     for event in [
         request(scope(), Request::Write { record, payload, fresh: true }),
         Event::Pull(pull.clone()),
         request(next, Request::AttemptBegin { attempt: attempt(1, Epoch(2)) }),
         Event::Pull(Pull { token: 10, ..pull }),
     ] {
-        b.store.handle(b.now, event);
-        while let Some(e) = b.store.poll() {
-            match e {
-                Effect::Io { io, op } => b.medium.submit(io, op),
-                other => b.seen.push(other),
-            }
-        }
+        bench.store.handle(bench.now, event);
+        bench.collect_effects();
     }
-    b.event(Event::TurnEnd);
-    b.pass(Span::secs(3));
+    bench.event(Event::TurnEnd);
+    bench.pass(Span::secs(3));
     let pulled =
         |e: &Effect| if let Effect::Pulled { token, result } = e { Some((*token, *result)) } else { None };
-    let pulled: Vec<_> = b.seen.iter().filter_map(pulled).collect();
+    let pulled: Vec<_> = bench.seen.iter().filter_map(pulled).collect();
     assert_eq!(pulled, [(9, Err(Refusal::OldAttempt)), (10, Err(Refusal::OldAttempt))]);
-    b.store.check();
+    bench.store.check();
 }
 
 #[test]
-fn what_waits_behind_a_large_write_does_not_follow_a_second_fence_of_its_own_epoch() {
-    let mut b = Bench::with_replica();
+fn a_repeated_fence_cancels_large_and_blocked_writes() {
+    let mut bench = Bench::with_replica();
     let fence = Request::Fence { number: 2, holder: NodeId(1), size: 64 << 20 };
-    assert_eq!(behind_a_large_write(&mut b, fence), []);
-    assert_eq!(b.read(0, 1).0, [(1, BlockState::Absent)]);
-    b.store.check();
+    assert_eq!(behind_a_large_write(&mut bench, fence), []);
+    assert_eq!(bench.read(0, 1).0, [(1, BlockState::Absent)]);
+    bench.store.check();
 }
 
 #[test]
-fn a_drive_of_an_older_format_is_refused_as_such() {
+fn an_older_format_version_is_refused() {
     for old in [1, 2, 3, 4, 5] {
-        let mut m = medium();
-        let mut page = m.get(0, 1).bytes().to_vec();
+        let mut medium = medium();
+        let mut page = medium.get(0, 1).bytes().to_vec();
         page[12] = old;
         let crc =
             crc32c::crc32c_append(crc32c::crc32c_append(crc32c::crc32c(&page[..8]), &[0; 4]), &page[12..]);
         page[8..12].copy_from_slice(&crc.to_le_bytes());
-        m.put(0, &Payload::copy_of(&page));
-        assert_eq!(Bench::open(m, params(1, 11)).failure(), Some(&Failure::Version(u16::from(old))));
+        medium.put(0, &Payload::copy_of(&page));
+        assert_eq!(Bench::open(medium, params(1, 11)).failure(), Some(&Failure::Version(u16::from(old))));
     }
 }

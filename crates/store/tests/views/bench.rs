@@ -1,4 +1,5 @@
-//! A store whose I/O completes at once, a session that writes to it, and a resync from another one.
+//! A test fixture: a store with one replica whose I/O completes immediately, and helpers that act as its
+//! session and resync it from another fixture.
 
 use proto::message::*;
 use proto::record::Sum;
@@ -21,22 +22,24 @@ pub struct Bench {
     pub medium: Medium,
     pub store: Store,
     pub now: Time,
-    /// Everything is checked whenever time passes; dear.
+    /// Whether [`Bench::advance`] runs the store's self-check, which is slow on a large drive.
     pub checks: bool,
-    /// No I/O completes.
+    /// While set, no I/O completes.
     pub stalls: bool,
     boot: u8,
-    openings: u64,
+    mounts: u64,
     seen: Vec<Effect>,
     token: u64,
 }
 
+/// Abbreviates `Generation(n)`.
 pub fn g(n: u32) -> Generation {
     Generation(n)
 }
 pub fn set(all: &[u32]) -> Generations {
     all.iter().map(|n| g(*n)).collect()
 }
+/// Returns a block whose bytes repeat `value`.
 pub fn page(value: u64) -> Vec<u8> {
     value.to_le_bytes().repeat(limits::BLOCK / 8)
 }
@@ -55,21 +58,21 @@ impl Bench {
             journal: Some(1 << 20),
         };
         medium.format(&params).unwrap();
-        let mut b = Bench {
+        let mut bench = Bench {
             medium,
             store: Store::new(open_params(size, 1, 1)),
             now: Time(1),
             checks: true,
             stalls: false,
             boot: 1,
-            openings: 1,
+            mounts: 1,
             seen: Vec::new(),
             token: 0,
         };
-        b.settle();
-        b.event(Event::Confirmed);
-        b.create(parent, INCARNATION);
-        b
+        bench.settle();
+        bench.event(Event::Confirmed);
+        bench.create(parent, INCARNATION);
+        bench
     }
     pub fn create(&mut self, parent: bool, incarnation: Incarnation) {
         let info = BranchInfo {
@@ -82,6 +85,7 @@ impl Bench {
         let chunks = vec![ChunkRecord { chunk: CHUNK, incarnation, configuration: Configuration::default() }];
         assert_eq!(self.request(Request::Create { info, chunks }), [Reply::Done]);
     }
+    /// Collects the store's effects and completes its I/O until there is none left.
     pub fn settle(&mut self) {
         loop {
             while let Some(e) = self.store.poll() {
@@ -102,33 +106,34 @@ impl Bench {
     pub fn effects(&mut self) -> Vec<Effect> {
         std::mem::take(&mut self.seen)
     }
-    pub fn pass(&mut self, span: Span) {
+    /// Lets time pass, and wakes the store whenever it asks.
+    pub fn advance(&mut self, span: Span) {
         let end = self.now + span;
         let mut wakes = 0;
         while self.store.next_wake() <= end {
             self.now = self.now.max(self.store.next_wake());
             self.event(Event::Wake);
             wakes += 1;
-            assert!(wakes < 20_000, "woken without end");
+            assert!(wakes < 20_000, "the store keeps asking to be woken");
         }
         self.now = end;
         if self.checks {
             self.store.check();
         }
     }
-    /// Power loss (or the death of the process), and another opening.
+    /// Cuts the power or kills the process, and mounts the drive again.
     pub fn restart(&mut self, power: bool) {
-        let mut dice = |_: u64| 0;
+        let mut rng = |_: u64| 0;
         if power {
-            self.medium.power_loss(&mut dice);
+            self.medium.power_loss(&mut rng);
             self.boot += 1;
         } else {
-            self.medium.kill(&mut dice);
+            self.medium.kill(&mut rng);
         }
-        self.openings += 1;
+        self.mounts += 1;
         self.store = Store::new(OpenParams {
             now: self.now,
-            ..open_params(self.medium.size(), self.boot, self.openings)
+            ..open_params(self.medium.size(), self.boot, self.mounts)
         });
         self.seen.clear();
         self.settle();
@@ -146,22 +151,22 @@ impl Bench {
     }
     pub fn request(&mut self, request: Request) -> Vec<Reply> {
         let scope = self.scope();
-        self.ask(scope, request)
+        self.request_with(scope, request)
     }
-    /// By a reader without a session.
-    pub fn outsider(&mut self, request: Request) -> Vec<Reply> {
+    /// Sends a request as a reader without a session.
+    pub fn request_without_session(&mut self, request: Request) -> Vec<Reply> {
         let scope = Scope { epoch: limits::READER_EPOCH, ..self.scope() };
-        self.ask(scope, request)
+        self.request_with(scope, request)
     }
-    pub fn ask(&mut self, scope: Scope, request: Request) -> Vec<Reply> {
+    pub fn request_with(&mut self, scope: Scope, request: Request) -> Vec<Reply> {
         self.token += 1;
         let token = self.token;
         self.event(Event::Request { source: SESSION, frame: RequestFrame { token, scope, request } });
         self.event(Event::TurnEnd);
-        self.pass(Span::micros(1));
+        self.advance(Span::micros(1));
         self.replies()
     }
-    /// To the last request.
+    /// Returns the responses to the last request.
     pub fn replies(&self) -> Vec<Reply> {
         let reply = |e: &Effect| match e {
             Effect::Reply { frame, .. } if frame.token == self.token => Some(frame.reply.clone()),
@@ -169,19 +174,20 @@ impl Bench {
         };
         self.seen.iter().filter_map(reply).collect()
     }
+    /// Writes one block per value. Returns the refusal, if any; acknowledgements are not returned.
     pub fn write(&mut self, generation: u32, seq: u64, first: u32, values: &[u64]) -> Vec<Reply> {
         let payload = Payload::copy_of(&values.iter().flat_map(|v| page(*v)).collect::<Vec<_>>());
         let count = u32::try_from(values.len()).unwrap();
-        self.put(RecordKind::Write, generation, seq, BlockRange::new(first, count), payload)
+        self.send_record(RecordKind::Write, generation, seq, BlockRange::new(first, count), payload)
     }
     pub fn zero(&mut self, generation: u32, seq: u64, first: u32, count: u32) -> Vec<Reply> {
-        self.put(RecordKind::Zero, generation, seq, BlockRange::new(first, count), Payload::empty())
+        self.send_record(RecordKind::Zero, generation, seq, BlockRange::new(first, count), Payload::empty())
     }
-    /// One block of an extent that views are not looked at in.
-    pub fn write_far(&mut self, generation: u32, seq: u64, extent: u32) -> Vec<Reply> {
+    /// Writes one block of an extent outside the range that [`Bench::content`] covers, to consume space.
+    pub fn write_filler(&mut self, generation: u32, seq: u64, extent: u32) -> Vec<Reply> {
         self.write(generation, seq, extent * 16, &[seq])
     }
-    fn put(
+    fn send_record(
         &mut self,
         kind: RecordKind,
         generation: u32,
@@ -189,28 +195,20 @@ impl Bench {
         range: BlockRange,
         payload: Payload,
     ) -> Vec<Reply> {
-        let record = Record {
-            kind,
-            branch: BRANCH,
-            chunk: CHUNK,
-            range,
-            version: Version::new(Epoch(1), seq),
-            generation: g(generation),
-            incarnation: INCARNATION,
-            key: KeyId(0),
-            sums: Record::sums_of(&payload),
-        };
+        let record = record(kind, generation, seq, range, &payload);
         self.request(Request::Write { record, payload, fresh: true })
     }
-    pub fn durable(&mut self, seq: u64) {
+    /// Flushes, and raises the durable watermark to `seq`.
+    pub fn make_durable(&mut self, seq: u64) {
         self.request(Request::Flush);
         let v = Version::new(Epoch(1), seq);
         let scope = Scope { marks: Marks { committed: v, durable: v }, ..self.scope() };
-        self.ask(scope, Request::Marks);
-        self.pass(Span::secs(3));
+        self.request_with(scope, Request::Marks);
+        self.advance(Span::secs(3));
     }
-    /// All blocks as a view sees them; zeroes as nothing, if that is the same.
-    pub fn look(&self, view: View, parent: bool) -> Vec<Option<Sum>> {
+    /// Returns the checksums of all blocks in a view. Zero blocks are `None`, like absent ones, unless
+    /// `parent` is set.
+    pub fn content(&self, view: View, parent: bool) -> Vec<Option<Sum>> {
         let block = |b| match self.store.block(BRANCH, CHUNK, b, view).unwrap().0 {
             BlockView::Data(sum) => Some(sum),
             BlockView::Zero if parent => Some(Sum(0)),
@@ -218,14 +216,16 @@ impl Bench {
         };
         (0..BLOCKS).map(block).collect()
     }
+    /// Returns the content of the view at generation `n`.
     pub fn at(&self, n: u32, parent: bool) -> Vec<Option<Sum>> {
-        self.look(View::At(g(n)), parent)
+        self.content(View::At(g(n)), parent)
     }
     pub fn digest(&mut self, views: &Generations) -> Reply {
         let request = Request::Digest { views: views.clone(), head: true, source_process: None };
         self.request(request).remove(0)
     }
-    pub fn begin(&mut self, number: u64, generation: u32, views: &Generations) {
+    /// Makes this replica the target of a resync attempt.
+    pub fn begin_attempt(&mut self, number: u64, generation: u32, views: &Generations) {
         let place = Place { node: NodeId(2), drive: DRIVE, incarnation: INCARNATION };
         let attempt = Attempt {
             number,
@@ -252,8 +252,13 @@ impl Bench {
             other => panic!("{other:?}"),
         }
     }
-    /// What differs in one view; none: somebody does not keep it any more.
-    pub fn differ(&mut self, source: &mut Bench, view: View, after: Generation) -> Option<Vec<u32>> {
+    /// Returns the extents whose manifest entries differ, or `None` if either side has withdrawn a view.
+    pub fn differing_extents(
+        &mut self,
+        source: &mut Bench,
+        view: View,
+        after: Generation,
+    ) -> Option<Vec<u32>> {
         let (theirs, ours) = (source.manifest(view, after)?, self.manifest(view, after)?);
         let missing = theirs.iter().filter(|e| !ours.contains(e)).map(|e| e.extent);
         let ours = ours.iter().map(|e| e.extent).filter(|x| theirs.iter().all(|e| e.extent != *x));
@@ -261,8 +266,9 @@ impl Bench {
         all.sort_unstable();
         Some(all)
     }
-    /// One extent of one view. False: the source does not keep it any more.
-    pub fn pull(&mut self, source: &mut Bench, attempt: u64, step: (View, u32, u32), extent: u32) -> bool {
+    /// Fetches one extent from `source`. `step` is an element of [`resync_steps`]. Returns false if the
+    /// source has withdrawn the view.
+    pub fn fetch(&mut self, source: &mut Bench, attempt: u64, step: (View, u32, u32), extent: u32) -> bool {
         let (view, after, into) = step;
         let range = BlockRange::new(extent * 16, 16);
         let read = Request::Read { view, range, media: false, source_process: Some(ProcessNumber(1)) };
@@ -272,7 +278,7 @@ impl Bench {
             other => panic!("{other:?}"),
         };
         self.token += 1;
-        let pull = Pull {
+        let fetch = Pull {
             token: self.token,
             attempt,
             epoch: Epoch(1),
@@ -288,25 +294,26 @@ impl Bench {
             payload,
         };
         let token = self.token;
-        self.event(Event::Pull(pull));
+        self.event(Event::Pull(fetch));
         self.event(Event::TurnEnd);
-        self.pass(Span::micros(1));
+        self.advance(Span::micros(1));
         let done =
             self.seen.iter().any(|e| matches!(e, Effect::Pulled { token: t, result: Ok(_) } if *t == token));
         assert!(done, "{:?}", self.seen);
         true
     }
-    /// Of the next list.
+    /// Returns the index for the next retention list.
     pub fn index(&mut self) -> u64 {
         self.store.kept(BRANCH).unwrap().0.0 + 1
     }
-    pub fn keep(&mut self, list: KeepList) {
+    pub fn apply_list(&mut self, list: KeepList) {
         self.event(Event::Keep(list));
         self.event(Event::TurnEnd);
     }
 }
 
-pub fn steps(views: &Generations, generation: u32) -> Vec<(View, u32, u32)> {
+/// Returns each view that a resync fetches, with the previous view and the generation to store into.
+pub fn resync_steps(views: &Generations, generation: u32) -> Vec<(View, u32, u32)> {
     let mut after = 0;
     let mut all = Vec::new();
     for v in views.iter() {
@@ -317,6 +324,7 @@ pub fn steps(views: &Generations, generation: u32) -> Vec<(View, u32, u32)> {
     all
 }
 
+/// Builds a retention list for a named branch whose replica is in-sync.
 pub fn list(index: u64, open: u32, head: u32, kept: &[u32]) -> KeepList {
     KeepList {
         branch: BRANCH,
@@ -340,4 +348,29 @@ fn open_params(size: u64, boot: u8, opening: u64) -> OpenParams {
         volatile_cache: true,
         now: Time(1),
     }
+}
+
+/// Builds a record for the fixture's replica.
+pub fn record(kind: RecordKind, generation: u32, seq: u64, range: BlockRange, payload: &Payload) -> Record {
+    Record {
+        kind,
+        branch: BRANCH,
+        chunk: CHUNK,
+        range,
+        version: Version::new(Epoch(1), seq),
+        generation: g(generation),
+        incarnation: INCARNATION,
+        key: KeyId(0),
+        sums: Record::sums_of(payload),
+    }
+}
+
+/// Returns the entry that [`Bench::content`] has for a block written with `value`.
+pub fn checksum(value: u64) -> Option<Sum> {
+    Some(Sum::of(&page(value)))
+}
+
+/// Returns the logical extent and generation of each physical extent of the replica.
+pub fn extents(bench: &Bench) -> Vec<(u32, Generation)> {
+    bench.store.extents(BRANCH, CHUNK)
 }

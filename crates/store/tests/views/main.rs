@@ -1,14 +1,16 @@
-//! Views: what a resync makes equal, what keep-lists keep, serve and free. Exact effects, and properties against models.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! Tests of generations and views: resync, retention lists, garbage collection, zero markers and repair.
+//!
+//! This file has the property test for resync, and the random histories that other modules share.
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
+mod bad_blocks;
 mod bench;
-mod joins;
-mod lists;
-mod rot;
+mod markers;
+mod merges;
+mod retention;
 mod rules;
-mod zeroes;
 
-use bench::{BLOCKS, Bench, EXTENTS, g, list, steps};
+use bench::{BLOCKS, Bench, EXTENTS, g, list, resync_steps};
 use proptest::prelude::*;
 use proto::message::{Reply, Request, Usage, View, ViewUsage};
 use proto::{Generations, KeepList, Span};
@@ -23,9 +25,9 @@ enum Op {
         first: u32,
         count: u32,
     },
-    /// The next ones are of the next generation, which is kept or not.
+    /// Starts the next generation. The flag says whether the sealed one is retained as a snapshot.
     Seal(bool),
-    /// A snapshot is deleted, and (by bits) the source and the target hear of it.
+    /// Deletes a snapshot. Bit 0 of the mask delivers the new list to the source, and bit 1 to the target.
     Withdraw(usize, u8),
 }
 
@@ -38,11 +40,11 @@ fn op() -> impl Strategy<Value = Op> {
     });
     let zero =
         (0..BLOCKS, 1u32..20).prop_map(|(first, count)| Op::Zero { first, count: count.min(BLOCKS - first) });
-    let withdraw = (0usize..4, 1u8..4).prop_map(|(i, who)| Op::Withdraw(i, who));
+    let withdraw = (0usize..4, 1u8..4).prop_map(|(i, recipients)| Op::Withdraw(i, recipients));
     prop_oneof![12 => write, 4 => zero, 4 => any::<bool>().prop_map(Op::Seal), 1 => withdraw]
 }
 
-/// A session's history: generations up to five, and which of the sealed ones are kept.
+/// The state of a session that writes up to five generations.
 struct History {
     generation: u32,
     seq: u64,
@@ -60,13 +62,13 @@ impl History {
     fn apply(&mut self, op: &Op, stores: &mut [&mut Bench]) {
         match op {
             Op::Withdraw(..) if self.kept.is_empty() => {}
-            Op::Withdraw(i, who) => {
+            Op::Withdraw(i, recipients) => {
                 self.kept.remove(i % self.kept.len());
                 let list = self.list();
-                for (s, bit) in stores.iter_mut().zip([1, 2]) {
-                    if who & bit != 0 {
-                        s.keep(list.clone());
-                        s.pass(Span::millis(30));
+                for (replica, bit) in stores.iter_mut().zip([1, 2]) {
+                    if recipients & bit != 0 {
+                        replica.apply_list(list.clone());
+                        replica.advance(Span::millis(30));
                     }
                 }
             }
@@ -79,15 +81,15 @@ impl History {
             }
             Op::Write { first, values } => {
                 self.seq += 1;
-                for s in stores {
-                    let done = s.write(self.generation, self.seq, *first, values);
+                for replica in stores {
+                    let done = replica.write(self.generation, self.seq, *first, values);
                     assert!(done.is_empty(), "{done:?}");
                 }
             }
             Op::Zero { first, count } => {
                 self.seq += 1;
-                for s in stores {
-                    let done = s.zero(self.generation, self.seq, *first, *count);
+                for replica in stores {
+                    let done = replica.zero(self.generation, self.seq, *first, *count);
                     assert!(done.is_empty(), "{done:?}");
                 }
             }
@@ -95,51 +97,54 @@ impl History {
     }
 }
 
-/// Views one after the other, with writes of the session in between; `stop`: after so many pulls it is over.
+/// Resyncs all views in order, interleaved with the operations in `concurrent`. Returns false if the attempt
+/// was aborted, because a view was withdrawn or `stop` extents had been fetched.
 fn resync(
     source: &mut Bench,
     target: &mut Bench,
-    h: &mut History,
+    history: &mut History,
     (number, stop): (u64, usize),
-    meanwhile: &mut Vec<Op>,
+    concurrent: &mut Vec<Op>,
 ) -> bool {
-    let views: Generations = h.kept.iter().map(|n| g(*n)).collect();
-    target.begin(number, h.generation, &views);
-    let mut pulls = 0;
-    for step in steps(&views, h.generation) {
-        if let Some(op) = meanwhile.pop().filter(|op| !matches!(op, Op::Seal(_))) {
-            h.apply(&op, &mut [source, target]);
+    let views: Generations = history.kept.iter().map(|n| g(*n)).collect();
+    target.begin_attempt(number, history.generation, &views);
+    let mut fetches = 0;
+    for step in resync_steps(&views, history.generation) {
+        if let Some(op) = concurrent.pop().filter(|op| !matches!(op, Op::Seal(_))) {
+            history.apply(&op, &mut [source, target]);
         }
-        let Some(differ) = target.differ(source, step.0, g(step.1)) else { return false };
-        for extent in differ {
-            if pulls == stop || !target.pull(source, number, step, extent) {
+        let Some(differing_extents) = target.differing_extents(source, step.0, g(step.1)) else {
+            return false;
+        };
+        for extent in differing_extents {
+            if fetches == stop || !target.fetch(source, number, step, extent) {
                 return false;
             }
-            pulls += 1;
-            if let Some(op) = meanwhile.pop().filter(|op| !matches!(op, Op::Seal(_))) {
-                h.apply(&op, &mut [source, target]);
+            fetches += 1;
+            if let Some(op) = concurrent.pop().filter(|op| !matches!(op, Op::Seal(_))) {
+                history.apply(&op, &mut [source, target]);
             }
         }
     }
     true
 }
 
-/// What the head and each kept view see.
-fn all_views(b: &Bench, h: &History, parent: bool) -> Vec<Vec<Option<proto::record::Sum>>> {
-    let views = h.kept.iter().map(|n| View::At(g(*n))).chain([View::Head]);
-    views.map(|v| b.look(v, parent)).collect()
+/// Returns the content of each retained view and of the head.
+fn all_views(bench: &Bench, history: &History, parent: bool) -> Vec<Vec<Option<proto::record::Sum>>> {
+    let views = history.kept.iter().map(|n| View::At(g(*n))).chain([View::Head]);
+    views.map(|v| bench.content(v, parent)).collect()
 }
 
-/// Usage by brute force: what each view sees, block by block.
-fn counted(b: &Bench, kept: &[u32]) -> Usage {
-    let all = b.store.extents(bench::BRANCH, bench::CHUNK);
+/// Computes the expected space usage by examining every block of every view.
+fn expected_usage(bench: &Bench, kept: &[u32]) -> Usage {
+    let all = bench.store.extents(bench::BRANCH, bench::CHUNK);
     let views: Vec<View> = kept.iter().map(|n| View::At(g(*n))).chain([View::Head]).collect();
     let seen: Vec<Vec<(u32, proto::Generation)>> = views
         .iter()
         .map(|v| {
             let at =
-                |block| (block / 16, b.store.generation(bench::BRANCH, bench::CHUNK, block, *v).unwrap());
-            let mut seen: Vec<_> = (0..BLOCKS).map(at).filter(|s| s.1.0 > 0).collect();
+                |block| (block / 16, bench.store.generation(bench::BRANCH, bench::CHUNK, block, *v).unwrap());
+            let mut seen: Vec<_> = (0..BLOCKS).map(at).filter(|item| item.1.0 > 0).collect();
             seen.dedup();
             seen.sort_unstable();
             seen.dedup();
@@ -147,7 +152,7 @@ fn counted(b: &Bench, kept: &[u32]) -> Usage {
         })
         .collect();
     let mut usage = Usage { total: all.len() as u64, ..Usage::default() };
-    let by = |x: &(u32, proto::Generation)| seen.iter().filter(|s| s.contains(x)).count();
+    let by = |x: &(u32, proto::Generation)| seen.iter().filter(|item| item.contains(x)).count();
     usage.unseen = all.iter().filter(|x| by(x) == 0).count() as u64;
     for (view, seen) in views.iter().zip(&seen) {
         let generation = if let View::At(g) = view { *g } else { proto::Generation(0) };
@@ -158,15 +163,15 @@ fn counted(b: &Bench, kept: &[u32]) -> Usage {
     usage
 }
 
-/// Usage by these views, whatever list the drive has, a few physical extents at a time.
-fn tallied(b: &Bench, kept: &[u32], slice: usize) -> Usage {
+/// Asks the store for the usage of these views, regardless of its own list, in steps of `slice` extents.
+fn counted_usage(bench: &Bench, kept: &[u32], slice: usize) -> Usage {
     let kept: Generations = kept.iter().map(|n| g(*n)).collect();
     let mut tally = store::Tally::new(&kept, true);
     let mut from = Some(0);
     while let Some(extent) = from {
         let replica = (bench::BRANCH, bench::CHUNK, bench::INCARNATION);
-        from = b.store.tally(replica, extent, &mut slice.clone(), &mut tally).unwrap();
-        assert!(from.is_none_or(|next| next > extent), "it goes on");
+        from = bench.store.tally(replica, extent, &mut slice.clone(), &mut tally).unwrap();
+        assert!(from.is_none_or(|next| next > extent), "the count makes no progress");
     }
     tally.usage()
 }
@@ -174,73 +179,74 @@ fn tallied(b: &Bench, kept: &[u32], slice: usize) -> Usage {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 150, ..ProptestConfig::default() })]
 
-    /// A stale replica, with writes that nobody acknowledged, becomes equal in every kept view, whatever is written
-    /// meanwhile and however often the attempt starts anew; a second look finds nothing to pull. Then a list comes: what no
-    /// view sees is freed, and nothing else changes, also over a power loss; and space is counted right.
+    /// A stale replica with unacknowledged writes becomes equal to its source in every retained view, despite
+    /// concurrent writes and restarted attempts. A further attempt then finds nothing to fetch. Finally, a
+    /// retention list frees exactly the unreferenced extents, the views survive a restart, and space is
+    /// counted correctly.
     #[test]
-    fn a_resync_makes_every_view_equal_and_a_list_frees_what_none_sees(
+    fn resync_makes_all_views_equal_and_retention_frees_unreferenced_extents(
         before in prop::collection::vec(op(), 0..14),
-        junk in prop::collection::vec(op(), 0..4),
+        unacknowledged in prop::collection::vec(op(), 0..4),
         missed in prop::collection::vec(op(), 0..14),
-        meanwhile in prop::collection::vec(op(), 0..8),
+        concurrent in prop::collection::vec(op(), 0..8),
         stop in 0usize..6,
-        (parent, crash, power, drop_last, tell) in any::<(bool, bool, bool, bool, bool)>(),
+        (parent, crash, power, drop_last, deliver_list) in any::<(bool, bool, bool, bool, bool)>(),
     ) {
         let (mut source, mut target) = (Bench::new(parent), Bench::new(parent));
-        let mut h = History::new();
+        let mut history = History::new();
         for op in &before {
-            h.apply(op, &mut [&mut source, &mut target]);
+            history.apply(op, &mut [&mut source, &mut target]);
         }
-        let mut alone = History { kept: Vec::new(), generation: h.generation, seq: h.seq, index: 0 };
-        for op in junk.iter().filter(|op| !matches!(op, Op::Seal(_) | Op::Withdraw(..))) {
-            alone.apply(op, &mut [&mut target]);
+        let mut target_only = History { kept: Vec::new(), generation: history.generation, seq: history.seq, index: 0 };
+        for op in unacknowledged.iter().filter(|op| !matches!(op, Op::Seal(_) | Op::Withdraw(..))) {
+            target_only.apply(op, &mut [&mut target]);
         }
-        h.seq = alone.seq.max(h.seq) + 1;
+        history.seq = target_only.seq.max(history.seq) + 1;
         for op in &missed {
-            h.apply(op, &mut [&mut source]);
+            history.apply(op, &mut [&mut source]);
         }
-        // It may have heard of snapshots that it has not.
-        if tell {
-            target.keep(h.list());
-            target.pass(Span::millis(30));
+        // The target may receive a list with snapshots that it does not hold.
+        if deliver_list {
+            target.apply_list(history.list());
+            target.advance(Span::millis(30));
         }
-        let mut meanwhile = meanwhile;
-        if !resync(&mut source, &mut target, &mut h, (1, stop), &mut meanwhile) {
+        let mut concurrent = concurrent;
+        if !resync(&mut source, &mut target, &mut history, (1, stop), &mut concurrent) {
             if crash {
                 target.restart(power);
             }
-            // Each withdrawn view may end one more.
-            let mut again = (11..19).map(|n| resync(&mut source, &mut target, &mut h, (n, usize::MAX), &mut meanwhile));
-            prop_assert!(again.any(|whole| whole));
+            // Each withdrawn view can abort one more attempt.
+            let mut again = (11..19).map(|n| resync(&mut source, &mut target, &mut history, (n, usize::MAX), &mut concurrent));
+            prop_assert!(again.any(|finished| finished));
         }
-        prop_assert_eq!(all_views(&source, &h, parent), all_views(&target, &h, parent));
-        // Nothing is pulled twice, but for what was written meanwhile.
-        prop_assert!(resync(&mut source, &mut target, &mut h, (3, usize::MAX), &mut Vec::new()));
-        let views: Generations = h.kept.iter().map(|n| g(*n)).collect();
+        prop_assert_eq!(all_views(&source, &history, parent), all_views(&target, &history, parent));
+        // One more attempt covers the concurrent writes. After it, nothing differs.
+        prop_assert!(resync(&mut source, &mut target, &mut history, (3, usize::MAX), &mut Vec::new()));
+        let views: Generations = history.kept.iter().map(|n| g(*n)).collect();
         prop_assert_eq!(source.digest(&views), target.digest(&views));
-        prop_assert!(resync(&mut source, &mut target, &mut h, (4, 0), &mut Vec::new()));
+        prop_assert!(resync(&mut source, &mut target, &mut history, (4, 0), &mut Vec::new()));
         target.request(Request::AttemptEnd { number: 4 });
 
         if drop_last {
-            h.kept.pop();
+            history.kept.pop();
         }
-        for s in [&mut source, &mut target] {
-            s.durable(h.seq);
-            let before = all_views(s, &h, parent);
-            // Right before the drive has heard of it.
-            prop_assert_eq!(tallied(s, &h.kept, 1), counted(s, &h.kept));
-            s.keep(h.list());
-            s.pass(Span::secs(40));
-            prop_assert!(s.store.is_at_rest());
-            prop_assert_eq!(all_views(s, &h, parent), before.clone());
-            let Reply::Usage(usage) = s.request(Request::Usage).remove(0) else { panic!() };
-            let sealed = s.store.extents(bench::BRANCH, bench::CHUNK);
+        for replica in [&mut source, &mut target] {
+            replica.make_durable(history.seq);
+            let before = all_views(replica, &history, parent);
+            // Usage must be correct even before the store receives the list.
+            prop_assert_eq!(counted_usage(replica, &history.kept, 1), expected_usage(replica, &history.kept));
+            replica.apply_list(history.list());
+            replica.advance(Span::secs(40));
+            prop_assert!(replica.store.is_at_rest());
+            prop_assert_eq!(all_views(replica, &history, parent), before.clone());
+            let Reply::Usage(usage) = replica.request(Request::Usage).remove(0) else { panic!() };
+            let sealed = replica.store.extents(bench::BRANCH, bench::CHUNK);
             prop_assert_eq!(usage.unseen, 0, "{:?} of {:?}", usage, sealed);
-            prop_assert_eq!(&tallied(s, &h.kept, 2), &Usage { index: proto::ListIndex(0), ..usage.clone() });
-            prop_assert_eq!(Usage { index: proto::ListIndex(0), ..usage }, counted(s, &h.kept));
-            s.restart(power);
-            prop_assert_eq!(all_views(s, &h, parent), before);
-            s.pass(Span::secs(40));
+            prop_assert_eq!(&counted_usage(replica, &history.kept, 2), &Usage { index: proto::ListIndex(0), ..usage.clone() });
+            prop_assert_eq!(Usage { index: proto::ListIndex(0), ..usage }, expected_usage(replica, &history.kept));
+            replica.restart(power);
+            prop_assert_eq!(all_views(replica, &history, parent), before);
+            replica.advance(Span::secs(40));
         }
     }
 }

@@ -1,114 +1,134 @@
-//! What the store says, in memory and in its answers, against what the session knows.
+//! Checks that compare the store's state and responses with the model.
 
-use crate::world::{BLOCKS, BRANCH, CHUNKS, Looked, Reading, World};
+use crate::world::{BLOCKS, BRANCH, BlockValue, CHUNKS, PendingRead, World};
 use proto::message::{BlockState, Run, View};
 use proto::{ChunkIndex, Generation, Payload};
 use store::view::BlockView;
 
 impl World {
-    /// All blocks as memory has them.
-    pub fn look(&self, view: View) -> Result<Vec<Looked>, String> {
+    /// Returns the value of every block in a view, according to the store's metadata.
+    pub fn content(&self, view: View) -> Result<Vec<BlockValue>, String> {
         let mut out = Vec::new();
         for chunk in 0..CHUNKS {
-            for b in 0..BLOCKS {
-                if let Some((state, _)) = self.store.block(BRANCH, ChunkIndex(chunk), b, view) {
-                    let value = self.model.value_of(state).ok_or(format!("unknown bytes in {chunk}.{b}"))?;
-                    out.push(((chunk, b), value));
+            for block in 0..BLOCKS {
+                if let Some((state, _)) = self.store.block(BRANCH, ChunkIndex(chunk), block, view) {
+                    let value = self.model.value_of(state).ok_or(format!(
+                        "block {block} of chunk {chunk} has a checksum that was never written"
+                    ))?;
+                    out.push(((chunk, block), value));
                 }
             }
         }
         Ok(out)
     }
+    /// Runs the checks that follow every step.
     pub fn check(&self) -> Result<(), String> {
-        if !self.opened {
+        if !self.mounted {
             return Ok(());
         }
         self.store.check();
-        for (at, value) in self.look(View::Head)? {
+        for (at, value) in self.content(View::Head)? {
             self.model.allows(at, View::Head, value, false)?;
         }
         self.check_views(false)?;
         if self.steps.is_multiple_of(8) {
-            self.check_homes()?;
+            self.check_data_zone()?;
         }
         Ok(())
     }
-    /// Sealed views do not change while they are kept, and are served only where they are whole.
+    /// Checks that sealed views never change while they are retained, and that only complete replicas serve
+    /// them.
     pub fn check_views(&self, flushed_only: bool) -> Result<(), String> {
-        let Some((index, open, kept)) = self.store.kept(BRANCH) else { return Ok(()) };
+        let Some((index, open, retained)) = self.store.kept(BRANCH) else { return Ok(()) };
         if index.0 > self.index || (index.0 < self.confirmed && self.created) {
             return Err(format!("list {index:?}, newest {}, confirmed {}", self.index, self.confirmed));
         }
-        for g in 1..self.generation {
-            let stays = Generation(g) >= open || kept.contains(Generation(g));
-            if self.kept.contains(&g) && !stays {
-                return Err(format!("{g} is withdrawn: {kept:?} below {open:?}"));
+        for generation in 1..self.generation {
+            let readable = Generation(generation) >= open || retained.contains(Generation(generation));
+            if self.retained.contains(&generation) && !readable {
+                return Err(format!("{generation} is withdrawn: {retained:?} below {open:?}"));
             }
             for chunk in 0..CHUNKS {
-                let serves = self.store.serves(BRANCH, ChunkIndex(chunk), Generation(g));
-                if serves && !self.held[chunk as usize].contains(&g) {
-                    return Err(format!("view {g} of chunk {chunk} is served, and not whole"));
+                let serves = self.store.serves(BRANCH, ChunkIndex(chunk), Generation(generation));
+                if serves && !self.held[chunk as usize].contains(&generation) {
+                    return Err(format!("view {generation} of chunk {chunk} is served but incomplete"));
                 }
             }
-            if stays {
-                for (at, value) in self.look(View::At(Generation(g)))? {
-                    self.model.allows(at, View::At(Generation(g)), value, flushed_only)?;
+            if readable {
+                for (at, value) in self.content(View::At(Generation(generation)))? {
+                    self.model.allows(at, View::At(Generation(generation)), value, flushed_only)?;
                 }
             }
         }
         Ok(())
     }
-    /// At rest no extent stays of which no view sees a block.
+    /// Checks that an idle store holds no extent that no view references.
     pub fn check_space(&self) -> Result<(), String> {
-        let views: Vec<View> =
-            self.kept.iter().map(|g| View::At(Generation(*g))).chain([View::Head]).collect();
+        let views: Vec<View> = self
+            .retained
+            .iter()
+            .map(|generation| View::At(Generation(*generation)))
+            .chain([View::Head])
+            .collect();
         for chunk in (0..CHUNKS).map(ChunkIndex) {
             let unseen = self.store.unseen_extents(BRANCH, chunk);
             if !unseen.is_empty() {
-                let (homes, bits) =
+                let (extents, markers) =
                     (self.store.extents(BRANCH, chunk), self.store.zero_extents(BRANCH, chunk));
-                return Err(format!("{unseen:?} of {homes:?} {bits:?} stay: kept {:?}", self.kept));
+                return Err(format!(
+                    "{unseen:?} of {extents:?} {markers:?} were not freed; retained: {:?}",
+                    self.retained
+                ));
             }
-            for (extent, g) in self.store.extents(BRANCH, chunk) {
+            for (extent, generation) in self.store.extents(BRANCH, chunk) {
                 let sees = |v: &View| {
                     let mut blocks = extent * 16..extent * 16 + 16;
-                    blocks.any(|b| self.store.generation(BRANCH, chunk, b, *v) == Some(g))
+                    blocks.any(|block| self.store.generation(BRANCH, chunk, block, *v) == Some(generation))
                 };
-                if g.0 < self.generation && !views.iter().any(sees) {
-                    return Err(format!("extent {extent} of {chunk} stays in {g}: kept {:?}", self.kept));
+                if generation.0 < self.generation && !views.iter().any(sees) {
+                    return Err(format!(
+                        "extent {extent} of {chunk} was not freed in {generation}; retained: {:?}",
+                        self.retained
+                    ));
                 }
             }
         }
         Ok(())
     }
-    /// The bytes at home are those that the table speaks of, in every view that stays.
-    pub fn check_homes(&self) -> Result<(), String> {
-        let Some((_, open, kept)) = self.store.kept(BRANCH) else { return Ok(()) };
-        let sealed = (1..self.generation).map(Generation).filter(|g| *g >= open || kept.contains(*g));
+    /// Checks that the bytes in the data zone match their checksums, in every view that is not withdrawn.
+    pub fn check_data_zone(&self) -> Result<(), String> {
+        let Some((_, open, retained)) = self.store.kept(BRANCH) else { return Ok(()) };
+        let sealed = (1..self.generation)
+            .map(Generation)
+            .filter(|generation| *generation >= open || retained.contains(*generation));
         for view in sealed.map(View::At).chain([View::Head]) {
-            for (chunk, b) in (0..CHUNKS).flat_map(|c| (0..BLOCKS).map(move |b| (c, b))) {
+            for (chunk, block) in (0..CHUNKS).flat_map(|c| (0..BLOCKS).map(move |block| (c, block))) {
                 let at = ChunkIndex(chunk);
-                let Some(offset) = self.store.home_offset_in(BRANCH, at, b, view) else { continue };
-                let Some((BlockView::Data(sum), _)) = self.store.block(BRANCH, at, b, view) else {
+                let Some(offset) = self.store.home_offset_in(BRANCH, at, block, view) else { continue };
+                let Some((BlockView::Data(sum), _)) = self.store.block(BRANCH, at, block, view) else {
                     continue;
                 };
                 let bytes = self.medium.get(offset, 1);
                 if proto::record::Sum::of(bytes.bytes()) != sum {
-                    return Err(format!("checksum at home of block {b} of chunk {chunk} in {view:?}"));
+                    return Err(format!(
+                        "checksum mismatch in the data zone for block {block} of chunk {chunk} in {view:?}"
+                    ));
                 }
             }
         }
         Ok(())
     }
 
+    /// Checks that a read returned, for each block, a write no older than the last one acknowledged before
+    /// it.
     pub fn check_read(
         &self,
-        r: &Reading,
+        read: &PendingRead,
         runs: &[Run],
         sums: usize,
         payload: &Payload,
     ) -> Result<(), String> {
-        let (mut block, mut data) = (r.first, 0);
+        let (mut block, mut data) = (read.first, 0);
         for run in runs {
             for _ in 0..run.count {
                 let value = match run.state {
@@ -118,15 +138,17 @@ impl World {
                         u64::from_le_bytes(bytes[..8].try_into().unwrap())
                     }
                     BlockState::Zero => 0,
-                    BlockState::Absent => self.model.nothing,
-                    BlockState::Bad => return Err(format!("bad block {block} of chunk {}", r.chunk)),
+                    BlockState::Absent => self.model.unwritten,
+                    BlockState::Bad => return Err(format!("bad block {block} of chunk {}", read.chunk)),
                 };
-                let h = self.model.visible((r.chunk, block), r.view);
-                let floor = r.floors[(block - r.first) as usize];
-                let allowed = h.iter().skip(floor).any(|w| w.value == value)
-                    || (h.is_empty() && value == self.model.nothing);
+                let history = self.model.visible((read.chunk, block), read.view);
+                let oldest = read.oldest_allowed[(block - read.first) as usize];
+                let allowed = history.iter().skip(oldest).any(|write| write.value == value)
+                    || (history.is_empty() && value == self.model.unwritten);
                 if !allowed {
-                    return Err(format!("read of block {block} gives {value}, floor {floor} of {h:?}"));
+                    return Err(format!(
+                        "read of block {block} returned {value}, older than write {oldest} of {history:?}"
+                    ));
                 }
                 block += 1;
             }
@@ -136,26 +158,29 @@ impl World {
         }
         Ok(())
     }
-    /// Whatever lies above the durable mark that the replica reports must be reported.
+    /// Checks that a fence report lists every block written above its durable watermark.
     pub fn check_report(&self, report: &proto::message::Report) -> Result<(), String> {
         if report.marks.durable > self.durable {
-            return Err(format!("durable mark {} above the true {}", report.marks.durable, self.durable));
+            return Err(format!(
+                "durable mark {} is above the real watermark {}",
+                report.marks.durable, self.durable
+            ));
         }
-        for (at, h) in &self.model.blocks {
+        for (at, history) in &self.model.blocks {
             let state = self.store.block(BRANCH, ChunkIndex(at.0), at.1, View::Head);
             let Some((state, _)) = state else { continue };
             let Some(value) = self.model.value_of(state) else { continue };
-            let Some(last) = h.iter().rposition(|w| w.value == value) else { continue };
-            // Zeroes look alike: the oldest of them that may be meant.
-            let first = (0..last).rev().take_while(|i| h[*i].value == value).last().unwrap_or(last);
-            let w = &h[first];
+            let Some(last) = history.iter().rposition(|write| write.value == value) else { continue };
+            // Different discards have the same value, so assume the oldest of the adjacent ones.
+            let first = (0..last).rev().take_while(|i| history[*i].value == value).last().unwrap_or(last);
+            let write = &history[first];
             let listed = report
                 .runs
                 .iter()
                 .any(|r| r.chunk.0 == at.0 && (r.first..r.first + r.count).contains(&(at.1 / 16)));
-            if state != BlockView::Absent && w.version > report.marks.durable && !listed {
-                let v = w.version;
-                return Err(format!("block {at:?} ({v} {state:?}) is not reported: {h:?}"));
+            if state != BlockView::Absent && write.version > report.marks.durable && !listed {
+                let v = write.version;
+                return Err(format!("block {at:?} ({v} {state:?}) is not reported: {history:?}"));
             }
         }
         Ok(())

@@ -1,93 +1,99 @@
-//! Crashes at any point, and the rest at the end.
+//! Crashes during a walk, and the final phase in which the store must become idle.
 
-use crate::world::{BRANCH, World, below};
+use crate::world::{BRANCH, World};
 use proto::message::View;
 use proto::{ChunkIndex, Span};
+use rand::{Rng, SeedableRng};
+use rand_xoshiro::Xoshiro256PlusPlus;
 use store::Event;
 
 impl World {
-    /// The process dies, or the machine loses power; the drive is opened again, maybe more than once.
+    /// Kills the process or cuts the power, and mounts the drive again.
     pub fn crash(&mut self) -> Result<(), String> {
-        let power = self.dice(2) == 0;
-        self.crash_as(power)
+        let power = self.random(2) == 0;
+        self.crash_with(power)
     }
-    pub fn crash_as(&mut self, power: bool) -> Result<(), String> {
+    pub fn crash_with(&mut self, power: bool) -> Result<(), String> {
         let existed = self.created && self.deleting.is_none();
         let mut lost_power = power;
-        self.cut(power);
-        // Sometimes it crashes again while it opens.
-        while self.dice(4) == 0 {
-            for _ in 0..self.dice(14) {
-                if !self.opened && !self.queue.is_empty() {
+        self.interrupt(power);
+        // Sometimes crash again during the mount.
+        while self.random(4) == 0 {
+            for _ in 0..self.random(14) {
+                if !self.mounted && !self.queue.is_empty() {
                     self.complete_some()?;
                 }
             }
-            let again = self.dice(2) == 0;
+            let again = self.random(2) == 0;
             lost_power |= again;
-            self.cut(again);
+            self.interrupt(again);
         }
-        let mut patience = 10_000;
-        while !self.opened {
+        let mut steps_left = 10_000;
+        while !self.mounted {
             self.complete_some()?;
-            patience -= 1;
-            if patience == 0 {
-                return Err("opening does not end".into());
+            steps_left -= 1;
+            if steps_left == 0 {
+                return Err("the mount does not finish".into());
             }
         }
         self.after_crash(existed, lost_power)
     }
 
-    fn cut(&mut self, power: bool) {
+    fn interrupt(&mut self, power: bool) {
         if self.trace {
             println!("{:4} CRASH power {power}", self.steps);
         }
-        let mut rng = self.rng ^ 0x1234;
-        let mut dice = |n: u64| below(&mut rng, n);
+        let mut rng = Xoshiro256PlusPlus::from_rng(&mut self.rng);
+        let mut random = |bound: u64| rng.random_range(0..bound);
         if power {
-            self.medium.power_loss(&mut dice);
+            self.medium.power_loss(&mut random);
             self.boot = self.boot.wrapping_add(1);
         } else {
-            self.medium.kill(&mut dice);
+            self.medium.kill(&mut random);
         }
-        self.dice(1);
+
         self.new_source();
-        self.reopen();
-        self.drain().expect("only reads");
+        self.remount();
+        self.drain().expect("a mount starts with reads only");
     }
 
+    /// Checks what survived, and updates the model. `existed` is true if both replicas had been created.
     fn after_crash(&mut self, existed: bool, power: bool) -> Result<(), String> {
         self.store.check();
-        self.check_homes()?;
+        self.check_data_zone()?;
         if existed {
-            let b = self.store.branch(BRANCH).ok_or("the branch is gone")?;
-            if self.fenced && b.epoch < self.epoch {
-                return Err(format!("stored epoch {} below {}", b.epoch, self.epoch));
+            let branch = self.store.branch(BRANCH).ok_or("the branch was lost")?;
+            if self.fenced && branch.epoch < self.epoch {
+                return Err(format!("stored epoch {} below {}", branch.epoch, self.epoch));
             }
-            if b.marks.durable > self.durable {
-                return Err(format!("stored durable {} above the true {}", b.marks.durable, self.durable));
+            if branch.marks.durable > self.durable {
+                return Err(format!(
+                    "stored durable {} is above the real watermark {}",
+                    branch.marks.durable, self.durable
+                ));
             }
             self.doubt |= power && self.medium.is_volatile();
             let may_have_ended = std::mem::take(&mut self.doubt_ending) && !power;
-            if b.in_doubt != self.doubt && !may_have_ended && (self.doubt || power) {
-                return Err(format!("in doubt: {} instead of {}", b.in_doubt, self.doubt));
+            if branch.in_doubt != self.doubt && !may_have_ended && (self.doubt || power) {
+                return Err(format!("in doubt: {} instead of {}", branch.in_doubt, self.doubt));
             }
-            self.doubt = b.in_doubt;
+            self.doubt = branch.in_doubt;
         } else {
-            self.doubt = self.store.branch(BRANCH).is_some_and(|b| b.in_doubt);
+            self.doubt = self.store.branch(BRANCH).is_some_and(|branch| branch.in_doubt);
         }
-        for c in 0..2 {
-            let held = self.store.replica(BRANCH, ChunkIndex(c));
-            let due = self.incarnations[c as usize];
-            if existed && held.map(|h| h.0.0) != Some(due) {
-                return Err(format!("replica of chunk {c}: {held:?}, should be {due}"));
+        for chunk in 0..2 {
+            let held = self.store.replica(BRANCH, ChunkIndex(chunk));
+            let expected = self.incarnations[chunk as usize];
+            if existed && held.map(|history| history.0.0) != Some(expected) {
+                return Err(format!("replica of chunk {chunk}: {held:?}, should be {expected}"));
             }
             if !existed && held.is_none() {
-                // Not made yet, or deleted: made anew.
-                if self.deleting == Some(c) {
-                    self.placed_anew(c);
+                // The replica was deleted or never created, so it will be created again.
+                if self.deleting == Some(chunk) {
+                    self.replace_replica(chunk);
                 }
-                self.model.blocks.retain(|at, _| at.0 != c);
-                self.pending.retain(|p| p.record.chunk.0 != c);
+                self.model.blocks.retain(|at, _| at.0 != chunk);
+                self.pending.retain(|pending| pending.record.chunk.0 != chunk);
                 self.created = false;
             }
         }
@@ -97,40 +103,41 @@ impl World {
         self.settle(power)?;
         self.settled = true;
         self.check_views(true)?;
-        // The session may live: then it sends again what was not answered.
-        let lives = self.dice(3) > 0;
-        if !lives {
+        // If the session survives the crash, it resends its unacknowledged writes.
+        let session_survives = self.random(3) > 0;
+        if !session_survives {
             self.pending.clear();
         }
-        for p in self.pending.clone() {
-            for b in p.record.range.first..p.record.range.end() {
-                let at = (p.record.chunk.0, b);
-                let h = self.model.history(at);
-                if h.last().is_none_or(|w| w.version != p.record.version) {
-                    let value = match p.payload.is_empty() {
+        for pending in self.pending.clone() {
+            for block in pending.record.range.first..pending.record.range.end() {
+                let at = (pending.record.chunk.0, block);
+                let history = self.model.history(at);
+                if history.last().is_none_or(|write| write.version != pending.record.version) {
+                    let value = match pending.payload.is_empty() {
                         true => 0,
                         false => {
-                            let i = (b - p.record.range.first) as usize;
-                            u64::from_le_bytes(p.payload.block(i)[..8].try_into().expect("8 bytes"))
+                            let i = (block - pending.record.range.first) as usize;
+                            u64::from_le_bytes(pending.payload.block(i)[..8].try_into().expect("8 bytes"))
                         }
                     };
-                    self.model.sent(at, value, p.record.version, p.record.generation.0);
-                } else if let Some(w) = h.last_mut() {
-                    w.acked = true;
+                    self.model.sent(at, value, pending.record.version, pending.record.generation.0);
+                } else if let Some(write) = history.last_mut() {
+                    write.acked = true;
                 }
             }
         }
-        if self.dice(4) > 0 {
+        if self.random(4) > 0 {
             self.confirm()?;
         }
         self.resend()
     }
 
+    /// Checks each block against the model, and adopts the surviving value as the block's final state.
     fn settle(&mut self, power: bool) -> Result<(), String> {
-        for (at, value) in self.look(View::Head)? {
-            let what = if power { "after power loss" } else { "after a kill" };
+        for (at, value) in self.content(View::Head)? {
+            let label = if power { "after power loss" } else { "after a kill" };
             let place =
-                self.model.allows(at, View::Head, value, power).map_err(|e| format!("{what}: {e}"))?;
+                self.model.allows(at, View::Head, value, power).map_err(|e| format!("{label}: {e}"))?;
             if self.model.blocks.contains_key(&at) {
                 self.model.settle(at, place);
             }
@@ -138,22 +145,23 @@ impl World {
         Ok(())
     }
 
-    /// Faults stop: everything is answered, goes home, and survives one more power loss.
-    pub fn come_to_rest(&mut self) -> Result<(), String> {
+    /// Stops injecting faults. Every write must be acknowledged and written back, and must survive one more
+    /// power loss.
+    pub fn run_until_idle(&mut self) -> Result<(), String> {
         if self.generation > 1 {
-            self.tell();
+            self.issue_list();
         }
         for round in 0..400 {
-            // The newest list comes at last; older ones may come after it.
-            let due = self.generation > 1 && self.confirmed < self.index && self.opened;
-            if due && let Some(newest) = self.lists.iter().max_by_key(|l| l.index).cloned() {
+            // Deliver the newest retention list. Older lists may still arrive after it.
+            let expected = self.generation > 1 && self.confirmed < self.index && self.mounted;
+            if expected && let Some(newest) = self.lists.iter().max_by_key(|l| l.index).cloned() {
                 self.event(Event::Keep(newest))?;
             }
             while !self.queue.is_empty() {
                 self.complete(0)?;
             }
             self.confirm()?;
-            if self.opened && !self.created && self.deleting.is_none() {
+            if self.mounted && !self.created && self.deleting.is_none() {
                 self.create()?;
             }
             if !self.fenced && round % 8 == 0 {
@@ -169,16 +177,16 @@ impl World {
             }
         }
         if !self.pending.is_empty() {
-            let stuck: Vec<_> = self.pending.iter().map(|p| p.record.version).collect();
-            return Err(format!("never answered: {stuck:?}"));
+            let unacknowledged: Vec<_> = self.pending.iter().map(|pending| pending.record.version).collect();
+            return Err(format!("never acknowledged: {unacknowledged:?}"));
         }
         if !self.store.is_at_rest() {
-            return Err(format!("never at rest: {:?}", self.store.usage()));
+            return Err(format!("never became idle: {:?}", self.store.usage()));
         }
         self.check_space()?;
-        for w in self.model.blocks.values_mut().flatten() {
-            w.flushed |= w.acked;
+        for write in self.model.blocks.values_mut().flatten() {
+            write.flushed |= write.acked;
         }
-        self.crash_as(true)
+        self.crash_with(true)
     }
 }

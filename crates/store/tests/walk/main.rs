@@ -1,9 +1,13 @@
-//! Random walks: one store on a simulated medium, a session that counts what was promised to it, and crashes at
-//! any point. Every step is followed by checks of what reads would give; every walk ends at rest.
+//! A randomized model test of one store on a simulated drive.
 //!
-//! `WALK_SEEDS=n` and `WALK_FROM=seed` walk more; a failing walk names its seed.
-#![allow(clippy::cast_possible_truncation, clippy::unwrap_used, reason = "small numbers of a test")]
-#![allow(clippy::disallowed_methods, reason = "a test may be told how far to walk")]
+//! Each *walk* performs random writes, discards, snapshots, resyncs and crashes. After every step it compares
+//! the store with a model of what the session was promised. At the end the store must become idle and survive
+//! one more power loss.
+//!
+//! `WALK_SEEDS=n` and `WALK_FROM=seed` select the seeds, and `WALK_TRACE=1` prints every event and effect. A
+//! failure names its seed.
+#![allow(clippy::cast_possible_truncation, clippy::unwrap_used, reason = "the test uses only small numbers")]
+#![allow(clippy::disallowed_methods, reason = "the seeds are configurable through the environment")]
 
 mod checks;
 mod crash;
@@ -14,43 +18,44 @@ use world::World;
 
 const STEPS: u32 = 300;
 
-fn number(name: &str, default: u64) -> u64 {
+fn env_number(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|s| s.parse().ok()).unwrap_or(default)
 }
 
-/// One walk; `Err` tells what went wrong.
+/// Runs one walk and returns the first violation.
 fn walk(seed: u64, bugs: store::Bugs) -> Result<(), String> {
-    let mut w = World::new(seed, bugs);
+    let mut world = World::new(seed, bugs);
     for _ in 0..STEPS {
-        w.step()?;
+        world.step()?;
     }
-    w.come_to_rest()
+    world.run_until_idle()
 }
 
 #[test]
-fn walks_without_bugs_find_nothing() {
-    let from = number("WALK_FROM", 1);
-    for seed in from..from + number("WALK_SEEDS", 60) {
+fn random_walks_match_the_model() {
+    let from = env_number("WALK_FROM", 1);
+    for seed in from..from + env_number("WALK_SEEDS", 60) {
         if let Err(e) = walk(seed, store::Bugs::NONE) {
             panic!("seed {seed}: {e}");
         }
     }
 }
 
-/// Found by the simulator alone: a walk is too short for a chunk of the index to fill and matter, and for power to go between
-/// a home write and the flush after it, when what goes home has to be read first (`opening` has a test of that rule); nothing
-/// rots in it; and its drives are never so full that somebody asks whether they are.
+/// Seeded bugs that a walk cannot find. A walk is too short to fill an index chunk, or to lose power between
+/// a writeback and the next flush (the `opening` tests cover that rule). It also never corrupts blocks or
+/// probes a full drive. The simulator finds these bugs.
 #[cfg(feature = "bugs")]
-const NOT_HERE: [&str; 4] = ["index_early", "home_before_flush", "repair_over_newer", "refuse_freed"];
+const NOT_FOUND_BY_WALKS: [&str; 4] =
+    ["index_early", "home_before_flush", "repair_over_newer", "refuse_freed"];
 
-/// Each seeded bug is noticed by some walk, most by one of the first thirty.
+/// Most bugs are found within the first thirty seeds.
 #[cfg(feature = "bugs")]
 #[test]
 fn each_seeded_bug_is_found() {
     let mut missed = Vec::new();
-    for name in store::Bugs::NAMES.iter().filter(|n| !NOT_HERE.contains(n)) {
-        let bugs = store::Bugs::named(name).expect("its own name");
-        let seeds = number("WALK_BUG_SEEDS", 3000);
+    for name in store::Bugs::NAMES.iter().filter(|n| !NOT_FOUND_BY_WALKS.contains(n)) {
+        let bugs = store::Bugs::named(name).expect("NAMES lists only known bugs");
+        let seeds = env_number("WALK_BUG_SEEDS", 3000);
         match (1..=seeds).find_map(|seed| walk(seed, bugs).err().map(|e| (seed, e))) {
             Some((seed, e)) => println!("{name}: seed {seed}: {e}"),
             None => missed.push(*name),

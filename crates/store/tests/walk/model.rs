@@ -1,4 +1,4 @@
-//! What the session knows: per block the writes in the order in which they were sent.
+//! The reference model: for each block, the history of its writes in the order in which they were sent.
 
 use proto::limits::BLOCK;
 use proto::message::View;
@@ -7,27 +7,31 @@ use proto::{Payload, Version};
 use std::collections::BTreeMap;
 use store::view::BlockView;
 
-/// One write of one block. Value 0 is zeroes.
+/// One write of one block. A block's bytes repeat its `value`, and the value 0 stands for zeroes.
 #[derive(Clone, Debug)]
-pub struct W {
+pub struct Write {
     pub value: u64,
     pub version: Version,
     pub generation: u32,
     pub acked: bool,
     pub flushed: bool,
-    /// Pulls have no place in the session's order: when they were done.
+    /// For a resync fetch, the event count at which it completed. Fetches are not ordered by version, so this
+    /// decides which flush covers them.
     pub done_at: u64,
 }
 
+/// The histories of all blocks.
 #[derive(Default)]
 pub struct Model {
-    pub blocks: BTreeMap<(u32, u32), Vec<W>>,
-    /// The value of what was never written.
-    pub nothing: u64,
-    sums: BTreeMap<Sum0, u64>,
+    /// Keyed by chunk and block.
+    pub blocks: BTreeMap<(u32, u32), Vec<Write>>,
+    /// The value of a block that was never written.
+    pub unwritten: u64,
+    /// Maps the checksum of each block ever written back to its value.
+    values_by_checksum: BTreeMap<u32, u64>,
 }
-type Sum0 = u32;
-/// What a block has that nobody wrote or zeroed, where that is not the same as zeroes.
+
+/// The value of an unwritten block in a clone, where it differs from zeroes.
 pub const ABSENT: u64 = u64::MAX;
 
 pub fn page(value: u64) -> Vec<u8> {
@@ -38,11 +42,11 @@ pub fn pages(values: &[u64]) -> Payload {
 }
 
 impl Model {
-    pub fn history(&mut self, at: (u32, u32)) -> &mut Vec<W> {
-        let nothing = self.nothing;
+    pub fn history(&mut self, at: (u32, u32)) -> &mut Vec<Write> {
+        let unwritten = self.unwritten;
         self.blocks.entry(at).or_insert_with(|| {
-            vec![W {
-                value: nothing,
+            vec![Write {
+                value: unwritten,
                 version: Version::ZERO,
                 generation: 1,
                 acked: true,
@@ -52,47 +56,59 @@ impl Model {
         })
     }
     pub fn sent(&mut self, at: (u32, u32), value: u64, version: Version, generation: u32) {
-        self.note(value);
-        self.history(at).push(W { value, version, generation, acked: false, flushed: false, done_at: 0 });
+        self.remember(value);
+        self.history(at).push(Write { value, version, generation, acked: false, flushed: false, done_at: 0 });
     }
-    /// A pulled value: older than whatever was sent at or above `v0`.
-    pub fn pulled(&mut self, at: (u32, u32), value: u64, version: Version, v0: Version, generation: u32) {
-        self.note(value);
-        let h = self.history(at);
-        let place = h.iter().position(|w| w.version >= v0).unwrap_or(h.len());
-        h.insert(place, W { value, version, generation, acked: false, flushed: false, done_at: 0 });
+    /// Records a fetched value. It precedes all writes from `attempt_start` on, which are newer.
+    pub fn fetched(
+        &mut self,
+        at: (u32, u32),
+        value: u64,
+        version: Version,
+        attempt_start: Version,
+        generation: u32,
+    ) {
+        self.remember(value);
+        let history = self.history(at);
+        let index = history.iter().position(|write| write.version >= attempt_start).unwrap_or(history.len());
+        history.insert(index, Write { value, version, generation, acked: false, flushed: false, done_at: 0 });
     }
-    fn note(&mut self, value: u64) {
-        self.sums.insert(Sum::of(&page(value)).0, value);
+    fn remember(&mut self, value: u64) {
+        self.values_by_checksum.insert(Sum::of(&page(value)).0, value);
     }
     pub fn value_of(&self, state: BlockView) -> Option<u64> {
         match state {
             BlockView::Zero => Some(0),
-            BlockView::Absent => Some(self.nothing),
-            BlockView::Data(sum) => self.sums.get(&sum.0).copied(),
+            BlockView::Absent => Some(self.unwritten),
+            BlockView::Data(sum) => self.values_by_checksum.get(&sum.0).copied(),
         }
     }
     pub fn acked(&mut self, version: Version) {
-        for w in self.blocks.values_mut().flatten().filter(|w| w.version == version) {
-            w.acked = true;
+        for write in self.blocks.values_mut().flatten().filter(|write| write.version == version) {
+            write.acked = true;
         }
     }
-    pub fn flushed_below(&mut self, note: Version, begun: u64) {
-        for w in
-            self.blocks.values_mut().flatten().filter(|w| w.acked && w.version < note && w.done_at <= begun)
+    /// Marks as flushed the acknowledged writes below version `limit` that completed before event `begun`.
+    pub fn mark_flushed(&mut self, limit: Version, begun: u64) {
+        for write in self
+            .blocks
+            .values_mut()
+            .flatten()
+            .filter(|write| write.acked && write.version < limit && write.done_at <= begun)
         {
-            w.flushed = true;
+            write.flushed = true;
         }
     }
-    /// Writes that one view sees.
-    pub fn visible(&self, at: (u32, u32), view: View) -> Vec<W> {
+    /// Returns the part of a block's history that a view includes.
+    pub fn visible(&self, at: (u32, u32), view: View) -> Vec<Write> {
         let all = self.blocks.get(&at).cloned().unwrap_or_default();
         match view {
             View::Head => all,
-            View::At(g) => all.into_iter().filter(|w| w.generation <= g.0).collect(),
+            View::At(g) => all.into_iter().filter(|write| write.generation <= g.0).collect(),
         }
     }
-    /// Is `value` the newest promised write, or a newer one?
+    /// Checks that `value` belongs to the newest acknowledged (or flushed) write or to a later one, and
+    /// returns its index in the history.
     pub fn allows(
         &self,
         at: (u32, u32),
@@ -100,27 +116,31 @@ impl Model {
         value: u64,
         flushed_only: bool,
     ) -> Result<usize, String> {
-        let h = self.visible(at, view);
-        let promised = |w: &W| if flushed_only { w.flushed } else { w.acked };
-        let floor = h.iter().rposition(promised).unwrap_or(0);
-        // Zeroes look alike: the oldest that may be meant.
-        let newest = h.iter().rposition(|w| w.value == value);
-        let found = h.iter().skip(floor).position(|w| w.value == value).map(|i| i + floor).or(newest);
+        let history = self.visible(at, view);
+        let promised = |write: &Write| if flushed_only { write.flushed } else { write.acked };
+        let oldest = history.iter().rposition(promised).unwrap_or(0);
+        // Different discards have the same value, so choose the oldest one that is allowed.
+        let newest = history.iter().rposition(|write| write.value == value);
+        let found =
+            history.iter().skip(oldest).position(|write| write.value == value).map(|i| i + oldest).or(newest);
         match found {
-            Some(i) if i >= floor => Ok(i),
-            None if h.is_empty() && value == self.nothing => Ok(0),
+            Some(i) if i >= oldest => Ok(i),
+            None if history.is_empty() && value == self.unwritten => Ok(0),
             found => Err(format!(
-                "block {at:?} in {view:?} gives {value} (place {found:?}); at least {floor} of {:?}",
-                h.iter().map(|w| (w.value, w.version, w.acked, w.flushed)).collect::<Vec<_>>()
+                "block {at:?} in {view:?} is {value} (history index {found:?}); expected at least index {oldest} of {:?}",
+                history
+                    .iter()
+                    .map(|write| (write.value, write.version, write.acked, write.flushed))
+                    .collect::<Vec<_>>()
             )),
         }
     }
-    /// After a crash: what is read now is what was written.
-    pub fn settle(&mut self, at: (u32, u32), place: usize) {
-        let h = self.history(at);
-        h.truncate(place + 1);
-        for w in h {
-            (w.acked, w.flushed) = (true, true);
+    /// Makes the write at `index` the final, durable state of a block, as observed after a crash.
+    pub fn settle(&mut self, at: (u32, u32), index: usize) {
+        let history = self.history(at);
+        history.truncate(index + 1);
+        for write in history {
+            (write.acked, write.flushed) = (true, true);
         }
     }
 }

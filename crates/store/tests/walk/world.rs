@@ -1,10 +1,12 @@
-//! The store, its medium, and a session that writes to it.
+//! The test environment: a store, its simulated drive, and stand-ins for a session and for metad.
 
 use crate::model::{ABSENT, Model, pages};
 use proto::message::{
     Attempt, BlockState, BranchInfo, ChunkRecord, Reply, ReplyFrame, Request, RequestFrame, Run, Scope, View,
 };
 use proto::*;
+use rand::{Rng, SeedableRng};
+use rand_xoshiro::Xoshiro256PlusPlus;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use store::event::Pull;
 use store::medium::Medium;
@@ -14,44 +16,45 @@ use store::{Bugs, Effect, Event, FormatParams, IoId, OpenParams, Source, Store};
 pub const BRANCH: BranchId = BranchId(7);
 const DRIVE: DriveId = DriveId(99);
 pub const CHUNKS: u32 = 2;
-/// Extents of a chunk that are written.
+/// The number of extents per chunk that the walk uses.
 pub const EXTENTS: u32 = 5;
 pub const BLOCKS: u32 = EXTENTS * 16;
 
-/// A write that is not answered.
+/// A write that has not been acknowledged.
 #[derive(Clone)]
-pub struct Pending {
+pub struct PendingWrite {
     pub record: Record,
     pub payload: Payload,
-    /// The connection that it was last sent on.
+    /// The connection that the write was last sent on.
     pub source: Source,
 }
 
-/// Chunk and block, and its value.
-pub type Looked = ((u32, u32), u64);
+/// A chunk and block, and the block's value.
+pub type BlockValue = ((u32, u32), u64);
 
-/// A read under way: what may come back for each block.
-pub struct Reading {
+/// A read in flight.
+pub struct PendingRead {
     pub chunk: u32,
     pub first: u32,
     pub view: View,
-    pub floors: Vec<usize>,
+    /// For each block, the index in its history of the oldest write that the read may return.
+    pub oldest_allowed: Vec<usize>,
 }
 
 pub struct World {
-    pub rng: u64,
+    pub rng: Xoshiro256PlusPlus,
     pub bugs: Bugs,
     pub medium: Medium,
     pub store: Store,
     pub now: Time,
     pub boot: u8,
-    openings: u64,
+    mounts: u64,
     pub model: Model,
-    pub pending: Vec<Pending>,
+    pub pending: Vec<PendingWrite>,
     pub source: Source,
     old_sources: Vec<Source>,
     pub epoch: Epoch,
-    /// The fence is answered.
+    /// True unless a fence is waiting for its report.
     pub fenced: bool,
     seq: u64,
     pub value: u64,
@@ -59,57 +62,54 @@ pub struct World {
     pub incarnations: [u64; CHUNKS as usize],
     pub created: bool,
     pub creating: bool,
-    /// A deletion is ordered and not confirmed: chunk.
+    /// The chunk whose deletion is ordered but not yet confirmed.
     pub deleting: Option<u32>,
     pub durable: Version,
-    /// Flush under way: the least version not answered when it began, and when that was.
-    notes: BTreeMap<u64, (Version, u64)>,
+    /// For each flush in flight, the oldest unacknowledged version and the event count when it began.
+    flushes: BTreeMap<u64, (Version, u64)>,
     events: u64,
     pub doubt: bool,
-    reads: BTreeMap<u64, Reading>,
+    reads: BTreeMap<u64, PendingRead>,
     token: u64,
+    /// The resync attempt: its number, its chunk, the first version written during it, and whether the store has
+    /// confirmed it.
     attempt: Option<(u64, u32, Version, bool)>,
-    pulls: BTreeMap<u64, (u32, u32, Version, Version)>,
+    /// The fetches in flight by token: chunk, extent, version, and the first version of their attempt.
+    fetches: BTreeMap<u64, (u32, u32, Version, Version)>,
     pub queue: VecDeque<IoId>,
     pub steps: u64,
-    pub opened: bool,
-    /// After a crash: what is there has been looked at.
+    pub mounted: bool,
+    /// False from a crash until the model has adopted the surviving state.
     pub settled: bool,
-    pub refused_once: bool,
+
     fence_token: u64,
     doubt_token: u64,
-    /// Snapshots: sealed generations that are kept.
-    pub kept: BTreeSet<u32>,
-    /// Those that the replica of each chunk truly holds, and whether Raft calls it in-sync.
+    /// The sealed generations that are retained as snapshots.
+    pub retained: BTreeSet<u32>,
+    /// For each chunk, the generations that its replica really holds.
     pub held: [BTreeSet<u32>; CHUNKS as usize],
+    /// For each chunk, true if metad considers its replica stale.
     pub behind: [bool; CHUNKS as usize],
-    /// Keep-lists under way; the index of the newest one.
+    /// Retention lists that were issued and may still be delivered.
     pub lists: Vec<KeepList>,
+    /// The index of the newest list issued.
     pub index: u64,
-    /// The newest one that the drive says it has.
+    /// The index of the newest list that the store has confirmed.
     pub confirmed: u64,
-    /// An `EndDoubt` is not answered.
+    /// True while an `EndDoubt` request has no response.
     pub doubt_ending: bool,
-    /// The branch has a parent: a zero must be told from nothing.
+    /// True if the branch is a clone, so that zero and absent blocks differ.
     pub parent: bool,
     pub trace: bool,
 }
 
-pub fn below(rng: &mut u64, n: u64) -> u64 {
-    *rng = rng.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let mut z = *rng;
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    (z ^ (z >> 31)) % n.max(1)
-}
-
 impl World {
     pub fn new(seed: u64, bugs: Bugs) -> World {
-        let mut rng = seed.wrapping_mul(0x5851_f42d_4c95_7f2d);
-        let volatile = below(&mut rng, 5) > 0;
-        // In the longer ring the index has full chunks.
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+        let volatile = rng.random_ratio(4, 5);
+        // Odd seeds use a ring that is long enough to fill index chunks.
         let ring = 128 + 256 * (seed % 2);
-        let size = (32 + ring + 20 + 10 + 6 + 16 * (30 + below(&mut rng, 20))) * 4096;
+        let size = (32 + ring + 20 + 10 + 6 + 16 * rng.random_range(30..50u64)) * 4096;
         let mut medium = Medium::new(size, volatile);
         let params = FormatParams {
             size,
@@ -120,14 +120,14 @@ impl World {
         };
         medium.format(&params).unwrap();
         let store = Store::new(open_params(size, 1, 1, volatile));
-        let mut w = World {
+        let mut world = World {
             rng,
             bugs,
             medium,
             store,
             now: Time(1),
             boot: 1,
-            openings: 1,
+            mounts: 1,
             model: Model::default(),
             pending: Vec::new(),
             source: Source(1),
@@ -142,21 +142,21 @@ impl World {
             creating: false,
             deleting: None,
             durable: Version::ZERO,
-            notes: BTreeMap::new(),
+            flushes: BTreeMap::new(),
             events: 0,
             doubt: false,
             reads: BTreeMap::new(),
             token: 0,
             attempt: None,
-            pulls: BTreeMap::new(),
+            fetches: BTreeMap::new(),
             queue: VecDeque::new(),
             steps: 0,
-            opened: false,
+            mounted: false,
             settled: true,
-            refused_once: false,
+
             fence_token: 0,
             doubt_token: 0,
-            kept: BTreeSet::new(),
+            retained: BTreeSet::new(),
             held: [BTreeSet::new(), BTreeSet::new()],
             behind: [false; 2],
             lists: Vec::new(),
@@ -166,25 +166,25 @@ impl World {
             parent: seed % 3 == 2,
             trace: std::env::var("WALK_TRACE").is_ok(),
         };
-        w.model.nothing = if w.parent { ABSENT } else { 0 };
-        w.set_bugs();
-        w.drain().expect("only reads");
-        w
+        world.model.unwritten = if world.parent { ABSENT } else { 0 };
+        world.set_bugs();
+        world.drain().expect("a mount starts with reads only");
+        world
     }
     pub fn set_bugs(&mut self) {
         #[cfg(feature = "bugs")]
         self.store.set_bugs(self.bugs);
         let _ = self.bugs;
     }
-    pub fn dice(&mut self, n: u64) -> u64 {
-        below(&mut self.rng, n)
+    pub fn random(&mut self, bound: u64) -> u64 {
+        self.rng.random_range(0..bound.max(1))
     }
-    pub fn reopen(&mut self) {
-        self.openings += 1;
-        let p = open_params(self.medium.size(), self.boot, self.openings, self.medium.is_volatile());
-        self.store = Store::new(OpenParams { now: self.now, ..p });
+    pub fn remount(&mut self) {
+        self.mounts += 1;
+        let params = open_params(self.medium.size(), self.boot, self.mounts, self.medium.is_volatile());
+        self.store = Store::new(OpenParams { now: self.now, ..params });
         self.set_bugs();
-        self.opened = false;
+        self.mounted = false;
         self.settled = false;
         self.queue.clear();
     }
@@ -192,11 +192,12 @@ impl World {
         self.token += 1;
         self.token
     }
+    /// Returns the scope for a request, with the session's current watermarks.
     fn scope(&self, chunk: u32) -> Scope {
         let committed = self
             .pending
             .iter()
-            .map(|p| p.record.version)
+            .map(|pending| pending.record.version)
             .min()
             .map_or(Version::new(self.epoch, self.seq), |v| v.before());
         Scope {
@@ -210,10 +211,9 @@ impl World {
         }
     }
 
-    // ---------------------------------------------------------------- events and effects
     pub fn event(&mut self, event: Event) -> Result<(), String> {
         if self.trace {
-            println!("{:4} {}", self.steps, cut(&event));
+            println!("{:4} {}", self.steps, abbreviate(&event));
         }
         self.store.handle(self.now, event);
         self.drain()
@@ -224,7 +224,7 @@ impl World {
     pub fn drain(&mut self) -> Result<(), String> {
         while let Some(e) = self.store.poll() {
             if self.trace {
-                println!("          -> {}", cut(&e));
+                println!("          -> {}", abbreviate(&e));
             }
             match e {
                 Effect::Io { io, op } => {
@@ -235,22 +235,26 @@ impl World {
                 Effect::Broadcast { frame } => self.broadcast(&frame.reply),
                 Effect::Pulled { token, result } => {
                     self.events += 1;
-                    let Some((chunk, extent, version, v0)) = self.pulls.remove(&token) else { continue };
+                    let Some((chunk, extent, version, attempt_start)) = self.fetches.remove(&token) else {
+                        continue;
+                    };
                     if result.is_ok() && self.attempt.is_some() {
                         for b in extent * 16..extent * 16 + 16 {
-                            let h = self.model.history((chunk, b));
-                            let newer = h.iter().any(|w| w.version >= v0);
-                            if !newer && let Some(w) = h.iter_mut().find(|w| w.version == version) {
-                                w.acked = true;
-                                w.done_at = self.events;
+                            let history = self.model.history((chunk, b));
+                            let newer = history.iter().any(|write| write.version >= attempt_start);
+                            if !newer
+                                && let Some(write) = history.iter_mut().find(|write| write.version == version)
+                            {
+                                write.acked = true;
+                                write.done_at = self.events;
                             }
                         }
                     }
                 }
                 Effect::Opened(o) => {
-                    self.opened = true;
+                    self.mounted = true;
                     if o.drive != DRIVE {
-                        return Err("another drive".into());
+                        return Err("the mount reported the wrong drive id".into());
                     }
                 }
                 Effect::Failed(f) => return Err(format!("the store failed: {f}")),
@@ -263,12 +267,12 @@ impl World {
     }
     fn deleted(&mut self, chunk: u32) {
         if self.deleting.take() == Some(chunk) {
-            self.placed_anew(chunk);
+            self.replace_replica(chunk);
             self.created = false;
         }
     }
-    /// Another replica of the chunk: it holds nothing.
-    pub fn placed_anew(&mut self, chunk: u32) {
+    /// Gives a chunk a new, empty replica.
+    pub fn replace_replica(&mut self, chunk: u32) {
         self.incarnations[chunk as usize] += 100;
         self.model.blocks.retain(|at, _| at.0 != chunk);
         self.held[chunk as usize].clear();
@@ -280,13 +284,13 @@ impl World {
         }
         match reply {
             Reply::FlushBegun { flush, .. } => {
-                let least = self.pending.iter().map(|p| p.record.version).min();
+                let least = self.pending.iter().map(|pending| pending.record.version).min();
                 let note = least.unwrap_or(Version::new(self.epoch, self.seq + 1));
-                self.notes.insert(*flush, (note, self.events));
+                self.flushes.insert(*flush, (note, self.events));
             }
             Reply::FlushDone { flush, .. } => {
-                if let Some((note, begun)) = self.notes.remove(flush) {
-                    self.model.flushed_below(note, begun);
+                if let Some((note, begun)) = self.flushes.remove(flush) {
+                    self.model.mark_flushed(note, begun);
                     if note.seq > 0 {
                         self.durable = self.durable.max(note.before());
                     }
@@ -301,25 +305,25 @@ impl World {
         }
         match frame.reply {
             Reply::Acks(acks) => {
-                for a in acks {
-                    self.pending.retain(|p| p.record.version != a.version);
-                    self.model.acked(a.version);
+                for ack in acks {
+                    self.pending.retain(|pending| pending.record.version != ack.version);
+                    self.model.acked(ack.version);
                 }
             }
             Reply::Refused { refusal, version } => self.refused(refusal, version)?,
             Reply::Report(report) if frame.token == self.fence_token => {
                 self.fenced = true;
                 self.check_report(&report)?;
-                self.take_over()?;
+                self.start_session()?;
             }
             Reply::Done => {
                 if frame.token == self.doubt_token {
                     self.doubt = false;
                     self.doubt_ending = false;
-                } else if let Some(a) = &mut self.attempt
-                    && a.0 == frame.token
+                } else if let Some(attempt) = &mut self.attempt
+                    && attempt.0 == frame.token
                 {
-                    a.3 = true;
+                    attempt.3 = true;
                 } else if self.creating {
                     self.created = true;
                     self.creating = false;
@@ -336,13 +340,13 @@ impl World {
     }
     fn refused(&mut self, refusal: Refusal, version: Version) -> Result<(), String> {
         match refusal {
-            // Undone: it was never applied here.
+            // The write was never applied, so remove it from the model.
             Refusal::NoSpace => {
-                self.pending.retain(|p| p.record.version != version);
-                for h in self.model.blocks.values_mut() {
-                    h.retain(|w| w.version != version || w.acked);
+                self.pending.retain(|pending| pending.record.version != version);
+                for history in self.model.blocks.values_mut() {
+                    history.retain(|write| write.version != version || write.acked);
                 }
-                self.refused_once = true;
+
                 Ok(())
             }
             Refusal::DriveNotConfirmed | Refusal::UnknownReplica | Refusal::Closing | Refusal::OldAttempt => {
@@ -351,31 +355,31 @@ impl World {
             other => Err(format!("refused: {other:?} {version}")),
         }
     }
-    /// A new session: what is there now is what is there.
-    fn take_over(&mut self) -> Result<(), String> {
+    /// Starts a new session, which adopts the store's current content.
+    fn start_session(&mut self) -> Result<(), String> {
         self.pending.clear();
-        for (at, value) in self.look(View::Head)? {
+        for (at, value) in self.content(View::Head)? {
             let place = self.model.allows(at, View::Head, value, false)?;
-            let h = self.model.history(at);
-            h.truncate(place + 1);
-            for w in h {
-                w.acked = true;
+            let history = self.model.history(at);
+            history.truncate(place + 1);
+            for write in history {
+                write.acked = true;
             }
         }
         self.durable = self.durable.max(Version::ZERO);
         Ok(())
     }
 
-    // ---------------------------------------------------------------- steps
+    /// Performs one random action, and then checks the store.
     pub fn step(&mut self) -> Result<(), String> {
         self.steps += 1;
         self.now = self.now + Span::micros(20);
-        if !self.opened {
+        if !self.mounted {
             self.complete_some()?;
         } else if self.store.is_serving() && !self.created {
             self.create()?;
         } else {
-            match self.dice(105) {
+            match self.random(105) {
                 0..=21 => self.write_small()?,
                 22..=29 => self.write_large()?,
                 30..=35 => self.zero()?,
@@ -389,14 +393,14 @@ impl World {
                 89..=90 => self.confirm()?,
                 91 => self.seal(),
                 92..=93 => self.attempt()?,
-                94..=95 => self.pull()?,
+                94..=95 => self.fetch()?,
                 96 => self.delete()?,
                 97 => self.end_doubt()?,
                 98 => self.old_epoch()?,
                 99 => self.crash()?,
-                100..=101 => self.snapshots(),
-                102..=103 => self.arrive()?,
-                _ => self.pull_view()?,
+                100..=101 => self.change_snapshots(),
+                102..=103 => self.deliver_list()?,
+                _ => self.fetch_sealed_view()?,
             }
         }
         self.check()
@@ -436,7 +440,10 @@ impl World {
     fn is_busy(&self, chunk: u32, first: u32, count: u32) -> bool {
         let range = BlockRange::new(first, count);
         self.deleting == Some(chunk)
-            || self.pending.iter().any(|p| p.record.chunk.0 == chunk && p.record.range.overlaps(range))
+            || self
+                .pending
+                .iter()
+                .any(|pending| pending.record.chunk.0 == chunk && pending.record.range.overlaps(range))
     }
     fn record(&mut self, kind: RecordKind, chunk: u32, first: u32, payload: &Payload, count: u32) -> Record {
         self.seq += 1;
@@ -467,33 +474,33 @@ impl World {
         for (b, v) in (first..).zip(&values) {
             self.model.sent((chunk, b), *v, record.version, self.generation);
         }
-        self.submit(Pending { record, payload, source: self.source })
+        self.submit(PendingWrite { record, payload, source: self.source })
     }
-    fn submit(&mut self, p: Pending) -> Result<(), String> {
-        self.pending.retain(|q| q.record.version != p.record.version);
-        let p = Pending { source: self.source, ..p };
-        self.pending.push(p.clone());
-        let scope = self.scope(p.record.chunk.0);
-        let request = Request::Write { record: p.record, payload: p.payload, fresh: true };
+    fn submit(&mut self, pending: PendingWrite) -> Result<(), String> {
+        self.pending.retain(|q| q.record.version != pending.record.version);
+        let pending = PendingWrite { source: self.source, ..pending };
+        self.pending.push(pending.clone());
+        let scope = self.scope(pending.record.chunk.0);
+        let request = Request::Write { record: pending.record, payload: pending.payload, fresh: true };
         self.send(self.source, 0, scope, request)
     }
     fn write_small(&mut self) -> Result<(), String> {
-        let chunk = self.dice(u64::from(CHUNKS)) as u32;
-        let first = self.dice(u64::from(BLOCKS)) as u32;
-        let count = 1 + self.dice(3) as u32;
+        let chunk = self.random(u64::from(CHUNKS)) as u32;
+        let first = self.random(u64::from(BLOCKS)) as u32;
+        let count = 1 + self.random(3) as u32;
         let count = count.min(16 - first % 16);
         self.write(chunk, first, count)
     }
     fn write_large(&mut self) -> Result<(), String> {
-        let chunk = self.dice(u64::from(CHUNKS)) as u32;
-        let extent = self.dice(u64::from(EXTENTS)) as u32;
+        let chunk = self.random(u64::from(CHUNKS)) as u32;
+        let extent = self.random(u64::from(EXTENTS)) as u32;
         self.write(chunk, extent * 16, 16)
     }
     fn zero(&mut self) -> Result<(), String> {
-        let chunk = self.dice(u64::from(CHUNKS)) as u32;
-        let mut first = self.dice(u64::from(BLOCKS)) as u32;
-        let mut count = (1 + self.dice(40) as u32).min(BLOCKS - first);
-        if self.dice(2) == 0 {
+        let chunk = self.random(u64::from(CHUNKS)) as u32;
+        let mut first = self.random(u64::from(BLOCKS)) as u32;
+        let mut count = (1 + self.random(40) as u32).min(BLOCKS - first);
+        if self.random(2) == 0 {
             first = first / 16 * 16;
             count = 16;
         }
@@ -504,15 +511,16 @@ impl World {
         for b in first..first + count {
             self.model.sent((chunk, b), 0, record.version, self.generation);
         }
-        self.submit(Pending { record, payload: Payload::empty(), source: self.source })
+        self.submit(PendingWrite { record, payload: Payload::empty(), source: self.source })
     }
+    /// Completes up to three I/Os, sometimes out of order.
     pub fn complete_some(&mut self) -> Result<(), String> {
-        for _ in 0..1 + self.dice(3) {
+        for _ in 0..1 + self.random(3) {
             if self.queue.is_empty() {
                 return Ok(());
             }
-            let at = self.dice(self.queue.len() as u64) as usize;
-            let at = if self.dice(3) == 0 { at } else { 0 };
+            let at = self.random(self.queue.len() as u64) as usize;
+            let at = if self.random(3) == 0 { at } else { 0 };
             self.complete(at)?;
         }
         Ok(())
@@ -530,7 +538,7 @@ impl World {
         self.send(self.source, token, scope, Request::Flush)
     }
     fn pass_time(&mut self) -> Result<(), String> {
-        let span = match self.dice(3) {
+        let span = match self.random(3) {
             0 => Span::millis(5),
             1 => Span::millis(1100),
             _ => Span::secs(6),
@@ -545,43 +553,43 @@ impl World {
             }
             self.event(Event::Wake)?;
         }
-        Err("woken again and again for nothing".into())
+        Err("the store keeps asking to be woken without making progress".into())
     }
     fn read(&mut self) -> Result<(), String> {
         if !self.ready() {
             return Ok(());
         }
-        let chunk = self.dice(u64::from(CHUNKS)) as u32;
-        let first = self.dice(u64::from(BLOCKS)) as u32;
-        let count = (1 + self.dice(24) as u32).min(BLOCKS - first);
-        let sealed = self.dice(u64::from(self.generation)) as u32;
-        let withdrawn = |(_, open, kept): (ListIndex, Generation, Generations)| {
-            Generation(sealed) < open && !kept.contains(Generation(sealed))
+        let chunk = self.random(u64::from(CHUNKS)) as u32;
+        let first = self.random(u64::from(BLOCKS)) as u32;
+        let count = (1 + self.random(24) as u32).min(BLOCKS - first);
+        let sealed = self.random(u64::from(self.generation)) as u32;
+        let withdrawn = |(_, open, retained): (ListIndex, Generation, Generations)| {
+            Generation(sealed) < open && !retained.contains(Generation(sealed))
         };
-        let gone = self.store.kept(BRANCH).is_some_and(withdrawn);
-        let view = if sealed == 0 || gone { View::Head } else { View::At(Generation(sealed)) };
-        let floors = (first..first + count)
-            .map(|b| self.model.visible((chunk, b), view).iter().rposition(|w| w.acked).unwrap_or(0))
+        let is_withdrawn = self.store.kept(BRANCH).is_some_and(withdrawn);
+        let view = if sealed == 0 || is_withdrawn { View::Head } else { View::At(Generation(sealed)) };
+        let oldest_allowed = (first..first + count)
+            .map(|b| self.model.visible((chunk, b), view).iter().rposition(|write| write.acked).unwrap_or(0))
             .collect();
         let token = self.token();
-        self.reads.insert(token, Reading { chunk, first, view, floors });
+        self.reads.insert(token, PendingRead { chunk, first, view, oldest_allowed });
         let request = Request::Read {
             view,
             range: BlockRange::new(first, count),
-            media: self.dice(3) == 0,
+            media: self.random(3) == 0,
             source_process: None,
         };
         let scope = self.scope(chunk);
         self.send(self.source, token, scope, request)
     }
-    /// Forgets what was on the old connection, and opens a new one.
+    /// Switches to a new connection, and forgets the requests of the old one.
     pub fn new_source(&mut self) {
         self.old_sources.push(self.source);
         self.source = Source(self.source.0 + 1);
-        self.notes.clear();
+        self.flushes.clear();
         self.reads.clear();
         self.attempt = None;
-        self.pulls.clear();
+        self.fetches.clear();
     }
     fn reconnect(&mut self) -> Result<(), String> {
         if !self.store.is_serving() || !self.created || !self.fenced {
@@ -596,9 +604,9 @@ impl World {
         if !self.store.is_serving() || !self.created || !self.fenced {
             return Ok(());
         }
-        for p in self.pending.clone() {
-            if p.source != self.source {
-                self.submit(p)?;
+        for pending in self.pending.clone() {
+            if pending.source != self.source {
+                self.submit(pending)?;
             }
         }
         Ok(())
@@ -609,7 +617,7 @@ impl World {
         }
         let old = self.source;
         self.new_source();
-        if self.dice(2) == 0 {
+        if self.random(2) == 0 {
             self.event(Event::SourceClosed { source: old })?;
         }
         if self.fenced {
@@ -627,23 +635,23 @@ impl World {
     pub fn confirm(&mut self) -> Result<(), String> {
         if self.store.is_serving() { Ok(()) } else { self.event(Event::Confirmed) }
     }
-    /// A snapshot: everything answered and flushed.
+    /// Seals the current generation if all writes are acknowledged and flushed, and usually retains it.
     fn seal(&mut self) {
-        let flushed = self.model.blocks.values().flatten().all(|w| w.flushed);
+        let flushed = self.model.blocks.values().flatten().all(|write| write.flushed);
         if self.ready() && self.pending.is_empty() && flushed && self.generation < 5 && self.attempt.is_none()
         {
-            if self.dice(3) > 0 {
-                self.kept.insert(self.generation);
+            if self.random(3) > 0 {
+                self.retained.insert(self.generation);
             }
             for chunk in (0..CHUNKS as usize).filter(|c| !self.behind[*c]) {
                 self.held[chunk].insert(self.generation);
             }
             self.generation += 1;
-            self.tell();
+            self.issue_list();
         }
     }
-    /// metad makes a list, as of now.
-    pub fn tell(&mut self) {
+    /// Issues a retention list with metad's current state.
+    pub fn issue_list(&mut self) {
         self.index += 1;
         let behind = (0..CHUNKS as usize).filter(|c| self.behind[*c]);
         self.lists.push(KeepList {
@@ -653,63 +661,64 @@ impl World {
             open: Generation(self.generation),
             head: Generation(self.generation),
             named: true,
-            kept: self.kept.iter().map(|g| Generation(*g)).collect(),
+            kept: self.retained.iter().map(|g| Generation(*g)).collect(),
             behind: behind.map(|c| (ChunkIndex(c as u32), Incarnation(self.incarnations[c]))).collect(),
         });
     }
-    /// One is deleted, or a replica has all of them now, or one is lost.
-    fn snapshots(&mut self) {
-        match self.dice(4) {
+    /// Deletes a snapshot, marks the stale replicas as complete, or loses a list. Then issues a new list.
+    fn change_snapshots(&mut self) {
+        match self.random(4) {
             0 => {
-                if let Some(g) = self.kept.iter().nth(self.dice_const(self.kept.len())).copied() {
-                    self.kept.remove(&g);
+                if let Some(g) = self.retained.iter().nth(self.pick_by_step(self.retained.len())).copied() {
+                    self.retained.remove(&g);
                 }
             }
-            // What is placed anew here is empty in all views: so it holds them.
+            // A recreated replica is empty in all views, which matches the model, so it holds them all.
             1 if self.created && self.deleting.is_none() => {
                 for chunk in 0..CHUNKS as usize {
                     if std::mem::take(&mut self.behind[chunk]) {
-                        self.held[chunk] = self.kept.clone();
+                        self.held[chunk] = self.retained.clone();
                     }
                 }
             }
             2 if !self.lists.is_empty() => {
-                let at = self.dice(self.lists.len() as u64) as usize;
+                let at = self.random(self.lists.len() as u64) as usize;
                 self.lists.remove(at);
             }
             _ => {}
         }
         if self.generation > 1 {
-            self.tell();
+            self.issue_list();
         }
     }
-    fn dice_const(&self, n: usize) -> usize {
+    fn pick_by_step(&self, n: usize) -> usize {
         (self.steps as usize) % n.max(1)
     }
-    /// A list comes, late or soon, once or more.
-    fn arrive(&mut self) -> Result<(), String> {
+    /// Delivers a random outstanding list, and sometimes keeps it for another delivery.
+    fn deliver_list(&mut self) -> Result<(), String> {
         if self.lists.is_empty() {
             return Ok(());
         }
-        let at = self.dice(self.lists.len() as u64) as usize;
-        let list = if self.dice(3) == 0 { self.lists[at].clone() } else { self.lists.remove(at) };
+        let at = self.random(self.lists.len() as u64) as usize;
+        let list = if self.random(3) == 0 { self.lists[at].clone() } else { self.lists.remove(at) };
         self.event(Event::Keep(list))
     }
-    /// A resync finds a sealed view as it is, and pulls it all the same: nothing changes.
-    fn pull_view(&mut self) -> Result<(), String> {
+    /// Fetches an extent of a sealed view with the content that it already has, which must change nothing.
+    fn fetch_sealed_view(&mut self) -> Result<(), String> {
         let Some((attempt, chunk, _, true)) = self.attempt else { return Ok(()) };
-        let Some((_, open, kept)) = self.store.kept(BRANCH) else { return Ok(()) };
+        let Some((_, open, retained)) = self.store.kept(BRANCH) else { return Ok(()) };
         if !self.ready() || self.deleting == Some(chunk) || self.generation == 1 {
             return Ok(());
         }
-        let view = Generation(1 + self.dice(u64::from(self.generation) - 1) as u32);
-        let extent = self.dice(u64::from(EXTENTS)) as u32;
+        let view = Generation(1 + self.random(u64::from(self.generation) - 1) as u32);
+        let extent = self.random(u64::from(EXTENTS)) as u32;
         let mut runs = Vec::new();
         let (mut sums, mut values) = (Vec::new(), Vec::new());
         for b in extent * 16..extent * 16 + 16 {
             let at = (ChunkIndex(chunk), b, View::At(view));
             let Some((state, version)) = self.store.block(BRANCH, at.0, at.1, at.2) else { return Ok(()) };
-            let value = self.model.value_of(state).ok_or("unknown bytes")?;
+            let value =
+                self.model.value_of(state).ok_or("the block has a checksum that was never written")?;
             let state = match state {
                 BlockView::Data(sum) => {
                     sums.push(sum);
@@ -721,14 +730,14 @@ impl World {
             };
             runs.push(Run { count: 1, state, version, generation: view });
         }
-        let withdrawn = view < open && !kept.contains(view);
-        if withdrawn || (values.is_empty() && self.dice(4) > 0) {
+        let withdrawn = view < open && !retained.contains(view);
+        if withdrawn || (values.is_empty() && self.random(4) > 0) {
             return Ok(());
         }
         let version = runs.iter().map(|r| r.version).max().unwrap();
-        let after = kept.before(view).filter(|a| *a < view).unwrap_or(Generation(0));
+        let after = retained.before(view).filter(|previous| *previous < view).unwrap_or(Generation(0));
         let token = self.token();
-        let pull = Pull {
+        let fetch = Pull {
             token,
             attempt,
             epoch: self.epoch,
@@ -743,13 +752,13 @@ impl World {
             sums,
             payload: pages(&values),
         };
-        self.event(Event::Pull(pull))
+        self.event(Event::Pull(fetch))
     }
     fn attempt(&mut self) -> Result<(), String> {
         if !self.ready() || !self.pending.is_empty() {
             return Ok(());
         }
-        let chunk = self.dice(u64::from(CHUNKS)) as u32;
+        let chunk = self.random(u64::from(CHUNKS)) as u32;
         if self.deleting == Some(chunk) {
             return Ok(());
         }
@@ -765,7 +774,7 @@ impl World {
             chunk: ChunkIndex(chunk),
             configuration: ConfigNumber(1),
             generation: Generation(self.generation),
-            views: self.kept.iter().map(|g| Generation(*g)).collect(),
+            views: self.retained.iter().map(|g| Generation(*g)).collect(),
             head: true,
             source: place,
             source_process: ProcessNumber(1),
@@ -774,30 +783,31 @@ impl World {
             lossy: false,
             size: 64 << 20,
         };
-        let v0 = Version::new(self.epoch, self.seq + 1);
-        self.attempt = Some((token, chunk, v0, false));
+        let attempt_start = Version::new(self.epoch, self.seq + 1);
+        self.attempt = Some((token, chunk, attempt_start, false));
         let scope = self.scope(chunk);
         self.send(self.source, token, scope, Request::AttemptBegin { attempt })?;
         self.event(Event::TurnEnd)
     }
-    fn pull(&mut self) -> Result<(), String> {
-        let Some((attempt, chunk, v0, true)) = self.attempt else { return Ok(()) };
+    /// Fetches new random content into the head.
+    fn fetch(&mut self) -> Result<(), String> {
+        let Some((attempt, chunk, attempt_start, true)) = self.attempt else { return Ok(()) };
         if !self.ready() || self.deleting == Some(chunk) {
             return Ok(());
         }
-        let extent = self.dice(u64::from(EXTENTS)) as u32;
-        if self.pulls.values().any(|p| (p.0, p.1) == (chunk, extent)) {
+        let extent = self.random(u64::from(EXTENTS)) as u32;
+        if self.fetches.values().any(|pending| (pending.0, pending.1) == (chunk, extent)) {
             return Ok(());
         }
-        // A version of its own, below v0: it names the pull in the history.
+        // Use a unique version below all of the session's, which identifies the fetch in the history.
         self.value += 1;
         let version = Version::new(Epoch(0), self.value);
         let (mut runs, mut sums, mut values) = (Vec::new(), Vec::new(), Vec::new());
         for b in extent * 16..extent * 16 + 16 {
-            let data = self.dice(3) > 0;
+            let data = self.random(3) > 0;
             self.value += 1;
             let value = if data { self.value } else { 0 };
-            self.model.pulled((chunk, b), value, version, v0, self.generation);
+            self.model.fetched((chunk, b), value, version, attempt_start, self.generation);
             let state = if data { BlockState::Data } else { BlockState::Zero };
             runs.push(Run { count: 1, state, version, generation: Generation(self.generation) });
             if data {
@@ -806,8 +816,8 @@ impl World {
             }
         }
         let token = self.token();
-        self.pulls.insert(token, (chunk, extent, version, v0));
-        let pull = Pull {
+        self.fetches.insert(token, (chunk, extent, version, attempt_start));
+        let fetch = Pull {
             token,
             attempt,
             epoch: self.epoch,
@@ -822,12 +832,12 @@ impl World {
             sums,
             payload: pages(&values),
         };
-        self.event(Event::Pull(pull))
+        self.event(Event::Pull(fetch))
     }
     fn delete(&mut self) -> Result<(), String> {
         let chunk = 1;
-        let busy = self.is_busy(chunk, 0, BLOCKS) || !self.pulls.is_empty() || self.attempt.is_some();
-        if !self.ready() || busy || self.dice(3) > 0 {
+        let busy = self.is_busy(chunk, 0, BLOCKS) || !self.fetches.is_empty() || self.attempt.is_some();
+        if !self.ready() || busy || self.random(3) > 0 {
             return Ok(());
         }
         self.deleting = Some(chunk);
@@ -846,12 +856,12 @@ impl World {
         let scope = self.scope(0);
         self.send(self.source, self.doubt_token, scope, Request::EndDoubt)
     }
-    /// A late frame of a session that is fenced.
+    /// Sends a delayed write from a fenced session, which the store must refuse.
     fn old_epoch(&mut self) -> Result<(), String> {
         if !self.ready() || self.epoch.0 < 2 {
             return Ok(());
         }
-        let (chunk, block) = (0, self.dice(u64::from(BLOCKS)) as u32);
+        let (chunk, block) = (0, self.random(u64::from(BLOCKS)) as u32);
         if self.is_busy(chunk, block, 1) {
             return Ok(());
         }
@@ -866,9 +876,9 @@ impl World {
     }
 }
 
-/// Without the bytes.
-fn cut(what: &impl std::fmt::Debug) -> String {
-    let mut s = format!("{what:?}");
+/// Formats an event or effect for the trace, without checksums and payloads.
+fn abbreviate(label: &impl std::fmt::Debug) -> String {
+    let mut s = format!("{label:?}");
     if let Some(at) = s.find(", sums: [") {
         s.truncate(at);
     }
