@@ -297,7 +297,6 @@ impl Table {
         }
     }
     /// Returns all extents below the high-water mark, which include all owned extents.
-    #[must_use]
     pub fn used_extents(&self) -> impl Iterator<Item = PhysicalExtent> + use<> {
         (0..(self.high_water * 64).min(self.count as usize)).map(PhysicalExtent::new)
     }

@@ -64,7 +64,7 @@ impl Context {
     }
 
     /// Locks `extents` and queues an entry that frees them in one generation. They must lie within
-    /// [`DROP_EXTENTS`] of each other. Returns false and does nothing if any extent in between is locked.
+    /// `DROP_EXTENTS` of each other. Returns false and does nothing if any extent in between is locked.
     pub fn queue_drop(
         &mut self,
         replica: ReplicaIndex,
@@ -89,7 +89,7 @@ impl Context {
     }
 
     /// Sets zero markers, or raises the version of existing ones. The caller must have checked
-    /// [`Allocator::can_add_markers`]. See [`MarkerChange::moved`] for `moved`.
+    /// `Allocator::can_add_markers`. See [`MarkerChange::moved`] for `moved`.
     pub fn set_markers(
         &mut self,
         replica: ReplicaIndex,
