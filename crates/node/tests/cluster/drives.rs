@@ -1,0 +1,233 @@
+//! The life of a drive: mounting, confirmation by metad, failure and removal.
+
+use super::*;
+
+#[test]
+fn delete_command_waits_for_the_drive_to_be_mounted() {
+    let (mut cluster, branch) = with_volume(1);
+    cluster.run(Span::secs(1));
+    let held = cluster.store(3).replicas();
+    assert_eq!(held.iter().map(|r| r.branch).collect::<Vec<_>>(), [branch]);
+    cluster.kill(3);
+    cluster.metad.delete(branch);
+    cluster.drive_delay = Span::millis(100);
+    cluster.start(3);
+    let report = MetaRequest::Deleted { drive: drive_of(3), replicas: held };
+    cluster.wait_for(Span::secs(3), |cluster| cluster.metad.accepted().any(|request| *request == report));
+    assert_eq!(cluster.store(3).replicas(), []);
+}
+
+#[test]
+fn retention_list_waits_for_the_drive_to_be_mounted_and_is_reported() {
+    let (mut cluster, branch) = with_volume(1);
+    cluster.run(Span::secs(1));
+    // These lists are newer than any that metad sends in this test.
+    let list_index = |index: u64| proto::ListIndex(1000 + index);
+    let list = |index, retained: &[u32]| proto::KeepList {
+        branch,
+        index: list_index(index),
+        placed: proto::Incarnation(u64::MAX),
+        open: Generation(3),
+        head: Generation(3),
+        named: true,
+        kept: retained.iter().map(|g| Generation(*g)).collect(),
+        behind: Vec::new(),
+    };
+    let drive = drive_of(3);
+    cluster.kill(3);
+    cluster.start(3);
+    // Only the newest of the deferred lists is applied.
+    for (index, retained) in [(8, &[1, 2][..]), (9, &[1]), (7, &[2])] {
+        cluster.inject(3, Event::Watch(WatchUpdate::Keep { drive, lists: vec![list(index, retained)] }));
+    }
+    let reported = |cluster: &Cluster, index| {
+        cluster
+            .metad
+            .accepted()
+            .any(|request| *request == MetaRequest::Kept { drive, branch, index: list_index(index) })
+    };
+    cluster.wait_for(Span::secs(3), |cluster| reported(cluster, 9));
+    let serves = |g| cluster.store(3).serves(branch, ChunkIndex(0), Generation(g));
+    assert_eq!([serves(1), serves(2)], [true, false]);
+    cluster.inject(3, Event::Watch(WatchUpdate::Keep { drive, lists: vec![list(10, &[])] }));
+    cluster.wait_for(Span::secs(3), |cluster| reported(cluster, 10));
+    assert!(!reported(&cluster, 8) && !reported(&cluster, 7));
+}
+
+/// Returns the state of the drive that was added under `handle`.
+fn drive_state(cluster: &Cluster, node: u32, handle: u32) -> Option<DriveState> {
+    cluster.node(node).drive_views().into_iter().find(|v| v.handle == handle).map(|v| v.state)
+}
+
+#[test]
+fn failed_drive_added_again_waits_for_confirmation() {
+    let (mut cluster, branch) = with_volume(1);
+    cluster.open(1, 1, "v");
+    let mut load = Load::new(&cluster, 1, 1, 500);
+    load.run(&mut cluster, Span::millis(300));
+    assert_eq!(drive_state(&cluster, 3, 0), Some(DriveState::Serving));
+    cluster.break_drive(3);
+    load.run(&mut cluster, Span::secs(4));
+    assert!(load.longest_pause < Span::secs(3), "the guest continues on two replicas");
+    let [(_, failure)] = &cluster.seen.drive_failures[..] else {
+        panic!("{:?}", cluster.seen.drive_failures)
+    };
+    assert_eq!(drive_state(&cluster, 3, 0), Some(DriveState::Failed(failure.clone())), "the cause is kept");
+    // The boot id is unchanged, but the failure may have lost unflushed writes, so the drive waits for
+    // metad.
+    cluster.metad.set_leader(false);
+    cluster.host(3).media[0].mend();
+    cluster.add_drive(3, HANDLE_STRIDE);
+    cluster.wait_for(Span::secs(2), |cluster| {
+        drive_state(cluster, 3, HANDLE_STRIDE) != Some(DriveState::Opening)
+    });
+    load.run(&mut cluster, Span::secs(2));
+    assert_eq!(drive_state(&cluster, 3, HANDLE_STRIDE), Some(DriveState::Confirming { refused: None }));
+    assert_eq!(drive_state(&cluster, 3, 0), Some(DriveState::Closed));
+    assert_eq!(cluster.node(3).drives().len(), 1, "the drive is reported once");
+    cluster.metad.set_leader(true);
+    cluster.wait_for(Span::secs(3), |cluster| {
+        drive_state(cluster, 3, HANDLE_STRIDE) == Some(DriveState::Serving)
+    });
+    load.run(&mut cluster, Span::millis(500));
+    load.drain(&mut cluster);
+    wait_healthy(&mut cluster, branch);
+    load.check(&mut cluster, 1, 1);
+    assert_replicas_equal(&cluster, branch, &[1, 2, 3]);
+}
+
+/// The disk was unplugged, and lost its cache, while no process was running.
+#[test]
+fn disk_unplugged_between_two_processes_waits_for_confirmation() {
+    let (mut cluster, _) = with_volume(1);
+    cluster.metad.set_leader(false);
+    cluster.kill(3);
+    cluster.host(3).disk_sequence = 7;
+    cluster.start(3);
+    cluster.run(Span::secs(2));
+    assert_eq!(drive_state(&cluster, 3, 0), Some(DriveState::Confirming { refused: None }));
+    cluster.metad.set_leader(true);
+    cluster.wait_for(Span::secs(3), |cluster| drive_state(cluster, 3, 0) == Some(DriveState::Serving));
+}
+
+/// The host did not reboot, but the failed drive may still have lost its cache.
+#[test]
+fn drive_that_failed_under_the_previous_process_waits_for_confirmation() {
+    let (mut cluster, _) = with_volume(1);
+    cluster.open(1, 1, "v");
+    let mut load = Load::new(&cluster, 1, 1, 500);
+    load.run(&mut cluster, Span::millis(300));
+    cluster.metad.set_leader(false);
+    // Without a failure, an unchanged boot id lets the drive serve without metad.
+    cluster.kill(3);
+    cluster.start(3);
+    cluster.wait_for(Span::secs(2), |cluster| drive_state(cluster, 3, 0) == Some(DriveState::Serving));
+    cluster.break_drive(3);
+    load.run(&mut cluster, Span::millis(300));
+    let failed = |cluster: &Cluster| matches!(drive_state(cluster, 3, 0), Some(DriveState::Failed(_)));
+    cluster.wait_for(Span::secs(5), failed);
+    cluster.kill(3);
+    cluster.host(3).media[0].mend();
+    cluster.start(3);
+    cluster.run(Span::secs(2));
+    assert_eq!(drive_state(&cluster, 3, 0), Some(DriveState::Confirming { refused: None }));
+    cluster.metad.set_leader(true);
+    cluster.wait_for(Span::secs(3), |cluster| drive_state(cluster, 3, 0) == Some(DriveState::Serving));
+}
+
+#[test]
+fn retries_to_mount_a_drive_reuse_its_slot() {
+    let mut cluster = Cluster::new(3);
+    cluster.break_drive(2);
+    cluster.run(Span::millis(300));
+    assert!(matches!(drive_state(&cluster, 2, 0), Some(DriveState::Failed(Failure::Io { .. }))));
+    for retry in 1..5 {
+        cluster.add_drive(2, retry * HANDLE_STRIDE);
+        cluster.run(Span::millis(50));
+        assert_eq!(cluster.node(2).drive_views().len(), 1, "retries leave no entries behind");
+    }
+    assert_eq!(cluster.seen.drive_failures.len(), 5);
+    cluster.host(2).media[0].mend();
+    cluster.add_drive(2, 5 * HANDLE_STRIDE);
+    cluster.run(Span::secs(1));
+    assert_eq!(drive_state(&cluster, 2, 5 * HANDLE_STRIDE), Some(DriveState::Serving));
+}
+
+#[test]
+fn copy_of_a_mounted_drive_is_refused() {
+    let (mut cluster, branch) = with_volume(1);
+    cluster.open(1, 1, "v");
+    let mut load = Load::new(&cluster, 1, 1, 300);
+    load.run(&mut cluster, Span::millis(300));
+    let media = &mut cluster.host(2).media;
+    let copy = media[0].clone();
+    media.push(copy);
+    cluster.host(2).expects_drive_failure = true;
+    cluster.add_drive(2, HANDLE_STRIDE + 1);
+    load.run(&mut cluster, Span::secs(1));
+    assert_eq!(drive_state(&cluster, 2, HANDLE_STRIDE + 1), Some(DriveState::Failed(Failure::Twin)));
+    assert_eq!(drive_state(&cluster, 2, 0), Some(DriveState::Serving));
+    assert_eq!(cluster.node(2).drives().len(), 1, "only one of the two is reported");
+    load.drain(&mut cluster);
+    load.check(&mut cluster, 1, 1);
+    assert_replicas_equal(&cluster, branch, &[1, 2, 3]);
+}
+
+#[test]
+fn unknown_drive_is_logged_once_and_a_rolled_back_drive_never_serves() {
+    let mut cluster = Cluster::with_unregistered_drives(3);
+    cluster.metad.add_drive(1);
+    cluster.metad.add_drive(3);
+    // metad records a mount that is missing from the history on the drive of node 3.
+    cluster.metad.apply(Op::DriveOpened {
+        node: NodeId(3),
+        drive: drive_of(3),
+        openings: vec![proto::OpenId(u64::MAX)],
+        capacity: 96 << 20,
+        path: String::new(),
+        orphans: vec![],
+        unknown: 0,
+    });
+    cluster.run(Span::secs(20));
+    let refused = Some(MetaRefusal::UnknownDrive);
+    assert_eq!(drive_state(&cluster, 2, 0), Some(DriveState::Confirming { refused }));
+    assert_eq!(drive_state(&cluster, 3, 0), Some(DriveState::Stranger));
+    assert_eq!(cluster.count_notices(|notice| matches!(notice, Notice::NotConfirmed { .. })), 1);
+    assert!(!cluster.node(3).drives()[0].serving && !cluster.node(2).drives()[0].serving);
+    let since = cluster.node(2).drive_views()[0].since;
+    assert!(cluster.now.since(since) > Span::secs(15), "retries do not reset the time of the state change");
+    cluster.metad.add_drive(2);
+    cluster.run(Span::secs(6));
+    assert_eq!(drive_state(&cluster, 2, 0), Some(DriveState::Serving), "the node retried the confirmation");
+}
+
+#[test]
+fn node_stops_using_a_removed_drive() {
+    let mut cluster = Cluster::new(3);
+    cluster.host(2).expects_drive_failure = true;
+    cluster.metad.remove_drive(2);
+    cluster.run(Span::secs(1));
+    assert_eq!(drive_state(&cluster, 2, 0), Some(DriveState::Failed(Failure::Removed)));
+    assert!(cluster.node(2).drives().is_empty(), "the drive is no longer reported");
+}
+
+/// A heartbeat response names one removed drive. If the node kept reporting it, metad could never name
+/// another.
+#[test]
+fn node_stops_reporting_a_failed_drive_once_it_is_removed() {
+    let (mut cluster, branch) = with_volume(1);
+    cluster.open(1, 1, "v");
+    cluster.break_drive(3);
+    Load::new(&cluster, 1, 1, 500).run(&mut cluster, Span::secs(1));
+    assert!(matches!(
+        drive_state(&cluster, 3, 0),
+        Some(DriveState::Failed(Failure::Io { .. } | Failure::Flush { .. }))
+    ));
+    assert_eq!(cluster.node(3).drives().len(), 1);
+    // Only a drive without replicas can be removed.
+    cluster.metad.delete(branch);
+    cluster.metad.remove_drive(3);
+    cluster.run(Span::secs(3));
+    assert_eq!(drive_state(&cluster, 3, 0), Some(DriveState::Failed(Failure::Removed)));
+    assert!(cluster.node(3).drives().is_empty(), "the drive is no longer reported");
+}

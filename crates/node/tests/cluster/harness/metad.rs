@@ -1,0 +1,261 @@
+//! Runs the real `meta` state machine and leader service in place of a metad cluster.
+//!
+//! There is no Raft: every proposal commits immediately. This module adds only fault injection, a log of the
+//! messages for tests to inspect, and shortcuts for admin commands with a fixed placement.
+
+use super::{CLUSTER, DRIVE_SIZE, drive_of};
+use meta::command::{Plan, SnapshotItem};
+use meta::{
+    Answer, Branch, Class, Command, MetaState, Op, Phase, Service, ServiceEffect, ServiceEvent, Token,
+};
+use proto::control::{ChangeCause, ChunkChange, MetaAnswer, MetaRequest, WatchUpdate};
+use proto::{
+    BranchId, ChunkIndex, Configuration, Geometry, LogIndex, Member, MemberState, NodeId, Time, VolumeId,
+};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// Test volumes have chunks of 16 MiB.
+const CHUNK_SHIFT: u8 = 24;
+/// The wall clock at virtual time zero, in Unix milliseconds: 1 January 2026.
+const WALL_CLOCK_START_MS: u64 = 1_767_225_600_000;
+
+/// A single metad.
+#[derive(Default)]
+pub struct Metad {
+    pub state: MetaState,
+    service: Service,
+    /// The virtual time, which the cluster keeps up to date.
+    pub(super) now: Time,
+    /// Watch updates that the cluster has yet to deliver.
+    pub(super) outgoing: Vec<(NodeId, WatchUpdate)>,
+    /// Every request except heartbeats, with its sender and metad's response.
+    pub log: Vec<(NodeId, MetaRequest, MetaAnswer)>,
+    /// Fault: the number of successful attach responses still to be lost.
+    pub attach_responses_to_lose: u32,
+    /// Fault: the nodes whose requests do not reach metad.
+    pub unreachable_from: BTreeSet<NodeId>,
+}
+
+/// Places every chunk on the drives of `nodes`. The first node runs the session that creates the replicas.
+fn plan(size: u64, nodes: &[u32]) -> Plan {
+    let chunks = usize::try_from(size.div_ceil(1 << CHUNK_SHIFT)).unwrap();
+    Plan { groups: vec![nodes.iter().copied().map(drive_of).collect()], chunks: vec![0; chunks] }
+}
+
+impl Metad {
+    /// Creates a leader that knows the nodes `1..=nodes`, but none of their drives.
+    pub fn new(now: Time, nodes: u32) -> Metad {
+        let mut metad = Metad { now, ..Metad::default() };
+        metad.apply(Op::ClusterInit { cluster: CLUSTER, name: "test".into(), token: "token".into() });
+        for node in 1..=nodes {
+            let (name, address) = (format!("n{node}"), format!("n{node}:1"));
+            metad.apply(Op::NodeAdd {
+                name,
+                zone: String::new(),
+                address,
+                identity: node.into(),
+                token: None,
+            });
+        }
+        metad.set_leader(true);
+        metad
+    }
+
+    fn wall_ms(&self) -> u64 {
+        WALL_CLOCK_START_MS + self.now.0 / 1_000_000
+    }
+
+    fn commit(&mut self, command: &Command) -> (LogIndex, Answer) {
+        let index = LogIndex(self.state.applied().0 + 1);
+        (index, self.state.apply(index, command).answer)
+    }
+
+    /// Runs the service until it is idle. Returns the response if `event` is a request from a node.
+    pub(super) fn handle(&mut self, event: ServiceEvent) -> Option<MetaAnswer> {
+        let (mut events, mut response) = (VecDeque::from([event]), None);
+        while let Some(event) = events.pop_front() {
+            self.service.handle(self.now, self.wall_ms(), &self.state, event);
+            while let Some(effect) = self.service.poll() {
+                match effect {
+                    ServiceEffect::Propose { proposal, command } => {
+                        let (index, answer) = self.commit(&command);
+                        events.extend([
+                            ServiceEvent::Applied { proposal, index, answer },
+                            ServiceEvent::StateChanged,
+                        ]);
+                    }
+                    ServiceEffect::AnswerNode { answer, .. } => response = Some(answer),
+                    ServiceEffect::Push { node, update } => self.outgoing.push((node, update)),
+                    ServiceEffect::AnswerAdmin { .. } => unreachable!("tests apply admin commands directly"),
+                }
+            }
+        }
+        response
+    }
+
+    pub(super) fn next_wake(&self) -> Time {
+        if self.outgoing.is_empty() { self.service.next_wake() } else { self.now }
+    }
+
+    /// Handles a request from a node, subject to the injected faults.
+    pub(super) fn request(&mut self, from: NodeId, request: MetaRequest) -> MetaAnswer {
+        if self.unreachable_from.contains(&from) {
+            return MetaAnswer::Unavailable;
+        }
+        let response =
+            self.handle(ServiceEvent::Node { from, token: Token(0), request: request.clone() }).unwrap();
+        match request {
+            MetaRequest::Heartbeat { node, .. } => assert_eq!(node, from),
+            request => self.log.push((from, request, response.clone())),
+        }
+        if self.attach_responses_to_lose > 0 && matches!(response, MetaAnswer::Attached(_)) {
+            self.attach_responses_to_lose -= 1;
+            return MetaAnswer::Unavailable;
+        }
+        response
+    }
+
+    /// Makes metad lose or regain its leader. Without one, every request gets `Unavailable`.
+    pub fn set_leader(&mut self, leader: bool) {
+        self.handle(if leader { ServiceEvent::BecameLeader } else { ServiceEvent::LostLeader });
+    }
+
+    // Commands.
+
+    /// Commits a command, and panics if it is refused.
+    #[track_caller]
+    pub fn apply(&mut self, op: Op) {
+        let command = Command { at_ms: self.wall_ms(), request: None, op };
+        let (_, answer) = self.commit(&command);
+        assert!(!matches!(answer, Answer::Admin(Err(_)) | Answer::Planned(false)), "{command:?}: {answer:?}");
+        self.handle(ServiceEvent::StateChanged);
+    }
+
+    pub fn add_drive(&mut self, node: u32) {
+        let path = format!("n{node}/drive0");
+        self.apply(Op::DriveAdd { node: NodeId(node), drive: drive_of(node), capacity: DRIVE_SIZE, path });
+    }
+
+    pub fn remove_drive(&mut self, node: u32) {
+        self.apply(Op::DriveRetire { drive: drive_of(node), retire: true });
+        self.apply(Op::DriveRemove { drive: drive_of(node) });
+    }
+
+    /// Starts creating a volume of `size` bytes with replicas on `nodes`.
+    pub fn create(&mut self, name: &str, size: u64, nodes: &[u32]) -> BranchId {
+        let (geometry, class) = (Geometry { size, chunk_shift: CHUNK_SHIFT }, Class::default());
+        self.apply(Op::VolumeCreate { name: name.into(), geometry, class, plan: plan(size, nodes) });
+        self.state.volume_named(name).unwrap().1.branch
+    }
+
+    /// Starts creating a clone of `size` bytes from a snapshot, with replicas on `nodes`.
+    pub fn create_clone(
+        &mut self,
+        branch: BranchId,
+        snapshot: &str,
+        name: &str,
+        size: u64,
+        nodes: &[u32],
+    ) -> BranchId {
+        let ((_, generation), _) = self.state.snapshot_named(self.volume(branch), snapshot).unwrap();
+        let (class, plan) = (Class::default(), plan(size, nodes));
+        self.apply(Op::CloneCreate { branch, generation, name: name.into(), size, class, plan });
+        self.state.volume_named(name).unwrap().1.branch
+    }
+
+    pub fn rename(&mut self, branch: BranchId, from: &str, to: &str) {
+        self.apply(Op::VolumeRename { volume: self.volume(branch), from: from.into(), to: to.into() });
+    }
+
+    /// Deletes a volume immediately, even if it is attached.
+    pub fn delete(&mut self, branch: BranchId) {
+        self.apply(Op::VolumeDelete {
+            volume: self.volume(branch),
+            force: Some("test".into()),
+            with_snapshots: true,
+        });
+    }
+
+    /// Lets `node` open a volume that is attached elsewhere. With `force`, it takes the session away.
+    pub fn migrate(&mut self, name: &str, node: u32, force: bool) {
+        let volume = self.state.volume_named(name).unwrap().0;
+        self.apply(Op::Migrate { volume, to: Some(NodeId(node)), force: force.then(|| "test".into()) });
+    }
+
+    /// Fences the current session of `branch` by raising the epoch, without another guest attaching.
+    pub fn release_session(&mut self, branch: BranchId) {
+        self.apply(Op::Release { branch, epoch: self.branch(branch).epoch });
+    }
+
+    /// Marks the replica of chunk 0 on `node` as stale without the session's knowledge, then notifies the session.
+    pub fn mark_stale(&mut self, branch: BranchId, node: u32) {
+        let (chunk, current) = (ChunkIndex(0), &self.chunks(branch)[0]);
+        let mut members = current.members.to_vec();
+        members.iter_mut().find(|member| member.place.node == NodeId(node)).unwrap().state =
+            MemberState::Stale;
+        let change = ChunkChange {
+            chunk,
+            from: current.number,
+            members,
+            cause: ChangeCause::Reported,
+            only_if_down: vec![],
+        };
+        self.apply(Op::Propose { branch, epoch: self.branch(branch).epoch, changes: vec![change] });
+        self.outgoing
+            .push((self.holder(branch).unwrap(), WatchUpdate::ChunksChanged { branch, chunks: vec![chunk] }));
+    }
+
+    /// Starts a snapshot. It is usable once `is_sealed` returns `true`.
+    pub fn snapshot(&mut self, branch: BranchId, name: &str) {
+        let item =
+            SnapshotItem { volume: self.volume(branch), branch, name: name.into(), id: self.now.0.into() };
+        self.apply(Op::SnapshotCreate { items: vec![item], labels: BTreeMap::new(), protect_until_ms: 0 });
+    }
+
+    pub fn delete_snapshot(&mut self, branch: BranchId, name: &str) {
+        let ((_, generation), _) = self.state.snapshot_named(self.volume(branch), name).unwrap();
+        self.apply(Op::SnapshotDelete { branch, generation, name: name.into() });
+    }
+
+    // Queries.
+
+    pub fn branch(&self, branch: BranchId) -> &Branch {
+        &self.state.branches()[&branch]
+    }
+
+    pub fn volume(&self, branch: BranchId) -> VolumeId {
+        self.branch(branch).volume
+    }
+
+    /// Returns the node that has the session of `branch`.
+    pub fn holder(&self, branch: BranchId) -> Option<NodeId> {
+        self.branch(branch).session.map(|session| session.node)
+    }
+
+    pub fn chunks(&self, branch: BranchId) -> Vec<Configuration> {
+        self.state.chunks(branch).unwrap().iter().map(|(_, configuration)| configuration).collect()
+    }
+
+    pub fn is_ready(&self, branch: BranchId) -> bool {
+        self.branch(branch).phase == Phase::Ready
+    }
+
+    /// Returns whether every replica of `branch` is in-sync.
+    pub fn is_healthy(&self, branch: BranchId) -> bool {
+        self.chunks(branch).iter().all(|chunk| chunk.members.iter().all(Member::in_sync))
+    }
+
+    pub fn is_sealed(&self, branch: BranchId, name: &str) -> bool {
+        let snapshot = self.state.snapshot_named(self.volume(branch), name);
+        snapshot.is_some_and(|((_, generation), _)| generation < self.state.views(branch).unwrap().open())
+    }
+
+    /// Returns the logged requests that metad has accepted with `Ok`.
+    pub fn accepted(&self) -> impl Iterator<Item = &MetaRequest> {
+        self.log.iter().filter(|(.., response)| *response == MetaAnswer::Ok).map(|(_, request, _)| request)
+    }
+
+    pub fn clean_detaches(&self) -> usize {
+        self.accepted().filter(|request| matches!(request, MetaRequest::Detach { clean: true, .. })).count()
+    }
+}

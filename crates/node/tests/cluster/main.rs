@@ -1,0 +1,90 @@
+//! Integration tests of complete nodes: from the guest through a session to the stores of several nodes and back.
+//!
+//! `harness` runs the cluster, and this file has the helpers that the test modules share. Calls such as
+//! `cluster.write(1, 2, ..)` name the node first and the export second.
+#![expect(clippy::unwrap_used, reason = "a panic is how a test helper reports failure")]
+
+mod attachments;
+mod clones;
+mod corruption;
+mod drives;
+mod failures;
+mod harness;
+mod migration;
+mod sessions;
+mod snapshots;
+mod space;
+
+use harness::{CLUSTER, Cluster, HANDLE_STRIDE, Load, drive_of};
+use meta::{Branch, Op};
+use node::event::Notice;
+use node::{DriveState, Event, ExportError};
+use proto::control::{MetaRefusal, MetaRequest, WatchUpdate};
+use proto::limits::CLOSE_AFTER;
+use proto::message::{BlockState, View};
+use proto::{BranchId, ChunkIndex, Epoch, ExportId, Generation, NodeId, Span};
+use rand::{Rng, SeedableRng};
+use rand_xoshiro::Xoshiro256PlusPlus;
+use store::event::Failure;
+use store::view::BlockView;
+use volume::{GuestError, GuestOp, GuestReply};
+
+/// Returns `len` bytes of test data that depend on `seed`.
+fn pattern(seed: u8, len: usize) -> Vec<u8> {
+    (0..len).map(|i| seed.wrapping_mul(31).wrapping_add((i / 7 % 251).try_into().unwrap())).collect()
+}
+
+/// Returns three nodes with the volume `v` of `chunks` chunks, ready and not attached.
+fn with_volume(chunks: u32) -> (Cluster, BranchId) {
+    with_nodes_and_volume(3, chunks)
+}
+
+/// Like `with_volume`, with more nodes. Only nodes 1 to 3 hold replicas.
+fn with_nodes_and_volume(nodes: u32, chunks: u32) -> (Cluster, BranchId) {
+    let mut cluster = Cluster::new(nodes);
+    cluster.run(Span::millis(300));
+    let branch = cluster.metad.create("v", u64::from(chunks) << 24, &[1, 2, 3]);
+    wait_created(&mut cluster, branch, 1);
+    assert_eq!(cluster.metad.clean_detaches(), 1, "a maintenance session closes cleanly");
+    (cluster, branch)
+}
+
+/// Waits until the maintenance session on `node` has created the replicas of `branch` and has closed.
+fn wait_created(cluster: &mut Cluster, branch: BranchId, node: u32) {
+    cluster.wait_for(Span::secs(5), |cluster| cluster.metad.is_ready(branch));
+    cluster.wait_for(Span::secs(5), |cluster| {
+        cluster.node(node).session(branch).is_some_and(|session| session.is_serving())
+    });
+    cluster.wait_for(Span::secs(5), |cluster| cluster.node(node).session(branch).is_none());
+}
+
+/// Asserts that the replicas of `branch` on `nodes` agree on every block.
+fn assert_replicas_equal(cluster: &Cluster, branch: BranchId, nodes: &[u32]) {
+    let Branch { geometry, parent, .. } = cluster.metad.branch(branch);
+    for chunk in (0..geometry.chunks()).map(ChunkIndex) {
+        for block in 0..geometry.chunk_blocks() {
+            let state = |node| match cluster.store(node).block(branch, chunk, block, View::Head).unwrap().0 {
+                // Absent blocks read as zeroes, except in a clone, where they read from the parent.
+                BlockView::Absent if parent.is_none() => BlockView::Zero,
+                state => state,
+            };
+            assert!(
+                nodes.iter().all(|&node| state(node) == state(nodes[0])),
+                "{chunk} block {block} differs"
+            );
+        }
+    }
+}
+
+/// Waits until all replicas of `branch` are in-sync.
+#[track_caller]
+fn wait_healthy(cluster: &mut Cluster, branch: BranchId) {
+    cluster.wait_for(Span::secs(20), |cluster| cluster.metad.is_healthy(branch));
+}
+
+/// Takes a snapshot, and waits until it is sealed and the drives have their retention lists.
+fn take_snapshot(cluster: &mut Cluster, branch: BranchId, name: &str) {
+    cluster.metad.snapshot(branch, name);
+    cluster.wait_for(Span::secs(2), |cluster| cluster.metad.is_sealed(branch, name));
+    cluster.run(Span::millis(300));
+}

@@ -1,0 +1,285 @@
+//! Live migration: a volume is open on two nodes, and its session moves to the node that writes.
+
+use super::*;
+
+const MIB: u64 = 1 << 20;
+
+/// Returns a cluster where export 1 on node 1 has the session, and export 2 on node 2 is the migration
+/// target.
+fn migrating(chunks: u32) -> (Cluster, BranchId) {
+    let (mut cluster, branch) = with_volume(chunks);
+    // Wait out the period after startup in which fences wait for leases of earlier processes.
+    cluster.run(Span::secs(4));
+    cluster.open(1, 1, "v");
+    cluster.write(1, 1, 0, &[1; 4096]);
+    cluster.metad.migrate("v", 2, false);
+    cluster.open(2, 2, "v");
+    assert_eq!(cluster.metad.branch(branch).epoch, Epoch(2), "opening the target starts no new session");
+    (cluster, branch)
+}
+
+#[test]
+fn guest_migrates_with_a_short_pause_and_no_error() {
+    let (mut cluster, branch) = migrating(2);
+    let mut load = Load::new(&cluster, 1, 1, 2000);
+    load.run(&mut cluster, Span::millis(500));
+    // The target reads meanwhile: an unaligned range, and a range larger than one frame.
+    assert_eq!(cluster.read(2, 2, 512, 1024), [1; 1024]);
+    assert_eq!(cluster.read(2, 2, 20 * MIB + 512, 5 << 19), vec![0; 5 << 19]);
+    load.run(&mut cluster, Span::millis(200));
+    load.drain(&mut cluster);
+    cluster.execute(1, 1, GuestOp::Flush, Span::secs(8)).unwrap();
+    // The target sees the latest writes.
+    load.check(&mut cluster, 2, 2);
+    assert_eq!(cluster.metad.holder(branch), Some(NodeId(1)), "reads do not move the session");
+    // The guest continues on the target.
+    let before = cluster.now;
+    cluster.write(2, 2, 30 * MIB, &[7; 4096]);
+    assert!(cluster.now.since(before) < Span::millis(200), "{:?}", cluster.now.since(before));
+    load.run(&mut cluster, Span::millis(500));
+    load.drain(&mut cluster);
+    assert_eq!(
+        (cluster.metad.holder(branch), cluster.metad.branch(branch).epoch),
+        (Some(NodeId(2)), Epoch(3))
+    );
+    assert_eq!(cluster.read(1, 1, 30 * MIB, 4096), [7; 4096], "the source's export reads through the target");
+    cluster.close(1, 1);
+    cluster.run(Span::secs(4));
+    load.check(&mut cluster, 2, 2);
+    assert_eq!(cluster.metad.branch(branch).epoch, Epoch(3));
+}
+
+#[test]
+fn cancelled_migration_changes_nothing() {
+    let (mut cluster, branch) = migrating(1);
+    assert_eq!(cluster.read(2, 2, 0, 4096), [1; 4096]);
+    cluster.execute(2, 2, GuestOp::Flush, Span::secs(1)).unwrap();
+    cluster.close(2, 2);
+    cluster.run(Span::secs(4));
+    cluster.write(1, 1, 4096, &[2; 4096]);
+    assert_eq!(
+        (cluster.metad.holder(branch), cluster.metad.branch(branch).epoch),
+        (Some(NodeId(1)), Epoch(2))
+    );
+    // The permission to migrate was valid for one open only.
+    cluster.request_open(2, 3, "v");
+    cluster.wait_for(Span::secs(8), |cluster| cluster.is_refused(3));
+}
+
+#[test]
+fn session_returns_to_a_source_that_writes_again() {
+    let (mut cluster, branch) = migrating(1);
+    for i in 0..5 {
+        cluster.write(2, 2, 4096, &[10 + i; 4096]);
+        assert_eq!(cluster.read(1, 1, 4096, 4096), [10 + i; 4096]);
+        cluster.write(1, 1, 8192, &[20 + i; 4096]);
+        assert_eq!(cluster.read(2, 2, 8192, 4096), [20 + i; 4096]);
+    }
+    assert_eq!(
+        (cluster.metad.holder(branch), cluster.metad.branch(branch).epoch),
+        (Some(NodeId(1)), Epoch(12))
+    );
+}
+
+#[test]
+fn target_takes_over_from_a_crashed_source() {
+    let (mut cluster, branch) = migrating(1);
+    cluster.kill(1);
+    let (read, write) = (
+        cluster.submit(2, 2, GuestOp::Read { offset: 0, len: 4096 }),
+        cluster.submit_write(2, 2, 4096, &[3; 4096]),
+    );
+    cluster.wait(2, write, Span::secs(20)).unwrap();
+    cluster.wait(2, read, Span::secs(1)).unwrap();
+    assert_eq!(cluster.read(2, 2, 0, 4096), [1; 4096]);
+    assert_eq!(cluster.metad.holder(branch), Some(NodeId(2)));
+}
+
+#[test]
+fn target_takes_over_from_a_hung_source_whose_writes_then_fail() {
+    let (mut cluster, branch) = migrating(1);
+    cluster.host(1).paused = true;
+    let write = cluster.submit_write(2, 2, 4096, &[3; 4096]);
+    cluster.wait(2, write, Span::secs(20)).unwrap();
+    assert_eq!(cluster.metad.holder(branch), Some(NodeId(2)));
+    cluster.host(1).paused = false;
+    let late = cluster.submit_write(1, 1, 4096, &[4; 4096]);
+    assert!(
+        cluster.wait(1, late, Span::secs(20)).is_err(),
+        "the session was taken by force, not handed over"
+    );
+    assert_eq!(cluster.read(2, 2, 4096, 4096), [3; 4096]);
+}
+
+#[test]
+fn source_refuses_new_exports_after_the_handover() {
+    let (mut cluster, branch) = migrating(1);
+    cluster.write(2, 2, 4096, &[2; 4096]);
+    cluster.request_open(1, 3, "v");
+    cluster.wait_for(Span::secs(8), |cluster| cluster.is_refused(3));
+    assert_eq!(cluster.read(1, 1, 4096, 4096), [2; 4096], "the existing export keeps working");
+    assert_eq!(
+        (cluster.metad.holder(branch), cluster.metad.branch(branch).epoch),
+        (Some(NodeId(2)), Epoch(3))
+    );
+}
+
+#[test]
+fn target_that_has_only_read_inherits_the_session() {
+    let (mut cluster, branch) = migrating(1);
+    assert_eq!(cluster.read(2, 2, 0, 4096), [1; 4096]);
+    cluster.close(1, 1);
+    cluster.wait_for(Span::secs(4), |cluster| cluster.metad.holder(branch) == Some(NodeId(2)));
+    let before = cluster.now;
+    assert_eq!(cluster.read(2, 2, 0, 4096), [1; 4096]);
+    assert!(cluster.now.since(before) < Span::millis(200), "{:?}", cluster.now.since(before));
+    cluster.write(2, 2, 4096, &[2; 4096]);
+    assert_eq!(cluster.metad.branch(branch).epoch, Epoch(3));
+}
+
+#[test]
+fn restarted_source_keeps_the_volume_for_its_guest() {
+    let (mut cluster, branch) = migrating(1);
+    cluster.kill(1);
+    cluster.run(Span::millis(300));
+    cluster.start(1);
+    cluster.open(1, 3, "v");
+    assert_eq!(cluster.metad.holder(branch), Some(NodeId(1)));
+    // The target's export breaks, because the session that it was paired with has ended.
+    assert!(cluster.execute(2, 2, GuestOp::Read { offset: 0, len: 4096 }, Span::secs(20)).is_err());
+    cluster.write(1, 3, 4096, &[2; 4096]);
+}
+
+#[test]
+fn export_opened_during_the_handover_does_not_become_a_second_guest() {
+    let mut refused = 0;
+    for after in 0..30 {
+        let (mut cluster, branch) = migrating(1);
+        let write = cluster.submit_write(2, 2, 4096, &[2; 4096]);
+        cluster.run(Span::micros(after * 100));
+        cluster.request_open(1, 3, "v");
+        cluster.wait_for(Span::secs(9), |cluster| cluster.is_open(3) || cluster.is_refused(3));
+        refused += u32::from(cluster.is_refused(3));
+        let still_on_source = cluster.metad.holder(branch) == Some(NodeId(1));
+        assert!(still_on_source || cluster.is_refused(3), "after {after}: a second guest has the disk");
+        cluster.wait(2, write, Span::secs(2)).unwrap();
+    }
+    assert!(refused > 0);
+}
+
+#[test]
+fn target_does_not_inherit_while_the_source_guest_reconnects() {
+    let (mut cluster, branch) = migrating(1);
+    // The source's guest disconnects and reconnects.
+    cluster.close(1, 1);
+    cluster.run(Span::secs(1));
+    cluster.open(1, 3, "v");
+    cluster.write(1, 3, 4096, &[2; 4096]);
+    assert_eq!(
+        (cluster.metad.holder(branch), cluster.metad.branch(branch).epoch),
+        (Some(NodeId(1)), Epoch(2))
+    );
+    // The source restarts, and its guest is slow to reconnect.
+    cluster.kill(1);
+    cluster.start(1);
+    cluster.run(Span::secs(8));
+    cluster.open(1, 4, "v");
+    cluster.write(1, 4, 4096, &[3; 4096]);
+    assert_eq!(cluster.metad.holder(branch), Some(NodeId(1)));
+}
+
+#[test]
+fn target_that_has_closed_the_volume_does_not_inherit() {
+    let (mut cluster, branch) = migrating(1);
+    cluster.run(Span::secs(2));
+    cluster.close(2, 2);
+    cluster.run(Span::secs(4));
+    cluster.close(1, 1);
+    cluster.run(Span::secs(3));
+    let before = cluster.now;
+    cluster.open(1, 3, "v");
+    assert!(cluster.now.since(before) < Span::secs(1), "{:?}", cluster.now.since(before));
+    cluster.write(1, 3, 4096, &[2; 4096]);
+    assert_eq!(cluster.metad.holder(branch), Some(NodeId(1)));
+}
+
+#[test]
+fn source_cannot_resume_after_the_target_wrote_and_closed() {
+    let (mut cluster, branch) = migrating(1);
+    cluster.write(2, 2, 4096, &[2; 4096]);
+    assert_eq!(cluster.metad.holder(branch), Some(NodeId(2)));
+    // The target's hypervisor exits, and the source's guest is resumed.
+    cluster.close(2, 2);
+    cluster.run(Span::secs(4));
+    let write = cluster.submit_write(1, 1, 4096, &[3; 4096]);
+    assert!(
+        cluster.wait(1, write, Span::secs(20)).is_err(),
+        "the source's guest has missed the target's writes"
+    );
+    cluster.open(3, 5, "v");
+    assert_eq!(cluster.read(3, 5, 4096, 4096), [2; 4096]);
+}
+
+#[test]
+fn source_cannot_write_once_a_new_guest_has_the_volume() {
+    let mut opened = 0;
+    for after in 0..40 {
+        let (mut cluster, _) = migrating(1);
+        // During the handover, the target's guest exits and a new guest starts there.
+        cluster.submit_write(2, 2, 4096, &[2; 4096]);
+        cluster.run(Span::micros(after * 100));
+        cluster.close(2, 2);
+        cluster.request_open(2, 3, "v");
+        cluster.wait_for(Span::secs(20), |cluster| cluster.is_open(3) || cluster.is_refused(3));
+        if !cluster.is_open(3) {
+            continue;
+        }
+        opened += 1;
+        cluster.write(2, 3, 8192, &[3; 4096]);
+        let late = cluster.submit_write(1, 1, 8192, &[4; 4096]);
+        assert!(
+            cluster.wait(1, late, Span::secs(20)).is_err(),
+            "after {after}: the volume belongs to another guest"
+        );
+        assert_eq!(cluster.read(2, 3, 8192, 4096), [3; 4096]);
+    }
+    assert!(opened > 0);
+}
+
+#[test]
+fn handover_completes_after_a_long_metad_outage() {
+    for outage in [2, 9, 20] {
+        let (mut cluster, branch) = migrating(1);
+        cluster.metad.set_leader(false);
+        let write = cluster.submit_write(2, 2, 4096, &[2; 4096]);
+        cluster.run(Span::secs(outage));
+        cluster.metad.set_leader(true);
+        cluster
+            .wait(2, write, Span::secs(10))
+            .unwrap_or_else(|e| panic!("{outage} s: {e:?}\n{}", cluster.diagnostics()));
+        assert_eq!(cluster.metad.holder(branch), Some(NodeId(2)), "{outage} s");
+        assert_eq!(
+            cluster.read(1, 1, 4096, 4096),
+            [2; 4096],
+            "{outage} s: the existing export keeps working"
+        );
+        cluster.metad.set_leader(false);
+        let back = cluster.submit_write(1, 1, 4096, &[3; 4096]);
+        cluster.run(Span::secs(outage));
+        cluster.metad.set_leader(true);
+        cluster
+            .wait(1, back, Span::secs(10))
+            .unwrap_or_else(|e| panic!("{outage} s, back: {e:?}\n{}", cluster.diagnostics()));
+        assert_eq!(cluster.read(2, 2, 4096, 4096), [3; 4096], "{outage} s");
+    }
+}
+
+#[test]
+fn target_takes_over_from_a_source_cut_off_from_metad() {
+    let (mut cluster, branch) = migrating(1);
+    cluster.metad.unreachable_from.insert(NodeId(1));
+    let write = cluster.submit_write(2, 2, 4096, &[2; 4096]);
+    cluster.wait(2, write, Span::secs(20)).unwrap_or_else(|e| panic!("{e:?}\n{}", cluster.diagnostics()));
+    assert_eq!(cluster.metad.holder(branch), Some(NodeId(2)));
+    assert_eq!(cluster.read(2, 2, 0, 4096), [1; 4096]);
+}

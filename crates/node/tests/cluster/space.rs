@@ -1,0 +1,180 @@
+//! Usage scans: their results must match a count made block by block.
+
+use super::*;
+use proto::message::{Usage, ViewUsage};
+use proto::space::{Measure, MeasureId, Measured, MeasuredReplica, Sums};
+use proto::{Generations, ListIndex, RequestId};
+use std::collections::BTreeSet;
+
+/// Returns the scan results that metad has received, with their senders.
+fn results(cluster: &Cluster) -> Vec<(NodeId, &Measured)> {
+    let log = cluster.metad.log.iter();
+    log.filter_map(|(from, request, _)| match request {
+        MetaRequest::Measured { measured, .. } => Some((*from, measured)),
+        _ => None,
+    })
+    .collect()
+}
+
+/// Builds a request to scan all replicas of `branch` on `node`. `views` selects the chunks that are also
+/// counted per view.
+fn scan_request(
+    cluster: &Cluster,
+    branch: BranchId,
+    node: u32,
+    part: u32,
+    views: impl Fn(u32) -> bool,
+) -> Measure {
+    let of_chunk = |(chunk, configuration): (u32, &proto::Configuration)| {
+        let location = configuration.members.iter().find(|member| member.place.node == NodeId(node))?.place;
+        Some(MeasuredReplica {
+            drive: location.drive,
+            chunk: ChunkIndex(chunk),
+            incarnation: location.incarnation,
+            views: views(chunk),
+        })
+    };
+    Measure {
+        id: MeasureId { request: RequestId(1), begun: ListIndex(9), part },
+        branch,
+        kept: cluster.metad.state.kept(branch),
+        named: true,
+        replicas: (0..).zip(&cluster.metad.chunks(branch)).filter_map(of_chunk).collect(),
+    }
+}
+
+/// Computes the expected result of a scan by looking at every block.
+fn count_by_block(cluster: &Cluster, node: u32, request: &Measure) -> Sums {
+    let mut sums = Sums::default();
+    for replica in &request.replicas {
+        let store = cluster.store(node);
+        let blocks = cluster.metad.branch(request.branch).geometry.chunk_blocks();
+        let views: Vec<View> = request.kept.iter().map(View::At).chain([View::Head]).collect();
+        let seen_by = |view: &View| -> BTreeSet<(u32, Generation)> {
+            let extent_of =
+                |b: u32| (b / 16, store.generation(request.branch, replica.chunk, b, *view).unwrap());
+            (0..blocks).map(extent_of).filter(|x| x.1.0 > 0).collect()
+        };
+        let seen: Vec<_> = views.iter().map(seen_by).collect();
+        let extents = store.extents(request.branch, replica.chunk);
+        let references = |x: &(u32, Generation)| seen.iter().filter(|s| s.contains(x)).count();
+        let mut usage = Usage { total: extents.len() as u64, ..Usage::default() };
+        usage.unseen = extents.iter().filter(|x| references(x) == 0).count() as u64;
+        for (view, seen) in views.iter().zip(&seen) {
+            let generation = if let View::At(g) = view { *g } else { Generation(0) };
+            let exclusive = seen.iter().filter(|x| references(x) == 1).count() as u64;
+            let view_usage = ViewUsage { generation, seen: seen.len() as u64, exclusive };
+            if *view == View::Head { usage.head = view_usage } else { usage.views.push(view_usage) }
+        }
+        sums.put(&usage, replica.views);
+    }
+    sums
+}
+
+/// Sends a scan request to a node and waits for the result.
+fn measure(cluster: &mut Cluster, node: u32, request: &Measure) -> Sums {
+    cluster.metad.log.clear();
+    cluster.inject(node, Event::Watch(WatchUpdate::Measure(request.clone())));
+    cluster.wait_for(Span::secs(5), |cluster| !results(cluster).is_empty());
+    let [(from, Measured { id, sums })] = results(cluster)[..] else { panic!("expected exactly one result") };
+    assert_eq!((from, *id), (NodeId(node), request.id));
+    sums.clone()
+}
+
+#[test]
+fn scan_matches_a_block_by_block_count() {
+    let (mut cluster, branch) = with_nodes_and_volume(4, 2);
+    cluster.open(1, 1, "v");
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(5);
+    for round in 0..5u32 {
+        for _ in 0..30 {
+            let len = 4096 * rng.random_range(1..=24u64);
+            let offset = (16 << 20) - (1 << 20) + 4096 * rng.random_range(0..(2u64 << 20) / 4096 - 24);
+            let op = match rng.random_range(0..5) {
+                0 => GuestOp::Discard { offset, len, fua: false },
+                _ => {
+                    let bytes = pattern(round.try_into().unwrap(), len.try_into().unwrap());
+                    cluster.write(1, 1, offset, &bytes);
+                    continue;
+                }
+            };
+            cluster.execute(1, 1, op, Span::secs(2)).unwrap();
+        }
+        take_snapshot(&mut cluster, branch, &format!("s{round}"));
+        if round == 3 {
+            cluster.metad.delete_snapshot(branch, "s1");
+        }
+        for node in 1..=3 {
+            // Scan immediately, and again after garbage collection has freed unreferenced extents.
+            for (part, delay) in [(1, Span(0)), (2, Span::secs(20))] {
+                cluster.run(delay);
+                let request = scan_request(&cluster, branch, node, part, |chunk| chunk % 3 == node - 1);
+                let sums = measure(&mut cluster, node, &request);
+                // So few extents fit in one slice, so none were merged or freed during the scan.
+                let expected = count_by_block(&cluster, node, &request);
+                let non_empty_views: Vec<ViewUsage> =
+                    expected.views.views.iter().filter(|v| v.seen > 0).copied().collect();
+                assert_eq!(sums.views.views, non_empty_views);
+                assert_eq!(Sums { views: expected.views.clone(), ..sums.clone() }, expected);
+                assert_eq!(sums.views.head, expected.views.head);
+                assert_eq!((sums.replicas, sums.chunks), (2, u32::from(node < 3)));
+                assert!(round == 0 || sums.taken > 0);
+                assert!(part == 1 || sums.unseen == 0, "unreferenced extents have been freed");
+            }
+        }
+    }
+    // The scan uses the views in the request, not the drive's own retention list.
+    let request = Measure { kept: Generations::new(), ..scan_request(&cluster, branch, 1, 3, |_| true) };
+    let sums = measure(&mut cluster, 1, &request);
+    assert_eq!(sums, count_by_block(&cluster, 1, &request));
+    assert!(sums.unseen > 0 && sums.views.views.is_empty());
+}
+
+#[test]
+fn scan_runs_in_slices_and_skips_missing_replicas() {
+    let (mut cluster, branch) = with_volume(1);
+    cluster.open(1, 1, "v");
+    cluster.write(1, 1, 0, &pattern(1, 1 << 20));
+    let local = scan_request(&cluster, branch, 1, 1, |_| true);
+    let once = measure(&mut cluster, 1, &local);
+    assert_eq!((once.replicas, once.taken, once.views.head.exclusive), (1, 16, 16));
+    // List enough replicas to need many slices, including replaced ones and some on an unknown drive.
+    let replica = local.replicas[0];
+    let replaced = MeasuredReplica { incarnation: proto::Incarnation(99), ..replica };
+    let unknown_drive = MeasuredReplica { drive: proto::DriveId(77), ..replica };
+    let replicas = [replica, replaced, unknown_drive, replica].repeat(100);
+    let many = Measure { id: MeasureId { part: 2, ..local.id }, replicas, ..local.clone() };
+    let (started, iterations) = (cluster.now, cluster.seen.iterations);
+    cluster.metad.log.clear();
+    for _ in 0..3 {
+        cluster.inject(1, Event::Watch(WatchUpdate::Measure(many.clone())));
+    }
+    // Guest I/O continues during the scan.
+    cluster.write(1, 1, 0, &pattern(2, 4096));
+    assert!(results(&cluster).is_empty());
+    let done = cluster.run_until(Span::secs(5), |cluster| !results(cluster).is_empty());
+    assert!(done && cluster.now.since(started) > Span::millis(5), "{}", cluster.diagnostics());
+    assert!(
+        cluster.seen.iterations - iterations < 200,
+        "{} iterations",
+        cluster.seen.iterations - iterations
+    );
+    let sums = results(&cluster)[0].1.sums.clone();
+    assert_eq!((sums.replicas, sums.chunks, sums.taken), (200, 200, 3200));
+    cluster.run(Span::millis(50));
+    assert_eq!(results(&cluster).len(), 1, "duplicates of a queued request are ignored");
+    // A restarted measurement replaces the earlier one, and a completed request can be repeated.
+    cluster.metad.log.clear();
+    let later = Measure { id: MeasureId { begun: ListIndex(10), ..local.id }, ..local.clone() };
+    cluster.inject(1, Event::Watch(WatchUpdate::Measure(many.clone())));
+    cluster.inject(1, Event::Watch(WatchUpdate::Measure(later.clone())));
+    cluster.run(Span::millis(100));
+    assert_eq!(results(&cluster).iter().map(|result| result.1.id).collect::<Vec<_>>(), [later.id]);
+    assert_eq!(measure(&mut cluster, 1, &later), once);
+    // A failed drive counts as empty.
+    cluster.break_drive(1);
+    cluster.write(1, 1, 0, &pattern(3, 4096));
+    cluster.run(Span::secs(3));
+    let sums = measure(&mut cluster, 1, &local);
+    assert_eq!(sums, Sums::default());
+}
