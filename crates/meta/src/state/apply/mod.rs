@@ -34,6 +34,7 @@ pub(super) type Decision = Result<AdminAnswer, AdminRefusal>;
 
 impl MetaState {
     /// Routes a command to the handler for its topic.
+    #[expect(clippy::too_many_lines, reason = "a routing table that lists every operation")]
     pub(super) fn dispatch(&mut self, command: &Command) -> Answer {
         let (at, op) = (command.at_ms, &command.op);
         match op {
