@@ -116,8 +116,10 @@ fn second_blockd_with_the_same_node_id_is_rejected() -> Result<()> {
     let cluster = cluster_with_volume(&Host::exclusive()?)?;
     let address = cluster.json("node show n2")?.string("data_address")?.to_owned();
 
-    let (config, log) = (cluster.path("duplicate/blockd.toml"), cluster.path("duplicate.log"));
-    fs::create_dir(cluster.path("duplicate"))?;
+    // The configuration has relative paths, so the copy must be in a sibling of the original's directory.
+    let dir = cluster.dir().join("duplicate");
+    fs::create_dir(&dir)?;
+    let (config, log) = (dir.join("blockd.toml"), cluster.path("duplicate.log"));
     let original = fs::read_to_string(cluster.dir().join("n2/blockd.toml"))?;
     fs::write(&config, original.replace("drives = [\"drive0\"]", "drives = []"))?;
     let mut blockd = cluster.host().command("blockd");
@@ -127,6 +129,7 @@ fn second_blockd_with_the_same_node_id_is_rejected() -> Result<()> {
     });
     duplicate.kill()?;
     duplicate.wait()?;
+    fs::remove_dir_all(dir)?;
     rejected.with_context(|| fs::read_to_string(&log).unwrap_or_default())?;
 
     let node = cluster.json("node show n2")?;
