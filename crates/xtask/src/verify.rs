@@ -21,7 +21,7 @@ pub fn run() -> Result<()> {
     let skip_log = tempfile::NamedTempFile::new()?;
     // The debug simulator is a third slower than the optimized one, but building that would take longer
     // still.
-    let simulate = |args| binaries::simulator_in(&binaries::dev()?).words(args).run_attached();
+    let simulate = |args| binaries::dev_simulator()?.words(args).run_attached();
     let steps: [(&str, &dyn Fn() -> Result<()>); 7] = [
         ("formatting", &|| cargo("fmt --all --check").run_attached()),
         ("dependencies of pure crates", &check_purity),

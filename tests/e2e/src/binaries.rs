@@ -25,15 +25,10 @@ pub fn cargo(args: &str) -> Command {
     cargo
 }
 
-/// Builds all programs in the `dev` profile and returns their directory.
-///
-/// This shares its libraries with `cargo test`, so after that command only linking is left to do.
+/// Builds the daemons, `blockctl` and the fault injectors in the `dev` profile and returns their directory.
 pub fn dev() -> Result<PathBuf> {
-    // Cargo compiles a library once per set of features. It picks the same sets as `cargo test` only if all
-    // packages and at least one test target are selected.
     prebuilt_or(|| {
-        cargo("build --quiet --workspace --bins --test e2e").run_attached()?;
-        Ok(target_dir().join("debug"))
+        build_like_tests("--bin blockd* --bin metad --bin blockctl --bin forgetful --bin jepsen-like")
     })
 }
 
@@ -76,12 +71,24 @@ pub fn simulator(lto: bool) -> Result<Command> {
     Ok(simulator_in(&build(if lto { "sim-lto" } else { "sim" }, "-p sim")?))
 }
 
-/// Returns a command that runs the simulator in `bin_dir`.
-pub fn simulator_in(bin_dir: &Path) -> Command {
+/// Builds the simulator in the `dev` profile and returns a command that runs it.
+pub fn dev_simulator() -> Result<Command> {
+    Ok(simulator_in(&build_like_tests("--bin sim")?))
+}
+
+fn simulator_in(bin_dir: &Path) -> Command {
     let mut sim = Command::new(bin_dir.join("sim"));
     // The simulator prints this in the command line that replays a failed seed.
     sim.env("SIM_COMMAND", "cargo xtask sim");
     sim
+}
+
+/// Builds programs from the same libraries as `cargo test`, so that neither recompiles the other's work.
+fn build_like_tests(targets: &str) -> Result<PathBuf> {
+    // Cargo compiles a library once per set of features. It picks the same sets as `cargo test` only if all
+    // packages and at least one test target are selected.
+    cargo(&format!("build --quiet --workspace --test e2e {targets}")).run_attached()?;
+    Ok(target_dir().join("debug"))
 }
 
 fn build(profile: &str, packages: &str) -> Result<PathBuf> {

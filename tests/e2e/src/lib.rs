@@ -33,6 +33,9 @@
 //! | `BLOCKD_KEEP` | Keep every cluster's directory, including its drives. |
 //! | `CI` | If `true`, a test fails where it would otherwise be skipped. |
 //! | `TMPDIR` | Where clusters are created. It must support `O_DIRECT`. |
+//!
+//! An installed set of binaries lacks `forgetful` and `jepsen-like`. To test one, pass `--skip power_loss
+//! --skip random_faults` to the tests.
 
 #![warn(missing_docs)]
 
