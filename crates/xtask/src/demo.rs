@@ -13,7 +13,7 @@ const NODES: u32 = 7;
 /// Enough for the journals and three replicas of the data.
 const REQUIRED_SPACE_MIB: u64 = 2048;
 /// The number of writes before the node is killed, and again after it.
-const WRITES: u64 = 10_000;
+const WRITES: u64 = 3_000;
 
 pub fn run() -> Result<()> {
     ensure_free_space()?;
