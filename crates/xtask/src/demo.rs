@@ -36,8 +36,9 @@ pub fn run() -> Result<()> {
             signals.forever().next();
         }
     }
+    println!("\nStopping the cluster and removing its files. This can take a minute on a slow disk.");
     cluster.destroy()?;
-    println!("\nStopped the cluster and removed its files.");
+    println!("Done.");
     ensure!(!interrupted, "the demo was interrupted");
     Ok(())
 }
