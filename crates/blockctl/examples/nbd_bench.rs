@@ -1,4 +1,5 @@
-//! `nbd_bench URI PATTERN BLOCK DEPTH SECS`: one job of `blockctl::load::bench`, its figures as JSON.
+//! `nbd_bench URI PATTERN BLOCK DEPTH SECS`: runs one [`blockctl::load::bench`] job and prints the result as
+//! JSON.
 
 use blockctl::load::bench::{Job, run};
 use client::nbd_client::Settings;
@@ -10,7 +11,9 @@ fn main() {
         .ok_or_else(|| "usage: nbd_bench URI PATTERN BLOCK DEPTH SECS".to_owned())
         .and_then(|(uri, job)| run(&uri, &job, Settings::default()).map_err(|e| e.to_string()));
     match outcome {
-        Ok(figures) => println!("{}", serde_json::to_string(&figures).expect("plain numbers")),
+        Ok(measurement) => {
+            println!("{}", serde_json::to_string(&measurement).expect("a measurement serializes"))
+        }
         Err(e) => {
             eprintln!("{e}");
             std::process::exit(1);

@@ -1,92 +1,77 @@
-//! Which cluster, and how careful.
+//! The global options, and the behaviour that they select: which cluster to use, and whether to confirm or
+//! only describe a change.
 
-use super::args::Global;
-use super::error::CliError;
-use super::output::Output;
-use crate::dev::Folder;
-use client::control::{self, Control, PATIENCE};
-use serde_json::json;
-use std::io::{BufRead, IsTerminal, Write};
+use crate::dev::DevCluster;
+use crate::error::{CliError, Result, exit};
+use crate::output::{Format, Output};
+use client::control::{Control, DEFAULT_TIMEOUT};
+use std::io::IsTerminal;
+use std::path::PathBuf;
 
-/// Where metad listens if nothing else is said.
-const ENDPOINT: &str = "127.0.0.1:7400";
-
+/// The options that every command accepts.
+#[derive(clap::Args, Debug)]
+#[command(next_help_heading = "Global options")]
 pub struct Context {
-    pub global: Global,
+    /// Use the development cluster in this directory (see `blockctl dev up`).
+    #[arg(long, global = true, conflicts_with = "endpoint")]
+    pub dir: Option<PathBuf>,
+    /// Addresses of the cluster's metads, separated by commas. One is enough to find the leader.
+    #[arg(long, global = true, value_name = "HOST:PORT", value_delimiter = ',')]
+    #[arg(default_value = "127.0.0.1:7400")]
+    endpoint: Vec<String>,
+    /// Output format.
+    #[arg(long, global = true, value_enum, default_value_t)]
+    pub format: Format,
+    /// Do not ask for confirmation before destructive actions.
+    #[arg(long, global = true)]
+    yes: bool,
+    /// Print what the command would do, without changing anything.
+    #[arg(long, global = true)]
+    pub dry_run: bool,
 }
 
 impl Context {
-    pub fn new(global: Global) -> Context {
-        Context { global }
+    /// Returns the development cluster that `--dir` names, if any.
+    pub fn dev_cluster(&self) -> Result<Option<DevCluster>> {
+        Ok(self.dir.as_deref().map(DevCluster::new).transpose()?)
     }
 
-    /// The folder named by --dir.
-    pub fn folder(&self) -> Result<Folder, CliError> {
-        let dir = self.global.dir.as_ref();
-        let dir = dir.ok_or_else(|| CliError::usage("a folder is needed", "--dir DIR"))?;
-        Ok(Folder::new(dir)?)
-    }
-
-    fn endpoints(&self) -> Result<Vec<String>, CliError> {
-        Ok(match &self.global.dir {
-            Some(dir) => Folder::new(dir)?.endpoints()?,
-            None if self.global.endpoint.is_empty() => vec![ENDPOINT.into()],
-            None => self.global.endpoint.clone(),
-        })
-    }
-
-    pub fn control(&self) -> Result<Control, CliError> {
-        Ok(Control::new(self.endpoints()?, PATIENCE)?)
-    }
-
-    /// The metad that is meant where only one may be asked.
-    pub fn first_endpoint(&self) -> Result<String, CliError> {
-        let first = self.endpoints()?.into_iter().next();
-        first.ok_or_else(|| CliError::usage("a metad is needed", "--endpoint HOST:PORT"))
-    }
-
-    /// Before what cannot be undone: the name must be typed on a terminal, --yes is needed elsewhere. With --dry-run
-    /// the answer is what would be done.
-    pub fn confirm(&self, what: &str, name: &str) -> Result<Option<Output>, CliError> {
-        if let Some(o) = self.dry(what) {
-            return Ok(Some(o));
+    /// Returns the addresses of the metads.
+    pub fn endpoints(&self) -> Result<Vec<String>> {
+        match self.dev_cluster()? {
+            Some(cluster) => Ok(cluster.endpoints()?),
+            None => Ok(self.endpoint.clone()),
         }
-        if self.global.yes {
-            return Ok(None);
+    }
+
+    /// Returns a client for the cluster's control plane.
+    pub fn control(&self) -> Result<Control> {
+        Ok(Control::new(self.endpoints()?, DEFAULT_TIMEOUT)?)
+    }
+
+    /// Guards a change. With `--dry-run`, returns the output that the handler must return instead of acting.
+    ///
+    /// `action` completes the sentence "Would ...".
+    pub fn preview(&self, action: &str) -> Option<Output> {
+        self.dry_run.then(|| Output::dry_run(action))
+    }
+
+    /// Guards a destructive change like [`Context::preview`], and also requires confirmation: either `--yes`,
+    /// or the user types `name` at a terminal.
+    pub fn confirm(&self, action: &str, name: &str) -> Result<Option<Output>> {
+        if self.dry_run || self.yes {
+            return Ok(self.preview(action));
         }
-        if !std::io::stdin().is_terminal() {
-            return Err(CliError::unconfirmed(what));
+        if std::io::stdin().is_terminal() {
+            eprint!("This will {action}.\nType \"{name}\" to confirm: ");
+            let mut typed = String::new();
+            std::io::stdin().read_line(&mut typed).map_err(|e| CliError::io("the terminal", &e))?;
+            if typed.trim() == name {
+                return Ok(None);
+            }
         }
-        eprint!("to {what}, type its name: ");
-        let _ = std::io::stderr().flush();
-        let mut typed = String::new();
-        std::io::stdin().lock().read_line(&mut typed).map_err(|e| CliError::io("the terminal", &e))?;
-        if typed.trim() == name { Ok(None) } else { Err(CliError::unconfirmed(what)) }
+        Err(CliError::new(1921, exit::USAGE, format!("confirmation is required to {action}"))
+            .cause("the action is destructive and was not confirmed")
+            .fix("run the command again with --yes, or preview it with --dry-run"))
     }
-
-    /// For what changes something: says what would be done.
-    pub fn dry(&self, what: &str) -> Option<Output> {
-        self.global.dry_run.then(|| self.would(what))
-    }
-
-    /// The answer to `--dry-run`.
-    #[expect(clippy::unused_self, reason = "beside `dry` and `confirm`")]
-    pub fn would(&self, what: &str) -> Output {
-        Output::new("dry-run/1", json!({"would": what}), format!("would {what}\n"))
-    }
-}
-
-pub fn request_id() -> Result<Vec<u8>, CliError> {
-    control::request_id().map_err(|e| CliError::io("/dev/urandom", &e))
-}
-
-/// An output that only says that it is done.
-pub fn done(schema: &'static str, text: impl Into<String>) -> Output {
-    let text = text.into();
-    Output::new(schema, json!({"done": text}), text.clone() + "\n")
-}
-
-/// 16 bytes as they are shown and typed.
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
 }

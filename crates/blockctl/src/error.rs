@@ -1,10 +1,15 @@
-//! Errors as an operator sees them: three lines, a code, an exit code.
+//! Errors as the user sees them: a code, a message, a cause, a remedy and an exit code.
+//!
+//! Every error code must have an entry in [`crate::catalog`]. A test there checks this.
 
 use client::control::ControlError;
 use std::fmt;
-use std::path::Path;
+use std::io::ErrorKind;
 
-/// Exit codes (docs/operations.md).
+/// The result of a command.
+pub type Result<T> = std::result::Result<T, CliError>;
+
+/// Exit codes. Scripts rely on them, and metad and blockd send the same numbers in their error details.
 pub mod exit {
     pub const FAILURE: u8 = 1;
     pub const USAGE: u8 = 2;
@@ -18,142 +23,116 @@ pub mod exit {
     pub const UNKNOWN_OUTCOME: u8 = 21;
     pub const INTERRUPTED: u8 = 130;
 
-    /// Of what the operating system refused.
-    #[must_use]
-    pub fn of_io(e: &std::io::Error) -> u8 {
-        if e.kind() == std::io::ErrorKind::PermissionDenied { PERMISSION } else { FAILURE }
+    /// Returns the exit code for an error of the operating system.
+    pub fn for_io(error: &std::io::Error) -> u8 {
+        if error.kind() == std::io::ErrorKind::PermissionDenied { PERMISSION } else { FAILURE }
     }
 }
 
+/// The error code of a command that was interrupted by a signal.
+pub const INTERRUPTED: u32 = 1931;
+
+/// A failed command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CliError {
-    /// Shown as `E1203`; each is explained in docs/errors.md.
+    /// The stable error code. 1203 is printed as `E1203`.
     pub code: u32,
+    /// The process's exit code, from [`exit`].
     pub exit: u8,
+    /// The failure and the object that it concerns.
     pub message: String,
+    /// The reason for the failure. May be empty.
     pub cause: String,
+    /// The user's next step, often a command to run. May be empty.
     pub fix: String,
+}
+
+impl CliError {
+    pub fn new(code: u32, exit: u8, message: impl Into<String>) -> CliError {
+        CliError { code, exit, message: message.into(), cause: String::new(), fix: String::new() }
+    }
+
+    /// Appends `cause` to the causes that the error already has.
+    pub fn cause(mut self, cause: impl AsRef<str>) -> CliError {
+        if !self.cause.is_empty() && !cause.as_ref().is_empty() {
+            self.cause.push_str("; ");
+        }
+        self.cause.push_str(cause.as_ref());
+        self
+    }
+
+    /// Sets the remedy.
+    pub fn fix(self, fix: impl Into<String>) -> CliError {
+        CliError { fix: fix.into(), ..self }
+    }
+
+    /// Records which items a command with several items had completed before it failed.
+    pub fn after_completing(self, items: &[impl ToString]) -> CliError {
+        if items.is_empty() {
+            self
+        } else {
+            self.cause(format!("completed so far: {}", crate::output::list(items)))
+        }
+    }
+
+    /// Returns an error for a mistake in the command line that clap cannot detect.
+    pub fn usage(message: impl Into<String>, fix: impl Into<String>) -> CliError {
+        CliError::new(1920, exit::USAGE, message).fix(fix)
+    }
+
+    /// Returns the error for Ctrl-C or SIGTERM.
+    pub fn interrupted() -> CliError {
+        CliError::new(INTERRUPTED, exit::INTERRUPTED, "interrupted")
+    }
+
+    /// Returns an error for a failed system call on `object`, which is usually a path.
+    pub fn io(object: impl fmt::Display, error: &std::io::Error) -> CliError {
+        CliError::new(1930, exit::for_io(error), format!("{object}: {error}"))
+            .cause("the operating system reported an error")
+            .fix(match error.kind() {
+                ErrorKind::PermissionDenied => "run the command as a user with access, or as root",
+                ErrorKind::NotFound => "check the path",
+                ErrorKind::StorageFull => "free space on that file system, or use another one",
+                _ => "check the file system and the kernel log (dmesg)",
+            })
+    }
 }
 
 impl fmt::Display for CliError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "error[E{}]: {}", self.code, self.message)?;
-        if !self.cause.is_empty() {
-            write!(f, "\ncause: {}", self.cause)?;
-        }
-        if !self.fix.is_empty() {
-            write!(f, "\nfix: {}", self.fix)?;
-        }
-        Ok(())
-    }
-}
-impl std::error::Error for CliError {}
-
-impl CliError {
-    #[must_use]
-    pub fn new(
-        code: u32,
-        exit: u8,
-        message: impl Into<String>,
-        cause: impl Into<String>,
-        fix: impl Into<String>,
-    ) -> CliError {
-        CliError { code, exit, message: message.into(), cause: cause.into(), fix: fix.into() }
-    }
-    /// What was typed is wrong.
-    #[must_use]
-    pub fn usage(message: impl Into<String>, fix: impl Into<String>) -> CliError {
-        CliError::new(1920, exit::USAGE, message, "", fix)
-    }
-    /// A destructive verb without a yes.
-    #[must_use]
-    pub fn unconfirmed(what: &str) -> CliError {
-        let fix = "repeat it with --yes, or look first with --dry-run";
-        CliError::new(1921, exit::USAGE, format!("{what} needs a yes"), "this cannot be undone", fix)
-    }
-    #[must_use]
-    pub fn io(what: impl fmt::Display, e: &std::io::Error) -> CliError {
-        let fix = match e.kind() {
-            std::io::ErrorKind::PermissionDenied => "repeat it as a user who may do that, or as root",
-            std::io::ErrorKind::NotFound => "look whether the path is right",
-            std::io::ErrorKind::StorageFull => "free space on that file system, or name another one",
-            _ => "dmesg and the path's file system may say more",
-        };
-        CliError::new(1930, exit::of_io(e), format!("{what}: {e}"), "the operating system refused it", fix)
-    }
-    /// Nobody answers at blockd's admin socket, or this user may not ask.
-    #[must_use]
-    pub fn admin(socket: &Path, e: &(dyn std::error::Error + 'static)) -> CliError {
-        if denied(e) {
-            return CliError::new(
-                1912,
-                exit::PERMISSION,
-                format!("{} is not for this user", socket.display()),
-                chain(e),
-                "repeat it as the user that blockd runs as, or as root",
-            );
-        }
-        CliError::new(
-            1908,
-            exit::UNREACHABLE,
-            format!("blockd does not answer at {}", socket.display()),
-            chain(e),
-            "start blockd, or name its socket with --socket",
-        )
+        let lines = [("cause", &self.cause), ("fix", &self.fix)];
+        lines
+            .iter()
+            .filter(|(_, text)| !text.is_empty())
+            .try_for_each(|(label, text)| write!(f, "\n{label}: {text}"))
     }
 }
 
-/// An error and all that is behind it, each once.
-fn chain(e: &(dyn std::error::Error + 'static)) -> String {
-    let mut text = e.to_string();
-    for cause in causes(e).skip(1) {
-        let cause = cause.to_string();
-        if !text.ends_with(&cause) {
-            text = format!("{text}: {cause}");
-        }
+impl From<api::v1::ErrorDetail> for CliError {
+    fn from(detail: api::v1::ErrorDetail) -> CliError {
+        let exit = u8::try_from(detail.exit).ok().filter(|exit| *exit != 0).unwrap_or(exit::FAILURE);
+        CliError::new(detail.code, exit, detail.message).cause(detail.cause).fix(detail.fix)
     }
-    text
-}
-
-fn causes<'a>(
-    e: &'a (dyn std::error::Error + 'static),
-) -> impl Iterator<Item = &'a (dyn std::error::Error + 'static)> {
-    std::iter::successors(Some(e), |e| e.source())
-}
-
-fn denied(e: &(dyn std::error::Error + 'static)) -> bool {
-    let io = |e: &(dyn std::error::Error + 'static)| {
-        e.downcast_ref::<std::io::Error>().is_some_and(|e| e.kind() == std::io::ErrorKind::PermissionDenied)
-    };
-    causes(e).any(io)
 }
 
 impl From<ControlError> for CliError {
-    fn from(e: ControlError) -> CliError {
-        let message = e.to_string();
-        match e {
-            ControlError::Refused(d) => CliError {
-                code: d.code,
-                exit: u8::try_from(d.exit).ok().filter(|e| *e != 0).unwrap_or(exit::FAILURE),
-                message: d.message,
-                cause: d.cause,
-                fix: d.fix,
-            },
-            ControlError::Unreachable { endpoints, cause } => CliError::new(
-                1900,
-                exit::UNREACHABLE,
-                format!("no metad answers at {endpoints}"),
-                cause,
-                "start metad, or name another with --endpoint HOST:PORT or --dir DIR",
-            ),
-            ControlError::Unknown { cause } => CliError::new(
-                1909,
-                exit::UNKNOWN_OUTCOME,
-                "no answer in time: it may have been done, or not",
-                cause,
-                "look, and repeat it if nothing happened",
-            ),
-            ControlError::Endpoint(_) => CliError::usage(message, "--endpoint 127.0.0.1:7400"),
+    fn from(error: ControlError) -> CliError {
+        match error {
+            ControlError::Refused(detail) => CliError::from(*detail),
+            ControlError::Unreachable { endpoints, cause } => {
+                CliError::new(1900, exit::UNREACHABLE, format!("cannot reach a metad leader at {endpoints}"))
+                    .cause(cause)
+                    .fix("start metad, or select the cluster with --endpoint HOST:PORT or --dir DIR")
+            }
+            ControlError::OutcomeUnknown { cause } => {
+                CliError::new(1909, exit::UNKNOWN_OUTCOME, "the request timed out and its outcome is unknown")
+                    .cause(cause)
+                    .fix("check whether the change took effect, and run the command again if it did not")
+            }
+            ControlError::InvalidEndpoint(_) => {
+                CliError::usage(error.to_string(), "use an address such as --endpoint 127.0.0.1:7400")
+            }
         }
     }
 }
@@ -163,49 +142,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_has_three_lines() {
-        let e = CliError::new(
-            1203,
-            5,
-            "volume \"v1\" is attached on n3 (epoch 41)",
-            "a guest uses it",
-            "detach it",
-        );
+    fn an_error_prints_its_message_cause_and_fix() {
+        let error = CliError::new(1203, 5, "volume v1 is attached").cause("a guest uses it").fix("detach it");
         assert_eq!(
-            e.to_string(),
-            "error[E1203]: volume \"v1\" is attached on n3 (epoch 41)\ncause: a guest uses it\nfix: detach it"
+            error.to_string(),
+            "error[E1203]: volume v1 is attached\ncause: a guest uses it\nfix: detach it"
         );
     }
 
-    #[derive(Debug, thiserror::Error)]
-    #[error("transport error")]
-    struct Outer(#[source] std::io::Error);
+    #[test]
+    fn control_errors_have_distinct_exit_codes() {
+        let refused = api::v1::ErrorDetail { code: 1007, exit: 3, ..Default::default() };
+        for (error, expected) in [
+            (ControlError::Refused(Box::new(refused)), exit::NOT_FOUND),
+            (ControlError::Unreachable { endpoints: String::new(), cause: String::new() }, exit::UNREACHABLE),
+            (ControlError::OutcomeUnknown { cause: String::new() }, exit::UNKNOWN_OUTCOME),
+            (ControlError::InvalidEndpoint("x".into()), exit::USAGE),
+        ] {
+            assert_eq!(CliError::from(error).exit, expected);
+        }
+    }
 
     #[test]
-    fn a_socket_of_another_user_is_no_daemon_that_is_down() {
-        let socket = Path::new("/run/blockd/admin.sock");
-        let e = CliError::admin(socket, &Outer(std::io::Error::from_raw_os_error(13)));
-        assert_eq!((e.code, e.exit), (1912, exit::PERMISSION));
-        assert!(e.cause.starts_with("transport error: Permission denied"), "{}", e.cause);
-        let e = CliError::admin(socket, &Outer(std::io::Error::from_raw_os_error(2)));
-        assert_eq!((e.code, e.exit), (1908, exit::UNREACHABLE));
-        assert!(e.cause.contains("No such file"), "{}", e.cause);
+    fn denied_access_to_a_file_exits_with_the_permission_code() {
         let denied = std::io::Error::from_raw_os_error(13);
         assert_eq!(CliError::io("x", &denied).exit, exit::PERMISSION);
         assert_eq!(CliError::from(crate::dev::DevError::Io { path: "x".into(), source: denied }).exit, 6);
-    }
-
-    #[test]
-    fn exit_codes_come_from_what_happened() {
-        let refused = api::v1::ErrorDetail { code: 1007, exit: 3, ..Default::default() };
-        let none = || String::new();
-        for (e, want) in [
-            (ControlError::Refused(Box::new(refused)), exit::NOT_FOUND),
-            (ControlError::Unreachable { endpoints: none(), cause: none() }, exit::UNREACHABLE),
-            (ControlError::Unknown { cause: none() }, exit::UNKNOWN_OUTCOME),
-            (ControlError::Endpoint("x".into()), exit::USAGE),
-        ] {
-            assert_eq!(CliError::from(e).exit, want);
-        }
     }
 }

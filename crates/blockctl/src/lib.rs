@@ -1,12 +1,75 @@
 //! `blockctl`, the command-line tool that administers a blockd cluster.
+//!
+//! A command has the form `blockctl NOUN VERB`. Most commands send one request to metad through
+//! [`client::control`] and format the response. A handler prints nothing to stdout itself. It returns an
+//! `Output`, which holds both text and JSON, or a `CliError`, which holds a code, a cause and a remedy.
+//!
+//! Start reading at `commands/mod.rs`, which defines the command line. Each noun has a module below
+//! `commands/` with its arguments beside their handlers. The doc comments on arguments are the `--help` text.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | `context` | the global options: which cluster to use, `--dry-run` and confirmation prompts |
+//! | `output`, `progress`, `error` | formatting of results, progress and errors |
+//! | `values` | parsers for argument values |
+//! | `admin` | connections to a node's admin socket |
+//! | `transfer` | `snapshot diff`, `export` and `import`, which move data over NBD |
+//! | `catalog` | the explanation of every error code and health code |
+//! | [`dev`] | a development cluster of local processes |
+//! | [`load`] | a load generator that verifies its writes |
+//!
+//! `docs/reference/cli.md` and `docs/reference/errors.md` are generated from this crate. After changing help
+//! text or the catalog, run `UPDATE_DOCS=1 cargo test -p blockctl reference`.
+#![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
-mod args;
+/// Builds the "Examples" section of a command's help from command lines without the program name.
+macro_rules! examples {
+    ($($line:literal),+ $(,)?) => { concat!("Examples:", $("\n  blockctl ", $line),+) };
+}
+
+mod admin;
+mod catalog;
 mod commands;
 mod context;
 pub mod dev;
-pub mod error;
+mod error;
 pub mod load;
-pub mod output;
-pub mod size;
+mod output;
+mod progress;
+#[cfg(test)]
+mod reference;
+mod transfer;
+mod values;
 
-pub use commands::{check, main};
+use clap::Parser;
+use commands::Cli;
+use std::io::Write;
+use std::process::ExitCode;
+
+/// Runs `blockctl` with the arguments of this process and returns its exit code.
+#[must_use]
+pub fn main() -> ExitCode {
+    // clap prints help and usage errors itself, and exits with 0 or 2.
+    let Cli { context, command } = Cli::parse();
+    match command.run(&context) {
+        Ok(output) => {
+            // A closed pipe, as in `blockctl .. | head`, is not a failure.
+            let _ = std::io::stdout().write_all(output.render(context.format).as_bytes());
+            ExitCode::from(output.exit)
+        }
+        Err(error) => {
+            eprintln!("{error}");
+            ExitCode::from(error.exit)
+        }
+    }
+}
+
+/// Parses a command line, starting with the program name, without running it. The fuzzer uses this.
+///
+/// # Errors
+///
+/// Returns the usage error or help text that [`main`] would print.
+pub fn check<'a>(args: impl IntoIterator<Item = &'a str>) -> Result<(), String> {
+    Cli::try_parse_from(args).map(drop).map_err(|error| error.to_string())
+}

@@ -1,7 +1,5 @@
-//! The operator's tool.
+//! The `blockctl` binary. The library of the same name holds the implementation.
 
-use std::process::ExitCode;
-
-fn main() -> ExitCode {
+fn main() -> std::process::ExitCode {
     blockctl::main()
 }

@@ -1,8 +1,15 @@
-//! What a verb prints: a table for people, JSON or YAML with a schema's name for programs.
+//! The result of a command, as text for people and as JSON or YAML for programs.
+//!
+//! The JSON is an object whose `schema` key names its layout, such as `volume.list/1`. Programs depend on the
+//! other keys, so removing or renaming one requires a new schema version. The text may change at any time.
 
-use serde_json::{Map, Value};
-use std::fmt::Write as _;
+use crate::error::exit;
+use comfy_table::{Table, presets};
+use proto::text::format_duration;
+use serde_json::{Map, Value, json};
+use std::time::{Duration, SystemTime};
 
+/// The values of `--format`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum)]
 pub enum Format {
     #[default]
@@ -11,189 +18,163 @@ pub enum Format {
     Yaml,
 }
 
-/// Plain aligned columns with upper-case heads.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Table {
-    heads: Vec<&'static str>,
-    rows: Vec<Vec<String>>,
-}
-
-impl Table {
-    #[must_use]
-    pub fn new(heads: &[&'static str]) -> Table {
-        Table { heads: heads.to_vec(), rows: Vec::new() }
-    }
-    pub fn row(&mut self, cells: Vec<String>) {
-        assert_eq!(cells.len(), self.heads.len(), "a cell per column");
-        self.rows.push(cells);
-    }
-    #[must_use]
-    pub fn text(&self) -> String {
-        let width = |i: usize| {
-            let cells = self.rows.iter().map(|r| r[i].chars().count());
-            cells.chain([self.heads[i].len()]).max().unwrap_or(0)
-        };
-        let widths: Vec<usize> = (0..self.heads.len()).map(width).collect();
-        let mut out = String::new();
-        let heads = self.heads.iter().map(|h| h.to_uppercase()).collect();
-        for row in std::iter::once(&heads).chain(&self.rows) {
-            let mut line = String::new();
-            for (cell, width) in row.iter().zip(&widths) {
-                let _ = write!(line, "{cell:<width$}  ");
-            }
-            let _ = writeln!(out, "{}", line.trim_end());
-        }
-        out
-    }
-}
-
-/// One verb's answer.
-#[derive(Clone, PartialEq, Debug)]
+/// The result of a command that ran to its end.
+#[derive(Clone, PartialEq, Debug, Default)]
 pub struct Output {
-    /// Like `volume.list/1`.
-    pub schema: &'static str,
+    /// The JSON object. It is empty if the command has written its own data to stdout.
     pub json: Map<String, Value>,
+    /// The text, without a final newline.
     pub text: String,
-    /// 0, or what a check found.
+    /// The exit code. It is not 0 if the command ran a check that failed.
     pub exit: u8,
 }
 
 impl Output {
-    /// `json` must be an object.
-    #[must_use]
-    pub fn new(schema: &'static str, json: Value, text: impl Into<String>) -> Output {
-        let Value::Object(json) = json else { panic!("{schema} is an object") };
-        Output { schema, json, text: text.into(), exit: 0 }
+    /// # Panics
+    ///
+    /// Panics if `json` is not an object.
+    pub fn new(schema: &str, json: Value, text: impl Into<String>) -> Output {
+        let Value::Object(mut json) = json else { panic!("the JSON of {schema} must be an object") };
+        json.insert("schema".into(), schema.into());
+        Output { json, text: text.into(), exit: 0 }
     }
 
-    /// Nothing at all: what was asked for is on the standard output already.
-    #[must_use]
-    pub fn silent() -> Output {
-        Output { schema: "", json: Map::new(), text: String::new(), exit: 0 }
+    /// Returns an output that only confirms an action.
+    pub fn message(schema: &str, message: String) -> Output {
+        Output::new(schema, json!({"message": message}), message)
     }
 
-    #[must_use]
-    pub fn shown(&self, format: Format) -> String {
-        if self.schema.is_empty() {
-            return String::new();
-        }
-        let with_schema = || {
-            let mut all = Map::new();
-            all.insert("schema".into(), self.schema.into());
-            all.extend(self.json.clone());
-            Value::Object(all)
-        };
-        match format {
+    /// Returns the output of `--dry-run`. `action` completes the sentence "Would ...".
+    pub fn dry_run(action: &str) -> Output {
+        Output::new("dry-run/1", json!({"action": action}), format!("Would {action}"))
+    }
+
+    /// Sets the exit code to [`exit::FAILURE`] unless `ok` is true.
+    pub fn fail_unless(self, ok: bool) -> Output {
+        if ok { self } else { Output { exit: exit::FAILURE, ..self } }
+    }
+
+    /// Returns the bytes to write to stdout.
+    pub fn render(&self, format: Format) -> String {
+        let text = match format {
+            _ if self.json.is_empty() => return String::new(),
             Format::Table => self.text.clone(),
-            Format::Json => format!("{:#}\n", with_schema()),
-            Format::Yaml => {
-                let mut out = String::new();
-                yaml(&with_schema(), 0, &mut out);
-                out.trim_start_matches('\n').to_owned()
-            }
-        }
+            Format::Json => serde_json::to_string_pretty(&self.json).expect("JSON values serialize"),
+            Format::Yaml => serde_saphyr::to_string(&self.json).expect("JSON values serialize"),
+        };
+        format!("{}\n", text.trim_end())
     }
 }
 
-/// The block style, with JSON's scalars (which are YAML's).
-fn yaml(value: &Value, depth: usize, out: &mut String) {
-    let indent = "  ".repeat(depth);
-    match value {
-        Value::Object(map) if !map.is_empty() => {
-            for (key, v) in map {
-                let _ = write!(out, "\n{indent}{key}:");
-                yaml_under(v, depth, out);
-            }
-        }
-        Value::Array(list) if !list.is_empty() => {
-            for v in list {
-                let _ = write!(out, "\n{indent}-");
-                yaml_under(v, depth, out);
-            }
-        }
-        scalar => {
-            let _ = write!(out, " {scalar}");
-        }
+/// Formats `rows` as borderless, aligned columns under `header`. An empty cell is shown as `-`.
+pub fn table<R: IntoIterator<Item = String>>(header: &[&str], rows: impl IntoIterator<Item = R>) -> String {
+    let mut table = Table::new();
+    table.set_header(header);
+    for row in rows {
+        table.add_row(row.into_iter().map(|cell| if cell.is_empty() { "-".into() } else { cell }));
     }
-    if depth == 0 {
-        out.push('\n');
-    }
+    align(table)
 }
 
-fn yaml_under(value: &Value, depth: usize, out: &mut String) {
-    yaml(value, depth + 1, out);
+/// Formats the properties of one object as aligned `Label:  value` lines. Empty values are omitted, and a
+/// value may span several lines.
+pub fn details(properties: &[(&str, String)]) -> String {
+    let mut table = Table::new();
+    for (label, value) in properties.iter().filter(|(_, value)| !value.is_empty()) {
+        table.add_row([&format!("{label}:"), value]);
+    }
+    align(table)
 }
 
-/// Bytes for people.
-#[must_use]
-pub fn bytes(n: u64) -> String {
-    const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
-    let mut unit = 0;
-    let mut value = n;
-    let mut rest = 0;
-    while value >= 1024 && unit + 1 < UNITS.len() {
-        rest = value % 1024;
-        value /= 1024;
-        unit += 1;
+fn align(mut table: Table) -> String {
+    table.load_preset(presets::NOTHING);
+    for column in table.column_iter_mut() {
+        column.set_padding((0, 2));
     }
-    if rest == 0 {
-        format!("{value} {}", UNITS[unit])
-    } else {
-        format!("{value}.{} {}", rest * 10 / 1024, UNITS[unit])
-    }
+    table.trim_fmt()
 }
 
-/// A length of time for people.
-#[must_use]
-pub fn seconds(s: u64) -> String {
-    match s {
-        0..60 => format!("{s} s"),
-        60..3600 => format!("{} min {} s", s / 60, s % 60),
-        3600..86_400 => format!("{} h {} min", s / 3600, s % 3600 / 60),
-        _ => format!("{} d {} h", s / 86_400, s % 86_400 / 3600),
-    }
+/// Joins `items` with commas.
+pub fn list(items: &[impl ToString]) -> String {
+    items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// How long ago a moment of the wall clock was.
-#[must_use]
-pub fn ago(ms: u64) -> String {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-    let since = now.as_secs().saturating_sub(ms / 1000);
-    format!("{} ago", seconds(since))
+/// Formats a count with a noun that has a regular plural: `1 chunk`, `2 chunks`.
+pub fn count(number: impl ToString, noun: &str) -> String {
+    let number = number.to_string();
+    format!("{number} {noun}{}", if number == "1" { "" } else { "s" })
+}
+
+/// Returns `text` if `condition` holds, and an empty string otherwise.
+pub fn text_if(condition: bool, text: impl Into<String>) -> String {
+    if condition { text.into() } else { String::new() }
+}
+
+/// Formats a drive ID. The IDs are random 64-bit numbers, so they are shown in hexadecimal.
+pub fn drive_id(id: u64) -> String {
+    format!("{id:016x}")
+}
+
+/// Formats a number of seconds with at most two units, such as `3m 20s` or `2d 5h`.
+pub fn approximate_duration(seconds: u64) -> String {
+    let step = match seconds {
+        0..3600 => 1,
+        3600..86_400 => 60,
+        _ => 3600,
+    };
+    format_duration(Duration::from_secs(seconds - seconds % step))
+}
+
+/// Returns the current time in milliseconds since the Unix epoch.
+pub fn now_ms() -> u64 {
+    u64::try_from(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Formats a time in the past as `3m 20s ago`.
+pub fn ago(unix_ms: u64) -> String {
+    format!("{} ago", approximate_duration(now_ms().saturating_sub(unix_ms) / 1000))
+}
+
+/// Formats how long a condition has lasted as ` (for 3m 20s)`. Returns an empty string for `None`.
+pub fn lasting(since_unix_ms: Option<u64>) -> String {
+    let seconds = since_unix_ms.map(|since| now_ms().saturating_sub(since) / 1000);
+    seconds.map(|seconds| format!(" (for {})", approximate_duration(seconds))).unwrap_or_default()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
 
     #[test]
     fn columns_are_aligned() {
-        let mut t = Table::new(&["name", "size"]);
-        t.row(vec!["a".into(), "1 GiB".into()]);
-        t.row(vec!["longer".into(), "2 GiB".into()]);
-        assert_eq!(t.text(), "NAME    SIZE\na       1 GiB\nlonger  2 GiB\n");
+        let rows = [["a", "1 GiB"], ["longer", "2 GiB"]].map(|row| row.map(String::from));
+        assert_eq!(table(&["NAME", "SIZE"], rows), "NAME    SIZE\na       1 GiB\nlonger  2 GiB");
+        let properties = [("A", "1\n2".into()), ("Omitted", String::new()), ("Long", "3".into())];
+        assert_eq!(details(&properties), "A:     1\n       2\nLong:  3");
     }
 
     #[test]
-    fn json_carries_its_schema_and_yaml_is_the_same() {
-        let o =
-            Output::new("x.list/1", json!({"a": [{"b": 1, "c": "x: y"}, {"b": 2, "c": null}], "e": []}), "t");
-        let back: Value = serde_json::from_str(&o.shown(Format::Json)).unwrap();
-        assert_eq!(back["schema"], "x.list/1");
-        assert_eq!(
-            o.shown(Format::Yaml),
-            "a:\n  -\n    b: 1\n    c: \"x: y\"\n  -\n    b: 2\n    c: null\ne: []\nschema: \"x.list/1\"\n"
-        );
-        assert_eq!(o.shown(Format::Table), "t");
+    fn json_and_yaml_hold_the_same_data_and_the_schema() {
+        let output =
+            Output::new("x.list/1", json!({"a": [{"b": 1, "c": "x: y"}, {"c": null}], "e": []}), "t");
+        let json: Value = serde_json::from_str(&output.render(Format::Json)).unwrap();
+        assert_eq!(json["schema"], "x.list/1");
+        let yaml = "a:\n- b: 1\n  c: \"x: y\"\n- c: null\ne: []\nschema: x.list/1\n";
+        assert_eq!(output.render(Format::Yaml), yaml);
+        assert_eq!(output.render(Format::Table), "t\n");
     }
 
     #[test]
-    fn bytes_and_times_read_well() {
-        assert_eq!(bytes(0), "0 B");
-        assert_eq!(bytes(1 << 30), "1 GiB");
-        assert_eq!(bytes(3 << 29), "1.5 GiB");
-        assert_eq!(seconds(59), "59 s");
-        assert_eq!(seconds(3600 * 25), "1 d 1 h");
+    fn yaml_quotes_ids_that_look_like_numbers() {
+        for id in ["0000000000000012", "1234567890123e45", "no"] {
+            let yaml = Output::new("x/1", json!({"id": id}), "").render(Format::Yaml);
+            assert!(yaml.contains(&format!("\"{id}\"")), "{yaml}");
+        }
+    }
+
+    #[test]
+    fn long_durations_are_shortened() {
+        assert_eq!(approximate_duration(59), "59s");
+        assert_eq!(approximate_duration(25 * 3600 + 61), "1d 1h");
     }
 }

@@ -1,4 +1,5 @@
-//! `nbd_memory SOCKET MIB`: serves a disk in memory as export `vol` until it is killed.
+//! `nbd_memory SOCKET MIB`: serves an in-memory disk of `MIB` mebibytes as the export `vol` until it is
+//! killed.
 
 use client::memory_server::{Shared, spawn};
 use nbd::memory::{MemoryDisk, MemoryOwner};

@@ -1,282 +1,313 @@
-//! The control plane's client: finds the leader among the metads it knows, repeats what is harmless to repeat, and
-//! tells apart what was refused, what was not reached, and what nobody knows.
+//! The control-plane client: sends requests to the metad leader.
 //!
-//! A request that changes something carries a request id, so a repeat has the first answer.
+//! Only the leader serves requests. [`Control`] tries the metads that it knows, follows their redirects to
+//! the leader, and retries until a timeout expires. Retries are safe because a request that changes state
+//! carries a [`request_id`], and metad returns the cached response when it sees an ID again.
+//!
+//! [`ControlError`] distinguishes a request that was refused, one that reached no leader, and one whose
+//! outcome is unknown.
 
 use api::v1::ErrorDetail;
 use api::v1::cluster_service_client::ClusterServiceClient;
 use std::collections::BTreeMap;
-use std::future::Future;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
 
-const CONNECT: Duration = Duration::from_millis(500);
-/// One try at one metad.
-const TRY: Duration = Duration::from_secs(5);
-/// Between two rounds of tries.
-const PAUSE: Duration = Duration::from_millis(50);
-/// How long a request is repeated: an election and more.
-pub const PATIENCE: Duration = Duration::from_secs(15);
-/// Where nobody answers, not even to say that it does not lead.
-const NOBODY: Duration = Duration::from_secs(5);
-/// `meta`'s code of "the leader changed while it was under way".
+/// A timeout for [`Control::new`] that leaves ample time for a leader election.
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// The timeout of one attempt at one metad.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// The overall timeout while no metad has been reached at all. There is no election to wait for in that case.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The error code with which metad reports that the leader changed while it processed the request.
 const OUTCOME_UNKNOWN: u32 = 1009;
 
+/// The ways in which a control-plane request can fail.
 #[derive(Debug, thiserror::Error)]
 pub enum ControlError {
-    /// metad has decided: no.
+    /// metad refused the request. The codes are listed in `docs/reference/errors.md`.
     #[error("{}", .0.message)]
     Refused(Box<ErrorDetail>),
-    #[error("no metad answers at {endpoints}: {cause}")]
-    Unreachable { endpoints: String, cause: String },
-    /// It was sent, and no answer came.
-    #[error("no answer in time: it may have been done, or not ({cause})")]
-    Unknown { cause: String },
-    #[error("\"{0}\" is not HOST:PORT")]
-    Endpoint(String),
+    /// No metad could be reached, or none of them is the leader.
+    #[error("cannot reach a metad leader at {endpoints}: {cause}")]
+    Unreachable {
+        /// The addresses that were tried, separated by commas.
+        endpoints: String,
+        /// The reason why the last attempt failed.
+        cause: String,
+    },
+    /// The request was sent but no response arrived, so it may or may not have taken effect.
+    #[error("the request timed out and may or may not have taken effect: {cause}")]
+    OutcomeUnknown {
+        /// The reason why the response is missing.
+        cause: String,
+    },
+    /// The given address does not have the form `HOST:PORT`.
+    #[error("invalid address \"{0}\": expected HOST:PORT")]
+    InvalidEndpoint(String),
 }
 
-pub type Client = ClusterServiceClient<Channel>;
+/// The generated gRPC client for one metad. Pass its methods to [`Control::call`].
+pub type Rpc = ClusterServiceClient<Channel>;
 
-/// What came of the tries so far.
+/// The result of a method of [`Rpc`].
+pub type RpcResult<T> = Result<Response<T>, Status>;
+
+/// A summary of the failed attempts of one request.
 #[derive(Default)]
-struct Tried {
-    /// Somebody answered, or may have.
-    answered: bool,
-    cause: String,
-    /// Once a try was sent and not answered, nobody knows whether it was done.
-    unknown: Option<String>,
-}
-impl Tried {
-    fn unknown(&mut self, cause: String) -> Option<String> {
-        self.answered = true;
-        self.unknown = Some(cause);
-        None
-    }
-    fn error(self, endpoints: String) -> ControlError {
-        match self.unknown {
-            Some(cause) => ControlError::Unknown { cause },
-            None => ControlError::Unreachable { endpoints, cause: self.cause },
-        }
-    }
+struct Attempts {
+    /// Whether any attempt reached a metad, or may have.
+    reached_metad: bool,
+    last_cause: String,
+    /// Set once an attempt got no response. A later failure cannot prove that this attempt had no effect.
+    unknown_cause: Option<String>,
 }
 
-/// What is known of the metads.
+/// The known metads and the connections to them.
+#[derive(Clone)]
 struct Directory {
     endpoints: Vec<String>,
     channels: BTreeMap<String, Channel>,
-    /// Whom to ask next.
+    /// The index in `endpoints` of the presumed leader.
     current: usize,
 }
 
+/// A client for a cluster's metads. It connects lazily, and concurrent requests can share it.
 pub struct Control {
     directory: Mutex<Directory>,
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl Control {
+    /// Creates a client for the metads at `endpoints` (`HOST:PORT`) that retries each request for `timeout`.
+    ///
+    /// The list need not be complete, because the client learns the leader's address from any metad.
+    ///
     /// # Errors
-    /// An endpoint that cannot be one.
-    pub fn new(endpoints: Vec<String>, patience: Duration) -> Result<Control, ControlError> {
-        if let Some(bad) = endpoints.iter().find(|e| !is_endpoint(e)) {
-            return Err(ControlError::Endpoint(bad.clone()));
+    ///
+    /// Returns [`ControlError::InvalidEndpoint`] if an address is malformed.
+    pub fn new(endpoints: Vec<String>, timeout: Duration) -> Result<Control, ControlError> {
+        if let Some(invalid) = endpoints.iter().find(|endpoint| !is_endpoint(endpoint)) {
+            return Err(ControlError::InvalidEndpoint(invalid.clone()));
         }
         let directory = Mutex::new(Directory { endpoints, channels: BTreeMap::new(), current: 0 });
-        Ok(Control { directory, patience })
+        Ok(Control { directory, timeout })
     }
 
-    /// The same metads, asked for another while.
+    /// Returns a client for the same metads with a different timeout.
     #[must_use]
-    pub fn with_patience(&self, patience: Duration) -> Control {
-        let d = self.locked();
-        let directory = Mutex::new(Directory {
-            endpoints: d.endpoints.clone(),
-            channels: d.channels.clone(),
-            current: d.current,
-        });
-        Control { directory, patience }
+    pub fn with_timeout(&self, timeout: Duration) -> Control {
+        Control { directory: Mutex::new(self.directory().clone()), timeout }
     }
 
-    fn locked(&self) -> std::sync::MutexGuard<'_, Directory> {
+    /// Sends `request` to the leader with `method`, and retries until a response arrives or the timeout
+    /// expires.
+    ///
+    /// ```no_run
+    /// # use client::control::{Control, ControlError, Rpc};
+    /// # async fn example(control: Control) -> Result<(), ControlError> {
+    /// let response = control.call(client::v1::ListVolumesRequest {}, Rpc::list_volumes).await?;
+    /// println!("{} volumes", response.volumes.len());
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ControlError::Refused`] at once if metad refuses the request. After the timeout, returns
+    /// [`ControlError::OutcomeUnknown`] if any attempt may have taken effect, and
+    /// [`ControlError::Unreachable`] otherwise.
+    pub async fn call<R: Clone, T>(
+        &self,
+        request: R,
+        method: impl AsyncFn(&mut Rpc, R) -> RpcResult<T>,
+    ) -> Result<T, ControlError> {
+        let start = Instant::now();
+        let mut attempts = Attempts::default();
+        loop {
+            let (address, mut rpc) = self.presumed_leader()?;
+            let limit = if attempts.reached_metad { Duration::MAX } else { UNREACHABLE_TIMEOUT };
+            let remaining = self.timeout.min(limit).saturating_sub(start.elapsed());
+            if remaining.is_zero() {
+                let endpoints = self.directory().endpoints.join(",");
+                return Err(match attempts.unknown_cause {
+                    Some(cause) => ControlError::OutcomeUnknown { cause },
+                    None => ControlError::Unreachable { endpoints, cause: attempts.last_cause },
+                });
+            }
+            let response = method(&mut rpc, request.clone());
+            let mut leader = None;
+            match attempt(&address, ATTEMPT_TIMEOUT.min(remaining), response).await {
+                Ok(response) => return Ok(response),
+                Err(Failure::Refused(detail)) => return Err(ControlError::Refused(detail)),
+                Err(Failure::Unreachable(cause)) => attempts.last_cause = cause,
+                Err(Failure::NotLeader(redirect)) => {
+                    attempts.reached_metad = true;
+                    attempts.last_cause = "none of the metads is the leader".into();
+                    leader = redirect;
+                }
+                Err(Failure::OutcomeUnknown(cause)) => {
+                    attempts.reached_metad = true;
+                    attempts.unknown_cause = Some(cause);
+                }
+            }
+            self.advance(&address, leader);
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    fn directory(&self) -> MutexGuard<'_, Directory> {
         self.directory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// One request to the leader, repeated until it has an answer or patience ends.
-    ///
-    /// # Errors
-    /// Refused, not reached, or unknown.
-    pub async fn call<T, F>(&self, ask: impl Fn(Client) -> F) -> Result<T, ControlError>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
-        let begun = Instant::now();
-        let mut tried = Tried::default();
-        loop {
-            let (address, client) = self.pick()?;
-            let left = self.patience_for(&tried).saturating_sub(begun.elapsed());
-            if left.is_zero() {
-                return Err(tried.error(self.locked().endpoints.join(",")));
-            }
-            let leader = match tokio::time::timeout(TRY.min(left), ask(client)).await {
-                Ok(Ok(answer)) => return Ok(answer.into_inner()),
-                Err(_) => tried.unknown(format!("{address} is silent")),
-                Ok(Err(status)) => match sort(&status) {
-                    Sorted::Refused(detail) => return Err(ControlError::Refused(detail)),
-                    Sorted::Elsewhere(leader) => {
-                        tried.answered = true;
-                        tried.cause = "none of them leads".into();
-                        leader
-                    }
-                    Sorted::Unreached(cause) => {
-                        tried.cause = cause;
-                        None
-                    }
-                    Sorted::Unknown(cause) => tried.unknown(cause),
-                },
-            };
-            self.turn(&address, leader);
-            tokio::time::sleep(PAUSE).await;
-        }
-    }
-
-    /// Where nobody has answered at all there is no election to wait for.
-    fn patience_for(&self, tried: &Tried) -> Duration {
-        if tried.answered { self.patience } else { self.patience.min(NOBODY) }
-    }
-
-    fn pick(&self) -> Result<(String, Client), ControlError> {
-        let mut d = self.locked();
-        let none =
-            || ControlError::Unreachable { endpoints: "(none)".into(), cause: "no endpoint is known".into() };
-        let address = d.endpoints.get(d.current).cloned().ok_or_else(none)?;
-        let channel = match d.channels.get(&address) {
-            Some(channel) => channel.clone(),
-            None => {
-                let channel = channel(&address)?;
-                d.channels.insert(address.clone(), channel.clone());
-                channel
-            }
+    /// Returns the address of the metad to try next, and a client for it.
+    fn presumed_leader(&self) -> Result<(String, Rpc), ControlError> {
+        let mut directory = self.directory();
+        let Some(address) = directory.endpoints.get(directory.current).cloned() else {
+            let cause = "no address was given".into();
+            return Err(ControlError::Unreachable { endpoints: "(none)".into(), cause });
         };
-        Ok((address, client(channel)))
+        if !directory.channels.contains_key(&address) {
+            directory.channels.insert(address.clone(), channel(&address)?);
+        }
+        let channel = directory.channels[&address].clone();
+        Ok((address, rpc(channel)))
     }
 
-    fn turn(&self, from: &str, leader: Option<String>) {
-        let mut d = self.locked();
-        if let Some(leader) = leader.filter(|l| is_endpoint(l) && l != from) {
-            d.current = d.endpoints.iter().position(|e| *e == leader).unwrap_or_else(|| {
-                d.endpoints.push(leader);
-                d.endpoints.len() - 1
+    /// Moves on after an attempt at `failed`: to the `leader` that it named, or else to the next metad.
+    fn advance(&self, failed: &str, leader: Option<String>) {
+        let Directory { endpoints, current, .. } = &mut *self.directory();
+        if let Some(leader) = leader.filter(|leader| is_endpoint(leader) && leader != failed) {
+            *current = endpoints.iter().position(|known| *known == leader).unwrap_or_else(|| {
+                endpoints.push(leader);
+                endpoints.len() - 1
             });
-        } else if d.endpoints.get(d.current).is_some_and(|e| e == from) {
-            d.current = (d.current + 1) % d.endpoints.len();
+        } else if endpoints.get(*current).is_some_and(|address| address == failed) {
+            // Otherwise a concurrent request has already moved on, and advancing again would skip a metad.
+            *current = (*current + 1) % endpoints.len();
         }
     }
 }
 
-/// A client of one metad, whether it leads or not.
+/// Returns a client for the metad at `address`, which need not be the leader. It connects on first use.
 ///
 /// # Errors
-/// The address cannot be one.
-pub fn one(address: &str) -> Result<Client, ControlError> {
-    Ok(client(channel(address)?))
+///
+/// Returns [`ControlError::InvalidEndpoint`] if the address is malformed.
+pub fn connect(address: &str) -> Result<Rpc, ControlError> {
+    Ok(rpc(channel(address)?))
 }
 
-/// One request to exactly this metad, once: what must not reach another one.
+/// Sends `request` to the metad at `address` exactly once, without following redirects.
+///
+/// Use this for requests that must not reach another metad, such as a restore.
 ///
 /// # Errors
-/// Refused, not reached, or unknown.
-pub async fn once<T, F>(
+///
+/// Fails like [`Control::call`]. A metad that is not the leader counts as unreachable.
+pub async fn call_once<R, T>(
     address: &str,
-    patience: Duration,
-    ask: impl FnOnce(Client) -> F,
-) -> Result<T, ControlError>
-where
-    F: Future<Output = Result<Response<T>, Status>>,
-{
-    let unreached = |cause: String| ControlError::Unreachable { endpoints: address.to_owned(), cause };
-    match tokio::time::timeout(patience, ask(one(address)?)).await {
-        Ok(Ok(answer)) => Ok(answer.into_inner()),
-        Err(_) => Err(ControlError::Unknown { cause: format!("{address} is silent") }),
-        Ok(Err(status)) => Err(match sort(&status) {
-            Sorted::Refused(detail) => ControlError::Refused(detail),
-            Sorted::Elsewhere(_) => unreached("it does not lead".into()),
-            Sorted::Unreached(cause) => unreached(cause),
-            Sorted::Unknown(cause) => ControlError::Unknown { cause },
-        }),
-    }
+    timeout: Duration,
+    request: R,
+    method: impl AsyncFnOnce(&mut Rpc, R) -> RpcResult<T>,
+) -> Result<T, ControlError> {
+    let unreachable = |cause| ControlError::Unreachable { endpoints: address.to_owned(), cause };
+    let mut rpc = connect(address)?;
+    attempt(address, timeout, method(&mut rpc, request)).await.map_err(|failure| match failure {
+        Failure::Refused(detail) => ControlError::Refused(detail),
+        Failure::NotLeader(_) => unreachable("this metad is not the leader".into()),
+        Failure::Unreachable(cause) => unreachable(cause),
+        Failure::OutcomeUnknown(cause) => ControlError::OutcomeUnknown { cause },
+    })
 }
 
-/// A daemon that is stopped, or whose machine is gone, ends its calls: not all of them have a deadline.
-pub fn watched(endpoint: Endpoint) -> Endpoint {
+/// Enables HTTP/2 keepalives on `endpoint`, so that calls without a deadline fail when the daemon hangs or
+/// its machine disappears.
+#[must_use]
+pub fn with_keepalive(endpoint: Endpoint) -> Endpoint {
     endpoint.http2_keep_alive_interval(Duration::from_secs(10)).keep_alive_timeout(Duration::from_secs(20))
+}
+
+/// Returns whether `text` has the form `HOST:PORT`, with a port other than 0.
+#[must_use]
+pub fn is_endpoint(text: &str) -> bool {
+    text.rsplit_once(':').is_some_and(|(host, port)| {
+        !host.is_empty() && !host.contains(['/', ' ']) && port.parse::<u16>().is_ok_and(|port| port != 0)
+    })
+}
+
+/// Returns 16 random bytes for the `request` field of a request that changes state.
+///
+/// # Panics
+///
+/// Panics if the operating system provides no randomness.
+#[must_use]
+pub fn request_id() -> Vec<u8> {
+    let mut id = vec![0; 16];
+    getrandom::fill(&mut id).expect("the operating system provides random bytes");
+    id
 }
 
 fn channel(address: &str) -> Result<Channel, ControlError> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"));
-    let endpoint = endpoint.map_err(|_| ControlError::Endpoint(address.into()))?;
-    Ok(watched(endpoint).connect_timeout(CONNECT).tcp_nodelay(true).connect_lazy())
+    let endpoint = endpoint.map_err(|_| ControlError::InvalidEndpoint(address.into()))?;
+    Ok(with_keepalive(endpoint).connect_timeout(CONNECT_TIMEOUT).tcp_nodelay(true).connect_lazy())
 }
 
-fn client(channel: Channel) -> Client {
-    ClusterServiceClient::new(channel)
-        .max_decoding_message_size(api::MESSAGE_MAX)
-        .max_encoding_message_size(api::MESSAGE_MAX)
+fn rpc(channel: Channel) -> Rpc {
+    Rpc::new(channel).max_decoding_message_size(api::MESSAGE_MAX).max_encoding_message_size(api::MESSAGE_MAX)
 }
 
-/// `HOST:PORT`.
-pub fn is_endpoint(text: &str) -> bool {
-    text.rsplit_once(':').is_some_and(|(host, port)| {
-        !host.is_empty() && !host.contains(['/', ' ']) && port.parse::<u16>().is_ok_and(|p| p != 0)
-    })
-}
-
-/// What a failed try means.
+/// The reason why one attempt at one metad failed.
 #[derive(Debug, PartialEq)]
-enum Sorted {
+enum Failure {
     Refused(Box<ErrorDetail>),
-    /// The leader's address, if it is known.
-    Elsewhere(Option<String>),
-    Unreached(String),
-    Unknown(String),
+    /// Holds the leader's address, if that metad knows it.
+    NotLeader(Option<String>),
+    Unreachable(String),
+    OutcomeUnknown(String),
 }
 
-fn sort(status: &Status) -> Sorted {
-    match api::error::detail(status) {
-        Some(d) if d.code == api::error::NOT_LEADER => Sorted::Elsewhere(d.leader.filter(|l| !l.is_empty())),
-        Some(d) if d.code == OUTCOME_UNKNOWN => Sorted::Unknown(d.message),
-        Some(d) => Sorted::Refused(Box::new(d)),
-        None => {
-            let text = status.message().to_owned();
-            match status.code() {
-                Code::Unavailable => Sorted::Unreached(text),
-                Code::InvalidArgument | Code::Unimplemented | Code::FailedPrecondition | Code::NotFound => {
-                    Sorted::Refused(Box::new(ErrorDetail {
-                        code: 1910,
-                        message: text,
-                        cause: format!("metad answered {:?}", status.code()),
-                        fix: "use a blockctl of metad's version".into(),
-                        leader: None,
-                        exit: 1,
-                    }))
-                }
-                _ => Sorted::Unknown(text),
-            }
-        }
+/// Waits up to `timeout` for the response of the metad at `address`.
+async fn attempt<T>(
+    address: &str,
+    timeout: Duration,
+    response: impl Future<Output = RpcResult<T>>,
+) -> Result<T, Failure> {
+    match tokio::time::timeout(timeout, response).await {
+        Ok(result) => result.map(Response::into_inner).map_err(|status| classify(&status)),
+        Err(_) => Err(Failure::OutcomeUnknown(format!("{address} did not respond"))),
     }
 }
 
-/// 16 random bytes: the id of a request.
-///
-/// # Errors
-/// /dev/urandom cannot be read.
-pub fn request_id() -> std::io::Result<Vec<u8>> {
-    use std::io::Read;
-    let mut bytes = vec![0; 16];
-    std::fs::File::open("/dev/urandom")?.read_exact(&mut bytes)?;
-    Ok(bytes)
+fn classify(status: &Status) -> Failure {
+    let message = status.message().to_owned();
+    match api::error::detail(status) {
+        Some(detail) if detail.code == api::error::NOT_LEADER => {
+            Failure::NotLeader(detail.leader.filter(|leader| !leader.is_empty()))
+        }
+        Some(detail) if detail.code == OUTCOME_UNKNOWN => Failure::OutcomeUnknown(detail.message),
+        Some(detail) => Failure::Refused(Box::new(detail)),
+        // A status without details comes from the transport or from an incompatible server.
+        None => match status.code() {
+            Code::Unavailable => Failure::Unreachable(message),
+            Code::InvalidArgument | Code::Unimplemented | Code::FailedPrecondition | Code::NotFound => {
+                Failure::Refused(Box::new(ErrorDetail {
+                    code: 1910,
+                    message,
+                    cause: format!("metad returned the gRPC status {:?}", status.code()),
+                    fix: "use a client of the same version as metad".into(),
+                    leader: None,
+                    exit: 1,
+                }))
+            }
+            _ => Failure::OutcomeUnknown(message),
+        },
+    }
 }
 
 #[cfg(test)]
@@ -284,39 +315,43 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn nobody_there_is_unreachable_and_not_unknown() {
-        // Nobody listens on a port that was just given back.
-        let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let control = Control::new(vec![port.to_string()], Duration::from_millis(300)).unwrap();
-        let error = control.call(|mut c| async move { c.status(api::v1::StatusRequest {}).await }).await;
-        assert!(matches!(error, Err(ControlError::Unreachable { .. })), "{error:?}");
+    async fn a_closed_port_is_reported_as_unreachable() {
+        // The listener is dropped at once, which leaves its port closed.
+        let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let control = Control::new(vec![address.to_string()], Duration::from_millis(300)).unwrap();
+        // Spawning also proves that the future is `Send`.
+        let task = tokio::spawn(async move { control.call(api::v1::StatusRequest {}, Rpc::status).await });
+        let result = task.await.unwrap();
+        assert!(matches!(result, Err(ControlError::Unreachable { .. })), "{result:?}");
     }
 
     #[test]
-    fn statuses_are_told_apart() {
-        assert_eq!(sort(&api::error::not_leader(Some("a:1".into()))), Sorted::Elsewhere(Some("a:1".into())));
-        assert_eq!(sort(&api::error::not_leader(None)), Sorted::Elsewhere(None));
-        assert_eq!(sort(&Status::unavailable("x")), Sorted::Unreached("x".into()));
-        assert_eq!(sort(&Status::internal("x")), Sorted::Unknown("x".into()));
-        assert!(matches!(sort(&Status::invalid_argument("x")), Sorted::Refused(_)));
-        let mut detail = ErrorDetail { code: OUTCOME_UNKNOWN, message: "m".into(), ..ErrorDetail::default() };
-        assert_eq!(sort(&api::error::status(Code::Unknown, &detail)), Sorted::Unknown("m".into()));
-        detail.code = 1203;
-        assert!(
-            matches!(sort(&api::error::status(Code::Unknown, &detail)), Sorted::Refused(d) if d.code == 1203)
-        );
+    fn grpc_statuses_are_classified() {
+        let redirect = Some("a:1".to_owned());
+        assert_eq!(classify(&api::error::not_leader(redirect.clone())), Failure::NotLeader(redirect));
+        assert_eq!(classify(&api::error::not_leader(None)), Failure::NotLeader(None));
+        assert_eq!(classify(&Status::unavailable("x")), Failure::Unreachable("x".into()));
+        assert_eq!(classify(&Status::internal("x")), Failure::OutcomeUnknown("x".into()));
+        assert!(matches!(classify(&Status::invalid_argument("x")), Failure::Refused(_)));
+        let with_code = |code| {
+            let detail = ErrorDetail { code, message: "m".into(), ..ErrorDetail::default() };
+            classify(&api::error::status(Code::Unknown, &detail))
+        };
+        assert_eq!(with_code(OUTCOME_UNKNOWN), Failure::OutcomeUnknown("m".into()));
+        assert!(matches!(with_code(1203), Failure::Refused(detail) if detail.code == 1203));
     }
 
     #[test]
-    fn the_leaders_address_is_asked_next_and_learned() {
-        let c = Control::new(vec!["a:1".into(), "b:1".into()], PATIENCE).unwrap();
-        c.turn("a:1", Some("c:1".into()));
-        assert_eq!(c.locked().current, 2);
-        assert_eq!(c.locked().endpoints.len(), 3);
-        c.turn("c:1", None);
-        assert_eq!(c.locked().current, 0);
-        c.turn("b:1", None);
-        assert_eq!(c.locked().current, 0, "another call has turned already");
-        assert!(matches!(Control::new(vec!["a".into()], PATIENCE), Err(ControlError::Endpoint(_))));
+    fn a_redirect_adds_the_leader_and_selects_it() {
+        let control = Control::new(vec!["a:1".into(), "b:1".into()], DEFAULT_TIMEOUT).unwrap();
+        control.advance("a:1", Some("c:1".into()));
+        assert_eq!(control.directory().current, 2);
+        assert_eq!(control.directory().endpoints.len(), 3);
+        control.advance("c:1", None);
+        assert_eq!(control.directory().current, 0);
+        control.advance("b:1", None);
+        assert_eq!(control.directory().current, 0, "a concurrent request has already advanced");
+        let invalid = Control::new(vec!["a".into()], DEFAULT_TIMEOUT);
+        assert!(matches!(invalid, Err(ControlError::InvalidEndpoint(_))));
     }
 }

@@ -1,5 +1,7 @@
-//! Serves a disk in memory over a unix socket, a thread per connection: for tests with real clients, and to
-//! measure the protocol without a volume behind it. No cluster, no durability.
+//! An NBD server for an in-memory disk, with fault injection.
+//!
+//! It serves a Unix socket with one thread per connection. Use it to test NBD clients without a cluster, or
+//! to measure the cost of the protocol alone. The data is neither replicated nor durable.
 
 use nbd::memory::MemoryOwner;
 use nbd::{Op, RequestId, Server};
@@ -10,61 +12,71 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// Received at once, bytes.
-const RECEIVE: usize = 256 << 10;
+/// The size of the receive buffer in bytes.
+const RECEIVE_BUFFER: usize = 256 << 10;
 
-/// What the server does wrong, on purpose. Shared by all connections; may be changed while it serves.
+/// Faults that the server injects. They apply to all connections and can be changed at any time.
 #[derive(Default)]
 pub struct Faults {
-    /// Drop each connection after so many requests of its own; 0: never.
+    /// Close each connection after it has sent this many requests. 0 disables the fault.
     pub drop_after: AtomicU64,
-    /// Acknowledge writes without doing them.
+    /// Acknowledge writes without applying them.
     pub lose_writes: AtomicBool,
-    /// Do only the first sector of each block that is written, and acknowledge.
+    /// Apply only the first 512 bytes of each written 4 KiB block, and acknowledge the write.
     pub tear_writes: AtomicBool,
-    /// Answer writes with an error.
+    /// Fail writes with `EIO`.
     pub fail_writes: AtomicBool,
-    /// Answer nothing.
+    /// Stop completing requests until this is cleared.
     pub freeze: AtomicBool,
 }
 
-/// A disk and its faults, shared with whoever made the server.
+/// A handle to the disk and its faults, shared between the server and the test that controls it.
 #[derive(Clone)]
 pub struct Shared {
     owner: Arc<Mutex<MemoryOwner>>,
+    /// The faults to inject.
     pub faults: Arc<Faults>,
 }
 
 impl Shared {
+    /// Wraps the disk and export description in `owner`. No faults are enabled.
     #[must_use]
     pub fn new(owner: MemoryOwner) -> Shared {
         Shared { owner: Arc::new(Mutex::new(owner)), faults: Arc::default() }
     }
-    /// The disk; connections wait meanwhile.
+    /// Locks the disk. Connections block until the guard is dropped.
+    ///
+    /// # Panics
+    ///
+    /// Panics if another thread panicked while it held the lock.
     pub fn owner(&self) -> MutexGuard<'_, MemoryOwner> {
         self.owner.lock().expect("no connection panics while it holds the disk")
     }
 }
 
-/// Listens on `socket` (which must not exist) and serves every client until the process ends.
+/// Listens on `socket` and serves clients on background threads until the process exits.
+///
+/// # Errors
+///
+/// Fails if the socket cannot be bound, for example because the path exists.
 pub fn spawn(socket: &Path, shared: Shared) -> io::Result<()> {
     let listener = UnixListener::bind(socket)?;
     std::thread::Builder::new().name("nbd-accept".into()).spawn(move || {
         for stream in listener.incoming().flatten() {
             let shared = shared.clone();
-            // A client that goes away is no error of ours.
+            // An I/O error only means that the client went away.
             std::thread::spawn(move || serve(stream, &shared).ok());
         }
     })?;
     Ok(())
 }
 
-/// One connection, to its end.
+/// Serves one connection until it closes.
 fn serve(mut stream: UnixStream, shared: &Shared) -> io::Result<()> {
     let mut server = Server::new();
-    let mut input = vec![0; RECEIVE];
+    let mut input = vec![0; RECEIVE_BUFFER];
     let mut output = Vec::new();
-    let mut held = VecDeque::new();
+    let mut pending = VecDeque::new();
     let mut requests = 0;
     loop {
         server.write_output(&mut output);
@@ -79,11 +91,11 @@ fn serve(mut stream: UnixStream, shared: &Shared) -> io::Result<()> {
         }
         let mut rest = &input[..n];
         while !rest.is_empty() && server.finished().is_none() {
-            let taken = server.receive(rest);
-            rest = &rest[taken..];
-            shared.owner().serve(&mut server, Some(&mut held));
-            requests += held.len() as u64;
-            while let Some((id, op)) = held.pop_front() {
+            let consumed = server.receive(rest);
+            rest = &rest[consumed..];
+            shared.owner().serve(&mut server, Some(&mut pending));
+            requests += pending.len() as u64;
+            while let Some((id, op)) = pending.pop_front() {
                 complete(shared, &mut server, id, op);
             }
             server.write_output(&mut output);
@@ -96,18 +108,18 @@ fn serve(mut stream: UnixStream, shared: &Shared) -> io::Result<()> {
 }
 
 fn complete(shared: &Shared, server: &mut Server, id: RequestId, op: Op) {
-    let on = |fault: &AtomicBool| fault.load(Ordering::Relaxed);
+    let enabled = |fault: &AtomicBool| fault.load(Ordering::Relaxed);
     let faults = &shared.faults;
-    while on(&faults.freeze) {
+    while enabled(&faults.freeze) {
         std::thread::sleep(std::time::Duration::from_millis(5));
     }
     match op {
-        Op::Write { .. } if on(&faults.fail_writes) => server.fail(id, nbd::Errno::Io, "as ordered"),
-        Op::Write { .. } if on(&faults.lose_writes) => server.done(id),
-        Op::Write { offset, len, data, fua } if on(&faults.tear_writes) => {
+        Op::Write { .. } if enabled(&faults.fail_writes) => server.fail(id, nbd::Errno::Io, "injected fault"),
+        Op::Write { .. } if enabled(&faults.lose_writes) => server.done(id),
+        Op::Write { offset, len, data, fua } if enabled(&faults.tear_writes) => {
             let block = proto::limits::BLOCK as u64;
             for i in 0..u64::from(len) / block {
-                let first = usize::try_from(i).expect("a request's blocks");
+                let first = usize::try_from(i).expect("a block index fits in usize");
                 let data = data.slice(first, 1);
                 let op = Op::Write { offset: offset + i * block, len: 512, data, fua };
                 shared.owner().disk.apply(op);

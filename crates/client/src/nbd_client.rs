@@ -1,7 +1,12 @@
-//! A blocking NBD client over a unix or TCP socket: one call at a time, or many requests in flight.
+//! A blocking NBD client for Unix and TCP sockets.
 //!
-//! Owns the socket and its buffers; the protocol is `nbd::client`. After an error other than `Error::Request`
-//! the connection is of no more use.
+//! [`Client`] can be used in two ways. [`Client::read`], [`Client::write`], [`Client::flush`] and
+//! [`Client::map`] wait for their own completion. To keep many requests in flight, queue them with
+//! [`Client::submit`], transmit them with [`Client::send`], and collect the completions with
+//! [`Client::next`].
+//!
+//! This module owns the socket and its buffers. The protocol is implemented by the state machine in
+//! [`nbd::client`]. After any error other than [`Error::Request`], the connection is unusable.
 
 use crate::uri::{Address, Uri};
 use nbd::client::{Broken, Command, Event, Extent, Goal, Negotiated, Outcome, Wish};
@@ -12,31 +17,43 @@ use std::net::{TcpStream, ToSocketAddrs};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-/// Received at once, bytes.
-const RECEIVE: usize = 256 << 10;
-/// A write to the socket that makes no progress for so long lets replies be read meanwhile.
-const WRITE_PATIENCE: Duration = Duration::from_millis(5);
-/// Longest read or write that the simple calls send as one request, bytes.
-const REQUEST: usize = 8 << 20;
+/// The size of the receive buffer in bytes.
+const RECEIVE_BUFFER: usize = 256 << 10;
+/// When a socket write blocks for this long, the client reads replies before it tries again. Otherwise both
+/// sides could block on full socket buffers.
+const WRITE_STALL_TIMEOUT: Duration = Duration::from_millis(5);
+/// The largest request that `read` and `write` send, in bytes. Longer ranges are split.
+const REQUEST_MAX: usize = 8 << 20;
 
+/// A failure of a connection or of one request.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
+    /// A socket operation failed.
     #[error("{0}")]
     Io(#[from] io::Error),
+    /// The server closed the connection.
     #[error("the server closed the connection")]
     Closed,
-    #[error("no answer in time")]
+    /// The server did not respond within the timeout in [`Settings`].
+    #[error("the server did not respond in time")]
     Timeout,
-    #[error("the server refuses the export: {message} (NBD reply {code:#x})")]
-    Refused { code: u32, message: String },
-    #[error("the server breaks the protocol: {0}")]
+    /// The server refused to open the export.
+    #[error("the server refused the export: {message} (NBD reply {code:#x})")]
+    Refused {
+        /// The NBD option reply type, one of the `NBD_REP_ERR_*` values.
+        code: u32,
+        /// The server's explanation.
+        message: String,
+    },
+    /// The server violated the NBD protocol.
+    #[error("the server violated the NBD protocol: {0}")]
     Broken(Broken),
-    /// One request failed; the connection is good.
+    /// One request failed. The connection remains usable.
     #[error("the request failed: {0}")]
     Request(Errno),
 }
 
-/// A completed request: its cookie, and what came of it.
+/// A completed request: the cookie that [`Client::submit`] returned, and the result.
 pub type Completion = (u64, Result<Outcome, Errno>);
 
 enum Stream {
@@ -89,13 +106,15 @@ impl Stream {
     }
 }
 
-/// What a connection asks for.
+/// The options of a connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
-    /// For connecting and the handshake; a server may let a client wait for an export that is being freed.
+    /// The timeout for connecting, and again for the handshake. The server may delay the handshake while a
+    /// previous client's session closes. The default is 15 seconds.
     pub handshake: Duration,
-    /// For each of the simple calls.
+    /// The timeout for each request that [`Client::call`] and its wrappers send. The default is 60 seconds.
     pub request: Duration,
+    /// The most capable reply format to negotiate. The default is [`Mode::Extended`].
     pub mode: Mode,
 }
 
@@ -109,33 +128,45 @@ impl Default for Settings {
     }
 }
 
-/// A connection to an export.
+/// A connection to one export.
 pub struct Client {
     stream: Stream,
-    machine: nbd::client::Client,
+    protocol: nbd::client::Client,
     negotiated: Negotiated,
     settings: Settings,
-    /// Bytes to send, from `sent` on.
+    /// Encoded requests. The first `sent` bytes have been written to the socket.
     outgoing: Vec<u8>,
     sent: usize,
     incoming: Vec<u8>,
-    /// The socket's present timeout: setting it costs a system call.
+    /// The socket's current read timeout, cached because setting it costs a system call.
     read_timeout: Option<Duration>,
-    /// Completions that came while another was waited for.
-    early: BTreeMap<u64, Result<Outcome, Errno>>,
+    /// Completions that arrived while `call` was waiting for a different request.
+    buffered: BTreeMap<u64, Result<Outcome, Errno>>,
 }
 
 impl Client {
-    /// Connects and enters the export.
+    /// Connects to the server and opens the export.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Refused`] if the server refused the export, for example because the volume is
+    /// attached on another node, and a connection error otherwise.
     pub fn connect(uri: &Uri, settings: Settings) -> Result<Client, Error> {
         Client::with_context(uri, settings, nbd::wire::allocation::NAME)
     }
 
-    /// Connects and enters the export; `map` then tells this meta context, if `negotiated` has it.
+    /// Like [`Client::connect`], but requests the metadata context `context` in place of `base:allocation`.
+    ///
+    /// [`Client::negotiated`] shows whether the server granted the context. If so, [`Client::map`] reports
+    /// its flags.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Client::connect`].
     pub fn with_context(uri: &Uri, settings: Settings, context: &str) -> Result<Client, Error> {
         let stream = Stream::connect(&uri.address, settings.handshake)?;
-        stream.set_write_timeout(Some(WRITE_PATIENCE))?;
-        let wish = Wish {
+        stream.set_write_timeout(Some(WRITE_STALL_TIMEOUT))?;
+        let options = Wish {
             export: uri.export.clone(),
             goal: Goal::Go,
             mode: settings.mode,
@@ -151,55 +182,57 @@ impl Client {
         };
         let mut client = Client {
             stream,
-            machine: nbd::client::Client::new(wish),
+            protocol: nbd::client::Client::new(options),
             negotiated,
             settings,
             outgoing: Vec::new(),
             sent: 0,
-            incoming: vec![0; RECEIVE],
+            incoming: vec![0; RECEIVE_BUFFER],
             read_timeout: None,
-            early: BTreeMap::new(),
+            buffered: BTreeMap::new(),
         };
-        client.enter()?;
+        client.handshake()?;
         Ok(client)
     }
 
-    fn enter(&mut self) -> Result<(), Error> {
+    fn handshake(&mut self) -> Result<(), Error> {
         let deadline = Instant::now() + self.settings.handshake;
         loop {
             self.send()?;
-            match self.machine.poll() {
+            match self.protocol.poll() {
                 Some(Event::Ready(negotiated)) => {
                     self.negotiated = negotiated;
                     return Ok(());
                 }
                 Some(Event::Refused { code, message }) => return Err(Error::Refused { code, message }),
                 Some(Event::Broken(b)) => return Err(Error::Broken(b)),
-                Some(other) => unreachable!("not an answer to GO: {other:?}"),
+                Some(other) => unreachable!("unexpected event during the handshake: {other:?}"),
                 None if !self.receive(deadline)? => return Err(Error::Timeout),
                 None => {}
             }
         }
     }
 
+    /// Returns the result of the handshake.
     #[must_use]
     pub fn negotiated(&self) -> &Negotiated {
         &self.negotiated
     }
-    /// Of the export, bytes.
+    /// Returns the size of the export in bytes.
     #[must_use]
     pub fn size(&self) -> u64 {
         self.negotiated.size
     }
 
-    /// Reads once, if anything comes before the deadline.
+    /// Reads from the socket once. Returns `false` if the deadline passed without any data. `true` only means
+    /// that the caller should poll and call again.
     fn receive(&mut self, deadline: Instant) -> Result<bool, Error> {
-        let left = deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
             return Ok(false);
         }
-        // In coarse steps, so that the timeout seldom changes. The caller asks again.
-        let step = if left > Duration::from_secs(1) { Duration::from_secs(1) } else { left };
+        // Wait in steps of one second, so that the socket's timeout rarely has to change.
+        let step = if remaining > Duration::from_secs(1) { Duration::from_secs(1) } else { remaining };
         if self.read_timeout != Some(step) {
             self.stream.set_read_timeout(Some(step))?;
             self.read_timeout = Some(step);
@@ -208,37 +241,42 @@ impl Client {
             match self.stream.read(&mut self.incoming) {
                 Ok(0) => return Err(Error::Closed),
                 Ok(n) => {
-                    self.machine.receive(&self.incoming[..n]);
+                    self.protocol.receive(&self.incoming[..n]);
                     return Ok(true);
                 }
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-                Err(e) if waited(&e) => return Ok(Instant::now() < deadline),
+                Err(e) if is_timeout(&e) => return Ok(Instant::now() < deadline),
                 Err(e) => return Err(e.into()),
             }
         }
     }
 
-    /// Puts a request into the buffer; `send` sends it, its cookie comes back by `next`.
+    /// Queues a request and returns its cookie. Nothing is transmitted until [`Client::send`].
     pub fn submit(&mut self, command: Command<'_>) -> u64 {
-        self.machine.submit(command)
+        self.protocol.submit(command)
     }
 
-    /// Requests without a completion.
+    /// Returns the number of submitted requests that have not completed.
     #[must_use]
     pub fn in_flight(&self) -> usize {
-        self.machine.in_flight()
+        self.protocol.in_flight()
     }
 
-    /// Sends everything submitted. A server that waits for its replies to be read gets them read.
+    /// Transmits all queued requests. While the socket is full, it buffers incoming replies to avoid a
+    /// deadlock.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection is lost.
     pub fn send(&mut self) -> Result<(), Error> {
-        self.machine.write_output(&mut self.outgoing);
+        self.protocol.write_output(&mut self.outgoing);
         while self.sent < self.outgoing.len() {
             match self.stream.write(&self.outgoing[self.sent..]) {
                 Ok(0) => return Err(Error::Closed),
                 Ok(n) => self.sent += n,
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-                Err(e) if waited(&e) => {
-                    // All that comes: the server will read again when its replies are out.
+                Err(e) if is_timeout(&e) => {
+                    // The server resumes reading once it has written its replies, so drain them.
                     while self.receive(Instant::now() + Duration::from_millis(2))? {}
                 }
                 Err(e) => return Err(e.into()),
@@ -249,13 +287,18 @@ impl Client {
         Ok(())
     }
 
-    /// The next completion; `None` if none comes before the deadline.
+    /// Waits for the next completion. Returns `None` if `deadline` passes first.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection is lost or the server violates the protocol. A failed request is not an error
+    /// here: its [`Completion`] holds the error number.
     pub fn next(&mut self, deadline: Instant) -> Result<Option<Completion>, Error> {
-        if let Some(first) = self.early.pop_first() {
+        if let Some(first) = self.buffered.pop_first() {
             return Ok(Some(first));
         }
         loop {
-            if let Some(completion) = self.polled()? {
+            if let Some(completion) = self.poll_protocol()? {
                 return Ok(Some(completion));
             }
             if !self.receive(deadline)? {
@@ -264,34 +307,43 @@ impl Client {
         }
     }
 
-    /// A completion that has already been received.
+    /// Returns a completion that has already been received, without reading from the socket.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the server violated the protocol.
     pub fn ready(&mut self) -> Result<Option<Completion>, Error> {
-        if let Some(first) = self.early.pop_first() {
+        if let Some(first) = self.buffered.pop_first() {
             return Ok(Some(first));
         }
-        self.polled()
+        self.poll_protocol()
     }
 
-    fn polled(&mut self) -> Result<Option<Completion>, Error> {
-        match self.machine.poll() {
+    fn poll_protocol(&mut self) -> Result<Option<Completion>, Error> {
+        match self.protocol.poll() {
             Some(Event::Completed { cookie, result }) => Ok(Some((cookie, result))),
             Some(Event::Broken(b)) => Err(Error::Broken(b)),
-            Some(other) => unreachable!("the handshake is over: {other:?}"),
+            Some(other) => unreachable!("unexpected event after the handshake: {other:?}"),
             None => Ok(None),
         }
     }
 
-    /// Sends one request and waits for it; other completions are kept for `next`.
+    /// Sends one request and waits for its completion. Other completions are kept for [`Client::next`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Request`] if the request fails, [`Error::Timeout`] if it takes too long, and a
+    /// connection error otherwise.
     pub fn call(&mut self, command: Command<'_>) -> Result<Outcome, Error> {
         let cookie = self.submit(command);
         self.send()?;
         let deadline = Instant::now() + self.settings.request;
         loop {
-            while let Some((c, result)) = self.polled()? {
+            while let Some((c, result)) = self.poll_protocol()? {
                 if c == cookie {
                     return result.map_err(Error::Request);
                 }
-                self.early.insert(c, result);
+                self.buffered.insert(c, result);
             }
             if !self.receive(deadline)? {
                 return Err(Error::Timeout);
@@ -299,65 +351,89 @@ impl Client {
         }
     }
 
+    /// Reads `len` bytes at byte `offset`. Both must be multiples of 512.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Client::call`].
     pub fn read(&mut self, offset: u64, len: usize) -> Result<Vec<u8>, Error> {
         let mut data = Vec::with_capacity(len);
         while data.len() < len {
-            let n = u32::try_from((len - data.len()).min(REQUEST)).expect("REQUEST fits");
+            let n = u32::try_from((len - data.len()).min(REQUEST_MAX)).expect("REQUEST_MAX fits in 32 bits");
             let at = offset + data.len() as u64;
             match self.call(Command::Read { offset: at, len: n, whole: false })? {
                 Outcome::Read(part) if data.is_empty() => data = part,
                 Outcome::Read(part) => data.extend_from_slice(&part),
-                other => unreachable!("a read gives data: {other:?}"),
+                other => unreachable!("a read returns data: {other:?}"),
             }
         }
         Ok(data)
     }
 
+    /// Writes `data` at byte `offset`. The offset and length must be multiples of 512. The data is only
+    /// guaranteed to survive a power failure after [`Client::flush`].
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Client::call`]. The range may then be partly written.
     pub fn write(&mut self, offset: u64, data: &[u8]) -> Result<(), Error> {
         let mut at = offset;
-        for part in data.chunks(REQUEST) {
+        for part in data.chunks(REQUEST_MAX) {
             self.call(Command::Write { offset: at, data: part, fua: false })?;
             at += part.len() as u64;
         }
         Ok(())
     }
 
+    /// Makes all completed writes durable.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Client::call`].
     pub fn flush(&mut self) -> Result<(), Error> {
         self.call(Command::Flush).map(|_| ())
     }
 
-    /// Where there is data. Lengths as long as the server's mode has bits for are asked for at once.
+    /// Returns the block status of `len` bytes at byte `offset`, as consecutive extents. Adjacent extents
+    /// with equal flags are merged. By default, the flags mark holes and zeroes (see
+    /// [`nbd::wire::allocation`]).
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Client::call`].
     pub fn map(&mut self, offset: u64, len: u64) -> Result<Vec<Extent>, Error> {
-        let most = if self.negotiated.mode == Mode::Extended { u64::MAX } else { 1 << 31 };
+        // Only extended headers have a 64-bit length field.
+        let len_max = if self.negotiated.mode == Mode::Extended { u64::MAX } else { 1 << 31 };
         let (mut at, end) = (offset, offset + len);
-        let mut all: Vec<Extent> = Vec::new();
+        let mut merged: Vec<Extent> = Vec::new();
         while at < end {
-            let ask = (end - at).min(most);
-            let Outcome::Status(extents) = self.call(Command::Status { offset: at, len: ask, one: false })?
+            let query_len = (end - at).min(len_max);
+            let Outcome::Status(extents) =
+                self.call(Command::Status { offset: at, len: query_len, one: false })?
             else {
-                unreachable!("a status gives extents")
+                unreachable!("a block status request returns extents")
             };
             for e in extents {
                 let len = e.len.min(end - at);
                 at += len;
-                match all.last_mut() {
+                match merged.last_mut() {
                     Some(last) if last.flags == e.flags => last.len += len,
-                    _ if len > 0 => all.push(Extent { len, ..e }),
+                    _ if len > 0 => merged.push(Extent { len, ..e }),
                     _ => {}
                 }
             }
         }
-        Ok(all)
+        Ok(merged)
     }
 
-    /// The polite end. Errors do not matter any more.
+    /// Sends a disconnect request and closes the socket. Errors are ignored.
     pub fn disconnect(mut self) {
-        self.machine.disconnect();
+        self.protocol.disconnect();
         let _sent = self.send();
     }
 }
 
-/// The socket's timeout ran out.
-fn waited(e: &io::Error) -> bool {
+/// Returns whether `e` means that the socket's timeout expired.
+fn is_timeout(e: &io::Error) -> bool {
     matches!(e.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut)
 }

@@ -1,36 +1,61 @@
-//! Where an export is: `nbd+unix:///NAME?socket=PATH` or `nbd://HOST:PORT/NAME`.
+//! NBD URIs, which name an export and the server that provides it.
+//!
+//! Two forms of the [NBD URI format](https://github.com/NetworkBlockDevice/nbd/blob/master/doc/uri.md) are
+//! supported: `nbd+unix:///EXPORT?socket=PATH` and `nbd://HOST:PORT/EXPORT`.
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use std::fmt;
 use std::path::PathBuf;
+use url::Url;
 
-/// Registered port of NBD.
-const PORT: u16 = 10809;
+/// The port that IANA has assigned to NBD.
+const DEFAULT_PORT: u16 = 10809;
+/// The characters to percent-encode. Socket paths and snapshot names (`VOLUME@SNAPSHOT`) stay readable.
+const ESCAPED: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'@').remove(b':');
+const ESCAPED_IN_SOCKET_PATH: &AsciiSet = &ESCAPED.remove(b'/');
 
+/// The address of an NBD server.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Address {
+    /// The path of a Unix socket.
     Unix(PathBuf),
-    /// `host:port`, an IPv6 host in brackets.
+    /// `HOST:PORT`, with an IPv6 host in brackets.
     Tcp(String),
 }
 
-/// An export somewhere.
+/// An export on an NBD server.
+///
+/// ```
+/// # use client::uri::Uri;
+/// let uri: Uri = "nbd+unix:///web?socket=/run/blockd/nbd.sock".parse()?;
+/// assert_eq!(uri, Uri::unix("/run/blockd/nbd.sock", "web"));
+/// # Ok::<(), client::uri::UriError>(())
+/// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Uri {
+    /// The server's address.
     pub address: Address,
+    /// The export name: `VOLUME` or `VOLUME@SNAPSHOT`.
     pub export: String,
 }
 
+/// Text that could not be parsed as a [`Uri`]. Each variant holds the input.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum UriError {
-    #[error("\"{0}\" is no NBD URI: want nbd+unix:///NAME?socket=PATH or nbd://HOST:PORT/NAME")]
-    Form(String),
-    #[error("\"{0}\" lacks ?socket=PATH")]
-    Socket(String),
-    #[error("\"{0}\": TLS is not supported")]
+    /// The text has neither of the supported forms.
+    #[error("invalid NBD URI \"{0}\": expected nbd+unix:///NAME?socket=PATH or nbd://HOST:PORT/NAME")]
+    Malformed(String),
+    /// An `nbd+unix` URI has no `socket` parameter.
+    #[error("invalid NBD URI \"{0}\": ?socket=PATH is missing")]
+    MissingSocket(String),
+    /// The scheme requires TLS.
+    #[error("cannot use \"{0}\": TLS is not supported")]
     Tls(String),
 }
 
 impl Uri {
+    /// Returns the URI of `export` on the server that listens on the Unix socket `socket`.
     #[must_use]
     pub fn unix(socket: impl Into<PathBuf>, export: impl Into<String>) -> Uri {
         Uri { address: Address::Unix(socket.into()), export: export.into() }
@@ -39,71 +64,47 @@ impl Uri {
 
 impl std::str::FromStr for Uri {
     type Err = UriError;
-    fn from_str(s: &str) -> Result<Uri, UriError> {
-        let form = || UriError::Form(s.to_owned());
-        let (scheme, rest) = s.split_once("://").ok_or_else(form)?;
-        let (place, query) = rest.split_once('?').unwrap_or((rest, ""));
-        let (host, export) = place.split_once('/').unwrap_or((place, ""));
-        let export = decode(export).ok_or_else(form)?;
-        match scheme {
-            "nbd+unix" if host.is_empty() => {
-                let path = query.split('&').find_map(|pair| pair.strip_prefix("socket="));
-                let path = path.filter(|p| !p.is_empty()).ok_or_else(|| UriError::Socket(s.to_owned()))?;
-                Ok(Uri::unix(decode(path).ok_or_else(form)?, export))
+
+    fn from_str(text: &str) -> Result<Uri, UriError> {
+        let malformed = || UriError::Malformed(text.to_owned());
+        let decode = |part| percent_decode_str(part).decode_utf8().map(String::from).map_err(|_| malformed());
+        // A URL parser tolerates a `%` that starts no escape sequence. Here it is most likely a typing error.
+        let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+        let url = Url::parse(text).ok();
+        let url = url.filter(|url| url.has_authority() && text.split('%').skip(1).all(is_escape));
+        let url = url.ok_or_else(malformed)?;
+        let export = decode(url.path().strip_prefix('/').unwrap_or(url.path()))?;
+        let address = match (url.scheme(), url.host_str()) {
+            ("nbd", Some(host)) => Address::Tcp(format!("{host}:{}", url.port().unwrap_or(DEFAULT_PORT))),
+            ("nbd+unix", None) => {
+                // `Url::query_pairs` is not used because it would turn a `+` in the path into a space.
+                let mut pairs = url.query().unwrap_or("").split('&');
+                let socket =
+                    pairs.find_map(|pair| pair.strip_prefix("socket=")).filter(|path| !path.is_empty());
+                Address::Unix(decode(socket.ok_or_else(|| UriError::MissingSocket(text.to_owned()))?)?.into())
             }
-            "nbd" if !host.is_empty() => {
-                let host = with_port(host).ok_or_else(form)?;
-                Ok(Uri { address: Address::Tcp(host), export })
-            }
-            "nbds" | "nbds+unix" => Err(UriError::Tls(s.to_owned())),
-            _ => Err(form()),
-        }
+            ("nbds" | "nbds+unix", _) => return Err(UriError::Tls(text.to_owned())),
+            _ => return Err(malformed()),
+        };
+        Ok(Uri { address, export })
     }
 }
 
 impl fmt::Display for Uri {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let export = encode(&self.export);
+        let export = utf8_percent_encode(&self.export, ESCAPED);
         match &self.address {
             Address::Unix(path) => {
-                write!(f, "nbd+unix:///{export}?socket={}", encode(&path.to_string_lossy()))
+                let path = path.to_string_lossy();
+                write!(
+                    f,
+                    "nbd+unix:///{export}?socket={}",
+                    utf8_percent_encode(&path, ESCAPED_IN_SOCKET_PATH)
+                )
             }
             Address::Tcp(host) => write!(f, "nbd://{host}/{export}"),
         }
     }
-}
-
-/// `None`: no `host`, `host:port`, `[v6]` or `[v6]:port`.
-fn with_port(place: &str) -> Option<String> {
-    let name = match place.strip_prefix('[') {
-        Some(v6) => v6.find(']')? + 2,
-        None => place.find(':').unwrap_or(place.len()),
-    };
-    match place[name..].strip_prefix(':') {
-        Some(port) => port.parse::<u16>().ok().map(|_| place.to_owned()),
-        None => (name == place.len()).then(|| format!("{place}:{PORT}")),
-    }
-}
-
-/// `%41` -> `A`; `None` if that is no text.
-fn decode(s: &str) -> Option<String> {
-    let mut out = Vec::new();
-    let mut bytes = s.bytes();
-    while let Some(b) = bytes.next() {
-        if b == b'%' {
-            let digits = [bytes.next()?, bytes.next()?];
-            out.push(u8::from_str_radix(std::str::from_utf8(&digits).ok()?, 16).ok()?);
-        } else {
-            out.push(b);
-        }
-    }
-    String::from_utf8(out).ok()
-}
-
-/// Leaves what needs no care, a path's slashes and a snapshot's `@` too.
-fn encode(s: &str) -> String {
-    let plain = |b: u8| b.is_ascii_alphanumeric() || b"-._~/@:".contains(&b);
-    s.bytes().map(|b| if plain(b) { char::from(b).to_string() } else { format!("%{b:02X}") }).collect()
 }
 
 #[cfg(test)]
@@ -115,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn both_forms_are_read_and_written() {
+    fn unix_and_tcp_uris_round_trip() {
         for (text, uri) in [
             ("nbd+unix:///vol?socket=/run/blockd/nbd.sock", Uri::unix("/run/blockd/nbd.sock", "vol")),
             ("nbd+unix:///vol@s1?socket=/a%20b", Uri::unix("/a b", "vol@s1")),
@@ -131,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn others_are_refused() {
+    fn malformed_uris_are_rejected() {
         for text in [
             "",
             "vol",
@@ -144,9 +145,9 @@ mod tests {
             "nbd://[::1]9/v",
             "nbd://h:p/v",
         ] {
-            assert!(matches!(text.parse::<Uri>(), Err(UriError::Form(_))), "{text}");
+            assert!(matches!(text.parse::<Uri>(), Err(UriError::Malformed(_))), "{text}");
         }
-        assert!(matches!("nbd+unix:///vol".parse::<Uri>(), Err(UriError::Socket(_))));
+        assert!(matches!("nbd+unix:///vol".parse::<Uri>(), Err(UriError::MissingSocket(_))));
         assert!(matches!("nbds://h/v".parse::<Uri>(), Err(UriError::Tls(_))));
     }
 }

@@ -1,203 +1,205 @@
-//! A cluster in a folder: verbs, and the folder's errors in three lines.
+//! `blockctl dev`: the command line of the development cluster in [`crate::dev`].
 
-use crate::args::DevVerb;
-use crate::context::{Context, done};
-use crate::dev::{self, DevError, Folder, NODES, Options, Role};
-use crate::error::{CliError, exit};
-use crate::output::{Output, Table, bytes};
+use crate::context::Context;
+use crate::dev::{self, DEFAULT_NODES, Daemon, DevCluster, DevError, Options, ProcessState, Role, Signal};
+use crate::error::{CliError, Result, exit};
+use crate::output::{Output, count, list, table};
+use crate::values;
+use proto::text::{format_size, parse_size};
 use serde_json::json;
 
-pub async fn run(context: &Context, verb: DevVerb) -> Result<Output, CliError> {
-    let folder = context.folder()?;
-    match verb {
-        DevVerb::Up { nodes, drive_size, set } => {
-            let options = Options { nodes, drive_size: drive_size.map(|s| s.bytes), settings: set };
-            let many = match folder.shape() {
-                Ok(shape) => shape.nodes,
-                Err(_) => nodes.unwrap_or(NODES),
-            };
-            let what = format!("start {many} nodes in {}", folder.path().display());
-            if let Some(o) = context.dry(&what) {
-                return Ok(o);
+#[derive(clap::Subcommand, Debug)]
+#[command(infer_subcommands = true)]
+pub enum Command {
+    /// Create a development cluster, or restart the one in the directory.
+    ///
+    /// The cluster has three metads, and each node has one drive in a sparse file. Its trash is disabled
+    /// unless you set `trash`.
+    #[command(after_help = examples!(
+        "--dir /tmp/dev dev up",
+        "--dir /tmp/dev dev up --nodes 5 --drive-size 2GiB --set down_out=20s",
+    ))]
+    Up {
+        /// Number of nodes in a new cluster, at most 99 [default: 3]
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=99))]
+        nodes: Option<u32>,
+        /// Size of each drive in a new cluster [default: 10GiB]
+        #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+        drive_size: Option<u64>,
+        /// Cluster setting to apply, as with `cluster config set`. Repeat for each one.
+        #[arg(long, value_name = "KEY=VALUE", value_parser = values::key_value)]
+        set: Vec<(String, String)>,
+    },
+    /// Send a signal to daemons, to simulate a crash or a hang.
+    #[command(after_help = examples!(
+        "--dir /tmp/dev dev kill n3",
+        "--dir /tmp/dev dev kill metad-leader --signal STOP",
+    ))]
+    Kill {
+        /// Daemons to signal: a node (n3), a metad (m1), metad-leader, or all.
+        #[arg(required = true, value_name = "DAEMON")]
+        daemons: Vec<String>,
+        /// Signal to send. After KILL and TERM, the command waits for the daemons to exit.
+        #[arg(long, value_enum, default_value = "KILL", ignore_case = true)]
+        signal: Signal,
+    },
+    /// Start daemons that have exited, and resume those that are stopped.
+    #[command(after_help = examples!("--dir /tmp/dev dev start n3", "--dir /tmp/dev dev start all"))]
+    Start {
+        /// Daemons to start: a node (n3), a metad (m1), or all.
+        #[arg(required = true, value_name = "DAEMON")]
+        daemons: Vec<String>,
+    },
+    /// Shut down all daemons. `dev up` starts them again with their data.
+    #[command(after_help = examples!("--dir /tmp/dev dev down", "--dir /tmp/dev dev down --wipe --yes"))]
+    Down {
+        /// Also delete the cluster and all of its data.
+        #[arg(long)]
+        wipe: bool,
+    },
+    /// List the daemons with their process IDs and addresses.
+    #[command(after_help = examples!("--dir /tmp/dev dev status"))]
+    Status,
+}
+
+impl Command {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let Some(cluster) = context.dev_cluster()? else {
+            return Err(CliError::usage("dev commands need the cluster's directory", "add --dir DIR"));
+        };
+        match self {
+            Command::Up { nodes, drive_size, set } => {
+                up(context, &cluster, &Options { nodes, drive_size, settings: set }).await
             }
-            let shape = dev::up(&folder, &options).await?;
-            let dir = folder.path().display();
-            let text = format!(
-                "{} nodes with drives of {} and 3 metads serve in {dir}\nnbd: nbd+unix:///VOLUME?socket={}\n",
-                shape.nodes,
-                bytes(shape.drive_size),
-                folder.nbd_socket(1).display()
-            );
-            let json = json!({
-                "dir": dir.to_string(), "nodes": shape.nodes, "drive_bytes": shape.drive_size,
-                "cluster": shape.cluster, "metad": folder.endpoints()?,
-            });
-            Ok(Output::new("dev.up/1", json, text))
-        }
-        DevVerb::Kill { who, signal } => {
-            if context.global.dry_run {
-                let names = dev::resolve(&folder, &who).await?.join(" ");
-                return Ok(context.would(&format!("send SIG{} to {names}", signal.word())));
-            }
-            let hit = dev::kill(&folder, &who, signal).await?;
-            Ok(names("dev.kill/1", "signalled", &hit))
-        }
-        DevVerb::Start { who } => {
-            if context.global.dry_run {
-                let names = dev::resolve(&folder, &who).await?.join(" ");
-                return Ok(context.would(&format!("start {names}")));
-            }
-            Ok(names("dev.start/1", "started", &dev::start(&folder, &who).await?))
-        }
-        DevVerb::Down { wipe } => {
-            if wipe {
-                let what = format!("remove the cluster in {}", folder.path().display());
-                let name =
-                    folder.path().file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
-                if let Some(o) = context.confirm(&what, &name)? {
-                    return Ok(o);
+            Command::Kill { daemons, signal } => {
+                let daemons = dev::resolve(&cluster, &daemons).await?;
+                if let Some(output) = context.preview(&format!("send {signal} to {}", list(&daemons))) {
+                    return Ok(output);
                 }
+                Ok(affected(
+                    "dev.kill/1",
+                    &format!("Sent {signal} to"),
+                    &dev::kill(&cluster, &daemons, signal)?,
+                ))
             }
-            if let Some(o) = context.dry(&format!("end all processes in {}", folder.path().display())) {
-                return Ok(o);
+            Command::Start { daemons } => {
+                let daemons = dev::resolve(&cluster, &daemons).await?;
+                if let Some(output) = context.preview(&format!("start {}", list(&daemons))) {
+                    return Ok(output);
+                }
+                Ok(affected("dev.start/1", "Started", &dev::start(&cluster, &daemons).await?))
             }
-            let hit = dev::down(&folder, wipe).await?;
-            let text = format!(
-                "{} processes ended{}",
-                hit.len(),
-                if wipe { ", the cluster is removed" } else { "" }
-            );
-            Ok(done("dev.down/1", text))
+            Command::Down { wipe } => {
+                let dir = cluster.path().display();
+                let name = cluster.path().file_name().unwrap_or_default().to_string_lossy();
+                let preview = match wipe {
+                    true => context.confirm(&format!("delete the cluster in {dir}"), &name)?,
+                    false => context.preview(&format!("stop all daemons in {dir}")),
+                };
+                if let Some(output) = preview {
+                    return Ok(output);
+                }
+                let stopped = count(dev::down(&cluster, wipe)?.len(), "daemon");
+                let deleted = if wipe { " and deleted the cluster" } else { "" };
+                Ok(Output::message("dev.down/1", format!("Stopped {stopped}{deleted}")))
+            }
+            Command::Status => status(&cluster),
         }
-        DevVerb::Status => status(&folder),
     }
 }
 
-fn names(schema: &'static str, verb: &str, names: &[String]) -> Output {
-    let text =
-        if names.is_empty() { format!("{verb}: none\n") } else { format!("{verb}: {}\n", names.join(" ")) };
+async fn up(context: &Context, cluster: &DevCluster, options: &Options) -> Result<Output> {
+    let dir = cluster.path().display();
+    let nodes =
+        count(cluster.info().map_or(options.nodes.unwrap_or(DEFAULT_NODES), |info| info.nodes), "node");
+    if let Some(output) = context.preview(&format!("start {nodes} in {dir}")) {
+        return Ok(output);
+    }
+    let info = dev::up(cluster, options).await?;
+    let text = format!(
+        "Started 3 metads and {nodes} with {} drives in {dir}\nNBD URI: nbd+unix:///VOLUME?socket={}",
+        format_size(info.drive_size),
+        cluster.nbd_socket(1).display()
+    );
+    let json = json!({
+        "dir": dir.to_string(), "nodes": info.nodes, "drive_bytes": info.drive_size, "cluster": info.cluster,
+        "metad": cluster.endpoints()?,
+    });
+    Ok(Output::new("dev.up/1", json, text))
+}
+
+/// Reports which daemons a command acted on.
+fn affected(schema: &str, action: &str, daemons: &[Daemon]) -> Output {
+    let names: Vec<_> = daemons.iter().map(Daemon::to_string).collect();
+    let text = format!("{action} {}", if names.is_empty() { "no daemons".into() } else { list(&names) });
     Output::new(schema, json!({"processes": names}), text)
 }
 
-fn status(folder: &Folder) -> Result<Output, CliError> {
-    let mut table = Table::new(&["name", "role", "pid", "state", "socket"]);
-    let mut list = Vec::new();
-    for s in dev::status(folder)? {
-        let pid = s.record.filter(|_| s.life != dev::Life::Dead).map(|r| r.pid);
-        let m = s.member;
-        let socket = match m.role {
-            Role::Blockd => Some(folder.nbd_socket(m.number).display().to_string()),
-            Role::Metad => None,
+fn status(cluster: &DevCluster) -> Result<Output> {
+    let (mut rows, mut processes) = (Vec::new(), Vec::new());
+    for daemon in cluster.daemons()? {
+        let process = dev::Process::find(cluster, daemon)?;
+        let (pid, state) = (process.map(|p| p.pid), process.map_or(ProcessState::Dead, dev::Process::state));
+        let (socket, address) = match daemon.role {
+            Role::Blockd => (Some(cluster.nbd_socket(daemon.number).display().to_string()), None),
+            Role::Metad => (None, cluster.metad_address(daemon)?),
         };
-        let address = match m.role {
-            Role::Metad => folder.metad_address(m)?,
-            Role::Blockd => None,
-        };
-        table.row(vec![
-            m.name(),
-            m.role.word().into(),
-            pid.map_or_else(|| "-".into(), |p| p.to_string()),
-            s.life.word().into(),
-            socket.clone().or_else(|| address.clone()).unwrap_or_else(|| "-".into()),
-        ]);
-        list.push(json!({
-            "name": m.name(), "role": m.role.word(), "pid": pid, "state": s.life.word(),
-            "socket": socket, "address": address, "log": folder.log(m).display().to_string(),
+        let (name, role, state) = (daemon.to_string(), daemon.role.program(), state.as_str());
+        processes.push(json!({
+            "name": name, "role": role, "pid": pid, "state": state, "socket": socket, "address": address,
+            "log": cluster.log(daemon).display().to_string(),
         }));
+        let pid = pid.map(|pid| pid.to_string()).unwrap_or_default();
+        rows.push([name, role.into(), pid, state.into(), socket.or(address).unwrap_or_default()]);
     }
-    Ok(Output::new("dev.status/1", json!({"processes": list}), table.text()))
+    let text = table(&["NAME", "ROLE", "PID", "STATE", "ADDRESS"], rows);
+    Ok(Output::new("dev.status/1", json!({"processes": processes}), text))
 }
 
 impl From<DevError> for CliError {
-    fn from(e: DevError) -> CliError {
-        let message = e.to_string();
-        let new =
-            |code, exit, cause: &str, fix: String| CliError::new(code, exit, message.clone(), cause, fix);
-        match e {
-            DevError::Io { ref source, .. } => {
-                let fix = "look whether the folder is there, yours, and has room; or name another with --dir";
-                new(1950, exit::of_io(source), "the operating system refused it", fix.into())
+    fn from(error: DevError) -> CliError {
+        let message = error.to_string();
+        let new = |code, exit| CliError::new(code, exit, message);
+        match error {
+            DevError::Io { source, .. } => new(1950, exit::for_io(&source))
+                .fix("check that the directory exists, is writable and has free space, or use another --dir"),
+            DevError::NoCluster(dir) => new(1951, exit::NOT_FOUND)
+                .cause("cluster.json does not exist")
+                .fix(format!("blockctl --dir {} dev up", dir.display())),
+            DevError::Incomplete(dir) => new(1964, exit::STATE)
+                .cause("another dev up is still creating it, or was killed")
+                .fix(format!("blockctl --dir {} dev down --wipe", dir.display())),
+            DevError::NotEmpty(_) => new(1952, exit::CONFLICT).fix("use a new or empty --dir"),
+            DevError::SocketPathTooLong { .. } => {
+                new(1953, exit::USAGE).fix("use a shorter --dir, for example under /tmp")
             }
-            DevError::NoCluster(dir) => new(
-                1951,
-                exit::NOT_FOUND,
-                "cluster.json is not there",
-                format!("blockctl --dir {} dev up --nodes 7", dir.display()),
-            ),
-            DevError::BrokenOff(dir) => new(
-                1964,
-                exit::STATE,
-                "another dev up makes it now, or one was killed while it did",
-                format!("blockctl --dir {} dev down --wipe", dir.display()),
-            ),
-            DevError::NotEmpty(_) => {
-                new(1952, exit::CONFLICT, "a cluster needs a folder of its own", "name another --dir".into())
+            DevError::NoSpace { .. } => new(1954, exit::FULL)
+                .cause("formatting writes each drive's journal in full")
+                .fix("free some space, or lower --nodes or --drive-size"),
+            DevError::SizeMismatch { .. } => new(1955, exit::CONFLICT)
+                .cause("these values are fixed when the cluster is created")
+                .fix("omit --nodes and --drive-size, or delete the cluster with dev down --wipe"),
+            DevError::MissingProgram(_) => new(1956, exit::PRECONDITION)
+                .cause("the program must be in the same directory as blockctl")
+                .fix("cargo build -p blockd -p metad -p blockctl"),
+            DevError::UnknownDaemon { .. } => new(1957, exit::NOT_FOUND).fix("blockctl dev status"),
+            DevError::Exited { log, tail, .. } => new(1958, exit::FAILURE)
+                .cause(format!("its log ends with:\n{tail}"))
+                .fix(format!("less {}", log.display())),
+            DevError::NotReady { log, .. } => new(1959, exit::FAILURE).fix(format!("less {}", log.display())),
+            DevError::StillRunning { pid, .. } => new(1960, exit::FAILURE)
+                .cause("it may be blocked in a system call")
+                .fix(format!("cat /proc/{pid}/stack")),
+            DevError::NoLeader => new(1961, exit::UNREACHABLE)
+                .cause("an election is in progress, or a majority of the metads is down")
+                .fix("blockctl dev start all"),
+            DevError::Format { .. } => {
+                new(1962, exit::FAILURE).fix("correct the problem and run dev up again")
             }
-            DevError::SocketPath { .. } => new(
-                1953,
-                exit::USAGE,
-                "the kernel's limit",
-                "use a shorter --dir, for instance under /tmp".into(),
-            ),
-            DevError::Space { need, .. } => new(
-                1954,
-                exit::FULL,
-                "journals are zeroed when drives are formatted",
-                format!("free {}, or use fewer nodes or a smaller --drive-size", bytes(need)),
-            ),
-            DevError::OtherShape { .. } => new(
-                1955,
-                exit::CONFLICT,
-                "the cluster in this folder was made with these",
-                "leave --nodes and --drive-size out, or wipe it: blockctl dev down --wipe".into(),
-            ),
-            DevError::Binary(_) => new(
-                1956,
-                exit::PRECONDITION,
-                "the daemons are started from there",
-                "cargo build -p blockd -p metad -p blockctl".into(),
-            ),
-            DevError::Format { .. } => new(
-                1962,
-                exit::FAILURE,
-                "blockd-format refused it",
-                "see above; dev down --wipe begins anew".into(),
-            ),
-            DevError::Damaged(path) => {
-                new(1963, exit::FAILURE, "it was edited or torn", format!("look at {}", path.display()))
-            }
-            DevError::Control(e) => CliError::from(e),
-            of_processes => process_error(&of_processes),
+            DevError::Damaged(path) => new(1963, exit::FAILURE)
+                .cause("it was edited or only partly written")
+                .fix(format!("inspect {}", path.display())),
+            DevError::Control(error) => error.into(),
         }
-    }
-}
-
-/// Of the processes in the folder.
-fn process_error(e: &DevError) -> CliError {
-    let message = e.to_string();
-    let new = |code, exit, cause: &str, fix: String| CliError::new(code, exit, message.clone(), cause, fix);
-    match e {
-        DevError::Unknown { .. } => {
-            new(1957, exit::NOT_FOUND, "names are as in dev status", "blockctl dev status".into())
-        }
-        DevError::Ended { log, tail, .. } => {
-            new(1958, exit::FAILURE, &format!("its log ends with\n{tail}"), format!("less {}", log.display()))
-        }
-        DevError::NotReady { log, .. } => {
-            new(1959, exit::FAILURE, "its log says more", format!("less {}", log.display()))
-        }
-        DevError::Immortal { pid, .. } => new(
-            1960,
-            exit::FAILURE,
-            "a system call of it does not return",
-            format!("look at /proc/{pid}/stack"),
-        ),
-        DevError::NoLeader => new(
-            1961,
-            exit::UNREACHABLE,
-            "an election is under way, or a majority is down",
-            "blockctl dev start all".into(),
-        ),
-        _ => new(1950, exit::FAILURE, "", "the daemons' logs in the cluster's folder may say more".into()),
     }
 }

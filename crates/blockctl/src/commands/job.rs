@@ -1,172 +1,181 @@
-//! Jobs: work that takes its time.
+//! `blockctl job`, and the parts that the commands that start a job share.
+//!
+//! Jobs run in the cluster. Interrupting `blockctl`, or letting it time out, does not stop them.
 
-use crate::args::JobVerb;
-use crate::context::{Context, done, request_id};
-use crate::error::{CliError, exit};
-use crate::output::{Output, Table, ago, bytes};
+use crate::context::Context;
+use crate::error::{CliError, Result, exit};
+use crate::output::{Output, ago, approximate_duration, table, text_if};
+use crate::progress::Progress;
+use crate::values;
 use api::v1;
-use client::control::Control;
+use client::control::{Control, Rpc, RpcResult, request_id};
+use proto::text::{format_duration, format_size};
 use serde_json::{Value, json};
-use std::io::{IsTerminal, Write as _};
 use std::time::{Duration, Instant};
 
-const LOOK: Duration = Duration::from_millis(200);
-/// A line of progress this often where nobody watches.
-const LINE_EVERY: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-pub async fn run(context: &Context, verb: JobVerb) -> Result<Output, CliError> {
-    match verb {
-        JobVerb::List => list(context).await,
-        JobVerb::Show { job } => {
-            let j = show(&context.control()?, number(&job)?).await?;
-            Ok(Output::new("job.show/1", value(&j), text(&j)))
-        }
-        JobVerb::Wait { job, timeout } => {
-            wait(&context.control()?, number(&job)?, Duration::from_secs(timeout)).await
-        }
-        JobVerb::Cancel { job } => {
-            let id = number(&job)?;
-            if let Some(o) = context.dry(&format!("cancel job j{id}")) {
-                return Ok(o);
+#[derive(clap::Subcommand, Debug)]
+#[command(infer_subcommands = true)]
+pub enum Command {
+    /// List running and recently finished jobs.
+    #[command(visible_alias = "ls", after_help = examples!("job list"))]
+    List,
+    /// Show a job's progress, and anything that blocks it.
+    #[command(after_help = examples!("job show j3"))]
+    Show {
+        /// ID of the job.
+        job: String,
+    },
+    /// Wait for a job to end.
+    ///
+    /// Exits with 0 if the job succeeded, and with 1 if it failed or was cancelled.
+    #[command(after_help = examples!("job wait j3 --timeout 12h"))]
+    Wait {
+        /// ID of the job.
+        job: String,
+        /// Maximum time to wait. The job continues after a timeout.
+        #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = values::duration)]
+        timeout: Duration,
+    },
+    /// Cancel a running job.
+    ///
+    /// Work that the job has already done is not undone.
+    #[command(after_help = examples!("job cancel j3"))]
+    Cancel {
+        /// ID of the job.
+        job: String,
+    },
+}
+
+impl Command {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        match self {
+            Command::List => list(context).await,
+            Command::Show { job } => {
+                let job = fetch(&context.control()?, parse_id(&job)?).await?;
+                Ok(Output::new("job.show/1", to_json(&job), summary(&job)))
             }
-            let r = v1::CancelJobRequest { id, request: request_id()? };
-            context
-                .control()?
-                .call(|mut c| {
-                    let r = r.clone();
-                    async move { c.cancel_job(r).await }
-                })
-                .await?;
-            Ok(done("job.cancel/1", format!("job j{id} is cancelled")))
+            Command::Wait { job, timeout } => wait(&context.control()?, parse_id(&job)?, timeout).await,
+            Command::Cancel { job } => {
+                let id = parse_id(&job)?;
+                if let Some(output) = context.preview(&format!("cancel job j{id}")) {
+                    return Ok(output);
+                }
+                let request = v1::CancelJobRequest { id, request: request_id() };
+                context.control()?.call(request, Rpc::cancel_job).await?;
+                Ok(Output::message("job.cancel/1", format!("Cancelled job j{id}")))
+            }
         }
     }
 }
 
-/// `volume flatten`.
-pub async fn flatten(context: &Context, name: String, waits: Option<u64>) -> Result<Output, CliError> {
-    if let Some(o) = context.dry(&format!("write out all that volume {name} reads from its parent")) {
-        return Ok(o);
-    }
-    let control = context.control()?;
-    let r = v1::FlattenVolumeRequest { name: name.clone(), request: request_id()? };
-    let job = control
-        .call(|mut c| {
-            let r = r.clone();
-            async move { c.flatten_volume(r).await }
-        })
-        .await?;
-    match waits {
-        Some(secs) => wait(&control, job.id, Duration::from_secs(secs)).await,
-        None => {
-            let text = format!("volume {name} is being flattened: blockctl job wait j{}\n", job.id);
-            Ok(Output::new("volume.flatten/1", json!({"name": name, "job": format!("j{}", job.id)}), text))
+/// The options of `node drain` and `drive drain`.
+#[derive(clap::Args, Debug)]
+pub struct DrainOptions {
+    /// Stop draining and accept new replicas again.
+    #[arg(long)]
+    pub undo: bool,
+    /// Wait for the job to end, for at most this long [default if no value is given: 1d]
+    #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "1d")]
+    #[arg(value_parser = values::duration, conflicts_with = "undo")]
+    wait: Option<Duration>,
+}
+
+impl DrainOptions {
+    /// Sends a drain request for `target` (such as `node n3`) with `method`, and waits for the job if
+    /// requested.
+    pub async fn run<R: Clone>(
+        &self,
+        context: &Context,
+        schema: &str,
+        target: &str,
+        request: R,
+        method: impl AsyncFn(&mut Rpc, R) -> RpcResult<v1::Draining>,
+    ) -> Result<Output> {
+        let action =
+            if self.undo { format!("return {target} to service") } else { format!("drain {target}") };
+        if let Some(output) = context.preview(&action) {
+            return Ok(output);
+        }
+        let control = context.control()?;
+        match (control.call(request, method).await?.job, self.wait) {
+            (Some(job), Some(timeout)) => wait(&control, job.id, timeout).await,
+            (Some(job), None) => Ok(started(schema, &job)),
+            (None, _) => Ok(Output::message(schema, format!("Returned {target} to service"))),
         }
     }
 }
 
-/// `volume resize` to less, which metad has begun.
-pub async fn shrink(control: &Control, name: &str, job: u64, waits: Option<u64>) -> Result<Output, CliError> {
-    match waits {
-        Some(secs) => wait(control, job, Duration::from_secs(secs)).await,
-        None => {
-            let text = format!("volume {name} is being made smaller: blockctl job wait j{job}\n");
-            Ok(Output::new("volume.resize/1", json!({"name": name, "job": format!("j{job}")}), text))
-        }
-    }
+/// Returns the output of a command that started `job` and does not wait for it.
+pub fn started(schema: &str, job: &v1::Job) -> Output {
+    let text = format!("{}\nTo follow it, run: blockctl job wait j{}", summary(job), job.id);
+    Output::new(schema, to_json(job), text)
 }
 
-/// `node drain`, `drive drain`.
-pub async fn drained(
-    control: &Control,
-    kind: &'static str,
-    job: &v1::Job,
-    waits: Option<u64>,
-) -> Result<Output, CliError> {
-    match waits {
-        Some(secs) => wait(control, job.id, Duration::from_secs(secs)).await,
-        None => Ok(begun(kind, job)),
-    }
-}
-
-/// A job that was begun, and is not waited for.
-pub fn begun(kind: &'static str, j: &v1::Job) -> Output {
-    Output::new(kind, value(j), format!("{}follow it: blockctl job wait j{}\n", text(j), j.id))
-}
-
-/// `j3`, or `3`.
-fn number(job: &str) -> Result<u64, CliError> {
-    job.strip_prefix('j').unwrap_or(job).parse().map_err(|_| {
-        let what = format!("\"{job}\" is no job");
-        CliError::new(1923, exit::USAGE, what, "jobs are named like j3", "blockctl job list")
-    })
-}
-
-async fn show(control: &Control, id: u64) -> Result<v1::Job, CliError> {
-    Ok(control.call(|mut c| async move { c.show_job(v1::ShowJobRequest { id }).await }).await?)
-}
-
-fn progress(j: &v1::Job) -> String {
-    if j.total == 0 {
-        return "-".into();
-    }
-    let left = j.seconds_left.map_or_else(String::new, |s| format!(", {s} s left"));
-    format!("{} of {}{left}", bytes(j.done), bytes(j.total))
-}
-
-fn value(j: &v1::Job) -> Value {
-    json!({
-        "job": format!("j{}", j.id), "kind": j.kind, "of": j.of, "state": j.state, "started_ms": j.started_ms,
-        "ended_ms": j.ended_ms, "done_bytes": j.done, "total_bytes": j.total, "trouble": j.trouble,
-        "left_bytes": j.total.saturating_sub(j.done), "left_seconds": j.seconds_left, "left_replicas": j.replicas_left,
-    })
-}
-
-fn text(j: &v1::Job) -> String {
-    let trouble = if j.trouble.is_empty() { String::new() } else { format!(": {}", j.trouble) };
-    format!("job j{}: {} of {} is {} ({}){trouble}\n", j.id, j.kind, j.of, j.state, progress(j))
-}
-
-async fn list(context: &Context) -> Result<Output, CliError> {
-    let jobs =
-        context.control()?.call(|mut c| async move { c.list_jobs(v1::ListJobsRequest {}).await }).await?.jobs;
-    let mut table = Table::new(&["job", "kind", "of", "state", "done", "started", "waits for"]);
-    for j in &jobs {
-        table.row(vec![
-            format!("j{}", j.id),
-            j.kind.clone(),
-            j.of.clone(),
-            j.state.clone(),
-            progress(j),
-            ago(j.started_ms),
-            if j.trouble.is_empty() { "-".into() } else { j.trouble.clone() },
-        ]);
-    }
-    Ok(Output::new("job.list/1", json!({"jobs": jobs.iter().map(value).collect::<Vec<_>>()}), table.text()))
-}
-
-async fn wait(control: &Control, id: u64, timeout: Duration) -> Result<Output, CliError> {
-    let begun = Instant::now();
-    let watched = std::io::stderr().is_terminal();
-    let mut said = Instant::now();
+/// Polls job `id` until it ends, and reports its progress meanwhile.
+pub async fn wait(control: &Control, id: u64, timeout: Duration) -> Result<Output> {
+    let start = Instant::now();
+    let mut progress = Progress::new();
     loop {
-        let j = show(control, id).await?;
-        if j.state != "running" {
-            let mut o = Output::new("job.wait/1", value(&j), text(&j));
-            o.exit = if j.state == "done" { 0 } else { exit::FAILURE };
-            return Ok(o);
+        let job = fetch(control, id).await?;
+        if job.state != "running" {
+            return Ok(
+                Output::new("job.wait/1", to_json(&job), summary(&job)).fail_unless(job.state == "done")
+            );
         }
-        if watched {
-            eprint!("\r\x1b[K{}", text(&j).trim_end());
-            let _ = std::io::stderr().flush();
-        } else if said.elapsed() >= LINE_EVERY {
-            said = Instant::now();
-            eprint!("{}", text(&j));
+        progress.report(job.done, job.total, || summary(&job));
+        if start.elapsed() >= timeout {
+            let message = format!("job j{id} is still running after {}", format_duration(timeout));
+            return Err(CliError::new(1924, exit::STATE, message)
+                .cause(if job.trouble.is_empty() { progress_text(&job) } else { job.trouble })
+                .fix(format!("blockctl job wait j{id}")));
         }
-        if begun.elapsed() >= timeout {
-            let what = format!("job j{id} is still running after {} s", timeout.as_secs());
-            let cause = if j.trouble.is_empty() { progress(&j) } else { j.trouble };
-            return Err(CliError::new(1924, exit::STATE, what, cause, format!("blockctl job wait j{id}")));
-        }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Parses `j3` or `3`.
+fn parse_id(text: &str) -> Result<u64> {
+    text.strip_prefix('j').unwrap_or(text).parse().map_err(|_| {
+        let message = format!("\"{text}\" is not a job ID");
+        CliError::new(1923, exit::USAGE, message).cause("job IDs look like j3").fix("blockctl job list")
+    })
+}
+
+async fn fetch(control: &Control, id: u64) -> Result<v1::Job> {
+    Ok(control.call(v1::ShowJobRequest { id }, Rpc::show_job).await?)
+}
+
+/// Returns an empty string if the amount of work is not known.
+fn progress_text(job: &v1::Job) -> String {
+    let eta = job.seconds_left.map(|seconds| format!(", {} left", approximate_duration(seconds)));
+    let text = format!("{} of {}{}", format_size(job.done), format_size(job.total), eta.unwrap_or_default());
+    text_if(job.total > 0, text)
+}
+
+fn summary(job: &v1::Job) -> String {
+    let progress = text_if(job.total > 0, format!(", {}", progress_text(job)));
+    let reason = text_if(!job.trouble.is_empty(), format!("; {}", job.trouble));
+    format!("Job j{} ({} {}): {}{progress}{reason}", job.id, job.kind, job.of, job.state)
+}
+
+fn to_json(job: &v1::Job) -> Value {
+    json!({
+        "job": format!("j{}", job.id), "kind": job.kind, "target": job.of, "state": job.state,
+        "started_ms": job.started_ms, "ended_ms": job.ended_ms, "done_bytes": job.done,
+        "total_bytes": job.total, "reason": job.trouble, "left_bytes": job.total.saturating_sub(job.done),
+        "left_seconds": job.seconds_left, "left_replicas": job.replicas_left,
+    })
+}
+
+async fn list(context: &Context) -> Result<Output> {
+    let jobs = context.control()?.call(v1::ListJobsRequest {}, Rpc::list_jobs).await?.jobs;
+    let json = json!({"jobs": Value::from_iter(jobs.iter().map(to_json))});
+    let rows = jobs.into_iter().map(|job| {
+        let progress = progress_text(&job);
+        [format!("j{}", job.id), job.kind, job.of, job.state, progress, ago(job.started_ms), job.trouble]
+    });
+    let text = table(&["JOB", "KIND", "TARGET", "STATE", "PROGRESS", "STARTED", "REASON"], rows);
+    Ok(Output::new("job.list/1", json, text))
 }

@@ -1,56 +1,107 @@
-//! `load`: the client that remembers what it was told.
+//! `blockctl load`: the command line of the load generator in [`crate::load`].
 
-use crate::args::{LoadArgs, LoadVerb};
 use crate::context::Context;
-use crate::error::{CliError, exit};
-use crate::load::{CheckOptions, Options, check, run as run_load};
+use crate::error::{CliError, Result, exit};
+use crate::load::{self, CheckOptions, Options};
 use crate::output::Output;
+use crate::values;
 use client::nbd_client::Settings;
-use serde::Serialize;
-use serde_json::Value;
+use client::uri::Uri;
+use proto::text::{format_duration, parse_size};
+use std::fmt::Display;
+use std::path::PathBuf;
 use std::time::Duration;
 
-pub fn run(context: &Context, args: LoadArgs) -> Result<Output, CliError> {
-    if let Some(LoadVerb::Check { uri, log, flushed_only }) = args.check {
-        let options = CheckOptions { uri, log, flushed_only, settings: Settings::default() };
-        let report = check(&options).map_err(|e| failed(&e))?;
-        return Ok(output("load.check/1", &report, format!("{report}\n"), report.ok()));
-    }
-    let (Some(uri), Some(log)) = (args.uri, args.log) else {
-        return Err(CliError::usage("an export and a log are needed", "blockctl load URI --log FILE"));
-    };
-    let volume = &uri.export;
-    let what =
-        format!("write all over volume {volume} for {} s ({uri}), and log to {}", args.secs, log.display());
-    if let Some(o) = context.confirm(&what, volume)? {
-        return Ok(o);
-    }
-    let mut options = Options::new(uri, log);
-    options.reconnect = args.reconnect.map(Duration::from_secs);
-    options.depth = usize::try_from(args.depth).expect("at most 4096");
-    options.run_for = Duration::from_secs(args.secs);
-    options.span = args.span.map(|s| s.bytes);
-    options.seed = args.seed;
-    let report = run_load(&options).map_err(|e| failed(&e))?;
-    Ok(output("load/1", &report, format!("{report}\n"), report.ok()))
+/// Write random data to a volume and log every acknowledgement, to test for lost writes.
+///
+/// This overwrites the volume's contents. Afterwards, `load check` compares the volume with the log.
+#[derive(clap::Args, Debug)]
+#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+#[command(after_help = examples!(
+    "load 'nbd+unix:///scratch?socket=/run/blockd/nbd.sock' --log load.log --secs 60",
+))]
+pub struct Load {
+    #[command(subcommand)]
+    command: Option<Command>,
+    /// NBD URI of the volume.
+    #[arg(required = true)]
+    uri: Option<Uri>,
+    /// File to append the log of writes, acknowledgements and flushes to.
+    #[arg(long, required = true, value_name = "FILE")]
+    log: Option<PathBuf>,
+    /// If the connection is lost, try to reconnect for this long [default if no value is given: 60s]
+    #[arg(long, value_name = "DURATION", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "60s", value_parser = values::duration)]
+    reconnect: Option<Duration>,
+    /// Number of writes to keep in flight, at most 4096.
+    #[arg(long, value_name = "N", default_value_t = 32)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=4096))]
+    depth: u16,
+    /// Number of seconds to run.
+    #[arg(long, default_value = "10", value_parser = values::duration)]
+    secs: Duration,
+    /// Write only to the first SIZE bytes [default: the entire volume]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    span: Option<u64>,
+    /// Seed for the offsets and sizes of the writes [default: random]
+    #[arg(long)]
+    seed: Option<u64>,
 }
 
-fn output(schema: &'static str, report: &impl Serialize, text: String, ok: bool) -> Output {
-    let mut json = serde_json::to_value(report).expect("plain fields");
-    if let Value::Object(map) = &mut json {
-        map.insert("ok".into(), ok.into());
-    }
-    let mut output = Output::new(schema, json, text);
-    output.exit = if ok { 0 } else { exit::FAILURE };
-    output
+#[derive(clap::Subcommand, Debug)]
+enum Command {
+    /// Verify that a volume holds every write that the log records as acknowledged.
+    ///
+    /// Exits with 1 if a block is missing, torn or unreadable. Nothing may write to the volume during the
+    /// check.
+    #[command(after_help = examples!(
+        "load check 'nbd+unix:///scratch?socket=/run/blockd/nbd.sock' load.log",
+    ))]
+    Check {
+        /// NBD URI of the volume.
+        uri: Uri,
+        /// Log that `blockctl load` wrote.
+        log: PathBuf,
+        /// Require only the writes that were flushed. Use this after the entire cluster lost power.
+        #[arg(long)]
+        flushed_only: bool,
+    },
 }
 
-fn failed(e: &impl std::fmt::Display) -> CliError {
-    CliError::new(
-        1940,
-        exit::FAILURE,
-        e.to_string(),
-        "the load did not get as far as a report",
-        "blockctl volume show NAME",
-    )
+impl Load {
+    pub fn run(self, context: &Context) -> Result<Output> {
+        if let Some(Command::Check { uri, log, flushed_only }) = self.command {
+            let options = CheckOptions { uri, log, flushed_only, settings: Settings::default() };
+            let report = load::check(&options).map_err(load_error)?;
+            return Ok(format_report("load.check/1", &report, report.ok()));
+        }
+        let (uri, log) = self.uri.zip(self.log).expect("clap requires both unless there is a subcommand");
+        let (volume, duration) = (&uri.export, format_duration(self.secs));
+        let action =
+            format!("overwrite volume {volume} for {duration} ({uri}), logging to {}", log.display());
+        if let Some(output) = context.confirm(&action, volume)? {
+            return Ok(output);
+        }
+        let options = Options {
+            reconnect: self.reconnect,
+            depth: self.depth.into(),
+            run_for: self.secs,
+            span: self.span,
+            seed: self.seed,
+            ..Options::new(uri, log)
+        };
+        let report = load::run(&options).map_err(load_error)?;
+        Ok(format_report("load/1", &report, report.ok()))
+    }
+}
+
+fn format_report(schema: &str, report: &(impl serde::Serialize + Display), ok: bool) -> Output {
+    let mut json = serde_json::to_value(report).expect("reports serialize");
+    json["ok"] = ok.into();
+    Output::new(schema, json, report.to_string()).fail_unless(ok)
+}
+
+fn load_error(error: impl Display) -> CliError {
+    CliError::new(1940, exit::FAILURE, error.to_string())
+        .fix("check the URI, the path of the log, and blockctl volume show VOLUME")
 }

@@ -1,108 +1,141 @@
-//! `blockctl`: nouns and verbs, what they print, and how they end.
+//! The command line: one module per noun, each with its arguments beside their handlers.
+//!
+//! Doc comments on commands and arguments become `--help` text and `docs/reference/cli.md`. The first
+//! paragraph is the summary that `-h` shows. Every command also needs `examples!`, which the tests below
+//! parse.
+//!
+//! A handler that changes anything first calls [`Context::preview`], or [`Context::confirm`] if the change is
+//! destructive.
 
-mod backup;
-mod clone;
 mod cluster;
 mod dev;
-mod explain;
+mod drive;
 mod job;
 mod load;
 mod node;
 mod policy;
-mod salvage;
-mod snapshot;
-mod space;
-mod stream;
-mod trash;
-mod volume;
+pub mod snapshot;
+pub mod volume;
 
-use crate::args::{Cli, Noun, SnapshotVerb, VolumeVerb};
 use crate::context::Context;
-use crate::error::{CliError, exit};
+use crate::error::{CliError, Result};
 use crate::output::Output;
-use clap::Parser;
-use std::io::Write;
-use std::process::ExitCode;
+use clap::{CommandFactory, Parser, Subcommand};
+use serde_json::json;
+use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// The whole program.
-#[must_use]
-pub fn main() -> ExitCode {
-    // Prints help and usage errors itself, and ends with 0 or 2.
-    let cli = Cli::parse();
-    let format = cli.global.format;
-    match run(cli) {
-        Ok(output) => {
-            // A reader that is gone (`| head`) is no failure.
-            let _ = std::io::stdout().write_all(output.shown(format).as_bytes());
-            ExitCode::from(output.exit)
-        }
-        Err(e) => {
-            eprintln!("{e}");
-            ExitCode::from(e.exit)
+/// Administer a blockd cluster.
+///
+/// Commands can be abbreviated to any unique prefix, as in `blockctl vol ls`. Sizes are written as 4096, 10G
+/// or 10GiB (binary), or 10GB (decimal). Durations are written as 30s, 10m, 2h or 7d; a bare number means
+/// seconds. Scripts should use `--format json`, because the text output may change.
+#[derive(Parser, Debug)]
+#[command(name = "blockctl", version, infer_subcommands = true, max_term_width = 100)]
+#[command(after_help = examples!(
+    "cluster status",
+    "volume create web --size 20GiB",
+    "volume list --format json",
+))]
+pub struct Cli {
+    #[command(subcommand)]
+    pub command: Command,
+    #[command(flatten)]
+    pub context: Context,
+}
+
+#[derive(Subcommand, Debug)]
+pub enum Command {
+    /// Set up, inspect, configure and recover the cluster.
+    #[command(subcommand, after_help = examples!("cluster status"))]
+    Cluster(cluster::Command),
+    /// List, add, drain and remove nodes.
+    #[command(subcommand, after_help = examples!("node list"))]
+    Node(node::Command),
+    /// List, add, drain and remove drives.
+    #[command(subcommand, after_help = examples!("drive list"))]
+    Drive(drive::Command),
+    /// Create, inspect, resize, clone and delete volumes.
+    #[command(subcommand, after_help = examples!("volume create web --size 20GiB"))]
+    Volume(volume::Command),
+    /// Create, inspect, export and delete snapshots.
+    #[command(subcommand, after_help = examples!("snapshot create web@monday"))]
+    Snapshot(snapshot::Command),
+    /// Manage policies that create and expire snapshots on a schedule.
+    #[command(subcommand, after_help = examples!("policy list"))]
+    Policy(policy::Command),
+    Events(cluster::Events),
+    /// List, follow and cancel background jobs.
+    #[command(subcommand, after_help = examples!("job list"))]
+    Job(job::Command),
+    Load(load::Load),
+    /// Run a development cluster on this machine.
+    ///
+    /// The cluster consists of real daemons on the loopback interface. All of its files are in the directory
+    /// that `--dir` names. Pass the same `--dir` to other commands to use the cluster.
+    #[command(subcommand, after_help = examples!("--dir /tmp/dev dev up", "--dir /tmp/dev cluster status"))]
+    Dev(dev::Command),
+    /// Print a shell completion script.
+    #[command(after_help = examples!("completion bash > /etc/bash_completion.d/blockctl"))]
+    Completion {
+        /// Shell to generate the script for.
+        shell: clap_complete::Shell,
+    },
+    /// Explain an error code or a health code.
+    #[command(after_help = examples!("explain E1203", "explain NODE_DOWN"))]
+    Explain {
+        /// Code from an error message or from `cluster status`.
+        code: String,
+    },
+}
+
+impl Command {
+    pub fn run(self, context: &Context) -> Result<Output> {
+        match self {
+            Command::Cluster(command) => block_on(command.run(context)),
+            Command::Node(command) => block_on(command.run(context)),
+            Command::Drive(command) => block_on(command.run(context)),
+            Command::Volume(command) => command.run(context),
+            Command::Snapshot(command) => command.run(context),
+            Command::Policy(command) => block_on(command.run(context)),
+            Command::Events(args) => block_on(args.run(context)),
+            Command::Job(command) => block_on(command.run(context)),
+            Command::Load(args) => args.run(context),
+            Command::Dev(command) => block_on(command.run(context)),
+            Command::Explain { code } => crate::catalog::explain(&code),
+            Command::Completion { shell } => {
+                let mut script = Vec::new();
+                clap_complete::generate(shell, &mut Cli::command(), "blockctl", &mut script);
+                let script = String::from_utf8_lossy(&script);
+                Ok(Output::new("completion/1", json!({"shell": shell.to_string(), "script": script}), script))
+            }
         }
     }
 }
 
-/// Reads a command line, the program's name first, and does nothing of it. The error is what `main` would print.
-pub fn check<'a>(words: impl IntoIterator<Item = &'a str>) -> Result<(), String> {
-    Cli::try_parse_from(words).map(drop).map_err(|e| e.to_string())
+/// Creates a single-threaded Tokio runtime.
+pub fn runtime() -> Result<Runtime> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|error| CliError::io("the async runtime", &error))
 }
 
-fn run(cli: Cli) -> Result<Output, CliError> {
-    let context = Context::new(cli.global);
-    match cli.noun {
-        // Blocking clients of NBD.
-        Noun::Load(args) => load::run(&context, args),
-        Noun::Snapshot(
-            verb @ (SnapshotVerb::Diff { .. } | SnapshotVerb::Export { .. } | SnapshotVerb::Import { .. }),
-        ) => stream::run(&context, verb),
-        Noun::Volume(VolumeVerb::Salvage { name, out, drives, generation, size }) => {
-            let options = [("--generation", generation.map(u64::from)), ("--size", size.map(|s| s.bytes))];
-            salvage::run(name.as_deref(), out.as_deref(), &drives, options)
+/// Runs an async handler until it finishes, or until SIGINT or SIGTERM arrives.
+///
+/// A signal drops the handler's future instead of killing the process, so destructors can clean up.
+fn block_on(handler: impl Future<Output = Result<Output>>) -> Result<Output> {
+    runtime()?.block_on(async {
+        let mut terminate =
+            signal(SignalKind::terminate()).map_err(|e| CliError::io("signal handling", &e))?;
+        tokio::select! {
+            result = handler => return result,
+            _ = tokio::signal::ctrl_c() => {}
+            _ = terminate.recv() => {}
         }
-        Noun::Explain { code } => explain::run(&code),
-        Noun::Completion { shell } => Ok(crate::args::completion(shell)),
-        noun => {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            let runtime = runtime.map_err(|e| CliError::io("the runtime", &e))?;
-            runtime.block_on(async {
-                let mut terminate =
-                    signal(SignalKind::terminate()).map_err(|e| CliError::io("signals", &e))?;
-                let interrupted = || {
-                    let cause = "what was sent may still be done";
-                    CliError::new(
-                        1931,
-                        exit::INTERRUPTED,
-                        "interrupted",
-                        cause,
-                        "look, and repeat it if nothing happened",
-                    )
-                };
-                // What was begun cleans up after itself when it is dropped here.
-                tokio::select! {
-                    result = ask(&context, noun) => result,
-                    _ = tokio::signal::ctrl_c() => Err(interrupted()),
-                    _ = terminate.recv() => Err(interrupted()),
-                }
-            })
-        }
-    }
+        Err(CliError::interrupted()
+            .cause("a request that was already sent may still take effect")
+            .fix("check whether the change took effect, and run the command again if it did not"))
+    })
 }
 
-async fn ask(context: &Context, noun: Noun) -> Result<Output, CliError> {
-    match noun {
-        Noun::Cluster(verb) => cluster::run(context, verb).await,
-        Noun::Node(verb) => node::run(context, verb).await,
-        Noun::Drive(verb) => node::run_drive(context, verb).await,
-        Noun::Volume(verb) => volume::run(context, verb).await,
-        Noun::Snapshot(verb) => snapshot::run(context, verb).await,
-        Noun::Job(verb) => job::run(context, verb).await,
-        Noun::Policy(verb) => policy::run(context, verb).await,
-        Noun::Events { after, limit } => cluster::events(context, after, limit).await,
-        Noun::Dev(verb) => dev::run(context, verb).await,
-        Noun::Load(_) | Noun::Explain { .. } | Noun::Completion { .. } => {
-            unreachable!("need no runtime: done before")
-        }
-    }
-}
+#[cfg(test)]
+mod tests;

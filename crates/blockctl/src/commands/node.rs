@@ -1,412 +1,194 @@
-//! Nodes and drives.
+//! `blockctl node`.
 
-use crate::args::{DriveVerb, NodeVerb};
-use crate::context::{Context, done, hex, request_id};
-use crate::dev::{Folder, status as dev_status};
-use crate::error::{CliError, exit};
-use crate::output::{Output, Table, ago, bytes};
+use super::job::DrainOptions;
+use crate::context::Context;
+use crate::error::Result;
+use crate::output::{Output, approximate_duration, details, drive_id, lasting, list, table};
 use api::v1;
-use api::v1::blockd_admin_client::BlockdAdminClient;
+use client::control::{Rpc, request_id};
+use proto::text::format_size;
 use serde_json::{Value, json};
-use std::fmt::Write as _;
-use std::path::PathBuf;
-use tonic::Code;
-use tonic::transport::{Channel, Endpoint};
 
-pub async fn run(context: &Context, verb: NodeVerb) -> Result<Output, CliError> {
-    match verb {
-        NodeVerb::List => {
-            let control = context.control()?;
-            let nodes =
-                control.call(|mut c| async move { c.list_nodes(v1::ListNodesRequest {}).await }).await?.nodes;
-            let mut table =
-                Table::new(&["id", "name", "state", "drives", "replicas", "sessions", "used", "capacity"]);
-            for n in &nodes {
-                table.row(vec![
-                    format!("n{}", n.id),
-                    n.name.clone(),
-                    node_state(n).into(),
-                    n.drives.len().to_string(),
-                    n.replicas.to_string(),
-                    n.sessions.to_string(),
-                    bytes(n.used),
-                    bytes(n.capacity),
-                ]);
+#[derive(clap::Subcommand, Debug)]
+#[command(infer_subcommands = true)]
+pub enum Command {
+    /// List the nodes.
+    #[command(visible_alias = "ls", after_help = examples!("node list"))]
+    List,
+    /// Show a node's state, usage and drives.
+    #[command(after_help = examples!("node show n3"))]
+    Show {
+        /// Name or ID of the node.
+        node: String,
+    },
+    /// Register a node in advance, and print the settings for its blockd.toml.
+    ///
+    /// A node that has the join token in its blockd.toml registers itself and does not need this command.
+    #[command(after_help = examples!("node add storage4 --zone rack2"))]
+    Add {
+        /// Name of the new node.
+        name: String,
+        /// Failure domain that contains the node, such as a rack [default: none]
+        #[arg(long)]
+        zone: Option<String>,
+    },
+    /// Check whether a node can be stopped without making data unavailable.
+    ///
+    /// If it cannot, the command lists the affected volumes and exits with 1. Volumes that are attached on
+    /// the node are listed too, but do not affect the result.
+    #[command(after_help = examples!("node ok-to-stop n3"))]
+    OkToStop {
+        /// Name or ID of the node.
+        node: String,
+    },
+    /// Start a job that moves all replicas off a node.
+    ///
+    /// Volumes stay online and fully replicated. The node receives no new replicas until the drain is undone.
+    #[command(after_help = examples!("node drain n3 --wait", "node drain n3 --undo"))]
+    Drain {
+        /// Name or ID of the node.
+        node: String,
+        #[command(flatten)]
+        drain: DrainOptions,
+    },
+    /// Remove a node that is drained and stopped.
+    #[command(visible_alias = "rm", after_help = examples!("node remove n3"))]
+    Remove {
+        /// Name or ID of the node.
+        node: String,
+    },
+}
+
+impl Command {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        match self {
+            Command::List => list_nodes(context).await,
+            Command::Show { node } => show(context, node).await,
+            Command::Add { name, zone } => add(context, name, zone.unwrap_or_default()).await,
+            Command::OkToStop { node } => ok_to_stop(context, node).await,
+            Command::Drain { node, drain } => {
+                let target = format!("node {node}");
+                let request = v1::DrainNodeRequest { node, drain: !drain.undo, request: request_id() };
+                drain.run(context, "node.drain/1", &target, request, Rpc::drain_node).await
             }
-            let list: Vec<Value> = nodes.iter().map(node_json).collect();
-            Ok(Output::new("node.list/1", json!({"nodes": list}), table.text()))
-        }
-        NodeVerb::Show { node } => show(context, node).await,
-        NodeVerb::OkToStop { node } => ok_to_stop(context, node).await,
-        NodeVerb::Add { name, zone } => add(context, name, zone).await,
-        NodeVerb::Drain { node, undo, wait } => {
-            let what = if undo { format!("take {node} back into use") } else { format!("empty {node}") };
-            if let Some(o) = context.dry(&what) {
-                return Ok(o);
+            Command::Remove { node } => {
+                if let Some(output) = context.confirm(&format!("remove node {node}"), &node)? {
+                    return Ok(output);
+                }
+                let request = v1::RemoveNodeRequest { node: node.clone(), request: request_id() };
+                context.control()?.call(request, Rpc::remove_node).await?;
+                Ok(Output::message("node.remove/1", format!("Removed node {node}")))
             }
-            let r = v1::DrainNodeRequest { node: node.clone(), drain: !undo, request: request_id()? };
-            let control = context.control()?;
-            let draining = control
-                .call(|mut c| {
-                    let r = r.clone();
-                    async move { c.drain_node(r).await }
-                })
-                .await?;
-            match draining.job {
-                Some(job) => super::job::drained(&control, "node.drain/1", &job, wait).await,
-                None => Ok(done("node.drain/1", format!("{node} takes replicas again"))),
-            }
-        }
-        NodeVerb::Remove { node } => {
-            if let Some(o) = context.confirm(&format!("remove node {node}"), &node)? {
-                return Ok(o);
-            }
-            let r = v1::RemoveNodeRequest { node: node.clone(), request: request_id()? };
-            context
-                .control()?
-                .call(|mut c| {
-                    let r = r.clone();
-                    async move { c.remove_node(r).await }
-                })
-                .await?;
-            Ok(done("node.remove/1", format!("{node} is removed")))
         }
     }
 }
 
-fn node_state(n: &v1::Node) -> &'static str {
-    match (n.up, n.draining) {
-        (false, _) if n.held_out_ms.is_some() => "held out",
+fn state(node: &v1::Node) -> &'static str {
+    match (node.up, node.draining) {
+        (false, _) if node.held_out_ms.is_some() => "flapping",
         (false, _) => "down",
-        (true, true) if n.replicas == 0 => "drained",
+        (true, true) if node.replicas == 0 => "drained",
         (true, true) => "draining",
         (true, false) => "up",
     }
 }
 
-fn node_json(n: &v1::Node) -> Value {
+fn drive_ids(node: &v1::Node) -> Vec<String> {
+    node.drives.iter().copied().map(drive_id).collect()
+}
+
+fn to_json(node: &v1::Node) -> Value {
     json!({
-        "id": n.id, "name": n.name, "zone": n.zone, "data_address": n.data_address, "state": node_state(n),
-        "up": n.up, "down_since_ms": n.down_since_ms, "draining": n.draining,
-        "drives": n.drives.iter().map(|d| drive_name(*d)).collect::<Vec<_>>(),
-        "falls": n.falls, "held_out_ms": n.held_out_ms,
-        "replicas": n.replicas, "sessions": n.sessions, "capacity_bytes": n.capacity, "used_bytes": n.used,
+        "id": node.id, "name": node.name, "zone": node.zone, "data_address": node.data_address,
+        "state": state(node), "up": node.up, "down_since_ms": node.down_since_ms, "draining": node.draining,
+        "drives": drive_ids(node), "flap_count": node.falls, "flap_damping_ms": node.held_out_ms,
+        "replicas": node.replicas, "sessions": node.sessions, "capacity_bytes": node.capacity,
+        "used_bytes": node.used,
     })
 }
 
-/// Ids of drives are random and long: hexadecimal.
-fn drive_name(id: u64) -> String {
-    format!("{id:016x}")
+async fn list_nodes(context: &Context) -> Result<Output> {
+    let nodes = context.control()?.call(v1::ListNodesRequest {}, Rpc::list_nodes).await?.nodes;
+    let rows = nodes.iter().map(|node| {
+        [
+            format!("n{}", node.id),
+            node.name.clone(),
+            state(node).into(),
+            node.drives.len().to_string(),
+            node.replicas.to_string(),
+            node.sessions.to_string(),
+            format_size(node.used),
+            format_size(node.capacity),
+        ]
+    });
+    let text = table(&["ID", "NAME", "STATE", "DRIVES", "REPLICAS", "SESSIONS", "USED", "CAPACITY"], rows);
+    Ok(Output::new("node.list/1", json!({"nodes": Value::from_iter(nodes.iter().map(to_json))}), text))
 }
 
-async fn show(context: &Context, node: String) -> Result<Output, CliError> {
-    let r = v1::ShowNodeRequest { node };
-    let n = context
-        .control()?
-        .call(|mut c| {
-            let r = r.clone();
-            async move { c.show_node(r).await }
-        })
-        .await?;
-    let mut text = format!("node      {} (n{})\nstate     {}", n.name, n.id, node_state(&n));
-    if let Some(ms) = n.down_since_ms {
-        let _ = write!(text, ", since {}", ago(ms));
-    }
-    if let Some(ms) = n.held_out_ms {
-        let secs = ms.div_ceil(1000);
-        let _ = write!(
-            text,
-            "\n          it has gone down {} times in a row, and is up in {secs} s if it stays",
-            n.falls
-        );
-    }
-    let zone = if n.zone.is_empty() { "-" } else { &n.zone };
-    let _ = writeln!(text, "\nzone      {zone}\naddress   {}", n.data_address);
-    let _ = writeln!(text, "used      {} of {}", bytes(n.used), bytes(n.capacity));
-    let _ = writeln!(text, "replicas  {}\nsessions  {}", n.replicas, n.sessions);
-    for d in &n.drives {
-        let _ = writeln!(text, "drive     {}", drive_name(*d));
-    }
-    Ok(Output::new("node.show/1", node_json(&n), text))
+async fn show(context: &Context, node: String) -> Result<Output> {
+    let node = context.control()?.call(v1::ShowNodeRequest { node }, Rpc::show_node).await?;
+    let flapping = node.held_out_ms.map(|ms| {
+        let delay = approximate_duration(ms.div_ceil(1000));
+        format!("went down {} times in a row; counts as up in {delay} if it stays reachable", node.falls)
+    });
+    let text = details(&[
+        ("Node", format!("{} (n{})", node.name, node.id)),
+        ("State", format!("{}{}", state(&node), lasting(node.down_since_ms))),
+        ("Flapping", flapping.unwrap_or_default()),
+        ("Zone", node.zone.clone()),
+        ("Address", node.data_address.clone()),
+        ("Usage", format!("{} of {}", format_size(node.used), format_size(node.capacity))),
+        ("Replicas", node.replicas.to_string()),
+        ("Sessions", node.sessions.to_string()),
+        ("Drives", drive_ids(&node).join("\n")),
+    ]);
+    Ok(Output::new("node.show/1", to_json(&node), text))
 }
 
-async fn ok_to_stop(context: &Context, node: String) -> Result<Output, CliError> {
-    let r = v1::CheckStopRequest { node };
-    let s = context
-        .control()?
-        .call(|mut c| {
-            let r = r.clone();
-            async move { c.check_stop(r).await }
-        })
-        .await?;
-    let mut text = match (s.ok, s.up) {
-        (true, true) => format!("yes: {} can be stopped\n", s.name),
-        (true, false) => format!("yes: {} is down already\n", s.name),
-        (false, _) => format!("no: {} is needed\n", s.name),
-    };
-    if !s.losses.is_empty() {
-        let mut table = Table::new(&["volume", "chunks", "why"]);
-        for l in &s.losses {
-            table.row(vec![l.volume.clone(), l.chunks.to_string(), l.what.clone()]);
-        }
-        text.push_str(&table.text());
+async fn ok_to_stop(context: &Context, node: String) -> Result<Output> {
+    let check = context.control()?.call(v1::CheckStopRequest { node }, Rpc::check_stop).await?;
+    let name = &check.name;
+    let mut lines = vec![match (check.ok, check.up) {
+        (true, true) => format!("Yes: node {name} can be stopped"),
+        (true, false) => format!("Yes: node {name} is already down"),
+        (false, _) => format!("No: node {name} cannot be stopped safely"),
+    }];
+    if !check.losses.is_empty() {
+        let row = |loss: &v1::StopLoss| [loss.volume.clone(), loss.chunks.to_string(), loss.what.clone()];
+        lines.push(table(&["VOLUME", "CHUNKS", "REASON"], check.losses.iter().map(row)));
     }
-    for id in &s.metads {
-        let _ = writeln!(text, "metad {id} runs there: without it none could lead");
+    lines.extend(
+        check.metads.iter().map(|id| format!("The quorum needs metad {id}, which runs on this node")),
+    );
+    if !check.guests.is_empty() {
+        lines.push(format!("I/O pauses for the volumes attached on this node: {}", list(&check.guests)));
     }
-    if !s.guests.is_empty() {
-        let _ = writeln!(text, "attached there, their I/O waits meanwhile: {}", s.guests.join(", "));
-    }
-    let losses: Vec<Value> =
-        s.losses.iter().map(|l| json!({"volume": l.volume, "chunks": l.chunks, "why": l.what})).collect();
+    let loss =
+        |loss: &v1::StopLoss| json!({"volume": loss.volume, "chunks": loss.chunks, "reason": loss.what});
     let json = json!({
-        "node": s.name, "ok": s.ok, "up": s.up, "losses": losses, "metads": s.metads, "attached": s.guests,
+        "node": name, "ok": check.ok, "up": check.up,
+        "losses": Value::from_iter(check.losses.iter().map(loss)), "metads": check.metads,
+        "attached": check.guests,
     });
-    let mut o = Output::new("node.ok-to-stop/1", json, text);
-    o.exit = if s.ok { 0 } else { exit::FAILURE };
-    Ok(o)
+    Ok(Output::new("node.ok-to-stop/1", json, lines.join("\n")).fail_unless(check.ok))
 }
 
-async fn add(context: &Context, name: String, zone: String) -> Result<Output, CliError> {
-    if let Some(o) = context.dry(&format!("add node {name}")) {
-        return Ok(o);
+async fn add(context: &Context, name: String, zone: String) -> Result<Output> {
+    if let Some(output) = context.preview(&format!("add node {name}")) {
+        return Ok(output);
     }
-    // Its address comes when its blockd registers.
-    let r = v1::AddNodeRequest { name, zone, data_address: "127.0.0.1:0".into(), request: request_id()? };
+    // The address is a placeholder. blockd reports the real one when it registers.
+    let request =
+        v1::AddNodeRequest { name, zone, data_address: "127.0.0.1:0".into(), request: request_id() };
     let control = context.control()?;
-    let n = control
-        .call(|mut c| {
-            let r = r.clone();
-            async move { c.add_node(r).await }
-        })
-        .await?;
-    let status = control.call(|mut c| async move { c.status(v1::StatusRequest {}).await }).await?;
-    let cluster = hex(&status.cluster);
-    let metads: Vec<String> =
-        status.metad.map(|m| m.members.into_iter().map(|m| m.address).collect()).unwrap_or_default();
+    let v1::Node { id, name, .. } = control.call(request, Rpc::add_node).await?;
+    let status = control.call(v1::StatusRequest {}, Rpc::status).await?;
+    let cluster = hex::encode(&status.cluster);
+    let members = status.metad.unwrap_or_default().members;
+    let metads: Vec<String> = members.into_iter().map(|member| member.address).collect();
     let text = format!(
-        "node {} is n{}; its blockd.toml:\nnode_id = {}\nname = \"{}\"\ncluster = \"{cluster}\"\nmetad = {metads:?}\n",
-        n.name, n.id, n.id, n.name
+        "Added node {name} as n{id}. Put these lines in its blockd.toml:\n\n\
+         node_id = {id}\nname = \"{name}\"\ncluster = \"{cluster}\"\nmetad = {metads:?}"
     );
-    Ok(Output::new(
-        "node.add/1",
-        json!({"id": n.id, "name": n.name, "cluster": cluster, "metad": metads}),
-        text,
-    ))
-}
-
-/// metad may never have known it.
-async fn lose_drive(context: &Context, drive: &str) -> Result<Output, CliError> {
-    let id = u64::from_str_radix(drive, 16);
-    let id =
-        id.map_err(|_| CliError::usage(format!("\"{drive}\" is no drive's id"), "write all 16 digits"))?;
-    if let Some(o) = context.confirm(&format!("give up what drive {drive} alone may have"), drive)? {
-        return Ok(o);
-    }
-    let r = v1::LoseDriveRequest { drive: id, request: request_id()? };
-    let control = context.control()?;
-    let asked = control.call(|mut c| {
-        let r = r.clone();
-        async move { c.lose_drive(r).await }
-    });
-    asked.await?;
-    Ok(done("drive.lost/1", format!("nobody waits for drive {drive} any more")))
-}
-
-pub async fn run_drive(context: &Context, verb: DriveVerb) -> Result<Output, CliError> {
-    match verb {
-        DriveVerb::List => {
-            let drives = list_drives(context).await?;
-            let mut table =
-                Table::new(&["id", "node", "path", "state", "replicas", "volumes", "used", "capacity"]);
-            for d in &drives {
-                table.row(vec![
-                    drive_name(d.id),
-                    d.node_name.clone(),
-                    d.path.clone(),
-                    d.state.clone(),
-                    d.replicas.to_string(),
-                    d.volumes.to_string(),
-                    bytes(d.used),
-                    bytes(d.capacity),
-                ]);
-            }
-            let list: Vec<Value> = drives.iter().map(drive_json).collect();
-            Ok(Output::new("drive.list/1", json!({"drives": list}), table.text()))
-        }
-        DriveVerb::Show { drive } => Ok(shown_drive(&find_drive(context, &drive).await?)),
-        DriveVerb::Add { path, node, socket, no_format, force } => {
-            add_drive(context, path, node, socket, !no_format, force.unwrap_or_default()).await
-        }
-        DriveVerb::Drain { drive, undo, wait } => {
-            let d = find_drive(context, &drive).await?;
-            let name = drive_name(d.id);
-            let what = if undo { format!("take {name} back into use") } else { format!("empty {name}") };
-            if let Some(o) = context.dry(&what) {
-                return Ok(o);
-            }
-            let r = v1::DrainDriveRequest { drive: d.id, drain: !undo, request: request_id()? };
-            let control = context.control()?;
-            let draining = control
-                .call(|mut c| {
-                    let r = r.clone();
-                    async move { c.drain_drive(r).await }
-                })
-                .await?;
-            match draining.job {
-                Some(job) => super::job::drained(&control, "drive.drain/1", &job, wait).await,
-                None => Ok(done("drive.drain/1", format!("{name} takes replicas again"))),
-            }
-        }
-        DriveVerb::Lost { drive } => lose_drive(context, &drive).await,
-        DriveVerb::Remove { drive } => {
-            let d = find_drive(context, &drive).await?;
-            let name = drive_name(d.id);
-            if let Some(o) = context.confirm(&format!("remove drive {name}"), &drive)? {
-                return Ok(o);
-            }
-            let r = v1::RemoveDriveRequest { drive: d.id, request: request_id()? };
-            context
-                .control()?
-                .call(|mut c| {
-                    let r = r.clone();
-                    async move { c.remove_drive(r).await }
-                })
-                .await?;
-            Ok(done("drive.remove/1", format!("{name} is removed")))
-        }
-    }
-}
-
-fn shown_drive(d: &v1::Drive) -> Output {
-    let mut text = format!(
-        "drive     {}\nnode      {}\npath      {}\nstate     {}",
-        drive_name(d.id),
-        d.node_name,
-        d.path,
-        d.state
-    );
-    if let Some(ms) = d.down_since_ms {
-        let _ = write!(text, ", since {}", ago(ms));
-    }
-    let _ = writeln!(text, "\nused      {} of {}", bytes(d.used), bytes(d.capacity));
-    let _ = writeln!(text, "replicas  {} of {} volumes", d.replicas, d.volumes);
-    if let Some(percent) = d.scrubbed {
-        let _ = writeln!(text, "scrub     {percent} % of this round");
-    }
-    if d.bad_blocks > 0 {
-        let _ = writeln!(text, "bad       {} blocks, to be mended from other replicas", d.bad_blocks);
-    }
-    Output::new("drive.show/1", drive_json(d), text)
-}
-
-async fn list_drives(context: &Context) -> Result<Vec<v1::Drive>, CliError> {
-    let control = context.control()?;
-    Ok(control.call(|mut c| async move { c.list_drives(v1::ListDrivesRequest {}).await }).await?.drives)
-}
-
-/// By the first digits of its id, or by its path if only one node has it.
-async fn find_drive(context: &Context, word: &str) -> Result<v1::Drive, CliError> {
-    let all = list_drives(context).await?;
-    let fits = |d: &&v1::Drive| drive_name(d.id).starts_with(&word.to_lowercase()) || d.path == word;
-    let mut found = all.iter().filter(fits);
-    match (found.next(), found.next()) {
-        (Some(d), None) => Ok(d.clone()),
-        (Some(_), Some(_)) => Err(CliError::usage(
-            format!("several drives are called \"{word}\""),
-            "give more digits of its id",
-        )),
-        (None, _) => {
-            let message = format!("no drive \"{word}\"");
-            Err(CliError::new(
-                1007,
-                exit::NOT_FOUND,
-                message,
-                "it never existed, or was removed",
-                "blockctl drive list",
-            ))
-        }
-    }
-}
-
-fn drive_json(d: &v1::Drive) -> Value {
-    json!({
-        "id": drive_name(d.id), "node": d.node_name, "node_id": d.node, "path": d.path, "state": d.state,
-        "down_since_ms": d.down_since_ms, "replicas": d.replicas, "volumes": d.volumes,
-        "capacity_bytes": d.capacity, "used_bytes": d.used, "bad_blocks": d.bad_blocks, "scrubbed_percent": d.scrubbed,
-    })
-}
-
-/// A channel to the admin services of a node: in a folder by its name, else at the socket.
-pub async fn admin(context: &Context, node: Option<&str>, socket: PathBuf) -> Result<Channel, CliError> {
-    let socket = match (&context.global.dir, node) {
-        (Some(dir), Some(node)) => {
-            let folder = Folder::new(dir)?;
-            let known = dev_status(&folder)?;
-            let number = known.iter().find(|s| s.member.name() == node).map(|s| s.member.number);
-            let number = number.ok_or_else(|| {
-                CliError::new(
-                    1007,
-                    exit::NOT_FOUND,
-                    format!("no node \"{node}\" in this folder"),
-                    "",
-                    "blockctl dev status",
-                )
-            })?;
-            folder.admin_socket(number)
-        }
-        _ => socket,
-    };
-    let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display()));
-    let endpoint = endpoint.map_err(|e| CliError::admin(&socket, &e))?;
-    client::control::watched(endpoint).connect().await.map_err(|e| CliError::admin(&socket, &e))
-}
-
-/// blockd's own words.
-pub fn refused(status: &tonic::Status) -> CliError {
-    match api::error::detail(status) {
-        Some(d) => CliError::from(client::control::ControlError::Refused(Box::new(d))),
-        // Not a word of blockd's: the connection broke, or nothing came for long.
-        None if matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled) => {
-            CliError::new(
-                1908,
-                exit::UNREACHABLE,
-                "blockd does not answer any more",
-                status.message(),
-                "see that it runs (systemctl status blockd), and repeat the order",
-            )
-        }
-        None => {
-            // What is wrong is its first sentence, and what helps the rest.
-            let (what, fix) = status.message().split_once(". ").unwrap_or((status.message(), ""));
-            let fix = fix.strip_prefix("Remedy: ").unwrap_or(fix);
-            let fix = if fix.is_empty() { "blockd's log says more (journalctl -u blockd)" } else { fix };
-            CliError::new(1911, exit::FAILURE, what, format!("blockd answered {:?}", status.code()), fix)
-        }
-    }
-}
-
-async fn add_drive(
-    context: &Context,
-    path: PathBuf,
-    node: Option<String>,
-    socket: PathBuf,
-    format: bool,
-    force: String,
-) -> Result<Output, CliError> {
-    let path = std::path::absolute(&path).map_err(|e| CliError::io(path.display(), &e))?;
-    let shown = path.display().to_string();
-    if format {
-        if let Some(o) = context.confirm(&format!("format {shown}"), &shown)? {
-            return Ok(o);
-        }
-    } else if let Some(o) = context.dry(&format!("take {shown} into use")) {
-        return Ok(o);
-    }
-    let mut admin = BlockdAdminClient::new(admin(context, node.as_deref(), socket).await?);
-    let r = v1::AddDriveRequest { path: shown.clone(), format, force };
-    let added = admin.add_drive(r).await.map_err(|s| refused(&s))?.into_inner();
-    let name = drive_name(added.drive);
-    let text = format!("drive {name} at {shown}: {}\n", bytes(added.capacity));
-    Ok(Output::new("drive.add/1", json!({"id": name, "path": shown, "capacity_bytes": added.capacity}), text))
+    Ok(Output::new("node.add/1", json!({"id": id, "name": name, "cluster": cluster, "metad": metads}), text))
 }

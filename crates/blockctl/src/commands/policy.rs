@@ -1,191 +1,246 @@
-//! Policies: snapshots by schedule, and how many are kept.
+//! `blockctl policy`: scheduled snapshots and their retention.
 
-use crate::args::{Kept, PolicyVerb};
-use crate::context::{Context, done, request_id};
-use crate::error::CliError;
-use crate::output::{Output, Table, ago};
+use crate::context::Context;
+use crate::error::{CliError, Result};
+use crate::output::{Output, ago, count, details, list, table, text_if};
+use crate::values;
 use api::v1;
-use proto::date::show_date;
+use client::control::{Rpc, request_id};
+use proto::text::{format_date, format_duration};
 use serde_json::{Value, json};
-use std::fmt::Write as _;
+use std::time::Duration;
 
-pub async fn run(context: &Context, verb: PolicyVerb) -> Result<Output, CliError> {
-    match verb {
-        PolicyVerb::Create { name, schedule, jitter, keep } => {
-            create(context, name, schedule, jitter, keep).await
-        }
-        PolicyVerb::List => {
-            let policies = ask(context, String::new()).await?;
-            Ok(listed(&policies))
-        }
-        PolicyVerb::Show { name } => {
-            let policies = ask(context, name).await?;
-            Ok(policies.first().map_or_else(|| listed(&[]), shown))
-        }
-        PolicyVerb::Delete { name } => {
-            if let Some(o) = context.confirm(&format!("delete policy {name}"), &name)? {
-                return Ok(o);
+const JITTER_MAX: Duration = Duration::from_secs(86_400);
+
+#[derive(clap::Subcommand, Debug)]
+#[command(infer_subcommands = true)]
+pub enum Command {
+    Create(Create),
+    /// List the policies.
+    #[command(visible_alias = "ls", after_help = examples!("policy list"))]
+    List,
+    /// Show a policy, with the last and next run for each of its volumes.
+    #[command(after_help = examples!("policy show nightly"))]
+    Show {
+        /// Name of the policy.
+        policy: String,
+    },
+    /// Delete a policy that is not attached to any volume. Its snapshots are kept.
+    #[command(visible_alias = "rm", after_help = examples!("policy delete nightly"))]
+    Delete {
+        /// Name of the policy.
+        policy: String,
+    },
+    /// Start taking snapshots of volumes according to a policy.
+    #[command(after_help = examples!("policy attach nightly web db"))]
+    Attach(Attachment),
+    /// Stop applying a policy to volumes.
+    ///
+    /// The snapshots that the policy created are kept, and count as manual snapshots from then on.
+    #[command(after_help = examples!("policy detach nightly web"))]
+    Detach(Attachment),
+}
+
+impl Command {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        match self {
+            Command::Create(args) => args.run(context).await,
+            Command::List => Ok(format_list(&fetch(context, String::new()).await?)),
+            Command::Show { policy } => {
+                Ok(fetch(context, policy).await?.first().map_or_else(|| format_list(&[]), format_policy))
             }
-            let r = v1::DeletePolicyRequest { name: name.clone(), request: request_id()? };
-            let control = context.control()?;
-            let asked = control.call(|mut c| {
-                let r = r.clone();
-                async move { c.delete_policy(r).await }
-            });
-            asked.await?;
-            Ok(done("policy.delete/1", format!("policy {name} is deleted; the snapshots that it made stay")))
+            Command::Delete { policy } => {
+                if let Some(output) = context.confirm(&format!("delete policy {policy}"), &policy)? {
+                    return Ok(output);
+                }
+                let request = v1::DeletePolicyRequest { name: policy.clone(), request: request_id() };
+                context.control()?.call(request, Rpc::delete_policy).await?;
+                Ok(Output::message(
+                    "policy.delete/1",
+                    format!("Deleted policy {policy}; its snapshots were kept"),
+                ))
+            }
+            Command::Attach(args) => args.run(context, false).await,
+            Command::Detach(args) => args.run(context, true).await,
         }
-        PolicyVerb::Attach { name, volumes } => attach(context, name, volumes, false).await,
-        PolicyVerb::Detach { name, volumes } => attach(context, name, volumes, true).await,
     }
 }
 
-async fn create(
-    context: &Context,
+/// Create a snapshot policy.
+///
+/// The policy has no effect until you attach it to volumes. At least one `--keep-*` option is required. Each
+/// of these options skips the periods that the options above it already cover, so it reaches further back.
+/// The policy deletes only snapshots that it created, and never one that is protected or has clones.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!(
+    "policy create frequent --schedule hourly --jitter 10m --keep-last 24",
+    "policy create nightly --schedule '30 2 * * *' --keep-daily 7 --keep-weekly 4",
+))]
+pub struct Create {
+    /// Name of the new policy. It is also the prefix of its snapshots' names.
     name: String,
-    schedules: Vec<String>,
-    jitter_ms: u64,
-    keep: Kept,
-) -> Result<Output, CliError> {
-    if let Some(o) = context.dry(&format!("make policy {name}")) {
-        return Ok(o);
-    }
-    let retention = v1::Retention {
-        last: keep.keep_last,
-        hourly: keep.keep_hourly,
-        daily: keep.keep_daily,
-        weekly: keep.keep_weekly,
-        monthly: keep.keep_monthly,
-        yearly: keep.keep_yearly,
-    };
-    let r = v1::CreatePolicyRequest {
-        name: name.clone(),
-        schedules,
-        jitter_ms,
-        retention: Some(retention),
-        request: request_id()?,
-    };
-    let control = context.control()?;
-    let asked = control.call(|mut c| {
-        let r = r.clone();
-        async move { c.create_policy(r).await }
-    });
-    asked.await?;
-    Ok(done(
-        "policy.create/1",
-        format!("policy {name} is made; attach it: blockctl policy attach {name} VOL"),
-    ))
+    /// When to take snapshots, in UTC: hourly, daily, weekly, monthly, yearly, or five cron fields. Repeat to
+    /// combine several schedules.
+    #[arg(long, required = true)]
+    schedule: Vec<String>,
+    /// Spread the volumes' snapshots over this period after each scheduled time. At most 24h.
+    #[arg(long, value_name = "DURATION", default_value = "0", value_parser = parse_jitter)]
+    jitter: Duration,
+    #[command(flatten)]
+    retention: Retention,
 }
 
-async fn attach(
-    context: &Context,
-    name: String,
-    volumes: Vec<String>,
-    away: bool,
-) -> Result<Output, CliError> {
-    let all = volumes.join(", ");
-    let what = if away {
-        format!("detach policy {name} from {all}")
-    } else {
-        format!("attach policy {name} to {all}")
-    };
-    if let Some(o) = context.dry(&what) {
-        return Ok(o);
-    }
-    let control = context.control()?;
-    for (before, volume) in volumes.iter().enumerate() {
-        let r = v1::AttachPolicyRequest {
+#[derive(clap::Args, Debug)]
+#[group(required = true, multiple = true)]
+struct Retention {
+    /// Keep the N most recent snapshots.
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    keep_last: u32,
+    /// Keep the last snapshot of each of N hours.
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    keep_hourly: u32,
+    /// Keep the last snapshot of each of N days.
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    keep_daily: u32,
+    /// Keep the last snapshot of each of N weeks. Weeks start on Monday.
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    keep_weekly: u32,
+    /// Keep the last snapshot of each of N months.
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    keep_monthly: u32,
+    /// Keep the last snapshot of each of N years.
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    keep_yearly: u32,
+}
+
+fn parse_jitter(text: &str) -> std::result::Result<Duration, String> {
+    let jitter = values::duration(text)?;
+    if jitter > JITTER_MAX { Err("the maximum is 24h".into()) } else { Ok(jitter) }
+}
+
+impl Create {
+    async fn run(self, context: &Context) -> Result<Output> {
+        let Create { name, schedule, jitter, retention } = self;
+        if let Some(output) = context.preview(&format!("create policy {name}")) {
+            return Ok(output);
+        }
+        let request = v1::CreatePolicyRequest {
             name: name.clone(),
-            volume: volume.clone(),
-            detach: away,
-            request: request_id()?,
+            schedules: schedule,
+            jitter_ms: values::millis(jitter),
+            retention: Some(v1::Retention {
+                last: retention.keep_last,
+                hourly: retention.keep_hourly,
+                daily: retention.keep_daily,
+                weekly: retention.keep_weekly,
+                monthly: retention.keep_monthly,
+                yearly: retention.keep_yearly,
+            }),
+            request: request_id(),
         };
-        let asked = control.call(|mut c| {
-            let r = r.clone();
-            async move { c.attach_policy(r).await }
-        });
-        if let Err(e) = asked.await {
-            let mut e = CliError::from(e);
-            if before > 0 {
-                let _ = write!(e.cause, "; done before: {}", volumes[..before].join(", "));
-            }
-            return Err(e);
+        context.control()?.call(request, Rpc::create_policy).await?;
+        let message = format!("Created policy {name}. To use it, run: blockctl policy attach {name} VOLUME");
+        Ok(Output::message("policy.create/1", message))
+    }
+}
+
+#[derive(clap::Args, Debug)]
+pub struct Attachment {
+    /// Name of the policy.
+    policy: String,
+    /// Names of the volumes.
+    #[arg(required = true, value_name = "VOLUME")]
+    volumes: Vec<String>,
+}
+
+impl Attachment {
+    async fn run(self, context: &Context, detach: bool) -> Result<Output> {
+        let Attachment { policy, volumes } = self;
+        let (verb, past_tense, preposition) =
+            if detach { ("detach", "Detached", "from") } else { ("attach", "Attached", "to") };
+        let object = format!("policy {policy} {preposition} {}", list(&volumes));
+        if let Some(output) = context.preview(&format!("{verb} {object}")) {
+            return Ok(output);
         }
+        let control = context.control()?;
+        for (index, volume) in volumes.iter().cloned().enumerate() {
+            let request =
+                v1::AttachPolicyRequest { name: policy.clone(), volume, detach, request: request_id() };
+            let result = control.call(request, Rpc::attach_policy).await;
+            result.map_err(|error| CliError::from(error).after_completing(&volumes[..index]))?;
+        }
+        Ok(Output::message(&format!("policy.{verb}/1"), format!("{past_tense} {object}")))
     }
-    Ok(if away {
-        done("policy.detach/1", format!("policy {name} makes no more snapshots of {all}"))
-    } else {
-        done("policy.attach/1", format!("policy {name} makes snapshots of {all}"))
-    })
 }
 
-/// All, or one.
-async fn ask(context: &Context, name: String) -> Result<Vec<v1::Policy>, CliError> {
-    let r = v1::ListPoliciesRequest { name };
-    let control = context.control()?;
-    let found = control.call(|mut c| {
-        let r = r.clone();
-        async move { c.list_policies(r).await }
-    });
-    Ok(found.await?.policies)
+/// Fetches the policy called `name`, or all policies if `name` is empty.
+async fn fetch(context: &Context, name: String) -> Result<Vec<v1::Policy>> {
+    Ok(context.control()?.call(v1::ListPoliciesRequest { name }, Rpc::list_policies).await?.policies)
 }
 
-fn kept(r: &v1::Retention) -> String {
-    let words = [
-        ("last", r.last),
-        ("hourly", r.hourly),
-        ("daily", r.daily),
-        ("weekly", r.weekly),
-        ("monthly", r.monthly),
-        ("yearly", r.yearly),
-    ];
-    let said = words.iter().filter(|(_, n)| *n > 0).map(|(word, n)| format!("{word} {n}"));
-    said.collect::<Vec<_>>().join(", ")
+/// Returns each retention rule's name and number of snapshots.
+fn retention_rules(policy: &v1::Policy) -> impl Iterator<Item = (&'static str, u32)> {
+    let v1::Retention { last, hourly, daily, weekly, monthly, yearly } = policy.retention.unwrap_or_default();
+    let names = ["last", "hourly", "daily", "weekly", "monthly", "yearly"];
+    names.into_iter().zip([last, hourly, daily, weekly, monthly, yearly])
 }
 
-fn policy_json(p: &v1::Policy) -> Value {
-    let r = p.retention.unwrap_or_default();
-    let volume = |v: &v1::PolicyVolume| {
+fn retention_text(policy: &v1::Policy) -> String {
+    let rules = retention_rules(policy).filter(|(_, number)| *number > 0);
+    list(&rules.map(|(rule, number)| format!("{rule} {number}")).collect::<Vec<_>>())
+}
+
+fn to_json(policy: &v1::Policy) -> Value {
+    let volumes = Value::from_iter(policy.volumes.iter().map(|volume| {
         json!({
-            "volume": v.name, "ran_ms": v.ran_ms, "next_ms": v.next_ms, "late": v.late, "waits": v.waits,
+            "volume": volume.name, "last_run_ms": volume.ran_ms, "next_run_ms": volume.next_ms,
+            "late": volume.late, "blocked_reason": volume.waits,
         })
-    };
+    }));
     json!({
-        "name": p.name, "schedules": p.schedules, "jitter_ms": p.jitter_ms,
-        "keep": {
-            "last": r.last, "hourly": r.hourly, "daily": r.daily, "weekly": r.weekly, "monthly": r.monthly,
-            "yearly": r.yearly,
-        },
-        "keeps": p.keeps, "created_ms": p.created_ms,
-        "volumes": p.volumes.iter().map(volume).collect::<Vec<_>>(),
+        "name": policy.name, "schedules": policy.schedules, "jitter_ms": policy.jitter_ms,
+        "keep": Value::from_iter(retention_rules(policy)), "max_snapshots": policy.keeps,
+        "created_ms": policy.created_ms, "volumes": volumes,
     })
 }
 
-fn listed(policies: &[v1::Policy]) -> Output {
-    let mut table = Table::new(&["policy", "schedule", "keeps", "volumes"]);
-    for p in policies {
-        let r = p.retention.unwrap_or_default();
-        table.row(vec![p.name.clone(), p.schedules.join("; "), kept(&r), p.volumes.len().to_string()]);
-    }
-    let all: Vec<Value> = policies.iter().map(policy_json).collect();
-    Output::new("policy.list/1", json!({"policies": all}), table.text())
+fn format_list(policies: &[v1::Policy]) -> Output {
+    let rows = policies.iter().map(|policy| {
+        [
+            policy.name.clone(),
+            policy.schedules.join("; "),
+            retention_text(policy),
+            policy.volumes.len().to_string(),
+        ]
+    });
+    let text = table(&["POLICY", "SCHEDULE", "RETENTION", "VOLUMES"], rows);
+    Output::new("policy.list/1", json!({"policies": Value::from_iter(policies.iter().map(to_json))}), text)
 }
 
-fn shown(p: &v1::Policy) -> Output {
-    let mut text = format!("policy    {}\nschedule  {} (UTC)\n", p.name, p.schedules.join("; "));
-    if p.jitter_ms > 0 {
-        let _ =
-            writeln!(text, "jitter    up to {} s later, the same each time for a volume", p.jitter_ms / 1000);
+fn format_policy(policy: &v1::Policy) -> Output {
+    let jitter = format_duration(Duration::from_millis(policy.jitter_ms));
+    let mut text = details(&[
+        ("Policy", policy.name.clone()),
+        ("Schedule", format!("{} (UTC)", policy.schedules.join("; "))),
+        ("Jitter", text_if(policy.jitter_ms > 0, format!("up to {jitter}, fixed for each volume"))),
+        (
+            "Retention",
+            format!("{} (up to {} per volume)", retention_text(policy), count(policy.keeps, "snapshot")),
+        ),
+    ]);
+    if !policy.volumes.is_empty() {
+        let rows = policy.volumes.iter().map(|volume| {
+            let next_run = format_date(volume.next_ms) + if volume.late { " (overdue)" } else { "" };
+            [
+                volume.name.clone(),
+                volume.ran_ms.map_or_else(|| "never".into(), ago),
+                next_run,
+                volume.waits.clone(),
+            ]
+        });
+        text += &format!("\n\n{}", table(&["VOLUME", "LAST RUN", "NEXT RUN", "BLOCKED BY"], rows));
     }
-    let r = p.retention.unwrap_or_default();
-    let _ = writeln!(text, "keeps     {}: {} snapshots of a volume in the end", kept(&r), p.keeps);
-    for v in &p.volumes {
-        let ran = v.ran_ms.map_or_else(|| "has not run yet".into(), |t| format!("ran {}", ago(t)));
-        let when = if v.late { "was due" } else { "next" };
-        let why = if v.waits.is_empty() { String::new() } else { format!(": {}", v.waits) };
-        let _ = writeln!(text, "volume    {}: {ran}, {when} {}{why}", v.name, show_date(v.next_ms));
-    }
-    Output::new("policy.show/1", policy_json(p), text)
+    Output::new("policy.show/1", to_json(policy), text)
 }
 
 #[cfg(test)]
@@ -193,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_policy_is_shown_with_when_it_runs_and_what_it_keeps() {
+    fn show_includes_the_schedule_retention_and_overdue_runs() {
         let volume = v1::PolicyVolume {
             name: "v".into(),
             next_ms: 1_795_316_645_000,
@@ -201,7 +256,7 @@ mod tests {
             waits: "a drive is full".into(),
             ..Default::default()
         };
-        let p = v1::Policy {
+        let policy = v1::Policy {
             name: "nightly".into(),
             schedules: vec!["daily".into(), "0 12 * * mon-fri".into()],
             jitter_ms: 600_000,
@@ -210,15 +265,15 @@ mod tests {
             created_ms: 1,
             volumes: vec![volume],
         };
-        let output = shown(&p);
+        let text = format_policy(&policy).text;
         for line in [
-            "schedule  daily; 0 12 * * mon-fri (UTC)\n",
-            "jitter    up to 600 s later",
-            "keeps     last 2, daily 7: 8 snapshots of a volume in the end\n",
-            "volume    v: has not run yet, was due 2026-11-22T03:04:05Z: a drive is full\n",
+            "Schedule:   daily; 0 12 * * mon-fri (UTC)\n",
+            "Jitter:     up to 10m",
+            "Retention:  last 2, daily 7 (up to 8 snapshots per volume)\n",
+            "v       never     2026-11-22T03:04:05Z (overdue)  a drive is full",
         ] {
-            assert!(output.text.contains(line), "{}", output.text);
+            assert!(text.contains(line), "{text}");
         }
-        assert_eq!(listed(&[p]).json["policies"][0]["keep"]["daily"], 7);
+        assert_eq!(format_list(&[policy]).json["policies"][0]["keep"]["daily"], 7);
     }
 }

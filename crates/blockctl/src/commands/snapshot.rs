@@ -1,313 +1,423 @@
-//! Snapshots.
+//! `blockctl snapshot`. The data transfer of `diff`, `export` and `import` is in [`crate::transfer`].
 
-use super::space::{self, Takes};
-use crate::args::{Moment, SnapshotName, SnapshotVerb, WithSpace};
-use crate::context::{Context, done, hex, request_id};
-use crate::error::CliError;
-use crate::output::{Output, Table, ago, bytes};
+use super::block_on;
+use super::volume::space::{self, SnapshotUsage};
+use crate::context::Context;
+use crate::error::{CliError, Result};
+use crate::output::{Output, ago, count, details, list, table, text_if};
+use crate::transfer;
+use crate::values::{self, SnapshotName};
 use api::v1;
-use client::control::Control;
-use proto::date::show_date;
-use serde_json::{Map, Value, json};
-use std::fmt::Write as _;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use client::control::{Control, Rpc, request_id};
+use proto::text::{format_date, format_size};
+use serde_json::{Value, json};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
-/// An order may wait for the seal before it, and for sessions; and a leader may change meanwhile.
-const CREATE: Duration = Duration::from_secs(30);
+/// The timeout of a request that seals a generation. Such a request may have to wait for an earlier seal, for
+/// a session to open, and for a leader election.
+pub const SEAL_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub async fn run(context: &Context, verb: SnapshotVerb) -> Result<Output, CliError> {
-    match verb {
-        SnapshotVerb::Create { names, group, label, protect_until } => {
-            create(context, names, group, label, protect_until).await
-        }
-        SnapshotVerb::List { volume, space } => list(context, volume, space).await,
-        SnapshotVerb::Show { name, space } => {
-            let r = v1::ShowSnapshotRequest { name: Some(wire(&name)) };
-            let control = context.control()?;
-            let found = control.call(|mut c| {
-                let r = r.clone();
-                async move { c.show_snapshot(r).await }
-            });
-            let found = found.await?;
-            let takes = takes(&control, std::slice::from_ref(&found), space).await?;
-            Ok(takes.judged(shown(&found, takes.of(&found))))
-        }
-        SnapshotVerb::Rename { name, to } => rename(context, &name, to).await,
-        SnapshotVerb::Delete { names } => delete(context, names).await,
-        SnapshotVerb::Protect { name, until, force } => protect(context, &name, until, force).await,
-        SnapshotVerb::Label { name, labels } => label(context, &name, &labels).await,
-        SnapshotVerb::Diff { .. } | SnapshotVerb::Export { .. } | SnapshotVerb::Import { .. } => {
-            unreachable!("clients of NBD: done before")
+#[derive(clap::Subcommand, Debug)]
+#[command(infer_subcommands = true)]
+pub enum Command {
+    Create(Create),
+    /// List snapshots, oldest first.
+    #[command(visible_alias = "ls", after_help = examples!("snapshot list", "snapshot list web --space"))]
+    List {
+        /// Volume whose snapshots to list [default: all volumes]
+        volume: Option<String>,
+        #[command(flatten)]
+        space: SpaceOptions,
+    },
+    /// Show a snapshot's details.
+    #[command(after_help = examples!("snapshot show web@monday --space"))]
+    Show {
+        /// Snapshot to show.
+        #[arg(value_name = "VOLUME@SNAPSHOT")]
+        name: SnapshotName,
+        #[command(flatten)]
+        space: SpaceOptions,
+    },
+    /// Rename a snapshot.
+    #[command(after_help = examples!("snapshot rename web@monday before-upgrade"))]
+    Rename {
+        /// Snapshot to rename.
+        #[arg(value_name = "VOLUME@SNAPSHOT")]
+        name: SnapshotName,
+        /// New name. The `VOLUME@` prefix is optional.
+        new_name: String,
+    },
+    /// Delete snapshots. Their space is freed in the background.
+    #[command(visible_alias = "rm", after_help = examples!("snapshot delete web@monday web@tuesday"))]
+    Delete {
+        /// Snapshots to delete.
+        #[arg(required = true, value_name = "VOLUME@SNAPSHOT")]
+        names: Vec<SnapshotName>,
+    },
+    /// Protect a snapshot and its volume from deletion until a date.
+    #[command(after_help = examples!(
+        "snapshot protect web@monday --until 90d",
+        "snapshot protect web@monday --until none --force 'set by mistake'",
+    ))]
+    Protect {
+        /// Snapshot to protect.
+        #[arg(value_name = "VOLUME@SNAPSHOT")]
+        name: SnapshotName,
+        /// End of the protection: a UTC date (2026-12-31 or 2026-12-31T18:00), a duration from now (30d), or
+        /// none.
+        #[arg(long, value_name = "DATE", value_parser = values::expiry)]
+        until: u64,
+        /// Allow shortening or removing an existing protection. The reason is logged.
+        #[arg(long, value_name = "REASON")]
+        force: Option<String>,
+    },
+    /// Set or remove labels on a snapshot.
+    #[command(after_help = examples!("snapshot label web@monday app=shop reviewed-"))]
+    Label {
+        /// Snapshot to label.
+        #[arg(value_name = "VOLUME@SNAPSHOT")]
+        name: SnapshotName,
+        /// KEY=VALUE sets a label, and KEY- removes one.
+        #[arg(required = true, value_name = "LABEL")]
+        labels: Vec<String>,
+    },
+    /// List the byte ranges that changed between two snapshots of a volume.
+    ///
+    /// The result covers every write and discard, and may also include unchanged data.
+    #[command(after_help = examples!("snapshot diff web@monday web@tuesday"))]
+    Diff {
+        /// Older snapshot.
+        #[arg(value_name = "VOLUME@OLDER")]
+        from: SnapshotName,
+        /// Newer snapshot.
+        #[arg(value_name = "VOLUME@NEWER")]
+        to: SnapshotName,
+        #[command(flatten)]
+        socket: NbdSocket,
+    },
+    Export(Export),
+    /// Import a stream that `snapshot export` wrote.
+    ///
+    /// A full stream creates a new volume with the snapshot. An incremental stream adds its snapshot to an
+    /// existing volume, which must be detached and unmodified since the stream's base snapshot. The entire
+    /// stream is validated before anything is changed.
+    #[command(after_help = examples!(
+        "snapshot import monday.blkd copy",
+        "snapshot import tuesday.blkd copy",
+    ))]
+    Import {
+        /// Stream to read, or - for standard input. Piped input is buffered in a file in $TMPDIR.
+        file: PathBuf,
+        /// Volume to create, or to update from an incremental stream.
+        volume: String,
+        #[command(flatten)]
+        socket: NbdSocket,
+    },
+}
+
+impl Command {
+    pub fn run(self, context: &Context) -> Result<Output> {
+        match self {
+            Command::Create(args) => block_on(args.run(context)),
+            Command::List { volume, space } => block_on(list_snapshots(context, volume, &space)),
+            Command::Show { name, space } => block_on(show(context, &name, &space)),
+            Command::Rename { name, new_name } => block_on(rename(context, &name, &new_name)),
+            Command::Delete { names } => block_on(delete(context, &names)),
+            Command::Protect { name, until, force } => block_on(protect(context, &name, until, force)),
+            Command::Label { name, labels } => block_on(label(context, &name, &labels)),
+            Command::Diff { from, to, socket } => transfer::diff(context, &socket.nbd, &from, &to),
+            Command::Export(args) => args.run(context),
+            Command::Import { file, volume, socket } => {
+                transfer::import(context, &socket.nbd, &file, &volume)
+            }
         }
     }
 }
 
-fn wire(name: &SnapshotName) -> v1::SnapshotName {
-    v1::SnapshotName { volume: name.volume.clone(), snapshot: name.snapshot.clone() }
-}
-
-fn full(s: &v1::Snapshot) -> String {
-    s.name.as_ref().map_or_else(String::new, |n| format!("{}@{}", n.volume, n.snapshot))
-}
-
-fn joined(names: &[SnapshotName]) -> String {
-    names.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
-}
-
-fn wire_labels(labels: Vec<(String, String)>) -> Vec<v1::Label> {
-    labels.into_iter().map(|(key, value)| v1::Label { key, value }).collect()
-}
-
-/// Unix ms; 0: never.
-fn at(moment: Moment) -> u64 {
-    let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-    match moment {
-        Moment::None => 0,
-        Moment::At(ms) => ms,
-        // In whole seconds, as it is shown.
-        Moment::In(ms) => (u64::try_from(now()).unwrap_or(0) + ms).div_ceil(1000) * 1000,
-    }
-}
-
-async fn create(
-    context: &Context,
+/// Create snapshots of volumes.
+///
+/// A snapshot contains every write that was acknowledged before the command started, and is durable when the
+/// command returns. The volume stays online. Every node exports the snapshot read-only as `VOLUME@SNAPSHOT`.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!(
+    "snapshot create web@monday",
+    "snapshot create db@backup db-log@backup --group --label app=shop --protect-until 30d",
+))]
+pub struct Create {
+    /// Snapshots to create.
+    #[arg(required = true, value_name = "VOLUME@SNAPSHOT")]
     names: Vec<SnapshotName>,
+    /// Take all snapshots atomically at the same point in time, instead of one after another.
+    #[arg(long)]
     group: bool,
+    /// Label to set on the snapshots. Repeat for each one.
+    #[arg(long, value_name = "KEY=VALUE", value_parser = values::key_value)]
     label: Vec<(String, String)>,
-    protect_until: Option<Moment>,
-) -> Result<Output, CliError> {
-    let together = if group { " as a group" } else { "" };
-    if let Some(o) = context.dry(&format!("make snapshot {}{together}", joined(&names))) {
-        return Ok(o);
+    /// Prevent deletion until a UTC date (2026-12-31 or 2026-12-31T18:00) or for a duration (30d).
+    #[arg(long, value_name = "DATE", default_value = "none", value_parser = values::expiry)]
+    protect_until: u64,
+}
+
+impl Create {
+    async fn run(self, context: &Context) -> Result<Output> {
+        let object = describe(&self.names) + &text_if(self.group, " as a group");
+        if let Some(output) = context.preview(&format!("create {object}")) {
+            return Ok(output);
+        }
+        let control = context.control()?.with_timeout(SEAL_TIMEOUT);
+        let start = Instant::now();
+        let labels: Vec<_> = self.label.into_iter().map(|(key, value)| v1::Label { key, value }).collect();
+        let mut created = Vec::new();
+        // The snapshots in one request form a group.
+        for names in self.names.chunks(if self.group { self.names.len() } else { 1 }) {
+            let request = v1::CreateSnapshotsRequest {
+                names: names.iter().map(SnapshotName::to_api).collect(),
+                labels: labels.clone(),
+                protect_until_ms: self.protect_until,
+                request: request_id(),
+                ids: Vec::new(),
+            };
+            let result = control.call(request, Rpc::create_snapshots).await;
+            let failed = |error| CliError::from(error).after_completing(&self.names[..created.len()]);
+            let snapshots = result.map_err(failed)?.snapshots;
+            created.extend(snapshots.iter().map(|snapshot| to_json(snapshot, None)));
+        }
+        let elapsed = start.elapsed();
+        let json = json!({"snapshots": created, "seconds": elapsed.as_secs_f64()});
+        Ok(Output::new("snapshot.create/1", json, format!("Created {object} in {}ms", elapsed.as_millis())))
     }
-    let control = context.control()?.with_patience(CREATE);
-    let begun = Instant::now();
-    let orders: Vec<Vec<SnapshotName>> =
-        if group { vec![names] } else { names.into_iter().map(|n| vec![n]).collect() };
-    let mut made: Vec<v1::Snapshot> = Vec::new();
-    for order in orders {
-        let r = v1::CreateSnapshotsRequest {
-            names: order.iter().map(wire).collect(),
-            labels: wire_labels(label.clone()),
-            protect_until_ms: protect_until.map_or(0, at),
-            request: request_id()?,
-            ids: Vec::new(),
-        };
-        match ask_create(&control, r).await {
-            Ok(snapshots) => made.extend(snapshots),
-            Err(e) if made.is_empty() => return Err(e),
-            Err(mut e) => {
-                let before: Vec<String> = made.iter().map(full).collect();
-                let _ = write!(e.cause, "; made before: {}", before.join(", "));
-                return Err(e);
+}
+
+/// Write a snapshot, or the changes since an older snapshot, to a stream.
+///
+/// `snapshot import` reads the stream into this or another cluster.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!(
+    "snapshot export web@monday monday.blkd",
+    "snapshot export web@tuesday --from monday tuesday.blkd",
+    "snapshot export web@monday - | ssh backup blockctl snapshot import - web",
+))]
+pub struct Export {
+    /// Snapshot to export.
+    #[arg(value_name = "VOLUME@SNAPSHOT")]
+    name: SnapshotName,
+    /// File to create, or - for standard output.
+    #[arg(required_unless_present = "output")]
+    file: Option<PathBuf>,
+    /// Export only the changes since this older snapshot of the volume [default: export all data]
+    #[arg(long, value_name = "SNAPSHOT")]
+    from: Option<String>,
+    /// Alternative to the FILE argument.
+    #[arg(long, value_name = "FILE", conflicts_with = "file")]
+    output: Option<PathBuf>,
+    /// Continue an interrupted export to the same file.
+    #[arg(long)]
+    resume: bool,
+    #[command(flatten)]
+    socket: NbdSocket,
+}
+
+impl Export {
+    fn run(self, context: &Context) -> Result<Output> {
+        let Export { name, file, from, output, resume, socket } = self;
+        let file = file.or(output).expect("clap requires one of them");
+        let base = from.map(|from| from.parse().unwrap_or_else(|_| SnapshotName::new(&name.volume, &from)));
+        if let Some(output) = context.preview(&format!("export {name} to {}", file.display())) {
+            return Ok(output);
+        }
+        transfer::export(context, &socket.nbd, &name, base.as_ref(), &file, resume)
+    }
+}
+
+#[derive(clap::Args, Debug)]
+pub struct NbdSocket {
+    /// NBD socket of the node to transfer the data through. Not used with `--dir`.
+    #[arg(long, value_name = "PATH", default_value = "/run/blockd/nbd.sock")]
+    nbd: PathBuf,
+}
+
+#[derive(clap::Args, Debug)]
+pub struct SpaceOptions {
+    /// Also measure the space that each snapshot uses, as `volume space` does. This can take several seconds.
+    #[arg(long)]
+    space: bool,
+    /// Maximum time to wait for the measurement of each volume.
+    #[arg(long, value_name = "DURATION", default_value = "1m", requires = "space")]
+    #[arg(value_parser = values::duration)]
+    timeout: Duration,
+}
+
+impl SpaceOptions {
+    /// Measures the volumes of `snapshots` if `--space` was given.
+    async fn measure(&self, control: &Control, snapshots: &[v1::Snapshot]) -> Result<SnapshotUsage> {
+        let mut usage = SnapshotUsage::default();
+        if self.space {
+            let mut volumes: Vec<_> =
+                snapshots.iter().map(|snapshot| SnapshotName::of(snapshot).volume).collect();
+            volumes.dedup();
+            for volume in volumes {
+                usage.add(space::measure(control, &volume, self.timeout).await?);
             }
         }
+        Ok(usage)
     }
-    let secs = begun.elapsed().as_secs_f64();
-    let all: Vec<String> = made.iter().map(full).collect();
-    let text = format!("snapshot {} is made{together} ({:.0} ms)\n", all.join(", "), secs * 1000.0);
-    let json = json!({"snapshots": made.iter().map(snapshot_json).collect::<Vec<_>>(), "seconds": secs});
-    Ok(Output::new("snapshot.create/1", json, text))
 }
 
-async fn ask_create(control: &Control, r: v1::CreateSnapshotsRequest) -> Result<Vec<v1::Snapshot>, CliError> {
-    let made = control.call(|mut c| {
-        let r = r.clone();
-        async move { c.create_snapshots(r).await }
-    });
-    Ok(made.await?.snapshots)
+/// Formats names as `snapshot v@a` or `snapshots v@a, v@b`.
+fn describe(names: &[SnapshotName]) -> String {
+    format!("snapshot{} {}", text_if(names.len() > 1, "s"), list(names))
 }
 
-/// What these take, if that was asked for.
-async fn takes(control: &Control, all: &[v1::Snapshot], asked: WithSpace) -> Result<Takes, CliError> {
-    let mut volumes: Vec<&str> = all.iter().filter_map(|s| Some(s.name.as_ref()?.volume.as_str())).collect();
-    volumes.dedup();
-    let mut takes = Takes::default();
-    for volume in volumes.into_iter().filter(|_| asked.space) {
-        takes.add(&space::measure(control, volume, Duration::from_secs(asked.timeout)).await?);
-    }
-    Ok(takes)
-}
-
-async fn list(context: &Context, volume: Option<String>, space: WithSpace) -> Result<Output, CliError> {
-    let r = v1::ListSnapshotsRequest { volume: volume.unwrap_or_default() };
+async fn list_snapshots(context: &Context, volume: Option<String>, options: &SpaceOptions) -> Result<Output> {
     let control = context.control()?;
-    let found = control.call(|mut c| {
-        let r = r.clone();
-        async move { c.list_snapshots(r).await }
+    let request = v1::ListSnapshotsRequest { volume: volume.unwrap_or_default() };
+    let snapshots = control.call(request, Rpc::list_snapshots).await?.snapshots;
+    let usage = options.measure(&control, &snapshots).await?;
+    let space_header: &[&str] = if options.space { &["EXCLUSIVE", "SHARED", "FREES"] } else { &[] };
+    let header =
+        [&["SNAPSHOT", "SIZE"], space_header, &["CREATED", "GROUP", "PROTECTED UNTIL", "LABELS"]].concat();
+    let rows = snapshots.iter().map(|snapshot| {
+        let mut row = vec![SnapshotName::of(snapshot).to_string(), format_size(snapshot.size)];
+        if options.space {
+            row.extend(usage.get(snapshot).map(space::snapshot_cells).unwrap_or_default());
+        }
+        row.push(if snapshot.sealed { ago(snapshot.created_ms) } else { "in progress".into() });
+        row.extend([group_text(snapshot), protection_text(snapshot), labels_text(snapshot)]);
+        row
     });
-    let snapshots = found.await?.snapshots;
-    let takes = takes(&control, &snapshots, space).await?;
-    let mut heads = vec!["snapshot", "size"];
-    if space.space {
-        heads.extend(["exclusive", "shared", "frees"]);
-    }
-    heads.extend(["made", "group", "protected", "labels"]);
-    let mut table = Table::new(&heads);
-    for s in &snapshots {
-        let made = if s.sealed { ago(s.created_ms) } else { "being made".into() };
-        let or_none = |text: String| if text.is_empty() { "-".to_owned() } else { text };
-        let group = if s.group == 0 { String::new() } else { s.group.to_string() };
-        let mut cells = vec![full(s), bytes(s.size)];
-        if space.space {
-            cells.extend(space::cells(takes.of(s)));
-        }
-        cells.extend([made, or_none(group), or_none(protection(s)), or_none(label_text(s))]);
-        table.row(cells);
-    }
-    let all: Vec<Value> = snapshots.iter().map(|s| with_space(snapshot_json(s), takes.of(s))).collect();
-    Ok(takes.judged(Output::new("snapshot.list/1", json!({"snapshots": all}), table.text())))
+    let json = Value::from_iter(snapshots.iter().map(|snapshot| to_json(snapshot, usage.get(snapshot))));
+    Ok(usage.flag_incomplete(Output::new(
+        "snapshot.list/1",
+        json!({"snapshots": json}),
+        table(&header, rows),
+    )))
 }
 
-fn protection(s: &v1::Snapshot) -> String {
-    if s.protect_until_ms == 0 { String::new() } else { show_date(s.protect_until_ms) }
-}
-
-fn label_text(s: &v1::Snapshot) -> String {
-    s.labels.iter().map(|l| format!("{}={}", l.key, l.value)).collect::<Vec<_>>().join(" ")
-}
-
-fn snapshot_json(s: &v1::Snapshot) -> Value {
-    let name = s.name.clone().unwrap_or_default();
-    let labels: Map<String, Value> =
-        s.labels.iter().map(|l| (l.key.clone(), l.value.clone().into())).collect();
-    json!({
-        "name": full(s), "volume": name.volume, "snapshot": name.snapshot, "id": hex(&s.id),
-        "branch": s.branch, "generation": s.generation, "size_bytes": s.size, "sealed": s.sealed,
-        "created_ms": s.created_ms, "group": (s.group != 0).then_some(s.group), "labels": labels,
-        "protect_until_ms": (s.protect_until_ms != 0).then_some(s.protect_until_ms), "clones": s.clones, "policy": (!s.policy.is_empty()).then_some(&s.policy),
-        "unconfirmed_drives": s.unconfirmed,
-    })
-}
-
-fn with_space(mut snapshot: Value, takes: Option<&v1::SnapshotSpace>) -> Value {
-    if let Some(takes) = takes {
-        snapshot["space"] = space::figures(takes);
-    }
-    snapshot
-}
-
-fn shown(s: &v1::Snapshot, takes: Option<&v1::SnapshotSpace>) -> Output {
-    let mut text = format!("snapshot  {}\n", full(s));
-    let mut line = |head: &str, value: String| {
-        if !value.is_empty() {
-            let _ = writeln!(text, "{head:<10}{value}");
-        }
-    };
-    line("state", if s.sealed { "sealed".into() } else { "being made".into() });
-    line("made", format!("{} ({})", show_date(s.created_ms), ago(s.created_ms)));
-    line("size", bytes(s.size));
-    line("space", takes.map_or_else(String::new, space::sentence));
-    line("protected", protection(s));
-    line("labels", label_text(s));
-    line("group", if s.group == 0 { String::new() } else { s.group.to_string() });
-    line("clones", s.clones.join(" "));
-    line("policy", s.policy.clone());
-    line("id", hex(&s.id));
-    let told =
-        if s.unconfirmed == 0 { String::new() } else { format!("{} have not confirmed", s.unconfirmed) };
-    line("drives", told);
-    Output::new("snapshot.show/1", with_space(snapshot_json(s), takes), text)
-}
-
-async fn rename(context: &Context, name: &SnapshotName, to: String) -> Result<Output, CliError> {
-    // With its volume it is meant as well.
-    let to = to.strip_prefix(&format!("{}@", name.volume)).map_or(to.clone(), str::to_owned);
-    if let Some(o) = context.dry(&format!("rename snapshot {name} to {}@{to}", name.volume)) {
-        return Ok(o);
-    }
-    let r = v1::RenameSnapshotRequest { name: Some(wire(name)), to: to.clone(), request: request_id()? };
+async fn show(context: &Context, name: &SnapshotName, options: &SpaceOptions) -> Result<Output> {
     let control = context.control()?;
-    let asked = control.call(|mut c| {
-        let r = r.clone();
-        async move { c.rename_snapshot(r).await }
-    });
-    asked.await?;
-    Ok(done("snapshot.rename/1", format!("snapshot {name} is now {}@{to}", name.volume)))
+    let snapshot =
+        control.call(v1::ShowSnapshotRequest { name: Some(name.to_api()) }, Rpc::show_snapshot).await?;
+    let usage = options.measure(&control, std::slice::from_ref(&snapshot)).await?;
+    Ok(usage.flag_incomplete(format_snapshot(&snapshot, usage.get(&snapshot))))
 }
 
-async fn delete(context: &Context, names: Vec<SnapshotName>) -> Result<Output, CliError> {
-    let all = joined(&names);
-    if let Some(o) = context.confirm(&format!("delete snapshot {all}"), &all)? {
-        return Ok(o);
+fn group_text(snapshot: &v1::Snapshot) -> String {
+    text_if(snapshot.group != 0, snapshot.group.to_string())
+}
+
+fn protection_text(snapshot: &v1::Snapshot) -> String {
+    text_if(snapshot.protect_until_ms != 0, format_date(snapshot.protect_until_ms))
+}
+
+fn labels_text(snapshot: &v1::Snapshot) -> String {
+    list(&snapshot.labels.iter().map(|label| format!("{}={}", label.key, label.value)).collect::<Vec<_>>())
+}
+
+fn to_json(snapshot: &v1::Snapshot, usage: Option<&v1::SnapshotSpace>) -> Value {
+    let name = SnapshotName::of(snapshot);
+    let labels = Value::from_iter(snapshot.labels.iter().map(|label| (&label.key, label.value.as_str())));
+    let mut json = json!({
+        "name": name.to_string(), "volume": name.volume, "snapshot": name.snapshot,
+        "id": hex::encode(&snapshot.id), "branch": snapshot.branch, "generation": snapshot.generation,
+        "size_bytes": snapshot.size, "sealed": snapshot.sealed, "created_ms": snapshot.created_ms,
+        "labels": labels, "clones": snapshot.clones, "group": (snapshot.group != 0).then_some(snapshot.group),
+        "protect_until_ms": (snapshot.protect_until_ms != 0).then_some(snapshot.protect_until_ms),
+        "policy": (!snapshot.policy.is_empty()).then_some(&snapshot.policy),
+        "unconfirmed_drives": snapshot.unconfirmed,
+    });
+    if let Some(usage) = usage {
+        json["space"] = space::snapshot_json(usage);
+    }
+    json
+}
+
+fn format_snapshot(snapshot: &v1::Snapshot, usage: Option<&v1::SnapshotSpace>) -> Output {
+    let text = details(&[
+        ("Snapshot", SnapshotName::of(snapshot).to_string()),
+        ("State", if snapshot.sealed { "ready" } else { "in progress" }.into()),
+        ("Created", format!("{} ({})", format_date(snapshot.created_ms), ago(snapshot.created_ms))),
+        ("Size", format_size(snapshot.size)),
+        (
+            "Referenced",
+            usage.map(|usage| space::referenced_text(usage.seen, usage.exclusive)).unwrap_or_default(),
+        ),
+        ("Deleting frees", usage.map(|usage| format_size(usage.frees)).unwrap_or_default()),
+        ("Required by", usage.map(space::required_by).unwrap_or_default()),
+        ("Protected until", protection_text(snapshot)),
+        ("Labels", labels_text(snapshot)),
+        ("Group", group_text(snapshot)),
+        ("Clones", list(&snapshot.clones)),
+        ("Policy", snapshot.policy.clone()),
+        ("ID", hex::encode(&snapshot.id)),
+        ("Unconfirmed on", text_if(snapshot.unconfirmed > 0, count(snapshot.unconfirmed, "drive"))),
+    ]);
+    Output::new("snapshot.show/1", to_json(snapshot, usage), text)
+}
+
+async fn rename(context: &Context, name: &SnapshotName, new_name: &str) -> Result<Output> {
+    let to = new_name.strip_prefix(&format!("{}@", name.volume)).unwrap_or(new_name).to_owned();
+    let change = format!("snapshot {name} to {}@{to}", name.volume);
+    if let Some(output) = context.preview(&format!("rename {change}")) {
+        return Ok(output);
+    }
+    let request = v1::RenameSnapshotRequest { name: Some(name.to_api()), to, request: request_id() };
+    context.control()?.call(request, Rpc::rename_snapshot).await?;
+    Ok(Output::message("snapshot.rename/1", format!("Renamed {change}")))
+}
+
+async fn delete(context: &Context, names: &[SnapshotName]) -> Result<Output> {
+    if let Some(output) = context.confirm(&format!("delete {}", describe(names)), &list(names))? {
+        return Ok(output);
     }
     let control = context.control()?;
-    for (gone, name) in names.iter().enumerate() {
-        let r = v1::DeleteSnapshotRequest { name: Some(wire(name)), request: request_id()? };
-        let asked = control.call(|mut c| {
-            let r = r.clone();
-            async move { c.delete_snapshot(r).await }
-        });
-        if let Err(e) = asked.await {
-            let mut e = CliError::from(e);
-            if gone > 0 {
-                let _ = write!(e.cause, "; deleted before: {}", joined(&names[..gone]));
-            }
-            return Err(e);
-        }
+    for (index, name) in names.iter().enumerate() {
+        let request = v1::DeleteSnapshotRequest { name: Some(name.to_api()), request: request_id() };
+        let result = control.call(request, Rpc::delete_snapshot).await;
+        result.map_err(|error| CliError::from(error).after_completing(&names[..index]))?;
     }
-    Ok(done("snapshot.delete/1", format!("snapshot {all} is deleted")))
+    Ok(Output::message("snapshot.delete/1", format!("Deleted {}", describe(names))))
 }
 
+/// Protects a snapshot until `until_ms` (since the Unix epoch). 0 removes the protection.
 async fn protect(
     context: &Context,
     name: &SnapshotName,
-    until: Moment,
+    until_ms: u64,
     force: Option<String>,
-) -> Result<Output, CliError> {
-    let until_ms = at(until);
-    let what = match until_ms {
-        0 => format!("snapshot {name} is not protected"),
-        ms => format!("snapshot {name} is protected until {}", show_date(ms)),
+) -> Result<Output> {
+    let (verb, past_tense, object) = match until_ms {
+        0 => ("remove", "Removed", format!("the protection of snapshot {name}")),
+        _ => ("protect", "Protected", format!("snapshot {name} until {}", format_date(until_ms))),
     };
-    if let Some(o) = context.dry(&format!("say that {what}")) {
-        return Ok(o);
+    if let Some(output) = context.preview(&format!("{verb} {object}")) {
+        return Ok(output);
     }
-    let r = v1::ProtectSnapshotRequest {
-        name: Some(wire(name)),
-        until_ms,
-        force: force.unwrap_or_default(),
-        request: request_id()?,
-    };
-    let control = context.control()?;
-    let asked = control.call(|mut c| {
-        let r = r.clone();
-        async move { c.protect_snapshot(r).await }
-    });
-    asked.await?;
-    Ok(done("snapshot.protect/1", what))
+    let (name, force) = (Some(name.to_api()), force.unwrap_or_default());
+    let request = v1::ProtectSnapshotRequest { name, until_ms, force, request: request_id() };
+    context.control()?.call(request, Rpc::protect_snapshot).await?;
+    Ok(Output::message("snapshot.protect/1", format!("{past_tense} {object}")))
 }
 
-async fn label(context: &Context, name: &SnapshotName, labels: &[String]) -> Result<Output, CliError> {
+async fn label(context: &Context, name: &SnapshotName, labels: &[String]) -> Result<Output> {
     let (mut set, mut remove) = (Vec::new(), Vec::new());
     for label in labels {
-        match (label.split_once('='), label.strip_suffix('-')) {
-            (Some((key, value)), _) => set.push((key.to_owned(), value.to_owned())),
-            (None, Some(key)) => remove.push(key.to_owned()),
-            (None, None) => {
-                return Err(CliError::usage(
-                    format!("\"{label}\" is no label"),
-                    "write KEY=VALUE, or KEY- to remove",
-                ));
-            }
+        if let Some((key, value)) = label.split_once('=') {
+            set.push(v1::Label { key: key.into(), value: value.into() });
+        } else if let Some(key) = label.strip_suffix('-') {
+            remove.push(key.to_owned());
+        } else {
+            let fix = "use KEY=VALUE to set a label, or KEY- to remove one";
+            return Err(CliError::usage(format!("invalid label \"{label}\""), fix));
         }
     }
-    if let Some(o) = context.dry(&format!("label snapshot {name}: {}", labels.join(" "))) {
-        return Ok(o);
+    if let Some(output) = context.preview(&format!("update the labels of snapshot {name}: {}", list(labels)))
+    {
+        return Ok(output);
     }
-    let r = v1::LabelSnapshotRequest {
-        name: Some(wire(name)),
-        set: wire_labels(set),
-        remove,
-        request: request_id()?,
-    };
-    let control = context.control()?;
-    let asked = control.call(|mut c| {
-        let r = r.clone();
-        async move { c.label_snapshot(r).await }
-    });
-    asked.await?;
-    Ok(done("snapshot.label/1", format!("snapshot {name} is labelled")))
+    let request = v1::LabelSnapshotRequest { name: Some(name.to_api()), set, remove, request: request_id() };
+    context.control()?.call(request, Rpc::label_snapshot).await?;
+    Ok(Output::message("snapshot.label/1", format!("Updated the labels of snapshot {name}")))
 }
 
 #[cfg(test)]
@@ -315,28 +425,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_snapshot_is_shown_with_what_matters() {
-        let s = v1::Snapshot {
-            name: Some(v1::SnapshotName { volume: "v".into(), snapshot: "a".into() }),
-            id: vec![1; 16],
-            size: 1 << 30,
+    fn show_omits_properties_that_are_not_set() {
+        let snapshot = v1::Snapshot {
+            name: Some(SnapshotName::new("v", "a").to_api()),
             sealed: true,
             created_ms: 951_782_400_000,
             protect_until_ms: 1_795_316_645_000,
             labels: vec![v1::Label { key: "app".into(), value: "db".into() }],
             ..Default::default()
         };
-        let output = shown(&s, None);
+        let Output { text, json, .. } = format_snapshot(&snapshot, None);
         for line in [
-            "snapshot  v@a\n",
-            "made      2000-02-29 (",
-            "protected 2026-11-22T03:04:05Z\n",
-            "labels    app=db\n",
+            "Snapshot:         v@a\n",
+            "Created:          2000-02-29 (",
+            "Protected until:  2026-11-22T03:04:05Z\n",
+            "Labels:           app=db",
         ] {
-            assert!(output.text.contains(line), "{}", output.text);
+            assert!(text.contains(line), "{text}");
         }
-        assert!(!output.text.contains("clones") && !output.text.contains("drives"));
-        assert_eq!(output.json["group"], Value::Null);
-        assert_eq!(output.json["labels"]["app"], "db");
+        assert!(!text.contains("Clones") && !text.contains("Unconfirmed"));
+        assert_eq!(json["group"], Value::Null);
+        assert_eq!(json["labels"]["app"], "db");
     }
 }

@@ -1,204 +1,224 @@
-//! What lies where in a cluster's folder.
+//! The files in a development cluster's directory.
 //!
 //! ```text
-//! DIR/making.json       made first, removed last: with it alone the making was broken off
-//! DIR/cluster.json      its shape, made when all serve: without it there is no cluster here
-//! DIR/metad.addrs       addresses of the metads, for the nodes
-//! DIR/m1/               metad.toml, state/, log, pid
-//! DIR/n1/               blockd.toml, state/, drive0, nbd.sock, admin.sock, log, pid
+//! creating.json   Exists while `dev up` creates the cluster. If it remains, the cluster is incomplete.
+//! cluster.json    The ClusterInfo. Written once all daemons are ready.
+//! metad.addrs     The metads' addresses, one per line, for the nodes to read.
+//! m1/             metad.toml, state/, log, pid
+//! n1/             blockd.toml, state/, drive0, nbd.sock, admin.sock, log, pid
 //! ```
 
-use super::{DevError, SOCKET_PATH_MAX, io};
+use super::{DevError, Result, SOCKET_PATH_MAX, io_error, read_optional};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::fmt;
 use std::path::{Path, PathBuf};
 
-/// metads of a cluster in a folder.
-pub const METADS: u32 = 3;
+const METAD_COUNT: u32 = 3;
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+/// The kind of a daemon.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Role {
+    /// The metadata daemon.
     Metad,
+    /// The storage daemon of a node.
     Blockd,
 }
+
 impl Role {
+    /// Returns the name of the daemon's executable.
     #[must_use]
-    pub fn word(self) -> &'static str {
-        match self {
-            Role::Metad => "metad",
-            Role::Blockd => "blockd",
-        }
+    pub fn program(self) -> &'static str {
+        if self == Role::Metad { "metad" } else { "blockd" }
     }
 }
 
-/// One process of the cluster.
+/// One of the cluster's daemons, whether or not it is running. It is displayed as `m1` or `n1`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Member {
+pub struct Daemon {
+    /// The kind of daemon.
     pub role: Role,
-    /// 1 and up.
+    /// The metad ID or node ID, starting at 1.
     pub number: u32,
 }
-impl Member {
-    #[must_use]
-    pub fn name(self) -> String {
-        let letter = if self.role == Role::Metad { 'm' } else { 'n' };
-        format!("{letter}{}", self.number)
+
+impl Daemon {
+    pub(super) fn node(number: u32) -> Daemon {
+        Daemon { role: Role::Blockd, number }
+    }
+
+    pub(super) fn metads() -> impl Iterator<Item = Daemon> {
+        (1..=METAD_COUNT).map(|number| Daemon { role: Role::Metad, number })
+    }
+
+    /// Returns the daemons of a cluster with `nodes` nodes, metads first.
+    pub(super) fn all(nodes: u32) -> Vec<Daemon> {
+        Daemon::metads().chain((1..=nodes).map(Daemon::node)).collect()
     }
 }
 
-/// What is needed to remove what a `dev up` that was broken off has left.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Plan {
+impl fmt::Display for Daemon {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}", if self.role == Role::Metad { 'm' } else { 'n' }, self.number)
+    }
+}
+
+/// The contents of `creating.json`: enough to clean up after an interrupted `dev up`.
+#[derive(Serialize, Deserialize)]
+pub(super) struct CreationMarker {
     pub nodes: u32,
 }
 
-/// The cluster's shape.
+/// The contents of `cluster.json`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Shape {
+pub struct ClusterInfo {
+    /// The number of nodes.
     pub nodes: u32,
-    /// Bytes.
+    /// The size of each node's drive in bytes.
     pub drive_size: u64,
-    /// 32 hexadecimal digits.
+    /// The cluster ID as 32 hexadecimal digits.
     pub cluster: String,
+    /// The join token.
     pub token: String,
 }
 
+/// A directory that holds, or will hold, a development cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Folder {
+pub struct DevCluster {
     dir: PathBuf,
 }
 
-impl Folder {
+impl DevCluster {
+    /// Refers to the cluster in `dir` without accessing it.
+    ///
     /// # Errors
-    /// The current folder is gone.
-    pub fn new(dir: &Path) -> Result<Folder, DevError> {
-        Ok(Folder { dir: std::path::absolute(dir).map_err(io(dir))? })
+    ///
+    /// Fails if `dir` is relative and the working directory no longer exists.
+    pub fn new(dir: &Path) -> Result<DevCluster> {
+        Ok(DevCluster { dir: std::path::absolute(dir).map_err(io_error(dir))? })
     }
 
+    /// Returns the absolute path of the directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.dir
     }
+
+    /// Returns the path of the file that receives the daemon's stdout and stderr.
     #[must_use]
-    pub fn of(&self, m: Member) -> PathBuf {
-        self.dir.join(m.name())
+    pub fn log(&self, daemon: Daemon) -> PathBuf {
+        self.daemon_dir(daemon).join("log")
     }
-    #[must_use]
-    pub fn log(&self, m: Member) -> PathBuf {
-        self.of(m).join("log")
-    }
-    #[must_use]
-    pub fn config(&self, m: Member) -> PathBuf {
-        self.of(m).join(if m.role == Role::Metad { "metad.toml" } else { "blockd.toml" })
-    }
+
+    /// Returns the path of a node's NBD socket.
     #[must_use]
     pub fn nbd_socket(&self, node: u32) -> PathBuf {
-        self.dir.join(format!("n{node}")).join("nbd.sock")
+        self.daemon_dir(Daemon::node(node)).join("nbd.sock")
     }
+
+    /// Returns the path of a node's admin socket.
     #[must_use]
     pub fn admin_socket(&self, node: u32) -> PathBuf {
-        self.dir.join(format!("n{node}")).join("admin.sock")
+        self.daemon_dir(Daemon::node(node)).join("admin.sock")
     }
-    #[must_use]
-    pub fn drive(&self, node: u32) -> PathBuf {
-        self.dir.join(format!("n{node}")).join("drive0")
+
+    pub(super) fn daemon_dir(&self, daemon: Daemon) -> PathBuf {
+        self.dir.join(daemon.to_string())
     }
-    #[must_use]
-    pub fn addresses_file(&self) -> PathBuf {
+
+    pub(super) fn config(&self, daemon: Daemon) -> PathBuf {
+        self.daemon_dir(daemon).join(format!("{}.toml", daemon.role.program()))
+    }
+
+    pub(super) fn drive(&self, node: u32) -> PathBuf {
+        self.daemon_dir(Daemon::node(node)).join("drive0")
+    }
+
+    pub(super) fn addresses_file(&self) -> PathBuf {
         self.dir.join("metad.addrs")
     }
-    #[must_use]
-    pub fn shape_file(&self) -> PathBuf {
+
+    pub(super) fn info_file(&self) -> PathBuf {
         self.dir.join("cluster.json")
     }
 
-    #[must_use]
-    pub fn making_file(&self) -> PathBuf {
-        self.dir.join("making.json")
+    pub(super) fn marker_file(&self) -> PathBuf {
+        self.dir.join("creating.json")
     }
 
-    #[must_use]
-    pub fn metads() -> Vec<Member> {
-        (1..=METADS).map(|number| Member { role: Role::Metad, number }).collect()
-    }
-
-    /// All processes: metads first.
-    #[must_use]
-    pub fn members(shape: &Shape) -> Vec<Member> {
-        Folder::planned(Plan { nodes: shape.nodes })
-    }
-
-    /// The processes of a cluster that was to be so.
-    #[must_use]
-    pub fn planned(plan: Plan) -> Vec<Member> {
-        let nodes = (1..=plan.nodes).map(|number| Member { role: Role::Blockd, number });
-        Folder::metads().into_iter().chain(nodes).collect()
-    }
-
-    /// The cluster in this folder.
+    /// Reads the description of the cluster.
     ///
     /// # Errors
-    /// There is none, or its file is damaged.
-    pub fn shape(&self) -> Result<Shape, DevError> {
-        let path = self.shape_file();
-        let text = match std::fs::read_to_string(&path) {
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
-                let dir = self.dir.clone();
-                return Err(match self.making()? {
-                    Some(_) => DevError::BrokenOff(dir),
-                    None => DevError::NoCluster(dir),
-                });
-            }
-            other => other.map_err(io(&path))?,
-        };
-        serde_json::from_str(&text).map_err(|_| DevError::Damaged(path))
-    }
-
-    /// What is being made here, or was when it was broken off.
     ///
-    /// # Errors
-    /// The file is damaged or cannot be read.
-    pub fn making(&self) -> Result<Option<Plan>, DevError> {
-        let path = self.making_file();
-        match std::fs::read_to_string(&path) {
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
-            Err(e) => Err(io(&path)(e)),
-            Ok(text) => serde_json::from_str(&text).map(Some).map_err(|_| DevError::Damaged(path)),
+    /// Fails if the directory holds no cluster or an incomplete one, or if a file is damaged or unreadable.
+    pub fn info(&self) -> Result<ClusterInfo> {
+        match read_json(self.info_file())? {
+            Some(info) => Ok(info),
+            None if self.creation_marker()?.is_some() => Err(DevError::Incomplete(self.dir.clone())),
+            None => Err(DevError::NoCluster(self.dir.clone())),
         }
     }
 
-    /// Where a metad listens, as it wrote down itself.
+    /// Returns all daemons of the cluster, metads first.
     ///
     /// # Errors
-    /// The file cannot be read.
-    pub fn metad_address(&self, m: Member) -> Result<Option<String>, DevError> {
-        let path = self.of(m).join("state").join("metad.addr");
-        match std::fs::read_to_string(&path) {
-            Ok(text) => Ok(Some(text.trim().to_owned())),
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
-            Err(e) => Err(io(&path)(e)),
-        }
+    ///
+    /// Fails like [`DevCluster::info`].
+    pub fn daemons(&self) -> Result<Vec<Daemon>> {
+        Ok(Daemon::all(self.info()?.nodes))
     }
 
-    /// Addresses of all metads that have one.
-    ///
-    /// # Errors
-    /// A file cannot be read, or there is no cluster.
-    pub fn endpoints(&self) -> Result<Vec<String>, DevError> {
-        self.shape()?;
-        let all: Result<Vec<_>, _> = Folder::metads().into_iter().map(|m| self.metad_address(m)).collect();
-        Ok(all?.into_iter().flatten().collect())
+    pub(super) fn creation_marker(&self) -> Result<Option<CreationMarker>> {
+        read_json(self.marker_file())
     }
 
-    /// The longest path of a socket must fit.
+    /// Returns the address of a metad, or `None` if it has never started. The kernel chooses the port, and
+    /// the metad records it in its state directory.
     ///
     /// # Errors
-    /// It does not.
-    pub fn check_sockets(&self, nodes: u32) -> Result<(), DevError> {
+    ///
+    /// Fails if the file with the address is unreadable.
+    pub fn metad_address(&self, metad: Daemon) -> Result<Option<String>> {
+        Ok(read_optional(&self.daemon_dir(metad).join("state/metad.addr"))?
+            .map(|text| text.trim().to_owned()))
+    }
+
+    /// Returns the addresses of all metads that have one.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`DevCluster::info`].
+    pub fn endpoints(&self) -> Result<Vec<String>> {
+        self.info()?;
+        Daemon::metads().filter_map(|metad| self.metad_address(metad).transpose()).collect()
+    }
+
+    /// Checks that the longest socket path of a cluster with `nodes` nodes is within the kernel's limit.
+    pub(super) fn check_socket_paths(&self, nodes: u32) -> Result<()> {
         let path = self.admin_socket(nodes);
         let len = path.as_os_str().len();
-        if len > SOCKET_PATH_MAX { Err(DevError::SocketPath { path, len }) } else { Ok(()) }
+        if len > SOCKET_PATH_MAX { Err(DevError::SocketPathTooLong { path, len }) } else { Ok(()) }
     }
+
+    /// Deletes the files that `dev up` creates for `nodes` nodes, and no others. The files that identify the
+    /// cluster go last, so a deletion that fails or is interrupted can be repeated.
+    pub(super) fn remove_files(&self, nodes: u32) -> Result<()> {
+        let dirs = Daemon::all(nodes).into_iter().map(|daemon| self.daemon_dir(daemon));
+        for path in dirs.chain([self.addresses_file(), self.marker_file(), self.info_file()]) {
+            let result =
+                if path.is_dir() { std::fs::remove_dir_all(&path) } else { std::fs::remove_file(&path) };
+            if result.as_ref().is_err_and(|error| error.kind() != std::io::ErrorKind::NotFound) {
+                return result.map_err(io_error(path));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn read_json<T: DeserializeOwned>(path: PathBuf) -> Result<Option<T>> {
+    read_optional(&path)?
+        .map(|text| serde_json::from_str(&text).map_err(|_| DevError::Damaged(path)))
+        .transpose()
 }
 
 #[cfg(test)]
@@ -207,18 +227,18 @@ mod tests {
 
     #[test]
     fn a_socket_path_that_is_too_long_is_refused() {
-        let long = format!("/{}", "x".repeat(90));
-        assert!(Folder::new(Path::new(&long)).unwrap().check_sockets(9).is_ok());
-        let error = Folder::new(Path::new(&format!("{long}yyyy"))).unwrap().check_sockets(9).unwrap_err();
-        assert!(matches!(error, DevError::SocketPath { len: 109, .. }), "{error:?}");
+        let check =
+            |len| DevCluster::new(Path::new(&format!("/{}", "x".repeat(len)))).unwrap().check_socket_paths(9);
+        assert!(check(90).is_ok());
+        assert!(matches!(check(94), Err(DevError::SocketPathTooLong { len: 109, .. })), "{:?}", check(94));
     }
 
     #[test]
-    fn a_folder_without_a_cluster_says_so() {
+    fn a_missing_cluster_is_distinguished_from_a_damaged_one() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = Folder::new(dir.path()).unwrap();
-        assert!(matches!(folder.shape(), Err(DevError::NoCluster(_))));
-        std::fs::write(folder.shape_file(), "{").unwrap();
-        assert!(matches!(folder.shape(), Err(DevError::Damaged(_))));
+        let cluster = DevCluster::new(dir.path()).unwrap();
+        assert!(matches!(cluster.info(), Err(DevError::NoCluster(_))));
+        std::fs::write(cluster.info_file(), "{").unwrap();
+        assert!(matches!(cluster.info(), Err(DevError::Damaged(_))));
     }
 }

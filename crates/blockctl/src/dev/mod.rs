@@ -1,74 +1,78 @@
-//! A cluster in one folder: real processes on loopback, for development, tests and demonstrations.
+//! A development cluster: real daemons on the loopback interface, with all files in one directory.
 //!
-//! Owns the folder's layout, the processes' records and their life. A process is known by its id and its start time,
-//! and ended through a pidfd: an id that was given to another process meanwhile is never touched.
+//! No supervisor process exists. Each `blockctl dev` command finds the cluster's state in the directory
+//! ([`DevCluster`]), acts, and exits. A process is identified by its PID together with its start time, and is
+//! signalled through a pidfd, so an unrelated process that reuses the PID is never affected ([`Process`]).
 
-pub mod layout;
-pub mod process;
-mod run;
+mod layout;
+mod lifecycle;
+mod process;
 mod up;
 
-pub use layout::{Folder, Role};
-pub use process::{Life, Record, binary};
-pub use run::{Signal, down, kill, resolve, start, status};
-pub use up::{NODES, Options, up};
+pub use layout::{ClusterInfo, Daemon, DevCluster, Role};
+pub use lifecycle::{down, kill, resolve, start};
+pub use process::{Process, ProcessState, Signal, sibling_program};
+pub use up::{DEFAULT_NODES, Options, up};
 
 use client::control::ControlError;
-use std::fs::File;
-use std::io::Write as _;
+use proto::text::format_size;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-/// Longest path of a unix socket, bytes.
-pub const SOCKET_PATH_MAX: usize = 107;
+/// The longest path of a Unix socket on Linux, in bytes: `sun_path` without its terminating zero.
+const SOCKET_PATH_MAX: usize = 107;
 
+type Result<T> = std::result::Result<T, DevError>;
+
+/// A failed operation on a development cluster.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "each variant's message documents it and its fields")]
 pub enum DevError {
     #[error("{path}: {source}")]
     Io { path: PathBuf, source: std::io::Error },
-    #[error("{0} holds no cluster")]
+    #[error("there is no development cluster in {0}")]
     NoCluster(PathBuf),
-    #[error("{0} holds a cluster that is not finished")]
-    BrokenOff(PathBuf),
-    #[error("{0} is not empty, and holds no cluster")]
+    #[error("the development cluster in {0} is incomplete")]
+    Incomplete(PathBuf),
+    #[error("{0} is not empty and does not hold a development cluster")]
     NotEmpty(PathBuf),
-    #[error("{path} has {len} bytes; a socket's path has at most {SOCKET_PATH_MAX}")]
-    SocketPath { path: PathBuf, len: usize },
-    #[error("{path}: {free} bytes are free, {need} are needed")]
-    Space { path: PathBuf, free: u64, need: u64 },
-    #[error("the cluster has {is} nodes and drives of {size} bytes; it cannot go on with others")]
-    OtherShape { is: u32, size: u64 },
-    #[error("{0} is not beside this program")]
-    Binary(PathBuf),
-    #[error("no process is called \"{name}\"; there are {known}")]
-    Unknown { name: String, known: String },
-    #[error("{name} ended at its start")]
-    Ended { name: String, log: PathBuf, tail: String },
-    #[error("{name} is not ready after {secs} s: {waits}")]
-    NotReady { name: String, secs: u64, waits: String, log: PathBuf },
-    #[error("{name} (process {pid}) does not end")]
-    Immortal { name: String, pid: u32 },
-    #[error("no metad leads")]
+    #[error("the socket path {path} has {len} bytes, but the limit is {SOCKET_PATH_MAX}")]
+    SocketPathTooLong { path: PathBuf, len: usize },
+    #[error("{path} has {} free, but the cluster needs {}", format_size(*.free), format_size(*.needed))]
+    NoSpace { path: PathBuf, free: u64, needed: u64 },
+    #[error("the existing cluster has {nodes} nodes with drives of {}", format_size(*.drive_size))]
+    SizeMismatch { nodes: u32, drive_size: u64 },
+    #[error("program {0} not found")]
+    MissingProgram(PathBuf),
+    #[error("unknown daemon \"{name}\": expected one of {known}")]
+    UnknownDaemon { name: String, known: String },
+    #[error("{daemon} exited during startup")]
+    Exited { daemon: Daemon, log: PathBuf, tail: String },
+    #[error("{daemon} did not become ready in time: {reason}")]
+    NotReady { daemon: Daemon, reason: String, log: PathBuf },
+    #[error("{daemon} (process {pid}) did not exit")]
+    StillRunning { daemon: Daemon, pid: u32 },
+    #[error("the metads have no leader")]
     NoLeader,
-    #[error("{path} cannot be formatted: {said}")]
-    Format { path: PathBuf, said: String },
+    #[error("cannot format {path}: {stderr}")]
+    Format { path: PathBuf, stderr: String },
     #[error("{0} is damaged")]
     Damaged(PathBuf),
     #[error(transparent)]
     Control(#[from] ControlError),
 }
 
-/// Writes a file that is still whole after a power failure.
-pub(crate) fn write(path: impl AsRef<Path>, text: &str) -> Result<(), DevError> {
-    let path = path.as_ref();
-    let write = || {
-        let mut file = File::create(path)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()
-    };
-    write().map_err(io(path))
-}
-
-pub(crate) fn io(path: impl Into<PathBuf>) -> impl FnOnce(std::io::Error) -> DevError {
+/// Returns a function for `map_err` that attaches `path` to an I/O error.
+fn io_error(path: impl Into<PathBuf>) -> impl FnOnce(std::io::Error) -> DevError {
     let path = path.into();
     move |source| DevError::Io { path, source }
+}
+
+/// Reads a text file, replacing invalid UTF-8. Returns `None` if the file does not exist.
+fn read_optional(path: &Path) -> Result<Option<String>> {
+    match std::fs::read(path) {
+        Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(io_error(path)(error)),
+    }
 }

@@ -1,211 +1,220 @@
-//! One process: its record in a file, whether it lives, how it is started and ended.
+//! Starting, identifying and signalling the process of one daemon.
+//!
+//! Each daemon's directory has a `pid` file that holds the PID and start time of its most recent process.
 
-use super::layout::{Folder, Member, Role};
-use super::{DevError, io};
-use rustix::process::{Pid, PidfdFlags, pidfd_open, pidfd_send_signal};
-use std::fs::{File, OpenOptions};
+use super::layout::{Daemon, DevCluster};
+use super::{DevError, Result, io_error, read_optional};
+use rustix::process::{Pid, PidfdFlags, Signal as RawSignal, pidfd_open, pidfd_send_signal};
+use std::fs::File;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// A log that has grown beyond this is put aside: by the daemon while it runs, else at the next start.
-const LOG_MAX: u64 = 16 << 20;
-/// Where the daemons read that number (`edge::capped`).
-const LOG_MAX_VARIABLE: &str = "BLOCKD_LOG_MAX";
-/// Lines of a log that are shown where a process failed.
-const TAIL: usize = 12;
+/// The size in bytes at which a log is rotated, by the running daemon or else at its next start.
+const LOG_BYTES_MAX: u64 = 16 << 20;
+/// The environment variable from which the daemons read that size.
+const LOG_BYTES_MAX_VARIABLE: &str = "BLOCKD_LOG_MAX";
+/// The number of log lines to show when a daemon exits during startup.
+const TAIL_LINES: usize = 12;
 
-/// A process that was started here: with its start time an id cannot be mistaken.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Record {
-    pub pid: u32,
-    /// Ticks since boot.
-    pub started: u64,
+/// A signal that `dev kill` can send.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+#[value(rename_all = "UPPER")]
+pub enum Signal {
+    /// Crash the daemon.
+    Kill,
+    /// Freeze the daemon.
+    Stop,
+    /// Resume a frozen daemon.
+    Cont,
+    /// Shut the daemon down cleanly.
+    Term,
 }
 
+impl std::fmt::Display for Signal {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "SIG{}", format!("{self:?}").to_uppercase())
+    }
+}
+
+/// The state of a process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Life {
+pub enum ProcessState {
+    /// The process exists and is not stopped.
     Running,
-    /// By SIGSTOP.
+    /// The process is stopped by SIGSTOP or a debugger.
     Stopped,
+    /// The process has exited, even if it has not been reaped yet.
     Dead,
 }
-impl Life {
+
+impl ProcessState {
+    /// Returns the state's name in `dev status`.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
-            Life::Running => "running",
-            Life::Stopped => "stopped",
-            Life::Dead => "dead",
+            ProcessState::Running => "running",
+            ProcessState::Stopped => "stopped",
+            ProcessState::Dead => "dead",
         }
     }
 }
 
-/// State and start time of a process, if there is one with this id.
-fn stat(pid: u32) -> Option<(char, u64)> {
+/// The identity of a process. The start time distinguishes it from a later process with the same PID.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Process {
+    /// The process ID.
+    pub pid: u32,
+    /// The start time in clock ticks since boot.
+    start_time: u64,
+}
+
+/// Returns the state letter and start time of a process: fields 3 and 22 in `proc_pid_stat(5)`.
+fn read_stat(pid: u32) -> Option<(char, u64)> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name in parentheses may hold anything.
-    let (_, rest) = text.rsplit_once(')')?;
-    let mut fields = rest.split_whitespace();
+    // Field 2 is the program name in parentheses. It may contain spaces and parentheses itself.
+    let mut fields = text.rsplit_once(')')?.1.split_whitespace();
     let state = fields.next()?.chars().next()?;
     Some((state, fields.nth(18)?.parse().ok()?))
 }
 
-impl Record {
-    pub(super) fn of(pid: u32) -> Option<Record> {
-        stat(pid).map(|(_, started)| Record { pid, started })
+impl Process {
+    pub(super) fn with_pid(pid: u32) -> Option<Process> {
+        read_stat(pid).map(|(_, start_time)| Process { pid, start_time })
     }
 
+    /// Returns the daemon's process if it is running or stopped.
+    ///
+    /// A malformed `pid` file counts as no process. Only a power failure tears the file, and that also ends
+    /// the process. If the file was damaged in another way, a second process fails on the locked state
+    /// directory.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the `pid` file is unreadable.
+    pub fn find(cluster: &DevCluster, daemon: Daemon) -> Result<Option<Process>> {
+        let parse = |text: String| {
+            let (pid, start_time) = text.trim().split_once(' ')?;
+            Some(Process { pid: pid.parse().ok()?, start_time: start_time.parse().ok()? })
+        };
+        let process = read_optional(&cluster.daemon_dir(daemon).join("pid"))?.and_then(parse);
+        Ok(process.filter(|process| process.state() != ProcessState::Dead))
+    }
+
+    /// Returns the current state of the process.
     #[must_use]
-    pub fn life(self) -> Life {
-        match stat(self.pid) {
-            Some((state, started)) if started == self.started => match state {
-                'Z' | 'X' => Life::Dead,
-                'T' | 't' => Life::Stopped,
-                _ => Life::Running,
-            },
-            _ => Life::Dead,
+    pub fn state(self) -> ProcessState {
+        match read_stat(self.pid).filter(|(_, start_time)| *start_time == self.start_time) {
+            None | Some(('Z' | 'X', _)) => ProcessState::Dead,
+            Some(('T' | 't', _)) => ProcessState::Stopped,
+            Some(_) => ProcessState::Running,
         }
     }
 
-    /// # Errors
-    /// The signal is not permitted.
-    pub fn signal(self, signal: rustix::process::Signal) -> std::io::Result<()> {
+    /// Sends `signal` to the process. Does nothing if it has exited.
+    pub(super) fn signal(self, signal: Signal) -> std::io::Result<()> {
         let Some(pid) = i32::try_from(self.pid).ok().and_then(Pid::from_raw) else { return Ok(()) };
-        // The descriptor holds on to one process; only then is it looked at.
-        let Ok(fd) = pidfd_open(pid, PidfdFlags::empty()) else { return Ok(()) };
-        if self.life() == Life::Dead {
+        // The pidfd pins one process. Checking the start time after opening it rules out PID reuse.
+        let Ok(pidfd) = pidfd_open(pid, PidfdFlags::empty()) else { return Ok(()) };
+        if self.state() == ProcessState::Dead {
             return Ok(());
         }
-        match pidfd_send_signal(&fd, signal) {
+        let signal = match signal {
+            Signal::Kill => RawSignal::KILL,
+            Signal::Stop => RawSignal::STOP,
+            Signal::Cont => RawSignal::CONT,
+            Signal::Term => RawSignal::TERM,
+        };
+        match pidfd_send_signal(&pidfd, signal) {
             Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
-            Err(e) => Err(e.into()),
+            Err(error) => Err(error.into()),
         }
     }
 
-    /// Waits until it is gone.
-    pub fn wait(self, patience: Duration) -> bool {
-        let until = Instant::now() + patience;
-        while self.life() != Life::Dead {
-            if Instant::now() >= until {
+    /// Waits for the process to exit. Returns `false` if it is still there after `timeout`.
+    pub(super) fn wait(self, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
+        while self.state() != ProcessState::Dead {
+            if Instant::now() >= deadline {
                 return false;
             }
             std::thread::sleep(Duration::from_millis(5));
         }
         true
     }
-
-    fn file(folder: &Folder, m: Member) -> PathBuf {
-        folder.of(m).join("pid")
-    }
-
-    /// The last process of this member, whether it lives or not. Only a power failure tears its file, and ends the process
-    /// too; should it be damaged otherwise, a second process finds the state in use.
-    ///
-    /// # Errors
-    /// Its file cannot be read.
-    pub fn read(folder: &Folder, m: Member) -> Result<Option<Record>, DevError> {
-        let path = Record::file(folder, m);
-        let text = match std::fs::read(&path) {
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            other => String::from_utf8_lossy(&other.map_err(io(&path))?).into_owned(),
-        };
-        let mut words = text.split_whitespace().map(str::parse::<u64>);
-        let (Some(Ok(pid)), Some(Ok(started))) = (words.next(), words.next()) else { return Ok(None) };
-        Ok(u32::try_from(pid).ok().map(|pid| Record { pid, started }))
-    }
-
-    fn write(self, folder: &Folder, m: Member) -> Result<(), DevError> {
-        let path = Record::file(folder, m);
-        let new = path.with_extension("new");
-        std::fs::write(&new, format!("{} {}\n", self.pid, self.started)).map_err(io(&new))?;
-        std::fs::rename(&new, &path).map_err(io(&path))
-    }
 }
 
-/// A daemon beside this program.
+/// Returns the path of the program `name` in the directory of the running executable.
 ///
 /// # Errors
-/// It is not there.
-pub fn binary(name: &str) -> Result<PathBuf, DevError> {
-    let me = std::env::current_exe().map_err(io("this program"))?;
-    let path = me.with_file_name(name);
-    if path.is_file() { Ok(path) } else { Err(DevError::Binary(path)) }
+///
+/// Returns [`DevError::MissingProgram`] if there is no such file.
+pub fn sibling_program(name: &str) -> Result<PathBuf> {
+    let path = std::env::current_exe().map_err(io_error("/proc/self/exe"))?.with_file_name(name);
+    if path.is_file() { Ok(path) } else { Err(DevError::MissingProgram(path)) }
 }
 
-fn open_log(path: &Path) -> Result<File, DevError> {
-    if std::fs::metadata(path).is_ok_and(|m| m.len() > LOG_MAX) {
-        std::fs::rename(path, path.with_extension("old")).map_err(io(path))?;
+fn open_log(path: &Path) -> std::io::Result<File> {
+    if std::fs::metadata(path).is_ok_and(|metadata| metadata.len() > LOG_BYTES_MAX) {
+        std::fs::rename(path, path.with_extension("old"))?;
     }
-    OpenOptions::new().create(true).append(true).open(path).map_err(io(path))
+    File::options().create(true).append(true).open(path)
 }
 
-/// The last lines of a member's log.
-#[must_use]
-pub fn tail(folder: &Folder, m: Member) -> String {
-    let text = std::fs::read(folder.log(m)).unwrap_or_default();
-    let text = String::from_utf8_lossy(&text[text.len().saturating_sub(8192)..]).into_owned();
+/// Returns the error for a daemon that has exited, with the end of its log.
+fn exited(cluster: &DevCluster, daemon: Daemon) -> DevError {
+    let log = cluster.log(daemon);
+    let bytes = std::fs::read(&log).unwrap_or_default();
+    let text = String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(8192)..]);
     let lines: Vec<&str> = text.lines().collect();
-    lines[lines.len().saturating_sub(TAIL)..].join("\n")
+    DevError::Exited { daemon, log, tail: lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n") }
 }
 
-/// A process that was started a moment ago.
-pub struct Started {
-    pub member: Member,
-    pub record: Record,
-    child: Child,
+/// A daemon that this process has spawned and that may not be ready yet. Dropping it leaves the daemon
+/// running.
+pub(super) struct Spawned {
+    pub daemon: Daemon,
+    pub child: Child,
 }
 
-impl Started {
-    /// Starts a member's daemon in a process group of its own, its log behind it.
-    ///
-    /// # Errors
-    /// The program is missing or cannot be started.
-    pub fn new(folder: &Folder, m: Member) -> Result<Started, DevError> {
-        let program = binary(m.role.word())?;
-        let log = open_log(&folder.log(m))?;
-        let errors = log.try_clone().map_err(io(folder.log(m)))?;
+impl Spawned {
+    /// Starts `daemon` in its own process group, so that Ctrl-C in the terminal does not reach it.
+    pub fn new(cluster: &DevCluster, daemon: Daemon) -> Result<Spawned> {
+        let (program, log) = (sibling_program(daemon.role.program())?, cluster.log(daemon));
+        let stdout = open_log(&log).map_err(io_error(&log))?;
+        let stderr = stdout.try_clone().map_err(io_error(&log))?;
         let mut command = Command::new(&program);
-        command.arg("--config").arg(folder.config(m)).current_dir(folder.of(m));
-        // Huge pages for its tables and buffers, which are touched at random (docs/operations.md).
+        command.arg("--config").arg(cluster.config(daemon)).current_dir(cluster.daemon_dir(daemon));
+        // blockd accesses its tables and buffers at random, so huge pages save CPU time
+        // (`docs/performance.md`).
         command.env("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1");
-        command.env(LOG_MAX_VARIABLE, LOG_MAX.to_string());
-        command.stdin(Stdio::null()).stdout(log).stderr(errors).process_group(0);
-        Started::of(folder, m, command.spawn().map_err(io(&program))?)
+        command.env(LOG_BYTES_MAX_VARIABLE, LOG_BYTES_MAX.to_string());
+        command.stdin(Stdio::null()).stdout(stdout).stderr(stderr).process_group(0);
+        Spawned::record(cluster, daemon, command.spawn().map_err(io_error(&program))?)
     }
 
-    /// Writes down which process it is.
-    pub(super) fn of(folder: &Folder, m: Member, child: Child) -> Result<Started, DevError> {
-        let ended = || DevError::Ended { name: m.name(), log: folder.log(m), tail: tail(folder, m) };
-        let record = Record::of(child.id()).ok_or_else(ended)?;
-        record.write(folder, m)?;
-        Ok(Started { member: m, record, child })
+    /// Records `child` as the daemon's process by replacing its `pid` file atomically.
+    pub fn record(cluster: &DevCluster, daemon: Daemon, child: Child) -> Result<Spawned> {
+        let Process { pid, start_time } =
+            Process::with_pid(child.id()).ok_or_else(|| exited(cluster, daemon))?;
+        let path = cluster.daemon_dir(daemon).join("pid");
+        let temporary = path.with_extension("new");
+        std::fs::write(&temporary, format!("{pid} {start_time}\n")).map_err(io_error(&temporary))?;
+        std::fs::rename(&temporary, &path).map_err(io_error(&path))?;
+        Ok(Spawned { daemon, child })
     }
 
-    /// An error once it has ended.
-    ///
-    /// # Errors
-    /// It has ended.
-    pub fn check(&mut self, folder: &Folder) -> Result<(), DevError> {
-        if matches!(self.child.try_wait(), Ok(Some(_))) {
-            let m = self.member;
-            return Err(DevError::Ended { name: m.name(), log: folder.log(m), tail: tail(folder, m) });
-        }
-        Ok(())
+    /// Returns [`DevError::Exited`] if the daemon has exited.
+    pub fn check_alive(&mut self, cluster: &DevCluster) -> Result<()> {
+        if matches!(self.child.try_wait(), Ok(Some(_))) { Err(exited(cluster, self.daemon)) } else { Ok(()) }
     }
+}
 
-    /// Ends it at once: a start that failed half-way.
-    pub fn abandon(mut self) {
-        // It may have ended by itself.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-
-    #[must_use]
-    pub fn role(&self) -> Role {
-        self.member.role
-    }
+/// Kills and reaps a child process. Errors are ignored, because it may have exited already.
+pub(super) fn kill_child(child: &mut Child) {
+    let _ = child.kill();
+    let _ = child.wait();
 }
 
 #[cfg(test)]
@@ -213,26 +222,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_is_known_by_its_start_time_too() {
-        let me = Record::of(std::process::id()).unwrap();
-        assert_eq!(me.life(), Life::Running);
-        let other = Record { started: me.started + 1, ..me };
-        assert_eq!(other.life(), Life::Dead);
-        // Sent to nobody: this process goes on.
-        other.signal(rustix::process::Signal::KILL).unwrap();
+    fn a_reused_pid_is_not_signalled() {
+        let this = Process::with_pid(std::process::id()).unwrap();
+        assert_eq!(this.state(), ProcessState::Running);
+        let predecessor = Process { start_time: this.start_time + 1, ..this };
+        assert_eq!(predecessor.state(), ProcessState::Dead);
+        // If the signal were delivered, it would kill the test.
+        predecessor.signal(Signal::Kill).unwrap();
     }
 
     #[test]
-    fn signals_stop_and_end_a_process() {
+    fn signals_stop_and_kill_a_process() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
-        let record = Record::of(child.id()).unwrap();
-        record.signal(rustix::process::Signal::STOP).unwrap();
-        let until = Instant::now() + Duration::from_secs(5);
-        while record.life() != Life::Stopped {
-            assert!(Instant::now() < until);
+        let process = Process::with_pid(child.id()).unwrap();
+        process.signal(Signal::Stop).unwrap();
+        let deadline = Instant::now() + Duration::from_secs(5);
+        while process.state() != ProcessState::Stopped {
+            assert!(Instant::now() < deadline);
         }
-        record.signal(rustix::process::Signal::KILL).unwrap();
-        assert!(record.wait(Duration::from_secs(5)));
+        process.signal(Signal::Kill).unwrap();
+        assert!(process.wait(Duration::from_secs(5)));
         child.wait().unwrap();
     }
 }

@@ -1,346 +1,292 @@
-//! `dev up`: from an empty folder to a cluster that serves, or back to an empty folder.
+//! `dev up`: creates a cluster in an empty directory, or restarts an existing one.
+//!
+//! Creation either completes or leaves nothing behind. Errors and Ctrl-C drop the [`Creation`], which cleans
+//! up. After SIGKILL, the marker file lets `dev down --wipe` do so.
 
-use super::layout::{Folder, METADS, Member, Plan, Role, Shape};
-use super::process::{Started, binary};
-use super::run::{metads_answer, nodes_serve, start_members};
-use super::{DevError, io, write};
-use api::v1::{AddNodeRequest, InitAnswer, InitRequest, MetadMember, SetConfigRequest};
-use client::control::{self, Control};
-use std::io::Read;
+use super::layout::{ClusterInfo, CreationMarker, Daemon, DevCluster};
+use super::lifecycle::{POLL_INTERVAL, READY_TIMEOUT, start, wait_for_metads, wait_for_nodes};
+use super::process::{Spawned, kill_child, sibling_program};
+use super::{DevError, Result, io_error};
+use api::v1;
+use client::control::{Control, Rpc, request_id};
+use proto::limits::{JOURNAL_MAX, JOURNAL_MIN, JOURNAL_SHARE};
+use std::io::Write;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
-/// Between two looks at the formats.
-const LOOK: Duration = Duration::from_millis(10);
-/// Until all serve.
-const READY: Duration = Duration::from_secs(60);
-/// For logs, metadata and what guests write at first, bytes.
-const ROOM: u64 = 128 << 20;
+/// The number of nodes in a new cluster if [`Options::nodes`] is `None`.
+pub const DEFAULT_NODES: u32 = 3;
+const DEFAULT_DRIVE_SIZE: u64 = 10 << 30;
+/// The free bytes required in addition to the journals, for logs, metadata and the first writes.
+const SPARE_BYTES: u64 = 128 << 20;
 
-/// Of a new cluster, where nothing else is said.
-pub const NODES: u32 = 3;
-pub const DRIVE_SIZE: u64 = 10 << 30;
-
-#[derive(Clone, Debug)]
+/// The options of [`up`].
+#[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// None: what the cluster has, or `NODES`.
+    /// The number of nodes. `None` accepts that of an existing cluster, and means 3 for a new one.
     pub nodes: Option<u32>,
-    /// Bytes. None: what the cluster has, or `DRIVE_SIZE`.
+    /// The size of each drive in bytes. `None` accepts that of an existing cluster, and means 10 GiB for a
+    /// new one.
     pub drive_size: Option<u64>,
-    /// Cluster settings.
+    /// Cluster settings to apply, as keys and values.
     pub settings: Vec<(String, String)>,
 }
 
-/// Makes the cluster, or goes on with the one that is there. Ready when it returns.
+/// Creates the cluster or restarts it, and waits until it is ready.
 ///
 /// # Errors
-/// Nothing is left of it then, if it was not there before.
-pub async fn up(folder: &Folder, options: &Options) -> Result<Shape, DevError> {
-    match folder.shape() {
-        Ok(shape) => {
-            if options.nodes.is_some_and(|n| n != shape.nodes)
-                || options.drive_size.is_some_and(|s| s != shape.drive_size)
-            {
-                return Err(DevError::OtherShape { is: shape.nodes, size: shape.drive_size });
-            }
-            start_members(folder, &Folder::members(&shape)).await?;
-            set(&Control::new(folder.endpoints()?, READY)?, &options.settings).await?;
-            return Ok(shape);
+///
+/// Fails if the directory is unsuitable, `options` contradict an existing cluster, or a daemon does not
+/// start. A cluster that this call began to create is then removed.
+pub async fn up(cluster: &DevCluster, options: &Options) -> Result<ClusterInfo> {
+    let info = match cluster.info() {
+        Err(DevError::NoCluster(_)) => {
+            let nodes = options.nodes.unwrap_or(DEFAULT_NODES);
+            let drive_size = options.drive_size.unwrap_or(DEFAULT_DRIVE_SIZE);
+            check_preconditions(cluster, nodes, drive_size)?;
+            return Creation::begin(cluster, nodes)?.run(drive_size, &options.settings).await;
         }
-        Err(DevError::NoCluster(_)) => {}
-        Err(e) => return Err(e),
-    }
-    let plan = Plan { nodes: options.nodes.unwrap_or(NODES) };
-    let drive_size = options.drive_size.unwrap_or(DRIVE_SIZE);
-    check(folder, plan, drive_size)?;
-    let mut making = Making::begin(folder, plan)?;
-    let shape = making.make(drive_size, &options.settings).await?;
-    making.kept = true;
-    Ok(shape)
-}
-
-/// A cluster that is being made. Unless it is kept it is gone when this is: also when the making is broken off and
-/// nobody comes back to it (Ctrl-C drops it). What even this cannot see (SIGKILL) `dev down --wipe` finds by the mark.
-struct Making<'a> {
-    folder: &'a Folder,
-    plan: Plan,
-    /// The folder was there before.
-    existed: bool,
-    started: Vec<Started>,
-    formats: Vec<(u32, Child)>,
-    kept: bool,
-}
-
-impl Drop for Making<'_> {
-    fn drop(&mut self) {
-        if self.kept {
-            return;
-        }
-        for (_, mut child) in self.formats.drain(..) {
-            // It may have ended by itself.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-        self.started.drain(..).for_each(Started::abandon);
-        clean(self.folder, self.plan, self.existed);
-    }
-}
-
-/// What can be known before anything is done.
-fn check(folder: &Folder, plan: Plan, drive_size: u64) -> Result<(), DevError> {
-    folder.check_sockets(plan.nodes)?;
-    for name in ["metad", "blockd", "blockd-format"] {
-        binary(name)?;
-    }
-    let dir = folder.path();
-    if let Ok(mut entries) = std::fs::read_dir(dir)
-        && entries.next().is_some()
+        result => result?,
+    };
+    let ClusterInfo { nodes, drive_size, .. } = info;
+    if options.nodes.is_some_and(|n| n != nodes) || options.drive_size.is_some_and(|size| size != drive_size)
     {
+        return Err(DevError::SizeMismatch { nodes, drive_size });
+    }
+    start(cluster, &Daemon::all(nodes)).await?;
+    apply_settings(&Control::new(cluster.endpoints()?, READY_TIMEOUT)?, &options.settings).await?;
+    Ok(info)
+}
+
+fn check_preconditions(cluster: &DevCluster, nodes: u32, drive_size: u64) -> Result<()> {
+    cluster.check_socket_paths(nodes)?;
+    for program in ["metad", "blockd", "blockd-format"] {
+        sibling_program(program)?;
+    }
+    let dir = cluster.path();
+    if std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(DevError::NotEmpty(dir.into()));
     }
-    let above = dir.ancestors().find(|d| d.is_dir()).unwrap_or(Path::new("/"));
-    let stat = rustix::fs::statvfs(above).map_err(|e| io(above)(e.into()))?;
+    let existing = dir.ancestors().find(|ancestor| ancestor.is_dir()).unwrap_or(Path::new("/"));
+    let stat = rustix::fs::statvfs(existing).map_err(|errno| io_error(existing)(errno.into()))?;
     let free = stat.f_bavail.saturating_mul(stat.f_frsize);
-    // Drives are sparse, but their journals are zeroed.
-    let journal = (drive_size / proto::limits::JOURNAL_SHARE)
-        .clamp(proto::limits::JOURNAL_MIN, proto::limits::JOURNAL_MAX);
-    let need = ROOM + u64::from(plan.nodes) * journal * 5 / 4;
-    if free < need { Err(DevError::Space { path: above.into(), free, need }) } else { Ok(()) }
+    // The drives are sparse files, but formatting fills their journals with zeroes.
+    let journal = (drive_size / JOURNAL_SHARE).clamp(JOURNAL_MIN, JOURNAL_MAX);
+    let needed = SPARE_BYTES + u64::from(nodes) * journal * 5 / 4;
+    if free < needed { Err(DevError::NoSpace { path: existing.into(), free, needed }) } else { Ok(()) }
 }
 
-/// Removes what `make` makes, and nothing else.
-pub(super) fn clean(folder: &Folder, plan: Plan, existed: bool) {
-    for m in Folder::planned(plan) {
-        let _ = std::fs::remove_dir_all(folder.of(m));
-    }
-    let _ = std::fs::remove_file(folder.addresses_file());
-    let _ = std::fs::remove_file(folder.shape_file());
-    let _ = std::fs::remove_file(folder.making_file());
-    if !existed {
-        let _ = std::fs::remove_dir(folder.path());
+/// A cluster that is being created. Dropping it before it is complete kills its processes and deletes its
+/// files.
+struct Creation<'a> {
+    cluster: &'a DevCluster,
+    nodes: u32,
+    dir_existed: bool,
+    spawned: Vec<Spawned>,
+    /// The running `blockd-format` processes, each with the ID of its node.
+    formatters: Vec<(u32, Child)>,
+    complete: bool,
+}
+
+impl Drop for Creation<'_> {
+    fn drop(&mut self) {
+        if self.complete {
+            return;
+        }
+        self.formatters.iter_mut().for_each(|(_, child)| kill_child(child));
+        self.spawned.iter_mut().for_each(|spawned| kill_child(&mut spawned.child));
+        let _ = self.cluster.remove_files(self.nodes);
+        if !self.dir_existed {
+            let _ = std::fs::remove_dir(self.cluster.path());
+        }
     }
 }
 
-fn node(number: u32) -> Member {
-    Member { role: Role::Blockd, number }
-}
-
-impl<'a> Making<'a> {
-    fn begin(folder: &'a Folder, plan: Plan) -> Result<Making<'a>, DevError> {
-        let existed = folder.path().exists();
-        std::fs::create_dir_all(folder.path()).map_err(io(folder.path()))?;
-        let text = serde_json::to_string(&plan).expect("plain fields");
-        write(folder.making_file(), &(text + "\n"))?;
-        Ok(Making { folder, plan, existed, started: Vec::new(), formats: Vec::new(), kept: false })
+impl<'a> Creation<'a> {
+    /// Creates the directory and the marker file.
+    fn begin(cluster: &'a DevCluster, nodes: u32) -> Result<Creation<'a>> {
+        let dir_existed = cluster.path().exists();
+        write_json(&cluster.marker_file(), &CreationMarker { nodes })?;
+        Ok(Creation {
+            cluster,
+            nodes,
+            dir_existed,
+            spawned: Vec::new(),
+            formatters: Vec::new(),
+            complete: false,
+        })
     }
 
-    async fn make(&mut self, drive_size: u64, settings: &[(String, String)]) -> Result<Shape, DevError> {
-        let folder = self.folder;
-        for m in Folder::metads() {
-            let dir = folder.of(m);
-            std::fs::create_dir_all(&dir).map_err(io(&dir))?;
-            let text = format!(
-                "id = {}\nstate_dir = \"state\"\naddress = \"127.0.0.1:0\"\nmetrics_address = \"127.0.0.1:0\"\n",
-                m.number
-            );
-            write(folder.config(m), &text)?;
-            self.started.push(Started::new(folder, m)?);
+    async fn run(mut self, drive_size: u64, settings: &[(String, String)]) -> Result<ClusterInfo> {
+        let cluster = self.cluster;
+        for metad in Daemon::metads() {
+            write_durably(&cluster.config(metad), &metad_config(metad.number))?;
+            self.spawned.push(Spawned::new(cluster, metad)?);
         }
-        let addresses = metads_answer(folder, &Folder::metads(), &mut self.started, READY).await?;
-        let control = Control::new(addresses.clone(), READY)?;
-        let made = init(&control, &addresses).await?;
-        let cluster: String = made.cluster.iter().map(|b| format!("{b:02x}")).collect();
-        // What is deleted to make room is to make room.
-        let trash =
-            settings.iter().all(|(key, _)| key != "trash").then(|| ("trash".to_owned(), "0".to_owned()));
-        let settings: Vec<(String, String)> = trash.into_iter().chain(settings.iter().cloned()).collect();
-        set(&control, &settings).await?;
-        write(folder.addresses_file(), &(addresses.join("\n") + "\n"))?;
-        for n in 1..=self.plan.nodes {
-            add_node(&control, n).await?;
-            configure_node(folder, n, &cluster)?;
-            self.formats.push((n, format(folder, n, &cluster, drive_size)?));
+        let addresses = wait_for_metads(cluster, &mut self.spawned).await?;
+        let control = Control::new(addresses.clone(), READY_TIMEOUT)?;
+        let member = |(id, address)| v1::MetadMember { id, address, voter: true, matched: None };
+        let members = (1..).zip(addresses.clone()).map(member).collect();
+        let request = v1::InitRequest { name: "dev".into(), members, request: request_id() };
+        let created = control.call(request, Rpc::init).await?;
+        let cluster_id = hex::encode(&created.cluster);
+        // Development drives are small, so by default, deleting a volume frees its space at once.
+        if settings.iter().all(|(key, _)| key != "trash") {
+            apply_settings(&control, &[("trash".into(), "0".into())]).await?;
         }
-        self.formatted().await?;
-        for n in 1..=self.plan.nodes {
-            self.started.push(Started::new(folder, node(n))?);
+        apply_settings(&control, settings).await?;
+        write_durably(&cluster.addresses_file(), &(addresses.join("\n") + "\n"))?;
+        for node in 1..=self.nodes {
+            let (name, data_address) = (format!("n{node}"), "127.0.0.1:0".into());
+            let request =
+                v1::AddNodeRequest { name, zone: String::new(), data_address, request: request_id() };
+            control.call(request, Rpc::add_node).await?;
+            write_durably(&cluster.config(Daemon::node(node)), &blockd_config(node, &cluster_id))?;
+            self.formatters.push((node, spawn_formatter(cluster, node, &cluster_id, drive_size)?));
         }
-        let nodes: Vec<Member> = (1..=self.plan.nodes).map(node).collect();
-        nodes_serve(folder, &control, &nodes, &mut self.started, READY).await?;
-        let shape = Shape { nodes: self.plan.nodes, drive_size, cluster, token: made.token };
-        let text = serde_json::to_string_pretty(&shape).expect("plain fields");
-        write(folder.shape_file(), &(text + "\n"))?;
-        // From here on it is a cluster, whatever happens.
-        self.kept = true;
-        let _ = std::fs::remove_file(folder.making_file());
-        Ok(shape)
+        self.wait_for_formatters().await?;
+        for node in 1..=self.nodes {
+            self.spawned.push(Spawned::new(cluster, Daemon::node(node))?);
+        }
+        wait_for_nodes(cluster, &control, &mut self.spawned).await?;
+        let info = ClusterInfo { nodes: self.nodes, drive_size, cluster: cluster_id, token: created.token };
+        write_json(&cluster.info_file(), &info)?;
+        // The cluster exists from here on. A marker file that remains beside `cluster.json` is ignored.
+        self.complete = true;
+        let _ = std::fs::remove_file(cluster.marker_file());
+        Ok(info)
     }
 
-    /// Waits for all formats, without holding up whoever breaks off the making.
-    async fn formatted(&mut self) -> Result<(), DevError> {
-        while let Some((n, child)) = self.formats.last_mut() {
-            let path = self.folder.drive(*n);
-            let Some(status) = child.try_wait().map_err(io(&path))? else {
-                tokio::time::sleep(LOOK).await;
-                continue;
-            };
-            if !status.success() {
-                let mut said = String::new();
-                if let Some(mut errors) = child.stderr.take() {
-                    errors.read_to_string(&mut said).map_err(io(&path))?;
+    /// Waits until all drives are formatted. It polls instead of blocking, so that Ctrl-C can cancel the
+    /// future.
+    async fn wait_for_formatters(&mut self) -> Result<()> {
+        while let Some((node, child)) = self.formatters.last_mut() {
+            let path = self.cluster.drive(*node);
+            match child.try_wait().map_err(io_error(&path))? {
+                None => tokio::time::sleep(POLL_INTERVAL).await,
+                Some(status) if status.success() => drop(self.formatters.pop()),
+                Some(_) => {
+                    let stderr = child.stderr.take().map(std::io::read_to_string).transpose();
+                    let stderr = stderr.map_err(io_error(&path))?.unwrap_or_default().trim().to_owned();
+                    return Err(DevError::Format { path, stderr });
                 }
-                return Err(DevError::Format { path, said: said.trim().to_owned() });
             }
-            self.formats.pop();
         }
         Ok(())
     }
 }
 
-async fn init(control: &Control, addresses: &[String]) -> Result<InitAnswer, DevError> {
-    let members = (1..=u64::from(METADS))
-        .zip(addresses)
-        .map(|(id, address)| MetadMember { id, address: address.clone(), voter: true, matched: None })
-        .collect();
-    let init = InitRequest { name: "dev".into(), members, request: random()? };
-    Ok(control
-        .call(|mut c| {
-            let init = init.clone();
-            async move { c.init(init).await }
-        })
-        .await?)
-}
-
-async fn add_node(control: &Control, n: u32) -> Result<(), DevError> {
-    let add = AddNodeRequest {
-        name: format!("n{n}"),
-        zone: String::new(),
-        data_address: "127.0.0.1:0".into(),
-        request: random()?,
-    };
-    control
-        .call(|mut c| {
-            let add = add.clone();
-            async move { c.add_node(add).await }
-        })
-        .await?;
-    Ok(())
-}
-
-fn random() -> Result<Vec<u8>, DevError> {
-    control::request_id().map_err(io("/dev/urandom"))
-}
-
-async fn set(control: &Control, settings: &[(String, String)]) -> Result<(), DevError> {
-    for (key, value) in settings {
-        let set = SetConfigRequest { key: key.clone(), value: value.clone(), request: random()? };
-        control
-            .call(|mut c| {
-                let set = set.clone();
-                async move { c.set_config(set).await }
-            })
-            .await?;
+async fn apply_settings(control: &Control, settings: &[(String, String)]) -> Result<()> {
+    for (key, value) in settings.iter().cloned() {
+        control.call(v1::SetConfigRequest { key, value, request: request_id() }, Rpc::set_config).await?;
     }
     Ok(())
 }
 
-fn configure_node(folder: &Folder, n: u32, cluster: &str) -> Result<(), DevError> {
-    let dir = folder.of(node(n));
-    std::fs::create_dir_all(&dir).map_err(io(&dir))?;
-    let text = format!(
-        "node_id = {n}\nname = \"n{n}\"\ncluster = \"{cluster}\"\nstate_dir = \"state\"\ndata_address = \"127.0.0.1:0\"\n\
-         nbd_socket = \"nbd.sock\"\nadmin_socket = \"admin.sock\"\nadmin_address = \"127.0.0.1:0\"\n\
-         metad_file = \"../metad.addrs\"\ndrives = [\"drive0\"]\n"
-    );
-    write(folder.config(node(n)), &text)
+fn metad_config(id: u32) -> String {
+    format!(
+        "id = {id}\nstate_dir = \"state\"\naddress = \"127.0.0.1:0\"\nmetrics_address = \"127.0.0.1:0\"\n"
+    )
 }
 
-fn format(folder: &Folder, n: u32, cluster: &str, size: u64) -> Result<Child, DevError> {
-    let program = binary("blockd-format")?;
+fn blockd_config(id: u32, cluster_id: &str) -> String {
+    format!(
+        "node_id = {id}\nname = \"n{id}\"\ncluster = \"{cluster_id}\"\nstate_dir = \"state\"\n\
+         data_address = \"127.0.0.1:0\"\nnbd_socket = \"nbd.sock\"\nadmin_socket = \"admin.sock\"\n\
+         admin_address = \"127.0.0.1:0\"\nmetad_file = \"../metad.addrs\"\ndrives = [\"drive0\"]\n"
+    )
+}
+
+fn spawn_formatter(cluster: &DevCluster, node: u32, cluster_id: &str, size: u64) -> Result<Child> {
+    let program = sibling_program("blockd-format")?;
     let mut command = Command::new(&program);
-    command.arg(folder.drive(n)).args([
-        "--cluster",
-        cluster,
-        "--node",
-        &n.to_string(),
-        "--size",
-        &size.to_string(),
-    ]);
-    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
-    command.spawn().map_err(io(&program))
+    command.arg(cluster.drive(node)).args(["--cluster", cluster_id]);
+    command.args(["--node", &node.to_string(), "--size", &size.to_string()]);
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()
+        .map_err(io_error(&program))
+}
+
+fn write_json(path: &Path, value: &impl serde::Serialize) -> Result<()> {
+    write_durably(path, &(serde_json::to_string_pretty(value).expect("plain structs serialize") + "\n"))
+}
+
+/// Creates a file and its directory, and flushes the file so that its contents survive a power failure.
+fn write_durably(path: &Path, text: &str) -> Result<()> {
+    let write = || {
+        path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+        let mut file = std::fs::File::create(path)?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()
+    };
+    write().map_err(io_error(path))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dev::{Life, Record, down};
+    use crate::dev::{Process, ProcessState, down};
 
-    /// A process that would live for a minute, recorded as this member's.
-    fn sleeper(folder: &Folder, m: Member) -> Started {
-        std::fs::create_dir_all(folder.of(m)).unwrap();
-        let child = Command::new("sleep").arg("60").spawn().unwrap();
-        Started::of(folder, m, child).unwrap()
+    fn new_cluster() -> (tempfile::TempDir, DevCluster) {
+        let dir = tempfile::tempdir().unwrap();
+        let cluster = DevCluster::new(&dir.path().join("cluster")).unwrap();
+        (dir, cluster)
     }
 
-    fn made(dir: &Path) -> (Folder, Plan) {
-        (Folder::new(&dir.join("c")).unwrap(), Plan { nodes: 2 })
+    fn spawn_sleep() -> Child {
+        Command::new("sleep").arg("60").spawn().unwrap()
+    }
+
+    /// Starts `sleep` and records it as the process of `daemon`.
+    fn fake_daemon(cluster: &DevCluster, daemon: Daemon) -> Spawned {
+        std::fs::create_dir_all(cluster.daemon_dir(daemon)).unwrap();
+        Spawned::record(cluster, daemon, spawn_sleep()).unwrap()
     }
 
     #[tokio::test]
-    async fn a_making_that_is_dropped_leaves_neither_process_nor_folder() {
-        let dir = tempfile::tempdir().unwrap();
-        let (folder, plan) = made(dir.path());
-        let records = {
-            let mut making = Making::begin(&folder, plan).unwrap();
-            making.started.push(sleeper(&folder, Folder::metads()[0]));
-            making.started.push(sleeper(&folder, node(2)));
-            making.formats.push((1, Command::new("sleep").arg("60").spawn().unwrap()));
-            let format = Record::of(making.formats[0].1.id()).unwrap();
-            let mut all: Vec<Record> = making.started.iter().map(|s| s.record).collect();
-            all.push(format);
-            // As Ctrl-C does it: in the middle of a wait.
-            let waiting = making.formatted();
-            assert!(tokio::time::timeout(LOOK * 3, waiting).await.is_err(), "it waits");
-            assert!(all.iter().all(|r| r.life() == Life::Running));
-            all
-        };
-        assert!(records.iter().all(|r| r.life() == Life::Dead), "{records:?}");
-        assert!(!folder.path().exists());
+    async fn a_cancelled_creation_leaves_no_processes_or_files() {
+        let (_dir, cluster) = new_cluster();
+        let mut creation = Creation::begin(&cluster, 2).unwrap();
+        creation.spawned.push(fake_daemon(&cluster, Daemon::all(2)[0]));
+        creation.spawned.push(fake_daemon(&cluster, Daemon::node(2)));
+        creation.formatters.push((1, spawn_sleep()));
+        let children = [&creation.spawned[0].child, &creation.spawned[1].child, &creation.formatters[0].1];
+        let processes = children.map(|child| Process::with_pid(child.id()).unwrap());
+        // Cancel in the middle of a wait, as Ctrl-C does.
+        assert!(tokio::time::timeout(POLL_INTERVAL * 3, creation.wait_for_formatters()).await.is_err());
+        assert_eq!(processes.map(Process::state), [ProcessState::Running; 3]);
+        drop(creation);
+        assert_eq!(processes.map(Process::state), [ProcessState::Dead; 3]);
+        assert!(!cluster.path().exists());
     }
 
     #[tokio::test]
-    async fn what_was_broken_off_hard_is_refused_by_name_and_wiped() {
-        let dir = tempfile::tempdir().unwrap();
-        let (folder, plan) = made(dir.path());
-        let mut making = Making::begin(&folder, plan).unwrap();
-        let mut process = sleeper(&folder, node(1));
-        let record = process.record;
-        // As after SIGKILL: nobody cleans up.
-        making.kept = true;
-        drop(making);
-        let options = Options { nodes: None, drive_size: None, settings: Vec::new() };
-        assert!(matches!(up(&folder, &options).await, Err(DevError::BrokenOff(_))));
-        assert!(matches!(down(&folder, false).await, Err(DevError::BrokenOff(_))));
-        // Its parent, here, is to take note of its end.
-        let reaper = std::thread::spawn(move || while process.check(&made(Path::new("/")).0).is_ok() {});
-        assert_eq!(down(&folder, true).await.unwrap(), ["n1"]);
-        reaper.join().unwrap();
-        assert_eq!(record.life(), Life::Dead);
-        assert!(!folder.path().exists());
+    async fn a_killed_creation_is_reported_and_can_be_wiped() {
+        let (_dir, cluster) = new_cluster();
+        // SIGKILL runs no destructors.
+        std::mem::forget(Creation::begin(&cluster, 2).unwrap());
+        let mut node = fake_daemon(&cluster, Daemon::node(1));
+        let process = Process::with_pid(node.child.id()).unwrap();
+        assert!(matches!(up(&cluster, &Options::default()).await, Err(DevError::Incomplete(_))));
+        assert!(matches!(down(&cluster, false), Err(DevError::Incomplete(_))));
+        assert_eq!(down(&cluster, true).unwrap(), [Daemon::node(1)]);
+        assert_eq!(process.state(), ProcessState::Dead);
+        assert!(!cluster.path().exists());
+        node.child.wait().unwrap();
     }
 
     #[tokio::test]
-    async fn a_cluster_that_exists_has_its_own_shape() {
-        let dir = tempfile::tempdir().unwrap();
-        let (folder, _) = made(dir.path());
-        std::fs::create_dir_all(folder.path()).unwrap();
-        let shape = Shape { nodes: 3, drive_size: 1 << 30, cluster: String::new(), token: String::new() };
-        std::fs::write(folder.shape_file(), serde_json::to_string(&shape).unwrap()).unwrap();
+    async fn an_existing_cluster_cannot_change_its_size() {
+        let (_dir, cluster) = new_cluster();
+        let info =
+            ClusterInfo { nodes: 3, drive_size: 1 << 30, cluster: String::new(), token: String::new() };
+        write_json(&cluster.info_file(), &info).unwrap();
         for (nodes, drive_size) in [(Some(4), None), (None, Some(2 << 30)), (Some(3), Some(2 << 30))] {
-            let options = Options { nodes, drive_size, settings: Vec::new() };
-            let refused = up(&folder, &options).await;
-            assert!(matches!(refused, Err(DevError::OtherShape { is: 3, .. })), "{refused:?}");
+            let result = up(&cluster, &Options { nodes, drive_size, settings: Vec::new() }).await;
+            assert!(matches!(result, Err(DevError::SizeMismatch { nodes: 3, .. })), "{result:?}");
         }
     }
 }

@@ -1,20 +1,29 @@
-//! Our own NBD load generator, for machines without fio, and to tell the server's cost from the client's: one
-//! thread, one connection, `depth` requests in flight. It checks no data; `load` does.
+//! An NBD benchmark with one thread and one connection.
+//!
+//! It is for machines without fio, and for separating the server's cost from that of a particular client.
+//! Unlike [`run`](super::run()), it does not verify any data.
 
-use crate::load::Histogram;
+use super::histogram::Histogram;
 use client::nbd_client::{Client, Error, Settings};
 use client::uri::Uri;
 use nbd::client::{Command, Outcome};
+use rand::{Rng, RngCore, SeedableRng};
+use rand_xoshiro::Xoshiro256PlusPlus;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+/// An access pattern. It is parsed from fio's names for the `rw` option.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Pattern {
+    /// Random reads.
     RandRead,
+    /// Random writes.
     RandWrite,
+    /// Sequential reads.
     Read,
+    /// Sequential writes.
     Write,
 }
 
@@ -29,77 +38,76 @@ impl Pattern {
 
 impl std::str::FromStr for Pattern {
     type Err = String;
-    /// By fio's words.
     fn from_str(s: &str) -> Result<Pattern, String> {
         match s {
             "randread" => Ok(Pattern::RandRead),
             "randwrite" => Ok(Pattern::RandWrite),
             "read" => Ok(Pattern::Read),
             "write" => Ok(Pattern::Write),
-            _ => Err(format!("\"{s}\" is none of randread, randwrite, read, write")),
+            _ => Err(format!("unknown pattern \"{s}\": expected randread, randwrite, read or write")),
         }
     }
 }
 
+/// The parameters of a benchmark.
 #[derive(Clone, Copy, Debug)]
 pub struct Job {
+    /// The access pattern.
     pub pattern: Pattern,
-    /// Bytes of one request, a multiple of 512.
+    /// The size of each request in bytes, a multiple of 512.
     pub block: u32,
-    /// Requests in flight, at least 1.
+    /// The number of requests in flight. 0 is treated as 1.
     pub depth: usize,
+    /// How long to submit new requests.
     pub run_for: Duration,
-    /// Only the first so many bytes; `None`: the whole export.
+    /// Restricts requests to this many bytes at the start of the export.
     pub span: Option<u64>,
 }
 
+/// The result of a benchmark.
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize)]
-pub struct Figures {
+pub struct Measurement {
+    /// The number of completed requests.
     pub ops: u64,
+    /// Requests per second.
     pub iops: f64,
+    /// Throughput in bytes per second.
     pub bytes_per_s: f64,
+    /// The median latency in microseconds.
     pub p50_us: f64,
+    /// The 99th percentile of latency in microseconds.
     pub p99_us: f64,
+    /// The highest latency in microseconds.
     pub max_us: f64,
+    /// The duration of the benchmark in seconds.
     pub elapsed_s: f64,
 }
 
+/// A failed benchmark.
 #[derive(Debug, thiserror::Error)]
 pub enum BenchError {
+    /// The connection or a request failed.
     #[error("{0}")]
     Client(#[from] Error),
-    #[error("the span of {span} bytes does not hold one request of {block}")]
-    TooSmall { span: u64, block: u32 },
+    /// The export or span is smaller than one request.
+    #[error("a request of {block} bytes does not fit in {span} bytes")]
+    TooSmall {
+        /// The usable size in bytes.
+        span: u64,
+        /// The request size in bytes.
+        block: u32,
+    },
+    /// The request size is 0 or not a multiple of 512.
     #[error("a request of {0} bytes is not a multiple of 512")]
     Unaligned(u32),
 }
 
-/// Where the next request goes.
-struct Places {
-    count: u64,
-    block: u64,
-    random: bool,
-    state: u64,
-}
-
-impl Places {
-    fn next(&mut self) -> u64 {
-        let n = if self.random {
-            // xorshift64*: good enough to choose places by, and cheap.
-            self.state ^= self.state >> 12;
-            self.state ^= self.state << 25;
-            self.state ^= self.state >> 27;
-            (self.state.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 16) % self.count
-        } else {
-            self.state = (self.state + 1) % self.count;
-            self.state
-        };
-        n * self.block
-    }
-}
-
-/// Runs one job. The first failed request ends it.
-pub fn run(uri: &Uri, job: &Job, settings: Settings) -> Result<Figures, BenchError> {
+/// Runs one benchmark.
+///
+/// # Errors
+///
+/// Fails if the job is invalid, or as soon as any request fails.
+pub fn run(uri: &Uri, job: &Job, settings: Settings) -> Result<Measurement, BenchError> {
     if job.block == 0 || !job.block.is_multiple_of(512) {
         return Err(BenchError::Unaligned(job.block));
     }
@@ -109,16 +117,11 @@ pub fn run(uri: &Uri, job: &Job, settings: Settings) -> Result<Figures, BenchErr
     if count == 0 {
         return Err(BenchError::TooSmall { span, block: job.block });
     }
-    let random = job.pattern.is_random();
-    let mut places = Places { count, block: u64::from(job.block), random, state: 0x9e37_79b9_7f4a_7c15 };
-    // Not all alike, or a deduplicating layer below would flatter.
-    let mut x = 1_u32;
-    let data: Vec<u8> = std::iter::repeat_with(|| {
-        x = x.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-        x.to_be_bytes()[0]
-    })
-    .take(job.block as usize)
-    .collect();
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(0);
+    let mut index = 0;
+    // Random data keeps a compressing or deduplicating layer below from inflating the result.
+    let mut data = vec![0; job.block as usize];
+    rng.fill_bytes(&mut data);
     let start = Instant::now();
     let end = start + job.run_for;
     let mut sent: BTreeMap<u64, Instant> = BTreeMap::new();
@@ -126,7 +129,8 @@ pub fn run(uri: &Uri, job: &Job, settings: Settings) -> Result<Figures, BenchErr
     loop {
         let now = Instant::now();
         while now < end && sent.len() < job.depth.max(1) {
-            let offset = places.next();
+            index = if job.pattern.is_random() { rng.random_range(0..count) } else { (index + 1) % count };
+            let offset = index * u64::from(job.block);
             let command = if job.pattern.is_read() {
                 Command::Read { offset, len: job.block, whole: false }
             } else {
@@ -143,26 +147,27 @@ pub fn run(uri: &Uri, job: &Job, settings: Settings) -> Result<Figures, BenchErr
         let now = Instant::now();
         while let Some((cookie, result)) = next {
             let _data: Outcome = result.map_err(Error::Request)?;
-            latency.add(now - sent.remove(&cookie).expect("the client knows its cookies"));
+            latency
+                .add(now - sent.remove(&cookie).expect("the NBD client only completes submitted requests"));
             next = client.ready()?;
         }
     }
     let elapsed = start.elapsed().as_secs_f64();
     client.disconnect();
-    Ok(figures(&latency, job.block, elapsed))
+    Ok(summarize(&latency, job.block, elapsed))
 }
 
-#[expect(clippy::cast_precision_loss, reason = "figures for people")]
-fn figures(latency: &Histogram, block: u32, elapsed_s: f64) -> Figures {
+#[expect(clippy::cast_precision_loss, reason = "rates need not be exact")]
+fn summarize(latency: &Histogram, block: u32, elapsed_s: f64) -> Measurement {
     let us = |d: Duration| d.as_secs_f64() * 1e6;
     let iops = latency.count() as f64 / elapsed_s;
-    Figures {
+    Measurement {
         ops: latency.count(),
         iops,
         bytes_per_s: iops * f64::from(block),
         p50_us: us(latency.percentile(50)),
         p99_us: us(latency.percentile(99)),
-        max_us: us(latency.longest()),
+        max_us: us(latency.percentile(100)),
         elapsed_s,
     }
 }

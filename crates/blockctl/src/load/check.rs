@@ -1,7 +1,10 @@
-//! Reads everything back that a log speaks of, and has the oracle judge what is found.
+//! Verifies a volume against the load generator's log.
 //!
-//! Per block only those writes are kept that a read may still return: superseded ones are dropped as the log is
-//! read, so memory is bounded by what was written, not by how often.
+//! Every block that the log mentions is read back. The `oracle` crate's [`Register`] then decides whether the
+//! block's history allows its contents. Log line numbers serve as logical time.
+//!
+//! For each block, only the writes that a read may still return are kept. Superseded writes are dropped while
+//! the log is read, so memory use depends on the number of blocks, not on the number of writes.
 
 use super::log::{self, Line, LogError};
 use super::stamp::{Found, Stamp};
@@ -17,63 +20,89 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-/// Blocks read at once, and reads in flight.
-const READ_BLOCKS: u64 = 64;
-const READS: usize = 8;
-/// Findings that are told one by one.
-const EXAMPLES: usize = 16;
-/// Bits of a sequence in a value; the run's number lies above.
+/// The largest read, in blocks.
+const READ_BLOCKS_MAX: u64 = 64;
+/// The number of reads in flight.
+const QUEUE_DEPTH: usize = 8;
+/// The number of bad blocks that the report describes individually.
+const FINDINGS_MAX: usize = 16;
+/// The oracle identifies a write by one number. Its low bits are the sequence number, and the bits above are
+/// the run's position in the log, starting at 1.
 const SEQUENCE_BITS: u32 = 44;
 
+/// The parameters of a check.
 #[derive(Clone, Debug)]
 pub struct CheckOptions {
+    /// The export to read.
     pub uri: Uri,
+    /// The log of the runs to verify.
     pub log: PathBuf,
-    /// After a power loss of the whole cluster: only what a completed flush (or FUA) covers must be there.
+    /// Require only the writes that were flushed or had FUA set. Use this after the entire cluster lost
+    /// power.
     pub flushed_only: bool,
+    /// The options of the NBD connection.
     pub settings: Settings,
 }
 
+/// A failure that prevented a check from producing a [`CheckReport`].
 #[derive(Debug, thiserror::Error)]
 pub enum CheckError {
-    #[error("the log: {0}")]
+    /// The log is unreadable or invalid.
+    #[error("cannot read the log: {0}")]
     Log(#[from] LogError),
-    #[error("the log speaks of no write")]
+    /// The log contains no writes.
+    #[error("the log contains no writes")]
     Empty,
+    /// The NBD connection failed.
     #[error("cannot read from {uri}: {source}")]
-    Client { uri: String, source: Error },
+    Client {
+        /// The export's URI.
+        uri: String,
+        /// The connection error.
+        source: Error,
+    },
 }
 
-/// One block that is not as it must be.
+/// A block with unexpected contents, or a range that could not be read.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Finding {
-    /// Bytes in the volume.
+    /// The byte offset in the volume.
     pub offset: u64,
+    /// A description of the contents, or the read error.
     pub found: String,
-    pub why: String,
+    /// The reason why the contents are wrong.
+    pub reason: String,
 }
 
+/// The result of a check.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct CheckReport {
+    /// The number of runs in the log.
     pub runs: u64,
+    /// The number of writes that were sent.
     pub writes: u64,
+    /// The number of writes that were acknowledged.
     pub acknowledged: u64,
+    /// The number of writes that were not acknowledged, and may or may not have been applied.
     pub unknown: u64,
+    /// The number of completed flushes.
     pub flushes: u64,
+    /// Whether only flushed writes were required.
     pub flushed_only: bool,
-    /// Blocks that were read back and judged.
+    /// The number of blocks that were read and verified.
     pub blocks: u64,
-    /// Blocks that hold less than was acknowledged (or flushed), or what nobody may find there.
+    /// The number of blocks that lack a required write or hold data from another offset.
     pub missing: u64,
-    /// Blocks in pieces.
+    /// The number of blocks that fail their checksum.
     pub torn: u64,
-    /// Blocks that could not be read.
+    /// The number of blocks that could not be read.
     pub unreadable: u64,
-    /// The first findings.
-    pub examples: Vec<Finding>,
+    /// Details of the first problems.
+    pub findings: Vec<Finding>,
 }
 
 impl CheckReport {
+    /// Returns whether every block was readable and correct.
     #[must_use]
     pub fn ok(&self) -> bool {
         self.missing == 0 && self.torn == 0 && self.unreadable == 0
@@ -82,9 +111,9 @@ impl CheckReport {
 
 impl std::fmt::Display for CheckReport {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let what = if self.flushed_only { "flushed" } else { "acknowledged" };
-        let verdict = if self.ok() { "ok: nothing" } else { "FAILED: something" };
-        writeln!(f, "{verdict} {what} is missing or torn")?;
+        let required = if self.flushed_only { "flushed" } else { "acknowledged" };
+        let verdict = if self.ok() { "OK: no" } else { "FAILED: some" };
+        writeln!(f, "{verdict} {required} data is missing or torn")?;
         write!(
             f,
             "{} writes in {} runs ({} acknowledged, {} unknown), {} flushes; {} blocks read back: \
@@ -99,51 +128,57 @@ impl std::fmt::Display for CheckReport {
             self.torn,
             self.unreadable
         )?;
-        for e in &self.examples {
-            write!(f, "\nat {}: {}: {}", e.offset, e.found, e.why)?;
+        for e in &self.findings {
+            write!(f, "\n  At byte {}: found {}: {}", e.offset, e.found, e.reason)?;
         }
         Ok(())
     }
 }
 
-/// A write that a read may still return. Times are lines of the log.
+/// A write to one block that a read may still return.
 #[derive(Clone, Copy)]
 struct Candidate {
     value: u64,
-    asked: u64,
-    answered: u64,
+    /// The line number at which the write was sent.
+    sent_at: u64,
+    /// The line number at which the write was acknowledged, or `NEVER`.
+    acknowledged_at: u64,
     fua: bool,
 }
 
-struct Sent {
+/// A write that has been sent and not acknowledged.
+struct PendingWrite {
     value: u64,
-    asked: u64,
+    sent_at: u64,
     offset: u64,
     len: u64,
     fua: bool,
 }
 
+/// The history of all blocks, built from the log.
 #[derive(Default)]
-struct Past {
+struct History {
     flushed_only: bool,
-    /// Runs of the log, in order.
+    /// The IDs of the runs, in log order.
     runs: Vec<u64>,
     blocks: BTreeMap<u64, Vec<Candidate>>,
-    /// Writes of the present run without an answer.
-    sent: BTreeMap<u64, Sent>,
+    /// The unacknowledged writes of the current connection, by sequence number.
+    sent: BTreeMap<u64, PendingWrite>,
+    /// The line number at which each incomplete flush was sent, by flush number.
     flushes: BTreeMap<u64, u64>,
-    /// Line of the newest question of a completed flush: what was answered before is flushed.
+    /// The line number at which the newest completed flush was sent. Writes acknowledged before it are
+    /// durable.
     flushed: u64,
     last_line: u64,
     report: CheckReport,
 }
 
-impl Past {
-    fn take(&mut self, at: u64, line: Line) {
+impl History {
+    fn record(&mut self, at: u64, line: Line) {
         self.last_line = at;
         match line {
             Line::Run { run, .. } => {
-                self.forget();
+                self.drop_in_flight();
                 self.runs.push(run);
                 self.report.runs += 1;
             }
@@ -151,10 +186,10 @@ impl Past {
                 let value = ((self.runs.len() as u64) << SEQUENCE_BITS) | sequence;
                 self.report.writes += 1;
                 for block in blocks(offset, len) {
-                    let candidate = Candidate { value, asked: at, answered: NEVER, fua };
+                    let candidate = Candidate { value, sent_at: at, acknowledged_at: NEVER, fua };
                     self.blocks.entry(block).or_default().push(candidate);
                 }
-                self.sent.insert(sequence, Sent { value, asked: at, offset, len, fua });
+                self.sent.insert(sequence, PendingWrite { value, sent_at: at, offset, len, fua });
             }
             Line::Acknowledged { sequence } => {
                 if let Some(sent) = self.sent.remove(&sequence) {
@@ -166,43 +201,52 @@ impl Past {
                 self.flushes.insert(number, at);
             }
             Line::FlushDone { number } => {
-                if let Some(asked) = self.flushes.remove(&number) {
-                    self.flushed = self.flushed.max(asked);
+                if let Some(sent_at) = self.flushes.remove(&number) {
+                    self.flushed = self.flushed.max(sent_at);
                     self.report.flushes += 1;
                 }
             }
-            Line::Lost | Line::End => self.forget(),
+            Line::Disconnected | Line::End => self.drop_in_flight(),
             Line::Failed { .. } | Line::FlushFailed { .. } | Line::Connected => {}
         }
     }
 
-    /// Answers to what is open will never come.
-    fn forget(&mut self) {
+    /// Drops the requests in flight, whose replies can no longer arrive. Their writes remain candidates
+    /// forever.
+    fn drop_in_flight(&mut self) {
         self.sent.clear();
         self.flushes.clear();
     }
 
-    fn acknowledged(&mut self, sent: &Sent, at: u64) {
+    fn acknowledged(&mut self, sent: &PendingWrite, at: u64) {
         for block in blocks(sent.offset, sent.len) {
-            let list = self.blocks.get_mut(&block).expect("it was noted when it was sent");
-            if let Some(c) = list.iter_mut().find(|c| c.value == sent.value) {
-                c.answered = at;
-                c.fua = sent.fua;
+            let list = self.blocks.get_mut(&block).expect("the block was recorded when the write was sent");
+            if let Some(candidate) = list.iter_mut().find(|candidate| candidate.value == sent.value) {
+                candidate.acknowledged_at = at;
+                candidate.fua = sent.fua;
             }
-            debug_assert!(sent.asked <= at);
-            // The newest question among those that must not be lost: what was complete before it is over.
+            debug_assert!(sent.sent_at <= at);
+            // Find the most recently sent write that must survive. It supersedes every write that was
+            // acknowledged before it was sent.
             let (flushed_only, flushed) = (self.flushed_only, self.flushed);
-            let kept =
-                |c: &Candidate| c.answered != NEVER && (!flushed_only || c.answered < flushed || c.fua);
-            let newest = list.iter().filter(|c| kept(c)).map(|c| c.asked).max().unwrap_or(0);
-            list.retain(|c| c.answered >= newest);
+            let must_survive = |candidate: &Candidate| {
+                candidate.acknowledged_at != NEVER
+                    && (!flushed_only || candidate.acknowledged_at < flushed || candidate.fua)
+            };
+            let newest = list
+                .iter()
+                .filter(|candidate| must_survive(candidate))
+                .map(|candidate| candidate.sent_at)
+                .max()
+                .unwrap_or(0);
+            list.retain(|candidate| candidate.acknowledged_at >= newest);
         }
     }
 
-    /// Which value the oracle knows a block's content by; `None` if no order of writes can explain it.
+    /// Returns the oracle's number for a block's contents, or `None` if no write can have produced them.
     fn value(&self, found: Found) -> Option<u64> {
         match found {
-            // What the volume held before the log began is nothing, for the judge.
+            // The oracle treats anything that the volume held before the log began as the initial value.
             Found::Zeroes | Found::Foreign => Some(ZERO),
             Found::Stamped(stamp) => Some(match self.runs.iter().position(|&r| r == stamp.run) {
                 Some(i) => ((i as u64 + 1) << SEQUENCE_BITS) | stamp.sequence,
@@ -212,70 +256,80 @@ impl Past {
         }
     }
 
-    fn judge(&self, block: u64, value: u64) -> Result<(), &'static str> {
+    /// Replays the block's candidates into a register, and checks that a read afterwards may return `value`.
+    fn check_value(&self, block: u64, value: u64) -> Result<(), &'static str> {
         let mut register = Register::default();
         let mut events: Vec<(u64, bool, &Candidate)> = Vec::new();
         let candidates = &self.blocks[&block];
-        for c in candidates {
-            events.push((c.asked, false, c));
-            if c.answered != NEVER {
-                events.push((c.answered, true, c));
+        for candidate in candidates {
+            events.push((candidate.sent_at, false, candidate));
+            if candidate.acknowledged_at != NEVER {
+                events.push((candidate.acknowledged_at, true, candidate));
             }
         }
         events.sort_by_key(|(at, ..)| *at);
-        for (at, answer, c) in events {
-            if answer { register.acknowledged(c.asked, at)? } else { register.asked(c.value, at, NEVER) }
+        for (at, is_acknowledgement, candidate) in events {
+            if is_acknowledgement {
+                register.acknowledged(candidate.sent_at, at)?
+            } else {
+                register.asked(candidate.value, at, NEVER)
+            }
         }
         let now = self.last_line;
         if self.flushed_only {
-            let fua = |asked| candidates.iter().any(|c| c.asked == asked && c.fua);
+            let fua =
+                |sent_at| candidates.iter().any(|candidate| candidate.sent_at == sent_at && candidate.fua);
             register.lose(now + 1, self.flushed, fua);
         }
         register.returned(value, now + 2, now + 3)
     }
 
-    fn look(&mut self, block: u64, bytes: &[u8]) {
+    fn check_block(&mut self, block: u64, bytes: &[u8]) {
         let offset = block * BLOCK as u64;
         let found = Stamp::read(bytes, offset);
         self.report.blocks += 1;
         let verdict = match self.value(found) {
-            Some(value) => self.judge(block, value),
-            None => Err("no write wrote this"),
+            Some(value) => self.check_value(block, value),
+            None => Err("no write stored this data here"),
         };
-        let Err(why) = verdict else { return };
+        let Err(reason) = verdict else { return };
         if found == Found::Torn {
             self.report.torn += 1;
         } else {
             self.report.missing += 1;
         }
-        self.example(offset, format!("{found:?}"), self.explain(block, why));
+        self.add_finding(offset, format!("{found:?}"), self.explain(block, reason));
     }
 
-    fn explain(&self, block: u64, why: &str) -> String {
-        let newest = self.blocks[&block].iter().filter(|c| c.answered != NEVER).max_by_key(|c| c.asked);
+    fn explain(&self, block: u64, reason: &str) -> String {
+        let newest = self.blocks[&block]
+            .iter()
+            .filter(|candidate| candidate.acknowledged_at != NEVER)
+            .max_by_key(|candidate| candidate.sent_at);
         match newest {
-            Some(c) => {
-                let (run, sequence) = (c.value >> SEQUENCE_BITS, c.value & ((1 << SEQUENCE_BITS) - 1));
+            Some(candidate) => {
+                let (run, sequence) =
+                    (candidate.value >> SEQUENCE_BITS, candidate.value & ((1 << SEQUENCE_BITS) - 1));
                 format!(
-                    "{why}; newest acknowledged write: {sequence} of run {run} (lines {}, {})",
-                    c.asked, c.answered
+                    "{reason}; newest acknowledged write: {sequence} of run {run} (lines {}, {})",
+                    candidate.sent_at, candidate.acknowledged_at
                 )
             }
-            None => why.to_owned(),
+            None => reason.to_owned(),
         }
     }
 
-    fn example(&mut self, offset: u64, found: String, why: String) {
-        if self.report.examples.len() < EXAMPLES {
-            self.report.examples.push(Finding { offset, found, why });
+    fn add_finding(&mut self, offset: u64, found: String, reason: String) {
+        if self.report.findings.len() < FINDINGS_MAX {
+            self.report.findings.push(Finding { offset, found, reason });
         }
     }
 
     fn unreadable(&mut self, first: u64, count: u64, errno: Errno) {
-        let judged = self.blocks.range(first..first + count).count() as u64;
-        self.report.unreadable += judged;
-        let why = "the read failed".to_owned();
-        self.example(first * BLOCK as u64, errno.to_string(), why);
+        let blocks = self.blocks.range(first..first + count).count() as u64;
+        self.report.unreadable += blocks;
+        let reason = "the read failed".to_owned();
+        self.add_finding(first * BLOCK as u64, errno.to_string(), reason);
     }
 }
 
@@ -283,60 +337,65 @@ fn blocks(offset: u64, len: u64) -> std::ops::Range<u64> {
     offset / BLOCK as u64..(offset + len) / BLOCK as u64
 }
 
-/// Checks a volume against a log. Nothing else may write meanwhile.
+/// Verifies a volume against a log. Nothing may write to the volume meanwhile.
+///
+/// # Errors
+///
+/// Fails if the log is unusable or the connection fails. Bad blocks are counted in the report instead.
 pub fn check(options: &CheckOptions) -> Result<CheckReport, CheckError> {
-    let mut past = Past { flushed_only: options.flushed_only, ..Past::default() };
-    log::read(&options.log, |at, line| past.take(at, line))?;
-    if past.blocks.is_empty() {
+    let mut history = History { flushed_only: options.flushed_only, ..History::default() };
+    log::read(&options.log, |at, line| history.record(at, line))?;
+    if history.blocks.is_empty() {
         return Err(CheckError::Empty);
     }
     let failed = |source| CheckError::Client { uri: options.uri.to_string(), source };
     let mut client = Client::connect(&options.uri, options.settings).map_err(failed)?;
-    read_back(&mut past, &mut client, options.settings.request).map_err(failed)?;
+    read_back(&mut history, &mut client, options.settings.request).map_err(failed)?;
     client.disconnect();
-    let mut report = past.report;
+    let mut report = history.report;
     report.flushed_only = options.flushed_only;
     report.unknown = report.writes - report.acknowledged;
     Ok(report)
 }
 
-/// Neighbours together: ranges of blocks to read.
-fn ranges(past: &Past) -> Vec<(u64, u64)> {
+/// Groups the written blocks into reads, each as its first block and its number of blocks.
+fn ranges(history: &History) -> Vec<(u64, u64)> {
     let mut list: Vec<(u64, u64)> = Vec::new();
-    for &block in past.blocks.keys() {
+    for &block in history.blocks.keys() {
         match list.last_mut() {
-            Some((first, count)) if *first + *count == block && *count < READ_BLOCKS => *count += 1,
+            Some((first, count)) if *first + *count == block && *count < READ_BLOCKS_MAX => *count += 1,
             _ => list.push((block, 1)),
         }
     }
     list
 }
 
-fn read_back(past: &mut Past, client: &mut Client, patience: Duration) -> Result<(), Error> {
-    let mut todo = ranges(past).into_iter();
-    let mut waiting: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
+fn read_back(history: &mut History, client: &mut Client, timeout: Duration) -> Result<(), Error> {
+    let mut reads = ranges(history).into_iter();
+    let mut in_flight: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
     loop {
-        while waiting.len() < READS {
-            let Some((first, count)) = todo.next() else { break };
+        while in_flight.len() < QUEUE_DEPTH {
+            let Some((first, count)) = reads.next() else { break };
             let bytes = BLOCK as u64;
-            let len = u32::try_from(count * bytes).expect("READ_BLOCKS blocks at most");
+            let len = u32::try_from(count * bytes).expect("a read has at most READ_BLOCKS_MAX blocks");
             let cookie = client.submit(Command::Read { offset: first * bytes, len, whole: false });
-            waiting.insert(cookie, (first, count));
+            in_flight.insert(cookie, (first, count));
         }
-        if waiting.is_empty() {
+        if in_flight.is_empty() {
             return Ok(());
         }
         client.send()?;
-        let (cookie, result) = client.next(Instant::now() + patience)?.ok_or(Error::Timeout)?;
-        let (first, count) = waiting.remove(&cookie).expect("the client knows its cookies");
+        let (cookie, result) = client.next(Instant::now() + timeout)?.ok_or(Error::Timeout)?;
+        let (first, count) =
+            in_flight.remove(&cookie).expect("the NBD client only completes submitted requests");
         match result {
             Ok(Outcome::Read(data)) => {
                 for (block, bytes) in (first..).zip(data.chunks_exact(BLOCK)) {
-                    past.look(block, bytes);
+                    history.check_block(block, bytes);
                 }
             }
-            Ok(other) => unreachable!("a read gives data: {other:?}"),
-            Err(errno) => past.unreadable(first, count, errno),
+            Ok(other) => unreachable!("a read returns data: {other:?}"),
+            Err(errno) => history.unreadable(first, count, errno),
         }
     }
 }
@@ -376,18 +435,18 @@ mod tests {
         ]
     }
 
-    /// The same steps as lines of a log and as a history of the oracle, which forgets nothing.
-    struct Both {
+    /// The same steps in two forms: as log lines, and as a history for the oracle's unpruned checker.
+    struct Scenario {
         lines: Vec<Line>,
         history: Vec<Entry>,
         values: Vec<u64>,
     }
 
-    fn play(steps: &[Step]) -> Both {
-        let mut both = Both { lines: vec![], history: vec![], values: vec![ZERO] };
+    fn build_scenario(steps: &[Step]) -> Scenario {
+        let mut scenario = Scenario { lines: vec![], history: vec![], values: vec![ZERO] };
         let (mut run, mut sequence) = (1, 0);
         let (mut sent, mut flushes): (Vec<u64>, Vec<u64>) = (vec![], vec![]);
-        both.lines.push(Line::Run { unix_ns: 0, run, size: BLOCKS * 4096 });
+        scenario.lines.push(Line::Run { unix_ns: 0, run, size: BLOCKS * 4096 });
         for s in steps {
             let op = |run: u64, sequence| OpId((run << SEQUENCE_BITS) | sequence);
             let done = |op| Entry::Answer { op, outcome: oracle::Outcome::Done };
@@ -396,82 +455,82 @@ mod tests {
                 Step::Send { first, count, fua } => {
                     sequence += 1;
                     let (offset, len) = (first * 4096, count * 4096);
-                    both.lines.push(Line::Sent { sequence, offset, len, fua: *fua });
+                    scenario.lines.push(Line::Sent { sequence, offset, len, fua: *fua });
                     let op = op(run, sequence);
                     let span = Span { first: *first, count: *count };
-                    both.history.push(ask(op, OpKind::Write { span, value: op.0, fua: *fua }));
-                    both.values.push(op.0);
+                    scenario.history.push(ask(op, OpKind::Write { span, value: op.0, fua: *fua }));
+                    scenario.values.push(op.0);
                     sent.push(sequence);
                 }
                 Step::Acknowledge(which) if !sent.is_empty() => {
                     let sequence = sent.remove(which.index(sent.len()));
-                    both.lines.push(Line::Acknowledged { sequence });
-                    both.history.push(done(op(run, sequence)));
+                    scenario.lines.push(Line::Acknowledged { sequence });
+                    scenario.history.push(done(op(run, sequence)));
                 }
                 Step::Flush => {
                     sequence += 1;
-                    both.lines.push(Line::FlushSent { number: sequence });
-                    both.history.push(ask(op(run, sequence), OpKind::Flush));
+                    scenario.lines.push(Line::FlushSent { number: sequence });
+                    scenario.history.push(ask(op(run, sequence), OpKind::Flush));
                     flushes.push(sequence);
                 }
                 Step::FlushDone(which) if !flushes.is_empty() => {
                     let number = flushes.remove(which.index(flushes.len()));
-                    both.lines.push(Line::FlushDone { number });
-                    both.history.push(done(op(run, number)));
+                    scenario.lines.push(Line::FlushDone { number });
+                    scenario.history.push(done(op(run, number)));
                 }
                 Step::Lost | Step::NewRun => {
                     (sent, flushes) = (vec![], vec![]);
-                    both.lines.push(Line::Lost);
+                    scenario.lines.push(Line::Disconnected);
                     if matches!(s, Step::NewRun) {
                         (run, sequence) = (run + 1, 0);
-                        both.lines.push(Line::Run { unix_ns: 0, run, size: BLOCKS * 4096 });
+                        scenario.lines.push(Line::Run { unix_ns: 0, run, size: BLOCKS * 4096 });
                     }
                 }
                 _ => {}
             }
         }
-        both
+        scenario
     }
 
     proptest! {
         #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
 
-        /// What is forgotten on the way changes no verdict.
+        /// Dropping superseded writes must not change any verdict.
         #[test]
-        fn the_pruned_past_judges_like_the_whole_one(
+        fn pruning_does_not_change_verdicts(
             steps in prop::collection::vec(step(), 1..40),
             flushed_only in any::<bool>(),
         ) {
-            let both = play(&steps);
-            let mut past = Past { flushed_only, ..Past::default() };
-            for (at, line) in (1..).zip(&both.lines) {
-                past.take(at, *line);
+            let scenario = build_scenario(&steps);
+            let mut history = History { flushed_only, ..History::default() };
+            for (at, line) in (1..).zip(&scenario.lines) {
+                history.record(at, *line);
             }
             let span = |first, count| Span { first, count };
-            for block in past.blocks.keys().copied() {
-                for &value in &both.values {
-                    let mut judge = whole(&both, flushed_only);
+            for block in history.blocks.keys().copied() {
+                for &value in &scenario.values {
+                    let mut checker = unpruned_checker(&scenario, flushed_only);
                     let (op, kind) = (OpId(u64::MAX), OpKind::Read { span: span(block, 1) });
                     let ask = Entry::Ask { op, volume: VOLUME, client: 2, kind };
-                    judge.entry(ask).expect("a question breaks nothing");
+                    checker.entry(ask).expect("a request alone is never a violation");
                     let outcome = oracle::Outcome::Read(vec![value]);
-                    let expected = judge.entry(Entry::Answer { op, outcome }).is_ok();
-                    let got = past.judge(block, value).is_ok();
-                    prop_assert_eq!(got, expected, "block {} value {:#x} of {:?}", block, value, both.lines);
+                    let expected = checker.entry(Entry::Answer { op, outcome }).is_ok();
+                    let got = history.check_value(block, value).is_ok();
+                    prop_assert_eq!(got, expected, "block {}, value {:#x}: {:?}", block, value, steps);
                 }
             }
         }
     }
 
-    /// A judge that has seen everything. (It cannot be cloned: it is fed anew for each question.)
-    fn whole(both: &Both, flushed_only: bool) -> Judge {
-        let mut judge = Judge::default();
+    /// Returns a checker that has seen the entire history. It cannot be cloned, so each read needs a new one.
+    fn unpruned_checker(scenario: &Scenario, flushed_only: bool) -> Judge {
+        let mut checker = Judge::default();
         let all = Span { first: 0, count: BLOCKS };
         let end =
             [Entry::LossPermitted { volume: VOLUME, span: all }, Entry::Serves { volume: VOLUME, client: 2 }];
-        for e in both.history.iter().chain(if flushed_only { &end[..] } else { &[] }) {
-            judge.entry(e.clone()).expect("writes alone break nothing");
+        for e in scenario.history.iter().chain(if flushed_only { &end[..] } else { &[] }) {
+            checker.entry(e.clone()).expect("writes alone are never a violation");
         }
-        judge
+        checker
     }
 }

@@ -1,27 +1,29 @@
-//! The log of a run: one line per event, in the order in which the generator knew it.
+//! The load generator's log: one line per event, in the order in which the generator observed them.
 //!
 //! ```text
-//! R <unix ns> <run> <size>      a run begins; all later times are ns since then
-//! C <t>                         connected
-//! S <t> <seq> <off> <len> <fua> a write is about to be sent
-//! A <t> <seq>                   it is acknowledged
-//! E <t> <seq> <errno>           it failed: unknown
-//! F <t> <n>                     a flush is about to be sent
-//! D <t> <n>                     it is done
-//! X <t> <n> <errno>             it failed
-//! L <t>                         the connection is lost: all that is unanswered is unknown
-//! Z <t>                         the run ended by itself
+//! R <unix ns> <run> <size>       A run begins. Later times <t> are nanoseconds since then.
+//! C <t>                          The client connected.
+//! S <t> <seq> <off> <len> <fua>  A write is about to be sent.
+//! A <t> <seq>                    The write was acknowledged.
+//! E <t> <seq> <errno>            The write failed, so its outcome is unknown.
+//! F <t> <n>                      A flush is about to be sent.
+//! D <t> <n>                      The flush completed.
+//! X <t> <n> <errno>              The flush failed.
+//! L <t>                          The connection was lost. Requests in flight have unknown outcomes.
+//! Z <t>                          The run ended normally.
 //! ```
 //!
-//! Several runs may share a log. The last line of a run that was killed may be cut off.
+//! Several runs can append to one log. If a run was killed, its last line may be truncated.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::Path;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-const HEAD: &str = "blockd-load 1";
+/// The first line of every log: the format's name and version.
+const HEADER: &str = "blockd-load 1";
 
+/// One event. The module's documentation describes each kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Line {
     Run { unix_ns: u64, run: u64, size: u64 },
@@ -32,11 +34,11 @@ pub enum Line {
     FlushSent { number: u64 },
     FlushDone { number: u64 },
     FlushFailed { number: u64, errno: u64 },
-    Lost,
+    Disconnected,
     End,
 }
 
-/// Appends to a log. What is noted reaches the kernel with `sync`, and so survives this process.
+/// Appends events to a log. They are buffered until [`Writer::sync`].
 pub struct Writer {
     file: File,
     buffer: Vec<u8>,
@@ -44,19 +46,20 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Opens or makes the log and begins a run in it.
+    /// Opens or creates the log, and records the start of run `run` on a volume of `size` bytes.
     pub fn begin(path: &Path, run: u64, size: u64) -> io::Result<Writer> {
         let mut file = OpenOptions::new().read(true).append(true).create(true).open(path)?;
         let mut buffer = Vec::new();
         let len = file.metadata()?.len();
         if len == 0 {
-            buffer.extend_from_slice(format!("{HEAD}\n").as_bytes());
+            buffer.extend_from_slice(format!("{HEADER}\n").as_bytes());
         } else {
             let mut last = [0];
             file.seek(SeekFrom::Start(len - 1))?;
             file.read_exact(&mut last)?;
             if last != *b"\n" {
-                // Spoiled, so that a number that was cut is not taken for a shorter one.
+                // The last line is truncated. Make it invalid, so that a truncated number is not read as a
+                // smaller one.
                 buffer.extend_from_slice(b"~\n");
             }
         }
@@ -67,26 +70,27 @@ impl Writer {
         writer.sync()?;
         Ok(writer)
     }
-    pub fn note(&mut self, line: Line) {
-        let t = self.start.elapsed().as_nanos();
-        let b = &mut self.buffer;
+    pub fn append(&mut self, line: Line) {
+        let time = self.start.elapsed().as_nanos();
+        let buffer = &mut self.buffer;
         let written = match line {
-            Line::Run { .. } => unreachable!("written by begin"),
-            Line::Connected => writeln!(b, "C {t}"),
+            Line::Run { .. } => unreachable!("`begin` writes the start of a run"),
+            Line::Connected => writeln!(buffer, "C {time}"),
             Line::Sent { sequence, offset, len, fua } => {
-                writeln!(b, "S {t} {sequence} {offset} {len} {}", u8::from(fua))
+                writeln!(buffer, "S {time} {sequence} {offset} {len} {}", u8::from(fua))
             }
-            Line::Acknowledged { sequence } => writeln!(b, "A {t} {sequence}"),
-            Line::Failed { sequence, errno } => writeln!(b, "E {t} {sequence} {errno}"),
-            Line::FlushSent { number } => writeln!(b, "F {t} {number}"),
-            Line::FlushDone { number } => writeln!(b, "D {t} {number}"),
-            Line::FlushFailed { number, errno } => writeln!(b, "X {t} {number} {errno}"),
-            Line::Lost => writeln!(b, "L {t}"),
-            Line::End => writeln!(b, "Z {t}"),
+            Line::Acknowledged { sequence } => writeln!(buffer, "A {time} {sequence}"),
+            Line::Failed { sequence, errno } => writeln!(buffer, "E {time} {sequence} {errno}"),
+            Line::FlushSent { number } => writeln!(buffer, "F {time} {number}"),
+            Line::FlushDone { number } => writeln!(buffer, "D {time} {number}"),
+            Line::FlushFailed { number, errno } => writeln!(buffer, "X {time} {number} {errno}"),
+            Line::Disconnected => writeln!(buffer, "L {time}"),
+            Line::End => writeln!(buffer, "Z {time}"),
         };
-        written.expect("memory takes all bytes");
+        written.expect("writing to a Vec cannot fail");
     }
-    /// Hands everything noted to the kernel.
+    /// Writes the buffered events to the file. They then survive the death of this process, but not a power
+    /// failure.
     pub fn sync(&mut self) -> io::Result<()> {
         self.file.write_all(&self.buffer)?;
         self.buffer.clear();
@@ -94,43 +98,47 @@ impl Writer {
     }
 }
 
+/// A log that could not be read.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
+    /// Reading the file failed.
     #[error("{0}")]
     Io(#[from] io::Error),
-    #[error("this is no log of load")]
+    /// The file does not start with the log's header.
+    #[error("the file was not written by blockctl load")]
     NotALog,
-    #[error("line {0} of the log makes no sense")]
+    /// The line with this number is invalid.
+    #[error("line {0} is invalid")]
     Line(u64),
 }
 
-/// Reads a log to its end, handing out each line with its number.
+/// Reads a log and calls `each` with every event and its line number.
 pub fn read(path: &Path, mut each: impl FnMut(u64, Line)) -> Result<(), LogError> {
     let mut input = BufReader::with_capacity(1 << 20, File::open(path)?);
     let mut text = String::new();
     input.read_line(&mut text)?;
-    if text.trim_end() != HEAD {
+    if text.trim_end() != HEADER {
         return Err(LogError::NotALog);
     }
     let mut number = 1;
-    // A line that makes no sense is one that a killed run cut off, if a new run or the end follows.
-    let mut cut = None;
+    // An invalid line is tolerated only at the end of a run, where a kill may have truncated it.
+    let mut invalid_line = None;
     loop {
         text.clear();
         if input.read_line(&mut text)? == 0 {
             return Ok(());
         }
         number += 1;
-        let whole = text.ends_with('\n');
-        let line = if whole { parse(text.trim_end()) } else { None };
-        match (line, cut) {
+        let is_terminated = text.ends_with('\n');
+        let line = if is_terminated { parse(text.trim_end()) } else { None };
+        match (line, invalid_line) {
             (Some(line), None) => each(number, line),
             (Some(line @ Line::Run { .. }), Some(_)) => {
-                cut = None;
+                invalid_line = None;
                 each(number, line);
             }
             (_, Some(bad)) => return Err(LogError::Line(bad)),
-            (None, None) => cut = Some(number),
+            (None, None) => invalid_line = Some(number),
         }
     }
 }
@@ -145,7 +153,7 @@ fn parse(text: &str) -> Option<Line> {
         return words.next().is_none().then_some(Line::Run { unix_ns, run, size });
     }
     let mut number = || words.next()?.parse::<u64>().ok();
-    number()?; // the time is for people and plots
+    number()?; // The timestamp is only for people and plots.
     let line = match kind {
         "C" => Line::Connected,
         "S" => Line::Sent { sequence: number()?, offset: number()?, len: number()?, fua: number()? != 0 },
@@ -154,7 +162,7 @@ fn parse(text: &str) -> Option<Line> {
         "F" => Line::FlushSent { number: number()? },
         "D" => Line::FlushDone { number: number()? },
         "X" => Line::FlushFailed { number: number()?, errno: number()? },
-        "L" => Line::Lost,
+        "L" => Line::Disconnected,
         "Z" => Line::End,
         _ => return None,
     };
@@ -165,13 +173,13 @@ fn parse(text: &str) -> Option<Line> {
 mod tests {
     use super::*;
 
-    fn all(path: &Path) -> Result<Vec<Line>, LogError> {
+    fn read_all(path: &Path) -> Result<Vec<Line>, LogError> {
         let mut lines = Vec::new();
         read(path, |_, line| lines.push(line)).map(|()| lines)
     }
 
     #[test]
-    fn what_is_noted_is_read_back() {
+    fn events_round_trip() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         let lines = [
@@ -182,45 +190,45 @@ mod tests {
             Line::Failed { sequence: 2, errno: 5 },
             Line::FlushDone { number: 1 },
             Line::FlushFailed { number: 2, errno: 5 },
-            Line::Lost,
+            Line::Disconnected,
             Line::End,
         ];
-        let mut w = Writer::begin(&path, 0xabc, 1 << 20).unwrap();
-        lines.iter().for_each(|l| w.note(*l));
-        w.sync().unwrap();
-        let got = all(&path).unwrap();
+        let mut writer = Writer::begin(&path, 0xabc, 1 << 20).unwrap();
+        lines.iter().for_each(|l| writer.append(*l));
+        writer.sync().unwrap();
+        let got = read_all(&path).unwrap();
         assert!(matches!(got[0], Line::Run { run: 0xabc, size: 1_048_576, .. }));
         assert_eq!(got[1..], lines);
     }
 
     #[test]
-    fn a_cut_line_is_forgiven_at_the_end_of_a_run_only() {
+    fn a_truncated_line_is_tolerated_only_at_the_end_of_a_run() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
-        let write = |text: &str| std::fs::write(&path, format!("{HEAD}\nR 1 a 4096\n{text}")).unwrap();
+        let write = |text: &str| std::fs::write(&path, format!("{HEADER}\nR 1 a 4096\n{text}")).unwrap();
         write("S 5 1 0 4096 0\nA 6");
-        assert_eq!(all(&path).unwrap().len(), 2);
-        let mut again = Writer::begin(&path, 0xb, 4096).unwrap();
-        again.note(Line::End);
-        again.sync().unwrap();
-        assert_eq!(all(&path).unwrap().len(), 4);
+        assert_eq!(read_all(&path).unwrap().len(), 2);
+        let mut second_run = Writer::begin(&path, 0xb, 4096).unwrap();
+        second_run.append(Line::End);
+        second_run.sync().unwrap();
+        assert_eq!(read_all(&path).unwrap().len(), 4);
         write("S 5 1 0 40\nA 6 1\n");
-        assert!(matches!(all(&path), Err(LogError::Line(3))));
+        assert!(matches!(read_all(&path), Err(LogError::Line(3))));
         write("A 6 1 1\nA 6 1\n");
-        assert!(matches!(all(&path), Err(LogError::Line(3))));
+        assert!(matches!(read_all(&path), Err(LogError::Line(3))));
         std::fs::write(&path, "something else\n").unwrap();
-        assert!(matches!(all(&path), Err(LogError::NotALog)));
+        assert!(matches!(read_all(&path), Err(LogError::NotALog)));
     }
 
     #[test]
-    fn a_number_that_was_cut_is_not_taken_for_a_shorter_one() {
+    fn a_truncated_number_is_not_read_as_a_smaller_one() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
-        std::fs::write(&path, format!("{HEAD}\nR 1 a 4096\nS 5 12 0 4096 0\nA 6 1")).unwrap();
-        assert_eq!(all(&path).unwrap().len(), 2);
-        // A new run's line end behind it makes it look whole: it must not count either.
+        std::fs::write(&path, format!("{HEADER}\nR 1 a 4096\nS 5 12 0 4096 0\nA 6 1")).unwrap();
+        assert_eq!(read_all(&path).unwrap().len(), 2);
+        // Appending a run terminates the truncated line, which must not make it valid.
         Writer::begin(&path, 0xb, 4096).unwrap();
-        let lines = all(&path).unwrap();
+        let lines = read_all(&path).unwrap();
         assert!(!lines.contains(&Line::Acknowledged { sequence: 1 }), "{lines:?}");
     }
 }

@@ -1,17 +1,21 @@
-//! `blockctl load`: a guest that remembers. It writes stamped blocks, notes in a log what it was told, and can
-//! say later whether anything that was acknowledged, or flushed, is missing or torn.
+//! A load generator that verifies its writes: `blockctl load` and `blockctl load check`.
 //!
-//! The log is written before a request is sent and after an answer came, so it survives the writer's own death:
-//! at worst it knows less than the server did, never more.
+//! [`run()`] writes blocks that identify themselves ([`Stamp`]) and records every request and reply in a log.
+//! [`check()`] later reads the volume and reports any acknowledged or flushed write that is missing or torn.
+//!
+//! A request is logged before it is sent, and a reply after it has arrived. If the generator is killed, the
+//! log may therefore lack an acknowledgement, but it never contains one that the server did not send.
+//!
+//! [`bench`](mod@bench) is a simpler generator that only measures performance.
 
 pub mod bench;
-pub mod check;
+mod check;
 mod histogram;
-pub mod log;
+mod log;
 mod run;
 mod stamp;
 
-pub use check::{CheckOptions, CheckReport, check};
-pub use histogram::Histogram;
-pub use run::{LoadError, Options, RECONNECT_FOR, Report, run};
+pub use check::{CheckError, CheckOptions, CheckReport, Finding, check};
+pub use log::LogError;
+pub use run::{LoadError, Options, Report, run};
 pub use stamp::{Found, Stamp};

@@ -1,52 +1,58 @@
-//! The generator: keeps `depth` writes in flight, flushes now and then, notes everything.
+//! The load generator: keeps random writes in flight, flushes periodically, and logs every event.
 //!
-//! Invariants: no two writes in flight overlap (so the newest acknowledged write of a block is known); a line is
-//! in the kernel before its request is in the socket; a write without an answer is unknown for ever.
+//! Invariants:
+//!
+//! - No two writes in flight overlap, so each block has a well-defined newest acknowledged write.
+//! - A request's log line reaches the kernel before the request reaches the socket.
+//! - A write without a reply keeps an unknown outcome. It is never resent.
 
 use super::histogram::Histogram;
 use super::log::{Line, Writer};
-use super::stamp::{Stamp, mix};
+use super::stamp::Stamp;
 use client::nbd_client::{Client, Completion, Error, Settings};
 use client::uri::Uri;
 use nbd::client::Command;
 use proto::limits::BLOCK;
+use rand::{Rng, SeedableRng};
+use rand_xoshiro::Xoshiro256PlusPlus;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
-/// Longest write, blocks.
-const WRITE_MAX: u64 = 16;
-/// One write in so many is forced to media by itself.
+/// The length of the longest write, in blocks.
+const WRITE_BLOCKS_MAX: u64 = 16;
+/// Each write whose sequence number is a multiple of this has FUA (force unit access) set.
 const FUA_EVERY: u64 = 64;
-/// How often a lost connection is tried again.
-const RETRY: Duration = Duration::from_millis(50);
-/// How long a write may stay without an answer once the time is up.
-const DRAIN: Duration = Duration::from_secs(60);
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(50);
+/// The time to wait for outstanding replies after the run's duration has passed.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long `--reconnect` goes on trying, unless told otherwise.
-pub const RECONNECT_FOR: Duration = Duration::from_secs(60);
-
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
+    /// The export to write to.
     pub uri: Uri,
+    /// The log file to create or append to.
     pub log: PathBuf,
-    /// Connect again when the connection is lost, for so long; `None`: stop.
+    /// How long to keep trying to connect, initially and after each lost connection. `None` means no retries.
     pub reconnect: Option<Duration>,
-    /// Writes in flight, at least 1.
+    /// The number of writes in flight. 0 is treated as 1.
     pub depth: usize,
+    /// How long to submit new writes.
     pub run_for: Duration,
-    /// Flush this often.
+    /// The interval between flushes.
     pub flush_every: Duration,
-    /// Only the first so many bytes of the volume are written; `None`: all.
+    /// Restricts writes to this many bytes at the start of the volume.
     pub span: Option<u64>,
-    /// Chooses sizes and places; `None`: by the clock.
+    /// The seed for the offsets and sizes of writes. `None` picks a random one.
     pub seed: Option<u64>,
+    /// The options of the NBD connection.
     pub settings: Settings,
 }
 
 impl Options {
-    /// The defaults of `blockctl load`.
+    /// Returns the default options of `blockctl load`.
     #[must_use]
     pub fn new(uri: Uri, log: impl Into<PathBuf>) -> Options {
         Options {
@@ -63,82 +69,100 @@ impl Options {
     }
 }
 
+/// A failure that prevented a run from producing a [`Report`].
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
+    /// The first connection failed.
     #[error("cannot connect to {uri}: {source}")]
-    Connect { uri: String, source: Error },
-    #[error("the log: {0}")]
+    Connect {
+        /// The export's URI.
+        uri: String,
+        /// The error of the last attempt.
+        source: Error,
+    },
+    /// The log could not be written.
+    #[error("cannot write the log: {0}")]
     Log(#[from] std::io::Error),
-    #[error("the volume has {0} bytes; a load needs one block at least")]
+    /// The volume, whose size in bytes is given, or the span has less than one block.
+    #[error("the volume ({0} bytes) or the span is smaller than one 4 KiB block")]
     TooSmall(u64),
 }
 
-/// What a run did. Times in microseconds.
-#[derive(Clone, PartialEq, Debug, Serialize)]
+/// The statistics of a run. Fields that end in `_us` are in microseconds.
+#[derive(Clone, PartialEq, Debug, Default, Serialize)]
 pub struct Report {
-    /// Writes acknowledged.
+    /// The number of acknowledged writes.
     pub writes: u64,
+    /// The total size of the acknowledged writes.
     pub bytes: u64,
+    /// The number of completed flushes.
     pub flushes: u64,
-    /// Writes and flushes that failed.
+    /// The number of writes and flushes that failed.
     pub errors: u64,
+    /// The message of the first failure.
     pub first_error: Option<String>,
-    /// Writes whose outcome is not known: their connection was lost, they failed, or no answer came.
+    /// The number of writes with an unknown outcome: they failed, got no reply, or lost their connection.
     pub unknown: u64,
+    /// The number of successful reconnections.
     pub reconnects: u64,
-    /// The connection that was lost for good, and why.
-    pub lost: Option<String>,
+    /// The last error, if the run ended because it could not reconnect.
+    pub connection_error: Option<String>,
+    /// The duration of the run.
     pub elapsed_us: u64,
-    /// Longest time without any completion, and when it ended, since the start.
+    /// The longest time without any completion.
     pub longest_gap_us: u64,
+    /// The time from the start of the run to the end of that gap.
     pub longest_gap_ended_us: u64,
-    /// The request that took longest, flushes included.
+    /// The highest latency of any write or flush.
     pub longest_us: u64,
+    /// The median write latency.
     pub p50_us: u64,
+    /// The 99th percentile of write latency.
     pub p99_us: u64,
+    /// The highest write latency.
     pub max_us: u64,
+    /// Acknowledged writes per second.
     pub iops: u64,
 }
 
 impl Report {
-    /// Nothing failed and no connection was lost for good. (Reconnects are no failure.)
+    /// Returns whether the run wrote anything and had no errors. A successful reconnection is not an error.
     #[must_use]
     pub fn ok(&self) -> bool {
-        self.errors == 0 && self.lost.is_none() && self.writes > 0
+        self.errors == 0 && self.connection_error.is_none() && self.writes > 0
     }
 }
 
 impl std::fmt::Display for Report {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let ms = |us: u64| format!("{}.{:03} ms", us / 1000, us % 1000);
-        writeln!(
-            f,
-            "{} writes ({} MiB) and {} flushes acknowledged in {}: {} per second",
-            self.writes,
-            self.bytes >> 20,
-            self.flushes,
-            ms(self.elapsed_us),
-            self.iops
-        )?;
-        writeln!(f, "latency p50 {}, p99 {}, max {}", ms(self.p50_us), ms(self.p99_us), ms(self.max_us))?;
-        let (gap, at) = (ms(self.longest_gap_us), ms(self.longest_gap_ended_us));
-        writeln!(
-            f,
-            "longest gap between completions {gap} (it ended at {at}), longest request {}",
-            ms(self.longest_us)
-        )?;
-        write!(f, "{} errors, {} unknown, {} reconnects", self.errors, self.unknown, self.reconnects)?;
-        if let Some(e) = &self.first_error {
-            write!(f, "\nfirst error: {e}")?;
-        }
-        if let Some(e) = &self.lost {
-            write!(f, "\nthe connection was lost: {e}")?;
-        }
-        Ok(())
+        let Report { writes, flushes, errors, unknown, reconnects, iops, .. } = self;
+        let [p50, p99, max, longest, gap, gap_end, elapsed] = [
+            self.p50_us,
+            self.p99_us,
+            self.max_us,
+            self.longest_us,
+            self.longest_gap_us,
+            self.longest_gap_ended_us,
+            self.elapsed_us,
+        ]
+        .map(|micros| format!("{:.2?}", Duration::from_micros(micros)));
+        f.write_str(&crate::output::details(&[
+            (
+                "Writes",
+                format!("{writes} ({}) in {elapsed}, {iops} IOPS", proto::text::format_size(self.bytes)),
+            ),
+            ("Flushes", flushes.to_string()),
+            ("Write latency", format!("p50 {p50}, p99 {p99}, max {max}")),
+            ("Slowest request", longest),
+            ("Longest stall", format!("{gap}, ending at {gap_end}")),
+            ("Errors", format!("{errors} ({unknown} writes with unknown outcome, {reconnects} reconnects)")),
+            ("First error", self.first_error.clone().unwrap_or_default()),
+            ("Connection lost", self.connection_error.clone().unwrap_or_default()),
+        ]))
     }
 }
 
-enum Flight {
+enum Request {
     Write { sequence: u64, offset: u64, len: u64, sent: Instant },
     Flush { number: u64, sent: Instant },
 }
@@ -148,13 +172,14 @@ struct Runner<'a> {
     client: Option<Client>,
     log: Writer,
     run: u64,
-    /// Blocks of the volume that are written.
+    /// The number of blocks at the start of the volume that the run may write.
     blocks: u64,
-    chance: u64,
+    rng: Xoshiro256PlusPlus,
     sequence: u64,
-    flights: BTreeMap<u64, Flight>,
-    /// First and last block of each write in flight.
-    busy: BTreeSet<(u64, u64)>,
+    /// The requests in flight, by NBD cookie.
+    in_flight: BTreeMap<u64, Request>,
+    /// The first and last block of each write in flight.
+    locked_ranges: BTreeSet<(u64, u64)>,
     buffer: Vec<u8>,
     start: Instant,
     last_completion: Instant,
@@ -164,7 +189,12 @@ struct Runner<'a> {
     report: Report,
 }
 
-/// Runs until the time is up or the connection is lost for good.
+/// Generates load until the duration has passed, or the connection is lost and cannot be restored.
+///
+/// # Errors
+///
+/// Fails if the run cannot start or its log cannot be written. Failed requests are counted in the report
+/// instead.
 pub fn run(options: &Options) -> Result<Report, LoadError> {
     let client = first_connection(options)?;
     let size = client.size();
@@ -172,9 +202,7 @@ pub fn run(options: &Options) -> Result<Report, LoadError> {
     if blocks == 0 {
         return Err(LoadError::TooSmall(size));
     }
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let clock = mix(since.as_secs() ^ u64::from(since.subsec_nanos()).rotate_left(40));
-    let run = mix(clock ^ u64::from(std::process::id()).rotate_left(20)).max(1);
+    let run = getrandom::u64().expect("the operating system provides random bytes");
     let now = Instant::now();
     let mut runner = Runner {
         log: Writer::begin(&options.log, run, size)?,
@@ -182,161 +210,161 @@ pub fn run(options: &Options) -> Result<Report, LoadError> {
         client: Some(client),
         run,
         blocks,
-        chance: options.seed.unwrap_or(clock) | 1,
+        rng: Xoshiro256PlusPlus::seed_from_u64(options.seed.unwrap_or(run)),
         sequence: 0,
-        flights: BTreeMap::new(),
-        busy: BTreeSet::new(),
-        buffer: vec![0; BLOCK * usize::try_from(WRITE_MAX).expect("16")],
+        in_flight: BTreeMap::new(),
+        locked_ranges: BTreeSet::new(),
+        buffer: vec![0; BLOCK * usize::try_from(WRITE_BLOCKS_MAX).expect("a small constant")],
         start: now,
         last_completion: now,
         last_flush: now,
         flushing: false,
         latency: Histogram::default(),
-        report: Report::empty(),
+        report: Report::default(),
     };
-    runner.log.note(Line::Connected);
-    runner.work()?;
+    runner.log.append(Line::Connected);
+    runner.generate()?;
     Ok(runner.finish()?)
 }
 
-/// Never so far that the clock ends: a century is for ever.
-fn after(t: Instant, span: Duration) -> Instant {
-    t + span.min(Duration::from_secs(100 * 365 * 86_400))
+/// Returns `start + span`, with `span` capped at a century to avoid overflow.
+fn deadline_after(start: Instant, span: Duration) -> Instant {
+    start + span.min(Duration::from_secs(100 * 365 * 86_400))
 }
 
-/// With `reconnect` the first connection, too, is waited for.
+/// Opens the first connection. With `reconnect`, it is retried too.
 fn first_connection(options: &Options) -> Result<Client, LoadError> {
-    let deadline = after(Instant::now(), options.reconnect.unwrap_or_default());
+    let deadline = deadline_after(Instant::now(), options.reconnect.unwrap_or_default());
     loop {
         match Client::connect(&options.uri, options.settings) {
             Ok(client) => return Ok(client),
-            Err(_) if Instant::now() < deadline => std::thread::sleep(RETRY),
+            Err(_) if Instant::now() < deadline => std::thread::sleep(RECONNECT_INTERVAL),
             Err(source) => return Err(LoadError::Connect { uri: options.uri.to_string(), source }),
         }
     }
 }
 
 impl Runner<'_> {
-    fn work(&mut self) -> std::io::Result<()> {
-        let end = after(self.start, self.options.run_for);
-        while self.report.lost.is_none() && (Instant::now() < end || !self.flights.is_empty()) {
+    fn generate(&mut self) -> std::io::Result<()> {
+        let end = deadline_after(self.start, self.options.run_for);
+        while self.report.connection_error.is_none() && (Instant::now() < end || !self.in_flight.is_empty()) {
             if Instant::now() < end {
-                self.fill();
-            } else if Instant::now() > end + DRAIN {
+                self.fill_queue();
+            } else if Instant::now() > end + DRAIN_TIMEOUT {
                 break;
             }
             self.log.sync()?;
-            if let Err(e) = self.turn() {
-                self.lost(&e)?;
+            if let Err(e) = self.poll() {
+                self.reconnect(&e)?;
             }
         }
-        // What is acknowledged is flushed, too, when a run ends by itself.
-        if self.report.lost.is_none() && self.flights.is_empty() {
+        // A run that ends normally finishes with a flush, so that all of its acknowledged writes are durable.
+        if self.report.connection_error.is_none() && self.in_flight.is_empty() {
             self.flush();
             self.log.sync()?;
-            while !self.flights.is_empty() && self.report.lost.is_none() && Instant::now() < end + DRAIN {
-                if let Err(e) = self.turn() {
-                    self.lost(&e)?;
+            while !self.in_flight.is_empty()
+                && self.report.connection_error.is_none()
+                && Instant::now() < end + DRAIN_TIMEOUT
+            {
+                if let Err(e) = self.poll() {
+                    self.reconnect(&e)?;
                 }
             }
         }
         Ok(())
     }
 
-    /// Sends, waits a little, and takes all completions that are there.
-    fn turn(&mut self) -> Result<(), Error> {
+    /// Sends the submitted requests, waits briefly for a completion, and processes all that have arrived.
+    fn poll(&mut self) -> Result<(), Error> {
         let Some(client) = &mut self.client else { return Ok(()) };
         client.send()?;
         let mut next = client.next(Instant::now() + Duration::from_millis(100))?;
         while let Some(completion) = next {
-            self.completed(completion);
+            self.complete(completion);
             next = self.client.as_mut().map_or(Ok(None), Client::ready)?;
         }
         Ok(())
     }
 
-    fn fill(&mut self) {
+    /// Submits a flush if one is due, and writes until the queue is full. The attempts are limited, because a
+    /// small volume may have no free range left.
+    fn fill_queue(&mut self) {
         if self.last_flush.elapsed() >= self.options.flush_every && !self.flushing {
             self.flush();
         }
         let writes = self.options.depth.max(1);
         let mut tries = 4 * writes;
-        while self.busy.len() < writes && tries > 0 {
+        while self.locked_ranges.len() < writes && tries > 0 {
             tries -= 1;
             self.write();
         }
     }
 
-    fn random(&mut self, below: u64) -> u64 {
-        self.chance = self.chance.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        mix(self.chance) % below
-    }
-
-    /// A write somewhere, unless one in flight is there.
+    /// Submits a write at a random offset, unless it would overlap a write in flight.
     fn write(&mut self) {
-        let most = WRITE_MAX.min(self.blocks);
-        // Half of them one block, for that is what guests do.
-        let count = if self.random(2) == 0 { 1 } else { 1 + self.random(most) };
-        let first = self.random(self.blocks - count + 1);
+        let max_blocks = WRITE_BLOCKS_MAX.min(self.blocks);
+        // Half of the writes are single blocks, as is typical for guests.
+        let count = if self.rng.random() { 1 } else { self.rng.random_range(1..=max_blocks) };
+        let first = self.rng.random_range(0..=self.blocks - count);
         let last = first + count - 1;
-        let before = self.busy.range(..=(last, u64::MAX)).next_back();
-        if before.is_some_and(|&(_, busy_to)| busy_to >= first) {
+        let before = self.locked_ranges.range(..=(last, u64::MAX)).next_back();
+        if before.is_some_and(|&(_, locked_end)| locked_end >= first) {
             return;
         }
         let Some(client) = &mut self.client else { return };
         self.sequence += 1;
         let (sequence, offset) = (self.sequence, first * BLOCK as u64);
         let len = count * BLOCK as u64;
-        let data = &mut self.buffer[..usize::try_from(len).expect("64 KiB at most")];
+        let data = &mut self.buffer[..usize::try_from(len).expect("a write has at most 64 KiB")];
         for (i, block) in data.chunks_exact_mut(BLOCK).enumerate() {
             Stamp { run: self.run, offset: offset + (i * BLOCK) as u64, sequence }.fill(block);
         }
         let fua = sequence.is_multiple_of(FUA_EVERY);
-        self.log.note(Line::Sent { sequence, offset, len, fua });
+        self.log.append(Line::Sent { sequence, offset, len, fua });
         let cookie = client.submit(Command::Write { offset, data, fua });
-        self.busy.insert((first, last));
-        self.flights.insert(cookie, Flight::Write { sequence, offset, len, sent: Instant::now() });
+        self.locked_ranges.insert((first, last));
+        self.in_flight.insert(cookie, Request::Write { sequence, offset, len, sent: Instant::now() });
     }
 
     fn flush(&mut self) {
         let Some(client) = &mut self.client else { return };
         self.sequence += 1;
         let number = self.sequence;
-        self.log.note(Line::FlushSent { number });
+        self.log.append(Line::FlushSent { number });
         let cookie = client.submit(Command::Flush);
-        self.flights.insert(cookie, Flight::Flush { number, sent: Instant::now() });
+        self.in_flight.insert(cookie, Request::Flush { number, sent: Instant::now() });
         self.flushing = true;
         self.last_flush = Instant::now();
     }
 
-    fn completed(&mut self, (cookie, result): Completion) {
+    fn complete(&mut self, (cookie, result): Completion) {
         let now = Instant::now();
-        self.gap(now);
+        self.record_gap(now);
         let error = result.err().map(|e| (u64::from(e.code()), e));
-        match (self.flights.remove(&cookie), &error) {
-            (Some(Flight::Write { sequence, offset, len, sent }), None) => {
-                self.log.note(Line::Acknowledged { sequence });
-                self.free(offset, len);
+        match (self.in_flight.remove(&cookie), &error) {
+            (Some(Request::Write { sequence, offset, len, sent }), None) => {
+                self.log.append(Line::Acknowledged { sequence });
+                self.unlock(offset, len);
                 self.latency.add(now - sent);
                 self.report.longest_us = self.report.longest_us.max(micros(now - sent));
                 self.report.bytes += len;
             }
-            (Some(Flight::Write { sequence, offset, len, .. }), Some((errno, _))) => {
-                self.log.note(Line::Failed { sequence, errno: *errno });
-                self.free(offset, len);
+            (Some(Request::Write { sequence, offset, len, .. }), Some((errno, _))) => {
+                self.log.append(Line::Failed { sequence, errno: *errno });
+                self.unlock(offset, len);
                 self.report.unknown += 1;
             }
-            (Some(Flight::Flush { number, sent }), None) => {
+            (Some(Request::Flush { number, sent }), None) => {
                 self.report.longest_us = self.report.longest_us.max(micros(now - sent));
-                self.log.note(Line::FlushDone { number });
+                self.log.append(Line::FlushDone { number });
                 self.flushing = false;
                 self.report.flushes += 1;
             }
-            (Some(Flight::Flush { number, .. }), Some((errno, _))) => {
-                self.log.note(Line::FlushFailed { number, errno: *errno });
+            (Some(Request::Flush { number, .. }), Some((errno, _))) => {
+                self.log.append(Line::FlushFailed { number, errno: *errno });
                 self.flushing = false;
             }
-            (None, _) => unreachable!("the client knows its cookies"),
+            (None, _) => unreachable!("the NBD client only completes submitted requests"),
         }
         if let Some((_, e)) = error {
             self.report.errors += 1;
@@ -344,12 +372,12 @@ impl Runner<'_> {
         }
     }
 
-    fn free(&mut self, offset: u64, len: u64) {
+    fn unlock(&mut self, offset: u64, len: u64) {
         let first = offset / BLOCK as u64;
-        self.busy.remove(&(first, first + len / BLOCK as u64 - 1));
+        self.locked_ranges.remove(&(first, first + len / BLOCK as u64 - 1));
     }
 
-    fn gap(&mut self, now: Instant) {
+    fn record_gap(&mut self, now: Instant) {
         let gap = micros(now - self.last_completion);
         if gap > self.report.longest_gap_us {
             self.report.longest_gap_us = gap;
@@ -358,82 +386,59 @@ impl Runner<'_> {
         self.last_completion = now;
     }
 
-    /// The connection is gone: what it carried is unknown. Tries to get another one.
-    fn lost(&mut self, why: &Error) -> std::io::Result<()> {
+    /// Handles a lost connection: counts the writes in flight as unknown, and reconnects if that is enabled.
+    fn reconnect(&mut self, error: &Error) -> std::io::Result<()> {
         self.client = None;
-        self.log.note(Line::Lost);
+        self.log.append(Line::Disconnected);
         self.log.sync()?;
-        let writes = self.flights.values().filter(|f| matches!(f, Flight::Write { .. })).count();
+        let writes = self.in_flight.values().filter(|f| matches!(f, Request::Write { .. })).count();
         self.report.unknown += writes as u64;
-        self.flights.clear();
-        self.busy.clear();
+        self.in_flight.clear();
+        self.locked_ranges.clear();
         self.flushing = false;
-        let deadline = after(Instant::now(), self.options.reconnect.unwrap_or_default());
-        let mut last = why.to_string();
+        let deadline = deadline_after(Instant::now(), self.options.reconnect.unwrap_or_default());
+        let mut last = error.to_string();
         while Instant::now() < deadline {
             match Client::connect(&self.options.uri, self.options.settings) {
                 Ok(client) => {
                     self.client = Some(client);
                     self.report.reconnects += 1;
-                    self.log.note(Line::Connected);
+                    self.log.append(Line::Connected);
                     return Ok(());
                 }
                 Err(e) => last = e.to_string(),
             }
-            std::thread::sleep(RETRY);
+            std::thread::sleep(RECONNECT_INTERVAL);
         }
-        self.report.lost = Some(last);
+        self.report.connection_error = Some(last);
         Ok(())
     }
 
     fn finish(mut self) -> std::io::Result<Report> {
         let now = Instant::now();
-        if self.report.lost.is_some() || !self.flights.is_empty() {
-            self.gap(now); // the time at the end without any answer counts as well
+        if self.report.connection_error.is_some() || !self.in_flight.is_empty() {
+            self.record_gap(now); // A stall at the end of the run counts as a gap too.
         }
-        let unanswered = self.flights.values().filter(|f| matches!(f, Flight::Write { .. })).count();
-        self.report.unknown += unanswered as u64;
-        if !self.flights.is_empty() {
+        let unacknowledged = self.in_flight.values().filter(|f| matches!(f, Request::Write { .. })).count();
+        self.report.unknown += unacknowledged as u64;
+        if !self.in_flight.is_empty() {
             self.report.errors += 1;
-            let message = format!("no answer for {} s to {} requests", DRAIN.as_secs(), self.flights.len());
+            let message = format!("{} requests got no reply within {DRAIN_TIMEOUT:?}", self.in_flight.len());
             self.report.first_error.get_or_insert(message);
         }
-        self.log.note(Line::End);
+        self.log.append(Line::End);
         self.log.sync()?;
         if let Some(client) = self.client.take() {
             client.disconnect();
         }
-        let r = &mut self.report;
-        r.writes = self.latency.count();
-        r.elapsed_us = micros(now - self.start);
-        r.p50_us = micros(self.latency.percentile(50));
-        r.p99_us = micros(self.latency.percentile(99));
-        r.max_us = micros(self.latency.longest());
-        r.iops = r.writes * 1_000_000 / r.elapsed_us.max(1);
+        let report = &mut self.report;
+        report.writes = self.latency.count();
+        report.elapsed_us = micros(now - self.start);
+        report.p50_us = micros(self.latency.percentile(50));
+        report.p99_us = micros(self.latency.percentile(99));
+        report.max_us = micros(self.latency.percentile(100));
+        report.iops = report.writes * 1_000_000 / report.elapsed_us.max(1);
         Ok(self.report)
-    }
-}
-
-impl Report {
-    fn empty() -> Report {
-        Report {
-            writes: 0,
-            bytes: 0,
-            flushes: 0,
-            errors: 0,
-            first_error: None,
-            unknown: 0,
-            reconnects: 0,
-            lost: None,
-            elapsed_us: 0,
-            longest_gap_us: 0,
-            longest_gap_ended_us: 0,
-            longest_us: 0,
-            p50_us: 0,
-            p99_us: 0,
-            max_us: 0,
-            iops: 0,
-        }
     }
 }
 

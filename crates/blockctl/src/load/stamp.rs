@@ -1,67 +1,85 @@
-//! What a block holds: who wrote it, where and as which write, and a checksum over all of it.
+//! The contents of the blocks that the load generator writes.
 //!
-//! Layout (little-endian): 0 magic, 8 run, 16 offset in the volume, 24 sequence, 32 crc32c of the block with
-//! this field zero, 36 zero, 40.. words that follow from all of these.
+//! Each 4 KiB block identifies the write that produced it. Integers are little-endian:
+//!
+//! | offset | contents |
+//! | --- | --- |
+//! | 0 | the magic `blkdload` |
+//! | 8 | run ID |
+//! | 16 | byte offset in the volume |
+//! | 24 | sequence number |
+//! | 32 | CRC-32C of the block, computed with bytes 32 to 39 set to zero |
+//! | 36 | zero |
+//! | 40 | pseudo-random bytes seeded from the fields above, so that every sector differs between writes |
 
 use proto::limits::BLOCK;
+use rand::{RngCore, SeedableRng};
+use rand_xoshiro::Xoshiro256PlusPlus;
 
 const MAGIC: [u8; 8] = *b"blkdload";
-const HEAD: usize = 40;
-const CRC: usize = 32;
+const HEADER_BYTES: usize = 40;
+const CRC_OFFSET: usize = 32;
 
+/// The identity of one written block.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Stamp {
-    /// Of one run of the generator; random.
+    /// The random ID of the generator run.
     pub run: u64,
-    /// Of this block, bytes.
+    /// The block's byte offset in the volume.
     pub offset: u64,
-    /// Of the write within its run, 1 and up.
+    /// The write's sequence number within its run, starting at 1.
     pub sequence: u64,
 }
 
-/// What a block turned out to hold.
+/// The contents of a block that was read back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Found {
+    /// Only zero bytes.
     Zeroes,
-    /// Whole, and meant for this place.
+    /// An intact block that was written to this offset.
     Stamped(Stamp),
-    /// Whole, but of another place.
+    /// An intact block that was written to a different offset.
     Misplaced(Stamp),
-    /// Begins like a block of ours and is not whole.
+    /// A block that starts with the magic but fails its checksum.
     Torn,
-    /// Nothing of ours.
+    /// Data that the load generator did not write.
     Foreign,
 }
 
 impl Stamp {
-    /// Fills one block.
+    /// Writes this stamp, its filler and its checksum into `block`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `block` is not 4 KiB long.
     pub fn fill(self, block: &mut [u8]) {
-        assert!(block.len() == BLOCK, "a stamp fills a block");
+        assert!(block.len() == BLOCK, "a stamp is exactly one block long");
         block[..8].copy_from_slice(&MAGIC);
         block[8..16].copy_from_slice(&self.run.to_le_bytes());
         block[16..24].copy_from_slice(&self.offset.to_le_bytes());
         block[24..32].copy_from_slice(&self.sequence.to_le_bytes());
-        block[CRC..HEAD].fill(0);
-        let mut word = mix(self.run ^ mix(self.offset) ^ mix(self.sequence).rotate_left(32));
-        for bytes in block[HEAD..].chunks_exact_mut(8) {
-            word = word.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29) ^ self.sequence;
-            bytes.copy_from_slice(&word.to_le_bytes());
-        }
+        block[CRC_OFFSET..HEADER_BYTES].fill(0);
+        let seed = crc32c::crc32c(&block[..CRC_OFFSET]);
+        Xoshiro256PlusPlus::seed_from_u64(u64::from(seed) ^ self.run).fill_bytes(&mut block[HEADER_BYTES..]);
         let crc = crc32c::crc32c(block);
-        block[CRC..CRC + 4].copy_from_slice(&crc.to_le_bytes());
+        block[CRC_OFFSET..CRC_OFFSET + 4].copy_from_slice(&crc.to_le_bytes());
     }
-    /// Looks at one block that was read from `offset`.
+    /// Classifies a block that was read from byte `offset` of the volume.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `block` is not 4 KiB long.
     #[must_use]
     pub fn read(block: &[u8], offset: u64) -> Found {
-        assert!(block.len() == BLOCK, "a stamp fills a block");
+        assert!(block.len() == BLOCK, "a stamp is exactly one block long");
         if block[..8] != MAGIC {
             return if block.iter().all(|&b| b == 0) { Found::Zeroes } else { Found::Foreign };
         }
         let word = |at: usize| u64::from_le_bytes(block[at..at + 8].try_into().expect("eight bytes"));
-        let crc = crc32c::crc32c(&block[..CRC]);
-        let crc = crc32c::crc32c_append(crc, &[0; HEAD - CRC]);
-        let crc = crc32c::crc32c_append(crc, &block[HEAD..]);
-        if block[CRC..CRC + 4] != crc.to_le_bytes() {
+        let crc = crc32c::crc32c(&block[..CRC_OFFSET]);
+        let crc = crc32c::crc32c_append(crc, &[0; HEADER_BYTES - CRC_OFFSET]);
+        let crc = crc32c::crc32c_append(crc, &block[HEADER_BYTES..]);
+        if block[CRC_OFFSET..CRC_OFFSET + 4] != crc.to_le_bytes() {
             return Found::Torn;
         }
         let stamp = Stamp { run: word(8), offset: word(16), sequence: word(24) };
@@ -69,21 +87,12 @@ impl Stamp {
     }
 }
 
-/// Spreads the bits of a number.
-pub fn mix(mut x: u64) -> u64 {
-    x ^= x >> 30;
-    x = x.wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    x ^= x >> 27;
-    x = x.wrapping_mul(0x94d0_49bb_1331_11eb);
-    x ^ (x >> 31)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_stamp_is_read_back_and_every_changed_byte_is_noticed() {
+    fn a_stamp_round_trips_and_every_changed_byte_is_detected() {
         let stamp = Stamp { run: 7, offset: 40960, sequence: 99 };
         let mut block = vec![0xff; BLOCK];
         stamp.fill(&mut block);
@@ -91,7 +100,7 @@ mod tests {
         assert_eq!(Stamp::read(&block, 0), Found::Misplaced(stamp));
         for at in 8..BLOCK {
             if (36..40).contains(&at) {
-                continue; // not covered, not used
+                continue; // The checksum does not cover these unused bytes.
             }
             block[at] ^= 1;
             assert_eq!(Stamp::read(&block, 40960), Found::Torn, "byte {at}");
@@ -100,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn halves_of_two_writes_are_torn() {
+    fn a_mix_of_two_writes_is_torn() {
         let (mut a, mut b) = (vec![0; BLOCK], vec![0; BLOCK]);
         Stamp { run: 7, offset: 0, sequence: 1 }.fill(&mut a);
         Stamp { run: 7, offset: 0, sequence: 2 }.fill(&mut b);
@@ -111,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn zeroes_and_strangers_are_told_apart() {
+    fn zeroes_are_distinguished_from_foreign_data() {
         assert_eq!(Stamp::read(&[0; BLOCK], 0), Found::Zeroes);
         assert_eq!(Stamp::read(&[1; BLOCK], 0), Found::Foreign);
     }

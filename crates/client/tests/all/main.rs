@@ -1,3 +1,3 @@
-//! All tests of this crate from outside, in one program: what they share is built once.
+//! The integration tests of this crate, in one binary so that they are linked only once.
 
 mod real_clients;

@@ -1,4 +1,5 @@
-//! Real clients against our server: libnbd's tools, QEMU's and fio. What is not installed is skipped, and said.
+//! Runs libnbd's tools, QEMU's tools and fio against the NBD server. A test prints `SKIPPED` and passes if
+//! its program is not installed.
 #![allow(clippy::unwrap_used, reason = "a test's failures may panic")]
 
 use client::memory_server::{Shared, spawn};
@@ -8,18 +9,18 @@ use std::process::Command;
 
 const SIZE: usize = 24 << 20;
 
-struct Rig {
+struct Fixture {
     dir: tempfile::TempDir,
     uri: String,
     socket: PathBuf,
 }
 
-/// `None`, and a word about it, if the program is missing.
-fn rig(program: &str) -> Option<Rig> {
+/// Starts an in-memory server. Returns `None` if `program` is not installed.
+fn fixture(program: &str) -> Option<Fixture> {
     if Command::new(program).arg("--version").output().is_err() {
-        // `cargo xtask verify` has made sure that they are there, or names at its end what was skipped.
-        let needed = std::env::var_os("BLOCKD_NEED_CLIENTS").is_some();
-        assert!(!needed, "{program} is not installed, and this run is to skip nothing");
+        // Continuous integration must not skip any test.
+        let needed = std::env::var("CI").is_ok_and(|ci| ci == "true");
+        assert!(!needed, "{program} is not installed, and this run must not skip tests");
         eprintln!("SKIPPED: {program} is not installed");
         return None;
     }
@@ -27,7 +28,7 @@ fn rig(program: &str) -> Option<Rig> {
     let disk = MemoryDisk::new(SIZE as u64);
     let socket = dir.path().join("nbd.sock");
     spawn(&socket, Shared::new(MemoryOwner { name: "vol".into(), read_only: false, disk })).unwrap();
-    Some(Rig { uri: format!("nbd+unix:///vol?socket={}", socket.display()), socket, dir })
+    Some(Fixture { uri: format!("nbd+unix:///vol?socket={}", socket.display()), socket, dir })
 }
 
 fn run(program: &str, args: &[&str], dir: &Path) -> String {
@@ -37,22 +38,22 @@ fn run(program: &str, args: &[&str], dir: &Path) -> String {
     text.into_owned()
 }
 
-/// Data with holes, none of them aligned to anything larger than a sector.
-fn image(rig: &Rig) -> (String, Vec<u8>) {
+/// Writes a raw image and returns its path and contents. Its holes are aligned only to 512 bytes.
+fn image(fixture: &Fixture) -> (String, Vec<u8>) {
     let mut bytes: Vec<u8> = (0..SIZE).map(|i| (i / 7 + i / 4099).to_le_bytes()[0] | 1).collect();
     for hole in bytes.chunks_mut(5 << 20) {
         hole[512..(1 << 20) + 1536].fill(0);
     }
-    let path = rig.dir.path().join("image.raw");
+    let path = fixture.dir.path().join("image.raw");
     std::fs::write(&path, &bytes).unwrap();
     (path.to_str().unwrap().to_owned(), bytes)
 }
 
 #[test]
-fn nbdinfo_reads_the_handshake() {
-    let Some(rig) = rig("nbdinfo") else { return };
+fn nbdinfo_reports_the_negotiated_features() {
+    let Some(fixture) = fixture("nbdinfo") else { return };
     let info: serde_json::Value =
-        serde_json::from_str(&run("nbdinfo", &["--json", &rig.uri], rig.dir.path())).unwrap();
+        serde_json::from_str(&run("nbdinfo", &["--json", &fixture.uri], fixture.dir.path())).unwrap();
     assert_eq!((&info["protocol"], &info["structured"]), (&"newstyle-fixed".into(), &true.into()));
     let export = &info["exports"][0];
     for can in ["can_cache", "can_df", "can_fast_zero", "can_flush", "can_fua", "can_multi_conn"] {
@@ -67,43 +68,49 @@ fn nbdinfo_reads_the_handshake() {
     assert_eq!(export["block_size_minimum"], 512);
     assert_eq!(export["block_size_preferred"], 4096);
     assert_eq!(export["block_size_maximum"], 32 << 20);
-    let all = format!("nbd+unix:///?socket={}", rig.socket.display());
-    let list = run("nbdinfo", &["--list", &all], rig.dir.path());
+    let all = format!("nbd+unix:///?socket={}", fixture.socket.display());
+    let list = run("nbdinfo", &["--list", &all], fixture.dir.path());
     assert!(list.contains("export=\"vol\"") && list.contains("a disk in memory"), "{list}");
-    let map = run("nbdinfo", &["--map", &rig.uri], rig.dir.path());
+    let map = run("nbdinfo", &["--map", &fixture.uri], fixture.dir.path());
     assert_eq!(map.split_whitespace().collect::<Vec<_>>(), ["0", &SIZE.to_string(), "3", "hole,zero"]);
 }
 
 #[test]
-fn nbdcopy_copies_there_and_back() {
-    let Some(rig) = rig("nbdcopy") else { return };
-    let (path, bytes) = image(&rig);
-    run("nbdcopy", &["--connections=4", &path, &rig.uri], rig.dir.path());
-    run("nbdcopy", &["--flush", &rig.uri, "back.raw"], rig.dir.path());
-    assert!(std::fs::read(rig.dir.path().join("back.raw")).unwrap() == bytes, "another content came back");
+fn nbdcopy_round_trips_an_image() {
+    let Some(fixture) = fixture("nbdcopy") else { return };
+    let (path, bytes) = image(&fixture);
+    run("nbdcopy", &["--connections=4", &path, &fixture.uri], fixture.dir.path());
+    run("nbdcopy", &["--flush", &fixture.uri, "back.raw"], fixture.dir.path());
+    assert!(
+        std::fs::read(fixture.dir.path().join("back.raw")).unwrap() == bytes,
+        "the copy differs from the image"
+    );
 }
 
 #[test]
 fn qemu_img_converts_and_compares() {
-    let Some(rig) = rig("qemu-img") else { return };
-    let (path, bytes) = image(&rig);
+    let Some(fixture) = fixture("qemu-img") else { return };
+    let (path, bytes) = image(&fixture);
     let raw = ["-f", "raw", "-O", "raw"];
-    run("qemu-img", &[&["convert", "-n"][..], &raw, &[&path, &rig.uri]].concat(), rig.dir.path());
-    run("qemu-img", &["compare", "-f", "raw", "-F", "raw", &path, &rig.uri], rig.dir.path());
-    run("qemu-img", &[&["convert"][..], &raw, &[&rig.uri, "back.raw"]].concat(), rig.dir.path());
-    assert!(std::fs::read(rig.dir.path().join("back.raw")).unwrap() == bytes, "another content came back");
-    let map = run("qemu-img", &["map", "--output=json", "-f", "raw", &rig.uri], rig.dir.path());
+    run("qemu-img", &[&["convert", "-n"][..], &raw, &[&path, &fixture.uri]].concat(), fixture.dir.path());
+    run("qemu-img", &["compare", "-f", "raw", "-F", "raw", &path, &fixture.uri], fixture.dir.path());
+    run("qemu-img", &[&["convert"][..], &raw, &[&fixture.uri, "back.raw"]].concat(), fixture.dir.path());
+    assert!(
+        std::fs::read(fixture.dir.path().join("back.raw")).unwrap() == bytes,
+        "the copy differs from the image"
+    );
+    let map = run("qemu-img", &["map", "--output=json", "-f", "raw", &fixture.uri], fixture.dir.path());
     let map: serde_json::Value = serde_json::from_str(&map).unwrap();
     let map = map.as_array().unwrap();
     let length: u64 = map.iter().map(|e| e["length"].as_u64().unwrap()).sum();
     assert_eq!(length, SIZE as u64);
-    assert!(map.iter().any(|e| e["zero"] == true), "holes stayed holes");
+    assert!(map.iter().any(|e| e["zero"] == true), "holes are preserved");
     assert!(map.iter().any(|e| e["zero"] == false));
 }
 
 #[test]
-fn qemu_io_reads_what_it_wrote() {
-    let Some(rig) = rig("qemu-io") else { return };
+fn qemu_io_reads_back_its_writes() {
+    let Some(fixture) = fixture("qemu-io") else { return };
     let commands = [
         "write -P 7 4k 64k",
         "read -P 7 4k 64k",
@@ -126,22 +133,22 @@ fn qemu_io_reads_what_it_wrote() {
         "read -P 6 9M 1M",
         "flush",
     ];
-    let mut args = vec!["-f", "raw", &rig.uri];
+    let mut args = vec!["-f", "raw", &fixture.uri];
     for c in commands {
         args.extend(["-c", c]);
     }
-    let said = run("qemu-io", &args, rig.dir.path());
-    assert!(!said.contains("failed") && !said.contains("error"), "{said}");
+    let output = run("qemu-io", &args, fixture.dir.path());
+    assert!(!output.contains("failed") && !output.contains("error"), "{output}");
 }
 
 #[test]
-fn fio_verifies_what_it_wrote() {
-    let Some(rig) = rig("fio") else { return };
-    if !run("fio", &["--enghelp"], rig.dir.path()).lines().any(|l| l.trim() == "nbd") {
+fn fio_verifies_its_writes() {
+    let Some(fixture) = fixture("fio") else { return };
+    if !run("fio", &["--enghelp"], fixture.dir.path()).lines().any(|l| l.trim() == "nbd") {
         eprintln!("SKIPPED: this fio has no nbd engine");
         return;
     }
-    let uri = format!("--uri={}", rig.uri);
+    let uri = format!("--uri={}", fixture.uri);
     for pattern in [
         &["--rw=randwrite", "--bsrange=512-128k"][..],
         &["--rw=randrw", "--bs=4k"],
@@ -150,7 +157,7 @@ fn fio_verifies_what_it_wrote() {
     ] {
         let common = ["--name=v", "--ioengine=nbd", &uri, "--iodepth=32", "--size=24m", "--verify=crc32c"];
         let rest = ["--do_verify=1", "--verify_fatal=1", "--output-format=json"];
-        let out = run("fio", &[&common[..], pattern, &rest].concat(), rig.dir.path());
+        let out = run("fio", &[&common[..], pattern, &rest].concat(), fixture.dir.path());
         let json: serde_json::Value = serde_json::from_str(&out[out.find('{').unwrap()..]).unwrap();
         assert_eq!(json["jobs"][0]["error"], 0, "{out}");
         assert!(json["jobs"][0]["read"]["total_ios"].as_u64().unwrap() > 0, "nothing was verified");

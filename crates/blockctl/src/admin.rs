@@ -1,0 +1,96 @@
+//! Connections to a node's admin socket, for the commands that talk to blockd instead of metad.
+
+use crate::context::Context;
+use crate::error::{CliError, Result, exit};
+use std::error::Error;
+use std::io::ErrorKind;
+use std::path::Path;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Status};
+
+/// The path of the admin socket in blockd's default configuration.
+pub const DEFAULT_SOCKET: &str = "/run/blockd/admin.sock";
+
+/// Connects to `node` (such as `n3`) of a development cluster. In any other case, connects to `socket`.
+pub async fn connect(context: &Context, node: Option<&str>, socket: &Path) -> Result<Channel> {
+    let socket = match (context.dev_cluster()?, node) {
+        (Some(cluster), Some(node)) => {
+            let Some(daemon) = cluster.daemons()?.into_iter().find(|daemon| daemon.to_string() == node)
+            else {
+                let message = format!("the development cluster has no node \"{node}\"");
+                return Err(CliError::new(1007, exit::NOT_FOUND, message).fix("blockctl dev status"));
+            };
+            cluster.admin_socket(daemon.number)
+        }
+        _ => socket.to_owned(),
+    };
+    let failed = |error| connect_error(&socket, &error);
+    let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display())).map_err(failed)?;
+    client::control::with_keepalive(endpoint).connect().await.map_err(failed)
+}
+
+fn connect_error(socket: &Path, error: &(dyn Error + 'static)) -> CliError {
+    let chain = || std::iter::successors(Some(error), |&error| error.source());
+    // The outermost error is only "transport error", and some layers repeat the message of the layer below.
+    let mut cause = error.to_string();
+    for source in chain().map(ToString::to_string) {
+        if !cause.ends_with(&source) {
+            cause = format!("{cause}: {source}");
+        }
+    }
+    let mut io_errors = chain().filter_map(|error| error.downcast_ref::<std::io::Error>());
+    if io_errors.any(|error| error.kind() == ErrorKind::PermissionDenied) {
+        return CliError::new(1912, exit::PERMISSION, format!("permission denied for {}", socket.display()))
+            .cause(cause)
+            .fix("run the command as the user that runs blockd, or as root");
+    }
+    CliError::new(1908, exit::UNREACHABLE, format!("cannot reach blockd at {}", socket.display()))
+        .cause(cause)
+        .fix("start blockd, or give the path of its admin socket with --socket")
+}
+
+/// Converts the failure of a request to blockd.
+impl From<Status> for CliError {
+    fn from(status: Status) -> CliError {
+        if let Some(detail) = api::error::detail(&status) {
+            return detail.into();
+        }
+        // These codes come from the transport: the connection broke, or a keepalive timed out.
+        if matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled) {
+            return CliError::new(1908, exit::UNREACHABLE, "lost the connection to blockd")
+                .cause(status.message())
+                .fix("check that blockd is running (systemctl status blockd), then run the command again");
+        }
+        // In a plain message from blockd, the first sentence is the problem and the rest is the remedy.
+        let (message, fix) = status.message().split_once(". ").unwrap_or((status.message(), ""));
+        let fix = fix.strip_prefix("Remedy: ").unwrap_or(fix);
+        CliError::new(1911, exit::FAILURE, message)
+            .cause(format!("blockd returned the gRPC status {:?}", status.code()))
+            .fix(if fix.is_empty() { "check blockd's log (journalctl -u blockd)" } else { fix })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, thiserror::Error)]
+    #[error("transport error")]
+    struct TransportError(#[source] std::io::Error);
+
+    #[test]
+    fn denied_access_is_distinguished_from_a_missing_socket() {
+        let for_errno = |errno| {
+            connect_error(
+                Path::new(DEFAULT_SOCKET),
+                &TransportError(std::io::Error::from_raw_os_error(errno)),
+            )
+        };
+        let denied = for_errno(13);
+        assert_eq!((denied.code, denied.exit), (1912, exit::PERMISSION));
+        assert!(denied.cause.starts_with("transport error: Permission denied"), "{denied}");
+        let missing = for_errno(2);
+        assert_eq!((missing.code, missing.exit), (1908, exit::UNREACHABLE));
+        assert!(missing.cause.contains("No such file"), "{missing}");
+    }
+}

@@ -1,0 +1,499 @@
+//! The error codes of metad, blockd and `blockctl`.
+
+use super::Entry;
+
+/// All error codes, in ascending order.
+///
+/// The hundreds group them by topic: 10xx general, 11xx nodes and drives, 12xx volumes, 14xx snapshots, 15xx
+/// clones, jobs and the trash, 16xx policies, 17xx metadata recovery, and 19xx tools and connections.
+pub const ERRORS: &[Entry] = entries! {
+    /// The metad that received the request does not belong to a cluster. Create one with
+    /// `blockctl cluster init`.
+    E1001 "Cluster is not initialized"
+
+    /// `blockctl cluster init` can only run once. To add a metad to the cluster, use
+    /// `blockctl cluster join`.
+    E1002 "Cluster already exists"
+
+    /// The token is mistyped or belongs to another cluster. `blockctl cluster token` prints the token
+    /// that nodes and metads need in order to join.
+    E1003 "Invalid join token"
+
+    /// `blockctl cluster config get` lists the cluster-wide settings. The settings of a single node are
+    /// in its `blockd.toml`.
+    E1004 "Unknown setting"
+
+    /// The error message gives the allowed range. Write durations as `500ms`, `20s`, `10m`, `1h` or
+    /// `1d`.
+    E1005 "Invalid value for a setting"
+
+    /// A name consists of 1 to 63 letters, digits, `-`, `_` and `.`. It must start and end with a
+    /// letter or digit.
+    E1006 "Invalid name"
+
+    /// No object has this name or ID. Use the matching `list` command, such as `blockctl volume list`,
+    /// to see which objects exist.
+    E1007 "Object not found"
+
+    /// Volume and node names must be unique in the cluster, and snapshot names must be unique in their
+    /// volume. Choose another name.
+    E1008 "Name already in use"
+
+    /// The metad leader changed while it processed the request, so the request may or may not have
+    /// taken effect. `blockctl` retries automatically, and metad recognizes a retry by its request ID.
+    /// If you still see this error, check whether the change took effect, and run the command again if
+    /// it did not.
+    E1009 "Outcome unknown after a leader change"
+
+    /// Removing it would reduce redundancy. Run `blockctl node drain` or `blockctl drive drain`, wait
+    /// for the job to finish, and then remove it.
+    E1101 "Node or drive still holds replicas"
+
+    /// Only a drained drive can be removed. Run `blockctl drive drain DRIVE` first.
+    E1102 "Drive is not drained"
+
+    /// Guests on this node are using volumes. Stop the guests or migrate them to another node first.
+    E1103 "Node still has attached volumes"
+
+    /// A running node cannot be removed. Stop its blockd, and then remove the node.
+    E1104 "Node is still running"
+
+    /// A drive cannot move between nodes. Return it to its original node, or reformat it with
+    /// `blockctl drive add PATH --force=REASON`, which erases it.
+    E1105 "Drive belongs to another node"
+
+    /// The drive's mount history lacks the last mount that metad recorded. The drive may be missing
+    /// acknowledged writes, so its replicas are permanently stale. To reuse the drive:
+    ///
+    /// 1. Run `blockctl drive drain DRIVE` and wait for the job to finish.
+    /// 2. Run `blockctl drive remove DRIVE`. The node then closes the drive.
+    /// 3. Reformat it with `blockctl drive add PATH --force=REASON`.
+    E1106 "Drive was rolled back or cloned"
+
+    /// A node ID belongs to the state directory (`state_dir`) that first registered it, and a process
+    /// with another state directory tried to use the same ID. Either `blockd.toml` was copied from
+    /// another node, or the state directory was replaced.
+    ///
+    /// If this is a new node, remove `node_id` from `blockd.toml` and join with the token from
+    /// `blockctl cluster token`. Otherwise, restore the original state directory. If that directory is
+    /// lost, run `blockctl node drain` and `blockctl node remove`, and add the machine as a new node.
+    E1107 "Node ID is already registered"
+
+    /// The node's `blockd.toml` or state directory names a different cluster, or none. A node ID is
+    /// only valid in its own cluster. `blockctl node add` prints the settings that a new node needs.
+    E1108 "Node belongs to another cluster"
+
+    /// The two daemons use different versions of the control protocol. Install the same release of
+    /// both.
+    E1109 "blockd and metad versions are incompatible"
+
+    /// `blockctl drive remove` or `blockctl node remove` removed this drive, and its data now lives on
+    /// other drives. To use it again, reformat it with `blockctl drive add PATH --force=REASON`.
+    E1110 "Drive was removed from the cluster"
+
+    /// A volume's size must be a multiple of 4 KiB between 1 MiB and 16 TiB. The error message gives
+    /// the nearest valid size.
+    E1201 "Invalid volume size"
+
+    /// The chunk size must be a power of two between 16 MiB and 4 GiB. The default of 256 MiB suits
+    /// most volumes.
+    E1202 "Invalid chunk size"
+
+    /// A guest is using the volume on the node that the message names. Stop the guest or disconnect it
+    /// there. `blockctl volume delete VOLUME --force=REASON` deletes the volume anyway and logs the
+    /// reason.
+    ///
+    /// blockd also logs this code when it fails an export because the volume may no longer hold the
+    /// data that the guest expects. That happens if another node attached the volume while this node
+    /// was stopped or cut off from the network, if the volume was deleted, or if unflushed writes were
+    /// given up. The guest then gets I/O errors until it disconnects. Make sure that no other guest
+    /// uses the volume, and restart this guest.
+    E1203 "Volume is attached"
+
+    /// The volume's replicas are still being created, or no node has opened a session for it yet. Wait
+    /// with `blockctl volume wait VOLUME --state ready`.
+    E1204 "Volume is not ready"
+
+    /// Data beyond the new end would be lost. Shrink the guest's file system first. Then use
+    /// `blockctl volume resize VOLUME --size SIZE --force`, which only succeeds if no data lies beyond
+    /// the new end. Add `--discard` to destroy any such data.
+    E1205 "Resize would shrink the volume"
+
+    /// Another request changed the volume while this one was being processed. Check
+    /// `blockctl volume show VOLUME`, and run the command again.
+    E1206 "Volume was modified concurrently"
+
+    /// Each replica of a chunk needs its own node, and too few nodes have a usable drive. A node does
+    /// not count if it is down, drained or full, or has no drive. Add or start nodes, or lower
+    /// `--copies`.
+    E1207 "Not enough nodes"
+
+    /// A drive failed or was removed after metad had chosen it for a replica. Run the command again.
+    E1208 "Placement is outdated"
+
+    /// `--copies` must be between 1 and 5.
+    E1209 "Invalid number of copies"
+
+    /// `--min-in-sync` must be between 1 and the number of copies.
+    E1210 "Invalid minimum of in-sync replicas"
+
+    /// `blockctl volume wait --state` accepts `ready`, `healthy`, `attached`, `detached` and `deleted`.
+    E1211 "Unknown volume state"
+
+    /// The volume did not reach the requested state in time. The `cause` line gives the reason. Any
+    /// background work continues, so you can wait again or inspect the volume with
+    /// `blockctl volume show VOLUME`.
+    E1212 "Timed out waiting for the volume"
+
+    /// The verification is still running on the node. Run the command with a longer `--timeout` to get
+    /// a result.
+    E1213 "Timed out waiting for verification"
+
+    /// The request goes to the node that holds the volume's session, but the session moved or closed
+    /// before the request arrived. Run the command again.
+    E1214 "Verification did not start"
+
+    /// `blockctl volume verify` reads its result from the admin socket of the node that holds the
+    /// volume's session. Run the command on the node that the message names. If the socket there is not
+    /// `/run/blockd/admin.sock`, give its path with `--socket`.
+    E1215 "Volume's session is on another node"
+
+    /// The nodes measure a volume in the background, which takes a few seconds for each TiB that a node
+    /// holds. At most eight volumes are measured at once, and a measurement restarts when one of the
+    /// volume's snapshots is created or deleted. Run the command with a longer `--timeout`.
+    E1217 "Timed out measuring space usage"
+
+    /// `blockctl volume accept-loss` only applies when every reachable replica lost power with
+    /// unflushed writes, and the volume is waiting for a missing replica that may still have those
+    /// writes. This volume is not in that state. `blockctl volume show VOLUME` shows whether it is
+    /// waiting for something else.
+    E1218 "No data loss to accept"
+
+    /// A volume takes one snapshot at a time, and a request waits up to 5 seconds for the previous one.
+    /// Run the command again.
+    E1401 "Another snapshot is in progress"
+
+    /// The volume could not complete and flush its in-flight writes within 5 seconds (1 second for a
+    /// group). Typically a replica had just failed, or the volume was deleted. No snapshot was created
+    /// for any volume in the request, and I/O continues. Check `blockctl volume show VOLUME`, and run
+    /// the command again.
+    E1402 "Snapshot was aborted"
+
+    /// A group snapshot pauses writes on all of its volumes, so it only starts when each volume is
+    /// cleanly detached or has a responsive session. The volumes in the message were not ready within
+    /// 10 seconds. Nothing was changed. Check them with `blockctl volume show VOLUME`.
+    E1403 "Snapshot group is not ready"
+
+    /// The volume's session is still flushing the snapshot's writes. Within a few seconds the snapshot
+    /// is either complete or aborted. Run the command again then.
+    E1404 "Snapshot is still being created"
+
+    /// Another request renamed the snapshot while this one was being processed. Check
+    /// `blockctl snapshot list`, and run the command again.
+    E1405 "Snapshot was renamed concurrently"
+
+    /// Neither the snapshot nor its volume can be deleted before the date in the message, and the
+    /// protection can normally only be extended. To lift it, run
+    /// `blockctl snapshot protect VOLUME@SNAPSHOT --until none --force=REASON`. The reason is logged.
+    E1406 "Snapshot is protected"
+
+    /// Deleting the volume would also delete its snapshots. Delete them first, or add
+    /// `--with-snapshots`.
+    E1407 "Volume has snapshots"
+
+    /// A clone reads all data that it has not overwritten from its parent. Delete or flatten the clones
+    /// first. Alternatively, `blockctl volume delete VOLUME --to-trash` keeps the volume in the trash
+    /// until its clones are gone.
+    ///
+    /// A clone in the trash still counts, because it can be restored. A volume that was rolled back to
+    /// its own snapshot does not count as a clone.
+    E1408 "Snapshot or volume has clones"
+
+    /// A volume can have at most 10,000 snapshots. Delete some of them.
+    E1409 "Too many snapshots"
+
+    /// A group can contain at most 256 volumes, and each volume only once.
+    E1410 "Invalid snapshot group"
+
+    /// A key follows the rules for names (see E1006). A value has at most 255 printable bytes. An
+    /// object can have at most 32 labels.
+    E1411 "Invalid label"
+
+    /// A clone must be at least as large as its source. Omit `--size`, or give a larger size.
+    E1501 "Clone is smaller than its source"
+
+    /// The volume has no parent, so there is nothing to flatten. Either it was never cloned or rolled
+    /// back, or it has already been flattened.
+    E1502 "Volume is not a clone"
+
+    /// Only a running job can be cancelled. A job also ends when its volume is deleted or rolled back.
+    E1503 "Job has already ended"
+
+    /// Another volume took the name after this one was deleted. Restore it under a new name with
+    /// `--as NAME`.
+    E1504 "Name of the deleted volume is in use"
+
+    /// One deleted volume has a name, such as `v12`, that is also the ID of another. Write `@v12` to
+    /// select by ID. The name becomes unambiguous once the volume with that ID is restored or purged.
+    E1505 "Ambiguous volume in the trash"
+
+    /// While a volume is being shrunk, it cannot be attached, grown or snapshotted. A shrink also
+    /// cannot start while another job is running on the volume. Use `blockctl job wait` or
+    /// `blockctl job cancel`.
+    E1506 "A job is running on the volume"
+
+    /// A clone, like a volume that was rolled back, would still read its parent's data beyond the new
+    /// end. Run `blockctl volume flatten VOLUME` first.
+    E1507 "Cannot shrink a clone"
+
+    /// The quota must cover the manual snapshots plus all snapshots that the volume's policies will
+    /// eventually retain. This is checked up front so that a scheduled snapshot does not fail later.
+    /// Retain fewer snapshots, raise the quota with `blockctl volume quota VOLUME --snapshots N`, or
+    /// exempt policies with `--manual-only`.
+    E1601 "Policy exceeds the snapshot quota"
+
+    /// The volume has reached its snapshot quota. Part of the quota is reserved for the snapshots that
+    /// its policies will retain, and the safety snapshot of a rollback counts too. Delete snapshots, or
+    /// raise the quota with `blockctl volume quota VOLUME --snapshots N`.
+    E1602 "Snapshot quota exceeded"
+
+    /// Detach the policy from all volumes with `blockctl policy detach` before you delete it.
+    /// `blockctl policy show POLICY` lists the volumes.
+    E1603 "Policy is still attached"
+
+    /// `blockctl policy show POLICY` lists the volumes that the policy is attached to.
+    E1604 "Policy is not attached to the volume"
+
+    /// A policy needs a valid schedule that is due at some time, a retention rule that keeps between 1
+    /// and 1,000 snapshots per volume, and a name of at most 47 bytes.
+    E1605 "Invalid policy"
+
+    /// The metadata was restored from a backup or rebuilt from the drives, and some drives that may
+    /// hold newer data of this volume have not reported yet. The volume cannot be attached until they
+    /// do. A guest that is already running continues.
+    ///
+    /// Start the nodes that are down. If a drive will never return, run `blockctl drive lost DRIVE`,
+    /// which gives up any data that only this drive held.
+    E1701 "Volume is frozen"
+
+    /// The volume is a clone, and metad does not know its parent either. Adopt the parent with
+    /// `blockctl cluster adopt`, and then the clone.
+    E1702 "Parent must be adopted first"
+
+    /// No metad could be reached, or none of them is the leader. Electing a leader requires a majority
+    /// of the metads, so start any that are down. Also check `--endpoint` or `--dir`. I/O on attached
+    /// volumes continues without a leader.
+    E1900 "Cannot reach a metad leader"
+
+    /// Only the leader serves requests. The error includes the leader's address if it is known.
+    /// `blockctl` and the client library follow this redirect automatically.
+    E1901 "metad is not the leader"
+
+    /// `blockctl cluster init` reached all metads at first, but a majority of them then stopped
+    /// responding. Start them, and run the command again.
+    E1902 "No leader was elected"
+
+    /// `blockctl cluster init` and `blockctl cluster join` contact each new metad before they add it.
+    /// Nothing was changed. Start the metad, and check its address.
+    E1903 "New metad is unreachable"
+
+    /// The metad at this address has a different ID or belongs to another cluster. Nothing was changed.
+    /// Check `id` in its `metad.toml`. A metad whose `state_dir` was used in another cluster needs an
+    /// empty one.
+    E1904 "Unexpected metad at the address"
+
+    /// No metad in the cluster has this ID. `blockctl cluster status` lists the members.
+    E1905 "metad is not a member"
+
+    /// A cluster needs at least one metad. Add another with `blockctl cluster join` first.
+    E1906 "Cannot remove the last metad"
+
+    /// Another change to the set of metads is in progress, or the request conflicts with the current
+    /// members. Check `blockctl cluster status`, and try again later.
+    E1907 "Membership change failed"
+
+    /// The admin socket does not exist, nothing is listening on it, or blockd is shutting down. Check
+    /// that blockd is running. If `admin_socket` in `blockd.toml` is not the default, give the path
+    /// with `--socket`.
+    E1908 "Cannot reach blockd"
+
+    /// The request was sent but no complete response arrived, so it may or may not have taken effect.
+    /// Check whether it did, and run the command again if it did not.
+    E1909 "Request timed out"
+
+    /// The request is malformed, or `blockctl` and metad have different versions. Use the `blockctl`
+    /// that belongs to metad's release.
+    E1910 "metad did not understand the request"
+
+    /// The message comes from blockd. Its log (`journalctl -u blockd`) has more detail.
+    E1911 "blockd refused the request"
+
+    /// The admin socket (mode 0600) is only accessible to the user that runs blockd, so run the command
+    /// as that user or as root. If the message names a drive instead, give blockd's user access to that
+    /// device.
+    E1912 "Permission denied"
+
+    /// Each metad needs a unique ID of 1 or higher, and a `HOST:PORT` address at which the other metads
+    /// can reach it. Nothing was changed.
+    E1913 "Invalid metad ID or address"
+
+    /// So many metads are down that the rest would have no majority without this one, and the removal
+    /// could not be undone. Start the metads that are down, or first remove one that is permanently
+    /// gone with `blockctl cluster leave --id ID`.
+    E1914 "Removal would lose the quorum"
+
+    /// A restore or recovery needs a metad with an empty `state_dir`. Use another metad, or, if you no
+    /// longer need this one's state, stop it and move its `state_dir` away.
+    E1915 "metad already belongs to a cluster"
+
+    /// The data that metad received is not a backup, is damaged, or was written by a newer metad. Use
+    /// another backup, or run the version of metad that wrote this one.
+    E1916 "metad cannot restore the backup"
+
+    /// The restore or recovery itself succeeded, and the cluster is running with the metads that did
+    /// join. Do not repeat it, and do not delete any state. Start the metad that the message names, and
+    /// run the `blockctl cluster join` command from the `fix` line.
+    E1917 "A metad did not join the restored cluster"
+
+    /// The command line is invalid. Add `--help` to a command to see its arguments and examples.
+    E1920 "Invalid usage"
+
+    /// A destructive command asks you to type the object's name. Without a terminal, it requires
+    /// `--yes`. Use `--dry-run` to see what the command would do.
+    E1921 "Confirmation required"
+
+    /// `blockctl explain` accepts an error code such as `E1203`, from the first line of an error, or a
+    /// health code such as `NODE_DOWN`, from `blockctl cluster status`.
+    E1922 "Unknown code"
+
+    /// Job IDs look like `j3`. `blockctl job list` shows them.
+    E1923 "Invalid job ID"
+
+    /// The command stopped waiting, but the job is still running. `blockctl job show JOB` shows its
+    /// progress and anything that blocks it. `blockctl job wait JOB` resumes waiting.
+    E1924 "Timed out waiting for the job"
+
+    /// The file was not written by `blockctl cluster backup`, is truncated, or fails its checksum. Use
+    /// another backup.
+    E1925 "Invalid backup file"
+
+    /// `blockctl cluster backup` never overwrites a file. Choose another path.
+    E1926 "Backup file already exists"
+
+    /// A file could not be read or written, or another system call failed. The message names the file
+    /// and the error.
+    E1930 "Operating system error"
+
+    /// The command received Ctrl-C or SIGTERM. A request that was already sent may still take effect.
+    E1931 "Command was interrupted"
+
+    /// `blockctl load` could not connect to the export, or could not read or write its log. Check the
+    /// URI and the path of the log.
+    E1940 "Load test could not run"
+
+    /// The file is not a snapshot stream, is truncated or damaged, or has a newer format. The message
+    /// names the frame. Nothing was imported. An interrupted export can be completed with
+    /// `blockctl snapshot export --resume`.
+    E1941 "Invalid snapshot stream"
+
+    /// Both snapshots must belong to the same volume, with no rollback between them, and the older one
+    /// must be named first. They must be complete, and must not be deleted while the command runs.
+    E1942 "Snapshots cannot be compared or exported"
+
+    /// The node's NBD socket was unreachable, the node refused the export, or a read or write failed.
+    /// Check `--nbd` and the node's log.
+    E1943 "NBD request failed"
+
+    /// The volume's newest snapshot must be the base of the stream. It is matched by ID, so its name
+    /// may differ. The volume must also have the stream's size, be detached, and be unmodified since
+    /// that snapshot. Import streams in order, starting with the full one, and do not write to the
+    /// target volume.
+    E1944 "Incremental stream does not match the volume"
+
+    /// After a failed full import, the new volume is deleted, unless the message reports otherwise.
+    /// After a failed incremental import, the volume may hold part of the stream, but its snapshots are
+    /// unchanged. Run the same command again to complete it, and do not write to the volume until then.
+    E1945 "Import failed"
+
+    /// No drive could be read, a running blockd holds the drives, or they contain no such volume.
+    /// `blockd-salvage` prints the reason above this error. The drives were not modified.
+    E1946 "Salvage failed"
+
+    /// A file or process of the development cluster could not be accessed. The message names it and
+    /// gives the error.
+    E1950 "Operating system error in the development cluster"
+
+    /// The directory has no `cluster.json`. Create a cluster with `blockctl --dir DIR dev up`.
+    E1951 "No development cluster in the directory"
+
+    /// A development cluster needs its own directory, so that `blockctl dev down --wipe` cannot delete
+    /// other files. Choose a new or empty `--dir`.
+    E1952 "Directory is not empty"
+
+    /// Linux limits the path of a Unix socket to 107 bytes. Use a shorter `--dir`.
+    E1953 "Socket path is too long"
+
+    /// The drives are sparse files, but formatting writes each drive's journal in full. A journal takes
+    /// one sixteenth of the drive, at least 64 MiB and at most 2 GiB. Free some space, or lower
+    /// `--nodes` or `--drive-size`.
+    E1954 "Not enough free space for the development cluster"
+
+    /// The number of nodes and the drive size are fixed when the cluster is created. Omit `--nodes` and
+    /// `--drive-size` to restart it, or delete it with `blockctl dev down --wipe`.
+    E1955 "Development cluster has a different size"
+
+    /// `blockctl` looks for `blockd`, `metad`, `blockd-format` and `blockd-salvage` in its own
+    /// directory. Build them with `cargo build -p blockd -p metad -p blockctl`.
+    E1956 "Program not found"
+
+    /// The nodes of a development cluster are named `n1`, `n2` and so on, and its metads `m1` to `m3`.
+    /// You can also use `metad-leader` and `all`.
+    E1957 "Unknown process"
+
+    /// The error shows the last lines of the daemon's log, which usually give the reason.
+    E1958 "Daemon exited during startup"
+
+    /// The daemon started but was not serving requests within the timeout. Check its log.
+    E1959 "Daemon did not become ready"
+
+    /// The process was still running after the signal. If it survives SIGKILL, it is blocked in a
+    /// system call, which `/proc/PID/stack` shows.
+    E1960 "Process did not exit"
+
+    /// `metad-leader` cannot be resolved, because an election is in progress or a majority of the
+    /// metads is down. Run `blockctl dev start all`.
+    E1961 "Development cluster has no metad leader"
+
+    /// `blockd-format` failed. The message includes its output.
+    E1962 "Cannot format a development drive"
+
+    /// A file in the cluster's directory was edited or only partly written. If you do not need the
+    /// cluster, stop its processes and delete the directory.
+    E1963 "Development cluster file is damaged"
+
+    /// Another `blockctl dev up` is still creating the cluster, or was killed with SIGKILL before it
+    /// could clean up. `blockctl dev down --wipe` stops the remaining processes and deletes the
+    /// cluster.
+    E1964 "Development cluster is incomplete"
+
+    /// This blockd already has the drive open, or something else holds it, such as another blockd, a
+    /// mounted file system or LVM. Release it, or choose another device. To make this node close one of
+    /// its drives, run `blockctl drive remove DRIVE`.
+    E1970 "Drive is in use"
+
+    /// The device contains a file system, a RAID member or a blockd drive. Nothing was changed. To
+    /// erase it, run `blockctl drive add PATH --force=REASON`.
+    E1971 "Drive is not empty"
+
+    /// The device is too small, is neither a block device nor a regular file, belongs to another node
+    /// or cluster, or has contents that cannot be trusted. The message gives the reason.
+    E1972 "Drive cannot be used"
+
+    /// Check the kernel log (`dmesg`). If the device recovers, add it again with
+    /// `blockctl drive add PATH --no-format`. Otherwise, replace it.
+    E1973 "Drive has I/O errors"
+
+    /// The path does not exist on the node. To use a regular file as a drive, create it with
+    /// `blockd-format --size`.
+    E1974 "Drive not found"
+};

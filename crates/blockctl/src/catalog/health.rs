@@ -1,0 +1,95 @@
+//! The health codes that `blockctl cluster status` reports.
+
+use super::Entry;
+
+/// All health codes, in alphabetical order.
+pub const HEALTH: &[Entry] = entries! {
+    /// The leader's clock differs from that of most nodes by more than a minute. Correct it, for
+    /// example with NTP. Until then, the trash does not expire, and policies neither create nor delete
+    /// snapshots. Everything else works normally.
+    CLOCK_SKEW "Clock of the metad leader is wrong"
+
+    /// Some blocks are corrupt or unreadable. They are repaired automatically from other replicas, and
+    /// guests are unaffected as long as one replica is intact. `blockctl events` reports blocks that
+    /// are bad on every replica. If a drive keeps developing bad blocks, retire it with
+    /// `blockctl drive drain DRIVE`.
+    DRIVE_BAD_BLOCKS "Drive has bad blocks"
+
+    /// The node reported the drive as failed, or has not served it for two seconds. Its replicas are
+    /// rebuilt on other drives after `down_out` at the latest. `blockctl drive list` identifies the
+    /// drive, and the node's log and kernel log give the reason.
+    DRIVE_DOWN "Drive has failed"
+
+    /// Usage is above `full_percent` (default 95). The remaining space is reserved for resync and
+    /// repair. On volumes with a replica on this drive, writes that need new space fail with ENOSPC.
+    /// Reads, overwrites, discards and deletions still work.
+    ///
+    /// Add drives, or free space: run `fstrim` in guests, delete snapshots, or delete volumes with
+    /// `--now` (a volume in the trash keeps its space). Writes then succeed again without further
+    /// action.
+    DRIVE_FULL "Drive is full"
+
+    /// Usage is above `critical_percent` (default 90). At `full_percent`, writes that need new space
+    /// start to fail. Free space or add drives now.
+    DRIVE_NEARLY_FULL "Drive is nearly full"
+
+    /// The drive may be missing acknowledged writes. Its replicas are no longer read, and are rebuilt
+    /// on other drives. E1106 explains how to reuse the drive.
+    DRIVE_ROLLED_BACK "Drive was rolled back or cloned"
+
+    /// Usage is above `warn_percent` (default 80). Writes are not affected yet. Plan to free space or
+    /// add drives.
+    DRIVE_USAGE_HIGH "Drive is filling up"
+
+    /// The metad is missing much of the Raft log. It catches up automatically. Until then, it does not
+    /// count as able to take over from the leader.
+    METAD_BEHIND "metad is lagging"
+
+    /// Start the metad. If it is permanently gone, add a replacement with `blockctl cluster join`, and
+    /// then remove it with `blockctl cluster leave`.
+    METAD_DOWN "metad is not responding"
+
+    /// With fewer than three metads, losing one leaves the cluster without a leader. Start metads on
+    /// other machines, and add them with `blockctl cluster join`.
+    METAD_FEW "Too few metads"
+
+    /// metad has received no heartbeat from the node for `node_dead` (default 2 seconds), or the node
+    /// can reach fewer than half of its peers. After `down_out` (default 10 minutes), its replicas are
+    /// rebuilt on other nodes that have free capacity.
+    NODE_DOWN "Node is down"
+
+    /// The node has gone down several times in a row. Because each failure pauses guest I/O, the node
+    /// counts as down until its heartbeats have been steady for a while. That period grows with each
+    /// failure, up to one minute, and resets after ten minutes without a failure. Check the node's log,
+    /// network and power.
+    NODE_FLAPPING "Node is flapping"
+
+    /// A policy's snapshot has been due for ten minutes. `blockctl policy show POLICY` gives the
+    /// reason. For example, policies skip a volume that has a replica on a full drive, because
+    /// overwrites after a snapshot need new space. Once the cause is resolved, the most recent missed
+    /// run takes place.
+    POLICY_LATE "Scheduled snapshot is overdue"
+
+    /// Some chunks have fewer in-sync replicas than their volume's `min_in_sync`. Writes to them block,
+    /// or fail on volumes created with `--fail-when-degraded`. Reads still work. Start the nodes that
+    /// are down. `blockctl volume list` shows the affected volumes.
+    VOLUME_BELOW_MIN "Volumes cannot accept writes"
+
+    /// Some chunks have fewer in-sync replicas than configured. Guests are unaffected. The cluster
+    /// restores redundancy automatically, by resynchronizing stale replicas or creating new ones.
+    VOLUME_DEGRADED "Volumes have reduced redundancy"
+
+    /// After a restore from an older backup or a recovery from the drives, the drives reported volumes
+    /// that metad does not know. List them with `blockctl cluster orphans`. Keep each one with
+    /// `blockctl cluster adopt`, or erase it with `blockctl cluster discard`.
+    VOLUME_FOUND "Drives hold unknown volumes"
+
+    /// The metadata was restored, and metad cannot yet confirm that its record of these volumes is
+    /// current. They become available once enough of their drives have reported their contents. Start
+    /// the nodes that are down. `blockctl volume show VOLUME` shows which drives are missing.
+    VOLUME_FROZEN "Volumes are waiting for drive reports"
+
+    /// Some chunks have no in-sync replica on a running node, so reads and writes to them block. Start
+    /// the nodes that are down.
+    VOLUME_UNAVAILABLE "Data is unavailable"
+};

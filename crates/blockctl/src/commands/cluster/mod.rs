@@ -1,0 +1,222 @@
+//! `blockctl cluster` and `blockctl events`: the cluster as a whole, its metads, settings and event log.
+
+mod backup;
+mod orphans;
+mod status;
+
+use super::job;
+use crate::context::Context;
+use crate::error::{CliError, Result, exit};
+use crate::output::{Output, ago, details, list, table};
+use crate::values;
+use api::v1;
+use client::control::{Rpc, request_id};
+use serde_json::{Map, Value, json};
+use std::time::Duration;
+
+/// The time that a new metad may take to receive the cluster's state.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(90);
+
+#[derive(clap::Subcommand, Debug)]
+#[command(infer_subcommands = true)]
+pub enum Command {
+    /// Create a new cluster and print its join token.
+    ///
+    /// Run this once, with `--endpoint` set to a metad that does not belong to a cluster yet.
+    #[command(after_help = examples!(
+        "cluster init",
+        "--endpoint m1:7400 cluster init --metad 2=m2:7400 --metad 3=m3:7400",
+    ))]
+    Init {
+        /// Name of the cluster.
+        #[arg(long, default_value = "blockd")]
+        name: String,
+        /// Another metad to include, besides the one at `--endpoint`. Repeat for each one.
+        #[arg(long, value_name = "ID=HOST:PORT", value_parser = values::metad)]
+        metad: Vec<(u64, String)>,
+    },
+    /// Add a metad to the cluster.
+    #[command(after_help = examples!("cluster join $TOKEN --id 4 --address m4:7400"))]
+    Join {
+        /// Join token, as printed by `cluster token`.
+        token: String,
+        /// ID of the new metad, from its metad.toml.
+        #[arg(long)]
+        id: u64,
+        /// Address at which the other metads can reach the new one.
+        #[arg(long, value_name = "HOST:PORT", value_parser = values::endpoint)]
+        address: String,
+    },
+    /// Remove a metad from the cluster.
+    #[command(after_help = examples!("cluster leave --id 3"))]
+    Leave {
+        /// ID of the metad to remove.
+        #[arg(long)]
+        id: u64,
+    },
+    /// Show the cluster's health and capacity.
+    #[command(after_help = examples!("cluster status", "cluster status --format json"))]
+    Status,
+    /// Start a job that spreads replicas evenly over the drives.
+    ///
+    /// A balance also starts automatically when a drive is added.
+    #[command(after_help = examples!("cluster balance"))]
+    Balance,
+    /// List replicas that belong to no volume, and volumes that metad does not know.
+    ///
+    /// TO ERASE counts replicas of deleted volumes and moved chunks whose node has not yet confirmed erasing
+    /// them. UNKNOWN counts replicas that this cluster has no record of; they are left untouched. After
+    /// metadata recovery, a second table lists the volumes found on the drives, for `cluster adopt` or
+    /// `cluster discard`.
+    #[command(after_help = examples!("cluster orphans"))]
+    Orphans,
+    Backup(backup::Backup),
+    Restore(backup::Restore),
+    RecoverFromDrives(backup::RecoverFromDrives),
+    Adopt(orphans::Adopt),
+    Discard(orphans::Discard),
+    /// Print the token that nodes and metads need to join the cluster.
+    #[command(after_help = examples!("cluster token"))]
+    Token,
+    /// Show or change cluster-wide settings.
+    #[command(subcommand, after_help = examples!("cluster config get"))]
+    Config(Config),
+}
+
+impl Command {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        match self {
+            Command::Init { name, metad } => init(context, name, metad).await,
+            Command::Join { token, id, address } => {
+                if let Some(output) = context.preview(&format!("add metad {id} at {address} to the cluster"))
+                {
+                    return Ok(output);
+                }
+                let request = v1::AddMetadRequest { id, address: address.clone(), token };
+                context.control()?.with_timeout(JOIN_TIMEOUT).call(request, Rpc::add_metad).await?;
+                Ok(Output::message("cluster.join/1", format!("Added metad {id} at {address}")))
+            }
+            Command::Leave { id } => {
+                let action = format!("remove metad {id} from the cluster");
+                if let Some(output) = context.confirm(&action, &id.to_string())? {
+                    return Ok(output);
+                }
+                context.control()?.call(v1::RemoveMetadRequest { id }, Rpc::remove_metad).await?;
+                Ok(Output::message("cluster.leave/1", format!("Removed metad {id}")))
+            }
+            Command::Status => status::run(context).await,
+            Command::Balance => {
+                if let Some(output) = context.preview("balance replicas over the drives") {
+                    return Ok(output);
+                }
+                let (control, request) = (context.control()?, v1::BalanceRequest { request: request_id() });
+                Ok(job::started("cluster.balance/1", &control.call(request, Rpc::balance).await?))
+            }
+            Command::Orphans => orphans::list(context).await,
+            Command::Backup(args) => args.run(context).await,
+            Command::Restore(args) => args.run(context).await,
+            Command::RecoverFromDrives(args) => args.run(context).await,
+            Command::Adopt(args) => args.run(context).await,
+            Command::Discard(args) => args.run(context).await,
+            Command::Token => {
+                let token = context.control()?.call(v1::TokenRequest {}, Rpc::token).await?.token;
+                Ok(Output::new("cluster.token/1", json!({"token": token}), token))
+            }
+            Command::Config(command) => command.run(context).await,
+        }
+    }
+}
+
+async fn init(context: &Context, name: String, metads: Vec<(u64, String)>) -> Result<Output> {
+    if let Some(output) = context.preview(&format!("create cluster {name}")) {
+        return Ok(output);
+    }
+    let member = |(id, address)| v1::MetadMember { id, address, voter: true, matched: None };
+    let members = metads.into_iter().map(member).collect();
+    let request = v1::InitRequest { name: name.clone(), members, request: request_id() };
+    let created = context.control()?.call(request, Rpc::init).await?;
+    let id = hex::encode(&created.cluster);
+    let json = json!({"name": name, "cluster": id, "token": created.token});
+    let details = details(&[("Cluster ID", id), ("Join token", created.token)]);
+    Ok(Output::new("cluster.init/1", json, format!("Created cluster {name}\n{details}")))
+}
+
+#[derive(clap::Subcommand, Debug)]
+#[command(infer_subcommands = true)]
+pub enum Config {
+    /// Show all settings, or one.
+    #[command(after_help = examples!("cluster config get", "cluster config get down_out"))]
+    Get {
+        /// Setting to show [default: all]
+        key: Option<String>,
+    },
+    /// Change a setting.
+    #[command(after_help = examples!(
+        "cluster config set down_out=30m",
+        "cluster config set warn_percent=70",
+    ))]
+    Set {
+        /// Setting and its new value. `cluster config get` lists the settings.
+        #[arg(value_name = "KEY=VALUE", value_parser = values::key_value)]
+        setting: (String, String),
+    },
+}
+
+impl Config {
+    async fn run(self, context: &Context) -> Result<Output> {
+        let control = context.control()?;
+        let (response, key) = match self {
+            Config::Get { key } => (control.call(v1::GetConfigRequest {}, Rpc::get_config).await?, key),
+            Config::Set { setting: (key, value) } => {
+                if let Some(output) = context.preview(&format!("set {key} to {value}")) {
+                    return Ok(output);
+                }
+                let request = v1::SetConfigRequest { key: key.clone(), value, request: request_id() };
+                (control.call(request, Rpc::set_config).await?, Some(key))
+            }
+        };
+        let mut settings = response.settings;
+        if let Some(key) = key {
+            let known: Vec<String> = settings.iter().map(|setting| setting.key.clone()).collect();
+            if !known.contains(&key) {
+                return Err(CliError::new(1004, exit::NOT_FOUND, format!("unknown setting \"{key}\""))
+                    .cause(format!("the settings are {}", list(&known)))
+                    .fix("blockctl cluster config get"));
+            }
+            settings.retain(|setting| setting.key == key);
+        }
+        let json: Map<_, _> = settings.iter().map(|s| (s.key.clone(), s.value.clone().into())).collect();
+        let text = table(&["KEY", "VALUE"], settings.into_iter().map(|setting| [setting.key, setting.value]));
+        Ok(Output::new("cluster.config/1", json!({"settings": json}), text))
+    }
+}
+
+/// Show the cluster's event log.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("events", "events --after 250 --limit 20"))]
+pub struct Events {
+    /// Show only events with a higher number than this.
+    #[arg(long, value_name = "NUMBER", default_value_t = 0)]
+    after: u64,
+    /// Show at most this many of the most recent events.
+    #[arg(long, value_name = "N", default_value_t = 100)]
+    limit: u32,
+}
+
+impl Events {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let request = v1::ListEventsRequest { after: self.after, limit: self.limit };
+        let events = context.control()?.call(request, Rpc::list_events).await?.events;
+        let to_json = |event: &v1::Event| {
+            json!({
+                "number": event.number, "time_ms": event.time_ms, "severity": event.severity,
+                "kind": event.kind, "text": event.text,
+            })
+        };
+        let json = json!({"events": Value::from_iter(events.iter().map(to_json))});
+        let row =
+            |event: v1::Event| [event.number.to_string(), ago(event.time_ms), event.severity, event.text];
+        let text = table(&["NUMBER", "TIME", "SEVERITY", "EVENT"], events.into_iter().map(row));
+        Ok(Output::new("events/1", json, text))
+    }
+}

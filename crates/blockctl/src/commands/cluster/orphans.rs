@@ -1,0 +1,139 @@
+//! `blockctl cluster orphans`, `adopt` and `discard`: data on the drives that belongs to no known volume.
+//!
+//! After metadata recovery, the drives may report volumes that metad has no record of. Such a *found* volume
+//! is identified by its branch ID, such as `b12`, because its name may be taken.
+
+use crate::context::Context;
+use crate::error::{CliError, Result};
+use crate::output::{Output, drive_id, lasting, table};
+use api::v1;
+use client::control::{Rpc, request_id};
+use proto::text::format_size;
+use serde_json::{Value, json};
+
+/// Add a volume that was found on the drives after metadata recovery.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("cluster adopt b12", "cluster adopt b12 --as web-recovered"))]
+pub struct Adopt {
+    /// ID of the found volume, as listed by `cluster orphans`.
+    #[arg(value_name = "ID")]
+    found: String,
+    /// Name for the volume [default: its previous name]
+    #[arg(long = "as")]
+    name: Option<String>,
+}
+
+impl Adopt {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let Adopt { found, name } = self;
+        let branch = parse_branch(&found)?;
+        if let Some(output) = context.preview(&format!("adopt found volume {found}")) {
+            return Ok(output);
+        }
+        let request =
+            v1::AdoptVolumeRequest { branch, name: name.unwrap_or_default(), request: request_id() };
+        let id = context.control()?.call(request, Rpc::adopt_volume).await?.id;
+        Ok(Output::message("cluster.adopt/1", format!("Adopted {found} as volume v{id}")))
+    }
+}
+
+/// Permanently erase a volume that was found on the drives after metadata recovery.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("cluster discard b12"))]
+pub struct Discard {
+    /// ID of the found volume, as listed by `cluster orphans`.
+    #[arg(value_name = "ID")]
+    found: String,
+}
+
+impl Discard {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let found = self.found;
+        let branch = parse_branch(&found)?;
+        if let Some(output) = context.confirm(&format!("permanently erase found volume {found}"), &found)? {
+            return Ok(output);
+        }
+        let request = v1::DiscardFoundRequest { branch, request: request_id() };
+        context.control()?.call(request, Rpc::discard_found).await?;
+        Ok(Output::message("cluster.discard/1", format!("Discarded {found}; its replicas are being erased")))
+    }
+}
+
+/// Parses `b12` or `12`.
+fn parse_branch(text: &str) -> Result<u64> {
+    text.strip_prefix('b').unwrap_or(text).parse().map_err(|_| {
+        let fix = "use an ID such as b12 from blockctl cluster orphans";
+        CliError::usage(format!("\"{text}\" is not the ID of a found volume"), fix)
+    })
+}
+
+pub async fn list(context: &Context) -> Result<Output> {
+    let orphans = context.control()?.call(v1::ListOrphansRequest {}, Rpc::list_orphans).await?;
+    Ok(format_orphans(&orphans.drives, &orphans.found))
+}
+
+fn format_orphans(drives: &[v1::Orphans], found: &[v1::FoundVolume]) -> Output {
+    let rows = drives.iter().map(|drive| {
+        let state = format!("{}{}", drive.state, lasting(drive.down_since_ms));
+        let (to_erase, unknown) = (drive.to_erase.to_string(), drive.unknown.to_string());
+        [drive_id(drive.drive), drive.node_name.clone(), state, to_erase, unknown]
+    });
+    let mut text = match drives {
+        [] => "No orphaned replicas".to_owned(),
+        _ => table(&["DRIVE", "NODE", "STATE", "TO ERASE", "UNKNOWN"], rows),
+    };
+    if !found.is_empty() {
+        let rows = found.iter().map(|volume| {
+            let adoptable =
+                if volume.waits.is_empty() { "yes".into() } else { format!("no: {}", volume.waits) };
+            let (id, size) = (format!("b{}", volume.branch), format_size(volume.size));
+            [id, volume.name.clone(), size, volume.replicas.to_string(), adoptable]
+        });
+        text += &format!("\n\n{}", table(&["FOUND", "NAME", "SIZE", "REPLICAS", "ADOPTABLE"], rows));
+    }
+    let drives = Value::from_iter(drives.iter().map(|drive| {
+        json!({
+            "drive": drive_id(drive.drive), "node": format!("n{}", drive.node), "node_name": drive.node_name,
+            "state": drive.state, "down_since_ms": drive.down_since_ms, "to_erase": drive.to_erase,
+            "unknown": drive.unknown,
+        })
+    }));
+    let found = Value::from_iter(found.iter().map(|volume| {
+        json!({
+            "found": format!("b{}", volume.branch), "name": volume.name, "size_bytes": volume.size,
+            "parent": (volume.parent != 0).then(|| format!("b{}", volume.parent)),
+            "replicas": volume.replicas, "blocked_reason": volume.waits,
+        })
+    }));
+    Output::new("cluster.orphans/1", json!({"drives": drives, "found": found}), text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn orphans_are_listed_with_the_state_of_their_drive() {
+        assert_eq!(format_orphans(&[], &[]).text, "No orphaned replicas");
+        let drive = v1::Orphans {
+            drive: 0xd1,
+            state: "down".into(),
+            down_since_ms: Some(951_782_400_000),
+            to_erase: 7,
+            ..Default::default()
+        };
+        let Output { text, json, .. } = format_orphans(&[drive], &[]);
+        assert!(text.contains("00000000000000d1") && text.contains("down (for "), "{text}");
+        assert_eq!(json["drives"][0]["to_erase"], 7);
+    }
+
+    #[test]
+    fn found_volumes_show_whether_they_can_be_adopted() {
+        let found = |reason: &str| v1::FoundVolume { branch: 12, waits: reason.into(), ..Default::default() };
+        let Output { text, json, .. } = format_orphans(&[], &[found(""), found("drive x is missing")]);
+        assert!(text.contains("b12") && text.contains("no: drive x is missing"), "{text}");
+        assert_eq!(json["found"][0]["found"], "b12");
+        assert_eq!(parse_branch("b12").unwrap(), 12);
+        assert!(parse_branch("web").is_err());
+    }
+}

@@ -1,0 +1,75 @@
+//! `blockctl cluster status`.
+
+use crate::context::Context;
+use crate::error::Result;
+use crate::output::{Output, details, lasting, text_if};
+use api::v1;
+use client::control::Rpc;
+use proto::text::format_size;
+use serde_json::{Value, json};
+
+pub async fn run(context: &Context) -> Result<Output> {
+    let status = context.control()?.call(v1::StatusRequest {}, Rpc::status).await?;
+    let metad = status.metad.clone().unwrap_or_default();
+    Ok(Output::new("cluster.status/1", to_json(&status, &metad), to_text(&status, &metad)))
+}
+
+fn health_name(health: v1::Health) -> &'static str {
+    if health == v1::Health::Unspecified { "HEALTH_UNKNOWN" } else { health.as_str_name() }
+}
+
+fn to_text(status: &v1::ClusterStatus, metad: &v1::MetadAnswer) -> String {
+    // The first line is a summary that monitoring scripts can use alone.
+    let mut summary = vec![health_name(status.health())];
+    summary.extend(status.checks.iter().map(|check| check.code.as_str()));
+    let mut text = summary.join(" ") + "\n";
+    for check in &status.checks {
+        let action = text_if(!check.action.is_empty(), format!("; {}", check.action));
+        text += &format!("  {}: {}{}{action}\n", check.code, check.text, lasting(check.since_ms));
+    }
+    if let Some(check) = status.checks.first() {
+        text += &format!("  For details, run: blockctl explain {}\n", check.code);
+    }
+    let members: Vec<_> = metad.members.iter().map(|member| member.id).collect();
+    let members = crate::output::list(&members);
+    let (volumes, unhealthy) = (status.volumes, status.volumes_unwell);
+    let resync =
+        format!("{} remaining, {}/s", format_size(status.resync_left), format_size(status.resync_rate));
+    let survives = if status.survives_one_node { "can" } else { "cannot" };
+    let details = details(&[
+        ("Cluster", format!("{} ({})", status.name, hex::encode(&status.cluster))),
+        ("Redundancy", format!("{survives} survive the loss of one node")),
+        ("Metads", format!("{members} (leader {}, term {})", metad.leader, metad.term)),
+        ("Nodes", format!("{} of {} up", status.nodes_up, status.nodes)),
+        ("Drives", format!("{} of {} up", status.drives_up, status.drives)),
+        ("Usage", format!("{} of {}", format_size(status.used), format_size(status.capacity))),
+        (
+            "Volumes",
+            format!("{volumes} ({unhealthy} unhealthy), {} provisioned", format_size(status.provisioned)),
+        ),
+        ("Resync", text_if(status.resync_left > 0, resync)),
+    ]);
+    format!("{text}\n{details}")
+}
+
+fn to_json(status: &v1::ClusterStatus, metad: &v1::MetadAnswer) -> Value {
+    let checks = Value::from_iter(status.checks.iter().map(|check| {
+        json!({
+            "health": health_name(check.health()), "code": check.code, "text": check.text,
+            "since_ms": check.since_ms, "action": check.action,
+        })
+    }));
+    let members = Value::from_iter(metad.members.iter().map(|member| {
+        json!({"id": member.id, "address": member.address, "voter": member.voter, "matched": member.matched})
+    }));
+    json!({
+        "health": health_name(status.health()), "checks": checks,
+        "survives_one_node": status.survives_one_node, "name": status.name,
+        "cluster": hex::encode(&status.cluster),
+        "metad": {"leader": metad.leader, "term": metad.term, "members": members, "applied": metad.applied},
+        "nodes": status.nodes, "nodes_up": status.nodes_up, "drives": status.drives,
+        "drives_up": status.drives_up, "volumes": status.volumes, "volumes_unhealthy": status.volumes_unwell,
+        "capacity_bytes": status.capacity, "used_bytes": status.used, "provisioned_bytes": status.provisioned,
+        "resync": {"left_bytes": status.resync_left, "rate": status.resync_rate},
+    })
+}

@@ -1,0 +1,207 @@
+//! `blockctl drive`.
+
+use super::job::DrainOptions;
+use crate::admin;
+use crate::context::Context;
+use crate::error::{CliError, Result, exit};
+use crate::output::{Output, count, details, drive_id, lasting, table, text_if};
+use api::v1;
+use api::v1::blockd_admin_client::BlockdAdminClient;
+use client::control::{Rpc, request_id};
+use proto::text::format_size;
+use serde_json::{Value, json};
+use std::path::PathBuf;
+
+#[derive(clap::Subcommand, Debug)]
+#[command(infer_subcommands = true)]
+pub enum Command {
+    /// List the drives of all nodes.
+    #[command(visible_alias = "ls", after_help = examples!("drive list"))]
+    List,
+    /// Show a drive's state, usage and scrub progress.
+    #[command(after_help = examples!("drive show 3fa8"))]
+    Show {
+        /// The drive's ID, a unique prefix of the ID, or its path if only one node has that path.
+        drive: String,
+    },
+    Add(Add),
+    /// Start a job that moves all replicas off a drive.
+    ///
+    /// Volumes stay online and fully replicated. The drive receives no new replicas until the drain is
+    /// undone.
+    #[command(after_help = examples!("drive drain 3fa8 --wait", "drive drain 3fa8 --undo"))]
+    Drain {
+        /// The drive's ID, a unique prefix of the ID, or its path if only one node has that path.
+        drive: String,
+        #[command(flatten)]
+        drain: DrainOptions,
+    },
+    /// Declare a drive permanently lost, so that metadata recovery stops waiting for it.
+    ///
+    /// This gives up any data that only this drive held.
+    #[command(after_help = examples!("drive lost 3fa81c07d95be246"))]
+    Lost {
+        /// The drive's full ID (16 hexadecimal digits).
+        drive: String,
+    },
+    /// Remove a drained drive from the cluster.
+    #[command(visible_alias = "rm", after_help = examples!("drive remove 3fa8"))]
+    Remove {
+        /// The drive's ID, a unique prefix of the ID, or its path if only one node has that path.
+        drive: String,
+    },
+}
+
+impl Command {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        match self {
+            Command::List => Ok(format_list(&list(context).await?)),
+            Command::Show { drive } => Ok(format_drive(&find(context, &drive).await?)),
+            Command::Add(args) => args.run(context).await,
+            Command::Drain { drive, drain } => {
+                let id = find(context, &drive).await?.id;
+                let request = v1::DrainDriveRequest { drive: id, drain: !drain.undo, request: request_id() };
+                let target = format!("drive {}", drive_id(id));
+                drain.run(context, "drive.drain/1", &target, request, Rpc::drain_drive).await
+            }
+            Command::Lost { drive } => {
+                // The ID is not looked up, because a restored metad may have no record of the drive.
+                let id = u64::from_str_radix(&drive, 16).map_err(|_| {
+                    CliError::usage(
+                        format!("\"{drive}\" is not a drive ID"),
+                        "give all 16 hexadecimal digits",
+                    )
+                })?;
+                let action = format!("give up any data that only drive {drive} holds");
+                if let Some(output) = context.confirm(&action, &drive)? {
+                    return Ok(output);
+                }
+                let request = v1::LoseDriveRequest { drive: id, request: request_id() };
+                context.control()?.call(request, Rpc::lose_drive).await?;
+                Ok(Output::message("drive.lost/1", format!("Marked drive {drive} as lost")))
+            }
+            Command::Remove { drive } => {
+                let id = find(context, &drive).await?.id;
+                if let Some(output) = context.confirm(&format!("remove drive {}", drive_id(id)), &drive)? {
+                    return Ok(output);
+                }
+                let request = v1::RemoveDriveRequest { drive: id, request: request_id() };
+                context.control()?.call(request, Rpc::remove_drive).await?;
+                Ok(Output::message("drive.remove/1", format!("Removed drive {}", drive_id(id))))
+            }
+        }
+    }
+}
+
+/// Format a drive and add it to a node.
+///
+/// Run this on the node that has the drive, because it uses blockd's admin socket.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("drive add /dev/nvme0n1", "drive add /dev/sdb --force 'old LVM disk'"))]
+pub struct Add {
+    /// Block device or file to use as a drive.
+    path: PathBuf,
+    /// Node of a development cluster to add the drive to, such as n3. Only used with `--dir`.
+    #[arg(long)]
+    node: Option<String>,
+    /// Path of blockd's admin socket.
+    #[arg(long, value_name = "PATH", default_value = admin::DEFAULT_SOCKET)]
+    socket: PathBuf,
+    /// Add a drive that is already formatted for this node, and keep its data.
+    #[arg(long)]
+    no_format: bool,
+    /// Format the drive even if it holds a file system or other known data. The reason is logged.
+    #[arg(long, value_name = "REASON")]
+    force: Option<String>,
+}
+
+impl Add {
+    async fn run(self, context: &Context) -> Result<Output> {
+        // blockd has a different working directory.
+        let path =
+            std::path::absolute(&self.path).map_err(|error| CliError::io(self.path.display(), &error))?;
+        let path = path.display().to_string();
+        let preview = match self.no_format {
+            true => context.preview(&format!("add drive {path}")),
+            false => context.confirm(&format!("format {path} and add it as a drive"), &path)?,
+        };
+        if let Some(output) = preview {
+            return Ok(output);
+        }
+        let mut blockd =
+            BlockdAdminClient::new(admin::connect(context, self.node.as_deref(), &self.socket).await?);
+        let force = self.force.unwrap_or_default();
+        let request = v1::AddDriveRequest { path: path.clone(), format: !self.no_format, force };
+        let added = blockd.add_drive(request).await?.into_inner();
+        let id = drive_id(added.drive);
+        let text = format!("Added drive {id} at {path} ({})", format_size(added.capacity));
+        Ok(Output::new(
+            "drive.add/1",
+            json!({"id": id, "path": path, "capacity_bytes": added.capacity}),
+            text,
+        ))
+    }
+}
+
+async fn list(context: &Context) -> Result<Vec<v1::Drive>> {
+    Ok(context.control()?.call(v1::ListDrivesRequest {}, Rpc::list_drives).await?.drives)
+}
+
+/// Finds the only drive whose ID starts with `query` or whose path equals it.
+async fn find(context: &Context, query: &str) -> Result<v1::Drive> {
+    let mut drives = list(context).await?;
+    drives.retain(|drive| drive_id(drive.id).starts_with(&query.to_lowercase()) || drive.path == query);
+    match drives.len() {
+        0 => Err(CliError::new(1007, exit::NOT_FOUND, format!("drive \"{query}\" not found"))
+            .cause("no drive has this ID prefix or path")
+            .fix("blockctl drive list")),
+        1 => Ok(drives.remove(0)),
+        n => Err(CliError::usage(
+            format!("\"{query}\" matches {n} drives"),
+            "give more digits of the drive's ID",
+        )),
+    }
+}
+
+fn format_list(drives: &[v1::Drive]) -> Output {
+    let rows = drives.iter().map(|drive| {
+        [
+            drive_id(drive.id),
+            drive.node_name.clone(),
+            drive.path.clone(),
+            drive.state.clone(),
+            drive.replicas.to_string(),
+            drive.volumes.to_string(),
+            format_size(drive.used),
+            format_size(drive.capacity),
+        ]
+    });
+    let text = table(&["ID", "NODE", "PATH", "STATE", "REPLICAS", "VOLUMES", "USED", "CAPACITY"], rows);
+    Output::new("drive.list/1", json!({"drives": Value::from_iter(drives.iter().map(to_json))}), text)
+}
+
+fn format_drive(drive: &v1::Drive) -> Output {
+    let text = details(&[
+        ("Drive", drive_id(drive.id)),
+        ("Node", drive.node_name.clone()),
+        ("Path", drive.path.clone()),
+        ("State", format!("{}{}", drive.state, lasting(drive.down_since_ms))),
+        ("Usage", format!("{} of {}", format_size(drive.used), format_size(drive.capacity))),
+        ("Replicas", format!("{} (from {})", drive.replicas, count(drive.volumes, "volume"))),
+        (
+            "Scrub",
+            drive.scrubbed.map(|percent| format!("{percent}% of the current pass")).unwrap_or_default(),
+        ),
+        ("Bad blocks", text_if(drive.bad_blocks > 0, format!("{} awaiting repair", drive.bad_blocks))),
+    ]);
+    Output::new("drive.show/1", to_json(drive), text)
+}
+
+fn to_json(drive: &v1::Drive) -> Value {
+    json!({
+        "id": drive_id(drive.id), "node": drive.node_name, "node_id": drive.node, "path": drive.path,
+        "state": drive.state, "down_since_ms": drive.down_since_ms, "replicas": drive.replicas,
+        "volumes": drive.volumes, "capacity_bytes": drive.capacity, "used_bytes": drive.used,
+        "bad_blocks": drive.bad_blocks, "scrubbed_percent": drive.scrubbed,
+    })
+}

@@ -1,0 +1,191 @@
+//! `blockctl volume create`, `clone` and `rollback`. Each creates a new set of replicas and waits for them.
+
+use super::wait::wait_until_ready;
+use crate::commands::snapshot::SEAL_TIMEOUT;
+use crate::context::Context;
+use crate::error::Result;
+use crate::output::{Output, count};
+use crate::values::SnapshotName;
+use api::v1;
+use client::control::{Control, Rpc, request_id};
+use proto::text::{format_size, parse_size};
+use serde_json::json;
+
+/// The options that `create` and `clone` share.
+#[derive(clap::Args, Debug)]
+struct ReplicaOptions {
+    /// Minimum number of in-sync replicas that a write needs [default: 2, or 1 with `--copies 1`]
+    #[arg(long, value_name = "N")]
+    min_in_sync: Option<u32>,
+    /// Make every write durable before acknowledging it.
+    #[arg(long)]
+    write_through: bool,
+    /// Fail writes instead of blocking them while too few replicas are in sync.
+    #[arg(long)]
+    fail_when_degraded: bool,
+    /// Prefer this node for the first replica of each chunk.
+    #[arg(long, value_name = "NODE")]
+    near: Option<String>,
+    /// Return without waiting for the replicas to be created on the drives.
+    #[arg(long)]
+    no_wait: bool,
+}
+
+impl ReplicaOptions {
+    /// Returns the ID of the `--near` node, or 0 if there is none.
+    async fn near_node(&self, control: &Control) -> Result<u32> {
+        let Some(node) = self.near.clone() else { return Ok(0) };
+        Ok(control.call(v1::ShowNodeRequest { node }, Rpc::show_node).await?.id)
+    }
+}
+
+/// Create an empty volume.
+///
+/// The volume is thin-provisioned and reads as zeroes. Every node exports it over NBD as
+/// `nbd+unix:///NAME?socket=/run/blockd/nbd.sock`.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!(
+    "volume create web --size 20GiB",
+    "volume create scratch --size 1T --copies 2",
+))]
+pub struct Create {
+    /// Name of the new volume.
+    name: String,
+    /// Size of the volume: a multiple of 4 KiB from 1 MiB to 16 TiB.
+    #[arg(long, value_parser = parse_size)]
+    size: u64,
+    /// Number of replicas, from 1 to 5. Each is stored on a different node.
+    #[arg(long, value_name = "N", default_value_t = 3)]
+    copies: u32,
+    /// Size of the chunks in which the volume is spread over the nodes: a power of two from 16 MiB to 4 GiB
+    /// [default: 256MiB]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    chunk_size: Option<u64>,
+    #[command(flatten)]
+    options: ReplicaOptions,
+}
+
+impl Create {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let Create { name, size, copies, chunk_size, options } = self;
+        let volume = format!("volume {name} ({}, {})", format_size(size), count(copies, "replica"));
+        if let Some(output) = context.preview(&format!("create {volume}")) {
+            return Ok(output);
+        }
+        let control = context.control()?;
+        // In this request and in the one for a clone, 0 selects metad's default.
+        let request = v1::CreateVolumeRequest {
+            name: name.clone(),
+            size,
+            copies,
+            chunk_bytes: chunk_size.unwrap_or(0),
+            min_in_sync: options.min_in_sync.unwrap_or(0),
+            write_through: options.write_through,
+            fail_when_degraded: options.fail_when_degraded,
+            near: options.near_node(&control).await?,
+            request: request_id(),
+        };
+        let id = control.call(request, Rpc::create_volume).await?.id;
+        if !options.no_wait {
+            wait_until_ready(&control, &name).await?;
+        }
+        let json = json!({"name": name, "id": id, "size_bytes": size, "ready": !options.no_wait});
+        Ok(Output::new("volume.create/1", json, format!("Created {volume}")))
+    }
+}
+
+/// Create a writable copy-on-write clone of a snapshot or volume.
+///
+/// No data is copied. The clone reads from its source until you overwrite the data or run `volume flatten`.
+/// It inherits the source's replication settings, unless you give `--copies`.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("volume clone template@v1 web2", "volume clone web web-test --size 40GiB"))]
+#[command(group = clap::ArgGroup::new("replication").multiple(true).requires("copies")
+    .args(["min_in_sync", "write_through", "fail_when_degraded"]))]
+pub struct CloneVolume {
+    /// Snapshot to clone, or a volume to clone in its current state. The volume may be attached.
+    #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = parse_source)]
+    source: SnapshotName,
+    /// Name of the new volume.
+    name: String,
+    /// Size of the clone. Space beyond the end of the source reads as zeroes [default: the source's size]
+    #[arg(long, value_parser = parse_size)]
+    size: Option<u64>,
+    /// Number of replicas, from 1 to 5. Required for the three options that follow [default: as in the
+    /// source]
+    #[arg(long, value_name = "N")]
+    copies: Option<u32>,
+    #[command(flatten)]
+    options: ReplicaOptions,
+}
+
+/// Parses the source of a clone. The snapshot name is empty if the source is a volume.
+fn parse_source(text: &str) -> std::result::Result<SnapshotName, &'static str> {
+    if text.contains('@') { text.parse() } else { Ok(SnapshotName::new(text, "")) }
+}
+
+impl CloneVolume {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let CloneVolume { source, name, size, copies, options } = self;
+        let source_name = if source.snapshot.is_empty() { source.volume.clone() } else { source.to_string() };
+        let volume = format!("volume {name} as a clone of {source_name}");
+        if let Some(output) = context.preview(&format!("create {volume}")) {
+            return Ok(output);
+        }
+        let control = context.control()?.with_timeout(SEAL_TIMEOUT);
+        let request = v1::CloneVolumeRequest {
+            source: source.volume,
+            snapshot: source.snapshot,
+            name: name.clone(),
+            size: size.unwrap_or(0),
+            copies: copies.unwrap_or(0),
+            min_in_sync: options.min_in_sync.unwrap_or(0),
+            write_through: options.write_through,
+            fail_when_degraded: options.fail_when_degraded,
+            near: options.near_node(&control).await?,
+            request: request_id(),
+        };
+        let id = control.call(request, Rpc::clone_volume).await?.id;
+        if !options.no_wait {
+            wait_until_ready(&control, &name).await?;
+        }
+        let json = json!({"name": name, "id": id, "source": source_name});
+        Ok(Output::new("volume.clone/1", json, format!("Created {volume}")))
+    }
+}
+
+/// Roll a detached volume back to one of its snapshots.
+///
+/// All snapshots are kept, including newer ones. The volume's current contents are first saved in a snapshot
+/// whose name starts with `before-rollback-`.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("volume rollback web@monday"))]
+pub struct Rollback {
+    /// Snapshot to roll back to.
+    #[arg(value_name = "VOLUME@SNAPSHOT")]
+    snapshot: SnapshotName,
+    /// Do not save the current contents. All changes since the newest snapshot are lost.
+    #[arg(long)]
+    no_safety_snapshot: bool,
+}
+
+impl Rollback {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let Rollback { snapshot, no_safety_snapshot } = self;
+        let volume = &snapshot.volume;
+        let action = format!("roll volume {volume} back to {snapshot}");
+        let preview = match no_safety_snapshot {
+            true => context.confirm(&format!("{action} and discard its current contents"), volume)?,
+            false => context.preview(&action),
+        };
+        if let Some(output) = preview {
+            return Ok(output);
+        }
+        let control = context.control()?.with_timeout(SEAL_TIMEOUT);
+        let name = Some(snapshot.to_api());
+        let request = v1::RollbackVolumeRequest { name, no_safety_snapshot, request: request_id() };
+        control.call(request, Rpc::rollback_volume).await?;
+        wait_until_ready(&control, volume).await?;
+        Ok(Output::message("volume.rollback/1", format!("Rolled volume {volume} back to {snapshot}")))
+    }
+}

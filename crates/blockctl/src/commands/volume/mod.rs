@@ -1,0 +1,200 @@
+//! `blockctl volume`. The commands that need only one short request are here, and the others in submodules.
+
+mod create;
+mod resize;
+mod salvage;
+mod show;
+pub mod space;
+mod trash;
+mod verify;
+mod wait;
+
+pub use show::fetch;
+pub use wait::wait_for;
+
+use super::block_on;
+use crate::context::Context;
+use crate::error::Result;
+use crate::output::{Output, count, text_if};
+use api::v1;
+use client::control::{Rpc, request_id};
+
+#[derive(clap::Subcommand, Debug)]
+#[command(infer_subcommands = true)]
+pub enum Command {
+    #[command(alias = "c")]
+    Create(create::Create),
+    #[command(visible_alias = "ls")]
+    List(show::List),
+    Show(show::Show),
+    Wait(wait::Wait),
+    Resize(resize::Resize),
+    Migrate(Migrate),
+    #[command(visible_alias = "rm")]
+    Delete(trash::Delete),
+    Restore(trash::Restore),
+    Purge(trash::Purge),
+    Clone(create::CloneVolume),
+    Rollback(create::Rollback),
+    Flatten(resize::Flatten),
+    Quota(Quota),
+    Space(space::Space),
+    Verify(verify::Verify),
+    AcceptLoss(AcceptLoss),
+    Salvage(salvage::Salvage),
+}
+
+impl Command {
+    pub fn run(self, context: &Context) -> Result<Output> {
+        match self {
+            Command::Create(args) => block_on(args.run(context)),
+            Command::List(args) => block_on(args.run(context)),
+            Command::Show(args) => block_on(args.run(context)),
+            Command::Wait(args) => block_on(args.run(context)),
+            Command::Resize(args) => block_on(args.run(context)),
+            Command::Migrate(args) => block_on(args.run(context)),
+            Command::Delete(args) => block_on(args.run(context)),
+            Command::Restore(args) => block_on(args.run(context)),
+            Command::Purge(args) => block_on(args.run(context)),
+            Command::Clone(args) => block_on(args.run(context)),
+            Command::Rollback(args) => block_on(args.run(context)),
+            Command::Flatten(args) => block_on(args.run(context)),
+            Command::Quota(args) => block_on(args.run(context)),
+            Command::Space(args) => block_on(args.run(context)),
+            Command::Verify(args) => block_on(args.run(context)),
+            Command::AcceptLoss(args) => block_on(args.run(context)),
+            Command::Salvage(args) => args.run(context),
+        }
+    }
+}
+
+/// Allow a second node to open an attached volume, for live migration of its guest.
+///
+/// The target node may open the volume once within the next ten minutes. The volume's session moves there
+/// when the guest first writes on the target. Run this command before you start the hypervisor's migration.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!(
+    "volume migrate web --to n2",
+    "volume migrate web --cancel",
+    "volume migrate web --to n2 --force 'n1 hangs'",
+))]
+pub struct Migrate {
+    /// Name of the volume.
+    volume: String,
+    /// Name or ID of the target node.
+    #[arg(long, value_name = "NODE", required_unless_present = "cancel")]
+    to: Option<String>,
+    /// Withdraw the permission. Connections that are already open stay open.
+    #[arg(long, conflicts_with = "to")]
+    cancel: bool,
+    /// Take the volume over as soon as the target opens it. The current guest then gets I/O errors. The
+    /// reason is logged.
+    #[arg(long, value_name = "REASON", conflicts_with = "cancel")]
+    force: Option<String>,
+}
+
+impl Migrate {
+    async fn run(self, context: &Context) -> Result<Output> {
+        let Migrate { volume, to, force, cancel } = self;
+        // An empty target cancels the migration.
+        let (node, forced) = (to.unwrap_or_default(), force.is_some());
+        let action = match (cancel, forced) {
+            (true, _) => format!("cancel the migration of volume {volume}"),
+            (false, true) => format!("allow node {node} to take over volume {volume} by force"),
+            (false, false) => format!("allow volume {volume} to migrate to node {node}"),
+        };
+        if let Some(output) = context.preview(&action) {
+            return Ok(output);
+        }
+        let force = force.unwrap_or_default();
+        let request =
+            v1::MigrateVolumeRequest { name: volume.clone(), to: node.clone(), force, request: request_id() };
+        let attached_elsewhere = context.control()?.call(request, Rpc::migrate_volume).await?.reached;
+        let message = match (attached_elsewhere, forced) {
+            _ if cancel => format!("Cancelled the migration of volume {volume}"),
+            (true, true) => {
+                format!("Node {node} will take over volume {volume} if it opens it within 10 minutes")
+            }
+            (true, false) => format!(
+                "Node {node} may open volume {volume} within 10 minutes; \
+                 the session moves on the first write there"
+            ),
+            (false, _) => {
+                format!("Volume {volume} is not attached elsewhere, so node {node} can open it normally")
+            }
+        };
+        Ok(Output::message("volume.migrate/1", message))
+    }
+}
+
+/// Limit the number of snapshots that a volume may have.
+///
+/// The snapshots that the volume's policies will eventually retain are reserved out of the quota.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("volume quota web --snapshots 50", "volume quota web --snapshots none"))]
+pub struct Quota {
+    /// Name of the volume.
+    volume: String,
+    /// Maximum number of snapshots, or `none` to remove the quota.
+    #[arg(long, value_name = "N", value_parser = parse_limit)]
+    snapshots: Limit,
+    /// Do not count snapshots that policies create.
+    #[arg(long)]
+    manual_only: bool,
+}
+
+/// A number or `none`. The alias keeps clap from treating the argument as optional.
+type Limit = Option<u32>;
+
+fn parse_limit(text: &str) -> std::result::Result<Limit, &'static str> {
+    if text == "none" { Ok(None) } else { text.parse().map(Some).map_err(|_| "expected a number or none") }
+}
+
+/// Formats a quota as `5 snapshots` or `5 manual snapshots`.
+fn quota_text(limit: u32, manual_only: bool) -> String {
+    count(limit, &format!("{}snapshot", text_if(manual_only, "manual ")))
+}
+
+impl Quota {
+    async fn run(self, context: &Context) -> Result<Output> {
+        let Quota { volume, snapshots, manual_only } = self;
+        let limit = snapshots.map_or_else(|| "none".into(), |limit| quota_text(limit, manual_only));
+        let change = format!("the quota of volume {volume} to {limit}");
+        if let Some(output) = context.preview(&format!("set {change}")) {
+            return Ok(output);
+        }
+        let request = v1::SetQuotaRequest { name: volume, snapshots, manual_only, request: request_id() };
+        context.control()?.call(request, Rpc::set_quota).await?;
+        Ok(Output::message("volume.quota/1", format!("Set {change}")))
+    }
+}
+
+/// Give up the unflushed writes of a volume that is blocked after a power failure.
+///
+/// If every reachable replica lost power with unflushed writes, the volume waits for its remaining replicas,
+/// which may still have those writes. Use this command only if they will never return. Flushed writes are
+/// kept.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("volume accept-loss web --reason 'n3 was destroyed'"))]
+pub struct AcceptLoss {
+    /// Name of the volume.
+    volume: String,
+    /// Reason to record in the event log.
+    #[arg(long, value_name = "TEXT", default_value = "no reason given")]
+    reason: String,
+}
+
+impl AcceptLoss {
+    async fn run(self, context: &Context) -> Result<Output> {
+        let AcceptLoss { volume, reason } = self;
+        let action =
+            format!("give up the writes to volume {volume} that were not flushed before the power failure");
+        if let Some(output) = context.confirm(&action, &volume)? {
+            return Ok(output);
+        }
+        let request = v1::AcceptLossRequest { name: volume.clone(), reason, request: request_id() };
+        context.control()?.call(request, Rpc::accept_loss).await?;
+        let message = format!("Gave up the unflushed writes of volume {volume}; it can now be attached");
+        Ok(Output::message("volume.accept-loss/1", message))
+    }
+}

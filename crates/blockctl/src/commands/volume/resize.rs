@@ -1,0 +1,135 @@
+//! `blockctl volume resize` and `flatten`. Shrinking and flattening run as jobs, while growing is immediate.
+
+use super::wait::{READY_TIMEOUT, wait_until_ready};
+use crate::commands::job;
+use crate::context::Context;
+use crate::error::{CliError, Result, exit};
+use crate::output::Output;
+use crate::values;
+use api::v1;
+use client::control::{Control, Rpc, request_id};
+use proto::text::{format_size, parse_size};
+use serde_json::json;
+use std::time::{Duration, Instant};
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The `--wait` option of the commands that start a job on a volume.
+#[derive(clap::Args, Debug)]
+struct JobWait {
+    /// Wait for the job to end, for at most this long [default if no value is given: 1h]
+    #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "1h")]
+    #[arg(value_parser = values::duration)]
+    wait: Option<Duration>,
+}
+
+impl JobWait {
+    /// Waits for `job` if requested. Otherwise, reports that it has started.
+    async fn finish(&self, control: &Control, schema: &str, volume: &str, job: &v1::Job) -> Result<Output> {
+        if let Some(timeout) = self.wait {
+            return job::wait(control, job.id, timeout).await;
+        }
+        let json = json!({"name": volume, "job": format!("j{}", job.id)});
+        Ok(Output::new(schema, json, job::started(schema, job).text))
+    }
+}
+
+/// Grow or shrink a volume.
+///
+/// A volume can grow while it is attached, but NBD clients only see the new size when they reconnect.
+/// Shrinking needs `--force` and a detached volume, and runs as a job. Shrink the guest's file system first.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!(
+    "volume resize web --size 40GiB",
+    "volume resize web --size 10GiB --force --wait",
+))]
+pub struct Resize {
+    /// Name of the volume.
+    volume: String,
+    /// New size of the volume: a multiple of 4 KiB from 1 MiB to 16 TiB.
+    #[arg(long, value_parser = parse_size)]
+    size: u64,
+    /// After growing, close the volume's NBD connections so that clients reconnect and see the new size.
+    ///
+    /// Use this only with clients that reconnect automatically, such as QEMU with `reconnect-delay`. Any
+    /// other client loses its disk.
+    #[arg(long, conflicts_with = "force")]
+    reconnect: bool,
+    /// Allow shrinking. The job fails if data lies beyond the new end.
+    #[arg(long)]
+    force: bool,
+    /// With `--force`, destroy any data beyond the new end.
+    #[arg(long, requires = "force")]
+    discard: bool,
+    #[command(flatten)]
+    job: JobWait,
+}
+
+impl Resize {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let Resize { volume, size, reconnect, force, discard, job } = self;
+        let change = format!("volume {volume} to {}", format_size(size));
+        let preview = match discard {
+            true => context.confirm(&format!("resize {change} and destroy any data beyond that"), &volume)?,
+            false => context.preview(&format!("resize {change}")),
+        };
+        if let Some(output) = preview {
+            return Ok(output);
+        }
+        let control = context.control()?;
+        let name = volume.clone();
+        let request = v1::ResizeVolumeRequest { name, size, shrink: force, discard, request: request_id() };
+        if let Some(shrink) = control.call(request, Rpc::resize_volume).await?.job {
+            return job.finish(&control, "volume.resize/1", &volume, &shrink).await;
+        }
+        wait_until_ready(&control, &volume).await?;
+        let mut message = format!("Resized {change}");
+        if reconnect {
+            reconnect_clients(&control, &volume).await?;
+            message +=
+                " and requested that its clients reconnect (the node logs any that it cannot disconnect)";
+        }
+        Ok(Output::message("volume.resize/1", message))
+    }
+}
+
+/// Has the volume's node close its NBD connections. metad declines until the session knows the new size,
+/// because clients that reconnected earlier would see the old one.
+async fn reconnect_clients(control: &Control, volume: &str) -> Result<()> {
+    let start = Instant::now();
+    let request = v1::ReconnectVolumeRequest { name: volume.to_owned() };
+    while !control.call(request.clone(), Rpc::reconnect_volume).await?.reached {
+        if start.elapsed() > READY_TIMEOUT {
+            let message = format!("volume {volume} was resized, but its clients were not disconnected");
+            return Err(CliError::new(1212, exit::STATE, message)
+                .cause("its session has not applied the new size yet")
+                .fix(format!("blockctl volume show {volume}")));
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Start a job that makes a clone independent of its parent.
+///
+/// The job copies all data that the clone still reads from its parent. The clone stays online.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("volume flatten web2 --wait"))]
+pub struct Flatten {
+    /// Name of the clone.
+    volume: String,
+    #[command(flatten)]
+    job: JobWait,
+}
+
+impl Flatten {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        if let Some(output) = context.preview(&format!("flatten volume {}", self.volume)) {
+            return Ok(output);
+        }
+        let control = context.control()?;
+        let request = v1::FlattenVolumeRequest { name: self.volume.clone(), request: request_id() };
+        let flatten = control.call(request, Rpc::flatten_volume).await?;
+        self.job.finish(&control, "volume.flatten/1", &self.volume, &flatten).await
+    }
+}

@@ -1,0 +1,114 @@
+//! `blockctl volume salvage`: runs the `blockd-salvage` program and formats its JSON report.
+
+use crate::context::Context;
+use crate::dev::sibling_program;
+use crate::error::{CliError, Result, exit};
+use crate::output::{Output, table};
+use proto::text::{format_size, parse_size};
+use serde_json::Value;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+/// The number of damaged ranges of each kind in the text output. The JSON output has all of them.
+const RANGES_SHOWN: usize = 10;
+
+/// Copy a volume to a raw image directly from its drives, without a running cluster.
+///
+/// Without VOLUME, lists the volumes on the drives. The drives are only read, and no blockd may be using
+/// them. Exits with 3 if some data is missing or may be out of date.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!(
+    "volume salvage --drives /dev/nvme0n1,/dev/nvme1n1",
+    "volume salvage web web.raw --drives /dev/nvme0n1,/dev/nvme1n1",
+))]
+pub struct Salvage {
+    /// Name of the volume, or a branch ID such as b12 from the listing.
+    #[arg(requires = "file")]
+    volume: Option<String>,
+    /// Image file to create. It must not exist.
+    file: Option<PathBuf>,
+    /// All available drives of the cluster, separated by commas.
+    #[arg(long, required = true, value_delimiter = ',', value_name = "PATH")]
+    drives: Vec<PathBuf>,
+    /// Copy a snapshot, identified by a generation from the listing [default: the current contents]
+    #[arg(long, value_name = "N", requires = "volume")]
+    generation: Option<u32>,
+    /// Size of the image. Give this if the volume was resized, because the drives do not record every resize
+    /// [default: the size recorded on the drives]
+    #[arg(long, requires = "volume", value_parser = parse_size)]
+    size: Option<u64>,
+}
+
+impl Salvage {
+    pub fn run(self, context: &Context) -> Result<Output> {
+        if let Some((volume, file)) = self.volume.as_ref().zip(self.file.as_ref())
+            && let Some(output) = context.preview(&format!("salvage volume {volume} to {}", file.display()))
+        {
+            return Ok(output);
+        }
+        let mut command = Command::new(sibling_program("blockd-salvage")?);
+        for drive in &self.drives {
+            command.arg("--drives").arg(drive);
+        }
+        command.args(self.generation.map(|generation| format!("--generation={generation}")));
+        command.args(self.size.map(|size| format!("--size={size}")));
+        command.arg("--").args(&self.volume).args(&self.file).stdin(Stdio::null()).stderr(Stdio::inherit());
+        let result = command.output().map_err(|error| CliError::io("blockd-salvage", &error))?;
+        let Ok(report @ Value::Object(_)) = serde_json::from_slice(&result.stdout) else {
+            return Err(CliError::new(1946, exit::FAILURE, "nothing was salvaged")
+                .cause("see the message from blockd-salvage above")
+                .fix("stop any blockd that uses the drives, and give all available drives"));
+        };
+        let text = match report["volumes"].as_array() {
+            Some(volumes) => format_listing(volumes),
+            None => format_copy(&report, &self.file.unwrap_or_default()),
+        };
+        let exit = result.status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(exit::FAILURE);
+        Ok(Output { exit, ..Output::new("volume.salvage/1", report, text) })
+    }
+}
+
+fn format_listing(volumes: &[Value]) -> String {
+    let rows = volumes.iter().map(|volume| {
+        let text = |key: &str| volume[key].as_str().unwrap_or_default().to_owned();
+        [
+            text("branch"),
+            text("name"),
+            format_size(volume["size"].as_u64().unwrap_or(0)),
+            if volume["is_volume"] == true { "yes" } else { "no" }.into(),
+            text("parent"),
+            text("retained_generations"),
+            format!("{} of {}", volume["chunks_found"], volume["chunks"]),
+        ]
+    });
+    table(&["BRANCH", "NAME", "SIZE", "IS VOLUME", "PARENT", "GENERATIONS", "CHUNKS FOUND"], rows)
+}
+
+fn format_copy(report: &Value, file: &Path) -> String {
+    let array = |key: &str| report[key].as_array().map_or(&[][..], Vec::as_slice);
+    let name = report["volume"].as_str().unwrap_or("-");
+    let data = format_size(report["data_bytes"].as_u64().unwrap_or(0));
+    let mut lines = vec![format!("Salvaged volume {name} to {} ({data} of data)", file.display())];
+    for (key, meaning) in [
+        ("lost", "is lost and was replaced by zeroes, because no drive has an intact copy"),
+        ("stale", "may be out of date, because an in-sync replica is missing or damaged"),
+        (
+            "parentless",
+            "would come from a parent that no drive has; nothing is lost if the clone was flattened",
+        ),
+    ] {
+        let ranges = array(key);
+        let total: u64 = ranges.iter().filter_map(|range| range["length"].as_u64()).sum();
+        if total > 0 {
+            lines.push(format!("{} {meaning}:", format_size(total)));
+        }
+        let describe = |range: &Value| format!("  {} bytes at offset {}", range["length"], range["offset"]);
+        lines.extend(ranges.iter().take(RANGES_SHOWN).map(describe));
+        if ranges.len() > RANGES_SHOWN {
+            lines.push(format!("  and {} more (see --format json)", ranges.len() - RANGES_SHOWN));
+        }
+    }
+    let missing = array("missing_drives").iter().filter_map(Value::as_str);
+    lines.extend(missing.map(|drive| format!("Drive {drive} holds an in-sync replica but was not read")));
+    lines.join("\n")
+}

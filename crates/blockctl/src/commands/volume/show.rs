@@ -1,0 +1,246 @@
+//! `blockctl volume list` and `show`.
+
+use super::{quota_text, trash};
+use crate::context::Context;
+use crate::error::Result;
+use crate::output::{Output, approximate_duration, count, details, drive_id, lasting, list, table, text_if};
+use api::v1;
+use client::control::{Control, Rpc};
+use proto::text::format_size;
+use serde_json::{Value, json};
+
+/// The number of snapshot names in the text output.
+const SNAPSHOTS_SHOWN: usize = 8;
+
+/// List the volumes.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("volume list", "volume list --trash"))]
+pub struct List {
+    /// List the deleted volumes that can still be restored.
+    #[arg(long)]
+    trash: bool,
+}
+
+impl List {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        if self.trash {
+            return trash::list_trash(context).await;
+        }
+        let volumes = context.control()?.call(v1::ListVolumesRequest {}, Rpc::list_volumes).await?.volumes;
+        let (mut rows, mut json) = (Vec::new(), Vec::new());
+        for volume in volumes {
+            let node = (volume.attached != 0).then(|| format!("n{}", volume.attached));
+            json.push(json!({
+                "name": volume.name, "id": volume.id, "branch": volume.branch, "size_bytes": volume.size,
+                "copies": volume.copies, "state": volume.state, "unhealthy_chunks": volume.unwell_chunks,
+                "attached": node,
+            }));
+            let (size, copies) = (format_size(volume.size), volume.copies.to_string());
+            rows.push([volume.name, size, copies, volume.state, node.unwrap_or_default()]);
+        }
+        let text = table(&["NAME", "SIZE", "COPIES", "STATE", "ATTACHED"], rows);
+        Ok(Output::new("volume.list/1", json!({"volumes": json}), text))
+    }
+}
+
+/// Show a volume's health, attachment, replicas and snapshots.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("volume show web", "volume show web --format json --chunks 0"))]
+pub struct Show {
+    /// Name of the volume.
+    volume: String,
+    /// Maximum number of chunks to list in JSON and YAML output.
+    #[arg(long, value_name = "N", default_value_t = 1024)]
+    chunks: u32,
+}
+
+impl Show {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let request = v1::ShowVolumeRequest { name: self.volume, first_chunk: 0, chunk_limit: self.chunks };
+        let detail = context.control()?.call(request, Rpc::show_volume).await?;
+        let volume = detail.volume.unwrap_or_default();
+        Ok(Output::new("volume.show/1", to_json(&volume, &detail.chunks), to_text(&volume)))
+    }
+}
+
+/// Fetches a volume's description without its chunks.
+pub async fn fetch(control: &Control, name: &str) -> Result<v1::Volume> {
+    let request = v1::ShowVolumeRequest { name: name.into(), first_chunk: 0, chunk_limit: 0 };
+    Ok(control.call(request, Rpc::show_volume).await?.volume.unwrap_or_default())
+}
+
+fn session_state(session: &v1::Session) -> &'static str {
+    match session.state() {
+        v1::SessionState::Opening => "opening",
+        v1::SessionState::Serving => "serving",
+        v1::SessionState::Closing => "closing",
+        // The node has not reported the session in a heartbeat yet.
+        v1::SessionState::Unspecified => "unknown",
+    }
+}
+
+fn session_kind(session: &v1::Session) -> &'static str {
+    if session.kind() == v1::SessionKind::Maintenance { "maintenance" } else { "guest" }
+}
+
+fn session_text(session: &v1::Session) -> String {
+    let down = text_if(!session.node_up, ", node is down");
+    let (node, epoch, state) = (&session.node_name, session.epoch, session_state(session));
+    format!("on {node}{}, epoch {epoch}, state {state}{down}", lasting(Some(session.since_ms)))
+}
+
+/// Estimates the seconds until the resync is complete. Returns `None` if it is making no progress.
+fn seconds_left(resync: &v1::ResyncProgress) -> Option<u64> {
+    (resync.left_bytes > 0 && resync.rate > 0).then(|| resync.left_bytes.div_ceil(resync.rate))
+}
+
+/// Describes the resync of the volume's current session, if there is or was one.
+pub fn resync_text(volume: &v1::Volume) -> Option<String> {
+    let resync = volume.resync.filter(|resync| resync.left_bytes > 0 || resync.moved_bytes > 0)?;
+    let [remaining, copied, rate] = [resync.left_bytes, resync.moved_bytes, resync.rate].map(format_size);
+    let eta = seconds_left(&resync).map(|seconds| format!(", {} left", approximate_duration(seconds)));
+    Some(format!("{remaining} remaining, {copied} copied, {rate}/s{}", eta.unwrap_or_default()))
+}
+
+/// Describes the replicas on one drive that are not in sync.
+pub fn fault_text(fault: &v1::Fault) -> String {
+    let (chunks, drive, since) =
+        (count(fault.chunks, "chunk"), drive_id(fault.drive), lasting(fault.since_ms));
+    format!("{chunks} on {} drive {drive}: {}{since}; {}", fault.node_name, fault.why, fault.action)
+}
+
+fn to_text(volume: &v1::Volume) -> String {
+    let v1::Volume { unwell_chunks: unhealthy, chunks, least_in_sync: lowest, copies, min_in_sync, .. } =
+        *volume;
+    let health =
+        format!("{unhealthy} of {chunks} chunks; the worst has {lowest} of {copies} replicas in sync");
+    let writes = if volume.wait_when_degraded { "block" } else { "fail" };
+    let write_through = text_if(volume.write_through, ", write-through");
+    let session =
+        |kind| volume.session.as_ref().filter(|session| session_kind(session) == kind).map(session_text);
+    let placement = volume.shares.iter().map(|share| {
+        format!("{} on n{} drive {}", count(share.chunks, "chunk"), share.node, drive_id(share.drive))
+    });
+    let older = volume.snapshots.len().saturating_sub(SNAPSHOTS_SHOWN);
+    let quota = volume.snapshot_quota.map(|limit| quota_text(limit, volume.quota_manual_only));
+    details(&[
+        ("Volume", volume.name.clone()),
+        ("State", format!("{}{}", volume.state, lasting(volume.unwell_since_ms))),
+        ("Unhealthy", text_if(unhealthy > 0, health)),
+        ("Faults", volume.faults.iter().map(fault_text).collect::<Vec<_>>().join("\n")),
+        (
+            "Size",
+            format!(
+                "{} ({} of {})",
+                format_size(volume.size),
+                count(chunks, "chunk"),
+                format_size(volume.chunk_bytes)
+            ),
+        ),
+        (
+            "Replicas",
+            format!("{copies} (writes {writes} with fewer than {min_in_sync} in sync){write_through}"),
+        ),
+        ("Attached", session("guest").unwrap_or_else(|| "no".into())),
+        ("Maintenance", session("maintenance").unwrap_or_default()),
+        ("I/O blocked", volume.session.as_ref().map(|session| session.waiting.clone()).unwrap_or_default()),
+        ("Resync", resync_text(volume).unwrap_or_default()),
+        ("Placement", placement.collect::<Vec<_>>().join("\n")),
+        ("Bad blocks", text_if(volume.bad_blocks > 0, format!("{} awaiting repair", volume.bad_blocks))),
+        ("Parent", volume.parent.clone()),
+        ("Policies", list(&volume.policies)),
+        ("Quota", quota.unwrap_or_default()),
+        (
+            "Snapshots",
+            list(&volume.snapshots[older..]) + &text_if(older > 0, format!(" (and {older} older)")),
+        ),
+    ])
+}
+
+fn replica_json(replica: &v1::Replica) -> Value {
+    let state = match replica.state() {
+        v1::ReplicaState::InSync => "in-sync",
+        v1::ReplicaState::Stale => "stale",
+        v1::ReplicaState::Leaving => "leaving",
+        v1::ReplicaState::Unspecified => "unknown",
+    };
+    json!({
+        "node": replica.node_name, "node_id": replica.node, "drive": drive_id(replica.drive), "state": state,
+        "up": replica.up,
+    })
+}
+
+fn to_json(volume: &v1::Volume, chunks: &[v1::Chunk]) -> Value {
+    let chunks = Value::from_iter(chunks.iter().map(|chunk| {
+        let replicas = Value::from_iter(chunk.replicas.iter().map(replica_json));
+        json!({"index": chunk.index, "number": chunk.number, "replicas": replicas})
+    }));
+    let faults = Value::from_iter(volume.faults.iter().map(|fault| {
+        json!({
+            "node": fault.node_name, "drive": drive_id(fault.drive), "chunks": fault.chunks,
+            "reason": fault.why, "since_ms": fault.since_ms, "action": fault.action,
+        })
+    }));
+    let session = volume.session.as_ref().map(|session| {
+        json!({
+            "node": session.node_name, "node_id": session.node, "epoch": session.epoch,
+            "kind": session_kind(session), "state": session_state(session), "node_up": session.node_up,
+            "since_ms": session.since_ms, "waiting": session.waiting,
+        })
+    });
+    let placement =
+        Value::from_iter(volume.shares.iter().map(
+            |share| json!({"node_id": share.node, "drive": drive_id(share.drive), "chunks": share.chunks}),
+        ));
+    let resync = volume.resync.unwrap_or_default();
+    json!({
+        "name": volume.name, "id": volume.id, "branch": volume.branch, "state": volume.state,
+        "size_bytes": volume.size, "chunk_bytes": volume.chunk_bytes, "chunk_count": volume.chunks,
+        "copies": volume.copies, "min_in_sync": volume.min_in_sync, "write_through": volume.write_through,
+        "wait_when_degraded": volume.wait_when_degraded, "unhealthy_chunks": volume.unwell_chunks,
+        "lowest_in_sync": volume.least_in_sync, "unhealthy_since_ms": volume.unwell_since_ms,
+        "created_ms": volume.created_ms, "session": session, "faults": faults,
+        "resync": {
+            "left_bytes": resync.left_bytes, "moved_bytes": resync.moved_bytes, "rate": resync.rate,
+            "left_seconds": seconds_left(&resync),
+        },
+        "placement": placement, "snapshots": volume.snapshots,
+        "parent": volume.parent, "policies": volume.policies, "snapshot_quota": volume.snapshot_quota,
+        "quota_manual_only": volume.quota_manual_only, "bad_blocks": volume.bad_blocks, "chunks": chunks,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_degraded_volume_shows_the_cause_and_the_remaining_time() {
+        let fault = v1::Fault {
+            node_name: "n3".into(),
+            chunks: 2,
+            why: "the connection was lost".into(),
+            action: "resync".into(),
+            ..Default::default()
+        };
+        let volume = v1::Volume {
+            state: "degraded".into(),
+            chunks: 4,
+            unwell_chunks: 2,
+            copies: 3,
+            least_in_sync: 2,
+            faults: vec![fault],
+            resync: Some(v1::ResyncProgress { left_bytes: 100 << 20, moved_bytes: 5, rate: 10 << 20 }),
+            ..Default::default()
+        };
+        let (text, json) = (to_text(&volume), to_json(&volume, &[]));
+        assert!(
+            text.contains("degraded\nUnhealthy:  2 of 4 chunks; the worst has 2 of 3 replicas"),
+            "{text}"
+        );
+        assert!(text.contains("2 chunks on n3 drive 0000000000000000: the connection was lost; resync"));
+        assert!(text.contains("10s left"));
+        assert_eq!(json["resync"]["left_seconds"], 10);
+        assert_eq!(json["state"], "degraded");
+    }
+}

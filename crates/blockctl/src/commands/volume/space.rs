@@ -1,0 +1,273 @@
+//! `blockctl volume space`, and the figures that `snapshot list --space` and `snapshot show --space` add.
+//!
+//! Space is measured on demand. The nodes count their extents and metad adds up the results, while the
+//! command repeats the same request until metad reports that the measurement is finished.
+
+use crate::context::Context;
+use crate::error::{CliError, Result, exit};
+use crate::output::{Output, count, details, list, table, text_if};
+use crate::values;
+use api::v1;
+use client::control::{Control, Rpc, request_id};
+use proto::text::{format_duration, format_size};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Small volumes are measured almost at once, so polling is faster during [`FAST_POLL_PERIOD`].
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const FAST_POLL_PERIOD: Duration = Duration::from_millis(300);
+
+/// Measure the space that a volume and its snapshots use.
+///
+/// For each snapshot, REFERENCED is the data that it contains, EXCLUSIVE is the part that no other snapshot
+/// or the volume shares, and FREES is the space that deleting it would free. These figures are for one
+/// replica. If unreachable nodes leave the figures incomplete, the command exits with 1.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("volume space web"))]
+pub struct Space {
+    /// Name of the volume.
+    volume: String,
+    /// Maximum time to wait for the measurement.
+    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = values::duration)]
+    timeout: Duration,
+}
+
+impl Space {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let start = Instant::now();
+        let space = measure(&context.control()?, &self.volume, self.timeout).await?;
+        Ok(format_space(&space, start.elapsed()))
+    }
+}
+
+/// Measures a volume. The result counts any chunks and replicas that could not be measured.
+pub async fn measure(control: &Control, name: &str, timeout: Duration) -> Result<v1::VolumeSpace> {
+    let start = Instant::now();
+    let request = v1::MeasureVolumeRequest { name: name.into(), request: request_id() };
+    loop {
+        let space = control.call(request.clone(), Rpc::measure_volume).await?;
+        if space.finished {
+            return Ok(space);
+        }
+        if start.elapsed() >= timeout {
+            return Err(timeout_error(&space, timeout));
+        }
+        let interval = if start.elapsed() < FAST_POLL_PERIOD { FAST_POLL_INTERVAL } else { POLL_INTERVAL };
+        tokio::time::sleep(interval).await;
+    }
+}
+
+fn timeout_error(space: &v1::VolumeSpace, timeout: Duration) -> CliError {
+    let message = format!("volume {} is still being measured after {}", space.name, format_duration(timeout));
+    let restarts =
+        format!("restarted {} because snapshots were created or deleted", count(space.again, "time"));
+    let progress = match space.waiting {
+        true => "the measurement is queued behind other volumes".to_owned(),
+        false => format!("{} of {} chunks are done", space.chunks_done, space.chunks),
+    };
+    let error = CliError::new(1217, exit::FAILURE, message).cause(progress);
+    error.cause(text_if(space.again > 0, restarts)).fix("use a longer --timeout")
+}
+
+/// Returns a warning, starting with a newline, if chunks are missing from all figures.
+fn missing_chunks_warning(space: &v1::VolumeSpace) -> String {
+    let v1::VolumeSpace { name, chunks_missing: missing, chunks, .. } = space;
+    let warning = format!(
+        "\nINCOMPLETE: all figures for {name} omit {missing} of {chunks} chunks, \
+         which have no reachable in-sync replica"
+    );
+    text_if(*missing > 0, warning)
+}
+
+fn format_space(space: &v1::VolumeSpace, elapsed: Duration) -> Output {
+    let per_replica = |one, all| format!("{} per replica, {} in total", format_size(one), format_size(all));
+    let shared = space.seen.saturating_sub(space.exclusive);
+    let full_name = |snapshot: &v1::SnapshotSpace| {
+        // The state from which a volume was cloned directly is retained without a name.
+        (!snapshot.name.is_empty()).then(|| format!("{}@{}", space.name, snapshot.name))
+    };
+    let mut text = details(&[
+        ("Volume", space.name.clone()),
+        ("Size", format_size(space.size)),
+        ("Referenced", referenced_text(space.seen, space.exclusive)),
+        (
+            "Parent",
+            text_if(!space.parent.is_empty(), format!("{} (its data is not counted here)", space.parent)),
+        ),
+        ("Used", per_replica(space.taken, space.taken_all)),
+        ("Being freed", per_replica(space.unseen, space.unseen_all)),
+    ]);
+    if !space.snapshots.is_empty() {
+        let rows = space.snapshots.iter().map(|snapshot| {
+            let [exclusive, shared, frees] = snapshot_cells(snapshot);
+            let name = full_name(snapshot).unwrap_or_default();
+            [name, format_size(snapshot.seen), exclusive, shared, frees, required_by(snapshot)]
+        });
+        let header = ["SNAPSHOT", "REFERENCED", "EXCLUSIVE", "SHARED", "FREES", "REQUIRED BY"];
+        text += &format!("\n\n{}", table(&header, rows));
+    }
+    text += &missing_chunks_warning(space);
+    let (missing, replicas) = (space.replicas_missing, space.replicas + space.replicas_missing);
+    if missing > 0 {
+        text +=
+            &format!("\nINCOMPLETE: the totals omit {missing} of {replicas} replicas, which are unreachable");
+    }
+    let snapshots = Value::from_iter(space.snapshots.iter().map(|snapshot| {
+        let mut json = snapshot_json(snapshot);
+        json["name"] = full_name(snapshot).into();
+        json["branch"] = snapshot.branch.into();
+        json["generation"] = snapshot.generation.into();
+        json
+    }));
+    let complete = space.chunks_missing == 0 && missing == 0;
+    let json = json!({
+        "name": space.name, "complete": complete, "size_bytes": space.size, "referenced_bytes": space.seen,
+        "exclusive_bytes": space.exclusive, "shared_bytes": shared, "snapshots": snapshots,
+        "used_bytes": space.taken, "to_free_bytes": space.unseen,
+        "all_copies": {"used_bytes": space.taken_all, "to_free_bytes": space.unseen_all},
+        "chunk_count": space.chunks, "missing_chunks": space.chunks_missing, "replica_count": replicas,
+        "missing_replicas": missing, "parent": space.parent, "seconds": elapsed.as_secs_f64(),
+    });
+    Output::new("volume.space/1", json, text).fail_unless(complete)
+}
+
+/// Formats referenced bytes with their exclusive and shared parts.
+pub fn referenced_text(referenced: u64, exclusive: u64) -> String {
+    let [total, exclusive, shared] =
+        [referenced, exclusive, referenced.saturating_sub(exclusive)].map(format_size);
+    format!("{total} ({exclusive} exclusive, {shared} shared)")
+}
+
+/// Lists the volumes that read from a snapshot: its clones, and its own volume after a rollback.
+pub fn required_by(snapshot: &v1::SnapshotSpace) -> String {
+    let own_volume = snapshot.own.then_some("the volume itself");
+    list(&snapshot.clones.iter().map(String::as_str).chain(own_volume).collect::<Vec<_>>())
+}
+
+pub fn snapshot_json(snapshot: &v1::SnapshotSpace) -> Value {
+    json!({
+        "referenced_bytes": snapshot.seen, "exclusive_bytes": snapshot.exclusive,
+        "shared_bytes": snapshot.seen.saturating_sub(snapshot.exclusive), "frees_bytes": snapshot.frees,
+        "clones": snapshot.clones, "required_by_volume": snapshot.own,
+    })
+}
+
+/// Returns the cells of the columns EXCLUSIVE, SHARED and FREES.
+pub fn snapshot_cells(snapshot: &v1::SnapshotSpace) -> [String; 3] {
+    [snapshot.exclusive, snapshot.seen.saturating_sub(snapshot.exclusive), snapshot.frees].map(format_size)
+}
+
+/// The space usage of the snapshots of any number of volumes.
+#[derive(Default)]
+pub struct SnapshotUsage {
+    /// Keyed by branch and generation, which a concurrent rename does not change.
+    snapshots: BTreeMap<(u64, u32), v1::SnapshotSpace>,
+    warnings: String,
+}
+
+impl SnapshotUsage {
+    pub fn add(&mut self, space: v1::VolumeSpace) {
+        // Snapshot figures are per replica, so a missing replica only matters if its whole chunk is missing.
+        self.warnings += &missing_chunks_warning(&space);
+        let keyed = |snapshot: v1::SnapshotSpace| ((snapshot.branch, snapshot.generation), snapshot);
+        self.snapshots.extend(space.snapshots.into_iter().map(keyed));
+    }
+
+    /// Returns `None` if the snapshot was not measured, for example because it was created afterwards.
+    pub fn get(&self, snapshot: &v1::Snapshot) -> Option<&v1::SnapshotSpace> {
+        self.snapshots.get(&(snapshot.branch, snapshot.generation))
+    }
+
+    /// Adds a warning and a failing exit code to `output` if any measurement was incomplete.
+    pub fn flag_incomplete(&self, mut output: Output) -> Output {
+        if !self.warnings.is_empty() {
+            output.text += &self.warnings;
+            output.json.insert("space_complete".into(), false.into());
+        }
+        output.fail_unless(self.warnings.is_empty())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn measured() -> v1::VolumeSpace {
+        let snapshot = |name: &str, exclusive, frees, clones: &[&str], own| v1::SnapshotSpace {
+            name: name.into(),
+            branch: 1,
+            generation: 1,
+            seen: 3 << 16,
+            exclusive,
+            frees,
+            clones: clones.iter().map(ToString::to_string).collect(),
+            own,
+        };
+        v1::VolumeSpace {
+            name: "v".into(),
+            size: 1 << 30,
+            finished: true,
+            chunks: 4,
+            replicas: 12,
+            seen: 5 << 16,
+            exclusive: 2 << 16,
+            snapshots: vec![
+                snapshot("a", 1 << 16, 1 << 16, &[], false),
+                snapshot("b", 1 << 16, 0, &["c"], true),
+                snapshot("", 0, 0, &["d"], false),
+            ],
+            taken: 7 << 16,
+            taken_all: 21 << 16,
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn snapshots_are_listed_with_their_usage_and_dependents() {
+        let Output { text, json, exit } = format_space(&measured(), Duration::from_secs(1));
+        for line in [
+            "Referenced:   320 KiB (128 KiB exclusive, 192 KiB shared)\n",
+            "Used:         448 KiB per replica, 1.3 MiB in total\n",
+            "v@a       192 KiB     64 KiB     128 KiB  64 KiB  -\n",
+            "v@b       192 KiB     64 KiB     128 KiB  0 B     c, the volume itself\n",
+            "-         192 KiB     0 B        192 KiB  0 B     d",
+        ] {
+            assert!(text.contains(line), "{line}{text}");
+        }
+        assert!(!text.contains("INCOMPLETE") && exit == 0 && json["complete"] == true);
+        assert_eq!(json["snapshots"][1]["required_by_volume"], true);
+        assert_eq!(json["snapshots"][2]["name"], Value::Null);
+    }
+
+    #[test]
+    fn an_incomplete_measurement_warns_and_fails() {
+        let incomplete = v1::VolumeSpace { chunks_missing: 1, replicas_missing: 3, ..measured() };
+        let output = format_space(&incomplete, Duration::from_secs(1));
+        assert!(output.text.contains("all figures for v omit 1 of 4 chunks"), "{}", output.text);
+        assert!(output.text.contains("the totals omit 3 of 15 replicas"), "{}", output.text);
+        assert_eq!((output.exit, &output.json["complete"]), (exit::FAILURE, &Value::Bool(false)));
+        let mut usage = SnapshotUsage::default();
+        usage.add(v1::VolumeSpace { chunks_missing: 0, ..incomplete.clone() });
+        assert_eq!(
+            usage.flag_incomplete(Output::default()).exit,
+            0,
+            "snapshot figures need only one replica"
+        );
+        usage.add(incomplete);
+        assert_eq!(usage.flag_incomplete(Output::default()).exit, exit::FAILURE);
+    }
+
+    #[test]
+    fn a_timeout_reports_why_the_measurement_is_slow() {
+        let space = v1::VolumeSpace { again: 2, chunks_done: 3, finished: false, ..measured() };
+        let error = timeout_error(&space, Duration::from_secs(60));
+        assert!(
+            error.cause.contains("3 of 4 chunks") && error.cause.contains("restarted 2 times"),
+            "{error}"
+        );
+        let error = timeout_error(&v1::VolumeSpace { waiting: true, ..space }, Duration::from_secs(60));
+        assert!(error.cause.contains("other volumes"), "{error}");
+    }
+}

@@ -1,0 +1,149 @@
+//! `blockctl volume delete`, `restore`, `purge` and `list --trash`.
+
+use crate::context::Context;
+use crate::error::Result;
+use crate::output::{Output, ago, list, table, text_if};
+use api::v1;
+use client::control::{Rpc, request_id};
+use proto::text::{format_date, format_size};
+use serde_json::{Value, json};
+
+/// Delete a volume.
+///
+/// The volume stays in the trash for the time that the cluster setting `trash` gives (24 hours by default).
+/// Until then it keeps its space, and `volume restore` can bring it back.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("volume delete web", "volume delete scratch --with-snapshots --now --yes"))]
+pub struct Delete {
+    /// Name of the volume.
+    volume: String,
+    /// Delete the volume even if it is attached. Its guest then gets I/O errors. The reason is logged.
+    #[arg(long, value_name = "REASON")]
+    force: Option<String>,
+    /// Also delete the volume's snapshots. A protected snapshot still prevents the deletion.
+    #[arg(long)]
+    with_snapshots: bool,
+    /// Erase the volume immediately instead of moving it to the trash.
+    #[arg(long, conflicts_with = "to_trash")]
+    now: bool,
+    /// Delete the volume even if it has clones. It stays in the trash as long as they need it.
+    #[arg(long)]
+    to_trash: bool,
+}
+
+impl Delete {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let Delete { volume, force, with_snapshots, now, to_trash } = self;
+        let (permanently, snapshots) =
+            (text_if(now, "permanently "), text_if(with_snapshots, " and its snapshots"));
+        if let Some(output) =
+            context.confirm(&format!("{permanently}delete volume {volume}{snapshots}"), &volume)?
+        {
+            return Ok(output);
+        }
+        let request = v1::DeleteVolumeRequest {
+            name: volume.clone(),
+            force: force.unwrap_or_default(),
+            request: request_id(),
+            with_snapshots,
+            now,
+            despite_clones: to_trash,
+        };
+        let retained_until = context.control()?.call(request, Rpc::delete_volume).await?.rests_until_ms;
+        let message = match retained_until.map(format_date) {
+            None => format!("Deleted volume {volume}"),
+            Some(date) => format!(
+                "Moved volume {volume} to the trash until {date}. \
+                 To undo this, run: blockctl volume restore {volume}"
+            ),
+        };
+        let json = json!({"name": volume, "message": message, "retained_until_ms": retained_until});
+        Ok(Output::new("volume.delete/1", json, message))
+    }
+}
+
+/// Restore a deleted volume and its snapshots from the trash.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("volume restore web", "volume restore v12 --as web-old"))]
+pub struct Restore {
+    /// Name or ID from `volume list --trash`. A name selects the most recently deleted volume with that name.
+    volume: String,
+    /// Name for the restored volume [default: its previous name]
+    #[arg(long = "as", value_name = "NAME")]
+    new_name: Option<String>,
+}
+
+impl Restore {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let renamed = self.new_name.as_ref().map(|name| format!(" as {name}")).unwrap_or_default();
+        let object = format!("volume {}{renamed}", self.volume);
+        if let Some(output) = context.preview(&format!("restore {object}")) {
+            return Ok(output);
+        }
+        let to = self.new_name.unwrap_or_default();
+        let request = v1::RestoreVolumeRequest { name: self.volume, to, request: request_id() };
+        context.control()?.call(request, Rpc::restore_volume).await?;
+        Ok(Output::message("volume.restore/1", format!("Restored {object}")))
+    }
+}
+
+/// Permanently erase a volume that is in the trash.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("volume purge web"))]
+pub struct Purge {
+    /// Name or ID from `volume list --trash`. A name selects the most recently deleted volume with that name.
+    volume: String,
+}
+
+impl Purge {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let object = format!("volume {} from the trash", self.volume);
+        if let Some(output) = context.confirm(&format!("permanently erase {object}"), &self.volume)? {
+            return Ok(output);
+        }
+        let request = v1::PurgeVolumeRequest { name: self.volume, request: request_id() };
+        context.control()?.call(request, Rpc::purge_volume).await?;
+        Ok(Output::message("volume.purge/1", format!("Erased {object}")))
+    }
+}
+
+pub async fn list_trash(context: &Context) -> Result<Output> {
+    Ok(format_trash(&context.control()?.call(v1::ListTrashRequest {}, Rpc::list_trash).await?.volumes))
+}
+
+fn format_trash(volumes: &[v1::TrashedVolume]) -> Output {
+    let rows = volumes.iter().map(|volume| {
+        [
+            format!("v{}", volume.id),
+            volume.name.clone(),
+            format_size(volume.size),
+            volume.snapshots.to_string(),
+            ago(volume.trashed_ms),
+            format_date(volume.until_ms),
+            list(&volume.clones),
+        ]
+    });
+    let text = table(&["ID", "NAME", "SIZE", "SNAPSHOTS", "DELETED", "RETAINED UNTIL", "REQUIRED BY"], rows);
+    let json = Value::from_iter(volumes.iter().map(|volume| {
+        json!({
+            "id": format!("v{}", volume.id), "name": volume.name, "size_bytes": volume.size,
+            "snapshots": volume.snapshots, "trashed_ms": volume.trashed_ms,
+            "retained_until_ms": volume.until_ms, "clones": volume.clones,
+        })
+    }));
+    Output::new("volume.trash/1", json!({"volumes": json}), text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_trash_lists_the_expiry_and_the_clones_that_delay_it() {
+        let clones = vec!["c1".into(), "c2".into()];
+        let volume = v1::TrashedVolume { id: 12, until_ms: 1_795_316_645_000, clones, ..Default::default() };
+        let Output { text, json, .. } = format_trash(&[volume]);
+        assert!(text.contains("v12") && text.contains("2026-11-22T03:04:05Z  c1, c2"), "{text}");
+        assert_eq!(json["volumes"][0]["retained_until_ms"], 1_795_316_645_000_u64);
+    }
+}

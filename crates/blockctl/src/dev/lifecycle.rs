@@ -1,0 +1,232 @@
+//! Starting, signalling and stopping the daemons of an existing cluster, and waiting until they are ready.
+
+use super::layout::{Daemon, DevCluster, Role};
+use super::process::{Process, ProcessState, Signal, Spawned, kill_child};
+use super::{DevError, Result, io_error};
+use api::v1;
+use api::v1::blockd_admin_client::BlockdAdminClient;
+use client::control::{self, Control, Rpc};
+use std::time::{Duration, Instant};
+
+/// The time that a daemon may take to become ready.
+pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(60);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
+/// The daemons exit within 10 seconds of SIGTERM. The rest is a margin.
+const TERM_TIMEOUT: Duration = Duration::from_secs(15);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout of one status request to one daemon.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Returns the daemons that `names` select. A name is `n3`, `m1`, `metad-leader` or `all`.
+///
+/// # Errors
+///
+/// Fails if there is no cluster, a name is unknown, or `metad-leader` is requested while there is no leader.
+pub async fn resolve(cluster: &DevCluster, names: &[String]) -> Result<Vec<Daemon>> {
+    let all = cluster.daemons()?;
+    let mut selected = Vec::new();
+    for name in names {
+        match (name.as_str(), all.iter().find(|daemon| daemon.to_string() == *name)) {
+            (_, Some(daemon)) => selected.push(*daemon),
+            ("all", _) => selected.extend(&all),
+            ("metad-leader", _) => selected.push(find_leader(cluster).await?),
+            _ => {
+                let known = crate::output::list(&all) + ", metad-leader, all";
+                return Err(DevError::UnknownDaemon { name: name.clone(), known });
+            }
+        }
+    }
+    Ok(selected)
+}
+
+/// Requests a metad's own status. Returns `None` if it does not respond, or if another metad has its port.
+async fn probe_metad(cluster: &DevCluster, metad: Daemon) -> Result<Option<(String, v1::MetadAnswer)>> {
+    let Some(address) = cluster.metad_address(metad)? else { return Ok(None) };
+    let status = control::call_once(&address, PROBE_TIMEOUT, v1::MetadRequest {}, Rpc::metad).await.ok();
+    Ok(status.filter(|status| status.id == u64::from(metad.number)).map(|status| (address, status)))
+}
+
+/// Finds the metad that claims leadership in the highest term. A deposed leader may still claim an older one.
+async fn find_leader(cluster: &DevCluster) -> Result<Daemon> {
+    let deadline = Instant::now() + ELECTION_TIMEOUT;
+    while Instant::now() < deadline {
+        let mut newest = None;
+        for metad in Daemon::metads() {
+            if Process::find(cluster, metad)?.is_some_and(|process| process.state() == ProcessState::Running)
+                && let Some((_, status)) = probe_metad(cluster, metad).await?
+                && status.role == "leader"
+            {
+                newest = newest.max(Some((status.term, metad)));
+            }
+        }
+        if let Some((_, leader)) = newest {
+            return Ok(leader);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Err(DevError::NoLeader)
+}
+
+/// Sends `signal` to those of `daemons` that have a process, and returns them. After SIGKILL or SIGTERM,
+/// waits until they have exited.
+///
+/// # Errors
+///
+/// Fails if a process cannot be signalled or does not exit in time.
+pub fn kill(cluster: &DevCluster, daemons: &[Daemon], signal: Signal) -> Result<Vec<Daemon>> {
+    let mut targets = Vec::new();
+    for &daemon in daemons {
+        targets.extend(Process::find(cluster, daemon)?.map(|process| (daemon, process)));
+    }
+    // Signal all of them before waiting for any, so that they fail at the same moment.
+    for &(daemon, process) in &targets {
+        process.signal(signal).map_err(io_error(cluster.daemon_dir(daemon)))?;
+    }
+    let timeout = match signal {
+        Signal::Kill => Some(KILL_TIMEOUT),
+        Signal::Term => Some(TERM_TIMEOUT),
+        Signal::Stop | Signal::Cont => None,
+    };
+    match targets.iter().find(|(_, process)| timeout.is_some_and(|timeout| !process.wait(timeout))) {
+        Some(&(daemon, process)) => Err(DevError::StillRunning { daemon, pid: process.pid }),
+        None => Ok(targets.iter().map(|(daemon, _)| *daemon).collect()),
+    }
+}
+
+/// Starts those of `daemons` that have no process, waits until they are ready, and returns them. Stopped
+/// processes are resumed.
+///
+/// # Errors
+///
+/// Fails if a daemon exits or is not ready in time. All daemons that this call started are then killed.
+pub async fn start(cluster: &DevCluster, daemons: &[Daemon]) -> Result<Vec<Daemon>> {
+    let mut spawned = Vec::new();
+    if let Err(error) = spawn_and_wait(cluster, daemons, &mut spawned).await {
+        spawned.iter_mut().for_each(|spawned| kill_child(&mut spawned.child));
+        return Err(error);
+    }
+    Ok(spawned.iter().map(|spawned| spawned.daemon).collect())
+}
+
+async fn spawn_and_wait(cluster: &DevCluster, daemons: &[Daemon], spawned: &mut Vec<Spawned>) -> Result<()> {
+    for &daemon in daemons {
+        match Process::find(cluster, daemon)? {
+            None => spawned.push(Spawned::new(cluster, daemon)?),
+            Some(process) if process.state() == ProcessState::Stopped => {
+                process.signal(Signal::Cont).map_err(io_error(cluster.daemon_dir(daemon)))?;
+            }
+            Some(_) => {}
+        }
+    }
+    wait_for_metads(cluster, spawned).await?;
+    wait_for_nodes(cluster, &Control::new(cluster.endpoints()?, READY_TIMEOUT)?, spawned).await
+}
+
+/// Stops all daemons and returns those that were running. With `wipe`, also deletes the cluster's files.
+///
+/// # Errors
+///
+/// Fails if there is no cluster, a process survives SIGKILL, or a file cannot be deleted. An incomplete
+/// cluster is only accepted with `wipe`.
+pub fn down(cluster: &DevCluster, wipe: bool) -> Result<Vec<Daemon>> {
+    let (nodes, stopped) = match (cluster.info(), cluster.creation_marker()?) {
+        // An incomplete cluster holds no data, so it needs no clean shutdown.
+        (Err(DevError::Incomplete(_)), Some(marker)) if wipe => {
+            (marker.nodes, kill(cluster, &Daemon::all(marker.nodes), Signal::Kill)?)
+        }
+        (info, _) => (info?.nodes, shut_down(cluster)?),
+    };
+    if wipe {
+        cluster.remove_files(nodes)?;
+        // This fails, as intended, if the user has put other files in the directory.
+        let _ = std::fs::remove_dir(cluster.path());
+    }
+    Ok(stopped)
+}
+
+fn shut_down(cluster: &DevCluster) -> Result<Vec<Daemon>> {
+    let mut stopped = Vec::new();
+    // The nodes go first, because they need metad to detach their volumes cleanly.
+    for role in [Role::Blockd, Role::Metad] {
+        let mut daemons = cluster.daemons()?;
+        daemons.retain(|daemon| daemon.role == role);
+        // A stopped process cannot handle SIGTERM.
+        kill(cluster, &daemons, Signal::Cont)?;
+        stopped.extend(match kill(cluster, &daemons, Signal::Term) {
+            Err(DevError::StillRunning { .. }) => kill(cluster, &daemons, Signal::Kill)?,
+            result => result?,
+        });
+    }
+    Ok(stopped)
+}
+
+/// Calls `probe` for each spawned daemon with `role` until it succeeds, and returns the results.
+///
+/// The inner error of `probe` describes why the daemon is not ready yet. The wait fails as soon as any
+/// spawned daemon exits.
+async fn wait_for_each<T>(
+    cluster: &DevCluster,
+    spawned: &mut [Spawned],
+    role: Role,
+    probe: impl AsyncFn(Daemon) -> Result<std::result::Result<T, String>>,
+) -> Result<Vec<T>> {
+    let deadline = Instant::now() + READY_TIMEOUT;
+    let daemons: Vec<_> =
+        spawned.iter().map(|spawned| spawned.daemon).filter(|daemon| daemon.role == role).collect();
+    let mut results = Vec::new();
+    while let Some(&daemon) = daemons.get(results.len()) {
+        spawned.iter_mut().try_for_each(|spawned| spawned.check_alive(cluster))?;
+        match probe(daemon).await? {
+            Ok(result) => results.push(result),
+            Err(_) if Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
+            Err(reason) => return Err(DevError::NotReady { daemon, reason, log: cluster.log(daemon) }),
+        }
+    }
+    Ok(results)
+}
+
+/// Waits until each spawned metad responds, and returns their addresses.
+pub(super) async fn wait_for_metads(cluster: &DevCluster, spawned: &mut [Spawned]) -> Result<Vec<String>> {
+    let probe = async |metad| {
+        let address = probe_metad(cluster, metad).await?.map(|(address, _)| address);
+        Ok(address.ok_or_else(|| "it does not respond".to_owned()))
+    };
+    wait_for_each(cluster, spawned, Role::Metad, probe).await
+}
+
+/// Waits until each spawned node serves all of its drives, and metad reports the node and the drives as up.
+pub(super) async fn wait_for_nodes(
+    cluster: &DevCluster,
+    control: &Control,
+    spawned: &mut [Spawned],
+) -> Result<()> {
+    let probe = async |node: Daemon| {
+        let status = tokio::time::timeout(PROBE_TIMEOUT, probe_node(cluster, node)).await;
+        if let Err(reason) = status.unwrap_or_else(|_| Err("it does not respond".into())) {
+            return Ok(Err(reason));
+        }
+        let nodes = control.call(v1::ListNodesRequest {}, Rpc::list_nodes).await?.nodes;
+        let mut drives = control.call(v1::ListDrivesRequest {}, Rpc::list_drives).await?.drives;
+        drives.retain(|drive| drive.node == node.number);
+        let is_up = nodes.iter().any(|listed| listed.id == node.number && listed.up)
+            && !drives.is_empty()
+            && drives.iter().all(|drive| drive.state == "up" || drive.state == "draining");
+        Ok(if is_up { Ok(()) } else { Err("metad does not report it as up".into()) })
+    };
+    wait_for_each(cluster, spawned, Role::Blockd, probe).await.map(drop)
+}
+
+/// Checks through a node's admin socket that it serves all of its drives. The error gives the reason if not.
+async fn probe_node(cluster: &DevCluster, node: Daemon) -> std::result::Result<(), String> {
+    let uri = format!("unix://{}", cluster.admin_socket(node.number).display());
+    let mut blockd = BlockdAdminClient::connect(uri).await.map_err(|error| error.to_string())?;
+    let status =
+        blockd.status(v1::BlockdStatusRequest {}).await.map_err(|status| status.message().to_owned())?;
+    let drives = status.into_inner().drives;
+    match drives.iter().find(|drive| drive.state != "serving") {
+        Some(drive) => Err(format!("drive {} is {}", drive.path, drive.state)),
+        None if drives.is_empty() => Err("it has no drive yet".into()),
+        None => Ok(()),
+    }
+}

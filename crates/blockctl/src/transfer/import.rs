@@ -1,0 +1,295 @@
+//! `snapshot import`: creates a volume from a full stream, or applies an incremental stream to one.
+//!
+//! The entire stream is validated before anything changes, and the snapshot is created last.
+//!
+//! If a full import fails, its volume is deleted. An incremental import writes to the volume's head and
+//! cannot be undone, so it is repeatable instead: the head may differ from the base snapshot only in ranges
+//! that the stream overwrites anyway.
+
+use super::input::ValidatedStream;
+use super::{CONTROL_TIMEOUT, Cluster, changed_ranges, interrupt, nbd_error, parse_snapshot_id};
+use crate::commands::volume::wait_for;
+use crate::context::Context;
+use crate::error::{CliError, INTERRUPTED, Result, exit};
+use crate::output::{Output, text_if};
+use crate::progress::Progress;
+use crate::values::SnapshotName;
+use api::v1;
+use client::control::{Rpc, request_id};
+use client::nbd_client::{Client, Error};
+use nbd::client::Command;
+use proto::limits::BLOCK;
+use proto::text::format_size;
+use serde_json::json;
+use std::path::Path;
+use std::time::{Duration, Instant};
+use stream::{Begin, Item, Point};
+
+/// The number of writes in flight.
+const QUEUE_DEPTH: usize = 16;
+const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
+/// The longest range that one request zeroes, in bytes.
+const ZERO_BYTES_MAX: u32 = 1 << 30;
+/// The number of bytes that are read at once to compare the head with the base snapshot.
+const COMPARE_BYTES: usize = 8 << 20;
+/// The error code with which metad refuses a snapshot that exceeds the volume's quota.
+const QUOTA_EXCEEDED: u32 = 1602;
+/// The time allowed for the session of a previous, failed import to close.
+const DETACH_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub fn import(context: &Context, socket: &Path, file: &Path, volume: &str) -> Result<Output> {
+    interrupt::install()?;
+    let stream = ValidatedStream::open(file)?;
+    let Begin { from, to, size, .. } = &stream.header;
+    let action = match from {
+        None => format!(
+            "create volume {volume} from a stream of {} ({})",
+            stream.header.volume,
+            format_size(*size)
+        ),
+        Some(base) => format!("apply the changes from {} to {} to volume {volume}", base.name, to.name),
+    };
+    if let Some(output) = context.preview(&action) {
+        return Ok(output);
+    }
+    let import = Import { cluster: Cluster::new(context, socket)?, stream: &stream, volume };
+    match from {
+        None => import.full()?,
+        Some(base) => import.incremental(base)?,
+    }
+    let name = format!("{volume}@{}", to.name);
+    let json = json!({"volume": volume, "snapshot": name, "id": to.id, "bytes": stream.ranges.bytes()});
+    Ok(Output::new("snapshot.import/1", json, format!("Imported snapshot {name}")))
+}
+
+/// Wraps the error that stopped an import after it had begun to write.
+fn import_failed(error: &CliError) -> CliError {
+    CliError::new(1945, error.exit, "the import failed")
+        .cause(&error.message)
+        .cause(&error.cause)
+        .fix(&error.fix)
+}
+
+struct Import<'a> {
+    cluster: Cluster,
+    stream: &'a ValidatedStream,
+    /// The name of the target volume.
+    volume: &'a str,
+}
+
+impl Import<'_> {
+    fn full(&self) -> Result<()> {
+        let (volume, header) = (self.volume, &self.stream.header);
+        interrupt::defer();
+        let request = v1::CreateVolumeRequest {
+            name: volume.into(),
+            size: header.size,
+            chunk_bytes: 1 << header.chunk_shift,
+            request: request_id(),
+            ..Default::default()
+        };
+        // If this fails, nothing must be deleted: the name may belong to an existing volume.
+        self.cluster.call(request, Rpc::create_volume)?;
+        let ready =
+            self.cluster.runtime.block_on(wait_for(&self.cluster.control, volume, "ready", CONTROL_TIMEOUT));
+        let result = ready.and_then(|_| self.write_and_snapshot(self.cluster.connect(volume)?));
+        let Err(error) = result else { return Ok(()) };
+        let error = if error.code == INTERRUPTED { error } else { import_failed(&error) };
+        let request = v1::DeleteVolumeRequest {
+            name: volume.into(),
+            force: "its import failed".into(),
+            request: request_id(),
+            with_snapshots: true,
+            now: true,
+            despite_clones: false,
+        };
+        Err(match self.cluster.call(request, Rpc::delete_volume) {
+            Ok(_) => error.cause(format!("the incomplete volume {volume} was deleted")),
+            Err(cleanup) => error
+                .cause(format!("the incomplete volume {volume} could not be deleted: {}", cleanup.message))
+                .fix(format!("blockctl volume delete {volume} --with-snapshots")),
+        })
+    }
+
+    fn incremental(&self, base: &Point) -> Result<()> {
+        let volume = self.volume;
+        let base = self.find_base(base)?;
+        self.wait_until_detached()?;
+        // While this connection is open, no other node can attach the volume.
+        let mut head = self.cluster.connect(volume)?;
+        self.check_unmodified(&mut head, &base)?;
+        interrupt::defer();
+        self.write_and_snapshot(head).map_err(|error| {
+            // Only an exceeded quota needs action first. Other failures are transient.
+            let first = text_if(error.code == QUOTA_EXCEEDED, format!("{}; then ", error.fix));
+            import_failed(&error)
+                .cause(format!(
+                    "volume {volume} may hold part of the stream, but {base} and older snapshots are intact"
+                ))
+                .fix(format!("{first}run the same command again, and do not write to the volume until then"))
+        })
+    }
+
+    fn mismatch(&self, cause: impl AsRef<str>) -> CliError {
+        let message = format!("the incremental stream does not match volume {}", self.volume);
+        CliError::new(1944, exit::PRECONDITION, message).cause(cause)
+    }
+
+    /// Checks that the stream's base is the volume's newest snapshot and that the new snapshot can be
+    /// created. Returns the base's name in this cluster, which may differ from its name in the stream.
+    fn find_base(&self, base: &Point) -> Result<SnapshotName> {
+        let (name, Begin { to, size, .. }) = (self.volume, &self.stream.header);
+        let request = v1::ListSnapshotsRequest { volume: name.into() };
+        let snapshots = self.cluster.call(request, Rpc::list_snapshots)?.snapshots;
+        let volume = self.cluster.volume(name)?;
+        let on_branch = snapshots.iter().filter(|snapshot| snapshot.branch == volume.branch);
+        let newest = on_branch.max_by_key(|snapshot| snapshot.generation);
+        let wrong_base = |found: &str| {
+            self.mismatch(format!("its newest snapshot must be {} (ID {}), but {found}", base.name, base.id))
+                .fix("import the streams in order, starting with the full one")
+        };
+        let base_name = match newest.map(|snapshot| (SnapshotName::of(snapshot), hex::encode(&snapshot.id))) {
+            Some((_, id)) if id == to.id => {
+                return Err(self.mismatch("this stream has already been imported"));
+            }
+            Some((newest, id)) if id == base.id => newest,
+            Some((newest, id)) => return Err(wrong_base(&format!("it is {} (ID {id})", newest.snapshot))),
+            None if snapshots.iter().any(|snapshot| hex::encode(&snapshot.id) == base.id) => {
+                let cause = format!("it was rolled back after {} and has had no snapshot since", base.name);
+                return Err(self
+                    .mismatch(cause)
+                    .fix("import the streams into a new volume, starting with the full one"));
+            }
+            None => return Err(wrong_base("it has none")),
+        };
+        let quota = volume.snapshot_quota.filter(|_| !volume.quota_manual_only);
+        if volume.size != *size {
+            let cause = format!(
+                "its size is {}, but the stream's is {}",
+                format_size(volume.size),
+                format_size(*size)
+            );
+            Err(self.mismatch(cause).fix(format!("blockctl volume resize {name} --size {size}")))
+        } else if snapshots.iter().any(|snapshot| SnapshotName::of(snapshot).snapshot == to.name) {
+            let cause = format!("it already has a different snapshot named {}", to.name);
+            Err(self.mismatch(cause).fix(format!("blockctl snapshot rename {name}@{} NEW_NAME", to.name)))
+        } else if let Some(quota) = quota.filter(|quota| snapshots.len() >= *quota as usize) {
+            let cause = format!("it has {} snapshots, and its quota is {quota}", snapshots.len());
+            Err(self.mismatch(cause).fix(format!("blockctl volume quota {name} --snapshots {}", quota + 1)))
+        } else {
+            Ok(base_name)
+        }
+    }
+
+    fn wait_until_detached(&self) -> Result<()> {
+        let deadline = Instant::now() + DETACH_TIMEOUT;
+        let is_guest = |session: &v1::Session| session.kind() == v1::SessionKind::Guest;
+        while let Some(session) = self.cluster.volume(self.volume)?.session.filter(is_guest) {
+            if Instant::now() > deadline {
+                return Err(self
+                    .mismatch(format!("it is attached on {}", session.node_name))
+                    .fix("detach it"));
+            }
+            std::thread::sleep(Duration::from_millis(200));
+        }
+        Ok(())
+    }
+
+    /// Checks that the head equals the snapshot `base` everywhere outside the ranges that the stream
+    /// overwrites.
+    fn check_unmodified(&self, head: &mut Client, base: &SnapshotName) -> Result<()> {
+        let mut changes = self.cluster.connect_for_changes(self.volume, &base.snapshot)?;
+        let suspect =
+            changed_ranges(&mut changes, self.volume, self.stream.header.size)?.without(&self.stream.ranges);
+        changes.disconnect();
+        if suspect.bytes() == 0 {
+            return Ok(());
+        }
+        // The block status may report unchanged data as changed, so compare the contents.
+        let export = base.to_string();
+        let mut snapshot = self.cluster.connect(&export)?;
+        for (start, len) in suspect.iter() {
+            for offset in (start..start + len).step_by(COMPARE_BYTES) {
+                let len =
+                    usize::try_from(start + len - offset).map_or(COMPARE_BYTES, |n| n.min(COMPARE_BYTES));
+                let current = head.read(offset, len).map_err(nbd_error(self.volume))?;
+                let original = snapshot.read(offset, len).map_err(nbd_error(&export))?;
+                if let Some(block) =
+                    current.chunks(BLOCK).zip(original.chunks(BLOCK)).position(|(a, b)| a != b)
+                {
+                    let offset = offset + (block * BLOCK) as u64;
+                    return Err(self
+                        .mismatch(format!("it was modified after {export}, first at byte {offset}"))
+                        .fix("import the streams into a new volume, and write only to clones of it"));
+                }
+            }
+        }
+        snapshot.disconnect();
+        Ok(())
+    }
+
+    /// Writes the stream to the volume and then creates the snapshot, with the ID that it has in the stream.
+    fn write_and_snapshot(&self, mut client: Client) -> Result<()> {
+        let to = &self.stream.header.to;
+        let request = v1::CreateSnapshotsRequest {
+            names: vec![SnapshotName::new(self.volume, &to.name).to_api()],
+            ids: vec![parse_snapshot_id(&to.id).expect("the ID was validated with the stream")],
+            request: request_id(),
+            ..Default::default()
+        };
+        let result = self.write(&mut client).and_then(|()| self.cluster.call(request, Rpc::create_snapshots));
+        client.disconnect();
+        result.map(drop)
+    }
+
+    /// Writes the stream's contents and flushes them.
+    fn write(&self, client: &mut Client) -> Result<()> {
+        let Begin { size, from, .. } = &self.stream.header;
+        if client.size() < *size {
+            return Err(self.mismatch("it is smaller than the stream"));
+        }
+        let failed = nbd_error(self.volume);
+        let (mut progress, mut written) = (Progress::new(), 0);
+        self.stream.for_each_item(|item| {
+            match item {
+                Item::Data { offset, bytes } => {
+                    client.submit(Command::Write { offset, data: &bytes, fua: false });
+                    written += bytes.len() as u64;
+                    progress.report_transfer(offset, *size, written);
+                }
+                // The new volume of a full import already reads as zeroes.
+                Item::Zero { offset: start, length } if from.is_some() => {
+                    for offset in (start..start + length).step_by(ZERO_BYTES_MAX as usize) {
+                        let len = (start + length - offset).min(ZERO_BYTES_MAX.into());
+                        client.submit(Command::WriteZeroes {
+                            offset,
+                            len,
+                            fua: false,
+                            no_hole: false,
+                            fast: false,
+                        });
+                        drain(client, QUEUE_DEPTH).map_err(failed)?;
+                    }
+                }
+                _ => {}
+            }
+            drain(client, QUEUE_DEPTH).map_err(failed)
+        })?;
+        drain(client, 0).and_then(|()| client.flush()).map_err(failed)
+    }
+}
+
+/// Sends the submitted requests and waits until at most `limit` are in flight. Fails if any of them failed.
+fn drain(client: &mut Client, limit: usize) -> std::result::Result<(), Error> {
+    client.send()?;
+    let deadline = Instant::now() + WRITE_TIMEOUT;
+    while client.in_flight() > limit {
+        let (_, result) = client.next(deadline)?.ok_or(Error::Timeout)?;
+        result.map_err(Error::Request)?;
+    }
+    // Completions that have been received no longer count as in flight, but their results still matter.
+    while let Some((_, result)) = client.ready()? {
+        result.map_err(Error::Request)?;
+    }
+    Ok(())
+}
