@@ -1,4 +1,8 @@
-//! Clones and rollback in Raft: exact answers per command and refusal, each command twice and late; who may go and who stays.
+//! Clones, rollbacks and the fork points that they start from.
+//!
+//! The tests check exact responses, also to duplicate and delayed commands, then the leader's part. A
+//! property test checks that a branch or generation is retained exactly as long as another branch reads from
+//! it.
 
 use crate::common;
 
@@ -21,25 +25,28 @@ fn g(n: u32) -> Generation {
 }
 
 fn plan(size: u64, nodes: &[u32]) -> Plan {
-    let chunks = usize::try_from(size.div_ceil(16 * MIB)).expect("few");
+    let chunks = usize::try_from(size.div_ceil(16 * MIB)).expect("the count fits");
     Plan { groups: vec![nodes.iter().map(|n| drive_of(*n)).collect()], chunks: vec![0; chunks] }
 }
 
-fn snap(w: &mut World, volume: VolumeId, name: &str) -> Result<AdminAnswer, AdminRefusal> {
-    let branch = w.state.volumes()[&volume].branch;
+fn snap(world: &mut World, volume: VolumeId, name: &str) -> Result<AdminAnswer, AdminRefusal> {
+    let branch = world.state.volumes()[&volume].branch;
     let items = vec![SnapshotItem { volume, branch, name: name.into(), id: 7 }];
-    w.admin(Op::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 })
+    world.admin(Op::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 })
 }
 
+/// Builds a command that clones generation `n` of `branch` onto nodes 1 to 3.
 fn clone(branch: BranchId, n: u32, name: &str, size: u64) -> Op {
     let (plan, class) = (plan(size, &[1, 2, 3]), Class::default());
     Op::CloneCreate { branch, generation: g(n), name: name.into(), size, class, plan }
 }
 
+/// Builds a command that seals generation `head` to fork from it. Without a `name` the snapshot is hidden.
 fn fork_point(volume: VolumeId, branch: BranchId, head: u32, id: u128, name: Option<String>) -> Op {
     Op::ForkPoint { volume, branch, generation: g(head), id, name }
 }
 
+/// Builds a command that rolls `volume` back from its current branch `seen` to generation `n` of `branch`.
 fn rollback(volume: VolumeId, seen: BranchId, branch: BranchId, n: u32) -> Op {
     Op::Rollback { volume, seen, branch, generation: g(n), plan: plan(SIZE, &[1, 2, 3]), safety: None }
 }
@@ -48,38 +55,40 @@ fn delete(volume: VolumeId) -> Op {
     Op::VolumeDelete { volume, force: None, with_snapshots: true }
 }
 
-fn head(w: &World, name: &str) -> (VolumeId, BranchId) {
-    let (volume, row) = w.state.volume_named(name).expect("it is there");
+/// Returns the id and current branch of the named volume.
+fn lookup(world: &World, name: &str) -> (VolumeId, BranchId) {
+    let (volume, row) = world.state.volume_named(name).expect("the object exists");
     (volume, row.branch)
 }
 
-/// Makes the records of a new branch.
-fn finish(w: &mut World, branch: BranchId, clean: bool) {
-    w.own(Op::Appoint { branch, epoch: w.epoch(branch), node: Some(NodeId(1)) });
-    let a = w.attached(branch, 1, SessionKind::Maintenance);
+/// Runs a maintenance session that creates any pending replicas of `branch` and then detaches.
+fn run_maintenance(world: &mut World, branch: BranchId, clean: bool) {
+    world.internal(Op::Appoint { branch, epoch: world.epoch(branch), node: Some(NodeId(1)) });
+    let a = world.attached(branch, 1, SessionKind::Maintenance);
     let epoch = a.epoch;
     if let Some(placement) = a.placement {
-        w.node(Op::Created { branch, epoch, placement, failed: vec![], replacements: vec![] });
+        world.node(Op::Created { branch, epoch, placement, failed: vec![], replacements: vec![] });
     }
-    w.own(Op::Appoint { branch, epoch, node: None });
-    assert_eq!(w.node(Op::Detach { branch, epoch, clean }), MetaAnswer::Ok);
+    world.internal(Op::Appoint { branch, epoch, node: None });
+    assert_eq!(world.node(Op::Detach { branch, epoch, clean }), MetaAnswer::Ok);
 }
 
-fn kept(w: &World, branch: BranchId) -> Vec<u32> {
-    w.state.kept(branch).iter().map(|g| g.0).collect()
+fn kept(world: &World, branch: BranchId) -> Vec<u32> {
+    world.state.kept(branch).iter().map(|g| g.0).collect()
 }
 
-fn confirm_lists(w: &mut World) {
-    let all: Vec<_> = w.state.owed().collect();
-    let now = w.state.list_index();
+/// Acknowledges all pending retention lists.
+fn ack_lists(world: &mut World) {
+    let all: Vec<_> = world.state.owed().collect();
+    let now = world.state.list_index();
     for (drive, branch, _) in all {
-        w.own(Op::Kept { drive, branch, index: now });
+        world.internal(Op::Kept { drive, branch, index: now });
     }
-    assert_eq!(w.state.owed().count(), 0);
+    assert_eq!(world.state.owed().count(), 0);
 }
 
-fn owed(w: &World) -> Vec<(DriveId, BranchId)> {
-    w.state.owed().map(|(d, b, _)| (d, b)).collect()
+fn owed(world: &World) -> Vec<(DriveId, BranchId)> {
+    world.state.owed().map(|(d, b, _)| (d, b)).collect()
 }
 
 fn names(all: &[&str]) -> Vec<String> {
@@ -87,166 +96,184 @@ fn names(all: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn a_clone_reads_its_snapshot_and_all_below() {
-    let mut w = World::with_nodes(4);
-    let (v, b) = w.volume("v", SIZE, &[1, 2, 3]);
-    snap(&mut w, v, "a").expect("sealed at once");
-    confirm_lists(&mut w);
-    let Answer::Admin(Ok(made)) = w.apply(Some(5), clone(b, 1, "c", 64 * MIB)) else { panic!("refused") };
-    let (c, cb) = head(&w, "c");
-    assert_eq!(made, AdminAnswer::VolumeCreated { volume: c });
-    assert_eq!(owed(&w), vec![], "what is kept is the same");
-    let row = &w.state.branches()[&cb];
+fn a_clone_reads_through_its_snapshot_and_all_ancestors() {
+    let mut world = World::with_nodes(4);
+    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
+    snap(&mut world, v, "a").expect("sealed at once");
+    ack_lists(&mut world);
+    let Answer::Admin(Ok(created)) = world.apply(Some(5), clone(b, 1, "c", 64 * MIB)) else {
+        panic!("refused")
+    };
+    let (c, clone_branch) = lookup(&world, "c");
+    assert_eq!(created, AdminAnswer::VolumeCreated { volume: c });
+    assert_eq!(owed(&world), vec![], "the retained generations are unchanged");
+    let row = &world.state.branches()[&clone_branch];
     let level = Level { branch: b, generation: g(1), size: SIZE };
     assert_eq!((row.parent, row.tied, row.phase), (Some(level), true, Phase::Creating));
     assert_eq!((row.geometry.size, row.geometry.chunk_shift), (64 * MIB, 24));
-    // Again with its id: the same. Without: the name is taken.
-    assert_eq!(w.apply(Some(5), clone(b, 1, "c", 64 * MIB)), Answer::Admin(Ok(made)));
+    // A retry with the same request id gets the same response. Without the id, the name is taken.
+    assert_eq!(world.apply(Some(5), clone(b, 1, "c", 64 * MIB)), Answer::Admin(Ok(created)));
     let exists = AdminRefusal::Exists { noun: Noun::Volume, name: "c".into() };
-    assert_eq!(w.admin(clone(b, 1, "c", SIZE)), Err(exists));
-    finish(&mut w, cb, true);
-    snap(&mut w, c, "x").expect("sealed at once");
-    w.admin(clone(cb, 1, "d", 64 * MIB)).expect("a clone of a clone");
-    let (_, db) = head(&w, "d");
-    finish(&mut w, db, true);
-    let below = vec![Level { branch: cb, generation: g(1), size: 64 * MIB }, level];
-    assert_eq!(w.attached(db, 2, SessionKind::Guest).parents, below);
-    assert_eq!(w.attached(cb, 2, SessionKind::Guest).parents, vec![level]);
-    assert_eq!(w.attached(b, 2, SessionKind::Guest).parents, vec![]);
+    assert_eq!(world.admin(clone(b, 1, "c", SIZE)), Err(exists));
+    run_maintenance(&mut world, clone_branch, true);
+    snap(&mut world, c, "x").expect("sealed at once");
+    world.admin(clone(clone_branch, 1, "d", 64 * MIB)).expect("a clone of a clone");
+    let (_, nested_branch) = lookup(&world, "d");
+    run_maintenance(&mut world, nested_branch, true);
+    let below = vec![Level { branch: clone_branch, generation: g(1), size: 64 * MIB }, level];
+    assert_eq!(world.attached(nested_branch, 2, SessionKind::Guest).parents, below);
+    assert_eq!(world.attached(clone_branch, 2, SessionKind::Guest).parents, vec![level]);
+    assert_eq!(world.attached(b, 2, SessionKind::Guest).parents, vec![]);
 }
 
 #[test]
-fn what_a_clone_is_refused_for() {
-    let mut w = World::with_nodes(4);
-    let (v, b) = w.volume("v", SIZE, &[1, 2, 3]);
-    snap(&mut w, v, "a").expect("sealed at once");
-    let gone = |name: &str| Err(AdminRefusal::NotFound { noun: Noun::Snapshot, name: name.into() });
-    assert_eq!(w.admin(clone(b, 2, "c", SIZE)), gone("b1@g2"));
-    assert_eq!(w.admin(clone(BranchId(9), 1, "c", SIZE)), gone("b9@g1"));
+fn invalid_clone_requests_are_refused() {
+    let mut world = World::with_nodes(4);
+    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
+    snap(&mut world, v, "a").expect("sealed at once");
+    let not_found = |name: &str| Err(AdminRefusal::NotFound { noun: Noun::Snapshot, name: name.into() });
+    assert_eq!(world.admin(clone(b, 2, "c", SIZE)), not_found("b1@g2"));
+    assert_eq!(world.admin(clone(BranchId(9), 1, "c", SIZE)), not_found("b9@g1"));
     let smaller = AdminRefusal::CloneSmaller { name: "v@a".into(), size: SIZE, to: 32 * MIB };
-    assert_eq!(w.admin(clone(b, 1, "c", 32 * MIB)), Err(smaller));
-    assert!(matches!(w.admin(clone(b, 1, "-", SIZE)), Err(AdminRefusal::BadName { .. })));
-    assert!(matches!(w.admin(clone(b, 1, "c", SIZE + 1)), Err(AdminRefusal::BadSize { .. })));
+    assert_eq!(world.admin(clone(b, 1, "c", 32 * MIB)), Err(smaller));
+    assert!(matches!(world.admin(clone(b, 1, "-", SIZE)), Err(AdminRefusal::BadName { .. })));
+    assert!(matches!(world.admin(clone(b, 1, "c", SIZE + 1)), Err(AdminRefusal::BadSize { .. })));
     let exists = AdminRefusal::Exists { noun: Noun::Volume, name: "v".into() };
-    assert_eq!(w.admin(clone(b, 1, "v", SIZE)), Err(exists));
+    assert_eq!(world.admin(clone(b, 1, "v", SIZE)), Err(exists));
     let class = Class::default();
     let few = plan(SIZE, &[1, 2]);
     let op = Op::CloneCreate { branch: b, generation: g(1), name: "c".into(), size: SIZE, class, plan: few };
-    assert_eq!(w.admin(op), Err(AdminRefusal::PlacementOutdated));
-    // One that is being sealed.
-    w.attached(b, 1, SessionKind::Guest);
-    snap(&mut w, v, "s").expect("asked");
-    assert_eq!(w.admin(clone(b, 2, "c", SIZE)), Err(AdminRefusal::NotSealed { name: "v@s".into() }));
-    // And late: the snapshot is gone.
-    w.admin(Op::SnapshotDelete { branch: b, generation: g(1), name: "a".into() }).expect("no clones");
-    assert_eq!(w.admin(clone(b, 1, "c", SIZE)), gone("b1@g1"));
-    assert_eq!(w.state.volumes().len(), 1);
+    assert_eq!(world.admin(op), Err(AdminRefusal::PlacementOutdated));
+    // A snapshot that is still being sealed cannot be cloned.
+    world.attached(b, 1, SessionKind::Guest);
+    snap(&mut world, v, "s").expect("the seal starts");
+    assert_eq!(world.admin(clone(b, 2, "c", SIZE)), Err(AdminRefusal::NotSealed { name: "v@s".into() }));
+    // A delayed command finds that the snapshot was deleted.
+    world.admin(Op::SnapshotDelete { branch: b, generation: g(1), name: "a".into() }).expect("no clones");
+    assert_eq!(world.admin(clone(b, 1, "c", SIZE)), not_found("b1@g1"));
+    assert_eq!(world.state.volumes().len(), 1);
 }
 
 #[test]
-fn a_fork_keeps_its_snapshot_and_its_volume() {
-    let mut w = World::with_nodes(4);
-    let (v, b) = w.volume("v", SIZE, &[1, 2, 3]);
-    snap(&mut w, v, "a").expect("sealed at once");
-    w.admin(clone(b, 1, "c", SIZE)).expect("cloned");
-    let (c, cb) = head(&w, "c");
+fn a_clone_blocks_deletion_of_its_snapshot_and_source_volume() {
+    let mut world = World::with_nodes(4);
+    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
+    snap(&mut world, v, "a").expect("sealed at once");
+    world.admin(clone(b, 1, "c", SIZE)).expect("cloned");
+    let (c, clone_branch) = lookup(&world, "c");
     let snapshot = Op::SnapshotDelete { branch: b, generation: g(1), name: "a".into() };
     let clones = AdminRefusal::HasClones { name: "v@a".into(), clones: names(&["c"]) };
-    assert_eq!(w.admin(snapshot.clone()), Err(clones));
-    assert_eq!(w.admin(delete(v)), Err(AdminRefusal::HasClones { name: "v".into(), clones: names(&["c"]) }));
-    confirm_lists(&mut w);
-    // It goes while its records are being made; the snapshot's row keeps the generation.
-    w.admin(delete(c)).expect("nothing depends on it");
-    assert!(!w.state.branches().contains_key(&cb));
-    assert_eq!((kept(&w, b), owed(&w)), (vec![1], vec![]));
-    assert_eq!(w.admin(clone(b, 1, "c", SIZE)).map(drop), Ok(()));
-    let (c, _) = head(&w, "c");
-    w.admin(delete(c)).expect("nothing depends on it");
-    w.admin(snapshot).expect("no clones any more");
-    w.admin(delete(v)).expect("nothing depends on it");
-    assert!(w.state.branches().is_empty() && w.state.snapshots().is_empty());
+    assert_eq!(world.admin(snapshot.clone()), Err(clones));
+    assert_eq!(
+        world.admin(delete(v)),
+        Err(AdminRefusal::HasClones { name: "v".into(), clones: names(&["c"]) })
+    );
+    ack_lists(&mut world);
+    // The clone is deleted while it is being created. The snapshot still retains the generation.
+    world.admin(delete(c)).expect("the volume has no clones");
+    assert!(!world.state.branches().contains_key(&clone_branch));
+    assert_eq!((kept(&world, b), owed(&world)), (vec![1], vec![]));
+    assert_eq!(world.admin(clone(b, 1, "c", SIZE)).map(drop), Ok(()));
+    let (c, _) = lookup(&world, "c");
+    world.admin(delete(c)).expect("the volume has no clones");
+    world.admin(snapshot).expect("no clones any more");
+    world.admin(delete(v)).expect("the volume has no clones");
+    assert!(world.state.branches().is_empty() && world.state.snapshots().is_empty());
 }
 
 #[test]
-fn a_fork_point_without_a_name_is_kept_by_its_fork_alone() {
-    let mut w = World::with_nodes(4);
-    let (v, b) = w.volume("v", SIZE, &[1, 2, 3]);
+fn a_hidden_fork_point_is_retained_only_by_its_clone() {
+    let mut world = World::with_nodes(4);
+    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
     let point = |n, id| fork_point(v, b, n, id, None);
-    w.admin(point(1, 3)).expect("sealed at once");
-    assert!(matches!(w.admin(point(1, 3)), Err(AdminRefusal::Exists { .. })), "once");
-    assert_eq!((kept(&w, b), w.state.snapshots_of(v).count()), (vec![1], 0));
-    // No operator's order reaches it.
-    let name = w.state.snapshots()[&(b, g(1))].name.clone();
-    let order = Op::SnapshotDelete { branch: b, generation: g(1), name: name.clone() };
-    let gone = AdminRefusal::NotFound { noun: Noun::Snapshot, name };
-    assert_eq!(w.admin(order), Err(gone));
-    confirm_lists(&mut w);
-    w.admin(clone(b, 1, "c", SIZE)).expect("cloned");
-    assert!(w.state.snapshots().is_empty());
-    assert_eq!((kept(&w, b), owed(&w)), (vec![1], vec![]), "by the fork");
+    world.admin(point(1, 3)).expect("sealed at once");
+    assert!(
+        matches!(world.admin(point(1, 3)), Err(AdminRefusal::Exists { .. })),
+        "only the first time counts"
+    );
+    assert_eq!((kept(&world, b), world.state.snapshots_of(v).count()), (vec![1], 0));
+    // An operator cannot delete a hidden snapshot.
+    let name = world.state.snapshots()[&(b, g(1))].name.clone();
+    let command = Op::SnapshotDelete { branch: b, generation: g(1), name: name.clone() };
+    let not_found = AdminRefusal::NotFound { noun: Noun::Snapshot, name };
+    assert_eq!(world.admin(command), Err(not_found));
+    ack_lists(&mut world);
+    world.admin(clone(b, 1, "c", SIZE)).expect("cloned");
+    assert!(world.state.snapshots().is_empty());
+    assert_eq!((kept(&world, b), owed(&world)), (vec![1], vec![]), "the clone retains the generation");
     let drop = |n| Op::ForkPointDrop { branch: b, generation: g(n) };
-    assert!(!w.own(drop(1)), "late");
-    assert_eq!(w.admin(point(1, 3)), Err(AdminRefusal::Changed { name: "v".into() }), "late");
+    assert!(!world.internal(drop(1)), "a delayed command has no effect");
+    assert_eq!(
+        world.admin(point(1, 3)),
+        Err(AdminRefusal::Changed { name: "v".into() }),
+        "a delayed command has no effect"
+    );
     let clones = AdminRefusal::HasClones { name: "v".into(), clones: names(&["c"]) };
-    assert_eq!(w.admin(delete(v)), Err(clones));
-    let (c, _) = head(&w, "c");
-    w.admin(delete(c)).expect("nothing depends on it");
-    assert_eq!(kept(&w, b), vec![0u32; 0]);
-    assert_eq!(owed(&w).len(), 3, "the parent's drives hear of it");
-    // Nobody forks the next one; a named one is none of its business.
-    w.admin(point(2, 4)).expect("sealed at once");
-    snap(&mut w, v, "a").expect("sealed at once");
-    assert!(!w.own(drop(3)));
-    assert!(w.own(drop(2)) && !w.own(drop(2)));
-    assert_eq!(kept(&w, b), [3]);
-    // A hidden one does not stand in the way.
-    w.admin(point(4, 5)).expect("sealed at once");
-    w.admin(delete(v)).expect("its snapshots go with it");
-    assert!(w.state.branches().is_empty() && w.state.snapshots().is_empty());
+    assert_eq!(world.admin(delete(v)), Err(clones));
+    let (c, _) = lookup(&world, "c");
+    world.admin(delete(c)).expect("the volume has no clones");
+    assert_eq!(kept(&world, b), vec![0u32; 0]);
+    assert_eq!(owed(&world).len(), 3, "the parent's drives get new retention lists");
+    // An unused fork point can be dropped, but `ForkPointDrop` ignores a named snapshot.
+    world.admin(point(2, 4)).expect("sealed at once");
+    snap(&mut world, v, "a").expect("sealed at once");
+    assert!(!world.internal(drop(3)));
+    assert!(world.internal(drop(2)) && !world.internal(drop(2)));
+    assert_eq!(kept(&world, b), [3]);
+    // A hidden snapshot does not block deletion of the volume.
+    world.admin(point(4, 5)).expect("sealed at once");
+    world.admin(delete(v)).expect("the snapshots are deleted too");
+    assert!(world.state.branches().is_empty() && world.state.snapshots().is_empty());
 }
 
 #[test]
-fn a_snapshot_before_a_rollback_is_not_made_again_by_a_late_copy() {
-    let mut w = World::with_nodes(4);
-    let (v, b) = w.volume("v", SIZE, &[1, 2, 3]);
-    let order = |n| fork_point(v, b, n, 3, Some("before".into()));
-    w.admin(order(1)).expect("sealed at once");
-    assert_eq!(w.state.snapshots_of(v).map(|(_, s)| s.name.clone()).collect::<Vec<_>>(), ["before"]);
-    assert!(matches!(w.admin(order(2)), Err(AdminRefusal::Exists { .. })));
-    w.admin(Op::SnapshotDelete { branch: b, generation: g(1), name: "before".into() }).expect("no clones");
-    assert_eq!(w.admin(order(1)), Err(AdminRefusal::Changed { name: "v".into() }), "late");
-    assert!(w.state.snapshots().is_empty());
+fn a_delayed_duplicate_does_not_recreate_a_safety_snapshot() {
+    let mut world = World::with_nodes(4);
+    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
+    let command = |n| fork_point(v, b, n, 3, Some("before".into()));
+    world.admin(command(1)).expect("sealed at once");
+    assert_eq!(world.state.snapshots_of(v).map(|(_, s)| s.name.clone()).collect::<Vec<_>>(), ["before"]);
+    assert!(matches!(world.admin(command(2)), Err(AdminRefusal::Exists { .. })));
+    world
+        .admin(Op::SnapshotDelete { branch: b, generation: g(1), name: "before".into() })
+        .expect("no clones");
+    assert_eq!(
+        world.admin(command(1)),
+        Err(AdminRefusal::Changed { name: "v".into() }),
+        "a delayed command has no effect"
+    );
+    assert!(world.state.snapshots().is_empty());
     let bad = fork_point(v, b, 2, 3, Some("~".into()));
-    assert!(matches!(w.admin(bad), Err(AdminRefusal::BadName { .. })));
+    assert!(matches!(world.admin(bad), Err(AdminRefusal::BadName { .. })));
 }
 
 #[test]
 fn a_rollback_takes_over_the_name_and_leaves_the_snapshots() {
-    let mut w = World::with_nodes(4);
-    let (v, b) = w.volume("v", SIZE, &[1, 2, 3]);
-    snap(&mut w, v, "a").expect("sealed at once");
-    snap(&mut w, v, "newer").expect("sealed at once");
+    let mut world = World::with_nodes(4);
+    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
+    snap(&mut world, v, "a").expect("sealed at once");
+    snap(&mut world, v, "newer").expect("sealed at once");
     let grown = Op::VolumeResize { volume: v, from: SIZE, to: 64 * MIB, plan: plan(16 * MIB, &[1, 2, 3]) };
-    w.admin(grown).expect("grows");
-    finish(&mut w, b, true);
-    let epoch = w.attached(b, 2, SessionKind::Guest).epoch;
-    assert_eq!(w.node(Op::Detach { branch: b, epoch, clean: true }), MetaAnswer::Ok);
-    confirm_lists(&mut w);
-    w.admin(rollback(v, b, b, 1)).expect("rolled back");
-    let (_, new) = head(&w, "v");
+    world.admin(grown).expect("grows");
+    run_maintenance(&mut world, b, true);
+    let epoch = world.attached(b, 2, SessionKind::Guest).epoch;
+    assert_eq!(world.node(Op::Detach { branch: b, epoch, clean: true }), MetaAnswer::Ok);
+    ack_lists(&mut world);
+    world.admin(rollback(v, b, b, 1)).expect("rolled back");
+    let (_, new) = lookup(&world, "v");
     assert_ne!(new, b);
-    let row = &w.state.branches()[&new];
+    let row = &world.state.branches()[&new];
     let level = Level { branch: b, generation: g(1), size: SIZE };
     assert_eq!((row.parent, row.phase, row.geometry.size), (Some(level), Phase::Creating, SIZE));
-    let old = &w.state.branches()[&b];
-    assert_eq!((old.generation, old.unsealed), (g(4), g(4)), "nothing of its last head is kept");
-    let list = w.state.keep_list(b, drive_of(1)).expect("it is there");
-    assert!(!list.named && list.kept.count() == 2 && owed(&w).len() == 3);
-    assert_eq!(w.state.snapshots_of(v).map(|(_, s)| s.name.clone()).collect::<Vec<_>>(), ["a", "newer"]);
-    // A guest that held the old branch finds no volume; by its name it finds the new one.
+    let old = &world.state.branches()[&b];
+    assert_eq!((old.generation, old.unsealed), (g(4), g(4)), "the old head is not retained");
+    let list = world.state.keep_list(b, drive_of(1)).expect("the object exists");
+    assert!(!list.named && list.kept.count() == 2 && owed(&world).len() == 3);
+    assert_eq!(world.state.snapshots_of(v).map(|(_, s)| s.name.clone()).collect::<Vec<_>>(), ["a", "newer"]);
+    // An attach by the old branch id finds no volume. An attach by name finds the new branch.
     let refused = MetaAnswer::Refused(MetaRefusal::NoSuchVolume);
-    assert_eq!(w.attach(b, 2, SessionKind::Guest), refused);
-    finish(&mut w, new, true);
+    assert_eq!(world.attach(b, 2, SessionKind::Guest), refused);
+    run_maintenance(&mut world, new, true);
     let by_name = Op::Attach {
         volume: VolumeRef::Name("v".into()),
         node: NodeId(3),
@@ -256,85 +283,92 @@ fn a_rollback_takes_over_the_name_and_leaves_the_snapshots() {
         holder_unheard: false,
         after: None,
     };
-    let MetaAnswer::Attached(a) = w.node(by_name) else { panic!("refused") };
+    let MetaAnswer::Attached(a) = world.node(by_name) else { panic!("refused") };
     assert_eq!((a.branch, a.parents, a.name), (new, vec![level], "v".to_owned()));
-    // The same order again, late; and while a guest is attached.
-    assert_eq!(w.admin(rollback(v, b, b, 1)), Err(AdminRefusal::Changed { name: "v".into() }));
-    assert!(matches!(w.admin(rollback(v, new, b, 2)), Err(AdminRefusal::InUse { node: NodeId(3), .. })));
-    // Its own fork does not keep a snapshot's name; the generation stays.
-    w.admin(Op::SnapshotDelete { branch: b, generation: g(1), name: "a".into() }).expect("no clones");
-    w.admin(Op::SnapshotDelete { branch: b, generation: g(2), name: "newer".into() }).expect("no clones");
-    assert_eq!(kept(&w, b), [1]);
-    w.node(Op::Detach { branch: new, epoch: a.epoch, clean: true });
-    w.admin(delete(v)).expect("all of it goes");
-    assert!(w.state.branches().is_empty() && w.state.owed().count() == 0);
+    // A delayed duplicate is refused, and so is a rollback while a guest is attached.
+    assert_eq!(world.admin(rollback(v, b, b, 1)), Err(AdminRefusal::Changed { name: "v".into() }));
+    assert!(matches!(world.admin(rollback(v, new, b, 2)), Err(AdminRefusal::InUse { node: NodeId(3), .. })));
+    // The snapshot that the volume was rolled back to can be deleted, but its generation is retained.
+    world.admin(Op::SnapshotDelete { branch: b, generation: g(1), name: "a".into() }).expect("no clones");
+    world.admin(Op::SnapshotDelete { branch: b, generation: g(2), name: "newer".into() }).expect("no clones");
+    assert_eq!(kept(&world, b), [1]);
+    world.node(Op::Detach { branch: new, epoch: a.epoch, clean: true });
+    world.admin(delete(v)).expect("all branches are deleted");
+    assert!(world.state.branches().is_empty() && world.state.owed().count() == 0);
 }
 
 #[test]
-fn what_a_rollback_is_refused_for() {
-    let mut w = World::with_nodes(4);
-    let (v, b) = w.volume("v", SIZE, &[1, 2, 3]);
-    let (other, ob) = w.volume("w", SIZE, &[1, 2, 3]);
-    snap(&mut w, v, "a").expect("sealed at once");
-    snap(&mut w, other, "a").expect("sealed at once");
-    w.admin(fork_point(v, b, 2, 1, None)).expect("sealed at once");
-    let gone = |name: &str| AdminRefusal::NotFound { noun: Noun::Snapshot, name: name.into() };
-    assert_eq!(w.admin(rollback(v, b, ob, 1)), Err(gone("w@a")), "another volume's");
-    assert_eq!(w.admin(rollback(v, b, b, 7)), Err(gone("b1@g7")));
-    assert!(matches!(w.admin(rollback(v, b, b, 2)), Err(AdminRefusal::NotFound { .. })), "a hidden one");
-    let nobody = AdminRefusal::NotFound { noun: Noun::Volume, name: "v99".into() };
-    assert_eq!(w.admin(rollback(VolumeId(99), b, b, 1)), Err(nobody));
-    assert_eq!(w.admin(rollback(v, ob, b, 1)), Err(AdminRefusal::Changed { name: "v".into() }));
+fn invalid_rollback_requests_are_refused() {
+    let mut world = World::with_nodes(4);
+    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
+    let (other, other_branch) = world.volume("w", SIZE, &[1, 2, 3]);
+    snap(&mut world, v, "a").expect("sealed at once");
+    snap(&mut world, other, "a").expect("sealed at once");
+    world.admin(fork_point(v, b, 2, 1, None)).expect("sealed at once");
+    let not_found = |name: &str| AdminRefusal::NotFound { noun: Noun::Snapshot, name: name.into() };
+    assert_eq!(
+        world.admin(rollback(v, b, other_branch, 1)),
+        Err(not_found("w@a")),
+        "the snapshot belongs to another volume"
+    );
+    assert_eq!(world.admin(rollback(v, b, b, 7)), Err(not_found("b1@g7")));
+    assert!(
+        matches!(world.admin(rollback(v, b, b, 2)), Err(AdminRefusal::NotFound { .. })),
+        "the snapshot is hidden"
+    );
+    let no_volume = AdminRefusal::NotFound { noun: Noun::Volume, name: "v99".into() };
+    assert_eq!(world.admin(rollback(VolumeId(99), b, b, 1)), Err(no_volume));
+    assert_eq!(world.admin(rollback(v, other_branch, b, 1)), Err(AdminRefusal::Changed { name: "v".into() }));
     let mut outdated = rollback(v, b, b, 1);
     if let Op::Rollback { plan, .. } = &mut outdated {
         plan.chunks.pop();
     }
-    assert_eq!(w.admin(outdated), Err(AdminRefusal::PlacementOutdated));
-    let epoch = w.attached(b, 1, SessionKind::Guest).epoch;
-    assert!(matches!(w.admin(rollback(v, b, b, 1)), Err(AdminRefusal::InUse { .. })));
-    w.node(Op::Detach { branch: b, epoch, clean: false });
-    snap(&mut w, v, "s").expect("asked");
-    assert_eq!(w.admin(rollback(v, b, b, 1)), Err(AdminRefusal::SealBusy { name: "v".into() }));
-    assert!(w.own(Op::SealCancel { branch: b, generation: g(3) }));
+    assert_eq!(world.admin(outdated), Err(AdminRefusal::PlacementOutdated));
+    let epoch = world.attached(b, 1, SessionKind::Guest).epoch;
+    assert!(matches!(world.admin(rollback(v, b, b, 1)), Err(AdminRefusal::InUse { .. })));
+    world.node(Op::Detach { branch: b, epoch, clean: false });
+    snap(&mut world, v, "s").expect("the seal starts");
+    assert_eq!(world.admin(rollback(v, b, b, 1)), Err(AdminRefusal::SealBusy { name: "v".into() }));
+    assert!(world.internal(Op::SealCancel { branch: b, generation: g(3) }));
     let grown = Op::VolumeResize { volume: v, from: SIZE, to: 64 * MIB, plan: plan(16 * MIB, &[1, 2, 3]) };
-    w.admin(grown).expect("grows");
-    assert_eq!(w.admin(rollback(v, b, b, 1)), Err(AdminRefusal::NotReady { name: "v".into() }));
-    assert_eq!(w.state.volumes()[&v].branch, b);
+    world.admin(grown).expect("grows");
+    assert_eq!(world.admin(rollback(v, b, b, 1)), Err(AdminRefusal::NotReady { name: "v".into() }));
+    assert_eq!(world.state.volumes()[&v].branch, b);
 }
 
 #[test]
-fn an_old_branch_that_was_not_closed_cleanly_is_closed_first_and_a_needless_one_goes() {
-    let mut w = World::with_nodes(4);
-    let (v, b) = w.volume("v", SIZE, &[1, 2, 3]);
-    snap(&mut w, v, "a").expect("sealed at once");
-    let epoch = w.attached(b, 1, SessionKind::Guest).epoch;
-    w.node(Op::Detach { branch: b, epoch, clean: false });
-    // A maintenance session runs: it is fenced.
-    w.own(Op::Appoint { branch: b, epoch, node: Some(NodeId(1)) });
-    let epoch = w.attached(b, 1, SessionKind::Maintenance).epoch;
-    w.admin(rollback(v, b, b, 1)).expect("rolled back");
-    let row = &w.state.branches()[&b];
+fn a_rollback_closes_an_unclean_branch_and_deletes_an_unreferenced_one() {
+    let mut world = World::with_nodes(4);
+    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
+    snap(&mut world, v, "a").expect("sealed at once");
+    let epoch = world.attached(b, 1, SessionKind::Guest).epoch;
+    world.node(Op::Detach { branch: b, epoch, clean: false });
+    // The rollback fences a running maintenance session.
+    world.internal(Op::Appoint { branch: b, epoch, node: Some(NodeId(1)) });
+    let epoch = world.attached(b, 1, SessionKind::Maintenance).epoch;
+    world.admin(rollback(v, b, b, 1)).expect("rolled back");
+    let row = &world.state.branches()[&b];
     assert_eq!((row.session, row.appointed, row.generation, row.unsealed), (None, None, g(3), g(2)));
     assert_eq!(
-        w.node(Op::Detach { branch: b, epoch, clean: true }),
+        world.node(Op::Detach { branch: b, epoch, clean: true }),
         MetaAnswer::Refused(MetaRefusal::OldEpoch { epoch: Epoch(epoch.0 + 1) })
     );
-    confirm_lists(&mut w);
-    finish(&mut w, b, true);
-    assert_eq!(w.state.branches()[&b].unsealed, g(3), "now what was its head can be freed");
-    assert_eq!(owed(&w).len(), 3);
-    // Back once more: nobody needs the branch between.
-    let (_, second) = head(&w, "v");
-    finish(&mut w, second, true);
-    w.admin(rollback(v, second, b, 1)).expect("rolled back");
-    assert!(!w.state.branches().contains_key(&second));
-    assert!(!w.state.garbage(drive_of(1), 9).is_empty());
-    assert_eq!(w.state.branches_of(v).collect::<Vec<_>>(), [b, head(&w, "v").1]);
+    ack_lists(&mut world);
+    run_maintenance(&mut world, b, true);
+    assert_eq!(world.state.branches()[&b].unsealed, g(3), "the old head can now be freed");
+    assert_eq!(owed(&world).len(), 3);
+    // After a second rollback nothing refers to the intermediate branch.
+    let (_, second) = lookup(&world, "v");
+    run_maintenance(&mut world, second, true);
+    world.admin(rollback(v, second, b, 1)).expect("rolled back");
+    assert!(!world.state.branches().contains_key(&second));
+    assert!(!world.state.garbage(drive_of(1), 9).is_empty());
+    assert_eq!(world.state.branches_of(v).collect::<Vec<_>>(), [b, lookup(&world, "v").1]);
 }
 
-// Through the service.
+// The following tests go through the leader service.
 
-fn order(source: &str, snapshot: Option<&str>, name: &str) -> AdminRequest {
+fn clone_request(source: &str, snapshot: Option<&str>, name: &str) -> AdminRequest {
     AdminRequest::VolumeClone {
         source: source.into(),
         snapshot: snapshot.map(Into::into),
@@ -346,159 +380,167 @@ fn order(source: &str, snapshot: Option<&str>, name: &str) -> AdminRequest {
     }
 }
 
-fn back(safety: Option<u128>) -> AdminRequest {
+/// Builds a request to roll back to `v@a`. `safety` is the id of a snapshot to take first.
+fn rollback_request(safety: Option<u128>) -> AdminRequest {
     let name = SnapshotName { volume: "v".into(), snapshot: "a".into() };
     AdminRequest::VolumeRollback { name, safety }
 }
 
-fn snapshot(f: &mut Fleet, id: u128, name: &str) {
+fn snapshot(fleet: &mut Fleet, id: u128, name: &str) {
     let name = SnapshotName { volume: "v".into(), snapshot: name.into() };
     let items = vec![meta::admin::SnapshotOrder { name, id }];
     let request = AdminRequest::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 };
-    let token = f.order(id, request);
-    f.run(Span::secs(1));
-    assert!(matches!(f.admin_answers.remove(&token), Some(Some(Ok(AdminAnswer::Snapshots(_))))));
+    let token = fleet.submit(id, request);
+    fleet.run(Span::secs(1));
+    assert!(matches!(fleet.admin_responses.remove(&token), Some(Some(Ok(AdminAnswer::Snapshots(_))))));
 }
 
-fn drives(f: &Fleet, branch: BranchId) -> Vec<BTreeSet<DriveId>> {
-    let chunks = f.state.chunks(branch).expect("it is there");
+/// Returns the set of drives of each chunk.
+fn drives(fleet: &Fleet, branch: BranchId) -> Vec<BTreeSet<DriveId>> {
+    let chunks = fleet.state.chunks(branch).expect("the object exists");
     chunks.iter().map(|(_, c)| c.members.iter().map(|m| m.place.drive).collect()).collect()
 }
 
 #[test]
-fn a_clone_of_a_volume_in_use_is_made_beside_it() {
-    let mut f = Fleet::new(7);
-    let branch = f.ready("v", 20_000);
-    f.guest(1, branch);
-    let token = f.order(900, order("v", None, "c"));
-    assert!(!f.admin_answers.contains_key(&token), "its session seals first");
-    f.run(Span::secs(1));
-    assert!(matches!(f.admin_answers[&token], Some(Ok(AdminAnswer::VolumeCreated { .. }))));
-    assert!(f.state.snapshots().is_empty());
-    f.until("ready", 10, |f| f.waited("c", WaitFor::Ready));
-    let clone = f.state.volume_named("c").expect("made").1.branch;
-    assert_eq!(drives(&f, clone), drives(&f, branch), "on its parent's drives");
-    let again = f.order(900, order("v", None, "c"));
-    assert_eq!(f.admin_answers[&again], f.admin_answers[&token]);
+fn a_clone_of_an_attached_volume_is_placed_on_the_same_drives() {
+    let mut fleet = Fleet::new(7);
+    let branch = fleet.ready("v", 20_000);
+    fleet.guest(1, branch);
+    let token = fleet.submit(900, clone_request("v", None, "c"));
+    assert!(!fleet.admin_responses.contains_key(&token), "the source's session must seal first");
+    fleet.run(Span::secs(1));
+    assert!(matches!(fleet.admin_responses[&token], Some(Ok(AdminAnswer::VolumeCreated { .. }))));
+    assert!(fleet.state.snapshots().is_empty());
+    fleet.until("ready", 10, |fleet| fleet.has_reached("c", WaitFor::Ready));
+    let clone = fleet.state.volume_named("c").expect("creation succeeds").1.branch;
+    assert_eq!(drives(&fleet, clone), drives(&fleet, branch), "on its parent's drives");
+    let again = fleet.submit(900, clone_request("v", None, "c"));
+    assert_eq!(fleet.admin_responses[&again], fleet.admin_responses[&token]);
     let exists = AdminRefusal::Exists { noun: Noun::Volume, name: "c".into() };
-    assert_eq!(f.admin(order("v", None, "c")), Err(exists));
-    assert!(matches!(f.admin(order("v", Some("no"), "d")), Err(AdminRefusal::NotFound { .. })));
-    // One of the drives takes no more.
-    let like = drives(&f, branch);
-    let out = *like[0].first().expect("three");
-    f.admin(AdminRequest::DriveRetire { drive: out, retire: true }).expect("known");
-    let token = f.order(901, order("v", None, "d"));
-    f.run(Span::secs(1));
-    assert!(matches!(f.admin_answers[&token], Some(Ok(_))));
-    let second = f.state.volume_named("d").expect("made").1.branch;
-    for (of, like) in drives(&f, second).into_iter().zip(like) {
-        assert!(!of.contains(&out) && (of == like || like.contains(&out)), "{of:?} {like:?}");
+    assert_eq!(fleet.admin(clone_request("v", None, "c")), Err(exists));
+    assert!(matches!(fleet.admin(clone_request("v", Some("no"), "d")), Err(AdminRefusal::NotFound { .. })));
+    // A retired drive of the parent gets no replicas of a new clone.
+    let parent_drives = drives(&fleet, branch);
+    let retired = *parent_drives[0].first().expect("the chunk has replicas");
+    fleet.admin(AdminRequest::DriveRetire { drive: retired, retire: true }).expect("the id is known");
+    let token = fleet.submit(901, clone_request("v", None, "d"));
+    fleet.run(Span::secs(1));
+    assert!(matches!(fleet.admin_responses[&token], Some(Ok(_))));
+    let second = fleet.state.volume_named("d").expect("creation succeeds").1.branch;
+    for (clone_drives, parent_drives) in drives(&fleet, second).into_iter().zip(parent_drives) {
+        assert!(
+            !clone_drives.contains(&retired)
+                && (clone_drives == parent_drives || parent_drives.contains(&retired)),
+            "{clone_drives:?} {parent_drives:?}"
+        );
     }
-    f.state.check();
+    fleet.state.check();
 }
 
 #[test]
-fn a_fork_point_that_nobody_forks_goes_after_a_minute() {
-    let mut f = Fleet::new(3);
-    let branch = f.ready("v", 40);
-    f.guest(1, branch);
-    let token = f.order(900, order("v", None, "c"));
-    f.event(ServiceEvent::LostLeader);
-    assert_eq!(f.admin_answers[&token], None, "the next leader is to be asked");
-    f.event(ServiceEvent::BecameLeader);
-    f.run(Span::secs(20));
-    let point = f.state.snapshots().values().next().expect("it is there");
+fn an_unused_fork_point_is_dropped_after_a_minute() {
+    let mut fleet = Fleet::new(3);
+    let branch = fleet.ready("v", 40);
+    fleet.guest(1, branch);
+    let token = fleet.submit(900, clone_request("v", None, "c"));
+    fleet.event(ServiceEvent::LostLeader);
+    assert_eq!(fleet.admin_responses[&token], None, "the client is redirected to the next leader");
+    fleet.event(ServiceEvent::BecameLeader);
+    fleet.run(Span::secs(20));
+    let point = fleet.state.snapshots().values().next().expect("the object exists");
     assert!(point.hidden && point.state == SnapshotState::Sealed);
-    // The same order finds it.
-    let token = f.order(900, order("v", None, "c"));
-    assert!(matches!(f.admin_answers[&token], Some(Ok(_))));
-    assert!(f.state.snapshots().is_empty());
-    f.order(901, order("v", None, "d"));
-    f.event(ServiceEvent::LostLeader);
-    f.event(ServiceEvent::BecameLeader);
-    f.run(Span::secs(50));
-    assert_eq!(f.state.snapshots().len(), 1);
-    f.run(Span::secs(15));
-    assert!(f.state.snapshots().is_empty());
-    f.until("told", 5, |f| f.state.owed().count() == 0);
-    let (before, _) = (f.log.len(), f.run(Span::secs(90)));
-    assert_eq!(f.log.len(), before, "at rest");
+    // A retry of the request reuses the fork point.
+    let token = fleet.submit(900, clone_request("v", None, "c"));
+    assert!(matches!(fleet.admin_responses[&token], Some(Ok(_))));
+    assert!(fleet.state.snapshots().is_empty());
+    fleet.submit(901, clone_request("v", None, "d"));
+    fleet.event(ServiceEvent::LostLeader);
+    fleet.event(ServiceEvent::BecameLeader);
+    fleet.run(Span::secs(50));
+    assert_eq!(fleet.state.snapshots().len(), 1);
+    fleet.run(Span::secs(15));
+    assert!(fleet.state.snapshots().is_empty());
+    fleet.until("lists acknowledged", 5, |fleet| fleet.state.owed().count() == 0);
+    let (before, _) = (fleet.log.len(), fleet.run(Span::secs(90)));
+    assert_eq!(fleet.log.len(), before, "an idle cluster proposes nothing");
 }
 
 #[test]
 fn a_clone_whose_source_cannot_be_sealed_is_refused() {
-    let mut f = Fleet::new(3);
-    let branch = f.ready("v", 40);
-    f.guest(1, branch);
-    f.stuck = true;
-    let token = f.order(900, order("v", None, "c"));
-    f.run(Span::secs(4));
-    assert!(!f.admin_answers.contains_key(&token));
-    f.run(Span::secs(3));
-    let off = AdminRefusal::SealCalledOff { names: names(&["v"]) };
-    assert_eq!(f.admin_answers[&token], Some(Err(off)));
-    assert!(f.state.snapshots().is_empty() && f.state.volume_named("c").is_none());
+    let mut fleet = Fleet::new(3);
+    let branch = fleet.ready("v", 40);
+    fleet.guest(1, branch);
+    fleet.seals_stalled = true;
+    let token = fleet.submit(900, clone_request("v", None, "c"));
+    fleet.run(Span::secs(4));
+    assert!(!fleet.admin_responses.contains_key(&token));
+    fleet.run(Span::secs(3));
+    let aborted = AdminRefusal::SealCalledOff { names: names(&["v"]) };
+    assert_eq!(fleet.admin_responses[&token], Some(Err(aborted)));
+    assert!(fleet.state.snapshots().is_empty() && fleet.state.volume_named("c").is_none());
 }
 
 #[test]
-fn a_rollback_makes_a_snapshot_first_and_the_snapshots_are_read_through() {
-    let mut f = Fleet::new(3);
-    let branch = f.ready("v", 40);
-    f.guest(1, branch);
-    snapshot(&mut f, 900, "a");
-    assert!(matches!(f.admin(back(Some(1))), Err(AdminRefusal::InUse { .. })));
-    assert_eq!(f.state.snapshots().len(), 1, "refused before anything is made");
-    // Not cleanly detached: the snapshot needs a session, the old branch too.
-    f.kill(1);
-    f.run(Span::secs(20));
-    f.start(1);
-    // The new branch has room on three nodes only.
-    f.until("node 1 is back", 5, |f| f.state.drives_down().is_empty());
-    f.settle(60);
-    let epoch = f.state.branches()[&branch].epoch;
-    if f.state.branches()[&branch].guest().is_some() {
+fn a_rollback_takes_a_safety_snapshot_and_new_snapshots_read_through_the_old_branch() {
+    let mut fleet = Fleet::new(3);
+    let branch = fleet.ready("v", 40);
+    fleet.guest(1, branch);
+    snapshot(&mut fleet, 900, "a");
+    assert!(matches!(fleet.admin(rollback_request(Some(1))), Err(AdminRefusal::InUse { .. })));
+    assert_eq!(fleet.state.snapshots().len(), 1, "the refusal leaves no safety snapshot");
+    // After an unclean detach, both the safety snapshot and the old branch need a maintenance session.
+    fleet.kill(1);
+    fleet.run(Span::secs(20));
+    fleet.start(1);
+    // The new branch needs all three nodes.
+    fleet.until("node 1 is back", 5, |fleet| fleet.state.drives_down().is_empty());
+    fleet.settle(60);
+    let epoch = fleet.state.branches()[&branch].epoch;
+    if fleet.state.branches()[&branch].guest().is_some() {
         let detach = MetaRequest::Detach { branch, epoch, clean: false };
-        f.ask(NodeId(1), common::fleet::Ask::Other, detach);
+        fleet.send(NodeId(1), common::fleet::Purpose::Other, detach);
     }
-    let token = f.order(901, back(Some(0xabcd << 112)));
-    f.run(Span::secs(10));
-    assert_eq!(f.admin_answers[&token], Some(Ok(AdminAnswer::Done)));
-    let (volume, row) = f.state.volume_named("v").expect("it is there");
+    let token = fleet.submit(901, rollback_request(Some(0xabcd << 112)));
+    fleet.run(Span::secs(10));
+    assert_eq!(fleet.admin_responses[&token], Some(Ok(AdminAnswer::Done)));
+    let (volume, row) = fleet.state.volume_named("v").expect("the object exists");
     let new = row.branch;
     assert_ne!(new, branch);
-    let all: Vec<String> = f.state.snapshots_of(volume).map(|(_, s)| s.name.clone()).collect();
+    let all: Vec<String> = fleet.state.snapshots_of(volume).map(|(_, s)| s.name.clone()).collect();
     assert_eq!(all, ["a", "before-rollback-abcd0000"]);
-    f.until("ready", 20, |f| f.waited("v", WaitFor::Ready));
-    f.until("closed", 60, |f| {
-        let old = &f.state.branches()[&branch];
-        old.unsealed == old.generation && f.state.owed().count() == 0
+    fleet.until("ready", 20, |fleet| fleet.has_reached("v", WaitFor::Ready));
+    fleet.until("closed", 60, |fleet| {
+        let old = &fleet.state.branches()[&branch];
+        old.unsealed == old.generation && fleet.state.owed().count() == 0
     });
-    // A snapshot of the new branch: its own level, then the old branch's.
-    snapshot(&mut f, 902, "b");
+    // A snapshot of the new branch consists of its own level followed by the old branch's level.
+    snapshot(&mut fleet, 902, "b");
     let ask = MetaRequest::Snapshot { volume: "v".into(), snapshot: "b".into() };
-    let token = f.ask(NodeId(2), common::fleet::Ask::Other, ask);
-    let MetaAnswer::Snapshot(found) = &f.answers[&token] else { panic!("{:?}", f.answers[&token]) };
+    let token = fleet.send(NodeId(2), common::fleet::Purpose::Other, ask);
+    let MetaAnswer::Snapshot(found) = &fleet.responses[&token] else {
+        panic!("{:?}", fleet.responses[&token])
+    };
     let levels: Vec<(BranchId, Generation)> = found.levels.iter().map(|l| (l.branch, l.generation)).collect();
     assert_eq!(levels, [(new, g(1)), (branch, g(1))]);
-    f.settle(60);
-    f.run(Span::secs(30));
-    let (before, _) = (f.log.len(), f.run(Span::secs(30)));
-    assert_eq!(f.log.len(), before, "at rest");
-    f.state.check();
+    fleet.settle(60);
+    fleet.run(Span::secs(30));
+    let (before, _) = (fleet.log.len(), fleet.run(Span::secs(30)));
+    assert_eq!(fleet.log.len(), before, "an idle cluster proposes nothing");
+    fleet.state.check();
 }
 
-// Any history.
+// Property test over random histories.
 
-/// A random order, mostly one that makes sense.
-fn random_op(w: &World, kind: u8, n: [u32; 3]) -> Option<Op> {
+/// Builds a command of the given `kind` from the random numbers `n`. Most commands are valid.
+fn random_op(world: &World, kind: u8, n: [u32; 3]) -> Option<Op> {
     fn pick<T: Clone>(all: Vec<T>, n: u32) -> Option<T> {
         all.get(n as usize % all.len().max(1)).cloned()
     }
-    let s = &w.state;
+    let s = &world.state;
     let volume = pick(s.volumes().iter().map(|(v, r)| (*v, r.branch)).collect(), n[0]);
     let point = pick(s.snapshots().iter().map(|(k, r)| (*k, r.clone())).collect(), n[1]);
     Some(match kind {
-        0 => w.create_op(&format!("v{}", n[2] % 6), SIZE, &[1, 2, 3]),
+        0 => world.create_op(&format!("v{}", n[2] % 6), SIZE, &[1, 2, 3]),
         1..=4 => {
             let (volume, branch) = volume?;
             let name = format!("s{}", n[2] % 9);
@@ -516,7 +558,7 @@ fn random_op(w: &World, kind: u8, n: [u32; 3]) -> Option<Op> {
         }
         10 => Op::ForkPointDrop { branch: point.as_ref()?.0.0, generation: point?.0.1 },
         11..=14 => {
-            // Mostly to one of its own.
+            // Usually roll back to one of the volume's own snapshots.
             let ((branch, generation), row) = point?;
             let own = (row.volume, s.volumes().get(&row.volume)?.branch);
             let (volume, seen) = if n[2].is_multiple_of(8) { volume? } else { own };
@@ -545,62 +587,62 @@ fn random_op(w: &World, kind: u8, n: [u32; 3]) -> Option<Op> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 60, ..ProptestConfig::default() })]
 
-    /// Rows are compared, and the invariants of one state checked, after each command (`World::apply`).
+    /// `World::apply` also checks the persisted rows and the state's invariants after each command.
     #[test]
-    fn nobody_goes_that_is_needed_and_nothing_is_left(
+    fn referenced_branches_survive_and_everything_can_be_deleted(
         steps in prop::collection::vec((0..23u8, prop::array::uniform3(0..1000u32), any::<bool>()), 1..60),
     ) {
-        let mut w = World::with_nodes(3);
+        let mut world = World::with_nodes(3);
         for (kind, n, clean) in steps {
-            let Some(op) = random_op(&w, kind, n) else { continue };
+            let Some(op) = random_op(&world, kind, n) else { continue };
             let before: BTreeMap<BranchId, Vec<Level>> =
-                w.state.branches().keys().map(|b| (*b, w.state.levels_below(*b))).collect();
-            w.apply(None, op.clone());
+                world.state.branches().keys().map(|b| (*b, world.state.levels_below(*b))).collect();
+            world.apply(None, op.clone());
             for (branch, levels) in &before {
-                let still = w.state.branches().contains_key(branch);
-                prop_assert!(!still || w.state.levels_below(*branch) == *levels, "{:?}: a chain changed", op);
+                let still = world.state.branches().contains_key(branch);
+                prop_assert!(!still || world.state.levels_below(*branch) == *levels, "{:?}: a chain changed", op);
             }
-            let new: Vec<BranchId> = w.state.branches().keys().copied().collect();
+            let new: Vec<BranchId> = world.state.branches().keys().copied().collect();
             for branch in new {
-                for level in w.state.levels_below(branch) {
-                    prop_assert!(w.state.kept(level.branch).contains(level.generation), "{:?}", op);
-                    prop_assert!(level.generation < w.state.branches()[&level.branch].unsealed);
+                for level in world.state.levels_below(branch) {
+                    prop_assert!(world.state.kept(level.branch).contains(level.generation), "{:?}", op);
+                    prop_assert!(level.generation < world.state.branches()[&level.branch].unsealed);
                 }
-                let row = &w.state.branches()[&branch];
-                // A seal under way ends with the session that closes cleanly.
+                let row = &world.state.branches()[&branch];
+                // A clean detach completes a seal that is in progress.
                 let seals = row.sealing.is_some();
                 if row.pending().is_some() || seals {
-                    finish(&mut w, branch, clean || seals);
+                    run_maintenance(&mut world, branch, clean || seals);
                 }
             }
         }
-        // Hidden rows are collected, and the operator deletes everything, clones first.
-        while !w.state.branches().is_empty() {
-            let before = w.state.branches().len() + w.state.snapshots().len();
-            let hidden: Vec<_> = w.state.snapshots().iter().filter(|(_, s)| s.hidden).map(|(k, _)| *k).collect();
+        // Dropping hidden snapshots and deleting all volumes must make progress in each round, clones first.
+        while !world.state.branches().is_empty() {
+            let before = world.state.branches().len() + world.state.snapshots().len();
+            let hidden: Vec<_> = world.state.snapshots().iter().filter(|(_, s)| s.hidden).map(|(k, _)| *k).collect();
             for (branch, generation) in hidden {
-                w.own(Op::ForkPointDrop { branch, generation });
+                world.internal(Op::ForkPointDrop { branch, generation });
             }
-            let volumes: Vec<VolumeId> = w.state.volumes().keys().copied().collect();
+            let volumes: Vec<VolumeId> = world.state.volumes().keys().copied().collect();
             for volume in volumes {
-                w.apply(None, delete(volume));
+                world.apply(None, delete(volume));
             }
-            for volume in w.state.trash().keys().copied().collect::<Vec<_>>() {
-                w.apply(None, Op::VolumePurge { volume, early: true });
+            for volume in world.state.trash().keys().copied().collect::<Vec<_>>() {
+                world.apply(None, Op::VolumePurge { volume, early: true });
             }
-            prop_assert!(w.state.branches().len() + w.state.snapshots().len() < before, "somebody waits for ever");
+            prop_assert!(world.state.branches().len() + world.state.snapshots().len() < before, "deletion makes no progress");
         }
-        prop_assert!(w.state.volumes().is_empty() && w.state.trash().is_empty() && w.state.snapshots().is_empty());
-        prop_assert_eq!(w.state.owed().count(), 0);
+        prop_assert!(world.state.volumes().is_empty() && world.state.trash().is_empty() && world.state.snapshots().is_empty());
+        prop_assert_eq!(world.state.owed().count(), 0);
     }
 }
 
 #[test]
-fn a_rollback_after_somebody_wrote_behind_its_safety_snapshot_is_refused() {
-    let mut w = World::with_nodes(3);
-    let (v, b) = w.volume("v", SIZE, &[1, 2, 3]);
-    snap(&mut w, v, "a").expect("sealed at once");
-    w.admin(fork_point(v, b, 2, 9, Some("before-rollback".into()))).expect("sealed at once");
+fn a_rollback_is_refused_if_a_guest_attached_after_the_safety_snapshot() {
+    let mut world = World::with_nodes(3);
+    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
+    snap(&mut world, v, "a").expect("sealed at once");
+    world.admin(fork_point(v, b, 2, 9, Some("before-rollback".into()))).expect("sealed at once");
     let with = |safety| {
         let Op::Rollback { volume, seen, branch, generation, plan, .. } = rollback(v, b, b, 1) else {
             unreachable!()
@@ -608,65 +650,79 @@ fn a_rollback_after_somebody_wrote_behind_its_safety_snapshot_is_refused() {
         Op::Rollback { volume, seen, branch, generation, plan, safety }
     };
     let changed = Err(AdminRefusal::Changed { name: "v".into() });
-    assert_eq!(w.admin(with(Some(g(3)))), changed, "there is none");
-    let epoch = w.attached(b, 2, SessionKind::Guest).epoch;
-    assert_eq!(w.node(Op::Detach { branch: b, epoch, clean: true }), MetaAnswer::Ok);
-    assert_eq!(w.admin(with(Some(g(2)))), changed, "a guest was there since");
-    w.admin(fork_point(v, b, 3, 10, Some("before-rollback-2".into()))).expect("sealed at once");
-    w.admin(with(Some(g(3)))).expect("it has everything");
+    assert_eq!(world.admin(with(Some(g(3)))), changed, "the safety snapshot does not exist");
+    let epoch = world.attached(b, 2, SessionKind::Guest).epoch;
+    assert_eq!(world.node(Op::Detach { branch: b, epoch, clean: true }), MetaAnswer::Ok);
+    assert_eq!(world.admin(with(Some(g(2)))), changed, "a guest attached after the safety snapshot");
+    world.admin(fork_point(v, b, 3, 10, Some("before-rollback-2".into()))).expect("sealed at once");
+    world.admin(with(Some(g(3)))).expect("the safety snapshot is current");
 }
 
 #[test]
-fn a_safety_snapshot_counts_for_the_quota() {
-    let mut w = World::with_nodes(3);
-    let (v, b) = w.volume("v", SIZE, &[1, 2, 3]);
-    snap(&mut w, v, "a").expect("sealed at once");
+fn a_safety_snapshot_counts_toward_the_quota() {
+    let mut world = World::with_nodes(3);
+    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
+    snap(&mut world, v, "a").expect("sealed at once");
     let quota = Some(meta::model::Quota { most: 1, manual_only: false });
-    w.admin(Op::QuotaSet { volume: v, quota }).expect("as many as there are");
-    let refused = w.admin(fork_point(v, b, 2, 9, Some("before-rollback".into()))).unwrap_err();
+    world.admin(Op::QuotaSet { volume: v, quota }).expect("the existing snapshot fits");
+    let refused = world.admin(fork_point(v, b, 2, 9, Some("before-rollback".into()))).unwrap_err();
     assert_eq!(refused.code(), 1602);
-    w.admin(fork_point(v, b, 2, 10, None)).expect("one that no operator sees");
+    world.admin(fork_point(v, b, 2, 10, None)).expect("a hidden fork point is exempt");
 }
 
 #[test]
-fn what_drives_keep_of_a_long_name_is_never_longer() {
-    let mut w = World::with_nodes(3);
+fn the_name_sent_to_drives_never_exceeds_the_limit() {
+    let mut world = World::with_nodes(3);
     let long = "n".repeat(proto::limits::NAME_MAX);
-    let (v, b) = w.volume(&long, SIZE, &[1, 2, 3]);
-    snap(&mut w, v, "a").expect("sealed at once");
-    w.admin(rollback(v, b, b, 1)).expect("rolled back");
-    let (_, new) = head(&w, &long);
-    finish(&mut w, new, true);
-    w.own(Op::Appoint { branch: b, epoch: w.epoch(b), node: Some(NodeId(1)) });
-    let old = w.attached(b, 1, SessionKind::Maintenance);
-    assert_eq!((old.branch, old.name), (b, long.clone()), "a drive refuses a longer one, and never heals");
-    w.admin(Op::VolumeTrash { volume: v, force: None, with_snapshots: true, despite_clones: false })
-        .expect("rests");
-    w.own(Op::Appoint { branch: new, epoch: w.epoch(new), node: Some(NodeId(1)) });
-    assert_eq!(w.attached(new, 1, SessionKind::Maintenance).name, long);
+    let (v, b) = world.volume(&long, SIZE, &[1, 2, 3]);
+    snap(&mut world, v, "a").expect("sealed at once");
+    world.admin(rollback(v, b, b, 1)).expect("rolled back");
+    let (_, new) = lookup(&world, &long);
+    run_maintenance(&mut world, new, true);
+    world.internal(Op::Appoint { branch: b, epoch: world.epoch(b), node: Some(NodeId(1)) });
+    let old = world.attached(b, 1, SessionKind::Maintenance);
+    assert_eq!(
+        (old.branch, old.name),
+        (b, long.clone()),
+        "drives refuse longer names, which would block resync"
+    );
+    world
+        .admin(Op::VolumeTrash { volume: v, force: None, with_snapshots: true, despite_clones: false })
+        .expect("the volume is trashed");
+    world.internal(Op::Appoint { branch: new, epoch: world.epoch(new), node: Some(NodeId(1)) });
+    assert_eq!(world.attached(new, 1, SessionKind::Maintenance).name, long);
 }
 
 #[test]
-fn an_accepted_loss_is_that_of_all_that_the_volume_is_made_of() {
-    let mut f = Fleet::new(4);
-    let old = f.ready("v", 40);
-    snapshot(&mut f, 900, "a");
-    f.admin(order("v", Some("a"), "c")).expect("cloned");
-    let accept = |f: &mut Fleet, name: &str| {
-        f.admin(AdminRequest::VolumeAcceptLoss { name: name.into(), reason: "burnt".into() })
+fn accepting_a_loss_covers_all_branches_of_the_volume() {
+    let mut fleet = Fleet::new(4);
+    let old = fleet.ready("v", 40);
+    snapshot(&mut fleet, 900, "a");
+    fleet.admin(clone_request("v", Some("a"), "c")).expect("cloned");
+    let accept = |fleet: &mut Fleet, name: &str| {
+        fleet.admin(AdminRequest::VolumeAcceptLoss { name: name.into(), reason: "burnt".into() })
     };
-    let accepted = |f: &Fleet| f.state.branches()[&old].loss_accepted;
-    // All that is left lost power, and the last one does not come back.
-    for node in f.nodes.values_mut() {
+    let accepted = |fleet: &Fleet| fleet.state.branches()[&old].loss_accepted;
+    // All nodes lose power, and one replica holder does not come back.
+    for node in fleet.nodes.values_mut() {
         node.in_doubt = vec![old];
     }
-    let last = (1..=4).find(|n| f.all_on(old, *n) > 0).expect("three of four hold it");
-    f.kill(last);
-    f.run(Span::secs(3));
-    assert_eq!(accept(&mut f, "c").unwrap_err().code(), 1218, "it reads from there, but that is v's own");
-    assert!(!accepted(&f));
-    f.admin(back(None)).expect("rolled back");
-    f.run(Span::secs(1));
-    assert_ne!(f.state.volume_named("v").expect("it is there").1.branch, old);
-    assert_eq!((accept(&mut f, "v"), accepted(&f)), (Ok(AdminAnswer::Done), true), "what its snapshot is in");
+    let last =
+        (1..=4).find(|n| fleet.replicas_on_node(old, *n) > 0).expect("three of four nodes have replicas");
+    fleet.kill(last);
+    fleet.run(Span::secs(3));
+    assert_eq!(
+        accept(&mut fleet, "c").unwrap_err().code(),
+        1218,
+        "the branch belongs to v, although c reads from it"
+    );
+    assert!(!accepted(&fleet));
+    fleet.admin(rollback_request(None)).expect("rolled back");
+    fleet.run(Span::secs(1));
+    assert_ne!(fleet.state.volume_named("v").expect("the object exists").1.branch, old);
+    assert_eq!(
+        (accept(&mut fleet, "v"), accepted(&fleet)),
+        (Ok(AdminAnswer::Done), true),
+        "the old branch holds v's snapshot"
+    );
 }

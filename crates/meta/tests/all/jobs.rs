@@ -1,4 +1,5 @@
-//! Jobs in Raft: who may be flattened, what a cut lets go, each command twice and late; and the order's way to a session.
+//! Flatten jobs: preconditions, detaching from the parent, the job history, and delivery of the job to a
+//! session.
 
 use crate::common;
 
@@ -18,138 +19,160 @@ const SIZE: u64 = 40 * MIB;
 fn plan() -> Plan {
     Plan { groups: vec![[1, 2, 3].map(drive_of).to_vec()], chunks: vec![0; 3] }
 }
-fn snap(w: &mut World, volume: VolumeId, name: &str) {
-    let branch = w.state.volumes()[&volume].branch;
+fn snap(world: &mut World, volume: VolumeId, name: &str) {
+    let branch = world.state.volumes()[&volume].branch;
     let items = vec![SnapshotItem { volume, branch, name: name.into(), id: 7 }];
-    w.admin(Op::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 })
+    world
+        .admin(Op::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 })
         .expect("sealed at once");
 }
-/// A volume `v`, and a clone `c` of its snapshot `a`, made.
-fn family(w: &mut World) -> (VolumeId, BranchId, VolumeId, BranchId) {
-    let (v, b) = w.volume("v", SIZE, &[1, 2, 3]);
-    snap(w, v, "a");
+/// Creates a volume `v` and a ready clone `c` of `v@a`. Returns the volume id and branch of each.
+fn volume_with_clone(world: &mut World) -> (VolumeId, BranchId, VolumeId, BranchId) {
+    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
+    snap(world, v, "a");
     let (class, name) = (Class::default(), "c".into());
-    w.admin(Op::CloneCreate { branch: b, generation: Generation(1), name, size: SIZE, class, plan: plan() })
+    world
+        .admin(Op::CloneCreate {
+            branch: b,
+            generation: Generation(1),
+            name,
+            size: SIZE,
+            class,
+            plan: plan(),
+        })
         .expect("cloned");
-    let (c, row) = w.state.volume_named("c").expect("made");
-    let cb = row.branch;
-    w.own(Op::Appoint { branch: cb, epoch: w.epoch(cb), node: Some(proto::NodeId(1)) });
-    let a = w.attached(cb, 1, SessionKind::Maintenance);
-    let (epoch, placement) = (a.epoch, a.placement.expect("to be made"));
-    w.node(Op::Created { branch: cb, epoch, placement, failed: vec![], replacements: vec![] });
-    w.node(Op::Detach { branch: cb, epoch, clean: true });
-    (v, b, c, cb)
+    let (c, row) = world.state.volume_named("c").expect("creation succeeds");
+    let clone_branch = row.branch;
+    world.internal(Op::Appoint {
+        branch: clone_branch,
+        epoch: world.epoch(clone_branch),
+        node: Some(proto::NodeId(1)),
+    });
+    let a = world.attached(clone_branch, 1, SessionKind::Maintenance);
+    let (epoch, placement) = (a.epoch, a.placement.expect("a placement is pending"));
+    world.node(Op::Created { branch: clone_branch, epoch, placement, failed: vec![], replacements: vec![] });
+    world.node(Op::Detach { branch: clone_branch, epoch, clean: true });
+    (v, b, c, clone_branch)
 }
-fn state(w: &World, job: u64) -> JobState {
-    w.state.jobs()[&JobId(job)].state
+fn state(world: &World, job: u64) -> JobState {
+    world.state.jobs()[&JobId(job)].state
 }
 
 #[test]
-fn what_is_no_clone_is_not_flattened_and_a_clone_once_at_a_time() {
-    let mut w = World::with_nodes(3);
-    let (v, b, c, cb) = family(&mut w);
-    let not = AdminRefusal::NotAClone { name: "v".into() };
-    assert_eq!(w.admin(Op::Flatten { volume: v, branch: b }), Err(not));
+fn only_a_clone_can_be_flattened_and_by_one_job_at_a_time() {
+    let mut world = World::with_nodes(3);
+    let (v, b, c, clone_branch) = volume_with_clone(&mut world);
+    let not_a_clone = AdminRefusal::NotAClone { name: "v".into() };
+    assert_eq!(world.admin(Op::Flatten { volume: v, branch: b }), Err(not_a_clone));
     assert_eq!(
-        w.admin(Op::Flatten { volume: c, branch: b }),
+        world.admin(Op::Flatten { volume: c, branch: b }),
         Err(AdminRefusal::Changed { name: "c".into() })
     );
     let started = Ok(AdminAnswer::JobStarted { job: JobId(1) });
-    assert_eq!(w.admin(Op::Flatten { volume: c, branch: cb }), started);
-    assert_eq!(w.admin(Op::Flatten { volume: c, branch: cb }), started, "the same one");
-    assert_eq!(w.state.running_job(cb), Some(JobId(1)));
-    assert_eq!(w.admin(Op::JobCancel { job: JobId(1) }), Ok(AdminAnswer::Done));
-    let over = AdminRefusal::JobOver { name: "j1".into(), state: "cancelled".into() };
-    assert_eq!(w.admin(Op::JobCancel { job: JobId(1) }), Err(over));
+    assert_eq!(world.admin(Op::Flatten { volume: c, branch: clone_branch }), started);
+    assert_eq!(
+        world.admin(Op::Flatten { volume: c, branch: clone_branch }),
+        started,
+        "a retry returns the same job"
+    );
+    assert_eq!(world.state.running_job(clone_branch), Some(JobId(1)));
+    assert_eq!(world.admin(Op::JobCancel { job: JobId(1) }), Ok(AdminAnswer::Done));
+    let finished = AdminRefusal::JobOver { name: "j1".into(), state: "cancelled".into() };
+    assert_eq!(world.admin(Op::JobCancel { job: JobId(1) }), Err(finished));
     let unknown = AdminRefusal::NotFound { noun: Noun::Job, name: "j9".into() };
-    assert_eq!(w.admin(Op::JobCancel { job: JobId(9) }), Err(unknown));
-    assert_eq!(w.state.running_job(cb), None);
+    assert_eq!(world.admin(Op::JobCancel { job: JobId(9) }), Err(unknown));
+    assert_eq!(world.state.running_job(clone_branch), None);
     let again = Ok(AdminAnswer::JobStarted { job: JobId(2) });
-    assert_eq!(w.admin(Op::Flatten { volume: c, branch: cb }), again);
+    assert_eq!(world.admin(Op::Flatten { volume: c, branch: clone_branch }), again);
 }
 
 #[test]
-fn a_cut_is_the_current_sessions_for_the_job_that_runs_and_releases_the_parent() {
-    let mut w = World::with_nodes(3);
-    let (v, b, c, cb) = family(&mut w);
-    w.admin(Op::Flatten { volume: c, branch: cb }).expect("a clone");
-    let a = w.attached(cb, 2, SessionKind::Guest);
+fn detaching_from_the_parent_needs_the_current_epoch_and_job() {
+    let mut world = World::with_nodes(3);
+    let (v, b, c, clone_branch) = volume_with_clone(&mut world);
+    world.admin(Op::Flatten { volume: c, branch: clone_branch }).expect("a clone can be flattened");
+    let a = world.attached(clone_branch, 2, SessionKind::Guest);
     let (epoch, job) = (a.epoch, JobId(1));
     let level = Level { branch: b, generation: Generation(1), size: SIZE };
     let order = JobOrder { job, work: JobWork::Flatten };
     assert_eq!((a.job, a.parents, a.origin), (Some(order), vec![level], Some((b, Generation(1)))));
-    let tied = |w: &World| w.state.branches()[&cb].tied;
+    let tied = |world: &World| world.state.branches()[&clone_branch].tied;
     for (epoch, job) in [(proto::Epoch(epoch.0 - 1), job), (epoch, JobId(2))] {
-        w.node(Op::Cut { branch: cb, epoch, job });
-        assert!(tied(&w), "{epoch} {job}");
+        world.node(Op::Cut { branch: clone_branch, epoch, job });
+        assert!(tied(&world), "{epoch} {job}");
     }
-    // Its snapshot is held by the clone until then.
+    // The clone blocks deletion of its parent until it is detached.
     let delete = Op::VolumeDelete { volume: v, force: None, with_snapshots: true };
-    assert!(matches!(w.admin(delete.clone()), Err(AdminRefusal::HasClones { .. })));
-    let MetaAnswer::Views { views, .. } = w.node(Op::Cut { branch: cb, epoch, job }) else {
+    assert!(matches!(world.admin(delete.clone()), Err(AdminRefusal::HasClones { .. })));
+    let MetaAnswer::Views { views, .. } = world.node(Op::Cut { branch: clone_branch, epoch, job }) else {
         panic!("no views")
     };
-    assert!(!views.tied && !tied(&w));
-    assert_eq!((state(&w, 1), w.state.running_job(cb)), (JobState::Done, None));
-    let before = w.state.clone();
-    w.node(Op::Cut { branch: cb, epoch, job });
-    assert_eq!((before.branches(), before.jobs()), (w.state.branches(), w.state.jobs()), "a second time");
-    w.admin(delete).expect("nobody reads from it");
-    assert!(!w.state.branches().contains_key(&b));
-    // What it was made from stands on the drives for ever.
-    let a = w.attached(cb, 2, SessionKind::Guest);
+    assert!(!views.tied && !tied(&world));
+    assert_eq!((state(&world, 1), world.state.running_job(clone_branch)), (JobState::Done, None));
+    let before = world.state.clone();
+    world.node(Op::Cut { branch: clone_branch, epoch, job });
+    assert_eq!(
+        (before.branches(), before.jobs()),
+        (world.state.branches(), world.state.jobs()),
+        "a duplicate has no further effect"
+    );
+    world.admin(delete).expect("no clone reads from the volume any more");
+    assert!(!world.state.branches().contains_key(&b));
+    // The origin is still reported, because the drives record it permanently.
+    let a = world.attached(clone_branch, 2, SessionKind::Guest);
     assert_eq!((a.job, a.parents, a.origin), (None, vec![], Some((b, Generation(1)))));
-    let not = AdminRefusal::NotAClone { name: "c".into() };
-    assert_eq!(w.admin(Op::Flatten { volume: c, branch: cb }), Err(not));
+    let not_a_clone = AdminRefusal::NotAClone { name: "c".into() };
+    assert_eq!(world.admin(Op::Flatten { volume: c, branch: clone_branch }), Err(not_a_clone));
 }
 
 #[test]
 fn a_job_ends_with_its_volume() {
-    let mut w = World::with_nodes(3);
-    let (_, _, c, cb) = family(&mut w);
-    snap(&mut w, c, "x");
-    w.admin(Op::Flatten { volume: c, branch: cb }).expect("a clone");
-    w.admin(Op::Rollback {
-        volume: c,
-        seen: cb,
-        branch: cb,
-        generation: Generation(1),
-        plan: plan(),
-        safety: None,
-    })
-    .expect("detached");
-    assert_eq!(state(&w, 1), JobState::Void);
-    let branch = w.state.volumes()[&c].branch;
-    // Also of one that is still being made.
-    w.admin(Op::Flatten { volume: c, branch }).expect("a clone");
-    w.admin(Op::VolumeDelete { volume: c, force: None, with_snapshots: true }).expect("detached");
-    assert_eq!((state(&w, 2), w.state.running_job(branch)), (JobState::Void, None));
+    let mut world = World::with_nodes(3);
+    let (_, _, c, clone_branch) = volume_with_clone(&mut world);
+    snap(&mut world, c, "x");
+    world.admin(Op::Flatten { volume: c, branch: clone_branch }).expect("a clone can be flattened");
+    world
+        .admin(Op::Rollback {
+            volume: c,
+            seen: clone_branch,
+            branch: clone_branch,
+            generation: Generation(1),
+            plan: plan(),
+            safety: None,
+        })
+        .expect("detached");
+    assert_eq!(state(&world, 1), JobState::Void);
+    let branch = world.state.volumes()[&c].branch;
+    // A job on a branch that is still being created is aborted too.
+    world.admin(Op::Flatten { volume: c, branch }).expect("a clone can be flattened");
+    world.admin(Op::VolumeDelete { volume: c, force: None, with_snapshots: true }).expect("detached");
+    assert_eq!((state(&world, 2), world.state.running_job(branch)), (JobState::Void, None));
 }
 
 #[test]
-fn old_jobs_go() {
-    let mut w = World::with_nodes(3);
-    let (_, _, c, cb) = family(&mut w);
+fn the_job_history_is_bounded() {
+    let mut world = World::with_nodes(3);
+    let (_, _, c, clone_branch) = volume_with_clone(&mut world);
     for job in 1..=300 {
-        w.admin(Op::Flatten { volume: c, branch: cb }).expect("a clone");
-        w.admin(Op::JobCancel { job: JobId(job) }).expect("it runs");
+        world.admin(Op::Flatten { volume: c, branch: clone_branch }).expect("a clone can be flattened");
+        world.admin(Op::JobCancel { job: JobId(job) }).expect("the job is running");
     }
-    assert_eq!(w.state.jobs().len(), 256);
-    assert_eq!(w.state.jobs().first_key_value().map(|(j, _)| *j), Some(JobId(45)));
+    assert_eq!(world.state.jobs().len(), 256);
+    assert_eq!(world.state.jobs().first_key_value().map(|(j, _)| *j), Some(JobId(45)));
 }
 
-fn views(f: &mut Fleet) -> Vec<(String, String)> {
-    match f.admin(AdminRequest::JobList) {
+fn job_states(fleet: &mut Fleet) -> Vec<(String, String)> {
+    match fleet.admin(AdminRequest::JobList) {
         Ok(AdminAnswer::Jobs(all)) => all.into_iter().map(|j| (j.state, j.trouble)).collect(),
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn the_order_reaches_a_session_whether_one_is_there_or_not() {
-    let mut f = Fleet::new(3);
-    f.ready("v", 40);
-    let token = f.order(
+fn a_flatten_job_reaches_a_new_or_an_existing_session() {
+    let mut fleet = Fleet::new(3);
+    fleet.ready("v", 40);
+    let token = fleet.submit(
         900,
         AdminRequest::VolumeClone {
             source: "v".into(),
@@ -161,37 +184,37 @@ fn the_order_reaches_a_session_whether_one_is_there_or_not() {
             id: 5,
         },
     );
-    f.run(Span::secs(2));
-    assert!(matches!(f.admin_answers[&token], Some(Ok(_))));
-    f.until("ready", 10, |f| f.waited("c", WaitFor::Ready));
-    let branch = f.state.volume_named("c").expect("made").1.branch;
-    f.run(Span::secs(5));
-    assert!(f.state.branches()[&branch].session.is_none(), "nobody uses it");
+    fleet.run(Span::secs(2));
+    assert!(matches!(fleet.admin_responses[&token], Some(Ok(_))));
+    fleet.until("ready", 10, |fleet| fleet.has_reached("c", WaitFor::Ready));
+    let branch = fleet.state.volume_named("c").expect("creation succeeds").1.branch;
+    fleet.run(Span::secs(5));
+    assert!(fleet.state.branches()[&branch].session.is_none(), "the clone has no session");
     let name = SnapshotName { volume: "c".into(), snapshot: "x".into() };
     let items = vec![SnapshotOrder { name, id: 6 }];
-    f.order(901, AdminRequest::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 });
-    f.run(Span::secs(1));
-    f.trouble = Some(JobTrouble::Snapshot { generation: Generation(1) });
+    fleet.submit(901, AdminRequest::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 });
+    fleet.run(Span::secs(1));
+    fleet.trouble = Some(JobTrouble::Snapshot { generation: Generation(1) });
     let flatten = AdminRequest::VolumeFlatten { name: "c".into() };
-    assert_eq!(f.admin(flatten.clone()), Ok(AdminAnswer::JobStarted { job: JobId(1) }));
-    assert_eq!(views(&mut f), [("running".to_owned(), "waiting for a session".to_owned())]);
-    f.until("appointed", 10, |f| f.state.branches()[&branch].session.is_some());
-    f.run(Span::secs(2));
-    let (word, trouble) = views(&mut f).remove(0);
-    assert_eq!(word, "running");
+    assert_eq!(fleet.admin(flatten.clone()), Ok(AdminAnswer::JobStarted { job: JobId(1) }));
+    assert_eq!(job_states(&mut fleet), [("running".to_owned(), "waiting for a session".to_owned())]);
+    fleet.until("session opened", 10, |fleet| fleet.state.branches()[&branch].session.is_some());
+    fleet.run(Span::secs(2));
+    let (job_state, trouble) = job_states(&mut fleet).remove(0);
+    assert_eq!(job_state, "running");
     assert!(trouble.contains("c@x") && trouble.contains("delete"), "{trouble}");
-    // A guest takes over; what it is told is lost, and told again by the heartbeat's word.
-    f.admin(AdminRequest::JobCancel { job: JobId(1) }).expect("it runs");
-    f.guest(1, branch);
-    f.lists_lost = true;
-    f.trouble = None;
-    assert_eq!(f.admin(flatten), Ok(AdminAnswer::JobStarted { job: JobId(2) }));
-    f.run(Span::secs(3));
-    assert!(f.state.branches()[&branch].tied);
-    f.lists_lost = false;
-    f.until("cut", 5, |f| !f.state.branches()[&branch].tied);
-    f.run(Span::secs(2));
-    assert_eq!(f.state.branches().len(), 2);
-    assert_eq!(views(&mut f).pop(), Some(("done".to_owned(), String::new())));
-    f.state.check();
+    // A guest attaches. The job update is lost, and is sent again because heartbeats do not mention the job.
+    fleet.admin(AdminRequest::JobCancel { job: JobId(1) }).expect("the job is running");
+    fleet.guest(1, branch);
+    fleet.updates_lost = true;
+    fleet.trouble = None;
+    assert_eq!(fleet.admin(flatten), Ok(AdminAnswer::JobStarted { job: JobId(2) }));
+    fleet.run(Span::secs(3));
+    assert!(fleet.state.branches()[&branch].tied);
+    fleet.updates_lost = false;
+    fleet.until("detached from the parent", 5, |fleet| !fleet.state.branches()[&branch].tied);
+    fleet.run(Span::secs(2));
+    assert_eq!(fleet.state.branches().len(), 2);
+    assert_eq!(job_states(&mut fleet).pop(), Some(("done".to_owned(), String::new())));
+    fleet.state.check();
 }

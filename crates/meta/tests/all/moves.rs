@@ -1,4 +1,4 @@
-//! Jobs that move replicas: a node or drive is emptied, replicas are evened out; and what comes no further goes elsewhere.
+//! Jobs that move replicas (drain and balance), and the relocation of a resync that makes no progress.
 
 use crate::common;
 
@@ -8,8 +8,8 @@ use meta::view::{JobView, WaitFor};
 use meta::{AdminAnswer, AdminRefusal, AdminRequest, JobKind, JobState, Op};
 use proto::{BranchId, JobId, NodeId, Span};
 
-fn job(f: &mut Fleet, id: u64) -> JobView {
-    match f.admin(AdminRequest::JobShow { job: JobId(id) }) {
+fn job(fleet: &mut Fleet, id: u64) -> JobView {
+    match fleet.admin(AdminRequest::JobShow { job: JobId(id) }) {
         Ok(AdminAnswer::Jobs(mut all)) => all.remove(0),
         other => panic!("{other:?}"),
     }
@@ -20,156 +20,174 @@ fn drain(n: u32, drain: bool) -> AdminRequest {
 fn started(id: u64) -> Result<AdminAnswer, AdminRefusal> {
     Ok(AdminAnswer::JobStarted { job: JobId(id) })
 }
-fn loads(f: &Fleet) -> Vec<u64> {
-    f.nodes.keys().map(|n| f.state.replicas_on(drive(n.0))).collect()
+/// Returns the number of replicas on each node.
+fn loads(fleet: &Fleet) -> Vec<u64> {
+    fleet.nodes.keys().map(|n| fleet.state.replicas_on(drive(n.0))).collect()
 }
-/// Runs until the job has ended; no chunk may have fewer than three copies meanwhile.
-fn ends(f: &mut Fleet, id: u64, branch: BranchId, secs: u64) {
+/// Runs until job `id` ends, and checks that every chunk of `branch` keeps three in-sync replicas meanwhile.
+fn run_until_job_ends(fleet: &mut Fleet, id: u64, branch: BranchId, secs: u64) {
     for _ in 0..secs * 10 {
-        f.run(Span::millis(100));
-        let least = f.state.chunks(branch).expect("it is there").iter().map(|(_, c)| c.in_sync_count()).min();
+        fleet.run(Span::millis(100));
+        let least = fleet
+            .state
+            .chunks(branch)
+            .expect("the object exists")
+            .iter()
+            .map(|(_, c)| c.in_sync_count())
+            .min();
         assert!(least >= Some(3), "{least:?}");
-        if f.state.jobs()[&JobId(id)].state != JobState::Running {
+        if fleet.state.jobs()[&JobId(id)].state != JobState::Running {
             return;
         }
     }
-    panic!("{:?}; {:?}", job(f, id), f.state.jobs());
+    panic!("{:?}; {:?}", job(fleet, id), fleet.state.jobs());
 }
 
 #[test]
-fn emptying_a_node_is_a_job_that_ends_when_nothing_is_left() {
-    let mut f = Fleet::new(5);
-    let branch = f.ready("v", 500);
-    let n = (1..=5).rev().find(|n| f.all_on(branch, *n) > 0).expect("it lies somewhere");
-    f.guest(n % 5 + 1, branch);
-    f.fill = 1;
-    let there = f.all_on(branch, n) as u64;
-    assert_eq!(f.admin(drain(n, true)), started(1));
-    assert_eq!(f.admin(drain(n, true)), started(1), "the same one");
-    let begun = job(&mut f, 1);
+fn a_drain_job_ends_when_the_node_is_empty() {
+    let mut fleet = Fleet::new(5);
+    let branch = fleet.ready("v", 500);
+    let n = (1..=5).rev().find(|n| fleet.replicas_on_node(branch, *n) > 0).expect("some node has a replica");
+    fleet.guest(n % 5 + 1, branch);
+    fleet.fill = 1;
+    let initial = fleet.replicas_on_node(branch, n) as u64;
+    assert_eq!(fleet.admin(drain(n, true)), started(1));
+    assert_eq!(fleet.admin(drain(n, true)), started(1), "a retry returns the same job");
+    let at_start = job(&mut fleet, 1);
     assert_eq!(
-        (begun.kind.as_str(), begun.of, begun.state.as_str()),
+        (at_start.kind.as_str(), at_start.of, at_start.state.as_str()),
         ("drain", format!("node node-{n}"), "running")
     );
-    assert_eq!((begun.replicas_left, begun.done, begun.total), (there, 0, 1 << 30));
-    f.until("half", 60, |f| f.all_on(branch, n) as u64 <= there / 2);
-    f.run(Span::secs(2));
-    let half = job(&mut f, 1);
-    assert!(half.done > 0 && half.replicas_left < there && half.trouble.is_empty(), "{half:?}");
-    // Called off, the node is in use again; what has gone is gone.
-    f.admin(AdminRequest::JobCancel { job: JobId(1) }).expect("it runs");
-    assert!(!f.state.nodes()[&NodeId(n)].drain);
-    assert_eq!(f.state.jobs()[&JobId(1)].state, JobState::Cancelled);
-    f.until("healthy", 60, |f| f.waited("v", WaitFor::Healthy));
-    f.fill = 50;
-    assert_eq!(f.admin(drain(n, true)), started(2));
-    ends(&mut f, 2, branch, 60);
-    assert_eq!((f.all_on(branch, n), f.state.jobs()[&JobId(2)].state), (0, JobState::Done));
-    assert!(f.state.nodes()[&NodeId(n)].drain, "it stays empty");
-    f.admin(drain(n, false)).expect("taken back");
-    assert_eq!(f.state.jobs()[&JobId(2)].state, JobState::Done);
-}
-
-#[test]
-fn a_drain_without_room_says_so_and_goes_on_when_there_is_some() {
-    let mut f = Fleet::new(3);
-    let branch = f.ready("v", 64);
-    f.guest(1, branch);
-    f.admin(drain(2, true)).expect("a job");
-    f.run(Span::secs(90));
-    let waits = job(&mut f, 1);
-    assert!(waits.trouble.starts_with("no other node has capacity for 4 chunks"), "{waits:?}");
-    f.add(4);
-    ends(&mut f, 1, branch, 60);
-    assert_eq!((f.all_on(branch, 2), f.all_on(branch, 4)), (0, 4));
-}
-
-#[test]
-fn replicas_are_evened_out_after_a_node_has_joined_and_then_rest() {
-    let mut f = Fleet::new(4);
-    let (held, idle) = (f.ready("held", 480), f.ready("idle", 480));
-    f.guest(1, held);
-    assert_eq!(loads(&f).iter().sum::<u64>(), 180);
-    f.add(5);
-    assert_eq!(f.state.jobs()[&JobId(1)].kind, JobKind::Balance);
-    ends(&mut f, 1, held, 300);
-    let after = loads(&f);
-    assert!(after[4] >= 25 && after.iter().all(|l| (25..=50).contains(l)), "36 would be even: {after:?}");
-    assert_eq!(f.state.jobs()[&JobId(1)].state, JobState::Done);
-    f.until("nothing too much", 60, |f| {
-        let whole = |b| f.state.chunks(b).expect("it is there").iter().all(|(_, c)| c.members.len() == 3);
-        whole(held) && whole(idle)
+    assert_eq!((at_start.replicas_left, at_start.done, at_start.total), (initial, 0, 1 << 30));
+    fleet.until("half of the replicas moved", 60, |fleet| {
+        fleet.replicas_on_node(branch, n) as u64 <= initial / 2
     });
-    f.settle(90);
-    let moved = f.log.iter().filter(|op| matches!(op, Op::Place { .. })).count();
-    // Ordered again, there is nothing to do.
-    assert_eq!(f.admin(AdminRequest::Balance), started(2));
-    ends(&mut f, 2, held, 30);
-    assert_eq!(f.log.iter().filter(|op| matches!(op, Op::Place { .. })).count(), moved);
-    f.settle(90);
-    f.run(Span::secs(5));
-    let before = f.log.len();
-    f.run(Span::secs(30));
-    assert_eq!(f.log.len(), before, "at rest nothing is proposed");
+    fleet.run(Span::secs(2));
+    let half = job(&mut fleet, 1);
+    assert!(half.done > 0 && half.replicas_left < initial && half.trouble.is_empty(), "{half:?}");
+    // Cancelling returns the node to service. Replicas that have moved stay where they are.
+    fleet.admin(AdminRequest::JobCancel { job: JobId(1) }).expect("the job is running");
+    assert!(!fleet.state.nodes()[&NodeId(n)].drain);
+    assert_eq!(fleet.state.jobs()[&JobId(1)].state, JobState::Cancelled);
+    fleet.until("healthy", 60, |fleet| fleet.has_reached("v", WaitFor::Healthy));
+    fleet.fill = 50;
+    assert_eq!(fleet.admin(drain(n, true)), started(2));
+    run_until_job_ends(&mut fleet, 2, branch, 60);
+    assert_eq!((fleet.replicas_on_node(branch, n), fleet.state.jobs()[&JobId(2)].state), (0, JobState::Done));
+    assert!(fleet.state.nodes()[&NodeId(n)].drain, "the node stays marked as drained");
+    fleet.admin(drain(n, false)).expect("the drain is revoked");
+    assert_eq!(fleet.state.jobs()[&JobId(2)].state, JobState::Done);
 }
 
 #[test]
-fn a_balance_rests_while_a_node_is_down_and_can_be_called_off() {
-    let mut f = Fleet::new(4);
-    let branch = f.ready("v", 480);
-    f.guest(1, branch);
-    f.kill(3);
-    f.run(Span::secs(4));
-    f.add(5);
-    f.run(Span::secs(20));
-    assert_eq!(f.all_on(branch, 5), 0);
-    assert_eq!(job(&mut f, 1).trouble, "paused until all nodes and drives are up");
-    f.admin(AdminRequest::JobCancel { job: JobId(1) }).expect("it runs");
-    f.start(3);
-    f.until("healthy", 60, |f| f.waited("v", WaitFor::Healthy));
-    f.run(Span::secs(60));
-    assert_eq!(f.all_on(branch, 5), 0, "nothing is moved without the job");
+fn a_drain_reports_missing_capacity_and_resumes_when_a_node_is_added() {
+    let mut fleet = Fleet::new(3);
+    let branch = fleet.ready("v", 64);
+    fleet.guest(1, branch);
+    fleet.admin(drain(2, true)).expect("the drain starts");
+    fleet.run(Span::secs(90));
+    let blocked = job(&mut fleet, 1);
+    assert!(blocked.trouble.starts_with("no other node has capacity for 4 chunks"), "{blocked:?}");
+    fleet.add(4);
+    run_until_job_ends(&mut fleet, 1, branch, 60);
+    assert_eq!((fleet.replicas_on_node(branch, 2), fleet.replicas_on_node(branch, 4)), (0, 4));
 }
 
 #[test]
-fn a_resync_that_comes_no_further_goes_elsewhere() {
-    let mut f = Fleet::new(4);
-    let branch = f.ready("v", 16);
-    let homes: Vec<u32> = (1..=4).filter(|n| f.all_on(branch, *n) > 0).collect();
-    f.guest(homes[0], branch);
-    f.kill(homes[2]);
-    f.run(Span::secs(4));
-    // It is back, and its session cannot fill it.
-    f.lame = true;
-    f.start(homes[2]);
-    f.run(Span::secs(55));
-    assert!(!f.log.iter().any(|op| matches!(op, Op::Place { .. })));
-    f.until("placed elsewhere", 20, |f| f.log.iter().any(|op| matches!(op, Op::Place { .. })));
-    f.run(Span::secs(2));
-    let shown = f.show("v");
-    assert!(shown.faults.iter().any(|f| f.action.starts_with("no progress for ")), "{:?}", shown.faults);
-    f.lame = false;
-    f.until("healthy", 60, |f| f.waited("v", WaitFor::Healthy));
+fn replicas_are_balanced_after_a_node_joins_and_then_stay_put() {
+    let mut fleet = Fleet::new(4);
+    let (held, idle) = (fleet.ready("held", 480), fleet.ready("idle", 480));
+    fleet.guest(1, held);
+    assert_eq!(loads(&fleet).iter().sum::<u64>(), 180);
+    fleet.add(5);
+    assert_eq!(fleet.state.jobs()[&JobId(1)].kind, JobKind::Balance);
+    run_until_job_ends(&mut fleet, 1, held, 300);
+    let after = loads(&fleet);
+    assert!(after[4] >= 25 && after.iter().all(|l| (25..=50).contains(l)), "36 would be even: {after:?}");
+    assert_eq!(fleet.state.jobs()[&JobId(1)].state, JobState::Done);
+    fleet.until("surplus replicas pruned", 60, |fleet| {
+        let no_surplus =
+            |b| fleet.state.chunks(b).expect("the object exists").iter().all(|(_, c)| c.members.len() == 3);
+        no_surplus(held) && no_surplus(idle)
+    });
+    fleet.settle(90);
+    let moved = fleet.log.iter().filter(|op| matches!(op, Op::Place { .. })).count();
+    // A second balance job has nothing to move.
+    assert_eq!(fleet.admin(AdminRequest::Balance), started(2));
+    run_until_job_ends(&mut fleet, 2, held, 30);
+    assert_eq!(fleet.log.iter().filter(|op| matches!(op, Op::Place { .. })).count(), moved);
+    fleet.settle(90);
+    fleet.run(Span::secs(5));
+    let before = fleet.log.len();
+    fleet.run(Span::secs(30));
+    assert_eq!(fleet.log.len(), before, "an idle cluster proposes nothing");
 }
 
 #[test]
-fn a_job_is_not_done_while_replicas_are_there_and_ends_with_its_node() {
-    let mut w = World::with_nodes(4);
-    let (_, branch) = w.volume("v", 16 << 20, &[1, 2, 3]);
-    assert_eq!(w.admin(Op::NodeDrain { node: NodeId(1), drain: true }), started(1));
-    assert_eq!(w.admin(Op::DriveRetire { drive: drive_of(1), retire: true }), started(2), "another thing");
-    assert!(!w.own(Op::Moved { job: JobId(1) }), "one replica is there");
-    assert_eq!(w.state.jobs()[&JobId(1)].replicas, 1);
-    assert_eq!(w.admin(Op::NodeDrain { node: NodeId(4), drain: true }), started(3));
-    assert!(w.own(Op::Moved { job: JobId(3) }));
-    assert!(!w.own(Op::Moved { job: JobId(3) }), "it has ended");
-    w.admin(Op::JobCancel { job: JobId(2) }).expect("it runs");
-    assert!(!w.state.drives()[&drive_of(1)].retired && w.state.nodes()[&NodeId(1)].drain);
-    assert_eq!(w.admin(Op::NodeDrain { node: NodeId(4), drain: true }), started(4));
-    w.down(4);
-    w.admin(Op::NodeRemove { node: NodeId(4) }).expect("it is empty and down");
-    assert_eq!(w.state.jobs()[&JobId(4)].state, JobState::Done);
-    assert_eq!(w.admin(Op::Balance), started(5));
-    assert_eq!(w.admin(Op::Balance), started(5));
-    assert!(w.state.is_healthy(branch));
+fn a_balance_job_pauses_while_a_node_is_down_and_can_be_cancelled() {
+    let mut fleet = Fleet::new(4);
+    let branch = fleet.ready("v", 480);
+    fleet.guest(1, branch);
+    fleet.kill(3);
+    fleet.run(Span::secs(4));
+    fleet.add(5);
+    fleet.run(Span::secs(20));
+    assert_eq!(fleet.replicas_on_node(branch, 5), 0);
+    assert_eq!(job(&mut fleet, 1).trouble, "paused until all nodes and drives are up");
+    fleet.admin(AdminRequest::JobCancel { job: JobId(1) }).expect("the job is running");
+    fleet.start(3);
+    fleet.until("healthy", 60, |fleet| fleet.has_reached("v", WaitFor::Healthy));
+    fleet.run(Span::secs(60));
+    assert_eq!(fleet.replicas_on_node(branch, 5), 0, "nothing is moved without the job");
+}
+
+#[test]
+fn a_stalled_resync_is_placed_elsewhere() {
+    let mut fleet = Fleet::new(4);
+    let branch = fleet.ready("v", 16);
+    let holders: Vec<u32> = (1..=4).filter(|n| fleet.replicas_on_node(branch, *n) > 0).collect();
+    fleet.guest(holders[0], branch);
+    fleet.kill(holders[2]);
+    fleet.run(Span::secs(4));
+    // The node returns, but the session cannot resync its replica.
+    fleet.resync_stalled = true;
+    fleet.start(holders[2]);
+    fleet.run(Span::secs(55));
+    assert!(!fleet.log.iter().any(|op| matches!(op, Op::Place { .. })));
+    fleet.until("placed elsewhere", 20, |fleet| fleet.log.iter().any(|op| matches!(op, Op::Place { .. })));
+    fleet.run(Span::secs(2));
+    let shown = fleet.show("v");
+    assert!(
+        shown.faults.iter().any(|fleet| fleet.action.starts_with("no progress for ")),
+        "{:?}",
+        shown.faults
+    );
+    fleet.resync_stalled = false;
+    fleet.until("healthy", 60, |fleet| fleet.has_reached("v", WaitFor::Healthy));
+}
+
+#[test]
+fn a_drain_job_finishes_only_when_empty_or_when_its_node_is_removed() {
+    let mut world = World::with_nodes(4);
+    let (_, branch) = world.volume("v", 16 << 20, &[1, 2, 3]);
+    assert_eq!(world.admin(Op::NodeDrain { node: NodeId(1), drain: true }), started(1));
+    assert_eq!(
+        world.admin(Op::DriveRetire { drive: drive_of(1), retire: true }),
+        started(2),
+        "retiring the drive is a separate job"
+    );
+    assert!(!world.internal(Op::Moved { job: JobId(1) }), "one replica remains");
+    assert_eq!(world.state.jobs()[&JobId(1)].replicas, 1);
+    assert_eq!(world.admin(Op::NodeDrain { node: NodeId(4), drain: true }), started(3));
+    assert!(world.internal(Op::Moved { job: JobId(3) }));
+    assert!(!world.internal(Op::Moved { job: JobId(3) }), "the job has already ended");
+    world.admin(Op::JobCancel { job: JobId(2) }).expect("the job is running");
+    assert!(!world.state.drives()[&drive_of(1)].retired && world.state.nodes()[&NodeId(1)].drain);
+    assert_eq!(world.admin(Op::NodeDrain { node: NodeId(4), drain: true }), started(4));
+    world.down(4);
+    world.admin(Op::NodeRemove { node: NodeId(4) }).expect("the node is empty and down");
+    assert_eq!(world.state.jobs()[&JobId(4)].state, JobState::Done);
+    assert_eq!(world.admin(Op::Balance), started(5));
+    assert_eq!(world.admin(Op::Balance), started(5));
+    assert!(world.state.is_healthy(branch));
 }

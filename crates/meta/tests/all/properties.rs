@@ -1,4 +1,7 @@
-//! Random commands, doubled and late ones among them: what must hold after every one of them.
+//! Property tests over random histories.
+//!
+//! One test applies random commands, including duplicate and delayed ones, and checks invariants between each
+//! state and the next. Another injects random failures into a [`Fleet`] and checks that the cluster heals.
 
 use crate::common;
 
@@ -19,31 +22,32 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const NODES: u32 = 5;
 
-/// What the generator knows when it makes the next command: numbers to be taken modulo what exists.
+/// One step of a history. Its numbers are reduced modulo whatever exists when the step runs.
 #[derive(Clone, Debug)]
 enum Step {
-    /// Kind, and numbers to make its fields of; `late`: how far behind its epoch and numbers are.
+    /// A new command of the given `kind`, with fields derived from `n`. Its epoch and configuration numbers
+    /// lag by `late`. `request` gives it a request id.
     New { kind: u8, n: [u32; 5], late: u8, request: bool },
-    /// The k-th last command again, with its request id.
-    Again { back: u8 },
+    /// A duplicate of the command `back` steps ago, with the same request id.
+    Duplicate { back: u8 },
 }
 
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         6 => (0..54u8, prop::array::uniform5(0..1000u32), prop_oneof![4 => Just(0u8), 1 => 1..3u8], any::<bool>())
             .prop_map(|(kind, n, late, request)| Step::New { kind, n, late, request }),
-        1 => (1..40u8).prop_map(|back| Step::Again { back }),
+        1 => (1..40u8).prop_map(|back| Step::Duplicate { back }),
     ]
 }
 
-/// Makes a command of the numbers, mostly one that makes sense.
-struct Maker<'a> {
+/// Builds a command from the random numbers of a [`Step::New`]. Most commands are valid in `state`.
+struct CommandBuilder<'a> {
     state: &'a MetaState,
     n: [u32; 5],
     late: u8,
 }
 
-impl Maker<'_> {
+impl CommandBuilder<'_> {
     fn node(&self, i: usize) -> NodeId {
         NodeId(self.n[i] % NODES + 1)
     }
@@ -51,8 +55,8 @@ impl Maker<'_> {
         let all: Vec<BranchId> = self.state.branches().keys().copied().collect();
         all.get(self.n[0] as usize % all.len().max(1)).copied().unwrap_or(BranchId(1))
     }
-    /// One whose records are to be made, if there is any.
-    fn unmade(&self) -> BranchId {
+    /// Returns a branch with replicas still to be created, or else any branch.
+    fn pending_branch(&self) -> BranchId {
         let pending = self.state.branches().iter().find(|(_, b)| b.pending().is_some());
         pending.map_or_else(|| self.branch(), |(id, _)| *id)
     }
@@ -81,22 +85,22 @@ impl Maker<'_> {
     }
     fn change(&self, i: usize) -> Option<ChunkChange> {
         let (chunk, c) = self.chunk(i)?;
-        let who = self.n[i + 1] as usize % c.members.len().max(1);
-        let what = self.n[i + 2] % 6;
+        let member_index = self.n[i + 1] as usize % c.members.len().max(1);
+        let action = self.n[i + 2] % 6;
         let mut members: Vec<Member> = c.members.to_vec();
-        let cause = match what {
+        let cause = match action {
             0 | 5 => ChangeCause::Promoted(1),
             1 => ChangeCause::Left,
             _ => ChangeCause::Silent,
         };
-        match what {
-            0 => members.get_mut(who)?.state = MemberState::InSync,
+        match action {
+            0 => members.get_mut(member_index)?.state = MemberState::InSync,
             5 => members.iter_mut().find(|m| m.state == MemberState::Stale)?.state = MemberState::InSync,
-            1 => drop(members.remove(who)),
+            1 => drop(members.remove(member_index)),
             2 => members.iter_mut().for_each(|m| m.state = MemberState::Stale),
-            _ => members.get_mut(who)?.state = MemberState::Stale,
+            _ => members.get_mut(member_index)?.state = MemberState::Stale,
         }
-        let only_if_down = if what == 4 { vec![c.members.get(who)?.place.drive] } else { vec![] };
+        let only_if_down = if action == 4 { vec![c.members.get(member_index)?.place.drive] } else { vec![] };
         Some(ChunkChange { chunk, from: c.number, members, cause, only_if_down })
     }
 
@@ -109,7 +113,7 @@ impl Maker<'_> {
             32..=39 => self.snapshot(kind)?,
             40..=45 => self.fork(kind)?,
             46..=48 => self.job()?,
-            49 => self.rest()?,
+            49 => self.trash_op()?,
             50 => self.policy(),
             51..=53 => self.shrink()?,
             _ => self.hardware(kind),
@@ -129,8 +133,8 @@ impl Maker<'_> {
             2 => {
                 let row = self.state.branches().get(&self.branch())?;
                 let grown = Geometry { size: row.geometry.size + size, ..row.geometry };
-                let there = self.state.chunks(self.branch())?.count();
-                let added = grown.chunks().saturating_sub(there);
+                let placed = self.state.chunks(self.branch())?.count();
+                let added = grown.chunks().saturating_sub(placed);
                 let (volume, from, to) = (row.volume, row.geometry.size, grown.size);
                 if to > 400 << 20 {
                     return None;
@@ -144,18 +148,18 @@ impl Maker<'_> {
             },
             _ => Op::VolumeClass {
                 volume: self.volume(),
-                class: Class::of_copies(u8::try_from(self.n[2] % 3 + 2).expect("small")),
+                class: Class::of_copies(u8::try_from(self.n[2] % 3 + 2).expect("the count fits")),
             },
         })
     }
 
-    /// One policy, which keeps one; a fitting or late run of it; and quotas.
+    /// Builds a policy or quota command. The only policy retains one snapshot, and its runs may be outdated.
     fn policy(&self) -> Op {
         let (policy, volume) = (meta::model::PolicyId(1), self.volume());
         match self.n[1] % 8 {
             0 => Op::PolicyCreate {
                 name: "p".into(),
-                schedules: vec![schedule::Schedule::parse("daily").expect("a word")],
+                schedules: vec![schedule::Schedule::parse("daily").expect("the schedule is valid")],
                 jitter_ms: 0,
                 retention: schedule::Retention { last: 1, ..Default::default() },
                 keeps: 1,
@@ -175,8 +179,8 @@ impl Maker<'_> {
         }
     }
 
-    /// To the trash, out of it, and gone.
-    fn rest(&self) -> Option<Op> {
+    /// Builds a command that trashes, restores or purges a volume.
+    fn trash_op(&self) -> Option<Op> {
         let trashed: Vec<VolumeId> = self.state.trash().keys().copied().collect();
         let trashed = trashed.get(self.n[0] as usize % trashed.len().max(1)).copied();
         Some(match self.n[2] % 3 {
@@ -192,7 +196,7 @@ impl Maker<'_> {
     }
 
     fn attach(&self, kind: u8) -> Op {
-        let branch = if kind == 4 { self.unmade() } else { self.branch() };
+        let branch = if kind == 4 { self.pending_branch() } else { self.branch() };
         let appointed = self.state.branches().get(&branch).and_then(|b| b.appointed);
         let maintenance = kind < 6;
         let node = appointed.filter(|_| maintenance).unwrap_or(self.node(1));
@@ -218,7 +222,7 @@ impl Maker<'_> {
         let (branch, epoch) = (self.branch(), self.epoch());
         Some(match kind {
             8 | 9 => {
-                let branch = self.unmade();
+                let branch = self.pending_branch();
                 let row = self.state.branches().get(&branch)?;
                 let epoch = Epoch(row.epoch.0.saturating_sub(u32::from(self.late)));
                 let failed = if self.n[1].is_multiple_of(2) {
@@ -266,7 +270,7 @@ impl Maker<'_> {
         })
     }
 
-    /// A volume, and the branch that it points at.
+    /// Picks a volume and its current branch for a snapshot.
     fn item(&self, i: usize) -> Option<SnapshotItem> {
         let all: Vec<(VolumeId, BranchId)> =
             self.state.volumes().iter().map(|(v, r)| (*v, r.branch)).collect();
@@ -289,10 +293,10 @@ impl Maker<'_> {
                 Op::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 }
             }
             34 | 35 => {
-                // Mostly of one that waits for it.
-                let waits =
+                // Prefer a branch that is waiting for its session to seal.
+                let sealing =
                     self.state.branches().iter().find(|(_, b)| b.sealing.is_some() && b.session.is_some());
-                let (branch, row) = waits.map_or((branch, row), |(b, r)| (*b, r));
+                let (branch, row) = sealing.map_or((branch, row), |(b, r)| (*b, r));
                 let generation = Generation(row.generation.0.saturating_sub(1 + u32::from(self.late)));
                 Op::Sealed { branch, epoch: Epoch(row.epoch.0.saturating_sub(self.n[3] / 900)), generation }
             }
@@ -360,19 +364,19 @@ impl Maker<'_> {
         })
     }
 
-    /// Of a volume that gets smaller, or of one that could: what comes next, mostly.
+    /// Starts a shrink job, or builds a likely next command for a running one.
     fn shrink(&self) -> Option<Op> {
         let running = self.state.jobs().iter().find_map(|(id, j)| match j.kind {
             JobKind::Shrink { .. } if j.state == JobState::Running => Some((*id, j.branch)),
             _ => None,
         });
         let Some((job, branch)) = running else {
-            let able = |b: &Branch| {
+            let can_shrink = |b: &Branch| {
                 let detached = !b.tied && b.guest().is_none() && b.phase == Phase::Ready;
                 detached && b.geometry.size > 1 << 20
             };
             let all: Vec<(BranchId, &Branch)> =
-                self.state.branches().iter().filter(|(_, b)| able(b)).map(|(id, b)| (*id, b)).collect();
+                self.state.branches().iter().filter(|(_, b)| can_shrink(b)).map(|(id, b)| (*id, b)).collect();
             let (branch, row) = *all.get(self.n[1] as usize % all.len().max(1))?;
             let (volume, from) = (row.volume, row.geometry.size);
             let to = (from / 1000 * u64::from(self.n[2]) / (1 << 20)).max(1) << 20;
@@ -395,7 +399,7 @@ impl Maker<'_> {
         })
     }
 
-    /// Of a clone: what comes next, mostly.
+    /// Starts a flatten job on a clone, or builds a likely next command for a running one.
     fn job(&self) -> Option<Op> {
         let clones: Vec<(BranchId, &Branch)> =
             self.state.branches().iter().filter(|(_, b)| b.tied).map(|(id, b)| (*id, b)).collect();
@@ -413,7 +417,7 @@ impl Maker<'_> {
                 Op::Appoint { branch, epoch: row.epoch, node: Some(self.node(1)) }
             }
             Some(_) => {
-                let node = row.appointed.expect("just seen");
+                let node = row.appointed.expect("the previous arm handles an unassigned branch");
                 let process = self.state.nodes().get(&node).map_or(ProcessNumber(1), |n| n.process);
                 let (volume, kind) = (VolumeRef::Branch(branch), SessionKind::Maintenance);
                 Op::Attach { volume, node, process, kind, force: false, holder_unheard: true, after: None }
@@ -459,11 +463,11 @@ impl Maker<'_> {
     }
 }
 
-/// Per chunk: number, and who is in-sync.
-type Seen = BTreeMap<(BranchId, ChunkIndex), (ConfigNumber, BTreeSet<Incarnation>)>;
+/// The configuration number and the in-sync replicas of each chunk.
+type Memberships = BTreeMap<(BranchId, ChunkIndex), (ConfigNumber, BTreeSet<Incarnation>)>;
 
-fn see(state: &MetaState) -> Seen {
-    let mut seen = Seen::new();
+fn memberships(state: &MetaState) -> Memberships {
+    let mut seen = Memberships::new();
     for branch in state.branches().keys() {
         for (chunk, c) in state.chunks(*branch).expect("every branch has chunks").iter() {
             let in_sync = c.in_sync().map(|m| m.place.incarnation).collect();
@@ -473,43 +477,49 @@ fn see(state: &MetaState) -> Seen {
     seen
 }
 
-/// Between two states, one command apart.
+/// Checks the invariants that relate the states before and after `op`.
 fn check_step(op: &Op, before: &MetaState, after: &MetaState) {
-    let (old, new) = (see(before), see(after));
+    let (old, new) = (memberships(before), memberships(after));
     for (key, (number, in_sync)) in &new {
         let Some((old_number, old_in_sync)) = old.get(key) else { continue };
         assert!(number >= old_number, "{key:?}: numbers only rise");
         let changed = before.configuration(key.0, key.1) != after.configuration(key.0, key.1);
         assert!(
             !changed || number > old_number || *old_number == ConfigNumber(0),
-            "{key:?}: a change has a number"
+            "{key:?}: a change must raise the number"
         );
         let added = !in_sync.is_subset(old_in_sync);
         match op {
             Op::Created { .. } => {
-                assert!(!added || *old_number == ConfigNumber(0), "{key:?}: only what was unmade")
+                assert!(
+                    !added || *old_number == ConfigNumber(0),
+                    "{key:?}: only an uncreated chunk may gain in-sync members"
+                )
             }
             Op::Propose { branch, epoch, .. } => {
                 let row = before.branches().get(branch);
                 let current = row.is_some_and(|r| r.epoch == *epoch && r.session.is_some());
-                assert!(!changed || (current && key.0 == *branch), "{key:?}: only the current session's");
+                assert!(
+                    !changed || (current && key.0 == *branch),
+                    "{key:?}: only the current session may change it"
+                );
             }
-            _ => assert!(!added, "{key:?}: {op:?} puts nobody into a set"),
+            _ => assert!(!added, "{key:?}: {op:?} must not add in-sync members"),
         }
     }
     for (branch, row) in after.branches() {
         if let Some(old) = before.branches().get(branch) {
             assert!(row.epoch >= old.epoch, "{branch}: epochs only rise");
-            assert!(row.generation >= old.generation, "{branch}: nor does the head fall");
-            assert!(row.unsealed >= old.unsealed, "{branch}: what was sealed stays so");
+            assert!(row.generation >= old.generation, "{branch}: the head generation only rises");
+            assert!(row.unsealed >= old.unsealed, "{branch}: sealed generations stay sealed");
             check_sealing(op, *branch, old, row);
             let session = |epoch: Epoch| old.epoch == epoch && old.session.is_some();
             let by = matches!(op, Op::Cut { branch: b, epoch, .. } if b == branch && session(*epoch));
-            assert!(row.tied == old.tied || by, "{branch}: a tie is cut by its session");
-            assert_eq!(row.parent, old.parent, "{branch}: whose parent is who never changes");
+            assert!(row.tied == old.tied || by, "{branch}: only its session may detach it from the parent");
+            assert_eq!(row.parent, old.parent, "{branch}: the parent never changes");
             let by = matches!(op, Op::Shrunk { branch: b, epoch, .. } if b == branch && session(*epoch));
-            assert!(row.geometry.size >= old.geometry.size || by, "{branch}: made smaller by its session");
-            assert!(!by || row.guest().is_none(), "{branch}: under a guest");
+            assert!(row.geometry.size >= old.geometry.size || by, "{branch}: only its session may shrink it");
+            assert!(!by || row.guest().is_none(), "{branch}: shrunk while a guest is attached");
         }
     }
     for (key, s) in after.snapshots() {
@@ -518,17 +528,17 @@ fn check_step(op: &Op, before: &MetaState, after: &MetaState) {
         assert!(
             old.is_some()
                 || matches!(op, Op::SnapshotCreate { .. } | Op::ForkPoint { .. } | Op::PolicyRun { .. }),
-            "{key:?}: {op:?} makes no snapshot"
+            "{key:?}: {op:?} must not create a snapshot"
         );
         let was_sealed = old.is_some_and(|o| o.state == SnapshotState::Sealed);
-        assert!(!was_sealed || s.state == SnapshotState::Sealed, "{key:?}: sealed for good");
+        assert!(!was_sealed || s.state == SnapshotState::Sealed, "{key:?}: a sealed snapshot stays sealed");
     }
     for (key, s) in before.snapshots().iter().filter(|(k, _)| !after.snapshots().contains_key(*k)) {
         let ordered = match op {
             Op::SnapshotDelete { branch, generation, .. } => *key == (*branch, *generation),
             Op::VolumeDelete { volume, .. } | Op::VolumePurge { volume, .. } => s.volume == *volume,
             Op::SealCancel { .. } => s.state == SnapshotState::Sealing,
-            // A newer one of the policy is sealed.
+            // Sealing a newer snapshot of the policy applies its retention rules.
             Op::Sealed { .. } | Op::Detach { .. } | Op::HandOver { .. } | Op::PolicyRun { .. } => {
                 s.policy.is_some() && s.state == SnapshotState::Sealed && s.protect_until_ms == 0
             }
@@ -537,11 +547,11 @@ fn check_step(op: &Op, before: &MetaState, after: &MetaState) {
             }
             _ => false,
         };
-        assert!(ordered, "{key:?}: gone by {op:?}");
+        assert!(ordered, "{key:?}: unexpectedly deleted by {op:?}");
     }
 }
 
-/// Nothing is called sealed that somebody may still write.
+/// Checks that a generation is sealed only when no session can still write to it.
 fn check_sealing(op: &Op, branch: BranchId, old: &Branch, new: &Branch) {
     if new.unsealed == old.unsealed {
         return;
@@ -556,13 +566,14 @@ fn check_sealing(op: &Op, branch: BranchId, old: &Branch, new: &Branch) {
         }
         _ => false,
     };
-    // Of a group: this one may have drained before.
+    // A member of a snapshot group may have drained in an earlier command.
     let before = old.sealing.is_some_and(|s| s.drained);
     assert!(drained || before, "{branch}: sealed by {op:?}");
 }
 
-/// A repeat says the same; only what it says of an attach may have moved on.
-fn same_answer(first: &Answer, second: &Answer) -> bool {
+/// Returns whether `second` is a valid response to a duplicate request. It must equal `first`, except that an
+/// attach response may be refreshed or may have become a refusal.
+fn is_same_response(first: &Answer, second: &Answer) -> bool {
     match (first, second) {
         (Answer::Node(MetaAnswer::Attached(a)), Answer::Node(MetaAnswer::Attached(b))) => {
             (a.epoch, a.clean, a.branch, a.kind) == (b.epoch, b.clean, b.branch, b.kind)
@@ -574,42 +585,42 @@ fn same_answer(first: &Answer, second: &Answer) -> bool {
 
 /// Applies a history, checking after every step.
 fn run_history(steps: Vec<Step>) -> World {
-    let mut w = World::with_nodes(NODES);
-    let (_, branch) = w.volume("v0", 40 << 20, &[1, 2, 3]);
-    w.attached(branch, 1, SessionKind::Guest);
+    let mut world = World::with_nodes(NODES);
+    let (_, branch) = world.volume("v0", 40 << 20, &[1, 2, 3]);
+    world.attached(branch, 1, SessionKind::Guest);
     let mut history: Vec<(Option<u128>, Op, Answer)> = Vec::new();
     for step in steps {
         let (request, op, first) = match step {
             Step::New { kind, n, late, request } => {
-                let Some(op) = (Maker { state: &w.state, n, late }).op(kind) else { continue };
+                let Some(op) = (CommandBuilder { state: &world.state, n, late }).op(kind) else { continue };
                 (request.then_some(history.len() as u128 + 1), op, None)
             }
-            Step::Again { back } => {
+            Step::Duplicate { back } => {
                 let Some(i) = history.len().checked_sub(usize::from(back)) else { continue };
                 let (request, op, answer) = history[i].clone();
                 (request, op, Some(answer))
             }
         };
-        let before = w.state.clone();
-        // Rows against the state, and the invariants of one state, are compared in there.
-        let answer = w.apply(request, op.clone());
-        check_step(&op, &before, &w.state);
+        let before = world.state.clone();
+        // `World::apply` checks the persisted rows and the invariants of a single state.
+        let answer = world.apply(request, op.clone());
+        check_step(&op, &before, &world.state);
         if let (Some(first), true) = (&first, request.is_some()) {
-            assert!(same_answer(first, &answer), "{first:?} / {answer:?}");
+            assert!(is_same_response(first, &answer), "{first:?} / {answer:?}");
         }
         history.push((request, op, first.unwrap_or(answer)));
     }
-    w
+    world
 }
 
 #[test]
-fn the_histories_reach_what_they_are_about() {
+fn random_histories_cover_the_important_events() {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
-    let mut met: BTreeMap<&str, u32> = BTreeMap::new();
+    let mut counts: BTreeMap<&str, u32> = BTreeMap::new();
     for _ in 0..300 {
         let steps = prop::collection::vec(step(), 60..80).new_tree(&mut runner).expect("a history").current();
         for e in run_history(steps).state.events().values() {
-            *met.entry(e.kind.name()).or_default() += 1;
+            *counts.entry(e.kind.name()).or_default() += 1;
         }
     }
     let wanted = [
@@ -642,7 +653,7 @@ fn the_histories_reach_what_they_are_about() {
         "Shrinking",
     ];
     for kind in wanted {
-        assert!(met.get(kind).is_some_and(|n| *n > 3), "{kind} is hardly met: {met:?}");
+        assert!(counts.get(kind).is_some_and(|n| *n > 3), "{kind} occurs too rarely: {counts:?}");
     }
 }
 
@@ -654,43 +665,43 @@ proptest! {
     }
 
     #[test]
-    fn after_any_failures_everything_becomes_whole_and_quiet(
+    fn after_any_failures_the_cluster_becomes_healthy_and_idle(
         faults in prop::collection::vec((1..=6u32, 0..6u8, 1..40u64), 0..12),
         guests in prop::array::uniform2(1..=6u32),
     ) {
-        let mut f = Fleet::new(6);
-        f.admin(meta::AdminRequest::SettingSet { key: "down_out".into(), value: "10s".into() }).unwrap();
-        let branches = [f.ready("a", 200), f.ready("b", 100), f.ready("c", 50)];
+        let mut fleet = Fleet::new(6);
+        fleet.admin(meta::AdminRequest::SettingSet { key: "down_out".into(), value: "10s".into() }).unwrap();
+        let branches = [fleet.ready("a", 200), fleet.ready("b", 100), fleet.ready("c", 50)];
         for (branch, node) in branches.iter().zip(guests) {
-            f.guest(node, *branch);
+            fleet.guest(node, *branch);
         }
-        for (node, what, secs) in faults {
-            match what {
-                0..=2 => f.kill(node),
-                3 => f.start(node),
-                4 => f.no_quorum = !f.no_quorum,
+        for (node, action, secs) in faults {
+            match action {
+                0..=2 => fleet.kill(node),
+                3 => fleet.start(node),
+                4 => fleet.no_quorum = !fleet.no_quorum,
                 _ => {
-                    f.event(meta::ServiceEvent::LostLeader);
-                    f.event(meta::ServiceEvent::BecameLeader);
+                    fleet.event(meta::ServiceEvent::LostLeader);
+                    fleet.event(meta::ServiceEvent::BecameLeader);
                 }
             }
-            f.run(Span::secs(secs));
-            f.state.check();
+            fleet.run(Span::secs(secs));
+            fleet.state.check();
         }
-        f.no_quorum = false;
+        fleet.no_quorum = false;
         for n in 1..=6 {
-            f.start(n);
+            fleet.start(n);
         }
-        f.until("healthy", 120, |f| ["a", "b", "c"].iter().all(|v| f.waited(v, WaitFor::Healthy)));
-        f.until("nothing too much", 60, |f| {
-            branches.iter().all(|b| f.state.chunks(*b).unwrap().iter().all(|(_, c)| c.members.len() == 3))
+        fleet.until("healthy", 120, |fleet| ["a", "b", "c"].iter().all(|v| fleet.has_reached(v, WaitFor::Healthy)));
+        fleet.until("surplus replicas pruned", 60, |fleet| {
+            branches.iter().all(|b| fleet.state.chunks(*b).unwrap().iter().all(|(_, c)| c.members.len() == 3))
         });
-        f.settle(60);
-        f.until("erased", 60, |f| f.state.drives().keys().all(|d| f.state.garbage(*d, 1).is_empty()));
-        f.run(Span::secs(20));
-        let before = f.log.len();
-        f.run(Span::secs(20));
-        prop_assert_eq!(&f.log[before..], &[][..], "at rest nothing is proposed");
-        f.state.check();
+        fleet.settle(60);
+        fleet.until("erased", 60, |fleet| fleet.state.drives().keys().all(|d| fleet.state.garbage(*d, 1).is_empty()));
+        fleet.run(Span::secs(20));
+        let before = fleet.log.len();
+        fleet.run(Span::secs(20));
+        prop_assert_eq!(&fleet.log[before..], &[][..], "an idle cluster proposes nothing");
+        fleet.state.check();
     }
 }

@@ -1,9 +1,15 @@
-//! Figures at the design size: 100,000 volumes, 16 million chunks. Not run by default:
+//! Benchmarks at the design size of 100,000 volumes and 16 million chunks. They do not run by default:
 //!
-//!     cargo test --release -p meta --test all scale -- --ignored --nocapture
+//! ```text
+//! cargo test --release -p meta --test all scale -- --ignored --nocapture
+//! ```
 //!
-//! Times are CPU time of the thread. `SCALE=n` makes an n-th of the volumes (default 20), and what is printed is for that many.
-#![expect(clippy::disallowed_methods, reason = "it measures")]
+//! Times are the CPU time of the thread. `SCALE=n` divides the number of volumes by `n` (default 20). The
+//! printed figures are not extrapolated.
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the benchmarks read their settings and measurements from the host"
+)]
 
 use crate::common;
 
@@ -28,17 +34,19 @@ fn placer() -> Placer {
     Placer::new((1..=NODES).map(candidate).collect())
 }
 
-/// Time this thread has spent on a CPU: others on the machine do not count.
+/// Returns the CPU time of this thread, which does not depend on other load on the machine.
 fn cpu() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     Duration::from_nanos(text.split_whitespace().next().and_then(|n| n.parse().ok()).unwrap_or(0))
 }
 
+/// Applies commands and measures them, without the consistency checks of [`World`].
 struct Bench {
     state: MetaState,
     index: u64,
+    /// Total size of the rows written, in bytes.
     changes: usize,
-    /// Per command.
+    /// CPU time of each command.
     spent: Vec<Duration>,
 }
 
@@ -54,7 +62,7 @@ impl Bench {
         outcome.answer
     }
 
-    /// Created, attached, made, detached.
+    /// Creates a volume with all the commands that this takes, from `VolumeCreate` to the final detach.
     fn volume(&mut self, name: String, placer: &mut Placer, geometry: Geometry) {
         let plan = placer.plan(3, geometry.chunks(), 1 << geometry.chunk_shift, None).expect("enough nodes");
         self.apply(Op::VolumeCreate { name, geometry, class: Class::default(), plan });
@@ -63,7 +71,7 @@ impl Bench {
         self.apply(Op::Appoint { branch, epoch, node: Some(NodeId(1)) });
         let attach = common::attach_op(branch, 1, SessionKind::Maintenance);
         let meta::Answer::Node(MetaAnswer::Attached(a)) = self.apply(attach) else { panic!("not attached") };
-        let placement = a.placement.expect("a new volume has one");
+        let placement = a.placement.expect("a new volume has a pending placement");
         self.apply(Op::Created { branch, epoch: a.epoch, placement, failed: vec![], replacements: vec![] });
         self.apply(Op::Appoint { branch, epoch: a.epoch, node: None });
         self.apply(Op::Detach { branch, epoch: a.epoch, clean: true });
@@ -71,10 +79,10 @@ impl Bench {
 }
 
 #[test]
-#[ignore = "measures; needs an optimized build"]
-fn a_volume_of_16_tib_is_made_in_time() {
-    let w = World::with_nodes(NODES);
-    let mut b = Bench { state: w.state, index: w.index, changes: 0, spent: vec![] };
+#[ignore = "benchmark; needs an optimized build"]
+fn a_volume_of_16_tib_is_created_in_time() {
+    let world = World::with_nodes(NODES);
+    let mut b = Bench { state: world.state, index: world.index, changes: 0, spent: vec![] };
     let geometry = Geometry { size: 16 << 40, chunk_shift: 28 };
     let start = cpu();
     b.volume("big".into(), &mut placer(), geometry);
@@ -84,17 +92,17 @@ fn a_volume_of_16_tib_is_made_in_time() {
         geometry.chunks(),
         b.changes >> 10
     );
-    println!("create, appoint, attach, created, appoint, detach: {:?}", b.spent);
-    assert!(took.as_secs_f64() < 2.5, "it leaves time for the drives within 5 s");
+    println!("create, assign, attach, created, unassign, detach: {:?}", b.spent);
+    assert!(took.as_secs_f64() < 2.5, "metad may use half of the 5 s budget; the drives need the rest");
 }
 
 #[test]
-#[ignore = "measures; needs an optimized build"]
-fn the_design_size() {
+#[ignore = "benchmark; needs an optimized build"]
+fn memory_and_time_at_the_design_size() {
     let scale: u32 = std::env::var("SCALE").ok().and_then(|s| s.parse().ok()).unwrap_or(20);
     let volumes = 100_000 / scale;
-    let w = World::with_nodes(NODES);
-    let mut b = Bench { state: w.state, index: w.index, changes: 0, spent: vec![] };
+    let world = World::with_nodes(NODES);
+    let mut b = Bench { state: world.state, index: world.index, changes: 0, spent: vec![] };
     let mut placer = placer();
     let geometry = Geometry { size: 40 << 30, chunk_shift: 28 };
     let (before, start) = (resident_kib(), cpu());
@@ -123,7 +131,7 @@ fn the_design_size() {
     planner_steps(&mut b);
 }
 
-/// A node is gone for good: what the leader's steps cost.
+/// Measures the leader's steps when a node fails permanently.
 fn planner_steps(b: &mut Bench) {
     let mut service = Service::new();
     let mut step = |state: &MetaState, what: &str, secs: u64, event| {

@@ -1,4 +1,7 @@
-//! Snapshots in Raft: exact answers per command and refusal, each command twice and late; what sessions and drives are told.
+//! Snapshots in the replicated state: sealing, groups, protection, and the retention lists for drives.
+//!
+//! The tests check exact responses, also to duplicate and delayed commands. A retention list is pending until
+//! its drive acknowledges it. See `docs/internals/consistency.md#snapshots`.
 
 use crate::common;
 
@@ -18,8 +21,8 @@ fn g(n: u32) -> Generation {
     Generation(n)
 }
 
-fn item(w: &World, volume: VolumeId, name: &str) -> SnapshotItem {
-    let branch = w.state.volumes()[&volume].branch;
+fn item(world: &World, volume: VolumeId, name: &str) -> SnapshotItem {
+    let branch = world.state.volumes()[&volume].branch;
     SnapshotItem { volume, branch, name: name.into(), id: 7 }
 }
 
@@ -27,17 +30,19 @@ fn create(items: Vec<SnapshotItem>) -> Op {
     Op::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 }
 }
 
-fn snap(w: &mut World, volume: VolumeId, name: &str) -> Result<AdminAnswer, AdminRefusal> {
-    let op = create(vec![item(w, volume, name)]);
-    w.admin(op)
+fn snap(world: &mut World, volume: VolumeId, name: &str) -> Result<AdminAnswer, AdminRefusal> {
+    let op = create(vec![item(world, volume, name)]);
+    world.admin(op)
 }
 
-fn made(keys: &[(BranchId, u32)]) -> Result<AdminAnswer, AdminRefusal> {
+/// Returns the expected response for snapshots started at the given branches and generations.
+fn started(keys: &[(BranchId, u32)]) -> Result<AdminAnswer, AdminRefusal> {
     Ok(AdminAnswer::SnapshotsMade { keys: keys.iter().map(|(b, n)| (*b, g(*n))).collect() })
 }
 
-fn confirm(w: &mut World, branch: BranchId, epoch: Epoch, n: u32) -> proto::BranchViews {
-    match w.node(Op::Sealed { branch, epoch, generation: g(n) }) {
+/// Reports that the session at `epoch` has sealed generation `n`, and returns the resulting views.
+fn confirm(world: &mut World, branch: BranchId, epoch: Epoch, n: u32) -> proto::BranchViews {
+    match world.node(Op::Sealed { branch, epoch, generation: g(n) }) {
         MetaAnswer::Views { views, .. } => views,
         other => panic!("{other:?}"),
     }
@@ -47,229 +52,241 @@ fn delete(branch: BranchId, n: u32, name: &str) -> Op {
     Op::SnapshotDelete { branch, generation: g(n), name: name.into() }
 }
 
-fn kept(w: &World, branch: BranchId) -> Vec<u32> {
-    w.state.kept(branch).iter().map(|g| g.0).collect()
+fn kept(world: &World, branch: BranchId) -> Vec<u32> {
+    world.state.kept(branch).iter().map(|g| g.0).collect()
 }
 
-fn owed(w: &World) -> Vec<(DriveId, BranchId)> {
-    w.state.owed().map(|(d, b, _)| (d, b)).collect()
+fn owed(world: &World) -> Vec<(DriveId, BranchId)> {
+    world.state.owed().map(|(d, b, _)| (d, b)).collect()
 }
 
-/// All drives confirm what they are owed.
-fn confirm_lists(w: &mut World) {
-    let all: Vec<_> = w.state.owed().collect();
+/// Acknowledges all pending retention lists, and checks that duplicate acknowledgements are ignored.
+fn ack_lists(world: &mut World) {
+    let all: Vec<_> = world.state.owed().collect();
     for (drive, branch, _) in all {
-        let index = w.state.keep_list(branch, drive).expect("of a branch").index;
-        assert!(w.own(Op::Kept { drive, branch, index }));
-        assert!(!w.own(Op::Kept { drive, branch, index }), "twice does nothing");
+        let index = world.state.keep_list(branch, drive).expect("the branch exists").index;
+        assert!(world.internal(Op::Kept { drive, branch, index }));
+        assert!(!world.internal(Op::Kept { drive, branch, index }), "a duplicate changes nothing");
     }
-    assert_eq!(owed(w), []);
+    assert_eq!(owed(world), []);
 }
 
 #[test]
-fn a_volume_that_is_closed_cleanly_is_sealed_at_once() {
-    let mut w = World::with_nodes(3);
-    let (v, b) = w.volume("v", 40 * MIB, &[1, 2, 3]);
-    assert_eq!(owed(&w), [], "without snapshots nobody is owed anything");
-    assert_eq!(snap(&mut w, v, "a"), made(&[(b, 1)]));
-    let row = &w.state.snapshots()[&(b, g(1))];
+fn a_cleanly_detached_volume_is_sealed_at_once() {
+    let mut world = World::with_nodes(3);
+    let (v, b) = world.volume("v", 40 * MIB, &[1, 2, 3]);
+    assert_eq!(owed(&world), [], "no list is pending without snapshots");
+    assert_eq!(snap(&mut world, v, "a"), started(&[(b, 1)]));
+    let row = &world.state.snapshots()[&(b, g(1))];
     assert_eq!((row.state, row.size, row.group), (SnapshotState::Sealed, 40 * MIB, None));
-    let branch = &w.state.branches()[&b];
+    let branch = &world.state.branches()[&b];
     assert_eq!((branch.generation, branch.unsealed, branch.sealing), (g(2), g(2), None));
-    assert_eq!(owed(&w), [1, 2, 3].map(|n| (drive_of(n), b)));
+    assert_eq!(owed(&world), [1, 2, 3].map(|n| (drive_of(n), b)));
     let exists = AdminRefusal::Exists { noun: Noun::Snapshot, name: "v@a".into() };
-    assert_eq!(snap(&mut w, v, "a"), Err(exists));
-    assert_eq!(snap(&mut w, v, "b"), made(&[(b, 2)]));
-    assert_eq!(kept(&w, b), [1, 2]);
-    confirm_lists(&mut w);
+    assert_eq!(snap(&mut world, v, "a"), Err(exists));
+    assert_eq!(snap(&mut world, v, "b"), started(&[(b, 2)]));
+    assert_eq!(kept(&world, b), [1, 2]);
+    ack_lists(&mut world);
 }
 
 #[test]
-fn the_session_seals_and_says_so_with_its_epoch_and_the_generation() {
-    let mut w = World::with_nodes(3);
-    let (v, b) = w.volume("v", MIB, &[1, 2, 3]);
-    let a = w.attached(b, 1, SessionKind::Guest);
+fn a_seal_is_confirmed_only_with_the_current_epoch_and_generation() {
+    let mut world = World::with_nodes(3);
+    let (v, b) = world.volume("v", MIB, &[1, 2, 3]);
+    let a = world.attached(b, 1, SessionKind::Guest);
     assert_eq!((a.views.head, a.views.open(), a.views.sealing), (g(1), g(1), None));
-    assert_eq!(snap(&mut w, v, "a"), made(&[(b, 1)]));
-    assert_eq!(owed(&w), [], "nothing to tell the drives yet");
-    assert_eq!(kept(&w, b), [1], "but it is kept");
-    let views = w.state.views(b).unwrap();
+    assert_eq!(snap(&mut world, v, "a"), started(&[(b, 1)]));
+    assert_eq!(owed(&world), [], "no list is pending before the seal completes");
+    assert_eq!(kept(&world, b), [1], "the generation is already retained");
+    let views = world.state.views(b).unwrap();
     assert_eq!((views.head, views.open()), (g(2), g(1)));
     assert!(views.sealing.is_some_and(|s| s.generation == g(1) && !s.group));
-    assert_eq!(snap(&mut w, v, "b"), Err(AdminRefusal::SealBusy { name: "v".into() }));
+    assert_eq!(snap(&mut world, v, "b"), Err(AdminRefusal::SealBusy { name: "v".into() }));
     let busy = AdminRefusal::NotSealed { name: "v@a".into() };
-    assert_eq!(w.admin(delete(b, 1, "a")), Err(busy));
+    assert_eq!(world.admin(delete(b, 1, "a")), Err(busy));
     for (epoch, n) in [(Epoch(1), 1), (a.epoch, 2), (Epoch(a.epoch.0 + 1), 1), (a.epoch, 0)] {
-        assert!(confirm(&mut w, b, epoch, n).sealing.is_some(), "{epoch:?} {n} confirms nothing");
+        assert!(confirm(&mut world, b, epoch, n).sealing.is_some(), "{epoch:?} {n} confirms nothing");
     }
     for _ in 0..2 {
-        let views = confirm(&mut w, b, a.epoch, 1);
+        let views = confirm(&mut world, b, a.epoch, 1);
         assert_eq!((views.sealing, views.open(), views.head), (None, g(2), g(2)));
-        assert_eq!(owed(&w).len(), 3);
+        assert_eq!(owed(&world).len(), 3);
     }
-    assert_eq!(snap(&mut w, v, "b"), made(&[(b, 2)]), "the next one");
-    assert!(confirm(&mut w, b, a.epoch, 1).sealing.is_some(), "a late word of the one before");
+    assert_eq!(snap(&mut world, v, "b"), started(&[(b, 2)]), "the next seal can start");
+    assert!(
+        confirm(&mut world, b, a.epoch, 1).sealing.is_some(),
+        "a delayed confirmation of the previous seal is ignored"
+    );
 }
 
 #[test]
-fn a_confirmation_without_a_session_or_of_an_older_one_is_none() {
-    let mut w = World::with_nodes(3);
-    let (v, b) = w.volume("v", MIB, &[1, 2, 3]);
-    let a = w.attached(b, 1, SessionKind::Guest);
-    snap(&mut w, v, "a").unwrap();
-    w.node(Op::Detach { branch: b, epoch: a.epoch, clean: false });
-    assert!(confirm(&mut w, b, a.epoch, 1).sealing.is_some(), "it is over");
-    let next = w.attached(b, 2, SessionKind::Guest);
-    assert!(next.views.sealing.is_some(), "the next one hears of it");
-    assert!(confirm(&mut w, b, a.epoch, 1).sealing.is_some());
-    assert!(confirm(&mut w, b, next.epoch, 1).sealing.is_none());
+fn an_ended_session_cannot_confirm_a_seal() {
+    let mut world = World::with_nodes(3);
+    let (v, b) = world.volume("v", MIB, &[1, 2, 3]);
+    let a = world.attached(b, 1, SessionKind::Guest);
+    snap(&mut world, v, "a").unwrap();
+    world.node(Op::Detach { branch: b, epoch: a.epoch, clean: false });
+    assert!(confirm(&mut world, b, a.epoch, 1).sealing.is_some(), "the session has ended");
+    let next = world.attached(b, 2, SessionKind::Guest);
+    assert!(next.views.sealing.is_some(), "the next session inherits the seal");
+    assert!(confirm(&mut world, b, a.epoch, 1).sealing.is_some());
+    assert!(confirm(&mut world, b, next.epoch, 1).sealing.is_none());
 }
 
 #[test]
 fn a_clean_detach_seals_and_an_unclean_one_does_not() {
-    let mut w = World::with_nodes(3);
-    let (v, b) = w.volume("v", MIB, &[1, 2, 3]);
+    let mut world = World::with_nodes(3);
+    let (v, b) = world.volume("v", MIB, &[1, 2, 3]);
     for (round, clean) in [(1, true), (2, false)] {
-        let a = w.attached(b, 1, SessionKind::Guest);
-        snap(&mut w, v, &format!("s{round}")).unwrap();
+        let a = world.attached(b, 1, SessionKind::Guest);
+        snap(&mut world, v, &format!("s{round}")).unwrap();
         for _ in 0..2 {
-            assert_eq!(w.node(Op::Detach { branch: b, epoch: a.epoch, clean }), MetaAnswer::Ok);
-            let sealed = w.state.snapshots()[&(b, g(round))].state == SnapshotState::Sealed;
+            assert_eq!(world.node(Op::Detach { branch: b, epoch: a.epoch, clean }), MetaAnswer::Ok);
+            let sealed = world.state.snapshots()[&(b, g(round))].state == SnapshotState::Sealed;
             assert_eq!(sealed, clean);
         }
-        let late = w.node(Op::Detach { branch: b, epoch: Epoch(a.epoch.0 - 1), clean: true });
+        let late = world.node(Op::Detach { branch: b, epoch: Epoch(a.epoch.0 - 1), clean: true });
         assert!(matches!(late, MetaAnswer::Refused(MetaRefusal::OldEpoch { .. })));
-        assert_eq!(w.state.branches()[&b].sealing.is_some(), !clean, "not by a late one of another session");
+        assert_eq!(
+            world.state.branches()[&b].sealing.is_some(),
+            !clean,
+            "an older session's detach does not seal"
+        );
     }
-    assert_eq!(snap(&mut w, v, "x"), Err(AdminRefusal::SealBusy { name: "v".into() }));
+    assert_eq!(snap(&mut world, v, "x"), Err(AdminRefusal::SealBusy { name: "v".into() }));
 }
 
 #[test]
-fn a_seal_called_off_raises_the_head_and_seals_nothing() {
-    let mut w = World::with_nodes(3);
-    let (v, b) = w.volume("v", MIB, &[1, 2, 3]);
-    let a = w.attached(b, 1, SessionKind::Guest);
-    snap(&mut w, v, "a").unwrap();
+fn an_aborted_seal_raises_the_head_and_seals_nothing() {
+    let mut world = World::with_nodes(3);
+    let (v, b) = world.volume("v", MIB, &[1, 2, 3]);
+    let a = world.attached(b, 1, SessionKind::Guest);
+    snap(&mut world, v, "a").unwrap();
     let cancel = |n| Op::SealCancel { branch: b, generation: g(n) };
-    assert!(!w.own(cancel(2)) && !w.own(cancel(0)), "another generation");
-    assert!(w.own(cancel(1)));
-    assert!(!w.own(cancel(1)), "twice");
-    let row = &w.state.branches()[&b];
+    assert!(!world.internal(cancel(2)) && !world.internal(cancel(0)), "another generation");
+    assert!(world.internal(cancel(1)));
+    assert!(!world.internal(cancel(1)), "a duplicate has no further effect");
+    let row = &world.state.branches()[&b];
     assert_eq!((row.generation, row.unsealed, row.sealing), (g(2), g(1), None), "g1 may still be written");
-    assert_eq!(kept(&w, b), [] as [u32; 0]);
-    assert_eq!(w.state.views(b).unwrap().open(), g(1));
-    assert!(confirm(&mut w, b, a.epoch, 1).open() == g(1), "a late confirmation");
-    assert_eq!(w.state.snapshot_named(v, "a"), None);
-    // The name is free, the generation is not used again; and the next seal covers both.
-    assert_eq!(snap(&mut w, v, "a"), made(&[(b, 2)]));
-    assert!(!w.own(cancel(1)), "a late one");
-    let views = confirm(&mut w, b, a.epoch, 2);
+    assert_eq!(kept(&world, b), [] as [u32; 0]);
+    assert_eq!(world.state.views(b).unwrap().open(), g(1));
+    assert!(confirm(&mut world, b, a.epoch, 1).open() == g(1), "a late confirmation");
+    assert_eq!(world.state.snapshot_named(v, "a"), None);
+    // The name is free again, but the generation is not reused. The next seal covers both generations.
+    assert_eq!(snap(&mut world, v, "a"), started(&[(b, 2)]));
+    assert!(!world.internal(cancel(1)), "a delayed command has no effect");
+    let views = confirm(&mut world, b, a.epoch, 2);
     assert_eq!((views.open(), views.head), (g(3), g(3)));
-    // So does a clean detach.
-    snap(&mut w, v, "c").unwrap();
-    assert!(w.own(cancel(3)));
-    confirm_lists(&mut w);
-    w.node(Op::Detach { branch: b, epoch: a.epoch, clean: true });
-    assert_eq!(w.state.branches()[&b].unsealed, g(4));
-    assert_eq!(owed(&w).len(), 3, "and the drives may join what was called off");
+    // A clean detach also seals an aborted generation.
+    snap(&mut world, v, "c").unwrap();
+    assert!(world.internal(cancel(3)));
+    ack_lists(&mut world);
+    world.node(Op::Detach { branch: b, epoch: a.epoch, clean: true });
+    assert_eq!(world.state.branches()[&b].unsealed, g(4));
+    assert_eq!(owed(&world).len(), 3, "the drives may now merge the aborted generation");
 }
 
 #[test]
-fn a_volume_being_made_or_changed_is_not_sealed() {
-    let mut w = World::with_nodes(3);
-    let op = w.create_op("v", MIB, &[1, 2, 3]);
-    let Ok(AdminAnswer::VolumeCreated { volume: v }) = w.admin(op) else { panic!() };
-    assert_eq!(snap(&mut w, v, "a"), Err(AdminRefusal::NotReady { name: "v".into() }));
-    let (v, _) = w.volume("w", MIB, &[1, 2, 3]);
-    let mut moved = item(&w, v, "a");
+fn invalid_snapshot_requests_are_refused() {
+    let mut world = World::with_nodes(3);
+    let op = world.create_op("v", MIB, &[1, 2, 3]);
+    let Ok(AdminAnswer::VolumeCreated { volume: v }) = world.admin(op) else { panic!() };
+    assert_eq!(snap(&mut world, v, "a"), Err(AdminRefusal::NotReady { name: "v".into() }));
+    let (v, _) = world.volume("w", MIB, &[1, 2, 3]);
+    let mut moved = item(&world, v, "a");
     moved.branch = BranchId(99);
-    assert_eq!(w.admin(create(vec![moved])), Err(AdminRefusal::Changed { name: "w".into() }));
-    let mut unknown = item(&w, v, "a");
+    assert_eq!(world.admin(create(vec![moved])), Err(AdminRefusal::Changed { name: "w".into() }));
+    let mut unknown = item(&world, v, "a");
     unknown.volume = VolumeId(99);
-    assert_eq!(w.admin(create(vec![unknown])).unwrap_err().code(), 1007);
+    assert_eq!(world.admin(create(vec![unknown])).unwrap_err().code(), 1007);
     for (op, code) in [
-        (create(vec![item(&w, v, "a@b")]), 1006),
+        (create(vec![item(&world, v, "a@b")]), 1006),
         (create(vec![]), 1410),
-        (create(vec![item(&w, v, "a"), item(&w, v, "b")]), 1410),
+        (create(vec![item(&world, v, "a"), item(&world, v, "b")]), 1410),
         (
             Op::SnapshotCreate {
-                items: vec![item(&w, v, "a")],
+                items: vec![item(&world, v, "a")],
                 labels: [("a b".to_owned(), String::new())].into(),
                 protect_until_ms: 0,
             },
             1411,
         ),
     ] {
-        assert_eq!(w.admin(op).unwrap_err().code(), code);
+        assert_eq!(world.admin(op).unwrap_err().code(), code);
     }
-    assert!(w.state.snapshots().is_empty() && owed(&w).is_empty());
+    assert!(world.state.snapshots().is_empty() && owed(&world).is_empty());
 }
 
 #[test]
-fn of_a_group_all_are_sealed_or_none() {
-    let mut w = World::with_nodes(3);
-    let vols = ["x", "y", "z"].map(|n| w.volume(n, MIB, &[1, 2, 3]));
-    let [(vx, x), (vy, y), (vz, z)] = vols;
-    let all = |w: &World, name: &str| create(vec![item(w, vx, name), item(w, vy, name), item(w, vz, name)]);
-    // One is busy: none is made.
-    let a = w.attached(x, 1, SessionKind::Guest);
-    let c = w.attached(y, 2, SessionKind::Guest);
-    snap(&mut w, vx, "own").unwrap();
-    let op = all(&w, "g");
-    assert_eq!(w.admin(op), Err(AdminRefusal::SealBusy { name: "x".into() }));
-    assert_eq!(w.state.snapshots().len(), 1);
-    assert_eq!(w.state.branches()[&z].generation, g(1));
-    confirm(&mut w, x, a.epoch, 1);
-    // z is closed cleanly, so it is drained from the start; x and y are attached.
-    let op = all(&w, "g");
-    assert_eq!(w.admin(op), made(&[(x, 2), (y, 1), (z, 1)]));
-    let group = Some(LogIndex(w.index));
-    let seal = |w: &World, b| w.state.branches()[&b].sealing;
-    assert_eq!(seal(&w, z), Some(Seal { generation: g(1), group, drained: true }));
-    let views = confirm(&mut w, x, a.epoch, 2);
-    assert!(views.sealing.is_some_and(|s| s.group && s.generation == g(2)), "it waits for y");
+fn a_group_is_sealed_completely_or_not_at_all() {
+    let mut world = World::with_nodes(3);
+    let volumes = ["x", "y", "z"].map(|n| world.volume(n, MIB, &[1, 2, 3]));
+    let [(vx, x), (vy, y), (vz, z)] = volumes;
+    let all = |world: &World, name: &str| {
+        create(vec![item(world, vx, name), item(world, vy, name), item(world, vz, name)])
+    };
+    // If one volume is busy, no snapshot is created.
+    let a = world.attached(x, 1, SessionKind::Guest);
+    let c = world.attached(y, 2, SessionKind::Guest);
+    snap(&mut world, vx, "own").unwrap();
+    let op = all(&world, "g");
+    assert_eq!(world.admin(op), Err(AdminRefusal::SealBusy { name: "x".into() }));
+    assert_eq!(world.state.snapshots().len(), 1);
+    assert_eq!(world.state.branches()[&z].generation, g(1));
+    confirm(&mut world, x, a.epoch, 1);
+    // Volume z is cleanly detached, so it counts as drained from the start. Volumes x and y are attached.
+    let op = all(&world, "g");
+    assert_eq!(world.admin(op), started(&[(x, 2), (y, 1), (z, 1)]));
+    let group = Some(LogIndex(world.index));
+    let seal = |world: &World, b| world.state.branches()[&b].sealing;
+    assert_eq!(seal(&world, z), Some(Seal { generation: g(1), group, drained: true }));
+    let views = confirm(&mut world, x, a.epoch, 2);
+    assert!(views.sealing.is_some_and(|s| s.group && s.generation == g(2)), "x waits for y");
     assert_eq!(views.open(), g(2));
-    let views = confirm(&mut w, x, a.epoch, 2);
-    assert!(views.sealing.is_some(), "twice is once");
-    let late = w.admin(delete(z, 1, "g"));
+    let views = confirm(&mut world, x, a.epoch, 2);
+    assert!(views.sealing.is_some(), "a duplicate does not count for y");
+    let late = world.admin(delete(z, 1, "g"));
     assert_eq!(late, Err(AdminRefusal::NotSealed { name: "z@g".into() }));
-    let views = confirm(&mut w, y, c.epoch, 1);
+    let views = confirm(&mut world, y, c.epoch, 1);
     assert_eq!(views.sealing, None);
     for (b, n) in [(x, 2), (y, 1), (z, 1)] {
-        let row = &w.state.snapshots()[&(b, g(n))];
+        let row = &world.state.snapshots()[&(b, g(n))];
         assert_eq!((row.state, row.group), (SnapshotState::Sealed, group));
-        assert_eq!(seal(&w, b), None);
-        assert_eq!(w.state.branches()[&b].unsealed, g(n + 1));
+        assert_eq!(seal(&world, b), None);
+        assert_eq!(world.state.branches()[&b].unsealed, g(n + 1));
     }
-    // Called off by any of them, though some have drained.
-    let op = all(&w, "h");
-    w.admin(op).unwrap();
-    confirm(&mut w, x, a.epoch, 3);
-    assert!(w.own(Op::SealCancel { branch: x, generation: g(3) }));
-    assert!(!w.own(Op::SealCancel { branch: y, generation: g(2) }), "they went together");
-    assert_eq!(w.state.snapshots().len(), 4);
+    // Aborting any member aborts the group, even if some members have drained.
+    let op = all(&world, "h");
+    world.admin(op).unwrap();
+    confirm(&mut world, x, a.epoch, 3);
+    assert!(world.internal(Op::SealCancel { branch: x, generation: g(3) }));
+    assert!(
+        !world.internal(Op::SealCancel { branch: y, generation: g(2) }),
+        "the whole group is already aborted"
+    );
+    assert_eq!(world.state.snapshots().len(), 4);
     for (b, n) in [(x, 4), (y, 3), (z, 3)] {
-        let row = &w.state.branches()[&b];
+        let row = &world.state.branches()[&b];
         assert_eq!((row.generation, row.unsealed, row.sealing), (g(n), g(n - 1), None));
     }
-    // All closed cleanly: one command does it.
-    w.node(Op::Detach { branch: x, epoch: a.epoch, clean: true });
-    let op = all(&w, "i");
-    w.admin(op).unwrap();
-    w.node(Op::Detach { branch: y, epoch: c.epoch, clean: true });
-    assert!(w.state.branches().values().all(|b| b.sealing.is_none()), "a clean detach drains, too");
-    let op = all(&w, "j");
-    w.admin(op).unwrap();
-    assert!(w.state.snapshots().values().all(|s| s.state == SnapshotState::Sealed));
+    // Clean detaches complete a group seal. Once all volumes are detached, one command seals the group.
+    world.node(Op::Detach { branch: x, epoch: a.epoch, clean: true });
+    let op = all(&world, "i");
+    world.admin(op).unwrap();
+    world.node(Op::Detach { branch: y, epoch: c.epoch, clean: true });
+    assert!(world.state.branches().values().all(|b| b.sealing.is_none()), "a clean detach drains, too");
+    let op = all(&world, "j");
+    world.admin(op).unwrap();
+    assert!(world.state.snapshots().values().all(|s| s.state == SnapshotState::Sealed));
 }
 
 #[test]
 fn snapshots_are_renamed_labelled_protected_and_deleted() {
-    let mut w = World::with_nodes(3);
-    let (v, b) = w.volume("v", MIB, &[1, 2, 3]);
-    snap(&mut w, v, "a").unwrap();
-    snap(&mut w, v, "b").unwrap();
-    confirm_lists(&mut w);
+    let mut world = World::with_nodes(3);
+    let (v, b) = world.volume("v", MIB, &[1, 2, 3]);
+    snap(&mut world, v, "a").unwrap();
+    snap(&mut world, v, "b").unwrap();
+    ack_lists(&mut world);
     let rename = |from: &str, to: &str| Op::SnapshotRename {
         branch: b,
         generation: g(1),
@@ -277,12 +294,12 @@ fn snapshots_are_renamed_labelled_protected_and_deleted() {
         to: to.into(),
     };
     let exists = AdminRefusal::Exists { noun: Noun::Snapshot, name: "v@b".into() };
-    assert_eq!(w.admin(rename("a", "b")), Err(exists));
-    assert_eq!(w.admin(rename("a", "-")).unwrap_err().code(), 1006);
-    assert_eq!(w.admin(rename("a", "c")), Ok(AdminAnswer::Done));
+    assert_eq!(world.admin(rename("a", "b")), Err(exists));
+    assert_eq!(world.admin(rename("a", "-")).unwrap_err().code(), 1006);
+    assert_eq!(world.admin(rename("a", "c")), Ok(AdminAnswer::Done));
     let changed = AdminRefusal::SnapshotChanged { name: "v@c".into() };
-    assert_eq!(w.admin(rename("a", "d")), Err(changed.clone()), "a late one");
-    assert_eq!(w.admin(delete(b, 1, "a")), Err(changed), "so is this");
+    assert_eq!(world.admin(rename("a", "d")), Err(changed.clone()), "a delayed command has no effect");
+    assert_eq!(world.admin(delete(b, 1, "a")), Err(changed), "a delete by the old name is refused");
     let protect = |until_ms, force: Option<&str>| Op::SnapshotProtect {
         branch: b,
         generation: g(1),
@@ -290,17 +307,21 @@ fn snapshots_are_renamed_labelled_protected_and_deleted() {
         until_ms,
         force: force.map(Into::into),
     };
-    let far = w.at_ms + 1_000_000;
-    assert_eq!(w.admin(protect(far, None)), Ok(AdminAnswer::Done));
+    let far = world.at_ms + 1_000_000;
+    assert_eq!(world.admin(protect(far, None)), Ok(AdminAnswer::Done));
     assert_eq!(
-        w.admin(delete(b, 1, "c")),
+        world.admin(delete(b, 1, "c")),
         Err(AdminRefusal::Protected { name: "v@c".into(), until_ms: far })
     );
     let with = Op::VolumeDelete { volume: v, force: None, with_snapshots: true };
-    assert_eq!(w.admin(with.clone()).unwrap_err().code(), 1406, "nor does its volume go");
-    assert_eq!(w.admin(protect(far - 1, None)).unwrap_err().code(), 1406);
-    assert_eq!(w.admin(protect(far + 1, None)), Ok(AdminAnswer::Done));
-    assert_eq!(w.admin(protect(0, Some("mistyped"))), Ok(AdminAnswer::Done));
+    assert_eq!(
+        world.admin(with.clone()).unwrap_err().code(),
+        1406,
+        "protection also blocks deleting the volume"
+    );
+    assert_eq!(world.admin(protect(far - 1, None)).unwrap_err().code(), 1406);
+    assert_eq!(world.admin(protect(far + 1, None)), Ok(AdminAnswer::Done));
+    assert_eq!(world.admin(protect(0, Some("mistyped"))), Ok(AdminAnswer::Done));
     let label = Op::SnapshotLabel {
         branch: b,
         generation: g(1),
@@ -308,125 +329,134 @@ fn snapshots_are_renamed_labelled_protected_and_deleted() {
         set: [("app".to_owned(), "db".to_owned())].into(),
         remove: BTreeSet::new(),
     };
-    assert_eq!(w.admin(label), Ok(AdminAnswer::Done));
-    assert_eq!(w.state.snapshots()[&(b, g(1))].labels["app"], "db");
-    assert_eq!(owed(&w), [], "none of that is the drives' business");
+    assert_eq!(world.admin(label), Ok(AdminAnswer::Done));
+    assert_eq!(world.state.snapshots()[&(b, g(1))].labels["app"], "db");
+    assert_eq!(owed(&world), [], "metadata changes need no retention lists");
     let has =
         AdminRefusal::HasSnapshots { name: "v".into(), count: 2, snapshots: vec!["c".into(), "b".into()] };
     let plain = Op::VolumeDelete { volume: v, force: Some("x".into()), with_snapshots: false };
-    assert_eq!(w.admin(plain), Err(has));
-    assert_eq!(w.admin(delete(b, 1, "c")), Ok(AdminAnswer::Done));
-    assert_eq!(w.admin(delete(b, 1, "c")).unwrap_err().code(), 1007, "twice");
-    assert_eq!(kept(&w, b), [2]);
-    assert_eq!(owed(&w).len(), 3);
-    assert_eq!(snap(&mut w, v, "c"), made(&[(b, 3)]), "a generation is used once");
-    assert_eq!(w.admin(delete(b, 1, "c")).unwrap_err().code(), 1007, "late, under the name of another");
-    assert_eq!(w.admin(with), Ok(AdminAnswer::Done));
-    assert!(w.state.snapshots().is_empty() && owed(&w).is_empty());
+    assert_eq!(world.admin(plain), Err(has));
+    assert_eq!(world.admin(delete(b, 1, "c")), Ok(AdminAnswer::Done));
+    assert_eq!(world.admin(delete(b, 1, "c")).unwrap_err().code(), 1007, "a duplicate has no further effect");
+    assert_eq!(kept(&world, b), [2]);
+    assert_eq!(owed(&world).len(), 3);
+    assert_eq!(snap(&mut world, v, "c"), started(&[(b, 3)]), "a generation is used once");
+    assert_eq!(
+        world.admin(delete(b, 1, "c")).unwrap_err().code(),
+        1007,
+        "a delayed duplicate spares the new snapshot of that name"
+    );
+    assert_eq!(world.admin(with), Ok(AdminAnswer::Done));
+    assert!(world.state.snapshots().is_empty() && owed(&world).is_empty());
 }
 
 #[test]
-fn a_volume_may_go_while_it_is_being_sealed() {
-    let mut w = World::with_nodes(3);
-    let (v, b) = w.volume("v", MIB, &[1, 2, 3]);
-    let a = w.attached(b, 1, SessionKind::Guest);
-    snap(&mut w, v, "a").unwrap();
-    let gone = Op::VolumeDelete { volume: v, force: Some("x".into()), with_snapshots: true };
-    assert_eq!(w.admin(gone), Ok(AdminAnswer::Done));
-    let late = w.node(Op::Sealed { branch: b, epoch: a.epoch, generation: g(1) });
+fn a_volume_can_be_deleted_during_a_seal() {
+    let mut world = World::with_nodes(3);
+    let (v, b) = world.volume("v", MIB, &[1, 2, 3]);
+    let a = world.attached(b, 1, SessionKind::Guest);
+    snap(&mut world, v, "a").unwrap();
+    let removal = Op::VolumeDelete { volume: v, force: Some("x".into()), with_snapshots: true };
+    assert_eq!(world.admin(removal), Ok(AdminAnswer::Done));
+    let late = world.node(Op::Sealed { branch: b, epoch: a.epoch, generation: g(1) });
     assert_eq!(late, MetaAnswer::Refused(MetaRefusal::NoSuchVolume));
-    assert!(!w.own(Op::SealCancel { branch: b, generation: g(1) }));
-    assert!(!w.own(Op::Kept { drive: drive_of(1), branch: b, index: ListIndex(u64::MAX) }));
+    assert!(!world.internal(Op::SealCancel { branch: b, generation: g(1) }));
+    assert!(!world.internal(Op::Kept { drive: drive_of(1), branch: b, index: ListIndex(u64::MAX) }));
 }
 
 #[test]
-fn who_is_behind_is_told_and_promotions_and_drops_owe_lists_anew() {
-    let mut w = World::with_nodes(4);
-    let (v, b) = w.volume("v", 40 * MIB, &[1, 2, 3]);
-    let (_, plain) = w.volume("plain", 40 * MIB, &[1, 2, 3]);
-    let a = w.attached(b, 1, SessionKind::Guest);
-    let p = w.attached(plain, 1, SessionKind::Guest);
-    let turn = |w: &mut World, branch, epoch, n: u32, state, cause| {
-        let c = w.config(branch, 1);
+fn retention_lists_name_stale_replicas_and_follow_membership_changes() {
+    let mut world = World::with_nodes(4);
+    let (v, b) = world.volume("v", 40 * MIB, &[1, 2, 3]);
+    let (_, plain) = world.volume("plain", 40 * MIB, &[1, 2, 3]);
+    let a = world.attached(b, 1, SessionKind::Guest);
+    let p = world.attached(plain, 1, SessionKind::Guest);
+    let set_member = |world: &mut World, branch, epoch, n: u32, state, cause| {
+        let c = world.config(branch, 1);
         let changes = vec![to(&c, 1, cause, drive_of(n), state)];
-        w.node(Op::Propose { branch, epoch, changes });
+        world.node(Op::Propose { branch, epoch, changes });
     };
-    turn(&mut w, plain, p.epoch, 2, Stale, ChangeCause::Silent);
-    turn(&mut w, plain, p.epoch, 2, InSync, ChangeCause::Promoted(1));
-    turn(&mut w, b, a.epoch, 2, Stale, ChangeCause::Silent);
-    assert_eq!(owed(&w), [], "without snapshots a drop owes nothing");
-    snap(&mut w, v, "a").unwrap();
-    confirm(&mut w, b, a.epoch, 1);
-    let list = w.state.keep_list(b, drive_of(2)).unwrap();
-    let replica = w.config(b, 1).member(drive_of(2)).unwrap().place.incarnation;
+    set_member(&mut world, plain, p.epoch, 2, Stale, ChangeCause::Silent);
+    set_member(&mut world, plain, p.epoch, 2, InSync, ChangeCause::Promoted(1));
+    set_member(&mut world, b, a.epoch, 2, Stale, ChangeCause::Silent);
+    assert_eq!(owed(&world), [], "no list is pending without snapshots");
+    snap(&mut world, v, "a").unwrap();
+    confirm(&mut world, b, a.epoch, 1);
+    let list = world.state.keep_list(b, drive_of(2)).unwrap();
+    let replica = world.config(b, 1).member(drive_of(2)).unwrap().place.incarnation;
     assert_eq!(list.behind, [(ChunkIndex(1), replica)]);
-    assert_eq!(w.state.keep_list(b, drive_of(1)).unwrap().behind, []);
-    confirm_lists(&mut w);
-    turn(&mut w, b, a.epoch, 2, InSync, ChangeCause::Promoted(1));
-    assert_eq!(owed(&w), [(drive_of(2), b)], "whole now");
-    assert_eq!(w.state.keep_list(b, drive_of(2)).unwrap().behind, []);
-    confirm_lists(&mut w);
-    turn(&mut w, b, a.epoch, 3, Stale, ChangeCause::Silent);
-    assert_eq!(owed(&w), [(drive_of(3), b)]);
-    // A new replica is owed one, too, and a drive that holds nothing any more is owed nothing.
-    let c = w.config(b, 1);
+    assert_eq!(world.state.keep_list(b, drive_of(1)).unwrap().behind, []);
+    ack_lists(&mut world);
+    set_member(&mut world, b, a.epoch, 2, InSync, ChangeCause::Promoted(1));
+    assert_eq!(owed(&world), [(drive_of(2), b)], "the promoted replica's drive gets a new list");
+    assert_eq!(world.state.keep_list(b, drive_of(2)).unwrap().behind, []);
+    ack_lists(&mut world);
+    set_member(&mut world, b, a.epoch, 3, Stale, ChangeCause::Silent);
+    assert_eq!(owed(&world), [(drive_of(3), b)]);
+    // The drive of a new replica gets a list too.
+    let c = world.config(b, 1);
     let place = PlaceItem { chunk: ChunkIndex(1), from: c.number, drive: drive_of(4), replaces: None };
-    assert!(w.own(Op::Place { branch: b, epoch: a.epoch, items: vec![place] }));
-    assert_eq!(owed(&w), [(drive_of(3), b), (drive_of(4), b)]);
-    let list = w.state.keep_list(b, drive_of(4)).unwrap();
+    assert!(world.internal(Op::Place { branch: b, epoch: a.epoch, items: vec![place] }));
+    assert_eq!(owed(&world), [(drive_of(3), b), (drive_of(4), b)]);
+    let list = world.state.keep_list(b, drive_of(4)).unwrap();
     assert_eq!(list.behind.len(), 1);
-    assert_eq!(list.placed, list.behind[0].1, "it is the newest placement");
-    // One that is let go stays behind until it is erased: the drive may be asked for it by a reader with old places.
-    let held = w.state.keep_list(b, drive_of(3)).unwrap().behind;
+    assert_eq!(list.placed, list.behind[0].1, "the list covers the newest placement");
+    // A pruned replica stays in `behind` until it is erased, because a reader with outdated locations may
+    // still request it.
+    let held = world.state.keep_list(b, drive_of(3)).unwrap().behind;
     assert_eq!(held.len(), 1);
-    turn(&mut w, b, a.epoch, 4, InSync, ChangeCause::Promoted(1));
-    let c = w.config(b, 1);
-    let gone = PruneItem { chunk: ChunkIndex(1), from: c.number, drive: drive_of(3) };
-    assert!(w.own(Op::Prune { branch: b, epoch: a.epoch, items: vec![gone] }));
-    assert!(w.config(b, 1).member(drive_of(3)).is_none());
-    assert_eq!(w.state.keep_list(b, drive_of(3)).unwrap().behind, held);
+    set_member(&mut world, b, a.epoch, 4, InSync, ChangeCause::Promoted(1));
+    let c = world.config(b, 1);
+    let removal = PruneItem { chunk: ChunkIndex(1), from: c.number, drive: drive_of(3) };
+    assert!(world.internal(Op::Prune { branch: b, epoch: a.epoch, items: vec![removal] }));
+    assert!(world.config(b, 1).member(drive_of(3)).is_none());
+    assert_eq!(world.state.keep_list(b, drive_of(3)).unwrap().behind, held);
 }
 
 #[test]
-fn what_is_owed_is_settled_only_by_a_list_as_new() {
-    let mut w = World::with_nodes(3);
-    let (v, b) = w.volume("v", MIB, &[1, 2, 3]);
-    snap(&mut w, v, "a").unwrap();
+fn an_older_acknowledgement_does_not_clear_a_pending_list() {
+    let mut world = World::with_nodes(3);
+    let (v, b) = world.volume("v", MIB, &[1, 2, 3]);
+    snap(&mut world, v, "a").unwrap();
     let d = drive_of(1);
-    let first = w.state.keep_list(b, d).unwrap();
-    snap(&mut w, v, "b").unwrap();
-    assert!(!w.own(Op::Kept { drive: d, branch: b, index: first.index }), "an older list");
-    let second = w.state.keep_list(b, d).unwrap();
+    let first = world.state.keep_list(b, d).unwrap();
+    snap(&mut world, v, "b").unwrap();
+    assert!(!world.internal(Op::Kept { drive: d, branch: b, index: first.index }), "an older list");
+    let second = world.state.keep_list(b, d).unwrap();
     assert!(second.index > first.index && second.is_possible() && first.is_possible());
-    assert!(w.own(Op::Kept { drive: d, branch: b, index: second.index }));
-    assert_eq!(owed(&w), [2, 3].map(|n| (drive_of(n), b)));
-    // Rows and indexes were compared after each command: what is owed survives loading.
-    let loaded = MetaState::load(w.state.rows()).unwrap();
+    assert!(world.internal(Op::Kept { drive: d, branch: b, index: second.index }));
+    assert_eq!(owed(&world), [2, 3].map(|n| (drive_of(n), b)));
+    // Pending lists survive a reload of the state.
+    let loaded = MetaState::load(world.state.rows()).unwrap();
     assert_eq!(loaded.owed().count(), 2);
-    assert_eq!(loaded.keep_list(b, d), w.state.keep_list(b, d));
+    assert_eq!(loaded.keep_list(b, d), world.state.keep_list(b, d));
 }
 
 #[test]
-fn growth_makes_replicas_that_the_drives_hear_of() {
-    let mut w = World::with_nodes(3);
-    let (v, b) = w.volume("v", 16 * MIB, &[1, 2, 3]);
-    snap(&mut w, v, "a").unwrap();
-    confirm_lists(&mut w);
+fn growth_sends_retention_lists_for_the_new_replicas() {
+    let mut world = World::with_nodes(3);
+    let (v, b) = world.volume("v", 16 * MIB, &[1, 2, 3]);
+    snap(&mut world, v, "a").unwrap();
+    ack_lists(&mut world);
     let plan = meta::command::Plan { groups: vec![[1, 2, 3].map(drive_of).to_vec()], chunks: vec![0] };
-    w.admin(Op::VolumeResize { volume: v, from: 16 * MIB, to: 32 * MIB, plan }).unwrap();
-    w.own(Op::Appoint { branch: b, epoch: w.epoch(b), node: Some(NodeId(1)) });
-    let a = w.attached(b, 1, SessionKind::Maintenance);
+    world.admin(Op::VolumeResize { volume: v, from: 16 * MIB, to: 32 * MIB, plan }).unwrap();
+    world.internal(Op::Appoint { branch: b, epoch: world.epoch(b), node: Some(NodeId(1)) });
+    let a = world.attached(b, 1, SessionKind::Maintenance);
     let failed = vec![drive_of(3)];
     let (epoch, placement) = (a.epoch, a.placement.unwrap());
-    w.node(Op::Created { branch: b, epoch, placement, failed, replacements: vec![] });
-    assert_eq!(owed(&w), [1, 2, 3].map(|n| (drive_of(n), b)));
-    assert_eq!(w.state.keep_list(b, drive_of(3)).unwrap().behind.len(), 1, "it was made without this one");
-    assert_eq!(w.state.keep_list(b, drive_of(1)).unwrap().behind, []);
-    assert_eq!(w.state.snapshots()[&(b, g(1))].size, 16 * MIB, "the snapshot is as large as it was");
+    world.node(Op::Created { branch: b, epoch, placement, failed, replacements: vec![] });
+    assert_eq!(owed(&world), [1, 2, 3].map(|n| (drive_of(n), b)));
+    assert_eq!(
+        world.state.keep_list(b, drive_of(3)).unwrap().behind.len(),
+        1,
+        "drive 3 failed during creation"
+    );
+    assert_eq!(world.state.keep_list(b, drive_of(1)).unwrap().behind, []);
+    assert_eq!(world.state.snapshots()[&(b, g(1))].size, 16 * MIB, "the snapshot keeps its size");
 }
 
-/// The list as the rows say it, by looking at everything.
-fn naive(s: &MetaState, branch: BranchId, drive: DriveId) -> KeepList {
+/// Computes a retention list by scanning the whole state, as a reference for the indexed implementation.
+fn reference_list(s: &MetaState, branch: BranchId, drive: DriveId) -> KeepList {
     let row = &s.branches()[&branch];
     let mut kept = Generations::new();
     for (b, g) in s.snapshots().keys() {
@@ -435,15 +465,15 @@ fn naive(s: &MetaState, branch: BranchId, drive: DriveId) -> KeepList {
         }
     }
     let mut behind = Vec::new();
-    for (chunk, c) in s.chunks(branch).expect("a branch of the world").iter() {
+    for (chunk, c) in s.chunks(branch).expect("the branch exists").iter() {
         for m in &c.members {
             if m.place.drive == drive && m.state == Stale {
                 behind.push((chunk, m.place.incarnation));
             }
         }
     }
-    let let_go = s.garbage(drive, usize::MAX).into_iter().filter(|r| r.branch == branch);
-    behind.extend(let_go.map(|r| (r.chunk, r.incarnation)));
+    let pruned = s.garbage(drive, usize::MAX).into_iter().filter(|r| r.branch == branch);
+    behind.extend(pruned.map(|r| (r.chunk, r.incarnation)));
     KeepList {
         branch,
         index: ListIndex::new(0, s.applied()),
@@ -460,102 +490,106 @@ mod random {
     use super::*;
     use proptest::prelude::*;
 
-    /// What each drive has heard last, as one that obeys would.
+    /// The last retention list that each drive received for each branch.
     #[derive(Default)]
     struct Drives(BTreeMap<(DriveId, BranchId), KeepList>);
 
     fn one_step(
-        w: &mut World,
+        world: &mut World,
         drives: &mut Drives,
-        vols: &[(VolumeId, BranchId)],
+        volumes: &[(VolumeId, BranchId)],
         (kind, n): (u8, [u32; 3]),
     ) {
-        let (v, b) = vols[n[0] as usize % vols.len()];
-        let row = w.state.branches()[&b].clone();
+        let (v, b) = volumes[n[0] as usize % volumes.len()];
+        let row = world.state.branches()[&b].clone();
         match kind {
-            0 | 1 => drop(snap(w, v, &format!("s{}", n[1] % 9))),
+            0 | 1 => drop(snap(world, v, &format!("s{}", n[1] % 9))),
             2 => {
-                let all: Vec<_> = vols.iter().map(|(v, _)| item(w, *v, &format!("g{}", n[1] % 9))).collect();
-                drop(w.admin(create(all)));
+                let all: Vec<_> =
+                    volumes.iter().map(|(v, _)| item(world, *v, &format!("g{}", n[1] % 9))).collect();
+                drop(world.admin(create(all)));
             }
-            3..=5 => {
-                drop(w.node(Op::Sealed { branch: b, epoch: row.epoch, generation: g(row.generation.0 - 1) }))
-            }
-            6 => drop(w.own(Op::SealCancel { branch: b, generation: g(row.generation.0 - 1) })),
+            3..=5 => drop(world.node(Op::Sealed {
+                branch: b,
+                epoch: row.epoch,
+                generation: g(row.generation.0 - 1),
+            })),
+            6 => drop(world.internal(Op::SealCancel { branch: b, generation: g(row.generation.0 - 1) })),
             7 | 8 => {
-                let all: Vec<_> = w.state.snapshots().iter().map(|(k, s)| (*k, s.name.clone())).collect();
+                let all: Vec<_> = world.state.snapshots().iter().map(|(k, s)| (*k, s.name.clone())).collect();
                 let Some(((branch, generation), name)) = all.get(n[1] as usize % all.len().max(1)) else {
                     return;
                 };
-                drop(w.admin(delete(*branch, generation.0, name)));
+                drop(world.admin(delete(*branch, generation.0, name)));
             }
             9 => match row.session {
-                Some(_) => drop(w.node(Op::Detach { branch: b, epoch: row.epoch, clean: n[1] % 2 == 0 })),
-                None => drop(w.attach(b, n[1] % 4 + 1, SessionKind::Guest)),
+                Some(_) => drop(world.node(Op::Detach { branch: b, epoch: row.epoch, clean: n[1] % 2 == 0 })),
+                None => drop(world.attach(b, n[1] % 4 + 1, SessionKind::Guest)),
             },
             10..=12 => {
                 let chunk = n[1] % 3;
-                let c = w.config(b, chunk);
+                let c = world.config(b, chunk);
                 let m = c.members[n[2] as usize % c.members.len()];
                 let (state, cause) = match m.state {
                     InSync => (Stale, ChangeCause::Silent),
                     _ => (InSync, ChangeCause::Promoted(1)),
                 };
                 let changes = vec![to(&c, chunk, cause, m.place.drive, state)];
-                w.node(Op::Propose { branch: b, epoch: row.epoch, changes });
+                world.node(Op::Propose { branch: b, epoch: row.epoch, changes });
             }
             13 => {
                 let chunk = ChunkIndex(n[1] % 3);
-                let from = w.config(b, chunk.0).number;
+                let from = world.config(b, chunk.0).number;
                 let place = PlaceItem { chunk, from, drive: drive_of(n[2] % 4 + 1), replaces: None };
-                w.own(Op::Place { branch: b, epoch: row.epoch, items: vec![place] });
+                world.internal(Op::Place { branch: b, epoch: row.epoch, items: vec![place] });
             }
             _ => {
-                let all: Vec<_> = w.state.owed().collect();
+                let all: Vec<_> = world.state.owed().collect();
                 let Some((d, b, _)) = all.get(n[1] as usize % all.len().max(1)) else { return };
-                let list = w.state.keep_list(*b, *d).expect("a branch of the world");
+                let list = world.state.keep_list(*b, *d).expect("the branch exists");
                 let index = list.index;
                 drives.0.insert((*d, *b), list);
-                w.own(Op::Kept { drive: *d, branch: *b, index });
+                world.internal(Op::Kept { drive: *d, branch: *b, index });
             }
         }
     }
 
-    /// Who is owed nothing knows what matters: what is kept, what is sealed, and which replicas are whole.
-    fn check(w: &World, drives: &Drives, vols: &[(VolumeId, BranchId)]) {
-        let owed: BTreeSet<_> = w.state.owed().map(|(d, b, _)| (d, b)).collect();
-        for (_, b) in vols {
-            let members = w
+    /// Checks that a drive without a pending list knows the retained and sealed generations and its stale
+    /// replicas.
+    fn check(world: &World, drives: &Drives, volumes: &[(VolumeId, BranchId)]) {
+        let owed: BTreeSet<_> = world.state.owed().map(|(d, b, _)| (d, b)).collect();
+        for (_, b) in volumes {
+            let members = world
                 .state
                 .chunks(*b)
-                .expect("a branch of the world")
+                .expect("the branch exists")
                 .iter()
                 .flat_map(|(_, c)| c.members.to_vec());
             let uses: BTreeSet<DriveId> = members.map(|m| m.place.drive).collect();
             for d in uses {
-                let list = w.state.keep_list(*b, d).expect("a branch of the world");
-                assert_eq!(list, naive(&w.state, *b, d));
+                let list = world.state.keep_list(*b, d).expect("the branch exists");
+                assert_eq!(list, reference_list(&world.state, *b, d));
                 assert!(list.is_possible());
                 if owed.contains(&(d, *b)) {
                     continue;
                 }
                 let sealed = |l: &KeepList| l.kept.below(l.open);
-                let Some(heard) = drives.0.get(&(d, *b)) else {
-                    assert!(sealed(&list).is_empty(), "{b} on {d}: never told");
+                let Some(received) = drives.0.get(&(d, *b)) else {
+                    assert!(sealed(&list).is_empty(), "{b} on {d}: no list was ever sent");
                     continue;
                 };
-                assert_eq!(sealed(heard), sealed(&list), "{b} on {d}");
+                assert_eq!(sealed(received), sealed(&list), "{b} on {d}");
                 if !sealed(&list).is_empty() {
-                    // What was let go and is erased by now may still be among what it has heard.
+                    // The drive's list may still name replicas that have since been pruned and erased.
                     let member = |(chunk, i): &(ChunkIndex, proto::Incarnation)| {
-                        let c = w.config(*b, chunk.0);
+                        let c = world.config(*b, chunk.0);
                         c.members.iter().any(|m| m.place.drive == d && m.place.incarnation == *i)
                     };
-                    assert!(list.behind.iter().all(|r| heard.behind.contains(r)), "{b} on {d}");
+                    assert!(list.behind.iter().all(|r| received.behind.contains(r)), "{b} on {d}");
                     let members = |l: &KeepList| l.behind.iter().filter(|r| member(r)).count();
-                    assert_eq!(members(heard), members(&list), "{b} on {d}");
+                    assert_eq!(members(received), members(&list), "{b} on {d}");
                 }
-                assert!(heard.open <= list.open);
+                assert!(received.open <= list.open);
             }
         }
     }
@@ -563,15 +597,15 @@ mod random {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
         #[test]
-        fn lists_are_as_the_rows_say_and_whoever_must_hear_one_is_owed_it(
+        fn retention_lists_match_the_state_and_outdated_drives_have_one_pending(
             steps in prop::collection::vec((0..17u8, prop::array::uniform3(0..1000u32)), 1..90),
         ) {
-            let mut w = World::with_nodes(4);
-            let vols = [w.volume("x", 40 * MIB, &[1, 2, 3]), w.volume("y", 40 * MIB, &[2, 3, 4])];
+            let mut world = World::with_nodes(4);
+            let volumes = [world.volume("x", 40 * MIB, &[1, 2, 3]), world.volume("y", 40 * MIB, &[2, 3, 4])];
             let mut drives = Drives::default();
             for step in steps {
-                one_step(&mut w, &mut drives, &vols, step);
-                check(&w, &drives, &vols);
+                one_step(&mut world, &mut drives, &volumes, step);
+                check(&world, &drives, &volumes);
             }
         }
     }

@@ -1,8 +1,11 @@
-//! Space figures: what the leader orders to be counted and adds up, whatever is lost, doubled, late or gone meanwhile.
+//! Space accounting: the leader sends measurement orders to nodes and adds up the results.
+//!
+//! The totals must be exact, or state what is missing, when messages are lost, duplicated or delayed and when
+//! the volume changes meanwhile. The tests respond to the orders themselves, with synthetic usage figures.
 
 use crate::common;
 
-use common::fleet::{Ask, Fleet, drive};
+use common::fleet::{Fleet, Purpose, drive};
 use meta::admin::{SnapshotName, SnapshotOrder};
 use meta::refusal::Noun;
 use meta::view::SpaceView;
@@ -17,28 +20,29 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const REQUEST: u128 = 0xabc;
 
-fn space(f: &mut Fleet, name: &str, request: u128) -> Result<SpaceView, AdminRefusal> {
+/// Starts the measurement with id `request`, or polls it if it is already running.
+fn space(fleet: &mut Fleet, name: &str, request: u128) -> Result<SpaceView, AdminRefusal> {
     let order = AdminRequest::VolumeSpace { name: name.into(), request: RequestId(request) };
-    f.admin(order).map(|answer| match answer {
+    fleet.admin(order).map(|answer| match answer {
         AdminAnswer::Space(view) => *view,
         other => panic!("{other:?}"),
     })
 }
 
-fn snapshot(f: &mut Fleet, volume: &str, name: &str) {
+fn snapshot(fleet: &mut Fleet, volume: &str, name: &str) {
     let id = name.bytes().fold(1, |id, b| id * 31 + u128::from(b));
     let name = SnapshotName { volume: volume.into(), snapshot: name.into() };
     let items = vec![SnapshotOrder { name, id }];
     let order = AdminRequest::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 };
-    f.admin(order).expect("a detached volume is sealed at once");
+    fleet.admin(order).expect("a detached volume is sealed at once");
 }
 
-fn delete_snapshot(f: &mut Fleet, volume: &str, name: &str) {
+fn delete_snapshot(fleet: &mut Fleet, volume: &str, name: &str) {
     let name = SnapshotName { volume: volume.into(), snapshot: name.into() };
-    f.admin(AdminRequest::SnapshotDelete { name }).expect("it is there");
+    fleet.admin(AdminRequest::SnapshotDelete { name }).expect("the object exists");
 }
 
-/// What a replica takes: the same on each drive, but for what is not freed yet.
+/// Returns synthetic usage for a replica. Only the reclaimable space differs between the drives of a chunk.
 fn usage(order: &Measure, r: &MeasuredReplica) -> Usage {
     let n = u64::from(r.chunk.0) + 10 * order.branch.0;
     let view = |g: Generation| ViewUsage { generation: g, seen: n + u64::from(g.0), exclusive: 1 };
@@ -52,36 +56,37 @@ fn usage(order: &Measure, r: &MeasuredReplica) -> Usage {
     Usage { total: 2 * n + kept.len() as u64 + unseen, unseen, views: kept, head, ..Usage::default() }
 }
 
+/// Computes a node's result for `order`.
 fn count(order: &Measure) -> Measured {
     let mut sums = Sums::default();
     order.replicas.iter().for_each(|r| sums.put(&usage(order, r), r.views));
     Measured { id: order.id, sums }
 }
 
-fn answer(f: &mut Fleet, node: NodeId, measured: Measured) {
-    f.ask(node, Ask::Other, MetaRequest::Measured { node, measured });
+fn answer(fleet: &mut Fleet, node: NodeId, measured: Measured) {
+    fleet.send(node, Purpose::Other, MetaRequest::Measured { node, measured });
 }
 
-/// The nodes do as they are ordered, until nothing is ordered any more.
-fn obey(f: &mut Fleet) {
-    while !f.measures.is_empty() {
-        for (node, order) in std::mem::take(&mut f.measures) {
-            answer(f, node, count(&order));
+/// Responds to all measurement orders until the leader sends no more.
+fn respond_to_all(fleet: &mut Fleet) {
+    while !fleet.measures.is_empty() {
+        for (node, order) in std::mem::take(&mut fleet.measures) {
+            answer(fleet, node, count(&order));
         }
-        f.run(Span::millis(200));
+        fleet.run(Span::millis(200));
     }
 }
 
-/// What all of it must come to.
-fn expected(f: &Fleet, name: &str) -> SpaceView {
-    let (volume, row) = f.state.volume_named(name).expect("it is there");
+/// Computes the expected totals directly from the state.
+fn expected(fleet: &Fleet, name: &str) -> SpaceView {
+    let (volume, row) = fleet.state.volume_named(name).expect("the object exists");
     let mut v = SpaceView { volume, name: name.into(), finished: true, ..SpaceView::default() };
-    v.size = f.state.branches()[&row.branch].geometry.size;
+    v.size = fleet.state.branches()[&row.branch].geometry.size;
     let mut of_views: BTreeMap<(BranchId, Generation), (u64, u64)> = BTreeMap::new();
-    for branch in f.state.branches_of(volume) {
-        let kept = f.state.kept(branch);
+    for branch in fleet.state.branches_of(volume) {
+        let kept = fleet.state.kept(branch);
         let named = branch == row.branch;
-        for (chunk, c) in f.state.chunks(branch).expect("of a branch").iter() {
+        for (chunk, c) in fleet.state.chunks(branch).expect("the branch exists").iter() {
             v.chunks += 1;
             for (at, m) in c.members.iter().enumerate() {
                 let replica = MeasuredReplica {
@@ -111,7 +116,7 @@ fn expected(f: &Fleet, name: &str) -> SpaceView {
     v.chunks_done = v.chunks;
     for ((branch, generation), (seen, exclusive)) in of_views {
         let name =
-            f.state.snapshots().get(&(branch, generation)).filter(|s| !s.hidden).map(|s| s.name.clone());
+            fleet.state.snapshots().get(&(branch, generation)).filter(|s| !s.hidden).map(|s| s.name.clone());
         let frees = if name.is_some() { exclusive } else { 0 };
         let (clones, own) = (Vec::new(), false);
         v.views.push(meta::view::ViewSpace { name, branch, generation, seen, exclusive, frees, clones, own });
@@ -119,159 +124,163 @@ fn expected(f: &Fleet, name: &str) -> SpaceView {
     v
 }
 
-/// But for what one copy takes: that depends on which was chosen.
-fn alike(mut found: SpaceView, expected: &SpaceView) {
+/// Asserts equality, except for the single-copy totals, which depend on the replicas that the leader chose.
+fn assert_totals(mut found: SpaceView, expected: &SpaceView) {
     (found.taken, found.unseen) = (expected.taken, expected.unseen);
     assert_eq!(&found, expected);
 }
 
-fn made() -> (Fleet, BranchId) {
-    let mut f = Fleet::new(4);
-    let branch = f.ready("v", 80);
-    (f, branch)
+/// Returns four nodes and a ready volume `v` of five chunks.
+fn fleet_with_volume() -> (Fleet, BranchId) {
+    let mut fleet = Fleet::new(4);
+    let branch = fleet.ready("v", 80);
+    (fleet, branch)
 }
 
 #[test]
-fn each_replica_is_counted_once_and_each_chunk_by_one_that_is_in_sync() {
-    let (mut f, branch) = made();
-    snapshot(&mut f, "v", "a");
-    let first = space(&mut f, "v", REQUEST).unwrap();
+fn each_replica_is_counted_once_and_each_chunk_by_one_in_sync_replica() {
+    let (mut fleet, branch) = fleet_with_volume();
+    snapshot(&mut fleet, "v", "a");
+    let first = space(&mut fleet, "v", REQUEST).unwrap();
     assert!(!first.finished && first.chunks == 5 && first.chunks_done == 0);
     let (mut all, mut views) = (BTreeSet::new(), BTreeSet::new());
-    for (node, order) in &f.measures {
+    for (node, order) in &fleet.measures {
         assert_eq!((order.branch, order.named, order.kept.count()), (branch, true, 1));
         for r in &order.replicas {
             assert_eq!(r.drive, drive(node.0));
-            assert!(all.insert((r.drive, r.chunk)), "once");
-            assert!(!r.views || views.insert(r.chunk), "one of each chunk");
+            assert!(all.insert((r.drive, r.chunk)), "only the first time counts");
+            assert!(!r.views || views.insert(r.chunk), "one replica per chunk measures the views");
         }
     }
     assert_eq!((all.len(), views.len()), (15, 5));
-    let busy = f.measures.iter().filter(|(_, o)| o.replicas.iter().any(|r| r.views)).count();
+    let busy = fleet.measures.iter().filter(|(_, o)| o.replicas.iter().any(|r| r.views)).count();
     assert!(busy > 1, "the work is spread");
-    obey(&mut f);
-    let found = space(&mut f, "v", REQUEST).unwrap();
+    respond_to_all(&mut fleet);
+    let found = space(&mut fleet, "v", REQUEST).unwrap();
     assert!(found.taken * 2 < found.taken_all && found.unseen < found.unseen_all);
-    alike(found, &expected(&f, "v"));
+    assert_totals(found, &expected(&fleet, "v"));
 }
 
 #[test]
-fn a_lost_order_is_given_again_and_a_doubled_answer_counts_once() {
-    let (mut f, _) = made();
-    space(&mut f, "v", REQUEST).unwrap();
-    let lost = std::mem::take(&mut f.measures);
-    f.run(Span::millis(1500));
-    assert!(f.measures.is_empty(), "not at once");
-    f.run(Span::secs(1));
-    assert_eq!(f.measures, lost, "the very same");
+fn a_lost_order_is_resent_and_a_duplicate_result_counts_once() {
+    let (mut fleet, _) = fleet_with_volume();
+    space(&mut fleet, "v", REQUEST).unwrap();
+    let lost = std::mem::take(&mut fleet.measures);
+    fleet.run(Span::millis(1500));
+    assert!(fleet.measures.is_empty(), "not at once");
+    fleet.run(Span::secs(1));
+    assert_eq!(fleet.measures, lost, "the same orders are resent");
     for (node, order) in lost {
-        answer(&mut f, node, count(&order));
-        answer(&mut f, node, count(&order));
+        answer(&mut fleet, node, count(&order));
+        answer(&mut fleet, node, count(&order));
     }
-    obey(&mut f);
-    let found = space(&mut f, "v", REQUEST).unwrap();
-    alike(found.clone(), &expected(&f, "v"));
-    assert_eq!(space(&mut f, "v", REQUEST).unwrap(), found, "asked again it is the same");
+    respond_to_all(&mut fleet);
+    let found = space(&mut fleet, "v", REQUEST).unwrap();
+    assert_totals(found.clone(), &expected(&fleet, "v"));
+    assert_eq!(space(&mut fleet, "v", REQUEST).unwrap(), found, "polling again returns the same result");
 }
 
 #[test]
-fn an_answer_of_another_node_or_part_is_nobody_s() {
-    let (mut f, _) = made();
-    space(&mut f, "v", REQUEST).unwrap();
-    let (node, order) = f.measures[0].clone();
+fn a_result_for_another_node_part_or_request_is_ignored() {
+    let (mut fleet, _) = fleet_with_volume();
+    space(&mut fleet, "v", REQUEST).unwrap();
+    let (node, order) = fleet.measures[0].clone();
     let mut wrong = count(&order);
     wrong.id.part += 1;
-    answer(&mut f, node, wrong);
+    answer(&mut fleet, node, wrong);
     let mut wrong = count(&order);
     wrong.id.request = RequestId(5);
-    answer(&mut f, node, wrong);
-    // It says that it is another one.
+    answer(&mut fleet, node, wrong);
+    // The sender claims to be another node.
     let request = MetaRequest::Measured { node, measured: count(&order) };
-    f.ask(NodeId(node.0 % 4 + 1), Ask::Other, request);
-    obey(&mut f);
-    alike(space(&mut f, "v", REQUEST).unwrap(), &expected(&f, "v"));
+    fleet.send(NodeId(node.0 % 4 + 1), Purpose::Other, request);
+    respond_to_all(&mut fleet);
+    assert_totals(space(&mut fleet, "v", REQUEST).unwrap(), &expected(&fleet, "v"));
 }
 
 #[test]
-fn who_is_silent_is_not_waited_for_and_what_is_missing_is_said() {
-    let (mut f, branch) = made();
-    space(&mut f, "v", REQUEST).unwrap();
+fn an_unresponsive_node_times_out_and_its_replicas_are_reported_missing() {
+    let (mut fleet, branch) = fleet_with_volume();
+    space(&mut fleet, "v", REQUEST).unwrap();
     for secs in (0..).step_by(5) {
-        assert!(secs < 70, "it ends");
-        for (node, order) in std::mem::take(&mut f.measures) {
+        assert!(secs < 70, "the measurement must finish");
+        for (node, order) in std::mem::take(&mut fleet.measures) {
             if node != NodeId(1) {
-                answer(&mut f, node, count(&order));
+                answer(&mut fleet, node, count(&order));
             }
         }
-        if space(&mut f, "v", REQUEST).unwrap().finished {
+        if space(&mut fleet, "v", REQUEST).unwrap().finished {
             break;
         }
-        f.run(Span::secs(5));
+        fleet.run(Span::secs(5));
     }
-    let found = space(&mut f, "v", REQUEST).unwrap();
-    let on = f.all_on(branch, 1) as u64;
+    let found = space(&mut fleet, "v", REQUEST).unwrap();
+    let on = fleet.replicas_on_node(branch, 1) as u64;
     assert!(on > 0 && found.replicas_missing == on && found.replicas == 15 - on, "{found:?}");
     assert!(found.chunks_missing > 0 && found.chunks_missing <= on);
 }
 
 #[test]
-fn a_node_that_is_down_is_not_asked_and_one_that_dies_is_not_waited_for() {
-    let (mut f, branch) = made();
-    f.lame = true;
-    f.kill(1);
-    f.until("down", 10, |f| f.state.node_down(NodeId(1)));
-    let on = [1, 2].map(|n| f.all_on(branch, n) as u64);
-    space(&mut f, "v", REQUEST).unwrap();
-    assert!(f.measures.iter().all(|(n, _)| *n != NodeId(1)));
-    f.kill(2);
-    for (node, order) in std::mem::take(&mut f.measures) {
+fn a_measurement_skips_nodes_that_are_down_or_go_down() {
+    let (mut fleet, branch) = fleet_with_volume();
+    fleet.resync_stalled = true;
+    fleet.kill(1);
+    fleet.until("down", 10, |fleet| fleet.state.node_down(NodeId(1)));
+    let on = [1, 2].map(|n| fleet.replicas_on_node(branch, n) as u64);
+    space(&mut fleet, "v", REQUEST).unwrap();
+    assert!(fleet.measures.iter().all(|(n, _)| *n != NodeId(1)));
+    fleet.kill(2);
+    for (node, order) in std::mem::take(&mut fleet.measures) {
         if node != NodeId(2) {
-            answer(&mut f, node, count(&order));
+            answer(&mut fleet, node, count(&order));
         }
     }
-    f.until("the other one is down", 10, |f| f.state.node_down(NodeId(2)));
-    f.run(Span::millis(300));
-    let found = space(&mut f, "v", REQUEST).unwrap();
+    fleet.until("the other one is down", 10, |fleet| fleet.state.node_down(NodeId(2)));
+    fleet.run(Span::millis(300));
+    let found = space(&mut fleet, "v", REQUEST).unwrap();
     assert!(found.finished && found.replicas_missing == on[0] + on[1], "{on:?} {found:?}");
-    // By the replicas that are left the next one counts all chunks.
-    space(&mut f, "v", 2).unwrap();
-    obey(&mut f);
-    let found = space(&mut f, "v", 2).unwrap();
+    // The next measurement covers all chunks with the remaining replicas.
+    space(&mut fleet, "v", 2).unwrap();
+    respond_to_all(&mut fleet);
+    let found = space(&mut fleet, "v", 2).unwrap();
     assert_eq!((found.finished, found.chunks_missing, found.replicas_missing), (true, 0, on[0] + on[1]));
 }
 
 #[test]
-fn a_new_leader_begins_anew_and_takes_no_answer_to_the_older_one() {
-    let (mut f, _) = made();
-    space(&mut f, "v", REQUEST).unwrap();
-    let old = std::mem::take(&mut f.measures);
-    f.event(ServiceEvent::LostLeader);
-    f.event(ServiceEvent::BecameLeader);
-    // A leader's first entry.
-    f.admin(AdminRequest::SettingSet { key: "down_out".into(), value: "1h".into() }).unwrap();
+fn a_new_leader_starts_over_and_ignores_results_for_the_old_one() {
+    let (mut fleet, _) = fleet_with_volume();
+    space(&mut fleet, "v", REQUEST).unwrap();
+    let old = std::mem::take(&mut fleet.measures);
+    fleet.event(ServiceEvent::LostLeader);
+    fleet.event(ServiceEvent::BecameLeader);
+    // Advance the log index, as a new leader's first entry does.
+    fleet.admin(AdminRequest::SettingSet { key: "down_out".into(), value: "1h".into() }).unwrap();
     for (node, order) in &old {
-        answer(&mut f, *node, count(order));
+        answer(&mut fleet, *node, count(order));
     }
-    let begun = space(&mut f, "v", REQUEST).unwrap();
+    let begun = space(&mut fleet, "v", REQUEST).unwrap();
     assert!(!begun.finished && begun.chunks_done == 0);
-    let orders = f.measures.clone();
+    let orders = fleet.measures.clone();
     assert_eq!(orders.len(), old.len());
     for (node, order) in &old {
-        answer(&mut f, *node, count(order));
+        answer(&mut fleet, *node, count(order));
     }
-    f.run(Span::millis(300));
-    assert!(!space(&mut f, "v", REQUEST).unwrap().finished, "those were answers to another leader");
-    obey(&mut f);
-    alike(space(&mut f, "v", REQUEST).unwrap(), &expected(&f, "v"));
+    fleet.run(Span::millis(300));
+    assert!(
+        !space(&mut fleet, "v", REQUEST).unwrap().finished,
+        "results for the previous leader do not count"
+    );
+    respond_to_all(&mut fleet);
+    assert_totals(space(&mut fleet, "v", REQUEST).unwrap(), &expected(&fleet, "v"));
 }
 
 #[test]
-fn what_is_not_there_is_not_found_also_when_it_goes_meanwhile() {
-    let (mut f, _) = made();
+fn a_missing_or_deleted_volume_is_not_found() {
+    let (mut fleet, _) = fleet_with_volume();
     let none = AdminRefusal::NotFound { noun: Noun::Volume, name: "w".into() };
-    assert_eq!(space(&mut f, "w", REQUEST), Err(none));
-    space(&mut f, "v", REQUEST).unwrap();
-    let orders = std::mem::take(&mut f.measures);
+    assert_eq!(space(&mut fleet, "w", REQUEST), Err(none));
+    space(&mut fleet, "v", REQUEST).unwrap();
+    let orders = std::mem::take(&mut fleet.measures);
     let delete = AdminRequest::VolumeDelete {
         name: "v".into(),
         force: None,
@@ -279,42 +288,44 @@ fn what_is_not_there_is_not_found_also_when_it_goes_meanwhile() {
         now: true,
         despite_clones: false,
     };
-    f.admin(delete).unwrap();
+    fleet.admin(delete).unwrap();
     for (node, order) in orders {
-        answer(&mut f, node, count(&order));
+        answer(&mut fleet, node, count(&order));
     }
-    f.run(Span::secs(3));
-    assert!(f.measures.is_empty(), "nothing is ordered for it any more");
+    fleet.run(Span::secs(3));
+    assert!(fleet.measures.is_empty(), "no orders are sent for a deleted volume");
     let none = AdminRefusal::NotFound { noun: Noun::Volume, name: "v".into() };
-    assert_eq!(space(&mut f, "v", REQUEST), Err(none));
+    assert_eq!(space(&mut fleet, "v", REQUEST), Err(none));
 }
 
 #[test]
-fn a_snapshot_that_comes_or_goes_meanwhile_lets_all_be_counted_again() {
-    let (mut f, _) = made();
-    snapshot(&mut f, "v", "a");
-    space(&mut f, "v", REQUEST).unwrap();
-    snapshot(&mut f, "v", "b");
-    obey(&mut f);
-    let found = space(&mut f, "v", REQUEST).unwrap();
+fn creating_or_deleting_a_snapshot_restarts_the_measurement() {
+    let (mut fleet, _) = fleet_with_volume();
+    snapshot(&mut fleet, "v", "a");
+    space(&mut fleet, "v", REQUEST).unwrap();
+    snapshot(&mut fleet, "v", "b");
+    respond_to_all(&mut fleet);
+    let found = space(&mut fleet, "v", REQUEST).unwrap();
     assert_eq!(found.views.iter().map(|v| v.name.as_deref()).collect::<Vec<_>>(), [Some("a"), Some("b")]);
-    alike(found, &SpaceView { again: 1, ..expected(&f, "v") });
-    space(&mut f, "v", 2).unwrap();
-    delete_snapshot(&mut f, "v", "a");
-    obey(&mut f);
-    let found = space(&mut f, "v", 2).unwrap();
+    assert_totals(found, &SpaceView { again: 1, ..expected(&fleet, "v") });
+    space(&mut fleet, "v", 2).unwrap();
+    delete_snapshot(&mut fleet, "v", "a");
+    respond_to_all(&mut fleet);
+    let found = space(&mut fleet, "v", 2).unwrap();
     assert_eq!(found.views.len(), 1);
-    alike(found, &SpaceView { again: 1, ..expected(&f, "v") });
+    assert_totals(found, &SpaceView { again: 1, ..expected(&fleet, "v") });
 }
 
 #[test]
-fn branches_that_a_rollback_has_left_count_and_nothing_is_freed_of_what_is_read_from() {
-    let (mut f, first) = made();
-    snapshot(&mut f, "v", "a");
-    snapshot(&mut f, "v", "b");
+fn earlier_branches_count_and_referenced_snapshots_free_nothing() {
+    let (mut fleet, first) = fleet_with_volume();
+    snapshot(&mut fleet, "v", "a");
+    snapshot(&mut fleet, "v", "b");
     let name = SnapshotName { volume: "v".into(), snapshot: "a".into() };
-    f.order(901, AdminRequest::VolumeRollback { name, safety: None });
-    f.until("gone back", 20, |f| f.state.volume_named("v").is_some_and(|(_, v)| v.branch != first));
+    fleet.submit(901, AdminRequest::VolumeRollback { name, safety: None });
+    fleet.until("rolled back", 20, |fleet| {
+        fleet.state.volume_named("v").is_some_and(|(_, v)| v.branch != first)
+    });
     let clone = AdminRequest::VolumeClone {
         source: "v".into(),
         snapshot: Some("b".into()),
@@ -324,136 +335,140 @@ fn branches_that_a_rollback_has_left_count_and_nothing_is_freed_of_what_is_read_
         prefer: None,
         id: 9,
     };
-    f.order(902, clone);
-    f.until("cloned", 20, |f| f.state.volume_named("c").is_some());
-    f.settle(30);
-    space(&mut f, "v", REQUEST).unwrap();
-    obey(&mut f);
-    let found = space(&mut f, "v", REQUEST).unwrap();
-    let mut wanted = expected(&f, "v");
+    fleet.submit(902, clone);
+    fleet.until("cloned", 20, |fleet| fleet.state.volume_named("c").is_some());
+    fleet.settle(30);
+    space(&mut fleet, "v", REQUEST).unwrap();
+    respond_to_all(&mut fleet);
+    let found = space(&mut fleet, "v", REQUEST).unwrap();
+    let mut wanted = expected(&fleet, "v");
     assert_eq!((wanted.chunks, wanted.views.len()), (10, 2));
     wanted.parent = Some("v@a".into());
     (wanted.views[0].own, wanted.views[0].frees) = (true, 0);
     (wanted.views[1].clones, wanted.views[1].frees) = (vec!["c".into()], 0);
-    alike(found, &wanted);
-    // What the clone reads from there is not the clone's.
-    space(&mut f, "c", 2).unwrap();
-    obey(&mut f);
-    let found = space(&mut f, "c", 2).unwrap();
-    alike(found, &SpaceView { parent: Some("v@b".into()), ..expected(&f, "c") });
+    assert_totals(found, &wanted);
+    // Data that the clone inherits does not count toward the clone.
+    space(&mut fleet, "c", 2).unwrap();
+    respond_to_all(&mut fleet);
+    let found = space(&mut fleet, "c", 2).unwrap();
+    assert_totals(found, &SpaceView { parent: Some("v@b".into()), ..expected(&fleet, "c") });
 }
 
 #[test]
-fn there_are_so_many_at_once_and_who_asks_no_more_is_forgotten() {
-    let (mut f, _) = made();
+fn concurrent_measurements_are_limited_and_abandoned_ones_expire() {
+    let (mut fleet, _) = fleet_with_volume();
     for request in 1..=8 {
-        assert!(!space(&mut f, "v", request).unwrap().waiting);
+        assert!(!space(&mut fleet, "v", request).unwrap().waiting);
     }
-    assert!(space(&mut f, "v", 9).unwrap().waiting);
-    obey(&mut f);
-    assert!(space(&mut f, "v", 9).unwrap().waiting, "nobody has heard the end of any");
-    assert!(space(&mut f, "v", 3).unwrap().finished);
-    assert!(!space(&mut f, "v", 9).unwrap().waiting);
-    assert!(space(&mut f, "v", 10).unwrap().waiting);
-    f.measures.clear();
-    f.run(Span::secs(11));
-    f.measures.clear();
-    f.run(Span::secs(11));
-    assert!(f.measures.is_empty(), "nothing is ordered for nobody");
+    assert!(space(&mut fleet, "v", 9).unwrap().waiting);
+    respond_to_all(&mut fleet);
+    assert!(
+        space(&mut fleet, "v", 9).unwrap().waiting,
+        "a finished measurement keeps its slot until it is polled"
+    );
+    assert!(space(&mut fleet, "v", 3).unwrap().finished);
+    assert!(!space(&mut fleet, "v", 9).unwrap().waiting);
+    assert!(space(&mut fleet, "v", 10).unwrap().waiting);
+    fleet.measures.clear();
+    fleet.run(Span::secs(11));
+    fleet.measures.clear();
+    fleet.run(Span::secs(11));
+    assert!(fleet.measures.is_empty(), "abandoned measurements send no orders");
     for request in 11..=18 {
-        assert!(!space(&mut f, "v", request).unwrap().waiting);
+        assert!(!space(&mut fleet, "v", request).unwrap().waiting);
     }
 }
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// Of the orders so far, this one is answered (again).
+    /// Respond to one of the orders sent so far, possibly for a second time.
     Answer(usize),
-    /// A node that has not got all says so.
-    Partly(usize),
-    Pass(u64),
+    /// Respond to an order with one replica missing from the result.
+    PartialResult(usize),
+    /// Let this many milliseconds pass.
+    Wait(u64),
     Snapshot,
-    Ask,
+    Purpose,
 }
 
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         6 => any::<usize>().prop_map(Step::Answer),
-        1 => any::<usize>().prop_map(Step::Partly),
-        2 => (1u64..4000).prop_map(Step::Pass),
+        1 => any::<usize>().prop_map(Step::PartialResult),
+        2 => (1u64..4000).prop_map(Step::Wait),
         1 => Just(Step::Snapshot),
-        2 => Just(Step::Ask),
+        2 => Just(Step::Purpose),
     ]
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
-    /// Whatever is lost, late, doubled or in another order: it ends, with exact figures, or with what is missing in them.
+    /// A measurement must finish despite lost, delayed, duplicated and reordered results.
     #[test]
-    fn figures_are_exact_or_it_is_said_what_is_missing(steps in prop::collection::vec(step(), 0..30)) {
-        let (mut f, _) = made();
-        space(&mut f, "v", REQUEST).unwrap();
+    fn totals_are_exact_or_report_the_missing_replicas(steps in prop::collection::vec(step(), 0..30)) {
+        let (mut fleet, _) = fleet_with_volume();
+        space(&mut fleet, "v", REQUEST).unwrap();
         let (mut snapshots, mut partly) = (0, false);
         for step in steps {
-            let ordered = f.measures.len();
+            let ordered = fleet.measures.len();
             match step {
-                Step::Answer(_) | Step::Partly(_) if ordered == 0 => {}
+                Step::Answer(_) | Step::PartialResult(_) if ordered == 0 => {}
                 Step::Answer(n) => {
-                    let (node, order) = f.measures[n % ordered].clone();
-                    answer(&mut f, node, count(&order));
+                    let (node, order) = fleet.measures[n % ordered].clone();
+                    answer(&mut fleet, node, count(&order));
                 }
-                Step::Partly(n) => {
-                    let (node, mut order) = f.measures[n % ordered].clone();
+                Step::PartialResult(n) => {
+                    let (node, mut order) = fleet.measures[n % ordered].clone();
                     order.replicas.pop();
-                    answer(&mut f, node, count(&order));
+                    answer(&mut fleet, node, count(&order));
                     partly = true;
                 }
-                Step::Pass(ms) => f.run(Span::millis(ms)),
+                Step::Wait(ms) => fleet.run(Span::millis(ms)),
                 Step::Snapshot => {
                     snapshots += 1;
-                    snapshot(&mut f, "v", &format!("s{snapshots}"));
+                    snapshot(&mut fleet, "v", &format!("s{snapshots}"));
                 }
-                Step::Ask => drop(space(&mut f, "v", REQUEST).unwrap()),
+                Step::Purpose => drop(space(&mut fleet, "v", REQUEST).unwrap()),
             }
         }
         for round in 0.. {
-            prop_assert!(round < 20, "it ends");
-            for (node, order) in std::mem::take(&mut f.measures) {
-                answer(&mut f, node, count(&order));
+            prop_assert!(round < 20, "the measurement must finish");
+            for (node, order) in std::mem::take(&mut fleet.measures) {
+                answer(&mut fleet, node, count(&order));
             }
-            f.run(Span::secs(2));
-            if space(&mut f, "v", REQUEST).unwrap().finished {
+            fleet.run(Span::secs(2));
+            if space(&mut fleet, "v", REQUEST).unwrap().finished {
                 break;
             }
         }
-        let found = space(&mut f, "v", REQUEST).unwrap();
-        let wanted = expected(&f, "v");
+        let found = space(&mut fleet, "v", REQUEST).unwrap();
+        let wanted = expected(&fleet, "v");
         prop_assert_eq!(found.replicas + found.replicas_missing, 15);
         prop_assert!(partly || found.replicas_missing == 0 && found.chunks_missing == 0);
-        // The snapshots may be more by now than when it ended.
+        // More snapshots may have been created since the measurement finished.
         if found.replicas_missing == 0 && found.views.len() == wanted.views.len() {
-            alike(found.clone(), &SpaceView { again: found.again, ..wanted });
+            assert_totals(found.clone(), &SpaceView { again: found.again, ..wanted });
         }
     }
 }
 
 #[test]
-fn a_large_volume_is_counted_in_stretches() {
-    let mut f = Fleet::new(3);
-    // 1,200 chunks of 16 MiB: more than a stretch has.
-    f.ready("v", 1200 * 16);
-    space(&mut f, "v", REQUEST).unwrap();
-    let most = |f: &Fleet| f.measures.iter().map(|(_, o)| o.replicas.len()).max();
-    assert_eq!(most(&f), Some(1024));
-    let parts: BTreeSet<u32> = f.measures.iter().map(|(_, o)| o.id.part).collect();
+fn a_large_volume_is_measured_in_batches() {
+    let mut fleet = Fleet::new(3);
+    // 1,200 chunks of 16 MiB exceed one batch of 1,024.
+    fleet.ready("v", 1200 * 16);
+    space(&mut fleet, "v", REQUEST).unwrap();
+    let most = |fleet: &Fleet| fleet.measures.iter().map(|(_, o)| o.replicas.len()).max();
+    assert_eq!(most(&fleet), Some(1024));
+    let parts: BTreeSet<u32> = fleet.measures.iter().map(|(_, o)| o.id.part).collect();
     assert_eq!(parts.len(), 1);
-    for (node, order) in std::mem::take(&mut f.measures) {
-        answer(&mut f, node, count(&order));
+    for (node, order) in std::mem::take(&mut fleet.measures) {
+        answer(&mut fleet, node, count(&order));
     }
-    assert_eq!(most(&f), Some(176));
-    assert_eq!(f.measures[0].1.replicas[0].chunk, ChunkIndex(1024));
-    assert_eq!(space(&mut f, "v", REQUEST).unwrap().chunks_done, 1024);
-    obey(&mut f);
-    alike(space(&mut f, "v", REQUEST).unwrap(), &expected(&f, "v"));
+    assert_eq!(most(&fleet), Some(176));
+    assert_eq!(fleet.measures[0].1.replicas[0].chunk, ChunkIndex(1024));
+    assert_eq!(space(&mut fleet, "v", REQUEST).unwrap().chunks_done, 1024);
+    respond_to_all(&mut fleet);
+    assert_totals(space(&mut fleet, "v", REQUEST).unwrap(), &expected(&fleet, "v"));
 }

@@ -1,4 +1,4 @@
-//! Histories of nodes that go down and come back: who is held out, and when nothing is placed anew.
+//! Flap damping and mass failures: how long a flapping node stays marked down, and when rebuilds are paused.
 
 use crate::common::fleet::Fleet;
 use meta::view::WaitFor;
@@ -6,51 +6,51 @@ use meta::{AdminAnswer, AdminRequest, Op, ServiceEvent};
 use proptest::prelude::*;
 use proto::{NodeId, Span};
 
-fn down_out(f: &mut Fleet, value: &str) {
-    f.admin(AdminRequest::SettingSet { key: "down_out".into(), value: value.into() }).expect("in range");
+fn down_out(fleet: &mut Fleet, value: &str) {
+    fleet.admin(AdminRequest::SettingSet { key: "down_out".into(), value: value.into() }).expect("in range");
 }
-fn placed(f: &Fleet) -> usize {
-    f.log.iter().filter(|op| matches!(op, Op::Place { .. })).count()
+fn placed(fleet: &Fleet) -> usize {
+    fleet.log.iter().filter(|op| matches!(op, Op::Place { .. })).count()
 }
-/// Goes down, comes back, and is up again after so many seconds.
-fn falls(f: &mut Fleet, n: u32) -> u64 {
-    f.kill(n);
-    f.until("down", 5, |f| f.state.node_down(NodeId(n)));
-    f.start(n);
-    f.until("up", 90, |f| !f.state.node_down(NodeId(n))).as_millis() / 1000
+/// Takes node `n` down and restarts it. Returns the seconds until it is marked up again.
+fn flap(fleet: &mut Fleet, n: u32) -> u64 {
+    fleet.kill(n);
+    fleet.until("down", 5, |fleet| fleet.state.node_down(NodeId(n)));
+    fleet.start(n);
+    fleet.until("up", 90, |fleet| !fleet.state.node_down(NodeId(n))).as_millis() / 1000
 }
 
 #[test]
-fn a_node_that_flaps_is_held_out_longer_each_time() {
-    let mut f = Fleet::new(5);
-    let took: Vec<u64> = (0..8).map(|_| falls(&mut f, 2)).collect();
+fn a_flapping_node_stays_marked_down_longer_each_time() {
+    let mut fleet = Fleet::new(5);
+    let took: Vec<u64> = (0..8).map(|_| flap(&mut fleet, 2)).collect();
     assert_eq!(took, [0, 0, 5, 10, 20, 40, 60, 60]);
-    assert_eq!(falls(&mut f, 3), 0, "others are not blamed");
-    // A new leader knows of it, and counts its time from its own beginning.
-    f.kill(2);
-    f.until("down", 5, |f| f.state.node_down(NodeId(2)));
-    f.start(2);
-    f.run(Span::secs(30));
-    f.event(ServiceEvent::LostLeader);
-    f.event(ServiceEvent::BecameLeader);
-    f.run(Span::secs(50));
-    assert!(f.state.node_down(NodeId(2)));
-    f.until("up", 12, |f| !f.state.node_down(NodeId(2)));
-    f.run(Span::secs(601));
-    assert_eq!(falls(&mut f, 2), 0, "ten quiet minutes, and it begins anew");
+    assert_eq!(flap(&mut fleet, 3), 0, "other nodes are not affected");
+    // A new leader knows the flap count, and restarts the damping period.
+    fleet.kill(2);
+    fleet.until("down", 5, |fleet| fleet.state.node_down(NodeId(2)));
+    fleet.start(2);
+    fleet.run(Span::secs(30));
+    fleet.event(ServiceEvent::LostLeader);
+    fleet.event(ServiceEvent::BecameLeader);
+    fleet.run(Span::secs(50));
+    assert!(fleet.state.node_down(NodeId(2)));
+    fleet.until("up", 12, |fleet| !fleet.state.node_down(NodeId(2)));
+    fleet.run(Span::secs(601));
+    assert_eq!(flap(&mut fleet, 2), 0, "ten quiet minutes reset the flap count");
 }
 
 #[test]
-fn who_is_held_out_is_told_and_must_stay_up_all_the_time() {
-    let mut f = Fleet::new(5);
+fn damping_is_reported_and_restarts_if_the_node_fails_again() {
+    let mut fleet = Fleet::new(5);
     for _ in 0..3 {
-        falls(&mut f, 2);
+        flap(&mut fleet, 2);
     }
-    f.kill(2);
-    f.until("down", 5, |f| f.state.node_down(NodeId(2)));
-    f.start(2);
-    f.run(Span::secs(4));
-    let Ok(AdminAnswer::Cluster(c)) = f.admin(AdminRequest::ClusterStatus) else { panic!() };
+    fleet.kill(2);
+    fleet.until("down", 5, |fleet| fleet.state.node_down(NodeId(2)));
+    fleet.start(2);
+    fleet.run(Span::secs(4));
+    let Ok(AdminAnswer::Cluster(c)) = fleet.admin(AdminRequest::ClusterStatus) else { panic!() };
     assert_eq!((c.checks.len(), c.checks[0].code.as_str()), (1, "NODE_FLAPPING"));
     assert_eq!(c.checks[0].text, "Node node-2 has gone down 4 times in a row");
     assert!(
@@ -58,46 +58,49 @@ fn who_is_held_out_is_told_and_must_stay_up_all_the_time() {
         "{}",
         c.checks[0].action
     );
-    let Ok(AdminAnswer::Nodes(n)) = f.admin(AdminRequest::NodeShow { node: "n2".into() }) else { panic!() };
+    let Ok(AdminAnswer::Nodes(n)) = fleet.admin(AdminRequest::NodeShow { node: "n2".into() }) else {
+        panic!()
+    };
     assert!(!n[0].up && n[0].falls == 4 && n[0].held_out_ms.is_some_and(|ms| ms <= 7000), "{:?}", n[0]);
-    // Silent for a while before its time: from the start.
-    f.kill(2);
-    f.run(Span::secs(3));
-    f.start(2);
-    f.run(Span::secs(8));
-    assert!(f.state.node_down(NodeId(2)));
-    f.until("up", 4, |f| !f.state.node_down(NodeId(2)));
+    // An outage during the damping period restarts it.
+    fleet.kill(2);
+    fleet.run(Span::secs(3));
+    fleet.start(2);
+    fleet.run(Span::secs(8));
+    assert!(fleet.state.node_down(NodeId(2)));
+    fleet.until("up", 4, |fleet| !fleet.state.node_down(NodeId(2)));
 }
 
 #[test]
 fn after_a_mass_failure_nodes_may_come_back_one_by_one() {
-    let mut f = Fleet::new(9);
-    down_out(&mut f, "20s");
-    let branch = f.ready("v", 800);
-    f.guest(1, branch);
+    let mut fleet = Fleet::new(9);
+    down_out(&mut fleet, "20s");
+    let branch = fleet.ready("v", 800);
+    fleet.guest(1, branch);
     for n in 5..=8 {
-        f.kill(n);
+        fleet.kill(n);
     }
-    f.run(Span::secs(60));
-    assert_eq!(placed(&f), 0, "four of nine");
-    // From here on three are down: no more than a third, and for much longer than `down_out`.
-    f.start(5);
-    f.run(Span::secs(15));
-    f.start(6);
-    f.run(Span::secs(4));
-    assert_eq!(placed(&f), 0, "they have the whole time from then on");
-    f.start(7);
-    f.until("up", 5, |f| !f.state.node_down(NodeId(7)));
-    // The last one does not come.
-    f.until("placed", 30, |f| placed(f) > 0);
-    f.until("healthy", 90, |f| f.waited("v", WaitFor::Healthy));
-    f.until("emptied", 30, |f| f.all_on(branch, 8) == 0);
-    assert!((5..=7).all(|n| f.state.falls(NodeId(n)) == 0), "nobody is blamed for it");
+    fleet.run(Span::secs(60));
+    assert_eq!(placed(&fleet), 0, "four of nine nodes down is a mass failure");
+    // From here on, at most a third of the nodes are down, but they have been down for much longer than
+    // `down_out`.
+    fleet.start(5);
+    fleet.run(Span::secs(15));
+    fleet.start(6);
+    fleet.run(Span::secs(4));
+    assert_eq!(placed(&fleet), 0, "`down_out` counts from the end of the mass failure");
+    fleet.start(7);
+    fleet.until("up", 5, |fleet| !fleet.state.node_down(NodeId(7)));
+    // Node 8 never returns.
+    fleet.until("placed", 30, |fleet| placed(fleet) > 0);
+    fleet.until("healthy", 90, |fleet| fleet.has_reached("v", WaitFor::Healthy));
+    fleet.until("emptied", 30, |fleet| fleet.replicas_on_node(branch, 8) == 0);
+    assert!((5..=7).all(|n| fleet.state.falls(NodeId(n)) == 0), "a mass failure does not count as flapping");
 }
 
 #[test]
-fn nodes_that_were_added_and_never_came_are_no_failure() {
-    let mut f = Fleet::new(3);
+fn nodes_that_never_started_do_not_count_toward_a_mass_failure() {
+    let mut fleet = Fleet::new(3);
     for n in 4..=6 {
         let add = AdminRequest::NodeAdd {
             name: format!("new-{n}"),
@@ -106,38 +109,37 @@ fn nodes_that_were_added_and_never_came_are_no_failure() {
             identity: 0,
             token: None,
         };
-        f.admin(add).expect("added");
+        fleet.admin(add).expect("added");
     }
-    assert!(!f.state.is_mass_failure());
-    f.kill(1);
-    f.kill(2);
-    f.run(Span::secs(4));
-    assert!(f.state.is_mass_failure());
+    assert!(!fleet.state.is_mass_failure());
+    fleet.kill(1);
+    fleet.kill(2);
+    fleet.run(Span::secs(4));
+    assert!(fleet.state.is_mass_failure());
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
-    /// Whatever comes and goes: while more than a third are down, and for `down_out` after, nothing is placed for drives that
-    /// are down.
+    /// No replicas are placed while more than a third of the nodes are down, or for `down_out` afterwards.
     #[test]
     fn no_history_of_outages_starts_mass_rebuilding(
         steps in prop::collection::vec((1..=7u32, any::<bool>(), 1..25u64), 1..30),
     ) {
-        let mut f = Fleet::new(7);
-        down_out(&mut f, "20s");
-        let branch = f.ready("v", 300);
-        f.guest(7, branch);
-        let mut calm = f.now;
+        let mut fleet = Fleet::new(7);
+        down_out(&mut fleet, "20s");
+        let branch = fleet.ready("v", 300);
+        fleet.guest(7, branch);
+        let mut paused_until = fleet.now;
         for (n, up, secs) in steps {
-            if up { f.start(n) } else { f.kill(n) }
+            if up { fleet.start(n) } else { fleet.kill(n) }
             for _ in 0..secs * 2 {
-                let before = placed(&f);
-                if f.state.is_mass_failure() {
-                    calm = f.now + Span::secs(20);
+                let before = placed(&fleet);
+                if fleet.state.is_mass_failure() {
+                    paused_until = fleet.now + Span::secs(20);
                 }
-                let rests = f.now < calm;
-                f.run(Span::millis(500));
-                prop_assert!(!rests || placed(&f) == before, "placed anew, {:?} before its time", calm);
+                let paused = fleet.now < paused_until;
+                fleet.run(Span::millis(500));
+                prop_assert!(!paused || placed(&fleet) == before, "a rebuild started before {:?}", paused_until);
             }
         }
     }

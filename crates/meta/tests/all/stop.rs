@@ -1,82 +1,97 @@
-//! `node ok-to-stop`: what a stop would take from volumes, as they are now.
+//! `node ok-to-stop`, which reports how stopping a node would affect each volume, and `volume accept-impact`.
 
-use crate::common::fleet::{Ask, Fleet, drive};
+use crate::common::fleet::{Fleet, Purpose, drive};
 use meta::view::{Loss, StopLoss, StopView};
 use meta::{AdminAnswer, AdminRequest, Class};
 use proto::control::MetaRequest;
 use proto::{BranchId, NodeId, Span};
 
-fn asked(f: &mut Fleet, n: u32) -> StopView {
-    match f.admin(AdminRequest::NodeStop { node: format!("n{n}") }) {
+fn ok_to_stop(fleet: &mut Fleet, n: u32) -> StopView {
+    match fleet.admin(AdminRequest::NodeStop { node: format!("n{n}") }) {
         Ok(AdminAnswer::Stop(v)) => *v,
         other => panic!("{other:?}"),
     }
 }
-fn losses(f: &mut Fleet, n: u32) -> Vec<(String, u32, Loss)> {
-    asked(f, n).losses.into_iter().map(|StopLoss { volume, chunks, what }| (volume, chunks, what)).collect()
+/// Returns the volume, the number of chunks and the kind of each impact of stopping node `n`.
+fn impacts(fleet: &mut Fleet, n: u32) -> Vec<(String, u32, Loss)> {
+    ok_to_stop(fleet, n)
+        .losses
+        .into_iter()
+        .map(|StopLoss { volume, chunks, what }| (volume, chunks, what))
+        .collect()
 }
-fn loss(what: Loss) -> Vec<(String, u32, Loss)> {
+/// Returns the expected impact on both chunks of volume `v`.
+fn impact(what: Loss) -> Vec<(String, u32, Loss)> {
     vec![("v".into(), 2, what)]
 }
-fn doubt(f: &mut Fleet, nodes: &[u32], branch: BranchId) {
-    for (n, node) in &mut f.nodes {
+/// Has exactly the given nodes report their replicas of `branch` as in doubt.
+fn set_in_doubt(fleet: &mut Fleet, nodes: &[u32], branch: BranchId) {
+    for (n, node) in &mut fleet.nodes {
         node.in_doubt = if nodes.contains(&n.0) { vec![branch] } else { vec![] };
     }
-    f.run(Span::secs(1));
+    fleet.run(Span::secs(1));
 }
 
 #[test]
-fn one_of_three_can_be_stopped_and_then_no_other() {
-    let mut f = Fleet::new(4);
-    let branch = f.ready("v", 32);
-    let idle = (1..=4).find(|n| f.all_on(branch, *n) == 0).expect("three of four hold it");
+fn only_one_of_three_replica_nodes_can_be_stopped() {
+    let mut fleet = Fleet::new(4);
+    let branch = fleet.ready("v", 32);
+    let idle =
+        (1..=4).find(|n| fleet.replicas_on_node(branch, *n) == 0).expect("three of four nodes have replicas");
     let [a, b, c] = [1, 2, 3].map(|i| (idle + i - 1) % 4 + 1);
-    f.guest(a, branch);
+    fleet.guest(a, branch);
     for n in 1..=4 {
-        assert_eq!(losses(&mut f, n), vec![]);
+        assert_eq!(impacts(&mut fleet, n), vec![]);
     }
-    assert_eq!((asked(&mut f, a).guests, asked(&mut f, b).guests), (vec!["v".into()], vec![]));
-    f.kill(b);
-    // Before anybody calls it down: nobody counts who was not heard for two seconds.
-    f.run(Span::millis(2000));
-    f.run(Span::secs(1));
-    assert_eq!(losses(&mut f, c), loss(Loss::Writes));
-    assert_eq!((losses(&mut f, b), asked(&mut f, b).up), (vec![], false), "it is down already");
-    assert_eq!(losses(&mut f, idle), vec![], "nothing lies there");
-    f.kill(c);
-    f.run(Span::secs(3));
-    assert_eq!(losses(&mut f, a), loss(Loss::All));
-    // One is back, and is being filled: writes wait for it.
-    f.lame = true;
-    f.start(b);
-    f.run(Span::secs(2));
-    assert_eq!(losses(&mut f, b), loss(Loss::Repair));
-    f.lame = false;
-    f.start(c);
-    f.until("healthy", 30, |f| f.waited("v", meta::view::WaitFor::Healthy));
-    f.run(Span::secs(1));
-    assert_eq!(losses(&mut f, b), vec![]);
+    assert_eq!(
+        (ok_to_stop(&mut fleet, a).guests, ok_to_stop(&mut fleet, b).guests),
+        (vec!["v".into()], vec![])
+    );
+    fleet.kill(b);
+    // A node without a heartbeat for two seconds counts as absent, even before it is marked down.
+    fleet.run(Span::millis(2000));
+    fleet.run(Span::secs(1));
+    assert_eq!(impacts(&mut fleet, c), impact(Loss::Writes));
+    assert_eq!(
+        (impacts(&mut fleet, b), ok_to_stop(&mut fleet, b).up),
+        (vec![], false),
+        "the node is already down"
+    );
+    assert_eq!(impacts(&mut fleet, idle), vec![], "the node has no replicas");
+    fleet.kill(c);
+    fleet.run(Span::secs(3));
+    assert_eq!(impacts(&mut fleet, a), impact(Loss::All));
+    // One node is back and is being resynced. Writes wait for that resync.
+    fleet.resync_stalled = true;
+    fleet.start(b);
+    fleet.run(Span::secs(2));
+    assert_eq!(impacts(&mut fleet, b), impact(Loss::Repair));
+    fleet.resync_stalled = false;
+    fleet.start(c);
+    fleet.until("healthy", 30, |fleet| fleet.has_reached("v", meta::view::WaitFor::Healthy));
+    fleet.run(Span::secs(1));
+    assert_eq!(impacts(&mut fleet, b), vec![]);
 }
 
 #[test]
-fn replicas_in_doubt_stand_in_for_nobody() {
-    let mut f = Fleet::new(3);
-    let branch = f.ready("v", 32);
-    doubt(&mut f, &[2], branch);
-    assert_eq!(losses(&mut f, 1), loss(Loss::Writes), "one sound one is left");
-    assert_eq!(losses(&mut f, 2), vec![], "it is sound without this one");
-    doubt(&mut f, &[2, 3], branch);
-    assert_eq!(losses(&mut f, 1), loss(Loss::Sound));
-    assert_eq!(losses(&mut f, 2), loss(Loss::Repair));
-    doubt(&mut f, &[1, 2, 3], branch);
-    assert_eq!(losses(&mut f, 1), loss(Loss::Sound), "power loss of the whole set: all must answer");
-    doubt(&mut f, &[], branch);
-    assert_eq!(losses(&mut f, 1), vec![]);
+fn replicas_in_doubt_do_not_count_as_redundancy() {
+    let mut fleet = Fleet::new(3);
+    let branch = fleet.ready("v", 32);
+    set_in_doubt(&mut fleet, &[2], branch);
+    assert_eq!(impacts(&mut fleet, 1), impact(Loss::Writes), "only one trusted replica would remain");
+    assert_eq!(impacts(&mut fleet, 2), vec![], "two trusted replicas remain");
+    set_in_doubt(&mut fleet, &[2, 3], branch);
+    assert_eq!(impacts(&mut fleet, 1), impact(Loss::Sound));
+    assert_eq!(impacts(&mut fleet, 2), impact(Loss::Repair));
+    set_in_doubt(&mut fleet, &[1, 2, 3], branch);
+    assert_eq!(impacts(&mut fleet, 1), impact(Loss::Sound), "after all replicas lost power, all are needed");
+    set_in_doubt(&mut fleet, &[], branch);
+    assert_eq!(impacts(&mut fleet, 1), vec![]);
 }
 
 #[test]
 fn a_single_copy_is_lost_with_its_node() {
-    let mut f = Fleet::new(3);
+    let mut fleet = Fleet::new(3);
     let create = AdminRequest::VolumeCreate {
         name: "v".into(),
         size: 32 << 20,
@@ -84,41 +99,44 @@ fn a_single_copy_is_lost_with_its_node() {
         class: Class::of_copies(1),
         prefer: Some(NodeId(2)),
     };
-    f.admin(create).expect("created");
-    f.settle(20);
-    assert_eq!(losses(&mut f, 2), loss(Loss::All));
-    assert_eq!(losses(&mut f, 1), vec![]);
-    f.nodes.get_mut(&NodeId(2)).expect("known").failed = true;
-    f.until("down", 5, |f| f.state.drives_down() == vec![drive(2)]);
-    assert_eq!(losses(&mut f, 2), vec![], "what is lost already is not lost again");
+    fleet.admin(create).expect("created");
+    fleet.settle(20);
+    assert_eq!(impacts(&mut fleet, 2), impact(Loss::All));
+    assert_eq!(impacts(&mut fleet, 1), vec![]);
+    fleet.nodes.get_mut(&NodeId(2)).expect("the id is known").failed = true;
+    fleet.until("down", 5, |fleet| fleet.state.drives_down() == vec![drive(2)]);
+    assert_eq!(impacts(&mut fleet, 2), vec![], "an unavailable volume is not reported again");
 }
 
 #[test]
-fn a_loss_is_accepted_only_where_it_is_waited_for_and_only_for_one_opening() {
-    let mut f = Fleet::new(3);
-    let branch = f.ready("v", 32);
-    let accept =
-        |f: &mut Fleet| f.admin(AdminRequest::VolumeAcceptLoss { name: "v".into(), reason: "burnt".into() });
-    let accepted = |f: &Fleet| f.state.branches()[&branch].loss_accepted;
-    assert_eq!(accept(&mut f).unwrap_err().code(), 1218, "all is well");
-    doubt(&mut f, &[1, 2, 3], branch);
-    assert_eq!(accept(&mut f).unwrap_err().code(), 1218, "all can answer");
-    f.kill(3);
-    f.run(Span::secs(3));
-    assert_eq!((accept(&mut f), accepted(&f)), (Ok(AdminAnswer::Done), true));
-    // A session that was waiting before the order gives up, and the next one opens over the loss.
-    f.guest(1, branch);
-    let epoch = f.state.branches()[&branch].epoch;
-    f.ask(NodeId(1), Ask::Other, MetaRequest::Detach { branch, epoch, clean: false });
-    assert!(accepted(&f));
-    f.guest(1, branch);
-    let epoch = f.state.branches()[&branch].epoch;
-    f.ask(NodeId(1), Ask::Other, MetaRequest::Lost { branch, epoch });
-    assert!(!accepted(&f));
-    // One that opens without a loss, after all, uses it up as well: it was not accepted for the next time.
-    f.ask(NodeId(1), Ask::Other, MetaRequest::Detach { branch, epoch, clean: false });
-    assert_eq!(accept(&mut f), Ok(AdminAnswer::Done));
-    f.guest(1, branch);
-    f.run(Span::secs(2));
-    assert!(!accepted(&f));
+fn accepting_a_loss_needs_a_blocked_recovery_and_applies_once() {
+    let mut fleet = Fleet::new(3);
+    let branch = fleet.ready("v", 32);
+    let accept = |fleet: &mut Fleet| {
+        fleet.admin(AdminRequest::VolumeAcceptLoss { name: "v".into(), reason: "burnt".into() })
+    };
+    let accepted = |fleet: &Fleet| fleet.state.branches()[&branch].loss_accepted;
+    assert_eq!(accept(&mut fleet).unwrap_err().code(), 1218, "the volume is healthy");
+    set_in_doubt(&mut fleet, &[1, 2, 3], branch);
+    assert_eq!(accept(&mut fleet).unwrap_err().code(), 1218, "all replicas are reachable");
+    fleet.kill(3);
+    fleet.run(Span::secs(3));
+    assert_eq!((accept(&mut fleet), accepted(&fleet)), (Ok(AdminAnswer::Done), true));
+    // The acceptance outlives a session that gives up. The next session recovers with the loss and consumes
+    // it.
+    fleet.guest(1, branch);
+    let epoch = fleet.state.branches()[&branch].epoch;
+    fleet.send(NodeId(1), Purpose::Other, MetaRequest::Detach { branch, epoch, clean: false });
+    assert!(accepted(&fleet));
+    fleet.guest(1, branch);
+    let epoch = fleet.state.branches()[&branch].epoch;
+    fleet.send(NodeId(1), Purpose::Other, MetaRequest::Lost { branch, epoch });
+    assert!(!accepted(&fleet));
+    // A session that recovers without a loss consumes the acceptance too, so that it cannot cover a later
+    // loss.
+    fleet.send(NodeId(1), Purpose::Other, MetaRequest::Detach { branch, epoch, clean: false });
+    assert_eq!(accept(&mut fleet), Ok(AdminAnswer::Done));
+    fleet.guest(1, branch);
+    fleet.run(Span::secs(2));
+    assert!(!accepted(&fleet));
 }

@@ -1,5 +1,8 @@
-//! A whole control plane in a few lines: one leader with its service, and nodes that do what sessions do,
-//! without any data: drop members that are gone, fill stale ones, let go of those that leave.
+//! [`Fleet`]: a control plane with one leader and fake nodes, on simulated time.
+//!
+//! Proposals commit at once, without Raft. The fake nodes hold no data, but send the requests that real
+//! sessions would: they mark unreachable members stale, promote stale ones, remove leaving ones, confirm
+//! seals and finish jobs. Tests inject faults through the public fields.
 
 use meta::view::{VolumeView, WaitFor};
 use meta::{
@@ -17,94 +20,112 @@ use proto::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
+/// A session as its node sees it.
 pub struct FakeSession {
     pub epoch: Epoch,
     pub kind: SessionKind,
     pub copies: u8,
-    /// What it believes.
+    /// The configurations known to the session, which may lag behind metad's.
     pub chunks: BTreeMap<ChunkIndex, Configuration>,
     pub views: BranchViews,
     pub job: Option<JobOrder>,
     pub size: u64,
 }
 
+/// A node with one drive.
 pub struct FakeNode {
     pub up: bool,
+    /// The process number, incremented at each start.
     pub process: u64,
-    pub opening: u64,
+    /// The id of the drive's latest mount.
+    pub last_mount: u64,
     pub openings: Vec<OpenId>,
-    /// Peers whose data network it does not reach.
+    /// Peers that this node cannot reach on the data network.
     pub cut: BTreeSet<NodeId>,
+    /// Whether the node's drive has failed.
     pub failed: bool,
-    /// What its drive says to be in doubt.
+    /// Branches that the drive reports as in doubt.
     pub in_doubt: Vec<BranchId>,
     pub sessions: BTreeMap<BranchId, FakeSession>,
+    /// Branches for which the node is assigned to run a maintenance session.
     pub appointed: BTreeSet<BranchId>,
-    pub heard: Vec<WatchUpdate>,
+    /// Watch updates that the node has not processed yet.
+    pub inbox: Vec<WatchUpdate>,
+    /// The number of replicas erased on metad's orders.
     pub erased: usize,
-    /// Keep-lists told, and those of them that were the newest.
+    /// The number of retention lists received.
     pub lists: usize,
+    /// The newest retention list received for each branch.
     pub kept: BTreeMap<BranchId, KeepList>,
-    /// Generations told.
+    /// The number of view updates received.
     pub views: usize,
 }
 
-pub enum Ask {
+/// The purpose of a node's request, which determines how the node handles the response.
+pub enum Purpose {
     Attach(BranchId),
     Session(BranchId),
+    /// The response is ignored.
     Other,
 }
 
+/// The leader service, its state, and the fake nodes.
 pub struct Fleet {
     pub state: MetaState,
     pub service: Service,
     pub now: Time,
     pub nodes: BTreeMap<NodeId, FakeNode>,
+    /// All committed commands, in order.
     pub log: Vec<Op>,
     index: u64,
     token: u64,
     request: u128,
-    asked: BTreeMap<Token, (NodeId, Ask)>,
-    pub answers: BTreeMap<Token, MetaAnswer>,
-    pub admin_answers: BTreeMap<Token, Option<Result<AdminAnswer, AdminRefusal>>>,
-    next_beat: Time,
-    /// How many chunks of a session are filled per tick.
+    /// Node requests with responses still to be processed.
+    outstanding: BTreeMap<Token, (NodeId, Purpose)>,
+    pub responses: BTreeMap<Token, MetaAnswer>,
+    /// Responses to admin requests. `None` means that the service was not the leader.
+    pub admin_responses: BTreeMap<Token, Option<Result<AdminAnswer, AdminRefusal>>>,
+    next_heartbeat: Time,
+    /// The maximum number of chunks that a session changes per tick.
     pub fill: usize,
-    /// What every session says to have moved.
+    /// The resync progress that every session reports, in bytes.
     pub moved: u64,
-    /// Nothing stale is filled while this is set.
-    pub lame: bool,
-    /// Bytes used of a drive, if not few.
+    /// While set, no stale replica is promoted.
+    pub resync_stalled: bool,
+    /// Bytes used on each node's drive. The default is 1 GiB of 1 TiB.
     pub used: BTreeMap<NodeId, u64>,
-    /// Of each drive.
+    /// The number of free replica slots that each drive reports.
     pub replicas_left: u32,
-    /// Bad blocks on their drives.
+    /// The bad blocks that each node's drive reports.
     pub damage: BTreeMap<NodeId, Vec<proto::control::Damage>>,
     /// Proposals fail while this is set.
     pub no_quorum: bool,
-    /// Sessions cannot drain while this is set.
-    pub stuck: bool,
-    /// No list reaches a drive while this is set.
-    pub lists_lost: bool,
-    /// Sessions are not done with their jobs, and say this.
+    /// While set, sessions do not confirm seals.
+    pub seals_stalled: bool,
+    /// While set, retention lists and resize and job updates are lost.
+    pub updates_lost: bool,
+    /// While set, sessions do not finish their jobs, and report this reason.
     pub trouble: Option<JobTrouble>,
-    /// The nodes' clocks are behind the leader's by so much.
+    /// How far the nodes' clocks lag behind the leader's.
     pub behind_ms: u64,
-    /// What nodes were ordered to count, in its order; they do not by themselves.
+    /// Space measurement orders, oldest first. Tests must respond to them; the fake nodes do not.
     pub measures: Vec<(NodeId, Measure)>,
-    /// What every shrink finds beyond the new end.
+    /// The offset at which every shrink job finds data beyond the new end, if any.
     pub written: Option<u64>,
 }
 
+/// Returns the id of node `n`'s drive in a [`Fleet`].
 pub fn drive(n: u32) -> DriveId {
     DriveId(1000 + u64::from(n))
 }
 
-pub const BEAT: Span = Span::millis(500);
+/// The interval between heartbeats.
+pub const HEARTBEAT_INTERVAL: Span = Span::millis(500);
 
 impl Fleet {
+    /// Creates a cluster with nodes 1 to `nodes`, and runs it until they are up.
     pub fn new(nodes: u32) -> Fleet {
-        let mut f = Fleet {
+        let mut fleet = Fleet {
             state: MetaState::new(),
             service: Service::new(),
             now: Time(5_000_000_000),
@@ -113,34 +134,35 @@ impl Fleet {
             index: 0,
             token: 0,
             request: 0,
-            asked: BTreeMap::new(),
-            answers: BTreeMap::new(),
-            admin_answers: BTreeMap::new(),
-            next_beat: Time::ZERO,
+            outstanding: BTreeMap::new(),
+            responses: BTreeMap::new(),
+            admin_responses: BTreeMap::new(),
+            next_heartbeat: Time::ZERO,
             fill: 50,
             moved: 1 << 10,
-            lame: false,
+            resync_stalled: false,
             used: BTreeMap::new(),
             replicas_left: u32::MAX,
             damage: BTreeMap::new(),
             no_quorum: false,
-            stuck: false,
-            lists_lost: false,
+            seals_stalled: false,
+            updates_lost: false,
             trouble: None,
             behind_ms: 0,
             measures: Vec::new(),
             written: None,
         };
-        f.event(ServiceEvent::BecameLeader);
+        fleet.event(ServiceEvent::BecameLeader);
         let init = AdminRequest::ClusterInit { cluster: ClusterId(7), name: "c".into(), token: "t".into() };
-        f.admin(init).expect("a cluster is made");
+        fleet.admin(init).expect("the cluster is initialized");
         for n in 1..=nodes {
-            f.add(n);
+            fleet.add(n);
         }
-        f.run(Span::secs(3));
-        f
+        fleet.run(Span::secs(3));
+        fleet
     }
 
+    /// Adds node `n` with its drive, and starts it.
     pub fn add(&mut self, n: u32) {
         let add = AdminRequest::NodeAdd {
             name: format!("node-{n}"),
@@ -156,14 +178,14 @@ impl Fleet {
         let fake = FakeNode {
             up: false,
             process: 0,
-            opening: 0,
+            last_mount: 0,
             openings: vec![],
             cut: BTreeSet::new(),
             failed: false,
             in_doubt: vec![],
             sessions: BTreeMap::new(),
             appointed: BTreeSet::new(),
-            heard: vec![],
+            inbox: vec![],
             erased: 0,
             lists: 0,
             kept: BTreeMap::new(),
@@ -173,6 +195,8 @@ impl Fleet {
         self.start(n);
     }
 
+    /// Starts a new process on node `n`, which mounts its drive and opens a watch. Does nothing if the node
+    /// is running.
     pub fn start(&mut self, n: u32) {
         let id = NodeId(n);
         let node = self.nodes.get_mut(&id).expect("a known node");
@@ -181,18 +205,19 @@ impl Fleet {
         }
         node.up = true;
         node.process += 1;
-        node.opening += 1;
-        node.openings.push(OpenId(node.opening));
+        node.last_mount += 1;
+        node.openings.push(OpenId(node.last_mount));
         let (openings, process) = (node.openings.clone(), ProcessNumber(node.process));
         let (drive, capacity, path) = (drive(n), 1 << 40, "p".into());
-        self.ask(
+        self.send(
             id,
-            Ask::Other,
+            Purpose::Other,
             MetaRequest::DriveOpened { node: id, drive, openings, capacity, replicas: vec![], path },
         );
         self.event(ServiceEvent::WatchOpened { node: id, process });
     }
 
+    /// Crashes node `n`, which loses its sessions. Does nothing if the node is stopped.
     pub fn kill(&mut self, n: u32) {
         let id = NodeId(n);
         let node = self.nodes.get_mut(&id).expect("a known node");
@@ -202,10 +227,11 @@ impl Fleet {
         node.up = false;
         node.sessions.clear();
         node.appointed.clear();
-        self.asked.retain(|_, (who, _)| *who != id);
+        self.outstanding.retain(|_, (sender, _)| *sender != id);
         self.event(ServiceEvent::WatchClosed { node: id });
     }
 
+    /// Feeds `event` to the service, and executes all effects that follow from it.
     pub fn event(&mut self, event: ServiceEvent) {
         let mut events = std::collections::VecDeque::from([event]);
         while let Some(event) = events.pop_front() {
@@ -219,11 +245,11 @@ impl Fleet {
                         applied |= matches!(outcome, ServiceEvent::Applied { .. });
                         events.push_back(outcome);
                     }
-                    ServiceEffect::AnswerNode { token, answer } => drop(self.answers.insert(token, answer)),
+                    ServiceEffect::AnswerNode { token, answer } => drop(self.responses.insert(token, answer)),
                     ServiceEffect::AnswerAdmin { token, answer } => {
-                        drop(self.admin_answers.insert(token, answer))
+                        drop(self.admin_responses.insert(token, answer))
                     }
-                    ServiceEffect::Push { node, update } => self.pushed(node, update),
+                    ServiceEffect::Push { node, update } => self.deliver(node, update),
                 }
             }
             if applied {
@@ -240,7 +266,10 @@ impl Fleet {
         self.log.push(command.op.clone());
         let index = LogIndex(self.index);
         let answer = self.state.apply(index, command).answer;
-        assert!(!matches!(answer, Answer::Admin(Err(AdminRefusal::PlacementOutdated))), "plans are sound");
+        assert!(
+            !matches!(answer, Answer::Admin(Err(AdminRefusal::PlacementOutdated))),
+            "the leader must plan valid placements"
+        );
         ServiceEvent::Applied { proposal, index, answer }
     }
 
@@ -249,29 +278,32 @@ impl Fleet {
         Token(self.token)
     }
 
-    /// Of an order that may have to wait; its request id is given.
-    pub fn order(&mut self, id: u128, request: AdminRequest) -> Token {
+    /// Submits an admin request that may have to wait. The response appears in `admin_responses` under the
+    /// returned token.
+    pub fn submit(&mut self, id: u128, request: AdminRequest) -> Token {
         let token = self.next_token();
         self.event(ServiceEvent::Admin { token, id: Some(RequestId(id)), request });
         token
     }
 
+    /// Submits an admin request and returns the response. Panics if the response is not immediate.
     pub fn admin(&mut self, request: AdminRequest) -> Result<AdminAnswer, AdminRefusal> {
         let token = self.next_token();
         self.request += 1;
         let id = Some(RequestId(self.request));
         self.event(ServiceEvent::Admin { token, id, request });
-        self.admin_answers.remove(&token).expect("answered at once").expect("this is the leader")
+        self.admin_responses.remove(&token).expect("answered at once").expect("this is the leader")
     }
 
-    pub fn ask(&mut self, from: NodeId, what: Ask, request: MetaRequest) -> Token {
+    /// Submits a request from node `from`.
+    pub fn send(&mut self, from: NodeId, what: Purpose, request: MetaRequest) -> Token {
         let token = self.next_token();
-        self.asked.insert(token, (from, what));
+        self.outstanding.insert(token, (from, what));
         self.event(ServiceEvent::Node { from, token, request });
         token
     }
 
-    fn pushed(&mut self, id: NodeId, update: WatchUpdate) {
+    fn deliver(&mut self, id: NodeId, update: WatchUpdate) {
         if let WatchUpdate::Measure(order) = &update {
             self.measures.push((id, order.clone()));
         }
@@ -283,7 +315,7 @@ impl Fleet {
             }
             _ => {}
         }
-        node.heard.push(update);
+        node.inbox.push(update);
     }
 
     pub fn attach(&mut self, n: u32, branch: BranchId, kind: SessionKind, force: bool) -> Token {
@@ -298,38 +330,40 @@ impl Fleet {
             force,
             after: None,
         };
-        let token = self.ask(node, Ask::Attach(branch), request);
-        self.take_answers(false);
+        let token = self.send(node, Purpose::Attach(branch), request);
+        self.process_responses(false);
         token
     }
 
-    /// A guest on node `n`; panics if refused.
+    /// Attaches a guest on node `n`. Panics if the attach is refused.
     pub fn guest(&mut self, n: u32, branch: BranchId) {
         self.attach(n, branch, SessionKind::Guest, false);
         assert!(self.nodes[&NodeId(n)].sessions.contains_key(&branch), "attached");
     }
 
+    /// Tries to attach a guest on node `n`, and returns the refusal, if any.
     pub fn try_guest(&mut self, n: u32, branch: BranchId) -> Option<MetaRefusal> {
         let token = self.attach(n, branch, SessionKind::Guest, false);
-        match self.answers.remove(&token) {
+        match self.responses.remove(&token) {
             Some(MetaAnswer::Refused(r)) => Some(r),
             _ => None,
         }
     }
 
-    /// What the nodes make of their answers.
-    fn take_answers(&mut self, all: bool) {
+    /// Lets the nodes process their responses. Unless `all` is set, refusals are left for the test to
+    /// inspect.
+    fn process_responses(&mut self, all: bool) {
         let tokens: Vec<Token> =
-            self.asked.keys().copied().filter(|t| self.answers.contains_key(t)).collect();
+            self.outstanding.keys().copied().filter(|t| self.responses.contains_key(t)).collect();
         for token in tokens {
-            let (id, ask) = self.asked.remove(&token).expect("listed above");
-            let refused = matches!(self.answers[&token], MetaAnswer::Refused(_));
+            let (id, ask) = self.outstanding.remove(&token).expect("listed above");
+            let refused = matches!(self.responses[&token], MetaAnswer::Refused(_));
             let keep = refused && !all;
-            let answer = if keep { continue } else { self.answers.remove(&token).expect("listed above") };
+            let answer = if keep { continue } else { self.responses.remove(&token).expect("listed above") };
             let node = self.nodes.get_mut(&id).expect("a known node");
             match (ask, answer) {
-                (Ask::Attach(_), MetaAnswer::Attached(a)) => self.opened(id, &a),
-                (Ask::Session(branch), MetaAnswer::Configurations { epoch, chunks, .. }) => {
+                (Purpose::Attach(_), MetaAnswer::Attached(a)) => self.opened(id, &a),
+                (Purpose::Session(branch), MetaAnswer::Configurations { epoch, chunks, .. }) => {
                     if let Some(s) = node.sessions.get_mut(&branch) {
                         s.chunks.extend(chunks);
                         if s.epoch != epoch {
@@ -337,17 +371,17 @@ impl Fleet {
                         }
                     }
                 }
-                (Ask::Session(branch), MetaAnswer::Views { views, .. }) => {
+                (Purpose::Session(branch), MetaAnswer::Views { views, .. }) => {
                     if let Some(s) = node.sessions.get_mut(&branch) {
                         s.views = views;
                     }
                 }
-                (Ask::Session(branch), MetaAnswer::Job { job, geometry, .. }) => {
+                (Purpose::Session(branch), MetaAnswer::Job { job, geometry, .. }) => {
                     if let Some(s) = node.sessions.get_mut(&branch) {
                         (s.job, s.size) = (job, geometry.size);
                     }
                 }
-                (Ask::Session(branch), MetaAnswer::Created { configurations, placement }) => {
+                (Purpose::Session(branch), MetaAnswer::Created { configurations, placement }) => {
                     if let Some(s) = node.sessions.get_mut(&branch) {
                         s.chunks.extend(configurations);
                         let epoch = s.epoch;
@@ -378,9 +412,10 @@ impl Fleet {
     }
 
     fn is_served(&self, d: DriveId) -> bool {
-        self.nodes.iter().any(|(n, f)| drive(n.0) == d && f.up && !f.failed)
+        self.nodes.iter().any(|(n, fleet)| drive(n.0) == d && fleet.up && !fleet.failed)
     }
 
+    /// Reports a placement as created, listing the drives that are unavailable as failed.
     fn created(&mut self, id: NodeId, branch: BranchId, epoch: Epoch, placement: u32) {
         let session = &self.nodes[&id].sessions[&branch];
         let used: BTreeSet<DriveId> = session
@@ -390,99 +425,109 @@ impl Fleet {
             .flat_map(|c| c.members.iter().map(|m| m.place.drive))
             .collect();
         let failed = used.into_iter().filter(|d| !self.is_served(*d)).collect();
-        self.ask(id, Ask::Session(branch), MetaRequest::Created { branch, epoch, placement, failed });
+        self.send(id, Purpose::Session(branch), MetaRequest::Created { branch, epoch, placement, failed });
     }
 
-    /// One round of a node's life.
-    fn live(&mut self, id: NodeId) {
-        self.take_updates(id);
-        self.take_answers(true);
-        self.tend_sessions(id);
+    /// Runs one tick of a node.
+    fn tick_node(&mut self, id: NodeId) {
+        self.process_updates(id);
+        self.process_responses(true);
+        self.run_sessions(id);
     }
 
-    fn take_updates(&mut self, id: NodeId) {
-        let heard: Vec<WatchUpdate> = self.nodes.get_mut(&id).expect("known").heard.drain(..).collect();
-        for update in heard {
+    fn process_updates(&mut self, id: NodeId) {
+        let inbox: Vec<WatchUpdate> =
+            self.nodes.get_mut(&id).expect("the id is known").inbox.drain(..).collect();
+        for update in inbox {
             match update {
                 WatchUpdate::Opened(a) => self.opened(id, &a),
                 WatchUpdate::ChunksChanged { branch, chunks } => {
                     if let Some(epoch) = self.nodes[&id].sessions.get(&branch).map(|s| s.epoch) {
-                        self.ask(id, Ask::Session(branch), MetaRequest::Chunks { branch, epoch, chunks });
+                        self.send(
+                            id,
+                            Purpose::Session(branch),
+                            MetaRequest::Chunks { branch, epoch, chunks },
+                        );
                     }
                 }
                 WatchUpdate::Delete { drive, replicas, .. } => {
-                    self.nodes.get_mut(&id).expect("known").erased += replicas.len();
-                    self.ask(id, Ask::Other, MetaRequest::Deleted { drive, replicas });
+                    self.nodes.get_mut(&id).expect("the id is known").erased += replicas.len();
+                    self.send(id, Purpose::Other, MetaRequest::Deleted { drive, replicas });
                 }
                 WatchUpdate::Views { branch, views } => {
-                    let node = self.nodes.get_mut(&id).expect("known");
+                    let node = self.nodes.get_mut(&id).expect("the id is known");
                     node.views += 1;
                     if let Some(s) = node.sessions.get_mut(&branch).filter(|s| s.views.index < views.index) {
                         s.views = views;
                     }
                 }
-                WatchUpdate::Resized { branch, geometry, placement, .. } if !self.lists_lost => {
+                WatchUpdate::Resized { branch, geometry, placement, .. } if !self.updates_lost => {
                     let chunks: Vec<(ChunkIndex, Configuration)> =
                         self.state.chunks(branch).into_iter().flat_map(|c| c.iter()).collect();
-                    let Some(s) = self.nodes.get_mut(&id).expect("known").sessions.get_mut(&branch) else {
+                    let Some(s) = self.nodes.get_mut(&id).expect("the id is known").sessions.get_mut(&branch)
+                    else {
                         continue;
                     };
-                    let news = geometry.size > s.size;
+                    let grew = geometry.size > s.size;
                     s.size = geometry.size;
                     s.chunks.extend(chunks);
                     let epoch = s.epoch;
-                    if let Some(placement) = placement.filter(|_| news) {
+                    if let Some(placement) = placement.filter(|_| grew) {
                         self.created(id, branch, epoch, placement);
                     }
                 }
-                WatchUpdate::Job { branch, job, .. } if !self.lists_lost => {
-                    if let Some(s) = self.nodes.get_mut(&id).expect("known").sessions.get_mut(&branch) {
+                WatchUpdate::Job { branch, job, .. } if !self.updates_lost => {
+                    if let Some(s) =
+                        self.nodes.get_mut(&id).expect("the id is known").sessions.get_mut(&branch)
+                    {
                         s.job = job;
                     }
                 }
-                WatchUpdate::Keep { drive, lists } if !self.lists_lost => self.keep(id, drive, lists),
+                WatchUpdate::Keep { drive, lists } if !self.updates_lost => self.keep(id, drive, lists),
                 _ => {}
             }
         }
     }
 
-    fn tend_sessions(&mut self, id: NodeId) {
+    /// Opens assigned maintenance sessions, closes unassigned ones, and lets each session do its pending
+    /// work.
+    fn run_sessions(&mut self, id: NodeId) {
         let node_appointed = self.nodes[&id].appointed.clone();
         let wanted: Vec<BranchId> =
             node_appointed.iter().filter(|b| !self.nodes[&id].sessions.contains_key(b)).copied().collect();
         for branch in wanted {
             self.attach(id.0, branch, SessionKind::Maintenance, false);
         }
-        self.take_answers(true);
+        self.process_responses(true);
         let held: Vec<BranchId> = self.nodes[&id].sessions.keys().copied().collect();
         for branch in held {
             let s = &self.nodes[&id].sessions[&branch];
             let epoch = s.epoch;
             if s.kind == SessionKind::Maintenance && !node_appointed.contains(&branch) {
-                self.nodes.get_mut(&id).expect("known").sessions.remove(&branch);
-                self.ask(id, Ask::Other, MetaRequest::Detach { branch, epoch, clean: true });
+                self.nodes.get_mut(&id).expect("the id is known").sessions.remove(&branch);
+                self.send(id, Purpose::Other, MetaRequest::Detach { branch, epoch, clean: true });
                 continue;
             }
             if let Some(JobOrder { job, work }) = s.job.filter(|_| self.trouble.is_none()) {
                 let request = match work {
                     JobWork::Flatten => MetaRequest::Cut { branch, epoch, job },
                     JobWork::Shrink { .. } => {
-                        assert_eq!(s.kind, SessionKind::Maintenance, "no guest has it meanwhile");
+                        assert_eq!(s.kind, SessionKind::Maintenance, "no guest is attached during a shrink");
                         MetaRequest::Shrunk { branch, epoch, job, written: self.written }
                     }
                 };
-                self.ask(id, Ask::Session(branch), request);
-                self.take_answers(true);
+                self.send(id, Purpose::Session(branch), request);
+                self.process_responses(true);
                 if !self.nodes[&id].sessions.contains_key(&branch) {
                     continue;
                 }
             }
             let s = &self.nodes[&id].sessions[&branch];
-            if let Some(seal) = s.views.sealing.filter(|_| !self.stuck) {
+            if let Some(seal) = s.views.sealing.filter(|_| !self.seals_stalled) {
                 let generation = seal.generation;
-                self.ask(id, Ask::Session(branch), MetaRequest::Sealed { branch, epoch, generation });
-                self.take_answers(true);
-                // The snapshot may have let another order go on, which ended this session.
+                self.send(id, Purpose::Session(branch), MetaRequest::Sealed { branch, epoch, generation });
+                self.process_responses(true);
+                // The completed seal may have unblocked another request, which ended this session.
                 if !self.nodes[&id].sessions.contains_key(&branch) {
                     continue;
                 }
@@ -490,37 +535,40 @@ impl Fleet {
             let changes = self.session_changes(id, branch);
             let s = &self.nodes[&id].sessions[&branch];
             if s.kind == SessionKind::Maintenance && !s.views.named && changes.is_empty() {
-                // Nothing to do. (Others end as soon as they are not appointed any more.)
-                self.nodes.get_mut(&id).expect("known").sessions.remove(&branch);
-                self.ask(id, Ask::Other, MetaRequest::Detach { branch, epoch, clean: true });
+                // A session on a branch that no volume points to ends when it has no work. Other maintenance
+                // sessions end when they are unassigned.
+                self.nodes.get_mut(&id).expect("the id is known").sessions.remove(&branch);
+                self.send(id, Purpose::Other, MetaRequest::Detach { branch, epoch, clean: true });
                 continue;
             }
             if !changes.is_empty() {
-                self.ask(id, Ask::Session(branch), MetaRequest::Propose { branch, epoch, changes });
-                self.take_answers(true);
+                self.send(id, Purpose::Session(branch), MetaRequest::Propose { branch, epoch, changes });
+                self.process_responses(true);
             }
         }
     }
 
+    /// Stores and acknowledges retention lists.
     fn keep(&mut self, id: NodeId, drive: DriveId, lists: Vec<KeepList>) {
         for list in lists {
             assert!(list.is_possible());
-            let node = self.nodes.get_mut(&id).expect("known");
+            let node = self.nodes.get_mut(&id).expect("the id is known");
             node.lists += 1;
             let (branch, index) = (list.branch, list.index);
             if node.kept.get(&branch).is_none_or(|l| l.index < index) {
                 node.kept.insert(branch, list);
             }
-            self.ask(id, Ask::Other, MetaRequest::Kept { drive, branch, index });
+            self.send(id, Purpose::Other, MetaRequest::Kept { drive, branch, index });
         }
     }
 
-    /// A stale replica there can be filled.
-    fn takes(&self, place: Place) -> bool {
+    /// Returns whether a stale replica at `place` can be resynced.
+    fn can_resync(&self, place: Place) -> bool {
         let full = self.used.get(&place.node).is_some_and(|u| *u == 1 << 40);
-        self.is_served(place.drive) && !self.lame && !full
+        self.is_served(place.drive) && !self.resync_stalled && !full
     }
 
+    /// Returns the membership changes that the session would propose now, at most one per chunk.
     fn session_changes(&self, id: NodeId, branch: BranchId) -> Vec<ChunkChange> {
         let s = &self.nodes[&id].sessions[&branch];
         let mut changes = Vec::new();
@@ -528,10 +576,11 @@ impl Fleet {
             let mut members = c.members.to_vec();
             let in_sync = members.iter().filter(|m| m.state == MemberState::InSync).count();
             let alive = members.iter().any(|m| m.in_sync() && self.is_served(m.place.drive));
-            let gone = members.iter().position(|m| m.in_sync() && !self.is_served(m.place.drive));
+            let unreachable = members.iter().position(|m| m.in_sync() && !self.is_served(m.place.drive));
             let leaving = members.iter().position(|m| m.state == MemberState::Leaving);
-            let stale = members.iter().position(|m| m.state == MemberState::Stale && self.takes(m.place));
-            let (cause, only_if_down) = match (gone, leaving, stale) {
+            let stale =
+                members.iter().position(|m| m.state == MemberState::Stale && self.can_resync(m.place));
+            let (cause, only_if_down) = match (unreachable, leaving, stale) {
                 (Some(i), ..) if alive => {
                     members[i].state = MemberState::Stale;
                     (ChangeCause::Silent, vec![members[i].place.drive])
@@ -554,12 +603,12 @@ impl Fleet {
         changes
     }
 
-    fn beat(&mut self, id: NodeId) {
+    fn heartbeat(&mut self, id: NodeId) {
         let node = &self.nodes[&id];
         let reaches = self
             .nodes
             .iter()
-            .filter(|(n, f)| **n != id && f.up && !node.cut.contains(n) && !f.cut.contains(&id))
+            .filter(|(n, fleet)| **n != id && fleet.up && !node.cut.contains(n) && !fleet.cut.contains(&id))
             .map(|(n, _)| *n)
             .collect();
         let status = |(b, s): (&BranchId, &FakeSession)| SessionStatus {
@@ -592,10 +641,15 @@ impl Fleet {
         let process = ProcessNumber(node.process);
         let wall_ms = (self.now.0 / 1_000_000).saturating_sub(self.behind_ms);
         self.event(ServiceEvent::Clock { node: id, wall_ms });
-        self.ask(id, Ask::Other, MetaRequest::Heartbeat { node: id, process, drives, reaches, sessions });
+        self.send(
+            id,
+            Purpose::Other,
+            MetaRequest::Heartbeat { node: id, process, drives, reaches, sessions },
+        );
     }
 
-    /// Lets time pass: wakes, heartbeats, and the nodes' rounds every 100 ms.
+    /// Advances time by `span` in ticks of 100 ms, running the service's timers, the heartbeats and the
+    /// nodes.
     pub fn run(&mut self, span: Span) {
         let end = self.now + span;
         while self.now < end {
@@ -604,20 +658,20 @@ impl Fleet {
                 self.event(ServiceEvent::Wake);
             }
             let up: Vec<NodeId> = self.nodes.iter().filter(|(_, n)| n.up).map(|(n, _)| *n).collect();
-            let beat = self.now >= self.next_beat;
+            let heartbeat = self.now >= self.next_heartbeat;
             for id in up {
-                if beat {
-                    self.beat(id);
+                if heartbeat {
+                    self.heartbeat(id);
                 }
-                self.live(id);
+                self.tick_node(id);
             }
-            if beat {
-                self.next_beat = self.now + BEAT;
+            if heartbeat {
+                self.next_heartbeat = self.now + HEARTBEAT_INTERVAL;
             }
         }
     }
 
-    /// Runs until it holds; panics after so many seconds.
+    /// Runs until `holds` returns true, and returns the elapsed time. Panics after `secs` simulated seconds.
     pub fn until(&mut self, what: &str, secs: u64, holds: impl Fn(&Fleet) -> bool) -> Span {
         let start = self.now;
         while !holds(self) {
@@ -630,6 +684,7 @@ impl Fleet {
         self.now.since(start)
     }
 
+    /// Starts creating a volume of `mib` MiB with 16 MiB chunks.
     pub fn create(&mut self, name: &str, mib: u64) -> BranchId {
         let create = AdminRequest::VolumeCreate {
             name: name.into(),
@@ -639,27 +694,30 @@ impl Fleet {
             prefer: None,
         };
         self.admin(create).expect("a volume is created");
-        self.state.volume_named(name).expect("it is there").1.branch
+        self.state.volume_named(name).expect("the object exists").1.branch
     }
 
+    /// Creates a volume, and runs until it is ready and its maintenance session has ended.
     pub fn ready(&mut self, name: &str, mib: u64) -> BranchId {
         let branch = self.create(name, mib);
-        self.until("volume ready", 20, |f| f.waited(name, WaitFor::Ready));
+        self.until("volume ready", 20, |fleet| fleet.has_reached(name, WaitFor::Ready));
         self.settle(20);
         branch
     }
 
-    /// Until nobody is appointed and all maintenance sessions are over.
+    /// Runs until no branch is assigned and all maintenance sessions have ended.
     pub fn settle(&mut self, secs: u64) {
-        self.until("settled", secs, |f| {
-            f.state
+        self.until("settled", secs, |fleet| {
+            fleet
+                .state
                 .branches()
                 .values()
                 .all(|b| b.appointed.is_none() && (b.session.is_none() || b.guest().is_some()))
         });
     }
 
-    pub fn waited(&self, name: &str, wanted: WaitFor) -> bool {
+    /// Returns whether the volume is ready, for `WaitFor::Ready`, or healthy, for any other condition.
+    pub fn has_reached(&self, name: &str, wanted: WaitFor) -> bool {
         let branch = self.state.volume_named(name).map(|(_, v)| v.branch);
         match wanted {
             WaitFor::Ready => branch.is_some_and(|b| self.state.branches()[&b].pending().is_none()),
@@ -674,7 +732,8 @@ impl Fleet {
         }
     }
 
-    pub fn all_on(&self, branch: BranchId, n: u32) -> usize {
+    /// Returns the number of replicas of `branch` on node `n`, in any state.
+    pub fn replicas_on_node(&self, branch: BranchId, n: u32) -> usize {
         let Some(chunks) = self.state.chunks(branch) else { return 0 };
         chunks.iter().filter(|(_, c)| c.member(drive(n)).is_some()).count()
     }

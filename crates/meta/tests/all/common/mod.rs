@@ -1,4 +1,8 @@
-//! A replica of the state beside the rows it handed out: after each command they must agree.
+//! Shared fixtures.
+//!
+//! [`World`] applies commands directly to the replicated state, so a test plays the leader and the nodes
+//! itself. [`fleet::Fleet`] runs the real leader service against fake nodes. In both, node `n` is named
+//! `node-n` and has one drive.
 #![allow(dead_code, reason = "each test file uses a part")]
 
 pub mod fleet;
@@ -16,28 +20,34 @@ use std::sync::Arc;
 
 pub const MIB: u64 = 1 << 20;
 
+/// A [`MetaState`] together with the rows that a database would hold for it.
+///
+/// After each command, the state must satisfy its invariants and equal the state loaded from the rows.
 #[derive(Default)]
 pub struct World {
     pub state: MetaState,
     pub rows: BTreeMap<(Table, Vec<u8>), Arc<[u8]>>,
+    /// The log index of the last command.
     pub index: u64,
+    /// The timestamp of the last command. Each command advances it by 10 ms.
     pub at_ms: u64,
 }
 
+/// Returns the id of a node's drive in a [`World`].
 pub fn drive_of(node: u32) -> DriveId {
     DriveId(0xd000_0000_0000_0000 + u64::from(node))
 }
 
 impl World {
-    /// A cluster of so many nodes with a confirmed drive each, all up.
+    /// Creates a cluster with nodes 1 to `nodes`, all up and each with a confirmed drive.
     pub fn with_nodes(nodes: u32) -> World {
-        let mut w = World { at_ms: 1_000_000, ..World::default() };
+        let mut world = World { at_ms: 1_000_000, ..World::default() };
         let init = Op::ClusterInit { cluster: ClusterId(77), name: "test".into(), token: "secret".into() };
-        w.admin(init).expect("a cluster is made");
+        world.admin(init).expect("the cluster is initialized");
         for n in 1..=nodes {
-            w.add_node(n);
+            world.add_node(n);
         }
-        w
+        world
     }
 
     pub fn add_node(&mut self, n: u32) {
@@ -54,9 +64,10 @@ impl World {
             .expect("a drive is added");
         assert_eq!(self.opened(n, &[u64::from(n)]), MetaAnswer::DriveConfirmed { drive });
         let seen = self.state.nodes()[&NodeId(n)].changes;
-        assert!(self.own(Op::NodeUp { node: NodeId(n), seen, process: ProcessNumber(1) }));
+        assert!(self.internal(Op::NodeUp { node: NodeId(n), seen, process: ProcessNumber(1) }));
     }
 
+    /// Reports a mount of node `n`'s drive with the given mount history.
     pub fn opened(&mut self, n: u32, openings: &[u64]) -> MetaAnswer {
         self.node(Op::DriveOpened {
             node: NodeId(n),
@@ -69,12 +80,13 @@ impl World {
         })
     }
 
-    /// Applies through the encoding, keeps the rows, and compares.
+    /// Encodes, decodes and applies a command with an optional request id, stores the changed rows, and
+    /// checks consistency.
     pub fn apply(&mut self, request: Option<u128>, op: Op) -> Answer {
         self.index += 1;
         self.at_ms += 10;
         let command = Command { at_ms: self.at_ms, request: request.map(RequestId), op };
-        let command = Command::decode(&command.encode()).expect("what was encoded is decoded");
+        let command = Command::decode(&command.encode()).expect("an encoded command decodes");
         let outcome = self.state.apply(LogIndex(self.index), &command);
         for KeyChange { table, key, value } in outcome.changes {
             match value {
@@ -86,6 +98,7 @@ impl World {
         outcome.answer
     }
 
+    /// Checks the state's invariants, and that both the stored rows and a full dump load to the same state.
     pub fn compare(&self) {
         self.state.check();
         let kept = self.rows.iter().map(|((table, key), value)| Row {
@@ -99,50 +112,54 @@ impl World {
         assert!(snapshot == self.state, "the snapshot rebuilds the state");
     }
 
+    /// Applies an operator's command.
     pub fn admin(&mut self, op: Op) -> Result<AdminAnswer, AdminRefusal> {
         match self.apply(None, op) {
             Answer::Admin(a) => a,
-            other => panic!("not an operator's answer: {other:?}"),
+            other => panic!("expected an admin response: {other:?}"),
         }
     }
+    /// Applies a node's command.
     pub fn node(&mut self, op: Op) -> MetaAnswer {
         match self.apply(None, op) {
             Answer::Node(a) => a,
-            other => panic!("not a node's answer: {other:?}"),
+            other => panic!("expected a node response: {other:?}"),
         }
     }
-    pub fn own(&mut self, op: Op) -> bool {
+    /// Applies one of the leader's own commands, and returns whether it took effect.
+    pub fn internal(&mut self, op: Op) -> bool {
         match self.apply(None, op) {
             Answer::Planned(changed) => changed,
-            other => panic!("not the planner's answer: {other:?}"),
+            other => panic!("expected an internal response: {other:?}"),
         }
     }
 
+    /// Builds a command that creates a volume of 16 MiB chunks, with one replica on each of `nodes`.
     pub fn create_op(&self, name: &str, size: u64, nodes: &[u32]) -> Op {
         let geometry = Geometry { size, chunk_shift: 24 };
         let plan = Plan {
             groups: vec![nodes.iter().map(|n| drive_of(*n)).collect()],
             chunks: vec![0; geometry.chunks() as usize],
         };
-        let class = Class::of_copies(u8::try_from(nodes.len()).expect("few nodes"));
+        let class = Class::of_copies(u8::try_from(nodes.len()).expect("the count fits"));
         Op::VolumeCreate { name: name.into(), geometry, class, plan }
     }
 
-    /// A volume of 16 MiB chunks, ready, on these nodes; its maintenance session has detached.
+    /// Creates a ready, cleanly detached volume of 16 MiB chunks on `nodes`.
     pub fn volume(&mut self, name: &str, size: u64, nodes: &[u32]) -> (VolumeId, BranchId) {
         let op = self.create_op(name, size, nodes);
         let Ok(AdminAnswer::VolumeCreated { volume }) = self.admin(op) else { panic!("not created") };
         let branch = self.state.volumes()[&volume].branch;
         if self.state.branches()[&branch].session.is_none() {
-            // Its maker's process is not known yet.
+            // No session was opened with the volume, because the creating node's process is not known yet.
             let node = nodes[0];
-            self.own(Op::Appoint { branch, epoch: self.epoch(branch), node: Some(NodeId(node)) });
+            self.internal(Op::Appoint { branch, epoch: self.epoch(branch), node: Some(NodeId(node)) });
             self.attached(branch, node, SessionKind::Maintenance);
         }
         let placement = self.state.branches()[&branch].placement;
         let (epoch, replacements) = (self.epoch(branch), vec![]);
         self.node(Op::Created { branch, epoch, placement, failed: vec![], replacements });
-        self.own(Op::Appoint { branch, epoch, node: None });
+        self.internal(Op::Appoint { branch, epoch, node: None });
         assert_eq!(self.node(Op::Detach { branch, epoch, clean: true }), MetaAnswer::Ok);
         assert!(self.state.is_healthy(branch));
         (volume, branch)
@@ -155,6 +172,7 @@ impl World {
     pub fn attach(&mut self, branch: BranchId, node: u32, kind: SessionKind) -> MetaAnswer {
         self.node(attach_op(branch, node, kind))
     }
+    /// Attaches and returns the new session. Panics if the attach is refused.
     pub fn attached(&mut self, branch: BranchId, node: u32, kind: SessionKind) -> Attached {
         match self.attach(branch, node, kind) {
             MetaAnswer::Attached(a) => *a,
@@ -163,19 +181,20 @@ impl World {
     }
 
     pub fn config(&self, branch: BranchId, chunk: u32) -> Configuration {
-        self.state.configuration(branch, ChunkIndex(chunk)).expect("a chunk of the branch")
+        self.state.configuration(branch, ChunkIndex(chunk)).expect("the chunk exists")
     }
 
     pub fn down(&mut self, n: u32) {
         let (node, seen) = (NodeId(n), self.state.nodes()[&NodeId(n)].changes);
-        assert!(self.own(Op::NodeDown { node, seen, cause: meta::model::DownCause::Silent }));
+        assert!(self.internal(Op::NodeDown { node, seen, cause: meta::model::DownCause::Silent }));
     }
     pub fn up(&mut self, n: u32, process: u64) {
         let (node, seen) = (NodeId(n), self.state.nodes()[&NodeId(n)].changes);
-        assert!(self.own(Op::NodeUp { node, seen, process: ProcessNumber(process) }));
+        assert!(self.internal(Op::NodeUp { node, seen, process: ProcessNumber(process) }));
     }
 }
 
+/// Builds an unforced attach from process 1 of `node`.
 pub fn attach_op(branch: BranchId, node: u32, kind: SessionKind) -> Op {
     Op::Attach {
         volume: VolumeRef::Branch(branch),
@@ -188,7 +207,7 @@ pub fn attach_op(branch: BranchId, node: u32, kind: SessionKind) -> Op {
     }
 }
 
-/// The same members with other states: `None` removes.
+/// Builds a change that maps each member of `c` to a new state. Returning `None` removes the member.
 pub fn change(
     c: &Configuration,
     chunk: u32,
@@ -203,7 +222,7 @@ pub fn change(
     ChunkChange { chunk: ChunkIndex(chunk), from: c.number, members, cause, only_if_down: vec![] }
 }
 
-/// Marks one drive's member.
+/// Builds a change that sets the state of the member on `drive`.
 pub fn to(
     c: &Configuration,
     chunk: u32,
