@@ -5,23 +5,8 @@
 //! [`properties`] checks invariants over random histories, and [`scale`] holds benchmarks that do not run by
 //! default.
 
-mod apply;
-mod clones;
 mod common;
-mod filling;
-mod jobs;
-mod migration;
-mod moves;
-mod policies;
+mod leader;
 mod properties;
-mod recovery;
-mod rot;
 mod scale;
-mod seals;
-mod service;
-mod shrink;
-mod snapshots;
-mod space;
-mod steady;
-mod stop;
-mod trash;
+mod state;

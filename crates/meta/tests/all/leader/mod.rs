@@ -1,0 +1,10 @@
+//! Tests of the leader service, which run it against the fake nodes of a `Fleet`.
+
+mod corruption;
+mod drain_and_balance;
+mod drive_usage;
+mod flapping;
+mod ok_to_stop;
+mod service;
+mod snapshots;
+mod space;

@@ -1,0 +1,12 @@
+//! Tests of the replicated state, by feature. They apply commands to a `World` and check the exact responses.
+//! Some files end with tests of the leader's part in the same feature.
+
+mod clones;
+mod commands;
+mod flatten;
+mod migration;
+mod policies;
+mod recovery;
+mod shrink;
+mod snapshots;
+mod trash;
