@@ -1,6 +1,6 @@
-//! Flatten: everything that a clone has not is written into it, nothing that it has is touched, and the tie is cut when
-//! nothing is read from the parents any more: not before (the world looks at every replica when metad cuts).
-#![allow(clippy::unwrap_used, reason = "tests")]
+//! Tests of the flatten job. It copies every inherited block into the clone without overwriting the clone's
+//! own data, and detaches the clone only when no view needs the parent. The world checks every replica when
+//! metad commits the detach. See `docs/internals/consistency.md#clones`.
 
 use crate::world;
 
@@ -9,330 +9,344 @@ use proto::control::{JobOrder, JobTrouble, JobWork, SessionKind};
 use proto::*;
 use std::collections::BTreeMap;
 use volume::*;
-use world::family::{Family, block_of};
+use world::ancestors::{Ancestors, block_of};
 use world::metad::{Metad, configuration};
 use world::*;
 
 const CHUNK: u64 = 16 << 20;
 const JOB: JobId = JobId(7);
 
-/// A clone of so many chunks on nodes 1 to 3; its parents lie on nodes 2 to 4 and have data in some of these blocks.
+/// Returns a serving clone with `chunks` chunks on nodes 1 to 3. Its ancestors have the given sizes, are on
+/// nodes 2 to 4, and hold a random subset of `blocks` in each chunk.
 fn clone_of(seed: u64, chunks: u32, sizes: &[u64], blocks: impl Iterator<Item = u32>) -> World {
     let all = (0..chunks).map(|_| configuration(1, &[1, 2, 3], 100)).collect();
-    let mut w = World::new(seed, 4, Metad::new(all));
+    let mut world = World::new(seed, 4, Metad::new(all));
     let places: Vec<(u32, u32)> = blocks.flat_map(|b| (0..chunks).map(move |c| (c, b))).collect();
-    w.descend(Family::new(&mut Rng(seed), 24, sizes, &places, 4));
-    w.attach(NodeId(1), SessionKind::Guest);
-    w.calm(20);
-    assert!(w.hosts[0].session.is_serving());
-    w
+    world.set_ancestors(Ancestors::new(&mut Rng(seed), 24, sizes, &places, 4));
+    world.attach(NodeId(1), SessionKind::Guest);
+    world.run_rounds(20);
+    assert!(world.hosts[0].session.is_serving());
+    world
 }
-fn order(w: &mut World, job: Option<JobId>) {
+/// Assigns a flatten job to the newest session, or cancels the job with `None`.
+fn assign_flatten(world: &mut World, job: Option<JobId>) {
     let job = job.map(|job| JobOrder { job, work: JobWork::Flatten });
-    w.metad.attached.job = job;
-    let (h, index) = (w.hosts.len() - 1, w.metad.decided());
-    w.event(h, Event::Job { index, job });
+    world.metad.attached.job = job;
+    let (host, index) = (world.hosts.len() - 1, world.metad.advance_index());
+    world.event(host, Event::Job { index, job });
 }
-fn ask(w: &mut World, op: GuestOp) -> Ticket {
-    let h = w.hosts.len() - 1;
-    guest::ask(w, h, op)
+fn submit(world: &mut World, op: GuestOp) -> Ticket {
+    let host = world.hosts.len() - 1;
+    guest::submit(world, host, op)
 }
-fn write(w: &mut World, block: u64, value: u64) -> Ticket {
+fn write(world: &mut World, block: u64, value: u64) -> Ticket {
     let mut buf = PageBuf::zeroed(1);
     buf.bytes_mut().copy_from_slice(&block_of(value));
     let data = GuestData { payload: buf.freeze() };
-    ask(w, GuestOp::Write { offset: block * 4096, len: 4096, data, fua: false })
+    submit(world, GuestOp::Write { offset: block * 4096, len: 4096, data, fua: false })
 }
-fn read(w: &mut World, block: u64, blocks: u32) -> Ticket {
-    ask(w, GuestOp::Read { offset: block * 4096, len: blocks * 4096 })
+fn read(world: &mut World, block: u64, blocks: u32) -> Ticket {
+    submit(world, GuestOp::Read { offset: block * 4096, len: blocks * 4096 })
 }
-fn answer(w: &World, t: Ticket) -> Option<Vec<u64>> {
-    w.judge.ops[&t].result.clone().map(|r| r.unwrap())
+fn result_of(world: &World, ticket: Ticket) -> Option<Vec<u64>> {
+    world.history.ops[&ticket].result.clone().map(|r| r.unwrap())
 }
-fn must(w: &mut World, t: Ticket) -> Vec<u64> {
-    w.calm(60);
-    answer(w, t).unwrap_or_else(|| panic!("{}", w.hosts.last().unwrap().session.explain()))
+/// Runs the world briefly and returns the result of a request, which must have succeeded.
+fn complete(world: &mut World, ticket: Ticket) -> Vec<u64> {
+    world.run_rounds(60);
+    result_of(world, ticket).unwrap_or_else(|| panic!("{}", world.hosts.last().unwrap().session.explain()))
 }
-fn trouble(w: &World) -> Option<JobTrouble> {
-    w.hosts.last().unwrap().session.status().job.unwrap().trouble
+fn job_blocker(world: &World) -> Option<JobTrouble> {
+    world.hosts.last().unwrap().session.status().job.unwrap().trouble
 }
-fn until_cut(w: &mut World) {
+fn run_until_detached(world: &mut World) {
     for _ in 0..400 {
-        w.calm(20);
-        if !w.metad.views().tied {
+        world.run_rounds(20);
+        if !world.metad.views().tied {
             return;
         }
     }
-    panic!("{:?}: {}", w.hosts.last().unwrap().session.status(), w.hosts.last().unwrap().session.explain());
+    panic!(
+        "{:?}: {}",
+        world.hosts.last().unwrap().session.status(),
+        world.hosts.last().unwrap().session.explain()
+    );
 }
 
 #[test]
-fn all_that_is_absent_is_written_and_then_the_tie_is_cut() {
-    let mut w = clone_of(1, 2, &[2 * CHUNK, CHUNK + 40 * 4096], (0..600).chain(4000..4096));
-    let is = w.family.as_ref().unwrap().values();
+fn flatten_copies_all_absent_blocks_and_then_detaches() {
+    let mut world = clone_of(1, 2, &[2 * CHUNK, CHUNK + 40 * 4096], (0..600).chain(4000..4096));
+    let expected = world.ancestors.as_ref().unwrap().values();
     for (block, value) in [(3, 5001), (500, 5002), (4095, 5003)] {
-        let t = write(&mut w, block, value);
-        must(&mut w, t);
+        let ticket = write(&mut world, block, value);
+        complete(&mut world, ticket);
     }
-    order(&mut w, Some(JOB));
-    until_cut(&mut w);
-    w.calm(20);
-    assert_eq!(w.hosts[0].session.status().job, None, "it is done");
-    w.family.as_mut().unwrap().asked.clear();
-    w.family.as_mut().unwrap().refuses = Some(Refusal::UnknownView);
+    assign_flatten(&mut world, Some(JOB));
+    run_until_detached(&mut world);
+    world.run_rounds(20);
+    assert_eq!(world.hosts[0].session.status().job, None, "the job has ended");
+    world.ancestors.as_mut().unwrap().requests.clear();
+    world.ancestors.as_mut().unwrap().refusal_override = Some(Refusal::UnknownView);
     for (block, value) in [(3, 5001), (500, 5002), (4095, 5003)] {
-        let t = read(&mut w, block, 1);
-        assert_eq!(must(&mut w, t), [value]);
+        let ticket = read(&mut world, block, 1);
+        assert_eq!(complete(&mut world, ticket), [value]);
     }
     for first in (0..8192).step_by(256) {
-        let t = read(&mut w, first, 256);
-        for (b, v) in (first..).zip(must(&mut w, t)) {
+        let ticket = read(&mut world, first, 256);
+        for (b, v) in (first..).zip(complete(&mut world, ticket)) {
             let own = [3, 500, 4095].contains(&b);
-            assert!(own || v == is.get(&b).copied().unwrap_or(0), "block {b} is {v}");
+            assert!(own || v == expected.get(&b).copied().unwrap_or(0), "block {b} is {v}");
         }
     }
-    assert_eq!(w.family.as_ref().unwrap().asked, [], "no parent is asked any more");
+    assert_eq!(world.ancestors.as_ref().unwrap().requests, [], "no request goes to a parent");
 }
 
 #[test]
-fn a_clone_that_is_half_made_keeps_its_tie_until_the_rest_is_made_and_filled() {
+fn a_partly_created_clone_is_detached_only_after_all_chunks_are_created_and_filled() {
     let mut metad = Metad::new((1..=2).map(|n| configuration(2 - n, &[1, 2, 3], 100)).collect());
     metad.attached.placement = Some(1);
-    let mut w = World::new(3, 4, metad);
+    let mut world = World::new(3, 4, metad);
     let places: Vec<(u32, u32)> = (0..40).map(|b| (1, b)).collect();
-    w.descend(Family::new(&mut Rng(3), 24, &[2 * CHUNK], &places, 4));
-    let is = w.family.as_ref().unwrap().values();
-    w.held = |r| matches!(r, control::MetaRequest::Created { .. });
-    w.attach(NodeId(1), SessionKind::Guest);
-    order(&mut w, Some(JOB));
-    w.calm(400);
-    assert!(w.hosts[0].session.is_serving() && w.metad.views().tied);
-    w.held = |_| false;
-    until_cut(&mut w);
+    world.set_ancestors(Ancestors::new(&mut Rng(3), 24, &[2 * CHUNK], &places, 4));
+    let expected = world.ancestors.as_ref().unwrap().values();
+    world.withhold = |r| matches!(r, control::MetaRequest::Created { .. });
+    world.attach(NodeId(1), SessionKind::Guest);
+    assign_flatten(&mut world, Some(JOB));
+    world.run_rounds(400);
+    assert!(world.hosts[0].session.is_serving() && world.metad.views().tied);
+    world.withhold = |_| false;
+    run_until_detached(&mut world);
     for block in 4096..4136 {
-        let t = read(&mut w, block, 1);
-        assert_eq!(must(&mut w, t), [is.get(&block).copied().unwrap_or(0)]);
+        let ticket = read(&mut world, block, 1);
+        assert_eq!(complete(&mut world, ticket), [expected.get(&block).copied().unwrap_or(0)]);
     }
 }
 
-/// A drive takes the states of a read's blocks when it comes, and answers when their bytes are there.
+/// A drive determines the block states when a read arrives, and replies later. The reply may therefore report
+/// a block as absent that has since been copied.
 #[test]
-fn a_read_that_was_begun_before_all_was_filled_is_waited_for() {
-    let mut w = clone_of(9, 1, &[CHUNK], 0..64);
-    let is = w.family.as_ref().unwrap().values();
-    let t = write(&mut w, 0, 55);
-    must(&mut w, t);
-    let late = read(&mut w, 0, 2);
-    while w.deliver_to_replica(0, NodeId(1)) {}
-    let answers = &mut w.hosts[0].links.get_mut(&NodeId(1)).unwrap().to_session;
+fn the_detach_waits_for_reads_that_started_before_the_last_copy() {
+    let mut world = clone_of(9, 1, &[CHUNK], 0..64);
+    let expected = world.ancestors.as_ref().unwrap().values();
+    let ticket = write(&mut world, 0, 55);
+    complete(&mut world, ticket);
+    let late = read(&mut world, 0, 2);
+    while world.deliver_to_replica(0, NodeId(1)) {}
+    let answers = &mut world.hosts[0].links.get_mut(&NodeId(1)).unwrap().to_session;
     let at = answers.iter().position(|f| matches!(f.reply, message::Reply::ReadDone { .. })).unwrap();
     let held = answers.remove(at).unwrap();
-    order(&mut w, Some(JOB));
-    w.calm(350);
-    assert!(w.metad.views().tied, "it may want what the parent has");
-    w.answer(0, NodeId(1), held);
-    assert_eq!(must(&mut w, late), [55, is[&1]]);
-    until_cut(&mut w);
+    assign_flatten(&mut world, Some(JOB));
+    world.run_rounds(350);
+    assert!(world.metad.views().tied, "the pending read may still need the parent");
+    world.queue_reply(0, NodeId(1), held);
+    assert_eq!(complete(&mut world, late), [55, expected[&1]]);
+    run_until_detached(&mut world);
 }
 
 #[test]
-fn parents_are_let_go_though_the_end_of_the_job_is_heard_before_the_cut() {
-    let mut w = clone_of(10, 1, &[CHUNK], 0..64);
-    order(&mut w, Some(JOB));
-    w.held = |r| matches!(r, control::MetaRequest::Cut { .. });
-    let (h, token, request) = w.take_held();
-    let epoch = w.hosts[h].epoch;
-    let answer = w.metad.apply(epoch, &request);
-    assert!(!w.metad.views().tied);
-    // The status of a section is asked about, and not answered yet.
-    let t = read(&mut w, 100, 1);
-    let index = w.metad.views().index;
-    w.event(h, Event::Job { index, job: None });
-    w.event(h, Event::Meta { token, answer });
-    assert_eq!(must(&mut w, t), [0]);
-    w.family.as_mut().unwrap().asked.clear();
+fn parents_are_released_if_the_job_ends_before_the_detach_response_arrives() {
+    let mut world = clone_of(10, 1, &[CHUNK], 0..64);
+    assign_flatten(&mut world, Some(JOB));
+    world.withhold = |r| matches!(r, control::MetaRequest::Cut { .. });
+    let (host, token, request) = world.take_withheld_request();
+    let epoch = world.hosts[host].epoch;
+    let answer = world.metad.apply(epoch, &request);
+    assert!(!world.metad.views().tied);
+    // This read leaves a block status request to the parent pending.
+    let ticket = read(&mut world, 100, 1);
+    let index = world.metad.views().index;
+    world.event(host, Event::Job { index, job: None });
+    world.event(host, Event::Meta { token, answer });
+    assert_eq!(complete(&mut world, ticket), [0]);
+    world.ancestors.as_mut().unwrap().requests.clear();
     for block in [3, 200, 4000] {
-        let t = read(&mut w, block, 1);
-        must(&mut w, t);
+        let ticket = read(&mut world, block, 1);
+        complete(&mut world, ticket);
     }
-    assert_eq!(w.family.as_ref().unwrap().asked, [], "no parent is asked any more");
+    assert_eq!(world.ancestors.as_ref().unwrap().requests, [], "no request goes to a parent");
 }
 
 #[test]
-fn a_snapshot_that_reads_from_the_parent_holds_the_cut_up_and_is_named() {
-    let mut w = clone_of(2, 1, &[CHUNK], 0..64);
-    assert!(w.snapshot(false));
-    w.push_views(0);
-    w.calm(40);
-    order(&mut w, Some(JOB));
-    w.calm(1500);
-    assert!(w.metad.views().tied);
-    assert_eq!(trouble(&w), Some(JobTrouble::Snapshot { generation: Generation(1) }));
-    // one that is made now has everything
-    assert!(w.snapshot(false));
-    w.push_views(0);
-    w.calm(400);
-    assert_eq!(trouble(&w), Some(JobTrouble::Snapshot { generation: Generation(1) }));
-    w.metad.delete(Generation(1));
-    w.push_views(0);
-    until_cut(&mut w);
+fn a_snapshot_that_needs_the_parent_blocks_the_detach_and_is_reported() {
+    let mut world = clone_of(2, 1, &[CHUNK], 0..64);
+    assert!(world.snapshot(false));
+    world.push_views(0);
+    world.run_rounds(40);
+    assign_flatten(&mut world, Some(JOB));
+    world.run_rounds(1500);
+    assert!(world.metad.views().tied);
+    assert_eq!(job_blocker(&world), Some(JobTrouble::Snapshot { generation: Generation(1) }));
+    // A snapshot taken now contains all blocks, so it does not block the job.
+    assert!(world.snapshot(false));
+    world.push_views(0);
+    world.run_rounds(400);
+    assert_eq!(job_blocker(&world), Some(JobTrouble::Snapshot { generation: Generation(1) }));
+    world.metad.delete(Generation(1));
+    world.push_views(0);
+    run_until_detached(&mut world);
 }
 
 #[test]
-fn a_parent_that_cannot_be_asked_is_in_nobodys_way() {
-    let mut w = clone_of(3, 1, &[CHUNK], 0..64);
-    let t = write(&mut w, 5, 55);
-    must(&mut w, t);
-    w.family.as_mut().unwrap().refuses = Some(Refusal::NoDrive);
-    order(&mut w, Some(JOB));
-    w.calm(600);
-    assert_eq!(trouble(&w), Some(JobTrouble::Parent));
-    let t = read(&mut w, 5, 1);
-    assert_eq!(must(&mut w, t), [55]);
-    let t = write(&mut w, 6, 66);
-    must(&mut w, t);
-    assert!(!w.hosts[0].session.waits().any(|r| r == WaitReason::Parent), "no guest waits");
-    // a close is not held up either
-    let refuses = w.family.as_mut().unwrap().refuses.take();
-    w.calm(100);
-    w.family.as_mut().unwrap().refuses = refuses;
-    w.event(0, Event::Close);
-    w.calm(40);
-    assert_eq!(w.hosts[0].closed, Some(CloseReason::Clean));
+fn a_flatten_with_an_unavailable_parent_does_not_block_the_guest() {
+    let mut world = clone_of(3, 1, &[CHUNK], 0..64);
+    let ticket = write(&mut world, 5, 55);
+    complete(&mut world, ticket);
+    world.ancestors.as_mut().unwrap().refusal_override = Some(Refusal::NoDrive);
+    assign_flatten(&mut world, Some(JOB));
+    world.run_rounds(600);
+    assert_eq!(job_blocker(&world), Some(JobTrouble::Parent));
+    let ticket = read(&mut world, 5, 1);
+    assert_eq!(complete(&mut world, ticket), [55]);
+    let ticket = write(&mut world, 6, 66);
+    complete(&mut world, ticket);
+    assert!(
+        !world.hosts[0].session.waits().any(|r| r == WaitReason::Parent),
+        "no guest request waits for the parent"
+    );
+    // The job does not delay a close either.
+    let refusal_override = world.ancestors.as_mut().unwrap().refusal_override.take();
+    world.run_rounds(100);
+    world.ancestors.as_mut().unwrap().refusal_override = refusal_override;
+    world.event(0, Event::Close);
+    world.run_rounds(40);
+    assert_eq!(world.hosts[0].closed, Some(CloseReason::Clean));
 }
 
 #[test]
-fn without_space_it_waits_and_says_so() {
-    let mut w = World::new(4, 4, Metad::new(vec![configuration(1, &[1, 2, 3], 100)]));
-    let mut f = Family::new(&mut Rng(4), 24, &[CHUNK], &[], 4);
-    // whole extents: no zeroes beside the data that take one first
-    f.truth[0].extend((0..64).map(|b| ((0, b), 100 + u64::from(b))));
-    w.descend(f);
+fn a_flatten_without_space_waits_and_reports_it() {
+    let mut world = World::new(4, 4, Metad::new(vec![configuration(1, &[1, 2, 3], 100)]));
+    let mut f = Ancestors::new(&mut Rng(4), 24, &[CHUNK], &[], 4);
+    // Fill entire extents. Otherwise the zeroes next to the data would allocate the extent first.
+    f.contents[0].extend((0..64).map(|b| ((0, b), 100 + u64::from(b))));
+    world.set_ancestors(f);
     for n in 1..=3 {
-        w.drive(DriveId(n * 10)).full = true;
+        world.drive(DriveId(n * 10)).full = true;
     }
-    w.attach(NodeId(1), SessionKind::Guest);
-    w.calm(20);
-    order(&mut w, Some(JOB));
-    w.calm(400);
-    assert_eq!(trouble(&w), Some(JobTrouble::NoSpace));
-    assert!(w.metad.views().tied);
+    world.attach(NodeId(1), SessionKind::Guest);
+    world.run_rounds(20);
+    assign_flatten(&mut world, Some(JOB));
+    world.run_rounds(400);
+    assert_eq!(job_blocker(&world), Some(JobTrouble::NoSpace));
+    assert!(world.metad.views().tied);
     for n in 1..=3 {
-        w.drive(DriveId(n * 10)).full = false;
+        world.drive(DriveId(n * 10)).full = false;
     }
-    until_cut(&mut w);
+    run_until_detached(&mut world);
 }
 
 #[test]
-fn what_is_called_off_stops_and_what_comes_after_a_lost_session_goes_on() {
-    let mut w = clone_of(5, 4, &[4 * CHUNK], 0..4096);
-    order(&mut w, Some(JOB));
-    w.calm(4);
-    order(&mut w, None);
-    w.calm(100);
-    assert_eq!(w.hosts[0].session.status().job, None);
-    let have = w.drive(DriveId(10)).now.len();
-    w.calm(100);
-    assert_eq!(w.drive(DriveId(10)).now.len(), have, "nothing more is written");
-    assert!(have < 4 * 4096 && w.metad.views().tied);
-    order(&mut w, Some(JobId(8)));
-    w.calm(6);
-    w.kill_session(0);
-    w.attach(NodeId(2), SessionKind::Guest);
-    until_cut(&mut w);
+fn a_cancelled_flatten_stops_and_a_new_session_resumes_an_interrupted_one() {
+    let mut world = clone_of(5, 4, &[4 * CHUNK], 0..4096);
+    assign_flatten(&mut world, Some(JOB));
+    world.run_rounds(4);
+    assign_flatten(&mut world, None);
+    world.run_rounds(100);
+    assert_eq!(world.hosts[0].session.status().job, None);
+    let blocks_written = world.drive(DriveId(10)).current.len();
+    world.run_rounds(100);
+    assert_eq!(world.drive(DriveId(10)).current.len(), blocks_written, "nothing more is written");
+    assert!(blocks_written < 4 * 4096 && world.metad.views().tied);
+    assign_flatten(&mut world, Some(JobId(8)));
+    world.run_rounds(6);
+    world.kill_session(0);
+    world.attach(NodeId(2), SessionKind::Guest);
+    run_until_detached(&mut world);
 }
 
-/// A guest writes and reads all the while, nodes break off, snapshots come and go, sessions die.
+/// Flattens a clone under guest I/O while links break, sessions die, and snapshots are created and deleted.
 fn walk(seed: u64) {
     let mut rng = Rng(seed);
-    let mut w = clone_of(seed, 1, &[CHUNK, 30 * 4096], 0..96);
-    let mut is: BTreeMap<u64, u64> = (0..96)
-        .map(|b| (b, w.family.as_ref().unwrap().is(0, u32::try_from(b).unwrap()).unwrap_or(0)))
+    let mut world = clone_of(seed, 1, &[CHUNK, 30 * 4096], 0..96);
+    let mut expected: BTreeMap<u64, u64> = (0..96)
+        .map(|b| {
+            (b, world.ancestors.as_ref().unwrap().visible_value(0, u32::try_from(b).unwrap()).unwrap_or(0))
+        })
         .collect();
-    order(&mut w, Some(JOB));
+    assign_flatten(&mut world, Some(JOB));
     for i in 0..60 {
-        let mut f = w.family.take().unwrap();
+        let mut f = world.ancestors.take().unwrap();
         if rng.chance(20) {
-            f.stir(&mut rng);
+            f.inject_fault(&mut rng);
         }
-        w.family = Some(f);
+        world.ancestors = Some(f);
         match rng.below(12) {
-            0 => w.disconnect(w.hosts.len() - 1, NodeId(1 + u32::try_from(rng.below(4)).unwrap())),
-            1 if w.snapshot(false) => w.push_views(w.hosts.len() - 1),
+            0 => world.disconnect(world.hosts.len() - 1, NodeId(1 + u32::try_from(rng.below(4)).unwrap())),
+            1 if world.snapshot(false) => world.push_views(world.hosts.len() - 1),
             2 => {
-                let kept: Vec<Generation> = w.metad.views().kept.iter().collect();
+                let kept: Vec<Generation> = world.metad.views().kept.iter().collect();
                 if !kept.is_empty() {
-                    w.metad.delete(kept[rng.below(kept.len())]);
-                    w.push_views(w.hosts.len() - 1);
+                    world.metad.delete(kept[rng.below(kept.len())]);
+                    world.push_views(world.hosts.len() - 1);
                 }
             }
             3 if rng.chance(40) => {
-                let h = w.hosts.len() - 1;
-                w.kill_session(h);
-                w.attach(NodeId(1 + u32::try_from(rng.below(3)).unwrap()), SessionKind::Guest);
-                w.calm(60);
+                let host = world.hosts.len() - 1;
+                world.kill_session(host);
+                world.attach(NodeId(1 + u32::try_from(rng.below(3)).unwrap()), SessionKind::Guest);
+                world.run_rounds(60);
             }
             4..8 => {
                 let block = rng.below(96) as u64;
                 let value = 1000 + i;
-                let t = if rng.chance(25) {
-                    is.insert(block, 0);
-                    ask(&mut w, GuestOp::Discard { offset: block * 4096, len: 4096, fua: false })
+                let ticket = if rng.chance(25) {
+                    expected.insert(block, 0);
+                    submit(&mut world, GuestOp::Discard { offset: block * 4096, len: 4096, fua: false })
                 } else {
-                    is.insert(block, value);
-                    write(&mut w, block, value)
+                    expected.insert(block, value);
+                    write(&mut world, block, value)
                 };
-                end(&mut w, t);
+                complete_despite_faults(&mut world, ticket);
             }
             _ => {
-                let t = read(&mut w, 0, 96);
-                let got = end(&mut w, t);
-                assert_eq!(got, is.values().copied().collect::<Vec<_>>());
+                let ticket = read(&mut world, 0, 96);
+                let got = complete_despite_faults(&mut world, ticket);
+                assert_eq!(got, expected.values().copied().collect::<Vec<_>>());
             }
         }
-        let some = 1 + rng.below(3);
-        w.calm(some);
+        let rounds = 1 + rng.below(3);
+        world.run_rounds(rounds);
     }
-    w.family.as_mut().unwrap().calm();
-    for g in w.metad.views().kept.iter().collect::<Vec<_>>() {
-        w.calm(40);
-        w.metad.delete(g);
+    world.ancestors.as_mut().unwrap().clear_faults();
+    for g in world.metad.views().kept.iter().collect::<Vec<_>>() {
+        world.run_rounds(40);
+        world.metad.delete(g);
     }
-    w.push_views(w.hosts.len() - 1);
-    until_cut(&mut w);
-    let t = read(&mut w, 0, 96);
-    assert_eq!(end(&mut w, t), is.values().copied().collect::<Vec<_>>());
+    world.push_views(world.hosts.len() - 1);
+    run_until_detached(&mut world);
+    let ticket = read(&mut world, 0, 96);
+    assert_eq!(complete_despite_faults(&mut world, ticket), expected.values().copied().collect::<Vec<_>>());
 }
-fn end(w: &mut World, t: Ticket) -> Vec<u64> {
-    w.calm(10);
-    if answer(w, t).is_none() {
-        w.family.as_mut().unwrap().calm();
-        w.calm(600);
+/// Waits for a request to succeed, and clears the ancestors' faults if they block it.
+fn complete_despite_faults(world: &mut World, ticket: Ticket) -> Vec<u64> {
+    world.run_rounds(10);
+    if result_of(world, ticket).is_none() {
+        world.ancestors.as_mut().unwrap().clear_faults();
+        world.run_rounds(600);
     }
-    answer(w, t).unwrap_or_else(|| panic!("{}", w.hosts.last().unwrap().session.explain()))
+    result_of(world, ticket).unwrap_or_else(|| panic!("{}", world.hosts.last().unwrap().session.explain()))
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_a_guest_sees_does_not_change_by_it(seed in any::<u64>()) {
+    fn flatten_under_random_faults_does_not_change_the_guests_data(seed in any::<u64>()) {
         walk(seed);
     }
 }
 
 #[cfg(feature = "bugs")]
 #[test]
-#[should_panic(expected = "the tie is cut")]
-fn a_cut_under_a_snapshot_is_seen() {
-    let mut w = World::new(1, 4, Metad::new(vec![configuration(1, &[1, 2, 3], 100)]));
-    w.bugs = Bugs { cut_under_snapshot: true, ..Bugs::default() };
-    w.descend(Family::new(&mut Rng(1), 24, &[CHUNK], &[], 4));
-    w.attach(NodeId(1), SessionKind::Guest);
-    w.calm(20);
-    assert!(w.snapshot(false));
-    w.push_views(0);
-    w.calm(40);
-    order(&mut w, Some(JOB));
-    until_cut(&mut w);
+#[should_panic(expected = "the clone was detached")]
+fn seeded_bug_that_detaches_under_a_snapshot_is_detected() {
+    let mut world = World::new(1, 4, Metad::new(vec![configuration(1, &[1, 2, 3], 100)]));
+    world.bugs = Bugs { cut_under_snapshot: true, ..Bugs::default() };
+    world.set_ancestors(Ancestors::new(&mut Rng(1), 24, &[CHUNK], &[], 4));
+    world.attach(NodeId(1), SessionKind::Guest);
+    world.run_rounds(20);
+    assert!(world.snapshot(false));
+    world.push_views(0);
+    world.run_rounds(40);
+    assign_flatten(&mut world, Some(JOB));
+    run_until_detached(&mut world);
 }

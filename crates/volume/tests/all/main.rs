@@ -1,16 +1,21 @@
-//! All tests of this crate from outside, in one program: what they share is built once.
+//! Integration tests of the `volume` crate. They form one binary, so that their shared code is compiled once.
+//!
+//! Start with `world`, the model cluster in which the sessions run. `io`, `membership`, `lifecycle`,
+//! `drives`, `seals`, `clones`, `flatten`, `growth` and `shrink` test one rule at a time. `random_walk` and
+//! `exhaustive` search for violations of the invariants. `snapshot_reader` has a smaller model of its own.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+mod clones;
 mod drives;
+mod exhaustive;
 mod flatten;
 mod growth;
-mod members;
-mod orders;
-mod parents;
-mod reader;
-mod rules;
+mod io;
+mod lifecycle;
+mod membership;
+mod random_walk;
 mod seals;
 mod shrink;
+mod snapshot_reader;
 mod speed;
-mod walk;
 mod world;

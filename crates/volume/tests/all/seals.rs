@@ -1,5 +1,7 @@
-//! Seals, one rule at a time: what is held, what is flushed, and which generation is written.
-#![allow(clippy::unwrap_used, reason = "tests")]
+//! Tests of seals: when writes are paused, what is flushed, which generation a write goes to, and how a new
+//! session finishes a seal. See `docs/internals/consistency.md#snapshots`.
+//!
+//! The file also covers credits, and writes and session recovery on full drives.
 
 use crate::world;
 
@@ -7,138 +9,143 @@ use proto::control::{MetaRequest, SessionKind};
 use proto::message::{Request, View};
 use proto::*;
 use volume::*;
-use world::guest::served;
-use world::judge::Kind;
+use world::guest::serving_world;
+use world::history::Kind;
 use world::*;
 
-fn write(w: &mut World, h: usize, block: u64, value: u64) -> Ticket {
+fn write(world: &mut World, host: usize, block: u64, value: u64) -> Ticket {
     let mut buf = PageBuf::zeroed(1);
     buf.bytes_mut()[..8].copy_from_slice(&value.to_le_bytes());
-    let epoch = w.hosts[h].epoch;
-    let ticket = w.judge.begin(Kind::Write(vec![value]), block, 1, epoch);
+    let epoch = world.hosts[host].epoch;
+    let ticket = world.history.begin(Kind::Write(vec![value]), block, 1, epoch);
     let data = GuestData { payload: buf.freeze() };
     let op = GuestOp::Write { offset: block * 4096, len: 4096, data, fua: false };
-    w.event(h, Event::Guest(GuestRequest { ticket, op }));
+    world.event(host, Event::Guest(GuestRequest { ticket, op }));
     ticket
 }
 
-/// The session is dead. Block 1 holds 11; of the write of 12 only n3 has heard.
-fn died_in_a_write() -> World {
-    let mut w = served();
-    write(&mut w, 0, 1, 11);
-    w.calm(10);
-    write(&mut w, 0, 1, 12);
-    while w.deliver_to_replica(0, NodeId(3)) {}
-    w.kill_session(0);
-    w
+/// Returns a world whose session was killed during a write. Block 1 holds 11, and only node 3 has received
+/// the write of 12.
+fn killed_during_write() -> World {
+    let mut world = serving_world();
+    write(&mut world, 0, 1, 11);
+    world.run_rounds(10);
+    write(&mut world, 0, 1, 12);
+    while world.deliver_to_replica(0, NodeId(3)) {}
+    world.kill_session(0);
+    world
 }
 
-fn read(w: &mut World, h: usize, block: u64) -> Ticket {
-    let epoch = w.hosts[h].epoch;
-    let ticket = w.judge.begin(Kind::Read, block, 1, epoch);
+fn read(world: &mut World, host: usize, block: u64) -> Ticket {
+    let epoch = world.hosts[host].epoch;
+    let ticket = world.history.begin(Kind::Read, block, 1, epoch);
     let op = GuestOp::Read { offset: block * 4096, len: 4096 };
-    w.event(h, Event::Guest(GuestRequest { ticket, op }));
+    world.event(host, Event::Guest(GuestRequest { ticket, op }));
     ticket
 }
 
-fn answered(w: &World, t: Ticket) -> Option<Vec<u64>> {
-    w.judge.ops[&t].result.clone().map(|r| r.unwrap())
+fn values_of(world: &World, ticket: Ticket) -> Option<Vec<u64>> {
+    world.history.ops[&ticket].result.clone().map(|r| r.unwrap())
 }
 
-/// Generations of the writes on their way to a node.
-fn sent(w: &World, h: usize, n: u32) -> Vec<(u32, Generation)> {
+/// Returns the (block, generation) of each write in transit to a node.
+fn sent(world: &World, host: usize, n: u32) -> Vec<(u32, Generation)> {
     let of = |f: &message::RequestFrame| match &f.request {
         Request::Write { record, .. } => Some((record.range.first, record.generation)),
         _ => None,
     };
-    w.hosts[h].links[&NodeId(n)].to_replica.iter().filter_map(of).collect()
+    world.hosts[host].links[&NodeId(n)].to_replica.iter().filter_map(of).collect()
 }
 
-fn deliver(w: &mut World, nodes: &[u32]) {
+/// Lets `nodes` handle the first session's requests, complete one flush, and reply.
+fn deliver(world: &mut World, nodes: &[u32]) {
     for &n in nodes {
-        while w.deliver_to_replica(0, NodeId(n)) {}
+        while world.deliver_to_replica(0, NodeId(n)) {}
         for _ in 0..2 {
-            w.drive_steps(NodeId(n));
+            world.drive_steps(NodeId(n));
         }
-        while w.deliver_to_session(0, NodeId(n)) {}
+        while world.deliver_to_session(0, NodeId(n)) {}
     }
 }
 
-fn without_the_third(w: &mut World) {
+/// Runs for one second without node 3.
+fn run_without_node_3(world: &mut World) {
     for _ in 0..100 {
-        w.now = w.now + Span::millis(10);
-        deliver(w, &[1, 2]);
-        w.metad_step(false);
-        w.wake();
+        world.now = world.now + Span::millis(10);
+        deliver(world, &[1, 2]);
+        world.metad_step(false);
+        world.wake();
     }
 }
 
-fn ask(w: &mut World, group: bool) {
-    assert!(w.snapshot(group));
-    w.push_views(0);
-    w.metad_step(false);
+/// Requests a snapshot and notifies the first session.
+fn request_snapshot(world: &mut World, group: bool) {
+    assert!(world.snapshot(group));
+    world.push_views(0);
+    world.metad_step(false);
 }
 
 const G1: Generation = Generation(1);
 const G2: Generation = Generation(2);
 
-/// A write that node 3 has not got, in a pause: and one that is held.
+/// Returns a world in which a seal has paused writes and waits for node 3 to receive the write of block 2.
+/// The ticket belongs to a paused write of block 3.
 fn paused() -> (World, Ticket) {
-    let mut w = served();
-    write(&mut w, 0, 1, 11);
-    w.calm(10);
-    ask(&mut w, false);
-    assert_eq!(w.hosts[0].session.holds_writes(), None, "the drives are flushed first, and I/O goes on");
-    // the flush of the drives begins before this one is there
-    write(&mut w, 0, 2, 12);
+    let mut world = serving_world();
+    write(&mut world, 0, 1, 11);
+    world.run_rounds(10);
+    request_snapshot(&mut world, false);
+    assert_eq!(world.hosts[0].session.holds_writes(), None, "I/O continues during the preliminary flush");
+    // Delay this write until the preliminary flush has completed.
+    write(&mut world, 0, 2, 12);
     let late: Vec<_> =
-        (1..=3).map(|n| w.hosts[0].links.get_mut(&NodeId(n)).unwrap().to_replica.pop_back()).collect();
-    deliver(&mut w, &[1, 2, 3]);
+        (1..=3).map(|n| world.hosts[0].links.get_mut(&NodeId(n)).unwrap().to_replica.pop_back()).collect();
+    deliver(&mut world, &[1, 2, 3]);
     for (n, f) in (1..).zip(late) {
-        w.hosts[0].links.get_mut(&NodeId(n)).unwrap().to_replica.push_back(f.unwrap());
+        world.hosts[0].links.get_mut(&NodeId(n)).unwrap().to_replica.push_back(f.unwrap());
     }
-    assert_eq!(w.hosts[0].session.holds_writes(), Some(false));
-    deliver(&mut w, &[1, 2]);
-    let held = write(&mut w, 0, 3, 13);
-    (w, held)
+    assert_eq!(world.hosts[0].session.holds_writes(), Some(false));
+    deliver(&mut world, &[1, 2]);
+    let held = write(&mut world, 0, 3, 13);
+    (world, held)
 }
 
 #[test]
-fn a_seal_sends_nothing_new_until_flushed() {
-    let (mut w, held) = paused();
-    assert!(sent(&w, 0, 1).is_empty(), "held");
-    let r = read(&mut w, 0, 1);
-    w.grant(0, NodeId(3));
-    deliver(&mut w, &[1, 2]);
-    assert_eq!(answered(&w, r), Some(vec![11]), "reads go on");
-    while w.deliver_to_replica(0, NodeId(3)) {}
-    while w.deliver_to_session(0, NodeId(3)) {}
-    assert!(sent(&w, 0, 1).is_empty(), "drained, and not flushed");
-    assert_eq!(w.hosts[0].session.generation(), G1);
-    deliver(&mut w, &[1, 2]);
-    assert!(sent(&w, 0, 1).is_empty(), "not flushed everywhere");
-    deliver(&mut w, &[3]);
-    assert_eq!(w.hosts[0].session.generation(), G2);
-    assert_eq!(sent(&w, 0, 1), [(3, G2)]);
+fn a_seal_pauses_writes_until_all_replicas_have_flushed() {
+    let (mut world, held) = paused();
+    assert!(sent(&world, 0, 1).is_empty(), "the write is paused");
+    let r = read(&mut world, 0, 1);
+    world.grant(0, NodeId(3));
+    deliver(&mut world, &[1, 2]);
+    assert_eq!(values_of(&world, r), Some(vec![11]), "reads continue");
+    while world.deliver_to_replica(0, NodeId(3)) {}
+    while world.deliver_to_session(0, NodeId(3)) {}
+    assert!(sent(&world, 0, 1).is_empty(), "drained, but not yet flushed");
+    assert_eq!(world.hosts[0].session.generation(), G1);
+    deliver(&mut world, &[1, 2]);
+    assert!(sent(&world, 0, 1).is_empty(), "not flushed everywhere");
+    deliver(&mut world, &[3]);
+    assert_eq!(world.hosts[0].session.generation(), G2);
+    assert_eq!(sent(&world, 0, 1), [(3, G2)]);
     let sealed = |q: &(usize, u64, MetaRequest)| matches!(q.2, MetaRequest::Sealed { generation: G1, .. });
-    assert!(w.questions.iter().any(sealed), "and it confirms");
-    w.calm(20);
-    assert_eq!(answered(&w, held), Some(vec![]));
-    assert_eq!(w.images[&G1], [((0, 1), 11), ((0, 2), 12), ((0, 3), 0)].into());
-    w.frozen().unwrap();
+    assert!(world.meta_requests.iter().any(sealed), "the session reports the seal");
+    world.run_rounds(20);
+    assert_eq!(values_of(&world, held), Some(vec![]));
+    assert_eq!(world.images[&G1], [((0, 1), 11), ((0, 2), 12), ((0, 3), 0)].into());
+    world.check_frozen().unwrap();
 }
 
 #[test]
-fn a_bad_block_of_a_snapshot_is_mended_in_its_own_generation() {
-    let mut w = served();
-    write(&mut w, 0, 1, 11);
-    w.calm(10);
-    ask(&mut w, false);
-    w.calm(100);
-    assert_eq!(w.hosts[0].session.generation(), G2);
-    write(&mut w, 0, 1, 12);
-    w.calm(10);
-    let d = w.drive(DriveId(10));
+fn a_bad_block_of_a_snapshot_is_repaired_in_its_own_generation() {
+    let mut world = serving_world();
+    write(&mut world, 0, 1, 11);
+    world.run_rounds(10);
+    request_snapshot(&mut world, false);
+    world.run_rounds(100);
+    assert_eq!(world.hosts[0].session.generation(), G2);
+    write(&mut world, 0, 1, 12);
+    world.run_rounds(10);
+    let d = world.drive(DriveId(10));
     let version = {
         let b = d.older.get_mut(&(0, 1, G1)).unwrap();
         (b.bad, b.payload) = (true, None);
@@ -148,447 +155,457 @@ fn a_bad_block_of_a_snapshot_is_mended_in_its_own_generation() {
     let blocks = vec![message::BadBlock { block: 1, view: View::At(G1), generation: G1, version }];
     let reply = message::Reply::Bad { chunk: ChunkIndex(0), incarnation, blocks };
     let frame = message::ReplyFrame { token: 0, branch: world::BRANCH, drive: DriveId(10), reply };
-    w.event(0, Event::Reply { node: NodeId(1), frame });
-    w.calm(20);
-    let d = w.drive(DriveId(10));
+    world.event(0, Event::Reply { node: NodeId(1), frame });
+    world.run_rounds(20);
+    let d = world.drive(DriveId(10));
     assert_eq!((d.value_at(0, 1, View::At(G1)), d.value_at(0, 1, View::Head)), (11, 12));
     assert!(!d.older[&(0, 1, G1)].bad);
 }
 
 #[test]
-fn a_stuck_drain_goes_on_in_the_old_generation_and_is_tried_again() {
-    let (mut w, held) = paused();
+fn a_drain_that_times_out_resumes_writes_in_the_old_generation_and_is_retried() {
+    let (mut world, held) = paused();
     for _ in 0..26 {
-        assert_eq!(w.hosts[0].session.holds_writes(), Some(false));
-        assert!(w.hosts[0].session.next_wake() <= w.now + Span::millis(250));
-        w.now = w.now + Span::millis(10);
-        w.wake();
-        if w.hosts[0].session.holds_writes().is_none() {
+        assert_eq!(world.hosts[0].session.holds_writes(), Some(false));
+        assert!(world.hosts[0].session.next_wake() <= world.now + Span::millis(250));
+        world.now = world.now + Span::millis(10);
+        world.wake();
+        if world.hosts[0].session.holds_writes().is_none() {
             break;
         }
     }
-    assert_eq!(w.hosts[0].session.holds_writes(), None, "250 ms");
-    assert_eq!(sent(&w, 0, 1), [(3, G1)]);
-    w.calm(200);
-    assert_eq!(answered(&w, held), Some(vec![]));
-    assert_eq!(w.hosts[0].session.generation(), G2);
-    assert_eq!(w.images[&G1], [((0, 1), 11), ((0, 2), 12), ((0, 3), 13)].into());
+    assert_eq!(world.hosts[0].session.holds_writes(), None, "the pause ends after 250 ms");
+    assert_eq!(sent(&world, 0, 1), [(3, G1)]);
+    world.run_rounds(200);
+    assert_eq!(values_of(&world, held), Some(vec![]));
+    assert_eq!(world.hosts[0].session.generation(), G2);
+    assert_eq!(world.images[&G1], [((0, 1), 11), ((0, 2), 12), ((0, 3), 13)].into());
 }
 
 #[test]
-fn a_member_that_goes_during_the_pause_ends_it() {
-    let (mut w, held) = paused();
-    w.disconnect(0, NodeId(3));
-    assert_eq!(w.hosts[0].session.holds_writes(), None);
-    assert_eq!(sent(&w, 0, 1), [(3, G1)]);
-    w.calm(400);
-    assert_eq!(answered(&w, held), Some(vec![]));
-    assert_eq!((w.hosts[0].session.generation(), w.images.len()), (G2, 1));
+fn a_disconnected_member_ends_the_pause() {
+    let (mut world, held) = paused();
+    world.disconnect(0, NodeId(3));
+    assert_eq!(world.hosts[0].session.holds_writes(), None);
+    assert_eq!(sent(&world, 0, 1), [(3, G1)]);
+    world.run_rounds(400);
+    assert_eq!(values_of(&world, held), Some(vec![]));
+    assert_eq!((world.hosts[0].session.generation(), world.images.len()), (G2, 1));
 }
 
 #[test]
-fn a_group_is_held_until_raft_says_that_all_are_drained_or_none() {
+fn a_group_seal_pauses_writes_until_metad_commits_or_aborts_it() {
     for sealed in [true, false] {
-        let mut w = served();
-        write(&mut w, 0, 1, 11);
-        w.calm(10);
-        ask(&mut w, true);
-        let early = write(&mut w, 0, 2, 12);
-        w.calm(100);
-        assert_eq!(answered(&w, early), Some(vec![]), "before the pause");
-        assert_eq!(w.hosts[0].session.holds_writes(), Some(true));
-        let (held, r) = (write(&mut w, 0, 2, 22), read(&mut w, 0, 1));
-        w.calm(200);
-        assert_eq!((answered(&w, held), answered(&w, r)), (None, Some(vec![11])), "reads go on");
-        assert!(w.hosts[0].session.waits().any(|r| r == WaitReason::Sealing));
-        assert!(w.metad.drained);
+        let mut world = serving_world();
+        write(&mut world, 0, 1, 11);
+        world.run_rounds(10);
+        request_snapshot(&mut world, true);
+        let early = write(&mut world, 0, 2, 12);
+        world.run_rounds(100);
+        assert_eq!(values_of(&world, early), Some(vec![]), "the write preceded the pause");
+        assert_eq!(world.hosts[0].session.holds_writes(), Some(true));
+        let (held, r) = (write(&mut world, 0, 2, 22), read(&mut world, 0, 1));
+        world.run_rounds(200);
+        assert_eq!((values_of(&world, held), values_of(&world, r)), (None, Some(vec![11])), "reads continue");
+        assert!(world.hosts[0].session.waits().any(|r| r == WaitReason::Sealing));
+        assert!(world.metad.drained);
         if sealed {
-            w.metad.decide()
+            world.metad.commit_seal()
         } else {
-            w.metad.cancel()
+            world.metad.abort_seal()
         }
-        w.take_images();
-        w.push_views(0);
-        w.calm(20);
-        assert_eq!(answered(&w, held), Some(vec![]));
-        assert_eq!(w.hosts[0].session.generation(), G2);
-        assert_eq!(w.images.len(), usize::from(sealed));
-        w.frozen().unwrap();
-        w.same().unwrap();
+        world.record_snapshots();
+        world.push_views(0);
+        world.run_rounds(20);
+        assert_eq!(values_of(&world, held), Some(vec![]));
+        assert_eq!(world.hosts[0].session.generation(), G2);
+        assert_eq!(world.images.len(), usize::from(sealed));
+        world.check_frozen().unwrap();
+        world.check_replicas_equal().unwrap();
     }
 }
 
 #[test]
-fn a_seal_that_is_called_off_leaves_the_next_generation_behind() {
-    let (mut w, held) = paused();
-    w.metad.cancel();
-    w.push_views(0);
-    w.metad_step(false);
-    assert_eq!(w.hosts[0].session.holds_writes(), None);
-    assert_eq!(sent(&w, 0, 1), [(3, G2)]);
-    assert!(w.snapshot(false));
-    w.push_views(0);
-    w.calm(40);
-    assert_eq!(answered(&w, held), Some(vec![]));
-    assert_eq!(w.hosts[0].session.generation(), Generation(3));
-    assert_eq!(w.images[&G2], [((0, 1), 11), ((0, 2), 12), ((0, 3), 13)].into());
+fn writes_after_an_aborted_seal_go_to_the_next_generation() {
+    let (mut world, held) = paused();
+    world.metad.abort_seal();
+    world.push_views(0);
+    world.metad_step(false);
+    assert_eq!(world.hosts[0].session.holds_writes(), None);
+    assert_eq!(sent(&world, 0, 1), [(3, G2)]);
+    assert!(world.snapshot(false));
+    world.push_views(0);
+    world.run_rounds(40);
+    assert_eq!(values_of(&world, held), Some(vec![]));
+    assert_eq!(world.hosts[0].session.generation(), Generation(3));
+    assert_eq!(world.images[&G2], [((0, 1), 11), ((0, 2), 12), ((0, 3), 13)].into());
 }
 
-/// Else drives could neither free nor join it: each seal that does not come about would leave more behind.
+/// Drives cannot free or merge an unsealed generation, so each aborted seal would otherwise leak space.
 #[test]
-fn what_a_seal_that_was_called_off_left_open_is_drained_and_said() {
-    let (mut w, _) = paused();
-    w.metad.cancel();
-    w.push_views(0);
-    w.metad_step(false);
-    assert_eq!(w.hosts[0].session.generation(), G2);
-    deliver(&mut w, &[1, 2]);
-    w.metad_step(false);
-    assert_eq!(w.metad.views().unsealed, G1, "node 3 has not got all of it");
-    w.calm(40);
-    assert_eq!(w.metad.views().unsealed, G2);
-    let said = |q: &&(usize, u64, MetaRequest)| matches!(q.2, MetaRequest::Sealed { .. });
-    assert_eq!(w.questions.iter().filter(said).count(), 0, "and no more is said of it");
+fn the_generation_of_an_aborted_seal_is_drained_and_reported() {
+    let (mut world, _) = paused();
+    world.metad.abort_seal();
+    world.push_views(0);
+    world.metad_step(false);
+    assert_eq!(world.hosts[0].session.generation(), G2);
+    deliver(&mut world, &[1, 2]);
+    world.metad_step(false);
+    assert_eq!(world.metad.views().unsealed, G1, "node 3 still lacks a write");
+    world.run_rounds(40);
+    assert_eq!(world.metad.views().unsealed, G2);
+    let is_seal_report = |q: &&(usize, u64, MetaRequest)| matches!(q.2, MetaRequest::Sealed { .. });
+    assert_eq!(world.meta_requests.iter().filter(is_seal_report).count(), 0, "the report is not repeated");
 }
 
 #[test]
-fn a_successor_seals_what_it_finds() {
-    let mut w = died_in_a_write();
-    assert!(w.snapshot(false));
-    let h = w.attach(NodeId(2), SessionKind::Maintenance);
-    w.calm(60);
-    assert_eq!(w.images[&G1], [((0, 1), 12)].into(), "rewritten in its own generation, and flushed");
-    assert_eq!(w.hosts[h].session.generation(), G2);
-    w.calm(400);
-    assert_eq!(w.hosts[h].closed, Some(CloseReason::Clean));
+fn a_new_session_completes_a_pending_seal() {
+    let mut world = killed_during_write();
+    assert!(world.snapshot(false));
+    let host = world.attach(NodeId(2), SessionKind::Maintenance);
+    world.run_rounds(60);
+    assert_eq!(
+        world.images[&G1],
+        [((0, 1), 12)].into(),
+        "the write is reconciled in its own generation and flushed"
+    );
+    assert_eq!(world.hosts[host].session.generation(), G2);
+    world.run_rounds(400);
+    assert_eq!(world.hosts[host].closed, Some(CloseReason::Clean));
 }
 
-/// Else its replicas would differ for ever, and the guest's write be there or not by who is asked.
+/// Otherwise the replicas would differ permanently, and a read's result would depend on the replica.
 #[test]
-fn what_a_successor_rewrites_waits_for_space_that_nobody_has() {
-    let mut w = died_in_a_write();
-    let all = |w: &mut World, refuse| w.nodes.values_mut().for_each(|n| n.drives[0].refuse_writes = refuse);
-    all(&mut w, Some(proto::Refusal::NoSpace));
-    let h = w.attach(NodeId(2), SessionKind::Guest);
-    w.calm(100);
-    assert!(!w.hosts[h].session.is_serving(), "nothing is served that differs");
-    assert_eq!(w.metad.chunks[0].in_sync_count(), 3);
-    all(&mut w, None);
-    w.calm(100);
-    assert!(w.hosts[h].session.is_serving());
-    for n in w.nodes.values() {
+fn reconciliation_waits_while_all_drives_are_full() {
+    let mut world = killed_during_write();
+    let all =
+        |world: &mut World, refuse| world.nodes.values_mut().for_each(|n| n.drives[0].refuse_writes = refuse);
+    all(&mut world, Some(proto::Refusal::NoSpace));
+    let host = world.attach(NodeId(2), SessionKind::Guest);
+    world.run_rounds(100);
+    assert!(!world.hosts[host].session.is_serving(), "the session must not serve while replicas differ");
+    assert_eq!(world.metad.chunks[0].in_sync_count(), 3);
+    all(&mut world, None);
+    world.run_rounds(100);
+    assert!(world.hosts[host].session.is_serving());
+    for n in world.nodes.values() {
         assert_eq!(n.drives[0].value_at(0, 1, View::Head), 12);
     }
 }
 
-/// The replica that it was read from has room: it writes over what it has. The others have all that was acknowledged, and are
-/// not given up for what was not.
+/// The source replica needs no space, because it overwrites its own copy. The full replicas hold every
+/// acknowledged write, so they must not be dropped for the sake of an unacknowledged one.
 #[test]
-fn what_a_successor_rewrites_drops_nobody_below_the_least_for_want_of_space() {
-    let mut w = died_in_a_write();
+fn reconciliation_does_not_drop_full_replicas_below_min_in_sync() {
+    let mut world = killed_during_write();
     for n in [1, 2] {
-        w.nodes.get_mut(&NodeId(n)).unwrap().drives[0].refuse_writes = Some(proto::Refusal::NoSpace);
+        world.nodes.get_mut(&NodeId(n)).unwrap().drives[0].refuse_writes = Some(proto::Refusal::NoSpace);
     }
-    let h = w.attach(NodeId(2), SessionKind::Guest);
-    w.calm(200);
-    assert!(!w.hosts[h].session.is_serving());
-    assert_eq!(w.metad.chunks[0].in_sync_count(), 3, "to give up one of them would not help");
+    let host = world.attach(NodeId(2), SessionKind::Guest);
+    world.run_rounds(200);
+    assert!(!world.hosts[host].session.is_serving());
+    assert_eq!(world.metad.chunks[0].in_sync_count(), 3, "dropping one of the two would not help");
     for n in [1, 2] {
-        w.nodes.get_mut(&NodeId(n)).unwrap().drives[0].refuse_writes = None;
+        world.nodes.get_mut(&NodeId(n)).unwrap().drives[0].refuse_writes = None;
     }
-    w.calm(400);
-    assert!(w.hosts[h].session.is_serving());
-    assert_eq!(w.metad.chunks[0].in_sync_count(), 3);
+    world.run_rounds(400);
+    assert!(world.hosts[host].session.is_serving());
+    assert_eq!(world.metad.chunks[0].in_sync_count(), 3);
 }
 
 #[test]
-fn a_successor_goes_on_where_a_predecessor_had_gone_on() {
-    let mut w = served();
-    write(&mut w, 0, 1, 11);
-    w.calm(10);
-    ask(&mut w, false);
-    deliver(&mut w, &[1, 2, 3]);
-    deliver(&mut w, &[1, 2, 3]);
-    assert_eq!(w.hosts[0].session.generation(), G2);
-    // what it says to metad is never heard
-    let t = write(&mut w, 0, 1, 12);
-    deliver(&mut w, &[1, 2, 3]);
-    assert_eq!(answered(&w, t), Some(vec![]));
-    write(&mut w, 0, 1, 13);
-    while w.deliver_to_replica(0, NodeId(2)) {}
-    w.questions.clear();
-    w.kill_session(0);
-    let h = w.attach(NodeId(3), SessionKind::Guest);
-    w.calm(60);
-    let r = read(&mut w, h, 1);
-    let t = write(&mut w, h, 1, 14);
-    w.calm(20);
-    assert_eq!((answered(&w, r), answered(&w, t)), (Some(vec![13]), Some(vec![])));
-    assert_eq!(w.images[&G1], [((0, 1), 11)].into());
-    for n in w.nodes.values() {
+fn a_new_session_continues_in_the_generation_that_its_predecessor_started() {
+    let mut world = serving_world();
+    write(&mut world, 0, 1, 11);
+    world.run_rounds(10);
+    request_snapshot(&mut world, false);
+    deliver(&mut world, &[1, 2, 3]);
+    deliver(&mut world, &[1, 2, 3]);
+    assert_eq!(world.hosts[0].session.generation(), G2);
+    // The session's report of the seal never reaches metad.
+    let ticket = write(&mut world, 0, 1, 12);
+    deliver(&mut world, &[1, 2, 3]);
+    assert_eq!(values_of(&world, ticket), Some(vec![]));
+    write(&mut world, 0, 1, 13);
+    while world.deliver_to_replica(0, NodeId(2)) {}
+    world.meta_requests.clear();
+    world.kill_session(0);
+    let host = world.attach(NodeId(3), SessionKind::Guest);
+    world.run_rounds(60);
+    let r = read(&mut world, host, 1);
+    let ticket = write(&mut world, host, 1, 14);
+    world.run_rounds(20);
+    assert_eq!((values_of(&world, r), values_of(&world, ticket)), (Some(vec![13]), Some(vec![])));
+    assert_eq!(world.images[&G1], [((0, 1), 11)].into());
+    for n in world.nodes.values() {
         assert_eq!(n.drives[0].value_at(0, 1, View::Head), 14);
     }
-    w.frozen().unwrap();
+    world.check_frozen().unwrap();
 }
 
 #[test]
-fn a_group_that_a_successor_finds_is_held_from_its_first_service() {
-    let mut w = served();
-    write(&mut w, 0, 1, 11);
-    w.calm(10);
-    w.kill_session(0);
-    assert!(w.snapshot(true));
-    let h = w.attach(NodeId(2), SessionKind::Guest);
-    let held = write(&mut w, h, 1, 12);
-    w.calm(100);
-    assert!(w.hosts[h].session.is_serving());
-    assert_eq!((answered(&w, held), w.metad.drained), (None, true));
-    w.metad.decide();
-    w.push_views(h);
-    w.calm(20);
-    assert_eq!(answered(&w, held), Some(vec![]));
-    assert_eq!(w.images[&G1], [((0, 1), 11)].into());
+fn a_new_session_starts_with_writes_paused_during_a_group_seal() {
+    let mut world = serving_world();
+    write(&mut world, 0, 1, 11);
+    world.run_rounds(10);
+    world.kill_session(0);
+    assert!(world.snapshot(true));
+    let host = world.attach(NodeId(2), SessionKind::Guest);
+    let held = write(&mut world, host, 1, 12);
+    world.run_rounds(100);
+    assert!(world.hosts[host].session.is_serving());
+    assert_eq!((values_of(&world, held), world.metad.drained), (None, true));
+    world.metad.commit_seal();
+    world.push_views(host);
+    world.run_rounds(20);
+    assert_eq!(values_of(&world, held), Some(vec![]));
+    assert_eq!(world.images[&G1], [((0, 1), 11)].into());
 }
 
 #[test]
-fn a_seal_called_off_while_a_successor_opens_belongs_to_the_next_generation() {
-    let mut w = died_in_a_write();
-    assert!(w.snapshot(false));
-    let h = w.attach(NodeId(2), SessionKind::Guest);
-    // called off, and the drives have heard of it before the session has
-    w.metad.cancel();
-    let views = w.metad.views().clone();
-    w.nodes.values_mut().for_each(|n| n.drives[0].obey(&views));
-    w.calm(100);
-    assert!(w.hosts[h].session.is_serving());
-    assert_eq!(w.metad.chunks[0].in_sync_count(), 3);
-    assert_eq!((w.metad.chunks[0].number, w.hosts[h].session.generation()), (ConfigNumber(1), G2));
-    w.same().unwrap();
-    let r = read(&mut w, h, 1);
-    w.calm(10);
-    assert_eq!(answered(&w, r), Some(vec![12]));
-    assert_eq!(w.metad.views().unsealed, G2, "drained and flushed, and said");
+fn a_seal_aborted_during_session_recovery_moves_to_the_next_generation() {
+    let mut world = killed_during_write();
+    assert!(world.snapshot(false));
+    let host = world.attach(NodeId(2), SessionKind::Guest);
+    // The drives learn of the abort before the session does.
+    world.metad.abort_seal();
+    let views = world.metad.views().clone();
+    world.nodes.values_mut().for_each(|n| n.drives[0].apply_retention(&views));
+    world.run_rounds(100);
+    assert!(world.hosts[host].session.is_serving());
+    assert_eq!(world.metad.chunks[0].in_sync_count(), 3);
+    assert_eq!((world.metad.chunks[0].number, world.hosts[host].session.generation()), (ConfigNumber(1), G2));
+    world.check_replicas_equal().unwrap();
+    let r = read(&mut world, host, 1);
+    world.run_rounds(10);
+    assert_eq!(values_of(&world, r), Some(vec![12]));
+    assert_eq!(world.metad.views().unsealed, G2, "the generation was drained, flushed and reported");
 }
 
-/// It has said so for the group, which was called off: of that metad keeps nothing.
+/// When metad aborts a group seal, it forgets which sessions had drained.
 #[test]
-fn what_a_successor_drained_for_a_group_that_is_called_off_is_said_again() {
-    let mut w = served();
-    write(&mut w, 0, 1, 11);
-    w.calm(10);
-    w.kill_session(0);
-    assert!(w.snapshot(true));
-    let h = w.attach(NodeId(2), SessionKind::Guest);
-    w.calm(100);
-    assert!(w.metad.drained && w.hosts[h].session.is_serving());
-    w.metad.cancel();
-    w.push_views(h);
-    w.calm(100);
-    assert_eq!((w.metad.views().unsealed, w.hosts[h].session.generation()), (G2, G2));
-}
-
-#[test]
-fn an_older_session_does_not_act_on_what_was_asked_for_after_its_successor_came() {
-    let mut w = served();
-    write(&mut w, 0, 1, 11);
-    w.calm(10);
-    w.attach(NodeId(2), SessionKind::Guest);
-    assert!(w.snapshot(false));
-    w.push_views(0);
-    deliver(&mut w, &[1, 2, 3]);
-    assert_eq!(w.hosts[0].session.generation(), G1);
-    w.metad_step(false);
-    assert_eq!(w.hosts[0].closed, Some(CloseReason::Fenced));
-    w.push_views(1);
-    w.calm(100);
-    assert_eq!((w.hosts[1].session.generation(), w.images.len()), (G2, 1));
+fn a_new_session_reports_its_drain_again_after_a_group_seal_is_aborted() {
+    let mut world = serving_world();
+    write(&mut world, 0, 1, 11);
+    world.run_rounds(10);
+    world.kill_session(0);
+    assert!(world.snapshot(true));
+    let host = world.attach(NodeId(2), SessionKind::Guest);
+    world.run_rounds(100);
+    assert!(world.metad.drained && world.hosts[host].session.is_serving());
+    world.metad.abort_seal();
+    world.push_views(host);
+    world.run_rounds(100);
+    assert_eq!((world.metad.views().unsealed, world.hosts[host].session.generation()), (G2, G2));
 }
 
 #[test]
-fn a_clean_close_seals() {
-    let mut w = served();
-    ask(&mut w, false);
-    let t = write(&mut w, 0, 1, 11);
-    w.event(0, Event::Close);
-    w.calm(40);
-    assert_eq!((w.hosts[0].closed, answered(&w, t)), (Some(CloseReason::Clean), Some(vec![])));
-    assert_eq!(w.images[&G1], [((0, 1), 11)].into());
-    let h = w.attach(NodeId(2), SessionKind::Guest);
-    w.calm(20);
-    assert_eq!(w.hosts[h].session.generation(), G2);
+fn a_superseded_session_ignores_a_later_seal() {
+    let mut world = serving_world();
+    write(&mut world, 0, 1, 11);
+    world.run_rounds(10);
+    world.attach(NodeId(2), SessionKind::Guest);
+    assert!(world.snapshot(false));
+    world.push_views(0);
+    deliver(&mut world, &[1, 2, 3]);
+    assert_eq!(world.hosts[0].session.generation(), G1);
+    world.metad_step(false);
+    assert_eq!(world.hosts[0].closed, Some(CloseReason::Fenced));
+    world.push_views(1);
+    world.run_rounds(100);
+    assert_eq!((world.hosts[1].session.generation(), world.images.len()), (G2, 1));
 }
 
 #[test]
-fn a_seal_restarts_the_attempts_and_the_next_ones_pull_what_it_sealed() {
-    let mut w = served();
-    write(&mut w, 0, 1, 11);
-    w.calm(10);
-    w.crash(NodeId(3), false);
-    without_the_third(&mut w);
-    write(&mut w, 0, 2, 12);
-    deliver(&mut w, &[1, 2]);
-    w.nodes.get_mut(&NodeId(3)).unwrap().up = true;
-    w.connect(0, NodeId(3));
-    let attempts = |w: &World| -> Vec<(u64, Generation, Vec<Generation>)> {
+fn a_clean_close_completes_a_pending_seal() {
+    let mut world = serving_world();
+    request_snapshot(&mut world, false);
+    let ticket = write(&mut world, 0, 1, 11);
+    world.event(0, Event::Close);
+    world.run_rounds(40);
+    assert_eq!((world.hosts[0].closed, values_of(&world, ticket)), (Some(CloseReason::Clean), Some(vec![])));
+    assert_eq!(world.images[&G1], [((0, 1), 11)].into());
+    let host = world.attach(NodeId(2), SessionKind::Guest);
+    world.run_rounds(20);
+    assert_eq!(world.hosts[host].session.generation(), G2);
+}
+
+#[test]
+fn a_seal_restarts_resync_and_the_new_attempt_fetches_the_sealed_generation() {
+    let mut world = serving_world();
+    write(&mut world, 0, 1, 11);
+    world.run_rounds(10);
+    world.crash(NodeId(3), false);
+    run_without_node_3(&mut world);
+    write(&mut world, 0, 2, 12);
+    deliver(&mut world, &[1, 2]);
+    world.nodes.get_mut(&NodeId(3)).unwrap().up = true;
+    world.connect(0, NodeId(3));
+    let attempts = |world: &World| -> Vec<(u64, Generation, Vec<Generation>)> {
         let of = |f: &message::RequestFrame| match &f.request {
             Request::AttemptBegin { attempt: a } => Some((a.number, a.generation, a.views.iter().collect())),
             _ => None,
         };
-        w.hosts[0].links[&NodeId(3)].to_replica.iter().filter_map(of).collect()
+        world.hosts[0].links[&NodeId(3)].to_replica.iter().filter_map(of).collect()
     };
     for _ in 0..40 {
-        w.now = w.now + Span::millis(10);
-        w.wake();
+        world.now = world.now + Span::millis(10);
+        world.wake();
     }
-    assert_eq!(attempts(&w), [(1, G1, vec![])]);
-    ask(&mut w, false);
+    assert_eq!(attempts(&world), [(1, G1, vec![])]);
+    request_snapshot(&mut world, false);
     let ended = |f: &message::RequestFrame| matches!(f.request, Request::AttemptEnd { number: 1 });
-    assert!(w.hosts[0].links[&NodeId(3)].to_replica.iter().any(ended));
-    w.hosts[0].links.get_mut(&NodeId(3)).unwrap().to_replica.clear();
+    assert!(world.hosts[0].links[&NodeId(3)].to_replica.iter().any(ended));
+    world.hosts[0].links.get_mut(&NodeId(3)).unwrap().to_replica.clear();
     for _ in 0..60 {
-        w.now = w.now + Span::millis(10);
-        deliver(&mut w, &[1, 2]);
-        w.metad_step(false);
-        w.wake();
+        world.now = world.now + Span::millis(10);
+        deliver(&mut world, &[1, 2]);
+        world.metad_step(false);
+        world.wake();
     }
-    assert_eq!(attempts(&w).last(), Some(&(2, G2, vec![G1])));
-    write(&mut w, 0, 1, 21);
-    w.calm(100);
-    assert_eq!(w.metad.chunks[0].in_sync_count(), 3);
-    assert_eq!(w.images[&G1], [((0, 1), 11), ((0, 2), 12)].into());
-    w.frozen().unwrap();
-    w.same().unwrap();
+    assert_eq!(attempts(&world).last(), Some(&(2, G2, vec![G1])));
+    write(&mut world, 0, 1, 21);
+    world.run_rounds(100);
+    assert_eq!(world.metad.chunks[0].in_sync_count(), 3);
+    assert_eq!(world.images[&G1], [((0, 1), 11), ((0, 2), 12)].into());
+    world.check_frozen().unwrap();
+    world.check_replicas_equal().unwrap();
 }
 
 #[test]
-fn a_source_that_does_not_keep_a_view_makes_the_session_ask() {
-    let mut w = served();
-    write(&mut w, 0, 1, 11);
-    w.calm(10);
-    ask(&mut w, false);
-    w.calm(40);
-    write(&mut w, 0, 1, 12);
-    w.calm(10);
-    assert_eq!(w.images.len(), 1);
-    // nobody tells the session that the snapshot is gone
-    w.metad.delete(G1);
-    let views = w.metad.views().clone();
-    w.nodes.values_mut().for_each(|n| n.drives[0].obey(&views));
-    w.crash(NodeId(3), false);
-    without_the_third(&mut w);
-    w.calm(600);
-    assert_eq!(w.metad.chunks[0].in_sync_count(), 3);
-    assert!(w.metad.chunks[0].number > ConfigNumber(2));
-    w.same().unwrap();
+fn a_resync_source_without_a_view_makes_the_session_refresh_its_views() {
+    let mut world = serving_world();
+    write(&mut world, 0, 1, 11);
+    world.run_rounds(10);
+    request_snapshot(&mut world, false);
+    world.run_rounds(40);
+    write(&mut world, 0, 1, 12);
+    world.run_rounds(10);
+    assert_eq!(world.images.len(), 1);
+    // The session is not notified that the snapshot was deleted.
+    world.metad.delete(G1);
+    let views = world.metad.views().clone();
+    world.nodes.values_mut().for_each(|n| n.drives[0].apply_retention(&views));
+    world.crash(NodeId(3), false);
+    run_without_node_3(&mut world);
+    world.run_rounds(600);
+    assert_eq!(world.metad.chunks[0].in_sync_count(), 3);
+    assert!(world.metad.chunks[0].number > ConfigNumber(2));
+    world.check_replicas_equal().unwrap();
 }
 
 #[test]
-fn more_credits_are_asked_for_while_they_are_spent() {
-    let mut w = served();
-    let mut most = 0;
+fn credit_requests_grow_under_sustained_writes() {
+    let mut world = serving_world();
+    let mut largest = 0;
     for round in 0..60u64 {
         for i in 0..64 {
-            write(&mut w, 0, (round * 64 + i) % 4096, 1 + round * 64 + i);
+            write(&mut world, 0, (round * 64 + i) % 4096, 1 + round * 64 + i);
         }
-        let wants = w.hosts[0].links[&NodeId(2)].to_replica.iter().filter_map(|f| match f.request {
+        let wants = world.hosts[0].links[&NodeId(2)].to_replica.iter().filter_map(|f| match f.request {
             Request::Credit { want, probe: None } => Some(want),
             _ => None,
         });
-        most = most.max(wants.max().unwrap_or(0));
-        w.calm(1);
+        largest = largest.max(wants.max().unwrap_or(0));
+        world.run_rounds(1);
     }
-    assert!(most >= 512, "{most}");
-    w.calm(1000);
-    let t = write(&mut w, 0, 1, 7);
-    w.calm(10);
-    assert_eq!(answered(&w, t), Some(vec![]));
+    assert!(largest >= 512, "{largest}");
+    world.run_rounds(1000);
+    let ticket = write(&mut world, 0, 1, 7);
+    world.run_rounds(10);
+    assert_eq!(values_of(&world, ticket), Some(vec![]));
 }
 
-/// A zero over what a snapshot holds may need space: it is asked for first, so that no replica refuses what was sent.
+/// Zeroing a block that a snapshot references may need space. The session probes first, so that no replica
+/// refuses a write that others have applied.
 #[test]
-fn over_a_snapshot_zeroes_are_asked_for_and_a_discard_without_space_leaves_things_as_they_are() {
-    let mut w = served();
-    write(&mut w, 0, 1, 11);
-    w.calm(10);
-    let zero = |w: &mut World, op: GuestOp| {
-        let epoch = w.hosts[0].epoch;
-        let ticket = w.judge.begin(Kind::Write(vec![0]), 1, 1, epoch);
-        w.event(0, Event::Guest(GuestRequest { ticket, op }));
-        let asked = w.hosts[0].links[&NodeId(2)].to_replica.iter().any(|f| {
+fn zeroing_over_a_snapshot_probes_for_space_and_a_discard_without_space_is_skipped() {
+    let mut world = serving_world();
+    write(&mut world, 0, 1, 11);
+    world.run_rounds(10);
+    let zero = |world: &mut World, op: GuestOp| {
+        let epoch = world.hosts[0].epoch;
+        let ticket = world.history.begin(Kind::Write(vec![0]), 1, 1, epoch);
+        world.event(0, Event::Guest(GuestRequest { ticket, op }));
+        let probed = world.hosts[0].links[&NodeId(2)].to_replica.iter().any(|f| {
             matches!(f.request, Request::Credit { probe: Some(message::Probe { zero: true, .. }), .. })
         });
-        w.calm(20);
-        (w.judge.ops[&ticket].result.clone(), asked)
+        world.run_rounds(20);
+        (world.history.ops[&ticket].result.clone(), probed)
     };
     let discard = || GuestOp::Discard { offset: 4096, len: 4096, fua: false };
     let zeroes = || GuestOp::WriteZeroes { offset: 4096, len: 4096, fua: true, no_hole: false };
-    assert_eq!(zero(&mut w, discard()), (Some(Ok(vec![])), false), "there is no snapshot");
-    write(&mut w, 0, 1, 12);
-    ask(&mut w, false);
-    w.calm(40);
-    assert_eq!(w.hosts[0].session.generation(), G2);
-    let holds = |w: &World, value: u64| w.nodes.values().all(|n| n.drives[0].value(0, 1) == value);
-    w.nodes.get_mut(&NodeId(2)).unwrap().drives[0].full = true;
-    assert_eq!(zero(&mut w, discard()), (Some(Ok(vec![])), true));
-    assert!(holds(&w, 12), "nothing was sent to anybody");
-    assert_eq!(zero(&mut w, zeroes()), (Some(Err(GuestError::NoSpace)), true));
-    assert!(holds(&w, 12));
-    w.nodes.get_mut(&NodeId(2)).unwrap().drives[0].full = false;
-    assert_eq!(zero(&mut w, zeroes()), (Some(Ok(vec![])), true));
-    assert!(holds(&w, 0) && w.metad.chunks[0].in_sync_count() == 3);
+    assert_eq!(zero(&mut world, discard()), (Some(Ok(vec![])), false), "there is no snapshot");
+    write(&mut world, 0, 1, 12);
+    request_snapshot(&mut world, false);
+    world.run_rounds(40);
+    assert_eq!(world.hosts[0].session.generation(), G2);
+    let holds = |world: &World, value: u64| world.nodes.values().all(|n| n.drives[0].value(0, 1) == value);
+    world.nodes.get_mut(&NodeId(2)).unwrap().drives[0].full = true;
+    assert_eq!(zero(&mut world, discard()), (Some(Ok(vec![])), true));
+    assert!(holds(&world, 12), "no replica was changed");
+    assert_eq!(zero(&mut world, zeroes()), (Some(Err(GuestError::NoSpace)), true));
+    assert!(holds(&world, 12));
+    world.nodes.get_mut(&NodeId(2)).unwrap().drives[0].full = false;
+    assert_eq!(zero(&mut world, zeroes()), (Some(Ok(vec![])), true));
+    assert!(holds(&world, 0) && world.metad.chunks[0].in_sync_count() == 3);
 }
 
 #[test]
-fn a_write_asks_again_while_a_drive_frees_space_but_not_for_ever_and_not_if_another_is_full() {
+fn a_write_retries_for_a_limited_time_while_space_is_freed_unless_another_drive_is_full() {
     let refused = Err(GuestError::NoSpace);
-    for (freeing, other_full, result, left, value) in
+    for (freeing, other_full, result, probes_left, value) in
         [(19, false, Ok(vec![]), 0, 11), (25, false, refused.clone(), 5, 0), (25, true, refused, 24, 0)]
     {
-        let mut w = served();
-        w.drive(DriveId(20)).freeing = freeing;
-        w.drive(DriveId(30)).full = other_full;
-        let ticket = write(&mut w, 0, 1, 11);
-        w.calm(200);
-        assert_eq!(w.judge.ops[&ticket].result, Some(result));
-        assert_eq!(w.drive(DriveId(20)).freeing, left);
-        assert!(w.nodes.values().all(|n| n.drives[0].value(0, 1) == value));
-        assert_eq!(w.metad.chunks[0].in_sync_count(), 3);
+        let mut world = serving_world();
+        world.drive(DriveId(20)).freeing = freeing;
+        world.drive(DriveId(30)).full = other_full;
+        let ticket = write(&mut world, 0, 1, 11);
+        world.run_rounds(200);
+        assert_eq!(world.history.ops[&ticket].result, Some(result));
+        assert_eq!(world.drive(DriveId(20)).freeing, probes_left);
+        assert!(world.nodes.values().all(|n| n.drives[0].value(0, 1) == value));
+        assert_eq!(world.metad.chunks[0].in_sync_count(), 3);
     }
 }
 
-/// Nobody is dropped on the word of members in doubt: one that was given up would hold the opening for ever.
+/// Members in doubt are not witnesses, so the full member cannot be dropped. If the session stopped retrying
+/// it, recovery would never finish.
 #[test]
-fn after_a_power_loss_of_all_an_opening_goes_on_when_a_full_member_has_space_again() {
-    let mut w = died_in_a_write();
-    w.drive(DriveId(30)).self_flush = true;
-    w.drive_steps(NodeId(3));
-    (1..=3).for_each(|n| w.crash(NodeId(n), true));
-    w.drive(DriveId(20)).refuse_writes = Some(Refusal::NoSpace);
-    let h = w.attach(NodeId(2), SessionKind::Guest);
-    w.calm(400);
-    assert!(!w.hosts[h].session.is_serving());
-    assert_eq!(w.hosts[h].session.waits().collect::<Vec<_>>(), [WaitReason::Space]);
-    w.drive(DriveId(20)).refuse_writes = None;
-    w.calm(400);
-    assert!(w.hosts[h].session.is_serving());
-    assert_eq!(w.metad.chunks[0].in_sync_count(), 3);
-    w.same().unwrap();
+fn recovery_after_a_total_power_loss_resumes_when_a_full_member_has_space() {
+    let mut world = killed_during_write();
+    world.drive(DriveId(30)).self_flush = true;
+    world.drive_steps(NodeId(3));
+    (1..=3).for_each(|n| world.crash(NodeId(n), true));
+    world.drive(DriveId(20)).refuse_writes = Some(Refusal::NoSpace);
+    let host = world.attach(NodeId(2), SessionKind::Guest);
+    world.run_rounds(400);
+    assert!(!world.hosts[host].session.is_serving());
+    assert_eq!(world.hosts[host].session.waits().collect::<Vec<_>>(), [WaitReason::Space]);
+    world.drive(DriveId(20)).refuse_writes = None;
+    world.run_rounds(400);
+    assert!(world.hosts[host].session.is_serving());
+    assert_eq!(world.metad.chunks[0].in_sync_count(), 3);
+    world.check_replicas_equal().unwrap();
 }
 
 #[test]
-fn the_wait_for_space_is_not_repeated_by_the_next_write_and_ends_with_the_client_or_the_session() {
+fn the_wait_for_space_is_shared_by_writes_and_ends_on_cancel_or_close() {
     for (end, probes) in [("none", 21), ("client", 2), ("session", 2)] {
-        let mut w = served();
-        w.drive(DriveId(20)).freeing = 100;
-        let tickets = [write(&mut w, 0, 1, 11), write(&mut w, 0, 1, 12)];
+        let mut world = serving_world();
+        world.drive(DriveId(20)).freeing = 100;
+        let tickets = [write(&mut world, 0, 1, 11), write(&mut world, 0, 1, 12)];
         match end {
-            "client" => w.event(0, Event::Withdraw { tickets: tickets.into() }),
-            "session" => w.event(0, Event::Close),
+            "client" => world.event(0, Event::Withdraw { tickets: tickets.into() }),
+            "session" => world.event(0, Event::Close),
             _ => {}
         }
-        w.calm(200);
-        assert!(tickets.iter().all(|t| w.judge.ops[t].result == Some(Err(GuestError::NoSpace))), "{end}");
-        assert_eq!(w.drive(DriveId(20)).freeing, 100 - probes, "{end}");
-        assert_eq!(w.hosts[0].closed, (end == "session").then_some(CloseReason::Clean));
+        world.run_rounds(200);
+        assert!(
+            tickets.iter().all(|ticket| world.history.ops[ticket].result == Some(Err(GuestError::NoSpace))),
+            "{end}"
+        );
+        assert_eq!(world.drive(DriveId(20)).freeing, 100 - probes, "{end}");
+        assert_eq!(world.hosts[0].closed, (end == "session").then_some(CloseReason::Clean));
     }
 }

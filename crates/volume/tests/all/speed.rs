@@ -1,5 +1,5 @@
-//! What a write costs in the session alone: by hand, in a release build.
-#![allow(clippy::unwrap_used, reason = "tests")]
+//! A benchmark of the CPU time that the session spends on a write. Replicas acknowledge immediately. Run it
+//! manually in a release build.
 
 use crate::world;
 
@@ -10,14 +10,14 @@ use world::metad::{Metad, configuration};
 use world::*;
 
 #[test]
-#[ignore = "by hand: cargo test --release -p volume --test all speed -- --ignored --nocapture"]
-#[expect(clippy::disallowed_types, reason = "a measurement")]
+#[ignore = "benchmark: cargo test --release -p volume --test all speed -- --ignored --nocapture"]
+#[expect(clippy::disallowed_types, reason = "the benchmark measures real time")]
 fn random_writes_at_depth_32() {
-    let mut w = World::new(1, 3, Metad::new(vec![configuration(1, &[1, 2, 3], 100)]));
-    let h = w.attach(NodeId(1), control::SessionKind::Guest);
-    w.calm(20);
-    let now = w.now;
-    let host = &mut w.hosts[h];
+    let mut world = World::new(1, 3, Metad::new(vec![configuration(1, &[1, 2, 3], 100)]));
+    let host_id = world.attach(NodeId(1), control::SessionKind::Guest);
+    world.run_rounds(20);
+    let now = world.now;
+    let host = &mut world.hosts[host_id];
     let payload = PageBuf::zeroed(1).freeze();
     let mut rng = Rng(7);
     let (total, mut begun, mut ended) = (300_000u64, 0u64, 0u64);
@@ -74,5 +74,5 @@ fn random_writes_at_depth_32() {
         }
     }
     let each = start.elapsed().as_nanos() / u128::from(total);
-    println!("{each} ns per write, checksum of a block included");
+    println!("{each} ns per write, including the block's checksum");
 }

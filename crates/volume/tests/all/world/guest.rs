@@ -1,24 +1,26 @@
-//! What tests of single rules do and look at: a guest's requests, and what is on its way.
+//! Helpers for scripted tests: they submit guest requests and inspect results, queued frames and membership.
 
-use super::judge::Kind;
+use super::history::Kind;
 use super::metad::{Metad, configuration};
 use super::*;
 use proto::control::SessionKind;
 use proto::message::Request;
 
-/// Three nodes, one chunk, a session on node 1 that serves.
-pub fn served() -> World {
-    served_by(Metad::new(vec![configuration(1, &[1, 2, 3], 100)]), 3)
+/// Returns a world with three nodes, one chunk, and a serving session on node 1.
+pub fn serving_world() -> World {
+    serving_world_with(Metad::new(vec![configuration(1, &[1, 2, 3], 100)]), 3)
 }
 
-pub fn served_by(metad: Metad, nodes: u32) -> World {
-    let mut w = World::new(1, nodes, metad);
-    w.attach(NodeId(1), SessionKind::Guest);
-    w.calm(20);
-    assert!(w.hosts[0].session.is_serving());
-    w
+/// Returns a world with the given metad state and number of nodes, and a serving session on node 1.
+pub fn serving_world_with(metad: Metad, nodes: u32) -> World {
+    let mut world = World::new(1, nodes, metad);
+    world.attach(NodeId(1), SessionKind::Guest);
+    world.run_rounds(20);
+    assert!(world.hosts[0].session.is_serving());
+    world
 }
 
+/// Returns a payload in which every block holds `value`.
 pub fn data(value: u64, blocks: usize) -> GuestData {
     let mut buf = PageBuf::zeroed(blocks);
     for i in 0..blocks {
@@ -27,57 +29,66 @@ pub fn data(value: u64, blocks: usize) -> GuestData {
     GuestData { payload: buf.freeze() }
 }
 
-pub fn ask(w: &mut World, h: usize, op: GuestOp) -> Ticket {
-    let epoch = w.hosts[h].epoch;
-    let ticket = w.judge.begin(Kind::Other, 0, 0, epoch);
-    w.event(h, Event::Guest(GuestRequest { ticket, op }));
+/// Submits a guest request. Its result is recorded, but not checked for linearizability.
+pub fn submit(world: &mut World, host_id: usize, op: GuestOp) -> Ticket {
+    let epoch = world.hosts[host_id].epoch;
+    let ticket = world.history.begin(Kind::Other, 0, 0, epoch);
+    world.event(host_id, Event::Guest(GuestRequest { ticket, op }));
     ticket
 }
 
-pub fn write(w: &mut World, h: usize, block: u64, value: u64) -> Ticket {
-    ask(w, h, GuestOp::Write { offset: block * 4096, len: 4096, data: data(value, 1), fua: false })
+pub fn write(world: &mut World, host_id: usize, block: u64, value: u64) -> Ticket {
+    submit(
+        world,
+        host_id,
+        GuestOp::Write { offset: block * 4096, len: 4096, data: data(value, 1), fua: false },
+    )
 }
 
-pub fn read(w: &mut World, h: usize, block: u64) -> Ticket {
-    ask(w, h, GuestOp::Read { offset: block * 4096, len: 4096 })
+pub fn read(world: &mut World, host_id: usize, block: u64) -> Ticket {
+    submit(world, host_id, GuestOp::Read { offset: block * 4096, len: 4096 })
 }
 
-pub fn answer(w: &World, t: Ticket) -> Option<Result<Vec<u64>, GuestError>> {
-    w.judge.ops[&t].result.clone()
+/// Returns the result of a request, or `None` while it is pending. A read yields the value of each block;
+/// other requests yield an empty list.
+pub fn result_of(world: &World, ticket: Ticket) -> Option<Result<Vec<u64>, GuestError>> {
+    world.history.ops[&ticket].result.clone()
 }
 
-/// Requests on their way to a node.
-pub fn sent(w: &World, h: usize, n: u32) -> Vec<&Request> {
-    w.hosts[h].links[&NodeId(n)].to_replica.iter().map(|f| &f.request).collect()
+/// Returns the requests in transit from a session to a node.
+pub fn sent(world: &World, host_id: usize, n: u32) -> Vec<&Request> {
+    world.hosts[host_id].links[&NodeId(n)].to_replica.iter().map(|f| &f.request).collect()
 }
 
-pub fn versions(w: &World, h: usize, n: u32) -> Vec<Version> {
+/// Returns the versions of the writes in transit from a session to a node.
+pub fn versions(world: &World, host_id: usize, n: u32) -> Vec<Version> {
     let of = |r: &&Request| match r {
         Request::Write { record, .. } => Some(record.version),
         _ => None,
     };
-    sent(w, h, n).iter().filter_map(of).collect()
+    sent(world, host_id, n).iter().filter_map(of).collect()
 }
 
-/// Only these nodes are connected, granted and served for a while.
-pub fn run(w: &mut World, h: usize, nodes: &[u32], rounds: usize) {
+/// Runs rounds of 5 ms in which only `nodes` exchange frames with the session. The others appear to hang.
+pub fn run(world: &mut World, host_id: usize, nodes: &[u32], rounds: usize) {
     for _ in 0..rounds {
-        w.now = w.now + Span::millis(5);
+        world.now = world.now + Span::millis(5);
         for &n in nodes {
             let n = NodeId(n);
-            if !w.hosts[h].links[&n].up {
-                w.connect(h, n);
+            if !world.hosts[host_id].links[&n].up {
+                world.connect(host_id, n);
             }
-            while w.deliver_to_replica(h, n) {}
-            w.drive_steps(n);
-            while w.deliver_to_session(h, n) {}
-            w.grant(h, n);
+            while world.deliver_to_replica(host_id, n) {}
+            world.drive_steps(n);
+            while world.deliver_to_session(host_id, n) {}
+            world.grant(host_id, n);
         }
-        w.metad_step(false);
-        w.wake();
+        world.metad_step(false);
+        world.wake();
     }
 }
 
-pub fn state(w: &World, chunk: usize, node: u32) -> Option<MemberState> {
-    w.metad.chunks[chunk].member(DriveId(u64::from(node) * 10)).map(|m| m.state)
+/// Returns the state that metad lists for a node's replica of a chunk, or `None` if it is not a member.
+pub fn state(world: &World, chunk: usize, node: u32) -> Option<MemberState> {
+    world.metad.chunks[chunk].member(DriveId(u64::from(node) * 10)).map(|m| m.state)
 }

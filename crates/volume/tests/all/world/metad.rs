@@ -1,35 +1,44 @@
-//! metad as a register: epoch, configurations; refuses what is not current.
+//! A scripted model of metad for one branch. It holds the epoch, the chunk configurations, the views and the
+//! job, and ignores changes that come from an old epoch or configuration.
+//!
+//! The tests use a model, not the `meta` crate, because they need direct control. They write its fields to
+//! produce a given placement, job or set of down drives, and they decide when each response arrives. The real
+//! metad reaches such states only through its planner and its timers. The simulator tests sessions against
+//! the real one.
 
 use super::BRANCH;
 use proto::control::*;
 use proto::*;
 
+/// The replicated state of the branch, and a record of the requests that tests assert on.
 #[derive(Clone, Debug)]
 pub struct Metad {
     pub epoch: Epoch,
     pub chunks: Vec<Configuration>,
     pub down: Vec<DriveId>,
+    /// The template for the next attachment. It also holds the current views, geometry and job.
     pub attached: Attached,
     pub detached_clean: bool,
-    /// Too few drives take the records: the placement stays as it is.
+    /// Simulates a lack of usable drives: a `Created` request leaves the placement pending.
     pub creates_nothing: bool,
-    pub creations_asked: u32,
+    pub creation_requests: u32,
     pub failed_at_creation: Vec<DriveId>,
-    /// Of a group: its member is drained.
+    /// Whether the session has reported that it drained its writes for the current seal.
     pub drained: bool,
-    /// Generations that were sealed, until the world has taken their images.
+    /// Sealed generations whose contents the world has not recorded yet.
     pub sealed: Vec<Generation>,
-    /// Of a shrink that came to nothing: the last byte that is written.
-    pub written: Option<u64>,
-    /// Sessions that opened though unflushed writes may be gone.
-    pub lost: Vec<Epoch>,
+    /// If the last shrink failed because it found data, the offset of the last written byte.
+    pub last_written: Option<u64>,
+    /// The epochs of the sessions that reported a possible loss of unflushed writes.
+    pub loss_reports: Vec<Epoch>,
 }
 
+/// Returns the location of a replica on the default drive of `node`.
 pub fn place(node: u32, incarnation: u64) -> Place {
     Place { node: NodeId(node), drive: DriveId(u64::from(node) * 10), incarnation: Incarnation(incarnation) }
 }
 
-/// One configuration with these nodes in-sync.
+/// Returns a configuration with an in-sync replica on each of `nodes`.
 pub fn configuration(number: u64, nodes: &[u32], incarnation: u64) -> Configuration {
     let members =
         nodes.iter().map(|&n| Member { place: place(n, incarnation), state: MemberState::InSync }).collect();
@@ -67,21 +76,21 @@ impl Metad {
             attached,
             detached_clean: false,
             creates_nothing: false,
-            creations_asked: 0,
+            creation_requests: 0,
             failed_at_creation: vec![],
             drained: false,
             sealed: vec![],
-            written: None,
-            lost: vec![],
+            last_written: None,
+            loss_reports: vec![],
         }
     }
 
-    /// The volume's class says so.
+    /// Gives the volume a write-through storage class.
     pub fn write_through(&mut self) {
         self.attached.write_through = true;
     }
 
-    /// By an operator's order.
+    /// Accepts the loss of unflushed writes, as an operator would.
     pub fn accept_loss(&mut self) {
         self.attached.loss_accepted = true;
     }
@@ -90,8 +99,8 @@ impl Metad {
         &self.attached.views
     }
 
-    /// Something of the branch is decided.
-    pub fn decided(&mut self) -> ListIndex {
+    /// Advances the commit index, as any change to the branch does, and returns it.
+    pub fn advance_index(&mut self) -> ListIndex {
         self.changed().index
     }
 
@@ -101,7 +110,7 @@ impl Metad {
         views
     }
 
-    /// A snapshot is asked for. False: one is under way.
+    /// Starts a seal of the head generation. Returns false if one is already in progress.
     pub fn seal(&mut self, group: bool) -> bool {
         if self.views().sealing.is_some() {
             return false;
@@ -115,8 +124,8 @@ impl Metad {
         true
     }
 
-    /// The seal is called off.
-    pub fn cancel(&mut self) {
+    /// Aborts the seal in progress, if any.
+    pub fn abort_seal(&mut self) {
         if let Some(s) = self.views().sealing {
             let views = self.changed();
             views.sealing = None;
@@ -124,8 +133,9 @@ impl Metad {
         }
     }
 
-    /// All of the group are drained.
-    pub fn decide(&mut self) {
+    /// Commits the seal in progress if the session has drained. For a group snapshot, this stands for all
+    /// other volumes having drained too.
+    pub fn commit_seal(&mut self) {
         if let Some(s) = self.views().sealing.filter(|_| self.drained) {
             let views = self.changed();
             (views.sealing, views.unsealed) = (None, views.head);
@@ -133,12 +143,14 @@ impl Metad {
         }
     }
 
+    /// Deletes the snapshot of a generation, unless it is still being sealed.
     pub fn delete(&mut self, g: Generation) {
         if self.views().sealing.is_none_or(|s| s.generation != g) {
             self.changed().kept.remove(g);
         }
     }
 
+    /// Handles a session's report that it has drained and flushed `generation`.
     fn confirm(&mut self, generation: Generation) {
         let views = self.views();
         let below = views.sealing.map_or(views.head, |s| s.generation);
@@ -148,7 +160,7 @@ impl Metad {
         if let Some(s) = self.views().sealing.filter(|s| s.generation == generation) {
             self.drained = true;
             if !s.group {
-                self.decide();
+                self.commit_seal();
             }
         }
     }
@@ -159,14 +171,14 @@ impl Metad {
         Attached { epoch, kind, configurations, down, ..self.attached.clone() }
     }
 
-    fn answer(&self, chunks: impl Iterator<Item = u32>) -> MetaAnswer {
+    fn configurations_response(&self, chunks: impl Iterator<Item = u32>) -> MetaAnswer {
         let chunks = chunks.map(|c| (ChunkIndex(c), self.chunks[c as usize].clone())).collect();
         let (epoch, down, loss_accepted) = (self.epoch, self.down.clone(), self.attached.loss_accepted);
         MetaAnswer::Configurations { epoch, chunks, down, loss_accepted }
     }
     fn created(&mut self, failed: &Vec<DriveId>) -> MetaAnswer {
         self.failed_at_creation.clone_from(failed);
-        self.creations_asked += 1;
+        self.creation_requests += 1;
         if !self.creates_nothing {
             self.chunks.iter_mut().for_each(|c| c.number = ConfigNumber(c.number.0.max(1)));
             self.attached.placement = None;
@@ -175,15 +187,16 @@ impl Metad {
         MetaAnswer::Created { configurations: all, placement: self.attached.placement }
     }
 
+    /// Applies a session's request and returns the response.
     pub fn apply(&mut self, _from: Epoch, request: &MetaRequest) -> MetaAnswer {
         match request {
             MetaRequest::Propose { branch: _, epoch, changes } => {
                 for c in changes {
                     self.change(*epoch, c);
                 }
-                self.answer(changes.iter().map(|c| c.chunk.0))
+                self.configurations_response(changes.iter().map(|c| c.chunk.0))
             }
-            MetaRequest::Chunks { chunks, .. } => self.answer(chunks.iter().map(|c| c.0)),
+            MetaRequest::Chunks { chunks, .. } => self.configurations_response(chunks.iter().map(|c| c.0)),
             MetaRequest::Created { failed, .. } => self.created(failed),
             MetaRequest::Detach { epoch, clean, .. } => {
                 if *epoch != self.epoch {
@@ -218,8 +231,8 @@ impl Metad {
                 let order = self.attached.job.filter(|o| *epoch == self.epoch && o.job == *job);
                 if let Some(JobWork::Shrink { from, to, .. }) = order.map(|o| o.work) {
                     assert_eq!(self.attached.geometry.size, from);
-                    self.decided();
-                    (self.attached.job, self.written) = (None, *written);
+                    self.advance_index();
+                    (self.attached.job, self.last_written) = (None, *written);
                     if written.is_none() {
                         self.attached.geometry.size = to;
                     }
@@ -231,20 +244,20 @@ impl Metad {
                 if *epoch != self.epoch {
                     return MetaAnswer::Refused(MetaRefusal::OldEpoch { epoch: self.epoch });
                 }
-                self.lost.push(*epoch);
+                self.loss_reports.push(*epoch);
                 MetaAnswer::Ok
             }
-            other => panic!("not said by a session: {other:?}"),
+            other => panic!("unexpected request from a session: {other:?}"),
         }
     }
 
     fn change(&mut self, epoch: Epoch, c: &ChunkChange) {
-        let have = &mut self.chunks[c.chunk.0 as usize];
-        let current = epoch == self.epoch && c.from == have.number;
-        let heard = c.only_if_down.iter().all(|d| self.down.contains(d));
-        if current && heard && c.members.iter().any(Member::in_sync) {
-            have.members = c.members.iter().copied().collect();
-            have.number = have.number.next();
+        let configuration = &mut self.chunks[c.chunk.0 as usize];
+        let current = epoch == self.epoch && c.from == configuration.number;
+        let confirmed_down = c.only_if_down.iter().all(|d| self.down.contains(d));
+        if current && confirmed_down && c.members.iter().any(Member::in_sync) {
+            configuration.members = c.members.iter().copied().collect();
+            configuration.number = configuration.number.next();
         }
     }
 }

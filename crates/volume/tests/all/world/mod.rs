@@ -1,14 +1,27 @@
-//! A small deterministic world for sessions: fake drives behind links that keep their order, break and delay; a
-//! fake metad; leases as plain truth; a guest with unique values. Everything that can happen may happen late.
-#![allow(dead_code, reason = "each test uses a part of it")]
+//! A deterministic model cluster in which the tests run real sessions.
+//!
+//! Only `Session` is production code. The world provides everything around it: in-memory drives (`replica`),
+//! metad (`metad`), the parents of a clone (`ancestors`), and a record of the guest's requests (`history`).
+//! Links deliver frames in order, and lose them when they break. Leases do not expire on their own.
+//!
+//! Nothing happens until a test causes it. Frames and metad requests stay queued and the clock stands still,
+//! so a test can produce any interleaving. `World::run_rounds` lets the whole cluster make progress without
+//! faults; `guest::run` does so for selected nodes.
+//!
+//! Node `node_id` has one drive with id `10 * node_id`. Chunks are 16 MiB, extents 16 blocks and blocks 4 KiB. The
+//! *value* of a block is its first eight bytes. A session is identified by its index in `World::hosts`.
+//!
+//! The `check_*` methods verify the invariants in `docs/internals/consistency.md`. The world calls some of
+//! them itself, whenever metad commits a seal, a flatten or a shrink.
+#![allow(dead_code, reason = "each test uses only a part of the world")]
 
-pub mod family;
+pub mod ancestors;
 pub mod guest;
-pub mod judge;
+pub mod history;
 pub mod metad;
 pub mod replica;
 
-use judge::Judge;
+use history::History;
 use metad::Metad;
 use proto::control::SessionKind;
 use proto::message::{DriveHello, Reply, ReplyFrame, RequestFrame, View};
@@ -17,9 +30,10 @@ use replica::Drive;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use volume::*;
 
+/// The branch that the sessions serve.
 pub const BRANCH: BranchId = BranchId(7);
 
-/// A small generator: the walk's only chance.
+/// The seeded generator from which the tests draw all random choices.
 #[derive(Clone)]
 pub struct Rng(pub u64);
 impl Rng {
@@ -30,36 +44,39 @@ impl Rng {
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         z ^ (z >> 31)
     }
-    pub fn below(&mut self, n: usize) -> usize {
-        usize::try_from(self.next() % n as u64).unwrap()
+    /// Returns a number in `0..bound`.
+    pub fn below(&mut self, bound: usize) -> usize {
+        usize::try_from(self.next() % bound as u64).unwrap()
     }
+    /// Returns true with a probability of `percent` in 100.
     pub fn chance(&mut self, percent: u64) -> bool {
         self.next() % 100 < percent
     }
 }
 
-/// Truth about leases: whom a session may count on.
+/// The nodes from which a session holds a lease. A lease is valid until it is removed from this set.
 #[derive(Clone, Debug)]
-pub struct Held(pub BTreeSet<NodeId>);
-impl Leases for Held {
+pub struct HeldLeases(pub BTreeSet<NodeId>);
+impl Leases for HeldLeases {
     fn until(&self, node: NodeId, _: BranchId) -> Time {
         if self.0.contains(&node) { Time::FAR } else { Time::ZERO }
     }
 }
 
-/// A session, the links it has, and the leases it holds.
+/// A session, with the links and leases that its node provides.
 #[derive(Clone)]
 pub struct Host {
     pub session: Session,
     pub node: NodeId,
     pub epoch: Epoch,
-    pub leases: Held,
+    pub leases: HeldLeases,
     pub links: BTreeMap<NodeId, Link>,
+    /// Why the session closed, or `None` while it is open.
     pub closed: Option<CloseReason>,
     pub notices: Vec<volume::Notice>,
 }
 
-/// Frames on their way, oldest first; only those of the live connection are kept.
+/// The connection between a session and a node, with the frames in transit, oldest first.
 #[derive(Clone, Default, Debug)]
 pub struct Link {
     pub connection: u64,
@@ -68,82 +85,89 @@ pub struct Link {
     pub to_session: VecDeque<ReplyFrame>,
 }
 
-/// A node that holds drives.
+/// A storage node.
 #[derive(Clone)]
 pub struct Node {
     pub up: bool,
+    /// The process number, which increases with each restart.
     pub process: u64,
     pub drives: Vec<Drive>,
 }
 
+/// The model cluster. Its fields are public so that tests can inject faults and inspect any state.
 #[derive(Clone)]
 pub struct World {
     pub now: Time,
     pub rng: Rng,
     pub nodes: BTreeMap<NodeId, Node>,
+    /// Every session that was ever attached, oldest first.
     pub hosts: Vec<Host>,
     pub metad: Metad,
-    pub judge: Judge,
+    pub history: History,
+    /// The number of connections made so far.
     pub connections: u64,
-    pub trace: Vec<String>,
+    /// The seeded bugs to enable in sessions that are attached from now on.
     pub bugs: Bugs,
-    /// metad's questions on their way: (host, token, request).
-    /// Such questions are not answered by themselves.
-    pub held: fn(&control::MetaRequest) -> bool,
-    pub questions: VecDeque<(usize, u64, control::MetaRequest)>,
+    /// Selects the metad requests that stay queued until the test handles them.
+    pub withhold: fn(&control::MetaRequest) -> bool,
+    /// Requests in transit to metad, as (host index, token, request).
+    pub meta_requests: VecDeque<(usize, u64, control::MetaRequest)>,
+    /// Whether the next attachment follows a clean close.
     pub clean: bool,
     /// The parents, if the branch is a clone.
-    pub family: Option<family::Family>,
-    /// A node cut off from the others.
-    pub cut: Option<NodeId>,
-    /// Values of each sealed view, as they were when it was confirmed.
+    pub ancestors: Option<ancestors::Ancestors>,
+    /// A node that is partitioned from all others.
+    pub partitioned: Option<NodeId>,
+    /// The contents of each sealed generation at the time of its seal, by (chunk, block).
     pub images: BTreeMap<Generation, BTreeMap<(u32, u32), u64>>,
-    /// When the seal under way was asked for.
-    pub asked: u64,
+    /// The logical time at which the current snapshot was requested.
+    pub snapshot_requested_at: u64,
 }
 
 impl World {
-    /// `nodes` nodes with one drive each (drive id = node id * 10); chunks as metad has them.
+    /// Creates nodes `1..=nodes`. Their drives hold the replicas that `metad` lists, except for chunks with
+    /// configuration number 0, which a session has yet to create.
     pub fn new(seed: u64, nodes: u32, metad: Metad) -> World {
-        let mut w = World {
+        let mut world = World {
             now: Time(1_000_000_000),
             rng: Rng(seed),
             nodes: BTreeMap::new(),
             hosts: vec![],
             metad,
-            judge: Judge::default(),
+            history: History::default(),
             connections: 0,
-            trace: vec![],
             bugs: Bugs::default(),
-            held: |_| false,
-            questions: VecDeque::new(),
+            withhold: |_| false,
+            meta_requests: VecDeque::new(),
             clean: false,
-            family: None,
-            cut: None,
+            ancestors: None,
+            partitioned: None,
             images: BTreeMap::new(),
-            asked: 0,
+            snapshot_requested_at: 0,
         };
-        for n in 1..=nodes {
-            let mut d = Drive::new(DriveId(u64::from(n) * 10));
-            for (chunk, c) in w.metad.chunks.iter().enumerate() {
-                if let Some(m) = c.member(d.id).filter(|_| c.number.0 > 0) {
-                    d.records.insert((u32::try_from(chunk).unwrap(), m.place.incarnation));
+        for node_id in 1..=nodes {
+            let mut disk = Drive::new(DriveId(u64::from(node_id) * 10));
+            for (chunk, c) in world.metad.chunks.iter().enumerate() {
+                if let Some(m) = c.member(disk.id).filter(|_| c.number.0 > 0) {
+                    disk.records.insert((u32::try_from(chunk).unwrap(), m.place.incarnation));
                 }
             }
-            w.nodes.insert(NodeId(n), Node { up: true, process: 1, drives: vec![d] });
+            world.nodes.insert(NodeId(node_id), Node { up: true, process: 1, drives: vec![disk] });
         }
-        w
+        world
     }
 
-    /// The branch is a clone of these.
-    pub fn descend(&mut self, family: family::Family) {
-        self.metad.attached.parents = family.levels.clone();
-        self.metad.attached.origin = family.levels.first().map(|l| (l.branch, l.generation));
+    /// Turns the branch into a clone with these ancestors. Call this before attaching a session.
+    pub fn set_ancestors(&mut self, ancestors: ancestors::Ancestors) {
+        self.metad.attached.parents = ancestors.levels.clone();
+        self.metad.attached.origin = ancestors.levels.first().map(|l| (l.branch, l.generation));
         self.metad.attached.views.tied = true;
-        self.judge.inherited = family.values();
-        self.family = Some(family);
+        self.history.inherited = ancestors.values();
+        self.ancestors = Some(ancestors);
     }
 
+    /// Starts a session on `node` under the next epoch and returns its index. Older sessions are not
+    /// notified.
     pub fn attach(&mut self, node: NodeId, kind: SessionKind) -> usize {
         let mut attached = self.metad.attach(kind);
         attached.clean = std::mem::take(&mut self.clean);
@@ -152,12 +176,12 @@ impl World {
         let mut session = Session::new(attached, node, ProcessNumber(1), self.now);
         #[cfg(feature = "bugs")]
         session.set_bugs(self.bugs);
-        let links = self.nodes.keys().map(|&n| (n, Link::default())).collect();
+        let links = self.nodes.keys().map(|&node_id| (node_id, Link::default())).collect();
         let host = Host {
             session,
             node,
             epoch,
-            leases: Held(BTreeSet::new()),
+            leases: HeldLeases(BTreeSet::new()),
             links,
             closed: None,
             notices: vec![],
@@ -167,47 +191,49 @@ impl World {
     }
 
     pub fn drive(&mut self, id: DriveId) -> &mut Drive {
-        self.nodes.values_mut().flat_map(|n| &mut n.drives).find(|d| d.id == id).unwrap()
+        self.nodes.values_mut().flat_map(|node_id| &mut node_id.drives).find(|disk| disk.id == id).unwrap()
     }
 
-    /// metad calls these drives down, and no others: whoever watches it hears it.
-    pub fn call_down(&mut self, drives: Vec<DriveId>) {
+    /// Replaces the set of drives that metad considers down, and notifies every session.
+    pub fn set_down_drives(&mut self, drives: Vec<DriveId>) {
         self.metad.down.clone_from(&drives);
-        for h in 0..self.hosts.len() {
-            self.event(h, Event::Down { drives: drives.clone() });
+        for host_id in 0..self.hosts.len() {
+            self.event(host_id, Event::Down { drives: drives.clone() });
         }
     }
 
-    pub fn event(&mut self, h: usize, e: Event) {
-        let host = &mut self.hosts[h];
+    /// Passes an event to a session and carries out its effects. A closed session receives only guest
+    /// requests.
+    pub fn event(&mut self, host_id: usize, e: Event) {
+        let host = &mut self.hosts[host_id];
         if host.closed.is_some() && !matches!(e, Event::Guest(_)) {
             return;
         }
         host.session.handle(self.now, &host.leases, e);
-        self.drain(h);
+        self.drain(host_id);
     }
 
-    fn drain(&mut self, h: usize) {
-        while let Some(e) = self.hosts[h].session.poll() {
+    fn drain(&mut self, host_id: usize) {
+        while let Some(e) = self.hosts[host_id].session.poll() {
             match e {
                 Effect::Send { node, frame } => {
-                    let link = self.hosts[h].links.get_mut(&node).unwrap();
+                    let link = self.hosts[host_id].links.get_mut(&node).unwrap();
                     if link.up {
                         link.to_replica.push_back(frame);
                     }
                 }
-                Effect::Complete { ticket, result } => self.judge.completed(self.now, ticket, result),
-                Effect::Meta { token, request } => self.questions.push_back((h, token, request)),
-                Effect::Opened { .. } => self.judge.served(self.now, self.hosts[h].epoch),
-                Effect::Closed { reason } => self.closed(h, reason),
+                Effect::Complete { ticket, result } => self.history.completed(ticket, result),
+                Effect::Meta { token, request } => self.meta_requests.push_back((host_id, token, request)),
+                Effect::Opened { .. } => self.history.started_serving(self.hosts[host_id].epoch),
+                Effect::Closed { reason } => self.closed(host_id, reason),
                 Effect::Resized { .. } => {}
-                Effect::Notice(n) => self.hosts[h].notices.push(n),
+                Effect::Notice(node_id) => self.hosts[host_id].notices.push(node_id),
             }
         }
     }
 
-    fn closed(&mut self, h: usize, reason: CloseReason) {
-        let host = &mut self.hosts[h];
+    fn closed(&mut self, host_id: usize, reason: CloseReason) {
+        let host = &mut self.hosts[host_id];
         host.closed = Some(reason);
         host.leases.0.clear();
         for l in host.links.values_mut() {
@@ -218,332 +244,365 @@ impl World {
         }
     }
 
-    /// The process of a session ends: nothing of it is left.
-    pub fn kill_session(&mut self, h: usize) {
-        if self.hosts[h].closed.is_none() {
-            let epoch = self.hosts[h].epoch;
-            self.judge.abandoned(epoch);
-            self.closed(h, CloseReason::GivenUp);
+    /// Ends a session as if its process had died.
+    pub fn kill_session(&mut self, host_id: usize) {
+        if self.hosts[host_id].closed.is_none() {
+            let epoch = self.hosts[host_id].epoch;
+            self.history.abandoned(epoch);
+            self.closed(host_id, CloseReason::GivenUp);
         }
     }
 
-    pub fn connect(&mut self, h: usize, n: NodeId) {
-        let host = &self.hosts[h];
-        if host.closed.is_some() || !self.nodes[&n].up || !self.reaches(h, n) {
+    /// Gives a session a new connection to a node, if the node is up and reachable.
+    pub fn connect(&mut self, host_id: usize, node_id: NodeId) {
+        let host = &self.hosts[host_id];
+        if host.closed.is_some() || !self.nodes[&node_id].up || !self.reaches(host_id, node_id) {
             return;
         }
         self.connections += 1;
-        let link = self.hosts[h].links.get_mut(&n).unwrap();
+        let link = self.hosts[host_id].links.get_mut(&node_id).unwrap();
         *link = Link { connection: self.connections, up: true, ..Link::default() };
-        let node = self.nodes.get_mut(&n).unwrap();
-        let source = h as u64;
+        let node = self.nodes.get_mut(&node_id).unwrap();
+        let source = host_id as u64;
         let drives = node
             .drives
             .iter_mut()
-            .map(|d| {
-                d.source_closed(source);
+            .map(|disk| {
+                disk.source_closed(source);
                 DriveHello {
-                    drive: d.id,
+                    drive: disk.id,
                     failed: false,
                     serving: true,
-                    in_doubt: if d.doubt { vec![BRANCH] } else { vec![] },
+                    in_doubt: if disk.in_doubt { vec![BRANCH] } else { vec![] },
                 }
             })
             .collect();
         let process = ProcessNumber(node.process);
         let connection = ConnNumber(self.connections);
-        self.event(h, Event::Connected { node: n, connection, process, drives });
+        self.event(host_id, Event::Connected { node: node_id, connection, process, drives });
     }
 
-    pub fn reaches(&self, h: usize, n: NodeId) -> bool {
-        let at = self.hosts[h].node;
-        at == n || self.cut.is_none_or(|c| c != n && c != at)
+    /// Returns false if a partition separates the session from the node.
+    pub fn reaches(&self, host_id: usize, node_id: NodeId) -> bool {
+        let at = self.hosts[host_id].node;
+        at == node_id || self.partitioned.is_none_or(|c| c != node_id && c != at)
     }
 
-    pub fn disconnect(&mut self, h: usize, n: NodeId) {
-        let link = self.hosts[h].links.get_mut(&n).unwrap();
+    /// Breaks a connection and discards the frames in transit.
+    pub fn disconnect(&mut self, host_id: usize, node_id: NodeId) {
+        let link = self.hosts[host_id].links.get_mut(&node_id).unwrap();
         if link.up {
             *link = Link { connection: link.connection, ..Link::default() };
-            for d in &mut self.nodes.get_mut(&n).unwrap().drives {
-                d.source_closed(h as u64);
+            for disk in &mut self.nodes.get_mut(&node_id).unwrap().drives {
+                disk.source_closed(host_id as u64);
             }
-            self.event(h, Event::Disconnected { node: n });
+            self.event(host_id, Event::Disconnected { node: node_id });
         }
     }
 
-    /// A node's process dies; with `power`, its unflushed writes may be lost.
-    pub fn crash(&mut self, n: NodeId, power: bool) {
-        for h in 0..self.hosts.len() {
-            self.disconnect(h, n);
-            if self.hosts[h].node == n {
-                self.kill_session(h);
+    /// Kills a node's process and its sessions. With `power`, its drives may also lose unflushed writes.
+    pub fn crash(&mut self, node_id: NodeId, power: bool) {
+        for host_id in 0..self.hosts.len() {
+            self.disconnect(host_id, node_id);
+            if self.hosts[host_id].node == node_id {
+                self.kill_session(host_id);
             }
         }
-        let node = self.nodes.get_mut(&n).unwrap();
+        let node = self.nodes.get_mut(&node_id).unwrap();
         node.up = false;
         node.process += 1;
-        for d in &mut node.drives {
-            d.restart();
+        for disk in &mut node.drives {
+            disk.restart();
             if power {
-                d.power_loss(&mut self.rng);
+                disk.power_loss(&mut self.rng);
             }
         }
     }
 
-    pub fn deliver_to_replica(&mut self, h: usize, n: NodeId) -> bool {
-        let Some(f) = self.hosts[h].links.get_mut(&n).unwrap().to_replica.pop_front() else { return false };
+    /// Delivers the oldest request on a link and queues the replies. Returns false if there was no request.
+    pub fn deliver_to_replica(&mut self, host_id: usize, node_id: NodeId) -> bool {
+        let Some(f) = self.hosts[host_id].links.get_mut(&node_id).unwrap().to_replica.pop_front() else {
+            return false;
+        };
         if f.scope.branch != BRANCH {
-            let reply = self.family.as_mut().expect("only a clone asks for another branch").handle(n, &f);
-            self.answer(h, n, reply);
+            let reply =
+                self.ancestors.as_mut().expect("only a clone accesses another branch").handle(node_id, &f);
+            self.queue_reply(host_id, node_id, reply);
             return true;
         }
-        let holder = self.hosts[h].node;
-        let d = self.nodes.get_mut(&n).unwrap().drives.iter_mut().find(|d| d.id == f.scope.drive);
-        let Some(d) = d else {
+        let holder = self.hosts[host_id].node;
+        let disk =
+            self.nodes.get_mut(&node_id).unwrap().drives.iter_mut().find(|disk| disk.id == f.scope.drive);
+        let Some(disk) = disk else {
             let reply = Reply::Refused { refusal: Refusal::NoDrive, version: Version::ZERO };
-            self.answer(h, n, ReplyFrame { token: f.token, branch: BRANCH, drive: f.scope.drive, reply });
+            self.queue_reply(
+                host_id,
+                node_id,
+                ReplyFrame { token: f.token, branch: BRANCH, drive: f.scope.drive, reply },
+            );
             return true;
         };
-        let before = d.epoch;
-        let answers = d.handle(h as u64, holder, f);
-        let _ = before;
-        for a in answers {
-            self.answer(h, n, a);
+        let replies = disk.handle(host_id as u64, holder, f);
+        for a in replies {
+            self.queue_reply(host_id, node_id, a);
         }
         true
     }
 
-    pub fn answer(&mut self, h: usize, n: NodeId, f: ReplyFrame) {
-        let link = self.hosts[h].links.get_mut(&n).unwrap();
+    /// Queues a reply for a session, unless the link is down.
+    pub fn queue_reply(&mut self, host_id: usize, node_id: NodeId, f: ReplyFrame) {
+        let link = self.hosts[host_id].links.get_mut(&node_id).unwrap();
         if link.up {
             link.to_session.push_back(f);
         }
     }
 
-    pub fn deliver_to_session(&mut self, h: usize, n: NodeId) -> bool {
-        let Some(frame) = self.hosts[h].links.get_mut(&n).unwrap().to_session.pop_front() else {
+    /// Delivers the oldest reply on a link. Returns false if there was none.
+    pub fn deliver_to_session(&mut self, host_id: usize, node_id: NodeId) -> bool {
+        let Some(frame) = self.hosts[host_id].links.get_mut(&node_id).unwrap().to_session.pop_front() else {
             return false;
         };
-        self.event(h, Event::Reply { node: n, frame });
+        self.event(host_id, Event::Reply { node: node_id, frame });
         true
     }
 
-    /// What drives do by themselves: finish a fence whose older leases are gone, flush, pull.
-    pub fn drive_steps(&mut self, n: NodeId) {
-        if !self.nodes[&n].up {
+    /// Advances the background work of a node's drives by one step: fencing, flushing and resync.
+    pub fn drive_steps(&mut self, node_id: NodeId) {
+        if !self.nodes[&node_id].up {
             return;
         }
-        for i in 0..self.nodes[&n].drives.len() {
-            self.finish_fence(n, i);
-            let broadcast = self.nodes.get_mut(&n).unwrap().drives[i].flush_step();
+        for i in 0..self.nodes[&node_id].drives.len() {
+            self.finish_fence(node_id, i);
+            let broadcast = self.nodes.get_mut(&node_id).unwrap().drives[i].flush_step();
             for f in broadcast {
-                self.spread(n, f);
+                self.queue_for_sessions(node_id, f);
             }
-            self.pull_step(n, i);
+            self.resync_step(node_id, i);
         }
     }
 
-    fn spread(&mut self, n: NodeId, (source, f): (Option<u64>, ReplyFrame)) {
-        for h in 0..self.hosts.len() {
-            if source.is_none_or(|s| s == h as u64) {
-                self.answer(h, n, f.clone());
+    /// Queues a reply for the session `source`, or for all sessions if that is `None`.
+    fn queue_for_sessions(&mut self, node_id: NodeId, (source, f): (Option<u64>, ReplyFrame)) {
+        for host_id in 0..self.hosts.len() {
+            if source.is_none_or(|s| s == host_id as u64) {
+                self.queue_reply(host_id, node_id, f.clone());
             }
         }
     }
 
-    fn finish_fence(&mut self, n: NodeId, i: usize) {
-        let d = &self.nodes[&n].drives[i];
-        let Some((source, token, epoch, number)) = d.fencing else { return };
+    /// Completes a pending fence, once no older session holds a lease from the node.
+    fn finish_fence(&mut self, node_id: NodeId, i: usize) {
+        let disk = &self.nodes[&node_id].drives[i];
+        let Some((source, token, epoch, number)) = disk.fencing else { return };
         let newer = usize::try_from(source).unwrap();
-        let waits = self.hosts.iter().any(|o| o.epoch < epoch && o.leases.0.contains(&n));
+        let waits = self.hosts.iter().any(|o| o.epoch < epoch && o.leases.0.contains(&node_id));
         if waits {
             return;
         }
-        let d = &mut self.nodes.get_mut(&n).unwrap().drives[i];
-        d.fencing = None;
-        d.epoch = d.epoch.max(epoch);
-        let report = d.report(number);
-        let (drive, reply) = (d.id, Reply::Report(report));
-        self.answer(newer, n, ReplyFrame { token, branch: BRANCH, drive, reply });
+        let disk = &mut self.nodes.get_mut(&node_id).unwrap().drives[i];
+        disk.fencing = None;
+        disk.epoch = disk.epoch.max(epoch);
+        let report = disk.report(number);
+        let (drive, reply) = (disk.id, Reply::Report(report));
+        self.queue_reply(newer, node_id, ReplyFrame { token, branch: BRANCH, drive, reply });
     }
 
-    /// 5.3, the target: compare with the source, read, store; one small step at a time.
-    fn pull_step(&mut self, n: NodeId, i: usize) {
-        for a in self.nodes[&n].drives[i].attempts.values().cloned().collect::<Vec<_>>() {
+    /// Advances each resync that targets the drive by one step. See `docs/internals/consistency.md#resync`.
+    fn resync_step(&mut self, node_id: NodeId, i: usize) {
+        for a in self.nodes[&node_id].drives[i].attempts.values().cloned().collect::<Vec<_>>() {
             let src = &self.nodes[&a.source.0];
-            if !a.listed || !src.up || src.process != a.source_process {
+            if !a.fetching || !src.up || src.process != a.source_process {
                 continue;
             }
-            let source = src.drives.iter().find(|d| d.id == a.source.1).unwrap().clone();
-            let d = &mut self.nodes.get_mut(&n).unwrap().drives[i];
-            if let Some(reply) = d.pull_step(a.chunk, &source) {
-                let drive = d.id;
-                let h = usize::try_from(a.from).unwrap();
-                self.answer(h, n, ReplyFrame { token: a.token, branch: BRANCH, drive, reply });
+            let source = src.drives.iter().find(|disk| disk.id == a.source.1).unwrap().clone();
+            let disk = &mut self.nodes.get_mut(&node_id).unwrap().drives[i];
+            if let Some(reply) = disk.resync_step(a.chunk, &source) {
+                let drive = disk.id;
+                let host_id = usize::try_from(a.session).unwrap();
+                self.queue_reply(
+                    host_id,
+                    node_id,
+                    ReplyFrame { token: a.token, branch: BRANCH, drive, reply },
+                );
             }
         }
     }
 
-    /// A lease is granted under the stored epoch, and not while a newer one asks.
-    pub fn may_grant(&self, h: usize, n: NodeId) -> bool {
-        let host = &self.hosts[h];
-        let node = &self.nodes[&n];
+    /// Returns whether the node can grant the session a new lease. It must have stored the session's epoch,
+    /// and no newer session may be fencing it.
+    pub fn may_grant(&self, host_id: usize, node_id: NodeId) -> bool {
+        let host = &self.hosts[host_id];
+        let node = &self.nodes[&node_id];
         node.up
             && host.closed.is_none()
-            && host.links[&n].up
-            && !host.leases.0.contains(&n)
+            && host.links[&node_id].up
+            && !host.leases.0.contains(&node_id)
             && node
                 .drives
                 .iter()
-                .all(|d| d.epoch <= host.epoch && d.fencing.is_none_or(|f| f.2 <= host.epoch))
-            && node.drives.iter().any(|d| d.epoch == host.epoch)
+                .all(|disk| disk.epoch <= host.epoch && disk.fencing.is_none_or(|f| f.2 <= host.epoch))
+            && node.drives.iter().any(|disk| disk.epoch == host.epoch)
     }
 
-    pub fn grant(&mut self, h: usize, n: NodeId) {
-        if self.may_grant(h, n) {
-            self.hosts[h].leases.0.insert(n);
-            self.event(h, Event::LeaseGained { node: n });
+    /// Grants the session a lease if the node can.
+    pub fn grant(&mut self, host_id: usize, node_id: NodeId) {
+        if self.may_grant(host_id, node_id) {
+            self.hosts[host_id].leases.0.insert(node_id);
+            self.event(host_id, Event::LeaseGained { node: node_id });
         }
     }
 
-    /// The next question that is held, once it is asked.
-    #[allow(dead_code, reason = "not all tests hold questions")]
-    pub fn take_held(&mut self) -> (usize, u64, control::MetaRequest) {
+    /// Runs the world until a request that `withhold` selects is queued, and removes that request.
+    #[allow(dead_code, reason = "not all tests withhold requests")]
+    pub fn take_withheld_request(&mut self) -> (usize, u64, control::MetaRequest) {
         for _ in 0..4000 {
-            self.calm_round();
-            if let Some(at) = self.questions.iter().position(|q| (self.held)(&q.2)) {
-                return self.questions.remove(at).unwrap();
+            self.run_round();
+            if let Some(at) = self.meta_requests.iter().position(|q| (self.withhold)(&q.2)) {
+                return self.meta_requests.remove(at).unwrap();
             }
         }
-        panic!("it is never asked: {}", self.hosts.last().unwrap().session.explain());
+        panic!(
+            "the session never sent the expected request: {}",
+            self.hosts.last().unwrap().session.explain()
+        );
     }
 
+    /// Lets metad handle one queued request, chosen at random. With `lose`, the session receives
+    /// `Unavailable`.
     pub fn metad_step(&mut self, lose: bool) {
         let open: Vec<usize> =
-            (0..self.questions.len()).filter(|i| !(self.held)(&self.questions[*i].2)).collect();
+            (0..self.meta_requests.len()).filter(|i| !(self.withhold)(&self.meta_requests[*i].2)).collect();
         if open.is_empty() {
             return;
         }
         let i = open[self.rng.below(open.len())];
-        let (h, token, request) = self.questions.remove(i).unwrap();
-        // lost: the command, or its answer
-        let unheard = lose && self.rng.chance(50);
-        let answer = if unheard {
+        let (host_id, token, request) = self.meta_requests.remove(i).unwrap();
+        // The session cannot distinguish a lost request from a lost response.
+        let request_lost = lose && self.rng.chance(50);
+        let answer = if request_lost {
             control::MetaAnswer::Unavailable
         } else {
             match &request {
                 control::MetaRequest::Chunks { branch, epoch, chunks } if *branch != BRANCH => {
-                    let family = self.family.as_ref().expect("only a clone asks for another branch");
-                    family.chunks(*branch, chunks, *epoch)
+                    let ancestors = self.ancestors.as_ref().expect("only a clone accesses another branch");
+                    ancestors.chunks(*branch, chunks, *epoch)
                 }
                 _ => {
                     let tied = self.metad.views().tied;
                     let size = self.metad.attached.geometry.size;
-                    let answer = self.metad.apply(self.hosts[h].epoch, &request);
+                    let answer = self.metad.apply(self.hosts[host_id].epoch, &request);
                     if tied && !self.metad.views().tied {
-                        self.cut_is_right();
+                        self.check_flattened();
                     }
                     if self.metad.attached.geometry.size < size {
-                        self.shrink_is_right();
+                        self.check_shrunk();
                     }
                     answer
                 }
             }
         };
         let answer = if lose { control::MetaAnswer::Unavailable } else { answer };
-        self.take_images();
-        self.event(h, Event::Meta { token, answer });
+        self.record_snapshots();
+        self.event(host_id, Event::Meta { token, answer });
     }
 
-    /// Nothing is absent on any in-sync replica, in any view, and a loss of power changes nothing of that.
-    fn cut_is_right(&self) {
+    /// Asserts that a flattened clone no longer needs its parent: every in-sync replica has flushed every
+    /// block of every view.
+    fn check_flattened(&self) {
         let views = self.metad.views();
         let all: Vec<View> = views.kept.iter().map(View::At).chain([View::Head]).collect();
         for (chunk, c) in (0..).zip(&self.metad.chunks) {
-            for d in c.in_sync().filter_map(|m| self.find(m.place.drive)) {
+            for disk in c.in_sync().filter_map(|m| self.find(m.place.drive)) {
                 for (b, v) in (0..4096).flat_map(|b| all.iter().map(move |v| (b, *v))) {
                     assert!(
-                        d.is_stable(chunk, b, v),
-                        "block {b} is absent in {v:?} on {:?}, and the tie is cut",
-                        d.id
+                        disk.is_stable(chunk, b, v),
+                        "block {b} is absent in {v:?} on {:?}, but the clone was detached",
+                        disk.id
                     );
                 }
             }
         }
     }
 
-    /// Nothing is beyond the end, on any in-sync replica, and a loss of power changes nothing of that.
-    fn shrink_is_right(&self) {
+    /// Asserts that every in-sync replica reads as zeroes beyond the new end, and would do so after a power
+    /// loss.
+    fn check_shrunk(&self) {
         let geometry = self.metad.attached.geometry;
         for (chunk, c) in (0..).zip(&self.metad.chunks) {
-            for d in c.in_sync().filter_map(|m| self.find(m.place.drive)) {
-                for b in d.now.keys().filter(|k| k.0 == chunk).map(|k| k.1) {
+            for disk in c.in_sync().filter_map(|m| self.find(m.place.drive)) {
+                for b in disk.current.keys().filter(|k| k.0 == chunk).map(|k| k.1) {
                     let beyond = geometry.offset(ChunkIndex(chunk), b) >= geometry.size;
-                    let is = (d.value(chunk, b), d.stable_at(chunk, b, View::Head));
-                    assert!(!beyond || is == (0, 0), "chunk {chunk} block {b} of {:?} is {is:?}", d.id);
+                    let actual = (disk.value(chunk, b), disk.stable_at(chunk, b, View::Head));
+                    assert!(
+                        !beyond || actual == (0, 0),
+                        "chunk {chunk} block {b} of {:?} is {actual:?}",
+                        disk.id
+                    );
                 }
             }
         }
     }
 
-    /// A snapshot is asked for.
+    /// Requests a snapshot from metad without notifying any session. Returns false if a seal is in progress.
     pub fn snapshot(&mut self, group: bool) -> bool {
-        let asked = self.metad.seal(group);
-        if asked {
-            self.asked = self.judge.moment();
+        let started = self.metad.seal(group);
+        if started {
+            self.snapshot_requested_at = self.history.record_event();
         }
-        asked
+        started
     }
 
-    /// metad's watch tells a session that there is news.
-    pub fn push_views(&mut self, h: usize) {
+    /// Sends metad's current views to a session, as its watch would.
+    pub fn push_views(&mut self, host_id: usize) {
         let views = self.metad.views().clone();
-        self.event(h, Event::Views { views });
+        self.event(host_id, Event::Views { views });
     }
 
-    /// What was sealed just now: the same on all in-sync replicas, flushed there, and a cut of what the guest did.
-    pub fn take_images(&mut self) {
+    /// Records the contents of each newly sealed generation. Asserts that they are equal and flushed on all
+    /// in-sync replicas, and consistent with the guest's history.
+    pub fn record_snapshots(&mut self) {
         for g in std::mem::take(&mut self.metad.sealed) {
             let view = View::At(g);
             let mut image = BTreeMap::new();
             for (chunk, c) in (0..).zip(&self.metad.chunks) {
-                for d in c.in_sync().filter_map(|m| self.find(m.place.drive)) {
-                    for b in d.now.keys().filter(|k| k.0 == chunk).map(|k| k.1) {
-                        let v = *image.entry((chunk, b)).or_insert(d.value_at(chunk, b, view));
+                for disk in c.in_sync().filter_map(|m| self.find(m.place.drive)) {
+                    for b in disk.current.keys().filter(|k| k.0 == chunk).map(|k| k.1) {
+                        let v = *image.entry((chunk, b)).or_insert(disk.value_at(chunk, b, view));
                         assert_eq!(
-                            d.value_at(chunk, b, view),
+                            disk.value_at(chunk, b, view),
                             v,
                             "{g}: chunk {chunk} block {b} of {:?}",
-                            d.id
+                            disk.id
                         );
-                        let lost = d.stable_at(chunk, b, view) != v && !d.doubt;
-                        assert!(!lost, "{g}: chunk {chunk} block {b} of {:?} is not flushed", d.id);
+                        let lost = disk.stable_at(chunk, b, view) != v && !disk.in_doubt;
+                        assert!(!lost, "{g}: chunk {chunk} block {b} of {:?} is not flushed", disk.id);
                     }
                 }
             }
-            let blocks = u64::from(self.hosts.last().map_or(1, |h| h.session.geometry().chunk_blocks()));
+            let blocks =
+                u64::from(self.hosts.last().map_or(1, |host_id| host_id.session.geometry().chunk_blocks()));
             let flat = image.iter().map(|((c, b), v)| (u64::from(*c) * blocks + u64::from(*b), *v)).collect();
-            self.judge.cut(self.asked, &flat);
+            self.history.check_snapshot(self.snapshot_requested_at, &flat);
             self.images.insert(g, image);
         }
     }
 
     fn find(&self, drive: DriveId) -> Option<&Drive> {
-        self.nodes.values().flat_map(|n| &n.drives).find(|d| d.id == drive)
+        self.nodes.values().flat_map(|node_id| &node_id.drives).find(|disk| disk.id == drive)
     }
 
-    /// FROZEN: what is sealed never changes, on no replica that Raft calls in-sync.
-    pub fn frozen(&self) -> Result<(), String> {
+    /// Checks that no retained snapshot has changed on any in-sync replica since its seal.
+    pub fn check_frozen(&self) -> Result<(), String> {
         for (g, image) in self.images.iter().filter(|(g, _)| self.metad.views().kept.contains(**g)) {
             for (chunk, c) in (0..).zip(&self.metad.chunks) {
-                for d in c.in_sync().filter_map(|m| self.find(m.place.drive)) {
-                    for b in d.now.keys().filter(|k| k.0 == chunk).map(|k| k.1) {
-                        let is = d.value_at(chunk, b, View::At(*g));
-                        let was = image.get(&(chunk, b)).copied().unwrap_or(0);
-                        if is != was {
+                for disk in c.in_sync().filter_map(|m| self.find(m.place.drive)) {
+                    for b in disk.current.keys().filter(|k| k.0 == chunk).map(|k| k.1) {
+                        let actual = disk.value_at(chunk, b, View::At(*g));
+                        let expected = image.get(&(chunk, b)).copied().unwrap_or(0);
+                        if actual != expected {
                             return Err(format!(
-                                "{g}: chunk {chunk} block {b} of {:?}: {is}, was {was}",
-                                d.id
+                                "{g}: chunk {chunk} block {b} of {:?}: {actual}, was {expected}",
+                                disk.id
                             ));
                         }
                     }
@@ -553,73 +612,81 @@ impl World {
         Ok(())
     }
 
+    /// Wakes every session whose timer has expired.
     pub fn wake(&mut self) {
-        for h in 0..self.hosts.len() {
-            if self.hosts[h].closed.is_none() && self.hosts[h].session.next_wake() <= self.now {
-                self.event(h, Event::Wake);
+        for host_id in 0..self.hosts.len() {
+            if self.hosts[host_id].closed.is_none() && self.hosts[host_id].session.next_wake() <= self.now {
+                self.event(host_id, Event::Wake);
             }
         }
     }
 
-    /// One fair round without faults: everything connected, everything delivered.
-    pub fn calm_round(&mut self) {
+    /// Advances the clock by 5 ms and gives every component a turn. Restarts crashed nodes, reconnects links,
+    /// delivers frames, grants leases and fences older sessions.
+    pub fn run_round(&mut self) {
         self.now = self.now + Span::millis(5);
-        for n in self.nodes.keys().copied().collect::<Vec<_>>() {
-            self.nodes.get_mut(&n).unwrap().up = true;
+        for node_id in self.nodes.keys().copied().collect::<Vec<_>>() {
+            self.nodes.get_mut(&node_id).unwrap().up = true;
         }
-        let newest = self.hosts.last().map_or(Epoch(0), |h| h.epoch);
-        for h in 0..self.hosts.len() {
-            for n in self.nodes.keys().copied().collect::<Vec<_>>() {
-                if self.hosts[h].closed.is_some() {
+        let newest = self.hosts.last().map_or(Epoch(0), |host_id| host_id.epoch);
+        for host_id in 0..self.hosts.len() {
+            for node_id in self.nodes.keys().copied().collect::<Vec<_>>() {
+                if self.hosts[host_id].closed.is_some() {
                     continue;
                 }
-                if self.hosts[h].epoch < newest {
-                    self.hosts[h].leases.0.remove(&n);
-                    if self.nodes[&n].drives.iter().any(|d| d.epoch == newest) {
-                        self.event(h, Event::Revoked { node: n, epoch: newest });
+                if self.hosts[host_id].epoch < newest {
+                    self.hosts[host_id].leases.0.remove(&node_id);
+                    if self.nodes[&node_id].drives.iter().any(|disk| disk.epoch == newest) {
+                        self.event(host_id, Event::Revoked { node: node_id, epoch: newest });
                         continue;
                     }
                 }
-                if !self.hosts[h].links[&n].up {
-                    self.connect(h, n);
+                if !self.hosts[host_id].links[&node_id].up {
+                    self.connect(host_id, node_id);
                 }
                 for _ in 0..8 {
-                    self.deliver_to_replica(h, n);
+                    self.deliver_to_replica(host_id, node_id);
                 }
-                self.drive_steps(n);
+                self.drive_steps(node_id);
                 for _ in 0..8 {
-                    self.deliver_to_session(h, n);
+                    self.deliver_to_session(host_id, node_id);
                 }
-                self.grant(h, n);
+                self.grant(host_id, node_id);
             }
         }
         for _ in 0..4 {
             self.metad_step(false);
         }
-        // heartbeats show who has not heard of a seal
+        // Every 100 ms, heartbeats reveal to metad which sessions have missed a seal.
         let head = self.metad.views().head;
         let behind = |x: &Host| x.closed.is_none() && x.session.generation() < head;
         if self.now.0 % 100_000_000 < 5_000_000 {
-            for h in (0..self.hosts.len()).filter(|&h| behind(&self.hosts[h])).collect::<Vec<_>>() {
-                self.push_views(h);
+            for host_id in
+                (0..self.hosts.len()).filter(|&host_id| behind(&self.hosts[host_id])).collect::<Vec<_>>()
+            {
+                self.push_views(host_id);
             }
         }
         self.wake();
     }
 
-    pub fn calm(&mut self, rounds: usize) {
+    /// Runs `rounds` rounds of 5 ms without faults.
+    pub fn run_rounds(&mut self, rounds: usize) {
         for _ in 0..rounds {
-            self.calm_round();
+            self.run_round();
         }
     }
 
-    /// Section 3: Raft's in-sync set is required by the session of the current epoch.
-    pub fn invariant(&self) -> Result<(), String> {
-        let Some(h) = self.hosts.iter().find(|h| h.epoch == self.metad.epoch && h.closed.is_none()) else {
+    /// Checks that the current session requires an acknowledgement from every replica that metad lists as
+    /// in-sync. See `docs/internals/consistency.md#the-check_invariant`.
+    pub fn check_invariant(&self) -> Result<(), String> {
+        let Some(host_id) =
+            self.hosts.iter().find(|host_id| host_id.epoch == self.metad.epoch && host_id.closed.is_none())
+        else {
             return Ok(());
         };
         for (i, c) in self.metad.chunks.iter().enumerate() {
-            let required = h.session.required(u32::try_from(i).unwrap());
+            let required = host_id.session.required(u32::try_from(i).unwrap());
             if let Some(m) = c.in_sync().find(|m| !required.contains(&m.place)) {
                 return Err(format!("chunk {i}: {:?} is in-sync and not required", m.place));
             }
@@ -627,29 +694,41 @@ impl World {
         Ok(())
     }
 
-    /// SAME: in-sync replicas not in doubt are equal where nothing is in flight, while the session serves.
-    pub fn same(&self) -> Result<(), String> {
-        let Some(h) = self.hosts.iter().find(|h| h.epoch == self.metad.epoch && h.session.is_serving())
+    /// Checks that the in-sync replicas are equal while the current session is serving. Replicas in doubt and
+    /// blocks with a write in flight are exempt.
+    pub fn check_replicas_equal(&self) -> Result<(), String> {
+        let Some(host_id) = self
+            .hosts
+            .iter()
+            .find(|host_id| host_id.epoch == self.metad.epoch && host_id.session.is_serving())
         else {
             return Ok(());
         };
         for (i, c) in self.metad.chunks.iter().enumerate() {
             let chunk = u32::try_from(i).unwrap();
-            let busy: Vec<BlockRange> = h.session.in_flight(chunk).map(|f| f.0).collect();
+            let busy: Vec<BlockRange> = host_id.session.in_flight(chunk).map(|f| f.0).collect();
             let drives: Vec<&Drive> = c
                 .in_sync()
-                .filter_map(|m| self.nodes.values().flat_map(|n| &n.drives).find(|d| d.id == m.place.drive))
-                .filter(|d| !d.doubt)
+                .filter_map(|m| {
+                    self.nodes
+                        .values()
+                        .flat_map(|node_id| &node_id.drives)
+                        .find(|disk| disk.id == m.place.drive)
+                })
+                .filter(|disk| !disk.in_doubt)
                 .collect();
-            let blocks: BTreeSet<u32> =
-                drives.iter().flat_map(|d| d.now.keys().filter(|k| k.0 == chunk).map(|k| k.1)).collect();
+            let blocks: BTreeSet<u32> = drives
+                .iter()
+                .flat_map(|disk| disk.current.keys().filter(|k| k.0 == chunk).map(|k| k.1))
+                .collect();
             for b in blocks {
                 if busy.iter().any(|r| r.first <= b && b < r.end()) {
                     continue;
                 }
-                let values: BTreeSet<u64> = drives.iter().map(|d| d.value(chunk, b)).collect();
+                let values: BTreeSet<u64> = drives.iter().map(|disk| disk.value(chunk, b)).collect();
                 if values.len() > 1 {
-                    let v: Vec<_> = drives.iter().map(|d| (d.id, d.now.get(&(chunk, b)))).collect();
+                    let v: Vec<_> =
+                        drives.iter().map(|disk| (disk.id, disk.current.get(&(chunk, b)))).collect();
                     return Err(format!("chunk {chunk} block {b} differs: {v:?}"));
                 }
             }

@@ -1,4 +1,8 @@
-//! A drive in memory: what was written, what of it is flushed.
+//! An in-memory model of a drive that holds replicas of the test branch.
+//!
+//! The drive serves the data-plane requests of a session. It keeps two copies of its contents, the current
+//! and the stable (flushed) one, so that a power loss can discard writes. Flushes, fences and resyncs advance
+//! only in explicit steps, so that tests can interleave them with other events.
 
 use super::{BRANCH, Rng};
 use proto::message::*;
@@ -6,76 +10,98 @@ use proto::record::Sum;
 use proto::*;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A block: `None` is zeroes; a value is what its first eight bytes say.
+/// The first eight bytes of a block. A block that is absent or zeroed has the value 0.
 pub type Value = u64;
 
+/// The state of a resync attempt on its target drive.
 #[derive(Clone, Debug)]
-pub struct Pulling {
+pub struct ResyncTarget {
     pub number: u64,
-    pub from: u64,
+    /// The index of the session that started the attempt.
+    pub session: u64,
     pub token: u64,
     pub chunk: u32,
     pub source: (NodeId, DriveId),
     pub source_process: u64,
-    pub listed: bool,
+    /// Whether the session has sent the request that starts the fetch.
+    pub fetching: bool,
+    /// Blocks written during the attempt. Fetched data must not overwrite them in the head.
     pub written: BTreeSet<u32>,
+    /// The generations still to fetch, oldest first. The last one is the head.
     pub views: Vec<Generation>,
-    /// The view before the one that is being pulled.
+    /// The generation that was fetched before the current one.
     pub after: Generation,
-    pub need: Option<Vec<u32>>,
-    pub got: Option<(u32, Block)>,
+    /// The blocks of the current view that differ from the source, or `None` before the comparison.
+    pub differing: Option<Vec<u32>>,
+    /// A block that was read from the source and is not stored yet.
+    pub fetched: Option<(u32, Block)>,
+    /// The number of bytes stored so far.
     pub moved: u64,
 }
 
+/// One generation of a block.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Block {
     pub present: bool,
     pub zero: bool,
+    /// Whether the block is corrupt.
     pub bad: bool,
     pub payload: Option<Payload>,
     pub version: Version,
     pub generation: Generation,
 }
 
+/// Blocks by (chunk, block).
 pub type Blocks = BTreeMap<(u32, u32), Block>;
-/// By generation, too.
+/// Blocks by (chunk, block, generation).
 pub type Layers = BTreeMap<(u32, u32, Generation), Block>;
 
+/// A drive. Tests inject faults by setting its fields.
 #[derive(Clone, Debug)]
 pub struct Drive {
     pub id: DriveId,
     pub epoch: Epoch,
     pub holder: NodeId,
-    /// Of the volume, as it was told.
+    /// The size of the volume in bytes, as last reported by a session.
     pub size: u64,
+    /// The replicas on this drive, as (chunk, incarnation).
     pub records: BTreeSet<(u32, Incarnation)>,
-    pub now: BTreeMap<(u32, u32), Block>,
+    /// The newest generation of each block.
+    pub current: BTreeMap<(u32, u32), Block>,
+    /// The newest generation of each block as of the last completed flush.
     pub stable: BTreeMap<(u32, u32), Block>,
-    /// What `now` and `stable` hide: older generations of the same blocks.
+    /// The older generations that `current` hides. `older_stable` is the same for `stable`.
     pub older: Layers,
     pub older_stable: Layers,
-    /// Generations that its keep-list does not name.
+    /// Generations that were removed from the retention list.
     pub withdrawn: BTreeSet<Generation>,
-    pub marks: Marks,
-    pub marks_stable: Marks,
-    pub doubt: bool,
-    /// (source, token, epoch, number)
+    pub watermarks: Marks,
+    pub watermarks_stable: Marks,
+    /// Whether the drive may have lost unflushed writes.
+    pub in_doubt: bool,
+    /// The pending fence, as (session index, token, epoch, fence number).
     pub fencing: Option<(u64, u64, Epoch, u32)>,
-    pub attempts: BTreeMap<u32, Pulling>,
-    /// The flush under way: what it will cover, and who asked.
+    /// The resync attempts that target this drive, by chunk.
+    pub attempts: BTreeMap<u32, ResyncTarget>,
+    /// The contents that the flush in progress will make stable.
     pub flush: Option<(Blocks, Layers, Marks)>,
     pub flush_number: u64,
+    /// Pending flush requests, as (session index, token, number of the flush that satisfies it).
     pub flush_wanted: Vec<(u64, u64, u64)>,
+    /// Makes the drive start a flush without a request.
     pub self_flush: bool,
+    /// Makes the drive grant no credits.
     pub full: bool,
-    /// So many probes hear that space is being freed; until then there is no stock.
+    /// The number of space probes still to refuse with `SpacePending`. No credits are granted until it is
+    /// zero.
     pub freeing: u32,
-    pub told: Vec<(u32, ConfigNumber)>,
+    /// The configurations received so far, as (chunk, number).
+    pub configurations_received: Vec<(u32, ConfigNumber)>,
     pub refuse_writes: Option<Refusal>,
-    /// Dropped when the drive was opened.
+    /// The version of a write in chunk 0 that the drive reports as discarded during its mount.
     pub lost: Option<Version>,
-    /// Bad blocks that were told.
-    pub named: BTreeSet<(u32, u32)>,
+    /// Bad blocks that were already reported to a session.
+    pub reported_bad: BTreeSet<(u32, u32)>,
 }
 
 impl Drive {
@@ -86,14 +112,14 @@ impl Drive {
             holder: NodeId(0),
             size: 0,
             records: BTreeSet::new(),
-            now: BTreeMap::new(),
+            current: BTreeMap::new(),
             stable: BTreeMap::new(),
             older: Layers::new(),
             older_stable: Layers::new(),
             withdrawn: BTreeSet::new(),
-            marks: Marks::default(),
-            marks_stable: Marks::default(),
-            doubt: false,
+            watermarks: Marks::default(),
+            watermarks_stable: Marks::default(),
+            in_doubt: false,
             fencing: None,
             attempts: BTreeMap::new(),
             flush: None,
@@ -102,26 +128,27 @@ impl Drive {
             self_flush: false,
             full: false,
             freeing: 0,
-            told: vec![],
+            configurations_received: vec![],
             refuse_writes: None,
             lost: None,
-            named: BTreeSet::new(),
+            reported_bad: BTreeSet::new(),
         }
     }
 
     pub fn value(&self, chunk: u32, block: u32) -> Value {
-        self.now
+        self.current
             .get(&(chunk, block))
             .and_then(|b| b.payload.as_ref())
             .map_or(0, |p| u64::from_le_bytes(p.bytes()[..8].try_into().unwrap()))
     }
 
+    /// Drops the pending requests and resync attempts of a session whose connection has ended.
     pub fn source_closed(&mut self, source: u64) {
         self.flush_wanted.retain(|f| f.0 != source);
         if self.fencing.is_some_and(|f| f.0 == source) {
             self.fencing = None;
         }
-        self.attempts.retain(|_, a| a.from != source);
+        self.attempts.retain(|_, resync| resync.session != source);
     }
 
     pub fn restart(&mut self) {
@@ -131,9 +158,10 @@ impl Drive {
         self.flush_wanted.clear();
     }
 
-    /// Any subset of what is not flushed survives.
+    /// Discards a random subset of the unflushed writes and puts the drive in doubt.
     pub fn power_loss(&mut self, rng: &mut Rng) {
-        let (mut all, stable) = (flat(&self.now, &self.older), flat(&self.stable, &self.older_stable));
+        let (mut all, stable) =
+            (all_generations(&self.current, &self.older), all_generations(&self.stable, &self.older_stable));
         for k in all.keys().copied().collect::<Vec<_>>() {
             if stable.get(&k) != all.get(&k) && rng.chance(70) {
                 match stable.get(&k) {
@@ -142,24 +170,24 @@ impl Drive {
                 };
             }
         }
-        self.now.clear();
+        self.current.clear();
         self.older.clear();
         for (k, b) in all {
             self.put(k, b);
         }
-        self.stable = self.now.clone();
+        self.stable = self.current.clone();
         self.older_stable = self.older.clone();
-        self.marks = self.marks_stable;
-        self.doubt = true;
+        self.watermarks = self.watermarks_stable;
+        self.in_doubt = true;
     }
 
-    /// A block of a generation: what is newer hides it.
+    /// Stores a block in generation `g`. A newer generation of the block continues to hide it.
     fn put(&mut self, (chunk, block, g): (u32, u32, Generation), b: Block) {
         let b = Block { generation: g, ..b };
-        match self.now.get(&(chunk, block)) {
+        match self.current.get(&(chunk, block)) {
             Some(x) if x.generation > g => drop(self.older.insert((chunk, block, g), b)),
             _ => {
-                let before = self.now.insert((chunk, block), b);
+                let before = self.current.insert((chunk, block), b);
                 if let Some(x) = before.filter(|x| x.generation < g) {
                     self.older.insert((chunk, block, x.generation), x);
                 }
@@ -167,33 +195,33 @@ impl Drive {
         }
     }
 
-    /// A block as a view sees it.
-    pub fn seen(&self, chunk: u32, block: u32, view: View) -> Option<&Block> {
-        seen(&self.now, &self.older, chunk, block, view)
+    /// Returns the generation of a block that is visible in `view`.
+    pub fn visible(&self, chunk: u32, block: u32, view: View) -> Option<&Block> {
+        visible(&self.current, &self.older, chunk, block, view)
     }
 
     pub fn value_at(&self, chunk: u32, block: u32, view: View) -> Value {
-        self.seen(chunk, block, view).map_or(0, Block::value)
+        self.visible(chunk, block, view).map_or(0, Block::value)
     }
 
-    /// Something is there, and flushed.
+    /// Returns whether the block would be present in `view` after a power loss.
     pub fn is_stable(&self, chunk: u32, block: u32, view: View) -> bool {
-        seen(&self.stable, &self.older_stable, chunk, block, view).is_some()
+        visible(&self.stable, &self.older_stable, chunk, block, view).is_some()
     }
 
-    /// What a flush has reached.
+    /// Returns the flushed value of a block in `view`.
     pub fn stable_at(&self, chunk: u32, block: u32, view: View) -> Value {
-        seen(&self.stable, &self.older_stable, chunk, block, view).map_or(0, Block::value)
+        visible(&self.stable, &self.older_stable, chunk, block, view).map_or(0, Block::value)
     }
 
-    /// A keep-list: what no view sees any more is freed.
-    pub fn obey(&mut self, views: &BranchViews) {
+    /// Applies a retention list, and frees the blocks that no retained view references.
+    pub fn apply_retention(&mut self, views: &BranchViews) {
         for g in (1..views.open().0).map(Generation).filter(|g| !views.kept.contains(*g)) {
             self.withdrawn.insert(g);
             let unseen: Vec<_> = self.older.keys().copied().filter(|k| k.2 == g).collect();
             for k in unseen {
                 let next = self.older.range(k..).nth(1).filter(|n| n.0.0 == k.0 && n.0.1 == k.1);
-                let hides = next.map_or(self.now[&(k.0, k.1)].generation, |n| n.0.2);
+                let hides = next.map_or(self.current[&(k.0, k.1)].generation, |n| n.0.2);
                 if views.kept.at_or_above(g).is_none_or(|kept| kept >= hides) {
                     self.older.remove(&k);
                 }
@@ -201,18 +229,19 @@ impl Drive {
         }
     }
 
-    /// The version of an extent is the highest applied since it was last pulled.
+    /// Returns the highest version among the blocks of an extent in one generation.
     fn extent_version(&self, chunk: u32, extent: u32, g: Generation) -> Version {
         let blocks = extent * 16..extent * 16 + 16;
-        let of = |b: u32| match self.now.get(&(chunk, b)) {
+        let of = |b: u32| match self.current.get(&(chunk, b)) {
             Some(x) if x.generation == g => Some(x.version),
             _ => self.older.get(&(chunk, b, g)).map(|x| x.version),
         };
         blocks.filter_map(of).max().unwrap_or_default()
     }
 
+    /// Builds the response to a fence. It lists the extents that are newer than the durable watermark.
     pub fn report(&self, fence: u32) -> Report {
-        let all = flat(&self.now, &self.older);
+        let all = all_generations(&self.current, &self.older);
         let runs: BTreeSet<_> = all.keys().map(|&(c, b, g)| (c, b / 16, g)).collect();
         let runs = runs
             .into_iter()
@@ -223,14 +252,14 @@ impl Drive {
                 generation,
                 version: self.extent_version(c, e, generation),
             })
-            .filter(|e| e.version > self.marks.durable)
+            .filter(|e| e.version > self.watermarks.durable)
             .collect();
         let chunks = self.records.iter().map(|&(c, i)| (ChunkIndex(c), i)).collect();
         Report {
             fence,
-            in_doubt: self.doubt,
+            in_doubt: self.in_doubt,
             lost: self.lost.into_iter().map(|v| (ChunkIndex(0), v)).collect(),
-            marks: self.marks,
+            marks: self.watermarks,
             runs,
             more: false,
             chunks,
@@ -238,6 +267,8 @@ impl Drive {
         }
     }
 
+    /// Handles a request from the session with index `source` on node `holder`, and returns the immediate
+    /// replies.
     #[expect(clippy::too_many_lines, reason = "one arm per request")]
     pub fn handle(&mut self, source: u64, holder: NodeId, f: RequestFrame) -> Vec<ReplyFrame> {
         let (token, drive, scope) = (f.token, self.id, f.scope);
@@ -250,14 +281,14 @@ impl Drive {
         if scope.epoch < self.epoch || self.fencing.is_some_and(|x| x.2 > scope.epoch) {
             return refused(Refusal::OldEpoch, version);
         }
-        let admits = matches!(
+        let may_raise_epoch = matches!(
             f.request,
             Request::Fence { .. }
                 | Request::Create { .. }
                 | Request::AttemptBegin { .. }
                 | Request::Credit { .. }
         );
-        if scope.epoch > self.epoch && !admits {
+        if scope.epoch > self.epoch && !may_raise_epoch {
             return refused(Refusal::NotFenced, version);
         }
         let known = self.records.contains(&(scope.chunk.0, scope.incarnation));
@@ -265,7 +296,7 @@ impl Drive {
             return refused(Refusal::UnknownReplica, version);
         }
         if scope.epoch == self.epoch {
-            self.marks.raise(scope.marks);
+            self.watermarks.raise(scope.marks);
         }
         match f.request {
             Request::Write { record, payload, .. } => self.write(&record, &payload, token),
@@ -278,7 +309,7 @@ impl Drive {
             }
             Request::Marks | Request::LeaseReturn { .. } => vec![],
             Request::Configure { configuration } => {
-                self.told.push((scope.chunk.0, configuration.number));
+                self.configurations_received.push((scope.chunk.0, configuration.number));
                 vec![]
             }
             Request::Fence { number, holder: by, size } => {
@@ -296,30 +327,32 @@ impl Drive {
             Request::AttemptBegin { attempt } => {
                 self.epoch = scope.epoch;
                 self.size = attempt.size;
-                self.marks.raise(scope.marks);
-                self.marks_stable.raise(scope.marks);
-                let pulling = Pulling {
+                self.watermarks.raise(scope.marks);
+                self.watermarks_stable.raise(scope.marks);
+                let target = ResyncTarget {
                     number: attempt.number,
-                    from: source,
+                    session: source,
                     token: 0,
                     chunk: attempt.chunk.0,
                     source: (attempt.source.node, attempt.source.drive),
                     source_process: attempt.source_process.0,
-                    listed: false,
+                    fetching: false,
                     written: BTreeSet::new(),
                     views: attempt.views.iter().chain([attempt.generation]).collect(),
                     after: Generation(0),
-                    need: None,
-                    got: None,
+                    differing: None,
+                    fetched: None,
                     moved: 0,
                 };
-                self.attempts.insert(attempt.chunk.0, pulling);
+                self.attempts.insert(attempt.chunk.0, target);
                 vec![frame(Reply::Done)]
             }
             Request::AttemptList { number } => {
-                if let Some(a) = self.attempts.get_mut(&scope.chunk.0).filter(|a| a.number == number) {
-                    a.listed = true;
-                    a.token = token;
+                if let Some(resync) =
+                    self.attempts.get_mut(&scope.chunk.0).filter(|resync| resync.number == number)
+                {
+                    resync.fetching = true;
+                    resync.token = token;
                     vec![]
                 } else {
                     let refusal = Refusal::OldAttempt;
@@ -327,20 +360,20 @@ impl Drive {
                 }
             }
             Request::AttemptEnd { number } => {
-                self.attempts.retain(|&c, a| c != scope.chunk.0 || a.number != number);
+                self.attempts.retain(|&c, resync| c != scope.chunk.0 || resync.number != number);
                 vec![]
             }
             Request::EndDoubt => {
-                (self.doubt, self.lost) = (false, None);
+                (self.in_doubt, self.lost) = (false, None);
                 vec![frame(Reply::Done)]
             }
             Request::Read { view: View::At(g), .. } if self.withdrawn.contains(&g) => {
                 refused(Refusal::UnknownView, Version::ZERO)
             }
             Request::Read { range, view, .. } => {
-                let bad = self.bad(&scope, range, view);
-                let told = bad.map(|reply| ReplyFrame { token: 0, branch: BRANCH, drive, reply });
-                std::iter::once(frame(self.read(scope.chunk.0, range, view))).chain(told).collect()
+                let bad = self.report_bad_blocks(&scope, range, view);
+                let report = bad.map(|reply| ReplyFrame { token: 0, branch: BRANCH, drive, reply });
+                std::iter::once(frame(self.read(scope.chunk.0, range, view))).chain(report).collect()
             }
             Request::Repair { record, payload, failed } => {
                 let c = record.chunk.0;
@@ -355,10 +388,10 @@ impl Drive {
                 refused(Refusal::SpacePending, Version::ZERO)
             }
             Request::Credit { want, probe } => {
-                let there = |p: &Probe| {
+                let is_allocated = |p: &Probe| {
                     self.extent_version(scope.chunk.0, p.range.extent(), p.generation) != Version::ZERO
                 };
-                let allocated = probe.is_some_and(|p| there(&p) || (p.zero && !self.full));
+                let allocated = probe.is_some_and(|p| is_allocated(&p) || (p.zero && !self.full));
                 let granted = if self.full || self.freeing > 0 { 0 } else { want };
                 vec![frame(Reply::Credit { granted, allocated })]
             }
@@ -374,7 +407,7 @@ impl Drive {
             Request::Absent { views, head, blocks } => {
                 let mut all = views.iter().map(View::At).chain(head.then_some(View::Head));
                 let any =
-                    all.any(|v| (0..blocks.min(4096)).any(|b| self.seen(scope.chunk.0, b, v).is_none()));
+                    all.any(|v| (0..blocks.min(4096)).any(|b| self.visible(scope.chunk.0, b, v).is_none()));
                 vec![frame(Reply::Absence { any })]
             }
             Request::Verify { first_extent, extents, .. } => {
@@ -386,7 +419,7 @@ impl Drive {
                     .collect();
                 vec![frame(Reply::Verified { extents: list, bad: vec![] })]
             }
-            other => panic!("not for a drive: {other:?}"),
+            other => panic!("unexpected request for a drive: {other:?}"),
         }
     }
 
@@ -397,13 +430,13 @@ impl Drive {
             return vec![ReplyFrame { token, branch: BRANCH, drive, reply }];
         }
         if record.kind == RecordKind::Write {
-            assert_eq!(Record::sums_of(payload), record.sums, "sums are those of the payload");
+            assert_eq!(Record::sums_of(payload), record.sums, "the checksums match the payload");
             assert!(record.range.in_one_extent());
             assert_eq!(payload.blocks(), record.range.count as usize);
         }
         self.apply(record, payload);
-        if let Some(a) = self.attempts.get_mut(&record.chunk.0) {
-            a.written.extend(record.range.first..record.range.end());
+        if let Some(resync) = self.attempts.get_mut(&record.chunk.0) {
+            resync.written.extend(record.range.first..record.range.end());
         }
         let ack = Ack { branch: BRANCH, drive, version: record.version, chunk: record.chunk, extents: 0 };
         vec![ReplyFrame { token: 0, branch: BranchId(0), drive, reply: Reply::Acks(vec![ack]) }]
@@ -411,7 +444,7 @@ impl Drive {
 
     fn apply(&mut self, record: &Record, payload: &Payload) {
         for i in 0..record.range.count {
-            self.named.remove(&(record.chunk.0, record.range.first + i));
+            self.reported_bad.remove(&(record.chunk.0, record.range.first + i));
             let data = record.kind == RecordKind::Write;
             let block = Block {
                 present: true,
@@ -425,23 +458,23 @@ impl Drive {
         }
     }
 
-    /// What a read has found to be bad is told, once.
-    fn bad(&mut self, scope: &Scope, range: BlockRange, view: View) -> Option<Reply> {
+    /// Builds a report of the bad blocks in `range`. Each block is reported only once.
+    fn report_bad_blocks(&mut self, scope: &Scope, range: BlockRange, view: View) -> Option<Reply> {
         let (chunk, incarnation) = (scope.chunk, scope.incarnation);
-        let seen = |block: u32| {
-            let generation = self.seen(chunk.0, block, view).filter(|x| x.bad)?.generation;
+        let visible = |block: u32| {
+            let generation = self.visible(chunk.0, block, view).filter(|x| x.bad)?.generation;
             let version = self.extent_version(chunk.0, block / 16, generation);
             Some(BadBlock { block, view, generation, version })
         };
-        let mut blocks: Vec<BadBlock> = (range.first..range.end()).filter_map(seen).collect();
-        blocks.retain(|b| self.named.insert((chunk.0, b.block)));
+        let mut blocks: Vec<BadBlock> = (range.first..range.end()).filter_map(visible).collect();
+        blocks.retain(|b| self.reported_bad.insert((chunk.0, b.block)));
         (!blocks.is_empty()).then_some(Reply::Bad { chunk, incarnation, blocks })
     }
 
     fn read(&self, chunk: u32, range: BlockRange, view: View) -> Reply {
         let (mut runs, mut sums, mut bytes) = (vec![], vec![], vec![]);
         for b in range.first..range.end() {
-            let block = self.seen(chunk, b, view).cloned().unwrap_or_default();
+            let block = self.visible(chunk, b, view).cloned().unwrap_or_default();
             let version = self.extent_version(chunk, b / 16, block.generation);
             let state = match &block.payload {
                 _ if block.bad => BlockState::Bad,
@@ -458,7 +491,8 @@ impl Drive {
         Reply::ReadDone { runs, sums, payload: Payload::copy_of(&bytes) }
     }
 
-    /// A flush begins, or is done: what goes into the stream of acknowledgements.
+    /// Starts a flush, or completes the one in progress. Returns the replies, each with the index of the
+    /// session to receive it, or `None` for all sessions.
     pub fn flush_step(&mut self) -> Vec<(Option<u64>, ReplyFrame)> {
         let drive = self.id;
         let frame = |token, reply| ReplyFrame { token, branch: BranchId(0), drive, reply };
@@ -467,12 +501,12 @@ impl Drive {
                 return vec![];
             }
             self.flush_number += 1;
-            self.flush = Some((self.now.clone(), self.older.clone(), self.marks));
+            self.flush = Some((self.current.clone(), self.older.clone(), self.watermarks));
             return vec![(None, frame(0, Reply::FlushBegun { drive, flush: self.flush_number }))];
         };
         self.stable = cover;
         self.older_stable = older;
-        self.marks_stable.raise(marks);
+        self.watermarks_stable.raise(marks);
         let done = self.flush_number;
         let mut v = vec![(None, frame(0, Reply::FlushDone { drive, flush: done }))];
         for (source, token, _) in self.flush_wanted.extract_if(.., |f| f.2 <= done) {
@@ -481,58 +515,60 @@ impl Drive {
         v
     }
 
-    /// One step of the target's pulling, the oldest view first; the answer when everything is pulled.
-    pub fn pull_step(&mut self, chunk: u32, source: &Drive) -> Option<Reply> {
-        let a = self.attempts.get_mut(&chunk)?;
-        let (Some(&g), head) = (a.views.first(), a.views.len() == 1) else {
-            let (number, bytes_moved) = (a.number, a.moved);
+    /// Advances the resync of a chunk by one step: compares a view, reads one block, or stores one block.
+    /// Returns a reply when the attempt has finished or failed.
+    pub fn resync_step(&mut self, chunk: u32, source: &Drive) -> Option<Reply> {
+        let resync = self.attempts.get_mut(&chunk)?;
+        let (Some(&g), head) = (resync.views.first(), resync.views.len() == 1) else {
+            let (number, bytes_moved) = (resync.number, resync.moved);
             self.attempts.remove(&chunk);
             return Some(Reply::Pulled { number, bytes_moved });
         };
         let view = if head { View::Head } else { View::At(g) };
         if !head && source.withdrawn.contains(&g) {
-            let number = a.number;
+            let number = resync.number;
             self.attempts.remove(&chunk);
             return Some(Reply::AttemptFailed { number, refusal: Refusal::UnknownView });
         }
-        let Some(need) = &mut a.need else {
+        let Some(differing) = &mut resync.differing else {
             let of =
-                |d: &Drive| d.now.keys().filter(|k| k.0 == chunk).map(|k| k.1).collect::<BTreeSet<u32>>();
-            let mut need: Vec<u32> = of(self).union(&of(source)).copied().collect();
-            need.retain(|&b| !same(self.seen(chunk, b, view), source.seen(chunk, b, view)));
-            self.attempts.get_mut(&chunk)?.need = Some(need);
+                |d: &Drive| d.current.keys().filter(|k| k.0 == chunk).map(|k| k.1).collect::<BTreeSet<u32>>();
+            let mut differing: Vec<u32> = of(self).union(&of(source)).copied().collect();
+            differing.retain(|&b| !same_data(self.visible(chunk, b, view), source.visible(chunk, b, view)));
+            self.attempts.get_mut(&chunk)?.differing = Some(differing);
             return None;
         };
-        if let Some((b, block)) = a.got.take() {
-            if !(head && a.written.contains(&b)) {
-                a.moved += 4096;
-                let after = a.after;
+        if let Some((b, block)) = resync.fetched.take() {
+            if !(head && resync.written.contains(&b)) {
+                resync.moved += 4096;
+                let after = resync.after;
                 self.older.retain(|k, _| k.0 != chunk || k.1 != b || k.2 <= after || k.2 > g);
-                if self.now.get(&(chunk, b)).is_some_and(|x| x.generation > after && x.generation <= g) {
-                    self.now.remove(&(chunk, b));
+                if self.current.get(&(chunk, b)).is_some_and(|x| x.generation > after && x.generation <= g) {
+                    self.current.remove(&(chunk, b));
                 }
-                // what was beneath is the newest now
-                let beneath = self.older.range((chunk, b, Generation(0))..=(chunk, b, Generation(u32::MAX)));
-                if !self.now.contains_key(&(chunk, b))
-                    && let Some((k, x)) = beneath.last().map(|(k, x)| (*k, x.clone()))
+                // If the newest generation was removed, the next older one takes its place.
+                let older_generations =
+                    self.older.range((chunk, b, Generation(0))..=(chunk, b, Generation(u32::MAX)));
+                if !self.current.contains_key(&(chunk, b))
+                    && let Some((k, x)) = older_generations.last().map(|(k, x)| (*k, x.clone()))
                 {
                     self.older.remove(&k);
-                    self.now.insert((chunk, b), x);
+                    self.current.insert((chunk, b), x);
                 }
                 self.put((chunk, b, g), block);
             }
             return None;
         }
-        match need.pop() {
+        match differing.pop() {
             Some(b) => {
-                let mut block = source.seen(chunk, b, view).cloned().unwrap_or_default();
+                let mut block = source.visible(chunk, b, view).cloned().unwrap_or_default();
                 block.zero |= block.payload.is_none();
                 block.present = true;
-                a.got = Some((b, block));
+                resync.fetched = Some((b, block));
             }
             None => {
-                a.after = a.views.remove(0);
-                a.need = None;
+                resync.after = resync.views.remove(0);
+                resync.differing = None;
             }
         }
         None
@@ -545,18 +581,25 @@ impl Block {
     }
 }
 
-fn same(a: Option<&Block>, b: Option<&Block>) -> bool {
+fn same_data(resync: Option<&Block>, b: Option<&Block>) -> bool {
     let bytes = |x: Option<&Block>| x.and_then(|x| x.payload.clone()).map(|p| p.bytes().to_vec());
-    bytes(a) == bytes(b)
+    bytes(resync) == bytes(b)
 }
 
-fn flat(now: &Blocks, older: &Layers) -> Layers {
-    let newest = now.iter().map(|(k, b)| ((k.0, k.1, b.generation), b.clone()));
+/// Merges the newest and the older generations into one map.
+fn all_generations(current: &Blocks, older: &Layers) -> Layers {
+    let newest = current.iter().map(|(k, b)| ((k.0, k.1, b.generation), b.clone()));
     older.iter().map(|(k, b)| (*k, b.clone())).chain(newest).collect()
 }
 
-fn seen<'a>(now: &'a Blocks, older: &'a Layers, chunk: u32, block: u32, view: View) -> Option<&'a Block> {
-    let newest = now.get(&(chunk, block))?;
+fn visible<'resync>(
+    current: &'resync Blocks,
+    older: &'resync Layers,
+    chunk: u32,
+    block: u32,
+    view: View,
+) -> Option<&'resync Block> {
+    let newest = current.get(&(chunk, block))?;
     match view {
         View::At(g) if newest.generation > g => {
             older.range((chunk, block, Generation(0))..=(chunk, block, g)).next_back().map(|(_, b)| b)

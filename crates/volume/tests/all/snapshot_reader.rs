@@ -1,6 +1,7 @@
-//! A reader of snapshots among replicas that refuse, move, break off and have bad blocks: whatever it answers is the
-//! view, and once faults stop it answers everything.
-#![allow(clippy::unwrap_used, reason = "tests")]
+//! Tests of the snapshot reader against replicas that refuse requests, move, disconnect and have bad blocks.
+//!
+//! Every successful result must match the snapshot, and every request must complete once the faults stop. The
+//! reader has its own events and effects, so this file has its own model cluster.
 
 use proptest::prelude::*;
 use proto::control::{MetaAnswer, MetaRefusal, MetaRequest, SnapshotFound};
@@ -12,8 +13,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use volume::*;
 
 const CHUNK: u64 = 16 << 20;
-/// Blocks of a chunk that the tests look at: its first and its last ones.
+/// The number of blocks at each end of a chunk that the tests use.
 const EDGE: u32 = 12;
+/// The number of blocks in a chunk.
 const BLOCKS: u32 = 4096;
 
 struct Rng(u64);
@@ -37,45 +39,50 @@ impl Rng {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum What {
+enum RequestKind {
     Read,
     Map,
-    /// Since generation 2.
+    /// Lists the blocks that changed since generation 2.
     Changes,
 }
 
 /// A replica of one chunk of one branch.
 #[derive(Clone, Debug, Default)]
 struct Replica {
-    /// It does not hold the view (yet, or any more).
+    /// Whether the replica lacks the snapshot.
     incomplete: bool,
-    refuses: Option<Refusal>,
+    refusal_override: Option<Refusal>,
     bad: BTreeSet<u32>,
 }
 
+/// A reader on node 1, the replicas of the snapshot and its ancestors, and a model of metad.
 struct World {
     rng: Rng,
     now: Time,
     reader: Reader,
     levels: Vec<Level>,
-    /// Blocks that a level has: its value, 0 for zeroes.
-    truth: Vec<BTreeMap<(u32, u32), u64>>,
-    /// Blocks of the first level that are younger than generation 2; and that generation is kept.
-    young: BTreeSet<(u32, u32)>,
-    since_gone: bool,
+    /// For each level, the values of its own blocks by (chunk, block). The value 0 stands for explicit
+    /// zeroes.
+    contents: Vec<BTreeMap<(u32, u32), u64>>,
+    /// The blocks of the first level that were written after generation 2.
+    changed: BTreeSet<(u32, u32)>,
+    /// Whether generation 2 was deleted.
+    base_deleted: bool,
     replicas: BTreeMap<(BranchId, u32, Place), Replica>,
     places: BTreeMap<(BranchId, u32), Configuration>,
     next_incarnation: u64,
     connected: BTreeSet<NodeId>,
-    /// On their way to a node, and back.
+    /// The requests and replies in transit for each node.
     links: BTreeMap<NodeId, (VecDeque<RequestFrame>, VecDeque<ReplyFrame>)>,
-    questions: VecDeque<(u64, MetaRequest)>,
+    meta_requests: VecDeque<(u64, MetaRequest)>,
+    /// Whether the snapshot was deleted.
     deleted: bool,
-    /// Its branch needs no parent any more.
-    cut: bool,
-    /// Everything that was ever bad.
+    /// Whether the snapshot's branch was detached from its parent.
+    flattened: bool,
+    /// Every block that was ever corrupted, as (branch, chunk, block, location).
     bad: BTreeSet<(BranchId, u32, u32, Place)>,
-    asked: BTreeMap<Ticket, (u64, u64, What)>,
+    /// The guest's requests, as (offset, length, kind).
+    requests: BTreeMap<Ticket, (u64, u64, RequestKind)>,
     results: BTreeMap<Ticket, Result<GuestReply, GuestError>>,
     tickets: u64,
 }
@@ -84,24 +91,24 @@ impl World {
     fn new(seed: u64, depth: u64) -> World {
         let mut rng = Rng(seed);
         let mut levels = vec![];
-        let mut truth = vec![];
+        let mut contents = vec![];
         for i in 0..depth {
-            // two chunks, or one and a bit, or less than one; the first is the volume's own
+            // Level 0 is the snapshot itself. An ancestor may end inside either chunk.
             let size = if i == 0 { 2 * CHUNK } else { [2 * CHUNK, CHUNK + 5 * 4096, 7 * 4096][rng.pick(3)] };
             levels.push(Level { branch: BranchId(10 + i), generation: Generation(3), size });
-            let mut has = BTreeMap::new();
+            let mut own_blocks = BTreeMap::new();
             for chunk in 0..2 {
                 for block in (0..EDGE).chain(BLOCKS - EDGE..BLOCKS) {
                     let inside = u64::from(chunk) * CHUNK + u64::from(block) * 4096 < size;
                     if inside && rng.chance(40) {
                         let v = if rng.chance(20) { 0 } else { rng.next() | 1 };
-                        has.insert((chunk, block), v);
+                        own_blocks.insert((chunk, block), v);
                     }
                 }
             }
-            truth.push(has);
+            contents.push(own_blocks);
         }
-        let young = truth[0].keys().copied().filter(|_| rng.chance(50)).collect();
+        let changed = contents[0].keys().copied().filter(|_| rng.chance(50)).collect();
         let found = SnapshotFound {
             volume: VolumeId(1),
             geometry: Geometry { size: 2 * CHUNK, chunk_shift: 24 },
@@ -109,37 +116,37 @@ impl World {
         };
         let now = Time(1_000_000_000);
         let reader = Reader::new("v".into(), "s".into(), found, NodeId(1), now);
-        let mut w = World {
+        let mut world = World {
             rng,
             now,
             reader,
             levels,
-            truth,
-            young,
-            since_gone: false,
+            contents,
+            changed,
+            base_deleted: false,
             replicas: BTreeMap::new(),
             places: BTreeMap::new(),
             next_incarnation: 0,
             connected: [NodeId(1)].into(),
             links: (1..=4).map(|n| (NodeId(n), Default::default())).collect(),
-            questions: VecDeque::new(),
+            meta_requests: VecDeque::new(),
             deleted: false,
-            cut: false,
+            flattened: false,
             bad: BTreeSet::new(),
-            asked: BTreeMap::new(),
+            requests: BTreeMap::new(),
             results: BTreeMap::new(),
             tickets: 0,
         };
-        for l in w.levels.clone() {
+        for l in world.levels.clone() {
             for chunk in 0..u32::try_from(l.size.div_ceil(CHUNK)).unwrap() {
-                w.places.insert((l.branch, chunk), Configuration::default());
+                world.places.insert((l.branch, chunk), Configuration::default());
                 for n in 2..=4 {
-                    w.place(l.branch, chunk, n);
+                    world.place(l.branch, chunk, n);
                 }
             }
         }
-        w.drain();
-        w
+        world.drain();
+        world
     }
 
     fn place(&mut self, branch: BranchId, chunk: u32, n: u32) {
@@ -166,25 +173,26 @@ impl World {
                     self.links.get_mut(&node).unwrap().0.push_back(frame);
                 }
                 ReaderEffect::Gone => assert!(self.deleted),
-                ReaderEffect::Meta { token, request } => self.questions.push_back((token, request)),
+                ReaderEffect::Meta { token, request } => self.meta_requests.push_back((token, request)),
                 ReaderEffect::Complete { ticket, result } => {
-                    self.judge(ticket, &result);
-                    assert!(self.results.insert(ticket, result).is_none(), "completed once");
+                    self.check_result(ticket, &result);
+                    assert!(self.results.insert(ticket, result).is_none(), "the request completed twice");
                 }
             }
         }
     }
 
-    /// What the view has in a block.
-    fn is(&self, chunk: u32, block: u32) -> Option<u64> {
+    /// Returns the snapshot's value of a block, or `None` if no visible level has the block.
+    fn visible_value(&self, chunk: u32, block: u32) -> Option<u64> {
         let offset = u64::from(chunk) * CHUNK + u64::from(block) * 4096;
-        let seen = self.levels.iter().zip(&self.truth).take_while(|(l, _)| offset < l.size);
-        seen.into_iter().find_map(|(_, has)| has.get(&(chunk, block)).copied())
+        let seen = self.levels.iter().zip(&self.contents).take_while(|(l, _)| offset < l.size);
+        seen.into_iter().find_map(|(_, own_blocks)| own_blocks.get(&(chunk, block)).copied())
     }
 
-    fn judge(&self, ticket: Ticket, result: &Result<GuestReply, GuestError>) {
-        let Some(&(offset, len, what)) = self.asked.get(&ticket) else {
-            return assert!(result.is_err(), "asked past the judge");
+    /// Asserts that a result matches the snapshot, or that an injected fault justifies its error.
+    fn check_result(&self, ticket: Ticket, result: &Result<GuestReply, GuestError>) {
+        let Some(&(offset, len, kind)) = self.requests.get(&ticket) else {
+            return assert!(result.is_err(), "only an invalid request may bypass `submit`");
         };
         let at = |i: u64| {
             let block = (offset + i * 4096) / 4096;
@@ -208,40 +216,43 @@ impl World {
                 for (i, b) in (0..).zip(bytes.chunks(4096)) {
                     let (chunk, block) = at(i);
                     let value = u64::from_le_bytes(b[..8].try_into().unwrap());
-                    assert_eq!(value, self.is(chunk, block).unwrap_or(0), "chunk {chunk} block {block}");
+                    assert_eq!(
+                        value,
+                        self.visible_value(chunk, block).unwrap_or(0),
+                        "chunk {chunk} block {block}"
+                    );
                 }
             }
             Ok(GuestReply::Map(runs)) => {
                 let mut i = 0;
-                for _ in 0..1 {
-                    for run in runs {
-                        for _ in 0..run.count {
-                            let (chunk, block) = at(i);
-                            i += 1;
-                            let is = match self.is(chunk, block) {
-                                _ if what == What::Changes && !self.young.contains(&(chunk, block)) => {
-                                    BlockState::Absent
-                                }
-                                None => BlockState::Absent,
-                                Some(0) => BlockState::Zero,
-                                Some(_) => BlockState::Data,
-                            };
-                            assert_eq!(run.state, is, "chunk {chunk} block {block}");
-                        }
+                for run in runs {
+                    for _ in 0..run.count {
+                        let (chunk, block) = at(i);
+                        i += 1;
+                        let expected = match self.visible_value(chunk, block) {
+                            _ if kind == RequestKind::Changes && !self.changed.contains(&(chunk, block)) => {
+                                BlockState::Absent
+                            }
+                            None => BlockState::Absent,
+                            Some(0) => BlockState::Zero,
+                            Some(_) => BlockState::Data,
+                        };
+                        assert_eq!(run.state, expected, "chunk {chunk} block {block}");
                     }
                 }
                 assert_eq!(i * 4096, len);
             }
             Ok(other) => panic!("{other:?}"),
             Err(e) => {
-                // what all refuse for long is taken for gone
-                let gone = self.deleted || what == What::Changes;
-                assert!(*e == GuestError::Io && (gone || self.was_bad(at(0), len / 4096)), "{e:?}")
+                // If all replicas refuse a list of changes for long enough, the reader treats its base as
+                // deleted.
+                let deleted = self.deleted || kind == RequestKind::Changes;
+                assert!(*e == GuestError::Io && (deleted || self.was_bad(at(0), len / 4096)), "{e:?}")
             }
         }
     }
 
-    /// Some block was bad wherever the reader may have looked.
+    /// Returns whether a block in the range was ever corrupted on any replica of any level.
     fn was_bad(&self, (chunk, first): (u32, u32), count: u64) -> bool {
         (first..first + u32::try_from(count).unwrap()).any(|b| {
             let bad = |l: &Level| self.bad.iter().any(|x| (x.0, x.1, x.2) == (l.branch, chunk, b));
@@ -249,16 +260,16 @@ impl World {
         })
     }
 
-    fn ask(&mut self, chunk: u32, first: u32, count: u32, what: What) -> Ticket {
+    fn submit(&mut self, chunk: u32, first: u32, count: u32, kind: RequestKind) -> Ticket {
         self.tickets += 1;
         let ticket = Ticket(self.tickets);
         let offset = u64::from(chunk) * CHUNK + u64::from(first) * 4096;
         let len = count * 4096;
-        self.asked.insert(ticket, (offset, u64::from(len), what));
-        let op = match what {
-            What::Read => GuestOp::Read { offset, len },
-            What::Map => GuestOp::Map { offset, len: u64::from(len) },
-            What::Changes => GuestOp::Changes { offset, len: u64::from(len), since: Generation(2) },
+        self.requests.insert(ticket, (offset, u64::from(len), kind));
+        let op = match kind {
+            RequestKind::Read => GuestOp::Read { offset, len },
+            RequestKind::Map => GuestOp::Map { offset, len: u64::from(len) },
+            RequestKind::Changes => GuestOp::Changes { offset, len: u64::from(len), since: Generation(2) },
         };
         self.event(ReaderEvent::Guest(GuestRequest { ticket, op }));
         ticket
@@ -268,35 +279,42 @@ impl World {
         let s = f.scope;
         assert_eq!(s.epoch, READER_EPOCH);
         let level = self.levels.iter().position(|l| l.branch == s.branch).unwrap();
-        let (view, range, what) = match f.request {
-            Request::Read { view, range, .. } => (view, range, What::Read),
-            Request::Map { view, range } => (view, range, What::Map),
+        let (view, range, kind) = match f.request {
+            Request::Read { view, range, .. } => (view, range, RequestKind::Read),
+            Request::Map { view, range } => (view, range, RequestKind::Map),
             Request::Changes { view, after, range } => {
-                assert_eq!((level, after), (0, Generation(2)), "only the volume's own branch is asked");
-                (view, range, What::Changes)
+                assert_eq!(
+                    (level, after),
+                    (0, Generation(2)),
+                    "only the snapshot's own branch is asked for changes"
+                );
+                (view, range, RequestKind::Changes)
             }
             other => panic!("{other:?}"),
         };
         assert_eq!(view, View::At(self.levels[level].generation));
         let start = u64::from(s.chunk.0) * CHUNK;
-        assert!(start + u64::from(range.end() - 1) * 4096 < self.levels[level].size, "beyond the level");
+        assert!(
+            start + u64::from(range.end() - 1) * 4096 < self.levels[level].size,
+            "the request exceeds the level's size"
+        );
         let place = self.replicas.iter().find(|((b, c, p), _)| {
             *b == s.branch && *c == s.chunk.0 && p.drive == s.drive && p.incarnation == s.incarnation
         });
         let refused = |refusal| Reply::Refused { refusal, version: Version::ZERO };
         let reply = match place {
             None => refused(Refusal::UnknownReplica),
-            Some((_, r)) if r.refuses.is_some() => refused(r.refuses.unwrap()),
-            _ if what == What::Changes && self.since_gone => refused(Refusal::Withdrawn),
+            Some((_, r)) if r.refusal_override.is_some() => refused(r.refusal_override.unwrap()),
+            _ if kind == RequestKind::Changes && self.base_deleted => refused(Refusal::Withdrawn),
             Some((_, r)) if r.incomplete || self.deleted => refused(Refusal::UnknownView),
             Some((_, r)) => {
                 let (mut runs, mut sums, mut bytes) = (vec![], vec![], vec![]);
                 for b in range.first..range.end() {
-                    let state = match self.truth[level].get(&(s.chunk.0, b)) {
-                        _ if what == What::Changes && !self.young.contains(&(s.chunk.0, b)) => {
+                    let state = match self.contents[level].get(&(s.chunk.0, b)) {
+                        _ if kind == RequestKind::Changes && !self.changed.contains(&(s.chunk.0, b)) => {
                             BlockState::Absent
                         }
-                        Some(_) if r.bad.contains(&b) && what == What::Read => BlockState::Bad,
+                        Some(_) if r.bad.contains(&b) && kind == RequestKind::Read => BlockState::Bad,
                         Some(0) => BlockState::Zero,
                         Some(v) => {
                             let mut block = vec![0; 4096];
@@ -310,27 +328,33 @@ impl World {
                     runs.push(Run { count: 1, state, version: Version::ZERO, generation: Generation(1) });
                 }
                 let payload = Payload::copy_of(&bytes);
-                if what == What::Read { Reply::ReadDone { runs, sums, payload } } else { Reply::Map { runs } }
+                if kind == RequestKind::Read {
+                    Reply::ReadDone { runs, sums, payload }
+                } else {
+                    Reply::Map { runs }
+                }
             }
         };
         ReplyFrame { token: f.token, branch: s.branch, drive: s.drive, reply }
     }
 
+    /// Delivers one request to a node and queues the reply.
     fn deliver(&mut self, n: NodeId) {
         if let Some(f) = self.links.get_mut(&n).unwrap().0.pop_front() {
             let reply = self.serve(f);
             self.links.get_mut(&n).unwrap().1.push_back(reply);
         }
     }
-    fn answer(&mut self, n: NodeId) {
+    fn deliver_reply(&mut self, n: NodeId) {
         if let Some(frame) = self.links.get_mut(&n).unwrap().1.pop_front() {
             self.event(ReaderEvent::Reply { frame });
         }
     }
-    fn metad(&mut self, heard: bool) {
-        let Some((token, request)) = self.questions.pop_front() else { return };
+    /// Responds to the oldest metad request, with `Unavailable` unless `available` is set.
+    fn metad(&mut self, available: bool) {
+        let Some((token, request)) = self.meta_requests.pop_front() else { return };
         let answer = match request {
-            _ if !heard => MetaAnswer::Unavailable,
+            _ if !available => MetaAnswer::Unavailable,
             MetaRequest::Chunks { branch, epoch, chunks } => {
                 assert_eq!(epoch, READER_EPOCH);
                 let chunks = chunks.iter().map(|c| (*c, self.places[&(branch, c.0)].clone())).collect();
@@ -342,7 +366,7 @@ impl World {
                     MetaAnswer::Refused(MetaRefusal::NoSuchSnapshot)
                 } else {
                     let geometry = self.reader.geometry();
-                    let levels = self.levels[..if self.cut { 1 } else { self.levels.len() }].to_vec();
+                    let levels = self.levels[..if self.flattened { 1 } else { self.levels.len() }].to_vec();
                     MetaAnswer::Snapshot(Box::new(SnapshotFound { volume: VolumeId(1), geometry, levels }))
                 }
             }
@@ -366,14 +390,15 @@ impl World {
             self.event(ReaderEvent::Wake);
         }
     }
-    fn calm(&mut self, rounds: usize) {
+    /// Runs rounds of 20 ms in which all nodes are connected and responsive.
+    fn run_rounds(&mut self, rounds: usize) {
         for _ in 0..rounds {
             self.now = self.now + Span::millis(20);
             for n in (1..=4).map(NodeId) {
                 self.connect(n);
                 for _ in 0..8 {
                     self.deliver(n);
-                    self.answer(n);
+                    self.deliver_reply(n);
                 }
             }
             for _ in 0..4 {
@@ -391,7 +416,7 @@ impl World {
             0 => self.connect(n),
             1 if n.0 != 1 => self.disconnect(n),
             2 => {
-                // it moves: another node's replica instead of this one
+                // Move the replica to a random node.
                 let (branch, chunk, old) = key;
                 self.replicas.remove(&key);
                 let c = self.places.get_mut(&(branch, chunk)).unwrap();
@@ -411,7 +436,7 @@ impl World {
                 ];
                 let refusal = all[self.rng.pick(4)];
                 let r = self.replicas.get_mut(&key).unwrap();
-                r.refuses = if r.refuses.is_some() { None } else { Some(refusal) };
+                r.refusal_override = if r.refusal_override.is_some() { None } else { Some(refusal) };
             }
             5 => {
                 let b = u32::try_from(self.rng.below(u64::from(EDGE))).unwrap();
@@ -419,7 +444,7 @@ impl World {
                 self.bad.insert((key.0, key.1, b, key.2));
             }
             6 => {
-                // a stale one: asked last
+                // Mark the replica stale, so that the reader tries it last.
                 let (branch, chunk, place) = key;
                 let c = self.places.get_mut(&(branch, chunk)).unwrap();
                 if c.in_sync_count() > 1
@@ -434,138 +459,151 @@ impl World {
     }
 }
 
+/// Runs random requests and faults on a snapshot with `depth` levels. `faults` is a percentage.
 fn walk(seed: u64, depth: u64, faults: u64) {
-    let mut w = World::new(seed, depth);
+    let mut world = World::new(seed, depth);
     for _ in 0..600 {
-        w.now = w.now + Span::millis(w.rng.below(60));
-        let n = NodeId(1 + u32::try_from(w.rng.below(4)).unwrap());
-        match w.rng.below(10) {
+        world.now = world.now + Span::millis(world.rng.below(60));
+        let n = NodeId(1 + u32::try_from(world.rng.below(4)).unwrap());
+        match world.rng.below(10) {
             0 | 1 => {
-                let (chunk, count) =
-                    (u32::try_from(w.rng.below(2)).unwrap(), 1 + u32::try_from(w.rng.below(8)).unwrap());
-                let first = if w.rng.chance(50) { 0 } else { BLOCKS - EDGE };
-                let first = first + u32::try_from(w.rng.below(u64::from(EDGE - 8))).unwrap();
-                let what = [What::Map, What::Changes, What::Read, What::Read, What::Read][w.rng.pick(5)];
-                w.ask(chunk, first, count, what);
+                let (chunk, count) = (
+                    u32::try_from(world.rng.below(2)).unwrap(),
+                    1 + u32::try_from(world.rng.below(8)).unwrap(),
+                );
+                let first = if world.rng.chance(50) { 0 } else { BLOCKS - EDGE };
+                let first = first + u32::try_from(world.rng.below(u64::from(EDGE - 8))).unwrap();
+                let kind = [
+                    RequestKind::Map,
+                    RequestKind::Changes,
+                    RequestKind::Read,
+                    RequestKind::Read,
+                    RequestKind::Read,
+                ][world.rng.pick(5)];
+                world.submit(chunk, first, count, kind);
             }
-            2 if w.rng.chance(faults) => w.fault(),
-            3 => w.metad(true),
-            4..=6 => w.deliver(n),
-            _ => w.answer(n),
+            2 if world.rng.chance(faults) => world.fault(),
+            3 => world.metad(true),
+            4..=6 => world.deliver(n),
+            _ => world.deliver_reply(n),
         }
-        w.wake();
+        world.wake();
     }
-    // faults stop; every chunk has replicas that hold the view
-    for r in w.replicas.values_mut() {
-        (r.incomplete, r.refuses) = (false, None);
+    // Stop the faults. Every replica holds the snapshot again.
+    for r in world.replicas.values_mut() {
+        (r.incomplete, r.refusal_override) = (false, None);
     }
-    w.calm(300);
-    assert_eq!(w.results.len(), w.asked.len(), "{:?}", w.reader);
-    assert!(w.results.values().any(Result::is_ok));
+    world.run_rounds(300);
+    assert_eq!(world.results.len(), world.requests.len(), "{:?}", world.reader);
+    assert!(world.results.values().any(Result::is_ok));
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_is_answered_is_the_view(seed in any::<u64>(), depth in 1u64..5, faults in 0u64..80) {
+    fn results_match_the_snapshot_under_random_faults(seed in any::<u64>(), depth in 1u64..5, faults in 0u64..80) {
         walk(seed, depth, faults);
     }
 }
 
 #[test]
-fn what_nobody_can_be_asked_about_waits_and_is_never_zeroes() {
-    let mut w = World::new(1, 2);
-    for r in w.replicas.values_mut() {
+fn a_read_without_a_usable_replica_waits_instead_of_returning_zeroes() {
+    let mut world = World::new(1, 2);
+    for r in world.replicas.values_mut() {
         r.incomplete = true;
     }
-    let t = w.ask(0, 0, 4, What::Read);
-    w.calm(500);
-    assert!(!w.results.contains_key(&t), "the snapshot is there, and nobody has it whole");
-    w.replicas.values_mut().for_each(|r| r.incomplete = false);
-    w.calm(30);
-    assert!(w.results[&t].is_ok());
-    // without anybody to ask
-    (2..=4).for_each(|n| w.disconnect(NodeId(n)));
-    let t = w.ask(0, 0, 4, What::Read);
+    let ticket = world.submit(0, 0, 4, RequestKind::Read);
+    world.run_rounds(500);
+    assert!(!world.results.contains_key(&ticket), "the snapshot exists, but no replica is complete");
+    world.replicas.values_mut().for_each(|r| r.incomplete = false);
+    world.run_rounds(30);
+    assert!(world.results[&ticket].is_ok());
+    // The same holds when no replica is reachable.
+    (2..=4).for_each(|n| world.disconnect(NodeId(n)));
+    let ticket = world.submit(0, 0, 4, RequestKind::Read);
     for _ in 0..100 {
-        w.now = w.now + Span::millis(100);
-        w.metad(true);
-        w.wake();
+        world.now = world.now + Span::millis(100);
+        world.metad(true);
+        world.wake();
     }
-    assert!(!w.results.contains_key(&t));
-    w.calm(30);
-    assert!(w.results[&t].is_ok());
+    assert!(!world.results.contains_key(&ticket));
+    world.run_rounds(30);
+    assert!(world.results[&ticket].is_ok());
 }
 
 #[test]
-fn a_parent_that_was_let_go_is_not_waited_for() {
-    let mut w = World::new(4, 2);
-    w.calm(10);
-    let beneath = w.levels[1].branch;
-    let below = |w: &mut World, refuses| {
-        w.replicas.iter_mut().filter(|(k, _)| k.0 == beneath).for_each(|(_, r)| r.refuses = refuses);
+fn a_read_stops_waiting_for_a_parent_after_a_flatten() {
+    let mut world = World::new(4, 2);
+    world.run_rounds(10);
+    let parent = world.levels[1].branch;
+    let set_parent_refusal = |world: &mut World, refusal_override| {
+        world
+            .replicas
+            .iter_mut()
+            .filter(|(k, _)| k.0 == parent)
+            .for_each(|(_, r)| r.refusal_override = refusal_override);
     };
-    below(&mut w, Some(Refusal::UnknownView));
-    let t = w.ask(0, 0, 6, What::Read);
-    w.calm(300);
-    assert!(!w.results.contains_key(&t), "something of it is the parent's");
-    // Everything is written into the clone, and the tie is cut.
+    set_parent_refusal(&mut world, Some(Refusal::UnknownView));
+    let ticket = world.submit(0, 0, 6, RequestKind::Read);
+    world.run_rounds(300);
+    assert!(!world.results.contains_key(&ticket), "the read needs blocks of the parent");
+    // Flatten the clone: copy all inherited blocks and detach it.
     for block in (0..EDGE).chain(BLOCKS - EDGE..BLOCKS) {
-        let is = w.is(0, block).unwrap_or(0);
-        w.truth[0].insert((0, block), is);
+        let expected = world.visible_value(0, block).unwrap_or(0);
+        world.contents[0].insert((0, block), expected);
     }
-    w.cut = true;
-    w.calm(300);
-    assert!(w.results[&t].is_ok());
+    world.flattened = true;
+    world.run_rounds(300);
+    assert!(world.results[&ticket].is_ok());
 }
 
 #[test]
-fn a_snapshot_that_is_deleted_is_an_error() {
-    let mut w = World::new(2, 1);
-    w.calm(10);
-    w.deleted = true;
-    let t = w.ask(0, 0, 4, What::Read);
-    w.calm(100);
-    assert_eq!(w.results[&t].as_ref().unwrap_err(), &GuestError::Io);
+fn reading_a_deleted_snapshot_fails() {
+    let mut world = World::new(2, 1);
+    world.run_rounds(10);
+    world.deleted = true;
+    let ticket = world.submit(0, 0, 4, RequestKind::Read);
+    world.run_rounds(100);
+    assert_eq!(world.results[&ticket].as_ref().unwrap_err(), &GuestError::Io);
 }
 
 #[test]
-fn changes_since_what_is_no_longer_kept_end_in_an_error_and_the_reader_goes_on() {
-    let mut w = World::new(2, 2);
-    w.calm(10);
-    w.since_gone = true;
-    let t = w.ask(0, 0, 4, What::Changes);
-    w.calm(300);
-    assert_eq!(w.results[&t].as_ref().unwrap_err(), &GuestError::Io);
-    let t = w.ask(0, 0, 4, What::Read);
-    w.calm(30);
-    assert!(w.results[&t].is_ok());
-    // a generation that is not older has no answer
+fn listing_changes_since_a_deleted_snapshot_fails_and_reads_continue() {
+    let mut world = World::new(2, 2);
+    world.run_rounds(10);
+    world.base_deleted = true;
+    let ticket = world.submit(0, 0, 4, RequestKind::Changes);
+    world.run_rounds(300);
+    assert_eq!(world.results[&ticket].as_ref().unwrap_err(), &GuestError::Io);
+    let ticket = world.submit(0, 0, 4, RequestKind::Read);
+    world.run_rounds(30);
+    assert!(world.results[&ticket].is_ok());
+    // The base generation must be older than the snapshot.
     let op = GuestOp::Changes { offset: 0, len: 4096, since: Generation(3) };
-    w.event(ReaderEvent::Guest(GuestRequest { ticket: Ticket(77), op }));
-    assert_eq!(w.results[&Ticket(77)].as_ref().unwrap_err(), &GuestError::Invalid);
+    world.event(ReaderEvent::Guest(GuestRequest { ticket: Ticket(77), op }));
+    assert_eq!(world.results[&Ticket(77)].as_ref().unwrap_err(), &GuestError::Invalid);
 }
 
 #[test]
-fn places_once_known_need_no_metad() {
-    let mut w = World::new(3, 3);
-    w.calm(10);
-    assert!(w.questions.is_empty());
-    let t = w.ask(1, 0, 8, What::Read);
+fn reads_need_no_metad_once_the_locations_are_known() {
+    let mut world = World::new(3, 3);
+    world.run_rounds(10);
+    assert!(world.meta_requests.is_empty());
+    let ticket = world.submit(1, 0, 8, RequestKind::Read);
     for _ in 0..50 {
         for n in (1..=4).map(NodeId) {
-            w.deliver(n);
-            w.answer(n);
+            world.deliver(n);
+            world.deliver_reply(n);
         }
     }
-    assert!(w.results[&t].is_ok() && w.questions.is_empty());
-    assert_eq!(w.reader.next_wake(), Time::FAR, "an idle reader wants no waking");
+    assert!(world.results[&ticket].is_ok() && world.meta_requests.is_empty());
+    assert_eq!(world.reader.next_wake(), Time::FAR, "an idle reader sets no timer");
 }
 
 #[test]
-fn nothing_is_written() {
-    let mut w = World::new(4, 1);
+fn writes_and_out_of_range_reads_are_rejected() {
+    let mut world = World::new(4, 1);
     let ticket = Ticket(99);
     let data = GuestData { payload: PageBuf::zeroed(1).freeze() };
     let ops = [
@@ -574,8 +612,8 @@ fn nothing_is_written() {
         (GuestOp::Read { offset: 2 * CHUNK, len: 4096 }, GuestError::Invalid),
     ];
     for (op, error) in ops {
-        w.reader.handle(w.now, ReaderEvent::Guest(GuestRequest { ticket, op }));
-        let done = std::iter::from_fn(|| w.reader.poll()).find_map(|e| match e {
+        world.reader.handle(world.now, ReaderEvent::Guest(GuestRequest { ticket, op }));
+        let done = std::iter::from_fn(|| world.reader.poll()).find_map(|e| match e {
             ReaderEffect::Complete { result, .. } => Some(result),
             _ => None,
         });

@@ -1,54 +1,67 @@
-//! The guest's history, and whether it is linearizable per block. Values are unique, so each block's history
-//! falls into zones (one per value): two forward zones never overlap, a backward zone lies in no forward one.
+//! The history of the guest's requests, and the checks that it is linearizable and that snapshots agree with
+//! it.
+//!
+//! Times are logical: the clock advances by one with each recorded event. The checks assume that no value is
+//! written twice to a block.
 
-use proto::{Epoch, Ticket, Time};
+use proto::{Epoch, Ticket};
 use std::collections::BTreeMap;
 use volume::{GuestError, GuestReply, ReadPiece};
 
+/// How a request takes part in the checks.
 #[derive(Clone, Debug)]
 pub enum Kind {
+    /// A write, with the value of each block.
     Write(Vec<u64>),
     Read,
+    /// A request that the checks ignore.
     Other,
 }
 
+/// One guest request.
 #[derive(Clone, Debug)]
 pub struct Operation {
     pub kind: Kind,
-    /// First block of the volume, and how many.
+    /// The first block, counted from the start of the volume.
     pub first: u64,
     pub count: u64,
     pub epoch: Epoch,
     pub begun: u64,
     pub ended: Option<u64>,
+    /// The value of each block for a successful read, and an empty list for any other success.
     pub result: Option<Result<Vec<u64>, GuestError>>,
 }
 
+/// All guest requests so far, with their results.
 #[derive(Clone, Default)]
-pub struct Judge {
+pub struct History {
     clock: u64,
     pub tickets: u64,
     pub values: u64,
     pub ops: BTreeMap<Ticket, Operation>,
-    /// When each epoch first served.
-    services: BTreeMap<Epoch, u64>,
+    /// The time at which the session of each epoch started serving.
+    serving_since: BTreeMap<Epoch, u64>,
     pub completed: u64,
     pub flushes: u64,
-    /// Blocks that were zeroed: values there are not unique.
+    /// Blocks that the checks skip, because zeroing and partial writes make their values ambiguous.
     pub zeroed: std::collections::BTreeSet<u64>,
-    /// What blocks of a clone are before they are written.
+    /// The initial values of a clone's blocks. All other blocks start as zeroes.
     pub inherited: BTreeMap<u64, u64>,
+    /// The epochs of killed sessions, whose requests never complete.
     abandoned: Vec<Epoch>,
+    /// The results of block status requests.
     pub maps: BTreeMap<Ticket, Vec<proto::message::Run>>,
+    /// The results of verify requests, as (offsets that differ, bytes compared).
     pub verified: BTreeMap<Ticket, (Vec<u64>, u64)>,
 }
 
-impl Judge {
+impl History {
     fn tick(&mut self) -> u64 {
         self.clock += 1;
         self.clock
     }
 
+    /// Records the invocation of a request and returns its ticket.
     pub fn begin(&mut self, kind: Kind, first: u64, count: u64, epoch: Epoch) -> Ticket {
         self.tickets += 1;
         let begun = self.tick();
@@ -57,23 +70,24 @@ impl Judge {
         t
     }
 
-    pub fn value(&mut self) -> u64 {
+    /// Returns a value that has not been used before.
+    pub fn next_value(&mut self) -> u64 {
         self.values += 1;
         self.values
     }
 
-    pub fn served(&mut self, _: Time, epoch: Epoch) {
+    pub fn started_serving(&mut self, epoch: Epoch) {
         let now = self.tick();
-        self.services.entry(epoch).or_insert(now);
+        self.serving_since.entry(epoch).or_insert(now);
     }
 
     pub fn abandoned(&mut self, epoch: Epoch) {
         self.abandoned.push(epoch);
     }
 
-    pub fn completed(&mut self, _: Time, ticket: Ticket, result: Result<GuestReply, GuestError>) {
+    pub fn completed(&mut self, ticket: Ticket, result: Result<GuestReply, GuestError>) {
         let now = self.tick();
-        let op = self.ops.get_mut(&ticket).expect("a ticket that was given");
+        let op = self.ops.get_mut(&ticket).expect("the ticket was issued");
         assert!(op.ended.is_none(), "{ticket} is completed twice");
         op.ended = Some(now);
         self.completed += 1;
@@ -91,20 +105,21 @@ impl Judge {
         }));
     }
 
-    /// What it has heard, in its order: all that its verdict depends on.
-    pub fn heard(&self) -> Vec<(u64, String)> {
+    /// Describes all events in order, with their times. The linearizability verdict depends only on this
+    /// order, so the exhaustive search uses it to distinguish states.
+    pub fn events(&self) -> Vec<(u64, String)> {
         let mut all: Vec<(u64, String)> = Vec::new();
         for (t, o) in &self.ops {
             all.push((o.begun, format!("{t} {:?} {} {:?}", o.kind, o.first, o.epoch)));
             all.extend(o.ended.map(|end| (end, format!("{t} {:?}", o.result))));
         }
-        all.extend(self.services.iter().map(|(epoch, at)| (*at, format!("{epoch:?}"))));
+        all.extend(self.serving_since.iter().map(|(epoch, at)| (*at, format!("{epoch:?}"))));
         all.sort();
         all
     }
 
-    /// Requests without an answer whose session still lives.
-    pub fn open(&self) -> Vec<Ticket> {
+    /// Returns the pending requests, except those of killed sessions.
+    pub fn pending(&self) -> Vec<Ticket> {
         self.ops
             .iter()
             .filter(|(_, o)| o.ended.is_none() && !self.abandoned.contains(&o.epoch))
@@ -112,19 +127,20 @@ impl Judge {
             .collect()
     }
 
-    /// How much has happened so far.
-    pub fn moments(&self) -> u64 {
+    /// Returns the number of events so far.
+    pub fn event_count(&self) -> u64 {
         self.clock
     }
 
-    /// Something that is not a guest's happens now.
-    pub fn moment(&mut self) -> u64 {
+    /// Advances the clock for an event other than a guest request, and returns its time.
+    pub fn record_event(&mut self) -> u64 {
         self.tick()
     }
 
-    /// A snapshot asked for at `asked` and sealed now: of each block a value that was not overwritten by anything
-    /// answered before it was asked for, and not written after now.
-    pub fn cut(&mut self, asked: u64, image: &BTreeMap<u64, u64>) {
+    /// Asserts that `image` is a valid snapshot, requested at time `requested_at` and sealed now. Each block must
+    /// hold a value that was written before now, and not overwritten by a write acknowledged before the
+    /// request.
+    pub fn check_snapshot(&mut self, requested_at: u64, image: &BTreeMap<u64, u64>) {
         let now = self.tick();
         let mut writes: BTreeMap<u64, Vec<(u64, u64, u64)>> = BTreeMap::new();
         for o in self.ops.values() {
@@ -135,28 +151,32 @@ impl Judge {
             }
         }
         for (block, list) in writes.iter().filter(|(b, _)| !self.zeroed.contains(b)) {
-            let is = image.get(block).copied().unwrap_or(0);
-            let own = list.iter().find(|w| w.0 == is).copied().unwrap_or((0, 0, 0));
-            assert!(is == own.0 && own.1 < now, "block {block}: {is} in a snapshot, from nowhere");
-            let missed = list.iter().find(|w| w.1 > own.2 && w.2 < asked);
+            let value = image.get(block).copied().unwrap_or(0);
+            let own = list.iter().find(|write| write.0 == value).copied().unwrap_or((0, 0, 0));
+            assert!(
+                value == own.0 && own.1 < now,
+                "block {block}: the snapshot holds {value}, which was never written"
+            );
+            let missed = list.iter().find(|write| write.1 > own.2 && write.2 < requested_at);
             assert!(
                 missed.is_none(),
-                "block {block}: {is} in a snapshot, {missed:?} was answered before {asked}"
+                "block {block}: the snapshot holds {value}, but {missed:?} was acknowledged before {requested_at}"
             );
         }
     }
 
-    pub fn linearizable(&self) -> Result<(), String> {
-        // per (block, value): (invocation, response) of every operation that wrote or read it
+    /// Checks that the history of each block is linearizable.
+    pub fn check_linearizable(&self) -> Result<(), String> {
+        // The (invocation, completion) times of the operations that wrote or read each (block, value).
         let mut seen: BTreeMap<(u64, u64), Vec<(u64, u64)>> = BTreeMap::new();
         let mut writes: BTreeMap<(u64, u64), (u64, u64)> = BTreeMap::new();
         for o in self.ops.values() {
             if let Kind::Write(values) = &o.kind {
-                let over = self.services.range(Epoch(o.epoch.0 + 1)..).map(|s| *s.1).min();
+                let deadline = self.serving_since.range(Epoch(o.epoch.0 + 1)..).map(|s| *s.1).min();
                 let end = match (&o.result, o.ended) {
                     (Some(Ok(_)), Some(e)) => e,
-                    // unanswered: before the next epoch's first service, or never
-                    _ => over.unwrap_or(u64::MAX),
+                    // An unacknowledged write takes effect before a newer session serves, or never.
+                    _ => deadline.unwrap_or(u64::MAX),
                 };
                 for (i, v) in values.iter().enumerate() {
                     writes.insert((o.first + i as u64, *v), (o.begun, end));
@@ -182,7 +202,7 @@ impl Judge {
             let write = if value == self.inherited.get(&block).copied().unwrap_or(0) {
                 (0, 0)
             } else {
-                *writes.get(&(block, value)).ok_or(format!("block {block}: {value} from nowhere"))?
+                *writes.get(&(block, value)).ok_or(format!("block {block}: {value} was never written"))?
             };
             ops.push(write);
             if let Some(r) = ops.iter().find(|o| o.1 < write.0) {
@@ -216,7 +236,7 @@ impl Judge {
     }
 }
 
-/// The value of each block: its first eight bytes.
+/// Returns the value of each block of a read.
 pub fn values(pieces: &[ReadPiece]) -> Vec<u64> {
     let mut bytes = vec![];
     for p in pieces {

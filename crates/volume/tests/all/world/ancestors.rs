@@ -1,4 +1,5 @@
-//! The parents of a clone: replicas of other branches on the same nodes, that refuse, move, and are incomplete.
+//! A model of a clone's ancestors: read-only replicas of other branches on the world's nodes. Tests can make
+//! them refuse requests, move, or lack the snapshot.
 
 use super::{BRANCH, Rng};
 use proto::control::MetaAnswer;
@@ -8,24 +9,28 @@ use proto::record::Sum;
 use proto::*;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The chain of snapshots from which a clone inherits its blocks.
 #[derive(Clone)]
-pub struct Family {
+pub struct Ancestors {
+    /// The ancestors, nearest first.
     pub levels: Vec<Level>,
-    /// Blocks that a level has: its value, 0 for zeroes.
-    pub truth: Vec<BTreeMap<(u32, u32), u64>>,
+    /// For each level, the values of its own blocks by (chunk, block). The value 0 stands for explicit
+    /// zeroes.
+    pub contents: Vec<BTreeMap<(u32, u32), u64>>,
+    /// The configuration of each chunk of each ancestor.
     pub places: BTreeMap<(BranchId, u32), Configuration>,
-    /// Replicas that do not hold the view (yet, or any more).
+    /// Replicas that do not hold the snapshot.
     pub incomplete: BTreeSet<(BranchId, u32, Place)>,
-    /// What all of them say, whatever they are asked.
-    pub refuses: Option<Refusal>,
-    /// What was asked: level, and whether for data.
-    pub asked: Vec<(usize, bool, BlockRange)>,
+    /// If set, every replica refuses every request for this reason.
+    pub refusal_override: Option<Refusal>,
+    /// The requests received so far, as (level, whether it reads data, range).
+    pub requests: Vec<(usize, bool, BlockRange)>,
     incarnation: u64,
     chunk: u64,
     blocks: u32,
 }
 
-/// A block as the tests write it.
+/// Returns a block that holds `value` in its first and last eight bytes.
 pub fn block_of(value: u64) -> Vec<u8> {
     let mut b = vec![0; 4096];
     b[..8].copy_from_slice(&value.to_le_bytes());
@@ -33,17 +38,18 @@ pub fn block_of(value: u64) -> Vec<u8> {
     b
 }
 
-impl Family {
-    /// Levels of these sizes in bytes, the nearest first, with data in some of these blocks.
-    pub fn new(rng: &mut Rng, shift: u8, sizes: &[u64], places: &[(u32, u32)], nodes: u32) -> Family {
+impl Ancestors {
+    /// Creates one level for each of `sizes` (in bytes, nearest first). Each level holds a random subset of
+    /// the (chunk, block) pairs in `places`. The replicas are on the last three nodes.
+    pub fn new(rng: &mut Rng, shift: u8, sizes: &[u64], places: &[(u32, u32)], nodes: u32) -> Ancestors {
         let chunk = 1 << shift;
-        let mut f = Family {
+        let mut f = Ancestors {
             levels: vec![],
-            truth: vec![],
+            contents: vec![],
             places: BTreeMap::new(),
             incomplete: BTreeSet::new(),
-            refuses: None,
-            asked: vec![],
+            refusal_override: None,
+            requests: vec![],
             incarnation: 1000,
             chunk,
             blocks: u32::try_from(chunk / 4096).unwrap(),
@@ -51,14 +57,14 @@ impl Family {
         for (i, &size) in sizes.iter().enumerate() {
             let branch = BranchId(20 + i as u64);
             f.levels.push(Level { branch, generation: Generation(3), size });
-            let mut has = BTreeMap::new();
+            let mut own_blocks = BTreeMap::new();
             for &(c, b) in places {
                 if f.offset(c, b) < size && rng.chance(45) {
                     let v = (i as u64 + 1) << 40 | u64::from(c) << 20 | u64::from(b);
-                    has.insert((c, b), if rng.chance(20) { 0 } else { v });
+                    own_blocks.insert((c, b), if rng.chance(20) { 0 } else { v });
                 }
             }
-            f.truth.push(has);
+            f.contents.push(own_blocks);
             for c in 0..u32::try_from(size.div_ceil(chunk)).unwrap() {
                 f.places.insert((branch, c), Configuration::default());
                 for n in (1..=nodes).rev().take(3) {
@@ -73,7 +79,7 @@ impl Family {
         u64::from(chunk) * self.chunk + u64::from(block) * 4096
     }
 
-    /// A new replica on that node.
+    /// Creates a replica on node `n`. It replaces any replica of the chunk on that node.
     pub fn place(&mut self, branch: BranchId, chunk: u32, n: u32) {
         self.incarnation += 1;
         let place = super::metad::place(n, self.incarnation);
@@ -83,33 +89,35 @@ impl Family {
         c.number = c.number.next();
     }
 
-    /// What a clone's guest sees where the clone has nothing: `None`, nobody has anything.
-    pub fn is(&self, chunk: u32, block: u32) -> Option<u64> {
-        for (l, has) in self.levels.iter().zip(&self.truth) {
+    /// Returns the value that the clone inherits for a block, or `None` if no visible level has the block.
+    pub fn visible_value(&self, chunk: u32, block: u32) -> Option<u64> {
+        for (l, own_blocks) in self.levels.iter().zip(&self.contents) {
             if self.offset(chunk, block) >= l.size {
                 return None;
             }
-            if let Some(v) = has.get(&(chunk, block)) {
+            if let Some(v) = own_blocks.get(&(chunk, block)) {
                 return Some(*v);
             }
         }
         None
     }
 
-    /// Where anything can be, as blocks of the volume.
+    /// Returns all inherited values by their block number in the volume.
     pub fn values(&self) -> BTreeMap<u64, u64> {
-        let all: BTreeSet<(u32, u32)> = self.truth.iter().flat_map(|t| t.keys().copied()).collect();
+        let all: BTreeSet<(u32, u32)> = self.contents.iter().flat_map(|t| t.keys().copied()).collect();
         let at = |k: (u32, u32)| u64::from(k.0) * u64::from(self.blocks) + u64::from(k.1);
-        all.into_iter().filter_map(|k| Some((at(k), self.is(k.0, k.1)?))).collect()
+        all.into_iter().filter_map(|k| Some((at(k), self.visible_value(k.0, k.1)?))).collect()
     }
 
+    /// Responds in metad's place to a request for an ancestor's chunk configurations.
     pub fn chunks(&self, branch: BranchId, chunks: &[ChunkIndex], epoch: Epoch) -> MetaAnswer {
-        assert_eq!(epoch, READER_EPOCH, "places of another branch are asked for as a reader does");
+        assert_eq!(epoch, READER_EPOCH, "another branch is looked up with the reader epoch");
         let of = |c: &ChunkIndex| Some((*c, self.places.get(&(branch, c.0))?.clone()));
         let chunks = chunks.iter().filter_map(of).collect();
         MetaAnswer::Configurations { epoch: Epoch(77), chunks, down: vec![], loss_accepted: false }
     }
 
+    /// Responds to a read or block status request for an ancestor's replica on `node`.
     pub fn handle(&mut self, node: NodeId, f: &RequestFrame) -> ReplyFrame {
         let (scope, token) = (f.scope, f.token);
         assert_ne!(scope.branch, BRANCH);
@@ -119,16 +127,16 @@ impl Family {
         let (view, range, data) = match &f.request {
             Request::Read { view, range, .. } => (*view, *range, true),
             Request::Map { view, range } => (*view, *range, false),
-            other => panic!("a parent is only read: {other:?}"),
+            other => panic!("a parent is read-only, but received {other:?}"),
         };
-        self.asked.push((level, data, range));
+        self.requests.push((level, data, range));
         let chunk = scope.chunk.0;
         let c = &self.places[&(scope.branch, chunk)];
         let here = c.members.iter().find(|m| m.place.node == node && m.place.drive == scope.drive);
         let Some(place) = here.map(|m| m.place).filter(|p| p.incarnation == scope.incarnation) else {
             return refused(Refusal::UnknownReplica);
         };
-        if let Some(r) = self.refuses {
+        if let Some(r) = self.refusal_override {
             return refused(r);
         }
         let head = view == View::Head;
@@ -142,8 +150,9 @@ impl Family {
         assert!(range.end() <= self.blocks);
         let (mut runs, mut sums, mut bytes): (Vec<Run>, _, _) = (vec![], vec![], vec![]);
         for b in range.first..range.end() {
-            // the head goes on
-            let v = self.truth[level].get(&(chunk, b)).map(|v| if head { v + (1 << 50) } else { *v });
+            // The parent's head has diverged from the snapshot, so reading it by mistake yields a wrong
+            // value.
+            let v = self.contents[level].get(&(chunk, b)).map(|v| if head { v + (1 << 50) } else { *v });
             let state = match v {
                 None => BlockState::Absent,
                 Some(0) => BlockState::Zero,
@@ -168,25 +177,26 @@ impl Family {
         }
     }
 
-    /// Something happens to a parent. At most one replica of a chunk that has the view is left.
-    pub fn stir(&mut self, rng: &mut Rng) {
+    /// Injects or clears a random fault: refusals, an incomplete replica, or a replaced replica.
+    pub fn inject_fault(&mut self, rng: &mut Rng) {
         let keys: Vec<(BranchId, u32)> = self.places.keys().copied().collect();
         let (branch, chunk) = keys[rng.below(keys.len())];
         let members: Vec<Place> = self.places[&(branch, chunk)].members.iter().map(|m| m.place).collect();
         let p = members[rng.below(members.len())];
         match rng.below(5) {
             0 => {
-                self.refuses = Some([Refusal::NoDrive, Refusal::Closing, Refusal::UnknownView][rng.below(3)])
+                self.refusal_override =
+                    Some([Refusal::NoDrive, Refusal::Closing, Refusal::UnknownView][rng.below(3)])
             }
-            1 => self.refuses = None,
+            1 => self.refusal_override = None,
             2 => drop(self.incomplete.insert((branch, chunk, p))),
             3 => self.incomplete.retain(|_| rng.chance(50)),
             _ => self.place(branch, chunk, p.node.0),
         }
     }
 
-    pub fn calm(&mut self) {
-        self.refuses = None;
+    pub fn clear_faults(&mut self) {
+        self.refusal_override = None;
         self.incomplete.clear();
     }
 }
