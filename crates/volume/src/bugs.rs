@@ -1,57 +1,60 @@
-//! Seeded bugs: each leaves out one rule, so that the simulator can show that it would be found.
+//! Seeded bugs. Each disables one consistency rule, so that the simulator can prove that it detects the
+//! violation.
 
-/// All off by default; switched on by `Session::set_bugs` (feature `bugs`) only.
+/// The seeded bugs of a session, all off by default. They take effect only with the `bugs` feature, through
+/// `Session::set_bugs`.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Bugs {
-    /// Goes on without a member before metad has committed it stale.
+    /// Stops requiring a replica before metad has committed it as stale.
     pub forget_stale: bool,
-    /// Proposes a resync target before its acknowledgement is required.
+    /// Proposes a resync target as in-sync before requiring its acknowledgements.
     pub promote_early: bool,
-    /// Takes a refused or lost answer to a proposal for "nothing changed".
+    /// Treats a failed proposal as proof that the configuration is unchanged.
     pub take_error_as_unchanged: bool,
-    /// Drops a silent member although the fault may be its own.
+    /// Drops an unresponsive replica even if the session itself may be cut off.
     pub drop_without_evidence: bool,
-    /// Lists the source before the older writes are acknowledged.
+    /// Lets a resync target list its source before the source has acknowledged the older writes.
     pub list_early: bool,
-    /// Flushes do not wait for the replica that is being promoted.
+    /// Completes flushes without waiting for a replica that is being promoted.
     pub flush_misses_target: bool,
-    /// Reconciles from the lowest version, in doubt or not.
+    /// Reconciles from the replica with the lowest version, regardless of doubt.
     pub reconcile_lowest: bool,
-    /// Serves before what was rewritten is flushed.
+    /// Serves before the writes of reconciliation are flushed.
     pub serve_before_flush: bool,
-    /// Serves a read that overlapped an unacknowledged write.
+    /// Completes a read without waiting for overlapping writes in flight.
     pub read_unacknowledged: bool,
-    /// Overlapping writes are in flight together.
+    /// Sends overlapping writes concurrently.
     pub no_hold_back: bool,
-    /// Answers reads without looking at leases.
+    /// Completes reads without checking the leases.
     pub no_lease_check: bool,
-    /// A seal switches to the next generation without drain and flush.
+    /// Seals a generation without draining and flushing it.
     pub cut_misses_write: bool,
-    /// What a predecessor left in a generation that is being sealed is rewritten in the next one.
+    /// Reconciles the extents of a generation that is being sealed into the next generation.
     pub reconcile_into_new: bool,
-    /// A seal leaves the resync attempts under way alone.
+    /// Lets resync attempts continue across a seal.
     pub seal_leaves_attempt: bool,
-    /// A clone reads its parent's head instead of the generation that it was made of.
+    /// Makes a clone read its parent's head instead of the generation that it was created from.
     pub parent_head: bool,
-    /// `min_in_sync` is counted on the set that was proposed, while it is undecided.
+    /// Counts `min_in_sync` on the proposed set while the change is undecided.
     pub count_proposed: bool,
-    /// What a member in doubt has flushed raises the durable mark.
+    /// Lets the flushes of a replica in doubt raise the durable watermark.
     pub doubt_raises_mark: bool,
-    /// A clean close does not flush.
+    /// Detaches cleanly without flushing.
     pub close_unflushed: bool,
-    /// A replica that refused a write for want of space counts as if it had it.
+    /// Counts a replica that refused a write for lack of space as having applied it.
     pub full_stays: bool,
-    /// Reconcile with members in doubt also where a majority lost no power.
+    /// Reconciles with replicas in doubt even if a majority is not in doubt.
     pub believe_flushes: bool,
-    /// Others write what a request has put down before it is answered, though the next session may do all of it again.
+    /// Unlocks a request's blocks before the request completes, although the next session may repeat all of
+    /// it.
     pub let_go_early: bool,
-    /// A tie is cut although a snapshot of the clone still reads from the parent.
+    /// Detaches a clone from its parent while a snapshot of the clone still reads from the parent.
     pub cut_under_snapshot: bool,
-    /// A guest writes to what its volume has grown by before the drives of its older chunks know of the growth.
+    /// Shows the guest a larger size before all drives have recorded it.
     pub grow_untold: bool,
 }
 
-/// The switch: a constant false without the feature.
+/// The enabled bugs. Without the `bugs` feature, every check compiles to `false`.
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct Seeded(Bugs);
 

@@ -1,122 +1,173 @@
-//! A guest's request: an obligation. Each ticket is completed exactly once.
+//! Guest requests and their results.
 
 use proto::message::Run;
 use proto::{Generation, Payload, Ticket};
 
-/// Bytes of a guest's write. The payload covers whole blocks: `offset` rounded down to 4 KiB up to the end
-/// rounded up; the bytes outside `offset .. offset + len` in its first and last block mean nothing (they are
-/// merged by the session). So nothing is moved in memory, whatever the alignment.
+/// The data of a guest's write.
 #[derive(Clone, Debug)]
 pub struct GuestData {
+    /// All 4 KiB blocks that the write touches. Bytes before the write's offset in the first block, and after
+    /// its end in the last block, are ignored. This way an unaligned write does not need to be shifted in
+    /// memory.
     pub payload: Payload,
 }
 
-/// Offsets and lengths in bytes, multiples of 512, within the volume, length > 0 (the export has checked).
+/// The operation that a guest requests.
+///
+/// Offsets and lengths are in bytes. The export guarantees that they are multiples of 512. A range that is
+/// empty or exceeds the volume fails with [`GuestError::Invalid`].
 #[derive(Clone, Debug)]
 pub enum GuestOp {
+    /// Reads data. The reply is [`GuestReply::Read`].
     Read {
+        /// The first byte.
         offset: u64,
+        /// The number of bytes.
         len: u32,
     },
+    /// Writes data.
     Write {
+        /// The first byte.
         offset: u64,
+        /// The number of bytes.
         len: u32,
+        /// The bytes to write.
         data: GuestData,
+        /// Force unit access: complete only once the write is flushed.
         fua: bool,
     },
+    /// Makes all writes durable that completed before this request arrived.
     Flush,
-    /// Blocks wholly inside read as zeroes; sectors at the edges are left alone, and whatever there is no space for.
+    /// Frees the blocks that lie entirely within the range, which then read as zeroes.
+    ///
+    /// Partial blocks at the edges stay unchanged. So do blocks that a full drive cannot discard.
     Discard {
+        /// The first byte.
         offset: u64,
+        /// The number of bytes.
         len: u64,
+        /// Complete only once the discard is flushed.
         fua: bool,
     },
-    /// Reads as zeroes, to the sector. `no_hole`: the space is taken (zeroes are written as data), so that a later
-    /// write finds room.
+    /// Makes exactly this range read as zeroes.
     WriteZeroes {
+        /// The first byte.
         offset: u64,
+        /// The number of bytes.
         len: u64,
+        /// Complete only once the zeroes are flushed.
         fua: bool,
+        /// Write the zeroes as data, which allocates the space for later writes.
         no_hole: bool,
     },
-    /// Block status.
+    /// Queries the block status. The reply is [`GuestReply::Map`].
     Map {
+        /// The first byte.
         offset: u64,
+        /// The number of bytes.
         len: u64,
     },
-    /// What was written or discarded after this generation of the volume's own branch; absent: unchanged. More may be
-    /// told than has changed, never less. Answered like a map.
+    /// Queries which blocks were written or discarded after a generation.
+    ///
+    /// The reply is a [`GuestReply::Map`] in which unchanged blocks are absent. It may report more blocks
+    /// than have changed, but never fewer.
     Changes {
+        /// The first byte.
         offset: u64,
+        /// The number of bytes.
         len: u64,
+        /// A retained generation of the volume's own branch.
         since: Generation,
     },
-    /// Read all in-sync replicas again from their media and compare (`volume verify`).
+    /// Has all in-sync replicas read the range from their media, and compares them. The reply is
+    /// [`GuestReply::Verified`].
     Verify {
+        /// The first byte.
         offset: u64,
+        /// The number of bytes.
         len: u64,
     },
 }
 
 impl GuestOp {
-    /// It can change what a later read returns.
+    /// Whether the operation can change the result of a later read.
     #[must_use]
     pub fn writes(&self) -> bool {
         matches!(self, GuestOp::Write { .. } | GuestOp::Discard { .. } | GuestOp::WriteZeroes { .. })
     }
 }
 
+/// A guest's request. It is completed exactly once.
 #[derive(Clone, Debug)]
 pub struct GuestRequest {
+    /// Identifies the request in its completion. It must be unique among the requests in progress.
     pub ticket: Ticket,
+    /// The requested operation.
     pub op: GuestOp,
 }
 
-/// A piece of what a read returns, in order.
+/// A consecutive part of the result of a read.
 #[derive(Clone, Debug)]
 pub enum ReadPiece {
+    /// Bytes that are all zero.
     Zero {
+        /// The number of bytes.
         bytes: u32,
     },
-    /// `len` bytes from `skip` bytes into the payload.
+    /// A slice of a buffer.
     Data {
+        /// The blocks that contain the slice.
         payload: Payload,
+        /// The byte offset of the slice within `payload`.
         skip: u32,
+        /// The number of bytes.
         len: u32,
     },
 }
 
+/// The result of a successful request.
 #[derive(Clone, Debug)]
 pub enum GuestReply {
+    /// The write, discard or flush has completed.
     Done,
-    /// A discard that left something as it was: some drive has no space to say that it is gone (a snapshot, or a parent,
-    /// still has it). A guest is told that it is done: a discard is advice.
+    /// A discard left some blocks unchanged. Hiding the data of a snapshot or a parent takes space, and a
+    /// drive had none. A discard is only a hint, so the guest sees success.
     Left,
+    /// The data, in order.
     Read(Vec<ReadPiece>),
-    /// Runs of blocks from the block that holds `offset`.
+    /// The status of consecutive runs of blocks, beginning with the block that contains the request's offset.
     Map(Vec<Run>),
-    /// Byte offsets of extents that differ or are bad, at most 16; empty = clean.
+    /// The result of a comparison of the replicas.
     Verified {
+        /// The byte offsets of up to 16 extents that differ or contain bad blocks. Empty if all replicas
+        /// match.
         differing: Vec<u64>,
+        /// The number of bytes compared.
         bytes: u64,
     },
 }
 
+/// Why a request has failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum GuestError {
+    /// No replica has a good copy of a block, too few replicas are in sync and the volume is configured not
+    /// to wait, or the requested generation has been deleted.
     #[error("I/O error")]
     Io,
+    /// A drive is full.
     #[error("no space left in the cluster")]
     NoSpace,
+    /// The range is empty or exceeds the volume, the payload does not match it, or a snapshot cannot serve
+    /// the operation.
     #[error("request out of range")]
     Invalid,
-    /// A snapshot is read, and nothing else.
+    /// The request would write to a snapshot.
     #[error("the export is read-only")]
     ReadOnly,
-    /// The session was fenced or closed under the request.
-    #[error("the session is gone")]
+    /// The session was fenced or closed before the request completed.
+    #[error("the volume's session was closed or fenced")]
     Gone,
-    /// Its client has gone, and nothing more of it is begun (`Event::Withdraw`).
-    #[error("the client is gone")]
+    /// The request was cancelled by [`Event::Withdraw`](crate::Event::Withdraw).
+    #[error("the request was cancelled because its client disconnected")]
     Withdrawn,
 }
