@@ -1,4 +1,4 @@
-//! What goes into a session, and what comes out.
+//! The inputs and outputs of a [`Session`](crate::Session).
 
 use crate::request::{GuestError, GuestReply, GuestRequest};
 use proto::control::{JobOrder, MetaAnswer, MetaRequest};
@@ -9,189 +9,283 @@ use proto::{
 };
 use std::collections::BTreeSet;
 
-/// The node's leases (5.5), one per pair of nodes.
+/// Access to the read leases that the local node holds from other nodes
+/// (`docs/internals/consistency.md#reads-and-leases`).
 pub trait Leases {
-    /// Until when this process may count on `node`'s lease for `branch` (already the holder's 2.7 s, counted
-    /// from before it asked). `Time::ZERO` if not held. The own node's: `Time::FAR` while it serves the branch
-    /// under this session's epoch.
+    /// The time until which `node` will not let a newer session write `branch`, or `Time::ZERO` if no lease
+    /// is held.
+    ///
+    /// The result already includes the holder's safety margin: it is 2.7 s after the lease was requested. For
+    /// the local node it is `Time::FAR`, as long as that node serves the branch under this session's epoch.
     fn until(&self, node: NodeId, branch: BranchId) -> Time;
 }
 
+/// An input to a session.
 #[derive(Clone, Debug)]
 pub enum Event {
+    /// A request from a guest. It is completed exactly once, by [`Effect::Complete`].
     Guest(GuestRequest),
-    /// Whoever asked these has gone: what is not begun of them never is. Each is completed, with `Withdrawn` if anything
-    /// was left out; at once unless a part of it is under way.
+    /// Cancels the requests of a client that has disconnected.
+    ///
+    /// Parts that have not started never will. Each request completes as soon as its started parts have, and
+    /// fails with [`GuestError::Withdrawn`] if anything was left out.
     Withdraw {
+        /// The requests to cancel.
         tickets: BTreeSet<Ticket>,
     },
-    /// A link to a node is up (the own node too, once, at the start); `connection` is newer than any before.
-    /// Everything sent before on an older one may or may not have arrived: unacknowledged writes are sent again.
+    /// A connection to a node has been established. The local node is announced this way too, once at the
+    /// start.
+    ///
+    /// Messages on earlier connections may or may not have arrived, so unacknowledged writes are sent again.
     Connected {
+        /// The node at the other end.
         node: NodeId,
+        /// Higher than the number of every earlier connection to that node.
         connection: ConnNumber,
+        /// The node's current process. A change means that the node has restarted.
         process: ProcessNumber,
+        /// The drives that the node has open.
         drives: Vec<DriveHello>,
     },
+    /// The connection to a node has ended.
     Disconnected {
+        /// The node at the other end.
         node: NodeId,
     },
-    /// An answer, on the newest connection to that node.
+    /// A message from a node, received on the newest connection to it.
     Reply {
+        /// The sender.
         node: NodeId,
+        /// The message.
         frame: ReplyFrame,
     },
-    /// Answer to `Effect::Meta` with this token; `MetaAnswer::Unavailable` decides nothing.
+    /// The response to an [`Effect::Meta`].
     Meta {
+        /// The token of the request.
         token: u64,
+        /// `MetaAnswer::Unavailable` leaves open whether the request took effect.
         answer: MetaAnswer,
     },
-    /// metad's watch: look these chunks up.
+    /// metad announces that chunk configurations have changed. The session then looks them up.
     ChunksChanged {
+        /// The affected chunks.
         chunks: Vec<ChunkIndex>,
     },
-    /// Drives that Raft calls down (all of them, each time).
+    /// metad announces which drives it considers down.
     Down {
+        /// The complete list, which replaces the previous one.
         drives: Vec<DriveId>,
     },
-    /// metad tells that the branch's generations changed: the session asks.
+    /// metad announces that the branch's generations have changed. The session then requests them under its
+    /// own epoch.
     Views {
+        /// The new state. Only its log index is used.
         views: BranchViews,
     },
-    /// The volume's size as of this index. If it grows, its new chunks are to be made as this placement, if there is one.
+    /// metad announces the volume's size.
     Resized {
+        /// The metad log index as of which this holds. Outdated announcements are ignored.
         index: ListIndex,
+        /// The new size.
         geometry: Geometry,
+        /// The number of the placement whose chunks the session must create, if the volume grows by any.
         placement: Option<u32>,
     },
-    /// metad's order: the job to work at, or none (any more), as of this index.
+    /// metad assigns a job, or cancels the current one.
     Job {
+        /// The metad log index as of which this holds. Outdated announcements are ignored.
         index: ListIndex,
+        /// The job to run, if any.
         job: Option<JobOrder>,
     },
-    /// A replica's node revokes: a newer epoch asks there.
+    /// A node has revoked its lease, because another session has contacted it.
     Revoked {
+        /// The revoking node.
         node: NodeId,
+        /// The other session's epoch. If it is higher, this session ends.
         epoch: Epoch,
     },
-    /// A lease that was not held is held now.
+    /// A lease that was not held is now held, so waiting reads may complete.
     LeaseGained {
+        /// The granting node.
         node: NodeId,
     },
-    /// Drain, flush, detach. Ends with `Effect::Closed`.
+    /// Drains, flushes and detaches the session. It ends with [`Effect::Closed`].
     Close,
-    /// The time given by `next_wake` has come.
+    /// The time returned by [`Session::next_wake`](crate::Session::next_wake) has come.
     Wake,
 }
 
+/// Why a session has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CloseReason {
-    /// Drained, flushed, detached.
+    /// All writes were flushed, and metad has confirmed the detach.
     Clean,
-    /// A newer session exists. The node attaches again unless another guest's attach did it.
+    /// A newer session exists. The node attaches again, unless another guest has taken the volume.
     Fenced,
-    /// `Close` could not be finished in time, or every connected member of some chunk is in doubt (5.6): attach again, under a
-    /// new epoch. The next opening reconciles, and finds out whether anything acknowledged is lost.
+    /// A close could not be completed in time, or all reachable replicas of a chunk are in doubt.
+    ///
+    /// The next session reconciles the replicas, and determines whether any acknowledged write is lost.
     GivenUp,
-    /// An opening found that what a running guest believes written may be gone: it gets errors.
+    /// Recovery found that writes acknowledged to a guest that is still running may be lost. That guest must
+    /// get errors.
     Doubt,
 }
 
 #[derive(Clone, Debug)]
 #[expect(
     clippy::large_enum_variant,
-    reason = "almost all are frames; a box would be an allocation per write"
+    reason = "most effects are frames, and boxing them would cost an allocation per write"
 )]
+/// An output of a session, for the caller to carry out.
 pub enum Effect {
-    /// To a node's replica side (the own node's too); dropped if there is no connection.
+    /// Sends a request to a node, which may be the local one. The frame is dropped if there is no connection.
     Send {
+        /// The receiver.
         node: NodeId,
+        /// The request.
         frame: RequestFrame,
     },
+    /// Completes a guest request.
     Complete {
+        /// The ticket of the request.
         ticket: Ticket,
+        /// The outcome to return to the guest.
         result: Result<GuestReply, GuestError>,
     },
+    /// Sends a request to metad. The response is delivered as [`Event::Meta`].
     Meta {
+        /// Identifies the response.
         token: u64,
+        /// The request.
         request: MetaRequest,
     },
-    /// The session serves.
+    /// Recovery has finished, and the session serves guest requests.
     Opened {
+        /// The size to show to the guest.
         geometry: Geometry,
     },
-    /// Created or grown: for the export.
+    /// The volume's size has changed.
     Resized {
+        /// The size to show to the guest from now on.
         geometry: Geometry,
     },
-    /// The node returns its leases of this branch and forgets the session; all tickets are completed.
+    /// The session has ended, and all its tickets are completed. The node returns the branch's leases and
+    /// drops the session.
     Closed {
+        /// Determines whether the node attaches again.
         reason: CloseReason,
     },
+    /// An occurrence to log.
     Notice(Notice),
 }
 
-/// Worth a log line.
+/// An occurrence that operators may want to know about. It requires no action from the caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
+    /// The session proposes to mark replicas as stale.
     Dropping {
+        /// The drive that holds them.
         drive: DriveId,
+        /// The number of replicas.
         chunks: u32,
+        /// The symptom that the drive showed.
         cause: proto::control::ChangeCause,
     },
+    /// I/O has begun to wait.
     Waiting {
+        /// The condition that blocks it.
         reason: WaitReason,
     },
+    /// A wait that was reported with [`Notice::Waiting`] has ended.
     WaitOver {
+        /// The condition that no longer holds.
         reason: WaitReason,
     },
+    /// A resync attempt has begun.
     ResyncStarted {
+        /// The chunk being resynced.
         chunk: ChunkIndex,
+        /// The drive that receives the copy.
         target: DriveId,
     },
+    /// A resynced replica has joined the in-sync set.
     Promoted {
+        /// The chunk that was resynced.
         chunk: ChunkIndex,
+        /// The drive that holds the replica.
         target: DriveId,
+        /// The bytes that the final attempt copied.
         bytes_moved: u64,
     },
+    /// A corrupt block was replaced with a good copy.
     Repaired {
+        /// The chunk that contains the block.
         chunk: ChunkIndex,
+        /// The index of the block within the chunk.
         block: u32,
+        /// The drive on which the block was corrupt.
         drive: DriveId,
     },
+    /// A read found no good copy of a block on any in-sync replica.
     BadEverywhere {
+        /// The chunk that contains the block.
         chunk: ChunkIndex,
+        /// The index, within the chunk, of the first of a run of such blocks.
         block: u32,
     },
+    /// Recovery has rewritten extents on which the replicas may have differed.
     Reconciled {
+        /// The number of extents.
         extents: u64,
     },
-    /// Guests' writes were held for so long, for the sake of a snapshot.
+    /// Guest writes were paused for a snapshot, and have resumed.
     Held {
+        /// The generation that was being sealed.
         generation: Generation,
+        /// The length of the pause.
         span: Span,
     },
 }
 
-/// Why I/O waits. Each has a line in docs/operations.md: owner, deadline, way out.
+/// Why I/O is waiting. `docs/guides/troubleshooting.md` explains how to resolve each.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum WaitReason {
-    /// Opening: in-sync replicas have not all answered their fence.
+    /// Recovery is waiting for in-sync replicas to respond to the fence.
     Fencing,
-    /// Fewer than `min_in_sync` replicas are left.
+    /// A chunk has fewer than `min_in_sync` in-sync replicas.
     MinInSync,
-    /// A change of membership is undecided (metad has not answered).
+    /// metad has not decided a proposed membership change.
     Undecided,
-    /// Not enough evidence that the fault is not our own (5.2).
+    /// A replica has failed, but the session cannot rule out that it is cut off itself, so it may not drop
+    /// the replica.
     Evidence,
-    /// A lease is not held.
+    /// A read is waiting for the lease of a replica's node.
     Lease,
-    /// Everything that can be reached is in doubt.
+    /// All reachable replicas of a chunk are in doubt.
     Doubt,
-    /// The snapshot of a group: Raft has not said that all are drained, or that it is called off.
+    /// Writes are paused until the other volumes of a group snapshot are drained, or the snapshot is aborted.
     Sealing,
-    /// A clone: nobody who has the parent's view can be asked for what the clone itself has not.
+    /// A clone needs blocks from a parent, and no replica of that parent is available.
     Parent,
-    /// A write is on some replicas, and the drives of too many others are full.
+    /// Some replicas have applied a write, and too many of the others are on full drives.
     Space,
+}
+
+impl WaitReason {
+    /// The stable code that status output shows for this reason.
+    #[must_use]
+    pub const fn code(self) -> &'static str {
+        match self {
+            WaitReason::Fencing => "fencing",
+            WaitReason::MinInSync => "min-in-sync",
+            WaitReason::Undecided => "undecided",
+            WaitReason::Evidence => "evidence",
+            WaitReason::Lease => "lease",
+            WaitReason::Doubt => "doubt",
+            WaitReason::Sealing => "sealing",
+            WaitReason::Parent => "parent",
+            WaitReason::Space => "space",
+        }
+    }
 }

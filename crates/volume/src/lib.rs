@@ -1,44 +1,63 @@
-//! A volume's session: the one writer of a branch (architecture, section 5).
+//! The client side of replication: the state machine that writes a volume to its replicas.
 //!
-//! Pure: guests' requests, replicas' answers, metad's answers and time go in; frames, proposals and completed
-//! tickets come out. A maintenance session is the same code without a guest.
+//! A volume is divided into chunks, and each chunk is replicated on several nodes. There is no primary
+//! replica. One [`Session`], on the node where the guest runs, sends every write to all replicas of the chunk
+//! and acknowledges it once all in-sync replicas have. metad stores the in-sync sets in Raft and gives each
+//! session a higher *epoch*, with which the replicas fence its predecessors. metad takes no part in reads and
+//! writes. A *maintenance session* is the same code without a guest, and runs resyncs, repairs and jobs for
+//! volumes that are not in use.
+//!
+//! A [`Reader`] serves a snapshot. Snapshots never change, so it needs no session.
+//!
+//! # Design
+//!
+//! Both types are pure state machines, without I/O, clocks, threads or randomness. An [`Event`] goes in
+//! together with the current time, and [`Effect`]s come out. The `node` crate connects them to drives and to
+//! the network, both in the daemon and in the simulator.
+//!
+//! Everything rests on one invariant:
+//!
+//! > For every chunk, at all times, the in-sync set in Raft is a subset of the replicas whose acknowledgement
+//! > the session requires.
+//!
+//! So every replica that a later session may read has every acknowledged write.
+//! `docs/internals/consistency.md` lists the rules that follow from this, and [`Bugs`] can disable many of
+//! them to show that the simulator notices.
+//!
+//! # Where to start reading
+//!
+//! Begin with [`event`] and [`request`] for the interface, and `session/mod.rs` for the event loop. The
+//! session consists of parts that each own their state, and whose module headers state their invariants:
+//!
+//! | module | contents |
+//! | --- | --- |
+//! | `session` | the event loop, and the steps that involve several parts |
+//! | `context`, `rpc`, `index` | the state that all parts borrow; outstanding requests; typed indexes |
+//! | `io` | the data path: requests, range lock, space credits, write window, reads, flushes |
+//! | `membership` | the replica sets of each chunk, peers, failure detection |
+//! | `recovery` | fencing and reconciliation at the start of a session; resync; repair of bad blocks |
+//! | `lifecycle` | creation and growth, snapshots, closing |
+//! | `clone` | reading from a clone's parents and from snapshots |
+//! | `jobs` | flatten and shrink |
 #![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
-mod acks;
 mod bugs;
-mod chain;
-mod close;
-mod create;
-mod credits;
+mod clone;
+mod context;
 pub mod event;
-mod fail;
-mod fanout;
-mod flatten;
-mod flush;
-mod geometry;
-mod job;
-mod links;
-mod members;
-mod opening;
-mod ops;
-mod ordering;
-mod parents;
-mod presence;
-mod propose;
-pub mod reader;
-mod reads;
-mod reconcile;
-mod repair;
+mod index;
+mod io;
+mod jobs;
+mod lifecycle;
+mod membership;
+mod recovery;
 pub mod request;
-mod resync;
-mod seal;
+mod rpc;
 mod session;
-mod shrink;
-mod status;
-mod verify;
 
 pub use bugs::Bugs;
+pub use clone::snapshot_reader::{Reader, ReaderEffect, ReaderEvent};
 pub use event::{CloseReason, Effect, Event, Leases, Notice, WaitReason};
-pub use reader::{Reader, ReaderEffect, ReaderEvent};
 pub use request::{GuestData, GuestError, GuestOp, GuestReply, GuestRequest, ReadPiece};
 pub use session::Session;

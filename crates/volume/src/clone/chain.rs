@@ -1,0 +1,517 @@
+//! Reads a chain of sealed views without a session.
+//!
+//! Each *level* of the chain is a sealed generation of a branch. A block that is absent in one level is
+//! looked up in the next, and reads as zeroes if it is absent in the last.
+//!
+//! Replicas serve requests under `READER_EPOCH` only from views that they retain completely. So any replica's
+//! data is correct, and no lease or watermark is needed. The local replica is tried first, then the in-sync
+//! ones, then the rest. When all have failed, the chain requests their locations from metad again and starts
+//! another round.
+//!
+//! Invariant: a block that no replica could be queried for is never taken for zeroes. Its lookup waits.
+
+use crate::index::{Arena, LookupId, SearchId};
+use crate::io::reads::{Part, ReadData, covers, to_parts};
+use crate::io::split::ChunkRange;
+use crate::rpc::Token;
+use proto::control::{MetaAnswer, MetaRequest};
+use proto::limits::{ANSWER_TIMEOUT, BLOCK, READER_EPOCH};
+use proto::message::{BlockState, Reply, Request, RequestFrame, Run, Scope, View};
+use proto::{
+    BlockRange, ChunkIndex, Configuration, Epoch, Generation, Level, Map, NodeId, Payload, Place, Refusal,
+    Set, Span, Time,
+};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// The delay between two rounds over the replicas.
+const ROUND_INTERVAL: Span = Span::millis(200);
+/// A request to metad is repeated if it has no response after this long.
+const METAD_TIMEOUT: Span = Span::secs(3);
+/// How long metad's response that the view does not exist is trusted. It may exist under another name.
+const DELETED_LIFETIME: Span = Span::secs(2);
+/// The most chunks in one request to metad.
+const BATCH: usize = 4096;
+/// Set in all tokens of the chain, to distinguish them from those of its owner.
+const CHAIN_TOKEN_BIT: u64 = 1 << 47;
+
+pub(crate) fn is_chain_token(token: Token) -> bool {
+    token.0 & CHAIN_TOKEN_BIT != 0
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Want {
+    Data,
+    /// Only the block status.
+    States,
+    /// The block status of the starting level alone, without descending.
+    LevelStates,
+    /// The blocks of the starting level that changed after this generation.
+    Changes(Generation),
+}
+
+#[derive(Clone, Debug)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "most outputs are frames, and boxing them would cost an allocation per read"
+)]
+pub(crate) enum Output {
+    Send {
+        node: NodeId,
+        frame: RequestFrame,
+    },
+    Meta {
+        token: Token,
+        request: MetaRequest,
+    },
+    /// A lookup has ended. `parts` are in order, or `None` if the view has been deleted.
+    Done {
+        id: LookupId,
+        parts: Option<Vec<Part>>,
+    },
+    /// A replica or metad does not know the view, and no reachable replica has served it.
+    ViewUnknown,
+}
+
+#[derive(Clone, Debug)]
+struct LevelState {
+    level: Level,
+    chunks: Map<ChunkIndex, Configuration>,
+    /// The chunks whose replica locations are to be requested.
+    wanted: BTreeSet<ChunkIndex>,
+    /// The outstanding request to metad: its token, its chunks and its start.
+    request: Option<(Token, Vec<ChunkIndex>, Time)>,
+    request_after: Time,
+}
+
+/// A lookup in progress.
+#[derive(Clone, Debug)]
+struct Search {
+    id: LookupId,
+    want: Want,
+    chunk: ChunkIndex,
+    parts: Vec<Part>,
+    /// The number of segments without a result.
+    outstanding: u32,
+    failed: bool,
+}
+
+/// A range of a search that is looked up in one level.
+#[derive(Clone, Debug)]
+struct Segment {
+    search: SearchId,
+    level: usize,
+    range: BlockRange,
+    /// The replicas that failed to deliver the range in this round. `unknown` counts those that do not know
+    /// the view, and `bad` the in-sync ones on which the blocks are corrupt.
+    tried: Vec<Place>,
+    unknown: usize,
+    bad: usize,
+    /// The blocks were corrupt on all in-sync replicas in the previous round.
+    was_bad: bool,
+}
+
+impl Segment {
+    fn new(search: SearchId, level: usize, range: BlockRange) -> Segment {
+        Segment { search, level, range, tried: vec![], unknown: 0, bad: 0, was_bad: false }
+    }
+}
+
+#[derive(Clone, Debug)]
+struct InFlight {
+    segment: Segment,
+    place: Place,
+    since: Time,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Chain {
+    now: Time,
+    local_node: NodeId,
+    chunk_shift: u8,
+    levels: Vec<LevelState>,
+    connected: Set<NodeId>,
+    searches: Arena<SearchId, Search>,
+    pending: BTreeMap<Token, InFlight>,
+    /// Segments with the time of their next try. It is `Time::FAR` while the replica locations are unknown.
+    waiting: Vec<(Time, Segment)>,
+    next_token: u64,
+    output: VecDeque<Output>,
+    /// When metad reported that the view no longer exists.
+    deleted: Option<Time>,
+    /// A seeded bug: read the head of each level.
+    read_heads: bool,
+}
+
+impl Chain {
+    /// Creates a chain of `levels`, nearest first. A level hides everything beyond its own size in the levels
+    /// below it, because the volume was that small when the level was sealed.
+    pub fn new(local_node: NodeId, chunk_shift: u8, levels: &[Level], now: Time) -> Chain {
+        let mut smallest = u64::MAX;
+        let mut new_state = |level: &Level| {
+            smallest = smallest.min(level.size);
+            let chunks = smallest.div_ceil(1 << chunk_shift);
+            LevelState {
+                level: Level { size: smallest, ..*level },
+                chunks: Map::default(),
+                wanted: (0..u32::try_from(chunks).expect("a volume has at most 2^20 chunks"))
+                    .map(ChunkIndex)
+                    .collect(),
+                request: None,
+                request_after: now,
+            }
+        };
+        let mut chain = Chain {
+            now,
+            local_node,
+            chunk_shift,
+            levels: levels.iter().map(&mut new_state).collect(),
+            connected: Set::default(),
+            searches: Arena::default(),
+            pending: BTreeMap::new(),
+            waiting: Vec::new(),
+            next_token: 0,
+            output: VecDeque::new(),
+            deleted: None,
+            read_heads: false,
+        };
+        chain.connected.insert(local_node);
+        chain.advance(now);
+        chain
+    }
+    pub fn poll(&mut self) -> Option<Output> {
+        self.output.pop_front()
+    }
+    /// Records metad's response on whether the view still exists.
+    pub fn set_deleted(&mut self, now: Time, deleted: bool) {
+        self.deleted = deleted.then_some(now);
+        if deleted {
+            // The locations of a deleted view may never arrive, so the segments that wait for them must fail
+            // now.
+            self.waiting.iter_mut().for_each(|(at, _)| *at = now);
+        }
+    }
+    fn is_deleted(&self) -> bool {
+        self.deleted.is_some_and(|since| self.now.since(since) < DELETED_LIFETIME)
+    }
+    /// Enables the seeded bug that reads the head of each level.
+    pub fn read_heads(&mut self) {
+        self.read_heads = true;
+    }
+    pub fn is_idle(&self) -> bool {
+        self.searches.is_empty()
+    }
+    /// Whether [`poll`](Self::poll) has anything to return.
+    pub fn has_output(&self) -> bool {
+        !self.output.is_empty()
+    }
+
+    pub fn next_wake(&self) -> Time {
+        let timeout = self.pending.values().next().map(|pending| pending.since + ANSWER_TIMEOUT);
+        let waits = self.waiting.iter().map(|(at, _)| *at);
+        let requests = self.levels.iter().map(|state| match &state.request {
+            Some((_, _, since)) => *since + METAD_TIMEOUT,
+            None if state.wanted.is_empty() => Time::FAR,
+            None => state.request_after,
+        });
+        waits.chain(requests).chain(timeout).min().unwrap_or(Time::FAR)
+    }
+
+    /// Starts a lookup at `level`. It ends with an [`Output::Done`] for `id`.
+    pub fn look_up(&mut self, now: Time, id: LookupId, level: usize, blocks: ChunkRange, want: Want) {
+        let (chunk, range) = blocks;
+        self.now = self.now.max(now);
+        let search =
+            self.searches.insert(Search { id, want, chunk, parts: vec![], outstanding: 1, failed: false });
+        self.start_segment(Segment::new(search, level, range));
+    }
+
+    pub fn connected(&mut self, now: Time, node: NodeId) {
+        self.now = self.now.max(now);
+        self.connected.insert(node);
+        // The waiting segments have a new replica to try.
+        for (at, segment) in &mut self.waiting {
+            if *at != Time::FAR {
+                (*at, segment.tried) = (now, vec![]);
+                (segment.unknown, segment.bad) = (0, 0);
+            }
+        }
+        self.advance(now);
+    }
+
+    pub fn disconnected(&mut self, now: Time, node: NodeId) {
+        self.now = self.now.max(now);
+        self.connected.remove(&node);
+        let lost: Vec<_> = self.pending.extract_if(.., |_, pending| pending.place.node == node).collect();
+        for (_, pending) in lost {
+            self.start_segment(pending.segment);
+        }
+    }
+
+    pub fn node_replied(&mut self, now: Time, token: Token, reply: Reply) {
+        self.now = self.now.max(now);
+        let Some(InFlight { segment, place, .. }) = self.pending.remove(&token) else { return };
+        let (wants_data, range) = (self.searches[segment.search].want == Want::Data, segment.range);
+        match reply {
+            Reply::ReadDone { runs, sums, payload } if wants_data => {
+                let data = ReadData { runs, checksums: sums, payload };
+                if data.is_valid(range, place.node == self.local_node) {
+                    self.received(segment, place, &data.runs, Some(&data.payload));
+                } else {
+                    self.try_next_replica(segment, place);
+                }
+            }
+            Reply::Map { runs } if !wants_data && covers(&runs, range) => {
+                self.received(segment, place, &runs, None)
+            }
+            Reply::Refused {
+                refusal: refusal @ (Refusal::UnknownView | Refusal::UnknownReplica), ..
+            } => {
+                let unknown = segment.unknown + 1;
+                if refusal == Refusal::UnknownReplica {
+                    // The replica may have moved.
+                    let chunk = self.searches[segment.search].chunk;
+                    self.refresh_locations(segment.level, chunk);
+                }
+                self.try_next_replica(Segment { unknown, ..segment }, place);
+            }
+            Reply::Refused { refusal: Refusal::Withdrawn, .. } => self.fail(&segment),
+            _ => self.try_next_replica(segment, place),
+        }
+    }
+
+    /// Handles metad's response. A token that is not the chain's is ignored.
+    pub fn metad_responded(&mut self, now: Time, token: Token, response: &MetaAnswer) {
+        self.now = self.now.max(now);
+        let is_requester =
+            |state: &LevelState| state.request.as_ref().is_some_and(|(sent, ..)| *sent == token);
+        let Some(level) = self.levels.iter().position(is_requester) else { return };
+        let state = &mut self.levels[level];
+        let (_, mut missing, _) = state.request.take().expect("found above");
+        match response {
+            MetaAnswer::Configurations { chunks, .. } => {
+                // Chunks of a growth that are not created yet are requested again.
+                for (chunk, configuration) in chunks.iter().filter(|(_, new)| new.number.0 > 0) {
+                    missing.retain(|other| other != chunk);
+                    let newer =
+                        state.chunks.get(chunk).is_none_or(|known| known.number <= configuration.number);
+                    if newer {
+                        state.chunks.insert(*chunk, configuration.clone());
+                    }
+                }
+            }
+            MetaAnswer::Refused(_) => {
+                self.output.push_back(Output::ViewUnknown);
+                for (at, segment) in self.waiting.iter_mut().filter(|(_, s)| s.level == level && level > 0) {
+                    (*at, segment.level) = (now + ROUND_INTERVAL, 0);
+                }
+            }
+            _ => {}
+        }
+        let state = &mut self.levels[level];
+        if !missing.is_empty() {
+            state.wanted.extend(missing);
+            state.request_after = now + ROUND_INTERVAL;
+        }
+        for (at, segment) in &mut self.waiting {
+            let located = state.chunks.contains_key(&self.searches[segment.search].chunk);
+            if *at == Time::FAR && located && segment.level == level {
+                *at = now;
+            }
+        }
+        self.advance(now);
+    }
+
+    /// Handles timeouts, starts the rounds that are due, and requests replica locations.
+    pub fn advance(&mut self, now: Time) {
+        self.now = self.now.max(now);
+        while let Some(oldest) = self.pending.first_entry()
+            && self.now.since(oldest.get().since) >= ANSWER_TIMEOUT
+        {
+            let InFlight { segment, place, .. } = oldest.remove();
+            self.try_next_replica(segment, place);
+        }
+        let due: Vec<(Time, Segment)> = self.waiting.extract_if(.., |(at, _)| *at <= now).collect();
+        for (_, segment) in due {
+            self.start_segment(segment);
+        }
+        for i in 0..self.levels.len() {
+            self.request_locations(i);
+        }
+    }
+
+    fn request_locations(&mut self, level: usize) {
+        let state = &mut self.levels[level];
+        if let Some((_, _, since)) = &state.request {
+            if self.now.since(*since) < METAD_TIMEOUT {
+                return;
+            }
+            let (_, chunks, _) = state.request.take().expect("found above");
+            state.wanted.extend(chunks);
+        }
+        if state.wanted.is_empty() || self.now < state.request_after {
+            return;
+        }
+        let chunks: Vec<_> = std::iter::from_fn(|| state.wanted.pop_first()).take(BATCH).collect();
+        self.next_token += 1;
+        let token = Token(CHAIN_TOKEN_BIT | self.next_token);
+        state.request = Some((token, chunks.clone(), self.now));
+        let request = MetaRequest::Chunks { branch: state.level.branch, epoch: READER_EPOCH, chunks };
+        self.output.push_back(Output::Meta { token, request });
+    }
+
+    fn refresh_locations(&mut self, level: usize, chunk: ChunkIndex) {
+        let state = &mut self.levels[level];
+        if state.request.as_ref().is_none_or(|(_, chunks, _)| !chunks.contains(&chunk)) {
+            state.wanted.insert(chunk);
+        }
+        self.request_locations(level);
+    }
+
+    /// The number of the chunk's blocks that lie within the level's size. It is 0 below the last level.
+    fn blocks(&self, level: usize, chunk: ChunkIndex) -> u32 {
+        let start = u64::from(chunk.0) << self.chunk_shift;
+        let size = self.levels.get(level).map_or(0, |state| state.level.size);
+        let bytes = size.saturating_sub(start).min(1 << self.chunk_shift);
+        u32::try_from(bytes.div_ceil(BLOCK as u64)).expect("a chunk has at most 2^20 blocks")
+    }
+
+    /// Starts to look up a segment. Blocks beyond the level's end are absent there and in all levels below.
+    fn start_segment(&mut self, mut segment: Segment) {
+        let within_level = self.blocks(segment.level, self.searches[segment.search].chunk);
+        if segment.range.first >= within_level {
+            return self.resolve(&segment, BlockState::Absent);
+        }
+        if segment.range.end() > within_level {
+            self.searches[segment.search].outstanding += 1;
+            let beyond = BlockRange::new(within_level, segment.range.end() - within_level);
+            self.resolve(&Segment { range: beyond, tried: vec![], ..segment }, BlockState::Absent);
+            segment.range = BlockRange::new(segment.range.first, within_level - segment.range.first);
+        }
+        self.request_segment(segment);
+    }
+
+    fn request_segment(&mut self, mut segment: Segment) {
+        let chunk = self.searches[segment.search].chunk;
+        let Some(configuration) = self.levels[segment.level].chunks.get(&chunk) else {
+            if self.is_deleted() {
+                return self.fail(&segment);
+            }
+            self.refresh_locations(segment.level, chunk);
+            return self.waiting.push((Time::FAR, segment));
+        };
+        let untried = configuration.members.iter().filter(|member| !segment.tried.contains(&member.place));
+        let next = untried
+            .filter(|member| self.connected.contains(&member.place.node))
+            .min_by_key(|member| (member.place.node != self.local_node, !member.in_sync()))
+            .map(|member| member.place);
+        let (number, range) = (configuration.number, segment.range);
+        if let Some(place) = next {
+            let level = &self.levels[segment.level].level;
+            let view = if self.read_heads { View::Head } else { View::At(level.generation) };
+            let request = match self.searches[segment.search].want {
+                Want::Data => Request::Read { view, range, media: false, source_process: None },
+                Want::States | Want::LevelStates => Request::Map { view, range },
+                Want::Changes(after) => Request::Changes { view, after, range },
+            };
+            let scope = Scope {
+                drive: place.drive,
+                branch: level.branch,
+                chunk,
+                epoch: if self.read_heads { Epoch(u32::MAX) } else { READER_EPOCH },
+                incarnation: place.incarnation,
+                configuration: number,
+                ..Scope::default()
+            };
+            self.next_token += 1;
+            let token = Token(CHAIN_TOKEN_BIT | self.next_token);
+            let since = self.now;
+            self.pending.insert(token, InFlight { segment, place, since });
+            let frame = RequestFrame { token: token.0, scope, request };
+            return self.output.push_back(Output::Send { node: place.node, frame });
+        }
+        // No untried replica is reachable. One that does not know the view is enough to suspect a deletion,
+        // because the others may never return.
+        let unknown = segment.unknown > 0;
+        let all_bad = segment.bad > 0 && segment.bad >= configuration.in_sync_count();
+        if all_bad && segment.was_bad {
+            return self.resolve(&segment, BlockState::Bad);
+        }
+        segment.was_bad = all_bad;
+        if unknown {
+            if self.is_deleted() {
+                return self.fail(&segment);
+            }
+            self.output.push_back(Output::ViewUnknown);
+        }
+        // Start another round later, with refreshed locations.
+        self.refresh_locations(segment.level, chunk);
+        if unknown && matches!(self.searches[segment.search].want, Want::Data | Want::States) {
+            // The clone may have been flattened and this level deleted. Its blocks are in the levels above by
+            // then.
+            segment.level = 0;
+        }
+        (segment.tried, segment.unknown, segment.bad) = (vec![], 0, 0);
+        self.waiting.push((self.now + ROUND_INTERVAL, segment));
+    }
+
+    /// Tries another replica after this one has failed to deliver the segment.
+    fn try_next_replica(&mut self, mut segment: Segment, place: Place) {
+        segment.tried.push(place);
+        self.request_segment(segment);
+    }
+
+    /// Takes the blocks that a replica has delivered, and continues with the absent and the corrupt ones.
+    fn received(&mut self, segment: Segment, place: Place, runs: &[Run], payload: Option<&Payload>) {
+        let search = &mut self.searches[segment.search];
+        let mut follow_ups: Vec<Segment> = vec![];
+        for part in to_parts(segment.range, runs, payload) {
+            let next = match (part.state, search.want) {
+                (BlockState::Absent, Want::Data | Want::States) => {
+                    Segment::new(segment.search, segment.level + 1, part.range)
+                }
+                (BlockState::Bad, Want::Data) => {
+                    let tried = segment.tried.iter().copied().chain([place]).collect();
+                    let configuration = self.levels[segment.level].chunks.get(&search.chunk);
+                    let in_sync = configuration
+                        .is_some_and(|known| known.in_sync().any(|member| member.place == place));
+                    Segment { range: part.range, tried, bad: segment.bad + usize::from(in_sync), ..segment }
+                }
+                _ => {
+                    search.parts.push(part);
+                    continue;
+                }
+            };
+            match follow_ups.last_mut() {
+                Some(last) if last.level == next.level && last.range.end() == next.range.first => {
+                    last.range.count += next.range.count
+                }
+                _ => follow_ups.push(next),
+            }
+        }
+        search.outstanding += u32::try_from(follow_ups.len()).expect("a segment has fewer than 2^32 runs");
+        follow_ups.into_iter().for_each(|next| self.start_segment(next));
+        self.count_result(segment.search);
+    }
+
+    /// Ends a segment whose blocks all have this state.
+    fn resolve(&mut self, segment: &Segment, state: BlockState) {
+        self.searches[segment.search].parts.push(Part::without_data(segment.range, state));
+        self.count_result(segment.search);
+    }
+
+    fn fail(&mut self, segment: &Segment) {
+        self.searches[segment.search].failed = true;
+        self.count_result(segment.search);
+    }
+
+    fn count_result(&mut self, search: SearchId) {
+        self.searches[search].outstanding -= 1;
+        if self.searches[search].outstanding > 0 {
+            return;
+        }
+        let mut ended = self.searches.remove(search);
+        ended.parts.sort_by_key(|part| part.range.first);
+        let parts = (!ended.failed).then_some(ended.parts);
+        self.output.push_back(Output::Done { id: ended.id, parts });
+    }
+}

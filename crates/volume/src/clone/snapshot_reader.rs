@@ -1,0 +1,333 @@
+//! Serves guest reads of a snapshot (`volume@snapshot`) on any node, without a session.
+//!
+//! The reader owns the guest's requests, and gets the blocks from a [`Chain`]. It never writes. If the
+//! replicas do not know the view, it checks with metad whether the snapshot still exists. Reads of a deleted
+//! snapshot fail, and never return zeroes.
+
+use super::chain::{Chain, Output, Want, is_chain_token};
+use crate::index::{Arena, LookupId, RequestId};
+use crate::io::reads::{Part, to_read_pieces};
+use crate::io::requests::push_empty;
+use crate::io::split::{Piece, PieceKind, Splitter};
+use crate::request::{GuestError, GuestOp, GuestReply, GuestRequest, ReadPiece};
+use crate::rpc::Token;
+use proto::control::{MetaAnswer, MetaRefusal, MetaRequest, SnapshotFound};
+use proto::message::{ReplyFrame, RequestFrame, Run};
+use proto::{Generation, Geometry, NodeId, Span, Ticket, Time};
+use std::collections::VecDeque;
+
+/// The most pieces of one request in progress.
+const MAX_PIECES: u32 = 16;
+/// The interval between two checks whether the snapshot still exists.
+const CHECK_INTERVAL: Span = Span::millis(200);
+
+/// An input to a [`Reader`].
+#[derive(Clone, Debug)]
+pub enum ReaderEvent {
+    /// A request from a guest. It is completed exactly once, by [`ReaderEffect::Complete`].
+    Guest(GuestRequest),
+    /// A connection to a node has been established. The local node always counts as connected.
+    Connected {
+        /// The node at the other end.
+        node: NodeId,
+    },
+    /// The connection to a node has ended, so its outstanding responses will not arrive.
+    Disconnected {
+        /// The node at the other end.
+        node: NodeId,
+    },
+    /// The response to a [`ReaderEffect::Send`].
+    Reply {
+        /// The message.
+        frame: ReplyFrame,
+    },
+    /// The response to a [`ReaderEffect::Meta`].
+    Meta {
+        /// The token of the request.
+        token: u64,
+        /// metad's response.
+        answer: MetaAnswer,
+    },
+    /// The time returned by [`Reader::next_wake`] has come.
+    Wake,
+}
+
+/// An output of a [`Reader`], for the caller to carry out.
+#[derive(Clone, Debug)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "most effects are frames, and boxing them would cost an allocation per read"
+)]
+pub enum ReaderEffect {
+    /// Sends a request to a node, which may be the local one.
+    Send {
+        /// The receiver.
+        node: NodeId,
+        /// The request.
+        frame: RequestFrame,
+    },
+    /// Completes a guest request.
+    Complete {
+        /// The ticket of the request.
+        ticket: Ticket,
+        /// The outcome to return to the guest.
+        result: Result<GuestReply, GuestError>,
+    },
+    /// Sends a request to metad.
+    Meta {
+        /// Identifies the response.
+        token: u64,
+        /// The request.
+        request: MetaRequest,
+    },
+    /// A read has failed because the snapshot was deleted. This is reported once.
+    Gone,
+}
+
+#[derive(Debug)]
+struct Request {
+    ticket: Ticket,
+    splitter: Splitter,
+    /// One entry per piece.
+    response: Response,
+    outstanding: u32,
+    error: Option<GuestError>,
+}
+
+#[derive(Debug)]
+enum Response {
+    Read(Vec<Vec<ReadPiece>>),
+    Map(Vec<Vec<Run>>),
+}
+
+#[derive(Debug)]
+struct Lookup {
+    request: RequestId,
+    position: usize,
+    piece: Piece,
+}
+
+/// The state machine that serves a read-only export of a snapshot. It is driven like a
+/// [`Session`](crate::Session).
+#[derive(Debug)]
+pub struct Reader {
+    volume: String,
+    snapshot: String,
+    found: SnapshotFound,
+    chain: Chain,
+    requests: Arena<RequestId, Request>,
+    lookups: Arena<LookupId, Lookup>,
+    effects: VecDeque<ReaderEffect>,
+    /// The outstanding check whether the snapshot still exists.
+    check_token: Option<u64>,
+    check_wanted: bool,
+    /// A read has failed because the snapshot was deleted, and whether that has been reported.
+    deleted: bool,
+    deletion_reported: bool,
+    check_after: Time,
+    next_token: u64,
+}
+
+impl Reader {
+    /// Creates a reader on the local `node` for the snapshot that metad has found under these names.
+    #[must_use]
+    pub fn new(volume: String, snapshot: String, found: SnapshotFound, node: NodeId, now: Time) -> Reader {
+        let chain = Chain::new(node, found.geometry.chunk_shift, &found.levels, now);
+        let mut reader = Reader {
+            volume,
+            snapshot,
+            found,
+            chain,
+            requests: Arena::default(),
+            lookups: Arena::default(),
+            effects: VecDeque::new(),
+            check_token: None,
+            check_wanted: false,
+            deleted: false,
+            deletion_reported: false,
+            check_after: now,
+            next_token: 0,
+        };
+        reader.process_chain_output(now);
+        reader
+    }
+    /// The size and chunk size of the snapshot.
+    #[must_use]
+    pub fn geometry(&self) -> Geometry {
+        self.found.geometry
+    }
+    /// The branch that the snapshot belongs to.
+    #[must_use]
+    pub fn branch(&self) -> proto::BranchId {
+        self.found.levels.first().map_or(proto::BranchId(0), |level| level.branch)
+    }
+    fn generation(&self) -> Generation {
+        self.found.levels.first().map_or(Generation(0), |level| level.generation)
+    }
+    /// Returns the next effect. Effects must be carried out in this order.
+    pub fn poll(&mut self) -> Option<ReaderEffect> {
+        self.effects.pop_front()
+    }
+    /// The time at which the reader needs [`ReaderEvent::Wake`], or `Time::FAR` if no timer is running.
+    #[must_use]
+    pub fn next_wake(&self) -> Time {
+        let next_check =
+            if self.check_wanted && self.check_token.is_none() { self.check_after } else { Time::FAR };
+        self.chain.next_wake().min(next_check)
+    }
+
+    /// Processes one event. The caller must drain the effects with [`poll`](Self::poll) afterwards.
+    pub fn handle(&mut self, now: Time, event: ReaderEvent) {
+        match event {
+            ReaderEvent::Guest(request) => self.accept(now, request),
+            ReaderEvent::Connected { node } => self.chain.connected(now, node),
+            ReaderEvent::Disconnected { node } => self.chain.disconnected(now, node),
+            ReaderEvent::Reply { frame } => self.chain.node_replied(now, Token(frame.token), frame.reply),
+            ReaderEvent::Meta { token, answer } => {
+                self.chain.metad_responded(now, Token(token), &answer);
+                if self.check_token == Some(token) {
+                    self.check_token = None;
+                    self.check_after = now + CHECK_INTERVAL;
+                    self.check_responded(now, answer);
+                }
+            }
+            ReaderEvent::Wake => self.chain.advance(now),
+        }
+        self.process_chain_output(now);
+        #[cfg(debug_assertions)]
+        self.check();
+    }
+
+    /// Handles metad's response on whether the snapshot still exists. A renamed snapshot is not found, but
+    /// its replicas keep serving it, so reads do not fail.
+    fn check_responded(&mut self, now: Time, response: MetaAnswer) {
+        match response {
+            MetaAnswer::Snapshot(current) => {
+                self.check_wanted = false;
+                // The name may belong to another snapshot by now. Only the first level identifies it, because
+                // it may have been detached from its parents.
+                self.chain.set_deleted(now, current.levels.first() != self.found.levels.first());
+            }
+            MetaAnswer::Refused(MetaRefusal::NoSuchSnapshot | MetaRefusal::NoSuchVolume) => {
+                self.check_wanted = false;
+                self.chain.set_deleted(now, true);
+            }
+            // Any other response proves nothing, so the check is repeated.
+            _ => {}
+        }
+    }
+
+    fn process_chain_output(&mut self, now: Time) {
+        while let Some(output) = self.chain.poll() {
+            match output {
+                Output::Send { node, frame } => self.effects.push_back(ReaderEffect::Send { node, frame }),
+                Output::Meta { token, request } => {
+                    self.effects.push_back(ReaderEffect::Meta { token: token.0, request })
+                }
+                Output::Done { id, parts } => self.lookup_ended(now, id, parts),
+                Output::ViewUnknown => self.check_wanted = true,
+            }
+        }
+        if self.deleted && !std::mem::replace(&mut self.deletion_reported, true) {
+            self.effects.push_back(ReaderEffect::Gone);
+        }
+        if self.check_wanted && self.check_token.is_none() && now >= self.check_after {
+            self.next_token += 1;
+            assert!(!is_chain_token(Token(self.next_token)), "a token collides with those of the chain");
+            self.check_token = Some(self.next_token);
+            let request =
+                MetaRequest::Snapshot { volume: self.volume.clone(), snapshot: self.snapshot.clone() };
+            self.effects.push_back(ReaderEffect::Meta { token: self.next_token, request });
+        }
+    }
+
+    fn accept(&mut self, now: Time, request: GuestRequest) {
+        let ticket = request.ticket;
+        let (kind, offset, len, response) = match request.op {
+            GuestOp::Flush => return self.complete(ticket, Ok(GuestReply::Done)),
+            GuestOp::Read { offset, len } => (PieceKind::Read, offset, len.into(), Response::Read(vec![])),
+            GuestOp::Map { offset, len } => (PieceKind::Map, offset, len, Response::Map(vec![])),
+            // Changes are known only relative to an older generation.
+            GuestOp::Changes { offset, len, since } if since < self.generation() => {
+                (PieceKind::Changes(since), offset, len, Response::Map(vec![]))
+            }
+            GuestOp::Write { .. } | GuestOp::Discard { .. } | GuestOp::WriteZeroes { .. } => {
+                return self.complete(ticket, Err(GuestError::ReadOnly));
+            }
+            GuestOp::Changes { .. } | GuestOp::Verify { .. } => {
+                return self.complete(ticket, Err(GuestError::Invalid));
+            }
+        };
+        if len == 0 || offset.checked_add(len).is_none_or(|end| end > self.found.geometry.size) {
+            return self.complete(ticket, Err(GuestError::Invalid));
+        }
+        let splitter = Splitter::new(kind, offset, len);
+        let id = self.requests.insert(Request { ticket, splitter, response, outstanding: 0, error: None });
+        self.split(now, id);
+    }
+
+    fn complete(&mut self, ticket: Ticket, result: Result<GuestReply, GuestError>) {
+        self.effects.push_back(ReaderEffect::Complete { ticket, result });
+    }
+
+    /// Starts as many pieces of a request as may be in progress.
+    fn split(&mut self, now: Time, id: RequestId) {
+        let geometry = self.found.geometry;
+        while self.requests[id].outstanding < MAX_PIECES && self.requests[id].error.is_none() {
+            let request = &mut self.requests[id];
+            let Some(piece) = request.splitter.next(geometry) else { return };
+            request.outstanding += 1;
+            let (position, want) = match (&mut request.response, piece.kind) {
+                (Response::Read(results), _) => (push_empty(results), Want::Data),
+                (Response::Map(results), PieceKind::Changes(since)) => {
+                    (push_empty(results), Want::Changes(since))
+                }
+                (Response::Map(results), _) => (push_empty(results), Want::States),
+            };
+            let lookup = self.lookups.insert(Lookup { request: id, position, piece });
+            self.chain.look_up(now, lookup, 0, (piece.chunk, piece.range), want);
+        }
+    }
+
+    fn lookup_ended(&mut self, now: Time, lookup: LookupId, parts: Option<Vec<Part>>) {
+        let Lookup { request: id, position, piece } = self.lookups.remove(lookup);
+        // A query for changes also fails if only the older generation was deleted.
+        self.deleted |= parts.is_none() && !matches!(piece.kind, PieceKind::Changes(_));
+        let request = &mut self.requests[id];
+        request.outstanding -= 1;
+        match (parts, &mut request.response) {
+            (Some(parts), Response::Read(results)) if !parts.iter().any(Part::is_bad) => {
+                results[position] = to_read_pieces(parts, &piece);
+            }
+            (Some(parts), Response::Map(results)) => results[position] = parts.iter().map(to_run).collect(),
+            _ => request.error = Some(GuestError::Io),
+        }
+        self.split(now, id);
+        if self.requests[id].outstanding > 0 {
+            return;
+        }
+        let request = self.requests.remove(id);
+        let result = match (request.error, request.response) {
+            (Some(error), _) => Err(error),
+            (None, Response::Read(results)) => Ok(GuestReply::Read(results.into_iter().flatten().collect())),
+            (None, Response::Map(results)) => Ok(GuestReply::Map(results.into_iter().flatten().collect())),
+        };
+        self.complete(request.ticket, result);
+    }
+
+    /// Checks the invariants. Debug builds do this after every event.
+    ///
+    /// # Panics
+    ///
+    /// Panics if an invariant is broken, which is always a bug in this crate.
+    pub fn check(&self) {
+        let all_active = self.requests.values().all(|request| request.outstanding > 0);
+        assert!(all_active, "a request without pieces in progress was not completed");
+        let idle = self.chain.is_idle();
+        assert_eq!(self.lookups.is_empty(), idle, "a lookup is unknown to the chain or its owner");
+    }
+}
+
+fn to_run(part: &Part) -> Run {
+    Run { count: part.range.count, state: part.state, version: part.version, generation: Generation(0) }
+}

@@ -1,0 +1,312 @@
+//! The context that the session lends to each of its parts.
+//!
+//! It holds the facts that every part reads (time, identity, phase, membership) and is the only way to
+//! produce effects. Effects leave in the order in which they were produced.
+//!
+//! The context also owns the watermarks, because every frame carries them. They never decrease.
+
+use crate::bugs::Seeded;
+use crate::event::{Effect, Leases, Notice};
+use crate::index::{DriveIx, Slot, SlotSet, Table};
+use crate::membership::Membership;
+use crate::membership::peers::Peers;
+use crate::request::{GuestError, GuestReply};
+use crate::rpc::{MetaPurpose, Purpose, Rpc, Token};
+use proto::control::{Attached, MetaRequest, SessionKind};
+use proto::limits::MARKS_EVERY;
+use proto::message::{Request, RequestFrame, Scope, View};
+use proto::{
+    BlockRange, BranchId, ChunkIndex, ConfigNumber, ConnNumber, Epoch, Generation, Geometry, Marks, NodeId,
+    Span, Ticket, Time,
+};
+use std::collections::VecDeque;
+
+/// The interval at which timeouts are checked, as long as any is running.
+pub(crate) const TICK: Span = Span::millis(50);
+
+/// The stages in the life of a session, in order. A failure during recovery leads back to `Fencing`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Phase {
+    /// The replica records of a new volume are being created.
+    Creating,
+    /// Waiting for every in-sync replica to respond to the fence.
+    Fencing,
+    /// Extents on which the replicas may differ are being rewritten.
+    Reconciling,
+    /// The rewritten extents are being flushed.
+    Flushing,
+    /// The drives' in-doubt flags are being cleared.
+    EndingDoubt,
+    Serving,
+    /// A close was requested. Requests in progress complete, and new ones are refused.
+    Draining,
+    /// Everything is flushed. Waiting for metad to confirm the detach.
+    Detaching,
+    Closed,
+}
+
+/// The watermarks that a drive was sent last, and when the periodic update last considered the drive.
+#[derive(Clone, Debug, Default)]
+struct SentWatermarks {
+    watermarks: Marks,
+    checked: Time,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Context {
+    pub now: Time,
+    pub local_node: NodeId,
+    pub branch: BranchId,
+    pub epoch: Epoch,
+    /// metad's response to the attach. Later responses update its views, placement and accepted loss.
+    pub attached: Attached,
+    /// The generation that new writes belong to.
+    pub generation: Generation,
+    /// The volume's geometry as the guest sees it.
+    pub geometry: Geometry,
+    pub phase: Phase,
+    pub bugs: Seeded,
+    /// Set when something other than ordinary guest I/O has changed. The session then advances all its parts
+    /// before it returns from the current event.
+    pub dirty: bool,
+    /// Like `dirty`, but only the flushes need to be advanced.
+    pub flush_dirty: bool,
+    pub peers: Peers,
+    pub members: Membership,
+    pub rpc: Rpc,
+    watermarks: Marks,
+    sent: Table<DriveIx, SentWatermarks>,
+    effects: VecDeque<Effect>,
+}
+
+impl Context {
+    pub fn new(attached: Attached, local_node: NodeId, now: Time) -> Context {
+        let mut peers = Peers::default();
+        peers.set_down(now, &attached.down);
+        Context {
+            now,
+            local_node,
+            branch: attached.branch,
+            epoch: attached.epoch,
+            generation: attached.views.head,
+            geometry: attached.geometry,
+            phase: if attached.placement.is_some() { Phase::Creating } else { Phase::Fencing },
+            bugs: Seeded::default(),
+            dirty: true,
+            flush_dirty: false,
+            peers,
+            members: Membership::default(),
+            rpc: Rpc::default(),
+            watermarks: Marks::default(),
+            sent: Table::default(),
+            effects: VecDeque::new(),
+            attached,
+        }
+    }
+
+    pub fn enter(&mut self, phase: Phase) {
+        self.phase = phase;
+        self.dirty = true;
+    }
+
+    /// Whether guest I/O can be in progress: from the end of recovery to the end of the drain.
+    pub fn is_serving(&self) -> bool {
+        matches!(self.phase, Phase::Serving | Phase::Draining)
+    }
+
+    pub fn is_recovering(&self) -> bool {
+        self.phase < Phase::Serving
+    }
+
+    pub fn is_maintenance(&self) -> bool {
+        self.attached.kind == SessionKind::Maintenance
+    }
+
+    /// The generation that metad expects writes in: the one being sealed until it is drained, else the head.
+    pub fn expected_generation(&self) -> Generation {
+        let views = &self.attached.views;
+        views.sealing.map_or(views.head, |sealing| sealing.generation)
+    }
+
+    /// Whether these replicas of the chunk lie on at least `min_in_sync` nodes.
+    pub fn meets_minimum(&self, chunk: ChunkIndex, slots: SlotSet) -> bool {
+        self.members[chunk].node_count(slots) >= u32::from(self.attached.min_in_sync)
+    }
+
+    /// Whether fewer than `min_in_sync` copies of the chunk are certain to be in sync.
+    pub fn is_below_minimum(&self, chunk: ChunkIndex) -> bool {
+        !self.meets_minimum(chunk, self.members[chunk].intersection)
+    }
+
+    /// Chooses the replica to read from, among those that are certainly in sync, reachable and not in doubt.
+    /// Prefers a drive that is not overdue, then the local node, then the drive with the fewest reads.
+    pub fn choose_readable(&self, chunk: ChunkIndex, excluded: SlotSet) -> Option<Slot> {
+        let chunk = &self.members[chunk];
+        let usable = chunk.replicas(chunk.intersection - excluded).filter(|r| self.peers.is_readable(r));
+        let best = usable.min_by_key(|replica| {
+            let drive = &self.peers[replica.drive];
+            (drive.overdue, self.peers[drive.node].id != self.local_node, drive.reads)
+        });
+        best.map(|replica| replica.slot)
+    }
+
+    /// Whether the chunk's membership is decided and all these replicas are reachable and not in doubt.
+    pub fn can_query_all(&self, chunk: ChunkIndex, slots: SlotSet) -> bool {
+        let chunk = &self.members[chunk];
+        chunk.proposal.is_none() && chunk.replicas(slots).all(|replica| self.peers.is_trusted(replica.drive))
+    }
+
+    /// The expiry of the lease that covers the drive. A node's lease covers only the drives that the node has
+    /// open, because it does not know the epochs stored on the others.
+    pub fn lease_until(&self, drive: DriveIx, leases: &dyn Leases) -> Time {
+        let drive = &self.peers[drive];
+        if drive.open { leases.until(self.peers[drive.node].id, self.branch) } else { Time::ZERO }
+    }
+
+    pub fn holds_lease(&self, drive: DriveIx, leases: &dyn Leases) -> bool {
+        self.lease_until(drive, leases) > self.now
+    }
+
+    /// Records that a replica is missing data, so that the failure detector drops it.
+    pub fn mark_deficient(&mut self, chunk: ChunkIndex, slot: Slot) {
+        self.members.mark_deficient(chunk, slot);
+        self.dirty = true;
+    }
+
+    pub fn poll(&mut self) -> Option<Effect> {
+        self.effects.pop_front()
+    }
+
+    pub fn emit(&mut self, effect: Effect) {
+        self.effects.push_back(effect);
+    }
+
+    pub fn notice(&mut self, notice: Notice) {
+        self.emit(Effect::Notice(notice));
+    }
+
+    pub fn complete(&mut self, ticket: Ticket, result: Result<GuestReply, GuestError>) {
+        self.emit(Effect::Complete { ticket, result });
+    }
+
+    /// Sends a request about the whole branch to a drive.
+    pub fn call_drive(&mut self, drive: DriveIx, purpose: Purpose, request: Request) -> Token {
+        let token = self.rpc.begin(self.now, drive, purpose);
+        self.send(drive, token, Scope::default(), request);
+        token
+    }
+
+    /// Sends a request to one replica of a chunk.
+    pub fn call_replica(&mut self, chunk: ChunkIndex, slot: Slot, purpose: Purpose, request: Request) {
+        let token = self.rpc.begin(self.now, self.members[chunk][slot].drive, purpose);
+        self.send_scoped(chunk, slot, token, request);
+    }
+
+    /// Requests the block status of a range of the head from a readable replica. Returns false if there is
+    /// none.
+    pub fn call_map(&mut self, chunk: ChunkIndex, range: BlockRange, purpose: Purpose) -> bool {
+        let Some(slot) = self.choose_readable(chunk, SlotSet::EMPTY) else { return false };
+        self.call_replica(chunk, slot, purpose, Request::Map { view: View::Head, range });
+        true
+    }
+
+    /// Sends a message without a token to one replica of a chunk.
+    pub fn send_to_replica(&mut self, chunk: ChunkIndex, slot: Slot, request: Request) {
+        self.send_scoped(chunk, slot, Token::default(), request);
+    }
+
+    fn send_scoped(&mut self, chunk: ChunkIndex, slot: Slot, token: Token, request: Request) {
+        let (configuration, replica) = (self.members[chunk].number, &self.members[chunk][slot]);
+        let incarnation = replica.location.incarnation;
+        let scope = Scope { chunk, incarnation, configuration, ..Scope::default() };
+        self.send(replica.drive, token, scope, request);
+    }
+
+    /// Completes the scope and emits the frame. The frame is dropped if the drive's node is not connected.
+    fn send(&mut self, drive: DriveIx, token: Token, scope: Scope, request: Request) {
+        let node = self.peers.node_of(drive);
+        if node.connection.is_some() {
+            let (branch, epoch, marks) = (self.branch, self.epoch, self.watermarks);
+            let scope = Scope { drive: self.peers[drive].id, branch, epoch, marks, ..scope };
+            self.sent[drive].watermarks = marks;
+            self.emit(Effect::Send { node: node.id, frame: RequestFrame { token: token.0, scope, request } });
+        }
+    }
+
+    pub fn call_metad(&mut self, purpose: MetaPurpose, request: MetaRequest) -> Token {
+        let token = self.rpc.begin_metad(self.now, purpose);
+        self.emit(Effect::Meta { token: token.0, request });
+        token
+    }
+
+    /// Requests the current configurations of these chunks from metad.
+    pub fn look_up_chunks(&mut self, chunks: Vec<ChunkIndex>) {
+        let request = MetaRequest::Chunks { branch: self.branch, epoch: self.epoch, chunks: chunks.clone() };
+        self.call_metad(MetaPurpose::Chunks(chunks), request);
+    }
+
+    /// Sends a changed configuration to the in-sync replicas now, because the next write may never come. If
+    /// metad's data is lost, the replicas' copies are the only record of which replica was dropped.
+    pub fn announce_configuration(&mut self, chunk: ChunkIndex) {
+        // The first configuration is already part of the replica records.
+        if !self.is_serving() || self.members[chunk].number <= ConfigNumber(1) {
+            return;
+        }
+        for slot in self.members[chunk].in_sync.iter() {
+            let replica = &self.members[chunk][slot];
+            if !replica.deficient && self.peers.is_reachable(replica.drive) {
+                self.send_configuration(chunk, slot);
+            }
+        }
+    }
+
+    /// Sends the chunk's configuration to a replica, unless it was already sent on the current connection.
+    pub fn send_configuration(&mut self, chunk: ChunkIndex, slot: Slot) {
+        let connection = self.peers.node_of(self.members[chunk][slot].drive).connection;
+        if let Some(configuration) =
+            self.members.take_unsent(chunk, slot, connection.unwrap_or(ConnNumber(0)))
+        {
+            self.send_to_replica(chunk, slot, Request::Configure { configuration });
+        }
+    }
+
+    pub fn watermarks(&self) -> Marks {
+        self.watermarks
+    }
+
+    pub fn raise_watermarks(&mut self, to: Marks) {
+        self.watermarks.raise(to);
+    }
+
+    pub fn send_watermarks(&mut self, drive: DriveIx) {
+        self.send(drive, Token::default(), Scope::default(), Request::Marks);
+    }
+
+    /// Sends the watermarks about once a second to each required drive that has not got them with other
+    /// frames.
+    pub fn send_changed_watermarks(&mut self) {
+        for drive in self.peers.drives() {
+            if self.receives_watermarks(drive) && self.now.since(self.sent[drive].checked) >= MARKS_EVERY {
+                if self.sent[drive].watermarks != self.watermarks {
+                    self.send_watermarks(drive);
+                }
+                self.sent[drive].checked = self.now;
+            }
+        }
+    }
+
+    pub fn has_unsent_watermarks(&self) -> bool {
+        let behind =
+            |drive| self.receives_watermarks(drive) && self.sent[drive].watermarks != self.watermarks;
+        self.peers.drives().any(behind)
+    }
+
+    /// Assumes that the drive has not received any watermarks, because frames to it may have been lost.
+    pub fn forget_sent_watermarks(&mut self, drive: DriveIx) {
+        self.sent[drive].watermarks = Marks::default();
+    }
+
+    fn receives_watermarks(&self, drive: DriveIx) -> bool {
+        self.is_serving() && self.members.is_required(drive) && self.peers.is_reachable(drive)
+    }
+}

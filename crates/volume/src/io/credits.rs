@@ -1,0 +1,249 @@
+//! Reserves space on the drives before a write is sent (`docs/internals/consistency.md#full-drives`).
+//!
+//! A *credit* is a drive's promise of one free extent. The session keeps a stock of credits per drive, and
+//! each write carries one for each of its replicas. When a stock is empty, the session *probes* the drive: it
+//! asks whether this particular range can be written. So a full drive fails a write before any replica has
+//! applied it.
+//!
+//! Zero writes carry no credits. They need space only where they hide data of a snapshot or a parent. If that
+//! is possible, they are always probed, and the drive reserves the space until the write arrives.
+
+use super::op::{Op, OpKind};
+use crate::context::{Context, Phase, TICK};
+use crate::index::{DriveIx, OpId, SlotSet, Table};
+use crate::rpc::Purpose;
+use proto::message::{Probe, Request};
+use proto::{Generation, Refusal, Span, Time};
+
+/// The range of the number of credits per refill. In a new generation every write takes a new extent.
+const BATCH_MIN: u32 = 256;
+const BATCH_MAX: u32 = 4096;
+/// The batch doubles if the previous refill was more recent than this.
+const GROW_WITHIN: Span = Span::millis(50);
+/// The batch halves if the previous refill was longer ago than this.
+const SHRINK_AFTER: Span = Span::secs(2);
+/// The delay before a drive that granted no credits gets another refill request.
+const FULL_RETRY: Span = Span::secs(1);
+/// How often a write probes while a drive is freeing space. The drive holds each probe for half a second,
+/// which adds up to 10 s: a third of a Linux guest's I/O timeout.
+const MAX_PROBES: u8 = 20;
+/// After a write has used up its probes, other writes probe only once, because their waits would add up. This
+/// lasts until no write has failed that way for this long.
+const FAIL_FAST_FOR: Span = Span::secs(2);
+
+/// The space reserved for one operation, and the state of its probes.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Reservation {
+    /// The replicas for which the operation holds a credit.
+    credits: SlotSet,
+    /// The generation for which a probe has shown that the write needs no further credits.
+    cleared_for: Option<Generation>,
+    /// The generation that the current probe is about, and the number of responses still expected.
+    probing: Generation,
+    outstanding: u32,
+    /// A required drive has no space.
+    no_space: bool,
+    /// A required drive is still freeing space.
+    space_pending: bool,
+    /// The number of probes that ended with `space_pending`.
+    deferrals: u8,
+    /// A drive did not take part in the current probe, so it must be repeated.
+    incomplete: bool,
+}
+
+/// A drive's response to a probe.
+pub(crate) enum ProbeResponse {
+    /// `allocated` means that the range can be written without a new extent.
+    Credits {
+        granted: u32,
+        allocated: bool,
+    },
+    Refused(Refusal),
+    /// No response will arrive.
+    Lost,
+}
+
+/// The state of an operation after a response to its probe.
+pub(crate) enum ProbeOutcome {
+    Waiting,
+    Cleared,
+    NoSpace,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Stock {
+    credits: u32,
+    /// The size and the time of the last refill request.
+    batch: u32,
+    requested_at: Time,
+    refilling: bool,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Credits {
+    stocks: Table<DriveIx, Stock>,
+    /// Operations that wait for a refill or for another probe, and the earliest time to retry them.
+    waiting: Vec<OpId>,
+    retry_after: Time,
+    fail_fast_until: Time,
+}
+
+impl Credits {
+    /// Reserves space for a write, and returns the replicas for which it carries a credit. Returns `None` if
+    /// the operation must wait, either for a probe or in [`take_waiting`](Self::take_waiting).
+    pub fn reserve(&mut self, cx: &mut Context, id: OpId, op: &mut Op) -> Option<SlotSet> {
+        let chunk = op.piece.chunk;
+        let (required, cleared) = (cx.members[chunk].required, op.space.cleared_for == Some(cx.generation));
+        if matches!(op.kind, OpKind::Zero) {
+            // Replicas keep the zeroes of a clone even after it has been flattened.
+            let may_hide_data = cx.generation > Generation::FIRST || cx.attached.origin.is_some();
+            if cleared || !may_hide_data {
+                return Some(SlotSet::EMPTY);
+            }
+            self.probe(cx, id, op, required);
+            return None;
+        }
+        for slot in (cx.members[chunk].fanout - op.space.credits).iter() {
+            let drive = cx.members[chunk][slot].drive;
+            let stock = &mut self.stocks[drive];
+            if stock.credits > 0 {
+                stock.credits -= 1;
+                op.space.credits.insert(slot);
+            }
+            if stock.credits < stock.batch.max(BATCH_MIN) * 3 / 8 {
+                stock.refill(cx, drive);
+            }
+        }
+        let missing = required - op.space.credits;
+        if missing.is_empty() || cleared {
+            return Some(op.space.credits);
+        }
+        if cx.members[chunk].replicas(missing).any(|replica| self.stocks[replica.drive].refilling) {
+            self.waiting.push(id);
+        } else {
+            self.probe(cx, id, op, missing);
+        }
+        None
+    }
+
+    fn probe(&mut self, cx: &mut Context, id: OpId, op: &mut Op, slots: SlotSet) {
+        let reachable =
+            cx.members[op.piece.chunk].select(slots, |replica| cx.peers.is_reachable(replica.drive));
+        let zero = matches!(op.kind, OpKind::Zero);
+        for slot in reachable.iter() {
+            let probe = Some(Probe { generation: cx.generation, range: op.piece.range, zero });
+            let request = Request::Credit { want: u32::from(!zero), probe };
+            cx.call_replica(op.piece.chunk, slot, Purpose::Probe(id), request);
+        }
+        (op.space.no_space, op.space.probing, op.space.outstanding) = (false, cx.generation, reachable.len());
+        if reachable.is_empty() {
+            self.waiting.push(id);
+        } else if reachable != slots && op.space.deferrals > 0 {
+            // The unreachable drive may be the one that had no space.
+            (op.space.incomplete, self.retry_after) = (true, cx.now + TICK);
+        }
+    }
+
+    /// Handles one drive's response to a probe.
+    pub fn probe_response(
+        &mut self,
+        cx: &mut Context,
+        id: OpId,
+        op: &mut Op,
+        drive: DriveIx,
+        response: ProbeResponse,
+    ) -> ProbeOutcome {
+        let (chunk, space) = (op.piece.chunk, &mut op.space);
+        let slot = cx.members[chunk].slot_of(drive);
+        let required = slot.is_some_and(|slot| cx.members[chunk].required.contains(slot));
+        match response {
+            ProbeResponse::Credits { granted, allocated } => {
+                let full = granted == 0 && !allocated;
+                match slot.filter(|_| granted > 0 || (full && cx.bugs.has(|b| b.full_stays))) {
+                    Some(slot) => space.credits.insert(slot),
+                    None => space.no_space |= full && required,
+                }
+                self.stocks[drive].credits += granted.saturating_sub(u32::from(slot.is_some()));
+            }
+            ProbeResponse::Refused(Refusal::NoSpace) => space.no_space = true,
+            ProbeResponse::Refused(Refusal::SpacePending) => space.space_pending |= required,
+            ProbeResponse::Refused(refusal) => {
+                // The local drive responds synchronously, so an immediate retry would loop forever.
+                (space.incomplete, self.retry_after) = (true, cx.now + TICK);
+                if let Some(slot) = slot.filter(|_| refusal == Refusal::UnknownReplica) {
+                    cx.mark_deficient(chunk, slot);
+                }
+            }
+            ProbeResponse::Lost => space.incomplete = true,
+        }
+        space.outstanding -= 1;
+        if space.outstanding > 0 { ProbeOutcome::Waiting } else { self.end_probe(cx, id, op) }
+    }
+
+    fn end_probe(&mut self, cx: &mut Context, id: OpId, op: &mut Op) -> ProbeOutcome {
+        let space = &mut op.space;
+        let pending = std::mem::take(&mut space.space_pending);
+        space.deferrals = space.deferrals.saturating_add(u8::from(pending));
+        if pending && (space.deferrals >= MAX_PROBES || cx.now < self.fail_fast_until) {
+            (space.no_space, self.fail_fast_until) = (true, cx.now + FAIL_FAST_FOR);
+        }
+        // A close, or the next client, waits for this write and cannot wait for all the probes.
+        space.no_space |= pending && (op.cancelled || cx.phase >= Phase::Draining);
+        if std::mem::take(&mut space.incomplete) || (pending && !space.no_space) {
+            self.waiting.push(id);
+            cx.dirty = true;
+            ProbeOutcome::Waiting
+        } else if space.no_space {
+            cx.members[op.piece.chunk].replicas(space.credits).for_each(|replica| self.refund(replica.drive));
+            ProbeOutcome::NoSpace
+        } else {
+            space.cleared_for = Some(space.probing);
+            ProbeOutcome::Cleared
+        }
+    }
+
+    /// Handles the response to a refill request.
+    pub fn refilled(&mut self, cx: &mut Context, drive: DriveIx, granted: u32) {
+        self.stocks[drive].refilling = false;
+        self.stocks[drive].credits += granted;
+        if granted == 0 {
+            cx.peers.back_off(drive, cx.now + FULL_RETRY);
+        }
+    }
+
+    /// Notes that a refill request in flight will get no response.
+    pub fn refill_lost(&mut self, drive: DriveIx) {
+        self.stocks[drive].refilling = false;
+    }
+
+    /// Returns an unused credit to the stock.
+    pub fn refund(&mut self, drive: DriveIx) {
+        self.stocks[drive].credits += 1;
+    }
+
+    /// Empties the stock. A drive forgets the credits it granted when it is fenced or its connection is
+    /// replaced.
+    pub fn invalidate(&mut self, drive: DriveIx) {
+        self.stocks[drive].credits = 0;
+    }
+
+    /// Takes the waiting operations if it is time to try them again.
+    pub fn take_waiting(&mut self, now: Time) -> Vec<OpId> {
+        if now < self.retry_after { vec![] } else { std::mem::take(&mut self.waiting) }
+    }
+}
+
+impl Stock {
+    fn refill(&mut self, cx: &mut Context, drive: DriveIx) {
+        if self.refilling || cx.now < cx.peers[drive].retry_after || !cx.peers.is_reachable(drive) {
+            return;
+        }
+        let batch = match cx.now.since(self.requested_at) {
+            elapsed if elapsed < GROW_WITHIN => self.batch.max(BATCH_MIN) * 2,
+            elapsed if elapsed > SHRINK_AFTER => self.batch / 2,
+            _ => self.batch,
+        };
+        (self.batch, self.requested_at, self.refilling) = (batch.clamp(BATCH_MIN, BATCH_MAX), cx.now, true);
+        cx.call_drive(drive, Purpose::Credits, Request::Credit { want: self.batch, probe: None });
+    }
+}

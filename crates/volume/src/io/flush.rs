@@ -1,0 +1,183 @@
+//! Tracks how far each drive has flushed, and requests the flushes that are needed.
+//!
+//! A drive announces every flush, including those it starts by itself, with a `FlushBegun` and a `FlushDone`
+//! message. A flush covers the writes that the drive had acknowledged when `FlushBegun` arrived. The flushed
+//! position of a drive rises only through such a pair of messages on one connection.
+//!
+//! Flushing is driven by demand. In each round the session calls [`Flusher::begin_round`], declares
+//! everything that waits for a flush, and then calls [`Flusher::end_round`].
+
+use super::window::WriteWindow;
+use crate::context::{Context, TICK};
+use crate::index::{DriveIx, Table};
+use crate::rpc::{Purpose, Token};
+use proto::message::Request;
+use proto::{ChunkIndex, Marks, Span, Time, Version};
+use std::collections::VecDeque;
+
+/// The most flush requests in flight per drive.
+const MAX_IN_FLIGHT: usize = 2;
+/// The delay after a drive has refused a flush.
+const REFUSED_RETRY: Span = Span::millis(200);
+
+/// A flush that a drive has begun.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BegunFlush {
+    /// The drive's own number for the flush.
+    pub number: u64,
+    /// The flush covers the writes up to this sequence number.
+    pub covers: u64,
+}
+
+#[derive(Clone, Debug, Default)]
+struct DriveFlushes {
+    /// All writes up to this version that the drive was sent are flushed. `ZERO` if nothing is known.
+    flushed: Version,
+    begun: VecDeque<BegunFlush>,
+    /// The newest write that something waits to have flushed, or 0.
+    demand: u64,
+    /// The requests in flight, each with the last sequence number at the time it was sent.
+    requests: Vec<(Token, u64)>,
+    retry_after: Time,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Flusher {
+    drives: Table<DriveIx, DriveFlushes>,
+}
+
+impl Flusher {
+    /// The version up to which the drive has no unflushed write.
+    fn position(&self, window: &WriteWindow, drive: DriveIx) -> Version {
+        let flushed = self.drives[drive].flushed;
+        let nothing_newer = flushed != Version::ZERO && flushed >= window.version(window.last_sent_to(drive));
+        if nothing_newer { window.version(window.last_seq()) } else { flushed }
+    }
+
+    pub fn has_flushed(&self, window: &WriteWindow, drive: DriveIx, up_to: u64) -> bool {
+        self.position(window, drive) >= window.version(up_to)
+    }
+
+    /// Whether every required drive has flushed the writes up to this one.
+    pub fn all_flushed(&self, cx: &Context, window: &WriteWindow, up_to: u64) -> bool {
+        cx.members.required_drives().all(|drive| self.has_flushed(window, drive, up_to))
+    }
+
+    pub fn begin_round(&mut self, cx: &mut Context) {
+        cx.flush_dirty = false;
+        self.drives.values_mut().for_each(|drive| drive.demand = 0);
+    }
+
+    /// Demands a flush of the drive, however far it has flushed.
+    pub fn force(&mut self, drive: DriveIx, up_to: u64) {
+        // A demand is at least 1: a new session flushes a drive even if it has not written to it.
+        self.drives[drive].demand = self.drives[drive].demand.max(up_to).max(1);
+    }
+
+    /// Demands a flush of those drives that have not flushed up to `seq`. Returns true if there are none.
+    pub fn demand(&mut self, window: &WriteWindow, drives: impl Iterator<Item = DriveIx>, seq: u64) -> bool {
+        let mut flushed = true;
+        for drive in drives {
+            if !self.has_flushed(window, drive, seq) {
+                self.force(drive, seq);
+                flushed = false;
+            }
+        }
+        flushed
+    }
+
+    /// Sends the requests that the demand calls for, and raises the durable watermark.
+    pub fn end_round(&mut self, cx: &mut Context, window: &WriteWindow) {
+        for drive in self.drives.keys() {
+            let state = &mut self.drives[drive];
+            let needed = state.demand > 0 && state.requests.iter().all(|&(_, covers)| covers < state.demand);
+            let allowed = cx.now >= state.retry_after && state.requests.len() < MAX_IN_FLIGHT;
+            if needed && allowed && cx.peers.is_reachable(drive) && !flushes_are_ignored(cx, drive) {
+                let token = cx.call_drive(drive, Purpose::Flush, Request::Flush);
+                state.requests.push((token, window.last_seq().max(1)));
+            }
+        }
+        self.raise_durable(cx, window);
+    }
+
+    /// Raises the durable watermark to the lowest position among the required drives.
+    pub fn raise_durable(&self, cx: &mut Context, window: &WriteWindow) {
+        if cx.is_serving() {
+            let lowest = drives_to_flush(cx, None).map(|drive| self.position(window, drive)).min();
+            let durable = lowest.unwrap_or(Version::ZERO).min(cx.watermarks().committed);
+            cx.raise_watermarks(Marks { committed: Version::ZERO, durable });
+        }
+    }
+
+    /// Handles `FlushBegun`.
+    pub fn begun(&mut self, cx: &Context, window: &WriteWindow, drive: DriveIx, number: u64) -> BegunFlush {
+        let unacknowledged = window.iter().find(|(_, write)| write.unacknowledged_on(cx, drive).is_some());
+        let flush =
+            BegunFlush { number, covers: unacknowledged.map_or(window.last_seq(), |(seq, _)| seq - 1) };
+        self.drives[drive].begun.push_back(flush);
+        flush
+    }
+
+    /// Handles `FlushDone`.
+    pub fn done(&mut self, cx: &mut Context, drive: DriveIx, number: u64) {
+        let state = &mut self.drives[drive];
+        while let Some(flush) = state.begun.pop_front_if(|flush| flush.number <= number) {
+            if flush.number == number && !flushes_are_ignored(cx, drive) {
+                state.flushed = state.flushed.max(Version::new(cx.epoch, flush.covers));
+            }
+        }
+        cx.flush_dirty = true;
+    }
+
+    /// Handles the response to a flush request, which follows its `FlushDone`.
+    pub fn responded(&mut self, cx: &mut Context, drive: DriveIx, token: Token, refused: bool) {
+        let state = &mut self.drives[drive];
+        state.requests.retain(|(request, _)| *request != token);
+        if refused {
+            state.retry_after = cx.now + REFUSED_RETRY;
+        } else if state.requests.is_empty()
+            && state.demand > 0
+            && Version::new(cx.epoch, state.demand) > state.flushed
+        {
+            // The flush did not cover the demand, and an immediate repetition would not either.
+            state.retry_after = cx.now + TICK;
+        }
+        cx.flush_dirty = true;
+    }
+
+    /// Stops counting on the flushes that the drive has begun, because it has fallen into doubt.
+    pub fn forget_begun(&mut self, drive: DriveIx) {
+        self.drives[drive].begun.clear();
+    }
+
+    /// Forgets the drive's flushes and flush requests in flight, because no response will arrive.
+    pub fn forget_in_flight(&mut self, drive: DriveIx) {
+        self.forget_begun(drive);
+        self.drives[drive].requests.clear();
+    }
+
+    /// Sets every drive's flushed position. `ZERO` treats all drives as unflushed.
+    pub fn assume_flushed(&mut self, cx: &Context, version: Version) {
+        cx.peers.drives().for_each(|drive| self.drives[drive].flushed = version);
+    }
+}
+
+/// The drives that a guest's flush waits for: those with a required replica of these chunks, or of any chunk.
+pub(crate) fn drives_to_flush(cx: &Context, chunks: Option<&[ChunkIndex]>) -> impl Iterator<Item = DriveIx> {
+    let of_all = cx.members.required_drives().take_while(move |_| chunks.is_none());
+    let listed = chunks.into_iter().flatten().map(|&chunk| &cx.members[chunk]);
+    let of_some = listed.flat_map(|chunk| chunk.replicas(chunk.required));
+    of_all.chain(of_some.map(|replica| replica.drive)).filter(|&drive| {
+        !cx.bugs.has(|b| b.flush_misses_target) || cx.members.in_sync_on(drive).next().is_some()
+    })
+}
+
+/// Whether the drive's flushes do not count, because it has an in-sync replica in doubt. That replica is
+/// about to be dropped. If its flushes raised the durable watermark, no later recovery would look for the
+/// writes it lost.
+pub(crate) fn flushes_are_ignored(cx: &Context, drive: DriveIx) -> bool {
+    cx.is_serving()
+        && !cx.bugs.has(|b| b.doubt_raises_mark)
+        && cx.peers[drive].in_doubt
+        && cx.members.in_sync_on(drive).any(|(_, replica)| cx.peers.is_in_doubt(replica))
+}

@@ -1,0 +1,21 @@
+//! The data path: from a guest's request to the replicas and back.
+//!
+//! A write passes through these modules in order (`docs/internals/consistency.md#writes`):
+//!
+//! 1. [`requests`] accepts it and has [`split`] divide it into [operations](op).
+//! 2. [`range_lock`] makes each operation wait for earlier ones that overlap it.
+//! 3. [`credits`] makes sure that every drive has space for it.
+//! 4. [`window`] gives it a version, sends it to all replicas and collects their acknowledgements.
+//! 5. [`flush`] makes it durable, if the guest requests that.
+//!
+//! [`reads`] fetches blocks from one replica, and [`verify`] compares all replicas.
+
+pub(crate) mod credits;
+pub(crate) mod flush;
+pub(crate) mod op;
+pub(crate) mod range_lock;
+pub(crate) mod reads;
+pub(crate) mod requests;
+pub(crate) mod split;
+pub(crate) mod verify;
+pub(crate) mod window;

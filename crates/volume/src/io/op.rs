@@ -1,0 +1,160 @@
+//! An operation: the unit of work on the data path. It covers one range of blocks within one chunk.
+//!
+//! Guest requests, repairs and jobs all create operations, which [`Requests`](super::requests::Requests) owns
+//! and orders. The part that currently works on an operation keeps its progress in [`Op::kind`] or
+//! [`Op::space`].
+
+use super::credits::Reservation;
+use super::reads::Part;
+use super::split::{Piece, PieceKind};
+use super::verify::Comparison;
+use crate::index::{OpId, RequestId};
+use crate::recovery::repair::Repair;
+use crate::request::{GuestError, ReadPiece};
+use proto::limits::BLOCK;
+use proto::message::Run;
+use proto::{PageBuf, Payload};
+
+/// The receiver of an operation's result.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Owner {
+    /// A guest request, and the position of this operation among those of the request.
+    Guest(RequestId, usize),
+    Repair,
+    Flatten,
+    /// A fill operation. This operation writes a part of its range, under the fill's lock.
+    Fill(OpId),
+    Shrink,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum OpKind {
+    Write(Payload),
+    Zero,
+    /// A read, with the blocks once they have arrived.
+    Read(Vec<Part>),
+    /// A block status query, with the status once it has arrived.
+    Map(Vec<Run>),
+    Verify(Comparison),
+    Repair(Repair),
+    /// Copies the parents' blocks into a clone, wherever the clone has none.
+    Fill {
+        inherited: Vec<Part>,
+        /// The error of a failed write. `NoSpace` takes precedence over other errors.
+        error: Option<GuestError>,
+    },
+}
+
+pub(crate) type OpResult = Result<Output, GuestError>;
+
+/// The result of a successful operation.
+#[derive(Debug)]
+pub(crate) enum Output {
+    /// The sequence number of the write, or 0 if nothing was sent.
+    Written(u64),
+    /// A discard was skipped for lack of space.
+    Skipped,
+    Read(Vec<ReadPiece>),
+    Map(Vec<Run>),
+    /// The byte offsets of the extents that differ.
+    Verified(Vec<u64>),
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Op {
+    pub owner: Owner,
+    pub piece: Piece,
+    pub kind: OpKind,
+    pub space: Reservation,
+    /// The guest cancelled the request.
+    pub cancelled: bool,
+    /// The number of edge reads of a write, or of writes of a fill, that are in progress.
+    pub outstanding: usize,
+    /// The old contents of the first and the last block of an unaligned write.
+    edges: [Option<Part>; 2],
+    pub(super) lock: LockState,
+}
+
+/// An operation's position in the order that the range lock imposes.
+#[derive(Clone, Debug, Default)]
+pub(super) struct LockState {
+    /// The operation has requested an exclusive lock, and must release it.
+    pub exclusive: bool,
+    /// The number of extents on which the lock is not granted yet.
+    pub waiting_extents: u32,
+    /// The reads that may not complete before this operation.
+    pub dependents: Vec<OpId>,
+    /// For a read: the number of operations that list it as a dependent.
+    pub blockers: usize,
+}
+
+/// One end of an unaligned write.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Edge {
+    First,
+    Last,
+}
+
+impl Op {
+    pub fn new(owner: Owner, piece: Piece, kind: OpKind) -> Op {
+        let (space, lock) = Default::default();
+        Op { owner, piece, kind, space, cancelled: false, outstanding: 0, edges: [None, None], lock }
+    }
+
+    pub fn request(&self) -> Option<RequestId> {
+        if let Owner::Guest(request, _) = self.owner { Some(request) } else { None }
+    }
+
+    pub fn writes(&self) -> bool {
+        matches!(self.kind, OpKind::Write(_) | OpKind::Zero | OpKind::Fill { .. })
+    }
+
+    pub fn needs_exclusive_lock(&self) -> bool {
+        self.writes() || self.piece.kind == PieceKind::Verify
+    }
+
+    /// Whether a clean close must wait for the operation. A repair changes nothing that a guest can see, and
+    /// a fill that has no lock yet only reads from the parents.
+    pub fn delays_close(&self) -> bool {
+        self.owner != Owner::Repair && (self.owner != Owner::Flatten || self.lock.exclusive)
+    }
+
+    /// Returns the blocks that this write covers only in part, and expects [`merge_edge`](Self::merge_edge)
+    /// for each. Replicas store whole blocks, so such a write is a read-modify-write under the range lock.
+    pub fn begin_merge(&mut self) -> [Option<(Edge, u32)>; 2] {
+        let (head, tail, range) = (self.piece.head(), self.piece.tail(), self.piece.range);
+        let first = (head != 0 || range.count == 1).then_some((Edge::First, range.first));
+        let last = (tail != 0 && range.count > 1).then_some((Edge::Last, range.end() - 1));
+        self.outstanding = [first, last].iter().flatten().count();
+        [first, last]
+    }
+
+    /// Stores the old contents of an edge block, and completes the payload once all edges have arrived.
+    /// Returns `None` until then, and an error if an edge block is bad.
+    pub fn merge_edge(&mut self, edge: Edge, old: Option<Part>) -> Option<Result<(), GuestError>> {
+        self.edges[edge as usize] = old;
+        self.outstanding -= 1;
+        if self.outstanding > 0 {
+            return None;
+        }
+        let edges = std::mem::take(&mut self.edges);
+        if edges.iter().flatten().any(Part::is_bad) {
+            return Some(Err(GuestError::Io));
+        }
+        let OpKind::Write(payload) = &mut self.kind else { unreachable!("only writes have edges") };
+        let restore = |edge: &Option<Part>, from: usize, into: &mut [u8]| match edge
+            .as_ref()
+            .and_then(|part| part.payload.as_ref())
+        {
+            Some(old) => into.copy_from_slice(&old.bytes()[from..from + into.len()]),
+            None => into.fill(0),
+        };
+        let mut merged = PageBuf::copy_of(payload.bytes());
+        let (head, tail, end) = (self.piece.head(), self.piece.tail(), merged.bytes().len());
+        restore(&edges[0], 0, &mut merged.bytes_mut()[..head]);
+        let last = &edges[usize::from(self.piece.range.count > 1)];
+        restore(last, BLOCK - tail, &mut merged.bytes_mut()[end - tail..]);
+        *payload = merged.freeze();
+        Some(Ok(()))
+    }
+}

@@ -1,0 +1,319 @@
+//! Reads blocks from the replicas.
+//!
+//! A *fetch* reads one range on behalf of an operation. It starts as one *segment*, which goes to the best
+//! readable replica. Blocks that are bad there become new segments for the next replica, and blocks that a
+//! clone does not have are looked up in its parents. Segments that no replica can serve at present wait.
+//!
+//! Invariants: a fetch ends exactly once, with parts that cover its range. A block is reported as bad only
+//! after every in-sync replica has been tried twice (`docs/internals/consistency.md#corruption-and-repair`).
+//!
+//! [`Requests`](super::requests::Requests) decides when the data may be returned to the guest.
+
+use super::op::Edge;
+use super::split::{ChunkRange, Piece, to_usize};
+use super::window::WriteWindow;
+use crate::clone::parents::Parents;
+use crate::context::Context;
+use crate::event::Notice;
+use crate::index::{Arena, FetchId, OpId, Slot, SlotSet};
+use crate::request::ReadPiece;
+use crate::rpc::Purpose;
+use proto::limits::BLOCK;
+use proto::message::{BlockState, Request, Run, View};
+use proto::record::Sum;
+use proto::{BlockRange, ChunkIndex, Payload, Version};
+
+/// Consecutive blocks in the same state, as returned by a read.
+#[derive(Clone, Debug)]
+pub(crate) struct Part {
+    pub range: BlockRange,
+    pub state: BlockState,
+    /// `None` unless the blocks hold data.
+    pub payload: Option<Payload>,
+    pub version: Version,
+}
+
+impl Part {
+    pub fn without_data(range: BlockRange, state: BlockState) -> Part {
+        Part { range, state, payload: None, version: Version::ZERO }
+    }
+
+    pub fn is_bad(&self) -> bool {
+        self.state == BlockState::Bad
+    }
+}
+
+/// A replica's response to a read.
+pub(crate) struct ReadData {
+    pub runs: Vec<Run>,
+    pub checksums: Vec<Sum>,
+    /// The blocks of the runs that hold data, in order.
+    pub payload: Payload,
+}
+
+impl ReadData {
+    /// Whether the response covers the range and matches its checksums. The local store has verified its own
+    /// data.
+    pub fn is_valid(&self, range: BlockRange, local: bool) -> bool {
+        let data_runs = self.runs.iter().filter(|run| run.state == BlockState::Data);
+        let blocks = self.payload.blocks();
+        let intact =
+            || (0..blocks).map(|block| Sum::of(self.payload.block(block))).eq(self.checksums.iter().copied());
+        covers(&self.runs, range)
+            && data_runs.map(|run| run.count as usize).sum::<usize>() == blocks
+            && (local || intact())
+    }
+}
+
+/// The reason for a fetch.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum FetchKind {
+    Guest,
+    /// The old contents of an edge block of an unaligned write.
+    Edge(Edge),
+    /// A good copy, in this view, of a block that is bad on this replica. Never read from the parents.
+    Repair(Slot, View),
+    /// The parents' blocks, regardless of what the clone has.
+    Fill,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Fetch {
+    pub op: OpId,
+    pub kind: FetchKind,
+    /// The blocks read so far. They are in order once the fetch has ended.
+    pub parts: Vec<Part>,
+    pub chunk: ChunkIndex,
+    /// The number of segments and parent lookups without a result.
+    outstanding: u32,
+    /// A replica that may have a good copy refused the read.
+    refused: bool,
+}
+
+/// A range of a fetch that is requested from one replica at a time.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Segment {
+    fetch: FetchId,
+    pub chunk: ChunkIndex,
+    range: BlockRange,
+    /// The replicas that failed to deliver the range in this pass.
+    pub tried: SlotSet,
+    second_pass: bool,
+}
+
+impl Segment {
+    fn without(self, slot: Slot) -> Segment {
+        Segment { tried: self.tried | SlotSet::of(slot), ..self }
+    }
+}
+
+/// The fetches in progress. Each method that can end a fetch returns it, for the session to deliver.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Reads {
+    fetches: Arena<FetchId, Fetch>,
+    /// Segments that no replica can serve at present.
+    stalled: Vec<Segment>,
+}
+
+impl Reads {
+    pub fn contains(&self, id: FetchId) -> bool {
+        self.fetches.contains(id)
+    }
+
+    #[must_use]
+    pub fn start(
+        &mut self,
+        cx: &mut Context,
+        window: &WriteWindow,
+        parents: Option<&mut Parents>,
+        op: OpId,
+        kind: FetchKind,
+        (chunk, range): ChunkRange,
+    ) -> Option<Fetch> {
+        let id =
+            self.fetches.insert(Fetch { op, kind, parts: vec![], chunk, outstanding: 0, refused: false });
+        let segment = Segment { fetch: id, chunk, range, tried: self.source(id).0, second_pass: false };
+        match (kind, parents) {
+            (FetchKind::Fill, parents) => {
+                self.request_inherited(cx, parents.expect("only clones are filled"), id, range)
+            }
+            (FetchKind::Repair(..), _) | (_, None) => self.request(cx, segment),
+            (_, Some(parents)) => {
+                for (range, present) in parents.split_by_presence(cx, window, chunk, range) {
+                    if present {
+                        self.request(cx, Segment { range, ..segment });
+                    } else {
+                        self.request_inherited(cx, parents, id, range);
+                    }
+                }
+            }
+        }
+        self.take_if_complete(cx, id)
+    }
+
+    /// The replicas that the fetch never reads from, and the view that it reads.
+    fn source(&self, id: FetchId) -> (SlotSet, View) {
+        match self.fetches[id].kind {
+            FetchKind::Repair(slot, view) => (SlotSet::of(slot), view),
+            _ => (SlotSet::EMPTY, View::Head),
+        }
+    }
+
+    /// Sends a segment to the next replica, stalls it, or records it as bad.
+    fn request(&mut self, cx: &mut Context, segment: Segment) {
+        let Segment { fetch, chunk, range, tried, second_pass } = segment;
+        let (excluded, view) = self.source(fetch);
+        if let Some(slot) = cx.choose_readable(chunk, tried) {
+            cx.peers.begin_read(cx.members[chunk][slot].drive);
+            let request = Request::Read { view, range, media: false, source_process: None };
+            cx.call_replica(chunk, slot, Purpose::Fetch(segment, slot), request);
+        } else if !tried.is_superset(cx.members[chunk].in_sync) {
+            self.stall(cx, segment);
+        } else if second_pass {
+            return self.fetches[fetch].parts.push(Part::without_data(range, BlockState::Bad));
+        } else {
+            // A replica that was tried first may have been repaired since.
+            return self.request(cx, Segment { tried: excluded, second_pass: true, ..segment });
+        }
+        self.fetches[fetch].outstanding += 1;
+    }
+
+    fn request_inherited(&mut self, cx: &Context, parents: &mut Parents, id: FetchId, range: BlockRange) {
+        self.fetches[id].outstanding += parents.read(cx, id, &mut self.fetches[id], range);
+    }
+
+    /// Sets a segment aside until [`take_stalled`](Self::take_stalled).
+    pub fn stall(&mut self, cx: &mut Context, segment: Segment) {
+        self.stalled.push(segment);
+        cx.dirty = true;
+    }
+
+    /// Takes the stalled segments. The caller must pass each to [`retry`](Self::retry).
+    pub fn take_stalled(&mut self) -> Vec<Segment> {
+        std::mem::take(&mut self.stalled)
+    }
+
+    /// Lets the chunk's stalled segments try all replicas again, because slots have been reassigned.
+    pub fn forget_tried(&mut self, chunk: ChunkIndex) {
+        for segment in self.stalled.iter_mut().filter(|segment| segment.chunk == chunk) {
+            segment.tried = SlotSet::EMPTY;
+        }
+    }
+
+    #[must_use]
+    pub fn retry(&mut self, cx: &mut Context, segment: Segment) -> Option<Fetch> {
+        self.request(cx, segment);
+        self.count_result(cx, segment.fetch)
+    }
+
+    /// Tries another replica after this one has refused the read although it is otherwise healthy.
+    #[must_use]
+    pub fn refused(&mut self, cx: &mut Context, segment: Segment, slot: Slot) -> Option<Fetch> {
+        self.fetches[segment.fetch].refused = true;
+        self.retry(cx, segment.without(slot))
+    }
+
+    /// Handles a replica's data for a segment.
+    #[must_use]
+    pub fn received(
+        &mut self,
+        cx: &mut Context,
+        parents: Option<&mut Parents>,
+        segment: Segment,
+        slot: Slot,
+        data: &ReadData,
+    ) -> Option<Fetch> {
+        let id = segment.fetch;
+        let local = cx.peers.node_of(cx.members[segment.chunk][slot].drive).id == cx.local_node;
+        if !data.is_valid(segment.range, local) {
+            return self.retry(cx, segment.without(slot));
+        }
+        let parents = parents.filter(|_| !matches!(self.fetches[id].kind, FetchKind::Repair(..)));
+        let mut absent = vec![];
+        for part in to_parts(segment.range, &data.runs, Some(&data.payload)) {
+            match part.state {
+                BlockState::Absent if parents.is_some() => push_merged(&mut absent, part.range),
+                BlockState::Bad => self.request(cx, Segment { range: part.range, ..segment.without(slot) }),
+                _ => self.fetches[id].parts.push(part),
+            }
+        }
+        if let Some(parents) = parents {
+            absent.into_iter().for_each(|range| self.request_inherited(cx, parents, id, range));
+        }
+        self.count_result(cx, id)
+    }
+
+    /// Handles the result of a lookup in the parents.
+    #[must_use]
+    pub fn inherited(&mut self, cx: &mut Context, id: FetchId, parts: Vec<Part>) -> Option<Fetch> {
+        self.fetches[id].parts.extend(parts);
+        self.count_result(cx, id)
+    }
+
+    fn count_result(&mut self, cx: &mut Context, id: FetchId) -> Option<Fetch> {
+        self.fetches[id].outstanding -= 1;
+        self.take_if_complete(cx, id)
+    }
+
+    fn take_if_complete(&mut self, cx: &mut Context, id: FetchId) -> Option<Fetch> {
+        let mut fetch = (self.fetches[id].outstanding == 0).then(|| self.fetches.remove(id))?;
+        fetch.parts.sort_by_key(|part| part.range.first);
+        for part in fetch.parts.iter().filter(|part| part.is_bad() && !fetch.refused) {
+            cx.notice(Notice::BadEverywhere { chunk: fetch.chunk, block: part.range.first });
+        }
+        Some(fetch)
+    }
+}
+
+/// Whether the runs add up to the length of the range.
+pub(crate) fn covers(runs: &[Run], range: BlockRange) -> bool {
+    runs.iter().map(|run| u64::from(run.count)).sum::<u64>() == u64::from(range.count)
+}
+
+/// Turns the runs that cover `range` into parts. With `data`, each run that holds data gets its slice.
+pub fn to_parts(range: BlockRange, runs: &[Run], data: Option<&Payload>) -> impl Iterator<Item = Part> {
+    let (mut next_block, mut payload_used) = (range.first, 0);
+    runs.iter().map(move |&Run { count, state, version, .. }| {
+        let range = BlockRange::new(next_block, count);
+        let payload =
+            data.filter(|_| state == BlockState::Data).map(|all| all.slice(payload_used, count as usize));
+        next_block += count;
+        payload_used += payload.as_ref().map_or(0, Payload::blocks);
+        Part { range, state, payload, version }
+    })
+}
+
+/// The maximal ranges within `range` whose runs are in one of these states.
+pub(crate) fn ranges_in(states: &[BlockState], range: BlockRange, runs: &[Run]) -> Vec<BlockRange> {
+    let mut ranges = vec![];
+    for part in
+        to_parts(range, runs, None).filter(|part| states.contains(&part.state) && part.range.count > 0)
+    {
+        push_merged(&mut ranges, part.range);
+    }
+    ranges
+}
+
+/// Appends a range, or extends the last one if the two are adjacent.
+fn push_merged(ranges: &mut Vec<BlockRange>, range: BlockRange) {
+    match ranges.last_mut() {
+        Some(last) if last.end() == range.first => last.count += range.count,
+        _ => ranges.push(range),
+    }
+}
+
+/// Trims the whole blocks that were read for a piece to the bytes that the guest requested.
+pub(crate) fn to_read_pieces(parts: Vec<Part>, piece: &Piece) -> Vec<ReadPiece> {
+    let to_u32 = |bytes: usize| u32::try_from(bytes).expect("a piece of a read is at most 1 MiB");
+    let (mut head, mut remaining) = (piece.head(), to_usize(piece.len));
+    let trim = |part: Part| {
+        let skip = std::mem::take(&mut head);
+        let len = (part.range.count as usize * BLOCK - skip).min(remaining);
+        remaining -= len;
+        match part.payload {
+            Some(payload) => ReadPiece::Data { payload, skip: to_u32(skip), len: to_u32(len) },
+            None => ReadPiece::Zero { bytes: to_u32(len) },
+        }
+    };
+    parts.into_iter().map(trim).collect()
+}

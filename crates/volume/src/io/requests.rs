@@ -1,0 +1,623 @@
+//! Guest requests, the operations in progress, and the order in which they run and complete.
+//!
+//! [`Requests`] splits each request into operations and passes them through the range lock. The session takes
+//! the operations that may start from [`Requests::next_ready`], and returns each result with
+//! [`Requests::end_op`].
+//!
+//! Invariants:
+//!
+//! - Every ticket is completed exactly once.
+//! - An exclusive operation keeps its lock from its start until every required replica has acknowledged it.
+//! - A write that cannot be acknowledged, because its chunk has fewer than `min_in_sync` replicas, is
+//!   *parked* without a lock, so that reads continue. Later writes of the same bytes are parked behind it.
+//! - A read completes only after all writes that overlapped it when its data arrived, and only under the
+//!   leases of all required replicas (`docs/internals/consistency.md#reads-and-leases`).
+
+use super::op::{Op, OpKind, OpResult, Output, Owner};
+use super::range_lock::{Locker, RangeLock};
+use super::reads::{Part, to_read_pieces};
+use super::split::{Piece, PieceKind, Splitter, blocks_of, to_usize};
+use super::verify::Comparison;
+use crate::context::{Context, Phase};
+use crate::event::Leases;
+use crate::index::{Arena, OpId, RequestId};
+use crate::request::{GuestError, GuestOp, GuestReply, GuestRequest, ReadPiece};
+use proto::limits::{BLOCK, EXTENT};
+use proto::message::Run;
+use proto::{ChunkIndex, PageBuf, Payload, Ticket};
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::{Index, IndexMut, Range};
+
+/// A request of up to this many bytes is *short*: it locks all its blocks at once and keeps them until it
+/// completes. Longer requests do not, because a discard may cover the whole volume.
+const SHORT_REQUEST_MAX: u64 = 1 << 20;
+/// The most differing extents that one verification reports.
+const DIFFERENCES_MAX: usize = 16;
+
+#[derive(Clone, Debug)]
+struct Request {
+    ticket: Ticket,
+    bytes: Range<u64>,
+    splitter: Splitter,
+    data: Option<WriteData>,
+    fua: bool,
+    /// A discard is only a hint: blocks that a drive has no space to discard are left unchanged.
+    is_discard: bool,
+    /// Operations that have ended have passed their locks on to the request.
+    holds_locks: bool,
+    response: Response,
+    ops_in_progress: u32,
+    error: Option<GuestError>,
+    /// The request's newest write and its chunks, which a FUA request must flush.
+    last_seq: u64,
+    chunks: Vec<ChunkIndex>,
+}
+
+#[derive(Clone, Debug)]
+enum WriteData {
+    /// The guest's payload, and the block of the volume at which it begins.
+    Payload(Payload, u64),
+    /// One extent of zeroes, shared by all operations of a request that writes zeroes as data.
+    Zeroes(Payload),
+}
+
+/// The response under construction. Reads and maps have one entry per operation.
+#[derive(Clone, Debug)]
+enum Response {
+    Written { skipped_some: bool },
+    Read(Vec<Vec<ReadPiece>>),
+    Map(Vec<Vec<Run>>),
+    Verified { differing: Vec<u64>, bytes: u64 },
+}
+
+impl Request {
+    /// Validates a request other than a flush.
+    fn new(cx: &Context, GuestRequest { ticket, op }: GuestRequest) -> Result<Request, GuestError> {
+        let written = Response::Written { skipped_some: false };
+        let (read, map) = (Response::Read(vec![]), Response::Map(vec![]));
+        let (kind, offset, len, fua, response) = match op {
+            GuestOp::Read { offset, len } => (PieceKind::Read, offset, len.into(), false, read),
+            GuestOp::Write { offset, len, fua, .. } => (PieceKind::Write, offset, len.into(), fua, written),
+            GuestOp::WriteZeroes { offset, len, fua, no_hole: true } => {
+                (PieceKind::Write, offset, len, fua, written)
+            }
+            GuestOp::Discard { offset, len, fua } | GuestOp::WriteZeroes { offset, len, fua, .. } => {
+                (PieceKind::Zero, offset, len, fua, written)
+            }
+            GuestOp::Map { offset, len } => (PieceKind::Map, offset, len, false, map),
+            GuestOp::Changes { offset, len, since } => (PieceKind::Changes(since), offset, len, false, map),
+            GuestOp::Verify { offset, len } => {
+                (PieceKind::Verify, offset, len, false, Response::Verified { differing: vec![], bytes: 0 })
+            }
+            GuestOp::Flush => unreachable!("a flush has no operations"),
+        };
+        let end = offset.checked_add(len).filter(|&end| len > 0 && end <= cx.geometry.size);
+        let end = end.ok_or(GuestError::Invalid)?;
+        let (fua, is_discard) =
+            (fua || (op.writes() && cx.attached.write_through), matches!(op, GuestOp::Discard { .. }));
+        let first_block = offset / BLOCK as u64;
+        let data = match op {
+            GuestOp::Write { data, .. }
+                if data.payload.blocks() as u64 != end.div_ceil(BLOCK as u64) - first_block =>
+            {
+                return Err(GuestError::Invalid);
+            }
+            GuestOp::Write { data, .. } => Some(WriteData::Payload(data.payload, first_block)),
+            _ => (kind == PieceKind::Write)
+                .then(|| WriteData::Zeroes(PageBuf::zeroed(EXTENT / BLOCK).freeze())),
+        };
+        let splitter =
+            if is_discard { Splitter::whole_blocks(offset, len) } else { Splitter::new(kind, offset, len) };
+        Ok(Request {
+            ticket,
+            bytes: offset..end,
+            splitter,
+            data,
+            fua,
+            is_discard,
+            holds_locks: false,
+            response,
+            ops_in_progress: 0,
+            error: None,
+            last_seq: 0,
+            chunks: vec![],
+        })
+    }
+
+    fn is_short(&self) -> bool {
+        self.bytes.end - self.bytes.start <= SHORT_REQUEST_MAX
+    }
+
+    /// Creates the next operation, unless the request has failed or enough operations are in progress.
+    fn next_op(&mut self, cx: &Context, id: RequestId) -> Option<Op> {
+        let limit = match self.response {
+            Response::Written { .. } if self.data.is_some() => 256,
+            Response::Written { .. } | Response::Read(_) => 16,
+            Response::Map(_) | Response::Verified { .. } => 4,
+        };
+        if self.ops_in_progress >= limit || self.error.is_some() {
+            return None;
+        }
+        let piece = self.splitter.next(cx.geometry)?;
+        let blocks = piece.range.count as usize;
+        let kind = match (piece.kind, &self.data) {
+            (PieceKind::Read, _) => OpKind::Read(vec![]),
+            (PieceKind::Map | PieceKind::Changes(_), _) => OpKind::Map(vec![]),
+            (PieceKind::Verify, _) => OpKind::Verify(Comparison::default()),
+            (PieceKind::Zero, _) => OpKind::Zero,
+            (PieceKind::ZeroEdge, _) => OpKind::Write(PageBuf::zeroed(1).freeze()),
+            (PieceKind::Write, Some(WriteData::Zeroes(extent))) => OpKind::Write(extent.slice(0, blocks)),
+            (PieceKind::Write, Some(WriteData::Payload(payload, first))) => {
+                OpKind::Write(payload.slice(to_usize(piece.start / BLOCK as u64 - first), blocks))
+            }
+            (PieceKind::Write, None) => unreachable!("a write has data"),
+        };
+        self.ops_in_progress += 1;
+        if self.fua && !self.chunks.contains(&piece.chunk) {
+            self.chunks.push(piece.chunk);
+        }
+        let position = match &mut self.response {
+            Response::Read(results) => push_empty(results),
+            Response::Map(results) => push_empty(results),
+            Response::Written { .. } | Response::Verified { .. } => 0,
+        };
+        Some(Op::new(Owner::Guest(id, position), piece, kind))
+    }
+
+    fn record(&mut self, position: usize, piece: Piece, result: OpResult) {
+        self.ops_in_progress -= 1;
+        match (result, &mut self.response) {
+            (Ok(Output::Written(seq)), _) => self.last_seq = self.last_seq.max(seq),
+            (Ok(Output::Skipped), Response::Written { skipped_some }) => *skipped_some = true,
+            (Ok(Output::Read(pieces)), Response::Read(results)) => results[position] = pieces,
+            (Ok(Output::Map(runs)), Response::Map(results)) => results[position] = runs,
+            (Ok(Output::Verified(offsets)), Response::Verified { differing, bytes }) => {
+                differing.extend(offsets.into_iter().take(DIFFERENCES_MAX - differing.len()));
+                *bytes += piece.len;
+            }
+            (Ok(output), _) => unreachable!("{output:?} does not match the kind of its request"),
+            (Err(error), _) => self.error = Some(error),
+        }
+    }
+}
+
+/// Appends an empty result and returns its position.
+pub(crate) fn push_empty<T>(results: &mut Vec<Vec<T>>) -> usize {
+    results.push(vec![]);
+    results.len() - 1
+}
+
+/// A guest's flush, or a FUA request whose writes have been acknowledged.
+#[derive(Clone, Debug)]
+struct PendingFlush {
+    ticket: Ticket,
+    /// All writes up to this sequence number must be flushed.
+    up_to: u64,
+    /// The chunks whose drives must flush. `None` means all.
+    chunks: Option<Vec<ChunkIndex>>,
+    reply: GuestReply,
+    /// The bytes that the request keeps locked against other writes.
+    locked: Range<u64>,
+}
+
+/// An operation of a job has ended. The session passes this on to the job.
+#[must_use]
+pub(crate) struct JobOpEnded {
+    pub chunk: ChunkIndex,
+    pub error: Option<GuestError>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Requests {
+    /// Requests that arrived before the session began to serve.
+    early: VecDeque<GuestRequest>,
+    requests: Arena<RequestId, Request>,
+    flushes: VecDeque<PendingFlush>,
+    ops: Arena<OpId, Op>,
+    lock: RangeLock,
+    /// Requests that may create more operations.
+    to_split: VecDeque<RequestId>,
+    /// Writes that wait for more replicas, and writes behind those, in order of arrival.
+    parked: Vec<OpId>,
+    /// Operations that have their lock and can start.
+    ready: VecDeque<OpId>,
+    /// Operations that could not reach a replica, and restart after the next change.
+    stalled: Vec<OpId>,
+    /// Reads that need only the leases to complete.
+    awaiting_lease: Vec<OpId>,
+    /// A lease was missing at the last try to complete them.
+    lease_missing: bool,
+    /// A buffer that is reused to avoid an allocation per operation.
+    scratch: Vec<OpId>,
+}
+
+impl Index<OpId> for Requests {
+    type Output = Op;
+    fn index(&self, id: OpId) -> &Op {
+        &self.ops[id]
+    }
+}
+
+impl IndexMut<OpId> for Requests {
+    fn index_mut(&mut self, id: OpId) -> &mut Op {
+        &mut self.ops[id]
+    }
+}
+
+impl Requests {
+    /// Whether a guest request other than a flush is in progress.
+    pub fn has_requests(&self) -> bool {
+        !self.requests.is_empty()
+    }
+
+    pub fn has_flushes(&self) -> bool {
+        !self.flushes.is_empty()
+    }
+
+    pub fn has_parked(&self) -> bool {
+        !self.parked.is_empty()
+    }
+
+    pub fn has_ready(&self) -> bool {
+        !self.ready.is_empty() || !self.to_split.is_empty()
+    }
+
+    pub fn is_lease_missing(&self) -> bool {
+        self.lease_missing
+    }
+
+    /// Whether no request, flush or operation is in progress.
+    pub fn is_idle(&self) -> bool {
+        !self.has_requests() && !self.has_flushes() && self.ops.is_empty()
+    }
+
+    /// Whether nothing is in progress that a clean close must wait for.
+    pub fn is_drained(&self) -> bool {
+        !self.has_requests() && !self.has_flushes() && !self.ops.values().any(Op::delays_close)
+    }
+
+    /// Whether every ticket has been completed.
+    pub fn all_completed(&self) -> bool {
+        !self.has_requests() && !self.has_flushes() && self.early.is_empty()
+    }
+
+    pub fn contains(&self, id: OpId) -> bool {
+        self.ops.contains(id)
+    }
+
+    /// Takes a new guest request. `last_acknowledged` is the newest write that a flush must cover.
+    pub fn accept(&mut self, cx: &mut Context, request: GuestRequest, last_acknowledged: u64) {
+        let ticket = request.ticket;
+        if cx.is_recovering() {
+            self.early.push_back(request);
+        } else if cx.phase != Phase::Serving {
+            cx.complete(ticket, Err(GuestError::Gone));
+        } else if matches!(request.op, GuestOp::Flush) {
+            let (up_to, reply) = (last_acknowledged, GuestReply::Done);
+            self.flushes.push_back(PendingFlush { ticket, up_to, chunks: None, reply, locked: 0..0 });
+            cx.flush_dirty = true;
+        } else {
+            match Request::new(cx, request) {
+                Err(error) => cx.complete(ticket, Err(error)),
+                Ok(request) if request.splitter.is_done() => cx.complete(ticket, Ok(GuestReply::Done)),
+                Ok(request) => {
+                    let id = self.requests.insert(request);
+                    self.split(cx, id);
+                }
+            }
+        }
+    }
+
+    /// Accepts the requests that arrived during recovery, once the session serves.
+    pub fn accept_early(&mut self, cx: &mut Context, last_acknowledged: u64) {
+        while cx.phase == Phase::Serving
+            && let Some(request) = self.early.pop_front()
+        {
+            self.accept(cx, request, last_acknowledged);
+        }
+    }
+
+    /// Cancels everything of these requests that has not started, because their client has disconnected. A
+    /// parked write must not take effect after the next client has begun to read.
+    pub fn cancel(&mut self, cx: &mut Context, tickets: &BTreeSet<Ticket>) {
+        self.early.retain(|request| {
+            let cancelled = tickets.contains(&request.ticket);
+            if cancelled {
+                cx.complete(request.ticket, Err(GuestError::Withdrawn));
+            }
+            !cancelled
+        });
+        // Between events, every unfinished request has an operation, whose end will complete the request.
+        for request in self.requests.values_mut() {
+            if tickets.contains(&request.ticket) && !request.splitter.is_done() {
+                request.error.get_or_insert(GuestError::Withdrawn);
+            }
+        }
+        for op in self.ops.values_mut() {
+            op.cancelled |= op.request().is_some_and(|id| tickets.contains(&self.requests[id].ticket));
+        }
+        for id in self.take_parked(|op| op.cancelled) {
+            self.end_guest_op(cx, id, Err(GuestError::Withdrawn));
+        }
+    }
+
+    /// Submits as many operations of the request as may be in progress.
+    fn split(&mut self, cx: &mut Context, id: RequestId) {
+        while self.requests.contains(id)
+            && let Some(op) = self.requests[id].next_op(cx, id)
+        {
+            let op = self.ops.insert(op);
+            if let Err(error) = self.submit(cx, op) {
+                self.end_guest_op(cx, op, Err(error));
+            }
+        }
+    }
+
+    /// Adds an operation for a repair or a job. It does not start until it is submitted.
+    pub fn add(&mut self, owner: Owner, piece: Piece, kind: OpKind) -> OpId {
+        self.ops.insert(Op::new(owner, piece, kind))
+    }
+
+    /// Queues an operation at the range lock, or parks it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the operation writes, too few replicas are in sync, and the volume is configured not to wait.
+    /// The caller must then end the operation.
+    pub fn submit(&mut self, cx: &mut Context, id: OpId) -> Result<(), GuestError> {
+        let op = &self.ops[id];
+        if op.writes() {
+            // All operations of a short request wait together, so that the request locks all its blocks or
+            // none.
+            let short = op.request().map(|id| &self.requests[id]).filter(|request| request.is_short());
+            let bytes = short.map_or(op.piece.bytes(), |request| request.bytes.clone());
+            let counted = |chunk: ChunkIndex| cx.members[chunk].counted(cx.bugs.has(|b| b.count_proposed));
+            let chunks = cx.geometry.locate(bytes.start).0.0..=cx.geometry.locate(bytes.end - 1).0.0;
+            let degraded = chunks.map(ChunkIndex).find(|&chunk| !cx.meets_minimum(chunk, counted(chunk)));
+            let decided = degraded.is_some_and(|chunk| cx.members[chunk].proposal.is_none());
+            if decided && !cx.attached.wait_when_degraded {
+                return Err(GuestError::Io);
+            }
+            if degraded.is_some() || (op.request().is_some() && self.overlaps_parked(&bytes)) {
+                self.parked.push(id);
+                cx.dirty = true;
+                return Ok(());
+            }
+        }
+        let op = &mut self.ops[id];
+        let exclusive = op.needs_exclusive_lock();
+        if !cx.bugs.has(|b| if exclusive { b.no_hold_back } else { b.read_unacknowledged }) {
+            op.lock.exclusive = exclusive;
+            op.lock.waiting_extents = self.lock.lock(id, op.piece.chunk, op.piece.range, exclusive);
+        }
+        if op.lock.waiting_extents == 0 {
+            self.ready.push_back(id);
+        }
+        Ok(())
+    }
+
+    /// Whether a guest's parked write overlaps these bytes. Such a write must not be overtaken: a previous
+    /// session may have applied it and a guest may have read it, so it would take effect both before and
+    /// after the newer write.
+    fn overlaps_parked(&self, bytes: &Range<u64>) -> bool {
+        let mut parked = self.parked.iter().map(|&id| &self.ops[id]).filter(|op| op.request().is_some());
+        parked.any(|op| op.piece.start < bytes.end && bytes.start < op.piece.bytes().end)
+    }
+
+    /// Removes the matching parked operations. The caller must submit them again or end them.
+    pub fn take_parked(&mut self, matches: impl Fn(&Op) -> bool) -> Vec<OpId> {
+        self.parked.extract_if(.., |id| matches(&self.ops[*id])).collect()
+    }
+
+    /// Returns the next operation that can start.
+    pub fn next_ready(&mut self, cx: &mut Context) -> Option<OpId> {
+        while let Some(request) = self.to_split.pop_front() {
+            self.split(cx, request);
+        }
+        self.ready.pop_front()
+    }
+
+    /// Sets an operation aside until [`restart_stalled`](Self::restart_stalled). It keeps its lock.
+    pub fn stall(&mut self, id: OpId) {
+        self.stalled.push(id);
+    }
+
+    pub fn restart_stalled(&mut self) {
+        self.ready.extend(self.stalled.drain(..));
+    }
+
+    /// The result for a write that found no space before it was sent.
+    pub fn no_space_result(&self, id: OpId) -> OpResult {
+        let is_discard = self.ops[id].request().is_some_and(|request| self.requests[request].is_discard);
+        if is_discard { Ok(Output::Skipped) } else { Err(GuestError::NoSpace) }
+    }
+
+    /// Stores the result of a read or map. It may include overlapping writes that are still in flight, so the
+    /// operation completes only after those.
+    pub fn read_arrived(&mut self, cx: &Context, id: OpId, result: OpKind) {
+        let op = &mut self.ops[id];
+        if !cx.bugs.has(|b| b.read_unacknowledged) {
+            self.lock.holders(op.piece.chunk, op.piece.range, &mut self.scratch);
+        }
+        (op.kind, op.lock.blockers) = (result, self.scratch.len());
+        if self.scratch.is_empty() {
+            self.awaiting_lease.push(id);
+        }
+        for writer in self.scratch.drain(..) {
+            self.ops[writer].lock.dependents.push(id);
+        }
+    }
+
+    /// Completes the reads for which the leases of all required replicas are held.
+    pub fn complete_reads(&mut self, cx: &mut Context, leases: &dyn Leases) {
+        if self.awaiting_lease.is_empty() {
+            return;
+        }
+        let mut reads = std::mem::take(&mut self.awaiting_lease);
+        reads.retain(|&id| {
+            let Op { piece, kind, .. } = &mut self.ops[id];
+            let chunk = &cx.members[piece.chunk];
+            let unleased =
+                chunk.replicas(chunk.required).find(|replica| !cx.holds_lease(replica.drive, leases));
+            if let Some(replica) = unleased.filter(|_| !cx.bugs.has(|b| b.no_lease_check)) {
+                cx.peers.begin_lease_wait(cx.now, replica.drive);
+                return true;
+            }
+            let result = match kind {
+                OpKind::Map(runs) => Ok(Output::Map(std::mem::take(runs))),
+                OpKind::Read(parts) if parts.iter().any(Part::is_bad) => Err(GuestError::Io),
+                OpKind::Read(parts) => Ok(Output::Read(to_read_pieces(std::mem::take(parts), piece))),
+                other => unreachable!("{other:?} is not a read"),
+            };
+            self.end_guest_op(cx, id, result);
+            false
+        });
+        reads.append(&mut self.awaiting_lease);
+        self.lease_missing = !reads.is_empty();
+        self.awaiting_lease = reads;
+    }
+
+    /// Completes the flushes for which `is_flushed(cx, up_to, chunks)` returns true.
+    pub fn complete_flushes(
+        &mut self,
+        cx: &mut Context,
+        mut is_flushed: impl FnMut(&Context, u64, Option<&[ChunkIndex]>) -> bool,
+    ) {
+        let mut flushes = std::mem::take(&mut self.flushes);
+        flushes.retain(|flush| {
+            // `min_in_sync` applies to a FUA request until it completes, and a replica may have been dropped.
+            let too_few = flush.chunks.iter().flatten().any(|&chunk| cx.is_below_minimum(chunk));
+            let blocked = too_few && cx.attached.wait_when_degraded;
+            if blocked || !is_flushed(cx, flush.up_to, flush.chunks.as_deref()) {
+                return true;
+            }
+            cx.complete(flush.ticket, if too_few { Err(GuestError::Io) } else { Ok(flush.reply.clone()) });
+            self.unlock_request(cx, flush.ticket, flush.locked.clone());
+            false
+        });
+        self.flushes = flushes;
+    }
+
+    fn end_guest_op(&mut self, cx: &mut Context, id: OpId, result: OpResult) {
+        let job = self.end_op(cx, id, result);
+        debug_assert!(job.is_none(), "a guest's operation does not belong to a job");
+    }
+
+    /// Ends an operation: releases its lock, unblocks its dependents and passes the result to its owner.
+    pub fn end_op(&mut self, cx: &mut Context, id: OpId, result: OpResult) -> Option<JobOpEnded> {
+        let op = self.ops.remove(id);
+        let Piece { chunk, range, .. } = op.piece;
+        if op.lock.exclusive {
+            // A request that outlives this write takes over the lock. Only a short request may do so: it has
+            // queued for all its locks at once, so it cannot deadlock.
+            let request = op.request().filter(|_| op.writes()).map(|id| &mut self.requests[id]);
+            match request.filter(|request| (request.fua || request.ops_in_progress > 1) && request.is_short())
+            {
+                Some(request) if !cx.bugs.has(|b| b.let_go_early) => {
+                    request.holds_locks = true;
+                    self.lock.pass_on(id, request.ticket, (chunk, range), &mut self.scratch);
+                }
+                _ => self.lock.unlock(Locker::Op(id), chunk, range, &mut self.scratch),
+            }
+            self.wake_granted();
+        }
+        for read in op.lock.dependents {
+            self.ops[read].lock.blockers -= 1;
+            if self.ops[read].lock.blockers == 0 {
+                self.awaiting_lease.push(read);
+            }
+        }
+        match op.owner {
+            Owner::Guest(id, position) => {
+                let request = &mut self.requests[id];
+                request.record(position, op.piece, result);
+                if request.error.is_none() && !request.splitter.is_done() {
+                    self.to_split.push_back(id);
+                } else if request.ops_in_progress == 0 {
+                    self.end_request(cx, id);
+                }
+                None
+            }
+            Owner::Fill(fill) => self.fill_write_ended(cx, fill, result),
+            Owner::Flatten | Owner::Shrink => Some(JobOpEnded { chunk, error: result.err() }),
+            Owner::Repair => None,
+        }
+    }
+
+    /// Ends a fill operation after the last of its writes.
+    fn fill_write_ended(&mut self, cx: &mut Context, id: OpId, result: OpResult) -> Option<JobOpEnded> {
+        let Op { kind: OpKind::Fill { error, .. }, outstanding, .. } = &mut self.ops[id] else {
+            unreachable!("the owner of a fill's write is a fill")
+        };
+        if *error != Some(GuestError::NoSpace) {
+            *error = result.err().or(*error);
+        }
+        *outstanding -= 1;
+        let result = (*outstanding == 0).then(|| error.map_or(Ok(Output::Written(0)), Err))?;
+        self.end_op(cx, id, result)
+    }
+
+    /// Accounts for the grants that the range lock has left in `scratch`.
+    fn wake_granted(&mut self) {
+        for id in self.scratch.drain(..) {
+            self.ops[id].lock.waiting_extents -= 1;
+            if self.ops[id].lock.waiting_extents == 0 {
+                self.ready.push_back(id);
+            }
+        }
+    }
+
+    fn unlock_request(&mut self, cx: &Context, ticket: Ticket, mut bytes: Range<u64>) {
+        while !bytes.is_empty() {
+            let extent_end = (bytes.start + 1).next_multiple_of(EXTENT as u64);
+            let (chunk, range) = blocks_of(cx.geometry, bytes.start..extent_end.min(bytes.end));
+            self.lock.unlock(Locker::Request(ticket), chunk, range, &mut self.scratch);
+            bytes.start = extent_end;
+        }
+        self.wake_granted();
+    }
+
+    fn end_request(&mut self, cx: &mut Context, id: RequestId) {
+        let request = self.requests.remove(id);
+        let (ticket, up_to) = (request.ticket, request.last_seq);
+        let locked =
+            if request.holds_locks { request.bytes.start..request.splitter.position() } else { 0..0 };
+        let reply = match request.response {
+            Response::Written { skipped_some: false } => GuestReply::Done,
+            Response::Written { skipped_some: true } => GuestReply::Left,
+            Response::Read(results) => GuestReply::Read(results.into_iter().flatten().collect()),
+            Response::Map(results) => GuestReply::Map(results.into_iter().flatten().collect()),
+            Response::Verified { mut differing, bytes } => {
+                differing.sort_unstable();
+                GuestReply::Verified { differing, bytes }
+            }
+        };
+        if request.error.is_none() && request.fua && up_to > 0 {
+            let chunks = Some(request.chunks);
+            self.flushes.push_back(PendingFlush { ticket, up_to, chunks, reply, locked });
+            cx.flush_dirty = true;
+        } else {
+            self.unlock_request(cx, ticket, locked);
+            cx.complete(ticket, request.error.map_or(Ok(reply), Err));
+        }
+    }
+
+    /// Fails every request and forgets every operation, when the session ends.
+    pub fn fail_all(&mut self, cx: &mut Context) {
+        let Requests { requests, flushes, early, .. } = std::mem::take(self);
+        let mut tickets: Vec<Ticket> = requests.values().map(|request| request.ticket).collect();
+        tickets.extend(flushes.iter().map(|flush| flush.ticket));
+        tickets.extend(early.iter().map(|request| request.ticket));
+        tickets.sort_unstable();
+        for ticket in tickets {
+            cx.complete(ticket, Err(GuestError::Gone));
+        }
+    }
+
+    /// Summarizes the state for diagnostics.
+    pub fn describe(&self) -> String {
+        let (requests, ops) = (self.requests.values().count(), self.ops.values().take(3).collect::<Vec<_>>());
+        let (early, flushes) = (self.early.len(), &self.flushes);
+        format!("{requests} requests, {early} early, flushes {flushes:?}, first ops {ops:?}")
+    }
+}

@@ -1,0 +1,461 @@
+//! The writes in flight: versions, fan-out and acknowledgements (`docs/internals/consistency.md#writes`).
+//!
+//! A write gets the next sequence number at the moment it is sent, and goes to all replicas in its chunk's
+//! `fanout` set at once. It is *done* when all required replicas, on at least `min_in_sync` nodes, have
+//! acknowledged it. It stays *live*, with its payload, until every replica it was sent to has done so, and is
+//! sent again under the same version after a reconnect.
+//!
+//! Invariants: sequence numbers have no gaps. Every write up to `committed` is done. Neither `committed` nor
+//! `last_done` exceeds `last_seq`.
+
+use crate::context::{Context, Phase};
+use crate::index::{DriveIx, OpId, Slot, SlotSet, Table};
+use proto::limits::BLOCKS_PER_EXTENT;
+use proto::message::Request;
+use proto::record::Sum;
+use proto::{
+    BlockRange, ChunkIndex, Epoch, Generation, Incarnation, KeyId, Marks, Payload, Record, RecordKind, Span,
+    Time, Version,
+};
+use std::collections::VecDeque;
+
+/// The delay before a write that a drive had no space for is sent there again.
+const NO_SPACE_RETRY: Span = Span::millis(200);
+
+/// The contents and destination of a write.
+pub(crate) struct NewWrite {
+    pub chunk: ChunkIndex,
+    pub range: BlockRange,
+    pub generation: Generation,
+    /// `None` writes zeroes.
+    pub payload: Option<Payload>,
+}
+
+impl NewWrite {
+    /// Builds the write's record, including the checksums of its payload.
+    pub fn record(&self, cx: &Context, version: Version, incarnation: Incarnation) -> Record {
+        let (kind, sums) = match &self.payload {
+            Some(payload) => (RecordKind::Write, Record::sums_of(payload)),
+            None => (RecordKind::Zero, [Sum::default(); BLOCKS_PER_EXTENT as usize]),
+        };
+        let NewWrite { chunk, range, generation, .. } = *self;
+        let (branch, key) = (cx.branch, KeyId(0));
+        Record { kind, branch, chunk, range, version, generation, incarnation, key, sums }
+    }
+}
+
+/// A write that has been sent.
+#[derive(Clone, Debug)]
+pub(crate) struct Write {
+    pub live: bool,
+    pub done: bool,
+    /// The operation that waits for the write. Reconciliation writes and failed writes have none.
+    op: Option<OpId>,
+    pub sent: SlotSet,
+    pub acked: SlotSet,
+    /// The replicas that were sent a credit with the write.
+    pub credited: SlotSet,
+    /// The replicas that refused the write for lack of space.
+    pub refused: SlotSet,
+    /// The refusing replicas that were sent the write again and have not responded. They may have it by now.
+    retried: SlotSet,
+    pub sent_at: Time,
+    pub record: Record,
+    payload: Option<Payload>,
+}
+
+impl Write {
+    pub fn chunk(&self) -> ChunkIndex {
+        self.record.chunk
+    }
+
+    pub fn is_zero(&self) -> bool {
+        self.record.kind == RecordKind::Zero
+    }
+
+    /// The slot of the drive's replica, if the write still waits for an acknowledgement from it.
+    pub fn unacknowledged_on(&self, cx: &Context, drive: DriveIx) -> Option<Slot> {
+        let slot = cx.members[self.chunk()].slot_of(drive)?;
+        (self.live && (self.sent - self.acked).contains(slot)).then_some(slot)
+    }
+
+    /// Whether some replicas have applied the write and others have no space for it.
+    fn waits_for_space(&self) -> bool {
+        self.live && !self.done && !self.acked.is_empty() && !self.refused.is_empty()
+    }
+
+    /// Sends the write to one replica, preceded by the chunk's configuration if the replica lacks it.
+    fn transmit(&self, cx: &mut Context, slot: Slot) {
+        let replica = &cx.members[self.chunk()][slot];
+        if cx.peers.is_reachable(replica.drive) {
+            let record = Record { incarnation: replica.location.incarnation, ..self.record.clone() };
+            let payload = self.payload.clone().unwrap_or_else(Payload::empty);
+            cx.send_configuration(self.chunk(), slot);
+            let fresh = self.credited.contains(slot);
+            cx.send_to_replica(self.chunk(), slot, Request::Write { record, payload, fresh });
+        }
+    }
+}
+
+/// The outcome of [`WriteWindow::settle`].
+pub(crate) enum Settled {
+    Unchanged,
+    /// The write became done or stopped being live. The operation, if any, has succeeded.
+    Progressed(Option<OpId>),
+    /// All required replicas have the write, but they are too few and the volume is configured not to wait.
+    TooFewReplicas(ChunkIndex),
+}
+
+/// The outcome of [`WriteWindow::resolve_refusals`].
+pub(crate) enum Refused {
+    /// The write waits for more responses, for space, or for the full replicas to be dropped.
+    Waiting,
+    /// No required replica applied the write. The operation, if any, has failed.
+    Everywhere(ChunkIndex, Option<OpId>),
+    /// Reconciliation cannot continue without the full replicas, and recovery must restart.
+    DuringRecovery,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct WriteWindow {
+    epoch: Epoch,
+    /// The writes from the oldest live one to `last_seq`, in order.
+    writes: VecDeque<Write>,
+    last_seq: u64,
+    committed: u64,
+    /// The newest write that is done. Older ones may still be in flight.
+    last_done: u64,
+    live_per_chunk: Table<ChunkIndex, u32>,
+    last_sent: Table<DriveIx, u64>,
+    /// A write may be waiting for space on full drives.
+    waits_for_space: bool,
+}
+
+impl WriteWindow {
+    pub fn new(epoch: Epoch) -> WriteWindow {
+        WriteWindow { epoch, ..WriteWindow::default() }
+    }
+
+    pub fn version(&self, seq: u64) -> Version {
+        Version::new(self.epoch, seq)
+    }
+
+    pub fn last_seq(&self) -> u64 {
+        self.last_seq
+    }
+
+    pub fn last_done(&self) -> u64 {
+        self.last_done
+    }
+
+    /// The newest write that was sent to the drive.
+    pub fn last_sent_to(&self, drive: DriveIx) -> u64 {
+        self.last_sent[drive]
+    }
+
+    pub fn len(&self) -> usize {
+        self.writes.len()
+    }
+
+    pub fn is_drained(&self) -> bool {
+        self.writes.iter().all(|write| write.done)
+    }
+
+    /// Whether all writes of this generation and older ones are done.
+    pub fn is_drained_up_to(&self, generation: Generation) -> bool {
+        self.writes.iter().all(|write| write.done || write.record.generation > generation)
+    }
+
+    pub fn waits_for_space(&self) -> bool {
+        self.waits_for_space
+    }
+
+    /// Whether a chunk has writes in flight but fewer than `min_in_sync` replicas.
+    pub fn waits_for_replicas(&self, cx: &Context) -> bool {
+        cx.members.degraded().iter().any(|&chunk| self.has_live(chunk) && cx.is_below_minimum(chunk))
+    }
+
+    pub fn has_live(&self, chunk: ChunkIndex) -> bool {
+        self.live_per_chunk[chunk] > 0
+    }
+
+    fn first_seq(&self) -> u64 {
+        self.last_seq + 1 - self.writes.len() as u64
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (u64, &Write)> {
+        (self.first_seq()..).zip(&self.writes)
+    }
+
+    /// The live writes of a chunk.
+    pub fn live(&self, chunk: ChunkIndex) -> impl Iterator<Item = (u64, &Write)> {
+        let any = self.has_live(chunk);
+        self.iter().take_while(move |_| any).filter(move |(_, write)| write.live && write.chunk() == chunk)
+    }
+
+    fn live_mut(&mut self, chunk: ChunkIndex) -> impl Iterator<Item = (u64, &mut Write)> {
+        let writes = (self.first_seq()..).zip(&mut self.writes);
+        writes.filter(move |(_, write)| write.live && write.chunk() == chunk)
+    }
+
+    fn get_mut(&mut self, seq: u64) -> Option<&mut Write> {
+        let index = usize::try_from(seq.checked_sub(self.first_seq())?).ok()?;
+        self.writes.get_mut(index)
+    }
+
+    /// Assigns the next version to a write and sends it to all replicas.
+    pub fn send(&mut self, cx: &mut Context, op: Option<OpId>, new: NewWrite, credited: SlotSet) {
+        self.last_seq += 1;
+        self.live_per_chunk[new.chunk] += 1;
+        let (chunk, sent) = (new.chunk, cx.members[new.chunk].fanout);
+        assert!(sent.is_superset(cx.members[chunk].required), "a write must go to every required replica");
+        let write = Write {
+            live: true,
+            done: false,
+            op,
+            sent,
+            acked: SlotSet::EMPTY,
+            credited,
+            refused: SlotSet::EMPTY,
+            retried: SlotSet::EMPTY,
+            sent_at: cx.now,
+            record: new.record(cx, self.version(self.last_seq), Incarnation(0)),
+            payload: new.payload,
+        };
+        for slot in sent.iter() {
+            self.last_sent[cx.members[chunk][slot].drive] = self.last_seq;
+            write.transmit(cx, slot);
+        }
+        self.writes.push_back(write);
+    }
+
+    /// Sends all writes that a drive has not acknowledged again, after it has become reachable.
+    pub fn resend(&mut self, cx: &mut Context, drive: DriveIx) {
+        for write in &mut self.writes {
+            let Some(slot) = write.unacknowledged_on(cx, drive) else { continue };
+            // Only the response to this transmission counts. The drive may have space by now.
+            write.refused.remove(slot);
+            // The receiver would close the connection, which other volumes share, after every retransmission.
+            let intact = write.payload.as_ref().is_none_or(|payload| write.record.matches(payload));
+            assert!(intact, "a write's payload changed while it was in flight; test this machine's memory");
+            write.transmit(cx, slot);
+        }
+    }
+
+    /// Finds the chunk and slot that a drive's response to a write refers to. Ignores stale and duplicate
+    /// responses.
+    pub fn awaited(&mut self, cx: &Context, drive: DriveIx, version: Version) -> Option<(ChunkIndex, Slot)> {
+        let write = self.get_mut(version.seq).filter(|_| version.epoch == cx.epoch)?;
+        let slot = cx.members[write.chunk()].slot_of(drive)?;
+        (write.sent - write.acked).contains(slot).then_some((write.chunk(), slot))
+    }
+
+    /// Records an acknowledgement that [`awaited`](Self::awaited) has validated.
+    pub fn acknowledge(&mut self, seq: u64, slot: Slot) -> &Write {
+        let write = self.get_mut(seq).expect("an awaited write is in the window");
+        write.acked.insert(slot);
+        write.refused.remove(slot);
+        write
+    }
+
+    /// Records a refusal for lack of space that [`awaited`](Self::awaited) has validated.
+    pub fn refuse(&mut self, seq: u64, slot: Slot) {
+        let write = self.get_mut(seq).expect("an awaited write is in the window");
+        write.refused.insert(slot);
+        write.retried.remove(slot);
+    }
+
+    /// Updates a write's `done` and `live` states after its acknowledgements or its chunk's sets have
+    /// changed.
+    pub fn settle(&mut self, cx: &Context, seq: u64) -> Option<Settled> {
+        let write = self.get_mut(seq)?;
+        let (index, chunk) = (write.chunk(), &cx.members[write.chunk()]);
+        let all_required = write.live && !write.done && write.acked.is_superset(chunk.required);
+        if all_required && write.op.is_some() && fails_writes(cx, index) {
+            return Some(Settled::TooFewReplicas(index));
+        }
+        // `min_in_sync` does not apply to reconciliation, whose writes are not acknowledged to a guest.
+        let counted = chunk.counted(cx.bugs.has(|b| b.count_proposed));
+        let now_done = all_required && (write.op.is_none() || cx.meets_minimum(index, write.acked & counted));
+        write.done |= now_done;
+        let op = write.op.filter(|_| now_done);
+        let retired = write.live && write.done && write.acked.is_superset(write.sent);
+        if retired {
+            (write.live, write.payload) = (false, None);
+            self.live_per_chunk[index] -= 1;
+        }
+        if now_done {
+            self.last_done = self.last_done.max(seq);
+        }
+        Some(if now_done || retired { Settled::Progressed(op) } else { Settled::Unchanged })
+    }
+
+    /// Advances `committed` and its watermark, and drops the writes that are no longer needed.
+    pub fn advance(&mut self, cx: &mut Context) {
+        while self.get_mut(self.committed + 1).is_some_and(|write| write.done) {
+            self.committed += 1;
+        }
+        while self.writes.front().is_some_and(|write| !write.live) {
+            self.writes.pop_front();
+        }
+        self.raise_committed(cx);
+    }
+
+    fn raise_committed(&self, cx: &mut Context) {
+        if cx.is_serving() {
+            cx.raise_watermarks(Marks { committed: self.version(self.committed), durable: Version::ZERO });
+        }
+    }
+
+    /// Takes the operations of the chunk's writes that all required replicas have, if the chunk fails writes
+    /// because those replicas are too few. Returns `None` if it does not.
+    pub fn take_failed(&mut self, cx: &Context, chunk: ChunkIndex) -> Option<Vec<OpId>> {
+        (fails_writes(cx, chunk) && self.has_live(chunk)).then(|| {
+            let required = cx.members[chunk].required;
+            let failed =
+                self.live_mut(chunk).filter(|(_, write)| !write.done && write.acked.is_superset(required));
+            failed.filter_map(|(_, write)| write.op.take()).collect()
+        })
+    }
+
+    /// Stops waiting for the replicas outside `keep`. Returns true if the write has refusals left to resolve.
+    pub fn restrict(&mut self, seq: u64, keep: SlotSet) -> bool {
+        let Some(write) = self.get_mut(seq) else { return false };
+        (write.sent, write.acked, write.refused) =
+            (write.sent & keep, write.acked & keep, write.refused & keep);
+        !write.refused.is_empty() && !write.done
+    }
+
+    /// Forgets everything about slots that a configuration change has vacated or given to a new replica.
+    pub fn forget_slots(&mut self, chunk: ChunkIndex, slots: SlotSet) {
+        for (_, write) in self.live_mut(chunk) {
+            for set in [&mut write.sent, &mut write.acked, &mut write.credited, &mut write.refused] {
+                *set = *set - slots;
+            }
+        }
+    }
+
+    /// Decides what happens to a write that replicas have refused for lack of space
+    /// (`docs/internals/consistency.md#full-drives`).
+    ///
+    /// If all required replicas refused it, nothing was applied and the write fails. Otherwise the replicas
+    /// now differ, so the full ones must be dropped. If that would leave fewer than `min_in_sync`, the write
+    /// waits for space instead.
+    pub fn resolve_refusals(&mut self, cx: &mut Context, seq: u64) -> Refused {
+        let Some(write) = self.get_mut(seq) else { return Refused::Waiting };
+        let (index, chunk) = (write.chunk(), &cx.members[write.chunk()]);
+        // A refusal by a replica that is no longer required does not matter.
+        let refused = write.refused & chunk.required;
+        if refused.is_empty() {
+            return Refused::Waiting;
+        }
+        let sound = chunk.select(chunk.intersection, |replica| !replica.deficient);
+        // Replicas in doubt are no witnesses, so they could not justify dropping the full ones.
+        let has_witness =
+            chunk.replicas(sound - refused).any(|r| cx.attached.loss_accepted || !cx.peers.is_in_doubt(r));
+        let reconciling = cx.phase == Phase::Reconciling;
+        let back_off = |cx: &mut Context| {
+            for replica in cx.members[index].replicas(refused) {
+                cx.peers.back_off(replica.drive, cx.now + NO_SPACE_RETRY);
+            }
+        };
+        if reconciling && !(cx.meets_minimum(index, sound - refused) && has_witness) {
+            back_off(cx);
+            return Refused::DuringRecovery;
+        }
+        if refused - write.retried == chunk.required {
+            write.acked = write.sent;
+            return Refused::Everywhere(index, write.op.take());
+        }
+        if write.acked.is_empty() {
+            return Refused::Waiting;
+        }
+        if reconciling || cx.meets_minimum(index, sound & write.acked) {
+            refused.iter().for_each(|slot| cx.members.mark_out_of_space(index, slot));
+            cx.dirty = true;
+        } else {
+            back_off(cx);
+            self.waits_for_space = true;
+        }
+        Refused::Waiting
+    }
+
+    /// Sends the writes that wait for space to their full replicas again.
+    pub fn retry_refused(&mut self, cx: &mut Context) {
+        if !std::mem::take(&mut self.waits_for_space) {
+            return;
+        }
+        let due: Vec<DriveIx> =
+            cx.peers.drives().filter(|&drive| cx.peers[drive].retry_after <= cx.now).collect();
+        for write in self.writes.iter_mut().filter(|write| write.waits_for_space()) {
+            self.waits_for_space = true;
+            for slot in (write.refused - write.retried).iter() {
+                let drive = cx.members[write.chunk()][slot].drive;
+                if due.contains(&drive) && cx.peers.is_reachable(drive) {
+                    cx.peers.back_off(drive, cx.now + NO_SPACE_RETRY);
+                    write.retried.insert(slot);
+                    write.transmit(cx, slot);
+                }
+            }
+        }
+    }
+
+    /// The chunks in which a write waits for space on the drive. No flush of the drive can cover such a
+    /// write.
+    pub fn starved_chunks(&self, cx: &Context, drive: DriveIx) -> impl Iterator<Item = ChunkIndex> {
+        let waiting = self.writes.iter().take_while(|_| self.waits_for_space).filter(|w| w.waits_for_space());
+        let refused_here =
+            move |w: &&Write| cx.members[w.chunk()].slot_of(drive).is_some_and(|s| w.refused.contains(s));
+        waiting.filter(refused_here).map(Write::chunk)
+    }
+
+    /// Sends the chunk's unfinished zero writes to a resync target that has just become ready.
+    ///
+    /// A source that has applied such a write has nothing left to list there. The target would then hold no
+    /// trace of the write, and a later session could not tell that the target is newer than a replica that
+    /// missed it. This is safe only while the operation holds its lock. The resync waits for zero writes
+    /// without one.
+    pub fn send_zeroes_to(&mut self, cx: &mut Context, chunk: ChunkIndex, target: Slot) {
+        for (_, write) in self.live_mut(chunk).filter(|(_, w)| !w.done && w.is_zero() && w.op.is_some()) {
+            write.sent.insert(target);
+            write.transmit(cx, target);
+        }
+    }
+
+    /// Counts a target's finished copy as its acknowledgement of the writes before `first_seq` that it was
+    /// not sent.
+    pub fn acknowledge_copied(&mut self, chunk: ChunkIndex, target: Slot, first_seq: u64) {
+        for (_, write) in self.live_mut(chunk).filter(|(seq, w)| *seq < first_seq && !w.sent.contains(target))
+        {
+            write.sent.insert(target);
+            write.acked.insert(target);
+        }
+    }
+
+    /// Treats all writes of reconciliation as committed, when the session begins to serve.
+    pub fn begin_serving(&mut self, cx: &mut Context) {
+        assert!(self.is_drained(), "reconciliation must finish before the session serves");
+        (self.committed, self.last_done) = (self.last_seq, self.last_seq);
+        self.raise_committed(cx);
+    }
+
+    /// Forgets all writes, when recovery restarts or the session ends. Sequence numbers continue.
+    pub fn clear(&mut self) {
+        self.writes.clear();
+        (self.committed, self.live_per_chunk) = (self.last_seq, Table::default());
+    }
+
+    pub fn check(&self, cx: &Context) {
+        assert!(self.committed.max(self.last_done) <= self.last_seq, "a write is done that was never sent");
+        if cx.is_serving() {
+            let Marks { committed, durable } = cx.watermarks();
+            assert!(durable <= committed, "the durable watermark exceeds the committed one");
+            assert!(committed <= self.version(self.last_seq), "a write is committed that was never sent");
+        }
+    }
+}
+
+/// Whether writes to the chunk fail, as opposed to waiting, because too few replicas are in sync.
+fn fails_writes(cx: &Context, chunk: ChunkIndex) -> bool {
+    !cx.attached.wait_when_degraded && cx.members[chunk].proposal.is_none() && cx.is_below_minimum(chunk)
+}

@@ -1,0 +1,160 @@
+//! The background job that metad has assigned to the session: a [`flatten`] or a [`shrink`].
+//!
+//! Each job update carries its metad log index. Updates older than the attach, or than the last update
+//! applied, are ignored. That makes it safe to act on a job that metad has since ended: a guest that wrote
+//! after the end did so under a later epoch, and every in-sync replica refuses this session by then.
+//!
+//! Invariant: a job's operations end before the next job begins.
+
+pub(crate) mod flatten;
+pub(crate) mod shrink;
+
+use crate::clone::parents::Parents;
+use crate::context::{Context, Phase};
+use crate::io::flush::Flusher;
+use crate::io::requests::JobOpEnded;
+use crate::io::split::Piece;
+use crate::io::window::WriteWindow;
+use crate::lifecycle::seal::Seal;
+use flatten::Flatten;
+use proto::control::{JobOrder, JobStatus, JobWork};
+use proto::{JobId, ListIndex, Span};
+use shrink::Shrink;
+
+/// The delay after a request that got no usable response, or that could not be sent yet.
+const REQUEST_RETRY: Span = Span::millis(50);
+/// The delay after a job's write has failed.
+const WRITE_RETRY: Span = Span::secs(1);
+
+/// The other parts of the session that a job depends on.
+pub(crate) struct JobInputs<'a> {
+    pub window: &'a WriteWindow,
+    pub flusher: &'a Flusher,
+    pub seal: &'a mut Seal,
+    pub parents: Option<&'a Parents>,
+    pub guests_active: bool,
+    pub growing: bool,
+}
+
+#[derive(Clone, Debug)]
+enum Job {
+    Flatten(Flatten),
+    Shrink(Shrink),
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Jobs {
+    current: Option<(JobId, Job)>,
+    /// The current job has been cancelled. This order, or none, replaces it once its operations have ended.
+    replacement: Option<Option<JobOrder>>,
+    as_of: ListIndex,
+}
+
+impl Jobs {
+    pub fn new(as_of: ListIndex) -> Jobs {
+        Jobs { current: None, replacement: None, as_of }
+    }
+
+    pub fn has_job(&self) -> bool {
+        self.current.is_some()
+    }
+
+    pub fn is_cancelling(&self) -> bool {
+        self.replacement.is_some()
+    }
+
+    pub fn flatten(&mut self) -> Option<&mut Flatten> {
+        if let Some((_, Job::Flatten(flatten))) = &mut self.current { Some(flatten) } else { None }
+    }
+
+    pub fn shrink(&mut self) -> Option<&mut Shrink> {
+        if let Some((_, Job::Shrink(shrink))) = &mut self.current { Some(shrink) } else { None }
+    }
+
+    /// Applies metad's order as of log index `at`. `clone` means that the branch still has parents. Returns
+    /// true if it cancels a job with operations in progress.
+    pub fn update(&mut self, cx: &mut Context, at: ListIndex, order: Option<JobOrder>, clone: bool) -> bool {
+        if at < self.as_of {
+            return false;
+        }
+        self.as_of = at;
+        let order = order.filter(|order| match order.work {
+            JobWork::Flatten => clone,
+            JobWork::Shrink { .. } => !clone && cx.is_maintenance(),
+        });
+        if self.current.as_ref().map(|(id, _)| *id) == order.map(|order| order.job) {
+            self.replacement = None;
+            return false;
+        }
+        cx.dirty = true;
+        let busy = self.has_ops();
+        if busy {
+            self.replacement = Some(order);
+        } else {
+            self.begin(order);
+        }
+        busy
+    }
+
+    fn has_ops(&self) -> bool {
+        self.current.as_ref().is_some_and(|(_, job)| match job {
+            Job::Flatten(flatten) => flatten.has_ops(),
+            Job::Shrink(shrink) => shrink.has_ops(),
+        })
+    }
+
+    fn begin(&mut self, order: Option<JobOrder>) {
+        self.current = order.map(|order| match order.work {
+            JobWork::Flatten => (order.job, Job::Flatten(Flatten::default())),
+            JobWork::Shrink { from, to, discard } => (order.job, Job::Shrink(Shrink::new(from, to, discard))),
+        });
+    }
+
+    /// Advances the job. If it returns a piece, the session starts a fill operation for it and calls again.
+    pub fn advance(&mut self, cx: &mut Context, inputs: JobInputs) -> Option<Piece> {
+        if !self.has_ops()
+            && let Some(order) = self.replacement.take()
+        {
+            self.begin(order);
+        }
+        let may_work = cx.phase == Phase::Serving && !self.is_cancelling();
+        match self.current.as_mut().filter(|_| may_work)? {
+            (id, Job::Flatten(flatten)) => return flatten.advance(cx, *id, inputs),
+            (id, Job::Shrink(shrink)) => shrink.advance(cx, *id, &inputs),
+        }
+        None
+    }
+
+    pub fn op_ended(&mut self, cx: &mut Context, ended: JobOpEnded) {
+        match &mut self.current.as_mut().expect("a job outlives its operations").1 {
+            Job::Flatten(flatten) => flatten.fill_ended(ended),
+            Job::Shrink(shrink) => shrink.zero_write_ended(ended),
+        }
+        cx.dirty = true;
+    }
+
+    /// Handles the end of the request to detach the clone from its parent.
+    pub fn detach_request_ended(&mut self, responded: bool) {
+        let Some(flatten) = self.flatten() else { return };
+        flatten.detach_request_ended();
+        if responded {
+            // The clone is detached or the job was cancelled. In any other case metad sends the order again.
+            self.current = None;
+        }
+    }
+
+    /// The write up to which the job needs all required drives to be flushed.
+    pub fn flush_demand(&self) -> Option<u64> {
+        match &self.current.as_ref()?.1 {
+            Job::Flatten(flatten) => flatten.flush_demand(),
+            Job::Shrink(shrink) => shrink.flush_demand(),
+        }
+    }
+
+    pub fn status(&self, cx: &Context, parents: Option<&Parents>) -> Option<JobStatus> {
+        Some(match self.current.as_ref()? {
+            (id, Job::Flatten(flatten)) => flatten.status(cx, *id, parents),
+            (id, Job::Shrink(shrink)) => shrink.status(*id),
+        })
+    }
+}

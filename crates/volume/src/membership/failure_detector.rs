@@ -1,0 +1,441 @@
+//! Decides when a replica has failed and may be dropped from the in-sync set.
+//!
+//! Dropping takes a *cause* and *evidence* (`docs/internals/consistency.md#membership`). The cause is the
+//! symptom: the drive is disconnected, overdue, slow or in doubt, or has reported a failure. The evidence
+//! shows that the fault is not the session's own: a majority of the copies still responds, or metad considers
+//! the drive down as well. Without this rule, a session that is cut off together with one replica would drop
+//! all others.
+//!
+//! The detector owns the timeouts and latency statistics, and is the only part that marks a drive as overdue.
+//! Time during which the session's own process was suspended is never held against a drive.
+
+use super::Change;
+use super::chunk::{Chunk, Replica};
+use crate::context::{Context, Phase};
+use crate::index::{DriveIx, NodeIx, Slot, SlotSet, Table};
+use crate::io::window::WriteWindow;
+use crate::recovery::fence::Recovery;
+use crate::recovery::resync::{AttemptId, Resync};
+use crate::rpc::{Call, Purpose, Token};
+use proto::control::ChangeCause;
+use proto::limits::{ANSWER_TIMEOUT, LEASE_WAIT, RECONNECT_GRACE};
+use proto::message::Request;
+use proto::{ChunkIndex, DriveId, MemberState, Span, Time};
+
+/// How long a node may be disconnected during recovery, when connections are still being established.
+const RECOVERY_GRACE: Span = Span::secs(1);
+/// The timeout for verifying a range and for beginning a resync.
+const LONG_TIMEOUT: Span = Span::secs(10);
+/// A drive is slow if its mean write latency exceeds that of the fastest drive by this factor, and also
+/// exceeds `SLOW_LATENCY`.
+const SLOW_FACTOR: u64 = 20;
+const SLOW_LATENCY: Span = Span::millis(20);
+/// Replaces `SLOW_LATENCY` for a drive with fewer than `MIN_SAMPLES` acknowledgements in a second.
+const SLOW_LATENCY_FEW_SAMPLES: Span = Span::millis(50);
+const MIN_SAMPLES: u32 = 8;
+/// A drive is dropped after being slow for this long. With the one-second sampling, that takes under 5 s.
+const SLOW_FOR: Span = Span::secs(3);
+/// The range of the holdoff during which a drive dropped for slowness is not resynced, unless writes need it.
+const SLOW_HOLDOFF_MIN: Span = Span::secs(30);
+const SLOW_HOLDOFF_MAX: Span = Span::secs(600);
+/// The session gives up after all reachable replicas of a chunk have been in doubt for this long.
+const ALL_IN_DOUBT_TIMEOUT: Span = Span::millis(500);
+const PING_INTERVAL: Span = Span::millis(500);
+/// A drive is overdue after this many consecutive connections ended with a timed-out request.
+const MAX_SILENT_CONNECTIONS: u8 = 2;
+
+#[derive(Clone, Debug, Default)]
+struct DriveHealth {
+    /// The total latency, in nanoseconds, and the number of acknowledgements in the current sampling
+    /// interval.
+    latency: u64,
+    samples: u32,
+    slow_since: Option<Time>,
+    /// The end and the length of the last holdoff.
+    holdoff_until: Time,
+    holdoff: Span,
+    /// Writes up to this sequence number timed out on an earlier connection. Reconnecting does not restart
+    /// their timeout.
+    timed_out_seq: u64,
+    /// Number of consecutive connections that ended with a timed-out request.
+    silent_connections: u8,
+    pinged_at: Time,
+}
+
+/// The timeouts that one tick found.
+#[derive(Default)]
+pub(crate) struct Timeouts {
+    /// Resync attempts whose target does not respond.
+    pub attempts: Vec<AttemptId>,
+    /// Drives that do not complete a flush.
+    pub flushes: Vec<DriveIx>,
+    /// All other requests.
+    pub calls: Vec<Token>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct FailureDetector {
+    drives: Table<DriveIx, DriveHealth>,
+    /// When the session last resumed after its process or machine was suspended.
+    resumed_at: Time,
+    sampled_at: Time,
+    /// The last round of suspicion found a cause to drop a replica, but no evidence.
+    lacks_evidence: bool,
+    all_in_doubt_since: Option<Time>,
+}
+
+impl FailureDetector {
+    pub fn new(now: Time) -> FailureDetector {
+        FailureDetector { sampled_at: now, ..FailureDetector::default() }
+    }
+
+    /// Restarts all timeouts after the session's process was suspended.
+    pub fn resumed(&mut self, now: Time) {
+        self.resumed_at = now;
+    }
+
+    pub fn record_latency(&mut self, drive: DriveIx, latency: Span) {
+        self.drives[drive].latency += latency.0;
+        self.drives[drive].samples += 1;
+    }
+
+    pub fn responded(&mut self, drive: DriveIx) {
+        self.drives[drive].silent_connections = 0;
+    }
+
+    /// Forgets the timeouts of the drive's previous process.
+    pub fn process_restarted(&mut self, drive: DriveIx) {
+        (self.drives[drive].timed_out_seq, self.drives[drive].silent_connections) = (0, 0);
+    }
+
+    /// Carries timeouts over from a connection that is ending. A network path that loses large frames still
+    /// lets handshakes through, so a node could otherwise reconnect forever without ever becoming overdue.
+    pub fn connection_ending(&mut self, cx: &Context, window: &WriteWindow, node: NodeIx) {
+        let timed_out = |since: Time| cx.now.since(since) >= ANSWER_TIMEOUT;
+        if !timed_out(cx.peers[node].since.max(self.resumed_at)) {
+            return;
+        }
+        for &drive in &cx.peers[node].drives {
+            let old = window.iter().take_while(|(_, write)| timed_out(write.sent_at));
+            let unacknowledged = old.filter(|(_, write)| {
+                write.unacknowledged_on(cx, drive).is_some_and(|slot| !write.refused.contains(slot))
+            });
+            let silent = cx.rpc.calls().any(|(_, call)| {
+                use Purpose::{Abandoned, BeginResync, Copy, CreateTarget, Ping, Verify};
+                let may_take_long = matches!(call.purpose, Verify(..) | Copy(_) | Ping | Abandoned)
+                    || matches!(call.purpose, BeginResync(_) | CreateTarget(_));
+                call.drive == drive && !may_take_long && timed_out(call.since)
+            });
+            let health = &mut self.drives[drive];
+            health.timed_out_seq = unacknowledged.last().map_or(health.timed_out_seq, |(seq, _)| seq);
+            health.silent_connections = health.silent_connections.saturating_add(u8::from(silent));
+        }
+    }
+
+    /// Determines again which drives are overdue, and returns the requests that have timed out.
+    pub fn find_timeouts(&mut self, cx: &mut Context, window: &WriteWindow, resync: &Resync) -> Timeouts {
+        for drive in cx.peers.drives() {
+            let (node, health) = (cx.peers.node_of(drive), &mut self.drives[drive]);
+            let connected = node.connection.is_some();
+            if connected && cx.now.since(node.since) > Span(3 * ANSWER_TIMEOUT.0) {
+                health.silent_connections = 0;
+            }
+            let lease_overdue = node
+                .lease_wanted
+                .is_some_and(|since| cx.now.since(since.max(self.resumed_at)) > ANSWER_TIMEOUT);
+            let blocks_reads = connected && lease_overdue && cx.members.is_required(drive);
+            cx.peers.set_overdue(drive, health.silent_connections >= MAX_SILENT_CONNECTIONS || blocks_reads);
+        }
+        let mut timeouts = Timeouts::default();
+        for (token, call) in cx.rpc.calls() {
+            let limit = match call.purpose {
+                // The replica first waits for the previous session's lease to expire.
+                Purpose::Fence => Span(LEASE_WAIT.0 + ANSWER_TIMEOUT.0),
+                Purpose::Verify(..) | Purpose::BeginResync(_) | Purpose::CreateTarget(_) => LONG_TIMEOUT,
+                Purpose::Copy(_) | Purpose::Ping => continue,
+                _ => ANSWER_TIMEOUT,
+            };
+            if cx.now.since(call.since.max(cx.peers.node_of(call.drive).since).max(self.resumed_at)) <= limit
+            {
+                continue;
+            }
+            match call.purpose {
+                Purpose::BeginResync(attempt) | Purpose::CreateTarget(attempt) => {
+                    timeouts.attempts.push(attempt);
+                    continue;
+                }
+                Purpose::Flush => timeouts.flushes.push(call.drive),
+                _ => timeouts.calls.push(token),
+            }
+            cx.peers.set_overdue(call.drive, true);
+        }
+        timeouts.attempts.extend(self.find_write_timeouts(cx, window, resync));
+        timeouts.attempts.sort_unstable();
+        timeouts.attempts.dedup();
+        timeouts
+    }
+
+    /// Marks the in-sync drives that have not acknowledged a write in time, and returns the attempts whose
+    /// targets have not.
+    fn find_write_timeouts(&self, cx: &mut Context, window: &WriteWindow, resync: &Resync) -> Vec<AttemptId> {
+        let mut attempts = vec![];
+        let now = cx.now;
+        let timed_out = |since: Time| now.since(since) > ANSWER_TIMEOUT;
+        let old = window.iter().take_while(|(_, write)| timed_out(write.sent_at.max(self.resumed_at)));
+        for (seq, write) in old.filter(|(_, write)| write.live) {
+            let chunk = &cx.members[write.chunk()];
+            for &Replica { slot, drive, .. } in chunk.replicas(write.sent - write.acked - write.refused) {
+                // A write that was sent again on a new connection gets a new timeout.
+                if seq > self.drives[drive].timed_out_seq && !timed_out(cx.peers.node_of(drive).since) {
+                    continue;
+                }
+                if chunk.in_sync.contains(slot) {
+                    cx.peers.set_overdue(drive, true);
+                } else if let Some(attempt) = resync.attempt(write.chunk()).filter(|a| timed_out(a.ready_at))
+                {
+                    attempts.push(attempt.id);
+                }
+            }
+        }
+        attempts
+    }
+
+    /// Compares the drives' write latencies, once a second.
+    pub fn find_slow_drives(&mut self, cx: &Context, window: &WriteWindow) {
+        if cx.now.since(self.sampled_at) < Span::secs(1) {
+            return;
+        }
+        self.sampled_at = cx.now;
+        let mean = |drive, health: &DriveHealth| {
+            health.latency.checked_div(u64::from(health.samples)).filter(|_| cx.members.is_required(drive))
+        };
+        let means = || self.drives.keys().filter_map(|drive| mean(drive, &self.drives[drive]));
+        let (fastest, measured) = (means().min().unwrap_or(0).max(1), means().count());
+        let has_old_write = |drive| {
+            let mut old =
+                window.iter().take_while(|(_, w)| cx.now.since(w.sent_at) > SLOW_LATENCY_FEW_SAMPLES);
+            old.any(|(_, w)| cx.members[w.chunk()].replicas(w.sent - w.acked).any(|r| r.drive == drive))
+        };
+        for drive in self.drives.keys() {
+            let health = &mut self.drives[drive];
+            let threshold =
+                if health.samples >= MIN_SAMPLES { SLOW_LATENCY } else { SLOW_LATENCY_FEW_SAMPLES };
+            let slow = match mean(drive, health) {
+                Some(mean) => measured >= 2 && mean > threshold.0 && mean / SLOW_FACTOR > fastest,
+                // Without samples, a slow drive stays slow as long as a write is waiting for it.
+                None => health.slow_since.is_some() && has_old_write(drive),
+            };
+            health.slow_since = slow.then(|| health.slow_since.unwrap_or(cx.now));
+            (health.latency, health.samples) = (0, 0);
+        }
+    }
+
+    /// Begins the holdoff of a drive that is dropped for slowness. The session cannot observe when the drive
+    /// has recovered, so it tries the drive again at doubling intervals.
+    pub fn begin_holdoff(&mut self, now: Time, drive: DriveIx) {
+        let health = &mut self.drives[drive];
+        if health.holdoff_until <= now {
+            // A holdoff that ended long ago belongs to an unrelated fault.
+            let previous =
+                if now.since(health.holdoff_until) > SLOW_HOLDOFF_MAX { 0 } else { health.holdoff.0 };
+            health.holdoff = Span((previous * 2).clamp(SLOW_HOLDOFF_MIN.0, SLOW_HOLDOFF_MAX.0));
+            health.holdoff_until = now + health.holdoff;
+        }
+    }
+
+    pub fn holdoff_until(&self, drive: DriveIx) -> Time {
+        self.drives[drive].holdoff_until
+    }
+
+    /// The cause for dropping all replicas on the drive, if there is one.
+    fn drive_cause(&self, cx: &Context, index: DriveIx) -> Option<ChangeCause> {
+        let (drive, node) = (&cx.peers[index], cx.peers.node_of(index));
+        let grace = |during_recovery| if cx.is_recovering() { during_recovery } else { RECONNECT_GRACE };
+        if node.connection.is_none() {
+            (cx.now.since(node.since) >= grace(RECOVERY_GRACE)).then_some(ChangeCause::Silent)
+        } else if drive.failed {
+            Some(ChangeCause::Reported)
+        } else if !drive.serving {
+            (cx.now.since(drive.since.max(node.since)) >= grace(ANSWER_TIMEOUT))
+                .then_some(ChangeCause::Silent)
+        } else if drive.overdue {
+            Some(ChangeCause::NoAnswer)
+        } else {
+            let slow = self.drives[index].slow_since.is_some_and(|since| cx.now.since(since) >= SLOW_FOR);
+            slow.then_some(ChangeCause::TooSlow)
+        }
+    }
+
+    fn cause(&self, cx: &Context, recovery: &Recovery, chunk: ChunkIndex, slot: Slot) -> Option<ChangeCause> {
+        let replica = &cx.members[chunk][slot];
+        if replica.deficient {
+            Some(ChangeCause::Reported)
+        } else if cx.peers.is_in_doubt(replica)
+            && (cx.is_serving() || recovery.is_outvoted(cx, chunk, replica))
+        {
+            Some(ChangeCause::InDoubt)
+        } else {
+            self.drive_cause(cx, replica.drive)
+        }
+    }
+
+    /// Begins a round of suspicion. Returns false if no replica may be dropped at present.
+    pub fn begin_round(&mut self, cx: &Context) -> bool {
+        // Right after a suspension it is not yet known which connections have survived.
+        let settled = cx.now.since(self.resumed_at) >= RECONNECT_GRACE;
+        let may_drop = settled && (Phase::Fencing..Phase::Detaching).contains(&cx.phase);
+        self.lacks_evidence &= !may_drop;
+        may_drop
+    }
+
+    /// Whether the drive's replicas need to be examined with [`evaluate`](Self::evaluate).
+    pub fn is_suspect(&self, cx: &Context, drive: DriveIx) -> bool {
+        cx.members.is_required(drive) && (self.drive_cause(cx, drive).is_some() || cx.peers[drive].in_doubt)
+    }
+
+    /// Returns the change that drops the drive's replica of the chunk, if there is both cause and evidence.
+    pub fn evaluate(
+        &mut self,
+        cx: &mut Context,
+        recovery: &Recovery,
+        chunk: ChunkIndex,
+        drive: DriveIx,
+    ) -> Option<Change> {
+        let slot = cx.members[chunk].in_sync_on(drive).filter(|_| cx.members[chunk].proposal.is_none())?.slot;
+        let cause = self.cause(cx, recovery, chunk, slot)?;
+        let Some(only_if_down) = evidence(cx, recovery, &cx.members[chunk], slot, cause) else {
+            self.lacks_evidence = true;
+            // The response includes metad's list of down drives, which may supply the evidence.
+            if cx.now >= cx.members.look_up_after {
+                cx.members.queue_lookup([chunk]);
+            }
+            return None;
+        };
+        Some(Change { slot, state: Some(MemberState::Stale), cause, only_if_down })
+    }
+
+    /// Updates the cause and evidence of a proposal before it is sent again. For example, a silent drive may
+    /// have reconnected in doubt. Returns false if the proposal must be withdrawn.
+    pub fn revalidate(&self, cx: &mut Context, recovery: &Recovery, chunk: ChunkIndex) -> bool {
+        let Some(proposal) = &cx.members[chunk].proposal else { return false };
+        let (slot, change) = (proposal.subject, &proposal.change);
+        let is_drop = !matches!(change.cause, ChangeCause::Promoted(_) | ChangeCause::Left);
+        if proposal.tries == 0 || proposal.withdrawn || !is_drop {
+            return true;
+        }
+        // A drive that comes back after reporting a failure has still lost data.
+        let Some(cause) = self.cause(cx, recovery, chunk, slot) else {
+            return change.cause == ChangeCause::Reported;
+        };
+        // If the drop relied on metad considering the drive down, metad would now refuse it forever.
+        let Some(only_if_down) = evidence(cx, recovery, &cx.members[chunk], slot, cause) else {
+            return change.only_if_down.is_empty();
+        };
+        let change = &mut cx.members.proposal_mut(chunk).expect("checked above").change;
+        (change.cause, change.only_if_down) = (cause, only_if_down);
+        true
+    }
+
+    /// Returns true once some chunk has had only replicas in doubt reachable for `ALL_IN_DOUBT_TIMEOUT`.
+    pub fn all_in_doubt_timed_out(&mut self, cx: &Context) -> bool {
+        let sound = |r: &Replica| cx.peers.is_reachable(r.drive) && !r.deficient && !cx.peers.is_in_doubt(r);
+        let none_sound = |chunk: &Chunk| !chunk.replicas(chunk.in_sync).any(sound);
+        let all_in_doubt = cx.is_serving() && chunks_in_doubt(cx).any(none_sound);
+        self.all_in_doubt_since = all_in_doubt.then(|| self.all_in_doubt_since.unwrap_or(cx.now));
+        self.all_in_doubt_since.is_some_and(|since| cx.now.since(since) >= ALL_IN_DOUBT_TIMEOUT)
+    }
+
+    pub fn is_all_in_doubt(&self) -> bool {
+        self.all_in_doubt_since.is_some()
+    }
+
+    pub fn lacks_evidence(&self) -> bool {
+        self.lacks_evidence
+    }
+
+    /// Whether any required replica shows a symptom, so that the session needs to keep ticking.
+    pub fn has_symptoms(&self, cx: &Context) -> bool {
+        let slow = |drive: DriveIx| self.drives[drive].slow_since.is_some();
+        let symptom = |drive| !cx.peers.is_responsive(drive) || cx.peers[drive].in_doubt || slow(drive);
+        !cx.members.deficient().is_empty() || cx.members.required_drives().any(symptom)
+    }
+
+    /// Pings the drives that do not serve although their node is connected, to learn when they serve again.
+    pub fn ping_drives(&mut self, cx: &mut Context) {
+        for drive in cx.peers.drives() {
+            let unavailable = !cx.peers[drive].serving && !cx.peers[drive].failed;
+            let wanted =
+                cx.peers.node_of(drive).connection.is_some() && !cx.members.chunks_on(drive).is_empty();
+            if unavailable && wanted && cx.now.since(self.drives[drive].pinged_at) >= PING_INTERVAL {
+                self.drives[drive].pinged_at = cx.now;
+                cx.rpc.cancel(|call| call.drive == drive && matches!(call.purpose, Purpose::Ping));
+                cx.call_drive(drive, Purpose::Ping, Request::Credit { want: 0, probe: None });
+            }
+        }
+    }
+}
+
+/// The chunks that have an in-sync replica in doubt. A chunk may appear more than once.
+pub(crate) fn chunks_in_doubt(cx: &Context) -> impl Iterator<Item = &Chunk> {
+    let drives = cx.members.required_drives().filter(|&drive| cx.peers[drive].in_doubt);
+    let chunks = drives.flat_map(|drive| cx.members.chunks_on(drive)).map(|&index| &cx.members[index]);
+    chunks.filter(|chunk| chunk.replicas(chunk.in_sync).any(|replica| cx.peers.is_in_doubt(replica)))
+}
+
+/// `None` if there is no evidence. Otherwise the drives that metad must consider down for the drop to be
+/// valid.
+type Evidence = Option<Vec<DriveId>>;
+
+/// Looks for evidence that justifies dropping a replica.
+fn evidence(cx: &Context, recovery: &Recovery, chunk: &Chunk, slot: Slot, cause: ChangeCause) -> Evidence {
+    let (suspect, others) = (&chunk[slot], chunk.intersection - SlotSet::of(slot));
+    if cx.bugs.has(|b| b.drop_without_evidence) {
+        return (!others.is_empty()).then(Vec::new);
+    }
+    let accept_doubt = cx.is_recovering() && (cx.attached.loss_accepted || suspect.lost_durable);
+    // An overdue replica is no witness, because the session itself may be the one that is cut off.
+    let witnesses = chunk.node_count(chunk.select(others, |replica| {
+        cx.peers.is_responsive(replica.drive)
+            && !replica.deficient
+            && (accept_doubt || !cx.peers.is_in_doubt(replica))
+            && (cx.is_serving() || recovery.report(replica.drive).is_some())
+    }));
+    match cause {
+        _ if witnesses > u32::from(cx.attached.copies) / 2 => Some(vec![]),
+        ChangeCause::InDoubt | ChangeCause::Reported if witnesses >= 1 => Some(vec![]),
+        ChangeCause::Silent | ChangeCause::NoAnswer if witnesses >= 1 && cx.peers.is_down(suspect.drive) => {
+            Some(vec![suspect.location.drive])
+        }
+        _ => None,
+    }
+}
+
+/// Takes a timed-out call out of the table if it can be repeated on another drive or is no longer needed.
+///
+/// Only reads are repeated, because that is harmless. If no other drive could respond, the late response is
+/// as good as any. One abandoned call per drive stays in the table, so that the drive remains overdue.
+pub(crate) fn abandon_call(cx: &mut Context, token: Token) -> Option<Call> {
+    let call = cx.rpc.take(token)?;
+    let has_alternative = |chunk, excluded| {
+        let drive = cx.choose_readable(chunk, excluded).map(|slot| cx.members[chunk][slot].drive);
+        drive.is_some_and(|drive| drive != call.drive && !cx.peers[drive].overdue)
+    };
+    let dropped = |chunk: ChunkIndex, slot| !cx.members[chunk].required.contains(slot);
+    let abandon = match call.purpose {
+        Purpose::Fetch(segment, slot) => has_alternative(segment.chunk, segment.tried | SlotSet::of(slot)),
+        Purpose::Presence(section) => has_alternative(section.chunk, SlotSet::EMPTY),
+        Purpose::Map(_, chunk) | Purpose::FindAbsent(chunk, _) | Purpose::FindWritten(chunk, _) => {
+            has_alternative(chunk, SlotSet::EMPTY)
+        }
+        Purpose::Verify(_, chunk, slot) | Purpose::Repair(_, chunk, slot) => dropped(chunk, slot),
+        Purpose::Reconcile(key, slot) => dropped(key.chunk, slot),
+        Purpose::CheckAbsence(_) => true,
+        _ => false,
+    };
+    if !abandon {
+        cx.rpc.restore(token, call);
+    } else if !cx.rpc.is_pending(call.drive, |purpose| matches!(purpose, Purpose::Abandoned)) {
+        cx.rpc.restore(token, Call { purpose: Purpose::Abandoned, refused: false, ..call });
+    }
+    abandon.then_some(call)
+}

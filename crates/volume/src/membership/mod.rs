@@ -1,0 +1,346 @@
+//! Which replicas hold each chunk, and how that changes.
+//!
+//! [`Membership`] is the only writer of the replica sets, and so upholds the central invariant
+//! (`docs/internals/consistency.md#the-invariant`):
+//!
+//! > For every chunk, at all times, the in-sync set in Raft is a subset of [`Chunk::required`].
+//!
+//! The session changes a chunk's membership by proposing the change to metad. From then on the change is
+//! *undecided*: metad may commit it at any moment, so the session obeys both the old and the new set. Writes
+//! need their union, and reads use their intersection. Only a higher configuration number ends this state. An
+//! error, a timeout, or a response that shows the old number does not, because the proposal may still be on
+//! its way. A chunk has at most one proposal at a time.
+//!
+//! [`peers`] tracks connections and drive states, and [`failure_detector`] decides when to drop a replica.
+
+pub(crate) mod chunk;
+pub(crate) mod failure_detector;
+pub(crate) mod peers;
+
+use crate::bugs::Seeded;
+use crate::index::{DriveIx, Key, Slot, SlotSet, Table};
+use crate::rpc::{Token, backoff};
+use chunk::{Chunk, Proposal, Replica};
+use peers::Peers;
+use proto::control::{ChangeCause, ChunkChange};
+use proto::{ChunkIndex, Configuration, ConnNumber, DriveId, Member, MemberState, Span, Time};
+use std::collections::BTreeSet;
+use std::ops::Index;
+
+/// The most chunks in one request to metad.
+pub(crate) const METAD_BATCH: usize = 4096;
+/// The minimum interval between two configuration lookups.
+const LOOKUP_INTERVAL: Span = Span::millis(200);
+
+/// A membership change to propose.
+#[derive(Debug)]
+pub(crate) struct Change {
+    pub slot: Slot,
+    /// The replica's new state. `None` removes it from the configuration.
+    pub state: Option<MemberState>,
+    pub cause: ChangeCause,
+    /// metad commits the change only if it considers these drives down.
+    pub only_if_down: Vec<DriveId>,
+}
+
+/// The replicas on one drive.
+#[derive(Clone, Debug, Default)]
+struct DriveReplicas {
+    chunks: BTreeSet<ChunkIndex>,
+    /// How many of them are in their chunk's `required` set.
+    required: u32,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Membership {
+    chunks: Vec<Chunk>,
+    drives: Table<DriveIx, DriveReplicas>,
+    /// Chunks with a stale or leaving member.
+    degraded: BTreeSet<ChunkIndex>,
+    /// Chunks with a proposal.
+    undecided: BTreeSet<ChunkIndex>,
+    /// Chunks that may have a deficient in-sync replica.
+    deficient: BTreeSet<ChunkIndex>,
+    /// Chunks whose configuration is to be requested from metad, and the earliest time for that.
+    to_look_up: BTreeSet<ChunkIndex>,
+    look_up_after: Time,
+}
+
+impl Index<ChunkIndex> for Membership {
+    type Output = Chunk;
+    fn index(&self, chunk: ChunkIndex) -> &Chunk {
+        &self.chunks[chunk.get()]
+    }
+}
+
+impl Membership {
+    pub fn get(&self, chunk: ChunkIndex) -> Option<&Chunk> {
+        self.chunks.get(chunk.get())
+    }
+
+    /// The index after the last known chunk.
+    pub fn end(&self) -> ChunkIndex {
+        ChunkIndex::new(self.chunks.len())
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (ChunkIndex, &Chunk)> {
+        (0..).map(ChunkIndex).zip(&self.chunks)
+    }
+
+    pub fn degraded(&self) -> &BTreeSet<ChunkIndex> {
+        &self.degraded
+    }
+
+    pub fn with_stale_replica(&self) -> impl Iterator<Item = ChunkIndex> {
+        self.degraded.iter().copied().filter(|&chunk| self[chunk].has(MemberState::Stale))
+    }
+
+    pub fn undecided(&self) -> &BTreeSet<ChunkIndex> {
+        &self.undecided
+    }
+
+    pub fn deficient(&self) -> &BTreeSet<ChunkIndex> {
+        &self.deficient
+    }
+
+    /// The chunks that have a replica on the drive, in any state.
+    pub fn chunks_on(&self, drive: DriveIx) -> &BTreeSet<ChunkIndex> {
+        &self.drives[drive].chunks
+    }
+
+    /// The in-sync replicas on the drive.
+    pub fn in_sync_on(&self, drive: DriveIx) -> impl Iterator<Item = (ChunkIndex, &Replica)> {
+        self.chunks_on(drive).iter().filter_map(move |&chunk| Some((chunk, self[chunk].in_sync_on(drive)?)))
+    }
+
+    /// Whether any chunk requires its replica on the drive.
+    pub fn is_required(&self, drive: DriveIx) -> bool {
+        self.drives[drive].required > 0
+    }
+
+    pub fn required_drives(&self) -> impl Iterator<Item = DriveIx> {
+        self.drives.keys().filter(|&drive| self.is_required(drive))
+    }
+
+    /// Whether a degraded chunk has a leaving replica to remove, or a replica to resync on an `available`
+    /// drive.
+    pub fn can_heal(&self, copies: u8, available: impl Fn(DriveIx) -> bool) -> bool {
+        self.degraded.iter().map(|&chunk| &self[chunk]).any(|chunk| {
+            if chunk.is_fully_replicated(copies) {
+                chunk.has(MemberState::Leaving)
+            } else {
+                chunk.resync_candidates().any(|replica| available(replica.drive))
+            }
+        })
+    }
+
+    /// Installs a configuration that metad has committed, which decides the chunk's proposal. `index` may be
+    /// [`end`](Self::end), to add a chunk. The caller must call [`recompute`](Self::recompute) afterwards.
+    ///
+    /// Returns the slots that are now vacant or hold a new replica.
+    pub fn adopt(&mut self, peers: &mut Peers, now: Time, index: ChunkIndex, new: &Configuration) -> SlotSet {
+        if index == self.end() {
+            self.chunks.push(Chunk::default());
+        }
+        let chunk = &mut self.chunks[index.get()];
+        for replica in chunk.members() {
+            self.drives[replica.drive].chunks.remove(&index);
+            self.drives[replica.drive].required -= u32::from(chunk.required.contains(replica.slot));
+        }
+        let replaced = chunk.adopt(new, peers, now);
+        (chunk.required, chunk.proposal) = (SlotSet::EMPTY, None);
+        for replica in chunk.members() {
+            self.drives[replica.drive].chunks.insert(index);
+        }
+        self.undecided.remove(&index);
+        if chunk.members().any(|replica| replica.state != MemberState::InSync) {
+            self.degraded.insert(index);
+        } else {
+            self.degraded.remove(&index);
+        }
+        replaced
+    }
+
+    /// Derives the chunk's `required`, `intersection` and `fanout` sets from its configuration, its proposal
+    /// and its resync target. The target is in `also_required` and `also_sent` once it has reached those
+    /// stages.
+    pub fn recompute(&mut self, bugs: Seeded, chunk: ChunkIndex, also_required: SlotSet, also_sent: SlotSet) {
+        let chunk = &mut self.chunks[chunk.get()];
+        let proposed = chunk.proposal.as_ref().map_or(&[][..], |proposal| &proposal.sets);
+        let union = match proposed.last() {
+            Some(&latest) if bugs.has(|b| b.forget_stale) => latest,
+            _ => proposed.iter().fold(chunk.in_sync, |all, &set| all | set),
+        };
+        chunk.intersection = proposed.iter().fold(chunk.in_sync, |all, &set| all & set);
+        let before = std::mem::replace(&mut chunk.required, union | also_required);
+        chunk.fanout = chunk.required | also_sent;
+        for added in chunk.replicas(chunk.required - before) {
+            self.drives[added.drive].required += 1;
+        }
+        for removed in chunk.replicas(before - chunk.required) {
+            self.drives[removed.drive].required -= 1;
+        }
+    }
+
+    /// Records a proposal for sending. The caller must call [`recompute`](Self::recompute) afterwards.
+    pub fn propose(&mut self, now: Time, index: ChunkIndex, change: Change) {
+        let Change { slot: subject, state, cause, only_if_down } = change;
+        let chunk = &mut self.chunks[index.get()];
+        assert!(chunk.proposal.is_none(), "a chunk has at most one proposal at a time");
+        let (mut members, mut in_sync) = (vec![], SlotSet::EMPTY);
+        for replica in chunk.members() {
+            let state = if replica.slot == subject { state } else { Some(replica.state) };
+            members.extend(state.map(|state| Member { place: replica.location, state }));
+            if state.is_some_and(|state| state != MemberState::Stale) {
+                in_sync.insert(replica.slot);
+            }
+        }
+        chunk.proposal = Some(Box::new(Proposal {
+            sets: vec![in_sync],
+            change: ChunkChange { chunk: index, from: chunk.number, members, cause, only_if_down },
+            subject,
+            request: None,
+            retry_after: now,
+            tries: 0,
+            withdrawn: false,
+        }));
+        self.undecided.insert(index);
+    }
+
+    /// Withdraws a proposal by proposing the current set again. Committing that raises the configuration
+    /// number, so that a delayed copy of the original proposal is refused.
+    pub fn withdraw(&mut self, chunk: ChunkIndex) {
+        let (members, in_sync) = (self[chunk].configuration().members, self[chunk].in_sync);
+        let Some(proposal) = self.proposal_mut(chunk) else { return };
+        proposal.withdrawn = true;
+        proposal.sets.push(in_sync);
+        proposal.change.members = members.to_vec();
+        proposal.change.cause = ChangeCause::Withdrawn;
+        proposal.change.only_if_down.clear();
+    }
+
+    pub fn proposal_sent(&mut self, chunk: ChunkIndex, token: Token) {
+        if let Some(proposal) = self.proposal_mut(chunk) {
+            proposal.request = Some(token);
+            proposal.tries += 1;
+        }
+    }
+
+    /// Schedules a retry if the request `token` ended without deciding the chunk's proposal. Returns true if
+    /// so.
+    pub fn retry_proposal(&mut self, now: Time, chunk: ChunkIndex, token: Token) -> bool {
+        let Some(proposal) = self.proposal_mut(chunk).filter(|p| p.request == Some(token)) else {
+            return false;
+        };
+        (proposal.request, proposal.retry_after) = (None, now + backoff(proposal.tries));
+        true
+    }
+
+    /// Forgets an undecided proposal. This breaks the invariant, and exists only for a seeded bug.
+    pub fn forget_proposal(&mut self, chunk: ChunkIndex) {
+        self.chunks[chunk.get()].proposal = None;
+        self.undecided.remove(&chunk);
+    }
+
+    fn proposal_mut(&mut self, chunk: ChunkIndex) -> Option<&mut Proposal> {
+        self.chunks[chunk.get()].proposal.as_deref_mut()
+    }
+
+    /// Queues chunks for a configuration lookup at metad.
+    pub fn queue_lookup(&mut self, chunks: impl IntoIterator<Item = ChunkIndex>) {
+        self.to_look_up.extend(chunks);
+    }
+
+    pub fn has_queued_lookups(&self) -> bool {
+        !self.to_look_up.is_empty()
+    }
+
+    /// Takes the next batch of chunks to look up, if one is due.
+    pub fn take_lookups(&mut self, now: Time) -> Option<Vec<ChunkIndex>> {
+        if self.to_look_up.is_empty() || now < self.look_up_after {
+            return None;
+        }
+        self.look_up_after = now + LOOKUP_INTERVAL;
+        Some(std::iter::from_fn(|| self.to_look_up.pop_first()).take(METAD_BATCH).collect())
+    }
+
+    /// Returns the chunk's configuration if the replica has not been sent it on this connection, and records
+    /// it as sent.
+    pub fn take_unsent(&mut self, chunk: ChunkIndex, slot: Slot, on: ConnNumber) -> Option<Configuration> {
+        let chunk = &mut self.chunks[chunk.get()];
+        let current = (chunk.number, on);
+        (std::mem::replace(&mut chunk[slot].announced, current) != current).then(|| chunk.configuration())
+    }
+
+    pub fn mark_deficient(&mut self, chunk: ChunkIndex, slot: Slot) {
+        let replica = &mut self.chunks[chunk.get()][slot];
+        (replica.deficient, replica.only_out_of_space) = (true, false);
+        self.deficient.insert(chunk);
+    }
+
+    /// Marks a replica as deficient because it refused a write for lack of space.
+    pub fn mark_out_of_space(&mut self, chunk: ChunkIndex, slot: Slot) {
+        let replica = &mut self.chunks[chunk.get()][slot];
+        replica.only_out_of_space |= !replica.deficient;
+        replica.deficient = true;
+        self.deficient.insert(chunk);
+    }
+
+    /// Marks a replica as deficient because it lost durable writes. Returns true if that was not known.
+    pub fn mark_lost_durable(&mut self, chunk: ChunkIndex, slot: Slot) -> bool {
+        let is_new = !std::mem::replace(&mut self.chunks[chunk.get()][slot].lost_durable, true);
+        if is_new {
+            self.mark_deficient(chunk, slot);
+        }
+        is_new
+    }
+
+    /// Clears the marks of replicas that only ran out of space, when recovery restarts. No write completed
+    /// without them and the refused writes will be sent again. The witnesses against them may be in doubt by
+    /// now.
+    pub fn forgive_out_of_space(&mut self) {
+        for chunk in &mut self.chunks {
+            for slot in chunk.intersection.iter() {
+                chunk[slot].deficient &= !chunk[slot].only_out_of_space;
+            }
+        }
+    }
+
+    /// Clears a replica's marks after its promotion. `episode` is the episode of doubt in which its resync
+    /// began.
+    pub fn mark_resynced(&mut self, chunk: ChunkIndex, slot: Slot, episode: u64) {
+        let replica = &mut self.chunks[chunk.get()][slot];
+        (replica.deficient, replica.lost_durable, replica.resynced_episode) = (false, false, episode);
+    }
+
+    pub fn defer_resync(&mut self, chunk: ChunkIndex, slot: Slot, until: Time) {
+        self.chunks[chunk.get()][slot].resync_after = until;
+    }
+
+    /// Takes the set of chunks that may have a deficient replica, for
+    /// [`deficient_drives`](Self::deficient_drives).
+    pub fn take_deficient(&mut self) -> BTreeSet<ChunkIndex> {
+        std::mem::take(&mut self.deficient)
+    }
+
+    /// Returns the drives of the chunk's deficient in-sync replicas, and keeps the chunk listed if there are
+    /// any.
+    pub fn deficient_drives(&mut self, index: ChunkIndex) -> Vec<DriveIx> {
+        let chunk = &self[index];
+        let drives: Vec<_> = chunk.replicas(chunk.in_sync).filter(|r| r.deficient).map(|r| r.drive).collect();
+        if !drives.is_empty() {
+            self.deficient.insert(index);
+        }
+        drives
+    }
+
+    /// Asserts the relations between the sets of each chunk.
+    pub fn check(&self, bugs: Seeded) {
+        let seeded = bugs.has(|b| b.forget_stale || b.take_error_as_unchanged);
+        for (index, Chunk { in_sync, required, intersection, fanout, .. }) in self.iter() {
+            assert!(seeded || required.is_superset(*in_sync), "{index}: an in-sync replica is not required");
+            assert!(in_sync.is_superset(*intersection), "{index}: the intersection exceeds the in-sync set");
+            assert!(fanout.is_superset(*required), "{index}: a required replica is not sent writes");
+        }
+    }
+}

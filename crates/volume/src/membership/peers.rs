@@ -1,0 +1,232 @@
+//! The nodes and drives that the session knows, and the last known state of each.
+//!
+//! Other parts read [`Node`] and [`Drive`] by indexing [`Peers`], which hands out no mutable references.
+//! Entries are never removed, so an index stays valid for the life of the session.
+
+use super::chunk::Replica;
+use crate::index::{DriveIx, NodeIx, Table};
+use proto::message::DriveHello;
+use proto::{BranchId, ConnNumber, DriveId, Map, NodeId, ProcessNumber, Span, Time};
+use std::collections::BTreeSet;
+use std::ops::Index;
+
+/// metad's list of down drives is trusted for this long while it holds up a resync.
+const DOWN_LIST_LIFETIME: Span = Span::secs(5);
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Node {
+    pub id: NodeId,
+    pub connection: Option<ConnNumber>,
+    /// The process that the last handshake named.
+    pub process: Option<ProcessNumber>,
+    /// When the node last connected or disconnected.
+    pub since: Time,
+    pub drives: Vec<DriveIx>,
+    /// Since when a read has been waiting for this node's lease.
+    pub lease_wanted: Option<Time>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Drive {
+    pub id: DriveId,
+    pub node: NodeIx,
+    /// The node's current process has the drive open, according to the last handshake.
+    pub open: bool,
+    /// The drive accepts requests, according to its last message.
+    pub serving: bool,
+    /// When `serving` last changed.
+    pub since: Time,
+    /// The drive reported a failure, or violated the protocol.
+    pub failed: bool,
+    /// The drive may have lost acknowledged writes (`docs/internals/consistency.md#replicas-in-doubt`).
+    pub in_doubt: bool,
+    /// Counts the reports of doubt. A resync resolves only the episode in which it began.
+    pub doubt_episode: u64,
+    /// A response from the drive has timed out.
+    pub overdue: bool,
+    /// The drive had no space or refused a fence. It gets no credit request, fence or repeated write before
+    /// this time.
+    pub retry_after: Time,
+    /// The volume size in the drive's record of the branch, in bytes; 0 if unknown.
+    pub recorded_size: u64,
+    /// Number of reads in flight.
+    pub reads: u32,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Peers {
+    nodes: Table<NodeIx, Node>,
+    node_by_id: Map<NodeId, NodeIx>,
+    drives: Table<DriveIx, Drive>,
+    drive_by_id: Map<DriveId, DriveIx>,
+    /// The drives that metad considers down, and when that list was last received or requested.
+    down: BTreeSet<DriveId>,
+    down_as_of: Time,
+}
+
+impl Index<NodeIx> for Peers {
+    type Output = Node;
+    fn index(&self, node: NodeIx) -> &Node {
+        &self.nodes[node]
+    }
+}
+
+impl Index<DriveIx> for Peers {
+    type Output = Drive;
+    fn index(&self, drive: DriveIx) -> &Drive {
+        &self.drives[drive]
+    }
+}
+
+impl Peers {
+    /// Returns the index of the node, adding it as disconnected if it is new.
+    pub fn add_node(&mut self, now: Time, id: NodeId) -> NodeIx {
+        let add = || self.nodes.push(Node { id, since: now, ..Node::default() });
+        *self.node_by_id.entry(id).or_insert_with(add)
+    }
+
+    /// Returns the index of the drive, adding it and its node if they are new.
+    pub fn add_drive(&mut self, now: Time, id: DriveId, node: NodeId) -> DriveIx {
+        let node = self.add_node(now, node);
+        *self.drive_by_id.entry(id).or_insert_with(|| {
+            let drive = self.drives.push(Drive { id, node, ..Drive::default() });
+            self.nodes[node].drives.push(drive);
+            drive
+        })
+    }
+
+    pub fn find_drive(&self, id: DriveId) -> Option<DriveIx> {
+        self.drive_by_id.get(&id).copied()
+    }
+
+    pub fn is_connected(&self, id: NodeId) -> bool {
+        self.node_by_id.get(&id).is_some_and(|&node| self[node].connection.is_some())
+    }
+
+    pub fn nodes(&self) -> impl Iterator<Item = NodeIx> + use<> {
+        self.nodes.keys()
+    }
+
+    pub fn drives(&self) -> impl Iterator<Item = DriveIx> + use<> {
+        self.drives.keys()
+    }
+
+    pub fn node_of(&self, drive: DriveIx) -> &Node {
+        &self[self[drive].node]
+    }
+
+    /// Whether the drive's node is connected and the drive accepts requests.
+    pub fn is_reachable(&self, drive: DriveIx) -> bool {
+        self[drive].serving && !self[drive].failed && self.node_of(drive).connection.is_some()
+    }
+
+    /// Whether the drive is reachable and no response from it is overdue.
+    pub fn is_responsive(&self, drive: DriveIx) -> bool {
+        self.is_reachable(drive) && !self[drive].overdue
+    }
+
+    /// Whether the drive is reachable and not in doubt.
+    pub fn is_trusted(&self, drive: DriveIx) -> bool {
+        self.is_reachable(drive) && !self[drive].in_doubt
+    }
+
+    pub fn is_readable(&self, replica: &Replica) -> bool {
+        self.is_trusted(replica.drive) && !replica.deficient
+    }
+
+    /// Whether the replica's drive is in doubt and the replica has not been resynced since.
+    pub fn is_in_doubt(&self, replica: &Replica) -> bool {
+        let drive = &self[replica.drive];
+        drive.in_doubt && replica.resynced_episode != drive.doubt_episode
+    }
+
+    /// Records a new connection. Returns true if the node's process has restarted since the previous one.
+    pub fn connect(&mut self, now: Time, node: NodeIx, number: ConnNumber, process: ProcessNumber) -> bool {
+        let node = &mut self.nodes[node];
+        (node.connection, node.since, node.lease_wanted) = (Some(number), now, None);
+        node.process.replace(process).is_some_and(|previous| previous != process)
+    }
+
+    pub fn disconnect(&mut self, now: Time, node: NodeIx) {
+        (self.nodes[node].connection, self.nodes[node].since) = (None, now);
+    }
+
+    /// Takes a drive's state from its node's handshake, which lists all drives that the node has open.
+    pub fn apply_handshake(&mut self, now: Time, drive: DriveIx, branch: BranchId, open: &[DriveHello]) {
+        let hello = open.iter().find(|hello| hello.drive == self[drive].id);
+        self.set_serving(now, drive, hello.is_some_and(|hello| hello.serving));
+        let drive = &mut self.drives[drive];
+        drive.open = hello.is_some();
+        drive.failed = hello.is_some_and(|hello| hello.failed);
+        drive.in_doubt = hello.is_some_and(|hello| hello.in_doubt.contains(&branch));
+        drive.doubt_episode += u64::from(drive.in_doubt);
+        drive.overdue = false;
+    }
+
+    pub fn set_serving(&mut self, now: Time, drive: DriveIx, serving: bool) {
+        let drive = &mut self.drives[drive];
+        if drive.serving != serving {
+            (drive.serving, drive.since) = (serving, now);
+        }
+    }
+
+    pub fn set_failed(&mut self, drive: DriveIx, failed: bool) {
+        self.drives[drive].failed = failed;
+    }
+
+    pub(super) fn set_overdue(&mut self, drive: DriveIx, overdue: bool) {
+        self.drives[drive].overdue = overdue;
+    }
+
+    /// Begins a new episode of doubt, even if the drive is already in doubt.
+    pub fn begin_doubt(&mut self, drive: DriveIx) {
+        self.drives[drive].in_doubt = true;
+        self.drives[drive].doubt_episode += 1;
+    }
+
+    pub fn end_doubt(&mut self, drive: DriveIx) {
+        self.drives[drive].in_doubt = false;
+    }
+
+    pub fn back_off(&mut self, drive: DriveIx, until: Time) {
+        self.drives[drive].retry_after = until;
+    }
+
+    pub fn record_size(&mut self, drive: DriveIx, size: u64) {
+        self.drives[drive].recorded_size = size;
+    }
+
+    pub fn begin_read(&mut self, drive: DriveIx) {
+        self.drives[drive].reads += 1;
+    }
+
+    pub fn end_read(&mut self, drive: DriveIx) {
+        self.drives[drive].reads -= 1;
+    }
+
+    pub fn begin_lease_wait(&mut self, now: Time, drive: DriveIx) {
+        self.nodes[self.drives[drive].node].lease_wanted.get_or_insert(now);
+    }
+
+    pub fn end_lease_wait(&mut self, node: NodeIx) {
+        self.nodes[node].lease_wanted = None;
+    }
+
+    pub fn set_down(&mut self, now: Time, drives: &[DriveId]) {
+        (self.down, self.down_as_of) = (drives.iter().copied().collect(), now);
+    }
+
+    /// Whether metad considers the drive down.
+    pub fn is_down(&self, drive: DriveIx) -> bool {
+        self.down.contains(&self[drive].id)
+    }
+
+    /// Returns true, and restarts the timer, if the list of down drives is old enough to request it again.
+    pub fn expire_down_list(&mut self, now: Time) -> bool {
+        let expired = now.since(self.down_as_of) >= DOWN_LIST_LIFETIME;
+        if expired {
+            self.down_as_of = now;
+        }
+        expired
+    }
+}

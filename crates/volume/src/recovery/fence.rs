@@ -1,0 +1,251 @@
+//! Session recovery: fencing the replicas, and ending their doubt once they have been reconciled
+//! (`docs/internals/consistency.md#session-recovery`).
+//!
+//! A *fence* makes a drive refuse all older epochs. The drive responds with a *report* of its watermarks and
+//! of the extents written above them, from which [`reconcile`](super::reconcile) works.
+//!
+//! Invariant: the session serves nothing until every in-sync replica has either responded to the current
+//! fence or been committed as stale under the new epoch. If a drive restarts or falls into doubt before then,
+//! its report is outdated, and all drives are fenced again under a new fence number.
+
+use crate::context::{Context, Phase};
+use crate::index::{DriveIx, SlotSet, Table};
+use crate::membership::chunk::Replica;
+use crate::membership::failure_detector::chunks_in_doubt;
+use crate::rpc::{MetaPurpose, Purpose, backoff};
+use proto::control::MetaRequest;
+use proto::message::{Report, ReportedRun, Request};
+use proto::{ChunkIndex, Refusal, Set, Span, Time};
+use std::collections::BTreeMap;
+
+/// The delay after a drive has refused a fence.
+const REFUSED_RETRY: Span = Span::millis(200);
+
+#[derive(Clone, Debug, Default)]
+struct Fenced {
+    /// The drive's complete response to the current fence. Its runs are kept in `runs`.
+    report: Option<Report>,
+    /// The runs received so far. A long report arrives in several messages.
+    runs: Vec<ReportedRun>,
+}
+
+/// The outcome of [`Recovery::end_doubt`].
+pub(crate) enum DoubtOutcome {
+    Waiting,
+    /// No required drive is in doubt, so the session can serve.
+    Ended,
+    /// Writes that a running guest saw acknowledged may be lost, so that guest must get errors.
+    GuestLostWrites,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Recovery {
+    /// How often recovery has restarted. The current fence has this number plus one.
+    restarts: u32,
+    drives: Table<DriveIx, Fenced>,
+    /// The guests had the volume open under the previous session.
+    guests_continue: bool,
+    /// metad has recorded that unflushed writes may be lost.
+    loss_recorded: bool,
+    report_loss_after: Time,
+    /// Recovery restarted because drives had no space for the writes of reconciliation.
+    out_of_space: bool,
+}
+
+impl Recovery {
+    pub fn mark_guests_continuing(&mut self) {
+        self.guests_continue = true;
+    }
+
+    pub fn report(&self, drive: DriveIx) -> Option<&Report> {
+        self.drives[drive].report.as_ref()
+    }
+
+    /// Takes the runs of the drive's report.
+    pub fn take_runs(&mut self, drive: DriveIx) -> Vec<ReportedRun> {
+        std::mem::take(&mut self.drives[drive].runs)
+    }
+
+    /// Whether the drive has reported that it is not in doubt.
+    pub fn reported_sound(&self, drive: DriveIx) -> bool {
+        self.report(drive).is_some_and(|report| !report.in_doubt)
+    }
+
+    /// Sends the current fence to a required drive, unless it has been sent or responded to.
+    pub fn send_fence(&mut self, cx: &mut Context, drive: DriveIx) {
+        let needed = cx.members.is_required(drive) && self.report(drive).is_none();
+        let possible = cx.peers.is_reachable(drive) && cx.now >= cx.peers[drive].retry_after;
+        if needed && possible && !cx.rpc.is_pending(drive, |purpose| matches!(purpose, Purpose::Fence)) {
+            self.drives[drive].runs.clear();
+            let (number, holder, size) = (self.restarts + 1, cx.local_node, cx.geometry.size);
+            cx.peers.record_size(drive, size);
+            cx.call_drive(drive, Purpose::Fence, Request::Fence { number, holder, size });
+        }
+    }
+
+    /// Handles one message of a drive's report. Returns true if that completes the report.
+    pub fn add_report(&mut self, cx: &mut Context, drive: DriveIx, mut report: Report) -> bool {
+        if cx.phase != Phase::Fencing || report.fence != self.restarts + 1 {
+            return false;
+        }
+        self.drives[drive].runs.append(&mut report.runs);
+        if report.more {
+            return false;
+        }
+        let present: Set<_> = report.chunks.iter().copied().collect();
+        mark_missing(cx, drive, |chunk, replica| !present.contains(&(chunk, replica.location.incarnation)));
+        if !report.in_doubt {
+            cx.peers.end_doubt(drive);
+        } else if !cx.peers[drive].in_doubt {
+            cx.peers.begin_doubt(drive);
+        }
+        self.drives[drive].report = Some(report);
+        cx.dirty = true;
+        true
+    }
+
+    /// Sends the outstanding fences. Returns true once all required replicas have reported, and none of them
+    /// remains to be dropped.
+    pub fn advance_fencing(&mut self, cx: &mut Context) -> bool {
+        cx.peers.drives().for_each(|drive| self.send_fence(cx, drive));
+        if cx.members.required_drives().any(|drive| self.report(drive).is_none()) {
+            return false;
+        }
+        self.find_lost_durable_writes(cx);
+        let mut deficient = cx.members.deficient().iter().map(|&chunk| &cx.members[chunk]);
+        let in_doubt = cx.members.required_drives().filter(|&drive| cx.peers[drive].in_doubt);
+        let mut in_doubt = in_doubt.flat_map(|drive| cx.members.in_sync_on(drive));
+        !deficient.any(|chunk| chunk.replicas(chunk.required).any(|replica| replica.deficient))
+            && !in_doubt.any(|(chunk, replica)| self.is_outvoted(cx, chunk, replica))
+    }
+
+    /// Finds replicas that discarded a damaged write at mount, taking it for unflushed, although another
+    /// replica knows it to be durable. Reconciliation does not look below the durable watermark, so such a
+    /// replica must be resynced. If all replicas of a chunk lost a write, there is no better copy and they
+    /// all stay.
+    fn find_lost_durable_writes(&self, cx: &mut Context) {
+        let reports = || cx.members.required_drives().filter_map(|drive| Some((drive, self.report(drive)?)));
+        let durable = reports().map(|(_, report)| report.marks.durable).max().unwrap_or_default();
+        let mut affected: BTreeMap<ChunkIndex, SlotSet> = BTreeMap::new();
+        for (drive, report) in reports() {
+            for &(chunk, _) in report.lost.iter().filter(|(_, version)| *version <= durable) {
+                if let Some(slot) = cx.members.get(chunk).and_then(|chunk| chunk.slot_of(drive)) {
+                    affected.entry(chunk).or_default().insert(slot);
+                }
+            }
+        }
+        for (chunk, slots) in affected {
+            let required = cx.members[chunk].required;
+            if !slots.is_superset(required) {
+                for slot in (required & slots).iter() {
+                    cx.dirty |= cx.members.mark_lost_durable(chunk, slot);
+                }
+            }
+        }
+    }
+
+    /// Whether the replica is in doubt while a majority of the copies is not. It is then dropped and
+    /// resynced, because reconciliation would not find writes that its drive falsely reported as flushed.
+    ///
+    /// This uses the current reports. If the others lose power before the drop, the replica is needed again.
+    pub fn is_outvoted(&self, cx: &Context, chunk: ChunkIndex, replica: &Replica) -> bool {
+        let chunk = &cx.members[chunk];
+        let sound =
+            chunk.select(chunk.required, |other| self.reported_sound(other.drive) && !other.deficient);
+        self.report(replica.drive).is_some_and(|report| report.in_doubt)
+            && chunk.node_count(sound) > u32::from(cx.attached.copies) / 2
+            && !cx.bugs.has(|b| b.believe_flushes)
+    }
+
+    /// Discards all reports and returns to fencing. Returns false if there was no progress to discard.
+    pub fn restart(&mut self, cx: &mut Context) -> bool {
+        let has_reports = self.drives.values().any(|drive| drive.report.is_some());
+        if cx.phase < Phase::Fencing || (cx.phase == Phase::Fencing && !has_reports) {
+            return false;
+        }
+        self.restarts += 1;
+        self.discard_reports();
+        use Purpose::{EndDoubt, Fence, Flush, Reconcile};
+        cx.rpc.cancel(|call| matches!(call.purpose, Fence | Reconcile(..) | Flush | EndDoubt));
+        cx.members.forgive_out_of_space();
+        cx.enter(Phase::Fencing);
+        true
+    }
+
+    pub fn discard_reports(&mut self) {
+        self.drives = Table::default();
+    }
+
+    pub fn set_out_of_space(&mut self, out_of_space: bool) {
+        self.out_of_space = out_of_space;
+    }
+
+    /// Whether lack of space is the only obstacle to recovery.
+    pub fn waits_for_space(&self, cx: &Context) -> bool {
+        self.out_of_space && cx.members.required_drives().all(|drive| cx.peers.is_responsive(drive))
+    }
+
+    /// Whether at least one required drive has reported, and all that have are in doubt.
+    pub fn only_doubt_reported(&self, cx: &Context) -> bool {
+        let mut reported =
+            cx.members.required_drives().filter(|&drive| self.report(drive).is_some()).peekable();
+        reported.peek().is_some() && reported.all(|drive| cx.peers[drive].in_doubt)
+    }
+
+    /// Clears the in-doubt flags of the reconciled drives.
+    ///
+    /// If all in-sync replicas of some chunk are in doubt, acknowledged writes may be lost. metad must record
+    /// that first, because no trace of it remains once the flags are cleared.
+    pub fn end_doubt(&self, cx: &mut Context) -> DoubtOutcome {
+        let in_doubt: Vec<DriveIx> =
+            cx.members.required_drives().filter(|&drive| cx.peers[drive].in_doubt).collect();
+        if in_doubt.is_empty() {
+            return DoubtOutcome::Ended;
+        }
+        let may_have_lost =
+            chunks_in_doubt(cx).any(|c| c.replicas(c.in_sync).all(|r| cx.peers.is_in_doubt(r)));
+        if may_have_lost && self.guests_continue {
+            return DoubtOutcome::GuestLostWrites;
+        }
+        if may_have_lost && !self.loss_recorded {
+            let reporting = cx.rpc.metad_calls().any(|purpose| matches!(purpose, MetaPurpose::DataLoss));
+            if !reporting && cx.now >= self.report_loss_after {
+                let request = MetaRequest::Lost { branch: cx.branch, epoch: cx.epoch };
+                cx.call_metad(MetaPurpose::DataLoss, request);
+            }
+            return DoubtOutcome::Waiting;
+        }
+        for drive in in_doubt {
+            let pending = cx.rpc.is_pending(drive, |purpose| matches!(purpose, Purpose::EndDoubt));
+            if cx.peers.is_reachable(drive) && !pending {
+                cx.call_drive(drive, Purpose::EndDoubt, Request::EndDoubt);
+            }
+        }
+        DoubtOutcome::Waiting
+    }
+
+    /// Handles metad's response to the report of a possible loss.
+    pub fn loss_report_ended(&mut self, now: Time, recorded: bool) {
+        self.loss_recorded |= recorded;
+        self.report_loss_after = now + backoff(2);
+    }
+}
+
+/// Handles a drive's refusal of the fence.
+pub(crate) fn fence_refused(cx: &mut Context, drive: DriveIx, refusal: Refusal) {
+    match refusal {
+        // The drive has no record of the branch. An emptied drive must never be read as zeroes.
+        Refusal::UnknownReplica => mark_missing(cx, drive, |_, _| true),
+        Refusal::NoDrive => cx.peers.set_serving(cx.now, drive, false),
+        _ => {}
+    }
+    cx.peers.back_off(drive, cx.now + REFUSED_RETRY);
+}
+
+/// Marks the drive's matching in-sync replicas as deficient.
+fn mark_missing(cx: &mut Context, drive: DriveIx, is_missing: impl Fn(ChunkIndex, &Replica) -> bool) {
+    let missing = cx.members.in_sync_on(drive).filter(|(chunk, replica)| is_missing(*chunk, replica));
+    for (chunk, slot) in missing.map(|(chunk, replica)| (chunk, replica.slot)).collect::<Vec<_>>() {
+        cx.mark_deficient(chunk, slot);
+    }
+}

@@ -1,0 +1,11 @@
+//! Everything that makes replicas identical again.
+//!
+//! - [`fence`] and [`reconcile`] run once, before a new session serves. They lock out the previous session
+//!   and resolve the writes that it left unfinished.
+//! - [`resync`] brings a stale or new replica up to date while the session serves.
+//! - [`repair`] replaces single corrupt blocks.
+
+pub(crate) mod fence;
+pub(crate) mod reconcile;
+pub(crate) mod repair;
+pub(crate) mod resync;

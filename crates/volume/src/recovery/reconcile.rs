@@ -1,0 +1,275 @@
+//! Reconciliation: makes the in-sync replicas identical where the previous session may have left them
+//! different (`docs/internals/consistency.md#session-recovery`).
+//!
+//! Those places are the extents that a replica reports above the committed watermark, or above the durable
+//! one if any replica is in doubt. Each is read and then written to all replicas under a new version. Every
+//! block comes from the first replica that has it: replicas not in doubt come first, and among those the
+//! highest version.
+//!
+//! An extent is rewritten in its own generation, and generations are finished from the oldest to the newest,
+//! so that each rests on a settled base. Sealed generations are already identical. A generation whose seal
+//! was aborted is no view of its own, so its extents are rewritten in the next generation, as seen from
+//! there.
+
+use super::fence::Recovery;
+use crate::context::{Context, Phase, TICK};
+use crate::index::{DriveIx, Slot, SlotSet};
+use crate::io::reads::{ReadData, covers};
+use crate::io::window::{NewWrite, WriteWindow};
+use crate::rpc::Purpose;
+use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
+use proto::message::{BlockState, Request, View};
+use proto::record::Sum;
+use proto::{BlockRange, ChunkIndex, Generation, Map, Marks, PageBuf, Payload, Time, Version};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The most extents that are read at once.
+const MAX_READING: usize = 32;
+const BLOCKS: usize = BLOCKS_PER_EXTENT as usize;
+
+/// An extent in one generation. Extents are rewritten in the order of this key.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub(crate) struct ExtentKey {
+    generation: Generation,
+    pub chunk: ChunkIndex,
+    extent: u32,
+}
+
+impl ExtentKey {
+    fn range(self) -> BlockRange {
+        BlockRange::new(self.extent * BLOCKS_PER_EXTENT, BLOCKS_PER_EXTENT)
+    }
+}
+
+#[derive(Clone, Debug)]
+enum Content {
+    Zero,
+    Data(Payload),
+}
+
+/// The findings for one block.
+#[derive(Clone, Debug, Default)]
+struct Block {
+    /// The intact content in the generation being rewritten.
+    content: Option<Content>,
+    /// The older content on a replica that provably never received the write.
+    older: Option<Content>,
+    /// A replica has the block in this generation, but it is corrupt there.
+    bad: bool,
+}
+
+/// An extent that is being read from one replica after another.
+#[derive(Clone, Debug, Default)]
+struct Reading {
+    tried: SlotSet,
+    blocks: [Block; BLOCKS],
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Reconciler {
+    queued: BTreeSet<ExtentKey>,
+    reading: BTreeMap<ExtentKey, Reading>,
+    /// The newest version that each replica reported for an extent.
+    versions: Map<(ExtentKey, Slot), Version>,
+    /// No extent is started before this time, because a replica was unreachable or refused a read.
+    paused_until: Time,
+    rewritten: u64,
+    /// The newest sealed generation.
+    sealed: Generation,
+    /// The oldest generation that is rewritten. It also receives the extents of unsealed older generations.
+    oldest: Generation,
+    /// The generation `oldest` is being sealed.
+    sealing: bool,
+    /// The branch is a clone that reads absent blocks from its parents.
+    has_parents: bool,
+    /// The generation in progress.
+    current: Generation,
+}
+
+impl Reconciler {
+    /// Plans the work from the reports of all required drives, and enters [`Phase::Reconciling`].
+    pub fn begin(cx: &mut Context, recovery: &mut Recovery, has_parents: bool) -> Reconciler {
+        let drives: Vec<DriveIx> = cx.members.required_drives().collect();
+        let reported =
+            || drives.iter().filter_map(|&drive| recovery.report(drive)).map(|report| report.marks);
+        let committed = reported().map(|marks| marks.committed).max().unwrap_or(Version::ZERO);
+        let durable = reported().map(|marks| marks.durable).min().unwrap_or(Version::ZERO);
+        let identical_up_to =
+            if drives.iter().any(|&drive| cx.peers[drive].in_doubt) { durable } else { committed };
+        cx.raise_watermarks(Marks { committed, durable });
+        let (sealed, oldest) = (Generation(cx.attached.views.open().0 - 1), cx.expected_generation());
+        let sealing = cx.attached.views.sealing.is_some();
+        let mut plan = Reconciler { sealed, oldest, sealing, has_parents, ..Reconciler::default() };
+        // A clean detach leaves nothing to reconcile.
+        for drive in drives.into_iter().filter(|_| !cx.attached.clean) {
+            for run in recovery.take_runs(drive).into_iter().filter(|run| run.generation > sealed) {
+                let Some(chunk) = cx.members.get(run.chunk) else { continue };
+                let Some(slot) = chunk.slot_of(drive).filter(|&s| chunk.required.contains(s)) else {
+                    continue;
+                };
+                let seeded = cx.bugs.has(|b| b.reconcile_into_new);
+                let generation = if seeded { cx.generation } else { run.generation.max(oldest) };
+                for extent in run.first..run.first + run.count {
+                    let key = ExtentKey { generation, chunk: run.chunk, extent };
+                    let newest = plan.versions.entry((key, slot)).or_default();
+                    *newest = run.version.max(*newest);
+                    if run.version > identical_up_to {
+                        plan.queued.insert(key);
+                    }
+                }
+            }
+        }
+        cx.enter(Phase::Reconciling);
+        plan
+    }
+
+    /// The number of extents rewritten.
+    pub fn rewritten(&self) -> u64 {
+        self.rewritten
+    }
+
+    /// Whether a seal was in progress. Its generation must then be flushed even if nothing was rewritten,
+    /// because the previous session may not have done so.
+    pub fn is_sealing(&self) -> bool {
+        self.sealing
+    }
+
+    /// Starts more extents. Returns true once all have been rewritten and acknowledged.
+    pub fn advance(&mut self, cx: &mut Context, window: &mut WriteWindow) -> bool {
+        if cx.now < self.paused_until {
+            return false;
+        }
+        if self.reading.is_empty() && window.is_drained() {
+            self.current = self.queued.first().map(|key| key.generation).unwrap_or_default();
+        }
+        let first = ExtentKey { generation: self.current, chunk: ChunkIndex(0), extent: 0 };
+        let next =
+            self.queued.range(first..).take_while(|key| key.generation == self.current).take(MAX_READING);
+        for key in next.copied().collect::<Vec<_>>() {
+            if self.reading.len() >= MAX_READING || window.len() >= MAX_READING * BLOCKS {
+                break;
+            }
+            self.queued.remove(&key);
+            self.read_next(cx, window, key, Reading::default());
+        }
+        self.queued.is_empty() && self.reading.is_empty() && window.is_drained()
+    }
+
+    /// Reads the extent from the next replica, or rewrites it if all blocks are found or no replica is left.
+    fn read_next(&mut self, cx: &mut Context, window: &mut WriteWindow, key: ExtentKey, reading: Reading) {
+        let chunk = &cx.members[key.chunk];
+        let version = |slot| self.versions.get(&(key, slot)).copied().unwrap_or(Version::ZERO);
+        let candidates = chunk.replicas(chunk.required - reading.tried);
+        let source = if cx.bugs.has(|b| b.reconcile_lowest) {
+            candidates.min_by_key(|replica| version(replica.slot))
+        } else {
+            candidates.max_by_key(|replica| (!cx.peers[replica.drive].in_doubt, version(replica.slot)))
+        };
+        let Some(&source) = source.filter(|_| reading.blocks.iter().any(|block| block.content.is_none()))
+        else {
+            self.rewritten += 1;
+            return rewrite(cx, window, key, reading);
+        };
+        self.reading.insert(key, reading);
+        if !cx.peers.is_reachable(source.drive) {
+            return self.requeue(cx.now, key);
+        }
+        let view = if key.generation >= cx.generation { View::Head } else { View::At(key.generation) };
+        let request = Request::Read { view, range: key.range(), media: false, source_process: None };
+        cx.call_replica(key.chunk, source.slot, Purpose::Reconcile(key, source.slot), request);
+    }
+
+    /// Starts an extent again from its first replica, after a pause. Without the pause, replicas that respond
+    /// synchronously would keep the session in an endless loop.
+    pub fn requeue(&mut self, now: Time, key: ExtentKey) {
+        if self.reading.remove(&key).is_some() {
+            self.queued.insert(key);
+            self.paused_until = now + TICK;
+        }
+    }
+
+    pub fn read_refused(&mut self, cx: &mut Context, key: ExtentKey, slot: Slot) {
+        // If the whole drive is unavailable, the failure detector deals with it.
+        if cx.peers.is_reachable(cx.members[key.chunk][slot].drive) {
+            cx.mark_deficient(key.chunk, slot);
+        }
+        self.requeue(cx.now, key);
+    }
+
+    /// Handles one replica's data for an extent.
+    pub fn received(
+        &mut self,
+        cx: &mut Context,
+        window: &mut WriteWindow,
+        key: ExtentKey,
+        slot: Slot,
+        data: &ReadData,
+    ) {
+        let Some(mut reading) = self.reading.remove(&key) else { return };
+        reading.tried.insert(slot);
+        // A write that a replica not in doubt lacks was never acknowledged. If all are in doubt, a write that
+        // one of them lacks was never flushed. A replica in doubt beside sound ones proves nothing.
+        let chunk = &cx.members[key.chunk];
+        let in_doubt = |slot: Slot| cx.peers[chunk[slot].drive].in_doubt;
+        let proves_absence = !in_doubt(slot) || chunk.required.iter().all(in_doubt);
+        let per_block = || data.runs.iter().flat_map(|run| (0..run.count).map(move |_| run));
+        let well_formed = covers(&data.runs, key.range())
+            && per_block().filter(|run| run.state == BlockState::Data).count() == data.payload.blocks()
+            && data.checksums.len() == data.payload.blocks();
+        let mut payload_blocks = data.checksums.iter().enumerate();
+        for (block, run) in reading.blocks.iter_mut().zip(per_block()).filter(|_| well_formed) {
+            let content = match run.state {
+                BlockState::Data => {
+                    let intact = payload_blocks
+                        .next()
+                        .filter(|(i, checksum)| Sum::of(data.payload.block(*i)) == **checksum);
+                    intact.map(|(i, _)| Content::Data(data.payload.slice(i, 1)))
+                }
+                BlockState::Zero => Some(Content::Zero),
+                // An absent block reads as zeroes, unless a parent may have data for it.
+                BlockState::Absent => (!self.has_parents).then_some(Content::Zero),
+                BlockState::Bad => None,
+            };
+            let takes_older = key.generation == self.oldest || cx.bugs.has(|b| b.reconcile_into_new);
+            let in_this_generation =
+                if takes_older { run.generation > self.sealed } else { run.generation == key.generation };
+            if in_this_generation {
+                block.bad |= run.state == BlockState::Bad;
+                block.content = block.content.take().or(content);
+            } else if proves_absence {
+                block.older = block.older.take().or(content);
+            }
+        }
+        self.read_next(cx, window, key, reading);
+        cx.dirty = true;
+    }
+}
+
+/// Writes the blocks that were found to all replicas, with one write per run of zeroes or of data.
+fn rewrite(cx: &mut Context, window: &mut WriteWindow, key: ExtentKey, reading: Reading) {
+    // An unacknowledged write with no intact copy is undone. Otherwise the replicas would differ forever.
+    let blocks = reading.blocks.map(|block| block.content.or(block.older.filter(|_| block.bad)));
+    let kind = |block: &Option<Content>| block.as_ref().map(std::mem::discriminant);
+    let mut first = key.range().first;
+    for run in blocks.chunk_by(|left, right| kind(left) == kind(right)) {
+        let range = BlockRange::new(first, u32::try_from(run.len()).expect("an extent has 16 blocks"));
+        first = range.end();
+        let payload = match run[0] {
+            None => continue,
+            Some(Content::Zero) => None,
+            Some(Content::Data(_)) => Some(concatenate(run)),
+        };
+        let write = NewWrite { chunk: key.chunk, range, generation: key.generation, payload };
+        window.send(cx, None, write, SlotSet::EMPTY);
+    }
+}
+
+fn concatenate(blocks: &[Option<Content>]) -> Payload {
+    let mut buffer = PageBuf::zeroed(blocks.len());
+    for (into, block) in buffer.bytes_mut().chunks_mut(BLOCK).zip(blocks) {
+        if let Some(Content::Data(payload)) = block {
+            into.copy_from_slice(payload.bytes());
+        }
+    }
+    buffer.freeze()
+}

@@ -1,0 +1,132 @@
+//! Repairs corrupt blocks (`docs/internals/consistency.md#corruption-and-repair`).
+//!
+//! A replica reports its bad blocks, and repeats the report until they are repaired. The session reads each
+//! block from another in-sync replica and sends it to the affected one. A repair that fails is simply
+//! dropped.
+//!
+//! Repairs do not block guest writes. The replica accepts a repair only if the block is still the one that
+//! failed.
+
+use crate::context::{Context, Phase};
+use crate::event::Notice;
+use crate::index::{DriveIx, OpId, Slot};
+use crate::io::reads::{FetchKind, Part};
+use crate::io::window::NewWrite;
+use crate::rpc::Purpose;
+use proto::message::{BadBlock, BlockState, Request};
+use proto::{BlockRange, ChunkIndex, Generation, Incarnation, Payload};
+use std::collections::{BTreeMap, BTreeSet};
+
+const MAX_IN_FLIGHT: usize = 16;
+/// Reports beyond this many blocks are dropped. The replicas will repeat them.
+const MAX_QUEUED: usize = 16_384;
+
+/// The chunk, the replica, the block, and the generation in which the block is bad.
+type RepairKey = (ChunkIndex, Slot, u32, Generation);
+
+/// The repair of one block of one replica.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Repair {
+    chunk: ChunkIndex,
+    slot: Slot,
+    bad: BadBlock,
+}
+
+impl Repair {
+    fn key(&self) -> RepairKey {
+        (self.chunk, self.slot, self.bad.block, self.bad.generation)
+    }
+
+    fn is_in_sync(&self, cx: &Context) -> bool {
+        cx.members[self.chunk].in_sync.contains(self.slot)
+    }
+
+    pub fn blocks(&self) -> (ChunkIndex, BlockRange) {
+        (self.chunk, BlockRange::new(self.bad.block, 1))
+    }
+
+    pub fn fetch_kind(&self) -> FetchKind {
+        FetchKind::Repair(self.slot, self.bad.view)
+    }
+
+    /// Sends the good copy to the replica. Returns false if there is no good copy or the replica is
+    /// unavailable.
+    pub fn send(&self, cx: &mut Context, id: OpId, copy: Option<Part>) -> bool {
+        let replica = cx.members[self.chunk][self.slot];
+        let available = self.is_in_sync(cx) && cx.peers.is_reachable(replica.drive);
+        let Some(copy) =
+            copy.filter(|part| available && matches!(part.state, BlockState::Data | BlockState::Zero))
+        else {
+            return false;
+        };
+        // The source may store the same view in another generation than the one that is bad here.
+        let ((chunk, range), generation) = (self.blocks(), self.bad.generation);
+        let write = NewWrite { chunk, range, generation, payload: copy.payload };
+        let record = write.record(cx, copy.version, replica.location.incarnation);
+        let payload = write.payload.unwrap_or_else(Payload::empty);
+        let request = Request::Repair { record, payload, failed: self.bad.version };
+        cx.call_replica(self.chunk, self.slot, Purpose::Repair(id, self.chunk, self.slot), request);
+        true
+    }
+}
+
+#[derive(Clone, Default, Debug)]
+pub(crate) struct Repairs {
+    queued: BTreeMap<RepairKey, Repair>,
+    in_flight: BTreeSet<RepairKey>,
+}
+
+impl Repairs {
+    /// Queues the blocks of a replica's report. Returns false if the replica is unknown.
+    pub fn reported(
+        &mut self,
+        cx: &Context,
+        drive: DriveIx,
+        chunk: ChunkIndex,
+        incarnation: Incarnation,
+        blocks: &[BadBlock],
+    ) -> bool {
+        let slot = cx.members.get(chunk).and_then(|chunk| chunk.slot_of(drive));
+        let Some(slot) = slot.filter(|&slot| cx.members[chunk][slot].location.incarnation == incarnation)
+        else {
+            return false;
+        };
+        if self.queued.len() + blocks.len() > MAX_QUEUED {
+            // Stale replicas may never return to the in-sync set, and will report again if they do.
+            self.queued.retain(|_, repair| repair.is_in_sync(cx));
+        }
+        for repair in blocks.iter().map(|&bad| Repair { chunk, slot, bad }) {
+            if self.queued.len() < MAX_QUEUED && !self.in_flight.contains(&repair.key()) {
+                self.queued.insert(repair.key(), repair);
+            }
+        }
+        true
+    }
+
+    /// The first queued repair of an in-sync replica. Other replicas are not repaired until they are
+    /// promoted.
+    fn next(&self, cx: &Context) -> Option<Repair> {
+        self.queued.values().find(|repair| repair.is_in_sync(cx)).copied()
+    }
+
+    pub fn has_work(&self, cx: &Context) -> bool {
+        !self.in_flight.is_empty() || self.next(cx).is_some()
+    }
+
+    /// Takes the next repair to start, if another one may be in flight.
+    pub fn start_next(&mut self, cx: &Context) -> Option<Repair> {
+        let repair =
+            (cx.phase == Phase::Serving && self.in_flight.len() < MAX_IN_FLIGHT).then(|| self.next(cx))??;
+        self.queued.remove(&repair.key());
+        self.in_flight.insert(repair.key());
+        Some(repair)
+    }
+
+    pub fn ended(&mut self, cx: &mut Context, repair: Repair, repaired: bool) {
+        self.in_flight.remove(&repair.key());
+        if repaired {
+            let drive = cx.members[repair.chunk][repair.slot].location.drive;
+            cx.notice(Notice::Repaired { chunk: repair.chunk, block: repair.bad.block, drive });
+        }
+    }
+}

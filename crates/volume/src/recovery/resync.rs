@@ -1,0 +1,583 @@
+//! Brings a stale or new replica into the in-sync set while the guest keeps writing
+//! (`docs/internals/consistency.md#resync`).
+//!
+//! This is the session's side of a resync *attempt*. The *target* replica does the comparing and copying
+//! itself, directly from an in-sync *source*. The session splits the writes between the two paths, and leads
+//! the attempt through the stages of [`Step`].
+//!
+//! Invariants:
+//!
+//! - A chunk has at most one attempt. Any change to something it depends on aborts it: the configuration, the
+//!   generation, either side's process, or either side's doubt. The next attempt compares everything again.
+//! - Every write reaches the target, either directly or through the source's listing.
+//! - The target is required, leased and flushed before the session proposes it as in-sync. From then on only
+//!   metad's decision ends the attempt.
+//!
+//! Methods that change [`Resync::target_sets`] return that fact, and the session then recomputes the chunk's
+//! sets.
+
+use crate::context::Context;
+use crate::event::{Leases, Notice};
+use crate::index::{DriveIx, Slot, SlotSet};
+use crate::io::flush::{BegunFlush, Flusher};
+use crate::io::window::WriteWindow;
+use crate::lifecycle::provision::Provisioner;
+use crate::membership::Change;
+use crate::membership::chunk::Replica;
+use crate::membership::failure_detector::FailureDetector;
+use crate::rpc::{Purpose, Token};
+use proto::control::ChangeCause;
+use proto::message::{self, ChunkRecord, Request};
+use proto::{ChunkIndex, ConfigNumber, MemberState, Place, ProcessNumber, Refusal, Span, Time};
+use std::collections::BTreeMap;
+
+/// The most attempts at once, without and with guest requests in progress.
+const MAX_ATTEMPTS_IDLE: usize = 8;
+const MAX_ATTEMPTS_BUSY: usize = 2;
+/// The most degraded chunks examined per round.
+const SCAN_LIMIT: usize = 256;
+/// The delays before the next attempt on a target: after an abort, after a failure, and after running out of
+/// space.
+const RETRY_ABORTED: Span = Span::millis(200);
+const RETRY_FAILED: Span = Span::secs(1);
+const RETRY_FULL: Span = Span::secs(5);
+/// After this many consecutive attempts have failed on a bad block, repair has had its chance, and the next
+/// attempt copies the block as bad. Otherwise one lost block would keep the whole chunk from getting another
+/// copy.
+const MAX_BAD_BLOCK_FAILURES: u8 = 5;
+/// An attempt fails if its target sends nothing for this long.
+const TARGET_TIMEOUT: Span = Span::secs(30);
+
+/// The stages of an attempt, in order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Step {
+    /// Waiting for the target to store the session's epoch.
+    Begun,
+    /// The target is sent every new write. Waiting for the source to acknowledge all older ones.
+    Ready,
+    /// The target lists the source and copies the differences.
+    Copying,
+    /// The copy is complete, and new writes need the target's acknowledgement. Waiting for the target to
+    /// acknowledge the writes that completed without it.
+    Copied,
+    /// The target has every completed write. Waiting for the flushes and the target's lease.
+    Flushing,
+    /// The promotion has been proposed to metad.
+    Proposed,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct AttemptId {
+    pub chunk: ChunkIndex,
+    /// Unique within the session.
+    pub number: u64,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Attempt {
+    pub id: AttemptId,
+    pub step: Step,
+    pub target: Slot,
+    pub source: Slot,
+    /// When the target began to receive writes.
+    pub ready_at: Time,
+    /// The state that the attempt began with.
+    pub location: Place,
+    pub source_process: ProcessNumber,
+    configuration: ConfigNumber,
+    doubt_episode: u64,
+    /// The first write that is sent to the target directly.
+    first_seq: u64,
+    /// The writes up to this one must be flushed before the promotion.
+    flush_up_to: u64,
+    /// A flush that the target began during `Flushing`, and the coverage of the last such flush to complete.
+    flush: Option<BegunFlush>,
+    flushed: Option<u64>,
+    bytes_moved: u64,
+    bytes_left: Option<u64>,
+    last_message: Time,
+    /// The target has no replica record. A response from metad to a request after this token confirms that it
+    /// should have one.
+    confirm_after: Option<Token>,
+}
+
+impl Attempt {
+    pub fn target_drive(&self, cx: &Context) -> DriveIx {
+        cx.members[self.id.chunk][self.target].drive
+    }
+
+    pub fn source_drive(&self, cx: &Context) -> DriveIx {
+        cx.members[self.id.chunk][self.source].drive
+    }
+
+    fn awaits_flush(&self) -> bool {
+        self.step == Step::Flushing && self.flushed.is_none_or(|flushed| flushed < self.flush_up_to)
+    }
+
+    /// The drives of the other required replicas.
+    fn other_drives(&self, cx: &Context) -> impl Iterator<Item = DriveIx> {
+        let chunk = &cx.members[self.id.chunk];
+        chunk.replicas(chunk.required - SlotSet::of(self.target)).map(|replica| replica.drive)
+    }
+
+    /// Whether the other replicas have flushed far enough for the promotion.
+    ///
+    /// The target has no trace of a range that they have zeroed. If a power loss brought the old data back on
+    /// them, nothing would show which side is right. Once one of them has flushed, two kinds of drive are not
+    /// waited for, because they may in turn wait for this promotion. One is an unresponsive drive, which only
+    /// the target may be able to outvote. The other is a full drive that a write waits for. A full drive may
+    /// stay in the set, so the replica that has flushed must be one that stays too.
+    fn others_have_flushed(&self, cx: &Context, window: &WriteWindow, flusher: &Flusher) -> bool {
+        let flushed = |drive| flusher.has_flushed(window, drive, self.flush_up_to);
+        let staying_flushed =
+            cx.members[self.id.chunk].in_state(MemberState::InSync).any(|r| flushed(r.drive));
+        let full = |drive| window.starved_chunks(cx, drive).next().is_some();
+        let excused = |drive| !cx.peers.is_responsive(drive) || (staying_flushed && full(drive));
+        self.other_drives(cx).any(flushed)
+            && self.other_drives(cx).all(|drive| flushed(drive) || excused(drive))
+    }
+
+    /// Whether the source's listing will contain every write that the target is not sent. Other replicas are
+    /// not waited for, because dropping a silent one may need the target as a witness.
+    fn source_is_current(&self, window: &WriteWindow) -> bool {
+        window.live(self.id.chunk).take_while(|(seq, _)| *seq < self.first_seq).all(|(_, write)| {
+            // A zero write leaves nothing to list. See `WriteWindow::send_zeroes_to`.
+            write.acked.contains(self.source)
+                && (write.done || !write.is_zero() || write.sent.contains(self.target))
+        })
+    }
+}
+
+/// The session's follow-up to [`Resync::advance`].
+pub(crate) enum Action {
+    Abort,
+    Fail(AttemptId),
+    Propose(Change),
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Resync {
+    attempts: BTreeMap<ChunkIndex, Attempt>,
+    last_number: u64,
+    /// Where the round-robin scan of the degraded chunks continues.
+    scan_from: ChunkIndex,
+    /// The number of consecutive attempts per chunk that failed on a bad block.
+    bad_block_failures: BTreeMap<ChunkIndex, u8>,
+    /// Bytes moved by the attempts that have ended.
+    bytes_moved: u64,
+    /// The copy rate in bytes per second, and the time and byte count of its last measurement.
+    rate: u64,
+    measured: (Time, u64),
+}
+
+impl Resync {
+    pub fn attempt(&self, chunk: ChunkIndex) -> Option<&Attempt> {
+        self.attempts.get(&chunk)
+    }
+
+    pub fn attempts(&self) -> impl Iterator<Item = &Attempt> {
+        self.attempts.values()
+    }
+
+    pub fn is_active(&self) -> bool {
+        !self.attempts.is_empty()
+    }
+
+    /// The matching attempts, in chunk order.
+    pub fn select(&self, matches: impl Fn(&Attempt) -> bool) -> Vec<AttemptId> {
+        self.attempts().filter(|attempt| matches(attempt)).map(|attempt| attempt.id).collect()
+    }
+
+    /// The chunk's target as two sets: the first holds it if it is required, the second if it is sent writes.
+    pub fn target_sets(&self, cx: &Context, chunk: ChunkIndex) -> (SlotSet, SlotSet) {
+        let from = |step| self.attempt(chunk).iter().filter(|a| a.step >= step).map(|a| a.target).collect();
+        let required = if cx.bugs.has(|b| b.promote_early) { SlotSet::EMPTY } else { from(Step::Copied) };
+        (required, from(Step::Ready))
+    }
+
+    /// Takes the chunk's attempt to its next step, if the conditions for that are met.
+    pub fn advance(
+        &mut self,
+        cx: &mut Context,
+        chunk: ChunkIndex,
+        window: &WriteWindow,
+        flusher: &Flusher,
+        provisioner: &mut Provisioner,
+        leases: &dyn Leases,
+    ) -> Option<Action> {
+        let attempt = self.attempts.get_mut(&chunk)?;
+        let (id, target, drive) = (attempt.id, attempt.target, attempt.target_drive(cx));
+        let promote = match attempt.step {
+            Step::Begun | Step::Copying => {
+                return (cx.now.since(attempt.last_message) > TARGET_TIMEOUT).then_some(Action::Fail(id));
+            }
+            Step::Ready if attempt.source_is_current(window) || cx.bugs.has(|b| b.list_early) => {
+                (attempt.step, attempt.last_message) = (Step::Copying, cx.now);
+                cx.call_replica(chunk, target, Purpose::Copy(id), Request::AttemptList { number: id.number });
+                false
+            }
+            Step::Ready => {
+                return is_starved(cx, window, chunk, attempt.source_drive(cx)).then_some(Action::Abort);
+            }
+            Step::Copied if cx.bugs.has(|b| b.promote_early) => true,
+            Step::Copied => {
+                if window.live(chunk).all(|(_, write)| !write.done || write.acked.contains(target)) {
+                    (attempt.step, attempt.flush_up_to) = (Step::Flushing, window.last_seq());
+                    cx.flush_dirty = true;
+                }
+                false
+            }
+            Step::Flushing => {
+                cx.peers.is_reachable(drive)
+                    && (!attempt.awaits_flush() || cx.bugs.has(|b| b.flush_misses_target))
+                    && attempt.others_have_flushed(cx, window, flusher)
+                    && cx.holds_lease(drive, leases)
+                    && provisioner.ensure_size_recorded(cx, drive)
+                    && cx.members[chunk].proposal.is_none()
+            }
+            Step::Proposed => false,
+        };
+        promote.then(|| {
+            attempt.step = Step::Proposed;
+            let (state, cause) = (Some(MemberState::InSync), ChangeCause::Promoted(id.number));
+            Action::Propose(Change { slot: target, state, cause, only_if_down: vec![] })
+        })
+    }
+
+    /// The degraded chunks to examine in this round, and the limit on attempts that applies to it.
+    pub fn plan_scan(&self, cx: &Context, guests_active: bool) -> (Vec<ChunkIndex>, usize) {
+        let degraded = cx.members.degraded();
+        let chunks = degraded.range(self.scan_from..).chain(degraded.range(..self.scan_from));
+        let limit = if guests_active { MAX_ATTEMPTS_BUSY } else { MAX_ATTEMPTS_IDLE };
+        (chunks.copied().take(SCAN_LIMIT).collect(), limit)
+    }
+
+    /// Moves the scan to a chunk. Returns false if the scan must stop there, because `limit` attempts are
+    /// running.
+    pub fn scan_to(&mut self, chunk: ChunkIndex, limit: usize) -> bool {
+        self.scan_from = chunk;
+        self.attempts.len() < limit
+    }
+
+    pub fn end_scan(&mut self) {
+        self.scan_from.0 = self.scan_from.0.wrapping_add(1);
+    }
+
+    /// Begins an attempt if the chunk needs another copy. If it has enough, returns the change that removes a
+    /// leaving replica.
+    pub fn heal(
+        &mut self,
+        cx: &mut Context,
+        chunk: ChunkIndex,
+        window: &WriteWindow,
+        detector: &FailureDetector,
+        provisioner: &Provisioner,
+    ) -> Option<Change> {
+        let members = &cx.members[chunk];
+        if members.proposal.is_some() || self.attempts.contains_key(&chunk) {
+            return None;
+        }
+        if members.is_fully_replicated(cx.attached.copies) {
+            let slot = members.in_state(MemberState::Leaving).next()?.slot;
+            return Some(Change { slot, state: None, cause: ChangeCause::Left, only_if_down: vec![] });
+        }
+        // A drive that is down, overdue or recently slow may fail again. It is used only if writes wait for
+        // it.
+        let urgent = !cx.meets_minimum(chunk, members.in_sync);
+        let stable = |drive: DriveIx| {
+            !cx.peers[drive].overdue && detector.holdoff_until(drive) <= cx.now && !cx.peers.is_down(drive)
+        };
+        let available = |r: &Replica| cx.peers.is_reachable(r.drive) && r.resync_after <= cx.now;
+        let target =
+            members.resync_candidates().copied().find(|r| available(r) && (urgent || stable(r.drive)));
+        if let Some(target) = target {
+            let source = self.choose_source(cx, window, chunk)?;
+            let id = self.begin(cx, chunk, target, source);
+            self.send_begin(cx, id, provisioner);
+            cx.notice(Notice::ResyncStarted { chunk, target: target.location.drive });
+            return None;
+        }
+        // A response from metad can be older than a notification that overtook it. If it wrongly lists a
+        // reachable drive as down, nothing but a new request corrects that.
+        let reachable_but_down = |r: &Replica| cx.peers.is_reachable(r.drive) && cx.peers.is_down(r.drive);
+        if members.in_state(MemberState::Stale).any(reachable_but_down) && cx.peers.expire_down_list(cx.now) {
+            cx.members.queue_lookup([chunk]);
+        }
+        None
+    }
+
+    /// Chooses a source. The choice varies between attempts, to spread the load and because the target may be
+    /// unable to reach a particular source.
+    fn choose_source(&self, cx: &Context, window: &WriteWindow, chunk: ChunkIndex) -> Option<Replica> {
+        let members = &cx.members[chunk];
+        let usable = members.select(members.intersection, |r| {
+            cx.peers.is_readable(r) && !is_starved(cx, window, chunk, r.drive)
+        });
+        // Attempts of neighbouring chunks alternate, so the low bits of the number alone would not vary per
+        // chunk.
+        let spread = self.last_number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33;
+        members.replicas(usable).nth(usize::try_from(spread.checked_rem(usable.len().into())?).ok()?).copied()
+    }
+
+    fn begin(&mut self, cx: &mut Context, chunk: ChunkIndex, target: Replica, source: Replica) -> AttemptId {
+        let source_process = cx.peers.node_of(source.drive).process.expect("the source is connected");
+        self.last_number += 1;
+        let id = AttemptId { chunk, number: self.last_number };
+        let attempt = Attempt {
+            id,
+            step: Step::Begun,
+            target: target.slot,
+            source: source.slot,
+            ready_at: cx.now,
+            location: target.location,
+            source_process,
+            configuration: cx.members[chunk].number,
+            doubt_episode: cx.peers[target.drive].doubt_episode,
+            first_seq: 0,
+            flush_up_to: 0,
+            flush: None,
+            flushed: None,
+            bytes_moved: 0,
+            bytes_left: None,
+            last_message: cx.now,
+            confirm_after: None,
+        };
+        self.attempts.insert(chunk, attempt);
+        id
+    }
+
+    /// Sends the attempt's parameters to the target. This is repeated if its replica record had to be
+    /// created.
+    pub fn send_begin(&mut self, cx: &mut Context, id: AttemptId, provisioner: &Provisioner) {
+        let AttemptId { chunk, number } = id;
+        let lossy =
+            self.bad_block_failures.get(&chunk).is_some_and(|&failures| failures >= MAX_BAD_BLOCK_FAILURES);
+        let Some(attempt) = self.touch(cx.now, id) else { return };
+        let drive = attempt.target_drive(cx);
+        let Some(target_process) = cx.peers.node_of(drive).process else { return };
+        let parameters = message::Attempt {
+            number,
+            epoch: cx.epoch,
+            chunk,
+            configuration: cx.members[chunk].number,
+            generation: cx.generation,
+            views: cx.attached.views.kept.below(cx.generation),
+            head: cx.attached.views.named,
+            source: cx.members[chunk][attempt.source].location,
+            source_process: attempt.source_process,
+            target: attempt.location,
+            target_process,
+            lossy,
+            size: provisioner.geometry_to_record(cx).size,
+        };
+        // A new size counts as recorded only once the drive has confirmed it.
+        if provisioner.committed_growth(cx).is_none() {
+            cx.peers.record_size(drive, parameters.size);
+        }
+        let request = Request::AttemptBegin { attempt: parameters };
+        cx.call_replica(chunk, attempt.target, Purpose::BeginResync(id), request);
+    }
+
+    /// Finds an attempt that is still running, and restarts its timeout.
+    fn touch(&mut self, now: Time, id: AttemptId) -> Option<&mut Attempt> {
+        let attempt = self.attempts.get_mut(&id.chunk).filter(|attempt| attempt.id == id)?;
+        attempt.last_message = now;
+        Some(attempt)
+    }
+
+    /// Handles the target's confirmation that it has stored the epoch. Returns the target if it is now sent
+    /// writes.
+    pub fn target_ready(&mut self, now: Time, id: AttemptId, window: &WriteWindow) -> Option<Slot> {
+        let attempt = self.touch(now, id).filter(|attempt| attempt.step == Step::Begun)?;
+        (attempt.step, attempt.first_seq, attempt.ready_at) = (Step::Ready, window.last_seq() + 1, now);
+        Some(attempt.target)
+    }
+
+    /// Handles a refusal by the target. Returns true if the attempt has failed.
+    ///
+    /// A target without a replica record is usually new. But the replica may also have been deleted, perhaps
+    /// with its volume, and a record created now would never be erased. So metad must confirm the location
+    /// first. The target's process learns of any later deletion and then refuses the record. A new process
+    /// ends the attempt.
+    pub fn refused(&mut self, cx: &mut Context, id: AttemptId, refusal: Refusal) -> bool {
+        let Some(attempt) = self.touch(cx.now, id) else { return false };
+        let needs_record = refusal == Refusal::UnknownReplica && attempt.step == Step::Begun;
+        if needs_record {
+            attempt.confirm_after = Some(cx.rpc.last_token());
+            cx.look_up_chunks(vec![id.chunk]);
+        }
+        !needs_record
+    }
+
+    /// Creates the target's replica record if the attempt was waiting for the lookup `by`, which has left the
+    /// chunk's configuration unchanged.
+    pub fn confirmed(&mut self, cx: &mut Context, chunk: ChunkIndex, by: Token, provisioner: &Provisioner) {
+        let Some(attempt) = self.attempts.get_mut(&chunk) else { return };
+        if attempt.confirm_after.take_if(|after| by > *after).is_none() || attempt.step != Step::Begun {
+            return;
+        }
+        attempt.last_message = cx.now;
+        let Replica { state, drive, location, .. } = cx.members[chunk][attempt.target];
+        assert!(state == MemberState::Stale, "an empty record must never be created for an in-sync replica");
+        let (incarnation, configuration) = (location.incarnation, cx.members[chunk].configuration());
+        let record = ChunkRecord { chunk, incarnation, configuration };
+        let request = Request::Create { info: provisioner.branch_info(cx), chunks: vec![record] };
+        cx.call_drive(drive, Purpose::CreateTarget(attempt.id), request);
+    }
+
+    fn by_number(&mut self, number: u64) -> Option<&mut Attempt> {
+        self.attempts.values_mut().find(|attempt| attempt.id.number == number)
+    }
+
+    pub fn progress(&mut self, now: Time, number: u64, bytes_left: u64, bytes_moved: u64) {
+        if let Some(attempt) = self.by_number(number) {
+            (attempt.bytes_left, attempt.bytes_moved, attempt.last_message) =
+                (Some(bytes_left), bytes_moved, now);
+        }
+    }
+
+    /// Handles the end of the target's copy. Returns the chunk if its target is now required.
+    pub fn copied(
+        &mut self,
+        cx: &Context,
+        window: &mut WriteWindow,
+        number: u64,
+        bytes_moved: u64,
+    ) -> Option<ChunkIndex> {
+        let attempt = self.by_number(number).filter(|attempt| attempt.step == Step::Copying)?;
+        (attempt.step, attempt.bytes_moved, attempt.bytes_left) = (Step::Copied, bytes_moved, Some(0));
+        let chunk = attempt.id.chunk;
+        if !cx.bugs.has(|b| b.promote_early) {
+            window.acknowledge_copied(chunk, attempt.target, attempt.first_seq);
+        }
+        self.bad_block_failures.remove(&chunk);
+        Some(chunk)
+    }
+
+    /// Declares the flushes that promotions wait for.
+    pub fn demand_flushes(&self, cx: &Context, window: &WriteWindow, flusher: &mut Flusher) {
+        for attempt in self.attempts().filter(|attempt| attempt.step == Step::Flushing) {
+            if attempt.awaits_flush() && !cx.bugs.has(|b| b.flush_misses_target) {
+                flusher.force(attempt.target_drive(cx), attempt.flush_up_to);
+            }
+            flusher.demand(window, attempt.other_drives(cx), attempt.flush_up_to);
+        }
+    }
+
+    /// Tracks a flush of a target. The drive's general flush position is no proof for a promotion, because it
+    /// does not account for the copied data.
+    pub fn flush_begun(&mut self, cx: &Context, drive: DriveIx, flush: BegunFlush) {
+        for attempt in self.attempts.values_mut().filter(|a| a.awaits_flush() && a.target_drive(cx) == drive)
+        {
+            attempt.flush.get_or_insert(flush);
+        }
+    }
+
+    pub fn flush_done(&mut self, cx: &Context, drive: DriveIx, number: u64) {
+        for attempt in self.attempts.values_mut().filter(|attempt| attempt.target_drive(cx) == drive) {
+            let ended = attempt.flush.take_if(|flush| flush.number <= number);
+            if let Some(flush) = ended.filter(|flush| flush.number == number) {
+                attempt.flushed = Some(flush.covers);
+            }
+        }
+    }
+
+    /// Ends the chunk's attempt unless its promotion has been proposed. Returns true if it ended.
+    pub fn abort(&mut self, cx: &mut Context, chunk: ChunkIndex) -> bool {
+        let abortable = |a: &Attempt| a.step < Step::Proposed || cx.bugs.has(|b| b.take_error_as_unchanged);
+        if !self.attempt(chunk).is_some_and(abortable) {
+            return false;
+        }
+        let attempt = self.end(cx, chunk).expect("checked above");
+        // The target does not respond to the copy request of an attempt that has ended.
+        cx.rpc.cancel(|call| matches!(call.purpose, Purpose::Copy(id) if id == attempt.id));
+        cx.members.defer_resync(chunk, attempt.target, cx.now + RETRY_ABORTED);
+        true
+    }
+
+    /// Records why an aborted attempt failed, and delays the next one accordingly.
+    pub fn record_failure(&mut self, cx: &mut Context, chunk: ChunkIndex, target: Slot, refusal: Refusal) {
+        if refusal == Refusal::BadBlock {
+            let failures = self.bad_block_failures.entry(chunk).or_default();
+            *failures = failures.saturating_add(1);
+        }
+        let delay = if refusal == Refusal::NoSpace { RETRY_FULL } else { RETRY_FAILED };
+        cx.members.defer_resync(chunk, target, cx.now + delay);
+    }
+
+    /// Removes the chunk's attempt, and notifies its target if that is still a member.
+    fn end(&mut self, cx: &mut Context, chunk: ChunkIndex) -> Option<Attempt> {
+        let attempt = self.attempts.remove(&chunk)?;
+        self.bytes_moved += attempt.bytes_moved;
+        let replica = &cx.members[chunk][attempt.target];
+        if !replica.vacant && replica.location == attempt.location {
+            cx.send_to_replica(chunk, attempt.target, Request::AttemptEnd { number: attempt.id.number });
+        }
+        Some(attempt)
+    }
+
+    /// Ends the chunk's attempt because a new configuration has been adopted, which may be its promotion.
+    pub fn configuration_changed(&mut self, cx: &mut Context, chunk: ChunkIndex) {
+        let Some(attempt) = self.end(cx, chunk) else { return };
+        assert!(attempt.configuration < cx.members[chunk].number, "configuration numbers only increase");
+        let Replica { vacant, location, state, drive, .. } = cx.members[chunk][attempt.target];
+        if attempt.step == Step::Proposed
+            && !vacant
+            && location == attempt.location
+            && state != MemberState::Stale
+        {
+            cx.members.mark_resynced(chunk, attempt.target, attempt.doubt_episode);
+            cx.notice(Notice::Promoted { chunk, target: location.drive, bytes_moved: attempt.bytes_moved });
+            end_doubt_if_resynced(cx, drive);
+        } else {
+            cx.members.defer_resync(chunk, attempt.target, cx.now + RETRY_ABORTED);
+        }
+    }
+
+    /// Forgets all attempts without notifying their targets, when the session ends.
+    pub fn clear(&mut self) {
+        self.attempts.clear();
+    }
+
+    /// Updates the copy rate, at most once a second.
+    pub fn measure_rate(&mut self, now: Time) {
+        let elapsed = now.since(self.measured.0);
+        if elapsed >= Span::secs(1) {
+            let moved = u128::from(self.bytes_moved().saturating_sub(self.measured.1));
+            self.rate = u64::try_from(moved * 1_000_000_000 / u128::from(elapsed.0)).unwrap_or(u64::MAX);
+            self.measured = (now, self.bytes_moved());
+        }
+    }
+
+    /// The current copy rate in bytes per second.
+    pub fn rate(&self) -> u64 {
+        if self.is_active() { self.rate } else { 0 }
+    }
+
+    pub fn bytes_moved(&self) -> u64 {
+        self.bytes_moved + self.attempts().map(|attempt| attempt.bytes_moved).sum::<u64>()
+    }
+
+    /// An estimate of the bytes still to compare or copy. A chunk without a progress report counts in full.
+    pub fn bytes_left(&self, cx: &Context) -> u64 {
+        let chunk_bytes = cx.geometry.chunk_bytes().min(cx.geometry.size);
+        let waiting =
+            cx.members.with_stale_replica().filter(|chunk| !self.attempts.contains_key(chunk)).count();
+        waiting as u64 * chunk_bytes
+            + self.attempts().map(|a| a.bytes_left.unwrap_or(chunk_bytes)).sum::<u64>()
+    }
+}
+
+/// Whether the drive lacks a write of the chunk because it is full. It cannot be a source then.
+fn is_starved(cx: &Context, window: &WriteWindow, chunk: ChunkIndex, drive: DriveIx) -> bool {
+    window.starved_chunks(cx, drive).any(|starved| starved == chunk)
+}
+
+/// Clears a drive's in-doubt flag once all its replicas have been resynced.
+pub(crate) fn end_doubt_if_resynced(cx: &mut Context, drive: DriveIx) {
+    let resynced =
+        |&chunk: &ChunkIndex| cx.members[chunk].in_sync_on(drive).is_some_and(|r| !cx.peers.is_in_doubt(r));
+    if cx.peers[drive].in_doubt && cx.is_serving() && cx.members.chunks_on(drive).iter().all(resynced) {
+        cx.call_drive(drive, Purpose::EndDoubt, Request::EndDoubt);
+    }
+}

@@ -1,0 +1,175 @@
+//! The table of outstanding requests to drives and to metad.
+//!
+//! Every request that expects a response carries a token, and the table remembers the purpose of each token.
+//! Writes are not listed here: they are acknowledged by version (see [`crate::io::window`]).
+//!
+//! Invariants: tokens are never reused and grow with time, so comparing two tokens shows which request was
+//! sent first. A call leaves the table when its response arrives or can no longer arrive, so a late or
+//! duplicate response finds no entry and is ignored.
+
+use crate::clone::presence::SectionId;
+use crate::index::{DriveIx, OpId, Slot};
+use crate::io::reads::Segment;
+use crate::recovery::reconcile::ExtentKey;
+use crate::recovery::resync::AttemptId;
+use proto::{BlockRange, ChunkIndex, Generation, Span, Time};
+use std::collections::BTreeMap;
+
+/// A request to metad that has no response after this long is treated as failed.
+const METAD_TIMEOUT: Span = Span::secs(3);
+
+/// Matches a response to its request. The default token marks a message that expects no response.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub(crate) struct Token(pub u64);
+
+/// An outstanding request to a drive.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Call {
+    pub drive: DriveIx,
+    pub since: Time,
+    pub purpose: Purpose,
+    /// The drive refused the request. It is handled as lost at the next tick.
+    pub refused: bool,
+}
+
+/// Why a request was sent to a drive, with the information needed to route the response.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Purpose {
+    /// Read blocks for a fetch.
+    Fetch(Segment, Slot),
+    Flush,
+    Fence,
+    /// Create the replica records of a new placement.
+    Create,
+    /// Record this volume size, in bytes.
+    Size(u64),
+    /// Clear the drive's in-doubt flag for this branch.
+    EndDoubt,
+    /// Begin a resync attempt on its target.
+    BeginResync(AttemptId),
+    /// Create the missing replica record on a resync target.
+    CreateTarget(AttemptId),
+    /// Let a resync target list its source and copy the differences.
+    Copy(AttemptId),
+    /// Refill the stock of credits.
+    Credits,
+    /// Check whether the drive has space for this operation.
+    Probe(OpId),
+    /// Get the block status for an operation.
+    Map(OpId, ChunkIndex),
+    /// Find the extents that a clone has itself.
+    Presence(SectionId),
+    /// Hash the extents of one replica.
+    Verify(OpId, ChunkIndex, Slot),
+    /// Overwrite a bad block of one replica.
+    Repair(OpId, ChunkIndex, Slot),
+    /// Flatten: find the absent blocks of a range.
+    FindAbsent(ChunkIndex, BlockRange),
+    /// Flatten: check whether a view has any absent block. Holds the number of the round of checks.
+    CheckAbsence(u64),
+    /// Shrink: find the written blocks of a range.
+    FindWritten(ChunkIndex, BlockRange),
+    /// Read an extent for reconciliation.
+    Reconcile(ExtentKey, Slot),
+    /// Check whether a drive serves again.
+    Ping,
+    /// A request that timed out and was repeated on another drive. The response is no longer needed, but the
+    /// drive stays overdue until it arrives.
+    Abandoned,
+}
+
+/// Why a request was sent to metad.
+#[derive(Clone, Debug)]
+pub(crate) enum MetaPurpose {
+    /// Change the membership of these chunks.
+    Proposal(Vec<ChunkIndex>),
+    /// Look up the configurations of these chunks.
+    Chunks(Vec<ChunkIndex>),
+    /// Commit a placement whose replica records have been created.
+    Created,
+    Detach,
+    /// Get the branch's views, and optionally report a generation as drained and flushed.
+    Views(Option<Generation>),
+    /// Detach a flattened clone from its parent.
+    DetachParent,
+    /// Report the outcome of a shrink.
+    Shrunk,
+    /// Report that unflushed writes may have been lost.
+    DataLoss,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Rpc {
+    drives: BTreeMap<Token, Call>,
+    metad: BTreeMap<Token, (Time, MetaPurpose)>,
+    last: Token,
+}
+
+impl Rpc {
+    /// The token of the most recent request.
+    pub fn last_token(&self) -> Token {
+        self.last
+    }
+
+    pub fn begin(&mut self, now: Time, drive: DriveIx, purpose: Purpose) -> Token {
+        self.last.0 += 1;
+        self.drives.insert(self.last, Call { drive, since: now, purpose, refused: false });
+        self.last
+    }
+
+    pub fn take(&mut self, token: Token) -> Option<Call> {
+        self.drives.remove(&token)
+    }
+
+    /// Puts a call that was taken back into the table, because it is not finished yet.
+    pub fn restore(&mut self, token: Token, call: Call) {
+        self.drives.insert(token, call);
+    }
+
+    /// Iterates over the outstanding requests to drives, oldest first.
+    pub fn calls(&self) -> impl Iterator<Item = (Token, &Call)> {
+        self.drives.iter().map(|(token, call)| (*token, call))
+    }
+
+    pub fn tokens(&self, matches: impl Fn(&Call) -> bool) -> Vec<Token> {
+        self.calls().filter(|(_, call)| matches(call)).map(|(token, _)| token).collect()
+    }
+
+    pub fn is_pending(&self, drive: DriveIx, matches: impl Fn(Purpose) -> bool) -> bool {
+        self.drives.values().any(|call| call.drive == drive && matches(call.purpose))
+    }
+
+    /// Forgets the matching calls, so that their responses are ignored.
+    pub fn cancel(&mut self, matches: impl Fn(&Call) -> bool) {
+        self.drives.retain(|_, call| !matches(call));
+    }
+
+    pub fn begin_metad(&mut self, now: Time, purpose: MetaPurpose) -> Token {
+        self.last.0 += 1;
+        self.metad.insert(self.last, (now, purpose));
+        self.last
+    }
+
+    pub fn take_metad(&mut self, token: Token) -> Option<MetaPurpose> {
+        self.metad.remove(&token).map(|(_, purpose)| purpose)
+    }
+
+    pub fn metad_calls(&self) -> impl Iterator<Item = &MetaPurpose> {
+        self.metad.values().map(|(_, purpose)| purpose)
+    }
+
+    /// Forgets all requests. Tokens continue from where they were.
+    pub fn clear(&mut self) {
+        *self = Rpc { last: self.last, ..Rpc::default() };
+    }
+
+    pub fn timed_out_metad(&self, now: Time) -> Vec<Token> {
+        let timed_out = self.metad.iter().filter(|(_, (since, _))| now.since(*since) > METAD_TIMEOUT);
+        timed_out.map(|(token, _)| *token).collect()
+    }
+}
+
+/// The delay before a request to metad is repeated: it doubles with each try, from 50 ms up to 1 s.
+pub(crate) fn backoff(tries: u32) -> Span {
+    Span::millis((50 << tries.min(5)).min(1000))
+}

@@ -1,0 +1,136 @@
+//! Reacts to nodes that connect or disconnect, and to drives that fail, return or fall into doubt.
+//!
+//! A message sent on a connection that has ended may or may not have arrived, and will get no response. So
+//! every outstanding request on it is treated as lost, and unacknowledged writes are sent again on the next
+//! connection.
+
+use super::Session;
+use crate::clone::chain::Chain;
+use crate::clone::parents::Parents;
+use crate::context::Phase;
+use crate::index::{DriveIx, NodeIx};
+use proto::message::DriveHello;
+use proto::{ConnNumber, NodeId, ProcessNumber, Time};
+
+impl Session {
+    pub(super) fn connected(
+        &mut self,
+        id: NodeId,
+        connection: ConnNumber,
+        process: ProcessNumber,
+        drives: &[DriveHello],
+    ) {
+        let now = self.cx.now;
+        let node = self.cx.peers.add_node(now, id);
+        match self.cx.peers[node].connection {
+            Some(current) if current >= connection => return,
+            Some(_) => self.detector.connection_ending(&self.cx, &self.window, node),
+            None => {}
+        }
+        self.connection_lost(node);
+        self.with_chain(|chain| chain.connected(now, id));
+        let restarted = self.cx.peers.connect(now, node, connection, process);
+        for hello in drives {
+            self.cx.peers.add_drive(now, hello.drive, id);
+        }
+        let mut report_outdated = false;
+        for drive in self.cx.peers[node].drives.clone() {
+            self.cx.peers.apply_handshake(now, drive, self.cx.branch, drives);
+            self.credits.invalidate(drive);
+            if restarted {
+                self.cx.peers.back_off(drive, Time::ZERO);
+                self.detector.process_restarted(drive);
+            }
+            let new_doubt = self.cx.peers[drive].in_doubt && self.recovery.reported_sound(drive);
+            report_outdated |= self.cx.members.is_required(drive) && (restarted || new_doubt);
+        }
+        if restarted {
+            self.abort_attempts(|cx, attempt| {
+                cx.peers[attempt.source_drive(cx)].node == node && attempt.source_process != process
+            });
+        }
+        if report_outdated && self.cx.is_recovering() {
+            self.restart_recovery();
+        }
+        (self.cx.dirty, self.cx.flush_dirty) = (true, true);
+        for drive in self.cx.peers[node].drives.clone() {
+            self.resume_drive(drive);
+        }
+    }
+
+    pub(super) fn disconnected(&mut self, id: NodeId) {
+        let node = self.cx.peers.add_node(self.cx.now, id);
+        if self.cx.peers[node].connection.is_some() {
+            self.detector.connection_ending(&self.cx, &self.window, node);
+            self.cx.peers.disconnect(self.cx.now, node);
+            self.connection_lost(node);
+            self.cx.dirty = true;
+        }
+    }
+
+    /// Passes an input to the chain of parent views, if there is one.
+    pub(super) fn with_chain(&mut self, input: impl FnOnce(&mut Chain)) {
+        self.parents.as_mut().and_then(Parents::chain_mut).map(input);
+    }
+
+    fn connection_lost(&mut self, node: NodeIx) {
+        for drive in self.cx.peers[node].drives.clone() {
+            self.drive_lost(drive);
+        }
+        let (now, id) = (self.cx.now, self.cx.peers[node].id);
+        self.with_chain(|chain| chain.disconnected(now, id));
+    }
+
+    /// Gives up on all responses from a drive, because it has failed or its connection has ended.
+    fn drive_lost(&mut self, drive: DriveIx) {
+        self.flusher.forget_in_flight(drive);
+        self.credits.refill_lost(drive);
+        self.cx.forget_sent_watermarks(drive);
+        self.abort_attempts(|cx, attempt| attempt.target_drive(cx) == drive);
+        self.fail_calls(|call| call.drive == drive);
+    }
+
+    /// Sends a drive that may have become reachable the fence or the writes that it has missed.
+    fn resume_drive(&mut self, drive: DriveIx) {
+        self.cx.dirty = true;
+        match self.cx.phase {
+            _ if !self.cx.peers.is_reachable(drive) => {}
+            Phase::Creating => {}
+            Phase::Fencing => self.recovery.send_fence(&mut self.cx, drive),
+            _ => self.window.resend(&mut self.cx, drive),
+        }
+    }
+
+    pub(super) fn drive_serves_again(&mut self, drive: DriveIx) {
+        self.cx.peers.set_serving(self.cx.now, drive, true);
+        self.resume_drive(drive);
+    }
+
+    /// Handles a drive's unsolicited report of its state.
+    pub(super) fn drive_state_changed(&mut self, drive: DriveIx, failed: bool, in_doubt: bool) {
+        self.cx.dirty = true;
+        if in_doubt {
+            self.drive_fell_into_doubt(drive);
+        }
+        let was_unavailable = self.cx.peers[drive].failed || !self.cx.peers[drive].serving;
+        self.cx.peers.set_failed(drive, failed);
+        if failed {
+            self.drive_lost(drive);
+        } else if was_unavailable {
+            self.drive_serves_again(drive);
+        }
+    }
+
+    pub(super) fn drive_fell_into_doubt(&mut self, drive: DriveIx) {
+        self.cx.peers.begin_doubt(drive);
+        self.flusher.forget_begun(drive);
+        let report_outdated = self.cx.members.is_required(drive) && self.recovery.reported_sound(drive);
+        if report_outdated && self.cx.is_recovering() {
+            self.restart_recovery();
+        }
+        self.abort_attempts(|cx, attempt| {
+            [attempt.source_drive(cx), attempt.target_drive(cx)].contains(&drive)
+        });
+        self.cx.dirty = true;
+    }
+}

@@ -1,0 +1,282 @@
+//! The [`Session`], which coordinates the parts of this crate.
+//!
+//! Each part owns its state, and borrows the [`Context`] and other parts as needed. The session holds only
+//! the steps that change several parts. This module has the event loop, and its submodules have the rest:
+//!
+//! - [`operations`]: starting operations, and routing their results;
+//! - [`writes`]: acknowledgements and refusals of writes, and flushes;
+//! - [`reconfigure`]: membership changes and resync attempts;
+//! - [`phases`]: recovery, seals and the end of the session;
+//! - [`connections`] and [`responses`]: input from nodes and from metad;
+//! - [`status`]: the read-only interface.
+
+mod connections;
+mod operations;
+mod phases;
+mod reconfigure;
+mod responses;
+mod status;
+mod writes;
+
+use crate::clone::parents::Parents;
+use crate::context::{Context, Phase, TICK};
+use crate::event::{CloseReason, Effect, Event, Leases};
+use crate::io::credits::Credits;
+use crate::io::flush::Flusher;
+use crate::io::reads::Reads;
+use crate::io::requests::Requests;
+use crate::io::window::WriteWindow;
+use crate::jobs::Jobs;
+use crate::lifecycle::close::Closer;
+use crate::lifecycle::provision::Provisioner;
+use crate::lifecycle::seal::Seal;
+use crate::membership::failure_detector::FailureDetector;
+use crate::recovery::fence::Recovery;
+use crate::recovery::reconcile::Reconciler;
+use crate::recovery::repair::Repairs;
+use crate::recovery::resync::Resync;
+use crate::request::GuestError;
+use crate::rpc::Token;
+use proto::control::Attached;
+use proto::{ChunkIndex, NodeId, ProcessNumber, Span, Time};
+use status::Waits;
+
+/// A tick that is this late shows that the process or its machine was suspended.
+const SUSPENDED: Span = Span::millis(500);
+
+/// The single writer of a branch, for one epoch.
+///
+/// Pass each event to [`handle`](Self::handle), then drain the effects with [`poll`](Self::poll), and deliver
+/// [`Event::Wake`] at [`next_wake`](Self::next_wake).
+#[derive(Clone, Debug)]
+pub struct Session {
+    cx: Context,
+    requests: Requests,
+    window: WriteWindow,
+    reads: Reads,
+    credits: Credits,
+    flusher: Flusher,
+    detector: FailureDetector,
+    recovery: Recovery,
+    reconciler: Reconciler,
+    resync: Resync,
+    repairs: Repairs,
+    provisioner: Provisioner,
+    seal: Seal,
+    closer: Closer,
+    /// Present while the branch is a clone that reads from its parents.
+    parents: Option<Parents>,
+    jobs: Jobs,
+    wait_state: Waits,
+    next_tick: Time,
+}
+
+impl Session {
+    /// Creates the session that metad has granted in `attached`, running on `local_node`.
+    ///
+    /// The caller must then deliver [`Event::Connected`] for every connected node, including the local one.
+    #[must_use]
+    pub fn new(mut attached: Attached, local_node: NodeId, _process: ProcessNumber, now: Time) -> Session {
+        let configurations = std::mem::take(&mut attached.configurations);
+        let (index, job) = (attached.views.index, attached.job);
+        let mut cx = Context::new(attached, local_node, now);
+        let mut session = Session {
+            requests: Requests::default(),
+            window: WriteWindow::new(cx.epoch),
+            reads: Reads::default(),
+            credits: Credits::default(),
+            flusher: Flusher::default(),
+            detector: FailureDetector::new(now),
+            recovery: Recovery::default(),
+            reconciler: Reconciler::default(),
+            resync: Resync::default(),
+            repairs: Repairs::default(),
+            provisioner: Provisioner::new(&mut cx, &configurations),
+            seal: Seal::default(),
+            closer: Closer::default(),
+            parents: (!cx.attached.parents.is_empty()).then(Parents::default),
+            jobs: Jobs::new(index),
+            wait_state: Waits::new(now),
+            next_tick: now,
+            cx,
+        };
+        for (chunk, configuration) in (0..).map(ChunkIndex).zip(&configurations) {
+            session.adopt(chunk, configuration);
+        }
+        session.update_job(index, job);
+        session
+    }
+
+    /// Declares that guests which had the volume open under the previous session continue under this one.
+    ///
+    /// If recovery finds that acknowledged writes may be lost, the session then ends with
+    /// [`CloseReason::Doubt`] instead of serving.
+    pub fn continues(&mut self) {
+        self.recovery.mark_guests_continuing();
+    }
+
+    /// Enables seeded bugs.
+    #[cfg(feature = "bugs")]
+    pub fn set_bugs(&mut self, bugs: crate::Bugs) {
+        self.cx.bugs = crate::bugs::Seeded::new(bugs);
+    }
+
+    /// Processes one event. The caller must drain the effects with [`poll`](Self::poll) afterwards.
+    ///
+    /// # Panics
+    ///
+    /// Panics if an internal invariant is broken, or if the payload of a write in flight has changed in
+    /// memory.
+    pub fn handle(&mut self, now: Time, leases: &dyn Leases, event: Event) {
+        let cx = &mut self.cx;
+        cx.now = cx.now.max(now);
+        if cx.phase == Phase::Closed {
+            if let Event::Guest(request) = event {
+                cx.complete(request.ticket, Err(GuestError::Gone));
+            }
+            return;
+        }
+        // Connections often break together, and all of that must be known before a replica is suspected.
+        // The tick then runs on the `Wake` that follows.
+        let may_tick = !matches!(event, Event::Disconnected { .. });
+        match event {
+            Event::Guest(request) => self.requests.accept(cx, request, self.window.last_done()),
+            Event::Withdraw { tickets } => {
+                self.requests.cancel(cx, &tickets);
+                self.unpark();
+            }
+            Event::Connected { node, connection, process, drives } => {
+                self.connected(node, connection, process, &drives)
+            }
+            Event::Disconnected { node } => self.disconnected(node),
+            Event::Reply { node, frame } => self.node_replied(node, frame),
+            Event::Meta { token, answer } => self.metad_responded(Token(token), answer),
+            Event::ChunksChanged { chunks } => {
+                cx.members.queue_lookup(chunks);
+                cx.dirty = true;
+            }
+            Event::Down { drives } => {
+                cx.peers.set_down(cx.now, &drives);
+                cx.dirty = true;
+            }
+            Event::Views { views } => self.seal.views_announced(cx, views.index),
+            Event::Resized { index, geometry, placement } => {
+                self.provisioner.resize(cx, index, geometry, placement)
+            }
+            Event::Job { index, job } => self.update_job(index, job),
+            Event::Revoked { epoch, .. } if epoch > cx.epoch => self.end(CloseReason::Fenced),
+            Event::LeaseGained { .. } => cx.dirty = true,
+            Event::Close => self.run_closer(Closer::close),
+            Event::Revoked { .. } | Event::Wake => {}
+        }
+        self.run(leases, may_tick);
+        #[cfg(debug_assertions)]
+        self.check();
+    }
+
+    /// Returns the next effect. Effects must be carried out in this order.
+    pub fn poll(&mut self) -> Option<Effect> {
+        self.cx.poll()
+    }
+
+    /// The time at which the session needs [`Event::Wake`], or `Time::FAR` if no timer is running.
+    #[must_use]
+    pub fn next_wake(&self) -> Time {
+        if self.cx.phase == Phase::Closed {
+            return Time::FAR;
+        }
+        let own = if self.needs_ticks() { self.next_tick.min(self.seal.deadline()) } else { Time::FAR };
+        self.parents.as_ref().map_or(own, |parents| parents.next_wake().min(own))
+    }
+
+    /// Advances the parts until none can make progress. This is cheap unless a tick is due or `dirty` is set.
+    fn run(&mut self, leases: &dyn Leases, may_tick: bool) {
+        let now = self.cx.now;
+        let mut tick = may_tick && now >= self.next_tick;
+        if tick {
+            if now.since(self.next_tick) >= SUSPENDED {
+                self.detector.resumed(now);
+            }
+            self.next_tick = now + TICK;
+        }
+        self.cx.dirty |= now >= self.seal.deadline();
+        for _ in 0..10_000 {
+            while let Some(id) = self.requests.next_ready(&mut self.cx) {
+                self.start_op(id);
+            }
+            self.advance_parents();
+            if (self.cx.dirty || tick) && self.cx.phase != Phase::Closed {
+                self.cx.dirty = false;
+                self.advance_all(leases, std::mem::take(&mut tick));
+            }
+            if self.cx.flush_dirty {
+                self.advance_flushes();
+            }
+            self.requests.complete_reads(&mut self.cx, leases);
+            let parents_busy = self.parents.as_ref().is_some_and(Parents::has_output);
+            let busy = self.requests.has_ready() || self.cx.flush_dirty || self.cx.dirty || parents_busy;
+            if !busy || self.cx.phase == Phase::Closed {
+                return;
+            }
+        }
+        panic!("the session's parts keep triggering each other without end");
+    }
+
+    /// Advances everything that ordinary guest I/O does not affect.
+    fn advance_all(&mut self, leases: &dyn Leases, tick: bool) {
+        if tick {
+            self.handle_timeouts();
+            self.cx.send_changed_watermarks();
+            self.detector.ping_drives(&mut self.cx);
+        }
+        self.advance_phase();
+        self.run_closer(Closer::close_if_deferred);
+        if tick {
+            self.drop_failed_replicas();
+        }
+        if self.cx.phase == Phase::Closed {
+            return;
+        }
+        self.advance_seal();
+        self.advance_job();
+        self.provisioner.advance_growth(&mut self.cx);
+        self.start_repairs();
+        self.advance_resync(leases);
+        self.send_proposals();
+        if let Some(chunks) = self.cx.members.take_lookups(self.cx.now) {
+            self.cx.look_up_chunks(chunks);
+        }
+        self.retry_stalled();
+        self.requests.accept_early(&mut self.cx, self.window.last_done());
+        if tick {
+            self.update_waits(leases);
+            self.close_if_idle();
+        }
+    }
+
+    /// Whether any request, membership change, resync, seal, job or growth is in progress.
+    fn has_work(&self) -> bool {
+        !self.requests.is_idle()
+            || !self.cx.members.undecided().is_empty()
+            || self.cx.members.has_queued_lookups()
+            || self.cx.rpc.metad_calls().next().is_some()
+            || self.resync.is_active()
+            || self.seal.has_work(&self.cx)
+            || self.jobs.has_job()
+            || self.provisioner.is_growing()
+    }
+
+    /// Whether any timeout or periodic action is pending. An idle guest session needs no timer.
+    fn needs_ticks(&self) -> bool {
+        let cx = &self.cx;
+        cx.phase != Phase::Serving
+            || self.window.len() > 0
+            || cx.rpc.calls().next().is_some()
+            || self.has_work()
+            || self.waits().next().is_some()
+            || cx.is_maintenance()
+            || cx.has_unsent_watermarks()
+            || self.detector.has_symptoms(cx)
+            || cx.members.can_heal(cx.attached.copies, |drive| cx.peers.is_reachable(drive))
+    }
+}

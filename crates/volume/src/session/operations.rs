@@ -1,0 +1,286 @@
+//! Starts each kind of operation, and routes intermediate results to its next stage.
+//!
+//! | operation | stages after the range lock |
+//! | --- | --- |
+//! | write, zero | read the edge blocks if unaligned, wait out a seal's pause, reserve space, send |
+//! | read | fetch, wait for overlapping writes and for the leases |
+//! | map | query one replica, then the parents, then wait like a read |
+//! | verify | compare all in-sync replicas |
+//! | repair | fetch a good copy, send it to the affected replica |
+//! | fill | query one replica, write the absent blocks (the parents were read before the lock) |
+
+use super::Session;
+use crate::clone::parents::Inherited;
+use crate::context::Phase;
+use crate::index::{DriveIx, OpId, SlotSet};
+use crate::io::credits::{ProbeOutcome, ProbeResponse};
+use crate::io::op::{OpKind, OpResult, Output, Owner};
+use crate::io::reads::{Fetch, FetchKind, Part, covers};
+use crate::io::split::{Piece, PieceKind};
+use crate::io::verify::{Comparison, Hashes, Verdict};
+use crate::io::window::NewWrite;
+use crate::jobs::JobInputs;
+use crate::jobs::flatten::plan_writes;
+use crate::recovery::repair::Repair;
+use crate::request::GuestError;
+use crate::rpc::Purpose;
+use proto::control::JobOrder;
+use proto::message::{BlockState, Request, Run, View};
+use proto::{BlockRange, ChunkIndex, ListIndex};
+
+impl Session {
+    fn submit(&mut self, id: OpId) {
+        if let Err(error) = self.requests.submit(&mut self.cx, id) {
+            self.end_op(id, Err(error));
+        }
+    }
+
+    /// Submits the parked writes again, after the membership has changed or some of them were cancelled.
+    pub(super) fn unpark(&mut self) {
+        for id in self.requests.take_parked(|_| true) {
+            self.submit(id);
+        }
+    }
+
+    pub(super) fn end_op(&mut self, id: OpId, result: OpResult) {
+        if let Some(ended) = self.requests.end_op(&mut self.cx, id, result) {
+            self.jobs.op_ended(&mut self.cx, ended);
+        }
+    }
+
+    /// Starts an operation that has passed the range lock.
+    pub(super) fn start_op(&mut self, id: OpId) {
+        let op = &mut self.requests[id];
+        let piece = op.piece;
+        match op.kind {
+            OpKind::Write(_) if piece.head() != 0 || piece.tail() != 0 => {
+                for (edge, block) in op.begin_merge().into_iter().flatten() {
+                    self.fetch(id, FetchKind::Edge(edge), BlockRange::new(block, 1));
+                }
+            }
+            OpKind::Write(_) | OpKind::Zero => self.send_op(id),
+            OpKind::Read(_) => self.fetch(id, FetchKind::Guest, piece.range),
+            OpKind::Map(_) | OpKind::Fill { .. } => self.start_map(id, piece),
+            OpKind::Verify(_) => match Comparison::start(&mut self.cx, id, piece) {
+                Some(comparison) => op.kind = OpKind::Verify(comparison),
+                None => self.requests.stall(id),
+            },
+            OpKind::Repair(repair) => self.fetch(id, repair.fetch_kind(), piece.range),
+        }
+    }
+
+    /// Sends a write, unless it must wait for a seal or for space. It then comes through here again.
+    pub(super) fn send_op(&mut self, id: OpId) {
+        let op = &mut self.requests[id];
+        if op.owner == Owner::Shrink && self.jobs.is_cancelling() {
+            return self.end_op(id, Err(GuestError::Withdrawn));
+        }
+        if self.seal.pauses_writes() {
+            return self.seal.pause(id);
+        }
+        let Some(credited) = self.credits.reserve(&mut self.cx, id, op) else { return };
+        let Piece { chunk, range, .. } = op.piece;
+        let payload = if let OpKind::Write(payload) = &op.kind { Some(payload.clone()) } else { None };
+        if let Some(parents) = &mut self.parents {
+            parents.wrote(chunk, range);
+        }
+        let write = NewWrite { chunk, range, generation: self.cx.generation, payload };
+        self.window.send(&mut self.cx, Some(id), write, credited);
+    }
+
+    pub(super) fn probe_responded(&mut self, id: OpId, drive: DriveIx, response: ProbeResponse) {
+        match self.credits.probe_response(&mut self.cx, id, &mut self.requests[id], drive, response) {
+            ProbeOutcome::Waiting => {}
+            ProbeOutcome::Cleared => self.send_op(id),
+            ProbeOutcome::NoSpace => self.end_op(id, self.requests.no_space_result(id)),
+        }
+    }
+
+    pub(super) fn retry_credit_waiters(&mut self) {
+        for id in self.credits.take_waiting(self.cx.now) {
+            self.send_op(id);
+        }
+    }
+
+    /// Retries everything that found no replica or no credits.
+    pub(super) fn retry_stalled(&mut self) {
+        // Stalling again is no change, and must not cause another round.
+        let dirty = self.cx.dirty;
+        for segment in self.reads.take_stalled() {
+            let fetch = self.reads.retry(&mut self.cx, segment);
+            self.deliver(fetch);
+        }
+        self.requests.restart_stalled();
+        self.retry_credit_waiters();
+        self.cx.dirty = dirty;
+    }
+
+    fn fetch(&mut self, id: OpId, kind: FetchKind, range: BlockRange) {
+        let blocks = (self.requests[id].piece.chunk, range);
+        let fetch = self.reads.start(&mut self.cx, &self.window, self.parents.as_mut(), id, kind, blocks);
+        self.deliver(fetch);
+    }
+
+    /// Passes a fetch that has ended to its operation.
+    pub(super) fn deliver(&mut self, fetch: Option<Fetch>) {
+        let Some(Fetch { op: id, kind, mut parts, .. }) = fetch else { return };
+        match kind {
+            FetchKind::Guest => self.requests.read_arrived(&self.cx, id, OpKind::Read(parts)),
+            FetchKind::Edge(edge) => match self.requests[id].merge_edge(edge, parts.pop()) {
+                Some(Ok(())) => self.send_op(id),
+                Some(Err(error)) => self.end_op(id, Err(error)),
+                None => {}
+            },
+            FetchKind::Repair(..) => {
+                if !self.repair_of(id).send(&mut self.cx, id, parts.pop()) {
+                    self.repair_ended(id, false);
+                }
+            }
+            FetchKind::Fill if self.cx.phase != Phase::Serving => self.end_op(id, Err(GuestError::Gone)),
+            FetchKind::Fill if parts.iter().any(Part::is_bad) => {
+                let flatten = self.jobs.flatten().expect("a job outlives its operations");
+                flatten.found_bad_block(self.requests[id].piece.start);
+                self.end_op(id, Err(GuestError::Io));
+            }
+            FetchKind::Fill => {
+                self.requests[id].kind = OpKind::Fill { inherited: parts, error: None };
+                self.submit(id);
+            }
+        }
+    }
+
+    /// Queries one in-sync replica. It has every acknowledged write, and writes in flight are waited for
+    /// afterwards.
+    fn start_map(&mut self, id: OpId, Piece { kind, chunk, range, .. }: Piece) {
+        let Some(slot) = self.cx.choose_readable(chunk, SlotSet::EMPTY) else {
+            return self.requests.stall(id);
+        };
+        let request = match kind {
+            PieceKind::Changes(after) => Request::Changes { view: View::Head, after, range },
+            _ => Request::Map { view: View::Head, range },
+        };
+        self.cx.call_replica(chunk, slot, Purpose::Map(id, chunk), request);
+    }
+
+    pub(super) fn map_received(&mut self, id: OpId, runs: Vec<Run>) {
+        let op = &mut self.requests[id];
+        let piece = op.piece;
+        if !covers(&runs, piece.range) {
+            return self.requests.stall(id);
+        }
+        if let OpKind::Fill { inherited, .. } = &mut op.kind {
+            let writes = plan_writes(piece.range, &runs, &std::mem::take(inherited));
+            return self.start_fill_writes(id, piece.chunk, writes);
+        }
+        // In a map of changes, an absent block is an unchanged one, so the parents do not matter.
+        let incomplete =
+            piece.kind == PieceKind::Map && runs.iter().any(|run| run.state == BlockState::Absent);
+        let result = match self.parents.as_mut().filter(|_| incomplete) {
+            Some(parents) => parents.complete_map(&self.cx, id, piece, &runs),
+            None => Some(Inherited::Map(id, runs)),
+        };
+        result.into_iter().for_each(|result| self.deliver_inherited(result));
+    }
+
+    fn deliver_inherited(&mut self, result: Inherited) {
+        match result {
+            Inherited::Map(id, runs) => self.requests.read_arrived(&self.cx, id, OpKind::Map(runs)),
+            Inherited::Blocks(fetch, parts) => {
+                let fetch = self.reads.inherited(&mut self.cx, fetch, parts);
+                self.deliver(fetch);
+            }
+        }
+    }
+
+    pub(super) fn advance_parents(&mut self) {
+        self.parents.take_if(|parents| parents.is_obsolete(&self.cx));
+        let Some(parents) = &mut self.parents else { return };
+        parents.advance(&self.cx);
+        while let Some(result) = self.parents.as_mut().and_then(|parents| parents.poll(&mut self.cx)) {
+            self.deliver_inherited(result);
+        }
+    }
+
+    pub(super) fn hashes_received(&mut self, id: OpId, hashes: Option<Hashes>) {
+        let op = &mut self.requests[id];
+        let OpKind::Verify(comparison) = &mut op.kind else { unreachable!("only a verify requests hashes") };
+        match comparison.add(&self.cx, op.piece, hashes) {
+            Verdict::Waiting => {}
+            Verdict::Retry => {
+                self.requests.stall(id);
+                self.cx.dirty = true;
+            }
+            Verdict::Differing(offsets) => self.end_op(id, Ok(Output::Verified(offsets))),
+        }
+    }
+
+    pub(super) fn start_repairs(&mut self) {
+        while let Some(repair) = self.repairs.start_next(&self.cx) {
+            let (chunk, range) = repair.blocks();
+            let piece = Piece::of_blocks(self.cx.geometry, PieceKind::Write, chunk, range);
+            let id = self.requests.add(Owner::Repair, piece, OpKind::Repair(repair));
+            self.submit(id);
+        }
+    }
+
+    fn repair_of(&self, id: OpId) -> Repair {
+        let OpKind::Repair(repair) = self.requests[id].kind else { unreachable!("not a repair") };
+        repair
+    }
+
+    pub(super) fn repair_ended(&mut self, id: OpId, repaired: bool) {
+        let repair = self.repair_of(id);
+        self.repairs.ended(&mut self.cx, repair, repaired);
+        self.end_op(id, Ok(Output::Written(0)));
+        self.start_repairs();
+    }
+
+    pub(super) fn update_job(&mut self, index: ListIndex, order: Option<JobOrder>) {
+        if self.jobs.update(&mut self.cx, index, order, self.parents.is_some()) {
+            // The zeroes of a cancelled shrink must not be sent once more replicas are available.
+            for id in self.requests.take_parked(|op| op.owner == Owner::Shrink) {
+                self.end_op(id, Err(GuestError::Withdrawn));
+            }
+        }
+    }
+
+    pub(super) fn advance_job(&mut self) {
+        loop {
+            let inputs = JobInputs {
+                window: &self.window,
+                flusher: &self.flusher,
+                seal: &mut self.seal,
+                parents: self.parents.as_ref(),
+                guests_active: self.requests.has_requests() || self.requests.has_flushes(),
+                growing: self.provisioner.is_growing(),
+            };
+            let Some(piece) = self.jobs.advance(&mut self.cx, inputs) else { return };
+            let id =
+                self.requests.add(Owner::Flatten, piece, OpKind::Fill { inherited: vec![], error: None });
+            self.fetch(id, FetchKind::Fill, piece.range);
+        }
+    }
+
+    /// Sends the writes of a fill operation. They bypass the range lock, because the fill holds it for them.
+    fn start_fill_writes(&mut self, fill: OpId, chunk: ChunkIndex, writes: Vec<(BlockRange, OpKind)>) {
+        if writes.is_empty() {
+            return self.end_op(fill, Ok(Output::Written(0)));
+        }
+        self.requests[fill].outstanding = writes.len();
+        for (range, kind) in writes {
+            let piece_kind = if matches!(kind, OpKind::Zero) { PieceKind::Zero } else { PieceKind::Write };
+            let piece = Piece::of_blocks(self.cx.geometry, piece_kind, chunk, range);
+            let id = self.requests.add(Owner::Fill(fill), piece, kind);
+            self.send_op(id);
+        }
+    }
+
+    /// Zeroes the data that a shrink's scan has found. `None` means that the scan's response will not arrive.
+    pub(super) fn shrink_scanned(&mut self, chunk: ChunkIndex, range: BlockRange, runs: Option<&[Run]>) {
+        let Some(shrink) = self.jobs.shrink() else { return };
+        for piece in shrink.scanned(&self.cx, (chunk, range), runs) {
+            let id = self.requests.add(Owner::Shrink, piece, OpKind::Zero);
+            self.submit(id);
+        }
+    }
+}

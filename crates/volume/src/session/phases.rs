@@ -1,0 +1,157 @@
+//! Leads the session through its phases, from creation and recovery to the close, and through seals.
+
+use super::Session;
+use crate::context::{Context, Phase};
+use crate::event::{CloseReason, Effect, Notice};
+use crate::lifecycle::close::{CloseAction, Closer};
+use crate::lifecycle::seal;
+use crate::recovery::fence::DoubtOutcome;
+use crate::recovery::reconcile::Reconciler;
+use proto::Version;
+
+impl Session {
+    /// Advances recovery or the close through as many phases as possible.
+    pub(super) fn advance_phase(&mut self) {
+        loop {
+            let Session { cx, window, flusher, recovery, .. } = self;
+            let phase = cx.phase;
+            match phase {
+                Phase::Creating => self.provisioner.advance_creation(cx),
+                Phase::Fencing if recovery.advance_fencing(cx) => {
+                    self.reconciler = Reconciler::begin(cx, recovery, self.parents.is_some());
+                    flusher.assume_flushed(cx, Version::ZERO);
+                }
+                Phase::Reconciling if self.reconciler.advance(cx, window) => {
+                    recovery.set_out_of_space(false);
+                    // Otherwise a power loss could bring back data that a guest has already seen replaced.
+                    let must_flush = self.reconciler.rewritten() > 0 || self.reconciler.is_sealing();
+                    let flush = must_flush && !cx.bugs.has(|b| b.serve_before_flush);
+                    cx.flush_dirty |= flush;
+                    cx.enter(if flush { Phase::Flushing } else { Phase::EndingDoubt });
+                }
+                Phase::Flushing if flusher.all_flushed(cx, window, window.last_seq()) => {
+                    cx.enter(Phase::EndingDoubt)
+                }
+                Phase::EndingDoubt => match recovery.end_doubt(cx) {
+                    DoubtOutcome::Waiting => {}
+                    DoubtOutcome::Ended => self.begin_serving(),
+                    DoubtOutcome::GuestLostWrites => self.end(CloseReason::Doubt),
+                },
+                Phase::Draining | Phase::Detaching => {
+                    let action = self.closer.advance(cx, window, flusher, self.requests.is_drained());
+                    self.follow_closer(action);
+                }
+                _ => {}
+            }
+            if self.cx.phase == phase {
+                return;
+            }
+        }
+    }
+
+    /// Fences all replicas again, because a report is outdated or reconciliation cannot continue.
+    pub(super) fn restart_recovery(&mut self) {
+        if self.recovery.restart(&mut self.cx) {
+            self.window.clear();
+            self.cx.peers.drives().for_each(|drive| self.flusher.forget_in_flight(drive));
+            self.reconciler = Reconciler::default();
+        }
+    }
+
+    fn begin_serving(&mut self) {
+        let cx = &mut self.cx;
+        // The previous session may have left unflushed writes on any drive.
+        self.flusher.assume_flushed(cx, Version::ZERO);
+        cx.peers.drives().for_each(|drive| self.flusher.forget_begun(drive));
+        self.recovery.discard_reports();
+        let reconciler = std::mem::take(&mut self.reconciler);
+        self.seal.begin_serving(cx, &self.window, reconciler.is_sealing());
+        if reconciler.rewritten() > 0 {
+            cx.notice(Notice::Reconciled { extents: reconciler.rewritten() });
+        }
+        cx.enter(Phase::Serving);
+        // The previous session may have ended before it announced a membership change.
+        for chunk in cx.members.degraded().clone() {
+            cx.announce_configuration(chunk);
+        }
+        self.window.begin_serving(cx);
+        cx.emit(Effect::Opened { geometry: cx.geometry });
+    }
+
+    pub(super) fn advance_seal(&mut self) {
+        if self.cx.is_serving() {
+            if self.cx.expected_generation() > self.cx.generation {
+                self.abort_attempts_for_seal();
+                self.seal.catch_up(&mut self.cx, &self.window);
+            }
+            self.seal.end_if_obsolete(&mut self.cx);
+            self.send_resumed_writes();
+            self.seal.begin_if_requested(&mut self.cx, &self.window);
+            while let Some(action) = self.seal.advance(&mut self.cx, &self.window, &self.flusher) {
+                let finished = matches!(action, seal::Action::Finish);
+                // A group's generation changes later, when metad has seen all its volumes drained.
+                if !(finished && self.seal.is_group()) {
+                    self.abort_attempts_for_seal();
+                }
+                if finished {
+                    self.seal.finish(&mut self.cx, &self.window);
+                }
+            }
+            self.send_resumed_writes();
+            self.seal.check_undrained(&mut self.cx, &self.window, &self.flusher);
+        }
+        self.seal.contact_metad(&mut self.cx);
+    }
+
+    /// No attempt may continue across a change of generation, because it would copy blocks into the wrong
+    /// one.
+    fn abort_attempts_for_seal(&mut self) {
+        self.abort_attempts(|cx, _| !cx.bugs.has(|b| b.seal_leaves_attempt));
+    }
+
+    fn send_resumed_writes(&mut self) {
+        for id in self.seal.take_resumed() {
+            self.send_op(id);
+        }
+    }
+
+    /// Runs one step of the closer, and carries out the follow-up that it returns.
+    pub(super) fn run_closer(&mut self, step: impl FnOnce(&mut Closer, &mut Context) -> Option<CloseAction>) {
+        let action = step(&mut self.closer, &mut self.cx);
+        self.follow_closer(action);
+    }
+
+    fn follow_closer(&mut self, action: Option<CloseAction>) {
+        match action {
+            Some(CloseAction::AbortResyncs) => self.abort_attempts(|_, _| true),
+            Some(CloseAction::GiveUp) => self.end(CloseReason::GivenUp),
+            None => {}
+        }
+    }
+
+    /// Closes a maintenance session that has nothing left to do.
+    pub(super) fn close_if_idle(&mut self) {
+        if self.cx.is_maintenance() && self.cx.phase == Phase::Serving {
+            let busy =
+                self.has_work() || self.repairs.has_work(&self.cx) || !self.cx.members.deficient().is_empty();
+            self.run_closer(|closer, cx| closer.close_if_idle(cx, busy));
+        }
+    }
+
+    /// Ends the session at once. Every open request fails, and all work in progress is forgotten.
+    pub(super) fn end(&mut self, reason: CloseReason) {
+        if self.cx.phase == Phase::Closed {
+            return;
+        }
+        self.requests.fail_all(&mut self.cx);
+        (self.reads, self.credits) = Default::default();
+        self.parents.iter_mut().for_each(|parents| *parents = Default::default());
+        self.seal.clear();
+        self.resync.clear();
+        self.window.clear();
+        self.wait_state.clear();
+        self.cx.rpc.clear();
+        self.cx.enter(Phase::Closed);
+        self.cx.emit(Effect::Closed { reason });
+    }
+}

@@ -1,0 +1,238 @@
+//! Coordinates changes to a chunk's replica sets: dropping failed replicas, resync attempts, proposals, and
+//! the configurations that metad commits.
+//!
+//! Every such change ends in [`Session::recompute`], which lets the writes in flight see the new sets.
+
+use super::Session;
+use crate::context::Context;
+use crate::context::Phase;
+use crate::event::{CloseReason, Leases, Notice};
+use crate::index::DriveIx;
+use crate::membership::failure_detector::abandon_call;
+use crate::membership::{Change, METAD_BATCH};
+use crate::recovery::resync::{Action, Attempt, AttemptId, Step, end_doubt_if_resynced};
+use crate::rpc::{MetaPurpose, Token};
+use proto::control::{ChangeCause, MetaAnswer, MetaRequest};
+use proto::{ChunkIndex, Configuration, Refusal};
+use std::collections::BTreeMap;
+
+/// The number of replicas dropped in one round, by drive and by the rank of the cause.
+type Dropped = BTreeMap<(DriveIx, Option<usize>), (u32, ChangeCause)>;
+
+impl Session {
+    /// Switches to a configuration that metad has committed.
+    pub(super) fn adopt(&mut self, chunk: ChunkIndex, configuration: &Configuration) {
+        let cx = &mut self.cx;
+        let previous =
+            cx.members.get(chunk).into_iter().flat_map(|chunk| chunk.members().map(|replica| replica.drive));
+        let in_doubt: Vec<DriveIx> = previous.filter(|&drive| cx.peers[drive].in_doubt).collect();
+        let replaced = cx.members.adopt(&mut cx.peers, cx.now, chunk, configuration);
+        if !replaced.is_empty() {
+            self.window.forget_slots(chunk, replaced);
+            self.reads.forget_tried(chunk);
+        }
+        self.resync.configuration_changed(cx, chunk);
+        cx.announce_configuration(chunk);
+        self.recompute(chunk);
+        for drive in in_doubt {
+            // The replica that left may have been the last one on its drive that was not resynced.
+            let remaining = self.cx.members.chunks_on(drive);
+            if !remaining.is_empty() && !remaining.contains(&chunk) {
+                end_doubt_if_resynced(&mut self.cx, drive);
+            }
+        }
+    }
+
+    /// Derives the chunk's replica sets again, and applies them to the writes in flight.
+    pub(super) fn recompute(&mut self, chunk: ChunkIndex) {
+        let (also_required, also_sent) = self.resync.target_sets(&self.cx, chunk);
+        self.cx.members.recompute(self.cx.bugs, chunk, also_required, also_sent);
+        self.settle_chunk(chunk);
+    }
+
+    fn propose(&mut self, chunk: ChunkIndex, change: Change) {
+        self.cx.members.propose(self.cx.now, chunk, change);
+        self.recompute(chunk);
+    }
+
+    /// Sends the proposals that are due in one request, after withdrawing those that are no longer justified.
+    pub(super) fn send_proposals(&mut self) {
+        for token in self.cx.rpc.timed_out_metad(self.cx.now) {
+            self.metad_responded(token, MetaAnswer::Unavailable);
+        }
+        let mut changes = vec![];
+        for chunk in self.cx.members.undecided().clone() {
+            if changes.len() >= METAD_BATCH {
+                self.cx.dirty = true;
+                break;
+            }
+            if !self.cx.members[chunk].proposal.as_ref().is_some_and(|proposal| proposal.is_due(self.cx.now))
+            {
+                continue;
+            }
+            if !self.detector.revalidate(&mut self.cx, &self.recovery, chunk) {
+                self.cx.members.withdraw(chunk);
+                self.recompute(chunk);
+            }
+            changes.extend(self.cx.members[chunk].proposal.as_ref().map(|proposal| proposal.change.clone()));
+        }
+        if !changes.is_empty() {
+            let cx = &mut self.cx;
+            let chunks: Vec<ChunkIndex> = changes.iter().map(|change| change.chunk).collect();
+            let request = MetaRequest::Propose { branch: cx.branch, epoch: cx.epoch, changes };
+            let token = cx.call_metad(MetaPurpose::Proposal(chunks.clone()), request);
+            chunks.into_iter().for_each(|chunk| cx.members.proposal_sent(chunk, token));
+        }
+    }
+
+    /// Schedules a retry for each proposal that this request has left undecided.
+    pub(super) fn proposal_request_ended(&mut self, chunks: Vec<ChunkIndex>, token: Token) {
+        for chunk in chunks {
+            if self.cx.members.retry_proposal(self.cx.now, chunk, token)
+                && self.cx.bugs.has(|b| b.take_error_as_unchanged)
+            {
+                self.cx.members.forget_proposal(chunk);
+                self.abort_attempt(chunk);
+                self.recompute(chunk);
+            }
+        }
+    }
+
+    /// Acts on the requests that were refused or have timed out. Runs on every tick.
+    pub(super) fn handle_timeouts(&mut self) {
+        self.cx.flush_dirty = true;
+        self.fail_calls(|call| call.refused);
+        self.window.retry_refused(&mut self.cx);
+        let timeouts = self.detector.find_timeouts(&mut self.cx, &self.window, &self.resync);
+        for attempt in timeouts.attempts {
+            self.attempt_refused(attempt, Refusal::Closing);
+        }
+        // A required target delays every flush, so it is given up if it is unreachable or does not flush in
+        // time. A slow flush does no harm while nothing waits for one.
+        let flush_awaited = self.requests.has_flushes() || self.seal.is_active() || self.closer.is_flushing();
+        let blocks_flushes = |drive| {
+            !self.cx.peers.is_reachable(drive) || (flush_awaited && timeouts.flushes.contains(&drive))
+        };
+        for attempt in self.resync.select(|attempt| blocks_flushes(attempt.target_drive(&self.cx))) {
+            self.fail_attempt(attempt.number, Refusal::Closing);
+        }
+        for token in timeouts.calls {
+            if let Some(call) = abandon_call(&mut self.cx, token) {
+                self.call_lost(call);
+            }
+        }
+        self.detector.find_slow_drives(&self.cx, &self.window);
+    }
+
+    /// Proposes to drop every replica against which there is cause and evidence.
+    pub(super) fn drop_failed_replicas(&mut self) {
+        if !self.detector.begin_round(&self.cx) {
+            return;
+        }
+        let mut dropped = Dropped::new();
+        for drive in self.cx.peers.drives() {
+            if self.detector.is_suspect(&self.cx, drive) {
+                for chunk in self.cx.members.chunks_on(drive).clone() {
+                    self.drop_if_failed(chunk, drive, &mut dropped);
+                }
+            }
+        }
+        for chunk in self.cx.members.take_deficient() {
+            for drive in self.cx.members.deficient_drives(chunk) {
+                self.drop_if_failed(chunk, drive, &mut dropped);
+            }
+        }
+        for ((drive, _), (chunks, cause)) in dropped {
+            self.cx.notice(Notice::Dropping { drive: self.cx.peers[drive].id, chunks, cause });
+        }
+        if self.detector.all_in_doubt_timed_out(&self.cx) {
+            // The next session's recovery determines whether anything is lost. More replicas may be back by
+            // then.
+            self.end(CloseReason::GivenUp);
+        }
+    }
+
+    fn drop_if_failed(&mut self, chunk: ChunkIndex, drive: DriveIx, dropped: &mut Dropped) {
+        use ChangeCause::{InDoubt, NoAnswer, Reported, Silent, TooSlow};
+        let Some(change) = self.detector.evaluate(&mut self.cx, &self.recovery, chunk, drive) else { return };
+        let cause = change.cause;
+        self.abort_attempt(chunk);
+        self.propose(chunk, change);
+        if cause == TooSlow {
+            self.detector.begin_holdoff(self.cx.now, drive);
+        }
+        let rank = [Silent, NoAnswer, Reported, InDoubt, TooSlow].iter().position(|other| *other == cause);
+        dropped.entry((drive, rank)).or_insert((0, cause)).0 += 1;
+    }
+
+    /// Advances the running attempts, begins new ones, and removes leaving replicas that have been replaced.
+    pub(super) fn advance_resync(&mut self, leases: &dyn Leases) {
+        if self.cx.phase != Phase::Serving {
+            return;
+        }
+        for AttemptId { chunk, .. } in self.resync.select(|_| true) {
+            let Session { cx, resync, window, flusher, provisioner, .. } = self;
+            match resync.advance(cx, chunk, window, flusher, provisioner, leases) {
+                Some(Action::Abort) => self.abort_attempt(chunk),
+                Some(Action::Fail(attempt)) => self.fail_attempt(attempt.number, Refusal::Closing),
+                Some(Action::Propose(change)) => self.propose(chunk, change),
+                None => {}
+            }
+        }
+        if !self.seal.blocks_resync() || self.cx.bugs.has(|b| b.seal_leaves_attempt) {
+            self.heal_degraded_chunks();
+        }
+        self.resync.measure_rate(self.cx.now);
+    }
+
+    fn heal_degraded_chunks(&mut self) {
+        let (chunks, limit) = self.resync.plan_scan(&self.cx, self.requests.has_requests());
+        for chunk in chunks {
+            if !self.resync.scan_to(chunk, limit) {
+                return;
+            }
+            if let Some(change) =
+                self.resync.heal(&mut self.cx, chunk, &self.window, &self.detector, &self.provisioner)
+            {
+                self.propose(chunk, change);
+            }
+        }
+        self.resync.end_scan();
+    }
+
+    pub(super) fn target_ready(&mut self, attempt: AttemptId) {
+        if let Some(target) = self.resync.target_ready(self.cx.now, attempt, &self.window) {
+            self.recompute(attempt.chunk);
+            self.window.send_zeroes_to(&mut self.cx, attempt.chunk, target);
+        }
+    }
+
+    pub(super) fn attempt_refused(&mut self, attempt: AttemptId, refusal: Refusal) {
+        if self.resync.refused(&mut self.cx, attempt, refusal) {
+            self.fail_attempt(attempt.number, refusal);
+        }
+    }
+
+    /// Aborts the attempt with this number, unless its promotion has been proposed, and delays the next one.
+    pub(super) fn fail_attempt(&mut self, number: u64, refusal: Refusal) {
+        let attempt = self.resync.attempts().find(|a| a.id.number == number && a.step < Step::Proposed);
+        let Some((chunk, target)) = attempt.map(|attempt| (attempt.id.chunk, attempt.target)) else { return };
+        self.abort_attempt(chunk);
+        self.resync.record_failure(&mut self.cx, chunk, target, refusal);
+        if refusal == Refusal::UnknownView {
+            self.seal.refresh_views(&mut self.cx);
+        }
+    }
+
+    fn abort_attempt(&mut self, chunk: ChunkIndex) {
+        if self.resync.abort(&mut self.cx, chunk) {
+            self.recompute(chunk);
+        }
+    }
+
+    pub(super) fn abort_attempts(&mut self, matches: impl Fn(&Context, &Attempt) -> bool) {
+        for attempt in self.resync.select(|attempt| matches(&self.cx, attempt)) {
+            self.abort_attempt(attempt.chunk);
+        }
+    }
+}

@@ -1,0 +1,368 @@
+//! Routes messages from nodes and from metad to the parts that wait for them.
+//!
+//! A request to a drive ends in one of three ways: it succeeds, it is refused, or it is lost. Each has one
+//! function here that dispatches on the request's [`Purpose`].
+
+use super::Session;
+use crate::clone::chain::is_chain_token;
+use crate::context::Phase;
+use crate::event::CloseReason;
+use crate::index::{DriveIx, Slot};
+use crate::io::credits::ProbeResponse;
+use crate::io::reads::{ReadData, Segment};
+use crate::io::verify::Hashes;
+use crate::membership::chunk::Chunk;
+use crate::recovery::fence::fence_refused;
+use crate::request::GuestError;
+use crate::rpc::{Call, MetaPurpose, Purpose, Token};
+use proto::control::{MetaAnswer, MetaRefusal};
+use proto::message::{Reply, ReplyFrame, Run};
+use proto::{BranchId, ChunkIndex, Configuration, NodeId, Refusal};
+use std::collections::BTreeSet;
+
+impl Session {
+    pub(super) fn node_replied(&mut self, node: NodeId, frame: ReplyFrame) {
+        let (token, now) = (Token(frame.token), self.cx.now);
+        if is_chain_token(token) {
+            return self.with_chain(|chain| chain.node_replied(now, token, frame.reply));
+        }
+        let cx = &mut self.cx;
+        // Messages about a whole drive carry branch 0.
+        if !cx.peers.is_connected(node) || (frame.branch != cx.branch && frame.branch != BranchId(0)) {
+            return;
+        }
+        match frame.reply {
+            Reply::Acks(acks) => acks.iter().for_each(|ack| self.write_acknowledged(ack)),
+            Reply::FlushBegun { drive, flush } if let Some(drive) = cx.peers.find_drive(drive) => {
+                self.flush_begun(drive, flush)
+            }
+            Reply::FlushDone { drive, flush } if let Some(drive) = cx.peers.find_drive(drive) => {
+                self.flush_done(drive, flush)
+            }
+            Reply::DriveState { drive, failed, in_doubt } if let Some(drive) = cx.peers.find_drive(drive) => {
+                self.drive_state_changed(drive, failed, in_doubt.contains(&self.cx.branch));
+            }
+            Reply::Bad { chunk, incarnation, blocks }
+                if let Some(drive) = cx.peers.find_drive(frame.drive) =>
+            {
+                let known = self.repairs.reported(cx, drive, chunk, incarnation, &blocks);
+                if known {
+                    self.start_repairs();
+                }
+            }
+            Reply::Revoke { branches }
+                if branches.iter().any(|&(branch, epoch)| branch == cx.branch && epoch > cx.epoch) =>
+            {
+                self.end(CloseReason::Fenced);
+            }
+            // The message concerns an unknown drive, or leases, which the node manages.
+            Reply::FlushBegun { .. } | Reply::FlushDone { .. } | Reply::DriveState { .. } => {}
+            Reply::Bad { .. } | Reply::Revoke { .. } | Reply::Leased { .. } => {}
+            Reply::Progress { number, bytes_left, bytes_moved, .. } => {
+                self.resync.progress(now, number, bytes_left, bytes_moved)
+            }
+            Reply::Pulled { number, bytes_moved } => {
+                cx.rpc.take(token);
+                if let Some(chunk) = self.resync.copied(cx, &mut self.window, number, bytes_moved) {
+                    self.recompute(chunk);
+                }
+            }
+            Reply::AttemptFailed { number, refusal } => {
+                cx.rpc.take(token);
+                self.fail_attempt(number, refusal);
+            }
+            Reply::Refused { refusal: Refusal::OldEpoch, .. } => self.end(CloseReason::Fenced),
+            Reply::Refused { refusal, version } => {
+                match (cx.rpc.take(token), cx.peers.find_drive(frame.drive)) {
+                    (Some(call), _) => self.call_refused(call, token, refusal),
+                    (None, Some(drive)) => self.write_refused(drive, version, refusal),
+                    (None, None) => {}
+                }
+            }
+            reply if let Some(call) = cx.rpc.take(token) => self.call_succeeded(call, token, reply),
+            _ => {}
+        }
+    }
+
+    fn call_succeeded(&mut self, call: Call, token: Token, reply: Reply) {
+        let (cx, drive) = (&mut self.cx, call.drive);
+        // These small responses also get through on a path that loses large frames.
+        if !matches!(call.purpose, Purpose::Ping | Purpose::Credits | Purpose::Probe(_)) {
+            self.detector.responded(drive);
+        }
+        match (call.purpose, reply) {
+            (Purpose::Fetch(segment, slot), Reply::ReadDone { runs, sums, payload }) => {
+                cx.peers.end_read(drive);
+                let data = ReadData { runs, checksums: sums, payload };
+                let fetch = self.reads.received(cx, self.parents.as_mut(), segment, slot, &data);
+                self.deliver(fetch);
+            }
+            (Purpose::Reconcile(key, slot), Reply::ReadDone { runs, sums, payload }) => {
+                let data = ReadData { runs, checksums: sums, payload };
+                self.reconciler.received(cx, &mut self.window, key, slot, &data);
+            }
+            (Purpose::Flush, Reply::Flushed) => self.flusher.responded(cx, drive, token, false),
+            (Purpose::Credits, Reply::Credit { granted, .. }) => self.refilled(drive, granted),
+            (Purpose::Probe(op), Reply::Credit { granted, allocated }) => {
+                self.probe_responded(op, drive, ProbeResponse::Credits { granted, allocated });
+            }
+            (Purpose::Fence, Reply::Report(report)) => {
+                if report.more {
+                    cx.rpc.restore(token, call);
+                }
+                if self.recovery.add_report(cx, drive, report) {
+                    self.credits.invalidate(drive);
+                }
+            }
+            (Purpose::Create, Reply::Done) => self.provisioner.batch_created(cx, drive),
+            (Purpose::Size(size), Reply::Done) => {
+                cx.peers.record_size(drive, size);
+                cx.dirty = true;
+            }
+            (Purpose::EndDoubt, Reply::Done) => {
+                cx.peers.end_doubt(drive);
+                cx.dirty = true;
+            }
+            (Purpose::BeginResync(attempt), Reply::Done) => self.target_ready(attempt),
+            (Purpose::CreateTarget(attempt), Reply::Done) => {
+                self.resync.send_begin(cx, attempt, &self.provisioner)
+            }
+            (Purpose::Map(op, _), Reply::Map { runs }) => self.map_received(op, runs),
+            (Purpose::Presence(_), Reply::Map { runs })
+            | (Purpose::FindAbsent(..) | Purpose::FindWritten(..), Reply::Map { runs }) => {
+                self.scan_ended(call, Some(&runs));
+            }
+            (Purpose::CheckAbsence(round), Reply::Absence { any }) => self.absence_checked(round, Some(any)),
+            (Purpose::Verify(op, ..), Reply::Verified { extents, bad }) => {
+                self.hashes_received(op, Some(Hashes { extents, bad_blocks: bad }));
+            }
+            (Purpose::Repair(op, ..), Reply::Done) => self.repair_ended(op, true),
+            (Purpose::Ping, _) => self.drive_serves_again(drive),
+            (Purpose::Abandoned, _) => {}
+            // A response of the wrong kind is a protocol violation by the drive.
+            _ => {
+                cx.peers.set_failed(drive, true);
+                self.call_lost(call);
+            }
+        }
+        self.cx.dirty |= self.cx.phase != Phase::Serving;
+    }
+
+    fn call_refused(&mut self, call: Call, token: Token, refusal: Refusal) {
+        let (cx, drive) = (&mut self.cx, call.drive);
+        match refusal {
+            Refusal::DriveNotConfirmed | Refusal::Closing => cx.peers.set_serving(cx.now, drive, false),
+            Refusal::DriveFailed => cx.peers.set_failed(drive, true),
+            _ => {}
+        }
+        cx.dirty = true;
+        match call.purpose {
+            Purpose::Fetch(segment, slot) => self.read_refused(drive, segment, slot, refusal),
+            Purpose::Flush => self.flusher.responded(cx, drive, token, true),
+            Purpose::Fence => fence_refused(cx, drive, refusal),
+            Purpose::Create => self.provisioner.batch_failed(drive, true),
+            Purpose::BeginResync(attempt) | Purpose::CreateTarget(attempt) | Purpose::Copy(attempt) => {
+                self.attempt_refused(attempt, refusal);
+            }
+            Purpose::Reconcile(key, slot) => self.reconciler.read_refused(cx, key, slot),
+            Purpose::Probe(op) => self.probe_responded(op, drive, ProbeResponse::Refused(refusal)),
+            Purpose::Credits => self.refilled(drive, 0),
+            // The generation that the changes were requested against is no longer retained.
+            Purpose::Map(op, _) if refusal == Refusal::Withdrawn => self.end_op(op, Err(GuestError::Io)),
+            Purpose::Repair(op, ..) => {
+                if refusal == Refusal::UnknownView {
+                    self.seal.refresh_views(cx);
+                }
+                self.repair_ended(op, false);
+            }
+            Purpose::Map(_, chunk)
+            | Purpose::Verify(_, chunk, _)
+            | Purpose::FindAbsent(chunk, _)
+            | Purpose::FindWritten(chunk, _) => {
+                self.query_refused(call, token, refusal, Some(chunk));
+            }
+            Purpose::Presence(section) => self.query_refused(call, token, refusal, Some(section.chunk)),
+            Purpose::CheckAbsence(_) => self.query_refused(call, token, refusal, None),
+            // Any other refusal comes from the drive itself, which shows that it serves.
+            Purpose::Ping if !is_unavailable(refusal) => self.drive_serves_again(drive),
+            Purpose::Ping | Purpose::EndDoubt | Purpose::Abandoned | Purpose::Size(_) => {}
+        }
+    }
+
+    fn read_refused(&mut self, drive: DriveIx, segment: Segment, slot: Slot, refusal: Refusal) {
+        self.cx.peers.end_read(drive);
+        // Each of these refusals makes the replica unreadable, so the retry goes to another one.
+        match refusal {
+            Refusal::NoDrive => self.cx.peers.set_serving(self.cx.now, drive, false),
+            Refusal::InDoubt => self.drive_fell_into_doubt(drive),
+            Refusal::UnknownReplica => self.cx.mark_deficient(segment.chunk, slot),
+            _ if is_unavailable(refusal) => {}
+            _ => {
+                let fetch = self.reads.refused(&mut self.cx, segment, slot);
+                return self.deliver(fetch);
+            }
+        }
+        let fetch = self.reads.retry(&mut self.cx, segment);
+        self.deliver(fetch);
+    }
+
+    /// Handles the refusal of a request for block status or hashes.
+    fn query_refused(&mut self, call: Call, token: Token, refusal: Refusal, chunk: Option<ChunkIndex>) {
+        let replica = chunk.and_then(|chunk| Some((chunk, self.cx.members[chunk].slot_of(call.drive)?)));
+        match (refusal, replica) {
+            (Refusal::UnknownView, _) => self.seal.refresh_views(&mut self.cx),
+            (Refusal::InDoubt, _) => self.drive_fell_into_doubt(call.drive),
+            (Refusal::UnknownReplica, Some((chunk, slot))) => self.cx.mark_deficient(chunk, slot),
+            _ => {}
+        }
+        // An immediate retry would be refused again. With a local drive, that loop would starve everything
+        // else.
+        self.cx.rpc.restore(token, Call { refused: true, ..call });
+    }
+
+    /// Treats the matching outstanding requests as lost.
+    pub(super) fn fail_calls(&mut self, matches: impl Fn(&Call) -> bool) {
+        for token in self.cx.rpc.tokens(matches) {
+            if let Some(call) = self.cx.rpc.take(token) {
+                self.call_lost(call);
+            }
+        }
+    }
+
+    /// Notifies the sender of a request that no response will arrive.
+    pub(super) fn call_lost(&mut self, call: Call) {
+        match call.purpose {
+            Purpose::Fetch(segment, _) => {
+                self.cx.peers.end_read(call.drive);
+                self.reads.stall(&mut self.cx, segment);
+            }
+            Purpose::Probe(op) => self.probe_responded(op, call.drive, ProbeResponse::Lost),
+            Purpose::Map(op, _) => self.requests.stall(op),
+            Purpose::Presence(_) | Purpose::FindAbsent(..) | Purpose::FindWritten(..) => {
+                self.scan_ended(call, None)
+            }
+            Purpose::CheckAbsence(round) => self.absence_checked(round, None),
+            Purpose::Verify(op, ..) => self.hashes_received(op, None),
+            Purpose::Repair(op, ..) => self.repair_ended(op, false),
+            Purpose::Reconcile(key, _) => self.reconciler.requeue(self.cx.now, key),
+            Purpose::Create => self.provisioner.batch_failed(call.drive, false),
+            // The senders of these requests notice by themselves that they need to repeat them.
+            Purpose::Flush | Purpose::Fence | Purpose::Size(_) | Purpose::EndDoubt | Purpose::Credits => {}
+            Purpose::BeginResync(_) | Purpose::CreateTarget(_) | Purpose::Copy(_) => {}
+            Purpose::Ping | Purpose::Abandoned => {}
+        }
+    }
+
+    fn refilled(&mut self, drive: DriveIx, granted: u32) {
+        self.credits.refilled(&mut self.cx, drive, granted);
+        self.retry_credit_waiters();
+    }
+
+    /// Routes a block status that the presence cache or a job has requested. The requester may be gone by
+    /// now.
+    fn scan_ended(&mut self, call: Call, runs: Option<&[Run]>) {
+        self.cx.dirty |= !matches!(call.purpose, Purpose::Presence(_));
+        match (call.purpose, &mut self.parents, self.jobs.flatten()) {
+            (Purpose::Presence(section), Some(parents), _) => {
+                parents.presence_received(&self.cx, call.drive, section, runs)
+            }
+            (Purpose::FindAbsent(chunk, range), _, Some(flatten)) => {
+                flatten.scanned(self.cx.now, chunk, range, runs)
+            }
+            (Purpose::FindWritten(chunk, range), ..) => self.shrink_scanned(chunk, range, runs),
+            _ => {}
+        }
+    }
+
+    fn absence_checked(&mut self, round: u64, any_absent: Option<bool>) {
+        self.cx.dirty = true;
+        if let Some(flatten) = self.jobs.flatten() {
+            flatten.absence_checked(&self.cx, round, any_absent);
+        }
+    }
+
+    /// Applies the contents of metad's response, and then notifies the sender of the request.
+    pub(super) fn metad_responded(&mut self, token: Token, response: MetaAnswer) {
+        let now = self.cx.now;
+        if is_chain_token(token) {
+            return self.with_chain(|chain| chain.metad_responded(now, token, &response));
+        }
+        let Some(purpose) = self.cx.rpc.take_metad(token) else { return };
+        self.cx.dirty = true;
+        let (is_ok, unavailable) =
+            (matches!(response, MetaAnswer::Ok), matches!(response, MetaAnswer::Unavailable));
+        let has_views = matches!(response, MetaAnswer::Views { .. });
+        let has_configurations = matches!(response, MetaAnswer::Configurations { .. });
+        match response {
+            MetaAnswer::Configurations { epoch, .. }
+            | MetaAnswer::Views { epoch, .. }
+            | MetaAnswer::Job { epoch, .. }
+                if epoch != self.cx.epoch =>
+            {
+                return self.end(CloseReason::Fenced);
+            }
+            MetaAnswer::Refused(MetaRefusal::OldEpoch { .. }) => return self.end(CloseReason::Fenced),
+            MetaAnswer::Configurations { chunks, down, loss_accepted, .. } => {
+                self.cx.attached.loss_accepted |= loss_accepted;
+                self.cx.peers.set_down(now, &down);
+                for (chunk, configuration) in chunks {
+                    let known = self.cx.members.get(chunk);
+                    let is_newer = |known: &Chunk| configuration.number > known.number;
+                    if known.map_or(chunk == self.cx.members.end(), is_newer) {
+                        self.adopt(chunk, &configuration);
+                    }
+                }
+            }
+            MetaAnswer::Created { configurations, placement } => {
+                return self.placement_decided(configurations, placement);
+            }
+            MetaAnswer::Views { views, .. } => self.seal.views_received(&mut self.cx, views),
+            MetaAnswer::Job { index, job, geometry, placement, .. } => {
+                self.provisioner.resize(&mut self.cx, index, geometry, placement);
+                self.update_job(index, job);
+            }
+            _ => {}
+        }
+        match purpose {
+            MetaPurpose::Proposal(chunks) => self.proposal_request_ended(chunks, token),
+            // metad announces each change only once, so a failed lookup must be repeated.
+            MetaPurpose::Chunks(chunks) if unavailable => self.cx.members.queue_lookup(chunks),
+            MetaPurpose::Chunks(chunks) => {
+                for chunk in chunks.into_iter().filter(|_| has_configurations) {
+                    self.resync.confirmed(&mut self.cx, chunk, token, &self.provisioner);
+                }
+            }
+            MetaPurpose::Created => self.provisioner.report_failed(now),
+            MetaPurpose::Detach if is_ok && self.cx.phase == Phase::Detaching => self.end(CloseReason::Clean),
+            MetaPurpose::Detach => self.closer.detach_failed(now),
+            MetaPurpose::Views(reported) => self.seal.request_ended(now, reported.filter(|_| has_views)),
+            MetaPurpose::DetachParent => self.jobs.detach_request_ended(has_views),
+            MetaPurpose::Shrunk => self.jobs.shrink().into_iter().for_each(|shrink| shrink.report_ended(now)),
+            MetaPurpose::DataLoss => self.recovery.loss_report_ended(now, is_ok),
+        }
+    }
+
+    /// Adopts the configurations of a placement that metad has committed, or has replaced with another one.
+    fn placement_decided(&mut self, chunks: Vec<(ChunkIndex, Configuration)>, placement: Option<u32>) {
+        if self.cx.phase != Phase::Creating && !self.provisioner.is_growing() {
+            return;
+        }
+        let mut uncreated = BTreeSet::new();
+        for (chunk, configuration) in chunks {
+            // Adopting a committed configuration a second time would discard the chunk's attempt or proposal.
+            let is_new = self.cx.members.get(chunk).map_or(chunk == self.cx.members.end(), |known| {
+                !known.is_created() || configuration.number > known.number
+            });
+            if is_new {
+                self.adopt(chunk, &configuration);
+                uncreated.extend((configuration.number.0 == 0).then_some(chunk));
+            }
+        }
+        self.provisioner.decided(&mut self.cx, placement, uncreated);
+    }
+}
+
+/// Whether a refusal means that the drive as a whole does not serve.
+fn is_unavailable(refusal: Refusal) -> bool {
+    matches!(refusal, Refusal::DriveNotConfirmed | Refusal::NoDrive | Refusal::DriveFailed | Refusal::Closing)
+}

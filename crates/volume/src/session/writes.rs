@@ -1,0 +1,173 @@
+//! Carries the replicas' responses to writes and flushes through to the operations that wait for them.
+
+use super::Session;
+use crate::context::Phase;
+use crate::index::{DriveIx, Slot};
+use crate::io::flush::drives_to_flush;
+use crate::io::op::Output;
+use crate::io::window::{Refused, Settled};
+use crate::recovery::resync::Step;
+use crate::request::GuestError;
+use proto::message::Ack;
+use proto::{ChunkIndex, Refusal, Version};
+
+impl Session {
+    pub(super) fn write_acknowledged(&mut self, ack: &Ack) {
+        let drive = self.cx.peers.find_drive(ack.drive);
+        let Some(drive) = drive.filter(|_| ack.branch == self.cx.branch) else { return };
+        let Some((chunk, slot)) = self.window.awaited(&self.cx, drive, ack.version) else { return };
+        let seq = ack.version.seq;
+        let write = self.window.acknowledge(seq, slot);
+        // A zero write may have been sent to a resync target long after the other replicas.
+        let target = self.resync.attempt(chunk).filter(|attempt| attempt.target == slot);
+        let sent_at = target.map_or(write.sent_at, |attempt| write.sent_at.max(attempt.ready_at));
+        let credit_unused = write.credited.contains(slot) && ack.extents == 0;
+        if !write.refused.is_empty() && !self.resolve_refusals(seq) {
+            return;
+        }
+        self.detector.record_latency(drive, self.cx.now.since(sent_at));
+        if credit_unused {
+            self.credits.refund(drive);
+        }
+        if self.settle(seq) {
+            self.window.advance(&mut self.cx);
+        }
+        self.cx.dirty |= self.resync.is_active();
+    }
+
+    /// Ends the write's operation if the write is done. Returns true if the window may be able to advance.
+    fn settle(&mut self, seq: u64) -> bool {
+        let progressed = match self.window.settle(&self.cx, seq) {
+            None => return false,
+            Some(Settled::TooFewReplicas(chunk)) => {
+                self.fail_writes_below_minimum(chunk);
+                return false;
+            }
+            Some(Settled::Unchanged) => false,
+            Some(Settled::Progressed(op)) => {
+                op.into_iter().for_each(|op| self.end_op(op, Ok(Output::Written(seq))));
+                true
+            }
+        };
+        self.cx.dirty |= self.cx.is_recovering() || self.seal.pauses_writes();
+        progressed
+    }
+
+    fn live_writes(&self, chunk: ChunkIndex) -> Vec<u64> {
+        self.window.live(chunk).map(|(seq, _)| seq).collect()
+    }
+
+    /// Evaluates the chunk's writes again after its replica sets have changed.
+    pub(super) fn settle_chunk(&mut self, chunk: ChunkIndex) {
+        if self.window.has_live(chunk) {
+            let keep = self.cx.members[chunk].fanout;
+            for seq in self.live_writes(chunk) {
+                if self.window.restrict(seq, keep) && !self.resolve_refusals(seq) {
+                    return;
+                }
+                self.settle(seq);
+            }
+            self.window.advance(&mut self.cx);
+        }
+        self.fail_writes_below_minimum(chunk);
+        self.unpark();
+        (self.cx.dirty, self.cx.flush_dirty) = (true, true);
+    }
+
+    /// Fails the writes that too few replicas have, if the volume is configured not to wait for more.
+    fn fail_writes_below_minimum(&mut self, chunk: ChunkIndex) {
+        let Some(failed) = self.window.take_failed(&self.cx, chunk) else { return };
+        for op in failed {
+            self.end_op(op, Err(GuestError::Io));
+        }
+        for seq in self.live_writes(chunk) {
+            self.settle(seq);
+        }
+        self.window.advance(&mut self.cx);
+    }
+
+    pub(super) fn write_refused(&mut self, drive: DriveIx, version: Version, refusal: Refusal) {
+        let Some((chunk, slot)) = self.window.awaited(&self.cx, drive, version) else { return };
+        let required = self.cx.members[chunk].required.contains(slot);
+        // A target can be required before its promotion is proposed, and can still simply be given up.
+        let is_target =
+            self.resync.attempt(chunk).is_some_and(|a| a.target == slot && a.step < Step::Proposed);
+        match refusal {
+            Refusal::OldConnection | Refusal::Closing => {}
+            Refusal::DriveNotConfirmed => self.cx.peers.set_serving(self.cx.now, drive, false),
+            Refusal::NoSpace if is_target => self.target_missed_write(chunk, Some(slot)),
+            _ if !required => self.target_missed_write(chunk, Some(slot)),
+            Refusal::NoSpace if self.cx.bugs.has(|b| b.full_stays) => {
+                self.window.acknowledge(version.seq, slot);
+                self.settle(version.seq);
+            }
+            Refusal::NoSpace => {
+                self.window.refuse(version.seq, slot);
+                self.resolve_refusals(version.seq);
+            }
+            Refusal::NoDrive | Refusal::DriveFailed => self.cx.peers.set_failed(drive, true),
+            _ => self.cx.mark_deficient(chunk, slot),
+        }
+        self.cx.dirty = true;
+    }
+
+    /// Fails the chunk's resync attempt because its target differs from the source in one write. With a
+    /// `slot`, it does so only if that is the target.
+    fn target_missed_write(&mut self, chunk: ChunkIndex, slot: Option<Slot>) {
+        if let Some(attempt) = self.resync.attempt(chunk).filter(|a| slot.is_none_or(|slot| slot == a.target))
+        {
+            self.fail_attempt(attempt.id.number, Refusal::NoSpace);
+        }
+    }
+
+    /// Acts on a write that replicas have refused for lack of space. Returns false if recovery has restarted,
+    /// which empties the window.
+    fn resolve_refusals(&mut self, seq: u64) -> bool {
+        match self.window.resolve_refusals(&mut self.cx, seq) {
+            Refused::Waiting => {}
+            Refused::Everywhere(chunk, op) => {
+                // A target may have applied the write. The next attempt overwrites it with the source's data.
+                self.target_missed_write(chunk, None);
+                op.into_iter().for_each(|op| self.end_op(op, Err(GuestError::NoSpace)));
+                self.settle(seq);
+                self.window.advance(&mut self.cx);
+            }
+            Refused::DuringRecovery => {
+                self.recovery.set_out_of_space(true);
+                self.restart_recovery();
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Completes the guests' flushes that are covered, and requests the flushes that any part waits for.
+    pub(super) fn advance_flushes(&mut self) {
+        let Session { cx, window, flusher, .. } = self;
+        flusher.begin_round(cx);
+        self.requests.complete_flushes(cx, |cx, up_to, chunks| {
+            flusher.demand(window, drives_to_flush(cx, chunks), up_to)
+        });
+        let everything =
+            (cx.phase == Phase::Flushing || self.closer.is_flushing()).then(|| window.last_seq());
+        for up_to in
+            [everything, self.seal.flush_demand(window), self.jobs.flush_demand()].into_iter().flatten()
+        {
+            flusher.demand(window, cx.members.required_drives(), up_to);
+        }
+        self.resync.demand_flushes(cx, window, flusher);
+        flusher.end_round(cx, window);
+    }
+
+    pub(super) fn flush_begun(&mut self, drive: DriveIx, number: u64) {
+        let flush = self.flusher.begun(&self.cx, &self.window, drive, number);
+        self.resync.flush_begun(&self.cx, drive, flush);
+    }
+
+    pub(super) fn flush_done(&mut self, drive: DriveIx, number: u64) {
+        self.flusher.done(&mut self.cx, drive, number);
+        self.resync.flush_done(&self.cx, drive, number);
+        let awaited = self.resync.is_active() || self.seal.is_active() || self.jobs.has_job();
+        self.cx.dirty |= awaited || self.cx.phase != Phase::Serving;
+    }
+}
