@@ -227,6 +227,11 @@ impl Credits {
         self.stocks[drive].credits = 0;
     }
 
+    /// Forgets the waiting operations, when the session ends.
+    pub fn clear(&mut self) {
+        self.waiting.clear();
+    }
+
     /// Takes the waiting operations if it is time to try them again.
     pub fn take_waiting(&mut self, now: Time) -> Vec<OpId> {
         if now < self.retry_after { vec![] } else { std::mem::take(&mut self.waiting) }

@@ -87,6 +87,10 @@ impl RangeLock {
         self.extents.is_empty()
     }
 
+    pub fn clear(&mut self) {
+        self.extents.clear();
+    }
+
     /// Queues an operation on a range. Returns the number of extents on which it must wait. Later calls
     /// report the operation in `granted` once for each of them.
     pub fn lock(&mut self, op: OpId, chunk: ChunkIndex, range: BlockRange, exclusive: bool) -> u32 {

@@ -604,7 +604,9 @@ impl Requests {
 
     /// Fails every request and forgets every operation, when the session ends.
     pub fn fail_all(&mut self, cx: &mut Context) {
-        let Requests { requests, flushes, early, .. } = std::mem::take(self);
+        let Requests { requests, flushes, early, lock, .. } = std::mem::take(self);
+        self.lock = lock;
+        self.lock.clear();
         let mut tickets: Vec<Ticket> = requests.values().map(|request| request.ticket).collect();
         tickets.extend(flushes.iter().map(|flush| flush.ticket));
         tickets.extend(early.iter().map(|request| request.ticket));

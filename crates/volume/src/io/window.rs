@@ -439,9 +439,14 @@ impl WriteWindow {
         self.raise_committed(cx);
     }
 
-    /// Forgets all writes, when recovery restarts or the session ends. Sequence numbers continue.
+    /// Forgets all writes, when the session ends.
     pub fn clear(&mut self) {
         self.writes.clear();
+    }
+
+    /// Forgets all writes, when recovery restarts. Sequence numbers continue.
+    pub fn restart(&mut self) {
+        self.clear();
         (self.committed, self.live_per_chunk) = (self.last_seq, Table::default());
     }
 

@@ -52,7 +52,7 @@ impl Session {
     /// Fences all replicas again, because a report is outdated or reconciliation cannot continue.
     pub(super) fn restart_recovery(&mut self) {
         if self.recovery.restart(&mut self.cx) {
-            self.window.clear();
+            self.window.restart();
             self.cx.peers.drives().for_each(|drive| self.flusher.forget_in_flight(drive));
             self.reconciler = Reconciler::default();
         }
@@ -144,7 +144,8 @@ impl Session {
             return;
         }
         self.requests.fail_all(&mut self.cx);
-        (self.reads, self.credits) = Default::default();
+        self.reads = Default::default();
+        self.credits.clear();
         self.parents.iter_mut().for_each(|parents| *parents = Default::default());
         self.seal.clear();
         self.resync.clear();
