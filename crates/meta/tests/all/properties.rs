@@ -587,7 +587,7 @@ fn is_same_response(first: &Answer, second: &Answer) -> bool {
 fn run_history(steps: Vec<Step>) -> World {
     let mut world = World::with_nodes(NODES);
     let (_, branch) = world.volume("v0", 40 << 20, &[1, 2, 3]);
-    world.attached(branch, 1, SessionKind::Guest);
+    world.guest(branch, 1);
     let mut history: Vec<(Option<u128>, Op, Answer)> = Vec::new();
     for step in steps {
         let (request, op, first) = match step {
@@ -670,7 +670,7 @@ proptest! {
         guests in prop::array::uniform2(1..=6u32),
     ) {
         let mut fleet = Fleet::new(6);
-        fleet.admin(meta::AdminRequest::SettingSet { key: "down_out".into(), value: "10s".into() }).unwrap();
+        fleet.set("down_out", "10s");
         let branches = [fleet.ready("a", 200), fleet.ready("b", 100), fleet.ready("c", 50)];
         for (branch, node) in branches.iter().zip(guests) {
             fleet.guest(node, *branch);
@@ -681,8 +681,7 @@ proptest! {
                 3 => fleet.start(node),
                 4 => fleet.no_quorum = !fleet.no_quorum,
                 _ => {
-                    fleet.event(meta::ServiceEvent::LostLeader);
-                    fleet.event(meta::ServiceEvent::BecameLeader);
+                    fleet.change_leader();
                 }
             }
             fleet.run(Span::secs(secs));

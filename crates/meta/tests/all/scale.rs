@@ -13,7 +13,7 @@
 
 use crate::common;
 
-use common::{World, drive_of};
+use common::{World, created_op, drive_of};
 use meta::placement::{Candidate, Placer};
 use meta::{Class, Command, MetaState, Op, Service, ServiceEvent};
 use proto::control::{MetaAnswer, SessionKind};
@@ -72,7 +72,7 @@ impl Bench {
         let attach = common::attach_op(branch, 1, SessionKind::Maintenance);
         let meta::Answer::Node(MetaAnswer::Attached(a)) = self.apply(attach) else { panic!("not attached") };
         let placement = a.placement.expect("a new volume has a pending placement");
-        self.apply(Op::Created { branch, epoch: a.epoch, placement, failed: vec![], replacements: vec![] });
+        self.apply(created_op(branch, a.epoch, placement));
         self.apply(Op::Appoint { branch, epoch: a.epoch, node: None });
         self.apply(Op::Detach { branch, epoch: a.epoch, clean: true });
     }

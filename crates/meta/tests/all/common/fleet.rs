@@ -4,7 +4,7 @@
 //! sessions would: they mark unreachable members stale, promote stale ones, remove leaving ones, confirm
 //! seals and finish jobs. Tests inject faults through the public fields.
 
-use meta::view::{VolumeView, WaitFor};
+use meta::view::{ClusterView, VolumeView, WaitFor};
 use meta::{
     AdminAnswer, AdminRefusal, AdminRequest, Answer, Class, Command, MetaState, Op, Proposal, Service,
     ServiceEffect, ServiceEvent, Token,
@@ -63,7 +63,7 @@ pub struct FakeNode {
 
 /// The purpose of a node's request, which determines how the node handles the response.
 pub enum Purpose {
-    Attach(BranchId),
+    Attach,
     Session(BranchId),
     /// The response is ignored.
     Other,
@@ -160,6 +160,17 @@ impl Fleet {
         }
         fleet.run(Span::secs(3));
         fleet
+    }
+
+    /// Creates a cluster with a ready volume `v` of `mib` MiB.
+    pub fn with_volume(nodes: u32, mib: u64) -> (Fleet, BranchId) {
+        let mut fleet = Fleet::new(nodes);
+        let branch = fleet.ready("v", mib);
+        (fleet, branch)
+    }
+
+    pub fn node_mut(&mut self, n: u32) -> &mut FakeNode {
+        self.nodes.get_mut(&NodeId(n)).expect("a known node")
     }
 
     /// Adds node `n` with its drive, and starts it.
@@ -330,7 +341,7 @@ impl Fleet {
             force,
             after: None,
         };
-        let token = self.send(node, Purpose::Attach(branch), request);
+        let token = self.send(node, Purpose::Attach, request);
         self.process_responses(false);
         token
     }
@@ -362,7 +373,7 @@ impl Fleet {
             let answer = if keep { continue } else { self.responses.remove(&token).expect("listed above") };
             let node = self.nodes.get_mut(&id).expect("a known node");
             match (ask, answer) {
-                (Purpose::Attach(_), MetaAnswer::Attached(a)) => self.opened(id, &a),
+                (Purpose::Attach, MetaAnswer::Attached(a)) => self.opened(id, &a),
                 (Purpose::Session(branch), MetaAnswer::Configurations { epoch, chunks, .. }) => {
                     if let Some(s) = node.sessions.get_mut(&branch) {
                         s.chunks.extend(chunks);
@@ -725,6 +736,42 @@ impl Fleet {
         }
     }
 
+    /// Runs until the named volume is healthy. Panics after `secs` simulated seconds.
+    pub fn until_healthy(&mut self, name: &str, secs: u64) {
+        self.until("healthy", secs, |fleet| fleet.has_reached(name, WaitFor::Healthy));
+    }
+
+    /// Simulates an election: the service loses its volatile state and leads again.
+    pub fn change_leader(&mut self) {
+        self.event(ServiceEvent::LostLeader);
+        self.event(ServiceEvent::BecameLeader);
+    }
+
+    /// Changes a cluster setting.
+    pub fn set(&mut self, key: &str, value: &str) {
+        self.admin(AdminRequest::SettingSet { key: key.into(), value: value.into() }).expect("in range");
+    }
+
+    /// Returns the number of committed commands that placed new replicas of existing chunks.
+    pub fn placements(&self) -> usize {
+        self.log.iter().filter(|op| matches!(op, Op::Place { .. })).count()
+    }
+
+    pub fn status(&mut self) -> ClusterView {
+        match self.admin(AdminRequest::ClusterStatus) {
+            Ok(AdminAnswer::Cluster(view)) => *view,
+            other => panic!("expected the cluster status: {other:?}"),
+        }
+    }
+
+    /// Returns the state of each job, and the reason why it is waiting or has failed.
+    pub fn job_states(&mut self) -> Vec<(String, String)> {
+        match self.admin(AdminRequest::JobList) {
+            Ok(AdminAnswer::Jobs(all)) => all.into_iter().map(|job| (job.state, job.trouble)).collect(),
+            other => panic!("expected a job list: {other:?}"),
+        }
+    }
+
     pub fn show(&mut self, name: &str) -> VolumeView {
         match self.admin(AdminRequest::VolumeShow { name: name.into() }) {
             Ok(AdminAnswer::Volume(v)) => *v,
@@ -737,4 +784,10 @@ impl Fleet {
         let Some(chunks) = self.state.chunks(branch) else { return 0 };
         chunks.iter().filter(|(_, c)| c.member(drive(n)).is_some()).count()
     }
+}
+
+/// Builds a request to clone volume `v`, or one of its snapshots, with default options.
+pub fn clone_request(snapshot: Option<&str>, name: &str, id: u128) -> AdminRequest {
+    let (source, snapshot, name) = ("v".into(), snapshot.map(Into::into), name.into());
+    AdminRequest::VolumeClone { source, snapshot, name, size: None, class: None, prefer: None, id }
 }

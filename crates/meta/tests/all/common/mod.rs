@@ -3,22 +3,23 @@
 //! [`World`] applies commands directly to the replicated state, so a test plays the leader and the nodes
 //! itself. [`fleet::Fleet`] runs the real leader service against fake nodes. In both, node `n` is named
 //! `node-n` and has one drive.
-#![allow(dead_code, reason = "each test file uses a part")]
 
 pub mod fleet;
 
-use meta::command::Plan;
+use meta::command::{Plan, SnapshotItem};
 use meta::rows::Row;
 use meta::{AdminAnswer, AdminRefusal, Answer, Class, Command, KeyChange, MetaState, Op, Table};
 use proto::control::{Attached, ChangeCause, ChunkChange, MetaAnswer, SessionKind, VolumeRef};
 use proto::{
-    BranchId, ChunkIndex, ClusterId, ConfigNumber, Configuration, DriveId, Epoch, Geometry, LogIndex,
+    BranchId, ChunkIndex, ClusterId, Configuration, DriveId, Epoch, Generation, Geometry, LogIndex,
     MemberState, NodeId, OpenId, ProcessNumber, RequestId, VolumeId,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub const MIB: u64 = 1 << 20;
+
+pub type AdminResult = Result<AdminAnswer, AdminRefusal>;
 
 /// A [`MetaState`] together with the rows that a database would hold for it.
 ///
@@ -50,6 +51,14 @@ impl World {
         world
     }
 
+    /// Creates a cluster with a ready volume `v` of `size` bytes on nodes 1 to 3.
+    pub fn with_volume(nodes: u32, size: u64) -> (World, VolumeId, BranchId) {
+        let mut world = World::with_nodes(nodes);
+        let (volume, branch) = world.volume("v", size, &[1, 2, 3]);
+        (world, volume, branch)
+    }
+
+    /// Adds node `n` with a confirmed drive, and marks it up.
     pub fn add_node(&mut self, n: u32) {
         let added = self.admin(Op::NodeAdd {
             name: format!("node-{n}"),
@@ -153,7 +162,7 @@ impl World {
         if self.state.branches()[&branch].session.is_none() {
             // No session was opened with the volume, because the creating node's process is not known yet.
             let node = nodes[0];
-            self.internal(Op::Appoint { branch, epoch: self.epoch(branch), node: Some(NodeId(node)) });
+            self.assign(branch, node);
             self.attached(branch, node, SessionKind::Maintenance);
         }
         let placement = self.state.branches()[&branch].placement;
@@ -178,6 +187,56 @@ impl World {
             MetaAnswer::Attached(a) => *a,
             other => panic!("not attached: {other:?}"),
         }
+    }
+
+    /// Attaches a guest on `node`. Panics if the attach is refused.
+    pub fn guest(&mut self, branch: BranchId, node: u32) -> Attached {
+        self.attached(branch, node, SessionKind::Guest)
+    }
+
+    /// Tries to reattach a guest on `node` that last held the volume at epoch `held`.
+    pub fn resume(&mut self, branch: BranchId, node: u32, held: u32) -> MetaAnswer {
+        let mut op = attach_op(branch, node, SessionKind::Guest);
+        if let Op::Attach { after, .. } = &mut op {
+            *after = Some(Epoch(held));
+        }
+        self.node(op)
+    }
+
+    /// Ends the session at `epoch` with a clean detach.
+    pub fn detach(&mut self, branch: BranchId, epoch: Epoch) -> MetaAnswer {
+        self.node(Op::Detach { branch, epoch, clean: true })
+    }
+
+    /// Assigns `node` to run a maintenance session for `branch`.
+    pub fn assign(&mut self, branch: BranchId, node: u32) {
+        self.internal(Op::Appoint { branch, epoch: self.epoch(branch), node: Some(NodeId(node)) });
+    }
+
+    /// Starts a snapshot. It is sealed at once if the volume is cleanly detached.
+    pub fn snapshot(&mut self, volume: VolumeId, name: &str) -> AdminResult {
+        self.protected_snapshot(volume, name, 0)
+    }
+
+    /// Starts a snapshot that cannot be deleted before `protect_until_ms`.
+    pub fn protected_snapshot(&mut self, volume: VolumeId, name: &str, protect_until_ms: u64) -> AdminResult {
+        let branch = self.state.volumes()[&volume].branch;
+        let items = vec![SnapshotItem { volume, branch, name: name.into(), id: 7 }];
+        self.admin(Op::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms })
+    }
+
+    pub fn snapshot_names(&self, volume: VolumeId) -> Vec<String> {
+        self.state.snapshots_of(volume).map(|(_, s)| s.name.clone()).collect()
+    }
+
+    /// Returns the retained generations of `branch`.
+    pub fn retained(&self, branch: BranchId) -> Vec<u32> {
+        self.state.kept(branch).iter().map(|g| g.0).collect()
+    }
+
+    /// Returns the drive and branch of each retention list that is not acknowledged yet.
+    pub fn pending_lists(&self) -> Vec<(DriveId, BranchId)> {
+        self.state.owed().map(|(drive, branch, _)| (drive, branch)).collect()
     }
 
     pub fn config(&self, branch: BranchId, chunk: u32) -> Configuration {
@@ -237,6 +296,12 @@ pub fn states(c: &Configuration) -> Vec<MemberState> {
     c.members.iter().map(|m| m.state).collect()
 }
 
-pub fn number(c: &Configuration) -> ConfigNumber {
-    c.number
+/// Builds the report that a placement was created without any failed drive.
+pub fn created_op(branch: BranchId, epoch: Epoch, placement: u32) -> Op {
+    Op::Created { branch, epoch, placement, failed: vec![], replacements: vec![] }
+}
+
+/// Shorthand for generation `n`, written as in messages (`g1`).
+pub fn g(n: u32) -> Generation {
+    Generation(n)
 }

@@ -4,7 +4,7 @@ use crate::common;
 
 use common::fleet::{Fleet, drive};
 use common::{World, drive_of};
-use meta::view::{JobView, WaitFor};
+use meta::view::JobView;
 use meta::{AdminAnswer, AdminRefusal, AdminRequest, JobKind, JobState, Op};
 use proto::{BranchId, JobId, NodeId, Span};
 
@@ -45,8 +45,7 @@ fn run_until_job_ends(fleet: &mut Fleet, id: u64, branch: BranchId, secs: u64) {
 
 #[test]
 fn a_drain_job_ends_when_the_node_is_empty() {
-    let mut fleet = Fleet::new(5);
-    let branch = fleet.ready("v", 500);
+    let (mut fleet, branch) = Fleet::with_volume(5, 500);
     let n = (1..=5).rev().find(|n| fleet.replicas_on_node(branch, *n) > 0).expect("some node has a replica");
     fleet.guest(n % 5 + 1, branch);
     fleet.fill = 1;
@@ -69,7 +68,7 @@ fn a_drain_job_ends_when_the_node_is_empty() {
     fleet.admin(AdminRequest::JobCancel { job: JobId(1) }).expect("the job is running");
     assert!(!fleet.state.nodes()[&NodeId(n)].drain);
     assert_eq!(fleet.state.jobs()[&JobId(1)].state, JobState::Cancelled);
-    fleet.until("healthy", 60, |fleet| fleet.has_reached("v", WaitFor::Healthy));
+    fleet.until_healthy("v", 60);
     fleet.fill = 50;
     assert_eq!(fleet.admin(drain(n, true)), started(2));
     run_until_job_ends(&mut fleet, 2, branch, 60);
@@ -81,8 +80,7 @@ fn a_drain_job_ends_when_the_node_is_empty() {
 
 #[test]
 fn a_drain_reports_missing_capacity_and_resumes_when_a_node_is_added() {
-    let mut fleet = Fleet::new(3);
-    let branch = fleet.ready("v", 64);
+    let (mut fleet, branch) = Fleet::with_volume(3, 64);
     fleet.guest(1, branch);
     fleet.admin(drain(2, true)).expect("the drain starts");
     fleet.run(Span::secs(90));
@@ -111,11 +109,11 @@ fn replicas_are_balanced_after_a_node_joins_and_then_stay_put() {
         no_surplus(held) && no_surplus(idle)
     });
     fleet.settle(90);
-    let moved = fleet.log.iter().filter(|op| matches!(op, Op::Place { .. })).count();
+    let moved = fleet.placements();
     // A second balance job has nothing to move.
     assert_eq!(fleet.admin(AdminRequest::Balance), started(2));
     run_until_job_ends(&mut fleet, 2, held, 30);
-    assert_eq!(fleet.log.iter().filter(|op| matches!(op, Op::Place { .. })).count(), moved);
+    assert_eq!(fleet.placements(), moved);
     fleet.settle(90);
     fleet.run(Span::secs(5));
     let before = fleet.log.len();
@@ -125,8 +123,7 @@ fn replicas_are_balanced_after_a_node_joins_and_then_stay_put() {
 
 #[test]
 fn a_balance_job_pauses_while_a_node_is_down_and_can_be_cancelled() {
-    let mut fleet = Fleet::new(4);
-    let branch = fleet.ready("v", 480);
+    let (mut fleet, branch) = Fleet::with_volume(4, 480);
     fleet.guest(1, branch);
     fleet.kill(3);
     fleet.run(Span::secs(4));
@@ -136,15 +133,14 @@ fn a_balance_job_pauses_while_a_node_is_down_and_can_be_cancelled() {
     assert_eq!(job(&mut fleet, 1).trouble, "paused until all nodes and drives are up");
     fleet.admin(AdminRequest::JobCancel { job: JobId(1) }).expect("the job is running");
     fleet.start(3);
-    fleet.until("healthy", 60, |fleet| fleet.has_reached("v", WaitFor::Healthy));
+    fleet.until_healthy("v", 60);
     fleet.run(Span::secs(60));
     assert_eq!(fleet.replicas_on_node(branch, 5), 0, "nothing is moved without the job");
 }
 
 #[test]
 fn a_stalled_resync_is_placed_elsewhere() {
-    let mut fleet = Fleet::new(4);
-    let branch = fleet.ready("v", 16);
+    let (mut fleet, branch) = Fleet::with_volume(4, 16);
     let holders: Vec<u32> = (1..=4).filter(|n| fleet.replicas_on_node(branch, *n) > 0).collect();
     fleet.guest(holders[0], branch);
     fleet.kill(holders[2]);
@@ -153,8 +149,8 @@ fn a_stalled_resync_is_placed_elsewhere() {
     fleet.resync_stalled = true;
     fleet.start(holders[2]);
     fleet.run(Span::secs(55));
-    assert!(!fleet.log.iter().any(|op| matches!(op, Op::Place { .. })));
-    fleet.until("placed elsewhere", 20, |fleet| fleet.log.iter().any(|op| matches!(op, Op::Place { .. })));
+    assert!(fleet.placements() == 0);
+    fleet.until("placed elsewhere", 20, |fleet| fleet.placements() > 0);
     fleet.run(Span::secs(2));
     let shown = fleet.show("v");
     assert!(
@@ -163,13 +159,12 @@ fn a_stalled_resync_is_placed_elsewhere() {
         shown.faults
     );
     fleet.resync_stalled = false;
-    fleet.until("healthy", 60, |fleet| fleet.has_reached("v", WaitFor::Healthy));
+    fleet.until_healthy("v", 60);
 }
 
 #[test]
 fn a_drain_job_finishes_only_when_empty_or_when_its_node_is_removed() {
-    let mut world = World::with_nodes(4);
-    let (_, branch) = world.volume("v", 16 << 20, &[1, 2, 3]);
+    let (mut world, _, branch) = World::with_volume(4, 16 << 20);
     assert_eq!(world.admin(Op::NodeDrain { node: NodeId(1), drain: true }), started(1));
     assert_eq!(
         world.admin(Op::DriveRetire { drive: drive_of(1), retire: true }),

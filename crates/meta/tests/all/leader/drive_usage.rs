@@ -69,7 +69,7 @@ fn each_usage_threshold_is_reported_once() {
 fn nodes_receive_the_full_threshold() {
     let mut fleet = Fleet::new(3);
     let inbox = |fleet: &mut Fleet, n: u32| {
-        let node = fleet.nodes.get_mut(&NodeId(n)).expect("the id is known");
+        let node = fleet.node_mut(n);
         let full =
             |u: &WatchUpdate| if let WatchUpdate::Full { percent } = u { Some(*percent) } else { None };
         let all: Vec<u8> = node.inbox.iter().filter_map(full).collect();
@@ -89,8 +89,7 @@ fn nodes_receive_the_full_threshold() {
 
 #[test]
 fn a_full_drive_blocks_policy_snapshots_and_the_reason_is_shown() {
-    let mut fleet = Fleet::new(3);
-    fleet.ready("v", 20);
+    let (mut fleet, _) = Fleet::with_volume(3, 20);
     let schedules = vec!["*/5 * * * *".to_owned()];
     let retention = schedule::Retention { last: 3, ..Default::default() };
     fleet

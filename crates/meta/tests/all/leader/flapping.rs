@@ -1,17 +1,10 @@
 //! Flap damping and mass failures: how long a flapping node stays marked down, and when rebuilds are paused.
 
 use crate::common::fleet::Fleet;
-use meta::view::WaitFor;
-use meta::{AdminAnswer, AdminRequest, Op, ServiceEvent};
+use meta::{AdminAnswer, AdminRequest};
 use proptest::prelude::*;
 use proto::{NodeId, Span};
 
-fn down_out(fleet: &mut Fleet, value: &str) {
-    fleet.admin(AdminRequest::SettingSet { key: "down_out".into(), value: value.into() }).expect("in range");
-}
-fn placed(fleet: &Fleet) -> usize {
-    fleet.log.iter().filter(|op| matches!(op, Op::Place { .. })).count()
-}
 /// Takes node `n` down and restarts it. Returns the seconds until it is marked up again.
 fn flap(fleet: &mut Fleet, n: u32) -> u64 {
     fleet.kill(n);
@@ -31,8 +24,7 @@ fn a_flapping_node_stays_marked_down_longer_each_time() {
     fleet.until("down", 5, |fleet| fleet.state.node_down(NodeId(2)));
     fleet.start(2);
     fleet.run(Span::secs(30));
-    fleet.event(ServiceEvent::LostLeader);
-    fleet.event(ServiceEvent::BecameLeader);
+    fleet.change_leader();
     fleet.run(Span::secs(50));
     assert!(fleet.state.node_down(NodeId(2)));
     fleet.until("up", 12, |fleet| !fleet.state.node_down(NodeId(2)));
@@ -50,7 +42,7 @@ fn damping_is_reported_and_restarts_if_the_node_fails_again() {
     fleet.until("down", 5, |fleet| fleet.state.node_down(NodeId(2)));
     fleet.start(2);
     fleet.run(Span::secs(4));
-    let Ok(AdminAnswer::Cluster(c)) = fleet.admin(AdminRequest::ClusterStatus) else { panic!() };
+    let c = fleet.status();
     assert_eq!((c.checks.len(), c.checks[0].code.as_str()), (1, "NODE_FLAPPING"));
     assert_eq!(c.checks[0].text, "Node node-2 has gone down 4 times in a row");
     assert!(
@@ -74,26 +66,26 @@ fn damping_is_reported_and_restarts_if_the_node_fails_again() {
 #[test]
 fn after_a_mass_failure_nodes_may_come_back_one_by_one() {
     let mut fleet = Fleet::new(9);
-    down_out(&mut fleet, "20s");
+    fleet.set("down_out", "20s");
     let branch = fleet.ready("v", 800);
     fleet.guest(1, branch);
     for n in 5..=8 {
         fleet.kill(n);
     }
     fleet.run(Span::secs(60));
-    assert_eq!(placed(&fleet), 0, "four of nine nodes down is a mass failure");
+    assert_eq!(fleet.placements(), 0, "four of nine nodes down is a mass failure");
     // From here on, at most a third of the nodes are down, but they have been down for much longer than
     // `down_out`.
     fleet.start(5);
     fleet.run(Span::secs(15));
     fleet.start(6);
     fleet.run(Span::secs(4));
-    assert_eq!(placed(&fleet), 0, "`down_out` counts from the end of the mass failure");
+    assert_eq!(fleet.placements(), 0, "`down_out` counts from the end of the mass failure");
     fleet.start(7);
     fleet.until("up", 5, |fleet| !fleet.state.node_down(NodeId(7)));
     // Node 8 never returns.
-    fleet.until("placed", 30, |fleet| placed(fleet) > 0);
-    fleet.until("healthy", 90, |fleet| fleet.has_reached("v", WaitFor::Healthy));
+    fleet.until("placed", 30, |fleet| fleet.placements() > 0);
+    fleet.until_healthy("v", 90);
     fleet.until("emptied", 30, |fleet| fleet.replicas_on_node(branch, 8) == 0);
     assert!((5..=7).all(|n| fleet.state.falls(NodeId(n)) == 0), "a mass failure does not count as flapping");
 }
@@ -126,20 +118,20 @@ proptest! {
         steps in prop::collection::vec((1..=7u32, any::<bool>(), 1..25u64), 1..30),
     ) {
         let mut fleet = Fleet::new(7);
-        down_out(&mut fleet, "20s");
+        fleet.set("down_out", "20s");
         let branch = fleet.ready("v", 300);
         fleet.guest(7, branch);
         let mut paused_until = fleet.now;
         for (n, up, secs) in steps {
             if up { fleet.start(n) } else { fleet.kill(n) }
             for _ in 0..secs * 2 {
-                let before = placed(&fleet);
+                let before = fleet.placements();
                 if fleet.state.is_mass_failure() {
                     paused_until = fleet.now + Span::secs(20);
                 }
                 let paused = fleet.now < paused_until;
                 fleet.run(Span::millis(500));
-                prop_assert!(!paused || placed(&fleet) == before, "a rebuild started before {:?}", paused_until);
+                prop_assert!(!paused || fleet.placements() == before, "a rebuild started before {:?}", paused_until);
             }
         }
     }

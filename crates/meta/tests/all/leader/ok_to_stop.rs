@@ -34,8 +34,7 @@ fn set_in_doubt(fleet: &mut Fleet, nodes: &[u32], branch: BranchId) {
 
 #[test]
 fn only_one_of_three_replica_nodes_can_be_stopped() {
-    let mut fleet = Fleet::new(4);
-    let branch = fleet.ready("v", 32);
+    let (mut fleet, branch) = Fleet::with_volume(4, 32);
     let idle =
         (1..=4).find(|n| fleet.replicas_on_node(branch, *n) == 0).expect("three of four nodes have replicas");
     let [a, b, c] = [1, 2, 3].map(|i| (idle + i - 1) % 4 + 1);
@@ -68,15 +67,14 @@ fn only_one_of_three_replica_nodes_can_be_stopped() {
     assert_eq!(impacts(&mut fleet, b), impact(Loss::Repair));
     fleet.resync_stalled = false;
     fleet.start(c);
-    fleet.until("healthy", 30, |fleet| fleet.has_reached("v", meta::view::WaitFor::Healthy));
+    fleet.until_healthy("v", 30);
     fleet.run(Span::secs(1));
     assert_eq!(impacts(&mut fleet, b), vec![]);
 }
 
 #[test]
 fn replicas_in_doubt_do_not_count_as_redundancy() {
-    let mut fleet = Fleet::new(3);
-    let branch = fleet.ready("v", 32);
+    let (mut fleet, branch) = Fleet::with_volume(3, 32);
     set_in_doubt(&mut fleet, &[2], branch);
     assert_eq!(impacts(&mut fleet, 1), impact(Loss::Writes), "only one trusted replica would remain");
     assert_eq!(impacts(&mut fleet, 2), vec![], "two trusted replicas remain");
@@ -103,15 +101,14 @@ fn a_single_copy_is_lost_with_its_node() {
     fleet.settle(20);
     assert_eq!(impacts(&mut fleet, 2), impact(Loss::All));
     assert_eq!(impacts(&mut fleet, 1), vec![]);
-    fleet.nodes.get_mut(&NodeId(2)).expect("the id is known").failed = true;
+    fleet.node_mut(2).failed = true;
     fleet.until("down", 5, |fleet| fleet.state.drives_down() == vec![drive(2)]);
     assert_eq!(impacts(&mut fleet, 2), vec![], "an unavailable volume is not reported again");
 }
 
 #[test]
 fn accepting_a_loss_needs_a_blocked_recovery_and_applies_once() {
-    let mut fleet = Fleet::new(3);
-    let branch = fleet.ready("v", 32);
+    let (mut fleet, branch) = Fleet::with_volume(3, 32);
     let accept = |fleet: &mut Fleet| {
         fleet.admin(AdminRequest::VolumeAcceptLoss { name: "v".into(), reason: "burnt".into() })
     };

@@ -4,15 +4,9 @@ use crate::common;
 
 use common::fleet::{Fleet, HEARTBEAT_INTERVAL, Purpose, drive};
 use meta::view::{Health, WaitFor};
-use meta::{
-    AdminAnswer, AdminRefusal, AdminRequest, Op, Service, ServiceEffect, ServiceEvent, Setting, Token,
-};
+use meta::{AdminAnswer, AdminRefusal, AdminRequest, Service, ServiceEffect, ServiceEvent, Setting, Token};
 use proto::control::{MetaAnswer, MetaRefusal, MetaRequest, SessionKind, WatchUpdate};
 use proto::{DriveId, Epoch, NodeId, Span, Time};
-
-fn down_out(fleet: &mut Fleet, value: &str) {
-    fleet.admin(AdminRequest::SettingSet { key: "down_out".into(), value: value.into() }).expect("in range");
-}
 
 #[test]
 fn a_volume_is_created_promptly_and_leaves_nothing_running() {
@@ -81,7 +75,7 @@ fn creation_avoids_a_node_that_died_unnoticed() {
     let branch = fleet.create("v", 100);
     fleet.until("ready", 10, |fleet| fleet.has_reached("v", WaitFor::Ready));
     assert_eq!(fleet.replicas_on_node(branch, 2), 0);
-    fleet.until("healthy", 10, |fleet| fleet.has_reached("v", WaitFor::Healthy));
+    fleet.until_healthy("v", 10);
 }
 
 #[test]
@@ -102,8 +96,7 @@ fn a_new_leader_waits_a_full_timeout_before_marking_nodes_down() {
     fleet.run(Span::secs(5));
     fleet.kill(3);
     fleet.run(Span::millis(1500));
-    fleet.event(ServiceEvent::LostLeader);
-    fleet.event(ServiceEvent::BecameLeader);
+    fleet.change_leader();
     fleet.run(Span::millis(1500));
     assert!(!fleet.state.node_down(NodeId(3)), "this leader has waited only 1.5 s");
     fleet.until("down", 2, |fleet| fleet.state.node_down(NodeId(3)));
@@ -121,31 +114,30 @@ fn a_paused_leader_does_not_mark_nodes_down() {
 #[test]
 fn an_isolated_node_is_marked_down_despite_its_heartbeats() {
     let mut fleet = Fleet::new(5);
-    fleet.nodes.get_mut(&NodeId(1)).unwrap().cut = [3, 4, 5].map(NodeId).into();
+    fleet.node_mut(1).cut = [3, 4, 5].map(NodeId).into();
     fleet.run(Span::secs(1));
     assert!(!fleet.state.node_down(NodeId(1)), "a brief isolation is tolerated");
     fleet.until("down", 4, |fleet| fleet.state.node_down(NodeId(1)));
     fleet.run(Span::secs(3));
     assert!(fleet.state.node_down(NodeId(1)), "heartbeats do not bring it back up");
     assert!((2..=5).all(|n| !fleet.state.node_down(NodeId(n))), "nodes that miss one peer stay up");
-    fleet.nodes.get_mut(&NodeId(1)).unwrap().cut.clear();
+    fleet.node_mut(1).cut.clear();
     fleet.until("up", 2, |fleet| !fleet.state.node_down(NodeId(1)));
 }
 
 #[test]
 fn a_failed_drive_is_down_and_comes_back() {
     let mut fleet = Fleet::new(3);
-    fleet.nodes.get_mut(&NodeId(2)).unwrap().failed = true;
+    fleet.node_mut(2).failed = true;
     fleet.until("down", 1, |fleet| fleet.state.drives_down() == vec![drive(2)]);
     assert!(!fleet.state.node_down(NodeId(2)));
-    fleet.nodes.get_mut(&NodeId(2)).unwrap().failed = false;
+    fleet.node_mut(2).failed = false;
     fleet.until("up", 1, |fleet| fleet.state.drives_down().is_empty());
 }
 
 #[test]
 fn an_attach_is_refused_until_the_holder_is_unreachable() {
-    let mut fleet = Fleet::new(5);
-    let branch = fleet.ready("v", 16);
+    let (mut fleet, branch) = Fleet::with_volume(5, 16);
     fleet.guest(1, branch);
     let held = |live| {
         let (node, name) = (NodeId(1), "node-1".into());
@@ -162,8 +154,7 @@ fn an_attach_is_refused_until_the_holder_is_unreachable() {
 
 #[test]
 fn a_holder_that_peers_still_reach_is_not_displaced() {
-    let mut fleet = Fleet::new(5);
-    let branch = fleet.ready("v", 16);
+    let (mut fleet, branch) = Fleet::with_volume(5, 16);
     fleet.guest(1, branch);
     // Node 1 sends no heartbeats, but the heartbeats of its peers list it in `reaches`.
     fleet.until("down", 10, |fleet| {
@@ -190,19 +181,17 @@ fn a_holder_that_peers_still_reach_is_not_displaced() {
     assert!(fleet.state.node_down(NodeId(1)));
     assert!(matches!(fleet.try_guest(2, branch), Some(MetaRefusal::Held { live: false, .. })));
     // A new leader has no reachability reports yet, and must not displace the holder either.
-    fleet.event(ServiceEvent::LostLeader);
-    fleet.event(ServiceEvent::BecameLeader);
+    fleet.change_leader();
     assert!(matches!(fleet.try_guest(2, branch), Some(MetaRefusal::Held { live: false, .. })));
 }
 
 #[test]
 fn a_session_that_its_node_does_not_know_is_released() {
-    let mut fleet = Fleet::new(3);
-    let branch = fleet.ready("v", 16);
+    let (mut fleet, branch) = Fleet::with_volume(3, 16);
     fleet.guest(1, branch);
     fleet.run(Span::secs(15));
     assert_eq!(fleet.state.branches()[&branch].epoch, Epoch(2), "a session listed in heartbeats is kept");
-    fleet.nodes.get_mut(&NodeId(1)).unwrap().sessions.clear();
+    fleet.node_mut(1).sessions.clear();
     fleet.run(Span::secs(8));
     assert!(fleet.state.branches()[&branch].session.is_some(), "the attach response may still be in flight");
     fleet.until("released", 5, |fleet| fleet.state.branches()[&branch].session.is_none());
@@ -211,8 +200,7 @@ fn a_session_that_its_node_does_not_know_is_released() {
 
 #[test]
 fn a_session_unknown_to_metad_is_fenced() {
-    let mut fleet = Fleet::new(3);
-    let branch = fleet.ready("v", 16);
+    let (mut fleet, branch) = Fleet::with_volume(3, 16);
     fleet.guest(1, branch);
     let epoch = fleet.state.branches()[&branch].epoch;
     // Detach the epoch without the node's knowledge.
@@ -225,8 +213,7 @@ fn a_session_unknown_to_metad_is_fenced() {
 
 #[test]
 fn a_displaced_session_is_notified() {
-    let mut fleet = Fleet::new(3);
-    let branch = fleet.ready("v", 16);
+    let (mut fleet, branch) = Fleet::with_volume(3, 16);
     fleet.guest(1, branch);
     fleet.attach(2, branch, SessionKind::Guest, true);
     assert!(fleet.nodes[&NodeId(1)].sessions.is_empty(), "the watch stream delivers the fence");
@@ -258,7 +245,7 @@ fn a_node_that_comes_back_in_time_is_only_resynced() {
         fleet.has_reached("held", WaitFor::Healthy) && fleet.has_reached("idle", WaitFor::Healthy)
     });
     assert_eq!(holds(&fleet, n), before, "nothing was moved");
-    assert!(!fleet.log.iter().any(|op| matches!(op, Op::Place { .. })));
+    assert!(fleet.placements() == 0);
     fleet.settle(20);
 }
 
@@ -273,13 +260,12 @@ fn a_wrong_leader_clock_does_not_start_a_rebuild() {
     let n = (1..=5).find(|n| fleet.replicas_on_node(branch, *n) > 0).unwrap();
     fleet.kill(n);
     fleet.run(Span::secs(100));
-    assert!(fleet.state.node_down(NodeId(n)) && !fleet.log.iter().any(|op| matches!(op, Op::Place { .. })));
+    assert!(fleet.state.node_down(NodeId(n)) && fleet.placements() == 0);
 }
 
 #[test]
 fn after_an_hour_without_a_leader_nodes_have_a_minute_to_come_back() {
-    let mut fleet = Fleet::new(5);
-    let branch = fleet.ready("v", 200);
+    let (mut fleet, branch) = Fleet::with_volume(5, 200);
     let n = (1..=5).find(|n| fleet.replicas_on_node(branch, *n) > 0).unwrap();
     fleet.kill(n);
     fleet.until("down", 5, |fleet| fleet.state.node_down(NodeId(n)));
@@ -287,14 +273,13 @@ fn after_an_hour_without_a_leader_nodes_have_a_minute_to_come_back() {
     fleet.now = fleet.now + Span::secs(3600);
     fleet.event(ServiceEvent::BecameLeader);
     fleet.run(Span::secs(50));
-    assert!(!fleet.log.iter().any(|op| matches!(op, Op::Place { .. })), "the node may still be booting");
-    fleet.until("rebuild started", 30, |fleet| fleet.log.iter().any(|op| matches!(op, Op::Place { .. })));
+    assert!(fleet.placements() == 0, "the node may still be booting");
+    fleet.until("rebuild started", 30, |fleet| fleet.placements() > 0);
 }
 
 #[test]
 fn a_healthy_volume_shows_no_resync_backlog_despite_old_reports() {
-    let mut fleet = Fleet::new(5);
-    let branch = fleet.ready("v", 4);
+    let (mut fleet, branch) = Fleet::with_volume(5, 4);
     fleet.guest(1, branch);
     fleet.run(Span::secs(2));
     assert_eq!(fleet.show("v").resync_left, 0);
@@ -305,7 +290,7 @@ fn a_healthy_volume_shows_no_resync_backlog_despite_old_reports() {
     assert_eq!(fleet.show("v").resync_left, 1 << 20);
     fleet.start(2);
     fleet.start(3);
-    fleet.until("healthy", 60, |fleet| fleet.has_reached("v", WaitFor::Healthy));
+    fleet.until_healthy("v", 60);
     let v = fleet.show("v");
     assert_eq!((v.resync_left, v.resync_rate), (0, 0));
     fleet.moved += 3;
@@ -316,15 +301,12 @@ fn a_healthy_volume_shows_no_resync_backlog_despite_old_reports() {
 #[test]
 fn replicas_of_a_dead_node_are_rebuilt_elsewhere() {
     let mut fleet = Fleet::new(7);
-    down_out(&mut fleet, "20s");
+    fleet.set("down_out", "20s");
     let (held, idle) = (fleet.ready("held", 1000), fleet.ready("idle", 1000));
     fleet.guest(1, held);
     fleet.kill(3);
     fleet.run(Span::secs(19));
-    assert!(
-        fleet.replicas_on_node(held, 3) > 0 && !fleet.log.iter().any(|op| matches!(op, Op::Place { .. })),
-        "not yet"
-    );
+    assert!(fleet.replicas_on_node(held, 3) > 0 && fleet.placements() == 0, "not yet");
     fleet.until("healthy", 90, |fleet| {
         fleet.has_reached("held", WaitFor::Healthy) && fleet.has_reached("idle", WaitFor::Healthy)
     });
@@ -354,7 +336,7 @@ fn members(fleet: &Fleet, branch: proto::BranchId) -> (Vec<NodeId>, usize) {
 #[test]
 fn a_rebuild_continues_although_one_target_after_another_dies() {
     let mut fleet = Fleet::new(12);
-    down_out(&mut fleet, "20s");
+    fleet.set("down_out", "20s");
     let branch = fleet.ready("v", 16);
     let first: Vec<NodeId> = members(&fleet, branch).0;
     fleet.guest(first[0].0, branch);
@@ -372,21 +354,20 @@ fn a_rebuild_continues_although_one_target_after_another_dies() {
         dead.push(target);
     }
     fleet.resync_stalled = false;
-    fleet.until("healthy", 90, |fleet| fleet.has_reached("v", WaitFor::Healthy));
+    fleet.until_healthy("v", 90);
     fleet.until("pruned", 10, |fleet| members(fleet, branch).1 == 3);
 }
 
 #[test]
 fn a_stale_replica_on_a_full_drive_is_placed_elsewhere() {
-    let mut fleet = Fleet::new(4);
-    let branch = fleet.ready("v", 16);
+    let (mut fleet, branch) = Fleet::with_volume(4, 16);
     let first: Vec<NodeId> = members(&fleet, branch).0;
     fleet.guest(first[0].0, branch);
     fleet.kill(first[2].0);
     fleet.run(Span::secs(5));
     fleet.used.insert(first[2], 1 << 40);
     fleet.start(first[2].0);
-    fleet.until("healthy", 30, |fleet| fleet.has_reached("v", WaitFor::Healthy));
+    fleet.until_healthy("v", 30);
     fleet.until("pruned", 10, |fleet| members(fleet, branch).1 == 3);
     assert!(!members(&fleet, branch).0.contains(&first[2]));
 }
@@ -394,12 +375,12 @@ fn a_stale_replica_on_a_full_drive_is_placed_elsewhere() {
 #[test]
 fn a_dead_guests_volume_is_healed_without_it() {
     let mut fleet = Fleet::new(5);
-    down_out(&mut fleet, "20s");
+    fleet.set("down_out", "20s");
     let branch = fleet.ready("v", 400);
     fleet.guest(2, branch);
     fleet.kill(2);
     fleet.until("down", 4, |fleet| fleet.state.node_down(NodeId(2)));
-    fleet.until("healthy", 60, |fleet| fleet.has_reached("v", WaitFor::Healthy));
+    fleet.until_healthy("v", 60);
     fleet.settle(20);
     assert_eq!(fleet.replicas_on_node(branch, 2), 0);
     assert_eq!(fleet.try_guest(4, branch), None);
@@ -407,8 +388,7 @@ fn a_dead_guests_volume_is_healed_without_it() {
 
 #[test]
 fn a_drained_node_is_emptied_without_losing_a_copy() {
-    let mut fleet = Fleet::new(5);
-    let branch = fleet.ready("v", 500);
+    let (mut fleet, branch) = Fleet::with_volume(5, 500);
     let n = (1..=5).rev().find(|n| fleet.replicas_on_node(branch, *n) > 0).unwrap();
     fleet.guest(n % 5 + 1, branch);
     fleet.admin(AdminRequest::NodeDrain { node: format!("node-{n}"), drain: true }).unwrap();
@@ -430,7 +410,7 @@ fn a_drained_node_is_emptied_without_losing_a_copy() {
 #[test]
 fn no_rebuild_starts_without_a_spare_node() {
     let mut fleet = Fleet::new(3);
-    down_out(&mut fleet, "20s");
+    fleet.set("down_out", "20s");
     let branch = fleet.ready("v", 100);
     fleet.kill(3);
     fleet.run(Span::secs(60));
@@ -441,32 +421,31 @@ fn no_rebuild_starts_without_a_spare_node() {
     fleet.run(Span::secs(60));
     assert_eq!(fleet.log.len(), before);
     fleet.start(3);
-    fleet.until("healthy", 10, |fleet| fleet.has_reached("v", WaitFor::Healthy));
+    fleet.until_healthy("v", 10);
 }
 
 #[test]
 fn a_mass_failure_starts_no_rebuild() {
     let mut fleet = Fleet::new(6);
-    down_out(&mut fleet, "20s");
+    fleet.set("down_out", "20s");
     let branch = fleet.ready("v", 300);
     for n in [4, 5, 6] {
         fleet.kill(n);
     }
     fleet.run(Span::secs(90));
-    assert!(!fleet.log.iter().any(|op| matches!(op, Op::Place { .. })));
-    let Ok(AdminAnswer::Cluster(status)) = fleet.admin(AdminRequest::ClusterStatus) else { panic!() };
+    assert!(fleet.placements() == 0);
+    let status = fleet.status();
     assert!(status.checks.iter().any(|c| c.action.contains("rebuild is paused")), "{status:?}");
     for n in [4, 5, 6] {
         fleet.start(n);
     }
-    fleet.until("healthy", 30, |fleet| fleet.has_reached("v", WaitFor::Healthy));
+    fleet.until_healthy("v", 30);
     assert_eq!(fleet.state.chunks(branch).unwrap().iter().map(|(_, c)| c.members.len()).max(), Some(3));
 }
 
 #[test]
 fn a_volume_grows_while_detached() {
-    let mut fleet = Fleet::new(5);
-    let branch = fleet.ready("v", 100);
+    let (mut fleet, branch) = Fleet::with_volume(5, 100);
     let grow = |mib: u64| AdminRequest::VolumeResize { name: "v".into(), size: mib << 20, shrink: None };
     assert_eq!(fleet.admin(grow(50)).unwrap_err().code(), 1205);
     assert_eq!(fleet.admin(grow(300)), Ok(AdminAnswer::Done));
@@ -478,8 +457,7 @@ fn a_volume_grows_while_detached() {
 
 #[test]
 fn growth_of_an_attached_volume_is_resent_until_the_session_knows() {
-    let mut fleet = Fleet::new(5);
-    let branch = fleet.ready("v", 100);
+    let (mut fleet, branch) = Fleet::with_volume(5, 100);
     fleet.guest(1, branch);
     let epoch = fleet.state.branches()[&branch].epoch;
     fleet.updates_lost = true;
@@ -496,8 +474,7 @@ fn growth_of_an_attached_volume_is_resent_until_the_session_knows() {
 
 #[test]
 fn changing_the_replica_count_adds_or_removes_replicas() {
-    let mut fleet = Fleet::new(5);
-    let branch = fleet.ready("v", 100);
+    let (mut fleet, branch) = Fleet::with_volume(5, 100);
     let set = |copies| AdminRequest::VolumeClass { name: "v".into(), class: meta::Class::of_copies(copies) };
     for copies in [4u8, 2] {
         fleet.admin(set(copies)).unwrap();
@@ -511,25 +488,28 @@ fn changing_the_replica_count_adds_or_removes_replicas() {
 
 #[test]
 fn cluster_status_reports_failures() {
-    let mut fleet = Fleet::new(4);
-    fleet.ready("v", 100);
-    let status = |fleet: &mut Fleet| match fleet.admin(AdminRequest::ClusterStatus) {
-        Ok(AdminAnswer::Cluster(c)) => *c,
-        other => panic!("{other:?}"),
-    };
-    let s = status(&mut fleet);
-    assert_eq!((s.health, s.survives_one_node, s.checks.len()), (Health::Ok, true, 0), "{s:?}");
+    let (mut fleet, _) = Fleet::with_volume(4, 100);
+    let status = fleet.status();
+    assert_eq!(
+        (status.health, status.survives_one_node, status.checks.len()),
+        (Health::Ok, true, 0),
+        "{status:?}"
+    );
     fleet.kill(1);
     fleet.run(Span::secs(4));
-    let s = status(&mut fleet);
-    let codes: Vec<&str> = s.checks.iter().map(|c| c.code.as_str()).collect();
-    assert_eq!((s.health, s.survives_one_node), (Health::Warn, false), "another failure would block writes");
+    let status = fleet.status();
+    let codes: Vec<&str> = status.checks.iter().map(|c| c.code.as_str()).collect();
+    assert_eq!(
+        (status.health, status.survives_one_node),
+        (Health::Warn, false),
+        "another failure would block writes"
+    );
     assert_eq!(codes, ["VOLUME_DEGRADED", "NODE_DOWN"]);
     fleet.kill(2);
     fleet.run(Span::secs(4));
-    let s = status(&mut fleet);
-    assert_eq!((s.health, s.nodes_up), (Health::Err, 2));
-    assert!(s.checks.iter().any(|c| c.code == "VOLUME_BELOW_MIN"), "{s:?}");
+    let status = fleet.status();
+    assert_eq!((status.health, status.nodes_up), (Health::Err, 2));
+    assert!(status.checks.iter().any(|c| c.code == "VOLUME_BELOW_MIN"), "{status:?}");
     let Ok(AdminAnswer::Nodes(nodes)) = fleet.admin(AdminRequest::NodeList) else { panic!() };
     assert_eq!(nodes.iter().map(|n| n.up).collect::<Vec<_>>(), [false, false, true, true]);
     let Ok(AdminAnswer::Drives(drives)) = fleet.admin(AdminRequest::DriveList) else { panic!() };
@@ -553,8 +533,7 @@ fn status_announces_a_rebuild_only_if_another_node_has_capacity() {
         other => panic!("{other:?}"),
     };
     let without = "no other node has capacity: add a node, or start node-2";
-    let mut fleet = Fleet::new(3);
-    fleet.ready("v", 100);
+    let (mut fleet, _) = Fleet::with_volume(3, 100);
     fleet.kill(2);
     fleet.run(Span::secs(4));
     assert_eq!(action(&mut fleet, "NODE_DOWN"), without);
@@ -572,15 +551,14 @@ fn status_announces_a_rebuild_only_if_another_node_has_capacity() {
     let fault = fleet.show("v").faults[0].action.clone();
     assert!(fault.starts_with("rebuild on other nodes starts in "), "{fault}");
     // The announced rebuild takes place.
-    down_out(&mut fleet, "5s");
+    fleet.set("down_out", "5s");
     fleet.until("healed", 60, |fleet| fleet.has_reached("v", WaitFor::Healthy));
     assert_eq!(action(&mut fleet, "NODE_DOWN"), "no replicas need rebuilding: start the node, or remove it");
 }
 
 #[test]
 fn a_new_watch_gets_the_full_state_and_then_changes() {
-    let mut fleet = Fleet::new(3);
-    let branch = fleet.ready("v", 16);
+    let (mut fleet, branch) = Fleet::with_volume(3, 16);
     fleet.guest(1, branch);
     fleet.kill(3);
     fleet.run(Span::secs(4));
@@ -643,8 +621,7 @@ fn a_failed_proposal_is_reported_and_retried() {
 
 #[test]
 fn a_verify_request_is_forwarded_to_a_session() {
-    let mut fleet = Fleet::new(3);
-    let branch = fleet.ready("v", 16);
+    let (mut fleet, branch) = Fleet::with_volume(3, 16);
     let verify = || AdminRequest::VolumeVerify { name: "v".into(), request: proto::RequestId(5) };
     assert_eq!(fleet.admin(verify()).unwrap_err().code(), 1204, "a session must be assigned first");
     fleet.until("a session", 5, |fleet| fleet.state.branches()[&branch].session.is_some());
@@ -656,8 +633,7 @@ fn a_verify_request_is_forwarded_to_a_session() {
 
 #[test]
 fn deleting_a_volume_erases_its_replicas() {
-    let mut fleet = Fleet::new(4);
-    fleet.ready("v", 300);
+    let (mut fleet, _) = Fleet::with_volume(4, 300);
     assert_eq!(
         fleet.admin(AdminRequest::VolumeDelete {
             name: "v".into(),
@@ -675,10 +651,9 @@ fn deleting_a_volume_erases_its_replicas() {
 
 #[test]
 fn replicas_of_a_failed_drive_are_rebuilt_without_delay() {
-    let mut fleet = Fleet::new(4);
-    let branch = fleet.ready("v", 1000);
+    let (mut fleet, branch) = Fleet::with_volume(4, 1000);
     assert!(fleet.replicas_on_node(branch, 2) > 0);
-    fleet.nodes.get_mut(&NodeId(2)).unwrap().failed = true;
+    fleet.node_mut(2).failed = true;
     fleet.until("rebuilt", 90, |fleet| {
         fleet.replicas_on_node(branch, 2) == 0 && fleet.has_reached("v", WaitFor::Healthy)
     });

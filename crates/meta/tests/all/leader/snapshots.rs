@@ -44,7 +44,7 @@ fn sealed(answer: AdminResult) -> Vec<String> {
 /// Ends the session on node 1 with an unclean detach.
 fn detach_uncleanly(fleet: &mut Fleet, branch: BranchId) {
     let epoch = fleet.nodes[&NodeId(1)].sessions[&branch].epoch;
-    fleet.nodes.get_mut(&NodeId(1)).expect("the object exists").sessions.clear();
+    fleet.node_mut(1).sessions.clear();
     let request = proto::control::MetaRequest::Detach { branch, epoch, clean: false };
     fleet.send(NodeId(1), common::fleet::Purpose::Other, request);
 }
@@ -55,8 +55,7 @@ fn ms(n: u64) -> Span {
 
 #[test]
 fn a_volume_without_snapshots_causes_no_snapshot_traffic() {
-    let mut fleet = Fleet::new(5);
-    let branch = fleet.ready("v", 100);
+    let (mut fleet, branch) = Fleet::with_volume(5, 100);
     fleet.guest(1, branch);
     fleet.kill(3);
     fleet.run(Span::secs(5));
@@ -69,8 +68,7 @@ fn a_volume_without_snapshots_causes_no_snapshot_traffic() {
 
 #[test]
 fn the_response_follows_the_seal_and_drives_get_retention_lists() {
-    let mut fleet = Fleet::new(3);
-    let branch = fleet.ready("v", 40);
+    let (mut fleet, branch) = Fleet::with_volume(3, 40);
     fleet.guest(1, branch);
     let token = fleet.submit(900, create(&["v@a"]));
     assert_eq!(answer(&mut fleet, token), None, "the session has not sealed yet");
@@ -95,16 +93,14 @@ fn the_response_follows_the_seal_and_drives_get_retention_lists() {
 
 #[test]
 fn a_cleanly_detached_volume_is_sealed_without_a_session() {
-    let mut fleet = Fleet::new(3);
-    fleet.ready("v", 40);
+    let (mut fleet, _) = Fleet::with_volume(3, 40);
     let token = fleet.submit(900, create(&["v@a"]));
     assert_eq!(sealed(answer(&mut fleet, token)), ["v@a"], "at once");
 }
 
 #[test]
 fn an_uncleanly_detached_volume_is_sealed_by_a_maintenance_session() {
-    let mut fleet = Fleet::new(3);
-    let branch = fleet.ready("v", 40);
+    let (mut fleet, branch) = Fleet::with_volume(3, 40);
     fleet.guest(1, branch);
     detach_uncleanly(&mut fleet, branch);
     let token = fleet.submit(900, create(&["v@a"]));
@@ -119,8 +115,7 @@ fn an_uncleanly_detached_volume_is_sealed_by_a_maintenance_session() {
 
 #[test]
 fn a_session_that_ends_during_a_seal_is_replaced_at_once() {
-    let mut fleet = Fleet::new(3);
-    let branch = fleet.ready("v", 40);
+    let (mut fleet, branch) = Fleet::with_volume(3, 40);
     fleet.guest(1, branch);
     // The leader has only just examined this branch, and must not wait for its next periodic pass.
     fleet.seals_stalled = true;
@@ -134,8 +129,7 @@ fn a_session_that_ends_during_a_seal_is_replaced_at_once() {
 
 #[test]
 fn a_stalled_seal_is_aborted_after_five_seconds() {
-    let mut fleet = Fleet::new(3);
-    let branch = fleet.ready("v", 40);
+    let (mut fleet, branch) = Fleet::with_volume(3, 40);
     fleet.guest(1, branch);
     fleet.seals_stalled = true;
     let token = fleet.submit(900, create(&["v@a"]));
@@ -164,8 +158,7 @@ fn a_stalled_seal_is_aborted_after_five_seconds() {
 
 #[test]
 fn concurrent_snapshots_of_a_volume_are_sealed_in_turn() {
-    let mut fleet = Fleet::new(3);
-    let branch = fleet.ready("v", 40);
+    let (mut fleet, branch) = Fleet::with_volume(3, 40);
     fleet.guest(1, branch);
     let tokens: Vec<Token> =
         (0..4).map(|i| fleet.submit(900 + i, create(&[&format!("v@s{i}") as &str]))).collect();
@@ -249,7 +242,7 @@ fn a_group_waits_for_all_sessions_before_pausing_any_writes() {
     fleet.guest(1, x);
     fleet.attach(2, y, SessionKind::Guest, false);
     let epoch = fleet.nodes[&NodeId(2)].sessions[&y].epoch;
-    fleet.nodes.get_mut(&NodeId(2)).unwrap().sessions.clear();
+    fleet.node_mut(2).sessions.clear();
     let detach = proto::control::MetaRequest::Detach { branch: y, epoch, clean: false };
     fleet.send(NodeId(2), common::fleet::Purpose::Other, detach);
     let token = fleet.submit(900, create(&["x@a", "y@a"]));
@@ -268,8 +261,7 @@ fn a_group_waits_for_all_sessions_before_pausing_any_writes() {
 
 #[test]
 fn a_new_leader_resends_pending_lists_and_continues_seals() {
-    let mut fleet = Fleet::new(3);
-    let branch = fleet.ready("v", 40);
+    let (mut fleet, branch) = Fleet::with_volume(3, 40);
     fleet.guest(1, branch);
     fleet.updates_lost = true;
     let token = fleet.submit(900, create(&["v@a"]));
@@ -297,8 +289,7 @@ fn a_new_leader_resends_pending_lists_and_continues_seals() {
 
 #[test]
 fn a_retention_list_is_resent_every_ten_seconds_and_when_a_watch_opens() {
-    let mut fleet = Fleet::new(3);
-    let branch = fleet.ready("v", 40);
+    let (mut fleet, branch) = Fleet::with_volume(3, 40);
     fleet.updates_lost = true;
     fleet.submit(900, create(&["v@a"]));
     fleet.run(Span::secs(5));
@@ -323,15 +314,14 @@ fn a_retention_list_is_resent_every_ten_seconds_and_when_a_watch_opens() {
 
 #[test]
 fn a_lost_seal_notification_is_resent() {
-    let mut fleet = Fleet::new(3);
-    let branch = fleet.ready("v", 40);
+    let (mut fleet, branch) = Fleet::with_volume(3, 40);
     fleet.guest(1, branch);
     fleet.run(Span::secs(1));
     fleet.seals_stalled = true;
     fleet.submit(900, create(&["v@a"]));
     // Drop the notification, so that the session keeps writing to the previous head.
     let views = fleet.nodes[&NodeId(1)].views;
-    let node = fleet.nodes.get_mut(&NodeId(1)).unwrap();
+    let node = fleet.node_mut(1);
     node.inbox.clear();
     fleet.run(Span::secs(1));
     assert!(fleet.nodes[&NodeId(1)].views > views);

@@ -9,7 +9,7 @@ use common::fleet::{Fleet, Purpose, drive};
 use meta::admin::{SnapshotName, SnapshotOrder};
 use meta::refusal::Noun;
 use meta::view::SpaceView;
-use meta::{AdminAnswer, AdminRefusal, AdminRequest, ServiceEvent};
+use meta::{AdminAnswer, AdminRefusal, AdminRequest};
 use proptest::prelude::*;
 use proto::control::MetaRequest;
 use proto::limits::EXTENT;
@@ -19,6 +19,8 @@ use proto::{BranchId, ChunkIndex, Generation, NodeId, RequestId, Span};
 use std::collections::{BTreeMap, BTreeSet};
 
 const REQUEST: u128 = 0xabc;
+/// Five chunks of 16 MiB.
+const VOLUME_MIB: u64 = 80;
 
 /// Starts the measurement with id `request`, or polls it if it is already running.
 fn space(fleet: &mut Fleet, name: &str, request: u128) -> Result<SpaceView, AdminRefusal> {
@@ -130,16 +132,9 @@ fn assert_totals(mut found: SpaceView, expected: &SpaceView) {
     assert_eq!(&found, expected);
 }
 
-/// Returns four nodes and a ready volume `v` of five chunks.
-fn fleet_with_volume() -> (Fleet, BranchId) {
-    let mut fleet = Fleet::new(4);
-    let branch = fleet.ready("v", 80);
-    (fleet, branch)
-}
-
 #[test]
 fn each_replica_is_counted_once_and_each_chunk_by_one_in_sync_replica() {
-    let (mut fleet, branch) = fleet_with_volume();
+    let (mut fleet, branch) = Fleet::with_volume(4, VOLUME_MIB);
     snapshot(&mut fleet, "v", "a");
     let first = space(&mut fleet, "v", REQUEST).unwrap();
     assert!(!first.finished && first.chunks == 5 && first.chunks_done == 0);
@@ -163,7 +158,7 @@ fn each_replica_is_counted_once_and_each_chunk_by_one_in_sync_replica() {
 
 #[test]
 fn a_lost_order_is_resent_and_a_duplicate_result_counts_once() {
-    let (mut fleet, _) = fleet_with_volume();
+    let (mut fleet, _) = Fleet::with_volume(4, VOLUME_MIB);
     space(&mut fleet, "v", REQUEST).unwrap();
     let lost = std::mem::take(&mut fleet.measures);
     fleet.run(Span::millis(1500));
@@ -182,7 +177,7 @@ fn a_lost_order_is_resent_and_a_duplicate_result_counts_once() {
 
 #[test]
 fn a_result_for_another_node_part_or_request_is_ignored() {
-    let (mut fleet, _) = fleet_with_volume();
+    let (mut fleet, _) = Fleet::with_volume(4, VOLUME_MIB);
     space(&mut fleet, "v", REQUEST).unwrap();
     let (node, order) = fleet.measures[0].clone();
     let mut wrong = count(&order);
@@ -200,7 +195,7 @@ fn a_result_for_another_node_part_or_request_is_ignored() {
 
 #[test]
 fn an_unresponsive_node_times_out_and_its_replicas_are_reported_missing() {
-    let (mut fleet, branch) = fleet_with_volume();
+    let (mut fleet, branch) = Fleet::with_volume(4, VOLUME_MIB);
     space(&mut fleet, "v", REQUEST).unwrap();
     for secs in (0..).step_by(5) {
         assert!(secs < 70, "the measurement must finish");
@@ -222,7 +217,7 @@ fn an_unresponsive_node_times_out_and_its_replicas_are_reported_missing() {
 
 #[test]
 fn a_measurement_skips_nodes_that_are_down_or_go_down() {
-    let (mut fleet, branch) = fleet_with_volume();
+    let (mut fleet, branch) = Fleet::with_volume(4, VOLUME_MIB);
     fleet.resync_stalled = true;
     fleet.kill(1);
     fleet.until("down", 10, |fleet| fleet.state.node_down(NodeId(1)));
@@ -248,13 +243,12 @@ fn a_measurement_skips_nodes_that_are_down_or_go_down() {
 
 #[test]
 fn a_new_leader_starts_over_and_ignores_results_for_the_old_one() {
-    let (mut fleet, _) = fleet_with_volume();
+    let (mut fleet, _) = Fleet::with_volume(4, VOLUME_MIB);
     space(&mut fleet, "v", REQUEST).unwrap();
     let old = std::mem::take(&mut fleet.measures);
-    fleet.event(ServiceEvent::LostLeader);
-    fleet.event(ServiceEvent::BecameLeader);
+    fleet.change_leader();
     // Advance the log index, as a new leader's first entry does.
-    fleet.admin(AdminRequest::SettingSet { key: "down_out".into(), value: "1h".into() }).unwrap();
+    fleet.set("down_out", "1h");
     for (node, order) in &old {
         answer(&mut fleet, *node, count(order));
     }
@@ -276,7 +270,7 @@ fn a_new_leader_starts_over_and_ignores_results_for_the_old_one() {
 
 #[test]
 fn a_missing_or_deleted_volume_is_not_found() {
-    let (mut fleet, _) = fleet_with_volume();
+    let (mut fleet, _) = Fleet::with_volume(4, VOLUME_MIB);
     let none = AdminRefusal::NotFound { noun: Noun::Volume, name: "w".into() };
     assert_eq!(space(&mut fleet, "w", REQUEST), Err(none));
     space(&mut fleet, "v", REQUEST).unwrap();
@@ -300,7 +294,7 @@ fn a_missing_or_deleted_volume_is_not_found() {
 
 #[test]
 fn creating_or_deleting_a_snapshot_restarts_the_measurement() {
-    let (mut fleet, _) = fleet_with_volume();
+    let (mut fleet, _) = Fleet::with_volume(4, VOLUME_MIB);
     snapshot(&mut fleet, "v", "a");
     space(&mut fleet, "v", REQUEST).unwrap();
     snapshot(&mut fleet, "v", "b");
@@ -318,7 +312,7 @@ fn creating_or_deleting_a_snapshot_restarts_the_measurement() {
 
 #[test]
 fn earlier_branches_count_and_referenced_snapshots_free_nothing() {
-    let (mut fleet, first) = fleet_with_volume();
+    let (mut fleet, first) = Fleet::with_volume(4, VOLUME_MIB);
     snapshot(&mut fleet, "v", "a");
     snapshot(&mut fleet, "v", "b");
     let name = SnapshotName { volume: "v".into(), snapshot: "a".into() };
@@ -326,15 +320,7 @@ fn earlier_branches_count_and_referenced_snapshots_free_nothing() {
     fleet.until("rolled back", 20, |fleet| {
         fleet.state.volume_named("v").is_some_and(|(_, v)| v.branch != first)
     });
-    let clone = AdminRequest::VolumeClone {
-        source: "v".into(),
-        snapshot: Some("b".into()),
-        name: "c".into(),
-        size: None,
-        class: None,
-        prefer: None,
-        id: 9,
-    };
+    let clone = common::fleet::clone_request(Some("b"), "c", 9);
     fleet.submit(902, clone);
     fleet.until("cloned", 20, |fleet| fleet.state.volume_named("c").is_some());
     fleet.settle(30);
@@ -356,7 +342,7 @@ fn earlier_branches_count_and_referenced_snapshots_free_nothing() {
 
 #[test]
 fn concurrent_measurements_are_limited_and_abandoned_ones_expire() {
-    let (mut fleet, _) = fleet_with_volume();
+    let (mut fleet, _) = Fleet::with_volume(4, VOLUME_MIB);
     for request in 1..=8 {
         assert!(!space(&mut fleet, "v", request).unwrap().waiting);
     }
@@ -407,7 +393,7 @@ proptest! {
     /// A measurement must finish despite lost, delayed, duplicated and reordered results.
     #[test]
     fn totals_are_exact_or_report_the_missing_replicas(steps in prop::collection::vec(step(), 0..30)) {
-        let (mut fleet, _) = fleet_with_volume();
+        let (mut fleet, _) = Fleet::with_volume(4, VOLUME_MIB);
         space(&mut fleet, "v", REQUEST).unwrap();
         let (mut snapshots, mut partly) = (0, false);
         for step in steps {

@@ -20,19 +20,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const SIZE: u64 = 40 * MIB;
 
-fn g(n: u32) -> Generation {
-    Generation(n)
-}
-
 fn plan(size: u64, nodes: &[u32]) -> Plan {
     let chunks = usize::try_from(size.div_ceil(16 * MIB)).expect("the count fits");
     Plan { groups: vec![nodes.iter().map(|n| drive_of(*n)).collect()], chunks: vec![0; chunks] }
-}
-
-fn snap(world: &mut World, volume: VolumeId, name: &str) -> Result<AdminAnswer, AdminRefusal> {
-    let branch = world.state.volumes()[&volume].branch;
-    let items = vec![SnapshotItem { volume, branch, name: name.into(), id: 7 }];
-    world.admin(Op::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 })
 }
 
 /// Builds a command that clones generation `n` of `branch` onto nodes 1 to 3.
@@ -63,18 +53,14 @@ fn lookup(world: &World, name: &str) -> (VolumeId, BranchId) {
 
 /// Runs a maintenance session that creates any pending replicas of `branch` and then detaches.
 fn run_maintenance(world: &mut World, branch: BranchId, clean: bool) {
-    world.internal(Op::Appoint { branch, epoch: world.epoch(branch), node: Some(NodeId(1)) });
+    world.assign(branch, 1);
     let a = world.attached(branch, 1, SessionKind::Maintenance);
     let epoch = a.epoch;
     if let Some(placement) = a.placement {
-        world.node(Op::Created { branch, epoch, placement, failed: vec![], replacements: vec![] });
+        world.node(created_op(branch, epoch, placement));
     }
     world.internal(Op::Appoint { branch, epoch, node: None });
     assert_eq!(world.node(Op::Detach { branch, epoch, clean }), MetaAnswer::Ok);
-}
-
-fn kept(world: &World, branch: BranchId) -> Vec<u32> {
-    world.state.kept(branch).iter().map(|g| g.0).collect()
 }
 
 /// Acknowledges all pending retention lists.
@@ -87,121 +73,117 @@ fn ack_lists(world: &mut World) {
     assert_eq!(world.state.owed().count(), 0);
 }
 
-fn owed(world: &World) -> Vec<(DriveId, BranchId)> {
-    world.state.owed().map(|(d, b, _)| (d, b)).collect()
-}
-
 fn names(all: &[&str]) -> Vec<String> {
     all.iter().map(|s| (*s).to_owned()).collect()
 }
 
 #[test]
 fn a_clone_reads_through_its_snapshot_and_all_ancestors() {
-    let mut world = World::with_nodes(4);
-    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
-    snap(&mut world, v, "a").expect("sealed at once");
+    let (mut world, volume, branch) = World::with_volume(4, SIZE);
+    world.snapshot(volume, "a").expect("sealed at once");
     ack_lists(&mut world);
-    let Answer::Admin(Ok(created)) = world.apply(Some(5), clone(b, 1, "c", 64 * MIB)) else {
+    let Answer::Admin(Ok(created)) = world.apply(Some(5), clone(branch, 1, "c", 64 * MIB)) else {
         panic!("refused")
     };
-    let (c, clone_branch) = lookup(&world, "c");
-    assert_eq!(created, AdminAnswer::VolumeCreated { volume: c });
-    assert_eq!(owed(&world), vec![], "the retained generations are unchanged");
+    let (clone_id, clone_branch) = lookup(&world, "c");
+    assert_eq!(created, AdminAnswer::VolumeCreated { volume: clone_id });
+    assert_eq!(world.pending_lists(), vec![], "the retained generations are unchanged");
     let row = &world.state.branches()[&clone_branch];
-    let level = Level { branch: b, generation: g(1), size: SIZE };
+    let level = Level { branch, generation: g(1), size: SIZE };
     assert_eq!((row.parent, row.tied, row.phase), (Some(level), true, Phase::Creating));
     assert_eq!((row.geometry.size, row.geometry.chunk_shift), (64 * MIB, 24));
     // A retry with the same request id gets the same response. Without the id, the name is taken.
-    assert_eq!(world.apply(Some(5), clone(b, 1, "c", 64 * MIB)), Answer::Admin(Ok(created)));
+    assert_eq!(world.apply(Some(5), clone(branch, 1, "c", 64 * MIB)), Answer::Admin(Ok(created)));
     let exists = AdminRefusal::Exists { noun: Noun::Volume, name: "c".into() };
-    assert_eq!(world.admin(clone(b, 1, "c", SIZE)), Err(exists));
+    assert_eq!(world.admin(clone(branch, 1, "c", SIZE)), Err(exists));
     run_maintenance(&mut world, clone_branch, true);
-    snap(&mut world, c, "x").expect("sealed at once");
+    world.snapshot(clone_id, "x").expect("sealed at once");
     world.admin(clone(clone_branch, 1, "d", 64 * MIB)).expect("a clone of a clone");
     let (_, nested_branch) = lookup(&world, "d");
     run_maintenance(&mut world, nested_branch, true);
     let below = vec![Level { branch: clone_branch, generation: g(1), size: 64 * MIB }, level];
-    assert_eq!(world.attached(nested_branch, 2, SessionKind::Guest).parents, below);
-    assert_eq!(world.attached(clone_branch, 2, SessionKind::Guest).parents, vec![level]);
-    assert_eq!(world.attached(b, 2, SessionKind::Guest).parents, vec![]);
+    assert_eq!(world.guest(nested_branch, 2).parents, below);
+    assert_eq!(world.guest(clone_branch, 2).parents, vec![level]);
+    assert_eq!(world.guest(branch, 2).parents, vec![]);
 }
 
 #[test]
 fn invalid_clone_requests_are_refused() {
-    let mut world = World::with_nodes(4);
-    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
-    snap(&mut world, v, "a").expect("sealed at once");
+    let (mut world, volume, branch) = World::with_volume(4, SIZE);
+    world.snapshot(volume, "a").expect("sealed at once");
     let not_found = |name: &str| Err(AdminRefusal::NotFound { noun: Noun::Snapshot, name: name.into() });
-    assert_eq!(world.admin(clone(b, 2, "c", SIZE)), not_found("b1@g2"));
+    assert_eq!(world.admin(clone(branch, 2, "c", SIZE)), not_found("b1@g2"));
     assert_eq!(world.admin(clone(BranchId(9), 1, "c", SIZE)), not_found("b9@g1"));
     let smaller = AdminRefusal::CloneSmaller { name: "v@a".into(), size: SIZE, to: 32 * MIB };
-    assert_eq!(world.admin(clone(b, 1, "c", 32 * MIB)), Err(smaller));
-    assert!(matches!(world.admin(clone(b, 1, "-", SIZE)), Err(AdminRefusal::BadName { .. })));
-    assert!(matches!(world.admin(clone(b, 1, "c", SIZE + 1)), Err(AdminRefusal::BadSize { .. })));
+    assert_eq!(world.admin(clone(branch, 1, "c", 32 * MIB)), Err(smaller));
+    assert!(matches!(world.admin(clone(branch, 1, "-", SIZE)), Err(AdminRefusal::BadName { .. })));
+    assert!(matches!(world.admin(clone(branch, 1, "c", SIZE + 1)), Err(AdminRefusal::BadSize { .. })));
     let exists = AdminRefusal::Exists { noun: Noun::Volume, name: "v".into() };
-    assert_eq!(world.admin(clone(b, 1, "v", SIZE)), Err(exists));
+    assert_eq!(world.admin(clone(branch, 1, "v", SIZE)), Err(exists));
     let class = Class::default();
     let few = plan(SIZE, &[1, 2]);
-    let op = Op::CloneCreate { branch: b, generation: g(1), name: "c".into(), size: SIZE, class, plan: few };
+    let op = Op::CloneCreate { branch, generation: g(1), name: "c".into(), size: SIZE, class, plan: few };
     assert_eq!(world.admin(op), Err(AdminRefusal::PlacementOutdated));
     // A snapshot that is still being sealed cannot be cloned.
-    world.attached(b, 1, SessionKind::Guest);
-    snap(&mut world, v, "s").expect("the seal starts");
-    assert_eq!(world.admin(clone(b, 2, "c", SIZE)), Err(AdminRefusal::NotSealed { name: "v@s".into() }));
+    world.guest(branch, 1);
+    world.snapshot(volume, "s").expect("the seal starts");
+    assert_eq!(world.admin(clone(branch, 2, "c", SIZE)), Err(AdminRefusal::NotSealed { name: "v@s".into() }));
     // A delayed command finds that the snapshot was deleted.
-    world.admin(Op::SnapshotDelete { branch: b, generation: g(1), name: "a".into() }).expect("no clones");
-    assert_eq!(world.admin(clone(b, 1, "c", SIZE)), not_found("b1@g1"));
+    world.admin(Op::SnapshotDelete { branch, generation: g(1), name: "a".into() }).expect("no clones");
+    assert_eq!(world.admin(clone(branch, 1, "c", SIZE)), not_found("b1@g1"));
     assert_eq!(world.state.volumes().len(), 1);
 }
 
 #[test]
 fn a_clone_blocks_deletion_of_its_snapshot_and_source_volume() {
-    let mut world = World::with_nodes(4);
-    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
-    snap(&mut world, v, "a").expect("sealed at once");
-    world.admin(clone(b, 1, "c", SIZE)).expect("cloned");
-    let (c, clone_branch) = lookup(&world, "c");
-    let snapshot = Op::SnapshotDelete { branch: b, generation: g(1), name: "a".into() };
+    let (mut world, volume, branch) = World::with_volume(4, SIZE);
+    world.snapshot(volume, "a").expect("sealed at once");
+    world.admin(clone(branch, 1, "c", SIZE)).expect("cloned");
+    let (clone_id, clone_branch) = lookup(&world, "c");
+    let snapshot = Op::SnapshotDelete { branch, generation: g(1), name: "a".into() };
     let clones = AdminRefusal::HasClones { name: "v@a".into(), clones: names(&["c"]) };
     assert_eq!(world.admin(snapshot.clone()), Err(clones));
     assert_eq!(
-        world.admin(delete(v)),
+        world.admin(delete(volume)),
         Err(AdminRefusal::HasClones { name: "v".into(), clones: names(&["c"]) })
     );
     ack_lists(&mut world);
     // The clone is deleted while it is being created. The snapshot still retains the generation.
-    world.admin(delete(c)).expect("the volume has no clones");
+    world.admin(delete(clone_id)).expect("the volume has no clones");
     assert!(!world.state.branches().contains_key(&clone_branch));
-    assert_eq!((kept(&world, b), owed(&world)), (vec![1], vec![]));
-    assert_eq!(world.admin(clone(b, 1, "c", SIZE)).map(drop), Ok(()));
-    let (c, _) = lookup(&world, "c");
-    world.admin(delete(c)).expect("the volume has no clones");
+    assert_eq!((world.retained(branch), world.pending_lists()), (vec![1], vec![]));
+    assert_eq!(world.admin(clone(branch, 1, "c", SIZE)).map(drop), Ok(()));
+    let (clone_id, _) = lookup(&world, "c");
+    world.admin(delete(clone_id)).expect("the volume has no clones");
     world.admin(snapshot).expect("no clones any more");
-    world.admin(delete(v)).expect("the volume has no clones");
+    world.admin(delete(volume)).expect("the volume has no clones");
     assert!(world.state.branches().is_empty() && world.state.snapshots().is_empty());
 }
 
 #[test]
 fn a_hidden_fork_point_is_retained_only_by_its_clone() {
-    let mut world = World::with_nodes(4);
-    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
-    let point = |n, id| fork_point(v, b, n, id, None);
+    let (mut world, volume, branch) = World::with_volume(4, SIZE);
+    let point = |n, id| fork_point(volume, branch, n, id, None);
     world.admin(point(1, 3)).expect("sealed at once");
     assert!(
         matches!(world.admin(point(1, 3)), Err(AdminRefusal::Exists { .. })),
         "only the first time counts"
     );
-    assert_eq!((kept(&world, b), world.state.snapshots_of(v).count()), (vec![1], 0));
+    assert_eq!((world.retained(branch), world.state.snapshots_of(volume).count()), (vec![1], 0));
     // An operator cannot delete a hidden snapshot.
-    let name = world.state.snapshots()[&(b, g(1))].name.clone();
-    let command = Op::SnapshotDelete { branch: b, generation: g(1), name: name.clone() };
+    let name = world.state.snapshots()[&(branch, g(1))].name.clone();
+    let command = Op::SnapshotDelete { branch, generation: g(1), name: name.clone() };
     let not_found = AdminRefusal::NotFound { noun: Noun::Snapshot, name };
     assert_eq!(world.admin(command), Err(not_found));
     ack_lists(&mut world);
-    world.admin(clone(b, 1, "c", SIZE)).expect("cloned");
+    world.admin(clone(branch, 1, "c", SIZE)).expect("cloned");
     assert!(world.state.snapshots().is_empty());
-    assert_eq!((kept(&world, b), owed(&world)), (vec![1], vec![]), "the clone retains the generation");
-    let drop = |n| Op::ForkPointDrop { branch: b, generation: g(n) };
+    assert_eq!(
+        (world.retained(branch), world.pending_lists()),
+        (vec![1], vec![]),
+        "the clone retains the generation"
+    );
+    let drop = |n| Op::ForkPointDrop { branch, generation: g(n) };
     assert!(!world.internal(drop(1)), "a delayed command has no effect");
     assert_eq!(
         world.admin(point(1, 3)),
@@ -209,70 +191,66 @@ fn a_hidden_fork_point_is_retained_only_by_its_clone() {
         "a delayed command has no effect"
     );
     let clones = AdminRefusal::HasClones { name: "v".into(), clones: names(&["c"]) };
-    assert_eq!(world.admin(delete(v)), Err(clones));
-    let (c, _) = lookup(&world, "c");
-    world.admin(delete(c)).expect("the volume has no clones");
-    assert_eq!(kept(&world, b), vec![0u32; 0]);
-    assert_eq!(owed(&world).len(), 3, "the parent's drives get new retention lists");
+    assert_eq!(world.admin(delete(volume)), Err(clones));
+    let (clone_id, _) = lookup(&world, "c");
+    world.admin(delete(clone_id)).expect("the volume has no clones");
+    assert_eq!(world.retained(branch), vec![0u32; 0]);
+    assert_eq!(world.pending_lists().len(), 3, "the parent's drives get new retention lists");
     // An unused fork point can be dropped, but `ForkPointDrop` ignores a named snapshot.
     world.admin(point(2, 4)).expect("sealed at once");
-    snap(&mut world, v, "a").expect("sealed at once");
+    world.snapshot(volume, "a").expect("sealed at once");
     assert!(!world.internal(drop(3)));
     assert!(world.internal(drop(2)) && !world.internal(drop(2)));
-    assert_eq!(kept(&world, b), [3]);
+    assert_eq!(world.retained(branch), [3]);
     // A hidden snapshot does not block deletion of the volume.
     world.admin(point(4, 5)).expect("sealed at once");
-    world.admin(delete(v)).expect("the snapshots are deleted too");
+    world.admin(delete(volume)).expect("the snapshots are deleted too");
     assert!(world.state.branches().is_empty() && world.state.snapshots().is_empty());
 }
 
 #[test]
 fn a_delayed_duplicate_does_not_recreate_a_safety_snapshot() {
-    let mut world = World::with_nodes(4);
-    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
-    let command = |n| fork_point(v, b, n, 3, Some("before".into()));
+    let (mut world, volume, branch) = World::with_volume(4, SIZE);
+    let command = |n| fork_point(volume, branch, n, 3, Some("before".into()));
     world.admin(command(1)).expect("sealed at once");
-    assert_eq!(world.state.snapshots_of(v).map(|(_, s)| s.name.clone()).collect::<Vec<_>>(), ["before"]);
+    assert_eq!(world.snapshot_names(volume), ["before"]);
     assert!(matches!(world.admin(command(2)), Err(AdminRefusal::Exists { .. })));
-    world
-        .admin(Op::SnapshotDelete { branch: b, generation: g(1), name: "before".into() })
-        .expect("no clones");
+    world.admin(Op::SnapshotDelete { branch, generation: g(1), name: "before".into() }).expect("no clones");
     assert_eq!(
         world.admin(command(1)),
         Err(AdminRefusal::Changed { name: "v".into() }),
         "a delayed command has no effect"
     );
     assert!(world.state.snapshots().is_empty());
-    let bad = fork_point(v, b, 2, 3, Some("~".into()));
+    let bad = fork_point(volume, branch, 2, 3, Some("~".into()));
     assert!(matches!(world.admin(bad), Err(AdminRefusal::BadName { .. })));
 }
 
 #[test]
 fn a_rollback_takes_over_the_name_and_leaves_the_snapshots() {
-    let mut world = World::with_nodes(4);
-    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
-    snap(&mut world, v, "a").expect("sealed at once");
-    snap(&mut world, v, "newer").expect("sealed at once");
-    let grown = Op::VolumeResize { volume: v, from: SIZE, to: 64 * MIB, plan: plan(16 * MIB, &[1, 2, 3]) };
+    let (mut world, volume, branch) = World::with_volume(4, SIZE);
+    world.snapshot(volume, "a").expect("sealed at once");
+    world.snapshot(volume, "newer").expect("sealed at once");
+    let grown = Op::VolumeResize { volume, from: SIZE, to: 64 * MIB, plan: plan(16 * MIB, &[1, 2, 3]) };
     world.admin(grown).expect("grows");
-    run_maintenance(&mut world, b, true);
-    let epoch = world.attached(b, 2, SessionKind::Guest).epoch;
-    assert_eq!(world.node(Op::Detach { branch: b, epoch, clean: true }), MetaAnswer::Ok);
+    run_maintenance(&mut world, branch, true);
+    let epoch = world.guest(branch, 2).epoch;
+    assert_eq!(world.detach(branch, epoch), MetaAnswer::Ok);
     ack_lists(&mut world);
-    world.admin(rollback(v, b, b, 1)).expect("rolled back");
+    world.admin(rollback(volume, branch, branch, 1)).expect("rolled back");
     let (_, new) = lookup(&world, "v");
-    assert_ne!(new, b);
+    assert_ne!(new, branch);
     let row = &world.state.branches()[&new];
-    let level = Level { branch: b, generation: g(1), size: SIZE };
+    let level = Level { branch, generation: g(1), size: SIZE };
     assert_eq!((row.parent, row.phase, row.geometry.size), (Some(level), Phase::Creating, SIZE));
-    let old = &world.state.branches()[&b];
+    let old = &world.state.branches()[&branch];
     assert_eq!((old.generation, old.unsealed), (g(4), g(4)), "the old head is not retained");
-    let list = world.state.keep_list(b, drive_of(1)).expect("the object exists");
-    assert!(!list.named && list.kept.count() == 2 && owed(&world).len() == 3);
-    assert_eq!(world.state.snapshots_of(v).map(|(_, s)| s.name.clone()).collect::<Vec<_>>(), ["a", "newer"]);
+    let list = world.state.keep_list(branch, drive_of(1)).expect("the object exists");
+    assert!(!list.named && list.kept.count() == 2 && world.pending_lists().len() == 3);
+    assert_eq!(world.snapshot_names(volume), ["a", "newer"]);
     // An attach by the old branch id finds no volume. An attach by name finds the new branch.
     let refused = MetaAnswer::Refused(MetaRefusal::NoSuchVolume);
-    assert_eq!(world.attach(b, 2, SessionKind::Guest), refused);
+    assert_eq!(world.attach(branch, 2, SessionKind::Guest), refused);
     run_maintenance(&mut world, new, true);
     let by_name = Op::Attach {
         volume: VolumeRef::Name("v".into()),
@@ -286,98 +264,104 @@ fn a_rollback_takes_over_the_name_and_leaves_the_snapshots() {
     let MetaAnswer::Attached(a) = world.node(by_name) else { panic!("refused") };
     assert_eq!((a.branch, a.parents, a.name), (new, vec![level], "v".to_owned()));
     // A delayed duplicate is refused, and so is a rollback while a guest is attached.
-    assert_eq!(world.admin(rollback(v, b, b, 1)), Err(AdminRefusal::Changed { name: "v".into() }));
-    assert!(matches!(world.admin(rollback(v, new, b, 2)), Err(AdminRefusal::InUse { node: NodeId(3), .. })));
+    assert_eq!(
+        world.admin(rollback(volume, branch, branch, 1)),
+        Err(AdminRefusal::Changed { name: "v".into() })
+    );
+    assert!(matches!(
+        world.admin(rollback(volume, new, branch, 2)),
+        Err(AdminRefusal::InUse { node: NodeId(3), .. })
+    ));
     // The snapshot that the volume was rolled back to can be deleted, but its generation is retained.
-    world.admin(Op::SnapshotDelete { branch: b, generation: g(1), name: "a".into() }).expect("no clones");
-    world.admin(Op::SnapshotDelete { branch: b, generation: g(2), name: "newer".into() }).expect("no clones");
-    assert_eq!(kept(&world, b), [1]);
-    world.node(Op::Detach { branch: new, epoch: a.epoch, clean: true });
-    world.admin(delete(v)).expect("all branches are deleted");
+    world.admin(Op::SnapshotDelete { branch, generation: g(1), name: "a".into() }).expect("no clones");
+    world.admin(Op::SnapshotDelete { branch, generation: g(2), name: "newer".into() }).expect("no clones");
+    assert_eq!(world.retained(branch), [1]);
+    world.detach(new, a.epoch);
+    world.admin(delete(volume)).expect("all branches are deleted");
     assert!(world.state.branches().is_empty() && world.state.owed().count() == 0);
 }
 
 #[test]
 fn invalid_rollback_requests_are_refused() {
-    let mut world = World::with_nodes(4);
-    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
+    let (mut world, volume, branch) = World::with_volume(4, SIZE);
     let (other, other_branch) = world.volume("w", SIZE, &[1, 2, 3]);
-    snap(&mut world, v, "a").expect("sealed at once");
-    snap(&mut world, other, "a").expect("sealed at once");
-    world.admin(fork_point(v, b, 2, 1, None)).expect("sealed at once");
+    world.snapshot(volume, "a").expect("sealed at once");
+    world.snapshot(other, "a").expect("sealed at once");
+    world.admin(fork_point(volume, branch, 2, 1, None)).expect("sealed at once");
     let not_found = |name: &str| AdminRefusal::NotFound { noun: Noun::Snapshot, name: name.into() };
     assert_eq!(
-        world.admin(rollback(v, b, other_branch, 1)),
+        world.admin(rollback(volume, branch, other_branch, 1)),
         Err(not_found("w@a")),
         "the snapshot belongs to another volume"
     );
-    assert_eq!(world.admin(rollback(v, b, b, 7)), Err(not_found("b1@g7")));
+    assert_eq!(world.admin(rollback(volume, branch, branch, 7)), Err(not_found("b1@g7")));
     assert!(
-        matches!(world.admin(rollback(v, b, b, 2)), Err(AdminRefusal::NotFound { .. })),
+        matches!(world.admin(rollback(volume, branch, branch, 2)), Err(AdminRefusal::NotFound { .. })),
         "the snapshot is hidden"
     );
     let no_volume = AdminRefusal::NotFound { noun: Noun::Volume, name: "v99".into() };
-    assert_eq!(world.admin(rollback(VolumeId(99), b, b, 1)), Err(no_volume));
-    assert_eq!(world.admin(rollback(v, other_branch, b, 1)), Err(AdminRefusal::Changed { name: "v".into() }));
-    let mut outdated = rollback(v, b, b, 1);
+    assert_eq!(world.admin(rollback(VolumeId(99), branch, branch, 1)), Err(no_volume));
+    assert_eq!(
+        world.admin(rollback(volume, other_branch, branch, 1)),
+        Err(AdminRefusal::Changed { name: "v".into() })
+    );
+    let mut outdated = rollback(volume, branch, branch, 1);
     if let Op::Rollback { plan, .. } = &mut outdated {
         plan.chunks.pop();
     }
     assert_eq!(world.admin(outdated), Err(AdminRefusal::PlacementOutdated));
-    let epoch = world.attached(b, 1, SessionKind::Guest).epoch;
-    assert!(matches!(world.admin(rollback(v, b, b, 1)), Err(AdminRefusal::InUse { .. })));
-    world.node(Op::Detach { branch: b, epoch, clean: false });
-    snap(&mut world, v, "s").expect("the seal starts");
-    assert_eq!(world.admin(rollback(v, b, b, 1)), Err(AdminRefusal::SealBusy { name: "v".into() }));
-    assert!(world.internal(Op::SealCancel { branch: b, generation: g(3) }));
-    let grown = Op::VolumeResize { volume: v, from: SIZE, to: 64 * MIB, plan: plan(16 * MIB, &[1, 2, 3]) };
+    let epoch = world.guest(branch, 1).epoch;
+    assert!(matches!(world.admin(rollback(volume, branch, branch, 1)), Err(AdminRefusal::InUse { .. })));
+    world.node(Op::Detach { branch, epoch, clean: false });
+    world.snapshot(volume, "s").expect("the seal starts");
+    assert_eq!(
+        world.admin(rollback(volume, branch, branch, 1)),
+        Err(AdminRefusal::SealBusy { name: "v".into() })
+    );
+    assert!(world.internal(Op::SealCancel { branch, generation: g(3) }));
+    let grown = Op::VolumeResize { volume, from: SIZE, to: 64 * MIB, plan: plan(16 * MIB, &[1, 2, 3]) };
     world.admin(grown).expect("grows");
-    assert_eq!(world.admin(rollback(v, b, b, 1)), Err(AdminRefusal::NotReady { name: "v".into() }));
-    assert_eq!(world.state.volumes()[&v].branch, b);
+    assert_eq!(
+        world.admin(rollback(volume, branch, branch, 1)),
+        Err(AdminRefusal::NotReady { name: "v".into() })
+    );
+    assert_eq!(world.state.volumes()[&volume].branch, branch);
 }
 
 #[test]
 fn a_rollback_closes_an_unclean_branch_and_deletes_an_unreferenced_one() {
-    let mut world = World::with_nodes(4);
-    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
-    snap(&mut world, v, "a").expect("sealed at once");
-    let epoch = world.attached(b, 1, SessionKind::Guest).epoch;
-    world.node(Op::Detach { branch: b, epoch, clean: false });
+    let (mut world, volume, branch) = World::with_volume(4, SIZE);
+    world.snapshot(volume, "a").expect("sealed at once");
+    let epoch = world.guest(branch, 1).epoch;
+    world.node(Op::Detach { branch, epoch, clean: false });
     // The rollback fences a running maintenance session.
-    world.internal(Op::Appoint { branch: b, epoch, node: Some(NodeId(1)) });
-    let epoch = world.attached(b, 1, SessionKind::Maintenance).epoch;
-    world.admin(rollback(v, b, b, 1)).expect("rolled back");
-    let row = &world.state.branches()[&b];
+    world.internal(Op::Appoint { branch, epoch, node: Some(NodeId(1)) });
+    let epoch = world.attached(branch, 1, SessionKind::Maintenance).epoch;
+    world.admin(rollback(volume, branch, branch, 1)).expect("rolled back");
+    let row = &world.state.branches()[&branch];
     assert_eq!((row.session, row.appointed, row.generation, row.unsealed), (None, None, g(3), g(2)));
     assert_eq!(
-        world.node(Op::Detach { branch: b, epoch, clean: true }),
+        world.detach(branch, epoch),
         MetaAnswer::Refused(MetaRefusal::OldEpoch { epoch: Epoch(epoch.0 + 1) })
     );
     ack_lists(&mut world);
-    run_maintenance(&mut world, b, true);
-    assert_eq!(world.state.branches()[&b].unsealed, g(3), "the old head can now be freed");
-    assert_eq!(owed(&world).len(), 3);
+    run_maintenance(&mut world, branch, true);
+    assert_eq!(world.state.branches()[&branch].unsealed, g(3), "the old head can now be freed");
+    assert_eq!(world.pending_lists().len(), 3);
     // After a second rollback nothing refers to the intermediate branch.
     let (_, second) = lookup(&world, "v");
     run_maintenance(&mut world, second, true);
-    world.admin(rollback(v, second, b, 1)).expect("rolled back");
+    world.admin(rollback(volume, second, branch, 1)).expect("rolled back");
     assert!(!world.state.branches().contains_key(&second));
     assert!(!world.state.garbage(drive_of(1), 9).is_empty());
-    assert_eq!(world.state.branches_of(v).collect::<Vec<_>>(), [b, lookup(&world, "v").1]);
+    assert_eq!(world.state.branches_of(volume).collect::<Vec<_>>(), [branch, lookup(&world, "v").1]);
 }
 
 // The following tests go through the leader service.
 
-fn clone_request(source: &str, snapshot: Option<&str>, name: &str) -> AdminRequest {
-    AdminRequest::VolumeClone {
-        source: source.into(),
-        snapshot: snapshot.map(Into::into),
-        name: name.into(),
-        size: None,
-        class: None,
-        prefer: None,
-        id: 0xfeed << 112,
-    }
+/// Builds a request to clone volume `v`, always with the same fork point id.
+fn clone_request(snapshot: Option<&str>, name: &str) -> AdminRequest {
+    common::fleet::clone_request(snapshot, name, 0xfeed << 112)
 }
 
 /// Builds a request to roll back to `v@a`. `safety` is the id of a snapshot to take first.
@@ -403,10 +387,9 @@ fn drives(fleet: &Fleet, branch: BranchId) -> Vec<BTreeSet<DriveId>> {
 
 #[test]
 fn a_clone_of_an_attached_volume_is_placed_on_the_same_drives() {
-    let mut fleet = Fleet::new(7);
-    let branch = fleet.ready("v", 20_000);
+    let (mut fleet, branch) = Fleet::with_volume(7, 20_000);
     fleet.guest(1, branch);
-    let token = fleet.submit(900, clone_request("v", None, "c"));
+    let token = fleet.submit(900, clone_request(None, "c"));
     assert!(!fleet.admin_responses.contains_key(&token), "the source's session must seal first");
     fleet.run(Span::secs(1));
     assert!(matches!(fleet.admin_responses[&token], Some(Ok(AdminAnswer::VolumeCreated { .. }))));
@@ -414,16 +397,16 @@ fn a_clone_of_an_attached_volume_is_placed_on_the_same_drives() {
     fleet.until("ready", 10, |fleet| fleet.has_reached("c", WaitFor::Ready));
     let clone = fleet.state.volume_named("c").expect("creation succeeds").1.branch;
     assert_eq!(drives(&fleet, clone), drives(&fleet, branch), "on its parent's drives");
-    let again = fleet.submit(900, clone_request("v", None, "c"));
+    let again = fleet.submit(900, clone_request(None, "c"));
     assert_eq!(fleet.admin_responses[&again], fleet.admin_responses[&token]);
     let exists = AdminRefusal::Exists { noun: Noun::Volume, name: "c".into() };
-    assert_eq!(fleet.admin(clone_request("v", None, "c")), Err(exists));
-    assert!(matches!(fleet.admin(clone_request("v", Some("no"), "d")), Err(AdminRefusal::NotFound { .. })));
+    assert_eq!(fleet.admin(clone_request(None, "c")), Err(exists));
+    assert!(matches!(fleet.admin(clone_request(Some("no"), "d")), Err(AdminRefusal::NotFound { .. })));
     // A retired drive of the parent gets no replicas of a new clone.
     let parent_drives = drives(&fleet, branch);
     let retired = *parent_drives[0].first().expect("the chunk has replicas");
     fleet.admin(AdminRequest::DriveRetire { drive: retired, retire: true }).expect("the id is known");
-    let token = fleet.submit(901, clone_request("v", None, "d"));
+    let token = fleet.submit(901, clone_request(None, "d"));
     fleet.run(Span::secs(1));
     assert!(matches!(fleet.admin_responses[&token], Some(Ok(_))));
     let second = fleet.state.volume_named("d").expect("creation succeeds").1.branch;
@@ -439,10 +422,9 @@ fn a_clone_of_an_attached_volume_is_placed_on_the_same_drives() {
 
 #[test]
 fn an_unused_fork_point_is_dropped_after_a_minute() {
-    let mut fleet = Fleet::new(3);
-    let branch = fleet.ready("v", 40);
+    let (mut fleet, branch) = Fleet::with_volume(3, 40);
     fleet.guest(1, branch);
-    let token = fleet.submit(900, clone_request("v", None, "c"));
+    let token = fleet.submit(900, clone_request(None, "c"));
     fleet.event(ServiceEvent::LostLeader);
     assert_eq!(fleet.admin_responses[&token], None, "the client is redirected to the next leader");
     fleet.event(ServiceEvent::BecameLeader);
@@ -450,12 +432,11 @@ fn an_unused_fork_point_is_dropped_after_a_minute() {
     let point = fleet.state.snapshots().values().next().expect("the object exists");
     assert!(point.hidden && point.state == SnapshotState::Sealed);
     // A retry of the request reuses the fork point.
-    let token = fleet.submit(900, clone_request("v", None, "c"));
+    let token = fleet.submit(900, clone_request(None, "c"));
     assert!(matches!(fleet.admin_responses[&token], Some(Ok(_))));
     assert!(fleet.state.snapshots().is_empty());
-    fleet.submit(901, clone_request("v", None, "d"));
-    fleet.event(ServiceEvent::LostLeader);
-    fleet.event(ServiceEvent::BecameLeader);
+    fleet.submit(901, clone_request(None, "d"));
+    fleet.change_leader();
     fleet.run(Span::secs(50));
     assert_eq!(fleet.state.snapshots().len(), 1);
     fleet.run(Span::secs(15));
@@ -467,11 +448,10 @@ fn an_unused_fork_point_is_dropped_after_a_minute() {
 
 #[test]
 fn a_clone_whose_source_cannot_be_sealed_is_refused() {
-    let mut fleet = Fleet::new(3);
-    let branch = fleet.ready("v", 40);
+    let (mut fleet, branch) = Fleet::with_volume(3, 40);
     fleet.guest(1, branch);
     fleet.seals_stalled = true;
-    let token = fleet.submit(900, clone_request("v", None, "c"));
+    let token = fleet.submit(900, clone_request(None, "c"));
     fleet.run(Span::secs(4));
     assert!(!fleet.admin_responses.contains_key(&token));
     fleet.run(Span::secs(3));
@@ -482,8 +462,7 @@ fn a_clone_whose_source_cannot_be_sealed_is_refused() {
 
 #[test]
 fn a_rollback_takes_a_safety_snapshot_and_new_snapshots_read_through_the_old_branch() {
-    let mut fleet = Fleet::new(3);
-    let branch = fleet.ready("v", 40);
+    let (mut fleet, branch) = Fleet::with_volume(3, 40);
     fleet.guest(1, branch);
     snapshot(&mut fleet, 900, "a");
     assert!(matches!(fleet.admin(rollback_request(Some(1))), Err(AdminRefusal::InUse { .. })));
@@ -639,9 +618,8 @@ proptest! {
 
 #[test]
 fn a_rollback_is_refused_if_a_guest_attached_after_the_safety_snapshot() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
-    snap(&mut world, v, "a").expect("sealed at once");
+    let (mut world, v, b) = World::with_volume(3, SIZE);
+    world.snapshot(v, "a").expect("sealed at once");
     world.admin(fork_point(v, b, 2, 9, Some("before-rollback".into()))).expect("sealed at once");
     let with = |safety| {
         let Op::Rollback { volume, seen, branch, generation, plan, .. } = rollback(v, b, b, 1) else {
@@ -651,8 +629,8 @@ fn a_rollback_is_refused_if_a_guest_attached_after_the_safety_snapshot() {
     };
     let changed = Err(AdminRefusal::Changed { name: "v".into() });
     assert_eq!(world.admin(with(Some(g(3)))), changed, "the safety snapshot does not exist");
-    let epoch = world.attached(b, 2, SessionKind::Guest).epoch;
-    assert_eq!(world.node(Op::Detach { branch: b, epoch, clean: true }), MetaAnswer::Ok);
+    let epoch = world.guest(b, 2).epoch;
+    assert_eq!(world.detach(b, epoch), MetaAnswer::Ok);
     assert_eq!(world.admin(with(Some(g(2)))), changed, "a guest attached after the safety snapshot");
     world.admin(fork_point(v, b, 3, 10, Some("before-rollback-2".into()))).expect("sealed at once");
     world.admin(with(Some(g(3)))).expect("the safety snapshot is current");
@@ -660,45 +638,43 @@ fn a_rollback_is_refused_if_a_guest_attached_after_the_safety_snapshot() {
 
 #[test]
 fn a_safety_snapshot_counts_toward_the_quota() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
-    snap(&mut world, v, "a").expect("sealed at once");
+    let (mut world, volume, branch) = World::with_volume(3, SIZE);
+    world.snapshot(volume, "a").expect("sealed at once");
     let quota = Some(meta::model::Quota { most: 1, manual_only: false });
-    world.admin(Op::QuotaSet { volume: v, quota }).expect("the existing snapshot fits");
-    let refused = world.admin(fork_point(v, b, 2, 9, Some("before-rollback".into()))).unwrap_err();
+    world.admin(Op::QuotaSet { volume, quota }).expect("the existing snapshot fits");
+    let refused = world.admin(fork_point(volume, branch, 2, 9, Some("before-rollback".into()))).unwrap_err();
     assert_eq!(refused.code(), 1602);
-    world.admin(fork_point(v, b, 2, 10, None)).expect("a hidden fork point is exempt");
+    world.admin(fork_point(volume, branch, 2, 10, None)).expect("a hidden fork point is exempt");
 }
 
 #[test]
 fn the_name_sent_to_drives_never_exceeds_the_limit() {
     let mut world = World::with_nodes(3);
     let long = "n".repeat(proto::limits::NAME_MAX);
-    let (v, b) = world.volume(&long, SIZE, &[1, 2, 3]);
-    snap(&mut world, v, "a").expect("sealed at once");
-    world.admin(rollback(v, b, b, 1)).expect("rolled back");
+    let (volume, branch) = world.volume(&long, SIZE, &[1, 2, 3]);
+    world.snapshot(volume, "a").expect("sealed at once");
+    world.admin(rollback(volume, branch, branch, 1)).expect("rolled back");
     let (_, new) = lookup(&world, &long);
     run_maintenance(&mut world, new, true);
-    world.internal(Op::Appoint { branch: b, epoch: world.epoch(b), node: Some(NodeId(1)) });
-    let old = world.attached(b, 1, SessionKind::Maintenance);
+    world.assign(branch, 1);
+    let old = world.attached(branch, 1, SessionKind::Maintenance);
     assert_eq!(
         (old.branch, old.name),
-        (b, long.clone()),
+        (branch, long.clone()),
         "drives refuse longer names, which would block resync"
     );
     world
-        .admin(Op::VolumeTrash { volume: v, force: None, with_snapshots: true, despite_clones: false })
+        .admin(Op::VolumeTrash { volume, force: None, with_snapshots: true, despite_clones: false })
         .expect("the volume is trashed");
-    world.internal(Op::Appoint { branch: new, epoch: world.epoch(new), node: Some(NodeId(1)) });
+    world.assign(new, 1);
     assert_eq!(world.attached(new, 1, SessionKind::Maintenance).name, long);
 }
 
 #[test]
 fn accepting_a_loss_covers_all_branches_of_the_volume() {
-    let mut fleet = Fleet::new(4);
-    let old = fleet.ready("v", 40);
+    let (mut fleet, old) = Fleet::with_volume(4, 40);
     snapshot(&mut fleet, 900, "a");
-    fleet.admin(clone_request("v", Some("a"), "c")).expect("cloned");
+    fleet.admin(clone_request(Some("a"), "c")).expect("cloned");
     let accept = |fleet: &mut Fleet, name: &str| {
         fleet.admin(AdminRequest::VolumeAcceptLoss { name: name.into(), reason: "burnt".into() })
     };

@@ -153,8 +153,7 @@ fn a_node_belongs_to_the_state_directory_that_registered_first() {
 
 #[test]
 fn a_node_is_removed_when_it_is_down_and_empty() {
-    let mut world = World::with_nodes(4);
-    let (volume, _) = world.volume("v", MIB, &[1, 2, 3]);
+    let (mut world, volume, _) = World::with_volume(4, MIB);
     let remove = |n| Op::NodeRemove { node: NodeId(n) };
     let holds = AdminRefusal::HoldsReplicas { noun: Noun::Node, name: "node-1".into(), replicas: 1 };
     assert_eq!(world.admin(remove(1)), Err(holds));
@@ -248,12 +247,12 @@ fn a_drive_belongs_to_one_node() {
 
 #[test]
 fn replicas_of_a_rolled_back_drive_become_stale_unless_last_in_sync() {
-    let mut world = World::with_nodes(3);
-    let (_, branch) = world.volume("v", 32 * MIB, &[1, 2, 3]);
-    let attachment = world.attached(branch, 1, SessionKind::Guest);
+    let (mut world, _, branch) = World::with_volume(3, 32 * MIB);
+    let attachment = world.guest(branch, 1);
     // Leave node 1 as the only in-sync replica of chunk 1.
-    let c = world.config(branch, 1);
-    let alone = change(&c, 1, ChangeCause::Silent, |d, s| Some(if d == drive_of(1) { s } else { Stale }));
+    let config = world.config(branch, 1);
+    let alone =
+        change(&config, 1, ChangeCause::Silent, |d, s| Some(if d == drive_of(1) { s } else { Stale }));
     propose(&mut world, branch, attachment.epoch, vec![alone]);
     let before = [world.config(branch, 0), world.config(branch, 1)];
     assert_eq!(world.opened(1, &[500]), MetaAnswer::Refused(MetaRefusal::Stranger));
@@ -335,8 +334,7 @@ fn a_volume_is_created_by_a_maintenance_session_and_then_ready() {
         .collect();
     incarnations.sort_unstable();
     assert_eq!(incarnations, (1..=9).collect::<Vec<u64>>(), "each replica has its own incarnation");
-    let created =
-        |epoch, placement| Op::Created { branch, epoch, placement, failed: vec![], replacements: vec![] };
+    let created = |epoch, placement| created_op(branch, epoch, placement);
     let old = MetaAnswer::Refused(MetaRefusal::OldEpoch { epoch: Epoch(2) });
     assert_eq!(world.node(created(Epoch(1), 1)), old);
     let MetaAnswer::Created { configurations, placement } = world.node(created(Epoch(2), 1)) else {
@@ -388,8 +386,7 @@ fn creation_replaces_a_failed_drive_or_continues_without_it() {
         MetaAnswer::Created { configurations, placement: Some(2) },
         "an old placement changes nothing"
     );
-    let rest =
-        Op::Created { branch, epoch: attachment.epoch, placement: 2, failed: vec![], replacements: vec![] };
+    let rest = created_op(branch, attachment.epoch, 2);
     let MetaAnswer::Created { placement, .. } = world.node(rest) else { panic!() };
     assert_eq!(placement, None);
     // With fewer than `min_in_sync` replicas and no replacement, the chunk stays uncreated.
@@ -440,8 +437,7 @@ fn an_invalid_size_or_plan_is_refused() {
 
 #[test]
 fn a_guest_holds_its_volume_until_it_is_dead() {
-    let mut world = World::with_nodes(4);
-    let (_, branch) = world.volume("v", MIB, &[1, 2, 3]);
+    let (mut world, _, branch) = World::with_volume(4, MIB);
     let guest = SessionKind::Guest;
     let attachment = world.attached(branch, 1, guest);
     assert_eq!((attachment.epoch, attachment.clean, attachment.down.clone()), (Epoch(2), true, vec![]));
@@ -454,11 +450,11 @@ fn a_guest_holds_its_volume_until_it_is_dead() {
     assert_eq!((again.epoch, again.clean), (Epoch(3), false), "the same node attaches over itself");
     world.down(1);
     assert_eq!(world.attach(branch, 2, guest), held(3, false), "a peer still reaches the holder");
-    let attach_with = |force, attach_with| {
+    let attach_with = |force, unreachable| {
         let Op::Attach { volume, node, process, kind, .. } = attach_op(branch, 2, guest) else {
             unreachable!()
         };
-        Op::Attach { volume, node, process, kind, force, holder_unheard: attach_with, after: None }
+        Op::Attach { volume, node, process, kind, force, holder_unheard: unreachable, after: None }
     };
     let MetaAnswer::Attached(b) = world.node(attach_with(false, true)) else { panic!() };
     assert_eq!((b.epoch, b.clean, b.down), (Epoch(4), false, vec![drive_of(1)]));
@@ -483,55 +479,42 @@ fn a_guest_holds_its_volume_until_it_is_dead() {
 
 #[test]
 fn a_guest_resumes_only_if_no_other_guest_attached_in_between() {
-    let mut world = World::with_nodes(4);
-    let (_, branch) = world.volume("v", MIB, &[1, 2, 3]);
+    let (mut world, _, branch) = World::with_volume(4, MIB);
     let guest = SessionKind::Guest;
-    let again = |world: &mut World, n: u32, epoch: u32| {
-        let mut op = attach_op(branch, n, guest);
-        if let Op::Attach { after, .. } = &mut op {
-            *after = Some(Epoch(epoch));
-        }
-        world.node(op)
-    };
     let superseded =
         |epoch, n| MetaAnswer::Refused(MetaRefusal::Superseded { epoch: Epoch(epoch), node: NodeId(n) });
     let detach_cleanly = |world: &mut World, epoch| {
-        assert_eq!(world.node(Op::Detach { branch, epoch: Epoch(epoch), clean: true }), MetaAnswer::Ok);
+        assert_eq!(world.detach(branch, Epoch(epoch)), MetaAnswer::Ok);
     };
     assert_eq!(world.attached(branch, 1, guest).epoch, Epoch(2));
-    assert!(matches!(again(&mut world, 1, 2), MetaAnswer::Attached(_)), "no other session came in between");
+    assert!(
+        matches!(world.resume(branch, 1, 2), MetaAnswer::Attached(_)),
+        "no other session came in between"
+    );
     world.internal(Op::Release { branch, epoch: Epoch(3) });
     world.internal(Op::Appoint { branch, epoch: Epoch(4), node: Some(NodeId(3)) });
     assert_eq!(world.attached(branch, 3, SessionKind::Maintenance).epoch, Epoch(5));
     assert!(
-        matches!(again(&mut world, 1, 3), MetaAnswer::Attached(_)),
+        matches!(world.resume(branch, 1, 3), MetaAnswer::Attached(_)),
         "a maintenance session does not change the data"
     );
     detach_cleanly(&mut world, 6);
     assert_eq!(world.attached(branch, 2, guest).epoch, Epoch(7));
-    assert_eq!(again(&mut world, 1, 6), superseded(7, 2), "while node 2 holds the volume");
+    assert_eq!(world.resume(branch, 1, 6), superseded(7, 2), "while node 2 holds the volume");
     detach_cleanly(&mut world, 7);
-    assert_eq!(again(&mut world, 1, 6), superseded(7, 2), "after node 2 has detached");
+    assert_eq!(world.resume(branch, 1, 6), superseded(7, 2), "after node 2 has detached");
     assert_eq!(world.epoch(branch), Epoch(7), "a refusal does not raise the epoch");
     assert_eq!(world.attached(branch, 1, guest).epoch, Epoch(8), "a new guest may attach");
-    assert_eq!(again(&mut world, 1, 6), superseded(7, 2), "the old guest on that node stays superseded");
-    assert!(matches!(again(&mut world, 1, 8), MetaAnswer::Attached(_)));
+    assert_eq!(world.resume(branch, 1, 6), superseded(7, 2), "the old guest on that node stays superseded");
+    assert!(matches!(world.resume(branch, 1, 8), MetaAnswer::Attached(_)));
     detach_cleanly(&mut world, 9);
-    assert_eq!(again(&mut world, 2, 7), superseded(9, 1));
+    assert_eq!(world.resume(branch, 2, 7), superseded(9, 1));
 }
 
 #[test]
 fn a_released_guest_cannot_resume_after_unflushed_writes_were_lost() {
-    let mut world = World::with_nodes(4);
-    let (_, branch) = world.volume("v", MIB, &[1, 2, 3]);
-    let again = |world: &mut World, epoch: u32| {
-        let mut op = attach_op(branch, 4, SessionKind::Guest);
-        if let Op::Attach { after, .. } = &mut op {
-            *after = Some(Epoch(epoch));
-        }
-        world.node(op)
-    };
-    assert_eq!(world.attached(branch, 4, SessionKind::Guest).epoch, Epoch(2));
+    let (mut world, _, branch) = World::with_volume(4, MIB);
+    assert_eq!(world.guest(branch, 4).epoch, Epoch(2));
     world.internal(Op::Release { branch, epoch: Epoch(2) });
     world.internal(Op::Appoint { branch, epoch: Epoch(3), node: Some(NodeId(1)) });
     assert_eq!(world.attached(branch, 1, SessionKind::Maintenance).epoch, Epoch(4));
@@ -539,23 +522,22 @@ fn a_released_guest_cannot_resume_after_unflushed_writes_were_lost() {
     assert_eq!(world.node(lost(3)), MetaAnswer::Refused(MetaRefusal::OldEpoch { epoch: Epoch(4) }));
     assert_eq!([world.node(lost(4)), world.node(lost(4))], [MetaAnswer::Ok, MetaAnswer::Ok]);
     let superseded_by_loss = MetaRefusal::Superseded { epoch: Epoch(4), node: NodeId(0) };
-    assert_eq!(again(&mut world, 2), MetaAnswer::Refused(superseded_by_loss));
-    assert_eq!(world.attached(branch, 4, SessionKind::Guest).epoch, Epoch(5), "a new guest may attach");
+    assert_eq!(world.resume(branch, 4, 2), MetaAnswer::Refused(superseded_by_loss));
+    assert_eq!(world.guest(branch, 4).epoch, Epoch(5), "a new guest may attach");
     assert_eq!(
         world.node(lost(4)),
         MetaAnswer::Refused(MetaRefusal::OldEpoch { epoch: Epoch(5) }),
         "a delayed command has no effect"
     );
-    assert!(matches!(again(&mut world, 5), MetaAnswer::Attached(_)));
+    assert!(matches!(world.resume(branch, 4, 5), MetaAnswer::Attached(_)));
 }
 
 #[test]
 fn a_guest_displaces_a_maintenance_session_and_not_the_reverse() {
-    let mut world = World::with_nodes(3);
-    let (_, branch) = world.volume("v", MIB, &[1, 2, 3]);
+    let (mut world, _, branch) = World::with_volume(3, MIB);
     world.internal(Op::Appoint { branch, epoch: Epoch(1), node: Some(NodeId(2)) });
     let m = world.attached(branch, 2, SessionKind::Maintenance);
-    let g = world.attached(branch, 3, SessionKind::Guest);
+    let g = world.guest(branch, 3);
     assert_eq!((m.epoch, g.epoch, g.clean), (Epoch(2), Epoch(3), false));
     assert_eq!(world.state.branches()[&branch].appointed, None);
     assert!(world.internal(Op::Appoint { branch, epoch: Epoch(3), node: Some(NodeId(2)) }));
@@ -569,8 +551,7 @@ fn a_guest_displaces_a_maintenance_session_and_not_the_reverse() {
 
 #[test]
 fn attach_is_refused_for_an_unknown_branch_or_node() {
-    let mut world = World::with_nodes(3);
-    let (_, branch) = world.volume("v", MIB, &[1, 2, 3]);
+    let (mut world, _, branch) = World::with_volume(3, MIB);
     let none = MetaAnswer::Refused(MetaRefusal::NoSuchVolume);
     assert_eq!(world.attach(BranchId(99), 1, SessionKind::Guest), none);
     assert_eq!(world.attach(branch, 9, SessionKind::Guest), MetaAnswer::Refused(MetaRefusal::UnknownNode));
@@ -579,9 +560,8 @@ fn attach_is_refused_for_an_unknown_branch_or_node() {
 
 #[test]
 fn a_detach_ends_its_own_session_only() {
-    let mut world = World::with_nodes(3);
-    let (_, branch) = world.volume("v", MIB, &[1, 2, 3]);
-    let attachment = world.attached(branch, 1, SessionKind::Guest);
+    let (mut world, _, branch) = World::with_volume(3, MIB);
+    let attachment = world.guest(branch, 1);
     let detach = |epoch, clean| Op::Detach { branch, epoch, clean };
     let old = MetaAnswer::Refused(MetaRefusal::OldEpoch { epoch: attachment.epoch });
     assert_eq!(world.node(detach(Epoch(1), true)), old);
@@ -591,46 +571,44 @@ fn a_detach_ends_its_own_session_only() {
         MetaAnswer::Ok,
         "a duplicate has no further effect"
     );
-    assert!(!world.attached(branch, 2, SessionKind::Guest).clean, "only the first detach counts");
+    assert!(!world.guest(branch, 2).clean, "only the first detach counts");
     let removed = Op::Detach { branch: BranchId(9), epoch: Epoch(1), clean: true };
     assert_eq!(world.node(removed), MetaAnswer::Refused(MetaRefusal::NoSuchVolume));
 }
 
 #[test]
 fn a_release_raises_the_epoch() {
-    let mut world = World::with_nodes(3);
-    let (_, branch) = world.volume("v", MIB, &[1, 2, 3]);
-    let attachment = world.attached(branch, 1, SessionKind::Guest);
+    let (mut world, _, branch) = World::with_volume(3, MIB);
+    let attachment = world.guest(branch, 1);
     assert!(!world.internal(Op::Release { branch, epoch: Epoch(1) }));
     assert!(world.internal(Op::Release { branch, epoch: attachment.epoch }));
     assert!(!world.internal(Op::Release { branch, epoch: attachment.epoch }));
-    let c = world.config(branch, 0);
-    let change = to(&c, 0, ChangeCause::Silent, drive_of(2), Stale);
+    let config = world.config(branch, 0);
+    let change = to(&config, 0, ChangeCause::Silent, drive_of(2), Stale);
     assert_eq!(
         propose(&mut world, branch, attachment.epoch, vec![change]),
-        c,
+        config,
         "the released session's proposal is refused"
     );
     assert_eq!(world.epoch(branch), Epoch(3));
-    assert!(!world.attached(branch, 2, SessionKind::Guest).clean);
+    assert!(!world.guest(branch, 2).clean);
 }
 
 #[test]
 fn a_proposal_needs_the_current_epoch_and_number_and_returns_the_current_state() {
-    let mut world = World::with_nodes(3);
-    let (_, branch) = world.volume("v", 32 * MIB, &[1, 2, 3]);
-    let attachment = world.attached(branch, 1, SessionKind::Guest);
-    let c = world.config(branch, 0);
-    let drop3 = to(&c, 0, ChangeCause::Silent, drive_of(3), Stale);
+    let (mut world, _, branch) = World::with_volume(3, 32 * MIB);
+    let attachment = world.guest(branch, 1);
+    let config = world.config(branch, 0);
+    let drop3 = to(&config, 0, ChangeCause::Silent, drive_of(3), Stale);
     let op = |epoch, changes| Op::Propose { branch, epoch, changes };
     let present = |epoch, chunks| {
         let (down, loss_accepted) = (vec![], false);
         MetaAnswer::Configurations { epoch, chunks, down, loss_accepted }
     };
-    let unchanged = present(attachment.epoch, vec![(ChunkIndex(0), c.clone())]);
+    let unchanged = present(attachment.epoch, vec![(ChunkIndex(0), config.clone())]);
     assert_eq!(world.node(op(Epoch(1), vec![drop3.clone()])), unchanged, "an old epoch");
     let mut future = drop3.clone();
-    future.from = c.number.next();
+    future.from = config.number.next();
     assert_eq!(world.node(op(attachment.epoch, vec![future])), unchanged, "a wrong configuration number");
     let missing = ChunkChange { chunk: ChunkIndex(7), ..drop3.clone() };
     assert_eq!(
@@ -640,7 +618,7 @@ fn a_proposal_needs_the_current_epoch_and_number_and_returns_the_current_state()
     );
 
     let n = propose(&mut world, branch, attachment.epoch, vec![drop3.clone()]);
-    assert_eq!((n.number, states(&n)), (c.number.next(), vec![InSync, InSync, Stale]));
+    assert_eq!((n.number, states(&n)), (config.number.next(), vec![InSync, InSync, Stale]));
     assert_eq!(
         propose(&mut world, branch, attachment.epoch, vec![drop3.clone()]),
         n,
@@ -660,7 +638,7 @@ fn a_proposal_needs_the_current_epoch_and_number_and_returns_the_current_state()
     let MetaAnswer::Configurations { chunks, .. } = world.node(op(attachment.epoch, both)) else { panic!() };
     assert_eq!(chunks[0].1, renumbered);
     assert_eq!(states(&chunks[1].1), vec![InSync, Stale, InSync]);
-    world.node(Op::Detach { branch, epoch: attachment.epoch, clean: true });
+    world.detach(branch, attachment.epoch);
     let late = to(&renumbered, 0, ChangeCause::Silent, drive_of(2), Stale);
     assert_eq!(
         propose(&mut world, branch, attachment.epoch, vec![late]),
@@ -689,19 +667,19 @@ fn only_permitted_member_transitions_are_applied() {
         (Leaving, None, ChangeCause::Left, true),
     ];
     for (from, new, cause, allowed) in table {
-        let mut world = World::with_nodes(4);
-        let (_, branch) = world.volume("v", MIB, &[1, 2, 3]);
-        let attachment = world.attached(branch, 1, SessionKind::Guest);
+        let (mut world, _, branch) = World::with_volume(4, MIB);
+        let attachment = world.guest(branch, 1);
         let extra = drive_of(4);
         // Bring the fourth member into the state `from`.
         let number = world.config(branch, 0).number;
         let item = PlaceItem { chunk: ChunkIndex(0), from: number, drive: extra, replaces: None };
         assert!(world.internal(Op::Place { branch, epoch: attachment.epoch, items: vec![item] }));
-        let c = world.config(branch, 0);
-        assert_eq!(states(&c), vec![InSync, InSync, InSync, Stale]);
+        let config = world.config(branch, 0);
+        assert_eq!(states(&config), vec![InSync, InSync, InSync, Stale]);
         if from != Stale {
-            let c = propose(&mut world, branch, attachment.epoch, vec![to(&c, 0, promoted, extra, InSync)]);
-            assert_eq!(c.in_sync_count(), 4);
+            let config =
+                propose(&mut world, branch, attachment.epoch, vec![to(&config, 0, promoted, extra, InSync)]);
+            assert_eq!(config.in_sync_count(), 4);
         }
         if from == Leaving {
             world.add_node(5);
@@ -710,10 +688,10 @@ fn only_permitted_member_transitions_are_applied() {
                 PlaceItem { chunk: ChunkIndex(0), from: number, drive: drive_of(5), replaces: Some(extra) };
             assert!(world.internal(Op::Place { branch, epoch: attachment.epoch, items: vec![item] }));
         }
-        let c = world.config(branch, 0);
-        let proposal = change(&c, 0, cause, |d, s| if d == extra { new } else { Some(s) });
+        let config = world.config(branch, 0);
+        let proposal = change(&config, 0, cause, |d, s| if d == extra { new } else { Some(s) });
         let after = propose(&mut world, branch, attachment.epoch, vec![proposal]);
-        assert_eq!(after.number != c.number, allowed, "{from:?} to {new:?}");
+        assert_eq!(after.number != config.number, allowed, "{from:?} to {new:?}");
         if allowed {
             assert_eq!(after.member(extra).map(|m| m.state), new);
         }
@@ -722,91 +700,93 @@ fn only_permitted_member_transitions_are_applied() {
 
 #[test]
 fn a_session_cannot_empty_the_in_sync_set_or_add_members() {
-    let mut world = World::with_nodes(4);
-    let (_, branch) = world.volume("v", MIB, &[1, 2, 3]);
-    let attachment = world.attached(branch, 1, SessionKind::Guest);
-    let c = world.config(branch, 0);
-    let all_stale = change(&c, 0, ChangeCause::Reported, |_, _| Some(Stale));
-    assert_eq!(propose(&mut world, branch, attachment.epoch, vec![all_stale]), c);
-    let mut rejected = change(&c, 0, ChangeCause::Promoted(1), |_, s| Some(s));
+    let (mut world, _, branch) = World::with_volume(4, MIB);
+    let attachment = world.guest(branch, 1);
+    let config = world.config(branch, 0);
+    let all_stale = change(&config, 0, ChangeCause::Reported, |_, _| Some(Stale));
+    assert_eq!(propose(&mut world, branch, attachment.epoch, vec![all_stale]), config);
+    let mut rejected = change(&config, 0, ChangeCause::Promoted(1), |_, s| Some(s));
     rejected.members[2].place.incarnation = Incarnation(999);
     assert_eq!(
         propose(&mut world, branch, attachment.epoch, vec![rejected]),
-        c,
+        config,
         "another incarnation is another replica"
     );
-    let mut twice = change(&c, 0, ChangeCause::Withdrawn, |_, s| Some(s));
+    let mut twice = change(&config, 0, ChangeCause::Withdrawn, |_, s| Some(s));
     twice.members.push(twice.members[0]);
-    assert_eq!(propose(&mut world, branch, attachment.epoch, vec![twice]), c);
-    let fewer = change(&c, 0, ChangeCause::Left, |d, s| (d != drive_of(3)).then_some(s));
+    assert_eq!(propose(&mut world, branch, attachment.epoch, vec![twice]), config);
+    let fewer = change(&config, 0, ChangeCause::Left, |d, s| (d != drive_of(3)).then_some(s));
     assert_eq!(
         propose(&mut world, branch, attachment.epoch, vec![fewer]),
-        c,
+        config,
         "an in-sync member cannot be removed"
     );
 }
 
 #[test]
 fn only_if_down_is_checked_when_the_command_is_applied() {
-    let mut world = World::with_nodes(3);
-    let (_, branch) = world.volume("v", MIB, &[1, 2, 3]);
-    let attachment = world.attached(branch, 1, SessionKind::Guest);
-    let c = world.config(branch, 0);
-    let drop_both = |c: &Configuration| {
-        let mut d = change(c, 0, ChangeCause::Silent, |d, s| Some(if d == drive_of(1) { s } else { Stale }));
+    let (mut world, _, branch) = World::with_volume(3, MIB);
+    let attachment = world.guest(branch, 1);
+    let config = world.config(branch, 0);
+    let drop_both = |config: &Configuration| {
+        let mut d =
+            change(config, 0, ChangeCause::Silent, |d, s| Some(if d == drive_of(1) { s } else { Stale }));
         d.only_if_down = vec![drive_of(2), drive_of(3)];
         d
     };
     world.down(2);
-    assert_eq!(propose(&mut world, branch, attachment.epoch, vec![drop_both(&c)]), c, "drive 3 is still up");
+    assert_eq!(
+        propose(&mut world, branch, attachment.epoch, vec![drop_both(&config)]),
+        config,
+        "drive 3 is still up"
+    );
     world.down(3);
-    let n = propose(&mut world, branch, attachment.epoch, vec![drop_both(&c)]);
+    let n = propose(&mut world, branch, attachment.epoch, vec![drop_both(&config)]);
     assert_eq!(states(&n), vec![InSync, Stale, Stale]);
 }
 
 #[test]
 fn a_replacement_is_placed_filled_and_the_old_one_removed() {
-    let mut world = World::with_nodes(4);
-    let (_, branch) = world.volume("v", MIB, &[1, 2, 3]);
-    let item = |c: &Configuration, n, replaces| PlaceItem {
+    let (mut world, _, branch) = World::with_volume(4, MIB);
+    let item = |config: &Configuration, n, replaces| PlaceItem {
         chunk: ChunkIndex(0),
-        from: c.number,
+        from: config.number,
         drive: drive_of(n),
         replaces,
     };
-    let c = world.config(branch, 0);
+    let config = world.config(branch, 0);
     let place = |world: &mut World, epoch, i| world.internal(Op::Place { branch, epoch, items: vec![i] });
-    assert!(!place(&mut world, Epoch(1), item(&c, 4, None)), "without a session nothing changes");
-    let attachment = world.attached(branch, 1, SessionKind::Guest);
-    assert!(!place(&mut world, Epoch(1), item(&c, 4, None)), "an old epoch");
-    let mut old = item(&c, 4, None);
+    assert!(!place(&mut world, Epoch(1), item(&config, 4, None)), "without a session nothing changes");
+    let attachment = world.guest(branch, 1);
+    assert!(!place(&mut world, Epoch(1), item(&config, 4, None)), "an old epoch");
+    let mut old = item(&config, 4, None);
     old.from = ConfigNumber(0);
     assert!(!place(&mut world, attachment.epoch, old), "an old number");
-    assert!(!place(&mut world, attachment.epoch, item(&c, 3, None)), "the drive already has a replica");
-    assert!(place(&mut world, attachment.epoch, item(&c, 4, Some(drive_of(3)))));
-    let c = world.config(branch, 0);
-    assert_eq!(states(&c), vec![InSync, InSync, Leaving, Stale]);
-    assert_eq!(c.in_sync_count(), 3, "a leaving member still counts as in-sync");
-    let prune = |c: &Configuration, n| Op::Prune {
+    assert!(!place(&mut world, attachment.epoch, item(&config, 3, None)), "the drive already has a replica");
+    assert!(place(&mut world, attachment.epoch, item(&config, 4, Some(drive_of(3)))));
+    let config = world.config(branch, 0);
+    assert_eq!(states(&config), vec![InSync, InSync, Leaving, Stale]);
+    assert_eq!(config.in_sync_count(), 3, "a leaving member still counts as in-sync");
+    let prune = |config: &Configuration, n| Op::Prune {
         branch,
         epoch: attachment.epoch,
-        items: vec![PruneItem { chunk: ChunkIndex(0), from: c.number, drive: drive_of(n) }],
+        items: vec![PruneItem { chunk: ChunkIndex(0), from: config.number, drive: drive_of(n) }],
     };
-    assert!(!world.internal(prune(&c, 3)), "too few others are in-sync");
-    let c = propose(
+    assert!(!world.internal(prune(&config, 3)), "too few others are in-sync");
+    let config = propose(
         &mut world,
         branch,
         attachment.epoch,
-        vec![to(&c, 0, ChangeCause::Promoted(4), drive_of(4), InSync)],
+        vec![to(&config, 0, ChangeCause::Promoted(4), drive_of(4), InSync)],
     );
-    let removed = c.members[2].place;
-    assert!(world.internal(prune(&c, 3)));
-    let c = world.config(branch, 0);
-    assert_eq!(states(&c), vec![InSync; 3]);
+    let removed = config.members[2].place;
+    assert!(world.internal(prune(&config, 3)));
+    let config = world.config(branch, 0);
+    assert_eq!(states(&config), vec![InSync; 3]);
     assert!(world.state.is_healthy(branch));
     let garbage = world.state.garbage(drive_of(3), 10);
     assert_eq!(garbage, vec![replica(branch, 0, removed.incarnation.0)]);
-    assert!(!world.internal(prune(&c, 1)), "a required replica is not pruned");
+    assert!(!world.internal(prune(&config, 1)), "a required replica is not pruned");
     assert!(world.internal(Op::Deleted { drive: drive_of(3), replicas: garbage.clone() }));
     assert!(
         !world.internal(Op::Deleted { drive: drive_of(3), replicas: garbage }),
@@ -817,41 +797,39 @@ fn a_replacement_is_placed_filled_and_the_old_one_removed() {
 
 #[test]
 fn a_stale_member_can_be_pruned_while_another_is_in_sync() {
-    let mut world = World::with_nodes(4);
-    let (_, branch) = world.volume("v", MIB, &[1, 2, 3]);
-    let attachment = world.attached(branch, 1, SessionKind::Guest);
-    let c = world.config(branch, 0);
-    let prune = |c: &Configuration, n| Op::Prune {
+    let (mut world, _, branch) = World::with_volume(4, MIB);
+    let attachment = world.guest(branch, 1);
+    let config = world.config(branch, 0);
+    let prune = |config: &Configuration, n| Op::Prune {
         branch,
         epoch: attachment.epoch,
-        items: vec![PruneItem { chunk: ChunkIndex(0), from: c.number, drive: drive_of(n) }],
+        items: vec![PruneItem { chunk: ChunkIndex(0), from: config.number, drive: drive_of(n) }],
     };
-    let c = propose(
+    let config = propose(
         &mut world,
         branch,
         attachment.epoch,
-        vec![to(&c, 0, ChangeCause::Silent, drive_of(3), Stale)],
+        vec![to(&config, 0, ChangeCause::Silent, drive_of(3), Stale)],
     );
-    let c = propose(
+    let config = propose(
         &mut world,
         branch,
         attachment.epoch,
-        vec![to(&c, 0, ChangeCause::Silent, drive_of(2), Stale)],
+        vec![to(&config, 0, ChangeCause::Silent, drive_of(2), Stale)],
     );
-    assert_eq!(states(&c), vec![InSync, Stale, Stale]);
-    assert!(!world.internal(prune(&c, 1)), "the only in-sync member is not pruned");
-    assert!(world.internal(prune(&c, 3)));
-    let c = world.config(branch, 0);
-    assert_eq!(states(&c), vec![InSync, Stale]);
-    assert!(world.internal(prune(&c, 2)));
+    assert_eq!(states(&config), vec![InSync, Stale, Stale]);
+    assert!(!world.internal(prune(&config, 1)), "the only in-sync member is not pruned");
+    assert!(world.internal(prune(&config, 3)));
+    let config = world.config(branch, 0);
+    assert_eq!(states(&config), vec![InSync, Stale]);
+    assert!(world.internal(prune(&config, 2)));
     assert!(!world.internal(prune(&world.config(branch, 0), 1)), "the last member is not pruned");
 }
 
 #[test]
 fn a_deleted_volume_leaves_its_replicas_to_be_erased() {
-    let mut world = World::with_nodes(3);
-    let (volume, branch) = world.volume("v", 40 * MIB, &[1, 2, 3]);
-    let attachment = world.attached(branch, 1, SessionKind::Guest);
+    let (mut world, volume, branch) = World::with_volume(3, 40 * MIB);
+    let attachment = world.guest(branch, 1);
     let attached = AdminRefusal::Attached {
         name: "v".into(),
         node: NodeId(1),
@@ -884,8 +862,7 @@ fn a_deleted_volume_leaves_its_replicas_to_be_erased() {
 
 #[test]
 fn orphans_reported_at_mount_become_garbage() {
-    let mut world = World::with_nodes(3);
-    let (_, branch) = world.volume("v", MIB, &[1, 2, 3]);
+    let (mut world, _, branch) = World::with_volume(3, MIB);
     let named = world.config(branch, 0).members[0].place.incarnation.0;
     let all = [
         replica(branch, 0, named),
@@ -914,8 +891,7 @@ fn orphans_reported_at_mount_become_garbage() {
 
 #[test]
 fn a_volume_is_renamed_grown_and_given_another_class() {
-    let mut world = World::with_nodes(4);
-    let (volume, branch) = world.volume("v", 20 * MIB, &[1, 2, 3]);
+    let (mut world, volume, branch) = World::with_volume(4, 20 * MIB);
     world.volume("other", MIB, &[1, 2, 3]);
     let rename = |from: &str, to: &str| Op::VolumeRename { volume, from: from.into(), to: to.into() };
     let exists = AdminRefusal::Exists { noun: Noun::Volume, name: "other".into() };
@@ -931,18 +907,18 @@ fn a_volume_is_renamed_grown_and_given_another_class() {
     assert_eq!(world.admin(resize(20, 30, 0)), Ok(AdminAnswer::Done), "within the last chunk");
     assert_eq!(world.admin(resize(20, 60, 2)), Err(AdminRefusal::Changed { name: "x".into() }));
     assert_eq!(world.admin(resize(30, 60, 1)), Err(AdminRefusal::PlacementOutdated));
-    let attachment = world.attached(branch, 1, SessionKind::Guest);
+    let attachment = world.guest(branch, 1);
     assert_eq!(world.admin(resize(30, 60, 2)), Ok(AdminAnswer::Done), "an attached volume can grow");
     assert_eq!(world.epoch(branch), attachment.epoch, "the current session continues");
-    let attachment = world.attached(branch, 1, SessionKind::Guest);
+    let attachment = world.guest(branch, 1);
     assert_eq!(attachment.placement, Some(2), "the next session inherits the pending placement");
-    world.node(Op::Detach { branch, epoch: attachment.epoch, clean: true });
+    world.detach(branch, attachment.epoch);
     assert_eq!(world.admin(resize(60, 90, 2)), Err(AdminRefusal::NotReady { name: "x".into() }));
     world.internal(Op::Appoint { branch, epoch: attachment.epoch, node: Some(NodeId(2)) });
     let m = world.attached(branch, 2, SessionKind::Maintenance);
     let numbers: Vec<u64> = m.configurations.iter().map(|c| c.number.0).collect();
     assert_eq!((m.placement, numbers), (Some(2), vec![1, 1, 0, 0]));
-    let created = Op::Created { branch, epoch: m.epoch, placement: 2, failed: vec![], replacements: vec![] };
+    let created = created_op(branch, m.epoch, 2);
     let MetaAnswer::Created { configurations, placement: None } = world.node(created) else { panic!() };
     assert_eq!(
         configurations.iter().map(|(c, _)| c.0).collect::<Vec<u32>>(),
@@ -961,8 +937,7 @@ fn a_volume_is_renamed_grown_and_given_another_class() {
 
 #[test]
 fn a_repeated_request_gets_the_cached_response() {
-    let mut world = World::with_nodes(4);
-    let (_, branch) = world.volume("v", MIB, &[1, 2, 3]);
+    let (mut world, _, branch) = World::with_volume(4, MIB);
     let attach = attach_op(branch, 1, SessionKind::Guest);
     let first = world.apply(Some(1), attach.clone());
     let Answer::Node(MetaAnswer::Attached(attachment)) = &first else { panic!() };
@@ -974,7 +949,7 @@ fn a_repeated_request_gets_the_cached_response() {
     assert_eq!(world.epoch(branch), attachment.epoch, "no new epoch");
 
     let refused = world.apply(Some(2), attach_op(branch, 2, SessionKind::Guest));
-    world.node(Op::Detach { branch, epoch: attachment.epoch, clean: true });
+    world.detach(branch, attachment.epoch);
     let late = world.apply(Some(2), attach_op(branch, 2, SessionKind::Guest));
     assert_eq!(late, refused, "a duplicate of a refused request has no effect");
     assert!(world.state.branches()[&branch].session.is_none());
@@ -1084,14 +1059,13 @@ fn the_event_log_and_response_cache_are_bounded() {
 #[test]
 fn seeded_bugs_disable_their_rule() {
     for (old_configuration, old_epoch) in [(true, false), (false, true)] {
-        let mut world = World::with_nodes(3);
-        let (_, branch) = world.volume("v", MIB, &[1, 2, 3]);
-        let attachment = world.attached(branch, 1, SessionKind::Guest);
-        let c = world.config(branch, 0);
-        let drop3 = to(&c, 0, ChangeCause::Silent, drive_of(3), Stale);
+        let (mut world, _, branch) = World::with_volume(3, MIB);
+        let attachment = world.guest(branch, 1);
+        let config = world.config(branch, 0);
+        let drop3 = to(&config, 0, ChangeCause::Silent, drive_of(3), Stale);
         let epoch = if old_epoch { Epoch(1) } else { attachment.epoch };
         if old_configuration {
-            let same = change(&c, 0, ChangeCause::Withdrawn, |_, s| Some(s));
+            let same = change(&config, 0, ChangeCause::Withdrawn, |_, s| Some(s));
             propose(&mut world, branch, attachment.epoch, vec![same]);
         }
         let before = world.config(branch, 0);

@@ -5,7 +5,7 @@
 
 use crate::common;
 
-use common::{MIB, World, attach_op};
+use common::{MIB, World};
 use meta::{AdminAnswer, AdminRefusal, Op};
 use proto::control::{Elsewhere, MetaAnswer, MetaRefusal, SessionKind};
 use proto::{BranchId, Epoch, NodeId, VolumeId};
@@ -14,9 +14,8 @@ const GUEST: SessionKind = SessionKind::Guest;
 
 /// Returns a cluster with one volume, attached by a guest on node 1 at epoch 2.
 fn attached_on_1() -> (World, VolumeId, BranchId) {
-    let mut world = World::with_nodes(3);
-    let (volume, branch) = world.volume("v", MIB, &[1, 2, 3]);
-    assert_eq!(world.attached(branch, 1, GUEST).epoch, Epoch(2));
+    let (mut world, volume, branch) = World::with_volume(3, MIB);
+    assert_eq!(world.guest(branch, 1).epoch, Epoch(2));
     (world, volume, branch)
 }
 /// Permits a migration to node `to`, or revokes the permit if `to` is `None`.
@@ -25,13 +24,6 @@ fn permit(world: &mut World, volume: VolumeId, to: Option<u32>) -> Result<AdminA
 }
 fn hand_over(world: &mut World, branch: BranchId, epoch: u32, to: u32) -> MetaAnswer {
     world.node(Op::HandOver { branch, epoch: Epoch(epoch), to: NodeId(to) })
-}
-fn resume(world: &mut World, branch: BranchId, node: u32, held: u32) -> MetaAnswer {
-    let mut op = attach_op(branch, node, GUEST);
-    if let Op::Attach { after, .. } = &mut op {
-        *after = Some(Epoch(held));
-    }
-    world.node(op)
 }
 fn is_held(answer: &MetaAnswer) -> bool {
     matches!(answer, MetaAnswer::Refused(MetaRefusal::Held { .. }))
@@ -59,7 +51,7 @@ fn a_permit_ends_when_revoked_expired_or_the_session_changes() {
     world.at_ms += 10 * 60 * 1000 + 1;
     assert!(is_held(&world.attach(branch, 2, GUEST)), "after ten minutes");
     permit(&mut world, volume, Some(2)).expect("in use elsewhere");
-    world.attached(branch, 1, GUEST);
+    world.guest(branch, 1);
     assert!(is_held(&world.attach(branch, 2, GUEST)), "a newer session");
 }
 
@@ -68,9 +60,9 @@ fn no_permit_is_needed_for_the_holder_or_a_detached_volume() {
     let (mut world, volume, branch) = attached_on_1();
     assert_eq!(permit(&mut world, volume, Some(1)), Ok(AdminAnswer::Waited(false)));
     assert!(matches!(permit(&mut world, volume, Some(9)), Err(AdminRefusal::NotFound { .. })));
-    world.node(Op::Detach { branch, epoch: Epoch(2), clean: true });
+    world.detach(branch, Epoch(2));
     assert_eq!(permit(&mut world, volume, Some(2)), Ok(AdminAnswer::Waited(false)));
-    assert_eq!(world.attached(branch, 2, GUEST).epoch, Epoch(3), "a plain attach succeeds");
+    assert_eq!(world.guest(branch, 2).epoch, Epoch(3), "a plain attach succeeds");
 }
 
 #[test]
@@ -80,64 +72,53 @@ fn after_a_handover_the_source_resumes_only_if_the_volume_is_handed_back() {
     assert_eq!(hand_over(&mut world, branch, 1, 2), old);
     assert_eq!(hand_over(&mut world, branch, 2, 2), MetaAnswer::Ok);
     assert_eq!(hand_over(&mut world, branch, 2, 2), MetaAnswer::Ok, "a retry succeeds");
-    let MetaAnswer::Attached(b) = resume(&mut world, branch, 2, 2) else {
+    let MetaAnswer::Attached(b) = world.resume(branch, 2, 2) else {
         panic!("the handover target was refused")
     };
     assert_eq!((b.epoch, b.clean), (Epoch(3), true));
-    world.node(Op::Detach { branch, epoch: Epoch(3), clean: true });
+    world.detach(branch, Epoch(3));
     let superseded = MetaRefusal::Superseded { epoch: Epoch(3), node: NodeId(2) };
-    assert_eq!(
-        resume(&mut world, branch, 1, 2),
-        MetaAnswer::Refused(superseded),
-        "the volume was not handed back"
-    );
-    assert!(matches!(resume(&mut world, branch, 2, 3), MetaAnswer::Attached(_)));
+    assert_eq!(world.resume(branch, 1, 2), MetaAnswer::Refused(superseded), "the volume was not handed back");
+    assert!(matches!(world.resume(branch, 2, 3), MetaAnswer::Attached(_)));
     assert_eq!(hand_over(&mut world, branch, 4, 1), MetaAnswer::Ok);
-    assert!(matches!(resume(&mut world, branch, 1, 2), MetaAnswer::Attached(_)));
+    assert!(matches!(world.resume(branch, 1, 2), MetaAnswer::Attached(_)));
 }
 
 #[test]
 fn a_handover_does_not_hide_writes_of_a_third_node() {
-    let mut world = World::with_nodes(3);
-    let (_, branch) = world.volume("v", MIB, &[1, 2, 3]);
-    assert_eq!(world.attached(branch, 2, GUEST).epoch, Epoch(2));
-    world.node(Op::Detach { branch, epoch: Epoch(2), clean: true });
-    assert_eq!(world.attached(branch, 3, GUEST).epoch, Epoch(3));
-    world.node(Op::Detach { branch, epoch: Epoch(3), clean: true });
-    assert_eq!(world.attached(branch, 1, GUEST).epoch, Epoch(4));
+    let (mut world, _, branch) = World::with_volume(3, MIB);
+    assert_eq!(world.guest(branch, 2).epoch, Epoch(2));
+    world.detach(branch, Epoch(2));
+    assert_eq!(world.guest(branch, 3).epoch, Epoch(3));
+    world.detach(branch, Epoch(3));
+    assert_eq!(world.guest(branch, 1).epoch, Epoch(4));
     assert_eq!(hand_over(&mut world, branch, 4, 2), MetaAnswer::Ok);
     let superseded = MetaRefusal::Superseded { epoch: Epoch(4), node: NodeId(1) };
     assert_eq!(
-        resume(&mut world, branch, 2, 2),
+        world.resume(branch, 2, 2),
         MetaAnswer::Refused(superseded),
         "an export from before node 3 attached is refused"
     );
-    assert!(
-        matches!(resume(&mut world, branch, 2, 4), MetaAnswer::Attached(_)),
-        "the migrating guest resumes"
-    );
+    assert!(matches!(world.resume(branch, 2, 4), MetaAnswer::Attached(_)), "the migrating guest resumes");
 }
 
 #[test]
 fn a_handover_does_not_revive_a_superseded_guest() {
     let (mut world, _, branch) = attached_on_1();
-    world.node(Op::Detach { branch, epoch: Epoch(2), clean: true });
+    world.detach(branch, Epoch(2));
     // A second guest starts on node 2, writes, and migrates to node 1, where the first guest still has the
     // disk open.
-    assert_eq!(world.attached(branch, 2, GUEST).epoch, Epoch(3));
+    assert_eq!(world.guest(branch, 2).epoch, Epoch(3));
     assert_eq!(hand_over(&mut world, branch, 3, 1), MetaAnswer::Ok);
     let superseded = MetaAnswer::Refused(MetaRefusal::Superseded { epoch: Epoch(3), node: NodeId(2) });
-    assert_eq!(resume(&mut world, branch, 1, 2), superseded, "the first guest is refused");
-    assert!(
-        matches!(resume(&mut world, branch, 1, 3), MetaAnswer::Attached(_)),
-        "the migrating guest resumes"
-    );
+    assert_eq!(world.resume(branch, 1, 2), superseded, "the first guest is refused");
+    assert!(matches!(world.resume(branch, 1, 3), MetaAnswer::Attached(_)), "the migrating guest resumes");
     // The second guest can migrate back and forth.
     assert_eq!(hand_over(&mut world, branch, 4, 2), MetaAnswer::Ok);
-    assert!(matches!(resume(&mut world, branch, 2, 3), MetaAnswer::Attached(_)));
+    assert!(matches!(world.resume(branch, 2, 3), MetaAnswer::Attached(_)));
     assert_eq!(hand_over(&mut world, branch, 5, 1), MetaAnswer::Ok);
-    assert_eq!(resume(&mut world, branch, 1, 2), superseded, "the first guest is still refused");
-    assert!(matches!(resume(&mut world, branch, 1, 4), MetaAnswer::Attached(_)));
+    assert_eq!(world.resume(branch, 1, 2), superseded, "the first guest is still refused");
+    assert!(matches!(world.resume(branch, 1, 4), MetaAnswer::Attached(_)));
 }
 
 #[test]
@@ -148,14 +129,14 @@ fn a_forced_migration_displaces_the_holder_once() {
     };
     assert_eq!(force(&mut world, 2), Ok(AdminAnswer::Waited(true)));
     assert!(is_held(&world.attach(branch, 3, GUEST)));
-    assert_eq!(world.attached(branch, 2, GUEST).epoch, Epoch(3));
+    assert_eq!(world.guest(branch, 2).epoch, Epoch(3));
     let superseded = MetaRefusal::Superseded { epoch: Epoch(3), node: NodeId(2) };
-    assert_eq!(resume(&mut world, branch, 1, 2), MetaAnswer::Refused(superseded));
+    assert_eq!(world.resume(branch, 1, 2), MetaAnswer::Refused(superseded));
     assert!(is_held(&world.attach(branch, 1, GUEST)));
     // Forcing a migration to the holder's own node fences all other nodes, and the holder resumes.
     assert_eq!(force(&mut world, 2), Ok(AdminAnswer::Waited(false)));
     assert_eq!(world.epoch(branch), Epoch(4));
-    assert!(matches!(resume(&mut world, branch, 2, 3), MetaAnswer::Attached(_)));
+    assert!(matches!(world.resume(branch, 2, 3), MetaAnswer::Attached(_)));
 }
 
 #[test]
@@ -165,9 +146,9 @@ fn during_a_handover_the_volume_is_reserved_for_the_target() {
     assert!(is_held(&world.attach(branch, 3, GUEST)), "the volume is reserved for node 2");
     let delete = Op::VolumeDelete { volume, force: None, with_snapshots: false };
     assert!(matches!(world.admin(delete), Err(AdminRefusal::Attached { node: NodeId(2), .. })));
-    assert!(matches!(resume(&mut world, branch, 2, 2), MetaAnswer::Attached(_)));
+    assert!(matches!(world.resume(branch, 2, 2), MetaAnswer::Attached(_)));
     // The reservation expires if the target never attaches.
     assert_eq!(hand_over(&mut world, branch, 3, 1), MetaAnswer::Ok);
     world.at_ms += 10_001;
-    assert_eq!(world.attached(branch, 3, GUEST).epoch, Epoch(4));
+    assert_eq!(world.guest(branch, 3).epoch, Epoch(4));
 }

@@ -12,10 +12,9 @@ use meta::model::{PolicyId, Quota};
 use meta::refusal::Noun;
 use meta::{AdminAnswer, AdminRefusal, AdminRequest, Answer, Class, Op};
 use proptest::prelude::*;
-use proto::control::SessionKind;
 use proto::{BranchId, Generation, Span, VolumeId};
 use schedule::{Retention, Schedule};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 const SIZE: u64 = 20 * MIB;
 const DAY: u64 = 86_400_000;
@@ -44,23 +43,14 @@ fn run_slot(world: &World, volume: VolumeId, slot_ms: u64) -> Op {
     let item = SnapshotItem { volume, branch, name: format!("run-{slot_ms}"), id: slot_ms.into() };
     Op::PolicyRun { policy: POLICY, item, slot_ms }
 }
-fn snap(world: &mut World, volume: VolumeId, name: &str) -> Result<AdminAnswer, AdminRefusal> {
-    let branch = world.state.volumes()[&volume].branch;
-    let items = vec![SnapshotItem { volume, branch, name: name.into(), id: 7 }];
-    world.admin(Op::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 })
-}
-fn names(world: &World, volume: VolumeId) -> Vec<String> {
-    world.state.snapshots_of(volume).map(|(_, s)| s.name.clone()).collect()
-}
 fn no_policy() -> AdminRefusal {
     AdminRefusal::NotFound { noun: Noun::Policy, name: "p1".into() }
 }
 
 #[test]
 fn policies_are_created_attached_detached_and_deleted() {
-    let mut world = World::with_nodes(3);
-    let (v, _) = world.volume("v", SIZE, &[1, 2, 3]);
-    assert_eq!(world.admin(attach(v)), Err(no_policy()));
+    let (mut world, volume, _) = World::with_volume(3, SIZE);
+    assert_eq!(world.admin(attach(volume)), Err(no_policy()));
     let created = world.apply(Some(3), create("d", keep_last(2)));
     assert_eq!(created, Answer::Admin(Ok(AdminAnswer::Done)));
     assert_eq!(world.apply(Some(3), create("d", keep_last(2))), created);
@@ -87,13 +77,13 @@ fn policies_are_created_attached_detached_and_deleted() {
         assert!(actual.contains(why), "{actual}");
     }
     assert!(matches!(world.admin(create("-", keep_last(1))), Err(AdminRefusal::BadName { .. })));
-    assert_eq!(world.admin(attach(v)), Ok(AdminAnswer::Done));
-    assert_eq!(world.admin(attach(v)), Ok(AdminAnswer::Done), "a duplicate has no further effect");
+    assert_eq!(world.admin(attach(volume)), Ok(AdminAnswer::Done));
+    assert_eq!(world.admin(attach(volume)), Ok(AdminAnswer::Done), "a duplicate has no further effect");
     let used = AdminRefusal::PolicyInUse { name: "d".into(), volumes: vec!["v".into()] };
     assert_eq!(world.admin(Op::PolicyDelete { policy: POLICY }), Err(used));
-    world.admin(detach(v)).expect("attached");
+    world.admin(detach(volume)).expect("attached");
     let not_attached = AdminRefusal::PolicyNotAttached { policy: "d".into(), name: "v".into() };
-    assert_eq!(world.admin(detach(v)), Err(not_attached));
+    assert_eq!(world.admin(detach(volume)), Err(not_attached));
     world.admin(Op::PolicyDelete { policy: POLICY }).expect("not used");
     assert_eq!(world.admin(Op::PolicyDelete { policy: POLICY }), Err(no_policy()));
     assert!(matches!(world.admin(attach(VolumeId(9))), Err(AdminRefusal::NotFound { .. })));
@@ -101,33 +91,32 @@ fn policies_are_created_attached_detached_and_deleted() {
 
 #[test]
 fn a_slot_runs_once_and_sealing_deletes_expired_snapshots() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
+    let (mut world, volume, b) = World::with_volume(3, SIZE);
     world.admin(create("d", keep_last(2))).expect("creation succeeds");
-    let late = run_slot(&world, v, world.at_ms + DAY);
+    let late = run_slot(&world, volume, world.at_ms + DAY);
     let changed = Err(AdminRefusal::Changed { name: "v".into() });
     assert_eq!(world.admin(late.clone()), changed, "not attached");
-    world.admin(attach(v)).expect("attached");
+    world.admin(attach(volume)).expect("attached");
     assert_eq!(
-        world.admin(run_slot(&world, v, world.at_ms - 10)),
+        world.admin(run_slot(&world, volume, world.at_ms - 10)),
         changed,
         "the slot predates the attachment"
     );
-    snap(&mut world, v, "mine").expect("sealed at once");
+    world.snapshot(volume, "mine").expect("sealed at once");
     let slots: Vec<u64> = (1..=5).map(|d| world.at_ms + d * DAY).collect();
     for slot in &slots {
-        let op = run_slot(&world, v, *slot);
+        let op = run_slot(&world, volume, *slot);
         world.at_ms = *slot;
         world.admin(op.clone()).expect("sealed at once");
         assert_eq!(world.admin(op), changed, "a duplicate has no further effect");
     }
     assert_eq!(world.admin(late), changed, "a delayed command has no effect");
     let kept: Vec<String> = slots[3..].iter().map(|s| format!("run-{s}")).collect();
-    assert_eq!(names(&world, v), [vec!["mine".to_owned()], kept.clone()].concat());
+    assert_eq!(world.snapshot_names(volume), [vec!["mine".to_owned()], kept.clone()].concat());
     // Retention spares a snapshot while it is protected or has clones.
     let (last, before) = (
-        world.state.snapshot_named(v, &kept[1]).unwrap().0,
-        world.state.snapshot_named(v, &kept[0]).unwrap().0,
+        world.state.snapshot_named(volume, &kept[1]).unwrap().0,
+        world.state.snapshot_named(volume, &kept[0]).unwrap().0,
     );
     let (branch, generation) = before;
     let until_ms = world.at_ms + 2 * DAY + DAY / 2;
@@ -140,130 +129,130 @@ fn a_slot_runs_once_and_sealing_deletes_expired_snapshots() {
         .admin(Op::CloneCreate { branch: b, generation: last.1, name: "c".into(), size: SIZE, class, plan })
         .expect("cloned");
     for d in 6..=8 {
-        let op = run_slot(&world, v, slots[0] + d * DAY);
+        let op = run_slot(&world, volume, slots[0] + d * DAY);
         world.at_ms = slots[0] + d * DAY;
         world.admin(op).expect("sealed at once");
     }
-    let remaining: BTreeSet<String> = names(&world, v).into_iter().collect();
+    let remaining: BTreeSet<String> = world.snapshot_names(volume).into_iter().collect();
     assert!(remaining.contains(&kept[1]) && remaining.contains("mine"), "{remaining:?}");
     assert!(!remaining.contains(&kept[0]), "the protection has expired: {remaining:?}");
     assert_eq!(remaining.len(), 4, "{remaining:?}");
     // Detaching the policy deletes no snapshots.
-    world.admin(detach(v)).expect("attached");
-    assert_eq!(names(&world, v).len(), 4);
+    world.admin(detach(volume)).expect("attached");
+    assert_eq!(world.snapshot_names(volume).len(), 4);
 }
 
 #[test]
 fn snapshots_from_an_earlier_attachment_of_a_policy_are_kept() {
-    let mut world = World::with_nodes(3);
-    let (v, _) = world.volume("v", SIZE, &[1, 2, 3]);
+    let (mut world, volume, _) = World::with_volume(3, SIZE);
     world.admin(create("d", keep_last(2))).expect("creation succeeds");
     let run_for_three_days = |world: &mut World| {
-        world.admin(attach(v)).expect("attached");
+        world.admin(attach(volume)).expect("attached");
         for _ in 0..3 {
             world.at_ms += DAY;
-            let op = run_slot(world, v, world.at_ms);
+            let op = run_slot(world, volume, world.at_ms);
             world.admin(op).expect("sealed at once");
         }
-        names(world, v)
+        world.snapshot_names(volume)
     };
     let before = run_for_three_days(&mut world);
     assert_eq!(before.len(), 2);
-    world.admin(detach(v)).expect("attached");
+    world.admin(detach(volume)).expect("attached");
     world.at_ms += 1;
     let after = run_for_three_days(&mut world);
     assert_eq!((after.len(), &after[..2]), (4, &before[..]), "retention ignores the earlier snapshots");
-    world.admin(quota(v, 4, false)).expect("two count as manual and two as the policy's");
-    assert_eq!(snap(&mut world, v, "a").map_err(|e| e.code()), Err(1602));
+    world.admin(quota(volume, 4, false)).expect("two count as manual and two as the policy's");
+    assert_eq!(world.snapshot(volume, "a").map_err(|e| e.code()), Err(1602));
     // A volume in the trash does not keep a policy in use.
     world
-        .admin(Op::VolumeTrash { volume: v, force: None, with_snapshots: true, despite_clones: false })
+        .admin(Op::VolumeTrash { volume, force: None, with_snapshots: true, despite_clones: false })
         .expect("the volume is in the trash");
     world.admin(Op::PolicyDelete { policy: POLICY }).expect("no volume uses it");
-    world.admin(Op::VolumeRestore { volume: v, name: "v".into() }).expect("the volume is restored");
+    world.admin(Op::VolumeRestore { volume, name: "v".into() }).expect("the volume is restored");
     assert!(world.state.policy_uses().is_empty());
     world.state.check();
 }
 
 #[test]
 fn protected_policy_snapshots_count_toward_the_quota() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
+    let (mut world, volume, branch) = World::with_volume(3, SIZE);
     world.admin(create("d", keep_last(1))).expect("creation succeeds");
-    world.admin(attach(v)).expect("attached");
+    world.admin(attach(volume)).expect("attached");
     for _ in 0..3 {
         world.at_ms += DAY;
         let slot = world.at_ms;
-        let op = run_slot(&world, v, slot);
+        let op = run_slot(&world, volume, slot);
         world.admin(op).expect("sealed at once");
-        let (name, generation) = (format!("run-{slot}"), world.state.branches()[&b].generation);
+        let (name, generation) = (format!("run-{slot}"), world.state.branches()[&branch].generation);
         let generation = Generation(generation.0 - 1);
         let until_ms = world.at_ms + 100 * DAY;
         world
-            .admin(Op::SnapshotProtect { branch: b, generation, name, until_ms, force: None })
+            .admin(Op::SnapshotProtect { branch, generation, name, until_ms, force: None })
             .expect("protection is extended");
     }
-    world.admin(quota(v, 2, false)).expect_err("three protected snapshots exist");
-    world.admin(quota(v, 3, false)).expect("the three snapshots fit");
-    assert_eq!(snap(&mut world, v, "a").map_err(|e| e.code()), Err(1602));
+    world.admin(quota(volume, 2, false)).expect_err("three protected snapshots exist");
+    world.admin(quota(volume, 3, false)).expect("the three snapshots fit");
+    assert_eq!(world.snapshot(volume, "a").map_err(|e| e.code()), Err(1602));
 }
 
 #[test]
 fn a_slot_runs_again_after_its_seal_is_aborted() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
+    let (mut world, volume, branch) = World::with_volume(3, SIZE);
     world.admin(create("d", keep_last(2))).expect("creation succeeds");
-    world.admin(attach(v)).expect("attached");
-    let epoch = world.attached(b, 1, SessionKind::Guest).epoch;
+    world.admin(attach(volume)).expect("attached");
+    let epoch = world.guest(branch, 1).epoch;
     let slot = world.at_ms + DAY;
-    world.admin(run_slot(&world, v, slot)).expect("the seal starts");
-    let busy = run_slot(&world, v, slot + DAY);
+    world.admin(run_slot(&world, volume, slot)).expect("the seal starts");
+    let busy = run_slot(&world, volume, slot + DAY);
     assert_eq!(world.admin(busy), Err(AdminRefusal::SealBusy { name: "v".into() }));
     assert_eq!(
-        world.state.policy_uses()[&(v, POLICY)].ran_ms,
+        world.state.policy_uses()[&(volume, POLICY)].ran_ms,
         slot,
         "a refused run does not advance the slot"
     );
-    assert!(world.internal(Op::SealCancel { branch: b, generation: Generation(1) }));
-    world.admin(run_slot(&world, v, slot)).expect("the seal starts again");
-    world.node(Op::Sealed { branch: b, epoch, generation: Generation(2) });
-    assert_eq!(names(&world, v), [format!("run-{slot}")]);
+    assert!(world.internal(Op::SealCancel { branch, generation: Generation(1) }));
+    world.admin(run_slot(&world, volume, slot)).expect("the seal starts again");
+    world.node(Op::Sealed { branch, epoch, generation: Generation(2) });
+    assert_eq!(world.snapshot_names(volume), [format!("run-{slot}")]);
 }
 
 #[test]
 fn a_quota_limits_manual_snapshots_and_policies() {
-    let mut world = World::with_nodes(3);
-    let (v, _) = world.volume("v", SIZE, &[1, 2, 3]);
+    let (mut world, volume, _) = World::with_volume(3, SIZE);
     world.admin(create("d", Retention { daily: 7, ..Retention::default() })).expect("creation succeeds");
-    world.admin(quota(v, 5, false)).expect("no policy is attached");
+    world.admin(quota(volume, 5, false)).expect("no policy is attached");
     let conflict =
         |needs, most| AdminRefusal::PolicyConflict { policy: "d".into(), name: "v".into(), needs, most };
-    assert_eq!(world.admin(attach(v)), Err(conflict(7, 5)), "seven daily snapshots exceed a quota of five");
-    world.admin(quota(v, 5, true)).expect("the quota covers only manual snapshots");
-    world.admin(attach(v)).expect("attached");
-    assert_eq!(world.admin(quota(v, 6, false)), Err(conflict(7, 6)));
-    world.admin(quota(v, 8, false)).expect("the policy fits the quota");
-    snap(&mut world, v, "a").expect("one snapshot is left beside the policy's seven");
+    assert_eq!(
+        world.admin(attach(volume)),
+        Err(conflict(7, 5)),
+        "seven daily snapshots exceed a quota of five"
+    );
+    world.admin(quota(volume, 5, true)).expect("the quota covers only manual snapshots");
+    world.admin(attach(volume)).expect("attached");
+    assert_eq!(world.admin(quota(volume, 6, false)), Err(conflict(7, 6)));
+    world.admin(quota(volume, 8, false)).expect("the policy fits the quota");
+    world.snapshot(volume, "a").expect("one snapshot is left beside the policy's seven");
     let full =
         |reserved, by_hand, most| AdminRefusal::QuotaFull { name: "v".into(), most, by_hand, reserved };
-    assert_eq!(snap(&mut world, v, "b"), Err(full(7, 1, 8)), "seven are reserved for the policy");
-    world.admin(quota(v, 1, true)).expect("one manual snapshot fits");
-    assert_eq!(snap(&mut world, v, "b"), Err(full(0, 1, 1)));
+    assert_eq!(world.snapshot(volume, "b"), Err(full(7, 1, 8)), "seven are reserved for the policy");
+    world.admin(quota(volume, 1, true)).expect("one manual snapshot fits");
+    assert_eq!(world.snapshot(volume, "b"), Err(full(0, 1, 1)));
     // An attached policy runs even if the quota is used up.
-    let op = run_slot(&world, v, world.at_ms + DAY);
+    let op = run_slot(&world, volume, world.at_ms + DAY);
     world.admin(op).expect("sealed at once");
-    world.admin(Op::QuotaSet { volume: v, quota: None }).expect("the quota is removed");
-    snap(&mut world, v, "b").expect("no quota");
+    world.admin(Op::QuotaSet { volume, quota: None }).expect("the quota is removed");
+    world.snapshot(volume, "b").expect("no quota");
     // The snapshots of a detached policy count as manual.
-    world.admin(detach(v)).expect("attached");
-    world.admin(quota(v, 3, false)).expect("no policy is attached");
-    assert_eq!(snap(&mut world, v, "c"), Err(full(0, 3, 3)));
+    world.admin(detach(volume)).expect("attached");
+    world.admin(quota(volume, 3, false)).expect("no policy is attached");
+    assert_eq!(world.snapshot(volume, "c"), Err(full(0, 3, 3)));
     // Deleting the volume deletes its policy binding and quota.
-    world.admin(attach(v)).expect_err("three manual snapshots use up the quota");
-    world.admin(quota(v, 20, false)).expect("the quota is raised");
-    world.admin(attach(v)).expect("the policy fits the quota");
-    world.admin(Op::VolumeDelete { volume: v, force: None, with_snapshots: true }).expect("deleted");
-    assert!(world.state.policy_uses().is_empty() && world.state.quota(v).is_none());
+    world.admin(attach(volume)).expect_err("three manual snapshots use up the quota");
+    world.admin(quota(volume, 20, false)).expect("the quota is raised");
+    world.admin(attach(volume)).expect("the policy fits the quota");
+    world.admin(Op::VolumeDelete { volume, force: None, with_snapshots: true }).expect("deleted");
+    assert!(world.state.policy_uses().is_empty() && world.state.quota(volume).is_none());
     world.admin(Op::PolicyDelete { policy: POLICY }).expect("not used any more");
 }
 
@@ -284,8 +273,7 @@ fn policy_slots(fleet: &Fleet, name: &str) -> Vec<u64> {
 
 #[test]
 fn the_leader_runs_due_slots_and_only_the_last_missed_one() {
-    let mut fleet = Fleet::new(3);
-    fleet.ready("v", 20);
+    let (mut fleet, _) = Fleet::with_volume(3, 20);
     let bad = fleet.admin(create_request(&["sometimes"], 0, keep_last(3))).unwrap_err();
     assert_eq!(bad.code(), 1605);
     fleet.admin(create_request(&["*/5 * * * *"], 0, keep_last(3))).expect("creation succeeds");
@@ -367,7 +355,7 @@ proptest! {
             world.at_ms += hours * 3_600_000;
             match action {
                 0 => {
-                    snap(&mut world, v, &format!("mine-{i}")).unwrap();
+                    world.snapshot(v, &format!("mine-{i}")).unwrap();
                     manual.insert(format!("mine-{i}"));
                 }
                 1 => {

@@ -7,7 +7,7 @@
 
 use crate::common;
 
-use common::{MIB, World, drive_of, states, to};
+use common::{MIB, World, created_op, drive_of, states, to};
 use meta::command::{PlaceItem, Plan, PruneItem, SnapshotItem};
 use meta::{AdminAnswer, AdminRefusal, MetaState, Op};
 use proto::control::{ChangeCause, HeldReplica, MetaAnswer, MetaRefusal, SessionKind, VolumeRef};
@@ -69,6 +69,13 @@ fn install_state(world: &mut World, state: MetaState) {
     world.compare();
 }
 
+/// Restores a backup of the current state, and returns the state as it was before.
+fn restore_current(world: &mut World) -> MetaState {
+    let truth = world.state.clone();
+    install_state(world, truth.clone().restored(RESTORE_MS));
+    truth
+}
+
 /// Reports `branches` as the whole inventory of node `n`'s drive.
 fn report_inventory(world: &mut World, n: u32, branches: Vec<FoundBranch>) -> MetaAnswer {
     report_with_mounts(world, n, vec![OpenId(77)], branches)
@@ -109,10 +116,6 @@ fn snapshot(world: &mut World, volume: VolumeId, name: &str) {
     world.admin(order).expect("the snapshot is created");
 }
 
-fn names(world: &World, volume: VolumeId) -> Vec<String> {
-    world.state.snapshots_of(volume).map(|(_, s)| s.name.clone()).collect()
-}
-
 /// Rejoins node `n`, which the restored state does not know, and adds its drive.
 fn rejoin(world: &mut World, n: u32) {
     let (node, name, zone) = (NodeId(n), format!("node-{n}"), String::new());
@@ -142,49 +145,45 @@ fn clone(world: &mut World, b: BranchId, on: [u32; 3]) -> BranchId {
 
 /// Runs a maintenance session on `node` that creates the pending replicas of `branch`.
 fn create_replicas(world: &mut World, branch: BranchId, node: u32) {
-    world.internal(Op::Appoint { branch, epoch: world.epoch(branch), node: Some(NodeId(node)) });
+    world.assign(branch, node);
     let a = world.attached(branch, node, SessionKind::Maintenance);
     let (placement, epoch) = (a.placement.expect("the branch has a pending placement"), a.epoch);
-    world.node(Op::Created { branch, epoch, placement, failed: vec![], replacements: vec![] });
+    world.node(created_op(branch, epoch, placement));
     world.internal(Op::Appoint { branch, epoch, node: None });
-    assert_eq!(world.node(Op::Detach { branch, epoch, clean: true }), MetaAnswer::Ok);
+    assert_eq!(world.detach(branch, epoch), MetaAnswer::Ok);
 }
 
 #[test]
 fn a_volume_is_frozen_until_all_of_its_drives_have_reported() {
-    let mut world = World::with_nodes(3);
-    let (volume, b) = world.volume("v", 32 * MIB, &[1, 2, 3]);
-    let truth = world.state.clone();
-    install_state(&mut world, truth.clone().restored(RESTORE_MS));
+    let (mut world, volume, branch) = World::with_volume(3, 32 * MIB);
+    let truth = restore_current(&mut world);
     for n in 1..=3 {
-        assert!(world.state.is_frozen(b) && !world.state.is_healthy(b));
-        assert_eq!(attach(&mut world, b, 1, None), MetaAnswer::Refused(MetaRefusal::Frozen));
+        assert!(world.state.is_frozen(branch) && !world.state.is_healthy(branch));
+        assert_eq!(attach(&mut world, branch, 1, None), MetaAnswer::Refused(MetaRefusal::Frozen));
         let refused = world.admin(Op::VolumeClass { volume, class: meta::Class::of_copies(2) });
         let Err(AdminRefusal::Frozen { waits, .. }) = refused else { panic!("changed: {refused:?}") };
         assert!(waits.contains(&drive_of(3).to_string()), "the reason names the missing drive: {waits}");
         report(&mut world, &truth, n);
     }
-    assert!(!world.state.is_frozen(b));
-    assert_eq!(states(&world.config(b, 1)), [InSync; 3]);
-    assert!(matches!(attach(&mut world, b, 1, None), MetaAnswer::Attached(_)));
+    assert!(!world.state.is_frozen(branch));
+    assert_eq!(states(&world.config(branch, 1)), [InSync; 3]);
+    assert!(matches!(attach(&mut world, branch, 1, None), MetaAnswer::Attached(_)));
     // A duplicate report changes nothing.
-    let before = world.state.branches()[&b].clone();
+    let before = world.state.branches()[&branch].clone();
     report(&mut world, &truth, 2);
-    assert_eq!(world.state.branches()[&b], before);
+    assert_eq!(world.state.branches()[&branch], before);
 }
 
 #[test]
 fn an_unfinished_creation_or_growth_stays_pending() {
-    let mut world = World::with_nodes(3);
-    let (volume, b) = world.volume("v", 32 * MIB, &[1, 2, 3]);
+    let (mut world, volume, b) = World::with_volume(3, 32 * MIB);
     let plan = Plan { groups: vec![[1, 2, 3].map(drive_of).to_vec()], chunks: vec![0; 2] };
     let grown = world.admin(Op::VolumeResize { volume, from: 32 * MIB, to: 64 * MIB, plan });
     assert_eq!(grown, Ok(AdminAnswer::Done));
     let create = world.create_op("young", 32 * MIB, &[1, 2, 3]);
     let Ok(AdminAnswer::VolumeCreated { volume }) = world.admin(create) else { panic!("not created") };
     let creating = world.state.volumes()[&volume].branch;
-    let truth = world.state.clone();
-    install_state(&mut world, truth.clone().restored(RESTORE_MS));
+    let truth = restore_current(&mut world);
     for n in 1..=3 {
         let mut inventory = inventory_of(&truth, drive_of(n));
         inventory.retain(|fleet| fleet.branch == b);
@@ -217,8 +216,7 @@ fn an_unfinished_creation_is_not_restarted_if_a_drive_is_lost() {
     let create = world.create_op("young", 16 * MIB, &[1, 2, 3]);
     let Ok(AdminAnswer::VolumeCreated { volume }) = world.admin(create) else { panic!("not created") };
     let creating = world.state.volumes()[&volume].branch;
-    let state = world.state.clone().restored(RESTORE_MS);
-    install_state(&mut world, state);
+    restore_current(&mut world);
     for n in [1, 2, 4] {
         report_inventory(&mut world, n, vec![]);
     }
@@ -231,8 +229,7 @@ fn an_unfinished_creation_is_not_restarted_if_a_drive_is_lost() {
 /// the new size.
 #[test]
 fn an_unused_growth_is_restarted_even_if_a_drive_is_lost() {
-    let mut world = World::with_nodes(4);
-    let (volume, b) = world.volume("v", 16 * MIB, &[1, 2, 3]);
+    let (mut world, volume, branch) = World::with_volume(4, 16 * MIB);
     let before = world.state.clone();
     let plan = Plan { groups: vec![[2, 3, 4].map(drive_of).to_vec()], chunks: vec![0] };
     world.admin(Op::VolumeResize { volume, from: 16 * MIB, to: 32 * MIB, plan }).unwrap();
@@ -244,18 +241,16 @@ fn an_unused_growth_is_restarted_even_if_a_drive_is_lost() {
             inventory.iter_mut().for_each(|fleet| fleet.replicas.retain(|r| r.chunk.0 == 0));
             report_inventory(&mut world, n, inventory);
         }
-        assert!(world.state.is_frozen(b));
+        assert!(world.state.is_frozen(branch));
         world.admin(Op::DriveLost { drive: drive_of(4) }).unwrap();
-        assert_eq!(world.state.is_frozen(b), !unfreezes);
+        assert_eq!(world.state.is_frozen(branch), !unfreezes);
     }
 }
 
 #[test]
 fn a_multipart_inventory_starts_over_after_a_new_mount() {
-    let mut world = World::with_nodes(3);
-    let (_, b) = world.volume("v", 64 * MIB, &[1, 2, 3]);
-    let truth = world.state.clone();
-    install_state(&mut world, truth.clone().restored(RESTORE_MS));
+    let (mut world, _, branch) = World::with_volume(3, 64 * MIB);
+    let truth = restore_current(&mut world);
     report(&mut world, &truth, 1);
     report(&mut world, &truth, 2);
     let all = proto::found::parts(inventory_of(&truth, drive_of(3)), 1);
@@ -274,20 +269,19 @@ fn a_multipart_inventory_starts_over_after_a_new_mount() {
     }
     for i in [3, 4, 0, 2] {
         part(&mut world, 8, i);
-        assert!(world.state.is_frozen(b), "one part is missing");
+        assert!(world.state.is_frozen(branch), "one part is missing");
     }
     part(&mut world, 8, 1);
-    assert!(!world.state.is_frozen(b));
+    assert!(!world.state.is_frozen(branch));
 }
 
 #[test]
 fn a_newer_configuration_on_the_drives_overrides_the_backup() {
-    let mut world = World::with_nodes(4);
-    let (_, b) = world.volume("v", 16 * MIB, &[1, 2, 3]);
+    let (mut world, _, b) = World::with_volume(4, 16 * MIB);
     let backup = world.state.clone();
     // Move the replica from node 3 to node 4.
-    let a = world.attached(b, 1, SessionKind::Guest);
-    let (branch, epoch, chunk) = (b, a.epoch, ChunkIndex(0));
+    let attachment = world.guest(b, 1);
+    let (branch, epoch, chunk) = (b, attachment.epoch, ChunkIndex(0));
     let from = world.config(b, 0).number;
     let replaces = Some(drive_of(3));
     let items = vec![PlaceItem { chunk, from, drive: drive_of(4), replaces }];
@@ -307,10 +301,10 @@ fn a_newer_configuration_on_the_drives_overrides_the_backup() {
     report(&mut world, &truth, 2);
     assert!(world.state.is_frozen(b), "drive 4 may have newer data than drive 3");
     report(&mut world, &truth, 4);
-    let c = world.config(b, 0);
-    let drives: Vec<DriveId> = c.members.iter().map(|m| m.place.drive).collect();
+    let config = world.config(b, 0);
+    let drives: Vec<DriveId> = config.members.iter().map(|m| m.place.drive).collect();
     assert_eq!(drives, [drive_of(1), drive_of(2), drive_of(4)]);
-    assert!(c.number > truth.configuration(b, chunk).unwrap().number, "numbers only rise");
+    assert!(config.number > truth.configuration(b, chunk).unwrap().number, "numbers only rise");
     assert_eq!(world.state.garbage(drive_of(3), 9), [], "a leftover replica is not garbage collected");
     let list = world.state.keep_list(b, drive_of(3)).unwrap();
     assert_eq!(list.behind, [(chunk, left)], "a leftover replica is hidden from readers");
@@ -318,31 +312,30 @@ fn a_newer_configuration_on_the_drives_overrides_the_backup() {
 
 #[test]
 fn a_replica_that_missed_writes_since_the_backup_is_stale() {
-    let mut world = World::with_nodes(3);
-    let (_, b) = world.volume("v", 16 * MIB, &[1, 2, 3]);
+    let (mut world, _, branch) = World::with_volume(3, 16 * MIB);
     let backup = world.state.clone();
-    let a = world.attached(b, 1, SessionKind::Guest);
+    let attachment = world.guest(branch, 1);
     let old = inventory_of(&backup, drive_of(3));
-    let changes = vec![to(&world.config(b, 0), 0, ChangeCause::Silent, drive_of(3), Stale)];
-    world.node(Op::Propose { branch: b, epoch: a.epoch, changes });
+    let changes = vec![to(&world.config(branch, 0), 0, ChangeCause::Silent, drive_of(3), Stale)];
+    world.node(Op::Propose { branch, epoch: attachment.epoch, changes });
     let truth = world.state.clone();
     // The newest configuration on the drives marks replica 3 as stale.
     install_state(&mut world, backup.clone().restored(RESTORE_MS));
     report_inventory(&mut world, 3, old.clone());
     report(&mut world, &truth, 1);
     report(&mut world, &truth, 2);
-    assert_eq!(states(&world.config(b, 0)), [InSync, InSync, Stale]);
+    assert_eq!(states(&world.config(branch, 0)), [InSync, InSync, Stale]);
     // Drive 3 was rolled back: the configuration lists it as in-sync, but it missed the last session.
     let mut late = backup.clone();
     install_state(&mut world, std::mem::take(&mut late));
     world.index += 100;
-    world.attached(b, 1, SessionKind::Guest);
+    world.guest(branch, 1);
     let truth = world.state.clone();
     install_state(&mut world, backup.clone().restored(RESTORE_MS));
     report_inventory(&mut world, 3, old.clone());
     report(&mut world, &truth, 1);
     report(&mut world, &truth, 2);
-    assert_eq!(states(&world.config(b, 0)), [InSync, InSync, Stale]);
+    assert_eq!(states(&world.config(branch, 0)), [InSync, InSync, Stale]);
     // A session that never served I/O wrote nothing, so a replica that missed it is still in-sync. The same
     // holds for a configuration that an earlier restore only renumbered.
     install_state(&mut world, backup.restored(RESTORE_MS));
@@ -353,40 +346,38 @@ fn a_replica_that_missed_writes_since_the_backup_is_stale() {
         report_inventory(&mut world, n, inventory);
     }
     report_inventory(&mut world, 3, old);
-    assert_eq!(states(&world.config(b, 0)), [InSync, InSync, InSync]);
+    assert_eq!(states(&world.config(branch, 0)), [InSync, InSync, InSync]);
 }
 
 /// A resync target is created with the newest configuration, which the in-sync replicas may not have received
 /// yet.
 #[test]
 fn a_stale_replica_may_hold_the_newest_configuration() {
-    let mut world = World::with_nodes(3);
-    let (_, b) = world.volume("v", 16 * MIB, &[1, 2, 3]);
-    let a = world.attached(b, 1, SessionKind::Guest);
+    let (mut world, _, branch) = World::with_volume(3, 16 * MIB);
+    let attachment = world.guest(branch, 1);
     let before = world.state.clone();
-    let changes = vec![to(&world.config(b, 0), 0, ChangeCause::Silent, drive_of(3), Stale)];
-    world.node(Op::Propose { branch: b, epoch: a.epoch, changes });
+    let changes = vec![to(&world.config(branch, 0), 0, ChangeCause::Silent, drive_of(3), Stale)];
+    world.node(Op::Propose { branch, epoch: attachment.epoch, changes });
     let truth = world.state.clone();
     install_state(&mut world, before.clone().restored(RESTORE_MS));
     report(&mut world, &truth, 3);
     report(&mut world, &before, 1);
     report(&mut world, &before, 2);
-    assert_eq!(states(&world.config(b, 0)), [InSync, InSync, Stale]);
+    assert_eq!(states(&world.config(branch, 0)), [InSync, InSync, Stale]);
 }
 
 /// A session that the lost metad opened keeps running, and writes to a resync target between the drives'
 /// reports.
 #[test]
 fn a_replica_stays_in_sync_even_if_reports_are_from_different_times() {
-    let mut world = World::with_nodes(3);
-    let (_, b) = world.volume("v", 16 * MIB, &[1, 2, 3]);
-    let a = world.attached(b, 1, SessionKind::Guest);
-    let changes = vec![to(&world.config(b, 0), 0, ChangeCause::Silent, drive_of(3), Stale)];
-    world.node(Op::Propose { branch: b, epoch: a.epoch, changes });
+    let (mut world, _, branch) = World::with_volume(3, 16 * MIB);
+    let attachment = world.guest(branch, 1);
+    let changes = vec![to(&world.config(branch, 0), 0, ChangeCause::Silent, drive_of(3), Stale)];
+    world.node(Op::Propose { branch, epoch: attachment.epoch, changes });
     let truth = world.state.clone();
     let later = |n: u32, epochs: u32, numbers: u64| {
         let mut inventory = inventory_of(&truth, drive_of(n));
-        inventory[0].epoch = Epoch(a.epoch.0 + epochs);
+        inventory[0].epoch = Epoch(attachment.epoch.0 + epochs);
         inventory[0].served = inventory[0].epoch;
         inventory[0].replicas[0].configuration.number.0 += numbers;
         inventory
@@ -399,23 +390,21 @@ fn a_replica_stays_in_sync_even_if_reports_are_from_different_times() {
         for (n, inventory) in (1..).zip(inventory) {
             report_inventory(&mut world, n, inventory);
         }
-        assert_eq!(states(&world.config(b, 0)), expected);
+        assert_eq!(states(&world.config(branch, 0)), expected);
     }
 }
 
 #[test]
 fn a_volume_stays_frozen_if_an_in_sync_replica_was_erased() {
-    let mut world = World::with_nodes(4);
-    let (_, b) = world.volume("v", 16 * MIB, &[1, 2, 3]);
-    let truth = world.state.clone();
-    install_state(&mut world, truth.clone().restored(RESTORE_MS));
+    let (mut world, _, branch) = World::with_volume(4, 16 * MIB);
+    let truth = restore_current(&mut world);
     report(&mut world, &truth, 1);
     report(&mut world, &truth, 3);
     // Drive 2 no longer has its replica.
     report_inventory(&mut world, 2, vec![]);
     report_inventory(&mut world, 4, vec![]);
     assert!(
-        world.state.is_frozen(b),
+        world.state.is_frozen(branch),
         "the erased replica implies a newer configuration that no drive reported"
     );
     let unknown_drive = world.admin(Op::DriveLost { drive: DriveId(5) });
@@ -424,10 +413,8 @@ fn a_volume_stays_frozen_if_an_in_sync_replica_was_erased() {
 
 #[test]
 fn a_leaving_member_without_a_replica_is_removed() {
-    let mut world = World::with_nodes(4);
-    let (_, b) = world.volume("v", 16 * MIB, &[1, 2, 3]);
-    let truth = world.state.clone();
-    install_state(&mut world, truth.clone().restored(RESTORE_MS));
+    let (mut world, _, branch) = World::with_volume(4, 16 * MIB);
+    let truth = restore_current(&mut world);
     // Drives 1 and 2 know that replica 3 is leaving, but not that it has left and was erased.
     for n in [1, 2] {
         let mut inventory = inventory_of(&truth, drive_of(n));
@@ -438,16 +425,15 @@ fn a_leaving_member_without_a_replica_is_removed() {
         report_inventory(&mut world, n, inventory);
     }
     report_inventory(&mut world, 3, vec![]);
-    assert!(world.state.is_frozen(b), "the volume may have grown onto drive 4");
+    assert!(world.state.is_frozen(branch), "the volume may have grown onto drive 4");
     report_inventory(&mut world, 4, vec![]);
-    assert!(!world.state.is_frozen(b));
-    assert_eq!(states(&world.config(b, 0)), [InSync, InSync]);
+    assert!(!world.state.is_frozen(branch));
+    assert_eq!(states(&world.config(branch, 0)), [InSync, InSync]);
 }
 
 #[test]
 fn a_backup_of_a_frozen_volume_is_no_newer_than_the_original_backup() {
-    let mut world = World::with_nodes(4);
-    let (_, b) = world.volume("v", 16 * MIB, &[1, 2, 3]);
+    let (mut world, _, branch) = World::with_volume(4, 16 * MIB);
     let old = world.state.clone();
     let mut truth = inventory_of(&old, drive_of(1));
     for c in truth.iter_mut().flat_map(|fleet| &mut fleet.replicas).map(|r| &mut r.configuration) {
@@ -466,9 +452,9 @@ fn a_backup_of_a_frozen_volume_is_no_newer_than_the_original_backup() {
         report_inventory(&mut world, n, inventory);
     }
     report_inventory(&mut world, 4, vec![]);
-    assert!(!world.state.is_frozen(b));
+    assert!(!world.state.is_frozen(branch));
     assert_eq!(
-        states(&world.config(b, 0)),
+        states(&world.config(branch, 0)),
         [InSync, InSync, Stale],
         "replica 3 missed writes since the backup"
     );
@@ -476,39 +462,34 @@ fn a_backup_of_a_frozen_volume_is_no_newer_than_the_original_backup() {
 
 #[test]
 fn a_rolled_back_drive_can_be_declared_lost_after_it_has_reported() {
-    let mut world = World::with_nodes(3);
-    let (_, b) = world.volume("v", 16 * MIB, &[1, 2, 3]);
-    let truth = world.state.clone();
-    install_state(&mut world, truth.clone().restored(RESTORE_MS));
+    let (mut world, _, branch) = World::with_volume(3, 16 * MIB);
+    let truth = restore_current(&mut world);
     report_inventory(&mut world, 3, vec![]);
     report(&mut world, &truth, 1);
     report(&mut world, &truth, 2);
-    assert!(world.state.is_frozen(b));
+    assert!(world.state.is_frozen(branch));
     assert_eq!(world.admin(Op::DriveLost { drive: drive_of(3) }), Ok(AdminAnswer::Done));
-    assert!(!world.state.is_frozen(b));
+    assert!(!world.state.is_frozen(branch));
 }
 
 #[test]
 fn a_drive_that_never_returns_can_be_declared_lost() {
-    let mut world = World::with_nodes(3);
-    let (_, b) = world.volume("v", 16 * MIB, &[1, 2, 3]);
-    let truth = world.state.clone();
-    install_state(&mut world, truth.clone().restored(RESTORE_MS));
+    let (mut world, _, branch) = World::with_volume(3, 16 * MIB);
+    let truth = restore_current(&mut world);
     report(&mut world, &truth, 1);
     report(&mut world, &truth, 2);
-    assert!(world.state.is_frozen(b));
+    assert!(world.state.is_frozen(branch));
     assert_eq!(world.admin(Op::DriveLost { drive: drive_of(3) }), Ok(AdminAnswer::Done));
-    assert!(!world.state.is_frozen(b));
-    assert_eq!(states(&world.config(b, 0)), [InSync, InSync], "the lost drive is no longer a member");
+    assert!(!world.state.is_frozen(branch));
+    assert_eq!(states(&world.config(branch, 0)), [InSync, InSync], "the lost drive is no longer a member");
 }
 
 #[test]
 fn an_epoch_issued_since_the_backup_is_never_reused() {
-    let mut world = World::with_nodes(3);
-    let (_, b) = world.volume("v", 16 * MIB, &[1, 2, 3]);
+    let (mut world, _, branch) = World::with_volume(3, 16 * MIB);
     let backup = world.state.clone();
-    let MetaAnswer::Attached(first) = attach(&mut world, b, 1, None) else { panic!("attached") };
-    let MetaAnswer::Attached(last) = attach(&mut world, b, 2, None) else { panic!("attached") };
+    let MetaAnswer::Attached(first) = attach(&mut world, branch, 1, None) else { panic!("attached") };
+    let MetaAnswer::Attached(last) = attach(&mut world, branch, 2, None) else { panic!("attached") };
     let truth = world.state.clone();
     let restored = |world: &mut World, from: &MetaState| {
         install_state(world, from.clone().restored(RESTORE_MS));
@@ -516,9 +497,9 @@ fn an_epoch_issued_since_the_backup_is_never_reused() {
     };
     restored(&mut world, &backup);
     // The displaced guest must not resume over the other guest's writes. The last holder may resume.
-    let refused = attach(&mut world, b, 1, Some(first.epoch));
+    let refused = attach(&mut world, branch, 1, Some(first.epoch));
     assert!(matches!(refused, MetaAnswer::Refused(MetaRefusal::Superseded { .. })), "{refused:?}");
-    let MetaAnswer::Attached(next) = attach(&mut world, b, 2, Some(last.epoch)) else {
+    let MetaAnswer::Attached(next) = attach(&mut world, branch, 2, Some(last.epoch)) else {
         panic!("the last holder was refused")
     };
     assert_eq!(next.epoch, Epoch((1 << 26) + 1), "the new lineage is above all earlier epochs");
@@ -533,7 +514,7 @@ fn an_epoch_issued_since_the_backup_is_never_reused() {
         "drive 1 may still follow the previous lineage"
     );
     report(&mut world, &again, 1);
-    let MetaAnswer::Attached(third) = attach(&mut world, b, 2, None) else { panic!("attached") };
+    let MetaAnswer::Attached(third) = attach(&mut world, branch, 2, None) else { panic!("attached") };
     assert_eq!(third.epoch, Epoch((2 << 26) + 1));
     assert!(world.state.head().last_incarnation > again.head().last_incarnation);
     assert!(world.state.list_index() > again.list_index(), "new retention lists supersede the old ones");
@@ -541,14 +522,13 @@ fn an_epoch_issued_since_the_backup_is_never_reused() {
 
 #[test]
 fn a_volume_created_since_the_backup_is_kept_and_can_be_adopted() {
-    let mut world = World::with_nodes(3);
-    let (_, v) = world.volume("v", 16 * MIB, &[1, 2, 3]);
+    let (mut world, _, v) = World::with_volume(3, 16 * MIB);
     let backup = world.state.clone();
-    let (_, b) = world.volume("new", 32 * MIB, &[1, 2, 3]);
+    let (_, branch) = world.volume("new", 32 * MIB, &[1, 2, 3]);
     let truth = world.state.clone();
     install_state(&mut world, backup.restored(RESTORE_MS));
     assert_eq!(
-        attach(&mut world, b, 1, None),
+        attach(&mut world, branch, 1, None),
         MetaAnswer::Refused(MetaRefusal::Frozen),
         "the guest must wait"
     );
@@ -557,10 +537,10 @@ fn a_volume_created_since_the_backup_is_kept_and_can_be_adopted() {
         // A drive that is mounted now must not be ordered to erase the unknown volume.
         let drive = drive_of(n);
         let held = |c: u32| HeldReplica {
-            branch: b,
+            branch,
             chunk: ChunkIndex(c),
             incarnation: truth
-                .configuration(b, ChunkIndex(c))
+                .configuration(branch, ChunkIndex(c))
                 .unwrap()
                 .member(drive)
                 .unwrap()
@@ -585,20 +565,20 @@ fn a_volume_created_since_the_backup_is_kept_and_can_be_adopted() {
     }
     assert!(!world.state.is_frozen(v) && world.state.volume_named("new").is_none());
     assert_eq!(
-        attach(&mut world, b, 1, None),
+        attach(&mut world, branch, 1, None),
         MetaAnswer::Refused(MetaRefusal::Frozen),
         "the guest must wait for the adoption"
     );
-    let adopt = |name: Option<&str>| Op::Adopt { branch: b, name: name.map(str::to_owned) };
+    let adopt = |name: Option<&str>| Op::Adopt { branch, name: name.map(str::to_owned) };
     assert!(matches!(world.admin(adopt(Some("v"))), Err(AdminRefusal::Exists { .. })));
     assert!(matches!(world.admin(adopt(None)), Ok(AdminAnswer::VolumeCreated { .. })));
-    assert_eq!(world.state.volume_named("new").unwrap().1.branch, b);
-    assert_eq!(world.state.branches()[&b].geometry.size, 32 * MIB);
-    assert!(matches!(attach(&mut world, b, 1, None), MetaAnswer::Attached(_)));
+    assert_eq!(world.state.volume_named("new").unwrap().1.branch, branch);
+    assert_eq!(world.state.branches()[&branch].geometry.size, 32 * MIB);
+    assert!(matches!(attach(&mut world, branch, 1, None), MetaAnswer::Attached(_)));
     // New volumes do not reuse the ids of adopted ones.
     (1..=3).for_each(|n| world.up(n, 1));
     let (_, next) = world.volume("next", 16 * MIB, &[1, 2, 3]);
-    assert!(next > b);
+    assert!(next > branch);
     assert!(
         matches!(world.admin(adopt(None)), Err(AdminRefusal::NotFound { .. })),
         "only the first time counts"
@@ -609,33 +589,31 @@ fn a_volume_created_since_the_backup_is_kept_and_can_be_adopted() {
 fn an_unknown_volume_is_erased_only_by_an_explicit_discard() {
     let mut world = World::with_nodes(3);
     let backup = world.state.clone();
-    let (_, b) = world.volume("new", 16 * MIB, &[1, 2, 3]);
+    let (_, branch) = world.volume("new", 16 * MIB, &[1, 2, 3]);
     let truth = world.state.clone();
     install_state(&mut world, backup.restored(RESTORE_MS));
     (1..=3).for_each(|n| report(&mut world, &truth, n));
-    assert_eq!(world.admin(Op::Discard { branch: b }), Ok(AdminAnswer::Done));
+    assert_eq!(world.admin(Op::Discard { branch }), Ok(AdminAnswer::Done));
     assert_eq!(world.state.garbage(drive_of(2), 9).len(), 1);
-    assert!(matches!(world.admin(Op::Adopt { branch: b, name: None }), Err(AdminRefusal::NotFound { .. })));
-    assert_eq!(attach(&mut world, b, 1, None), MetaAnswer::Refused(MetaRefusal::NoSuchVolume));
+    assert!(matches!(world.admin(Op::Adopt { branch, name: None }), Err(AdminRefusal::NotFound { .. })));
+    assert_eq!(attach(&mut world, branch, 1, None), MetaAnswer::Refused(MetaRefusal::NoSuchVolume));
 }
 
 /// The volume was deleted since the backup, so its drives have erased it. Deletion waits for all inventories
 /// because they could reveal clones.
 #[test]
 fn a_frozen_volume_can_be_deleted_once_all_drives_have_reported() {
-    let mut world = World::with_nodes(3);
-    let (volume, b) = world.volume("v", 16 * MIB, &[1, 2, 3]);
-    let state = world.state.clone().restored(RESTORE_MS);
-    install_state(&mut world, state);
+    let (mut world, volume, branch) = World::with_volume(3, 16 * MIB);
+    restore_current(&mut world);
     let delete = Op::VolumeDelete { volume, force: None, with_snapshots: true };
     for n in 1..=3 {
         let refused = world.admin(delete.clone());
         assert!(matches!(refused, Err(AdminRefusal::Frozen { .. })), "{refused:?}");
         report_inventory(&mut world, n, vec![]);
     }
-    assert!(world.state.is_frozen(b));
+    assert!(world.state.is_frozen(branch));
     assert_eq!(world.admin(delete), Ok(AdminAnswer::Done));
-    assert!(!world.state.is_frozen(b) && world.state.branches().is_empty());
+    assert!(!world.state.is_frozen(branch) && world.state.branches().is_empty());
     // The state must still load, as it does at each start, and accept further recovery commands.
     world.compare();
     assert_eq!(world.admin(Op::DriveLost { drive: drive_of(3) }), Ok(AdminAnswer::Done));
@@ -644,20 +622,18 @@ fn a_frozen_volume_can_be_deleted_once_all_drives_have_reported() {
 /// The branch that a rollback left behind is frozen too.
 #[test]
 fn deleting_a_frozen_volume_deletes_its_earlier_branches() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", 16 * MIB, &[1, 2, 3]);
-    snapshot(&mut world, v, "s");
+    let (mut world, volume, branch) = World::with_volume(3, 16 * MIB);
+    snapshot(&mut world, volume, "s");
     let plan = Plan { groups: vec![vec![drive_of(1), drive_of(2), drive_of(3)]], chunks: vec![0] };
     world
-        .admin(Op::Rollback { volume: v, seen: b, branch: b, generation: Generation(1), plan, safety: None })
+        .admin(Op::Rollback { volume, seen: branch, branch, generation: Generation(1), plan, safety: None })
         .unwrap();
-    let now = world.state.volumes()[&v].branch;
+    let now = world.state.volumes()[&volume].branch;
     create_replicas(&mut world, now, 1);
-    let state = world.state.clone().restored(RESTORE_MS);
-    install_state(&mut world, state);
+    restore_current(&mut world);
     (1..=3).for_each(|n| drop(report_inventory(&mut world, n, vec![])));
-    assert!(world.state.is_frozen(b) && world.state.is_frozen(now));
-    let delete = Op::VolumeDelete { volume: v, force: None, with_snapshots: true };
+    assert!(world.state.is_frozen(branch) && world.state.is_frozen(now));
+    let delete = Op::VolumeDelete { volume, force: None, with_snapshots: true };
     assert_eq!(world.admin(delete), Ok(AdminAnswer::Done));
     assert!(world.state.branches().is_empty());
     world.compare();
@@ -669,14 +645,14 @@ fn deleting_a_frozen_volume_deletes_its_earlier_branches() {
 fn a_volume_that_grew_onto_unknown_drives_waits_for_them() {
     let mut world = World::with_nodes(6);
     let three = World::with_nodes(3);
-    let (volume, b) = world.volume("v", 16 * MIB, &[1, 2, 3]);
+    let (volume, branch) = world.volume("v", 16 * MIB, &[1, 2, 3]);
     let plan = Plan { groups: vec![[4, 5, 6].map(drive_of).to_vec()], chunks: vec![0] };
     let mut backup = three;
-    assert_eq!(backup.volume("v", 16 * MIB, &[1, 2, 3]), (volume, b));
+    assert_eq!(backup.volume("v", 16 * MIB, &[1, 2, 3]), (volume, branch));
     world.admin(Op::VolumeResize { volume, from: 16 * MIB, to: 32 * MIB, plan }).unwrap();
-    create_replicas(&mut world, b, 4);
+    create_replicas(&mut world, branch, 4);
     let truth = world.state.clone();
-    assert_eq!(truth.branches()[&b].geometry.size, 32 * MIB);
+    assert_eq!(truth.branches()[&branch].geometry.size, 32 * MIB);
     for from_drives in [false, true] {
         let state = match from_drives {
             false => backup.state.clone().restored(RESTORE_MS),
@@ -687,24 +663,23 @@ fn a_volume_that_grew_onto_unknown_drives_waits_for_them() {
             if from_drives || n > 3 {
                 rejoin(&mut world, n);
             }
-            let available = world.state.branches().contains_key(&b) && !world.state.is_frozen(b);
+            let available = world.state.branches().contains_key(&branch) && !world.state.is_frozen(branch);
             assert!(!available, "the volume would be truncated: {n} {from_drives}");
             report(&mut world, &truth, n);
         }
         let volume = world.state.volume_named("v").expect("the volume is restored").1;
-        assert_eq!((volume.branch, world.state.is_frozen(b)), (b, false));
-        assert_eq!(world.state.branches()[&b].geometry.size, 32 * MIB);
-        assert_eq!(states(&world.config(b, 1)), [InSync; 3]);
+        assert_eq!((volume.branch, world.state.is_frozen(branch)), (branch, false));
+        assert_eq!(world.state.branches()[&branch].geometry.size, 32 * MIB);
+        assert_eq!(states(&world.config(branch, 1)), [InSync; 3]);
     }
 }
 
 /// The volume was shrunk, or grew within its last chunk. The size from the last session overrides the backup.
 #[test]
 fn a_resize_without_new_chunks_is_recovered_from_the_last_session() {
-    let mut world = World::with_nodes(3);
-    let (_, b) = world.volume("v", 16 * MIB, &[1, 2, 3]);
+    let (mut world, _, branch) = World::with_volume(3, 16 * MIB);
     let backup = world.state.clone();
-    world.attached(b, 1, SessionKind::Guest);
+    world.guest(branch, 1);
     let truth = world.state.clone();
     for size in [8 * MIB, 12 * MIB] {
         install_state(&mut world, backup.clone().restored(RESTORE_MS));
@@ -713,7 +688,7 @@ fn a_resize_without_new_chunks_is_recovered_from_the_last_session() {
             inventory[0].geometry.size = size;
             report_inventory(&mut world, n, inventory);
         }
-        assert_eq!(world.state.branches()[&b].geometry.size, size);
+        assert_eq!(world.state.branches()[&branch].geometry.size, size);
     }
 }
 
@@ -722,53 +697,51 @@ fn a_resize_without_new_chunks_is_recovered_from_the_last_session() {
 fn an_adopted_volume_keeps_its_number_of_copies() {
     let mut world = World::with_nodes(3);
     let backup = world.state.clone();
-    let (_, b) = world.volume("new", 32 * MIB, &[1, 2, 3]);
+    let (_, branch) = world.volume("new", 32 * MIB, &[1, 2, 3]);
     let truth = world.state.clone();
     install_state(&mut world, backup.restored(RESTORE_MS));
     (1..=2).for_each(|n| report(&mut world, &truth, n));
     assert_eq!(world.admin(Op::DriveLost { drive: drive_of(3) }), Ok(AdminAnswer::Done));
-    world.admin(Op::Adopt { branch: b, name: None }).expect("two of three are enough");
+    world.admin(Op::Adopt { branch, name: None }).expect("two of three are enough");
     assert_eq!(
-        (world.state.branches()[&b].class.copies, states(&world.config(b, 0))),
+        (world.state.branches()[&branch].class.copies, states(&world.config(branch, 0))),
         (3, vec![InSync, InSync])
     );
 }
 
 #[test]
 fn snapshots_created_since_the_backup_are_kept_and_deleted_ones_removed() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", 16 * MIB, &[1, 2, 3]);
-    snapshot(&mut world, v, "old");
-    snapshot(&mut world, v, "deleted");
+    let (mut world, volume, branch) = World::with_volume(3, 16 * MIB);
+    snapshot(&mut world, volume, "old");
+    snapshot(&mut world, volume, "deleted");
     let backup = world.state.clone();
-    world.admin(Op::SnapshotDelete { branch: b, generation: Generation(2), name: "deleted".into() }).unwrap();
-    snapshot(&mut world, v, "new");
+    world.admin(Op::SnapshotDelete { branch, generation: Generation(2), name: "deleted".into() }).unwrap();
+    snapshot(&mut world, volume, "new");
     let truth = world.state.clone();
     install_state(&mut world, backup.restored(RESTORE_MS));
     assert_eq!(world.state.owed().count(), 0, "no retention lists are sent for a frozen branch");
     (1..=3).for_each(|n| report(&mut world, &truth, n));
-    assert_eq!(names(&world, v), ["old", &format!("found-{b}-g3")]);
-    let list = world.state.keep_list(b, drive_of(1)).unwrap();
+    assert_eq!(world.snapshot_names(volume), ["old", &format!("found-{branch}-g3")]);
+    let list = world.state.keep_list(branch, drive_of(1)).unwrap();
     assert_eq!(list.kept.iter().collect::<Vec<_>>(), [Generation(1), Generation(3)]);
-    assert!(list.index > truth.list_index() && list.head > truth.branches()[&b].generation);
+    assert!(list.index > truth.list_index() && list.head > truth.branches()[&branch].generation);
     assert_eq!(world.state.owed().count(), 3);
 }
 
 #[test]
 fn a_rollback_since_the_backup_is_recovered_by_adopting_the_new_branch() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", 16 * MIB, &[1, 2, 3]);
+    let (mut world, v, branch) = World::with_volume(3, 16 * MIB);
     snapshot(&mut world, v, "s");
     let backup = world.state.clone();
     let plan = Plan { groups: vec![vec![drive_of(1), drive_of(2), drive_of(3)]], chunks: vec![0] };
-    let (volume, seen, generation) = (v, b, Generation(1));
-    world.admin(Op::Rollback { volume, seen, branch: b, generation, plan, safety: None }).unwrap();
+    let (volume, seen, generation) = (v, branch, Generation(1));
+    world.admin(Op::Rollback { volume, seen, branch, generation, plan, safety: None }).unwrap();
     let now = world.state.volumes()[&v].branch;
     create_replicas(&mut world, now, 1);
     let truth = world.state.clone();
     install_state(&mut world, backup.restored(RESTORE_MS));
     (1..=3).for_each(|n| report(&mut world, &truth, n));
-    assert!(world.state.is_frozen(b), "the old branch's head has been freed");
+    assert!(world.state.is_frozen(branch), "the old branch's head has been freed");
     let refused = world.admin(Op::Adopt { branch: now, name: Some("other".into()) });
     assert!(matches!(refused, Err(AdminRefusal::Frozen { .. })), "{refused:?}");
     assert_eq!(
@@ -776,36 +749,37 @@ fn a_rollback_since_the_backup_is_recovered_by_adopting_the_new_branch() {
         Ok(AdminAnswer::VolumeCreated { volume: v })
     );
     assert_eq!(world.state.volumes()[&v].branch, now);
-    assert!(!world.state.is_frozen(b) && world.state.kept(b).contains(Generation(1)));
+    assert!(!world.state.is_frozen(branch) && world.state.kept(branch).contains(Generation(1)));
     assert!(matches!(attach(&mut world, now, 1, None), MetaAnswer::Attached(a) if a.parents.len() == 1));
 }
 
 #[test]
 fn volumes_snapshots_and_clones_are_recovered_from_the_drives_alone() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", 48 * MIB, &[1, 2, 3]);
+    let (mut world, v, branch) = World::with_volume(3, 48 * MIB);
     snapshot(&mut world, v, "s");
-    let c = clone(&mut world, b, [1, 2, 3]);
+    let c = clone(&mut world, branch, [1, 2, 3]);
     let truth = world.state.clone();
     install_state(&mut world, MetaState::from_drives(ClusterId(77), "c", "t", RESTORE_MS));
     (1..=3).for_each(|n| rejoin(&mut world, n));
     (1..=3).for_each(|n| report(&mut world, &truth, n));
-    assert_eq!(world.state.volume_named("v").unwrap().1.branch, b);
+    assert_eq!(world.state.volume_named("v").unwrap().1.branch, branch);
     assert_eq!(world.state.volume_named("c").unwrap().1.branch, c);
-    assert_eq!(world.state.branches()[&b].geometry, truth.branches()[&b].geometry);
+    assert_eq!(world.state.branches()[&branch].geometry, truth.branches()[&branch].geometry);
     let volume = world.state.volume_named("v").unwrap().0;
-    assert_eq!(names(&world, volume), [format!("found-{b}-g1")]);
+    assert_eq!(world.snapshot_names(volume), [format!("found-{branch}-g1")]);
     let MetaAnswer::Attached(a) = attach(&mut world, c, 1, None) else { panic!("attached") };
-    assert_eq!(a.parents.iter().map(|l| (l.branch, l.generation)).collect::<Vec<_>>(), [(b, Generation(1))]);
+    assert_eq!(
+        a.parents.iter().map(|l| (l.branch, l.generation)).collect::<Vec<_>>(),
+        [(branch, Generation(1))]
+    );
     assert_eq!((a.copies, a.min_in_sync), (3, 2));
 }
 
 #[test]
 fn snapshots_and_clones_of_a_shrunk_volume_keep_their_size() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", 48 * MIB, &[1, 2, 3]);
-    snapshot(&mut world, v, "s");
-    let c = clone(&mut world, b, [1, 2, 3]);
+    let (mut world, volume, branch) = World::with_volume(3, 48 * MIB);
+    snapshot(&mut world, volume, "s");
+    let c = clone(&mut world, branch, [1, 2, 3]);
     let truth = world.state.clone();
     install_state(&mut world, MetaState::from_drives(ClusterId(77), "c", "t", RESTORE_MS));
     for n in 1..=3 {
@@ -814,19 +788,18 @@ fn snapshots_and_clones_of_a_shrunk_volume_keep_their_size() {
         inventory[0].geometry.size = 16 * MIB;
         report_inventory(&mut world, n, inventory);
     }
-    let row = &world.state.branches()[&b];
+    let row = &world.state.branches()[&branch];
     let sizes: Vec<u64> = world.state.snapshots_of(row.volume).map(|(_, s)| s.size).collect();
     assert_eq!((row.geometry.size, sizes), (16 * MIB, vec![48 * MIB]));
     assert_eq!(world.state.branches()[&c].parent, truth.branches()[&c].parent);
-    assert_eq!((states(&world.config(b, 2)), world.state.left_over().len()), (vec![InSync; 3], 0));
+    assert_eq!((states(&world.config(branch, 2)), world.state.left_over().len()), (vec![InSync; 3], 0));
 }
 
 #[test]
 fn a_clone_reported_first_waits_for_its_parent() {
-    let mut world = World::with_nodes(6);
-    let (v, b) = world.volume("v", 48 * MIB, &[1, 2, 3]);
-    snapshot(&mut world, v, "s");
-    let c = clone(&mut world, b, [4, 5, 6]);
+    let (mut world, volume, branch) = World::with_volume(6, 48 * MIB);
+    snapshot(&mut world, volume, "s");
+    let c = clone(&mut world, branch, [4, 5, 6]);
     let truth = world.state.clone();
     for (nodes, tied) in [(1..=6, true), (4..=6, false)] {
         install_state(&mut world, MetaState::from_drives(ClusterId(77), "c", "t", RESTORE_MS));
@@ -846,14 +819,13 @@ fn a_clone_reported_first_waits_for_its_parent() {
 
 #[test]
 fn no_snapshot_is_deleted_before_the_drives_have_reported_its_clones() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", 48 * MIB, &[1, 2, 3]);
-    snapshot(&mut world, v, "s");
+    let (mut world, volume, branch) = World::with_volume(3, 48 * MIB);
+    snapshot(&mut world, volume, "s");
     let backup = world.state.clone();
-    clone(&mut world, b, [1, 2, 3]);
+    clone(&mut world, branch, [1, 2, 3]);
     let truth = world.state.clone();
     install_state(&mut world, backup.restored(RESTORE_MS));
-    let delete = Op::SnapshotDelete { branch: b, generation: Generation(1), name: "s".into() };
+    let delete = Op::SnapshotDelete { branch, generation: Generation(1), name: "s".into() };
     assert!(matches!(world.admin(delete.clone()), Err(AdminRefusal::Frozen { .. })));
     (1..=3).for_each(|n| report(&mut world, &truth, n));
     assert!(matches!(world.admin(delete), Err(AdminRefusal::HasClones { .. })));
@@ -861,13 +833,11 @@ fn no_snapshot_is_deleted_before_the_drives_have_reported_its_clones() {
 
 #[test]
 fn a_frozen_volume_does_not_expire_from_the_trash() {
-    let mut world = World::with_nodes(3);
-    let (volume, _) = world.volume("v", 16 * MIB, &[1, 2, 3]);
+    let (mut world, volume, _) = World::with_volume(3, 16 * MIB);
     world
         .admin(Op::VolumeTrash { volume, force: None, with_snapshots: false, despite_clones: false })
         .unwrap();
-    let state = world.state.clone().restored(RESTORE_MS);
-    install_state(&mut world, state);
+    restore_current(&mut world);
     (1..=3).for_each(|n| drop(report_inventory(&mut world, n, vec![])));
     world.at_ms = world.state.trash()[&volume].until_ms + 1;
     assert!(matches!(

@@ -8,7 +8,7 @@ use crate::common;
 use common::fleet::Fleet;
 use common::*;
 use meta::admin::{Shrink, SnapshotName, SnapshotOrder};
-use meta::command::{Plan, SnapshotItem};
+use meta::command::Plan;
 use meta::{AdminAnswer, AdminRefusal, AdminRequest, Class, JobState, Op};
 use proto::control::{JobOrder, JobTrouble, JobWork, MetaAnswer, MetaRefusal, SessionKind, VolumeRef};
 use proto::{BranchId, Epoch, Generation, Geometry, JobId, NodeId, ProcessNumber, Span, VolumeId};
@@ -21,17 +21,12 @@ const JOB: JobId = JobId(1);
 fn plan(chunks: usize) -> Plan {
     Plan { groups: vec![[1, 2, 3].map(drive_of).to_vec()], chunks: vec![0; chunks] }
 }
-fn snap(world: &mut World, volume: VolumeId, name: &str) -> Result<AdminAnswer, AdminRefusal> {
-    let branch = world.state.volumes()[&volume].branch;
-    let items = vec![SnapshotItem { volume, branch, name: name.into(), id: 7 }];
-    world.admin(Op::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 })
-}
 fn shrink(volume: VolumeId, branch: BranchId, to: u64, discard: bool) -> Op {
     Op::VolumeShrink { volume, branch, from: SIZE, to, discard }
 }
 /// Opens a maintenance session on `node` and returns its epoch.
 fn open_maintenance(world: &mut World, branch: BranchId, node: u32) -> Epoch {
-    world.internal(Op::Appoint { branch, epoch: world.epoch(branch), node: Some(NodeId(node)) });
+    world.assign(branch, node);
     world.attached(branch, node, SessionKind::Maintenance).epoch
 }
 fn shrunk(branch: BranchId, epoch: Epoch) -> Op {
@@ -47,60 +42,58 @@ fn job_in_progress(job: u64) -> AdminRefusal {
 
 #[test]
 fn a_refused_shrink_names_the_obstacle() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
+    let (mut world, volume, b) = World::with_volume(3, SIZE);
     let changed = Err(AdminRefusal::Changed { name: "v".into() });
-    let op = |from, to| Op::VolumeShrink { volume: v, branch: b, from, to, discard: false };
+    let op = |from, to| Op::VolumeShrink { volume, branch: b, from, to, discard: false };
     assert_eq!(world.admin(op(SIZE + MIB, SMALL_SIZE)), changed);
     assert_eq!(world.admin(op(SIZE, SIZE)), changed);
-    assert_eq!(world.admin(shrink(v, BranchId(9), SMALL_SIZE, false)), changed);
+    assert_eq!(world.admin(shrink(volume, BranchId(9), SMALL_SIZE, false)), changed);
     assert_eq!(world.admin(op(SIZE, 100)).map_err(|e| e.code()), Err(1201));
-    let epoch = world.attached(b, 2, SessionKind::Guest).epoch;
-    let refused = world.admin(shrink(v, b, SMALL_SIZE, true)).expect_err("a guest is attached");
+    let epoch = world.guest(b, 2).epoch;
+    let refused = world.admin(shrink(volume, b, SMALL_SIZE, true)).expect_err("a guest is attached");
     assert_eq!((refused.code(), refused.fix()), (1203, "detach it on node node-2".into()));
     world.node(Op::Detach { branch: b, epoch, clean: false });
     // A seal in progress blocks the shrink.
-    snap(&mut world, v, "a").expect("the seal starts");
-    assert_eq!(world.admin(shrink(v, b, SMALL_SIZE, true)), Err(AdminRefusal::SealBusy { name: "v".into() }));
+    world.snapshot(volume, "a").expect("the seal starts");
+    assert_eq!(
+        world.admin(shrink(volume, b, SMALL_SIZE, true)),
+        Err(AdminRefusal::SealBusy { name: "v".into() })
+    );
     let epoch = open_maintenance(&mut world, b, 1);
-    world.node(Op::Detach { branch: b, epoch, clean: true });
+    world.detach(b, epoch);
     // A clone cannot shrink while it is being created, is linked to its parent, or is being flattened.
     let class = Class::default();
     let (branch, generation, name) = (b, Generation(1), "c".into());
     world
         .admin(Op::CloneCreate { branch, generation, name, size: SIZE, class, plan: plan(3) })
         .expect("cloned");
-    let (c, row) = world.state.volume_named("c").expect("creation succeeds");
+    let (clone_id, row) = world.state.volume_named("c").expect("creation succeeds");
     let clone_branch = row.branch;
     assert_eq!(
-        world.admin(shrink(c, clone_branch, SMALL_SIZE, true)),
+        world.admin(shrink(clone_id, clone_branch, SMALL_SIZE, true)),
         Err(AdminRefusal::NotReady { name: "c".into() })
     );
     let epoch = open_maintenance(&mut world, clone_branch, 1);
-    world.node(Op::Created {
-        branch: clone_branch,
-        epoch,
-        placement: 1,
-        failed: vec![],
-        replacements: vec![],
-    });
+    world.node(created_op(clone_branch, epoch, 1));
     let clone = AdminRefusal::ShrinkClone { name: "c".into(), parent: "v@a".into() };
-    assert_eq!(world.admin(shrink(c, clone_branch, SMALL_SIZE, true)), Err(clone));
-    world.admin(Op::Flatten { volume: c, branch: clone_branch }).expect("a clone can be flattened");
-    let refused = world.admin(shrink(c, clone_branch, SMALL_SIZE, true)).expect_err("a job runs");
+    assert_eq!(world.admin(shrink(clone_id, clone_branch, SMALL_SIZE, true)), Err(clone));
+    world.admin(Op::Flatten { volume: clone_id, branch: clone_branch }).expect("a clone can be flattened");
+    let refused = world.admin(shrink(clone_id, clone_branch, SMALL_SIZE, true)).expect_err("a job runs");
     assert_eq!(refused.what(), "Volume c is busy with job j1 (flatten)");
     world.node(Op::Cut { branch: clone_branch, epoch, job: JOB });
     assert_eq!(
-        world.admin(shrink(c, clone_branch, SMALL_SIZE, true)),
+        world.admin(shrink(clone_id, clone_branch, SMALL_SIZE, true)),
         Ok(AdminAnswer::JobStarted { job: JobId(2) })
     );
-    assert_eq!(world.admin(Op::Flatten { volume: c, branch: clone_branch }).map_err(|e| e.code()), Err(1506));
+    assert_eq!(
+        world.admin(Op::Flatten { volume: clone_id, branch: clone_branch }).map_err(|e| e.code()),
+        Err(1506)
+    );
 }
 
 #[test]
 fn a_shrink_job_blocks_attach_snapshot_and_growth() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
+    let (mut world, v, b) = World::with_volume(3, SIZE);
     let started = Ok(AdminAnswer::JobStarted { job: JOB });
     assert_eq!(world.admin(shrink(v, b, SMALL_SIZE, false)), started);
     assert_eq!(world.admin(shrink(v, b, SMALL_SIZE, false)), started, "a retry returns the same job");
@@ -109,7 +102,7 @@ fn a_shrink_job_blocks_attach_snapshot_and_growth() {
         Err(job_in_progress(1)),
         "a different shrink is refused"
     );
-    assert_eq!(snap(&mut world, v, "a"), Err(job_in_progress(1)));
+    assert_eq!(world.snapshot(v, "a"), Err(job_in_progress(1)));
     let (volume, branch, generation) = (v, b, world.state.branches()[&b].generation);
     assert_eq!(
         world.admin(Op::ForkPoint { volume, branch, generation, id: 3, name: None }),
@@ -127,69 +120,67 @@ fn a_shrink_job_blocks_attach_snapshot_and_growth() {
         assert_eq!(world.node(attach), MetaAnswer::Refused(MetaRefusal::Shrinking { job: JOB }));
     }
     let order = JobOrder { job: JOB, work: JobWork::Shrink { from: SIZE, to: SMALL_SIZE, discard: false } };
-    world.internal(Op::Appoint { branch: b, epoch: world.epoch(b), node: Some(NodeId(1)) });
-    let a = world.attached(b, 1, SessionKind::Maintenance);
-    assert_eq!((a.job, a.geometry.size), (Some(order), SIZE));
+    world.assign(b, 1);
+    let attachment = world.attached(b, 1, SessionKind::Maintenance);
+    assert_eq!((attachment.job, attachment.geometry.size), (Some(order), SIZE));
     // Cancelling the job unblocks the volume.
     world.admin(Op::JobCancel { job: JOB }).expect("the job is running");
     world.admin(grow).expect("the job is cancelled");
     assert_eq!(size(&world, b), 60 * MIB);
     let epoch = world.epoch(b);
-    world.node(Op::Created { branch: b, epoch, placement: 2, failed: vec![], replacements: vec![] });
+    world.node(created_op(b, epoch, 2));
     world.node(shrunk(b, epoch));
     assert_eq!(size(&world, b), 60 * MIB, "a cancelled job cannot change the size");
-    world.attached(b, 2, SessionKind::Guest);
+    world.guest(b, 2);
 }
 
 #[test]
 fn setting_the_size_needs_the_current_epoch_and_job() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
-    snap(&mut world, v, "a").expect("sealed at once");
-    world.admin(shrink(v, b, SMALL_SIZE, true)).expect("the shrink starts");
-    let epoch = open_maintenance(&mut world, b, 2);
-    world.node(shrunk(b, Epoch(epoch.0 - 1)));
-    world.node(Op::Shrunk { branch: b, epoch, job: JobId(2), written: None });
-    world.node(Op::Cut { branch: b, epoch, job: JOB });
-    assert_eq!((size(&world, b), world.state.running_job(b)), (SIZE, Some(JOB)));
-    let MetaAnswer::Job { epoch: now, job, geometry, placement, .. } = world.node(shrunk(b, epoch)) else {
+    let (mut world, volume, branch) = World::with_volume(3, SIZE);
+    world.snapshot(volume, "a").expect("sealed at once");
+    world.admin(shrink(volume, branch, SMALL_SIZE, true)).expect("the shrink starts");
+    let epoch = open_maintenance(&mut world, branch, 2);
+    world.node(shrunk(branch, Epoch(epoch.0 - 1)));
+    world.node(Op::Shrunk { branch, epoch, job: JobId(2), written: None });
+    world.node(Op::Cut { branch, epoch, job: JOB });
+    assert_eq!((size(&world, branch), world.state.running_job(branch)), (SIZE, Some(JOB)));
+    let MetaAnswer::Job { epoch: now, job, geometry, placement, .. } = world.node(shrunk(branch, epoch))
+    else {
         panic!("expected a job response")
     };
     let small = Geometry { size: SMALL_SIZE, chunk_shift: 24 };
     assert_eq!((now, job, geometry, placement), (epoch, None, small, None));
-    assert_eq!((size(&world, b), world.state.jobs()[&JOB].state), (SMALL_SIZE, JobState::Done));
+    assert_eq!((size(&world, branch), world.state.jobs()[&JOB].state), (SMALL_SIZE, JobState::Done));
     assert_eq!(world.admin(Op::JobCancel { job: JOB }).map_err(|e| e.code()), Err(1503), "too late");
     let before = world.state.clone();
-    world.node(shrunk(b, epoch));
+    world.node(shrunk(branch, epoch));
     assert_eq!(
         (before.branches(), before.jobs()),
         (world.state.branches(), world.state.jobs()),
         "a duplicate has no further effect"
     );
     // Chunks beyond the new end stay placed for the snapshots that cover them.
-    assert_eq!(world.state.chunks(b).expect("the branch exists").count(), 3);
-    assert_eq!(world.state.snapshots()[&(b, Generation(1))].size, SIZE);
-    snap(&mut world, v, "small").expect("the seal starts");
-    world.node(Op::Sealed { branch: b, epoch, generation: Generation(2) });
-    assert_eq!(world.state.snapshots()[&(b, Generation(2))].size, SMALL_SIZE);
+    assert_eq!(world.state.chunks(branch).expect("the branch exists").count(), 3);
+    assert_eq!(world.state.snapshots()[&(branch, Generation(1))].size, SIZE);
+    world.snapshot(volume, "small").expect("the seal starts");
+    world.node(Op::Sealed { branch, epoch, generation: Generation(2) });
+    assert_eq!(world.state.snapshots()[&(branch, Generation(2))].size, SMALL_SIZE);
     // Growth reuses those chunks and places only the additional ones.
-    let grow = |from, to, n| Op::VolumeResize { volume: v, from, to, plan: plan(n) };
+    let grow = |from, to, n| Op::VolumeResize { volume, from, to, plan: plan(n) };
     assert_eq!(world.admin(grow(SMALL_SIZE, SIZE, 0)), Ok(AdminAnswer::Done));
-    assert!(world.state.branches()[&b].pending().is_none(), "no replicas need to be created");
+    assert!(world.state.branches()[&branch].pending().is_none(), "no replicas need to be created");
     assert_eq!(world.admin(grow(SIZE, 80 * MIB, 2)), Ok(AdminAnswer::Done));
-    assert_eq!(world.state.chunks(b).expect("the branch exists").count(), 5);
-    let answer =
-        world.node(Op::Created { branch: b, epoch, placement: 2, failed: vec![], replacements: vec![] });
+    assert_eq!(world.state.chunks(branch).expect("the branch exists").count(), 5);
+    let answer = world.node(created_op(branch, epoch, 2));
     let MetaAnswer::Created { configurations, .. } = answer else { panic!("not created") };
     assert_eq!(configurations.iter().map(|(c, _)| c.0).collect::<Vec<_>>(), [3, 4]);
 }
 
 #[test]
 fn clones_of_and_rollbacks_to_a_larger_snapshot_have_its_size() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
-    snap(&mut world, v, "a").expect("sealed at once");
-    world.admin(shrink(v, b, SMALL_SIZE, true)).expect("the shrink starts");
+    let (mut world, volume, b) = World::with_volume(3, SIZE);
+    world.snapshot(volume, "a").expect("sealed at once");
+    world.admin(shrink(volume, b, SMALL_SIZE, true)).expect("the shrink starts");
     let epoch = open_maintenance(&mut world, b, 2);
     world.node(shrunk(b, epoch));
     let (class, name) = (Class::default(), "c".into());
@@ -199,26 +190,25 @@ fn clones_of_and_rollbacks_to_a_larger_snapshot_have_its_size() {
         .expect("cloned");
     let safety = None;
     world
-        .admin(Op::Rollback { volume: v, seen: b, branch: b, generation, plan: plan(3), safety })
+        .admin(Op::Rollback { volume, seen: b, branch: b, generation, plan: plan(3), safety })
         .expect("detached");
-    assert_eq!(size(&world, world.state.volumes()[&v].branch), SIZE);
+    assert_eq!(size(&world, world.state.volumes()[&volume].branch), SIZE);
     assert_eq!(size(&world, b), SMALL_SIZE, "the old branch keeps its size");
 }
 
 #[test]
 fn data_beyond_the_new_end_fails_the_job_and_changes_nothing() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
-    world.admin(shrink(v, b, SMALL_SIZE, false)).expect("the shrink starts");
-    let epoch = open_maintenance(&mut world, b, 2);
-    let found = Op::Shrunk { branch: b, epoch, job: JOB, written: Some(12_345) };
+    let (mut world, volume, branch) = World::with_volume(3, SIZE);
+    world.admin(shrink(volume, branch, SMALL_SIZE, false)).expect("the shrink starts");
+    let epoch = open_maintenance(&mut world, branch, 2);
+    let found = Op::Shrunk { branch, epoch, job: JOB, written: Some(12_345) };
     world.node(found.clone());
     assert_eq!(world.state.jobs()[&JOB].state, JobState::Failed { written: 12_345 });
-    assert_eq!((size(&world, b), world.state.running_job(b)), (SIZE, None));
+    assert_eq!((size(&world, branch), world.state.running_job(branch)), (SIZE, None));
     world.node(found);
-    world.node(shrunk(b, epoch));
-    assert_eq!(size(&world, b), SIZE);
-    world.attached(b, 1, SessionKind::Guest);
+    world.node(shrunk(branch, epoch));
+    assert_eq!(size(&world, branch), SIZE);
+    world.guest(branch, 1);
 }
 
 /// A guest whose node was declared dead would otherwise return to a disk with another size, or with discarded
@@ -226,13 +216,12 @@ fn data_beyond_the_new_end_fails_the_job_and_changes_nothing() {
 #[test]
 fn an_earlier_guest_cannot_resume_after_a_shrink() {
     for (discard, completes) in [(true, false), (false, true)] {
-        let mut world = World::with_nodes(3);
-        let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
-        let after = Some(world.attached(b, 1, SessionKind::Guest).epoch);
+        let (mut world, volume, branch) = World::with_volume(3, SIZE);
+        let after = Some(world.guest(branch, 1).epoch);
         world.down(1);
-        world.internal(Op::Appoint { branch: b, epoch: world.epoch(b), node: Some(NodeId(2)) });
+        world.assign(branch, 2);
         let attach = |node, kind, after| Op::Attach {
-            volume: VolumeRef::Branch(b),
+            volume: VolumeRef::Branch(branch),
             node: NodeId(node),
             process: ProcessNumber(1),
             kind,
@@ -243,9 +232,9 @@ fn an_earlier_guest_cannot_resume_after_a_shrink() {
         let MetaAnswer::Attached(a) = world.node(attach(2, SessionKind::Maintenance, None)) else {
             panic!("the dead guest was not displaced")
         };
-        world.admin(shrink(v, b, SMALL_SIZE, discard)).expect("no guest is attached");
+        world.admin(shrink(volume, branch, SMALL_SIZE, discard)).expect("no guest is attached");
         if completes {
-            world.node(shrunk(b, a.epoch));
+            world.node(shrunk(branch, a.epoch));
         } else {
             world.admin(Op::JobCancel { job: JOB }).expect("the job is running");
         }
@@ -262,17 +251,9 @@ fn an_earlier_guest_cannot_resume_after_a_shrink() {
     }
 }
 
-fn jobs(fleet: &mut Fleet) -> Vec<(String, String)> {
-    match fleet.admin(AdminRequest::JobList) {
-        Ok(AdminAnswer::Jobs(all)) => all.into_iter().map(|j| (j.state, j.trouble)).collect(),
-        other => panic!("{other:?}"),
-    }
-}
-
 #[test]
 fn a_shrink_job_gets_a_session_and_survives_a_leader_change() {
-    let mut fleet = Fleet::new(3);
-    let branch = fleet.ready("v", 40);
+    let (mut fleet, branch) = Fleet::with_volume(3, 40);
     let resize = |mib: u64, shrink| AdminRequest::VolumeResize { name: "v".into(), size: mib << 20, shrink };
     let without = fleet.admin(resize(10, None)).expect_err("shrinking must be requested explicitly");
     assert_eq!((without.code(), without.fix().contains("--force")), (1205, true));
@@ -280,7 +261,7 @@ fn a_shrink_job_gets_a_session_and_survives_a_leader_change() {
     let kept = Some(Shrink { discard: false });
     assert_eq!(fleet.admin(resize(10, kept)), Ok(AdminAnswer::JobStarted { job: JOB }));
     fleet.until("the job completes", 10, |fleet| fleet.state.running_job(branch).is_none());
-    let (job_state, reason) = jobs(&mut fleet).remove(0);
+    let (job_state, reason) = fleet.job_states().remove(0);
     assert_eq!(job_state, "failed");
     assert!(reason.contains("byte 99") && reason.contains("--discard"), "{reason}");
     fleet.settle(20);
@@ -289,18 +270,17 @@ fn a_shrink_job_gets_a_session_and_survives_a_leader_change() {
     let all = Some(Shrink { discard: true });
     assert_eq!(fleet.admin(resize(10, all)), Ok(AdminAnswer::JobStarted { job: JobId(2) }));
     fleet.run(Span::secs(3));
-    assert!(jobs(&mut fleet).pop().expect("the job is running").1.contains("out of space"));
+    assert!(fleet.job_states().pop().expect("the job is running").1.contains("out of space"));
     let name = SnapshotName { volume: "v".into(), snapshot: "x".into() };
     let items = vec![SnapshotOrder { name, id: 6 }];
     let create = AdminRequest::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 };
     let token = fleet.submit(900, create);
     fleet.run(Span::secs(1));
     assert_eq!(fleet.admin_responses[&token], Some(Err(job_in_progress(2))));
-    fleet.event(meta::ServiceEvent::LostLeader);
-    fleet.event(meta::ServiceEvent::BecameLeader);
+    fleet.change_leader();
     fleet.trouble = None;
     fleet.until("shrunk", 20, |fleet| fleet.state.branches()[&branch].geometry.size == 10 << 20);
-    assert_eq!(jobs(&mut fleet).pop(), Some(("done".into(), String::new())));
+    assert_eq!(fleet.job_states().pop(), Some(("done".into(), String::new())));
     fleet.settle(20);
     // Growing again reuses the existing chunks.
     assert_eq!(fleet.admin(resize(40, None)), Ok(AdminAnswer::Done));

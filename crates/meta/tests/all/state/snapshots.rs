@@ -11,15 +11,8 @@ use meta::refusal::Noun;
 use meta::{AdminAnswer, AdminRefusal, MetaState, Op, Seal, SnapshotState};
 use proto::MemberState::{InSync, Stale};
 use proto::control::{ChangeCause, MetaAnswer, MetaRefusal, SessionKind};
-use proto::{
-    BranchId, ChunkIndex, DriveId, Epoch, Generation, Generations, KeepList, ListIndex, LogIndex, NodeId,
-    VolumeId,
-};
+use proto::{BranchId, ChunkIndex, DriveId, Epoch, Generations, KeepList, ListIndex, LogIndex, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
-
-fn g(n: u32) -> Generation {
-    Generation(n)
-}
 
 fn item(world: &World, volume: VolumeId, name: &str) -> SnapshotItem {
     let branch = world.state.volumes()[&volume].branch;
@@ -28,11 +21,6 @@ fn item(world: &World, volume: VolumeId, name: &str) -> SnapshotItem {
 
 fn create(items: Vec<SnapshotItem>) -> Op {
     Op::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 }
-}
-
-fn snap(world: &mut World, volume: VolumeId, name: &str) -> Result<AdminAnswer, AdminRefusal> {
-    let op = create(vec![item(world, volume, name)]);
-    world.admin(op)
 }
 
 /// Returns the expected response for snapshots started at the given branches and generations.
@@ -52,14 +40,6 @@ fn delete(branch: BranchId, n: u32, name: &str) -> Op {
     Op::SnapshotDelete { branch, generation: g(n), name: name.into() }
 }
 
-fn kept(world: &World, branch: BranchId) -> Vec<u32> {
-    world.state.kept(branch).iter().map(|g| g.0).collect()
-}
-
-fn owed(world: &World) -> Vec<(DriveId, BranchId)> {
-    world.state.owed().map(|(d, b, _)| (d, b)).collect()
-}
-
 /// Acknowledges all pending retention lists, and checks that duplicate acknowledgements are ignored.
 fn ack_lists(world: &mut World) {
     let all: Vec<_> = world.state.owed().collect();
@@ -68,144 +48,144 @@ fn ack_lists(world: &mut World) {
         assert!(world.internal(Op::Kept { drive, branch, index }));
         assert!(!world.internal(Op::Kept { drive, branch, index }), "a duplicate changes nothing");
     }
-    assert_eq!(owed(world), []);
+    assert_eq!(world.pending_lists(), []);
 }
 
 #[test]
 fn a_cleanly_detached_volume_is_sealed_at_once() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", 40 * MIB, &[1, 2, 3]);
-    assert_eq!(owed(&world), [], "no list is pending without snapshots");
-    assert_eq!(snap(&mut world, v, "a"), started(&[(b, 1)]));
+    let (mut world, volume, b) = World::with_volume(3, 40 * MIB);
+    assert_eq!(world.pending_lists(), [], "no list is pending without snapshots");
+    assert_eq!(world.snapshot(volume, "a"), started(&[(b, 1)]));
     let row = &world.state.snapshots()[&(b, g(1))];
     assert_eq!((row.state, row.size, row.group), (SnapshotState::Sealed, 40 * MIB, None));
     let branch = &world.state.branches()[&b];
     assert_eq!((branch.generation, branch.unsealed, branch.sealing), (g(2), g(2), None));
-    assert_eq!(owed(&world), [1, 2, 3].map(|n| (drive_of(n), b)));
+    assert_eq!(world.pending_lists(), [1, 2, 3].map(|n| (drive_of(n), b)));
     let exists = AdminRefusal::Exists { noun: Noun::Snapshot, name: "v@a".into() };
-    assert_eq!(snap(&mut world, v, "a"), Err(exists));
-    assert_eq!(snap(&mut world, v, "b"), started(&[(b, 2)]));
-    assert_eq!(kept(&world, b), [1, 2]);
+    assert_eq!(world.snapshot(volume, "a"), Err(exists));
+    assert_eq!(world.snapshot(volume, "b"), started(&[(b, 2)]));
+    assert_eq!(world.retained(b), [1, 2]);
     ack_lists(&mut world);
 }
 
 #[test]
 fn a_seal_is_confirmed_only_with_the_current_epoch_and_generation() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", MIB, &[1, 2, 3]);
-    let a = world.attached(b, 1, SessionKind::Guest);
-    assert_eq!((a.views.head, a.views.open(), a.views.sealing), (g(1), g(1), None));
-    assert_eq!(snap(&mut world, v, "a"), started(&[(b, 1)]));
-    assert_eq!(owed(&world), [], "no list is pending before the seal completes");
-    assert_eq!(kept(&world, b), [1], "the generation is already retained");
-    let views = world.state.views(b).unwrap();
+    let (mut world, volume, branch) = World::with_volume(3, MIB);
+    let attachment = world.guest(branch, 1);
+    assert_eq!(
+        (attachment.views.head, attachment.views.open(), attachment.views.sealing),
+        (g(1), g(1), None)
+    );
+    assert_eq!(world.snapshot(volume, "a"), started(&[(branch, 1)]));
+    assert_eq!(world.pending_lists(), [], "no list is pending before the seal completes");
+    assert_eq!(world.retained(branch), [1], "the generation is already retained");
+    let views = world.state.views(branch).unwrap();
     assert_eq!((views.head, views.open()), (g(2), g(1)));
     assert!(views.sealing.is_some_and(|s| s.generation == g(1) && !s.group));
-    assert_eq!(snap(&mut world, v, "b"), Err(AdminRefusal::SealBusy { name: "v".into() }));
+    assert_eq!(world.snapshot(volume, "b"), Err(AdminRefusal::SealBusy { name: "v".into() }));
     let busy = AdminRefusal::NotSealed { name: "v@a".into() };
-    assert_eq!(world.admin(delete(b, 1, "a")), Err(busy));
-    for (epoch, n) in [(Epoch(1), 1), (a.epoch, 2), (Epoch(a.epoch.0 + 1), 1), (a.epoch, 0)] {
-        assert!(confirm(&mut world, b, epoch, n).sealing.is_some(), "{epoch:?} {n} confirms nothing");
+    assert_eq!(world.admin(delete(branch, 1, "a")), Err(busy));
+    for (epoch, n) in
+        [(Epoch(1), 1), (attachment.epoch, 2), (Epoch(attachment.epoch.0 + 1), 1), (attachment.epoch, 0)]
+    {
+        assert!(confirm(&mut world, branch, epoch, n).sealing.is_some(), "{epoch:?} {n} confirms nothing");
     }
     for _ in 0..2 {
-        let views = confirm(&mut world, b, a.epoch, 1);
+        let views = confirm(&mut world, branch, attachment.epoch, 1);
         assert_eq!((views.sealing, views.open(), views.head), (None, g(2), g(2)));
-        assert_eq!(owed(&world).len(), 3);
+        assert_eq!(world.pending_lists().len(), 3);
     }
-    assert_eq!(snap(&mut world, v, "b"), started(&[(b, 2)]), "the next seal can start");
+    assert_eq!(world.snapshot(volume, "b"), started(&[(branch, 2)]), "the next seal can start");
     assert!(
-        confirm(&mut world, b, a.epoch, 1).sealing.is_some(),
+        confirm(&mut world, branch, attachment.epoch, 1).sealing.is_some(),
         "a delayed confirmation of the previous seal is ignored"
     );
 }
 
 #[test]
 fn an_ended_session_cannot_confirm_a_seal() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", MIB, &[1, 2, 3]);
-    let a = world.attached(b, 1, SessionKind::Guest);
-    snap(&mut world, v, "a").unwrap();
-    world.node(Op::Detach { branch: b, epoch: a.epoch, clean: false });
-    assert!(confirm(&mut world, b, a.epoch, 1).sealing.is_some(), "the session has ended");
-    let next = world.attached(b, 2, SessionKind::Guest);
+    let (mut world, volume, branch) = World::with_volume(3, MIB);
+    let attachment = world.guest(branch, 1);
+    world.snapshot(volume, "a").unwrap();
+    world.node(Op::Detach { branch, epoch: attachment.epoch, clean: false });
+    assert!(confirm(&mut world, branch, attachment.epoch, 1).sealing.is_some(), "the session has ended");
+    let next = world.guest(branch, 2);
     assert!(next.views.sealing.is_some(), "the next session inherits the seal");
-    assert!(confirm(&mut world, b, a.epoch, 1).sealing.is_some());
-    assert!(confirm(&mut world, b, next.epoch, 1).sealing.is_none());
+    assert!(confirm(&mut world, branch, attachment.epoch, 1).sealing.is_some());
+    assert!(confirm(&mut world, branch, next.epoch, 1).sealing.is_none());
 }
 
 #[test]
 fn a_clean_detach_seals_and_an_unclean_one_does_not() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", MIB, &[1, 2, 3]);
+    let (mut world, volume, branch) = World::with_volume(3, MIB);
     for (round, clean) in [(1, true), (2, false)] {
-        let a = world.attached(b, 1, SessionKind::Guest);
-        snap(&mut world, v, &format!("s{round}")).unwrap();
+        let attachment = world.guest(branch, 1);
+        world.snapshot(volume, &format!("s{round}")).unwrap();
         for _ in 0..2 {
-            assert_eq!(world.node(Op::Detach { branch: b, epoch: a.epoch, clean }), MetaAnswer::Ok);
-            let sealed = world.state.snapshots()[&(b, g(round))].state == SnapshotState::Sealed;
+            assert_eq!(world.node(Op::Detach { branch, epoch: attachment.epoch, clean }), MetaAnswer::Ok);
+            let sealed = world.state.snapshots()[&(branch, g(round))].state == SnapshotState::Sealed;
             assert_eq!(sealed, clean);
         }
-        let late = world.node(Op::Detach { branch: b, epoch: Epoch(a.epoch.0 - 1), clean: true });
+        let late = world.node(Op::Detach { branch, epoch: Epoch(attachment.epoch.0 - 1), clean: true });
         assert!(matches!(late, MetaAnswer::Refused(MetaRefusal::OldEpoch { .. })));
         assert_eq!(
-            world.state.branches()[&b].sealing.is_some(),
+            world.state.branches()[&branch].sealing.is_some(),
             !clean,
             "an older session's detach does not seal"
         );
     }
-    assert_eq!(snap(&mut world, v, "x"), Err(AdminRefusal::SealBusy { name: "v".into() }));
+    assert_eq!(world.snapshot(volume, "x"), Err(AdminRefusal::SealBusy { name: "v".into() }));
 }
 
 #[test]
 fn an_aborted_seal_raises_the_head_and_seals_nothing() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", MIB, &[1, 2, 3]);
-    let a = world.attached(b, 1, SessionKind::Guest);
-    snap(&mut world, v, "a").unwrap();
-    let cancel = |n| Op::SealCancel { branch: b, generation: g(n) };
+    let (mut world, volume, branch) = World::with_volume(3, MIB);
+    let attachment = world.guest(branch, 1);
+    world.snapshot(volume, "a").unwrap();
+    let cancel = |n| Op::SealCancel { branch, generation: g(n) };
     assert!(!world.internal(cancel(2)) && !world.internal(cancel(0)), "another generation");
     assert!(world.internal(cancel(1)));
     assert!(!world.internal(cancel(1)), "a duplicate has no further effect");
-    let row = &world.state.branches()[&b];
+    let row = &world.state.branches()[&branch];
     assert_eq!((row.generation, row.unsealed, row.sealing), (g(2), g(1), None), "g1 may still be written");
-    assert_eq!(kept(&world, b), [] as [u32; 0]);
-    assert_eq!(world.state.views(b).unwrap().open(), g(1));
-    assert!(confirm(&mut world, b, a.epoch, 1).open() == g(1), "a late confirmation");
-    assert_eq!(world.state.snapshot_named(v, "a"), None);
+    assert_eq!(world.retained(branch), [] as [u32; 0]);
+    assert_eq!(world.state.views(branch).unwrap().open(), g(1));
+    assert!(confirm(&mut world, branch, attachment.epoch, 1).open() == g(1), "a late confirmation");
+    assert_eq!(world.state.snapshot_named(volume, "a"), None);
     // The name is free again, but the generation is not reused. The next seal covers both generations.
-    assert_eq!(snap(&mut world, v, "a"), started(&[(b, 2)]));
+    assert_eq!(world.snapshot(volume, "a"), started(&[(branch, 2)]));
     assert!(!world.internal(cancel(1)), "a delayed command has no effect");
-    let views = confirm(&mut world, b, a.epoch, 2);
+    let views = confirm(&mut world, branch, attachment.epoch, 2);
     assert_eq!((views.open(), views.head), (g(3), g(3)));
     // A clean detach also seals an aborted generation.
-    snap(&mut world, v, "c").unwrap();
+    world.snapshot(volume, "c").unwrap();
     assert!(world.internal(cancel(3)));
     ack_lists(&mut world);
-    world.node(Op::Detach { branch: b, epoch: a.epoch, clean: true });
-    assert_eq!(world.state.branches()[&b].unsealed, g(4));
-    assert_eq!(owed(&world).len(), 3, "the drives may now merge the aborted generation");
+    world.detach(branch, attachment.epoch);
+    assert_eq!(world.state.branches()[&branch].unsealed, g(4));
+    assert_eq!(world.pending_lists().len(), 3, "the drives may now merge the aborted generation");
 }
 
 #[test]
 fn invalid_snapshot_requests_are_refused() {
     let mut world = World::with_nodes(3);
     let op = world.create_op("v", MIB, &[1, 2, 3]);
-    let Ok(AdminAnswer::VolumeCreated { volume: v }) = world.admin(op) else { panic!() };
-    assert_eq!(snap(&mut world, v, "a"), Err(AdminRefusal::NotReady { name: "v".into() }));
-    let (v, _) = world.volume("w", MIB, &[1, 2, 3]);
-    let mut moved = item(&world, v, "a");
+    let Ok(AdminAnswer::VolumeCreated { volume }) = world.admin(op) else { panic!() };
+    assert_eq!(world.snapshot(volume, "a"), Err(AdminRefusal::NotReady { name: "v".into() }));
+    let (volume, _) = world.volume("w", MIB, &[1, 2, 3]);
+    let mut moved = item(&world, volume, "a");
     moved.branch = BranchId(99);
     assert_eq!(world.admin(create(vec![moved])), Err(AdminRefusal::Changed { name: "w".into() }));
-    let mut unknown = item(&world, v, "a");
+    let mut unknown = item(&world, volume, "a");
     unknown.volume = VolumeId(99);
     assert_eq!(world.admin(create(vec![unknown])).unwrap_err().code(), 1007);
     for (op, code) in [
-        (create(vec![item(&world, v, "a@b")]), 1006),
+        (create(vec![item(&world, volume, "a@b")]), 1006),
         (create(vec![]), 1410),
-        (create(vec![item(&world, v, "a"), item(&world, v, "b")]), 1410),
+        (create(vec![item(&world, volume, "a"), item(&world, volume, "b")]), 1410),
         (
             Op::SnapshotCreate {
-                items: vec![item(&world, v, "a")],
+                items: vec![item(&world, volume, "a")],
                 labels: [("a b".to_owned(), String::new())].into(),
                 protect_until_ms: 0,
             },
@@ -214,7 +194,7 @@ fn invalid_snapshot_requests_are_refused() {
     ] {
         assert_eq!(world.admin(op).unwrap_err().code(), code);
     }
-    assert!(world.state.snapshots().is_empty() && owed(&world).is_empty());
+    assert!(world.state.snapshots().is_empty() && world.pending_lists().is_empty());
 }
 
 #[test]
@@ -226,24 +206,24 @@ fn a_group_is_sealed_completely_or_not_at_all() {
         create(vec![item(world, vx, name), item(world, vy, name), item(world, vz, name)])
     };
     // If one volume is busy, no snapshot is created.
-    let a = world.attached(x, 1, SessionKind::Guest);
-    let c = world.attached(y, 2, SessionKind::Guest);
-    snap(&mut world, vx, "own").unwrap();
+    let attachment = world.guest(x, 1);
+    let c = world.guest(y, 2);
+    world.snapshot(vx, "own").unwrap();
     let op = all(&world, "g");
     assert_eq!(world.admin(op), Err(AdminRefusal::SealBusy { name: "x".into() }));
     assert_eq!(world.state.snapshots().len(), 1);
     assert_eq!(world.state.branches()[&z].generation, g(1));
-    confirm(&mut world, x, a.epoch, 1);
+    confirm(&mut world, x, attachment.epoch, 1);
     // Volume z is cleanly detached, so it counts as drained from the start. Volumes x and y are attached.
     let op = all(&world, "g");
     assert_eq!(world.admin(op), started(&[(x, 2), (y, 1), (z, 1)]));
     let group = Some(LogIndex(world.index));
     let seal = |world: &World, b| world.state.branches()[&b].sealing;
     assert_eq!(seal(&world, z), Some(Seal { generation: g(1), group, drained: true }));
-    let views = confirm(&mut world, x, a.epoch, 2);
+    let views = confirm(&mut world, x, attachment.epoch, 2);
     assert!(views.sealing.is_some_and(|s| s.group && s.generation == g(2)), "x waits for y");
     assert_eq!(views.open(), g(2));
-    let views = confirm(&mut world, x, a.epoch, 2);
+    let views = confirm(&mut world, x, attachment.epoch, 2);
     assert!(views.sealing.is_some(), "a duplicate does not count for y");
     let late = world.admin(delete(z, 1, "g"));
     assert_eq!(late, Err(AdminRefusal::NotSealed { name: "z@g".into() }));
@@ -258,7 +238,7 @@ fn a_group_is_sealed_completely_or_not_at_all() {
     // Aborting any member aborts the group, even if some members have drained.
     let op = all(&world, "h");
     world.admin(op).unwrap();
-    confirm(&mut world, x, a.epoch, 3);
+    confirm(&mut world, x, attachment.epoch, 3);
     assert!(world.internal(Op::SealCancel { branch: x, generation: g(3) }));
     assert!(
         !world.internal(Op::SealCancel { branch: y, generation: g(2) }),
@@ -270,10 +250,10 @@ fn a_group_is_sealed_completely_or_not_at_all() {
         assert_eq!((row.generation, row.unsealed, row.sealing), (g(n), g(n - 1), None));
     }
     // Clean detaches complete a group seal. Once all volumes are detached, one command seals the group.
-    world.node(Op::Detach { branch: x, epoch: a.epoch, clean: true });
+    world.detach(x, attachment.epoch);
     let op = all(&world, "i");
     world.admin(op).unwrap();
-    world.node(Op::Detach { branch: y, epoch: c.epoch, clean: true });
+    world.detach(y, c.epoch);
     assert!(world.state.branches().values().all(|b| b.sealing.is_none()), "a clean detach drains, too");
     let op = all(&world, "j");
     world.admin(op).unwrap();
@@ -282,13 +262,12 @@ fn a_group_is_sealed_completely_or_not_at_all() {
 
 #[test]
 fn snapshots_are_renamed_labelled_protected_and_deleted() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", MIB, &[1, 2, 3]);
-    snap(&mut world, v, "a").unwrap();
-    snap(&mut world, v, "b").unwrap();
+    let (mut world, volume, branch) = World::with_volume(3, MIB);
+    world.snapshot(volume, "a").unwrap();
+    world.snapshot(volume, "b").unwrap();
     ack_lists(&mut world);
     let rename = |from: &str, to: &str| Op::SnapshotRename {
-        branch: b,
+        branch,
         generation: g(1),
         from: from.into(),
         to: to.into(),
@@ -299,9 +278,9 @@ fn snapshots_are_renamed_labelled_protected_and_deleted() {
     assert_eq!(world.admin(rename("a", "c")), Ok(AdminAnswer::Done));
     let changed = AdminRefusal::SnapshotChanged { name: "v@c".into() };
     assert_eq!(world.admin(rename("a", "d")), Err(changed.clone()), "a delayed command has no effect");
-    assert_eq!(world.admin(delete(b, 1, "a")), Err(changed), "a delete by the old name is refused");
+    assert_eq!(world.admin(delete(branch, 1, "a")), Err(changed), "a delete by the old name is refused");
     let protect = |until_ms, force: Option<&str>| Op::SnapshotProtect {
-        branch: b,
+        branch,
         generation: g(1),
         name: "c".into(),
         until_ms,
@@ -310,10 +289,10 @@ fn snapshots_are_renamed_labelled_protected_and_deleted() {
     let far = world.at_ms + 1_000_000;
     assert_eq!(world.admin(protect(far, None)), Ok(AdminAnswer::Done));
     assert_eq!(
-        world.admin(delete(b, 1, "c")),
+        world.admin(delete(branch, 1, "c")),
         Err(AdminRefusal::Protected { name: "v@c".into(), until_ms: far })
     );
-    let with = Op::VolumeDelete { volume: v, force: None, with_snapshots: true };
+    let with = Op::VolumeDelete { volume, force: None, with_snapshots: true };
     assert_eq!(
         world.admin(with.clone()).unwrap_err().code(),
         1406,
@@ -323,81 +302,83 @@ fn snapshots_are_renamed_labelled_protected_and_deleted() {
     assert_eq!(world.admin(protect(far + 1, None)), Ok(AdminAnswer::Done));
     assert_eq!(world.admin(protect(0, Some("mistyped"))), Ok(AdminAnswer::Done));
     let label = Op::SnapshotLabel {
-        branch: b,
+        branch,
         generation: g(1),
         name: "c".into(),
         set: [("app".to_owned(), "db".to_owned())].into(),
         remove: BTreeSet::new(),
     };
     assert_eq!(world.admin(label), Ok(AdminAnswer::Done));
-    assert_eq!(world.state.snapshots()[&(b, g(1))].labels["app"], "db");
-    assert_eq!(owed(&world), [], "metadata changes need no retention lists");
+    assert_eq!(world.state.snapshots()[&(branch, g(1))].labels["app"], "db");
+    assert_eq!(world.pending_lists(), [], "metadata changes need no retention lists");
     let has =
         AdminRefusal::HasSnapshots { name: "v".into(), count: 2, snapshots: vec!["c".into(), "b".into()] };
-    let plain = Op::VolumeDelete { volume: v, force: Some("x".into()), with_snapshots: false };
+    let plain = Op::VolumeDelete { volume, force: Some("x".into()), with_snapshots: false };
     assert_eq!(world.admin(plain), Err(has));
-    assert_eq!(world.admin(delete(b, 1, "c")), Ok(AdminAnswer::Done));
-    assert_eq!(world.admin(delete(b, 1, "c")).unwrap_err().code(), 1007, "a duplicate has no further effect");
-    assert_eq!(kept(&world, b), [2]);
-    assert_eq!(owed(&world).len(), 3);
-    assert_eq!(snap(&mut world, v, "c"), started(&[(b, 3)]), "a generation is used once");
+    assert_eq!(world.admin(delete(branch, 1, "c")), Ok(AdminAnswer::Done));
     assert_eq!(
-        world.admin(delete(b, 1, "c")).unwrap_err().code(),
+        world.admin(delete(branch, 1, "c")).unwrap_err().code(),
+        1007,
+        "a duplicate has no further effect"
+    );
+    assert_eq!(world.retained(branch), [2]);
+    assert_eq!(world.pending_lists().len(), 3);
+    assert_eq!(world.snapshot(volume, "c"), started(&[(branch, 3)]), "a generation is used once");
+    assert_eq!(
+        world.admin(delete(branch, 1, "c")).unwrap_err().code(),
         1007,
         "a delayed duplicate spares the new snapshot of that name"
     );
     assert_eq!(world.admin(with), Ok(AdminAnswer::Done));
-    assert!(world.state.snapshots().is_empty() && owed(&world).is_empty());
+    assert!(world.state.snapshots().is_empty() && world.pending_lists().is_empty());
 }
 
 #[test]
 fn a_volume_can_be_deleted_during_a_seal() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", MIB, &[1, 2, 3]);
-    let a = world.attached(b, 1, SessionKind::Guest);
-    snap(&mut world, v, "a").unwrap();
-    let removal = Op::VolumeDelete { volume: v, force: Some("x".into()), with_snapshots: true };
+    let (mut world, volume, branch) = World::with_volume(3, MIB);
+    let attachment = world.guest(branch, 1);
+    world.snapshot(volume, "a").unwrap();
+    let removal = Op::VolumeDelete { volume, force: Some("x".into()), with_snapshots: true };
     assert_eq!(world.admin(removal), Ok(AdminAnswer::Done));
-    let late = world.node(Op::Sealed { branch: b, epoch: a.epoch, generation: g(1) });
+    let late = world.node(Op::Sealed { branch, epoch: attachment.epoch, generation: g(1) });
     assert_eq!(late, MetaAnswer::Refused(MetaRefusal::NoSuchVolume));
-    assert!(!world.internal(Op::SealCancel { branch: b, generation: g(1) }));
-    assert!(!world.internal(Op::Kept { drive: drive_of(1), branch: b, index: ListIndex(u64::MAX) }));
+    assert!(!world.internal(Op::SealCancel { branch, generation: g(1) }));
+    assert!(!world.internal(Op::Kept { drive: drive_of(1), branch, index: ListIndex(u64::MAX) }));
 }
 
 #[test]
 fn retention_lists_name_stale_replicas_and_follow_membership_changes() {
-    let mut world = World::with_nodes(4);
-    let (v, b) = world.volume("v", 40 * MIB, &[1, 2, 3]);
+    let (mut world, volume, b) = World::with_volume(4, 40 * MIB);
     let (_, plain) = world.volume("plain", 40 * MIB, &[1, 2, 3]);
-    let a = world.attached(b, 1, SessionKind::Guest);
-    let p = world.attached(plain, 1, SessionKind::Guest);
+    let attachment = world.guest(b, 1);
+    let p = world.guest(plain, 1);
     let set_member = |world: &mut World, branch, epoch, n: u32, state, cause| {
-        let c = world.config(branch, 1);
-        let changes = vec![to(&c, 1, cause, drive_of(n), state)];
+        let config = world.config(branch, 1);
+        let changes = vec![to(&config, 1, cause, drive_of(n), state)];
         world.node(Op::Propose { branch, epoch, changes });
     };
     set_member(&mut world, plain, p.epoch, 2, Stale, ChangeCause::Silent);
     set_member(&mut world, plain, p.epoch, 2, InSync, ChangeCause::Promoted(1));
-    set_member(&mut world, b, a.epoch, 2, Stale, ChangeCause::Silent);
-    assert_eq!(owed(&world), [], "no list is pending without snapshots");
-    snap(&mut world, v, "a").unwrap();
-    confirm(&mut world, b, a.epoch, 1);
+    set_member(&mut world, b, attachment.epoch, 2, Stale, ChangeCause::Silent);
+    assert_eq!(world.pending_lists(), [], "no list is pending without snapshots");
+    world.snapshot(volume, "a").unwrap();
+    confirm(&mut world, b, attachment.epoch, 1);
     let list = world.state.keep_list(b, drive_of(2)).unwrap();
     let replica = world.config(b, 1).member(drive_of(2)).unwrap().place.incarnation;
     assert_eq!(list.behind, [(ChunkIndex(1), replica)]);
     assert_eq!(world.state.keep_list(b, drive_of(1)).unwrap().behind, []);
     ack_lists(&mut world);
-    set_member(&mut world, b, a.epoch, 2, InSync, ChangeCause::Promoted(1));
-    assert_eq!(owed(&world), [(drive_of(2), b)], "the promoted replica's drive gets a new list");
+    set_member(&mut world, b, attachment.epoch, 2, InSync, ChangeCause::Promoted(1));
+    assert_eq!(world.pending_lists(), [(drive_of(2), b)], "the promoted replica's drive gets a new list");
     assert_eq!(world.state.keep_list(b, drive_of(2)).unwrap().behind, []);
     ack_lists(&mut world);
-    set_member(&mut world, b, a.epoch, 3, Stale, ChangeCause::Silent);
-    assert_eq!(owed(&world), [(drive_of(3), b)]);
+    set_member(&mut world, b, attachment.epoch, 3, Stale, ChangeCause::Silent);
+    assert_eq!(world.pending_lists(), [(drive_of(3), b)]);
     // The drive of a new replica gets a list too.
-    let c = world.config(b, 1);
-    let place = PlaceItem { chunk: ChunkIndex(1), from: c.number, drive: drive_of(4), replaces: None };
-    assert!(world.internal(Op::Place { branch: b, epoch: a.epoch, items: vec![place] }));
-    assert_eq!(owed(&world), [(drive_of(3), b), (drive_of(4), b)]);
+    let config = world.config(b, 1);
+    let place = PlaceItem { chunk: ChunkIndex(1), from: config.number, drive: drive_of(4), replaces: None };
+    assert!(world.internal(Op::Place { branch: b, epoch: attachment.epoch, items: vec![place] }));
+    assert_eq!(world.pending_lists(), [(drive_of(3), b), (drive_of(4), b)]);
     let list = world.state.keep_list(b, drive_of(4)).unwrap();
     assert_eq!(list.behind.len(), 1);
     assert_eq!(list.placed, list.behind[0].1, "the list covers the newest placement");
@@ -405,54 +386,52 @@ fn retention_lists_name_stale_replicas_and_follow_membership_changes() {
     // still request it.
     let held = world.state.keep_list(b, drive_of(3)).unwrap().behind;
     assert_eq!(held.len(), 1);
-    set_member(&mut world, b, a.epoch, 4, InSync, ChangeCause::Promoted(1));
-    let c = world.config(b, 1);
-    let removal = PruneItem { chunk: ChunkIndex(1), from: c.number, drive: drive_of(3) };
-    assert!(world.internal(Op::Prune { branch: b, epoch: a.epoch, items: vec![removal] }));
+    set_member(&mut world, b, attachment.epoch, 4, InSync, ChangeCause::Promoted(1));
+    let config = world.config(b, 1);
+    let removal = PruneItem { chunk: ChunkIndex(1), from: config.number, drive: drive_of(3) };
+    assert!(world.internal(Op::Prune { branch: b, epoch: attachment.epoch, items: vec![removal] }));
     assert!(world.config(b, 1).member(drive_of(3)).is_none());
     assert_eq!(world.state.keep_list(b, drive_of(3)).unwrap().behind, held);
 }
 
 #[test]
 fn an_older_acknowledgement_does_not_clear_a_pending_list() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", MIB, &[1, 2, 3]);
-    snap(&mut world, v, "a").unwrap();
+    let (mut world, volume, branch) = World::with_volume(3, MIB);
+    world.snapshot(volume, "a").unwrap();
     let d = drive_of(1);
-    let first = world.state.keep_list(b, d).unwrap();
-    snap(&mut world, v, "b").unwrap();
-    assert!(!world.internal(Op::Kept { drive: d, branch: b, index: first.index }), "an older list");
-    let second = world.state.keep_list(b, d).unwrap();
+    let first = world.state.keep_list(branch, d).unwrap();
+    world.snapshot(volume, "b").unwrap();
+    assert!(!world.internal(Op::Kept { drive: d, branch, index: first.index }), "an older list");
+    let second = world.state.keep_list(branch, d).unwrap();
     assert!(second.index > first.index && second.is_possible() && first.is_possible());
-    assert!(world.internal(Op::Kept { drive: d, branch: b, index: second.index }));
-    assert_eq!(owed(&world), [2, 3].map(|n| (drive_of(n), b)));
+    assert!(world.internal(Op::Kept { drive: d, branch, index: second.index }));
+    assert_eq!(world.pending_lists(), [2, 3].map(|n| (drive_of(n), branch)));
     // Pending lists survive a reload of the state.
     let loaded = MetaState::load(world.state.rows()).unwrap();
     assert_eq!(loaded.owed().count(), 2);
-    assert_eq!(loaded.keep_list(b, d), world.state.keep_list(b, d));
+    assert_eq!(loaded.keep_list(branch, d), world.state.keep_list(branch, d));
 }
 
 #[test]
 fn growth_sends_retention_lists_for_the_new_replicas() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", 16 * MIB, &[1, 2, 3]);
-    snap(&mut world, v, "a").unwrap();
+    let (mut world, volume, branch) = World::with_volume(3, 16 * MIB);
+    world.snapshot(volume, "a").unwrap();
     ack_lists(&mut world);
     let plan = meta::command::Plan { groups: vec![[1, 2, 3].map(drive_of).to_vec()], chunks: vec![0] };
-    world.admin(Op::VolumeResize { volume: v, from: 16 * MIB, to: 32 * MIB, plan }).unwrap();
-    world.internal(Op::Appoint { branch: b, epoch: world.epoch(b), node: Some(NodeId(1)) });
-    let a = world.attached(b, 1, SessionKind::Maintenance);
+    world.admin(Op::VolumeResize { volume, from: 16 * MIB, to: 32 * MIB, plan }).unwrap();
+    world.assign(branch, 1);
+    let attachment = world.attached(branch, 1, SessionKind::Maintenance);
     let failed = vec![drive_of(3)];
-    let (epoch, placement) = (a.epoch, a.placement.unwrap());
-    world.node(Op::Created { branch: b, epoch, placement, failed, replacements: vec![] });
-    assert_eq!(owed(&world), [1, 2, 3].map(|n| (drive_of(n), b)));
+    let (epoch, placement) = (attachment.epoch, attachment.placement.unwrap());
+    world.node(Op::Created { branch, epoch, placement, failed, replacements: vec![] });
+    assert_eq!(world.pending_lists(), [1, 2, 3].map(|n| (drive_of(n), branch)));
     assert_eq!(
-        world.state.keep_list(b, drive_of(3)).unwrap().behind.len(),
+        world.state.keep_list(branch, drive_of(3)).unwrap().behind.len(),
         1,
         "drive 3 failed during creation"
     );
-    assert_eq!(world.state.keep_list(b, drive_of(1)).unwrap().behind, []);
-    assert_eq!(world.state.snapshots()[&(b, g(1))].size, 16 * MIB, "the snapshot keeps its size");
+    assert_eq!(world.state.keep_list(branch, drive_of(1)).unwrap().behind, []);
+    assert_eq!(world.state.snapshots()[&(branch, g(1))].size, 16 * MIB, "the snapshot keeps its size");
 }
 
 /// Computes a retention list by scanning the whole state, as a reference for the indexed implementation.
@@ -503,7 +482,7 @@ mod random {
         let (v, b) = volumes[n[0] as usize % volumes.len()];
         let row = world.state.branches()[&b].clone();
         match kind {
-            0 | 1 => drop(snap(world, v, &format!("s{}", n[1] % 9))),
+            0 | 1 => drop(world.snapshot(v, &format!("s{}", n[1] % 9))),
             2 => {
                 let all: Vec<_> =
                     volumes.iter().map(|(v, _)| item(world, *v, &format!("g{}", n[1] % 9))).collect();

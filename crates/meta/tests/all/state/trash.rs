@@ -6,13 +6,12 @@ use crate::common;
 
 use common::fleet::Fleet;
 use common::*;
-use meta::command::{Plan, SnapshotItem};
+use meta::command::Plan;
 use meta::refusal::Noun;
 use meta::view::WaitFor;
 use meta::{AdminAnswer, AdminRefusal, AdminRequest, Answer, Class, Op, Setting};
 use proto::control::{MetaAnswer, MetaRefusal, SessionKind};
 use proto::{BranchId, Generation, Span, VolumeId};
-use std::collections::BTreeMap;
 
 const SIZE: u64 = 40 * MIB;
 const DAY: u64 = 86_400_000;
@@ -25,16 +24,6 @@ fn restore(volume: VolumeId, name: &str) -> Op {
 }
 fn purge(volume: VolumeId, early: bool) -> Op {
     Op::VolumePurge { volume, early }
-}
-fn snap(
-    world: &mut World,
-    volume: VolumeId,
-    name: &str,
-    protect_until_ms: u64,
-) -> Result<AdminAnswer, AdminRefusal> {
-    let branch = world.state.volumes()[&volume].branch;
-    let items = vec![SnapshotItem { volume, branch, name: name.into(), id: 7 }];
-    world.admin(Op::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms })
 }
 fn clone(branch: BranchId, n: u32, name: &str) -> Op {
     let plan = Plan { groups: vec![vec![drive_of(1), drive_of(2), drive_of(3)]], chunks: vec![0; 3] };
@@ -50,15 +39,14 @@ fn no_volume(volume: VolumeId) -> AdminRefusal {
 
 #[test]
 fn a_trashed_volume_frees_its_name_and_is_restored_intact() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
-    snap(&mut world, v, "a", 0).expect("sealed at once");
-    let answer = world.apply(Some(5), trash(v));
+    let (mut world, volume, b) = World::with_volume(3, SIZE);
+    world.snapshot(volume, "a").expect("sealed at once");
+    let answer = world.apply(Some(5), trash(volume));
     let until_ms = world.at_ms + DAY;
     assert_eq!(answer, Answer::Admin(Ok(AdminAnswer::Trashed { until_ms })));
-    assert_eq!(world.apply(Some(5), trash(v)), answer, "a retry gets the same response");
-    assert_eq!(world.admin(trash(v)), Err(no_volume(v)), "a delayed command has no effect");
-    assert_eq!(world.state.trash()[&v].until_ms, until_ms);
+    assert_eq!(world.apply(Some(5), trash(volume)), answer, "a retry gets the same response");
+    assert_eq!(world.admin(trash(volume)), Err(no_volume(volume)), "a delayed command has no effect");
+    assert_eq!(world.state.trash()[&volume].until_ms, until_ms);
     // The volume cannot be found or attached, but its branch and snapshot are retained.
     assert!(world.state.volume_named("v").is_none() && world.state.branches().contains_key(&b));
     assert_eq!(world.attach(b, 1, SessionKind::Guest), MetaAnswer::Refused(MetaRefusal::NoSuchVolume));
@@ -74,79 +62,85 @@ fn a_trashed_volume_frees_its_name_and_is_restored_intact() {
     assert_eq!(world.admin(Op::SnapshotDelete { branch, generation, name: "a".into() }), missing("a"));
     assert_eq!(world.admin(clone(b, 1, "c")), missing("v@a"));
     assert_eq!(
-        world.admin(Op::VolumeRename { volume: v, from: "v".into(), to: "w".into() }),
-        Err(no_volume(v))
+        world.admin(Op::VolumeRename { volume, from: "v".into(), to: "w".into() }),
+        Err(no_volume(volume))
     );
     assert_eq!(
-        world.admin(Op::VolumeDelete { volume: v, force: None, with_snapshots: true }),
-        Err(no_volume(v)),
+        world.admin(Op::VolumeDelete { volume, force: None, with_snapshots: true }),
+        Err(no_volume(volume)),
         "only a purge erases a trashed volume"
     );
     // Another volume takes the name.
     let (other, _) = world.volume("v", SIZE, &[1, 2, 3]);
-    assert_eq!(world.admin(restore(v, "v")), Err(AdminRefusal::RestoreTaken { name: "v".into(), volume: v }));
-    assert!(matches!(world.admin(restore(v, "-")), Err(AdminRefusal::BadName { .. })));
-    let restored = world.apply(Some(6), restore(v, "w"));
-    assert_eq!(restored, Answer::Admin(Ok(AdminAnswer::VolumeCreated { volume: v })));
-    assert_eq!(world.apply(Some(6), restore(v, "w")), restored);
-    assert_eq!(world.admin(restore(v, "x")), Err(not_trashed(v)), "a delayed command has no effect");
-    assert_eq!(world.state.volume_named("w").map(|(id, r)| (id, r.branch)), Some((v, b)));
+    assert_eq!(
+        world.admin(restore(volume, "v")),
+        Err(AdminRefusal::RestoreTaken { name: "v".into(), volume })
+    );
+    assert!(matches!(world.admin(restore(volume, "-")), Err(AdminRefusal::BadName { .. })));
+    let restored = world.apply(Some(6), restore(volume, "w"));
+    assert_eq!(restored, Answer::Admin(Ok(AdminAnswer::VolumeCreated { volume })));
+    assert_eq!(world.apply(Some(6), restore(volume, "w")), restored);
+    assert_eq!(
+        world.admin(restore(volume, "x")),
+        Err(not_trashed(volume)),
+        "a delayed command has no effect"
+    );
+    assert_eq!(world.state.volume_named("w").map(|(id, r)| (id, r.branch)), Some((volume, b)));
     assert_eq!(world.state.volume_named("v").map(|(id, _)| id), Some(other));
-    assert!(world.state.snapshot_named(v, "a").is_some());
-    world.attached(b, 1, SessionKind::Guest);
+    assert!(world.state.snapshot_named(volume, "a").is_some());
+    world.guest(b, 1);
 }
 
 #[test]
 fn protection_snapshots_and_guests_block_trashing() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
+    let (mut world, volume, b) = World::with_volume(3, SIZE);
     let until_ms = world.at_ms + DAY;
-    snap(&mut world, v, "p", until_ms).expect("sealed at once");
-    assert_eq!(world.admin(trash(v)), Err(AdminRefusal::Protected { name: "v@p".into(), until_ms }));
+    world.protected_snapshot(volume, "p", until_ms).expect("sealed at once");
+    assert_eq!(world.admin(trash(volume)), Err(AdminRefusal::Protected { name: "v@p".into(), until_ms }));
     let (branch, generation, name) = (b, Generation(1), "p".to_owned());
     world
         .admin(Op::SnapshotProtect { branch, generation, name, until_ms: 0, force: Some("x".into()) })
         .expect("by force");
-    let plain = Op::VolumeTrash { volume: v, force: None, with_snapshots: false, despite_clones: false };
+    let plain = Op::VolumeTrash { volume, force: None, with_snapshots: false, despite_clones: false };
     assert!(matches!(world.admin(plain), Err(AdminRefusal::HasSnapshots { count: 1, .. })));
-    let epoch = world.attached(b, 1, SessionKind::Guest).epoch;
-    assert!(matches!(world.admin(trash(v)), Err(AdminRefusal::Attached { .. })));
+    let epoch = world.guest(b, 1).epoch;
+    assert!(matches!(world.admin(trash(volume)), Err(AdminRefusal::Attached { .. })));
     // Force fences the guest. After a restore the volume is reconciled, as after any unclean detach.
     let forced =
-        Op::VolumeTrash { volume: v, force: Some("x".into()), with_snapshots: true, despite_clones: false };
+        Op::VolumeTrash { volume, force: Some("x".into()), with_snapshots: true, despite_clones: false };
     world.admin(forced).expect("by force");
     let row = &world.state.branches()[&b];
     assert_eq!((row.session, row.epoch.0, row.clean), (None, epoch.0 + 1, false));
-    world.admin(restore(v, "v")).expect("restored");
-    assert!(!world.attached(b, 1, SessionKind::Guest).clean);
+    world.admin(restore(volume, "v")).expect("restored");
+    assert!(!world.guest(b, 1).clean);
 }
 
 #[test]
 fn a_volume_with_clones_stays_in_the_trash_until_they_are_purged() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
-    snap(&mut world, v, "a", 0).expect("sealed at once");
-    world.admin(clone(b, 1, "c")).expect("cloned");
-    let (c, _) = world.state.volume_named("c").map(|(id, r)| (id, r.branch)).expect("creation succeeds");
+    let (mut world, volume, branch) = World::with_volume(3, SIZE);
+    world.snapshot(volume, "a").expect("sealed at once");
+    world.admin(clone(branch, 1, "c")).expect("cloned");
+    let (clone_id, _) =
+        world.state.volume_named("c").map(|(id, r)| (id, r.branch)).expect("creation succeeds");
     let clones = |names: &[&str]| AdminRefusal::HasClones {
         name: "v".into(),
         clones: names.iter().map(|n| (*n).to_owned()).collect(),
     };
-    assert_eq!(world.admin(trash(v)), Err(clones(&["c"])));
-    let allow_clones = Op::VolumeTrash { volume: v, force: None, with_snapshots: true, despite_clones: true };
+    assert_eq!(world.admin(trash(volume)), Err(clones(&["c"])));
+    let allow_clones = Op::VolumeTrash { volume, force: None, with_snapshots: true, despite_clones: true };
     world.admin(allow_clones).expect("the volume is in the trash");
     world.at_ms += 2 * DAY;
     let named = |list: &[&str]| AdminRefusal::TrashedHasClones {
         name: "v".into(),
         clones: list.iter().map(|n| (*n).to_owned()).collect(),
     };
-    assert_eq!(world.admin(purge(v, false)), Err(named(&["c"])));
-    assert_eq!(world.admin(purge(v, true)), Err(named(&["c"])), "an early purge is refused too");
+    assert_eq!(world.admin(purge(volume, false)), Err(named(&["c"])));
+    assert_eq!(world.admin(purge(volume, true)), Err(named(&["c"])), "an early purge is refused too");
     // A clone in the trash still needs its parent, because it can be restored.
-    world.admin(trash(c)).expect("the volume has no clones");
-    assert_eq!(world.admin(purge(v, false)), Err(named(&["c (in the trash)"])));
-    world.admin(purge(c, true)).expect("erased");
-    world.admin(purge(v, false)).expect("erased");
+    world.admin(trash(clone_id)).expect("the volume has no clones");
+    assert_eq!(world.admin(purge(volume, false)), Err(named(&["c (in the trash)"])));
+    world.admin(purge(clone_id, true)).expect("erased");
+    world.admin(purge(volume, false)).expect("erased");
     assert!(
         world.state.branches().is_empty()
             && world.state.trash().is_empty()
@@ -157,32 +151,32 @@ fn a_volume_with_clones_stays_in_the_trash_until_they_are_purged() {
 
 #[test]
 fn a_trashed_volume_expires_only_after_its_retention_time() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
-    world.admin(trash(v)).expect("the volume has no clones");
-    assert_eq!(world.admin(purge(v, false)), Err(AdminRefusal::Changed { name: "v".into() }), "too early");
-    assert!(world.state.branches().contains_key(&b));
+    let (mut world, volume, branch) = World::with_volume(3, SIZE);
+    world.admin(trash(volume)).expect("the volume has no clones");
+    assert_eq!(
+        world.admin(purge(volume, false)),
+        Err(AdminRefusal::Changed { name: "v".into() }),
+        "too early"
+    );
+    assert!(world.state.branches().contains_key(&branch));
     world.at_ms += DAY;
-    let purged = world.apply(Some(9), purge(v, false));
+    let purged = world.apply(Some(9), purge(volume, false));
     assert_eq!(purged, Answer::Admin(Ok(AdminAnswer::Done)));
-    assert_eq!(world.apply(Some(9), purge(v, false)), purged);
-    assert_eq!(world.admin(purge(v, true)), Err(not_trashed(v)));
-    assert_eq!(world.admin(restore(v, "v")), Err(not_trashed(v)));
+    assert_eq!(world.apply(Some(9), purge(volume, false)), purged);
+    assert_eq!(world.admin(purge(volume, true)), Err(not_trashed(volume)));
+    assert_eq!(world.admin(restore(volume, "v")), Err(not_trashed(volume)));
     // The retention time is fixed when the volume is deleted.
-    let (v, _) = world.volume("v", SIZE, &[1, 2, 3]);
+    let (volume, _) = world.volume("v", SIZE, &[1, 2, 3]);
     world.admin(Op::SettingSet { setting: Setting::Trash(5000) }).expect("in range");
-    world.admin(trash(v)).expect("the volume has no clones");
+    world.admin(trash(volume)).expect("the volume has no clones");
     world.admin(Op::SettingSet { setting: Setting::Trash(DAY) }).expect("in range");
-    assert_eq!(world.state.trash()[&v].until_ms - world.state.trash()[&v].trashed_ms, 5000);
+    assert_eq!(world.state.trash()[&volume].until_ms - world.state.trash()[&volume].trashed_ms, 5000);
 }
 
 // The following tests mostly go through the leader service.
 
 fn delete(name: &str, now: bool, despite_clones: bool) -> AdminRequest {
     AdminRequest::VolumeDelete { name: name.into(), force: None, with_snapshots: true, now, despite_clones }
-}
-fn set_retention(fleet: &mut Fleet, value: &str) {
-    fleet.admin(AdminRequest::SettingSet { key: "trash".into(), value: value.into() }).expect("in range");
 }
 /// Returns whether a successful delete moved the volume to the trash instead of erasing it.
 fn is_trashed(answer: Result<AdminAnswer, AdminRefusal>) -> bool {
@@ -196,7 +190,7 @@ fn is_trashed(answer: Result<AdminAnswer, AdminRefusal>) -> bool {
 #[test]
 fn the_leader_purges_expired_volumes_even_while_nodes_are_down() {
     let mut fleet = Fleet::new(4);
-    set_retention(&mut fleet, "30s");
+    fleet.set("trash", "30s");
     let branch = fleet.ready("v", 60);
     fleet.settle(10);
     fleet.kill(2);
@@ -262,7 +256,7 @@ fn skipping_or_disabling_the_trash_erases_at_once() {
     fleet.ready("a", 20);
     fleet.ready("b", 20);
     assert!(!is_trashed(fleet.admin(delete("a", true, false))));
-    set_retention(&mut fleet, "0");
+    fleet.set("trash", "0");
     assert!(!is_trashed(fleet.admin(delete("b", false, false))));
     assert!(fleet.state.branches().is_empty() && fleet.state.trash().is_empty());
 }
@@ -270,18 +264,10 @@ fn skipping_or_disabling_the_trash_erases_at_once() {
 #[test]
 fn deleting_the_last_clone_lets_its_expired_source_be_purged() {
     let mut fleet = Fleet::new(3);
-    set_retention(&mut fleet, "10s");
+    fleet.set("trash", "10s");
     fleet.ready("v", 20);
     fleet.settle(10);
-    let order = AdminRequest::VolumeClone {
-        source: "v".into(),
-        snapshot: None,
-        name: "c".into(),
-        size: None,
-        class: None,
-        prefer: None,
-        id: 1,
-    };
+    let order = common::fleet::clone_request(None, "c", 1);
     fleet.admin(order).expect("cloned");
     fleet.settle(10);
     assert_eq!(fleet.admin(delete("v", false, false)).unwrap_err().code(), 1408);
@@ -341,14 +327,13 @@ fn a_name_that_is_also_another_volumes_id_is_ambiguous() {
 
 #[test]
 fn clock_skew_between_leader_and_nodes_suspends_expiry() {
-    let mut fleet = Fleet::new(3);
-    fleet.ready("v", 20);
+    let (mut fleet, _) = Fleet::with_volume(3, 20);
     assert!(is_trashed(fleet.admin(delete("v", false, false))));
     fleet.behind_ms = 2 * DAY;
     // By the leader's clock the volume has expired.
     fleet.run(Span::secs(DAY / 1000 + 60));
     assert_eq!(fleet.state.trash().len(), 1);
-    let Ok(AdminAnswer::Cluster(view)) = fleet.admin(AdminRequest::ClusterStatus) else { panic!("no view") };
+    let view = fleet.status();
     assert!(view.checks.iter().any(|c| c.code == "CLOCK_SKEW"), "{:?}", view.checks);
     fleet.behind_ms = 0;
     fleet.run(Span::secs(60));
@@ -370,12 +355,11 @@ fn the_expiry_time_follows_the_nodes_if_the_leaders_clock_is_wrong() {
 
 #[test]
 fn an_unsealed_protected_snapshot_blocks_trashing() {
-    let mut world = World::with_nodes(3);
-    let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
-    world.attached(b, 1, SessionKind::Guest);
+    let (mut world, volume, branch) = World::with_volume(3, SIZE);
+    world.guest(branch, 1);
     let until = world.at_ms + DAY;
-    snap(&mut world, v, "a", until).expect("the seal starts");
-    let epoch = world.epoch(b);
-    assert_eq!(world.node(Op::Detach { branch: b, epoch, clean: false }), MetaAnswer::Ok);
-    assert_eq!(world.admin(trash(v)).unwrap_err().code(), 1406);
+    world.protected_snapshot(volume, "a", until).expect("the seal starts");
+    let epoch = world.epoch(branch);
+    assert_eq!(world.node(Op::Detach { branch, epoch, clean: false }), MetaAnswer::Ok);
+    assert_eq!(world.admin(trash(volume)).unwrap_err().code(), 1406);
 }
