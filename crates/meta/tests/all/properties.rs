@@ -3,10 +3,8 @@
 //! One test applies random commands, including duplicate and delayed ones, and checks invariants between each
 //! state and the next. Another injects random failures into a [`Fleet`] and checks that the cluster heals.
 
-use crate::common;
-
-use common::fleet::Fleet;
-use common::{World, drive_of};
+use crate::common::fleet::Fleet;
+use crate::common::{World, drive_of};
 use meta::command::{PlaceItem, Plan, PruneItem, Replacement, SnapshotItem};
 use meta::model::DownCause;
 use meta::view::WaitFor;
@@ -197,10 +195,10 @@ impl CommandBuilder<'_> {
 
     fn attach(&self, kind: u8) -> Op {
         let branch = if kind == 4 { self.pending_branch() } else { self.branch() };
-        let appointed = self.state.branches().get(&branch).and_then(|b| b.appointed);
+        let assigned = self.state.branches().get(&branch).and_then(|b| b.appointed);
         let maintenance = kind < 6;
-        let node = appointed.filter(|_| maintenance).unwrap_or(self.node(1));
-        if maintenance && appointed.is_none() {
+        let node = assigned.filter(|_| maintenance).unwrap_or(self.node(1));
+        if maintenance && assigned.is_none() {
             let epoch = self.state.branches().get(&branch).map_or(Epoch(0), |b| b.epoch);
             return Op::Appoint { branch, epoch, node: Some(node) };
         }

@@ -11,9 +11,7 @@
     reason = "the benchmarks read their settings and measurements from the host"
 )]
 
-use crate::common;
-
-use common::{World, created_op, drive_of};
+use crate::common::{World, created_op, drive_of};
 use meta::placement::{Candidate, Placer};
 use meta::{Class, Command, MetaState, Op, Service, ServiceEvent};
 use proto::control::{MetaAnswer, SessionKind};
@@ -69,7 +67,7 @@ impl Bench {
         let branch = BranchId(self.state.head().last_branch);
         let epoch = self.state.branches()[&branch].epoch;
         self.apply(Op::Appoint { branch, epoch, node: Some(NodeId(1)) });
-        let attach = common::attach_op(branch, 1, SessionKind::Maintenance);
+        let attach = crate::common::attach_op(branch, 1, SessionKind::Maintenance);
         let meta::Answer::Node(MetaAnswer::Attached(a)) = self.apply(attach) else { panic!("not attached") };
         let placement = a.placement.expect("a new volume has a pending placement");
         self.apply(created_op(branch, a.epoch, placement));

@@ -4,6 +4,7 @@
 //! sessions would: they mark unreachable members stale, promote stale ones, remove leaving ones, confirm
 //! seals and finish jobs. Tests inject faults through the public fields.
 
+use meta::admin::{SnapshotName, SnapshotOrder};
 use meta::view::{ClusterView, VolumeView, WaitFor};
 use meta::{
     AdminAnswer, AdminRefusal, AdminRequest, Answer, Class, Command, MetaState, Op, Proposal, Service,
@@ -33,6 +34,7 @@ pub struct FakeSession {
 }
 
 /// A node with one drive.
+#[derive(Default)]
 pub struct FakeNode {
     pub up: bool,
     /// The process number, incremented at each start.
@@ -48,7 +50,7 @@ pub struct FakeNode {
     pub in_doubt: Vec<BranchId>,
     pub sessions: BTreeMap<BranchId, FakeSession>,
     /// Branches for which the node is assigned to run a maintenance session.
-    pub appointed: BTreeSet<BranchId>,
+    pub assigned: BTreeSet<BranchId>,
     /// Watch updates that the node has not processed yet.
     pub inbox: Vec<WatchUpdate>,
     /// The number of replicas erased on metad's orders.
@@ -169,6 +171,13 @@ impl Fleet {
         (fleet, branch)
     }
 
+    /// Like [`Fleet::with_volume`], with a guest attached on node 1.
+    pub fn with_guest(nodes: u32, mib: u64) -> (Fleet, BranchId) {
+        let (mut fleet, branch) = Fleet::with_volume(nodes, mib);
+        fleet.guest(1, branch);
+        (fleet, branch)
+    }
+
     pub fn node_mut(&mut self, n: u32) -> &mut FakeNode {
         self.nodes.get_mut(&NodeId(n)).expect("a known node")
     }
@@ -186,23 +195,7 @@ impl Fleet {
         let (node, drive) = (NodeId(n), drive(n));
         let add = AdminRequest::DriveAdd { node, drive, capacity: 1 << 40, path: "p".into() };
         self.admin(add).expect("a drive is added");
-        let fake = FakeNode {
-            up: false,
-            process: 0,
-            last_mount: 0,
-            openings: vec![],
-            cut: BTreeSet::new(),
-            failed: false,
-            in_doubt: vec![],
-            sessions: BTreeMap::new(),
-            appointed: BTreeSet::new(),
-            inbox: vec![],
-            erased: 0,
-            lists: 0,
-            kept: BTreeMap::new(),
-            views: 0,
-        };
-        self.nodes.insert(node, fake);
+        self.nodes.insert(node, FakeNode::default());
         self.start(n);
     }
 
@@ -237,7 +230,7 @@ impl Fleet {
         }
         node.up = false;
         node.sessions.clear();
-        node.appointed.clear();
+        node.assigned.clear();
         self.outstanding.retain(|_, (sender, _)| *sender != id);
         self.event(ServiceEvent::WatchClosed { node: id });
     }
@@ -320,7 +313,7 @@ impl Fleet {
         }
         let node = self.nodes.get_mut(&id).expect("pushed to a known node");
         match &update {
-            WatchUpdate::Appointed(branches) => node.appointed = branches.iter().copied().collect(),
+            WatchUpdate::Appointed(branches) => node.assigned = branches.iter().copied().collect(),
             WatchUpdate::Fenced { branch, epoch } => {
                 node.sessions.retain(|b, s| b != branch || s.epoch >= *epoch)
             }
@@ -447,8 +440,7 @@ impl Fleet {
     }
 
     fn process_updates(&mut self, id: NodeId) {
-        let inbox: Vec<WatchUpdate> =
-            self.nodes.get_mut(&id).expect("the id is known").inbox.drain(..).collect();
+        let inbox: Vec<WatchUpdate> = self.node_mut(id.0).inbox.drain(..).collect();
         for update in inbox {
             match update {
                 WatchUpdate::Opened(a) => self.opened(id, &a),
@@ -462,11 +454,11 @@ impl Fleet {
                     }
                 }
                 WatchUpdate::Delete { drive, replicas, .. } => {
-                    self.nodes.get_mut(&id).expect("the id is known").erased += replicas.len();
+                    self.node_mut(id.0).erased += replicas.len();
                     self.send(id, Purpose::Other, MetaRequest::Deleted { drive, replicas });
                 }
                 WatchUpdate::Views { branch, views } => {
-                    let node = self.nodes.get_mut(&id).expect("the id is known");
+                    let node = self.node_mut(id.0);
                     node.views += 1;
                     if let Some(s) = node.sessions.get_mut(&branch).filter(|s| s.views.index < views.index) {
                         s.views = views;
@@ -475,8 +467,7 @@ impl Fleet {
                 WatchUpdate::Resized { branch, geometry, placement, .. } if !self.updates_lost => {
                     let chunks: Vec<(ChunkIndex, Configuration)> =
                         self.state.chunks(branch).into_iter().flat_map(|c| c.iter()).collect();
-                    let Some(s) = self.nodes.get_mut(&id).expect("the id is known").sessions.get_mut(&branch)
-                    else {
+                    let Some(s) = self.node_mut(id.0).sessions.get_mut(&branch) else {
                         continue;
                     };
                     let grew = geometry.size > s.size;
@@ -488,9 +479,7 @@ impl Fleet {
                     }
                 }
                 WatchUpdate::Job { branch, job, .. } if !self.updates_lost => {
-                    if let Some(s) =
-                        self.nodes.get_mut(&id).expect("the id is known").sessions.get_mut(&branch)
-                    {
+                    if let Some(s) = self.node_mut(id.0).sessions.get_mut(&branch) {
                         s.job = job;
                     }
                 }
@@ -503,9 +492,9 @@ impl Fleet {
     /// Opens assigned maintenance sessions, closes unassigned ones, and lets each session do its pending
     /// work.
     fn run_sessions(&mut self, id: NodeId) {
-        let node_appointed = self.nodes[&id].appointed.clone();
+        let assigned = self.nodes[&id].assigned.clone();
         let wanted: Vec<BranchId> =
-            node_appointed.iter().filter(|b| !self.nodes[&id].sessions.contains_key(b)).copied().collect();
+            assigned.iter().filter(|b| !self.nodes[&id].sessions.contains_key(b)).copied().collect();
         for branch in wanted {
             self.attach(id.0, branch, SessionKind::Maintenance, false);
         }
@@ -514,8 +503,8 @@ impl Fleet {
         for branch in held {
             let s = &self.nodes[&id].sessions[&branch];
             let epoch = s.epoch;
-            if s.kind == SessionKind::Maintenance && !node_appointed.contains(&branch) {
-                self.nodes.get_mut(&id).expect("the id is known").sessions.remove(&branch);
+            if s.kind == SessionKind::Maintenance && !assigned.contains(&branch) {
+                self.node_mut(id.0).sessions.remove(&branch);
                 self.send(id, Purpose::Other, MetaRequest::Detach { branch, epoch, clean: true });
                 continue;
             }
@@ -548,7 +537,7 @@ impl Fleet {
             if s.kind == SessionKind::Maintenance && !s.views.named && changes.is_empty() {
                 // A session on a branch that no volume points to ends when it has no work. Other maintenance
                 // sessions end when they are unassigned.
-                self.nodes.get_mut(&id).expect("the id is known").sessions.remove(&branch);
+                self.node_mut(id.0).sessions.remove(&branch);
                 self.send(id, Purpose::Other, MetaRequest::Detach { branch, epoch, clean: true });
                 continue;
             }
@@ -563,7 +552,7 @@ impl Fleet {
     fn keep(&mut self, id: NodeId, drive: DriveId, lists: Vec<KeepList>) {
         for list in lists {
             assert!(list.is_possible());
-            let node = self.nodes.get_mut(&id).expect("the id is known");
+            let node = self.node_mut(id.0);
             node.lists += 1;
             let (branch, index) = (list.branch, list.index);
             if node.kept.get(&branch).is_none_or(|l| l.index < index) {
@@ -741,6 +730,14 @@ impl Fleet {
         self.until("healthy", secs, |fleet| fleet.has_reached(name, WaitFor::Healthy));
     }
 
+    /// Runs for `secs` simulated seconds, and asserts that no command is committed.
+    #[track_caller]
+    pub fn assert_idle(&mut self, secs: u64) {
+        let before = self.log.len();
+        self.run(Span::secs(secs));
+        assert_eq!(&self.log[before..], &[][..], "an idle cluster proposes nothing");
+    }
+
     /// Simulates an election: the service loses its volatile state and leads again.
     pub fn change_leader(&mut self) {
         self.event(ServiceEvent::LostLeader);
@@ -790,4 +787,22 @@ impl Fleet {
 pub fn clone_request(snapshot: Option<&str>, name: &str, id: u128) -> AdminRequest {
     let (source, snapshot, name) = ("v".into(), snapshot.map(Into::into), name.into());
     AdminRequest::VolumeClone { source, snapshot, name, size: None, class: None, prefer: None, id }
+}
+
+/// Builds a request to delete a volume with its snapshots. `now` skips the trash.
+pub fn delete_request(name: &str, now: bool, despite_clones: bool) -> AdminRequest {
+    AdminRequest::VolumeDelete { name: name.into(), force: None, with_snapshots: true, now, despite_clones }
+}
+
+/// Builds a request to create a volume of `size` bytes with `copies` replicas.
+pub fn create_request(name: &str, size: u64, chunk_shift: Option<u8>, copies: u8) -> AdminRequest {
+    let class = Class::of_copies(copies);
+    AdminRequest::VolumeCreate { name: name.into(), size, chunk_shift, class, prefer: None }
+}
+
+/// Builds a request for the snapshot `volume@snapshot`, with the given snapshot id.
+pub fn snapshot_request(volume: &str, snapshot: &str, id: u128) -> AdminRequest {
+    let name = SnapshotName { volume: volume.into(), snapshot: snapshot.into() };
+    let items = vec![SnapshotOrder { name, id }];
+    AdminRequest::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 }
 }

@@ -7,12 +7,15 @@
 pub mod fleet;
 
 use meta::command::{Plan, SnapshotItem};
+use meta::refusal::Noun;
 use meta::rows::Row;
 use meta::{AdminAnswer, AdminRefusal, Answer, Class, Command, KeyChange, MetaState, Op, Table};
-use proto::control::{Attached, ChangeCause, ChunkChange, MetaAnswer, SessionKind, VolumeRef};
+use proto::control::{
+    Attached, ChangeCause, ChunkChange, HeldReplica, MetaAnswer, MetaRefusal, SessionKind, VolumeRef,
+};
 use proto::{
-    BranchId, ChunkIndex, ClusterId, Configuration, DriveId, Epoch, Generation, Geometry, LogIndex,
-    MemberState, NodeId, OpenId, ProcessNumber, RequestId, VolumeId,
+    BranchId, ChunkIndex, ClusterId, Configuration, DriveId, Epoch, Generation, Geometry, Incarnation,
+    LogIndex, MemberState, NodeId, OpenId, ProcessNumber, RequestId, VolumeId,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -243,6 +246,19 @@ impl World {
         self.state.configuration(branch, ChunkIndex(chunk)).expect("the chunk exists")
     }
 
+    /// Returns the state of each member of a chunk.
+    pub fn states(&self, branch: BranchId, chunk: u32) -> Vec<MemberState> {
+        states(&self.config(branch, chunk))
+    }
+
+    /// Proposes `changes` and returns the resulting configuration of the first chunk.
+    pub fn propose(&mut self, branch: BranchId, epoch: Epoch, changes: Vec<ChunkChange>) -> Configuration {
+        match self.node(Op::Propose { branch, epoch, changes }) {
+            MetaAnswer::Configurations { chunks, .. } => chunks[0].1.clone(),
+            other => panic!("expected configurations: {other:?}"),
+        }
+    }
+
     pub fn down(&mut self, n: u32) {
         let (node, seen) = (NodeId(n), self.state.nodes()[&NodeId(n)].changes);
         assert!(self.internal(Op::NodeDown { node, seen, cause: meta::model::DownCause::Silent }));
@@ -304,4 +320,55 @@ pub fn created_op(branch: BranchId, epoch: Epoch, placement: u32) -> Op {
 /// Shorthand for generation `n`, written as in messages (`g1`).
 pub fn g(n: u32) -> Generation {
     Generation(n)
+}
+
+pub fn replica(branch: BranchId, chunk: u32, incarnation: u64) -> HeldReplica {
+    HeldReplica { branch, chunk: ChunkIndex(chunk), incarnation: Incarnation(incarnation) }
+}
+
+/// Builds a plan that puts `chunks` chunks on the drives of `nodes`.
+pub fn plan_on(nodes: [u32; 3], chunks: usize) -> Plan {
+    Plan { groups: vec![nodes.map(drive_of).to_vec()], chunks: vec![0; chunks] }
+}
+
+/// Builds a command that clones generation `n` of `branch` onto nodes 1 to 3.
+pub fn clone_op(branch: BranchId, n: u32, name: &str, size: u64) -> Op {
+    let plan = plan_on([1, 2, 3], usize::try_from(size.div_ceil(16 * MIB)).expect("the count fits"));
+    Op::CloneCreate { branch, generation: g(n), name: name.into(), size, class: Class::default(), plan }
+}
+
+/// Builds a command that erases a volume and its snapshots at once.
+pub fn delete_op(volume: VolumeId) -> Op {
+    Op::VolumeDelete { volume, force: None, with_snapshots: true }
+}
+
+/// Builds a command that moves a volume and its snapshots to the trash.
+pub fn trash_op(volume: VolumeId) -> Op {
+    Op::VolumeTrash { volume, force: None, with_snapshots: true, despite_clones: false }
+}
+
+pub fn is_attached(response: &MetaAnswer) -> bool {
+    matches!(response, MetaAnswer::Attached(_))
+}
+
+// Frequently expected refusals.
+
+pub fn old_epoch(current: Epoch) -> MetaAnswer {
+    MetaAnswer::Refused(MetaRefusal::OldEpoch { epoch: current })
+}
+
+pub fn err_changed(name: &str) -> AdminResult {
+    Err(AdminRefusal::Changed { name: name.into() })
+}
+
+pub fn err_not_ready(name: &str) -> AdminResult {
+    Err(AdminRefusal::NotReady { name: name.into() })
+}
+
+pub fn err_seal_busy(name: &str) -> AdminResult {
+    Err(AdminRefusal::SealBusy { name: name.into() })
+}
+
+pub fn err_exists(noun: Noun, name: &str) -> AdminResult {
+    Err(AdminRefusal::Exists { noun, name: name.into() })
 }

@@ -3,9 +3,7 @@
 //!
 //! See `docs/internals/consistency.md#corruption-and-repair`.
 
-use crate::common;
-
-use common::fleet::{Fleet, Purpose, drive};
+use crate::common::fleet::{Fleet, Purpose, drive};
 use meta::view::WaitFor;
 use meta::{AdminAnswer, AdminRequest};
 use proto::control::{Damage, MetaRequest, Rot};

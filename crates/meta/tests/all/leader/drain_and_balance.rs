@@ -1,9 +1,7 @@
 //! Jobs that move replicas (drain and balance), and the relocation of a resync that makes no progress.
 
-use crate::common;
-
-use common::fleet::{Fleet, drive};
-use common::{World, drive_of};
+use crate::common::fleet::{Fleet, drive};
+use crate::common::{World, drive_of};
 use meta::view::JobView;
 use meta::{AdminAnswer, AdminRefusal, AdminRequest, JobKind, JobState, Op};
 use proto::{BranchId, JobId, NodeId, Span};
@@ -80,8 +78,7 @@ fn a_drain_job_ends_when_the_node_is_empty() {
 
 #[test]
 fn a_drain_reports_missing_capacity_and_resumes_when_a_node_is_added() {
-    let (mut fleet, branch) = Fleet::with_volume(3, 64);
-    fleet.guest(1, branch);
+    let (mut fleet, branch) = Fleet::with_guest(3, 64);
     fleet.admin(drain(2, true)).expect("the drain starts");
     fleet.run(Span::secs(90));
     let blocked = job(&mut fleet, 1);
@@ -116,15 +113,12 @@ fn replicas_are_balanced_after_a_node_joins_and_then_stay_put() {
     assert_eq!(fleet.placements(), moved);
     fleet.settle(90);
     fleet.run(Span::secs(5));
-    let before = fleet.log.len();
-    fleet.run(Span::secs(30));
-    assert_eq!(fleet.log.len(), before, "an idle cluster proposes nothing");
+    fleet.assert_idle(30);
 }
 
 #[test]
 fn a_balance_job_pauses_while_a_node_is_down_and_can_be_cancelled() {
-    let (mut fleet, branch) = Fleet::with_volume(4, 480);
-    fleet.guest(1, branch);
+    let (mut fleet, branch) = Fleet::with_guest(4, 480);
     fleet.kill(3);
     fleet.run(Span::secs(4));
     fleet.add(5);
@@ -154,7 +148,7 @@ fn a_stalled_resync_is_placed_elsewhere() {
     fleet.run(Span::secs(2));
     let shown = fleet.show("v");
     assert!(
-        shown.faults.iter().any(|fleet| fleet.action.starts_with("no progress for ")),
+        shown.faults.iter().any(|fault| fault.action.starts_with("no progress for ")),
         "{:?}",
         shown.faults
     );

@@ -12,13 +12,9 @@ const PERCENT: u64 = (1 << 40) / 100;
 
 /// Returns the severity, code and message of each health check, and whether it has a start time.
 fn checks(fleet: &mut Fleet) -> Vec<(Health, String, String, bool)> {
-    match fleet.admin(AdminRequest::ClusterStatus) {
-        Ok(AdminAnswer::Cluster(c)) => {
-            c.checks.into_iter().map(|c| (c.health, c.code, c.text, c.since_ms.is_some())).collect()
-        }
-        other => panic!("{other:?}"),
-    }
+    fleet.status().checks.into_iter().map(|c| (c.health, c.code, c.text, c.since_ms.is_some())).collect()
 }
+
 /// Sets the usage of node 2's drive and returns the resulting health check, if any.
 fn used(fleet: &mut Fleet, percent: u64) -> Option<(Health, String)> {
     fleet.used.insert(NodeId(2), percent * PERCENT);

@@ -1,8 +1,6 @@
 //! The core of the leader service: liveness, watch streams, the planner's repairs, and status reports.
 
-use crate::common;
-
-use common::fleet::{Fleet, HEARTBEAT_INTERVAL, Purpose, drive};
+use crate::common::fleet::{Fleet, HEARTBEAT_INTERVAL, Purpose, create_request, drive};
 use meta::view::{Health, WaitFor};
 use meta::{AdminAnswer, AdminRefusal, AdminRequest, Service, ServiceEffect, ServiceEvent, Setting, Token};
 use proto::control::{MetaAnswer, MetaRefusal, MetaRequest, SessionKind, WatchUpdate};
@@ -17,9 +15,7 @@ fn a_volume_is_created_promptly_and_leaves_nothing_running() {
     fleet.settle(5);
     let row = &fleet.state.branches()[&branch];
     assert_eq!((row.epoch, row.clean), (Epoch(1), true));
-    let before = fleet.log.len();
-    fleet.run(Span::secs(30));
-    assert_eq!(fleet.log.len(), before, "an idle cluster proposes nothing");
+    fleet.assert_idle(30);
 }
 
 #[test]
@@ -36,13 +32,7 @@ fn creation_is_refused_with_too_few_nodes() {
     let mut fleet = Fleet::new(3);
     fleet.kill(3);
     fleet.run(Span::secs(4));
-    let create = |copies| AdminRequest::VolumeCreate {
-        name: "v".into(),
-        size: 1 << 30,
-        chunk_shift: None,
-        class: meta::Class::of_copies(copies),
-        prefer: None,
-    };
+    let create = |copies| create_request("v", 1 << 30, None, copies);
     let few = AdminRefusal::TooFewDomains { need: 3, have: 2, nodes: 3, full: 0 };
     assert_eq!(fleet.admin(create(3)), Err(few));
     assert!(fleet.admin(create(2)).is_ok());
@@ -53,13 +43,7 @@ fn creation_is_refused_with_too_few_nodes() {
 #[test]
 fn drives_that_can_hold_no_more_replicas_get_none() {
     let mut fleet = Fleet::new(3);
-    let create = |name: &str, chunks: u64| AdminRequest::VolumeCreate {
-        name: name.into(),
-        size: chunks << 24,
-        chunk_shift: Some(24),
-        class: meta::Class::of_copies(3),
-        prefer: None,
-    };
+    let create = |name: &str, chunks: u64| create_request(name, chunks << 24, Some(24), 3);
     // The branch record takes one of the 100 slots too.
     fleet.replicas_left = 100;
     fleet.run(Span::secs(3));
@@ -137,8 +121,7 @@ fn a_failed_drive_is_down_and_comes_back() {
 
 #[test]
 fn an_attach_is_refused_until_the_holder_is_unreachable() {
-    let (mut fleet, branch) = Fleet::with_volume(5, 16);
-    fleet.guest(1, branch);
+    let (mut fleet, branch) = Fleet::with_guest(5, 16);
     let held = |live| {
         let (node, name) = (NodeId(1), "node-1".into());
         Some(MetaRefusal::Held { node, name, epoch: Epoch(2), live })
@@ -154,13 +137,8 @@ fn an_attach_is_refused_until_the_holder_is_unreachable() {
 
 #[test]
 fn a_holder_that_peers_still_reach_is_not_displaced() {
-    let (mut fleet, branch) = Fleet::with_volume(5, 16);
-    fleet.guest(1, branch);
+    let (mut fleet, branch) = Fleet::with_guest(5, 16);
     // Node 1 sends no heartbeats, but the heartbeats of its peers list it in `reaches`.
-    fleet.until("down", 10, |fleet| {
-        let _ = fleet;
-        true
-    });
     let others: Vec<NodeId> = (2..=5).map(NodeId).collect();
     for _ in 0..8 {
         fleet.now = fleet.now + HEARTBEAT_INTERVAL;
@@ -174,7 +152,7 @@ fn a_holder_that_peers_still_reach_is_not_displaced() {
                 reaches,
                 sessions: vec![],
             };
-            fleet.send(*id, common::fleet::Purpose::Other, request);
+            fleet.send(*id, Purpose::Other, request);
         }
         fleet.event(ServiceEvent::Wake);
     }
@@ -187,8 +165,7 @@ fn a_holder_that_peers_still_reach_is_not_displaced() {
 
 #[test]
 fn a_session_that_its_node_does_not_know_is_released() {
-    let (mut fleet, branch) = Fleet::with_volume(3, 16);
-    fleet.guest(1, branch);
+    let (mut fleet, branch) = Fleet::with_guest(3, 16);
     fleet.run(Span::secs(15));
     assert_eq!(fleet.state.branches()[&branch].epoch, Epoch(2), "a session listed in heartbeats is kept");
     fleet.node_mut(1).sessions.clear();
@@ -200,8 +177,7 @@ fn a_session_that_its_node_does_not_know_is_released() {
 
 #[test]
 fn a_session_unknown_to_metad_is_fenced() {
-    let (mut fleet, branch) = Fleet::with_volume(3, 16);
-    fleet.guest(1, branch);
+    let (mut fleet, branch) = Fleet::with_guest(3, 16);
     let epoch = fleet.state.branches()[&branch].epoch;
     // Detach the epoch without the node's knowledge.
     fleet.send(NodeId(1), Purpose::Other, MetaRequest::Detach { branch, epoch, clean: false });
@@ -213,8 +189,7 @@ fn a_session_unknown_to_metad_is_fenced() {
 
 #[test]
 fn a_displaced_session_is_notified() {
-    let (mut fleet, branch) = Fleet::with_volume(3, 16);
-    fleet.guest(1, branch);
+    let (mut fleet, branch) = Fleet::with_guest(3, 16);
     fleet.attach(2, branch, SessionKind::Guest, true);
     assert!(fleet.nodes[&NodeId(1)].sessions.is_empty(), "the watch stream delivers the fence");
     assert!(fleet.nodes[&NodeId(2)].sessions.contains_key(&branch));
@@ -279,8 +254,7 @@ fn after_an_hour_without_a_leader_nodes_have_a_minute_to_come_back() {
 
 #[test]
 fn a_healthy_volume_shows_no_resync_backlog_despite_old_reports() {
-    let (mut fleet, branch) = Fleet::with_volume(5, 4);
-    fleet.guest(1, branch);
+    let (mut fleet, branch) = Fleet::with_guest(5, 4);
     fleet.run(Span::secs(2));
     assert_eq!(fleet.show("v").resync_left, 0);
     fleet.kill(2);
@@ -415,11 +389,9 @@ fn no_rebuild_starts_without_a_spare_node() {
     fleet.kill(3);
     fleet.run(Span::secs(60));
     let row = &fleet.state.branches()[&branch];
-    assert!(row.appointed.is_none(), "a session could do nothing");
+    assert!(row.appointed.is_none(), "no maintenance session is assigned");
     assert_eq!(fleet.state.chunks(branch).unwrap().iter().map(|(_, c)| c.members.len()).max(), Some(3));
-    let before = fleet.log.len();
-    fleet.run(Span::secs(60));
-    assert_eq!(fleet.log.len(), before);
+    fleet.assert_idle(60);
     fleet.start(3);
     fleet.until_healthy("v", 10);
 }
@@ -457,8 +429,7 @@ fn a_volume_grows_while_detached() {
 
 #[test]
 fn growth_of_an_attached_volume_is_resent_until_the_session_knows() {
-    let (mut fleet, branch) = Fleet::with_volume(5, 100);
-    fleet.guest(1, branch);
+    let (mut fleet, branch) = Fleet::with_guest(5, 100);
     let epoch = fleet.state.branches()[&branch].epoch;
     fleet.updates_lost = true;
     let grow = AdminRequest::VolumeResize { name: "v".into(), size: 300 << 20, shrink: None };
@@ -528,9 +499,8 @@ fn cluster_status_reports_failures() {
 
 #[test]
 fn status_announces_a_rebuild_only_if_another_node_has_capacity() {
-    let action = |fleet: &mut Fleet, code: &str| match fleet.admin(AdminRequest::ClusterStatus) {
-        Ok(AdminAnswer::Cluster(c)) => c.checks.iter().find(|c| c.code == code).unwrap().action.clone(),
-        other => panic!("{other:?}"),
+    let action = |fleet: &mut Fleet, code: &str| {
+        fleet.status().checks.iter().find(|c| c.code == code).unwrap().action.clone()
     };
     let without = "no other node has capacity: add a node, or start node-2";
     let (mut fleet, _) = Fleet::with_volume(3, 100);
@@ -558,8 +528,7 @@ fn status_announces_a_rebuild_only_if_another_node_has_capacity() {
 
 #[test]
 fn a_new_watch_gets_the_full_state_and_then_changes() {
-    let (mut fleet, branch) = Fleet::with_volume(3, 16);
-    fleet.guest(1, branch);
+    let (mut fleet, branch) = Fleet::with_guest(3, 16);
     fleet.kill(3);
     fleet.run(Span::secs(4));
     let node = NodeId(1);

@@ -3,9 +3,7 @@
 //!
 //! See `docs/internals/consistency.md#snapshots`.
 
-use crate::common;
-
-use common::fleet::{Fleet, drive};
+use crate::common::fleet::{Fleet, Purpose, drive};
 use meta::admin::{SnapshotName, SnapshotOrder};
 use meta::{AdminAnswer, AdminRefusal, AdminRequest, Op, ServiceEvent, SnapshotState, Token};
 use proto::control::SessionKind;
@@ -46,7 +44,7 @@ fn detach_uncleanly(fleet: &mut Fleet, branch: BranchId) {
     let epoch = fleet.nodes[&NodeId(1)].sessions[&branch].epoch;
     fleet.node_mut(1).sessions.clear();
     let request = proto::control::MetaRequest::Detach { branch, epoch, clean: false };
-    fleet.send(NodeId(1), common::fleet::Purpose::Other, request);
+    fleet.send(NodeId(1), Purpose::Other, request);
 }
 
 fn ms(n: u64) -> Span {
@@ -55,8 +53,7 @@ fn ms(n: u64) -> Span {
 
 #[test]
 fn a_volume_without_snapshots_causes_no_snapshot_traffic() {
-    let (mut fleet, branch) = Fleet::with_volume(5, 100);
-    fleet.guest(1, branch);
+    let (mut fleet, _) = Fleet::with_guest(5, 100);
     fleet.kill(3);
     fleet.run(Span::secs(5));
     fleet.start(3);
@@ -68,8 +65,7 @@ fn a_volume_without_snapshots_causes_no_snapshot_traffic() {
 
 #[test]
 fn the_response_follows_the_seal_and_drives_get_retention_lists() {
-    let (mut fleet, branch) = Fleet::with_volume(3, 40);
-    fleet.guest(1, branch);
+    let (mut fleet, branch) = Fleet::with_guest(3, 40);
     let token = fleet.submit(900, create(&["v@a"]));
     assert_eq!(answer(&mut fleet, token), None, "the session has not sealed yet");
     fleet.run(ms(200));
@@ -86,9 +82,7 @@ fn the_response_follows_the_seal_and_drives_get_retention_lists() {
     let again = fleet.submit(900, create(&["v@a"]));
     assert_eq!(sealed(answer(&mut fleet, again)), ["v@a"]);
     assert_eq!(fleet.state.snapshots().len(), 1);
-    let before = fleet.log.len();
-    fleet.run(Span::secs(30));
-    assert_eq!(fleet.log.len(), before, "an idle cluster proposes nothing");
+    fleet.assert_idle(30);
 }
 
 #[test]
@@ -100,8 +94,7 @@ fn a_cleanly_detached_volume_is_sealed_without_a_session() {
 
 #[test]
 fn an_uncleanly_detached_volume_is_sealed_by_a_maintenance_session() {
-    let (mut fleet, branch) = Fleet::with_volume(3, 40);
-    fleet.guest(1, branch);
+    let (mut fleet, branch) = Fleet::with_guest(3, 40);
     detach_uncleanly(&mut fleet, branch);
     let token = fleet.submit(900, create(&["v@a"]));
     let took = fleet.until("sealed", 5, |fleet| {
@@ -115,8 +108,7 @@ fn an_uncleanly_detached_volume_is_sealed_by_a_maintenance_session() {
 
 #[test]
 fn a_session_that_ends_during_a_seal_is_replaced_at_once() {
-    let (mut fleet, branch) = Fleet::with_volume(3, 40);
-    fleet.guest(1, branch);
+    let (mut fleet, branch) = Fleet::with_guest(3, 40);
     // The leader has only just examined this branch, and must not wait for its next periodic pass.
     fleet.seals_stalled = true;
     let token = fleet.submit(900, create(&["v@a"]));
@@ -129,8 +121,7 @@ fn a_session_that_ends_during_a_seal_is_replaced_at_once() {
 
 #[test]
 fn a_stalled_seal_is_aborted_after_five_seconds() {
-    let (mut fleet, branch) = Fleet::with_volume(3, 40);
-    fleet.guest(1, branch);
+    let (mut fleet, branch) = Fleet::with_guest(3, 40);
     fleet.seals_stalled = true;
     let token = fleet.submit(900, create(&["v@a"]));
     fleet.run(ms(4_800));
@@ -146,7 +137,7 @@ fn a_stalled_seal_is_aborted_after_five_seconds() {
     let (epoch, generation) = (session.epoch, Generation(1));
     for _ in 0..2 {
         let request = proto::control::MetaRequest::Sealed { branch, epoch, generation };
-        fleet.send(NodeId(1), common::fleet::Purpose::Session(branch), request);
+        fleet.send(NodeId(1), Purpose::Session(branch), request);
         fleet.run(ms(50));
         assert_eq!(fleet.state.branches()[&branch].unsealed, Generation(2));
     }
@@ -158,8 +149,7 @@ fn a_stalled_seal_is_aborted_after_five_seconds() {
 
 #[test]
 fn concurrent_snapshots_of_a_volume_are_sealed_in_turn() {
-    let (mut fleet, branch) = Fleet::with_volume(3, 40);
-    fleet.guest(1, branch);
+    let (mut fleet, _) = Fleet::with_guest(3, 40);
     let tokens: Vec<Token> =
         (0..4).map(|i| fleet.submit(900 + i, create(&[&format!("v@s{i}") as &str]))).collect();
     fleet.run(ms(1_000));
@@ -244,7 +234,7 @@ fn a_group_waits_for_all_sessions_before_pausing_any_writes() {
     let epoch = fleet.nodes[&NodeId(2)].sessions[&y].epoch;
     fleet.node_mut(2).sessions.clear();
     let detach = proto::control::MetaRequest::Detach { branch: y, epoch, clean: false };
-    fleet.send(NodeId(2), common::fleet::Purpose::Other, detach);
+    fleet.send(NodeId(2), Purpose::Other, detach);
     let token = fleet.submit(900, create(&["x@a", "y@a"]));
     assert_eq!(fleet.state.snapshots().len(), 0, "x is not paused while y has no session");
     fleet.run(Span::secs(4));
@@ -261,8 +251,7 @@ fn a_group_waits_for_all_sessions_before_pausing_any_writes() {
 
 #[test]
 fn a_new_leader_resends_pending_lists_and_continues_seals() {
-    let (mut fleet, branch) = Fleet::with_volume(3, 40);
-    fleet.guest(1, branch);
+    let (mut fleet, _) = Fleet::with_guest(3, 40);
     fleet.updates_lost = true;
     let token = fleet.submit(900, create(&["v@a"]));
     fleet.run(ms(300));
@@ -314,8 +303,7 @@ fn a_retention_list_is_resent_every_ten_seconds_and_when_a_watch_opens() {
 
 #[test]
 fn a_lost_seal_notification_is_resent() {
-    let (mut fleet, branch) = Fleet::with_volume(3, 40);
-    fleet.guest(1, branch);
+    let (mut fleet, branch) = Fleet::with_guest(3, 40);
     fleet.run(Span::secs(1));
     fleet.seals_stalled = true;
     fleet.submit(900, create(&["v@a"]));

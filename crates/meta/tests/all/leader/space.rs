@@ -3,10 +3,8 @@
 //! The totals must be exact, or state what is missing, when messages are lost, duplicated or delayed and when
 //! the volume changes meanwhile. The tests respond to the orders themselves, with synthetic usage figures.
 
-use crate::common;
-
-use common::fleet::{Fleet, Purpose, drive};
-use meta::admin::{SnapshotName, SnapshotOrder};
+use crate::common::fleet::{Fleet, Purpose, clone_request, delete_request, drive, snapshot_request};
+use meta::admin::SnapshotName;
 use meta::refusal::Noun;
 use meta::view::SpaceView;
 use meta::{AdminAnswer, AdminRefusal, AdminRequest};
@@ -33,9 +31,7 @@ fn space(fleet: &mut Fleet, name: &str, request: u128) -> Result<SpaceView, Admi
 
 fn snapshot(fleet: &mut Fleet, volume: &str, name: &str) {
     let id = name.bytes().fold(1, |id, b| id * 31 + u128::from(b));
-    let name = SnapshotName { volume: volume.into(), snapshot: name.into() };
-    let items = vec![SnapshotOrder { name, id }];
-    let order = AdminRequest::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 };
+    let order = snapshot_request(volume, name, id);
     fleet.admin(order).expect("a detached volume is sealed at once");
 }
 
@@ -143,7 +139,7 @@ fn each_replica_is_counted_once_and_each_chunk_by_one_in_sync_replica() {
         assert_eq!((order.branch, order.named, order.kept.count()), (branch, true, 1));
         for r in &order.replicas {
             assert_eq!(r.drive, drive(node.0));
-            assert!(all.insert((r.drive, r.chunk)), "only the first time counts");
+            assert!(all.insert((r.drive, r.chunk)), "second attempt");
             assert!(!r.views || views.insert(r.chunk), "one replica per chunk measures the views");
         }
     }
@@ -275,13 +271,7 @@ fn a_missing_or_deleted_volume_is_not_found() {
     assert_eq!(space(&mut fleet, "w", REQUEST), Err(none));
     space(&mut fleet, "v", REQUEST).unwrap();
     let orders = std::mem::take(&mut fleet.measures);
-    let delete = AdminRequest::VolumeDelete {
-        name: "v".into(),
-        force: None,
-        with_snapshots: true,
-        now: true,
-        despite_clones: false,
-    };
+    let delete = delete_request("v", true, false);
     fleet.admin(delete).unwrap();
     for (node, order) in orders {
         answer(&mut fleet, node, count(&order));
@@ -320,7 +310,7 @@ fn earlier_branches_count_and_referenced_snapshots_free_nothing() {
     fleet.until("rolled back", 20, |fleet| {
         fleet.state.volume_named("v").is_some_and(|(_, v)| v.branch != first)
     });
-    let clone = common::fleet::clone_request(Some("b"), "c", 9);
+    let clone = clone_request(Some("b"), "c", 9);
     fleet.submit(902, clone);
     fleet.until("cloned", 20, |fleet| fleet.state.volume_named("c").is_some());
     fleet.settle(30);

@@ -4,10 +4,8 @@
 //! property test checks that a branch or generation is retained exactly as long as another branch reads from
 //! it.
 
-use crate::common;
-
-use common::fleet::Fleet;
-use common::*;
+use crate::common::fleet::{Fleet, Purpose, snapshot_request};
+use crate::common::*;
 use meta::admin::SnapshotName;
 use meta::command::{Plan, SnapshotItem};
 use meta::refusal::Noun;
@@ -20,17 +18,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const SIZE: u64 = 40 * MIB;
 
-fn plan(size: u64, nodes: &[u32]) -> Plan {
-    let chunks = usize::try_from(size.div_ceil(16 * MIB)).expect("the count fits");
-    Plan { groups: vec![nodes.iter().map(|n| drive_of(*n)).collect()], chunks: vec![0; chunks] }
-}
-
-/// Builds a command that clones generation `n` of `branch` onto nodes 1 to 3.
-fn clone(branch: BranchId, n: u32, name: &str, size: u64) -> Op {
-    let (plan, class) = (plan(size, &[1, 2, 3]), Class::default());
-    Op::CloneCreate { branch, generation: g(n), name: name.into(), size, class, plan }
-}
-
 /// Builds a command that seals generation `head` to fork from it. Without a `name` the snapshot is hidden.
 fn fork_point(volume: VolumeId, branch: BranchId, head: u32, id: u128, name: Option<String>) -> Op {
     Op::ForkPoint { volume, branch, generation: g(head), id, name }
@@ -38,11 +25,7 @@ fn fork_point(volume: VolumeId, branch: BranchId, head: u32, id: u128, name: Opt
 
 /// Builds a command that rolls `volume` back from its current branch `seen` to generation `n` of `branch`.
 fn rollback(volume: VolumeId, seen: BranchId, branch: BranchId, n: u32) -> Op {
-    Op::Rollback { volume, seen, branch, generation: g(n), plan: plan(SIZE, &[1, 2, 3]), safety: None }
-}
-
-fn delete(volume: VolumeId) -> Op {
-    Op::VolumeDelete { volume, force: None, with_snapshots: true }
+    Op::Rollback { volume, seen, branch, generation: g(n), plan: plan_on([1, 2, 3], 3), safety: None }
 }
 
 /// Returns the id and current branch of the named volume.
@@ -82,28 +65,27 @@ fn a_clone_reads_through_its_snapshot_and_all_ancestors() {
     let (mut world, volume, branch) = World::with_volume(4, SIZE);
     world.snapshot(volume, "a").expect("sealed at once");
     ack_lists(&mut world);
-    let Answer::Admin(Ok(created)) = world.apply(Some(5), clone(branch, 1, "c", 64 * MIB)) else {
+    let Answer::Admin(Ok(created)) = world.apply(Some(5), clone_op(branch, 1, "c", 64 * MIB)) else {
         panic!("refused")
     };
-    let (clone_id, clone_branch) = lookup(&world, "c");
+    let (clone_id, fork) = lookup(&world, "c");
     assert_eq!(created, AdminAnswer::VolumeCreated { volume: clone_id });
     assert_eq!(world.pending_lists(), vec![], "the retained generations are unchanged");
-    let row = &world.state.branches()[&clone_branch];
+    let row = &world.state.branches()[&fork];
     let level = Level { branch, generation: g(1), size: SIZE };
     assert_eq!((row.parent, row.tied, row.phase), (Some(level), true, Phase::Creating));
     assert_eq!((row.geometry.size, row.geometry.chunk_shift), (64 * MIB, 24));
     // A retry with the same request id gets the same response. Without the id, the name is taken.
-    assert_eq!(world.apply(Some(5), clone(branch, 1, "c", 64 * MIB)), Answer::Admin(Ok(created)));
-    let exists = AdminRefusal::Exists { noun: Noun::Volume, name: "c".into() };
-    assert_eq!(world.admin(clone(branch, 1, "c", SIZE)), Err(exists));
-    run_maintenance(&mut world, clone_branch, true);
+    assert_eq!(world.apply(Some(5), clone_op(branch, 1, "c", 64 * MIB)), Answer::Admin(Ok(created)));
+    assert_eq!(world.admin(clone_op(branch, 1, "c", SIZE)), err_exists(Noun::Volume, "c"));
+    run_maintenance(&mut world, fork, true);
     world.snapshot(clone_id, "x").expect("sealed at once");
-    world.admin(clone(clone_branch, 1, "d", 64 * MIB)).expect("a clone of a clone");
+    world.admin(clone_op(fork, 1, "d", 64 * MIB)).expect("a clone of a clone");
     let (_, nested_branch) = lookup(&world, "d");
     run_maintenance(&mut world, nested_branch, true);
-    let below = vec![Level { branch: clone_branch, generation: g(1), size: 64 * MIB }, level];
+    let below = vec![Level { branch: fork, generation: g(1), size: 64 * MIB }, level];
     assert_eq!(world.guest(nested_branch, 2).parents, below);
-    assert_eq!(world.guest(clone_branch, 2).parents, vec![level]);
+    assert_eq!(world.guest(fork, 2).parents, vec![level]);
     assert_eq!(world.guest(branch, 2).parents, vec![]);
 }
 
@@ -112,25 +94,27 @@ fn invalid_clone_requests_are_refused() {
     let (mut world, volume, branch) = World::with_volume(4, SIZE);
     world.snapshot(volume, "a").expect("sealed at once");
     let not_found = |name: &str| Err(AdminRefusal::NotFound { noun: Noun::Snapshot, name: name.into() });
-    assert_eq!(world.admin(clone(branch, 2, "c", SIZE)), not_found("b1@g2"));
-    assert_eq!(world.admin(clone(BranchId(9), 1, "c", SIZE)), not_found("b9@g1"));
+    assert_eq!(world.admin(clone_op(branch, 2, "c", SIZE)), not_found("b1@g2"));
+    assert_eq!(world.admin(clone_op(BranchId(9), 1, "c", SIZE)), not_found("b9@g1"));
     let smaller = AdminRefusal::CloneSmaller { name: "v@a".into(), size: SIZE, to: 32 * MIB };
-    assert_eq!(world.admin(clone(branch, 1, "c", 32 * MIB)), Err(smaller));
-    assert!(matches!(world.admin(clone(branch, 1, "-", SIZE)), Err(AdminRefusal::BadName { .. })));
-    assert!(matches!(world.admin(clone(branch, 1, "c", SIZE + 1)), Err(AdminRefusal::BadSize { .. })));
-    let exists = AdminRefusal::Exists { noun: Noun::Volume, name: "v".into() };
-    assert_eq!(world.admin(clone(branch, 1, "v", SIZE)), Err(exists));
+    assert_eq!(world.admin(clone_op(branch, 1, "c", 32 * MIB)), Err(smaller));
+    assert!(matches!(world.admin(clone_op(branch, 1, "-", SIZE)), Err(AdminRefusal::BadName { .. })));
+    assert!(matches!(world.admin(clone_op(branch, 1, "c", SIZE + 1)), Err(AdminRefusal::BadSize { .. })));
+    assert_eq!(world.admin(clone_op(branch, 1, "v", SIZE)), err_exists(Noun::Volume, "v"));
     let class = Class::default();
-    let few = plan(SIZE, &[1, 2]);
+    let few = Plan { groups: vec![vec![drive_of(1), drive_of(2)]], chunks: vec![0; 3] };
     let op = Op::CloneCreate { branch, generation: g(1), name: "c".into(), size: SIZE, class, plan: few };
     assert_eq!(world.admin(op), Err(AdminRefusal::PlacementOutdated));
     // A snapshot that is still being sealed cannot be cloned.
     world.guest(branch, 1);
     world.snapshot(volume, "s").expect("the seal starts");
-    assert_eq!(world.admin(clone(branch, 2, "c", SIZE)), Err(AdminRefusal::NotSealed { name: "v@s".into() }));
+    assert_eq!(
+        world.admin(clone_op(branch, 2, "c", SIZE)),
+        Err(AdminRefusal::NotSealed { name: "v@s".into() })
+    );
     // A delayed command finds that the snapshot was deleted.
     world.admin(Op::SnapshotDelete { branch, generation: g(1), name: "a".into() }).expect("no clones");
-    assert_eq!(world.admin(clone(branch, 1, "c", SIZE)), not_found("b1@g1"));
+    assert_eq!(world.admin(clone_op(branch, 1, "c", SIZE)), not_found("b1@g1"));
     assert_eq!(world.state.volumes().len(), 1);
 }
 
@@ -138,25 +122,25 @@ fn invalid_clone_requests_are_refused() {
 fn a_clone_blocks_deletion_of_its_snapshot_and_source_volume() {
     let (mut world, volume, branch) = World::with_volume(4, SIZE);
     world.snapshot(volume, "a").expect("sealed at once");
-    world.admin(clone(branch, 1, "c", SIZE)).expect("cloned");
-    let (clone_id, clone_branch) = lookup(&world, "c");
+    world.admin(clone_op(branch, 1, "c", SIZE)).expect("cloned");
+    let (clone_id, fork) = lookup(&world, "c");
     let snapshot = Op::SnapshotDelete { branch, generation: g(1), name: "a".into() };
     let clones = AdminRefusal::HasClones { name: "v@a".into(), clones: names(&["c"]) };
     assert_eq!(world.admin(snapshot.clone()), Err(clones));
     assert_eq!(
-        world.admin(delete(volume)),
+        world.admin(delete_op(volume)),
         Err(AdminRefusal::HasClones { name: "v".into(), clones: names(&["c"]) })
     );
     ack_lists(&mut world);
     // The clone is deleted while it is being created. The snapshot still retains the generation.
-    world.admin(delete(clone_id)).expect("the volume has no clones");
-    assert!(!world.state.branches().contains_key(&clone_branch));
+    world.admin(delete_op(clone_id)).expect("the volume has no clones");
+    assert!(!world.state.branches().contains_key(&fork));
     assert_eq!((world.retained(branch), world.pending_lists()), (vec![1], vec![]));
-    assert_eq!(world.admin(clone(branch, 1, "c", SIZE)).map(drop), Ok(()));
+    assert_eq!(world.admin(clone_op(branch, 1, "c", SIZE)).map(drop), Ok(()));
     let (clone_id, _) = lookup(&world, "c");
-    world.admin(delete(clone_id)).expect("the volume has no clones");
+    world.admin(delete_op(clone_id)).expect("the volume has no clones");
     world.admin(snapshot).expect("no clones any more");
-    world.admin(delete(volume)).expect("the volume has no clones");
+    world.admin(delete_op(volume)).expect("the volume has no clones");
     assert!(world.state.branches().is_empty() && world.state.snapshots().is_empty());
 }
 
@@ -165,10 +149,7 @@ fn a_hidden_fork_point_is_retained_only_by_its_clone() {
     let (mut world, volume, branch) = World::with_volume(4, SIZE);
     let point = |n, id| fork_point(volume, branch, n, id, None);
     world.admin(point(1, 3)).expect("sealed at once");
-    assert!(
-        matches!(world.admin(point(1, 3)), Err(AdminRefusal::Exists { .. })),
-        "only the first time counts"
-    );
+    assert!(matches!(world.admin(point(1, 3)), Err(AdminRefusal::Exists { .. })), "second attempt");
     assert_eq!((world.retained(branch), world.state.snapshots_of(volume).count()), (vec![1], 0));
     // An operator cannot delete a hidden snapshot.
     let name = world.state.snapshots()[&(branch, g(1))].name.clone();
@@ -176,7 +157,7 @@ fn a_hidden_fork_point_is_retained_only_by_its_clone() {
     let not_found = AdminRefusal::NotFound { noun: Noun::Snapshot, name };
     assert_eq!(world.admin(command), Err(not_found));
     ack_lists(&mut world);
-    world.admin(clone(branch, 1, "c", SIZE)).expect("cloned");
+    world.admin(clone_op(branch, 1, "c", SIZE)).expect("cloned");
     assert!(world.state.snapshots().is_empty());
     assert_eq!(
         (world.retained(branch), world.pending_lists()),
@@ -184,16 +165,12 @@ fn a_hidden_fork_point_is_retained_only_by_its_clone() {
         "the clone retains the generation"
     );
     let drop = |n| Op::ForkPointDrop { branch, generation: g(n) };
-    assert!(!world.internal(drop(1)), "a delayed command has no effect");
-    assert_eq!(
-        world.admin(point(1, 3)),
-        Err(AdminRefusal::Changed { name: "v".into() }),
-        "a delayed command has no effect"
-    );
+    assert!(!world.internal(drop(1)), "delayed command");
+    assert_eq!(world.admin(point(1, 3)), err_changed("v"), "delayed command");
     let clones = AdminRefusal::HasClones { name: "v".into(), clones: names(&["c"]) };
-    assert_eq!(world.admin(delete(volume)), Err(clones));
+    assert_eq!(world.admin(delete_op(volume)), Err(clones));
     let (clone_id, _) = lookup(&world, "c");
-    world.admin(delete(clone_id)).expect("the volume has no clones");
+    world.admin(delete_op(clone_id)).expect("the volume has no clones");
     assert_eq!(world.retained(branch), vec![0u32; 0]);
     assert_eq!(world.pending_lists().len(), 3, "the parent's drives get new retention lists");
     // An unused fork point can be dropped, but `ForkPointDrop` ignores a named snapshot.
@@ -204,7 +181,7 @@ fn a_hidden_fork_point_is_retained_only_by_its_clone() {
     assert_eq!(world.retained(branch), [3]);
     // A hidden snapshot does not block deletion of the volume.
     world.admin(point(4, 5)).expect("sealed at once");
-    world.admin(delete(volume)).expect("the snapshots are deleted too");
+    world.admin(delete_op(volume)).expect("the snapshots are deleted too");
     assert!(world.state.branches().is_empty() && world.state.snapshots().is_empty());
 }
 
@@ -216,11 +193,7 @@ fn a_delayed_duplicate_does_not_recreate_a_safety_snapshot() {
     assert_eq!(world.snapshot_names(volume), ["before"]);
     assert!(matches!(world.admin(command(2)), Err(AdminRefusal::Exists { .. })));
     world.admin(Op::SnapshotDelete { branch, generation: g(1), name: "before".into() }).expect("no clones");
-    assert_eq!(
-        world.admin(command(1)),
-        Err(AdminRefusal::Changed { name: "v".into() }),
-        "a delayed command has no effect"
-    );
+    assert_eq!(world.admin(command(1)), err_changed("v"), "delayed command");
     assert!(world.state.snapshots().is_empty());
     let bad = fork_point(volume, branch, 2, 3, Some("~".into()));
     assert!(matches!(world.admin(bad), Err(AdminRefusal::BadName { .. })));
@@ -231,7 +204,7 @@ fn a_rollback_takes_over_the_name_and_leaves_the_snapshots() {
     let (mut world, volume, branch) = World::with_volume(4, SIZE);
     world.snapshot(volume, "a").expect("sealed at once");
     world.snapshot(volume, "newer").expect("sealed at once");
-    let grown = Op::VolumeResize { volume, from: SIZE, to: 64 * MIB, plan: plan(16 * MIB, &[1, 2, 3]) };
+    let grown = Op::VolumeResize { volume, from: SIZE, to: 64 * MIB, plan: plan_on([1, 2, 3], 1) };
     world.admin(grown).expect("grows");
     run_maintenance(&mut world, branch, true);
     let epoch = world.guest(branch, 2).epoch;
@@ -264,10 +237,7 @@ fn a_rollback_takes_over_the_name_and_leaves_the_snapshots() {
     let MetaAnswer::Attached(a) = world.node(by_name) else { panic!("refused") };
     assert_eq!((a.branch, a.parents, a.name), (new, vec![level], "v".to_owned()));
     // A delayed duplicate is refused, and so is a rollback while a guest is attached.
-    assert_eq!(
-        world.admin(rollback(volume, branch, branch, 1)),
-        Err(AdminRefusal::Changed { name: "v".into() })
-    );
+    assert_eq!(world.admin(rollback(volume, branch, branch, 1)), err_changed("v"));
     assert!(matches!(
         world.admin(rollback(volume, new, branch, 2)),
         Err(AdminRefusal::InUse { node: NodeId(3), .. })
@@ -277,7 +247,7 @@ fn a_rollback_takes_over_the_name_and_leaves_the_snapshots() {
     world.admin(Op::SnapshotDelete { branch, generation: g(2), name: "newer".into() }).expect("no clones");
     assert_eq!(world.retained(branch), [1]);
     world.detach(new, a.epoch);
-    world.admin(delete(volume)).expect("all branches are deleted");
+    world.admin(delete_op(volume)).expect("all branches are deleted");
     assert!(world.state.branches().is_empty() && world.state.owed().count() == 0);
 }
 
@@ -301,10 +271,7 @@ fn invalid_rollback_requests_are_refused() {
     );
     let no_volume = AdminRefusal::NotFound { noun: Noun::Volume, name: "v99".into() };
     assert_eq!(world.admin(rollback(VolumeId(99), branch, branch, 1)), Err(no_volume));
-    assert_eq!(
-        world.admin(rollback(volume, other_branch, branch, 1)),
-        Err(AdminRefusal::Changed { name: "v".into() })
-    );
+    assert_eq!(world.admin(rollback(volume, other_branch, branch, 1)), err_changed("v"));
     let mut outdated = rollback(volume, branch, branch, 1);
     if let Op::Rollback { plan, .. } = &mut outdated {
         plan.chunks.pop();
@@ -314,17 +281,11 @@ fn invalid_rollback_requests_are_refused() {
     assert!(matches!(world.admin(rollback(volume, branch, branch, 1)), Err(AdminRefusal::InUse { .. })));
     world.node(Op::Detach { branch, epoch, clean: false });
     world.snapshot(volume, "s").expect("the seal starts");
-    assert_eq!(
-        world.admin(rollback(volume, branch, branch, 1)),
-        Err(AdminRefusal::SealBusy { name: "v".into() })
-    );
+    assert_eq!(world.admin(rollback(volume, branch, branch, 1)), err_seal_busy("v"));
     assert!(world.internal(Op::SealCancel { branch, generation: g(3) }));
-    let grown = Op::VolumeResize { volume, from: SIZE, to: 64 * MIB, plan: plan(16 * MIB, &[1, 2, 3]) };
+    let grown = Op::VolumeResize { volume, from: SIZE, to: 64 * MIB, plan: plan_on([1, 2, 3], 1) };
     world.admin(grown).expect("grows");
-    assert_eq!(
-        world.admin(rollback(volume, branch, branch, 1)),
-        Err(AdminRefusal::NotReady { name: "v".into() })
-    );
+    assert_eq!(world.admin(rollback(volume, branch, branch, 1)), err_not_ready("v"));
     assert_eq!(world.state.volumes()[&volume].branch, branch);
 }
 
@@ -340,10 +301,7 @@ fn a_rollback_closes_an_unclean_branch_and_deletes_an_unreferenced_one() {
     world.admin(rollback(volume, branch, branch, 1)).expect("rolled back");
     let row = &world.state.branches()[&branch];
     assert_eq!((row.session, row.appointed, row.generation, row.unsealed), (None, None, g(3), g(2)));
-    assert_eq!(
-        world.detach(branch, epoch),
-        MetaAnswer::Refused(MetaRefusal::OldEpoch { epoch: Epoch(epoch.0 + 1) })
-    );
+    assert_eq!(world.detach(branch, epoch), old_epoch(Epoch(epoch.0 + 1)));
     ack_lists(&mut world);
     run_maintenance(&mut world, branch, true);
     assert_eq!(world.state.branches()[&branch].unsealed, g(3), "the old head can now be freed");
@@ -361,7 +319,7 @@ fn a_rollback_closes_an_unclean_branch_and_deletes_an_unreferenced_one() {
 
 /// Builds a request to clone volume `v`, always with the same fork point id.
 fn clone_request(snapshot: Option<&str>, name: &str) -> AdminRequest {
-    common::fleet::clone_request(snapshot, name, 0xfeed << 112)
+    crate::common::fleet::clone_request(snapshot, name, 0xfeed << 112)
 }
 
 /// Builds a request to roll back to `v@a`. `safety` is the id of a snapshot to take first.
@@ -371,9 +329,7 @@ fn rollback_request(safety: Option<u128>) -> AdminRequest {
 }
 
 fn snapshot(fleet: &mut Fleet, id: u128, name: &str) {
-    let name = SnapshotName { volume: "v".into(), snapshot: name.into() };
-    let items = vec![meta::admin::SnapshotOrder { name, id }];
-    let request = AdminRequest::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 };
+    let request = snapshot_request("v", name, id);
     let token = fleet.submit(id, request);
     fleet.run(Span::secs(1));
     assert!(matches!(fleet.admin_responses.remove(&token), Some(Some(Ok(AdminAnswer::Snapshots(_))))));
@@ -387,8 +343,7 @@ fn drives(fleet: &Fleet, branch: BranchId) -> Vec<BTreeSet<DriveId>> {
 
 #[test]
 fn a_clone_of_an_attached_volume_is_placed_on_the_same_drives() {
-    let (mut fleet, branch) = Fleet::with_volume(7, 20_000);
-    fleet.guest(1, branch);
+    let (mut fleet, branch) = Fleet::with_guest(7, 20_000);
     let token = fleet.submit(900, clone_request(None, "c"));
     assert!(!fleet.admin_responses.contains_key(&token), "the source's session must seal first");
     fleet.run(Span::secs(1));
@@ -399,8 +354,7 @@ fn a_clone_of_an_attached_volume_is_placed_on_the_same_drives() {
     assert_eq!(drives(&fleet, clone), drives(&fleet, branch), "on its parent's drives");
     let again = fleet.submit(900, clone_request(None, "c"));
     assert_eq!(fleet.admin_responses[&again], fleet.admin_responses[&token]);
-    let exists = AdminRefusal::Exists { noun: Noun::Volume, name: "c".into() };
-    assert_eq!(fleet.admin(clone_request(None, "c")), Err(exists));
+    assert_eq!(fleet.admin(clone_request(None, "c")), err_exists(Noun::Volume, "c"));
     assert!(matches!(fleet.admin(clone_request(Some("no"), "d")), Err(AdminRefusal::NotFound { .. })));
     // A retired drive of the parent gets no replicas of a new clone.
     let parent_drives = drives(&fleet, branch);
@@ -422,8 +376,7 @@ fn a_clone_of_an_attached_volume_is_placed_on_the_same_drives() {
 
 #[test]
 fn an_unused_fork_point_is_dropped_after_a_minute() {
-    let (mut fleet, branch) = Fleet::with_volume(3, 40);
-    fleet.guest(1, branch);
+    let (mut fleet, _) = Fleet::with_guest(3, 40);
     let token = fleet.submit(900, clone_request(None, "c"));
     fleet.event(ServiceEvent::LostLeader);
     assert_eq!(fleet.admin_responses[&token], None, "the client is redirected to the next leader");
@@ -442,14 +395,12 @@ fn an_unused_fork_point_is_dropped_after_a_minute() {
     fleet.run(Span::secs(15));
     assert!(fleet.state.snapshots().is_empty());
     fleet.until("lists acknowledged", 5, |fleet| fleet.state.owed().count() == 0);
-    let (before, _) = (fleet.log.len(), fleet.run(Span::secs(90)));
-    assert_eq!(fleet.log.len(), before, "an idle cluster proposes nothing");
+    fleet.assert_idle(90);
 }
 
 #[test]
 fn a_clone_whose_source_cannot_be_sealed_is_refused() {
-    let (mut fleet, branch) = Fleet::with_volume(3, 40);
-    fleet.guest(1, branch);
+    let (mut fleet, _) = Fleet::with_guest(3, 40);
     fleet.seals_stalled = true;
     let token = fleet.submit(900, clone_request(None, "c"));
     fleet.run(Span::secs(4));
@@ -462,8 +413,7 @@ fn a_clone_whose_source_cannot_be_sealed_is_refused() {
 
 #[test]
 fn a_rollback_takes_a_safety_snapshot_and_new_snapshots_read_through_the_old_branch() {
-    let (mut fleet, branch) = Fleet::with_volume(3, 40);
-    fleet.guest(1, branch);
+    let (mut fleet, branch) = Fleet::with_guest(3, 40);
     snapshot(&mut fleet, 900, "a");
     assert!(matches!(fleet.admin(rollback_request(Some(1))), Err(AdminRefusal::InUse { .. })));
     assert_eq!(fleet.state.snapshots().len(), 1, "the refusal leaves no safety snapshot");
@@ -477,7 +427,7 @@ fn a_rollback_takes_a_safety_snapshot_and_new_snapshots_read_through_the_old_bra
     let epoch = fleet.state.branches()[&branch].epoch;
     if fleet.state.branches()[&branch].guest().is_some() {
         let detach = MetaRequest::Detach { branch, epoch, clean: false };
-        fleet.send(NodeId(1), common::fleet::Purpose::Other, detach);
+        fleet.send(NodeId(1), Purpose::Other, detach);
     }
     let token = fleet.submit(901, rollback_request(Some(0xabcd << 112)));
     fleet.run(Span::secs(10));
@@ -495,7 +445,7 @@ fn a_rollback_takes_a_safety_snapshot_and_new_snapshots_read_through_the_old_bra
     // A snapshot of the new branch consists of its own level followed by the old branch's level.
     snapshot(&mut fleet, 902, "b");
     let ask = MetaRequest::Snapshot { volume: "v".into(), snapshot: "b".into() };
-    let token = fleet.send(NodeId(2), common::fleet::Purpose::Other, ask);
+    let token = fleet.send(NodeId(2), Purpose::Other, ask);
     let MetaAnswer::Snapshot(found) = &fleet.responses[&token] else {
         panic!("{:?}", fleet.responses[&token])
     };
@@ -503,8 +453,7 @@ fn a_rollback_takes_a_safety_snapshot_and_new_snapshots_read_through_the_old_bra
     assert_eq!(levels, [(new, g(1)), (branch, g(1))]);
     fleet.settle(60);
     fleet.run(Span::secs(30));
-    let (before, _) = (fleet.log.len(), fleet.run(Span::secs(30)));
-    assert_eq!(fleet.log.len(), before, "an idle cluster proposes nothing");
+    fleet.assert_idle(30);
     fleet.state.check();
 }
 
@@ -528,7 +477,7 @@ fn random_op(world: &World, kind: u8, n: [u32; 3]) -> Option<Op> {
         }
         5..=8 => {
             let ((branch, generation), _) = point?;
-            clone(branch, generation.0, &format!("v{}", n[2] % 6), SIZE)
+            clone_op(branch, generation.0, &format!("v{}", n[2] % 6), SIZE)
         }
         9 => {
             let (volume, branch) = volume?;
@@ -604,7 +553,7 @@ proptest! {
             }
             let volumes: Vec<VolumeId> = world.state.volumes().keys().copied().collect();
             for volume in volumes {
-                world.apply(None, delete(volume));
+                world.apply(None, delete_op(volume));
             }
             for volume in world.state.trash().keys().copied().collect::<Vec<_>>() {
                 world.apply(None, Op::VolumePurge { volume, early: true });
@@ -627,7 +576,7 @@ fn a_rollback_is_refused_if_a_guest_attached_after_the_safety_snapshot() {
         };
         Op::Rollback { volume, seen, branch, generation, plan, safety }
     };
-    let changed = Err(AdminRefusal::Changed { name: "v".into() });
+    let changed = err_changed("v");
     assert_eq!(world.admin(with(Some(g(3)))), changed, "the safety snapshot does not exist");
     let epoch = world.guest(b, 2).epoch;
     assert_eq!(world.detach(b, epoch), MetaAnswer::Ok);
@@ -663,9 +612,7 @@ fn the_name_sent_to_drives_never_exceeds_the_limit() {
         (branch, long.clone()),
         "drives refuse longer names, which would block resync"
     );
-    world
-        .admin(Op::VolumeTrash { volume, force: None, with_snapshots: true, despite_clones: false })
-        .expect("the volume is trashed");
+    world.admin(trash_op(volume)).expect("the volume is trashed");
     world.assign(new, 1);
     assert_eq!(world.attached(new, 1, SessionKind::Maintenance).name, long);
 }

@@ -1,47 +1,29 @@
 //! Flatten jobs: preconditions, detaching from the parent, the job history, and delivery of the job to a
 //! session.
 
-use crate::common;
-
-use common::fleet::Fleet;
-use common::*;
-use meta::admin::{SnapshotName, SnapshotOrder};
-use meta::command::Plan;
+use crate::common::fleet::{Fleet, clone_request, snapshot_request};
+use crate::common::*;
 use meta::refusal::Noun;
 use meta::view::WaitFor;
-use meta::{AdminAnswer, AdminRefusal, AdminRequest, Class, JobState, Op};
+use meta::{AdminAnswer, AdminRefusal, AdminRequest, JobState, Op};
 use proto::control::{JobOrder, JobTrouble, JobWork, MetaAnswer, SessionKind};
 use proto::{BranchId, Generation, JobId, Level, Span, VolumeId};
-use std::collections::BTreeMap;
 
 const SIZE: u64 = 40 * MIB;
 
-fn plan() -> Plan {
-    Plan { groups: vec![[1, 2, 3].map(drive_of).to_vec()], chunks: vec![0; 3] }
-}
 /// Creates a volume `v` and a ready clone `c` of `v@a`. Returns the volume id and branch of each.
 fn volume_with_clone(world: &mut World) -> (VolumeId, BranchId, VolumeId, BranchId) {
     let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
     world.snapshot(v, "a").expect("sealed at once");
-    let (class, name) = (Class::default(), "c".into());
-    world
-        .admin(Op::CloneCreate {
-            branch: b,
-            generation: Generation(1),
-            name,
-            size: SIZE,
-            class,
-            plan: plan(),
-        })
-        .expect("cloned");
+    world.admin(clone_op(b, 1, "c", SIZE)).expect("cloned");
     let (c, row) = world.state.volume_named("c").expect("creation succeeds");
-    let clone_branch = row.branch;
-    world.assign(clone_branch, 1);
-    let a = world.attached(clone_branch, 1, SessionKind::Maintenance);
+    let fork = row.branch;
+    world.assign(fork, 1);
+    let a = world.attached(fork, 1, SessionKind::Maintenance);
     let (epoch, placement) = (a.epoch, a.placement.expect("a placement is pending"));
-    world.node(created_op(clone_branch, epoch, placement));
-    world.detach(clone_branch, epoch);
-    (v, b, c, clone_branch)
+    world.node(created_op(fork, epoch, placement));
+    world.detach(fork, epoch);
+    (v, b, c, fork)
 }
 fn state(world: &World, job: u64) -> JobState {
     world.state.jobs()[&JobId(job)].state
@@ -50,37 +32,34 @@ fn state(world: &World, job: u64) -> JobState {
 #[test]
 fn only_a_clone_can_be_flattened_and_by_one_job_at_a_time() {
     let mut world = World::with_nodes(3);
-    let (volume, branch, clone_id, clone_branch) = volume_with_clone(&mut world);
+    let (volume, branch, clone_id, fork) = volume_with_clone(&mut world);
     let not_a_clone = AdminRefusal::NotAClone { name: "v".into() };
     assert_eq!(world.admin(Op::Flatten { volume, branch }), Err(not_a_clone));
-    assert_eq!(
-        world.admin(Op::Flatten { volume: clone_id, branch }),
-        Err(AdminRefusal::Changed { name: "c".into() })
-    );
+    assert_eq!(world.admin(Op::Flatten { volume: clone_id, branch }), err_changed("c"));
     let started = Ok(AdminAnswer::JobStarted { job: JobId(1) });
-    assert_eq!(world.admin(Op::Flatten { volume: clone_id, branch: clone_branch }), started);
+    assert_eq!(world.admin(Op::Flatten { volume: clone_id, branch: fork }), started);
     assert_eq!(
-        world.admin(Op::Flatten { volume: clone_id, branch: clone_branch }),
+        world.admin(Op::Flatten { volume: clone_id, branch: fork }),
         started,
         "a retry returns the same job"
     );
-    assert_eq!(world.state.running_job(clone_branch), Some(JobId(1)));
+    assert_eq!(world.state.running_job(fork), Some(JobId(1)));
     assert_eq!(world.admin(Op::JobCancel { job: JobId(1) }), Ok(AdminAnswer::Done));
     let finished = AdminRefusal::JobOver { name: "j1".into(), state: "cancelled".into() };
     assert_eq!(world.admin(Op::JobCancel { job: JobId(1) }), Err(finished));
     let unknown = AdminRefusal::NotFound { noun: Noun::Job, name: "j9".into() };
     assert_eq!(world.admin(Op::JobCancel { job: JobId(9) }), Err(unknown));
-    assert_eq!(world.state.running_job(clone_branch), None);
+    assert_eq!(world.state.running_job(fork), None);
     let again = Ok(AdminAnswer::JobStarted { job: JobId(2) });
-    assert_eq!(world.admin(Op::Flatten { volume: clone_id, branch: clone_branch }), again);
+    assert_eq!(world.admin(Op::Flatten { volume: clone_id, branch: fork }), again);
 }
 
 #[test]
 fn detaching_from_the_parent_needs_the_current_epoch_and_job() {
     let mut world = World::with_nodes(3);
-    let (volume, branch, clone_id, clone_branch) = volume_with_clone(&mut world);
-    world.admin(Op::Flatten { volume: clone_id, branch: clone_branch }).expect("a clone can be flattened");
-    let attachment = world.guest(clone_branch, 2);
+    let (volume, branch, clone_id, fork) = volume_with_clone(&mut world);
+    world.admin(Op::Flatten { volume: clone_id, branch: fork }).expect("a clone can be flattened");
+    let attachment = world.guest(fork, 2);
     let (epoch, job) = (attachment.epoch, JobId(1));
     let level = Level { branch, generation: Generation(1), size: SIZE };
     let order = JobOrder { job, work: JobWork::Flatten };
@@ -88,51 +67,47 @@ fn detaching_from_the_parent_needs_the_current_epoch_and_job() {
         (attachment.job, attachment.parents, attachment.origin),
         (Some(order), vec![level], Some((branch, Generation(1))))
     );
-    let tied = |world: &World| world.state.branches()[&clone_branch].tied;
+    let tied = |world: &World| world.state.branches()[&fork].tied;
     for (epoch, job) in [(proto::Epoch(epoch.0 - 1), job), (epoch, JobId(2))] {
-        world.node(Op::Cut { branch: clone_branch, epoch, job });
+        world.node(Op::Cut { branch: fork, epoch, job });
         assert!(tied(&world), "{epoch} {job}");
     }
     // The clone blocks deletion of its parent until it is detached.
-    let delete = Op::VolumeDelete { volume, force: None, with_snapshots: true };
+    let delete = delete_op(volume);
     assert!(matches!(world.admin(delete.clone()), Err(AdminRefusal::HasClones { .. })));
-    let MetaAnswer::Views { views, .. } = world.node(Op::Cut { branch: clone_branch, epoch, job }) else {
+    let MetaAnswer::Views { views, .. } = world.node(Op::Cut { branch: fork, epoch, job }) else {
         panic!("no views")
     };
     assert!(!views.tied && !tied(&world));
-    assert_eq!((state(&world, 1), world.state.running_job(clone_branch)), (JobState::Done, None));
+    assert_eq!((state(&world, 1), world.state.running_job(fork)), (JobState::Done, None));
     let before = world.state.clone();
-    world.node(Op::Cut { branch: clone_branch, epoch, job });
-    assert_eq!(
-        (before.branches(), before.jobs()),
-        (world.state.branches(), world.state.jobs()),
-        "a duplicate has no further effect"
-    );
+    world.node(Op::Cut { branch: fork, epoch, job });
+    assert_eq!((before.branches(), before.jobs()), (world.state.branches(), world.state.jobs()), "duplicate");
     world.admin(delete).expect("no clone reads from the volume any more");
     assert!(!world.state.branches().contains_key(&branch));
     // The origin is still reported, because the drives record it permanently.
-    let attachment = world.guest(clone_branch, 2);
+    let attachment = world.guest(fork, 2);
     assert_eq!(
         (attachment.job, attachment.parents, attachment.origin),
         (None, vec![], Some((branch, Generation(1))))
     );
     let not_a_clone = AdminRefusal::NotAClone { name: "c".into() };
-    assert_eq!(world.admin(Op::Flatten { volume: clone_id, branch: clone_branch }), Err(not_a_clone));
+    assert_eq!(world.admin(Op::Flatten { volume: clone_id, branch: fork }), Err(not_a_clone));
 }
 
 #[test]
 fn a_job_ends_with_its_volume() {
     let mut world = World::with_nodes(3);
-    let (_, _, clone_id, clone_branch) = volume_with_clone(&mut world);
+    let (_, _, clone_id, fork) = volume_with_clone(&mut world);
     world.snapshot(clone_id, "x").expect("sealed at once");
-    world.admin(Op::Flatten { volume: clone_id, branch: clone_branch }).expect("a clone can be flattened");
+    world.admin(Op::Flatten { volume: clone_id, branch: fork }).expect("a clone can be flattened");
     world
         .admin(Op::Rollback {
             volume: clone_id,
-            seen: clone_branch,
-            branch: clone_branch,
+            seen: fork,
+            branch: fork,
             generation: Generation(1),
-            plan: plan(),
+            plan: plan_on([1, 2, 3], 3),
             safety: None,
         })
         .expect("detached");
@@ -140,18 +115,16 @@ fn a_job_ends_with_its_volume() {
     let branch = world.state.volumes()[&clone_id].branch;
     // A job on a branch that is still being created is aborted too.
     world.admin(Op::Flatten { volume: clone_id, branch }).expect("a clone can be flattened");
-    world.admin(Op::VolumeDelete { volume: clone_id, force: None, with_snapshots: true }).expect("detached");
+    world.admin(delete_op(clone_id)).expect("detached");
     assert_eq!((state(&world, 2), world.state.running_job(branch)), (JobState::Void, None));
 }
 
 #[test]
 fn the_job_history_is_bounded() {
     let mut world = World::with_nodes(3);
-    let (_, _, clone_id, clone_branch) = volume_with_clone(&mut world);
+    let (_, _, clone_id, fork) = volume_with_clone(&mut world);
     for job in 1..=300 {
-        world
-            .admin(Op::Flatten { volume: clone_id, branch: clone_branch })
-            .expect("a clone can be flattened");
+        world.admin(Op::Flatten { volume: clone_id, branch: fork }).expect("a clone can be flattened");
         world.admin(Op::JobCancel { job: JobId(job) }).expect("the job is running");
     }
     assert_eq!(world.state.jobs().len(), 256);
@@ -161,16 +134,14 @@ fn the_job_history_is_bounded() {
 #[test]
 fn a_flatten_job_reaches_a_new_or_an_existing_session() {
     let (mut fleet, _) = Fleet::with_volume(3, 40);
-    let token = fleet.submit(900, common::fleet::clone_request(None, "c", 5));
+    let token = fleet.submit(900, clone_request(None, "c", 5));
     fleet.run(Span::secs(2));
     assert!(matches!(fleet.admin_responses[&token], Some(Ok(_))));
     fleet.until("ready", 10, |fleet| fleet.has_reached("c", WaitFor::Ready));
     let branch = fleet.state.volume_named("c").expect("creation succeeds").1.branch;
     fleet.run(Span::secs(5));
     assert!(fleet.state.branches()[&branch].session.is_none(), "the clone has no session");
-    let name = SnapshotName { volume: "c".into(), snapshot: "x".into() };
-    let items = vec![SnapshotOrder { name, id: 6 }];
-    fleet.submit(901, AdminRequest::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 });
+    fleet.submit(901, snapshot_request("c", "x", 6));
     fleet.run(Span::secs(1));
     fleet.trouble = Some(JobTrouble::Snapshot { generation: Generation(1) });
     let flatten = AdminRequest::VolumeFlatten { name: "c".into() };

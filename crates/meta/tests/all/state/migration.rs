@@ -3,9 +3,7 @@
 //!
 //! See `docs/internals/consistency.md#live-migration`.
 
-use crate::common;
-
-use common::{MIB, World};
+use crate::common::{MIB, World, is_attached};
 use meta::{AdminAnswer, AdminRefusal, Op};
 use proto::control::{Elsewhere, MetaAnswer, MetaRefusal, SessionKind};
 use proto::{BranchId, Epoch, NodeId, VolumeId};
@@ -37,7 +35,7 @@ fn a_permit_admits_one_node_once_and_leaves_the_holder_attached() {
     let geometry = world.state.branches()[&branch].geometry;
     let elsewhere = Elsewhere { branch, name: "v".into(), geometry, node: NodeId(1), epoch: Epoch(2) };
     assert_eq!(world.attach(branch, 2, GUEST), MetaAnswer::Elsewhere(Box::new(elsewhere)));
-    assert!(is_held(&world.attach(branch, 2, GUEST)), "only the first time counts");
+    assert!(is_held(&world.attach(branch, 2, GUEST)), "second attempt");
     assert_eq!(world.epoch(branch), Epoch(2), "the session is the same");
 }
 
@@ -79,9 +77,9 @@ fn after_a_handover_the_source_resumes_only_if_the_volume_is_handed_back() {
     world.detach(branch, Epoch(3));
     let superseded = MetaRefusal::Superseded { epoch: Epoch(3), node: NodeId(2) };
     assert_eq!(world.resume(branch, 1, 2), MetaAnswer::Refused(superseded), "the volume was not handed back");
-    assert!(matches!(world.resume(branch, 2, 3), MetaAnswer::Attached(_)));
+    assert!(is_attached(&world.resume(branch, 2, 3)));
     assert_eq!(hand_over(&mut world, branch, 4, 1), MetaAnswer::Ok);
-    assert!(matches!(world.resume(branch, 1, 2), MetaAnswer::Attached(_)));
+    assert!(is_attached(&world.resume(branch, 1, 2)));
 }
 
 #[test]
@@ -99,7 +97,7 @@ fn a_handover_does_not_hide_writes_of_a_third_node() {
         MetaAnswer::Refused(superseded),
         "an export from before node 3 attached is refused"
     );
-    assert!(matches!(world.resume(branch, 2, 4), MetaAnswer::Attached(_)), "the migrating guest resumes");
+    assert!(is_attached(&world.resume(branch, 2, 4)), "the migrating guest resumes");
 }
 
 #[test]
@@ -112,13 +110,13 @@ fn a_handover_does_not_revive_a_superseded_guest() {
     assert_eq!(hand_over(&mut world, branch, 3, 1), MetaAnswer::Ok);
     let superseded = MetaAnswer::Refused(MetaRefusal::Superseded { epoch: Epoch(3), node: NodeId(2) });
     assert_eq!(world.resume(branch, 1, 2), superseded, "the first guest is refused");
-    assert!(matches!(world.resume(branch, 1, 3), MetaAnswer::Attached(_)), "the migrating guest resumes");
+    assert!(is_attached(&world.resume(branch, 1, 3)), "the migrating guest resumes");
     // The second guest can migrate back and forth.
     assert_eq!(hand_over(&mut world, branch, 4, 2), MetaAnswer::Ok);
-    assert!(matches!(world.resume(branch, 2, 3), MetaAnswer::Attached(_)));
+    assert!(is_attached(&world.resume(branch, 2, 3)));
     assert_eq!(hand_over(&mut world, branch, 5, 1), MetaAnswer::Ok);
     assert_eq!(world.resume(branch, 1, 2), superseded, "the first guest is still refused");
-    assert!(matches!(world.resume(branch, 1, 4), MetaAnswer::Attached(_)));
+    assert!(is_attached(&world.resume(branch, 1, 4)));
 }
 
 #[test]
@@ -136,7 +134,7 @@ fn a_forced_migration_displaces_the_holder_once() {
     // Forcing a migration to the holder's own node fences all other nodes, and the holder resumes.
     assert_eq!(force(&mut world, 2), Ok(AdminAnswer::Waited(false)));
     assert_eq!(world.epoch(branch), Epoch(4));
-    assert!(matches!(world.resume(branch, 2, 3), MetaAnswer::Attached(_)));
+    assert!(is_attached(&world.resume(branch, 2, 3)));
 }
 
 #[test]
@@ -146,7 +144,7 @@ fn during_a_handover_the_volume_is_reserved_for_the_target() {
     assert!(is_held(&world.attach(branch, 3, GUEST)), "the volume is reserved for node 2");
     let delete = Op::VolumeDelete { volume, force: None, with_snapshots: false };
     assert!(matches!(world.admin(delete), Err(AdminRefusal::Attached { node: NodeId(2), .. })));
-    assert!(matches!(world.resume(branch, 2, 2), MetaAnswer::Attached(_)));
+    assert!(is_attached(&world.resume(branch, 2, 2)));
     // The reservation expires if the target never attaches.
     assert_eq!(hand_over(&mut world, branch, 3, 1), MetaAnswer::Ok);
     world.at_ms += 10_001;

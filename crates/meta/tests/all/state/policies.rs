@@ -3,14 +3,12 @@
 //!
 //! A slot is a point in time at which a policy's schedule calls for a snapshot.
 
-use crate::common;
-
-use common::fleet::Fleet;
-use common::*;
-use meta::command::{Plan, SnapshotItem};
+use crate::common::fleet::Fleet;
+use crate::common::*;
+use meta::command::SnapshotItem;
 use meta::model::{PolicyId, Quota};
 use meta::refusal::Noun;
-use meta::{AdminAnswer, AdminRefusal, AdminRequest, Answer, Class, Op};
+use meta::{AdminAnswer, AdminRefusal, AdminRequest, Answer, Op};
 use proptest::prelude::*;
 use proto::{BranchId, Generation, Span, VolumeId};
 use schedule::{Retention, Schedule};
@@ -54,8 +52,7 @@ fn policies_are_created_attached_detached_and_deleted() {
     let created = world.apply(Some(3), create("d", keep_last(2)));
     assert_eq!(created, Answer::Admin(Ok(AdminAnswer::Done)));
     assert_eq!(world.apply(Some(3), create("d", keep_last(2))), created);
-    let exists = AdminRefusal::Exists { noun: Noun::Policy, name: "d".into() };
-    assert_eq!(world.admin(create("d", keep_last(3))), Err(exists));
+    assert_eq!(world.admin(create("d", keep_last(3))), err_exists(Noun::Policy, "d"));
     for (bad, why) in [
         (create("e", Retention::default()), "retention rule"),
         (create("e", keep_last(1001)), "1001"),
@@ -78,7 +75,7 @@ fn policies_are_created_attached_detached_and_deleted() {
     }
     assert!(matches!(world.admin(create("-", keep_last(1))), Err(AdminRefusal::BadName { .. })));
     assert_eq!(world.admin(attach(volume)), Ok(AdminAnswer::Done));
-    assert_eq!(world.admin(attach(volume)), Ok(AdminAnswer::Done), "a duplicate has no further effect");
+    assert_eq!(world.admin(attach(volume)), Ok(AdminAnswer::Done), "duplicate");
     let used = AdminRefusal::PolicyInUse { name: "d".into(), volumes: vec!["v".into()] };
     assert_eq!(world.admin(Op::PolicyDelete { policy: POLICY }), Err(used));
     world.admin(detach(volume)).expect("attached");
@@ -94,7 +91,7 @@ fn a_slot_runs_once_and_sealing_deletes_expired_snapshots() {
     let (mut world, volume, b) = World::with_volume(3, SIZE);
     world.admin(create("d", keep_last(2))).expect("creation succeeds");
     let late = run_slot(&world, volume, world.at_ms + DAY);
-    let changed = Err(AdminRefusal::Changed { name: "v".into() });
+    let changed = err_changed("v");
     assert_eq!(world.admin(late.clone()), changed, "not attached");
     world.admin(attach(volume)).expect("attached");
     assert_eq!(
@@ -108,9 +105,9 @@ fn a_slot_runs_once_and_sealing_deletes_expired_snapshots() {
         let op = run_slot(&world, volume, *slot);
         world.at_ms = *slot;
         world.admin(op.clone()).expect("sealed at once");
-        assert_eq!(world.admin(op), changed, "a duplicate has no further effect");
+        assert_eq!(world.admin(op), changed, "duplicate");
     }
-    assert_eq!(world.admin(late), changed, "a delayed command has no effect");
+    assert_eq!(world.admin(late), changed, "delayed command");
     let kept: Vec<String> = slots[3..].iter().map(|s| format!("run-{s}")).collect();
     assert_eq!(world.snapshot_names(volume), [vec!["mine".to_owned()], kept.clone()].concat());
     // Retention spares a snapshot while it is protected or has clones.
@@ -123,11 +120,7 @@ fn a_slot_runs_once_and_sealing_deletes_expired_snapshots() {
     world
         .admin(Op::SnapshotProtect { branch, generation, name: kept[0].clone(), until_ms, force: None })
         .expect("protection is extended");
-    let plan = Plan { groups: vec![vec![drive_of(1), drive_of(2), drive_of(3)]], chunks: vec![0; 2] };
-    let class = Class::default();
-    world
-        .admin(Op::CloneCreate { branch: b, generation: last.1, name: "c".into(), size: SIZE, class, plan })
-        .expect("cloned");
+    world.admin(clone_op(b, last.1.0, "c", SIZE)).expect("cloned");
     for d in 6..=8 {
         let op = run_slot(&world, volume, slots[0] + d * DAY);
         world.at_ms = slots[0] + d * DAY;
@@ -164,9 +157,7 @@ fn snapshots_from_an_earlier_attachment_of_a_policy_are_kept() {
     world.admin(quota(volume, 4, false)).expect("two count as manual and two as the policy's");
     assert_eq!(world.snapshot(volume, "a").map_err(|e| e.code()), Err(1602));
     // A volume in the trash does not keep a policy in use.
-    world
-        .admin(Op::VolumeTrash { volume, force: None, with_snapshots: true, despite_clones: false })
-        .expect("the volume is in the trash");
+    world.admin(trash_op(volume)).expect("the volume is in the trash");
     world.admin(Op::PolicyDelete { policy: POLICY }).expect("no volume uses it");
     world.admin(Op::VolumeRestore { volume, name: "v".into() }).expect("the volume is restored");
     assert!(world.state.policy_uses().is_empty());
@@ -204,7 +195,7 @@ fn a_slot_runs_again_after_its_seal_is_aborted() {
     let slot = world.at_ms + DAY;
     world.admin(run_slot(&world, volume, slot)).expect("the seal starts");
     let busy = run_slot(&world, volume, slot + DAY);
-    assert_eq!(world.admin(busy), Err(AdminRefusal::SealBusy { name: "v".into() }));
+    assert_eq!(world.admin(busy), err_seal_busy("v"));
     assert_eq!(
         world.state.policy_uses()[&(volume, POLICY)].ran_ms,
         slot,
@@ -251,7 +242,7 @@ fn a_quota_limits_manual_snapshots_and_policies() {
     world.admin(attach(volume)).expect_err("three manual snapshots use up the quota");
     world.admin(quota(volume, 20, false)).expect("the quota is raised");
     world.admin(attach(volume)).expect("the policy fits the quota");
-    world.admin(Op::VolumeDelete { volume, force: None, with_snapshots: true }).expect("deleted");
+    world.admin(delete_op(volume)).expect("deleted");
     assert!(world.state.policy_uses().is_empty() && world.state.quota(volume).is_none());
     world.admin(Op::PolicyDelete { policy: POLICY }).expect("not used any more");
 }

@@ -5,10 +5,8 @@
 //! Each drive then reports an inventory derived from `truth`. A branch stays frozen until the inventories
 //! determine its current replicas. See `docs/internals/consistency.md#metadata-loss`.
 
-use crate::common;
-
-use common::{MIB, World, created_op, drive_of, states, to};
-use meta::command::{PlaceItem, Plan, PruneItem, SnapshotItem};
+use crate::common::*;
+use meta::command::{PlaceItem, PruneItem, SnapshotItem};
 use meta::{AdminAnswer, AdminRefusal, MetaState, Op};
 use proto::control::{ChangeCause, HeldReplica, MetaAnswer, MetaRefusal, SessionKind, VolumeRef};
 use proto::found::{FoundBranch, FoundList, FoundReplica};
@@ -96,6 +94,11 @@ fn report(world: &mut World, truth: &MetaState, n: u32) {
     assert_eq!(report_inventory(world, n, inventory_of(truth, drive_of(n))), MetaAnswer::Ok);
 }
 
+/// Calls [`report`] for each of `nodes` in turn.
+fn report_from(world: &mut World, truth: &MetaState, nodes: &[u32]) {
+    nodes.iter().for_each(|n| report(world, truth, *n));
+}
+
 /// Attaches a guest by force. With `after`, the guest tries to resume from that epoch.
 fn attach(world: &mut World, branch: BranchId, node: u32, after: Option<Epoch>) -> MetaAnswer {
     world.node(Op::Attach {
@@ -128,15 +131,9 @@ fn rejoin(world: &mut World, n: u32) {
 
 /// Creates a ready clone `c`, on the given nodes, of the first snapshot of the 48 MiB branch `b`.
 fn clone(world: &mut World, b: BranchId, on: [u32; 3]) -> BranchId {
-    let plan = Plan { groups: vec![on.map(drive_of).to_vec()], chunks: vec![0; 3] };
-    let clone = Op::CloneCreate {
-        branch: b,
-        generation: Generation(1),
-        name: "c".into(),
-        size: 48 * MIB,
-        class: meta::Class::default(),
-        plan,
-    };
+    let (branch, generation, class) = (b, Generation(1), meta::Class::default());
+    let (name, size) = ("c".into(), 48 * MIB);
+    let clone = Op::CloneCreate { branch, generation, name, size, class, plan: plan_on(on, 3) };
     world.admin(clone).expect("the clone is created");
     let c = world.state.volume_named("c").expect("the clone exists").1.branch;
     create_replicas(world, c, on[0]);
@@ -166,8 +163,8 @@ fn a_volume_is_frozen_until_all_of_its_drives_have_reported() {
         report(&mut world, &truth, n);
     }
     assert!(!world.state.is_frozen(branch));
-    assert_eq!(states(&world.config(branch, 1)), [InSync; 3]);
-    assert!(matches!(attach(&mut world, branch, 1, None), MetaAnswer::Attached(_)));
+    assert_eq!(world.states(branch, 1), [InSync; 3]);
+    assert!(is_attached(&attach(&mut world, branch, 1, None)));
     // A duplicate report changes nothing.
     let before = world.state.branches()[&branch].clone();
     report(&mut world, &truth, 2);
@@ -177,7 +174,7 @@ fn a_volume_is_frozen_until_all_of_its_drives_have_reported() {
 #[test]
 fn an_unfinished_creation_or_growth_stays_pending() {
     let (mut world, volume, b) = World::with_volume(3, 32 * MIB);
-    let plan = Plan { groups: vec![[1, 2, 3].map(drive_of).to_vec()], chunks: vec![0; 2] };
+    let plan = plan_on([1, 2, 3], 2);
     let grown = world.admin(Op::VolumeResize { volume, from: 32 * MIB, to: 64 * MIB, plan });
     assert_eq!(grown, Ok(AdminAnswer::Done));
     let create = world.create_op("young", 32 * MIB, &[1, 2, 3]);
@@ -195,19 +192,15 @@ fn an_unfinished_creation_or_growth_stays_pending() {
         report_inventory(&mut world, n, inventory);
     }
     assert!(!world.state.is_frozen(b) && !world.state.is_frozen(creating));
-    assert_eq!(states(&world.config(b, 1)), [InSync; 3]);
-    assert_eq!(
-        states(&world.config(b, 2)),
-        [InSync, Stale, Stale],
-        "the existing replica is the resync source"
-    );
+    assert_eq!(world.states(b, 1), [InSync; 3]);
+    assert_eq!(world.states(b, 2), [InSync, Stale, Stale], "the existing replica is the resync source");
     assert_eq!(world.state.branches()[&b].geometry.size, 64 * MIB, "the acknowledged size is kept");
     assert!(!world.state.is_healthy(creating));
     for branch in [b, creating] {
         create_replicas(&mut world, branch, 1);
         assert!(world.state.branches()[&branch].pending().is_none());
     }
-    assert_eq!(states(&world.config(b, 3)), [InSync; 3]);
+    assert_eq!(world.states(b, 3), [InSync; 3]);
 }
 
 #[test]
@@ -231,7 +224,7 @@ fn an_unfinished_creation_is_not_restarted_if_a_drive_is_lost() {
 fn an_unused_growth_is_restarted_even_if_a_drive_is_lost() {
     let (mut world, volume, branch) = World::with_volume(4, 16 * MIB);
     let before = world.state.clone();
-    let plan = Plan { groups: vec![[2, 3, 4].map(drive_of).to_vec()], chunks: vec![0] };
+    let plan = plan_on([2, 3, 4], 1);
     world.admin(Op::VolumeResize { volume, from: 16 * MIB, to: 32 * MIB, plan }).unwrap();
     let grown = world.state.clone();
     for (truth, unfreezes) in [(&before, true), (&grown, false)] {
@@ -251,8 +244,7 @@ fn an_unused_growth_is_restarted_even_if_a_drive_is_lost() {
 fn a_multipart_inventory_starts_over_after_a_new_mount() {
     let (mut world, _, branch) = World::with_volume(3, 64 * MIB);
     let truth = restore_current(&mut world);
-    report(&mut world, &truth, 1);
-    report(&mut world, &truth, 2);
+    report_from(&mut world, &truth, &[1, 2]);
     let all = proto::found::parts(inventory_of(&truth, drive_of(3)), 1);
     assert_eq!(all.len(), 5, "four replicas and a final part");
     let part = |world: &mut World, opening: u64, i: usize| {
@@ -297,8 +289,7 @@ fn a_newer_configuration_on_the_drives_overrides_the_backup() {
     install_state(&mut world, backup.restored(RESTORE_MS));
     // Drive 3 reports first. Its configuration names drive 4, so recovery waits for drive 4.
     report_inventory(&mut world, 3, old);
-    report(&mut world, &truth, 1);
-    report(&mut world, &truth, 2);
+    report_from(&mut world, &truth, &[1, 2]);
     assert!(world.state.is_frozen(b), "drive 4 may have newer data than drive 3");
     report(&mut world, &truth, 4);
     let config = world.config(b, 0);
@@ -314,17 +305,16 @@ fn a_newer_configuration_on_the_drives_overrides_the_backup() {
 fn a_replica_that_missed_writes_since_the_backup_is_stale() {
     let (mut world, _, branch) = World::with_volume(3, 16 * MIB);
     let backup = world.state.clone();
-    let attachment = world.guest(branch, 1);
+    let epoch = world.guest(branch, 1).epoch;
     let old = inventory_of(&backup, drive_of(3));
     let changes = vec![to(&world.config(branch, 0), 0, ChangeCause::Silent, drive_of(3), Stale)];
-    world.node(Op::Propose { branch, epoch: attachment.epoch, changes });
+    world.node(Op::Propose { branch, epoch, changes });
     let truth = world.state.clone();
     // The newest configuration on the drives marks replica 3 as stale.
     install_state(&mut world, backup.clone().restored(RESTORE_MS));
     report_inventory(&mut world, 3, old.clone());
-    report(&mut world, &truth, 1);
-    report(&mut world, &truth, 2);
-    assert_eq!(states(&world.config(branch, 0)), [InSync, InSync, Stale]);
+    report_from(&mut world, &truth, &[1, 2]);
+    assert_eq!(world.states(branch, 0), [InSync, InSync, Stale]);
     // Drive 3 was rolled back: the configuration lists it as in-sync, but it missed the last session.
     let mut late = backup.clone();
     install_state(&mut world, std::mem::take(&mut late));
@@ -333,9 +323,8 @@ fn a_replica_that_missed_writes_since_the_backup_is_stale() {
     let truth = world.state.clone();
     install_state(&mut world, backup.clone().restored(RESTORE_MS));
     report_inventory(&mut world, 3, old.clone());
-    report(&mut world, &truth, 1);
-    report(&mut world, &truth, 2);
-    assert_eq!(states(&world.config(branch, 0)), [InSync, InSync, Stale]);
+    report_from(&mut world, &truth, &[1, 2]);
+    assert_eq!(world.states(branch, 0), [InSync, InSync, Stale]);
     // A session that never served I/O wrote nothing, so a replica that missed it is still in-sync. The same
     // holds for a configuration that an earlier restore only renumbered.
     install_state(&mut world, backup.restored(RESTORE_MS));
@@ -346,7 +335,7 @@ fn a_replica_that_missed_writes_since_the_backup_is_stale() {
         report_inventory(&mut world, n, inventory);
     }
     report_inventory(&mut world, 3, old);
-    assert_eq!(states(&world.config(branch, 0)), [InSync, InSync, InSync]);
+    assert_eq!(world.states(branch, 0), [InSync, InSync, InSync]);
 }
 
 /// A resync target is created with the newest configuration, which the in-sync replicas may not have received
@@ -354,16 +343,15 @@ fn a_replica_that_missed_writes_since_the_backup_is_stale() {
 #[test]
 fn a_stale_replica_may_hold_the_newest_configuration() {
     let (mut world, _, branch) = World::with_volume(3, 16 * MIB);
-    let attachment = world.guest(branch, 1);
+    let epoch = world.guest(branch, 1).epoch;
     let before = world.state.clone();
     let changes = vec![to(&world.config(branch, 0), 0, ChangeCause::Silent, drive_of(3), Stale)];
-    world.node(Op::Propose { branch, epoch: attachment.epoch, changes });
+    world.node(Op::Propose { branch, epoch, changes });
     let truth = world.state.clone();
     install_state(&mut world, before.clone().restored(RESTORE_MS));
     report(&mut world, &truth, 3);
-    report(&mut world, &before, 1);
-    report(&mut world, &before, 2);
-    assert_eq!(states(&world.config(branch, 0)), [InSync, InSync, Stale]);
+    report_from(&mut world, &before, &[1, 2]);
+    assert_eq!(world.states(branch, 0), [InSync, InSync, Stale]);
 }
 
 /// A session that the lost metad opened keeps running, and writes to a resync target between the drives'
@@ -371,13 +359,13 @@ fn a_stale_replica_may_hold_the_newest_configuration() {
 #[test]
 fn a_replica_stays_in_sync_even_if_reports_are_from_different_times() {
     let (mut world, _, branch) = World::with_volume(3, 16 * MIB);
-    let attachment = world.guest(branch, 1);
+    let epoch = world.guest(branch, 1).epoch;
     let changes = vec![to(&world.config(branch, 0), 0, ChangeCause::Silent, drive_of(3), Stale)];
-    world.node(Op::Propose { branch, epoch: attachment.epoch, changes });
+    world.node(Op::Propose { branch, epoch, changes });
     let truth = world.state.clone();
     let later = |n: u32, epochs: u32, numbers: u64| {
         let mut inventory = inventory_of(&truth, drive_of(n));
-        inventory[0].epoch = Epoch(attachment.epoch.0 + epochs);
+        inventory[0].epoch = Epoch(epoch.0 + epochs);
         inventory[0].served = inventory[0].epoch;
         inventory[0].replicas[0].configuration.number.0 += numbers;
         inventory
@@ -390,7 +378,7 @@ fn a_replica_stays_in_sync_even_if_reports_are_from_different_times() {
         for (n, inventory) in (1..).zip(inventory) {
             report_inventory(&mut world, n, inventory);
         }
-        assert_eq!(states(&world.config(branch, 0)), expected);
+        assert_eq!(world.states(branch, 0), expected);
     }
 }
 
@@ -398,8 +386,7 @@ fn a_replica_stays_in_sync_even_if_reports_are_from_different_times() {
 fn a_volume_stays_frozen_if_an_in_sync_replica_was_erased() {
     let (mut world, _, branch) = World::with_volume(4, 16 * MIB);
     let truth = restore_current(&mut world);
-    report(&mut world, &truth, 1);
-    report(&mut world, &truth, 3);
+    report_from(&mut world, &truth, &[1, 3]);
     // Drive 2 no longer has its replica.
     report_inventory(&mut world, 2, vec![]);
     report_inventory(&mut world, 4, vec![]);
@@ -428,7 +415,7 @@ fn a_leaving_member_without_a_replica_is_removed() {
     assert!(world.state.is_frozen(branch), "the volume may have grown onto drive 4");
     report_inventory(&mut world, 4, vec![]);
     assert!(!world.state.is_frozen(branch));
-    assert_eq!(states(&world.config(branch, 0)), [InSync, InSync]);
+    assert_eq!(world.states(branch, 0), [InSync, InSync]);
 }
 
 #[test]
@@ -453,11 +440,7 @@ fn a_backup_of_a_frozen_volume_is_no_newer_than_the_original_backup() {
     }
     report_inventory(&mut world, 4, vec![]);
     assert!(!world.state.is_frozen(branch));
-    assert_eq!(
-        states(&world.config(branch, 0)),
-        [InSync, InSync, Stale],
-        "replica 3 missed writes since the backup"
-    );
+    assert_eq!(world.states(branch, 0), [InSync, InSync, Stale], "replica 3 missed writes since the backup");
 }
 
 #[test]
@@ -465,8 +448,7 @@ fn a_rolled_back_drive_can_be_declared_lost_after_it_has_reported() {
     let (mut world, _, branch) = World::with_volume(3, 16 * MIB);
     let truth = restore_current(&mut world);
     report_inventory(&mut world, 3, vec![]);
-    report(&mut world, &truth, 1);
-    report(&mut world, &truth, 2);
+    report_from(&mut world, &truth, &[1, 2]);
     assert!(world.state.is_frozen(branch));
     assert_eq!(world.admin(Op::DriveLost { drive: drive_of(3) }), Ok(AdminAnswer::Done));
     assert!(!world.state.is_frozen(branch));
@@ -476,12 +458,11 @@ fn a_rolled_back_drive_can_be_declared_lost_after_it_has_reported() {
 fn a_drive_that_never_returns_can_be_declared_lost() {
     let (mut world, _, branch) = World::with_volume(3, 16 * MIB);
     let truth = restore_current(&mut world);
-    report(&mut world, &truth, 1);
-    report(&mut world, &truth, 2);
+    report_from(&mut world, &truth, &[1, 2]);
     assert!(world.state.is_frozen(branch));
     assert_eq!(world.admin(Op::DriveLost { drive: drive_of(3) }), Ok(AdminAnswer::Done));
     assert!(!world.state.is_frozen(branch));
-    assert_eq!(states(&world.config(branch, 0)), [InSync, InSync], "the lost drive is no longer a member");
+    assert_eq!(world.states(branch, 0), [InSync, InSync], "the lost drive is no longer a member");
 }
 
 #[test]
@@ -507,7 +488,7 @@ fn an_epoch_issued_since_the_backup_is_never_reused() {
     // Restore the same backup again. The drives have seen its next lineage, so a further one is needed.
     let again = world.state.clone();
     install_state(&mut world, backup.restored(RESTORE_MS + 1000));
-    (1..=3).for_each(|n| report(&mut world, &again, n));
+    report_from(&mut world, &again, &[1, 2, 3]);
     assert_eq!(
         world.state.untold(),
         BTreeSet::from([drive_of(1)]),
@@ -574,15 +555,12 @@ fn a_volume_created_since_the_backup_is_kept_and_can_be_adopted() {
     assert!(matches!(world.admin(adopt(None)), Ok(AdminAnswer::VolumeCreated { .. })));
     assert_eq!(world.state.volume_named("new").unwrap().1.branch, branch);
     assert_eq!(world.state.branches()[&branch].geometry.size, 32 * MIB);
-    assert!(matches!(attach(&mut world, branch, 1, None), MetaAnswer::Attached(_)));
+    assert!(is_attached(&attach(&mut world, branch, 1, None)));
     // New volumes do not reuse the ids of adopted ones.
     (1..=3).for_each(|n| world.up(n, 1));
     let (_, next) = world.volume("next", 16 * MIB, &[1, 2, 3]);
     assert!(next > branch);
-    assert!(
-        matches!(world.admin(adopt(None)), Err(AdminRefusal::NotFound { .. })),
-        "only the first time counts"
-    );
+    assert!(matches!(world.admin(adopt(None)), Err(AdminRefusal::NotFound { .. })), "second attempt");
 }
 
 #[test]
@@ -592,7 +570,7 @@ fn an_unknown_volume_is_erased_only_by_an_explicit_discard() {
     let (_, branch) = world.volume("new", 16 * MIB, &[1, 2, 3]);
     let truth = world.state.clone();
     install_state(&mut world, backup.restored(RESTORE_MS));
-    (1..=3).for_each(|n| report(&mut world, &truth, n));
+    report_from(&mut world, &truth, &[1, 2, 3]);
     assert_eq!(world.admin(Op::Discard { branch }), Ok(AdminAnswer::Done));
     assert_eq!(world.state.garbage(drive_of(2), 9).len(), 1);
     assert!(matches!(world.admin(Op::Adopt { branch, name: None }), Err(AdminRefusal::NotFound { .. })));
@@ -624,7 +602,7 @@ fn a_frozen_volume_can_be_deleted_once_all_drives_have_reported() {
 fn deleting_a_frozen_volume_deletes_its_earlier_branches() {
     let (mut world, volume, branch) = World::with_volume(3, 16 * MIB);
     snapshot(&mut world, volume, "s");
-    let plan = Plan { groups: vec![vec![drive_of(1), drive_of(2), drive_of(3)]], chunks: vec![0] };
+    let plan = plan_on([1, 2, 3], 1);
     world
         .admin(Op::Rollback { volume, seen: branch, branch, generation: Generation(1), plan, safety: None })
         .unwrap();
@@ -646,7 +624,7 @@ fn a_volume_that_grew_onto_unknown_drives_waits_for_them() {
     let mut world = World::with_nodes(6);
     let three = World::with_nodes(3);
     let (volume, branch) = world.volume("v", 16 * MIB, &[1, 2, 3]);
-    let plan = Plan { groups: vec![[4, 5, 6].map(drive_of).to_vec()], chunks: vec![0] };
+    let plan = plan_on([4, 5, 6], 1);
     let mut backup = three;
     assert_eq!(backup.volume("v", 16 * MIB, &[1, 2, 3]), (volume, branch));
     world.admin(Op::VolumeResize { volume, from: 16 * MIB, to: 32 * MIB, plan }).unwrap();
@@ -670,7 +648,7 @@ fn a_volume_that_grew_onto_unknown_drives_waits_for_them() {
         let volume = world.state.volume_named("v").expect("the volume is restored").1;
         assert_eq!((volume.branch, world.state.is_frozen(branch)), (branch, false));
         assert_eq!(world.state.branches()[&branch].geometry.size, 32 * MIB);
-        assert_eq!(states(&world.config(branch, 1)), [InSync; 3]);
+        assert_eq!(world.states(branch, 1), [InSync; 3]);
     }
 }
 
@@ -704,7 +682,7 @@ fn an_adopted_volume_keeps_its_number_of_copies() {
     assert_eq!(world.admin(Op::DriveLost { drive: drive_of(3) }), Ok(AdminAnswer::Done));
     world.admin(Op::Adopt { branch, name: None }).expect("two of three are enough");
     assert_eq!(
-        (world.state.branches()[&branch].class.copies, states(&world.config(branch, 0))),
+        (world.state.branches()[&branch].class.copies, world.states(branch, 0)),
         (3, vec![InSync, InSync])
     );
 }
@@ -720,7 +698,7 @@ fn snapshots_created_since_the_backup_are_kept_and_deleted_ones_removed() {
     let truth = world.state.clone();
     install_state(&mut world, backup.restored(RESTORE_MS));
     assert_eq!(world.state.owed().count(), 0, "no retention lists are sent for a frozen branch");
-    (1..=3).for_each(|n| report(&mut world, &truth, n));
+    report_from(&mut world, &truth, &[1, 2, 3]);
     assert_eq!(world.snapshot_names(volume), ["old", &format!("found-{branch}-g3")]);
     let list = world.state.keep_list(branch, drive_of(1)).unwrap();
     assert_eq!(list.kept.iter().collect::<Vec<_>>(), [Generation(1), Generation(3)]);
@@ -733,14 +711,14 @@ fn a_rollback_since_the_backup_is_recovered_by_adopting_the_new_branch() {
     let (mut world, v, branch) = World::with_volume(3, 16 * MIB);
     snapshot(&mut world, v, "s");
     let backup = world.state.clone();
-    let plan = Plan { groups: vec![vec![drive_of(1), drive_of(2), drive_of(3)]], chunks: vec![0] };
+    let plan = plan_on([1, 2, 3], 1);
     let (volume, seen, generation) = (v, branch, Generation(1));
     world.admin(Op::Rollback { volume, seen, branch, generation, plan, safety: None }).unwrap();
     let now = world.state.volumes()[&v].branch;
     create_replicas(&mut world, now, 1);
     let truth = world.state.clone();
     install_state(&mut world, backup.restored(RESTORE_MS));
-    (1..=3).for_each(|n| report(&mut world, &truth, n));
+    report_from(&mut world, &truth, &[1, 2, 3]);
     assert!(world.state.is_frozen(branch), "the old branch's head has been freed");
     let refused = world.admin(Op::Adopt { branch: now, name: Some("other".into()) });
     assert!(matches!(refused, Err(AdminRefusal::Frozen { .. })), "{refused:?}");
@@ -761,7 +739,7 @@ fn volumes_snapshots_and_clones_are_recovered_from_the_drives_alone() {
     let truth = world.state.clone();
     install_state(&mut world, MetaState::from_drives(ClusterId(77), "c", "t", RESTORE_MS));
     (1..=3).for_each(|n| rejoin(&mut world, n));
-    (1..=3).for_each(|n| report(&mut world, &truth, n));
+    report_from(&mut world, &truth, &[1, 2, 3]);
     assert_eq!(world.state.volume_named("v").unwrap().1.branch, branch);
     assert_eq!(world.state.volume_named("c").unwrap().1.branch, c);
     assert_eq!(world.state.branches()[&branch].geometry, truth.branches()[&branch].geometry);
@@ -792,7 +770,7 @@ fn snapshots_and_clones_of_a_shrunk_volume_keep_their_size() {
     let sizes: Vec<u64> = world.state.snapshots_of(row.volume).map(|(_, s)| s.size).collect();
     assert_eq!((row.geometry.size, sizes), (16 * MIB, vec![48 * MIB]));
     assert_eq!(world.state.branches()[&c].parent, truth.branches()[&c].parent);
-    assert_eq!((states(&world.config(branch, 2)), world.state.left_over().len()), (vec![InSync; 3], 0));
+    assert_eq!((world.states(branch, 2), world.state.left_over().len()), (vec![InSync; 3], 0));
 }
 
 #[test]
@@ -827,7 +805,7 @@ fn no_snapshot_is_deleted_before_the_drives_have_reported_its_clones() {
     install_state(&mut world, backup.restored(RESTORE_MS));
     let delete = Op::SnapshotDelete { branch, generation: Generation(1), name: "s".into() };
     assert!(matches!(world.admin(delete.clone()), Err(AdminRefusal::Frozen { .. })));
-    (1..=3).for_each(|n| report(&mut world, &truth, n));
+    report_from(&mut world, &truth, &[1, 2, 3]);
     assert!(matches!(world.admin(delete), Err(AdminRefusal::HasClones { .. })));
 }
 

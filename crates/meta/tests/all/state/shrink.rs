@@ -3,24 +3,17 @@
 //!
 //! See `docs/internals/consistency.md#resizing`.
 
-use crate::common;
-
-use common::fleet::Fleet;
-use common::*;
-use meta::admin::{Shrink, SnapshotName, SnapshotOrder};
-use meta::command::Plan;
-use meta::{AdminAnswer, AdminRefusal, AdminRequest, Class, JobState, Op};
+use crate::common::fleet::{Fleet, snapshot_request};
+use crate::common::*;
+use meta::admin::Shrink;
+use meta::{AdminAnswer, AdminRefusal, AdminRequest, JobState, Op};
 use proto::control::{JobOrder, JobTrouble, JobWork, MetaAnswer, MetaRefusal, SessionKind, VolumeRef};
 use proto::{BranchId, Epoch, Generation, Geometry, JobId, NodeId, ProcessNumber, Span, VolumeId};
-use std::collections::BTreeMap;
 
 const SIZE: u64 = 40 * MIB;
-const SMALL_SIZE: u64 = 10 * MIB;
+const SMALLER: u64 = 10 * MIB;
 const JOB: JobId = JobId(1);
 
-fn plan(chunks: usize) -> Plan {
-    Plan { groups: vec![[1, 2, 3].map(drive_of).to_vec()], chunks: vec![0; chunks] }
-}
 fn shrink(volume: VolumeId, branch: BranchId, to: u64, discard: bool) -> Op {
     Op::VolumeShrink { volume, branch, from: SIZE, to, discard }
 }
@@ -43,62 +36,49 @@ fn job_in_progress(job: u64) -> AdminRefusal {
 #[test]
 fn a_refused_shrink_names_the_obstacle() {
     let (mut world, volume, b) = World::with_volume(3, SIZE);
-    let changed = Err(AdminRefusal::Changed { name: "v".into() });
+    let changed = err_changed("v");
     let op = |from, to| Op::VolumeShrink { volume, branch: b, from, to, discard: false };
-    assert_eq!(world.admin(op(SIZE + MIB, SMALL_SIZE)), changed);
+    assert_eq!(world.admin(op(SIZE + MIB, SMALLER)), changed);
     assert_eq!(world.admin(op(SIZE, SIZE)), changed);
-    assert_eq!(world.admin(shrink(volume, BranchId(9), SMALL_SIZE, false)), changed);
+    assert_eq!(world.admin(shrink(volume, BranchId(9), SMALLER, false)), changed);
     assert_eq!(world.admin(op(SIZE, 100)).map_err(|e| e.code()), Err(1201));
     let epoch = world.guest(b, 2).epoch;
-    let refused = world.admin(shrink(volume, b, SMALL_SIZE, true)).expect_err("a guest is attached");
+    let refused = world.admin(shrink(volume, b, SMALLER, true)).expect_err("a guest is attached");
     assert_eq!((refused.code(), refused.fix()), (1203, "detach it on node node-2".into()));
     world.node(Op::Detach { branch: b, epoch, clean: false });
     // A seal in progress blocks the shrink.
     world.snapshot(volume, "a").expect("the seal starts");
-    assert_eq!(
-        world.admin(shrink(volume, b, SMALL_SIZE, true)),
-        Err(AdminRefusal::SealBusy { name: "v".into() })
-    );
+    assert_eq!(world.admin(shrink(volume, b, SMALLER, true)), err_seal_busy("v"));
     let epoch = open_maintenance(&mut world, b, 1);
     world.detach(b, epoch);
     // A clone cannot shrink while it is being created, is linked to its parent, or is being flattened.
-    let class = Class::default();
-    let (branch, generation, name) = (b, Generation(1), "c".into());
-    world
-        .admin(Op::CloneCreate { branch, generation, name, size: SIZE, class, plan: plan(3) })
-        .expect("cloned");
+    world.admin(clone_op(b, 1, "c", SIZE)).expect("cloned");
     let (clone_id, row) = world.state.volume_named("c").expect("creation succeeds");
-    let clone_branch = row.branch;
-    assert_eq!(
-        world.admin(shrink(clone_id, clone_branch, SMALL_SIZE, true)),
-        Err(AdminRefusal::NotReady { name: "c".into() })
-    );
-    let epoch = open_maintenance(&mut world, clone_branch, 1);
-    world.node(created_op(clone_branch, epoch, 1));
+    let fork = row.branch;
+    assert_eq!(world.admin(shrink(clone_id, fork, SMALLER, true)), err_not_ready("c"));
+    let epoch = open_maintenance(&mut world, fork, 1);
+    world.node(created_op(fork, epoch, 1));
     let clone = AdminRefusal::ShrinkClone { name: "c".into(), parent: "v@a".into() };
-    assert_eq!(world.admin(shrink(clone_id, clone_branch, SMALL_SIZE, true)), Err(clone));
-    world.admin(Op::Flatten { volume: clone_id, branch: clone_branch }).expect("a clone can be flattened");
-    let refused = world.admin(shrink(clone_id, clone_branch, SMALL_SIZE, true)).expect_err("a job runs");
+    assert_eq!(world.admin(shrink(clone_id, fork, SMALLER, true)), Err(clone));
+    world.admin(Op::Flatten { volume: clone_id, branch: fork }).expect("a clone can be flattened");
+    let refused = world.admin(shrink(clone_id, fork, SMALLER, true)).expect_err("a job runs");
     assert_eq!(refused.what(), "Volume c is busy with job j1 (flatten)");
-    world.node(Op::Cut { branch: clone_branch, epoch, job: JOB });
+    world.node(Op::Cut { branch: fork, epoch, job: JOB });
     assert_eq!(
-        world.admin(shrink(clone_id, clone_branch, SMALL_SIZE, true)),
+        world.admin(shrink(clone_id, fork, SMALLER, true)),
         Ok(AdminAnswer::JobStarted { job: JobId(2) })
     );
-    assert_eq!(
-        world.admin(Op::Flatten { volume: clone_id, branch: clone_branch }).map_err(|e| e.code()),
-        Err(1506)
-    );
+    assert_eq!(world.admin(Op::Flatten { volume: clone_id, branch: fork }).map_err(|e| e.code()), Err(1506));
 }
 
 #[test]
 fn a_shrink_job_blocks_attach_snapshot_and_growth() {
     let (mut world, v, b) = World::with_volume(3, SIZE);
     let started = Ok(AdminAnswer::JobStarted { job: JOB });
-    assert_eq!(world.admin(shrink(v, b, SMALL_SIZE, false)), started);
-    assert_eq!(world.admin(shrink(v, b, SMALL_SIZE, false)), started, "a retry returns the same job");
+    assert_eq!(world.admin(shrink(v, b, SMALLER, false)), started);
+    assert_eq!(world.admin(shrink(v, b, SMALLER, false)), started, "a retry returns the same job");
     assert_eq!(
-        world.admin(shrink(v, b, SMALL_SIZE, true)),
+        world.admin(shrink(v, b, SMALLER, true)),
         Err(job_in_progress(1)),
         "a different shrink is refused"
     );
@@ -108,7 +88,7 @@ fn a_shrink_job_blocks_attach_snapshot_and_growth() {
         world.admin(Op::ForkPoint { volume, branch, generation, id: 3, name: None }),
         Err(job_in_progress(1))
     );
-    let grow = Op::VolumeResize { volume: v, from: SIZE, to: 60 * MIB, plan: plan(1) };
+    let grow = Op::VolumeResize { volume: v, from: SIZE, to: 60 * MIB, plan: plan_on([1, 2, 3], 1) };
     assert_eq!(world.admin(grow.clone()), Err(job_in_progress(1)));
     for force in [false, true] {
         let Op::Attach { volume, node, process, kind, holder_unheard, after, .. } =
@@ -119,7 +99,7 @@ fn a_shrink_job_blocks_attach_snapshot_and_growth() {
         let attach = Op::Attach { volume, node, process, kind, force, holder_unheard, after };
         assert_eq!(world.node(attach), MetaAnswer::Refused(MetaRefusal::Shrinking { job: JOB }));
     }
-    let order = JobOrder { job: JOB, work: JobWork::Shrink { from: SIZE, to: SMALL_SIZE, discard: false } };
+    let order = JobOrder { job: JOB, work: JobWork::Shrink { from: SIZE, to: SMALLER, discard: false } };
     world.assign(b, 1);
     let attachment = world.attached(b, 1, SessionKind::Maintenance);
     assert_eq!((attachment.job, attachment.geometry.size), (Some(order), SIZE));
@@ -138,7 +118,7 @@ fn a_shrink_job_blocks_attach_snapshot_and_growth() {
 fn setting_the_size_needs_the_current_epoch_and_job() {
     let (mut world, volume, branch) = World::with_volume(3, SIZE);
     world.snapshot(volume, "a").expect("sealed at once");
-    world.admin(shrink(volume, branch, SMALL_SIZE, true)).expect("the shrink starts");
+    world.admin(shrink(volume, branch, SMALLER, true)).expect("the shrink starts");
     let epoch = open_maintenance(&mut world, branch, 2);
     world.node(shrunk(branch, Epoch(epoch.0 - 1)));
     world.node(Op::Shrunk { branch, epoch, job: JobId(2), written: None });
@@ -148,26 +128,22 @@ fn setting_the_size_needs_the_current_epoch_and_job() {
     else {
         panic!("expected a job response")
     };
-    let small = Geometry { size: SMALL_SIZE, chunk_shift: 24 };
+    let small = Geometry { size: SMALLER, chunk_shift: 24 };
     assert_eq!((now, job, geometry, placement), (epoch, None, small, None));
-    assert_eq!((size(&world, branch), world.state.jobs()[&JOB].state), (SMALL_SIZE, JobState::Done));
+    assert_eq!((size(&world, branch), world.state.jobs()[&JOB].state), (SMALLER, JobState::Done));
     assert_eq!(world.admin(Op::JobCancel { job: JOB }).map_err(|e| e.code()), Err(1503), "too late");
     let before = world.state.clone();
     world.node(shrunk(branch, epoch));
-    assert_eq!(
-        (before.branches(), before.jobs()),
-        (world.state.branches(), world.state.jobs()),
-        "a duplicate has no further effect"
-    );
+    assert_eq!((before.branches(), before.jobs()), (world.state.branches(), world.state.jobs()), "duplicate");
     // Chunks beyond the new end stay placed for the snapshots that cover them.
     assert_eq!(world.state.chunks(branch).expect("the branch exists").count(), 3);
     assert_eq!(world.state.snapshots()[&(branch, Generation(1))].size, SIZE);
     world.snapshot(volume, "small").expect("the seal starts");
     world.node(Op::Sealed { branch, epoch, generation: Generation(2) });
-    assert_eq!(world.state.snapshots()[&(branch, Generation(2))].size, SMALL_SIZE);
+    assert_eq!(world.state.snapshots()[&(branch, Generation(2))].size, SMALLER);
     // Growth reuses those chunks and places only the additional ones.
-    let grow = |from, to, n| Op::VolumeResize { volume, from, to, plan: plan(n) };
-    assert_eq!(world.admin(grow(SMALL_SIZE, SIZE, 0)), Ok(AdminAnswer::Done));
+    let grow = |from, to, n| Op::VolumeResize { volume, from, to, plan: plan_on([1, 2, 3], n) };
+    assert_eq!(world.admin(grow(SMALLER, SIZE, 0)), Ok(AdminAnswer::Done));
     assert!(world.state.branches()[&branch].pending().is_none(), "no replicas need to be created");
     assert_eq!(world.admin(grow(SIZE, 80 * MIB, 2)), Ok(AdminAnswer::Done));
     assert_eq!(world.state.chunks(branch).expect("the branch exists").count(), 5);
@@ -180,26 +156,23 @@ fn setting_the_size_needs_the_current_epoch_and_job() {
 fn clones_of_and_rollbacks_to_a_larger_snapshot_have_its_size() {
     let (mut world, volume, b) = World::with_volume(3, SIZE);
     world.snapshot(volume, "a").expect("sealed at once");
-    world.admin(shrink(volume, b, SMALL_SIZE, true)).expect("the shrink starts");
+    world.admin(shrink(volume, b, SMALLER, true)).expect("the shrink starts");
     let epoch = open_maintenance(&mut world, b, 2);
     world.node(shrunk(b, epoch));
-    let (class, name) = (Class::default(), "c".into());
-    let (branch, generation) = (b, Generation(1));
-    world
-        .admin(Op::CloneCreate { branch, generation, name, size: SIZE, class, plan: plan(3) })
-        .expect("cloned");
+    let generation = Generation(1);
+    world.admin(clone_op(b, 1, "c", SIZE)).expect("cloned");
     let safety = None;
     world
-        .admin(Op::Rollback { volume, seen: b, branch: b, generation, plan: plan(3), safety })
+        .admin(Op::Rollback { volume, seen: b, branch: b, generation, plan: plan_on([1, 2, 3], 3), safety })
         .expect("detached");
     assert_eq!(size(&world, world.state.volumes()[&volume].branch), SIZE);
-    assert_eq!(size(&world, b), SMALL_SIZE, "the old branch keeps its size");
+    assert_eq!(size(&world, b), SMALLER, "the old branch keeps its size");
 }
 
 #[test]
 fn data_beyond_the_new_end_fails_the_job_and_changes_nothing() {
     let (mut world, volume, branch) = World::with_volume(3, SIZE);
-    world.admin(shrink(volume, branch, SMALL_SIZE, false)).expect("the shrink starts");
+    world.admin(shrink(volume, branch, SMALLER, false)).expect("the shrink starts");
     let epoch = open_maintenance(&mut world, branch, 2);
     let found = Op::Shrunk { branch, epoch, job: JOB, written: Some(12_345) };
     world.node(found.clone());
@@ -232,7 +205,7 @@ fn an_earlier_guest_cannot_resume_after_a_shrink() {
         let MetaAnswer::Attached(a) = world.node(attach(2, SessionKind::Maintenance, None)) else {
             panic!("the dead guest was not displaced")
         };
-        world.admin(shrink(volume, branch, SMALL_SIZE, discard)).expect("no guest is attached");
+        world.admin(shrink(volume, branch, SMALLER, discard)).expect("no guest is attached");
         if completes {
             world.node(shrunk(branch, a.epoch));
         } else {
@@ -244,10 +217,7 @@ fn an_earlier_guest_cannot_resume_after_a_shrink() {
             matches!(refused, MetaAnswer::Refused(MetaRefusal::Superseded { node: NodeId(0), .. })),
             "{refused:?}"
         );
-        assert!(
-            matches!(world.node(attach(1, SessionKind::Guest, None)), MetaAnswer::Attached(_)),
-            "a new guest may attach"
-        );
+        assert!(is_attached(&world.node(attach(1, SessionKind::Guest, None))), "a new guest may attach");
     }
 }
 
@@ -271,9 +241,7 @@ fn a_shrink_job_gets_a_session_and_survives_a_leader_change() {
     assert_eq!(fleet.admin(resize(10, all)), Ok(AdminAnswer::JobStarted { job: JobId(2) }));
     fleet.run(Span::secs(3));
     assert!(fleet.job_states().pop().expect("the job is running").1.contains("out of space"));
-    let name = SnapshotName { volume: "v".into(), snapshot: "x".into() };
-    let items = vec![SnapshotOrder { name, id: 6 }];
-    let create = AdminRequest::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 };
+    let create = snapshot_request("v", "x", 6);
     let token = fleet.submit(900, create);
     fleet.run(Span::secs(1));
     assert_eq!(fleet.admin_responses[&token], Some(Err(job_in_progress(2))));

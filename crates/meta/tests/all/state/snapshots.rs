@@ -3,9 +3,7 @@
 //! The tests check exact responses, also to duplicate and delayed commands. A retention list is pending until
 //! its drive acknowledges it. See `docs/internals/consistency.md#snapshots`.
 
-use crate::common;
-
-use common::*;
+use crate::common::*;
 use meta::command::{PlaceItem, PruneItem, SnapshotItem};
 use meta::refusal::Noun;
 use meta::{AdminAnswer, AdminRefusal, MetaState, Op, Seal, SnapshotState};
@@ -61,8 +59,7 @@ fn a_cleanly_detached_volume_is_sealed_at_once() {
     let branch = &world.state.branches()[&b];
     assert_eq!((branch.generation, branch.unsealed, branch.sealing), (g(2), g(2), None));
     assert_eq!(world.pending_lists(), [1, 2, 3].map(|n| (drive_of(n), b)));
-    let exists = AdminRefusal::Exists { noun: Noun::Snapshot, name: "v@a".into() };
-    assert_eq!(world.snapshot(volume, "a"), Err(exists));
+    assert_eq!(world.snapshot(volume, "a"), err_exists(Noun::Snapshot, "v@a"));
     assert_eq!(world.snapshot(volume, "b"), started(&[(b, 2)]));
     assert_eq!(world.retained(b), [1, 2]);
     ack_lists(&mut world);
@@ -82,7 +79,7 @@ fn a_seal_is_confirmed_only_with_the_current_epoch_and_generation() {
     let views = world.state.views(branch).unwrap();
     assert_eq!((views.head, views.open()), (g(2), g(1)));
     assert!(views.sealing.is_some_and(|s| s.generation == g(1) && !s.group));
-    assert_eq!(world.snapshot(volume, "b"), Err(AdminRefusal::SealBusy { name: "v".into() }));
+    assert_eq!(world.snapshot(volume, "b"), err_seal_busy("v"));
     let busy = AdminRefusal::NotSealed { name: "v@a".into() };
     assert_eq!(world.admin(delete(branch, 1, "a")), Err(busy));
     for (epoch, n) in
@@ -105,13 +102,13 @@ fn a_seal_is_confirmed_only_with_the_current_epoch_and_generation() {
 #[test]
 fn an_ended_session_cannot_confirm_a_seal() {
     let (mut world, volume, branch) = World::with_volume(3, MIB);
-    let attachment = world.guest(branch, 1);
+    let epoch = world.guest(branch, 1).epoch;
     world.snapshot(volume, "a").unwrap();
-    world.node(Op::Detach { branch, epoch: attachment.epoch, clean: false });
-    assert!(confirm(&mut world, branch, attachment.epoch, 1).sealing.is_some(), "the session has ended");
+    world.node(Op::Detach { branch, epoch, clean: false });
+    assert!(confirm(&mut world, branch, epoch, 1).sealing.is_some(), "the session has ended");
     let next = world.guest(branch, 2);
     assert!(next.views.sealing.is_some(), "the next session inherits the seal");
-    assert!(confirm(&mut world, branch, attachment.epoch, 1).sealing.is_some());
+    assert!(confirm(&mut world, branch, epoch, 1).sealing.is_some());
     assert!(confirm(&mut world, branch, next.epoch, 1).sealing.is_none());
 }
 
@@ -119,14 +116,14 @@ fn an_ended_session_cannot_confirm_a_seal() {
 fn a_clean_detach_seals_and_an_unclean_one_does_not() {
     let (mut world, volume, branch) = World::with_volume(3, MIB);
     for (round, clean) in [(1, true), (2, false)] {
-        let attachment = world.guest(branch, 1);
+        let epoch = world.guest(branch, 1).epoch;
         world.snapshot(volume, &format!("s{round}")).unwrap();
         for _ in 0..2 {
-            assert_eq!(world.node(Op::Detach { branch, epoch: attachment.epoch, clean }), MetaAnswer::Ok);
+            assert_eq!(world.node(Op::Detach { branch, epoch, clean }), MetaAnswer::Ok);
             let sealed = world.state.snapshots()[&(branch, g(round))].state == SnapshotState::Sealed;
             assert_eq!(sealed, clean);
         }
-        let late = world.node(Op::Detach { branch, epoch: Epoch(attachment.epoch.0 - 1), clean: true });
+        let late = world.node(Op::Detach { branch, epoch: Epoch(epoch.0 - 1), clean: true });
         assert!(matches!(late, MetaAnswer::Refused(MetaRefusal::OldEpoch { .. })));
         assert_eq!(
             world.state.branches()[&branch].sealing.is_some(),
@@ -134,34 +131,34 @@ fn a_clean_detach_seals_and_an_unclean_one_does_not() {
             "an older session's detach does not seal"
         );
     }
-    assert_eq!(world.snapshot(volume, "x"), Err(AdminRefusal::SealBusy { name: "v".into() }));
+    assert_eq!(world.snapshot(volume, "x"), err_seal_busy("v"));
 }
 
 #[test]
 fn an_aborted_seal_raises_the_head_and_seals_nothing() {
     let (mut world, volume, branch) = World::with_volume(3, MIB);
-    let attachment = world.guest(branch, 1);
+    let epoch = world.guest(branch, 1).epoch;
     world.snapshot(volume, "a").unwrap();
     let cancel = |n| Op::SealCancel { branch, generation: g(n) };
     assert!(!world.internal(cancel(2)) && !world.internal(cancel(0)), "another generation");
     assert!(world.internal(cancel(1)));
-    assert!(!world.internal(cancel(1)), "a duplicate has no further effect");
+    assert!(!world.internal(cancel(1)), "duplicate");
     let row = &world.state.branches()[&branch];
     assert_eq!((row.generation, row.unsealed, row.sealing), (g(2), g(1), None), "g1 may still be written");
     assert_eq!(world.retained(branch), [] as [u32; 0]);
     assert_eq!(world.state.views(branch).unwrap().open(), g(1));
-    assert!(confirm(&mut world, branch, attachment.epoch, 1).open() == g(1), "a late confirmation");
+    assert!(confirm(&mut world, branch, epoch, 1).open() == g(1), "a late confirmation");
     assert_eq!(world.state.snapshot_named(volume, "a"), None);
     // The name is free again, but the generation is not reused. The next seal covers both generations.
     assert_eq!(world.snapshot(volume, "a"), started(&[(branch, 2)]));
-    assert!(!world.internal(cancel(1)), "a delayed command has no effect");
-    let views = confirm(&mut world, branch, attachment.epoch, 2);
+    assert!(!world.internal(cancel(1)), "delayed command");
+    let views = confirm(&mut world, branch, epoch, 2);
     assert_eq!((views.open(), views.head), (g(3), g(3)));
     // A clean detach also seals an aborted generation.
     world.snapshot(volume, "c").unwrap();
     assert!(world.internal(cancel(3)));
     ack_lists(&mut world);
-    world.detach(branch, attachment.epoch);
+    world.detach(branch, epoch);
     assert_eq!(world.state.branches()[&branch].unsealed, g(4));
     assert_eq!(world.pending_lists().len(), 3, "the drives may now merge the aborted generation");
 }
@@ -171,11 +168,11 @@ fn invalid_snapshot_requests_are_refused() {
     let mut world = World::with_nodes(3);
     let op = world.create_op("v", MIB, &[1, 2, 3]);
     let Ok(AdminAnswer::VolumeCreated { volume }) = world.admin(op) else { panic!() };
-    assert_eq!(world.snapshot(volume, "a"), Err(AdminRefusal::NotReady { name: "v".into() }));
+    assert_eq!(world.snapshot(volume, "a"), err_not_ready("v"));
     let (volume, _) = world.volume("w", MIB, &[1, 2, 3]);
     let mut moved = item(&world, volume, "a");
     moved.branch = BranchId(99);
-    assert_eq!(world.admin(create(vec![moved])), Err(AdminRefusal::Changed { name: "w".into() }));
+    assert_eq!(world.admin(create(vec![moved])), err_changed("w"));
     let mut unknown = item(&world, volume, "a");
     unknown.volume = VolumeId(99);
     assert_eq!(world.admin(create(vec![unknown])).unwrap_err().code(), 1007);
@@ -206,24 +203,24 @@ fn a_group_is_sealed_completely_or_not_at_all() {
         create(vec![item(world, vx, name), item(world, vy, name), item(world, vz, name)])
     };
     // If one volume is busy, no snapshot is created.
-    let attachment = world.guest(x, 1);
+    let epoch = world.guest(x, 1).epoch;
     let c = world.guest(y, 2);
     world.snapshot(vx, "own").unwrap();
     let op = all(&world, "g");
-    assert_eq!(world.admin(op), Err(AdminRefusal::SealBusy { name: "x".into() }));
+    assert_eq!(world.admin(op), err_seal_busy("x"));
     assert_eq!(world.state.snapshots().len(), 1);
     assert_eq!(world.state.branches()[&z].generation, g(1));
-    confirm(&mut world, x, attachment.epoch, 1);
+    confirm(&mut world, x, epoch, 1);
     // Volume z is cleanly detached, so it counts as drained from the start. Volumes x and y are attached.
     let op = all(&world, "g");
     assert_eq!(world.admin(op), started(&[(x, 2), (y, 1), (z, 1)]));
     let group = Some(LogIndex(world.index));
     let seal = |world: &World, b| world.state.branches()[&b].sealing;
     assert_eq!(seal(&world, z), Some(Seal { generation: g(1), group, drained: true }));
-    let views = confirm(&mut world, x, attachment.epoch, 2);
+    let views = confirm(&mut world, x, epoch, 2);
     assert!(views.sealing.is_some_and(|s| s.group && s.generation == g(2)), "x waits for y");
     assert_eq!(views.open(), g(2));
-    let views = confirm(&mut world, x, attachment.epoch, 2);
+    let views = confirm(&mut world, x, epoch, 2);
     assert!(views.sealing.is_some(), "a duplicate does not count for y");
     let late = world.admin(delete(z, 1, "g"));
     assert_eq!(late, Err(AdminRefusal::NotSealed { name: "z@g".into() }));
@@ -238,7 +235,7 @@ fn a_group_is_sealed_completely_or_not_at_all() {
     // Aborting any member aborts the group, even if some members have drained.
     let op = all(&world, "h");
     world.admin(op).unwrap();
-    confirm(&mut world, x, attachment.epoch, 3);
+    confirm(&mut world, x, epoch, 3);
     assert!(world.internal(Op::SealCancel { branch: x, generation: g(3) }));
     assert!(
         !world.internal(Op::SealCancel { branch: y, generation: g(2) }),
@@ -250,7 +247,7 @@ fn a_group_is_sealed_completely_or_not_at_all() {
         assert_eq!((row.generation, row.unsealed, row.sealing), (g(n), g(n - 1), None));
     }
     // Clean detaches complete a group seal. Once all volumes are detached, one command seals the group.
-    world.detach(x, attachment.epoch);
+    world.detach(x, epoch);
     let op = all(&world, "i");
     world.admin(op).unwrap();
     world.detach(y, c.epoch);
@@ -272,12 +269,11 @@ fn snapshots_are_renamed_labelled_protected_and_deleted() {
         from: from.into(),
         to: to.into(),
     };
-    let exists = AdminRefusal::Exists { noun: Noun::Snapshot, name: "v@b".into() };
-    assert_eq!(world.admin(rename("a", "b")), Err(exists));
+    assert_eq!(world.admin(rename("a", "b")), err_exists(Noun::Snapshot, "v@b"));
     assert_eq!(world.admin(rename("a", "-")).unwrap_err().code(), 1006);
     assert_eq!(world.admin(rename("a", "c")), Ok(AdminAnswer::Done));
     let changed = AdminRefusal::SnapshotChanged { name: "v@c".into() };
-    assert_eq!(world.admin(rename("a", "d")), Err(changed.clone()), "a delayed command has no effect");
+    assert_eq!(world.admin(rename("a", "d")), Err(changed.clone()), "delayed command");
     assert_eq!(world.admin(delete(branch, 1, "a")), Err(changed), "a delete by the old name is refused");
     let protect = |until_ms, force: Option<&str>| Op::SnapshotProtect {
         branch,
@@ -292,7 +288,7 @@ fn snapshots_are_renamed_labelled_protected_and_deleted() {
         world.admin(delete(branch, 1, "c")),
         Err(AdminRefusal::Protected { name: "v@c".into(), until_ms: far })
     );
-    let with = Op::VolumeDelete { volume, force: None, with_snapshots: true };
+    let with = delete_op(volume);
     assert_eq!(
         world.admin(with.clone()).unwrap_err().code(),
         1406,
@@ -316,11 +312,7 @@ fn snapshots_are_renamed_labelled_protected_and_deleted() {
     let plain = Op::VolumeDelete { volume, force: Some("x".into()), with_snapshots: false };
     assert_eq!(world.admin(plain), Err(has));
     assert_eq!(world.admin(delete(branch, 1, "c")), Ok(AdminAnswer::Done));
-    assert_eq!(
-        world.admin(delete(branch, 1, "c")).unwrap_err().code(),
-        1007,
-        "a duplicate has no further effect"
-    );
+    assert_eq!(world.admin(delete(branch, 1, "c")).unwrap_err().code(), 1007, "duplicate");
     assert_eq!(world.retained(branch), [2]);
     assert_eq!(world.pending_lists().len(), 3);
     assert_eq!(world.snapshot(volume, "c"), started(&[(branch, 3)]), "a generation is used once");
@@ -336,11 +328,11 @@ fn snapshots_are_renamed_labelled_protected_and_deleted() {
 #[test]
 fn a_volume_can_be_deleted_during_a_seal() {
     let (mut world, volume, branch) = World::with_volume(3, MIB);
-    let attachment = world.guest(branch, 1);
+    let epoch = world.guest(branch, 1).epoch;
     world.snapshot(volume, "a").unwrap();
     let removal = Op::VolumeDelete { volume, force: Some("x".into()), with_snapshots: true };
     assert_eq!(world.admin(removal), Ok(AdminAnswer::Done));
-    let late = world.node(Op::Sealed { branch, epoch: attachment.epoch, generation: g(1) });
+    let late = world.node(Op::Sealed { branch, epoch, generation: g(1) });
     assert_eq!(late, MetaAnswer::Refused(MetaRefusal::NoSuchVolume));
     assert!(!world.internal(Op::SealCancel { branch, generation: g(1) }));
     assert!(!world.internal(Op::Kept { drive: drive_of(1), branch, index: ListIndex(u64::MAX) }));
@@ -417,7 +409,7 @@ fn growth_sends_retention_lists_for_the_new_replicas() {
     let (mut world, volume, branch) = World::with_volume(3, 16 * MIB);
     world.snapshot(volume, "a").unwrap();
     ack_lists(&mut world);
-    let plan = meta::command::Plan { groups: vec![[1, 2, 3].map(drive_of).to_vec()], chunks: vec![0] };
+    let plan = plan_on([1, 2, 3], 1);
     world.admin(Op::VolumeResize { volume, from: 16 * MIB, to: 32 * MIB, plan }).unwrap();
     world.assign(branch, 1);
     let attachment = world.attached(branch, 1, SessionKind::Maintenance);

@@ -2,33 +2,22 @@
 //!
 //! The tests check exact responses, also to duplicate and delayed commands, and then the leader's part.
 
-use crate::common;
-
-use common::fleet::Fleet;
-use common::*;
-use meta::command::Plan;
+use crate::common::fleet::{Fleet, clone_request, delete_request};
+use crate::common::*;
 use meta::refusal::Noun;
 use meta::view::WaitFor;
-use meta::{AdminAnswer, AdminRefusal, AdminRequest, Answer, Class, Op, Setting};
+use meta::{AdminAnswer, AdminRefusal, AdminRequest, Answer, Op, Setting};
 use proto::control::{MetaAnswer, MetaRefusal, SessionKind};
-use proto::{BranchId, Generation, Span, VolumeId};
+use proto::{Generation, Span, VolumeId};
 
 const SIZE: u64 = 40 * MIB;
 const DAY: u64 = 86_400_000;
 
-fn trash(volume: VolumeId) -> Op {
-    Op::VolumeTrash { volume, force: None, with_snapshots: true, despite_clones: false }
-}
 fn restore(volume: VolumeId, name: &str) -> Op {
     Op::VolumeRestore { volume, name: name.into() }
 }
 fn purge(volume: VolumeId, early: bool) -> Op {
     Op::VolumePurge { volume, early }
-}
-fn clone(branch: BranchId, n: u32, name: &str) -> Op {
-    let plan = Plan { groups: vec![vec![drive_of(1), drive_of(2), drive_of(3)]], chunks: vec![0; 3] };
-    let (generation, class) = (Generation(n), Class::default());
-    Op::CloneCreate { branch, generation, name: name.into(), size: SIZE, class, plan }
 }
 fn not_trashed(volume: VolumeId) -> AdminRefusal {
     AdminRefusal::NotFound { noun: Noun::Trashed, name: volume.to_string() }
@@ -41,11 +30,11 @@ fn no_volume(volume: VolumeId) -> AdminRefusal {
 fn a_trashed_volume_frees_its_name_and_is_restored_intact() {
     let (mut world, volume, b) = World::with_volume(3, SIZE);
     world.snapshot(volume, "a").expect("sealed at once");
-    let answer = world.apply(Some(5), trash(volume));
+    let answer = world.apply(Some(5), trash_op(volume));
     let until_ms = world.at_ms + DAY;
     assert_eq!(answer, Answer::Admin(Ok(AdminAnswer::Trashed { until_ms })));
-    assert_eq!(world.apply(Some(5), trash(volume)), answer, "a retry gets the same response");
-    assert_eq!(world.admin(trash(volume)), Err(no_volume(volume)), "a delayed command has no effect");
+    assert_eq!(world.apply(Some(5), trash_op(volume)), answer, "a retry gets the same response");
+    assert_eq!(world.admin(trash_op(volume)), Err(no_volume(volume)), "delayed command");
     assert_eq!(world.state.trash()[&volume].until_ms, until_ms);
     // The volume cannot be found or attached, but its branch and snapshot are retained.
     assert!(world.state.volume_named("v").is_none() && world.state.branches().contains_key(&b));
@@ -60,13 +49,13 @@ fn a_trashed_volume_frees_its_name_and_is_restored_intact() {
         missing("a")
     );
     assert_eq!(world.admin(Op::SnapshotDelete { branch, generation, name: "a".into() }), missing("a"));
-    assert_eq!(world.admin(clone(b, 1, "c")), missing("v@a"));
+    assert_eq!(world.admin(clone_op(b, 1, "c", SIZE)), missing("v@a"));
     assert_eq!(
         world.admin(Op::VolumeRename { volume, from: "v".into(), to: "w".into() }),
         Err(no_volume(volume))
     );
     assert_eq!(
-        world.admin(Op::VolumeDelete { volume, force: None, with_snapshots: true }),
+        world.admin(delete_op(volume)),
         Err(no_volume(volume)),
         "only a purge erases a trashed volume"
     );
@@ -80,11 +69,7 @@ fn a_trashed_volume_frees_its_name_and_is_restored_intact() {
     let restored = world.apply(Some(6), restore(volume, "w"));
     assert_eq!(restored, Answer::Admin(Ok(AdminAnswer::VolumeCreated { volume })));
     assert_eq!(world.apply(Some(6), restore(volume, "w")), restored);
-    assert_eq!(
-        world.admin(restore(volume, "x")),
-        Err(not_trashed(volume)),
-        "a delayed command has no effect"
-    );
+    assert_eq!(world.admin(restore(volume, "x")), Err(not_trashed(volume)), "delayed command");
     assert_eq!(world.state.volume_named("w").map(|(id, r)| (id, r.branch)), Some((volume, b)));
     assert_eq!(world.state.volume_named("v").map(|(id, _)| id), Some(other));
     assert!(world.state.snapshot_named(volume, "a").is_some());
@@ -96,7 +81,7 @@ fn protection_snapshots_and_guests_block_trashing() {
     let (mut world, volume, b) = World::with_volume(3, SIZE);
     let until_ms = world.at_ms + DAY;
     world.protected_snapshot(volume, "p", until_ms).expect("sealed at once");
-    assert_eq!(world.admin(trash(volume)), Err(AdminRefusal::Protected { name: "v@p".into(), until_ms }));
+    assert_eq!(world.admin(trash_op(volume)), Err(AdminRefusal::Protected { name: "v@p".into(), until_ms }));
     let (branch, generation, name) = (b, Generation(1), "p".to_owned());
     world
         .admin(Op::SnapshotProtect { branch, generation, name, until_ms: 0, force: Some("x".into()) })
@@ -104,7 +89,7 @@ fn protection_snapshots_and_guests_block_trashing() {
     let plain = Op::VolumeTrash { volume, force: None, with_snapshots: false, despite_clones: false };
     assert!(matches!(world.admin(plain), Err(AdminRefusal::HasSnapshots { count: 1, .. })));
     let epoch = world.guest(b, 1).epoch;
-    assert!(matches!(world.admin(trash(volume)), Err(AdminRefusal::Attached { .. })));
+    assert!(matches!(world.admin(trash_op(volume)), Err(AdminRefusal::Attached { .. })));
     // Force fences the guest. After a restore the volume is reconciled, as after any unclean detach.
     let forced =
         Op::VolumeTrash { volume, force: Some("x".into()), with_snapshots: true, despite_clones: false };
@@ -119,14 +104,14 @@ fn protection_snapshots_and_guests_block_trashing() {
 fn a_volume_with_clones_stays_in_the_trash_until_they_are_purged() {
     let (mut world, volume, branch) = World::with_volume(3, SIZE);
     world.snapshot(volume, "a").expect("sealed at once");
-    world.admin(clone(branch, 1, "c")).expect("cloned");
+    world.admin(clone_op(branch, 1, "c", SIZE)).expect("cloned");
     let (clone_id, _) =
         world.state.volume_named("c").map(|(id, r)| (id, r.branch)).expect("creation succeeds");
     let clones = |names: &[&str]| AdminRefusal::HasClones {
         name: "v".into(),
         clones: names.iter().map(|n| (*n).to_owned()).collect(),
     };
-    assert_eq!(world.admin(trash(volume)), Err(clones(&["c"])));
+    assert_eq!(world.admin(trash_op(volume)), Err(clones(&["c"])));
     let allow_clones = Op::VolumeTrash { volume, force: None, with_snapshots: true, despite_clones: true };
     world.admin(allow_clones).expect("the volume is in the trash");
     world.at_ms += 2 * DAY;
@@ -137,7 +122,7 @@ fn a_volume_with_clones_stays_in_the_trash_until_they_are_purged() {
     assert_eq!(world.admin(purge(volume, false)), Err(named(&["c"])));
     assert_eq!(world.admin(purge(volume, true)), Err(named(&["c"])), "an early purge is refused too");
     // A clone in the trash still needs its parent, because it can be restored.
-    world.admin(trash(clone_id)).expect("the volume has no clones");
+    world.admin(trash_op(clone_id)).expect("the volume has no clones");
     assert_eq!(world.admin(purge(volume, false)), Err(named(&["c (in the trash)"])));
     world.admin(purge(clone_id, true)).expect("erased");
     world.admin(purge(volume, false)).expect("erased");
@@ -152,12 +137,8 @@ fn a_volume_with_clones_stays_in_the_trash_until_they_are_purged() {
 #[test]
 fn a_trashed_volume_expires_only_after_its_retention_time() {
     let (mut world, volume, branch) = World::with_volume(3, SIZE);
-    world.admin(trash(volume)).expect("the volume has no clones");
-    assert_eq!(
-        world.admin(purge(volume, false)),
-        Err(AdminRefusal::Changed { name: "v".into() }),
-        "too early"
-    );
+    world.admin(trash_op(volume)).expect("the volume has no clones");
+    assert_eq!(world.admin(purge(volume, false)), err_changed("v"), "too early");
     assert!(world.state.branches().contains_key(&branch));
     world.at_ms += DAY;
     let purged = world.apply(Some(9), purge(volume, false));
@@ -168,16 +149,13 @@ fn a_trashed_volume_expires_only_after_its_retention_time() {
     // The retention time is fixed when the volume is deleted.
     let (volume, _) = world.volume("v", SIZE, &[1, 2, 3]);
     world.admin(Op::SettingSet { setting: Setting::Trash(5000) }).expect("in range");
-    world.admin(trash(volume)).expect("the volume has no clones");
+    world.admin(trash_op(volume)).expect("the volume has no clones");
     world.admin(Op::SettingSet { setting: Setting::Trash(DAY) }).expect("in range");
     assert_eq!(world.state.trash()[&volume].until_ms - world.state.trash()[&volume].trashed_ms, 5000);
 }
 
 // The following tests mostly go through the leader service.
 
-fn delete(name: &str, now: bool, despite_clones: bool) -> AdminRequest {
-    AdminRequest::VolumeDelete { name: name.into(), force: None, with_snapshots: true, now, despite_clones }
-}
 /// Returns whether a successful delete moved the volume to the trash instead of erasing it.
 fn is_trashed(answer: Result<AdminAnswer, AdminRefusal>) -> bool {
     match answer.expect("deleted") {
@@ -194,7 +172,7 @@ fn the_leader_purges_expired_volumes_even_while_nodes_are_down() {
     let branch = fleet.ready("v", 60);
     fleet.settle(10);
     fleet.kill(2);
-    assert!(is_trashed(fleet.admin(delete("v", false, false))));
+    assert!(is_trashed(fleet.admin(delete_request("v", false, false))));
     let wait = AdminRequest::VolumeWait { name: "v".into(), state: WaitFor::Deleted };
     assert_eq!(fleet.admin(wait), Ok(AdminAnswer::Waited(true)));
     fleet.run(Span::secs(25));
@@ -206,9 +184,7 @@ fn the_leader_purges_expired_volumes_even_while_nodes_are_down() {
         fleet.state.drives().keys().all(|d| fleet.state.garbage(*d, 1).is_empty())
     });
     fleet.run(Span::secs(20));
-    let before = fleet.log.len();
-    fleet.run(Span::secs(200));
-    assert_eq!(&fleet.log[before..], &[][..], "an idle cluster proposes nothing");
+    fleet.assert_idle(200);
 }
 
 #[test]
@@ -221,7 +197,7 @@ fn orphans_are_listed_by_drive() {
     fleet.ready("v", 60);
     fleet.kill(2);
     fleet.run(Span::secs(5));
-    assert!(!is_trashed(fleet.admin(delete("v", true, false))));
+    assert!(!is_trashed(fleet.admin(delete_request("v", true, false))));
     fleet.run(Span::secs(30));
     let all = orphans(&mut fleet);
     assert_eq!(all.len(), 1, "drives that are up have erased their replicas: {all:?}");
@@ -255,9 +231,9 @@ fn skipping_or_disabling_the_trash_erases_at_once() {
     let mut fleet = Fleet::new(3);
     fleet.ready("a", 20);
     fleet.ready("b", 20);
-    assert!(!is_trashed(fleet.admin(delete("a", true, false))));
+    assert!(!is_trashed(fleet.admin(delete_request("a", true, false))));
     fleet.set("trash", "0");
-    assert!(!is_trashed(fleet.admin(delete("b", false, false))));
+    assert!(!is_trashed(fleet.admin(delete_request("b", false, false))));
     assert!(fleet.state.branches().is_empty() && fleet.state.trash().is_empty());
 }
 
@@ -267,15 +243,15 @@ fn deleting_the_last_clone_lets_its_expired_source_be_purged() {
     fleet.set("trash", "10s");
     fleet.ready("v", 20);
     fleet.settle(10);
-    let order = common::fleet::clone_request(None, "c", 1);
+    let order = clone_request(None, "c", 1);
     fleet.admin(order).expect("cloned");
     fleet.settle(10);
-    assert_eq!(fleet.admin(delete("v", false, false)).unwrap_err().code(), 1408);
-    assert!(is_trashed(fleet.admin(delete("v", false, true))));
+    assert_eq!(fleet.admin(delete_request("v", false, false)).unwrap_err().code(), 1408);
+    assert!(is_trashed(fleet.admin(delete_request("v", false, true))));
     fleet.run(Span::secs(60));
     let Ok(AdminAnswer::Trash(list)) = fleet.admin(AdminRequest::TrashList) else { panic!("no list") };
     assert_eq!((list.len(), list[0].name.as_str(), &list[0].clones[..]), (1, "v", &["c".to_owned()][..]));
-    assert!(!is_trashed(fleet.admin(delete("c", true, false))));
+    assert!(!is_trashed(fleet.admin(delete_request("c", true, false))));
     fleet.until("erased", 10, |fleet| fleet.state.branches().is_empty());
 }
 
@@ -289,7 +265,7 @@ fn a_name_selects_the_last_deleted_volume_and_an_id_selects_any() {
     for _ in 0..3 {
         fleet.ready("v", 20);
         ids.push(fleet.state.volume_named("v").expect("creation succeeds").0);
-        assert!(is_trashed(fleet.admin(delete("v", false, false))));
+        assert!(is_trashed(fleet.admin(delete_request("v", false, false))));
         fleet.run(Span::secs(1));
     }
     fleet.admin(restore(&ids[0].to_string(), Some("first"))).expect("by its id");
@@ -314,7 +290,7 @@ fn a_name_that_is_also_another_volumes_id_is_ambiguous() {
     fleet.ready(&name, 20);
     let other = fleet.state.volume_named(&name).expect("creation succeeds").0;
     for volume in ["web", &name] {
-        assert!(is_trashed(fleet.admin(delete(volume, false, false))));
+        assert!(is_trashed(fleet.admin(delete_request(volume, false, false))));
     }
     let purge = |fleet: &mut Fleet, name: &str| fleet.admin(AdminRequest::VolumePurge { name: name.into() });
     let twice = purge(&mut fleet, &name).unwrap_err();
@@ -328,7 +304,7 @@ fn a_name_that_is_also_another_volumes_id_is_ambiguous() {
 #[test]
 fn clock_skew_between_leader_and_nodes_suspends_expiry() {
     let (mut fleet, _) = Fleet::with_volume(3, 20);
-    assert!(is_trashed(fleet.admin(delete("v", false, false))));
+    assert!(is_trashed(fleet.admin(delete_request("v", false, false))));
     fleet.behind_ms = 2 * DAY;
     // By the leader's clock the volume has expired.
     fleet.run(Span::secs(DAY / 1000 + 60));
@@ -347,7 +323,7 @@ fn the_expiry_time_follows_the_nodes_if_the_leaders_clock_is_wrong() {
     fleet.ready("v", 20);
     fleet.behind_ms = 2 * DAY;
     fleet.run(Span::secs(5));
-    assert!(is_trashed(fleet.admin(delete("v", false, false))));
+    assert!(is_trashed(fleet.admin(delete_request("v", false, false))));
     let nodes = fleet.now.0 / 1_000_000 - 2 * DAY;
     let until = fleet.state.trash().values().next().expect("the volume is in the trash").until_ms;
     assert!(until.abs_diff(nodes + DAY) < 5_000, "{until} {nodes}");
@@ -361,5 +337,5 @@ fn an_unsealed_protected_snapshot_blocks_trashing() {
     world.protected_snapshot(volume, "a", until).expect("the seal starts");
     let epoch = world.epoch(branch);
     assert_eq!(world.node(Op::Detach { branch, epoch, clean: false }), MetaAnswer::Ok);
-    assert_eq!(world.admin(trash(volume)).unwrap_err().code(), 1406);
+    assert_eq!(world.admin(trash_op(volume)).unwrap_err().code(), 1406);
 }
