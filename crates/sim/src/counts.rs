@@ -1,12 +1,16 @@
-//! What was tried and what was checked. A run in which one of these is zero has shown nothing about it, and fails.
+//! Coverage counters: the faults injected, checks made and requests issued.
+//!
+//! A large batch of seeds fails if a counter stays at zero, because it then proves nothing about that case.
 
 macro_rules! counted {
-    ($(#[$doc:meta])* $name:ident { $($(#[$vdoc:meta])* $variant:ident = $text:literal,)* }) => {
+    ($(#[$doc:meta])* $name:ident { $($variant:ident = $text:literal,)* }) => {
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-        pub enum $name { $($(#[$vdoc])* $variant),* }
+        pub enum $name { $(#[doc = $text] $variant),* }
         impl $name {
+            /// Every variant, in declaration order.
             pub const ALL: &[$name] = &[$($name::$variant),*];
+            /// Returns the label used in reports.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self { $($name::$variant => $text),* }
@@ -16,56 +20,58 @@ macro_rules! counted {
 }
 
 counted! {
-    /// A fault that was done (not only drawn).
+    /// A kind of fault. It is counted when it takes effect, not when it is chosen.
+    ///
+    /// The discriminants feed the trace digest, so new variants belong at the end.
     Fault {
-        ProcessCrash = "crash of a process",
-        CrashBetweenEffects = "crash between two effects",
-        PowerLoss = "power loss of a machine",
-        PowerLossAll = "power loss of all",
-        Stop = "process stopped and continued",
-        StopBetweenEffects = "stopped between two effects",
+        ProcessCrash = "process crash",
+        CrashBetweenEffects = "process crash between two effects",
+        PowerLoss = "power loss on one machine",
+        PowerLossAll = "power loss on all machines",
+        Stop = "process stopped and resumed",
+        StopBetweenEffects = "process stopped between two effects",
         LinkBreak = "connection broken",
-        LinkHalfBreak = "connection broken, one end late to hear",
-        LateBytes = "bytes of an old connection late",
+        LinkHalfBreak = "connection broken, detected late by one end",
+        LateBytes = "late bytes from a broken connection",
         DataOneWay = "data partition, one way",
-        DataTwoWay = "data partition, two ways",
-        LongLost = "long packets lost on the way",
-        ControlOneWay = "control partition, answers lost",
+        DataTwoWay = "data partition, both ways",
+        MtuBlackHole = "MTU black hole",
+        ControlOneWay = "control partition, responses lost",
         ControlTwoWay = "control partition, both ways",
         Leaderless = "metad without a leader",
         MetadSlow = "metad slow",
-        MetadRestored = "all metads lost, and restored from a backup",
-        AnswerLost = "metad's answer lost",
-        CommandDoubled = "command applied twice",
+        MetadRestored = "metadata lost and restored from a backup",
+        ResponseLost = "metad response lost",
+        CommandDuplicated = "command applied twice",
         CommandLate = "command applied late",
-        DiskSlow = "disk slow",
-        DiskError = "disk I/O error",
-        Rot = "bits flipped at home",
+        DiskSlow = "drive slow",
+        DiskError = "drive I/O error",
+        BitFlip = "bits flipped in the data zone",
         LostWrite = "write lost by the drive",
-        Misdirected = "write put elsewhere",
+        Misdirected = "write misdirected by the drive",
         NetSlow = "network slow",
         Torn = "write torn by power loss",
         SectorsLost = "unflushed sectors lost",
         ClockDrift = "clocks drift",
-        ForcedAttach = "attach by force",
+        ForcedAttach = "forced attach",
         CleanMove = "clean move to another node",
-        Takeover = "taken over while cut off or stopped",
-        DriveEmptied = "drive emptied by order",
-        DriveLost = "drive lost for good, and replaced",
-        RolledBack = "drive rolled back to a copy, and replaced",
-        CutOff = "node cut off while what it forced was being flushed",
-        LyingFlush = "drive lost what it said to have flushed",
-        LessRoom = "no new space for guests, by order",
+        Takeover = "takeover from a partitioned or stopped node",
+        DriveDrained = "drive drained",
+        DriveLost = "drive lost and replaced",
+        RolledBack = "drive rolled back and replaced",
+        Isolate = "node partitioned during a FUA write's flush",
+        FlushedWritesLost = "drive lost flushed writes",
+        FullThresholdLowered = "full threshold lowered",
         LongStop = "process stopped for a minute",
         OneNode = "two replicas of a chunk on one node",
-        KeepListLate = "keep-list late",
-        KeepListLost = "keep-list lost",
-        KeepListDoubled = "keep-list told twice",
+        RetentionListLate = "retention list delayed",
+        RetentionListLost = "retention list lost",
+        RetentionListDuplicated = "retention list duplicated",
     }
 }
 
 counted! {
-    /// A property of section 11 (and the invariant, and promise 2).
+    /// A checked property. See `docs/internals/testing.md`.
     Property {
         Lin = "LIN",
         Eio = "EIO",
@@ -81,56 +87,56 @@ counted! {
         Evidence = "EVIDENCE",
         Cut = "CUT",
         Views = "VIEWS",
-        Readers = "VIEWS, read by clients",
+        Readers = "VIEWS, snapshot readers",
         Status = "VIEWS, block status and changes",
-        Kept = "KEPT",
+        Retention = "RETENTION",
         Space = "SPACE",
-        Tie = "TIE",
-        Clones = "LIN, registers of clones",
-        Rot = "ROT, mended",
+        Flatten = "FLATTEN",
+        Clones = "LIN, initial contents of clones",
+        Repair = "REPAIR",
     }
 }
 
 counted! {
-    /// What the guests did.
+    /// A kind of guest request or result.
     Guest {
         Read = "reads",
         Write = "writes",
         SubBlock = "sub-block writes",
-        Fua = "forced writes",
+        Fua = "FUA writes",
         Discard = "discards",
         Zeroes = "write zeroes",
         Flush = "flushes",
         Map = "block status",
-        Unanswered = "unanswered",
-        NoSpace = "refused for want of space",
+        Unanswered = "requests with unknown outcome",
+        NoSpace = "requests failed for lack of space",
     }
 }
 
 counted! {
-    /// What the operator asked for.
+    /// A kind of operator action.
     Operator {
         Snapshot = "snapshots",
-        Group = "snapshots of a group",
-        Delete = "deletions of snapshots",
+        Group = "group snapshots",
+        Delete = "snapshot deletions",
         Read = "snapshots read",
-        Clone = "clones made",
-        LargerClone = "clones made larger than their source",
-        Deep = "clones and rollbacks over more than one level",
-        Grown = "volumes made larger",
-        Shrunk = "volumes made smaller",
+        Clone = "clones",
+        LargerClone = "clones larger than their source",
+        Deep = "clones and rollbacks more than one level deep",
+        Grown = "volumes grown",
+        Shrunk = "volumes shrunk",
         Rollback = "rollbacks",
-        VolumeDelete = "volumes erased",
-        Trash = "volumes put into the trash",
+        VolumeDelete = "volumes deleted",
+        Trash = "volumes moved to the trash",
         Restore = "volumes restored from the trash",
-        Flatten = "flattens of clones",
-        Untied = "ties cut",
-        Migrate = "live migrations begun",
-        Migrated = "guests moved live",
+        Flatten = "flattens requested",
+        Detached = "clones detached from their parent",
+        Migrate = "live migrations started",
+        Migrated = "live migrations completed",
     }
 }
 
-/// Counts of one seed, or of a whole run.
+/// The counters of one seed, or their sum over many seeds.
 #[derive(Clone, Debug)]
 pub struct Counts {
     faults: Vec<u64>,
@@ -151,27 +157,28 @@ impl Default for Counts {
 }
 
 impl Counts {
+    /// Counts one injected fault.
     pub fn fault(&mut self, f: Fault) {
         self.faults[f as usize] += 1;
     }
+    /// Counts `n` checks of a property.
     pub fn checked(&mut self, p: Property, n: u64) {
         self.properties[p as usize] += n;
     }
+    /// Counts one guest request or result.
     pub fn guest(&mut self, g: Guest) {
         self.guests[g as usize] += 1;
     }
+    /// Counts one operator action.
     pub fn operator(&mut self, o: Operator) {
         self.operator[o as usize] += 1;
     }
+    /// Returns the total number of faults injected.
     #[must_use]
     pub fn faults_done(&self) -> u64 {
         self.faults.iter().sum()
     }
-    #[must_use]
-    pub fn of(&self, p: Property) -> u64 {
-        self.properties[p as usize]
-    }
-    /// Operations of guests that were asked.
+    /// Returns the number of guest reads, writes, discards, zeroing requests and flushes.
     #[must_use]
     pub fn operations(&self) -> u64 {
         [Guest::Read, Guest::Write, Guest::SubBlock, Guest::Discard, Guest::Zeroes, Guest::Flush]
@@ -179,6 +186,7 @@ impl Counts {
             .map(|g| self.guests[*g as usize])
             .sum()
     }
+    /// Adds another set of counters to this one.
     pub fn add(&mut self, o: &Counts) {
         let pairs = [
             (&mut self.faults, &o.faults),
@@ -186,13 +194,13 @@ impl Counts {
             (&mut self.guests, &o.guests),
             (&mut self.operator, &o.operator),
         ];
-        for (mine, theirs) in pairs {
-            for (m, t) in mine.iter_mut().zip(theirs) {
+        for (own, theirs) in pairs {
+            for (m, t) in own.iter_mut().zip(theirs) {
                 *m += t;
             }
         }
     }
-    /// Everything that was never done or checked.
+    /// Returns the labels of all counters that are zero.
     #[must_use]
     pub fn zeroes(&self) -> Vec<&'static str> {
         let f = Fault::ALL.iter().filter(|f| self.faults[**f as usize] == 0).map(|f| f.name());
@@ -201,6 +209,7 @@ impl Counts {
         let o = Operator::ALL.iter().filter(|o| self.operator[**o as usize] == 0).map(|o| o.name());
         f.chain(p).chain(g).chain(o).collect()
     }
+    /// Formats the counters as the lines of a report.
     pub fn lines(&self) -> Vec<String> {
         let mut out = vec![];
         let mut part = |title: &str, rows: Vec<(&str, u64)>| {

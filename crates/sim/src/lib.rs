@@ -1,43 +1,38 @@
-//! The simulator: whole clusters in one process, in virtual time, from one seed.
+//! A deterministic simulator that runs a whole cluster in one thread, in virtual time, from one seed.
 //!
-//! Many real nodes (`node::Node`), real metadata (`meta`), drives and a network that do what drives and networks may do,
-//! guests that ask, faults that strike, and properties that are checked all the while. The same seed gives the same run,
-//! everywhere. See `docs/testing.md`.
+//! The nodes (`node::Node`) and the metadata service (`meta`) are the production state machines. The
+//! simulator replaces their I/O layer with simulated drives, networks and Raft, sends guest and operator
+//! requests, injects faults, and checks the consistency properties throughout. The same seed always produces
+//! the same run. See `docs/internals/testing.md` for usage.
+//!
+//! | module | role |
+//! | --- | --- |
+//! | `scenario` | derives the cluster size, workload mix and fault weights from the seed |
+//! | `world` | the virtual clock, the event queue and the main loop; start reading here |
+//! | `cluster` | simulated machines, drives, network and metad around the state machines |
+//! | `workload` | guests, snapshot readers and the operator |
+//! | `faults` | fault injection, and the record of which data losses the faults excuse |
+//! | `properties` | the checks, one file per property |
+//! | [`bugs`] | seeded bugs, which prove that the checks can detect a broken rule |
+//!
+//! Adding, removing or reordering an RNG draw changes the run of every seed, and so invalidates the seeds
+//! recorded in `seeds.txt`. `sim --fingerprints` shows whether a change has that effect.
 #![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
-pub mod atlas;
 pub mod bugs;
+mod cluster;
 pub mod counts;
-mod disk;
-mod driver;
-mod effects;
-mod errands;
 mod faults;
-mod guest;
-mod host;
-mod layout;
-mod lineage;
-mod making;
-mod metad;
-mod migrating;
-mod net;
-mod operator;
-mod process;
 mod properties;
-mod queue;
-mod readers;
-mod replaced;
-mod restored;
 mod rng;
-mod rot;
 pub mod run;
-mod swarm;
-mod trace;
-mod words;
+mod scenario;
+mod workload;
 mod world;
 
 pub use bugs::Bugs;
 pub use counts::Counts;
 pub use run::{Options, Outcome, run};
-pub use swarm::{Surely, Swarm};
+pub use scenario::Focus;
 pub use world::Failure;

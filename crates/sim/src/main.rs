@@ -1,24 +1,16 @@
-//! `sim`: runs seeds, finds seeded bugs, replays one seed step by step.
+//! The `sim` command: runs batches of seeds, searches for seeded bugs, and replays single seeds.
+//!
+//! `cli` holds the arguments and modes. The simulator itself is this package's library.
 
 mod cli;
 
+use clap::Parser;
 use std::process::ExitCode;
 
-/// 7 % more seeds in the same time than with the system's.
+/// mimalloc runs about 7% more seeds per second than the system allocator.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let args: Vec<String> = std::env::args().skip(1).collect();
-    if args.iter().any(|a| a == "--help" || a == "-h") {
-        println!("{}", cli::HELP);
-        return ExitCode::SUCCESS;
-    }
-    match cli::Cli::parse(&args) {
-        Ok(cli) => cli.run(),
-        Err(why) => {
-            eprintln!("{why}\n\n{}", cli::HELP);
-            ExitCode::from(2)
-        }
-    }
+    cli::Cli::parse().run()
 }

@@ -1,6 +1,6 @@
-//! Chance: all of it comes from the seed.
+//! The simulator's only source of randomness.
 
-/// splitmix64: quick, repeatable, and good enough to choose faults with.
+/// A SplitMix64 generator: fast and reproducible, but not cryptographic.
 #[derive(Clone, Debug)]
 pub struct Rng(u64);
 
@@ -18,30 +18,31 @@ impl Rng {
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         z ^ (z >> 31)
     }
-    /// A generator of its own, so that one part's draws do not shift another's.
+    /// Derives an independent generator, so that one component's draws do not shift another's.
     #[must_use]
     pub fn fork(&mut self) -> Rng {
         Rng::new(self.next())
     }
-    /// 0 .. n; n > 0.
+    /// Returns a value in `0..n`. Panics if `n` is zero.
     pub fn below(&mut self, n: u64) -> u64 {
         self.next() % n
     }
-    /// low ..= high
+    /// Returns a value in `low..=high`.
     pub fn within(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
     pub fn index(&mut self, len: usize) -> usize {
-        usize::try_from(self.below(len as u64)).expect("below a usize")
+        usize::try_from(self.below(len as u64)).expect("the value is below a usize bound")
     }
-    /// True with a chance of `n` in a thousand.
+    /// Returns true with a probability of `n` in 1,000.
     pub fn permille(&mut self, n: u64) -> bool {
         self.below(1000) < n
     }
     pub fn pick<T: Copy>(&mut self, of: &[T]) -> T {
         of[self.index(of.len())]
     }
-    /// Mostly near `mean`, sometimes far above: waiting times.
+    /// Returns a value that is usually near `mean` and occasionally up to eight times as large. Used for
+    /// delays.
     pub fn around(&mut self, mean: u64) -> u64 {
         match self.below(16) {
             0 => self.within(0, mean * 8),

@@ -1,38 +1,46 @@
-//! One seed from beginning to end, and what came of it.
+//! Runs one seed from start to finish and collects its outcome.
 
 use crate::bugs::Bugs;
 use crate::counts::Counts;
-use crate::swarm::{Surely, Swarm};
+use crate::scenario::{Focus, Scenario};
 use crate::world::{Failure, World};
 use proto::collections::stable_hash;
 use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// How a seed is run.
+/// The settings of a run, apart from its seed.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Options {
+    /// The number of nodes, from 3 to 7. The seed chooses it if this is `None`.
     pub nodes: Option<usize>,
-    pub surely: Surely,
+    /// A feature that the scenario must include.
+    pub focus: Focus,
+    /// The seeded bugs to enable.
     pub bugs: Bugs,
     /// Print every step.
     pub steps: bool,
     /// Hash the final state into [`Outcome::final_state`].
     pub fingerprint: bool,
-    /// With the steps: every change of a block, on any replica (volume, chunk, block).
+    /// With `steps`, also print every change to this (volume index, chunk, block) on any replica.
     pub watch: Option<(usize, u32, u32)>,
 }
 
-/// What came of a seed.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
+    /// The seed that was run.
     pub seed: u64,
+    /// The first property violation or panic, if any.
     pub failure: Option<Failure>,
+    /// The coverage counters.
     pub counts: Counts,
+    /// A hash of all steps. Equal digests indicate identical runs.
     pub digest: u64,
+    /// The number of steps.
     pub steps: u64,
     /// Hashes of the final contents of all drives and of the metadata. Zero unless [`Options::fingerprint`] is set.
     pub final_state: (u64, u64),
-    /// Virtual milliseconds.
+    /// The virtual time at the end of the run, in milliseconds.
     pub millis: u64,
 }
 
@@ -40,7 +48,8 @@ thread_local! {
     static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// A core's assertion is a finding like any other: it is kept with the place where it stands, not printed.
+/// Installs a process-wide panic hook that records the message and location instead of printing them, so that
+/// [`run`] can report a failed assertion like any other violation.
 pub fn catch_assertions() {
     std::panic::set_hook(Box::new(|info| {
         let place = info.location().map(|l| format!("{}:{}", l.file(), l.line())).unwrap_or_default();
@@ -52,20 +61,20 @@ pub fn catch_assertions() {
             .unwrap_or_default();
         let trace = std::backtrace::Backtrace::capture();
         if trace.status() == std::backtrace::BacktraceStatus::Captured {
-            eprintln!("{place}: {text}\n{trace}"); // asked for by RUST_BACKTRACE
+            eprintln!("{place}: {text}\n{trace}"); // Enabled by RUST_BACKTRACE.
         }
         PANIC.with(|p| *p.borrow_mut() = Some(format!("{place}: {text}")));
     }));
 }
 
-/// Runs one seed.
+/// Runs one seed. A panic in the simulated code is reported as a failure of the property `ASSERT`.
 #[must_use]
 pub fn run(seed: u64, options: Options) -> Outcome {
-    let swarm = Swarm::draw(seed, options.nodes, options.surely);
+    let scenario = Scenario::draw(seed, options.nodes, options.focus);
     if options.steps {
-        println!("{swarm:#?}");
+        println!("{scenario:#?}");
     }
-    let mut world = catch_unwind(|| World::new(swarm, options.bugs, options.steps));
+    let mut world = catch_unwind(|| World::new(scenario, options.bugs, options.steps));
     if let Ok(w) = &mut world {
         w.watch = options.watch;
     }
@@ -75,7 +84,7 @@ pub fn run(seed: u64, options: Options) -> Outcome {
     };
     let assertion = panicked.then(|| Failure {
         property: "ASSERT",
-        detail: PANIC.with(|p| p.borrow_mut().take()).unwrap_or_else(|| "a panic without words".into()),
+        detail: PANIC.with(|p| p.borrow_mut().take()).unwrap_or_else(|| "panic without a message".into()),
     });
     let Ok(world) = world else {
         return Outcome {

@@ -1,4 +1,4 @@
-//! The same seed gives the same run: twice in one process, and in another process.
+//! Checks that a seed always produces the same run, within one process and across processes.
 
 use sim::Options;
 use std::process::Command;
@@ -23,5 +23,8 @@ fn the_same_seed_gives_the_same_steps_in_another_process() {
     let (here, _) = digest(5);
     let out = Command::new(env!("CARGO_BIN_EXE_sim")).args(["--seed", "5"]).output().unwrap();
     let text = String::from_utf8_lossy(&out.stdout).into_owned();
-    assert!(text.contains(&format!("digest {here:016x}")), "another process says: {text}");
+    assert!(
+        text.contains(&format!("digest {here:016x}")),
+        "the other process printed a different digest: {text}"
+    );
 }

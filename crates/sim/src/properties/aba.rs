@@ -1,17 +1,18 @@
-//! ABA: every Raft command may be applied twice and arbitrarily late, and no other property breaks.
+//! ABA: any Raft command may be applied twice, or arbitrarily late, without harm.
 //!
-//! Beyond that: a command that comes a second time changes no volume, session or configuration any more, nor does one
-//! of a session that is over.
+//! All other properties must hold under such commands. In addition, neither a duplicate nor a command from a
+//! superseded session may change a drive, volume, session, snapshot or chunk configuration.
 
 use crate::counts::Property;
 use crate::world::World;
 
 impl World {
-    /// A command came again, or after its session: `changed` names what it changed.
+    /// Checks a command that was a duplicate or outlived its session. `changed` lists the rows that it
+    /// modified.
     pub fn check_aba(&mut self, command: &str, twice: bool, changed: &[String]) {
         self.counts.checked(Property::Aba, 1);
         if !changed.is_empty() {
-            let when = if twice { "a second time" } else { "after its session" };
+            let when = if twice { "a second time" } else { "after its session ended" };
             self.fail("ABA", format!("{command}, applied {when}, changed {}", changed.join(", ")));
         }
     }

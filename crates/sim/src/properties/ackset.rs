@@ -1,27 +1,29 @@
-//! ACKSET: at every acknowledgement, every replica that Raft's committed state calls in-sync holds the write, or a newer
-//! one, or is in doubt, or the whole set lost power since.
+//! ACKSET: when a write is acknowledged, every replica that is in-sync in Raft's committed state holds that
+//! write or a newer one.
 //!
-//! What a replica holds is read from its store's own state (the checksum of the block); what a checksum means is known
-//! from what guests asked. A replica whose process is down, or not yet open, cannot be asked: SAME sees it later.
+//! Replicas in doubt are exempt, as are chunks whose in-sync replicas have all lost power. The check reads
+//! each block's checksum from the store and matches it against the writes that guests issued. It skips
+//! replicas whose process is down or whose drive is not mounted; SAME covers them later.
 
-use super::{Asked, Watchers, truth::Block};
+use super::{IssuedRequest, PropertyState};
+use crate::cluster::inspect::Block;
 use crate::counts::Property;
-use crate::layout::{blocks_of, whole_blocks_of};
+use crate::workload::layout::{blocks_of, whole_blocks_of};
 use crate::world::World;
 use proto::record::Sum;
 use proto::{ChunkIndex, Map, Ticket};
 use volume::{GuestOp, GuestRequest};
 
-/// Per block, the contents that guests have asked for, in the order of asking.
+/// The contents that guests have written to each (volume, chunk, block), in request order.
 #[derive(Debug, Default)]
 pub struct AckSet {
     history: Map<(usize, ChunkIndex, u32), Vec<(Ticket, Block)>>,
 }
 
 impl AckSet {
-    pub fn asked(&mut self, volume: usize, request: &GuestRequest) {
+    pub fn record_request(&mut self, volume: usize, request: &GuestRequest) {
         let contents = |i: usize| match &request.op {
-            // Zeroes that take their space are data.
+            // Zeroes that keep their space allocated are stored as data.
             GuestOp::WriteZeroes { no_hole: true, .. } => Block::Data(Sum::of(&[0; proto::limits::BLOCK])),
             GuestOp::Write { data, .. } => Block::Data(Sum::of(data.payload.block(i))),
             _ => Block::Zero,
@@ -42,74 +44,80 @@ impl AckSet {
 }
 
 fn distance(a: (ChunkIndex, u32), b: (ChunkIndex, u32)) -> usize {
-    let at = |p: (ChunkIndex, u32)| u64::from(p.0.0) * crate::layout::CHUNK_BLOCKS + u64::from(p.1);
-    usize::try_from(at(b) - at(a)).expect("within a request")
+    let at = |p: (ChunkIndex, u32)| u64::from(p.0.0) * crate::workload::layout::CHUNK_BLOCKS + u64::from(p.1);
+    usize::try_from(at(b) - at(a)).expect("the request length fits in usize")
 }
 
-impl Watchers {
-    /// Who asked for these contents of a block, for messages.
+impl PropertyState {
+    /// Names the latest request that wrote `held` to a block, for use in messages.
     #[must_use]
-    pub fn asked_by(&self, volume: usize, chunk: ChunkIndex, block: u32, held: Block) -> String {
+    pub fn writer_of(&self, volume: usize, chunk: ChunkIndex, block: u32, held: Block) -> String {
         let history = self.ackset.history.get(&(volume, chunk, block));
-        let who = history.and_then(|h| h.iter().rev().find(|h| h.1.same_as(held)));
-        who.map_or("nobody of late".into(), |w| w.0.to_string())
+        let writer = history.and_then(|h| h.iter().rev().find(|h| h.1 == held));
+        writer.map_or("no recent request".into(), |w| w.0.to_string())
     }
 }
 
 impl World {
-    pub fn check_ackset(&mut self, v: usize, ticket: Ticket, asked: &Asked) {
-        let Some(branch) = self.branch_of(v) else { return };
-        let fine = self.volumes[v].layout.first + self.volumes[v].layout.fine;
-        for (chunk, block) in whole_blocks_of(&asked.op) {
-            // Blocks that are merged hold what no guest asked for as a whole.
-            if u64::from(chunk.0) * crate::layout::CHUNK_BLOCKS + u64::from(block) < fine {
+    pub fn check_ackset(&mut self, volume_index: usize, ticket: Ticket, request: &IssuedRequest) {
+        let Some(branch) = self.branch_of(volume_index) else { return };
+        let sub_block = self.volumes[volume_index].layout.first + self.volumes[volume_index].layout.sub_block;
+        for (chunk, block) in whole_blocks_of(&request.op) {
+            // Sub-block writes are merged into blocks whose checksum matches no single request.
+            if u64::from(chunk.0) * crate::workload::layout::CHUNK_BLOCKS + u64::from(block) < sub_block {
                 continue;
             }
-            if self.atlas.loss_permitted(branch, chunk) {
+            if self.damage.loss_permitted(branch, chunk) {
                 continue;
             }
-            let Some(c) = self.metad.configuration(branch, chunk) else { continue };
-            let history = self.watchers.ackset.history.get(&(v, chunk, block)).cloned().unwrap_or_default();
-            let mine = history.iter().position(|h| h.0 == ticket).unwrap_or(0);
-            for m in c.in_sync() {
-                let Some(held) = self.held(m.place, branch, chunk, block) else { continue };
+            let Some(config) = self.metad.configuration(branch, chunk) else { continue };
+            let history = self
+                .properties
+                .ackset
+                .history
+                .get(&(volume_index, chunk, block))
+                .cloned()
+                .unwrap_or_default();
+            let position = history.iter().position(|h| h.0 == ticket).unwrap_or(0);
+            for m in config.in_sync() {
+                let Some(held) = self.stored_block(m.place, branch, chunk, block) else { continue };
                 self.counts.checked(Property::AckSet, 1);
-                let good = history[mine..].iter().any(|h| h.1.same_as(held));
-                // Something asked earlier that is still on its way may also be newer in effect.
-                let concurrent = self.unanswered_elsewhere(v, ticket, &history, held);
+                let good = history[position..].iter().any(|h| h.1 == held);
+                // An earlier request that was still in flight may have taken effect later.
+                let concurrent = self.written_concurrently(volume_index, ticket, &history, held);
                 if !good && !concurrent && !self.in_doubt(m.place, branch) {
                     let drive = m.place.drive;
                     self.fail(
                         "ACKSET",
                         format!(
-                            "{branch} {chunk} block {block}: {ticket} is acknowledged, {drive} holds {held:?}"
+                            "{branch} {chunk} block {block}: {ticket} was acknowledged, but {drive} holds {held:?}"
                         ),
                     );
                 }
             }
         }
-        self.watchers.ackset.trim(v, ticket, asked);
+        self.properties.ackset.trim(volume_index, ticket, request);
     }
 
-    /// True if what is held was asked before, but overlapped this write.
-    fn unanswered_elsewhere(
+    /// Returns whether `held` was written by another request that overlapped `ticket` in time.
+    fn written_concurrently(
         &self,
-        v: usize,
+        volume_index: usize,
         ticket: Ticket,
         history: &[(Ticket, Block)],
         held: Block,
     ) -> bool {
         history
             .iter()
-            .any(|(t, b)| *t != ticket && b.same_as(held) && self.watchers.overlapped(v, *t, ticket))
+            .any(|(t, b)| *t != ticket && *b == held && self.properties.overlapped(volume_index, *t, ticket))
     }
 }
 
 impl AckSet {
-    /// Keeps the histories short: what was asked long before an acknowledged write is history.
-    fn trim(&mut self, v: usize, ticket: Ticket, asked: &Asked) {
-        for (chunk, block) in whole_blocks_of(&asked.op) {
-            if let Some(h) = self.history.get_mut(&(v, chunk, block))
+    /// Bounds the histories by keeping only 64 entries before an acknowledged write.
+    fn trim(&mut self, volume_index: usize, ticket: Ticket, request: &IssuedRequest) {
+        for (chunk, block) in whole_blocks_of(&request.op) {
+            if let Some(h) = self.history.get_mut(&(volume_index, chunk, block))
                 && let Some(i) = h.iter().position(|h| h.0 == ticket)
                 && i > 64
             {

@@ -1,11 +1,14 @@
-//! CUT: a snapshot holds what its volumes held at one moment between its question and its sealing: all that was
-//! acknowledged before, nothing that was asked after, and no write without those that were acknowledged before it was
-//! asked. Read from the replicas' true state when Raft has committed that it is sealed; judged by the oracle.
+//! CUT: a snapshot captures all its volumes at one instant between its request and its seal.
+//!
+//! It contains every write acknowledged before the request and none issued after the seal. If it contains a
+//! write, it also contains all writes acknowledged before that one was issued. When Raft commits the seal,
+//! this module reads an image of the view from the replicas' stores and passes it to the checker. The images
+//! also serve as the reference for VIEWS, for snapshot readers and for the initial contents of clones.
 
-use super::truth::Block;
+use crate::cluster::inspect::Block;
 use crate::counts::Property;
-use crate::layout::{Layout, block_at, place_of};
-use crate::operator::Row;
+use crate::workload::layout::{Layout, block_at, locate_block};
+use crate::workload::operator::SnapshotRow;
 use crate::world::World;
 use oracle::{Value, ZERO};
 use proto::limits::BLOCK;
@@ -15,141 +18,144 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use volume::ReadPiece;
 
-/// A block of the guest's region: its chunk, and where in it.
-pub type At = (ChunkIndex, u32);
+/// A block address: the chunk, and the block within that chunk.
+pub type BlockAddress = (ChunkIndex, u32);
 type Key = (BranchId, Generation);
 
-/// What a reader of a view gets of a block.
+/// The contents of a block as a reader of the view sees them.
 #[derive(Clone, Debug)]
-pub struct Seen {
-    /// Data, or zero: what is absent is looked for in the parents.
+pub struct VisibleBlock {
+    /// Data or zero. Absent blocks have been resolved through the parents.
     pub block: Block,
-    /// Of each of its registers.
+    /// The value of each register in the block.
     pub values: Vec<Value>,
 }
 
-/// What a view holds.
+/// The expected contents of a sealed view.
 #[derive(Clone, Debug)]
 pub struct Image {
-    /// Whose branch it is of.
+    /// The index of the volume that owns the view's branch.
     pub volume: usize,
-    /// What the branch itself has. Blocks are missing of which nobody could be asked yet.
-    pub own: BTreeMap<At, Block>,
-    pub seen: BTreeMap<At, Seen>,
+    /// The blocks as the branch itself stores them. A block is missing until some replica can be inspected.
+    pub own: BTreeMap<BlockAddress, Block>,
+    /// The blocks as a reader sees them, including inherited ones.
+    pub seen: BTreeMap<BlockAddress, VisibleBlock>,
 }
 
-/// Images of all sealed views that a snapshot or a fork keeps.
+/// The images of all sealed views that a snapshot or a clone retains.
 #[derive(Debug, Default)]
 pub struct Cuts {
     pub images: BTreeMap<Key, Image>,
-    /// Those that lack something.
+    /// The images that still lack blocks.
     incomplete: BTreeSet<Key>,
 }
 
 impl World {
-    /// Raft has committed something: what is sealed now, and what is gone?
+    /// Drops the images of deleted views, and captures and checks those of newly sealed ones.
     pub fn snapshots_changed(&mut self) {
-        if !self.swarm.has_views() {
+        if !self.scenario.has_views() {
             return;
         }
         let rows = self.snapshot_rows();
-        let mut images = std::mem::take(&mut self.watchers.cuts.images);
-        images.retain(|k, _| self.metad.knows(k.0).kept(k.0).contains(k.1));
-        self.watchers.cuts.incomplete.retain(|k| images.contains_key(k));
-        self.watchers.cuts.images = images;
+        let mut images = std::mem::take(&mut self.properties.cuts.images);
+        images.retain(|k, _| self.metad.state_for(k.0).kept(k.0).contains(k.1));
+        self.properties.cuts.incomplete.retain(|k| images.contains_key(k));
+        self.properties.cuts.images = images;
         for row in rows.iter().filter(|r| r.sealed) {
             let key = (row.branch, row.generation);
-            if let Entry::Vacant(new) = self.watchers.cuts.images.entry(key) {
+            if let Entry::Vacant(new) = self.properties.cuts.images.entry(key) {
                 new.insert(Image { volume: row.volume, own: BTreeMap::new(), seen: BTreeMap::new() });
                 self.fill_image(key, true);
             }
         }
         let asked: Vec<String> =
-            self.snapshots.asked.iter().filter(|(_, s)| !s.judged).map(|(n, _)| n.clone()).collect();
+            self.snapshots.requested.iter().filter(|(_, s)| !s.checked).map(|(n, _)| n.clone()).collect();
         for name in asked {
-            self.judge_cut(&name, &rows);
+            self.check_cut(&name, &rows);
         }
     }
 
-    /// A snapshot of which every volume is sealed is judged, once.
-    fn judge_cut(&mut self, name: &str, rows: &[Row]) {
-        let Some(s) = self.snapshots.asked.get(name) else { return };
-        let mine: Vec<&Row> = rows.iter().filter(|r| r.name == name && r.sealed).collect();
-        if mine.len() != s.volumes {
+    /// Passes a snapshot to the checker once all of its volumes are sealed.
+    fn check_cut(&mut self, name: &str, rows: &[SnapshotRow]) {
+        let Some(s) = self.snapshots.requested.get(name) else { return };
+        let sealed_rows: Vec<&SnapshotRow> = rows.iter().filter(|r| r.name == name && r.sealed).collect();
+        if sealed_rows.len() != s.volumes {
             return;
         }
         let number = s.number;
-        let volumes = mine.iter().map(|r| (self.volumes[r.volume].number, self.values_of(r))).collect();
-        if let Some(s) = self.snapshots.asked.get_mut(name) {
-            s.judged = true;
+        let volumes =
+            sealed_rows.iter().map(|r| (self.volumes[r.volume].number, self.values_of(r))).collect();
+        if let Some(s) = self.snapshots.requested.get_mut(name) {
+            s.checked = true;
         }
         self.trace.note(self.now, || format!("snapshot {name} is sealed"));
-        self.tell(oracle::Entry::SnapshotMade { snapshot: number, volumes });
+        self.record(oracle::Entry::SnapshotMade { snapshot: number, volumes });
         self.counts.checked(Property::Cut, 1);
     }
 
-    /// Views of which something is not known yet: whoever shows them may be there now.
+    /// Tries to fill the gaps in incomplete images from replicas that have become available.
     pub fn complete_images(&mut self) {
-        for key in self.watchers.cuts.incomplete.clone() {
+        for key in self.properties.cuts.incomplete.clone() {
             self.fill_image(key, false);
         }
     }
 
-    /// Looks for what is not known of a view. `sealed`: just now, when every in-sync replica has it, in lists or not.
+    /// Reads the missing blocks of an image. `sealed` means that the view was sealed just now, so that every
+    /// in-sync replica has it even if its retention list does not include it yet.
     fn fill_image(&mut self, key: Key, sealed: bool) {
-        let Some(mut image) = self.watchers.cuts.images.remove(&key) else { return };
+        let Some(mut image) = self.properties.cuts.images.remove(&key) else { return };
         let before = image.seen.len();
-        let l = self.volumes[image.volume].layout;
+        let layout = self.volumes[image.volume].layout;
         let mut complete = true;
-        for block in l.each() {
-            if let Err((property, text)) = self.fill_block(key, &mut image, &l, block, sealed) {
+        for block in layout.each() {
+            if let Err((property, text)) = self.fill_block(key, &mut image, &layout, block, sealed) {
                 self.fail(property, text);
                 break;
             }
-            complete &= image.seen.contains_key(&place_of(block));
+            complete &= image.seen.contains_key(&locate_block(block));
         }
         let known = image.seen.len() > before;
-        self.watchers.cuts.images.insert(key, image);
+        self.properties.cuts.images.insert(key, image);
         if complete {
-            self.watchers.cuts.incomplete.remove(&key);
+            self.properties.cuts.incomplete.remove(&key);
         } else {
-            self.watchers.cuts.incomplete.insert(key);
+            self.properties.cuts.incomplete.insert(key);
         }
         if known && !sealed {
-            self.view_known(key);
+            self.update_clones_of(key);
         }
     }
 
-    /// One block, on those replicas that can be asked: all must have the same.
+    /// Reads one block from all available replicas, which must agree.
     fn fill_block(
         &mut self,
         (branch, generation): Key,
         image: &mut Image,
-        l: &Layout,
+        layout: &Layout,
         block: u64,
         sealed: bool,
     ) -> Result<(), (&'static str, String)> {
-        let at = place_of(block);
+        let at = locate_block(block);
         if image.seen.contains_key(&at) {
             return Ok(());
         }
-        let Some(c) = self.metad.configuration(branch, at.0) else { return Ok(()) };
+        let Some(config) = self.metad.configuration(branch, at.0) else { return Ok(()) };
         let mut from = None;
-        for m in c.in_sync() {
+        for m in config.in_sync() {
             let asked = if sealed {
                 !self.in_doubt(m.place, branch)
             } else {
-                self.shows(m.place, branch, at.0, generation)
+                self.serves_view(m.place, branch, at.0, generation)
             };
             let view = View::At(generation);
-            let Some(held) = self.held_in(m.place, branch, at.0, at.1, view).filter(|_| asked) else {
+            let Some(held) = self.stored_block_in(m.place, branch, at.0, at.1, view).filter(|_| asked) else {
                 continue;
             };
             let first = *image.own.entry(at).or_insert(held);
             self.counts.checked(Property::Views, 1);
-            if !first.same_as(held) {
+            if first != held {
                 let text = format!(
-                    "{branch} {generation} is sealed, and {} block {} is {held:?} on {}, {first:?} elsewhere",
+                    "{branch} {generation} is sealed, but {} block {} is {held:?} on {} and {first:?} elsewhere",
                     at.0, at.1, m.place.drive
                 );
                 return Err(("VIEWS", text));
@@ -157,44 +163,49 @@ impl World {
             from.get_or_insert((m.place, held));
         }
         let Some((place, held)) = from else { return Ok(()) };
-        if let Some(seen) = self.seen_through((branch, generation), place, held, l, block)? {
+        if let Some(seen) = self.resolve_visible((branch, generation), place, held, layout, block)? {
             image.seen.insert(at, seen);
         }
         Ok(())
     }
 
-    /// What a reader gets of a block that the branch itself holds like this.
-    fn seen_through(
+    /// Resolves a block that the branch stores as `held` to the contents that a reader sees, if they are
+    /// known.
+    fn resolve_visible(
         &self,
         (branch, generation): Key,
         place: Place,
         held: Block,
-        l: &Layout,
+        layout: &Layout,
         block: u64,
-    ) -> Result<Option<Seen>, (&'static str, String)> {
-        let at = place_of(block);
-        let values = vec![ZERO; usize::try_from(l.of_block(block).count).expect("few")];
-        let zero = Seen { block: Block::Zero, values };
+    ) -> Result<Option<VisibleBlock>, (&'static str, String)> {
+        let at = locate_block(block);
+        let values = vec![
+            ZERO;
+            usize::try_from(layout.of_block(block).count)
+                .expect("a block has at most 8 registers")
+        ];
+        let zero = VisibleBlock { block: Block::Zero, values };
         match held {
             Block::Zero => Ok(Some(zero)),
             Block::Absent => {
                 let v = self.volume_of_branch(branch).and_then(|v| self.volumes[v].parent);
-                let Some(level) = v.filter(|l| (block + 1) * BLOCK as u64 <= l.size) else {
+                let Some(level) = v.filter(|layout| (block + 1) * BLOCK as u64 <= layout.size) else {
                     return Ok(Some(zero));
                 };
-                let Some(parent) = self.watchers.cuts.images.get(&(level.branch, level.generation)) else {
-                    return Err(("KEPT", format!("{branch} has lost its parent's view {level:?}")));
+                let Some(parent) = self.properties.cuts.images.get(&(level.branch, level.generation)) else {
+                    return Err(("RETENTION", format!("{branch} has lost its parent's view {level:?}")));
                 };
-                let l = self.volumes[parent.volume].layout;
-                let beyond = !(l.first..l.first + l.blocks).contains(&block);
+                let layout = self.volumes[parent.volume].layout;
+                let beyond = !(layout.first..layout.first + layout.blocks).contains(&block);
                 Ok(if beyond { Some(zero) } else { parent.seen.get(&at).cloned() })
             }
             Block::Data(_) => {
                 let view = View::At(generation);
                 let Some(payload) = self.bytes_in(place, branch, at.0, at.1, view) else { return Ok(None) };
                 let piece = ReadPiece::Data { payload, skip: 0, len: 4096 };
-                match l.values(block * BLOCK as u64, BLOCK as u64, &[piece]) {
-                    Ok(values) => Ok(Some(Seen { block: held, values })),
+                match layout.values(block * BLOCK as u64, BLOCK as u64, &[piece]) {
+                    Ok(values) => Ok(Some(VisibleBlock { block: held, values })),
                     Err(odd) => {
                         let d = place.drive;
                         Err(("CUT", format!("{branch} {generation} {} block {} on {d}: {odd:?}", at.0, at.1)))
@@ -204,14 +215,14 @@ impl World {
         }
     }
 
-    /// The registers' values, as far as they are known.
-    fn values_of(&self, row: &Row) -> Vec<(u64, Value)> {
-        let Some(image) = self.watchers.cuts.images.get(&(row.branch, row.generation)) else {
+    /// Returns the known register values of a snapshot.
+    fn values_of(&self, row: &SnapshotRow) -> Vec<(u64, Value)> {
+        let Some(image) = self.properties.cuts.images.get(&(row.branch, row.generation)) else {
             return vec![];
         };
-        let l = self.volumes[image.volume].layout;
-        let of = |(at, seen): (&At, &Seen)| {
-            let registers = l.of_block(block_at(*at)).each();
+        let layout = self.volumes[image.volume].layout;
+        let of = |(at, seen): (&BlockAddress, &VisibleBlock)| {
+            let registers = layout.of_block(block_at(*at)).each();
             registers.zip(seen.values.clone()).collect::<Vec<_>>()
         };
         image.seen.iter().flat_map(of).collect()

@@ -1,26 +1,30 @@
-//! EVIDENCE (5.2): a session proposes to drop a member for silence or slowness only while those that stay and speak for it
-//! are a majority of the copies; with fewer, but at least one, only if Raft calls the member's drive down too.
+//! EVIDENCE: a session proposes to drop a silent or slow member only with enough witnesses.
 //!
-//! Judged when the proposal is first made: what is undecided is proposed again whatever happens meanwhile.
+//! The remaining members that vouch for the session must be a majority of the copies. One witness suffices if
+//! the proposal is conditional on Raft also considering the drive down. See
+//! `docs/internals/consistency.md#membership`.
+//!
+//! Only the first submission of a proposal is checked, because an undecided proposal is repeated regardless
+//! of later events.
 
+use crate::cluster::net::HostIndex;
 use crate::counts::Property;
-use crate::net::HostIndex;
 use crate::world::World;
 use proto::control::{ChangeCause, ChunkChange};
 use proto::{BranchId, ChunkIndex, ConfigNumber, DriveId, Epoch};
 use std::collections::BTreeSet;
 
-/// Of three copies.
+/// A majority of the three copies that every simulated volume has.
 const MAJORITY: usize = 2;
 
-/// Proposals that have been made.
+/// The proposals that have already been checked.
 #[derive(Debug, Default)]
 pub struct Evidence {
-    made: BTreeSet<(BranchId, Epoch, ChunkIndex, ConfigNumber, DriveId)>,
+    checked: BTreeSet<(BranchId, Epoch, ChunkIndex, ConfigNumber, DriveId)>,
 }
 
 impl World {
-    /// A session on this host sends metad a proposal.
+    /// Checks a proposal that a session on `host` is sending to metad.
     pub fn check_evidence(
         &mut self,
         host: HostIndex,
@@ -29,13 +33,13 @@ impl World {
         changes: &[ChunkChange],
     ) {
         for change in changes {
-            let needs = match change.cause {
+            let required = match change.cause {
                 ChangeCause::Silent | ChangeCause::NoAnswer if !change.only_if_down.is_empty() => 1,
                 ChangeCause::Silent | ChangeCause::NoAnswer | ChangeCause::TooSlow => MAJORITY,
                 ChangeCause::Reported | ChangeCause::InDoubt => 1,
                 ChangeCause::Promoted(attempt) => {
-                    let whole = change.members.iter().filter(|m| m.in_sync()).map(|m| m.place.drive);
-                    self.atlas.promotion((branch, change.chunk), (epoch, attempt), whole);
+                    let complete = change.members.iter().filter(|m| m.in_sync()).map(|m| m.place.drive);
+                    self.damage.promotion((branch, change.chunk), (epoch, attempt), complete);
                     continue;
                 }
                 ChangeCause::Left | ChangeCause::Withdrawn => continue,
@@ -44,24 +48,25 @@ impl World {
             let old = session.configuration(change.chunk.0);
             let stays = |d: DriveId| change.members.iter().any(|m| m.place.drive == d && m.in_sync());
             let Some(dropped) = old.in_sync().map(|m| m.place.drive).find(|d| !stays(*d)) else { continue };
-            // An operator has said that the one who could tell is lost for good.
+            // The operator has accepted data loss, because the only possible witness is permanently lost.
             if self.metad.state.branches().get(&branch).is_some_and(|b| b.loss_accepted) {
                 continue;
             }
-            // What its medium lost is known by what others have written down, whether they are in doubt or not.
+            // The loss of durable writes is proven by the other members' watermarks, even if those members
+            // are in doubt.
             if session.has_lost(change.chunk.0, dropped) {
                 continue;
             }
             let stay = change.members.iter().filter(|m| m.in_sync());
-            let vouch = stay.filter(|m| session.vouched_by(change.chunk.0, m.place.drive)).count();
-            if !self.watchers.evidence.made.insert((branch, epoch, change.chunk, change.from, dropped)) {
+            let witnesses = stay.filter(|m| session.vouched_by(change.chunk.0, m.place.drive)).count();
+            if !self.properties.evidence.checked.insert((branch, epoch, change.chunk, change.from, dropped)) {
                 continue;
             }
             self.counts.checked(Property::Evidence, 1);
-            if vouch < needs {
+            if witnesses < required {
                 let (chunk, cause) = (change.chunk, change.cause);
                 let text = format!(
-                    "{branch} {chunk}: epoch {epoch} drops {dropped} ({cause:?}) on the word of {vouch} members"
+                    "{branch} {chunk}: epoch {epoch} drops {dropped} ({cause:?}) with only {witnesses} witnesses"
                 );
                 return self.fail("EVIDENCE", text);
             }

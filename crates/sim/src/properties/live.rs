@@ -1,31 +1,33 @@
-//! LIVE: once faults stop and every member of each set is back, everything becomes in-sync and all I/O completes,
-//! without an operator; and drives that were full take everything again.
+//! LIVE: once the faults stop and all members are back, every replica becomes in-sync and all I/O completes
+//! without an operator. Drives that were full accept writes again once space is freed.
 
 use crate::counts::Property;
-use crate::driver::What;
-use crate::guest::ClientState;
-use crate::world::{Due, Phase, World};
+use crate::workload::driver::RequestKind;
+use crate::workload::guest::ClientState;
+use crate::world::{Phase, Scheduled, World};
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::{Span, Time};
 
-/// Blocks of one read of the last check.
-const STEP: u64 = 32;
-/// Drives stall no more for so long before the end: one that stalls often is too slow, and rightly held out for a minute.
-const STEADY: Span = Span::secs(90);
+/// Blocks per request in the final read.
+const BLOCKS_PER_READ: u64 = 32;
+/// Drive stalls stop this long before the deadline. A drive that stalls often is correctly excluded as too
+/// slow for a minute, and needs time to return.
+const STALL_FREE_PERIOD: Span = Span::secs(90);
 
 impl World {
-    /// What is not at rest yet, in words; none: everything is.
-    fn unrest(&mut self) -> Option<String> {
-        if let Some(why) = self.somebody_is_frozen() {
-            return Some(why);
+    /// Describes a condition that has not recovered yet, or returns `None` if the cluster has fully
+    /// recovered.
+    fn pending_recovery(&mut self) -> Option<String> {
+        if let Some(reason) = self.frozen_branch() {
+            return Some(reason);
         }
-        for v in self.volumes.iter().filter(|v| v.is_there()) {
+        for v in self.volumes.iter().filter(|v| v.is_live()) {
             let branch = v.branch?;
-            match v.present() {
-                Some(c) if c.state == ClientState::Open && v.is_short(c) => {
+            match v.current_client() {
+                Some(c) if c.state == ClientState::Open && v.must_grow(c) => {
                     let row = &self.metad.state.branches()[&branch];
                     let session = self.session(c.host, branch).map(volume::Session::explain);
-                    return Some(format!("{}: it has not grown: {row:?}, {session:?}", v.name));
+                    return Some(format!("{}: the volume has not grown: {row:?}, {session:?}", v.name));
                 }
                 Some(c) if c.state == ClientState::Open => {}
                 other => {
@@ -36,37 +38,38 @@ impl World {
                     ));
                 }
             }
-            if let Some(c) = v.clients.iter().find(|c| c.alive() && c.unanswered() > 0) {
-                let (n, host) = (c.unanswered(), c.host + 1);
+            if let Some(c) = v.clients.iter().find(|c| c.alive() && c.pending_count() > 0) {
+                let (n, host) = (c.pending_count(), c.host + 1);
                 let status = self.session(c.host, branch).map(volume::Session::status);
-                return Some(format!("{}: {n} requests on n{host} are not answered: {status:?}", v.name));
+                return Some(format!("{}: {n} requests on n{host} have not completed: {status:?}", v.name));
             }
         }
-        // In the other seeds the snapshots are looked at in the end.
-        if self.swarm.tight && self.swarm.seed.is_multiple_of(2) && !self.has_room() {
-            return Some("the operator has not made room yet".into());
+        // Odd seeds do not wait for this, so that remaining snapshots get the final checks.
+        if self.scenario.small_drives && self.scenario.seed.is_multiple_of(2) && !self.space_is_freed() {
+            return Some("the operator has not freed space yet".into());
         }
-        if let Some(why) = self.reader_waits() {
-            return Some(why);
+        if let Some(reason) = self.unfinished_reader() {
+            return Some(reason);
         }
-        if let Some(why) = self.views_unrest().or_else(|| self.rot_unrest()) {
-            return Some(why);
+        if let Some(reason) = self.pending_view_work().or_else(|| self.pending_repair()) {
+            return Some(reason);
         }
-        if !self.asked_all() {
-            return Some("not everything has been asked yet".into());
+        if !self.all_issued() {
+            return Some("the guests have not issued all their requests yet".into());
         }
         let away = self.hosts.iter().position(|h| !h.runs());
-        away.map(|h| format!("n{} does not run", h + 1))
+        away.map(|h| format!("n{} is not running", h + 1))
     }
 
-    pub fn check_rest(&mut self, until: Time) {
-        if self.now + STEADY > until {
-            self.hosts.iter_mut().flat_map(|h| &mut h.disks).for_each(|d| d.pace.stalls = 0);
+    /// Starts the final read if the cluster has recovered, and fails the run if `until` passes first.
+    pub fn check_recovery(&mut self, until: Time) {
+        if self.now + STALL_FREE_PERIOD > until {
+            self.hosts.iter_mut().flat_map(|h| &mut h.disks).for_each(|d| d.latency.stalls = 0);
         }
         self.counts.checked(Property::Live, 1);
-        match self.unrest() {
+        match self.pending_recovery() {
             None => self.read_everything(),
-            Some(why) if self.now > until => self.fail("LIVE", why),
+            Some(reason) if self.now > until => self.fail("LIVE", reason),
             Some(_) => {}
         }
     }
@@ -74,33 +77,43 @@ impl World {
     fn read_everything(&mut self) {
         self.check_all_views();
         self.check_space();
-        self.phase = Phase::Reading { until: self.now + Span::secs(60) };
+        self.phase = Phase::FinalRead { until: self.now + Span::secs(60) };
         for v in 0..self.volumes.len() {
-            let open = self.volumes[v].clients.iter().rposition(|c| c.state == ClientState::Open && !c.old);
+            let open =
+                self.volumes[v].clients.iter().rposition(|c| c.state == ClientState::Open && !c.displaced);
             let Some(client) = open else { continue };
             let blocks = self.volumes[v].layout.blocks;
-            for first in (0..blocks).step_by(usize::try_from(STEP).expect("small")) {
-                self.ask(v, client, What::Read { first, count: STEP.min(blocks - first) });
+            for first in (0..blocks).step_by(usize::try_from(BLOCKS_PER_READ).expect("the value is small")) {
+                self.issue_request(
+                    v,
+                    client,
+                    RequestKind::Read { first, count: BLOCKS_PER_READ.min(blocks - first) },
+                );
             }
-            // The operator has made room: from now on nobody is refused for want of it.
-            if self.has_room() && self.volumes[v].tight {
-                self.volumes[v].tight = false;
+            // Space has been freed, so no write may fail for lack of space from here on.
+            if self.space_is_freed() && self.volumes[v].small_drives {
+                self.volumes[v].small_drives = false;
                 for block in (0..blocks).step_by(BLOCKS_PER_EXTENT as usize) {
-                    self.ask(v, client, What::Write { block });
+                    self.issue_request(v, client, RequestKind::Write { block });
                 }
             }
         }
-        self.put(Span(1), Due::Look);
+        self.schedule(Span(1), Scheduled::PeriodicCheck);
     }
 
-    pub fn check_reading(&mut self, until: Time) {
+    /// Ends the run once the final requests have completed, and fails it if `until` passes first.
+    pub fn check_final_read(&mut self, until: Time) {
         self.counts.checked(Property::Live, 1);
-        let left: usize =
-            self.volumes.iter().flat_map(|v| &v.clients).map(crate::guest::Client::unanswered).sum();
+        let left: usize = self
+            .volumes
+            .iter()
+            .flat_map(|v| &v.clients)
+            .map(crate::workload::guest::Client::pending_count)
+            .sum();
         if left == 0 {
             self.phase = Phase::Done;
         } else if self.now > until {
-            self.fail("LIVE", format!("{left} of the last reads are not answered"));
+            self.fail("LIVE", format!("{left} of the final requests have not completed"));
         }
     }
 }

@@ -1,27 +1,28 @@
-//! The properties of section 11, one file each, read from the cores' true state and from what guests see.
+//! The checked properties, one per file. They examine the guests' results and the state machines' internal
+//! state.
 //!
-//! LIN and FLUSH are the oracle's (`oracle`); what it is told comes from `driver` and `atlas`. The others are here.
-//! Each counts its checks: a property that was never checked has not been shown.
+//! Some checks run when a request completes (`check_completion`), and others periodically (`periodic_check`). The `oracle`
+//! crate checks LIN, EIO and the guests' side of FLUSH from the history that `workload` and `faults::damage`
+//! record. Every property counts its checks, so that a check that never runs is noticed.
 
 mod aba;
 mod ackset;
 pub mod cut;
 mod evidence;
+mod flatten;
+mod flush;
 mod invariant;
 mod live;
 mod min;
 mod one;
-mod rewritten;
 mod same;
 mod space;
-mod tie;
-pub mod truth;
 mod views;
 mod wal;
 
-use crate::layout::whole_blocks_of;
-use crate::net::HostIndex;
-use crate::world::{Due, Phase, World};
+use crate::cluster::net::HostIndex;
+use crate::workload::layout::whole_blocks_of;
+use crate::world::{Phase, Scheduled, World};
 use proto::message::{BlockState, Run};
 use proto::{Span, Ticket, Time};
 use std::collections::BTreeMap;
@@ -29,19 +30,19 @@ use volume::{GuestError, GuestOp, GuestReply, GuestRequest};
 
 pub use wal::Wal;
 
-/// A request under way, as the watchers need it.
+/// A guest request in flight.
 #[derive(Clone, Debug)]
-pub struct Asked {
+pub struct IssuedRequest {
     pub at: Time,
     pub client: u32,
     pub op: GuestOp,
 }
 
-/// What the properties remember.
+/// The state that the properties keep between checks.
 #[derive(Debug, Default)]
-pub struct Watchers {
-    asked: BTreeMap<(usize, Ticket), Asked>,
-    /// Writes: when they were asked, and when they were answered.
+pub struct PropertyState {
+    in_flight: BTreeMap<(usize, Ticket), IssuedRequest>,
+    /// The times at which each request was issued and successfully completed.
     times: BTreeMap<(usize, Ticket), (Time, Option<Time>)>,
     pub one: one::One,
     pub evidence: evidence::Evidence,
@@ -50,82 +51,83 @@ pub struct Watchers {
     pub cuts: cut::Cuts,
 }
 
-impl Watchers {
-    pub fn asked(&mut self, now: Time, volume: usize, client: u32, request: &GuestRequest) {
-        let a = Asked { at: now, client, op: request.op.clone() };
-        self.ackset.asked(volume, request);
-        self.asked.insert((volume, request.ticket), a);
+impl PropertyState {
+    pub fn record_request(&mut self, now: Time, volume: usize, client: u32, request: &GuestRequest) {
+        let a = IssuedRequest { at: now, client, op: request.op.clone() };
+        self.ackset.record_request(volume, request);
+        self.in_flight.insert((volume, request.ticket), a);
         self.times.insert((volume, request.ticket), (now, None));
     }
-    /// True if the first request may have taken effect after the second was asked.
+    /// Returns whether `first` may have taken effect after `second` was issued.
     #[must_use]
     pub fn overlapped(&self, volume: usize, first: Ticket, second: Ticket) -> bool {
-        let asked = self.times.get(&(volume, second)).map_or(Time::ZERO, |t| t.0);
-        self.times.get(&(volume, first)).is_none_or(|t| t.1.is_none_or(|done| done >= asked))
+        let request = self.times.get(&(volume, second)).map_or(Time::ZERO, |t| t.0);
+        self.times.get(&(volume, first)).is_none_or(|t| t.1.is_none_or(|done| done >= request))
     }
 }
 
-/// How often the whole state is looked at.
-const LOOK: Span = Span::millis(200);
+/// The interval between the periodic checks.
+const CHECK_INTERVAL: Span = Span::millis(200);
 
 impl World {
-    /// A guest's request is answered: what must be true at that very moment?
-    pub fn check_answer(
+    /// Runs the checks that apply at the instant a guest request completes.
+    pub fn check_completion(
         &mut self,
-        v: usize,
+        volume_index: usize,
         host: HostIndex,
         ticket: Ticket,
         result: &Result<GuestReply, GuestError>,
     ) {
-        let Some(asked) = self.watchers.asked.remove(&(v, ticket)) else { return };
-        // A discard of less than a block does nothing, and asks nobody.
-        let nothing =
-            matches!(asked.op, GuestOp::Discard { .. }) && whole_blocks_of(&asked.op).next().is_none();
-        // That all of it may be written, or have changed, is always right: a node says so that has no session.
-        let vague = matches!(result, Ok(GuestReply::Map(runs)) if matches!(runs[..], [Run { state: BlockState::Data, .. }]));
-        if result.is_err() || nothing || vague || matches!(result, Ok(GuestReply::Left)) {
+        let Some(request) = self.properties.in_flight.remove(&(volume_index, ticket)) else { return };
+        // A discard that covers no whole block completes without contacting a replica.
+        let no_op =
+            matches!(request.op, GuestOp::Discard { .. }) && whole_blocks_of(&request.op).next().is_none();
+        // Reporting the whole range as data is always correct. A node without a session does so.
+        let all_data = matches!(result, Ok(GuestReply::Map(runs)) if matches!(runs[..], [Run { state: BlockState::Data, .. }]));
+        if result.is_err() || no_op || all_data || matches!(result, Ok(GuestReply::Left)) {
             return;
         }
         let now = self.now;
-        self.watchers.times.entry((v, ticket)).and_modify(|t| t.1 = Some(now));
-        self.check_one(v, &asked);
-        if matches!(asked.op, GuestOp::Write { .. } | GuestOp::Discard { .. } | GuestOp::WriteZeroes { .. }) {
-            self.check_min(v, host, &asked);
-            self.check_ackset(v, ticket, &asked);
+        self.properties.times.entry((volume_index, ticket)).and_modify(|t| t.1 = Some(now));
+        self.check_one(volume_index, &request);
+        if matches!(request.op, GuestOp::Write { .. } | GuestOp::Discard { .. } | GuestOp::WriteZeroes { .. })
+        {
+            self.check_min(volume_index, host, &request);
+            self.check_ackset(volume_index, ticket, &request);
         }
     }
 
-    /// A client of a volume is served for the first time.
-    pub fn first_service(&mut self, v: usize, host: HostIndex) {
-        self.check_predecessors(v);
-        self.settle_losses(v);
-        if self.phase == Phase::Faults && self.rng.permille(self.swarm.aftershock) {
+    /// Handles the start of service for a new client of a volume.
+    pub fn first_service(&mut self, volume_index: usize, host: HostIndex) {
+        self.check_predecessors(volume_index);
+        self.end_loss_exemptions(volume_index);
+        if self.phase == Phase::Faults && self.rng.permille(self.scenario.follow_up_fault) {
             let soon = Span::millis(self.rng.pick(&[1, 5, 20, 100, 300, 700]));
-            self.put(soon, Due::Aftershock { host });
+            self.schedule(soon, Scheduled::FollowUpFault { host });
         }
     }
 
-    /// Looks at everything, from time to time.
-    pub fn look(&mut self) {
-        for v in 0..self.volumes.len() {
-            self.notice_service(v);
-            self.check_older_leases(v);
-            self.check_predecessors(v);
+    /// Runs the periodic checks, advances the phase and schedules the next round.
+    pub fn periodic_check(&mut self) {
+        for volume_index in 0..self.volumes.len() {
+            self.observe_new_session(volume_index);
+            self.check_older_leases(volume_index);
+            self.check_predecessors(volume_index);
         }
-        self.keep_rot_survivable();
+        self.keep_corruption_survivable();
         self.check_invariant();
         self.check_same();
         self.complete_images();
         self.check_some_views();
         match self.phase {
-            Phase::Rest { until } => {
+            Phase::Recovery { until } => {
                 self.use_all_drives();
-                self.check_rest(until);
+                self.check_recovery(until);
             }
-            Phase::Reading { until } => self.check_reading(until),
-            Phase::Making | Phase::Faults => self.next_phase(),
+            Phase::FinalRead { until } => self.check_final_read(until),
+            Phase::Setup | Phase::Faults => self.next_phase(),
             Phase::Done => {}
         }
-        self.put(LOOK, Due::Look);
+        self.schedule(CHECK_INTERVAL, Scheduled::PeriodicCheck);
     }
 }

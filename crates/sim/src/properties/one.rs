@@ -1,12 +1,13 @@
-//! ONE: no in-sync replica acknowledges, and no lease check succeeds, under epoch e after epoch e+1 answered its first
-//! I/O.
+//! ONE: only one session serves a volume. After epoch e+1 has completed its first I/O, no in-sync replica
+//! acknowledges a write and no lease check succeeds under epoch e.
 //!
-//! Seen from the guests: a request that an older attachment asked after a newer one's first answer is never answered
-//! with success (a read needs a lease check after it was asked, a write acknowledgements). Seen from the drives: an
-//! in-sync replica knows the epoch that serves (`invariant` checks it beside the sets). Seen from the leases: an older session
-//! that still lives anywhere lacks one that it needs; nor has one of the branch that a volume was before a rollback all.
+//! This is checked from three sides:
+//!
+//! - Guests: a request that an older client issues after a newer client's first result never succeeds.
+//! - Drives: every in-sync replica has stored the serving epoch. The `invariant` module checks this.
+//! - Leases: every older session lacks a lease that it needs, including sessions from before a rollback.
 
-use super::Asked;
+use super::IssuedRequest;
 use crate::counts::Property;
 use crate::world::World;
 use proto::control::SessionKind;
@@ -16,38 +17,45 @@ use volume::GuestOp;
 
 #[derive(Debug, Default)]
 pub struct One {
-    /// Per volume: the newest client that has had an answer, and when it had its first.
+    /// For each volume, the newest client that has received a result, and the time of its first result.
     first: BTreeMap<usize, (u32, Time)>,
 }
 
 impl World {
-    pub fn check_one(&mut self, v: usize, asked: &Asked) {
-        if matches!(asked.op, GuestOp::Flush) {
-            return; // with nothing to flush it asks nobody
+    pub fn check_one(&mut self, volume_index: usize, request: &IssuedRequest) {
+        if matches!(request.op, GuestOp::Flush) {
+            return; // A flush with nothing to flush contacts no replica.
         }
         let now = self.now;
-        let first = self.watchers.one.first.entry(v).or_insert((asked.client, now));
-        if first.0 < asked.client {
-            *first = (asked.client, now);
+        let first = self.properties.one.first.entry(volume_index).or_insert((request.client, now));
+        if first.0 < request.client {
+            *first = (request.client, now);
         }
         let (newest, since) = *first;
-        if asked.client == newest && since == now {
-            self.check_older_leases(v);
+        if request.client == newest && since == now {
+            self.check_older_leases(volume_index);
         }
         self.counts.checked(Property::One, 1);
-        if asked.client < newest && asked.at > since {
-            self.fail("ONE", format!("volume {v}: client {} is served after client {newest}", asked.client));
+        if request.client < newest && request.at > since {
+            self.fail(
+                "ONE",
+                format!("volume {volume_index}: client {} is served after client {newest}", request.client),
+            );
         }
     }
 
-    /// A volume that was rolled back is served: no guest's session of what it was before would be.
-    pub fn check_predecessors(&mut self, v: usize) {
-        if self.session_of(v).is_none_or(|(branch, epoch, _)| self.serving_host(branch, epoch).is_none()) {
+    /// Checks that once a rolled-back volume is served, no guest session of its former branches can serve
+    /// reads.
+    pub fn check_predecessors(&mut self, volume_index: usize) {
+        if self
+            .session_of(volume_index)
+            .is_none_or(|(branch, epoch, _)| self.serving_host(branch, epoch).is_none())
+        {
             return;
         }
-        let name = self.volumes[v].name.clone();
+        let name = self.volumes[volume_index].name.clone();
         let before =
-            self.volumes.iter().filter(|o| o.name == name).filter_map(|o| Some((o.branch?, o.gone?)));
+            self.volumes.iter().filter(|o| o.name == name).filter_map(|o| Some((o.branch?, o.ended_at?)));
         for (branch, ended) in before.collect::<Vec<_>>() {
             for host in 0..self.hosts.len() {
                 let session = self
@@ -58,7 +66,7 @@ impl World {
                     self.counts.checked(Property::One, 1);
                     if self.leased(host, branch, ChunkIndex(chunk)) {
                         let text = format!(
-                            "{name} is served after a rollback: n{} holds all leases of {branch} c{chunk}, its past",
+                            "{name} is served after a rollback, but n{} holds all leases of the old branch {branch} c{chunk}",
                             host + 1
                         );
                         return self.fail("ONE", text);
@@ -68,10 +76,10 @@ impl World {
         }
     }
 
-    /// While a session serves, no older one's lease check would succeed: somebody whose lease it needs has taken it
-    /// back, or it has run out.
-    pub fn check_older_leases(&mut self, v: usize) {
-        let Some((branch, epoch, _)) = self.session_of(v) else { return };
+    /// Checks that while a session serves, every older session has at least one revoked or expired lease per
+    /// chunk.
+    pub fn check_older_leases(&mut self, volume_index: usize) {
+        let Some((branch, epoch, _)) = self.session_of(volume_index) else { return };
         if self.serving_host(branch, epoch).is_none() {
             return;
         }

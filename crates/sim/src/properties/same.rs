@@ -1,20 +1,20 @@
-//! SAME: while a session serves, in-sync replicas not in doubt give equal contents for every block without a write in
-//! flight, in every view that is kept (so far: the head).
+//! SAME: while a session serves, all in-sync replicas that are not in doubt agree on every block of the head
+//! that has no write in flight. VIEWS covers the sealed views.
 
-use super::truth::Block;
+use crate::cluster::inspect::Block;
 use crate::counts::Property;
-use crate::layout::CHUNK_BLOCKS;
+use crate::workload::layout::CHUNK_BLOCKS;
 use crate::world::World;
 use proto::{BranchId, ChunkIndex, Configuration};
 
 impl World {
     pub fn check_same(&mut self) {
-        for v in 0..self.volumes.len() {
-            let Some((branch, epoch, _)) = self.session_of(v) else { continue };
+        for volume_index in 0..self.volumes.len() {
+            let Some((branch, epoch, _)) = self.session_of(volume_index) else { continue };
             let Some(host) = self.serving_host(branch, epoch) else { continue };
-            for (chunk, c) in self.metad.configurations(branch) {
-                if c.number.0 > 0 && !self.atlas.loss_permitted(branch, chunk) {
-                    self.check_same_chunk(v, host, branch, chunk, &c);
+            for (chunk, config) in self.metad.configurations(branch) {
+                if config.number.0 > 0 && !self.damage.loss_permitted(branch, chunk) {
+                    self.check_same_chunk(volume_index, host, branch, chunk, &config);
                 }
             }
         }
@@ -22,26 +22,29 @@ impl World {
 
     fn check_same_chunk(
         &mut self,
-        v: usize,
+        volume_index: usize,
         host: usize,
         branch: BranchId,
         chunk: ChunkIndex,
-        c: &Configuration,
+        config: &Configuration,
     ) {
-        let l = self.volumes[v].layout;
-        let from = (u64::from(chunk.0) * CHUNK_BLOCKS).max(l.first);
-        let to = ((u64::from(chunk.0) + 1) * CHUNK_BLOCKS).min(l.first + l.blocks);
+        let layout = self.volumes[volume_index].layout;
+        let from = (u64::from(chunk.0) * CHUNK_BLOCKS).max(layout.first);
+        let to = ((u64::from(chunk.0) + 1) * CHUNK_BLOCKS).min(layout.first + layout.blocks);
         if from >= to {
             return;
         }
         let busy = self.in_flight(host, branch, chunk);
-        let number = |b: u64| u32::try_from(b - u64::from(chunk.0) * CHUNK_BLOCKS).expect("within a chunk");
+        let number = |b: u64| {
+            u32::try_from(b - u64::from(chunk.0) * CHUNK_BLOCKS)
+                .expect("a block index within a chunk fits in u32")
+        };
         let blocks = number(from)..number(to);
-        let members: Vec<(proto::DriveId, Vec<Block>)> = c
+        let members: Vec<(proto::DriveId, Vec<Block>)> = config
             .in_sync()
             .map(|m| m.place)
             .filter(|p| !self.in_doubt(*p, branch))
-            .filter_map(|p| Some((p.drive, self.all_held(p, branch, chunk, blocks.clone())?)))
+            .filter_map(|p| Some((p.drive, self.stored_blocks(p, branch, chunk, blocks.clone())?)))
             .collect();
         let Some(((drive, first), others)) = members.split_first() else { return };
         for (i, block) in blocks.enumerate() {
@@ -52,12 +55,12 @@ impl World {
             for (d, held) in others {
                 let held = held[i];
                 self.counts.checked(Property::Same, 1);
-                if !other.same_as(held) {
-                    let who = |b| self.watchers.asked_by(v, chunk, block, b);
+                if other != held {
+                    let writer = |b| self.properties.writer_of(volume_index, chunk, block, b);
                     let text = format!(
                         "{branch} {chunk} block {block}: {drive} has {other:?} ({}), {d} has {held:?} ({})",
-                        who(other),
-                        who(held)
+                        writer(other),
+                        writer(held)
                     );
                     return self.fail("SAME", text);
                 }

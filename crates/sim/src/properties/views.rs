@@ -1,25 +1,25 @@
-//! VIEWS: a sealed view never changes, and every replica that would show it to a reader shows the same: whatever crashes,
-//! resyncs, promotions, late keep-lists and deletions of other snapshots happen.
+//! VIEWS: a sealed view never changes, and is identical on every replica that would serve it, despite
+//! crashes, resyncs, promotions, late retention lists and the deletion of other snapshots.
 //!
-//! At rest every in-sync replica shows the views that snapshots and forks need, and no others; no list is owed any more, and
-//! nothing is stored that no view sees, and no replica that no branch has.
+//! RETENTION: after recovery, every in-sync replica serves exactly the views that snapshots and clones need.
+//! All retention lists are acknowledged, and no unreferenced extent or replica remains.
 
 use super::cut::Image;
-use super::truth::Block;
+use crate::cluster::effects::index_of;
+use crate::cluster::inspect::Block;
 use crate::counts::Property;
-use crate::effects::index_of;
 use crate::world::World;
 use proto::message::View;
 use proto::{BranchId, ChunkIndex, Generation, Place};
 
 impl World {
-    /// One of each volume's views, now and then.
+    /// Occasionally checks one random view of each volume.
     pub fn check_some_views(&mut self) {
         if !self.rng.permille(350) {
             return;
         }
         for v in 0..self.volumes.len() {
-            let of = self.watchers.cuts.images.iter().filter(|(_, i)| i.volume == v);
+            let of = self.properties.cuts.images.iter().filter(|(_, i)| i.volume == v);
             let keys: Vec<(BranchId, Generation)> = of.map(|(k, _)| *k).collect();
             if keys.is_empty() {
                 continue;
@@ -30,11 +30,11 @@ impl World {
     }
 
     fn check_view(&mut self, branch: BranchId, generation: Generation) {
-        let Some(image) = self.watchers.cuts.images.remove(&(branch, generation)) else { return };
+        let Some(image) = self.properties.cuts.images.remove(&(branch, generation)) else { return };
         if let Err(text) = self.compare_view(&image, branch, generation) {
             self.fail("VIEWS", text);
         }
-        self.watchers.cuts.images.insert((branch, generation), image);
+        self.properties.cuts.images.insert((branch, generation), image);
     }
 
     fn compare_view(
@@ -43,7 +43,7 @@ impl World {
         branch: BranchId,
         generation: Generation,
     ) -> Result<(), String> {
-        // Also those that no configuration names any more: a reader may have heard of them before.
+        // Include replicas that are no longer members, because a reader may still use an old configuration.
         let stores: Vec<_> = (0..self.hosts.len()).flat_map(|h| self.stores(h)).collect();
         let mut checked = 0;
         for (chunk, _) in self.metad.configurations(branch) {
@@ -56,12 +56,12 @@ impl World {
                     let Some(held) = store.block(branch, chunk, *block, view) else { continue };
                     let held = self.block_of(branch, held.0);
                     checked += 1;
-                    if !kept.same_as(held) {
-                        let who = |b: Block| self.watchers.asked_by(image.volume, chunk, *block, b);
+                    if *kept != held {
+                        let writer = |b: Block| self.properties.writer_of(image.volume, chunk, *block, b);
                         return Err(format!(
                             "{branch} {generation} {chunk} block {block}: was {kept:?} ({}), {d} has {held:?} ({})",
-                            who(*kept),
-                            who(held)
+                            writer(*kept),
+                            writer(held)
                         ));
                     }
                 }
@@ -71,8 +71,8 @@ impl World {
         Ok(())
     }
 
-    /// The replica would answer a reader of this view.
-    pub(super) fn shows(
+    /// Returns whether the replica would serve this view to a reader.
+    pub(super) fn serves_view(
         &self,
         place: Place,
         branch: BranchId,
@@ -85,42 +85,45 @@ impl World {
         })
     }
 
-    /// What of the snapshots is not at rest yet.
-    pub fn views_unrest(&mut self) -> Option<String> {
+    /// Describes unfinished work on snapshots, retention or garbage collection, if there is any.
+    pub fn pending_view_work(&mut self) -> Option<String> {
         let rows = self.snapshot_rows();
         if let Some(r) = rows.iter().find(|r| !r.sealed) {
             return Some(format!("{} of {} is not sealed", r.name, self.volumes[r.volume].name));
         }
-        if let Some(owed) = self.metad.owed() {
-            return Some(format!("a keep-list is owed: {owed}"));
+        if let Some(owed) = self.metad.unacknowledged_list() {
+            return Some(format!("a retention list is unacknowledged: {owed}"));
         }
         if let Some(r) = rows.iter().find(|r| r.hidden) {
-            return Some(format!("a fork point without a fork is there: {r:?}"));
+            return Some(format!("a fork point without a clone remains: {r:?}"));
         }
         let branches: Vec<BranchId> = self.metad.state.branches().keys().copied().collect();
-        branches.into_iter().find_map(|b| self.branch_unrest(b)).or_else(|| self.unseen())
+        branches.into_iter().find_map(|b| self.pending_branch_work(b)).or_else(|| self.pending_garbage())
     }
 
-    /// Every in-sync replica shows every view that a snapshot or a fork needs, and no other.
-    fn branch_unrest(&mut self, branch: BranchId) -> Option<String> {
+    /// Describes a chunk of the branch that is not fully in-sync or does not serve exactly the retained
+    /// views.
+    fn pending_branch_work(&mut self, branch: BranchId) -> Option<String> {
         let row = &self.metad.state.branches()[&branch];
         let (kept, head) = (self.metad.state.kept(branch), row.generation);
         if row.phase != meta::Phase::Ready {
             return Some(format!("{branch} is not ready"));
         }
-        for (chunk, c) in self.metad.configurations(branch) {
-            let whole = c.in_sync_count();
-            if whole < 3 || c.members.iter().any(|m| !m.in_sync()) {
-                return Some(format!("{branch} {chunk}: {whole} in-sync of {:?}", c.members));
+        for (chunk, config) in self.metad.configurations(branch) {
+            let in_sync = config.in_sync_count();
+            if in_sync < 3 || config.members.iter().any(|m| !m.in_sync()) {
+                return Some(format!("{branch} {chunk}: {in_sync} in-sync of {:?}", config.members));
             }
-            for m in c.in_sync() {
+            for m in config.in_sync() {
                 for g in (Generation::FIRST.0..=head.0).map(Generation) {
-                    self.counts.checked(Property::Kept, 1);
-                    let shows = self.shows(m.place, branch, chunk, g);
-                    if shows != kept.contains(g) {
+                    self.counts.checked(Property::Retention, 1);
+                    let serves_view = self.serves_view(m.place, branch, chunk, g);
+                    if serves_view != kept.contains(g) {
                         let d = m.place.drive;
-                        let does = if shows { "shows" } else { "does not show" };
-                        return Some(format!("{d} {does} {branch} {chunk} {g}, and kept are {kept:?}"));
+                        let does = if serves_view { "serves" } else { "does not serve" };
+                        return Some(format!(
+                            "{d} {does} {branch} {chunk} {g}, but the retained generations are {kept:?}"
+                        ));
                     }
                 }
             }
@@ -128,27 +131,27 @@ impl World {
         None
     }
 
-    /// An extent that no view sees and that nobody has freed.
-    fn unseen(&self) -> Option<String> {
+    /// Describes a replica or extent that has yet to be deleted, freed or merged, if there is one.
+    fn pending_garbage(&self) -> Option<String> {
         for h in 0..self.hosts.len() {
             for (drive, store) in self.stores(h) {
                 if let Some(r) = self.metad.state.garbage(drive, 1).first() {
-                    return Some(format!("{drive}: {r:?} is still to be erased"));
+                    return Some(format!("{drive}: {r:?} has not been deleted yet"));
                 }
                 for r in store.replicas() {
-                    let c = self.metad.configuration(r.branch, r.chunk);
-                    let member = c.as_ref().and_then(|c| c.member(drive));
+                    let config = self.metad.configuration(r.branch, r.chunk);
+                    let member = config.as_ref().and_then(|config| config.member(drive));
                     if member.is_none_or(|m| m.place.incarnation != r.incarnation) {
-                        return Some(format!("{drive}: {r:?} is nobody's"));
+                        return Some(format!("{drive}: {r:?} belongs to no chunk configuration"));
                     }
                     let unseen = store.unseen_extents(r.branch, r.chunk);
                     if !unseen.is_empty() {
                         return Some(format!(
-                            "{drive}: of {} {} no view sees the extents {unseen:?}",
+                            "{drive}: {} {} has unreferenced extents {unseen:?}",
                             r.branch, r.chunk
                         ));
                     }
-                    if let Some(why) = self.apart(drive, store, r.branch, r.chunk) {
+                    if let Some(why) = self.pending_merge(drive, store, r.branch, r.chunk) {
                         return Some(why);
                     }
                 }
@@ -159,9 +162,9 @@ impl World {
 }
 
 impl World {
-    /// All views once more, when everything is at rest.
+    /// Checks every view. Called once after recovery.
     pub fn check_all_views(&mut self) {
-        let keys: Vec<_> = self.watchers.cuts.images.keys().copied().collect();
+        let keys: Vec<_> = self.properties.cuts.images.keys().copied().collect();
         for (branch, generation) in keys {
             self.check_view(branch, generation);
         }

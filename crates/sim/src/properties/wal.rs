@@ -1,35 +1,36 @@
-//! WAL: the drive keeps any subset of unflushed sectors and tears any write in flight, at every crash point; completions
-//! come in any order.
+//! WAL: a drive recovers correctly from a crash at any point.
 //!
-//! The medium does that (`store::medium`); here it is checked that every drive opens again after every crash, and that
-//! what it then holds of each block is what had taken effect (the process died) or was flushed (the power went), with its
-//! bytes whole on the medium. Only what was just being written to the journal may be there or not.
+//! The simulated medium (`store::medium`) completes I/Os in any order, tears writes in flight, and keeps any
+//! subset of the unflushed sectors on power loss. Every drive must mount again afterwards. Each block must
+//! then hold its last applied contents after a process crash, or its flushed contents after a power loss,
+//! with intact data on the medium. Only blocks whose journal write was in flight are exempt.
 
-use super::truth::Block;
+use crate::cluster::inspect::Block;
+use crate::cluster::net::HostIndex;
 use crate::counts::Property;
-use crate::layout::CHUNK_BLOCKS;
-use crate::net::HostIndex;
+use crate::workload::layout::locate_block;
 use crate::world::World;
 use proto::{BlockRange, BranchId, ChunkIndex, DriveId};
 use std::collections::BTreeMap;
 
-/// What a replica held when its process ended.
+/// The state of a block when its process ended.
 #[derive(Clone, Copy, Debug)]
-struct Held {
+struct Expected {
     block: Block,
-    /// Its entry was flushed: it survives power loss too.
+    /// The block's journal entry was flushed, so it also survives a power loss.
     flushed: bool,
-    /// It has to be there when the drive opens again.
-    settled: bool,
+    /// The block must have these contents when the drive is mounted again.
+    must_survive: bool,
 }
 
 #[derive(Debug, Default)]
 pub struct Wal {
-    ended: BTreeMap<DriveId, BTreeMap<(BranchId, ChunkIndex, u32), Held>>,
+    ended: BTreeMap<DriveId, BTreeMap<(BranchId, ChunkIndex, u32), Expected>>,
 }
 
 impl World {
-    /// A process is about to end (with its machine's power, or alone): what must its drives still hold?
+    /// Records the contents that a host's drives must preserve, just before its process ends. `power`
+    /// indicates a power loss.
     pub fn before_end(&mut self, host: HostIndex, power: bool) {
         let drives: Vec<DriveId> = self.metad.drives_of(self.hosts[host].id);
         for d in &drives {
@@ -40,50 +41,52 @@ impl World {
         }
     }
 
-    /// It is gone, with all that it had.
-    pub fn forget_held(&mut self, drive: DriveId) {
-        self.watchers.wal.ended.remove(&drive);
+    /// Drops the expectations for a drive that was lost or reverted.
+    pub fn forget_expected(&mut self, drive: DriveId) {
+        self.properties.wal.ended.remove(&drive);
     }
 
-    /// That of an earlier process too, if this one has not come so far as to open the drive, or does not run.
+    /// Limits the expectations for `drives` to flushed blocks. This includes expectations from an earlier
+    /// process, if the drive has not been mounted since.
     pub fn cache_lost(&mut self, host: HostIndex, drives: &[DriveId]) {
-        self.forgive_rotten(host, drives);
+        self.exempt_corrupt_chunks(host, drives);
         for d in drives {
-            for held in self.watchers.wal.ended.get_mut(d).into_iter().flat_map(BTreeMap::values_mut) {
-                held.settled = held.flushed;
+            for held in self.properties.wal.ended.get_mut(d).into_iter().flat_map(BTreeMap::values_mut) {
+                held.must_survive = held.flushed;
             }
         }
     }
 
-    /// A large write that nothing says is flushed is looked at when the drive opens again. What has rotted since looks as
-    /// if it had never got there, and the whole entry goes; the replica is in doubt then, and others have it.
-    fn forgive_rotten(&mut self, host: HostIndex, drives: &[DriveId]) {
+    /// Drops the expectations for chunks with injected corruption. Mounting verifies large writes that are
+    /// not known to be flushed, and discards a corrupt one as incomplete. The replica is then in doubt, and
+    /// its peers have the data.
+    fn exempt_corrupt_chunks(&mut self, host: HostIndex, drives: &[DriveId]) {
         for d in drives {
-            let rotten: Vec<_> =
-                self.hosts[host].disks[self.disk_of(*d)].rotten.iter().map(|r| r.place).collect();
-            if let Some(ended) = self.watchers.wal.ended.get_mut(d) {
-                ended.retain(|(branch, chunk, _), _| !rotten.contains(&(*branch, *chunk)));
+            let corrupt_blocks: Vec<_> =
+                self.hosts[host].disks[self.disk_of(*d)].corrupt_blocks.iter().map(|r| r.place).collect();
+            if let Some(ended) = self.properties.wal.ended.get_mut(d) {
+                ended.retain(|(branch, chunk, _), _| !corrupt_blocks.contains(&(*branch, *chunk)));
             }
         }
     }
 
-    /// All blocks that guests use.
+    /// Returns every block in the guests' regions.
     fn guests_blocks(&self) -> Vec<(BranchId, ChunkIndex, u32)> {
         let mut all = Vec::new();
-        for v in 0..self.volumes.len() {
-            let Some(branch) = self.branch_of(v) else { continue };
-            let l = self.volumes[v].layout;
-            all.extend((l.first..l.first + l.blocks).map(|b| {
-                let chunk = ChunkIndex(u32::try_from(b / CHUNK_BLOCKS).expect("few chunks"));
-                (branch, chunk, u32::try_from(b % CHUNK_BLOCKS).expect("within a chunk"))
+        for volume_index in 0..self.volumes.len() {
+            let Some(branch) = self.branch_of(volume_index) else { continue };
+            let layout = self.volumes[volume_index].layout;
+            all.extend((layout.first..layout.first + layout.blocks).map(|b| {
+                let (chunk, block) = locate_block(b);
+                (branch, chunk, block)
             }));
         }
         all
     }
 
-    /// What a drive holds that is open; what it is just being told may be there afterwards or not.
+    /// Records the contents of a mounted drive, except for blocks whose journal write is in flight.
     fn remember_drive(&mut self, host: HostIndex, drive: DriveId) {
-        let Some(entering) = self.entering(host, drive) else { return };
+        let Some(entering) = self.journal_in_flight(host, drive) else { return };
         let mut ended = BTreeMap::new();
         for (branch, chunk, block) in self.guests_blocks() {
             let enters = |e: &(BranchId, ChunkIndex, BlockRange)| {
@@ -92,29 +95,32 @@ impl World {
             if entering.iter().any(enters) {
                 continue;
             }
-            let Some((held, flushed)) = self.at_rest(host, drive, branch, chunk, block) else {
+            let Some((held, flushed)) = self.block_and_flushed(host, drive, branch, chunk, block) else {
                 continue;
             };
-            let held = Held { block: held, flushed, settled: true };
+            let held = Expected { block: held, flushed, must_survive: true };
             ended.insert((branch, chunk, block), held);
         }
-        self.watchers.wal.ended.insert(drive, ended);
+        self.properties.wal.ended.insert(drive, ended);
     }
 
-    /// A drive is open again: what had to survive is there, as it was.
+    /// Checks that a newly mounted drive still holds every block that had to survive.
     pub fn check_wal(&mut self, host: HostIndex, drive: DriveId) {
         self.counts.checked(Property::Wal, 1);
-        self.check_homes(host, drive);
-        let Some(ended) = self.watchers.wal.ended.remove(&drive) else { return };
+        self.check_data_zone(host, drive);
+        let Some(ended) = self.properties.wal.ended.remove(&drive) else { return };
         for ((branch, chunk, block), was) in ended {
-            // Nothing of the head of a branch that has lost its volume is kept.
-            let named = (0..self.volumes.len()).any(|v| self.branch_of(v) == Some(branch));
-            if !was.settled || !named {
+            // The head of a branch is not retained once its volume is deleted or rolled back.
+            let named =
+                (0..self.volumes.len()).any(|volume_index| self.branch_of(volume_index) == Some(branch));
+            if !was.must_survive || !named {
                 continue;
             }
-            let Some((now, version)) = self.found(host, drive, branch, chunk, block) else { continue };
+            let Some((now, version)) = self.block_and_version(host, drive, branch, chunk, block) else {
+                continue;
+            };
             self.counts.checked(Property::Wal, 1);
-            if !now.same_as(was.block) {
+            if now != was.block {
                 let text =
                     format!("{drive} {branch} {chunk} block {block}: had {was:?}, has {now:?} at {version}");
                 return self.fail("WAL", text);
@@ -122,14 +128,17 @@ impl World {
         }
     }
 
-    /// Whatever the drive says that it has at home is there, whole.
-    fn check_homes(&mut self, host: HostIndex, drive: DriveId) {
+    /// Checks that every block in the data zone matches the checksum that the store has for it.
+    fn check_data_zone(&mut self, host: HostIndex, drive: DriveId) {
         for (branch, chunk, block) in self.guests_blocks() {
-            let Some((held, bytes)) = self.at_home(host, drive, branch, chunk, block) else { continue };
+            let Some((held, bytes)) = self.data_zone_block(host, drive, branch, chunk, block) else {
+                continue;
+            };
             self.counts.checked(Property::Wal, 1);
-            if !held.same_as(bytes) {
-                let text =
-                    format!("{drive} {branch} {chunk} block {block}: has {held:?}, at home lies {bytes:?}");
+            if held != bytes {
+                let text = format!(
+                    "{drive} {branch} {chunk} block {block}: the store expects {held:?}, but the data zone holds {bytes:?}"
+                );
                 return self.fail("WAL", text);
             }
         }

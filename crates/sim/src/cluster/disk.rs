@@ -1,0 +1,143 @@
+//! A simulated drive: a `Medium` that holds the bytes, a latency model, and the state of injected drive
+//! faults.
+
+use crate::counts::Fault;
+use crate::rng::Rng;
+use proto::limits::{BLOCK, EXTENT};
+use proto::{BranchId, ChunkIndex, DriveId, OpenId, Payload, Span, Time};
+use store::medium::Medium;
+use store::{IoId, IoOp};
+
+/// The latency model of a drive. Reads use the mean latency of writes.
+#[derive(Debug, Clone, Copy)]
+pub struct DiskLatency {
+    pub write: Span,
+    pub flush: Span,
+    /// The probability, per mille, that a write of an extent or more stalls. Flushes stall a third as often.
+    pub stalls: u64,
+}
+
+/// Writes of at least this many blocks can stall.
+const LARGE_WRITE_BLOCKS: u64 = (EXTENT / BLOCK) as u64;
+/// The longest stall, in microseconds.
+const STALL_MAX_US: u64 = 300_000;
+
+/// A corrupted block of a replica, with its correct and its corrupt contents.
+#[derive(Debug)]
+pub struct CorruptBlock {
+    pub place: (BranchId, ChunkIndex),
+    /// The byte offset on the drive.
+    pub at: u64,
+    pub correct: Payload,
+    pub corrupt: Payload,
+}
+
+/// A lost or misdirected write that is being injected.
+#[derive(Debug)]
+pub enum WriteFault {
+    /// The next suitable writeback will be affected.
+    Armed(Fault),
+    /// Write `io` is in flight. When it completes, the block at offset `at` reverts to `before`.
+    InFlight { kind: Fault, io: IoId, at: u64, before: Payload },
+}
+
+pub struct Disk {
+    pub id: DriveId,
+    pub medium: Medium,
+    pub latency: DiskLatency,
+    /// Until the given time, each I/O takes up to the given duration longer.
+    pub slow: Option<(Time, Span)>,
+    /// No flush completes before this time.
+    pub flushes_from: Time,
+    pub opening: OpenId,
+    /// All I/O fails until the process restarts.
+    pub failing: bool,
+    /// The store reported a failure, so unflushed data is lost. The I/O layer remembers this until the drive
+    /// is mounted again.
+    pub failed: bool,
+    /// Blocks whose contents differ from the data written to them.
+    pub corrupt_blocks: Vec<CorruptBlock>,
+    pub write_fault: Option<WriteFault>,
+    /// The drive has reverted to older contents. The properties ignore it until it is replaced.
+    pub reverted: bool,
+    /// The drive has reverted because it lost writes that it had reported as flushed.
+    pub lost_flushed: bool,
+    /// An earlier copy of the medium, to which a fault can roll the drive back.
+    pub image: Option<Medium>,
+}
+
+impl Disk {
+    #[must_use]
+    pub fn new(id: DriveId, medium: Medium, latency: DiskLatency) -> Disk {
+        Disk {
+            id,
+            medium,
+            latency,
+            slow: None,
+            flushes_from: Time::ZERO,
+            opening: OpenId(0),
+            failing: false,
+            failed: false,
+            corrupt_blocks: vec![],
+            write_fault: None,
+            reverted: false,
+            lost_flushed: false,
+            image: None,
+        }
+    }
+
+    /// Silently overwrites the block at offset `at`. Returns false if the contents are identical or a write
+    /// to the block is in flight.
+    pub fn corrupt_block(&mut self, place: (BranchId, ChunkIndex), at: u64, corrupt: &Payload) -> bool {
+        let correct = self.uncorrupted_block(at);
+        let done = correct != *corrupt && self.medium.replace(at, corrupt);
+        if done {
+            self.corrupt_blocks.retain(|r| r.at != at);
+            self.corrupt_blocks.push(CorruptBlock { place, at, correct, corrupt: corrupt.clone() });
+        }
+        done
+    }
+    /// Returns the block at offset `at` as it would be without injected corruption.
+    #[must_use]
+    pub fn uncorrupted_block(&self, at: u64) -> Payload {
+        let stored = self.medium.get(at, 1);
+        let corrupt_blocks = self.corrupt_blocks.iter().find(|r| r.at == at && r.corrupt == stored);
+        corrupt_blocks.map_or(stored, |r| r.correct.clone())
+    }
+
+    /// Forgets corruption that `op` overwrites with the very same bytes, since those bytes are then correct.
+    fn forget_rewritten(&mut self, op: &IoOp) {
+        let IoOp::Write { offset, pieces } = op else { return };
+        if self.corrupt_blocks.is_empty() {
+            return;
+        }
+        let pages = pieces.iter().flat_map(|p| p.bytes().chunks_exact(BLOCK));
+        for (at, page) in (*offset..).step_by(BLOCK).zip(pages) {
+            self.corrupt_blocks.retain(|r| r.at != at || r.corrupt.bytes() != page);
+        }
+    }
+
+    /// Starts an I/O and returns its completion time. I/Os can complete in any order.
+    pub fn submit(&mut self, now: Time, io: IoId, op: IoOp, rng: &mut Rng) -> Time {
+        let (mean, blocks) = match &op {
+            IoOp::Read { blocks, .. } => (self.latency.write.0, u64::from(*blocks)),
+            IoOp::Write { pieces, .. } => {
+                (self.latency.write.0, pieces.iter().map(|p| p.blocks() as u64).sum())
+            }
+            IoOp::Flush => (self.latency.flush.0, 0),
+        };
+        let large = matches!(op, IoOp::Write { .. }) && blocks >= LARGE_WRITE_BLOCKS;
+        let flushes = matches!(op, IoOp::Flush);
+        self.forget_rewritten(&op);
+        self.medium.submit(io, op);
+        let slow = match self.slow {
+            Some((until, by)) if until > now => rng.within(by.0 / 4, by.0),
+            _ => 0,
+        };
+        let stall_permille = if large { self.latency.stalls } else { self.latency.stalls / 3 };
+        let stalls = (large || flushes) && stall_permille > 0 && rng.permille(stall_permille);
+        let slow = if stalls { slow + Span::micros(rng.below(STALL_MAX_US)).0 } else { slow };
+        let at = now + Span(1 + rng.around(mean) + blocks * 500 + slow);
+        if flushes { at.max(self.flushes_from) } else { at }
+    }
+}

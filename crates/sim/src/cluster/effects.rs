@@ -1,0 +1,197 @@
+//! The simulated I/O layer. It performs a node's effects in place of the kernel, the network and the metad
+//! client, and implements process crashes and power loss.
+
+use crate::cluster::host::Input;
+use crate::cluster::net::{Endpoint, HostIndex};
+use crate::counts::Fault;
+use crate::world::describe;
+use crate::world::{Scheduled, World};
+use node::{Effect, Event, LinkId};
+use proto::control::MetaRequest;
+use proto::{NodeId, Span};
+use volume::Notice::Reconciled;
+
+/// Returns the index of a node's host.
+#[must_use]
+pub fn index_of(node: NodeId) -> HostIndex {
+    node.0 as usize - 1
+}
+/// Returns the ID of a host's node.
+#[must_use]
+pub fn node_of(host: HostIndex) -> NodeId {
+    NodeId(u32::try_from(host + 1).expect("the host index fits in u32"))
+}
+
+impl World {
+    pub fn perform(&mut self, host: HostIndex, effect: Effect) {
+        self.trace.step(self.now, 200 + host as u64, describe::effect_code(&effect), || {
+            format!("n{} -> {}", host + 1, describe::effect(&effect))
+        });
+        if let Effect::Io { handle, io, op } = &effect {
+            self.select_write_fault(host, *handle as usize, *io, op);
+        }
+        let now = self.now;
+        let machine = &mut self.hosts[host];
+        let run_id = machine.run_id;
+        match effect {
+            Effect::Io { handle, io, op } => {
+                let disk = handle as usize;
+                let at = machine.disks[disk].submit(now, io, op, &mut machine.rng);
+                self.queue.push(at, Scheduled::Io { host, run_id, disk, io });
+            }
+            Effect::Dial { link, to, .. } => self.dial(host, run_id, link, index_of(to)),
+            Effect::Send { link, bytes } => {
+                if let Some((at, t)) = self.net.send(now, (host, run_id, link), bytes, &mut machine.rng) {
+                    self.queue.push(at, Scheduled::Net(t));
+                }
+            }
+            Effect::CloseLink { link } => {
+                if let Some((at, t)) = self.net.close(now, (host, run_id, link), &mut machine.rng) {
+                    self.queue.push(at, Scheduled::Net(t));
+                }
+            }
+            Effect::Meta { token, request } => {
+                if let MetaRequest::Propose { branch, epoch, changes } = &request {
+                    self.check_evidence(host, *branch, *epoch, changes);
+                }
+                self.send_to_metad(host, run_id, token, request);
+            }
+            Effect::ExportOpened { export, info } => self.export_opened(host, run_id, export, info.geometry),
+            Effect::ExportRefused { export, error } => self.export_refused(host, run_id, export, &error),
+            Effect::ExportClosed { export } => self.export_closed(host, run_id, export),
+            Effect::ExportBroken { export } => self.export_broken(host, run_id, export),
+            Effect::ExportResized { export, geometry } => self.export_sized((host, run_id, export), geometry),
+            Effect::ExportReconnect { .. } => {}
+            Effect::Complete { export, ticket, result } => {
+                self.completed(host, run_id, export, ticket, &result)
+            }
+            Effect::DriveOpened { handle, drive } => self.drive_opened(host, handle as usize, drive),
+            Effect::DriveFailed { handle, failure } => self.drive_failed(host, handle as usize, &failure),
+            Effect::Stopped => self.process_exited(host),
+            Effect::Notice(node::event::Notice::Volume { branch, notice: Reconciled { .. }, .. }) => {
+                self.check_reconciled_flushed(branch, host);
+            }
+            Effect::Notice(_) => {}
+        }
+    }
+
+    fn dial(&mut self, host: HostIndex, run_id: u64, link: LinkId, to: HostIndex) {
+        let machine = &mut self.hosts[host];
+        if self.net.is_reachable(host, to) {
+            let after = self.net.delay(host, to, &mut machine.rng);
+            self.schedule(after, Scheduled::Dial { host, run_id, link, to });
+        } else {
+            self.dial_fails(host, run_id, link, false);
+        }
+    }
+
+    fn dial_fails(&mut self, host: HostIndex, run_id: u64, link: LinkId, at_once: bool) {
+        let after = if at_once { Span::micros(100) } else { Span::millis(self.rng.within(1000, 3000)) };
+        self.schedule(
+            after,
+            Scheduled::Input { host, run_id, input: Input::Event(Event::LinkClosed { link }) },
+        );
+    }
+
+    pub fn dial_arrives(&mut self, host: HostIndex, run_id: u64, link: LinkId, to: HostIndex) {
+        if self.hosts[host].run_id != run_id || !self.hosts[host].runs() {
+            return;
+        }
+        let peer = &self.hosts[to];
+        if !peer.powered || !self.net.is_reachable(to, host) {
+            return self.dial_fails(host, run_id, link, false);
+        }
+        if !peer.runs() {
+            return self.dial_fails(host, run_id, link, true);
+        }
+        let accepted = self.net.accepted_link();
+        let acceptor = Endpoint { host: to, run_id: peer.run_id, link: accepted };
+        let conn = self.net.connect(Endpoint { host, run_id, link }, acceptor);
+        let after = self.net.delay(to, host, &mut self.rng);
+        // The dialer must learn that it is connected before any data reaches it.
+        self.net.not_before(conn, 0, self.now + after);
+        self.schedule(after, Scheduled::Input { host, run_id, input: Input::Event(Event::Dialled { link }) });
+        self.input(to, acceptor.run_id, Input::Event(Event::Accepted { link: accepted }));
+    }
+
+    /// Handles a process that exited after an orderly shutdown.
+    fn process_exited(&mut self, host: HostIndex) {
+        self.process_ends(host);
+    }
+
+    /// Kills a process and restarts it after a random delay. `between` counts it as a crash between two
+    /// effects.
+    pub fn crash(&mut self, host: HostIndex, between: bool) {
+        if !self.hosts[host].runs() {
+            return;
+        }
+        if between {
+            self.counts.fault(Fault::CrashBetweenEffects);
+        }
+        let downtime = Span::millis(self.rng.pick(&[5, 50, 200, 500, 1500, 4000, 9000]));
+        self.crash_for(host, downtime);
+    }
+
+    /// Kills a process and restarts it after `downtime`.
+    pub fn crash_for(&mut self, host: HostIndex, downtime: Span) {
+        if !self.hosts[host].runs() {
+            return;
+        }
+        self.counts.fault(Fault::ProcessCrash);
+        self.trace.step(self.now, 1, host as u64, || format!("n{}: process killed", host + 1));
+        self.process_ends(host);
+        self.schedule(downtime, Scheduled::Start { host });
+    }
+
+    fn process_ends(&mut self, host: HostIndex) {
+        self.before_end(host, false);
+        let now = self.now;
+        self.hosts[host].last_fault = now;
+        let machine = &mut self.hosts[host];
+        machine.node = None;
+        machine.forget_process();
+        let mut rng = machine.rng.fork();
+        for d in &mut machine.disks {
+            d.medium.kill(&mut |n| rng.below(n));
+        }
+        for (at, t) in self.net.process_gone(now, host, &mut self.rng) {
+            self.queue.push(at, Scheduled::Net(t));
+        }
+        self.end_clients_on(host);
+    }
+
+    /// Cuts a machine's power and restores it after `downtime`.
+    pub fn power_loss(&mut self, host: HostIndex, downtime: Span) {
+        let now = self.now;
+        if !self.hosts[host].powered {
+            return;
+        }
+        self.trace.step(now, 2, host as u64, || format!("n{}: power lost", host + 1));
+        self.before_end(host, true);
+        let machine = &mut self.hosts[host];
+        machine.node = None;
+        machine.powered = false;
+        machine.last_fault = now;
+        machine.forget_process();
+        let mut rng = machine.rng.fork();
+        for d in &mut machine.disks {
+            if !d.medium.is_quiet() {
+                self.counts.fault(Fault::Torn);
+            }
+            if d.medium.unflushed() > 0 {
+                self.counts.fault(Fault::SectorsLost);
+            }
+            if !d.lost_flushed {
+                d.medium.come_clean();
+            }
+            d.medium.power_loss(&mut |n| rng.below(n));
+        }
+        for (at, t) in self.net.machine_gone(now, host, &mut self.rng) {
+            self.queue.push(at, Scheduled::Net(t));
+        }
+        self.end_clients_on(host);
+        self.record_power_loss(host);
+        self.keep_corruption_survivable();
+        self.schedule(downtime, Scheduled::Start { host });
+    }
+}

@@ -1,0 +1,218 @@
+//! Read-only access to the internal state of stores and sessions, for the properties and the fault injectors.
+//!
+//! Queries about a drive return `None` if its process is down or it is not mounted.
+
+use crate::cluster::effects::index_of;
+use crate::cluster::net::HostIndex;
+use crate::world::World;
+use proto::message::View;
+use proto::record::Sum;
+use proto::{BlockRange, BranchId, ChunkIndex, DriveId, Epoch, Payload, Place, Version};
+use store::view::{BlockView, BytesAt};
+
+/// A replica's contents of one block. In a branch that never had a parent, absent blocks count as `Zero`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Block {
+    Data(Sum),
+    Zero,
+    /// The block is inherited from the parent view.
+    Absent,
+}
+
+impl Block {
+    fn of(view: BlockView, has_parent: bool) -> Block {
+        match view {
+            BlockView::Data(sum) => Block::Data(sum),
+            BlockView::Absent if has_parent => Block::Absent,
+            BlockView::Zero | BlockView::Absent => Block::Zero,
+        }
+    }
+}
+
+impl World {
+    /// Iterates over a host's mounted stores, except those on drives that have reverted to older contents.
+    pub fn stores(&self, host: HostIndex) -> impl Iterator<Item = (DriveId, &store::Store)> {
+        let h = &self.hosts[host];
+        let reverted = |drive| h.disks.iter().any(|d| d.id == drive && d.reverted);
+        h.node.iter().flat_map(|n| n.stores()).filter(move |(drive, _)| !reverted(*drive))
+    }
+    #[must_use]
+    pub fn store(&self, host: HostIndex, drive: DriveId) -> Option<&store::Store> {
+        self.stores(host).find(|s| s.0 == drive).map(|s| s.1)
+    }
+    #[must_use]
+    pub fn session(&self, host: HostIndex, branch: BranchId) -> Option<&volume::Session> {
+        self.hosts[host].node.as_ref()?.session(branch)
+    }
+
+    /// Returns the host whose session of this epoch is serving.
+    #[must_use]
+    pub fn serving_host(&self, branch: BranchId, epoch: Epoch) -> Option<HostIndex> {
+        (0..self.hosts.len())
+            .find(|h| self.session(*h, branch).is_some_and(|s| s.epoch() == epoch && s.is_serving()))
+    }
+    /// Returns the chunk count of the host's session, if that session is older than `epoch` and still
+    /// serving.
+    #[must_use]
+    pub fn older_session(&self, host: HostIndex, branch: BranchId, epoch: Epoch) -> Option<u32> {
+        let s = self.session(host, branch).filter(|s| s.epoch() < epoch && s.is_serving())?;
+        u32::try_from(s.chunks()).ok()
+    }
+    /// Returns whether the host's session holds all leases needed to serve a read of this chunk now.
+    #[must_use]
+    pub fn leased(&self, host: HostIndex, branch: BranchId, chunk: ChunkIndex) -> bool {
+        let Some(node) = self.hosts[host].node.as_ref() else { return false };
+        let now = self.hosts[host].clock.local(self.now);
+        let required = self.session(host, branch).map(|s| s.required(chunk.0)).unwrap_or_default();
+        !required.is_empty() && required.iter().all(|p| node.lease_until(p.drive, branch) > now)
+    }
+    #[must_use]
+    pub fn session_epoch(&self, host: HostIndex, branch: BranchId) -> Option<Epoch> {
+        Some(self.session(host, branch)?.epoch())
+    }
+    /// Returns whether the chunk lies within the size that the host's session presents to guests.
+    #[must_use]
+    pub fn is_served(&self, host: HostIndex, branch: BranchId, chunk: ChunkIndex) -> bool {
+        self.session(host, branch).is_some_and(|s| chunk.0 < s.geometry().chunks())
+    }
+    #[must_use]
+    pub fn required(&self, host: HostIndex, branch: BranchId, chunk: ChunkIndex) -> Vec<DriveId> {
+        let places = self.session(host, branch).map(|s| s.required(chunk.0)).unwrap_or_default();
+        places.into_iter().map(|p| p.drive).collect()
+    }
+    /// Returns the block ranges of a chunk that have a write in flight.
+    #[must_use]
+    pub fn in_flight(&self, host: HostIndex, branch: BranchId, chunk: ChunkIndex) -> Vec<BlockRange> {
+        self.session(host, branch).map(|s| s.in_flight(chunk.0).map(|f| f.0).collect()).unwrap_or_default()
+    }
+
+    /// Returns a replica's contents of a block in the head.
+    #[must_use]
+    pub fn stored_block(
+        &self,
+        place: Place,
+        branch: BranchId,
+        chunk: ChunkIndex,
+        block: u32,
+    ) -> Option<Block> {
+        self.stored_block_in(place, branch, chunk, block, View::Head)
+    }
+    /// Returns a replica's contents of a block in the given view.
+    #[must_use]
+    pub fn stored_block_in(
+        &self,
+        place: Place,
+        branch: BranchId,
+        chunk: ChunkIndex,
+        block: u32,
+        view: View,
+    ) -> Option<Block> {
+        let seen = self.store(index_of(place.node), place.drive)?.block(branch, chunk, block, view)?;
+        Some(self.block_of(branch, seen.0))
+    }
+    /// Returns a replica's contents of a range of blocks in the head.
+    #[must_use]
+    pub fn stored_blocks(
+        &self,
+        place: Place,
+        branch: BranchId,
+        chunk: ChunkIndex,
+        blocks: std::ops::Range<u32>,
+    ) -> Option<Vec<Block>> {
+        let seen =
+            self.store(index_of(place.node), place.drive)?.blocks(branch, chunk, blocks, View::Head)?;
+        let inherits = self.has_parent(branch);
+        Some(seen.map(|(view, _)| Block::of(view, inherits)).collect())
+    }
+    pub fn block_of(&self, branch: BranchId, view: BlockView) -> Block {
+        Block::of(view, self.has_parent(branch))
+    }
+    /// Returns the data of a written block in a view, without injected corruption.
+    #[must_use]
+    pub fn bytes_in(
+        &self,
+        place: Place,
+        branch: BranchId,
+        chunk: ChunkIndex,
+        block: u32,
+        view: View,
+    ) -> Option<Payload> {
+        let host = index_of(place.node);
+        let store = self.store(host, place.drive)?;
+        Some(match store.bytes_at(branch, chunk, block, view)? {
+            BytesAt::Memory(payload) => payload,
+            BytesAt::Drive(offset) => {
+                self.hosts[host].disks[self.disk_of(place.drive)].uncorrupted_block(offset)
+            }
+        })
+    }
+    #[must_use]
+    pub fn in_doubt(&self, place: Place, branch: BranchId) -> bool {
+        self.store(index_of(place.node), place.drive)
+            .is_none_or(|s| s.branch(branch).is_none_or(|b| b.in_doubt))
+    }
+    #[must_use]
+    pub fn stored_epoch(&self, place: Place, branch: BranchId) -> Option<Epoch> {
+        Some(self.store(index_of(place.node), place.drive)?.branch(branch)?.epoch)
+    }
+    /// Returns the ranges that a mounted drive is currently writing to its journal.
+    #[must_use]
+    pub fn journal_in_flight(
+        &self,
+        host: HostIndex,
+        drive: DriveId,
+    ) -> Option<Vec<(BranchId, ChunkIndex, BlockRange)>> {
+        Some(self.store(host, drive).filter(|s| s.is_open())?.entering())
+    }
+    /// Returns the contents of a block, which must survive a process crash, and whether they are flushed and
+    /// so must survive a power loss too.
+    #[must_use]
+    pub fn block_and_flushed(
+        &self,
+        host: HostIndex,
+        drive: DriveId,
+        branch: BranchId,
+        chunk: ChunkIndex,
+        block: u32,
+    ) -> Option<(Block, bool)> {
+        let store = self.store(host, drive)?;
+        let (view, _) = store.block(branch, chunk, block, View::Head)?;
+        Some((self.block_of(branch, view), store.is_flushed(branch, chunk, block)))
+    }
+    /// Returns the contents and version of a block in the head.
+    #[must_use]
+    pub fn block_and_version(
+        &self,
+        host: HostIndex,
+        drive: DriveId,
+        branch: BranchId,
+        chunk: ChunkIndex,
+        block: u32,
+    ) -> Option<(Block, Version)> {
+        let (view, version) = self.store(host, drive)?.block(branch, chunk, block, View::Head)?;
+        Some((self.block_of(branch, view), version))
+    }
+
+    /// For a block stored in the data zone, returns the contents according to the store and according to the
+    /// medium.
+    #[must_use]
+    pub fn data_zone_block(
+        &self,
+        host: HostIndex,
+        drive: DriveId,
+        branch: BranchId,
+        chunk: ChunkIndex,
+        block: u32,
+    ) -> Option<(Block, Block)> {
+        let store = self.store(host, drive)?;
+        let offset = store.home_offset(branch, chunk, block)?;
+        let (view, _) = store.block(branch, chunk, block, View::Head)?;
+        let disk = &self.hosts[host].disks[self.disk_of(drive)];
+        Some((self.block_of(branch, view), Block::Data(Sum::of(disk.uncorrupted_block(offset).bytes()))))
+    }
+    /// Returns a drive's index within its host, which is the last decimal digit of its ID.
+    #[must_use]
+    pub fn disk_of(&self, drive: DriveId) -> usize {
+        usize::try_from(drive.0 % 10).expect("the drive index is small")
+    }
+}

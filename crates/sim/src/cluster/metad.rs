@@ -1,0 +1,779 @@
+//! The simulated metadata service.
+//!
+//! The replicated state machine and the leader's logic are the production code from `meta`. Raft is replaced
+//! by a single agreed log with commit delays and a leader that comes and goes. This module also injects the
+//! control plane's faults: partitions, lost responses, and duplicated or delayed commands.
+
+use crate::cluster::effects::{index_of, node_of};
+use crate::cluster::host::Input;
+use crate::cluster::net::HostIndex;
+use crate::counts::{Fault, Operator};
+use crate::faults::FaultStep;
+use crate::rng::Rng;
+use crate::scenario::Scenario;
+use crate::world::{Scheduled, World};
+use meta::service::{Proposal, Service, ServiceEffect, ServiceEvent, Token};
+use meta::{Answer, Command, MetaState, Op};
+use node::Event;
+use proto::control::{MetaAnswer, MetaRequest, WatchUpdate};
+use proto::{
+    BranchId, ChunkIndex, ClusterId, Configuration, Epoch, LogIndex, NodeId, ProcessNumber, RequestId, Span,
+    Time,
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A scheduled event at metad, or a message in transit to or from it.
+#[derive(Debug)]
+pub enum MetadEvent {
+    Request {
+        host: HostIndex,
+        run_id: u64,
+        token: u64,
+        request: MetaRequest,
+    },
+    Answer {
+        host: HostIndex,
+        run_id: u64,
+        token: u64,
+        answer: MetaAnswer,
+    },
+    /// A node's request times out.
+    Timeout {
+        host: HostIndex,
+        run_id: u64,
+        token: u64,
+    },
+    /// A proposed command is committed and applied.
+    Commit {
+        term: u64,
+        proposal: Option<Proposal>,
+        command: Box<Command>,
+        /// Identifies the proposal. A duplicate has the same value as its original.
+        proposal_id: u64,
+        duplicate: bool,
+    },
+    Wake {
+        at: Time,
+    },
+    /// A node opens its watch stream.
+    Watch {
+        host: HostIndex,
+        run_id: u64,
+    },
+    Push {
+        host: HostIndex,
+        run_id: u64,
+        stream: u64,
+        update: WatchUpdate,
+    },
+}
+
+/// The origin of a node's request, to which the response is routed.
+#[derive(Clone, Copy, Debug)]
+struct Requester {
+    host: HostIndex,
+    run_id: u64,
+    token: u64,
+}
+
+/// The state of one node's watch stream.
+#[derive(Clone, Copy, Debug, Default)]
+struct Stream {
+    run_id: u64,
+    number: u64,
+    open: bool,
+    /// The arrival time of the latest update, which keeps updates in order.
+    last: Time,
+}
+
+/// The state of the simulated metad cluster.
+pub struct Metad {
+    pub state: MetaState,
+    /// The backup that a metadata loss will restore.
+    pub backup: Option<Box<MetaState>>,
+    /// The state at the time of the last metadata loss.
+    lost: Option<Box<MetaState>>,
+    /// The first term after the last restore. Commands from earlier terms are dropped.
+    first_term: u64,
+    pub restored: bool,
+    service: Service,
+    leader: bool,
+    term: u64,
+    index: LogIndex,
+    tokens: BTreeMap<Token, Requester>,
+    /// Pending forced migrations, each with the volume and the host on which its guest waits to start.
+    forced_starts: BTreeMap<Token, (usize, HostIndex)>,
+    next_token: u64,
+    /// Requests for which a node still awaits a response, as (host, run ID, token).
+    waiting: BTreeSet<(HostIndex, u64, u64)>,
+    streams: Vec<Stream>,
+    wake: Time,
+    rng: Rng,
+    delay: Span,
+    faults: ControlFaults,
+    /// The ID of the most recent proposal.
+    last_proposal_id: u64,
+    /// The IDs of the proposals that have been applied.
+    applied_proposals: BTreeSet<u64>,
+    /// The chunk configurations as last reported to the damage tracker.
+    seen: BTreeMap<(BranchId, ChunkIndex), Configuration>,
+    check_calls: u64,
+    checked: LogIndex,
+}
+
+/// The active control plane faults. The counters hold the number of messages still to be affected.
+#[derive(Default)]
+struct ControlFaults {
+    slow: Span,
+    drop_requests: BTreeSet<HostIndex>,
+    drop_responses: BTreeSet<HostIndex>,
+    responses_to_lose: u64,
+    duplicate_commands: u64,
+    delay_commands: u64,
+}
+
+const CLUSTER: ClusterId = ClusterId(0x5107);
+/// The wall clock at the start of a run, 2026-01-01 in Unix milliseconds. A restored metad uses the wall
+/// clock to skip the IDs that may have been issued since its backup.
+const START_UNIX_MS: u64 = 1_767_225_600_000;
+
+#[must_use]
+pub fn wall_ms(now: Time) -> u64 {
+    START_UNIX_MS + now.0 / 1_000_000
+}
+
+impl Metad {
+    #[must_use]
+    pub fn new(scenario: &Scenario, bugs: meta::Bugs, rng: Rng) -> Metad {
+        let mut state = MetaState::new();
+        state.set_bugs(bugs);
+        Metad {
+            state,
+            backup: None,
+            lost: None,
+            first_term: 0,
+            restored: false,
+            service: Service::new(),
+            leader: false,
+            term: 0,
+            index: LogIndex(0),
+            tokens: BTreeMap::new(),
+            forced_starts: BTreeMap::new(),
+            next_token: 0,
+            waiting: BTreeSet::new(),
+            streams: vec![Stream::default(); scenario.nodes],
+            wake: Time::FAR,
+            rng,
+            delay: scenario.meta_delay,
+            faults: ControlFaults::default(),
+            last_proposal_id: 0,
+            applied_proposals: BTreeSet::new(),
+            seen: BTreeMap::new(),
+            check_calls: 0,
+            checked: LogIndex(0),
+        }
+    }
+
+    #[must_use]
+    pub fn cluster(&self) -> ClusterId {
+        CLUSTER
+    }
+    /// Returns the authoritative state for a branch. That is the state from before a metadata loss for as
+    /// long as the restored metad keeps the branch frozen.
+    #[must_use]
+    pub fn state_for(&self, branch: BranchId) -> &MetaState {
+        self.lost.as_deref().filter(|_| self.state.is_frozen(branch)).unwrap_or(&self.state)
+    }
+    /// Replaces the state with a restored backup. Uncommitted commands are lost.
+    pub fn restore(&mut self, backup: MetaState, wall_ms: u64) {
+        self.lost = Some(Box::new(std::mem::replace(&mut self.state, backup.restored(wall_ms))));
+        self.index = self.state.applied();
+        self.first_term = self.term;
+    }
+    #[must_use]
+    pub fn branch(&self, volume: &str) -> Option<BranchId> {
+        self.state.volume_named(volume).map(|(_, v)| v.branch)
+    }
+    #[must_use]
+    pub fn configurations(&self, branch: BranchId) -> Vec<(ChunkIndex, Configuration)> {
+        self.state_for(branch).chunks(branch).map(|c| c.iter().collect()).unwrap_or_default()
+    }
+    #[must_use]
+    pub fn configuration(&self, branch: BranchId, chunk: ChunkIndex) -> Option<Configuration> {
+        self.state_for(branch).configuration(branch, chunk)
+    }
+    /// Returns the current epoch and `min_in_sync` of a branch that has a session.
+    #[must_use]
+    pub fn session_of(&self, branch: BranchId) -> Option<(Epoch, u8)> {
+        let b = self.state_for(branch).branches().get(&branch)?;
+        b.session.as_ref()?;
+        Some((b.epoch, b.class.min_in_sync))
+    }
+    /// Returns the name and branch of every volume.
+    #[must_use]
+    pub fn volumes(&self) -> Vec<(String, BranchId)> {
+        self.state.volumes().values().map(|v| (v.name.clone(), v.branch)).collect()
+    }
+    /// Returns the branches of the volumes in the trash.
+    #[must_use]
+    pub fn trash(&self) -> Vec<BranchId> {
+        self.state.trash().values().map(|t| t.volume.branch).collect()
+    }
+    #[must_use]
+    pub fn drives_of(&self, node: proto::NodeId) -> Vec<proto::DriveId> {
+        self.state.drives().iter().filter(|d| d.1.node == node).map(|d| *d.0).collect()
+    }
+    /// Returns whether a volume's replicas have been created.
+    #[must_use]
+    pub fn ready(&self, volume: &str) -> bool {
+        let phase = self.branch(volume).and_then(|b| self.state.branches().get(&b)).map(|b| b.phase);
+        phase == Some(meta::Phase::Ready)
+    }
+    /// Checks the state's internal invariants. They are expensive, so only every eighth call does so.
+    pub fn check(&mut self) {
+        self.check_calls += 1;
+        if self.check_calls.is_multiple_of(8) && self.checked != self.state.applied() {
+            self.checked = self.state.applied();
+            self.state.check();
+        }
+    }
+    #[must_use]
+    pub fn has_leader(&self) -> bool {
+        self.leader
+    }
+    /// Describes a retention list that a drive has not acknowledged yet, if there is one.
+    #[must_use]
+    pub fn unacknowledged_list(&self) -> Option<String> {
+        self.state.owed().next().map(|o| format!("{o:?}"))
+    }
+
+    fn delay(&mut self) -> Span {
+        let slow = if self.faults.slow.0 == 0 {
+            0
+        } else {
+            self.rng.within(self.faults.slow.0 / 4, self.faults.slow.0)
+        };
+        Span(self.rng.around(self.delay.0) + 1 + slow)
+    }
+
+    /// Applies a command immediately, bypassing the leader. Used to set up the cluster.
+    pub fn apply_directly(&mut self, op: Op) -> Answer {
+        self.index = LogIndex(self.index.0 + 1);
+        let command = Command { at_ms: START_UNIX_MS, request: None, op };
+        self.state.apply(self.index, &command).answer
+    }
+}
+
+impl World {
+    pub fn handle_metad_event(&mut self, event: MetadEvent) {
+        match event {
+            MetadEvent::Request { host, run_id, token, request } => {
+                self.handle_node_request(host, run_id, token, request)
+            }
+            MetadEvent::Answer { host, run_id, token, answer } => {
+                self.deliver_metad_response(host, run_id, token, answer)
+            }
+            MetadEvent::Timeout { host, run_id, token } => {
+                self.deliver_metad_response(host, run_id, token, MetaAnswer::Unavailable);
+            }
+            MetadEvent::Commit { term, proposal, command, proposal_id, duplicate } => {
+                self.commit((term, proposal_id), proposal, &command, duplicate);
+            }
+            MetadEvent::Wake { at } => {
+                if self.metad.wake == at {
+                    self.metad.wake = Time::FAR;
+                    self.serve(ServiceEvent::Wake);
+                }
+            }
+            MetadEvent::Watch { host, run_id } => self.open_watch_stream(host, run_id),
+            MetadEvent::Push { host, run_id, stream, update } => {
+                let s = self.metad.streams[host];
+                if s.open && s.number == stream && s.run_id == run_id {
+                    self.input(host, run_id, Input::Event(Event::Watch(update)));
+                }
+            }
+        }
+    }
+
+    /// Sends a node's request to metad and schedules its timeout.
+    pub fn send_to_metad(&mut self, host: HostIndex, run_id: u64, token: u64, request: MetaRequest) {
+        let metad = &mut self.metad;
+        metad.waiting.insert((host, run_id, token));
+        let timeout = request.patience();
+        let after = metad.delay();
+        let passes = !metad.faults.drop_requests.contains(&host);
+        let heartbeat = matches!(request, MetaRequest::Heartbeat { .. });
+        if passes && !heartbeat && metad.faults.duplicate_commands > 0 {
+            metad.faults.duplicate_commands -= 1;
+            let later = Span(metad.rng.pick(&[1_000_000, 100_000_000, 3_000_000_000, 12_000_000_000]));
+            let duplicate = MetadEvent::Request { host, run_id, token, request: request.clone() };
+            self.counts.fault(Fault::CommandDuplicated);
+            self.schedule(later, Scheduled::Metad(duplicate));
+        }
+        if passes {
+            self.schedule(after, Scheduled::Metad(MetadEvent::Request { host, run_id, token, request }));
+        }
+        self.schedule(timeout, Scheduled::Metad(MetadEvent::Timeout { host, run_id, token }));
+    }
+
+    fn handle_node_request(&mut self, host: HostIndex, run_id: u64, token: u64, request: MetaRequest) {
+        if !self.metad.leader {
+            return;
+        }
+        self.metad.next_token += 1;
+        let t = Token(self.metad.next_token);
+        self.metad.tokens.insert(t, Requester { host, run_id, token });
+        let from = self.hosts[host].id;
+        if matches!(request, MetaRequest::Heartbeat { .. }) {
+            self.serve(ServiceEvent::Clock { node: from, wall_ms: wall_ms(self.now) });
+        }
+        self.serve(ServiceEvent::Node { from, token: t, request });
+    }
+
+    fn deliver_metad_response(&mut self, host: HostIndex, run_id: u64, token: u64, answer: MetaAnswer) {
+        if self.metad.waiting.remove(&(host, run_id, token)) {
+            self.input(host, run_id, Input::Event(Event::Meta { token, answer }));
+        }
+    }
+
+    /// Passes an event to the leader's state machine and performs the resulting effects.
+    fn serve(&mut self, event: ServiceEvent) {
+        let now = self.now;
+        let quiet =
+            matches!(&event, ServiceEvent::Wake | ServiceEvent::StateChanged | ServiceEvent::Clock { .. })
+                || matches!(&event, ServiceEvent::Node { request: MetaRequest::Heartbeat { .. }, .. });
+        if !quiet {
+            self.trace.step(now, 7, self.metad.index.0, || format!("metad <- {event:?}"));
+        }
+        let metad = &mut self.metad;
+        metad.service.handle(now, wall_ms(now), &metad.state, event);
+        while let Some(effect) = self.metad.service.poll() {
+            self.metad_effect(effect);
+        }
+        let at = self.metad.service.next_wake().max(now);
+        if at < self.metad.wake {
+            self.metad.wake = at;
+            self.queue.push(at, Scheduled::Metad(MetadEvent::Wake { at }));
+        }
+    }
+
+    fn metad_effect(&mut self, effect: ServiceEffect) {
+        match effect {
+            ServiceEffect::Propose { proposal, command } => self.propose(proposal, command),
+            ServiceEffect::AnswerNode { token, answer } => {
+                let metad = &mut self.metad;
+                let Some(a) = metad.tokens.remove(&token) else { return };
+                let plain_ok = matches!(answer, MetaAnswer::Ok);
+                if metad.faults.drop_responses.contains(&a.host) {
+                    return;
+                }
+                if metad.faults.responses_to_lose > 0 && !plain_ok {
+                    metad.faults.responses_to_lose -= 1;
+                    self.counts.fault(Fault::ResponseLost);
+                    return;
+                }
+                let after = metad.delay();
+                let message = MetadEvent::Answer { host: a.host, run_id: a.run_id, token: a.token, answer };
+                self.schedule(after, Scheduled::Metad(message));
+            }
+            ServiceEffect::AnswerAdmin { token, answer } => self.handle_admin_response(token, answer),
+            ServiceEffect::Push { node, update } => self.push(index_of(node), update),
+        }
+    }
+
+    fn propose(&mut self, proposal: Proposal, command: Command) {
+        let metad = &mut self.metad;
+        metad.last_proposal_id += 1;
+        let proposal_id = metad.last_proposal_id;
+        let mut after = metad.delay();
+        let term = metad.term;
+        let command = Box::new(command);
+        if metad.faults.delay_commands > 0 && metad.rng.permille(500) {
+            metad.faults.delay_commands -= 1;
+            after = Span(after.0 + metad.rng.pick(&[50_000_000, 800_000_000, 4_000_000_000, 9_000_000_000]));
+            self.counts.fault(Fault::CommandLate);
+        }
+        let metad = &mut self.metad;
+        if metad.faults.duplicate_commands > 0 && metad.rng.permille(500) {
+            metad.faults.duplicate_commands -= 1;
+            let later = Span(after.0 + metad.rng.pick(&[1, 20_000_000, 1_000_000_000, 8_000_000_000]));
+            let duplicate = MetadEvent::Commit {
+                term,
+                proposal: None,
+                command: command.clone(),
+                proposal_id,
+                duplicate: true,
+            };
+            self.counts.fault(Fault::CommandDuplicated);
+            self.schedule(later, Scheduled::Metad(duplicate));
+        }
+        self.schedule(
+            after,
+            Scheduled::Metad(MetadEvent::Commit {
+                term,
+                proposal: Some(proposal),
+                command,
+                proposal_id,
+                duplicate: false,
+            }),
+        );
+    }
+
+    fn commit(
+        &mut self,
+        (term, proposal_id): (u64, u64),
+        proposal: Option<Proposal>,
+        command: &Command,
+        duplicate: bool,
+    ) {
+        let now = self.now;
+        if term < self.metad.first_term {
+            return;
+        }
+        if !self.metad.leader {
+            // Without a leader, the command is either committed by the next leader or lost.
+            if self.metad.rng.permille(600) {
+                let after = Span::millis(300);
+                let command = Box::new(command.clone());
+                self.schedule(
+                    after,
+                    Scheduled::Metad(MetadEvent::Commit { term, proposal, command, proposal_id, duplicate }),
+                );
+            }
+            return;
+        }
+        let metad = &mut self.metad;
+        metad.index = LogIndex(metad.index.0 + 1);
+        let index = metad.index;
+        let superseded = session_is_over(&metad.state, &command.op);
+        let tied = |state: &MetaState| match &command.op {
+            Op::Cut { branch, .. } => state.branches().get(branch).filter(|b| b.tied).map(|_| *branch),
+            _ => None,
+        };
+        let before = tied(&metad.state);
+        // A mount report that was refused because the drive was not registered yet may succeed when repeated.
+        let first = matches!(&command.op, Op::DriveOpened { drive, .. } if metad.state.drives().get(drive).is_some_and(|d| d.openings.is_empty()));
+        let outcome = metad.state.apply(index, command);
+        self.trace.step(now, 8, index.0, || {
+            let suffix = if duplicate { " again" } else { "" };
+            format!("metad {index}: applies{suffix} {:?} => {:?}", command.op, outcome.answer)
+        });
+        // A duplicate counts as the first application if the original was lost with its leader.
+        let twice = !self.metad.applied_proposals.insert(proposal_id) && duplicate;
+        // A repeated assignment is exempt, because it is only cancelled again and decides nothing.
+        if (twice || superseded) && !first && !matches!(command.op, Op::Appoint { .. }) {
+            let changed: Vec<String> = outcome
+                .changes
+                .iter()
+                .filter(|c| is_aba_sensitive(c.table))
+                .map(|c| format!("{:?} {:02x?}", c.table, c.key))
+                .collect();
+            self.check_aba(&format!("{:?}", command.op), twice, &changed);
+        }
+        if let Some(branch) = before.filter(|_| tied(&self.metad.state).is_none()) {
+            self.check_flatten(branch);
+        }
+        match &command.op {
+            _ if outcome.changes.is_empty() => {}
+            Op::VolumeResize { .. } => self.counts.operator(Operator::Grown),
+            Op::Shrunk { written: None, .. } => self.counts.operator(Operator::Shrunk),
+            _ => {}
+        }
+        let changed = |tables: &[meta::Table]| outcome.changes.iter().any(|c| tables.contains(&c.table));
+        if changed(&[meta::Table::Snapshots, meta::Table::Branches]) {
+            self.snapshots_changed();
+        }
+        if changed(&[meta::Table::Volumes, meta::Table::Trash]) {
+            self.volumes_changed();
+        }
+        if changed(&[meta::Table::Chunks, meta::Table::Volumes]) {
+            self.configurations_changed();
+        }
+        if term == self.metad.term
+            && let Some(proposal) = proposal
+        {
+            self.serve(ServiceEvent::Applied { proposal, index, answer: outcome.answer });
+        }
+        self.serve(ServiceEvent::StateChanged);
+    }
+
+    /// Reports newly committed chunk configurations to the damage tracker.
+    fn configurations_changed(&mut self) {
+        for v in 0..self.volumes.len() {
+            let Some(branch) = self.branch_of(v) else { continue };
+            for (chunk, c) in self.metad.configurations(branch) {
+                let old = self.metad.seen.get(&(branch, chunk));
+                if old.is_some_and(|o| o.number == c.number) {
+                    continue;
+                }
+                // Adopting a volume after a restore promotes no replica, and must not drop the last undamaged
+                // one. Configuration 0 is exempt because its replicas do not exist yet.
+                let adopted = old.filter(|o| c.number.0 >= o.number.0 + meta::recovery::NUMBERS);
+                if let Some(old) = adopted.filter(|o| o.number.0 > 0)
+                    && !self.damage.all_damaged((branch, chunk), old)
+                    && self.damage.all_damaged((branch, chunk), &c)
+                {
+                    let text =
+                        format!("{branch} {chunk}: the restored metad adopted {c:?} instead of {old:?}");
+                    return self.fail("EVIDENCE", text);
+                }
+                let was = |d| old.is_some_and(|o| o.member(d).is_some_and(proto::Member::in_sync));
+                let promoted = old.is_some() && adopted.is_none();
+                let promoted: Vec<_> =
+                    c.in_sync().map(|m| m.place.drive).filter(|d| promoted && !was(*d)).collect();
+                for d in promoted {
+                    self.damage.promoted(branch, chunk, d);
+                }
+                let nodes: BTreeSet<NodeId> = c.in_sync().map(|m| m.place.node).collect();
+                if nodes.len() < c.in_sync_count() {
+                    self.counts.fault(Fault::OneNode);
+                }
+                self.permit_loss_if_all_damaged(v, branch, chunk, &c);
+                self.metad.seen.insert((branch, chunk), c);
+            }
+        }
+        self.keep_corruption_survivable();
+    }
+
+    // Watch streams.
+
+    /// Schedules a newly started process to open its watch stream.
+    pub fn metad_connected(&mut self, host: HostIndex, run_id: u64) {
+        self.metad.streams[host] =
+            Stream { run_id, number: self.metad.streams[host].number, ..Stream::default() };
+        let after = self.metad.delay();
+        self.schedule(after, Scheduled::Metad(MetadEvent::Watch { host, run_id }));
+    }
+
+    fn open_watch_stream(&mut self, host: HostIndex, run_id: u64) {
+        let s = self.metad.streams[host];
+        if s.run_id != run_id || s.open || !self.hosts[host].runs() {
+            return;
+        }
+        let metad = &mut self.metad;
+        if !metad.leader
+            || metad.faults.drop_requests.contains(&host)
+            || metad.faults.drop_responses.contains(&host)
+        {
+            let after = Span::millis(metad.rng.within(100, 500));
+            return self.schedule(after, Scheduled::Metad(MetadEvent::Watch { host, run_id }));
+        }
+        let s = &mut metad.streams[host];
+        s.open = true;
+        s.number += 1;
+        let (node, process) = (self.hosts[host].id, ProcessNumber(self.hosts[host].processes));
+        self.serve(ServiceEvent::WatchOpened { node, process });
+    }
+
+    fn break_watch_stream(&mut self, host: HostIndex) {
+        let s = &mut self.metad.streams[host];
+        if !s.open {
+            return;
+        }
+        s.open = false;
+        let run_id = s.run_id;
+        let node = self.hosts[host].id;
+        if self.metad.leader {
+            self.serve(ServiceEvent::WatchClosed { node });
+        }
+        let after = Span::millis(self.metad.rng.within(50, 500));
+        self.schedule(after, Scheduled::Metad(MetadEvent::Watch { host, run_id }));
+    }
+
+    fn push(&mut self, host: HostIndex, update: WatchUpdate) {
+        let after = self.metad.delay();
+        let now = self.now;
+        let s = &mut self.metad.streams[host];
+        if !s.open {
+            return;
+        }
+        let at = (now + after).max(s.last);
+        s.last = at;
+        let (run_id, stream) = (s.run_id, s.number);
+        if let WatchUpdate::Keep { .. } = &update
+            && self.disturb_retention_list(host, run_id, at, &update)
+        {
+            return;
+        }
+        self.queue.push(at, Scheduled::Metad(MetadEvent::Push { host, run_id, stream, update }));
+    }
+
+    /// Randomly loses, delays or duplicates a retention list, even beyond the end of its stream. Nodes must
+    /// order these lists by commit index alone. Returns true if the normal delivery must be skipped.
+    fn disturb_retention_list(
+        &mut self,
+        host: HostIndex,
+        run_id: u64,
+        at: Time,
+        update: &WatchUpdate,
+    ) -> bool {
+        if self.phase != crate::world::Phase::Faults {
+            return false;
+        }
+        let roll = self.metad.rng.below(1000);
+        if roll < 100 {
+            self.counts.fault(Fault::RetentionListLost);
+            return true;
+        }
+        if roll >= 350 {
+            return false;
+        }
+        let fault = if roll < 250 { Fault::RetentionListLate } else { Fault::RetentionListDuplicated };
+        self.counts.fault(fault);
+        let later = self.metad.rng.pick(&[20_000_000, 400_000_000, 3_000_000_000, 12_000_000_000]);
+        let input = Input::Event(Event::Watch(update.clone()));
+        self.queue.push(at + Span(later), Scheduled::Input { host, run_id, input });
+        fault == Fault::RetentionListLate
+    }
+
+    // Control plane faults and admin requests.
+
+    /// Tries to inject a control plane fault. Returns false if it is not possible right now.
+    pub fn fault_of_metad(&mut self, kind: Fault, host: HostIndex) -> bool {
+        let metad = &mut self.metad;
+        let duration = Span::millis(metad.rng.pick(&[100, 600, 2000, 5000]));
+        match kind {
+            Fault::ControlOneWay | Fault::ControlTwoWay => {
+                metad.faults.drop_responses.insert(host);
+                if kind == Fault::ControlTwoWay {
+                    metad.faults.drop_requests.insert(host);
+                }
+                self.schedule(duration, Scheduled::FaultStep(FaultStep::Control { host }));
+                self.break_watch_stream(host);
+            }
+            Fault::Leaderless => {
+                if !metad.leader {
+                    return false;
+                }
+                // Occasionally outlast the nodes' request timeout.
+                let duration = if metad.rng.permille(80) { Span::secs(12) } else { duration };
+                self.lose_leader();
+                self.schedule(duration, Scheduled::FaultStep(FaultStep::Leader));
+            }
+            Fault::MetadSlow => {
+                metad.faults.slow = Span::millis(metad.rng.pick(&[20, 200, 900]));
+                self.schedule(duration, Scheduled::FaultStep(FaultStep::MetadFast));
+            }
+            Fault::DriveDrained => {
+                let drives = metad.drives_of(node_of(host));
+                let drive = metad.rng.pick(&drives);
+                self.admin(meta::AdminRequest::DriveRetire { drive, retire: true });
+                self.schedule(Span(duration.0 * 2), Scheduled::FaultStep(FaultStep::Undrain { drive }));
+            }
+            // These faults are counted when they take effect.
+            Fault::ResponseLost => {
+                metad.faults.responses_to_lose += 2;
+                return true;
+            }
+            Fault::CommandDuplicated => {
+                metad.faults.duplicate_commands += 4;
+                return true;
+            }
+            Fault::CommandLate => {
+                metad.faults.delay_commands += 2;
+                return true;
+            }
+            _ => return false,
+        }
+        self.counts.fault(kind);
+        self.trace.step(self.now, 3, kind as u64, || format!("FAULT {} (n{})", kind.name(), host + 1));
+        true
+    }
+
+    pub fn lose_leader(&mut self) {
+        self.serve(ServiceEvent::LostLeader);
+        let metad = &mut self.metad;
+        metad.leader = false;
+        metad.term += 1;
+        metad.tokens.clear();
+        for host in 0..self.hosts.len() {
+            self.break_watch_stream(host);
+        }
+    }
+
+    pub fn elect(&mut self) {
+        if self.metad.leader {
+            return;
+        }
+        self.metad.leader = true;
+        self.metad.service = Service::new();
+        self.metad.wake = Time::FAR;
+        self.serve(ServiceEvent::BecameLeader);
+    }
+
+    pub fn end_metad_slowdown(&mut self) {
+        self.metad.faults.slow = Span(0);
+    }
+
+    /// Partitions a node from metad in both directions for the given duration.
+    pub fn partition_control(&mut self, host: HostIndex, duration: Span) {
+        self.metad.faults.drop_responses.insert(host);
+        self.metad.faults.drop_requests.insert(host);
+        self.schedule(duration, Scheduled::FaultStep(FaultStep::Control { host }));
+        self.break_watch_stream(host);
+    }
+
+    pub fn heal_control_partition(&mut self, host: HostIndex) {
+        self.metad.faults.drop_requests.remove(&host);
+        self.metad.faults.drop_responses.remove(&host);
+    }
+
+    /// Submits an admin request with a fresh request ID.
+    pub fn admin(&mut self, request: meta::AdminRequest) {
+        self.metad.next_token += 1;
+        let token = Token(self.metad.next_token);
+        let id = Some(RequestId(u128::from(self.metad.rng.next()) << 64 | u128::from(self.metad.rng.next())));
+        self.serve(ServiceEvent::Admin { token, id, request });
+    }
+
+    /// Forces a volume's migration to `host`. The guest attaches there once the request succeeds.
+    pub fn force_migration(&mut self, volume: usize, host: HostIndex) {
+        let name = self.volumes[volume].name.clone();
+        let (to, force) = (Some(format!("n{}", host + 1)), Some("the guest is starting on this node".into()));
+        // Register the token first, because the response may be immediate.
+        self.metad.forced_starts.insert(Token(self.metad.next_token + 1), (volume, host));
+        self.admin(meta::AdminRequest::VolumeMigrate { name, to, force });
+    }
+
+    fn handle_admin_response(
+        &mut self,
+        token: Token,
+        answer: Option<Result<meta::AdminAnswer, meta::AdminRefusal>>,
+    ) {
+        self.trace.note(self.now, || format!("operator <- {answer:?}"));
+        if let Some((volume, host)) = self.metad.forced_starts.remove(&token) {
+            let done = matches!(answer, Some(Ok(_)));
+            let after = if done { Span(1) } else { Span::millis(300) };
+            self.schedule(after, Scheduled::Attach { volume, host: Some(host), force: !done });
+        }
+    }
+}
+
+/// Returns whether `op` belongs to a session that a newer one has superseded.
+fn session_is_over(state: &MetaState, op: &Op) -> bool {
+    match op {
+        Op::Detach { branch, epoch, .. }
+        | Op::HandOver { branch, epoch, .. }
+        | Op::Release { branch, epoch }
+        | Op::Propose { branch, epoch, .. }
+        | Op::Created { branch, epoch, .. }
+        | Op::Lost { branch, epoch }
+        | Op::LossOver { branch, epoch }
+        | Op::Settled { branch, epoch, .. }
+        | Op::Sealed { branch, epoch, .. } => state.branches().get(branch).is_some_and(|b| b.epoch > *epoch),
+        _ => false,
+    }
+}
+
+/// Returns whether a change to `table` by a repeated command violates ABA.
+fn is_aba_sensitive(table: meta::Table) -> bool {
+    matches!(
+        table,
+        meta::Table::Drives
+            | meta::Table::Volumes
+            | meta::Table::Branches
+            | meta::Table::Chunks
+            | meta::Table::Snapshots
+            | meta::Table::Trash
+    )
+}

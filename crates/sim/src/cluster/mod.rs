@@ -1,0 +1,12 @@
+//! The simulated environment of the production state machines.
+//!
+//! Each `host` has a clock, some `disk`s and at most one `process`. `effects` performs a node's effects against
+//! the drives, the data network (`net`) and `metad`. `inspect` exposes the nodes' internal state to the checks.
+
+pub mod disk;
+pub mod effects;
+pub mod host;
+pub mod inspect;
+pub mod metad;
+pub mod net;
+mod process;

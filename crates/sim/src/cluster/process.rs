@@ -1,0 +1,111 @@
+//! Starts blockd processes, hands them their drives, and handles drive mounts and failures.
+
+use crate::cluster::host::{Clock, Input, Interruption};
+use crate::cluster::net::HostIndex;
+use crate::world::{Phase, Scheduled, World, boot_id};
+use node::event::DriveParams;
+use node::{Event, Node, NodeParams};
+use proto::{DriveId, OpenId, ProcessNumber, Span};
+use store::event::Failure;
+
+/// The probability, per mille, that the first process after a power loss is killed soon after it starts.
+const EARLY_CRASH_PERMILLE: u64 = 250;
+
+impl World {
+    /// Starts blockd on a host, after booting the machine if it has no power.
+    pub fn start(&mut self, host: HostIndex) {
+        let now = self.now;
+        if self.hosts[host].runs() {
+            return;
+        }
+        self.save_drive_images(host);
+        let machine = &mut self.hosts[host];
+        let after_power_loss = !machine.powered;
+        if after_power_loss {
+            machine.powered = true;
+            machine.boot = boot_id(&mut machine.rng);
+            machine.clock =
+                Clock::new(now, machine.rng.within(1_000_000_000, 9_000_000_000), machine.clock.drift());
+        }
+        machine.forget_process();
+        machine.processes += 1;
+        let params = NodeParams {
+            cluster: self.metad.cluster(),
+            node: machine.id,
+            process: ProcessNumber(machine.processes),
+            boot: machine.boot,
+            seed: machine.rng.next(),
+        };
+        let mut node = Box::new(Node::new(params, machine.clock.local(now)));
+        node.set_bugs(self.bugs.node, self.bugs.store, self.bugs.volume);
+        machine.node = Some(node);
+        let run_id = machine.run_id;
+        let (mut drives, mut reset) = (vec![], vec![]);
+        for (i, d) in machine.disks.iter_mut().enumerate() {
+            if std::mem::take(&mut d.failing) && d.failed {
+                // The drive was reset and lost its cache, although the machine kept running.
+                let mut rng = machine.rng.fork();
+                d.medium.come_clean();
+                d.medium.power_loss(&mut |n| rng.below(n));
+                reset.push(i);
+            }
+            d.write_fault = None;
+            d.opening = OpenId(machine.rng.next());
+            drives.push(DriveParams {
+                handle: u32::try_from(i).expect("the drive index is small"),
+                size: d.medium.size(),
+                volatile_cache: d.medium.is_volatile(),
+                path: format!("/dev/sim{i}"),
+                opening: d.opening,
+                failed: d.failed,
+                disk: 0,
+            });
+        }
+        let mut lost = self.metad.drives_of(self.hosts[host].id);
+        lost.retain(|d| reset.contains(&self.disk_of(*d)));
+        self.cache_lost(host, &lost);
+        self.trace.step(now, 6, host as u64, || format!("n{}: process started", host + 1));
+        self.metad_connected(host, run_id);
+        if after_power_loss && self.phase == Phase::Faults && self.rng.permille(EARLY_CRASH_PERMILLE) {
+            // Restart again before a session has resolved the replicas in doubt.
+            let after = self.rng.pick(&[10, 100, 400, 1500]);
+            self.hosts[host].pending_failure = Some((self.rng.within(1, after), Interruption::Crash));
+        }
+        for d in drives {
+            let add = Input::Event(Event::AddDrive(d));
+            if self.scenario.late_drives.0 == 0 {
+                self.input(host, run_id, add);
+            } else {
+                let after = Span(self.hosts[host].rng.below(self.scenario.late_drives.0));
+                self.schedule(after, Scheduled::Input { host, run_id, input: add });
+            }
+        }
+    }
+
+    pub fn drive_opened(&mut self, host: HostIndex, disk: usize, drive: DriveId) {
+        self.trace.note(self.now, || format!("n{} disk {disk} is {drive}", host + 1));
+        let d = &mut self.hosts[host].disks[disk];
+        d.failed = false;
+        self.check_wal(host, drive);
+    }
+
+    /// Handles a drive failure that a node reports. It violates WAL unless an injected fault explains it.
+    pub fn drive_failed(&mut self, host: HostIndex, disk: usize, failure: &Failure) {
+        if self.hosts[host].disks[disk].reverted {
+            // The drive is about to be replaced.
+            return;
+        }
+        if !self.hosts[host].disks[disk].failing {
+            return self.fail(
+                "WAL",
+                format!("n{}: drive {disk} failed without an injected fault: {failure}", host + 1),
+            );
+        }
+        let d = &mut self.hosts[host].disks[disk];
+        d.failed = true;
+        // The operator repairs the drive and restarts the process.
+        let run_id = self.hosts[host].run_id;
+        let after = Span::millis(self.rng.within(500, 8000));
+        self.schedule(after, Scheduled::FaultStep(crate::faults::FaultStep::RepairDrive { host, run_id }));
+    }
+}

@@ -1,0 +1,173 @@
+//! Silent corruption in a drive's data zone: bit flips, lost writes and misdirected writes.
+//!
+//! A block is corrupted only while two other in-sync replicas of its chunk are healthy. If those are lost
+//! later, the corruption is undone, because the last copy would otherwise be bad. The REPAIR property
+//! requires the cluster to repair all remaining corruption without an operator.
+
+use crate::cluster::disk::{CorruptBlock, WriteFault};
+use crate::cluster::effects::index_of;
+use crate::cluster::net::HostIndex;
+use crate::counts::{Fault, Property};
+use crate::world::World;
+use proto::limits::BLOCK;
+use proto::{BranchId, ChunkIndex, DriveId, PageBuf, Payload};
+use store::{IoId, IoOp};
+
+type ChunkKey = (BranchId, ChunkIndex);
+
+/// The maximum number of blocks that one fault corrupts.
+const CORRUPT_BLOCKS_MAX: u64 = 24;
+
+impl World {
+    fn drive_of(&self, host: HostIndex, disk: usize) -> DriveId {
+        self.hosts[host].disks[disk].id
+    }
+    /// Returns the chunk that owns the live block at `offset`, and whether reads are currently served from
+    /// there.
+    fn chunk_at_offset(&self, host: HostIndex, disk: usize, offset: u64) -> Option<(ChunkKey, bool)> {
+        let (branch, chunk, is_current) = self.store(host, self.drive_of(host, disk))?.home_at(offset)?;
+        Some(((branch, chunk), is_current))
+    }
+    /// Counts the healthy in-sync replicas of a chunk on other drives, or returns 0 if `drive` is not
+    /// in-sync. With `reachable`, a replica must also be running and not in doubt.
+    pub fn healthy_peers(&self, drive: DriveId, (branch, chunk): ChunkKey, reachable: bool) -> usize {
+        let Some(config) = self.metad.configuration(branch, chunk) else { return 0 };
+        if !config.member(drive).is_some_and(proto::Member::in_sync) {
+            return 0;
+        }
+        let usable = |place: proto::Place| {
+            let h = &self.hosts[index_of(place.node)];
+            let available = !reachable || (h.runs() && !h.stopped && !self.in_doubt(place, branch));
+            let healthy = h
+                .disks
+                .iter()
+                .all(|d| !d.failing && d.corrupt_blocks.iter().all(|r| r.place != (branch, chunk)));
+            place.drive != drive
+                && available
+                && healthy
+                && !self.damage.is_damaged(branch, chunk, place.drive)
+        };
+        config.in_sync().filter(|m| usable(m.place)).count()
+    }
+
+    /// Flips bits in some blocks of one replica, or arranges for the next writeback to be lost or
+    /// misdirected.
+    pub fn inject_corruption(&mut self, kind: Fault, host: HostIndex) -> bool {
+        let disk = self.rng.index(self.hosts[host].disks.len());
+        let drive = self.drive_of(host, disk);
+        if kind != Fault::BitFlip {
+            self.hosts[host].disks[disk].write_fault = Some(WriteFault::Armed(kind));
+            return self.hosts[host].runs();
+        }
+        let offsets = self.store(host, drive).map(store::Store::homes).unwrap_or_default();
+        let Some(&first) = offsets.get(self.rng.index(offsets.len().max(1))) else { return false };
+        let Some((place, _)) = self.chunk_at_offset(host, disk, first) else { return false };
+        if self.healthy_peers(drive, place, true) < 2 {
+            return false;
+        }
+        let mut remaining = 1 + self.rng.below(CORRUPT_BLOCKS_MAX);
+        for at in offsets.into_iter().filter(|at| *at >= first) {
+            if remaining == 0 {
+                break;
+            }
+            if self.chunk_at_offset(host, disk, at).is_none_or(|h| h.0 != place) {
+                continue;
+            }
+            remaining -= 1;
+            let mut page = PageBuf::copy_of(self.hosts[host].disks[disk].medium.get(at, 1).bytes());
+            let byte = self.rng.index(BLOCK);
+            page.bytes_mut()[byte] ^= 1 << self.rng.below(8);
+            self.hosts[host].disks[disk].corrupt_block(place, at, &page.freeze());
+        }
+        self.counts.fault(kind);
+        self.trace.step(self.now, 3, kind as u64, || format!("FAULT {} ({drive} {place:?})", kind.name()));
+        true
+    }
+
+    /// Selects a block of a starting write as the victim, if a write fault is armed on the drive.
+    pub fn select_write_fault(&mut self, host: HostIndex, disk: usize, io: IoId, op: &IoOp) {
+        let Some(WriteFault::Armed(kind)) = self.hosts[host].disks[disk].write_fault else { return };
+        let IoOp::Write { offset, pieces } = op else { return };
+        // Multi-block pieces are large guest writes that bypass the journal, not writebacks.
+        if pieces.iter().any(|p| p.blocks() != 1) {
+            return;
+        }
+        let at = offset + (self.rng.index(pieces.len()) * BLOCK) as u64;
+        let Some((place, _)) = self.chunk_at_offset(host, disk, at) else { return };
+        if self.healthy_peers(self.drive_of(host, disk), place, true) >= 2 {
+            let d = &mut self.hosts[host].disks[disk];
+            let before = d.medium.get(at, 1);
+            d.write_fault = Some(WriteFault::InFlight { kind, io, at, before });
+        }
+    }
+    /// Applies the write fault when the selected write completes.
+    pub fn apply_write_fault(&mut self, host: HostIndex, disk: usize, io: IoId) {
+        let selected = matches!(&self.hosts[host].disks[disk].write_fault, Some(WriteFault::InFlight { io: i, .. }) if *i == io);
+        let Some(WriteFault::InFlight { kind, at, before, .. }) =
+            self.hosts[host].disks[disk].write_fault.take_if(|_| selected)
+        else {
+            return;
+        };
+        let written = self.hosts[host].disks[disk].medium.get(at, 1);
+        if !self.corrupt_block(host, disk, at, &before) {
+            return;
+        }
+        let mut kind = kind;
+        if kind == Fault::Misdirected {
+            let drive = self.drive_of(host, disk);
+            let offsets = self.store(host, drive).map(store::Store::homes).unwrap_or_default();
+            let other = offsets.get(self.rng.index(offsets.len().max(1))).copied().filter(|o| *o != at);
+            if !other.is_some_and(|o| self.corrupt_block(host, disk, o, &written)) {
+                kind = Fault::LostWrite;
+            }
+        }
+        self.counts.fault(kind);
+        self.trace
+            .step(self.now, 3, kind as u64, || format!("FAULT {} (n{} at {at})", kind.name(), host + 1));
+    }
+    /// Corrupts one block if its chunk can survive that, and returns whether the block changed.
+    fn corrupt_block(&mut self, host: HostIndex, disk: usize, at: u64, bytes: &Payload) -> bool {
+        let Some((place, _)) = self.chunk_at_offset(host, disk, at) else { return false };
+        let usable = self.healthy_peers(self.drive_of(host, disk), place, true) >= 2;
+        usable && self.hosts[host].disks[disk].corrupt_block(place, at, bytes)
+    }
+
+    /// Forgets corruption that has been overwritten, and undoes corruption on a chunk's last healthy replica.
+    pub fn keep_corruption_survivable(&mut self) {
+        for host in 0..self.hosts.len() {
+            for disk in 0..self.hosts[host].disks.len() {
+                let drive = self.drive_of(host, disk);
+                let corrupt_blocks = std::mem::take(&mut self.hosts[host].disks[disk].corrupt_blocks);
+                for r in corrupt_blocks {
+                    let stored = self.hosts[host].disks[disk].medium.get(r.at, 1);
+                    if stored != r.corrupt {
+                        self.counts.checked(Property::Repair, u64::from(stored == r.correct));
+                        continue;
+                    }
+                    let member = self.metad.configuration(r.place.0, r.place.1);
+                    let in_sync =
+                        member.is_some_and(|config| config.member(drive).is_some_and(proto::Member::in_sync));
+                    let last = in_sync && self.healthy_peers(drive, r.place, false) == 0;
+                    let d = &mut self.hosts[host].disks[disk];
+                    if !(last && d.medium.replace(r.at, &r.correct)) {
+                        d.corrupt_blocks.push(r);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Describes a readable block that is still corrupt, if there is one.
+    pub fn pending_repair(&mut self) -> Option<String> {
+        self.keep_corruption_survivable();
+        for host in 0..self.hosts.len() {
+            for disk in 0..self.hosts[host].disks.len() {
+                let bad = |r: &&CorruptBlock| self.chunk_at_offset(host, disk, r.at) == Some((r.place, true));
+                if let Some(r) = self.hosts[host].disks[disk].corrupt_blocks.iter().find(bad) {
+                    return Some(format!("n{}: {:?} at {} has not been repaired", host + 1, r.place, r.at));
+                }
+            }
+        }
+        None
+    }
+}

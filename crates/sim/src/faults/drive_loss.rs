@@ -1,0 +1,209 @@
+//! Faults that cost a whole drive: it is lost, is rolled back to an earlier copy, or loses flushed writes.
+//!
+//! These faults are injected only while two other replicas hold all of the drive's data. metad must detect a
+//! rolled-back drive and keep it from serving. In every case the operator then installs an empty drive and
+//! removes the old one from the cluster.
+
+use crate::cluster::effects::index_of;
+use crate::cluster::net::HostIndex;
+use crate::counts::Fault;
+use crate::faults::FaultStep;
+use crate::world::{Phase, Scheduled, World};
+use meta::AdminRequest;
+use proto::{BranchId, ChunkIndex, Configuration, DriveId, Place, Span};
+use store::format::FormatParams;
+use store::medium::Medium;
+
+/// The interval at which the operator retries the steps of a replacement.
+const RETRY_INTERVAL: Span = Span::millis(700);
+
+impl World {
+    /// Tries to lose or roll back one of the host's drives, and returns whether it did.
+    pub fn lose_drive(&mut self, kind: Fault, host: HostIndex) -> bool {
+        let disk = self.rng.index(self.hosts[host].disks.len());
+        let d = &self.hosts[host].disks[disk];
+        if !self.may_lose(host, d.id) {
+            return false;
+        }
+        let older = d.image.clone();
+        if kind == Fault::RolledBack && older.is_none() {
+            return false;
+        }
+        self.mark_host_damaged(host);
+        let downtime = Span::millis(self.rng.within(5, 3000));
+        if kind == Fault::RolledBack {
+            // Reboot the machine, because a drive confirmed since boot serves before metad has checked it
+            // again.
+            self.power_loss(host, downtime);
+        } else {
+            self.crash_for(host, downtime);
+        }
+        let after = match older.filter(|_| kind == Fault::RolledBack) {
+            Some(older) => {
+                let d = &mut self.hosts[host].disks[disk];
+                d.medium = older;
+                d.reverted = true;
+                d.corrupt_blocks.clear();
+                // The drive may be mounted and detected, or be replaced before that.
+                self.rng.within(1, 9000)
+            }
+            None => 1,
+        };
+        let drive = self.hosts[host].disks[disk].id;
+        self.forget_expected(drive);
+        self.schedule(Span::millis(after), Scheduled::FaultStep(FaultStep::ReplaceDrive { host, disk }));
+        self.record_fault(kind, host)
+    }
+
+    /// Makes a drive acknowledge flushes without performing them. A host with a guest is preferred, because
+    /// that guest will read from the drive after the reboot.
+    pub fn start_ignoring_flushes(&mut self, host: HostIndex) -> bool {
+        let volume = self.random_volume();
+        let host = self.volumes[volume].current_client().map_or(host, |c| c.host);
+        let disk = self.rng.index(self.hosts[host].disks.len());
+        let d = &mut self.hosts[host].disks[disk];
+        if !d.medium.is_volatile() || d.reverted || d.failing {
+            return false;
+        }
+        d.medium.lie();
+        let after = Span::millis(self.rng.within(100, 5000));
+        self.schedule(after, Scheduled::FaultStep(FaultStep::LoseFlushed { host, disk }));
+        true
+    }
+
+    /// Cuts the power of a drive that has been ignoring flushes. If other faults are active, the drive honors
+    /// its flushes after all.
+    pub fn lose_flushed_writes(&mut self, host: HostIndex, disk: usize) {
+        let id = self.hosts[host].disks[disk].id;
+        // A partition counts as another fault.
+        let alone = self.may_lose(host, id) && self.phase == Phase::Faults && self.net.cuts().is_empty();
+        let d = &mut self.hosts[host].disks[disk];
+        if !alone {
+            return d.medium.come_clean();
+        }
+        (d.lost_flushed, d.reverted) = (true, true);
+        d.corrupt_blocks.clear();
+        self.record_fault(Fault::FlushedWritesLost, host);
+        let downtime = self.rng.pick(&[100, 300, 1000, 4000]);
+        let here = |v: &&usize| self.volumes[**v].current_client().is_some_and(|c| c.host == host);
+        let guests: Vec<usize> = self.live_volumes().iter().filter(here).copied().collect();
+        self.power_loss(host, Span::millis(downtime));
+        for volume in guests {
+            let after = Span::millis(downtime + self.rng.within(1, 20));
+            self.schedule(after, Scheduled::Attach { volume, host: Some(host), force: false });
+        }
+        self.forget_expected(id);
+        let after = Span::millis(downtime + self.rng.within(1, 9000));
+        self.schedule(after, Scheduled::FaultStep(FaultStep::ReplaceDrive { host, disk }));
+    }
+    /// Returns whether a host is exempt from faults. Detecting lost flushed writes takes two other replicas,
+    /// so all other hosts are exempt until the affected drive is replaced.
+    pub fn is_spared(&self, host: HostIndex) -> bool {
+        self.any_drive_lost_flushed() && !self.hosts[host].disks.iter().any(|d| d.lost_flushed)
+    }
+    /// Returns whether a drive that lost flushed writes is still installed.
+    pub fn any_drive_lost_flushed(&self) -> bool {
+        self.hosts.iter().flat_map(|h| &h.disks).any(|d| d.lost_flushed)
+    }
+
+    /// Returns whether a drive can be lost safely: it is redundant, and no other drive fault is active.
+    fn may_lose(&self, host: HostIndex, drive: DriveId) -> bool {
+        let busy = self.hosts.iter().flat_map(|h| &h.disks).any(|d| d.failing || d.failed || d.reverted);
+        let moved = self.metad.state.drives().values().any(|d| d.retired || d.stranger);
+        let h = &self.hosts[host];
+        self.metad.has_leader() && h.runs() && !h.stopped && !busy && !moved && self.is_redundant(drive)
+    }
+
+    /// Returns whether every in-sync replica on `drive` has two healthy peers. In the recovery phase, a peer
+    /// that lost power counts as healthy once it is no longer in doubt.
+    fn is_redundant(&self, drive: DriveId) -> bool {
+        let recovering = matches!(self.phase, Phase::Recovery { .. });
+        let recovered = |place: (BranchId, ChunkIndex), c: &Configuration| {
+            let healthy = |p: Place| self.hosts[index_of(p.node)].runs() && !self.in_doubt(p, place.0);
+            recovering && c.in_sync().filter(|m| m.place.drive != drive && healthy(m.place)).count() >= 2
+        };
+        let branches = self.metad.state.branches().keys();
+        branches.flat_map(|b| self.metad.configurations(*b).into_iter().map(|c| (*b, c))).all(
+            |(branch, (chunk, c))| {
+                let last = c.member(drive).is_some_and(proto::Member::in_sync);
+                let place = (branch, chunk);
+                !last || self.healthy_peers(drive, place, true) >= 2 || recovered(place, &c)
+            },
+        )
+    }
+
+    /// Replaces a drive with an empty one and restarts the process so that it finds the new drive.
+    pub fn replace_drive(&mut self, host: HostIndex, disk: usize) {
+        let d = &self.hosts[host].disks[disk];
+        if d.lost_flushed && !self.is_redundant(d.id) {
+            // The drive was resynced and other replicas have been dropped since, so it is needed for now.
+            return self
+                .schedule(RETRY_INTERVAL, Scheduled::FaultStep(FaultStep::ReplaceDrive { host, disk }));
+        }
+        self.crash_for(host, Span::millis(50));
+        let (cluster, journal) = (self.metad.cluster(), Some(self.scenario.journal));
+        let (node, d) = (self.hosts[host].id, &mut self.hosts[host].disks[disk]);
+        let old = d.id;
+        d.id = DriveId(old.0 + 10);
+        d.medium = Medium::new(d.medium.size(), d.medium.is_volatile());
+        let params = FormatParams { size: d.medium.size(), cluster, node, drive: d.id, journal };
+        d.medium.format(&params).expect("the simulated drives can be formatted");
+        (d.reverted, d.lost_flushed, d.image, d.write_fault) = (false, false, None, None);
+        d.corrupt_blocks.clear();
+        let new = d.id;
+        self.trace.note(self.now, || format!("{new} replaces {old}"));
+        self.remove_old_drive(host, disk, old);
+    }
+
+    /// Issues the next admin request of a replacement, until metad has added the new drive and removed the
+    /// old one.
+    pub fn remove_old_drive(&mut self, host: HostIndex, disk: usize, old: DriveId) {
+        let (node, d) = (self.hosts[host].id, &self.hosts[host].disks[disk]);
+        let (drive, capacity) = (d.id, d.medium.size());
+        let known = self.metad.state.drives();
+        let request = match known.get(&old) {
+            _ if !known.contains_key(&drive) => {
+                AdminRequest::DriveAdd { node, drive, capacity, path: format!("/dev/sim{disk}") }
+            }
+            None => return,
+            Some(_) if self.is_waited_for(old) => AdminRequest::DriveLost { drive: old },
+            Some(o) if !o.retired => AdminRequest::DriveRetire { drive: old, retire: true },
+            Some(_) => AdminRequest::DriveRemove { drive: old },
+        };
+        self.submit_admin(request);
+        self.accept_losses();
+        self.schedule(RETRY_INTERVAL, Scheduled::FaultStep(FaultStep::RemoveDrive { host, disk, old }));
+    }
+
+    /// Returns whether a restored metad may still be waiting for this drive's inventory.
+    fn is_waited_for(&self, drive: DriveId) -> bool {
+        let gone = self.metad.state.recovery().is_some_and(|r| r.gone.contains(&drive));
+        self.frozen_branch().is_some() && !gone
+    }
+
+    /// Accepts possible data loss on all volumes once every host is back. This unblocks volumes whose
+    /// remaining replicas are all in doubt, which only the lost drive could have resolved. metad refuses it
+    /// for other volumes.
+    fn accept_losses(&mut self) {
+        let down = |id| self.metad.state.drive_down(id);
+        let all_up = self.hosts.iter().all(|h| h.runs() && h.disks.iter().all(|d| !down(d.id)));
+        if !all_up || !matches!(self.phase, Phase::Recovery { .. }) {
+            return;
+        }
+        let trashed = self.metad.state.trash().keys().map(|id| format!("@{id}"));
+        let names: Vec<String> =
+            self.live_volumes().into_iter().map(|v| self.volumes[v].name.clone()).chain(trashed).collect();
+        for name in names {
+            self.submit_admin(AdminRequest::VolumeAcceptLoss { name, reason: "its drive is lost".into() });
+        }
+    }
+
+    /// Saves a copy of each of the host's drives for a later rollback fault.
+    pub fn save_drive_images(&mut self, host: HostIndex) {
+        if self.scenario.drive_loss && self.phase == Phase::Faults {
+            for d in self.hosts[host].disks.iter_mut().filter(|d| d.image.is_none() && !d.reverted) {
+                d.image = Some(d.medium.clone());
+            }
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! The drives' side of FLUSH: when a session starts serving, the blocks that reconciliation rewrote are
+//! flushed on every in-sync replica.
+//!
+//! Guests can read the reconciled contents from then on. If those were not durable, a cluster-wide power loss
+//! could make the next session choose different contents.
+
+use crate::cluster::net::HostIndex;
+use crate::counts::Property;
+use crate::workload::layout::locate_block;
+use crate::world::World;
+use proto::BranchId;
+
+impl World {
+    /// Checks a session on `host` that has just finished reconciliation and starts serving.
+    pub fn check_reconciled_flushed(&mut self, branch: BranchId, host: HostIndex) {
+        let Some(volume_index) = self.volume_of_branch(branch) else { return };
+        let Some((_, epoch, _)) = self.session_of(volume_index) else { return };
+        if self.serving_host(branch, epoch) != Some(host) {
+            return;
+        }
+        let layout = self.volumes[volume_index].layout;
+        for b in layout.first..layout.first + layout.blocks {
+            let (chunk, block) = locate_block(b);
+            let Some(config) = self.metad.configuration(branch, chunk) else { continue };
+            // Queued guest writes may already be in flight.
+            if self.in_flight(host, branch, chunk).iter().any(|r| (r.first..r.end()).contains(&block)) {
+                continue;
+            }
+            for m in config.in_sync() {
+                let at = crate::cluster::effects::index_of(m.place.node);
+                let Some((_, version)) = self.block_and_version(at, m.place.drive, branch, chunk, block)
+                else {
+                    continue;
+                };
+                let Some((_, flushed)) = self.block_and_flushed(at, m.place.drive, branch, chunk, block)
+                else {
+                    continue;
+                };
+                if version.epoch != epoch {
+                    continue;
+                }
+                // A block that a merge has just moved is safe although unflushed, because a crash restores
+                // its old location.
+                if !flushed && self.store(at, m.place.drive).is_some_and(store::Store::has_joined) {
+                    continue;
+                }
+                self.counts.checked(Property::Flush, 1);
+                if !flushed {
+                    let d = m.place.drive;
+                    let text = format!(
+                        "{branch} {chunk} block {block}: epoch {epoch} serves, but the reconciled block is not flushed on {d}"
+                    );
+                    return self.fail("FLUSH", text);
+                }
+            }
+        }
+    }
+}

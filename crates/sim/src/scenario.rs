@@ -1,0 +1,358 @@
+//! Derives the parameters of a run from its seed.
+//!
+//! Each seed enables its own subset of features and faults (swarm testing). Over many seeds this reaches
+//! combinations that one uniform mix would rarely produce. Several parameters use separate generators, so
+//! that they do not shift the draws of the others.
+
+use crate::counts::Fault;
+use crate::rng::Rng;
+use crate::workload::guest::RequestMix;
+use crate::workload::layout::{CHUNK_BLOCKS, Layout};
+use proto::Span;
+use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, VOLUME_SIZE_MIN};
+
+/// The minimum number of guest requests in a run.
+pub const OPERATIONS_MIN: u64 = 2_000;
+/// The minimum number of faults scheduled in a run.
+pub const FAULTS_MIN: u64 = 20;
+
+/// The parameters of one run.
+#[derive(Clone, Debug)]
+pub struct Scenario {
+    pub seed: u64,
+    pub nodes: usize,
+    pub volumes: Vec<(Layout, RequestMix)>,
+    sizing: VolumeSizing,
+    pub operations: u64,
+    /// The period over which requests and faults are spread.
+    pub duration: Span,
+    /// The enabled kinds of fault, with their relative weights.
+    pub faults: Vec<(Fault, u64)>,
+    pub fault_count: u64,
+    /// The probability, per mille, of a fault right after a session starts serving.
+    pub follow_up_fault: u64,
+    /// The rate error of each node's clock, in parts per million.
+    pub drift: Vec<i64>,
+    pub latency: Latencies,
+    /// For each node, whether its drives lack a volatile cache.
+    pub no_cache: Vec<bool>,
+    /// The number of drives of each node.
+    pub drives: Vec<usize>,
+    /// The maximum duration of an event loop iteration.
+    pub iteration_max: Span,
+    pub meta_delay: Span,
+    /// The drives are small enough for guests and snapshots to fill them.
+    pub small_drives: bool,
+    /// For each node, the number of extents per drive if the drives are small.
+    extents: Vec<u64>,
+    /// The journal size of each drive, in bytes.
+    pub journal: u64,
+    /// Drives can be lost, be rolled back or ignore flushes.
+    pub drive_loss: bool,
+    /// Stopped processes stay stopped for a minute.
+    pub long_stops: bool,
+    /// The time after which the replicas of a down node are replaced. `None` keeps the default, which no run
+    /// reaches.
+    pub down_out: Option<Span>,
+    /// The maximum delay before a new process receives its drives, so that peers and sessions can arrive
+    /// first.
+    pub late_drives: Span,
+    pub operator: OperatorMix,
+    /// The duration of one scrub pass over a drive.
+    pub scrub: Span,
+}
+
+/// The rules that determine the sizes of the initial volumes.
+#[derive(Clone, Debug)]
+struct VolumeSizing {
+    /// The size of each volume in chunks, unless `ends_early` is set.
+    chunks: u64,
+    /// Each volume ends where its guest's region ends.
+    ends_early: bool,
+    /// A volume whose region crosses the end of the first chunk is created with one chunk and grows later.
+    grows: bool,
+}
+
+/// The typical latencies of the data network and the drives.
+#[derive(Clone, Debug)]
+pub struct Latencies {
+    pub net_base: Span,
+    pub net_jitter: Span,
+    pub disk_write: Span,
+    pub disk_flush: Span,
+    /// The probability, per mille, that a large write stalls.
+    pub stalls: u64,
+}
+
+/// The rates of operator actions.
+#[derive(Clone, Debug)]
+pub struct OperatorMix {
+    /// The approximate number of operator steps, most of which take a snapshot. Zero disables them.
+    pub snapshots: u64,
+    /// The share of snapshots, per mille, that cover all volumes as a group.
+    pub groups: u64,
+    /// The number of snapshots at which the operator deletes one before taking another.
+    pub snapshots_max: usize,
+    /// The share of operator steps, per mille, that also clone, roll back or delete a volume.
+    pub clones: u64,
+    /// The share of operator steps, per mille, that also resize a volume.
+    pub resizes: u64,
+    /// The time for which deleted volumes are retained in the trash.
+    pub trash: Span,
+    /// The approximate number of live migrations per volume.
+    pub migrations: u64,
+}
+
+/// The faults that any seed may enable. `rare_fault_weights` adds the rare ones, and the rest occur as side effects.
+const COMMON_FAULTS: &[Fault] = &[
+    Fault::ProcessCrash,
+    Fault::CrashBetweenEffects,
+    Fault::PowerLoss,
+    Fault::PowerLossAll,
+    Fault::Stop,
+    Fault::StopBetweenEffects,
+    Fault::LinkBreak,
+    Fault::LinkHalfBreak,
+    Fault::DataOneWay,
+    Fault::DataTwoWay,
+    Fault::ControlOneWay,
+    Fault::ControlTwoWay,
+    Fault::Leaderless,
+    Fault::MetadSlow,
+    Fault::ResponseLost,
+    Fault::CommandDuplicated,
+    Fault::CommandLate,
+    Fault::DiskSlow,
+    Fault::DiskError,
+    Fault::BitFlip,
+    Fault::LostWrite,
+    Fault::Misdirected,
+    Fault::NetSlow,
+    Fault::DriveDrained,
+    Fault::ForcedAttach,
+    Fault::CleanMove,
+    Fault::Takeover,
+];
+
+/// A feature that every scenario must include, regardless of its seed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Focus {
+    /// The seed alone decides.
+    #[default]
+    Any,
+    /// The operator takes snapshots.
+    Snapshots,
+    /// The operator takes snapshots and creates many clones, unless the drives are small.
+    Clones,
+    /// metad can be lost and restored from a backup. There are no clones.
+    Restores,
+    /// The drives are small. There are no clones.
+    Full,
+}
+
+impl Focus {
+    /// Adjusts the drawn snapshot and clone rates to this focus.
+    fn adjust(self, small_drives: bool, snapshots: u64, clones: u64) -> (u64, u64) {
+        // Small drives have no capacity for additional volumes.
+        let clones = match (small_drives, snapshots) {
+            _ if self == Focus::Restores => 0,
+            (true, _) => 0,
+            _ if self == Focus::Clones => 700,
+            (_, 0) => 0,
+            _ => clones,
+        };
+        let snapshots = if clones > 0 { snapshots.max(12) } else { snapshots };
+        match self {
+            Focus::Any | Focus::Restores | Focus::Full => (snapshots, clones),
+            Focus::Snapshots | Focus::Clones => (snapshots.max(4), clones),
+        }
+    }
+}
+
+impl Scenario {
+    #[must_use]
+    pub fn draw(seed: u64, nodes: Option<usize>, focus: Focus) -> Scenario {
+        let mut rng = Rng::new(seed);
+        let nodes = nodes.unwrap_or_else(|| rng.pick(&[3, 3, 3, 4, 4, 5, 7]));
+        let count = rng.pick(&[2, 2, 2, 3]);
+        let chunks = rng.within(2, 3);
+        let mut volumes: Vec<_> = (1..=count).map(|n| (layout(n, &mut rng), draw_mix(&mut rng))).collect();
+        let no_hole = Rng::new(!seed).pick(&[0, 0, 0, 500]);
+        volumes.iter_mut().for_each(|(_, mix)| mix.no_hole = no_hole);
+        let mut feature_rng = Rng::new(seed ^ 0x5a17);
+        let snapshots = feature_rng.pick(&[0, 4, 12, 12, 40]);
+        let (groups, snapshots_max) = (feature_rng.pick(&[0, 200, 500]), feature_rng.pick(&[2, 4, 8]));
+        let clones = feature_rng.pick(&[0, 0, 200, 400, 700]);
+        let small_drives = rng.permille(200) || focus == Focus::Full;
+        // Half of the seeds with metadata loss have no snapshots, so that their volumes can grow.
+        let restores = Rng::new(seed ^ 0xbac4).permille(250) || focus == Focus::Restores;
+        let snapshots = if restores && seed.is_multiple_of(2) { 0 } else { snapshots };
+        let (snapshots, clones) = focus.adjust(small_drives, snapshots, clones);
+        let map = feature_rng.pick(&[0, 2, 6]);
+        if clones > 0 {
+            volumes.iter_mut().for_each(|(_, mix)| mix.map = map);
+        }
+        let trash = Span::secs(feature_rng.pick(&[0, 4, 15, 86_400]));
+        let ends_early = clones > 0 && feature_rng.permille(500);
+        let two_drives = feature_rng.pick(&[0, 0, 300, 700]);
+        let mut drive_rng = Rng::new(seed ^ 0xf0_11);
+        let min_extents = draw_min_extents(&volumes, &mut drive_rng);
+        let extents: Vec<u64> = (0..nodes).map(|_| min_extents + drive_rng.below(min_extents / 2)).collect();
+        let (long_stops, drive_loss) = (drive_rng.permille(100), drive_rng.permille(300));
+        let restores = restores && clones == 0;
+        let cuts = [0xc070, 0x1e55].map(|feature_rng| Rng::new(seed ^ feature_rng).permille(250));
+        // Growth excludes snapshots, because a snapshot taken before it would not cover the whole region.
+        let grows = snapshots == 0 && (restores || Rng::new(seed ^ 0x9407).permille(600));
+        let drifting = rng.permille(700);
+        let drift = |r: &mut Rng| i64::try_from(r.below(4001)).expect("the value is small") - 2000;
+        Scenario {
+            seed,
+            nodes,
+            volumes,
+            sizing: VolumeSizing { chunks, ends_early, grows },
+            operations: OPERATIONS_MIN + rng.below(100),
+            duration: Span::secs(rng.within(10, 36)),
+            faults: common_fault_weights(&mut rng)
+                .into_iter()
+                .chain(rare_fault_weights(small_drives, drive_loss, restores, cuts))
+                .collect(),
+            fault_count: FAULTS_MIN + rng.below(15),
+            follow_up_fault: rng.pick(&[0, 0, 0, 150, 500]),
+            drift: (0..nodes).map(|_| if drifting { drift(&mut rng) } else { 0 }).collect(),
+            latency: Latencies {
+                net_base: Span::micros(rng.pick(&[20, 50, 100, 500])),
+                net_jitter: Span::micros(rng.pick(&[10, 50, 300, 3000])),
+                disk_write: Span::micros(rng.pick(&[20, 60, 200, 2000])),
+                disk_flush: Span::micros(rng.pick(&[100, 500, 3000, 30_000])),
+                stalls: Rng::new(seed ^ 0x57a1).pick(&[0, 0, 30, 300]),
+            },
+            no_cache: (0..nodes).map(|_| rng.permille(150)).collect(),
+            drives: (0..nodes).map(|_| 1 + usize::from(feature_rng.permille(two_drives))).collect(),
+            iteration_max: Span::micros(rng.pick(&[1, 10, 50])),
+            meta_delay: Span::micros(rng.pick(&[300, 1000, 5000, 30_000])),
+            small_drives,
+            extents,
+            journal: rng.pick(&[1 << 19, 1 << 20, 2 << 20, 8 << 20]),
+            drive_loss,
+            long_stops,
+            down_out: rng.permille(300).then(|| Span::secs(rng.within(5, 12))),
+            late_drives: Span::millis(rng.pick(&[0, 0, 20, 400, 6000])),
+
+            scrub: Span::secs(feature_rng.pick(&[4, 10, 20])),
+            operator: OperatorMix {
+                snapshots,
+                groups,
+                snapshots_max,
+                clones,
+                trash,
+                resizes: Rng::new(seed ^ 0x512e).pick(&[0, 0, 100, 300]),
+                migrations: Rng::new(seed ^ 0x6f1e).pick(&[0, 0, 2, 10]),
+            },
+        }
+    }
+
+    /// Returns whether the operator takes snapshots, which clones also require.
+    #[must_use]
+    pub fn has_views(&self) -> bool {
+        self.operator.snapshots > 0
+    }
+    /// Returns the size in bytes of each of a node's drives.
+    #[must_use]
+    pub fn drive(&self, node: usize) -> u64 {
+        // Besides its extents, a drive holds the journal, the journal index and half a MiB of tables.
+        let others = self.journal / 16 * 17 + (1 << 19);
+        if self.small_drives {
+            others + self.extents[node] * u64::from(BLOCKS_PER_EXTENT) * BLOCK as u64
+        } else {
+            128 << 20
+        }
+    }
+    /// Returns the size in bytes with which the volume for this region is created.
+    #[must_use]
+    pub fn initial_size(&self, layout: &Layout) -> u64 {
+        let crosses = layout.first < CHUNK_BLOCKS && layout.first + layout.blocks > CHUNK_BLOCKS;
+        if self.sizing.grows && crosses { CHUNK_BLOCKS * BLOCK as u64 } else { self.bytes_of(layout) }
+    }
+    /// Returns the size in bytes of the volume for this region after it has grown.
+    #[must_use]
+    pub fn bytes_of(&self, layout: &Layout) -> u64 {
+        let blocks = if self.sizing.ends_early {
+            layout.first + layout.blocks
+        } else {
+            self.sizing.chunks * CHUNK_BLOCKS
+        };
+        (blocks * BLOCK as u64).max(VOLUME_SIZE_MIN)
+    }
+}
+
+/// Draws the minimum number of extents of a small drive. It is usually proportional to the guests' regions,
+/// because a fixed size is seldom filled. All volumes fit once their snapshots are deleted.
+fn draw_min_extents(volumes: &[(Layout, RequestMix)], rng: &mut Rng) -> u64 {
+    let written: u64 = volumes.iter().map(|(layout, _)| layout.blocks / u64::from(BLOCKS_PER_EXTENT)).sum();
+    let proportional = written * 3 / 2 + 8;
+    rng.pick(&[80, proportional, proportional, proportional, 400])
+}
+
+fn layout(family: u32, rng: &mut Rng) -> Layout {
+    // The region either straddles the first chunk boundary or lies within the first chunk.
+    let blocks = rng.pick(&[64, 96, 256]);
+    let first = if rng.permille(600) { CHUNK_BLOCKS - blocks / 2 / 16 * 16 } else { 16 * rng.below(64) };
+    Layout { family, first, blocks, sub_block: rng.pick(&[2, 4, 16]) }
+}
+
+/// Draws a guest's request mix.
+pub fn draw_mix(rng: &mut Rng) -> RequestMix {
+    let depth = usize::try_from(rng.pick(&[1, 4, 16, 32])).expect("the value is small");
+    RequestMix {
+        read: rng.within(10, 50),
+        write: rng.within(20, 60),
+        discard: rng.pick(&[0, 4, 10, 20]),
+        zeroes: rng.pick(&[0, 2, 8]),
+        no_hole: 0,
+        flush: rng.pick(&[1, 4, 12]),
+        map: 0,
+        fua: rng.pick(&[0, 30, 200]),
+        sub_block: rng.pick(&[50, 150, 400]),
+        depth,
+        writers: rng.pick(&[1, depth.div_ceil(4), depth, depth]),
+        longest: rng.pick(&[8, 16, 64]),
+        extents: rng.pick(&[0, 100, 400]),
+    }
+}
+
+/// Returns the weights of the faults that only some scenarios enable.
+fn rare_fault_weights(
+    small_drives: bool,
+    drive_loss: bool,
+    restores: bool,
+    [cuts, narrow]: [bool; 2],
+) -> Vec<(Fault, u64)> {
+    let of_drives = [(Fault::DriveLost, 60), (Fault::RolledBack, 60), (Fault::FlushedWritesLost, 60)];
+    let all = of_drives.into_iter().filter(|_| drive_loss);
+    let all = all.chain(cuts.then_some((Fault::Isolate, 30)));
+    let all = all.chain(narrow.then_some((Fault::MtuBlackHole, 30)));
+    let all = all.chain(restores.then_some((Fault::MetadRestored, 40)));
+    all.chain(small_drives.then_some((Fault::FullThresholdLowered, 16))).collect()
+}
+
+/// Draws the weights of the common faults. About a third are disabled, and a few are strongly favored.
+fn common_fault_weights(rng: &mut Rng) -> Vec<(Fault, u64)> {
+    let mut weights: Vec<(Fault, u64)> = vec![];
+    for f in COMMON_FAULTS {
+        let weight = match rng.below(6) {
+            0 | 1 => 0,
+            2 | 3 => 4,
+            4 => 10,
+            _ => 24,
+        };
+        let scale = match f {
+            Fault::PowerLossAll => 1,
+            Fault::ProcessCrash | Fault::PowerLoss | Fault::CrashBetweenEffects => 3,
+            _ => 2,
+        };
+        if weight > 0 {
+            weights.push((*f, weight * scale));
+        }
+    }
+    if weights.len() < 3 { common_fault_weights(rng) } else { weights }
+}

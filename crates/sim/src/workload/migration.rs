@@ -1,0 +1,126 @@
+//! Live migration of guests.
+//!
+//! The operator permits the migration and a standby export opens on a second node. The guest then moves
+//! there, possibly back again, or the migration is abandoned. The standby export only reads. Like a
+//! hypervisor, the guest waits for all its requests before it moves. It does not flush, because the session
+//! handover must do that. The checker treats both exports as one client.
+
+use crate::cluster::host::Input;
+use crate::cluster::net::HostIndex;
+use crate::counts::{Fault, Operator};
+use crate::workload::guest::ClientState;
+use crate::world::{Phase, Scheduled, World};
+use meta::AdminRequest;
+use node::Event;
+use proto::{ExportId, Span};
+
+impl World {
+    /// Advances a volume's migration by one step, or starts a new one.
+    pub fn migration_step(&mut self, volume: usize) {
+        let standby = self.volumes[volume].clients.iter().position(|c| c.alive() && c.standby);
+        let at_rest = self.phase != Phase::Faults || !self.volumes[volume].is_live();
+        let after = match standby {
+            _ if at_rest => {
+                self.end_migration(volume);
+                return;
+            }
+            Some(standby) => {
+                self.continue_migration(volume, standby);
+                Span::micros(self.rng.within(100, 300_000))
+            }
+            None => {
+                self.volumes[volume].frozen = false;
+                self.begin_migration(volume);
+                let mean = self.scenario.duration.0 / self.scenario.operator.migrations.max(1);
+                Span(self.rng.around(mean) + 1)
+            }
+        };
+        self.schedule(after, Scheduled::Migration { volume });
+    }
+
+    fn begin_migration(&mut self, volume: usize) {
+        let v = &self.volumes[volume];
+        let Some(from) = v.current_client().filter(|c| c.state == ClientState::Open && !v.keep_detached)
+        else {
+            return;
+        };
+        let (from, name) = (from.host, v.name.clone());
+        let host = self.other_host(from);
+        if !self.hosts[host].runs() {
+            return;
+        }
+        self.counts.operator(Operator::Migrate);
+        self.submit_admin(AdminRequest::VolumeMigrate {
+            name: name.clone(),
+            to: Some(format!("n{}", host + 1)),
+            force: None,
+        });
+        let (run_id, export) = (self.hosts[host].run_id, ExportId(self.rng.next() >> 1));
+        let v = &mut self.volumes[volume];
+        v.add_client(host, run_id, export, self.now);
+        if let Some(c) = v.client(host, run_id, export) {
+            (c.displaced, c.standby) = (true, true);
+        }
+        self.trace.note(self.now, || format!("{name} opens a standby export on n{}", host + 1));
+        self.input(host, run_id, Input::Event(Event::OpenExport { export, volume: name }));
+        self.schedule(Span::millis(1), Scheduled::Migration { volume });
+    }
+
+    fn continue_migration(&mut self, volume: usize, standby: usize) {
+        let v = &self.volumes[volume];
+        let current_client = v.clients.iter().rposition(|c| c.alive() && !c.displaced);
+        let Some(current_client) =
+            current_client.filter(|p| v.clients[*p].state == ClientState::Open && !v.keep_detached)
+        else {
+            return self.end_migration(volume);
+        };
+        if v.clients[standby].state != ClientState::Open {
+            return;
+        }
+        if v.frozen && v.clients[current_client].pending_count() == 0 {
+            self.counts.operator(Operator::Migrated);
+            let v = &mut self.volumes[volume];
+            v.frozen = false;
+            for c in [current_client, standby] {
+                let c = &mut v.clients[c];
+                (c.displaced, c.standby) = (!c.displaced, !c.standby);
+            }
+            let (name, from, to) = (v.name.clone(), v.clients[current_client].host, v.clients[standby].host);
+            self.trace.note(self.now, || format!("the guest of {name} migrated to n{}", to + 1));
+            if self.rng.permille(150) {
+                self.take_over_on_source(volume, standby, from);
+            }
+            return;
+        }
+        match self.rng.below(10) {
+            0 | 1 => self.end_migration(volume),
+            2..7 => self.volumes[volume].frozen = true,
+            _ => self.volumes[volume].frozen = false,
+        }
+    }
+
+    /// Forces a new guest to start on the source node while the migrated guest is still running. The old
+    /// guest's reads through that node must not be served by the new guest's session.
+    fn take_over_on_source(&mut self, volume: usize, moved: usize, from: HostIndex) {
+        let c = &mut self.volumes[volume].clients[moved];
+        c.displaced = true;
+        let number = c.number;
+        let soon = Span::millis(self.rng.below(100));
+        self.schedule(soon, Scheduled::Attach { volume, host: Some(from), force: true });
+        let after = Span::millis(self.rng.within(1000, 5000));
+        self.schedule(after, Scheduled::CloseDisplaced { volume, client: number });
+        self.record_fault(Fault::Takeover, from);
+    }
+
+    /// Ends a migration by closing the standby export.
+    pub fn end_migration(&mut self, volume: usize) {
+        self.volumes[volume].frozen = false;
+        let standby = |c: &crate::workload::guest::Client| c.alive() && c.standby;
+        while let Some(i) = self.volumes[volume].clients.iter().position(standby) {
+            let c = &self.volumes[volume].clients[i];
+            let (host, run_id, export) = (c.host, c.run_id, c.export);
+            self.end_client(volume, i);
+            self.input(host, run_id, Input::Event(Event::CloseExport { export }));
+        }
+    }
+}

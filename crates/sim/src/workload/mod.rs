@@ -1,0 +1,14 @@
+//! The simulated users of the cluster.
+//!
+//! `guest` generates requests within the region that `layout` defines, and `driver` submits them and keeps the
+//! guests attached. `migration` moves guests between nodes. `operator` and `offline` issue admin requests,
+//! `lineage` follows the resulting clones and rollbacks, and `readers` reads snapshots.
+
+pub mod driver;
+pub mod guest;
+pub mod layout;
+mod lineage;
+mod migration;
+mod offline;
+pub mod operator;
+pub mod readers;

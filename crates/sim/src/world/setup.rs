@@ -1,0 +1,118 @@
+//! Creates the cluster and its volumes, and advances the run to the fault and recovery phases.
+
+use crate::cluster::effects::node_of;
+use crate::counts::Fault;
+use crate::faults::FaultStep;
+use crate::world::{Phase, Scheduled, World};
+use meta::{AdminRequest, Class, Op};
+use proto::{Span, Time};
+use store::FormatParams;
+
+/// The volumes must be ready by this time.
+const SETUP_DEADLINE: Time = Time(1_000_000_000 + Span::secs(60).0);
+
+impl World {
+    /// Formats the drives, registers nodes and drives with metad, and schedules the processes to start.
+    pub fn create_cluster(&mut self) {
+        let cluster = self.metad.cluster();
+        self.metad.apply_directly(Op::ClusterInit { cluster, name: "sim".into(), token: "t".into() });
+        for i in 0..self.hosts.len() {
+            let name = format!("n{}", i + 1);
+            let address = format!("{name}:1");
+            let identity = i as u128 + 1;
+            self.metad.apply_directly(Op::NodeAdd {
+                name,
+                zone: String::new(),
+                address,
+                identity,
+                token: None,
+            });
+            self.create_drives(i);
+            self.schedule(Span::millis(1), Scheduled::Start { host: i });
+        }
+        if let Some(d) = self.scenario.down_out {
+            self.metad
+                .apply_directly(Op::SettingSet { setting: meta::settings::Setting::DownOut(d.as_millis()) });
+        }
+        if self.scenario.operator.clones > 0 {
+            self.metad.apply_directly(Op::SettingSet {
+                setting: meta::Setting::Trash(self.scenario.operator.trash.as_millis()),
+            });
+        }
+        self.metad.apply_directly(Op::SettingSet {
+            setting: meta::Setting::Scrub(self.scenario.scrub.as_millis()),
+        });
+        if self.scenario.drift.iter().any(|d| *d != 0) {
+            self.counts.fault(Fault::ClockDrift);
+        }
+        self.elect();
+        self.schedule(Span::millis(100), Scheduled::PeriodicCheck);
+    }
+
+    fn create_drives(&mut self, host: usize) {
+        let node = node_of(host);
+        let cluster = self.metad.cluster();
+        for i in 0..self.hosts[host].disks.len() {
+            let d = &mut self.hosts[host].disks[i];
+            let drive = d.id;
+            let capacity = d.medium.size();
+            let params =
+                FormatParams { size: capacity, cluster, node, drive, journal: Some(self.scenario.journal) };
+            d.medium.format(&params).expect("the simulated drives can be formatted");
+            self.metad.apply_directly(Op::DriveAdd { node, drive, capacity, path: format!("/dev/sim{i}") });
+        }
+    }
+
+    /// Advances the setup and fault phases once they are complete.
+    pub fn next_phase(&mut self) {
+        match self.phase {
+            Phase::Setup => self.create_volumes(),
+            Phase::Faults if self.all_issued() && self.faults_left == 0 => self.end_all_faults(),
+            Phase::Faults if self.now.0 > self.scenario.duration.0 * 3 => self.end_all_faults(),
+            _ => {}
+        }
+    }
+
+    /// Requests the missing volumes. Once all are ready, starts the workload and schedules the faults.
+    fn create_volumes(&mut self) {
+        let all_run = self.hosts.iter().all(|h| h.runs());
+        for v in 0..self.volumes.len() {
+            let name = self.volumes[v].name.clone();
+            if self.metad.branch(&name).is_none() && all_run {
+                let request = AdminRequest::VolumeCreate {
+                    name,
+                    size: self.scenario.initial_size(&self.volumes[v].layout),
+                    chunk_shift: Some(proto::limits::CHUNK_SHIFT_MIN),
+                    class: Class::of_copies(3),
+                    prefer: None,
+                };
+                self.admin(request);
+            }
+        }
+        if self.volumes.iter().all(|v| self.metad.ready(&v.name)) {
+            self.trace.note(self.now, || "the volumes are ready".into());
+            self.phase = Phase::Faults;
+            for volume in 0..self.volumes.len() {
+                self.schedule(Span(1), Scheduled::Attach { volume, host: None, force: false });
+                self.schedule(Span::millis(1), Scheduled::Guest { volume });
+                let layout = &self.volumes[volume].layout;
+                if self.scenario.initial_size(layout) < self.scenario.bytes_of(layout) {
+                    let after = Span(self.rng.below(self.scenario.duration.0 / 2));
+                    self.schedule(after, Scheduled::FaultStep(FaultStep::Grow { volume }));
+                }
+                if self.scenario.operator.migrations > 0 {
+                    self.schedule(Span::secs(1), Scheduled::Migration { volume });
+                }
+            }
+            if self.scenario.has_views() {
+                self.schedule(Span::millis(20), Scheduled::Operator);
+            }
+            for _ in 0..self.scenario.fault_count {
+                let after = Span(self.rng.below(self.scenario.duration.0));
+                self.schedule(after, Scheduled::Fault);
+            }
+        } else if self.now > SETUP_DEADLINE {
+            self.fail("LIVE", "the volumes did not become ready".into());
+        }
+    }
+}
