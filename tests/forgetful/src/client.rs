@@ -1,77 +1,86 @@
-//! Asks a running `forgetful`. Who cuts power includes this file by its path, and need not build a file system.
+//! Starts and controls a `forgetful` process.
+//!
+//! Tests include this file with `#[path]`, so that they do not have to link the FUSE library.
 
 use anyhow::{Context, Result, bail};
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-/// Exit code of `forgetful` where no file system can be mounted, and what would help.
+/// The exit code of `forgetful` if it cannot mount a file system.
 const CANNOT_MOUNT: i32 = 3;
+/// The prerequisites for mounting, for use in skip messages.
 pub const NEEDS: &str = "a power cut needs root and /dev/fuse";
 
-/// A folder whose files forget. Unmounted and removed when dropped.
+/// A mounted directory that loses unflushed writes on a power cut. It is unmounted and removed on drop.
 pub struct Disk {
-    mounted: Child,
-    says: BufReader<ChildStdout>,
+    child: Child,
+    responses: BufReader<ChildStdout>,
     pub folder: PathBuf,
 }
 
 impl Disk {
-    /// Within `folder`, which is made. None: no file system can be mounted here.
+    /// Creates `folder` and mounts the file system inside it. Returns `None` if FUSE is unavailable.
     pub fn mount(program: &Path, folder: PathBuf, seed: u64) -> Result<Option<Disk>> {
-        let (beneath, at) = (folder.join("beneath"), folder.join("d"));
-        std::fs::create_dir_all(&beneath)?;
+        let (backing_dir, at) = (folder.join("beneath"), folder.join("d"));
+        std::fs::create_dir_all(&backing_dir)?;
         std::fs::create_dir_all(&at)?;
         let mut c = Command::new(program);
-        c.args([&beneath, &at]).arg(seed.to_string()).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut mounted = c.spawn().with_context(|| program.display().to_string())?;
-        let says = BufReader::new(mounted.stdout.take().context("forgetful has no output")?);
-        let mut disk = Disk { mounted, says, folder };
+        c.args([&backing_dir, &at]).arg(seed.to_string()).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = c.spawn().with_context(|| program.display().to_string())?;
+        let responses = BufReader::new(child.stdout.take().context("forgetful has no output")?);
+        let mut disk = Disk { child, responses, folder };
         if disk.line()? == "mounted" {
             return Ok(Some(disk));
         }
-        let status = disk.mounted.wait()?;
-        if status.code() == Some(CANNOT_MOUNT) { Ok(None) } else { bail!("forgetful ended: {status}") }
+        let status = disk.child.wait()?;
+        if status.code() == Some(CANNOT_MOUNT) {
+            Ok(None)
+        } else {
+            bail!("forgetful exited before mounting: {status}")
+        }
     }
 
+    /// Returns the mount point.
     pub fn at(&self) -> PathBuf {
         self.folder.join("d")
     }
 
     fn line(&mut self) -> Result<String> {
         let mut line = String::new();
-        self.says.read_line(&mut line)?;
+        self.responses.read_line(&mut line)?;
         Ok(line.trim_end().to_owned())
     }
 
-    fn ask(&mut self, what: &str) -> Result<String> {
-        writeln!(self.mounted.stdin.as_ref().context("forgetful has no input")?, "{what}")?;
+    fn request(&mut self, command: &str) -> Result<String> {
+        writeln!(self.child.stdin.as_ref().context("forgetful has no input")?, "{command}")?;
         self.line()
     }
 
-    /// From now on no flush ends: what is written until the power goes can be lost.
-    #[allow(dead_code, reason = "not everybody who includes this file does that")]
+    /// Blocks all flushes, so that everything written until the power cut can be lost.
+    #[allow(dead_code, reason = "not every test that includes this file blocks flushes")]
     pub fn hold(&mut self) -> Result<()> {
-        self.ask("hold").map(drop)
+        self.request("hold").map(drop)
     }
 
-    /// Its power is off. Pages that were not flushed, and how many of them are lost and torn.
+    /// Cuts the power. Returns the number of unflushed pages, and how many of them were lost and torn.
     pub fn off(&mut self) -> Result<[u64; 3]> {
-        let said = self.ask("off")?;
-        let numbers: Vec<u64> = said.split(' ').filter_map(|n| n.parse().ok()).collect();
-        numbers.try_into().map_err(|_| anyhow::anyhow!("forgetful says {said:?} to a power cut"))
+        let response = self.request("off")?;
+        let numbers: Vec<u64> = response.split(' ').filter_map(|n| n.parse().ok()).collect();
+        numbers.try_into().map_err(|_| anyhow::anyhow!("unexpected response to a power cut: {response:?}"))
     }
 
+    /// Restores the power.
     pub fn on(&mut self) -> Result<()> {
-        self.ask("on").map(drop)
+        self.request("on").map(drop)
     }
 }
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        drop(self.mounted.stdin.take());
-        let _ = self.mounted.wait();
-        // What is mounted still cannot be removed, and nothing beneath it is.
+        drop(self.child.stdin.take());
+        let _ = self.child.wait();
+        // Removing the mount point fails while it is mounted. Leave the backing files alone in that case.
         if let Err(e) = std::fs::remove_dir(self.at()) {
             eprintln!("{} may still be mounted: {e}", self.at().display());
             return;

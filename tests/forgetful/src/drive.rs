@@ -1,8 +1,11 @@
-//! What a power cut takes: of all that was written and not flushed, a random part.
+//! The model of a power cut: a random part of the unflushed writes is lost.
 //!
-//! Names, sizes and holes last at once, as with a journal of metadata. Bytes last when a flush of their file has ended: until
-//! then it is remembered what lay there before.
+//! Names, sizes and holes are durable immediately, as on a file system with a metadata journal. Data becomes
+//! durable when its file is flushed. Writes go straight to the backing file, and the previous contents of
+//! each page are saved until that flush, so that a power cut can put them back.
 
+use rand::{Rng, SeedableRng};
+use rand_xoshiro::Xoshiro256PlusPlus;
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
 use std::fmt;
@@ -11,74 +14,75 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-/// What is remembered together, and what a cut may tear.
+/// The unit in which previous contents are saved, in bytes. A power cut can tear a page.
 const PAGE: usize = 4096;
-/// A drive writes each of these whole or not at all.
+/// The unit of atomic writes, in bytes.
 const SECTOR: usize = 512;
 
-/// Files by the numbers that they have beneath.
+/// The state of the file system. Files are identified by their inode numbers in the backing directory.
 pub struct Drive {
     pub paths: HashMap<u64, PathBuf>,
-    open: HashMap<u64, Open>,
+    open: HashMap<u64, OpenFile>,
     opened: u64,
-    /// By file and page: the bytes since the last flush began.
-    before: BTreeMap<(u64, u64), Vec<u8>>,
+    /// The contents, as of the last flush, of each (inode, page) that has been written since.
+    saved_pages: BTreeMap<(u64, u64), Vec<u8>>,
     off: bool,
-    chance: Chance,
+    rng: Xoshiro256PlusPlus,
 }
 
-struct Open {
+struct OpenFile {
     inode: u64,
     file: File,
 }
 
-/// What became of the pages that were not flushed. The others lasted.
+/// The effect of a power cut, in pages. Unflushed pages that were neither lost nor torn survived.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
-pub struct Cut {
+pub struct PowerCut {
     pub unflushed: usize,
     pub lost: usize,
     pub torn: usize,
 }
 
-impl fmt::Display for Cut {
+impl fmt::Display for PowerCut {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {} {}", self.unflushed, self.lost, self.torn)
     }
 }
 
 impl Drive {
-    pub fn new(root: u64, beneath: PathBuf, seed: u64) -> Drive {
+    pub fn new(root: u64, backing_dir: PathBuf, seed: u64) -> Drive {
         Drive {
-            paths: HashMap::from([(root, beneath)]),
+            paths: HashMap::from([(root, backing_dir)]),
             open: HashMap::new(),
             opened: 0,
-            before: BTreeMap::new(),
+            saved_pages: BTreeMap::new(),
             off: false,
-            chance: Chance::new(seed),
+            rng: Xoshiro256PlusPlus::seed_from_u64(seed),
         }
     }
 
-    /// From now on nobody reads or writes anything; and of what was not flushed a part is gone.
-    pub fn power_off(&mut self) -> io::Result<Cut> {
+    /// Reverts a random part of the unflushed data and closes all files. All I/O fails until `power_on`.
+    pub fn power_off(&mut self) -> io::Result<PowerCut> {
         self.off = true;
         self.open.clear();
-        let before = std::mem::take(&mut self.before);
-        let mut cut = Cut { unflushed: before.len(), ..Cut::default() };
-        for ((inode, page), old) in before {
-            let old_sectors = match self.chance.below(5) {
+        let saved_pages = std::mem::take(&mut self.saved_pages);
+        let mut cut = PowerCut { unflushed: saved_pages.len(), ..PowerCut::default() };
+        for ((inode, page), old) in saved_pages {
+            let old_sectors = match self.rng.random_range(0..5) {
                 0 | 1 => continue,
                 2 => {
                     cut.torn += 1;
-                    self.chance.next()
+                    // One bit per sector: revert some of the eight, but not all.
+                    self.rng.random_range(1..u8::MAX)
                 }
                 _ => {
                     cut.lost += 1;
-                    u64::MAX
+                    u8::MAX
                 }
             };
             let file = OpenOptions::new().write(true).open(self.path(inode)?)?;
             let at = page * PAGE as u64;
-            // What was made longer since has kept its length.
+            // Do not extend a file whose last page is partial.
             let size = file.metadata()?.len();
             for (i, sector) in old.chunks(SECTOR).enumerate() {
                 let at = at + (i * SECTOR) as u64;
@@ -95,8 +99,8 @@ impl Drive {
         self.off = false;
     }
 
-    /// What everything begins with.
-    pub fn on(&mut self) -> io::Result<&mut Drive> {
+    /// Returns the drive, or `EIO` if the power is off.
+    pub fn powered(&mut self) -> io::Result<&mut Drive> {
         if self.off { Err(rustix::io::Errno::IO.into()) } else { Ok(self) }
     }
 
@@ -110,7 +114,7 @@ impl Drive {
 
     pub fn opened(&mut self, inode: u64, file: File) -> u64 {
         self.opened += 1;
-        self.open.insert(self.opened, Open { inode, file });
+        self.open.insert(self.opened, OpenFile { inode, file });
         self.opened
     }
 
@@ -118,7 +122,7 @@ impl Drive {
         self.open.remove(&handle);
     }
 
-    fn open(&self, handle: u64) -> io::Result<&Open> {
+    fn open(&self, handle: u64) -> io::Result<&OpenFile> {
         self.open.get(&handle).ok_or_else(|| rustix::io::Errno::BADF.into())
     }
 
@@ -127,18 +131,18 @@ impl Drive {
     }
 
     pub fn write(&mut self, handle: u64, offset: u64, data: &[u8]) -> io::Result<()> {
-        let Open { inode, file } = self.open(handle)?;
+        let OpenFile { inode, file } = self.open(handle)?;
         let end = offset + data.len() as u64;
         let pages = offset / PAGE as u64..end.div_ceil(PAGE as u64);
         let mut first = Vec::new();
-        for key in pages.map(|p| (*inode, p)).filter(|key| !self.before.contains_key(key)) {
+        for key in pages.map(|p| (*inode, p)).filter(|key| !self.saved_pages.contains_key(key)) {
             let mut old = read(file, key.1 * PAGE as u64, PAGE)?;
-            // What nobody had written reads as zeroes.
+            // Data beyond the end of the file reverts to zeroes.
             old.resize(PAGE, 0);
             first.push((key, old));
         }
-        // If only a part of it is written, so be it: that can be lost too.
-        self.before.extend(first);
+        // Save the old contents first, so that a write that fails halfway can be reverted too.
+        self.saved_pages.extend(first);
         self.file(handle)?.write_all_at(data, offset)
     }
 
@@ -149,11 +153,11 @@ impl Drive {
     }
 
     fn forget(&mut self, inode: u64) {
-        let mut rest = self.before.split_off(&(inode, 0));
-        self.before.append(&mut rest.split_off(&(inode + 1, 0)));
+        let mut rest = self.saved_pages.split_off(&(inode, 0));
+        self.saved_pages.append(&mut rest.split_off(&(inode + 1, 0)));
     }
 
-    /// Another file may get its number.
+    /// Deletes a file and forgets its saved pages, because its inode number may be reused.
     pub fn remove(&mut self, path: &Path) -> io::Result<()> {
         let inode = std::fs::symlink_metadata(path)?.ino();
         std::fs::remove_file(path)?;
@@ -162,7 +166,7 @@ impl Drive {
         Ok(())
     }
 
-    /// What lies in the one place lies in the other now; what was in the other is gone.
+    /// Renames a file or directory, and forgets the file that it replaces.
     pub fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
         let replaced = std::fs::symlink_metadata(to).ok().map(|m| m.ino());
         std::fs::rename(from, to)?;
@@ -179,7 +183,7 @@ impl Drive {
     }
 }
 
-/// Up to the file's end.
+/// Reads `len` bytes, or fewer at the end of the file.
 pub fn read(file: &File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; len];
     let mut got = 0;
@@ -193,99 +197,80 @@ pub fn read(file: &File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Numbers without meaning, the same for the same seed.
-struct Chance(u64);
-
-impl Chance {
-    fn new(seed: u64) -> Chance {
-        // It must not be zero.
-        Chance(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
-    }
-    fn next(&mut self) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0
-    }
-    fn below(&mut self, n: u64) -> u64 {
-        self.next() % n
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     const PAGES: usize = 400;
 
-    struct Here {
+    struct Fixture {
         _dir: tempfile::TempDir,
         path: PathBuf,
         drive: Drive,
         inode: u64,
     }
 
-    fn here(seed: u64) -> Here {
+    fn fixture(seed: u64) -> Fixture {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         std::fs::write(&path, vec![1; PAGES * PAGE]).unwrap();
         let inode = std::fs::metadata(&path).unwrap().ino();
         let mut drive = Drive::new(1, dir.path().to_path_buf(), seed);
         drive.paths.insert(inode, path.clone());
-        Here { _dir: dir, path, drive, inode }
+        Fixture { _dir: dir, path, drive, inode }
     }
 
-    fn open(h: &mut Here) -> u64 {
-        let file = OpenOptions::new().read(true).write(true).open(&h.path).unwrap();
-        h.drive.opened(h.inode, file)
+    fn open(fixture: &mut Fixture) -> u64 {
+        let file = OpenOptions::new().read(true).write(true).open(&fixture.path).unwrap();
+        fixture.drive.opened(fixture.inode, file)
     }
 
     #[test]
-    fn of_what_was_not_flushed_some_pages_last_some_are_lost_and_some_are_torn() {
-        let mut h = here(7);
-        let f = open(&mut h);
-        h.drive.write(f, 0, &vec![2; PAGES * PAGE]).unwrap();
-        h.drive.write(f, 0, &vec![3; PAGES * PAGE]).unwrap();
-        let cut = h.drive.power_off().unwrap();
-        let bytes = std::fs::read(&h.path).unwrap();
+    fn power_cut_keeps_loses_and_tears_unflushed_pages() {
+        let mut fixture = fixture(7);
+        let f = open(&mut fixture);
+        fixture.drive.write(f, 0, &vec![2; PAGES * PAGE]).unwrap();
+        fixture.drive.write(f, 0, &vec![3; PAGES * PAGE]).unwrap();
+        let cut = fixture.drive.power_off().unwrap();
+        let bytes = std::fs::read(&fixture.path).unwrap();
         let (mut old, mut torn) = (0, 0);
         for page in bytes.chunks(PAGE) {
             assert!(page.chunks(SECTOR).all(|s| s == [1; SECTOR] || s == [3; SECTOR]));
             old += usize::from(page == [1; PAGE]);
             torn += usize::from(page.contains(&1) && page.contains(&3));
         }
-        assert_eq!(Cut { unflushed: PAGES, lost: old, torn }, cut);
+        assert_eq!(PowerCut { unflushed: PAGES, lost: old, torn }, cut);
         assert!(cut.lost > 100 && cut.torn > 40 && cut.lost + cut.torn < 300, "{cut:?}");
     }
 
     #[test]
-    fn what_was_flushed_lasts() {
-        let mut h = here(7);
-        let f = open(&mut h);
-        h.drive.write(f, 0, &vec![2; PAGES * PAGE]).unwrap();
-        h.drive.flush(f).unwrap();
-        assert_eq!(h.drive.power_off().unwrap(), Cut::default());
-        assert_eq!(std::fs::read(&h.path).unwrap(), vec![2; PAGES * PAGE]);
+    fn flushed_data_survives() {
+        let mut fixture = fixture(7);
+        let f = open(&mut fixture);
+        fixture.drive.write(f, 0, &vec![2; PAGES * PAGE]).unwrap();
+        fixture.drive.flush(f).unwrap();
+        assert_eq!(fixture.drive.power_off().unwrap(), PowerCut::default());
+        assert_eq!(std::fs::read(&fixture.path).unwrap(), vec![2; PAGES * PAGE]);
     }
 
     #[test]
-    fn without_power_nothing_answers_and_then_nothing_is_open() {
-        let mut h = here(7);
-        let f = open(&mut h);
-        h.drive.power_off().unwrap();
-        assert!(h.drive.on().is_err());
-        h.drive.power_on();
-        assert!(h.drive.on().is_ok());
-        assert!(h.drive.write(f, 0, &[2; 1]).is_err());
+    fn power_cut_fails_io_and_closes_files() {
+        let mut fixture = fixture(7);
+        let f = open(&mut fixture);
+        fixture.drive.power_off().unwrap();
+        assert!(fixture.drive.powered().is_err());
+        fixture.drive.power_on();
+        assert!(fixture.drive.powered().is_ok());
+        assert!(fixture.drive.write(f, 0, &[2; 1]).is_err());
     }
 
     #[test]
-    fn a_removed_file_takes_nothing_from_another() {
-        let mut h = here(7);
-        let f = open(&mut h);
-        h.drive.write(f, 0, &vec![2; PAGES * PAGE]).unwrap();
-        let path = h.path.clone();
-        h.drive.remove(&path).unwrap();
-        assert_eq!(h.drive.power_off().unwrap(), Cut::default());
+    fn removing_a_file_forgets_its_unflushed_pages() {
+        let mut fixture = fixture(7);
+        let f = open(&mut fixture);
+        fixture.drive.write(f, 0, &vec![2; PAGES * PAGE]).unwrap();
+        let path = fixture.path.clone();
+        fixture.drive.remove(&path).unwrap();
+        assert_eq!(fixture.drive.power_off().unwrap(), PowerCut::default());
     }
 }

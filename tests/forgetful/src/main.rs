@@ -1,23 +1,42 @@
-//! `forgetful BENEATH AT SEED`: shows the folder BENEATH at AT as a file system that loses what was not flushed when its power is cut.
+//! A FUSE file system that simulates power cuts by losing and tearing unflushed writes.
 //!
-//! It says `mounted`, and then answers lines of its input: to `hold`, after which no flush ends, `held`; to `off` how many pages
-//! were not flushed, lost and torn; to `on` `on`. It unmounts when its input ends. Exit code 3: nothing can be mounted here.
+//! It passes requests through to a backing directory. `drive` models the data loss and `mount` implements
+//! FUSE. The program prints `mounted`, then executes one command per line of its standard input, and unmounts
+//! when that input ends. `client.rs` implements the other side of this protocol.
+//!
+//! | command | effect | response |
+//! | --- | --- | --- |
+//! | `hold` | flushes block until the power cut | `held` |
+//! | `off` | cuts the power | the numbers of unflushed, lost and torn pages |
+//! | `on` | restores the power | `on` |
 
 mod drive;
 mod mount;
 
 use anyhow::{Context, Result, bail};
+use clap::Parser;
 use std::io::BufRead;
-use std::path::Path;
+use std::path::PathBuf;
 
-/// Exit code: no file system can be mounted here.
+/// The exit code if the file system cannot be mounted.
 const CANNOT_MOUNT: i32 = 3;
 
+/// Mount a file system that loses unflushed writes on a simulated power cut
+///
+/// Reads the commands hold, off and on from standard input, and unmounts when the input ends.
+#[derive(Parser)]
+struct Args {
+    /// Directory that stores the files
+    backing_dir: PathBuf,
+    /// Directory to mount the file system on
+    mount_point: PathBuf,
+    /// Seed that decides which writes are lost
+    seed: u64,
+}
+
 fn main() -> Result<()> {
-    let args: Vec<String> = std::env::args().skip(1).collect();
-    let [beneath, at, seed] = args.as_slice() else { bail!("usage: forgetful BENEATH AT SEED") };
-    let seed = seed.parse().with_context(|| format!("{seed} is no seed"))?;
-    let (disk, session) = match mount::mount(Path::new(beneath), Path::new(at), seed) {
+    let args = Args::parse();
+    let (disk, session) = match mount::mount(&args.backing_dir, &args.mount_point, args.seed) {
         Ok(mounted) => mounted,
         Err(e) => {
             eprintln!("{e:#}");
@@ -40,7 +59,7 @@ fn main() -> Result<()> {
                 disk.drive().power_on();
                 println!("on");
             }
-            other => bail!("{other} is none of hold, off and on"),
+            other => bail!("unknown command {other:?}; expected hold, off or on"),
         }
     }
     session.umount_and_join().context("unmounting")

@@ -1,4 +1,4 @@
-//! The drive as the kernel sees it: a file system in user space, one request after the other.
+//! The FUSE interface to `Drive`. Requests are handled one at a time.
 
 use crate::drive::{Drive, read};
 use anyhow::{Context, Result};
@@ -17,27 +17,26 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
-/// Whoever asks is told anew: names and sizes change beneath.
+/// The kernel must not cache names or attributes, because they can change in the backing directory.
 const TTL: Duration = Duration::ZERO;
-/// No cache above us remembers what a cut has taken.
+/// Bypasses the page cache, which would keep serving data that a power cut has lost.
 const UNCACHED: FopenFlags = FopenFlags::FOPEN_DIRECT_IO.union(FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES);
 
 #[derive(Clone)]
 pub struct Disk {
     drive: Arc<Mutex<Drive>>,
-    /// Flushes that do not end any more: the power is about to go. None: all end.
+    /// The flushes that are blocked until the power cut, or `None` if flushes complete normally.
     held: Arc<Mutex<Option<Vec<ReplyEmpty>>>>,
 }
 
-pub fn mount(beneath: &Path, at: &Path, seed: u64) -> Result<(Disk, BackgroundSession)> {
-    let beneath = beneath.canonicalize().with_context(|| beneath.display().to_string())?;
-    let drive = Drive::new(INodeNo::ROOT.0, beneath, seed);
+pub fn mount(backing_dir: &Path, at: &Path, seed: u64) -> Result<(Disk, BackgroundSession)> {
+    let backing_dir = backing_dir.canonicalize().with_context(|| backing_dir.display().to_string())?;
+    let drive = Drive::new(INodeNo::ROOT.0, backing_dir, seed);
     let disk = Disk { drive: Arc::new(Mutex::new(drive)), held: Arc::default() };
     let mut config = Config::default();
     config.mount_options = vec![MountOption::FSName("forgetful".into()), MountOption::DefaultPermissions];
-    let session = fuser::spawn_mount(disk.clone(), at, &config).with_context(|| {
-        format!("{} cannot be mounted by FUSE; root can where /dev/fuse is", at.display())
-    })?;
+    let session = fuser::spawn_mount(disk.clone(), at, &config)
+        .with_context(|| format!("cannot mount {}; FUSE needs root and /dev/fuse", at.display()))?;
     Ok((disk, session))
 }
 
@@ -48,23 +47,23 @@ impl Disk {
     fn held(&self) -> MutexGuard<'_, Option<Vec<ReplyEmpty>>> {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
-    /// From now on no flush ends, and what is written is not flushed.
+    /// Blocks all further flushes.
     pub fn hold(&self) {
         self.held().get_or_insert_default();
     }
-    /// The power is off: who waited for a flush hears of an error. Those after it end again.
+    /// Fails the blocked flushes with `EIO` and stops blocking new ones. Called after the power cut.
     pub fn release(&self) {
         for reply in self.held().take().into_iter().flatten() {
             reply.error(Errno::EIO);
         }
     }
     fn with<T>(&self, f: impl FnOnce(&mut Drive) -> io::Result<T>) -> io::Result<T> {
-        f(self.drive().on()?)
+        f(self.drive().powered()?)
     }
 }
 
-/// Its attributes; and it can be found by its number from now on.
-fn found(drive: &mut Drive, path: PathBuf) -> io::Result<FileAttr> {
+/// Returns a file's attributes and records its path under its inode number.
+fn register(drive: &mut Drive, path: PathBuf) -> io::Result<FileAttr> {
     let attr = attributes(&path)?;
     drive.paths.insert(attr.ino.0, path);
     Ok(attr)
@@ -78,7 +77,7 @@ fn flags(raw: i32) -> OFlags {
     OFlags::from_bits_retain(raw.cast_unsigned())
 }
 
-fn answer(reply: ReplyEmpty, result: io::Result<()>) {
+fn reply_empty(reply: ReplyEmpty, result: io::Result<()>) {
     match result {
         Ok(()) => reply.ok(),
         Err(e) => reply.error(Errno::from(e)),
@@ -93,7 +92,7 @@ fn entry(reply: ReplyEntry, result: io::Result<FileAttr>) {
 
 impl Filesystem for Disk {
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        entry(reply, self.with(|d| found(d, d.child(parent.0, name)?)));
+        entry(reply, self.with(|d| register(d, d.child(parent.0, name)?)));
     }
     fn getattr(&self, _: &Request, inode: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
         match self.with(|d| attributes(d.path(inode.0)?)) {
@@ -135,7 +134,7 @@ impl Filesystem for Disk {
             Err(e) => reply.error(Errno::from(e)),
         }
     }
-    /// Sockets, of all nodes.
+    /// Needed for the daemons' Unix sockets.
     fn mknod(
         &self,
         _: &Request,
@@ -147,12 +146,12 @@ impl Filesystem for Disk {
         _: fuser::Owner,
         reply: ReplyEntry,
     ) {
-        let make = |d: &mut Drive| {
+        let create = |d: &mut Drive| {
             let path = d.child(parent.0, name)?;
             rustix::fs::mknodat(CWD, &path, Kind::from_raw_mode(mode), Mode::from_raw_mode(mode), 0)?;
-            found(d, path)
+            register(d, path)
         };
-        entry(reply, self.with(make));
+        entry(reply, self.with(create));
     }
     fn mkdir(
         &self,
@@ -164,18 +163,18 @@ impl Filesystem for Disk {
         _: fuser::Owner,
         reply: ReplyEntry,
     ) {
-        let make = |d: &mut Drive| {
+        let create = |d: &mut Drive| {
             let path = d.child(parent.0, name)?;
             std::fs::DirBuilder::new().mode(mode & !umask).create(&path)?;
-            found(d, path)
+            register(d, path)
         };
-        entry(reply, self.with(make));
+        entry(reply, self.with(create));
     }
     fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        answer(reply, self.with(|d| d.remove(&d.child(parent.0, name)?)));
+        reply_empty(reply, self.with(|d| d.remove(&d.child(parent.0, name)?)));
     }
     fn rmdir(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        answer(reply, self.with(|d| std::fs::remove_dir(d.child(parent.0, name)?)));
+        reply_empty(reply, self.with(|d| std::fs::remove_dir(d.child(parent.0, name)?)));
     }
     fn rename(
         &self,
@@ -188,11 +187,11 @@ impl Filesystem for Disk {
         _: Option<fuser::Owner>,
         reply: ReplyEmpty,
     ) {
-        answer(reply, self.with(|d| d.rename(&d.child(parent.0, name)?, &d.child(to.0, new)?)));
+        reply_empty(reply, self.with(|d| d.rename(&d.child(parent.0, name)?, &d.child(to.0, new)?)));
     }
-    fn open(&self, _: &Request, inode: INodeNo, how: OpenFlags, _: bool, reply: ReplyOpen) {
+    fn open(&self, _: &Request, inode: INodeNo, open_flags: OpenFlags, _: bool, reply: ReplyOpen) {
         let open = |d: &mut Drive| {
-            let writes = flags(how.0).intersects(OFlags::ACCMODE);
+            let writes = flags(open_flags.0).intersects(OFlags::ACCMODE);
             let file = OpenOptions::new().read(true).write(writes).open(d.path(inode.0)?)?;
             Ok(d.opened(inode.0, file))
         };
@@ -208,21 +207,21 @@ impl Filesystem for Disk {
         name: &OsStr,
         mode: u32,
         umask: u32,
-        how: i32,
+        open_flags: i32,
         _: bool,
         _: fuser::Owner,
         reply: ReplyCreate,
     ) {
-        let make = |d: &mut Drive| {
+        let create = |d: &mut Drive| {
             let path = d.child(parent.0, name)?;
-            let new = flags(how).contains(OFlags::EXCL);
+            let new = flags(open_flags).contains(OFlags::EXCL);
             let mut options = OpenOptions::new();
             options.read(true).write(true).create(!new).create_new(new).truncate(false).mode(mode & !umask);
             let file = options.open(&path)?;
-            let attr = found(d, path)?;
+            let attr = register(d, path)?;
             Ok((attr, d.opened(attr.ino.0, file)))
         };
-        match self.with(make) {
+        match self.with(create) {
             Ok((attr, handle)) => reply.created(&TTL, &attr, Generation(0), FileHandle(handle), UNCACHED),
             Err(e) => reply.error(Errno::from(e)),
         }
@@ -251,20 +250,20 @@ impl Filesystem for Disk {
         offset: u64,
         data: &[u8],
         _: WriteFlags,
-        how: OpenFlags,
+        open_flags: OpenFlags,
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
         let write = |d: &mut Drive| {
             d.write(handle.0, offset, data)?;
-            if flags(how.0).contains(OFlags::DSYNC) { d.flush(handle.0) } else { Ok(()) }
+            if flags(open_flags.0).contains(OFlags::DSYNC) { d.flush(handle.0) } else { Ok(()) }
         };
         match self.with(write) {
             Ok(()) => reply.written(u32::try_from(data.len()).unwrap_or(0)),
             Err(e) => reply.error(Errno::from(e)),
         }
     }
-    /// That a file is closed makes nothing last.
+    /// FUSE sends this when a file is closed, which does not make its data durable.
     fn flush(&self, _: &Request, _: INodeNo, _: FileHandle, _: LockOwner, reply: ReplyEmpty) {
         reply.ok();
     }
@@ -284,11 +283,11 @@ impl Filesystem for Disk {
     fn fsync(&self, _: &Request, _: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
         match self.held().as_mut() {
             Some(held) => held.push(reply),
-            None => answer(reply, self.with(|d| d.flush(handle.0))),
+            None => reply_empty(reply, self.with(|d| d.flush(handle.0))),
         }
     }
     fn fsyncdir(&self, _: &Request, _: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        answer(reply, self.with(|_| Ok(())));
+        reply_empty(reply, self.with(|_| Ok(())));
     }
     fn fallocate(
         &self,
@@ -300,8 +299,11 @@ impl Filesystem for Disk {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        let how = FallocateFlags::from_bits_retain(mode.cast_unsigned());
-        answer(reply, self.with(|d| Ok(rustix::fs::fallocate(d.file(handle.0)?, how, offset, length)?)));
+        let mode = FallocateFlags::from_bits_retain(mode.cast_unsigned());
+        reply_empty(
+            reply,
+            self.with(|d| Ok(rustix::fs::fallocate(d.file(handle.0)?, mode, offset, length)?)),
+        );
     }
     fn readdir(&self, _: &Request, inode: INodeNo, _: FileHandle, offset: u64, mut reply: ReplyDirectory) {
         let list = |d: &mut Drive| {
