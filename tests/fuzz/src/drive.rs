@@ -1,6 +1,6 @@
-//! What lies on a drive, damaged at will.
+//! Fuzz targets for the on-disk format. Most of them damage a valid drive image as the input directs.
 
-use crate::head;
+use crate::split_prefix;
 use bench::{Bench, SIZE, medium, params};
 use proto::limits::BLOCK;
 use proto::message::{BlockState, Reply, Request, View};
@@ -8,22 +8,23 @@ use proto::record::{RECORD_BYTES, Sum};
 use proto::{BlockRange, ChunkIndex, DriveId, PageBuf, Payload, Time};
 use std::sync::OnceLock;
 use store::Store;
-use store::disk::entry;
-use store::disk::header::Header;
-use store::disk::superblock::Superblock;
 use store::event::Event;
+use store::format::entry;
+use store::format::header::Header;
+use store::format::superblock::Superblock;
 use store::medium::Medium;
 use store::view::{BlockView, BytesAt};
 
-#[allow(dead_code, reason = "the store's own tests use all of it")]
+#[allow(dead_code, reason = "the store's tests use the rest of this shared module")]
 #[path = "../../../crates/store/tests/opening/bench.rs"]
 mod bench;
 
 const DRIVE: DriveId = DriveId(3);
-/// Where the checksum of a superblock is.
+/// The offset of the checksum in a superblock or metadata page.
 const CRC_AT: usize = 8;
 
-/// The first bytes of a good superblock, changed, its sum put right: what is one is written the same.
+/// XORs the input into a valid superblock and fixes its checksum. Any superblock that decodes must
+/// round-trip.
 pub fn superblock(data: &[u8]) {
     let good = medium().get(0, 16);
     let mut bytes = good.bytes().to_vec();
@@ -32,49 +33,50 @@ pub fn superblock(data: &[u8]) {
         *old ^= new;
     }
     let pages = usize::from(u16::from_le_bytes([bytes[14], bytes[15]])).clamp(1, 16);
-    for whole in [BLOCK, pages * BLOCK] {
+    for len in [BLOCK, pages * BLOCK] {
         let mut bytes = bytes.clone();
         bytes[CRC_AT..CRC_AT + 4].fill(0);
-        let sum = crc32c::crc32c(&bytes[..whole]);
-        bytes[CRC_AT..CRC_AT + 4].copy_from_slice(&sum.to_le_bytes());
+        let checksum = crc32c::crc32c(&bytes[..len]);
+        bytes[CRC_AT..CRC_AT + 4].copy_from_slice(&checksum.to_le_bytes());
         if let Some(Ok(found)) = Superblock::decode(&bytes) {
             let again = PageBuf::copy_of(found.encode().bytes());
-            let mut room = vec![0; 16 * BLOCK];
-            room[..again.bytes().len()].copy_from_slice(again.bytes());
-            assert_eq!(Superblock::decode(&room), Some(Ok(found)));
+            let mut buffer = vec![0; 16 * BLOCK];
+            buffer[..again.bytes().len()].copy_from_slice(again.bytes());
+            assert_eq!(Superblock::decode(&buffer), Some(Ok(found)));
         }
     }
 }
 
-/// The units of a batch in the journal.
+/// Parses the input as the entries of a journal batch.
 pub fn entries(data: &[u8]) {
     let _ = entry::parse(data);
 }
 
+/// The number of blocks written to the test drive.
 const BLOCKS: u32 = 96;
-/// How often a block was written; each time with other bytes.
-const TIMES: u8 = 3;
+/// The number of write rounds. Each round writes different contents.
+const ROUNDS: u8 = 3;
 
-fn content(block: u32, time: u8) -> Payload {
+fn content(block: u32, round: u8) -> Payload {
     let mut page = PageBuf::zeroed(1);
     page.bytes_mut()[..4].copy_from_slice(&block.to_le_bytes());
-    page.bytes_mut()[4..].fill(time);
+    page.bytes_mut()[4..].fill(round);
     page.freeze()
 }
 
-/// A drive with blocks at home and in its journal, as after a kill.
-fn written() -> &'static Medium {
-    static WRITTEN: OnceLock<Medium> = OnceLock::new();
-    WRITTEN.get_or_init(|| {
+/// Returns a drive with blocks in both its data zone and its journal, as a process crash would leave it.
+fn test_drive() -> &'static Medium {
+    static DRIVE_IMAGE: OnceLock<Medium> = OnceLock::new();
+    DRIVE_IMAGE.get_or_init(|| {
         let mut b = Bench::with_replica();
         let mut seq = 0;
-        for time in 1..=TIMES {
-            for block in (0..BLOCKS).filter(|b| time == 1 || b % u32::from(time) == 0) {
+        for round in 1..=ROUNDS {
+            for block in (0..BLOCKS).filter(|b| round == 1 || b % u32::from(round) == 0) {
                 seq += 1;
-                b.write_payload(seq, block, content(block, time));
+                b.write_payload(seq, block, content(block, round));
             }
             b.request(0, bench::scope(), Request::Flush);
-            if time < TIMES {
+            if round < ROUNDS {
                 b.pass(proto::Span::secs(2));
             }
         }
@@ -82,11 +84,12 @@ fn written() -> &'static Medium {
     })
 }
 
-/// Sectors are damaged, emptied, or lie elsewhere. The drive opens or says why not; what it gives out was once written there.
+/// Flips bits in blocks, zeroes them or misplaces them. The drive must mount or report a failure, and every
+/// block that it returns must have been written to that address.
 pub fn damaged(mut data: &[u8]) {
-    let mut medium = written().clone();
+    let mut medium = test_drive().clone();
     while !data.is_empty() {
-        let ([how, at0, at1, x0, x1], rest) = head(data);
+        let ([how, at0, at1, x0, x1], rest) = split_prefix(data);
         data = rest;
         let sector = |a, b| u64::from(u16::from_le_bytes([a, b])) % (SIZE / BLOCK as u64) * BLOCK as u64;
         let (at, other) = (sector(at0, at1), u16::from_le_bytes([x0, x1]));
@@ -105,72 +108,71 @@ pub fn damaged(mut data: &[u8]) {
     read(medium);
 }
 
-/// Where pages begin with one of these marks.
-fn marked(marks: &[&[u8; 8]]) -> Vec<u64> {
+/// Returns the offsets of the pages that start with one of these magic numbers.
+fn pages_with_magic(magics: &[&[u8; 8]]) -> Vec<u64> {
     let is_one = |at: &u64| {
-        let page = written().get(*at, 1);
-        marks.iter().any(|m| page.bytes().starts_with(*m))
+        let page = test_drive().get(*at, 1);
+        magics.iter().any(|m| page.bytes().starts_with(*m))
     };
     (0..SIZE).step_by(BLOCK).filter(is_one).collect()
 }
-/// Pages of the extent table and of the replica records, where the drive was last written.
+/// Returns the offsets of the extent table's and the replica records' pages.
 fn pages() -> &'static [u64] {
     static PAGES: OnceLock<Vec<u64>> = OnceLock::new();
-    PAGES.get_or_init(|| marked(&[b"BLOCKDTB", b"BLOCKDRC"]))
+    PAGES.get_or_init(|| pages_with_magic(&[b"BLOCKDTB", b"BLOCKDRC"]))
 }
-/// Chunks of the journal's index: without them a drive reads the journal itself.
+/// Returns the offsets of the journal index. Without the index, mounting scans the journal itself.
 fn index() -> &'static [u64] {
     static INDEX: OnceLock<Vec<u64>> = OnceLock::new();
-    INDEX.get_or_init(|| marked(&[b"BLOCKDJX"]))
+    INDEX.get_or_init(|| pages_with_magic(&[b"BLOCKDJX"]))
 }
 
-/// Bytes of these pages are changed, and their checksums put right: as a drive's memory may do it before it sums, or a program with
-/// a fault.
-pub fn believed(mut data: &[u8]) {
-    let mut medium = written().clone();
+/// Modifies metadata pages and fixes their checksums, as faulty memory or a software bug could.
+pub fn tampered_pages(mut data: &[u8]) {
+    let mut medium = test_drive().clone();
     while !data.is_empty() {
-        let ([which, at0, at1, change], rest) = head(data);
+        let ([which, at0, at1, change], rest) = split_prefix(data);
         data = rest;
-        let place = pages()[usize::from(which) % pages().len()];
-        let mut page = PageBuf::copy_of(medium.get(place, 1).bytes());
+        let offset = pages()[usize::from(which) % pages().len()];
+        let mut page = PageBuf::copy_of(medium.get(offset, 1).bytes());
         let bytes = page.bytes_mut();
         bytes[usize::from(u16::from_le_bytes([at0, at1])) % BLOCK] ^= change;
         bytes[CRC_AT..CRC_AT + 4].fill(0);
-        let sum = crc32c::crc32c(bytes);
-        bytes[CRC_AT..CRC_AT + 4].copy_from_slice(&sum.to_le_bytes());
-        medium.replace(place, &page.freeze());
+        let checksum = crc32c::crc32c(bytes);
+        bytes[CRC_AT..CRC_AT + 4].copy_from_slice(&checksum.to_le_bytes());
+        medium.replace(offset, &page.freeze());
     }
-    goes_on(medium);
+    exercise(medium);
 }
 
-/// The newest batches of the journal, by number: where the header of each lies.
+/// Returns the sequence number and offset of each of the newest journal batches, oldest first.
 fn batches() -> &'static [(u64, u64)] {
     static BATCHES: OnceLock<Vec<(u64, u64)>> = OnceLock::new();
     BATCHES.get_or_init(|| {
-        let number = |at: u64| Some((batch(written(), at)?.0.seq, at));
+        let number = |at: u64| Some((batch(test_drive(), at)?.0.seq, at));
         let mut all: Vec<(u64, u64)> = (0..SIZE).step_by(BLOCK).filter_map(number).collect();
         all.sort_unstable();
-        all.split_off(all.len().saturating_sub(NEWEST))
+        all.split_off(all.len().saturating_sub(BATCHES_MAX))
     })
 }
-const NEWEST: usize = 16;
+const BATCHES_MAX: usize = 16;
 
-/// The header of a batch, and its units.
+/// Decodes the header and the entry bytes of the batch at offset `at`.
 fn batch(medium: &Medium, at: u64) -> Option<(Header, Vec<u8>)> {
     let pages = Header::claimed_pages(medium.get(at, 1).bytes(), DRIVE)?;
     let bytes = medium.get(at, u32::try_from(pages).unwrap());
     Header::decode(bytes.bytes(), DRIVE).map(|(h, _, units)| (h, units.to_vec()))
 }
 
-/// The same with what the newest batches say: each is chained to the one before it.
-pub fn believed_batches(mut data: &[u8]) {
-    let mut medium = written().clone();
+/// Modifies the entries of the newest journal batches and fixes their checksum chain.
+pub fn tampered_batches(mut data: &[u8]) {
+    let mut medium = test_drive().clone();
     let mut all: Vec<(Header, Vec<u8>)> =
         batches().iter().map(|(_, at)| batch(&medium, *at).unwrap()).collect();
     while !data.is_empty() {
-        let ([which, at0, at1, change], rest) = head(data);
+        let ([which, at0, at1, change], rest) = split_prefix(data);
         data = rest;
-        let units = &mut all[usize::from(which) % NEWEST].1;
+        let units = &mut all[usize::from(which) % BATCHES_MAX].1;
         let at = usize::from(u16::from_le_bytes([at0, at1])) % units.len();
         units[at] ^= change;
     }
@@ -179,18 +181,18 @@ pub fn believed_batches(mut data: &[u8]) {
     }
     let mut prev = all[0].0.prev;
     for ((_, at), (h, units)) in batches().iter().zip(all) {
-        let fill = |room: &mut [u8]| room.copy_from_slice(&units);
-        let (bytes, sum) = Header { prev, ..h }.encode(DRIVE, units.len() / RECORD_BYTES, fill);
-        prev = sum;
+        let fill = |buffer: &mut [u8]| buffer.copy_from_slice(&units);
+        let (bytes, checksum) = Header { prev, ..h }.encode(DRIVE, units.len() / RECORD_BYTES, fill);
+        prev = checksum;
         for i in 0..bytes.blocks() {
             medium.replace(at + (i * BLOCK) as u64, &bytes.slice(i, 1));
         }
     }
-    goes_on(medium);
+    exercise(medium);
 }
 
-/// A drive opens or says why not, and takes whatever it is asked.
-fn goes_on(medium: Medium) {
+/// Salvages and mounts the drive, and reads, writes and flushes if the mount succeeds. Nothing may panic.
+fn exercise(medium: Medium) {
     salvaged(medium.clone());
     let mut b = Bench::open(medium, params(1, 11));
     if b.failure().is_some() {
@@ -218,30 +220,31 @@ fn salvaged(medium: Medium) -> Bench {
     b
 }
 
-/// What a salvage gets: of each block that is whole, when it was written.
+/// Returns the intact blocks that salvage finds, each with the round that wrote it.
 fn salvage(medium: Medium) -> Vec<(u32, u8)> {
     let b = salvaged(medium);
     let mut found = Vec::new();
     for block in 0..BLOCKS {
         let seen = b.store.block(bench::BRANCH, ChunkIndex(0), block, View::Head);
-        let Some((BlockView::Data(sum), _)) = seen else { continue };
+        let Some((BlockView::Data(checksum), _)) = seen else { continue };
         let at = b.store.bytes_at(bench::BRANCH, ChunkIndex(0), block, View::Head);
         let Some(BytesAt::Drive(at)) = at else { continue };
         let bytes = b.medium.get(at, 1);
-        if Sum::of(bytes.bytes()) == sum {
-            found.push((block, when(block, bytes.bytes())));
+        if Sum::of(bytes.bytes()) == checksum {
+            found.push((block, round_of(block, bytes.bytes())));
         }
     }
     found
 }
 
-/// At which time a block was written with these bytes.
-fn when(block: u32, bytes: &[u8]) -> u8 {
-    let time = (1..=TIMES).find(|t| content(block, *t).bytes() == bytes);
-    time.unwrap_or_else(|| panic!("never written to block {block}"))
+/// Returns the round in which these bytes were written to a block. Panics if they never were.
+fn round_of(block: u32, bytes: &[u8]) -> u8 {
+    let round = (1..=ROUNDS).find(|t| content(block, *t).bytes() == bytes);
+    round.unwrap_or_else(|| panic!("block {block} holds data that was never written to it"))
 }
 
-/// At which time each block was written that the drive gives out; none: it opens not at all.
+/// Returns the blocks that the mounted drive serves, each with the round that wrote it. The list is empty if
+/// the mount fails.
 fn read(medium: Medium) -> Vec<(u32, u8)> {
     let mut b = Bench::open(medium, params(1, 11));
     if b.failure().is_some() {
@@ -255,19 +258,24 @@ fn read(medium: Medium) -> Vec<(u32, u8)> {
         let request = Request::Read { view: View::Head, range, media: false, source_process: None };
         for reply in b.request(9, bench::scope(), request) {
             if let Reply::ReadDone { runs, payload, .. } = reply {
-                times(first, &runs, &payload, &mut found);
+                collect_rounds(first, &runs, &payload, &mut found);
             }
         }
     }
     found
 }
 
-fn times(mut block: u32, runs: &[proto::message::Run], payload: &Payload, found: &mut Vec<(u32, u8)>) {
+fn collect_rounds(
+    mut block: u32,
+    runs: &[proto::message::Run],
+    payload: &Payload,
+    found: &mut Vec<(u32, u8)>,
+) {
     let mut at = 0;
     for run in runs {
         for _ in 0..run.count {
             if run.state == BlockState::Data {
-                found.push((block, when(block, payload.block(at))));
+                found.push((block, round_of(block, payload.block(at))));
                 at += 1;
             }
             block += 1;
@@ -280,10 +288,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sound_drive_gives_out_the_newest_of_everything() {
-        let newest = |b: u32| (1..=TIMES).rev().find(|t| *t == 1 || b.is_multiple_of(u32::from(*t))).unwrap();
+    fn undamaged_drive_returns_the_newest_data() {
+        let newest =
+            |b: u32| (1..=ROUNDS).rev().find(|t| *t == 1 || b.is_multiple_of(u32::from(*t))).unwrap();
         let all: Vec<(u32, u8)> = (0..BLOCKS).map(|b| (b, newest(b))).collect();
-        assert_eq!(read(written().clone()), all);
-        assert_eq!(salvage(written().clone()), all);
+        assert_eq!(read(test_drive().clone()), all);
+        assert_eq!(salvage(test_drive().clone()), all);
     }
 }

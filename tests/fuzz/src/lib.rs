@@ -1,38 +1,44 @@
-//! What reads bytes from outside, given any bytes. Each target panics if a rule is broken: the rule that holds for all is that
-//! nothing panics by itself. `cargo xtask fuzz` looks for such bytes; the tests try again all that are in `corpus/`.
-#![allow(clippy::unwrap_used, reason = "a test")]
+//! Fuzz targets for the code that parses untrusted bytes: peer frames, NBD, streams, drive contents and text.
+//!
+//! A target accepts any input and panics if the code under test panics or breaks a rule, such as a round
+//! trip. `cargo xtask fuzz` searches for such inputs with libFuzzer, using the package in `run/`. The
+//! ordinary tests replay all inputs in `corpus/`.
+#![allow(clippy::unwrap_used, reason = "a panic is how a fuzz target reports a failure")]
+#![warn(missing_docs)]
 
 mod drive;
-mod nbd_ends;
+mod nbd_peers;
+mod text;
 mod wire;
-mod words;
 
+/// A target's name and entry point. The name is also that of its folder in `corpus/`.
 pub type Target = (&'static str, fn(&[u8]));
 
+/// All fuzz targets.
 pub const TARGETS: &[Target] = &[
     ("frames", wire::frames),
     ("records", wire::records),
     ("streams", wire::streams),
     ("commands", wire::commands),
-    ("nbd-server", nbd_ends::server),
-    ("nbd-client", nbd_ends::client),
+    ("nbd-server", nbd_peers::server),
+    ("nbd-client", nbd_peers::client),
     ("superblock", drive::superblock),
     ("journal-entries", drive::entries),
     ("drive", drive::damaged),
-    ("pages", drive::believed),
-    ("batches", drive::believed_batches),
-    ("command-line", words::command_line),
-    ("words", words::all),
+    ("pages", drive::tampered_pages),
+    ("batches", drive::tampered_batches),
+    ("command-line", text::command_line),
+    ("words", text::parsers),
 ];
 
-/// The target of that name.
+/// Looks up a target by name.
 #[must_use]
 pub fn target(name: &str) -> Option<fn(&[u8])> {
     TARGETS.iter().find(|(n, _)| *n == name).map(|(_, f)| *f)
 }
 
-/// The first `N` bytes, and the others; missing ones are zero.
-fn head<const N: usize>(data: &[u8]) -> ([u8; N], &[u8]) {
+/// Splits off the first `N` bytes, padding them with zeroes if the input is shorter.
+fn split_prefix<const N: usize>(data: &[u8]) -> ([u8; N], &[u8]) {
     let mut first = [0; N];
     let (a, rest) = data.split_at(N.min(data.len()));
     first[..a.len()].copy_from_slice(a);

@@ -1,6 +1,6 @@
-//! Both ends of an NBD connection, told anything by the other.
+//! Fuzz targets for the NBD server and client, each of which receives arbitrary bytes from its peer.
 
-use crate::head;
+use crate::split_prefix;
 use nbd::Server;
 use nbd::client::{Client, Command, Event, Goal, Wish};
 use nbd::memory::{MemoryDisk, MemoryOwner};
@@ -8,9 +8,9 @@ use nbd::wire::Mode;
 
 const SIZE: u64 = 1 << 20;
 
-/// A server takes all that it is sent, or ends; and what it answers does not grow without bound.
+/// The server must keep consuming its input until it closes the connection.
 pub fn server(data: &[u8]) {
-    let ([piece], data) = head(data);
+    let ([piece], data) = split_prefix(data);
     let mut server = Server::new();
     let mut owner = MemoryOwner { name: "v".into(), read_only: piece % 8 == 7, disk: MemoryDisk::new(SIZE) };
     owner.disk.snapshot("s");
@@ -26,14 +26,15 @@ pub fn server(data: &[u8]) {
             if server.finished().is_some() {
                 return;
             }
-            assert!(taken > 0 || server.wants_input(), "a server waits for nothing");
+            assert!(taken > 0 || server.wants_input(), "the server neither consumed input nor wants more");
         }
     }
 }
 
-/// A client ends in an event whatever a server says, also in the middle of requests.
+/// The client must survive any server output, even with requests in flight, and be silent after a protocol
+/// error.
 pub fn client(data: &[u8]) {
-    let ([goal, mode, piece], data) = head(data);
+    let ([goal, mode, piece], data) = split_prefix(data);
     let goals = [Goal::Go, Goal::ExportName, Goal::Info, Goal::List, Goal::ListContexts];
     let modes = [Mode::Simple, Mode::Structured, Mode::Extended];
     let mut client = Client::new(Wish {
@@ -54,7 +55,7 @@ pub fn client(data: &[u8]) {
                 }
                 Event::Broken(_) => {
                     client.receive(piece);
-                    assert_eq!(client.poll(), None, "a broken client says nothing more");
+                    assert_eq!(client.poll(), None, "the client emitted an event after a protocol error");
                     return;
                 }
                 _ => {}

@@ -1,23 +1,23 @@
-//! What people and files say to blockctl and metad in words.
+//! Fuzz targets for text: URIs, sizes, dates, settings, schedules and blockctl's command line.
 
 use client::uri::Uri;
 use meta::Setting;
 
-/// The first byte says which word it is.
-pub fn all(data: &[u8]) {
-    let ([which], data) = crate::head(data);
+/// Passes the text to the parser that the first byte selects.
+pub fn parsers(data: &[u8]) {
+    let ([which], data) = crate::split_prefix(data);
     let Ok(text) = std::str::from_utf8(data) else { return };
     match which % 5 {
         0 => {
             if let Ok(uri) = text.parse::<Uri>() {
-                assert_eq!(uri.to_string().parse(), Ok(uri), "written again");
+                assert_eq!(uri.to_string().parse(), Ok(uri), "the URI must round-trip");
             }
         }
         1 => {
             let _ = proto::text::parse_size(text);
         }
         2 => {
-            let _ = proto::date::parse_date(text);
+            let _ = proto::text::parse_date(text);
         }
         3 => {
             let (key, value) = text.split_once('=').unwrap_or((text, ""));
@@ -33,7 +33,7 @@ pub fn all(data: &[u8]) {
     }
 }
 
-/// blockctl's arguments, with a space between them. What is refused is refused in words.
+/// Parses space-separated blockctl arguments. Every rejection must have a message.
 pub fn command_line(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     let refused = blockctl::check(["blockctl"].into_iter().chain(text.split(' '))).err();

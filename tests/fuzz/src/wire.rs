@@ -1,38 +1,39 @@
-//! What two nodes say to each other, what a stream of snapshots holds, and what metad's log does. Checksums are put right:
-//! else nobody would get past them.
+//! Fuzz targets for binary encodings: peer frames, records, snapshot streams and metad's log commands.
+//!
+//! The targets fix the checksums in their input, because random input would otherwise never get past them.
 
-use crate::head;
+use crate::split_prefix;
 use meta::{Command, MetaState};
 use proto::Record;
 use proto::deframer::{Deframer, Message};
 use proto::frame::{PROTOCOL, RawHeader, encode_hello, encode_reply, encode_request};
 use zerocopy::{FromBytes, IntoBytes};
 
-/// Bytes between a header's own sum and its end begin here.
-const SUMMED: usize = 8;
+/// The offset in a frame header at which the checksummed bytes start.
+const CHECKSUMMED_FROM: usize = 8;
 
-/// Frames in pieces. Whatever is taken for a message is said again, and understood to be the same.
+/// Decodes frames that arrive in pieces. Every decoded message must round-trip.
 pub fn frames(data: &[u8]) {
-    let ([agreed, piece], data) = head(data);
+    let ([negotiated, piece], data) = split_prefix(data);
     let mut bytes = data.to_vec();
-    mend(&mut bytes);
-    for message in read(&bytes, usize::from(piece) + 1, agreed % 2 == 0) {
-        let mut again = Vec::new();
+    fix_checksums(&mut bytes);
+    for message in read(&bytes, usize::from(piece) + 1, negotiated % 2 == 0) {
+        let mut encoded = Vec::new();
         match &message {
-            Message::Request(f) => encode_request(&mut again, f),
-            Message::Reply(f) => encode_reply(&mut again, f),
-            Message::Hello(h) => encode_hello(&mut again, h),
-            // A reason that we have no name for is another one when it is said again.
+            Message::Request(f) => encode_request(&mut encoded, f),
+            Message::Reply(f) => encode_reply(&mut encoded, f),
+            Message::Hello(h) => encode_hello(&mut encoded, h),
+            // An unknown refusal reason does not round-trip.
             Message::Refuse(_) => continue,
         }
-        let second = read(&again, again.len(), !matches!(message, Message::Hello(_)));
-        assert_eq!(second, [message], "said again");
+        let second = read(&encoded, encoded.len(), !matches!(message, Message::Hello(_)));
+        assert_eq!(second, [message], "the message must round-trip");
     }
 }
 
-fn read(mut bytes: &[u8], piece: usize, agreed: bool) -> Vec<Message> {
+fn read(mut bytes: &[u8], piece: usize, negotiated: bool) -> Vec<Message> {
     let mut deframer = Deframer::new();
-    if agreed {
+    if negotiated {
         deframer.agree(PROTOCOL);
     }
     let mut messages = Vec::new();
@@ -44,7 +45,7 @@ fn read(mut bytes: &[u8], piece: usize, agreed: bool) -> Vec<Message> {
                 Ok(Some(message)) => messages.push(message),
                 Ok(None) => break,
                 Err(e) => {
-                    assert_eq!(deframer.next(&mut now), Err(e), "an error stays");
+                    assert_eq!(deframer.next(&mut now), Err(e), "a framing error must be permanent");
                     return messages;
                 }
             }
@@ -53,32 +54,32 @@ fn read(mut bytes: &[u8], piece: usize, agreed: bool) -> Vec<Message> {
     messages
 }
 
-/// Puts the sums of all frames right, as far as there are lengths to go by.
-fn mend(bytes: &mut [u8]) {
+/// Fixes the checksums of all frames that can be located through their length fields.
+fn fix_checksums(bytes: &mut [u8]) {
     let mut at = 0;
     while let Some(Ok((mut header, rest))) = bytes.get(at..).map(RawHeader::read_from_prefix) {
         let body = header.body.get() as usize;
         let Some(text) = rest.get(..body) else { return };
-        // The corpus outlives protocol versions: else all of it would be refused at its header. Newer ones still are.
+        // Upgrade old protocol versions, so that the corpus stays useful. Newer versions are still rejected.
         header.protocol = header.protocol.get().max(PROTOCOL).into();
         header.body_sum = crc32c::crc32c(text).into();
-        header.sum = crc32c::crc32c(&header.as_bytes()[SUMMED..]).into();
+        header.sum = crc32c::crc32c(&header.as_bytes()[CHECKSUMMED_FROM..]).into();
         bytes[at..at + size_of::<RawHeader>()].copy_from_slice(header.as_bytes());
         at += size_of::<RawHeader>() + body + header.payload.get() as usize;
     }
 }
 
-/// What is taken for a record is written the same.
+/// Every record that decodes must round-trip.
 pub fn records(data: &[u8]) {
-    let ([chunk], data) = head(data);
+    let ([chunk], data) = split_prefix(data);
     if let Ok(record) = Record::decode(data, (chunk > 0).then_some(u32::from(chunk) << 8)) {
         assert_eq!(Record::decode(&record.encode(), None), Ok(record));
     }
 }
 
-/// A stream in pieces, its sums put right.
+/// Reads a snapshot stream in pieces, after fixing its checksums.
 pub fn streams(data: &[u8]) {
-    let ([piece], data) = head(data);
+    let ([piece], data) = split_prefix(data);
     let mut bytes = data.to_vec();
     let mut chain = 0;
     let mut at = stream::MAGIC.len();
@@ -98,12 +99,12 @@ pub fn streams(data: &[u8]) {
     let _ = reader.finish();
 }
 
-/// Commands of metad's log, each with its length before it: what is one can be done, and does not stop metad.
+/// Decodes length-prefixed metad commands. Every command must round-trip and apply without a panic.
 pub fn commands(mut data: &[u8]) {
     let mut state = MetaState::new();
     let mut index = 0;
     while !data.is_empty() {
-        let ([length], rest) = head(data);
+        let ([length], rest) = split_prefix(data);
         let (bytes, rest) = rest.split_at(usize::from(length).min(rest.len()));
         data = rest;
         if let Ok(command) = Command::decode(bytes) {

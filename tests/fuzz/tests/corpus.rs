@@ -1,9 +1,9 @@
-//! All that was ever kept, again.
+//! Replays every saved input against its fuzz target.
 
 use std::path::Path;
 
 #[test]
-fn every_target_takes_its_corpus() {
+fn every_target_passes_its_corpus() {
     for (name, target) in fuzz::TARGETS {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(name);
         let files: Vec<_> = std::fs::read_dir(&folder).unwrap().map(|e| e.unwrap().path()).collect();

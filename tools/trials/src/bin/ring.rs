@@ -1,4 +1,7 @@
-//! Random writes of 4 KiB by O_DIRECT, from one thread: the bare ring and tokio-uring in turn. Prints CPU time per write.
+//! Compares the CPU time per write of a bare io_uring and of tokio-uring.
+//!
+//! The workload is random 4 KiB `O_DIRECT` writes from one thread. `TRIAL_DIR` selects the directory to test
+//! in.
 
 use io_uring::{IoUring, opcode, types};
 use std::alloc::{Layout, alloc_zeroed};
@@ -14,12 +17,12 @@ const SIZE: u64 = 256 << 20;
 const WRITES: u64 = 60_000;
 const ROUNDS: usize = 5;
 
-/// A block of aligned memory that lives as long as the process.
+/// An aligned block of memory that is never freed.
 struct Page(*mut u8);
 
 impl Page {
     fn new() -> Page {
-        let layout = Layout::from_size_align(BLOCK, BLOCK).expect("a page");
+        let layout = Layout::from_size_align(BLOCK, BLOCK).expect("the block size is a power of two");
         // SAFETY: the layout is not empty.
         Page(unsafe { alloc_zeroed(layout) })
     }
@@ -38,9 +41,10 @@ unsafe impl IoBuf for Page {
     }
 }
 
-/// User and system time of the process so far.
+/// Returns the user and system CPU time that the process has used.
 fn cpu() -> Duration {
-    // SAFETY: plain numbers, for which zero is a value; the call fills them.
+    // SAFETY: `rusage` holds only integers, so zeroes are a valid value, and the pointer is valid for the
+    // call.
     let usage = unsafe {
         let mut usage: libc::rusage = std::mem::zeroed();
         libc::getrusage(libc::RUSAGE_SELF, &raw mut usage);
@@ -50,7 +54,8 @@ fn cpu() -> Duration {
     span(usage.ru_utime) + span(usage.ru_stime)
 }
 
-fn place(i: u64) -> u64 {
+/// Returns the offset of write `i`. The multiplication scatters consecutive writes over the file.
+fn offset(i: u64) -> u64 {
     i.wrapping_mul(0x9e37_79b9_7f4a_7c15) % (SIZE / BLOCK as u64) * BLOCK as u64
 }
 
@@ -62,7 +67,7 @@ fn bare(path: &Path, depth: u64) -> io::Result<()> {
     while done < WRITES {
         while begun < WRITES && begun - done < depth {
             let write = opcode::Write::new(types::Fd(file.as_raw_fd()), page.0, BLOCK as u32);
-            let entry = write.offset(place(begun)).build();
+            let entry = write.offset(offset(begun)).build();
             // SAFETY: the page and the file outlive the loop, which waits for every write.
             unsafe { ring.submission().push(&entry).expect("the queue is longer than the depth") };
             begun += 1;
@@ -86,15 +91,15 @@ fn with_tokio(path: &Path, depth: u64) -> io::Result<()> {
                 tokio_uring::spawn(async move {
                     let mut page = Page::new();
                     for i in (lane..WRITES).step_by(depth as usize) {
-                        let (result, back) = file.write_at(page, place(i)).submit().await;
-                        assert_eq!(result.expect("the drive is well"), BLOCK);
+                        let (result, back) = file.write_at(page, offset(i)).submit().await;
+                        assert_eq!(result.expect("write failed"), BLOCK);
                         page = back;
                     }
                 })
             })
             .collect();
         for lane in lanes {
-            lane.await.expect("it does not panic");
+            lane.await.expect("a writer task panicked");
         }
         Ok(())
     })
