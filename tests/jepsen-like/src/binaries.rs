@@ -1,4 +1,4 @@
-//! The daemons: built with cargo, as a user would.
+//! Locates the programs under test, and builds them with cargo if necessary.
 
 use anyhow::{Context, Result, bail};
 use std::path::{Path, PathBuf};
@@ -7,15 +7,19 @@ use std::process::Command;
 const PROGRAMS: [&str; 5] = ["blockd", "metad", "blockctl", "blockd-inspect", "forgetful"];
 
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("it lies two below the root").into()
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .ancestors()
+        .nth(2)
+        .expect("the package is two levels below the root")
+        .into()
 }
 
-/// Where runs are kept.
+/// Returns cargo's target directory, under which results are stored by default.
 pub fn target_dir() -> PathBuf {
     std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), PathBuf::from)
 }
 
-/// The folder that holds them: the one that was named, or the one that they are built into.
+/// Returns the directory with the programs: `named` if it is given, or else that of a fresh build.
 pub fn find(named: Option<&Path>, release: bool) -> Result<PathBuf> {
     let dir = match named {
         Some(dir) => dir.to_path_buf(),
@@ -23,7 +27,7 @@ pub fn find(named: Option<&Path>, release: bool) -> Result<PathBuf> {
     };
     let dir = std::path::absolute(dir)?;
     if let Some(name) = PROGRAMS.iter().find(|p| !dir.join(p).is_file()) {
-        bail!("{} has no {name}", dir.display());
+        bail!("{} does not contain the program {name}", dir.display());
     }
     Ok(dir)
 }
@@ -37,7 +41,7 @@ fn build(release: bool) -> Result<PathBuf> {
         .status()
         .context("cargo")?;
     if !status.success() {
-        bail!("the daemons cannot be built ({status})");
+        bail!("cannot build the daemons ({status})");
     }
     Ok(target_dir().join(folder))
 }

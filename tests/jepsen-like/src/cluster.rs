@@ -1,9 +1,10 @@
-//! The cluster: three metads and a blockd per node, set up as the operator's guide says, each in its node's network.
+//! Sets up and controls the cluster's processes: three metads and one blockd per node, each in its node's
+//! network namespace.
 
-use crate::chance::Chance;
-use crate::network::{address, on};
-use crate::plan::{METADS, Process, World, forgetful, machine};
-use crate::rot::rot;
+use crate::faults::corruption::corrupt;
+use crate::faults::network::{address, command_on};
+use crate::faults::plan::{METADS, Process, TargetState, forgetful, machine};
+use crate::rng::Rng;
 use anyhow::{Context, Result, bail};
 use proto::limits::BLOCK;
 use rustix::process::{Pid, Signal, kill_process};
@@ -16,22 +17,23 @@ use std::process::{Child, Command, Stdio};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-const DRIVE: u64 = 512 << 20;
-/// Of each chunk.
+/// The size of each drive, in bytes.
+const DRIVE_BYTES: u64 = 512 << 20;
+/// The number of replicas of each chunk.
 const COPIES: usize = 3;
 const DRIVE_FILE: &str = "drive0";
-/// Where a node's forgetful drive is, in its folder.
+/// The subdirectory of a node that holds its `forgetful` file system.
 const FORGETFUL: &str = "forgetful";
-/// So long before its power goes a drive flushes nothing.
-const UNFLUSHED: Duration = Duration::from_millis(200);
-/// Until all of it serves.
-const READY: Duration = Duration::from_secs(60);
-/// One command of an operator: longer than any of them waits for something.
-const COMMAND: Duration = Duration::from_secs(90);
-/// Who leads must be known at once, or nobody does.
-const LEADER: Duration = Duration::from_secs(1);
-/// Lines of a log that say why a daemon ended.
-const TAIL: usize = 6;
+/// Flushes are blocked for this long before a power cut.
+const FLUSH_HOLD: Duration = Duration::from_millis(200);
+/// The time allowed for a new daemon to become ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout of a command. It exceeds every wait that the commands themselves perform.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
+/// The timeout of status queries on the nemesis's path, which must not delay the plan.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// The number of log lines reported when a daemon exits unexpectedly.
+const LOG_TAIL_LINES: usize = 6;
 
 impl Process {
     pub fn node(self) -> u32 {
@@ -57,87 +59,89 @@ impl Process {
 mod disk;
 use disk::{Disk, NEEDS};
 
-/// The operator's tool, and where guests connect.
+/// A cloneable handle for running blockctl and locating the nodes' sockets and drives.
 #[derive(Clone, Debug)]
-pub struct Access {
+pub struct ClusterHandle {
     binaries: PathBuf,
     dir: PathBuf,
     pub nodes: u32,
-    /// Whose drives can lose power.
+    /// The nodes whose drives support power cuts.
     forgetful: BTreeSet<u32>,
 }
 
-impl Access {
+impl ClusterHandle {
     pub fn socket(&self, node: u32) -> PathBuf {
-        self.of(Process::Blockd(node)).join("nbd.sock")
+        self.process_dir(Process::Blockd(node)).join("nbd.sock")
     }
     pub fn admin_socket(&self, node: u32) -> PathBuf {
-        self.of(Process::Blockd(node)).join("admin.sock")
+        self.process_dir(Process::Blockd(node)).join("admin.sock")
     }
-    fn of(&self, p: Process) -> PathBuf {
-        self.dir.join(p.name())
+    fn process_dir(&self, process: Process) -> PathBuf {
+        self.dir.join(process.name())
     }
 
     fn drive(&self, node: u32) -> PathBuf {
-        let dir = self.of(Process::Blockd(node));
+        let dir = self.process_dir(Process::Blockd(node));
         let forgets = dir.join(FORGETFUL);
         if self.forgetful.contains(&node) { forgets.join("d").join(DRIVE_FILE) } else { dir.join(DRIVE_FILE) }
     }
 
-    /// Bytes of a node's drive begin to rot; how many blocks did.
-    pub fn rot(&self, node: u32, chance: &mut Chance) -> Result<u64> {
+    /// Corrupts guest data on a node's drive, and returns the number of corrupted blocks.
+    pub fn corrupt(&self, node: u32, rng: &mut Rng) -> Result<u64> {
         let drive = self.drive(node);
         let mut inspect = Command::new(self.binaries.join("blockd-inspect"));
-        let text = output(inspect.arg("--force").arg(&drive), COMMAND)?;
-        let shown: Value = serde_json::from_str(&text)?;
-        // Homes alone: most of what lies in the journal is read by nobody any more.
-        let start = shown["superblock"]["layout"]["data_start"].as_u64();
-        let start = start.with_context(|| format!("{} shows no layout", drive.display()))?;
-        rot(&drive, start * BLOCK as u64, chance)
+        let text = output(inspect.arg("--force").arg(&drive), COMMAND_TIMEOUT)?;
+        let info: Value = serde_json::from_str(&text)?;
+        // Corrupt only the data zone, because most of the journal is never read again.
+        let start = info["superblock"]["layout"]["data_start"].as_u64();
+        let start =
+            start.with_context(|| format!("blockd-inspect reported no layout for {}", drive.display()))?;
+        corrupt(&drive, start * BLOCK as u64, rng)
     }
 
-    /// Nodes with a replica of a volume's first chunk.
+    /// Returns the nodes that hold a replica of a volume's first chunk.
     pub fn holders(&self, volume: &str) -> Result<Vec<u32>> {
-        let shown = self.ctl(&["volume", "show", volume])?;
-        let replicas = shown["chunks"][0]["replicas"].as_array().into_iter().flatten();
+        let info = self.ctl(&["volume", "show", volume])?;
+        let replicas = info["chunks"][0]["replicas"].as_array().into_iter().flatten();
         let nodes: Vec<u32> = replicas.filter_map(|r| r["node_id"].as_u64()?.try_into().ok()).collect();
         if nodes.is_empty() { bail!("{volume} has no replicas") } else { Ok(nodes) }
     }
 
-    /// The volume as it is shown, if it has all its copies and no other is being made.
-    pub fn whole(&self, volume: &str) -> Result<Value> {
-        let shown = self.ctl(&["volume", "show", volume])?;
+    /// Returns a volume's status. Fails unless the volume is healthy and no replica is being added.
+    pub fn require_healthy(&self, volume: &str) -> Result<Value> {
+        let info = self.ctl(&["volume", "show", volume])?;
         let settled = |chunk: &Value| chunk["replicas"].as_array().is_some_and(|r| r.len() == COPIES);
-        if shown["state"] != "healthy" || !shown["chunks"].as_array().is_some_and(|c| c.iter().all(settled)) {
-            bail!("it is not whole: {shown}");
+        if info["state"] != "healthy" || !info["chunks"].as_array().is_some_and(|c| c.iter().all(settled)) {
+            bail!("the volume is not fully healthy: {info}");
         }
-        Ok(shown)
+        Ok(info)
     }
 
-    /// Fails unless all replicas are read, and are good and equal. Bad blocks that this meets are mended soon after.
-    pub fn sound(&self, volume: &str) -> Result<()> {
-        // Whole before and after: only replicas that are in-sync are read.
-        let shown = self.whole(volume)?;
-        // Without a session the first try has one opened.
-        let node = shown["session"]["node_id"].as_u64().unwrap_or(1);
+    /// Reads all replicas, and fails unless they are intact and equal. This also triggers the repair of bad
+    /// blocks.
+    pub fn verify_replicas(&self, volume: &str) -> Result<()> {
+        // Require full health before and after, because only in-sync replicas are read.
+        let info = self.require_healthy(volume)?;
+        // If the volume has no session, the first attempt creates one.
+        let node = info["session"]["node_id"].as_u64().unwrap_or(1);
         let socket = self.admin_socket(node.try_into()?).display().to_string();
         self.ctl(&["volume", "verify", volume, "--socket", &socket, "--timeout", "20"])?;
-        self.whole(volume).map(drop)
+        self.require_healthy(volume).map(drop)
     }
 
-    /// How often a node's blockd met a bad block (repeats are left out of a log).
+    /// Counts the bad block messages in a node's log. The log suppresses repeats, so this is a lower bound.
     pub fn bad_blocks(&self, node: u32) -> u64 {
-        let log = std::fs::read(self.of(Process::Blockd(node)).join("log")).unwrap_or_default();
+        let log = std::fs::read(self.process_dir(Process::Blockd(node)).join("log")).unwrap_or_default();
         String::from_utf8_lossy(&log).lines().filter(|l| l.contains("bad block")).count() as u64
     }
 
-    /// `blockctl`; an error holds what it said.
+    /// Runs blockctl and returns its JSON output. An error includes blockctl's output.
     pub fn ctl(&self, args: &[&str]) -> Result<Value> {
-        self.ctl_within(args, COMMAND)
+        self.ctl_within(args, COMMAND_TIMEOUT)
     }
 
-    fn ctl_within(&self, args: &[&str], patience: Duration) -> Result<Value> {
-        let text = output(&mut self.command(args), patience)?;
+    fn ctl_within(&self, args: &[&str], timeout: Duration) -> Result<Value> {
+        let text = output(&mut self.command(args), timeout)?;
         serde_json::from_str(&text).with_context(|| format!("not JSON: {text}"))
     }
 
@@ -149,12 +153,12 @@ impl Access {
     }
 }
 
-/// Runs to the end, or is killed then; its output.
-pub fn output(c: &mut Command, patience: Duration) -> Result<String> {
+/// Runs a command and returns its standard output. The command is killed if it exceeds the timeout.
+pub fn output(c: &mut Command, timeout: Duration) -> Result<String> {
     c.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = c.spawn().with_context(|| format!("{c:?}"))?;
-    let (said, errors) = (all_of(child.stdout.take()), all_of(child.stderr.take()));
-    let until = Instant::now() + patience;
+    let (stdout, errors) = (read_in_background(child.stdout.take()), read_in_background(child.stderr.take()));
+    let until = Instant::now() + timeout;
     let status = loop {
         if let Some(status) = child.try_wait()? {
             break status;
@@ -162,28 +166,29 @@ pub fn output(c: &mut Command, patience: Duration) -> Result<String> {
         if Instant::now() > until {
             child.kill()?;
             child.wait()?;
-            bail!("no end after {} s: {c:?}", patience.as_secs());
+            bail!("timed out after {} s: {c:?}", timeout.as_secs());
         }
         std::thread::sleep(Duration::from_millis(5));
     };
-    let [said, errors] = [said, errors].map(|t| t.join().unwrap_or_default());
+    let [stdout, errors] = [stdout, errors].map(|t| t.join().unwrap_or_default());
     if !status.success() {
-        bail!("{} {}", errors.trim(), said.trim());
+        bail!("{} {}", errors.trim(), stdout.trim());
     }
-    Ok(said)
+    Ok(stdout)
 }
 
-/// Read beside it: a pipe holds little.
-fn all_of(pipe: Option<impl Read + Send + 'static>) -> JoinHandle<String> {
+/// Drains a pipe in a separate thread, so that the child cannot block on it.
+fn read_in_background(pipe: Option<impl Read + Send + 'static>) -> JoinHandle<String> {
     std::thread::spawn(move || {
         let mut bytes = Vec::new();
-        // What came until an error is what there is.
-        let _ = pipe.map(|mut p| p.read_to_end(&mut bytes));
+        // After a read error, return the output received so far.
+        let _ = pipe.map(|mut process| process.read_to_end(&mut bytes));
         String::from_utf8_lossy(&bytes).into_owned()
     })
 }
 
-/// Of the nodes that can lose power; none where no file system can be mounted.
+/// Mounts a `forgetful` file system for each node that supports power cuts. Returns none if FUSE is
+/// unavailable.
 fn disks(binaries: &Path, dir: &Path, nodes: u32) -> Result<BTreeMap<u32, (Disk, u64)>> {
     let mut disks = BTreeMap::new();
     for n in forgetful(nodes) {
@@ -198,34 +203,35 @@ fn metad(n: u32) -> String {
     format!("{}:7400", address(n))
 }
 
+/// The running daemons, which are killed on drop.
 pub struct Cluster {
-    pub access: Access,
+    pub handle: ClusterHandle,
     running: BTreeMap<Process, Child>,
     stopped: BTreeSet<Process>,
-    /// Drives that can lose power, and how often each has booted.
+    /// The drives that support power cuts, each with its node's boot count.
     disks: BTreeMap<u32, (Disk, u64)>,
-    dark: BTreeSet<u32>,
+    powered_off: BTreeSet<u32>,
 }
 
 impl Cluster {
-    /// From nothing to drives that serve.
+    /// Starts the daemons, initializes the cluster and adds one drive per node.
     pub fn new(binaries: &Path, dir: &Path, nodes: u32) -> Result<Cluster> {
         let disks = disks(binaries, dir, nodes)?;
         if disks.is_empty() {
             eprintln!("SKIPPED: power cuts are plain kills: {NEEDS}");
         }
-        let access = Access {
+        let handle = ClusterHandle {
             binaries: binaries.into(),
             dir: dir.into(),
             nodes,
             forgetful: disks.keys().copied().collect(),
         };
         let mut c = Cluster {
-            access,
+            handle,
             running: BTreeMap::new(),
             stopped: BTreeSet::new(),
             disks,
-            dark: BTreeSet::new(),
+            powered_off: BTreeSet::new(),
         };
         for n in 1..=METADS {
             let text = format!(
@@ -244,62 +250,64 @@ impl Cluster {
                 metads.join(", ")
             );
             c.configure(Process::Blockd(n), &text)?;
-            // It has joined then: so its number is the one in its name.
+            // This waits until the node has joined, so node IDs match the numbers in the node names.
             c.add_drive(n)?;
         }
         Ok(c)
     }
 
-    fn configure(&mut self, p: Process, text: &str) -> Result<()> {
-        let dir = self.access.of(p);
+    fn configure(&mut self, process: Process, text: &str) -> Result<()> {
+        let dir = self.handle.process_dir(process);
         std::fs::create_dir_all(&dir)?;
         std::fs::write(dir.join("config.toml"), text)?;
-        self.start(p)
+        self.start(process)
     }
 
-    fn start(&mut self, p: Process) -> Result<()> {
-        let dir = self.access.of(p);
+    fn start(&mut self, process: Process) -> Result<()> {
+        let dir = self.handle.process_dir(process);
         let log = File::options().create(true).append(true).open(dir.join("log"))?;
-        let mut c = on(p.node());
-        c.arg(self.access.binaries.join(p.program())).args(["--config", "config.toml"]).current_dir(&dir);
-        if let Some((_, boots)) = self.disks.get(&p.node()) {
-            // Another boot, and only then, is a power cut.
+        let mut c = command_on(process.node());
+        c.arg(self.handle.binaries.join(process.program()))
+            .args(["--config", "config.toml"])
+            .current_dir(&dir);
+        if let Some((_, boots)) = self.disks.get(&process.node()) {
+            // blockd detects a power cut by a change of the boot ID.
             c.env("BLOCKD_TEST_BOOT_ID", format!("{boots:032x}"));
         }
         c.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        self.running.insert(p, c.spawn().context("nsenter")?);
+        self.running.insert(process, c.spawn().context("nsenter")?);
         Ok(())
     }
 
-    /// The join token.
+    /// Initializes the cluster and returns the join token.
     fn init(&self) -> Result<String> {
         let others: Vec<String> = (2..=METADS).map(|n| format!("{n}={}", metad(n))).collect();
-        let mut args = vec!["cluster", "init", "--name", "attacked"];
+        let mut args = vec!["cluster", "init", "--name", "jepsen-like"];
         args.extend(others.iter().flat_map(|o| ["--metad", o]));
-        let made = until_ready(|| self.access.ctl(&args))?;
-        // What is deleted makes room at once.
-        self.access.ctl(&["cluster", "config", "set", "trash=0"])?;
-        Ok(made["token"].as_str().with_context(|| format!("no token: {made}"))?.to_owned())
+        let response = until_ready(|| self.handle.ctl(&args))?;
+        // Disable the trash, so that deletions free space immediately.
+        self.handle.ctl(&["cluster", "config", "set", "trash=0"])?;
+        Ok(response["token"].as_str().with_context(|| format!("no token: {response}"))?.to_owned())
     }
 
     fn add_drive(&self, n: u32) -> Result<()> {
-        let dir = self.access.of(Process::Blockd(n));
-        let drive = self.access.drive(n);
-        File::create_new(&drive)?.set_len(DRIVE)?;
+        let dir = self.handle.process_dir(Process::Blockd(n));
+        let drive = self.handle.drive(n);
+        File::create_new(&drive)?.set_len(DRIVE_BYTES)?;
         let (drive, socket) = (drive.display().to_string(), dir.join("admin.sock").display().to_string());
-        until_ready(|| self.access.ctl(&["drive", "add", &drive, "--socket", &socket]))?;
+        until_ready(|| self.handle.ctl(&["drive", "add", &drive, "--socket", &socket]))?;
         Ok(())
     }
 
-    /// The node whose metad leads.
+    /// Returns the node whose metad is the leader.
     pub fn leader(&self) -> Option<u32> {
-        let status = self.access.ctl_within(&["cluster", "status"], LEADER).ok()?;
+        let status = self.handle.ctl_within(&["cluster", "status"], STATUS_TIMEOUT).ok()?;
         status["metad"]["leader"].as_u64().and_then(|id| u32::try_from(id).ok()).filter(|id| *id > 0)
     }
 
-    /// True if a drive may lose what was not flushed: each of these volumes has all its copies, as far as metad knows.
-    pub fn may_forget(&self, volumes: &[&str]) -> bool {
-        let Ok(all) = self.access.ctl_within(&["volume", "list"], LEADER) else { return false };
+    /// Returns whether a power cut is available and safe, which requires all of these volumes to be healthy.
+    pub fn may_cut_power(&self, volumes: &[&str]) -> bool {
+        let Ok(all) = self.handle.ctl_within(&["volume", "list"], STATUS_TIMEOUT) else { return false };
         let healthy = |name: &&str| {
             let listed = all["volumes"].as_array().into_iter().flatten();
             listed.into_iter().any(|v| v["name"] == **name && v["state"] == "healthy")
@@ -307,16 +315,16 @@ impl Cluster {
         !self.disks.is_empty() && volumes.iter().all(healthy)
     }
 
-    /// Machines whose power goes, or comes back; what each drive lost.
-    fn power(&mut self, dark: &BTreeSet<u32>) -> Result<Vec<[u64; 3]>> {
+    /// Cuts or restores power so that exactly the given nodes are off. Returns the losses of each cut.
+    fn power(&mut self, powered_off: &BTreeSet<u32>) -> Result<Vec<[u64; 3]>> {
         let mut lost = Vec::new();
         for (n, (disk, boots)) in &mut self.disks {
-            match (self.dark.contains(n), dark.contains(n)) {
+            match (self.powered_off.contains(n), powered_off.contains(n)) {
                 (false, true) => {
-                    // Guests flush all the time: at any one moment hardly anything is not flushed.
+                    // Guests flush often, so hardly any data would be at risk without this pause.
                     disk.hold()?;
-                    std::thread::sleep(UNFLUSHED);
-                    // It does nothing more from this moment on, and is killed next.
+                    std::thread::sleep(FLUSH_HOLD);
+                    // Freeze the process so that it cannot react to the cut. The caller kills it next.
                     if let Some(child) = self.running.get(&Process::Blockd(*n)) {
                         signal(child, Signal::STOP)?;
                     }
@@ -329,65 +337,73 @@ impl Cluster {
                 _ => {}
             }
         }
-        self.dark.clone_from(dark);
+        self.powered_off.clone_from(powered_off);
         Ok(lost)
     }
 
-    /// Makes processes what they are to be: dead, stopped, or running. What drives lost whose power went.
-    pub fn set(&mut self, world: &World) -> Result<Vec<[u64; 3]>> {
-        let lost = self.power(&world.dark)?;
-        for p in (1..=self.access.nodes).flat_map(machine) {
-            if world.dead.contains(&p) {
-                if let Some(mut child) = self.running.remove(&p) {
+    /// Kills, stops, resumes and starts processes to match the target state. Returns the unflushed, lost and
+    /// torn page counts of each power cut.
+    pub fn set(&mut self, target: &TargetState) -> Result<Vec<[u64; 3]>> {
+        let lost = self.power(&target.powered_off)?;
+        for process in (1..=self.handle.nodes).flat_map(machine) {
+            if target.dead.contains(&process) {
+                if let Some(mut child) = self.running.remove(&process) {
                     child.kill()?;
                     child.wait()?;
                 }
-                self.stopped.remove(&p);
+                self.stopped.remove(&process);
                 continue;
             }
-            if !self.running.contains_key(&p) {
-                self.start(p)?;
+            if !self.running.contains_key(&process) {
+                self.start(process)?;
             }
-            let stop = world.stopped.contains(&p);
-            if stop != self.stopped.contains(&p) {
-                signal(&self.running[&p], if stop { Signal::STOP } else { Signal::CONT })?;
+            let stop = target.stopped.contains(&process);
+            if stop != self.stopped.contains(&process) {
+                signal(&self.running[&process], if stop { Signal::STOP } else { Signal::CONT })?;
                 if stop {
-                    self.stopped.insert(p)
+                    self.stopped.insert(process)
                 } else {
-                    self.stopped.remove(&p)
+                    self.stopped.remove(&process)
                 };
             }
         }
         Ok(lost)
     }
 
-    /// Daemons that ended though nobody ended them; they are started again.
-    pub fn fallen(&mut self) -> Result<Vec<String>> {
-        let mut said = Vec::new();
+    /// Restarts the daemons that exited unexpectedly, and returns a description of each.
+    pub fn unexpected_exits(&mut self) -> Result<Vec<String>> {
+        let mut exits = Vec::new();
         let all: Vec<Process> = self.running.keys().copied().collect();
-        for p in all {
-            let Some(child) = self.running.get_mut(&p) else { continue };
+        for process in all {
+            let Some(child) = self.running.get_mut(&process) else { continue };
             if let Some(status) = child.try_wait()? {
-                said.push(format!("{} ended by itself ({status}): {}", p.name(), self.tail(p)));
-                self.stopped.remove(&p);
-                self.start(p)?;
+                exits.push(format!(
+                    "{} exited unexpectedly ({status}): {}",
+                    process.name(),
+                    self.tail(process)
+                ));
+                self.stopped.remove(&process);
+                self.start(process)?;
             }
         }
-        Ok(said)
+        Ok(exits)
     }
 
-    fn tail(&self, p: Process) -> String {
-        let text = std::fs::read(self.access.of(p).join("log")).unwrap_or_default();
+    fn tail(&self, process: Process) -> String {
+        let text = std::fs::read(self.handle.process_dir(process).join("log")).unwrap_or_default();
         let text = String::from_utf8_lossy(&text[text.len().saturating_sub(4096)..]).into_owned();
         let lines: Vec<&str> = text.lines().collect();
-        lines[lines.len().saturating_sub(TAIL)..].join(" | ")
+        lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join(" | ")
     }
 
-    /// Logs of all daemons, to be kept.
+    /// Copies the logs of all running daemons to a directory.
     pub fn keep_logs(&self, to: &Path) -> Result<()> {
         std::fs::create_dir_all(to)?;
-        for p in self.running.keys() {
-            std::fs::copy(self.access.of(*p).join("log"), to.join(format!("{}.log", p.name())))?;
+        for process in self.running.keys() {
+            std::fs::copy(
+                self.handle.process_dir(*process).join("log"),
+                to.join(format!("{}.log", process.name())),
+            )?;
         }
         Ok(())
     }
@@ -396,7 +412,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         for child in self.running.values_mut() {
-            // It may have ended by itself.
+            // The process may already have exited.
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -404,15 +420,15 @@ impl Drop for Cluster {
 }
 
 fn signal(child: &Child, signal: Signal) -> Result<()> {
-    let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw).context("a process has an id")?;
+    let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw).context("invalid process ID")?;
     Ok(kill_process(pid, signal)?)
 }
 
-/// Daemons that were just started need a moment.
-fn until_ready(mut what: impl FnMut() -> Result<Value>) -> Result<Value> {
-    let until = Instant::now() + READY;
+/// Retries a command until a newly started daemon accepts it.
+fn until_ready(mut attempt: impl FnMut() -> Result<Value>) -> Result<Value> {
+    let until = Instant::now() + READY_TIMEOUT;
     loop {
-        match what() {
+        match attempt() {
             Err(e) if Instant::now() > until => return Err(e),
             Err(_) => std::thread::sleep(Duration::from_millis(200)),
             done => return done,

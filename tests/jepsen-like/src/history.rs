@@ -1,4 +1,4 @@
-//! What guests asked and were told, in order, each with its moment: the oracle's entries, one a line.
+//! The shared record of a run: the checker's entries with timestamps, anomalies, counters and liveness data.
 
 use crate::verdict::Finding;
 use anyhow::{Context, Result};
@@ -10,19 +10,21 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// After the last fault a request may take long for so long.
-const REST: Duration = Duration::from_secs(15);
+/// Requests may still be slow for this long after the last fault.
+const RECOVERY_GRACE: Duration = Duration::from_secs(15);
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Line {
-    /// Microseconds since the beginning of the run.
+    /// Microseconds since the start of the run.
     pub us: u64,
     #[serde(flatten)]
     pub entry: Entry,
 }
 
-/// Written by all guests at once. An entry's place is what the judge goes by: a question is noted before it is sent, an answer
-/// after it came.
+/// The record to which all guests append concurrently.
+///
+/// The checker relies on the order of the entries. A request must therefore be recorded before it is sent,
+/// and a result after it is received.
 pub struct History {
     start: Instant,
     inner: Mutex<Inner>,
@@ -32,20 +34,20 @@ pub struct History {
 struct Inner {
     lines: Vec<Line>,
     ops: u64,
-    /// What workloads noticed themselves.
+    /// Anomalies that the workloads and the nemesis detected themselves.
     findings: Vec<Finding>,
-    /// What they did, in figures.
-    done: BTreeMap<&'static str, u64>,
-    /// The youngest client that had an answer.
+    /// Activity counters, by label.
+    counters: BTreeMap<&'static str, u64>,
+    /// For each volume, the newest client that has received a successful result.
     served: BTreeMap<VolumeNumber, u32>,
-    /// When the youngest question was asked that has a good answer, by workload.
+    /// For each workload, the issue time of its newest successful request.
     alive: BTreeMap<&'static str, Instant>,
-    /// Seconds of the run in which a workload had a good answer.
+    /// For each workload, the seconds of the run in which a request succeeded.
     busy: BTreeMap<&'static str, BTreeSet<u64>>,
-    /// Until then a guest may be told that there is no space left.
+    /// Until this time, requests may fail for lack of space.
     full: Option<Instant>,
-    /// Faults are over since then.
-    calm: Option<Instant>,
+    /// The time at which the last fault ended.
+    faults_ended: Option<Instant>,
 }
 
 impl History {
@@ -65,8 +67,13 @@ impl History {
         self.note(&mut self.locked(), entry);
     }
 
-    /// `kind` may need the operation's number: it is what the operation writes.
-    pub fn ask(&self, volume: VolumeNumber, client: u32, kind: impl FnOnce(u64) -> OpKind) -> (OpId, OpKind) {
+    /// Records a new request. `kind` receives the operation's ID, which is the value that a write stores.
+    pub fn issue(
+        &self,
+        volume: VolumeNumber,
+        client: u32,
+        kind: impl FnOnce(u64) -> OpKind,
+    ) -> (OpId, OpKind) {
         let mut inner = self.locked();
         inner.ops += 1;
         let op = OpId(inner.ops);
@@ -75,11 +82,11 @@ impl History {
         (op, kind)
     }
 
-    pub fn answer(&self, op: OpId, outcome: Outcome) {
+    pub fn record_result(&self, op: OpId, outcome: Outcome) {
         self.entry(Entry::Answer { op, outcome });
     }
 
-    /// The client had an answer.
+    /// Records that a client has received a successful result.
     pub fn serves(&self, volume: VolumeNumber, client: u32) {
         let mut inner = self.locked();
         let served = inner.served.entry(volume).or_default();
@@ -89,15 +96,15 @@ impl History {
         }
     }
 
-    /// A workload's question of that moment was answered well.
-    pub fn alive(&self, workload: &'static str, asked: Instant) {
+    /// Records the success of a request that a workload issued at the given time.
+    pub fn alive(&self, workload: &'static str, issued: Instant) {
         let mut inner = self.locked();
-        let last = inner.alive.entry(workload).or_insert(asked);
-        *last = asked.max(*last);
+        let last = inner.alive.entry(workload).or_insert(issued);
+        *last = issued.max(*last);
         inner.busy.entry(workload).or_default().insert(self.start.elapsed().as_secs());
     }
 
-    /// Of a hundred seconds since the beginning, in so many the workload had a good answer.
+    /// Returns the percentage of the elapsed seconds in which the workload had a successful request.
     pub fn served_percent(&self, workload: &str) -> u64 {
         let busy = self.locked().busy.get(workload).map_or(0, BTreeSet::len) as u64;
         busy * 100 / (self.start.elapsed().as_secs() + 1)
@@ -107,13 +114,13 @@ impl History {
         self.locked().alive.get(workload).is_some_and(|at| *at >= moment)
     }
 
-    pub fn is_calm(&self) {
-        self.locked().calm = Some(Instant::now());
+    pub fn mark_faults_ended(&self) {
+        self.locked().faults_ended = Some(Instant::now());
     }
 
-    /// What was asked then has to be answered in time: everything had long come to rest.
-    pub fn must_answer(&self, asked: Instant) -> bool {
-        self.locked().calm.is_some_and(|calm| asked > calm + REST)
+    /// Returns whether a request was issued so long after the last fault that it must not time out.
+    pub fn must_complete(&self, issued: Instant) -> bool {
+        self.locked().faults_ended.is_some_and(|faults_ended| issued > faults_ended + RECOVERY_GRACE)
     }
 
     pub fn may_be_full_until(&self, moment: Instant) {
@@ -124,33 +131,33 @@ impl History {
         self.locked().full.is_some_and(|until| Instant::now() < until)
     }
 
-    /// An entry whose content is not known yet; its place.
-    pub fn place(&self, entry: Entry) -> usize {
+    /// Appends a placeholder entry and returns its index, for `fill` to complete later.
+    pub fn reserve(&self, entry: Entry) -> usize {
         let mut inner = self.locked();
         self.note(&mut inner, entry);
         inner.lines.len() - 1
     }
 
-    pub fn fill(&self, place: usize, entry: Entry) {
-        self.locked().lines[place].entry = entry;
+    pub fn fill(&self, index: usize, entry: Entry) {
+        self.locked().lines[index].entry = entry;
     }
 
-    /// Something that must not be.
-    pub fn found(&self, what: String) {
-        eprintln!("FOUND: {what}");
-        self.locked().findings.push(Finding { us: micros(self.start), what });
+    /// Records an anomaly, which makes the run invalid.
+    pub fn anomaly(&self, description: String) {
+        eprintln!("ANOMALY: {description}");
+        self.locked().findings.push(Finding { us: micros(self.start), description });
     }
 
     pub fn findings(&self) -> Vec<Finding> {
         self.locked().findings.clone()
     }
 
-    pub fn did(&self, what: &'static str, count: u64) {
-        *self.locked().done.entry(what).or_default() += count;
+    pub fn count(&self, description: &'static str, count: u64) {
+        *self.locked().counters.entry(description).or_default() += count;
     }
 
-    pub fn done(&self) -> BTreeMap<&'static str, u64> {
-        self.locked().done.clone()
+    pub fn counters(&self) -> BTreeMap<&'static str, u64> {
+        self.locked().counters.clone()
     }
 
     pub fn take(&self) -> Vec<Line> {
@@ -186,17 +193,17 @@ mod tests {
     use oracle::history::Span;
 
     #[test]
-    fn a_history_is_read_as_it_was_written() {
+    fn history_file_round_trips() {
         let history = History::new(Instant::now());
         let volume = VolumeNumber(1);
         let span = Span { first: 3, count: 2 };
-        let (op, _) = history.ask(volume, 4, |value| OpKind::Write { span, value, fua: true });
+        let (op, _) = history.issue(volume, 4, |value| OpKind::Write { span, value, fua: true });
         assert_eq!(op, OpId(1));
-        history.answer(op, Outcome::Done);
-        let (op, _) = history.ask(volume, 4, |_| OpKind::Read { span });
-        history.answer(op, Outcome::Read(vec![1, 1]));
-        let (op, _) = history.ask(volume, 4, |_| OpKind::Flush);
-        history.answer(op, Outcome::Gone);
+        history.record_result(op, Outcome::Done);
+        let (op, _) = history.issue(volume, 4, |_| OpKind::Read { span });
+        history.record_result(op, Outcome::Read(vec![1, 1]));
+        let (op, _) = history.issue(volume, 4, |_| OpKind::Flush);
+        history.record_result(op, Outcome::Gone);
         history.serves(volume, 4);
         history.serves(volume, 4);
         history.serves(volume, 3);
@@ -212,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn alive_means_asked_since_then() {
+    fn liveness_uses_the_issue_time() {
         let history = History::new(Instant::now());
         let before = Instant::now();
         let healed = before + std::time::Duration::from_secs(1);

@@ -1,68 +1,64 @@
-//! Attacks a real cluster of real processes, each node in a network of its own, and judges what its clients saw.
+//! A Jepsen-style test: injects faults into a cluster of real processes and checks what its clients observed.
 //!
-//! Owns the plan of faults (pure, from the seed), the networks, the processes, the guests and their history. The judge is the
-//! simulator's: `oracle`. Never touches the machine's own network, nor a process that it did not start.
+//! The program reruns itself inside private namespaces (`sandbox`), so it never touches the host's network or
+//! other processes. Start reading at `run`, which sets up the `cluster`, starts the guests in `workload`, and
+//! lets the nemesis in `faults` execute a plan derived from the seed. The guests record a `history`.
+//! `verdict` checks it with the same `oracle` crate as the simulator, and `report` renders it as HTML.
 
-mod bank;
 mod binaries;
-mod chance;
 mod cluster;
-mod files;
-mod full;
-mod guest;
+mod faults;
 mod history;
-mod nemesis;
-mod network;
-mod operator;
-mod plan;
 mod report;
-mod rot;
+mod rng;
 mod run;
 mod sandbox;
-mod seat;
 mod verdict;
+mod workload;
 
 use anyhow::{Context, Result};
 use clap::Parser;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// Exit code: something was found.
-const FOUND: u8 = 1;
-/// Exit code: it could not be done.
-const FAILED: u8 = 2;
-/// Exit code: namespaces cannot be made here.
-const SKIPPED: u8 = 3;
+/// The exit code if an anomaly was found.
+const EXIT_ANOMALY: u8 = 1;
+/// The exit code if the test could not be carried out.
+const EXIT_ERROR: u8 = 2;
+/// The exit code if namespaces cannot be created.
+const EXIT_SKIPPED: u8 = 3;
 
-/// Attacks a cluster of real processes and judges what its clients saw.
+/// Inject faults into a cluster of real processes and check what its clients observed
 #[derive(Parser, Clone, Debug)]
 pub struct Options {
-    /// How long faults go on.
+    /// Duration of fault injection, in minutes
     #[arg(long, default_value_t = 5, conflicts_with = "seconds")]
     minutes: u64,
+    /// Duration of fault injection, in seconds
     #[arg(long)]
     seconds: Option<u64>,
-    /// Decides which faults there are, when, and what guests do.
+    /// Seed for the fault plan and the guests' requests
     #[arg(long, default_value_t = 1)]
     seed: u64,
+    /// Number of nodes
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(4..=50))]
     nodes: u32,
-    /// Daemons that are built already; else they are built.
+    /// Use the programs in this directory instead of building them
     #[arg(long, value_name = "DIR")]
     binaries: Option<PathBuf>,
-    /// Build and use optimized daemons.
+    /// Build and use optimized programs
     #[arg(long)]
     release: bool,
-    /// Where history, faults, logs and report go; else target/jepsen-like/seed-SEED.
+    /// Directory for the history, faults, logs and report (default: target/jepsen-like/seed-SEED)
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
-    /// Judge a history again that was written down, and do nothing else.
+    /// Only check a saved history file
     #[arg(long, value_name = "FILE")]
     judge: Option<PathBuf>,
-    /// Print the faults of this seed, and do nothing else.
+    /// Only print the fault plan of the seed
     #[arg(long)]
     plan: bool,
-    /// The cluster's folder: we are inside the sandbox.
+    /// The cluster's directory. Set when the program reruns itself inside the sandbox.
     #[arg(long, hide = true)]
     inside: Option<PathBuf>,
 }
@@ -78,18 +74,18 @@ fn main() -> ExitCode {
         Ok(code) => ExitCode::from(code),
         Err(e) => {
             eprintln!("error: {e:#}");
-            ExitCode::from(FAILED)
+            ExitCode::from(EXIT_ERROR)
         }
     }
 }
 
 fn start(options: Options) -> Result<u8> {
     if let Some(file) = &options.judge {
-        let verdict = verdict::judge(&history::read(file)?, &run::VOLUMES);
-        return Ok(run::tell(&verdict));
+        let verdict = verdict::check_history(&history::read(file)?, &run::VOLUMES);
+        return Ok(run::print_verdict(&verdict));
     }
     if options.plan {
-        for fault in plan::plan(options.seed, options.nodes, options.length_ms()) {
+        for fault in faults::plan::plan(options.seed, options.nodes, options.length_ms()) {
             println!("{:6} ms, for {:5} ms: {fault}", fault.at_ms, fault.length_ms);
         }
         return Ok(0);
@@ -103,7 +99,7 @@ fn start(options: Options) -> Result<u8> {
 fn outside(options: &Options) -> Result<u8> {
     if let Some(why) = sandbox::missing() {
         println!("SKIPPED: {why}");
-        return Ok(SKIPPED);
+        return Ok(EXIT_SKIPPED);
     }
     let binaries = binaries::find(options.binaries.as_deref(), options.release)?;
     let out = options.out.clone();
@@ -127,5 +123,5 @@ fn outside(options: &Options) -> Result<u8> {
         folder.0.display().to_string(),
     ])?;
     let code = status.code().and_then(|c| u8::try_from(c).ok());
-    Ok(code.unwrap_or(FAILED))
+    Ok(code.unwrap_or(EXIT_ERROR))
 }

@@ -1,29 +1,29 @@
-//! Chance: all of it comes from the seed.
+//! Seeded random numbers.
 
-/// splitmix64.
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+
+/// A SplitMix64 generator. Ranges and shuffles are derived here instead of with `rand`, whose results may
+/// change between versions, because a recorded seed must keep producing the same plan.
 #[derive(Clone, Debug)]
-pub struct Chance(u64);
+pub struct Rng(SplitMix64);
 
-impl Chance {
-    /// `stream` keeps the draws of one part apart from those of the others.
-    pub fn new(seed: u64, stream: u64) -> Chance {
-        let mut c =
-            Chance(seed.wrapping_mul(0x2545_f491_4f6c_dd1d) ^ stream.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        c.next();
-        c
+impl Rng {
+    /// Creates the generator for one component. Each `stream` yields its own sequence for the same seed.
+    pub fn new(seed: u64, stream: u64) -> Rng {
+        let state = seed.wrapping_mul(0x2545_f491_4f6c_dd1d) ^ stream.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let mut rng = Rng(SplitMix64::seed_from_u64(state));
+        rng.next();
+        rng
     }
     pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        self.0.next_u64()
     }
-    /// 0 .. n; n > 0.
+    /// Returns a value in `0..n`. Panics if `n` is zero.
     pub fn below(&mut self, n: u64) -> u64 {
         self.next() % n
     }
-    /// low ..= high
+    /// Returns a value in `low..=high`.
     pub fn within(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
@@ -36,6 +36,6 @@ impl Chance {
         }
     }
     fn index(&mut self, len: usize) -> usize {
-        usize::try_from(self.below(len as u64)).expect("below a usize")
+        usize::try_from(self.below(len as u64)).expect("the value is below a usize bound")
     }
 }

@@ -1,18 +1,20 @@
-//! One run: a cluster, guests, faults; healing; everything read once more; the verdict.
+//! One test run: sets up the cluster, runs the workloads under faults, waits for recovery, reads everything
+//! back, and reports the verdict.
 
-use crate::bank::Bank;
-use crate::chance::Chance;
-use crate::cluster::{Access, Cluster};
-use crate::files::{self, Files};
-use crate::guest::{CHUNK, CHUNKS, Guest, Pattern};
+use crate::cluster::{Cluster, ClusterHandle};
+use crate::faults::nemesis::{ExecutedFault, Nemesis};
+use crate::faults::network::Network;
+use crate::faults::{full, plan};
 use crate::history::{History, micros};
-use crate::nemesis::{Nemesis, Seen};
-use crate::network::Network;
-use crate::operator::{self, Operator};
 use crate::report::Report;
-use crate::seat::{Chair, Seat};
-use crate::verdict::{Verdict, judge};
-use crate::{FOUND, Options, full, history, plan};
+use crate::rng::Rng;
+use crate::verdict::{Verdict, check_history};
+use crate::workload::attachment::{Attachment, Connector};
+use crate::workload::bank::Bank;
+use crate::workload::files::{self, Files};
+use crate::workload::guest::{CHUNK, CHUNKS, Guest, Pattern};
+use crate::workload::operator::{self, Operator};
+use crate::{EXIT_ANOMALY, Options, history};
 use anyhow::{Context, Result};
 use oracle::VolumeNumber;
 use std::path::Path;
@@ -20,49 +22,49 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::Scope;
 use std::time::{Duration, Instant};
 
-/// Judged by the oracle, by their numbers in the history.
+/// The volumes whose history is checked, indexed by their number in the history.
 pub const VOLUMES: [&str; 2] = ["registers", "log"];
-/// Judge themselves.
+/// Indexes in `ALL_VOLUMES` of the workloads that check their own results.
 const BANK: usize = 2;
 const FILES: usize = 3;
-const ALL: [&str; 4] = [VOLUMES[0], VOLUMES[1], "bank", "files"];
+const ALL_VOLUMES: [&str; 4] = [VOLUMES[0], VOLUMES[1], "bank", "files"];
 
-/// In so long a run, milliseconds, all of this happens, or it shows less than it claims.
-const LONG: u64 = 300_000;
-const NEVER_MISSING: [&str; 9] = [
+/// A run of at least this many milliseconds must exercise every activity in `REQUIRED_ACTIVITY`.
+const LONG_RUN_MS: u64 = 300_000;
+const REQUIRED_ACTIVITY: [&str; 9] = [
     "power cuts",
-    "pages lost or torn by them",
-    "requests without space",
-    "blocks rotted under load",
-    "rot noticed",
-    "snapshots judged",
+    "pages lost or torn",
+    "out-of-space errors",
+    "blocks corrupted under load",
+    "bad blocks detected",
+    "snapshots checked",
     "transfers",
     "file systems checked",
     "commands",
 ];
 
-/// Who was served in fewer of a hundred seconds had nothing to be judged by.
-const SERVED: u64 = 25;
-/// Once faults have stopped everything must have come to rest by then.
-const HEALED: Duration = Duration::from_secs(60);
-/// blockctl's code of "the session is on another node".
-const ELSEWHERE: &str = "E1215";
-/// Guests go on for so long after that.
-const AFTER: Duration = Duration::from_secs(2);
-const LOOK: Duration = Duration::from_millis(100);
-/// No guest goes on longer than that after the end.
+/// In a long run, each workload must make progress in at least this percentage of the seconds.
+const SERVED_PERCENT_MIN: u64 = 25;
+/// The time allowed for recovery after the last fault.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// blockctl's error code for a session that is on another node.
+const SESSION_ELSEWHERE: &str = "E1215";
+/// The guests keep running for this long after recovery.
+const COOLDOWN: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The margin added to the guests' deadline.
 const MARGIN: Duration = Duration::from_secs(300);
 
-/// What all guests share.
-struct Scene<'a> {
+/// The state that all workloads share.
+struct TestRun<'a> {
     options: &'a Options,
-    access: Access,
+    handle: ClusterHandle,
     history: History,
     start: Instant,
-    /// By volume.
-    seats: Vec<Seat>,
-    /// Faults are over: the operator rests.
-    quiet: AtomicBool,
+    /// The attachment of each volume, in the order of `ALL_VOLUMES`.
+    attachments: Vec<Attachment>,
+    /// Set when the faults have ended, which stops the operator.
+    faults_ended: AtomicBool,
     stop: AtomicBool,
 }
 
@@ -72,117 +74,124 @@ pub fn run(options: &Options, dir: &Path) -> Result<u8> {
     eprintln!("seed {}: {} nodes, faults for {} s", options.seed, options.nodes, options.length_ms() / 1_000);
     let mut network = Network::new(options.nodes)?;
     let mut cluster = Cluster::new(binaries, dir, options.nodes)?;
-    let scene = Scene::new(options, cluster.access.clone())?;
+    let test = TestRun::new(options, cluster.handle.clone())?;
     let mut nemesis = Nemesis {
         cluster: &mut cluster,
         network: &mut network,
-        seats: &scene.seats,
-        volumes: &ALL,
-        history: &scene.history,
-        threshold: full::Threshold::new(scene.access.clone()),
-        start: scene.start,
-        chance: scene.chance(9),
-        rotting: None,
-        seen: Vec::new(),
-        fallen: Vec::new(),
+        attachments: &test.attachments,
+        volumes: &ALL_VOLUMES,
+        history: &test.history,
+        threshold: full::Threshold::new(test.handle.clone()),
+        start: test.start,
+        rng: test.rng(9),
+        corrupted_node: None,
+        executed: Vec::new(),
+        unexpected_exits: Vec::new(),
     };
     let plan = plan::plan(options.seed, options.nodes, options.length_ms());
-    let attacked = std::thread::scope(|s| {
-        scene.guests(s, dir);
-        let attacked = nemesis.run(&plan);
-        scene.quiet.store(true, Ordering::Relaxed);
-        scene.history.is_calm();
-        scene.served();
-        scene.rest();
-        scene.stop.store(true, Ordering::Relaxed);
-        attacked
+    let result = std::thread::scope(|s| {
+        test.guests(s, dir);
+        let result = nemesis.run(&plan);
+        test.faults_ended.store(true, Ordering::Relaxed);
+        test.history.mark_faults_ended();
+        test.check_progress();
+        test.await_recovery();
+        test.stop.store(true, Ordering::Relaxed);
+        result
     });
-    let (seen, mut fallen) = (nemesis.seen, nemesis.fallen);
-    let length = micros(scene.start);
-    scene.read_all()?;
-    fallen.extend(operator::works(&scene.access));
-    fallen.extend(cluster.fallen()?);
-    if options.length_ms() >= LONG {
-        let done = scene.history.done();
-        fallen.extend(
-            NEVER_MISSING
+    let (executed, mut anomalies) = (nemesis.executed, nemesis.unexpected_exits);
+    let length = micros(test.start);
+    test.read_all()?;
+    anomalies.extend(operator::check_commands(&test.handle));
+    anomalies.extend(cluster.unexpected_exits()?);
+    if options.length_ms() >= LONG_RUN_MS {
+        let done = test.history.counters();
+        anomalies.extend(
+            REQUIRED_ACTIVITY
                 .iter()
                 .filter(|w| !done.contains_key(*w))
-                .map(|w| format!("no {w} in all that time")),
+                .map(|w| format!("the run never exercised: {w}")),
         );
     }
-    fallen.into_iter().for_each(|what| scene.history.found(what));
+    anomalies.into_iter().for_each(|description| test.history.anomaly(description));
     cluster.keep_logs(&out.join("logs"))?;
-    attacked?;
-    let verdict = scene.conclude(out, &seen, length)?;
+    result?;
+    let verdict = test.conclude(out, &executed, length)?;
     eprintln!("report.html, history.jsonl, faults.jsonl and logs are in {}", out.display());
-    Ok(tell(&verdict))
+    Ok(print_verdict(&verdict))
 }
 
-/// Prints it; the exit code.
-pub fn tell(verdict: &Verdict) -> u8 {
+/// Prints the verdict and returns the exit code.
+pub fn print_verdict(verdict: &Verdict) -> u8 {
     let c = verdict.counts;
     println!(
-        "{} answers judged, {} blocks of snapshots, {} flushes, {} undecided",
+        "{} results checked, {} blocks of snapshots, {} flushes, {} undecided",
         c.linearizable, c.cuts, c.flushes, verdict.undecided
     );
     for f in &verdict.findings {
-        println!("{:9.3} s  {}", Duration::from_micros(f.us).as_secs_f64(), f.what);
+        println!("{:9.3} s  {}", Duration::from_micros(f.us).as_secs_f64(), f.description);
     }
     if verdict.valid() {
         println!("valid");
         return 0;
     }
     println!("INVALID: {} findings", verdict.found);
-    FOUND
+    EXIT_ANOMALY
 }
 
-impl<'a> Scene<'a> {
-    /// With the volumes made.
-    fn new(options: &'a Options, access: Access) -> Result<Scene<'a>> {
-        for (i, name) in ALL.iter().enumerate() {
+impl<'a> TestRun<'a> {
+    /// Creates the volumes and the ballast.
+    fn new(options: &'a Options, handle: ClusterHandle) -> Result<TestRun<'a>> {
+        for (i, name) in ALL_VOLUMES.iter().enumerate() {
             let size = if i == FILES { files::SIZE } else { CHUNK * CHUNKS };
             let (size, chunk) = (size.to_string(), CHUNK.to_string());
-            access.ctl(&["volume", "create", name, "--size", &size, "--chunk-size", &chunk])?;
-            access.ctl(&["volume", "wait", name])?;
+            handle.ctl(&["volume", "create", name, "--size", &size, "--chunk-size", &chunk])?;
+            handle.ctl(&["volume", "wait", name])?;
         }
-        full::ballast(&access).context("ballast")?;
+        full::ballast(&handle).context("ballast")?;
         let start = Instant::now();
-        let seat = |i: u64| Seat::new(options.nodes, start, Chance::new(options.seed, 100 + i));
-        Ok(Scene {
+        let attachment = |i: u64| Attachment::new(options.nodes, start, Rng::new(options.seed, 100 + i));
+        Ok(TestRun {
             options,
-            access,
+            handle,
             history: History::new(start),
             start,
-            seats: (0..).map(seat).take(ALL.len()).collect(),
-            quiet: AtomicBool::new(false),
+            attachments: (0..).map(attachment).take(ALL_VOLUMES.len()).collect(),
+            faults_ended: AtomicBool::new(false),
             stop: AtomicBool::new(false),
         })
     }
 
-    fn chair<'s>(&'s self, volume: usize, guest: u32, stop: &'s AtomicBool) -> Chair<'s> {
-        // Twice: the plan waits while a drive rots.
+    fn connector<'s>(&'s self, volume: usize, guest: u32, stop: &'s AtomicBool) -> Connector<'s> {
+        // Allow twice the planned duration, because the plan pauses during corruption faults.
         let until = self.start + 2 * Duration::from_millis(self.options.length_ms()) + MARGIN;
-        Chair { seat: &self.seats[volume], guest, volume: ALL[volume], access: &self.access, stop, until }
+        Connector {
+            attachment: &self.attachments[volume],
+            guest,
+            volume: ALL_VOLUMES[volume],
+            handle: &self.handle,
+            stop,
+            until,
+        }
     }
 
     fn guest<'s>(&'s self, volume: usize, guest: u32, pattern: Pattern, stop: &'s AtomicBool) -> Guest<'s> {
         let log = volume == 1;
         Guest {
-            chair: self.chair(volume, guest, stop),
-            workload: ALL[volume],
-            number: VolumeNumber(u32::try_from(volume).expect("a few volumes")),
+            connector: self.connector(volume, guest, stop),
+            workload: ALL_VOLUMES[volume],
+            number: VolumeNumber(u32::try_from(volume).expect("the volume index fits in u32")),
             run: self.options.seed,
             pattern,
             depth: if log { 8 } else { 2 },
             think: Duration::from_millis(if log { 10 } else { 20 }),
-            chance: self.chance(u64::from(guest)),
+            rng: self.rng(u64::from(guest)),
             history: &self.history,
         }
     }
 
-    fn chance(&self, part: u64) -> Chance {
-        Chance::new(self.options.seed, 1_000 + part)
+    fn rng(&self, part: u64) -> Rng {
+        Rng::new(self.options.seed, 1_000 + part)
     }
 
     fn guests<'s>(&'s self, scope: &'s Scope<'s, '_>, dir: &Path) {
@@ -192,13 +201,13 @@ impl<'a> Scene<'a> {
         }
         let log = self.guest(1, 4, Pattern::Log { next: 0 }, &self.stop);
         scope.spawn(move || log.run());
-        let bank = Bank::new(self.chair(BANK, 5, &self.stop), &self.history, self.chance(5));
+        let bank = Bank::new(self.connector(BANK, 5, &self.stop), &self.history, self.rng(5));
         scope.spawn(move || bank.run());
         let files = Files {
-            chair: self.chair(FILES, 6, &self.stop),
+            connector: self.connector(FILES, 6, &self.stop),
             last: &self.stop,
             history: &self.history,
-            chance: self.chance(6),
+            rng: self.rng(6),
             dir: dir.join("files"),
         };
         match files::missing() {
@@ -206,111 +215,116 @@ impl<'a> Scene<'a> {
             None => drop(scope.spawn(move || files.run())),
         }
         let operator = Operator {
-            access: &self.access,
+            handle: &self.handle,
             history: &self.history,
-            chance: self.chance(7),
+            rng: self.rng(7),
             run: self.options.seed,
-            stop: &self.quiet,
-            made: 0,
+            stop: &self.faults_ended,
+            names_used: 0,
             volumes: Vec::new(),
             drained: None,
         };
         scope.spawn(move || operator.run());
     }
 
-    /// A cluster that does nothing does nothing wrong.
-    fn served(&self) {
-        for name in ALL.iter().filter(|n| **n != ALL[FILES]) {
+    /// Checks that the workloads made progress, since an unavailable cluster would pass every consistency
+    /// check.
+    fn check_progress(&self) {
+        for name in ALL_VOLUMES.iter().filter(|n| **n != ALL_VOLUMES[FILES]) {
             let percent = self.history.served_percent(name);
             eprintln!("{name}: served in {percent} % of all seconds");
-            if self.options.length_ms() >= LONG && percent < SERVED {
-                self.history.found(format!("{name} was served in {percent} % of all seconds only"));
+            if self.options.length_ms() >= LONG_RUN_MS && percent < SERVED_PERCENT_MIN {
+                self.history.anomaly(format!("{name} was served in only {percent} % of all seconds"));
             }
         }
     }
 
-    /// Waits until every guest is served again and everything is whole. What is not by then is stuck.
-    fn rest(&self) {
+    /// Waits until every workload is served and every volume is healthy, and verifies the replicas.
+    fn await_recovery(&self) {
         let healed = Instant::now();
-        let secs = HEALED.as_secs();
-        for name in ALL.iter().filter(|n| **n != ALL[FILES] || files::missing().is_none()) {
-            while !self.history.alive_since(name, healed) && healed.elapsed() < HEALED {
-                std::thread::sleep(LOOK);
+        let secs = RECOVERY_TIMEOUT.as_secs();
+        for name in ALL_VOLUMES.iter().filter(|n| **n != ALL_VOLUMES[FILES] || files::missing().is_none()) {
+            while !self.history.alive_since(name, healed) && healed.elapsed() < RECOVERY_TIMEOUT {
+                std::thread::sleep(POLL_INTERVAL);
             }
             if !self.history.alive_since(name, healed) {
-                self.history.found(format!("{name}: no answer within {secs} s after the last fault"));
+                self.history
+                    .anomaly(format!("{name}: no request succeeded within {secs} s after the last fault"));
             }
         }
-        for (name, seat) in ALL.iter().zip(&self.seats) {
-            let left = HEALED.saturating_sub(healed.elapsed()).as_secs().max(1).to_string();
-            if let Err(e) = self.access.ctl(&["volume", "wait", name, "--timeout", &left]) {
-                self.history.found(format!("{name} is not whole {secs} s after the last fault: {e:#}"));
+        for (name, attachment) in ALL_VOLUMES.iter().zip(&self.attachments) {
+            let left = RECOVERY_TIMEOUT.saturating_sub(healed.elapsed()).as_secs().max(1).to_string();
+            if let Err(e) = self.handle.ctl(&["volume", "wait", name, "--timeout", &left]) {
+                self.history.anomaly(format!("{name} is not healthy {secs} s after the last fault: {e:#}"));
                 continue;
             }
-            if let Err(e) = self.verify(name, seat, healed + HEALED) {
-                self.history.found(format!("{name}: its replicas differ: {e:#}"));
+            if let Err(e) = self.verify(name, attachment, healed + RECOVERY_TIMEOUT) {
+                self.history.anomaly(format!("{name}: its replicas differ: {e:#}"));
             }
         }
-        eprintln!("at rest {:.1} s after the last fault", healed.elapsed().as_secs_f64());
-        std::thread::sleep(AFTER);
+        eprintln!("recovered {:.1} s after the last fault", healed.elapsed().as_secs_f64());
+        std::thread::sleep(COOLDOWN);
     }
 
-    /// Beside its guests, who may be on their way to another node yet.
-    fn verify(&self, name: &str, seat: &Seat, until: Instant) -> Result<()> {
+    /// Verifies a volume on its guests' node, retrying while they are still moving.
+    fn verify(&self, name: &str, attachment: &Attachment, until: Instant) -> Result<()> {
         loop {
-            let socket = self.access.admin_socket(seat.now().node).display().to_string();
-            match self.access.ctl(&["volume", "verify", name, "--socket", &socket]) {
-                Err(e) if e.to_string().contains(ELSEWHERE) && Instant::now() < until => {
-                    std::thread::sleep(LOOK)
+            let socket = self.handle.admin_socket(attachment.current().node).display().to_string();
+            match self.handle.ctl(&["volume", "verify", name, "--socket", &socket]) {
+                Err(e) if e.to_string().contains(SESSION_ELSEWHERE) && Instant::now() < until => {
+                    std::thread::sleep(POLL_INTERVAL)
                 }
                 done => return done.map(drop),
             }
         }
     }
 
-    /// One drive rots, and everything that was ever written is read once more, by other clients beside it.
+    /// Corrupts one drive, and then reads all registers and the whole log through that drive's node.
     fn read_all(&self) -> Result<()> {
-        let mut chance = self.chance(8);
-        let node = chance.pick(&self.access.holders(VOLUMES[0])?);
-        self.history.did("blocks rotted", self.access.rot(node, &mut chance)?);
+        let mut rng = self.rng(8);
+        let node = rng.pick(&self.handle.holders(VOLUMES[0])?);
+        self.history.count("blocks corrupted", self.handle.corrupt(node, &mut rng)?);
         for (volume, name) in VOLUMES.iter().enumerate() {
-            let seat = &self.seats[volume];
-            seat.go(seat.now(), Some(node));
+            let attachment = &self.attachments[volume];
+            attachment.move_guests(attachment.current(), Some(node));
             let pattern = if volume == 0 { Pattern::Registers } else { Pattern::Log { next: 0 } };
             let stop = AtomicBool::new(false);
-            let mut guest = self.guest(volume, 99, Pattern::Everything { left: pattern.spans() }, &stop);
+            let mut guest = self.guest(volume, 99, Pattern::Everything { remaining: pattern.spans() }, &stop);
             guest.think = Duration::ZERO;
-            guest.chair.until = Instant::now() + HEALED;
+            guest.connector.until = Instant::now() + RECOVERY_TIMEOUT;
             guest.run();
             if !stop.load(Ordering::Relaxed) {
-                self.history.found(format!("{name} cannot be read at the end, for {} s", HEALED.as_secs()));
+                self.history.anomaly(format!(
+                    "{name} could not be read back within {} s",
+                    RECOVERY_TIMEOUT.as_secs()
+                ));
             }
         }
-        let noticed = self.access.bad_blocks(node);
+        let noticed = self.handle.bad_blocks(node);
         if noticed > 0 {
-            self.history.did("rot noticed", noticed);
+            self.history.count("bad blocks detected", noticed);
         }
         Ok(())
     }
 
-    /// Judges, and writes everything down.
-    fn conclude(&self, out: &Path, seen: &[Seen], length: u64) -> Result<Verdict> {
+    /// Checks the history and writes the result files.
+    fn conclude(&self, out: &Path, executed: &[ExecutedFault], length: u64) -> Result<Verdict> {
         let lines = self.history.take();
         history::write(&out.join("history.jsonl"), &lines)?;
-        history::write(&out.join("faults.jsonl"), seen)?;
-        let mut verdict = judge(&lines, &VOLUMES);
-        self.history.findings().into_iter().for_each(|f| verdict.add(f.us, f.what));
-        let moves: Vec<_> = self.seats.iter().take(VOLUMES.len()).map(Seat::moves).collect();
+        history::write(&out.join("faults.jsonl"), executed)?;
+        let mut verdict = check_history(&lines, &VOLUMES);
+        self.history.findings().into_iter().for_each(|f| verdict.add(f.us, f.description));
+        let moves: Vec<_> = self.attachments.iter().take(VOLUMES.len()).map(Attachment::moves).collect();
         let report = Report {
             seed: self.options.seed,
             nodes: self.options.nodes,
             length,
             volumes: &VOLUMES,
             lines: &lines,
-            seen,
+            executed,
             moves: &moves,
             verdict: &verdict,
-            done: &self.history.done(),
+            done: &self.history.counters(),
         };
         std::fs::write(out.join("report.html"), report.page())?;
         Ok(verdict)

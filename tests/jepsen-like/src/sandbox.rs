@@ -1,5 +1,7 @@
-//! Namespaces of our own: of processes, mounts and networks. The run happens inside as process 1; when that one ends, however it does,
-//! the kernel ends all others and removes every network that they had. Nothing of the machine's own network is touched.
+//! Runs the test in private PID, mount and network namespaces.
+//!
+//! The test is process 1 of its namespace. However it exits, the kernel then kills all its descendants and
+//! removes their networks. The host's network is never modified.
 
 use anyhow::{Context, Result};
 use std::path::{Path, PathBuf};
@@ -7,7 +9,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// What has to be there: command, Debian package.
+/// The required commands, each with its Debian package.
 const TOOLS: [(&str, &str); 6] = [
     ("ip", "iproute2"),
     ("tc", "iproute2"),
@@ -20,43 +22,43 @@ const FOLDER: &str = "jepsen-like-";
 
 fn enter() -> Command {
     let mut c = Command::new("setpriv");
-    // If we are killed, so is `unshare`, and with it process 1.
+    // If this process is killed, `unshare` is killed too, and with it process 1.
     c.args(["--pdeathsig", "KILL", "unshare"]);
     c.args(["--net", "--mount", "--pid", "--fork", "--kill-child=KILL", "--mount-proc"]);
     c
 }
 
-/// Why namespaces cannot be made here, if they cannot.
+/// Returns the reason why the sandbox cannot be created, if there is one.
 pub fn missing() -> Option<String> {
     let have = |c: &str| {
         std::env::var_os("PATH").is_some_and(|p| std::env::split_paths(&p).any(|d| d.join(c).is_file()))
     };
     if let Some((tool, package)) = TOOLS.iter().find(|(tool, _)| !have(tool)) {
-        return Some(format!("there is no {tool}; to have it: apt-get install {package}"));
+        return Some(format!("{tool} is not installed; run: apt-get install {package}"));
     }
-    // What the run will need: an interface, a filter, a narrow pipe.
+    // Try the kernel features that the run needs: veth, bridges, nftables and traffic shaping.
     let script = "ip link add v0 type veth peer name v1 && ip link add br0 type bridge && \
                   nft add table inet t && tc qdisc add dev v0 root tbf rate 1mbit burst 16kb latency 1s";
     let tried = enter().args(["sh", "-c", script]).stdin(Stdio::null()).output();
     match tried {
         Ok(o) if o.status.success() => None,
         Ok(o) => {
-            let said = String::from_utf8_lossy(&o.stderr);
-            let said = said.lines().next().unwrap_or("no word why").trim().to_owned();
-            Some(format!("network namespaces cannot be made here ({said}); run it as root"))
+            let stderr = String::from_utf8_lossy(&o.stderr);
+            let stderr = stderr.lines().next().unwrap_or("no error message").trim().to_owned();
+            Some(format!("cannot create network namespaces ({stderr}); run as root"))
         }
         Err(e) => Some(format!("setpriv: {e}")),
     }
 }
 
-/// The cluster's folder; short, for the sockets in it. It is gone when this is.
+/// The cluster's temporary directory, which is removed on drop. Its path is short enough for Unix sockets.
 pub struct Folder(pub PathBuf);
 
 impl Folder {
     pub fn new() -> Result<Folder> {
-        let above = std::env::temp_dir();
-        sweep(&above);
-        let path = above.join(format!("{FOLDER}{}", std::process::id()));
+        let parent = std::env::temp_dir();
+        remove_stale_dirs(&parent);
+        let path = parent.join(format!("{FOLDER}{}", std::process::id()));
         std::fs::create_dir_all(&path).with_context(|| path.display().to_string())?;
         Ok(Folder(path))
     }
@@ -64,7 +66,7 @@ impl Folder {
 
 impl Drop for Folder {
     fn drop(&mut self) {
-        // Who wrote into it may be dying yet.
+        // Retry, because processes that write to the directory may still be exiting.
         let until = Instant::now() + Duration::from_secs(10);
         while let Err(e) = std::fs::remove_dir_all(&self.0) {
             if e.kind() == std::io::ErrorKind::NotFound {
@@ -79,22 +81,22 @@ impl Drop for Folder {
     }
 }
 
-/// Folders of runs that were killed before they could remove them.
-fn sweep(above: &Path) {
-    let Ok(entries) = std::fs::read_dir(above) else { return };
+/// Removes the directories of earlier runs that were killed.
+fn remove_stale_dirs(parent: &Path) {
+    let Ok(entries) = std::fs::read_dir(parent) else { return };
     for entry in entries.flatten() {
         let name = entry.file_name();
         let pid = name.to_str().and_then(|n| n.strip_prefix(FOLDER)).and_then(|n| n.parse::<u32>().ok());
         if pid.is_some_and(|pid| !Path::new(&format!("/proc/{pid}")).exists()) {
-            // Somebody else may sweep too.
+            // Another run may be removing it too.
             let _ = std::fs::remove_dir_all(entry.path());
         }
     }
 }
 
-/// Runs this program again, inside; a signal to us ends it at once.
+/// Reruns this program inside the sandbox. SIGINT and SIGTERM kill it immediately.
 pub fn run_inside(args: &[String]) -> Result<ExitStatus> {
-    let me = std::env::current_exe().context("this program")?;
+    let me = std::env::current_exe().context("cannot locate this program")?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut child = enter().arg(me).args(args).stdin(Stdio::null()).spawn().context("setpriv")?;
     runtime.block_on(watch(&mut child))
@@ -102,10 +104,10 @@ pub fn run_inside(args: &[String]) -> Result<ExitStatus> {
 
 async fn watch(child: &mut Child) -> Result<ExitStatus> {
     let (mut interrupt, mut end) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-    let mut look = tokio::time::interval(Duration::from_millis(50));
+    let mut poll = tokio::time::interval(Duration::from_millis(50));
     loop {
         tokio::select! {
-            _ = look.tick() => {
+            _ = poll.tick() => {
                 if let Some(status) = child.try_wait()? {
                     return Ok(status);
                 }
@@ -114,7 +116,7 @@ async fn watch(child: &mut Child) -> Result<ExitStatus> {
             _ = end.recv() => break,
         }
     }
-    // `unshare`: process 1 goes with it, and all others with that.
+    // Killing `unshare` kills process 1, and with it all others.
     child.kill()?;
     Ok(child.wait()?)
 }
@@ -124,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_folders_of_the_dead_are_swept() {
+    fn only_directories_of_exited_runs_are_removed() {
         let dir = tempfile::tempdir().unwrap();
         let (dead, alive) =
             (dir.path().join(format!("{FOLDER}4294967295")), dir.path().join(format!("{FOLDER}1")));
@@ -132,7 +134,7 @@ mod tests {
         for d in [&dead, &alive, &other] {
             std::fs::create_dir(d).unwrap();
         }
-        sweep(dir.path());
+        remove_stale_dirs(dir.path());
         assert!(!dead.exists() && alive.exists() && other.exists());
     }
 }

@@ -1,25 +1,25 @@
-//! What the run shows: the oracle's judgement of the history, and what else must not be.
+//! The verdict of a run: violations that the checker finds in the history, and anomalies from other sources.
 
 use crate::history::Line;
 use oracle::judge::Counts;
 use oracle::{Judge, Violation};
 use serde::Serialize;
 
-/// Findings that are told one by one.
-const EXAMPLES: usize = 20;
-/// The oracle's word for what it cannot decide: many zeroings at once.
+/// The maximum number of anomalies that are reported individually.
+const LISTED_MAX: usize = 20;
+/// The start of the checker's message when its search is too large to finish.
 const UNDECIDED: &str = "too many overlapping zeroings";
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Finding {
     pub us: u64,
-    pub what: String,
+    pub description: String,
 }
 
 #[derive(Clone, Debug, Default)]
 pub struct Verdict {
     pub counts: Counts,
-    /// Findings beyond the examples too.
+    /// The number of anomalies, including those that are not listed.
     pub found: usize,
     pub findings: Vec<Finding>,
     pub undecided: u64,
@@ -27,14 +27,14 @@ pub struct Verdict {
 
 impl Verdict {
     pub fn valid(&self) -> bool {
-        // What the oracle could not decide it does not follow any further.
+        // The checker stops following a register that it could not decide, so that also invalidates the run.
         self.found == 0 && self.undecided == 0
     }
 
-    pub fn add(&mut self, us: u64, what: String) {
+    pub fn add(&mut self, us: u64, description: String) {
         self.found += 1;
-        if self.findings.len() < EXAMPLES {
-            self.findings.push(Finding { us, what });
+        if self.findings.len() < LISTED_MAX {
+            self.findings.push(Finding { us, description });
         }
     }
 
@@ -48,15 +48,15 @@ impl Verdict {
     }
 }
 
-/// `names` of the volumes, by their numbers.
-pub fn judge(lines: &[Line], names: &[&str]) -> Verdict {
-    let (mut judge, mut verdict) = (Judge::default(), Verdict::default());
+/// Checks a history. `names` holds the volume names, indexed by volume number.
+pub fn check_history(lines: &[Line], names: &[&str]) -> Verdict {
+    let (mut checker, mut verdict) = (Judge::default(), Verdict::default());
     for line in lines {
-        if let Err(v) = judge.entry(line.entry.clone()) {
+        if let Err(v) = checker.entry(line.entry.clone()) {
             verdict.violation(line.us, &v, names);
         }
     }
-    verdict.counts = judge.counts;
+    verdict.counts = checker.counts;
     verdict
 }
 
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_write_is_found_and_named() {
+    fn lost_write_is_reported_with_its_volume_name() {
         let (volume, span) = (VolumeNumber(1), Span { first: 5, count: 1 });
         let ask = |op, kind| Entry::Ask { op: OpId(op), volume, client: 1, kind };
         let answer = |op, outcome| Entry::Answer { op: OpId(op), outcome };
@@ -83,10 +83,10 @@ mod tests {
                 answer(2, Outcome::Read(vec![read])),
             ])
         };
-        let good = judge(&history(1), &["a", "b"]);
+        let good = check_history(&history(1), &["a", "b"]);
         assert!(good.valid() && good.counts.linearizable == 2, "{good:?}");
-        let bad = judge(&history(0), &["a", "b"]);
+        let bad = check_history(&history(0), &["a", "b"]);
         assert_eq!((bad.found, bad.findings[0].us), (1, 3));
-        assert!(bad.findings[0].what.starts_with("b: Linearizable: volume 1 register 5"), "{bad:?}");
+        assert!(bad.findings[0].description.starts_with("b: Linearizable: volume 1 register 5"), "{bad:?}");
     }
 }

@@ -1,6 +1,7 @@
-//! Rot: bytes that change on one drive, in blocks that guests wrote. Each has a good copy elsewhere, so every read must be right.
+//! Corrupts guest data in a drive file. Every block has an intact replica elsewhere, so all reads must stay
+//! correct.
 
-use crate::chance::Chance;
+use crate::rng::Rng;
 use anyhow::Result;
 use proto::limits::BLOCK;
 use rustix::fs::{OFlags, SeekFrom, fcntl_setfl, seek};
@@ -9,39 +10,41 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// Most blocks that rot. Where much was written, most of what lies there is read by nobody any more.
-const BLOCKS: usize = 5_000;
-/// Looked at together: an extent.
+/// The maximum number of blocks to corrupt. It is large because most blocks on a busy drive are obsolete.
+const BLOCKS_MAX: usize = 5_000;
+/// The number of bytes scanned at a time: one extent.
 const PIECE: u64 = 64 << 10;
-/// How a block of the guests begins (`blockctl::load::Stamp`).
-const MARK: &[u8] = b"blkdload";
+/// The magic number at the start of a guest's block (`blockctl::load::Stamp`).
+const MAGIC: &[u8] = b"blkdload";
 
-/// Changes a byte in each of some blocks from `start` on; how many there were.
-pub fn rot(drive: &Path, start: u64, chance: &mut Chance) -> Result<u64> {
+/// Flips one byte in each of some guest blocks at or after offset `start`, and returns the number of blocks.
+pub fn corrupt(drive: &Path, start: u64, rng: &mut Rng) -> Result<u64> {
     let file = File::options().read(true).write(true).open(drive)?;
-    let mut places = written(&file, start)?;
-    chance.shuffle(&mut places);
-    places.truncate(BLOCKS);
-    // Past the page cache where that can be done: a dirty page under a direct write of blockd's can fail its next flush.
+    let mut offsets = guest_block_offsets(&file, start)?;
+    rng.shuffle(&mut offsets);
+    offsets.truncate(BLOCKS_MAX);
+    // Bypass the page cache if possible. A dirty page under one of blockd's direct writes can fail its next
+    // flush.
     let _ = fcntl_setfl(&file, OFlags::DIRECT);
-    let mut room = vec![0_u8; 2 * BLOCK];
-    let aligned = room.as_ptr().align_offset(BLOCK);
-    let block = &mut room[aligned..aligned + BLOCK];
-    for place in &places {
-        // What blockd writes there in between is a write that the drive lost: that is rot too.
-        file.read_exact_at(block, *place)?;
-        block[usize::try_from(chance.within(MARK.len() as u64, BLOCK as u64 - 1))?] ^= 0xff;
-        file.write_all_at(block, *place)?;
+    let mut buffer = vec![0_u8; 2 * BLOCK];
+    let aligned = buffer.as_ptr().align_offset(BLOCK);
+    let block = &mut buffer[aligned..aligned + BLOCK];
+    for offset in &offsets {
+        // If blockd writes the block between this read and write, the result is a lost write, which is
+        // corruption too.
+        file.read_exact_at(block, *offset)?;
+        block[usize::try_from(rng.within(MAGIC.len() as u64, BLOCK as u64 - 1))?] ^= 0xff;
+        file.write_all_at(block, *offset)?;
     }
     file.sync_data()?;
-    Ok(places.len() as u64)
+    Ok(offsets.len() as u64)
 }
 
-fn written(file: &File, start: u64) -> Result<Vec<u64>> {
+fn guest_block_offsets(file: &File, start: u64) -> Result<Vec<u64>> {
     let (mut all, mut at) = (Vec::new(), start);
     let mut piece = vec![0; usize::try_from(PIECE)?];
     loop {
-        // Most of the drive is a hole.
+        // Skip the holes, which make up most of the file.
         at = match seek(file, SeekFrom::Data(at)) {
             Ok(data) => start + (data - start) / PIECE * PIECE,
             Err(Errno::NXIO) => return Ok(all),
@@ -49,7 +52,7 @@ fn written(file: &File, start: u64) -> Result<Vec<u64>> {
         };
         let len = file.read_at(&mut piece, at)?;
         let blocks = piece[..len].chunks_exact(BLOCK).zip((at..).step_by(BLOCK));
-        all.extend(blocks.filter(|(b, _)| b.starts_with(MARK)).map(|(_, place)| place));
+        all.extend(blocks.filter(|(b, _)| b.starts_with(MAGIC)).map(|(_, offset)| offset));
         at += PIECE;
     }
 }
@@ -60,7 +63,7 @@ mod tests {
     use blockctl::load::{Found, Stamp};
 
     #[test]
-    fn only_blocks_of_guests_rot_and_only_from_there_on() {
+    fn corrupts_only_guest_blocks_after_the_start_offset() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("drive");
         let file = File::create_new(&path).unwrap();
@@ -71,7 +74,7 @@ mod tests {
         file.write_all_at(&block, before).unwrap();
         file.write_all_at(&block, inside).unwrap();
         file.write_all_at(&[7; BLOCK], inside + PIECE).unwrap();
-        assert_eq!(rot(&path, PIECE, &mut Chance::new(1, 1)).unwrap(), 1);
+        assert_eq!(corrupt(&path, PIECE, &mut Rng::new(1, 1)).unwrap(), 1);
         let found = |at| {
             let mut bytes = vec![0; BLOCK];
             file.read_exact_at(&mut bytes, at).unwrap();

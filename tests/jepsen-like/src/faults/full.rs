@@ -1,28 +1,29 @@
-//! Full drives: the cluster is told to call a drive full at half, and one volume of ballast has filled them so far.
+//! The full-drive fault. A ballast volume fills the drives to just over half, and the fault lowers the full
+//! threshold to 50%.
 
-use crate::cluster::Access;
+use crate::cluster::ClusterHandle;
 use anyhow::{Context, Result, bail};
 use client::nbd_client::{Client, Settings};
 use client::uri::Uri;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-/// Least and usual percentage at which a drive is full (`cluster config set full_percent`).
-const HALF: &str = "full_percent=50";
-const USUAL: &str = "full_percent=95";
-/// Of the ballast: with it the drives are a little more than half full.
+/// The lowest allowed full threshold. `DEFAULT` is the default.
+const LOWERED: &str = "full_percent=50";
+const DEFAULT: &str = "full_percent=95";
+/// The size of the ballast volume, in bytes.
 const BALLAST: u64 = 288 << 20;
 const PIECE: usize = 1 << 20;
-/// One attempt to tell it.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// Nobody leads for so long only if something is wrong.
-const TOLD: Duration = Duration::from_secs(60);
+/// The timeout of one attempt to change the threshold.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The run fails if the threshold cannot be changed for this long.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Fills the drives so far.
-pub fn ballast(access: &Access) -> Result<()> {
-    access.ctl(&["volume", "create", "ballast", "--size", &BALLAST.to_string()])?;
-    access.ctl(&["volume", "wait", "ballast"])?;
-    let mut client = Client::connect(&Uri::unix(access.socket(1), "ballast"), Settings::default())?;
+/// Creates and fills the ballast volume.
+pub fn ballast(handle: &ClusterHandle) -> Result<()> {
+    handle.ctl(&["volume", "create", "ballast", "--size", &BALLAST.to_string()])?;
+    handle.ctl(&["volume", "wait", "ballast"])?;
+    let mut client = Client::connect(&Uri::unix(handle.socket(1), "ballast"), Settings::default())?;
     let data = vec![0x5a; PIECE];
     for offset in (0..BALLAST).step_by(PIECE) {
         client.write(offset, &data)?;
@@ -32,59 +33,60 @@ pub fn ballast(access: &Access) -> Result<()> {
     Ok(())
 }
 
-/// Where a drive is full, as the cluster was told and as it is to be told. Telling needs a metad that leads, which takes a while now and
-/// then: nobody waits for it.
+/// Changes the cluster's full threshold in the background. The change needs a metad leader, and the nemesis
+/// must not block while there is none.
 pub struct Threshold {
-    access: Access,
+    handle: ClusterHandle,
     wanted: bool,
-    /// None: nobody knows what became of the last word.
-    told: Option<bool>,
-    asking: Option<(bool, Child, Instant)>,
+    /// The confirmed state, or `None` if the outcome of the last attempt is unknown.
+    confirmed: Option<bool>,
+    attempt: Option<(bool, Child, Instant)>,
     since: Instant,
 }
 
 impl Threshold {
-    pub fn new(access: Access) -> Threshold {
-        Threshold { access, wanted: false, told: Some(false), asking: None, since: Instant::now() }
+    pub fn new(handle: ClusterHandle) -> Threshold {
+        Threshold { handle, wanted: false, confirmed: Some(false), attempt: None, since: Instant::now() }
     }
 
-    /// Drives are to be full, or not.
+    /// Sets whether the drives should count as full.
     pub fn set(&mut self, full: bool) {
         if self.wanted != full {
             (self.wanted, self.since) = (full, Instant::now());
         }
     }
 
-    /// Goes on telling. True if drives are not full, and the cluster knows.
-    pub fn push(&mut self) -> Result<bool> {
-        if let Some((full, child, since)) = &mut self.asking {
+    /// Advances the change without blocking. Returns true if the default threshold is both wanted and
+    /// confirmed.
+    pub fn poll(&mut self) -> Result<bool> {
+        if let Some((full, child, since)) = &mut self.attempt {
             let Some(status) = child.try_wait()? else {
-                if since.elapsed() > PATIENCE {
+                if since.elapsed() > ATTEMPT_TIMEOUT {
                     child.kill()?;
                 }
                 return Ok(false);
             };
-            self.told = status.success().then_some(*full);
-            self.asking = None;
+            self.confirmed = status.success().then_some(*full);
+            self.attempt = None;
         }
-        if self.told == Some(self.wanted) {
+        if self.confirmed == Some(self.wanted) {
             return Ok(!self.wanted);
         }
-        if self.since.elapsed() > TOLD {
-            bail!("nobody could be told where a drive is full, for {} s", TOLD.as_secs());
+        if self.since.elapsed() > CHANGE_TIMEOUT {
+            bail!("could not change the full threshold within {} s", CHANGE_TIMEOUT.as_secs());
         }
-        let setting = if self.wanted { HALF } else { USUAL };
-        let mut c = self.access.command(&["cluster", "config", "set", setting]);
+        let setting = if self.wanted { LOWERED } else { DEFAULT };
+        let mut c = self.handle.command(&["cluster", "config", "set", setting]);
         let child = c.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-        self.asking = Some((self.wanted, child.context("blockctl")?, Instant::now()));
+        self.attempt = Some((self.wanted, child.context("blockctl")?, Instant::now()));
         Ok(false)
     }
 }
 
 impl Drop for Threshold {
     fn drop(&mut self) {
-        if let Some((_, child, _)) = &mut self.asking {
-            // It may have ended by itself.
+        if let Some((_, child, _)) = &mut self.attempt {
+            // The process may already have exited.
             let _ = child.kill();
             let _ = child.wait();
         }

@@ -1,30 +1,31 @@
-//! Carries out the plan: at each moment the cluster is made what the faults that last want it to be.
+//! Executes the fault plan. Whenever the set of active faults changes, the nemesis brings the network and the
+//! processes into the state that those faults require.
 
-use crate::chance::Chance;
 use crate::cluster::Cluster;
-use crate::full::Threshold;
+use crate::faults::full::Threshold;
+use crate::faults::network::Network;
+use crate::faults::plan::{Fault, Kind, TargetState};
 use crate::history::{History, micros};
-use crate::network::Network;
-use crate::plan::{Fault, Kind, World};
-use crate::seat::Seat;
+use crate::rng::Rng;
+use crate::workload::attachment::Attachment;
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, Instant};
 
-const LOOK: Duration = Duration::from_millis(5);
-/// After drives are full no more, everything goes on by itself within this time.
-const ROOM: Duration = Duration::from_secs(5);
-/// If volumes are not whole by then, nothing rots this time.
-const WHOLE: Duration = Duration::from_secs(20);
-/// So long guests alone meet what has rotted; then it is looked for.
-const UNSOUGHT: Duration = Duration::from_secs(2);
-/// What has rotted of a volume must be mended by then.
-const MENDED: Duration = Duration::from_secs(60);
-const ASK: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Writes must succeed again within this time after the drives stop being full.
+const FULL_GRACE: Duration = Duration::from_secs(5);
+/// A corruption fault is skipped unless all volumes become healthy within this time.
+const HEALTHY_TIMEOUT: Duration = Duration::from_secs(20);
+/// Guests get this long to encounter corruption before verification searches for it.
+const VERIFY_DELAY: Duration = Duration::from_secs(2);
+/// The time allowed for repairing a volume's corruption.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
-/// A fault as it was.
+/// A fault as it was executed, with times in microseconds since the start of the run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Seen {
+pub struct ExecutedFault {
     pub from_us: u64,
     pub to_us: u64,
     pub fault: Fault,
@@ -33,143 +34,151 @@ pub struct Seen {
 pub struct Nemesis<'a> {
     pub cluster: &'a mut Cluster,
     pub network: &'a mut Network,
-    /// Of all volumes: they move together or not.
-    pub seats: &'a [Seat],
-    /// Those that have to be whole before a node may lose its power, or a drive may rot.
+    /// The attachment of each volume. A `Move` fault moves all of them.
+    pub attachments: &'a [Attachment],
+    /// The volumes that must be healthy before a power cut or corruption.
     pub volumes: &'a [&'a str],
     pub history: &'a History,
     pub threshold: Threshold,
     pub start: Instant,
-    pub chance: Chance,
-    /// The node whose drive rots. Always the same one: what only a snapshot has may stay bad, for nobody reads it.
-    pub rotting: Option<u32>,
-    pub seen: Vec<Seen>,
-    /// What nobody had planned.
-    pub fallen: Vec<String>,
+    pub rng: Rng,
+    /// The node whose drive is corrupted. It is always the same one, because blocks that only a snapshot
+    /// references are not read and may stay bad.
+    pub corrupted_node: Option<u32>,
+    pub executed: Vec<ExecutedFault>,
+    /// Descriptions of unexpected daemon exits.
+    pub unexpected_exits: Vec<String>,
 }
 
 impl Nemesis<'_> {
-    /// Until the last fault is taken back.
+    /// Executes the plan and returns when the last fault has ended.
     pub fn run(&mut self, plan: &[Fault]) -> Result<()> {
         let mut todo = plan.iter().cloned().peekable();
-        // Indices in `seen`.
+        // Indexes into `executed`.
         let mut active: Vec<usize> = Vec::new();
         let mut waited = Duration::ZERO;
-        while !self.room()? || todo.peek().is_some() || !active.is_empty() {
+        while !self.poll_not_full()? || todo.peek().is_some() || !active.is_empty() {
             let now = self.start.elapsed().saturating_sub(waited);
             let before = active.clone();
-            let over = |s: &Seen| now >= Duration::from_millis(s.fault.end_ms());
-            active.retain(|i| !over(&self.seen[*i]));
+            let over = |s: &ExecutedFault| now >= Duration::from_millis(s.fault.end_ms());
+            active.retain(|i| !over(&self.executed[*i]));
             let due = |f: &Fault| now >= Duration::from_millis(f.at_ms);
-            while let Some(mut fault) = todo.next_if(|f| due(f) && f.kind != Kind::Rot) {
+            while let Some(mut fault) = todo.next_if(|f| due(f) && f.kind != Kind::Corruption) {
                 if fault.kind == Kind::Leader {
                     fault.nodes = self.cluster.leader().into_iter().collect();
                 }
-                // What one drive forgets the others have, if nothing else is wrong.
-                if fault.kind == Kind::Power && (!active.is_empty() || !self.cluster.may_forget(self.volumes))
+                // Losing unflushed data is survivable only if nothing else is wrong.
+                if fault.kind == Kind::Power
+                    && (!active.is_empty() || !self.cluster.may_cut_power(self.volumes))
                 {
                     fault.kind = Kind::Machine;
                 }
                 eprintln!("{:7.1} s  {fault}", self.start.elapsed().as_secs_f64());
-                self.moved(&fault);
-                active.push(self.seen.len());
-                self.seen.push(Seen { from_us: micros(self.start), to_us: 0, fault });
+                self.move_guests(&fault);
+                active.push(self.executed.len());
+                self.executed.push(ExecutedFault { from_us: micros(self.start), to_us: 0, fault });
             }
             if active != before {
                 self.set(&active)?;
                 for i in before.iter().filter(|i| !active.contains(i)) {
-                    self.seen[*i].to_us = micros(self.start);
+                    self.executed[*i].to_us = micros(self.start);
                 }
             }
-            if let Some(fault) = todo.next_if(|f| due(f) && f.kind == Kind::Rot && active.is_empty()) {
+            if let Some(fault) = todo.next_if(|f| due(f) && f.kind == Kind::Corruption && active.is_empty()) {
                 let begun = Instant::now();
-                self.rot(fault)?;
+                self.corrupt(fault)?;
                 waited += begun.elapsed();
             }
-            self.fallen.extend(self.cluster.fallen()?);
-            std::thread::sleep(LOOK);
+            self.unexpected_exits.extend(self.cluster.unexpected_exits()?);
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
 
-    /// One drive rots while guests and the operator go on. Returns when it is mended.
-    fn rot(&mut self, mut fault: Fault) -> Result<()> {
-        let Some(node) = self.may_rot()? else {
-            eprintln!("{:7.1} s  no rot: not every volume is whole", self.start.elapsed().as_secs_f64());
+    /// Corrupts one drive under load, and waits until the corruption is repaired.
+    fn corrupt(&mut self, mut fault: Fault) -> Result<()> {
+        let Some(node) = self.corruption_target()? else {
+            eprintln!(
+                "{:7.1} s  corruption skipped: not all volumes are healthy",
+                self.start.elapsed().as_secs_f64()
+            );
             return Ok(());
         };
-        self.rotting = Some(node);
+        self.corrupted_node = Some(node);
         fault.nodes = vec![node];
         eprintln!("{:7.1} s  {fault}", self.start.elapsed().as_secs_f64());
         let from_us = micros(self.start);
-        let blocks = self.cluster.access.rot(node, &mut self.chance)?;
+        let blocks = self.cluster.handle.corrupt(node, &mut self.rng)?;
         if blocks > 0 {
-            self.history.did("blocks rotted under load", blocks);
+            self.history.count("blocks corrupted under load", blocks);
         }
-        // A node reads from its own drive first.
-        for seat in self.seats {
-            seat.go(seat.now(), Some(node));
+        // Move the guests there, because a node prefers to read from its own drive.
+        for attachment in self.attachments {
+            attachment.move_guests(attachment.current(), Some(node));
         }
-        std::thread::sleep(UNSOUGHT);
+        std::thread::sleep(VERIFY_DELAY);
         for volume in self.volumes {
-            let until = Instant::now() + MENDED;
-            while let Err(e) = self.cluster.access.sound(volume) {
+            let until = Instant::now() + REPAIR_TIMEOUT;
+            while let Err(e) = self.cluster.handle.verify_replicas(volume) {
                 if Instant::now() > until {
-                    self.history.found(format!("{volume} is not mended after rot on n{node}: {e:#}"));
+                    self.history
+                        .anomaly(format!("{volume} was not repaired after corruption on n{node}: {e:#}"));
                     break;
                 }
-                std::thread::sleep(ASK);
+                std::thread::sleep(RETRY_INTERVAL);
             }
         }
-        self.seen.push(Seen { from_us, to_us: micros(self.start), fault });
+        self.executed.push(ExecutedFault { from_us, to_us: micros(self.start), fault });
         Ok(())
     }
 
-    /// Whose drive may rot, as soon as every block has all its copies.
-    fn may_rot(&mut self) -> Result<Option<u32>> {
-        let until = Instant::now() + WHOLE;
-        // However long it takes: nobody tells the cluster while a drive rots.
-        while !self.room()? {
-            std::thread::sleep(LOOK);
+    /// Waits until all volumes are healthy and returns the node to corrupt, or `None` on timeout.
+    fn corruption_target(&mut self) -> Result<Option<u32>> {
+        let until = Instant::now() + HEALTHY_TIMEOUT;
+        // Finish any threshold change first, because it is not advanced during the corruption fault.
+        while !self.poll_not_full()? {
+            std::thread::sleep(POLL_INTERVAL);
         }
-        let access = &self.cluster.access;
+        let handle = &self.cluster.handle;
         while Instant::now() < until {
-            if self.volumes.iter().all(|v| access.whole(v).is_ok()) {
-                // The log's blocks stay; the registers' are soon written over. The first nodes' drives are quickest to look through.
-                return Ok(self.rotting.or_else(|| access.holders("log").ok()?.into_iter().min()));
+            if self.volumes.iter().all(|v| handle.require_healthy(v).is_ok()) {
+                // Choose a holder of the log, whose blocks live longer than the registers'. The lowest nodes'
+                // drives are the fastest to scan.
+                return Ok(self.corrupted_node.or_else(|| handle.holders("log").ok()?.into_iter().min()));
             }
-            std::thread::sleep(ASK);
+            std::thread::sleep(RETRY_INTERVAL);
         }
         Ok(None)
     }
 
-    /// True if there is room on the drives, as far as anybody was told.
-    fn room(&mut self) -> Result<bool> {
-        let room = self.threshold.push()?;
-        if !room {
-            self.history.may_be_full_until(Instant::now() + ROOM);
+    /// Advances the threshold change, and returns whether the drives are known not to count as full.
+    fn poll_not_full(&mut self) -> Result<bool> {
+        let not_full = self.threshold.poll()?;
+        if !not_full {
+            self.history.may_be_full_until(Instant::now() + FULL_GRACE);
         }
-        Ok(room)
+        Ok(not_full)
     }
 
-    fn moved(&self, fault: &Fault) {
+    fn move_guests(&self, fault: &Fault) {
         if fault.kind == Kind::Move {
-            for seat in self.seats {
-                seat.go(seat.now(), fault.nodes.first().copied());
+            for attachment in self.attachments {
+                attachment.move_guests(attachment.current(), fault.nodes.first().copied());
             }
         }
     }
 
     fn set(&mut self, active: &[usize]) -> Result<()> {
-        let world = World::of(active.iter().map(|i| &self.seen[*i].fault), self.cluster.access.nodes);
-        // The network first: it is quicker.
-        self.network.set(&world)?;
-        self.threshold.set(world.full);
-        for [unflushed, lost, torn] in self.cluster.set(&world)? {
-            self.history.did("power cuts", 1);
-            self.history.did("unflushed pages at power cuts", unflushed);
+        let target =
+            TargetState::of(active.iter().map(|i| &self.executed[*i].fault), self.cluster.handle.nodes);
+        // Change the network first, because that is faster.
+        self.network.set(&target)?;
+        self.threshold.set(target.full);
+        for [unflushed, lost, torn] in self.cluster.set(&target)? {
+            self.history.count("power cuts", 1);
+            self.history.count("unflushed pages at power cuts", unflushed);
             if lost + torn > 0 {
-                self.history.did("pages lost or torn by them", lost + torn);
+                self.history.count("pages lost or torn", lost + torn);
             }
         }
         Ok(())

@@ -1,24 +1,27 @@
-//! A network namespace for each node, and a bridge between them. The operator sits at the bridge and is never cut off.
+//! The test network: one namespace per node, joined by a bridge. Partitions use nftables and slow links use
+//! tc.
+//!
+//! The operator's commands run on the bridge and are never partitioned.
 
-use crate::plan::World;
+use crate::faults::plan::TargetState;
 use anyhow::{Context, Result, bail};
 use std::fmt::Write as _;
 use std::process::{Command, Stdio};
 
-/// What a slow link lets through: far less than the guests write.
-const SLOW: [&str; 6] = ["rate", "2mbit", "burst", "16kb", "latency", "2s"];
+/// The tc parameters of a slow link, whose rate is far below that of the guests' writes.
+const SLOW_LINK: [&str; 6] = ["rate", "2mbit", "burst", "16kb", "latency", "2s"];
 
 pub struct Network {
     nodes: u32,
-    now: World,
+    applied: TargetState,
 }
 
 pub fn address(node: u32) -> String {
     format!("10.77.0.{node}")
 }
 
-/// The command that runs a program on a node.
-pub fn on(node: u32) -> Command {
+/// Returns a command that runs its arguments in a node's network namespace.
+pub fn command_on(node: u32) -> Command {
     let mut c = Command::new("nsenter");
     c.arg(format!("--net=/run/netns/n{node}"));
     c
@@ -37,9 +40,9 @@ fn ip(words: &str) -> Result<()> {
 }
 
 impl Network {
-    /// Only inside the sandbox: it mounts, and names networks.
+    /// Creates the network. Call this only inside the sandbox, because it mounts over `/run`.
     pub fn new(nodes: u32) -> Result<Network> {
-        // `ip netns` keeps its names in /run: in a /run of our own.
+        // `ip netns` stores its names in /run, so use a private one.
         run(Command::new("mount").args(["-t", "tmpfs", "tmpfs", "/run"]))?;
         ip("link set lo up")?;
         ip("link add br0 type bridge")?;
@@ -53,37 +56,37 @@ impl Network {
             ip(&format!("-n n{n} link set eth0 up"))?;
             ip(&format!("-n n{n} link set lo up"))?;
         }
-        Ok(Network { nodes, now: World::default() })
+        Ok(Network { nodes, applied: TargetState::default() })
     }
 
-    /// Makes cuts and slow links what they are to be.
-    pub fn set(&mut self, world: &World) -> Result<()> {
+    /// Updates the partitions and slow links to match the target state.
+    pub fn set(&mut self, target: &TargetState) -> Result<()> {
         for n in 1..=self.nodes {
-            let slow = world.slow.contains(&n);
-            if slow != self.now.slow.contains(&n) {
-                let mut tc = on(n);
+            let slow = target.slow.contains(&n);
+            if slow != self.applied.slow.contains(&n) {
+                let mut tc = command_on(n);
                 tc.args(["tc", "qdisc", if slow { "add" } else { "del" }, "dev", "eth0", "root"]);
                 if slow {
-                    tc.arg("tbf").args(SLOW);
+                    tc.arg("tbf").args(SLOW_LINK);
                 }
                 run(&mut tc)?;
             }
-            let (new, old) = (deaf(world, n), deaf(&self.now, n));
+            let (new, old) = (blocked_sources(target, n), blocked_sources(&self.applied, n));
             if new != old {
-                run(on(n).args(["nft", &rules(&new)]))?;
+                run(command_on(n).args(["nft", &rules(&new)]))?;
             }
         }
-        self.now = world.clone();
+        self.applied = target.clone();
         Ok(())
     }
 }
 
-/// Whom a node does not hear.
-fn deaf(world: &World, node: u32) -> Vec<u32> {
-    world.cut.iter().filter(|(_, to)| *to == node).map(|(from, _)| *from).collect()
+/// Returns the nodes whose packets `node` must drop.
+fn blocked_sources(target: &TargetState, node: u32) -> Vec<u32> {
+    target.cut.iter().filter(|(_, to)| *to == node).map(|(from, _)| *from).collect()
 }
 
-/// All at once: a table that is replaced.
+/// Returns an nftables script that atomically replaces the filter table.
 fn rules(from: &[u32]) -> String {
     let mut text = "table inet cut\ndelete table inet cut\n".to_owned();
     if !from.is_empty() {
@@ -101,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_is_replaced_or_removed() {
+    fn rules_replace_or_remove_the_table() {
         assert_eq!(rules(&[]), "table inet cut\ndelete table inet cut\n");
         let some = rules(&[2, 3]);
         assert!(some.starts_with(&rules(&[])), "{some}");

@@ -1,54 +1,54 @@
-//! What is done to the cluster, and when: a pure function of the seed.
+//! The fault plan, a pure function of the seed, and the cluster state that a set of active faults requires.
 
-use crate::chance::Chance;
+use crate::rng::Rng;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// metads of a cluster: on its first nodes.
+/// The number of metads. They run on the first nodes.
 pub const METADS: u32 = 3;
-/// Nothing happens at first, milliseconds.
-const CALM: u64 = 2_000;
-/// When a drive rots first, and how long after that again, milliseconds.
-const ROT: (u64, u64) = (40_000, 120_000);
+/// The fault-free time at the start of a run, in milliseconds.
+const WARMUP_MS: u64 = 2_000;
+/// The earliest time of the first corruption fault and the minimum interval between two, in milliseconds.
+const CORRUPTION_TIMES_MS: (u64, u64) = (40_000, 120_000);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
-    /// A node's blockd, by SIGKILL.
+    /// Kills a node's blockd with SIGKILL.
     Kill,
-    /// All that runs on a node, by SIGKILL.
+    /// Kills all processes of a node with SIGKILL.
     Machine,
-    /// A node's power, if everything is whole just then; else as `Machine`. One of those whose drives can forget.
+    /// Cuts the power of a node without a metad. Falls back to `Machine` unless the cluster is healthy.
     Power,
-    /// The metad that leads; who that is turns out when it begins.
+    /// Kills the metad that is the leader when the fault starts.
     Leader,
-    /// Every process of the cluster, at once.
+    /// Kills every process of the cluster at once.
     Everything,
-    /// A node's blockd, by SIGSTOP and SIGCONT.
+    /// Suspends a node's blockd with SIGSTOP.
     Stop,
-    /// All that runs on a node, as a machine that is paused.
+    /// Suspends all processes of a node, like a paused machine.
     Pause,
-    /// A node hears nobody, and nobody hears it.
-    Alone,
-    /// The named nodes and the others do not hear each other.
+    /// Partitions one node from all others.
+    Isolate,
+    /// Partitions the listed nodes from the others.
     Halves,
-    /// As halves, but the last of the named ones and the others do hear each other.
+    /// Like `Halves`, but the last listed node can reach both sides.
     Bridge,
-    /// The first of the named nodes is heard no more by the other named ones; it hears them.
+    /// Drops packets from the first listed node to the other listed nodes, in that direction only.
     OneWay,
-    /// What a node sends has to go through a narrow pipe.
+    /// Limits a node's outgoing bandwidth.
     Slow,
-    /// Drives call themselves full: nothing new fits on them.
+    /// Lowers the full threshold, so that the drives refuse new allocations.
     Full,
-    /// Bytes of one drive change under the guests; whose turns out when it begins. The plan waits until they are mended:
-    /// another fault could leave a bad copy as the last one.
-    Rot,
-    /// The guests go to the named node. No fault: they do so in good order, or cling to the old one for a while.
+    /// Corrupts one drive, which is chosen when the fault starts. The plan pauses until the repair is
+    /// complete, because another fault could leave a corrupt replica as the last one.
+    Corruption,
+    /// Moves the guests to the listed node. Some keep using the old node for a while.
     Move,
 }
 
 impl Kind {
-    /// Those that come one after the other, in rounds: each has its turn.
+    /// The kinds that run one at a time, in shuffled rounds that include each kind once.
     const MAIN: [Kind; 13] = [
         Kind::Kill,
         Kind::Machine,
@@ -58,45 +58,45 @@ impl Kind {
         Kind::Everything,
         Kind::Stop,
         Kind::Pause,
-        Kind::Alone,
+        Kind::Isolate,
         Kind::Halves,
         Kind::Bridge,
         Kind::OneWay,
         Kind::Slow,
     ];
-    /// Those that come on top.
+    /// The kinds that may overlap those of `MAIN`.
     const SECOND: [Kind; 4] = [Kind::Kill, Kind::Stop, Kind::Slow, Kind::Leader];
 
-    pub fn word(self) -> &'static str {
+    pub fn label(self) -> &'static str {
         match self {
             Kind::Kill => "blockd killed",
             Kind::Machine => "node killed",
             Kind::Power => "power cut",
             Kind::Full => "drives full",
-            Kind::Rot => "drive rots",
+            Kind::Corruption => "drive corrupted",
             Kind::Leader => "metad leader killed",
             Kind::Everything => "all killed",
             Kind::Stop => "blockd stopped",
             Kind::Pause => "node stopped",
-            Kind::Alone => "cut off",
-            Kind::Halves => "halves",
-            Kind::Bridge => "bridge",
-            Kind::OneWay => "one way",
+            Kind::Isolate => "node isolated",
+            Kind::Halves => "partition",
+            Kind::Bridge => "bridged partition",
+            Kind::OneWay => "one-way partition",
             Kind::Slow => "slow link",
             Kind::Move => "guests move",
         }
     }
 }
 
-/// One thing that is done to the cluster.
+/// One planned fault.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Fault {
-    /// Since the beginning of the run.
+    /// The start time, relative to the start of the run.
     pub at_ms: u64,
-    /// Then it is taken back.
+    /// The time until the fault is reverted.
     pub length_ms: u64,
     pub kind: Kind,
-    /// Whom it hits, as `kind` says.
+    /// The affected nodes. Their meaning depends on `kind`.
     pub nodes: Vec<u32>,
 }
 
@@ -108,46 +108,40 @@ impl Fault {
 
 impl std::fmt::Display for Fault {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(self.kind.word())?;
+        f.write_str(self.kind.label())?;
         let names: Vec<String> = self.nodes.iter().map(|n| format!("n{n}")).collect();
         if names.is_empty() { Ok(()) } else { write!(f, " ({})", names.join(" ")) }
     }
 }
 
-/// All faults of a run of `length_ms`, by their beginning; all are over when it ends.
+/// Returns the faults of a run, sorted by start time. All of them end within `length_ms`.
 pub fn plan(seed: u64, nodes: u32, length_ms: u64) -> Vec<Fault> {
-    let mut all = lane(&mut Chance::new(seed, 1), nodes, CALM, length_ms, &Kind::MAIN, (1_000, 4_000));
-    // The first third has one at a time.
-    all.extend(lane(
-        &mut Chance::new(seed, 2),
-        nodes,
-        length_ms / 3,
-        length_ms,
-        &Kind::SECOND,
-        (4_000, 20_000),
-    ));
-    all.extend(lane(&mut Chance::new(seed, 3), nodes, CALM, length_ms, &[Kind::Move], (5_000, 15_000)));
+    let mut all = lane(&mut Rng::new(seed, 1), nodes, WARMUP_MS, length_ms, &Kind::MAIN, (1_000, 4_000));
+    // Faults overlap only after the first third of the run.
+    all.extend(lane(&mut Rng::new(seed, 2), nodes, length_ms / 3, length_ms, &Kind::SECOND, (4_000, 20_000)));
+    all.extend(lane(&mut Rng::new(seed, 3), nodes, WARMUP_MS, length_ms, &[Kind::Move], (5_000, 15_000)));
     all.sort_by_key(|f| f.at_ms);
-    all.extend(rots(&all));
+    all.extend(corruption_faults(&all));
     all.sort_by_key(|f| f.at_ms);
     all
 }
 
-/// In gaps between the other faults, which are given by their beginning.
-fn rots(others: &[Fault]) -> Vec<Fault> {
-    let (mut all, mut at_ms) = (Vec::new(), ROT.0);
+/// Places corruption faults in the gaps between `others`, which must be sorted by start time.
+fn corruption_faults(others: &[Fault]) -> Vec<Fault> {
+    let (mut all, mut at_ms) = (Vec::new(), CORRUPTION_TIMES_MS.0);
     for f in others {
         if at_ms < f.at_ms {
-            all.push(Fault { at_ms, length_ms: 0, kind: Kind::Rot, nodes: Vec::new() });
-            at_ms += ROT.1;
+            all.push(Fault { at_ms, length_ms: 0, kind: Kind::Corruption, nodes: Vec::new() });
+            at_ms += CORRUPTION_TIMES_MS.1;
         }
         at_ms = at_ms.max(f.end_ms() + 1);
     }
     all
 }
 
+/// Plans a sequence of non-overlapping faults of the given kinds, separated by pauses within the range `gap`.
 fn lane(
-    chance: &mut Chance,
+    rng: &mut Rng,
     nodes: u32,
     from_ms: u64,
     until_ms: u64,
@@ -156,78 +150,79 @@ fn lane(
 ) -> Vec<Fault> {
     let mut all = Vec::new();
     let mut round: Vec<Kind> = Vec::new();
-    let mut at_ms = from_ms + chance.below(gap.0);
+    let mut at_ms = from_ms + rng.below(gap.0);
     loop {
         let kind = round.pop().unwrap_or_else(|| {
             round = kinds.to_vec();
-            chance.shuffle(&mut round);
-            round.pop().expect("a lane has kinds")
+            rng.shuffle(&mut round);
+            round.pop().expect("the list of kinds is not empty")
         });
-        let length_ms = length(chance, kind);
+        let length_ms = length(rng, kind);
         if at_ms + length_ms > until_ms {
             return all;
         }
-        let fault = Fault { at_ms, length_ms, kind, nodes: targets(chance, kind, nodes) };
-        at_ms = fault.end_ms() + chance.within(gap.0, gap.1);
+        let fault = Fault { at_ms, length_ms, kind, nodes: targets(rng, kind, nodes) };
+        at_ms = fault.end_ms() + rng.within(gap.0, gap.1);
         all.push(fault);
     }
 }
 
-/// Mostly short ones: beside the limits of the product (0.3 s, 2 s, 3 s) much happens.
-fn length(chance: &mut Chance, kind: Kind) -> u64 {
+/// Draws a fault's duration in milliseconds. Most are close to the system's timeouts (0.3 s, 2 s and 3 s),
+/// where races are most likely.
+fn length(rng: &mut Rng, kind: Kind) -> u64 {
     match kind {
         Kind::Move => 0,
-        Kind::Everything => chance.within(0, 1_000),
-        _ => match chance.below(10) {
-            0..=2 => chance.within(100, 1_500),
-            3..=7 => chance.within(1_500, 6_000),
-            _ => chance.within(6_000, 12_000),
+        Kind::Everything => rng.within(0, 1_000),
+        _ => match rng.below(10) {
+            0..=2 => rng.within(100, 1_500),
+            3..=7 => rng.within(1_500, 6_000),
+            _ => rng.within(6_000, 12_000),
         },
     }
 }
 
-fn targets(chance: &mut Chance, kind: Kind, nodes: u32) -> Vec<u32> {
+fn targets(rng: &mut Rng, kind: Kind, nodes: u32) -> Vec<u32> {
     let mut all: Vec<u32> = if kind == Kind::Power { forgetful(nodes) } else { 1..=nodes }.collect();
-    chance.shuffle(&mut all);
-    let some = |n: u64| usize::try_from(n).expect("a few nodes");
+    rng.shuffle(&mut all);
+    let some = |n: u64| usize::try_from(n).expect("the node count fits in usize");
     let count = match kind {
         Kind::Leader | Kind::Everything | Kind::Full => 0,
-        Kind::Halves | Kind::Bridge => some(chance.within(2, u64::from(nodes) / 2)),
-        Kind::OneWay => some(chance.within(2, u64::from(nodes))),
+        Kind::Halves | Kind::Bridge => some(rng.within(2, u64::from(nodes) / 2)),
+        Kind::OneWay => some(rng.within(2, u64::from(nodes))),
         _ => 1,
     };
     all.truncate(count);
     all
 }
 
-/// Nodes whose drives can lose power: those without a metad.
+/// Returns the nodes that support power cuts, which are those without a metad.
 pub fn forgetful(nodes: u32) -> std::ops::RangeInclusive<u32> {
     METADS + 1..=nodes
 }
 
-/// A daemon.
+/// A daemon, identified by its node number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Process {
     Metad(u32),
     Blockd(u32),
 }
 
-/// What must be so while these faults last.
+/// The cluster state that a set of active faults requires.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct World {
+pub struct TargetState {
     pub dead: BTreeSet<Process>,
     pub stopped: BTreeSet<Process>,
-    /// (a, b): b does not hear a.
+    /// The (from, to) directions in which packets are dropped.
     pub cut: BTreeSet<(u32, u32)>,
     pub slow: BTreeSet<u32>,
-    /// Nodes without power: their drives lose what was not flushed.
-    pub dark: BTreeSet<u32>,
+    /// The nodes without power, whose drives lose unflushed data.
+    pub powered_off: BTreeSet<u32>,
     pub full: bool,
 }
 
-impl World {
-    pub fn of<'a>(active: impl IntoIterator<Item = &'a Fault>, nodes: u32) -> World {
-        let mut w = World::default();
+impl TargetState {
+    pub fn of<'a>(active: impl IntoIterator<Item = &'a Fault>, nodes: u32) -> TargetState {
+        let mut w = TargetState::default();
         for f in active {
             w.add(f, nodes);
         }
@@ -242,29 +237,29 @@ impl World {
             Kind::Machine => self.dead.extend(first.into_iter().flat_map(machine)),
             Kind::Power => {
                 self.dead.extend(first.into_iter().flat_map(machine));
-                self.dark.extend(first);
+                self.powered_off.extend(first);
             }
             Kind::Full => self.full = true,
             Kind::Leader => self.dead.extend(first.map(Process::Metad)),
             Kind::Everything => self.dead.extend((1..=nodes).flat_map(machine)),
             Kind::Stop => self.stopped.extend(first.map(Process::Blockd)),
             Kind::Pause => self.stopped.extend(first.into_iter().flat_map(machine)),
-            Kind::Alone | Kind::Halves => self.part(&f.nodes, others()),
-            Kind::Bridge => self.part(&f.nodes[..f.nodes.len() - 1], others()),
+            Kind::Isolate | Kind::Halves => self.partition(&f.nodes, others()),
+            Kind::Bridge => self.partition(&f.nodes[..f.nodes.len() - 1], others()),
             Kind::OneWay => self.cut.extend(f.nodes[1..].iter().map(|to| (f.nodes[0], *to))),
             Kind::Slow => self.slow.extend(first),
-            Kind::Move | Kind::Rot => {}
+            Kind::Move | Kind::Corruption => {}
         }
     }
 
-    fn part(&mut self, side: &[u32], others: impl Iterator<Item = u32>) {
+    fn partition(&mut self, side: &[u32], others: impl Iterator<Item = u32>) {
         for b in others {
             self.cut.extend(side.iter().flat_map(|a| [(*a, b), (b, *a)]));
         }
     }
 }
 
-/// What runs on a node.
+/// Returns the daemons that run on a node.
 pub fn machine(node: u32) -> impl Iterator<Item = Process> {
     (node <= METADS).then_some(Process::Metad(node)).into_iter().chain([Process::Blockd(node)])
 }
@@ -276,10 +271,10 @@ mod tests {
     const MINUTES: u64 = 60_000;
 
     #[test]
-    fn a_plan_follows_from_its_seed_alone() {
+    fn plan_depends_only_on_the_seed() {
         assert_eq!(plan(7, 5, 5 * MINUTES), plan(7, 5, 5 * MINUTES));
         assert_ne!(plan(7, 5, 5 * MINUTES), plan(8, 5, 5 * MINUTES));
-        // For ever: a seed that was written down must mean the same.
+        // A recorded seed must keep producing the same plan in later versions.
         let first: Vec<String> = plan(1, 5, 20_000).iter().map(|f| format!("{} {f}", f.at_ms)).collect();
         assert_eq!(first, PLAN_OF_SEED_1);
     }
@@ -293,16 +288,16 @@ mod tests {
     ];
 
     #[test]
-    fn every_kind_has_its_turn_and_all_is_over_in_time() {
+    fn plan_includes_every_kind_and_ends_in_time() {
         for seed in 0..200 {
             let all = plan(seed, 5, 3 * MINUTES);
             let kinds: BTreeSet<Kind> = all.iter().map(|f| f.kind).collect();
             assert_eq!(kinds.len(), Kind::MAIN.len() + 2, "seed {seed}: {kinds:?}");
-            for rot in all.iter().filter(|f| f.kind == Kind::Rot) {
-                let then = all.iter().filter(|f| (f.at_ms..=f.end_ms()).contains(&rot.at_ms));
-                assert_eq!(then.count(), 1, "seed {seed}: rot comes alone");
+            for corrupt in all.iter().filter(|f| f.kind == Kind::Corruption) {
+                let then = all.iter().filter(|f| (f.at_ms..=f.end_ms()).contains(&corrupt.at_ms));
+                assert_eq!(then.count(), 1, "seed {seed}: corruption must not overlap another fault");
             }
-            assert!(all.iter().all(|f| f.at_ms >= CALM && f.end_ms() <= 3 * MINUTES), "seed {seed}");
+            assert!(all.iter().all(|f| f.at_ms >= WARMUP_MS && f.end_ms() <= 3 * MINUTES), "seed {seed}");
             assert!(all.iter().all(|f| f.nodes.iter().all(|n| (1..=5).contains(n))), "seed {seed}");
         }
     }
@@ -312,22 +307,25 @@ mod tests {
     }
 
     #[test]
-    fn a_bridge_hears_both_sides_and_the_sides_do_not_hear_each_other() {
-        let w = World::of([&fault(Kind::Bridge, &[1, 2])], 4);
+    fn partitions_block_the_expected_directions() {
+        let w = TargetState::of([&fault(Kind::Bridge, &[1, 2])], 4);
         assert_eq!(w.cut, BTreeSet::from([(1, 3), (3, 1), (1, 4), (4, 1)]));
-        let w = World::of([&fault(Kind::Halves, &[1, 2])], 3);
+        let w = TargetState::of([&fault(Kind::Halves, &[1, 2])], 3);
         assert_eq!(w.cut, BTreeSet::from([(1, 3), (3, 1), (2, 3), (3, 2)]));
-        let w = World::of([&fault(Kind::OneWay, &[3, 1])], 3);
+        let w = TargetState::of([&fault(Kind::OneWay, &[3, 1])], 3);
         assert_eq!(w.cut, BTreeSet::from([(3, 1)]));
     }
 
     #[test]
-    fn what_two_faults_want_ends_with_the_second() {
+    fn overlapping_faults_combine() {
         let (kill, machine) = (fault(Kind::Kill, &[2]), fault(Kind::Machine, &[2]));
-        let both = World::of([&kill, &machine], 5);
+        let both = TargetState::of([&kill, &machine], 5);
         assert_eq!(both.dead, BTreeSet::from([Process::Metad(2), Process::Blockd(2)]));
-        assert_eq!(World::of([&kill], 5).dead, BTreeSet::from([Process::Blockd(2)]));
-        assert_eq!(World::of([&fault(Kind::Machine, &[5])], 5).dead, BTreeSet::from([Process::Blockd(5)]));
-        assert_eq!(World::of([&fault(Kind::Everything, &[])], 5).dead.len(), 8);
+        assert_eq!(TargetState::of([&kill], 5).dead, BTreeSet::from([Process::Blockd(2)]));
+        assert_eq!(
+            TargetState::of([&fault(Kind::Machine, &[5])], 5).dead,
+            BTreeSet::from([Process::Blockd(5)])
+        );
+        assert_eq!(TargetState::of([&fault(Kind::Everything, &[])], 5).dead.len(), 8);
     }
 }

@@ -1,9 +1,10 @@
-//! The drawing: the nodes with what was done to them and where the guests sat, and below it each volume's latencies.
+//! The SVG chart: a timeline of each node's faults and the guests' location, above a latency heat map per
+//! volume.
 
 use super::measure::Op;
-use crate::nemesis::Seen;
-use crate::plan::Kind;
-use crate::seat::Move;
+use crate::faults::nemesis::ExecutedFault;
+use crate::faults::plan::Kind;
+use crate::workload::attachment::Move;
 use oracle::VolumeNumber;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -12,12 +13,12 @@ const LEFT: u64 = 84;
 const WIDTH: u64 = 1_100;
 const ROW: u64 = 30;
 const GAP: u64 = 34;
-/// One cell of the latencies.
+/// The width and height of a heat map cell.
 const CELL: (u64, u64) = (4, 2);
-/// Shortest and longest latency that is drawn, as powers of two of microseconds, four steps each.
+/// The lowest and highest latency drawn, on the scale of `step`.
 const STEPS: (u64, u64) = (6 * 4, 25 * 4);
 const HEAT: u64 = (STEPS.1 - STEPS.0) * CELL.1;
-const MARKS: [(u64, &str); 6] = [
+const AXIS_LABELS: [(u64, &str); 6] = [
     (100, "0.1 ms"),
     (1_000, "1 ms"),
     (10_000, "10 ms"),
@@ -29,14 +30,14 @@ const GUESTS: [&str; 2] = ["#1d3557", "#8d3b97"];
 
 pub struct Chart<'a> {
     pub nodes: u32,
-    /// Microseconds.
+    /// The duration of the run, in microseconds.
     pub length: u64,
     pub volumes: &'a [&'a str],
     pub ops: &'a [Op],
-    pub seen: &'a [Seen],
-    /// By volume.
+    pub executed: &'a [ExecutedFault],
+    /// The moves of each volume's guests.
     pub moves: &'a [Vec<Move>],
-    /// Moments at which something was found.
+    /// The times of anomalies, in microseconds.
     pub found: &'a [u64],
 }
 
@@ -44,15 +45,15 @@ fn colour(kind: Kind) -> &'static str {
     match kind {
         Kind::Kill | Kind::Machine | Kind::Leader | Kind::Everything | Kind::Power => "#d1495b",
         Kind::Stop | Kind::Pause => "#edae49",
-        Kind::Alone | Kind::Halves | Kind::Bridge | Kind::OneWay => "#457b9d",
+        Kind::Isolate | Kind::Halves | Kind::Bridge | Kind::OneWay => "#457b9d",
         Kind::Slow => "#9ac1c9",
         Kind::Full => "#66a182",
-        Kind::Rot => "#8c5e34",
+        Kind::Corruption => "#8c5e34",
         Kind::Move => "none",
     }
 }
 
-/// A logarithm in whole numbers: four steps for each doubling.
+/// Maps a latency to an integer logarithmic scale with four steps per doubling.
 fn step(us: u64) -> u64 {
     let us = us.max(1);
     let power = u64::from(us.ilog2());
@@ -66,7 +67,7 @@ impl Chart<'_> {
     fn row(node: u32) -> u64 {
         GAP + u64::from(node - 1) * ROW
     }
-    /// Top of a volume's latencies.
+    /// Returns the y coordinate of the top of a volume's heat map.
     fn panel(&self, volume: usize) -> u64 {
         Chart::row(self.nodes + 1) + GAP + u64::try_from(volume).unwrap_or(0) * (HEAT + GAP)
     }
@@ -74,7 +75,7 @@ impl Chart<'_> {
     pub fn draw(&self) -> String {
         let height = self.panel(self.volumes.len());
         let mut svg = format!(
-            "<svg viewBox=\"0 0 {} {height}\" role=\"img\" aria-label=\"what happened\">\n",
+            "<svg viewBox=\"0 0 {} {height}\" role=\"img\" aria-label=\"timeline of faults and latencies\">\n",
             LEFT + WIDTH + 16
         );
         self.axis(&mut svg, height);
@@ -107,9 +108,9 @@ impl Chart<'_> {
             let _ = writeln!(svg, "<text class=\"name\" x=\"{}\" y=\"{}\">n{n}</text>", LEFT - 12, y + 17);
             let _ = writeln!(svg, "<path class=\"row\" d=\"M{LEFT} {} H{}\"/>", y + ROW - 3, LEFT + WIDTH);
         }
-        // Of each node: until where its upper half is taken.
+        // For each node, the x coordinate up to which the upper half of its row is occupied.
         let mut taken: BTreeMap<u32, u64> = BTreeMap::new();
-        for s in self.seen.iter().filter(|s| s.fault.kind != Kind::Move) {
+        for s in self.executed.iter().filter(|s| s.fault.kind != Kind::Move) {
             let (x, end) = (self.x(s.from_us), self.x(s.to_us));
             let width = end.saturating_sub(x).max(3);
             let nodes = match s.fault.kind {
@@ -134,7 +135,7 @@ impl Chart<'_> {
         }
     }
 
-    /// Where each volume's guests sat: a line that goes from node to node.
+    /// Draws the location of each volume's guests as a line that moves between the node rows.
     fn guests(&self, svg: &mut String) {
         for ((moves, colour), shift) in self.moves.iter().zip(GUESTS).zip([22, 25]) {
             let mut path = String::new();
@@ -155,7 +156,7 @@ impl Chart<'_> {
             "<text class=\"title\" fill=\"{colour}\" x=\"{LEFT}\" y=\"{}\">{name}</text>",
             top - 10
         );
-        for (us, label) in MARKS {
+        for (us, label) in AXIS_LABELS {
             let y = top + (STEPS.1 - step(us)) * CELL.1;
             let _ = writeln!(svg, "<path class=\"grid\" d=\"M{LEFT} {y} H{}\"/>", LEFT + WIDTH);
             let _ = writeln!(svg, "<text class=\"mark\" x=\"{}\" y=\"{}\">{label}</text>", LEFT - 8, y + 4);
@@ -163,10 +164,10 @@ impl Chart<'_> {
         let mut cells: BTreeMap<(u64, u64), u32> = BTreeMap::new();
         let mut lost: BTreeMap<u64, u32> = BTreeMap::new();
         let mine = |o: &&Op| o.volume == VolumeNumber(u32::try_from(volume).unwrap_or(u32::MAX));
-        for o in self.ops.iter().filter(mine).filter(|o| o.asked < self.length) {
-            let x = (self.x(o.asked) - LEFT) / CELL.0;
-            match o.took {
-                Some(took) => *cells.entry((x, step(took).clamp(STEPS.0, STEPS.1))).or_default() += 1,
+        for o in self.ops.iter().filter(mine).filter(|o| o.issued < self.length) {
+            let x = (self.x(o.issued) - LEFT) / CELL.0;
+            match o.latency {
+                Some(latency) => *cells.entry((x, step(latency).clamp(STEPS.0, STEPS.1))).or_default() += 1,
                 None => *lost.entry(x).or_default() += 1,
             }
         }
@@ -179,7 +180,7 @@ impl Chart<'_> {
             let x = LEFT + x * CELL.0;
             let _ = write!(
                 svg,
-                "<rect class=\"lost\" x=\"{x}\" y=\"{}\" width=\"4\" height=\"5\"><title>{count} without an answer</title></rect>",
+                "<rect class=\"lost\" x=\"{x}\" y=\"{}\" width=\"4\" height=\"5\"><title>{count} requests did not succeed</title></rect>",
                 top - 5
             );
         }
@@ -187,7 +188,7 @@ impl Chart<'_> {
     }
 }
 
-/// 95 -> 1:35
+/// Formats seconds as `m:ss`.
 pub fn clock(seconds: u64) -> String {
     format!("{}:{:02}", seconds / 60, seconds % 60)
 }

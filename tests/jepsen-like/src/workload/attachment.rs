@@ -1,11 +1,13 @@
-//! Where a volume's guests sit: on one node at a time, all of them. When they go elsewhere some cling to the old node for a while.
+//! Tracks the node on which a volume's guests are attached, and reconnects them when they move.
 //!
-//! Each sitting has a number, which is the oracle's client: what an older one left unanswered has happened when a newer one
-//! has its first answer, or never. So on the same node a newer one begins only when all connections of the older ones are closed.
+//! All guests of a volume move together, but some keep using the old node for a while. Each `Placement` has a
+//! number, which is the client number for the checker. The checker requires that an older client's pending
+//! request takes effect before a newer client's first result, or never. The cluster guarantees that only
+//! across nodes, so a new client on the same node waits until the older connections are closed.
 
-use crate::chance::Chance;
-use crate::cluster::Access;
+use crate::cluster::ClusterHandle;
 use crate::history::{History, micros};
+use crate::rng::Rng;
 use client::nbd_client::{Client, Error, Settings};
 use client::uri::Uri;
 use nbd::Errno;
@@ -19,164 +21,168 @@ const SETTINGS: Settings = Settings {
     request: Duration::from_secs(8),
     mode: nbd::Mode::Extended,
 };
-const RETRY: Duration = Duration::from_millis(50);
-/// How long guests knock at one node, or are started elsewhere at once.
-const KNOCK: [Duration; 3] = [Duration::ZERO, Duration::from_millis(1_500), Duration::from_secs(8)];
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// The possible times for which guests retry one node before they try another.
+const RETRY_PERIODS: [Duration; 3] = [Duration::ZERO, Duration::from_millis(1_500), Duration::from_secs(8)];
 
+/// One period of attachment to a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Sitting {
+pub struct Placement {
     pub client: u32,
     pub node: u32,
 }
 
-/// Where the guests went, and when.
+/// The start of a `Placement`, in microseconds since the start of the run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Move {
     pub us: u64,
-    pub at: Sitting,
+    pub at: Placement,
 }
 
 struct State {
-    now: Sitting,
+    now: Placement,
     since: Instant,
-    knock: Duration,
-    /// Guests with a connection, or about to have one.
-    open: BTreeMap<u32, Sitting>,
-    chance: Chance,
+    retry_period: Duration,
+    /// The guests that are connected or connecting.
+    open: BTreeMap<u32, Placement>,
+    rng: Rng,
     moves: Vec<Move>,
 }
 
-pub struct Seat {
+/// The attachment state that all guests of one volume share.
+pub struct Attachment {
     nodes: u32,
     start: Instant,
     state: Mutex<State>,
 }
 
-/// Nobody else is where he would be in the way of a new sitting.
-fn may_enter(now: Sitting, mut open: impl Iterator<Item = Sitting>) -> bool {
+/// Returns whether a guest may connect. Only connections of the current client, or of the previous client on
+/// another node, may be open.
+fn may_enter(now: Placement, mut open: impl Iterator<Item = Placement>) -> bool {
     open.all(|o| o == now || o.client + 1 == now.client && o.node != now.node)
 }
 
-impl Seat {
-    pub fn new(nodes: u32, start: Instant, mut chance: Chance) -> Seat {
-        let node = u32::try_from(chance.within(1, nodes.into())).expect("a node's number");
-        let (now, since, knock) = (Sitting { client: 1, node }, Instant::now(), KNOCK[2]);
+impl Attachment {
+    pub fn new(nodes: u32, start: Instant, mut rng: Rng) -> Attachment {
+        let node = u32::try_from(rng.within(1, nodes.into())).expect("the node number fits in u32");
+        let (now, since, retry_period) = (Placement { client: 1, node }, Instant::now(), RETRY_PERIODS[2]);
         let (open, moves) = (BTreeMap::new(), vec![Move { us: 0, at: now }]);
-        Seat { nodes, start, state: Mutex::new(State { now, since, knock, open, chance, moves }) }
+        Attachment { nodes, start, state: Mutex::new(State { now, since, retry_period, open, rng, moves }) }
     }
 
     fn locked(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn now(&self) -> Sitting {
+    pub fn current(&self) -> Placement {
         self.locked().now
     }
 
-    fn enter(&self, guest: u32) -> Option<Sitting> {
-        let mut s = self.locked();
-        let now = s.now;
-        if !may_enter(now, s.open.values().copied()) {
+    fn enter(&self, guest: u32) -> Option<Placement> {
+        let mut state = self.locked();
+        let now = state.now;
+        if !may_enter(now, state.open.values().copied()) {
             return None;
         }
-        s.open.insert(guest, now);
+        state.open.insert(guest, now);
         Some(now)
     }
 
-    fn left(&self, guest: u32) {
+    fn leave(&self, guest: u32) {
         self.locked().open.remove(&guest);
     }
 
-    /// All go elsewhere, to the named node or to any, unless they have left that sitting already.
-    pub fn go(&self, from: Sitting, to: Option<u32>) {
-        let mut s = self.locked();
-        if s.now != from {
+    /// Moves the guests to node `to`, or to a random other node. Does nothing if they have already left
+    /// `from`.
+    pub fn move_guests(&self, from: Placement, to: Option<u32>) {
+        let mut state = self.locked();
+        if state.now != from {
             return;
         }
         let node = to.unwrap_or_else(|| {
             let others: Vec<u32> = (1..=self.nodes).filter(|n| *n != from.node).collect();
-            s.chance.pick(&others)
+            state.rng.pick(&others)
         });
-        s.knock = s.chance.pick(&KNOCK);
-        let at = Sitting { client: from.client + 1, node };
-        (s.now, s.since) = (at, Instant::now());
-        s.moves.push(Move { us: micros(self.start), at });
+        state.retry_period = state.rng.pick(&RETRY_PERIODS);
+        let at = Placement { client: from.client + 1, node };
+        (state.now, state.since) = (at, Instant::now());
+        state.moves.push(Move { us: micros(self.start), at });
     }
 
     pub fn moves(&self) -> Vec<Move> {
         self.locked().moves.clone()
     }
 
-    /// Nobody opened it here: he tries again, or all try elsewhere.
-    fn closed_door(&self, at: Sitting) {
-        let s = self.locked();
-        let enough = s.now == at && s.since.elapsed() >= s.knock;
-        drop(s);
+    /// Handles a failed connection attempt, and moves the guests once the retry period has passed.
+    fn connect_failed(&self, at: Placement) {
+        let state = self.locked();
+        let enough = state.now == at && state.since.elapsed() >= state.retry_period;
+        drop(state);
         if enough {
-            self.go(at, None);
+            self.move_guests(at, None);
         }
     }
 }
 
-/// One guest, with its place.
-pub struct Chair<'a> {
-    pub seat: &'a Seat,
+/// One guest's means of connecting to its volume.
+pub struct Connector<'a> {
+    pub attachment: &'a Attachment,
     pub guest: u32,
     pub volume: &'a str,
-    pub access: &'a Access,
+    pub handle: &'a ClusterHandle,
     pub stop: &'a AtomicBool,
-    /// It gives up then.
+    /// The deadline at which the guest stops in any case.
     pub until: Instant,
 }
 
-impl Chair<'_> {
+impl Connector<'_> {
     pub fn stopped(&self) -> bool {
         self.stop.load(Ordering::Relaxed) || Instant::now() > self.until
     }
 
-    /// A request failed, though the disk is this guest's.
-    pub fn complain(&self, history: &History, workload: &str, at: Sitting, error: &Error) {
+    /// Records a failed request as an anomaly, unless a move, a shutdown or a fault explains it.
+    pub fn report_error(&self, history: &History, workload: &str, at: Placement, error: &Error) {
         let Error::Request(errno) = error else {
             if let Error::Broken(how) = error {
-                history.found(format!("{workload}: n{} breaks the protocol: {how}", at.node));
+                history.anomaly(format!("{workload}: n{} violated the NBD protocol: {how}", at.node));
             }
-            if matches!(error, Error::Timeout) && history.must_answer(Instant::now() - SETTINGS.request) {
-                history.found(format!("{workload}: a request hangs on n{}", at.node));
+            if matches!(error, Error::Timeout) && history.must_complete(Instant::now() - SETTINGS.request) {
+                history.anomaly(format!("{workload}: a request hangs on n{}", at.node));
             }
             return;
         };
         if *errno == Errno::NoSpace && history.may_be_full() {
-            return history.did("requests without space", 1);
+            return history.count("out-of-space errors", 1);
         }
-        if self.seat.now() == at && *errno != Errno::Shutdown {
-            history.found(format!("{workload}: {errno} on n{}", at.node));
+        if self.attachment.current() == at && *errno != Errno::Shutdown {
+            history.anomaly(format!("{workload}: {errno} on n{}", at.node));
         }
     }
 
-    /// Connects until it is stopped; `work` uses a connection for as long as it likes.
-    pub fn sit(&self, mut work: impl FnMut(&mut Client, Sitting) -> Result<(), Error>) {
+    /// Connects repeatedly until the guest is stopped, and passes each connection to `work`.
+    pub fn connect_loop(&self, mut work: impl FnMut(&mut Client, Placement) -> Result<(), Error>) {
         while !self.stopped() {
-            let Some(sitting) = self.seat.enter(self.guest) else {
-                std::thread::sleep(RETRY);
+            let Some(placement) = self.attachment.enter(self.guest) else {
+                std::thread::sleep(RETRY_INTERVAL);
                 continue;
             };
-            let uri = Uri::unix(self.access.socket(sitting.node), self.volume);
-            // The connection is closed before the place is free.
-            // Who was let in when the guests had gone elsewhere turns round: a newer sitting may have been served meanwhile, and be over.
-            let worked = Client::connect(&uri, SETTINGS).map(|mut client| {
-                if self.seat.now() == sitting { work(&mut client, sitting) } else { Ok(()) }
+            let uri = Uri::unix(self.handle.socket(placement.node), self.volume);
+            // The connection must be closed before the guest is unregistered. It is dropped unused if the
+            // guests moved while it was opening, because a newer client may already have been served.
+            let result = Client::connect(&uri, SETTINGS).map(|mut client| {
+                if self.attachment.current() == placement { work(&mut client, placement) } else { Ok(()) }
             });
-            self.seat.left(self.guest);
-            match worked {
+            self.attachment.leave(self.guest);
+            match result {
                 Ok(Ok(())) => {}
-                // As a hypervisor: it connects again, or the guest is started elsewhere.
+                // Like a hypervisor, either reconnect or restart the guest on another node.
                 Ok(Err(_)) => {
-                    let stays = sitting.client % 2 == 0;
-                    self.seat.go(sitting, stays.then_some(sitting.node));
+                    let stays = placement.client % 2 == 0;
+                    self.attachment.move_guests(placement, stays.then_some(placement.node));
                 }
                 Err(_) => {
-                    self.seat.closed_door(sitting);
-                    std::thread::sleep(RETRY);
+                    self.attachment.connect_failed(placement);
+                    std::thread::sleep(RETRY_INTERVAL);
                 }
             }
         }
@@ -187,12 +193,12 @@ impl Chair<'_> {
 mod tests {
     use super::*;
 
-    fn at(client: u32, node: u32) -> Sitting {
-        Sitting { client, node }
+    fn at(client: u32, node: u32) -> Placement {
+        Placement { client, node }
     }
 
     #[test]
-    fn only_the_sitting_before_may_linger_and_only_elsewhere() {
+    fn only_the_previous_client_may_linger_on_another_node() {
         for (open, may) in [
             (vec![], true),
             (vec![at(5, 1)], true),
@@ -205,19 +211,19 @@ mod tests {
     }
 
     #[test]
-    fn who_is_late_sends_nobody_away() {
-        let seat = Seat::new(3, Instant::now(), Chance::new(1, 1));
-        let first = seat.now();
-        assert_eq!(seat.enter(7), Some(first));
-        seat.go(first, Some(first.node));
-        let second = seat.now();
+    fn outdated_move_is_ignored() {
+        let attachment = Attachment::new(3, Instant::now(), Rng::new(1, 1));
+        let first = attachment.current();
+        assert_eq!(attachment.enter(7), Some(first));
+        attachment.move_guests(first, Some(first.node));
+        let second = attachment.current();
         assert_eq!(second, at(2, first.node));
-        assert_eq!(seat.enter(8), None, "guest 7 has its old connection to this node");
-        seat.left(7);
-        assert_eq!(seat.enter(8), Some(second));
-        seat.go(first, None);
-        assert_eq!(seat.now(), second);
-        seat.go(second, None);
-        assert_ne!(seat.now().node, second.node);
+        assert_eq!(attachment.enter(8), None, "guest 7 still has its old connection to this node");
+        attachment.leave(7);
+        assert_eq!(attachment.enter(8), Some(second));
+        attachment.move_guests(first, None);
+        assert_eq!(attachment.current(), second);
+        attachment.move_guests(second, None);
+        assert_ne!(attachment.current().node, second.node);
     }
 }

@@ -1,10 +1,12 @@
-//! A bank on blocks: each transfer goes into a journal block first, then to both accounts. Whoever opens the disk completes the
-//! last transfer from the journal, as any database does. That works only if order and "or never" hold: a write of a guest that has
-//! gone, landing later, makes money.
+//! The bank workload, which checks write ordering the way a database depends on it.
+//!
+//! Each transfer is written to a journal block with FUA, and then to both accounts. Every new connection
+//! redoes the last transfer from the journal and compares the accounts with the expected balances. A write
+//! from an old connection that takes effect after a new one has started would change the total.
 
-use crate::chance::Chance;
 use crate::history::History;
-use crate::seat::{Chair, Sitting};
+use crate::rng::Rng;
+use crate::workload::attachment::{Connector, Placement};
 use client::nbd_client::{Client, Error};
 use nbd::client::Command;
 use proto::limits::BLOCK;
@@ -12,13 +14,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 const ACCOUNTS: u64 = 16;
-const START: u64 = 1_000;
+/// The initial balance of each account.
+const INITIAL_BALANCE: u64 = 1_000;
 const PAUSE: Duration = Duration::from_millis(5);
-/// For the last look.
-const LAST: Duration = Duration::from_secs(60);
-const MARK: u64 = 0x6b6e_6162_6b6e_6162;
+/// The timeout of the final audit.
+const FINAL_AUDIT_TIMEOUT: Duration = Duration::from_secs(60);
+const MAGIC: u64 = 0x6b6e_6162_6b6e_6162;
 
-/// A block of four numbers, again and again: in pieces it is not whole.
+/// The contents of a block. The four words are repeated to fill it, which makes torn blocks detectable.
 type Words = [u64; 4];
 
 fn block(words: Words) -> Vec<u8> {
@@ -43,34 +46,34 @@ struct Transfer {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Account {
-    /// The last transfer that touched it.
+    /// The number of the last transfer applied to the account.
     number: u64,
     balance: u64,
 }
 
-/// Transfer and accounts as they are on the disk.
+/// The journal entry and the accounts as read from the volume.
 struct Disk {
     journal: Transfer,
     accounts: Vec<Account>,
 }
 
 impl Disk {
-    /// From `ACCOUNTS` + 1 blocks.
+    /// Parses the journal block and the account blocks that follow it.
     fn read(data: &[u8]) -> Result<Disk, String> {
         let mut all = Vec::new();
         for (i, bytes) in data.chunks_exact(BLOCK).enumerate() {
-            all.push(words(bytes).ok_or_else(|| format!("block {i} is in pieces"))?);
+            all.push(words(bytes).ok_or_else(|| format!("block {i} is torn"))?);
         }
         let [number, from, to, amount] = all[0];
         let account = |w: &Words| Account { number: w[0], balance: w[1] };
-        if let Some(i) = all[1..].iter().zip(1..).find(|(w, i)| w[2] != *i || w[3] != MARK).map(|(_, i)| i) {
+        if let Some(i) = all[1..].iter().zip(1..).find(|(w, i)| w[2] != *i || w[3] != MAGIC).map(|(_, i)| i) {
             return Err(format!("block {i} is not account {i}"));
         }
         let accounts = all[1..].iter().map(account).collect();
         Ok(Disk { journal: Transfer { number, from, to, amount }, accounts })
     }
 
-    /// Completes the journal's transfer; the accounts that it had to write.
+    /// Applies the journaled transfer where it is missing, and returns the accounts that changed.
     fn redo(&mut self) -> Vec<u64> {
         let t = self.journal;
         let mut written = Vec::new();
@@ -91,145 +94,150 @@ impl Disk {
 }
 
 pub struct Bank<'a> {
-    chair: Chair<'a>,
+    connector: Connector<'a>,
     history: &'a History,
-    chance: Chance,
-    /// What must be there. Empty until the bank has opened.
-    books: Vec<Account>,
+    rng: Rng,
+    /// The expected accounts. Empty until the volume has been initialized.
+    expected: Vec<Account>,
+    /// The number of the last completed transfer.
     done: u64,
-    /// Sent, and not known to be done; true if its journal block was acknowledged.
+    /// The transfer in progress, and whether its journal write was acknowledged.
     pending: Option<(Transfer, bool)>,
 }
 
 impl<'a> Bank<'a> {
-    pub fn new(chair: Chair<'a>, history: &'a History, chance: Chance) -> Bank<'a> {
-        Bank { chair, history, chance, books: Vec::new(), done: 0, pending: None }
+    pub fn new(connector: Connector<'a>, history: &'a History, rng: Rng) -> Bank<'a> {
+        Bank { connector, history, rng, expected: Vec::new(), done: 0, pending: None }
     }
 
     pub fn run(mut self) {
-        let chair = Chair { ..self.chair };
-        chair.sit(|client, sitting| {
-            let worked = self.work(client, sitting);
-            if let Err(e) = &worked {
-                chair.complain(self.history, "bank", sitting, e);
+        let connector = Connector { ..self.connector };
+        connector.connect_loop(|client, placement| {
+            let result = self.work(client, placement);
+            if let Err(e) = &result {
+                connector.report_error(self.history, "bank", placement, e);
             }
-            worked
+            result
         });
-        self.close();
+        self.final_audit();
     }
 
-    /// Opens it once more, elsewhere.
-    fn close(&mut self) {
-        let once = AtomicBool::new(false);
-        let chair = Chair { stop: &once, until: Instant::now() + LAST, ..self.chair };
-        chair.seat.go(chair.seat.now(), None);
-        chair.sit(|client, _| {
+    /// Audits the accounts one last time, from another node.
+    fn final_audit(&mut self) {
+        let audited = AtomicBool::new(false);
+        let connector =
+            Connector { stop: &audited, until: Instant::now() + FINAL_AUDIT_TIMEOUT, ..self.connector };
+        connector.attachment.move_guests(connector.attachment.current(), None);
+        connector.connect_loop(|client, _| {
             self.audit(client)?;
-            once.store(true, Ordering::Relaxed);
+            audited.store(true, Ordering::Relaxed);
             Ok(())
         });
-        if !once.load(Ordering::Relaxed) {
-            self.history.found(format!("bank: it cannot be read at the end, for {} s", LAST.as_secs()));
+        if !audited.load(Ordering::Relaxed) {
+            self.history.anomaly(format!(
+                "bank: the final audit did not complete within {} s",
+                FINAL_AUDIT_TIMEOUT.as_secs()
+            ));
         }
     }
 
-    fn work(&mut self, client: &mut Client, sitting: Sitting) -> Result<(), Error> {
-        if self.books.is_empty() {
-            self.found_it(client)?
+    fn work(&mut self, client: &mut Client, placement: Placement) -> Result<(), Error> {
+        if self.expected.is_empty() {
+            self.initialize(client)?
         } else {
             self.audit(client)?
         }
-        while !self.chair.stopped() && self.chair.seat.now() == sitting {
-            let asked = Instant::now();
+        while !self.connector.stopped() && self.connector.attachment.current() == placement {
+            let issued = Instant::now();
             self.transfer(client)?;
-            self.history.alive("bank", asked);
-            self.history.did("transfers", 1);
+            self.history.alive("bank", issued);
+            self.history.count("transfers", 1);
             std::thread::sleep(PAUSE);
         }
         Ok(())
     }
 
-    fn found_it(&mut self, client: &mut Client) -> Result<(), Error> {
+    fn initialize(&mut self, client: &mut Client) -> Result<(), Error> {
         let mut data = block([0; 4]);
         for account in 1..=ACCOUNTS {
-            data.extend(block([0, START, account, MARK]));
+            data.extend(block([0, INITIAL_BALANCE, account, MAGIC]));
         }
         client.write(0, &data)?;
         client.flush()?;
         (self.done, self.pending) = (0, None);
-        self.books = vec![Account { number: 0, balance: START }; (1..=ACCOUNTS).count()];
+        self.expected = vec![Account { number: 0, balance: INITIAL_BALANCE }; (1..=ACCOUNTS).count()];
         Ok(())
     }
 
-    /// Opens the disk as a database does, and compares it with the books.
+    /// Recovers from the journal and compares the accounts with the expected ones.
     fn audit(&mut self, client: &mut Client) -> Result<(), Error> {
         let data = client.read(0, (0..=ACCOUNTS).count() * BLOCK)?;
         let mut disk = match Disk::read(&data) {
             Ok(disk) => disk,
-            Err(why) => {
-                self.history.found(format!("bank: {why}"));
-                self.books.clear();
+            Err(reason) => {
+                self.history.anomaly(format!("bank: {reason}"));
+                self.expected.clear();
                 return Ok(());
             }
         };
         let number = disk.journal.number;
         match self.pending.take() {
-            Some((t, _)) if t == disk.journal => self.book(t),
+            Some((t, _)) if t == disk.journal => self.apply(t),
             Some((t, true)) => {
-                self.history.found(format!("bank: transfer {} is lost; the journal has {number}", t.number))
+                self.history.anomaly(format!("bank: transfer {} is lost; the journal has {number}", t.number))
             }
             _ if number != self.done => {
                 self.history
-                    .found(format!("bank: the journal has transfer {number}, {} was the last", self.done));
+                    .anomaly(format!("bank: the journal has transfer {number}, expected {}", self.done));
             }
             _ => {}
         }
         for account in disk.redo() {
             self.write_account(client, account, disk.accounts[usize::try_from(account - 1).unwrap_or(0)])?;
         }
-        if disk.accounts != self.books {
+        if disk.accounts != self.expected {
             let total: u64 = disk.accounts.iter().map(|a| a.balance).sum();
-            self.history.found(format!(
-                "bank: the accounts hold {total} of {}: {:?}, must be {:?}",
-                START * ACCOUNTS,
+            self.history.anomaly(format!(
+                "bank: the accounts hold {total} of {}: {:?}, expected {:?}",
+                INITIAL_BALANCE * ACCOUNTS,
                 disk.accounts,
-                self.books
+                self.expected
             ));
         }
-        // It goes on with what there is.
-        (self.books, self.done) = (disk.accounts, number);
+        // Continue from the actual state, so that each anomaly is reported once.
+        (self.expected, self.done) = (disk.accounts, number);
         Ok(())
     }
 
-    fn book(&mut self, t: Transfer) {
-        let mut after = Disk { journal: t, accounts: std::mem::take(&mut self.books) };
+    fn apply(&mut self, t: Transfer) {
+        let mut after = Disk { journal: t, accounts: std::mem::take(&mut self.expected) };
         after.redo();
-        (self.books, self.done) = (after.accounts, t.number);
+        (self.expected, self.done) = (after.accounts, t.number);
     }
 
     fn transfer(&mut self, client: &mut Client) -> Result<(), Error> {
-        let from = self.chance.within(1, ACCOUNTS);
+        let from = self.rng.within(1, ACCOUNTS);
         let to = from % ACCOUNTS + 1;
-        let has = self.books[usize::try_from(from - 1).unwrap_or(0)].balance;
-        let t = Transfer { number: self.done + 1, from, to, amount: self.chance.within(0, has) };
+        let balance = self.expected[usize::try_from(from - 1).unwrap_or(0)].balance;
+        let t = Transfer { number: self.done + 1, from, to, amount: self.rng.within(0, balance) };
         self.pending = Some((t, false));
         let data = block([t.number, t.from, t.to, t.amount]);
         client.call(Command::Write { offset: 0, data: &data, fua: true })?;
         self.pending = Some((t, true));
-        let before = self.books.clone();
-        self.book(t);
-        // Until both are written the journal decides.
-        let after = std::mem::replace(&mut self.books, before);
+        let before = self.expected.clone();
+        self.apply(t);
+        // The transfer stays pending until both accounts are written.
+        let after = std::mem::replace(&mut self.expected, before);
         self.done -= 1;
         for account in [from, to] {
             self.write_account(client, account, after[usize::try_from(account - 1).unwrap_or(0)])?;
         }
-        (self.books, self.done, self.pending) = (after, t.number, None);
+        (self.expected, self.done, self.pending) = (after, t.number, None);
         Ok(())
     }
 
     fn write_account(&self, client: &mut Client, account: u64, a: Account) -> Result<(), Error> {
-        client.write(account * BLOCK as u64, &block([a.number, a.balance, account, MARK]))
+        client.write(account * BLOCK as u64, &block([a.number, a.balance, account, MAGIC]))
     }
 }
 
@@ -240,13 +248,13 @@ mod tests {
     fn disk(journal: Words, accounts: [(u64, u64); 2]) -> Disk {
         let mut data = block(journal);
         for ((number, balance), i) in accounts.into_iter().zip(1..) {
-            data.extend(block([number, balance, i, MARK]));
+            data.extend(block([number, balance, i, MAGIC]));
         }
         Disk::read(&data).unwrap()
     }
 
     #[test]
-    fn a_transfer_is_completed_once_wherever_it_stopped() {
+    fn redo_applies_a_transfer_exactly_once() {
         let journal = [7, 1, 2, 30];
         for (accounts, written) in [
             ([(3, 100), (6, 50)], vec![1, 2]),
@@ -262,11 +270,11 @@ mod tests {
     }
 
     #[test]
-    fn a_block_in_pieces_or_of_another_place_is_noticed() {
-        let mut data = [block([0; 4]), block([0, 5, 1, MARK])].concat();
+    fn torn_and_misplaced_blocks_are_detected() {
+        let mut data = [block([0; 4]), block([0, 5, 1, MAGIC])].concat();
         data[BLOCK + 4000] ^= 1;
-        assert!(Disk::read(&data).is_err_and(|e| e.contains("pieces")));
-        let data = [block([0; 4]), block([0, 5, 2, MARK])].concat();
+        assert!(Disk::read(&data).is_err_and(|e| e.contains("torn")));
+        let data = [block([0; 4]), block([0, 5, 2, MAGIC])].concat();
         assert!(Disk::read(&data).is_err_and(|e| e.contains("not account 1")));
     }
 }

@@ -1,47 +1,48 @@
-//! Guests whose every block has one writer's mark: what they read is judged by the oracle.
+//! The register and log workloads. Every written block is stamped with its operation's ID, and the `oracle`
+//! crate checks the recorded reads for linearizability.
 
-use crate::chance::Chance;
 use crate::history::History;
-use crate::seat::{Chair, Sitting};
+use crate::rng::Rng;
+use crate::workload::attachment::{Connector, Placement};
 use blockctl::load::{Found, Stamp};
 use client::nbd_client::{Client, Error};
 use nbd::Errno;
-use nbd::client::{Command, Outcome as Said};
+use nbd::client::{Command, Outcome as NbdOutcome};
 use oracle::history::Span;
 use oracle::{OpId, OpKind, Outcome, VolumeNumber};
 use proto::limits::BLOCK;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Without an answer for so long guests are started elsewhere.
-const PATIENCE: Duration = Duration::from_secs(6);
-/// How long one clings to its old node.
-const CLING: [Duration; 3] = [Duration::ZERO, Duration::from_millis(700), Duration::from_secs(3)];
-/// What is under way when the run ends has so long to be answered.
-const DRAIN: Duration = Duration::from_secs(10);
-/// Answers are looked for at least so long.
-const SOON: Duration = Duration::from_millis(1);
-const LOOK: Duration = Duration::from_millis(20);
+/// The guests move to another node if a request takes this long.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
+/// The possible times for which a guest keeps using its old node after a move.
+const LINGER_TIMES: [Duration; 3] = [Duration::ZERO, Duration::from_millis(700), Duration::from_secs(3)];
+/// The time allowed for requests in flight when the run ends.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The shortest wait for a completion. `POLL_MAX` is the longest.
+const POLL_MIN: Duration = Duration::from_millis(1);
+const POLL_MAX: Duration = Duration::from_millis(20);
 
-/// Of the volume, for both patterns.
+/// The chunk size of the volumes, in bytes.
 pub const CHUNK: u64 = 16 << 20;
 pub const CHUNKS: u64 = 4;
 const CHUNK_BLOCKS: u64 = CHUNK / 4096;
-/// Registers per chunk: an extent.
+/// The number of registers per chunk, which fill one extent.
 const AREA: u64 = 16;
 
-/// What a guest does.
+/// A guest's access pattern.
 pub enum Pattern {
-    /// Few blocks, read and written by all of them: an extent in each chunk.
+    /// Several guests read and write the same few blocks: one extent in each chunk.
     Registers,
-    /// Appends, flushes now and then, and reads its newest part after each interruption.
+    /// Appends, flushes occasionally, and rereads the tail after each reconnect.
     Log { next: u64 },
-    /// Reads all that was ever written, once.
-    Everything { left: Vec<Span> },
+    /// Reads each of the remaining spans once.
+    Everything { remaining: Vec<Span> },
 }
 
 impl Pattern {
-    /// All registers of a pattern.
+    /// Returns all registers that the pattern can write.
     pub fn spans(&self) -> Vec<Span> {
         match self {
             Pattern::Registers => {
@@ -53,193 +54,205 @@ impl Pattern {
         }
     }
 
-    /// The first one of a connection: a read.
-    fn first(&mut self, chance: &mut Chance) -> Option<OpKind> {
+    /// Returns the first request of a connection, which is always a read.
+    fn first(&mut self, rng: &mut Rng) -> Option<OpKind> {
         let span = match self {
-            Pattern::Registers => chance.pick(&self.spans()),
+            Pattern::Registers => rng.pick(&self.spans()),
             Pattern::Log { next } => Span { first: next.saturating_sub(64), count: 64 },
-            Pattern::Everything { left } => *left.last()?,
+            Pattern::Everything { remaining } => *remaining.last()?,
         };
         Some(OpKind::Read { span })
     }
 
-    fn unanswered(&mut self, kind: &OpKind) {
-        if let (Pattern::Everything { left }, OpKind::Read { span }) = (self, kind) {
-            left.push(*span);
+    fn requeue(&mut self, kind: &OpKind) {
+        if let (Pattern::Everything { remaining }, OpKind::Read { span }) = (self, kind) {
+            remaining.push(*span);
         }
     }
 
-    /// `value` is what it writes, if it writes.
-    fn next(&mut self, chance: &mut Chance, value: u64) -> Option<OpKind> {
-        let dice = chance.below(100);
+    /// Returns the next request, or `None` if the pattern is finished. A write stores `value`.
+    fn next(&mut self, rng: &mut Rng, value: u64) -> Option<OpKind> {
+        let roll = rng.below(100);
         match self {
-            Pattern::Registers => Some(register_op(chance, dice, value)),
-            Pattern::Log { next } => Some(match dice {
+            Pattern::Registers => Some(register_op(rng, roll, value)),
+            Pattern::Log { next } => Some(match roll {
                 0..=4 => OpKind::Flush,
                 5..=9 => {
-                    OpKind::Read { span: Span { first: next.saturating_sub(chance.within(1, 64)), count: 1 } }
+                    OpKind::Read { span: Span { first: next.saturating_sub(rng.within(1, 64)), count: 1 } }
                 }
                 _ => {
-                    let count = chance.within(1, 16).min(CHUNKS * CHUNK_BLOCKS - *next);
+                    let count = rng.within(1, 16).min(CHUNKS * CHUNK_BLOCKS - *next);
                     let span = Span { first: *next, count };
                     *next = (*next + count) % (CHUNKS * CHUNK_BLOCKS);
-                    OpKind::Write { span, value, fua: dice < 15 }
+                    OpKind::Write { span, value, fua: roll < 15 }
                 }
             }),
-            Pattern::Everything { left } => left.pop().map(|span| OpKind::Read { span }),
+            Pattern::Everything { remaining } => remaining.pop().map(|span| OpKind::Read { span }),
         }
     }
 }
 
-fn register_op(chance: &mut Chance, dice: u64, value: u64) -> OpKind {
-    let area = chance.below(CHUNKS) * CHUNK_BLOCKS;
-    let span = match chance.below(10) {
+fn register_op(rng: &mut Rng, roll: u64, value: u64) -> OpKind {
+    let area = rng.below(CHUNKS) * CHUNK_BLOCKS;
+    let span = match rng.below(10) {
         0 => Span { first: area, count: AREA },
         1..=3 => {
-            let first = chance.below(AREA);
-            Span { first: area + first, count: chance.within(1, AREA - first) }
+            let first = rng.below(AREA);
+            Span { first: area + first, count: rng.within(1, AREA - first) }
         }
-        _ => Span { first: area + chance.below(AREA), count: 1 },
+        _ => Span { first: area + rng.below(AREA), count: 1 },
     };
-    match dice {
+    match roll {
         0..=44 => OpKind::Read { span },
         45..=46 => OpKind::Flush,
         47 => OpKind::Zero { span, fua: false },
-        _ => OpKind::Write { span, value, fua: dice < 53 },
+        _ => OpKind::Write { span, value, fua: roll < 53 },
     }
 }
 
-struct Flying {
+struct InFlight {
     op: OpId,
     kind: OpKind,
-    asked: Instant,
+    issued: Instant,
 }
 
 pub struct Guest<'a> {
-    pub chair: Chair<'a>,
+    pub connector: Connector<'a>,
     pub workload: &'static str,
     pub number: VolumeNumber,
-    /// Of this run: blocks of others are not ours.
+    /// The ID of this run, which is part of every stamp.
     pub run: u64,
     pub pattern: Pattern,
-    /// Requests in flight.
+    /// The maximum number of requests in flight.
     pub depth: usize,
-    /// Mean pause after each.
+    /// The mean pause between requests.
     pub think: Duration,
-    pub chance: Chance,
+    pub rng: Rng,
     pub history: &'a History,
 }
 
 impl Guest<'_> {
     pub fn run(mut self) {
-        let chair = Chair { ..self.chair };
-        chair.sit(|client, sitting| {
-            let mut flying = BTreeMap::new();
-            let worked = self.work(client, sitting, &mut flying);
-            for f in flying.into_values() {
-                self.history.answer(f.op, Outcome::Gone);
-                self.pattern.unanswered(&f.kind);
+        let connector = Connector { ..self.connector };
+        connector.connect_loop(|client, placement| {
+            let mut in_flight = BTreeMap::new();
+            let result = self.work(client, placement, &mut in_flight);
+            for request in in_flight.into_values() {
+                self.history.record_result(request.op, Outcome::Gone);
+                self.pattern.requeue(&request.kind);
             }
-            if let Err(Error::Broken(how)) = &worked {
-                self.history
-                    .found(format!("{}: n{} breaks the protocol: {how}", self.workload, sitting.node));
+            if let Err(Error::Broken(how)) = &result {
+                self.history.anomaly(format!(
+                    "{}: n{} violated the NBD protocol: {how}",
+                    self.workload, placement.node
+                ));
             }
-            worked
+            result
         });
     }
 
-    /// Until the guests have moved, the run ends, or the connection is of no use.
+    /// Issues requests until the guests move, the run ends or the connection fails.
     fn work(
         &mut self,
         client: &mut Client,
-        sitting: Sitting,
-        flying: &mut BTreeMap<u64, Flying>,
+        placement: Placement,
+        in_flight: &mut BTreeMap<u64, InFlight>,
     ) -> Result<(), Error> {
-        let (mut cling, mut drain, mut at) = (None, None, Instant::now());
-        let mut first = self.pattern.first(&mut self.chance);
+        let (mut linger, mut drain, mut at) = (None, None, Instant::now());
+        let mut first = self.pattern.first(&mut self.rng);
         let mut served = false;
         loop {
             let now = Instant::now();
-            let seat = self.chair.seat.now();
-            if seat != sitting {
-                let until = *cling.get_or_insert_with(|| now + self.chance.pick(&CLING));
-                if seat.node == sitting.node || now >= until {
+            let attachment = self.connector.attachment.current();
+            if attachment != placement {
+                let until = *linger.get_or_insert_with(|| now + self.rng.pick(&LINGER_TIMES));
+                if attachment.node == placement.node || now >= until {
                     return Ok(());
                 }
             }
-            let stopped = self.chair.stopped();
-            if stopped && (flying.is_empty() || now >= *drain.get_or_insert(now + DRAIN)) {
-                for f in flying.values().filter(|_| seat == sitting) {
-                    self.history.found(format!("{}: {:?} hangs on n{}", self.workload, f.kind, sitting.node));
+            let stopped = self.connector.stopped();
+            if stopped && (in_flight.is_empty() || now >= *drain.get_or_insert(now + DRAIN_TIMEOUT)) {
+                for request in in_flight.values().filter(|_| attachment == placement) {
+                    self.history.anomaly(format!(
+                        "{}: {:?} hangs on n{}",
+                        self.workload, request.kind, placement.node
+                    ));
                 }
                 return Ok(());
             }
-            // Nothing else before its first read is answered.
-            let free = !stopped && flying.len() < if served { self.depth } else { 1 };
+            // Issue nothing else until the first read has completed.
+            let free = !stopped && in_flight.len() < if served { self.depth } else { 1 };
             if free && now >= at {
                 let kind = first.take();
-                if !self.ask(client, sitting, kind, flying)? {
-                    return self.finish(client, sitting, flying);
+                if !self.issue(client, placement, kind, in_flight)? {
+                    return self.finish(client, placement, in_flight);
                 }
                 at = now + self.pause();
             }
-            let wait = if free { at.clamp(now + SOON, now + LOOK) } else { now + LOOK };
+            let wait = if free { at.clamp(now + POLL_MIN, now + POLL_MAX) } else { now + POLL_MAX };
             if let Some((cookie, result)) = client.next(wait)? {
-                let f = flying.remove(&cookie).expect("the client knows its cookies");
-                self.complete(sitting, f, result);
+                let request =
+                    in_flight.remove(&cookie).expect("every completion matches a submitted request");
+                self.complete(placement, request, result);
                 served = true;
             }
-            if let Some(f) = flying.values().find(|f| f.asked.elapsed() > PATIENCE) {
-                if seat == sitting && self.history.must_answer(f.asked) {
-                    self.history.found(format!("{}: {:?} hangs on n{}", self.workload, f.kind, sitting.node));
+            if let Some(request) =
+                in_flight.values().find(|request| request.issued.elapsed() > REQUEST_TIMEOUT)
+            {
+                if attachment == placement && self.history.must_complete(request.issued) {
+                    self.history.anomaly(format!(
+                        "{}: {:?} hangs on n{}",
+                        self.workload, request.kind, placement.node
+                    ));
                 }
-                self.chair.seat.go(sitting, None);
+                self.connector.attachment.move_guests(placement, None);
             }
         }
     }
 
     fn pause(&mut self) -> Duration {
         let most = u64::try_from(self.think.as_micros()).unwrap_or(0) * 2;
-        Duration::from_micros(self.chance.within(0, most))
+        Duration::from_micros(self.rng.within(0, most))
     }
 
-    /// False if there is nothing more to do.
-    fn ask(
+    /// Issues one request. Returns false if the pattern is finished, in which case the request is a final
+    /// flush.
+    fn issue(
         &mut self,
         client: &mut Client,
-        sitting: Sitting,
+        placement: Placement,
         kind: Option<OpKind>,
-        flying: &mut BTreeMap<u64, Flying>,
+        in_flight: &mut BTreeMap<u64, InFlight>,
     ) -> Result<bool, Error> {
         let mut done = false;
-        let (pattern, chance) = (&mut self.pattern, &mut self.chance);
-        let (op, kind) = self.history.ask(self.number, sitting.client, |value| {
-            kind.or_else(|| pattern.next(chance, value)).unwrap_or_else(|| {
+        let (pattern, rng) = (&mut self.pattern, &mut self.rng);
+        let (op, kind) = self.history.issue(self.number, placement.client, |value| {
+            kind.or_else(|| pattern.next(rng, value)).unwrap_or_else(|| {
                 done = true;
                 OpKind::Flush
             })
         });
         let data = kind.writes().filter(|(_, v)| *v != 0).map(|(span, v)| self.bytes(span, v));
         let cookie = client.submit(command(&kind, data.as_deref().unwrap_or_default()));
-        flying.insert(cookie, Flying { op, kind, asked: Instant::now() });
+        in_flight.insert(cookie, InFlight { op, kind, issued: Instant::now() });
         client.send()?;
         Ok(!done)
     }
 
-    /// Waits for what is under way; then the guest has no more to do.
+    /// Waits for the requests in flight and marks the guest as finished.
     fn finish(
         &mut self,
         client: &mut Client,
-        sitting: Sitting,
-        flying: &mut BTreeMap<u64, Flying>,
+        placement: Placement,
+        in_flight: &mut BTreeMap<u64, InFlight>,
     ) -> Result<(), Error> {
-        let until = Instant::now() + DRAIN;
-        while !flying.is_empty() {
+        let until = Instant::now() + DRAIN_TIMEOUT;
+        while !in_flight.is_empty() {
             let (cookie, result) = client.next(until)?.ok_or(Error::Timeout)?;
-            let f = flying.remove(&cookie).expect("the client knows its cookies");
-            self.complete(sitting, f, result);
+            let request = in_flight.remove(&cookie).expect("every completion matches a submitted request");
+            self.complete(placement, request, result);
         }
-        self.chair.stop.store(true, std::sync::atomic::Ordering::Relaxed);
+        self.connector.stop.store(true, std::sync::atomic::Ordering::Relaxed);
         Ok(())
     }
 
@@ -251,37 +264,37 @@ impl Guest<'_> {
         data
     }
 
-    fn complete(&mut self, sitting: Sitting, f: Flying, result: Result<Said, Errno>) {
-        let outcome = match (result, &f.kind) {
-            (Ok(Said::Read(data)), OpKind::Read { span }) => marks(self.run, *span, &data),
+    fn complete(&mut self, placement: Placement, request: InFlight, result: Result<NbdOutcome, Errno>) {
+        let outcome = match (result, &request.kind) {
+            (Ok(NbdOutcome::Read(data)), OpKind::Read { span }) => decode_stamps(self.run, *span, &data),
             (Ok(_), _) => Outcome::Done,
-            // It was told to go: what it hears now is that its disk has another guest.
-            (Err(_), _) if self.chair.seat.now() != sitting => Outcome::Gone,
+            // The guests have moved, so the old attachment is expected to fail.
+            (Err(_), _) if self.connector.attachment.current() != placement => Outcome::Gone,
             (Err(Errno::Shutdown), _) => Outcome::Gone,
-            // A part of it may have been written.
+            // The write may have been applied in part.
             (Err(Errno::NoSpace), _) if self.history.may_be_full() => {
-                self.history.did("requests without space", 1);
+                self.history.count("out-of-space errors", 1);
                 Outcome::Gone
             }
             (Err(errno), _) => {
-                eprintln!("{}: {errno} from n{} for {:?}", self.workload, sitting.node, f.kind);
+                eprintln!("{}: {errno} from n{} for {:?}", self.workload, placement.node, request.kind);
                 Outcome::Failed
             }
         };
         let good = matches!(outcome, Outcome::Done | Outcome::Read(_));
-        self.history.answer(f.op, outcome);
+        self.history.record_result(request.op, outcome);
         if good {
-            self.history.serves(self.number, sitting.client);
-            // Who clings to an old node says nothing of the new one.
-            if self.chair.seat.now() == sitting {
-                self.history.alive(self.workload, f.asked);
+            self.history.serves(self.number, placement.client);
+            // A result from the old node does not show that the new one is serving.
+            if self.connector.attachment.current() == placement {
+                self.history.alive(self.workload, request.issued);
             }
         }
     }
 }
 
-/// Whose marks the blocks bear.
-pub fn marks(run: u64, span: Span, data: &[u8]) -> Outcome {
+/// Decodes the stamps in the data of a read.
+pub fn decode_stamps(run: u64, span: Span, data: &[u8]) -> Outcome {
     let mut values = Vec::new();
     for (block, bytes) in span.each().zip(data.chunks_exact(BLOCK)) {
         match Stamp::read(bytes, block * BLOCK as u64) {
@@ -299,7 +312,7 @@ fn command<'a>(kind: &OpKind, data: &'a [u8]) -> Command<'a> {
     match kind {
         OpKind::Read { span } => Command::Read {
             offset: at(span),
-            len: u32::try_from(len(span)).expect("a few blocks"),
+            len: u32::try_from(len(span)).expect("the request length fits in u32"),
             whole: false,
         },
         OpKind::Write { span, fua, .. } => Command::Write { offset: at(span), data, fua: *fua },
