@@ -41,14 +41,12 @@ impl World {
             }
             Effect::Dial { link, to, .. } => self.dial(host, run_id, link, index_of(to)),
             Effect::Send { link, bytes } => {
-                if let Some((at, t)) = self.net.send(now, (host, run_id, link), bytes, &mut machine.rng) {
-                    self.queue.push(at, Scheduled::Net(t));
-                }
+                let transit = self.net.send(now, (host, run_id, link), bytes, &mut machine.rng);
+                self.schedule_transits(transit);
             }
             Effect::CloseLink { link } => {
-                if let Some((at, t)) = self.net.close(now, (host, run_id, link), &mut machine.rng) {
-                    self.queue.push(at, Scheduled::Net(t));
-                }
+                let transit = self.net.close(now, (host, run_id, link), &mut machine.rng);
+                self.schedule_transits(transit);
             }
             Effect::Meta { token, request } => {
                 if let MetaRequest::Propose { branch, epoch, changes } = &request {
@@ -87,10 +85,7 @@ impl World {
 
     fn dial_fails(&mut self, host: HostIndex, run_id: u64, link: LinkId, at_once: bool) {
         let after = if at_once { Span::micros(100) } else { Span::millis(self.rng.within(1000, 3000)) };
-        self.schedule(
-            after,
-            Scheduled::Input { host, run_id, input: Input::Event(Event::LinkClosed { link }) },
-        );
+        self.schedule_event(after, host, run_id, Event::LinkClosed { link });
     }
 
     pub fn dial_arrives(&mut self, host: HostIndex, run_id: u64, link: LinkId, to: HostIndex) {
@@ -110,7 +105,7 @@ impl World {
         let after = self.net.delay(to, host, &mut self.rng);
         // The dialer must learn that it is connected before any data reaches it.
         self.net.not_before(conn, 0, self.now + after);
-        self.schedule(after, Scheduled::Input { host, run_id, input: Input::Event(Event::Dialled { link }) });
+        self.schedule_event(after, host, run_id, Event::Dialled { link });
         self.input(to, acceptor.run_id, Input::Event(Event::Accepted { link: accepted }));
     }
 
@@ -154,9 +149,8 @@ impl World {
         for d in &mut machine.disks {
             d.medium.kill(&mut |n| rng.below(n));
         }
-        for (at, t) in self.net.process_gone(now, host, &mut self.rng) {
-            self.queue.push(at, Scheduled::Net(t));
-        }
+        let transits = self.net.process_gone(now, host, &mut self.rng);
+        self.schedule_transits(transits);
         self.end_clients_on(host);
     }
 
@@ -186,9 +180,8 @@ impl World {
             }
             d.medium.power_loss(&mut |n| rng.below(n));
         }
-        for (at, t) in self.net.machine_gone(now, host, &mut self.rng) {
-            self.queue.push(at, Scheduled::Net(t));
-        }
+        let transits = self.net.machine_gone(now, host, &mut self.rng);
+        self.schedule_transits(transits);
         self.end_clients_on(host);
         self.record_power_loss(host);
         self.keep_corruption_survivable();

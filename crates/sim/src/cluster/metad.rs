@@ -308,12 +308,12 @@ impl World {
             let later = Span(metad.rng.pick(&[1_000_000, 100_000_000, 3_000_000_000, 12_000_000_000]));
             let duplicate = MetadEvent::Request { host, run_id, token, request: request.clone() };
             self.counts.fault(Fault::CommandDuplicated);
-            self.schedule(later, Scheduled::Metad(duplicate));
+            self.schedule_metad(later, duplicate);
         }
         if passes {
-            self.schedule(after, Scheduled::Metad(MetadEvent::Request { host, run_id, token, request }));
+            self.schedule_metad(after, MetadEvent::Request { host, run_id, token, request });
         }
-        self.schedule(timeout, Scheduled::Metad(MetadEvent::Timeout { host, run_id, token }));
+        self.schedule_metad(timeout, MetadEvent::Timeout { host, run_id, token });
     }
 
     fn handle_node_request(&mut self, host: HostIndex, run_id: u64, token: u64, request: MetaRequest) {
@@ -374,7 +374,7 @@ impl World {
                 }
                 let after = metad.delay();
                 let message = MetadEvent::Answer { host: a.host, run_id: a.run_id, token: a.token, answer };
-                self.schedule(after, Scheduled::Metad(message));
+                self.schedule_metad(after, message);
             }
             ServiceEffect::AnswerAdmin { token, answer } => self.handle_admin_response(token, answer),
             ServiceEffect::Push { node, update } => self.push(index_of(node), update),
@@ -405,17 +405,11 @@ impl World {
                 duplicate: true,
             };
             self.counts.fault(Fault::CommandDuplicated);
-            self.schedule(later, Scheduled::Metad(duplicate));
+            self.schedule_metad(later, duplicate);
         }
-        self.schedule(
+        self.schedule_metad(
             after,
-            Scheduled::Metad(MetadEvent::Commit {
-                term,
-                proposal: Some(proposal),
-                command,
-                proposal_id,
-                duplicate: false,
-            }),
+            MetadEvent::Commit { term, proposal: Some(proposal), command, proposal_id, duplicate: false },
         );
     }
 
@@ -435,9 +429,9 @@ impl World {
             if self.metad.rng.permille(600) {
                 let after = Span::millis(300);
                 let command = Box::new(command.clone());
-                self.schedule(
+                self.schedule_metad(
                     after,
-                    Scheduled::Metad(MetadEvent::Commit { term, proposal, command, proposal_id, duplicate }),
+                    MetadEvent::Commit { term, proposal, command, proposal_id, duplicate },
                 );
             }
             return;
@@ -542,7 +536,7 @@ impl World {
         self.metad.streams[host] =
             Stream { run_id, number: self.metad.streams[host].number, ..Stream::default() };
         let after = self.metad.delay();
-        self.schedule(after, Scheduled::Metad(MetadEvent::Watch { host, run_id }));
+        self.schedule_metad(after, MetadEvent::Watch { host, run_id });
     }
 
     fn open_watch_stream(&mut self, host: HostIndex, run_id: u64) {
@@ -556,7 +550,7 @@ impl World {
             || metad.faults.drop_responses.contains(&host)
         {
             let after = Span::millis(metad.rng.within(100, 500));
-            return self.schedule(after, Scheduled::Metad(MetadEvent::Watch { host, run_id }));
+            return self.schedule_metad(after, MetadEvent::Watch { host, run_id });
         }
         let s = &mut metad.streams[host];
         s.open = true;
@@ -577,7 +571,7 @@ impl World {
             self.serve(ServiceEvent::WatchClosed { node });
         }
         let after = Span::millis(self.metad.rng.within(50, 500));
-        self.schedule(after, Scheduled::Metad(MetadEvent::Watch { host, run_id }));
+        self.schedule_metad(after, MetadEvent::Watch { host, run_id });
     }
 
     fn push(&mut self, host: HostIndex, update: WatchUpdate) {
@@ -638,7 +632,7 @@ impl World {
                 if kind == Fault::ControlTwoWay {
                     metad.faults.drop_requests.insert(host);
                 }
-                self.schedule(duration, Scheduled::FaultStep(FaultStep::Control { host }));
+                self.schedule_step(duration, FaultStep::Control { host });
                 self.break_watch_stream(host);
             }
             Fault::Leaderless => {
@@ -648,17 +642,17 @@ impl World {
                 // Occasionally outlast the nodes' request timeout.
                 let duration = if metad.rng.permille(80) { Span::secs(12) } else { duration };
                 self.lose_leader();
-                self.schedule(duration, Scheduled::FaultStep(FaultStep::Leader));
+                self.schedule_step(duration, FaultStep::Leader);
             }
             Fault::MetadSlow => {
                 metad.faults.slow = Span::millis(metad.rng.pick(&[20, 200, 900]));
-                self.schedule(duration, Scheduled::FaultStep(FaultStep::MetadFast));
+                self.schedule_step(duration, FaultStep::MetadFast);
             }
             Fault::DriveDrained => {
                 let drives = metad.drives_of(node_of(host));
                 let drive = metad.rng.pick(&drives);
                 self.admin(meta::AdminRequest::DriveRetire { drive, retire: true });
-                self.schedule(Span(duration.0 * 2), Scheduled::FaultStep(FaultStep::Undrain { drive }));
+                self.schedule_step(Span(duration.0 * 2), FaultStep::Undrain { drive });
             }
             // These faults are counted when they take effect.
             Fault::ResponseLost => {
@@ -709,7 +703,7 @@ impl World {
     pub fn partition_control(&mut self, host: HostIndex, duration: Span) {
         self.metad.faults.drop_responses.insert(host);
         self.metad.faults.drop_requests.insert(host);
-        self.schedule(duration, Scheduled::FaultStep(FaultStep::Control { host }));
+        self.schedule_step(duration, FaultStep::Control { host });
         self.break_watch_stream(host);
     }
 

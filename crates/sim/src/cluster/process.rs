@@ -106,6 +106,6 @@ impl World {
         // The operator repairs the drive and restarts the process.
         let run_id = self.hosts[host].run_id;
         let after = Span::millis(self.rng.within(500, 8000));
-        self.schedule(after, Scheduled::FaultStep(crate::faults::FaultStep::RepairDrive { host, run_id }));
+        self.schedule_step(after, crate::faults::FaultStep::RepairDrive { host, run_id });
     }
 }

@@ -51,7 +51,7 @@ impl World {
         };
         let drive = self.hosts[host].disks[disk].id;
         self.forget_expected(drive);
-        self.schedule(Span::millis(after), Scheduled::FaultStep(FaultStep::ReplaceDrive { host, disk }));
+        self.schedule_step(Span::millis(after), FaultStep::ReplaceDrive { host, disk });
         self.record_fault(kind, host)
     }
 
@@ -67,7 +67,7 @@ impl World {
         }
         d.medium.lie();
         let after = Span::millis(self.rng.within(100, 5000));
-        self.schedule(after, Scheduled::FaultStep(FaultStep::LoseFlushed { host, disk }));
+        self.schedule_step(after, FaultStep::LoseFlushed { host, disk });
         true
     }
 
@@ -94,7 +94,7 @@ impl World {
         }
         self.forget_expected(id);
         let after = Span::millis(downtime + self.rng.within(1, 9000));
-        self.schedule(after, Scheduled::FaultStep(FaultStep::ReplaceDrive { host, disk }));
+        self.schedule_step(after, FaultStep::ReplaceDrive { host, disk });
     }
     /// Returns whether a host is exempt from faults. Detecting lost flushed writes takes two other replicas,
     /// so all other hosts are exempt until the affected drive is replaced.
@@ -172,7 +172,7 @@ impl World {
         };
         self.submit_admin(request);
         self.accept_losses();
-        self.schedule(RETRY_INTERVAL, Scheduled::FaultStep(FaultStep::RemoveDrive { host, disk, old }));
+        self.schedule_step(RETRY_INTERVAL, FaultStep::RemoveDrive { host, disk, old });
     }
 
     /// Returns whether a restored metad may still be waiting for this drive's inventory.

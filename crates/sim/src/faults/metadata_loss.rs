@@ -8,7 +8,7 @@ use crate::cluster::effects::index_of;
 use crate::cluster::metad::wall_ms;
 use crate::counts::Fault;
 use crate::faults::FaultStep;
-use crate::world::{Scheduled, World};
+use crate::world::World;
 use meta::recovery::NUMBERS;
 use meta::{AdminRequest, MetaState};
 use proto::{BranchId, ConfigNumber, DriveId, Member, Span};
@@ -46,9 +46,9 @@ impl World {
         self.metad.restore(*backup, wall_ms(self.now));
         self.mark_outdated_members();
         let after = Span::millis(self.rng.pick(&[50, 600, 2000, 5000]));
-        self.schedule(after, Scheduled::FaultStep(FaultStep::Leader));
+        self.schedule_step(after, FaultStep::Leader);
         if !std::mem::replace(&mut self.metad.restored, true) {
-            self.schedule(Span::secs(1), Scheduled::FaultStep(FaultStep::DiscardLeftovers));
+            self.schedule_step(Span::secs(1), FaultStep::DiscardLeftovers);
         }
         self.snapshots_changed();
         self.record_fault(Fault::MetadRestored, 0)
@@ -60,7 +60,7 @@ impl World {
         // Drives are not notified when a restore renumbers a configuration, or when replica creation raises it to
         // 1.
         let number = |n: ConfigNumber| n.0.max(1) % NUMBERS;
-        let branches = (0..self.volumes.len()).filter_map(|volume_index| self.branch_of(volume_index));
+        let branches = (0..self.volumes.len()).filter_map(|volume| self.branch_of(volume));
         let mut sets =
             branches.flat_map(|b| self.metad.configurations(b).into_iter().map(move |config| (b, config)));
         sets.all(|(branch, (chunk, config))| {
@@ -76,8 +76,8 @@ impl World {
     /// Marks members that lack their chunk's newest configuration as damaged. A restored metad does not trust
     /// them, because they could be older copies.
     fn mark_outdated_members(&mut self) {
-        for volume_index in 0..self.volumes.len() {
-            let Some(branch) = self.branch_of(volume_index) else { continue };
+        for volume in 0..self.volumes.len() {
+            let Some(branch) = self.branch_of(volume) else { continue };
             for (chunk, config) in self.metad.configurations(branch) {
                 // Drives are not notified when replica creation raises the number from 0 to 1.
                 let number = |m: &Member| {
@@ -93,7 +93,7 @@ impl World {
                 for drive in outdated {
                     self.damage.mark_damaged((branch, chunk), drive);
                 }
-                self.permit_loss_if_all_damaged(volume_index, branch, chunk, &config);
+                self.permit_loss_if_all_damaged(volume, branch, chunk, &config);
             }
         }
     }
@@ -103,7 +103,7 @@ impl World {
         for branch in self.metad.state.left_over() {
             self.submit_admin(AdminRequest::Discard { branch });
         }
-        self.schedule(Span::secs(1), Scheduled::FaultStep(FaultStep::DiscardLeftovers));
+        self.schedule_step(Span::secs(1), FaultStep::DiscardLeftovers);
     }
 
     /// Describes a branch that the restored metad has not reconstructed yet, if there is one.

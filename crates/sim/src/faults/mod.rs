@@ -163,7 +163,7 @@ impl World {
                 let by = Span::millis(self.rng.pick(&[2, 20, 150, 600]));
                 self.net.slow_down(host, by);
                 let after = Span::millis(self.rng.within(500, 6000));
-                self.schedule(after, Scheduled::FaultStep(FaultStep::NetFast { host }));
+                self.schedule_step(after, FaultStep::NetFast { host });
                 self.record_fault(kind, host)
             }
             Fault::Isolate => self.stall_flushes_then_partition(),
@@ -174,7 +174,7 @@ impl World {
                 let percent = self.rng.pick(&[50, 60, 75]);
                 self.set_full_threshold(percent);
                 let after = Span::millis(self.rng.within(500, 8000));
-                self.schedule(after, Scheduled::FaultStep(FaultStep::ResetFullThreshold));
+                self.schedule_step(after, FaultStep::ResetFullThreshold);
                 self.record_fault(kind, host)
             }
             _ => self.fault_of_metad(kind, host),
@@ -233,7 +233,7 @@ impl World {
                 self.mark_host_damaged(host);
                 self.keep_corruption_survivable();
                 let run_id = self.hosts[host].run_id;
-                self.schedule(Span::secs(9), Scheduled::FaultStep(FaultStep::RepairDrive { host, run_id }));
+                self.schedule_step(Span::secs(9), FaultStep::RepairDrive { host, run_id });
                 return self.record_fault(kind, host);
             }
         }
@@ -268,7 +268,7 @@ impl World {
             false => Fault::Stop,
         };
         self.record_fault(kind, host);
-        self.schedule(after, Scheduled::FaultStep(FaultStep::Continue { host, run_id }));
+        self.schedule_step(after, FaultStep::Continue { host, run_id });
     }
 
     fn power_loss_of_all(&mut self) -> bool {
@@ -330,9 +330,8 @@ impl World {
     }
 
     pub fn connection_breaks(&mut self, conn: ConnId, detect_after: [Span; 2]) {
-        for (at, t) in self.net.break_conn(self.now, conn, detect_after, &mut self.rng) {
-            self.queue.push(at, Scheduled::Net(t));
-        }
+        let transits = self.net.break_conn(self.now, conn, detect_after, &mut self.rng);
+        self.schedule_transits(transits);
     }
 
     /// Simulates an MTU black hole. Handshakes succeed but long packets are lost, so each connection times
@@ -347,7 +346,7 @@ impl World {
         }
         cuts.iter().for_each(|(a, b)| self.net.limit_mtu(*a, *b));
         let after = Span::millis(self.rng.pick(&[1000, 3000, 7000, 12_000]));
-        self.schedule(after, Scheduled::FaultStep(FaultStep::Data { cuts }));
+        self.schedule_step(after, FaultStep::Data { cuts });
         self.record_fault(Fault::MtuBlackHole, host)
     }
 
@@ -373,7 +372,7 @@ impl World {
             self.net.cut(*a, *b);
         }
         let after = Span::millis(self.rng.pick(&[50, 300, 1000, 3000, 7000]));
-        self.schedule(after, Scheduled::FaultStep(FaultStep::Data { cuts }));
+        self.schedule_step(after, FaultStep::Data { cuts });
         self.record_fault(kind, host)
     }
 
@@ -488,12 +487,12 @@ impl World {
             (self.hosts[*a].last_fault, self.hosts[*b].last_fault) = (self.now, self.now);
         }
         let after = Span::millis(self.rng.within(least, most));
-        self.schedule(after, Scheduled::FaultStep(FaultStep::Data { cuts }));
+        self.schedule_step(after, FaultStep::Data { cuts });
     }
 
-    pub fn run_fault_step(&mut self, ending: FaultStep) {
-        self.trace.step(self.now, 4, 0, || format!("END {ending:?}"));
-        match ending {
+    pub fn run_fault_step(&mut self, step: FaultStep) {
+        self.trace.step(self.now, 4, 0, || format!("END {step:?}"));
+        match step {
             FaultStep::Continue { host, run_id } => {
                 if self.hosts[host].run_id == run_id {
                     self.resume(host);
@@ -502,9 +501,8 @@ impl World {
             FaultStep::Data { cuts } => {
                 for (a, b) in cuts {
                     (self.hosts[a].last_fault, self.hosts[b].last_fault) = (self.now, self.now);
-                    for (at, t) in self.net.heal(self.now, a, b, &mut self.rng) {
-                        self.queue.push(at, Scheduled::Net(t));
-                    }
+                    let transits = self.net.heal(self.now, a, b, &mut self.rng);
+                    self.schedule_transits(transits);
                 }
             }
             FaultStep::NetFast { host } => self.net.speed_up(host),
@@ -518,7 +516,7 @@ impl World {
             FaultStep::ResetFullThreshold if self.metad.has_leader() => {
                 self.set_full_threshold(u64::from(FULL_PERCENT_DEFAULT))
             }
-            FaultStep::ResetFullThreshold => self.schedule(Span::millis(500), Scheduled::FaultStep(ending)),
+            FaultStep::ResetFullThreshold => self.schedule_step(Span::millis(500), step),
             FaultStep::LoseFlushed { host, disk } => self.lose_flushed_writes(host, disk),
             FaultStep::ReplaceDrive { host, disk } => self.replace_drive(host, disk),
             FaultStep::RemoveDrive { host, disk, old } => self.remove_old_drive(host, disk, old),
@@ -528,7 +526,7 @@ impl World {
             FaultStep::Undrain { drive } if self.metad.has_leader() => {
                 self.admin(meta::AdminRequest::DriveRetire { drive, retire: false });
             }
-            FaultStep::Undrain { .. } => self.schedule(Span::millis(500), Scheduled::FaultStep(ending)),
+            FaultStep::Undrain { .. } => self.schedule_step(Span::millis(500), step),
         }
     }
 

@@ -59,9 +59,9 @@ impl PropertyState {
 }
 
 impl World {
-    pub fn check_ackset(&mut self, volume_index: usize, ticket: Ticket, request: &IssuedRequest) {
-        let Some(branch) = self.branch_of(volume_index) else { return };
-        let sub_block = self.volumes[volume_index].layout.first + self.volumes[volume_index].layout.sub_block;
+    pub fn check_ackset(&mut self, volume: usize, ticket: Ticket, request: &IssuedRequest) {
+        let Some(branch) = self.branch_of(volume) else { return };
+        let sub_block = self.volumes[volume].layout.first + self.volumes[volume].layout.sub_block;
         for (chunk, block) in whole_blocks_of(&request.op) {
             // Sub-block writes are merged into blocks whose checksum matches no single request.
             if u64::from(chunk.0) * crate::workload::layout::CHUNK_BLOCKS + u64::from(block) < sub_block {
@@ -71,20 +71,15 @@ impl World {
                 continue;
             }
             let Some(config) = self.metad.configuration(branch, chunk) else { continue };
-            let history = self
-                .properties
-                .ackset
-                .history
-                .get(&(volume_index, chunk, block))
-                .cloned()
-                .unwrap_or_default();
+            let history =
+                self.properties.ackset.history.get(&(volume, chunk, block)).cloned().unwrap_or_default();
             let position = history.iter().position(|h| h.0 == ticket).unwrap_or(0);
             for m in config.in_sync() {
                 let Some(held) = self.stored_block(m.place, branch, chunk, block) else { continue };
                 self.counts.checked(Property::AckSet, 1);
                 let good = history[position..].iter().any(|h| h.1 == held);
                 // An earlier request that was still in flight may have taken effect later.
-                let concurrent = self.written_concurrently(volume_index, ticket, &history, held);
+                let concurrent = self.written_concurrently(volume, ticket, &history, held);
                 if !good && !concurrent && !self.in_doubt(m.place, branch) {
                     let drive = m.place.drive;
                     self.fail(
@@ -96,28 +91,28 @@ impl World {
                 }
             }
         }
-        self.properties.ackset.trim(volume_index, ticket, request);
+        self.properties.ackset.trim(volume, ticket, request);
     }
 
     /// Returns whether `held` was written by another request that overlapped `ticket` in time.
     fn written_concurrently(
         &self,
-        volume_index: usize,
+        volume: usize,
         ticket: Ticket,
         history: &[(Ticket, Block)],
         held: Block,
     ) -> bool {
         history
             .iter()
-            .any(|(t, b)| *t != ticket && *b == held && self.properties.overlapped(volume_index, *t, ticket))
+            .any(|(t, b)| *t != ticket && *b == held && self.properties.overlapped(volume, *t, ticket))
     }
 }
 
 impl AckSet {
     /// Bounds the histories by keeping only 64 entries before an acknowledged write.
-    fn trim(&mut self, volume_index: usize, ticket: Ticket, request: &IssuedRequest) {
+    fn trim(&mut self, volume: usize, ticket: Ticket, request: &IssuedRequest) {
         for (chunk, block) in whole_blocks_of(&request.op) {
-            if let Some(h) = self.history.get_mut(&(volume_index, chunk, block))
+            if let Some(h) = self.history.get_mut(&(volume, chunk, block))
                 && let Some(i) = h.iter().position(|h| h.0 == ticket)
                 && i > 64
             {

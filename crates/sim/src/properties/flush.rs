@@ -13,12 +13,12 @@ use proto::BranchId;
 impl World {
     /// Checks a session on `host` that has just finished reconciliation and starts serving.
     pub fn check_reconciled_flushed(&mut self, branch: BranchId, host: HostIndex) {
-        let Some(volume_index) = self.volume_of_branch(branch) else { return };
-        let Some((_, epoch, _)) = self.session_of(volume_index) else { return };
+        let Some(volume) = self.volume_of_branch(branch) else { return };
+        let Some((_, epoch, _)) = self.session_of(volume) else { return };
         if self.serving_host(branch, epoch) != Some(host) {
             return;
         }
-        let layout = self.volumes[volume_index].layout;
+        let layout = self.volumes[volume].layout;
         for b in layout.first..layout.first + layout.blocks {
             let (chunk, block) = locate_block(b);
             let Some(config) = self.metad.configuration(branch, chunk) else { continue };

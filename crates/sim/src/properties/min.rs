@@ -11,8 +11,8 @@ use crate::world::World;
 use std::collections::BTreeSet;
 
 impl World {
-    pub fn check_min(&mut self, volume_index: usize, host: HostIndex, request: &IssuedRequest) {
-        let Some((branch, epoch, min)) = self.session_of(volume_index) else { return };
+    pub fn check_min(&mut self, volume: usize, host: HostIndex, request: &IssuedRequest) {
+        let Some((branch, epoch, min)) = self.session_of(volume) else { return };
         // A late result from an older session was subject to an earlier configuration.
         if self.session_epoch(host, branch) != Some(epoch) {
             return;

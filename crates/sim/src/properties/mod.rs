@@ -61,8 +61,8 @@ impl PropertyState {
     /// Returns whether `first` may have taken effect after `second` was issued.
     #[must_use]
     pub fn overlapped(&self, volume: usize, first: Ticket, second: Ticket) -> bool {
-        let request = self.times.get(&(volume, second)).map_or(Time::ZERO, |t| t.0);
-        self.times.get(&(volume, first)).is_none_or(|t| t.1.is_none_or(|done| done >= request))
+        let issued = self.times.get(&(volume, second)).map_or(Time::ZERO, |t| t.0);
+        self.times.get(&(volume, first)).is_none_or(|t| t.1.is_none_or(|done| done >= issued))
     }
 }
 
@@ -73,12 +73,12 @@ impl World {
     /// Runs the checks that apply at the instant a guest request completes.
     pub fn check_completion(
         &mut self,
-        volume_index: usize,
+        volume: usize,
         host: HostIndex,
         ticket: Ticket,
         result: &Result<GuestReply, GuestError>,
     ) {
-        let Some(request) = self.properties.in_flight.remove(&(volume_index, ticket)) else { return };
+        let Some(request) = self.properties.in_flight.remove(&(volume, ticket)) else { return };
         // A discard that covers no whole block completes without contacting a replica.
         let no_op =
             matches!(request.op, GuestOp::Discard { .. }) && whole_blocks_of(&request.op).next().is_none();
@@ -88,19 +88,19 @@ impl World {
             return;
         }
         let now = self.now;
-        self.properties.times.entry((volume_index, ticket)).and_modify(|t| t.1 = Some(now));
-        self.check_one(volume_index, &request);
+        self.properties.times.entry((volume, ticket)).and_modify(|t| t.1 = Some(now));
+        self.check_one(volume, &request);
         if matches!(request.op, GuestOp::Write { .. } | GuestOp::Discard { .. } | GuestOp::WriteZeroes { .. })
         {
-            self.check_min(volume_index, host, &request);
-            self.check_ackset(volume_index, ticket, &request);
+            self.check_min(volume, host, &request);
+            self.check_ackset(volume, ticket, &request);
         }
     }
 
     /// Handles the start of service for a new client of a volume.
-    pub fn first_service(&mut self, volume_index: usize, host: HostIndex) {
-        self.check_predecessors(volume_index);
-        self.end_loss_exemptions(volume_index);
+    pub fn first_service(&mut self, volume: usize, host: HostIndex) {
+        self.check_predecessors(volume);
+        self.end_loss_exemptions(volume);
         if self.phase == Phase::Faults && self.rng.permille(self.scenario.follow_up_fault) {
             let soon = Span::millis(self.rng.pick(&[1, 5, 20, 100, 300, 700]));
             self.schedule(soon, Scheduled::FollowUpFault { host });
@@ -109,10 +109,10 @@ impl World {
 
     /// Runs the periodic checks, advances the phase and schedules the next round.
     pub fn periodic_check(&mut self) {
-        for volume_index in 0..self.volumes.len() {
-            self.observe_new_session(volume_index);
-            self.check_older_leases(volume_index);
-            self.check_predecessors(volume_index);
+        for volume in 0..self.volumes.len() {
+            self.observe_new_session(volume);
+            self.check_older_leases(volume);
+            self.check_predecessors(volume);
         }
         self.keep_corruption_survivable();
         self.check_invariant();

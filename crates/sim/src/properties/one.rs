@@ -22,38 +22,36 @@ pub struct One {
 }
 
 impl World {
-    pub fn check_one(&mut self, volume_index: usize, request: &IssuedRequest) {
+    pub fn check_one(&mut self, volume: usize, request: &IssuedRequest) {
         if matches!(request.op, GuestOp::Flush) {
             return; // A flush with nothing to flush contacts no replica.
         }
         let now = self.now;
-        let first = self.properties.one.first.entry(volume_index).or_insert((request.client, now));
+        let first = self.properties.one.first.entry(volume).or_insert((request.client, now));
         if first.0 < request.client {
             *first = (request.client, now);
         }
         let (newest, since) = *first;
         if request.client == newest && since == now {
-            self.check_older_leases(volume_index);
+            self.check_older_leases(volume);
         }
         self.counts.checked(Property::One, 1);
         if request.client < newest && request.at > since {
             self.fail(
                 "ONE",
-                format!("volume {volume_index}: client {} is served after client {newest}", request.client),
+                format!("volume {volume}: client {} is served after client {newest}", request.client),
             );
         }
     }
 
     /// Checks that once a rolled-back volume is served, no guest session of its former branches can serve
     /// reads.
-    pub fn check_predecessors(&mut self, volume_index: usize) {
-        if self
-            .session_of(volume_index)
-            .is_none_or(|(branch, epoch, _)| self.serving_host(branch, epoch).is_none())
+    pub fn check_predecessors(&mut self, volume: usize) {
+        if self.session_of(volume).is_none_or(|(branch, epoch, _)| self.serving_host(branch, epoch).is_none())
         {
             return;
         }
-        let name = self.volumes[volume_index].name.clone();
+        let name = self.volumes[volume].name.clone();
         let before =
             self.volumes.iter().filter(|o| o.name == name).filter_map(|o| Some((o.branch?, o.ended_at?)));
         for (branch, ended) in before.collect::<Vec<_>>() {
@@ -78,8 +76,8 @@ impl World {
 
     /// Checks that while a session serves, every older session has at least one revoked or expired lease per
     /// chunk.
-    pub fn check_older_leases(&mut self, volume_index: usize) {
-        let Some((branch, epoch, _)) = self.session_of(volume_index) else { return };
+    pub fn check_older_leases(&mut self, volume: usize) {
+        let Some((branch, epoch, _)) = self.session_of(volume) else { return };
         if self.serving_host(branch, epoch).is_none() {
             return;
         }

@@ -9,12 +9,12 @@ use proto::{BranchId, ChunkIndex, Configuration};
 
 impl World {
     pub fn check_same(&mut self) {
-        for volume_index in 0..self.volumes.len() {
-            let Some((branch, epoch, _)) = self.session_of(volume_index) else { continue };
+        for volume in 0..self.volumes.len() {
+            let Some((branch, epoch, _)) = self.session_of(volume) else { continue };
             let Some(host) = self.serving_host(branch, epoch) else { continue };
             for (chunk, config) in self.metad.configurations(branch) {
                 if config.number.0 > 0 && !self.damage.loss_permitted(branch, chunk) {
-                    self.check_same_chunk(volume_index, host, branch, chunk, &config);
+                    self.check_same_chunk(volume, host, branch, chunk, &config);
                 }
             }
         }
@@ -22,13 +22,13 @@ impl World {
 
     fn check_same_chunk(
         &mut self,
-        volume_index: usize,
+        volume: usize,
         host: usize,
         branch: BranchId,
         chunk: ChunkIndex,
         config: &Configuration,
     ) {
-        let layout = self.volumes[volume_index].layout;
+        let layout = self.volumes[volume].layout;
         let from = (u64::from(chunk.0) * CHUNK_BLOCKS).max(layout.first);
         let to = ((u64::from(chunk.0) + 1) * CHUNK_BLOCKS).min(layout.first + layout.blocks);
         if from >= to {
@@ -56,7 +56,7 @@ impl World {
                 let held = held[i];
                 self.counts.checked(Property::Same, 1);
                 if other != held {
-                    let writer = |b| self.properties.writer_of(volume_index, chunk, block, b);
+                    let writer = |b| self.properties.writer_of(volume, chunk, block, b);
                     let text = format!(
                         "{branch} {chunk} block {block}: {drive} has {other:?} ({}), {d} has {held:?} ({})",
                         writer(other),

@@ -73,9 +73,9 @@ impl World {
     /// Returns every block in the guests' regions.
     fn guests_blocks(&self) -> Vec<(BranchId, ChunkIndex, u32)> {
         let mut all = Vec::new();
-        for volume_index in 0..self.volumes.len() {
-            let Some(branch) = self.branch_of(volume_index) else { continue };
-            let layout = self.volumes[volume_index].layout;
+        for volume in 0..self.volumes.len() {
+            let Some(branch) = self.branch_of(volume) else { continue };
+            let layout = self.volumes[volume].layout;
             all.extend((layout.first..layout.first + layout.blocks).map(|b| {
                 let (chunk, block) = locate_block(b);
                 (branch, chunk, block)
@@ -111,8 +111,7 @@ impl World {
         let Some(ended) = self.properties.wal.ended.remove(&drive) else { return };
         for ((branch, chunk, block), was) in ended {
             // The head of a branch is not retained once its volume is deleted or rolled back.
-            let named =
-                (0..self.volumes.len()).any(|volume_index| self.branch_of(volume_index) == Some(branch));
+            let named = (0..self.volumes.len()).any(|volume| self.branch_of(volume) == Some(branch));
             if !was.must_survive || !named {
                 continue;
             }

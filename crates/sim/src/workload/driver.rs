@@ -164,10 +164,7 @@ impl World {
         let c = &self.volumes[v].clients[i];
         let (host, run_id, export, displaced) = (c.host, c.run_id, c.export, c.displaced);
         self.end_client(v, i);
-        self.schedule(
-            Span(1),
-            Scheduled::Input { host, run_id, input: Input::Event(Event::CloseExport { export }) },
-        );
+        self.schedule_event(Span(1), host, run_id, Event::CloseExport { export });
         if !displaced {
             let elsewhere = self.other_host(host);
             self.schedule(
@@ -260,10 +257,7 @@ impl World {
     /// Closes an export on which every further request would fail.
     pub fn export_broken(&mut self, host: HostIndex, run_id: u64, export: ExportId) {
         let after = Span::micros(self.rng.within(1, 5000));
-        self.schedule(
-            after,
-            Scheduled::Input { host, run_id, input: Input::Event(Event::CloseExport { export }) },
-        );
+        self.schedule_event(after, host, run_id, Event::CloseExport { export });
         self.export_closed(host, run_id, export);
     }
 

@@ -5,7 +5,6 @@
 //! changes are derived from committed metadata instead of from requests, because a request may be lost or
 //! applied late.
 
-use crate::cluster::host::Input;
 use crate::counts::Operator;
 use crate::scenario;
 use crate::workload::guest::{ClientState, RequestMix, Volume};
@@ -113,10 +112,7 @@ impl World {
             let (host, run_id, export) = (c.host, c.run_id, c.export);
             self.end_client(v, i);
             let after = Span::micros(self.rng.within(1, 2_000_000));
-            self.schedule(
-                after,
-                Scheduled::Input { host, run_id, input: Input::Event(Event::CloseExport { export }) },
-            );
+            self.schedule_event(after, host, run_id, Event::CloseExport { export });
         }
     }
 

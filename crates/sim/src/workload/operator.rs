@@ -195,7 +195,7 @@ impl World {
             self.submit_admin(AdminRequest::VolumeResize { name, size, shrink: None });
         }
         // Keep checking, because a metadata restore can undo a resize that no guest has seen yet.
-        self.schedule(Span::millis(500), Scheduled::FaultStep(FaultStep::Grow { volume: v }));
+        self.schedule_step(Span::millis(500), FaultStep::Grow { volume: v });
     }
 
     /// Resizes a random volume without cutting into its guest's region. Growing is online and shrinking is

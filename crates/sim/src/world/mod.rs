@@ -285,6 +285,26 @@ impl World {
         self.queue.push(self.now + after, event);
     }
 
+    pub fn schedule_step(&mut self, after: Span, step: FaultStep) {
+        self.schedule(after, Scheduled::FaultStep(step));
+    }
+
+    pub fn schedule_metad(&mut self, after: Span, event: MetadEvent) {
+        self.schedule(after, Scheduled::Metad(event));
+    }
+
+    /// Schedules an event for the process that `host` and `run_id` identify.
+    pub fn schedule_event(&mut self, after: Span, host: HostIndex, run_id: u64, event: Event) {
+        self.schedule(after, Scheduled::Input { host, run_id, input: Input::Event(event) });
+    }
+
+    /// Schedules the deliveries that a method of `Net` returned.
+    pub fn schedule_transits(&mut self, transits: impl IntoIterator<Item = (Time, Transit)>) {
+        for (at, transit) in transits {
+            self.queue.push(at, Scheduled::Net(transit));
+        }
+    }
+
     fn dispatch(&mut self, event: Scheduled) {
         match event {
             Scheduled::Input { host, run_id, input } => self.input(host, run_id, input),
@@ -309,7 +329,7 @@ impl World {
             Scheduled::Revisit { volume, client, block, writes } => {
                 self.revisit_block(volume, client, block, writes)
             }
-            Scheduled::FaultStep(ending) => self.run_fault_step(ending),
+            Scheduled::FaultStep(step) => self.run_fault_step(step),
             Scheduled::PeriodicCheck => self.periodic_check(),
         }
     }

@@ -98,7 +98,7 @@ impl World {
                 let layout = &self.volumes[volume].layout;
                 if self.scenario.initial_size(layout) < self.scenario.bytes_of(layout) {
                     let after = Span(self.rng.below(self.scenario.duration.0 / 2));
-                    self.schedule(after, Scheduled::FaultStep(FaultStep::Grow { volume }));
+                    self.schedule_step(after, FaultStep::Grow { volume });
                 }
                 if self.scenario.operator.migrations > 0 {
                     self.schedule(Span::secs(1), Scheduled::Migration { volume });
