@@ -200,7 +200,7 @@ impl Scenario {
         let extents: Vec<u64> = (0..nodes).map(|_| min_extents + drive_rng.below(min_extents / 2)).collect();
         let (long_stops, drive_loss) = (drive_rng.permille(100), drive_rng.permille(300));
         let restores = restores && clones == 0;
-        let cuts = [0xc070, 0x1e55].map(|feature_rng| Rng::new(seed ^ feature_rng).permille(250));
+        let cuts = [0xc070, 0x1e55].map(|salt| Rng::new(seed ^ salt).permille(250));
         // Growth excludes snapshots, because a snapshot taken before it would not cover the whole region.
         let grows = snapshots == 0 && (restores || Rng::new(seed ^ 0x9407).permille(600));
         let drifting = rng.permille(700);
@@ -219,13 +219,7 @@ impl Scenario {
             fault_count: FAULTS_MIN + rng.below(15),
             follow_up_fault: rng.pick(&[0, 0, 0, 150, 500]),
             drift: (0..nodes).map(|_| if drifting { drift(&mut rng) } else { 0 }).collect(),
-            latency: Latencies {
-                net_base: Span::micros(rng.pick(&[20, 50, 100, 500])),
-                net_jitter: Span::micros(rng.pick(&[10, 50, 300, 3000])),
-                disk_write: Span::micros(rng.pick(&[20, 60, 200, 2000])),
-                disk_flush: Span::micros(rng.pick(&[100, 500, 3000, 30_000])),
-                stalls: Rng::new(seed ^ 0x57a1).pick(&[0, 0, 30, 300]),
-            },
+            latency: draw_latencies(seed, &mut rng),
             no_cache: (0..nodes).map(|_| rng.permille(150)).collect(),
             drives: (0..nodes).map(|_| 1 + usize::from(feature_rng.permille(two_drives))).collect(),
             iteration_max: Span::micros(rng.pick(&[1, 10, 50])),
@@ -237,7 +231,6 @@ impl Scenario {
             long_stops,
             down_out: rng.permille(300).then(|| Span::secs(rng.within(5, 12))),
             late_drives: Span::millis(rng.pick(&[0, 0, 20, 400, 6000])),
-
             scrub: Span::secs(feature_rng.pick(&[4, 10, 20])),
             operator: OperatorMix {
                 snapshots,
@@ -282,6 +275,16 @@ impl Scenario {
             self.sizing.chunks * CHUNK_BLOCKS
         };
         (blocks * BLOCK as u64).max(VOLUME_SIZE_MIN)
+    }
+}
+
+fn draw_latencies(seed: u64, rng: &mut Rng) -> Latencies {
+    Latencies {
+        net_base: Span::micros(rng.pick(&[20, 50, 100, 500])),
+        net_jitter: Span::micros(rng.pick(&[10, 50, 300, 3000])),
+        disk_write: Span::micros(rng.pick(&[20, 60, 200, 2000])),
+        disk_flush: Span::micros(rng.pick(&[100, 500, 3000, 30_000])),
+        stalls: Rng::new(seed ^ 0x57a1).pick(&[0, 0, 30, 300]),
     }
 }
 
