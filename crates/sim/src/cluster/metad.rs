@@ -723,7 +723,7 @@ impl World {
     /// Forces a volume's migration to `host`. The guest attaches there once the request succeeds.
     pub fn force_migration(&mut self, volume: usize, host: HostIndex) {
         let name = self.volumes[volume].name.clone();
-        let (to, force) = (Some(format!("n{}", host + 1)), Some("the guest is starting on this node".into()));
+        let (to, force) = (Some(format!("n{}", host + 1)), Some("its guest starts there".into()));
         // Register the token first, because the response may be immediate.
         self.metad.forced_starts.insert(Token(self.metad.next_token + 1), (volume, host));
         self.admin(meta::AdminRequest::VolumeMigrate { name, to, force });
