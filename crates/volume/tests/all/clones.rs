@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use volume::*;
 use world::ancestors::{Ancestors, block_of};
 use world::metad::{Metad, configuration};
-use world::*;
+use world::{Rng, *};
 
 const CHUNK: u64 = 16 << 20;
 
@@ -22,7 +22,7 @@ const CHUNK: u64 = 16 << 20;
 fn clone_of(seed: u64, sizes: &[u64], blocks: impl Iterator<Item = u32>) -> World {
     let mut world = World::new(seed, 4, Metad::new(vec![configuration(1, &[1, 2, 3], 100)]));
     let places: Vec<(u32, u32)> = blocks.map(|b| (0, b)).collect();
-    let ancestors = Ancestors::new(&mut Rng(seed), 24, sizes, &places, 4);
+    let ancestors = Ancestors::new(&mut Rng::seeded(seed), 24, sizes, &places, 4);
     world.set_ancestors(ancestors);
     world.attach(NodeId(1), SessionKind::Guest);
     world
@@ -280,7 +280,7 @@ fn a_session_closes_while_a_read_waits_for_the_parent() {
 /// Submits random requests, one at a time, while the ancestors suffer faults, and compares the clone with a
 /// byte-exact model.
 fn compare_with_model(seed: u64) {
-    let mut rng = Rng(seed);
+    let mut rng = Rng::seeded(seed);
     let sizes: Vec<u64> =
         (0..1 + rng.below(5)).map(|_| [CHUNK, CHUNK, 40 * 4096, 21 * 4096][rng.below(4)]).collect();
     let mut world = clone_of(seed, &sizes, 0..64);
@@ -391,7 +391,7 @@ proptest! {
 fn seeded_bug_that_reads_the_parents_head_is_detected() {
     let mut world = World::new(1, 4, Metad::new(vec![configuration(1, &[1, 2, 3], 100)]));
     world.bugs = Bugs { parent_head: true, ..Bugs::default() };
-    let mut f = Ancestors::new(&mut Rng(1), 24, &[CHUNK], &[], 4);
+    let mut f = Ancestors::new(&mut Rng::seeded(1), 24, &[CHUNK], &[], 4);
     f.contents[0].insert((0, 1), 11);
     world.set_ancestors(f);
     world.attach(NodeId(1), SessionKind::Guest);

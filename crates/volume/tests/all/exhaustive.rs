@@ -325,7 +325,7 @@ fn inject_fault(world: &mut World, fault: Fault, n: NodeId) {
         Fault::Break => (0..world.hosts.len()).for_each(|host| world.disconnect(host, n)),
         Fault::Restart | Fault::Power => {
             // Reseed, so that the lost writes do not depend on the path to this state.
-            world.rng = Rng(1);
+            world.rng = Rng::seeded(1);
             world.crash(n, fault == Fault::Power);
             world.nodes.get_mut(&n).expect("the node exists").up = true;
         }

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use volume::*;
 use world::ancestors::{Ancestors, block_of};
 use world::metad::{Metad, configuration};
-use world::*;
+use world::{Rng, *};
 
 const CHUNK: u64 = 16 << 20;
 const JOB: JobId = JobId(7);
@@ -22,7 +22,7 @@ fn clone_of(seed: u64, chunks: u32, sizes: &[u64], blocks: impl Iterator<Item = 
     let all = (0..chunks).map(|_| configuration(1, &[1, 2, 3], 100)).collect();
     let mut world = World::new(seed, 4, Metad::new(all));
     let places: Vec<(u32, u32)> = blocks.flat_map(|b| (0..chunks).map(move |c| (c, b))).collect();
-    world.set_ancestors(Ancestors::new(&mut Rng(seed), 24, sizes, &places, 4));
+    world.set_ancestors(Ancestors::new(&mut Rng::seeded(seed), 24, sizes, &places, 4));
     world.attach(NodeId(1), SessionKind::Guest);
     world.run_rounds(20);
     assert!(world.hosts[0].session.is_serving());
@@ -107,7 +107,7 @@ fn a_partly_created_clone_is_detached_only_after_all_chunks_are_created_and_fill
     metad.attached.placement = Some(1);
     let mut world = World::new(3, 4, metad);
     let places: Vec<(u32, u32)> = (0..40).map(|b| (1, b)).collect();
-    world.set_ancestors(Ancestors::new(&mut Rng(3), 24, &[2 * CHUNK], &places, 4));
+    world.set_ancestors(Ancestors::new(&mut Rng::seeded(3), 24, &[2 * CHUNK], &places, 4));
     let expected = world.ancestors.as_ref().unwrap().values();
     world.withhold = |r| matches!(r, control::MetaRequest::Created { .. });
     world.attach(NodeId(1), SessionKind::Guest);
@@ -215,7 +215,7 @@ fn a_flatten_with_an_unavailable_parent_does_not_block_the_guest() {
 #[test]
 fn a_flatten_without_space_waits_and_reports_it() {
     let mut world = World::new(4, 4, Metad::new(vec![configuration(1, &[1, 2, 3], 100)]));
-    let mut f = Ancestors::new(&mut Rng(4), 24, &[CHUNK], &[], 4);
+    let mut f = Ancestors::new(&mut Rng::seeded(4), 24, &[CHUNK], &[], 4);
     // Fill entire extents. Otherwise the zeroes next to the data would allocate the extent first.
     f.contents[0].extend((0..64).map(|b| ((0, b), 100 + u64::from(b))));
     world.set_ancestors(f);
@@ -255,7 +255,7 @@ fn a_cancelled_flatten_stops_and_a_new_session_resumes_an_interrupted_one() {
 
 /// Flattens a clone under guest I/O while links break, sessions die, and snapshots are created and deleted.
 fn walk(seed: u64) {
-    let mut rng = Rng(seed);
+    let mut rng = Rng::seeded(seed);
     let mut world = clone_of(seed, 1, &[CHUNK, 30 * 4096], 0..96);
     let mut expected: BTreeMap<u64, u64> = (0..96)
         .map(|b| {
@@ -341,7 +341,7 @@ proptest! {
 fn seeded_bug_that_detaches_under_a_snapshot_is_detected() {
     let mut world = World::new(1, 4, Metad::new(vec![configuration(1, &[1, 2, 3], 100)]));
     world.bugs = Bugs { cut_under_snapshot: true, ..Bugs::default() };
-    world.set_ancestors(Ancestors::new(&mut Rng(1), 24, &[CHUNK], &[], 4));
+    world.set_ancestors(Ancestors::new(&mut Rng::seeded(1), 24, &[CHUNK], &[], 4));
     world.attach(NodeId(1), SessionKind::Guest);
     world.run_rounds(20);
     assert!(world.snapshot(false));

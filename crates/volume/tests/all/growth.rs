@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use volume::*;
 use world::ancestors::block_of;
 use world::metad::{Metad, configuration};
-use world::*;
+use world::{Rng, *};
 
 const CHUNK: u64 = 16 << 20;
 
@@ -199,7 +199,7 @@ fn a_new_session_serves_the_existing_chunks_and_finishes_the_growth() {
 
 /// Grows the volume at random times while links and sessions fail. No acknowledged write may be lost.
 fn walk(seed: u64) {
-    let mut rng = Rng(seed);
+    let mut rng = Rng::seeded(seed);
     let mut world = serving_world(seed);
     let mut expected: BTreeMap<u64, u64> = BTreeMap::new();
     let mut to = world.hosts[0].session.geometry();

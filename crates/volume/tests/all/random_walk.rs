@@ -14,7 +14,7 @@ use volume::*;
 use world::ancestors::Ancestors;
 use world::history::Kind;
 use world::metad::{Metad, configuration};
-use world::*;
+use world::{Rng, *};
 
 const CHUNK: u64 = 16 << 20;
 const CHUNK_BLOCKS: u64 = 4096;
@@ -221,7 +221,7 @@ fn maybe_make_clone(world: &mut World, seed: u64) {
     if !seed.is_multiple_of(3) {
         return;
     }
-    let mut rng = Rng(seed ^ 0xfa_411e);
+    let mut rng = Rng::seeded(seed ^ 0xfa_411e);
     let sizes: Vec<u64> =
         (0..1 + rng.below(4)).map(|_| [2 * CHUNK, CHUNK + 4 * 4096, 14 * 4096][rng.below(3)]).collect();
     let blocks: Vec<(u32, u32)> = (10..20).map(|b| (0, b)).chain((0..10).map(|b| (1, b))).collect();

@@ -12,7 +12,7 @@ use volume::*;
 use world::ancestors::block_of;
 use world::history::Kind;
 use world::metad::{Metad, configuration};
-use world::*;
+use world::{Rng, *};
 
 const CHUNK: u64 = 16 << 20;
 const BLOCKS: u64 = CHUNK / 4096;
@@ -289,7 +289,7 @@ fn a_new_session_finishes_an_interrupted_shrink() {
 
 /// Alternates writes, snapshots, shrinks and growth while links, sessions, metad responses and power fail.
 fn walk(seed: u64) {
-    let mut rng = Rng(seed);
+    let mut rng = Rng::seeded(seed);
     let mut world = serving_world(seed);
     let mut expected: BTreeMap<u64, u64> = BTreeMap::new();
     for round in 0..6u64 {

@@ -3,6 +3,7 @@
 //! Every successful result must match the snapshot, and every request must complete once the faults stop. The
 //! reader has its own events and effects, so this file has its own model cluster.
 
+use crate::world::Rng;
 use proptest::prelude::*;
 use proto::control::{MetaAnswer, MetaRefusal, MetaRequest, SnapshotFound};
 use proto::limits::READER_EPOCH;
@@ -17,26 +18,6 @@ const CHUNK: u64 = 16 << 20;
 const EDGE: u32 = 12;
 /// The number of blocks in a chunk.
 const BLOCKS: u32 = 4096;
-
-struct Rng(u64);
-impl Rng {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-    fn below(&mut self, n: u64) -> u64 {
-        self.next() % n
-    }
-    fn pick(&mut self, n: usize) -> usize {
-        usize::try_from(self.below(n as u64)).unwrap()
-    }
-    fn chance(&mut self, percent: u64) -> bool {
-        self.below(100) < percent
-    }
-}
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum RequestKind {
@@ -89,12 +70,12 @@ struct World {
 
 impl World {
     fn new(seed: u64, depth: u64) -> World {
-        let mut rng = Rng(seed);
+        let mut rng = Rng::seeded(seed);
         let mut levels = vec![];
         let mut contents = vec![];
         for i in 0..depth {
             // Level 0 is the snapshot itself. An ancestor may end inside either chunk.
-            let size = if i == 0 { 2 * CHUNK } else { [2 * CHUNK, CHUNK + 5 * 4096, 7 * 4096][rng.pick(3)] };
+            let size = if i == 0 { 2 * CHUNK } else { [2 * CHUNK, CHUNK + 5 * 4096, 7 * 4096][rng.below(3)] };
             levels.push(Level { branch: BranchId(10 + i), generation: Generation(3), size });
             let mut own_blocks = BTreeMap::new();
             for chunk in 0..2 {
@@ -410,7 +391,7 @@ impl World {
 
     fn fault(&mut self) {
         let keys: Vec<_> = self.replicas.keys().copied().collect();
-        let key = keys[self.rng.pick(keys.len())];
+        let key = keys[self.rng.below(keys.len())];
         let n = NodeId(1 + u32::try_from(self.rng.below(4)).unwrap());
         match self.rng.below(8) {
             0 => self.connect(n),
@@ -434,12 +415,12 @@ impl World {
                     Refusal::DriveNotConfirmed,
                     Refusal::UnknownReplica,
                 ];
-                let refusal = all[self.rng.pick(4)];
+                let refusal = all[self.rng.below(4)];
                 let r = self.replicas.get_mut(&key).unwrap();
                 r.refusal_override = if r.refusal_override.is_some() { None } else { Some(refusal) };
             }
             5 => {
-                let b = u32::try_from(self.rng.below(u64::from(EDGE))).unwrap();
+                let b = u32::try_from(self.rng.below(EDGE as usize)).unwrap();
                 self.replicas.get_mut(&key).unwrap().bad.insert(b);
                 self.bad.insert((key.0, key.1, b, key.2));
             }
@@ -463,7 +444,7 @@ impl World {
 fn walk(seed: u64, depth: u64, faults: u64) {
     let mut world = World::new(seed, depth);
     for _ in 0..600 {
-        world.now = world.now + Span::millis(world.rng.below(60));
+        world.now = world.now + Span::millis(world.rng.next() % 60);
         let n = NodeId(1 + u32::try_from(world.rng.below(4)).unwrap());
         match world.rng.below(10) {
             0 | 1 => {
@@ -472,14 +453,14 @@ fn walk(seed: u64, depth: u64, faults: u64) {
                     1 + u32::try_from(world.rng.below(8)).unwrap(),
                 );
                 let first = if world.rng.chance(50) { 0 } else { BLOCKS - EDGE };
-                let first = first + u32::try_from(world.rng.below(u64::from(EDGE - 8))).unwrap();
+                let first = first + u32::try_from(world.rng.below(EDGE as usize - 8)).unwrap();
                 let kind = [
                     RequestKind::Map,
                     RequestKind::Changes,
                     RequestKind::Read,
                     RequestKind::Read,
                     RequestKind::Read,
-                ][world.rng.pick(5)];
+                ][world.rng.below(5)];
                 world.submit(chunk, first, count, kind);
             }
             2 if world.rng.chance(faults) => world.fault(),

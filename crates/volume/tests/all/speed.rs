@@ -19,7 +19,7 @@ fn random_writes_at_depth_32() {
     let now = world.now;
     let host = &mut world.hosts[host_id];
     let payload = PageBuf::zeroed(1).freeze();
-    let mut rng = Rng(7);
+    let mut rng = Rng::seeded(7);
     let (total, mut begun, mut ended) = (300_000u64, 0u64, 0u64);
     let mut acks: [Vec<Ack>; 3] = Default::default();
     let start = std::time::Instant::now();

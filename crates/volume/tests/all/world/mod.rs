@@ -26,6 +26,8 @@ use metad::Metad;
 use proto::control::SessionKind;
 use proto::message::{DriveHello, Reply, ReplyFrame, RequestFrame, View};
 use proto::*;
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use replica::Drive;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use volume::*;
@@ -35,14 +37,13 @@ pub const BRANCH: BranchId = BranchId(7);
 
 /// The seeded generator from which the tests draw all random choices.
 #[derive(Clone)]
-pub struct Rng(pub u64);
+pub struct Rng(SplitMix64);
 impl Rng {
+    pub fn seeded(seed: u64) -> Rng {
+        Rng(SplitMix64::seed_from_u64(seed))
+    }
     pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        self.0.next_u64()
     }
     /// Returns a number in `0..bound`.
     pub fn below(&mut self, bound: usize) -> usize {
@@ -130,7 +131,7 @@ impl World {
     pub fn new(seed: u64, nodes: u32, metad: Metad) -> World {
         let mut world = World {
             now: Time(1_000_000_000),
-            rng: Rng(seed),
+            rng: Rng::seeded(seed),
             nodes: BTreeMap::new(),
             hosts: vec![],
             metad,
