@@ -4,6 +4,8 @@
 //! Times are logical: the clock advances by one with each recorded event. The checks assume that no value is
 //! written twice to a block.
 
+use oracle::register::NEVER;
+use oracle::{Register, Stamp, ZERO};
 use proto::{Epoch, Ticket};
 use std::collections::BTreeMap;
 use volume::{GuestError, GuestReply, ReadPiece};
@@ -42,7 +44,6 @@ pub struct History {
     /// The time at which the session of each epoch started serving.
     serving_since: BTreeMap<Epoch, u64>,
     pub completed: u64,
-    pub flushes: u64,
     /// Blocks that the checks skip, because zeroing and partial writes make their values ambiguous.
     pub zeroed: std::collections::BTreeSet<u64>,
     /// The initial values of a clone's blocks. All other blocks start as zeroes.
@@ -165,74 +166,49 @@ impl History {
         }
     }
 
-    /// Checks that the history of each block is linearizable.
+    /// Checks that the history of each block is linearizable, by replaying it into the `oracle` crate.
     pub fn check_linearizable(&self) -> Result<(), String> {
-        // The (invocation, completion) times of the operations that wrote or read each (block, value).
-        let mut seen: BTreeMap<(u64, u64), Vec<(u64, u64)>> = BTreeMap::new();
-        let mut writes: BTreeMap<(u64, u64), (u64, u64)> = BTreeMap::new();
-        for o in self.ops.values() {
-            if let Kind::Write(values) = &o.kind {
-                let deadline = self.serving_since.range(Epoch(o.epoch.0 + 1)..).map(|s| *s.1).min();
-                let end = match (&o.result, o.ended) {
-                    (Some(Ok(_)), Some(e)) => e,
-                    // An unacknowledged write takes effect before a newer session serves, or never.
-                    _ => deadline.unwrap_or(u64::MAX),
-                };
-                for (i, v) in values.iter().enumerate() {
-                    writes.insert((o.first + i as u64, *v), (o.begun, end));
-                    if matches!(o.result, Some(Ok(_))) {
-                        seen.entry((o.first + i as u64, *v)).or_default().push((o.begun, end));
-                    }
-                }
-            }
-            if let (Kind::Read, Some(Ok(got)), Some(end)) = (&o.kind, &o.result, o.ended) {
-                for (i, v) in got.iter().enumerate() {
-                    let key = (o.first + i as u64, *v);
-                    if !self.zeroed.contains(&key.0) {
-                        seen.entry(key).or_default().push((o.begun, end));
-                    }
-                }
-            }
+        let mut events = BTreeMap::new();
+        for op in self.ops.values() {
+            events.insert(op.begun, op);
+            events.extend(op.ended.map(|ended| (ended, op)));
         }
-        let mut zones: BTreeMap<u64, Vec<(u64, u64, u64)>> = BTreeMap::new();
-        for ((block, value), mut ops) in seen {
-            if self.zeroed.contains(&block) {
-                continue;
-            }
-            let write = if value == self.inherited.get(&block).copied().unwrap_or(0) {
-                (0, 0)
-            } else {
-                *writes.get(&(block, value)).ok_or(format!("block {block}: {value} was never written"))?
-            };
-            ops.push(write);
-            if let Some(r) = ops.iter().find(|o| o.1 < write.0) {
-                return Err(format!(
-                    "block {block}: {value} read at {r:?} before it was written at {write:?}"
-                ));
-            }
-            let low = ops.iter().map(|o| o.1).min().expect("its write");
-            let high = ops.iter().map(|o| o.0).max().expect("its write");
-            zones.entry(block).or_default().push((low, high, value));
-        }
-        for (block, list) in zones {
-            for (i, a) in list.iter().enumerate() {
-                for b in &list[i + 1..] {
-                    let forward = |z: &(u64, u64, u64)| z.0 < z.1;
-                    let clash = match (forward(a), forward(b)) {
-                        (true, true) => a.0 < b.1 && b.0 < a.1,
-                        (true, false) => a.0 < b.1 && b.0 < a.1,
-                        (false, true) => b.0 < a.1 && a.0 < b.1,
-                        (false, false) => false,
-                    };
-                    if clash {
-                        return Err(format!(
-                            "block {block}: values {a:?} and {b:?} (end, begin, value) contradict"
-                        ));
+        let mut registers = BTreeMap::new();
+        for (now, op) in events {
+            let blocks = (op.first..op.first + op.count).enumerate();
+            for (i, block) in blocks.filter(|(_, block)| !self.zeroed.contains(block)) {
+                let register = registers.entry(block).or_insert_with(|| self.initial_register(block));
+                match (&op.kind, &op.result) {
+                    (Kind::Write(values), _) if now == op.begun => {
+                        register.asked(values[i], now, self.deadline(op));
+                        Ok(())
                     }
+                    (Kind::Write(_), Some(Ok(_))) => register.acknowledged(op.begun, now),
+                    (Kind::Read, Some(Ok(values))) if now != op.begun => {
+                        register.returned(values[i], op.begun, now)
+                    }
+                    _ => Ok(()),
                 }
+                .map_err(|conflict| format!("block {block}: {conflict}: {op:?}"))?;
             }
         }
         Ok(())
+    }
+
+    fn initial_register(&self, block: u64) -> Register {
+        let mut register = Register::default();
+        let value = self.inherited.get(&block).copied().unwrap_or(ZERO);
+        register.begins(Some(value), 0).expect("the register has not been read");
+        register
+    }
+
+    /// Returns the time after which a write cannot take effect. An unacknowledged write takes effect before a
+    /// newer session serves, or never. For an acknowledged write, the acknowledgement is the only bound.
+    fn deadline(&self, write: &Operation) -> Stamp {
+        if matches!(write.result, Some(Ok(_))) {
+            return NEVER;
+        }
+        self.serving_since.range(Epoch(write.epoch.0 + 1)..).map(|(_, since)| *since).min().unwrap_or(NEVER)
     }
 }
 
