@@ -43,7 +43,7 @@ pub(super) struct Attaching {
     refusal: Option<MetaRefusal>,
 }
 
-/// What an attachment does after metad has refused it.
+/// The next step for an attachment that metad has refused.
 enum AfterRefusal {
     Retry,
     ReturnToRemote(Box<Remote>),

@@ -67,7 +67,7 @@ impl Node {
             endpoints: Endpoints::new(),
             leases: Leases::new(params.node, now),
             drives: Drives::new(),
-            resyncs: Resyncs::new(),
+            resyncs: Resyncs::default(),
             usage_scans: UsageScans::default(),
             corruption: CorruptionReporter::default(),
             attachments: Attachments::default(),

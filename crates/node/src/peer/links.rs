@@ -192,7 +192,7 @@ impl Links {
     /// Returns the link that carries requests to `node`, if it is up.
     fn outgoing_to(&mut self, node: NodeId) -> Option<&mut Link> {
         let id = self.peers.get(&node)?.dialled?;
-        self.links.get_mut(&id).filter(|l| l.is_up())
+        self.links.get_mut(&id).filter(|link| link.is_up())
     }
     fn negotiated_with(&self, node: NodeId) -> Option<&Agreed> {
         match &self.links.get(&self.peers.get(&node)?.dialled?)?.phase {
@@ -203,7 +203,7 @@ impl Links {
     /// Updates the drive list from a peer's handshake, so that sessions started later see the drive's current
     /// state.
     pub fn on_peer_drive_state(&mut self, node: NodeId, drive: DriveId, failed: bool, in_doubt: &[BranchId]) {
-        if let Some(Phase::Up(agreed)) = self.outgoing_to(node).map(|l| &mut l.phase)
+        if let Some(Phase::Up(agreed)) = self.outgoing_to(node).map(|link| &mut link.phase)
             && let Some(d) = agreed.drives.iter_mut().find(|d| d.drive == drive)
         {
             (d.failed, d.serving) = (failed, !failed);
@@ -213,7 +213,7 @@ impl Links {
     /// Returns the peers with an established link in either direction.
     pub fn reachable_peers(&self) -> Vec<NodeId> {
         let up = |id: Option<LinkId>| id.and_then(|id| self.links.get(&id)).is_some_and(Link::is_up);
-        self.peers.iter().filter(|(_, p)| up(p.dialled) || up(p.accepted)).map(|(n, _)| *n).collect()
+        self.peers.iter().filter(|(_, peer)| up(peer.dialled) || up(peer.accepted)).map(|(n, _)| *n).collect()
     }
     /// Returns the handshake results of all established outgoing links.
     pub fn outgoing_handshakes(&self) -> Vec<Agreed> {
@@ -223,22 +223,22 @@ impl Links {
     /// Queues a request to `node`. Returns `false`, and drops the request, if there is no established link.
     pub fn request(&mut self, now: Time, node: NodeId, frame: &RequestFrame) -> bool {
         let Some(link) = self.outgoing_to(node) else { return false };
-        let clean = !link.has_output();
+        let was_idle = !link.has_output();
         link.request(now, frame);
         let id = link.id;
-        self.mark_dirty(id, clean);
+        self.mark_dirty(id, was_idle);
         true
     }
     /// Queues a reply, or drops it if the link has closed.
     pub fn reply(&mut self, now: Time, id: LinkId, frame: ReplyFrame) {
         let Some(link) = self.links.get_mut(&id) else { return };
-        let clean = !link.has_output();
+        let was_idle = !link.has_output();
         link.reply(frame);
         link.last_sent = now;
-        self.mark_dirty(id, clean);
+        self.mark_dirty(id, was_idle);
     }
-    fn mark_dirty(&mut self, id: LinkId, was_clean: bool) {
-        if was_clean {
+    fn mark_dirty(&mut self, id: LinkId, was_idle: bool) {
+        if was_idle {
             self.dirty.push(id);
         }
     }
@@ -258,7 +258,7 @@ impl Links {
         }
     }
     fn send(&mut self, id: LinkId, out: &mut VecDeque<Effect>) {
-        if let Some(link) = self.links.get_mut(&id).filter(|l| l.has_output()) {
+        if let Some(link) = self.links.get_mut(&id).filter(|link| link.has_output()) {
             let bytes = link.take_output(self.spare.pop().unwrap_or_default());
             out.push_back(Effect::Send { link: id, bytes });
         }
@@ -274,23 +274,24 @@ impl Links {
         let due: Vec<NodeId> = self
             .peers
             .iter()
-            .filter(|(_, p)| p.listed && p.dialled.is_none() && p.dial_at <= now)
+            .filter(|(_, peer)| peer.listed && peer.dialled.is_none() && peer.dial_at <= now)
             .map(|(n, _)| *n)
             .collect();
         for node in due {
             self.dial(now, node, out);
         }
         let mut ids = self.all();
-        let needs_ping =
-            |l: &Link, after: Span| l.is_up() && l.role != Role::Acceptor && l.last_sent + after <= now;
-        let ping_due = self.links.values().any(|l| needs_ping(l, PING_INTERVAL));
+        let needs_ping = |link: &Link, after: Span| {
+            link.is_up() && link.role != Role::Acceptor && link.last_sent + after <= now
+        };
+        let ping_due = self.links.values().any(|link| needs_ping(link, PING_INTERVAL));
         for id in ids.iter().filter(|_| ping_due) {
             let link = self.links.get_mut(id).expect("the id was taken from the map");
             if needs_ping(link, PING_COALESCE_AFTER) {
-                let clean = !link.has_output();
+                let was_idle = !link.has_output();
                 let ping = RequestFrame { token: 0, scope: Scope::default(), request: Request::Ping };
                 link.request(now, &ping);
-                self.mark_dirty(*id, clean);
+                self.mark_dirty(*id, was_idle);
             }
         }
         ids.retain(|id| Links::deadline(&self.links[id]) <= now);
@@ -310,11 +311,15 @@ impl Links {
     }
     /// Returns the time of the next dial, ping or timeout.
     pub fn next_wake(&self) -> Time {
-        let dials = self.peers.values().filter(|p| p.listed && p.dialled.is_none()).map(|p| p.dial_at);
-        let links = self.links.values().map(|l| {
-            let ping =
-                if l.is_up() && l.role != Role::Acceptor { l.last_sent + PING_INTERVAL } else { Time::FAR };
-            ping.min(Links::deadline(l))
+        let dials =
+            self.peers.values().filter(|peer| peer.listed && peer.dialled.is_none()).map(|peer| peer.dial_at);
+        let links = self.links.values().map(|link| {
+            let ping = if link.is_up() && link.role != Role::Acceptor {
+                link.last_sent + PING_INTERVAL
+            } else {
+                Time::FAR
+            };
+            ping.min(Links::deadline(link))
         });
         dials.chain(links).min().unwrap_or(Time::FAR)
     }
@@ -332,7 +337,7 @@ impl Links {
     }
     /// Sends the `Hello` on an outgoing link whose TCP connection has been established.
     pub fn on_dialled(&mut self, now: Time, id: LinkId, out: &mut VecDeque<Effect>) {
-        let Some(link) = self.links.get_mut(&id).filter(|l| l.phase == Phase::Dialling) else { return };
+        let Some(link) = self.links.get_mut(&id).filter(|link| link.phase == Phase::Dialling) else { return };
         let Role::Dialler { to, connection } = link.role else { return };
         (link.phase, link.since) = (Phase::AwaitingHello, now);
         frame::encode_hello(link.output_buffer(), &self.me.dial(to, connection));
@@ -365,7 +370,7 @@ impl Links {
         let Some(Link { phase: Phase::AwaitingDrives(a) | Phase::Up(a), .. }) = self.links.get(&id) else {
             return false;
         };
-        let newest = self.peers.get(&a.peer).is_none_or(|p| p.newest == (a.process, a.connection));
+        let newest = self.peers.get(&a.peer).is_none_or(|peer| peer.newest == (a.process, a.connection));
         newest || self.bugs.has(|b| b.old_connection)
     }
     /// Answers the `Hello` of a pending link and makes it the peer's incoming link. The caller must first
@@ -456,7 +461,8 @@ impl Links {
         self.matching(|link| link.is_up() && link.source.is_some())
     }
     fn matching(&self, filter: impl Fn(&Link) -> bool) -> Vec<LinkId> {
-        let mut ids: Vec<LinkId> = self.links.values().filter(|l| filter(l)).map(|l| l.id).collect();
+        let mut ids: Vec<LinkId> =
+            self.links.values().filter(|link| filter(link)).map(|link| link.id).collect();
         ids.sort_unstable();
         ids
     }

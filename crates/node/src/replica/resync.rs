@@ -52,8 +52,15 @@ pub(crate) enum Output {
 /// is built from 32-bit checksums and can collide, so extents with different versions are always fetched.
 type ExtentState = (u64, Version);
 
-/// Identifies an attempt: the session's connection, the branch, and the session's attempt number.
-type AttemptKey = (Source, BranchId, u64);
+/// Identifies an attempt on this node.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct AttemptKey {
+    /// The connection on which the session began the attempt.
+    session: Source,
+    branch: BranchId,
+    /// The session's number for the attempt.
+    number: u64,
+}
 
 /// The purpose of an outstanding request. `Read` and `Apply` carry the extent's index in the chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -107,7 +114,6 @@ fn steps_of(attempt: &Attempt) -> Vec<Step> {
 #[derive(Debug)]
 struct Resync {
     attempt: Attempt,
-    branch: BranchId,
     /// The token of `AttemptList`, which all replies about the attempt carry.
     token: u64,
     stage: Stage,
@@ -122,11 +128,12 @@ struct Resync {
 }
 
 /// All resync attempts whose target replica is on this node.
+#[derive(Default)]
 pub(crate) struct Resyncs {
     attempts: BTreeMap<AttemptKey, Resync>,
     /// Outstanding requests by token.
     tokens: BTreeMap<u64, (AttemptKey, Purpose)>,
-    next_token: u64,
+    last_token: u64,
     /// Extents being fetched or applied, across all attempts.
     in_flight: usize,
     throttle: Throttle,
@@ -137,18 +144,6 @@ pub(crate) struct Resyncs {
 }
 
 impl Resyncs {
-    pub fn new() -> Resyncs {
-        Resyncs {
-            attempts: BTreeMap::new(),
-            tokens: BTreeMap::new(),
-            next_token: token::RESYNC_BASE,
-            in_flight: 0,
-            throttle: Throttle::default(),
-            out: VecDeque::new(),
-            bugs: SeededBugs::default(),
-            aborted: BTreeMap::new(),
-        }
-    }
     #[cfg(feature = "bugs")]
     pub fn set_bugs(&mut self, bugs: SeededBugs) {
         self.bugs = bugs;
@@ -167,13 +162,13 @@ impl Resyncs {
     }
     /// Returns the branch and parameters of each attempt, and the extents left in its current view.
     pub fn attempts(&self) -> impl Iterator<Item = (BranchId, &Attempt, usize)> + '_ {
-        self.attempts.values().map(|resync| {
+        self.attempts.iter().map(|(key, resync)| {
             let left = if let Stage::Fetching { queued, in_flight } = &resync.stage {
                 queued.len() + in_flight
             } else {
                 0
             };
-            (resync.branch, &resync.attempt, left)
+            (key.branch, &resync.attempt, left)
         })
     }
 
@@ -182,42 +177,45 @@ impl Resyncs {
     /// The new attempt replaces an earlier one for the same replica, and all attempts of older epochs: a new
     /// session on the same node reuses the connection and numbers its attempts from 1 again. A late request
     /// from an older epoch is ignored here and refused by the store.
-    pub fn begin(&mut self, source: Source, branch: BranchId, attempt: Attempt) {
-        if self.attempts.iter().any(|(k, resync)| k.1 == branch && resync.attempt.epoch > attempt.epoch) {
+    pub fn begin(&mut self, session: Source, branch: BranchId, attempt: Attempt) {
+        if self
+            .attempts
+            .iter()
+            .any(|(key, resync)| key.branch == branch && resync.attempt.epoch > attempt.epoch)
+        {
             return;
         }
         let older: Vec<AttemptKey> = self
             .attempts
             .iter()
-            .filter(|(k, resync)| {
+            .filter(|(key, resync)| {
                 let same = resync.attempt.target == attempt.target && resync.attempt.chunk == attempt.chunk;
-                k.1 == branch && (same || resync.attempt.epoch < attempt.epoch)
+                key.branch == branch && (same || resync.attempt.epoch < attempt.epoch)
             })
-            .map(|(k, _)| *k)
+            .map(|(key, _)| *key)
             .collect();
-        older.into_iter().for_each(|k| self.remove(k));
+        older.into_iter().for_each(|key| self.remove(key));
         let number = attempt.number;
         let resync = Resync {
             steps: steps_of(&attempt),
             step: 0,
             attempt,
-            branch,
             token: 0,
             stage: Stage::Begun,
             bytes_done: 0,
             bytes_moved: 0,
             progress_at: Time::ZERO,
         };
-        self.attempts.insert((source, branch, number), resync);
+        self.attempts.insert(AttemptKey { session, branch, number }, resync);
     }
     /// Starts the comparison on `AttemptList` by requesting both digests.
-    pub fn compare(&mut self, source: Source, branch: BranchId, drive: DriveId, number: u64, token: u64) {
-        let key = (source, branch, number);
+    pub fn compare(&mut self, session: Source, branch: BranchId, drive: DriveId, number: u64, token: u64) {
+        let key = AttemptKey { session, branch, number };
         let Some(resync) = self.attempts.get_mut(&key).filter(|resync| matches!(resync.stage, Stage::Begun))
         else {
             let reply = Reply::AttemptFailed { number, refusal: Refusal::OldAttempt };
             let frame = ReplyFrame { token, branch, drive, reply };
-            self.out.push_back(Output::Reply { source, frame });
+            self.out.push_back(Output::Reply { source: session, frame });
             return;
         };
         resync.token = token;
@@ -233,78 +231,77 @@ impl Resyncs {
         self.request(key, Purpose::TargetDigest, digest(None));
     }
     /// Drops an attempt on `AttemptEnd`.
-    pub fn end(&mut self, source: Source, branch: BranchId, number: u64) {
-        self.remove((source, branch, number));
+    pub fn end(&mut self, session: Source, branch: BranchId, number: u64) {
+        self.remove(AttemptKey { session, branch, number });
     }
     /// Drops the attempts that were begun on a connection that has closed.
-    pub fn on_connection_closed(&mut self, source: Source) {
-        let keys: Vec<AttemptKey> = self.attempts.keys().filter(|k| k.0 == source).copied().collect();
-        keys.into_iter().for_each(|k| self.remove(k));
+    pub fn on_connection_closed(&mut self, session: Source) {
+        let keys: Vec<AttemptKey> =
+            self.attempts.keys().filter(|key| key.session == session).copied().collect();
+        keys.into_iter().for_each(|key| self.remove(key));
     }
     /// Fails the running attempts that fetch from `node`, which has become unreachable.
     pub fn on_source_lost(&mut self, node: NodeId) {
-        let lost =
-            |resync: &Resync| resync.attempt.source.node == node && !matches!(resync.stage, Stage::Begun);
-        let keys: Vec<AttemptKey> =
-            self.attempts.iter().filter(|(_, resync)| lost(resync)).map(|(k, _)| *k).collect();
-        keys.into_iter().for_each(|k| self.fail(k, Refusal::OldConnection));
+        self.fail_matching(Refusal::OldConnection, |resync| {
+            resync.attempt.source.node == node && !matches!(resync.stage, Stage::Begun)
+        });
     }
     /// Fails the attempts whose target is on a drive that has failed.
     pub fn on_drive_failed(&mut self, drive: DriveId) {
-        let lost = |resync: &Resync| resync.attempt.target.drive == drive;
-        let keys: Vec<AttemptKey> =
-            self.attempts.iter().filter(|(_, resync)| lost(resync)).map(|(k, _)| *k).collect();
-        keys.into_iter().for_each(|k| self.fail(k, Refusal::DriveFailed));
+        self.fail_matching(Refusal::DriveFailed, |resync| resync.attempt.target.drive == drive);
     }
 
+    fn fail_matching(&mut self, refusal: Refusal, filter: impl Fn(&Resync) -> bool) {
+        let matching = self.attempts.iter().filter(|(_, resync)| filter(resync));
+        for key in matching.map(|(key, _)| *key).collect::<Vec<_>>() {
+            self.fail(key, refusal);
+        }
+    }
     fn remove(&mut self, key: AttemptKey) {
         if let Some(Resync { stage: Stage::Fetching { in_flight, queued }, attempt, step, .. }) =
             self.attempts.remove(&key)
         {
             self.in_flight -= in_flight;
             if !queued.is_empty() && self.bugs.has(|b| b.keep_attempt) {
-                self.aborted.insert((key.1, attempt.chunk), (step, queued));
+                self.aborted.insert((key.branch, attempt.chunk), (step, queued));
             }
         }
-        self.tokens.retain(|_, (k, _)| *k != key);
+        self.tokens.retain(|_, (owner, _)| *owner != key);
     }
     fn fail(&mut self, key: AttemptKey, refusal: Refusal) {
-        self.reply_to_session(key, Reply::AttemptFailed { number: key.2, refusal });
+        self.reply_to_session(key, Reply::AttemptFailed { number: key.number, refusal });
         self.remove(key);
     }
     fn reply_to_session(&mut self, key: AttemptKey, reply: Reply) {
         let Some(resync) = self.attempts.get(&key) else { return };
-        let frame = ReplyFrame {
-            token: resync.token,
-            branch: resync.branch,
-            drive: resync.attempt.target.drive,
-            reply,
-        };
-        self.out.push_back(Output::Reply { source: key.0, frame });
+        let frame =
+            ReplyFrame { token: resync.token, branch: key.branch, drive: resync.attempt.target.drive, reply };
+        self.out.push_back(Output::Reply { source: key.session, frame });
     }
     fn token(&mut self, key: AttemptKey, purpose: Purpose) -> u64 {
-        self.next_token += 1;
-        self.tokens.insert(self.next_token, (key, purpose));
-        self.next_token
+        self.last_token += 1;
+        let token = token::RESYNC_BASE + self.last_token;
+        self.tokens.insert(token, (key, purpose));
+        token
     }
     fn request(&mut self, key: AttemptKey, purpose: Purpose, request: Request) {
         let token = self.token(key, purpose);
-        let Some(Resync { attempt, branch, .. }) = self.attempts.get(&key) else { return };
+        let Some(Resync { attempt, .. }) = self.attempts.get(&key) else { return };
         let is_target = matches!(purpose, Purpose::TargetDigest | Purpose::TargetPage);
-        let place = if is_target { attempt.target } else { attempt.source };
+        let location = if is_target { attempt.target } else { attempt.source };
         let scope = Scope {
-            drive: place.drive,
-            branch: *branch,
+            drive: location.drive,
+            branch: key.branch,
             chunk: attempt.chunk,
             epoch: attempt.epoch,
-            incarnation: place.incarnation,
+            incarnation: location.incarnation,
             configuration: attempt.configuration,
             ..Scope::default()
         };
         let frame = RequestFrame { token, scope, request };
         self.out.push_back(match is_target {
             true => Output::Target(frame),
-            false => Output::Source { node: place.node, frame },
+            false => Output::Source { node: location.node, frame },
         });
     }
     fn request_page(&mut self, key: AttemptKey, purpose: Purpose, from: u32) {
@@ -342,7 +339,7 @@ impl Resyncs {
         };
         *(if purpose == Purpose::TargetDigest { &mut *target } else { &mut *source }) = Some(value);
         match (*source, *target) {
-            (Some(s), Some(o)) if s == o => self.finish(key),
+            (Some(source), Some(target)) if source == target => self.finish(key),
             (Some(_), Some(_)) => self.list_view(key, 0),
             _ => {}
         }
@@ -370,11 +367,11 @@ impl Resyncs {
         let (by_version, keep_absent) =
             (self.bugs.has(|b| b.equal_versions), self.bugs.has(|b| b.keep_absent));
         self.report_progress(now, key);
-        let content = |e: &ManifestEntry| (if by_version { 0 } else { e.hash }, e.version);
+        let state_of = |e: &ManifestEntry| (if by_version { 0 } else { e.hash }, e.version);
         let Some(resync) = self.attempts.get_mut(&key) else { return };
         let Stage::Comparing { source, target, incomplete } = &mut resync.stage else { return };
-        let into = if purpose == Purpose::TargetPage { &mut *target } else { &mut *source };
-        into.extend(entries.iter().map(|e| (e.extent, content(e))));
+        let manifest = if purpose == Purpose::TargetPage { &mut *target } else { &mut *source };
+        manifest.extend(entries.iter().map(|e| (e.extent, state_of(e))));
         // A cursor that does not advance would cause an endless series of requests.
         let last = entries.last().map(|e| e.extent);
         if let Some(from) = next {
@@ -414,10 +411,10 @@ impl Resyncs {
         resync.bytes_moved += payload.len() as u64;
         let pull = store::event::Pull {
             token,
-            attempt: key.2,
+            attempt: key.number,
             epoch: resync.attempt.epoch,
-            source: key.0,
-            branch: resync.branch,
+            source: key.session,
+            branch: key.branch,
             chunk: resync.attempt.chunk,
             extent,
             generation: resync.steps[resync.step].into,
@@ -467,7 +464,10 @@ impl Resyncs {
         resync.progress_at = now + PROGRESS_INTERVAL;
         let Resync { bytes_done, bytes_moved, .. } = *resync;
         let bytes_left = (extents * EXTENT) as u64;
-        self.reply_to_session(key, Reply::Progress { number: key.2, bytes_done, bytes_left, bytes_moved });
+        self.reply_to_session(
+            key,
+            Reply::Progress { number: key.number, bytes_done, bytes_left, bytes_moved },
+        );
     }
     /// Starts as many reads as the throttle allows, round-robin across attempts, and advances attempts whose
     /// current view is complete.
@@ -512,9 +512,9 @@ impl Resyncs {
     /// Returns when the throttle next allows a read. Without throttling, completions drive the resync and no
     /// timer is needed.
     pub fn next_wake(&self) -> Time {
-        let waits =
+        let has_queued =
             |resync: &Resync| matches!(&resync.stage, Stage::Fetching { queued, .. } if !queued.is_empty());
-        if self.in_flight < WINDOW && self.attempts.values().any(waits) {
+        if self.in_flight < WINDOW && self.attempts.values().any(has_queued) {
             self.throttle.next_wake(self.in_flight)
         } else {
             Time::FAR
@@ -522,7 +522,7 @@ impl Resyncs {
     }
     fn finish(&mut self, key: AttemptKey) {
         let Some(resync) = self.attempts.get(&key) else { return };
-        self.reply_to_session(key, Reply::Pulled { number: key.2, bytes_moved: resync.bytes_moved });
+        self.reply_to_session(key, Reply::Pulled { number: key.number, bytes_moved: resync.bytes_moved });
         self.remove(key);
     }
 }

@@ -10,7 +10,7 @@ const SESSION: Source = Source(5);
 const BRANCH: BranchId = BranchId(3);
 const NOW: Time = Time(1_000_000_000);
 
-fn place(n: u32) -> Place {
+fn location(n: u32) -> Place {
     Place { node: NodeId(n), drive: DriveId(u64::from(n) + 100), incarnation: Incarnation(u64::from(n)) }
 }
 fn attempt(number: u64) -> Attempt {
@@ -22,9 +22,9 @@ fn attempt(number: u64) -> Attempt {
         generation: Generation(1),
         views: proto::Generations::new(),
         head: true,
-        source: place(1),
+        source: location(1),
         source_process: ProcessNumber(11),
-        target: place(2),
+        target: location(2),
         target_process: ProcessNumber(12),
         lossy: false,
         size: 64 << 20,
@@ -35,10 +35,10 @@ fn drain(resyncs: &mut Resyncs) -> Vec<Output> {
     std::iter::from_fn(|| resyncs.poll()).collect()
 }
 fn started() -> Resyncs {
-    let mut resyncs = Resyncs::new();
+    let mut resyncs = Resyncs::default();
     resyncs.begin(SESSION, BRANCH, attempt(7));
     assert!(drain(&mut resyncs).is_empty(), "nothing is requested before AttemptList");
-    resyncs.compare(SESSION, BRANCH, place(2).drive, 7, 77);
+    resyncs.compare(SESSION, BRANCH, location(2).drive, 7, 77);
     resyncs
 }
 /// Returns the tokens of the requests to the source and to the local store.
@@ -213,7 +213,7 @@ fn comparing_an_unknown_attempt_fails() {
     let mut resyncs = started();
     drain(&mut resyncs);
     resyncs.end(SESSION, BRANCH, 7);
-    resyncs.compare(SESSION, BRANCH, place(2).drive, 7, 77);
+    resyncs.compare(SESSION, BRANCH, location(2).drive, 7, 77);
     assert_eq!(
         session_replies(drain(&mut resyncs)),
         [Reply::AttemptFailed { number: 7, refusal: Refusal::OldAttempt }]
@@ -223,10 +223,10 @@ fn comparing_an_unknown_attempt_fails() {
 #[test]
 fn local_guest_io_throttles_the_resync() {
     let many: Vec<_> = (0..100).map(|e| entry(e, 1)).collect();
-    let mut resyncs = Resyncs::new();
+    let mut resyncs = Resyncs::default();
     resyncs.on_guest_io(NOW);
     resyncs.begin(SESSION, BRANCH, attempt(7));
-    resyncs.compare(SESSION, BRANCH, place(2).drive, 7, 77);
+    resyncs.compare(SESSION, BRANCH, location(2).drive, 7, 77);
     digests(&mut resyncs, 1, 2);
     let (source, target) = tokens(&drain(&mut resyncs));
     resyncs.on_reply(NOW, source[0], Reply::Manifest { entries: many, next: None });
@@ -269,7 +269,7 @@ fn late_attempt_of_an_older_session_does_not_abort_the_current_one() {
     let (requests, _) = tokens(&drain(&mut resyncs));
     let old = Source(4);
     resyncs.begin(old, BRANCH, Attempt { epoch: Epoch(3), ..attempt(7) });
-    resyncs.compare(old, BRANCH, place(2).drive, 7, 78);
+    resyncs.compare(old, BRANCH, location(2).drive, 7, 78);
     let refused = Reply::AttemptFailed { number: 7, refusal: Refusal::OldAttempt };
     let outs = drain(&mut resyncs);
     assert!(
@@ -286,9 +286,9 @@ fn late_attempt_of_an_older_session_does_not_abort_the_current_one() {
 #[test]
 fn views_are_synchronized_one_at_a_time_oldest_first() {
     let views: proto::Generations = [Generation(2), Generation(5)].into_iter().collect();
-    let mut resyncs = Resyncs::new();
+    let mut resyncs = Resyncs::default();
     resyncs.begin(SESSION, BRANCH, Attempt { generation: Generation(7), views: views.clone(), ..attempt(7) });
-    resyncs.compare(SESSION, BRANCH, place(2).drive, 7, 77);
+    resyncs.compare(SESSION, BRANCH, location(2).drive, 7, 77);
     let requests = drain(&mut resyncs);
     assert!(requests.iter().all(|output| matches!(output,
         Output::Source { frame, .. } | Output::Target(frame)
@@ -330,19 +330,19 @@ fn views_are_synchronized_one_at_a_time_oldest_first() {
 
 #[test]
 fn attempt_without_views_fetches_nothing() {
-    let mut resyncs = Resyncs::new();
+    let mut resyncs = Resyncs::default();
     resyncs.begin(SESSION, BRANCH, Attempt { head: false, ..attempt(7) });
-    resyncs.compare(SESSION, BRANCH, place(2).drive, 7, 77);
+    resyncs.compare(SESSION, BRANCH, location(2).drive, 7, 77);
     digests(&mut resyncs, 1, 2);
     assert_eq!(session_replies(drain(&mut resyncs)), [Reply::Pulled { number: 7, bytes_moved: 0 }]);
 }
 
 #[test]
 fn comparing_many_views_reports_progress() {
-    let mut resyncs = Resyncs::new();
+    let mut resyncs = Resyncs::default();
     let views = (1..=50).map(Generation).collect();
     resyncs.begin(SESSION, BRANCH, Attempt { views, generation: Generation(51), ..attempt(7) });
-    resyncs.compare(SESSION, BRANCH, place(2).drive, 7, 77);
+    resyncs.compare(SESSION, BRANCH, location(2).drive, 7, 77);
     digests(&mut resyncs, 1, 2);
     let mut left = vec![];
     for step in 0..51 {
