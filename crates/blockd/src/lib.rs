@@ -40,7 +40,7 @@ pub fn long_version() -> &'static str {
     let text = || {
         format!(
             "{VERSION}\ndisk format: {}\nprotocol: {}..={}",
-            store::disk::superblock::VERSION,
+            store::format::superblock::VERSION,
             proto::frame::PROTOCOL_MIN,
             proto::frame::PROTOCOL,
         )

@@ -43,13 +43,3 @@ pub use time::{Span, Time};
 pub use units::{BlockRange, Geometry};
 pub use views::{BranchViews, KeepList, Level, ListIndex, Sealing};
 pub use watermarks::{Marks, Version};
-
-// TEMPORARY
-#[doc(hidden)]
-pub mod date {
-    pub use crate::text::format_date as show_date;
-    #[must_use]
-    pub fn parse_date(text: &str) -> Option<u64> {
-        crate::text::parse_date(text).ok()
-    }
-}

@@ -60,8 +60,3 @@ pub use event::{Effect, Event, IoId, IoOp, IoResult, Source};
 pub use format::{FormatParams, FormatStep, format, inspect, layout};
 pub use space::usage::Tally;
 pub use store::{OpenParams, Store};
-
-/// The codecs of the on-disk structures, re-exported from [`mod@format`].
-pub mod disk {
-    pub use crate::format::{entry, header, page, superblock};
-}

@@ -11,8 +11,8 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use store::disk::superblock::{self, Superblock};
 use store::event::Failure;
+use store::format::superblock::{self, Superblock};
 use store::format::{FormatParams, FormatStep};
 use store::layout::{Layout, LayoutError, SUPERBLOCK_PAGES};
 

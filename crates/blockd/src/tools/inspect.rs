@@ -13,13 +13,13 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
-use store::disk::entry;
-use store::disk::header::{HEADER_PAGES_MAX, Header};
-use store::disk::page::{
+use store::format::entry;
+use store::format::header::{HEADER_PAGES_MAX, Header};
+use store::format::page::{
     BranchRecord, KeepWindow, RECORDS_PER_PAGE, ReplicaRecord, Slot, TABLE_PER_PAGE, ZeroWindow, Zone,
     extent_at, newest_slot, slot_at,
 };
-use store::disk::superblock::Superblock;
+use store::format::superblock::Superblock;
 use store::layout::Layout;
 
 /// The reason why a drive could not be inspected.

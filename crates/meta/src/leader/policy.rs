@@ -118,7 +118,7 @@ impl Service {
                 let bad = |why: String| AdminRefusal::BadPolicy { name: name.clone(), why };
                 let parsed = schedules.iter().map(|s| Schedule::parse(s).map_err(|e| bad(e.to_string())));
                 let schedules = parsed.collect::<Result<Vec<_>, _>>()?;
-                let keeps = max_retained(&schedules, &retention, self.wall_ms);
+                let keeps = retained_before_next(&schedules, &retention, self.wall_ms);
                 check_policy(&name, &schedules, &retention, keeps)?;
                 Op::PolicyCreate { name, schedules, jitter_ms, retention, keeps }
             }
@@ -234,7 +234,7 @@ fn due(policy: &Policy, binding: &PolicyUse, volume: VolumeId, wall_ms: u64) -> 
 }
 
 /// Returns how many snapshots per volume a policy retains in the steady state, excluding the one just taken.
-fn max_retained(schedules: &[Schedule], r: &Retention, wall_ms: u64) -> u64 {
+fn retained_before_next(schedules: &[Schedule], r: &Retention, wall_ms: u64) -> u64 {
     let requested = [r.last, r.hourly, r.daily, r.weekly, r.monthly, r.yearly];
     let requested: u64 = requested.into_iter().map(u64::from).sum();
     if requested > KEEP_MAX {

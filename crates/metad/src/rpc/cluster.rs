@@ -240,7 +240,7 @@ impl ClusterService for ClusterRpc {
         request: Request<v1::RecoverRequest>,
     ) -> RpcResult<v1::RestoreAnswer> {
         let args = request.into_inner();
-        meta::name::check_name(&args.name).map_err(|e| refused(&e))?;
+        meta::validate::check_name(&args.name).map_err(|e| refused(&e))?;
         let cluster = ClusterId(u128::from_be_bytes(convert::parse_id("cluster", &args.cluster)?));
         self.backups.recover_from_drives(cluster, &args.name).await.map(Response::new)
     }

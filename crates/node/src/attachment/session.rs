@@ -240,7 +240,7 @@ impl Attachments {
             closing: false,
             wait_reason: None,
             migration_peer: migration_peer.or(displaced.migration_peer),
-            session: Session::new(attached, cx.params.node, cx.params.process, cx.now),
+            session: Session::new(attached, cx.params.node, cx.now),
         };
         #[cfg(feature = "bugs")]
         local.session.set_bugs(self.session_bugs);

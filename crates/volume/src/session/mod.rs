@@ -38,7 +38,7 @@ use crate::recovery::resync::Resync;
 use crate::request::GuestError;
 use crate::rpc::Token;
 use proto::control::Attached;
-use proto::{ChunkIndex, NodeId, ProcessNumber, Span, Time};
+use proto::{ChunkIndex, NodeId, Span, Time};
 use status::Waits;
 
 /// A tick that is this late shows that the process or its machine was suspended.
@@ -76,7 +76,7 @@ impl Session {
     ///
     /// The caller must then deliver [`Event::Connected`] for every connected node, including the local one.
     #[must_use]
-    pub fn new(mut attached: Attached, local_node: NodeId, _process: ProcessNumber, now: Time) -> Session {
+    pub fn new(mut attached: Attached, local_node: NodeId, now: Time) -> Session {
         let configurations = std::mem::take(&mut attached.configurations);
         let (index, job) = (attached.views.index, attached.job);
         let mut cx = Context::new(attached, local_node, now);

@@ -174,7 +174,7 @@ impl World {
         attached.clean = std::mem::take(&mut self.clean);
         let epoch = attached.epoch;
         #[allow(unused_mut, reason = "only with seeded bugs")]
-        let mut session = Session::new(attached, node, ProcessNumber(1), self.now);
+        let mut session = Session::new(attached, node, self.now);
         #[cfg(feature = "bugs")]
         session.set_bugs(self.bugs);
         let links = self.nodes.keys().map(|&node_id| (node_id, Link::default())).collect();

@@ -516,7 +516,7 @@ fn inspection_decodes_the_superblock_and_journal() {
     assert_eq!((superblock.drive, superblock.node, superblock.open), (DriveId(3), NodeId(2), 1));
     let j = inspect::journal(&superblock, &mut read).unwrap();
     let last = j.batches.last().unwrap().entries.last().unwrap();
-    assert!(matches!(last, store::disk::entry::Entry::Write { first: 3, count: 2, .. }), "{last:?}");
+    assert!(matches!(last, store::format::entry::Entry::Write { first: 3, count: 2, .. }), "{last:?}");
     assert!(!j.lost && j.batches.len() >= 2);
     assert!(inspect::records(&superblock, &mut read, |_, head| assert!(head.is_some())).unwrap().is_empty());
 }
