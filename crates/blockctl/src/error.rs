@@ -111,7 +111,7 @@ impl fmt::Display for CliError {
 
 impl From<api::v1::ErrorDetail> for CliError {
     fn from(detail: api::v1::ErrorDetail) -> CliError {
-        let exit = u8::try_from(detail.exit).ok().filter(|exit| *exit != 0).unwrap_or(exit::FAILURE);
+        let exit = u8::try_from(detail.exit_code).ok().filter(|exit| *exit != 0).unwrap_or(exit::FAILURE);
         CliError::new(detail.code, exit, detail.message).cause(detail.cause).fix(detail.fix)
     }
 }
@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn control_errors_have_distinct_exit_codes() {
-        let refused = api::v1::ErrorDetail { code: 1007, exit: 3, ..Default::default() };
+        let refused = api::v1::ErrorDetail { code: 1007, exit_code: 3, ..Default::default() };
         for (error, expected) in [
             (ControlError::Refused(Box::new(refused)), exit::NOT_FOUND),
             (ControlError::Unreachable { endpoints: String::new(), cause: String::new() }, exit::UNREACHABLE),

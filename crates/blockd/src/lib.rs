@@ -41,8 +41,8 @@ pub fn long_version() -> &'static str {
         format!(
             "{VERSION}\ndisk format: {}\nprotocol: {}..={}",
             store::format::superblock::VERSION,
-            proto::frame::PROTOCOL_MIN,
-            proto::frame::PROTOCOL,
+            proto::frame::PROTOCOL_VERSION_MIN,
+            proto::frame::PROTOCOL_VERSION,
         )
     };
     TEXT.get_or_init(text)

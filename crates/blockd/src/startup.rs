@@ -86,7 +86,7 @@ pub fn run<C: StateMachine>(
         cluster: identity.cluster,
         node: identity.node,
         process: state.process,
-        boot: boot_id().context("cannot read the kernel's boot id")?,
+        boot_id: boot_id().context("cannot read the kernel's boot id")?,
         seed: daemon::random_u64().context("cannot get random bytes from the kernel")?,
     });
     // Sending cannot fail in practice, because the control thread runs until the process exits.
@@ -200,7 +200,7 @@ fn registration(config: &Config, state: &StateDir, data: &DataListener) -> anyho
         token: config.token.clone(),
         process: state.process.0,
         drives: Vec::new(),
-        control: proto::control::CONTROL,
+        control_version: proto::control::CONTROL_VERSION,
     })
 }
 
@@ -244,7 +244,7 @@ fn join(
     runtime: &tokio::runtime::Runtime,
     metad: &MetadClient,
     request: &RegisterRequest,
-) -> anyhow::Result<api::v1::RegisterAnswer> {
+) -> anyhow::Result<api::v1::RegisterResponse> {
     let start = Instant::now();
     let mut last_logged = start;
     loop {

@@ -2,7 +2,7 @@
 //! killed.
 
 use client::memory_server::{Shared, spawn};
-use nbd::memory::{MemoryDisk, MemoryOwner};
+use nbd::memory::{MemoryBackend, MemoryDisk};
 use std::path::Path;
 
 fn main() {
@@ -11,7 +11,7 @@ fn main() {
         eprintln!("usage: nbd_memory SOCKET MIB");
         std::process::exit(2);
     };
-    let owner = MemoryOwner { name: "vol".into(), read_only: false, disk: MemoryDisk::new(mib << 20) };
+    let owner = MemoryBackend { name: "vol".into(), read_only: false, disk: MemoryDisk::new(mib << 20) };
     if let Err(e) = spawn(Path::new(&socket), Shared::new(owner)) {
         eprintln!("{socket}: {e}");
         std::process::exit(1);

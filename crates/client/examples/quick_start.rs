@@ -22,11 +22,11 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let create = v1::CreateVolumeRequest {
         name: "example".into(),
         size: 1 << 30,
-        request: request_id(),
+        request_id: request_id(),
         ..Default::default()
     };
     control.call(create, Rpc::create_volume).await?;
-    let ready = v1::WaitVolumeRequest { name: "example".into(), state: "ready".into(), within_ms: 1000 };
+    let ready = v1::WaitVolumeRequest { name: "example".into(), state: "ready".into(), timeout_ms: 1000 };
     while !control.call(ready.clone(), Rpc::wait_volume).await?.reached {}
 
     // The NBD client blocks. A program with other async tasks would use `tokio::task::spawn_blocking`.
@@ -37,7 +37,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let name = v1::SnapshotName { volume: "example".into(), snapshot: "first".into() };
     let create =
-        v1::CreateSnapshotsRequest { names: vec![name], request: request_id(), ..Default::default() };
+        v1::CreateSnapshotsRequest { names: vec![name], request_id: request_id(), ..Default::default() };
     control.call(create, Rpc::create_snapshots).await?;
 
     // The snapshot keeps the old data when the volume is overwritten.

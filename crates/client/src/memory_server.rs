@@ -3,7 +3,7 @@
 //! It serves a Unix socket with one thread per connection. Use it to test NBD clients without a cluster, or
 //! to measure the cost of the protocol alone. The data is neither replicated nor durable.
 
-use nbd::memory::MemoryOwner;
+use nbd::memory::MemoryBackend;
 use nbd::{Op, RequestId, Server};
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
@@ -33,7 +33,7 @@ pub struct Faults {
 /// A handle to the disk and its faults, shared between the server and the test that controls it.
 #[derive(Clone)]
 pub struct Shared {
-    owner: Arc<Mutex<MemoryOwner>>,
+    owner: Arc<Mutex<MemoryBackend>>,
     /// The faults to inject.
     pub faults: Arc<Faults>,
 }
@@ -41,7 +41,7 @@ pub struct Shared {
 impl Shared {
     /// Wraps the disk and export description in `owner`. No faults are enabled.
     #[must_use]
-    pub fn new(owner: MemoryOwner) -> Shared {
+    pub fn new(owner: MemoryBackend) -> Shared {
         Shared { owner: Arc::new(Mutex::new(owner)), faults: Arc::default() }
     }
     /// Locks the disk. Connections block until the guard is dropped.
@@ -49,7 +49,7 @@ impl Shared {
     /// # Panics
     ///
     /// Panics if another thread panicked while it held the lock.
-    pub fn owner(&self) -> MutexGuard<'_, MemoryOwner> {
+    pub fn owner(&self) -> MutexGuard<'_, MemoryBackend> {
         self.owner.lock().expect("no connection panics while it holds the disk")
     }
 }

@@ -1,15 +1,15 @@
 //! A blocking NBD client for Unix and TCP sockets.
 //!
 //! [`Client`] can be used in two ways. [`Client::read`], [`Client::write`], [`Client::flush`] and
-//! [`Client::map`] wait for their own completion. To keep many requests in flight, queue them with
+//! [`Client::block_status`] wait for their own completion. To keep many requests in flight, queue them with
 //! [`Client::submit`], transmit them with [`Client::send`], and collect the completions with
-//! [`Client::next`].
+//! [`Client::next_completion`].
 //!
 //! This module owns the socket and its buffers. The protocol is implemented by the state machine in
 //! [`nbd::client`]. After any error other than [`Error::Request`], the connection is unusable.
 
 use crate::uri::{Address, Uri};
-use nbd::client::{Broken, Command, Event, Extent, Goal, Negotiated, Outcome, Wish};
+use nbd::client::{Command, Event, Extent, Goal, Negotiated, Options, Outcome, ProtocolError};
 use nbd::{Errno, Mode};
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -47,7 +47,7 @@ pub enum Error {
     },
     /// The server violated the NBD protocol.
     #[error("the server violated the NBD protocol: {0}")]
-    Broken(Broken),
+    Protocol(ProtocolError),
     /// One request failed. The connection remains usable.
     #[error("the request failed: {0}")]
     Request(Errno),
@@ -111,9 +111,9 @@ impl Stream {
 pub struct Settings {
     /// The timeout for connecting, and again for the handshake. The server may delay the handshake while a
     /// previous client's session closes. The default is 15 seconds.
-    pub handshake: Duration,
+    pub handshake_timeout: Duration,
     /// The timeout for each request that [`Client::call`] and its wrappers send. The default is 60 seconds.
-    pub request: Duration,
+    pub request_timeout: Duration,
     /// The most capable reply format to negotiate. The default is [`Mode::Extended`].
     pub mode: Mode,
 }
@@ -121,8 +121,8 @@ pub struct Settings {
 impl Default for Settings {
     fn default() -> Settings {
         Settings {
-            handshake: Duration::from_secs(15),
-            request: Duration::from_secs(60),
+            handshake_timeout: Duration::from_secs(15),
+            request_timeout: Duration::from_secs(60),
             mode: Mode::Extended,
         }
     }
@@ -157,16 +157,16 @@ impl Client {
 
     /// Like [`Client::connect`], but requests the metadata context `context` in place of `base:allocation`.
     ///
-    /// [`Client::negotiated`] shows whether the server granted the context. If so, [`Client::map`] reports
+    /// [`Client::negotiated`] shows whether the server granted the context. If so, [`Client::block_status`] reports
     /// its flags.
     ///
     /// # Errors
     ///
     /// Fails like [`Client::connect`].
     pub fn with_context(uri: &Uri, settings: Settings, context: &str) -> Result<Client, Error> {
-        let stream = Stream::connect(&uri.address, settings.handshake)?;
+        let stream = Stream::connect(&uri.address, settings.handshake_timeout)?;
         stream.set_write_timeout(Some(WRITE_STALL_TIMEOUT))?;
-        let options = Wish {
+        let options = Options {
             export: uri.export.clone(),
             goal: Goal::Go,
             mode: settings.mode,
@@ -196,7 +196,7 @@ impl Client {
     }
 
     fn handshake(&mut self) -> Result<(), Error> {
-        let deadline = Instant::now() + self.settings.handshake;
+        let deadline = Instant::now() + self.settings.handshake_timeout;
         loop {
             self.send()?;
             match self.protocol.poll() {
@@ -205,7 +205,7 @@ impl Client {
                     return Ok(());
                 }
                 Some(Event::Refused { code, message }) => return Err(Error::Refused { code, message }),
-                Some(Event::Broken(b)) => return Err(Error::Broken(b)),
+                Some(Event::ProtocolError(b)) => return Err(Error::Protocol(b)),
                 Some(other) => unreachable!("unexpected event during the handshake: {other:?}"),
                 None if !self.receive(deadline)? => return Err(Error::Timeout),
                 None => {}
@@ -293,7 +293,7 @@ impl Client {
     ///
     /// Fails if the connection is lost or the server violates the protocol. A failed request is not an error
     /// here: its [`Completion`] holds the error number.
-    pub fn next(&mut self, deadline: Instant) -> Result<Option<Completion>, Error> {
+    pub fn next_completion(&mut self, deadline: Instant) -> Result<Option<Completion>, Error> {
         if let Some(first) = self.buffered.pop_first() {
             return Ok(Some(first));
         }
@@ -312,7 +312,7 @@ impl Client {
     /// # Errors
     ///
     /// Fails if the server violated the protocol.
-    pub fn ready(&mut self) -> Result<Option<Completion>, Error> {
+    pub fn poll_completion(&mut self) -> Result<Option<Completion>, Error> {
         if let Some(first) = self.buffered.pop_first() {
             return Ok(Some(first));
         }
@@ -322,13 +322,13 @@ impl Client {
     fn poll_protocol(&mut self) -> Result<Option<Completion>, Error> {
         match self.protocol.poll() {
             Some(Event::Completed { cookie, result }) => Ok(Some((cookie, result))),
-            Some(Event::Broken(b)) => Err(Error::Broken(b)),
+            Some(Event::ProtocolError(b)) => Err(Error::Protocol(b)),
             Some(other) => unreachable!("unexpected event after the handshake: {other:?}"),
             None => Ok(None),
         }
     }
 
-    /// Sends one request and waits for its completion. Other completions are kept for [`Client::next`].
+    /// Sends one request and waits for its completion. Other completions are kept for [`Client::next_completion`].
     ///
     /// # Errors
     ///
@@ -337,7 +337,7 @@ impl Client {
     pub fn call(&mut self, command: Command<'_>) -> Result<Outcome, Error> {
         let cookie = self.submit(command);
         self.send()?;
-        let deadline = Instant::now() + self.settings.request;
+        let deadline = Instant::now() + self.settings.request_timeout;
         loop {
             while let Some((c, result)) = self.poll_protocol()? {
                 if c == cookie {
@@ -361,7 +361,7 @@ impl Client {
         while data.len() < len {
             let n = u32::try_from((len - data.len()).min(REQUEST_MAX)).expect("REQUEST_MAX fits in 32 bits");
             let at = offset + data.len() as u64;
-            match self.call(Command::Read { offset: at, len: n, whole: false })? {
+            match self.call(Command::Read { offset: at, len: n, dont_fragment: false })? {
                 Outcome::Read(part) if data.is_empty() => data = part,
                 Outcome::Read(part) => data.extend_from_slice(&part),
                 other => unreachable!("a read returns data: {other:?}"),
@@ -401,7 +401,7 @@ impl Client {
     /// # Errors
     ///
     /// Fails like [`Client::call`].
-    pub fn map(&mut self, offset: u64, len: u64) -> Result<Vec<Extent>, Error> {
+    pub fn block_status(&mut self, offset: u64, len: u64) -> Result<Vec<Extent>, Error> {
         // Only extended headers have a 64-bit length field.
         let len_max = if self.negotiated.mode == Mode::Extended { u64::MAX } else { 1 << 31 };
         let (mut at, end) = (offset, offset + len);
@@ -409,7 +409,7 @@ impl Client {
         while at < end {
             let query_len = (end - at).min(len_max);
             let Outcome::Status(extents) =
-                self.call(Command::Status { offset: at, len: query_len, one: false })?
+                self.call(Command::Status { offset: at, len: query_len, only_first: false })?
             else {
                 unreachable!("a block status request returns extents")
             };

@@ -40,8 +40,8 @@ pub use api::{admin, answer, command, refusal, validate, view};
 pub use leader::{planner::placement, service};
 pub use state::{apply::policy, chunks, event, model, recovery, rows, settings};
 
-pub use admin::{AdminAnswer, AdminRequest};
-pub use answer::{Answer, Outcome};
+pub use admin::{AdminRequest, AdminResponse};
+pub use answer::{Outcome, Response};
 pub use bugs::Bugs;
 pub use command::{Command, DecodeError, Op};
 pub use model::{

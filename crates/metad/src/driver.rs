@@ -11,10 +11,10 @@ use crate::raft::network::ClusterCell;
 use crate::raft::state_machine::{Committed, MachineCall, to_index};
 use crate::raft::types::{EncodedCommand, Raft, Reply};
 use meta::{
-    AdminAnswer, AdminRefusal, AdminRequest, Answer, Command, KeyChange, MetaState, Proposal, Service,
+    AdminRefusal, AdminRequest, AdminResponse, Command, KeyChange, MetaState, Proposal, Response, Service,
     ServiceEffect, ServiceEvent, Token,
 };
-use proto::control::{MetaAnswer, MetaRequest, WatchUpdate};
+use proto::control::{MetaRequest, MetaResponse, WatchUpdate};
 use proto::{LogIndex, NodeId, ProcessNumber, RequestId, Time};
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -27,7 +27,7 @@ use tokio::time::Instant;
 const WATCH_QUEUE: usize = 1024;
 
 /// The result of an admin request, or `None` if this metad is not the leader.
-pub type AdminResult = Option<Result<AdminAnswer, AdminRefusal>>;
+pub type AdminResult = Option<Result<AdminResponse, AdminRefusal>>;
 type Read = Box<dyn FnOnce(&MetaState) + Send>;
 
 /// A message to the driver task. Most variants correspond to a method of [`Driver`].
@@ -35,7 +35,7 @@ pub enum DriverCall {
     Node {
         from: NodeId,
         request: MetaRequest,
-        done: oneshot::Sender<MetaAnswer>,
+        done: oneshot::Sender<MetaResponse>,
     },
     Admin {
         id: Option<RequestId>,
@@ -56,7 +56,7 @@ pub enum DriverCall {
     /// Raft has finished with a proposal. `result` is `None` if it was rejected or its outcome is unknown.
     Proposed {
         proposal: Proposal,
-        result: Option<(LogIndex, Answer)>,
+        result: Option<(LogIndex, Response)>,
     },
     SetLeader(bool),
     Clock {
@@ -111,7 +111,7 @@ impl Driver {
         &self,
         from: NodeId,
         request: MetaRequest,
-    ) -> Result<MetaAnswer, ShuttingDown> {
+    ) -> Result<MetaResponse, ShuttingDown> {
         let (done, wait) = oneshot::channel();
         self.send(DriverCall::Node { from, request, done });
         wait.await.map_err(|_| ShuttingDown)
@@ -180,7 +180,7 @@ struct Task {
     /// The last number assigned to a request or a stream.
     next: u64,
     /// Response channels of the node requests in flight.
-    nodes: BTreeMap<Token, oneshot::Sender<MetaAnswer>>,
+    nodes: BTreeMap<Token, oneshot::Sender<MetaResponse>>,
     /// Response channels of the admin requests in flight.
     admins: BTreeMap<Token, oneshot::Sender<AdminResult>>,
     watches: BTreeMap<NodeId, WatchStream>,
@@ -203,7 +203,7 @@ impl Task {
                     None => return,
                 },
                 Some(call) = calls.recv() => self.call(call),
-                () = tokio::time::sleep_until(self.instant(wake)), if wake != Time::FAR => {
+                () = tokio::time::sleep_until(self.instant(wake)), if wake != Time::NEVER => {
                     self.event(ServiceEvent::Wake);
                 }
             }
@@ -246,16 +246,16 @@ impl Task {
 
     fn apply(&mut self, entry: Committed) -> Result<(Reply, Vec<KeyChange>), meta::DecodeError> {
         let Some(command) = entry.command else {
-            return Ok((Reply(None), self.state.pass(entry.index)));
+            return Ok((Reply(None), self.state.skip_entry(entry.index)));
         };
         let command = Command::decode(&command.0)?;
         let outcome = self.state.apply(entry.index, &command);
-        Ok((Reply(Some(outcome.answer)), outcome.changes))
+        Ok((Reply(Some(outcome.response)), outcome.changes))
     }
 
     /// Publishes the cluster id to the Raft transport once the state has one.
     fn publish_cluster_id(&self) {
-        if let Some(cluster) = &self.state.head().cluster
+        if let Some(cluster) = &self.state.header().cluster
             && self.cluster.set(cluster.id).is_ok()
         {
             tracing::info!(
@@ -292,7 +292,7 @@ impl Task {
             }
             DriverCall::Read(read) => read(&self.state),
             DriverCall::Proposed { proposal, result } => self.event(match result {
-                Some((index, answer)) => ServiceEvent::Applied { proposal, index, answer },
+                Some((index, response)) => ServiceEvent::Applied { proposal, index, response },
                 None => ServiceEvent::ProposalFailed { proposal },
             }),
             DriverCall::Clock { node, wall_ms } => self.event(ServiceEvent::Clock { node, wall_ms }),
@@ -325,14 +325,14 @@ impl Task {
     fn effect(&mut self, effect: ServiceEffect) {
         match effect {
             ServiceEffect::Propose { proposal, command } => self.propose(proposal, &command),
-            ServiceEffect::AnswerNode { token, answer } => {
+            ServiceEffect::RespondToNode { token, response } => {
                 if let Some(done) = self.nodes.remove(&token) {
-                    let _ = done.send(answer);
+                    let _ = done.send(response);
                 }
             }
-            ServiceEffect::AnswerAdmin { token, answer } => {
+            ServiceEffect::RespondToAdmin { token, response } => {
                 if let Some(done) = self.admins.remove(&token) {
-                    let _ = done.send(answer);
+                    let _ = done.send(response);
                 }
             }
             ServiceEffect::Push { node, update } => self.push(node, update),
@@ -365,7 +365,7 @@ impl Task {
 
 /// Replicates a command and returns its index and result. Returns `None` if it was rejected or its outcome is
 /// unknown.
-async fn propose(raft: &Raft, command: EncodedCommand) -> Option<(LogIndex, Answer)> {
+async fn propose(raft: &Raft, command: EncodedCommand) -> Option<(LogIndex, Response)> {
     match raft.client_write(command).await {
         Ok(written) => {
             let answer = written.data.0.expect("an entry with a command has a result");

@@ -42,8 +42,8 @@ pub fn long_version() -> &'static str {
             "{VERSION}\ndatabase format: {}\ncommands: 1..={}\nprotocol: {}..={}",
             raft::FORMAT,
             meta::command::COMMAND_FORMAT,
-            proto::frame::PROTOCOL_MIN,
-            proto::frame::PROTOCOL,
+            proto::frame::PROTOCOL_VERSION_MIN,
+            proto::frame::PROTOCOL_VERSION,
         )
     };
     TEXT.get_or_init(text)

@@ -52,5 +52,7 @@ pub mod wire;
 
 pub use export::{BLOCK_SIZES, Export};
 pub use output::Piece;
-pub use server::{Ask, Close, Listed, Op, ReadPiece, RefusalKind, Refused, RequestId, Server, Violation};
+pub use server::{
+    Close, ExportListing, Op, Query, ReadPiece, RefusalKind, Refused, RequestId, Server, Violation,
+};
 pub use wire::{Errno, Mode};

@@ -2,7 +2,7 @@
 //! without a volume behind it.
 
 use crate::export::Export;
-use crate::server::{Ask, Listed, Op, ReadPiece, RefusalKind, Refused, RequestId, Server};
+use crate::server::{ExportListing, Op, Query, ReadPiece, RefusalKind, Refused, RequestId, Server};
 use proto::limits::{BLOCK, SECTOR};
 use proto::message::{BlockState, Run};
 use proto::{Generation, PageBuf, Payload, Version};
@@ -180,7 +180,7 @@ fn to_u32(n: u64) -> u32 {
 }
 
 /// A backend that exports one [`MemoryDisk`].
-pub struct MemoryOwner {
+pub struct MemoryBackend {
     /// The export's name.
     pub name: String,
     /// Whether the export is read-only.
@@ -189,28 +189,28 @@ pub struct MemoryOwner {
     pub disk: MemoryDisk,
 }
 
-impl MemoryOwner {
+impl MemoryBackend {
     /// Responds to all pending queries of `server`. If `held` is given, I/O requests are appended to it
     /// instead of being executed, so that a test can complete them in any order.
     pub fn serve(&mut self, server: &mut Server, mut held: Option<&mut VecDeque<(RequestId, Op)>>) {
         while let Some(query) = server.poll() {
             match query {
-                Ask::List => {
+                Query::List => {
                     let description = "a disk in memory".to_owned();
-                    server.answer_list(Ok(vec![Listed { name: self.name.clone(), description }]));
+                    server.respond_list(Ok(vec![ExportListing { name: self.name.clone(), description }]));
                 }
-                Ask::Export { name, .. } if name == self.name => server.answer_export(Ok(Export {
+                Query::Export { name, .. } if name == self.name => server.respond_export(Ok(Export {
                     size: self.disk.size(),
                     read_only: self.read_only,
                     description: "a disk in memory".to_owned(),
                 })),
-                Ask::Contexts { name, since } if name == self.name => {
+                Query::Contexts { name, since } if name == self.name => {
                     let found = since.iter().map(|s| self.disk.snapshots.get(s).copied()).collect();
-                    server.answer_contexts(Ok(found));
+                    server.respond_contexts(Ok(found));
                 }
-                Ask::Contexts { name, .. } => server.answer_contexts(Err(unknown(&name))),
-                Ask::Export { name, .. } => server.answer_export(Err(unknown(&name))),
-                Ask::Request { id, op } => match &mut held {
+                Query::Contexts { name, .. } => server.respond_contexts(Err(unknown(&name))),
+                Query::Export { name, .. } => server.respond_export(Err(unknown(&name))),
+                Query::Request { id, op } => match &mut held {
                     Some(held) => held.push_back((id, op)),
                     None => self.complete(server, id, op),
                 },

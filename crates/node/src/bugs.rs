@@ -18,7 +18,7 @@ pub struct Bugs {
     /// A drive that failed under an earlier process is mounted as if it had kept its unflushed writes.
     pub trust_failed_drive: bool,
     /// A session serves, and is handed over to, a remote attachment that was paired with an older session.
-    pub share_with_strangers: bool,
+    pub share_with_outdated_peer: bool,
 }
 
 /// The enabled bugs. Without the feature `bugs`, every check is constantly false and is compiled out.

@@ -1,8 +1,8 @@
 //! The interface between a node and its I/O layer: [`Event`]s go in, and [`Effect`]s come out.
 
-use crate::status::in_words;
-use proto::control::{MetaAnswer, MetaRefusal, MetaRequest, WatchUpdate};
-use proto::{BranchId, ClusterId, DriveId, ExportId, Geometry, NodeId, OpenId, ProcessNumber, Ticket};
+use crate::status::describe_refusal;
+use proto::control::{MetaRefusal, MetaRequest, MetaResponse, WatchUpdate};
+use proto::{BranchId, ClusterId, DriveId, ExportId, Geometry, MountId, NodeId, ProcessNumber, Ticket};
 use store::event::Failure;
 use store::{IoId, IoOp, IoResult};
 use volume::{GuestError, GuestReply, GuestRequest};
@@ -24,7 +24,7 @@ pub struct NodeParams {
     /// Increases with every start. The daemon counts it in its state directory, while holding that directory's lock.
     pub process: ProcessNumber,
     /// The kernel's boot id.
-    pub boot: [u8; 16],
+    pub boot_id: [u8; 16],
     /// The seed for request ids, which are the node's only use of randomness.
     pub seed: u64,
 }
@@ -41,18 +41,18 @@ pub struct DriveParams {
     /// The path of the device or file. It also identifies a drive that is added again after a failure.
     pub path: String,
     /// A unique id for this mount, which is appended to the drive's mount history.
-    pub opening: OpenId,
+    pub mount_id: MountId,
     /// Whether the drive failed under an earlier process and has not been mounted since.
-    pub failed: bool,
+    pub previously_failed: bool,
     /// The kernel's sequence number for the disk, or 0 if unknown. It changes when the disk is unplugged or loses
     /// power, and then returns.
-    pub disk: u64,
+    pub disk_sequence: u64,
 }
 
 /// An input to [`Node::handle`](crate::Node::handle).
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// Mounts a drive. [`Effect::DriveOpened`] or [`Effect::DriveFailed`] follows.
+    /// Mounts a drive. [`Effect::DriveMounted`] or [`Effect::DriveFailed`] follows.
     AddDrive(DriveParams),
     /// An [`Effect::Io`] has completed.
     Io {
@@ -83,7 +83,7 @@ pub enum Event {
         /// The token of the request.
         token: u64,
         /// metad's response, or `Unavailable` if none arrived in time.
-        answer: MetaAnswer,
+        response: MetaResponse,
     },
     /// metad has pushed an update on the node's watch stream.
     Watch(WatchUpdate),
@@ -97,8 +97,8 @@ pub enum Event {
     },
     /// The last client of an export has disconnected.
     ///
-    /// If no other export uses the volume, its session closes after [`CLOSE_AFTER`](proto::limits::CLOSE_AFTER)
-    /// (50 ms), unless the volume is opened again first. The delay is [`SETTLE_MAX`](proto::limits::SETTLE_MAX) (2 s)
+    /// If no other export uses the volume, its session closes after [`IDLE_CLOSE_DELAY`](proto::limits::IDLE_CLOSE_DELAY)
+    /// (50 ms), unless the volume is opened again first. The delay is [`IDLE_CLOSE_DELAY_MAX`](proto::limits::IDLE_CLOSE_DELAY_MAX) (2 s)
     /// if writes of the client are still in flight, a migration peer is waiting for the session, or metad has no leader.
     CloseExport {
         /// The export.
@@ -116,7 +116,7 @@ pub enum Event {
     Wake,
     /// All input of this event loop iteration has been delivered. The node submits its journal batches and sends its
     /// buffered network output.
-    TurnEnd,
+    IterationEnd,
     /// Closes the sessions cleanly, then the drives, then the links. [`Effect::Stopped`] follows.
     Shutdown,
 }
@@ -158,7 +158,7 @@ pub enum ExportError {
         "it is attached on node {holder} (epoch {epoch}). Disconnect its clients there, or stop blockd on {holder}. \
          The volume can be attached here within about 6 s after that"
     )]
-    Held {
+    AttachedElsewhere {
         /// The name of that node.
         holder: String,
         /// The epoch of its session.
@@ -168,13 +168,13 @@ pub enum ExportError {
     #[error(
         "metad is unreachable or has no leader. Make sure that a majority of the metad servers is running, then retry"
     )]
-    NoMetad,
+    MetadUnavailable,
     /// The volume could not be served in time, for the given reason.
     #[error("it could not be opened within 6 s: {0}. Retry, or run `blockctl volume show` for details")]
     Timeout(String),
     /// The node is shutting down.
     #[error("blockd is shutting down on that node. Retry after it has restarted, or connect to another node")]
-    Closing,
+    ShuttingDown,
 }
 
 impl ExportError {
@@ -184,10 +184,10 @@ impl ExportError {
             MetaRefusal::NoSuchVolume => ExportError::NoSuchVolume,
             MetaRefusal::NoSuchSnapshot => ExportError::NoSuchSnapshot,
             MetaRefusal::NotReady => ExportError::NotReady,
-            MetaRefusal::Held { name, epoch, .. } => {
-                ExportError::Held { holder: name.clone(), epoch: epoch.0 }
+            MetaRefusal::AttachedElsewhere { name, epoch, .. } => {
+                ExportError::AttachedElsewhere { holder: name.clone(), epoch: epoch.0 }
             }
-            other => ExportError::Timeout(format!("metad refused: {}", in_words(other))),
+            other => ExportError::Timeout(format!("metad refused: {}", describe_refusal(other))),
         }
     }
 }
@@ -226,7 +226,7 @@ pub enum Effect {
         link: LinkId,
     },
     /// Sends a request to the metad leader, which the I/O layer must find. [`Event::Meta`] must follow, with
-    /// `Unavailable` if there is no response within [`MetaRequest::patience`].
+    /// `Unavailable` if there is no response within [`MetaRequest::timeout`].
     Meta {
         /// Identifies the request in its response.
         token: u64,
@@ -284,7 +284,7 @@ pub enum Effect {
         result: Result<GuestReply, GuestError>,
     },
     /// A drive has been mounted. It may still need metad's confirmation before it serves.
-    DriveOpened {
+    DriveMounted {
         /// The I/O layer's handle.
         handle: u32,
         /// The id from the drive's superblock.
@@ -354,12 +354,12 @@ pub enum Notice {
         error: proto::frame::FrameError,
     },
     /// metad has found that a drive was rolled back or cloned. The drive will not serve.
-    Stranger {
+    DriveRolledBack {
         /// The drive.
         drive: DriveId,
     },
     /// metad has refused to confirm a drive, for a new reason. The node keeps retrying.
-    NotConfirmed {
+    DriveNotConfirmed {
         /// The drive.
         drive: DriveId,
         /// The reason.

@@ -7,9 +7,9 @@
 //!
 //! The node has no clock, threads or sockets. An *I/O layer*, either the blockd daemon or the simulator, runs this loop:
 //!
-//! 1. Pass all ready input to [`Node::handle`] and [`Node::received`].
+//! 1. Pass all ready input to [`Node::handle`] and [`Node::receive`].
 //! 2. Pass [`Event::Wake`] if [`Node::next_wake`] has been reached.
-//! 3. Pass [`Event::TurnEnd`], which submits the batched journal writes and network output.
+//! 3. Pass [`Event::IterationEnd`], which submits the batched journal writes and network output.
 //! 4. Wait for more input, or until [`Node::next_wake`].
 //!
 //! After each call, the I/O layer drains [`Node::poll`] and carries out every [`Effect`]. The same inputs always
@@ -48,5 +48,6 @@ pub use bugs::Bugs;
 pub use event::{Effect, Event, ExportError, ExportInfo, LinkId, NodeParams};
 pub use node::Node;
 pub use status::{
-    DriveRot, DriveState, DriveView, JournalFill, LeaseStatus, LinkStatus, SeatView, VerifyState, in_words,
+    CorruptionCounters, DriveState, DriveView, JournalUsage, LeaseStatus, LinkStatus, PendingAttachment,
+    VerifyState, describe_refusal,
 };

@@ -9,8 +9,8 @@ use crate::event::Effect;
 use crate::outbox::Outbox;
 use crate::replica::DriveIndex;
 use crate::token;
-use proto::control::{MetaAnswer, MetaRequest};
-use proto::limits::HEARTBEAT;
+use proto::control::{MetaRequest, MetaResponse};
+use proto::limits::HEARTBEAT_INTERVAL;
 use proto::{BranchId, Epoch, RequestId, Span, Time};
 use std::collections::BTreeMap;
 
@@ -129,15 +129,15 @@ impl MetadClient {
         if now < self.heartbeat_at {
             return;
         }
-        self.heartbeat_at = now + HEARTBEAT;
+        self.heartbeat_at = now + HEARTBEAT_INTERVAL;
         let token = self.request(outbox, Purpose::Heartbeat, heartbeat());
         if self.last_heartbeat.replace(token).and_then(|previous| self.take(previous)).is_some() {
             self.has_leader = false;
         }
     }
 
-    pub fn on_heartbeat_response(&mut self, response: &MetaAnswer) {
-        self.has_leader = *response != MetaAnswer::Unavailable;
+    pub fn on_heartbeat_response(&mut self, response: &MetaResponse) {
+        self.has_leader = *response != MetaResponse::Unavailable;
     }
 
     /// Schedules the release of an epoch that metad granted but no session will use. The release is an unclean
@@ -157,9 +157,15 @@ impl MetadClient {
     }
 
     /// Completes a release, or schedules a retry. A refusal means that the epoch has ended anyway.
-    pub fn on_release_response(&mut self, now: Time, branch: BranchId, epoch: Epoch, response: &MetaAnswer) {
+    pub fn on_release_response(
+        &mut self,
+        now: Time,
+        branch: BranchId,
+        epoch: Epoch,
+        response: &MetaResponse,
+    ) {
         match response {
-            MetaAnswer::Ok | MetaAnswer::Refused(_) => self.releases.remove(&(branch, epoch)),
+            MetaResponse::Ok | MetaResponse::Refused(_) => self.releases.remove(&(branch, epoch)),
             _ => self.releases.insert((branch, epoch), now + RETRY_INTERVAL),
         };
     }

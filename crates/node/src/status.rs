@@ -31,16 +31,16 @@ pub struct LinkStatus {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum DriveState {
     /// The store is reading the drive's metadata and replaying its journal.
-    Opening,
+    Mounting,
     /// The drive is mounted, but does not serve until metad has confirmed its mount history.
-    Confirming {
+    AwaitingConfirmation {
         /// metad's latest reason for not confirming the drive, if it has given one.
-        refused: Option<MetaRefusal>,
+        refusal: Option<MetaRefusal>,
     },
     /// The drive is serving requests.
     Serving,
     /// metad has found that the drive was rolled back or cloned, so it does not serve.
-    Stranger,
+    RolledBack,
     /// The drive has failed, or was removed from the cluster.
     Failed(Failure),
     /// The drive was closed at shutdown, or has been mounted again under another handle.
@@ -59,38 +59,38 @@ pub struct DriveView {
     /// When the drive entered that state.
     pub since: Time,
     /// Whether the outcome of the mount is known: the drive is confirmed, rolled back or failed.
-    pub settled: bool,
+    pub mount_resolved: bool,
     /// The fill level of the journal.
-    pub journal: JournalFill,
+    pub journal: JournalUsage,
     /// The counts of bad blocks.
-    pub rot: DriveRot,
+    pub corruption: CorruptionCounters,
 }
 
 /// A drive's bad-block and scrub counters. All are zero while the drive is not mounted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct DriveRot {
+pub struct CorruptionCounters {
     /// Blocks that are currently known to be bad.
-    pub bad: u64,
+    pub bad_blocks: u64,
     /// Bad blocks found since the mount.
-    pub found: u64,
+    pub found_blocks: u64,
     /// Bad blocks repaired since the mount.
-    pub mended: u64,
+    pub repaired_blocks: u64,
     /// Bytes read by the scrub since the mount.
-    pub scrubbed: u64,
+    pub scrubbed_bytes: u64,
 }
 
 /// The fill level of a drive's journal. Both values are zero while the drive is not mounted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct JournalFill {
+pub struct JournalUsage {
     /// Bytes in use.
-    pub used: u64,
+    pub used_bytes: u64,
     /// The usable size in bytes.
-    pub size: u64,
+    pub size_bytes: u64,
 }
 
 /// An attachment that is waiting for metad to grant a session.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SeatView {
+pub struct PendingAttachment {
     /// The volume's name, or the branch id for a maintenance session.
     pub volume: String,
     /// The kind of session requested.
@@ -102,7 +102,7 @@ pub struct SeatView {
     /// The number of exports that use the attachment or are waiting for it.
     pub exports: usize,
     /// The number of queued guest requests.
-    pub requests: usize,
+    pub queued_requests: usize,
 }
 
 /// The progress or result of `blockctl volume verify`.
@@ -111,12 +111,12 @@ pub struct VerifyState {
     /// The branch being verified.
     pub branch: BranchId,
     /// The size of the volume in bytes.
-    pub total: u64,
+    pub total_bytes: u64,
     /// The number of bytes verified so far.
-    pub done: u64,
+    pub verified_bytes: u64,
     /// The byte offsets of the first 16 mismatches. Each is an extent that differs between replicas, or the first bad
     /// block of an extent.
-    pub differing: Vec<u64>,
+    pub mismatch_offsets: Vec<u64>,
     /// Whether the verification has ended, successfully or not.
     pub finished: bool,
     /// The error that ended the verification early.
@@ -125,12 +125,12 @@ pub struct VerifyState {
 
 /// Explains a refusal by metad to an operator. The text is a clause that can follow a colon.
 #[must_use]
-pub fn in_words(refusal: &MetaRefusal) -> String {
+pub fn describe_refusal(refusal: &MetaRefusal) -> String {
     match refusal {
         MetaRefusal::NoSuchVolume => "the volume does not exist".into(),
         MetaRefusal::NoSuchSnapshot => "the snapshot does not exist or is still being created".into(),
         MetaRefusal::NotReady => "the volume is being created or deleted".into(),
-        MetaRefusal::Held { name, epoch, live, .. } => {
+        MetaRefusal::AttachedElsewhere { name, epoch, live, .. } => {
             let takeover = if *live { "" } else { ", which is not responding; its session is being taken over" };
             format!("the volume is attached on node {name} (epoch {}){takeover}", epoch.0)
         }
@@ -147,7 +147,7 @@ pub fn in_words(refusal: &MetaRefusal) -> String {
         MetaRefusal::Frozen => "metad was restored from a backup and is waiting for drives to report on the volume; \
                                 see `blockctl cluster status`"
             .into(),
-        MetaRefusal::Stranger => "the drive was rolled back or cloned".into(),
+        MetaRefusal::RolledBack => "the drive was rolled back or cloned".into(),
         MetaRefusal::UnknownNode => "this node is not registered with metad yet".into(),
         MetaRefusal::UnknownDrive => "the drive is not registered with metad".into(),
         MetaRefusal::Removed { .. } => "the drive was removed from the cluster".into(),

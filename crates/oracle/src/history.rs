@@ -26,7 +26,7 @@ pub struct Span {
 }
 impl Span {
     /// Returns the indexes of the registers.
-    pub fn each(self) -> std::ops::Range<u64> {
+    pub fn registers(self) -> std::ops::Range<u64> {
         self.first..self.first + self.count
     }
 }
@@ -83,21 +83,21 @@ pub enum Outcome {
     /// A read returned these values, one per register of its span.
     Read(Vec<Value>),
     /// A block status revealed the values of some registers of its span, as `(register, value)` pairs.
-    Partly(Vec<(u64, Value)>),
+    Partial(Vec<(u64, Value)>),
     /// The register with this index contained a mix of several writes, or data that was never written.
     Torn(u64),
     /// The operation returned an I/O error, which is allowed only under [`Entry::ErrorsPermitted`]. A failed
     /// write may or may not have taken effect.
     Failed,
     /// The connection or session ended, so the operation may or may not have taken effect.
-    Gone,
+    Unknown,
 }
 
 /// One event in a history.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Entry {
     /// A client starts an operation.
-    Ask {
+    Invoke {
         /// The operation's ID.
         op: OpId,
         /// The volume that the entry concerns.
@@ -109,7 +109,7 @@ pub enum Entry {
         kind: OpKind,
     },
     /// An operation completes.
-    Answer {
+    Complete {
         /// The operation's ID.
         op: OpId,
         /// The operation's result.
@@ -117,7 +117,7 @@ pub enum Entry {
     },
     /// A client has attached the volume. The unfinished writes of older clients have taken effect by now or
     /// never will.
-    Serves {
+    Attached {
         /// The volume that the entry concerns.
         volume: VolumeNumber,
         /// The new client.
@@ -132,12 +132,12 @@ pub enum Entry {
         span: Span,
     },
     /// A snapshot is requested. It must contain all writes that were acknowledged earlier.
-    SnapshotAsked {
+    SnapshotRequested {
         /// The snapshot's number.
         snapshot: SnapshotNumber,
     },
     /// A snapshot has been created. It must not contain writes that are invoked later.
-    SnapshotMade {
+    SnapshotCreated {
         /// The snapshot's number.
         snapshot: SnapshotNumber,
         /// The snapshot's content as `(register, value)` pairs per volume. Registers that are not listed are
@@ -146,7 +146,7 @@ pub enum Entry {
     },
     /// Gives the initial content of a clone or a rolled-back volume. It must precede the volume's first
     /// operation.
-    Begins {
+    InitialValues {
         /// The volume that the entry concerns.
         volume: VolumeNumber,
         /// `(register, value)` pairs from the source view. `None` means that the value is not known yet, and

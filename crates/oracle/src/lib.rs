@@ -12,7 +12,7 @@
 //! replaced, or never.
 //!
 //! The crate performs no I/O and knows nothing about clusters, so it checks both simulated runs and the logs
-//! of real ones. Start with [`Entry`] for the input and [`Judge`] for the checker. The [`register`] module
+//! of real ones. Start with [`Entry`] for the input and [`Checker`] for the checker. The [`register`] module
 //! explains the algorithm.
 //!
 //! # Example
@@ -35,14 +35,14 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+pub mod checker;
 mod exact;
 pub mod history;
-pub mod judge;
 pub mod register;
 mod snapshot;
 pub mod violation;
 
+pub use checker::{Checker, Counts};
 pub use history::{Entry, History, OpId, OpKind, Outcome, SnapshotNumber, VolumeNumber};
-pub use judge::{Counts, Judge};
 pub use register::{Register, Stamp, Value, ZERO};
 pub use violation::{Rule, Violation};

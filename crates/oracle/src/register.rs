@@ -192,7 +192,7 @@ impl Register {
     /// # Errors
     ///
     /// Fails if an earlier read returned a different inherited value.
-    pub fn begins(&mut self, value: Option<Value>, now: Stamp) -> Result<(), Conflict> {
+    pub fn set_initial(&mut self, value: Option<Value>, now: Stamp) -> Result<(), Conflict> {
         match (self.origin, value) {
             (Origin::Pinned(pinned), Some(value)) if pinned != value => {
                 return Err("initial value differs from the parent's view");
@@ -237,7 +237,7 @@ impl Register {
     /// # Panics
     ///
     /// Panics if a non-zero value is written twice in one era.
-    pub fn asked(&mut self, value: Value, invoked: Stamp, deadline: Stamp) {
+    pub fn write_invoked(&mut self, value: Value, invoked: Stamp, deadline: Stamp) {
         if value != ZERO {
             let duplicate = self.by_value.insert(value, self.writes.len());
             assert!(duplicate.is_none(), "a value is written once per register");
@@ -251,7 +251,7 @@ impl Register {
     /// # Errors
     ///
     /// Fails if the history is no longer linearizable, or if the write's client had already been replaced.
-    pub fn acknowledged(&mut self, invoked: Stamp, now: Stamp) -> Result<(), Conflict> {
+    pub fn write_acknowledged(&mut self, invoked: Stamp, now: Stamp) -> Result<(), Conflict> {
         // A write from an earlier era is ignored, because it may have been lost.
         let Some(i) = self.find(invoked) else { return Ok(()) };
         self.writes[i].completed = now;
@@ -270,7 +270,7 @@ impl Register {
     /// # Errors
     ///
     /// Fails if the history is no longer linearizable, or if the search over zeroings gives up.
-    pub fn returned(&mut self, value: Value, invoked: Stamp, now: Stamp) -> Result<(), Conflict> {
+    pub fn read_returned(&mut self, value: Value, invoked: Stamp, now: Stamp) -> Result<(), Conflict> {
         if value == ZERO {
             return self.returned_zero(invoked, now);
         }
@@ -379,7 +379,7 @@ impl Register {
     ///
     /// A write is durable if it completed before `flushed`, or if it was acknowledged and `fua` selects its
     /// invocation time. The new era may start with any value that is not strictly older than a durable write.
-    pub fn lose(&mut self, now: Stamp, flushed: Stamp, fua: impl Fn(Stamp) -> bool) {
+    pub fn lose_unflushed(&mut self, now: Stamp, flushed: Stamp, fua: impl Fn(Stamp) -> bool) {
         // A zeroing's zone is only a guess, because its reads may have seen the zeroes of another write.
         let zone = |i: usize| self.zone[i].filter(|_| self.writes[i].value != ZERO);
         let done = |i: usize| zone(i).map_or(NEVER, |z| z.first).min(self.writes[i].completed);
@@ -421,7 +421,7 @@ impl Register {
         for (w, seen) in pending {
             // The write's client is still attached, so the write may yet take effect in the new era.
             if !seen {
-                self.asked(w.value, w.invoked, NEVER);
+                self.write_invoked(w.value, w.invoked, NEVER);
             }
         }
     }

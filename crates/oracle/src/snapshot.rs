@@ -7,8 +7,8 @@
 //! registers, each value bounds the point in time: it is not before the value's write was invoked, and not
 //! after a later write to that register completed.
 
+use crate::checker::Checker;
 use crate::history::{OpId, SnapshotNumber, VolumeNumber};
-use crate::judge::Judge;
 use crate::register::{NEVER, Stamp, Value};
 use crate::violation::{Rule, Violation};
 
@@ -21,7 +21,7 @@ struct Bound {
     value: Value,
 }
 
-impl Judge {
+impl Checker {
     pub(crate) fn snapshot_created(
         &mut self,
         snapshot: SnapshotNumber,
@@ -45,18 +45,18 @@ impl Judge {
                 if self.has_pending_loss(*volume, *register) {
                     continue;
                 }
-                self.counts.cuts += 1;
+                self.counts.snapshot_values += 1;
                 let now = self.now;
                 let r = self.volume(*volume).registers.entry(*register).or_default();
                 let violation = |detail| Violation {
-                    rule: Rule::Cut,
+                    rule: Rule::Snapshot,
                     volume: *volume,
                     register: *register,
                     op: OpId(snapshot.0),
                     value: *value,
                     detail,
                 };
-                r.returned(*value, requested, now).map_err(violation)?;
+                r.read_returned(*value, requested, now).map_err(violation)?;
                 let Some((since, until)) = r.bounds(*value) else { continue };
                 let here = |at| Bound { at, volume: *volume, register: *register, value: *value };
                 from = if since > from.at { here(since) } else { from };
@@ -74,13 +74,13 @@ impl Judge {
 fn inconsistent_cut(snapshot: SnapshotNumber, b: Bound) -> Violation {
     let detail = "snapshot contains this write but lacks one that was acknowledged before it was invoked";
     let (volume, register, value) = (b.volume, b.register, b.value);
-    Violation { rule: Rule::Cut, volume, register, op: OpId(snapshot.0), value, detail }
+    Violation { rule: Rule::Snapshot, volume, register, op: OpId(snapshot.0), value, detail }
 }
 
 #[cfg(test)]
 mod tests {
     use crate::history::{Entry, History, OpId, OpKind, Outcome, SnapshotNumber, Span, VolumeNumber};
-    use crate::{Judge, Rule};
+    use crate::{Checker, Rule};
 
     const S: SnapshotNumber = SnapshotNumber(1);
     fn v(n: u32) -> VolumeNumber {
@@ -88,27 +88,27 @@ mod tests {
     }
     fn write(op: u64, volume: u32, register: u64) -> Entry {
         let kind = OpKind::Write { span: Span { first: register, count: 1 }, value: op, fua: false };
-        Entry::Ask { op: OpId(op), volume: v(volume), client: 1, kind }
+        Entry::Invoke { op: OpId(op), volume: v(volume), client: 1, kind }
     }
     fn done(op: u64) -> Entry {
-        Entry::Answer { op: OpId(op), outcome: Outcome::Done }
+        Entry::Complete { op: OpId(op), outcome: Outcome::Done }
     }
     fn requested() -> Entry {
-        Entry::SnapshotAsked { snapshot: S }
+        Entry::SnapshotRequested { snapshot: S }
     }
     fn created(images: &[(u32, &[(u64, u64)])]) -> Entry {
         let volumes = images.iter().map(|(n, values)| (v(*n), values.to_vec())).collect();
-        Entry::SnapshotMade { snapshot: S, volumes }
+        Entry::SnapshotCreated { snapshot: S, volumes }
     }
     fn check(entries: Vec<Entry>) -> Result<(), Rule> {
-        Judge::whole(&History(entries)).map(|c| assert!(c.cuts > 0)).map_err(|e| e.rule)
+        Checker::check_history(&History(entries)).map(|c| assert!(c.snapshot_values > 0)).map_err(|e| e.rule)
     }
 
     #[test]
     fn earlier_acknowledged_writes_are_included() {
         let history = |value| vec![write(5, 1, 0), done(5), requested(), created(&[(1, &[(0, value)])])];
         assert_eq!(check(history(5)), Ok(()));
-        assert_eq!(check(history(0)), Err(Rule::Cut));
+        assert_eq!(check(history(0)), Err(Rule::Snapshot));
     }
 
     #[test]
@@ -116,7 +116,7 @@ mod tests {
         let history = |value| vec![requested(), write(5, 1, 0), created(&[(1, &[(0, value)])]), done(5)];
         assert_eq!(check(history(5)), Ok(()));
         assert_eq!(check(history(0)), Ok(()));
-        assert_eq!(check(history(7)), Err(Rule::Cut));
+        assert_eq!(check(history(7)), Err(Rule::Snapshot));
     }
 
     #[test]
@@ -132,7 +132,7 @@ mod tests {
             ]
         };
         assert_eq!(check(entries(6)), Ok(()));
-        assert_eq!(check(entries(5)), Err(Rule::Cut));
+        assert_eq!(check(entries(5)), Err(Rule::Snapshot));
     }
 
     /// Write 6 was acknowledged before write 7 was invoked, so a snapshot with 7 must have 6, even if they
@@ -156,7 +156,7 @@ mod tests {
             assert_eq!(check(history(&[(0, 6)], &[(1, 7)], volume)), Ok(()));
             assert_eq!(check(history(&[(0, 6)], &[(1, 0)], volume)), Ok(()));
             assert_eq!(check(history(&[(0, 5)], &[(1, 0)], volume)), Ok(()));
-            assert_eq!(check(history(&[(0, 5)], &[(1, 7)], volume)), Err(Rule::Cut));
+            assert_eq!(check(history(&[(0, 5)], &[(1, 7)], volume)), Err(Rule::Snapshot));
         }
     }
 
@@ -165,8 +165,8 @@ mod tests {
         let span = Span { first: 0, count: 1 };
         let read = |value| {
             let kind = OpKind::Read { span };
-            let invoke = Entry::Ask { op: OpId(9), volume: v(1), client: 2, kind };
-            [invoke, Entry::Answer { op: OpId(9), outcome: Outcome::Read(vec![value]) }]
+            let invoke = Entry::Invoke { op: OpId(9), volume: v(1), client: 2, kind };
+            [invoke, Entry::Complete { op: OpId(9), outcome: Outcome::Read(vec![value]) }]
         };
         let history = |value, after_snapshot| {
             let mut h = vec![write(4, 1, 0), done(4), write(5, 1, 0), done(5), requested()];
@@ -176,14 +176,14 @@ mod tests {
             } else {
                 h.push(loss.clone())
             }
-            h.extend([loss, Entry::Serves { volume: v(1), client: 2 }]);
+            h.extend([loss, Entry::Attached { volume: v(1), client: 2 }]);
             h.extend(read(value));
             h
         };
         assert_eq!(check(history(5, true)), Ok(()));
         assert_eq!(check(history(4, true)), Err(Rule::Flush));
         // If power fails before the snapshot is created, the snapshot has flushed nothing.
-        let lost = Judge::whole(&History(history(4, false)));
+        let lost = Checker::check_history(&History(history(4, false)));
         assert!(lost.is_ok(), "{lost:?}");
     }
 
@@ -193,11 +193,11 @@ mod tests {
     fn an_early_read_of_zero_does_not_order_the_zeroing() {
         let span = Span { first: 0, count: 1 };
         let read =
-            |op, client| Entry::Ask { op: OpId(op), volume: v(1), client, kind: OpKind::Read { span } };
-        let zeroes = |op| Entry::Answer { op: OpId(op), outcome: Outcome::Read(vec![0]) };
+            |op, client| Entry::Invoke { op: OpId(op), volume: v(1), client, kind: OpKind::Read { span } };
+        let zeroes = |op| Entry::Complete { op: OpId(op), outcome: Outcome::Read(vec![0]) };
         let history = vec![
             write(5, 1, 0),
-            Entry::Ask { op: OpId(6), volume: v(1), client: 1, kind: OpKind::Zero { span, fua: false } },
+            Entry::Invoke { op: OpId(6), volume: v(1), client: 1, kind: OpKind::Zero { span, fua: false } },
             read(7, 1),
             zeroes(7),
             requested(),
@@ -205,11 +205,11 @@ mod tests {
             created(&[(1, &[(0, 5)])]),
             done(6),
             Entry::LossPermitted { volume: v(1), span },
-            Entry::Serves { volume: v(1), client: 2 },
+            Entry::Attached { volume: v(1), client: 2 },
             read(8, 2),
             zeroes(8),
         ];
-        let result = Judge::whole(&History(history));
+        let result = Checker::check_history(&History(history));
         assert!(result.is_ok(), "{result:?}");
     }
 
@@ -218,7 +218,7 @@ mod tests {
     fn a_snapshot_after_an_unresolved_loss_flushes_nothing() {
         let span = Span { first: 0, count: 1 };
         let loss = Entry::LossPermitted { volume: v(1), span };
-        let read = Entry::Ask { op: OpId(9), volume: v(1), client: 2, kind: OpKind::Read { span } };
+        let read = Entry::Invoke { op: OpId(9), volume: v(1), client: 2, kind: OpKind::Read { span } };
         let history = vec![
             write(4, 1, 0),
             done(4),
@@ -227,11 +227,11 @@ mod tests {
             loss,
             requested(),
             created(&[(1, &[(0, 4)])]),
-            Entry::Serves { volume: v(1), client: 2 },
+            Entry::Attached { volume: v(1), client: 2 },
             read,
-            Entry::Answer { op: OpId(9), outcome: Outcome::Read(vec![4]) },
+            Entry::Complete { op: OpId(9), outcome: Outcome::Read(vec![4]) },
         ];
-        let result = Judge::whole(&History(history));
+        let result = Checker::check_history(&History(history));
         assert!(result.is_ok(), "{result:?}");
     }
 

@@ -12,7 +12,7 @@ pub enum Rule {
     /// earlier read of what survived.
     Flush,
     /// A snapshot does not match the volume at any single point between its request and its completion.
-    Cut,
+    Snapshot,
     /// A read returned data that was never written there, or a block that mixes two writes.
     Torn,
     /// An operation failed although the faults were within the promised tolerance.

@@ -44,7 +44,7 @@ id!(/// Numbers the sessions of a branch; 0 means that there has been none. The 
 id!(/// Numbers the blockd processes of a node. The counter is stored in the node's locked state directory.
     ProcessNumber(u64), "p");
 id!(/// Numbers the connections that a process initiates. The acceptor serves only the newest one.
-    ConnNumber(u64), "conn");
+    ConnectionNumber(u64), "conn");
 id!(/// A random ID for a mutating request to metad. metad caches the first response, so retries are safe.
     RequestId(u128), "r");
 id!(/// Identifies a block's encryption key. Only 0, which means unencrypted, is in use.
@@ -55,7 +55,7 @@ id!(/// Identifies a background job that an operator can inspect and cancel. IDs
     JobId(u64), "j");
 id!(/// A random ID for one mount of a drive. The drive records its mounts, which lets metad detect a drive
     /// that was rolled back or cloned.
-    OpenId(u64), "open");
+    MountId(u64), "open");
 id!(/// Identifies a guest request within its export. Each ticket must be completed exactly once.
     Ticket(u64), "t");
 id!(/// Identifies an open export of this process, such as an NBD export with connected clients.

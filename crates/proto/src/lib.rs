@@ -28,12 +28,12 @@ pub mod time;
 pub mod units;
 pub mod wire;
 
-pub use control::{found, space};
+pub use control::{inventory, space};
 pub use replication::{checksum, configuration, generations, record, views, watermarks};
 pub use wire::{deframer, frame, handshake, message, refusal};
 
 pub use collections::{Map, Set};
-pub use configuration::{Configuration, Member, MemberState, Place};
+pub use configuration::{Configuration, Member, MemberState, ReplicaLocation};
 pub use generations::Generations;
 pub use ids::*;
 pub use payload::{Page, PageBuf, Payload};
@@ -41,5 +41,5 @@ pub use record::{Record, RecordKind};
 pub use refusal::Refusal;
 pub use time::{Span, Time};
 pub use units::{BlockRange, Geometry};
-pub use views::{BranchViews, KeepList, Level, ListIndex, Sealing};
-pub use watermarks::{Marks, Version};
+pub use views::{BranchViews, CommitIndex, Level, RetentionList, Sealing};
+pub use watermarks::{Version, Watermarks};

@@ -62,38 +62,38 @@ pub const FRAME_HEADER: usize = 128;
 /// 60 bytes each.
 pub const FRAME_BODY_MAX: usize = 16 << 20;
 /// The maximum number of runs in one part of a fence report. A run takes less than 30 bytes.
-pub const REPORT_RUNS: usize = 1 << 18;
+pub const REPORT_RUNS_MAX: usize = 1 << 18;
 /// The maximum size of a frame payload in bytes, and therefore of the data in one read reply.
 pub const FRAME_PAYLOAD_MAX: usize = 1 << 20;
 
 /// The nominal duration of a lease (`docs/internals/consistency.md#reads-and-leases`).
-pub const LEASE: Span = Span::secs(3);
+pub const LEASE_DURATION: Span = Span::secs(3);
 /// The interval at which the holder renews its lease.
-pub const LEASE_RENEW: Span = Span::secs(1);
+pub const LEASE_RENEW_INTERVAL: Span = Span::secs(1);
 /// How long the holder relies on a lease, counted from before its request. The margin allows for clock drift.
-pub const LEASE_HELD: Span = Span::millis(2700);
+pub const LEASE_HOLDER_VALIDITY: Span = Span::millis(2700);
 /// How long a replica waits after its last grant before it considers the lease expired.
-pub const LEASE_WAIT: Span = Span::millis(3030);
+pub const LEASE_EXPIRY_WAIT: Span = Span::millis(3030);
 
 /// How long a session waits for a lost connection to come back before it suspects the replica
 /// (`docs/internals/consistency.md#membership`).
 pub const RECONNECT_GRACE: Span = Span::millis(300);
 /// How long a session waits for a connected replica to respond before it suspects the replica.
-pub const ANSWER_TIMEOUT: Span = Span::secs(2);
+pub const RESPONSE_TIMEOUT: Span = Span::secs(2);
 /// How long opening an export waits while the current session holder is closing or may be dead.
-pub const OPEN_WAIT: Span = Span::secs(6);
+pub const EXPORT_OPEN_TIMEOUT: Span = Span::secs(6);
 /// The delay between the last client's disconnect and the end of the session. It is long enough for
 /// consecutive clients to share a session, and short enough for a guest that continues on another node.
-pub const CLOSE_AFTER: Span = Span::millis(50);
+pub const IDLE_CLOSE_DELAY: Span = Span::millis(50);
 /// The longer delay before an idle session ends. It applies if the client left writes unfinished, which the
 /// next session otherwise has to reconcile. It also applies if a returning client could not get the session
 /// back, because a handover is pending or metad has no leader.
-pub const SETTLE_MAX: Span = Span::secs(2);
+pub const IDLE_CLOSE_DELAY_MAX: Span = Span::secs(2);
 
 /// The interval between a node's heartbeats to metad.
-pub const HEARTBEAT: Span = Span::millis(500);
+pub const HEARTBEAT_INTERVAL: Span = Span::millis(500);
 /// metad considers a node dead after this long without a heartbeat.
-pub const NODE_DEAD: Span = Span::secs(2);
+pub const NODE_DEAD_TIMEOUT: Span = Span::secs(2);
 /// The default of the cluster setting `down_out`: how long a node is dead before its replicas are rebuilt
 /// elsewhere.
 pub const DOWN_OUT_DEFAULT: Span = Span::secs(600);
@@ -111,7 +111,7 @@ pub const SELF_FLUSH_BYTES: u64 = 64 << 20;
 
 /// The journal's size is the drive's size divided by this number, clamped to [`JOURNAL_MIN`] and
 /// [`JOURNAL_MAX`].
-pub const JOURNAL_SHARE: u64 = 16;
+pub const JOURNAL_DIVISOR: u64 = 16;
 /// The smallest journal size in bytes.
 pub const JOURNAL_MIN: u64 = 64 << 20;
 /// The largest journal size in bytes.
@@ -123,14 +123,14 @@ pub const DRIVE_MIN: u64 = 256 << 20;
 
 /// While the watermarks advance, they are sent to replicas and stored at least this often
 /// (`docs/internals/consistency.md#writes`).
-pub const MARKS_EVERY: Span = Span::secs(1);
+pub const WATERMARK_INTERVAL: Span = Span::secs(1);
 
 // The holder stops using a lease before the replica admits another session, and it has two chances to renew.
-const _: () = assert!(LEASE_HELD.0 < LEASE.0 && LEASE.0 < LEASE_WAIT.0);
-const _: () = assert!(2 * LEASE_RENEW.0 < LEASE_HELD.0);
+const _: () = assert!(LEASE_HOLDER_VALIDITY.0 < LEASE_DURATION.0 && LEASE_DURATION.0 < LEASE_EXPIRY_WAIT.0);
+const _: () = assert!(2 * LEASE_RENEW_INTERVAL.0 < LEASE_HOLDER_VALIDITY.0);
 // After a node dies, detection (2 s) and lease expiry (3.03 s) both fit in the 6 s that a connecting client
 // waits.
-const _: () = assert!(NODE_DEAD.0 + LEASE_WAIT.0 < OPEN_WAIT.0);
+const _: () = assert!(NODE_DEAD_TIMEOUT.0 + LEASE_EXPIRY_WAIT.0 < EXPORT_OPEN_TIMEOUT.0);
 const _: () = assert!(EXTENT == BLOCK * BLOCKS_PER_EXTENT as usize);
 const _: () = assert!(REQUEST_ADVERTISED <= REQUEST_MAX);
 const _: () = assert!(COPIES_MAX as usize + 2 <= MEMBERS_MAX);

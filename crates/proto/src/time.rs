@@ -40,7 +40,7 @@ impl Time {
     /// The earliest time.
     pub const ZERO: Time = Time(0);
     /// A time that is never reached, for deadlines that are not set.
-    pub const FAR: Time = Time(u64::MAX);
+    pub const NEVER: Time = Time(u64::MAX);
     /// Returns the time elapsed since `earlier`, or zero if `earlier` is in the future.
     #[must_use]
     pub const fn since(self, earlier: Time) -> Span {

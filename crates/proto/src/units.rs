@@ -28,7 +28,7 @@ impl BlockRange {
     /// Returns whether the range is non-empty and fits in the largest chunk. Check this for every range
     /// received from a peer.
     #[must_use]
-    pub const fn is_possible(self) -> bool {
+    pub const fn is_valid(self) -> bool {
         match self.first.checked_add(self.count) {
             Some(end) => self.count > 0 && end <= CHUNK_BLOCKS_MAX,
             None => false,
@@ -71,7 +71,7 @@ impl Geometry {
     /// Returns whether the chunk size is supported and the volume is not too large. Check this for every
     /// geometry received from a peer.
     #[must_use]
-    pub const fn is_possible(self) -> bool {
+    pub const fn is_valid(self) -> bool {
         self.chunk_shift >= CHUNK_SHIFT_MIN
             && self.chunk_shift <= CHUNK_SHIFT_MAX
             && self.size <= VOLUME_SIZE_MAX

@@ -29,7 +29,7 @@ pub struct Moment {
 impl Moment {
     /// Returns the minute that contains `unix_ms`, clamped to [`LAST`].
     #[must_use]
-    pub fn of(unix_ms: u64) -> Moment {
+    pub fn from_unix_ms(unix_ms: u64) -> Moment {
         let time = i64::try_from(unix_ms.min(LAST)).ok().and_then(DateTime::from_timestamp_millis);
         let time = time.expect("chrono supports the years up to 9999");
         let year = time.year().unsigned_abs();
@@ -69,11 +69,11 @@ mod tests {
 
     #[test]
     fn known_times_convert_correctly() {
-        assert_eq!(Moment::of(0), at(1970, 1, 1, 0, 0));
-        assert_eq!(Moment::of(1_709_210_096_000), at(2024, 2, 29, 12, 34));
-        assert_eq!(Moment::of(4_107_542_399_999), at(2100, 2, 28, 23, 59));
-        assert_eq!(Moment::of(4_107_542_400_000), at(2100, 3, 1, 0, 0));
-        assert_eq!(Moment::of(u64::MAX), at(9999, 12, 31, 23, 59));
+        assert_eq!(Moment::from_unix_ms(0), at(1970, 1, 1, 0, 0));
+        assert_eq!(Moment::from_unix_ms(1_709_210_096_000), at(2024, 2, 29, 12, 34));
+        assert_eq!(Moment::from_unix_ms(4_107_542_399_999), at(2100, 2, 28, 23, 59));
+        assert_eq!(Moment::from_unix_ms(4_107_542_400_000), at(2100, 3, 1, 0, 0));
+        assert_eq!(Moment::from_unix_ms(u64::MAX), at(9999, 12, 31, 23, 59));
         assert_eq!(at(2024, 2, 29, 0, 0).weekday(), 4);
         assert_eq!(at(2026, 11, 22, 0, 0).weekday(), 0);
         for none in
@@ -86,13 +86,13 @@ mod tests {
     proptest! {
         #[test]
         fn conversion_round_trips(minute in 0..=LAST / MINUTE) {
-            let m = Moment::of(minute * MINUTE);
+            let m = Moment::from_unix_ms(minute * MINUTE);
             prop_assert_eq!(m.unix_ms(), Some(minute * MINUTE));
             prop_assert!(m.day <= days_in(m.year, m.month));
         }
         #[test]
         fn consecutive_days_have_consecutive_dates(day in 0..LAST / DAY - 1) {
-            let (a, b) = (Moment::of(day * DAY), Moment::of((day + 1) * DAY));
+            let (a, b) = (Moment::from_unix_ms(day * DAY), Moment::from_unix_ms((day + 1) * DAY));
             prop_assert_eq!((a.weekday() + 1) % 7, b.weekday());
             let next = if a.day < days_in(a.year, a.month) { (a.year, a.month, a.day + 1) }
                 else if a.month < 12 { (a.year, a.month + 1, 1) } else { (a.year + 1, 1, 1) };

@@ -175,7 +175,7 @@ impl Schedule {
         let mut at = (unix_ms / MINUTE + 1) * MINUTE;
         let end = at.saturating_add(9 * 366 * DAY).min(LAST);
         while at <= end {
-            let m = Moment::of(at);
+            let m = Moment::from_unix_ms(at);
             if !self.months.contains(m.month) {
                 let (year, month) = if m.month == 12 { (m.year + 1, 1) } else { (m.year, m.month + 1) };
                 at = Moment { year, month, day: 1, hour: 0, minute: 0 }.unix_ms()?;
@@ -199,7 +199,7 @@ impl Schedule {
         let mut at = unix_ms.min(LAST) / MINUTE * MINUTE;
         let end = at.saturating_sub(9 * 366 * DAY);
         loop {
-            let m = Moment::of(at);
+            let m = Moment::from_unix_ms(at);
             let before = if !self.months.contains(m.month) {
                 Moment { day: 1, hour: 0, minute: 0, ..m }.unix_ms()?
             } else if !self.day_is_due(m) {
@@ -252,7 +252,7 @@ mod tests {
         Moment { year, month, day, hour, minute }.unix_ms().unwrap()
     }
     fn next(text: &str, after: u64) -> Moment {
-        Moment::of(Schedule::parse(text).unwrap().next_after(after).unwrap())
+        Moment::from_unix_ms(Schedule::parse(text).unwrap().next_after(after).unwrap())
     }
     fn m(year: u32, month: u32, day: u32, hour: u32, minute: u32) -> Moment {
         Moment { year, month, day, hour, minute }
@@ -328,7 +328,7 @@ mod tests {
         fn the_search_finds_exactly_the_due_minutes(schedule in schedules(), day in 0..60_000u64) {
             let start = day * DAY;
             let due = |at: u64| {
-                let m = Moment::of(at);
+                let m = Moment::from_unix_ms(at);
                 schedule.day_is_due(m) && schedule.hours.contains(m.hour) && schedule.minutes.contains(m.minute)
             };
             let expected: Vec<u64> = (0..2 * 1440).map(|i| start + i * MINUTE).filter(|at| due(*at)).collect();

@@ -29,4 +29,4 @@ pub mod retain;
 
 pub use calendar::Moment;
 pub use cron::{Schedule, ScheduleError, jitter};
-pub use retain::{Retention, most_kept};
+pub use retain::{Retention, max_retained};

@@ -40,21 +40,22 @@ impl Retention {
         let day = |ms| ms / DAY;
         // 1970-01-01 was a Thursday, three days after a Monday.
         let week = |ms| (ms / DAY + 3) / 7;
-        let month = |ms| u64::from(Moment::of(ms).year) * 12 + u64::from(Moment::of(ms).month);
+        let month =
+            |ms| u64::from(Moment::from_unix_ms(ms).year) * 12 + u64::from(Moment::from_unix_ms(ms).month);
         [
             (self.last, |ms| ms),
             (self.hourly, |ms| ms / HOUR),
             (self.daily, day),
             (self.weekly, week),
             (self.monthly, month),
-            (self.yearly, |ms| u64::from(Moment::of(ms).year)),
+            (self.yearly, |ms| u64::from(Moment::from_unix_ms(ms).year)),
         ]
     }
 
     /// Returns the indexes of the snapshots to keep, given their creation times in Unix milliseconds. The
     /// times may be in any order. Among equal times, a higher index counts as newer.
     #[must_use]
-    pub fn kept(&self, created_ms: &[u64]) -> BTreeSet<usize> {
+    pub fn retained(&self, created_ms: &[u64]) -> BTreeSet<usize> {
         if self.keeps_all() {
             return (0..created_ms.len()).collect();
         }
@@ -84,7 +85,7 @@ const PERIODS_MAX: usize = 100_000;
 ///
 /// The result is the maximum of weekly samples over the year that follows `from_ms`.
 #[must_use]
-pub fn most_kept(schedules: &[Schedule], retention: &Retention, from_ms: u64) -> Option<u64> {
+pub fn max_retained(schedules: &[Schedule], retention: &Retention, from_ms: u64) -> Option<u64> {
     if schedules.is_empty() {
         return Some(0);
     }
@@ -139,7 +140,7 @@ mod tests {
         Moment { year: 2026, month, day, hour, minute: 0 }.unix_ms().unwrap()
     }
     fn kept(retention: Retention, times: &[u64]) -> Vec<u64> {
-        retention.kept(times).into_iter().map(|i| times[i]).collect()
+        retention.retained(times).into_iter().map(|i| times[i]).collect()
     }
 
     #[test]
@@ -181,7 +182,7 @@ mod tests {
         let s = |t: &str| Schedule::parse(t).unwrap();
         let keep =
             |last, hourly, daily, weekly| Retention { last, hourly, daily, weekly, ..Retention::default() };
-        let most = |schedules: &[Schedule], retention| most_kept(schedules, &retention, at(3, 1, 7));
+        let most = |schedules: &[Schedule], retention| max_retained(schedules, &retention, at(3, 1, 7));
         assert_eq!(most(&[s("daily")], keep(0, 0, 7, 0)), Some(8), "seven retained and one new");
         assert_eq!(most(&[s("hourly")], keep(0, 24, 7, 0)), Some(24 + 7 + 1));
         assert_eq!(
@@ -196,7 +197,7 @@ mod tests {
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(24))]
-        /// Compares `most_kept` with a simulated policy that creates a snapshot at each due time and then
+        /// Compares `max_retained` with a simulated policy that creates a snapshot at each due time and then
         /// prunes.
         #[test]
         fn a_running_policy_stays_within_the_peak_count(
@@ -206,7 +207,7 @@ mod tests {
             let retention = Retention { last: counts[0], hourly: 0, daily: counts[1], weekly: counts[2], monthly: counts[3], yearly: 0 };
             prop_assume!(!retention.keeps_all());
             let from = at(1, 1, 0) + start * DAY;
-            let bound = most_kept(std::slice::from_ref(&s), &retention, from + 1000 * DAY).unwrap();
+            let bound = max_retained(std::slice::from_ref(&s), &retention, from + 1000 * DAY).unwrap();
             let (mut existing, mut most, mut now) = (Vec::new(), 0, from);
             while let Some(t) = s.next_after(now).filter(|t| *t < from + 800 * DAY) {
                 now = t;

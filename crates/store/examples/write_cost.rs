@@ -14,7 +14,7 @@ use proto::*;
 use rand::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use std::collections::VecDeque;
-use store::{Effect, Event, FormatParams, IoId, IoOp, IoResult, OpenParams, Source, Store};
+use store::{Effect, Event, FormatParams, IoId, IoOp, IoResult, MountParams, Source, Store};
 
 fn main() {
     let size = 4u64 << 30;
@@ -22,12 +22,12 @@ fn main() {
         FormatParams { size, cluster: ClusterId(1), node: NodeId(1), drive: DriveId(1), journal: None };
     let mut medium = store::medium::Medium::new(size, true);
     medium.format(&format).unwrap();
-    let open = OpenParams {
+    let open = MountParams {
         size,
-        boot: [1; 16],
+        boot_id: [1; 16],
         cluster: ClusterId(1),
         node: NodeId(1),
-        opening: OpenId(1),
+        mount_id: MountId(1),
         volatile_cache: true,
         now: Time(1),
     };
@@ -80,10 +80,10 @@ fn main() {
     };
     send(&mut store, scope, Request::Create { info, chunks: (0..8).map(chunk).collect() });
     run(&mut store, &mut queue);
-    store.handle(Time(1), Event::TurnEnd);
+    store.handle(Time(1), Event::IterationEnd);
     run(&mut store, &mut queue);
     let payload = Payload::copy_of(&[7; 4096]);
-    let sums = Record::sums_of(&payload);
+    let checksums = Record::checksums_of(&payload);
     for depth in [1u64, 32, 128] {
         let writes = 400_000u64;
         let mut seq = depth << 32;
@@ -95,7 +95,7 @@ fn main() {
                 seq += 1;
                 let block: u32 = rng.random_range(0..8 * 65536);
                 scope.chunk = ChunkIndex(block / 65536);
-                scope.marks.committed = Version::new(Epoch(1), seq - depth);
+                scope.watermarks.committed = Version::new(Epoch(1), seq - depth);
                 let record = Record {
                     kind: RecordKind::Write,
                     branch: BranchId(1),
@@ -105,13 +105,17 @@ fn main() {
                     generation: Generation(1),
                     incarnation: Incarnation(1),
                     key: KeyId(0),
-                    sums,
+                    checksums,
                 };
-                send(&mut store, scope, Request::Write { record, payload: payload.clone(), fresh: true });
+                send(
+                    &mut store,
+                    scope,
+                    Request::Write { record, payload: payload.clone(), has_credit: true },
+                );
                 run(&mut store, &mut queue);
             }
             now = now + Span::micros(depth * 10);
-            store.handle(now, Event::TurnEnd);
+            store.handle(now, Event::IterationEnd);
             run(&mut store, &mut queue);
         }
         let spent = start.elapsed();

@@ -26,17 +26,17 @@ bugs! {
     /// Acknowledges a batch while an earlier batch is still incomplete.
     ack_without_prefix;
     /// Writes a block back to the data zone before its journal entry is flushed.
-    home_before_flush;
+    writeback_before_flush;
     /// Reuses a freed extent before the entry that frees it is flushed.
     reuse_before_flush;
     /// Writes a table page that reflects journal entries which are not flushed yet.
     page_ahead;
     /// Journals the entry of a cancelled large write, possibly after a newer write to the same extent.
-    late_join;
+    late_large_entry;
     /// Does not mark branches as in doubt after a power loss.
     ignore_doubt;
     /// Lets a resync fetch overwrite blocks that were written since the resync attempt began.
-    pull_over_newer;
+    fetch_over_newer;
     /// Admits writes from an older epoch.
     skip_epoch_check;
     /// Lists unflushed batches in the journal index.
@@ -48,7 +48,7 @@ bugs! {
     /// Lets a write evict overlay blocks of older generations.
     supersede_sealed;
     /// Frees extents that retained views need but the head does not.
-    free_kept;
+    free_retained;
     /// Applies a retention list to generations that are newer than the list.
     late_list_frees;
     /// Drops a zero extent or zero marker although it hides an older generation or a parent branch.
@@ -59,7 +59,7 @@ bugs! {
     epoch_unflushed;
     /// Journals a resync fetch with blocks that were written since the attempt began, and skips them only in
     /// memory. The next replay then overwrites the newer data.
-    replay_pull_over_newer;
+    replay_fetch_over_newer;
     /// Answers a fence while large writes of older sessions are still in flight.
     report_undrained;
     /// Lets a fence overtake writes that passed the epoch check and are queued for the journal.

@@ -133,15 +133,15 @@ fn check_markers(Disk { records, table, .. }: &Disk) {
 fn check_retention(Disk { records, .. }: &Disk) {
     records.check_windows();
     for branch in records.branches() {
-        let list = branch.record.list;
+        let list = branch.record.retention;
         assert!(
-            branch.flushed_list <= list.index && list.open <= list.head,
+            branch.flushed_list <= list.index && list.first_unsealed <= list.head,
             "the retention list went backwards"
         );
         for replica in branch.replicas.values() {
-            let complete = records.replica(*replica).record.complete;
+            let complete = records.replica(*replica).record.complete_through;
             assert!(
-                complete < list.open || complete.0 == 0,
+                complete < list.first_unsealed || complete.0 == 0,
                 "a replica is complete beyond the sealed generations"
             );
         }
@@ -150,19 +150,19 @@ fn check_retention(Disk { records, .. }: &Disk) {
 
 /// Asserts that no queued garbage collection entry frees an extent that a view references.
 fn check_queued_drops(cx: &Context) {
-    if cx.bugs().free_kept || cx.bugs().late_list_frees {
+    if cx.bugs().free_retained || cx.bugs().late_list_frees {
         return;
     }
     let disk = cx.disk();
     let drops = cx.intake.queued().filter(|op| matches!(op.completion, Completion::Collected));
     for op in drops.filter(|op| disk.records.is_live(op.replica)) {
         let branch = disk.records.branch_of(op.replica);
-        let list = branch.record.list;
-        assert!(op.generation() < list.open, "garbage collection frees an unsealed generation");
+        let list = branch.record.retention;
+        assert!(op.generation() < list.first_unsealed, "garbage collection frees an unsealed generation");
         for extent in op.dropped_extents() {
             let physical =
                 disk.find(op.replica, extent, op.generation()).expect("the drop has locked the extent");
-            for view in branch.retained.iter().chain(list.named.then_some(list.head)) {
+            for view in branch.retained.iter().chain(list.has_volume.then_some(list.head)) {
                 let visible = disk.visible_blocks(disk.newest(op.replica, extent), View::At(view));
                 assert!(
                     visible.iter().all(|block| block.2 != physical),

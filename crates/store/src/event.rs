@@ -1,10 +1,10 @@
 //! The store's interface: the [`Event`]s that it consumes and the [`Effect`]s that it produces.
 
-use proto::message::{HeldBy, ReplyFrame, RequestFrame, Run};
-use proto::record::Sum;
+use proto::message::{DriveOwner, ReplyFrame, RequestFrame, Run};
+use proto::record::Checksum;
 use proto::{
-    BranchId, ChunkIndex, DriveId, Epoch, Generation, KeepList, ListIndex, LogIndex, OpenId, Payload,
-    Refusal, Span, Version,
+    BranchId, ChunkIndex, CommitIndex, DriveId, Epoch, Generation, LogIndex, MountId, Payload, Refusal,
+    RetentionList, Span, Version,
 };
 
 /// Identifies one I/O operation. Unique for the lifetime of a store.
@@ -68,7 +68,7 @@ pub enum Event {
     /// A request from a local or remote session.
     ///
     /// The store handles every [`proto::message::Request`] except `Lease`, `LeaseReturn`, `Ping` and
-    /// `AttemptList`, which the node handles. Before the node forwards a `Fence`, it revokes older leases and
+    /// `ResyncFetch`, which the node handles. Before the node forwards a `Fence`, it revokes older leases and
     /// waits for them to expire.
     Request {
         /// The connection to respond on.
@@ -76,11 +76,11 @@ pub enum Event {
         /// The request, with its token and scope.
         frame: RequestFrame,
     },
-    /// Stores an extent that a resync target fetched from its source. The result is [`Effect::Pulled`].
+    /// Stores an extent that a resync target fetched from its source. The result is [`Effect::FetchApplied`].
     ///
     /// The extent is journaled in order with all other writes. Blocks written since the resync attempt began
     /// are newer and are left out. See `docs/internals/consistency.md#resync`.
-    Pull(Pull),
+    ResyncFetch(FetchedExtent),
     /// A connection has closed, or a newer connection from the same peer has replaced it.
     ///
     /// Its writes that are not yet part of a batch are cancelled, no more responses are sent to it, and the
@@ -96,15 +96,15 @@ pub enum Event {
     /// metad orders replicas to be deleted. The result is [`Effect::Deleted`].
     Delete {
         /// The replicas to delete. A replica with a different incarnation is not affected.
-        replicas: Vec<proto::control::HeldReplica>,
+        replicas: Vec<proto::control::StoredReplica>,
         /// The position of the order in metad's log. An order older than the newest one seen is ignored.
         index: LogIndex,
     },
     /// A branch's retention list from metad. Only a list newer than the stored one is applied. The result is
-    /// [`Effect::Kept`].
-    Keep(KeepList),
+    /// [`Effect::RetentionApplied`].
+    Retention(RetentionList),
     /// Sets the fill level at which guests are refused new space.
-    Full {
+    FullThreshold {
         /// Percentage of the drive's extents. Values above 100 count as 100.
         percent: u8,
     },
@@ -115,7 +115,7 @@ pub enum Event {
     },
     /// The I/O layer has delivered all input of this event loop iteration. Queued entries are now sealed into
     /// batches.
-    TurnEnd,
+    IterationEnd,
     /// The time returned by [`Store::next_wake`](crate::Store::next_wake) has arrived.
     Wake,
     /// Shuts down cleanly: flushes everything and marks the superblock clean. Ends with [`Effect::Closed`].
@@ -124,8 +124,8 @@ pub enum Event {
 
 /// One extent of one view, fetched from a resync source, to be stored in one generation of the target.
 #[derive(Clone, Debug)]
-pub struct Pull {
-    /// Chosen by the caller and returned in [`Effect::Pulled`].
+pub struct FetchedExtent {
+    /// Chosen by the caller and returned in [`Effect::FetchApplied`].
     pub token: u64,
     /// The number of the resync attempt. The fetch is refused unless this attempt is the replica's current
     /// one.
@@ -146,32 +146,32 @@ pub struct Pull {
     /// The previously fetched view, or 0 if there is none. Generations between that view and `generation`
     /// hold only the target's own unacknowledged writes. Their blocks are removed wherever the source has no
     /// block.
-    pub after: Generation,
+    pub previous_view: Generation,
     /// The version of the extent on the source.
     pub version: Version,
     /// The states of the extent's 16 blocks, as runs. An `Absent` block is removed from the target.
     pub runs: Vec<Run>,
     /// Checksums of the `Data` blocks in order, followed by the expected checksums of the `Bad` blocks.
-    pub sums: Vec<Sum>,
+    pub checksums: Vec<Checksum>,
     /// The bytes of the `Data` blocks, in order.
     pub payload: Payload,
 }
 
 /// The result of mounting a drive. The node reports it to metad and uses it in handshakes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Opened {
+pub struct MountInfo {
     /// The drive's id, from its superblock.
     pub drive: DriveId,
     /// Size of the data zone in bytes.
     pub capacity: u64,
     /// The mount history, oldest first. The last entry is this mount.
-    pub openings: Vec<OpenId>,
+    pub mounts: Vec<MountId>,
     /// All replicas on the drive.
-    pub replicas: Vec<proto::control::HeldReplica>,
+    pub replicas: Vec<proto::control::StoredReplica>,
     /// Branches that may have lost acknowledged but unflushed writes.
     pub in_doubt: Vec<BranchId>,
     /// Bytes of journal read during the mount.
-    pub replayed: u64,
+    pub replayed_bytes: u64,
     /// True if the previous mount was trusted and happened in the same boot. The drive then serves without
     /// waiting for metad's confirmation.
     pub same_boot: bool,
@@ -186,24 +186,24 @@ pub enum Failure {
     NoSuperblock,
     /// The drive was formatted for another node or cluster.
     #[error("the drive belongs to node {node} of cluster {cluster:032x}", node = .0.node, cluster = .0.cluster.0)]
-    Foreign(HeldBy),
+    Foreign(DriveOwner),
     /// The drive is smaller than it was when it was formatted.
-    #[error("the drive has {now} bytes but was formatted with {then} bytes")]
+    #[error("the drive has {current} bytes but was formatted with {formatted} bytes")]
     Shrunk {
         /// The size in bytes when the drive was formatted.
-        then: u64,
+        formatted: u64,
         /// The current size in bytes.
-        now: u64,
+        current: u64,
     },
     /// The superblock has these unknown incompatible or read-only feature bits.
     #[error("the drive uses feature bits {0:#x} that this version of blockd does not support")]
-    Features(u64),
+    UnknownFeatures(u64),
     /// The superblock has this unsupported format version.
     #[error("the drive has format version {0}, which this version of blockd does not support")]
-    Version(u16),
+    UnsupportedVersion(u16),
     /// The node has already mounted a drive with the same id. metad cannot tell the two apart.
     #[error("another drive with the same id is already mounted on this node; one of them is a copy")]
-    Twin,
+    DuplicateId,
     /// metad has notified the node that the drive was removed from the cluster.
     #[error("the drive was removed from the cluster")]
     Removed,
@@ -263,15 +263,15 @@ pub enum Effect {
         /// The frame to send.
         frame: ReplyFrame,
     },
-    /// An [`Event::Pull`] was applied or refused.
-    Pulled {
+    /// An [`Event::ResyncFetch`] was applied or refused.
+    FetchApplied {
         /// The token of the fetch.
         token: u64,
         /// The number of blocks stored. Blocks written since the attempt began are not counted.
         result: Result<u32, Refusal>,
     },
     /// The drive is mounted.
-    Opened(Box<Opened>),
+    Mounted(Box<MountInfo>),
     /// The drive could not be mounted, or has stopped serving.
     Failed(Failure),
     /// The shutdown requested by [`Event::Close`] is complete.
@@ -279,14 +279,14 @@ pub enum Effect {
     /// The deletion requested by [`Event::Delete`] is durable.
     Deleted {
         /// The replicas that the order named.
-        replicas: Vec<proto::control::HeldReplica>,
+        replicas: Vec<proto::control::StoredReplica>,
     },
     /// A retention list has been applied durably.
-    Kept {
+    RetentionApplied {
         /// The branch of the list.
         branch: BranchId,
         /// The list with this index, or a newer list, is in force.
-        index: ListIndex,
+        index: CommitIndex,
     },
     /// Report a condition in the log and the metrics.
     Notice(Notice),

@@ -58,5 +58,5 @@ mod write;
 pub use bugs::Bugs;
 pub use event::{Effect, Event, IoId, IoOp, IoResult, Source};
 pub use format::{FormatParams, FormatStep, format, inspect, layout};
-pub use space::usage::Tally;
-pub use store::{OpenParams, Store};
+pub use space::usage::UsageCounter;
+pub use store::{MountParams, Store};

@@ -102,7 +102,7 @@ impl Medium {
     }
     /// Returns true if no I/O is in flight.
     #[must_use]
-    pub fn is_quiet(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         self.pending.is_empty()
     }
     /// Returns the number of sectors that a power loss could still change.
@@ -202,11 +202,11 @@ impl Medium {
     }
 
     /// From now on, reports flushes as successful without performing them.
-    pub fn lie(&mut self) {
+    pub fn ignore_flushes(&mut self) {
         self.ignored_flush.get_or_insert_default();
     }
     /// Performs flushes again, and catches up on the ignored ones.
-    pub fn come_clean(&mut self) {
+    pub fn honor_flushes(&mut self) {
         if let Some(ignored_flush) = self.ignored_flush.take() {
             self.flush_to(ignored_flush);
         }
@@ -255,7 +255,7 @@ impl Medium {
     }
 
     /// Durably flips one bit of the sector at `offset`.
-    pub fn rot(&mut self, offset: u64, bit: u32) {
+    pub fn flip_bit(&mut self, offset: u64, bit: u32) {
         let at = self.sector(offset, 1);
         let mut page = PageBuf::copy_of(self.get(offset, 1).bytes());
         page.bytes_mut()[(bit as usize / 8) % BLOCK] ^= 1 << (bit % 8);
@@ -279,12 +279,12 @@ impl Medium {
         self.unreadable.insert(at);
     }
     /// Makes every I/O fail from now on.
-    pub fn break_down(&mut self) {
+    pub fn fail_all_io(&mut self) {
         self.broken = true;
     }
 
     /// Lets I/O succeed again. The contents are unchanged.
-    pub fn mend(&mut self) {
+    pub fn restore_io(&mut self) {
         self.broken = false;
     }
 
@@ -415,13 +415,13 @@ mod tests {
     fn an_ignored_flush_does_not_protect_writes() {
         for ignored in [false, true] {
             let mut medium = Medium::new(1 << 20, true);
-            medium.lie();
+            medium.ignore_flushes();
             write(&mut medium, 1, 0, 1);
             medium.complete(IoId(1));
             medium.submit(IoId(2), IoOp::Flush);
             medium.complete(IoId(2));
             if !ignored {
-                medium.come_clean();
+                medium.honor_flushes();
             }
             medium.power_loss(&mut |_| 0);
             assert_eq!(medium.get(0, 1), page(u8::from(!ignored)));
@@ -436,7 +436,7 @@ mod tests {
         write(&mut medium, 2, 0, 2);
         medium.kill(&mut |n| u64::from(n == 100) * 99); // No sector in flight is written.
         assert_eq!(medium.get(0, 1), page(1));
-        assert!(medium.is_quiet());
+        assert!(medium.is_idle());
     }
 
     #[test]

@@ -16,7 +16,7 @@ use crate::replica::manifest::{mix, newest_generation};
 use crate::state::Disk;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, FRAME_PAYLOAD_MAX, READER_EPOCH};
 use proto::message::{BlockState, Reply, Request, Run, Scope, View};
-use proto::record::Sum;
+use proto::record::Checksum;
 use proto::{BlockRange, Generation, PageBuf, Payload, Refusal, Version};
 use slab::Slab;
 use std::ops::Range;
@@ -57,7 +57,7 @@ pub(crate) struct ResolvedBlock {
     /// The version of the extent that provides the block.
     pub version: Version,
     pub generation: Generation,
-    pub checksum: Sum,
+    pub checksum: Checksum,
     pub location: Location,
     /// The physical extent or zero marker that provides the block.
     pub physical: PhysicalExtent,
@@ -68,7 +68,7 @@ impl ResolvedBlock {
         state: BlockState::Absent,
         version: Version::ZERO,
         generation: Generation(0),
-        checksum: Sum(0),
+        checksum: Checksum(0),
         location: Location::None,
         physical: PhysicalExtent::NONE,
     };
@@ -128,7 +128,7 @@ impl Disk {
             },
         };
         let (version, generation) = (self.version(physical), entry.generation);
-        Some(ResolvedBlock { state, version, generation, checksum: Sum(checksum), location, physical })
+        Some(ResolvedBlock { state, version, generation, checksum: Checksum(checksum), location, physical })
     }
 
     /// Checks that a request may read a view, and returns the replica.
@@ -295,8 +295,8 @@ impl ReadJob {
         request: &Request,
     ) -> Result<ReadJob, Refusal> {
         let (view, range, purpose) = match *request {
-            // The `media` flag changes nothing, because the store has no cache to bypass.
-            Request::Read { view, range, media: _, source_process } => {
+            // The `bypass_cache` flag changes nothing, because the store has no cache to bypass.
+            Request::Read { view, range, bypass_cache: _, source_process } => {
                 (view, range, Purpose::Read { to, resync: source_process.is_some() })
             }
             Request::Verify { view, first_extent, extents } if extents <= MAX_VERIFY_EXTENTS => {
@@ -350,7 +350,7 @@ impl ReadJob {
     fn verify(&mut self, range: Range<usize>, bytes: &Payload) {
         let mut intact = true;
         for (index, block) in self.blocks[range].iter_mut().enumerate() {
-            if Sum::of(bytes.block(index)) == block.checksum {
+            if Checksum::of(bytes.block(index)) == block.checksum {
                 block.location = Location::Memory(bytes.slice(index, 1));
             } else {
                 block.state = BlockState::Bad;
@@ -379,12 +379,12 @@ impl ReadJob {
         }
         let checksums_of =
             |state| self.blocks.iter().filter(move |block| block.state == state).map(|block| block.checksum);
-        let mut checksums: Vec<Sum> = checksums_of(BlockState::Data).collect();
+        let mut checksums: Vec<Checksum> = checksums_of(BlockState::Data).collect();
         let payload = self.payload(checksums.len());
         if resync {
             checksums.extend(checksums_of(BlockState::Bad));
         }
-        Reply::ReadDone { runs, sums: checksums, payload }
+        Reply::ReadDone { runs, checksums: checksums, payload }
     }
 
     /// Returns the job's `count` intact data blocks in order. They are copied only if several I/Os read them.

@@ -21,21 +21,21 @@ use crate::space::reclaim::Reclaimer;
 use crate::state::Disk;
 use crate::write::watermarks::WatermarkWriter;
 use proto::message::Reply;
-use proto::{ClusterId, NodeId, OpenId, Time};
+use proto::{ClusterId, MountId, NodeId, Time};
 
 /// The parameters for mounting a drive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct OpenParams {
+pub struct MountParams {
     /// The current size of the drive in bytes.
     pub size: u64,
     /// The kernel's boot id. A change since the last mount means that the drive's cache may have been lost.
-    pub boot: [u8; 16],
+    pub boot_id: [u8; 16],
     /// The cluster that the drive must belong to.
     pub cluster: ClusterId,
     /// The node that the drive must belong to.
     pub node: NodeId,
     /// The id of this mount, chosen at random by the caller.
-    pub opening: OpenId,
+    pub mount_id: MountId,
     /// False for a block device that reports no volatile write cache, where completed writes are durable.
     pub volatile_cache: bool,
     /// The current time.
@@ -62,10 +62,10 @@ pub struct Store {
 }
 
 impl Store {
-    /// Starts mounting a drive. The store emits I/O effects and finally [`Effect::Opened`] or
+    /// Starts mounting a drive. The store emits I/O effects and finally [`Effect::Mounted`] or
     /// [`Effect::Failed`].
     #[must_use]
-    pub fn new(params: OpenParams) -> Store {
+    pub fn new(params: MountParams) -> Store {
         Store::mount(params, OnLoss::Fail)
     }
 
@@ -74,11 +74,11 @@ impl Store {
     /// The caller must report the store's writes as successful without performing them. Once mounted, the
     /// store does no background work, and the remaining data can be located with [`Store::bytes_at`].
     #[must_use]
-    pub fn salvage(params: OpenParams) -> Store {
+    pub fn salvage(params: MountParams) -> Store {
         Store::mount(params, OnLoss::Skip)
     }
 
-    fn mount(params: OpenParams, on_loss: OnLoss) -> Store {
+    fn mount(params: MountParams, on_loss: OnLoss) -> Store {
         let mut cx = Context::new(params.now);
         Store {
             recovery: Some(Box::new(Recovery::start(&mut cx, params, on_loss))),
@@ -115,14 +115,14 @@ impl Store {
         match event {
             Event::Io { io, result } => self.on_io(io, result),
             Event::Request { source, frame } => self.on_request(source, frame),
-            Event::Pull(fetched) => self.on_fetch(fetched),
+            Event::ResyncFetch(fetched) => self.on_fetch(fetched),
             Event::SourceClosed { source } => self.on_source_closed(source),
             Event::Confirmed => self.on_confirmed(),
             Event::Fail(failure) => self.cx.fail(failure),
             Event::Delete { replicas, index } => self.on_delete(replicas, index),
-            Event::TurnEnd | Event::Wake => self.cx.intake.request_seal(),
-            Event::Keep(list) => retention::apply(&mut self.cx, &mut self.collector, &list),
-            Event::Full { percent } => self.allocator.set_full_percent(percent),
+            Event::IterationEnd | Event::Wake => self.cx.intake.request_seal(),
+            Event::Retention(list) => retention::apply(&mut self.cx, &mut self.collector, &list),
+            Event::FullThreshold { percent } => self.allocator.set_full_percent(percent),
             Event::Scrub { period } => self.scrubber.set_period(&self.cx, period),
             Event::Close => self.on_close(),
         }
@@ -134,14 +134,14 @@ impl Store {
         self.cx.poll()
     }
 
-    /// Returns the time at which the store needs an [`Event::Wake`], or `Time::FAR` if it needs none.
+    /// Returns the time at which the store needs an [`Event::Wake`], or `Time::NEVER` if it needs none.
     #[must_use]
     pub fn next_wake(&self) -> Time {
         let cx = &self.cx;
         if !cx.phase.is_mounted() {
-            return Time::FAR;
+            return Time::NEVER;
         }
-        let mut next = Time::FAR;
+        let mut next = Time::NEVER;
         if self.can_seal() {
             let unthrottled = cx.intake.throttle.next_batch_at();
             if !cx.intake.has_queued() {
@@ -252,7 +252,7 @@ impl Store {
         for replica in cx.disk().records.replicas().map(|(index, _)| index).collect::<Vec<_>>() {
             self.collector.schedule_if_listed(cx, replica);
         }
-        self.scrubber.resume_at(cx.disk().superblock.current().scrubbed);
+        self.scrubber.resume_at(cx.disk().superblock.current().scrub_position);
         self.reporter.add_replayed(cx);
     }
 

@@ -4,7 +4,7 @@
 //! mounted or does not hold the replica. Block and extent indexes are relative to the chunk.
 
 use crate::context::Phase;
-use crate::format::page::{ListRecord, Presence, ReplicaRecord};
+use crate::format::page::{Presence, ReplicaRecord, RetentionRecord};
 use crate::ids::{BranchIndex, PhysicalExtent, ReplicaIndex};
 use crate::read::{Location, ResolvedBlock};
 use crate::replica::manifest::newest_generation;
@@ -14,21 +14,21 @@ use crate::space::table::Allocation;
 use crate::state::Disk;
 use crate::store::Store;
 use crate::write::op::Op;
-use proto::control::{Damage, HeldReplica};
-use proto::found::{FoundBranch, FoundList, FoundReplica};
+use proto::control::{BadBlockCount, StoredReplica};
+use proto::inventory::{BranchInventory, ReplicaInventory, StoredRetention};
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{BlockState, View};
-use proto::record::Sum;
+use proto::record::Checksum;
 use proto::{
-    BlockRange, BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Epoch, Generation, Generations,
-    Incarnation, ListIndex, Map, Marks, NodeId, Payload, Version,
+    BlockRange, BranchId, ChunkIndex, CommitIndex, ConfigNumber, Configuration, DriveId, Epoch, Generation,
+    Generations, Incarnation, Map, NodeId, Payload, Version, Watermarks,
 };
 
 /// The state of a block according to the store's metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BlockView {
     /// The block holds data with this checksum. The bytes on the drive may still be corrupt.
-    Data(Sum),
+    Data(Checksum),
     /// The block was discarded or zeroed.
     Zero,
     /// The block was never written.
@@ -54,7 +54,7 @@ pub struct BranchView {
     /// The volume's size in bytes, as last reported by a session.
     pub size: u64,
     /// The highest watermarks that a session has reported.
-    pub marks: Marks,
+    pub watermarks: Watermarks,
     /// True if the drive may have lost acknowledged writes of the branch that were not flushed.
     pub in_doubt: bool,
     /// Extents granted to the branch's session and not used yet.
@@ -72,13 +72,13 @@ pub struct Usage {
     pub reserved_extents: u32,
     /// Free extents that sessions hold as credits and that others cannot use. Reported only while space is
     /// low, and zero otherwise.
-    pub stocked_extents: u32,
+    pub credited_extents: u32,
     /// Record slots available for new replicas. Each replica needs one, and so does each branch.
     pub replicas_left: u32,
     /// Pages of the journal in use.
     pub journal_used: u64,
     /// Size of the journal in pages.
-    pub journal_window: u64,
+    pub journal_capacity: u64,
     /// Blocks that are in the journal and not yet written back.
     pub overlay_blocks: usize,
     /// Operations that are waiting for a batch, a lock or a large write.
@@ -86,13 +86,13 @@ pub struct Usage {
     /// Blocks currently known to be corrupt.
     pub bad_blocks: usize,
     /// Corrupt blocks found since the mount.
-    pub found_bad: u64,
+    pub bad_blocks_found: u64,
     /// Blocks repaired since the mount.
-    pub mended: u64,
+    pub blocks_repaired: u64,
     /// Bytes that the scrub has read since the mount.
     pub scrubbed_bytes: u64,
     /// The physical extent that the scrub reads next.
-    pub scrubbed: u32,
+    pub scrub_position: u32,
 }
 
 impl Store {
@@ -123,7 +123,7 @@ impl Store {
 
     /// Returns true from the end of the mount until the store fails or has closed.
     #[must_use]
-    pub fn is_open(&self) -> bool {
+    pub fn is_mounted(&self) -> bool {
         self.cx.phase.is_mounted()
     }
     /// Returns true if the store accepts requests: it is mounted, not closing, and trusted by metad.
@@ -211,13 +211,13 @@ impl Store {
     /// Returns true if an extent merge has been applied but not flushed. After a power loss the merged blocks
     /// may be back in their old extent.
     #[must_use]
-    pub fn has_joined(&self) -> bool {
+    pub fn has_unflushed_merge(&self) -> bool {
         self.cx.disk.as_ref().is_some_and(|disk| disk.journal.flushed < self.collector.last_merge_seq())
     }
     /// Returns the block ranges changed by batches that are submitted but not applied. If the process dies
     /// now, each change may or may not survive.
     #[must_use]
-    pub fn entering(&self) -> Vec<(BranchId, ChunkIndex, BlockRange)> {
+    pub fn ranges_in_flight(&self) -> Vec<(BranchId, ChunkIndex, BlockRange)> {
         let Some(disk) = &self.cx.disk else { return Vec::new() };
         let batches =
             (disk.journal.applied + 1..disk.journal.next_seq).filter_map(|seq| disk.journal.get(seq));
@@ -245,22 +245,22 @@ impl Store {
             Location::Drive { offset, .. } => Some(BytesAt::Drive(offset)),
         }
     }
-    /// Like [`Store::home_offset_in`], for the head.
+    /// Like [`Store::data_offset_in`], for the head.
     #[must_use]
-    pub fn home_offset(&self, branch: BranchId, chunk: ChunkIndex, block: u32) -> Option<u64> {
-        self.home_offset_in(branch, chunk, block, View::Head)
+    pub fn data_offset(&self, branch: BranchId, chunk: ChunkIndex, block: u32) -> Option<u64> {
+        self.data_offset_in(branch, chunk, block, View::Head)
     }
     /// Returns the byte offset of a block on the drive, if reads of it go to the data zone. Used for fault
     /// injection.
     #[must_use]
-    pub fn home_offset_in(&self, branch: BranchId, chunk: ChunkIndex, block: u32, view: View) -> Option<u64> {
+    pub fn data_offset_in(&self, branch: BranchId, chunk: ChunkIndex, block: u32, view: View) -> Option<u64> {
         let (disk, replica) = self.locate(branch, chunk)?;
         Some(disk.lookup(replica, block, view)).filter(ResolvedBlock::is_in_data_zone)?.offset()
     }
     /// Returns the replica that owns the data-zone block at a byte offset, if any view references the block.
     /// The flag is true if reads go to that offset, and false if they still go to the journal.
     #[must_use]
-    pub fn home_at(&self, offset: u64) -> Option<(BranchId, ChunkIndex, bool)> {
+    pub fn owner_at_offset(&self, offset: u64) -> Option<(BranchId, ChunkIndex, bool)> {
         let disk = self.cx.disk.as_ref()?;
         let page = (offset / proto::limits::BLOCK as u64).checked_sub(disk.layout.data_start)?;
         let extent = u32::try_from(page / u64::from(BLOCKS_PER_EXTENT))
@@ -274,13 +274,13 @@ impl Store {
     /// Returns the byte offsets of all referenced blocks that are read from the data zone, in ascending
     /// order. Scans the whole table; used for fault injection.
     #[must_use]
-    pub fn homes(&self) -> Vec<u64> {
+    pub fn data_offsets(&self) -> Vec<u64> {
         let Some(disk) = &self.cx.disk else { return Vec::new() };
         let extents =
             (0..disk.table.len()).filter(|extent| disk.table.get(PhysicalExtent(*extent)).states.any_data());
         let offsets = extents
             .flat_map(|extent| (0..BLOCKS_PER_EXTENT).map(move |block| disk.layout.data(extent, block)));
-        offsets.filter(|offset| matches!(self.home_at(*offset), Some((_, _, true)))).collect()
+        offsets.filter(|offset| matches!(self.owner_at_offset(*offset), Some((_, _, true)))).collect()
     }
     /// Returns the state of a branch.
     #[must_use]
@@ -290,7 +290,7 @@ impl Store {
             epoch: record.epoch,
             holder: record.holder,
             size: record.geometry.size,
-            marks: record.marks,
+            watermarks: record.watermarks,
             in_doubt,
             credits,
         })
@@ -302,7 +302,7 @@ impl Store {
     }
     /// Returns true if a mount dropped a large write of this replica that other replicas may still have.
     #[must_use]
-    pub fn has_lost(&self, branch: BranchId, chunk: ChunkIndex) -> bool {
+    pub fn has_lost_write(&self, branch: BranchId, chunk: ChunkIndex) -> bool {
         self.find_replica(branch, chunk).is_some_and(|replica| replica.record.lost != Version::ZERO)
     }
     /// Returns a replica's incarnation and the number of its stored chunk configuration.
@@ -318,13 +318,13 @@ impl Store {
     }
     /// Returns all replicas, sorted by branch and chunk.
     #[must_use]
-    pub fn replicas(&self) -> Vec<HeldReplica> {
+    pub fn replicas(&self) -> Vec<StoredReplica> {
         self.cx.disk.as_ref().map_or_else(Vec::new, |disk| disk.records.held_replicas())
     }
     /// Returns the drive's inventory for a metad that was restored from a backup, sorted by branch and chunk.
     /// Scans the whole table.
     #[must_use]
-    pub fn found(&self) -> Vec<FoundBranch> {
+    pub fn inventory(&self) -> Vec<BranchInventory> {
         let Some(Disk { table, records, .. }) = &self.cx.disk else { return Vec::new() };
         // The records learn of a new generation late or never, so take it from the extents. Otherwise the
         // restored head could be older than existing data.
@@ -342,23 +342,29 @@ impl Store {
         }
         let describe_replica = |index: &ReplicaIndex| {
             let ReplicaRecord { chunk, incarnation, ref configuration, .. } = records.replica(*index).record;
-            FoundReplica { chunk, incarnation, configuration: configuration.clone() }
+            ReplicaInventory { chunk, incarnation, configuration: configuration.clone() }
         };
         let describe_branch = |branch: &Branch| {
             let record = &branch.record;
-            let ListRecord { index, open, head, named, .. } = record.list;
+            let RetentionRecord { index, first_unsealed, head, has_volume, .. } = record.retention;
             let newest = records.branch_index(record.branch).and_then(|index| newest.get(&index));
             let (written, served) = newest.copied().unwrap_or_default();
-            FoundBranch {
+            BranchInventory {
                 branch: record.branch,
                 name: record.name.clone(),
                 geometry: record.geometry,
                 parent: record.parent,
                 epoch: record.epoch,
                 holder: record.holder,
-                served: served.max(record.marks.committed.epoch),
+                served_epoch: served.max(record.watermarks.committed.epoch),
                 generation: record.generation.max(head).max(written),
-                list: FoundList { index, open, head, kept: branch.retained.clone(), named },
+                retention: StoredRetention {
+                    index,
+                    first_unsealed,
+                    head,
+                    retained: branch.retained.clone(),
+                    has_volume,
+                },
                 replicas: branch.replicas.values().map(describe_replica).collect(),
             }
         };
@@ -367,13 +373,13 @@ impl Store {
     /// Returns the index of the branch's newest retention list, its first unsealed generation, and the
     /// retained generations.
     #[must_use]
-    pub fn kept(&self, branch: BranchId) -> Option<(ListIndex, Generation, Generations)> {
+    pub fn retention(&self, branch: BranchId) -> Option<(CommitIndex, Generation, Generations)> {
         let Branch { record, retained, .. } = self.cx.disk.as_ref()?.records.branch(branch)?;
-        Some((record.list.index, record.list.open, retained.clone()))
+        Some((record.retention.index, record.retention.first_unsealed, retained.clone()))
     }
     /// Returns true if a reader without a session may read this generation of the replica.
     #[must_use]
-    pub fn serves(&self, branch: BranchId, chunk: ChunkIndex, generation: Generation) -> bool {
+    pub fn serves_snapshot(&self, branch: BranchId, chunk: ChunkIndex, generation: Generation) -> bool {
         self.locate(branch, chunk)
             .is_some_and(|(disk, replica)| disk.serves(replica, generation, self.cx.bugs().serve_incomplete))
     }
@@ -401,7 +407,7 @@ impl Store {
     /// Returns the physical extents and zero markers that no view references and that garbage collection has
     /// not freed yet.
     #[must_use]
-    pub fn unseen_extents(&self, branch: BranchId, chunk: ChunkIndex) -> Vec<(u32, Generation)> {
+    pub fn unreferenced_extents(&self, branch: BranchId, chunk: ChunkIndex) -> Vec<(u32, Generation)> {
         self.list_entries(branch, chunk, |disk, replica, extent| {
             disk.unreferenced(replica, extent, self.cx.bugs())
         })
@@ -423,27 +429,27 @@ impl Store {
             free_extents: disk.table.free_count(),
             reserved_extents: u32::try_from(self.cx.intake.large_count()).unwrap_or(u32::MAX),
             replicas_left: u32::try_from(usable_slots).unwrap_or(u32::MAX),
-            stocked_extents: u32::try_from(credits).unwrap_or(u32::MAX),
+            credited_extents: u32::try_from(credits).unwrap_or(u32::MAX),
             journal_used: disk.journal.used(),
-            journal_window: disk.journal.capacity(),
+            journal_capacity: disk.journal.capacity(),
             overlay_blocks: disk.overlay.len(),
             waiting: self.cx.intake.len(),
             bad_blocks: disk.bad_blocks.len(),
-            found_bad: found,
-            mended: repaired,
+            bad_blocks_found: found,
+            blocks_repaired: repaired,
             scrubbed_bytes: self.scrubber.bytes_read(),
-            scrubbed: self.scrubber.position(),
+            scrub_position: self.scrubber.position(),
         }
     }
 
     /// Returns the number of known bad blocks per branch, sorted by branch.
     #[must_use]
-    pub fn damage(&self) -> Vec<Damage> {
+    pub fn damage(&self) -> Vec<BadBlockCount> {
         self.cx.disk.as_ref().map_or_else(Vec::new, |disk| self.reporter.damage(disk))
     }
     /// Returns true if no work is in flight or pending: all blocks are written back and the journal is empty.
     #[must_use]
-    pub fn is_at_rest(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         let Some(disk) = &self.cx.disk else { return false };
         self.cx.intake.is_empty()
             && !self.cx.has_io_in_flight()

@@ -68,7 +68,7 @@ pub struct RawHeader {
     /// The size of the payload in bytes.
     pub stored: U32,
     /// The CRC-32C of the payload as stored.
-    pub sum: U32,
+    pub checksum: U32,
     /// Written as zero.
     pub reserved: U64,
 }
@@ -86,7 +86,7 @@ impl RawHeader {
 
 /// Identifies the snapshot that a stream starts from or leads to.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Point {
+pub struct SnapshotRef {
     /// The snapshot's name.
     pub name: String,
     /// 32 hexadecimal digits, which stay the same in every cluster that imports the snapshot.
@@ -112,9 +112,9 @@ pub struct Begin {
     pub chunk_shift: u8,
     /// The base snapshot of an incremental stream. If it is `None`, the stream is a full copy, and ranges
     /// that no frame covers are zero.
-    pub from: Option<Point>,
+    pub from: Option<SnapshotRef>,
     /// The exported snapshot.
-    pub to: Point,
+    pub to: SnapshotRef,
 }
 
 /// The content of the last frame: totals that the reader verifies.

@@ -41,8 +41,8 @@ mod frame;
 mod reader;
 mod writer;
 
-pub use frame::{Begin, End, FORMAT, MAGIC, PAYLOAD_MAX, Point, RawHeader, ZERO_MAX};
-pub use reader::{Good, Item, Reader, StreamError};
+pub use frame::{Begin, End, FORMAT, MAGIC, PAYLOAD_MAX, RawHeader, SnapshotRef, ZERO_MAX};
+pub use reader::{Item, Reader, ResumePoint, StreamError};
 pub use writer::Writer;
 
 #[cfg(test)]

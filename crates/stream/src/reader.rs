@@ -38,13 +38,13 @@ pub enum StreamError {
     Magic,
     /// The input ends before the end frame is complete.
     #[error("the stream is truncated in frame {0}")]
-    Cut(u64),
+    Truncated(u64),
     /// The frame's header is corrupt, or does not follow the previous frame.
     #[error("frame {0} has a corrupt header or is out of sequence")]
     Chain(u64),
     /// The frame's payload is corrupt.
     #[error("frame {0} is corrupt: its payload does not match its checksum")]
-    Sum(u64),
+    Checksum(u64),
     /// The frame's checksums are correct, but its content is invalid for the given reason.
     #[error("frame {0} is malformed: {1}")]
     Malformed(u64, &'static str),
@@ -65,7 +65,7 @@ pub enum StreamError {
 /// The end of the verified prefix of a stream, from which [`Writer::resume`](crate::Writer::resume) can
 /// continue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Good {
+pub struct ResumePoint {
     /// The length of the stream in bytes, up to the end of the last complete frame.
     pub bytes: u64,
     pub(crate) chain: u32,
@@ -92,7 +92,7 @@ pub struct Reader {
     buffer: Vec<u8>,
     /// The volume's size in bytes, once the begin frame has been read.
     volume_size: Option<u64>,
-    verified: Good,
+    verified: ResumePoint,
 }
 
 impl Default for Reader {
@@ -105,11 +105,16 @@ impl Reader {
     /// Returns a reader that expects the start of a stream.
     #[must_use]
     pub fn new() -> Reader {
-        Reader { state: State::Magic, buffer: Vec::new(), volume_size: None, verified: Good::default() }
+        Reader {
+            state: State::Magic,
+            buffer: Vec::new(),
+            volume_size: None,
+            verified: ResumePoint::default(),
+        }
     }
     /// Returns the end of the prefix that has been verified so far.
     #[must_use]
-    pub fn good(&self) -> Good {
+    pub fn resume_point(&self) -> ResumePoint {
         self.verified
     }
 
@@ -136,7 +141,7 @@ impl Reader {
             State::Finished => Ok(()),
             State::Failed(e) => Err(e.clone()),
             State::Magic if self.buffer.is_empty() => Err(StreamError::Magic),
-            _ => Err(StreamError::Cut(self.verified.index)),
+            _ => Err(StreamError::Truncated(self.verified.index)),
         }
     }
 
@@ -218,8 +223,8 @@ impl Reader {
 
     fn frame(&mut self, raw: &RawHeader, kind: Kind, stored: Vec<u8>) -> Result<Item, StreamError> {
         let index = self.verified.index;
-        if crc32c::crc32c(&stored) != raw.sum.get() {
-            return Err(StreamError::Sum(index));
+        if crc32c::crc32c(&stored) != raw.checksum.get() {
+            return Err(StreamError::Checksum(index));
         }
         let (offset, length) = (raw.offset.get(), raw.length.get());
         let mut totals = self.verified.totals;
@@ -249,7 +254,7 @@ impl Reader {
         self.state = if kind == Kind::End { State::Finished } else { State::Header };
         let position =
             if matches!(kind, Kind::Data | Kind::Zero) { offset + length } else { self.verified.position };
-        self.verified = Good {
+        self.verified = ResumePoint {
             bytes: self.verified.bytes + (HEADER + raw.stored.get() as usize) as u64,
             chain: raw.chain.get(),
             index: index + 1,

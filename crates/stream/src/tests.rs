@@ -9,7 +9,7 @@ use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 const SIZE: u64 = 64 << 20;
 
 fn begin() -> Begin {
-    let point = |name: &str, id| Point { name: name.into(), id, created_ms: 1_700_000_000_000 };
+    let point = |name: &str, id| SnapshotRef { name: name.into(), id, created_ms: 1_700_000_000_000 };
     Begin {
         format: FORMAT,
         requires: vec![],
@@ -97,7 +97,7 @@ proptest! {
         prop_assert_eq!(&got[1..=all.len()], &all[..]);
         let Item::End(totals) = got.last().unwrap() else { panic!("{:?}", got.last()) };
         prop_assert_eq!(totals.frames, all.len() as u64 + 1);
-        prop_assert_eq!(reader.good().bytes, encode(&all).len() as u64);
+        prop_assert_eq!(reader.resume_point().bytes, encode(&all).len() as u64);
     }
 
     /// A writer that resumes after the last complete frame produces the same bytes as an uninterrupted one.
@@ -107,7 +107,7 @@ proptest! {
         let complete = encode(&all);
         let (got, reader, end) = read(&complete[..truncate_at.index(complete.len())], 4096);
         prop_assert!(end.is_err());
-        let good = reader.good();
+        let good = reader.resume_point();
         if !got.is_empty() {
             let mut out = complete[..usize::try_from(good.bytes).unwrap()].to_vec();
             let mut writer = Writer::resume(&begin(), &good);
@@ -161,7 +161,7 @@ fn reordered_missing_and_repeated_frames_are_detected() {
     let mut ends = vec![];
     let (mut r, mut input) = (Reader::new(), &complete[..]);
     while let Some(_item) = r.next(&mut input).unwrap() {
-        ends.push(usize::try_from(r.good().bytes).unwrap());
+        ends.push(usize::try_from(r.resume_point().bytes).unwrap());
     }
     let frame = |i: usize| complete[ends[i - 1]..ends[i]].to_vec();
     let with = |frames: &[usize]| {
@@ -174,7 +174,7 @@ fn reordered_missing_and_repeated_frames_are_detected() {
     assert_eq!(with(&[1, 3, 4]), Err(StreamError::Chain(2)), "left out");
     assert_eq!(with(&[1, 1, 2, 3, 4]), Err(StreamError::Chain(2)), "twice");
     assert_eq!(with(&[1, 2, 3, 4, 4]), Err(StreamError::Trailing));
-    assert_eq!(with(&[1, 2, 3]), Err(StreamError::Cut(4)));
+    assert_eq!(with(&[1, 2, 3]), Err(StreamError::Truncated(4)));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! The encoder. Its output depends only on its input, which allows an interrupted export to resume.
 
 use crate::frame::{BLOCK, Begin, Codec, End, Kind, MAGIC, PAYLOAD_MAX, RawHeader, TEXT_MAX, ZERO_MAX};
-use crate::reader::Good;
+use crate::reader::ResumePoint;
 use serde::Serialize;
 use zerocopy::IntoBytes;
 use zerocopy::little_endian::{U32, U64};
@@ -32,8 +32,8 @@ impl Writer {
     /// Continues a stream after the prefix that a [`Reader`](crate::Reader) has verified, which must include
     /// the begin frame. The caller must first truncate the stream to that prefix.
     #[must_use]
-    pub fn resume(begin: &Begin, resume_point: &Good) -> Writer {
-        let Good { chain, index, position, totals, .. } = *resume_point;
+    pub fn resume(begin: &Begin, resume_point: &ResumePoint) -> Writer {
+        let ResumePoint { chain, index, position, totals, .. } = *resume_point;
         Writer { size: begin.size, chain, index, position, totals }
     }
     /// Returns the lowest volume offset at which the next range may start.
@@ -43,7 +43,7 @@ impl Writer {
     }
     /// Returns the numbers of data and zero bytes written so far. The `frames` field is always 0.
     #[must_use]
-    pub fn told(&self) -> End {
+    pub fn totals(&self) -> End {
         self.totals
     }
 
@@ -105,7 +105,7 @@ impl Writer {
             offset: range.0.into(),
             length: range.1.into(),
             stored: u32::try_from(stored.len()).expect("at most 1 MiB").into(),
-            sum: crc32c::crc32c(stored).into(),
+            checksum: crc32c::crc32c(stored).into(),
             reserved: U64::ZERO,
         };
         self.chain = header.chained(self.chain);

@@ -24,11 +24,11 @@ pub struct Bugs {
     /// Completes a read without waiting for overlapping writes in flight.
     pub read_unacknowledged: bool,
     /// Sends overlapping writes concurrently.
-    pub no_hold_back: bool,
+    pub no_range_lock: bool,
     /// Completes reads without checking the leases.
     pub no_lease_check: bool,
     /// Seals a generation without draining and flushing it.
-    pub cut_misses_write: bool,
+    pub seal_misses_write: bool,
     /// Reconciles the extents of a generation that is being sealed into the next generation.
     pub reconcile_into_new: bool,
     /// Lets resync attempts continue across a seal.
@@ -38,20 +38,20 @@ pub struct Bugs {
     /// Counts `min_in_sync` on the proposed set while the change is undecided.
     pub count_proposed: bool,
     /// Lets the flushes of a replica in doubt raise the durable watermark.
-    pub doubt_raises_mark: bool,
+    pub doubt_raises_watermark: bool,
     /// Detaches cleanly without flushing.
     pub close_unflushed: bool,
     /// Counts a replica that refused a write for lack of space as having applied it.
-    pub full_stays: bool,
+    pub full_replica_stays_in_sync: bool,
     /// Reconciles with replicas in doubt even if a majority is not in doubt.
-    pub believe_flushes: bool,
+    pub trust_flushes_in_doubt: bool,
     /// Unlocks a request's blocks before the request completes, although the next session may repeat all of
     /// it.
-    pub let_go_early: bool,
+    pub unlock_early: bool,
     /// Detaches a clone from its parent while a snapshot of the clone still reads from the parent.
-    pub cut_under_snapshot: bool,
+    pub detach_under_snapshot: bool,
     /// Shows the guest a larger size before all drives have recorded it.
-    pub grow_untold: bool,
+    pub grow_before_size_recorded: bool,
 }
 
 /// The enabled bugs. Without the `bugs` feature, every check compiles to `false`.

@@ -13,11 +13,11 @@ use crate::membership::peers::Peers;
 use crate::request::{GuestError, GuestReply};
 use crate::rpc::{MetaPurpose, Purpose, Rpc, Token};
 use proto::control::{Attached, MetaRequest, SessionKind};
-use proto::limits::MARKS_EVERY;
+use proto::limits::WATERMARK_INTERVAL;
 use proto::message::{Request, RequestFrame, Scope, View};
 use proto::{
-    BlockRange, BranchId, ChunkIndex, ConfigNumber, ConnNumber, Epoch, Generation, Geometry, Marks, NodeId,
-    Span, Ticket, Time,
+    BlockRange, BranchId, ChunkIndex, ConfigNumber, ConnectionNumber, Epoch, Generation, Geometry, NodeId,
+    Span, Ticket, Time, Watermarks,
 };
 use std::collections::VecDeque;
 
@@ -48,7 +48,7 @@ pub(crate) enum Phase {
 /// The watermarks that a drive was sent last, and when the periodic update last considered the drive.
 #[derive(Clone, Debug, Default)]
 struct SentWatermarks {
-    watermarks: Marks,
+    watermarks: Watermarks,
     checked: Time,
 }
 
@@ -74,7 +74,7 @@ pub(crate) struct Context {
     pub peers: Peers,
     pub members: Membership,
     pub rpc: Rpc,
-    watermarks: Marks,
+    watermarks: Watermarks,
     sent: Table<DriveIx, SentWatermarks>,
     effects: VecDeque<Effect>,
 }
@@ -97,7 +97,7 @@ impl Context {
             peers,
             members: Membership::default(),
             rpc: Rpc::default(),
-            watermarks: Marks::default(),
+            watermarks: Watermarks::default(),
             sent: Table::default(),
             effects: VecDeque::new(),
             attached,
@@ -226,9 +226,9 @@ impl Context {
     fn send(&mut self, drive: DriveIx, token: Token, scope: Scope, request: Request) {
         let node = self.peers.node_of(drive);
         if node.connection.is_some() {
-            let (branch, epoch, marks) = (self.branch, self.epoch, self.watermarks);
-            let scope = Scope { drive: self.peers[drive].id, branch, epoch, marks, ..scope };
-            self.sent[drive].watermarks = marks;
+            let (branch, epoch, watermarks) = (self.branch, self.epoch, self.watermarks);
+            let scope = Scope { drive: self.peers[drive].id, branch, epoch, watermarks, ..scope };
+            self.sent[drive].watermarks = watermarks;
             self.emit(Effect::Send { node: node.id, frame: RequestFrame { token: token.0, scope, request } });
         }
     }
@@ -264,29 +264,31 @@ impl Context {
     pub fn send_configuration(&mut self, chunk: ChunkIndex, slot: Slot) {
         let connection = self.peers.node_of(self.members[chunk][slot].drive).connection;
         if let Some(configuration) =
-            self.members.take_unsent(chunk, slot, connection.unwrap_or(ConnNumber(0)))
+            self.members.take_unsent(chunk, slot, connection.unwrap_or(ConnectionNumber(0)))
         {
             self.send_to_replica(chunk, slot, Request::Configure { configuration });
         }
     }
 
-    pub fn watermarks(&self) -> Marks {
+    pub fn watermarks(&self) -> Watermarks {
         self.watermarks
     }
 
-    pub fn raise_watermarks(&mut self, to: Marks) {
+    pub fn raise_watermarks(&mut self, to: Watermarks) {
         self.watermarks.raise(to);
     }
 
     pub fn send_watermarks(&mut self, drive: DriveIx) {
-        self.send(drive, Token::default(), Scope::default(), Request::Marks);
+        self.send(drive, Token::default(), Scope::default(), Request::Watermarks);
     }
 
     /// Sends the watermarks about once a second to each required drive that has not got them with other
     /// frames.
     pub fn send_changed_watermarks(&mut self) {
         for drive in self.peers.drives() {
-            if self.receives_watermarks(drive) && self.now.since(self.sent[drive].checked) >= MARKS_EVERY {
+            if self.receives_watermarks(drive)
+                && self.now.since(self.sent[drive].checked) >= WATERMARK_INTERVAL
+            {
                 if self.sent[drive].watermarks != self.watermarks {
                     self.send_watermarks(drive);
                 }
@@ -303,7 +305,7 @@ impl Context {
 
     /// Assumes that the drive has not received any watermarks, because frames to it may have been lost.
     pub fn forget_sent_watermarks(&mut self, drive: DriveIx) {
-        self.sent[drive].watermarks = Marks::default();
+        self.sent[drive].watermarks = Watermarks::default();
     }
 
     fn receives_watermarks(&self, drive: DriveIx) -> bool {

@@ -1,11 +1,11 @@
 //! The inputs and outputs of a [`Session`](crate::Session).
 
 use crate::request::{GuestError, GuestReply, GuestRequest};
-use proto::control::{JobOrder, MetaAnswer, MetaRequest};
+use proto::control::{JobAssignment, MetaRequest, MetaResponse};
 use proto::message::{DriveHello, ReplyFrame, RequestFrame};
 use proto::{
-    BranchId, BranchViews, ChunkIndex, ConnNumber, DriveId, Epoch, Generation, Geometry, ListIndex, NodeId,
-    ProcessNumber, Span, Ticket, Time,
+    BranchId, BranchViews, ChunkIndex, CommitIndex, ConnectionNumber, DriveId, Epoch, Generation, Geometry,
+    NodeId, ProcessNumber, Span, Ticket, Time,
 };
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ pub trait Leases {
     /// is held.
     ///
     /// The result already includes the holder's safety margin: it is 2.7 s after the lease was requested. For
-    /// the local node it is `Time::FAR`, as long as that node serves the branch under this session's epoch.
+    /// the local node it is `Time::NEVER`, as long as that node serves the branch under this session's epoch.
     fn until(&self, node: NodeId, branch: BranchId) -> Time;
 }
 
@@ -28,8 +28,8 @@ pub enum Event {
     /// Cancels the requests of a client that has disconnected.
     ///
     /// Parts that have not started never will. Each request completes as soon as its started parts have, and
-    /// fails with [`GuestError::Withdrawn`] if anything was left out.
-    Withdraw {
+    /// fails with [`GuestError::Cancelled`] if anything was left out.
+    Cancel {
         /// The requests to cancel.
         tickets: BTreeSet<Ticket>,
     },
@@ -41,7 +41,7 @@ pub enum Event {
         /// The node at the other end.
         node: NodeId,
         /// Higher than the number of every earlier connection to that node.
-        connection: ConnNumber,
+        connection: ConnectionNumber,
         /// The node's current process. A change means that the node has restarted.
         process: ProcessNumber,
         /// The drives that the node has open.
@@ -63,8 +63,8 @@ pub enum Event {
     Meta {
         /// The token of the request.
         token: u64,
-        /// `MetaAnswer::Unavailable` leaves open whether the request took effect.
-        answer: MetaAnswer,
+        /// `MetaResponse::Unavailable` leaves open whether the request took effect.
+        response: MetaResponse,
     },
     /// metad announces that chunk configurations have changed. The session then looks them up.
     ChunksChanged {
@@ -72,20 +72,20 @@ pub enum Event {
         chunks: Vec<ChunkIndex>,
     },
     /// metad announces which drives it considers down.
-    Down {
+    DrivesDown {
         /// The complete list, which replaces the previous one.
         drives: Vec<DriveId>,
     },
     /// metad announces that the branch's generations have changed. The session then requests them under its
     /// own epoch.
-    Views {
+    ViewsChanged {
         /// The new state. Only its log index is used.
         views: BranchViews,
     },
     /// metad announces the volume's size.
     Resized {
         /// The metad log index as of which this holds. Outdated announcements are ignored.
-        index: ListIndex,
+        index: CommitIndex,
         /// The new size.
         geometry: Geometry,
         /// The number of the placement whose chunks the session must create, if the volume grows by any.
@@ -94,9 +94,9 @@ pub enum Event {
     /// metad assigns a job, or cancels the current one.
     Job {
         /// The metad log index as of which this holds. Outdated announcements are ignored.
-        index: ListIndex,
+        index: CommitIndex,
         /// The job to run, if any.
-        job: Option<JobOrder>,
+        job: Option<JobAssignment>,
     },
     /// A node has revoked its lease, because another session has contacted it.
     Revoked {
@@ -126,10 +126,10 @@ pub enum CloseReason {
     /// A close could not be completed in time, or all reachable replicas of a chunk are in doubt.
     ///
     /// The next session reconciles the replicas, and determines whether any acknowledged write is lost.
-    GivenUp,
+    Aborted,
     /// Recovery found that writes acknowledged to a guest that is still running may be lost. That guest must
     /// get errors.
-    Doubt,
+    PossibleDataLoss,
 }
 
 #[derive(Clone, Debug)]
@@ -198,7 +198,7 @@ pub enum Notice {
         reason: WaitReason,
     },
     /// A wait that was reported with [`Notice::Waiting`] has ended.
-    WaitOver {
+    WaitEnded {
         /// The condition that no longer holds.
         reason: WaitReason,
     },
@@ -228,7 +228,7 @@ pub enum Notice {
         drive: DriveId,
     },
     /// A read found no good copy of a block on any in-sync replica.
-    BadEverywhere {
+    BadOnAllReplicas {
         /// The chunk that contains the block.
         chunk: ChunkIndex,
         /// The index, within the chunk, of the first of a run of such blocks.
@@ -240,7 +240,7 @@ pub enum Notice {
         extents: u64,
     },
     /// Guest writes were paused for a snapshot, and have resumed.
-    Held {
+    WritesPaused {
         /// The generation that was being sealed.
         generation: Generation,
         /// The length of the pause.

@@ -7,7 +7,7 @@
 //! writes. A *maintenance session* is the same code without a guest, and runs resyncs, repairs and jobs for
 //! volumes that are not in use.
 //!
-//! A [`Reader`] serves a snapshot. Snapshots never change, so it needs no session.
+//! A [`SnapshotReader`] serves a snapshot. Snapshots never change, so it needs no session.
 //!
 //! # Design
 //!
@@ -57,7 +57,7 @@ mod rpc;
 mod session;
 
 pub use bugs::Bugs;
-pub use clone::snapshot_reader::{Reader, ReaderEffect, ReaderEvent};
+pub use clone::snapshot_reader::{ReaderEffect, ReaderEvent, SnapshotReader};
 pub use event::{CloseReason, Effect, Event, Leases, Notice, WaitReason};
 pub use request::{GuestData, GuestError, GuestOp, GuestReply, GuestRequest, ReadPiece};
 pub use session::Session;

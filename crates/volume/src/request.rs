@@ -132,7 +132,7 @@ pub enum GuestReply {
     Done,
     /// A discard left some blocks unchanged. Hiding the data of a snapshot or a parent takes space, and a
     /// drive had none. A discard is only a hint, so the guest sees success.
-    Left,
+    PartlyDiscarded,
     /// The data, in order.
     Read(Vec<ReadPiece>),
     /// The status of consecutive runs of blocks, beginning with the block that contains the request's offset.
@@ -166,8 +166,8 @@ pub enum GuestError {
     ReadOnly,
     /// The session was fenced or closed before the request completed.
     #[error("the volume's session was closed or fenced")]
-    Gone,
-    /// The request was cancelled by [`Event::Withdraw`](crate::Event::Withdraw).
+    SessionClosed,
+    /// The request was cancelled by [`Event::Cancel`](crate::Event::Cancel).
     #[error("the request was cancelled because its client disconnected")]
-    Withdrawn,
+    Cancelled,
 }

@@ -4,7 +4,7 @@ use crate::split_prefix;
 use bench::{Bench, SIZE, medium, params};
 use proto::limits::BLOCK;
 use proto::message::{BlockState, Reply, Request, View};
-use proto::record::{RECORD_BYTES, Sum};
+use proto::record::{Checksum, RECORD_BYTES};
 use proto::{BlockRange, ChunkIndex, DriveId, PageBuf, Payload, Time};
 use std::sync::OnceLock;
 use store::Store;
@@ -94,7 +94,7 @@ pub fn damaged(mut data: &[u8]) {
         let sector = |a, b| u64::from(u16::from_le_bytes([a, b])) % (SIZE / BLOCK as u64) * BLOCK as u64;
         let (at, other) = (sector(at0, at1), u16::from_le_bytes([x0, x1]));
         match how % 4 {
-            0 | 1 => medium.rot(at, u32::from(other)),
+            0 | 1 => medium.flip_bit(at, u32::from(other)),
             2 => {
                 medium.replace(at, &PageBuf::zeroed(1).freeze());
             }
@@ -205,7 +205,7 @@ fn exercise(medium: Medium) {
         b.request(
             9,
             bench::scope(),
-            Request::Read { view: View::Head, range, media: false, source_process: None },
+            Request::Read { view: View::Head, range, bypass_cache: false, source_process: None },
         );
     }
     b.write_payload(1000, 5, content(5, 1));
@@ -230,7 +230,7 @@ fn salvage(medium: Medium) -> Vec<(u32, u8)> {
         let at = b.store.bytes_at(bench::BRANCH, ChunkIndex(0), block, View::Head);
         let Some(BytesAt::Drive(at)) = at else { continue };
         let bytes = b.medium.get(at, 1);
-        if Sum::of(bytes.bytes()) == checksum {
+        if Checksum::of(bytes.bytes()) == checksum {
             found.push((block, round_of(block, bytes.bytes())));
         }
     }
@@ -255,7 +255,7 @@ fn read(medium: Medium) -> Vec<(u32, u8)> {
     let mut found = Vec::new();
     for first in (0..BLOCKS).step_by(16) {
         let range = BlockRange::new(first, 16);
-        let request = Request::Read { view: View::Head, range, media: false, source_process: None };
+        let request = Request::Read { view: View::Head, range, bypass_cache: false, source_process: None };
         for reply in b.request(9, bench::scope(), request) {
             if let Reply::ReadDone { runs, payload, .. } = reply {
                 collect_rounds(first, &runs, &payload, &mut found);

@@ -2,8 +2,8 @@
 
 use crate::split_prefix;
 use nbd::Server;
-use nbd::client::{Client, Command, Event, Goal, Wish};
-use nbd::memory::{MemoryDisk, MemoryOwner};
+use nbd::client::{Client, Command, Event, Goal, Options};
+use nbd::memory::{MemoryBackend, MemoryDisk};
 use nbd::wire::Mode;
 
 const SIZE: u64 = 1 << 20;
@@ -12,7 +12,8 @@ const SIZE: u64 = 1 << 20;
 pub fn server(data: &[u8]) {
     let ([piece], data) = split_prefix(data);
     let mut server = Server::new();
-    let mut owner = MemoryOwner { name: "v".into(), read_only: piece % 8 == 7, disk: MemoryDisk::new(SIZE) };
+    let mut owner =
+        MemoryBackend { name: "v".into(), read_only: piece % 8 == 7, disk: MemoryDisk::new(SIZE) };
     owner.disk.snapshot("s");
     let mut out = Vec::new();
     for piece in data.chunks(usize::from(piece) + 1) {
@@ -37,7 +38,7 @@ pub fn client(data: &[u8]) {
     let ([goal, mode, piece], data) = split_prefix(data);
     let goals = [Goal::Go, Goal::ExportName, Goal::Info, Goal::List, Goal::ListContexts];
     let modes = [Mode::Simple, Mode::Structured, Mode::Extended];
-    let mut client = Client::new(Wish {
+    let mut client = Client::new(Options {
         export: "v".into(),
         goal: goals[usize::from(goal) % goals.len()],
         mode: modes[usize::from(mode) % modes.len()],
@@ -49,11 +50,11 @@ pub fn client(data: &[u8]) {
         while let Some(event) = client.poll() {
             match event {
                 Event::Ready(_) => {
-                    client.submit(Command::Read { offset: 0, len: 8192, whole: false });
+                    client.submit(Command::Read { offset: 0, len: 8192, dont_fragment: false });
                     client.submit(Command::Flush);
-                    client.submit(Command::Status { offset: 0, len: SIZE, one: false });
+                    client.submit(Command::Status { offset: 0, len: SIZE, only_first: false });
                 }
-                Event::Broken(_) => {
+                Event::ProtocolError(_) => {
                     client.receive(piece);
                     assert_eq!(client.poll(), None, "the client emitted an event after a protocol error");
                     return;

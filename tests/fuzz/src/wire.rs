@@ -6,7 +6,7 @@ use crate::split_prefix;
 use meta::{Command, MetaState};
 use proto::Record;
 use proto::deframer::{Deframer, Message};
-use proto::frame::{PROTOCOL, RawHeader, encode_hello, encode_reply, encode_request};
+use proto::frame::{PROTOCOL_VERSION, RawHeader, encode_hello, encode_reply, encode_request};
 use zerocopy::{FromBytes, IntoBytes};
 
 /// The offset in a frame header at which the checksummed bytes start.
@@ -34,7 +34,7 @@ pub fn frames(data: &[u8]) {
 fn read(mut bytes: &[u8], piece: usize, negotiated: bool) -> Vec<Message> {
     let mut deframer = Deframer::new();
     if negotiated {
-        deframer.agree(PROTOCOL);
+        deframer.set_protocol(PROTOCOL_VERSION);
     }
     let mut messages = Vec::new();
     while !bytes.is_empty() {
@@ -58,14 +58,14 @@ fn read(mut bytes: &[u8], piece: usize, negotiated: bool) -> Vec<Message> {
 fn fix_checksums(bytes: &mut [u8]) {
     let mut at = 0;
     while let Some(Ok((mut header, rest))) = bytes.get(at..).map(RawHeader::read_from_prefix) {
-        let body = header.body.get() as usize;
+        let body = header.body_len.get() as usize;
         let Some(text) = rest.get(..body) else { return };
         // Upgrade old protocol versions, so that the corpus stays useful. Newer versions are still rejected.
-        header.protocol = header.protocol.get().max(PROTOCOL).into();
-        header.body_sum = crc32c::crc32c(text).into();
-        header.sum = crc32c::crc32c(&header.as_bytes()[CHECKSUMMED_FROM..]).into();
+        header.protocol = header.protocol.get().max(PROTOCOL_VERSION).into();
+        header.body_checksum = crc32c::crc32c(text).into();
+        header.checksum = crc32c::crc32c(&header.as_bytes()[CHECKSUMMED_FROM..]).into();
         bytes[at..at + size_of::<RawHeader>()].copy_from_slice(header.as_bytes());
-        at += size_of::<RawHeader>() + body + header.payload.get() as usize;
+        at += size_of::<RawHeader>() + body + header.payload_len.get() as usize;
     }
 }
 
@@ -86,7 +86,7 @@ pub fn streams(data: &[u8]) {
     while let Some(Ok((mut header, rest))) = bytes.get(at..).map(stream::RawHeader::read_from_prefix) {
         let stored = header.stored.get() as usize;
         let Some(text) = rest.get(..stored) else { break };
-        header.sum = crc32c::crc32c(text).into();
+        header.checksum = crc32c::crc32c(text).into();
         chain = header.chained(chain);
         header.chain = chain.into();
         bytes[at..at + size_of_val(&header)].copy_from_slice(header.as_bytes());

@@ -78,12 +78,12 @@ impl History {
         inner.ops += 1;
         let op = OpId(inner.ops);
         let kind = kind(op.0);
-        self.note(&mut inner, Entry::Ask { op, volume, client, kind: kind.clone() });
+        self.note(&mut inner, Entry::Invoke { op, volume, client, kind: kind.clone() });
         (op, kind)
     }
 
     pub fn record_result(&self, op: OpId, outcome: Outcome) {
-        self.entry(Entry::Answer { op, outcome });
+        self.entry(Entry::Complete { op, outcome });
     }
 
     /// Records that a client has received a successful result.
@@ -92,7 +92,7 @@ impl History {
         let served = inner.served.entry(volume).or_default();
         if client > *served {
             *served = client;
-            self.note(&mut inner, Entry::Serves { volume, client });
+            self.note(&mut inner, Entry::Attached { volume, client });
         }
     }
 
@@ -203,11 +203,11 @@ mod tests {
         let (op, _) = history.issue(volume, 4, |_| OpKind::Read { span });
         history.record_result(op, Outcome::Read(vec![1, 1]));
         let (op, _) = history.issue(volume, 4, |_| OpKind::Flush);
-        history.record_result(op, Outcome::Gone);
+        history.record_result(op, Outcome::Unknown);
         history.serves(volume, 4);
         history.serves(volume, 4);
         history.serves(volume, 3);
-        history.entry(Entry::SnapshotMade {
+        history.entry(Entry::SnapshotCreated {
             snapshot: SnapshotNumber(9),
             volumes: vec![(volume, vec![(3, 1)])],
         });

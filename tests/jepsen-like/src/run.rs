@@ -126,7 +126,7 @@ pub fn print_verdict(verdict: &Verdict) -> u8 {
     let c = verdict.counts;
     println!(
         "{} results checked, {} blocks of snapshots, {} flushes, {} undecided",
-        c.linearizable, c.cuts, c.flushes, verdict.undecided
+        c.linearizable, c.snapshot_values, c.flushes, verdict.undecided
     );
     for f in &verdict.findings {
         println!("{:9.3} s  {}", Duration::from_micros(f.us).as_secs_f64(), f.description);

@@ -1,8 +1,8 @@
 //! The verdict of a run: violations that the checker finds in the history, and anomalies from other sources.
 
 use crate::history::Line;
-use oracle::judge::Counts;
-use oracle::{Judge, Violation};
+use oracle::checker::Counts;
+use oracle::{Checker, Violation};
 use serde::Serialize;
 
 /// The maximum number of anomalies that are reported individually.
@@ -50,9 +50,9 @@ impl Verdict {
 
 /// Checks a history. `names` holds the volume names, indexed by volume number.
 pub fn check_history(lines: &[Line], names: &[&str]) -> Verdict {
-    let (mut checker, mut verdict) = (Judge::default(), Verdict::default());
+    let (mut checker, mut verdict) = (Checker::default(), Verdict::default());
     for line in lines {
-        if let Err(v) = checker.entry(line.entry.clone()) {
+        if let Err(v) = checker.record(line.entry.clone()) {
             verdict.violation(line.us, &v, names);
         }
     }
@@ -73,8 +73,8 @@ mod tests {
     #[test]
     fn lost_write_is_reported_with_its_volume_name() {
         let (volume, span) = (VolumeNumber(1), Span { first: 5, count: 1 });
-        let ask = |op, kind| Entry::Ask { op: OpId(op), volume, client: 1, kind };
-        let answer = |op, outcome| Entry::Answer { op: OpId(op), outcome };
+        let ask = |op, kind| Entry::Invoke { op: OpId(op), volume, client: 1, kind };
+        let answer = |op, outcome| Entry::Complete { op: OpId(op), outcome };
         let history = |read| {
             lines(vec![
                 ask(1, OpKind::Write { span, value: 1, fua: false }),

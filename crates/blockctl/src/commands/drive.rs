@@ -60,7 +60,8 @@ impl Command {
             Command::Add(args) => args.run(context).await,
             Command::Drain { drive, drain } => {
                 let id = find(context, &drive).await?.id;
-                let request = v1::DrainDriveRequest { drive: id, drain: !drain.undo, request: request_id() };
+                let request =
+                    v1::DrainDriveRequest { drive: id, drain: !drain.undo, request_id: request_id() };
                 let target = format!("drive {}", drive_id(id));
                 drain.run(context, "drive.drain/1", &target, request, Rpc::drain_drive).await
             }
@@ -76,7 +77,7 @@ impl Command {
                 if let Some(output) = context.confirm(&action, &drive)? {
                     return Ok(output);
                 }
-                let request = v1::LoseDriveRequest { drive: id, request: request_id() };
+                let request = v1::LoseDriveRequest { drive: id, request_id: request_id() };
                 context.control()?.call(request, Rpc::lose_drive).await?;
                 Ok(Output::message("drive.lost/1", format!("Marked drive {drive} as lost")))
             }
@@ -85,7 +86,7 @@ impl Command {
                 if let Some(output) = context.confirm(&format!("remove drive {}", drive_id(id)), &drive)? {
                     return Ok(output);
                 }
-                let request = v1::RemoveDriveRequest { drive: id, request: request_id() };
+                let request = v1::RemoveDriveRequest { drive: id, request_id: request_id() };
                 context.control()?.call(request, Rpc::remove_drive).await?;
                 Ok(Output::message("drive.remove/1", format!("Removed drive {}", drive_id(id))))
             }
@@ -190,7 +191,7 @@ fn format_drive(drive: &v1::Drive) -> Output {
         ("Replicas", format!("{} (from {})", drive.replicas, count(drive.volumes, "volume"))),
         (
             "Scrub",
-            drive.scrubbed.map(|percent| format!("{percent}% of the current pass")).unwrap_or_default(),
+            drive.scrub_percent.map(|percent| format!("{percent}% of the current pass")).unwrap_or_default(),
         ),
         ("Bad blocks", text_if(drive.bad_blocks > 0, format!("{} awaiting repair", drive.bad_blocks))),
     ]);
@@ -202,6 +203,6 @@ fn to_json(drive: &v1::Drive) -> Value {
         "id": drive_id(drive.id), "node": drive.node_name, "node_id": drive.node, "path": drive.path,
         "state": drive.state, "down_since_ms": drive.down_since_ms, "replicas": drive.replicas,
         "volumes": drive.volumes, "capacity_bytes": drive.capacity, "used_bytes": drive.used,
-        "bad_blocks": drive.bad_blocks, "scrubbed_percent": drive.scrubbed,
+        "bad_blocks": drive.bad_blocks, "scrubbed_percent": drive.scrub_percent,
     })
 }

@@ -62,7 +62,7 @@ impl Command {
                 if let Some(output) = context.preview(&format!("cancel job j{id}")) {
                     return Ok(output);
                 }
-                let request = v1::CancelJobRequest { id, request: request_id() };
+                let request = v1::CancelJobRequest { id, request_id: request_id() };
                 context.control()?.call(request, Rpc::cancel_job).await?;
                 Ok(Output::message("job.cancel/1", format!("Cancelled job j{id}")))
             }
@@ -91,7 +91,7 @@ impl DrainOptions {
         schema: &str,
         target: &str,
         request: R,
-        method: impl AsyncFn(&mut Rpc, R) -> RpcResult<v1::Draining>,
+        method: impl AsyncFn(&mut Rpc, R) -> RpcResult<v1::DrainResponse>,
     ) -> Result<Output> {
         let action =
             if self.undo { format!("return {target} to service") } else { format!("drain {target}") };
@@ -128,7 +128,7 @@ pub async fn wait(control: &Control, id: u64, timeout: Duration) -> Result<Outpu
         if start.elapsed() >= timeout {
             let message = format!("job j{id} is still running after {}", format_duration(timeout));
             return Err(CliError::new(1924, exit::STATE, message)
-                .cause(if job.trouble.is_empty() { progress_text(&job) } else { job.trouble })
+                .cause(if job.problem.is_empty() { progress_text(&job) } else { job.problem })
                 .fix(format!("blockctl job wait j{id}")));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -156,15 +156,15 @@ fn progress_text(job: &v1::Job) -> String {
 
 fn summary(job: &v1::Job) -> String {
     let progress = text_if(job.total > 0, format!(", {}", progress_text(job)));
-    let reason = text_if(!job.trouble.is_empty(), format!("; {}", job.trouble));
-    format!("Job j{} ({} {}): {}{progress}{reason}", job.id, job.kind, job.of, job.state)
+    let reason = text_if(!job.problem.is_empty(), format!("; {}", job.problem));
+    format!("Job j{} ({} {}): {}{progress}{reason}", job.id, job.kind, job.target, job.state)
 }
 
 fn to_json(job: &v1::Job) -> Value {
     json!({
-        "job": format!("j{}", job.id), "kind": job.kind, "target": job.of, "state": job.state,
+        "job": format!("j{}", job.id), "kind": job.kind, "target": job.target, "state": job.state,
         "started_ms": job.started_ms, "ended_ms": job.ended_ms, "done_bytes": job.done,
-        "total_bytes": job.total, "reason": job.trouble, "left_bytes": job.total.saturating_sub(job.done),
+        "total_bytes": job.total, "reason": job.problem, "left_bytes": job.total.saturating_sub(job.done),
         "left_seconds": job.seconds_left, "left_replicas": job.replicas_left,
     })
 }
@@ -174,7 +174,7 @@ async fn list(context: &Context) -> Result<Output> {
     let json = json!({"jobs": Value::from_iter(jobs.iter().map(to_json))});
     let rows = jobs.into_iter().map(|job| {
         let progress = progress_text(&job);
-        [format!("j{}", job.id), job.kind, job.of, job.state, progress, ago(job.started_ms), job.trouble]
+        [format!("j{}", job.id), job.kind, job.target, job.state, progress, ago(job.started_ms), job.problem]
     });
     let text = table(&["JOB", "KIND", "TARGET", "STATE", "PROGRESS", "STARTED", "REASON"], rows);
     Ok(Output::new("job.list/1", json, text))

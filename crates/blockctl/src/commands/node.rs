@@ -68,14 +68,14 @@ impl Command {
             Command::OkToStop { node } => ok_to_stop(context, node).await,
             Command::Drain { node, drain } => {
                 let target = format!("node {node}");
-                let request = v1::DrainNodeRequest { node, drain: !drain.undo, request: request_id() };
+                let request = v1::DrainNodeRequest { node, drain: !drain.undo, request_id: request_id() };
                 drain.run(context, "node.drain/1", &target, request, Rpc::drain_node).await
             }
             Command::Remove { node } => {
                 if let Some(output) = context.confirm(&format!("remove node {node}"), &node)? {
                     return Ok(output);
                 }
-                let request = v1::RemoveNodeRequest { node: node.clone(), request: request_id() };
+                let request = v1::RemoveNodeRequest { node: node.clone(), request_id: request_id() };
                 context.control()?.call(request, Rpc::remove_node).await?;
                 Ok(Output::message("node.remove/1", format!("Removed node {node}")))
             }
@@ -101,7 +101,7 @@ fn to_json(node: &v1::Node) -> Value {
     json!({
         "id": node.id, "name": node.name, "zone": node.zone, "data_address": node.data_address,
         "state": state(node), "up": node.up, "down_since_ms": node.down_since_ms, "draining": node.draining,
-        "drives": drive_ids(node), "flap_count": node.falls, "flap_damping_ms": node.held_out_ms,
+        "drives": drive_ids(node), "flap_count": node.flap_count, "flap_damping_ms": node.held_out_ms,
         "replicas": node.replicas, "sessions": node.sessions, "capacity_bytes": node.capacity,
         "used_bytes": node.used,
     })
@@ -129,7 +129,7 @@ async fn show(context: &Context, node: String) -> Result<Output> {
     let node = context.control()?.call(v1::ShowNodeRequest { node }, Rpc::show_node).await?;
     let flapping = node.held_out_ms.map(|ms| {
         let delay = approximate_duration(ms.div_ceil(1000));
-        format!("went down {} times in a row; counts as up in {delay} if it stays reachable", node.falls)
+        format!("went down {} times in a row; counts as up in {delay} if it stays reachable", node.flap_count)
     });
     let text = details(&[
         ("Node", format!("{} (n{})", node.name, node.id)),
@@ -154,7 +154,7 @@ async fn ok_to_stop(context: &Context, node: String) -> Result<Output> {
         (false, _) => format!("No: node {name} cannot be stopped safely"),
     }];
     if !check.losses.is_empty() {
-        let row = |loss: &v1::StopLoss| [loss.volume.clone(), loss.chunks.to_string(), loss.what.clone()];
+        let row = |loss: &v1::StopLoss| [loss.volume.clone(), loss.chunks.to_string(), loss.impact.clone()];
         lines.push(table(&["VOLUME", "CHUNKS", "REASON"], check.losses.iter().map(row)));
     }
     lines.extend(
@@ -164,7 +164,7 @@ async fn ok_to_stop(context: &Context, node: String) -> Result<Output> {
         lines.push(format!("I/O pauses for the volumes attached on this node: {}", list(&check.guests)));
     }
     let loss =
-        |loss: &v1::StopLoss| json!({"volume": loss.volume, "chunks": loss.chunks, "reason": loss.what});
+        |loss: &v1::StopLoss| json!({"volume": loss.volume, "chunks": loss.chunks, "reason": loss.impact});
     let json = json!({
         "node": name, "ok": check.ok, "up": check.up,
         "losses": Value::from_iter(check.losses.iter().map(loss)), "metads": check.metads,
@@ -179,7 +179,7 @@ async fn add(context: &Context, name: String, zone: String) -> Result<Output> {
     }
     // The address is a placeholder. blockd reports the real one when it registers.
     let request =
-        v1::AddNodeRequest { name, zone, data_address: "127.0.0.1:0".into(), request: request_id() };
+        v1::AddNodeRequest { name, zone, data_address: "127.0.0.1:0".into(), request_id: request_id() };
     let control = context.control()?;
     let v1::Node { id, name, .. } = control.call(request, Rpc::add_node).await?;
     let status = control.call(v1::StatusRequest {}, Rpc::status).await?;

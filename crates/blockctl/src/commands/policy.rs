@@ -53,7 +53,7 @@ impl Command {
                 if let Some(output) = context.confirm(&format!("delete policy {policy}"), &policy)? {
                     return Ok(output);
                 }
-                let request = v1::DeletePolicyRequest { name: policy.clone(), request: request_id() };
+                let request = v1::DeletePolicyRequest { name: policy.clone(), request_id: request_id() };
                 context.control()?.call(request, Rpc::delete_policy).await?;
                 Ok(Output::message(
                     "policy.delete/1",
@@ -136,7 +136,7 @@ impl Create {
                 monthly: retention.keep_monthly,
                 yearly: retention.keep_yearly,
             }),
-            request: request_id(),
+            request_id: request_id(),
         };
         context.control()?.call(request, Rpc::create_policy).await?;
         let message = format!("Created policy {name}. To use it, run: blockctl policy attach {name} VOLUME");
@@ -165,7 +165,7 @@ impl Attachment {
         let control = context.control()?;
         for (index, volume) in volumes.iter().cloned().enumerate() {
             let request =
-                v1::AttachPolicyRequest { name: policy.clone(), volume, detach, request: request_id() };
+                v1::AttachPolicyRequest { name: policy.clone(), volume, detach, request_id: request_id() };
             let result = control.call(request, Rpc::attach_policy).await;
             result.map_err(|error| CliError::from(error).after_completing(&volumes[..index]))?;
         }
@@ -193,13 +193,13 @@ fn retention_text(policy: &v1::Policy) -> String {
 fn to_json(policy: &v1::Policy) -> Value {
     let volumes = Value::from_iter(policy.volumes.iter().map(|volume| {
         json!({
-            "volume": volume.name, "last_run_ms": volume.ran_ms, "next_run_ms": volume.next_ms,
-            "late": volume.late, "blocked_reason": volume.waits,
+            "volume": volume.name, "last_run_ms": volume.last_run_ms, "next_run_ms": volume.next_run_ms,
+            "late": volume.late, "blocked_reason": volume.late_reason,
         })
     }));
     json!({
         "name": policy.name, "schedules": policy.schedules, "jitter_ms": policy.jitter_ms,
-        "keep": Value::from_iter(retention_rules(policy)), "max_snapshots": policy.keeps,
+        "keep": Value::from_iter(retention_rules(policy)), "max_snapshots": policy.max_snapshots,
         "created_ms": policy.created_ms, "volumes": volumes,
     })
 }
@@ -225,17 +225,21 @@ fn format_policy(policy: &v1::Policy) -> Output {
         ("Jitter", text_if(policy.jitter_ms > 0, format!("up to {jitter}, fixed for each volume"))),
         (
             "Retention",
-            format!("{} (up to {} per volume)", retention_text(policy), count(policy.keeps, "snapshot")),
+            format!(
+                "{} (up to {} per volume)",
+                retention_text(policy),
+                count(policy.max_snapshots, "snapshot")
+            ),
         ),
     ]);
     if !policy.volumes.is_empty() {
         let rows = policy.volumes.iter().map(|volume| {
-            let next_run = format_date(volume.next_ms) + if volume.late { " (overdue)" } else { "" };
+            let next_run = format_date(volume.next_run_ms) + if volume.late { " (overdue)" } else { "" };
             [
                 volume.name.clone(),
-                volume.ran_ms.map_or_else(|| "never".into(), ago),
+                volume.last_run_ms.map_or_else(|| "never".into(), ago),
                 next_run,
-                volume.waits.clone(),
+                volume.late_reason.clone(),
             ]
         });
         text += &format!("\n\n{}", table(&["VOLUME", "LAST RUN", "NEXT RUN", "BLOCKED BY"], rows));
@@ -251,9 +255,9 @@ mod tests {
     fn show_includes_the_schedule_retention_and_overdue_runs() {
         let volume = v1::PolicyVolume {
             name: "v".into(),
-            next_ms: 1_795_316_645_000,
+            next_run_ms: 1_795_316_645_000,
             late: true,
-            waits: "a drive is full".into(),
+            late_reason: "a drive is full".into(),
             ..Default::default()
         };
         let policy = v1::Policy {
@@ -261,7 +265,7 @@ mod tests {
             schedules: vec!["daily".into(), "0 12 * * mon-fri".into()],
             jitter_ms: 600_000,
             retention: Some(v1::Retention { last: 2, daily: 7, ..Default::default() }),
-            keeps: 8,
+            max_snapshots: 8,
             created_ms: 1,
             volumes: vec![volume],
         };

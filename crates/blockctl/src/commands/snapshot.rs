@@ -175,7 +175,7 @@ impl Create {
                 names: names.iter().map(SnapshotName::to_api).collect(),
                 labels: labels.clone(),
                 protect_until_ms: self.protect_until,
-                request: request_id(),
+                request_id: request_id(),
                 ids: Vec::new(),
             };
             let result = control.call(request, Rpc::create_snapshots).await;
@@ -340,9 +340,9 @@ fn format_snapshot(snapshot: &v1::Snapshot, usage: Option<&v1::SnapshotSpace>) -
         ("Size", format_size(snapshot.size)),
         (
             "Referenced",
-            usage.map(|usage| space::referenced_text(usage.seen, usage.exclusive)).unwrap_or_default(),
+            usage.map(|usage| space::referenced_text(usage.referenced, usage.exclusive)).unwrap_or_default(),
         ),
-        ("Deleting frees", usage.map(|usage| format_size(usage.frees)).unwrap_or_default()),
+        ("Deleting frees", usage.map(|usage| format_size(usage.freed_by_delete)).unwrap_or_default()),
         ("Required by", usage.map(space::required_by).unwrap_or_default()),
         ("Protected until", protection_text(snapshot)),
         ("Labels", labels_text(snapshot)),
@@ -361,7 +361,7 @@ async fn rename(context: &Context, name: &SnapshotName, new_name: &str) -> Resul
     if let Some(output) = context.preview(&format!("rename {change}")) {
         return Ok(output);
     }
-    let request = v1::RenameSnapshotRequest { name: Some(name.to_api()), to, request: request_id() };
+    let request = v1::RenameSnapshotRequest { name: Some(name.to_api()), to, request_id: request_id() };
     context.control()?.call(request, Rpc::rename_snapshot).await?;
     Ok(Output::message("snapshot.rename/1", format!("Renamed {change}")))
 }
@@ -372,7 +372,7 @@ async fn delete(context: &Context, names: &[SnapshotName]) -> Result<Output> {
     }
     let control = context.control()?;
     for (index, name) in names.iter().enumerate() {
-        let request = v1::DeleteSnapshotRequest { name: Some(name.to_api()), request: request_id() };
+        let request = v1::DeleteSnapshotRequest { name: Some(name.to_api()), request_id: request_id() };
         let result = control.call(request, Rpc::delete_snapshot).await;
         result.map_err(|error| CliError::from(error).after_completing(&names[..index]))?;
     }
@@ -394,7 +394,7 @@ async fn protect(
         return Ok(output);
     }
     let (name, force) = (Some(name.to_api()), force.unwrap_or_default());
-    let request = v1::ProtectSnapshotRequest { name, until_ms, force, request: request_id() };
+    let request = v1::ProtectSnapshotRequest { name, until_ms, force, request_id: request_id() };
     context.control()?.call(request, Rpc::protect_snapshot).await?;
     Ok(Output::message("snapshot.protect/1", format!("{past_tense} {object}")))
 }
@@ -415,7 +415,8 @@ async fn label(context: &Context, name: &SnapshotName, labels: &[String]) -> Res
     {
         return Ok(output);
     }
-    let request = v1::LabelSnapshotRequest { name: Some(name.to_api()), set, remove, request: request_id() };
+    let request =
+        v1::LabelSnapshotRequest { name: Some(name.to_api()), set, remove, request_id: request_id() };
     context.control()?.call(request, Rpc::label_snapshot).await?;
     Ok(Output::message("snapshot.label/1", format!("Updated the labels of snapshot {name}")))
 }

@@ -41,7 +41,7 @@ pub async fn resolve(cluster: &DevCluster, names: &[String]) -> Result<Vec<Daemo
 }
 
 /// Requests a metad's own status. Returns `None` if it does not respond, or if another metad has its port.
-async fn probe_metad(cluster: &DevCluster, metad: Daemon) -> Result<Option<(String, v1::MetadAnswer)>> {
+async fn probe_metad(cluster: &DevCluster, metad: Daemon) -> Result<Option<(String, v1::MetadInfo)>> {
     let Some(address) = cluster.metad_address(metad)? else { return Ok(None) };
     let status = control::call_once(&address, PROBE_TIMEOUT, v1::MetadRequest {}, Rpc::metad).await.ok();
     Ok(status.filter(|status| status.id == u64::from(metad.number)).map(|status| (address, status)))

@@ -9,7 +9,7 @@ use super::process::{Spawned, kill_child, sibling_program};
 use super::{DevError, Result, io_error};
 use api::v1;
 use client::control::{Control, Rpc, request_id};
-use proto::limits::{JOURNAL_MAX, JOURNAL_MIN, JOURNAL_SHARE};
+use proto::limits::{JOURNAL_DIVISOR, JOURNAL_MAX, JOURNAL_MIN};
 use std::io::Write;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -71,7 +71,7 @@ fn check_preconditions(cluster: &DevCluster, nodes: u32, drive_size: u64) -> Res
     let stat = rustix::fs::statvfs(existing).map_err(|errno| io_error(existing)(errno.into()))?;
     let free = stat.f_bavail.saturating_mul(stat.f_frsize);
     // The drives are sparse files, but formatting fills their journals with zeroes.
-    let journal = (drive_size / JOURNAL_SHARE).clamp(JOURNAL_MIN, JOURNAL_MAX);
+    let journal = (drive_size / JOURNAL_DIVISOR).clamp(JOURNAL_MIN, JOURNAL_MAX);
     let needed = SPARE_BYTES + u64::from(nodes) * journal * 5 / 4;
     if free < needed { Err(DevError::NoSpace { path: existing.into(), free, needed }) } else { Ok(()) }
 }
@@ -127,7 +127,7 @@ impl<'a> Creation<'a> {
         let control = Control::new(addresses.clone(), READY_TIMEOUT)?;
         let member = |(id, address)| v1::MetadMember { id, address, voter: true, matched: None };
         let members = (1..).zip(addresses.clone()).map(member).collect();
-        let request = v1::InitRequest { name: "dev".into(), members, request: request_id() };
+        let request = v1::InitRequest { name: "dev".into(), members, request_id: request_id() };
         let created = control.call(request, Rpc::init).await?;
         let cluster_id = hex::encode(&created.cluster);
         // Development drives are small, so by default, deleting a volume frees its space at once.
@@ -139,7 +139,7 @@ impl<'a> Creation<'a> {
         for node in 1..=self.nodes {
             let (name, data_address) = (format!("n{node}"), "127.0.0.1:0".into());
             let request =
-                v1::AddNodeRequest { name, zone: String::new(), data_address, request: request_id() };
+                v1::AddNodeRequest { name, zone: String::new(), data_address, request_id: request_id() };
             control.call(request, Rpc::add_node).await?;
             write_durably(&cluster.config(Daemon::node(node)), &blockd_config(node, &cluster_id))?;
             self.formatters.push((node, spawn_formatter(cluster, node, &cluster_id, drive_size)?));
@@ -178,7 +178,7 @@ impl<'a> Creation<'a> {
 
 async fn apply_settings(control: &Control, settings: &[(String, String)]) -> Result<()> {
     for (key, value) in settings.iter().cloned() {
-        control.call(v1::SetConfigRequest { key, value, request: request_id() }, Rpc::set_config).await?;
+        control.call(v1::SetConfigRequest { key, value, request_id: request_id() }, Rpc::set_config).await?;
     }
     Ok(())
 }

@@ -132,7 +132,7 @@ pub fn run(uri: &Uri, job: &Job, settings: Settings) -> Result<Measurement, Benc
             index = if job.pattern.is_random() { rng.random_range(0..count) } else { (index + 1) % count };
             let offset = index * u64::from(job.block);
             let command = if job.pattern.is_read() {
-                Command::Read { offset, len: job.block, whole: false }
+                Command::Read { offset, len: job.block, dont_fragment: false }
             } else {
                 Command::Write { offset, data: &data, fua: false }
             };
@@ -142,14 +142,15 @@ pub fn run(uri: &Uri, job: &Job, settings: Settings) -> Result<Measurement, Benc
             break;
         }
         client.send()?;
-        let first = client.next(Instant::now() + settings.request)?.ok_or(Error::Timeout)?;
+        let first =
+            client.next_completion(Instant::now() + settings.request_timeout)?.ok_or(Error::Timeout)?;
         let mut next = Some(first);
         let now = Instant::now();
         while let Some((cookie, result)) = next {
             let _data: Outcome = result.map_err(Error::Request)?;
             latency
                 .add(now - sent.remove(&cookie).expect("the NBD client only completes submitted requests"));
-            next = client.ready()?;
+            next = client.poll_completion()?;
         }
     }
     let elapsed = start.elapsed().as_secs_f64();

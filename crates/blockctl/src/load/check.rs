@@ -7,7 +7,7 @@
 //! the log is read, so memory use depends on the number of blocks, not on the number of writes.
 
 use super::log::{self, Line, LogError};
-use super::stamp::{Found, Stamp};
+use super::stamp::{BlockContent, Stamp};
 use client::nbd_client::{Client, Error, Settings};
 use client::uri::Uri;
 use nbd::Errno;
@@ -244,15 +244,15 @@ impl History {
     }
 
     /// Returns the oracle's number for a block's contents, or `None` if no write can have produced them.
-    fn value(&self, found: Found) -> Option<u64> {
+    fn value(&self, found: BlockContent) -> Option<u64> {
         match found {
             // The oracle treats anything that the volume held before the log began as the initial value.
-            Found::Zeroes | Found::Foreign => Some(ZERO),
-            Found::Stamped(stamp) => Some(match self.runs.iter().position(|&r| r == stamp.run) {
+            BlockContent::Zeroes | BlockContent::Foreign => Some(ZERO),
+            BlockContent::Stamped(stamp) => Some(match self.runs.iter().position(|&r| r == stamp.run) {
                 Some(i) => ((i as u64 + 1) << SEQUENCE_BITS) | stamp.sequence,
                 None => ZERO,
             }),
-            Found::Misplaced(_) | Found::Torn => None,
+            BlockContent::Misplaced(_) | BlockContent::Torn => None,
         }
     }
 
@@ -270,18 +270,18 @@ impl History {
         events.sort_by_key(|(at, ..)| *at);
         for (at, is_acknowledgement, candidate) in events {
             if is_acknowledgement {
-                register.acknowledged(candidate.sent_at, at)?
+                register.write_acknowledged(candidate.sent_at, at)?
             } else {
-                register.asked(candidate.value, at, NEVER)
+                register.write_invoked(candidate.value, at, NEVER)
             }
         }
         let now = self.last_line;
         if self.flushed_only {
             let fua =
                 |sent_at| candidates.iter().any(|candidate| candidate.sent_at == sent_at && candidate.fua);
-            register.lose(now + 1, self.flushed, fua);
+            register.lose_unflushed(now + 1, self.flushed, fua);
         }
-        register.returned(value, now + 2, now + 3)
+        register.read_returned(value, now + 2, now + 3)
     }
 
     fn check_block(&mut self, block: u64, bytes: &[u8]) {
@@ -293,7 +293,7 @@ impl History {
             None => Err("no write stored this data here"),
         };
         let Err(reason) = verdict else { return };
-        if found == Found::Torn {
+        if found == BlockContent::Torn {
             self.report.torn += 1;
         } else {
             self.report.missing += 1;
@@ -350,7 +350,7 @@ pub fn check(options: &CheckOptions) -> Result<CheckReport, CheckError> {
     }
     let failed = |source| CheckError::Client { uri: options.uri.to_string(), source };
     let mut client = Client::connect(&options.uri, options.settings).map_err(failed)?;
-    read_back(&mut history, &mut client, options.settings.request).map_err(failed)?;
+    read_back(&mut history, &mut client, options.settings.request_timeout).map_err(failed)?;
     client.disconnect();
     let mut report = history.report;
     report.flushed_only = options.flushed_only;
@@ -378,14 +378,14 @@ fn read_back(history: &mut History, client: &mut Client, timeout: Duration) -> R
             let Some((first, count)) = reads.next() else { break };
             let bytes = BLOCK as u64;
             let len = u32::try_from(count * bytes).expect("a read has at most READ_BLOCKS_MAX blocks");
-            let cookie = client.submit(Command::Read { offset: first * bytes, len, whole: false });
+            let cookie = client.submit(Command::Read { offset: first * bytes, len, dont_fragment: false });
             in_flight.insert(cookie, (first, count));
         }
         if in_flight.is_empty() {
             return Ok(());
         }
         client.send()?;
-        let (cookie, result) = client.next(Instant::now() + timeout)?.ok_or(Error::Timeout)?;
+        let (cookie, result) = client.next_completion(Instant::now() + timeout)?.ok_or(Error::Timeout)?;
         let (first, count) =
             in_flight.remove(&cookie).expect("the NBD client only completes submitted requests");
         match result {
@@ -404,7 +404,7 @@ fn read_back(history: &mut History, client: &mut Client, timeout: Duration) -> R
 mod tests {
     use super::*;
     use oracle::history::Span;
-    use oracle::{Entry, Judge, OpId, OpKind, VolumeNumber};
+    use oracle::{Checker, Entry, OpId, OpKind, VolumeNumber};
     use proptest::prelude::*;
 
     const BLOCKS: u64 = 3;
@@ -449,8 +449,8 @@ mod tests {
         scenario.lines.push(Line::Run { unix_ns: 0, run, size: BLOCKS * 4096 });
         for s in steps {
             let op = |run: u64, sequence| OpId((run << SEQUENCE_BITS) | sequence);
-            let done = |op| Entry::Answer { op, outcome: oracle::Outcome::Done };
-            let ask = |op, kind| Entry::Ask { op, volume: VOLUME, client: 1, kind };
+            let done = |op| Entry::Complete { op, outcome: oracle::Outcome::Done };
+            let ask = |op, kind| Entry::Invoke { op, volume: VOLUME, client: 1, kind };
             match s {
                 Step::Send { first, count, fua } => {
                     sequence += 1;
@@ -511,10 +511,10 @@ mod tests {
                 for &value in &scenario.values {
                     let mut checker = unpruned_checker(&scenario, flushed_only);
                     let (op, kind) = (OpId(u64::MAX), OpKind::Read { span: span(block, 1) });
-                    let ask = Entry::Ask { op, volume: VOLUME, client: 2, kind };
-                    checker.entry(ask).expect("a request alone is never a violation");
+                    let ask = Entry::Invoke { op, volume: VOLUME, client: 2, kind };
+                    checker.record(ask).expect("a request alone is never a violation");
                     let outcome = oracle::Outcome::Read(vec![value]);
-                    let expected = checker.entry(Entry::Answer { op, outcome }).is_ok();
+                    let expected = checker.record(Entry::Complete { op, outcome }).is_ok();
                     let got = history.check_value(block, value).is_ok();
                     prop_assert_eq!(got, expected, "block {}, value {:#x}: {:?}", block, value, steps);
                 }
@@ -523,13 +523,15 @@ mod tests {
     }
 
     /// Returns a checker that has seen the entire history. It cannot be cloned, so each read needs a new one.
-    fn unpruned_checker(scenario: &Scenario, flushed_only: bool) -> Judge {
-        let mut checker = Judge::default();
+    fn unpruned_checker(scenario: &Scenario, flushed_only: bool) -> Checker {
+        let mut checker = Checker::default();
         let all = Span { first: 0, count: BLOCKS };
-        let end =
-            [Entry::LossPermitted { volume: VOLUME, span: all }, Entry::Serves { volume: VOLUME, client: 2 }];
+        let end = [
+            Entry::LossPermitted { volume: VOLUME, span: all },
+            Entry::Attached { volume: VOLUME, client: 2 },
+        ];
         for e in scenario.history.iter().chain(if flushed_only { &end[..] } else { &[] }) {
-            checker.entry(e.clone()).expect("writes alone are never a violation");
+            checker.record(e.clone()).expect("writes alone are never a violation");
         }
         checker
     }

@@ -18,4 +18,4 @@ mod stamp;
 pub use check::{CheckError, CheckOptions, CheckReport, Finding, check};
 pub use log::LogError;
 pub use run::{LoadError, Options, Report, run};
-pub use stamp::{Found, Stamp};
+pub use stamp::{BlockContent, Stamp};

@@ -278,10 +278,10 @@ impl Runner<'_> {
     fn poll(&mut self) -> Result<(), Error> {
         let Some(client) = &mut self.client else { return Ok(()) };
         client.send()?;
-        let mut next = client.next(Instant::now() + Duration::from_millis(100))?;
+        let mut next = client.next_completion(Instant::now() + Duration::from_millis(100))?;
         while let Some(completion) = next {
             self.complete(completion);
-            next = self.client.as_mut().map_or(Ok(None), Client::ready)?;
+            next = self.client.as_mut().map_or(Ok(None), Client::poll_completion)?;
         }
         Ok(())
     }

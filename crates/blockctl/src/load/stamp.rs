@@ -33,7 +33,7 @@ pub struct Stamp {
 
 /// The contents of a block that was read back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Found {
+pub enum BlockContent {
     /// Only zero bytes.
     Zeroes,
     /// An intact block that was written to this offset.
@@ -70,20 +70,20 @@ impl Stamp {
     ///
     /// Panics if `block` is not 4 KiB long.
     #[must_use]
-    pub fn read(block: &[u8], offset: u64) -> Found {
+    pub fn read(block: &[u8], offset: u64) -> BlockContent {
         assert!(block.len() == BLOCK, "a stamp is exactly one block long");
         if block[..8] != MAGIC {
-            return if block.iter().all(|&b| b == 0) { Found::Zeroes } else { Found::Foreign };
+            return if block.iter().all(|&b| b == 0) { BlockContent::Zeroes } else { BlockContent::Foreign };
         }
         let word = |at: usize| u64::from_le_bytes(block[at..at + 8].try_into().expect("eight bytes"));
         let crc = crc32c::crc32c(&block[..CRC_OFFSET]);
         let crc = crc32c::crc32c_append(crc, &[0; HEADER_BYTES - CRC_OFFSET]);
         let crc = crc32c::crc32c_append(crc, &block[HEADER_BYTES..]);
         if block[CRC_OFFSET..CRC_OFFSET + 4] != crc.to_le_bytes() {
-            return Found::Torn;
+            return BlockContent::Torn;
         }
         let stamp = Stamp { run: word(8), offset: word(16), sequence: word(24) };
-        if stamp.offset == offset { Found::Stamped(stamp) } else { Found::Misplaced(stamp) }
+        if stamp.offset == offset { BlockContent::Stamped(stamp) } else { BlockContent::Misplaced(stamp) }
     }
 }
 
@@ -96,14 +96,14 @@ mod tests {
         let stamp = Stamp { run: 7, offset: 40960, sequence: 99 };
         let mut block = vec![0xff; BLOCK];
         stamp.fill(&mut block);
-        assert_eq!(Stamp::read(&block, 40960), Found::Stamped(stamp));
-        assert_eq!(Stamp::read(&block, 0), Found::Misplaced(stamp));
+        assert_eq!(Stamp::read(&block, 40960), BlockContent::Stamped(stamp));
+        assert_eq!(Stamp::read(&block, 0), BlockContent::Misplaced(stamp));
         for at in 8..BLOCK {
             if (36..40).contains(&at) {
                 continue; // The checksum does not cover these unused bytes.
             }
             block[at] ^= 1;
-            assert_eq!(Stamp::read(&block, 40960), Found::Torn, "byte {at}");
+            assert_eq!(Stamp::read(&block, 40960), BlockContent::Torn, "byte {at}");
             block[at] ^= 1;
         }
     }
@@ -115,13 +115,13 @@ mod tests {
         Stamp { run: 7, offset: 0, sequence: 2 }.fill(&mut b);
         for sectors in 1..8 {
             let at = sectors * 512;
-            assert_eq!(Stamp::read(&[&a[..at], &b[at..]].concat(), 0), Found::Torn);
+            assert_eq!(Stamp::read(&[&a[..at], &b[at..]].concat(), 0), BlockContent::Torn);
         }
     }
 
     #[test]
     fn zeroes_are_distinguished_from_foreign_data() {
-        assert_eq!(Stamp::read(&[0; BLOCK], 0), Found::Zeroes);
-        assert_eq!(Stamp::read(&[1; BLOCK], 0), Found::Foreign);
+        assert_eq!(Stamp::read(&[0; BLOCK], 0), BlockContent::Zeroes);
+        assert_eq!(Stamp::read(&[1; BLOCK], 0), BlockContent::Foreign);
     }
 }

@@ -23,7 +23,7 @@ use std::fs::File;
 use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
-use stream::{Begin, End, Good, Item, Point, Reader, Writer};
+use stream::{Begin, End, Item, Reader, ResumePoint, SnapshotRef, Writer};
 
 /// The size of one NBD read, which equals the largest payload of a frame.
 const READ_BYTES: u64 = stream::PAYLOAD_MAX as u64;
@@ -85,7 +85,7 @@ fn stream_header(cluster: &Cluster, snapshot: &v1::Snapshot, base: Option<&v1::S
             CliError::new(1942, exit::STATE, message).fix("resize the volume, and take a new snapshot")
         );
     }
-    let point = |snapshot: &v1::Snapshot| Point {
+    let point = |snapshot: &v1::Snapshot| SnapshotRef {
         name: SnapshotName::of(snapshot).snapshot,
         id: hex::encode(&snapshot.id),
         created_ms: snapshot.created_ms,
@@ -107,7 +107,7 @@ fn stream_header(cluster: &Cluster, snapshot: &v1::Snapshot, base: Option<&v1::S
 enum Existing {
     Nothing,
     /// The stream up to the end of an intact frame.
-    Prefix(Good),
+    Prefix(ResumePoint),
     Complete,
 }
 
@@ -214,7 +214,7 @@ fn scan_existing(file: &mut File, path: &Path, header: &Begin) -> Result<(u64, E
             }
         }
     }
-    let position = reader.good();
+    let position = reader.resume_point();
     Ok(match (header_matches, complete) {
         (false, _) => (0, Existing::Nothing),
         (true, false) => (position.bytes, Existing::Prefix(position)),
@@ -269,10 +269,10 @@ impl Source {
                     }
                     sink.write(&mut buffer)?;
                 }
-                progress.report_transfer(writer.position(), self.size, writer.told().data);
+                progress.report_transfer(writer.position(), self.size, writer.totals().data);
             }
         }
-        let totals = writer.told();
+        let totals = writer.totals();
         writer.end(&mut buffer);
         sink.write(&mut buffer)?;
         sink.sync()?;
@@ -284,12 +284,12 @@ impl Source {
         let (mut offsets, mut data) = (BTreeMap::new(), BTreeMap::new());
         for &Piece { offset, len, .. } in pieces.iter().filter(|piece| !piece.hole) {
             let len = u32::try_from(len).expect("a data piece has at most READ_BYTES");
-            offsets.insert(self.data.submit(Command::Read { offset, len, whole: false }), offset);
+            offsets.insert(self.data.submit(Command::Read { offset, len, dont_fragment: false }), offset);
         }
         self.data.send()?;
         let deadline = Instant::now() + READ_TIMEOUT;
         while data.len() < offsets.len() {
-            let (cookie, result) = self.data.next(deadline)?.ok_or(Error::Timeout)?;
+            let (cookie, result) = self.data.next_completion(deadline)?.ok_or(Error::Timeout)?;
             let Outcome::Read(bytes) = result.map_err(Error::Request)? else {
                 unreachable!("a read returns data")
             };
@@ -375,7 +375,7 @@ mod tests {
 
     #[test]
     fn a_resumed_export_equals_an_uninterrupted_one() {
-        let point = Point { name: "s".into(), id: "0".repeat(32), created_ms: 1 };
+        let point = SnapshotRef { name: "s".into(), id: "0".repeat(32), created_ms: 1 };
         let header = Begin {
             format: stream::FORMAT,
             requires: vec![],

@@ -23,7 +23,7 @@ use proto::text::format_size;
 use serde_json::json;
 use std::path::Path;
 use std::time::{Duration, Instant};
-use stream::{Begin, Item, Point};
+use stream::{Begin, Item, SnapshotRef};
 
 /// The number of writes in flight.
 const QUEUE_DEPTH: usize = 16;
@@ -85,7 +85,7 @@ impl Import<'_> {
             name: volume.into(),
             size: header.size,
             chunk_bytes: 1 << header.chunk_shift,
-            request: request_id(),
+            request_id: request_id(),
             ..Default::default()
         };
         // If this fails, nothing must be deleted: the name may belong to an existing volume.
@@ -98,7 +98,7 @@ impl Import<'_> {
         let request = v1::DeleteVolumeRequest {
             name: volume.into(),
             force: "its import failed".into(),
-            request: request_id(),
+            request_id: request_id(),
             with_snapshots: true,
             now: true,
             despite_clones: false,
@@ -111,7 +111,7 @@ impl Import<'_> {
         })
     }
 
-    fn incremental(&self, base: &Point) -> Result<()> {
+    fn incremental(&self, base: &SnapshotRef) -> Result<()> {
         let volume = self.volume;
         let base = self.find_base(base)?;
         self.wait_until_detached()?;
@@ -137,7 +137,7 @@ impl Import<'_> {
 
     /// Checks that the stream's base is the volume's newest snapshot and that the new snapshot can be
     /// created. Returns the base's name in this cluster, which may differ from its name in the stream.
-    fn find_base(&self, base: &Point) -> Result<SnapshotName> {
+    fn find_base(&self, base: &SnapshotRef) -> Result<SnapshotName> {
         let (name, Begin { to, size, .. }) = (self.volume, &self.stream.header);
         let request = v1::ListSnapshotsRequest { volume: name.into() };
         let snapshots = self.cluster.call(request, Rpc::list_snapshots)?.snapshots;
@@ -234,7 +234,7 @@ impl Import<'_> {
         let request = v1::CreateSnapshotsRequest {
             names: vec![SnapshotName::new(self.volume, &to.name).to_api()],
             ids: vec![parse_snapshot_id(&to.id).expect("the ID was validated with the stream")],
-            request: request_id(),
+            request_id: request_id(),
             ..Default::default()
         };
         let result = self.write(&mut client).and_then(|()| self.cluster.call(request, Rpc::create_snapshots));
@@ -284,11 +284,11 @@ fn drain(client: &mut Client, limit: usize) -> std::result::Result<(), Error> {
     client.send()?;
     let deadline = Instant::now() + WRITE_TIMEOUT;
     while client.in_flight() > limit {
-        let (_, result) = client.next(deadline)?.ok_or(Error::Timeout)?;
+        let (_, result) = client.next_completion(deadline)?.ok_or(Error::Timeout)?;
         result.map_err(Error::Request)?;
     }
     // Completions that have been received no longer count as in flight, but their results still matter.
-    while let Some((_, result)) = client.ready()? {
+    while let Some((_, result)) = client.poll_completion()? {
         result.map_err(Error::Request)?;
     }
     Ok(())

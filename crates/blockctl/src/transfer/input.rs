@@ -90,10 +90,10 @@ fn spool(input: &mut dyn Read) -> Result<File> {
 mod tests {
     use super::*;
     use std::io::Write;
-    use stream::{Point, Writer};
+    use stream::{SnapshotRef, Writer};
 
     fn sample() -> Vec<u8> {
-        let point = |n: u8| Point { name: "s".into(), id: format!("{n:032x}"), created_ms: 1 };
+        let point = |n: u8| SnapshotRef { name: "s".into(), id: format!("{n:032x}"), created_ms: 1 };
         let begin = Begin {
             format: stream::FORMAT,
             requires: vec![],

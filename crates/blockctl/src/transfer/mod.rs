@@ -157,7 +157,7 @@ fn check_comparable(older: &v1::Snapshot, newer: &v1::Snapshot) -> Result<()> {
 fn ranges_with_flag(client: &mut Client, export: &str, window: (u64, u64), flag: u32) -> Result<Ranges> {
     let (mut offset, len) = window;
     let mut ranges = Ranges::default();
-    for extent in client.map(offset, len).map_err(nbd_error(export))? {
+    for extent in client.block_status(offset, len).map_err(nbd_error(export))? {
         if extent.flags & u64::from(flag) != 0 {
             ranges.push(offset, extent.len);
         }

@@ -7,7 +7,7 @@ use client::memory_server::{Faults, Shared, spawn};
 use client::nbd_client::{Client, Error, Settings};
 use client::uri::Uri;
 use nbd::Mode;
-use nbd::memory::{MemoryDisk, MemoryOwner};
+use nbd::memory::{MemoryBackend, MemoryDisk};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -23,7 +23,7 @@ struct Fixture {
 impl Fixture {
     fn new() -> Fixture {
         let dir = tempfile::tempdir().unwrap();
-        let owner = MemoryOwner { name: "vol".into(), read_only: false, disk: MemoryDisk::new(SIZE) };
+        let owner = MemoryBackend { name: "vol".into(), read_only: false, disk: MemoryDisk::new(SIZE) };
         let shared = Shared::new(owner);
         let socket = dir.path().join("nbd.sock");
         spawn(&socket, shared.clone()).unwrap();
@@ -215,7 +215,7 @@ fn the_nbd_client_reads_writes_and_maps_in_every_mode() {
         assert!(matches!(client.write(SIZE, &[0; 512]), Err(Error::Request(nbd::Errno::NoSpace))));
         assert!(matches!(client.read(1, 512), Err(Error::Request(nbd::Errno::Invalid))));
         if mode > Mode::Simple {
-            let map = client.map(0, SIZE).unwrap();
+            let map = client.block_status(0, SIZE).unwrap();
             assert_eq!(map.iter().map(|e| e.len).sum::<u64>(), SIZE);
             assert_eq!((map.len(), map[0].flags, map[1].flags), (2, 0, 3));
             assert_eq!(map[0].len, (512 + data.len() as u64).next_multiple_of(4096));
@@ -233,13 +233,13 @@ fn requests_that_overflow_the_socket_buffers_do_not_deadlock() {
     for i in 0..24 {
         let offset = (i % 8) << 20;
         client.submit(nbd::client::Command::Write { offset, data: &data, fua: false });
-        client.submit(nbd::client::Command::Read { offset, len: 1 << 20, whole: false });
+        client.submit(nbd::client::Command::Read { offset, len: 1 << 20, dont_fragment: false });
         waiting += 2;
     }
     client.send().unwrap();
     let deadline = std::time::Instant::now() + Duration::from_secs(20);
     while waiting > 0 {
-        let (_, result) = client.next(deadline).unwrap().expect("the reply arrives in time");
+        let (_, result) = client.next_completion(deadline).unwrap().expect("the reply arrives in time");
         result.unwrap();
         waiting -= 1;
     }

@@ -11,9 +11,9 @@ use crate::tools::format;
 use api::v1::blockd_admin_server::{BlockdAdmin, BlockdAdminServer};
 use api::v1::blockd_verify_server::{BlockdVerify, BlockdVerifyServer};
 use api::v1::{
-    AddDriveAnswer, AddDriveRequest, BlockdAttaching, BlockdDrive, BlockdPeer, BlockdSession, BlockdSessions,
-    BlockdSessionsRequest, BlockdStatus, BlockdStatusRequest, ResyncProgress, SessionKind, SessionState,
-    ShutdownAnswer, ShutdownRequest, VerificationRequest, VerificationState,
+    AddDriveRequest, AddDriveResponse, BlockdAttaching, BlockdDrive, BlockdPeer, BlockdSession,
+    BlockdSessions, BlockdSessionsRequest, BlockdStatus, BlockdStatusRequest, ResyncProgress, SessionKind,
+    SessionState, ShutdownRequest, ShutdownResponse, VerificationRequest, VerificationState,
 };
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
@@ -121,7 +121,7 @@ impl BlockdAdmin for Admin {
             since_ms: health::ago(attachment.since).as_millis(),
             reason: attachment.reason.clone(),
             exports: u32::try_from(attachment.exports).unwrap_or(u32::MAX),
-            requests: attachment.requests as u64,
+            requests: attachment.queued_requests as u64,
         });
         let peers = snapshot.nodes.iter().filter(|n| n.node != self.member.node).map(|n| BlockdPeer {
             node: n.node.0,
@@ -142,7 +142,7 @@ impl BlockdAdmin for Admin {
             peers: peers.collect(),
             metad_ago_ms: metad.as_ref().map_or(0, |(_, ago)| millis(*ago)),
             metad: metad.map(|(address, _)| address).unwrap_or_default(),
-            notices: health::problems(&self.member, &status),
+            problems: health::problems(&self.member, &status),
             attaching: attaching.collect(),
         }))
     }
@@ -150,7 +150,7 @@ impl BlockdAdmin for Admin {
     async fn add_drive(
         &self,
         request: Request<AddDriveRequest>,
-    ) -> Result<Response<AddDriveAnswer>, RpcStatus> {
+    ) -> Result<Response<AddDriveResponse>, RpcStatus> {
         let request = request.into_inner();
         let path = PathBuf::from(&request.path);
         if !path.is_absolute() {
@@ -177,7 +177,7 @@ impl BlockdAdmin for Admin {
         if !self.member.is_accepted(drive).await {
             return Err(refusal(&MountError::Removed(request.path.into())));
         }
-        Ok(Response::new(AddDriveAnswer { drive: drive.0, capacity }))
+        Ok(Response::new(AddDriveResponse { drive: drive.0, capacity }))
     }
 
     async fn sessions(
@@ -206,7 +206,7 @@ impl BlockdAdmin for Admin {
                     moved_bytes: session.resync_moved,
                     rate: session.resync_rate,
                 }),
-                waiting: session.waiting.clone().unwrap_or_default(),
+                wait_reason: session.waiting.clone().unwrap_or_default(),
             }
         });
         Ok(Response::new(BlockdSessions { sessions: sessions.collect() }))
@@ -215,10 +215,10 @@ impl BlockdAdmin for Admin {
     async fn shutdown(
         &self,
         request: Request<ShutdownRequest>,
-    ) -> Result<Response<ShutdownAnswer>, RpcStatus> {
+    ) -> Result<Response<ShutdownResponse>, RpcStatus> {
         tracing::warn!(reason = request.into_inner().reason, "shutdown requested through the admin socket");
         self.member.shard().send(ToShard::Stop);
-        Ok(Response::new(ShutdownAnswer {}))
+        Ok(Response::new(ShutdownResponse {}))
     }
 }
 
@@ -228,16 +228,16 @@ impl BlockdVerify for Admin {
         &self,
         request: Request<VerificationRequest>,
     ) -> Result<Response<VerificationState>, RpcStatus> {
-        let id = <[u8; 16]>::try_from(request.into_inner().request)
+        let id = <[u8; 16]>::try_from(request.into_inner().request_id)
             .map_err(|_| RpcStatus::invalid_argument("the request id must be 16 bytes long"))?;
         let id = proto::RequestId(u128::from_be_bytes(id));
         let state = self.member.verification(id).await;
         Ok(Response::new(state.map_or_else(VerificationState::default, |progress| VerificationState {
             known: true,
             finished: progress.finished,
-            checked_bytes: progress.done,
-            total_bytes: progress.total,
-            differing: progress.differing,
+            checked_bytes: progress.verified_bytes,
+            total_bytes: progress.total_bytes,
+            differing_offsets: progress.mismatch_offsets,
             error: progress.error.map(|e| e.to_string()).unwrap_or_default(),
         })))
     }

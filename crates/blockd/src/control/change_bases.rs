@@ -4,7 +4,7 @@
 //! only with a later view of the same branch. Any other snapshot is reported as nonexistent.
 
 use super::ChangeBases;
-use proto::control::{MetaAnswer, MetaRefusal, MetaRequest};
+use proto::control::{MetaRefusal, MetaRequest, MetaResponse};
 use proto::{BranchId, Generation};
 use std::future::Future;
 
@@ -18,7 +18,7 @@ pub async fn resolve_bases<F>(
     call: impl Fn(MetaRequest) -> F,
 ) -> Option<ChangeBases>
 where
-    F: Future<Output = MetaAnswer>,
+    F: Future<Output = MetaResponse>,
 {
     let lookup = |volume: &str, snapshot: &str| MetaRequest::Snapshot {
         volume: volume.to_owned(),
@@ -40,12 +40,12 @@ where
 
 /// Extracts the view from a response. Returns `None` if metad is unavailable, and `Some(None)` if the name
 /// does not exist.
-fn view_in(response: MetaAnswer) -> Option<Option<View>> {
+fn view_in(response: MetaResponse) -> Option<Option<View>> {
     match response {
-        MetaAnswer::Snapshot(s) => Some(s.levels.first().map(|l| (l.branch, l.generation))),
+        MetaResponse::Snapshot(s) => Some(s.levels.first().map(|l| (l.branch, l.generation))),
         // The head of a volume is later than all its snapshots.
-        MetaAnswer::Volumes(v) => Some(v.first().map(|v| (v.branch, Generation(u32::MAX)))),
-        MetaAnswer::Refused(MetaRefusal::NoSuchVolume | MetaRefusal::NoSuchSnapshot) => Some(None),
+        MetaResponse::Volumes(v) => Some(v.first().map(|v| (v.branch, Generation(u32::MAX)))),
+        MetaResponse::Refused(MetaRefusal::NoSuchVolume | MetaRefusal::NoSuchSnapshot) => Some(None),
         _ => None,
     }
 }
@@ -53,7 +53,7 @@ fn view_in(response: MetaAnswer) -> Option<Option<View>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::control::{SnapshotFound, VolumeSummary};
+    use proto::control::{SnapshotInfo, VolumeSummary};
     use proto::{Geometry, Level, VolumeId};
 
     fn geometry() -> Geometry {
@@ -62,10 +62,10 @@ mod tests {
 
     /// A fake metad. Volume `v` is on branch 2. Its snapshot `old` is on branch 1, and `a` and `b` are on
     /// branch 2.
-    async fn metad(request: MetaRequest) -> MetaAnswer {
+    async fn metad(request: MetaRequest) -> MetaResponse {
         let snapshot = |branch, generation| {
             let level = Level { branch: BranchId(branch), generation: Generation(generation), size: 1 << 30 };
-            MetaAnswer::Snapshot(Box::new(SnapshotFound {
+            MetaResponse::Snapshot(Box::new(SnapshotInfo {
                 volume: VolumeId(1),
                 geometry: geometry(),
                 levels: vec![level],
@@ -73,7 +73,7 @@ mod tests {
         };
         match request {
             MetaRequest::Volumes { name } if name.as_deref() == Some("v") => {
-                MetaAnswer::Volumes(vec![VolumeSummary {
+                MetaResponse::Volumes(vec![VolumeSummary {
                     volume: VolumeId(1),
                     branch: BranchId(2),
                     name: "v".into(),
@@ -81,15 +81,15 @@ mod tests {
                     ready: true,
                 }])
             }
-            MetaRequest::Volumes { .. } => MetaAnswer::Volumes(vec![]),
+            MetaRequest::Volumes { .. } => MetaResponse::Volumes(vec![]),
             MetaRequest::Snapshot { volume, snapshot: s } if volume == "v" => match s.as_str() {
                 "old" => snapshot(1, 3),
                 "a" => snapshot(2, 4),
                 "b" => snapshot(2, 6),
-                "silent" => MetaAnswer::Unavailable,
-                _ => MetaAnswer::Refused(MetaRefusal::NoSuchSnapshot),
+                "silent" => MetaResponse::Unavailable,
+                _ => MetaResponse::Refused(MetaRefusal::NoSuchSnapshot),
             },
-            _ => MetaAnswer::Refused(MetaRefusal::NoSuchVolume),
+            _ => MetaResponse::Refused(MetaRefusal::NoSuchVolume),
         }
     }
 

@@ -41,8 +41,8 @@ pub struct DriveReport {
     /// Time since the drive entered this state.
     pub state_age: Duration,
     pub counts: DriveCounts,
-    pub journal: node::JournalFill,
-    pub corruption: node::DriveRot,
+    pub journal: node::JournalUsage,
+    pub corruption: node::CorruptionCounters,
 }
 
 impl DriveReport {
@@ -89,8 +89,8 @@ pub fn drives(member: &Member, status: &Status) -> Vec<DriveReport> {
             ),
             state_age: missing.since.elapsed(),
             counts: DriveCounts::default(),
-            journal: node::JournalFill::default(),
-            corruption: node::DriveRot::default(),
+            journal: node::JournalUsage::default(),
+            corruption: node::CorruptionCounters::default(),
         });
     }
     reports
@@ -98,10 +98,10 @@ pub fn drives(member: &Member, status: &Status) -> Vec<DriveReport> {
 
 fn name(state: &DriveState) -> &'static str {
     match state {
-        DriveState::Opening => "opening",
-        DriveState::Confirming { .. } => "confirming",
+        DriveState::Mounting => "opening",
+        DriveState::AwaitingConfirmation { .. } => "confirming",
         DriveState::Serving => "serving",
-        DriveState::Stranger => "rolled-back",
+        DriveState::RolledBack => "rolled-back",
         DriveState::Failed(_) => "failed",
         DriveState::Closed => "closed",
     }
@@ -110,21 +110,21 @@ fn name(state: &DriveState) -> &'static str {
 fn reason(state: &DriveState) -> String {
     match state {
         DriveState::Serving => String::new(),
-        DriveState::Opening => {
+        DriveState::Mounting => {
             "replaying the journal. If this takes long, check the kernel log for device errors".into()
         }
-        DriveState::Confirming { refused: None } => {
+        DriveState::AwaitingConfirmation { refusal: None } => {
             "waiting for the metad leader to confirm the drive's mount history".into()
         }
-        DriveState::Confirming { refused: Some(MetaRefusal::UnknownDrive) } => {
+        DriveState::AwaitingConfirmation { refusal: Some(MetaRefusal::UnknownDrive) } => {
             "metad does not know this drive. It is not registered yet, or it was removed from the cluster. \
              To reuse a removed drive, reformat it: blockctl drive add --force=REASON"
                 .into()
         }
-        DriveState::Confirming { refused: Some(refusal) } => {
-            format!("metad refused to confirm the drive: {}", node::in_words(refusal))
+        DriveState::AwaitingConfirmation { refusal: Some(refusal) } => {
+            format!("metad refused to confirm the drive: {}", node::describe_refusal(refusal))
         }
-        DriveState::Stranger => {
+        DriveState::RolledBack => {
             "the drive was rolled back or cloned, so its replicas cannot be trusted. Drain it (blockctl \
              drive drain), then stop this blockd and reformat it (blockd-format --force)"
                 .into()
@@ -155,7 +155,8 @@ pub fn problems(member: &Member, status: &Status) -> Vec<String> {
         .filter(|attachment| Duration::from_nanos(ago(attachment.since).0) >= ATTACH_GRACE_PERIOD)
         .map(|attachment| {
             let age = format_age(Duration::from_nanos(ago(attachment.since).0));
-            let (volume, exports, requests) = (&attachment.volume, attachment.exports, attachment.requests);
+            let (volume, exports, requests) =
+                (&attachment.volume, attachment.exports, attachment.queued_requests);
             format!(
                 "volume {volume} has been waiting to attach for {age} ({exports} exports, {requests} \
              requests blocked): {}",

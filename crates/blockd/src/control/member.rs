@@ -11,7 +11,7 @@ use crate::shard::mailbox::Sender;
 use crate::state_dir::{StateDir, StateError};
 use api::v1::{RegisterDrive, RegisterRequest, WatchRequest};
 use proto::control::{
-    DriveStatus, MetaAnswer, MetaRefusal, MetaRequest, NodeSummary, SessionStatus, WatchUpdate,
+    DriveStatus, MetaRefusal, MetaRequest, MetaResponse, NodeSummary, SessionStatus, WatchUpdate,
 };
 use proto::{ClusterId, DriveId, NodeId, ProcessNumber, RequestId};
 use std::collections::BTreeMap;
@@ -155,22 +155,22 @@ impl Member {
     }
 
     /// Sends one request to metad. Returns `Unavailable` if a pending registration takes more than a second.
-    pub async fn call(&self, request: &MetaRequest) -> MetaAnswer {
-        if let MetaRequest::Heartbeat { drives, sessions, reaches, .. } = request {
+    pub async fn call(&self, request: &MetaRequest) -> MetaResponse {
+        if let MetaRequest::Heartbeat { drives, sessions, reachable, .. } = request {
             let mut snapshot = locked(&self.snapshot);
             (snapshot.drives, snapshot.sessions, snapshot.reaches) =
-                (drives.clone(), sessions.clone(), reaches.clone());
+                (drives.clone(), sessions.clone(), reachable.clone());
         }
         if !self.is_registered() {
             let mut registered = self.registered.subscribe();
             let done = registered.wait_for(|_| self.is_registered());
             if !matches!(tokio::time::timeout(Duration::from_secs(1), done).await, Ok(Ok(_))) {
-                return MetaAnswer::Unavailable;
+                return MetaResponse::Unavailable;
             }
         }
         let response = self.metad.call(request).await;
         let unknown =
-            matches!(response, MetaAnswer::Refused(MetaRefusal::UnknownNode | MetaRefusal::UnknownDrive));
+            matches!(response, MetaResponse::Refused(MetaRefusal::UnknownNode | MetaRefusal::UnknownDrive));
         if unknown && matches!(request, MetaRequest::Heartbeat { .. }) {
             // metad was restored from a backup that predates this node or one of its drives.
             self.registered.send_replace(None);

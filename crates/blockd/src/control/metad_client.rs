@@ -5,8 +5,8 @@
 //! node retries them.
 
 use api::v1::node_service_client::NodeServiceClient;
-use api::v1::{NodeCall, RegisterAnswer, RegisterRequest, WatchEvent, WatchRequest};
-use proto::control::{MetaAnswer, MetaRequest};
+use api::v1::{NodeRequest, RegisterRequest, RegisterResponse, WatchEvent, WatchRequest};
+use proto::control::{MetaRequest, MetaResponse};
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -220,22 +220,22 @@ impl MetadClient {
     }
 
     /// Sends one request and returns the response, or `Unavailable` on any failure.
-    pub async fn call(&self, request: &MetaRequest) -> MetaAnswer {
+    pub async fn call(&self, request: &MetaRequest) -> MetaResponse {
         let bytes = postcard::to_stdvec(request).expect("encoding to a vector cannot fail");
         let response = self
-            .with_leader(Duration::from_nanos(request.patience().0), |mut c| {
+            .with_leader(Duration::from_nanos(request.timeout().0), |mut c| {
                 let (request, wall_ms) = (bytes.clone(), daemon::wall_ms());
-                async move { c.call(NodeCall { request, wall_ms }).await }
+                async move { c.call(NodeRequest { request, wall_ms }).await }
             })
             .await;
         match response {
-            Ok(a) => postcard::from_bytes(&a.answer).unwrap_or_else(|error| {
+            Ok(a) => postcard::from_bytes(&a.response).unwrap_or_else(|error| {
                 tracing::error!(%error, "cannot decode a response from metad; check that the versions match");
-                MetaAnswer::Unavailable
+                MetaResponse::Unavailable
             }),
             Err(error) => {
                 tracing::debug!(%error, "request to metad failed");
-                MetaAnswer::Unavailable
+                MetaResponse::Unavailable
             }
         }
     }
@@ -244,7 +244,7 @@ impl MetadClient {
     ///
     /// # Errors
     /// Fails if metad refuses the node or if no leader responds within two seconds.
-    pub async fn register(&self, request: &RegisterRequest) -> Result<RegisterAnswer, CallError> {
+    pub async fn register(&self, request: &RegisterRequest) -> Result<RegisterResponse, CallError> {
         let response = self
             .with_leader(Duration::from_secs(2), |mut c| {
                 let request = request.clone();
@@ -295,7 +295,7 @@ mod tests {
         let client = MetadClient::new(vec!["127.0.0.1:1".into(), "127.0.0.1:2".into()], None);
         let started = Instant::now();
         let response = runtime.block_on(client.call(&MetaRequest::Volumes { name: None }));
-        assert_eq!(response, MetaAnswer::Unavailable);
+        assert_eq!(response, MetaResponse::Unavailable);
         assert!(started.elapsed() < Duration::from_millis(1500), "{:?}", started.elapsed());
         let tried = client.describe_attempts();
         assert!(tried.starts_with("127.0.0.1:1 (") && tried.contains(", 127.0.0.1:2 ("), "{tried}");
@@ -311,7 +311,7 @@ mod tests {
         let started = Instant::now();
         assert_eq!(
             runtime.block_on(client.call(&MetaRequest::Volumes { name: None })),
-            MetaAnswer::Unavailable
+            MetaResponse::Unavailable
         );
         assert!(started.elapsed() < Duration::from_millis(1500), "{:?}", started.elapsed());
         assert_ne!(current(&client), address);

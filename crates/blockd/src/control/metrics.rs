@@ -53,12 +53,16 @@ fn add_drives(page: &mut Page, drives: &[DriveReport], snapshot: &ClusterSnapsho
     add("blockd_drive_flushes", "Flush operations", |d| Counter(d.counts.flushes));
     add("blockd_drive_read_bytes", "Bytes read", |d| Counter(d.counts.bytes_read));
     add("blockd_drive_written_bytes", "Bytes written", |d| Counter(d.counts.bytes_written));
-    add("blockd_drive_journal_bytes", "Size of the journal", |d| Gauge(d.journal.size));
-    add("blockd_drive_journal_used_bytes", "Journal space in use", |d| Gauge(d.journal.used));
-    add("blockd_drive_bad_blocks", "Bad blocks that are not repaired yet", |d| Gauge(d.corruption.bad));
-    add("blockd_drive_bad_blocks_found", "Bad blocks detected", |d| Counter(d.corruption.found));
-    add("blockd_drive_bad_blocks_repaired", "Bad blocks repaired", |d| Counter(d.corruption.mended));
-    add("blockd_drive_scrubbed_bytes", "Bytes verified by the scrub", |d| Counter(d.corruption.scrubbed));
+    add("blockd_drive_journal_bytes", "Size of the journal", |d| Gauge(d.journal.size_bytes));
+    add("blockd_drive_journal_used_bytes", "Journal space in use", |d| Gauge(d.journal.used_bytes));
+    add("blockd_drive_bad_blocks", "Bad blocks that are not repaired yet", |d| {
+        Gauge(d.corruption.bad_blocks)
+    });
+    add("blockd_drive_bad_blocks_found", "Bad blocks detected", |d| Counter(d.corruption.found_blocks));
+    add("blockd_drive_bad_blocks_repaired", "Bad blocks repaired", |d| Counter(d.corruption.repaired_blocks));
+    add("blockd_drive_scrubbed_bytes", "Bytes verified by the scrub", |d| {
+        Counter(d.corruption.scrubbed_bytes)
+    });
     let used = snapshot.drives.iter().map(|d| (labels(&d.path, d.drive.0), Gauge(d.used)));
     page.add_family("blockd_drive_used_bytes", "Space allocated to extents", used);
 }
@@ -101,8 +105,13 @@ mod tests {
             reason: String::new(),
             state_age: std::time::Duration::ZERO,
             counts: crate::shard::drives::DriveCounts::default(),
-            journal: node::JournalFill { used: 3, size: 9 },
-            corruption: node::DriveRot { bad: 4, found: 6, mended: 2, scrubbed: 0 },
+            journal: node::JournalUsage { used_bytes: 3, size_bytes: 9 },
+            corruption: node::CorruptionCounters {
+                bad_blocks: 4,
+                found_blocks: 6,
+                repaired_blocks: 2,
+                scrubbed_bytes: 0,
+            },
         }
     }
 
@@ -132,13 +141,13 @@ mod tests {
                 clients: 2,
                 in_flight: 0,
             }],
-            attaching: vec![node::SeatView {
+            attaching: vec![node::PendingAttachment {
                 volume: "v2".into(),
                 kind: proto::control::SessionKind::Guest,
                 since: proto::Time(1),
                 reason: String::new(),
                 exports: 1,
-                requests: 4,
+                queued_requests: 4,
             }],
             ..Status::default()
         };
@@ -150,11 +159,11 @@ mod tests {
             serving: true,
             capacity: 10,
             used: 5,
-            replicas_left: 1,
+            free_replica_slots: 1,
             path: "/dev/c".into(),
             in_doubt: Vec::new(),
-            damage: Vec::new(),
-            scrubbed: 0,
+            bad_blocks: Vec::new(),
+            scrub_percent: 0,
         };
         let snapshot =
             ClusterSnapshot { sessions: vec![waiting()], drives: vec![heartbeat], ..Default::default() };

@@ -18,9 +18,9 @@ use crate::device::Drive;
 use crate::export::ConnId;
 use crate::export::latency::Latencies;
 use crate::shard::drives::DriveCounts;
-use node::{DriveState, LinkId, SeatView, VerifyState};
-use proto::control::{MetaAnswer, MetaRequest, WatchUpdate};
-use proto::{BranchId, DriveId, Generation, OpenId, RequestId, Time};
+use node::{DriveState, LinkId, PendingAttachment, VerifyState};
+use proto::control::{MetaRequest, MetaResponse, WatchUpdate};
+use proto::{BranchId, DriveId, Generation, MountId, RequestId, Time};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use store::event::Failure;
@@ -109,7 +109,7 @@ pub enum ToShard {
         /// The token of the request.
         token: u64,
         /// metad's response.
-        response: MetaAnswer,
+        response: MetaResponse,
     },
     /// An update from metad's watch stream.
     Watch(WatchUpdate),
@@ -118,7 +118,7 @@ pub enum ToShard {
         /// The NBD option that needs the result.
         query: VolumeQuery,
         /// metad's response.
-        response: MetaAnswer,
+        response: MetaResponse,
     },
     /// The response to [`ToControl::ChangeBases`].
     ChangeBases {
@@ -141,7 +141,7 @@ pub enum ToShard {
         /// The device, already opened and locked.
         drive: Drive,
         /// Random id of this mount, for the drive's mount history.
-        mount_id: OpenId,
+        mount_id: MountId,
         /// Receives the result.
         on_mounted: MountCallback,
     },
@@ -166,7 +166,7 @@ pub struct Status {
     /// The volumes that clients have open or are opening.
     pub exports: Vec<ExportStatus>,
     /// Attachments for which metad has not granted a session yet.
-    pub attaching: Vec<SeatView>,
+    pub attaching: Vec<PendingAttachment>,
     /// Number of NBD connections.
     pub clients: usize,
     /// NBD connections that were rejected or dropped because of a limit, since startup.
@@ -221,7 +221,7 @@ pub struct DriveStatus {
     /// I/O counters.
     pub counts: DriveCounts,
     /// Size and usage of the journal.
-    pub journal: node::JournalFill,
+    pub journal: node::JournalUsage,
     /// Bad block and scrub counters.
-    pub corruption: node::DriveRot,
+    pub corruption: node::CorruptionCounters,
 }

@@ -14,7 +14,7 @@ use crate::device::{self, Access, DeviceError};
 use crate::state_dir::StateError;
 use crate::tools::format::{self, FormatError, SuperblockError, remedy};
 use api::v1::RegisterDrive;
-use proto::{DriveId, OpenId};
+use proto::{DriveId, MountId};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -176,7 +176,7 @@ fn mount(
         member.state.has_failed(&path_text)? | member.state.has_failed(&superblock.drive.to_string())?;
     let capacity = drive.size;
     member.add_drive(RegisterDrive { drive: superblock.drive.0, capacity, path: path.display().to_string() });
-    let mount_id = OpenId(daemon::random_u64().map_err(failed)?);
+    let mount_id = MountId(daemon::random_u64().map_err(failed)?);
     let (result_tx, result_rx) = mpsc::channel();
     let on_mounted = Box::new(move |result| drop(result_tx.send(result)));
     member.shard().send(ToShard::Drive { drive, mount_id, on_mounted });

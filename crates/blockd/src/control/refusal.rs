@@ -50,7 +50,7 @@ fn error_codes(error: &MountError) -> (u32, u32) {
 /// Builds the gRPC status for `error`. The first sentence of its text becomes the message and the rest the
 /// remedy.
 pub fn refusal(error: &MountError) -> Status {
-    let (code, exit) = error_codes(error);
+    let (code, exit_code) = error_codes(error);
     let text = error.to_string();
     let (message, fix) =
         text.split_once(". ").unwrap_or((&text, "see blockd's log for details (journalctl -u blockd)"));
@@ -61,7 +61,7 @@ pub fn refusal(error: &MountError) -> Status {
         cause: String::new(),
         fix: fix.into(),
         leader: None,
-        exit,
+        exit_code,
     };
     api::error::status(Code::FailedPrecondition, &detail)
 }
@@ -96,7 +96,7 @@ mod tests {
         ];
         for (error, code, exit, fix) in cases {
             let detail = api::error::detail(&refusal(&error)).unwrap();
-            assert_eq!((detail.code, detail.exit, &*detail.fix), (code, exit, fix));
+            assert_eq!((detail.code, detail.exit_code, &*detail.fix), (code, exit, fix));
             assert!(detail.message.starts_with("/dev/x: "), "{}", detail.message);
         }
     }

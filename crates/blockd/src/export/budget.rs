@@ -158,7 +158,7 @@ impl Exports {
     /// ones.
     pub(super) fn account(&mut self, ring: &mut Ring<Tag>, id: ConnId) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
-        let bytes = connection.server.awaited();
+        let bytes = connection.server.partial_write_bytes();
         self.budget.partial_write_bytes = self.budget.partial_write_bytes + bytes
             - std::mem::replace(&mut connection.partial_write_bytes, bytes);
         while self.budget.partial_write_bytes > self.limits.partial_write_bytes {
@@ -181,9 +181,9 @@ impl Exports {
         });
     }
 
-    /// Returns when a deferred lookup can start, or `Time::FAR` if there is none.
+    /// Returns when a deferred lookup can start, or `Time::NEVER` if there is none.
     pub(super) fn deferred_wake(&self) -> Time {
         let waiting = self.budget.volumes.values().filter(|volume| !volume.deferred.is_empty());
-        waiting.map(|volume| volume.free_at().max(self.now)).min().unwrap_or(Time::FAR)
+        waiting.map(|volume| volume.free_at().max(self.now)).min().unwrap_or(Time::NEVER)
     }
 }

@@ -1,9 +1,9 @@
 //! Conversions between the types of the `nbd` crate and those of `volume`, `node` and metad.
 
 use super::refuse;
-use nbd::{Errno, Export, Listed, Op, ReadPiece, RefusalKind, Refused, RequestId, Server};
+use nbd::{Errno, Export, ExportListing, Op, ReadPiece, RefusalKind, Refused, RequestId, Server};
 use node::{ExportError, ExportInfo};
-use proto::control::{MetaAnswer, MetaRefusal, VolumeSummary};
+use proto::control::{MetaRefusal, MetaResponse, VolumeSummary};
 use volume::{GuestData, GuestError, GuestOp, GuestReply};
 
 pub(super) fn guest_op(op: Op) -> GuestOp {
@@ -23,7 +23,7 @@ pub(super) fn guest_op(op: Op) -> GuestOp {
 /// Passes the result of a guest request to the NBD protocol machine.
 pub(super) fn complete(server: &mut Server, id: RequestId, result: Result<GuestReply, GuestError>) {
     match result {
-        Ok(GuestReply::Done | GuestReply::Left) => server.done(id),
+        Ok(GuestReply::Done | GuestReply::PartlyDiscarded) => server.done(id),
         Ok(GuestReply::Read(pieces)) => server.read_done(id, pieces.into_iter().map(piece)),
         Ok(GuestReply::Map(runs)) => server.status_done(id, &runs),
         Ok(GuestReply::Verified { .. }) => unreachable!("NBD has no verify command"),
@@ -44,7 +44,7 @@ fn errno(error: GuestError) -> Errno {
         GuestError::NoSpace => Errno::NoSpace,
         GuestError::Invalid => Errno::Invalid,
         GuestError::ReadOnly => Errno::Perm,
-        GuestError::Gone | GuestError::Withdrawn => Errno::Shutdown,
+        GuestError::SessionClosed | GuestError::Cancelled => Errno::Shutdown,
     }
 }
 
@@ -56,36 +56,38 @@ pub(super) fn export(info: &ExportInfo) -> Export {
 pub(super) fn refused(node: &str, volume: &str, error: &ExportError) -> Refused {
     let kind = match error {
         ExportError::NoSuchVolume | ExportError::NoSuchSnapshot => RefusalKind::Unknown,
-        ExportError::Closing => RefusalKind::Shutdown,
+        ExportError::ShuttingDown => RefusalKind::Shutdown,
         _ => RefusalKind::Policy,
     };
     refuse(kind, format!("cannot open volume \"{volume}\" on node {node}: {error}"))
 }
 
-fn volumes(response: MetaAnswer) -> Result<Vec<VolumeSummary>, ExportError> {
+fn volumes(response: MetaResponse) -> Result<Vec<VolumeSummary>, ExportError> {
     match response {
-        MetaAnswer::Volumes(v) => Ok(v),
-        MetaAnswer::Refused(MetaRefusal::NoSuchVolume) => Ok(Vec::new()),
-        _ => Err(ExportError::NoMetad),
+        MetaResponse::Volumes(v) => Ok(v),
+        MetaResponse::Refused(MetaRefusal::NoSuchVolume) => Ok(Vec::new()),
+        _ => Err(ExportError::MetadUnavailable),
     }
 }
 
 /// Builds the reply to `NBD_OPT_LIST`, which omits volumes that are not ready.
-pub(super) fn list(node: &str, response: MetaAnswer) -> Result<Vec<Listed>, Refused> {
+pub(super) fn list(node: &str, response: MetaResponse) -> Result<Vec<ExportListing>, Refused> {
     let failed = |e| refuse(RefusalKind::Policy, format!("node {node} cannot list the volumes: {e}"));
     let ready = volumes(response).map_err(failed)?.into_iter().filter(|v| v.ready);
-    Ok(ready.map(|v| Listed { name: v.name, description: String::new() }).collect())
+    Ok(ready.map(|v| ExportListing { name: v.name, description: String::new() }).collect())
 }
 
 /// Builds the reply to `NBD_OPT_INFO` from metad's description of a volume or snapshot.
-pub(super) fn export_info(node: &str, name: &str, response: MetaAnswer) -> Result<Export, Refused> {
+pub(super) fn export_info(node: &str, name: &str, response: MetaResponse) -> Result<Export, Refused> {
     let refused = |e| refused(node, name, &e);
     match response {
-        MetaAnswer::Snapshot(found) => {
+        MetaResponse::Snapshot(found) => {
             let size = found.geometry.size;
             return Ok(Export { size, read_only: true, description: String::new() });
         }
-        MetaAnswer::Refused(MetaRefusal::NoSuchSnapshot) => return Err(refused(ExportError::NoSuchSnapshot)),
+        MetaResponse::Refused(MetaRefusal::NoSuchSnapshot) => {
+            return Err(refused(ExportError::NoSuchSnapshot));
+        }
         _ => {}
     }
     match volumes(response).map_err(refused)?.as_slice() {

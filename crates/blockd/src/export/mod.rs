@@ -23,9 +23,9 @@ use crate::shard::Tag;
 use budget::Budget;
 use connection::Connection;
 use latency::{Kind, Latencies, Timer};
-use nbd::{Ask, RefusalKind, Refused, RequestId};
+use nbd::{Query, RefusalKind, Refused, RequestId};
 use node::{Event, ExportError, ExportInfo};
-use proto::control::MetaAnswer;
+use proto::control::MetaResponse;
 use proto::{ExportId, Generation, Geometry, Map, Span, Ticket, Time};
 use slab::Slab;
 use std::collections::{BTreeMap, VecDeque};
@@ -172,14 +172,14 @@ impl Exports {
         self.start_deferred_lookups();
     }
 
-    /// Returns the next deadline that [`Exports::begin_iteration`] must handle, or `Time::FAR` if there is
+    /// Returns the next deadline that [`Exports::begin_iteration`] must handle, or `Time::NEVER` if there is
     /// none.
     #[must_use]
     pub fn next_wake(&self) -> Time {
-        let reconnecting = self.reconnecting.first().map_or(Time::FAR, |(deadline, _)| *deadline);
+        let reconnecting = self.reconnecting.first().map_or(Time::NEVER, |(deadline, _)| *deadline);
         self.handshakes
             .front()
-            .map_or(Time::FAR, |(deadline, _)| *deadline)
+            .map_or(Time::NEVER, |(deadline, _)| *deadline)
             .min(reconnecting)
             .min(self.deferred_wake())
     }
@@ -322,15 +322,15 @@ impl Exports {
     }
 
     /// Dispatches one request of a protocol machine.
-    fn dispatch(&mut self, id: ConnId, ask: Ask) {
+    fn dispatch(&mut self, id: ConnId, ask: Query) {
         match ask {
-            Ask::List => {
+            Query::List => {
                 self.to_control.push(ToControl::Volumes { query: VolumeQuery::List(id), name: None })
             }
-            Ask::Export { name, open: true } => self.open_export(id, name),
-            Ask::Export { name, open: false } => self.describe_export(id, name),
-            Ask::Contexts { name, since } => self.negotiate_contexts(id, name, since),
-            Ask::Request { id: request, op } => {
+            Query::Export { name, open: true } => self.open_export(id, name),
+            Query::Export { name, open: false } => self.describe_export(id, name),
+            Query::Contexts { name, since } => self.negotiate_contexts(id, name, since),
+            Query::Request { id: request, op } => {
                 if let Some(op) = self.admit(id, request, op) {
                     self.submit_request(id, request, op);
                 }
@@ -384,7 +384,7 @@ impl Exports {
 
     fn answer_contexts(&mut self, id: ConnId, response: Result<Vec<Option<Generation>>, Refused>) {
         if let Some(conn) = self.connections.get_mut(&id) {
-            conn.server.answer_contexts(response);
+            conn.server.respond_contexts(response);
             conn.resume = true;
             self.mark_dirty(id);
         }
@@ -402,7 +402,7 @@ impl Exports {
                 }
                 Ok(generations)
             }
-            None => Err(convert::refused(&self.node, name, &ExportError::NoMetad)),
+            None => Err(convert::refused(&self.node, name, &ExportError::MetadUnavailable)),
         };
         self.answer_contexts(id, response);
     }
@@ -417,7 +417,7 @@ impl Exports {
     /// Handles `NBD_OPT_GO` by asking the state machine to open an export.
     fn open_export(&mut self, id: ConnId, name: String) {
         if self.draining {
-            let refused = convert::refused(&self.node, &name, &ExportError::Closing);
+            let refused = convert::refused(&self.node, &name, &ExportError::ShuttingDown);
             return self.reply_export(id, Err(refused));
         }
         let Some(conn) = self.connections.get_mut(&id) else { return };
@@ -434,7 +434,7 @@ impl Exports {
             if response.is_err() {
                 conn.export = None;
             }
-            conn.server.answer_export(response);
+            conn.server.respond_export(response);
             conn.resume = true;
             self.mark_dirty(id);
         }
@@ -505,7 +505,7 @@ impl Exports {
             // During shutdown, send no reply. A client that reconnects then retries, and its guest sees a
             // pause instead of an error. At any other time the error must be reported, because another guest
             // may have used the volume.
-            Err(GuestError::Gone) if self.draining => conn.server.forsake(pending.request),
+            Err(GuestError::SessionClosed) if self.draining => conn.server.abandon(pending.request),
             result => convert::complete(&mut conn.server, pending.request, result),
         }
         conn.resume = true;
@@ -513,11 +513,11 @@ impl Exports {
     }
 
     /// Handles the response to [`ToControl::Volumes`].
-    pub fn volumes_resolved(&mut self, query: VolumeQuery, response: MetaAnswer) {
+    pub fn volumes_resolved(&mut self, query: VolumeQuery, response: MetaResponse) {
         match query {
             VolumeQuery::List(id) => {
                 if let Some(conn) = self.connections.get_mut(&id) {
-                    conn.server.answer_list(convert::list(&self.node, response));
+                    conn.server.respond_list(convert::list(&self.node, response));
                     conn.resume = true;
                     self.mark_dirty(id);
                 }

@@ -166,10 +166,10 @@ impl Drives {
                 path: entry.path.display().to_string(),
                 capacity: entry.size,
                 since: view.as_ref().map(|v| v.since),
-                settled: view.as_ref().is_some_and(|v| v.settled),
+                settled: view.as_ref().is_some_and(|v| v.mount_resolved),
                 journal: view.as_ref().map(|v| v.journal).unwrap_or_default(),
-                corruption: view.as_ref().map(|v| v.rot).unwrap_or_default(),
-                state: view.map_or(DriveState::Opening, |v| v.state),
+                corruption: view.as_ref().map(|v| v.corruption).unwrap_or_default(),
+                state: view.map_or(DriveState::Mounting, |v| v.state),
                 counts: entry.counts,
             }
         };

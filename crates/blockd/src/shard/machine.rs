@@ -1,6 +1,6 @@
 //! The interface between the shard and the state machine that it drives.
 
-use node::{DriveView, Effect, Event, LinkId, Node, SeatView, VerifyState};
+use node::{DriveView, Effect, Event, LinkId, Node, PendingAttachment, VerifyState};
 use proto::{RequestId, Time};
 
 /// The methods of [`Node`] that the shard uses. The trait exists so that tests can substitute a fake node.
@@ -11,7 +11,7 @@ pub trait StateMachine {
     fn received(&mut self, now: Time, link: LinkId, bytes: &[u8]);
     /// Returns the next effect. The caller must drain all effects before it delivers the next event.
     fn poll(&mut self) -> Option<Effect>;
-    /// Returns when `Event::Wake` is due, or `Time::FAR` if no timer is set.
+    /// Returns when `Event::Wake` is due, or `Time::NEVER` if no timer is set.
     fn next_wake(&self) -> Time;
     /// Takes back the buffer of an `Effect::Send` for reuse.
     fn recycle(&mut self, buffer: Vec<u8>);
@@ -20,7 +20,7 @@ pub trait StateMachine {
     /// Returns the state of every drive that was added.
     fn drives(&self) -> Vec<DriveView>;
     /// Returns the attachments for which metad has not granted a session yet.
-    fn attaching(&self) -> Vec<SeatView>;
+    fn attaching(&self) -> Vec<PendingAttachment>;
 }
 
 impl StateMachine for Node {
@@ -28,7 +28,7 @@ impl StateMachine for Node {
         Node::handle(self, now, event);
     }
     fn received(&mut self, now: Time, link: LinkId, bytes: &[u8]) {
-        Node::received(self, now, link, bytes);
+        Node::receive(self, now, link, bytes);
     }
     fn poll(&mut self) -> Option<Effect> {
         Node::poll(self)
@@ -40,12 +40,12 @@ impl StateMachine for Node {
         Node::recycle(self, buffer);
     }
     fn verification(&self, request: RequestId) -> Option<VerifyState> {
-        self.verify(request).cloned()
+        self.verification(request).cloned()
     }
     fn drives(&self) -> Vec<DriveView> {
         self.drive_views()
     }
-    fn attaching(&self) -> Vec<SeatView> {
-        self.seats_attaching()
+    fn attaching(&self) -> Vec<PendingAttachment> {
+        self.pending_attachments()
     }
 }

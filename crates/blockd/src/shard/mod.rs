@@ -24,7 +24,7 @@ use machine::StateMachine;
 use mailbox::Mailbox;
 use node::event::DriveParams;
 use node::{Effect, Event, LinkId};
-use proto::{DriveId, OpenId, Span, Time};
+use proto::{DriveId, MountId, Span, Time};
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -202,7 +202,7 @@ impl<C: StateMachine> Shard<C> {
             self.stop_deadline,
         ];
         let due = due.into_iter().flatten().min().expect("the first deadline is always present");
-        (due != Time::FAR).then(|| due.since(now))
+        (due != Time::NEVER).then(|| due.since(now))
     }
 
     /// Finishes an iteration after all completions were delivered. Repeats until sending output produces no
@@ -228,7 +228,7 @@ impl<C: StateMachine> Shard<C> {
             self.exports.resume(&mut self.ring);
         }
         loop {
-            self.deliver(now, Event::TurnEnd);
+            self.deliver(now, Event::IterationEnd);
             self.exports.resume(&mut self.ring);
             if self.deliver_pending(now) {
                 continue;
@@ -362,7 +362,7 @@ impl<C: StateMachine> Shard<C> {
 
     fn handle_message(&mut self, now: Time, message: ToShard) {
         match message {
-            ToShard::Meta { token, response } => self.deliver(now, Event::Meta { token, answer: response }),
+            ToShard::Meta { token, response } => self.deliver(now, Event::Meta { token, response: response }),
             ToShard::Watch(update) => self.deliver(now, Event::Watch(update)),
             ToShard::Volumes { query, response } => {
                 self.exports.volumes_resolved(query, response);
@@ -390,15 +390,15 @@ impl<C: StateMachine> Shard<C> {
         }
     }
 
-    fn add_drive(&mut self, now: Time, drive: Drive, mount_id: OpenId, on_mounted: MountCallback) {
+    fn add_drive(&mut self, now: Time, drive: Drive, mount_id: MountId, on_mounted: MountCallback) {
         let mut params = DriveParams {
             handle: 0,
             size: drive.size,
             volatile_cache: drive.volatile_cache,
             path: drive.path.display().to_string(),
-            opening: mount_id,
-            failed: drive.failed,
-            disk: drive.disk,
+            mount_id: mount_id,
+            previously_failed: drive.failed,
+            disk_sequence: drive.disk,
         };
         params.handle = self.drives.add(&mut self.ring, drive, on_mounted);
         self.deliver(now, Event::AddDrive(params));
@@ -441,7 +441,7 @@ impl<C: StateMachine> Shard<C> {
                 Effect::ExportClosed { export } => self.exports.closed(&mut self.ring, export),
                 Effect::ExportBroken { export } => self.exports.broken(export),
                 Effect::Complete { ticket, result, .. } => self.exports.complete(now, ticket, result),
-                Effect::DriveOpened { handle, drive } => {
+                Effect::DriveMounted { handle, drive } => {
                     self.drives.mounted(handle, drive).into_iter().for_each(&self.control);
                 }
                 Effect::DriveFailed { handle, failure } => {

@@ -19,9 +19,11 @@ pub fn log(notice: &Notice) {
         Notice::BadFrame { node, error } => {
             warn!(peer = or_empty(node.as_ref()), %error, "invalid frame from a peer; connection closed");
         }
-        Notice::Stranger { drive } => error!(%drive, "drive was rolled back or cloned and will not serve"),
-        Notice::NotConfirmed { drive, refusal } => {
-            let reason = node::in_words(refusal);
+        Notice::DriveRolledBack { drive } => {
+            error!(%drive, "drive was rolled back or cloned and will not serve")
+        }
+        Notice::DriveNotConfirmed { drive, refusal } => {
+            let reason = node::describe_refusal(refusal);
             warn!(%drive, reason, "metad refused to confirm the drive; retrying");
         }
         Notice::Verified { request, state } => info!(%request, ?state, "volume verification finished"),
@@ -47,10 +49,10 @@ fn log_volume(volume: &str, branch: BranchId, notice: &VolumeNotice) {
             warn!(volume, %branch, %drive, chunks, ?cause, "marking replicas stale");
         }
         VolumeNotice::Waiting { reason } => warn!(volume, %branch, ?reason, "I/O is blocked"),
-        VolumeNotice::BadEverywhere { chunk, block } => {
+        VolumeNotice::BadOnAllReplicas { chunk, block } => {
             error!(volume, %branch, %chunk, block, "block is corrupt on every replica");
         }
-        VolumeNotice::Held { generation, span } => {
+        VolumeNotice::WritesPaused { generation, span } => {
             info!(volume, %branch, %generation, duration_us = span.0 / 1000, "writes paused for a snapshot");
         }
         other => info!(volume, %branch, event = ?other, "volume event"),

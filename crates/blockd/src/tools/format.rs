@@ -189,11 +189,11 @@ pub fn remedy(failure: &Failure) -> &'static str {
              to overwrite existing data) or blockd-format"
         }
         Failure::Shrunk { .. } => "Nothing was changed. Restore the device to its original size",
-        Failure::Version(_) => {
+        Failure::UnsupportedVersion(_) => {
             "Nothing was changed. Run the blockd version that wrote it, or reformat it (blockctl drive add \
              --force=REASON) and let the other replicas refill it"
         }
-        Failure::Twin => {
+        Failure::DuplicateId => {
             "The drive that was mounted first keeps serving. Remove the copy, or reformat it: blockctl \
              drive add --force=REASON"
         }
@@ -201,7 +201,9 @@ pub fn remedy(failure: &Failure) -> &'static str {
             "Remove the drive from the machine and from blockd.toml, or reformat it: blockctl drive add \
              --force=REASON"
         }
-        Failure::Features(_) => "Nothing was changed. Run the blockd version that wrote it, or a newer one",
+        Failure::UnknownFeatures(_) => {
+            "Nothing was changed. Run the blockd version that wrote it, or a newer one"
+        }
         Failure::JournalLost | Failure::TableLost(_) | Failure::PageLost => {
             "Its data cannot be trusted and must come from the other replicas. Replace the drive, or \
              reformat it: blockctl drive add --force=REASON"

@@ -16,7 +16,7 @@ use std::os::unix::fs::FileExt;
 use store::format::entry;
 use store::format::header::{HEADER_PAGES_MAX, Header};
 use store::format::page::{
-    BranchRecord, KeepWindow, RECORDS_PER_PAGE, ReplicaRecord, Slot, TABLE_PER_PAGE, ZeroWindow, Zone,
+    BranchRecord, RECORDS_PER_PAGE, ReplicaRecord, RetentionWindow, Slot, TABLE_PER_PAGE, ZeroWindow, Zone,
     extent_at, newest_slot, slot_at,
 };
 use store::format::superblock::Superblock;
@@ -64,14 +64,14 @@ fn describe_superblock(superblock: &Superblock) -> Value {
         "drive": superblock.drive.0,
         "sequence": superblock.sequence,
         "clean": superblock.clean,
-        "boot": hex::encode(superblock.boot),
-        "mount_count": superblock.open,
+        "boot": hex::encode(superblock.boot_id),
+        "mount_count": superblock.mount_count,
         "tail": { "position": superblock.tail, "batch": superblock.tail_seq },
         "chain_end": superblock.chain_end,
         "flushed": superblock.flushed,
         "doubt_at": superblock.doubt_at,
         "confirmed_mount": superblock.confirmed.0,
-        "mount_history": superblock.openings.iter().map(|o| o.0).collect::<Vec<_>>(),
+        "mount_history": superblock.mounts.iter().map(|o| o.0).collect::<Vec<_>>(),
         "dropped": superblock.dropped.len(),
         "layout": {
             "pages": layout.pages,
@@ -130,7 +130,7 @@ fn records(file: &File, superblock: &Superblock) -> io::Result<(Vec<Value>, Vec<
                     Some(Slot::Empty) => {}
                     Some(Slot::Branch(record)) => found.push(branch(&record)),
                     Some(Slot::Replica(record)) => found.push(replica(&record)),
-                    Some(Slot::Keep(window)) => found.push(retention_window(&window)),
+                    Some(Slot::Retention(window)) => found.push(retention_window(&window)),
                     Some(Slot::Zeroes(window)) => found.push(zeroes(&window)),
                     None => found.push(json!({ "kind": "unknown", "page": index, "slot": at })),
                 }
@@ -149,25 +149,25 @@ fn branch(record: &BranchRecord) -> Value {
         "epoch": record.epoch.0,
         "holder": record.holder.0,
         "generation": record.generation.0,
-        "committed": version(record.marks.committed),
-        "durable": version(record.marks.durable),
+        "committed": version(record.watermarks.committed),
+        "durable": version(record.watermarks.durable),
         "doubt_cleared_at": record.clear_seq,
         "size": record.geometry.size,
         "chunk_bytes": record.geometry.chunk_bytes(),
         "parent": record.parent.map(|(p, g)| json!({ "branch": p.0, "generation": g.0 })),
         "retention_list": json!({
-            "index": record.list.index.0,
-            "first_unsealed": record.list.open.0,
-            "head": record.list.head.0,
-            "last_incarnation": record.list.placed.0,
-            "has_volume": record.list.named,
+            "index": record.retention.index.0,
+            "first_unsealed": record.retention.first_unsealed.0,
+            "head": record.retention.head.0,
+            "last_incarnation": record.retention.last_incarnation.0,
+            "has_volume": record.retention.has_volume,
         }),
     })
 }
 
-fn retention_window(window: &KeepWindow) -> Value {
+fn retention_window(window: &RetentionWindow) -> Value {
     let ranges: Vec<Value> =
-        window.kept.ranges().iter().map(|(first, last)| json!([first.0, last.0])).collect();
+        window.retained.ranges().iter().map(|(first, last)| json!([first.0, last.0])).collect();
     json!({ "kind": "retention", "branch": window.branch.0, "window": window.window, "index": window.index.0, "generations": ranges })
 }
 
@@ -190,7 +190,7 @@ fn replica(record: &ReplicaRecord) -> Value {
         .configuration
         .members
         .iter()
-        .map(|m| json!({ "node": m.place.node.0, "drive": m.place.drive.0, "state": format!("{:?}", m.state) }))
+        .map(|m| json!({ "node": m.location.node.0, "drive": m.location.drive.0, "state": format!("{:?}", m.state) }))
         .collect();
     json!({
         "kind": "replica",
@@ -198,8 +198,8 @@ fn replica(record: &ReplicaRecord) -> Value {
         "chunk": record.chunk.0,
         "incarnation": record.incarnation.0,
         "configuration": record.configuration.number.0,
-        "complete": record.complete.0,
-        "is_complete": record.whole,
+        "complete": record.complete_through.0,
+        "is_complete": record.is_complete,
         "members": members,
     })
 }
@@ -259,7 +259,7 @@ fn journal(file: &File, superblock: &Superblock) -> io::Result<Value> {
         if header.seq != seq || header.position != position || header.prev != prev {
             break "an older header";
         }
-        if header.seq >= superblock.chain_end && header.open < superblock.open {
+        if header.seq >= superblock.chain_end && header.mount_count < superblock.mount_count {
             break "a header from an earlier mount";
         }
         let Some(list) = entry::parse(units) else { break "malformed entries" };

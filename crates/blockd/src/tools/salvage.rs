@@ -12,12 +12,12 @@
 
 use crate::device::{Access, Drive, READ_ONLY_LOCK_WAIT, open};
 use crate::state_dir::boot_id;
-use proto::found::{FoundBranch, FoundReplica};
+use proto::inventory::{BranchInventory, ReplicaInventory};
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, EXTENT, LINEAGE_BITS};
 use proto::message::View;
-use proto::record::Sum;
+use proto::record::Checksum;
 use proto::{BranchId, ChunkIndex, ClusterId, DriveId, Epoch, Generation, Generations, Geometry};
-use proto::{ListIndex, Member, NodeId, OpenId, PageBuf, Time, Version};
+use proto::{CommitIndex, Member, MountId, NodeId, PageBuf, Time, Version};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 use store::event::{Event, IoOp, IoResult};
 use store::inspect::superblock;
 use store::view::{BlockView, BytesAt};
-use store::{Effect, OpenParams, Store};
+use store::{Effect, MountParams, Store};
 
 /// Maximum number of drives in one run. Sets of drives are stored as 128-bit masks.
 pub const DRIVES_MAX: usize = 128;
@@ -72,7 +72,7 @@ struct Source {
     store: Store,
     /// Why a regular mount fails, if it does. An unknown amount of flushed data is then missing.
     damage: Option<String>,
-    found: Vec<FoundBranch>,
+    found: Vec<BranchInventory>,
 }
 
 /// How far a replica can be trusted, in increasing order. Every level above `Low` is an in-sync replica that
@@ -120,7 +120,7 @@ pub struct Branch {
     /// Drives that hold in-sync replicas but were not read.
     pub missing: BTreeSet<(NodeId, DriveId)>,
     /// Index of the newest retention list on any drive.
-    list: ListIndex,
+    list: CommitIndex,
     chunks: BTreeMap<ChunkIndex, ChunkReplicas>,
 }
 impl Branch {
@@ -179,7 +179,7 @@ fn read(file: &File, offset: u64, blocks: usize) -> PageBuf {
 /// blocks read as zeroes instead of failing the mount.
 fn mount_store(drive: &Drive, file: &File, mut store: Store, strict: bool) -> Result<Store, String> {
     let mut pending_io = Vec::new();
-    while !store.is_open() {
+    while !store.is_mounted() {
         while let Some(effect) = store.poll() {
             match effect {
                 Effect::Io { io, op } => pending_io.push((io, op)),
@@ -207,18 +207,18 @@ fn mount_store(drive: &Drive, file: &File, mut store: Store, strict: bool) -> Re
 
 impl Source {
     /// Mounts a drive normally, and falls back to the store's salvage mode if that fails.
-    fn open(path: &Path, boot: [u8; 16]) -> anyhow::Result<(ClusterId, Source)> {
+    fn open(path: &Path, boot_id: [u8; 16]) -> anyhow::Result<(ClusterId, Source)> {
         let drive = open(path, Access::ReadOnly, READ_ONLY_LOCK_WAIT)?;
         let file = File::from(drive.fd.try_clone()?);
         // Read leniently, because one intact superblock copy is enough.
         let copies = &mut |at, blocks: u32| Ok::<_, io::Error>(read(&file, at, blocks as usize).freeze());
         let (_, header) = superblock(copies).map_err(|e| anyhow::anyhow!("{}: {e}", path.display()))?;
-        let params = OpenParams {
+        let params = MountParams {
             size: drive.size,
-            boot,
+            boot_id,
             cluster: header.cluster,
             node: header.node,
-            opening: OpenId(0),
+            mount_id: MountId(0),
             volatile_cache: drive.volatile_cache,
             now: Time(0),
         };
@@ -229,7 +229,7 @@ impl Source {
                 (store.map_err(anyhow::Error::msg)?, Some(reason))
             }
         };
-        let found = store.found();
+        let found = store.inventory();
         Ok((header.cluster, Source { drive, file, store, damage, found }))
     }
 }
@@ -390,7 +390,7 @@ impl Salvage {
             let Content::Data { sum, sources } = block.state else { continue };
             let bytes = &mut buf.bytes_mut()[i as usize * BLOCK..][..BLOCK];
             let mut others = (0..self.sources.len()).filter(|p| sources >> p & 1 == 1);
-            let good = Sum::of(bytes) == sum
+            let good = Checksum::of(bytes) == sum
                 || others.any(|source| {
                     match locate(block, i, source) {
                         Some(BytesAt::Drive(at)) => {
@@ -399,7 +399,7 @@ impl Salvage {
                         Some(BytesAt::Memory(payload)) => bytes.copy_from_slice(payload.bytes()),
                         None => return false,
                     }
-                    Sum::of(bytes) == sum
+                    Checksum::of(bytes) == sum
                 });
             if !good {
                 bytes.fill(0);
@@ -543,7 +543,7 @@ enum Content {
     Zero,
     /// Data with this checksum, which the drives in the bit mask `sources` should have.
     Data {
-        sum: Sum,
+        sum: Checksum,
         sources: u128,
     },
     /// No intact copy exists.
@@ -579,22 +579,22 @@ fn branches(sources: &[Source]) -> BTreeMap<BranchId, Branch> {
     for (source, inventory) in
         sources.iter().enumerate().flat_map(|(i, p)| p.found.iter().map(move |inventory| (i, inventory)))
     {
-        let named = inventory.list.index == ListIndex(0) || inventory.list.named;
+        let named = inventory.retention.index == CommitIndex(0) || inventory.retention.has_volume;
         let merged = branches.entry(inventory.branch).or_insert_with(|| Branch {
             id: inventory.branch,
             name: inventory.name.clone(),
             geometry: inventory.geometry,
             parent: inventory.parent,
             is_volume: named,
-            retained: inventory.list.kept.clone(),
+            retained: inventory.retention.retained.clone(),
             missing: BTreeSet::new(),
-            list: inventory.list.index,
+            list: inventory.retention.index,
             chunks: BTreeMap::new(),
         });
         merged.geometry.size = merged.geometry.size.max(inventory.geometry.size);
-        if inventory.list.index > merged.list {
+        if inventory.retention.index > merged.list {
             (merged.list, merged.is_volume, merged.retained) =
-                (inventory.list.index, named, inventory.list.kept.clone());
+                (inventory.retention.index, named, inventory.retention.retained.clone());
         }
         for replica in &inventory.replicas {
             found.entry((inventory.branch, replica.chunk)).or_default().push(DriveReplica {
@@ -617,7 +617,7 @@ fn branches(sources: &[Source]) -> BTreeMap<BranchId, Branch> {
 struct DriveReplica<'a> {
     source: usize,
     epoch: Epoch,
-    replica: &'a FoundReplica,
+    replica: &'a ReplicaInventory,
 }
 
 /// Assigns a trust level to each replica of a chunk, and lists the in-sync members that were not read. metad
@@ -634,8 +634,8 @@ fn copies(
     let newest = &newest.expect("a chunk has at least one replica here").replica.configuration;
     let replica_of = |member: &Member| {
         let matches = |candidate: &&DriveReplica<'_>| {
-            sources[candidate.source].store.drive_id() == Some(member.place.drive)
-                && candidate.replica.incarnation == member.place.incarnation
+            sources[candidate.source].store.drive_id() == Some(member.location.drive)
+                && candidate.replica.incarnation == member.location.incarnation
         };
         found.iter().find(matches)
     };
@@ -644,7 +644,7 @@ fn copies(
     let missing: Vec<(NodeId, DriveId)> = newest
         .in_sync()
         .filter(|member| replica_of(member).is_none())
-        .map(|member| (member.place.node, member.place.drive))
+        .map(|member| (member.location.node, member.location.drive))
         .collect();
     let trust = |candidate: &DriveReplica<'_>| {
         let source = &sources[candidate.source];
@@ -652,7 +652,7 @@ fn copies(
             newest.in_sync().any(|member| replica_of(member).is_some_and(|o| o.source == candidate.source));
         if !in_sync || source.damage.is_some() || Some(rank(candidate)) != best {
             Trust::Low
-        } else if source.store.has_lost(branch, candidate.replica.chunk) {
+        } else if source.store.has_lost_write(branch, candidate.replica.chunk) {
             Trust::Lost
         } else if source.store.in_doubt().contains(&branch) {
             Trust::Doubt

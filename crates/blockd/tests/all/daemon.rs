@@ -7,8 +7,8 @@ use crate::common;
 use api::v1::blockd_admin_client::BlockdAdminClient;
 use api::v1::node_service_server::{NodeService, NodeServiceServer};
 use api::v1::{
-    AddDriveRequest, BlockdSessionsRequest, BlockdStatusRequest, NodeAnswer, NodeCall, RegisterAnswer,
-    RegisterRequest, ShutdownRequest, WatchEvent, WatchRequest,
+    AddDriveRequest, BlockdSessionsRequest, BlockdStatusRequest, NodeRequest, NodeResponse, RegisterRequest,
+    RegisterResponse, ShutdownRequest, WatchEvent, WatchRequest,
 };
 use blockd::config::{Config, LogFormat};
 use blockd::shard::StopOutcome;
@@ -16,7 +16,7 @@ use blockd::startup;
 use blockd::tools::format::format;
 use common::{CLUSTER, FakeNode, Guest, SIZE, format_options};
 use nbd::client::{Event as ClientEvent, Goal};
-use proto::control::{MetaAnswer, MetaRequest, NodeSummary, VolumeSummary, WatchUpdate};
+use proto::control::{MetaRequest, MetaResponse, NodeSummary, VolumeSummary, WatchUpdate};
 use proto::{BranchId, Geometry, NodeId, VolumeId};
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -66,12 +66,15 @@ struct FakeMetad {
 
 #[tonic::async_trait]
 impl NodeService for FakeMetad {
-    async fn register(&self, request: Request<RegisterRequest>) -> Result<Response<RegisterAnswer>, Status> {
+    async fn register(
+        &self,
+        request: Request<RegisterRequest>,
+    ) -> Result<Response<RegisterResponse>, Status> {
         if let Some(leader) = &self.leader {
             return Err(api::error::not_leader(Some(leader.clone())));
         }
         let request = request.into_inner();
-        let answer = RegisterAnswer {
+        let answer = RegisterResponse {
             node: if request.node == 0 { 5 } else { request.node },
             name: request.name.clone(),
             cluster: CLUSTER.to_be_bytes().to_vec(),
@@ -80,7 +83,7 @@ impl NodeService for FakeMetad {
         self.registered.lock().unwrap().push(request);
         Ok(Response::new(answer))
     }
-    async fn call(&self, request: Request<NodeCall>) -> Result<Response<NodeAnswer>, Status> {
+    async fn call(&self, request: Request<NodeRequest>) -> Result<Response<NodeResponse>, Status> {
         let request: MetaRequest = postcard::from_bytes(&request.into_inner().request).unwrap();
         let MetaRequest::Volumes { .. } = request else { panic!("the fake node sends no other request") };
         let geometry = Geometry { size: SIZE, chunk_shift: 24 };
@@ -91,8 +94,8 @@ impl NodeService for FakeMetad {
             geometry,
             ready: true,
         };
-        let answer = postcard::to_stdvec(&MetaAnswer::Volumes(vec![summary])).unwrap();
-        Ok(Response::new(NodeAnswer { answer }))
+        let response = postcard::to_stdvec(&MetaResponse::Volumes(vec![summary])).unwrap();
+        Ok(Response::new(NodeResponse { response }))
     }
     type WatchStream = std::pin::Pin<Box<dyn Stream<Item = Result<WatchEvent, Status>> + Send>>;
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
@@ -213,7 +216,7 @@ fn node_joins_serves_reports_status_and_stops_cleanly() {
         let mut client = BlockdAdminClient::connect(uri).await.unwrap();
         let status = client.status(BlockdStatusRequest {}).await.unwrap().into_inner();
         assert_eq!((status.node, status.process, status.data_address), (5, 1, data));
-        assert_eq!((status.drives.len(), status.notices.len()), (1, 0));
+        assert_eq!((status.drives.len(), status.problems.len()), (1, 0));
         assert_eq!((&*status.drives[0].state, &*status.drives[0].reason), ("serving", ""));
         assert!(client.sessions(BlockdSessionsRequest {}).await.is_ok());
         client.shutdown(ShutdownRequest { reason: "the test ends".into() }).await.unwrap();
@@ -235,14 +238,14 @@ fn healthz_lists_each_problem_with_cause_and_remedy() {
     format(&dir.path().join("drive"), &format_options()).unwrap();
     config.drives.push(dir.path().join("gone"));
     let (thread, _events) = start_daemon(&config, |fake| {
-        fake.mount_results.push_back(node::DriveState::Stranger);
-        fake.attaching.push(node::SeatView {
+        fake.mount_results.push_back(node::DriveState::RolledBack);
+        fake.attaching.push(node::PendingAttachment {
             volume: "v7".into(),
             kind: proto::control::SessionKind::Guest,
             since: proto::Time(1),
             reason: "the volume is attached on node n3 (epoch 2)".into(),
             exports: 1,
-            requests: 4,
+            queued_requests: 4,
         });
     });
     let admin = wait_for(dir.path().join("state/admin.addr"));

@@ -14,7 +14,7 @@ use blockd::shard::mailbox::{Mailbox, Sender};
 use blockd::shard::{ConnectionKind, Shard, StopOutcome};
 use common::{FakeNode, Guest, SIZE};
 use nbd::client::{Command, Event as ClientEvent, Goal, Outcome};
-use proto::control::{MetaAnswer, NodeSummary, SnapshotFound, VolumeSummary, WatchUpdate};
+use proto::control::{MetaResponse, NodeSummary, SnapshotInfo, VolumeSummary, WatchUpdate};
 use proto::limits::EXPORT_CREDIT_REQUESTS;
 use proto::{BranchId, Epoch, Geometry, NodeId, Span, VolumeId};
 use std::io::{Read, Write};
@@ -67,7 +67,7 @@ fn start_with(limits: Limits) -> TestShard {
     TestShard { _dir: dir, socket, data, mail, thread, events, echoed }
 }
 
-fn volumes(query: &VolumeQuery) -> MetaAnswer {
+fn volumes(query: &VolumeQuery) -> MetaResponse {
     let geometry = Geometry { size: SIZE, chunk_shift: 24 };
     let mut v = vec![
         VolumeSummary { volume: VolumeId(1), branch: BranchId(1), name: "mem".into(), geometry, ready: true },
@@ -82,11 +82,11 @@ fn volumes(query: &VolumeQuery) -> MetaAnswer {
     if let VolumeQuery::Info(_, name) = query {
         if name == "mem@s" {
             let (volume, geometry) = (VolumeId(1), Geometry { size: SIZE / 2, ..geometry });
-            return MetaAnswer::Snapshot(Box::new(SnapshotFound { volume, geometry, levels: vec![] }));
+            return MetaResponse::Snapshot(Box::new(SnapshotInfo { volume, geometry, levels: vec![] }));
         }
         v.truncate(1);
     }
-    MetaAnswer::Volumes(v)
+    MetaResponse::Volumes(v)
 }
 
 impl TestShard {
@@ -127,7 +127,7 @@ fn writes_of_all_sizes_read_back() {
     }
     assert_eq!(guest.call(Command::Flush), Outcome::Done);
     assert!(
-        matches!(guest.call(Command::Status { offset: 0, len: SIZE, one: false }), Outcome::Status(v) if !v.is_empty())
+        matches!(guest.call(Command::Status { offset: 0, len: SIZE, only_first: false }), Outcome::Status(v) if !v.is_empty())
     );
     shard.stop();
 }
@@ -249,7 +249,7 @@ fn misbehaving_clients_do_not_affect_others() {
     drop(half);
     let mut non_reader = Guest::open(&shard.socket);
     for _ in 0..64 {
-        non_reader.client.submit(Command::Read { offset: 0, len: 8 << 20, whole: false });
+        non_reader.client.submit(Command::Read { offset: 0, len: 8 << 20, dont_fragment: false });
     }
     non_reader.flush();
     for i in 0..50 {
@@ -374,7 +374,7 @@ fn burst_of_lookups_is_spread_over_iterations() {
     let mut guest = Guest::open(&shard.socket);
     let before = shard.status().enter_calls;
     for _ in 0..100 {
-        guest.client.submit(Command::Status { offset: 0, len: SIZE, one: false });
+        guest.client.submit(Command::Status { offset: 0, len: SIZE, only_first: false });
     }
     for _ in 0..100 {
         assert!(matches!(guest.next(), ClientEvent::Completed { result: Ok(_), .. }));
@@ -389,13 +389,13 @@ fn stalled_lookups_do_not_block_their_volume() {
     let (mut stuck, event) = Guest::connect(&shard.socket, "stuck", Goal::Go);
     assert!(matches!(event, ClientEvent::Ready(_)) && shard.next_event() == "open");
     for _ in 0..2 {
-        stuck.client.submit(Command::Status { offset: 0, len: SIZE, one: false });
+        stuck.client.submit(Command::Status { offset: 0, len: SIZE, only_first: false });
     }
     stuck.flush();
     shard.wait_until(|status| status.in_flight == 2);
     let mut guest = Guest::open(&shard.socket);
     for _ in 0..3 {
-        guest.client.submit(Command::Status { offset: 0, len: SIZE, one: false });
+        guest.client.submit(Command::Status { offset: 0, len: SIZE, only_first: false });
         assert!(matches!(guest.next(), ClientEvent::Completed { result: Ok(_), .. }));
     }
     drop(stuck);

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test's failures may panic")]
 
 use client::memory_server::{Shared, spawn};
-use nbd::memory::{MemoryDisk, MemoryOwner};
+use nbd::memory::{MemoryBackend, MemoryDisk};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -27,7 +27,7 @@ fn fixture(program: &str) -> Option<Fixture> {
     let dir = tempfile::tempdir().unwrap();
     let disk = MemoryDisk::new(SIZE as u64);
     let socket = dir.path().join("nbd.sock");
-    spawn(&socket, Shared::new(MemoryOwner { name: "vol".into(), read_only: false, disk })).unwrap();
+    spawn(&socket, Shared::new(MemoryBackend { name: "vol".into(), read_only: false, disk })).unwrap();
     Some(Fixture { uri: format!("nbd+unix:///vol?socket={}", socket.display()), socket, dir })
 }
 

@@ -2,7 +2,7 @@
 
 use crate::api::view::{
     ClusterView, DriveView, EventView, FoundView, JobView, NodeView, OrphanView, PolicyView, SnapshotView,
-    SpaceView, StopView, TrashView, VolumeLine, VolumeView, WaitFor,
+    SpaceView, StopImpactView, TrashView, VolumeListEntry, VolumeView, WaitFor,
 };
 use crate::state::model::{Class, Quota};
 use proto::{BranchId, ClusterId, DriveId, Generation, JobId, NodeId, ProcessNumber, RequestId, VolumeId};
@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Permission for a resize to make the volume smaller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Shrink {
+pub struct ShrinkOptions {
     /// Discard data beyond the new size, instead of failing if there is any.
     pub discard: bool,
 }
@@ -60,7 +60,7 @@ pub enum AdminRequest {
     /// Removes a node that is down and empty.
     NodeRemove { node: String },
     /// Reports how stopping the node would affect volumes. Changes nothing.
-    NodeStop { node: String },
+    NodeOkToStop { node: String },
     /// Adds a drive to a node.
     DriveAdd { node: NodeId, drive: DriveId, capacity: u64, path: String },
     /// Lists all drives.
@@ -94,13 +94,13 @@ pub enum AdminRequest {
         name: String,
         size: u64,
         /// Allows a smaller size. Shrinking runs as a job.
-        shrink: Option<Shrink>,
+        shrink: Option<ShrinkOptions>,
     },
-    /// Makes the volume's NBD clients reconnect so that they see a new size. Responds with `Waited(false)`
+    /// Makes the volume's NBD clients reconnect so that they see a new size. Responds with `ConditionMet(false)`
     /// while the session does not know that size yet.
     VolumeReconnect { name: String },
     /// Permits node `to` to open the volume while it is attached elsewhere, or revokes the permit if `to` is
-    /// `None`. Responds with `Waited(false)` if the volume is not attached elsewhere.
+    /// `None`. Responds with `ConditionMet(false)` if the volume is not attached elsewhere.
     VolumeMigrate {
         name: String,
         to: Option<String>,
@@ -117,9 +117,9 @@ pub enum AdminRequest {
         force: Option<String>,
         with_snapshots: bool,
         /// Erase the volume immediately.
-        now: bool,
+        skip_trash: bool,
         /// Allow clones to exist. The volume stays in the trash until they are gone.
-        despite_clones: bool,
+        allow_clones: bool,
     },
     /// Lists drives with replicas that belong to no volume.
     OrphanList,
@@ -132,7 +132,7 @@ pub enum AdminRequest {
     /// Stops waiting for a drive's inventory after a restore.
     DriveLost { drive: DriveId },
     /// Re-adds a node that joined after the restored backup was taken.
-    NodeReturn {
+    NodeRejoin {
         node: NodeId,
         name: String,
         zone: String,
@@ -208,7 +208,7 @@ pub enum AdminRequest {
 
     // Snapshots.
     /// Takes snapshots, atomically if there are several. The response is sent once all are sealed.
-    SnapshotCreate { items: Vec<SnapshotOrder>, labels: BTreeMap<String, String>, protect_until_ms: u64 },
+    SnapshotCreate { items: Vec<SnapshotSpec>, labels: BTreeMap<String, String>, protect_until_ms: u64 },
     /// Lists the snapshots of one volume, or of all volumes.
     SnapshotList { volume: Option<String> },
     /// Returns one snapshot.
@@ -234,7 +234,7 @@ pub struct SnapshotName {
 
 /// One snapshot to create.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct SnapshotOrder {
+pub struct SnapshotSpec {
     /// The volume to snapshot and the name of the new snapshot.
     pub name: SnapshotName,
     /// Random, globally unique ID for the snapshot.
@@ -244,7 +244,7 @@ pub struct SnapshotOrder {
 /// The response to an [`AdminRequest`] that succeeded.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
-pub enum AdminAnswer {
+pub enum AdminResponse {
     /// The request has no result to return.
     Done,
     /// The new cluster's ID and join token.
@@ -260,24 +260,24 @@ pub enum AdminAnswer {
     /// All nodes, or the requested one.
     Nodes(Vec<NodeView>),
     /// The effect that stopping a node would have.
-    Stop(Box<StopView>),
+    StopImpact(Box<StopImpactView>),
     /// All drives, or the requested one.
     Drives(Vec<DriveView>),
     /// The ID of a volume that was created, cloned, restored or adopted.
     VolumeCreated { volume: VolumeId },
     /// All volumes.
-    Volumes(Vec<VolumeLine>),
+    Volumes(Vec<VolumeListEntry>),
     /// The details of one volume.
     Volume(Box<VolumeView>),
     /// Whether the condition of a `VolumeWait`, `VolumeReconnect` or `VolumeMigrate` request holds.
-    Waited(bool),
+    ConditionMet(bool),
     /// The node whose session runs the requested verification.
     Verifying { node: NodeId },
     /// The progress or result of a space measurement.
     Space(Box<SpaceView>),
     /// The snapshots are committed but may not be sealed yet. The service holds this response back, and
     /// replaces it with `Snapshots` when they are.
-    SnapshotsMade { keys: Vec<(BranchId, Generation)> },
+    SnapshotsStarted { keys: Vec<(BranchId, Generation)> },
     /// The snapshots that were requested or created.
     Snapshots(Vec<SnapshotView>),
     /// The ID of the new job, or of the identical job that was already running.

@@ -9,11 +9,11 @@
 
 use crate::state::model::{Class, DownCause, Fill, PolicyId, Quota};
 use crate::state::settings::Setting;
-use proto::control::{ChunkChange, HeldReplica, Rot, SessionKind, VolumeRef};
-use proto::found::FoundBranch;
+use proto::control::{ChunkChange, Corruption, SessionKind, StoredReplica, VolumeRef};
+use proto::inventory::BranchInventory;
 use proto::{
-    BranchId, ChunkIndex, ClusterId, ConfigNumber, DriveId, Epoch, Generation, Geometry, JobId, ListIndex,
-    NodeId, OpenId, ProcessNumber, RequestId, VolumeId,
+    BranchId, ChunkIndex, ClusterId, CommitIndex, ConfigNumber, DriveId, Epoch, Generation, Geometry, JobId,
+    MountId, NodeId, ProcessNumber, RequestId, VolumeId,
 };
 use schedule::{Retention, Schedule};
 use serde::{Deserialize, Serialize};
@@ -125,30 +125,30 @@ pub enum Op {
     /// Removes a node that is down and has no replicas or sessions.
     NodeRemove { node: NodeId },
     /// Marks a node down.
-    NodeDown { node: NodeId, seen: u64, cause: DownCause },
+    NodeDown { node: NodeId, expected_changes: u64, cause: DownCause },
     /// Marks a node up, or records that blockd has restarted on it.
-    NodeUp { node: NodeId, seen: u64, process: ProcessNumber },
+    NodeUp { node: NodeId, expected_changes: u64, process: ProcessNumber },
 
     // Drives.
     /// Adds a drive to a node.
     DriveAdd { node: NodeId, drive: DriveId, capacity: u64, path: String },
     /// Confirms a mount of a drive, or detects that the drive was rolled back.
-    DriveOpened {
+    DriveMounted {
         node: NodeId,
         drive: DriveId,
         /// The drive's mount history, newest last.
-        openings: Vec<OpenId>,
+        mounts: Vec<MountId>,
         capacity: u64,
         path: String,
         /// Replicas on the drive that the leader found in no configuration. They are checked again on apply.
-        orphans: Vec<HeldReplica>,
+        orphans: Vec<StoredReplica>,
         /// The number of replicas on the drive that this cluster never placed.
         unknown: u32,
     },
     /// Marks a drive down.
-    DriveDown { drive: DriveId, seen: u64 },
+    DriveDown { drive: DriveId, expected_changes: u64 },
     /// Marks a drive up.
-    DriveUp { drive: DriveId, seen: u64 },
+    DriveUp { drive: DriveId, expected_changes: u64 },
     /// Starts or stops moving all replicas off a drive.
     DriveRetire { drive: DriveId, retire: bool },
     /// Removes an empty drive.
@@ -181,7 +181,7 @@ pub enum Op {
         kind: SessionKind,
         force: bool,
         /// According to the heartbeats, no node reaches the current holder over the data network.
-        holder_unheard: bool,
+        holder_unreachable: bool,
         /// For a guest that resumes after losing its session, the last epoch that it held.
         after: Option<Epoch>,
     },
@@ -202,7 +202,7 @@ pub enum Op {
 
     // Planner commands.
     /// Assigns a node to run the branch's maintenance session, or clears the assignment.
-    Appoint {
+    Assign {
         branch: BranchId,
         /// The epoch that the planner saw.
         epoch: Epoch,
@@ -213,7 +213,7 @@ pub enum Op {
     /// Removes surplus replicas from chunks.
     Prune { branch: BranchId, epoch: Epoch, items: Vec<PruneItem> },
     /// Reports that a drive has erased these garbage replicas.
-    Deleted { drive: DriveId, replicas: Vec<HeldReplica> },
+    ReplicasDeleted { drive: DriveId, replicas: Vec<StoredReplica> },
 
     // Format 2.
     /// Registers a blockd process of an existing node, and updates the node's address.
@@ -234,7 +234,7 @@ pub enum Op {
     /// Reports that the session has drained and flushed the generation.
     Sealed { branch: BranchId, epoch: Epoch, generation: Generation },
     /// Aborts a seal that timed out, together with the rest of its group.
-    SealCancel { branch: BranchId, generation: Generation },
+    SealAbort { branch: BranchId, generation: Generation },
     /// Deletes a snapshot that is not protected and has no clones.
     SnapshotDelete { branch: BranchId, generation: Generation, name: String },
     /// Renames a snapshot.
@@ -258,7 +258,7 @@ pub enum Op {
         remove: BTreeSet<String>,
     },
     /// Reports that a drive has durably stored the branch's retention list with this index.
-    Kept { drive: DriveId, branch: BranchId, index: ListIndex },
+    RetentionListAcked { drive: DriveId, branch: BranchId, index: CommitIndex },
 
     // Format 4: clones.
     /// Takes the snapshot that a clone or rollback needs first. Without a name, the snapshot is hidden.
@@ -287,7 +287,7 @@ pub enum Op {
     Rollback {
         volume: VolumeId,
         /// The volume's branch as the proposer saw it.
-        seen: BranchId,
+        current_branch: BranchId,
         branch: BranchId,
         generation: Generation,
         plan: Plan,
@@ -306,7 +306,7 @@ pub enum Op {
     /// Cancels a running job.
     JobCancel { job: JobId },
     /// Completes a flatten job: the session has verified that no retained view needs the parent.
-    Cut { branch: BranchId, epoch: Epoch, job: JobId },
+    DetachParent { branch: BranchId, epoch: Epoch, job: JobId },
 
     // Format 6: the trash.
     /// Moves a volume to the trash.
@@ -316,7 +316,7 @@ pub enum Op {
         force: Option<String>,
         with_snapshots: bool,
         /// Allow clones to exist. The volume stays in the trash until they are gone.
-        despite_clones: bool,
+        allow_clones: bool,
     },
     /// Restores a volume from the trash under the given name.
     VolumeRestore { volume: VolumeId, name: String },
@@ -331,7 +331,7 @@ pub enum Op {
         jitter_ms: u64,
         retention: Retention,
         /// The number of snapshots per volume retained in the steady state, computed by the proposer.
-        keeps: u64,
+        max_snapshots: u64,
     },
     /// Deletes a policy that is attached to no live volume.
     PolicyDelete { policy: PolicyId },
@@ -360,28 +360,28 @@ pub enum Op {
 
     // Format 10.
     /// Reports that the session opens although unflushed writes may have been lost.
-    Lost { branch: BranchId, epoch: Epoch },
+    UnflushedLost { branch: BranchId, epoch: Epoch },
 
     // Format 11.
     /// Records that a drive's usage level has changed.
-    DriveFill { drive: DriveId, seen: u64, fill: Option<Fill>, percent: u8 },
+    DriveFill { drive: DriveId, expected_changes: u64, fill: Option<Fill>, percent: u8 },
     /// Starts a job that balances replicas across the drives.
     Balance,
     /// Completes a drain or balance job: the planner has nothing left to move.
-    Moved { job: JobId },
+    MoveFinished { job: JobId },
     /// Records bad blocks in the event log.
-    Rot { branch: BranchId, rot: Rot },
+    CorruptionReported { branch: BranchId, report: Corruption },
     // Recovery after a metadata restore.
     /// Delivers part `part` of `parts` of a drive's inventory. Ignored if `from` predates the current
     /// lineage.
-    Found {
+    Inventory {
         node: NodeId,
         drive: DriveId,
         from: Epoch,
-        openings: Vec<OpenId>,
+        mounts: Vec<MountId>,
         part: u32,
         parts: u32,
-        branches: Vec<FoundBranch>,
+        branches: Vec<BranchInventory>,
     },
     /// Turns a found branch into a volume. Without a name, the name recorded on the drives is used.
     Adopt { branch: BranchId, name: Option<String> },
@@ -390,7 +390,7 @@ pub enum Op {
     /// Declares that a drive will never report its inventory, so recovery stops waiting for it.
     DriveLost { drive: DriveId },
     /// Re-adds a node that joined after the backup was taken, under its original ID.
-    NodeReturn {
+    NodeRejoin {
         node: NodeId,
         name: String,
         zone: String,
@@ -404,9 +404,9 @@ pub enum Op {
     /// power failure.
     LossAccept { volume: VolumeId, reason: String, branches: Vec<BranchId> },
     /// Withdraws an accepted loss once a session is serving, so that it does not apply to later sessions.
-    LossOver { branch: BranchId, epoch: Epoch },
+    LossAcceptanceExpired { branch: BranchId, epoch: Epoch },
     /// Reports that everything up to this generation is drained and flushed, after its seal was aborted.
-    Settled { branch: BranchId, epoch: Epoch, generation: Generation },
+    AbortedSealFlushed { branch: BranchId, epoch: Epoch, generation: Generation },
 
     // Format 16: live migration.
     /// Permits node `to` to open a volume that is attached elsewhere, or revokes the permit if `to` is
@@ -420,19 +420,19 @@ impl Op {
     /// Returns the oldest command format that supports this operation with its current meaning.
     fn format(&self) -> u8 {
         match self {
-            Op::Flatten { .. } | Op::JobCancel { .. } | Op::Cut { .. } => 5,
+            Op::Flatten { .. } | Op::JobCancel { .. } | Op::DetachParent { .. } => 5,
             Op::NodeRegister { .. } => 2,
             // These gained a field in the given format.
             Op::VolumeDelete { .. } => 3,
-            Op::DriveOpened { .. } => 7,
+            Op::DriveMounted { .. } => 7,
             Op::SnapshotCreate { .. }
             | Op::Sealed { .. }
-            | Op::SealCancel { .. }
+            | Op::SealAbort { .. }
             | Op::SnapshotDelete { .. }
             | Op::SnapshotRename { .. }
             | Op::SnapshotProtect { .. }
             | Op::SnapshotLabel { .. }
-            | Op::Kept { .. } => 3,
+            | Op::RetentionListAcked { .. } => 3,
             Op::ForkPoint { .. } | Op::ForkPointDrop { .. } => 4,
             Op::VolumeTrash { .. } | Op::VolumeRestore { .. } | Op::VolumePurge { .. } => 6,
             Op::PolicyCreate { .. }
@@ -442,22 +442,22 @@ impl Op {
             | Op::QuotaSet { .. }
             | Op::PolicyRun { .. } => 7,
             Op::VolumeShrink { .. } | Op::Shrunk { .. } => 9,
-            Op::Lost { .. } => 10,
+            Op::UnflushedLost { .. } => 10,
             Op::SettingSet { setting: Setting::WarnPercent(_) | Setting::CriticalPercent(_) }
             | Op::DriveFill { .. }
             | Op::Balance
-            | Op::Moved { .. } => 11,
-            Op::Rot { .. } | Op::SettingSet { setting: Setting::Scrub(_) } => 11,
+            | Op::MoveFinished { .. } => 11,
+            Op::CorruptionReported { .. } | Op::SettingSet { setting: Setting::Scrub(_) } => 11,
             // Since format 13, `Place` can reassign existing members, and `Adopt` always skips generations.
             Op::Place { .. } | Op::Adopt { .. } => 13,
-            Op::Found { .. } => 19,
-            Op::Discard { .. } | Op::DriveLost { .. } | Op::NodeReturn { .. } => 11,
-            Op::LossOver { .. } => 12,
+            Op::Inventory { .. } => 19,
+            Op::Discard { .. } | Op::DriveLost { .. } | Op::NodeRejoin { .. } => 11,
+            Op::LossAcceptanceExpired { .. } => 12,
             // Since format 17 the command lists the branches.
             Op::LossAccept { .. } => 17,
             // Since format 12 the IDs of removed drives are remembered.
             Op::DriveRemove { .. } | Op::NodeRemove { .. } => 12,
-            Op::Settled { .. } => 14,
+            Op::AbortedSealFlushed { .. } => 14,
             Op::Migrate { .. } | Op::HandOver { .. } => 16,
             // Since format 15 these also open a session.
             Op::VolumeCreate { .. } | Op::CloneCreate { .. } | Op::Rollback { .. } => 15,

@@ -3,13 +3,13 @@
 //! Each refusal has a stable numeric code, an exit code for `blockctl`, and three lines of text: a message, a
 //! cause and a remedy. The texts are in `refusal_text.rs`, and `docs/reference/errors.md` lists the codes.
 
-use crate::api::validate::NameFault;
+use crate::api::validate::NameError;
 use proto::{BranchId, ClusterId, DriveId, Epoch, NodeId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 /// The kind of object that a refusal is about.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-pub enum Noun {
+pub enum ObjectKind {
     /// A volume that is not in the trash.
     Volume,
     /// A machine that runs blockd.
@@ -27,19 +27,19 @@ pub enum Noun {
     /// A branch that was found on drives after a metadata restore.
     Found,
 }
-impl Noun {
+impl ObjectKind {
     /// Returns the term used in messages.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
-            Noun::Volume => "volume",
-            Noun::Node => "node",
-            Noun::Drive => "drive",
-            Noun::Snapshot => "snapshot",
-            Noun::Job => "job",
-            Noun::Trashed => "deleted volume",
-            Noun::Policy => "policy",
-            Noun::Found => "found volume",
+            ObjectKind::Volume => "volume",
+            ObjectKind::Node => "node",
+            ObjectKind::Drive => "drive",
+            ObjectKind::Snapshot => "snapshot",
+            ObjectKind::Job => "job",
+            ObjectKind::Trashed => "deleted volume",
+            ObjectKind::Policy => "policy",
+            ObjectKind::Found => "found volume",
         }
     }
 }
@@ -64,35 +64,35 @@ pub enum AdminRefusal {
     BadSetting { key: String, value: String, low: String, high: String },
     // Invalid arguments.
     /// The name violates the naming rules.
-    BadName { name: String, fault: NameFault },
+    BadName { name: String, fault: NameError },
     /// The volume size is invalid. `nearest` is the closest valid size.
     BadSize { size: u64, nearest: u64 },
     /// The chunk size is not a power of two in `low..=high`.
     BadChunkSize { low: u64, high: u64 },
     /// The number of copies is out of range.
-    BadCopies { copies: u32, most: u8 },
+    BadCopies { copies: u32, max: u8 },
     /// `min_in_sync` is not between 1 and `copies`.
     BadMinInSync { min_in_sync: u32, copies: u8 },
     // Objects.
     /// The object does not exist.
-    NotFound { noun: Noun, name: String },
+    NotFound { noun: ObjectKind, name: String },
     /// The name is already in use.
-    Exists { noun: Noun, name: String },
+    Exists { noun: ObjectKind, name: String },
     // Nodes and drives.
     /// The node or drive cannot be removed because it stores replicas.
-    HoldsReplicas { noun: Noun, name: String, replicas: u64 },
+    HoldsReplicas { noun: ObjectKind, name: String, replicas: u64 },
     /// The drive must be drained before it is removed.
-    NotDrained { noun: Noun, name: String },
+    NotDrained { noun: ObjectKind, name: String },
     /// The node cannot be removed because it holds sessions.
     HoldsSessions { name: String, sessions: u64 },
     /// The node cannot be removed because it is up.
     NodeUp { name: String },
     /// The drive is already registered on another node.
-    OtherNode { drive: DriveId, node: NodeId, name: String },
+    DriveOnOtherNode { drive: DriveId, node: NodeId, name: String },
     /// The drive was removed, and must be reformatted before it is added again.
     DriveRemoved { drive: DriveId },
     /// The drive was rolled back or cloned.
-    StrangerDrive { drive: DriveId },
+    RolledBackDrive { drive: DriveId },
     // Volumes.
     /// The volume cannot be deleted without force because a guest is attached.
     Attached { name: String, node: NodeId, node_name: String, epoch: Epoch },
@@ -110,7 +110,7 @@ pub enum AdminRefusal {
     /// The leader changed, and the request may or may not have been executed.
     OutcomeUnknown,
     /// The node is registered with a different state directory, or with a newer process.
-    OtherProcess {
+    NodeIdentityMismatch {
         name: String,
         node: NodeId,
         /// The registered address.
@@ -121,17 +121,17 @@ pub enum AdminRefusal {
         up: bool,
     },
     /// The node is configured for another cluster, or for none.
-    OtherCluster {
+    ClusterMismatch {
         node: NodeId,
         /// The cluster ID that the node sent, if any.
-        said: Option<ClusterId>,
+        reported: Option<ClusterId>,
         cluster: ClusterId,
     },
     // Snapshots. A snapshot's name has the form `volume@snapshot`.
     /// Another seal of the volume is in progress.
     SealBusy { name: String },
     /// The seal of these volumes was aborted.
-    SealCalledOff { names: Vec<String> },
+    SealAborted { names: Vec<String> },
     /// The sessions of these volumes of a snapshot group are unreachable or not serving yet.
     GroupNotReady { names: Vec<String> },
     /// The snapshot is still being sealed.
@@ -141,7 +141,7 @@ pub enum AdminRefusal {
     /// The snapshot is protected from deletion until the given time (Unix ms).
     Protected { name: String, until_ms: u64 },
     /// Shortening the snapshot's protection requires force.
-    ProtectedLonger { name: String, until_ms: u64 },
+    ProtectionShortened { name: String, until_ms: u64 },
     /// The volume cannot be deleted because it has `count` snapshots.
     HasSnapshots {
         name: String,
@@ -152,9 +152,9 @@ pub enum AdminRefusal {
     /// The snapshot or volume cannot be deleted because clones depend on it.
     HasClones { name: String, clones: Vec<String> },
     /// The volume has reached the system's limit on snapshots.
-    TooManySnapshots { name: String, most: u64 },
+    TooManySnapshots { name: String, max: u64 },
     /// The snapshot group is empty, too large, or lists a volume twice.
-    BadGroup { most: u64 },
+    BadGroup { max: u64 },
     /// A label is invalid, or there are too many.
     BadLabel { key: String },
     /// The requested size `to` of a clone is less than the `size` of its source.
@@ -164,14 +164,14 @@ pub enum AdminRefusal {
     /// The volume cannot be flattened because it has no parent link.
     NotAClone { name: String },
     /// The job cannot be cancelled because it has ended.
-    JobOver { name: String, state: String },
+    JobFinished { name: String, state: String },
     /// The volume's quota is lower than the number of snapshots that it `needs` with its policies.
-    PolicyConflict { policy: String, name: String, needs: u64, most: u32 },
+    PolicyConflict { policy: String, name: String, needs: u64, max: u32 },
     /// A manual snapshot would exceed the volume's quota.
     QuotaFull {
         name: String,
-        most: u32,
-        by_hand: u64,
+        max: u32,
+        manual: u64,
         /// The part of the quota that is reserved for policies.
         reserved: u64,
     },
@@ -180,23 +180,23 @@ pub enum AdminRefusal {
     /// The policy is not attached to the volume.
     PolicyNotAttached { policy: String, name: String },
     /// The policy definition is invalid.
-    BadPolicy { name: String, why: String },
+    BadPolicy { name: String, reason: String },
     /// The volume cannot be restored because another volume has the name.
-    RestoreTaken { name: String, volume: VolumeId },
+    RestoreNameTaken { name: String, volume: VolumeId },
     /// `word` is the name of one volume in the trash, and the ID of the volume named `other`.
     AmbiguousTrashed { word: String, other: String },
     /// blockd and metad use different versions of the control protocol.
-    OtherControl { said: u32, known: u32 },
+    ControlVersionMismatch { node_version: u32, metad_version: u32 },
     /// A guest is attached. Unlike `Attached`, this cannot be overridden with force.
     InUse { name: String, node: NodeId, node_name: String, epoch: Epoch },
     /// A clone cannot shrink, because it inherits its parent's data beyond the new size too.
     ShrinkClone { name: String, parent: String },
     /// The operation conflicts with a running job on the volume.
-    JobRuns { name: String, job: String, kind: String },
+    JobInProgress { name: String, job: String, kind: String },
     /// The volume is frozen after a metadata restore, or the found branch cannot be adopted yet.
-    Frozen { name: String, waits: String },
+    Frozen { name: String, reason: String },
     /// The found branch depends on this other found branch, which must be adopted first.
-    AdoptFirst { name: String, branch: BranchId },
+    ParentNotAdopted { name: String, branch: BranchId },
     /// Like `HasClones`, for a volume in the trash.
     TrashedHasClones { name: String, clones: Vec<String> },
 }
@@ -243,18 +243,18 @@ impl AdminRefusal {
             AdminRefusal::NotDrained { .. } => 1102,
             AdminRefusal::HoldsSessions { .. } => 1103,
             AdminRefusal::NodeUp { .. } => 1104,
-            AdminRefusal::OtherNode { .. } => 1105,
-            AdminRefusal::StrangerDrive { .. } => 1106,
-            AdminRefusal::OtherProcess { .. } => 1107,
-            AdminRefusal::OtherCluster { .. } => 1108,
-            AdminRefusal::OtherControl { .. } => 1109,
+            AdminRefusal::DriveOnOtherNode { .. } => 1105,
+            AdminRefusal::RolledBackDrive { .. } => 1106,
+            AdminRefusal::NodeIdentityMismatch { .. } => 1107,
+            AdminRefusal::ClusterMismatch { .. } => 1108,
+            AdminRefusal::ControlVersionMismatch { .. } => 1109,
             AdminRefusal::DriveRemoved { .. } => 1110,
             AdminRefusal::SealBusy { .. } => 1401,
-            AdminRefusal::SealCalledOff { .. } => 1402,
+            AdminRefusal::SealAborted { .. } => 1402,
             AdminRefusal::GroupNotReady { .. } => 1403,
             AdminRefusal::NotSealed { .. } => 1404,
             AdminRefusal::SnapshotChanged { .. } => 1405,
-            AdminRefusal::Protected { .. } | AdminRefusal::ProtectedLonger { .. } => 1406,
+            AdminRefusal::Protected { .. } | AdminRefusal::ProtectionShortened { .. } => 1406,
             AdminRefusal::HasSnapshots { .. } => 1407,
             AdminRefusal::HasClones { .. } | AdminRefusal::TrashedHasClones { .. } => 1408,
             AdminRefusal::TooManySnapshots { .. } => 1409,
@@ -263,10 +263,10 @@ impl AdminRefusal {
             AdminRefusal::CloneSmaller { .. } => 1501,
             AdminRefusal::NotAClone { .. } => 1502,
             AdminRefusal::NothingInDoubt { .. } => 1218,
-            AdminRefusal::JobOver { .. } => 1503,
-            AdminRefusal::RestoreTaken { .. } => 1504,
+            AdminRefusal::JobFinished { .. } => 1503,
+            AdminRefusal::RestoreNameTaken { .. } => 1504,
             AdminRefusal::AmbiguousTrashed { .. } => 1505,
-            AdminRefusal::JobRuns { .. } => 1506,
+            AdminRefusal::JobInProgress { .. } => 1506,
             AdminRefusal::ShrinkClone { .. } => 1507,
             AdminRefusal::PolicyConflict { .. } => 1601,
             AdminRefusal::QuotaFull { .. } => 1602,
@@ -284,13 +284,13 @@ impl AdminRefusal {
             AdminRefusal::BadCopies { .. } => 1209,
             AdminRefusal::BadMinInSync { .. } => 1210,
             AdminRefusal::Frozen { .. } => 1701,
-            AdminRefusal::AdoptFirst { .. } => 1702,
+            AdminRefusal::ParentNotAdopted { .. } => 1702,
         }
     }
 
     /// Returns the exit code for `blockctl`, one of the constants in [`exit`].
     #[must_use]
-    pub fn exit(&self) -> u8 {
+    pub fn exit_code(&self) -> u8 {
         match self {
             AdminRefusal::UnknownSetting { .. }
             | AdminRefusal::BadSetting { .. }
@@ -306,18 +306,18 @@ impl AdminRefusal {
             AdminRefusal::NotFound { .. } | AdminRefusal::PolicyNotAttached { .. } => exit::NOT_FOUND,
             AdminRefusal::ClusterExists { .. }
             | AdminRefusal::Exists { .. }
-            | AdminRefusal::RestoreTaken { .. }
+            | AdminRefusal::RestoreNameTaken { .. }
             | AdminRefusal::AmbiguousTrashed { .. }
-            | AdminRefusal::OtherNode { .. }
+            | AdminRefusal::DriveOnOtherNode { .. }
             | AdminRefusal::DriveRemoved { .. }
-            | AdminRefusal::OtherProcess { .. }
+            | AdminRefusal::NodeIdentityMismatch { .. }
             | AdminRefusal::SnapshotChanged { .. }
             | AdminRefusal::Changed { .. } => exit::EXISTS,
             AdminRefusal::HoldsReplicas { .. }
             | AdminRefusal::NotDrained { .. }
             | AdminRefusal::HoldsSessions { .. }
             | AdminRefusal::NodeUp { .. }
-            | AdminRefusal::StrangerDrive { .. }
+            | AdminRefusal::RolledBackDrive { .. }
             | AdminRefusal::Attached { .. }
             | AdminRefusal::InUse { .. }
             | AdminRefusal::NotReady { .. }
@@ -330,21 +330,21 @@ impl AdminRefusal {
             | AdminRefusal::PolicyInUse { .. }
             | AdminRefusal::NotAClone { .. }
             | AdminRefusal::NothingInDoubt { .. }
-            | AdminRefusal::JobOver { .. }
+            | AdminRefusal::JobFinished { .. }
             | AdminRefusal::ShrinkClone { .. }
             | AdminRefusal::Frozen { .. }
-            | AdminRefusal::AdoptFirst { .. }
-            | AdminRefusal::JobRuns { .. }
+            | AdminRefusal::ParentNotAdopted { .. }
+            | AdminRefusal::JobInProgress { .. }
             | AdminRefusal::Shrink { .. } => exit::STATE,
             AdminRefusal::Protected { .. }
-            | AdminRefusal::ProtectedLonger { .. }
+            | AdminRefusal::ProtectionShortened { .. }
             | AdminRefusal::BadToken => exit::PERMISSION,
             AdminRefusal::NoCluster
             | AdminRefusal::TooFewDomains { .. }
-            | AdminRefusal::OtherCluster { .. }
-            | AdminRefusal::OtherControl { .. } => exit::PRECONDITION,
+            | AdminRefusal::ClusterMismatch { .. }
+            | AdminRefusal::ControlVersionMismatch { .. } => exit::PRECONDITION,
             AdminRefusal::PlacementOutdated
-            | AdminRefusal::SealCalledOff { .. }
+            | AdminRefusal::SealAborted { .. }
             | AdminRefusal::GroupNotReady { .. } => exit::FAILURE,
             AdminRefusal::TooManySnapshots { .. } | AdminRefusal::QuotaFull { .. } => exit::FULL,
             AdminRefusal::OutcomeUnknown => exit::UNKNOWN_OUTCOME,

@@ -1,16 +1,16 @@
 //! The text that an administrator sees for each refusal: the message, the cause and the remedy.
 //!
-//! The message is a sentence that names the object. The cause and the remedy follow a `cause:` or `fix:`
+//! The message is a sentence that names the object. The cause and the remedy follow a `cause:` or `remedy:`
 //! label, so they start in lowercase. A remedy is a complete `blockctl` command where possible.
 
-use crate::api::refusal::{AdminRefusal, Noun};
+use crate::api::refusal::{AdminRefusal, ObjectKind};
 use proto::text::{format_date, format_size};
 
 impl AdminRefusal {
     /// Returns the first line of the error: the problem, and the object that it concerns.
     #[expect(clippy::too_many_lines, reason = "one match arm per refusal")]
     #[must_use]
-    pub fn what(&self) -> String {
+    pub fn message(&self) -> String {
         match self {
             AdminRefusal::NoCluster => "The cluster is not initialized".into(),
             AdminRefusal::ClusterExists { name } => format!("Cluster {name} already exists"),
@@ -18,33 +18,35 @@ impl AdminRefusal {
             AdminRefusal::UnknownSetting { key, .. } => format!("Unknown setting \"{key}\""),
             AdminRefusal::BadSetting { key, value, .. } => format!("Invalid value \"{value}\" for {key}"),
             AdminRefusal::BadName { name, .. } => format!("Invalid name \"{name}\""),
-            AdminRefusal::NotFound { noun, name } => format!("No such {}: {name}", noun.word()),
-            AdminRefusal::Exists { noun, name } => format!("A {} named {name} already exists", noun.word()),
+            AdminRefusal::NotFound { noun, name } => format!("No such {}: {name}", noun.as_str()),
+            AdminRefusal::Exists { noun, name } => format!("A {} named {name} already exists", noun.as_str()),
             AdminRefusal::OutcomeUnknown => "The outcome of the request is unknown".into(),
             AdminRefusal::HoldsReplicas { noun, name, replicas } => {
-                format!("Cannot remove {} {name}: it holds {replicas} replicas", noun.word())
+                format!("Cannot remove {} {name}: it holds {replicas} replicas", noun.as_str())
             }
             AdminRefusal::NotDrained { noun, name } => {
-                format!("Cannot remove {} {name}: it is in use", noun.word())
+                format!("Cannot remove {} {name}: it is in use", noun.as_str())
             }
             AdminRefusal::HoldsSessions { name, sessions } => {
                 format!("Cannot remove node {name}: it holds {sessions} sessions")
             }
             AdminRefusal::NodeUp { name } => format!("Cannot remove node {name}: it is up"),
-            AdminRefusal::OtherNode { drive, name, .. } => format!("Drive {drive} belongs to node {name}"),
+            AdminRefusal::DriveOnOtherNode { drive, name, .. } => {
+                format!("Drive {drive} belongs to node {name}")
+            }
             AdminRefusal::DriveRemoved { drive } => format!("Drive {drive} was removed from the cluster"),
-            AdminRefusal::StrangerDrive { drive } => format!("Drive {drive} was rolled back or cloned"),
-            AdminRefusal::OtherProcess { name, known, address, .. } => {
+            AdminRefusal::RolledBackDrive { drive } => format!("Drive {drive} was rolled back or cloned"),
+            AdminRefusal::NodeIdentityMismatch { name, known, address, .. } => {
                 format!("The process at {address} is not node {name}, which is registered at {known}")
             }
-            AdminRefusal::OtherCluster { node, said: Some(said), cluster } => {
+            AdminRefusal::ClusterMismatch { node, reported: Some(said), cluster } => {
                 format!("Node {node} belongs to cluster {:032x}, not to {:032x}", said.0, cluster.0)
             }
-            AdminRefusal::OtherCluster { node, said: None, cluster } => {
+            AdminRefusal::ClusterMismatch { node, reported: None, cluster } => {
                 format!("Node {node} has no cluster ID; this cluster is {:032x}", cluster.0)
             }
             AdminRefusal::SealBusy { name } => format!("Another snapshot of volume {name} is in progress"),
-            AdminRefusal::SealCalledOff { names } => {
+            AdminRefusal::SealAborted { names } => {
                 format!("The snapshot of {} was aborted", names.join(", "))
             }
             AdminRefusal::GroupNotReady { names } => {
@@ -52,7 +54,8 @@ impl AdminRefusal {
             }
             AdminRefusal::NotSealed { name } => format!("Snapshot {name} is still being created"),
             AdminRefusal::SnapshotChanged { name } => format!("Snapshot {name} was renamed concurrently"),
-            AdminRefusal::Protected { name, until_ms } | AdminRefusal::ProtectedLonger { name, until_ms } => {
+            AdminRefusal::Protected { name, until_ms }
+            | AdminRefusal::ProtectionShortened { name, until_ms } => {
                 format!("Snapshot {name} is protected until {}", format_date(*until_ms))
             }
             AdminRefusal::HasSnapshots { name, count: 1, .. } => format!("Volume {name} has a snapshot"),
@@ -66,23 +69,25 @@ impl AdminRefusal {
             AdminRefusal::TrashedHasClones { name, .. } => {
                 format!("Volume {name} in the trash has clones")
             }
-            AdminRefusal::TooManySnapshots { name, most } => {
+            AdminRefusal::TooManySnapshots { name, max: most } => {
                 format!("Volume {name} has reached the limit of {most} snapshots")
             }
-            AdminRefusal::BadGroup { most } => format!("A snapshot group needs 1 to {most} distinct volumes"),
+            AdminRefusal::BadGroup { max: most } => {
+                format!("A snapshot group needs 1 to {most} distinct volumes")
+            }
             AdminRefusal::BadLabel { key } => format!("Invalid label \"{key}\""),
             AdminRefusal::CloneSmaller { name, size, to } => {
                 format!("A clone of {name} ({size} bytes) cannot have the smaller size of {to} bytes")
             }
             AdminRefusal::NothingInDoubt { name } => format!("Volume {name} has no data loss to accept"),
             AdminRefusal::NotAClone { name } => format!("Volume {name} has no parent"),
-            AdminRefusal::JobOver { name, state } => format!("Job {name} has already ended ({state})"),
-            AdminRefusal::PolicyConflict { policy, name, needs, most } => {
+            AdminRefusal::JobFinished { name, state } => format!("Job {name} has already ended ({state})"),
+            AdminRefusal::PolicyConflict { policy, name, needs, max: most } => {
                 format!(
                     "Volume {name} has a quota of {most} snapshots, but needs {needs} with policy {policy}"
                 )
             }
-            AdminRefusal::QuotaFull { name, most, .. } => {
+            AdminRefusal::QuotaFull { name, max: most, .. } => {
                 format!("Volume {name} has reached its quota of {most} snapshots")
             }
             AdminRefusal::PolicyInUse { name, .. } => format!("Policy {name} is attached to volumes"),
@@ -90,16 +95,16 @@ impl AdminRefusal {
                 format!("Policy {policy} is not attached to volume {name}")
             }
             AdminRefusal::BadPolicy { name, .. } => format!("Cannot create policy {name}"),
-            AdminRefusal::RestoreTaken { name, .. } => {
+            AdminRefusal::RestoreNameTaken { name, .. } => {
                 format!("Cannot restore the volume: the name {name} is in use")
             }
             AdminRefusal::AmbiguousTrashed { word, .. } => {
                 format!("\"{word}\" matches two volumes in the trash")
             }
-            AdminRefusal::OtherControl { said: 0, known } => {
+            AdminRefusal::ControlVersionMismatch { node_version: 0, metad_version: known } => {
                 format!("This blockd reports no control protocol version; metad uses version {known}")
             }
-            AdminRefusal::OtherControl { said, known } => {
+            AdminRefusal::ControlVersionMismatch { node_version: said, metad_version: known } => {
                 format!("This blockd uses control protocol version {said}; metad uses version {known}")
             }
             AdminRefusal::BadSize { size, .. } => format!("Invalid volume size: {size} bytes"),
@@ -113,13 +118,13 @@ impl AdminRefusal {
                 format!("Refusing to shrink volume {name} from {size} to {to} bytes")
             }
             AdminRefusal::Frozen { name, .. } => format!("Volume {name} is frozen"),
-            AdminRefusal::AdoptFirst { name, branch } => {
+            AdminRefusal::ParentNotAdopted { name, branch } => {
                 format!("Parent volume {name} ({branch}) has not been adopted")
             }
             AdminRefusal::ShrinkClone { name, parent } => {
                 format!("Cannot shrink volume {name}: it depends on {parent}")
             }
-            AdminRefusal::JobRuns { name, job, kind } => {
+            AdminRefusal::JobInProgress { name, job, kind } => {
                 format!("Volume {name} is busy with job {job} ({kind})")
             }
             AdminRefusal::Changed { name } => format!("Volume {name} was modified concurrently"),
@@ -156,26 +161,26 @@ impl AdminRefusal {
             AdminRefusal::NotDrained { .. } => "it must be drained first".into(),
             AdminRefusal::HoldsSessions { .. } => "volumes are attached on the node".into(),
             AdminRefusal::NodeUp { .. } => "a running node would keep serving after its removal".into(),
-            AdminRefusal::OtherNode { node, .. } => {
+            AdminRefusal::DriveOnOtherNode { node, .. } => {
                 format!("it was added on node {node}, and drives cannot move between nodes")
             }
             AdminRefusal::DriveRemoved { .. } => "its replicas were moved to other drives".into(),
-            AdminRefusal::StrangerDrive { .. } => {
+            AdminRefusal::RolledBackDrive { .. } => {
                 "its mount history lacks the last mount that metad recorded, so its replicas cannot \
                  be trusted"
                     .into()
             }
-            AdminRefusal::OtherProcess { up: true, .. } => {
+            AdminRefusal::NodeIdentityMismatch { up: true, .. } => {
                 "the registered node is up, and this process is older or has a different state \
                  directory"
                     .into()
             }
-            AdminRefusal::OtherProcess { .. } => {
+            AdminRefusal::NodeIdentityMismatch { .. } => {
                 "this process is older than the registered one or has a different state directory".into()
             }
-            AdminRefusal::OtherCluster { .. } => "a node ID is valid in only one cluster".into(),
+            AdminRefusal::ClusterMismatch { .. } => "a node ID is valid in only one cluster".into(),
             AdminRefusal::SealBusy { .. } => "a volume takes one snapshot at a time".into(),
-            AdminRefusal::SealCalledOff { .. } => {
+            AdminRefusal::SealAborted { .. } => {
                 "writes were not drained and flushed in time (5 s, or 1 s for a group), or the \
                  volume was deleted"
                     .into()
@@ -184,7 +189,9 @@ impl AdminRefusal {
             AdminRefusal::NotSealed { .. } => "the volume's session is draining and flushing writes".into(),
             AdminRefusal::SnapshotChanged { .. } => "another request changed it first".into(),
             AdminRefusal::Protected { .. } => "a protected snapshot and its volume cannot be deleted".into(),
-            AdminRefusal::ProtectedLonger { .. } => "protection can be extended, but not shortened".into(),
+            AdminRefusal::ProtectionShortened { .. } => {
+                "protection can be extended, but not shortened".into()
+            }
             AdminRefusal::HasSnapshots { count, snapshots, .. } => {
                 let more = if *count > snapshots.len() as u64 { ", ..." } else { "" };
                 format!("snapshots: {}{more}", snapshots.join(", "))
@@ -208,24 +215,26 @@ impl AdminRefusal {
                 "no chunk is blocked waiting for an offline replica after a power failure".into()
             }
             AdminRefusal::NotAClone { .. } => "it is not a clone, or it has been flattened".into(),
-            AdminRefusal::JobOver { .. } => "only a running job can be cancelled".into(),
+            AdminRefusal::JobFinished { .. } => "only a running job can be cancelled".into(),
             AdminRefusal::PolicyConflict { .. } => {
                 "the quota counts both manual snapshots and those that policies retain".into()
             }
-            AdminRefusal::QuotaFull { by_hand, reserved: 0, .. } => {
+            AdminRefusal::QuotaFull { manual: by_hand, reserved: 0, .. } => {
                 format!("it has {by_hand} manual snapshots")
             }
-            AdminRefusal::QuotaFull { by_hand, reserved, .. } => {
+            AdminRefusal::QuotaFull { manual: by_hand, reserved, .. } => {
                 format!("it has {by_hand} manual snapshots, and {reserved} are reserved for its policies")
             }
             AdminRefusal::PolicyInUse { volumes, .. } => volumes.join(", "),
             AdminRefusal::PolicyNotAttached { .. } => "it was never attached, or has been detached".into(),
-            AdminRefusal::BadPolicy { why, .. } => why.clone(),
-            AdminRefusal::RestoreTaken { .. } => "another volume took the name after the deletion".into(),
+            AdminRefusal::BadPolicy { reason, .. } => reason.clone(),
+            AdminRefusal::RestoreNameTaken { .. } => "another volume took the name after the deletion".into(),
             AdminRefusal::AmbiguousTrashed { word, other } => {
                 format!("{word} is the name of one volume and the ID of volume {other}")
             }
-            AdminRefusal::OtherControl { .. } => "blockd and metad must use the same protocol version".into(),
+            AdminRefusal::ControlVersionMismatch { .. } => {
+                "blockd and metad must use the same protocol version".into()
+            }
             AdminRefusal::BadSize { .. } => {
                 "the size must be a multiple of 4 KiB between 1 MiB and 16 TiB".into()
             }
@@ -241,14 +250,14 @@ impl AdminRefusal {
                 "its replicas are still being created, or it has no session yet".into()
             }
             AdminRefusal::Shrink { .. } => "data beyond the new size would be lost".into(),
-            AdminRefusal::Frozen { waits, .. } => format!("metadata was restored: {waits}"),
-            AdminRefusal::AdoptFirst { .. } => {
+            AdminRefusal::Frozen { reason: waits, .. } => format!("metadata was restored: {waits}"),
+            AdminRefusal::ParentNotAdopted { .. } => {
                 "metadata was restored, and contains neither the clone nor its parent".into()
             }
             AdminRefusal::ShrinkClone { .. } => {
                 "a clone inherits its parent's data, including data beyond the new size".into()
             }
-            AdminRefusal::JobRuns { .. } => "the operation conflicts with the running job".into(),
+            AdminRefusal::JobInProgress { .. } => "the operation conflicts with the running job".into(),
             AdminRefusal::Changed { .. } => "another request changed it first".into(),
             AdminRefusal::TooFewDomains { nodes, full, .. } => {
                 format!(
@@ -259,7 +268,7 @@ impl AdminRefusal {
             AdminRefusal::PlacementOutdated => {
                 "the drive failed or was removed before the placement was committed".into()
             }
-            AdminRefusal::BadCopies { most, .. } => format!("the number must be between 1 and {most}"),
+            AdminRefusal::BadCopies { max, .. } => format!("the number must be between 1 and {max}"),
             AdminRefusal::BadMinInSync { copies, .. } => {
                 format!("it must be between 1 and the number of copies ({copies})")
             }
@@ -269,7 +278,7 @@ impl AdminRefusal {
     /// Returns the third line of the error: a command or action that resolves it.
     #[expect(clippy::too_many_lines, reason = "one match arm per refusal")]
     #[must_use]
-    pub fn fix(&self) -> String {
+    pub fn remedy(&self) -> String {
         match self {
             AdminRefusal::NoCluster => "blockctl cluster init".into(),
             AdminRefusal::ClusterExists { .. } => "blockctl cluster status".into(),
@@ -280,46 +289,48 @@ impl AdminRefusal {
                 format!("blockctl cluster config set {key}={}", low.replace(' ', ""))
             }
             AdminRefusal::BadName { .. } => "choose another name, such as vol-1".into(),
-            AdminRefusal::NotFound { noun: Noun::Trashed, .. } => "blockctl volume list --trash".into(),
-            AdminRefusal::NotFound { noun: Noun::Found, .. } => "blockctl cluster orphans".into(),
-            AdminRefusal::NotFound { noun, .. } => format!("blockctl {} list", noun.word()),
-            AdminRefusal::Exists { noun, name } => format!("blockctl {} show {name}", noun.word()),
+            AdminRefusal::NotFound { noun: ObjectKind::Trashed, .. } => "blockctl volume list --trash".into(),
+            AdminRefusal::NotFound { noun: ObjectKind::Found, .. } => "blockctl cluster orphans".into(),
+            AdminRefusal::NotFound { noun, .. } => format!("blockctl {} list", noun.as_str()),
+            AdminRefusal::Exists { noun, name } => format!("blockctl {} show {name}", noun.as_str()),
             AdminRefusal::OutcomeUnknown => {
                 "check whether the request took effect, and retry it if not".into()
             }
-            AdminRefusal::HoldsReplicas { noun: Noun::Node, name, .. }
-            | AdminRefusal::NotDrained { noun: Noun::Node, name } => format!("blockctl node drain {name}"),
+            AdminRefusal::HoldsReplicas { noun: ObjectKind::Node, name, .. }
+            | AdminRefusal::NotDrained { noun: ObjectKind::Node, name } => {
+                format!("blockctl node drain {name}")
+            }
             AdminRefusal::HoldsReplicas { noun, name, .. } | AdminRefusal::NotDrained { noun, name } => {
-                format!("blockctl {} drain {name}", noun.word())
+                format!("blockctl {} drain {name}", noun.as_str())
             }
             AdminRefusal::HoldsSessions { .. } => "move or stop the guests".into(),
             AdminRefusal::NodeUp { .. } => "stop blockd on the node, then remove the node".into(),
-            AdminRefusal::OtherNode { .. } => {
+            AdminRefusal::DriveOnOtherNode { .. } => {
                 "return the drive to that node, or reformat it with --force".into()
             }
             AdminRefusal::DriveRemoved { .. } => "reformat it: blockctl drive add --force=REASON".into(),
-            AdminRefusal::StrangerDrive { drive } => {
+            AdminRefusal::RolledBackDrive { drive } => {
                 format!("blockctl drive drain {drive}, drive remove {drive}, then drive add --force=REASON")
             }
-            AdminRefusal::OtherProcess { node, .. } => format!(
+            AdminRefusal::NodeIdentityMismatch { node, .. } => format!(
                 "remove node_id = {} from its blockd.toml and join with a token, or restore its state_dir",
                 node.0
             ),
-            AdminRefusal::OtherCluster { cluster, .. } => {
+            AdminRefusal::ClusterMismatch { cluster, .. } => {
                 format!(
                     "to use the node in this cluster, set cluster = \"{:032x}\" in its blockd.toml",
                     cluster.0
                 )
             }
             AdminRefusal::SealBusy { .. } => "retry the command".into(),
-            AdminRefusal::SealCalledOff { names } | AdminRefusal::GroupNotReady { names } => {
+            AdminRefusal::SealAborted { names } | AdminRefusal::GroupNotReady { names } => {
                 let volume = names.first().map_or("", |n| n.split('@').next().unwrap_or(n));
                 format!("check blockctl volume show {volume}, then retry")
             }
             AdminRefusal::NotSealed { name } | AdminRefusal::SnapshotChanged { name } => {
                 format!("blockctl snapshot list {}", name.split('@').next().unwrap_or(name))
             }
-            AdminRefusal::Protected { name, .. } | AdminRefusal::ProtectedLonger { name, .. } => {
+            AdminRefusal::Protected { name, .. } | AdminRefusal::ProtectionShortened { name, .. } => {
                 format!("wait, or: blockctl snapshot protect {name} --until none --force=REASON")
             }
             AdminRefusal::HasSnapshots { name, .. } => {
@@ -350,8 +361,8 @@ impl AdminRefusal {
                      or set the quota with --manual-only"
                 )
             }
-            AdminRefusal::QuotaFull { name, most, .. } => {
-                let more = most + 1;
+            AdminRefusal::QuotaFull { name, max, .. } => {
+                let more = max + 1;
                 format!(
                     "delete some snapshots (blockctl snapshot list {name}), or: blockctl volume \
                      quota {name} --snapshots {more}"
@@ -365,7 +376,7 @@ impl AdminRefusal {
             AdminRefusal::BadPolicy { name, .. } => {
                 format!("for example: blockctl policy create {name} --schedule daily --keep-daily 7")
             }
-            AdminRefusal::RestoreTaken { name, volume } => {
+            AdminRefusal::RestoreNameTaken { name, volume } => {
                 format!("blockctl volume restore {volume} --as {name}-restored")
             }
             AdminRefusal::AmbiguousTrashed { word, .. } => {
@@ -376,9 +387,13 @@ impl AdminRefusal {
                 format!("blockctl volume show {name}")
             }
             AdminRefusal::NotAClone { name } => format!("blockctl volume show {name}"),
-            AdminRefusal::JobOver { .. } => "blockctl job list".into(),
-            AdminRefusal::OtherControl { said, known } if said > known => "upgrade metad".into(),
-            AdminRefusal::OtherControl { .. } => "upgrade blockd on this node".into(),
+            AdminRefusal::JobFinished { .. } => "blockctl job list".into(),
+            AdminRefusal::ControlVersionMismatch { node_version, metad_version }
+                if node_version > metad_version =>
+            {
+                "upgrade metad".into()
+            }
+            AdminRefusal::ControlVersionMismatch { .. } => "upgrade blockd on this node".into(),
             AdminRefusal::BadSize { nearest, .. } => format!("the nearest valid size is {nearest} bytes"),
             AdminRefusal::BadChunkSize { .. } => {
                 "omit the option; the default of 256 MiB suits most volumes".into()
@@ -398,9 +413,9 @@ impl AdminRefusal {
                 "start the nodes that are down; if a drive is permanently lost: blockctl drive lost DRIVE"
                     .into()
             }
-            AdminRefusal::AdoptFirst { branch, .. } => format!("blockctl cluster adopt {branch}"),
+            AdminRefusal::ParentNotAdopted { branch, .. } => format!("blockctl cluster adopt {branch}"),
             AdminRefusal::ShrinkClone { name, .. } => format!("blockctl volume flatten {name} --wait"),
-            AdminRefusal::JobRuns { job, .. } => {
+            AdminRefusal::JobInProgress { job, .. } => {
                 format!("blockctl job wait {job}, or: blockctl job cancel {job}")
             }
             AdminRefusal::Changed { name } => format!("blockctl volume show {name}"),

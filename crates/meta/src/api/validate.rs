@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 /// The reason why a name is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize, thiserror::Error)]
-pub enum NameFault {
+pub enum NameError {
     /// The name has no characters.
     #[error("the name is empty")]
     Empty,
@@ -22,7 +22,7 @@ pub enum NameFault {
     Character,
     /// The first or last character is punctuation.
     #[error("a name must begin and end with a letter or a digit")]
-    Edge,
+    FirstOrLast,
 }
 
 /// Checks a name: 1 to 63 ASCII letters, digits, `-`, `_` or `.`, beginning and ending with a letter or
@@ -33,15 +33,15 @@ pub enum NameFault {
 /// Returns [`AdminRefusal::BadName`] with the rule that was violated.
 pub fn check_name(name: &str) -> Result<(), AdminRefusal> {
     let fault = if name.is_empty() {
-        NameFault::Empty
+        NameError::Empty
     } else if name.len() > NAME_MAX {
-        NameFault::TooLong
+        NameError::TooLong
     } else if !name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.')) {
-        NameFault::Character
+        NameError::Character
     } else if !name.starts_with(|c: char| c.is_ascii_alphanumeric())
         || !name.ends_with(|c: char| c.is_ascii_alphanumeric())
     {
-        NameFault::Edge
+        NameError::FirstOrLast
     } else {
         return Ok(());
     };
@@ -109,7 +109,7 @@ pub fn check_labels(labels: &BTreeMap<String, String>) -> Result<(), AdminRefusa
 /// Returns [`AdminRefusal::BadCopies`] or [`AdminRefusal::BadMinInSync`] with the valid range.
 pub fn check_copies(copies: u8, min_in_sync: u8) -> Result<(), AdminRefusal> {
     if !(1..=COPIES_MAX).contains(&copies) {
-        return Err(AdminRefusal::BadCopies { copies: copies.into(), most: COPIES_MAX });
+        return Err(AdminRefusal::BadCopies { copies: copies.into(), max: COPIES_MAX });
     }
     if !(1..=copies).contains(&min_in_sync) {
         return Err(AdminRefusal::BadMinInSync { min_in_sync: min_in_sync.into(), copies });
@@ -144,15 +144,15 @@ mod tests {
             assert_eq!(check_name(good), Ok(()), "{good}");
         }
         for (bad, fault) in [
-            ("", NameFault::Empty),
-            (&"x".repeat(64) as &str, NameFault::TooLong),
-            ("a b", NameFault::Character),
-            ("a@s", NameFault::Character),
-            ("a/b", NameFault::Character),
-            ("\u{e9}", NameFault::Character),
-            ("-a", NameFault::Edge),
-            ("a.", NameFault::Edge),
-            ("..", NameFault::Edge),
+            ("", NameError::Empty),
+            (&"x".repeat(64) as &str, NameError::TooLong),
+            ("a b", NameError::Character),
+            ("a@s", NameError::Character),
+            ("a/b", NameError::Character),
+            ("\u{e9}", NameError::Character),
+            ("-a", NameError::FirstOrLast),
+            ("a.", NameError::FirstOrLast),
+            ("..", NameError::FirstOrLast),
         ] {
             assert_eq!(check_name(bad), Err(AdminRefusal::BadName { name: bad.to_owned(), fault }));
         }
@@ -162,8 +162,8 @@ mod tests {
     fn copies_and_min_in_sync_have_ranges() {
         assert_eq!(check_copies(3, 2), Ok(()));
         assert_eq!(check_copies(1, 1), Ok(()));
-        assert_eq!(check_copies(0, 0), Err(AdminRefusal::BadCopies { copies: 0, most: 5 }));
-        assert_eq!(check_copies(6, 2), Err(AdminRefusal::BadCopies { copies: 6, most: 5 }));
+        assert_eq!(check_copies(0, 0), Err(AdminRefusal::BadCopies { copies: 0, max: 5 }));
+        assert_eq!(check_copies(6, 2), Err(AdminRefusal::BadCopies { copies: 6, max: 5 }));
         assert_eq!(check_copies(2, 3), Err(AdminRefusal::BadMinInSync { min_in_sync: 3, copies: 2 }));
         assert!(
             check_chunk_shift(28).is_ok() && check_chunk_shift(23).is_err() && check_chunk_shift(33).is_err()

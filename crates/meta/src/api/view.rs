@@ -24,7 +24,7 @@ pub enum Health {
 impl Health {
     /// Returns the label shown in `cluster status`.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Health::Ok => "HEALTH_OK",
             Health::Warn => "HEALTH_WARN",
@@ -41,7 +41,7 @@ pub struct HealthCheck {
     /// A stable identifier, such as `NODE_DOWN`.
     pub code: String,
     /// A description of the problem.
-    pub text: String,
+    pub message: String,
     /// When the problem began, if that is known.
     pub since_ms: Option<u64>,
     /// The automatic repair in progress, or the action that the administrator should take.
@@ -72,7 +72,7 @@ pub struct ClusterView {
     /// The number of volumes, excluding the trash.
     pub volumes: u32,
     /// The number of branches with reduced redundancy.
-    pub volumes_unwell: u32,
+    pub volumes_unhealthy: u32,
     /// The raw capacity of all drives.
     pub capacity: u64,
     /// The raw space used on all drives.
@@ -103,9 +103,9 @@ pub struct NodeView {
     /// The node accepts no replicas, and is being emptied.
     pub draining: bool,
     /// How many times in a row the node has gone down.
-    pub falls: u8,
+    pub flap_count: u8,
     /// If the node is alive but kept down by flap damping, the remaining duration.
-    pub held_out_ms: Option<u64>,
+    pub flap_damping_ms: Option<u64>,
     /// The node's drives.
     pub drives: Vec<DriveId>,
     /// The number of replicas on its drives.
@@ -120,7 +120,7 @@ pub struct NodeView {
 
 /// The output of `node ok-to-stop`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct StopView {
+pub struct StopImpactView {
     /// The node's ID.
     pub node: NodeId,
     /// The node's unique name.
@@ -130,43 +130,47 @@ pub struct StopView {
     /// Whether the node is marked up.
     pub up: bool,
     /// The effects on volumes. If this is empty, the node can be stopped safely.
-    pub losses: Vec<StopLoss>,
+    pub impacts: Vec<StopImpact>,
     /// The volumes attached on the node. Their I/O pauses while its blockd is stopped.
     pub guests: Vec<String>,
 }
 
 /// One effect that stopping a node would have on a volume.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct StopLoss {
+pub struct StopImpact {
     /// The volume's name.
     pub volume: String,
     /// The number of affected chunks.
     pub chunks: u32,
     /// How they would be affected.
-    pub what: Loss,
+    pub kind: ImpactKind,
 }
 
 /// The effect on a chunk of stopping a node, most severe first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub enum Loss {
+pub enum ImpactKind {
     /// The node has the only reachable in-sync replica.
-    All,
+    Unavailable,
     /// The other replicas are in doubt after a power failure, and cannot be used without this one.
-    Sound,
+    InDoubt,
     /// Fewer than `min_in_sync` replicas would remain, so writes would block.
-    Writes,
+    BelowMin,
     /// Writes are already blocked, and wait for the replica on this node to resync.
-    Repair,
+    ResyncInterrupted,
 }
-impl Loss {
+impl ImpactKind {
     /// Describes the effect for an administrator.
     #[must_use]
     pub fn text(self) -> &'static str {
         match self {
-            Loss::All => "no other in-sync replica is reachable: reads and writes would block",
-            Loss::Sound => "the other replicas may have lost unflushed writes: reads and writes would block",
-            Loss::Writes => "fewer than min_in_sync replicas would remain: writes would block",
-            Loss::Repair => "writes are already blocked until a replica on this node has resynced",
+            ImpactKind::Unavailable => "no other in-sync replica is reachable: reads and writes would block",
+            ImpactKind::InDoubt => {
+                "the other replicas may have lost unflushed writes: reads and writes would block"
+            }
+            ImpactKind::BelowMin => "fewer than min_in_sync replicas would remain: writes would block",
+            ImpactKind::ResyncInterrupted => {
+                "writes are already blocked until a replica on this node has resynced"
+            }
         }
     }
 }
@@ -197,7 +201,7 @@ pub struct DriveView {
     /// The number of known bad blocks that have not been repaired.
     pub bad_blocks: u64,
     /// The progress of the current scrub in percent. `None` if the node has not reported.
-    pub scrubbed: Option<u8>,
+    pub scrub_percent: Option<u8>,
 }
 
 /// The unhealthy replicas of a volume on one drive.
@@ -212,7 +216,7 @@ pub struct FaultView {
     /// The number of affected chunks.
     pub chunks: u32,
     /// A description of the fault.
-    pub why: String,
+    pub reason: String,
     /// When the fault began, if that is known.
     pub since_ms: Option<u64>,
     /// The automatic repair in progress, or the action that the administrator should take.
@@ -264,11 +268,11 @@ pub struct VolumeView {
     /// One of `healthy`, `degraded`, `unavailable`, `creating`, `growing` and `frozen`.
     pub state: String,
     /// The number of chunks with fewer usable replicas than desired.
-    pub unwell_chunks: u32,
+    pub unhealthy_chunks: u32,
     /// The lowest number of usable in-sync replicas of any chunk.
-    pub least_in_sync: u8,
+    pub lowest_in_sync: u8,
     /// Since when at least one chunk has been unhealthy.
-    pub unwell_since_ms: Option<u64>,
+    pub unhealthy_since_ms: Option<u64>,
     /// The unhealthy replicas, by drive.
     pub faults: Vec<FaultView>,
     /// The current session, if any.
@@ -348,7 +352,7 @@ pub struct SpaceView {
     /// The measurement has not started, because too many others are running.
     pub waiting: bool,
     /// How often the measurement restarted because snapshots were created or deleted.
-    pub again: u32,
+    pub restarts: u32,
     /// The number of chunks in all branches of the volume.
     pub chunks: u64,
     /// The number of chunks processed so far.
@@ -364,13 +368,13 @@ pub struct SpaceView {
     /// The usage of each snapshot and fork point, oldest first. Empty until the measurement has finished.
     pub views: Vec<ViewSpace>,
     /// The space used by one copy of the volume and its snapshots.
-    pub taken: u64,
-    /// The part of `taken` that nothing references and that has not been freed yet.
-    pub unseen: u64,
-    /// Like `taken`, summed over all replicas.
-    pub taken_all: u64,
-    /// Like `unseen`, summed over all replicas.
-    pub unseen_all: u64,
+    pub used: u64,
+    /// The part of `used` that nothing references and that has not been freed yet.
+    pub reclaimable: u64,
+    /// Like `used`, summed over all replicas.
+    pub used_raw: u64,
+    /// Like `reclaimable`, summed over all replicas.
+    pub reclaimable_raw: u64,
     /// The parent of a clone. Its space is not included here.
     pub parent: Option<String>,
 }
@@ -379,7 +383,7 @@ pub struct SpaceView {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ViewBytes {
     /// The space of all extents that the view references.
-    pub seen: u64,
+    pub referenced: u64,
     /// The space of the extents that only this view references.
     pub exclusive: u64,
 }
@@ -394,15 +398,15 @@ pub struct ViewSpace {
     /// The retained generation.
     pub generation: Generation,
     /// The space of all extents that the view references.
-    pub seen: u64,
+    pub referenced: u64,
     /// The space of the extents that only this view references.
     pub exclusive: u64,
     /// The space that deleting this snapshot alone would free. 0 if a clone or rollback depends on it.
-    pub frees: u64,
+    pub freed_on_delete: u64,
     /// The names of the volumes that are cloned from it.
     pub clones: Vec<String>,
     /// The volume itself was rolled back to this generation and depends on it.
-    pub own: bool,
+    pub required_by_volume: bool,
 }
 
 /// The status of a background job.
@@ -413,7 +417,7 @@ pub struct JobView {
     /// One of `flatten`, `shrink`, `drain` and `balance`.
     pub kind: String,
     /// The object that the job works on, such as `volume web`, `node n3` or `all drives`.
-    pub of: String,
+    pub target: String,
     /// One of `running`, `done`, `cancelled`, `aborted` and `failed`.
     pub state: String,
     /// When the job started.
@@ -429,7 +433,7 @@ pub struct JobView {
     /// For a drain, the number of replicas that still have to move.
     pub replicas_left: u64,
     /// Why the job is not progressing, or why it failed. Empty otherwise.
-    pub trouble: String,
+    pub reason: String,
 }
 
 /// The definition and status of a snapshot policy.
@@ -444,7 +448,7 @@ pub struct PolicyView {
     /// Which snapshots are retained.
     pub retention: Retention,
     /// The number of snapshots per volume that the policy retains in the steady state.
-    pub keeps: u64,
+    pub max_snapshots: u64,
     /// When the policy was created.
     pub created_ms: u64,
     /// The volumes that it is attached to.
@@ -456,13 +460,13 @@ pub struct PolicyVolume {
     /// The volume's name.
     pub name: String,
     /// The last slot that was run.
-    pub ran_ms: Option<u64>,
+    pub last_run_ms: Option<u64>,
     /// When the next run is due. In the past if the run is late, and 0 if there is none.
-    pub next_ms: u64,
+    pub next_run_ms: u64,
     /// A run is due and has not happened.
     pub late: bool,
     /// Why the run is late. Empty if it is not.
-    pub waits: String,
+    pub blocked_reason: String,
 }
 
 /// The replicas on one drive that belong to no volume.
@@ -498,7 +502,7 @@ pub struct FoundView {
     /// The number of replicas found.
     pub replicas: u64,
     /// Why the branch cannot be adopted. Empty if it can.
-    pub waits: String,
+    pub blocked_reason: String,
 }
 
 /// A deleted volume that can be restored.
@@ -522,7 +526,7 @@ pub struct TrashView {
 
 /// One line of `volume list`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct VolumeLine {
+pub struct VolumeListEntry {
     /// The volume's ID.
     pub volume: VolumeId,
     /// Its current branch.
@@ -536,7 +540,7 @@ pub struct VolumeLine {
     /// See [`VolumeView::state`].
     pub state: String,
     /// The number of chunks with fewer usable replicas than desired.
-    pub unwell_chunks: u32,
+    pub unhealthy_chunks: u32,
     /// The node on which a guest is attached.
     pub attached: Option<NodeId>,
 }
@@ -553,7 +557,7 @@ pub struct EventView {
     /// The name of the event kind, such as `NodeDown`.
     pub kind: String,
     /// The message for the administrator.
-    pub text: String,
+    pub message: String,
 }
 
 /// A condition for `volume wait --state`.

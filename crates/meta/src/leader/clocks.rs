@@ -67,7 +67,7 @@ impl Service {
         checks.push(HealthCheck {
             health: Health::Warn,
             code: "CLOCK_SKEW".into(),
-            text: format!("The clock of the metad leader is {by} s {direction} the nodes' clocks"),
+            message: format!("The clock of the metad leader is {by} s {direction} the nodes' clocks"),
             since_ms: None,
             action: "synchronize the clocks (NTP); trash expiry and snapshot policies are paused until then"
                 .into(),

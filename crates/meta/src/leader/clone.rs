@@ -7,9 +7,9 @@
 //! with the next leader finds it. A hidden snapshot that no retry claims is removed after a timeout.
 
 use crate::api::admin::{AdminRequest, SnapshotName};
-use crate::api::answer::Answer;
+use crate::api::answer::Response;
 use crate::api::command::{Op, Plan, SnapshotItem};
-use crate::api::refusal::{AdminRefusal, Noun};
+use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::{check_copies, check_name, check_size};
 use crate::leader::planner::placement::Placer;
 use crate::leader::requests::{find_snapshot, find_volume, replicas_per_drive, too_few};
@@ -50,7 +50,7 @@ pub(crate) struct CloneTracker {
 impl CloneTracker {
     pub(crate) fn next_wake(&self) -> Time {
         let queue = self.queue.iter().map(|o| o.since + SNAPSHOT_TIMEOUT);
-        self.unused.values().copied().chain(queue).min().unwrap_or(Time::FAR)
+        self.unused.values().copied().chain(queue).min().unwrap_or(Time::NEVER)
     }
 }
 
@@ -85,7 +85,7 @@ impl Service {
     /// Proposes the request's command, refuses the request, or queues it.
     fn fork_step(&mut self, state: &MetaState, mut queued: QueuedRequest) {
         // A duplicate of the request may have been applied in the meantime.
-        if let Some(Answer::Admin(response)) = queued.id.and_then(|id| state.cached_response(id)) {
+        if let Some(Response::Admin(response)) = queued.id.and_then(|id| state.cached_response(id)) {
             return self.on_admin_result(state, queued.token, response);
         }
         match self.fork_command(state, &mut queued) {
@@ -104,7 +104,7 @@ impl Service {
         let step = match &queued.request {
             AdminRequest::VolumeClone { source, snapshot, name, size, class, prefer, id } => {
                 if state.volume_named(name).is_some() {
-                    return Err(AdminRefusal::Exists { noun: Noun::Volume, name: name.clone() });
+                    return Err(AdminRefusal::Exists { noun: ObjectKind::Volume, name: name.clone() });
                 }
                 check_name(name)?;
                 match snapshot {
@@ -177,7 +177,7 @@ impl Service {
         let shown = name.clone().unwrap_or_else(|| hidden_name(id));
         let item = SnapshotItem { volume, branch, name: shown, id };
         let late = self.now >= queued.since + SNAPSHOT_TIMEOUT;
-        let aborted = || AdminRefusal::SealCalledOff { names: vec![row.name.clone()] };
+        let aborted = || AdminRefusal::SealAborted { names: vec![row.name.clone()] };
         if let Some((point, s)) = state.snapshot_named(volume, &item.name).filter(|(_, s)| s.id == id) {
             return match s.state {
                 SnapshotState::Sealed => Ok(Progress::Ready(point)),
@@ -227,12 +227,12 @@ impl Service {
         (branch, generation): Point,
         safety: Option<Generation>,
     ) -> Result<Op, AdminRefusal> {
-        let seen = state.volumes()[&volume].branch;
-        let row = &state.branches()[&seen];
+        let current_branch = state.volumes()[&volume].branch;
+        let row = &state.branches()[&current_branch];
         let (size, copies) = (state.snapshots()[&(branch, generation)].size, row.class.copies);
         let geometry = Geometry { size, chunk_shift: row.geometry.chunk_shift };
         let plan = self.plan_like(state, branch, copies, geometry, None)?;
-        Ok(Op::Rollback { volume, seen, branch, generation, plan, safety })
+        Ok(Op::Rollback { volume, current_branch, branch, generation, plan, safety })
     }
 
     /// Plans the new branch so that each chunk is on the same drives as the parent's in-sync replicas, where
@@ -246,7 +246,7 @@ impl Service {
         prefer: Option<NodeId>,
     ) -> Result<Plan, AdminRefusal> {
         let drives = |c: proto::Configuration| -> Vec<DriveId> {
-            c.members.iter().filter(|m| m.in_sync()).map(|m| m.place.drive).collect()
+            c.members.iter().filter(|m| m.in_sync()).map(|m| m.location.drive).collect()
         };
         let like: Vec<Vec<DriveId>> =
             state.chunks(parent).map(|all| all.iter().map(|(_, c)| drives(c)).collect()).unwrap_or_default();

@@ -144,7 +144,7 @@ impl Service {
             self.check_sessions(state, node);
         }
         let watched = state.nodes().values().any(|n| n.down.is_none());
-        self.liveness.next_check = if watched { self.now + check_interval(period) } else { Time::FAR };
+        self.liveness.next_check = if watched { self.now + check_interval(period) } else { Time::NEVER };
         self.liveness.heartbeats.retain(|n, _| state.nodes().contains_key(n));
     }
 
@@ -172,13 +172,13 @@ impl Service {
         let silent = self.now.since(last) >= period;
         let isolated_since = self.liveness.isolated_since.get(&id).copied();
         let isolated = isolated_since.is_some_and(|t| !silent && self.now.since(t.max(self.since)) >= period);
-        let seen = node.changes;
+        let expected_changes = node.changes;
         if silent || isolated_since.is_some() {
             self.liveness.stable_since.remove(&id);
         }
         if node.down.is_none() && (silent || isolated) {
-            let cause = if silent { DownCause::Silent } else { DownCause::Isolated };
-            self.propose_internal(ProposalKey::Node(id), Op::NodeDown { node: id, seen, cause });
+            let cause = if silent { DownCause::NoHeartbeat } else { DownCause::Isolated };
+            self.propose_internal(ProposalKey::Node(id), Op::NodeDown { node: id, expected_changes, cause });
             return;
         }
         let Some(heartbeat) = heartbeat.filter(|h| self.now.since(h.at) < period) else { return };
@@ -190,7 +190,7 @@ impl Service {
         let back =
             node.down.is_some() && isolated_since.is_none() && self.hold_down_left(state, id).is_none();
         if process >= node.process && (back || (node.down.is_none() && process > node.process)) {
-            self.propose_internal(ProposalKey::Node(id), Op::NodeUp { node: id, seen, process });
+            self.propose_internal(ProposalKey::Node(id), Op::NodeUp { node: id, expected_changes, process });
         }
     }
 
@@ -199,7 +199,7 @@ impl Service {
         let period = state.settings().node_dead();
         self.liveness.current(self.now, period, id).filter(|_| state.node_down(id))?;
         let stable = self.liveness.stable_since.get(&id).map_or(Span(0), |t| self.now.since(*t));
-        let hold_down = hold_down(state.falls(id));
+        let hold_down = hold_down(state.flap_count(id));
         (stable < hold_down).then(|| Span(hold_down.0 - stable.0))
     }
 
@@ -208,7 +208,7 @@ impl Service {
         let own_drives: Vec<DriveId> = state
             .drives()
             .iter()
-            .filter(|(_, d)| d.node == node && !d.openings.is_empty())
+            .filter(|(_, d)| d.node == node && !d.mounts.is_empty())
             .map(|(i, _)| *i)
             .collect();
         for id in own_drives {
@@ -216,17 +216,20 @@ impl Service {
             let status = self.liveness.drive(node, id);
             let failed = status.is_some_and(|s| s.failed);
             let serves = status.is_some_and(|s| s.serving && !s.failed);
-            let seen = drive.changes;
+            let expected_changes = drive.changes;
             if serves {
                 self.liveness.unserved_since.remove(&id);
-                if drive.down.is_some() && !drive.stranger {
-                    self.propose_internal(ProposalKey::Drive(id), Op::DriveUp { drive: id, seen });
+                if drive.down.is_some() && !drive.rolled_back {
+                    self.propose_internal(
+                        ProposalKey::Drive(id),
+                        Op::DriveUp { drive: id, expected_changes },
+                    );
                 }
                 continue;
             }
             let since = *self.liveness.unserved_since.entry(id).or_insert(now);
             if drive.down.is_none() && (failed || now.since(since) >= period) {
-                self.propose_internal(ProposalKey::Drive(id), Op::DriveDown { drive: id, seen });
+                self.propose_internal(ProposalKey::Drive(id), Op::DriveDown { drive: id, expected_changes });
             }
         }
     }
@@ -242,8 +245,8 @@ impl Service {
             let fill = state.settings().fill(percent, was);
             if fill != was {
                 let percent = u8::try_from(percent).unwrap_or(100);
-                let seen = row.changes;
-                crossed.push((d.drive, Op::DriveFill { drive: d.drive, seen, fill, percent }));
+                let expected_changes = row.changes;
+                crossed.push((d.drive, Op::DriveFill { drive: d.drive, expected_changes, fill, percent }));
             }
         }
         for (drive, op) in crossed {
@@ -291,7 +294,10 @@ impl Service {
                 self.send_job(state, branch);
             }
             if row.is_some_and(|r| !ended && r.loss_accepted && reported.state == SessionState::Serving) {
-                self.propose_internal(ProposalKey::Branch(branch), Op::LossOver { branch, epoch });
+                self.propose_internal(
+                    ProposalKey::Branch(branch),
+                    Op::LossAcceptanceExpired { branch, epoch },
+                );
             }
             if ended {
                 let next = || epoch.next().unwrap_or(epoch);

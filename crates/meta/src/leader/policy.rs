@@ -7,16 +7,16 @@
 
 use crate::api::admin::AdminRequest;
 use crate::api::command::{Op, SnapshotItem};
-use crate::api::refusal::{AdminRefusal, Noun};
+use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::view::{Health, HealthCheck, PolicyView, PolicyVolume};
 use crate::leader::requests::find_volume;
 use crate::leader::service::{ProposalKey, Service};
 use crate::state::MetaState;
-use crate::state::apply::policy::{KEEP_MAX, check_policy, scheduled_snapshot_name};
+use crate::state::apply::policy::{RETAINED_MAX, check_policy, scheduled_snapshot_name};
 use crate::state::changelog::Change;
-use crate::state::model::{Fill, Phase, Policy, PolicyId, PolicyUse};
+use crate::state::model::{Fill, Phase, Policy, PolicyBinding, PolicyId};
 use proto::{BranchId, DriveId, LogIndex, Span, Time, VolumeId};
-use schedule::{Retention, Schedule, jitter, most_kept};
+use schedule::{Retention, Schedule, jitter, max_retained};
 use std::collections::BTreeMap;
 
 /// The longest time between checks, so that changes of the wall clock are noticed.
@@ -45,7 +45,7 @@ impl PolicyScheduler {
         self.refused.remove(&key);
         // `Changed` means that the slot has already run or the binding changed. The next check handles both.
         if let Some(refusal) = refusal.filter(|r| !matches!(r, AdminRefusal::Changed { .. })) {
-            self.refused.insert(key, format!("{}: {}", refusal.what(), refusal.cause()));
+            self.refused.insert(key, format!("{}: {}", refusal.message(), refusal.cause()));
         }
     }
     pub(crate) fn next_wake(&self) -> Time {
@@ -66,9 +66,10 @@ impl Service {
             self.runs.next = now + Span::secs(5);
             return;
         }
-        self.runs.next = if state.policy_uses().is_empty() { Time::FAR } else { now + RECHECK_INTERVAL };
+        self.runs.next =
+            if state.policy_bindings().is_empty() { Time::NEVER } else { now + RECHECK_INTERVAL };
         self.runs.tried.retain(|_, at| now < *at + RETRY_INTERVAL);
-        for (key, binding) in state.policy_uses() {
+        for (key, binding) in state.policy_bindings() {
             let policy = &state.policies()[&key.1];
             if !state.volumes().contains_key(&key.0) {
                 continue;
@@ -115,12 +116,12 @@ impl Service {
     ) -> Result<Op, AdminRefusal> {
         Ok(match request {
             AdminRequest::PolicyCreate { name, schedules, jitter_ms, retention } => {
-                let bad = |why: String| AdminRefusal::BadPolicy { name: name.clone(), why };
+                let bad = |reason: String| AdminRefusal::BadPolicy { name: name.clone(), reason };
                 let parsed = schedules.iter().map(|s| Schedule::parse(s).map_err(|e| bad(e.to_string())));
                 let schedules = parsed.collect::<Result<Vec<_>, _>>()?;
-                let keeps = retained_before_next(&schedules, &retention, self.wall_ms);
-                check_policy(&name, &schedules, &retention, keeps)?;
-                Op::PolicyCreate { name, schedules, jitter_ms, retention, keeps }
+                let max_snapshots = retained_before_next(&schedules, &retention, self.wall_ms);
+                check_policy(&name, &schedules, &retention, max_snapshots)?;
+                Op::PolicyCreate { name, schedules, jitter_ms, retention, max_snapshots }
             }
             AdminRequest::PolicyDelete { name } => Op::PolicyDelete { policy: state.find_policy(&name)? },
             AdminRequest::PolicyAttach { name, volume } => {
@@ -159,11 +160,11 @@ impl Service {
 
     /// Adds a health warning for each run that is long overdue.
     pub(crate) fn run_checks(&self, state: &MetaState, checks: &mut Vec<HealthCheck>) {
-        for (key, binding) in state.policy_uses() {
+        for (key, binding) in state.policy_bindings() {
             let (policy, volume) = (&state.policies()[&key.1], state.volumes().get(&key.0));
             let Some(volume) = volume else { continue };
             // The delay is measured from the first missed slot.
-            let missed = policy.schedules.iter().filter_map(|s| s.next_after(binding.ran_ms)).min();
+            let missed = policy.schedules.iter().filter_map(|s| s.next_after(binding.last_slot_ms)).min();
             let due_ms = missed.unwrap_or(u64::MAX).saturating_add(jitter(key.0.0, policy.jitter_ms));
             if self.wall_ms < due_ms.saturating_add(LATE_MS) {
                 continue;
@@ -171,7 +172,7 @@ impl Service {
             checks.push(HealthCheck {
                 health: Health::Warn,
                 code: "POLICY_LATE".into(),
-                text: format!("Policy {} is overdue on volume {}", policy.name, volume.name),
+                message: format!("Policy {} is overdue on volume {}", policy.name, volume.name),
                 since_ms: Some(due_ms),
                 action: self.late_reason(state, *key),
             });
@@ -180,24 +181,30 @@ impl Service {
 
     fn policy_view(&self, state: &MetaState, id: PolicyId, p: &Policy) -> PolicyView {
         let of = |volume: VolumeId| {
-            let binding = &state.policy_uses()[&(volume, id)];
+            let binding = &state.policy_bindings()[&(volume, id)];
             let name = state.volumes().get(&volume)?.name.clone();
-            let (next_ms, waits) = match due(p, binding, volume, self.wall_ms) {
+            let (next_run_ms, waits) = match due(p, binding, volume, self.wall_ms) {
                 Ok(slot) => {
                     (slot + jitter(volume.0, p.jitter_ms), Some(self.late_reason(state, (volume, id))))
                 }
                 Err(next) => (next.unwrap_or(0), None),
             };
-            let ran = binding.ran_ms > binding.since_ms;
-            let (late, waits) = (waits.is_some(), waits.unwrap_or_default());
-            Some(PolicyVolume { name, ran_ms: ran.then_some(binding.ran_ms), next_ms, late, waits })
+            let ran = binding.last_slot_ms > binding.since_ms;
+            let (late, blocked_reason) = (waits.is_some(), waits.unwrap_or_default());
+            Some(PolicyVolume {
+                name,
+                last_run_ms: ran.then_some(binding.last_slot_ms),
+                next_run_ms,
+                late,
+                blocked_reason,
+            })
         };
         PolicyView {
             name: p.name.clone(),
             schedules: p.schedules.iter().map(|s| s.text().to_owned()).collect(),
             jitter_ms: p.jitter_ms,
             retention: p.retention,
-            keeps: p.keeps,
+            max_snapshots: p.max_snapshots,
             created_ms: p.created_ms,
             volumes: state.policy_volumes(id).filter_map(of).collect(),
         }
@@ -222,14 +229,14 @@ fn obstacle(state: &MetaState, branch: BranchId) -> Option<String> {
 }
 
 /// Returns `Ok` with the slot to run now, or `Err` with the time of the next run, if any (Unix ms).
-fn due(policy: &Policy, binding: &PolicyUse, volume: VolumeId, wall_ms: u64) -> Result<u64, Option<u64>> {
+fn due(policy: &Policy, binding: &PolicyBinding, volume: VolumeId, wall_ms: u64) -> Result<u64, Option<u64>> {
     let delay = jitter(volume.0, policy.jitter_ms);
     let now = wall_ms.saturating_sub(delay);
     let last = policy.schedules.iter().filter_map(|s| s.last_until(now)).max();
-    if let Some(slot) = last.filter(|slot| *slot > binding.ran_ms) {
+    if let Some(slot) = last.filter(|slot| *slot > binding.last_slot_ms) {
         return Ok(slot);
     }
-    let after = now.max(binding.ran_ms);
+    let after = now.max(binding.last_slot_ms);
     Err(policy.schedules.iter().filter_map(|s| s.next_after(after)).min().map(|next| next + delay))
 }
 
@@ -237,17 +244,17 @@ fn due(policy: &Policy, binding: &PolicyUse, volume: VolumeId, wall_ms: u64) -> 
 fn retained_before_next(schedules: &[Schedule], r: &Retention, wall_ms: u64) -> u64 {
     let requested = [r.last, r.hourly, r.daily, r.weekly, r.monthly, r.yearly];
     let requested: u64 = requested.into_iter().map(u64::from).sum();
-    if requested > KEEP_MAX {
+    if requested > RETAINED_MAX {
         // The policy will be refused for exceeding the limit, so an exact count is unnecessary.
         return requested;
     }
-    most_kept(schedules, r, wall_ms).map_or(0, |max| max.saturating_sub(1))
+    max_retained(schedules, r, wall_ms).map_or(0, |max| max.saturating_sub(1))
 }
 
 /// Derives a globally unique snapshot ID without an RNG. The cluster ID is random, and the other inputs are
 /// unique within the cluster.
 fn run_id(state: &MetaState, volume: VolumeId, policy: PolicyId, slot_ms: u64, generation: u32) -> u128 {
-    let cluster = state.head().cluster.as_ref().map_or(0, |c| c.id.0);
+    let cluster = state.header().cluster.as_ref().map_or(0, |c| c.id.0);
     let parts = [volume.0, policy.0, slot_ms, u64::from(generation)];
     parts.into_iter().fold(cluster, |id, part| {
         let mixed = (id ^ u128::from(part)).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);
@@ -257,10 +264,13 @@ fn run_id(state: &MetaState, volume: VolumeId, policy: PolicyId, slot_ms: u64, g
 
 /// Returns the names of the policies that are attached to a volume.
 pub(crate) fn policy_names(state: &MetaState, volume: VolumeId) -> Vec<String> {
-    state.uses_of(volume).filter_map(|p| state.policies().get(&p)).map(|p| p.name.clone()).collect()
+    state.policies_of(volume).filter_map(|p| state.policies().get(&p)).map(|p| p.name.clone()).collect()
 }
 
 /// Returns the policy's name, or its ID if it has been deleted.
 pub(crate) fn policy_label(state: &MetaState, id: PolicyId) -> String {
-    state.policies().get(&id).map_or_else(|| format!("{} {id}", Noun::Policy.word()), |p| p.name.clone())
+    state
+        .policies()
+        .get(&id)
+        .map_or_else(|| format!("{} {id}", ObjectKind::Policy.as_str()), |p| p.name.clone())
 }

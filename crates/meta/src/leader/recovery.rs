@@ -30,13 +30,13 @@ impl InventoryRequests {
 
 impl Service {
     pub(crate) fn request_inventories(&mut self, state: &MetaState) {
-        self.inventory.next = Time::FAR;
+        self.inventory.next = Time::NEVER;
         // Fast path: the metadata was never restored, or all drives have reported.
-        if state.recovery().is_none_or(|r| state.drives().keys().all(|d| r.told.contains(d))) {
+        if state.recovery().is_none_or(|r| state.drives().keys().all(|d| r.reported.contains(d))) {
             return;
         }
         let mut due: BTreeMap<NodeId, Vec<DriveId>> = BTreeMap::new();
-        for drive in state.untold() {
+        for drive in state.unreported_drives() {
             let node = state.drives()[&drive].node;
             let at = self
                 .inventory
@@ -50,7 +50,7 @@ impl Service {
             self.inventory.next = self.inventory.next.min(at.max(self.now + RETRY_INTERVAL));
         }
         for (node, drives) in due {
-            self.push(node, WatchUpdate::Tell { drives, from: state.first_epoch() });
+            self.push(node, WatchUpdate::ReportInventory { drives, min_epoch: state.first_epoch() });
         }
     }
 }

@@ -4,19 +4,19 @@
 //! resolved to IDs, and drives are chosen for new chunks. The command is validated again when it is applied,
 //! because the state may have changed by then.
 
-use crate::api::admin::{AdminAnswer, AdminRequest, Shrink, SnapshotName};
-use crate::api::answer::Answer;
+use crate::api::admin::{AdminRequest, AdminResponse, ShrinkOptions, SnapshotName};
+use crate::api::answer::Response;
 use crate::api::command::{Op, Plan, Replacement};
-use crate::api::refusal::{AdminRefusal, Noun};
+use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::{check_chunk_shift, check_copies, check_name, check_size};
-use crate::leader::planner::placement::{Candidate, Placer, TooFew};
+use crate::leader::planner::placement::{Candidate, Placer, TooFewNodes};
 use crate::leader::service::{Service, Token};
 use crate::state::MetaState;
 use crate::state::chunks::Chunks;
 use crate::state::model::{Class, Phase};
 use crate::state::settings::Setting;
 use proto::control::{
-    HeldReplica, MetaAnswer, MetaRefusal, MetaRequest, VolumeRef, VolumeSummary, WatchUpdate,
+    MetaRefusal, MetaRequest, MetaResponse, StoredReplica, VolumeRef, VolumeSummary, WatchUpdate,
 };
 use proto::limits::CHUNK_SHIFT_DEFAULT;
 use proto::{BranchId, DriveId, Generation, Geometry, NodeId, RequestId, VolumeId};
@@ -30,12 +30,12 @@ impl Service {
         request: MetaRequest,
     ) {
         let refused = match &request {
-            _ if !self.leader => Some(MetaAnswer::Unavailable),
+            _ if !self.leader => Some(MetaResponse::Unavailable),
             MetaRequest::Attach { volume, .. } if is_frozen(state, volume) => {
-                Some(MetaAnswer::Refused(MetaRefusal::Frozen))
+                Some(MetaResponse::Refused(MetaRefusal::Frozen))
             }
             // After a restore, respond as if there were no leader, so that a running session keeps serving.
-            r if session_branch(r).is_some_and(|b| state.is_withheld(b)) => Some(MetaAnswer::Unavailable),
+            r if session_branch(r).is_some_and(|b| state.is_withheld(b)) => Some(MetaResponse::Unavailable),
             _ => None,
         };
         match refused {
@@ -44,12 +44,12 @@ impl Service {
         }
     }
 
-    fn heartbeat(&mut self, state: &MetaState, from: NodeId, request: MetaRequest) -> MetaAnswer {
-        let MetaRequest::Heartbeat { node, process, drives, reaches, sessions } = request else {
+    fn heartbeat(&mut self, state: &MetaState, from: NodeId, request: MetaRequest) -> MetaResponse {
+        let MetaRequest::Heartbeat { node, process, drives, reachable, sessions } = request else {
             unreachable!("the caller matched the variant")
         };
         if node != from || !state.nodes().contains_key(&node) {
-            return MetaAnswer::Refused(MetaRefusal::UnknownNode);
+            return MetaResponse::Refused(MetaRefusal::UnknownNode);
         }
         let missing = drives.iter().any(|d| state.may_be_added_since(d.drive));
         let removed = drives.iter().map(|d| d.drive).find(|d| state.was_removed(*d));
@@ -57,13 +57,13 @@ impl Service {
         self.resyncs.observe(now, state);
         self.resyncs.record_heartbeat(state, &sessions);
         self.note_corruption(&drives);
-        self.liveness.record_heartbeat(now, node, process, drives, reaches, sessions);
+        self.liveness.record_heartbeat(now, node, process, drives, reachable, sessions);
         match removed {
             // This makes the node close the drive.
-            Some(drive) => MetaAnswer::Refused(MetaRefusal::Removed { drive }),
+            Some(drive) => MetaResponse::Refused(MetaRefusal::Removed { drive }),
             // This makes the node register the drive again.
-            None if missing => MetaAnswer::Refused(MetaRefusal::UnknownDrive),
-            None => MetaAnswer::Ok,
+            None if missing => MetaResponse::Refused(MetaRefusal::UnknownDrive),
+            None => MetaResponse::Ok,
         }
     }
 
@@ -73,9 +73,9 @@ impl Service {
                 let response = self.heartbeat(state, from, request);
                 self.respond_to_node(token, response);
             }
-            MetaRequest::Attach { request, volume, node, process, kind, force, after } => {
-                let holder_unheard = self.is_holder_unreachable(state, state.resolve(&volume));
-                let op = Op::Attach { volume, node, process, kind, force, holder_unheard, after };
+            MetaRequest::Attach { request, volume, node, process, kind, force, resume_epoch: after } => {
+                let holder_unreachable = self.is_holder_unreachable(state, state.resolve(&volume));
+                let op = Op::Attach { volume, node, process, kind, force, holder_unreachable, after };
                 self.propose_for_node(token, Some(request), op);
             }
             MetaRequest::Propose { branch, epoch, changes } => {
@@ -86,23 +86,26 @@ impl Service {
             }
             MetaRequest::Views { branch, .. } => self.respond_to_node(token, state.current_views(branch)),
             MetaRequest::Sealed { branch, epoch, generation } => {
-                let after_abort = state.branches().get(&branch).is_some_and(|b| b.has_left(generation));
+                let after_abort =
+                    state.branches().get(&branch).is_some_and(|b| b.is_left_unsealed(generation));
                 let op = match after_abort {
-                    true => Op::Settled { branch, epoch, generation },
+                    true => Op::AbortedSealFlushed { branch, epoch, generation },
                     false => Op::Sealed { branch, epoch, generation },
                 };
                 self.propose_for_node(token, None, op);
             }
             // An acknowledgement that clears nothing needs no command. If a list is still pending, it is sent
             // again.
-            MetaRequest::Kept { drive, branch, index } if state.acks_pending_list(drive, branch, index) => {
-                self.propose_for_node(token, None, Op::Kept { drive, branch, index });
+            MetaRequest::RetentionStored { drive, branch, index }
+                if state.acks_pending_list(drive, branch, index) =>
+            {
+                self.propose_for_node(token, None, Op::RetentionListAcked { drive, branch, index });
             }
-            MetaRequest::Kept { .. } => self.respond_to_node(token, MetaAnswer::Ok),
+            MetaRequest::RetentionStored { .. } => self.respond_to_node(token, MetaResponse::Ok),
             MetaRequest::Detach { .. }
             | MetaRequest::HandOver { .. }
-            | MetaRequest::Lost { .. }
-            | MetaRequest::Cut { .. }
+            | MetaRequest::WritesLost { .. }
+            | MetaRequest::Flattened { .. }
             | MetaRequest::Shrunk { .. } => self.propose_for_node(token, None, session_command(request)),
             MetaRequest::Snapshot { volume, snapshot } => {
                 let response = state.find_snapshot(&volume, &snapshot);
@@ -113,32 +116,36 @@ impl Service {
                 let op = Op::Created { branch, epoch, placement, failed, replacements };
                 self.propose_for_node(token, None, op);
             }
-            MetaRequest::DriveOpened { node, drive, openings, capacity, replicas, path } => {
-                let is_known = |r: &HeldReplica| state.was_placed(r) || state.is_member(drive, r);
+            MetaRequest::DriveMounted { node, drive, mounts, capacity, replicas, path } => {
+                let is_known = |r: &StoredReplica| state.was_placed(r) || state.is_member(drive, r);
                 let unknown = replicas.iter().filter(|r| !is_known(r)).count();
                 let unknown = u32::try_from(unknown).unwrap_or(u32::MAX);
                 let orphans = replicas.into_iter().filter(|r| state.is_orphan(drive, r)).collect();
-                let op = Op::DriveOpened { node, drive, openings, capacity, path, orphans, unknown };
+                let op = Op::DriveMounted { node, drive, mounts, capacity, path, orphans, unknown };
                 self.propose_for_node(token, None, op);
             }
             MetaRequest::Deleted { drive, replicas } => {
-                self.propose_for_node(token, None, Op::Deleted { drive, replicas });
+                self.propose_for_node(token, None, Op::ReplicasDeleted { drive, replicas });
             }
-            MetaRequest::Rot { request, branch, rot } => {
-                self.propose_for_node(token, Some(request), Op::Rot { branch, rot });
+            MetaRequest::Corruption { request, branch, corruption } => {
+                self.propose_for_node(
+                    token,
+                    Some(request),
+                    Op::CorruptionReported { branch, report: corruption },
+                );
             }
-            MetaRequest::Found { branches, .. } if !branches.iter().all(|b| b.geometry.is_possible()) => {
+            MetaRequest::Inventory { branches, .. } if !branches.iter().all(|b| b.geometry.is_valid()) => {
                 // A correct blockd never sends this. Reject it here, because a log entry cannot be taken
                 // back.
-                self.respond_to_node(token, MetaAnswer::Refused(MetaRefusal::UnknownDrive));
+                self.respond_to_node(token, MetaResponse::Refused(MetaRefusal::UnknownDrive));
             }
-            MetaRequest::Found { node, drive, from, openings, part, parts, branches } => {
-                let op = Op::Found { node, drive, from, openings, part, parts, branches };
+            MetaRequest::Inventory { node, drive, min_epoch: from, mounts, part, parts, branches } => {
+                let op = Op::Inventory { node, drive, from, mounts, part, parts, branches };
                 self.propose_for_node(token, None, op);
             }
             MetaRequest::Measured { node, measured } => self.measured(token, (from, node), &measured),
             MetaRequest::Volumes { name } => {
-                let response = MetaAnswer::Volumes(summaries(state, name.as_deref()));
+                let response = MetaResponse::Volumes(summaries(state, name.as_deref()));
                 self.respond_to_node(token, response);
             }
         }
@@ -164,17 +171,17 @@ impl Service {
         let candidates =
             self.candidates(state, 1).into_iter().filter(|c| !failed.contains(&c.drive)).collect();
         let mut placer = Placer::new(candidates);
-        let sets = placer.sets(row.class.copies);
+        let sets = placer.copysets(row.class.copies);
         let mut out = Vec::new();
-        for (chunk, c) in chunks.iter_unwell().filter(|(_, c)| c.number.0 == 0) {
+        for (chunk, c) in chunks.iter_unhealthy().filter(|(_, c)| c.number.0 == 0) {
             let mut drives: Vec<DriveId> =
-                c.members.iter().map(|m| m.place.drive).filter(|d| !failed.contains(d)).collect();
+                c.members.iter().map(|m| m.location.drive).filter(|d| !failed.contains(d)).collect();
             if drives.len() == c.members.len() {
                 continue;
             }
             while drives.len() < usize::from(row.class.copies) {
                 let (nodes, zones) = nodes_and_zones(state, &drives);
-                let Some(d) = placer.one_more_of(&sets, &nodes, &zones, failed) else { break };
+                let Some(d) = placer.place_replica(&sets, &nodes, &zones, failed) else { break };
                 drives.push(d);
             }
             if drives.len() == usize::from(row.class.copies) {
@@ -188,13 +195,13 @@ impl Service {
     pub(crate) fn candidates(&self, state: &MetaState, replicas: u32) -> Vec<Candidate> {
         let usable = state.drives().iter().filter(|(id, d)| {
             let node = state.nodes().get(&d.node);
-            !state.drive_down(**id) && !d.retired && !d.openings.is_empty() && node.is_some_and(|n| !n.drain)
+            !state.drive_down(**id) && !d.retired && !d.mounts.is_empty() && node.is_some_and(|n| !n.drain)
         });
         usable
             .filter_map(|(id, d)| {
                 let (capacity, used) = self.liveness.space(d.node, *id).unwrap_or((d.capacity, 0));
                 let full = used.saturating_mul(100) >= capacity.saturating_mul(state.settings().full_percent)
-                    || self.liveness.drive(d.node, *id).is_some_and(|d| d.replicas_left <= replicas);
+                    || self.liveness.drive(d.node, *id).is_some_and(|d| d.free_replica_slots <= replicas);
                 (!full).then(|| Candidate {
                     drive: *id,
                     node: d.node,
@@ -216,7 +223,7 @@ impl Service {
         if !self.leader {
             return self.respond_not_leader(token);
         }
-        if let Some(Answer::Admin(response)) = id.and_then(|id| state.cached_response(id)) {
+        if let Some(Response::Admin(response)) = id.and_then(|id| state.cached_response(id)) {
             return self.on_admin_result(state, token, response);
         }
         if let AdminRequest::SnapshotCreate { .. } = request {
@@ -280,20 +287,20 @@ impl Service {
             AdminRequest::Adopt { .. }
             | AdminRequest::Discard { .. }
             | AdminRequest::DriveLost { .. }
-            | AdminRequest::NodeReturn { .. } => command(recovery_command(request)),
+            | AdminRequest::NodeRejoin { .. } => command(recovery_command(request)),
             AdminRequest::VolumeFlatten { name } => command(flatten(state, &name)?),
             AdminRequest::JobCancel { job } => command(Op::JobCancel { job }),
             AdminRequest::Balance => command(Op::Balance),
             AdminRequest::VolumeMigrate { .. } => command(migrate(state, request)?),
             AdminRequest::VolumeReconnect { name } => {
-                self.reconnect(state, &name).map(|done| Decided::Answer(AdminAnswer::Waited(done)))
+                self.reconnect(state, &name).map(|done| Decided::Answer(AdminResponse::ConditionMet(done)))
             }
             AdminRequest::VolumeVerify { name, request } => {
                 self.verify(state, &name, request).map(Decided::Answer)
             }
             AdminRequest::VolumeSpace { name, request } => {
                 let view = self.measure_space(state, &name, request)?;
-                Ok(Decided::Answer(AdminAnswer::Space(Box::new(view))))
+                Ok(Decided::Answer(AdminResponse::Space(Box::new(view))))
             }
             AdminRequest::PolicyCreate { .. }
             | AdminRequest::PolicyDelete { .. }
@@ -322,7 +329,7 @@ impl Service {
         check_copies(class.copies, class.min_in_sync)?;
         // No plan is needed if `apply` will refuse. The refusal is left to `apply`, which recognizes
         // duplicate requests.
-        let plan = if state.head().cluster.is_none() || state.volume_named(&name).is_some() {
+        let plan = if state.header().cluster.is_none() || state.volume_named(&name).is_some() {
             Plan::default()
         } else {
             self.plan(state, class.copies, geometry.chunks(), geometry.chunk_shift, prefer)?
@@ -335,14 +342,14 @@ impl Service {
         state: &MetaState,
         name: &str,
         size: u64,
-        shrink: Option<Shrink>,
+        shrink: Option<ShrinkOptions>,
     ) -> Result<Op, AdminRefusal> {
         check_size(size)?;
         let volume = find_volume(state, name)?;
         let branch = state.volumes()[&volume].branch;
         let row = &state.branches()[&branch];
         let from = row.geometry.size;
-        if let Some(Shrink { discard }) = shrink.filter(|_| size < from) {
+        if let Some(ShrinkOptions { discard }) = shrink.filter(|_| size < from) {
             return Ok(Op::VolumeShrink { volume, branch, from, to: size, discard });
         }
         let geometry = Geometry { size, ..row.geometry };
@@ -391,14 +398,14 @@ impl Service {
         state: &MetaState,
         name: &str,
         request: RequestId,
-    ) -> Result<AdminAnswer, AdminRefusal> {
+    ) -> Result<AdminResponse, AdminRefusal> {
         let volume = find_volume(state, name)?;
         let branch = state.volumes()[&volume].branch;
         let row = &state.branches()[&branch];
         match row.session.filter(|s| !state.node_down(s.node)) {
-            Some(session) if row.pending().is_none() => {
+            Some(session) if row.pending_placement().is_none() => {
                 self.push(session.node, WatchUpdate::Verify { branch, request });
-                Ok(AdminAnswer::Verifying { node: session.node })
+                Ok(AdminResponse::Verifying { node: session.node })
             }
             _ => {
                 self.planner.want_session(branch, self.now);
@@ -413,9 +420,11 @@ fn session_command(request: MetaRequest) -> Op {
     match request {
         MetaRequest::Detach { branch, epoch, clean } => Op::Detach { branch, epoch, clean },
         MetaRequest::HandOver { branch, epoch, to } => Op::HandOver { branch, epoch, to },
-        MetaRequest::Lost { branch, epoch } => Op::Lost { branch, epoch },
-        MetaRequest::Cut { branch, epoch, job } => Op::Cut { branch, epoch, job },
-        MetaRequest::Shrunk { branch, epoch, job, written } => Op::Shrunk { branch, epoch, job, written },
+        MetaRequest::WritesLost { branch, epoch } => Op::UnflushedLost { branch, epoch },
+        MetaRequest::Flattened { branch, epoch, job } => Op::DetachParent { branch, epoch, job },
+        MetaRequest::Shrunk { branch, epoch, job, last_written: written } => {
+            Op::Shrunk { branch, epoch, job, written }
+        }
         _ => unreachable!("not a session request"),
     }
 }
@@ -430,8 +439,8 @@ fn session_branch(request: &MetaRequest) -> Option<BranchId> {
         | MetaRequest::Created { branch, .. }
         | MetaRequest::Views { branch, .. }
         | MetaRequest::Sealed { branch, .. }
-        | MetaRequest::Cut { branch, .. }
-        | MetaRequest::Lost { branch, .. }
+        | MetaRequest::Flattened { branch, .. }
+        | MetaRequest::WritesLost { branch, .. }
         | MetaRequest::Shrunk { branch, .. } => Some(*branch),
         _ => None,
     }
@@ -461,8 +470,8 @@ fn recovery_command(request: AdminRequest) -> Op {
         AdminRequest::Adopt { branch, name } => Op::Adopt { branch, name },
         AdminRequest::Discard { branch } => Op::Discard { branch },
         AdminRequest::DriveLost { drive } => Op::DriveLost { drive },
-        AdminRequest::NodeReturn { node, name, zone, address, identity, process } => {
-            Op::NodeReturn { node, name, zone, address, identity, process }
+        AdminRequest::NodeRejoin { node, name, zone, address, identity, process } => {
+            Op::NodeRejoin { node, name, zone, address, identity, process }
         }
         _ => unreachable!("the caller matched the variant"),
     }
@@ -492,11 +501,11 @@ fn flatten(state: &MetaState, name: &str) -> Result<Op, AdminRefusal> {
 /// Translates a request to delete, restore or purge a volume.
 fn trash_command(state: &MetaState, request: AdminRequest) -> Result<Op, AdminRefusal> {
     match request {
-        AdminRequest::VolumeDelete { name, force, with_snapshots, now, despite_clones } => {
+        AdminRequest::VolumeDelete { name, force, with_snapshots, skip_trash, allow_clones } => {
             let volume = find_volume(state, &name)?;
-            let to_trash = !now && (despite_clones || state.settings().trash_ms > 0);
+            let to_trash = !skip_trash && (allow_clones || state.settings().trash_ms > 0);
             Ok(if to_trash {
-                Op::VolumeTrash { volume, force, with_snapshots, despite_clones }
+                Op::VolumeTrash { volume, force, with_snapshots, allow_clones }
             } else {
                 Op::VolumeDelete { volume, force, with_snapshots }
             })
@@ -537,7 +546,7 @@ fn snapshot_command(state: &MetaState, request: AdminRequest) -> Result<Op, Admi
 }
 
 /// Builds the refusal for a failed placement. `accepting` is the number of drives that accept new replicas.
-pub(crate) fn too_few(state: &MetaState, copies: u8, few: TooFew, accepting: usize) -> AdminRefusal {
+pub(crate) fn too_few(state: &MetaState, copies: u8, few: TooFewNodes, accepting: usize) -> AdminRefusal {
     let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
     let usable = state.drives().keys().filter(|d| !state.drive_down(**d)).count();
     AdminRefusal::TooFewDomains {
@@ -550,7 +559,7 @@ pub(crate) fn too_few(state: &MetaState, copies: u8, few: TooFew, accepting: usi
 
 /// The result of handling an administrative request: an immediate response, or a command to propose.
 enum Decided {
-    Answer(AdminAnswer),
+    Answer(AdminResponse),
     Command(Op),
 }
 
@@ -577,14 +586,14 @@ pub(crate) fn find_node(state: &MetaState, word: &str) -> Result<NodeId, AdminRe
     state
         .node_named(word)
         .or_else(by_number)
-        .ok_or_else(|| AdminRefusal::NotFound { noun: Noun::Node, name: word.to_owned() })
+        .ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Node, name: word.to_owned() })
 }
 
 pub(crate) fn find_volume(state: &MetaState, name: &str) -> Result<VolumeId, AdminRefusal> {
     state
         .volume_named(name)
         .map(|(id, _)| id)
-        .ok_or_else(|| AdminRefusal::NotFound { noun: Noun::Volume, name: name.to_owned() })
+        .ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Volume, name: name.to_owned() })
 }
 
 /// Looks up a visible snapshot, and returns its key and name.
@@ -595,7 +604,8 @@ pub(crate) fn find_snapshot(
     let volume = find_volume(state, &name.volume)?;
     let found = state.snapshot_named(volume, &name.snapshot).filter(|(_, s)| !s.hidden);
     let full = || format!("{}@{}", name.volume, name.snapshot);
-    let (key, row) = found.ok_or_else(|| AdminRefusal::NotFound { noun: Noun::Snapshot, name: full() })?;
+    let (key, row) =
+        found.ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name: full() })?;
     Ok((key, row.name.clone()))
 }
 

@@ -12,8 +12,8 @@
 //!   the read arrived.
 //! - All effects are drained before the next event.
 
-use crate::api::admin::{AdminAnswer, AdminRequest};
-use crate::api::answer::Answer;
+use crate::api::admin::{AdminRequest, AdminResponse};
+use crate::api::answer::Response;
 use crate::api::command::{Command, Op};
 use crate::api::refusal::AdminRefusal;
 use crate::leader::clocks::Clocks;
@@ -30,7 +30,7 @@ use crate::leader::trash::TrashTimer;
 use crate::leader::watch::Watch;
 use crate::state::MetaState;
 use crate::state::model::PolicyId;
-use proto::control::{MetaAnswer, MetaRequest, WatchUpdate};
+use proto::control::{MetaRequest, MetaResponse, WatchUpdate};
 use proto::{LogIndex, NodeId, ProcessNumber, RequestId, Time};
 use std::collections::{BTreeMap, VecDeque};
 
@@ -70,7 +70,7 @@ pub enum ServiceEvent {
         /// The command's position in the log.
         index: LogIndex,
         /// The result of applying the command.
-        answer: Answer,
+        response: Response,
     },
     /// A proposal was rejected, or its outcome is unknown because leadership was lost.
     ProposalFailed {
@@ -117,19 +117,19 @@ pub enum ServiceEffect {
         command: Command,
     },
     /// Respond to a node's request.
-    AnswerNode {
+    RespondToNode {
         /// The token of the request.
         token: Token,
         /// The response to send.
-        answer: MetaAnswer,
+        response: MetaResponse,
     },
     /// Respond to an administrator's request.
-    AnswerAdmin {
+    RespondToAdmin {
         /// The token of the request.
         token: Token,
         /// The response to send. `None` means that this metad is not the leader, and the client must try
         /// another.
-        answer: Option<Result<AdminAnswer, AdminRefusal>>,
+        response: Option<Result<AdminResponse, AdminRefusal>>,
     },
     /// Send an update on a node's watch stream. It may be dropped if the stream is closed.
     Push {
@@ -221,7 +221,7 @@ impl Service {
         match event {
             ServiceEvent::Node { from, token, request } => self.node_request(state, from, token, request),
             ServiceEvent::Admin { token, id, request } => self.admin_request(state, token, id, request),
-            ServiceEvent::Applied { proposal, answer, .. } => self.applied(state, proposal, answer),
+            ServiceEvent::Applied { proposal, response, .. } => self.applied(state, proposal, response),
             ServiceEvent::ProposalFailed { proposal } => self.failed(proposal),
             ServiceEvent::BecameLeader => {
                 self.leader = true;
@@ -272,7 +272,7 @@ impl Service {
     #[must_use]
     pub fn next_wake(&self) -> Time {
         if !self.leader {
-            return Time::FAR;
+            return Time::NEVER;
         }
         let seals = self
             .seals
@@ -338,26 +338,29 @@ impl Service {
         self.internal.values().any(|k| *k == key)
     }
 
-    fn applied(&mut self, state: &MetaState, proposal: Proposal, response: Answer) {
+    fn applied(&mut self, state: &MetaState, proposal: Proposal, response: Response) {
         let internal = self.internal.remove(&proposal);
         self.seals.ended(proposal);
-        if let (Some(ProposalKey::PolicyRun(volume, policy)), Answer::Admin(response)) = (internal, &response)
+        if let (Some(ProposalKey::PolicyRun(volume, policy)), Response::Admin(response)) =
+            (internal, &response)
         {
             self.runs.decided((volume, policy), response.as_ref().err());
         }
         match (self.pending.remove(&proposal), response) {
-            (Some(Waiter::Node(token)), Answer::Node(response)) => self.respond_to_node(token, response),
-            (Some(Waiter::Node(token)), Answer::Planned(_)) => self.respond_to_node(token, MetaAnswer::Ok),
-            (Some(Waiter::Admin(token)), Answer::Admin(response)) => {
+            (Some(Waiter::Node(token)), Response::Node(response)) => self.respond_to_node(token, response),
+            (Some(Waiter::Node(token)), Response::Internal(_)) => {
+                self.respond_to_node(token, MetaResponse::Ok)
+            }
+            (Some(Waiter::Admin(token)), Response::Admin(response)) => {
                 self.on_admin_result(state, token, response)
             }
             (Some(Waiter::Internal) | None, _) => {}
             (Some(waiter), response) => {
                 // The client reused a request ID for a different kind of request, so the cached response does
                 // not fit.
-                debug_assert!(!matches!(response, Answer::Planned(_)), "internal response for {waiter:?}");
+                debug_assert!(!matches!(response, Response::Internal(_)), "internal response for {waiter:?}");
                 match waiter {
-                    Waiter::Node(token) => self.respond_to_node(token, MetaAnswer::Unavailable),
+                    Waiter::Node(token) => self.respond_to_node(token, MetaResponse::Unavailable),
                     Waiter::Admin(token) => self.respond_to_admin(token, Err(AdminRefusal::OutcomeUnknown)),
                     Waiter::Internal => {}
                 }
@@ -370,7 +373,7 @@ impl Service {
         self.internal.remove(&proposal);
         self.seals.ended(proposal);
         match self.pending.remove(&proposal) {
-            Some(Waiter::Node(token)) => self.respond_to_node(token, MetaAnswer::Unavailable),
+            Some(Waiter::Node(token)) => self.respond_to_node(token, MetaResponse::Unavailable),
             Some(Waiter::Admin(token)) => self.respond_to_admin(token, Err(AdminRefusal::OutcomeUnknown)),
             Some(Waiter::Internal) | None => {}
         }
@@ -378,14 +381,14 @@ impl Service {
 
     // Responses.
 
-    pub(crate) fn respond_to_node(&mut self, token: Token, answer: MetaAnswer) {
-        self.effects.push_back(ServiceEffect::AnswerNode { token, answer });
+    pub(crate) fn respond_to_node(&mut self, token: Token, response: MetaResponse) {
+        self.effects.push_back(ServiceEffect::RespondToNode { token, response });
     }
-    pub(crate) fn respond_to_admin(&mut self, token: Token, response: Result<AdminAnswer, AdminRefusal>) {
-        self.effects.push_back(ServiceEffect::AnswerAdmin { token, answer: Some(response) });
+    pub(crate) fn respond_to_admin(&mut self, token: Token, response: Result<AdminResponse, AdminRefusal>) {
+        self.effects.push_back(ServiceEffect::RespondToAdmin { token, response: Some(response) });
     }
     pub(crate) fn respond_not_leader(&mut self, token: Token) {
-        self.effects.push_back(ServiceEffect::AnswerAdmin { token, answer: None });
+        self.effects.push_back(ServiceEffect::RespondToAdmin { token, response: None });
     }
     pub(crate) fn push(&mut self, node: NodeId, update: WatchUpdate) {
         self.effects.push_back(ServiceEffect::Push { node, update });

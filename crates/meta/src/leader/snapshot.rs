@@ -7,8 +7,8 @@
 //! Nothing here needs to survive a leader change. A new leader times each seal from when it first sees it,
 //! and a client that gets "outcome unknown" retries with the same request ID.
 
-use crate::api::admin::{AdminAnswer, AdminRequest, SnapshotOrder};
-use crate::api::answer::Answer;
+use crate::api::admin::{AdminRequest, AdminResponse, SnapshotSpec};
+use crate::api::answer::Response;
 use crate::api::command::{Op, SnapshotItem};
 use crate::api::refusal::AdminRefusal;
 use crate::leader::requests::find_volume;
@@ -17,7 +17,7 @@ use crate::leader::status::snapshot_view;
 use crate::state::MetaState;
 use crate::state::model::SnapshotState;
 use proto::control::SessionState;
-use proto::limits::HEARTBEAT;
+use proto::limits::HEARTBEAT_INTERVAL;
 use proto::{BranchId, Generation, LogIndex, RequestId, Span, Time};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -61,7 +61,7 @@ impl SealTracker {
     }
     pub(crate) fn next_wake(&self) -> Time {
         let queued = self.queue.iter().map(|o| o.since + queue_timeout(&o.request));
-        self.in_flight.values().map(|(_, due)| *due).chain(queued).min().unwrap_or(Time::FAR)
+        self.in_flight.values().map(|(_, due)| *due).chain(queued).min().unwrap_or(Time::NEVER)
     }
 }
 
@@ -79,10 +79,10 @@ impl Service {
         &mut self,
         state: &MetaState,
         token: Token,
-        response: Result<AdminAnswer, AdminRefusal>,
+        response: Result<AdminResponse, AdminRefusal>,
     ) {
         match response {
-            Ok(AdminAnswer::SnapshotsMade { keys }) => match final_response(state, &keys) {
+            Ok(AdminResponse::SnapshotsStarted { keys }) => match final_response(state, &keys) {
                 Some(response) => self.respond_to_admin(token, response),
                 None => self.seals.waiting.push((token, keys)),
             },
@@ -106,7 +106,7 @@ impl Service {
     /// Proposes or refuses the request, or returns it if it has to wait.
     fn try_propose(&mut self, state: &MetaState, queued: QueuedRequest) -> Option<QueuedRequest> {
         // A duplicate of the request may have been applied in the meantime.
-        if let Some(Answer::Admin(response)) = queued.id.and_then(|id| state.cached_response(id)) {
+        if let Some(Response::Admin(response)) = queued.id.and_then(|id| state.cached_response(id)) {
             self.on_admin_result(state, queued.token, response);
             return None;
         }
@@ -165,7 +165,7 @@ impl Service {
     fn can_seal_now(&self, state: &MetaState, branch: BranchId) -> bool {
         let row = &state.branches()[&branch];
         let Some(session) = row.session else { return row.clean };
-        let alive = self.liveness.current(self.now, Span(HEARTBEAT.0 * 2), session.node).is_some();
+        let alive = self.liveness.current(self.now, Span(HEARTBEAT_INTERVAL.0 * 2), session.node).is_some();
         let status = self.liveness.session(session.node, branch, row.epoch);
         alive && status.is_some_and(|s| s.state == SessionState::Serving)
     }
@@ -175,7 +175,7 @@ impl Service {
             self.seals.seen = state.applied();
             self.notice_seals(state);
             for (token, keys) in std::mem::take(&mut self.seals.waiting) {
-                self.on_admin_result(state, token, Ok(AdminAnswer::SnapshotsMade { keys }));
+                self.on_admin_result(state, token, Ok(AdminResponse::SnapshotsStarted { keys }));
             }
         }
         self.abort_overdue_seals(state);
@@ -208,7 +208,7 @@ impl Service {
             let group = state.branches().get(&branch).and_then(|r| r.sealing).and_then(|s| s.group);
             // One command aborts the whole group.
             if group.is_none_or(|g| groups.insert(g)) {
-                self.propose_internal(ProposalKey::Seal(branch), Op::SealCancel { branch, generation });
+                self.propose_internal(ProposalKey::Seal(branch), Op::SealAbort { branch, generation });
             }
         }
     }
@@ -226,18 +226,18 @@ impl Service {
 }
 
 /// Returns the response once all snapshots are sealed or any is gone, and `None` until then.
-fn final_response(state: &MetaState, keys: &[Key]) -> Option<Result<AdminAnswer, AdminRefusal>> {
+fn final_response(state: &MetaState, keys: &[Key]) -> Option<Result<AdminResponse, AdminRefusal>> {
     let rows: Vec<_> = keys.iter().map(|key| state.snapshots().get(key)).collect();
     if rows.iter().any(Option::is_none) {
         let names = keys.iter().map(|(b, _)| state.branch_name(*b)).collect();
-        return Some(Err(AdminRefusal::SealCalledOff { names }));
+        return Some(Err(AdminRefusal::SealAborted { names }));
     }
     let all = rows.iter().flatten().all(|s| s.state == SnapshotState::Sealed);
-    all.then(|| Ok(AdminAnswer::Snapshots(keys.iter().filter_map(|k| snapshot_view(state, *k)).collect())))
+    all.then(|| Ok(AdminResponse::Snapshots(keys.iter().filter_map(|k| snapshot_view(state, *k)).collect())))
 }
 
-fn snapshot_items(state: &MetaState, specs: &[SnapshotOrder]) -> Result<Vec<SnapshotItem>, AdminRefusal> {
-    let item = |o: &SnapshotOrder| {
+fn snapshot_items(state: &MetaState, specs: &[SnapshotSpec]) -> Result<Vec<SnapshotItem>, AdminRefusal> {
+    let item = |o: &SnapshotSpec| {
         let volume = find_volume(state, &o.name.volume)?;
         let branch = state.volumes()[&volume].branch;
         Ok(SnapshotItem { volume, branch, name: o.name.snapshot.clone(), id: o.id })

@@ -20,13 +20,13 @@ use crate::leader::requests::find_volume;
 use crate::leader::service::{Service, Token};
 use crate::state::MetaState;
 use crate::state::model::Branch;
-use proto::control::{MetaAnswer, WatchUpdate};
+use proto::control::{MetaResponse, WatchUpdate};
 use proto::limits::EXTENT;
 use proto::message::{Usage, ViewUsage};
-use proto::space::{Measure, MeasureId, Measured, MeasuredReplica};
+use proto::space::{MeasureId, MeasureRequest, MeasureResult, MeasuredReplica};
 use proto::{
-    BranchId, ChunkIndex, Configuration, Generation, Generations, ListIndex, Member, NodeId, RequestId, Span,
-    Time, VolumeId,
+    BranchId, ChunkIndex, CommitIndex, Configuration, Generation, Generations, Member, NodeId, RequestId,
+    Span, Time, VolumeId,
 };
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -56,7 +56,7 @@ struct Measurement {
     /// The client has been sent the final result.
     result_delivered: bool,
     /// The version of the state when counting started. It distinguishes responses from before a restart.
-    begun: ListIndex,
+    begun: CommitIndex,
     /// The number of restarts caused by snapshot changes.
     restarts: u32,
     /// The volume's branches, oldest first.
@@ -95,7 +95,7 @@ struct BranchUsage {
 
 #[derive(Debug)]
 struct PendingRequest {
-    request: Measure,
+    request: MeasureRequest,
     /// The number of chunks that this node breaks down by view.
     chunks: u32,
     send_at: Time,
@@ -106,7 +106,7 @@ impl BranchUsage {
     fn new(state: &MetaState, branch: BranchId) -> BranchUsage {
         BranchUsage {
             branch,
-            kept: state.kept(branch),
+            kept: state.retained(branch),
             named: state.is_named(branch),
             views: Usage::default(),
             taken: 0,
@@ -145,13 +145,13 @@ impl Measurement {
     /// Returns whether the volume still has the branches and views that this measurement counts.
     fn matches_views(&self, state: &MetaState) -> bool {
         let same =
-            |c: &BranchUsage, b| c.branch == b && c.named == state.is_named(b) && c.kept == state.kept(b);
+            |c: &BranchUsage, b| c.branch == b && c.named == state.is_named(b) && c.kept == state.retained(b);
         let mut now = state.branches_of(self.volume);
         self.branches.iter().all(|c| now.next().is_some_and(|b| same(c, b))) && now.next().is_none()
     }
     fn next_wake(&self) -> Time {
         let next_send = self.pending.values().map(|o| o.send_at.min(o.until)).min();
-        let due = if self.is_done() { Time::FAR } else { next_send.unwrap_or(Time::ZERO) };
+        let due = if self.is_done() { Time::NEVER } else { next_send.unwrap_or(Time::ZERO) };
         due.min(self.polled_at + IDLE_TIMEOUT)
     }
 
@@ -198,22 +198,22 @@ impl Measurement {
         };
         self.len = left.min(batch_chunks(row));
         self.part += 1;
-        let id = MeasureId { request: self.request, begun: self.begun, part: self.part };
+        let id = MeasureId { request: self.request, started_at: self.begun, part: self.part };
         for chunk in (self.chunk..self.chunk + self.len).map(ChunkIndex) {
             // A chunk whose records do not exist yet uses no space.
             let Some(c) = chunks.get(chunk).filter(|c| c.number.0 > 0) else { continue };
             let representative = representative(state, chunk, &c);
             counted.add_missing(u32::from(representative.is_none()), 0);
             for m in &c.members {
-                if state.drive_down(m.place.drive) {
+                if state.drive_down(m.location.drive) {
                     counted.add_missing(0, 1);
                     continue;
                 }
-                let new_request = || Measure {
+                let new_request = || MeasureRequest {
                     id,
                     branch: counted.branch,
-                    kept: counted.kept.clone(),
-                    named: counted.named,
+                    retained: counted.kept.clone(),
+                    has_volume: counted.named,
                     replicas: Vec::new(),
                 };
                 let fresh = || PendingRequest {
@@ -222,26 +222,26 @@ impl Measurement {
                     send_at: now,
                     until: now + NODE_TIMEOUT,
                 };
-                let pending = self.pending.entry(m.place.node).or_insert_with(fresh);
-                let views = representative == Some(*m);
-                pending.chunks += u32::from(views);
-                let (drive, incarnation) = (m.place.drive, m.place.incarnation);
-                pending.request.replicas.push(MeasuredReplica { drive, chunk, incarnation, views });
+                let pending = self.pending.entry(m.location.node).or_insert_with(fresh);
+                let count_views = representative == Some(*m);
+                pending.chunks += u32::from(count_views);
+                let (drive, incarnation) = (m.location.drive, m.location.incarnation);
+                pending.request.replicas.push(MeasuredReplica { drive, chunk, incarnation, count_views });
             }
         }
     }
     /// Adds a node's response, unless it is a duplicate or belongs to an earlier batch.
-    fn take(&mut self, node: NodeId, measured: &Measured) {
+    fn take(&mut self, node: NodeId, measured: &MeasureResult) {
         if self.pending.get(&node).is_none_or(|o| o.request.id != measured.id) {
             return;
         }
         let o = self.pending.remove(&node).expect("just found");
-        let (counted, sums) = (&mut self.branches[self.branch], &measured.sums);
+        let (counted, sums) = (&mut self.branches[self.branch], &measured.totals);
         let (requested, counted_there) = (o.request.replicas.len() as u64, u64::from(sums.replicas));
         counted.add_missing(o.chunks.saturating_sub(sums.chunks), requested.saturating_sub(counted_there));
         counted.views.add(&sums.views);
-        counted.taken += sums.taken;
-        counted.unseen += sums.unseen;
+        counted.taken += sums.allocated;
+        counted.unseen += sums.unreferenced;
         counted.replicas += counted_there;
     }
 }
@@ -254,13 +254,13 @@ fn batch_chunks(row: &Branch) -> u32 {
 /// Chooses the replica that counts a chunk by view: an in-sync one on a drive that is up. The choice rotates
 /// with the chunk index to spread the work.
 fn representative(state: &MetaState, chunk: ChunkIndex, c: &Configuration) -> Option<Member> {
-    let present: Vec<&Member> = c.in_sync().filter(|m| !state.drive_down(m.place.drive)).collect();
+    let present: Vec<&Member> = c.in_sync().filter(|m| !state.drive_down(m.location.drive)).collect();
     present.get(chunk.0 as usize % present.len().max(1)).map(|m| **m)
 }
 
 impl SpaceMeasurements {
     pub(crate) fn next_wake(&self) -> Time {
-        self.all.values().map(Measurement::next_wake).min().unwrap_or(Time::FAR)
+        self.all.values().map(Measurement::next_wake).min().unwrap_or(Time::NEVER)
     }
 }
 
@@ -298,11 +298,16 @@ impl Service {
     }
 
     /// Handles a node's counts. They are ignored if the sender is not the node that it claims to be.
-    pub(crate) fn measured(&mut self, token: Token, (from, claimed): (NodeId, NodeId), measured: &Measured) {
+    pub(crate) fn measured(
+        &mut self,
+        token: Token,
+        (from, claimed): (NodeId, NodeId),
+        measured: &MeasureResult,
+    ) {
         if let Some(m) = self.spaces.all.get_mut(&measured.id.request).filter(|_| from == claimed) {
             m.take(from, measured);
         }
-        self.respond_to_node(token, MetaAnswer::Ok);
+        self.respond_to_node(token, MetaResponse::Ok);
     }
 
     pub(crate) fn maintain_spaces(&mut self, state: &MetaState) {
@@ -331,11 +336,11 @@ fn view(state: &MetaState, volume: VolumeId, measurement: Option<&Measurement>) 
         size: head.geometry.size,
         finished: measurement.is_some_and(Measurement::is_done),
         waiting: measurement.is_none(),
-        parent: head.tie().map(|link| state.point_name(link.branch, link.generation)),
+        parent: head.parent_link().map(|link| state.point_name(link.branch, link.generation)),
         ..SpaceView::default()
     };
     let Some(measurement) = measurement else { return view };
-    view.again = measurement.restarts;
+    view.restarts = measurement.restarts;
     for (at, usage) in measurement.branches.iter().enumerate() {
         view.chunks += count(usage.branch);
         view.chunks_done += match at.cmp(&measurement.branch) {
@@ -346,12 +351,12 @@ fn view(state: &MetaState, volume: VolumeId, measurement: Option<&Measurement>) 
         view.chunks_missing += u64::from(usage.chunks_missing);
         view.replicas += usage.replicas;
         view.replicas_missing += usage.replicas_missing;
-        view.head.seen += bytes(usage.views.head.seen);
+        view.head.referenced += bytes(usage.views.head.referenced);
         view.head.exclusive += bytes(usage.views.head.exclusive);
-        view.taken += bytes(usage.views.total);
-        view.unseen += bytes(usage.views.unseen);
-        view.taken_all += bytes(usage.taken);
-        view.unseen_all += bytes(usage.unseen);
+        view.used += bytes(usage.views.total);
+        view.reclaimable += bytes(usage.views.unreferenced);
+        view.used_raw += bytes(usage.taken);
+        view.reclaimable_raw += bytes(usage.unseen);
         if view.finished {
             let one = |g| view_space(state, volume, (usage.branch, g), usage.views.view(g));
             view.views.extend(usage.kept.iter().map(one));
@@ -369,17 +374,21 @@ fn view_space(
     let named = state.snapshots().get(&key).filter(|s| !s.hidden);
     let clones = state.clones_of(key);
     let of_volume = |b: &BranchId| state.branches().get(b).is_some_and(|b| b.volume == volume);
-    let own = state.index.forks.get(&key).is_some_and(|forks| forks.iter().any(of_volume));
+    let required_by_volume = state.index.forks.get(&key).is_some_and(|forks| forks.iter().any(of_volume));
     let exclusive = bytes(usage.exclusive);
     ViewSpace {
         name: named.map(|s| s.name.clone()),
         branch: key.0,
         generation: key.1,
-        seen: bytes(usage.seen),
+        referenced: bytes(usage.referenced),
         exclusive,
-        frees: if named.is_some() && clones.is_empty() && !own { exclusive } else { 0 },
+        freed_on_delete: if named.is_some() && clones.is_empty() && !required_by_volume {
+            exclusive
+        } else {
+            0
+        },
         clones,
-        own,
+        required_by_volume,
     }
 }
 

@@ -43,7 +43,7 @@ impl Service {
         let due = |until: u64| Span::millis(until.saturating_sub(self.wall_ms)).min(RECHECK_INTERVAL);
         let next =
             state.trash().values().filter(|t| t.until_ms > self.wall_ms).map(|t| due(t.until_ms)).min();
-        self.trash_timer.next = next.map_or(Time::FAR, |span| self.now + span);
+        self.trash_timer.next = next.map_or(Time::NEVER, |span| self.now + span);
         let is_retained = |id: VolumeId, t: &Trashed| t.until_ms > self.wall_ms || state.has_frozen(id);
         let expired = state.trash().iter().filter(|(id, t)| !is_retained(**id, t)).map(|(id, _)| *id);
         let expired: Vec<VolumeId> = expired.filter(|id| state.clones_of_volume(*id).is_empty()).collect();

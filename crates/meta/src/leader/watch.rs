@@ -12,7 +12,8 @@ use crate::state::MetaState;
 use crate::state::changelog::Change;
 use proto::control::{NodeSummary, WatchUpdate};
 use proto::{
-    BranchId, ChunkIndex, DriveId, Epoch, Generation, KeepList, LogIndex, NodeId, ProcessNumber, Span, Time,
+    BranchId, ChunkIndex, DriveId, Epoch, Generation, LogIndex, NodeId, ProcessNumber, RetentionList, Span,
+    Time,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -120,13 +121,13 @@ impl Watch {
         self.down = state.drives_down();
         self.deletes = state.garbage_drives().into_iter().map(|d| (d, DeleteSchedule::default())).collect();
         self.lists = ListSchedule::default();
-        for (drive, branch, _) in state.owed() {
+        for (drive, branch, _) in state.pending_retention_lists() {
             self.lists.set(drive, branch, Time::ZERO);
         }
     }
     pub(crate) fn next_wake(&self) -> Time {
-        let keep = self.lists.queue.first().map_or(Time::FAR, |(due, ..)| *due);
-        self.deletes.values().map(|t| t.due).min().unwrap_or(Time::FAR).min(keep)
+        let keep = self.lists.queue.first().map_or(Time::NEVER, |(due, ..)| *due);
+        self.deletes.values().map(|t| t.due).min().unwrap_or(Time::NEVER).min(keep)
     }
 }
 
@@ -152,7 +153,7 @@ impl Service {
         }
         if changed.settings {
             for node in self.watch.watchers.keys().copied().collect::<Vec<_>>() {
-                self.notify(node, WatchUpdate::Full { percent: state.settings().full() });
+                self.notify(node, WatchUpdate::FullThreshold { percent: state.settings().full() });
             }
         }
         // Send opened sessions before assignments. A node that sees an assignment without a session requests
@@ -161,7 +162,7 @@ impl Service {
             self.send_opened(state, *branch, *epoch);
         }
         for node in &changed.assigned {
-            self.notify(*node, WatchUpdate::Appointed(state.appointed_on(*node)));
+            self.notify(*node, WatchUpdate::Assigned(state.assigned_to(*node)));
         }
         for (node, branch, epoch) in &changed.fenced {
             self.notify(*node, WatchUpdate::Fenced { branch: *branch, epoch: *epoch });
@@ -202,7 +203,7 @@ impl Service {
         let watching = self.watch.watchers.get(&session.node) == Some(&session.process)
             && !self.watch.needs_full_state.contains(&session.node);
         if let Some(attached) = state.attached(branch, true).filter(|_| watching) {
-            self.notify(session.node, WatchUpdate::Opened(Box::new(attached)));
+            self.notify(session.node, WatchUpdate::SessionCreated(Box::new(attached)));
         }
     }
 
@@ -210,7 +211,7 @@ impl Service {
     pub(crate) fn send_size(&mut self, state: &MetaState, branch: BranchId) {
         let Some(row) = state.branches().get(&branch) else { return };
         if let Some(session) = row.session {
-            let (geometry, placement, index) = (row.geometry, row.pending(), state.list_index());
+            let (geometry, placement, index) = (row.geometry, row.pending_placement(), state.list_index());
             self.notify(session.node, WatchUpdate::Resized { branch, index, geometry, placement });
         }
     }
@@ -234,7 +235,7 @@ impl Service {
     /// Sends the retention lists that are due, batched by drive. Lists for a node that is not watching wait
     /// until it opens its stream.
     fn send_retention_lists(&mut self, state: &MetaState) {
-        let mut lists: BTreeMap<DriveId, Vec<KeepList>> = BTreeMap::new();
+        let mut lists: BTreeMap<DriveId, Vec<RetentionList>> = BTreeMap::new();
         while let Some((due, drive, branch)) = self.watch.lists.queue.first().copied() {
             if due > self.now {
                 break;
@@ -251,15 +252,15 @@ impl Service {
                 self.watch.lists.set(drive, branch, self.now + LIST_RETRY);
                 continue;
             }
-            self.watch.lists.set(drive, branch, if watched { self.now + LIST_RETRY } else { Time::FAR });
+            self.watch.lists.set(drive, branch, if watched { self.now + LIST_RETRY } else { Time::NEVER });
             if watched {
-                lists.entry(drive).or_default().extend(state.keep_list(branch, drive));
+                lists.entry(drive).or_default().extend(state.retention_list(branch, drive));
             }
         }
         for (drive, lists) in lists {
             let node = state.drives()[&drive].node;
             for lists in batches(lists) {
-                self.notify(node, WatchUpdate::Keep { drive, lists });
+                self.notify(node, WatchUpdate::Retention { drive, lists });
             }
         }
     }
@@ -284,11 +285,13 @@ impl Service {
     fn send_full_state(&mut self, state: &MetaState, node: NodeId) {
         self.notify(node, WatchUpdate::Nodes(summaries(state)));
         self.notify(node, WatchUpdate::Down(state.drives_down()));
-        self.notify(node, WatchUpdate::Appointed(state.appointed_on(node)));
+        self.notify(node, WatchUpdate::Assigned(state.assigned_to(node)));
         self.send_scrub_period(state, node);
         for branch in state.sessions_on(node) {
-            let chunks: Vec<ChunkIndex> =
-                state.chunks(branch).map(|c| c.iter_unwell().map(|(i, _)| i).collect()).unwrap_or_default();
+            let chunks: Vec<ChunkIndex> = state
+                .chunks(branch)
+                .map(|c| c.iter_unhealthy().map(|(i, _)| i).collect())
+                .unwrap_or_default();
             self.send_chunks(state, branch, &chunks);
             if state.branches()[&branch].generation > Generation::FIRST {
                 self.send_views(state, branch);
@@ -297,7 +300,7 @@ impl Service {
                 self.send_job(state, branch);
             }
         }
-        self.notify(node, WatchUpdate::Full { percent: state.settings().full() });
+        self.notify(node, WatchUpdate::FullThreshold { percent: state.settings().full() });
         for (drive, row) in state.drives() {
             if row.node == node {
                 self.watch.lists.make_due(*drive);
@@ -369,17 +372,17 @@ fn gather(state: &MetaState, seen: LogIndex) -> Option<ChangeSet> {
 }
 
 /// Splits retention lists into batches that fit in one update.
-fn batches(lists: Vec<KeepList>) -> Vec<Vec<KeepList>> {
-    let mut all: Vec<Vec<KeepList>> = Vec::new();
+fn batches(lists: Vec<RetentionList>) -> Vec<Vec<RetentionList>> {
+    let mut all: Vec<Vec<RetentionList>> = Vec::new();
     let mut named = 0;
     for list in lists {
         let full =
-            all.last().is_none_or(|b| b.len() == LIST_BATCH || named + list.behind.len() > BEHIND_BATCH);
+            all.last().is_none_or(|b| b.len() == LIST_BATCH || named + list.incomplete.len() > BEHIND_BATCH);
         if full {
             all.push(Vec::new());
             named = 0;
         }
-        named += list.behind.len();
+        named += list.incomplete.len();
         all.last_mut().expect("pushed above").push(list);
     }
     all

@@ -62,7 +62,7 @@ impl ChangeLog {
 
 impl MetaState {
     pub(crate) fn record_change(&mut self, record_change: Change) {
-        let index = self.head.applied;
+        let index = self.header.applied;
         self.changelog.push(index, record_change);
     }
 

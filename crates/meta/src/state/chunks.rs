@@ -14,10 +14,11 @@
 //!         per member: varint drive index, varint (incarnation - smallest) * 4 + state
 //! ```
 
-use crate::state::model::Home;
+use crate::state::model::DriveLocation;
 use arrayvec::ArrayVec;
 use proto::{
-    ChunkIndex, ConfigNumber, Configuration, DriveId, Incarnation, Member, MemberState, NodeId, Place,
+    ChunkIndex, ConfigNumber, Configuration, DriveId, Incarnation, Member, MemberState, NodeId,
+    ReplicaLocation,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,7 +46,7 @@ pub struct Chunks {
 /// Returns whether a chunk is healthy: its records exist, and it has exactly `copies` members, all in-sync
 /// and none leaving. Whether their drives are up is not considered.
 #[must_use]
-pub fn is_well(c: &Configuration, copies: u8) -> bool {
+pub fn is_healthy(c: &Configuration, copies: u8) -> bool {
     c.number > ConfigNumber(0)
         && c.members.len() == usize::from(copies)
         && c.members.iter().all(|m| m.state == MemberState::InSync)
@@ -61,9 +62,9 @@ impl Chunks {
     pub fn count(&self) -> u32 {
         self.count
     }
-    /// Returns the number of chunks for which [`is_well`] is false.
+    /// Returns the number of chunks for which [`is_healthy`] is false.
     #[must_use]
-    pub fn unwell(&self) -> u32 {
+    pub fn unhealthy(&self) -> u32 {
         self.unhealthy
     }
     /// Returns the number of pages.
@@ -98,13 +99,13 @@ impl Chunks {
 
     /// Returns the number of unhealthy chunks in one page.
     #[must_use]
-    pub fn page_unwell(&self, page: u32) -> u32 {
+    pub fn page_unhealthy(&self, page: u32) -> u32 {
         self.pages.get(page as usize).map_or(0, |p| p.unhealthy)
     }
 
     /// Returns whether any chunk of the page has a replica on the drive, without decoding the chunks.
     #[must_use]
-    pub fn page_names(&self, page: u32, drive: DriveId) -> bool {
+    pub fn page_has_drive(&self, page: u32, drive: DriveId) -> bool {
         self.pages
             .get(page as usize)
             .and_then(|p| PageReader::new(&p.bytes))
@@ -117,11 +118,11 @@ impl Chunks {
     }
 
     /// Iterates over the unhealthy chunks. Healthy pages are not decoded.
-    pub fn iter_unwell(&self) -> impl Iterator<Item = (ChunkIndex, Configuration)> + '_ {
+    pub fn iter_unhealthy(&self) -> impl Iterator<Item = (ChunkIndex, Configuration)> + '_ {
         (0..self.pages())
-            .filter(|p| self.page_unwell(*p) > 0)
+            .filter(|p| self.page_unhealthy(*p) > 0)
             .flat_map(|p| self.page(p))
-            .filter(|(_, c)| !is_well(c, self.copies))
+            .filter(|(_, c)| !is_healthy(c, self.copies))
     }
 
     /// Replaces the configurations of existing chunks. Returns the pages that changed.
@@ -186,7 +187,7 @@ impl Chunks {
     }
 
     fn count_unhealthy<'a>(&self, configs: impl Iterator<Item = &'a Configuration>) -> u32 {
-        let unhealthy = configs.filter(|c| !is_well(c, self.copies)).count();
+        let unhealthy = configs.filter(|c| !is_healthy(c, self.copies)).count();
         u32::try_from(unhealthy).expect("at most a page")
     }
 
@@ -204,14 +205,14 @@ impl Chunks {
 }
 
 fn encode(configs: &[Configuration]) -> Vec<u8> {
-    let mut drives: Vec<Home> = Vec::new();
+    let mut drives: Vec<DriveLocation> = Vec::new();
     let mut min_incarnation = u64::MAX;
     for member in configs.iter().flat_map(|config| &config.members) {
-        let location = Home { node: member.place.node, drive: member.place.drive };
+        let location = DriveLocation { node: member.location.node, drive: member.location.drive };
         if !drives.contains(&location) {
             drives.push(location);
         }
-        min_incarnation = min_incarnation.min(member.place.incarnation.0);
+        min_incarnation = min_incarnation.min(member.location.incarnation.0);
     }
     let min_incarnation = if drives.is_empty() { 0 } else { min_incarnation };
     let mut out = Vec::with_capacity(16 + drives.len() * 10 + configs.len() * 12);
@@ -227,12 +228,12 @@ fn encode(configs: &[Configuration]) -> Vec<u8> {
         put_varint(&mut out, config.number.0);
         out.push(u8::try_from(config.members.len()).expect("MEMBERS_MAX is small"));
         for member in &config.members {
-            let location = Home { node: member.place.node, drive: member.place.drive };
+            let location = DriveLocation { node: member.location.node, drive: member.location.drive };
             let i = drives.iter().position(|h| *h == location).expect("listed above");
             put_varint(&mut out, i as u64);
             put_varint(
                 &mut out,
-                (member.place.incarnation.0 - min_incarnation) * 4 + state_code(member.state),
+                (member.location.incarnation.0 - min_incarnation) * 4 + state_code(member.state),
             );
         }
     }
@@ -257,7 +258,7 @@ fn put_varint(out: &mut Vec<u8>, mut v: u64) {
 
 /// Decodes a page chunk by chunk. Iteration ends early if the page is malformed.
 struct PageReader<'a> {
-    drives: Vec<Home>,
+    drives: Vec<DriveLocation>,
     min_incarnation: u64,
     left: usize,
     rest: &'a [u8],
@@ -275,7 +276,7 @@ impl<'a> PageReader<'a> {
             let node = NodeId(u32::try_from(take_varint(&mut rest)?).ok()?);
             let (drive, tail) = rest.split_first_chunk::<8>()?;
             rest = tail;
-            drives.push(Home { node, drive: DriveId(u64::from_le_bytes(*drive)) });
+            drives.push(DriveLocation { node, drive: DriveId(u64::from_le_bytes(*drive)) });
         }
         let min_incarnation = take_varint(&mut rest)?;
         let left = usize::try_from(take_varint(&mut rest)?).ok()?;
@@ -292,7 +293,10 @@ impl<'a> PageReader<'a> {
             _ => return None,
         };
         let incarnation = Incarnation(self.min_incarnation.checked_add(v / 4)?);
-        Some(Member { place: Place { node: location.node, drive: location.drive, incarnation }, state })
+        Some(Member {
+            location: ReplicaLocation { node: location.node, drive: location.drive, incarnation },
+            state,
+        })
     }
 }
 
@@ -337,7 +341,11 @@ mod tests {
         let state =
             prop_oneof![Just(MemberState::InSync), Just(MemberState::Stale), Just(MemberState::Leaving)];
         let member = (0..9u32, 0..12u64, 0..u64::MAX / 8, state).prop_map(|(n, d, i, state)| Member {
-            place: Place { node: NodeId(n), drive: DriveId(d << 50), incarnation: Incarnation(i) },
+            location: ReplicaLocation {
+                node: NodeId(n),
+                drive: DriveId(d << 50),
+                incarnation: Incarnation(i),
+            },
             state,
         });
         (any::<u64>(), prop::collection::vec(member, 0..=8))
@@ -363,7 +371,7 @@ mod tests {
             chunks.set(&changes);
             let got: Vec<Configuration> = chunks.iter().map(|(_, c)| c).collect();
             prop_assert_eq!(&got, &model);
-            prop_assert_eq!(chunks.unwell() as usize, model.iter().filter(|c| !is_well(c, 3)).count());
+            prop_assert_eq!(chunks.unhealthy() as usize, model.iter().filter(|c| !is_healthy(c, 3)).count());
             prop_assert_eq!(chunks.get(ChunkIndex(n - 1)), model.last().cloned());
             prop_assert_eq!(chunks.get(ChunkIndex(n)), None);
             let mut reloaded = Chunks::new(3);
@@ -388,7 +396,7 @@ mod tests {
     #[test]
     fn a_new_volume_needs_at_most_12_bytes_per_chunk() {
         let member = |k: u32, i: u64| Member {
-            place: Place {
+            location: ReplicaLocation {
                 node: NodeId(k + 1),
                 drive: DriveId(u64::MAX - u64::from(k)),
                 incarnation: Incarnation(i),

@@ -4,10 +4,10 @@
 //! Refusals are cached too, because a refused request must not take effect when a delayed duplicate arrives.
 //! A client that wants a new attempt uses a new request ID. The oldest entries are evicted first.
 
-use crate::api::answer::Answer;
+use crate::api::answer::Response;
 use crate::state::MetaState;
 use crate::state::rows::Key;
-use proto::control::{MetaAnswer, MetaRefusal};
+use proto::control::{MetaRefusal, MetaResponse};
 use proto::{BranchId, Epoch, RequestId};
 use serde::{Deserialize, Serialize};
 
@@ -25,37 +25,37 @@ pub(crate) struct CachedResponse {
 /// recomputed are stored.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum StoredResponse {
-    Plain(Answer),
+    Plain(Response),
     Attached { branch: BranchId, epoch: Epoch, clean: bool },
 }
 
 impl MetaState {
     /// Returns the response to a request that was already applied. A duplicate attach is refused if its
     /// session has ended since.
-    pub(crate) fn cached_response(&self, request: RequestId) -> Option<Answer> {
+    pub(crate) fn cached_response(&self, request: RequestId) -> Option<Response> {
         Some(match &self.responses.get(&request)?.response {
             StoredResponse::Plain(response) => response.clone(),
             StoredResponse::Attached { branch, epoch, clean } => {
-                Answer::Node(match self.branches.get(branch) {
-                    None => MetaAnswer::Refused(MetaRefusal::NoSuchVolume),
-                    Some(b) if b.epoch == *epoch && b.session.is_some() => MetaAnswer::Attached(Box::new(
+                Response::Node(match self.branches.get(branch) {
+                    None => MetaResponse::Refused(MetaRefusal::NoSuchVolume),
+                    Some(b) if b.epoch == *epoch && b.session.is_some() => MetaResponse::Attached(Box::new(
                         self.attached(*branch, *clean).expect("the branch exists"),
                     )),
-                    Some(b) => MetaAnswer::Refused(MetaRefusal::OldEpoch { epoch: b.epoch }),
+                    Some(b) => MetaResponse::Refused(MetaRefusal::OldEpoch { epoch: b.epoch }),
                 })
             }
         })
     }
 
-    pub(crate) fn cache_response(&mut self, request: RequestId, response: &Answer) {
+    pub(crate) fn cache_response(&mut self, request: RequestId, response: &Response) {
         let response = match response {
-            Answer::Node(MetaAnswer::Attached(a)) => {
+            Response::Node(MetaResponse::Attached(a)) => {
                 StoredResponse::Attached { branch: a.branch, epoch: a.epoch, clean: a.clean }
             }
             other => StoredResponse::Plain(other.clone()),
         };
-        self.head.last_kept += 1;
-        let number = self.head.last_kept;
+        self.header.last_cached_response += 1;
+        let number = self.header.last_cached_response;
         self.responses.insert(request, CachedResponse { number, response });
         self.index.responses.insert(number, request);
         self.mark_dirty(Key::CachedResponse(request));

@@ -53,7 +53,7 @@ pub enum EventKind {
     DriveAdded { drive: DriveId, node: NodeId },
     DriveDown { drive: DriveId, node: NodeId },
     DriveUp { drive: DriveId, node: NodeId, down_ms: u64 },
-    DriveStranger { drive: DriveId, node: NodeId, stale: u32, last: u32 },
+    DriveRolledBack { drive: DriveId, node: NodeId, stale: u32, last: u32 },
     DriveRetired { drive: DriveId, retire: bool },
     DriveRemoved { drive: DriveId },
     VolumeCreated { name: String, size: u64 },
@@ -61,16 +61,16 @@ pub enum EventKind {
     VolumeDeleted { name: String, forced: Option<String> },
     VolumeRenamed { from: String, to: String },
     VolumeResized { name: String, from: u64, to: u64 },
-    VolumeClass { name: String },
+    VolumeClassChanged { name: String },
     Attached { name: String, node: NodeId, epoch: Epoch, kind: SessionKind, forced: bool },
     Detached { name: String, epoch: Epoch, clean: bool },
     Released { name: String, epoch: Epoch },
     Stale { branch: BranchId, name: String, drive: DriveId, chunks: u32, cause: ChangeCause },
     InSync { branch: BranchId, name: String, drive: DriveId, chunks: u32 },
-    PlacedAround { name: String, failed: Vec<DriveId>, chunks: u32 },
+    PlacementRetried { name: String, failed: Vec<DriveId>, chunks: u32 },
     Replacing { name: String, chunks: u32 },
     SnapshotSealed { names: Vec<String> },
-    SealCalledOff { names: Vec<String> },
+    SealAborted { names: Vec<String> },
     SnapshotDeleted { name: String },
     SnapshotRenamed { from: String, to: String },
     VolumeCloned { name: String, from: String },
@@ -84,20 +84,20 @@ pub enum EventKind {
     PolicyAttached { policy: String, name: String },
     PolicyDetached { policy: String, name: String },
     PolicyPruned { names: Vec<String> },
-    QuotaSet { name: String, most: Option<u32> },
+    QuotaSet { name: String, max: Option<u32> },
     Shrinking { name: String, from: u64, to: u64, discard: bool },
-    DriveFill { drive: DriveId, node: NodeId, fill: Option<Fill>, percent: u8 },
-    Emptied { of: String },
+    DriveUsage { drive: DriveId, node: NodeId, fill: Option<Fill>, percent: u8 },
+    Drained { of: String },
     Balanced,
-    BadBlocks { name: String, drive: DriveId, found: u64, mended: u64 },
+    BadBlocks { name: String, drive: DriveId, found: u64, repaired: u64 },
     BlocksLost { name: String, blocks: u64, first: u64 },
-    Restored { lineage: u8 },
-    Thawed { name: String },
+    MetadataRestored { lineage: u8 },
+    Unfrozen { name: String },
     Adopted { name: String, branch: BranchId },
     Discarded { name: String, branch: BranchId },
     DriveLost { drive: DriveId },
     LossAccepted { name: String, reason: String },
-    Migrates { name: String, from: NodeId, to: NodeId, force: Option<String> },
+    MigrationAllowed { name: String, from: NodeId, to: NodeId, force: Option<String> },
     HandedOver { name: String, from: NodeId, to: NodeId },
 }
 
@@ -116,7 +116,7 @@ impl EventKind {
             EventKind::DriveAdded { .. } => "DriveAdded",
             EventKind::DriveDown { .. } => "DriveDown",
             EventKind::DriveUp { .. } => "DriveUp",
-            EventKind::DriveStranger { .. } => "DriveRolledBack",
+            EventKind::DriveRolledBack { .. } => "DriveRolledBack",
             EventKind::DriveRetired { .. } => "DriveRetired",
             EventKind::DriveRemoved { .. } => "DriveRemoved",
             EventKind::VolumeCreated { .. } => "VolumeCreated",
@@ -124,16 +124,16 @@ impl EventKind {
             EventKind::VolumeDeleted { .. } => "VolumeDeleted",
             EventKind::VolumeRenamed { .. } => "VolumeRenamed",
             EventKind::VolumeResized { .. } => "VolumeResized",
-            EventKind::VolumeClass { .. } => "VolumeClassChanged",
+            EventKind::VolumeClassChanged { .. } => "VolumeClassChanged",
             EventKind::Attached { .. } => "Attached",
             EventKind::Detached { .. } => "Detached",
             EventKind::Released { .. } => "Released",
             EventKind::Stale { .. } => "Stale",
             EventKind::InSync { .. } => "InSync",
-            EventKind::PlacedAround { .. } => "PlacementRetried",
+            EventKind::PlacementRetried { .. } => "PlacementRetried",
             EventKind::Replacing { .. } => "Replacing",
             EventKind::SnapshotSealed { .. } => "SnapshotSealed",
-            EventKind::SealCalledOff { .. } => "SealAborted",
+            EventKind::SealAborted { .. } => "SealAborted",
             EventKind::SnapshotDeleted { .. } => "SnapshotDeleted",
             EventKind::SnapshotRenamed { .. } => "SnapshotRenamed",
             EventKind::SnapshotProtected { .. } => "SnapshotProtected",
@@ -149,18 +149,18 @@ impl EventKind {
             EventKind::PolicyPruned { .. } => "PolicyPruned",
             EventKind::QuotaSet { .. } => "QuotaSet",
             EventKind::Shrinking { .. } => "Shrinking",
-            EventKind::DriveFill { .. } => "DriveUsage",
-            EventKind::Emptied { .. } => "Drained",
+            EventKind::DriveUsage { .. } => "DriveUsage",
+            EventKind::Drained { .. } => "Drained",
             EventKind::Balanced => "Balanced",
             EventKind::BadBlocks { .. } => "BadBlocks",
             EventKind::BlocksLost { .. } => "BlocksLost",
-            EventKind::Restored { .. } => "MetadataRestored",
-            EventKind::Thawed { .. } => "Unfrozen",
+            EventKind::MetadataRestored { .. } => "MetadataRestored",
+            EventKind::Unfrozen { .. } => "Unfrozen",
             EventKind::Adopted { .. } => "Adopted",
             EventKind::Discarded { .. } => "Discarded",
             EventKind::DriveLost { .. } => "DriveLost",
             EventKind::LossAccepted { .. } => "LossAccepted",
-            EventKind::Migrates { .. } => "MigrationAllowed",
+            EventKind::MigrationAllowed { .. } => "MigrationAllowed",
             EventKind::HandedOver { .. } => "HandedOver",
         }
     }
@@ -169,22 +169,22 @@ impl EventKind {
     #[must_use]
     pub fn severity(&self) -> Severity {
         match self {
-            EventKind::DriveStranger { .. }
+            EventKind::DriveRolledBack { .. }
             | EventKind::BlocksLost { .. }
-            | EventKind::DriveFill { fill: Some(Fill::Critical | Fill::Full), .. } => Severity::Error,
-            EventKind::DriveFill { fill: Some(Fill::Warn), .. }
+            | EventKind::DriveUsage { fill: Some(Fill::Critical | Fill::Full), .. } => Severity::Error,
+            EventKind::DriveUsage { fill: Some(Fill::Warn), .. }
             | EventKind::NodeDown { .. }
             | EventKind::DriveDown { .. }
             | EventKind::Released { .. }
-            | EventKind::SealCalledOff { .. }
+            | EventKind::SealAborted { .. }
             | EventKind::SnapshotProtected { forced: Some(_), .. }
             | EventKind::Shrinking { discard: true, .. }
             | EventKind::BadBlocks { found: 1.., .. }
-            | EventKind::Restored { .. }
+            | EventKind::MetadataRestored { .. }
             | EventKind::Discarded { .. }
             | EventKind::DriveLost { .. }
             | EventKind::LossAccepted { .. }
-            | EventKind::PlacedAround { .. } => Severity::Warning,
+            | EventKind::PlacementRetried { .. } => Severity::Warning,
             EventKind::Stale { cause, .. } if *cause != ChangeCause::Withdrawn => Severity::Warning,
             EventKind::VolumeDeleted { forced: Some(_), .. } | EventKind::Attached { forced: true, .. } => {
                 Severity::Warning
@@ -203,7 +203,7 @@ impl fmt::Display for EventKind {
             EventKind::SettingChanged { key, value } => write!(f, "Set {key} to {value}"),
             EventKind::NodeAdded { node, name } => write!(f, "Added node {name} ({node})"),
             EventKind::NodeRemoved { node, name } => write!(f, "Removed node {name} ({node})"),
-            EventKind::NodeDown { node, name, cause: DownCause::Silent } => {
+            EventKind::NodeDown { node, name, cause: DownCause::NoHeartbeat } => {
                 write!(f, "Node {name} ({node}) is down: no heartbeat")
             }
             EventKind::NodeDown { node, name, cause: DownCause::Isolated } => {
@@ -221,7 +221,7 @@ impl fmt::Display for EventKind {
             EventKind::DriveUp { drive, node, down_ms } => {
                 write!(f, "Drive {drive} on node {node} is up after {}", format_ms(*down_ms))
             }
-            EventKind::DriveStranger { drive, node, stale, last } => write!(
+            EventKind::DriveRolledBack { drive, node, stale, last } => write!(
                 f,
                 "Drive {drive} on node {node} was rolled back or cloned: {stale} replicas marked \
                  stale, {last} chunks have no other in-sync replica"
@@ -231,16 +231,16 @@ impl fmt::Display for EventKind {
                 write!(f, "Drive {drive} accepts replicas again")
             }
             EventKind::DriveRemoved { drive } => write!(f, "Removed drive {drive}"),
-            EventKind::DriveFill { drive, node, fill: Some(Fill::Full), percent } => {
+            EventKind::DriveUsage { drive, node, fill: Some(Fill::Full), percent } => {
                 write!(f, "Drive {drive} on node {node} is {percent}% full and refuses allocations")
             }
-            EventKind::DriveFill { drive, node, fill: Some(_), percent } => {
+            EventKind::DriveUsage { drive, node, fill: Some(_), percent } => {
                 write!(f, "Drive {drive} on node {node} is {percent}% full")
             }
-            EventKind::DriveFill { drive, node, fill: None, percent } => {
+            EventKind::DriveUsage { drive, node, fill: None, percent } => {
                 write!(f, "Drive {drive} on node {node} is below all usage thresholds: {percent}% used")
             }
-            EventKind::Emptied { of } => write!(f, "Finished draining {of}"),
+            EventKind::Drained { of } => write!(f, "Finished draining {of}"),
             EventKind::Balanced => write!(f, "Finished balancing replicas across drives"),
             EventKind::VolumeCreated { name, size } => {
                 write!(f, "Creating volume {name} ({})", format_size(*size))
@@ -266,19 +266,21 @@ impl fmt::Display for EventKind {
             EventKind::LossAccepted { name, reason } => {
                 write!(f, "Accepted the possible loss of unflushed writes on volume {name}: {reason}")
             }
-            EventKind::VolumeClass { name } => write!(f, "Changed the replication settings of volume {name}"),
-            EventKind::Migrates { name, from, to, force: None } => {
+            EventKind::VolumeClassChanged { name } => {
+                write!(f, "Changed the replication settings of volume {name}")
+            }
+            EventKind::MigrationAllowed { name, from, to, force: None } => {
                 write!(f, "Allowed migration of volume {name} from node {from} to node {to}")
             }
-            EventKind::Migrates { name, from, to, force: Some(reason) } => {
+            EventKind::MigrationAllowed { name, from, to, force: Some(reason) } => {
                 write!(f, "Allowed forced takeover of volume {name} from {from} by {to}: {reason}")
             }
             EventKind::HandedOver { name, from, to } => {
                 write!(f, "Handed over volume {name} from node {from} to node {to}")
             }
-            EventKind::BadBlocks { name, drive, found, mended } => write!(
+            EventKind::BadBlocks { name, drive, found, repaired } => write!(
                 f,
-                "Volume {name}: {found} bad blocks found on drive {drive}, {mended} repaired from \
+                "Volume {name}: {found} bad blocks found on drive {drive}, {repaired} repaired from \
                  other replicas"
             ),
             EventKind::BlocksLost { name, blocks, first } => write!(
@@ -308,7 +310,7 @@ impl fmt::Display for EventKind {
             EventKind::InSync { name, drive, chunks, .. } => {
                 write!(f, "Volume {name}: {chunks} replicas on drive {drive} are in-sync")
             }
-            EventKind::PlacedAround { name, failed, chunks } => {
+            EventKind::PlacementRetried { name, failed, chunks } => {
                 write!(
                     f,
                     "Volume {name}: relocated {chunks} new chunks to avoid {} failed drives",
@@ -318,20 +320,20 @@ impl fmt::Display for EventKind {
             EventKind::Replacing { name, chunks } => {
                 write!(f, "Volume {name}: placed new replicas for {chunks} chunks")
             }
-            EventKind::Restored { lineage } => {
+            EventKind::MetadataRestored { lineage } => {
                 write!(
                     f,
                     "Restored metadata (lineage {lineage}); volumes are frozen until their drives report"
                 )
             }
-            EventKind::Thawed { name } => write!(f, "Volume {name} is unfrozen: its drives have reported"),
+            EventKind::Unfrozen { name } => write!(f, "Volume {name} is unfrozen: its drives have reported"),
             EventKind::Adopted { name, branch } => write!(f, "Adopted volume {name} ({branch})"),
             EventKind::Discarded { name, branch } => {
                 write!(f, "Discarded the found replicas of volume {name} ({branch})")
             }
             EventKind::DriveLost { drive } => write!(f, "Marked drive {drive} as permanently lost"),
             EventKind::SnapshotSealed { names } => write!(f, "Created snapshot {}", names.join(", ")),
-            EventKind::SealCalledOff { names } => {
+            EventKind::SealAborted { names } => {
                 write!(f, "Aborted snapshot {}: writes were not flushed in time", names.join(", "))
             }
             EventKind::SnapshotDeleted { name } => write!(f, "Deleted snapshot {name}"),
@@ -354,10 +356,10 @@ impl fmt::Display for EventKind {
             EventKind::PolicyPruned { names } => {
                 write!(f, "Deleted snapshot {}: expired by its policy", names.join(", "))
             }
-            EventKind::QuotaSet { name, most: Some(max) } => {
+            EventKind::QuotaSet { name, max: Some(max) } => {
                 write!(f, "Set the snapshot quota of volume {name} to {max}")
             }
-            EventKind::QuotaSet { name, most: None } => {
+            EventKind::QuotaSet { name, max: None } => {
                 write!(f, "Removed the snapshot quota of volume {name}")
             }
             EventKind::VolumeRestored { name, was } if name == was => {
@@ -390,13 +392,13 @@ impl fmt::Display for EventKind {
 #[must_use]
 pub fn cause_text(cause: ChangeCause) -> &'static str {
     match cause {
-        ChangeCause::Silent => "the connection was lost",
-        ChangeCause::NoAnswer => "a request timed out",
+        ChangeCause::Disconnected => "the connection was lost",
+        ChangeCause::Timeout => "a request timed out",
         ChangeCause::Reported => "its node reported a fault",
         ChangeCause::InDoubt => "its drive may have lost unflushed writes",
         ChangeCause::TooSlow => "the replica is much slower than its peers",
         ChangeCause::Promoted(_) => "other replicas were promoted",
-        ChangeCause::Left => "the replica is no longer needed",
+        ChangeCause::Removed => "the replica is no longer needed",
         ChangeCause::Withdrawn => "a membership change was withdrawn",
     }
 }
@@ -404,8 +406,8 @@ pub fn cause_text(cause: ChangeCause) -> &'static str {
 impl MetaState {
     /// Appends an event, and evicts the oldest one if the log is full.
     pub(crate) fn log_event(&mut self, at_ms: u64, kind: EventKind) {
-        self.head.last_event += 1;
-        let number = self.head.last_event;
+        self.header.last_event += 1;
+        let number = self.header.last_event;
         self.events.insert(number, EventRecord { at_ms, kind });
         self.mark_dirty(Key::Event(number));
         while self.events.len() > EVENTS_MAX {

@@ -45,8 +45,8 @@ impl Index {
     /// Counts the replicas of one chunk.
     pub(crate) fn add_replicas(&mut self, branch: BranchId, c: &Configuration) {
         for m in &c.members {
-            *self.uses.entry(m.place.drive).or_default().entry(branch).or_default() += 1;
-            *self.replicas.entry(m.place.drive).or_default() += 1;
+            *self.uses.entry(m.location.drive).or_default().entry(branch).or_default() += 1;
+            *self.replicas.entry(m.location.drive).or_default() += 1;
         }
     }
 
@@ -58,7 +58,7 @@ impl Index {
     ) {
         let mut per_drive: Map<DriveId, u32> = Map::default();
         for m in all.flat_map(|c| &c.members) {
-            *per_drive.entry(m.place.drive).or_default() += 1;
+            *per_drive.entry(m.location.drive).or_default() += 1;
         }
         for (drive, n) in per_drive {
             *self.uses.entry(drive).or_default().entry(branch).or_default() += n;
@@ -69,7 +69,7 @@ impl Index {
     /// Reverses `add_replicas`. Entries that reach zero are removed.
     pub(crate) fn remove_replicas(&mut self, branch: BranchId, c: &Configuration) {
         for m in &c.members {
-            let drive = m.place.drive;
+            let drive = m.location.drive;
             let uses = self.uses.get_mut(&drive).expect("counted before");
             let n = uses.get_mut(&branch).expect("counted before");
             *n -= 1;

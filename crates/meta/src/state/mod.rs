@@ -36,29 +36,29 @@ use crate::state::dedup::CachedResponse;
 use crate::state::event::EventRecord;
 use crate::state::index::Index;
 use crate::state::model::{
-    Branch, Drive, Head, Job, Node, Policy, PolicyId, PolicyUse, Quota, Snapshot, Trashed, Volume,
+    Branch, Drive, Header, Job, Node, Policy, PolicyBinding, PolicyId, Quota, Snapshot, Trashed, Volume,
 };
 use crate::state::recovery::Recovery;
 use crate::state::rows::{Key, KeyChange};
 use crate::state::settings::Settings;
-use proto::found::FoundBranch;
+use proto::inventory::BranchInventory;
 use proto::{
-    BranchId, ChunkIndex, Configuration, DriveId, Generation, JobId, ListIndex, LogIndex, NodeId, RequestId,
-    VolumeId,
+    BranchId, ChunkIndex, CommitIndex, Configuration, DriveId, Generation, JobId, LogIndex, NodeId,
+    RequestId, VolumeId,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
 /// All cluster metadata, as of one Raft log index.
 #[derive(Clone, Debug, Default)]
 pub struct MetaState {
-    pub(crate) head: Head,
+    pub(crate) header: Header,
     pub(crate) settings: Settings,
     pub(crate) nodes: BTreeMap<NodeId, Node>,
     pub(crate) drives: BTreeMap<DriveId, Drive>,
     pub(crate) volumes: BTreeMap<VolumeId, Volume>,
     pub(crate) trash: BTreeMap<VolumeId, Trashed>,
     pub(crate) policies: BTreeMap<PolicyId, Policy>,
-    pub(crate) policy_uses: BTreeMap<(VolumeId, PolicyId), PolicyUse>,
+    pub(crate) policy_bindings: BTreeMap<(VolumeId, PolicyId), PolicyBinding>,
     pub(crate) quotas: BTreeMap<VolumeId, Quota>,
     pub(crate) branches: BTreeMap<BranchId, Branch>,
     /// The chunk configurations of each branch.
@@ -70,14 +70,14 @@ pub struct MetaState {
     pub(crate) events: BTreeMap<u64, EventRecord>,
     pub(crate) snapshots: BTreeMap<(BranchId, Generation), Snapshot>,
     /// Retention lists that drives have not acknowledged, with the index at which each list last changed.
-    pub(crate) pending_lists: BTreeMap<(DriveId, BranchId), ListIndex>,
+    pub(crate) pending_lists: BTreeMap<(DriveId, BranchId), CommitIndex>,
     pub(crate) jobs: BTreeMap<JobId, Job>,
     /// Set once the metadata has been restored.
     pub(crate) recovery: Option<Recovery>,
     /// Branches that wait for drive inventories after a restore, and since when (Unix ms).
     pub(crate) frozen: BTreeMap<BranchId, u64>,
     /// Replicas that drives reported after a restore and that no configuration contains yet.
-    pub(crate) found: BTreeMap<(BranchId, DriveId), FoundBranch>,
+    pub(crate) found: BTreeMap<(BranchId, DriveId), BranchInventory>,
     /// Removed drives and the time of removal (Unix ms). They cannot rejoin without being reformatted.
     pub(crate) removed: BTreeMap<DriveId, u64>,
     pub(crate) index: Index,
@@ -90,14 +90,14 @@ pub struct MetaState {
 /// Compares the rows and the index. The change log is not part of the replicated state.
 impl PartialEq for MetaState {
     fn eq(&self, other: &MetaState) -> bool {
-        self.head == other.head
+        self.header == other.header
             && self.settings == other.settings
             && self.nodes == other.nodes
             && self.drives == other.drives
             && self.volumes == other.volumes
             && self.trash == other.trash
             && self.policies == other.policies
-            && self.policy_uses == other.policy_uses
+            && self.policy_bindings == other.policy_bindings
             && self.quotas == other.quotas
             && self.branches == other.branches
             && self.chunks == other.chunks
@@ -133,17 +133,17 @@ impl MetaState {
     ///
     /// Panics if `index` is not greater than the last applied index.
     pub fn apply(&mut self, index: LogIndex, command: &Command) -> Outcome {
-        assert!(index > self.head.applied, "log entries must be applied once and in order");
-        self.head.applied = index;
+        assert!(index > self.header.applied, "log entries must be applied once and in order");
+        self.header.applied = index;
         let cached = command.request.and_then(|r| self.cached_response(r));
-        let answer = cached.unwrap_or_else(|| {
+        let response = cached.unwrap_or_else(|| {
             let answer = self.dispatch(command);
             if let Some(request) = command.request {
                 self.cache_response(request, &answer);
             }
             answer
         });
-        Outcome { answer, changes: self.take_changes() }
+        Outcome { response, changes: self.take_changes() }
     }
 
     /// Advances past a log entry that has no command, such as an election or a Raft membership change.
@@ -151,9 +151,9 @@ impl MetaState {
     /// # Panics
     ///
     /// Panics if `index` is not greater than the last applied index.
-    pub fn pass(&mut self, index: LogIndex) -> Vec<KeyChange> {
-        assert!(index > self.head.applied, "log entries must be applied once and in order");
-        self.head.applied = index;
+    pub fn skip_entry(&mut self, index: LogIndex) -> Vec<KeyChange> {
+        assert!(index > self.header.applied, "log entries must be applied once and in order");
+        self.header.applied = index;
         self.take_changes()
     }
 
@@ -190,8 +190,8 @@ impl MetaState {
     }
     /// Returns the cluster identity and the ID counters.
     #[must_use]
-    pub fn head(&self) -> &Head {
-        &self.head
+    pub fn header(&self) -> &Header {
+        &self.header
     }
     /// Returns all nodes.
     #[must_use]
@@ -252,7 +252,7 @@ impl MetaState {
     /// Returns whether the drive is marked down, rolled back, unknown, or on a node that is down.
     #[must_use]
     pub fn drive_down(&self, drive: DriveId) -> bool {
-        self.drives.get(&drive).is_none_or(|d| d.down.is_some() || d.stranger || self.node_down(d.node))
+        self.drives.get(&drive).is_none_or(|d| d.down.is_some() || d.rolled_back || self.node_down(d.node))
     }
     /// Returns all drives for which [`MetaState::drive_down`] is true.
     #[must_use]

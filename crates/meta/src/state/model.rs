@@ -6,7 +6,7 @@
 use proto::control::SessionKind;
 use proto::limits::{COPIES_DEFAULT, MIN_IN_SYNC_DEFAULT};
 use proto::{
-    BranchId, ClusterId, DriveId, Epoch, Generation, Geometry, Level, LogIndex, NodeId, OpenId,
+    BranchId, ClusterId, DriveId, Epoch, Generation, Geometry, Level, LogIndex, MountId, NodeId,
     ProcessNumber, VolumeId,
 };
 use schedule::{Retention, Schedule};
@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 
 /// The cluster identity and all ID counters. This single row is rewritten by every command.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Head {
+pub struct Header {
     /// Index of the last applied Raft log entry.
     pub applied: LogIndex,
     /// `None` until the cluster is initialized.
@@ -25,7 +25,7 @@ pub struct Head {
     pub lineage: u8,
     /// When the last mass failure (more than a third of the nodes down) ended. Nodes that are still down get
     /// the full `down_out` interval from this time.
-    pub mass_over_ms: u64,
+    pub mass_failure_ended_ms: u64,
     /// The last node ID allocated.
     pub last_node: u32,
     /// The last volume ID allocated.
@@ -37,7 +37,7 @@ pub struct Head {
     /// Sequence number of the newest event.
     pub last_event: u64,
     /// Sequence number of the newest cached response.
-    pub last_kept: u64,
+    pub last_cached_response: u64,
     /// The last job ID allocated.
     pub last_job: u64,
     /// The last policy ID allocated.
@@ -61,7 +61,7 @@ pub struct Cluster {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum DownCause {
     /// The leader received no heartbeat for the whole `node_dead` timeout.
-    Silent,
+    NoHeartbeat,
     /// The node reaches fewer than half of its peers over the data network.
     Isolated,
 }
@@ -91,7 +91,7 @@ pub struct Node {
     /// When the node last came up.
     pub up_ms: u64,
     /// How many times in a row the node had gone down when it last came up. Used for flap damping.
-    pub falls: u8,
+    pub flap_count: u8,
 }
 
 /// A drive that stores replicas.
@@ -105,10 +105,10 @@ pub struct Drive {
     pub capacity: u64,
     /// IDs of the mounts that metad has confirmed, newest last. Older entries identify delayed messages from
     /// earlier mounts. Empty until the first mount is confirmed.
-    pub openings: Vec<OpenId>,
+    pub mounts: Vec<MountId>,
     /// The drive's own mount history lacked the last confirmed mount, so it was rolled back or cloned and its
     /// replicas cannot be trusted. This is permanent.
-    pub stranger: bool,
+    pub rolled_back: bool,
     /// When the drive itself was marked down. The state of its node is not reflected here.
     pub down: Option<u64>,
     /// Counts state changes, like [`Node::changes`].
@@ -207,34 +207,34 @@ pub struct Policy {
     /// Which of the policy's snapshots are retained.
     pub retention: Retention,
     /// The number of snapshots per volume that the policy retains in the steady state.
-    pub keeps: u64,
+    pub max_snapshots: u64,
     /// When the policy was created.
     pub created_ms: u64,
 }
 
 /// The binding of a policy to a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct PolicyUse {
+pub struct PolicyBinding {
     /// When the policy was attached.
     pub since_ms: u64,
     /// The last slot that was run. Equal to `since_ms` before the first run.
-    pub ran_ms: u64,
-    /// The previous value of `ran_ms`, which is restored if the run's seal is aborted.
-    pub before_ms: u64,
+    pub last_slot_ms: u64,
+    /// The previous value of `last_slot_ms`, which is restored if the run's seal is aborted.
+    pub previous_slot_ms: u64,
 }
 
 /// A limit on the number of snapshots of a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Quota {
     /// The maximum number of snapshots.
-    pub most: u32,
+    pub max: u32,
     /// Do not count snapshots that policies create.
     pub manual_only: bool,
 }
 
 /// The policy run that created a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Made {
+pub struct PolicyOrigin {
     /// The policy, which may have been deleted since.
     pub policy: PolicyId,
     /// The scheduled time of the run.
@@ -294,7 +294,7 @@ pub struct Branch {
     /// The view that supplies the blocks which this branch has not written. Fixed at creation.
     pub parent: Option<Level>,
     /// The branch still depends on `parent`, so that generation is retained. Flattening clears this.
-    pub tied: bool,
+    pub parent_linked: bool,
     /// Replication settings.
     pub class: Class,
     /// Whether the replica records exist yet.
@@ -314,24 +314,24 @@ pub struct Branch {
     pub guests: [Option<(NodeId, Epoch)>; 2],
     /// Since this epoch the volume has changed nodes only by live migration, so each guest knows everything
     /// that its predecessors wrote.
-    pub handed_since: Epoch,
+    pub handover_chain_start: Epoch,
     /// The last session detached cleanly, or there has been no session.
     pub clean: bool,
     /// An administrator has allowed the next session to open even if unflushed writes were lost.
     pub loss_accepted: bool,
     /// The node that is assigned to run a maintenance session.
-    pub appointed: Option<NodeId>,
+    pub assigned: Option<NodeId>,
     /// Since when at least one chunk has been unhealthy.
-    pub unwell_since: Option<u64>,
+    pub unhealthy_since: Option<u64>,
     /// Permission for one node to open the volume while it is attached on another.
-    pub migrates: Option<Migrates>,
+    pub migration: Option<MigrationPermit>,
     /// After a handover, the target node and the time until which only that node may attach a guest.
-    pub promised: Option<(NodeId, u64)>,
+    pub reserved_for: Option<(NodeId, u64)>,
 }
 
 /// Permission for a node to open a volume that is attached elsewhere.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-pub struct Migrates {
+pub struct MigrationPermit {
     /// The node that may open the volume.
     pub to: NodeId,
     /// When the permit expires, so that a forgotten permit has no effect later.
@@ -343,7 +343,7 @@ pub struct Migrates {
 impl Branch {
     /// Returns whether an aborted seal left `generation` unsealed, although it is no longer the head.
     #[must_use]
-    pub fn has_left(&self, generation: Generation) -> bool {
+    pub fn is_left_unsealed(&self, generation: Generation) -> bool {
         let below = self.sealing.map_or(self.generation, |s| s.generation);
         (self.unsealed..below).contains(&generation)
     }
@@ -368,23 +368,23 @@ impl Branch {
         let third = self.guests.iter().flatten().find(|(n, _)| *n != from && *n != to);
         // A guest on `to` from before the chain of handovers knows nothing of those writes, and stays
         // superseded.
-        let others = third.copied().into_iter().chain([(from, self.handed_since)]);
+        let others = third.copied().into_iter().chain([(from, self.handover_chain_start)]);
         self.guests = [Some((to, self.epoch)), others.max_by_key(|(_, epoch)| *epoch)];
     }
     /// Returns the number of the placement whose replica records a session still has to create.
     #[must_use]
-    pub fn pending(&self) -> Option<u32> {
+    pub fn pending_placement(&self) -> Option<u32> {
         (self.phase != Phase::Ready).then_some(self.placement)
     }
     /// Returns the parent view, unless the branch has been flattened.
     #[must_use]
-    pub fn tie(&self) -> Option<Level> {
-        self.parent.filter(|_| self.tied)
+    pub fn parent_link(&self) -> Option<Level> {
+        self.parent.filter(|_| self.parent_linked)
     }
     /// Returns the node on which a guest is attached, or for which the volume is reserved at time `at`.
     #[must_use]
     pub fn in_use_on(&self, at: u64) -> Option<NodeId> {
-        let reserved = self.promised.filter(|(_, until)| at <= *until).map(|(node, _)| node);
+        let reserved = self.reserved_for.filter(|(_, until)| at <= *until).map(|(node, _)| node);
         self.guest().map(|s| s.node).or(reserved)
     }
     /// Returns the current session if it serves a guest.
@@ -428,7 +428,7 @@ pub struct Snapshot {
     /// created from it, or after a timeout.
     pub hidden: bool,
     /// The policy run that created the snapshot. `None` for a manual snapshot.
-    pub policy: Option<Made>,
+    pub policy: Option<PolicyOrigin>,
     /// The branch's epoch when the seal completed, or the default epoch if a guest was attached. While the
     /// branch still has this epoch, the snapshot equals the volume.
     pub sealed_in: Epoch,
@@ -464,7 +464,7 @@ pub enum JobKind {
 impl JobKind {
     /// Returns the name shown to administrators.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             JobKind::Flatten => "flatten",
             JobKind::Shrink { .. } => "shrink",
@@ -484,7 +484,7 @@ pub enum JobState {
     /// An administrator cancelled the job.
     Cancelled,
     /// The job's volume was deleted or rolled back, or the metadata was restored.
-    Void,
+    Aborted,
     /// A shrink without `discard` found data beyond the new size.
     Failed {
         /// Offset of the last byte that holds data.
@@ -494,12 +494,12 @@ pub enum JobState {
 impl JobState {
     /// Returns the name shown to administrators.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             JobState::Running => "running",
             JobState::Done => "done",
             JobState::Cancelled => "cancelled",
-            JobState::Void => "aborted",
+            JobState::Aborted => "aborted",
             JobState::Failed { .. } => "failed",
         }
     }
@@ -526,7 +526,7 @@ pub struct Job {
 
 /// A drive together with its node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub struct Home {
+pub struct DriveLocation {
     /// The node that contains the drive.
     pub node: NodeId,
     /// The drive's cluster-wide ID.

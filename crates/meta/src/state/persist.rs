@@ -19,14 +19,14 @@ impl MetaState {
     /// Returns the encoded row, or `None` if it does not exist.
     pub(super) fn row(&self, key: Key) -> Option<Arc<[u8]>> {
         match key {
-            Key::Head => Some(encode(&self.head)),
+            Key::Head => Some(encode(&self.header)),
             Key::Settings => Some(encode(&self.settings)),
             Key::Node(n) => self.nodes.get(&n).map(encode),
             Key::Drive(d) => self.drives.get(&d).map(encode),
             Key::Volume(v) => self.volumes.get(&v).map(encode),
             Key::Trash(v) => self.trash.get(&v).map(encode),
             Key::Policy(p) => self.policies.get(&p).map(encode),
-            Key::PolicyUse(v, p) => self.policy_uses.get(&(v, p)).map(encode),
+            Key::PolicyUse(v, p) => self.policy_bindings.get(&(v, p)).map(encode),
             Key::Quota(v) => self.quotas.get(&v).map(encode),
             Key::Branch(b) => self.branches.get(&b).map(encode),
             Key::Chunks(b, page) => self.chunks.get(&b)?.row(page),
@@ -53,7 +53,7 @@ impl MetaState {
             .chain(self.volumes.keys().map(|k| Key::Volume(*k)))
             .chain(self.trash.keys().map(|k| Key::Trash(*k)))
             .chain(self.policies.keys().map(|k| Key::Policy(*k)))
-            .chain(self.policy_uses.keys().map(|(v, p)| Key::PolicyUse(*v, *p)))
+            .chain(self.policy_bindings.keys().map(|(v, p)| Key::PolicyUse(*v, *p)))
             .chain(self.quotas.keys().map(|k| Key::Quota(*k)))
             .chain(self.branches.keys().map(|k| Key::Branch(*k)))
             .chain(chunks)
@@ -98,25 +98,25 @@ impl MetaState {
             let b = state
                 .branches
                 .get(&branch)
-                .ok_or(LoadError::Torn("a chunk page belongs to an unknown branch"))?;
+                .ok_or(LoadError::Inconsistent("a chunk page belongs to an unknown branch"))?;
             let chunks = state.chunks.entry(branch).or_insert_with(|| Chunks::new(b.class.copies));
             chunks.load(page, &value).ok_or_else(refused)?;
         }
         state.rebuild_index()?;
-        state.changelog = ChangeLog::starting_at(state.head.applied);
+        state.changelog = ChangeLog::starting_at(state.header.applied);
         Ok(state)
     }
 
     fn load_row(&mut self, key: Key, value: &[u8]) -> Option<()> {
         match key {
-            Key::Head => self.head = decode(value)?,
+            Key::Head => self.header = decode(value)?,
             Key::Settings => self.settings = decode(value)?,
             Key::Node(n) => drop(self.nodes.insert(n, decode(value)?)),
             Key::Drive(d) => drop(self.drives.insert(d, decode(value)?)),
             Key::Volume(v) => drop(self.volumes.insert(v, decode(value)?)),
             Key::Trash(v) => drop(self.trash.insert(v, decode(value)?)),
             Key::Policy(p) => drop(self.policies.insert(p, decode(value)?)),
-            Key::PolicyUse(v, p) => drop(self.policy_uses.insert((v, p), decode(value)?)),
+            Key::PolicyUse(v, p) => drop(self.policy_bindings.insert((v, p), decode(value)?)),
             Key::Quota(v) => drop(self.quotas.insert(v, decode(value)?)),
             Key::Branch(b) => drop(self.branches.insert(b, decode(value)?)),
             Key::Chunks(..) => return None,
@@ -143,17 +143,17 @@ impl MetaState {
             ..Index::default()
         };
         for (id, row) in &self.branches {
-            let chunks = self.chunks.get(id).ok_or(LoadError::Torn("a branch has no chunks"))?;
+            let chunks = self.chunks.get(id).ok_or(LoadError::Inconsistent("a branch has no chunks"))?;
             if chunks.count() < row.geometry.chunks() || self.any_volume(row.volume).is_none() {
-                return Err(LoadError::Torn("a branch has too few chunks or no volume"));
+                return Err(LoadError::Inconsistent("a branch has too few chunks or no volume"));
             }
             for page in 0..chunks.pages() {
                 derived.add_all_replicas(*id, chunks.page(page).iter().map(|(_, c)| c));
             }
-            if chunks.unwell() > 0 {
+            if chunks.unhealthy() > 0 {
                 derived.unhealthy.insert(*id);
             }
-            if let Some(node) = row.appointed {
+            if let Some(node) = row.assigned {
                 index::put(&mut derived.assigned, node, *id);
             }
             if let Some(session) = row.session {
@@ -162,10 +162,12 @@ impl MetaState {
             if row.sealing.is_some() {
                 derived.sealing.insert(*id);
             }
-            if let Some(link) = row.tie() {
+            if let Some(link) = row.parent_link() {
                 let parent = self.branches.get(&link.branch).filter(|p| p.generation > link.generation);
                 if link.branch >= *id || parent.is_none() {
-                    return Err(LoadError::Torn("a branch refers to a missing parent branch or generation"));
+                    return Err(LoadError::Inconsistent(
+                        "a branch refers to a missing parent branch or generation",
+                    ));
                 }
                 derived.forks.entry((link.branch, link.generation)).or_default().insert(*id);
             }
@@ -179,19 +181,22 @@ impl MetaState {
         let own =
             |(v, row): (&VolumeId, &Volume)| self.branches.get(&row.branch).is_some_and(|b| b.volume == *v);
         if !self.volumes.iter().chain(self.trash.iter().map(|(id, t)| (id, &t.volume))).all(own) {
-            return Err(LoadError::Torn("a volume has no branch"));
+            return Err(LoadError::Inconsistent("a volume has no branch"));
         }
         let attached =
             |(v, p): &(VolumeId, PolicyId)| self.any_volume(*v).is_some() && self.policies.contains_key(p);
-        if !self.policy_uses.keys().all(attached) || self.quotas.keys().any(|v| self.any_volume(*v).is_none())
+        if !self.policy_bindings.keys().all(attached)
+            || self.quotas.keys().any(|v| self.any_volume(*v).is_none())
         {
-            return Err(LoadError::Torn("a policy binding or quota refers to a missing volume or policy"));
+            return Err(LoadError::Inconsistent(
+                "a policy binding or quota refers to a missing volume or policy",
+            ));
         }
         if self.frozen.keys().any(|b| !self.branches.contains_key(b)) {
-            return Err(LoadError::Torn("a frozen branch does not exist"));
+            return Err(LoadError::Inconsistent("a frozen branch does not exist"));
         }
         if self.trash.keys().any(|id| self.volumes.contains_key(id)) {
-            return Err(LoadError::Torn("a volume is both live and in the trash"));
+            return Err(LoadError::Inconsistent("a volume is both live and in the trash"));
         }
         self.index = derived;
         Ok(())
@@ -203,7 +208,7 @@ impl MetaState {
                 if !self.move_preconditions_hold(row.kind)
                     || derived.moves.iter().any(|j| self.jobs[j].kind == row.kind)
                 {
-                    return Err(LoadError::Torn(
+                    return Err(LoadError::Inconsistent(
                         "a move job is a duplicate, or its node or drive is not draining",
                     ));
                 }
@@ -211,7 +216,7 @@ impl MetaState {
             } else if !self.job_preconditions_hold(row.branch, row.kind)
                 || derived.jobs.insert(row.branch, *job).is_some()
             {
-                return Err(LoadError::Torn(
+                return Err(LoadError::Inconsistent(
                     "a branch has two running jobs, or its job's preconditions do not hold",
                 ));
             }
@@ -224,25 +229,27 @@ impl MetaState {
             let Some(b) =
                 self.branches.get(branch).filter(|b| b.volume == s.volume && b.generation > *generation)
             else {
-                return Err(LoadError::Torn(
+                return Err(LoadError::Inconsistent(
                     "a snapshot has no branch, or is not older than the branch's head",
                 ));
             };
             let sealing = b.sealing.is_some_and(|seal| seal.generation == *generation);
             if sealing != (s.state == SnapshotState::Sealing) {
-                return Err(LoadError::Torn("a snapshot and its branch disagree on whether it is sealed"));
+                return Err(LoadError::Inconsistent(
+                    "a snapshot and its branch disagree on whether it is sealed",
+                ));
             }
             if s.hidden {
                 derived.hidden.insert((*branch, *generation));
             }
             let name = (s.volume, s.name.clone());
             if derived.snapshots.insert(name, (*branch, *generation)).is_some() {
-                return Err(LoadError::Torn("two snapshots of a volume have the same name"));
+                return Err(LoadError::Inconsistent("two snapshots of a volume have the same name"));
             }
         }
         let kept = |(d, b): &(DriveId, BranchId)| derived.uses.get(d).is_some_and(|u| u.contains_key(b));
         if !self.pending_lists.keys().all(kept) {
-            return Err(LoadError::Torn(
+            return Err(LoadError::Inconsistent(
                 "a retention list is pending for a drive that does not store the branch",
             ));
         }
@@ -262,20 +269,20 @@ impl MetaState {
                 let created = config.number.0 > 0;
                 assert!(!created || config.in_sync_count() > 0, "{id} {chunk}: no in-sync member");
                 assert!(
-                    created || row.pending().is_some(),
+                    created || row.pending_placement().is_some(),
                     "{id} {chunk}: not created, but the branch is ready"
                 );
-                let drives: BTreeSet<DriveId> = config.members.iter().map(|m| m.place.drive).collect();
+                let drives: BTreeSet<DriveId> = config.members.iter().map(|m| m.location.drive).collect();
                 assert_eq!(drives.len(), config.members.len(), "{id} {chunk}: two members on one drive");
                 assert!(
-                    config.members.iter().all(|m| m.place.incarnation.0 <= self.head.last_incarnation),
+                    config.members.iter().all(|m| m.location.incarnation.0 <= self.header.last_incarnation),
                     "{id} {chunk}: incarnation was never allocated"
                 );
             }
         }
         for (id, row) in &self.branches {
             assert!(row.unsealed <= row.generation, "{id}: unsealed generation is above the head");
-            let needed = self.is_named(*id) || !self.kept(*id).is_empty() || self.is_frozen(*id);
+            let needed = self.is_named(*id) || !self.retained(*id).is_empty() || self.is_frozen(*id);
             assert!(needed, "{id}: no volume, snapshot or fork references the branch");
             assert!(
                 row.sealing.is_none() || self.is_named(*id),

@@ -12,8 +12,8 @@ use std::sync::Arc;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum Table {
-    /// The single [`Head`](crate::state::model::Head) row.
-    Head = 1,
+    /// The single [`Head`](crate::state::model::Header) row.
+    Header = 1,
     /// The single row of cluster settings.
     Settings = 2,
     /// Nodes by ID.
@@ -29,19 +29,19 @@ pub enum Table {
     /// Replicas to erase, by drive, branch and page.
     Garbage = 8,
     /// Cached responses by request ID.
-    Kept = 9,
+    CachedResponses = 9,
     /// Events by sequence number.
     Events = 10,
     /// Snapshots by branch and generation.
     Snapshots = 14,
     /// Unacknowledged retention lists by drive and branch.
-    Owed = 15,
+    PendingRetentionLists = 15,
     /// Jobs by ID.
     Jobs = 17,
     /// Snapshot policies by ID.
     Policies = 16,
     /// Policy bindings by volume and policy.
-    PolicyUses = 19,
+    PolicyBindings = 19,
     /// Snapshot quotas by volume.
     Quotas = 20,
     /// Deleted volumes by ID.
@@ -58,7 +58,7 @@ pub enum Table {
 impl Table {
     /// Every table.
     pub const ALL: [Table; 21] = [
-        Table::Head,
+        Table::Header,
         Table::Settings,
         Table::Nodes,
         Table::Drives,
@@ -66,14 +66,14 @@ impl Table {
         Table::Branches,
         Table::Chunks,
         Table::Garbage,
-        Table::Kept,
+        Table::CachedResponses,
         Table::Events,
         Table::Snapshots,
-        Table::Owed,
+        Table::PendingRetentionLists,
         Table::Jobs,
         Table::Trash,
         Table::Policies,
-        Table::PolicyUses,
+        Table::PolicyBindings,
         Table::Quotas,
         Table::Recovery,
         Table::Frozen,
@@ -118,7 +118,7 @@ pub enum LoadError {
     Row { table: Table, key: Vec<u8> },
     /// The rows contradict each other, as described by the text.
     #[error("metadata is inconsistent: {0}")]
-    Torn(&'static str),
+    Inconsistent(&'static str),
 }
 
 /// The typed key of a row.
@@ -150,7 +150,7 @@ pub(crate) enum Key {
 impl Key {
     pub(crate) fn table(self) -> Table {
         match self {
-            Key::Head => Table::Head,
+            Key::Head => Table::Header,
             Key::Settings => Table::Settings,
             Key::Node(_) => Table::Nodes,
             Key::Drive(_) => Table::Drives,
@@ -158,14 +158,14 @@ impl Key {
             Key::Branch(_) => Table::Branches,
             Key::Chunks(..) => Table::Chunks,
             Key::Garbage(..) => Table::Garbage,
-            Key::CachedResponse(_) => Table::Kept,
+            Key::CachedResponse(_) => Table::CachedResponses,
             Key::Event(_) => Table::Events,
             Key::Snapshot(..) => Table::Snapshots,
-            Key::PendingList(..) => Table::Owed,
+            Key::PendingList(..) => Table::PendingRetentionLists,
             Key::Job(_) => Table::Jobs,
             Key::Trash(_) => Table::Trash,
             Key::Policy(_) => Table::Policies,
-            Key::PolicyUse(..) => Table::PolicyUses,
+            Key::PolicyUse(..) => Table::PolicyBindings,
             Key::Quota(_) => Table::Quotas,
             Key::Recovery => Table::Recovery,
             Key::Frozen(_) => Table::Frozen,
@@ -198,7 +198,7 @@ impl Key {
 
     pub(crate) fn parse(table: Table, key: &[u8]) -> Option<Key> {
         Some(match table {
-            Table::Head => Key::Head,
+            Table::Header => Key::Head,
             Table::Settings => Key::Settings,
             Table::Nodes => Key::Node(NodeId(be32(key)?)),
             Table::Drives => Key::Drive(DriveId(be64(key)?)),
@@ -210,7 +210,9 @@ impl Key {
                 BranchId(be64(key.get(8..16)?)?),
                 be32(key.get(16..)?)?,
             ),
-            Table::Kept => Key::CachedResponse(RequestId(u128::from_be_bytes(key.try_into().ok()?))),
+            Table::CachedResponses => {
+                Key::CachedResponse(RequestId(u128::from_be_bytes(key.try_into().ok()?)))
+            }
             Table::Events => Key::Event(be64(key)?),
             Table::Snapshots => {
                 Key::Snapshot(BranchId(be64(key.get(..8)?)?), Generation(be32(key.get(8..)?)?))
@@ -218,10 +220,12 @@ impl Key {
             Table::Trash => Key::Trash(VolumeId(be64(key)?)),
             Table::Quotas => Key::Quota(VolumeId(be64(key)?)),
             Table::Policies => Key::Policy(PolicyId(be64(key)?)),
-            Table::PolicyUses => {
+            Table::PolicyBindings => {
                 Key::PolicyUse(VolumeId(be64(key.get(..8)?)?), PolicyId(be64(key.get(8..)?)?))
             }
-            Table::Owed => Key::PendingList(DriveId(be64(key.get(..8)?)?), BranchId(be64(key.get(8..)?)?)),
+            Table::PendingRetentionLists => {
+                Key::PendingList(DriveId(be64(key.get(..8)?)?), BranchId(be64(key.get(8..)?)?))
+            }
             Table::Jobs => Key::Job(JobId(be64(key)?)),
             Table::Recovery => Key::Recovery,
             Table::Frozen => Key::Frozen(BranchId(be64(key)?)),

@@ -3,7 +3,9 @@
 use crate::api::refusal::AdminRefusal;
 use crate::state::model::Fill;
 use proto::Span;
-use proto::limits::{DOWN_OUT_DEFAULT, FULL_PERCENT_DEFAULT, HEARTBEAT, NODE_DEAD, SCRUB_DEFAULT};
+use proto::limits::{
+    DOWN_OUT_DEFAULT, FULL_PERCENT_DEFAULT, HEARTBEAT_INTERVAL, NODE_DEAD_TIMEOUT, SCRUB_DEFAULT,
+};
 use proto::text::{format_duration, parse_duration};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -30,7 +32,7 @@ impl Default for Settings {
     fn default() -> Settings {
         Settings {
             down_out_ms: DOWN_OUT_DEFAULT.as_millis(),
-            node_dead_ms: NODE_DEAD.as_millis(),
+            node_dead_ms: NODE_DEAD_TIMEOUT.as_millis(),
             full_percent: FULL_PERCENT_DEFAULT.into(),
             trash_ms: MS_PER_DAY,
             warn_percent: 80,
@@ -72,7 +74,7 @@ const LIMITS: &[(&str, u64, u64, bool)] = &[
     ("scrub", 0, 365 * MS_PER_DAY, true),
 ];
 // One missed heartbeat must never mark a node down.
-const _: () = assert!(LIMITS[1].1 >= 3 * HEARTBEAT.as_millis());
+const _: () = assert!(LIMITS[1].1 >= 3 * HEARTBEAT_INTERVAL.as_millis());
 
 impl Setting {
     /// Parses a setting as an administrator types it. Durations use the syntax of [`parse_duration`], and
@@ -122,7 +124,7 @@ impl Setting {
     }
     /// Formats the value so that [`Setting::parse`] accepts it.
     #[must_use]
-    pub fn show(self) -> String {
+    pub fn format_value(self) -> String {
         match self {
             Setting::DownOut(n) | Setting::NodeDead(n) | Setting::Trash(n) | Setting::Scrub(n) => {
                 format_ms(n)

@@ -53,7 +53,7 @@ impl MetaState {
         let down: Vec<DriveId> =
             self.drives_of(branch).into_iter().filter(|(d, _)| self.drive_down(*d)).map(|(d, _)| d).collect();
         for page in 0..chunks.pages() {
-            if chunks.page_unwell(page) == 0 && !down.iter().any(|d| chunks.page_names(page, *d)) {
+            if chunks.page_unhealthy(page) == 0 && !down.iter().any(|d| chunks.page_has_drive(page, *d)) {
                 continue;
             }
             for (_, config) in chunks.page(page).into_iter().filter(|(_, config)| config.number.0 > 0) {
@@ -66,7 +66,7 @@ impl MetaState {
     fn survey_chunk(&self, survey: &mut Survey, config: &Configuration, copies: u8, min: u8, need: u8) {
         let mut nodes: BTreeSet<NodeId> = BTreeSet::new();
         for member in &config.members {
-            let down = self.drive_down(member.place.drive);
+            let down = self.drive_down(member.location.drive);
             let fault = match member.state {
                 MemberState::Stale => Some(Fault::Stale),
                 _ if down => Some(Fault::Down),
@@ -74,10 +74,10 @@ impl MetaState {
                 MemberState::InSync => None,
             };
             if let Some(fault) = fault {
-                *survey.faults.entry((member.place.drive, fault)).or_default() += 1;
+                *survey.faults.entry((member.location.drive, fault)).or_default() += 1;
             }
             if member.in_sync() && !down {
-                nodes.insert(member.place.node);
+                nodes.insert(member.location.node);
             }
         }
         if config.members.len() < usize::from(copies) {
@@ -108,13 +108,13 @@ impl MetaState {
     /// Returns whether the branch is ready and every chunk has all its copies in-sync on drives that are up.
     #[must_use]
     pub fn is_healthy(&self, branch: BranchId) -> bool {
-        let created = self.branches.get(&branch).is_some_and(|b| b.pending().is_none());
+        let created = self.branches.get(&branch).is_some_and(|b| b.pending_placement().is_none());
         created && !self.is_frozen(branch) && self.survey(branch).degraded == 0
     }
 
     /// Returns the unhealthy chunks of a branch. The simulator's checks use this.
     #[must_use]
-    pub fn unwell_chunks(&self, branch: BranchId) -> Vec<(ChunkIndex, Configuration)> {
-        self.chunks.get(&branch).map(|chunks| chunks.iter_unwell().collect()).unwrap_or_default()
+    pub fn unhealthy_chunks(&self, branch: BranchId) -> Vec<(ChunkIndex, Configuration)> {
+        self.chunks.get(&branch).map(|chunks| chunks.iter_unhealthy().collect()).unwrap_or_default()
     }
 }

@@ -8,13 +8,13 @@ use crate::common::{World, drive_of};
 use meta::command::{PlaceItem, Plan, PruneItem, Replacement, SnapshotItem};
 use meta::model::DownCause;
 use meta::view::WaitFor;
-use meta::{Answer, Branch, Class, JobKind, JobState, MetaState, Op, Phase, SnapshotState};
+use meta::{Branch, Class, JobKind, JobState, MetaState, Op, Phase, Response, SnapshotState};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
-use proto::control::{ChangeCause, ChunkChange, HeldReplica, MetaAnswer, SessionKind, VolumeRef};
+use proto::control::{ChangeCause, ChunkChange, MetaResponse, SessionKind, StoredReplica, VolumeRef};
 use proto::{
-    BranchId, ChunkIndex, ConfigNumber, DriveId, Epoch, Generation, Geometry, Incarnation, JobId, ListIndex,
-    Member, MemberState, NodeId, OpenId, ProcessNumber, Span, VolumeId,
+    BranchId, ChunkIndex, CommitIndex, ConfigNumber, DriveId, Epoch, Generation, Geometry, Incarnation,
+    JobId, Member, MemberState, MountId, NodeId, ProcessNumber, Span, VolumeId,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,7 +55,7 @@ impl CommandBuilder<'_> {
     }
     /// Returns a branch with replicas still to be created, or else any branch.
     fn pending_branch(&self) -> BranchId {
-        let pending = self.state.branches().iter().find(|(_, b)| b.pending().is_some());
+        let pending = self.state.branches().iter().find(|(_, b)| b.pending_placement().is_some());
         pending.map_or_else(|| self.branch(), |(id, _)| *id)
     }
     fn volume(&self) -> VolumeId {
@@ -88,8 +88,8 @@ impl CommandBuilder<'_> {
         let mut members: Vec<Member> = c.members.to_vec();
         let cause = match action {
             0 | 5 => ChangeCause::Promoted(1),
-            1 => ChangeCause::Left,
-            _ => ChangeCause::Silent,
+            1 => ChangeCause::Removed,
+            _ => ChangeCause::Disconnected,
         };
         match action {
             0 => members.get_mut(member_index)?.state = MemberState::InSync,
@@ -98,7 +98,8 @@ impl CommandBuilder<'_> {
             2 => members.iter_mut().for_each(|m| m.state = MemberState::Stale),
             _ => members.get_mut(member_index)?.state = MemberState::Stale,
         }
-        let only_if_down = if action == 4 { vec![c.members.get(member_index)?.place.drive] } else { vec![] };
+        let only_if_down =
+            if action == 4 { vec![c.members.get(member_index)?.location.drive] } else { vec![] };
         Some(ChunkChange { chunk, from: c.number, members, cause, only_if_down })
     }
 
@@ -160,13 +161,13 @@ impl CommandBuilder<'_> {
                 schedules: vec![schedule::Schedule::parse("daily").expect("the schedule is valid")],
                 jitter_ms: 0,
                 retention: schedule::Retention { last: 1, ..Default::default() },
-                keeps: 1,
+                max_snapshots: 1,
             },
             1 => Op::PolicyAttach { policy, volume },
             2 => Op::PolicyDetach { policy, volume },
             3 => Op::QuotaSet {
                 volume,
-                quota: Some(meta::model::Quota { most: self.n[2] % 4, manual_only: self.late > 0 }),
+                quota: Some(meta::model::Quota { max: self.n[2] % 4, manual_only: self.late > 0 }),
             },
             _ => {
                 let branch = self.state.volumes().get(&volume).map_or(self.branch(), |v| v.branch);
@@ -186,7 +187,7 @@ impl CommandBuilder<'_> {
                 volume: self.volume(),
                 force: self.n[3].is_multiple_of(2).then(|| "test".into()),
                 with_snapshots: !self.n[3].is_multiple_of(3),
-                despite_clones: self.n[3] % 5 > 1,
+                allow_clones: self.n[3] % 5 > 1,
             },
             1 => Op::VolumeRestore { volume: trashed?, name: format!("v{}", self.n[3] % 3) },
             _ => Op::VolumePurge { volume: trashed?, early: !self.n[3].is_multiple_of(4) },
@@ -195,12 +196,12 @@ impl CommandBuilder<'_> {
 
     fn attach(&self, kind: u8) -> Op {
         let branch = if kind == 4 { self.pending_branch() } else { self.branch() };
-        let assigned = self.state.branches().get(&branch).and_then(|b| b.appointed);
+        let assigned = self.state.branches().get(&branch).and_then(|b| b.assigned);
         let maintenance = kind < 6;
         let node = assigned.filter(|_| maintenance).unwrap_or(self.node(1));
         if maintenance && assigned.is_none() {
             let epoch = self.state.branches().get(&branch).map_or(Epoch(0), |b| b.epoch);
-            return Op::Appoint { branch, epoch, node: Some(node) };
+            return Op::Assign { branch, epoch, node: Some(node) };
         }
         let known = self.state.nodes().get(&node).map_or(1, |n| n.process.0);
         Op::Attach {
@@ -211,7 +212,7 @@ impl CommandBuilder<'_> {
             ),
             kind: if maintenance { SessionKind::Maintenance } else { SessionKind::Guest },
             force: self.n[3].is_multiple_of(5),
-            holder_unheard: self.n[4].is_multiple_of(2),
+            holder_unreachable: self.n[4].is_multiple_of(2),
             after: self.n[5 % self.n.len()].is_multiple_of(3).then(|| self.epoch()),
         }
     }
@@ -253,7 +254,7 @@ impl CommandBuilder<'_> {
         let (branch, epoch) = (self.branch(), self.epoch());
         let (chunk, c) = self.chunk(1)?;
         let member =
-            |i: usize| c.members.get(self.n[i] as usize % c.members.len().max(1)).map(|m| m.place.drive);
+            |i: usize| c.members.get(self.n[i] as usize % c.members.len().max(1)).map(|m| m.location.drive);
         Some(match kind {
             20..=23 => {
                 let drive = drive_of(self.n[2] % NODES + 1);
@@ -300,7 +301,7 @@ impl CommandBuilder<'_> {
             }
             36 => {
                 let generation = Generation(row.generation.0.saturating_sub(1 + u32::from(self.late)));
-                Op::SealCancel { branch, generation }
+                Op::SealAbort { branch, generation }
             }
             37 => {
                 let (key, s) = chosen?;
@@ -312,9 +313,13 @@ impl CommandBuilder<'_> {
                 Op::SnapshotDelete { branch, generation, name: s.name.clone() }
             }
             _ => {
-                let all: Vec<_> = self.state.owed().collect();
+                let all: Vec<_> = self.state.pending_retention_lists().collect();
                 let (drive, branch, index) = *all.get(self.n[1] as usize % all.len().max(1))?;
-                Op::Kept { drive, branch, index: ListIndex(index.0 - u64::from(self.late.min(1))) }
+                Op::RetentionListAcked {
+                    drive,
+                    branch,
+                    index: CommitIndex(index.0 - u64::from(self.late.min(1))),
+                }
             }
         })
     }
@@ -343,8 +348,8 @@ impl CommandBuilder<'_> {
             }
             _ => {
                 let ((branch, generation), s) = *chosen?;
-                let seen = self.state.volumes().get(&s.volume)?.branch;
-                let copies = self.state.branches()[&seen].class.copies;
+                let current_branch = self.state.volumes().get(&s.volume)?.branch;
+                let copies = self.state.branches()[&current_branch].class.copies;
                 if copies != 3 {
                     return None;
                 }
@@ -352,7 +357,7 @@ impl CommandBuilder<'_> {
                 let plan = self.plan(geometry.chunks());
                 Op::Rollback {
                     volume: s.volume,
-                    seen,
+                    current_branch,
                     branch: *branch,
                     generation: *generation,
                     plan,
@@ -370,7 +375,7 @@ impl CommandBuilder<'_> {
         });
         let Some((job, branch)) = running else {
             let can_shrink = |b: &Branch| {
-                let detached = !b.tied && b.guest().is_none() && b.phase == Phase::Ready;
+                let detached = !b.parent_linked && b.guest().is_none() && b.phase == Phase::Ready;
                 detached && b.geometry.size > 1 << 20
             };
             let all: Vec<(BranchId, &Branch)> =
@@ -382,17 +387,25 @@ impl CommandBuilder<'_> {
         };
         let row = self.state.branches().get(&branch)?;
         let epoch = Epoch(row.epoch.0.saturating_sub(u32::from(self.late)));
-        Some(match row.appointed {
+        Some(match row.assigned {
             _ if self.n[2].is_multiple_of(9) => Op::JobCancel { job },
             _ if row.session.is_some() => {
                 let written = self.n[3].is_multiple_of(4).then_some(7);
                 Op::Shrunk { branch, epoch, job, written }
             }
-            None => Op::Appoint { branch, epoch: row.epoch, node: Some(self.node(1)) },
+            None => Op::Assign { branch, epoch: row.epoch, node: Some(self.node(1)) },
             Some(node) => {
                 let process = self.state.nodes().get(&node).map_or(ProcessNumber(1), |n| n.process);
                 let (volume, kind) = (VolumeRef::Branch(branch), SessionKind::Maintenance);
-                Op::Attach { volume, node, process, kind, force: false, holder_unheard: true, after: None }
+                Op::Attach {
+                    volume,
+                    node,
+                    process,
+                    kind,
+                    force: false,
+                    holder_unreachable: true,
+                    after: None,
+                }
             }
         })
     }
@@ -400,25 +413,33 @@ impl CommandBuilder<'_> {
     /// Starts a flatten job on a clone, or builds a likely next command for a running one.
     fn job(&self) -> Option<Op> {
         let clones: Vec<(BranchId, &Branch)> =
-            self.state.branches().iter().filter(|(_, b)| b.tied).map(|(id, b)| (*id, b)).collect();
+            self.state.branches().iter().filter(|(_, b)| b.parent_linked).map(|(id, b)| (*id, b)).collect();
         let (branch, row) = *clones.get(self.n[1] as usize % clones.len().max(1))?;
         let job = self.state.running_job(branch);
         let epoch = Epoch(row.epoch.0.saturating_sub(u32::from(self.late)));
         Some(match job {
-            _ if self.n[2].is_multiple_of(9) => Op::JobCancel { job: JobId(self.state.head().last_job) },
+            _ if self.n[2].is_multiple_of(9) => Op::JobCancel { job: JobId(self.state.header().last_job) },
             None if self.n[2].is_multiple_of(9) => {
-                Op::Cut { branch, epoch, job: JobId(self.state.head().last_job) }
+                Op::DetachParent { branch, epoch, job: JobId(self.state.header().last_job) }
             }
             None => Op::Flatten { volume: row.volume, branch },
-            Some(job) if row.session.is_some() => Op::Cut { branch, epoch, job },
-            Some(_) if row.appointed.is_none() => {
-                Op::Appoint { branch, epoch: row.epoch, node: Some(self.node(1)) }
+            Some(job) if row.session.is_some() => Op::DetachParent { branch, epoch, job },
+            Some(_) if row.assigned.is_none() => {
+                Op::Assign { branch, epoch: row.epoch, node: Some(self.node(1)) }
             }
             Some(_) => {
-                let node = row.appointed.expect("the previous arm handles an unassigned branch");
+                let node = row.assigned.expect("the previous arm handles an unassigned branch");
                 let process = self.state.nodes().get(&node).map_or(ProcessNumber(1), |n| n.process);
                 let (volume, kind) = (VolumeRef::Branch(branch), SessionKind::Maintenance);
-                Op::Attach { volume, node, process, kind, force: false, holder_unheard: true, after: None }
+                Op::Attach {
+                    volume,
+                    node,
+                    process,
+                    kind,
+                    force: false,
+                    holder_unreachable: true,
+                    after: None,
+                }
             }
         })
     }
@@ -426,29 +447,32 @@ impl CommandBuilder<'_> {
     fn hardware(&self, kind: u8) -> Op {
         let node = self.node(0);
         let drive = drive_of(node.0);
-        let seen = self.state.nodes().get(&node).map_or(0, |n| n.changes).saturating_sub(self.late.into());
+        let expected_changes =
+            self.state.nodes().get(&node).map_or(0, |n| n.changes).saturating_sub(self.late.into());
         let process = self.state.nodes().get(&node).map_or(ProcessNumber(1), |n| n.process);
         let row = self.state.drives().get(&drive);
         match kind {
-            26 => Op::NodeDown { node, seen, cause: DownCause::Silent },
-            27 | 28 => {
-                Op::NodeUp { node, seen, process: ProcessNumber(process.0 + u64::from(self.n[1] % 2)) }
-            }
+            26 => Op::NodeDown { node, expected_changes, cause: DownCause::NoHeartbeat },
+            27 | 28 => Op::NodeUp {
+                node,
+                expected_changes,
+                process: ProcessNumber(process.0 + u64::from(self.n[1] % 2)),
+            },
             29 => {
-                let mut openings = row.map(|d| d.openings.clone()).unwrap_or_default();
-                openings.truncate(openings.len() - openings.len().min(self.late.into()));
-                openings.push(OpenId(u64::from(self.n[1]) * 1000 + u64::from(self.n[2])));
+                let mut mounts = row.map(|d| d.mounts.clone()).unwrap_or_default();
+                mounts.truncate(mounts.len() - mounts.len().min(self.late.into()));
+                mounts.push(MountId(u64::from(self.n[1]) * 1000 + u64::from(self.n[2])));
                 let orphans = (0..8)
-                    .map(|i| HeldReplica {
+                    .map(|i| StoredReplica {
                         branch: self.branch(),
                         chunk: ChunkIndex(i % 3),
                         incarnation: Incarnation(u64::from(self.n[3] % 50 + i)),
                     })
                     .collect();
-                Op::DriveOpened {
+                Op::DriveMounted {
                     node,
                     drive,
-                    openings,
+                    mounts,
                     capacity: 100 << 30,
                     path: "p".into(),
                     orphans,
@@ -456,7 +480,7 @@ impl CommandBuilder<'_> {
                 }
             }
             30 => Op::DriveRetire { drive, retire: self.n[1].is_multiple_of(4) },
-            _ => Op::Deleted { drive, replicas: self.state.garbage(drive, self.n[1] as usize % 9) },
+            _ => Op::ReplicasDeleted { drive, replicas: self.state.garbage(drive, self.n[1] as usize % 9) },
         }
     }
 }
@@ -468,7 +492,7 @@ fn memberships(state: &MetaState) -> Memberships {
     let mut seen = Memberships::new();
     for branch in state.branches().keys() {
         for (chunk, c) in state.chunks(*branch).expect("every branch has chunks").iter() {
-            let in_sync = c.in_sync().map(|m| m.place.incarnation).collect();
+            let in_sync = c.in_sync().map(|m| m.location.incarnation).collect();
             seen.insert((*branch, chunk), (c.number, in_sync));
         }
     }
@@ -512,8 +536,12 @@ fn check_step(op: &Op, before: &MetaState, after: &MetaState) {
             assert!(row.unsealed >= old.unsealed, "{branch}: sealed generations stay sealed");
             check_sealing(op, *branch, old, row);
             let session = |epoch: Epoch| old.epoch == epoch && old.session.is_some();
-            let by = matches!(op, Op::Cut { branch: b, epoch, .. } if b == branch && session(*epoch));
-            assert!(row.tied == old.tied || by, "{branch}: only its session may detach it from the parent");
+            let by =
+                matches!(op, Op::DetachParent { branch: b, epoch, .. } if b == branch && session(*epoch));
+            assert!(
+                row.parent_linked == old.parent_linked || by,
+                "{branch}: only its session may detach it from the parent"
+            );
             assert_eq!(row.parent, old.parent, "{branch}: the parent never changes");
             let by = matches!(op, Op::Shrunk { branch: b, epoch, .. } if b == branch && session(*epoch));
             assert!(row.geometry.size >= old.geometry.size || by, "{branch}: only its session may shrink it");
@@ -535,7 +563,7 @@ fn check_step(op: &Op, before: &MetaState, after: &MetaState) {
         let ordered = match op {
             Op::SnapshotDelete { branch, generation, .. } => *key == (*branch, *generation),
             Op::VolumeDelete { volume, .. } | Op::VolumePurge { volume, .. } => s.volume == *volume,
-            Op::SealCancel { .. } => s.state == SnapshotState::Sealing,
+            Op::SealAbort { .. } => s.state == SnapshotState::Sealing,
             // Sealing a newer snapshot of the policy applies its retention rules.
             Op::Sealed { .. } | Op::Detach { .. } | Op::HandOver { .. } | Op::PolicyRun { .. } => {
                 s.policy.is_some() && s.state == SnapshotState::Sealed && s.protect_until_ms == 0
@@ -571,12 +599,12 @@ fn check_sealing(op: &Op, branch: BranchId, old: &Branch, new: &Branch) {
 
 /// Returns whether `second` is a valid response to a duplicate request. It must equal `first`, except that an
 /// attach response may be refreshed or may have become a refusal.
-fn is_same_response(first: &Answer, second: &Answer) -> bool {
+fn is_same_response(first: &Response, second: &Response) -> bool {
     match (first, second) {
-        (Answer::Node(MetaAnswer::Attached(a)), Answer::Node(MetaAnswer::Attached(b))) => {
+        (Response::Node(MetaResponse::Attached(a)), Response::Node(MetaResponse::Attached(b))) => {
             (a.epoch, a.clean, a.branch, a.kind) == (b.epoch, b.clean, b.branch, b.kind)
         }
-        (Answer::Node(MetaAnswer::Attached(_)), Answer::Node(MetaAnswer::Refused(_))) => true,
+        (Response::Node(MetaResponse::Attached(_)), Response::Node(MetaResponse::Refused(_))) => true,
         (a, b) => a == b,
     }
 }
@@ -586,7 +614,7 @@ fn run_history(steps: Vec<Step>) -> World {
     let mut world = World::with_nodes(NODES);
     let (_, branch) = world.volume("v0", 40 << 20, &[1, 2, 3]);
     world.guest(branch, 1);
-    let mut history: Vec<(Option<u128>, Op, Answer)> = Vec::new();
+    let mut history: Vec<(Option<u128>, Op, Response)> = Vec::new();
     for step in steps {
         let (request, op, first) = match step {
             Step::New { kind, n, late, request } => {

@@ -14,7 +14,7 @@
 use crate::common::{World, created_op, drive_of};
 use meta::placement::{Candidate, Placer};
 use meta::{Class, Command, MetaState, Op, Service, ServiceEvent};
-use proto::control::{MetaAnswer, SessionKind};
+use proto::control::{MetaResponse, SessionKind};
 use proto::{BranchId, Geometry, LogIndex, NodeId, Time};
 use std::time::Duration;
 
@@ -49,7 +49,7 @@ struct Bench {
 }
 
 impl Bench {
-    fn apply(&mut self, op: Op) -> meta::Answer {
+    fn apply(&mut self, op: Op) -> meta::Response {
         self.index += 1;
         let command = Command { at_ms: 1, request: None, op };
         let start = cpu();
@@ -57,21 +57,23 @@ impl Bench {
         self.spent.push(cpu() - start);
         self.changes +=
             outcome.changes.iter().map(|c| c.value.as_ref().map_or(0, |v| v.len())).sum::<usize>();
-        outcome.answer
+        outcome.response
     }
 
     /// Creates a volume with all the commands that this takes, from `VolumeCreate` to the final detach.
     fn volume(&mut self, name: String, placer: &mut Placer, geometry: Geometry) {
         let plan = placer.plan(3, geometry.chunks(), 1 << geometry.chunk_shift, None).expect("enough nodes");
         self.apply(Op::VolumeCreate { name, geometry, class: Class::default(), plan });
-        let branch = BranchId(self.state.head().last_branch);
+        let branch = BranchId(self.state.header().last_branch);
         let epoch = self.state.branches()[&branch].epoch;
-        self.apply(Op::Appoint { branch, epoch, node: Some(NodeId(1)) });
+        self.apply(Op::Assign { branch, epoch, node: Some(NodeId(1)) });
         let attach = crate::common::attach_op(branch, 1, SessionKind::Maintenance);
-        let meta::Answer::Node(MetaAnswer::Attached(a)) = self.apply(attach) else { panic!("not attached") };
+        let meta::Response::Node(MetaResponse::Attached(a)) = self.apply(attach) else {
+            panic!("not attached")
+        };
         let placement = a.placement.expect("a new volume has a pending placement");
         self.apply(created_op(branch, a.epoch, placement));
-        self.apply(Op::Appoint { branch, epoch: a.epoch, node: None });
+        self.apply(Op::Assign { branch, epoch: a.epoch, node: None });
         self.apply(Op::Detach { branch, epoch: a.epoch, clean: true });
     }
 }
@@ -139,8 +141,8 @@ fn planner_steps(b: &mut Bench) {
         println!("{what}: {:?}, {effects} effects", (cpu() - start));
     };
     step(&b.state, "a new leader's first step", 1, ServiceEvent::BecameLeader);
-    let seen = b.state.nodes()[&NodeId(1)].changes;
-    b.apply(Op::NodeDown { node: NodeId(1), seen, cause: meta::model::DownCause::Silent });
+    let expected_changes = b.state.nodes()[&NodeId(1)].changes;
+    b.apply(Op::NodeDown { node: NodeId(1), expected_changes, cause: meta::model::DownCause::NoHeartbeat });
     step(&b.state, "a node's death", 2, ServiceEvent::StateChanged);
     step(&b.state, "the round when it is out", 5000, ServiceEvent::Wake);
     let status =

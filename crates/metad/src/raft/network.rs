@@ -8,7 +8,7 @@ use super::snapshot::SnapshotFile;
 use super::types::{MetadId, Raft, SnapshotMeta, StorageIOError, Types, Vote};
 use api::v1::raft_service_client::RaftServiceClient;
 use api::v1::snapshot_part::Part;
-use api::v1::{RaftCall, RaftEnvelope, SnapshotHead, SnapshotPart, SnapshotTail};
+use api::v1::{RaftEnvelope, RaftRequest, SnapshotHead, SnapshotPart, SnapshotTail};
 use openraft::AnyError;
 use openraft::error::{
     Fatal, NetworkError, RPCError, RaftError, RemoteError, ReplicationClosed, StreamingError, Unreachable,
@@ -164,18 +164,18 @@ fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 impl Peer {
     fn envelope(&self) -> RaftEnvelope {
         let cluster = cluster_bytes(&self.cluster);
-        let (mut voter, mut last) = (false, 0);
+        let (mut voter, mut last_log_index) = (false, 0);
         if let Some(raft) = self.raft.get() {
             let metrics = raft.metrics();
             let m = metrics.borrow();
             voter = m.membership_config.membership().voter_ids().any(|id| id == self.to);
-            last = m.last_log_index.unwrap_or(0);
+            last_log_index = m.last_log_index.unwrap_or(0);
         }
-        RaftEnvelope { to: self.to, from: self.from, cluster, voter, last }
+        RaftEnvelope { to: self.to, from: self.from, cluster, voter, last_log_index }
     }
 
-    fn call(&self, payload: Vec<u8>, time: Duration) -> tonic::Request<RaftCall> {
-        let mut call = tonic::Request::new(RaftCall { envelope: Some(self.envelope()), payload });
+    fn call(&self, payload: Vec<u8>, time: Duration) -> tonic::Request<RaftRequest> {
+        let mut call = tonic::Request::new(RaftRequest { envelope: Some(self.envelope()), payload });
         call.set_timeout(time);
         call
     }
@@ -188,7 +188,7 @@ impl Peer {
     /// Raft.
     fn decode_response<T: DeserializeOwned, E>(
         &self,
-        result: Result<tonic::Response<api::v1::RaftAnswer>, Status>,
+        result: Result<tonic::Response<api::v1::RaftResponse>, Status>,
     ) -> Result<Result<T, E>, CallError>
     where
         E: DeserializeOwned,

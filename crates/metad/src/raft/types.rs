@@ -37,7 +37,7 @@ impl fmt::Debug for EncodedCommand {
 
 /// The result of applying a log entry, or `None` for an entry without a command.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Reply(pub Option<meta::Answer>);
+pub struct Reply(pub Option<meta::Response>);
 
 openraft::declare_raft_types!(
     /// openraft's type configuration for metad.

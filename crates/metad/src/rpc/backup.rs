@@ -11,7 +11,7 @@ use crate::raft::database::Db;
 use crate::raft::snapshot::{self, SnapshotFile, Snapshots};
 use crate::raft::types::{LogId, Membership, MetadId, Raft, SnapshotMeta, StoredMembership, Vote};
 use api::v1::backup_part::Part;
-use api::v1::{BackupHead, BackupPart, BackupTail, ErrorDetail, RestoreAnswer};
+use api::v1::{BackupHead, BackupPart, BackupTail, ErrorDetail, RestoreResponse};
 use daemon::wall_ms;
 use meta::MetaState;
 use openraft::{BasicNode, CommittedLeaderId, Snapshot};
@@ -45,7 +45,7 @@ pub struct Backups {
 
 fn refuse(code: u32, message: &str, cause: &str, fix: &str) -> Status {
     let (message, cause, fix) = (message.into(), cause.into(), fix.into());
-    let detail = ErrorDetail { code, message, cause, fix, leader: None, exit: 8 };
+    let detail = ErrorDetail { code, message, cause, fix, leader: None, exit_code: 8 };
     api::error::status(Code::FailedPrecondition, &detail)
 }
 
@@ -77,7 +77,7 @@ impl Backups {
     }
 
     /// Receives a backup and starts a new group from it.
-    pub async fn restore(&self, mut parts: Streaming<BackupPart>) -> Result<RestoreAnswer, Status> {
+    pub async fn restore(&self, mut parts: Streaming<BackupPart>) -> Result<RestoreResponse, Status> {
         self.require_uninitialized().await?;
         let file = self.snapshots.begin().map_err(internal)?;
         let received = receive(&file, &mut parts).await;
@@ -93,7 +93,11 @@ impl Backups {
     }
 
     /// Starts a new group with an empty state, which the drives' inventories will fill.
-    pub async fn recover_from_drives(&self, cluster: ClusterId, name: &str) -> Result<RestoreAnswer, Status> {
+    pub async fn recover_from_drives(
+        &self,
+        cluster: ClusterId,
+        name: &str,
+    ) -> Result<RestoreResponse, Status> {
         self.require_uninitialized().await?;
         let token = format!("{:032x}", random_id()?);
         self.start_group(MetaState::from_drives(cluster, name, &token, wall_ms())).await
@@ -109,16 +113,19 @@ impl Backups {
     }
 
     /// Installs `state` in a new group whose only member is this metad, and waits until it is the leader.
-    async fn start_group(&self, state: MetaState) -> Result<RestoreAnswer, Status> {
-        let cluster =
-            state.head().cluster.as_ref().ok_or_else(|| invalid_backup("the backup contains no cluster"))?;
-        let answer = RestoreAnswer {
+    async fn start_group(&self, state: MetaState) -> Result<RestoreResponse, Status> {
+        let cluster = state
+            .header()
+            .cluster
+            .as_ref()
+            .ok_or_else(|| invalid_backup("the backup contains no cluster"))?;
+        let answer = RestoreResponse {
             cluster: cluster.id.0.to_be_bytes().to_vec(),
             name: cluster.name.clone(),
             token: cluster.token.clone(),
             volumes: state.volumes().len() as u64,
         };
-        let log_id = LogId::new(CommittedLeaderId::new(1, FICTITIOUS_LEADER), state.head().applied.0 - 1);
+        let log_id = LogId::new(CommittedLeaderId::new(1, FICTITIOUS_LEADER), state.header().applied.0 - 1);
         let nodes = BTreeMap::from([(self.id, BasicNode::new(&self.address))]);
         let membership = Membership::new(vec![BTreeSet::from([self.id])], nodes);
         let meta = SnapshotMeta {

@@ -16,8 +16,8 @@ use crate::driver::Driver;
 use api::v1::cluster_service_server::ClusterService;
 use api::v1::{self, Done, ErrorDetail};
 use daemon::wall_ms;
-use meta::admin::Shrink;
-use meta::{AdminAnswer, AdminRefusal, AdminRequest, Class};
+use meta::admin::ShrinkOptions;
+use meta::{AdminRefusal, AdminRequest, AdminResponse, Class};
 use proto::{BranchId, ChunkIndex, ClusterId, DriveId, JobId, NodeId};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -40,7 +40,7 @@ const CHUNKS_MAX: u32 = 1 << 17;
 /// Converts a refusal into a gRPC status with an `ErrorDetail`.
 pub fn refused(refusal: &AdminRefusal) -> Status {
     use meta::refusal::exit;
-    let code = match refusal.exit() {
+    let code = match refusal.exit_code() {
         exit::USAGE => Code::InvalidArgument,
         exit::NOT_FOUND => Code::NotFound,
         exit::EXISTS => Code::AlreadyExists,
@@ -51,11 +51,11 @@ pub fn refused(refusal: &AdminRefusal) -> Status {
     };
     let detail = ErrorDetail {
         code: refusal.code().into(),
-        message: refusal.what(),
+        message: refusal.message(),
         cause: refusal.cause(),
-        fix: refusal.fix(),
+        fix: refusal.remedy(),
         leader: None,
-        exit: refusal.exit().into(),
+        exit_code: refusal.exit_code().into(),
     };
     api::error::status(code, &detail)
 }
@@ -65,20 +65,20 @@ pub fn register_answer(
     name: String,
     cluster: ClusterId,
     leadership: &Leadership,
-) -> v1::RegisterAnswer {
+) -> v1::RegisterResponse {
     let metrics = leadership.metrics();
     let metad = metrics.membership_config.membership().nodes().map(|(_, n)| n.addr.clone()).collect();
-    v1::RegisterAnswer { node: node.0, name, cluster: cluster.0.to_be_bytes().to_vec(), metad }
+    v1::RegisterResponse { node: node.0, name, cluster: cluster.0.to_be_bytes().to_vec(), metad }
 }
 
-fn unexpected(answer: &AdminAnswer) -> Status {
+fn unexpected(answer: &AdminResponse) -> Status {
     Status::internal(format!("unexpected response from the metadata service: {answer:?}"))
 }
 
 impl ClusterRpc {
     /// Confirms leadership, which makes the request linearizable, and executes it. `id` is the request id and
     /// may be empty.
-    async fn execute(&self, id: &[u8], request: AdminRequest) -> Result<AdminAnswer, Status> {
+    async fn execute(&self, id: &[u8], request: AdminRequest) -> Result<AdminResponse, Status> {
         let id = request_id(id)?;
         self.leadership.confirm().await?;
         match self.driver.handle_admin_request(id, request).await.map_err(shutting_down)? {
@@ -95,7 +95,7 @@ impl ClusterRpc {
 
     async fn settings(&self) -> RpcResult<v1::Settings> {
         match self.execute(&[], AdminRequest::SettingsGet).await? {
-            AdminAnswer::Settings(all) => {
+            AdminResponse::Settings(all) => {
                 let settings = all.into_iter().map(|(key, value)| v1::Setting { key, value }).collect();
                 Ok(Response::new(v1::Settings { settings }))
             }
@@ -105,7 +105,7 @@ impl ClusterRpc {
 
     async fn snapshots(&self, id: &[u8], request: AdminRequest) -> RpcResult<v1::Snapshots> {
         match self.execute(id, request).await? {
-            AdminAnswer::Snapshots(all) => {
+            AdminResponse::Snapshots(all) => {
                 let snapshots = all.into_iter().map(snapshots::snapshot).collect();
                 Ok(Response::new(v1::Snapshots { snapshots }))
             }
@@ -115,7 +115,7 @@ impl ClusterRpc {
 
     async fn job(&self, job: JobId) -> RpcResult<v1::Job> {
         match self.execute(&[], AdminRequest::JobShow { job }).await? {
-            AdminAnswer::Jobs(mut all) if all.len() == 1 => Ok(Response::new(convert::job(all.remove(0)))),
+            AdminResponse::Jobs(mut all) if all.len() == 1 => Ok(Response::new(convert::job(all.remove(0)))),
             other => Err(unexpected(&other)),
         }
     }
@@ -123,41 +123,41 @@ impl ClusterRpc {
     /// Executes a request that starts a job.
     async fn start_job(&self, id: &[u8], request: AdminRequest) -> RpcResult<v1::Job> {
         let job = self.start_optional_job(id, request).await?;
-        job.map(Response::new).ok_or_else(|| unexpected(&AdminAnswer::Done))
+        job.map(Response::new).ok_or_else(|| unexpected(&AdminResponse::Done))
     }
 
     /// Executes a request that either completes immediately or starts a job.
     async fn start_optional_job(&self, id: &[u8], request: AdminRequest) -> Result<Option<v1::Job>, Status> {
         match self.execute(id, request).await? {
-            AdminAnswer::Done => Ok(None),
-            AdminAnswer::JobStarted { job } => Ok(Some(self.job(job).await?.into_inner())),
+            AdminResponse::Done => Ok(None),
+            AdminResponse::JobStarted { job } => Ok(Some(self.job(job).await?.into_inner())),
             other => Err(unexpected(&other)),
         }
     }
 
-    async fn drain(&self, id: &[u8], request: AdminRequest) -> RpcResult<v1::Draining> {
-        Ok(Response::new(v1::Draining { job: self.start_optional_job(id, request).await? }))
+    async fn drain(&self, id: &[u8], request: AdminRequest) -> RpcResult<v1::DrainResponse> {
+        Ok(Response::new(v1::DrainResponse { job: self.start_optional_job(id, request).await? }))
     }
 
     /// Executes a request that results in a new volume.
     async fn create(&self, id: &[u8], request: AdminRequest) -> RpcResult<v1::VolumeCreated> {
         match self.execute(id, request).await? {
-            AdminAnswer::VolumeCreated { volume } => Ok(Response::new(v1::VolumeCreated { id: volume.0 })),
+            AdminResponse::VolumeCreated { volume } => Ok(Response::new(v1::VolumeCreated { id: volume.0 })),
             other => Err(unexpected(&other)),
         }
     }
 
     /// Executes a request that reports whether a condition is met.
-    async fn check_condition(&self, id: &[u8], request: AdminRequest) -> RpcResult<v1::VolumeWaited> {
+    async fn check_condition(&self, id: &[u8], request: AdminRequest) -> RpcResult<v1::ConditionResponse> {
         match self.execute(id, request).await? {
-            AdminAnswer::Waited(reached) => Ok(Response::new(v1::VolumeWaited { reached })),
+            AdminResponse::ConditionMet(reached) => Ok(Response::new(v1::ConditionResponse { reached })),
             other => Err(unexpected(&other)),
         }
     }
 
     async fn show_node_named(&self, node: String) -> RpcResult<v1::Node> {
         match self.execute(&[], AdminRequest::NodeShow { node }).await? {
-            AdminAnswer::Nodes(mut nodes) if nodes.len() == 1 => {
+            AdminResponse::Nodes(mut nodes) if nodes.len() == 1 => {
                 Ok(Response::new(convert::node(nodes.remove(0))))
             }
             other => Err(unexpected(&other)),
@@ -167,7 +167,7 @@ impl ClusterRpc {
 
 #[tonic::async_trait]
 impl ClusterService for ClusterRpc {
-    async fn init(&self, request: Request<v1::InitRequest>) -> RpcResult<v1::InitAnswer> {
+    async fn init(&self, request: Request<v1::InitRequest>) -> RpcResult<v1::InitResponse> {
         let args = request.into_inner();
         self.members.form_group(&args.members).await?;
         let op = AdminRequest::ClusterInit {
@@ -175,23 +175,23 @@ impl ClusterService for ClusterRpc {
             name: args.name,
             token: format!("{:032x}", random_id()?),
         };
-        match self.execute(&args.request, op).await? {
-            AdminAnswer::ClusterCreated { cluster, token } => {
-                Ok(Response::new(v1::InitAnswer { cluster: cluster.0.to_be_bytes().to_vec(), token }))
+        match self.execute(&args.request_id, op).await? {
+            AdminResponse::ClusterCreated { cluster, token } => {
+                Ok(Response::new(v1::InitResponse { cluster: cluster.0.to_be_bytes().to_vec(), token }))
             }
             other => Err(unexpected(&other)),
         }
     }
 
-    async fn metad(&self, _: Request<v1::MetadRequest>) -> RpcResult<v1::MetadAnswer> {
+    async fn metad(&self, _: Request<v1::MetadRequest>) -> RpcResult<v1::MetadInfo> {
         Ok(Response::new(self.members.show()))
     }
 
-    async fn token(&self, _: Request<v1::TokenRequest>) -> RpcResult<v1::TokenAnswer> {
+    async fn token(&self, _: Request<v1::TokenRequest>) -> RpcResult<v1::TokenResponse> {
         self.leadership.confirm().await?;
-        let token = self.driver.read(|s| s.head().cluster.as_ref().map(|c| c.token.clone())).await;
+        let token = self.driver.read(|s| s.header().cluster.as_ref().map(|c| c.token.clone())).await;
         let token = token.map_err(shutting_down)?.ok_or_else(|| refused(&AdminRefusal::NoCluster))?;
-        Ok(Response::new(v1::TokenAnswer { token }))
+        Ok(Response::new(v1::TokenResponse { token }))
     }
 
     async fn add_metad(&self, request: Request<v1::AddMetadRequest>) -> RpcResult<Done> {
@@ -199,7 +199,7 @@ impl ClusterService for ClusterRpc {
         self.leadership.confirm().await?;
         let token = self
             .driver
-            .read(|s| s.head().cluster.as_ref().map(|c| c.token.clone()))
+            .read(|s| s.header().cluster.as_ref().map(|c| c.token.clone()))
             .await
             .map_err(shutting_down)?;
         match token {
@@ -219,26 +219,26 @@ impl ClusterService for ClusterRpc {
     type BackupStream = PartStream;
 
     async fn backup(&self, request: Request<v1::BackupRequest>) -> RpcResult<PartStream> {
-        if !request.into_inner().any {
+        if !request.into_inner().allow_stale {
             self.leadership.confirm().await?;
         }
         let head = self.driver.read(|s| {
-            let cluster = s.head().cluster.as_ref()?;
+            let cluster = s.header().cluster.as_ref()?;
             let (cluster, name) = (cluster.id.0.to_be_bytes().to_vec(), cluster.name.clone());
-            Some(v1::BackupHead { cluster, name, taken_ms: wall_ms(), applied: s.head().applied.0 })
+            Some(v1::BackupHead { cluster, name, taken_ms: wall_ms(), applied: s.header().applied.0 })
         });
         let head = head.await.map_err(shutting_down)?.ok_or_else(|| refused(&AdminRefusal::NoCluster))?;
         Ok(Response::new(self.backups.backup(head)))
     }
 
-    async fn restore(&self, request: Request<Streaming<v1::BackupPart>>) -> RpcResult<v1::RestoreAnswer> {
+    async fn restore(&self, request: Request<Streaming<v1::BackupPart>>) -> RpcResult<v1::RestoreResponse> {
         self.backups.restore(request.into_inner()).await.map(Response::new)
     }
 
     async fn recover_from_drives(
         &self,
         request: Request<v1::RecoverRequest>,
-    ) -> RpcResult<v1::RestoreAnswer> {
+    ) -> RpcResult<v1::RestoreResponse> {
         let args = request.into_inner();
         meta::validate::check_name(&args.name).map_err(|e| refused(&e))?;
         let cluster = ClusterId(u128::from_be_bytes(convert::parse_id("cluster", &args.cluster)?));
@@ -248,26 +248,28 @@ impl ClusterService for ClusterRpc {
     async fn adopt_volume(&self, request: Request<v1::AdoptVolumeRequest>) -> RpcResult<v1::VolumeCreated> {
         let args = request.into_inner();
         let name = (!args.name.is_empty()).then_some(args.name);
-        match self.execute(&args.request, AdminRequest::Adopt { branch: BranchId(args.branch), name }).await?
+        match self
+            .execute(&args.request_id, AdminRequest::Adopt { branch: BranchId(args.branch), name })
+            .await?
         {
-            AdminAnswer::VolumeCreated { volume } => Ok(Response::new(v1::VolumeCreated { id: volume.0 })),
+            AdminResponse::VolumeCreated { volume } => Ok(Response::new(v1::VolumeCreated { id: volume.0 })),
             other => Err(unexpected(&other)),
         }
     }
 
     async fn discard_found(&self, request: Request<v1::DiscardFoundRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        self.perform(&args.request, AdminRequest::Discard { branch: BranchId(args.branch) }).await
+        self.perform(&args.request_id, AdminRequest::Discard { branch: BranchId(args.branch) }).await
     }
 
     async fn lose_drive(&self, request: Request<v1::LoseDriveRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        self.perform(&args.request, AdminRequest::DriveLost { drive: DriveId(args.drive) }).await
+        self.perform(&args.request_id, AdminRequest::DriveLost { drive: DriveId(args.drive) }).await
     }
 
     async fn status(&self, _: Request<v1::StatusRequest>) -> RpcResult<v1::ClusterStatus> {
         match self.execute(&[], AdminRequest::ClusterStatus).await? {
-            AdminAnswer::Cluster(view) => {
+            AdminResponse::Cluster(view) => {
                 let metads = self.members.health(wall_ms());
                 Ok(Response::new(convert::status(*view, self.members.show(), metads)))
             }
@@ -281,7 +283,7 @@ impl ClusterService for ClusterRpc {
 
     async fn set_config(&self, request: Request<v1::SetConfigRequest>) -> RpcResult<v1::Settings> {
         let args = request.into_inner();
-        self.execute(&args.request, AdminRequest::SettingSet { key: args.key, value: args.value }).await?;
+        self.execute(&args.request_id, AdminRequest::SettingSet { key: args.key, value: args.value }).await?;
         self.settings().await
     }
 
@@ -289,7 +291,7 @@ impl ClusterService for ClusterRpc {
         let args = request.into_inner();
         let limit = usize::try_from(args.limit).unwrap_or(usize::MAX);
         match self.execute(&[], AdminRequest::Events { after: args.after, limit }).await? {
-            AdminAnswer::Events(events) => {
+            AdminResponse::Events(events) => {
                 let events = events.into_iter().map(convert::event).collect();
                 Ok(Response::new(v1::Events { events }))
             }
@@ -299,7 +301,7 @@ impl ClusterService for ClusterRpc {
 
     async fn list_nodes(&self, _: Request<v1::ListNodesRequest>) -> RpcResult<v1::Nodes> {
         match self.execute(&[], AdminRequest::NodeList).await? {
-            AdminAnswer::Nodes(nodes) => {
+            AdminResponse::Nodes(nodes) => {
                 Ok(Response::new(v1::Nodes { nodes: nodes.into_iter().map(convert::node).collect() }))
             }
             other => Err(unexpected(&other)),
@@ -320,23 +322,23 @@ impl ClusterService for ClusterRpc {
             identity: 0,
             token: None,
         };
-        self.execute(&args.request, op).await?;
+        self.execute(&args.request_id, op).await?;
         self.show_node_named(args.name).await
     }
 
-    async fn drain_node(&self, request: Request<v1::DrainNodeRequest>) -> RpcResult<v1::Draining> {
+    async fn drain_node(&self, request: Request<v1::DrainNodeRequest>) -> RpcResult<v1::DrainResponse> {
         let args = request.into_inner();
-        self.drain(&args.request, AdminRequest::NodeDrain { node: args.node, drain: args.drain }).await
+        self.drain(&args.request_id, AdminRequest::NodeDrain { node: args.node, drain: args.drain }).await
     }
 
     async fn remove_node(&self, request: Request<v1::RemoveNodeRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        self.perform(&args.request, AdminRequest::NodeRemove { node: args.node }).await
+        self.perform(&args.request_id, AdminRequest::NodeRemove { node: args.node }).await
     }
 
     async fn check_stop(&self, request: Request<v1::CheckStopRequest>) -> RpcResult<v1::StopCheck> {
-        match self.execute(&[], AdminRequest::NodeStop { node: request.into_inner().node }).await? {
-            AdminAnswer::Stop(view) => {
+        match self.execute(&[], AdminRequest::NodeOkToStop { node: request.into_inner().node }).await? {
+            AdminResponse::StopImpact(view) => {
                 let metads = self.members.needed_at(&view.address);
                 Ok(Response::new(convert::stop(*view, metads)))
             }
@@ -353,7 +355,7 @@ impl ClusterService for ClusterRpc {
 
     async fn list_drives(&self, _: Request<v1::ListDrivesRequest>) -> RpcResult<v1::Drives> {
         match self.execute(&[], AdminRequest::DriveList).await? {
-            AdminAnswer::Drives(drives) => {
+            AdminResponse::Drives(drives) => {
                 Ok(Response::new(v1::Drives { drives: drives.into_iter().map(convert::drive).collect() }))
             }
             other => Err(unexpected(&other)),
@@ -363,29 +365,29 @@ impl ClusterService for ClusterRpc {
     async fn show_drive(&self, request: Request<v1::ShowDriveRequest>) -> RpcResult<v1::Drive> {
         let drive = DriveId(request.into_inner().drive);
         match self.execute(&[], AdminRequest::DriveShow { drive }).await? {
-            AdminAnswer::Drives(mut drives) if drives.len() == 1 => {
+            AdminResponse::Drives(mut drives) if drives.len() == 1 => {
                 Ok(Response::new(convert::drive(drives.remove(0))))
             }
             other => Err(unexpected(&other)),
         }
     }
 
-    async fn drain_drive(&self, request: Request<v1::DrainDriveRequest>) -> RpcResult<v1::Draining> {
+    async fn drain_drive(&self, request: Request<v1::DrainDriveRequest>) -> RpcResult<v1::DrainResponse> {
         let args = request.into_inner();
         self.drain(
-            &args.request,
+            &args.request_id,
             AdminRequest::DriveRetire { drive: DriveId(args.drive), retire: args.drain },
         )
         .await
     }
 
     async fn balance(&self, request: Request<v1::BalanceRequest>) -> RpcResult<v1::Job> {
-        self.start_job(&request.into_inner().request, AdminRequest::Balance).await
+        self.start_job(&request.into_inner().request_id, AdminRequest::Balance).await
     }
 
     async fn remove_drive(&self, request: Request<v1::RemoveDriveRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        self.perform(&args.request, AdminRequest::DriveRemove { drive: DriveId(args.drive) }).await
+        self.perform(&args.request_id, AdminRequest::DriveRemove { drive: DriveId(args.drive) }).await
     }
 
     async fn create_volume(&self, request: Request<v1::CreateVolumeRequest>) -> RpcResult<v1::VolumeCreated> {
@@ -397,28 +399,28 @@ impl ClusterService for ClusterRpc {
             prefer: (args.near != 0).then_some(NodeId(args.near)),
             name: args.name,
         };
-        self.create(&args.request, op).await
+        self.create(&args.request_id, op).await
     }
 
     async fn clone_volume(&self, request: Request<v1::CloneVolumeRequest>) -> RpcResult<v1::VolumeCreated> {
         let args = request.into_inner();
-        let (id, op) = (args.request.clone(), snapshots::clone(args)?);
+        let (id, op) = (args.request_id.clone(), snapshots::clone(args)?);
         self.create(&id, op).await
     }
 
     async fn rollback_volume(&self, request: Request<v1::RollbackVolumeRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        let id = snapshots::implicit_snapshot_id(&args.request)?;
+        let id = snapshots::implicit_snapshot_id(&args.request_id)?;
         let op = AdminRequest::VolumeRollback {
             name: snapshots::name(args.name)?,
             safety: (!args.no_safety_snapshot).then_some(id),
         };
-        self.perform(&args.request, op).await
+        self.perform(&args.request_id, op).await
     }
 
     async fn list_volumes(&self, _: Request<v1::ListVolumesRequest>) -> RpcResult<v1::Volumes> {
         match self.execute(&[], AdminRequest::VolumeList).await? {
-            AdminAnswer::Volumes(lines) => {
+            AdminResponse::Volumes(lines) => {
                 let volumes = lines.into_iter().map(convert::line).collect();
                 Ok(Response::new(v1::Volumes { volumes }))
             }
@@ -429,7 +431,7 @@ impl ClusterService for ClusterRpc {
     async fn show_volume(&self, request: Request<v1::ShowVolumeRequest>) -> RpcResult<v1::VolumeDetail> {
         let args = request.into_inner();
         let view = match self.execute(&[], AdminRequest::VolumeShow { name: args.name }).await? {
-            AdminAnswer::Volume(view) => *view,
+            AdminResponse::Volume(view) => *view,
             other => return Err(unexpected(&other)),
         };
         let branch = view.branch;
@@ -442,7 +444,7 @@ impl ClusterService for ClusterRpc {
         Ok(Response::new(v1::VolumeDetail { volume: Some(convert::volume(view)), chunks }))
     }
 
-    async fn wait_volume(&self, request: Request<v1::WaitVolumeRequest>) -> RpcResult<v1::VolumeWaited> {
+    async fn wait_volume(&self, request: Request<v1::WaitVolumeRequest>) -> RpcResult<v1::ConditionResponse> {
         let args = request.into_inner();
         let state = meta::view::WaitFor::parse(&args.state).ok_or_else(|| {
             let detail = ErrorDetail {
@@ -451,11 +453,11 @@ impl ClusterService for ClusterRpc {
                 cause: "the valid states are ready, healthy, attached, detached and deleted".into(),
                 fix: format!("blockctl volume wait {} --state healthy", args.name),
                 leader: None,
-                exit: 2,
+                exit_code: 2,
             };
             api::error::status(Code::InvalidArgument, &detail)
         })?;
-        let deadline = Instant::now() + Duration::from_millis(args.within_ms.into()).min(WAIT_MAX);
+        let deadline = Instant::now() + Duration::from_millis(args.timeout_ms.into()).min(WAIT_MAX);
         let op = AdminRequest::VolumeWait { name: args.name, state };
         loop {
             let applied = self.leadership.applied();
@@ -463,33 +465,34 @@ impl ClusterService for ClusterRpc {
             // Only commands change the states that can be awaited, so check again after the next applied
             // entry.
             if reached || timeout_at(deadline, self.leadership.applied_after(applied)).await.is_err() {
-                return Ok(Response::new(v1::VolumeWaited { reached }));
+                return Ok(Response::new(v1::ConditionResponse { reached }));
             }
         }
     }
 
     async fn resize_volume(&self, request: Request<v1::ResizeVolumeRequest>) -> RpcResult<v1::VolumeResized> {
         let args = request.into_inner();
-        let shrink = args.shrink.then_some(Shrink { discard: args.discard });
+        let shrink = args.shrink.then_some(ShrinkOptions { discard: args.discard });
         let op = AdminRequest::VolumeResize { name: args.name, size: args.size, shrink };
-        let job = self.start_optional_job(&args.request, op).await?;
+        let job = self.start_optional_job(&args.request_id, op).await?;
         Ok(Response::new(v1::VolumeResized { job }))
     }
 
     async fn migrate_volume(
         &self,
         request: Request<v1::MigrateVolumeRequest>,
-    ) -> RpcResult<v1::VolumeWaited> {
+    ) -> RpcResult<v1::ConditionResponse> {
         let args = request.into_inner();
         let to = (!args.to.is_empty()).then_some(args.to);
         let force = (!args.force.is_empty()).then_some(args.force);
-        self.check_condition(&args.request, AdminRequest::VolumeMigrate { name: args.name, to, force }).await
+        self.check_condition(&args.request_id, AdminRequest::VolumeMigrate { name: args.name, to, force })
+            .await
     }
 
     async fn reconnect_volume(
         &self,
         request: Request<v1::ReconnectVolumeRequest>,
-    ) -> RpcResult<v1::VolumeWaited> {
+    ) -> RpcResult<v1::ConditionResponse> {
         self.check_condition(&[], AdminRequest::VolumeReconnect { name: request.into_inner().name }).await
     }
 
@@ -499,24 +502,24 @@ impl ClusterService for ClusterRpc {
             name: args.name,
             force: (!args.force.is_empty()).then_some(args.force),
             with_snapshots: args.with_snapshots,
-            now: args.now,
-            despite_clones: args.despite_clones,
+            skip_trash: args.now,
+            allow_clones: args.despite_clones,
         };
-        let rests_until_ms = match self.execute(&args.request, op).await? {
-            AdminAnswer::Done => None,
-            AdminAnswer::Trashed { until_ms } => Some(until_ms),
+        let retained_until_ms = match self.execute(&args.request_id, op).await? {
+            AdminResponse::Done => None,
+            AdminResponse::Trashed { until_ms } => Some(until_ms),
             other => return Err(unexpected(&other)),
         };
-        Ok(Response::new(v1::VolumeDeleted { rests_until_ms }))
+        Ok(Response::new(v1::VolumeDeleted { retained_until_ms }))
     }
 
     async fn list_orphans(&self, _: Request<v1::ListOrphansRequest>) -> RpcResult<v1::OrphanList> {
         let drives = match self.execute(&[], AdminRequest::OrphanList).await? {
-            AdminAnswer::Orphans(all) => all.into_iter().map(convert::orphan).collect(),
+            AdminResponse::Orphans(all) => all.into_iter().map(convert::orphan).collect(),
             other => return Err(unexpected(&other)),
         };
         match self.execute(&[], AdminRequest::FoundList).await? {
-            AdminAnswer::Found(all) => {
+            AdminResponse::Found(all) => {
                 let found = all.into_iter().map(convert::found).collect();
                 Ok(Response::new(v1::OrphanList { drives, found }))
             }
@@ -526,7 +529,7 @@ impl ClusterService for ClusterRpc {
 
     async fn list_trash(&self, _: Request<v1::ListTrashRequest>) -> RpcResult<v1::Trash> {
         match self.execute(&[], AdminRequest::TrashList).await? {
-            AdminAnswer::Trash(all) => {
+            AdminResponse::Trash(all) => {
                 let volumes = all.into_iter().map(convert::trashed).collect();
                 Ok(Response::new(v1::Trash { volumes }))
             }
@@ -541,30 +544,33 @@ impl ClusterService for ClusterRpc {
         let args = request.into_inner();
         let op =
             AdminRequest::VolumeRestore { name: args.name, to: (!args.to.is_empty()).then_some(args.to) };
-        self.create(&args.request, op).await
+        self.create(&args.request_id, op).await
     }
 
     async fn purge_volume(&self, request: Request<v1::PurgeVolumeRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        self.perform(&args.request, AdminRequest::VolumePurge { name: args.name }).await
+        self.perform(&args.request_id, AdminRequest::VolumePurge { name: args.name }).await
     }
 
     async fn accept_loss(&self, request: Request<v1::AcceptLossRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        self.perform(&args.request, AdminRequest::VolumeAcceptLoss { name: args.name, reason: args.reason })
-            .await
+        self.perform(
+            &args.request_id,
+            AdminRequest::VolumeAcceptLoss { name: args.name, reason: args.reason },
+        )
+        .await
     }
 
     async fn create_policy(&self, request: Request<v1::CreatePolicyRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        let id = args.request.clone();
+        let id = args.request_id.clone();
         self.perform(&id, policies::create(args)).await
     }
 
     async fn list_policies(&self, request: Request<v1::ListPoliciesRequest>) -> RpcResult<v1::Policies> {
         let name = Some(request.into_inner().name).filter(|n| !n.is_empty());
         match self.execute(&[], AdminRequest::PolicyList { name }).await? {
-            AdminAnswer::Policies(all) => {
+            AdminResponse::Policies(all) => {
                 let policies = all.into_iter().map(policies::policy).collect();
                 Ok(Response::new(v1::Policies { policies }))
             }
@@ -574,18 +580,18 @@ impl ClusterService for ClusterRpc {
 
     async fn delete_policy(&self, request: Request<v1::DeletePolicyRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        self.perform(&args.request, AdminRequest::PolicyDelete { name: args.name }).await
+        self.perform(&args.request_id, AdminRequest::PolicyDelete { name: args.name }).await
     }
 
     async fn attach_policy(&self, request: Request<v1::AttachPolicyRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        let id = args.request.clone();
+        let id = args.request_id.clone();
         self.perform(&id, policies::attach(args)).await
     }
 
     async fn set_quota(&self, request: Request<v1::SetQuotaRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        let id = args.request.clone();
+        let id = args.request_id.clone();
         self.perform(&id, policies::quota(args)).await
     }
 
@@ -594,34 +600,34 @@ impl ClusterService for ClusterRpc {
         request: Request<v1::VerifyVolumeRequest>,
     ) -> RpcResult<v1::VolumeVerifying> {
         let args = request.into_inner();
-        let id =
-            request_id(&args.request)?.ok_or_else(|| Status::invalid_argument("a request id is required"))?;
+        let id = request_id(&args.request_id)?
+            .ok_or_else(|| Status::invalid_argument("a request id is required"))?;
         // Bypass deduplication. A retry must reach the node again, which recognizes it by its id.
         match self.execute(&[], AdminRequest::VolumeVerify { name: args.name, request: id }).await? {
-            AdminAnswer::Verifying { node } => Ok(Response::new(v1::VolumeVerifying { node: node.0 })),
+            AdminResponse::Verifying { node } => Ok(Response::new(v1::VolumeVerifying { node: node.0 })),
             other => Err(unexpected(&other)),
         }
     }
 
     async fn measure_volume(&self, request: Request<v1::MeasureVolumeRequest>) -> RpcResult<v1::VolumeSpace> {
         let args = request.into_inner();
-        let id =
-            request_id(&args.request)?.ok_or_else(|| Status::invalid_argument("a request id is required"))?;
+        let id = request_id(&args.request_id)?
+            .ok_or_else(|| Status::invalid_argument("a request id is required"))?;
         // Bypass deduplication, because a retry polls for progress.
         match self.execute(&[], AdminRequest::VolumeSpace { name: args.name, request: id }).await? {
-            AdminAnswer::Space(view) => Ok(Response::new(space::space(*view))),
+            AdminResponse::Space(view) => Ok(Response::new(space::space(*view))),
             other => Err(unexpected(&other)),
         }
     }
 
     async fn flatten_volume(&self, request: Request<v1::FlattenVolumeRequest>) -> RpcResult<v1::Job> {
         let args = request.into_inner();
-        self.start_job(&args.request, AdminRequest::VolumeFlatten { name: args.name }).await
+        self.start_job(&args.request_id, AdminRequest::VolumeFlatten { name: args.name }).await
     }
 
     async fn list_jobs(&self, _: Request<v1::ListJobsRequest>) -> RpcResult<v1::Jobs> {
         match self.execute(&[], AdminRequest::JobList).await? {
-            AdminAnswer::Jobs(all) => {
+            AdminResponse::Jobs(all) => {
                 Ok(Response::new(v1::Jobs { jobs: all.into_iter().map(convert::job).collect() }))
             }
             other => Err(unexpected(&other)),
@@ -634,7 +640,7 @@ impl ClusterService for ClusterRpc {
 
     async fn cancel_job(&self, request: Request<v1::CancelJobRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        self.perform(&args.request, AdminRequest::JobCancel { job: JobId(args.id) }).await
+        self.perform(&args.request_id, AdminRequest::JobCancel { job: JobId(args.id) }).await
     }
 
     async fn create_snapshots(
@@ -642,7 +648,7 @@ impl ClusterService for ClusterRpc {
         request: Request<v1::CreateSnapshotsRequest>,
     ) -> RpcResult<v1::Snapshots> {
         let args = request.into_inner();
-        let id = args.request.clone();
+        let id = args.request_id.clone();
         self.snapshots(&id, snapshots::create(args)?).await
     }
 
@@ -664,19 +670,20 @@ impl ClusterService for ClusterRpc {
     async fn rename_snapshot(&self, request: Request<v1::RenameSnapshotRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
         let name = snapshots::name(args.name)?;
-        self.perform(&args.request, AdminRequest::SnapshotRename { name, to: args.to }).await
+        self.perform(&args.request_id, AdminRequest::SnapshotRename { name, to: args.to }).await
     }
 
     async fn delete_snapshot(&self, request: Request<v1::DeleteSnapshotRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        self.perform(&args.request, AdminRequest::SnapshotDelete { name: snapshots::name(args.name)? }).await
+        self.perform(&args.request_id, AdminRequest::SnapshotDelete { name: snapshots::name(args.name)? })
+            .await
     }
 
     async fn protect_snapshot(&self, request: Request<v1::ProtectSnapshotRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
         let force = (!args.force.is_empty()).then_some(args.force);
         let name = snapshots::name(args.name)?;
-        self.perform(&args.request, AdminRequest::SnapshotProtect { name, until_ms: args.until_ms, force })
+        self.perform(&args.request_id, AdminRequest::SnapshotProtect { name, until_ms: args.until_ms, force })
             .await
     }
 
@@ -684,7 +691,7 @@ impl ClusterService for ClusterRpc {
         let args = request.into_inner();
         let (set, remove) = (snapshots::labels(args.set), args.remove.into_iter().collect());
         let name = snapshots::name(args.name)?;
-        self.perform(&args.request, AdminRequest::SnapshotLabel { name, set, remove }).await
+        self.perform(&args.request_id, AdminRequest::SnapshotLabel { name, set, remove }).await
     }
 }
 
@@ -703,7 +710,7 @@ fn chunk_shift(bytes: u64) -> Result<Option<u8>, Status> {
 /// Builds the replication settings of a new volume, using defaults for fields that are 0.
 pub fn class(args: &v1::CreateVolumeRequest) -> Result<Class, Status> {
     let too_many =
-        |_| refused(&AdminRefusal::BadCopies { copies: args.copies, most: proto::limits::COPIES_MAX });
+        |_| refused(&AdminRefusal::BadCopies { copies: args.copies, max: proto::limits::COPIES_MAX });
     let mut class = match u8::try_from(args.copies).map_err(too_many)? {
         0 => Class::default(),
         n => Class::of_copies(n),

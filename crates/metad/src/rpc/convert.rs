@@ -3,7 +3,7 @@
 use api::v1;
 use meta::view::{
     ClusterView, DriveView, EventView, FaultView, FoundView, Health, JobView, NodeView, OrphanView,
-    SessionView, StopView, TrashView, VolumeLine, VolumeView,
+    SessionView, StopImpactView, TrashView, VolumeListEntry, VolumeView,
 };
 use proto::control::{SessionKind, SessionState};
 use proto::{ChunkIndex, Configuration, MemberState, RequestId};
@@ -34,13 +34,13 @@ fn health(h: Health) -> i32 {
 /// Combines the cluster's status from `meta` with the health of the Raft group.
 pub fn status(
     view: ClusterView,
-    metad: v1::MetadAnswer,
-    (mut checks, metads_survive): (Vec<v1::Check>, bool),
+    metad: v1::MetadInfo,
+    (mut checks, metads_survive): (Vec<v1::HealthCheck>, bool),
 ) -> v1::ClusterStatus {
-    let check = |c: meta::view::HealthCheck| v1::Check {
+    let check = |c: meta::view::HealthCheck| v1::HealthCheck {
         health: health(c.health),
         code: c.code,
-        text: c.text,
+        text: c.message,
         since_ms: c.since_ms,
         action: c.action,
     };
@@ -58,7 +58,7 @@ pub fn status(
         drives: view.drives,
         drives_up: view.drives_up,
         volumes: view.volumes,
-        volumes_unwell: view.volumes_unwell,
+        volumes_unhealthy: view.volumes_unhealthy,
         capacity: view.capacity,
         used: view.used,
         provisioned: view.provisioned,
@@ -71,13 +71,13 @@ pub fn job(view: JobView) -> v1::Job {
     v1::Job {
         id: view.job.0,
         kind: view.kind,
-        of: view.of,
+        target: view.target,
         state: view.state,
         started_ms: view.started_ms,
         ended_ms: view.ended_ms,
         done: view.done,
         total: view.total,
-        trouble: view.trouble,
+        problem: view.reason,
         seconds_left: view.seconds_left,
         replicas_left: view.replicas_left,
     }
@@ -92,8 +92,8 @@ pub fn node(view: NodeView) -> v1::Node {
         up: view.up,
         down_since_ms: view.down_since_ms,
         draining: view.draining,
-        falls: view.falls.into(),
-        held_out_ms: view.held_out_ms,
+        flap_count: view.flap_count.into(),
+        held_out_ms: view.flap_damping_ms,
         drives: view.drives.into_iter().map(|d| d.0).collect(),
         replicas: view.replicas,
         sessions: view.sessions,
@@ -103,18 +103,18 @@ pub fn node(view: NodeView) -> v1::Node {
 }
 
 /// `metads` lists the metads on the node's machine that the quorum depends on.
-pub fn stop(view: StopView, metads: Vec<u64>) -> v1::StopCheck {
-    let loss = |l: meta::view::StopLoss| v1::StopLoss {
+pub fn stop(view: StopImpactView, metads: Vec<u64>) -> v1::StopCheck {
+    let loss = |l: meta::view::StopImpact| v1::StopLoss {
         volume: l.volume,
         chunks: l.chunks,
-        what: l.what.text().into(),
+        impact: l.kind.text().into(),
     };
     v1::StopCheck {
         node: view.node.0,
         name: view.name,
         up: view.up,
-        ok: view.losses.is_empty() && metads.is_empty(),
-        losses: view.losses.into_iter().map(loss).collect(),
+        ok: view.impacts.is_empty() && metads.is_empty(),
+        losses: view.impacts.into_iter().map(loss).collect(),
         guests: view.guests,
         metads,
     }
@@ -133,7 +133,7 @@ pub fn drive(view: DriveView) -> v1::Drive {
         replicas: view.replicas,
         volumes: view.volumes,
         bad_blocks: view.bad_blocks,
-        scrubbed: view.scrubbed.map(u32::from),
+        scrub_percent: view.scrub_percent.map(u32::from),
     }
 }
 
@@ -148,20 +148,20 @@ pub fn event(view: EventView) -> v1::Event {
         time_ms: view.at_ms,
         severity: severity.into(),
         kind: view.kind,
-        text: view.text,
+        text: view.message,
     }
 }
 
-pub fn line(view: VolumeLine) -> v1::VolumeLine {
-    v1::VolumeLine {
+pub fn line(view: VolumeListEntry) -> v1::VolumeSummary {
+    v1::VolumeSummary {
         id: view.volume.0,
         branch: view.branch.0,
         name: view.name,
         size: view.size,
         copies: view.copies.into(),
         state: view.state,
-        unwell_chunks: view.unwell_chunks,
-        attached: view.attached.map_or(0, |n| n.0),
+        unhealthy_chunks: view.unhealthy_chunks,
+        attached_node: view.attached.map_or(0, |n| n.0),
     }
 }
 
@@ -171,7 +171,7 @@ fn fault(view: FaultView) -> v1::Fault {
         node: view.node.0,
         node_name: view.node_name,
         chunks: view.chunks,
-        why: view.why,
+        reason: view.reason,
         since_ms: view.since_ms,
         action: view.action,
     }
@@ -196,7 +196,7 @@ fn session(view: SessionView) -> v1::Session {
         state: state.into(),
         node_up: view.node_up,
         since_ms: view.since_ms,
-        waiting: view.waiting.unwrap_or_default(),
+        wait_reason: view.waiting.unwrap_or_default(),
     }
 }
 
@@ -213,9 +213,9 @@ pub fn volume(view: VolumeView) -> v1::Volume {
         write_through: view.class.write_through,
         wait_when_degraded: view.class.wait_when_degraded,
         state: view.state,
-        unwell_chunks: view.unwell_chunks,
-        least_in_sync: view.least_in_sync.into(),
-        unwell_since_ms: view.unwell_since_ms,
+        unhealthy_chunks: view.unhealthy_chunks,
+        lowest_in_sync: view.lowest_in_sync.into(),
+        unhealthy_since_ms: view.unhealthy_since_ms,
         faults: view.faults.into_iter().map(fault).collect(),
         session: view.session.map(session),
         resync: Some(v1::ResyncProgress {
@@ -227,12 +227,12 @@ pub fn volume(view: VolumeView) -> v1::Volume {
         shares: view
             .drives
             .into_iter()
-            .map(|(node, drive, chunks)| v1::Share { node: node.0, drive: drive.0, chunks })
+            .map(|(node, drive, chunks)| v1::DriveShare { node: node.0, drive: drive.0, chunks })
             .collect(),
         snapshots: view.snapshots,
         parent: view.parent.unwrap_or_default(),
         policies: view.policies,
-        snapshot_quota: view.quota.map(|q| q.most),
+        snapshot_quota: view.quota.map(|q| q.max),
         quota_manual_only: view.quota.is_some_and(|q| q.manual_only),
         bad_blocks: view.bad_blocks,
     }
@@ -257,7 +257,7 @@ pub fn found(view: FoundView) -> v1::FoundVolume {
         size: view.size,
         parent: view.parent.map_or(0, |p| p.0),
         replicas: view.replicas,
-        waits: view.waits,
+        blocked_reason: view.blocked_reason,
     }
 }
 
@@ -275,17 +275,21 @@ pub fn trashed(view: TrashView) -> v1::TrashedVolume {
 
 pub fn chunk(state: &meta::MetaState, index: ChunkIndex, c: &Configuration) -> v1::Chunk {
     let replica = |m: &proto::Member| v1::Replica {
-        node: m.place.node.0,
-        drive: m.place.drive.0,
-        incarnation: m.place.incarnation.0,
+        node: m.location.node.0,
+        drive: m.location.drive.0,
+        incarnation: m.location.incarnation.0,
         state: match m.state {
             MemberState::InSync => v1::ReplicaState::InSync,
             MemberState::Stale => v1::ReplicaState::Stale,
             MemberState::Leaving => v1::ReplicaState::Leaving,
         }
         .into(),
-        up: !state.drive_down(m.place.drive),
-        node_name: state.node_name(m.place.node),
+        up: !state.drive_down(m.location.drive),
+        node_name: state.node_name(m.location.node),
     };
-    v1::Chunk { index: index.0, number: c.number.0, replicas: c.members.iter().map(replica).collect() }
+    v1::Chunk {
+        index: index.0,
+        configuration_number: c.number.0,
+        replicas: c.members.iter().map(replica).collect(),
+    }
 }

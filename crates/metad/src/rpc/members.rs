@@ -10,7 +10,7 @@ use crate::raft::network::{ClusterCell, channel, cluster_bytes};
 use crate::raft::responsiveness::Responsiveness;
 use crate::raft::types::{MetadId, Metrics, Raft};
 use api::v1::cluster_service_client::ClusterServiceClient;
-use api::v1::{Check, ErrorDetail, MetadAnswer, MetadMember, MetadRequest};
+use api::v1::{ErrorDetail, HealthCheck, MetadInfo, MetadMember, MetadRequest};
 use openraft::error::{ClientWriteError, InitializeError, RaftError};
 use openraft::{BasicNode, ChangeMembers, ServerState};
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,9 +38,9 @@ pub struct Members {
     pub peer_timeout: Duration,
 }
 
-fn refuse(status: Code, code: u32, exit: u32, message: String, cause: &str, fix: &str) -> Status {
+fn refuse(status: Code, code: u32, exit_code: u32, message: String, cause: &str, fix: &str) -> Status {
     let (cause, fix) = (cause.into(), fix.into());
-    api::error::status(status, &ErrorDetail { code, message, cause, fix, leader: None, exit })
+    api::error::status(status, &ErrorDetail { code, message, cause, fix, leader: None, exit_code })
 }
 
 fn wrong_metad(text: String, cause: &str) -> Status {
@@ -93,7 +93,7 @@ fn voter_sets(metrics: &Metrics) -> &[BTreeSet<MetadId>] {
 
 impl Members {
     /// Returns this metad's local view of itself and the group.
-    pub fn show(&self) -> MetadAnswer {
+    pub fn show(&self) -> MetadInfo {
         let metrics: Metrics = self.leadership.metrics();
         let role = match metrics.state {
             ServerState::Leader => "leader",
@@ -115,7 +115,7 @@ impl Members {
             })
             .collect();
         let leader = metrics.current_leader.unwrap_or(0);
-        MetadAnswer {
+        MetadInfo {
             id: self.id,
             address: self.address.clone(),
             cluster: cluster_bytes(&self.cluster),
@@ -135,7 +135,7 @@ impl Members {
     }
 
     /// Returns the failed health checks of the group, and whether it would survive the loss of another metad.
-    pub fn health(&self, wall_ms: u64) -> (Vec<Check>, bool) {
+    pub fn health(&self, wall_ms: u64) -> (Vec<HealthCheck>, bool) {
         let metrics: Metrics = self.leadership.metrics();
         quorum::assess(voter_sets(&metrics), &self.peers(&metrics), wall_ms)
     }
@@ -246,7 +246,7 @@ impl Members {
     }
 
     /// Verifies that the metad at `address` has the expected id and does not belong to another cluster.
-    async fn verify(&self, id: MetadId, address: &str) -> Result<MetadAnswer, Status> {
+    async fn verify(&self, id: MetadId, address: &str) -> Result<MetadInfo, Status> {
         check_address(id, address)?;
         let channel = channel(address).map_err(|e| Status::invalid_argument(e.to_string()))?;
         let unreachable = |e: Status| {

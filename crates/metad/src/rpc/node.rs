@@ -5,9 +5,9 @@ use super::convert::parse_id;
 use super::leadership::Leadership;
 use crate::driver::{Driver, ShuttingDown};
 use api::v1::node_service_server::NodeService;
-use api::v1::{NodeAnswer, NodeCall, RegisterAnswer, RegisterRequest, WatchEvent, WatchRequest};
-use meta::{AdminAnswer, AdminRefusal, AdminRequest};
-use proto::control::{CONTROL, MetaAnswer, MetaRequest};
+use api::v1::{NodeRequest, NodeResponse, RegisterRequest, RegisterResponse, WatchEvent, WatchRequest};
+use meta::{AdminRefusal, AdminRequest, AdminResponse};
+use proto::control::{CONTROL_VERSION, MetaRequest, MetaResponse};
 use proto::{ClusterId, DriveId, NodeId, ProcessNumber};
 use std::pin::Pin;
 use tokio_stream::wrappers::ReceiverStream;
@@ -28,8 +28,8 @@ fn sender(request: &MetaRequest) -> NodeId {
     match request {
         MetaRequest::Heartbeat { node, .. }
         | MetaRequest::Attach { node, .. }
-        | MetaRequest::DriveOpened { node, .. }
-        | MetaRequest::Found { node, .. }
+        | MetaRequest::DriveMounted { node, .. }
+        | MetaRequest::Inventory { node, .. }
         | MetaRequest::Measured { node, .. } => *node,
         MetaRequest::Detach { .. }
         | MetaRequest::HandOver { .. }
@@ -38,13 +38,13 @@ fn sender(request: &MetaRequest) -> NodeId {
         | MetaRequest::Created { .. }
         | MetaRequest::Views { .. }
         | MetaRequest::Sealed { .. }
-        | MetaRequest::Cut { .. }
+        | MetaRequest::Flattened { .. }
         | MetaRequest::Shrunk { .. }
-        | MetaRequest::Lost { .. }
-        | MetaRequest::Kept { .. }
+        | MetaRequest::WritesLost { .. }
+        | MetaRequest::RetentionStored { .. }
         | MetaRequest::Snapshot { .. }
         | MetaRequest::Deleted { .. }
-        | MetaRequest::Rot { .. }
+        | MetaRequest::Corruption { .. }
         | MetaRequest::Volumes { .. } => NodeId(0),
     }
 }
@@ -74,23 +74,24 @@ impl NodeRpc {
             AdminRequest::NodeAdd { name, zone, address, identity, token }
         } else {
             let (node, process) = (NodeId(request.node), ProcessNumber(request.process));
-            let returns = move |s: &meta::MetaState| !s.nodes().contains_key(&node) && s.was_node(node);
+            let returns =
+                move |s: &meta::MetaState| !s.nodes().contains_key(&node) && s.is_lost_node_id(node);
             if self.driver.read(returns).await.map_err(shutting_down)? {
                 let name = request.name.clone();
-                AdminRequest::NodeReturn { node, name, zone, address, identity, process }
+                AdminRequest::NodeRejoin { node, name, zone, address, identity, process }
             } else {
                 AdminRequest::NodeRegister { node, zone, address, identity, process }
             }
         };
         match self.admin(request).await? {
-            AdminAnswer::NodeAdded { node, .. } => Ok(node),
+            AdminResponse::NodeAdded { node, .. } => Ok(node),
             other => {
                 Err(Status::internal(format!("unexpected response from the metadata service: {other:?}")))
             }
         }
     }
 
-    async fn admin(&self, request: AdminRequest) -> Result<AdminAnswer, Status> {
+    async fn admin(&self, request: AdminRequest) -> Result<AdminResponse, Status> {
         match self.driver.handle_admin_request(None, request).await.map_err(shutting_down)? {
             None => Err(self.leadership.check().err().unwrap_or_else(|| api::error::not_leader(None))),
             Some(answer) => answer.map_err(|refusal| refused(&refusal)),
@@ -100,14 +101,20 @@ impl NodeRpc {
 
 #[tonic::async_trait]
 impl NodeService for NodeRpc {
-    async fn register(&self, request: Request<RegisterRequest>) -> Result<Response<RegisterAnswer>, Status> {
+    async fn register(
+        &self,
+        request: Request<RegisterRequest>,
+    ) -> Result<Response<RegisterResponse>, Status> {
         let request = request.into_inner();
-        if request.control != CONTROL {
-            return Err(refused(&AdminRefusal::OtherControl { said: request.control, known: CONTROL }));
+        if request.control_version != CONTROL_VERSION {
+            return Err(refused(&AdminRefusal::ControlVersionMismatch {
+                node_version: request.control_version,
+                metad_version: CONTROL_VERSION,
+            }));
         }
         self.leadership.confirm().await?;
         let cluster =
-            self.driver.read(|s| s.head().cluster.as_ref().map(|c| c.id)).await.map_err(shutting_down)?;
+            self.driver.read(|s| s.header().cluster.as_ref().map(|c| c.id)).await.map_err(shutting_down)?;
         let cluster = cluster.ok_or_else(|| refused(&AdminRefusal::NoCluster))?;
         // A node that joins with the token may omit the cluster id. A node with an id must give it, because
         // node ids are unique only within a cluster.
@@ -117,9 +124,9 @@ impl NodeService for NodeRpc {
             Some(ClusterId(u128::from_be_bytes(parse_id("cluster", &request.cluster)?)))
         };
         if claimed.map_or(request.node != 0, |claimed| claimed != cluster) {
-            return Err(refused(&AdminRefusal::OtherCluster {
+            return Err(refused(&AdminRefusal::ClusterMismatch {
                 node: NodeId(request.node),
-                said: claimed,
+                reported: claimed,
                 cluster,
             }));
         }
@@ -142,7 +149,7 @@ impl NodeService for NodeRpc {
         Ok(Response::new(register_answer(node, name, cluster, &self.leadership)))
     }
 
-    async fn call(&self, request: Request<NodeCall>) -> Result<Response<NodeAnswer>, Status> {
+    async fn call(&self, request: Request<NodeRequest>) -> Result<Response<NodeResponse>, Status> {
         let call = request.into_inner();
         let request: MetaRequest = postcard::from_bytes(&call.request)
             .map_err(|e| Status::invalid_argument(format!("malformed request: {e}")))?;
@@ -156,11 +163,11 @@ impl NodeService for NodeRpc {
         }
         let answer =
             self.driver.handle_node_request(sender(&request), request).await.map_err(shutting_down)?;
-        if answer == MetaAnswer::Unavailable {
+        if answer == MetaResponse::Unavailable {
             self.leadership.check()?;
         }
-        let answer = postcard::to_stdvec(&answer).expect("writing to a vector does not fail");
-        Ok(Response::new(NodeAnswer { answer }))
+        let response = postcard::to_stdvec(&answer).expect("writing to a vector does not fail");
+        Ok(Response::new(NodeResponse { response }))
     }
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<WatchEvent, Status>> + Send>>;

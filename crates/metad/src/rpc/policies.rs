@@ -34,7 +34,7 @@ pub fn attach(request: v1::AttachPolicyRequest) -> AdminRequest {
 }
 
 pub fn quota(request: v1::SetQuotaRequest) -> AdminRequest {
-    let quota = request.snapshots.map(|most| Quota { most, manual_only: request.manual_only });
+    let quota = request.snapshots.map(|max| Quota { max, manual_only: request.manual_only });
     AdminRequest::VolumeQuota { name: request.name, quota }
 }
 
@@ -42,10 +42,10 @@ pub fn policy(view: PolicyView) -> v1::Policy {
     let rules = view.retention;
     let volume = |view: PolicyVolume| v1::PolicyVolume {
         name: view.name,
-        ran_ms: view.ran_ms,
-        next_ms: view.next_ms,
+        last_run_ms: view.last_run_ms,
+        next_run_ms: view.next_run_ms,
         late: view.late,
-        waits: view.waits,
+        late_reason: view.blocked_reason,
     };
     v1::Policy {
         name: view.name,
@@ -59,7 +59,7 @@ pub fn policy(view: PolicyView) -> v1::Policy {
             monthly: rules.monthly,
             yearly: rules.yearly,
         }),
-        keeps: view.keeps,
+        max_snapshots: view.max_snapshots,
         created_ms: view.created_ms,
         volumes: view.volumes.into_iter().map(volume).collect(),
     }

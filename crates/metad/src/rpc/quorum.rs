@@ -28,7 +28,7 @@ impl Peer {
     }
 
     /// Returns the failed health check for this metad, if any.
-    fn check(&self, wall_ms: u64) -> Option<v1::Check> {
+    fn check(&self, wall_ms: u64) -> Option<v1::HealthCheck> {
         let Peer { id, address, lag, .. } = self;
         let (code, text, since_ms, action) = match self.unresponsive {
             Some(duration) => {
@@ -46,7 +46,7 @@ impl Peer {
             }
             None => return None,
         };
-        Some(v1::Check { health: v1::Health::Warn.into(), code: code.into(), text, since_ms, action })
+        Some(v1::HealthCheck { health: v1::Health::Warn.into(), code: code.into(), text, since_ms, action })
     }
 }
 
@@ -59,13 +59,13 @@ pub fn assess(
     configs: &[BTreeSet<MetadId>],
     peers: &BTreeMap<MetadId, Peer>,
     wall_ms: u64,
-) -> (Vec<v1::Check>, bool) {
+) -> (Vec<v1::HealthCheck>, bool) {
     let voters: BTreeSet<MetadId> = configs.iter().flatten().copied().collect();
-    let mut checks: Vec<v1::Check> =
+    let mut checks: Vec<v1::HealthCheck> =
         voters.iter().filter_map(|id| peers.get(id)).filter_map(|p| p.check(wall_ms)).collect();
     if voters.len() < MIN_FAULT_TOLERANT {
         let n = voters.len();
-        checks.push(v1::Check {
+        checks.push(v1::HealthCheck {
             health: v1::Health::Warn.into(),
             code: "METAD_FEW".into(),
             text: format!(
@@ -145,7 +145,7 @@ mod tests {
         (vec![(1..=n).collect()], (1..=n).map(|id| (id, peer(id))).collect())
     }
 
-    fn codes(checks: &[v1::Check]) -> Vec<&str> {
+    fn codes(checks: &[v1::HealthCheck]) -> Vec<&str> {
         checks.iter().map(|c| c.code.as_str()).collect()
     }
 

@@ -6,7 +6,7 @@ use crate::raft::snapshot::{SnapshotFile, Snapshots};
 use crate::raft::types::{MetadId, Raft};
 use api::v1::raft_service_server::RaftService;
 use api::v1::snapshot_part::Part;
-use api::v1::{RaftAnswer, RaftCall, RaftEnvelope, SnapshotHead, SnapshotPart};
+use api::v1::{RaftEnvelope, RaftRequest, RaftResponse, SnapshotHead, SnapshotPart};
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tonic::{Request, Response, Status, Streaming};
@@ -51,7 +51,7 @@ impl RaftRpc {
         if !ours.is_empty() && !envelope.cluster.is_empty() && ours != envelope.cluster {
             return Err(Status::failed_precondition("this metad belongs to another cluster"));
         }
-        if envelope.voter && envelope.last > INITIAL_ENTRIES {
+        if envelope.voter && envelope.last_log_index > INITIAL_ENTRIES {
             self.check_state_not_lost().await?;
         }
         Ok(())
@@ -117,30 +117,30 @@ async fn receive_chunks(file: &SnapshotFile, parts: &mut Streaming<SnapshotPart>
 
 #[tonic::async_trait]
 impl RaftService for RaftRpc {
-    async fn append(&self, request: Request<RaftCall>) -> Result<Response<RaftAnswer>, Status> {
+    async fn append(&self, request: Request<RaftRequest>) -> Result<Response<RaftResponse>, Status> {
         let call = request.into_inner();
         self.check(call.envelope.as_ref()).await?;
         let payload = network::append(&self.raft, &call.payload).await?;
-        Ok(Response::new(RaftAnswer { payload }))
+        Ok(Response::new(RaftResponse { payload }))
     }
 
-    async fn vote(&self, request: Request<RaftCall>) -> Result<Response<RaftAnswer>, Status> {
+    async fn vote(&self, request: Request<RaftRequest>) -> Result<Response<RaftResponse>, Status> {
         let call = request.into_inner();
         self.check(call.envelope.as_ref()).await?;
         let payload = network::vote(&self.raft, &call.payload).await?;
-        Ok(Response::new(RaftAnswer { payload }))
+        Ok(Response::new(RaftResponse { payload }))
     }
 
     async fn snapshot(
         &self,
         request: Request<Streaming<SnapshotPart>>,
-    ) -> Result<Response<RaftAnswer>, Status> {
+    ) -> Result<Response<RaftResponse>, Status> {
         let mut parts = request.into_inner();
         let Some(SnapshotPart { part: Some(Part::Head(head)) }) = parts.message().await? else {
             return Err(Status::invalid_argument("expected a snapshot head"));
         };
         self.check(head.envelope.as_ref()).await?;
         let payload = self.receive(head, parts).await?;
-        Ok(Response::new(RaftAnswer { payload }))
+        Ok(Response::new(RaftResponse { payload }))
     }
 }

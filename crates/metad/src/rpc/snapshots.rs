@@ -5,7 +5,7 @@ use super::convert::request_id;
 use super::random_id;
 use api::v1;
 use meta::AdminRequest;
-use meta::admin::{SnapshotName, SnapshotOrder};
+use meta::admin::{SnapshotName, SnapshotSpec};
 use meta::view::SnapshotView;
 use proto::NodeId;
 use std::collections::BTreeMap;
@@ -32,7 +32,7 @@ pub fn create(request: v1::CreateSnapshotsRequest) -> Result<AdminRequest, Statu
                 .map_err(|_| Status::invalid_argument("a snapshot id must be 16 bytes long"))?,
             None => random_id()?,
         };
-        Ok(SnapshotOrder { name: name(Some(n))?, id })
+        Ok(SnapshotSpec { name: name(Some(n))?, id })
     };
     let items = request.names.into_iter().map(&mut item).collect::<Result<_, Status>>()?;
     Ok(AdminRequest::SnapshotCreate {
@@ -61,7 +61,7 @@ pub fn clone(request: v1::CloneVolumeRequest) -> Result<AdminRequest, Status> {
     };
     let class = if request.copies == 0 { None } else { Some(class(&settings)?) };
     Ok(AdminRequest::VolumeClone {
-        id: implicit_snapshot_id(&request.request)?,
+        id: implicit_snapshot_id(&request.request_id)?,
         source: request.source,
         snapshot: (!request.snapshot.is_empty()).then_some(request.snapshot),
         name: request.name,

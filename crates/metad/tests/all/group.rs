@@ -59,7 +59,7 @@ async fn add_node(all: &[&TestMetad], name: &str) -> Duration {
         name: name.into(),
         zone: String::new(),
         data_address: "127.0.0.1:1".into(),
-        request: id,
+        request_id: id,
     };
     while started.elapsed() < Duration::from_secs(10) {
         for m in all {
@@ -117,7 +117,7 @@ async fn group_survives_leader_loss_and_membership_changes() {
     let dir = tempfile::tempdir().unwrap();
     let (m1, m2, m3) = (start(dir.path(), 1).await, start(dir.path(), 2).await, start(dir.path(), 3).await);
     let members = vec![m1.member(), m2.member(), m3.member()];
-    let init = v1::InitRequest { name: "t".into(), members, request: vec![9; 16] };
+    let init = v1::InitRequest { name: "t".into(), members, request_id: vec![9; 16] };
     let created = m1.client().await.init(init.clone()).await.unwrap().into_inner();
     let again = leader(&[&m1, &m2, &m3]).client().await.init(init).await.unwrap().into_inner();
     assert_eq!(again.cluster, created.cluster, "a retry returns the original response");
@@ -188,7 +188,7 @@ fn code<T: std::fmt::Debug>(answer: Result<T, tonic::Status>) -> u32 {
 async fn registration_requires_matching_identity_cluster_and_token() {
     let dir = tempfile::tempdir().unwrap();
     let m1 = start(dir.path(), 1).await;
-    let init = v1::InitRequest { name: "t".into(), members: Vec::new(), request: vec![1; 16] };
+    let init = v1::InitRequest { name: "t".into(), members: Vec::new(), request_id: vec![1; 16] };
     let created = m1.client().await.init(init).await.unwrap().into_inner();
     add_node(&[&m1], "a").await;
     let mut node_client = NodeServiceClient::connect(format!("http://{}", m1.address)).await.unwrap();
@@ -199,10 +199,10 @@ async fn registration_requires_matching_identity_cluster_and_token() {
         data_address: "127.0.0.1:11".into(),
         identity: vec![7; 16],
         process: 1,
-        control: proto::control::CONTROL,
+        control_version: proto::control::CONTROL_VERSION,
         ..Default::default()
     };
-    let older = v1::RegisterRequest { control: 0, ..owner.clone() };
+    let older = v1::RegisterRequest { control_version: 0, ..owner.clone() };
     assert_eq!(code(node_client.register(older).await), 1109, "a blockd of another version");
     assert_eq!(node_client.register(owner.clone()).await.unwrap().into_inner().node, 1);
     let again = v1::RegisterRequest { process: 2, data_address: "127.0.0.1:12".into(), ..owner.clone() };
@@ -212,7 +212,7 @@ async fn registration_requires_matching_identity_cluster_and_token() {
     let other = v1::RegisterRequest { identity: vec![8; 16], data_address: "127.0.0.1:13".into(), ..owner };
     let refused = node_client.register(other).await.unwrap_err();
     let output = api::error::detail(&refused).unwrap();
-    assert_eq!((output.code, output.exit), (1107, 4));
+    assert_eq!((output.code, output.exit_code), (1107, 4));
     assert!(output.message.contains("127.0.0.1:13") && output.message.contains("127.0.0.1:12"), "{output:?}");
     // Reject a wrong cluster id, a missing cluster id, an unknown node id, a zero identity and a wrong token.
     let wrong = v1::RegisterRequest { cluster: vec![3; 16], ..again.clone() };
@@ -254,24 +254,24 @@ async fn init_with_a_wrong_member_fails_and_can_be_retried() {
         let init = v1::InitRequest {
             name: "t".into(),
             members,
-            request: address.bytes().cycle().take(16).collect(),
+            request_id: address.bytes().cycle().take(16).collect(),
         };
         let started = Instant::now();
         assert_eq!(code(m1.client().await.init(init).await), want, "{id}={address}");
         assert!(started.elapsed() < Duration::from_secs(3), "the client waits 5 s");
     }
     let twice = vec![member(2, &m2.address), member(2, "127.0.0.1:9")];
-    let init = v1::InitRequest { name: "t".into(), members: twice, request: vec![5; 16] };
+    let init = v1::InitRequest { name: "t".into(), members: twice, request_id: vec![5; 16] };
     assert_eq!(code(m1.client().await.init(init).await), 1913);
     // With the correct member list, the same metad creates the cluster.
     let members = vec![member(2, &m2.address)];
-    let init = v1::InitRequest { name: "t".into(), members, request: vec![6; 16] };
+    let init = v1::InitRequest { name: "t".into(), members, request_id: vec![6; 16] };
     m1.client().await.init(init).await.unwrap();
     add_node(&[&m1, &m2], "a").await;
     // A member of that group cannot be an initial member of another.
     let m3 = start(dir.path(), 3).await;
     let members = vec![member(2, &m2.address)];
-    let init = v1::InitRequest { name: "u".into(), members, request: vec![7; 16] };
+    let init = v1::InitRequest { name: "u".into(), members, request_id: vec![7; 16] };
     assert_eq!(code(m3.client().await.init(init).await), 1904);
     for m in [m1, m2, m3] {
         m.stop().await;
@@ -282,19 +282,20 @@ async fn init_with_a_wrong_member_fails_and_can_be_retried() {
 async fn a_message_for_another_metad_or_cluster_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let m1 = start(dir.path(), 1).await;
-    let init = v1::InitRequest { name: "t".into(), members: Vec::new(), request: vec![1; 16] };
+    let init = v1::InitRequest { name: "t".into(), members: Vec::new(), request_id: vec![1; 16] };
     m1.client().await.init(init).await.unwrap();
     let mut peer = RaftServiceClient::connect(format!("http://{}", m1.address)).await.unwrap();
-    let envelope = |to, cluster: Vec<u8>| v1::RaftEnvelope { to, from: 2, cluster, voter: false, last: 0 };
+    let envelope =
+        |to, cluster: Vec<u8>| v1::RaftEnvelope { to, from: 2, cluster, voter: false, last_log_index: 0 };
     for (envelope, want) in [
         (envelope(7, Vec::new()), "this is metad 1, not 7"),
         (envelope(1, vec![5; 16]), "this metad belongs to another cluster"),
     ] {
-        let call = v1::RaftCall { envelope: Some(envelope), payload: Vec::new() };
+        let call = v1::RaftRequest { envelope: Some(envelope), payload: Vec::new() };
         assert_eq!(peer.vote(call.clone()).await.unwrap_err().message(), want);
         assert_eq!(peer.append(call).await.unwrap_err().message(), want);
     }
-    let call = v1::RaftCall { envelope: Some(envelope(1, Vec::new())), payload: vec![255; 9] };
+    let call = v1::RaftRequest { envelope: Some(envelope(1, Vec::new())), payload: vec![255; 9] };
     assert_eq!(peer.vote(call).await.unwrap_err().code(), tonic::Code::InvalidArgument);
     m1.stop().await;
 }
@@ -305,7 +306,7 @@ async fn a_member_whose_state_is_lost_neither_votes_nor_follows() {
     let dir = tempfile::tempdir().unwrap();
     let (m1, m2, m3) = (start(dir.path(), 1).await, start(dir.path(), 2).await, start(dir.path(), 3).await);
     let members = vec![m1.member(), m2.member(), m3.member()];
-    let init = v1::InitRequest { name: "t".into(), members, request: vec![9; 16] };
+    let init = v1::InitRequest { name: "t".into(), members, request_id: vec![9; 16] };
     let created = m1.client().await.init(init).await.unwrap().into_inner();
     for n in 0..20 {
         add_node(&[&m1, &m2, &m3], &format!("n{n}")).await;
@@ -328,8 +329,9 @@ async fn a_member_whose_state_is_lost_neither_votes_nor_follows() {
     wait_for_status(&others, &["METAD_DOWN"], false).await;
     assert_eq!(empty.raft.metrics().borrow().last_log_index, None);
     let mut peer = RaftServiceClient::connect(format!("http://{}", empty.address)).await.unwrap();
-    let envelope = v1::RaftEnvelope { to: lost, from: 1, cluster: Vec::new(), voter: true, last: 100 };
-    let call = v1::RaftCall { envelope: Some(envelope), payload: Vec::new() };
+    let envelope =
+        v1::RaftEnvelope { to: lost, from: 1, cluster: Vec::new(), voter: true, last_log_index: 100 };
+    let call = v1::RaftRequest { envelope: Some(envelope), payload: Vec::new() };
     assert_eq!(peer.vote(call).await.unwrap_err().message(), format!("metad {lost} has lost its state_dir"));
     // The remedy is to remove it and to add a metad with a new id.
     let leader = leader(&others);
@@ -349,7 +351,7 @@ async fn a_member_whose_state_is_lost_neither_votes_nor_follows() {
 async fn acknowledged_changes_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let m1 = start(dir.path(), 1).await;
-    let init = v1::InitRequest { name: "t".into(), members: Vec::new(), request: vec![1; 16] };
+    let init = v1::InitRequest { name: "t".into(), members: Vec::new(), request_id: vec![1; 16] };
     m1.client().await.init(init).await.unwrap();
     for name in ["a", "b"] {
         add_node(&[&m1], name).await;
@@ -367,10 +369,11 @@ async fn acknowledged_changes_survive_a_restart() {
 async fn backup_restores_into_a_new_group() {
     let dir = tempfile::tempdir().unwrap();
     let m1 = start(dir.path(), 1).await;
-    let init = v1::InitRequest { name: "t".into(), members: Vec::new(), request: vec![1; 16] };
+    let init = v1::InitRequest { name: "t".into(), members: Vec::new(), request_id: vec![1; 16] };
     let first = m1.client().await.init(init).await.unwrap().into_inner();
     add_node(&[&m1], "a").await;
-    let mut stream = m1.client().await.backup(v1::BackupRequest { any: false }).await.unwrap().into_inner();
+    let mut stream =
+        m1.client().await.backup(v1::BackupRequest { allow_stale: false }).await.unwrap().into_inner();
     let mut parts = Vec::new();
     while let Some(part) = stream.message().await.unwrap() {
         parts.push(part);
@@ -412,7 +415,7 @@ async fn join_token(m: &TestMetad) -> String {
 async fn new_member_becomes_a_voter_only_after_catching_up() {
     let dir = tempfile::tempdir().unwrap();
     let (m1, m2) = (start(dir.path(), 1).await, start(dir.path(), 2).await);
-    let init = v1::InitRequest { name: "t".into(), members: Vec::new(), request: vec![1; 16] };
+    let init = v1::InitRequest { name: "t".into(), members: Vec::new(), request_id: vec![1; 16] };
     let token = m1.client().await.init(init).await.unwrap().into_inner().token;
     for n in 0..20 {
         add_node(&[&m1], &format!("n{n}")).await;

@@ -1,10 +1,10 @@
 //! The client side of the newstyle handshake. It sends one option at a time, and falls back to a simpler mode
 //! if the server refuses an optional feature.
 
-use super::{Broken, Event, Goal, Negotiated, Wish};
+use super::{Event, Goal, Negotiated, Options, ProtocolError};
 use crate::gather::Gather;
 use crate::output::Output;
-use crate::server::Listed;
+use crate::server::ExportListing;
 use crate::wire::{self, BlockSizes, Mode, OPTION_REPLY_LEN, Reader, ZEROES, hello, info, opt, rep};
 
 /// The maximum data length of an option reply in bytes. It is ample for a name and a description.
@@ -29,7 +29,7 @@ enum State {
 }
 
 pub(super) struct Handshake {
-    options: Wish,
+    options: Options,
     state: State,
     gather: Gather,
     /// The option whose replies are being received.
@@ -37,12 +37,12 @@ pub(super) struct Handshake {
     no_zeroes: bool,
     negotiated: Negotiated,
     has_export: bool,
-    listed: Vec<Listed>,
+    listed: Vec<ExportListing>,
     contexts: Vec<String>,
 }
 
 impl Handshake {
-    pub fn new(options: Wish) -> Handshake {
+    pub fn new(options: Options) -> Handshake {
         let negotiated = Negotiated {
             mode: Mode::Simple,
             size: 0,
@@ -81,14 +81,14 @@ impl Handshake {
             State::ReplyData { kind, .. } => self.reply(kind, &bytes, out),
             State::ExportName => self.export_name(&bytes),
         };
-        result.unwrap_or_else(|| Step::Finished(Event::Broken(self.broken())))
+        result.unwrap_or_else(|| Step::Finished(Event::ProtocolError(self.broken())))
     }
 
-    fn broken(&self) -> Broken {
+    fn broken(&self) -> ProtocolError {
         if matches!(self.state, State::Greeting) {
-            Broken::Greeting
+            ProtocolError::Greeting
         } else {
-            Broken::OptionReply(self.option)
+            ProtocolError::OptionReply(self.option)
         }
     }
 
@@ -203,7 +203,8 @@ impl Handshake {
             rep::SERVER if self.option == opt::LIST => {
                 let mut r = Reader(data);
                 let name = r.string()?.to_owned();
-                self.listed.push(Listed { name, description: String::from_utf8_lossy(r.0).into_owned() });
+                self.listed
+                    .push(ExportListing { name, description: String::from_utf8_lossy(r.0).into_owned() });
                 Some(Step::Continue)
             }
             rep::META_CONTEXT => {

@@ -1,13 +1,13 @@
 //! The client side of one NBD connection, for blockd's own tools and tests.
 //!
 //! The caller passes received bytes to [`Client::receive`], polls for events, and sends the output. The
-//! client validates every reply, and a protocol violation ends the connection with [`Event::Broken`].
+//! client validates every reply, and a protocol violation ends the connection with [`Event::ProtocolError`].
 
 mod handshake;
 mod transmission;
 
 use crate::output::{Output, Piece};
-use crate::server::Listed;
+use crate::server::ExportListing;
 use crate::wire::{BlockSizes, Errno, Mode, opt};
 use handshake::{Handshake, Step};
 use std::collections::VecDeque;
@@ -30,7 +30,7 @@ pub enum Goal {
 
 /// The parameters of the handshake.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Wish {
+pub struct Options {
     /// The export's name.
     pub export: String,
     /// The purpose of the connection.
@@ -87,7 +87,7 @@ pub enum Event {
     /// The result of [`Goal::Info`]. After this and the two list results, call [`Client::disconnect`].
     Info(Negotiated),
     /// The result of [`Goal::List`].
-    Listed(Vec<Listed>),
+    Listed(Vec<ExportListing>),
     /// The result of [`Goal::ListContexts`].
     Contexts(Vec<String>),
     /// The server refused the option that the goal requires.
@@ -105,12 +105,12 @@ pub enum Event {
         result: Result<Outcome, Errno>,
     },
     /// The server violated the protocol. No further events follow.
-    Broken(Broken),
+    ProtocolError(ProtocolError),
 }
 
 /// A protocol violation by the server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Broken {
+pub enum ProtocolError {
     /// The greeting is not that of a supported newstyle server.
     #[error("not a newstyle NBD server")]
     Greeting,
@@ -146,7 +146,7 @@ pub enum Command<'a> {
         /// The length in bytes.
         len: u32,
         /// Whether the reply must be a single chunk (`NBD_CMD_FLAG_DF`).
-        whole: bool,
+        dont_fragment: bool,
     },
     /// `NBD_CMD_WRITE`.
     Write {
@@ -195,7 +195,7 @@ pub enum Command<'a> {
         /// The length in bytes.
         len: u64,
         /// Whether to request only the first descriptor (`NBD_CMD_FLAG_REQ_ONE`).
-        one: bool,
+        only_first: bool,
     },
 }
 
@@ -215,7 +215,7 @@ pub struct Client {
 impl Client {
     /// Creates the state for a new connection, which waits for the server's greeting.
     #[must_use]
-    pub fn new(options: Wish) -> Client {
+    pub fn new(options: Options) -> Client {
         Client {
             phase: Phase::Handshake(Box::new(Handshake::new(options))),
             out: Output::default(),
@@ -242,7 +242,7 @@ impl Client {
                 Phase::Transmission(transmission) => {
                     if let Err(broken) = transmission.step(&mut rest, &mut self.events) {
                         self.phase = Phase::Closed;
-                        self.events.push_back(Event::Broken(broken));
+                        self.events.push_back(Event::ProtocolError(broken));
                     }
                 }
                 Phase::Closed => return,
@@ -250,7 +250,7 @@ impl Client {
         }
     }
 
-    /// Queues a request and returns the cookie that its completion will carry. After [`Event::Broken`] the
+    /// Queues a request and returns the cookie that its completion will carry. After [`Event::ProtocolError`] the
     /// request is dropped and never completes.
     ///
     /// # Panics

@@ -1,7 +1,7 @@
 //! The client side of the transmission phase. It encodes requests and reassembles their replies, whose chunks
 //! may arrive in any order.
 
-use super::{Broken, Command, Event, Extent, Negotiated, Outcome};
+use super::{Command, Event, Extent, Negotiated, Outcome, ProtocolError};
 use crate::gather::{Gather, discard};
 use crate::output::Output;
 use crate::wire::{self, Errno, Mode, Reader, cflag, chunk, cmd};
@@ -73,7 +73,7 @@ pub(super) struct Transmission {
     next: u64,
 }
 
-type Progress = Result<(), Broken>;
+type Progress = Result<(), ProtocolError>;
 
 impl Transmission {
     pub fn new(n: &Negotiated) -> Transmission {
@@ -96,9 +96,9 @@ impl Transmission {
         let flag = |on, bit| if on { bit } else { 0 };
         let mut kind = Kind::Plain;
         let (code, flags, offset, len, payload): (u16, u16, u64, u64, &[u8]) = match command {
-            Command::Read { offset, len, whole } => {
+            Command::Read { offset, len, dont_fragment } => {
                 kind = Kind::Read { data: vec![0; len as usize], received: Vec::new() };
-                (cmd::READ, flag(whole, cflag::DF), offset, u64::from(len), &[])
+                (cmd::READ, flag(dont_fragment, cflag::DF), offset, u64::from(len), &[])
             }
             Command::Write { offset, data, fua } => {
                 let marked = flag(self.mode == Mode::Extended, cflag::PAYLOAD_LEN);
@@ -112,9 +112,9 @@ impl Transmission {
                 (cmd::WRITE_ZEROES, flags, offset, len, &[])
             }
             Command::Cache { offset, len } => (cmd::CACHE, 0, offset, len, &[]),
-            Command::Status { offset, len, one } => {
+            Command::Status { offset, len, only_first } => {
                 kind = Kind::Status { extents: Vec::new() };
-                (cmd::BLOCK_STATUS, flag(one, cflag::REQ_ONE), offset, len, &[])
+                (cmd::BLOCK_STATUS, flag(only_first, cflag::REQ_ONE), offset, len, &[])
             }
         };
         self.pending.insert(cookie, Pending { offset, kind, error: None });
@@ -205,7 +205,7 @@ impl Transmission {
             (wire::STRUCTURED_CHUNK, Mode::Structured) | (wire::EXTENDED_CHUNK, Mode::Extended) => {
                 State::Chunk
             }
-            _ => return Err(Broken::ReplyMagic(magic)),
+            _ => return Err(ProtocolError::ReplyMagic(magic)),
         };
         Ok(())
     }
@@ -215,14 +215,14 @@ impl Transmission {
         let (error, cookie) = (r.u32().expect("gathered"), r.u64().expect("gathered"));
         self.state = State::Magic;
         let mode = self.mode;
-        let pending = self.pending.get_mut(&cookie).ok_or(Broken::Cookie(cookie))?;
+        let pending = self.pending.get_mut(&cookie).ok_or(ProtocolError::Cookie(cookie))?;
         if error != 0 {
             pending.error = Some(Errno::from_code(error));
         }
         match &mut pending.kind {
             // In structured mode a read never gets a simple reply. A block status gets one only for an error.
-            Kind::Read { .. } if mode != Mode::Simple => return Err(Broken::Incomplete(cookie)),
-            Kind::Status { .. } if error == 0 => return Err(Broken::Incomplete(cookie)),
+            Kind::Read { .. } if mode != Mode::Simple => return Err(ProtocolError::Incomplete(cookie)),
+            Kind::Status { .. } if error == 0 => return Err(ProtocolError::Incomplete(cookie)),
             Kind::Read { data, received } if error == 0 => {
                 let left = data.len();
                 received.push((0, left));
@@ -240,17 +240,17 @@ impl Transmission {
         let mut r = Reader(&bytes[4..]);
         let (flags, kind) = (r.u16().expect("gathered"), r.u16().expect("gathered"));
         let cookie = r.u64().expect("gathered");
-        let pending = self.pending.get(&cookie).ok_or(Broken::Cookie(cookie))?;
+        let pending = self.pending.get(&cookie).ok_or(ProtocolError::Cookie(cookie))?;
         let len = if self.mode == Mode::Extended {
             if r.u64() != Some(pending.offset) {
-                return Err(Broken::Cookie(cookie));
+                return Err(ProtocolError::Cookie(cookie));
             }
             r.u64().expect("gathered")
         } else {
             u64::from(r.u32().expect("gathered"))
         };
         let header = ChunkHeader { done: flags & chunk::DONE != 0, kind, cookie, len };
-        let invalid = Err(Broken::Chunk { kind, len });
+        let invalid = Err(ProtocolError::Chunk { kind, len });
         self.state = match kind {
             chunk::NONE if len == 0 && header.done => return self.finish_chunk(cookie, true, events),
             chunk::OFFSET_DATA if len > 8 => State::DataOffset { header },
@@ -274,8 +274,8 @@ impl Transmission {
 
     /// Records that a chunk covers `offset..offset + len`, and returns that range's position in the read's
     /// buffer. Fails if the range is outside the read or overlaps an earlier chunk.
-    fn covers(&mut self, header: ChunkHeader, offset: u64, len: u64) -> Result<usize, Broken> {
-        let invalid = Broken::Chunk { kind: header.kind, len: header.len };
+    fn covers(&mut self, header: ChunkHeader, offset: u64, len: u64) -> Result<usize, ProtocolError> {
+        let invalid = ProtocolError::Chunk { kind: header.kind, len: header.len };
         let pending = self.pending.get_mut(&header.cookie).ok_or(invalid)?;
         let Kind::Read { data, received } = &mut pending.kind else { return Err(invalid) };
         let at = offset.checked_sub(pending.offset).and_then(|at| usize::try_from(at).ok()).ok_or(invalid)?;
@@ -301,8 +301,8 @@ impl Transmission {
         events: &mut VecDeque<Event>,
     ) -> Progress {
         let n = left.min(input.len());
-        let pending = self.pending.get_mut(&cookie).ok_or(Broken::Cookie(cookie))?;
-        let Kind::Read { data, .. } = &mut pending.kind else { return Err(Broken::Cookie(cookie)) };
+        let pending = self.pending.get_mut(&cookie).ok_or(ProtocolError::Cookie(cookie))?;
+        let Kind::Read { data, .. } = &mut pending.kind else { return Err(ProtocolError::Cookie(cookie)) };
         data[at..at + n].copy_from_slice(&input[..n]);
         *input = &input[n..];
         if n < left {
@@ -313,7 +313,7 @@ impl Transmission {
     }
 
     fn collected(&mut self, header: ChunkHeader, bytes: &[u8]) -> Progress {
-        let invalid = Broken::Chunk { kind: header.kind, len: header.len };
+        let invalid = ProtocolError::Chunk { kind: header.kind, len: header.len };
         let mut r = Reader(bytes);
         match header.kind {
             chunk::OFFSET_HOLE => {
@@ -355,18 +355,18 @@ impl Transmission {
     }
 
     fn complete(&mut self, cookie: u64, events: &mut VecDeque<Event>) -> Progress {
-        let pending = self.pending.remove(&cookie).ok_or(Broken::Cookie(cookie))?;
+        let pending = self.pending.remove(&cookie).ok_or(ProtocolError::Cookie(cookie))?;
         let result = match (pending.error, pending.kind) {
             (Some(errno), _) => Err(errno),
             (None, Kind::Plain) => Ok(Outcome::Done),
             (None, Kind::Read { data, received }) => {
                 if received.iter().map(|&(from, to)| to - from).sum::<usize>() != data.len() {
-                    return Err(Broken::Incomplete(cookie));
+                    return Err(ProtocolError::Incomplete(cookie));
                 }
                 Ok(Outcome::Read(data))
             }
             (None, Kind::Status { extents }) if !extents.is_empty() => Ok(Outcome::Status(extents)),
-            (None, Kind::Status { .. }) => return Err(Broken::Incomplete(cookie)),
+            (None, Kind::Status { .. }) => return Err(ProtocolError::Incomplete(cookie)),
         };
         events.push_back(Event::Completed { cookie, result });
         Ok(())

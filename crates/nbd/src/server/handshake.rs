@@ -7,7 +7,7 @@
 //! - Every option except `NBD_OPT_EXPORT_NAME` gets exactly one final reply.
 
 use super::option::{InfoRequest, Malformed, MetaRequest, parse_info, parse_meta};
-use super::{Ask, Close, Listed, RefusalKind, Refused, Violation};
+use super::{Close, ExportListing, Query, RefusalKind, Refused, Violation};
 use crate::export::{BLOCK_SIZES, Export};
 use crate::gather::{Gather, discard};
 use crate::output::Output;
@@ -97,7 +97,7 @@ impl Handshake {
     }
 
     /// Consumes input up to the end of one header or option.
-    pub fn step(&mut self, input: &mut &[u8], out: &mut Output, queries: &mut VecDeque<Ask>) -> Step {
+    pub fn step(&mut self, input: &mut &[u8], out: &mut Output, queries: &mut VecDeque<Query>) -> Step {
         match &mut self.state {
             State::Flags => {
                 if !self.gather.fill(4, input) {
@@ -142,7 +142,7 @@ impl Handshake {
         Step::Continue
     }
 
-    fn option(&mut self, out: &mut Output, queries: &mut VecDeque<Ask>) -> Step {
+    fn option(&mut self, out: &mut Output, queries: &mut VecDeque<Query>) -> Step {
         let mut r = Reader(self.gather.bytes());
         let (magic, option, len) = (r.u64(), r.u32(), r.u32());
         let (option, len) = (option.expect("gathered"), len.expect("gathered"));
@@ -168,7 +168,7 @@ impl Handshake {
     }
 
     /// Handles an option whose data has arrived completely.
-    fn data(&mut self, option: u32, data: &[u8], out: &mut Output, queries: &mut VecDeque<Ask>) -> Step {
+    fn data(&mut self, option: u32, data: &[u8], out: &mut Output, queries: &mut VecDeque<Query>) -> Step {
         if self.draining && option != opt::ABORT {
             if option == opt::EXPORT_NAME {
                 return Step::Close(Close::Refused);
@@ -183,11 +183,11 @@ impl Handshake {
                 return Step::Close(Close::Aborted);
             }
             opt::LIST => no_data(data).map(|()| {
-                queries.push_back(Ask::List);
+                queries.push_back(Query::List);
                 self.state = State::Waiting(PendingOption::List);
             }),
             opt::INFO | opt::GO => parse_info(data).map(|request| {
-                queries.push_back(Ask::Export { name: request.name.clone(), open: option == opt::GO });
+                queries.push_back(Query::Export { name: request.name.clone(), open: option == opt::GO });
                 self.state = State::Waiting(PendingOption::Info { option, request });
             }),
             opt::STRUCTURED_REPLY | opt::EXTENDED_HEADERS => {
@@ -207,12 +207,12 @@ impl Handshake {
         Step::Continue
     }
 
-    fn export_name(&mut self, data: &[u8], queries: &mut VecDeque<Ask>) -> Step {
+    fn export_name(&mut self, data: &[u8], queries: &mut VecDeque<Query>) -> Step {
         // The protocol forbids this option once extended headers are negotiated.
         let Some(name) = wire::text(data).filter(|_| self.mode < Mode::Extended) else {
             return Step::Close(Close::Violation(Violation::ExportName));
         };
-        queries.push_back(Ask::Export { name: name.to_owned(), open: true });
+        queries.push_back(Query::Export { name: name.to_owned(), open: true });
         self.state = State::Waiting(PendingOption::ExportName { name: name.to_owned() });
         Step::Continue
     }
@@ -229,22 +229,22 @@ impl Handshake {
         }
     }
 
-    fn meta(&mut self, option: u32, data: &[u8], queries: &mut VecDeque<Ask>) -> Result<(), Malformed> {
+    fn meta(&mut self, option: u32, data: &[u8], queries: &mut VecDeque<Query>) -> Result<(), Malformed> {
         if self.mode < Mode::Structured {
             return Err(Malformed("structured replies were not negotiated"));
         }
         let request = parse_meta(option, data)?;
         queries.push_back(if request.since.is_empty() {
-            Ask::Export { name: request.name.clone(), open: false }
+            Query::Export { name: request.name.clone(), open: false }
         } else {
-            Ask::Contexts { name: request.name.clone(), since: request.since.clone() }
+            Query::Contexts { name: request.name.clone(), since: request.since.clone() }
         });
         self.state = State::Waiting(PendingOption::Meta { option, request });
         Ok(())
     }
 
-    /// Handles the response to `Ask::List`. Panics if that query is not pending.
-    pub fn answer_list(&mut self, response: Result<Vec<Listed>, Refused>, out: &mut Output) {
+    /// Handles the response to `Query::List`. Panics if that query is not pending.
+    pub fn answer_list(&mut self, response: Result<Vec<ExportListing>, Refused>, out: &mut Output) {
         let state = std::mem::replace(&mut self.state, State::Option);
         assert!(matches!(state, State::Waiting(PendingOption::List)), "no list query is pending");
         match response {
@@ -262,7 +262,7 @@ impl Handshake {
         }
     }
 
-    /// Handles the response to `Ask::Export`. Panics if that query is not pending.
+    /// Handles the response to `Query::Export`. Panics if that query is not pending.
     pub fn answer_export(&mut self, response: Result<Export, Refused>, out: &mut Output) -> Step {
         match std::mem::replace(&mut self.state, State::Option) {
             State::Waiting(PendingOption::ExportName { name }) => match response {
@@ -298,7 +298,7 @@ impl Handshake {
         }
     }
 
-    /// Handles the response to `Ask::Contexts`, which has one entry per snapshot. Panics if that query is not
+    /// Handles the response to `Query::Contexts`, which has one entry per snapshot. Panics if that query is not
     /// pending.
     pub fn answer_contexts(&mut self, response: Result<Vec<Option<Generation>>, Refused>, out: &mut Output) {
         let state = std::mem::replace(&mut self.state, State::Option);

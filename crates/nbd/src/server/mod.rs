@@ -24,10 +24,10 @@ pub struct RequestId(pub u64);
 
 /// A query from the [`Server`] to its backend.
 #[derive(Clone, Debug)]
-pub enum Ask {
-    /// List the exports, and respond with [`Server::answer_list`].
+pub enum Query {
+    /// List the exports, and respond with [`Server::respond_list`].
     List,
-    /// Look up an export, and respond with [`Server::answer_export`].
+    /// Look up an export, and respond with [`Server::respond_export`].
     Export {
         /// The export's name.
         name: String,
@@ -35,7 +35,7 @@ pub enum Ask {
         /// connection ends.
         open: bool,
     },
-    /// Look up the generations that snapshots sealed, and respond with [`Server::answer_contexts`].
+    /// Look up the generations that snapshots sealed, and respond with [`Server::respond_contexts`].
     Contexts {
         /// The export's name.
         name: String,
@@ -136,7 +136,7 @@ pub enum ReadPiece {
 
 /// One entry in the reply to `NBD_OPT_LIST`.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Listed {
+pub struct ExportListing {
     /// The export's name.
     pub name: String,
     /// A human-readable description, which may be empty.
@@ -221,7 +221,7 @@ enum Phase {
 pub struct Server {
     phase: Phase,
     out: Output,
-    queries: VecDeque<Ask>,
+    queries: VecDeque<Query>,
     closing: Option<Close>,
     draining: bool,
 }
@@ -302,38 +302,38 @@ impl Server {
     }
 
     /// Returns the next query for the backend.
-    pub fn poll(&mut self) -> Option<Ask> {
+    pub fn poll(&mut self) -> Option<Query> {
         self.queries.pop_front()
     }
 
-    /// Responds to [`Ask::List`].
+    /// Responds to [`Query::List`].
     ///
     /// # Panics
     ///
     /// Panics if no such query is pending.
-    pub fn answer_list(&mut self, response: Result<Vec<Listed>, Refused>) {
+    pub fn respond_list(&mut self, response: Result<Vec<ExportListing>, Refused>) {
         let Phase::Handshake(handshake) = &mut self.phase else { panic!("no list query is pending") };
         handshake.answer_list(response, &mut self.out);
     }
 
-    /// Responds to [`Ask::Export`].
+    /// Responds to [`Query::Export`].
     ///
     /// # Panics
     ///
     /// Panics if no such query is pending.
-    pub fn answer_export(&mut self, response: Result<Export, Refused>) {
+    pub fn respond_export(&mut self, response: Result<Export, Refused>) {
         let Phase::Handshake(handshake) = &mut self.phase else { panic!("no export query is pending") };
         let step = handshake.answer_export(response, &mut self.out);
         self.take_step(step);
     }
 
-    /// Responds to [`Ask::Contexts`] with the generation that each snapshot sealed. An entry is `None` if the
+    /// Responds to [`Query::Contexts`] with the generation that each snapshot sealed. An entry is `None` if the
     /// snapshot does not exist or belongs to another branch.
     ///
     /// # Panics
     ///
     /// Panics if no such query is pending, or if there is not exactly one entry per snapshot.
-    pub fn answer_contexts(&mut self, response: Result<Vec<Option<Generation>>, Refused>) {
+    pub fn respond_contexts(&mut self, response: Result<Vec<Option<Generation>>, Refused>) {
         let Phase::Handshake(handshake) = &mut self.phase else { panic!("no context query is pending") };
         handshake.answer_contexts(response, &mut self.out);
     }
@@ -387,7 +387,7 @@ impl Server {
     /// # Panics
     ///
     /// Panics if `id` is not pending.
-    pub fn forsake(&mut self, id: RequestId) {
+    pub fn abandon(&mut self, id: RequestId) {
         let (transmission, _) = self.transmission();
         transmission.forsake(id);
         self.close_after_in_flight();
@@ -463,7 +463,7 @@ impl Server {
 
     /// Returns the size in bytes of the buffer held for a write whose payload is still arriving.
     #[must_use]
-    pub fn awaited(&self) -> usize {
+    pub fn partial_write_bytes(&self) -> usize {
         match &self.phase {
             Phase::Transmission(transmission) => transmission.awaited(),
             _ => 0,

@@ -10,7 +10,7 @@
 use super::handshake::{Context, Negotiated};
 use super::reply;
 use super::request::{Admitted, Header, Rejected, Rules};
-use super::{Ask, Close, Op, ReadPiece, RequestId, Violation};
+use super::{Close, Op, Query, ReadPiece, RequestId, Violation};
 use crate::export::Export;
 use crate::gather::{Gather, discard};
 use crate::output::Output;
@@ -149,7 +149,7 @@ impl Transmission {
         &mut self,
         input: &mut &[u8],
         out: &mut Output,
-        queries: &mut VecDeque<Ask>,
+        queries: &mut VecDeque<Query>,
     ) -> Option<Close> {
         match &mut self.state {
             State::Header => {
@@ -185,7 +185,7 @@ impl Transmission {
         }
     }
 
-    fn header(&mut self, h: Header, out: &mut Output, queries: &mut VecDeque<Ask>) -> Option<Close> {
+    fn header(&mut self, h: Header, out: &mut Output, queries: &mut VecDeque<Query>) -> Option<Close> {
         let rules = Rules { mode: self.mode, contexts: !self.contexts.is_empty(), export: &self.export };
         let admission = rules.admit(&h);
         let payload = h.payload(self.mode);
@@ -221,7 +221,7 @@ impl Transmission {
         self.state = State::Payload { write, buffer, at, end };
     }
 
-    fn finish_write(&mut self, queries: &mut VecDeque<Ask>) {
+    fn finish_write(&mut self, queries: &mut VecDeque<Query>) {
         let state = std::mem::replace(&mut self.state, State::Header);
         let State::Payload { write, buffer, .. } = state else {
             unreachable!("only called while receiving a payload")
@@ -232,7 +232,7 @@ impl Transmission {
         self.submit(pending, op, queries);
     }
 
-    fn admit(&mut self, cookie: u64, admitted: Admitted, out: &mut Output, queries: &mut VecDeque<Ask>) {
+    fn admit(&mut self, cookie: u64, admitted: Admitted, out: &mut Output, queries: &mut VecDeque<Query>) {
         let plain = |offset| Pending { cookie, offset, kind: Kind::Plain, cost: 0 };
         let (pending, op) = match admitted {
             Admitted::Read { offset, len: 0, .. } => {
@@ -269,11 +269,11 @@ impl Transmission {
         }
     }
 
-    fn submit(&mut self, pending: Pending, op: Op, queries: &mut VecDeque<Ask>) {
+    fn submit(&mut self, pending: Pending, op: Op, queries: &mut VecDeque<Query>) {
         let id = RequestId(self.next);
         self.next += 1;
         self.pending.insert(id, pending);
-        queries.push_back(Ask::Request { id, op });
+        queries.push_back(Query::Request { id, op });
     }
 
     fn reject(&self, h: &Header, r: Rejected, out: &mut Output) {
@@ -322,7 +322,7 @@ impl Transmission {
         id: RequestId,
         runs: &[Run],
         out: &mut Output,
-        queries: &mut VecDeque<Ask>,
+        queries: &mut VecDeque<Query>,
     ) {
         let request = self.retire(id);
         let Kind::Status { len, only_first, context } = request.kind else {

@@ -312,7 +312,7 @@ fn no_input_is_read_while_a_query_is_pending() {
     let both = [option(3, &[]), option(2, &[])].concat();
     assert_eq!(server.receive(&both), 16);
     assert!(!server.wants_input());
-    server.answer_list(Ok(vec![]));
+    server.respond_list(Ok(vec![]));
     assert!(server.wants_input());
     assert_eq!(server.receive(&both[16..]), 16);
     assert_eq!(server.finished(), Some(Close::Aborted));

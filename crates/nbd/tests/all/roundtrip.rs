@@ -8,8 +8,8 @@
 
 use crate::common;
 use common::Fixture;
-use nbd::client::{Client, Command, Event, Extent, Goal, Outcome, Wish};
-use nbd::memory::{MemoryDisk, MemoryOwner};
+use nbd::client::{Client, Command, Event, Extent, Goal, Options, Outcome};
+use nbd::memory::{MemoryBackend, MemoryDisk};
 use nbd::{Close, Errno, Mode, Op, RequestId, Server};
 use proptest::prelude::*;
 use std::collections::{BTreeMap, VecDeque};
@@ -72,7 +72,7 @@ fn mode() -> impl Strategy<Value = Mode> {
 struct Pair {
     client: Client,
     server: Server,
-    backend: MemoryOwner,
+    backend: MemoryBackend,
     held: VecDeque<(RequestId, Op)>,
     to_server: Vec<u8>,
     to_client: Vec<u8>,
@@ -99,11 +99,11 @@ enum Expected {
 
 impl Pair {
     fn new(mode: Mode, goal: Goal, piece_sizes: Vec<usize>) -> Pair {
-        let options = Wish { export: "vol".into(), goal, mode, context: Some("base:allocation".into()) };
+        let options = Options { export: "vol".into(), goal, mode, context: Some("base:allocation".into()) };
         let mut pair = Pair {
             client: Client::new(options),
             server: Server::new(),
-            backend: MemoryOwner { name: "vol".into(), read_only: false, disk: MemoryDisk::new(SIZE) },
+            backend: MemoryBackend { name: "vol".into(), read_only: false, disk: MemoryDisk::new(SIZE) },
             held: VecDeque::new(),
             to_server: Vec::new(),
             to_client: Vec::new(),
@@ -150,7 +150,7 @@ impl Pair {
                 let (offset, len) = bytes(sector, count);
                 let dont_fragment = dont_fragment && structured;
                 (
-                    Command::Read { offset, len: len as u32, whole: dont_fragment },
+                    Command::Read { offset, len: len as u32, dont_fragment: dont_fragment },
                     fits(sector, count),
                     Errno::Invalid,
                 )
@@ -177,7 +177,11 @@ impl Pair {
             }
             Action::Status { sector, count, one } => {
                 let (offset, len) = bytes(sector, count);
-                (Command::Status { offset, len, one }, structured && fits(sector, count), Errno::Invalid)
+                (
+                    Command::Status { offset, len, only_first: one },
+                    structured && fits(sector, count),
+                    Errno::Invalid,
+                )
             }
             Action::Flush => (Command::Flush, true, Errno::Io),
             Action::Complete { which } => {
@@ -327,14 +331,14 @@ proptest! {
     ) {
         let mut client = if connected {
             let mut pair = Pair::new(mode, Goal::Go, vec![1 << 20]);
-            pair.client.submit(Command::Read { offset: 0, len: 8192, whole: false });
+            pair.client.submit(Command::Read { offset: 0, len: 8192, dont_fragment: false });
             pair.client.submit(Command::Flush);
             if mode >= Mode::Structured {
-                pair.client.submit(Command::Status { offset: 0, len: 8192, one: false });
+                pair.client.submit(Command::Status { offset: 0, len: 8192, only_first: false });
             }
             pair.client
         } else {
-            Client::new(Wish { export: "vol".into(), goal: Goal::Go, mode, context: Some("base:allocation".into()) })
+            Client::new(Options { export: "vol".into(), goal: Goal::Go, mode, context: Some("base:allocation".into()) })
         };
         for bytes in &inputs {
             client.receive(bytes);
@@ -446,7 +450,7 @@ fn info_and_list_goals_return_results() {
     let query = |goal, export: &str| {
         let mut pair = Pair::new(Mode::Extended, goal, vec![7]);
         if export != "vol" {
-            let options = Wish {
+            let options = Options {
                 export: export.into(),
                 goal,
                 mode: Mode::Extended,
@@ -473,7 +477,7 @@ fn info_and_list_goals_return_results() {
 
 #[test]
 fn the_client_falls_back_to_simple_replies() {
-    let mut client = Client::new(Wish {
+    let mut client = Client::new(Options {
         export: "v".into(),
         goal: Goal::Go,
         mode: Mode::Extended,
@@ -497,9 +501,12 @@ fn the_client_falls_back_to_simple_replies() {
 fn an_incomplete_read_reply_is_detected() {
     let mut pair = Pair::new(Mode::Structured, Goal::Go, vec![1 << 20]);
     pair.client.poll();
-    let cookie = pair.client.submit(Command::Read { offset: 4096, len: 8192, whole: false });
+    let cookie = pair.client.submit(Command::Read { offset: 4096, len: 8192, dont_fragment: false });
     pair.client.receive(&common::chunk(1, 2, cookie, 12).u64(4096).u32(4096).0);
-    assert_eq!(pair.client.poll(), Some(Event::Broken(nbd::client::Broken::Incomplete(cookie))));
+    assert_eq!(
+        pair.client.poll(),
+        Some(Event::ProtocolError(nbd::client::ProtocolError::Incomplete(cookie)))
+    );
 }
 
 #[test]
@@ -507,10 +514,10 @@ fn overlapping_and_out_of_range_chunks_are_detected() {
     for (at, len) in [(4096, 4096), (0, 4096), (8192, 8192)] {
         let mut pair = Pair::new(Mode::Structured, Goal::Go, vec![1 << 20]);
         pair.client.poll();
-        let cookie = pair.client.submit(Command::Read { offset: 4096, len: 8192, whole: false });
+        let cookie = pair.client.submit(Command::Read { offset: 4096, len: 8192, dont_fragment: false });
         pair.client.receive(&common::chunk(0, 2, cookie, 12).u64(4096).u32(4096).0);
         assert_eq!(pair.client.poll(), None);
         pair.client.receive(&common::chunk(0, 2, cookie, 12).u64(at).u32(len).0);
-        assert!(matches!(pair.client.poll(), Some(Event::Broken(_))), "{at}");
+        assert!(matches!(pair.client.poll(), Some(Event::ProtocolError(_))), "{at}");
     }
 }

@@ -8,7 +8,7 @@
 use crate::common;
 use common::*;
 use nbd::memory::MemoryDisk;
-use nbd::{Ask, Close, Errno, Op, Server, Violation};
+use nbd::{Close, Errno, Op, Query, Server, Violation};
 use proto::limits::{EXPORT_CREDIT_BYTES, EXPORT_CREDIT_REQUESTS};
 use proto::message::{BlockState, Run};
 use proto::{Generation, Version};
@@ -203,7 +203,7 @@ fn ops(fixture: &mut Fixture, bytes: &[u8]) -> Vec<Op> {
     assert_eq!(fixture.server.receive(bytes), bytes.len());
     let mut list = Vec::new();
     while let Some(query) = fixture.server.poll() {
-        let Ask::Request { id, op } = query else { panic!("{query:?}") };
+        let Query::Request { id, op } = query else { panic!("{query:?}") };
         fixture.server.fail(id, Errno::Io, "");
         list.push(op);
     }
@@ -375,7 +375,7 @@ fn zero_length_requests_succeed() {
 fn bad_magic_closes_after_in_flight_requests() {
     let mut fixture = Fixture::connected(MIB, 0);
     fixture.server.receive(&compact(0, READ, 1, 0, 512));
-    let Some(Ask::Request { id, .. }) = fixture.server.poll() else { panic!() };
+    let Some(Query::Request { id, .. }) = fixture.server.poll() else { panic!() };
     fixture.server.receive(&extended(0, READ, 1, 0, 512));
     assert_eq!(fixture.closed(), None);
     fixture.server.fail(id, Errno::Io, "unavailable");
@@ -389,7 +389,7 @@ fn bad_magic_closes_after_in_flight_requests() {
 fn disconnect_waits_for_in_flight_requests() {
     let mut fixture = Fixture::connected(MIB, 0);
     fixture.server.receive(&write(1, 0, &[1; 512]));
-    let Some(Ask::Request { id, .. }) = fixture.server.poll() else { panic!() };
+    let Some(Query::Request { id, .. }) = fixture.server.poll() else { panic!() };
     let disc = compact(0, DISC, 2, 0, 0);
     assert_eq!(
         fixture.server.receive(&[disc, vec![0; 100]].concat()),
@@ -408,7 +408,7 @@ fn disconnect_waits_for_in_flight_requests() {
 fn a_draining_server_completes_in_flight_requests_and_closes() {
     let mut fixture = Fixture::connected(MIB, 0);
     fixture.server.receive(&write(1, 0, &[1; 512]));
-    let Some(Ask::Request { id, .. }) = fixture.server.poll() else { panic!("a request") };
+    let Some(Query::Request { id, .. }) = fixture.server.poll() else { panic!("a request") };
     let half = write(2, 0, &[1; 512]);
     fixture.server.receive(&half[..100]);
     fixture.server.drain();
@@ -426,9 +426,9 @@ fn an_abandoned_request_closes_the_connection_without_a_reply() {
     let mut fixture = Fixture::connected(MIB, 0);
     fixture.server.receive(&[write(1, 0, &[1; 512]), write(2, 4096, &[1; 512])].concat());
     let ids: Vec<_> = std::iter::from_fn(|| fixture.server.poll())
-        .filter_map(|a| if let Ask::Request { id, .. } = a { Some(id) } else { None })
+        .filter_map(|a| if let Query::Request { id, .. } = a { Some(id) } else { None })
         .collect();
-    fixture.server.forsake(ids[0]);
+    fixture.server.abandon(ids[0]);
     assert_eq!(fixture.closed(), None);
     fixture.server.done(ids[1]);
     assert_eq!(fixture.closed(), Some(Close::Drained));
@@ -452,7 +452,7 @@ fn in_flight_requests_are_limited() {
     let pipeline = compact(0, READ, 1, 0, 512).repeat(2 * EXPORT_CREDIT_REQUESTS);
     assert_eq!(fixture.server.receive(&pipeline), 28 * EXPORT_CREDIT_REQUESTS);
     assert!(!fixture.server.wants_input());
-    let Some(Ask::Request { id, .. }) = fixture.server.poll() else { panic!() };
+    let Some(Query::Request { id, .. }) = fixture.server.poll() else { panic!() };
     fixture.server.fail(id, Errno::Io, "");
     assert!(fixture.server.wants_input());
     assert_eq!(fixture.server.receive(&pipeline), 28, "one more request reaches the limit again");
@@ -487,7 +487,7 @@ fn in_flight_bytes_are_limited_including_unsent_replies() {
 fn completing_twice_is_a_bug() {
     let mut fixture = Fixture::connected(MIB, 0);
     fixture.server.receive(&compact(0, FLUSH, 1, 0, 0));
-    let Some(Ask::Request { id, .. }) = fixture.server.poll() else { panic!() };
+    let Some(Query::Request { id, .. }) = fixture.server.poll() else { panic!() };
     fixture.server.done(id);
     fixture.server.done(id);
 }
@@ -497,7 +497,7 @@ fn completing_twice_is_a_bug() {
 fn a_short_read_is_a_bug() {
     let mut fixture = Fixture::connected(MIB, 0);
     fixture.server.receive(&compact(0, READ, 1, 0, 1024));
-    let Some(Ask::Request { id, .. }) = fixture.server.poll() else { panic!() };
+    let Some(Query::Request { id, .. }) = fixture.server.poll() else { panic!() };
     fixture.server.read_done(id, [nbd::ReadPiece::Zero { bytes: 512 }]);
 }
 
@@ -515,7 +515,7 @@ fn block_status_range_and_reply_are_bounded() {
     let size = 1 << 40;
     let mut fixture = Fixture::connected(size, 2);
     fixture.server.receive(&extended(0, STATUS, 1, 0, size));
-    let Some(Ask::Request { id, op: Op::Map { offset: 0, len } }) = fixture.server.poll() else { panic!() };
+    let Some(Query::Request { id, op: Op::Map { offset: 0, len } }) = fixture.server.poll() else { panic!() };
     assert_eq!(len, 256 << 20, "the range is capped");
     // The worst case: every block differs from its neighbours.
     let runs: Vec<Run> = (0..len / BLOCK)
@@ -535,7 +535,7 @@ fn a_map_may_be_shorter_or_longer_than_the_request() {
     let mut fixture = Fixture::connected(MIB, 1);
     let response = |fixture: &mut Fixture, flags, offset, len, runs: &[Run]| {
         fixture.server.receive(&compact(flags, STATUS, 1, offset, len));
-        let Some(Ask::Request { id, .. }) = fixture.server.poll() else { panic!() };
+        let Some(Query::Request { id, .. }) = fixture.server.poll() else { panic!() };
         fixture.server.status_done(id, runs);
         let mut reply = Vec::new();
         fixture.server.write_output(&mut reply);

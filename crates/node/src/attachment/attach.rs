@@ -10,8 +10,8 @@ use super::remote::{Departure, Remote};
 use super::{Attachment, AttachmentId, Attachments, Context, Phase};
 use crate::event::ExportError;
 use crate::metad::{Purpose, RESEND_INTERVAL, RETRY_INTERVAL};
-use crate::status::{SeatView, in_words};
-use proto::control::{MetaAnswer, MetaRefusal, MetaRequest, SessionKind, VolumeRef};
+use crate::status::{PendingAttachment, describe_refusal};
+use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, VolumeRef};
 use proto::{Epoch, NodeId, RequestId, Span, Time};
 
 /// How long an export waits for a live session on another node to close before it is refused. That session's last
@@ -94,29 +94,35 @@ impl Attaching {
 
     /// Returns the error for an export that has timed out in this phase.
     pub fn timeout_error(&self) -> ExportError {
-        self.refusal.as_ref().map_or(ExportError::NoMetad, ExportError::from_refusal)
+        self.refusal.as_ref().map_or(ExportError::MetadUnavailable, ExportError::from_refusal)
     }
 
     fn on_refused(&mut self, cx: &mut Context, refusal: &MetaRefusal) -> AfterRefusal {
         self.request_id = cx.metad.new_request_id();
         self.refusal = Some(refusal.clone());
-        if let Some(remote) = self.fallback.take_if(|_| matches!(refusal, MetaRefusal::Held { .. })) {
+        if let Some(remote) =
+            self.fallback.take_if(|_| matches!(refusal, MetaRefusal::AttachedElsewhere { .. }))
+        {
             return AfterRefusal::ReturnToRemote(remote);
         }
         let by_branch = matches!(self.target.take(), Some((VolumeRef::Branch(_), _)));
         match refusal {
             MetaRefusal::Superseded { .. } => AfterRefusal::BreakExports,
             MetaRefusal::NoSuchVolume if by_branch => AfterRefusal::BreakExports,
-            MetaRefusal::Held { .. } if self.resuming => AfterRefusal::GiveUp,
-            MetaRefusal::Held { live: true, .. } if cx.now.since(self.since) < HOLDER_CLOSE_TIMEOUT => {
+            MetaRefusal::AttachedElsewhere { .. } if self.resuming => AfterRefusal::GiveUp,
+            MetaRefusal::AttachedElsewhere { live: true, .. }
+                if cx.now.since(self.since) < HOLDER_CLOSE_TIMEOUT =>
+            {
                 self.send_at = cx.now + HOLDER_POLL_INTERVAL;
                 AfterRefusal::Retry
             }
-            MetaRefusal::Held { live: true, node, .. } if cx.links.reachable_peers().contains(node) => {
+            MetaRefusal::AttachedElsewhere { live: true, node, .. }
+                if cx.links.reachable_peers().contains(node) =>
+            {
                 AfterRefusal::GiveUp
             }
             // A holder that metad or this node cannot reach may be dead, in which case metad will grant the session.
-            MetaRefusal::Held { .. } => AfterRefusal::Retry,
+            MetaRefusal::AttachedElsewhere { .. } => AfterRefusal::Retry,
             // These conditions are temporary.
             MetaRefusal::NotReady
             | MetaRefusal::Shrinking { .. }
@@ -146,15 +152,15 @@ impl Attachment {
                 Some((branch, epoch)) => (VolumeRef::Branch(branch), Some(epoch)),
                 None => (self.volume.clone(), None),
             });
-            let (volume, after) = target.clone();
+            let (volume, resume_epoch) = target.clone();
             MetaRequest::Attach {
                 request: attaching.request_id,
                 volume,
                 node: cx.params.node,
                 process: cx.params.process,
                 kind: self.kind,
-                force: attaching.force && after.is_some(),
-                after,
+                force: attaching.force && resume_epoch.is_some(),
+                resume_epoch,
             }
         };
         // Earlier copies stay outstanding, and the first response to arrive is used.
@@ -164,18 +170,21 @@ impl Attachment {
     }
 
     /// Describes the attachment if it is waiting for metad.
-    pub(super) fn pending_view(&self) -> Option<SeatView> {
+    pub(super) fn pending_view(&self) -> Option<PendingAttachment> {
         let Phase::Attaching(attaching) = &self.phase else { return None };
-        Some(SeatView {
+        Some(PendingAttachment {
             volume: match &self.volume {
                 VolumeRef::Name(name) => name.clone(),
                 VolumeRef::Branch(branch) => branch.to_string(),
             },
             kind: self.kind,
             since: attaching.since,
-            reason: attaching.refusal.as_ref().map_or_else(|| "metad has not responded".into(), in_words),
+            reason: attaching
+                .refusal
+                .as_ref()
+                .map_or_else(|| "metad has not responded".into(), describe_refusal),
             exports: self.exports.len(),
-            requests: self.requests.queued(),
+            queued_requests: self.requests.queued(),
         })
     }
 }
@@ -188,24 +197,24 @@ impl Attachments {
         id: AttachmentId,
         request_id: RequestId,
         token: u64,
-        response: MetaAnswer,
+        response: MetaResponse,
     ) {
         let attaching = match self.all.get_mut(&id).map(|attachment| &mut attachment.phase) {
             Some(Phase::Attaching(attaching)) if attaching.request_id == request_id => attaching,
             _ => return self.release_unused_epoch(cx, &response),
         };
         // The timeout of an earlier copy is irrelevant while a later one is outstanding.
-        if matches!(response, MetaAnswer::Unavailable)
+        if matches!(response, MetaResponse::Unavailable)
             && attaching.token.is_some_and(|latest| latest != token)
         {
             return;
         }
         (attaching.token, attaching.send_at) = (None, cx.now + RETRY_INTERVAL);
         match response {
-            MetaAnswer::Attached(attached) => self.start_session(cx, id, *attached),
-            MetaAnswer::Elsewhere(session) => self.start_remote(cx, id, *session),
-            MetaAnswer::Snapshot(snapshot) => self.start_reader(cx, id, *snapshot),
-            MetaAnswer::Refused(refusal) => self.on_attach_refused(cx, id, &refusal),
+            MetaResponse::Attached(attached) => self.start_session(cx, id, *attached),
+            MetaResponse::RemoteSession(session) => self.start_remote(cx, id, *session),
+            MetaResponse::Snapshot(snapshot) => self.start_reader(cx, id, *snapshot),
+            MetaResponse::Refused(refusal) => self.on_attach_refused(cx, id, &refusal),
             // The request may have been committed, so retry with the same id.
             _ => {}
         }
@@ -213,8 +222,8 @@ impl Attachments {
 
     /// Releases an epoch that was granted after its attachment stopped waiting. A late duplicate of the response
     /// that started a running session is ignored.
-    fn release_unused_epoch(&self, cx: &mut Context, response: &MetaAnswer) {
-        if let MetaAnswer::Attached(attached) = response
+    fn release_unused_epoch(&self, cx: &mut Context, response: &MetaResponse) {
+        if let MetaResponse::Attached(attached) = response
             && self.local_session(attached.branch).is_none_or(|local| local.epoch < attached.epoch)
         {
             cx.metad.release_epoch(cx.now, attached.branch, attached.epoch);
@@ -222,7 +231,7 @@ impl Attachments {
     }
 
     fn on_attach_refused(&mut self, cx: &mut Context, id: AttachmentId, refusal: &MetaRefusal) {
-        if let MetaRefusal::Held { node, epoch, .. } = refusal
+        if let MetaRefusal::AttachedElsewhere { node, epoch, .. } = refusal
             && self.join_remote(cx, id, *node, *epoch)
         {
             return;
@@ -238,7 +247,7 @@ impl Attachments {
             AfterRefusal::Retry => {}
             AfterRefusal::BreakExports => self.break_open_exports(cx, id),
             AfterRefusal::GiveUp => {
-                self.refuse_exports(cx, id, Time::FAR, &ExportError::from_refusal(refusal));
+                self.refuse_exports(cx, id, Time::NEVER, &ExportError::from_refusal(refusal));
                 self.remove(cx, id);
             }
         }

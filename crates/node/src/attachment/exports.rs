@@ -8,7 +8,7 @@ use super::{Attachment, AttachmentId, Attachments, Context, Phase};
 use crate::event::{Effect, ExportError, ExportInfo};
 use crate::outbox::Outbox;
 use proto::control::{SessionKind, VolumeRef};
-use proto::limits::OPEN_WAIT;
+use proto::limits::EXPORT_OPEN_TIMEOUT;
 use proto::{BranchId, ExportId, Geometry, Ticket, Time};
 use std::collections::{BTreeMap, VecDeque};
 use volume::{GuestError, GuestReply, GuestRequest, ReaderEvent};
@@ -28,7 +28,7 @@ impl Export {
     }
 
     pub fn deadline(&self) -> Time {
-        if let Export::Waiting { deadline } = self { *deadline } else { Time::FAR }
+        if let Export::Waiting { deadline } = self { *deadline } else { Time::NEVER }
     }
 }
 
@@ -98,7 +98,7 @@ impl Attachment {
         ticket: Ticket,
         result: Result<GuestReply, GuestError>,
     ) {
-        if matches!(result, Err(GuestError::Gone)) && self.session().is_some() {
+        if matches!(result, Err(GuestError::SessionClosed)) && self.session().is_some() {
             // The session is closing. Its close reason decides whether the request fails or is resubmitted.
             assert!(self.requests.op(ticket).is_some(), "{ticket} is not in flight");
             return;
@@ -106,8 +106,11 @@ impl Attachment {
         let had_abandoned_writes = self.requests.abandoned_writes() > 0;
         let request = self.requests.finish(ticket).expect("a ticket is completed only once");
         // The requester of a withdrawn write has disconnected, so the I/O layer needs no separate error for it.
-        let result =
-            if matches!(result, Err(GuestError::Withdrawn)) { Err(GuestError::Gone) } else { result };
+        let result = if matches!(result, Err(GuestError::Cancelled)) {
+            Err(GuestError::SessionClosed)
+        } else {
+            result
+        };
         cx.complete(&request, result);
         if had_abandoned_writes && self.requests.abandoned_writes() == 0 {
             if !self.exports.is_empty() {
@@ -127,7 +130,7 @@ impl Attachment {
                 Requester::Export(export) if self.exports.get(&export).is_some_and(Export::is_open) => {
                     self.requests.enqueue(request);
                 }
-                _ => cx.complete(&request, Err(GuestError::Gone)),
+                _ => cx.complete(&request, Err(GuestError::SessionClosed)),
             }
         }
     }
@@ -136,7 +139,7 @@ impl Attachment {
     fn timeout_error(&self) -> ExportError {
         let local = match &self.phase {
             Phase::Attaching(attaching) => return attaching.timeout_error(),
-            Phase::Snapshot(_) => return ExportError::NoMetad,
+            Phase::Snapshot(_) => return ExportError::MetadUnavailable,
             Phase::Remote(remote) => {
                 return ExportError::Timeout(format!(
                     "it is now in use by a guest on node {}",
@@ -165,14 +168,15 @@ impl Attachments {
     pub fn open_export(&mut self, cx: &mut Context, export: ExportId, volume: String) {
         assert!(!self.by_export.contains_key(&export), "{export} is opened twice");
         if self.stopping {
-            return cx.outbox.emit(Effect::ExportRefused { export, error: ExportError::Closing });
+            return cx.outbox.emit(Effect::ExportRefused { export, error: ExportError::ShuttingDown });
         }
         // Snapshot attachments are not shared, because the name may refer to a different snapshot by now.
         let id = match volume.contains('@') {
             true => self.create(cx, VolumeRef::Name(volume), SessionKind::Guest),
             false => self.find_or_create(cx, volume),
         };
-        let attachment = self.add_exports(id, [(export, Export::Waiting { deadline: cx.now + OPEN_WAIT })]);
+        let attachment =
+            self.add_exports(id, [(export, Export::Waiting { deadline: cx.now + EXPORT_OPEN_TIMEOUT })]);
         if attachment.requests.abandoned_writes() == 0 {
             attachment.idle_since = None;
         }
@@ -223,12 +227,12 @@ impl Attachments {
             attachment.idle_since = Some(cx.now);
         }
         for request in attachment.requests.take_queued_of(export) {
-            cx.complete(&request, Err(GuestError::Gone));
+            cx.complete(&request, Err(GuestError::SessionClosed));
         }
         if let Phase::Session(local) = &attachment.phase {
             let tickets = attachment.requests.abandon_writes_of(export);
             if !tickets.is_empty() {
-                local.send(cx.outbox, volume::Event::Withdraw { tickets });
+                local.send(cx.outbox, volume::Event::Cancel { tickets });
             }
         }
     }
@@ -243,11 +247,11 @@ impl Attachments {
         }
     }
 
-    /// Fails a request that no session will serve: with `Io` if its export is broken, and otherwise with `Gone`.
+    /// Fails a request that no session will serve: with `Io` if its export is broken, and otherwise with `SessionClosed`.
     fn fail(&self, cx: &mut Context, request: &PendingRequest) {
         let broken =
             matches!(request.requester, Requester::Export(export) if self.broken_exports.contains(&export));
-        cx.complete(request, Err(if broken { GuestError::Io } else { GuestError::Gone }));
+        cx.complete(request, Err(if broken { GuestError::Io } else { GuestError::SessionClosed }));
     }
 
     /// Asks the clients of a branch to reconnect, which is how NBD clients learn a new size.

@@ -1,7 +1,7 @@
 //! The holder's record of which node gets its session next, during live migration.
 //!
 //! A remote attachment sends `HandOver` when its guest writes, which closes the session at once. It also keeps
-//! renewing an `Inherit` request, which asks for the session when the holder's own guests have left. Both are
+//! renewing an `HandOverWhenIdle` request, which asks for the session when the holder's own guests have left. Both are
 //! answered only after the session has closed: with `Done` if the requester may now attach, and otherwise with a
 //! refusal.
 
@@ -25,7 +25,7 @@ impl Claim {
     fn reply(self, cx: &mut Context, branch: BranchId, granted: bool) {
         let reply = match granted {
             true => Reply::Done,
-            false => Reply::Refused { refusal: Refusal::Closing, version: Version::ZERO },
+            false => Reply::Refused { refusal: Refusal::ShuttingDown, version: Version::ZERO },
         };
         cx.reply_to_peer(self.source, self.token, branch, reply);
     }

@@ -23,7 +23,7 @@ use super::session::LocalSession;
 use super::{Attachment, AttachmentId, Attachments, Context, Phase};
 use crate::bugs::SeededBugs;
 use crate::event::ExportInfo;
-use proto::control::{Elsewhere, SessionKind, VolumeRef};
+use proto::control::{RemoteSession, SessionKind, VolumeRef};
 use proto::message::{Reply, ReplyFrame, Request, RequestFrame};
 use proto::{Epoch, NodeId, Refusal, Ticket};
 use store::Source;
@@ -37,7 +37,7 @@ impl LocalSession {
             || self
                 .migration_peer
                 .is_some_and(|(peer, handover_epoch)| peer == node && epoch >= handover_epoch)
-            || bugs.has(|bugs| bugs.share_with_strangers)
+            || bugs.has(|bugs| bugs.share_with_outdated_peer)
     }
 }
 
@@ -81,8 +81,8 @@ impl Attachments {
     // The node without the session.
 
     /// Opens a volume whose session is on another node, as metad has permitted.
-    pub(super) fn start_remote(&mut self, cx: &mut Context, id: AttachmentId, session: Elsewhere) {
-        let Elsewhere { branch, name, geometry, node, epoch } = session;
+    pub(super) fn start_remote(&mut self, cx: &mut Context, id: AttachmentId, session: RemoteSession) {
+        let RemoteSession { branch, name, geometry, node, epoch } = session;
         if !self.join_remote(cx, id, node, epoch)
             && let Some(attachment) = self.all.get_mut(&id)
         {
@@ -148,9 +148,10 @@ impl Attachments {
     ) -> Result<(), Refusal> {
         let branch = frame.scope.branch;
         let attachment = self.by_branch.get(&branch).and_then(|id| self.all.get_mut(id));
-        let attachment =
-            attachment.filter(|attachment| attachment.kind == SessionKind::Guest).ok_or(Refusal::Closing)?;
-        let local = attachment.session().filter(|local| local.is_serving()).ok_or(Refusal::Closing)?;
+        let attachment = attachment
+            .filter(|attachment| attachment.kind == SessionKind::Guest)
+            .ok_or(Refusal::ShuttingDown)?;
+        let local = attachment.session().filter(|local| local.is_serving()).ok_or(Refusal::ShuttingDown)?;
         if !local.is_paired_with(node, frame.scope.epoch, self.bugs) {
             return Err(Refusal::OldEpoch);
         }
@@ -162,7 +163,7 @@ impl Attachments {
         Ok(())
     }
 
-    /// Handles a `HandOver` or `Inherit` request from a remote attachment on `node`.
+    /// Handles a `HandOver` or `HandOverWhenIdle` request from a remote attachment on `node`.
     pub fn on_handover_request(
         &mut self,
         cx: &mut Context,
@@ -178,12 +179,12 @@ impl Attachments {
                     && attachment.last_session.is_some_and(|(previous, _)| previous == branch)
             });
             if !immediate || reattaching {
-                return Err(Refusal::Closing);
+                return Err(Refusal::ShuttingDown);
             }
             cx.reply_to_peer(source, frame.token, branch, Reply::Done);
             return Ok(());
         };
-        let local = attachment.session().filter(|local| local.recovered).ok_or(Refusal::Closing)?;
+        let local = attachment.session().filter(|local| local.recovered).ok_or(Refusal::ShuttingDown)?;
         if !local.is_paired_with(node, frame.scope.epoch, self.bugs) {
             return Err(Refusal::OldEpoch);
         }

@@ -45,7 +45,7 @@ pub(crate) use verify::Verifications;
 use crate::bugs::SeededBugs;
 use crate::event::ExportError;
 use crate::outbox::Outbox;
-use crate::status::SeatView;
+use crate::status::PendingAttachment;
 use assignments::Assignments;
 use attach::Attaching;
 use early::EarlyUpdates;
@@ -53,11 +53,11 @@ use exports::Export;
 use handover::Handover;
 use instances::Instances;
 use proto::control::{Attached, SessionKind, VolumeRef};
-use proto::limits::{CLOSE_AFTER, SETTLE_MAX};
+use proto::limits::{IDLE_CLOSE_DELAY, IDLE_CLOSE_DELAY_MAX};
 use proto::{BranchId, Epoch, ExportId, Map, Time};
 use remote::Remote;
 use requests::Requests;
-use session::{LocalSession, SnapshotReader};
+use session::{LocalReader, LocalSession};
 use std::collections::{BTreeMap, BTreeSet};
 use volume::{GuestError, ReaderEvent};
 
@@ -70,7 +70,7 @@ pub(crate) struct AttachmentId(u32);
 enum Phase {
     Attaching(Attaching),
     Session(LocalSession),
-    Snapshot(SnapshotReader),
+    Snapshot(LocalReader),
     Remote(Remote),
 }
 
@@ -129,7 +129,7 @@ impl Attachment {
     /// because a migration peer would take it over or metad has no leader.
     fn idle_deadline(&self, metad_has_leader: bool) -> Option<Time> {
         let short = self.requests.abandoned_writes() == 0 && !self.handover.has_standby() && metad_has_leader;
-        self.idle_since.map(|since| since + if short { CLOSE_AFTER } else { SETTLE_MAX })
+        self.idle_since.map(|since| since + if short { IDLE_CLOSE_DELAY } else { IDLE_CLOSE_DELAY_MAX })
     }
 
     fn next_wake(&self, metad_has_leader: bool, verifications: &Verifications) -> Time {
@@ -144,7 +144,7 @@ impl Attachment {
             Phase::Session(local) => {
                 let idle = self.exports.is_empty() || self.is_blocked();
                 let close_at = self.idle_deadline(metad_has_leader).filter(|_| idle);
-                local.session.next_wake().min(close_at.unwrap_or(Time::FAR))
+                local.session.next_wake().min(close_at.unwrap_or(Time::NEVER))
             }
         };
         self.exports.values().map(Export::deadline).fold(phase, Time::min)
@@ -259,7 +259,7 @@ impl Attachments {
     pub fn next_wake(&self, metad_has_leader: bool, verifications: &Verifications) -> Time {
         let attachments =
             self.all.values().map(|attachment| attachment.next_wake(metad_has_leader, verifications));
-        attachments.chain(self.unattached_assignments().map(|(_, at)| at)).min().unwrap_or(Time::FAR)
+        attachments.chain(self.unattached_assignments().map(|(_, at)| at)).min().unwrap_or(Time::NEVER)
     }
 
     /// Wakes the snapshot readers and sessions whose deadline has passed.
@@ -298,7 +298,7 @@ impl Attachments {
         for (branch, request) in cx.verifications.take_next_ranges() {
             match self.by_branch.get(&branch).and_then(|id| self.all.get_mut(id)) {
                 Some(attachment) => attachment.submit(cx, request),
-                None => cx.complete(&request, Err(GuestError::Gone)),
+                None => cx.complete(&request, Err(GuestError::SessionClosed)),
             }
         }
     }
@@ -307,7 +307,7 @@ impl Attachments {
     pub fn begin_shutdown(&mut self, cx: &mut Context) {
         self.stopping = true;
         for id in self.ids() {
-            self.refuse_exports(cx, id, Time::FAR, &ExportError::Closing);
+            self.refuse_exports(cx, id, Time::NEVER, &ExportError::ShuttingDown);
             self.all.get_mut(&id).expect("refusing exports removes no attachment").close_session(cx);
         }
     }
@@ -315,13 +315,13 @@ impl Attachments {
     /// Drops all attachments without waiting for their sessions to close.
     pub fn abandon_all(&mut self, cx: &mut Context) {
         for id in self.ids() {
-            self.end_session(cx, id, volume::CloseReason::GivenUp);
+            self.end_session(cx, id, volume::CloseReason::Aborted);
             self.remove(cx, id);
         }
     }
 
     /// Describes the attachments that are waiting for metad.
-    pub fn pending(&self) -> Vec<SeatView> {
+    pub fn pending(&self) -> Vec<PendingAttachment> {
         self.all.values().filter_map(Attachment::pending_view).collect()
     }
 

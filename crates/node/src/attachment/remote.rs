@@ -12,7 +12,7 @@ use super::requests::{PendingRequest, Requests};
 use crate::event::ExportInfo;
 use proto::limits::{BLOCK, FRAME_PAYLOAD_MAX};
 use proto::message::{BlockState, Reply, ReplyFrame, Request, RequestFrame, Run, Scope};
-use proto::record::Sum;
+use proto::record::Checksum;
 use proto::{Epoch, Generation, NodeId, PageBuf, Payload, Refusal, Span, Ticket, Time, Version};
 use std::collections::BTreeMap;
 use volume::{GuestError, GuestOp, GuestReply, ReadPiece};
@@ -122,13 +122,13 @@ impl Remote {
 
     /// Returns the next deadline. `maintain` must move each deadline that has passed, or the node would spin.
     pub fn next_wake(&self) -> Time {
-        let after = |time: Option<Time>, delay: Span| time.map_or(Time::FAR, |time| time + delay);
+        let after = |time: Option<Time>, delay: Span| time.map_or(Time::NEVER, |time| time + delay);
         let renew =
             after(self.standby_sent_at, STANDBY_RENEW_INTERVAL).max(self.paused_until.unwrap_or(Time::ZERO));
         let recovered = after(self.unavailable_since.and(self.standby_sent_at), RETRY_INTERVAL);
         renew
             .min(recovered)
-            .min(self.paused_until.unwrap_or(Time::FAR))
+            .min(self.paused_until.unwrap_or(Time::NEVER))
             .min(after(self.unavailable_since, self.holder_timeout()))
             .min(after(self.handover_sent_at, HANDOVER_RESEND_INTERVAL))
             .min(after(self.handover_due_since, HANDOVER_TIMEOUT))
@@ -167,7 +167,7 @@ impl Remote {
                 return cx.complete(&request, Ok(GuestReply::Map(vec![data_run(blocks)])));
             }
             GuestOp::Verify { .. } if !self.needs_session => {
-                return cx.complete(&request, Err(GuestError::Gone));
+                return cx.complete(&request, Err(GuestError::SessionClosed));
             }
             _ => requests.enqueue(request),
         }
@@ -223,7 +223,7 @@ impl Remote {
         let mut unsent = Vec::new();
         // A node that has handed the session over must not inherit it: its guest is unaware of the writes since.
         if !self.handed_over {
-            unsent.push((Purpose::Standby, Request::Inherit));
+            unsent.push((Purpose::Standby, Request::HandOverWhenIdle));
         }
         if self.needs_session {
             unsent.push((Purpose::Handover, Request::HandOver));
@@ -251,8 +251,8 @@ impl Remote {
         }
         match (purpose, &frame.reply) {
             (Purpose::Handover | Purpose::Standby, Reply::Done) => return Some(Departure::HandedOver),
-            (Purpose::Read(ticket), Reply::ReadDone { sums, payload, .. })
-                if checksums_match(payload, sums) =>
+            (Purpose::Read(ticket), Reply::ReadDone { checksums, payload, .. })
+                if checksums_match(payload, checksums) =>
             {
                 self.unavailable_since = None;
                 cx.outbox.needs_maintenance = true;
@@ -300,11 +300,11 @@ pub(super) fn read_reply(result: Result<GuestReply, GuestError>) -> Reply {
     match result {
         Ok(GuestReply::Read(pieces)) => {
             let payload = concatenate(&pieces);
-            let checksums = (0..payload.blocks()).map(|block| Sum::of(payload.block(block))).collect();
-            Reply::ReadDone { runs: vec![data_run(payload.blocks() as u64)], sums: checksums, payload }
+            let checksums = (0..payload.blocks()).map(|block| Checksum::of(payload.block(block))).collect();
+            Reply::ReadDone { runs: vec![data_run(payload.blocks() as u64)], checksums: checksums, payload }
         }
         Err(GuestError::Io) => Reply::Refused { refusal: Refusal::BadBlock, version: Version::ZERO },
-        _ => Reply::Refused { refusal: Refusal::Closing, version: Version::ZERO },
+        _ => Reply::Refused { refusal: Refusal::ShuttingDown, version: Version::ZERO },
     }
 }
 
@@ -343,7 +343,7 @@ fn data_run(blocks: u64) -> Run {
     Run { count, state: BlockState::Data, version: Version::ZERO, generation: Generation(0) }
 }
 
-fn checksums_match(payload: &Payload, checksums: &[Sum]) -> bool {
+fn checksums_match(payload: &Payload, checksums: &[Checksum]) -> bool {
     let blocks = payload.blocks();
-    blocks > 0 && (0..blocks).all(|block| checksums.get(block) == Some(&Sum::of(payload.block(block))))
+    blocks > 0 && (0..blocks).all(|block| checksums.get(block) == Some(&Checksum::of(payload.block(block))))
 }

@@ -12,14 +12,14 @@ use crate::event::{ExportInfo, Notice};
 use crate::metad::Purpose;
 use crate::outbox::{Outbox, Task};
 use crate::peer::{Endpoint, Leases};
-use proto::control::{Attached, MetaRequest, SessionKind, SnapshotFound, VolumeRef};
-use proto::handshake::Agreed;
+use proto::control::{Attached, MetaRequest, SessionKind, SnapshotInfo, VolumeRef};
+use proto::handshake::Negotiated;
 use proto::message::{Reply, ReplyFrame};
 use proto::{BranchId, Epoch, ExportId, Geometry, NodeId, RequestId, Time};
 use std::collections::{BTreeMap, VecDeque};
 use store::Source;
 use volume::event::WaitReason;
-use volume::{CloseReason, Reader, ReaderEffect, ReaderEvent, Session};
+use volume::{CloseReason, ReaderEffect, ReaderEvent, Session, SnapshotReader};
 
 /// A session running on this node.
 pub(super) struct LocalSession {
@@ -68,8 +68,8 @@ impl LocalSession {
     fn on_notice(&mut self, cx: &mut Context, notice: volume::Notice) {
         match notice {
             volume::Notice::Waiting { reason } => self.wait_reason = Some(reason),
-            volume::Notice::WaitOver { .. } => self.wait_reason = None,
-            volume::Notice::BadEverywhere { chunk, block } => {
+            volume::Notice::WaitEnded { .. } => self.wait_reason = None,
+            volume::Notice::BadOnAllReplicas { chunk, block } => {
                 cx.corruption.on_unrecoverable(
                     cx.now,
                     (self.branch, chunk, block),
@@ -83,8 +83,8 @@ impl LocalSession {
 }
 
 /// A snapshot reader running on this node.
-pub(super) struct SnapshotReader {
-    pub reader: Reader,
+pub(super) struct LocalReader {
+    pub reader: SnapshotReader,
     pub attachment: AttachmentId,
     pub instance: Instance,
     /// The name in the form `volume@snapshot`.
@@ -93,7 +93,7 @@ pub(super) struct SnapshotReader {
     pub source: Source,
 }
 
-impl SnapshotReader {
+impl LocalReader {
     /// Queues an event for the reader.
     pub fn send(&self, outbox: &mut Outbox, event: ReaderEvent) {
         outbox.defer(Task::Reader(self.attachment, self.instance, event));
@@ -113,8 +113,8 @@ struct Displaced {
     migration_peer: Option<(NodeId, Epoch)>,
 }
 
-fn connected_event(handshake: Agreed) -> volume::Event {
-    let Agreed { peer, connection, process, drives, .. } = handshake;
+fn connected_event(handshake: Negotiated) -> volume::Event {
+    let Negotiated { peer, connection, process, drives, .. } = handshake;
     volume::Event::Connected { node: peer, connection, process, drives }
 }
 
@@ -158,7 +158,7 @@ impl Attachments {
         self.all.get(self.by_branch.get(&branch)?)?.session()
     }
 
-    pub(super) fn snapshots(&self) -> impl Iterator<Item = &SnapshotReader> {
+    pub(super) fn snapshots(&self) -> impl Iterator<Item = &LocalReader> {
         self.all.values().filter_map(|attachment| match &attachment.phase {
             Phase::Snapshot(snapshot) => Some(snapshot),
             _ => None,
@@ -195,7 +195,11 @@ impl Attachments {
     }
 
     /// Returns a snapshot reader and its source, unless that instance has ended.
-    pub fn running_reader(&mut self, id: AttachmentId, instance: Instance) -> Option<(&mut Reader, Source)> {
+    pub fn running_reader(
+        &mut self,
+        id: AttachmentId,
+        instance: Instance,
+    ) -> Option<(&mut SnapshotReader, Source)> {
         match &mut self.all.get_mut(&id)?.phase {
             Phase::Snapshot(snapshot) if snapshot.instance == instance => {
                 Some((&mut snapshot.reader, snapshot.source))
@@ -253,7 +257,7 @@ impl Attachments {
         let name = local.name.clone();
         let attachment = self.add_exports(id, displaced.exports);
         if attachment.has_open_exports() {
-            local.session.continues();
+            local.session.mark_guests_continuing();
         }
         attachment.requests.prepend(displaced.requests);
         (attachment.phase, attachment.last_session) = (Phase::Session(local), Some((branch, epoch)));
@@ -298,16 +302,16 @@ impl Attachments {
     }
 
     /// Starts reading a snapshot that metad has located.
-    pub(super) fn start_reader(&mut self, cx: &mut Context, id: AttachmentId, info: SnapshotFound) {
+    pub(super) fn start_reader(&mut self, cx: &mut Context, id: AttachmentId, info: SnapshotInfo) {
         let Some(attachment) = self.all.get_mut(&id) else { return };
         let Some((volume, snapshot)) = attachment.snapshot_name() else { return };
         let instance = self.instances.allocate(id);
-        let snapshot = SnapshotReader {
+        let snapshot = LocalReader {
             attachment: id,
             instance,
             name: format!("{volume}@{snapshot}"),
             source: cx.endpoints.open(Endpoint::Attachment(id, instance)),
-            reader: Reader::new(volume, snapshot, info, cx.params.node, cx.now),
+            reader: SnapshotReader::new(volume, snapshot, info, cx.params.node, cx.now),
         };
         for handshake in cx.links.outgoing_handshakes() {
             snapshot.send(cx.outbox, ReaderEvent::Connected { node: handshake.peer });
@@ -347,8 +351,8 @@ impl Attachments {
             (Some(holder), _) => attachment.follow_handover(cx, holder, info),
             _ if attachment.kind == SessionKind::Maintenance => self.retry_maintenance_later(cx, id),
             // Acknowledged writes may be lost, as when a disk is reset. The guest must not continue unaware.
-            (None, CloseReason::Doubt) => self.break_open_exports(cx, id),
-            (None, CloseReason::Fenced | CloseReason::Clean | CloseReason::GivenUp) => {
+            (None, CloseReason::PossibleDataLoss) => self.break_open_exports(cx, id),
+            (None, CloseReason::Fenced | CloseReason::Clean | CloseReason::Aborted) => {
                 attachment.requeue_requests(cx)
             }
         }
@@ -415,7 +419,7 @@ impl Attachments {
                     .on_completed(cx, ticket, result);
             }
             // The snapshot was deleted. Its exports break, and new ones look the name up again.
-            ReaderEffect::Gone => self.remove(cx, id),
+            ReaderEffect::SnapshotDeleted => self.remove(cx, id),
             ReaderEffect::Meta { token, request } => {
                 cx.metad.request(cx.outbox, Purpose::Reader(id, instance, token), request);
             }
@@ -475,7 +479,8 @@ impl Attachments {
         frame.token = token;
         match self.all.get(&id).map(|attachment| &attachment.phase) {
             Some(Phase::Session(local)) => {
-                if local.branch == frame.branch && matches!(frame.reply, Reply::Report(_) | Reply::Done) {
+                if local.branch == frame.branch && matches!(frame.reply, Reply::FenceReport(_) | Reply::Done)
+                {
                     // The replica has accepted the session's epoch, so its node can grant a lease.
                     outbox.needs_maintenance |= leases.track(now, node, local.branch, local.epoch);
                 }
@@ -487,7 +492,7 @@ impl Attachments {
     }
 
     /// Announces a new outgoing link to all snapshot readers and sessions.
-    pub fn on_link_up(&self, outbox: &mut Outbox, handshake: Agreed) {
+    pub fn on_link_up(&self, outbox: &mut Outbox, handshake: Negotiated) {
         let node = handshake.peer;
         self.snapshots().for_each(|snapshot| snapshot.send(outbox, ReaderEvent::Connected { node }));
         self.broadcast(outbox, &connected_event(handshake));

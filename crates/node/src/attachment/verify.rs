@@ -48,7 +48,7 @@ impl Verifications {
             self.all.remove(&oldest);
         }
         self.order.push_back(id);
-        self.all.insert(id, VerifyState { branch, total: size, ..VerifyState::default() });
+        self.all.insert(id, VerifyState { branch, total_bytes: size, ..VerifyState::default() });
         self.ready.push(id);
     }
 
@@ -56,7 +56,10 @@ impl Verifications {
     pub(super) fn take_next_ranges(&mut self) -> Vec<(BranchId, PendingRequest)> {
         let next_range = |id| {
             let state = self.all.get(&id)?;
-            let op = GuestOp::Verify { offset: state.done, len: RANGE_BYTES.min(state.total - state.done) };
+            let op = GuestOp::Verify {
+                offset: state.verified_bytes,
+                len: RANGE_BYTES.min(state.total_bytes - state.verified_bytes),
+            };
             Some((
                 state.branch,
                 PendingRequest { requester: Requester::Verification(id), ticket: Ticket(0), op },
@@ -75,10 +78,10 @@ impl Verifications {
         let Some(state) = self.all.get_mut(&id) else { return };
         match result {
             Ok(GuestReply::Verified { differing, .. }) => {
-                state.done += RANGE_BYTES.min(state.total - state.done);
-                state.differing.extend(differing);
-                state.differing.truncate(MISMATCHES_MAX);
-                state.finished = state.done == state.total;
+                state.verified_bytes += RANGE_BYTES.min(state.total_bytes - state.verified_bytes);
+                state.mismatch_offsets.extend(differing);
+                state.mismatch_offsets.truncate(MISMATCHES_MAX);
+                state.finished = state.verified_bytes == state.total_bytes;
             }
             Ok(_) => unreachable!("a session completes `Verify` with `Verified`"),
             Err(error) => (state.error, state.finished) = (Some(error), true),

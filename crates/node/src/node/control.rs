@@ -4,7 +4,7 @@ use super::Node;
 use crate::metad::Purpose;
 use crate::outbox::Task;
 use proto::Time;
-use proto::control::{MetaAnswer, MetaRefusal, MetaRequest, WatchUpdate};
+use proto::control::{MetaRefusal, MetaRequest, MetaResponse, WatchUpdate};
 use volume::{ReaderEvent, Session};
 
 impl Node {
@@ -13,12 +13,12 @@ impl Node {
             node: self.params.node,
             process: self.params.process,
             drives: self.drives.heartbeat_statuses(),
-            reaches: self.links.reachable_peers(),
+            reachable: self.links.reachable_peers(),
             sessions: self.attachments.sessions().map(Session::status).collect(),
         });
     }
 
-    pub(super) fn on_metad_response(&mut self, now: Time, token: u64, response: MetaAnswer) {
+    pub(super) fn on_metad_response(&mut self, now: Time, token: u64, response: MetaResponse) {
         let Some(purpose) = self.metad.take(token) else { return };
         match purpose {
             Purpose::Attach(id, request_id) => self.with_attachments(now, |attachments, cx| {
@@ -28,11 +28,15 @@ impl Node {
                 self.outbox.defer(Task::Session(
                     id,
                     instance,
-                    volume::Event::Meta { token, answer: response },
+                    volume::Event::Meta { token, response: response },
                 ));
             }
             Purpose::Reader(id, instance, token) => {
-                self.outbox.defer(Task::Reader(id, instance, ReaderEvent::Meta { token, answer: response }));
+                self.outbox.defer(Task::Reader(
+                    id,
+                    instance,
+                    ReaderEvent::Meta { token, response: response },
+                ));
             }
             Purpose::ConfirmDrive(index) => {
                 let drive = &mut self.drives[index];
@@ -49,7 +53,7 @@ impl Node {
             Purpose::ReportCorruption(request_id) => self.corruption.on_response(now, request_id, &response),
             Purpose::Heartbeat => {
                 self.metad.on_heartbeat_response(&response);
-                if let MetaAnswer::Refused(MetaRefusal::Removed { drive }) = response {
+                if let MetaResponse::Refused(MetaRefusal::Removed { drive }) = response {
                     self.drives.on_removed(now, drive, &mut self.outbox);
                 }
             }
@@ -62,8 +66,8 @@ impl Node {
         match update {
             WatchUpdate::Nodes(nodes) => self.links.set_nodes(now, &nodes),
 
-            WatchUpdate::Appointed(branches) => attachments.set_assignments(now, &branches),
-            WatchUpdate::Opened(attached) => {
+            WatchUpdate::Assigned(branches) => attachments.set_assignments(now, &branches),
+            WatchUpdate::SessionCreated(attached) => {
                 self.with_attachments(now, |attachments, cx| attachments.on_session_created(cx, *attached));
             }
             WatchUpdate::Fenced { branch, epoch } => attachments.revoke(outbox, me, branch, epoch),
@@ -75,7 +79,7 @@ impl Node {
             }
 
             WatchUpdate::Down(drives) => {
-                attachments.on_metad_update(outbox, None, volume::Event::Down { drives })
+                attachments.on_metad_update(outbox, None, volume::Event::DrivesDown { drives })
             }
             WatchUpdate::ChunksChanged { branch, chunks } => {
                 attachments.on_metad_update(outbox, Some(branch), volume::Event::ChunksChanged { chunks });
@@ -88,7 +92,7 @@ impl Node {
                 );
             }
             WatchUpdate::Views { branch, views } => {
-                attachments.on_metad_update(outbox, Some(branch), volume::Event::Views { views });
+                attachments.on_metad_update(outbox, Some(branch), volume::Event::ViewsChanged { views });
             }
             WatchUpdate::Job { branch, index, job } => {
                 attachments.on_metad_update(outbox, Some(branch), volume::Event::Job { index, job });
@@ -97,14 +101,14 @@ impl Node {
             WatchUpdate::Delete { drive, replicas, index } => {
                 drives.delete_replicas(drive, replicas, index, outbox)
             }
-            WatchUpdate::Keep { drive, lists } => drives.set_retention(drive, lists, outbox),
+            WatchUpdate::Retention { drive, lists } => drives.set_retention(drive, lists, outbox),
             WatchUpdate::Scrub { period } => drives.set_scrub_period(period, outbox),
-            WatchUpdate::Full { percent } => drives.set_full_percent(percent, outbox),
+            WatchUpdate::FullThreshold { percent } => drives.set_full_percent(percent, outbox),
             WatchUpdate::Measure(request) => self.usage_scans.enqueue(request),
-            WatchUpdate::Tell { drives: ids, from } => {
+            WatchUpdate::ReportInventory { drives: ids, min_epoch } => {
                 for id in ids {
                     if let Some(drive) = drives.mounted(id) {
-                        drive.report_inventory(me, from, &mut self.metad, outbox);
+                        drive.report_inventory(me, min_epoch, &mut self.metad, outbox);
                     }
                 }
             }

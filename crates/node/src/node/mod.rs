@@ -19,10 +19,10 @@ use crate::metad::MetadClient;
 use crate::outbox::{Outbox, Task};
 use crate::peer::{Endpoints, Leases, Links};
 use crate::replica::{CorruptionReporter, Drives, Resyncs, UsageScans};
-use crate::status::{DriveView, LeaseStatus, LinkStatus, SeatView, VerifyState};
+use crate::status::{DriveView, LeaseStatus, LinkStatus, PendingAttachment, VerifyState};
 use proto::control::{DriveStatus, SessionStatus};
 use proto::handshake::Identity;
-use proto::message::{Attempt, RequestFrame};
+use proto::message::{RequestFrame, ResyncAttempt};
 use proto::{BranchId, DriveId, ExportId, NodeId, RequestId, Span, Time};
 use shutdown::Shutdown;
 use store::{Source, Store};
@@ -98,7 +98,7 @@ impl Node {
     pub fn handle(&mut self, now: Time, event: Event) {
         self.cached_deadline = None;
         self.outbox.needs_maintenance |=
-            !matches!(event, Event::Io { .. } | Event::Guest { .. } | Event::TurnEnd);
+            !matches!(event, Event::Io { .. } | Event::Guest { .. } | Event::IterationEnd);
         match event {
             Event::AddDrive(params) => {
                 let index = self.drives.add(now, &self.params, params, &mut self.outbox);
@@ -115,7 +115,7 @@ impl Node {
                 let closed = self.links.on_closed(now, link);
                 self.on_link_closed(now, closed);
             }
-            Event::Meta { token, answer } => self.on_metad_response(now, token, answer),
+            Event::Meta { token, response } => self.on_metad_response(now, token, response),
             Event::Watch(update) => self.on_watch_update(now, update),
             Event::OpenExport { export, volume } => {
                 self.with_attachments(now, |attachments, cx| attachments.open_export(cx, export, volume));
@@ -129,7 +129,7 @@ impl Node {
                 });
             }
             Event::Wake => {}
-            Event::TurnEnd => self.end_iteration(now),
+            Event::IterationEnd => self.end_iteration(now),
             Event::Shutdown => self.begin_shutdown(now),
         }
         self.finish_input(now);
@@ -145,9 +145,9 @@ impl Node {
         self.links.recycle(buffer);
     }
 
-    /// Returns when the node next needs an [`Event::Wake`], or `Time::FAR` if it has no deadline.
+    /// Returns when the node next needs an [`Event::Wake`], or `Time::NEVER` if it has no deadline.
     ///
-    /// The time is in the past while output is waiting for [`Event::TurnEnd`].
+    /// The time is in the past while output is waiting for [`Event::IterationEnd`].
     #[must_use]
     pub fn next_wake(&self) -> Time {
         if self.links.has_output() {
@@ -167,10 +167,10 @@ impl Node {
             self.metad.next_wake(),
             self.usage_scans.next_wake(),
             self.corruption.next_wake(),
-            if self.links.pending_handshakes().is_empty() { Time::FAR } else { self.mount_deadline },
-            self.shutdown.map_or(Time::FAR, Shutdown::deadline),
+            if self.links.pending_handshakes().is_empty() { Time::NEVER } else { self.mount_deadline },
+            self.shutdown.map_or(Time::NEVER, Shutdown::deadline),
         ];
-        deadlines.into_iter().fold(Time::FAR, Time::min)
+        deadlines.into_iter().fold(Time::NEVER, Time::min)
     }
 
     /// Calls `action` with the attachments and a context that borrows the other parts.
@@ -351,7 +351,7 @@ impl Node {
 
     /// Describes the attachments that are waiting for metad to grant a session.
     #[must_use]
-    pub fn seats_attaching(&self) -> Vec<SeatView> {
+    pub fn pending_attachments(&self) -> Vec<PendingAttachment> {
         self.attachments.pending()
     }
 
@@ -396,13 +396,13 @@ impl Node {
 
     /// Returns the resync attempts whose target is on this node, each with its branch and the number of extents
     /// left to fetch in its current view.
-    pub fn attempts(&self) -> impl Iterator<Item = (BranchId, &Attempt, usize)> {
+    pub fn attempts(&self) -> impl Iterator<Item = (BranchId, &ResyncAttempt, usize)> {
         self.resyncs.attempts()
     }
 
     /// Returns the progress or result of a verification run by this node. The latest 64 are remembered.
     #[must_use]
-    pub fn verify(&self, request: RequestId) -> Option<&VerifyState> {
+    pub fn verification(&self, request: RequestId) -> Option<&VerifyState> {
         self.verifications.get(request)
     }
 }

@@ -11,7 +11,7 @@ use proto::{BranchId, DriveId, Epoch, NodeId, Refusal, Time};
 impl Node {
     /// Processes bytes received on a link. They may end in the middle of a frame. The caller must then drain
     /// [`poll`](Node::poll).
-    pub fn received(&mut self, now: Time, link: LinkId, mut bytes: &[u8]) {
+    pub fn receive(&mut self, now: Time, link: LinkId, mut bytes: &[u8]) {
         self.cached_deadline = None;
         self.links.on_bytes_received(now, link);
         // If a message closes the link, the remaining bytes are discarded.

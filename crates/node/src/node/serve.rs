@@ -19,7 +19,7 @@ impl Node {
             !matches!(frame.request, Request::Write { .. } | Request::Read { .. } | Request::Flush);
         let (token, scope) = (frame.token, frame.scope);
         match &frame.request {
-            Request::Lease { shown: epochs } => {
+            Request::Lease { epochs } => {
                 let reply = self.leases.grant(now, node, epochs);
                 self.reply(now, source, token, Scope::default(), reply);
             }
@@ -28,7 +28,7 @@ impl Node {
                 self.release_fences(now);
             }
             Request::Ping => self.reply(now, source, token, Scope::default(), Reply::Done),
-            Request::GuestRead { .. } | Request::HandOver | Request::Inherit => {
+            Request::GuestRead { .. } | Request::HandOver | Request::HandOverWhenIdle => {
                 let result = self.with_attachments(now, |attachments, cx| match frame.request {
                     Request::GuestRead { offset, len } => {
                         attachments.on_remote_read(cx, (source, node), &frame, offset, len)
@@ -42,22 +42,24 @@ impl Node {
             }
             Request::Fence { .. } => self.on_fence(now, source, node, frame),
             // A resync attempt is bound to the processes of its source and target, and does not survive a restart.
-            Request::AttemptBegin { attempt: proto::message::Attempt { target_process: process, .. } }
+            Request::ResyncBegin {
+                attempt: proto::message::ResyncAttempt { target_process: process, .. },
+            }
             | Request::Read { source_process: Some(process), .. }
             | Request::Manifest { source_process: Some(process), .. }
             | Request::Digest { source_process: Some(process), .. }
                 if *process != self.params.process =>
             {
-                self.refuse(now, source, &frame, Refusal::OldAttempt);
+                self.refuse(now, source, &frame, Refusal::ResyncAborted);
             }
-            Request::AttemptBegin { attempt } => {
+            Request::ResyncBegin { attempt } => {
                 self.resyncs.begin(source, scope.branch, attempt.clone());
                 self.submit_to_store(now, source, frame);
             }
-            Request::AttemptList { number } => {
+            Request::ResyncFetch { number } => {
                 self.resyncs.compare(source, scope.branch, scope.drive, *number, token)
             }
-            Request::AttemptEnd { number } => {
+            Request::ResyncEnd { number } => {
                 self.resyncs.end(source, scope.branch, *number);
                 self.submit_to_store(now, source, frame);
             }
@@ -78,7 +80,7 @@ impl Node {
         match self.drives.admit(&frame) {
             Ok(drive) => {
                 // Like a fence, these requests store the session's epoch, which entitles it to a lease.
-                if matches!(frame.request, Request::AttemptBegin { .. } | Request::Create { .. }) {
+                if matches!(frame.request, Request::ResyncBegin { .. } | Request::Create { .. }) {
                     self.leases.record_epoch(frame.scope.branch, frame.scope.epoch);
                 }
                 drive.submit(&mut self.outbox, source, frame);
@@ -158,7 +160,7 @@ impl Node {
                 self.serve(now, Endpoints::RESYNC, me, frame);
             }
             ResyncOutput::Apply { drive, pull } => match self.drives.mounted(drive) {
-                Some(drive) => drive.send(&mut self.outbox, store::Event::Pull(*pull)),
+                Some(drive) => drive.send(&mut self.outbox, store::Event::ResyncFetch(*pull)),
                 None => self.resyncs.on_applied(now, pull.token, Err(Refusal::NoDrive)),
             },
             ResyncOutput::Reply { source, frame } => self.deliver(now, source, frame),
@@ -170,7 +172,7 @@ impl Node {
         use store::Effect::*;
         while let Some(effect) = self.drives[index].poll() {
             self.outbox.needs_maintenance |=
-                !matches!(effect, Io { .. } | Reply { .. } | Broadcast { .. } | Pulled { .. });
+                !matches!(effect, Io { .. } | Reply { .. } | Broadcast { .. } | FetchApplied { .. });
             let drive = &mut self.drives[index];
             match effect {
                 Io { io, op } => self.outbox.emit(Effect::Io { handle: drive.handle(), io, op }),
@@ -178,8 +180,8 @@ impl Node {
                 Broadcast { frame } => {
                     drive.sources().into_iter().for_each(|source| self.deliver(now, source, frame.clone()));
                 }
-                Pulled { token, result } => self.resyncs.on_applied(now, token, result),
-                Opened(mount) => self.on_drive_mounted(now, index, *mount),
+                FetchApplied { token, result } => self.resyncs.on_applied(now, token, result),
+                Mounted(mount) => self.on_drive_mounted(now, index, *mount),
                 Failed(failure) => {
                     drive.on_failed(now, &mut self.outbox, failure);
                     self.resyncs.on_drive_failed(drive.id().unwrap_or(DriveId(0)));
@@ -187,7 +189,7 @@ impl Node {
                 }
                 Closed => drive.on_closed(now),
                 Deleted { replicas } => drive.on_replicas_deleted(now, replicas),
-                Kept { branch, index } => drive.on_retention_stored(now, branch, index),
+                RetentionApplied { branch, index } => drive.on_retention_stored(now, branch, index),
                 Notice(notice) => self.on_store_notice(now, index, notice),
             }
         }
@@ -201,7 +203,7 @@ impl Node {
         self.outbox.notice(Notice::Store { drive, notice });
     }
 
-    fn on_drive_mounted(&mut self, now: Time, index: DriveIndex, mount: store::event::Opened) {
+    fn on_drive_mounted(&mut self, now: Time, index: DriveIndex, mount: store::event::MountInfo) {
         if !self.drives.on_mounted(now, index, mount, &mut self.leases, &mut self.outbox) {
             return;
         }

@@ -21,7 +21,7 @@ pub(super) enum Shutdown {
 
 impl Shutdown {
     pub fn deadline(self) -> Time {
-        if let Shutdown::ClosingSessions { deadline } = self { deadline } else { Time::FAR }
+        if let Shutdown::ClosingSessions { deadline } = self { deadline } else { Time::NEVER }
     }
 }
 

@@ -10,16 +10,16 @@
 use crate::event::LinkId;
 use proto::deframer::Deframer;
 use proto::frame;
-use proto::handshake::Agreed;
+use proto::handshake::Negotiated;
 use proto::message::{Ack, Reply, ReplyFrame, RequestFrame};
-use proto::{BranchId, ConnNumber, DriveId, NodeId, Time};
+use proto::{BranchId, ConnectionNumber, DriveId, NodeId, Time};
 use store::Source;
 
 /// The side of the connection that this node is on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Role {
     /// This node dialled. It sends requests and receives replies.
-    Dialler { to: NodeId, connection: ConnNumber },
+    Dialler { to: NodeId, connection: ConnectionNumber },
     /// The peer dialled. This node receives requests and sends replies.
     Acceptor,
 }
@@ -33,9 +33,9 @@ pub(super) enum Phase {
     AwaitingHello,
     /// The dialler's `Hello` was valid. The response lists the local drives, so it waits until they are
     /// mounted.
-    AwaitingDrives(Box<Agreed>),
+    AwaitingDrives(Box<Negotiated>),
     /// The handshake is complete.
-    Up(Box<Agreed>),
+    Up(Box<Negotiated>),
 }
 
 /// The state of one connection.
@@ -149,7 +149,7 @@ mod tests {
             drive: DriveId(drive),
             version: Version::new(Epoch(1), seq),
             chunk: ChunkIndex(0),
-            extents: 0,
+            new_extents: 0,
         };
         ReplyFrame { token: 0, branch: BranchId(1), drive: DriveId(drive), reply: Reply::Acks(vec![ack]) }
     }
@@ -165,7 +165,7 @@ mod tests {
         let bytes = link.take_output(Vec::new());
         assert!(!link.has_output());
         let (mut input, mut deframer) = (&bytes[..], Deframer::new());
-        deframer.agree(proto::frame::PROTOCOL);
+        deframer.set_protocol(proto::frame::PROTOCOL_VERSION);
         let mut seen = Vec::new();
         while let Some(Message::Reply(f)) = deframer.next(&mut input).unwrap() {
             seen.push(match f.reply {

@@ -17,9 +17,9 @@ use crate::event::{Effect, LinkId};
 use proto::control::NodeSummary;
 use proto::deframer::Message;
 use proto::frame::{self, FrameError};
-use proto::handshake::{Agreed, Identity};
+use proto::handshake::{Identity, Negotiated};
 use proto::message::{DriveHello, ReplyFrame, Request, RequestFrame, Scope};
-use proto::{BranchId, ConnNumber, DriveId, Map, NodeId, ProcessNumber, Refusal, Span, Time};
+use proto::{BranchId, ConnectionNumber, DriveId, Map, NodeId, ProcessNumber, Refusal, Span, Time};
 use std::collections::{BTreeMap, VecDeque};
 use store::Source;
 
@@ -46,7 +46,7 @@ struct Peer {
     dialled: Option<LinkId>,
     accepted: Option<LinkId>,
     /// The process and connection number of the newest valid `Hello` from this peer.
-    newest: (ProcessNumber, ConnNumber),
+    newest: (ProcessNumber, ConnectionNumber),
     backoff: Span,
     dial_at: Time,
 }
@@ -70,7 +70,7 @@ pub(crate) enum Incoming {
     /// A valid `Hello` on an incoming link, which is now a pending handshake.
     Hello,
     /// An outgoing link has come up.
-    Connected(Agreed),
+    Connected(Negotiated),
     /// One side has refused the connection. The caller must close the link, after sending `refusal` if
     /// `notify_peer` is set.
     Refused { node: Option<NodeId>, refusal: Refusal, notify_peer: bool, was_up: bool },
@@ -112,9 +112,9 @@ impl Links {
     }
     /// Allocates a connection number. Numbers increase across all connections of the process, including those
     /// of a session to its own node.
-    pub fn next_connection(&mut self) -> ConnNumber {
+    pub fn next_connection(&mut self) -> ConnectionNumber {
         self.next_connection += 1;
-        ConnNumber(self.next_connection - 1)
+        ConnectionNumber(self.next_connection - 1)
     }
     /// Applies metad's node table. A peer whose address has changed is redialled without backoff.
     pub fn set_nodes(&mut self, now: Time, nodes: &[NodeSummary]) {
@@ -137,7 +137,7 @@ impl Links {
             listed: false,
             dialled: None,
             accepted: None,
-            newest: (ProcessNumber(0), ConnNumber(0)),
+            newest: (ProcessNumber(0), ConnectionNumber(0)),
             backoff: BACKOFF_MIN,
             dial_at: Time::ZERO,
         })
@@ -170,13 +170,13 @@ impl Links {
             }
             (Message::Hello(hello), Role::Acceptor) if awaits_hello => {
                 let result = match self.me.accept(&hello) {
-                    Ok(_) if stopping => Err(Refusal::Closing),
+                    Ok(_) if stopping => Err(Refusal::ShuttingDown),
                     result => result.and_then(|agreed| self.on_hello(now, id, agreed)),
                 };
                 result.map_or_else(|refusal| failed(Some(hello.from), refusal, true), |()| Incoming::Hello)
             }
             (Message::Hello(hello), Role::Dialler { to, connection }) if awaits_hello => {
-                match self.me.conclude(to, connection, &hello) {
+                match self.me.finish(to, connection, &hello) {
                     Ok(agreed) => {
                         self.on_hello_response(now, id, agreed.clone());
                         Incoming::Connected(agreed)
@@ -194,7 +194,7 @@ impl Links {
         let id = self.peers.get(&node)?.dialled?;
         self.links.get_mut(&id).filter(|link| link.is_up())
     }
-    fn negotiated_with(&self, node: NodeId) -> Option<&Agreed> {
+    fn negotiated_with(&self, node: NodeId) -> Option<&Negotiated> {
         match &self.links.get(&self.peers.get(&node)?.dialled?)?.phase {
             Phase::Up(agreed) => Some(agreed),
             _ => None,
@@ -216,7 +216,7 @@ impl Links {
         self.peers.iter().filter(|(_, peer)| up(peer.dialled) || up(peer.accepted)).map(|(n, _)| *n).collect()
     }
     /// Returns the handshake results of all established outgoing links.
-    pub fn outgoing_handshakes(&self) -> Vec<Agreed> {
+    pub fn outgoing_handshakes(&self) -> Vec<Negotiated> {
         self.peers.keys().filter_map(|n| self.negotiated_with(*n).cloned()).collect()
     }
 
@@ -301,7 +301,7 @@ impl Links {
     fn deadline(link: &Link) -> Time {
         match (&link.phase, link.role) {
             (Phase::Up(_), Role::Dialler { .. }) => {
-                link.awaiting_since.map_or(Time::FAR, |t| t + RESPONSE_TIMEOUT)
+                link.awaiting_since.map_or(Time::NEVER, |t| t + RESPONSE_TIMEOUT)
             }
             (Phase::Up(_), Role::Acceptor) => link.last_received + IDLE_TIMEOUT,
             // The delay is on this side, so wait longer than the dialler, which has its own timeout.
@@ -317,11 +317,11 @@ impl Links {
             let ping = if link.is_up() && link.role != Role::Acceptor {
                 link.last_sent + PING_INTERVAL
             } else {
-                Time::FAR
+                Time::NEVER
             };
             ping.min(Links::deadline(link))
         });
-        dials.chain(links).min().unwrap_or(Time::FAR)
+        dials.chain(links).min().unwrap_or(Time::NEVER)
     }
 
     fn dial(&mut self, now: Time, node: NodeId, out: &mut VecDeque<Effect>) {
@@ -340,7 +340,7 @@ impl Links {
         let Some(link) = self.links.get_mut(&id).filter(|link| link.phase == Phase::Dialling) else { return };
         let Role::Dialler { to, connection } = link.role else { return };
         (link.phase, link.since) = (Phase::AwaitingHello, now);
-        frame::encode_hello(link.output_buffer(), &self.me.dial(to, connection));
+        frame::encode_hello(link.output_buffer(), &self.me.initiate(to, connection));
         self.send(id, out);
     }
     pub fn on_accepted(&mut self, now: Time, id: LinkId) {
@@ -349,7 +349,7 @@ impl Links {
 
     /// Records a valid `Hello` on an incoming link, which then waits for `admit`. Fails if a `Hello` with the
     /// same or a newer connection number has been seen.
-    fn on_hello(&mut self, now: Time, id: LinkId, agreed: Agreed) -> Result<(), Refusal> {
+    fn on_hello(&mut self, now: Time, id: LinkId, agreed: Negotiated) -> Result<(), Refusal> {
         let (node, number) = (agreed.peer, (agreed.process, agreed.connection));
         let newest = self.peer(node).newest;
         if number <= newest && !self.bugs.has(|b| b.old_connection) {
@@ -382,14 +382,14 @@ impl Links {
         source: Source,
         drives: Vec<DriveHello>,
         out: &mut VecDeque<Effect>,
-    ) -> Agreed {
+    ) -> Negotiated {
         let me = self.me;
         let link = self.links.get_mut(&id).expect("only pending handshakes are admitted");
         let Phase::AwaitingDrives(agreed) = link.phase.clone() else {
             unreachable!("only pending handshakes are admitted")
         };
-        frame::encode_hello(link.output_buffer(), &me.answer(&agreed, drives));
-        link.deframer.agree(agreed.protocol);
+        frame::encode_hello(link.output_buffer(), &me.respond(&agreed, drives));
+        link.deframer.set_protocol(agreed.protocol);
         (link.phase, link.since, link.source) = (Phase::Up(agreed.clone()), now, Some(source));
         link.on_bytes_received(now);
         self.send(id, out);
@@ -403,10 +403,10 @@ impl Links {
         (older != id && !self.bugs.has(|b| b.old_connection)).then_some(older)
     }
     /// Marks an outgoing link as up after a valid response to its `Hello`.
-    fn on_hello_response(&mut self, now: Time, id: LinkId, agreed: Agreed) {
+    fn on_hello_response(&mut self, now: Time, id: LinkId, agreed: Negotiated) {
         self.peer(agreed.peer).backoff = BACKOFF_MIN;
         if let Some(link) = self.links.get_mut(&id) {
-            link.deframer.agree(agreed.protocol);
+            link.deframer.set_protocol(agreed.protocol);
             (link.phase, link.since) = (Phase::Up(Box::new(agreed)), now);
             link.on_bytes_received(now);
             link.last_sent = now;

@@ -6,7 +6,7 @@
 
 use crate::metad::{MetadClient, Purpose, RESEND_INTERVAL};
 use crate::outbox::Outbox;
-use proto::control::{MetaAnswer, MetaRequest, Rot};
+use proto::control::{Corruption, MetaRequest, MetaResponse};
 use proto::{BranchId, ChunkIndex, DriveId, RequestId, Span, Time};
 use std::collections::BTreeMap;
 use store::event::Notice;
@@ -26,7 +26,7 @@ pub(crate) struct CorruptionReporter {
     unrecoverable: BTreeMap<BranchId, (u64, u64)>,
     /// When each remembered unrecoverable block was first seen.
     recent: BTreeMap<(BranchId, ChunkIndex, u32), Time>,
-    in_flight: Option<(RequestId, BranchId, Rot)>,
+    in_flight: Option<(RequestId, BranchId, Corruption)>,
     /// When to send the next report. Meaningless while idle.
     send_at: Time,
 }
@@ -37,7 +37,7 @@ impl CorruptionReporter {
     }
 
     pub fn next_wake(&self) -> Time {
-        if self.is_idle() { Time::FAR } else { self.send_at }
+        if self.is_idle() { Time::NEVER } else { self.send_at }
     }
 
     fn start_batch(&mut self, now: Time) {
@@ -67,12 +67,12 @@ impl CorruptionReporter {
     }
 
     /// Removes the next report. Unrecoverable blocks come first.
-    fn take_report(&mut self) -> Option<(BranchId, Rot)> {
-        if let Some((branch, (blocks, first))) = self.unrecoverable.pop_first() {
-            return Some((branch, Rot::Everywhere { blocks, first }));
+    fn take_report(&mut self) -> Option<(BranchId, Corruption)> {
+        if let Some((branch, (blocks, first_offset))) = self.unrecoverable.pop_first() {
+            return Some((branch, Corruption::Unrecoverable { blocks, first_offset }));
         }
         let ((branch, drive), (found, repaired)) = self.on_drives.pop_first()?;
-        Some((branch, Rot::Drive { drive, found, mended: repaired }))
+        Some((branch, Corruption::Drive { drive, found, repaired: repaired }))
     }
 
     /// Sends the next report, or resends the current one, if it is due.
@@ -89,13 +89,14 @@ impl CorruptionReporter {
         metad.request(
             outbox,
             Purpose::ReportCorruption(request),
-            MetaRequest::Rot { request, branch, rot: report },
+            MetaRequest::Corruption { request, branch, corruption: report },
         );
     }
 
     /// Completes the current report unless metad was unavailable.
-    pub fn on_response(&mut self, now: Time, request: RequestId, response: &MetaAnswer) {
-        if *response != MetaAnswer::Unavailable && self.in_flight.take_if(|(id, ..)| *id == request).is_some()
+    pub fn on_response(&mut self, now: Time, request: RequestId, response: &MetaResponse) {
+        if *response != MetaResponse::Unavailable
+            && self.in_flight.take_if(|(id, ..)| *id == request).is_some()
         {
             self.send_at = now;
         }

@@ -9,14 +9,14 @@ use super::DriveIndex;
 use crate::event::{DriveParams, Effect, Notice};
 use crate::metad::{MetadClient, Purpose, RESEND_INTERVAL, RETRY_INTERVAL};
 use crate::outbox::{Outbox, Task};
-use crate::status::{DriveRot, DriveState, DriveView, JournalFill};
-use proto::control::{DriveStatus, HeldReplica, MetaAnswer, MetaRefusal, MetaRequest};
-use proto::found::{self, REPLICAS_MAX};
+use crate::status::{CorruptionCounters, DriveState, DriveView, JournalUsage};
+use proto::control::{DriveStatus, MetaRefusal, MetaRequest, MetaResponse, StoredReplica};
+use proto::inventory::{self, REPLICAS_MAX};
 use proto::limits::{BLOCK, EXTENT};
 use proto::message::{DriveHello, Request, RequestFrame};
-use proto::{BranchId, DriveId, Epoch, ListIndex, Marks, NodeId, Refusal, Span, Time};
+use proto::{BranchId, CommitIndex, DriveId, Epoch, NodeId, Refusal, Span, Time, Watermarks};
 use std::collections::{BTreeMap, BTreeSet};
-use store::event::{Failure, Opened};
+use store::event::{Failure, MountInfo};
 use store::{Source, Store};
 
 /// The delay before stored retention lists are reported. A clone or rollback produces several lists in a row, and
@@ -54,7 +54,7 @@ pub(crate) struct Drive {
     store: Store,
     state: StoreState,
     /// The result of the mount. It is kept after the drive fails or closes.
-    mount: Option<Opened>,
+    mount: Option<MountInfo>,
     failure: Option<Failure>,
     confirmation: Confirmation,
     /// metad's latest reason for not confirming the drive.
@@ -62,11 +62,11 @@ pub(crate) struct Drive {
     /// The open sources that have sent requests to this drive. They receive its broadcasts.
     sources: BTreeSet<Source>,
     /// Deleted replicas whose report metad has not acknowledged, oldest first.
-    deleted: Vec<HeldReplica>,
+    deleted: Vec<StoredReplica>,
     report_deleted_at: Time,
     deleted_token: Option<u64>,
     /// The newest stored retention list of each branch that has not been reported yet.
-    stored_retention: BTreeMap<BranchId, ListIndex>,
+    stored_retention: BTreeMap<BranchId, CommitIndex>,
     report_retention_at: Time,
     /// The first epoch of the restored metad to which the drive has reported its inventory, or zero.
     restored_epoch: Epoch,
@@ -93,7 +93,7 @@ impl Drive {
             stored_retention: BTreeMap::new(),
             report_retention_at: now,
             restored_epoch: Epoch::default(),
-            status: DriveState::Opening,
+            status: DriveState::Mounting,
             status_since: now,
         }
     }
@@ -155,10 +155,10 @@ impl Drive {
     pub(super) fn next_wake(&self) -> Time {
         let confirm = match self.confirmation {
             Confirmation::Pending { send_at, .. } if self.is_mounted() => send_at,
-            _ => Time::FAR,
+            _ => Time::NEVER,
         };
-        let deleted = if self.deleted.is_empty() { Time::FAR } else { self.report_deleted_at };
-        let retention = if self.stored_retention.is_empty() { Time::FAR } else { self.report_retention_at };
+        let deleted = if self.deleted.is_empty() { Time::NEVER } else { self.report_deleted_at };
+        let retention = if self.stored_retention.is_empty() { Time::NEVER } else { self.report_retention_at };
         confirm.min(deleted).min(retention).min(self.store.next_wake())
     }
 
@@ -207,7 +207,7 @@ impl Drive {
         }
         let resized = |size| self.store.branch(branch).is_none_or(|stored| stored.size != size);
         match &frame.request {
-            Request::AttemptBegin { attempt } => resized(attempt.size).then_some(Refusal::OldAttempt),
+            Request::ResyncBegin { attempt } => resized(attempt.size).then_some(Refusal::ResyncAborted),
             Request::Create { info, chunks } => {
                 let adds_replica = chunks.iter().any(|new| self.store.replica(branch, new.chunk).is_none());
                 (adds_replica || resized(info.geometry.size)).then_some(Refusal::UnknownReplica)
@@ -217,9 +217,10 @@ impl Drive {
                 .is_some_and(|(stored, _)| epoch > stored)
                 .then_some(Refusal::OldEpoch),
             Request::Configure { configuration } => {
-                let stays_in_sync = |location| configuration.in_sync().any(|member| member.place == location);
+                let stays_in_sync =
+                    |location| configuration.in_sync().any(|member| member.location == location);
                 let stored = self.store.configuration(branch, frame.scope.chunk)?;
-                let drops_member = stored.in_sync().any(|member| !stays_in_sync(member.place));
+                let drops_member = stored.in_sync().any(|member| !stays_in_sync(member.location));
                 drops_member.then_some(Refusal::OldEpoch)
             }
             _ => None,
@@ -231,7 +232,7 @@ impl Drive {
         if frame.scope.epoch < self.restored_epoch {
             // The watermarks may refer to an in-sync set that the restored metad does not know. Without them, the
             // next session reconciles all of these writes.
-            frame.scope.marks = Marks::default();
+            frame.scope.watermarks = Watermarks::default();
         }
         self.sources.insert(source);
         self.send(outbox, store::Event::Request { source, frame });
@@ -245,7 +246,7 @@ impl Drive {
 
     // Lifecycle.
 
-    pub(super) fn on_mounted(&mut self, now: Time, mount: Opened) {
+    pub(super) fn on_mounted(&mut self, now: Time, mount: MountInfo) {
         (self.state, self.mount) = (StoreState::Mounted, Some(mount));
         self.confirmation = Confirmation::Pending { send_at: now, token: None };
         self.update_status(now);
@@ -275,13 +276,13 @@ impl Drive {
     // Reports to metad.
 
     /// Schedules a report of replicas that the store has deleted.
-    pub fn on_replicas_deleted(&mut self, now: Time, replicas: Vec<HeldReplica>) {
+    pub fn on_replicas_deleted(&mut self, now: Time, replicas: Vec<StoredReplica>) {
         self.deleted.extend(replicas);
         self.report_deleted_at = now;
     }
 
     /// Schedules a report of a retention list that the store has flushed.
-    pub fn on_retention_stored(&mut self, now: Time, branch: BranchId, index: ListIndex) {
+    pub fn on_retention_stored(&mut self, now: Time, branch: BranchId, index: CommitIndex) {
         if self.stored_retention.is_empty() {
             self.report_retention_at = now + RETENTION_REPORT_DELAY;
         }
@@ -294,7 +295,7 @@ impl Drive {
         let drive = self.id().unwrap_or(DriveId(0));
         if self.report_retention_at <= now {
             for (branch, index) in std::mem::take(&mut self.stored_retention) {
-                metad.notify(outbox, MetaRequest::Kept { drive, branch, index });
+                metad.notify(outbox, MetaRequest::RetentionStored { drive, branch, index });
             }
         }
         if !self.deleted.is_empty() && self.report_deleted_at <= now {
@@ -312,10 +313,10 @@ impl Drive {
         if let (StoreState::Mounted, Some(mount)) = (self.state, &self.mount)
             && matches!(self.confirmation, Confirmation::Pending { send_at, .. } if send_at <= now)
         {
-            let request = MetaRequest::DriveOpened {
+            let request = MetaRequest::DriveMounted {
                 node,
                 drive,
-                openings: mount.openings.clone(),
+                mounts: mount.mounts.clone(),
                 capacity: mount.capacity,
                 replicas: mount.replicas.clone(),
                 path: self.params.path.clone(),
@@ -327,8 +328,8 @@ impl Drive {
     }
 
     /// Handles the response to a report of the first `count` deleted replicas.
-    pub fn on_deleted_response(&mut self, now: Time, count: usize, response: &MetaAnswer) {
-        if *response == MetaAnswer::Ok {
+    pub fn on_deleted_response(&mut self, now: Time, count: usize, response: &MetaResponse) {
+        if *response == MetaResponse::Ok {
             // The list is only appended to, and only the latest report is outstanding, so the prefix is unchanged.
             self.deleted.drain(..count);
             (self.deleted_token, self.report_deleted_at) = (None, now);
@@ -340,7 +341,7 @@ impl Drive {
         &mut self,
         now: Time,
         token: u64,
-        response: &MetaAnswer,
+        response: &MetaResponse,
         metad: &mut MetadClient,
         outbox: &mut Outbox,
     ) -> bool {
@@ -349,23 +350,23 @@ impl Drive {
         let retry_after = |delay| Confirmation::Pending { send_at: now + delay, token: None };
         match response {
             // The timeout of an earlier request is irrelevant while a later one is outstanding.
-            MetaAnswer::Unavailable if latest != Some(token) => return false,
-            MetaAnswer::DriveConfirmed { drive: confirmed } if *confirmed == drive => {
+            MetaResponse::Unavailable if latest != Some(token) => return false,
+            MetaResponse::DriveConfirmed { drive: confirmed } if *confirmed == drive => {
                 (self.confirmation, self.refusal) = (Confirmation::Confirmed, None);
                 metad.expedite_heartbeat(now);
             }
-            MetaAnswer::Refused(MetaRefusal::Removed { .. }) => {
+            MetaResponse::Refused(MetaRefusal::Removed { .. }) => {
                 self.send(outbox, store::Event::Fail(Failure::Removed));
             }
-            MetaAnswer::Refused(MetaRefusal::Stranger) => {
+            MetaResponse::Refused(MetaRefusal::RolledBack) => {
                 self.confirmation = Confirmation::RolledBack;
-                outbox.notice(Notice::Stranger { drive });
+                outbox.notice(Notice::DriveRolledBack { drive });
             }
-            MetaAnswer::Refused(refusal) => {
+            MetaResponse::Refused(refusal) => {
                 self.confirmation = retry_after(REFUSED_RETRY_INTERVAL);
                 // The request is retried indefinitely, so log only when the reason changes.
                 if self.refusal.replace(refusal.clone()).as_ref() != Some(refusal) {
-                    outbox.notice(Notice::NotConfirmed { drive, refusal: refusal.clone() });
+                    outbox.notice(Notice::DriveNotConfirmed { drive, refusal: refusal.clone() });
                 }
             }
             _ => self.confirmation = retry_after(RETRY_INTERVAL),
@@ -378,22 +379,25 @@ impl Drive {
         confirmed
     }
 
-    /// Reports the drive's contents to a restored metad whose epochs start at `from`. From now on, requests from
+    /// Reports the drive's contents to a restored metad whose epochs start at `min_epoch`. From now on, requests from
     /// older epochs are checked by `invalidates_inventory`.
     pub fn report_inventory(
         &mut self,
         node: NodeId,
-        from: Epoch,
+        min_epoch: Epoch,
         metad: &mut MetadClient,
         outbox: &mut Outbox,
     ) {
-        self.restored_epoch = from;
+        self.restored_epoch = min_epoch;
         let mount = self.mount.as_ref().expect("only mounted drives report their inventory");
-        let inventory = found::parts(self.store.found(), REPLICAS_MAX);
+        let inventory = inventory::split_into_parts(self.store.inventory(), REPLICAS_MAX);
         let parts = u32::try_from(inventory.len()).expect("there are fewer parts than replicas");
         for (part, branches) in (0..).zip(inventory) {
-            let (drive, openings) = (mount.drive, mount.openings.clone());
-            metad.notify(outbox, MetaRequest::Found { node, drive, from, openings, part, parts, branches });
+            let (drive, mounts) = (mount.drive, mount.mounts.clone());
+            metad.notify(
+                outbox,
+                MetaRequest::Inventory { node, drive, min_epoch, mounts, part, parts, branches },
+            );
         }
     }
 
@@ -401,14 +405,14 @@ impl Drive {
 
     fn update_status(&mut self, now: Time) {
         let status = match self.state {
-            StoreState::Mounting => DriveState::Opening,
+            StoreState::Mounting => DriveState::Mounting,
             StoreState::Failed => {
                 DriveState::Failed(self.failure.clone().expect("a failed drive has a failure"))
             }
             StoreState::Closed => DriveState::Closed,
-            StoreState::Mounted if self.confirmation == Confirmation::RolledBack => DriveState::Stranger,
+            StoreState::Mounted if self.confirmation == Confirmation::RolledBack => DriveState::RolledBack,
             StoreState::Mounted if self.is_serving() => DriveState::Serving,
-            StoreState::Mounted => DriveState::Confirming { refused: self.refusal.clone() },
+            StoreState::Mounted => DriveState::AwaitingConfirmation { refusal: self.refusal.clone() },
         };
         if std::mem::discriminant(&status) != std::mem::discriminant(&self.status) {
             self.status_since = now;
@@ -436,20 +440,20 @@ impl Drive {
             serving,
             capacity: mount.capacity,
             used: 0,
-            replicas_left: u32::MAX,
+            free_replica_slots: u32::MAX,
             path: self.params.path.clone(),
             in_doubt,
-            damage: Vec::new(),
-            scrubbed: 0,
+            bad_blocks: Vec::new(),
+            scrub_percent: 0,
         };
         if self.is_mounted() {
             let usage = self.store.usage();
             let bytes = |extents: u32| u64::from(extents) * EXTENT as u64;
-            let free = usage.free_extents.saturating_sub(usage.stocked_extents);
+            let free = usage.free_extents.saturating_sub(usage.credited_extents);
             (status.capacity, status.used) = (bytes(usage.extents), bytes(usage.extents - free));
-            (status.replicas_left, status.damage) = (usage.replicas_left, self.store.damage());
-            let scrub_percent = u64::from(usage.scrubbed) * 100 / u64::from(usage.extents.max(1));
-            status.scrubbed = u8::try_from(scrub_percent).unwrap_or(100);
+            (status.free_replica_slots, status.bad_blocks) = (usage.replicas_left, self.store.damage());
+            let scrub_percent = u64::from(usage.scrub_position) * 100 / u64::from(usage.extents.max(1));
+            status.scrub_percent = u8::try_from(scrub_percent).unwrap_or(100);
         }
         Some(status)
     }
@@ -461,20 +465,22 @@ impl Drive {
             drive: self.id().unwrap_or(DriveId(0)),
             state: self.status.clone(),
             since: self.status_since,
-            settled: !matches!(self.confirmation, Confirmation::Pending { .. })
+            mount_resolved: !matches!(self.confirmation, Confirmation::Pending { .. })
                 || self.state == StoreState::Failed,
-            journal: JournalFill::default(),
-            rot: DriveRot::default(),
+            journal: JournalUsage::default(),
+            corruption: CorruptionCounters::default(),
         };
         if self.is_mounted() {
             let (usage, block) = (self.store.usage(), BLOCK as u64);
-            view.journal =
-                JournalFill { used: usage.journal_used * block, size: usage.journal_window * block };
-            view.rot = DriveRot {
-                bad: usage.bad_blocks as u64,
-                found: usage.found_bad,
-                mended: usage.mended,
-                scrubbed: usage.scrubbed_bytes,
+            view.journal = JournalUsage {
+                used_bytes: usage.journal_used * block,
+                size_bytes: usage.journal_capacity * block,
+            };
+            view.corruption = CorruptionCounters {
+                bad_blocks: usage.bad_blocks as u64,
+                found_blocks: usage.bad_blocks_found,
+                repaired_blocks: usage.blocks_repaired,
+                scrubbed_bytes: usage.scrubbed_bytes,
             };
         }
         view

@@ -13,13 +13,13 @@ use crate::metad::MetadClient;
 use crate::outbox::Outbox;
 use crate::peer::Leases;
 use crate::status::DriveView;
-use proto::control::{DriveStatus, HeldReplica};
+use proto::control::{DriveStatus, StoredReplica};
 use proto::limits::{FULL_PERCENT_DEFAULT, SCRUB_DEFAULT};
 use proto::message::{DriveHello, RequestFrame};
-use proto::{BranchId, DriveId, KeepList, LogIndex, Map, NodeId, Refusal, Span, Time};
+use proto::{BranchId, DriveId, LogIndex, Map, NodeId, Refusal, RetentionList, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
-use store::event::{Failure, Opened};
-use store::{OpenParams, Source, Store};
+use store::event::{Failure, MountInfo};
+use store::{MountParams, Source, Store};
 
 /// The position of a drive in [`Drives`]. It stays valid for the life of the process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -32,9 +32,9 @@ pub(crate) struct Drives {
     by_id: Map<DriveId, DriveIndex>,
     by_handle: BTreeMap<u32, DriveIndex>,
     /// The latest delete command for each drive that is not mounted.
-    deferred_deletes: BTreeMap<DriveId, (LogIndex, Vec<HeldReplica>)>,
+    deferred_deletes: BTreeMap<DriveId, (LogIndex, Vec<StoredReplica>)>,
     /// The newest retention lists for each drive that is not mounted.
-    deferred_retention: BTreeMap<DriveId, BTreeMap<BranchId, KeepList>>,
+    deferred_retention: BTreeMap<DriveId, BTreeMap<BranchId, RetentionList>>,
     /// The fill level, in percent, above which drives allocate no space for guests.
     full_percent: u8,
     /// The duration of one scrub pass over a drive.
@@ -123,12 +123,12 @@ impl Drives {
         outbox: &mut Outbox,
     ) -> DriveIndex {
         assert!(!self.by_handle.contains_key(&params.handle), "drive handle {} is in use", params.handle);
-        let store = Store::new(OpenParams {
+        let store = Store::new(MountParams {
             size: params.size,
-            boot: self.effective_boot_id(node, &params),
+            boot_id: self.effective_boot_id(node, &params),
             cluster: node.cluster,
             node: node.node,
-            opening: params.opening,
+            mount_id: params.mount_id,
             volatile_cache: params.volatile_cache,
             now,
         });
@@ -143,7 +143,7 @@ impl Drives {
         let index = DriveIndex(retried.unwrap_or(self.all.len()));
         self.by_handle.insert(params.handle, index);
         let drive = Drive::new(now, index, params, store);
-        drive.send(outbox, store::Event::Full { percent: self.full_percent });
+        drive.send(outbox, store::Event::FullThreshold { percent: self.full_percent });
         if retried.is_some() {
             let previous = std::mem::replace(&mut self[index], drive);
             self.by_handle.remove(&previous.handle());
@@ -159,12 +159,12 @@ impl Drives {
     /// does not hold if the disk was unplugged, or if it failed under this or an earlier process. The disk's
     /// sequence number, and after a failure the mount id, are mixed in so that these cases look like a power loss.
     fn effective_boot_id(&self, node: &NodeParams, params: &DriveParams) -> [u8; 16] {
-        let mut boot_id = node.boot;
+        let mut boot_id = node.boot_id;
         let (high, low) = boot_id.split_at_mut(8);
-        high.iter_mut().zip(params.disk.to_le_bytes()).for_each(|(byte, mask)| *byte ^= mask);
-        let failed_earlier = params.failed && !self.bugs.has(|bugs| bugs.trust_failed_drive);
+        high.iter_mut().zip(params.disk_sequence.to_le_bytes()).for_each(|(byte, mask)| *byte ^= mask);
+        let failed_earlier = params.previously_failed && !self.bugs.has(|bugs| bugs.trust_failed_drive);
         if failed_earlier || self.all.iter().any(|drive| drive.failed_while_mounted(&params.path)) {
-            low.iter_mut().zip(params.opening.0.to_le_bytes()).for_each(|(byte, mask)| *byte ^= mask);
+            low.iter_mut().zip(params.mount_id.0.to_le_bytes()).for_each(|(byte, mask)| *byte ^= mask);
         }
         boot_id
     }
@@ -174,7 +174,7 @@ impl Drives {
         &mut self,
         now: Time,
         index: DriveIndex,
-        mount: Opened,
+        mount: MountInfo,
         leases: &mut Leases,
         outbox: &mut Outbox,
     ) -> bool {
@@ -182,7 +182,7 @@ impl Drives {
         if let Some(&previous) = self.by_id.get(&id) {
             if self[previous].is_mounted() {
                 // One of the two is a copy. The node cannot tell which has the current data, and keeps the first.
-                self[index].send(outbox, store::Event::Fail(Failure::Twin));
+                self[index].send(outbox, store::Event::Fail(Failure::DuplicateId));
                 return false;
             }
             // The drive was added again after a failure. Retire its previous entry.
@@ -202,10 +202,10 @@ impl Drives {
             drive.send(outbox, store::Event::Delete { replicas, index });
         }
         for list in self.deferred_retention.remove(&id).unwrap_or_default().into_values() {
-            drive.send(outbox, store::Event::Keep(list));
+            drive.send(outbox, store::Event::Retention(list));
         }
         drive.send(outbox, store::Event::Scrub { period: self.scrub_period });
-        outbox.emit(Effect::DriveOpened { handle: drive.handle(), drive: id });
+        outbox.emit(Effect::DriveMounted { handle: drive.handle(), drive: id });
         true
     }
 
@@ -227,7 +227,7 @@ impl Drives {
     pub fn delete_replicas(
         &mut self,
         id: DriveId,
-        replicas: Vec<HeldReplica>,
+        replicas: Vec<StoredReplica>,
         index: LogIndex,
         outbox: &mut Outbox,
     ) {
@@ -238,10 +238,10 @@ impl Drives {
     }
 
     /// Passes retention lists to a drive, or keeps the newest of each branch until the drive is mounted.
-    pub fn set_retention(&mut self, id: DriveId, lists: Vec<KeepList>, outbox: &mut Outbox) {
+    pub fn set_retention(&mut self, id: DriveId, lists: Vec<RetentionList>, outbox: &mut Outbox) {
         for list in lists {
             if let Some(drive) = self.mounted(id) {
-                drive.send(outbox, store::Event::Keep(list));
+                drive.send(outbox, store::Event::Retention(list));
                 continue;
             }
             let deferred = self.deferred_retention.entry(id).or_default();
@@ -259,14 +259,15 @@ impl Drives {
 
     pub fn set_full_percent(&mut self, percent: u8, outbox: &mut Outbox) {
         self.full_percent = percent;
-        self.all.iter().for_each(|drive| drive.send(outbox, store::Event::Full { percent }));
+        self.all.iter().for_each(|drive| drive.send(outbox, store::Event::FullThreshold { percent }));
     }
 
     // Driving the stores.
 
     /// Passes an event to a store. The caller must poll the drive for the resulting effects.
     pub fn run(&mut self, now: Time, index: DriveIndex, event: store::Event) {
-        if !matches!(event, store::Event::TurnEnd | store::Event::Wake) && !self.active.contains(&index) {
+        if !matches!(event, store::Event::IterationEnd | store::Event::Wake) && !self.active.contains(&index)
+        {
             self.active.push(index);
         }
         self[index].run(now, event);
@@ -276,7 +277,7 @@ impl Drives {
     pub fn submit_batches(&mut self, outbox: &mut Outbox) {
         self.active.sort_unstable();
         for index in self.active.drain(..) {
-            self.all[index.0].send(outbox, store::Event::TurnEnd);
+            self.all[index.0].send(outbox, store::Event::IterationEnd);
         }
     }
 
@@ -298,7 +299,7 @@ impl Drives {
     }
 
     pub fn next_wake(&self) -> Time {
-        self.all.iter().map(Drive::next_wake).min().unwrap_or(Time::FAR)
+        self.all.iter().map(Drive::next_wake).min().unwrap_or(Time::NEVER)
     }
 
     // Status.

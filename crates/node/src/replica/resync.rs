@@ -3,19 +3,19 @@
 //! The session drives the resync (`docs/internals/consistency.md#resync`), but the data flows directly from
 //! the source node to this one. Each attempt goes through these steps:
 //!
-//! 1. `AttemptBegin` registers the attempt. Nothing happens until the session sends `AttemptList`.
+//! 1. `ResyncBegin` registers the attempt. Nothing happens until the session sends `ResyncFetch`.
 //! 2. Both replicas compute a digest. If the digests match, the attempt is done.
 //! 3. For each view, oldest first, both replicas list their manifest. Every extent that differs is read from
 //!    the source and handed to the local store. The next view is listed only after that, because a manifest
 //!    is relative to the previous view.
-//! 4. `Pulled` reports completion to the session.
+//! 4. `ResyncFetched` reports completion to the session.
 //!
 //! Guest writes continue during the attempt. The store, not this module, skips the blocks that they have
 //! overwritten.
 //!
 //! # Invariants
 //!
-//! - `Pulled` is sent only after the store has applied every extent that differed.
+//! - `ResyncFetched` is sent only after the store has applied every extent that differed.
 //! - An attempt is dropped silently when the session's connection closes.
 //! - An attempt fails when the source restarts or the connection to it is lost.
 
@@ -25,7 +25,7 @@ use crate::bugs::SeededBugs;
 use crate::token;
 use proto::limits::{BLOCKS_PER_EXTENT, EXTENT};
 use proto::message::{
-    Attempt, BlockState, ManifestEntry, Reply, ReplyFrame, Request, RequestFrame, Run, Scope, View,
+    BlockState, ManifestEntry, Reply, ReplyFrame, Request, RequestFrame, ResyncAttempt, Run, Scope, View,
 };
 use proto::{BlockRange, BranchId, ChunkIndex, DriveId, Generation, NodeId, Refusal, Span, Time, Version};
 use std::collections::{BTreeMap, VecDeque};
@@ -43,7 +43,7 @@ pub(crate) enum Output {
     /// A request for the local store that holds the target replica.
     Target(RequestFrame),
     /// A fetched extent for the local store to apply.
-    Apply { drive: DriveId, pull: Box<store::event::Pull> },
+    Apply { drive: DriveId, pull: Box<store::event::FetchedExtent> },
     /// A reply to the session that began the attempt.
     Reply { source: Source, frame: ReplyFrame },
 }
@@ -76,7 +76,7 @@ enum Purpose {
 /// The current step of an attempt.
 #[derive(Debug)]
 enum Stage {
-    /// Waiting for `AttemptList`.
+    /// Waiting for `ResyncFetch`.
     Begun,
     /// Waiting for the (hash, extent count) digests of both replicas.
     Digests { source: Option<(u64, u64)>, target: Option<(u64, u64)> },
@@ -97,14 +97,14 @@ struct Step {
 }
 
 /// Lists the views of an attempt in the order in which they are synchronized.
-fn steps_of(attempt: &Attempt) -> Vec<Step> {
+fn steps_of(attempt: &ResyncAttempt) -> Vec<Step> {
     let mut after = Generation(0);
     let mut steps: Vec<Step> = Vec::new();
     for generation in attempt.views.iter() {
         steps.push(Step { view: View::At(generation), after, into: generation });
         after = generation;
     }
-    if attempt.head {
+    if attempt.include_head {
         steps.push(Step { view: View::Head, after, into: attempt.generation });
     }
     steps
@@ -113,8 +113,8 @@ fn steps_of(attempt: &Attempt) -> Vec<Step> {
 /// The state of one attempt.
 #[derive(Debug)]
 struct Resync {
-    attempt: Attempt,
-    /// The token of `AttemptList`, which all replies about the attempt carry.
+    attempt: ResyncAttempt,
+    /// The token of `ResyncFetch`, which all replies about the attempt carry.
     token: u64,
     stage: Stage,
     steps: Vec<Step>,
@@ -161,7 +161,7 @@ impl Resyncs {
         self.throttle.serves_guests(now)
     }
     /// Returns the branch and parameters of each attempt, and the extents left in its current view.
-    pub fn attempts(&self) -> impl Iterator<Item = (BranchId, &Attempt, usize)> + '_ {
+    pub fn attempts(&self) -> impl Iterator<Item = (BranchId, &ResyncAttempt, usize)> + '_ {
         self.attempts.iter().map(|(key, resync)| {
             let left = if let Stage::Fetching { queued, in_flight } = &resync.stage {
                 queued.len() + in_flight
@@ -172,12 +172,12 @@ impl Resyncs {
         })
     }
 
-    /// Registers an attempt on `AttemptBegin`.
+    /// Registers an attempt on `ResyncBegin`.
     ///
     /// The new attempt replaces an earlier one for the same replica, and all attempts of older epochs: a new
     /// session on the same node reuses the connection and numbers its attempts from 1 again. A late request
     /// from an older epoch is ignored here and refused by the store.
-    pub fn begin(&mut self, session: Source, branch: BranchId, attempt: Attempt) {
+    pub fn begin(&mut self, session: Source, branch: BranchId, attempt: ResyncAttempt) {
         if self
             .attempts
             .iter()
@@ -208,12 +208,12 @@ impl Resyncs {
         };
         self.attempts.insert(AttemptKey { session, branch, number }, resync);
     }
-    /// Starts the comparison on `AttemptList` by requesting both digests.
+    /// Starts the comparison on `ResyncFetch` by requesting both digests.
     pub fn compare(&mut self, session: Source, branch: BranchId, drive: DriveId, number: u64, token: u64) {
         let key = AttemptKey { session, branch, number };
         let Some(resync) = self.attempts.get_mut(&key).filter(|resync| matches!(resync.stage, Stage::Begun))
         else {
-            let reply = Reply::AttemptFailed { number, refusal: Refusal::OldAttempt };
+            let reply = Reply::ResyncFailed { number, refusal: Refusal::ResyncAborted };
             let frame = ReplyFrame { token, branch, drive, reply };
             self.out.push_back(Output::Reply { source: session, frame });
             return;
@@ -225,12 +225,12 @@ impl Resyncs {
             return;
         }
         resync.stage = Stage::Digests { source: None, target: None };
-        let Attempt { views, head, source_process, .. } = resync.attempt.clone();
-        let digest = |source_process| Request::Digest { views: views.clone(), head, source_process };
+        let ResyncAttempt { views, include_head, source_process, .. } = resync.attempt.clone();
+        let digest = |source_process| Request::Digest { views: views.clone(), include_head, source_process };
         self.request(key, Purpose::SourceDigest, digest(Some(source_process)));
         self.request(key, Purpose::TargetDigest, digest(None));
     }
-    /// Drops an attempt on `AttemptEnd`.
+    /// Drops an attempt on `ResyncEnd`.
     pub fn end(&mut self, session: Source, branch: BranchId, number: u64) {
         self.remove(AttemptKey { session, branch, number });
     }
@@ -269,7 +269,7 @@ impl Resyncs {
         self.tokens.retain(|_, (owner, _)| *owner != key);
     }
     fn fail(&mut self, key: AttemptKey, refusal: Refusal) {
-        self.reply_to_session(key, Reply::AttemptFailed { number: key.number, refusal });
+        self.reply_to_session(key, Reply::ResyncFailed { number: key.number, refusal });
         self.remove(key);
     }
     fn reply_to_session(&mut self, key: AttemptKey, reply: Reply) {
@@ -304,11 +304,11 @@ impl Resyncs {
             false => Output::Source { node: location.node, frame },
         });
     }
-    fn request_page(&mut self, key: AttemptKey, purpose: Purpose, from: u32) {
+    fn request_page(&mut self, key: AttemptKey, purpose: Purpose, first_extent: u32) {
         let Some(resync) = self.attempts.get(&key) else { return };
         let source_process = (purpose == Purpose::SourcePage).then_some(resync.attempt.source_process);
         let Step { view, after, .. } = resync.steps[resync.step];
-        self.request(key, purpose, Request::Manifest { view, after, from, source_process });
+        self.request(key, purpose, Request::Manifest { view, after, first_extent, source_process });
     }
 
     /// Handles a reply from the source or the local store. `Busy` precedes the real reply and only affects
@@ -325,8 +325,8 @@ impl Resyncs {
             (Purpose::SourcePage | Purpose::TargetPage, Reply::Manifest { entries, next }) => {
                 self.on_page(now, key, purpose, &entries, next);
             }
-            (Purpose::Read(extent), Reply::ReadDone { runs, sums, payload }) => {
-                self.on_read(key, extent, (runs, sums, payload));
+            (Purpose::Read(extent), Reply::ReadDone { runs, checksums, payload }) => {
+                self.on_read(key, extent, (runs, checksums, payload));
             }
             (_, Reply::Refused { refusal, .. }) => self.fail(key, refusal),
             _ => self.fail(key, Refusal::Invalid),
@@ -396,10 +396,10 @@ impl Resyncs {
         &mut self,
         key: AttemptKey,
         extent: u32,
-        data: (Vec<Run>, Vec<proto::record::Sum>, proto::Payload),
+        data: (Vec<Run>, Vec<proto::record::Checksum>, proto::Payload),
     ) {
-        let (runs, sums, payload) = data;
-        let lossy = self.attempts.get(&key).is_some_and(|resync| resync.attempt.lossy);
+        let (runs, checksums, payload) = data;
+        let lossy = self.attempts.get(&key).is_some_and(|resync| resync.attempt.accept_bad_blocks);
         if !lossy && runs.iter().any(|r| r.state == BlockState::Bad) {
             return self.fail(key, Refusal::BadBlock);
         }
@@ -409,7 +409,7 @@ impl Resyncs {
         let token = self.token(key, Purpose::Apply(extent));
         let Some(resync) = self.attempts.get_mut(&key) else { return };
         resync.bytes_moved += payload.len() as u64;
-        let pull = store::event::Pull {
+        let pull = store::event::FetchedExtent {
             token,
             attempt: key.number,
             epoch: resync.attempt.epoch,
@@ -418,10 +418,10 @@ impl Resyncs {
             chunk: resync.attempt.chunk,
             extent,
             generation: resync.steps[resync.step].into,
-            after: resync.steps[resync.step].after,
+            previous_view: resync.steps[resync.step].after,
             version: runs.iter().map(|r| r.version).max().unwrap_or(Version::ZERO),
             runs,
-            sums,
+            checksums,
             payload,
         };
         self.out.push_back(Output::Apply { drive: resync.attempt.target.drive, pull: Box::new(pull) });
@@ -466,7 +466,7 @@ impl Resyncs {
         let bytes_left = (extents * EXTENT) as u64;
         self.reply_to_session(
             key,
-            Reply::Progress { number: key.number, bytes_done, bytes_left, bytes_moved },
+            Reply::ResyncProgress { number: key.number, bytes_done, bytes_left, bytes_moved },
         );
     }
     /// Starts as many reads as the throttle allows, round-robin across attempts, and advances attempts whose
@@ -497,7 +497,7 @@ impl Resyncs {
         }
         for (key, extent, view, process) in reads {
             let range = BlockRange::new(extent * BLOCKS_PER_EXTENT, BLOCKS_PER_EXTENT);
-            let read = Request::Read { view, range, media: false, source_process: Some(process) };
+            let read = Request::Read { view, range, bypass_cache: false, source_process: Some(process) };
             self.request(key, Purpose::Read(extent), read);
         }
         for key in finished {
@@ -517,12 +517,15 @@ impl Resyncs {
         if self.in_flight < WINDOW && self.attempts.values().any(has_queued) {
             self.throttle.next_wake(self.in_flight)
         } else {
-            Time::FAR
+            Time::NEVER
         }
     }
     fn finish(&mut self, key: AttemptKey) {
         let Some(resync) = self.attempts.get(&key) else { return };
-        self.reply_to_session(key, Reply::Pulled { number: key.number, bytes_moved: resync.bytes_moved });
+        self.reply_to_session(
+            key,
+            Reply::ResyncFetched { number: key.number, bytes_moved: resync.bytes_moved },
+        );
         self.remove(key);
     }
 }

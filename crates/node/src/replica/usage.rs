@@ -7,10 +7,10 @@ use super::Drives;
 use crate::metad::MetadClient;
 use crate::outbox::Outbox;
 use proto::control::MetaRequest;
-use proto::space::{Measure, MeasureId, Measured, MeasuredReplica, Sums};
+use proto::space::{MeasureId, MeasureRequest, MeasureResult, MeasuredReplica, UsageTotals};
 use proto::{NodeId, Span, Time};
 use std::collections::VecDeque;
-use store::Tally;
+use store::UsageCounter;
 
 /// The number of physical extents examined in one slice, which takes about 100 µs.
 const SLICE_EXTENTS: usize = 1024;
@@ -23,15 +23,15 @@ const QUEUE_MAX: usize = 64;
 
 /// A measurement request and its progress.
 struct Scan {
-    request: Measure,
+    request: MeasureRequest,
     /// The index in `request.replicas` of the replica being scanned.
     replica: usize,
     /// The extent of that replica at which the scan continues.
     next_extent: u32,
     /// The usage of the current replica so far.
-    tally: Tally,
+    tally: UsageCounter,
     /// The usage of the completed replicas.
-    totals: Sums,
+    totals: UsageTotals,
 }
 
 impl Scan {
@@ -40,22 +40,22 @@ impl Scan {
     fn advance(&mut self, drives: &Drives, replica: MeasuredReplica, budget: &mut usize) {
         let key = (self.request.branch, replica.chunk, replica.incarnation);
         let store = drives.serving_store(replica.drive);
-        match store.map(|store| store.tally(key, self.next_extent, budget, &mut self.tally)) {
+        match store.map(|store| store.count_usage(key, self.next_extent, budget, &mut self.tally)) {
             Some(Ok(Some(next_extent))) => {
                 self.next_extent = next_extent;
                 return;
             }
             Some(Ok(None)) => {
                 let usage = self.take_tally().usage();
-                self.totals.put(&usage, replica.views);
+                self.totals.add_replica(&usage, replica.count_views);
             }
             Some(Err(_)) | None => drop(self.take_tally()),
         }
         (self.replica, self.next_extent) = (self.replica + 1, 0);
     }
 
-    fn take_tally(&mut self) -> Tally {
-        std::mem::replace(&mut self.tally, Tally::new(&self.request.kept, self.request.named))
+    fn take_tally(&mut self) -> UsageCounter {
+        std::mem::replace(&mut self.tally, UsageCounter::new(&self.request.retained, self.request.has_volume))
     }
 }
 
@@ -68,19 +68,25 @@ pub(crate) struct UsageScans {
 
 impl UsageScans {
     pub fn next_wake(&self) -> Time {
-        if self.queue.is_empty() { Time::FAR } else { self.next_slice_at }
+        if self.queue.is_empty() { Time::NEVER } else { self.next_slice_at }
     }
 
     /// Queues a scan unless it is queued already. If metad has restarted the measurement, the scans from its
     /// earlier start are dropped.
-    pub fn enqueue(&mut self, request: Measure) {
-        let MeasureId { request: id, begun: started_at, .. } = request.id;
-        self.queue.retain(|scan| scan.request.id.request != id || scan.request.id.begun >= started_at);
+    pub fn enqueue(&mut self, request: MeasureRequest) {
+        let MeasureId { request: id, started_at, .. } = request.id;
+        self.queue.retain(|scan| scan.request.id.request != id || scan.request.id.started_at >= started_at);
         if self.queue.len() == QUEUE_MAX || self.queue.iter().any(|scan| scan.request.id == request.id) {
             return;
         }
-        let tally = Tally::new(&request.kept, request.named);
-        self.queue.push_back(Scan { request, replica: 0, next_extent: 0, tally, totals: Sums::default() });
+        let tally = UsageCounter::new(&request.retained, request.has_volume);
+        self.queue.push_back(Scan {
+            request,
+            replica: 0,
+            next_extent: 0,
+            tally,
+            totals: UsageTotals::default(),
+        });
     }
 
     /// Runs one slice if it is due, and reports the result if the scan completes.
@@ -105,7 +111,7 @@ impl UsageScans {
             budget = budget.saturating_sub(REPLICA_COST);
             scan.advance(drives, replica, &mut budget);
         }
-        let measured = Measured { id: scan.request.id, sums: scan.totals };
+        let measured = MeasureResult { id: scan.request.id, totals: scan.totals };
         metad.notify(outbox, MetaRequest::Measured { node, measured });
     }
 }

@@ -27,7 +27,8 @@ fn initial_session_of_a_branch_is_started_only_once() {
     wait_created(&mut cluster, branch, 1);
     assert!(cluster.metad.is_healthy(branch) && cluster.metad.holder(branch).is_none());
     assert_eq!(cluster.metad.branch(branch).epoch, Epoch(1), "the node requested no other session");
-    let update = cluster.seen.updates.iter().find(|update| matches!(update, WatchUpdate::Opened(_))).unwrap();
+    let update =
+        cluster.seen.updates.iter().find(|update| matches!(update, WatchUpdate::SessionCreated(_))).unwrap();
     cluster.inject(1, Event::Watch(update.clone()));
     let restarted = cluster.run_until(Span::secs(1), |cluster| cluster.node(1).session(branch).is_some());
     assert!(!restarted, "a duplicate from another leader is ignored");
@@ -144,7 +145,7 @@ fn open_export_never_gets_a_new_volume_of_the_same_name() {
     cluster.close(1, 1);
     cluster.run(Span::millis(10));
     assert!(
-        matches!(cluster.execute(1, 1, GuestOp::Flush, Span::secs(1)), Err(GuestError::Gone)),
+        matches!(cluster.execute(1, 1, GuestOp::Flush, Span::secs(1)), Err(GuestError::SessionClosed)),
         "the export was closed"
     );
 }
@@ -225,7 +226,7 @@ fn blocked_writes_of_a_disconnected_client_are_resolved_by_a_new_session() {
     cluster.request_open(1, 3, "v");
     cluster.run(Span::secs(5));
     assert!(
-        matches!(cluster.result(1, write), Some(Err(GuestError::Gone))),
+        matches!(cluster.result(1, write), Some(Err(GuestError::SessionClosed))),
         "the write's session was abandoned"
     );
     cluster.start(2);
@@ -255,8 +256,11 @@ fn update_that_overtakes_the_attach_response_is_not_lost() {
 fn decisions_of_a_lost_metad_are_refused_after_the_inventory_report() {
     let request_inventory = |cluster: &mut Cluster| {
         for node in 2..=3 {
-            let from = Epoch(1 << 26);
-            cluster.inject(node, Event::Watch(WatchUpdate::Tell { drives: vec![drive_of(node)], from }));
+            let min_epoch = Epoch(1 << 26);
+            cluster.inject(
+                node,
+                Event::Watch(WatchUpdate::ReportInventory { drives: vec![drive_of(node)], min_epoch }),
+            );
         }
     };
     // The running guest continues, but no new session can fence the drives.
@@ -292,10 +296,13 @@ fn watermarks_of_older_sessions_are_ignored_after_the_inventory_report() {
     cluster.open(1, 1, "v");
     let watermarks = |cluster: &Cluster, node: u32| {
         let stored = cluster.node(node).stores().find_map(|(_, store)| store.branch(branch));
-        stored.expect("the node has a replica").marks
+        stored.expect("the node has a replica").watermarks
     };
     cluster.write(1, 1, 0, &[1; 4096]);
-    cluster.inject(3, Event::Watch(WatchUpdate::Tell { drives: vec![drive_of(3)], from: Epoch(1 << 26) }));
+    cluster.inject(
+        3,
+        Event::Watch(WatchUpdate::ReportInventory { drives: vec![drive_of(3)], min_epoch: Epoch(1 << 26) }),
+    );
     let before = watermarks(&cluster, 3);
     for i in 0..5 {
         cluster.write(1, 1, 4096 * i, &[2; 4096]);

@@ -156,5 +156,5 @@ fn read_from_a_lost_parent_blocks_until_shutdown() {
     assert!(cluster.result(5, ticket).is_none(), "the request must block rather than see zeroes");
     cluster.inject(5, Event::Shutdown);
     cluster.wait_for(Span::secs(20), |cluster| cluster.seen.stopped.contains(&NodeId(5)));
-    assert!(matches!(cluster.result(5, ticket), None | Some(Err(GuestError::Gone))));
+    assert!(matches!(cluster.result(5, ticket), None | Some(Err(GuestError::SessionClosed))));
 }

@@ -1,7 +1,7 @@
 //! Bad blocks: detection by scrub and verification, repair, and reports to metad.
 
 use super::*;
-use proto::control::Rot;
+use proto::control::Corruption;
 
 #[test]
 fn scrub_finds_bad_blocks_which_are_repaired_and_reported() {
@@ -11,30 +11,30 @@ fn scrub_finds_bad_blocks_which_are_repaired_and_reported() {
     load.run(&mut cluster, Span::millis(400));
     load.drain(&mut cluster);
     let data_offsets = |cluster: &Cluster| {
-        (0..300).filter_map(|b| cluster.store(3).home_offset(branch, ChunkIndex(0), b)).collect::<Vec<u64>>()
+        (0..300).filter_map(|b| cluster.store(3).data_offset(branch, ChunkIndex(0), b)).collect::<Vec<u64>>()
     };
     // Wait for writeback, because only the data zone is corrupted here.
     cluster.wait_for(Span::secs(60), |cluster| data_offsets(cluster).len() > 3);
     let corrupted: Vec<u64> = data_offsets(&cluster)[..3].to_vec();
     for offset in &corrupted {
-        cluster.host(3).media[0].rot(*offset, 5);
+        cluster.host(3).media[0].flip_bit(*offset, 5);
     }
-    let counters = |cluster: &Cluster| cluster.node(3).drive_views()[0].rot;
+    let counters = |cluster: &Cluster| cluster.node(3).drive_views()[0].corruption;
     cluster.run(Span::secs(20));
-    assert_eq!(counters(&cluster).found, 0, "the default scrub is too slow to find the blocks yet");
+    assert_eq!(counters(&cluster).found_blocks, 0, "the default scrub is too slow to find the blocks yet");
     cluster.metad.apply(Op::SettingSet { setting: meta::Setting::Scrub(10_000) });
-    cluster.wait_for(Span::secs(15), |cluster| counters(cluster).mended == 3);
+    cluster.wait_for(Span::secs(15), |cluster| counters(cluster).repaired_blocks == 3);
     cluster.run(Span::secs(5));
-    assert_eq!((counters(&cluster).bad, counters(&cluster).found), (0, 3));
+    assert_eq!((counters(&cluster).bad_blocks, counters(&cluster).found_blocks), (0, 3));
     let mut totals = (0, 0);
     for request in cluster.metad.accepted() {
-        let MetaRequest::Rot { branch: reported, rot: report, .. } = *request else { continue };
-        let Rot::Drive { drive, found, mended: repaired } = report else { panic!("{report:?}") };
+        let MetaRequest::Corruption { branch: reported, corruption: report, .. } = *request else { continue };
+        let Corruption::Drive { drive, found, repaired } = report else { panic!("{report:?}") };
         assert_eq!((reported, drive), (branch, drive_of(3)));
         totals = (totals.0 + found, totals.1 + repaired);
     }
     assert_eq!(totals, (3, 3));
-    assert_eq!(cluster.node(3).drives()[0].damage, []);
+    assert_eq!(cluster.node(3).drives()[0].bad_blocks, []);
 }
 
 #[test]
@@ -45,32 +45,33 @@ fn verification_reads_all_replicas_and_finds_corruption() {
     load.run(&mut cluster, Span::millis(400));
     load.drain(&mut cluster);
     let data_offset = |cluster: &Cluster| {
-        (0..300).find_map(|block| cluster.store(3).home_offset(branch, ChunkIndex(0), block))
+        (0..300).find_map(|block| cluster.store(3).data_offset(branch, ChunkIndex(0), block))
     };
     // Wait for writeback, because only the data zone is corrupted here.
     cluster.wait_for(Span::secs(60), |cluster| data_offset(cluster).is_some());
     for (request, corrupt) in [(1, false), (2, true)] {
         if corrupt {
             let offset = data_offset(&cluster).unwrap();
-            cluster.host(3).media[0].rot(offset, 5);
+            cluster.host(3).media[0].flip_bit(offset, 5);
             // The idle session would now close during the verification. It must stay open without
             // spinning.
             cluster.close(1, 1);
-            cluster.run(Span(CLOSE_AFTER.0 - 20_000));
+            cluster.run(Span(IDLE_CLOSE_DELAY.0 - 20_000));
         }
         let request = proto::RequestId(request);
         cluster.inject(1, Event::Watch(WatchUpdate::Verify { branch, request }));
         let iterations = cluster.seen.iterations;
-        cluster
-            .wait_for(Span::secs(10), |cluster| cluster.node(1).verify(request).is_some_and(|v| v.finished));
+        cluster.wait_for(Span::secs(10), |cluster| {
+            cluster.node(1).verification(request).is_some_and(|v| v.finished)
+        });
         assert!(
             cluster.seen.iterations - iterations < 500,
             "{} iterations",
             cluster.seen.iterations - iterations
         );
-        let state = cluster.node(1).verify(request).unwrap();
-        assert_eq!((state.done, state.error), (1 << 24, None));
-        assert_eq!(state.differing.len(), usize::from(corrupt), "{state:?}");
+        let state = cluster.node(1).verification(request).unwrap();
+        assert_eq!((state.verified_bytes, state.error), (1 << 24, None));
+        assert_eq!(state.mismatch_offsets.len(), usize::from(corrupt), "{state:?}");
     }
 }
 
@@ -97,7 +98,7 @@ fn lose_one_block(snapshot: bool) {
     cluster.kill(3);
     // Node 3 misses this write to block 5, but still has a good copy of block 6.
     write(&mut cluster, 5, 2);
-    let data_offset = |cluster: &Cluster, block| cluster.store(1).home_offset(branch, ChunkIndex(0), block);
+    let data_offset = |cluster: &Cluster, block| cluster.store(1).data_offset(branch, ChunkIndex(0), block);
     // Wait for writeback, because only the data zone is corrupted here.
     cluster.wait_for(Span::secs(60), |cluster| {
         data_offset(cluster, 5).is_some() && data_offset(cluster, 6).is_some()
@@ -107,7 +108,7 @@ fn lose_one_block(snapshot: bool) {
     cluster.wait_for(Span::secs(20), |cluster| in_sync(cluster) == 1);
     for block in [5, 6] {
         let offset = data_offset(&cluster, block).unwrap();
-        cluster.host(1).media[0].rot(offset, 5);
+        cluster.host(1).media[0].flip_bit(offset, 5);
     }
     cluster.start(3);
     cluster.wait_for(Span::secs(30), |cluster| in_sync(cluster) == 2);

@@ -22,34 +22,33 @@ fn retention_list_waits_for_the_drive_to_be_mounted_and_is_reported() {
     let (mut cluster, branch) = with_volume(1);
     cluster.run(Span::secs(1));
     // These lists are newer than any that metad sends in this test.
-    let list_index = |index: u64| proto::ListIndex(1000 + index);
-    let list = |index, retained: &[u32]| proto::KeepList {
+    let list_index = |index: u64| proto::CommitIndex(1000 + index);
+    let list = |index, retained: &[u32]| proto::RetentionList {
         branch,
         index: list_index(index),
-        placed: proto::Incarnation(u64::MAX),
-        open: Generation(3),
+        last_incarnation: proto::Incarnation(u64::MAX),
+        first_unsealed: Generation(3),
         head: Generation(3),
-        named: true,
-        kept: retained.iter().map(|g| Generation(*g)).collect(),
-        behind: Vec::new(),
+        has_volume: true,
+        retained: retained.iter().map(|g| Generation(*g)).collect(),
+        incomplete: Vec::new(),
     };
     let drive = drive_of(3);
     cluster.kill(3);
     cluster.start(3);
     // Only the newest of the deferred lists is applied.
     for (index, retained) in [(8, &[1, 2][..]), (9, &[1]), (7, &[2])] {
-        cluster.inject(3, Event::Watch(WatchUpdate::Keep { drive, lists: vec![list(index, retained)] }));
+        cluster.inject(3, Event::Watch(WatchUpdate::Retention { drive, lists: vec![list(index, retained)] }));
     }
     let reported = |cluster: &Cluster, index| {
-        cluster
-            .metad
-            .accepted()
-            .any(|request| *request == MetaRequest::Kept { drive, branch, index: list_index(index) })
+        cluster.metad.accepted().any(|request| {
+            *request == MetaRequest::RetentionStored { drive, branch, index: list_index(index) }
+        })
     };
     cluster.wait_for(Span::secs(3), |cluster| reported(cluster, 9));
-    let serves = |g| cluster.store(3).serves(branch, ChunkIndex(0), Generation(g));
+    let serves = |g| cluster.store(3).serves_snapshot(branch, ChunkIndex(0), Generation(g));
     assert_eq!([serves(1), serves(2)], [true, false]);
-    cluster.inject(3, Event::Watch(WatchUpdate::Keep { drive, lists: vec![list(10, &[])] }));
+    cluster.inject(3, Event::Watch(WatchUpdate::Retention { drive, lists: vec![list(10, &[])] }));
     cluster.wait_for(Span::secs(3), |cluster| reported(cluster, 10));
     assert!(!reported(&cluster, 8) && !reported(&cluster, 7));
 }
@@ -76,13 +75,16 @@ fn failed_drive_added_again_waits_for_confirmation() {
     // The boot id is unchanged, but the failure may have lost unflushed writes, so the drive waits for
     // metad.
     cluster.metad.set_leader(false);
-    cluster.host(3).media[0].mend();
+    cluster.host(3).media[0].restore_io();
     cluster.add_drive(3, HANDLE_STRIDE);
     cluster.wait_for(Span::secs(2), |cluster| {
-        drive_state(cluster, 3, HANDLE_STRIDE) != Some(DriveState::Opening)
+        drive_state(cluster, 3, HANDLE_STRIDE) != Some(DriveState::Mounting)
     });
     load.run(&mut cluster, Span::secs(2));
-    assert_eq!(drive_state(&cluster, 3, HANDLE_STRIDE), Some(DriveState::Confirming { refused: None }));
+    assert_eq!(
+        drive_state(&cluster, 3, HANDLE_STRIDE),
+        Some(DriveState::AwaitingConfirmation { refusal: None })
+    );
     assert_eq!(drive_state(&cluster, 3, 0), Some(DriveState::Closed));
     assert_eq!(cluster.node(3).drives().len(), 1, "the drive is reported once");
     cluster.metad.set_leader(true);
@@ -105,7 +107,7 @@ fn disk_unplugged_between_two_processes_waits_for_confirmation() {
     cluster.host(3).disk_sequence = 7;
     cluster.start(3);
     cluster.run(Span::secs(2));
-    assert_eq!(drive_state(&cluster, 3, 0), Some(DriveState::Confirming { refused: None }));
+    assert_eq!(drive_state(&cluster, 3, 0), Some(DriveState::AwaitingConfirmation { refusal: None }));
     cluster.metad.set_leader(true);
     cluster.wait_for(Span::secs(3), |cluster| drive_state(cluster, 3, 0) == Some(DriveState::Serving));
 }
@@ -127,10 +129,10 @@ fn drive_that_failed_under_the_previous_process_waits_for_confirmation() {
     let failed = |cluster: &Cluster| matches!(drive_state(cluster, 3, 0), Some(DriveState::Failed(_)));
     cluster.wait_for(Span::secs(5), failed);
     cluster.kill(3);
-    cluster.host(3).media[0].mend();
+    cluster.host(3).media[0].restore_io();
     cluster.start(3);
     cluster.run(Span::secs(2));
-    assert_eq!(drive_state(&cluster, 3, 0), Some(DriveState::Confirming { refused: None }));
+    assert_eq!(drive_state(&cluster, 3, 0), Some(DriveState::AwaitingConfirmation { refusal: None }));
     cluster.metad.set_leader(true);
     cluster.wait_for(Span::secs(3), |cluster| drive_state(cluster, 3, 0) == Some(DriveState::Serving));
 }
@@ -147,7 +149,7 @@ fn retries_to_mount_a_drive_reuse_its_slot() {
         assert_eq!(cluster.node(2).drive_views().len(), 1, "retries leave no entries behind");
     }
     assert_eq!(cluster.seen.drive_failures.len(), 5);
-    cluster.host(2).media[0].mend();
+    cluster.host(2).media[0].restore_io();
     cluster.add_drive(2, 5 * HANDLE_STRIDE);
     cluster.run(Span::secs(1));
     assert_eq!(drive_state(&cluster, 2, 5 * HANDLE_STRIDE), Some(DriveState::Serving));
@@ -165,7 +167,7 @@ fn copy_of_a_mounted_drive_is_refused() {
     cluster.host(2).expects_drive_failure = true;
     cluster.add_drive(2, HANDLE_STRIDE + 1);
     load.run(&mut cluster, Span::secs(1));
-    assert_eq!(drive_state(&cluster, 2, HANDLE_STRIDE + 1), Some(DriveState::Failed(Failure::Twin)));
+    assert_eq!(drive_state(&cluster, 2, HANDLE_STRIDE + 1), Some(DriveState::Failed(Failure::DuplicateId)));
     assert_eq!(drive_state(&cluster, 2, 0), Some(DriveState::Serving));
     assert_eq!(cluster.node(2).drives().len(), 1, "only one of the two is reported");
     load.drain(&mut cluster);
@@ -179,20 +181,20 @@ fn unknown_drive_is_logged_once_and_a_rolled_back_drive_never_serves() {
     cluster.metad.add_drive(1);
     cluster.metad.add_drive(3);
     // metad records a mount that is missing from the history on the drive of node 3.
-    cluster.metad.apply(Op::DriveOpened {
+    cluster.metad.apply(Op::DriveMounted {
         node: NodeId(3),
         drive: drive_of(3),
-        openings: vec![proto::OpenId(u64::MAX)],
+        mounts: vec![proto::MountId(u64::MAX)],
         capacity: 96 << 20,
         path: String::new(),
         orphans: vec![],
         unknown: 0,
     });
     cluster.run(Span::secs(20));
-    let refused = Some(MetaRefusal::UnknownDrive);
-    assert_eq!(drive_state(&cluster, 2, 0), Some(DriveState::Confirming { refused }));
-    assert_eq!(drive_state(&cluster, 3, 0), Some(DriveState::Stranger));
-    assert_eq!(cluster.count_notices(|notice| matches!(notice, Notice::NotConfirmed { .. })), 1);
+    let refusal = Some(MetaRefusal::UnknownDrive);
+    assert_eq!(drive_state(&cluster, 2, 0), Some(DriveState::AwaitingConfirmation { refusal }));
+    assert_eq!(drive_state(&cluster, 3, 0), Some(DriveState::RolledBack));
+    assert_eq!(cluster.count_notices(|notice| matches!(notice, Notice::DriveNotConfirmed { .. })), 1);
     assert!(!cluster.node(3).drives()[0].serving && !cluster.node(2).drives()[0].serving);
     let since = cluster.node(2).drive_views()[0].since;
     assert!(cluster.now.since(since) > Span::secs(15), "retries do not reset the time of the state change");

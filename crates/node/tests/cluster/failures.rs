@@ -188,7 +188,7 @@ fn invalid_input_closes_only_its_own_connection() {
             process: proto::ProcessNumber(1),
         };
         let mut bytes = vec![];
-        proto::frame::encode_hello(&mut bytes, &me.dial(NodeId(to), proto::ConnNumber(1)));
+        proto::frame::encode_hello(&mut bytes, &me.initiate(NodeId(to), proto::ConnectionNumber(1)));
         bytes
     };
     let mut ping = vec![];

@@ -20,7 +20,7 @@ use meta::{Branch, Op};
 use node::event::Notice;
 use node::{DriveState, Event, ExportError};
 use proto::control::{MetaRefusal, MetaRequest, WatchUpdate};
-use proto::limits::CLOSE_AFTER;
+use proto::limits::IDLE_CLOSE_DELAY;
 use proto::message::{BlockState, View};
 use proto::{BranchId, ChunkIndex, Epoch, ExportId, Generation, NodeId, Span};
 use rand::{Rng, SeedableRng};

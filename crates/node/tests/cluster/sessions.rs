@@ -24,7 +24,7 @@ fn attached_volume_is_refused_elsewhere_unless_forced() {
     cluster.request_open(2, 2, "v");
     cluster.wait_for(Span::secs(5), |cluster| cluster.is_refused(2));
     assert!(
-        matches!(&cluster.seen.refused[&ExportId(2)], ExportError::Held { holder, .. } if holder == "n1")
+        matches!(&cluster.seen.refused[&ExportId(2)], ExportError::AttachedElsewhere { holder, .. } if holder == "n1")
     );
     load.collect(&cluster);
     load.run(&mut cluster, Span::millis(300));
@@ -65,7 +65,7 @@ fn exports_share_a_session_that_closes_soon_after_the_last_one() {
     cluster.run(Span::secs(3));
     assert!(cluster.node(1).session(branch).is_some());
     cluster.close(1, 2);
-    cluster.run(Span(CLOSE_AFTER.0 - 10_000));
+    cluster.run(Span(IDLE_CLOSE_DELAY.0 - 10_000));
     assert!(cluster.node(1).session(branch).is_some());
     cluster.wait_for(Span::millis(50), |cluster| cluster.node(1).session(branch).is_none());
     cluster.run(Span::millis(10));
@@ -98,7 +98,7 @@ fn io_continues_without_metad_but_new_exports_are_refused() {
     cluster.request_open(2, 2, "v");
     let refused = cluster.run_until(Span::secs(7), |cluster| cluster.is_refused(2));
     assert!(
-        refused && cluster.seen.refused[&ExportId(2)] == ExportError::NoMetad,
+        refused && cluster.seen.refused[&ExportId(2)] == ExportError::MetadUnavailable,
         "{:?}",
         cluster.seen.refused
     );
@@ -137,7 +137,11 @@ fn takeover_waits_for_the_lease_of_an_unresponsive_holder() {
     cluster.request_open(2, 2, "v");
     cluster.wait_for(Span::secs(6), |cluster| cluster.is_open(2));
     let waited = cluster.now.since(last);
-    assert!(waited >= proto::limits::LEASE_WAIT, "opened {} ms after the last grant", waited.as_millis());
+    assert!(
+        waited >= proto::limits::LEASE_EXPIRY_WAIT,
+        "opened {} ms after the last grant",
+        waited.as_millis()
+    );
     assert_eq!(cluster.read(2, 2, 0, 4096), [1; 4096]);
     // When the old holder resumes, its export breaks.
     cluster.host(1).paused = false;
@@ -183,10 +187,10 @@ fn pending_attachment_is_listed_with_its_reason() {
     cluster.open(1, 1, "v");
     cluster.request_open(2, 2, "v");
     cluster.run(Span::secs(1));
-    let waiting = cluster.node(2).seats_attaching();
+    let waiting = cluster.node(2).pending_attachments();
     let [attachment] = &waiting[..] else { panic!("{waiting:?}") };
-    assert_eq!((&*attachment.volume, attachment.exports, attachment.requests), ("v", 1, 0));
+    assert_eq!((&*attachment.volume, attachment.exports, attachment.queued_requests), ("v", 1, 0));
     assert!(attachment.reason.contains("the volume is attached on node n1 (epoch "), "{}", attachment.reason);
     assert!(cluster.now.since(attachment.since) >= Span::millis(900));
-    assert!(cluster.node(1).seats_attaching().is_empty());
+    assert!(cluster.node(1).pending_attachments().is_empty());
 }

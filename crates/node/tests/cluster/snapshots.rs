@@ -38,7 +38,7 @@ fn snapshot_is_read_on_a_node_without_replicas_while_the_volume_is_written() {
     assert_eq!(cluster.read(4, 7, 4096, 8192), second);
     cluster.close(4, 7);
     cluster.run(Span::millis(50));
-    assert_eq!(cluster.node(4).seats_attaching().len(), 0);
+    assert_eq!(cluster.node(4).pending_attachments().len(), 0);
 }
 
 #[test]

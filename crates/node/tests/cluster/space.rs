@@ -2,12 +2,12 @@
 
 use super::*;
 use proto::message::{Usage, ViewUsage};
-use proto::space::{Measure, MeasureId, Measured, MeasuredReplica, Sums};
-use proto::{Generations, ListIndex, RequestId};
+use proto::space::{MeasureId, MeasureRequest, MeasureResult, MeasuredReplica, UsageTotals};
+use proto::{CommitIndex, Generations, RequestId};
 use std::collections::BTreeSet;
 
 /// Returns the scan results that metad has received, with their senders.
-fn results(cluster: &Cluster) -> Vec<(NodeId, &Measured)> {
+fn results(cluster: &Cluster) -> Vec<(NodeId, &MeasureResult)> {
     let log = cluster.metad.log.iter();
     log.filter_map(|(from, request, _)| match request {
         MetaRequest::Measured { measured, .. } => Some((*from, measured)),
@@ -24,32 +24,33 @@ fn scan_request(
     node: u32,
     part: u32,
     views: impl Fn(u32) -> bool,
-) -> Measure {
+) -> MeasureRequest {
     let of_chunk = |(chunk, configuration): (u32, &proto::Configuration)| {
-        let location = configuration.members.iter().find(|member| member.place.node == NodeId(node))?.place;
+        let location =
+            configuration.members.iter().find(|member| member.location.node == NodeId(node))?.location;
         Some(MeasuredReplica {
             drive: location.drive,
             chunk: ChunkIndex(chunk),
             incarnation: location.incarnation,
-            views: views(chunk),
+            count_views: views(chunk),
         })
     };
-    Measure {
-        id: MeasureId { request: RequestId(1), begun: ListIndex(9), part },
+    MeasureRequest {
+        id: MeasureId { request: RequestId(1), started_at: CommitIndex(9), part },
         branch,
-        kept: cluster.metad.state.kept(branch),
-        named: true,
+        retained: cluster.metad.state.retained(branch),
+        has_volume: true,
         replicas: (0..).zip(&cluster.metad.chunks(branch)).filter_map(of_chunk).collect(),
     }
 }
 
 /// Computes the expected result of a scan by looking at every block.
-fn count_by_block(cluster: &Cluster, node: u32, request: &Measure) -> Sums {
-    let mut sums = Sums::default();
+fn count_by_block(cluster: &Cluster, node: u32, request: &MeasureRequest) -> UsageTotals {
+    let mut sums = UsageTotals::default();
     for replica in &request.replicas {
         let store = cluster.store(node);
         let blocks = cluster.metad.branch(request.branch).geometry.chunk_blocks();
-        let views: Vec<View> = request.kept.iter().map(View::At).chain([View::Head]).collect();
+        let views: Vec<View> = request.retained.iter().map(View::At).chain([View::Head]).collect();
         let seen_by = |view: &View| -> BTreeSet<(u32, Generation)> {
             let extent_of =
                 |b: u32| (b / 16, store.generation(request.branch, replica.chunk, b, *view).unwrap());
@@ -59,26 +60,28 @@ fn count_by_block(cluster: &Cluster, node: u32, request: &Measure) -> Sums {
         let extents = store.extents(request.branch, replica.chunk);
         let references = |x: &(u32, Generation)| seen.iter().filter(|s| s.contains(x)).count();
         let mut usage = Usage { total: extents.len() as u64, ..Usage::default() };
-        usage.unseen = extents.iter().filter(|x| references(x) == 0).count() as u64;
+        usage.unreferenced = extents.iter().filter(|x| references(x) == 0).count() as u64;
         for (view, seen) in views.iter().zip(&seen) {
             let generation = if let View::At(g) = view { *g } else { Generation(0) };
             let exclusive = seen.iter().filter(|x| references(x) == 1).count() as u64;
-            let view_usage = ViewUsage { generation, seen: seen.len() as u64, exclusive };
+            let view_usage = ViewUsage { generation, referenced: seen.len() as u64, exclusive };
             if *view == View::Head { usage.head = view_usage } else { usage.views.push(view_usage) }
         }
-        sums.put(&usage, replica.views);
+        sums.add_replica(&usage, replica.count_views);
     }
     sums
 }
 
 /// Sends a scan request to a node and waits for the result.
-fn measure(cluster: &mut Cluster, node: u32, request: &Measure) -> Sums {
+fn measure(cluster: &mut Cluster, node: u32, request: &MeasureRequest) -> UsageTotals {
     cluster.metad.log.clear();
     cluster.inject(node, Event::Watch(WatchUpdate::Measure(request.clone())));
     cluster.wait_for(Span::secs(5), |cluster| !results(cluster).is_empty());
-    let [(from, Measured { id, sums })] = results(cluster)[..] else { panic!("expected exactly one result") };
+    let [(from, MeasureResult { id, totals })] = results(cluster)[..] else {
+        panic!("expected exactly one result")
+    };
     assert_eq!((from, *id), (NodeId(node), request.id));
-    sums.clone()
+    totals.clone()
 }
 
 #[test]
@@ -113,21 +116,22 @@ fn scan_matches_a_block_by_block_count() {
                 // So few extents fit in one slice, so none were merged or freed during the scan.
                 let expected = count_by_block(&cluster, node, &request);
                 let non_empty_views: Vec<ViewUsage> =
-                    expected.views.views.iter().filter(|v| v.seen > 0).copied().collect();
+                    expected.views.views.iter().filter(|v| v.referenced > 0).copied().collect();
                 assert_eq!(sums.views.views, non_empty_views);
-                assert_eq!(Sums { views: expected.views.clone(), ..sums.clone() }, expected);
+                assert_eq!(UsageTotals { views: expected.views.clone(), ..sums.clone() }, expected);
                 assert_eq!(sums.views.head, expected.views.head);
                 assert_eq!((sums.replicas, sums.chunks), (2, u32::from(node < 3)));
-                assert!(round == 0 || sums.taken > 0);
-                assert!(part == 1 || sums.unseen == 0, "unreferenced extents have been freed");
+                assert!(round == 0 || sums.allocated > 0);
+                assert!(part == 1 || sums.unreferenced == 0, "unreferenced extents have been freed");
             }
         }
     }
     // The scan uses the views in the request, not the drive's own retention list.
-    let request = Measure { kept: Generations::new(), ..scan_request(&cluster, branch, 1, 3, |_| true) };
+    let request =
+        MeasureRequest { retained: Generations::new(), ..scan_request(&cluster, branch, 1, 3, |_| true) };
     let sums = measure(&mut cluster, 1, &request);
     assert_eq!(sums, count_by_block(&cluster, 1, &request));
-    assert!(sums.unseen > 0 && sums.views.views.is_empty());
+    assert!(sums.unreferenced > 0 && sums.views.views.is_empty());
 }
 
 #[test]
@@ -137,13 +141,13 @@ fn scan_runs_in_slices_and_skips_missing_replicas() {
     cluster.write(1, 1, 0, &pattern(1, 1 << 20));
     let local = scan_request(&cluster, branch, 1, 1, |_| true);
     let once = measure(&mut cluster, 1, &local);
-    assert_eq!((once.replicas, once.taken, once.views.head.exclusive), (1, 16, 16));
+    assert_eq!((once.replicas, once.allocated, once.views.head.exclusive), (1, 16, 16));
     // List enough replicas to need many slices, including replaced ones and some on an unknown drive.
     let replica = local.replicas[0];
     let replaced = MeasuredReplica { incarnation: proto::Incarnation(99), ..replica };
     let unknown_drive = MeasuredReplica { drive: proto::DriveId(77), ..replica };
     let replicas = [replica, replaced, unknown_drive, replica].repeat(100);
-    let many = Measure { id: MeasureId { part: 2, ..local.id }, replicas, ..local.clone() };
+    let many = MeasureRequest { id: MeasureId { part: 2, ..local.id }, replicas, ..local.clone() };
     let (started, iterations) = (cluster.now, cluster.seen.iterations);
     cluster.metad.log.clear();
     for _ in 0..3 {
@@ -159,13 +163,13 @@ fn scan_runs_in_slices_and_skips_missing_replicas() {
         "{} iterations",
         cluster.seen.iterations - iterations
     );
-    let sums = results(&cluster)[0].1.sums.clone();
-    assert_eq!((sums.replicas, sums.chunks, sums.taken), (200, 200, 3200));
+    let sums = results(&cluster)[0].1.totals.clone();
+    assert_eq!((sums.replicas, sums.chunks, sums.allocated), (200, 200, 3200));
     cluster.run(Span::millis(50));
     assert_eq!(results(&cluster).len(), 1, "duplicates of a queued request are ignored");
     // A restarted measurement replaces the earlier one, and a completed request can be repeated.
     cluster.metad.log.clear();
-    let later = Measure { id: MeasureId { begun: ListIndex(10), ..local.id }, ..local.clone() };
+    let later = MeasureRequest { id: MeasureId { started_at: CommitIndex(10), ..local.id }, ..local.clone() };
     cluster.inject(1, Event::Watch(WatchUpdate::Measure(many.clone())));
     cluster.inject(1, Event::Watch(WatchUpdate::Measure(later.clone())));
     cluster.run(Span::millis(100));
@@ -176,5 +180,5 @@ fn scan_runs_in_slices_and_skips_missing_replicas() {
     cluster.write(1, 1, 0, &pattern(3, 4096));
     cluster.run(Span::secs(3));
     let sums = measure(&mut cluster, 1, &local);
-    assert_eq!(sums, Sums::default());
+    assert_eq!(sums, UsageTotals::default());
 }

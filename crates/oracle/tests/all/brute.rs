@@ -43,12 +43,12 @@ fn first_conflict(ops: &[Op]) -> Option<Stamp> {
         let op = ops[i];
         let verdict = match (is_invocation, op.write) {
             (true, true) => {
-                r.asked(op.value, op.invoked, NEVER);
+                r.write_invoked(op.value, op.invoked, NEVER);
                 Ok(())
             }
             (true, false) => Ok(()),
-            (false, true) => r.acknowledged(op.invoked, t),
-            (false, false) => r.returned(op.value, op.invoked, t),
+            (false, true) => r.write_acknowledged(op.invoked, t),
+            (false, false) => r.read_returned(op.value, op.invoked, t),
         };
         if verdict.is_err() {
             return Some(t);

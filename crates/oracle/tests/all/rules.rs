@@ -1,7 +1,7 @@
 //! Tests each rule of the checker with a short hand-written history.
 
 use oracle::history::Span;
-use oracle::{Entry, History, Judge, OpId, OpKind, Outcome, Rule, VolumeNumber};
+use oracle::{Checker, Entry, History, OpId, OpKind, Outcome, Rule, VolumeNumber};
 
 const V: VolumeNumber = VolumeNumber(1);
 
@@ -10,11 +10,11 @@ struct Log(Vec<Entry>, u64);
 impl Log {
     fn invoke(&mut self, client: u32, kind: OpKind) -> OpId {
         self.1 += 1;
-        self.0.push(Entry::Ask { op: OpId(self.1), volume: V, client, kind });
+        self.0.push(Entry::Invoke { op: OpId(self.1), volume: V, client, kind });
         OpId(self.1)
     }
     fn complete(&mut self, op: OpId, outcome: Outcome) {
-        self.0.push(Entry::Answer { op, outcome });
+        self.0.push(Entry::Complete { op, outcome });
     }
     fn write(&mut self, client: u32, value: u64, fua: bool) {
         let op = self.invoke(client, OpKind::Write { span: Span { first: 7, count: 1 }, value, fua });
@@ -29,13 +29,13 @@ impl Log {
         self.complete(op, Outcome::Done);
     }
     fn attach(&mut self, client: u32) {
-        self.0.push(Entry::Serves { volume: V, client });
+        self.0.push(Entry::Attached { volume: V, client });
     }
     fn loss(&mut self) {
         self.0.push(Entry::LossPermitted { volume: V, span: Span { first: 0, count: 100 } });
     }
     fn violation(self) -> Option<Rule> {
-        Judge::whole(&History(self.0)).err().map(|v| v.rule)
+        Checker::check_history(&History(self.0)).err().map(|v| v.rule)
     }
 }
 fn attached_log() -> Log {
@@ -71,7 +71,7 @@ fn a_write_from_a_replaced_client_never_takes_effect() {
     log.attach(2);
     let op = log.invoke(1, OpKind::Write { span: Span { first: 7, count: 1 }, value: 5, fua: false });
     log.read(2, 5);
-    log.complete(op, Outcome::Gone);
+    log.complete(op, Outcome::Unknown);
     assert_eq!(log.violation(), Some(Rule::Linearizable));
 }
 
@@ -162,7 +162,7 @@ fn block_status_is_checked_like_a_read() {
         let mut log = attached_log();
         log.write(1, 5, false);
         let op = log.invoke(1, OpKind::Read { span: Span { first: 6, count: 2 } });
-        log.complete(op, Outcome::Partly(status.clone()));
+        log.complete(op, Outcome::Partial(status.clone()));
         assert_eq!(log.violation().is_some(), bad, "{status:?}");
     }
 }
@@ -176,7 +176,7 @@ fn clone(value: Option<u64>) -> Log {
 }
 impl Log {
     fn inherit(&mut self, value: Option<u64>) {
-        self.0.push(Entry::Begins { volume: V, values: vec![(7, value)] });
+        self.0.push(Entry::InitialValues { volume: V, values: vec![(7, value)] });
     }
 }
 

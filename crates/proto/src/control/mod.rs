@@ -1,29 +1,29 @@
 //! The control-plane messages between a node and metad.
 //!
-//! A node sends [`MetaRequest`]s and receives [`MetaAnswer`]s, and metad pushes [`WatchUpdate`]s to it. All
+//! A node sends [`MetaRequest`]s and receives [`MetaResponse`]s, and metad pushes [`WatchUpdate`]s to it. All
 //! of them travel as postcard inside gRPC (`docs/internals/protocol.md`). The commands of `blockctl` are
 //! separate and are defined in the `meta` crate.
 //!
-//! Postcard encodes by position, so every change to the layout of these types must increment [`CONTROL`].
+//! Postcard encodes by position, so every change to the layout of these types must increment [`CONTROL_VERSION`].
 
-pub mod found;
+pub mod inventory;
 pub mod space;
 
 use crate::configuration::{Configuration, Member};
-use crate::found::FoundBranch;
 use crate::ids::{
-    BranchId, ChunkIndex, ConfigNumber, DriveId, Epoch, Generation, Incarnation, JobId, LogIndex, NodeId,
-    OpenId, ProcessNumber, RequestId, VolumeId,
+    BranchId, ChunkIndex, ConfigNumber, DriveId, Epoch, Generation, Incarnation, JobId, LogIndex, MountId,
+    NodeId, ProcessNumber, RequestId, VolumeId,
 };
-use crate::space::{Measure, Measured};
+use crate::inventory::BranchInventory;
+use crate::space::{MeasureRequest, MeasureResult};
 use crate::time::Span;
 use crate::units::Geometry;
-use crate::views::{BranchViews, KeepList, Level, ListIndex};
+use crate::views::{BranchViews, CommitIndex, Level, RetentionList};
 use serde::{Deserialize, Serialize};
 
 /// The version of the control-plane messages, whose encoding is not self-describing. blockd sends it when it
 /// registers, and metad refuses any other version.
-pub const CONTROL: u32 = 12;
+pub const CONTROL_VERSION: u32 = 12;
 
 /// The purpose of a session.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
@@ -48,9 +48,9 @@ pub enum VolumeRef {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum ChangeCause {
     /// The connection to the member was lost and did not come back in time.
-    Silent,
+    Disconnected,
     /// The member is connected but did not respond in time.
-    NoAnswer,
+    Timeout,
     /// The member reported an I/O error, a stopped drive or a refusal.
     Reported,
     /// The member's drive may have lost writes that it acknowledged but did not flush.
@@ -60,7 +60,7 @@ pub enum ChangeCause {
     /// The resync attempt with this number has finished, and the member becomes in-sync.
     Promoted(u64),
     /// A leaving member is no longer needed.
-    Left,
+    Removed,
     /// The session proposes the old members again, to settle a change whose outcome it does not know.
     Withdrawn,
 }
@@ -96,32 +96,32 @@ pub struct DriveStatus {
     /// The space used by data, in bytes.
     pub used: u64,
     /// The number of additional replicas that the drive can store records for.
-    pub replicas_left: u32,
+    pub free_replica_slots: u32,
     /// The device or file path, for display.
     pub path: String,
     /// Branches whose replicas on this drive may lack writes that were acknowledged but not flushed.
     pub in_doubt: Vec<BranchId>,
     /// The bad blocks that are currently on the drive, per branch.
-    pub damage: Vec<Damage>,
+    pub bad_blocks: Vec<BadBlockCount>,
     /// The progress of the current scrub pass, in percent.
-    pub scrubbed: u8,
+    pub scrub_percent: u8,
 }
 
 /// The current number of bad blocks of one branch on one drive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Damage {
+pub struct BadBlockCount {
     /// The affected branch.
     pub branch: BranchId,
     /// The number of bad blocks.
     pub blocks: u32,
     /// Whether metad should assign a session to repair the blocks, because none has been active since the
     /// drive last reported them.
-    pub wanted: bool,
+    pub needs_session: bool,
 }
 
 /// A report of corruption, for the event log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Rot {
+pub enum Corruption {
     /// Bad blocks on one drive since the previous report.
     Drive {
         /// The drive that had the bad blocks.
@@ -129,14 +129,14 @@ pub enum Rot {
         /// The number of bad blocks found.
         found: u64,
         /// The number of blocks repaired from other replicas.
-        mended: u64,
+        repaired: u64,
     },
     /// Blocks of which no replica has an intact copy.
-    Everywhere {
+    Unrecoverable {
         /// The number of such blocks.
         blocks: u64,
         /// The offset of the first one in the volume, in bytes.
-        first: u64,
+        first_offset: u64,
     },
 }
 
@@ -173,7 +173,7 @@ pub struct SessionStatus {
 
 /// A job that metad assigns to a session.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-pub struct JobOrder {
+pub struct JobAssignment {
     /// The job's ID.
     pub job: JobId,
     /// The operation to perform.
@@ -207,12 +207,12 @@ pub struct JobStatus {
     /// Bytes to process in total.
     pub total: u64,
     /// The reason why the job is blocked, if it is.
-    pub trouble: Option<JobTrouble>,
+    pub blocker: Option<JobBlocker>,
 }
 
 /// The reason why a job makes no progress. The session retries automatically.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum JobTrouble {
+pub enum JobBlocker {
     /// A drive has no free space.
     NoSpace,
     /// No replica of a parent has an intact copy of a block.
@@ -221,7 +221,7 @@ pub enum JobTrouble {
         offset: u64,
     },
     /// No replica of the parent's view is reachable.
-    Parent,
+    ParentUnavailable,
     /// A flatten cannot finish because a snapshot, and possibly older ones, still reads from the parent.
     Snapshot {
         /// The snapshot's generation.
@@ -242,7 +242,7 @@ pub enum SessionState {
 
 /// A replica that exists on a drive, as exchanged for garbage collection and recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-pub struct HeldReplica {
+pub struct StoredReplica {
     /// The replica's branch.
     pub branch: BranchId,
     /// The chunk's index within its branch.
@@ -267,11 +267,11 @@ pub enum MetaRequest {
         /// The state of the node's drives.
         drives: Vec<DriveStatus>,
         /// The peers that the node can reach over the data network.
-        reaches: Vec<NodeId>,
+        reachable: Vec<NodeId>,
         /// The state of the node's sessions.
         sessions: Vec<SessionStatus>,
     },
-    /// Starts a new session. The response is [`MetaAnswer::Attached`], or [`MetaAnswer::Elsewhere`] during a
+    /// Starts a new session. The response is [`MetaResponse::Attached`], or [`MetaResponse::RemoteSession`] during a
     /// live migration.
     ///
     /// metad caches refusals by request ID too. Retry with a new ID after a refusal, and with the same ID
@@ -291,9 +291,9 @@ pub enum MetaRequest {
         force: bool,
         /// If a connected guest continues, the epoch that it last used on this node. metad refuses the
         /// request if a guest on another node has attached since.
-        after: Option<Epoch>,
+        resume_epoch: Option<Epoch>,
     },
-    /// Ends a session. The response is [`MetaAnswer::Ok`].
+    /// Ends a session. The response is [`MetaResponse::Ok`].
     Detach {
         /// The branch that the message concerns.
         branch: BranchId,
@@ -303,7 +303,7 @@ pub enum MetaRequest {
         clean: bool,
     },
     /// Detaches cleanly in favour of another node, whose guest continues to use the disk. During a live
-    /// migration both nodes have the volume open. The response is [`MetaAnswer::Ok`].
+    /// migration both nodes have the volume open. The response is [`MetaResponse::Ok`].
     HandOver {
         /// The branch that the message concerns.
         branch: BranchId,
@@ -312,7 +312,7 @@ pub enum MetaRequest {
         /// The handover target.
         to: NodeId,
     },
-    /// Proposes configuration changes. The response is [`MetaAnswer::Configurations`], whether or not they
+    /// Proposes configuration changes. The response is [`MetaResponse::Configurations`], whether or not they
     /// were accepted.
     Propose {
         /// The branch that the message concerns.
@@ -322,7 +322,7 @@ pub enum MetaRequest {
         /// The proposals, one per chunk.
         changes: Vec<ChunkChange>,
     },
-    /// Requests current chunk configurations. The response is [`MetaAnswer::Configurations`].
+    /// Requests current chunk configurations. The response is [`MetaResponse::Configurations`].
     Chunks {
         /// The branch that the message concerns.
         branch: BranchId,
@@ -332,7 +332,7 @@ pub enum MetaRequest {
         chunks: Vec<ChunkIndex>,
     },
     /// Reports that the replica records of a new or grown volume are flushed. The response is
-    /// [`MetaAnswer::Created`].
+    /// [`MetaResponse::Created`].
     Created {
         /// The branch that the message concerns.
         branch: BranchId,
@@ -344,18 +344,18 @@ pub enum MetaRequest {
         failed: Vec<DriveId>,
     },
     /// Reports that a drive was mounted. The drive may serve I/O once metad responds with
-    /// [`MetaAnswer::DriveConfirmed`].
-    DriveOpened {
+    /// [`MetaResponse::DriveConfirmed`].
+    DriveMounted {
         /// The sending node.
         node: NodeId,
         /// The drive that the message concerns.
         drive: DriveId,
         /// The drive's recent mounts, newest last.
-        openings: Vec<OpenId>,
+        mounts: Vec<MountId>,
         /// The space available for data, in bytes.
         capacity: u64,
         /// The replicas on the drive.
-        replicas: Vec<HeldReplica>,
+        replicas: Vec<StoredReplica>,
         /// The device or file path, for display.
         path: String,
     },
@@ -364,9 +364,9 @@ pub enum MetaRequest {
         /// The drive that the message concerns.
         drive: DriveId,
         /// The replicas that were erased.
-        replicas: Vec<HeldReplica>,
+        replicas: Vec<StoredReplica>,
     },
-    /// Requests the committed state of the branch's generations. The response is [`MetaAnswer::Views`].
+    /// Requests the committed state of the branch's generations. The response is [`MetaResponse::Views`].
     Views {
         /// The branch that the message concerns.
         branch: BranchId,
@@ -374,7 +374,7 @@ pub enum MetaRequest {
         epoch: Epoch,
     },
     /// Confirms a seal. The session now writes the next generation or, for a group snapshot, keeps writes
-    /// paused. The response is [`MetaAnswer::Views`].
+    /// paused. The response is [`MetaResponse::Views`].
     Sealed {
         /// The branch that the message concerns.
         branch: BranchId,
@@ -383,19 +383,19 @@ pub enum MetaRequest {
         /// The generation that is drained and flushed on every required drive.
         generation: Generation,
     },
-    /// Confirms that a drive has flushed a retention list. The response is [`MetaAnswer::Ok`].
-    Kept {
+    /// Confirms that a drive has flushed a retention list. The response is [`MetaResponse::Ok`].
+    RetentionStored {
         /// The drive that the message concerns.
         drive: DriveId,
         /// The branch that the message concerns.
         branch: BranchId,
         /// The list's commit index.
-        index: ListIndex,
+        index: CommitIndex,
     },
     /// Reports a finished flatten: on every in-sync replica, the head and all retained views have no absent
     /// blocks and are flushed. metad detaches the branch from its parent unless the job was cancelled. The
-    /// response is [`MetaAnswer::Views`].
-    Cut {
+    /// response is [`MetaResponse::Views`].
+    Flattened {
         /// The branch that the message concerns.
         branch: BranchId,
         /// The epoch of the sender's session.
@@ -403,7 +403,7 @@ pub enum MetaRequest {
         /// The job's ID.
         job: JobId,
     },
-    /// Reports the end of a shrink job. The response is [`MetaAnswer::Job`].
+    /// Reports the end of a shrink job. The response is [`MetaResponse::Job`].
     Shrunk {
         /// The branch that the message concerns.
         branch: BranchId,
@@ -414,74 +414,74 @@ pub enum MetaRequest {
         /// `None` if everything beyond the new size reads as zeroes and is flushed on every in-sync replica.
         /// Otherwise nothing was changed, and this is the offset of the last written byte beyond the new
         /// size.
-        written: Option<u64>,
+        last_written: Option<u64>,
     },
     /// Reports that the session opens although all members of some chunk are in doubt, so unflushed writes
     /// may be lost. A guest from an older epoch that was presumed dead must not resume as if those writes
-    /// existed. The response is [`MetaAnswer::Ok`].
-    Lost {
+    /// existed. The response is [`MetaResponse::Ok`].
+    WritesLost {
         /// The branch that the message concerns.
         branch: BranchId,
         /// The epoch of the sender's session.
         epoch: Epoch,
     },
-    /// Looks up a snapshot for a reader. The response is [`MetaAnswer::Snapshot`].
+    /// Looks up a snapshot for a reader. The response is [`MetaResponse::Snapshot`].
     Snapshot {
         /// The name of the volume.
         volume: String,
         /// The name of the snapshot.
         snapshot: String,
     },
-    /// Lists volumes, for NBD export lists and sizes. The response is [`MetaAnswer::Volumes`].
+    /// Lists volumes, for NBD export lists and sizes. The response is [`MetaResponse::Volumes`].
     Volumes {
         /// If set, only the volume with this name is listed.
         name: Option<String>,
     },
     /// Reports the result of a [`WatchUpdate::Measure`]. The node sends it once, and metad repeats the
-    /// request if it is lost. The response is [`MetaAnswer::Ok`].
+    /// request if it is lost. The response is [`MetaResponse::Ok`].
     Measured {
         /// The sending node.
         node: NodeId,
         /// The counted space.
-        measured: Measured,
+        measured: MeasureResult,
     },
-    /// Reports corruption. The response is [`MetaAnswer::Ok`].
-    Rot {
+    /// Reports corruption. The response is [`MetaResponse::Ok`].
+    Corruption {
         /// Identifies the request, so that a retry takes effect only once.
         request: RequestId,
         /// The branch that the message concerns.
         branch: BranchId,
         /// The blocks that were found or repaired.
-        rot: Rot,
+        corruption: Corruption,
     },
-    /// Sends one part of a drive's inventory after a [`WatchUpdate::Tell`]. The node sends it once, and metad
-    /// repeats the request if it is lost. The response is [`MetaAnswer::Ok`].
-    Found {
+    /// Sends one part of a drive's inventory after a [`WatchUpdate::ReportInventory`]. The node sends it once, and metad
+    /// repeats the request if it is lost. The response is [`MetaResponse::Ok`].
+    Inventory {
         /// The sending node.
         node: NodeId,
         /// The drive that the message concerns.
         drive: DriveId,
         /// The epoch from metad's request. The drive now ignores decisions that earlier metads made in lower
         /// epochs.
-        from: Epoch,
+        min_epoch: Epoch,
         /// The drive's recent mounts, newest last.
-        openings: Vec<OpenId>,
+        mounts: Vec<MountId>,
         /// The number of this part.
         part: u32,
         /// The total number of parts.
         parts: u32,
         /// The branches and replicas in this part.
-        branches: Vec<FoundBranch>,
+        branches: Vec<BranchInventory>,
     },
 }
 
 impl MetaRequest {
-    /// Returns how long the I/O layer waits for a response before it reports [`MetaAnswer::Unavailable`].
+    /// Returns how long the I/O layer waits for a response before it reports [`MetaResponse::Unavailable`].
     /// Requests with large responses get more time.
     #[must_use]
-    pub fn patience(&self) -> Span {
+    pub fn timeout(&self) -> Span {
         match self {
-            MetaRequest::Attach { .. } | MetaRequest::Created { .. } | MetaRequest::DriveOpened { .. } => {
+            MetaRequest::Attach { .. } | MetaRequest::Created { .. } | MetaRequest::DriveMounted { .. } => {
                 Span::secs(3)
             }
             _ => Span::secs(1),
@@ -513,7 +513,7 @@ pub struct Attached {
     /// it permanently, because such a branch must never drop zeroed blocks.
     pub origin: Option<(BranchId, Generation)>,
     /// The job that is running as of `views.index`.
-    pub job: Option<JobOrder>,
+    pub job: Option<JobAssignment>,
     /// The minimum number of in-sync replicas that a write needs.
     pub min_in_sync: u8,
     /// Whether writes wait, rather than fail, while fewer than `min_in_sync` replicas are in-sync.
@@ -540,7 +540,7 @@ pub struct Attached {
 /// Everything that a snapshot reader needs to start. It looks up replica locations with
 /// [`MetaRequest::Chunks`] under [`READER_EPOCH`](crate::limits::READER_EPOCH).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct SnapshotFound {
+pub struct SnapshotInfo {
     /// The volume that the snapshot belongs to.
     pub volume: VolumeId,
     /// The snapshot's size and chunk size.
@@ -574,7 +574,7 @@ pub enum MetaRefusal {
     /// The volume is being created or deleted.
     NotReady,
     /// A guest session on another node has the volume attached.
-    Held {
+    AttachedElsewhere {
         /// The node that runs that session.
         node: NodeId,
         /// That node's name.
@@ -599,7 +599,7 @@ pub enum MetaRefusal {
     },
     /// The drive's mount history lacks the last mount that metad recorded. The drive was rolled back or
     /// cloned, so its replicas cannot be trusted.
-    Stranger,
+    RolledBack,
     /// The node is not registered.
     UnknownNode,
     /// The drive is not registered.
@@ -623,7 +623,7 @@ pub enum MetaRefusal {
 
 /// The session on another node to which a remote attachment forwards its reads during a live migration.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Elsewhere {
+pub struct RemoteSession {
     /// The session's branch.
     pub branch: BranchId,
     /// The volume's name.
@@ -639,14 +639,14 @@ pub struct Elsewhere {
 /// metad's response to a [`MetaRequest`]. If no response arrives, the outcome is unknown and the node
 /// retries.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum MetaAnswer {
+pub enum MetaResponse {
     /// The request succeeded and returns no data.
     Ok,
     /// The session was started.
     Attached(Box<Attached>),
     /// Another node has the session, but `blockctl volume migrate` allows this node's guest to open the
     /// volume too.
-    Elsewhere(Box<Elsewhere>),
+    RemoteSession(Box<RemoteSession>),
     /// The current configurations of the requested chunks.
     Configurations {
         /// The branch's current epoch. If it differs from the requester's, the requester is fenced.
@@ -678,7 +678,7 @@ pub enum MetaAnswer {
         views: BranchViews,
     },
     /// The response to [`MetaRequest::Snapshot`].
-    Snapshot(Box<SnapshotFound>),
+    Snapshot(Box<SnapshotInfo>),
     /// The response to [`MetaRequest::Volumes`].
     Volumes(Vec<VolumeSummary>),
     /// metad refused the request.
@@ -691,9 +691,9 @@ pub enum MetaAnswer {
         /// The branch's current epoch. If it differs from the requester's, the requester is fenced.
         epoch: Epoch,
         /// The commit index of this state.
-        index: ListIndex,
+        index: CommitIndex,
         /// The running job, if any.
-        job: Option<JobOrder>,
+        job: Option<JobAssignment>,
         /// The volume's size and chunk size.
         geometry: Geometry,
         /// The number of the placement whose records the session must create, if any.
@@ -723,11 +723,11 @@ pub enum WatchUpdate {
     /// The complete list of nodes. It is the first update, and it is sent again after every change.
     Nodes(Vec<NodeSummary>),
     /// The complete list of branches for which this node should run maintenance sessions.
-    Appointed(Vec<BranchId>),
+    Assigned(Vec<BranchId>),
     /// A maintenance session that was started by the command that created a branch, to create its replica
     /// records. This is the only update that grants an epoch, so a node uses it at most once
     /// (`docs/decisions/0018-create-opens-a-session.md`).
-    Opened(Box<Attached>),
+    SessionCreated(Box<Attached>),
     /// The configurations of some chunks have changed, and the session should request them.
     ChunksChanged {
         /// The branch that the message concerns.
@@ -748,7 +748,7 @@ pub enum WatchUpdate {
         /// The drive that the message concerns.
         drive: DriveId,
         /// The replicas to erase.
-        replicas: Vec<HeldReplica>,
+        replicas: Vec<StoredReplica>,
         /// The log index at which metad decided this.
         index: LogIndex,
     },
@@ -760,12 +760,12 @@ pub enum WatchUpdate {
         /// The new state of the generations.
         views: BranchViews,
     },
-    /// Delivers retention lists for a drive. metad repeats each until [`MetaRequest::Kept`] confirms it.
-    Keep {
+    /// Delivers retention lists for a drive. metad repeats each until [`MetaRequest::RetentionStored`] confirms it.
+    Retention {
         /// The drive that the message concerns.
         drive: DriveId,
         /// The lists, one per branch.
-        lists: Vec<KeepList>,
+        lists: Vec<RetentionList>,
     },
     /// The complete list of drives that Raft marks as down.
     Down(Vec<DriveId>),
@@ -774,16 +774,16 @@ pub enum WatchUpdate {
         /// The branch that the message concerns.
         branch: BranchId,
         /// The commit index of this state.
-        index: ListIndex,
+        index: CommitIndex,
         /// The job to run, or `None` if the job has ended.
-        job: Option<JobOrder>,
+        job: Option<JobAssignment>,
     },
     /// The volume's size has changed.
     Resized {
         /// The branch that the message concerns.
         branch: BranchId,
         /// The commit index of this state.
-        index: ListIndex,
+        index: CommitIndex,
         /// The volume's size and chunk size.
         geometry: Geometry,
         /// If the volume has new chunks without replica records, the number of the placement for which the
@@ -798,7 +798,7 @@ pub enum WatchUpdate {
         request: RequestId,
     },
     /// Orders the node to count the space that replicas use, for `blockctl volume space`.
-    Measure(Measure),
+    Measure(MeasureRequest),
     /// Sets the pace of the scrub.
     Scrub {
         /// The duration of one pass over a drive. Zero disables scrubbing.
@@ -811,16 +811,16 @@ pub enum WatchUpdate {
         branch: BranchId,
     },
     /// Sets the threshold at which a drive counts as full.
-    Full {
+    FullThreshold {
         /// The usage at which the node's drives stop allocating space for guests.
         percent: u8,
     },
     /// A restored metad orders the node to report the inventory of some drives.
-    Tell {
+    ReportInventory {
         /// The drives to report.
         drives: Vec<DriveId>,
         /// From now on the drives must ignore decisions that earlier metads made in lower epochs. Applying
         /// one would make the reported inventory wrong.
-        from: Epoch,
+        min_epoch: Epoch,
     },
 }

@@ -7,7 +7,7 @@
 use crate::generations::Generations;
 use crate::ids::{BranchId, ChunkIndex, DriveId, Incarnation, RequestId};
 use crate::message::{Usage, ViewUsage};
-use crate::views::ListIndex;
+use crate::views::CommitIndex;
 use serde::{Deserialize, Serialize};
 
 /// Identifies a measurement request. metad accepts a result only if it is waiting for exactly this ID.
@@ -16,22 +16,22 @@ pub struct MeasureId {
     /// The operator's request.
     pub request: RequestId,
     /// The commit index at which the measurement started or restarted. It increases across leader changes.
-    pub begun: ListIndex,
+    pub started_at: CommitIndex,
     /// The batch of chunks that is being counted.
     pub part: u32,
 }
 
 /// Asks a node to count the extents of some replicas of a branch.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Measure {
+pub struct MeasureRequest {
     /// Repeated in the result.
     pub id: MeasureId,
     /// The branch to measure.
     pub branch: BranchId,
     /// The retained generations below the head.
-    pub kept: Generations,
+    pub retained: Generations,
     /// Whether a volume points at the branch, which makes the head a view too.
-    pub named: bool,
+    pub has_volume: bool,
     /// The replicas to count, all on the receiving node.
     pub replicas: Vec<MeasuredReplica>,
 }
@@ -47,39 +47,39 @@ pub struct MeasuredReplica {
     pub incarnation: Incarnation,
     /// Whether to count usage per view. This is set for one in-sync replica of each chunk. The others
     /// contribute only their totals.
-    pub views: bool,
+    pub count_views: bool,
 }
 
 /// The totals over the replicas of one request. Replicas that have moved or whose drive is not serving are
 /// left out.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Sums {
+pub struct UsageTotals {
     /// The usage of the replicas that were counted per view. Views that reference no extent are omitted.
     pub views: Usage,
     /// The number of replicas that were counted per view.
     pub chunks: u32,
     /// The extents allocated to all counted replicas.
-    pub taken: u64,
+    pub allocated: u64,
     /// The allocated extents that no view references.
-    pub unseen: u64,
+    pub unreferenced: u64,
     /// The number of replicas counted.
     pub replicas: u32,
 }
 
-/// A node's result for a [`Measure`].
+/// A node's result for a [`MeasureRequest`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Measured {
+pub struct MeasureResult {
     /// The ID of the request.
     pub id: MeasureId,
     /// The counted extents.
-    pub sums: Sums,
+    pub totals: UsageTotals,
 }
 
-impl Sums {
+impl UsageTotals {
     /// Adds the usage of one fully counted replica. `views` selects whether it also counts per view.
-    pub fn put(&mut self, usage: &Usage, views: bool) {
-        self.taken += usage.total;
-        self.unseen += usage.unseen;
+    pub fn add_replica(&mut self, usage: &Usage, views: bool) {
+        self.allocated += usage.total;
+        self.unreferenced += usage.unreferenced;
         self.replicas += 1;
         if views {
             self.views.add(usage);
@@ -92,13 +92,13 @@ impl Usage {
     /// Adds the usage of other replicas of the same branch, which must have been counted with the same views.
     pub fn add(&mut self, other: &Usage) {
         self.total += other.total;
-        self.unseen += other.unseen;
-        self.head.seen += other.head.seen;
+        self.unreferenced += other.unreferenced;
+        self.head.referenced += other.head.referenced;
         self.head.exclusive += other.head.exclusive;
-        for view in other.views.iter().filter(|v| v.seen > 0) {
+        for view in other.views.iter().filter(|v| v.referenced > 0) {
             match self.views.binary_search_by_key(&view.generation, |v| v.generation) {
                 Ok(at) => {
-                    self.views[at].seen += view.seen;
+                    self.views[at].referenced += view.referenced;
                     self.views[at].exclusive += view.exclusive;
                 }
                 Err(at) => self.views.insert(at, *view),
@@ -120,21 +120,21 @@ mod tests {
 
     #[test]
     fn totals_are_per_view_and_omit_empty_views() {
-        let view = |g, seen, exclusive| ViewUsage { generation: Generation(g), seen, exclusive };
+        let view = |g, referenced, exclusive| ViewUsage { generation: Generation(g), referenced, exclusive };
         let usage = |views: &[ViewUsage]| Usage {
             total: 5,
-            unseen: 1,
+            unreferenced: 1,
             views: views.to_vec(),
             head: view(0, 2, 1),
             ..Usage::default()
         };
-        let mut sums = Sums::default();
-        sums.put(&usage(&[view(3, 2, 1), view(7, 0, 0)]), true);
-        sums.put(&usage(&[view(1, 4, 0), view(3, 1, 1)]), true);
-        sums.put(&usage(&[view(9, 9, 9)]), false);
-        assert_eq!((sums.chunks, sums.replicas, sums.taken, sums.unseen), (2, 3, 15, 3));
+        let mut sums = UsageTotals::default();
+        sums.add_replica(&usage(&[view(3, 2, 1), view(7, 0, 0)]), true);
+        sums.add_replica(&usage(&[view(1, 4, 0), view(3, 1, 1)]), true);
+        sums.add_replica(&usage(&[view(9, 9, 9)]), false);
+        assert_eq!((sums.chunks, sums.replicas, sums.allocated, sums.unreferenced), (2, 3, 15, 3));
         assert_eq!(sums.views.views, [view(1, 4, 0), view(3, 3, 2)]);
-        assert_eq!((sums.views.total, sums.views.unseen, sums.views.head), (10, 2, view(0, 4, 2)));
+        assert_eq!((sums.views.total, sums.views.unreferenced, sums.views.head), (10, 2, view(0, 4, 2)));
         assert_eq!(sums.views.view(Generation(3)), view(3, 3, 2));
         assert_eq!(sums.views.view(Generation(7)), view(7, 0, 0));
     }

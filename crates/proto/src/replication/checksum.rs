@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 /// The 32-bit checksum of one block.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
-pub struct Sum(pub u32);
+pub struct Checksum(pub u32);
 
 const LANES: usize = 8;
 /// The bytes consumed in one round over all lanes.
@@ -43,10 +43,10 @@ fn fold(a: u64, b: u64) -> u64 {
     half(0) ^ half(8)
 }
 
-impl Sum {
+impl Checksum {
     /// Computes the checksum of `block`, which must be exactly [`BLOCK`] bytes long.
     #[must_use]
-    pub fn of(block: &[u8]) -> Sum {
+    pub fn of(block: &[u8]) -> Checksum {
         debug_assert_eq!(block.len(), BLOCK);
         let word = |b: &[u8]| u64::from_le_bytes(b.try_into().expect("eight bytes"));
         // The lanes must not start as the keys themselves, or swapping the two words of a pair in the first
@@ -60,11 +60,11 @@ impl Sum {
         }
         let all = lanes.iter().fold(END, |h, lane| fold(h ^ lane, END).rotate_left(23) ^ lane);
         let end = fold(all ^ KEYS[0], END).to_le_bytes();
-        Sum(u32::from_le_bytes([end[0] ^ end[4], end[1] ^ end[5], end[2] ^ end[6], end[3] ^ end[7]]))
+        Checksum(u32::from_le_bytes([end[0] ^ end[4], end[1] ^ end[5], end[2] ^ end[6], end[3] ^ end[7]]))
     }
 }
 
-impl std::fmt::Debug for Sum {
+impl std::fmt::Debug for Checksum {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{:08x}", self.0)
     }
@@ -90,37 +90,37 @@ mod tests {
     fn blocks_that_contain_their_own_crc_have_different_checksums() {
         let crcs: BTreeSet<u32> = (0..1000).map(|n| crc32c::crc32c(&with_own_crc(n))).collect();
         assert_eq!(crcs.len(), 1, "all these blocks have the same CRC");
-        let sums: BTreeSet<u32> = (0..1000).map(|n| Sum::of(&with_own_crc(n)).0).collect();
+        let sums: BTreeSet<u32> = (0..1000).map(|n| Checksum::of(&with_own_crc(n)).0).collect();
         assert_eq!(sums.len(), 1000);
     }
 
     #[test]
     fn checksums_match_known_values() {
         let counting: Vec<u8> = (0..BLOCK).map(|i| u8::try_from(i % 251).expect("below 251")).collect();
-        let sums = [Sum::of(&[0; BLOCK]), Sum::of(&[0xff; BLOCK]), Sum::of(&counting)];
-        assert_eq!(sums, [Sum(0xdf15_4012), Sum(0x1d9c_f456), Sum(0x2612_2a4a)]);
+        let sums = [Checksum::of(&[0; BLOCK]), Checksum::of(&[0xff; BLOCK]), Checksum::of(&counting)];
+        assert_eq!(sums, [Checksum(0xdf15_4012), Checksum(0x1d9c_f456), Checksum(0x2612_2a4a)]);
     }
 
     #[test]
     fn bit_flips_and_word_swaps_change_the_checksum() {
         for fill in [0u8, 0xff, 0x5a] {
             let mut block = vec![fill; BLOCK];
-            let mut seen = BTreeSet::from([Sum::of(&block).0]);
+            let mut seen = BTreeSet::from([Checksum::of(&block).0]);
             for bit in 0..BLOCK * 8 {
                 block[bit / 8] ^= 1 << (bit % 8);
-                seen.insert(Sum::of(&block).0);
+                seen.insert(Checksum::of(&block).0);
                 block[bit / 8] ^= 1 << (bit % 8);
             }
             // Among 32,769 values of 32 bits, a chance collision is plausible.
             assert!(seen.len() >= BLOCK * 8 - 2, "{}", seen.len());
         }
         let mut block: Vec<u8> = (0..512u64).flat_map(u64::to_le_bytes).collect();
-        let original = Sum::of(&block);
+        let original = Checksum::of(&block);
         for word in 1..512 {
             for i in 0..8 {
                 block.swap(i, word * 8 + i);
             }
-            assert_ne!(Sum::of(&block), original, "{word}");
+            assert_ne!(Checksum::of(&block), original, "{word}");
             for i in 0..8 {
                 block.swap(i, word * 8 + i);
             }
@@ -131,11 +131,11 @@ mod tests {
     #[test]
     fn a_bit_flip_changes_half_of_the_checksum_bits() {
         let mut block = vec![0; BLOCK];
-        let original = Sum::of(&block).0;
+        let original = Checksum::of(&block).0;
         let mut changed = [0u32; 32];
         for bit in 0..BLOCK * 8 {
             block[bit / 8] ^= 1 << (bit % 8);
-            let differ = Sum::of(&block).0 ^ original;
+            let differ = Checksum::of(&block).0 ^ original;
             (0..32).for_each(|i| changed[i] += differ >> i & 1);
             block[bit / 8] ^= 1 << (bit % 8);
         }

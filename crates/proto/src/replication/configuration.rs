@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 /// The location of one replica.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub struct Place {
+pub struct ReplicaLocation {
     /// The node that owns the drive.
     pub node: NodeId,
     /// The drive that stores the replica.
@@ -35,7 +35,7 @@ pub enum MemberState {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Member {
     /// Where the replica is stored.
-    pub place: Place,
+    pub location: ReplicaLocation,
     /// Whether the replica is in-sync.
     pub state: MemberState,
 }
@@ -68,6 +68,6 @@ impl Configuration {
     /// Returns the member on `drive`, if there is one.
     #[must_use]
     pub fn member(&self, drive: DriveId) -> Option<&Member> {
-        self.members.iter().find(|m| m.place.drive == drive)
+        self.members.iter().find(|m| m.location.drive == drive)
     }
 }

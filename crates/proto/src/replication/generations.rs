@@ -33,7 +33,7 @@ impl Generations {
     /// Builds a set from inclusive ranges. Returns `None` if they violate the module's invariant or number
     /// more than [`RANGES_MAX`].
     #[must_use]
-    pub fn of_ranges(ranges: Vec<(Generation, Generation)>) -> Option<Generations> {
+    pub fn from_ranges(ranges: Vec<(Generation, Generation)>) -> Option<Generations> {
         let valid = ranges.iter().all(|(a, b)| a.0 > 0 && a <= b);
         let separated = ranges.is_sorted_by(|a, b| a.1.0.checked_add(1).is_some_and(|next| next < b.0.0));
         (valid && separated && ranges.len() <= RANGES_MAX).then_some(Generations(ranges))
@@ -140,7 +140,7 @@ impl fmt::Debug for Generations {
 impl<'de> Deserialize<'de> for Generations {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Generations, D::Error> {
         let ranges = Vec::deserialize(from)?;
-        let set = Generations::of_ranges(ranges).filter(|set| set.count() <= COUNT_MAX);
+        let set = Generations::from_ranges(ranges).filter(|set| set.count() <= COUNT_MAX);
         set.ok_or_else(|| serde::de::Error::custom("invalid or oversized set of generations"))
     }
 }
@@ -164,7 +164,7 @@ mod tests {
                     set.remove(Generation(g));
                     model.remove(&g);
                 }
-                prop_assert!(Generations::of_ranges(set.0.clone()).is_some(), "{set:?}");
+                prop_assert!(Generations::from_ranges(set.0.clone()).is_some(), "{set:?}");
                 prop_assert_eq!(set.iter().map(|g| g.0).collect::<BTreeSet<_>>(), model.clone());
             }
             let p = Generation(probe);

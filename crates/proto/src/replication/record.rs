@@ -2,7 +2,7 @@
 //!
 //! The same 128 bytes are used on the wire and in the journal. `docs/internals/protocol.md` gives the layout.
 
-pub use crate::checksum::Sum;
+pub use crate::checksum::Checksum;
 use crate::ids::{BranchId, ChunkIndex, Epoch, Generation, Incarnation, KeyId};
 use crate::limits::{BLOCK, BLOCKS_PER_EXTENT, CHUNK_BLOCKS_MAX};
 use crate::refusal::Refusal;
@@ -52,17 +52,17 @@ pub struct Record {
     /// The encryption key. It is always 0, which means unencrypted.
     pub key: KeyId,
     /// For a write, the checksum of each block in order. Unused entries are zero.
-    pub sums: [Sum; BLOCKS_PER_EXTENT as usize],
+    pub checksums: [Checksum; BLOCKS_PER_EXTENT as usize],
 }
 
 impl Record {
     /// Returns the checksums of the blocks of `payload`, padded with zeroes, for use in a write record.
     /// Blocks beyond the length of one extent are ignored.
     #[must_use]
-    pub fn sums_of(payload: &crate::payload::Payload) -> [Sum; BLOCKS_PER_EXTENT as usize] {
-        let mut sums = [Sum::default(); BLOCKS_PER_EXTENT as usize];
+    pub fn checksums_of(payload: &crate::payload::Payload) -> [Checksum; BLOCKS_PER_EXTENT as usize] {
+        let mut sums = [Checksum::default(); BLOCKS_PER_EXTENT as usize];
         for (i, s) in sums.iter_mut().enumerate().take(payload.blocks()) {
-            *s = Sum::of(payload.block(i));
+            *s = Checksum::of(payload.block(i));
         }
         sums
     }
@@ -72,7 +72,7 @@ impl Record {
     /// Encodes the record for the wire. The fields that only the journal uses are zero.
     #[must_use]
     pub fn encode(&self) -> [u8; RECORD_BYTES] {
-        RawRecord::of(self).to_bytes()
+        RawRecord::from_record(self).to_bytes()
     }
     /// Decodes a record from the wire and validates its structure. If `chunk_blocks` is given, the range must
     /// end within that many blocks. The payload is checked separately by [`Record::matches`].
@@ -80,13 +80,13 @@ impl Record {
     /// # Errors
     ///
     /// Returns [`Refusal::Invalid`] if the length is wrong, a journal-only field is set, the range exceeds
-    /// the chunk, or [`RawRecord::record`] fails.
+    /// the chunk, or [`RawRecord::to_record`] fails.
     pub fn decode(bytes: &[u8], chunk_blocks: Option<u32>) -> Result<Record, Refusal> {
         let raw = RawRecord::read(bytes).ok_or(Refusal::Invalid)?;
-        if raw.home.get() != 0 || raw.flags != 0 {
+        if raw.physical_extent.get() != 0 || raw.flags != 0 {
             return Err(Refusal::Invalid);
         }
-        let record = raw.record()?;
+        let record = raw.to_record()?;
         match chunk_blocks {
             Some(blocks) if record.range.end() > blocks => Err(Refusal::Invalid),
             _ => Ok(record),
@@ -99,7 +99,7 @@ impl Record {
             RecordKind::Zero => payload.is_empty(),
             RecordKind::Write => {
                 payload.blocks() == self.range.count as usize
-                    && (0..payload.blocks()).all(|i| Sum::of(payload.block(i)) == self.sums[i])
+                    && (0..payload.blocks()).all(|i| Checksum::of(payload.block(i)) == self.checksums[i])
             }
         }
     }
@@ -131,23 +131,23 @@ pub struct RawRecord {
     pub epoch: U32,
     /// In the journal, 1 plus the index of the physical extent to which the blocks will be written back. It
     /// is 0 on the wire.
-    pub home: U32,
+    pub physical_extent: U32,
     /// The sequence number of the record's version.
     pub seq: U64,
     /// See [`Record::incarnation`].
     pub incarnation: U64,
     /// Must be 0.
     pub reserved2: U64,
-    /// See [`Record::sums`].
-    pub sums: [U32; BLOCKS_PER_EXTENT as usize],
+    /// See [`Record::checksums`].
+    pub checksums: [U32; BLOCKS_PER_EXTENT as usize],
 }
 const _: () = assert!(size_of::<RawRecord>() == RECORD_BYTES);
-const _: () = assert!(std::mem::offset_of!(RawRecord, sums) == 64);
+const _: () = assert!(std::mem::offset_of!(RawRecord, checksums) == 64);
 
 impl RawRecord {
     /// Converts a record to its binary layout, with the journal-only fields set to 0.
     #[must_use]
-    pub fn of(r: &Record) -> RawRecord {
+    pub fn from_record(r: &Record) -> RawRecord {
         RawRecord {
             kind: match r.kind {
                 RecordKind::Write => KIND_WRITE,
@@ -162,11 +162,11 @@ impl RawRecord {
             count: r.range.count.into(),
             generation: r.generation.0.into(),
             epoch: r.version.epoch.0.into(),
-            home: U32::ZERO,
+            physical_extent: U32::ZERO,
             seq: r.version.seq.into(),
             incarnation: r.incarnation.0.into(),
             reserved2: U64::ZERO,
-            sums: r.sums.map(|s| U32::new(s.0)),
+            checksums: r.checksums.map(|s| U32::new(s.0)),
         }
     }
     /// Returns the encoded bytes.
@@ -185,7 +185,7 @@ impl RawRecord {
     ///
     /// Returns [`Refusal::Invalid`] if the kind is neither write nor zero, the range is invalid, the
     /// generation is 0, or a reserved field or unused checksum is not 0.
-    pub fn record(&self) -> Result<Record, Refusal> {
+    pub fn to_record(&self) -> Result<Record, Refusal> {
         let kind = match self.kind {
             KIND_WRITE => RecordKind::Write,
             KIND_ZERO => RecordKind::Zero,
@@ -200,7 +200,7 @@ impl RawRecord {
         if !valid_range
             || !reserved
             || self.generation.get() == 0
-            || self.sums[used..].iter().any(|s| s.get() != 0)
+            || self.checksums[used..].iter().any(|s| s.get() != 0)
         {
             return Err(Refusal::Invalid);
         }
@@ -213,7 +213,7 @@ impl RawRecord {
             generation: Generation(self.generation.get()),
             incarnation: Incarnation(self.incarnation.get()),
             key: KeyId(self.key.get()),
-            sums: self.sums.map(|s| Sum(s.get())),
+            checksums: self.checksums.map(|s| Checksum(s.get())),
         })
     }
 }
@@ -237,7 +237,7 @@ mod tests {
             generation: Generation(1),
             incarnation: Incarnation(12),
             key: KeyId(0),
-            sums: Record::sums_of(&payload),
+            checksums: Record::checksums_of(&payload),
         };
         (record, payload)
     }
@@ -255,7 +255,7 @@ mod tests {
         assert_eq!(b[32..36], 5u32.to_le_bytes());
         assert_eq!(b[40..48], 99u64.to_le_bytes());
         assert_eq!(b[48..56], 12u64.to_le_bytes());
-        assert_eq!(b[64..68], r.sums[0].0.to_le_bytes());
+        assert_eq!(b[64..68], r.checksums[0].0.to_le_bytes());
     }
 
     #[test]
@@ -275,7 +275,7 @@ mod tests {
         assert_eq!(Record::decode(&good.encode(), Some(31)), Err(Refusal::Invalid));
         assert_eq!(Record::decode(&good.encode()[1..], None), Err(Refusal::Invalid));
         let bad = |change: fn(&mut RawRecord)| {
-            let mut raw = RawRecord::of(&write(16, 3).0);
+            let mut raw = RawRecord::from_record(&write(16, 3).0);
             change(&mut raw);
             Record::decode(&raw.to_bytes(), None)
         };
@@ -284,13 +284,13 @@ mod tests {
             (|r| r.kind = 0) as fn(&mut RawRecord),
             |r| r.kind = KIND_JOURNAL,
             |r| r.flags = 1,
-            |r| r.home = U32::new(1),
+            |r| r.physical_extent = U32::new(1),
             |r| r.count = U32::ZERO,
             |r| r.count = U32::new(17),
             |r| r.first = U32::new(14),
             |r| r.first = U32::new(u32::MAX),
             |r| r.generation = U32::ZERO,
-            |r| r.sums[3] = U32::new(1),
+            |r| r.checksums[3] = U32::new(1),
             |r| r.reserved = U16::new(1),
             |r| r.reserved2 = U64::new(1),
         ] {
@@ -310,7 +310,7 @@ mod tests {
                 branch: BranchId(branch), chunk: ChunkIndex(chunk), range: BlockRange::new(first, count),
                 version: Version::new(Epoch(epoch), seq), generation: Generation(generation),
                 incarnation: Incarnation(incarnation), key: KeyId(0),
-                sums: std::array::from_fn(|i| Sum(if !zero && i < count as usize { sums[i] } else { 0 })),
+                checksums: std::array::from_fn(|i| Checksum(if !zero && i < count as usize { sums[i] } else { 0 })),
             };
             prop_assert_eq!(Record::decode(&r.encode(), None), Ok(r));
         }

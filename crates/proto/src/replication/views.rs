@@ -1,7 +1,7 @@
 //! The state of a branch's generations, as metad distributes it.
 //!
 //! The branch's session receives [`BranchViews`], and the drives that store the branch receive a
-//! [`KeepList`]. See `docs/internals/consistency.md#snapshots` for the rules, and
+//! [`RetentionList`]. See `docs/internals/consistency.md#snapshots` for the rules, and
 //! `docs/decisions/0010-retention-lists.md` for why retention lists also say which replicas are complete.
 
 use crate::generations::Generations;
@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 /// A metad that is restored from a backup has a higher lineage. Its states therefore compare as newer than
 /// all earlier ones, even though its log may be shorter.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug, Serialize, Deserialize)]
-pub struct ListIndex(pub u64);
+pub struct CommitIndex(pub u64);
 
-impl ListIndex {
+impl CommitIndex {
     /// Combines a lineage and a log index.
     ///
     /// # Panics
@@ -24,10 +24,10 @@ impl ListIndex {
     /// Panics if the lineage does not fit in 6 bits or the log index does not fit in 58. At a million
     /// commands per second, 58 bits last for 9,000 years.
     #[must_use]
-    pub fn new(lineage: u8, index: LogIndex) -> ListIndex {
+    pub fn new(lineage: u8, index: LogIndex) -> CommitIndex {
         let shift = 64 - LINEAGE_BITS;
         assert!(index.0 >> shift == 0 && lineage >> LINEAGE_BITS == 0, "lineage or log index out of range");
-        ListIndex(u64::from(lineage) << shift | index.0)
+        CommitIndex(u64::from(lineage) << shift | index.0)
     }
 }
 
@@ -49,37 +49,37 @@ pub struct Sealing {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BranchViews {
     /// The commit index of this state.
-    pub index: ListIndex,
+    pub index: CommitIndex,
     /// The head generation in Raft. A session keeps writing an older generation until it has drained and
     /// flushed it.
     pub head: Generation,
     /// The oldest generation that sessions may have written since the branch was last drained and flushed. It
     /// is below the head during a seal, and after an aborted seal, because a session that missed the seal
-    /// still writes the older generation. Read it through [`BranchViews::open`].
+    /// still writes the older generation. Read it through [`BranchViews::first_unsealed`].
     pub unsealed: Generation,
     /// The seal in progress, if any.
     pub sealing: Option<Sealing>,
     /// The retained generations below the head: snapshots, including one that is being sealed, and the
     /// generations that clones were created from.
-    pub kept: Generations,
+    pub retained: Generations,
     /// Whether a volume points at the branch, which makes the head a view too.
-    pub named: bool,
+    pub has_volume: bool,
     /// Whether the parent's view is retained for this branch, which is the case until a clone is flattened.
-    pub tied: bool,
+    pub linked_to_parent: bool,
 }
 
 impl BranchViews {
     /// Returns the state of a branch that has no snapshots and no parent.
     #[must_use]
-    pub fn plain(head: Generation) -> BranchViews {
+    pub fn without_snapshots(head: Generation) -> BranchViews {
         BranchViews {
-            index: ListIndex::default(),
+            index: CommitIndex::default(),
             head,
             unsealed: head,
             sealing: None,
-            kept: Generations::new(),
-            named: true,
-            tied: false,
+            retained: Generations::new(),
+            has_volume: true,
+            linked_to_parent: false,
         }
     }
     /// Returns the oldest generation that is not sealed. Replicas may differ in it and in all later ones.
@@ -87,7 +87,7 @@ impl BranchViews {
     /// It can be more than one below the head, because an aborted seal leaves the head advanced without
     /// sealing anything.
     #[must_use]
-    pub fn open(&self) -> Generation {
+    pub fn first_unsealed(&self) -> Generation {
         self.sealing.map_or(self.unsealed, |s| s.generation.min(self.unsealed))
     }
 }
@@ -98,33 +98,35 @@ impl BranchViews {
 /// A drive applies a list only if it is newer than the last one. A list does not affect generations or
 /// replicas that were created after it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct KeepList {
+pub struct RetentionList {
     /// The branch that the list applies to.
     pub branch: BranchId,
     /// The commit index at which metad computed the list.
-    pub index: ListIndex,
+    pub index: CommitIndex,
     /// The list does not apply to replicas with a higher incarnation, which were placed later.
-    pub placed: Incarnation,
+    pub last_incarnation: Incarnation,
     /// All generations below this one are sealed, so no session writes them any more.
-    pub open: Generation,
+    pub first_unsealed: Generation,
     /// The head generation at `index`. It is at least the first unsealed generation.
     pub head: Generation,
     /// Whether a volume points at the branch, which makes the head a view too.
-    pub named: bool,
+    pub has_volume: bool,
     /// The retained generations, all below `head`.
-    pub kept: Generations,
+    pub retained: Generations,
     /// The replicas on this drive that Raft does not consider in-sync, and which gain no readable view from
     /// this list. This includes removed replicas that may still exist, because a reader with outdated
     /// locations could ask them. All other replicas have every retained generation that is sealed.
-    pub behind: Vec<(ChunkIndex, Incarnation)>,
+    pub incomplete: Vec<(ChunkIndex, Incarnation)>,
 }
 
-impl KeepList {
+impl RetentionList {
     /// Returns whether the generations are consistent with each other. Check this for every list received
     /// over the network.
     #[must_use]
-    pub fn is_possible(&self) -> bool {
-        self.open.0 > 0 && self.open <= self.head && self.kept.last().is_none_or(|g| g < self.head)
+    pub fn is_valid(&self) -> bool {
+        self.first_unsealed.0 > 0
+            && self.first_unsealed <= self.head
+            && self.retained.last().is_none_or(|g| g < self.head)
     }
 }
 
@@ -145,41 +147,41 @@ mod tests {
 
     #[test]
     fn a_higher_lineage_outranks_any_log_index() {
-        let old = ListIndex::new(0, LogIndex((1 << 58) - 1));
-        assert!(old < ListIndex::new(1, LogIndex(1)));
-        assert!(ListIndex::new(1, LogIndex(1)) < ListIndex::new(1, LogIndex(2)));
-        assert!(ListIndex::new(63, LogIndex(5)) > ListIndex::new(62, LogIndex(9)));
+        let old = CommitIndex::new(0, LogIndex((1 << 58) - 1));
+        assert!(old < CommitIndex::new(1, LogIndex(1)));
+        assert!(CommitIndex::new(1, LogIndex(1)) < CommitIndex::new(1, LogIndex(2)));
+        assert!(CommitIndex::new(63, LogIndex(5)) > CommitIndex::new(62, LogIndex(9)));
     }
 
     #[test]
     fn an_aborted_seal_leaves_generations_unsealed() {
-        let mut v = BranchViews::plain(Generation(4));
-        assert_eq!(v.open(), Generation(4));
+        let mut v = BranchViews::without_snapshots(Generation(4));
+        assert_eq!(v.first_unsealed(), Generation(4));
         v.sealing = Some(Sealing { generation: Generation(3), group: false });
-        assert_eq!(v.open(), Generation(3));
+        assert_eq!(v.first_unsealed(), Generation(3));
         v.unsealed = Generation(2);
-        assert_eq!(v.open(), Generation(2), "the previous seal was aborted");
+        assert_eq!(v.first_unsealed(), Generation(2), "the previous seal was aborted");
         v.sealing = None;
-        assert_eq!(v.open(), Generation(2));
+        assert_eq!(v.first_unsealed(), Generation(2));
     }
 
     #[test]
     fn retained_generations_must_be_below_the_head() {
-        let list = |open, head, kept: &[u32]| KeepList {
+        let list = |open, head, kept: &[u32]| RetentionList {
             branch: BranchId(1),
-            index: ListIndex(1),
-            placed: Incarnation(1),
-            open: Generation(open),
+            index: CommitIndex(1),
+            last_incarnation: Incarnation(1),
+            first_unsealed: Generation(open),
             head: Generation(head),
-            named: true,
-            kept: kept.iter().map(|g| Generation(*g)).collect(),
-            behind: Vec::new(),
+            has_volume: true,
+            retained: kept.iter().map(|g| Generation(*g)).collect(),
+            incomplete: Vec::new(),
         };
-        assert!(list(3, 3, &[1, 2]).is_possible());
-        assert!(list(2, 3, &[1, 2]).is_possible());
-        assert!(list(1, 3, &[1]).is_possible(), "after aborted seals");
+        assert!(list(3, 3, &[1, 2]).is_valid());
+        assert!(list(2, 3, &[1, 2]).is_valid());
+        assert!(list(1, 3, &[1]).is_valid(), "after aborted seals");
         for bad in [list(0, 0, &[]), list(3, 2, &[]), list(3, 3, &[3])] {
-            assert!(!bad.is_possible(), "{bad:?}");
+            assert!(!bad.is_valid(), "{bad:?}");
         }
     }
 }

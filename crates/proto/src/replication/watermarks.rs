@@ -41,7 +41,7 @@ impl Version {
     ///
     /// Panics if the sequence number is 0.
     #[must_use]
-    pub const fn before(self) -> Version {
+    pub const fn previous(self) -> Version {
         Version { epoch: self.epoch, seq: self.seq - 1 }
     }
 }
@@ -58,15 +58,15 @@ impl fmt::Display for Version {
 
 /// The watermarks that a session sends to its replicas. A replica stores them with its next journal batch.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug, Serialize, Deserialize)]
-pub struct Marks {
+pub struct Watermarks {
     /// All in-sync replicas have acknowledged every write up to this version.
     pub committed: Version,
     /// All in-sync replicas have flushed every write up to this version.
     pub durable: Version,
 }
-impl Marks {
+impl Watermarks {
     /// Raises each watermark to the given value if that is higher. Watermarks never decrease.
-    pub fn raise(&mut self, other: Marks) {
+    pub fn raise(&mut self, other: Watermarks) {
         self.committed = self.committed.max(other.committed);
         self.durable = self.durable.max(other.durable);
     }

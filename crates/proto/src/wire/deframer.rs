@@ -7,17 +7,17 @@
 //! sizes fit the largest chunk or volume, so that later arithmetic on them cannot overflow. After a
 //! [`FrameError`] the caller must close the connection.
 
-use crate::frame::{FLAG_FRESH, FrameError, Header, Kind, RawAck, RawRun, RawVersion};
+use crate::frame::{FLAG_HAS_CREDIT, FrameError, Header, Kind, RawAck, RawRun, RawVersion};
 use crate::ids::Generation;
 use crate::limits::{
     BLOCK, BLOCKS_PER_EXTENT, CHUNK_BLOCKS_MAX, FRAME_HEADER, FRAME_PAYLOAD_MAX, VOLUME_SIZE_MAX,
 };
 use crate::message::{
-    Attempt, BadBlock, BlockState, BranchInfo, Hello, ManifestEntry, Probe, Reply, ReplyFrame, Report,
-    ReportedRun, Request, RequestFrame, Run, View,
+    BadBlock, BlockState, BranchInfo, FenceReport, Hello, ManifestEntry, Reply, ReplyFrame, ReportedRun,
+    Request, RequestFrame, ResyncAttempt, Run, SpaceProbe, View,
 };
 use crate::payload::{PageBuf, Payload};
-use crate::record::{RECORD_BYTES, Record, Sum};
+use crate::record::{Checksum, RECORD_BYTES, Record};
 use crate::refusal::Refusal;
 use crate::units::BlockRange;
 use serde::de::DeserializeOwned;
@@ -95,7 +95,7 @@ impl Deframer {
         Deframer { header: [0; FRAME_HEADER], body: Vec::new(), state: State::Header(0), negotiated: None }
     }
     /// Ends the handshake. All later frames must have this protocol version.
-    pub fn agree(&mut self, protocol: u16) {
+    pub fn set_protocol(&mut self, protocol: u16) {
         self.negotiated = Some(protocol);
     }
     /// Consumes bytes from the front of `input` and returns the next message, or `None` if more input is
@@ -132,22 +132,22 @@ impl Deframer {
                     self.state = State::Body(header);
                 }
                 State::Body(header) => {
-                    let piece = take(input, header.body - self.body.len());
+                    let piece = take(input, header.body_len - self.body.len());
                     self.body.extend_from_slice(piece);
-                    if self.body.len() < header.body {
+                    if self.body.len() < header.body_len {
                         return Ok(None);
                     }
-                    if crc32c::crc32c(&self.body) != header.body_sum {
-                        return Err(FrameError::BodySum);
+                    if crc32c::crc32c(&self.body) != header.body_checksum {
+                        return Err(FrameError::BodyChecksum);
                     }
-                    let pages = PageBuf::for_overwrite(header.payload / BLOCK);
+                    let pages = PageBuf::for_overwrite(header.payload_len / BLOCK);
                     self.state = State::Payload(*header, pages, 0);
                 }
                 State::Payload(header, pages, received) => {
-                    let piece = take(input, header.payload - *received);
+                    let piece = take(input, header.payload_len - *received);
                     pages.bytes_mut()[*received..*received + piece.len()].copy_from_slice(piece);
                     *received += piece.len();
-                    if *received < header.payload {
+                    if *received < header.payload_len {
                         return Ok(None);
                     }
                     let (header, payload) = (*header, std::mem::take(pages).freeze());
@@ -224,7 +224,7 @@ fn refusal(header: &Header, code: u16) -> Result<Refusal, FrameError> {
 fn record(header: &Header, body: &[u8], payload: &Payload) -> Result<Record, FrameError> {
     let bytes = body.get(..RECORD_BYTES).ok_or(FrameError::Body(header.kind.code()))?;
     let record = Record::decode(bytes, None).map_err(|_| FrameError::Body(header.kind.code()))?;
-    if record.matches(payload) { Ok(record) } else { Err(FrameError::PayloadSum) }
+    if record.matches(payload) { Ok(record) } else { Err(FrameError::PayloadChecksum) }
 }
 
 fn request(header: &Header, body: &[u8], payload: Payload) -> Result<Request, FrameError> {
@@ -232,17 +232,17 @@ fn request(header: &Header, body: &[u8], payload: Payload) -> Result<Request, Fr
         Kind::Write => Request::Write {
             record: record(header, body, &payload)?,
             payload,
-            fresh: header.flags & FLAG_FRESH != 0,
+            has_credit: header.flags & FLAG_HAS_CREDIT != 0,
         },
         Kind::Repair => {
             let record = record(header, body, &payload)?;
-            let failed = RawVersion::read_from_bytes(&body[RECORD_BYTES..])
+            let expected_version = RawVersion::read_from_bytes(&body[RECORD_BYTES..])
                 .map_err(|_| FrameError::Body(header.kind.code()))?
                 .get();
-            Request::Repair { record, payload, failed }
+            Request::Repair { record, payload, expected_version }
         }
         Kind::Flush => Request::Flush,
-        Kind::Marks => Request::Marks,
+        Kind::Watermarks => Request::Watermarks,
         Kind::Configure => Request::Configure { configuration: decode_body(header, body)? },
         Kind::Fence => {
             let (number, holder, size) = decode_body(header, body)?;
@@ -251,23 +251,23 @@ fn request(header: &Header, body: &[u8], payload: Payload) -> Result<Request, Fr
         }
         Kind::Create => {
             let (info, chunks): (BranchInfo, _) = decode_body(header, body)?;
-            require(header, info.geometry.is_possible())?;
+            require(header, info.geometry.is_valid())?;
             Request::Create { info, chunks }
         }
-        Kind::AttemptBegin => {
-            let attempt: Attempt = decode_body(header, body)?;
+        Kind::ResyncBegin => {
+            let attempt: ResyncAttempt = decode_body(header, body)?;
             let below = attempt.views.last().is_none_or(|g| g < attempt.generation);
             require(header, below && attempt.size <= VOLUME_SIZE_MAX)?;
-            Request::AttemptBegin { attempt }
+            Request::ResyncBegin { attempt }
         }
-        Kind::AttemptList => Request::AttemptList { number: decode_body(header, body)? },
-        Kind::AttemptEnd => Request::AttemptEnd { number: decode_body(header, body)? },
-        Kind::EndDoubt => Request::EndDoubt,
-        Kind::Lease => Request::Lease { shown: decode_body(header, body)? },
+        Kind::ResyncFetch => Request::ResyncFetch { number: decode_body(header, body)? },
+        Kind::ResyncEnd => Request::ResyncEnd { number: decode_body(header, body)? },
+        Kind::ClearDoubt => Request::ClearDoubt,
+        Kind::Lease => Request::Lease { epochs: decode_body(header, body)? },
         Kind::LeaseReturn => Request::LeaseReturn { branches: decode_body(header, body)? },
         Kind::Ping => Request::Ping,
         Kind::HandOver => Request::HandOver,
-        Kind::Inherit => Request::Inherit,
+        Kind::HandOverWhenIdle => Request::HandOverWhenIdle,
         Kind::GuestRead => {
             let (offset, len): (u64, u32) = decode_body(header, body)?;
             let blocks = offset.is_multiple_of(BLOCK as u64) && (len as usize).is_multiple_of(BLOCK);
@@ -283,37 +283,38 @@ fn request(header: &Header, body: &[u8], payload: Payload) -> Result<Request, Fr
 fn query(header: &Header, body: &[u8]) -> Result<Request, FrameError> {
     Ok(match header.kind {
         Kind::Read => {
-            let (view, range, media, source_process): (_, BlockRange, _, _) = decode_body(header, body)?;
-            require(header, range.is_possible())?;
-            Request::Read { view, range, media, source_process }
+            let (view, range, bypass_cache, source_process): (_, BlockRange, _, _) =
+                decode_body(header, body)?;
+            require(header, range.is_valid())?;
+            Request::Read { view, range, bypass_cache, source_process }
         }
         Kind::Manifest => {
             let (view, after, from, source_process): (View, Generation, _, _) = decode_body(header, body)?;
             require(header, from <= EXTENTS_MAX && view_follows(view, after))?;
-            Request::Manifest { view, after, from, source_process }
+            Request::Manifest { view, after, first_extent: from, source_process }
         }
         Kind::Digest => {
-            let (views, head, source_process) = decode_body(header, body)?;
-            Request::Digest { views, head, source_process }
+            let (views, include_head, source_process) = decode_body(header, body)?;
+            Request::Digest { views, include_head, source_process }
         }
         Kind::Changes => {
             let (view, after, range): (_, _, BlockRange) = decode_body(header, body)?;
-            require(header, range.is_possible() && view_follows(view, after))?;
+            require(header, range.is_valid() && view_follows(view, after))?;
             Request::Changes { view, after, range }
         }
-        Kind::Absent => {
-            let (views, head, blocks) = decode_body(header, body)?;
-            Request::Absent { views, head, blocks }
+        Kind::FindAbsent => {
+            let (views, include_head, blocks) = decode_body(header, body)?;
+            Request::FindAbsent { views, include_head, blocks }
         }
         Kind::Usage => Request::Usage,
         Kind::Credit => {
-            let (want, probe): (_, Option<Probe>) = decode_body(header, body)?;
-            require(header, probe.is_none_or(|p| p.generation.0 > 0 && p.range.is_possible()))?;
-            Request::Credit { want, probe }
+            let (wanted, probe): (_, Option<SpaceProbe>) = decode_body(header, body)?;
+            require(header, probe.is_none_or(|p| p.generation.0 > 0 && p.range.is_valid()))?;
+            Request::Credit { wanted, probe }
         }
         Kind::Map => {
             let (view, range): (_, BlockRange) = decode_body(header, body)?;
-            require(header, range.is_possible())?;
+            require(header, range.is_valid())?;
             Request::Map { view, range }
         }
         Kind::Verify => {
@@ -339,22 +340,22 @@ fn read_done(header: &Header, body: &[u8], payload: Payload) -> Result<Reply, Fr
     let runs = <[RawRun]>::ref_from_bytes(runs).map_err(|_| malformed)?;
     let runs: Vec<_> = runs.iter().map(|r| r.get()).collect::<Option<_>>().ok_or(malformed)?;
     let sums = <[zerocopy::little_endian::U32]>::ref_from_bytes(sums).map_err(|_| malformed)?;
-    let sums: Vec<Sum> = sums.iter().map(|s| Sum(s.get())).collect();
+    let checksums: Vec<Checksum> = sums.iter().map(|s| Checksum(s.get())).collect();
     let count_blocks =
         |state| runs.iter().filter(|r| r.state == state).map(|r| u64::from(r.count)).sum::<u64>();
     let (data, bad) = (count_blocks(BlockState::Data), count_blocks(BlockState::Bad));
     let blocks = payload.blocks();
-    let extra_checksums = sums.len().checked_sub(blocks).map(|n| n as u64);
+    let extra_checksums = checksums.len().checked_sub(blocks).map(|n| n as u64);
     require(
         header,
         data == blocks as u64
             && (extra_checksums == Some(0) || extra_checksums == Some(bad))
             && blocks_of(&runs) <= u64::from(CHUNK_BLOCKS_MAX),
     )?;
-    if sums.iter().take(blocks).enumerate().any(|(i, s)| *s != Sum::of(payload.block(i))) {
-        return Err(FrameError::PayloadSum);
+    if checksums.iter().take(blocks).enumerate().any(|(i, s)| *s != Checksum::of(payload.block(i))) {
+        return Err(FrameError::PayloadChecksum);
     }
-    Ok(Reply::ReadDone { runs, sums, payload })
+    Ok(Reply::ReadDone { runs, checksums, payload })
 }
 
 fn reply(header: &Header, body: &[u8], payload: Payload) -> Result<Reply, FrameError> {
@@ -375,24 +376,24 @@ fn reply(header: &Header, body: &[u8], payload: Payload) -> Result<Reply, FrameE
         }
         Kind::Busy => Reply::Busy,
         Kind::Flushed => Reply::Flushed,
-        Kind::Report => {
-            let report: Report = decode_body(header, body)?;
+        Kind::FenceReport => {
+            let report: FenceReport = decode_body(header, body)?;
             let end = |r: &ReportedRun| r.first.checked_add(r.count).filter(|_| r.count > 0);
             require(header, report.runs.iter().all(|r| end(r).is_some_and(|e| e <= EXTENTS_MAX)))?;
-            Reply::Report(report)
+            Reply::FenceReport(report)
         }
         Kind::Done => Reply::Done,
-        Kind::Progress => {
+        Kind::ResyncProgress => {
             let (number, bytes_done, bytes_left, bytes_moved) = decode_body(header, body)?;
-            Reply::Progress { number, bytes_done, bytes_left, bytes_moved }
+            Reply::ResyncProgress { number, bytes_done, bytes_left, bytes_moved }
         }
-        Kind::Pulled => {
+        Kind::ResyncFetched => {
             let (number, bytes_moved) = decode_body(header, body)?;
-            Reply::Pulled { number, bytes_moved }
+            Reply::ResyncFetched { number, bytes_moved }
         }
-        Kind::AttemptFailed => {
+        Kind::ResyncFailed => {
             let (number, code) = decode_body(header, body)?;
-            Reply::AttemptFailed { number, refusal: refusal(header, code)? }
+            Reply::ResyncFailed { number, refusal: refusal(header, code)? }
         }
         Kind::ManifestPage => {
             let (entries, next): (Vec<ManifestEntry>, _) = decode_body(header, body)?;
@@ -403,7 +404,7 @@ fn reply(header: &Header, body: &[u8], payload: Payload) -> Result<Reply, FrameE
             let (hash, extents) = decode_body(header, body)?;
             Reply::Digest { hash, extents }
         }
-        Kind::CreditGiven => {
+        Kind::CreditGranted => {
             let (granted, allocated) = decode_body(header, body)?;
             Reply::Credit { granted, allocated }
         }
@@ -436,10 +437,10 @@ fn lease_or_unsolicited(header: &Header, body: &[u8]) -> Result<Reply, FrameErro
             let (drive, failed, in_doubt) = decode_body(header, body)?;
             Reply::DriveState { drive, failed, in_doubt }
         }
-        Kind::Bad => {
+        Kind::BadBlocks => {
             let (chunk, incarnation, blocks): (_, _, Vec<BadBlock>) = decode_body(header, body)?;
             require(header, blocks.iter().all(|b| b.block < CHUNK_BLOCKS_MAX))?;
-            Reply::Bad { chunk, incarnation, blocks }
+            Reply::BadBlocks { chunk, incarnation, blocks }
         }
         other => return Err(FrameError::Unexpected(other.code())),
     })

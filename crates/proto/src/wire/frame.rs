@@ -14,7 +14,7 @@ use crate::message::{Ack, BlockState, Hello, Reply, ReplyFrame, Request, Request
 use crate::payload::Payload;
 use crate::record::RECORD_BYTES;
 use crate::refusal::Refusal;
-use crate::watermarks::{Marks, Version};
+use crate::watermarks::{Version, Watermarks};
 use serde::Serialize;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -22,9 +22,9 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 /// The first four bytes of every frame.
 pub const MAGIC: [u8; 4] = *b"blkD";
 /// The newest protocol version that this build supports.
-pub const PROTOCOL: u16 = 8;
+pub const PROTOCOL_VERSION: u16 = 8;
 /// The oldest protocol version that this build supports. No release used an older one.
-pub const PROTOCOL_MIN: u16 = 8;
+pub const PROTOCOL_VERSION_MIN: u16 = 8;
 
 /// The reason why a received frame is invalid. The receiver closes that connection, and other connections are
 /// unaffected.
@@ -35,7 +35,7 @@ pub enum FrameError {
     Magic,
     /// The header's CRC is wrong.
     #[error("frame header checksum mismatch")]
-    HeaderSum,
+    HeaderChecksum,
     /// The frame has this protocol version instead of the negotiated one.
     #[error("frame has protocol version {0}, which was not negotiated")]
     Version(u16),
@@ -54,13 +54,13 @@ pub enum FrameError {
     PayloadLength(u32),
     /// The body's CRC is wrong.
     #[error("frame body checksum mismatch")]
-    BodySum,
+    BodyChecksum,
     /// The body of a frame of this kind cannot be decoded or contains out-of-range values.
     #[error("malformed body in frame of kind {0}")]
     Body(u16),
     /// The payload does not match the block checksums in the body.
     #[error("frame payload checksum mismatch")]
-    PayloadSum,
+    PayloadChecksum,
 }
 
 macro_rules! kinds {
@@ -86,19 +86,19 @@ macro_rules! kinds {
 }
 kinds! {
     Hello = 1; Refuse = 2;
-    Write = 16; Flush = 17; Marks = 18; Configure = 19; Fence = 20; Create = 21;
-    AttemptBegin = 22; AttemptList = 23; AttemptEnd = 24; EndDoubt = 25; Read = 26; Manifest = 27;
+    Write = 16; Flush = 17; Watermarks = 18; Configure = 19; Fence = 20; Create = 21;
+    ResyncBegin = 22; ResyncFetch = 23; ResyncEnd = 24; ClearDoubt = 25; Read = 26; Manifest = 27;
     Digest = 28; Repair = 29; Credit = 30; Map = 31; Verify = 32; Lease = 33; LeaseReturn = 34; Ping = 35;
-    Changes = 36; Absent = 37; Usage = 38; GuestRead = 39; HandOver = 40; Inherit = 41;
-    Acks = 64; Refused = 65; FlushBegun = 66; FlushDone = 67; Flushed = 68; Report = 69; Done = 70;
-    Progress = 71; Pulled = 72; AttemptFailed = 73; ReadDone = 74; ManifestPage = 75; DigestDone = 76;
-    CreditGiven = 77; MapDone = 78; Verified = 79; Leased = 80; Revoke = 81; DriveState = 82;
-    AbsenceDone = 83; UsageDone = 84; Bad = 85; Busy = 86;
+    Changes = 36; FindAbsent = 37; Usage = 38; GuestRead = 39; HandOver = 40; HandOverWhenIdle = 41;
+    Acks = 64; Refused = 65; FlushBegun = 66; FlushDone = 67; Flushed = 68; FenceReport = 69; Done = 70;
+    ResyncProgress = 71; ResyncFetched = 72; ResyncFailed = 73; ReadDone = 74; ManifestPage = 75; DigestDone = 76;
+    CreditGranted = 77; MapDone = 78; Verified = 79; Leased = 80; Revoke = 81; DriveState = 82;
+    AbsenceDone = 83; UsageDone = 84; BadBlocks = 85; Busy = 86;
 }
 impl Kind {
     /// Returns whether the frame belongs to the handshake, which all protocol versions understand.
     #[must_use]
-    pub const fn handshake(self) -> bool {
+    pub const fn is_handshake(self) -> bool {
         matches!(self, Kind::Hello | Kind::Refuse)
     }
     /// Returns whether the frame is a [`Reply`].
@@ -121,11 +121,11 @@ impl Kind {
             Kind::Refuse => 1024,
             Kind::Repair => RECORD_BYTES + size_of::<RawVersion>(),
             Kind::Flush
-            | Kind::Marks
-            | Kind::EndDoubt
+            | Kind::Watermarks
+            | Kind::ClearDoubt
             | Kind::Ping
             | Kind::HandOver
-            | Kind::Inherit
+            | Kind::HandOverWhenIdle
             | Kind::Flushed
             | Kind::Busy
             | Kind::Done
@@ -142,17 +142,17 @@ pub struct RawHeader {
     /// Always [`MAGIC`].
     pub magic: [u8; 4],
     /// The CRC-32C of the 120 bytes that follow this field.
-    pub sum: U32,
+    pub checksum: U32,
     /// The code of the frame's [`Kind`].
     pub kind: U16,
     /// The protocol version.
     pub protocol: U16,
     /// The length of the body in bytes.
-    pub body: U32,
+    pub body_len: U32,
     /// The length of the payload in bytes.
-    pub payload: U32,
+    pub payload_len: U32,
     /// The CRC-32C of the body.
-    pub body_sum: U32,
+    pub body_checksum: U32,
     /// Matches a reply to its request.
     pub token: U64,
     /// See [`Scope::drive`].
@@ -171,7 +171,7 @@ pub struct RawHeader {
     pub committed: RawVersion,
     /// The session's durable watermark.
     pub durable: RawVersion,
-    /// Only [`FLAG_FRESH`] is defined.
+    /// Only [`FLAG_HAS_CREDIT`] is defined.
     pub flags: U32,
     /// Sent as zeroes and ignored on receipt.
     pub reserved: [u8; 20],
@@ -203,7 +203,7 @@ impl RawVersion {
 }
 
 /// The header flag of a write that spends a credit for a new extent.
-pub const FLAG_FRESH: u32 = 1;
+pub const FLAG_HAS_CREDIT: u32 = 1;
 
 /// The 32-byte binary layout of an [`Ack`]. The frame header supplies the drive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
@@ -224,7 +224,7 @@ impl RawAck {
             seq: a.version.seq.into(),
             epoch: a.version.epoch.0.into(),
             chunk: a.chunk.0.into(),
-            extents: a.extents.into(),
+            extents: a.new_extents.into(),
             reserved: U32::ZERO,
         }
     }
@@ -234,7 +234,7 @@ impl RawAck {
             drive,
             version: Version::new(Epoch(self.epoch.get()), self.seq.get()),
             chunk: ChunkIndex(self.chunk.get()),
-            extents: self.extents.get(),
+            new_extents: self.extents.get(),
         }
     }
 }
@@ -292,16 +292,16 @@ pub struct Header {
     /// The sender's protocol version.
     pub protocol: u16,
     /// The length of the body in bytes.
-    pub body: usize,
+    pub body_len: usize,
     /// The length of the payload in bytes.
-    pub payload: usize,
+    pub payload_len: usize,
     /// The expected CRC-32C of the body.
-    pub body_sum: u32,
+    pub body_checksum: u32,
     /// Matches a reply to its request.
     pub token: u64,
     /// The frame's address and the session's state.
     pub scope: Scope,
-    /// Only [`FLAG_FRESH`] is defined.
+    /// Only [`FLAG_HAS_CREDIT`] is defined.
     pub flags: u32,
 }
 
@@ -312,12 +312,12 @@ impl Header {
     fn write(&self, to: &mut [u8]) {
         let mut raw = RawHeader {
             magic: MAGIC,
-            sum: U32::ZERO,
+            checksum: U32::ZERO,
             kind: self.kind.code().into(),
             protocol: self.protocol.into(),
-            body: u32::try_from(self.body).expect("bounded by FRAME_BODY_MAX").into(),
-            payload: u32::try_from(self.payload).expect("bounded by FRAME_PAYLOAD_MAX").into(),
-            body_sum: self.body_sum.into(),
+            body_len: u32::try_from(self.body_len).expect("bounded by FRAME_BODY_MAX").into(),
+            payload_len: u32::try_from(self.payload_len).expect("bounded by FRAME_PAYLOAD_MAX").into(),
+            body_checksum: self.body_checksum.into(),
             token: self.token.into(),
             drive: self.scope.drive.0.into(),
             branch: self.scope.branch.0.into(),
@@ -325,12 +325,12 @@ impl Header {
             configuration: self.scope.configuration.0.into(),
             chunk: self.scope.chunk.0.into(),
             epoch: self.scope.epoch.0.into(),
-            committed: RawVersion::of(self.scope.marks.committed),
-            durable: RawVersion::of(self.scope.marks.durable),
+            committed: RawVersion::of(self.scope.watermarks.committed),
+            durable: RawVersion::of(self.scope.watermarks.durable),
             flags: self.flags.into(),
             reserved: [0; 20],
         };
-        raw.sum = crc32c::crc32c(&raw.as_bytes()[CHECKSUMMED_FROM..]).into();
+        raw.checksum = crc32c::crc32c(&raw.as_bytes()[CHECKSUMMED_FROM..]).into();
         to.copy_from_slice(raw.as_bytes());
     }
     /// Decodes and validates a header. `negotiated` is the negotiated protocol version, or `None` during the
@@ -345,20 +345,20 @@ impl Header {
         if raw.magic != MAGIC {
             return Err(FrameError::Magic);
         }
-        if raw.sum.get() != crc32c::crc32c(&bytes[CHECKSUMMED_FROM..]) {
-            return Err(FrameError::HeaderSum);
+        if raw.checksum.get() != crc32c::crc32c(&bytes[CHECKSUMMED_FROM..]) {
+            return Err(FrameError::HeaderChecksum);
         }
         let code = raw.kind.get();
         let kind = Kind::from_code(code).ok_or(FrameError::Kind(code))?;
         match negotiated {
-            None if !kind.handshake() => return Err(FrameError::Unexpected(code)),
+            None if !kind.is_handshake() => return Err(FrameError::Unexpected(code)),
             Some(_) if kind == Kind::Hello => return Err(FrameError::Unexpected(code)),
-            Some(v) if !kind.handshake() && raw.protocol.get() != v => {
+            Some(v) if !kind.is_handshake() && raw.protocol.get() != v => {
                 return Err(FrameError::Version(raw.protocol.get()));
             }
             _ => {}
         }
-        let (body, payload) = (raw.body.get(), raw.payload.get());
+        let (body, payload) = (raw.body_len.get(), raw.payload_len.get());
         if body as usize > kind.body_max() {
             return Err(FrameError::BodyLength(body));
         }
@@ -369,9 +369,9 @@ impl Header {
         Ok(Header {
             kind,
             protocol: raw.protocol.get(),
-            body: body as usize,
-            payload: payload as usize,
-            body_sum: raw.body_sum.get(),
+            body_len: body as usize,
+            payload_len: payload as usize,
+            body_checksum: raw.body_checksum.get(),
             token: raw.token.get(),
             scope: Scope {
                 drive: DriveId(raw.drive.get()),
@@ -380,7 +380,7 @@ impl Header {
                 epoch: Epoch(raw.epoch.get()),
                 incarnation: Incarnation(raw.incarnation.get()),
                 configuration: ConfigNumber(raw.configuration.get()),
-                marks: Marks { committed: raw.committed.get(), durable: raw.durable.get() },
+                watermarks: Watermarks { committed: raw.committed.get(), durable: raw.durable.get() },
             },
             flags: raw.flags.get(),
         })
@@ -415,16 +415,16 @@ impl FrameBuilder<'_> {
     /// Completes the frame by writing its header and appending the payload.
     fn payload(self, payload: &Payload) {
         let body_at = self.start + FRAME_HEADER;
-        let body = self.out.len() - body_at;
-        assert!(body <= self.kind.body_max(), "body of {body} bytes is too long for {:?}", self.kind);
+        let body_len = self.out.len() - body_at;
+        assert!(body_len <= self.kind.body_max(), "body of {body_len} bytes is too long for {:?}", self.kind);
         assert!(payload.len() <= FRAME_PAYLOAD_MAX, "payload of {} bytes is too long", payload.len());
         assert!(payload.is_empty() || self.kind.has_payload(), "{:?} cannot carry a payload", self.kind);
         let header = Header {
             kind: self.kind,
-            protocol: PROTOCOL,
-            body,
-            payload: payload.len(),
-            body_sum: crc32c::crc32c(&self.out[body_at..]),
+            protocol: PROTOCOL_VERSION,
+            body_len,
+            payload_len: payload.len(),
+            body_checksum: crc32c::crc32c(&self.out[body_at..]),
             token: self.token,
             scope: self.scope,
             flags: self.flags,
@@ -455,53 +455,53 @@ pub fn encode_refuse(out: &mut Vec<u8>, refusal: Refusal) {
 pub fn encode_request(out: &mut Vec<u8>, frame: &RequestFrame) {
     let builder = |out, kind| FrameBuilder::new(out, kind, frame.token, frame.scope);
     match &frame.request {
-        Request::Write { record, payload, fresh } => {
+        Request::Write { record, payload, has_credit } => {
             let mut d = builder(out, Kind::Write).bytes(&record.encode());
-            d.flags = if *fresh { FLAG_FRESH } else { 0 };
+            d.flags = if *has_credit { FLAG_HAS_CREDIT } else { 0 };
             d.payload(payload);
         }
-        Request::Repair { record, payload, failed } => builder(out, Kind::Repair)
+        Request::Repair { record, payload, expected_version } => builder(out, Kind::Repair)
             .bytes(&record.encode())
-            .bytes(RawVersion::of(*failed).as_bytes())
+            .bytes(RawVersion::of(*expected_version).as_bytes())
             .payload(payload),
         Request::Flush => builder(out, Kind::Flush).end(),
-        Request::Marks => builder(out, Kind::Marks).end(),
+        Request::Watermarks => builder(out, Kind::Watermarks).end(),
         Request::Configure { configuration } => builder(out, Kind::Configure).postcard(configuration).end(),
         Request::Fence { number, holder, size } => {
             builder(out, Kind::Fence).postcard(&(number, holder, size)).end();
         }
         Request::Create { info, chunks } => builder(out, Kind::Create).postcard(&(info, chunks)).end(),
-        Request::AttemptBegin { attempt } => builder(out, Kind::AttemptBegin).postcard(attempt).end(),
-        Request::AttemptList { number } => builder(out, Kind::AttemptList).postcard(number).end(),
-        Request::AttemptEnd { number } => builder(out, Kind::AttemptEnd).postcard(number).end(),
-        Request::EndDoubt => builder(out, Kind::EndDoubt).end(),
-        Request::Read { view, range, media, source_process } => {
-            builder(out, Kind::Read).postcard(&(view, range, media, source_process)).end();
+        Request::ResyncBegin { attempt } => builder(out, Kind::ResyncBegin).postcard(attempt).end(),
+        Request::ResyncFetch { number } => builder(out, Kind::ResyncFetch).postcard(number).end(),
+        Request::ResyncEnd { number } => builder(out, Kind::ResyncEnd).postcard(number).end(),
+        Request::ClearDoubt => builder(out, Kind::ClearDoubt).end(),
+        Request::Read { view, range, bypass_cache, source_process } => {
+            builder(out, Kind::Read).postcard(&(view, range, bypass_cache, source_process)).end();
         }
-        Request::Manifest { view, after, from, source_process } => {
+        Request::Manifest { view, after, first_extent: from, source_process } => {
             builder(out, Kind::Manifest).postcard(&(view, after, from, source_process)).end();
         }
-        Request::Digest { views, head, source_process } => {
-            builder(out, Kind::Digest).postcard(&(views, head, source_process)).end();
+        Request::Digest { views, include_head, source_process } => {
+            builder(out, Kind::Digest).postcard(&(views, include_head, source_process)).end();
         }
         Request::Changes { view, after, range } => {
             builder(out, Kind::Changes).postcard(&(view, after, range)).end();
         }
-        Request::Absent { views, head, blocks } => {
-            builder(out, Kind::Absent).postcard(&(views, head, blocks)).end()
+        Request::FindAbsent { views, include_head, blocks } => {
+            builder(out, Kind::FindAbsent).postcard(&(views, include_head, blocks)).end()
         }
         Request::Usage => builder(out, Kind::Usage).end(),
-        Request::Credit { want, probe } => builder(out, Kind::Credit).postcard(&(want, probe)).end(),
+        Request::Credit { wanted, probe } => builder(out, Kind::Credit).postcard(&(wanted, probe)).end(),
         Request::Map { view, range } => builder(out, Kind::Map).postcard(&(view, range)).end(),
         Request::Verify { view, first_extent, extents } => {
             builder(out, Kind::Verify).postcard(&(view, first_extent, extents)).end();
         }
-        Request::Lease { shown } => builder(out, Kind::Lease).postcard(shown).end(),
+        Request::Lease { epochs } => builder(out, Kind::Lease).postcard(epochs).end(),
         Request::LeaseReturn { branches } => builder(out, Kind::LeaseReturn).postcard(branches).end(),
         Request::Ping => builder(out, Kind::Ping).end(),
         Request::GuestRead { offset, len } => builder(out, Kind::GuestRead).postcard(&(offset, len)).end(),
         Request::HandOver => builder(out, Kind::HandOver).end(),
-        Request::Inherit => builder(out, Kind::Inherit).end(),
+        Request::HandOverWhenIdle => builder(out, Kind::HandOverWhenIdle).end(),
     }
 }
 
@@ -522,12 +522,12 @@ pub fn encode_reply(out: &mut Vec<u8>, frame: &ReplyFrame) {
                 d.bytes(RawAck::of(ack).as_bytes())
             })
             .end(),
-        Reply::ReadDone { runs, sums, payload } => {
-            assert!(sums.len() >= payload.blocks(), "every block needs a checksum");
+        Reply::ReadDone { runs, checksums, payload } => {
+            assert!(checksums.len() >= payload.blocks(), "every block needs a checksum");
             let count = u32::try_from(runs.len()).expect("a run is at least one block");
             let d = builder(out, Kind::ReadDone).bytes(&count.to_le_bytes());
             let d = runs.iter().fold(d, |d, run| d.bytes(RawRun::of(run).as_bytes()));
-            sums.iter().fold(d, |d, sum| d.bytes(&sum.0.to_le_bytes())).payload(payload);
+            checksums.iter().fold(d, |d, sum| d.bytes(&sum.0.to_le_bytes())).payload(payload);
         }
         Reply::Refused { refusal, version } => {
             builder(out, Kind::Refused).postcard(&(refusal.code(), version)).end();
@@ -536,23 +536,23 @@ pub fn encode_reply(out: &mut Vec<u8>, frame: &ReplyFrame) {
         Reply::FlushDone { drive, flush } => builder(out, Kind::FlushDone).postcard(&(drive, flush)).end(),
         Reply::Busy => builder(out, Kind::Busy).end(),
         Reply::Flushed => builder(out, Kind::Flushed).end(),
-        Reply::Report(report) => builder(out, Kind::Report).postcard(report).end(),
+        Reply::FenceReport(report) => builder(out, Kind::FenceReport).postcard(report).end(),
         Reply::Done => builder(out, Kind::Done).end(),
-        Reply::Progress { number, bytes_done, bytes_left, bytes_moved } => {
-            builder(out, Kind::Progress).postcard(&(number, bytes_done, bytes_left, bytes_moved)).end();
+        Reply::ResyncProgress { number, bytes_done, bytes_left, bytes_moved } => {
+            builder(out, Kind::ResyncProgress).postcard(&(number, bytes_done, bytes_left, bytes_moved)).end();
         }
-        Reply::Pulled { number, bytes_moved } => {
-            builder(out, Kind::Pulled).postcard(&(number, bytes_moved)).end();
+        Reply::ResyncFetched { number, bytes_moved } => {
+            builder(out, Kind::ResyncFetched).postcard(&(number, bytes_moved)).end();
         }
-        Reply::AttemptFailed { number, refusal } => {
-            builder(out, Kind::AttemptFailed).postcard(&(number, refusal.code())).end();
+        Reply::ResyncFailed { number, refusal } => {
+            builder(out, Kind::ResyncFailed).postcard(&(number, refusal.code())).end();
         }
         Reply::Manifest { entries, next } => {
             builder(out, Kind::ManifestPage).postcard(&(entries, next)).end()
         }
         Reply::Digest { hash, extents } => builder(out, Kind::DigestDone).postcard(&(hash, extents)).end(),
         Reply::Credit { granted, allocated } => {
-            builder(out, Kind::CreditGiven).postcard(&(granted, allocated)).end();
+            builder(out, Kind::CreditGranted).postcard(&(granted, allocated)).end();
         }
         Reply::Absence { any } => builder(out, Kind::AbsenceDone).postcard(any).end(),
         Reply::Usage(usage) => builder(out, Kind::UsageDone).postcard(usage).end(),
@@ -563,8 +563,8 @@ pub fn encode_reply(out: &mut Vec<u8>, frame: &ReplyFrame) {
         Reply::DriveState { drive, failed, in_doubt } => {
             builder(out, Kind::DriveState).postcard(&(drive, failed, in_doubt)).end();
         }
-        Reply::Bad { chunk, incarnation, blocks } => {
-            builder(out, Kind::Bad).postcard(&(chunk, incarnation, blocks)).end();
+        Reply::BadBlocks { chunk, incarnation, blocks } => {
+            builder(out, Kind::BadBlocks).postcard(&(chunk, incarnation, blocks)).end();
         }
     }
 }

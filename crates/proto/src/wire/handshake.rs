@@ -5,8 +5,8 @@
 //! bind the connection to one pair of processes. The `node` crate decides which of several connections
 //! between a pair is the newest.
 
-use crate::frame::{PROTOCOL, PROTOCOL_MIN};
-use crate::ids::{ClusterId, ConnNumber, NodeId, ProcessNumber};
+use crate::frame::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
+use crate::ids::{ClusterId, ConnectionNumber, NodeId, ProcessNumber};
 use crate::message::{DriveHello, Hello};
 use crate::refusal::Refusal;
 
@@ -26,7 +26,7 @@ pub struct Identity {
 
 /// The result of a successful handshake.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Agreed {
+pub struct Negotiated {
     /// The protocol version of all later frames.
     pub protocol: u16,
     /// The feature bits that both sides offered.
@@ -36,16 +36,16 @@ pub struct Agreed {
     /// The peer's process number.
     pub process: ProcessNumber,
     /// The connection number that the initiator chose.
-    pub connection: ConnNumber,
+    pub connection: ConnectionNumber,
     /// The peer's drives. Only the acceptor reports them.
     pub drives: Vec<DriveHello>,
 }
 
 impl Identity {
-    fn hello(&self, to: NodeId, connection: ConnNumber, drives: Vec<DriveHello>) -> Hello {
+    fn hello(&self, to: NodeId, connection: ConnectionNumber, drives: Vec<DriveHello>) -> Hello {
         Hello {
-            protocol: PROTOCOL,
-            protocol_min: PROTOCOL_MIN,
+            protocol: PROTOCOL_VERSION,
+            protocol_min: PROTOCOL_VERSION_MIN,
             features_required: 0,
             features_offered: FEATURES,
             cluster: self.cluster,
@@ -59,31 +59,36 @@ impl Identity {
     }
     /// Returns the initiator's first frame.
     #[must_use]
-    pub fn dial(&self, to: NodeId, connection: ConnNumber) -> Hello {
+    pub fn initiate(&self, to: NodeId, connection: ConnectionNumber) -> Hello {
         self.hello(to, connection, Vec::new())
     }
-    /// Validates the initiator's `Hello` on the accepting side. On success, send [`Identity::answer`].
+    /// Validates the initiator's `Hello` on the accepting side. On success, send [`Identity::respond`].
     ///
     /// # Errors
     ///
     /// Returns the refusal to send if the cluster or node is wrong, there is no common protocol version, or
     /// the peer requires an unknown feature.
-    pub fn accept(&self, hello: &Hello) -> Result<Agreed, Refusal> {
+    pub fn accept(&self, hello: &Hello) -> Result<Negotiated, Refusal> {
         self.check(hello)
     }
     /// Returns the response to an accepted `Hello`.
     #[must_use]
-    pub fn answer(&self, agreed: &Agreed, drives: Vec<DriveHello>) -> Hello {
+    pub fn respond(&self, agreed: &Negotiated, drives: Vec<DriveHello>) -> Hello {
         self.hello(agreed.peer, agreed.connection, drives)
     }
     /// Validates the acceptor's response on the initiating side. `to` and `connection` are the arguments that
-    /// were passed to [`Identity::dial`].
+    /// were passed to [`Identity::initiate`].
     ///
     /// # Errors
     ///
     /// Fails like [`Identity::accept`], and also if the response comes from another node or names another
     /// connection.
-    pub fn conclude(&self, to: NodeId, connection: ConnNumber, response: &Hello) -> Result<Agreed, Refusal> {
+    pub fn finish(
+        &self,
+        to: NodeId,
+        connection: ConnectionNumber,
+        response: &Hello,
+    ) -> Result<Negotiated, Refusal> {
         let agreed = self.check(response)?;
         if response.from != to {
             return Err(Refusal::WrongNode);
@@ -94,22 +99,22 @@ impl Identity {
         Ok(agreed)
     }
 
-    fn check(&self, hello: &Hello) -> Result<Agreed, Refusal> {
+    fn check(&self, hello: &Hello) -> Result<Negotiated, Refusal> {
         if hello.cluster != self.cluster {
             return Err(Refusal::WrongCluster);
         }
         if hello.to != self.node || hello.from == self.node || hello.from == NodeId(0) {
             return Err(Refusal::WrongNode);
         }
-        let protocol = PROTOCOL.min(hello.protocol);
+        let protocol = PROTOCOL_VERSION.min(hello.protocol);
         let ordered = hello.protocol_min <= hello.protocol;
-        if !ordered || protocol < PROTOCOL_MIN || protocol < hello.protocol_min {
+        if !ordered || protocol < PROTOCOL_VERSION_MIN || protocol < hello.protocol_min {
             return Err(Refusal::WrongVersion);
         }
         if hello.features_required & !FEATURES != 0 {
             return Err(Refusal::WrongVersion);
         }
-        Ok(Agreed {
+        Ok(Negotiated {
             protocol,
             features: hello.features_offered & FEATURES,
             peer: hello.from,
@@ -131,13 +136,16 @@ mod tests {
     #[test]
     fn handshake_succeeds_within_a_cluster() {
         let (a, b) = (identity(1), identity(2));
-        let hello = a.dial(NodeId(2), ConnNumber(9));
+        let hello = a.initiate(NodeId(2), ConnectionNumber(9));
         let agreed = b.accept(&hello).unwrap();
-        assert_eq!((agreed.peer, agreed.process, agreed.connection), (NodeId(1), a.process, ConnNumber(9)));
+        assert_eq!(
+            (agreed.peer, agreed.process, agreed.connection),
+            (NodeId(1), a.process, ConnectionNumber(9))
+        );
         let drives =
             vec![DriveHello { drive: crate::DriveId(5), failed: false, serving: true, in_doubt: vec![] }];
-        let back = a.conclude(NodeId(2), ConnNumber(9), &b.answer(&agreed, drives.clone())).unwrap();
-        assert_eq!((back.peer, back.protocol, back.drives), (NodeId(2), PROTOCOL, drives));
+        let back = a.finish(NodeId(2), ConnectionNumber(9), &b.respond(&agreed, drives.clone())).unwrap();
+        assert_eq!((back.peer, back.protocol, back.drives), (NodeId(2), PROTOCOL_VERSION, drives));
     }
 
     #[test]
@@ -150,12 +158,15 @@ mod tests {
             (|h| h.from = NodeId(2), Refusal::WrongNode),
             (|h| h.from = NodeId(0), Refusal::WrongNode),
             (|h| h.protocol = 0, Refusal::WrongVersion),
-            (|h| (h.protocol, h.protocol_min) = (PROTOCOL + 5, PROTOCOL + 1), Refusal::WrongVersion),
+            (
+                |h| (h.protocol, h.protocol_min) = (PROTOCOL_VERSION + 5, PROTOCOL_VERSION + 1),
+                Refusal::WrongVersion,
+            ),
             (|h| (h.protocol, h.protocol_min) = (1, 2), Refusal::WrongVersion),
             (|h| h.features_required = 1 << 60, Refusal::WrongVersion),
         ];
         for (edit, refusal) in cases {
-            let mut hello = identity(1).dial(NodeId(2), ConnNumber(9));
+            let mut hello = identity(1).initiate(NodeId(2), ConnectionNumber(9));
             edit(&mut hello);
             assert_eq!(b.accept(&hello), Err(refusal), "{hello:?}");
         }
@@ -163,18 +174,18 @@ mod tests {
 
     #[test]
     fn a_newer_compatible_peer_is_accepted() {
-        let mut hello = identity(1).dial(NodeId(2), ConnNumber(9));
-        (hello.protocol, hello.features_offered) = (PROTOCOL + 4, u64::MAX);
+        let mut hello = identity(1).initiate(NodeId(2), ConnectionNumber(9));
+        (hello.protocol, hello.features_offered) = (PROTOCOL_VERSION + 4, u64::MAX);
         let agreed = identity(2).accept(&hello).unwrap();
-        assert_eq!((agreed.protocol, agreed.features), (PROTOCOL, FEATURES));
+        assert_eq!((agreed.protocol, agreed.features), (PROTOCOL_VERSION, FEATURES));
     }
 
     #[test]
     fn a_response_from_another_node_or_connection_is_refused() {
         let (a, b) = (identity(1), identity(2));
-        let agreed = b.accept(&a.dial(NodeId(2), ConnNumber(9))).unwrap();
-        let response = b.answer(&agreed, vec![]);
-        assert_eq!(a.conclude(NodeId(3), ConnNumber(9), &response), Err(Refusal::WrongNode));
-        assert_eq!(a.conclude(NodeId(2), ConnNumber(10), &response), Err(Refusal::OldConnection));
+        let agreed = b.accept(&a.initiate(NodeId(2), ConnectionNumber(9))).unwrap();
+        let response = b.respond(&agreed, vec![]);
+        assert_eq!(a.finish(NodeId(3), ConnectionNumber(9), &response), Err(Refusal::WrongNode));
+        assert_eq!(a.finish(NodeId(2), ConnectionNumber(10), &response), Err(Refusal::OldConnection));
     }
 }

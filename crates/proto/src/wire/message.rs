@@ -7,17 +7,17 @@
 //! The [`frame`](crate::frame) module encodes these types, and `docs/internals/protocol.md` specifies the
 //! encoding. Most are encoded by position, so fields and variants must never be reordered.
 
-use crate::configuration::{Configuration, Place};
+use crate::configuration::{Configuration, ReplicaLocation};
 use crate::generations::Generations;
 use crate::ids::{
     BranchId, ChunkIndex, ConfigNumber, DriveId, Epoch, Generation, Incarnation, NodeId, ProcessNumber,
 };
 use crate::payload::Payload;
-use crate::record::{Record, Sum};
+use crate::record::{Checksum, Record};
 use crate::refusal::Refusal;
 use crate::units::{BlockRange, Geometry};
-use crate::views::ListIndex;
-use crate::watermarks::{Marks, Version};
+use crate::views::CommitIndex;
+use crate::watermarks::{Version, Watermarks};
 use serde::{Deserialize, Serialize};
 
 /// The addressing and session state that the header of every request carries.
@@ -37,7 +37,7 @@ pub struct Scope {
     /// The number of the chunk configuration that the session is using.
     pub configuration: ConfigNumber,
     /// The session's current watermarks.
-    pub marks: Marks,
+    pub watermarks: Watermarks,
 }
 
 /// A readable state of a branch.
@@ -82,7 +82,7 @@ pub struct ChunkRecord {
 ///
 /// The fields list everything that the attempt depends on. If any of them changes, the attempt is aborted.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Attempt {
+pub struct ResyncAttempt {
     /// Identifies the attempt within its session.
     pub number: u64,
     /// The epoch of the session that drives the attempt.
@@ -96,24 +96,24 @@ pub struct Attempt {
     /// The retained generations to synchronize before the head. All are below `generation`.
     pub views: Generations,
     /// Whether to synchronize the head too. This is true whenever a volume points at the branch.
-    pub head: bool,
+    pub include_head: bool,
     /// The in-sync replica to copy from.
-    pub source: Place,
+    pub source: ReplicaLocation,
     /// The process that serves the source.
     pub source_process: ProcessNumber,
     /// The stale replica to copy to.
-    pub target: Place,
+    pub target: ReplicaLocation,
     /// The process that serves the target.
     pub target_process: ProcessNumber,
     /// Whether the target accepts the source's bad blocks as bad, because no replica could repair them.
-    pub lossy: bool,
+    pub accept_bad_blocks: bool,
     /// The volume's size in bytes, as in [`Request::Fence`].
     pub size: u64,
 }
 
 /// Asks whether specific blocks need new space, before the session sends the write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Probe {
+pub struct SpaceProbe {
     /// The generation in which the blocks will be written.
     pub generation: Generation,
     /// The blocks, relative to the start of the chunk.
@@ -134,20 +134,20 @@ pub enum Request {
         /// The data. It is empty if the record zeroes blocks.
         payload: Payload,
         /// Whether the session spends a credit for a new extent on this write.
-        fresh: bool,
+        has_credit: bool,
     },
     /// Flushes the drive after all earlier requests on this connection. The reply is [`Reply::Flushed`],
     /// which follows [`Reply::FlushDone`].
     Flush,
     /// Delivers only the watermarks in the frame's [`Scope`]. There is no reply.
-    Marks,
+    Watermarks,
     /// Updates the chunk's configuration. The drive stores it no later than the chunk's next write. The reply
     /// is [`Reply::Done`], unless the token is 0.
     Configure {
         /// The new configuration.
         configuration: Configuration,
     },
-    /// Makes the drive refuse older epochs of the branch from now on. The reply is [`Reply::Report`].
+    /// Makes the drive refuse older epochs of the branch from now on. The reply is [`Reply::FenceReport`].
     ///
     /// If an older session still has a lease, the replica delays the reply. It never refuses with
     /// [`Refusal::LeasePending`].
@@ -169,25 +169,25 @@ pub enum Request {
     },
     /// Starts a resync on the target, which flushes the epoch and watermarks and begins to track new writes
     /// in a bitmap. The reply is [`Reply::Done`].
-    AttemptBegin {
+    ResyncBegin {
         /// The parameters of the attempt.
-        attempt: Attempt,
+        attempt: ResyncAttempt,
     },
     /// Tells the target to compare its manifests with the source and fetch the differences. The session sends
     /// it once all writes from before the start of the attempt are acknowledged. The replies are any number
-    /// of [`Reply::Progress`], then [`Reply::Pulled`] or [`Reply::AttemptFailed`].
-    AttemptList {
+    /// of [`Reply::ResyncProgress`], then [`Reply::ResyncFetched`] or [`Reply::ResyncFailed`].
+    ResyncFetch {
         /// The number of the resync attempt.
         number: u64,
     },
     /// Ends a resync attempt and releases its state on the target. There is no reply.
-    AttemptEnd {
+    ResyncEnd {
         /// The number of the resync attempt.
         number: u64,
     },
     /// Clears the branch's in-doubt flag on this drive after its replicas have been reconciled. The reply is
     /// [`Reply::Done`], once the change is flushed.
-    EndDoubt,
+    ClearDoubt,
     /// Reads blocks of a view. The reply is [`Reply::ReadDone`].
     Read {
         /// The view to examine.
@@ -195,8 +195,8 @@ pub enum Request {
         /// The blocks, relative to the start of the chunk.
         range: BlockRange,
         /// Whether to read from the drive rather than from memory.
-        media: bool,
-        /// If set, any other process refuses the request with [`Refusal::OldAttempt`]. This keeps a resync
+        bypass_cache: bool,
+        /// If set, any other process refuses the request with [`Refusal::ResyncAborted`]. This keeps a resync
         /// from continuing with a source that has restarted.
         source_process: Option<ProcessNumber>,
     },
@@ -207,8 +207,8 @@ pub enum Request {
         /// The generation of the older view, or 0 to compare with an empty chunk.
         after: Generation,
         /// The index of the first extent to list.
-        from: u32,
-        /// If set, any other process refuses the request with [`Refusal::OldAttempt`]. This keeps a resync
+        first_extent: u32,
+        /// If set, any other process refuses the request with [`Refusal::ResyncAborted`]. This keeps a resync
         /// from continuing with a source that has restarted.
         source_process: Option<ProcessNumber>,
     },
@@ -217,8 +217,8 @@ pub enum Request {
         /// The retained generations to include.
         views: Generations,
         /// Whether to include the head.
-        head: bool,
-        /// If set, any other process refuses the request with [`Refusal::OldAttempt`]. This keeps a resync
+        include_head: bool,
+        /// If set, any other process refuses the request with [`Refusal::ResyncAborted`]. This keeps a resync
         /// from continuing with a source that has restarted.
         source_process: Option<ProcessNumber>,
     },
@@ -226,21 +226,21 @@ pub enum Request {
     /// [`Reply::Done`].
     ///
     /// The repair applies only if the block is still bad, its extent still has the expected version, and the
-    /// data matches the block's stored checksum. Otherwise it is refused with [`Refusal::Changed`].
+    /// data matches the block's stored checksum. Otherwise it is refused with [`Refusal::BlockChanged`].
     Repair {
         /// The block to repair.
         record: Record,
         /// The correct data.
         payload: Payload,
         /// The version that the extent had when the block was found to be bad.
-        failed: Version,
+        expected_version: Version,
     },
     /// Requests credits, each of which reserves one new extent on this drive. The reply is [`Reply::Credit`].
     Credit {
         /// The number of credits requested.
-        want: u32,
+        wanted: u32,
         /// If set, at most one credit is granted, for exactly these blocks.
-        probe: Option<Probe>,
+        probe: Option<SpaceProbe>,
     },
     /// Requests the state of blocks, for NBD block status. The reply is [`Reply::Map`].
     Map {
@@ -271,11 +271,11 @@ pub enum Request {
     },
     /// Asks whether any block at the start of the replica is absent in any of several views. The reply is
     /// [`Reply::Absence`].
-    Absent {
+    FindAbsent {
         /// The retained generations to examine.
         views: Generations,
         /// Whether to examine the head.
-        head: bool,
+        include_head: bool,
         /// The number of blocks to examine, starting at block 0.
         blocks: u32,
     },
@@ -284,7 +284,7 @@ pub enum Request {
     /// Renews the lease between the two nodes. The reply is [`Reply::Leased`].
     Lease {
         /// The branches that the lease should cover, each with the epoch of the sender's session.
-        shown: Vec<(BranchId, Epoch)>,
+        epochs: Vec<(BranchId, Epoch)>,
     },
     /// Gives up the sender's lease for some branches. There is no reply.
     LeaseReturn {
@@ -307,7 +307,7 @@ pub enum Request {
     /// [`Reply::Done`], even if the receiver has no session for the branch.
     HandOver,
     /// Like [`Request::HandOver`], but the receiver first waits until its own clients have disconnected.
-    Inherit,
+    HandOverWhenIdle,
 }
 
 /// The acknowledgement of one write.
@@ -322,7 +322,7 @@ pub struct Ack {
     /// The chunk's index within its branch.
     pub chunk: ChunkIndex,
     /// The number of extents that the write allocated. The session subtracts it from its credit.
-    pub extents: u32,
+    pub new_extents: u32,
 }
 
 /// The state of a block in a view.
@@ -394,18 +394,18 @@ pub struct ReportedRun {
 /// A drive's reply to a fence. It tells the new session where the replicas may differ
 /// (`docs/internals/consistency.md#session-recovery`).
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Report {
+pub struct FenceReport {
     /// The number of the fence request. The session ignores reports for other fences.
     pub fence: u32,
     /// Whether the drive may have lost writes that it acknowledged but did not flush.
     pub in_doubt: bool,
     /// If the drive is in doubt: for each chunk, the oldest write that recovery dropped because its data was
     /// missing. If another replica knows that write to be durable, this drive has lost flushed data.
-    pub lost: Vec<(ChunkIndex, Version)>,
+    pub lost_writes: Vec<(ChunkIndex, Version)>,
     /// The watermarks that the drive has stored.
-    pub marks: Marks,
+    pub watermarks: Watermarks,
     /// The extents that were written, discarded or resynced above the durable watermark. One report has at
-    /// most [`REPORT_RUNS`](crate::limits::REPORT_RUNS) runs.
+    /// most [`REPORT_RUNS_MAX`](crate::limits::REPORT_RUNS_MAX) runs.
     pub runs: Vec<ReportedRun>,
     /// Whether another part of the report follows. The fields other than `runs` are valid in the last part.
     pub more: bool,
@@ -420,11 +420,11 @@ pub struct Report {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Usage {
     /// The index of the retention list that was used for counting.
-    pub index: ListIndex,
+    pub index: CommitIndex,
     /// All extents allocated to the replica.
     pub total: u64,
     /// Extents that no view references and that garbage collection has not freed yet.
-    pub unseen: u64,
+    pub unreferenced: u64,
     /// The usage of each retained generation, in ascending order.
     pub views: Vec<ViewUsage>,
     /// The usage of the head. It is zero if no volume points at the branch.
@@ -437,7 +437,7 @@ pub struct ViewUsage {
     /// The view's generation.
     pub generation: Generation,
     /// Extents that contain at least one block of the view.
-    pub seen: u64,
+    pub referenced: u64,
     /// The referenced extents that no other view references. Deleting the view would free them.
     pub exclusive: u64,
 }
@@ -473,11 +473,11 @@ pub enum Reply {
     /// were sent earlier.
     Flushed,
     /// The reply to [`Request::Fence`], or one part of it.
-    Report(Report),
+    FenceReport(FenceReport),
     /// A request that returns no data has succeeded.
     Done,
     /// The progress of a resync attempt.
-    Progress {
+    ResyncProgress {
         /// The number of the resync attempt.
         number: u64,
         /// Bytes processed so far.
@@ -488,14 +488,14 @@ pub enum Reply {
         bytes_moved: u64,
     },
     /// The target has fetched everything that differed from the source.
-    Pulled {
+    ResyncFetched {
         /// The number of the resync attempt.
         number: u64,
         /// Bytes copied from the source so far.
         bytes_moved: u64,
     },
     /// The resync attempt failed on the target. The session may start another one.
-    AttemptFailed {
+    ResyncFailed {
         /// The number of the resync attempt.
         number: u64,
         /// The reason.
@@ -507,7 +507,7 @@ pub enum Reply {
         runs: Vec<Run>,
         /// The checksum of each block in the payload. A reply to a resync target continues with the expected
         /// checksum of each bad block.
-        sums: Vec<Sum>,
+        checksums: Vec<Checksum>,
         /// The blocks of the data runs.
         payload: Payload,
     },
@@ -537,7 +537,7 @@ pub enum Reply {
         /// The states of the requested blocks, in order.
         runs: Vec<Run>,
     },
-    /// The reply to [`Request::Absent`].
+    /// The reply to [`Request::FindAbsent`].
     Absence {
         /// Whether at least one block is absent.
         any: bool,
@@ -577,7 +577,7 @@ pub enum Reply {
     },
     /// Unsolicited: a replica on the frame's drive has bad blocks. The message is repeated until they are
     /// repaired.
-    Bad {
+    BadBlocks {
         /// The chunk's index within its branch.
         chunk: ChunkIndex,
         /// The incarnation of the replica.
@@ -648,7 +648,7 @@ pub struct Hello {
     /// The sender's process number.
     pub process: ProcessNumber,
     /// Chosen by the initiator and repeated in the response.
-    pub connection: crate::ids::ConnNumber,
+    pub connection: crate::ids::ConnectionNumber,
     /// Reserved for authentication. It is always empty.
     pub auth: Vec<u8>,
     /// In the response, the drives of the responding node.
@@ -657,7 +657,7 @@ pub struct Hello {
 
 /// The owner recorded on a drive, for the error message when a different node tries to mount it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct HeldBy {
+pub struct DriveOwner {
     /// The cluster for which the drive was formatted.
     pub cluster: crate::ids::ClusterId,
     /// The node for which the drive was formatted.

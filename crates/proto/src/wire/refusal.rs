@@ -50,9 +50,9 @@ refusals! {
     /// The checksums in the record do not match the payload.
     BadChecksum = 11, "the payload does not match its checksums";
     /// The request belongs to a resync attempt that is no longer current.
-    OldAttempt = 12, "the resync attempt was aborted";
+    ResyncAborted = 12, "the resync attempt was aborted";
     /// The block has changed since it was found to be bad, so it needs no repair.
-    Changed = 13, "the block has changed since it was found to be bad";
+    BlockChanged = 13, "the block has changed since it was found to be bad";
     /// metad has not confirmed this drive yet, or has found that it was rolled back or cloned.
     DriveNotConfirmed = 14, "metad has not confirmed this drive";
     /// Handshake: the peer belongs to another cluster.
@@ -64,11 +64,11 @@ refusals! {
     /// The lease of an older session has not expired yet. The sender should retry.
     LeasePending = 18, "an older lease has not expired yet";
     /// The process is shutting down.
-    Closing = 19, "the node is shutting down";
+    ShuttingDown = 19, "the node is shutting down";
     /// Handshake: this process is not the node that the peer intended to reach.
     WrongNode = 20, "the connection reached a different node than intended";
     /// The view to compare with was deleted, so the changes since then are no longer known.
-    Withdrawn = 21, "the snapshot to compare with was deleted";
+    BaseViewDeleted = 21, "the snapshot to compare with was deleted";
     /// A space probe has waited without getting an extent, but the drive is freeing some. The sender should
     /// retry.
     SpacePending = 22, "the drive is freeing space";

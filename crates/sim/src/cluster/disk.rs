@@ -4,7 +4,7 @@
 use crate::counts::Fault;
 use crate::rng::Rng;
 use proto::limits::{BLOCK, EXTENT};
-use proto::{BranchId, ChunkIndex, DriveId, OpenId, Payload, Span, Time};
+use proto::{BranchId, ChunkIndex, DriveId, MountId, Payload, Span, Time};
 use store::medium::Medium;
 use store::{IoId, IoOp};
 
@@ -49,7 +49,7 @@ pub struct Disk {
     pub slow: Option<(Time, Span)>,
     /// No flush completes before this time.
     pub flushes_from: Time,
-    pub opening: OpenId,
+    pub opening: MountId,
     /// All I/O fails until the process restarts.
     pub failing: bool,
     /// The store reported a failure, so unflushed data is lost. The I/O layer remembers this until the drive
@@ -75,7 +75,7 @@ impl Disk {
             latency,
             slow: None,
             flushes_from: Time::ZERO,
-            opening: OpenId(0),
+            opening: MountId(0),
             failing: false,
             failed: false,
             corrupt_blocks: vec![],

@@ -63,7 +63,7 @@ impl World {
             Effect::Complete { export, ticket, result } => {
                 self.completed(host, run_id, export, ticket, &result)
             }
-            Effect::DriveOpened { handle, drive } => self.drive_opened(host, handle as usize, drive),
+            Effect::DriveMounted { handle, drive } => self.drive_opened(host, handle as usize, drive),
             Effect::DriveFailed { handle, failure } => self.drive_failed(host, handle as usize, &failure),
             Effect::Stopped => self.process_exited(host),
             Effect::Notice(node::event::Notice::Volume { branch, notice: Reconciled { .. }, .. }) => {
@@ -169,14 +169,14 @@ impl World {
         machine.forget_process();
         let mut rng = machine.rng.fork();
         for d in &mut machine.disks {
-            if !d.medium.is_quiet() {
+            if !d.medium.is_idle() {
                 self.counts.fault(Fault::Torn);
             }
             if d.medium.unflushed() > 0 {
                 self.counts.fault(Fault::SectorsLost);
             }
             if !d.lost_flushed {
-                d.medium.come_clean();
+                d.medium.honor_flushes();
             }
             d.medium.power_loss(&mut |n| rng.below(n));
         }

@@ -71,7 +71,7 @@ impl Host {
         self.iteration_pending = false;
         self.pending_failure = None;
         self.inbox.clear();
-        self.wake = Time::FAR;
+        self.wake = Time::NEVER;
     }
 }
 
@@ -105,8 +105,8 @@ impl Clock {
     /// Returns the simulator time at which this clock reads `local`, rounded up.
     #[must_use]
     pub fn global(&self, local: Time) -> Time {
-        if local == Time::FAR {
-            return Time::FAR;
+        if local == Time::NEVER {
+            return Time::NEVER;
         }
         let shown = i128::from(local.0.saturating_sub(self.start));
         let passed = shown * 1_000_000 / (1_000_000 + i128::from(self.drift)) + 1;

@@ -6,14 +6,14 @@ use crate::cluster::effects::index_of;
 use crate::cluster::net::HostIndex;
 use crate::world::World;
 use proto::message::View;
-use proto::record::Sum;
-use proto::{BlockRange, BranchId, ChunkIndex, DriveId, Epoch, Payload, Place, Version};
+use proto::record::Checksum;
+use proto::{BlockRange, BranchId, ChunkIndex, DriveId, Epoch, Payload, ReplicaLocation, Version};
 use store::view::{BlockView, BytesAt};
 
 /// A replica's contents of one block. In a branch that never had a parent, absent blocks count as `Zero`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Block {
-    Data(Sum),
+    Data(Checksum),
     Zero,
     /// The block is inherited from the parent view.
     Absent,
@@ -56,7 +56,7 @@ impl World {
     #[must_use]
     pub fn older_session(&self, host: HostIndex, branch: BranchId, epoch: Epoch) -> Option<u32> {
         let s = self.session(host, branch).filter(|s| s.epoch() < epoch && s.is_serving())?;
-        u32::try_from(s.chunks()).ok()
+        u32::try_from(s.chunk_count()).ok()
     }
     /// Returns whether the host's session holds all leases needed to serve a read of this chunk now.
     #[must_use]
@@ -90,7 +90,7 @@ impl World {
     #[must_use]
     pub fn stored_block(
         &self,
-        place: Place,
+        place: ReplicaLocation,
         branch: BranchId,
         chunk: ChunkIndex,
         block: u32,
@@ -101,7 +101,7 @@ impl World {
     #[must_use]
     pub fn stored_block_in(
         &self,
-        place: Place,
+        place: ReplicaLocation,
         branch: BranchId,
         chunk: ChunkIndex,
         block: u32,
@@ -114,7 +114,7 @@ impl World {
     #[must_use]
     pub fn stored_blocks(
         &self,
-        place: Place,
+        place: ReplicaLocation,
         branch: BranchId,
         chunk: ChunkIndex,
         blocks: std::ops::Range<u32>,
@@ -131,7 +131,7 @@ impl World {
     #[must_use]
     pub fn bytes_in(
         &self,
-        place: Place,
+        place: ReplicaLocation,
         branch: BranchId,
         chunk: ChunkIndex,
         block: u32,
@@ -147,12 +147,12 @@ impl World {
         })
     }
     #[must_use]
-    pub fn in_doubt(&self, place: Place, branch: BranchId) -> bool {
+    pub fn in_doubt(&self, place: ReplicaLocation, branch: BranchId) -> bool {
         self.store(index_of(place.node), place.drive)
             .is_none_or(|s| s.branch(branch).is_none_or(|b| b.in_doubt))
     }
     #[must_use]
-    pub fn stored_epoch(&self, place: Place, branch: BranchId) -> Option<Epoch> {
+    pub fn stored_epoch(&self, place: ReplicaLocation, branch: BranchId) -> Option<Epoch> {
         Some(self.store(index_of(place.node), place.drive)?.branch(branch)?.epoch)
     }
     /// Returns the ranges that a mounted drive is currently writing to its journal.
@@ -162,7 +162,7 @@ impl World {
         host: HostIndex,
         drive: DriveId,
     ) -> Option<Vec<(BranchId, ChunkIndex, BlockRange)>> {
-        Some(self.store(host, drive).filter(|s| s.is_open())?.entering())
+        Some(self.store(host, drive).filter(|s| s.is_mounted())?.ranges_in_flight())
     }
     /// Returns the contents of a block, which must survive a process crash, and whether they are flushed and
     /// so must survive a power loss too.
@@ -205,10 +205,10 @@ impl World {
         block: u32,
     ) -> Option<(Block, Block)> {
         let store = self.store(host, drive)?;
-        let offset = store.home_offset(branch, chunk, block)?;
+        let offset = store.data_offset(branch, chunk, block)?;
         let (view, _) = store.block(branch, chunk, block, View::Head)?;
         let disk = &self.hosts[host].disks[self.disk_of(drive)];
-        Some((self.block_of(branch, view), Block::Data(Sum::of(disk.uncorrupted_block(offset).bytes()))))
+        Some((self.block_of(branch, view), Block::Data(Checksum::of(disk.uncorrupted_block(offset).bytes()))))
     }
     /// Returns a drive's index within its host, which is the last decimal digit of its ID.
     #[must_use]

@@ -13,9 +13,9 @@ use crate::rng::Rng;
 use crate::scenario::Scenario;
 use crate::world::{Scheduled, World};
 use meta::service::{Proposal, Service, ServiceEffect, ServiceEvent, Token};
-use meta::{Answer, Command, MetaState, Op};
+use meta::{Command, MetaState, Op, Response};
 use node::Event;
-use proto::control::{MetaAnswer, MetaRequest, WatchUpdate};
+use proto::control::{MetaRequest, MetaResponse, WatchUpdate};
 use proto::{
     BranchId, ChunkIndex, ClusterId, Configuration, Epoch, LogIndex, NodeId, ProcessNumber, RequestId, Span,
     Time,
@@ -35,7 +35,7 @@ pub enum MetadEvent {
         host: HostIndex,
         run_id: u64,
         token: u64,
-        answer: MetaAnswer,
+        answer: MetaResponse,
     },
     /// A node's request times out.
     Timeout {
@@ -162,7 +162,7 @@ impl Metad {
             next_token: 0,
             waiting: BTreeSet::new(),
             streams: vec![Stream::default(); scenario.nodes],
-            wake: Time::FAR,
+            wake: Time::NEVER,
             rng,
             delay: scenario.meta_delay,
             faults: ControlFaults::default(),
@@ -244,7 +244,7 @@ impl Metad {
     /// Describes a retention list that a drive has not acknowledged yet, if there is one.
     #[must_use]
     pub fn unacknowledged_list(&self) -> Option<String> {
-        self.state.owed().next().map(|o| format!("{o:?}"))
+        self.state.pending_retention_lists().next().map(|o| format!("{o:?}"))
     }
 
     fn delay(&mut self) -> Span {
@@ -257,10 +257,10 @@ impl Metad {
     }
 
     /// Applies a command immediately, bypassing the leader. Used to set up the cluster.
-    pub fn apply_directly(&mut self, op: Op) -> Answer {
+    pub fn apply_directly(&mut self, op: Op) -> Response {
         self.index = LogIndex(self.index.0 + 1);
         let command = Command { at_ms: START_UNIX_MS, request: None, op };
-        self.state.apply(self.index, &command).answer
+        self.state.apply(self.index, &command).response
     }
 }
 
@@ -274,14 +274,14 @@ impl World {
                 self.deliver_metad_response(host, run_id, token, answer)
             }
             MetadEvent::Timeout { host, run_id, token } => {
-                self.deliver_metad_response(host, run_id, token, MetaAnswer::Unavailable);
+                self.deliver_metad_response(host, run_id, token, MetaResponse::Unavailable);
             }
             MetadEvent::Commit { term, proposal, command, proposal_id, duplicate } => {
                 self.commit((term, proposal_id), proposal, &command, duplicate);
             }
             MetadEvent::Wake { at } => {
                 if self.metad.wake == at {
-                    self.metad.wake = Time::FAR;
+                    self.metad.wake = Time::NEVER;
                     self.serve(ServiceEvent::Wake);
                 }
             }
@@ -299,7 +299,7 @@ impl World {
     pub fn send_to_metad(&mut self, host: HostIndex, run_id: u64, token: u64, request: MetaRequest) {
         let metad = &mut self.metad;
         metad.waiting.insert((host, run_id, token));
-        let timeout = request.patience();
+        let timeout = request.timeout();
         let after = metad.delay();
         let passes = !metad.faults.drop_requests.contains(&host);
         let heartbeat = matches!(request, MetaRequest::Heartbeat { .. });
@@ -330,9 +330,9 @@ impl World {
         self.serve(ServiceEvent::Node { from, token: t, request });
     }
 
-    fn deliver_metad_response(&mut self, host: HostIndex, run_id: u64, token: u64, answer: MetaAnswer) {
+    fn deliver_metad_response(&mut self, host: HostIndex, run_id: u64, token: u64, response: MetaResponse) {
         if self.metad.waiting.remove(&(host, run_id, token)) {
-            self.input(host, run_id, Input::Event(Event::Meta { token, answer }));
+            self.input(host, run_id, Input::Event(Event::Meta { token, response }));
         }
     }
 
@@ -360,10 +360,10 @@ impl World {
     fn metad_effect(&mut self, effect: ServiceEffect) {
         match effect {
             ServiceEffect::Propose { proposal, command } => self.propose(proposal, command),
-            ServiceEffect::AnswerNode { token, answer } => {
+            ServiceEffect::RespondToNode { token, response: answer } => {
                 let metad = &mut self.metad;
                 let Some(a) = metad.tokens.remove(&token) else { return };
-                let plain_ok = matches!(answer, MetaAnswer::Ok);
+                let plain_ok = matches!(answer, MetaResponse::Ok);
                 if metad.faults.drop_responses.contains(&a.host) {
                     return;
                 }
@@ -376,7 +376,7 @@ impl World {
                 let message = MetadEvent::Answer { host: a.host, run_id: a.run_id, token: a.token, answer };
                 self.schedule_metad(after, message);
             }
-            ServiceEffect::AnswerAdmin { token, answer } => self.handle_admin_response(token, answer),
+            ServiceEffect::RespondToAdmin { token, response } => self.handle_admin_response(token, response),
             ServiceEffect::Push { node, update } => self.push(index_of(node), update),
         }
     }
@@ -441,21 +441,23 @@ impl World {
         let index = metad.index;
         let superseded = session_is_over(&metad.state, &command.op);
         let tied = |state: &MetaState| match &command.op {
-            Op::Cut { branch, .. } => state.branches().get(branch).filter(|b| b.tied).map(|_| *branch),
+            Op::DetachParent { branch, .. } => {
+                state.branches().get(branch).filter(|b| b.parent_linked).map(|_| *branch)
+            }
             _ => None,
         };
         let before = tied(&metad.state);
         // A mount report that was refused because the drive was not registered yet may succeed when repeated.
-        let first = matches!(&command.op, Op::DriveOpened { drive, .. } if metad.state.drives().get(drive).is_some_and(|d| d.openings.is_empty()));
+        let first = matches!(&command.op, Op::DriveMounted { drive, .. } if metad.state.drives().get(drive).is_some_and(|d| d.mounts.is_empty()));
         let outcome = metad.state.apply(index, command);
         self.trace.step(now, 8, index.0, || {
             let suffix = if duplicate { " again" } else { "" };
-            format!("metad {index}: applies{suffix} {:?} => {:?}", command.op, outcome.answer)
+            format!("metad {index}: applies{suffix} {:?} => {:?}", command.op, outcome.response)
         });
         // A duplicate counts as the first application if the original was lost with its leader.
         let twice = !self.metad.applied_proposals.insert(proposal_id) && duplicate;
         // A repeated assignment is exempt, because it is only cancelled again and decides nothing.
-        if (twice || superseded) && !first && !matches!(command.op, Op::Appoint { .. }) {
+        if (twice || superseded) && !first && !matches!(command.op, Op::Assign { .. }) {
             let changed: Vec<String> = outcome
                 .changes
                 .iter()
@@ -486,7 +488,7 @@ impl World {
         if term == self.metad.term
             && let Some(proposal) = proposal
         {
-            self.serve(ServiceEvent::Applied { proposal, index, answer: outcome.answer });
+            self.serve(ServiceEvent::Applied { proposal, index, response: outcome.response });
         }
         self.serve(ServiceEvent::StateChanged);
     }
@@ -502,7 +504,7 @@ impl World {
                 }
                 // Adopting a volume after a restore promotes no replica, and must not drop the last undamaged
                 // one. Configuration 0 is exempt because its replicas do not exist yet.
-                let adopted = old.filter(|o| c.number.0 >= o.number.0 + meta::recovery::NUMBERS);
+                let adopted = old.filter(|o| c.number.0 >= o.number.0 + meta::recovery::CONFIG_NUMBER_GAP);
                 if let Some(old) = adopted.filter(|o| o.number.0 > 0)
                     && !self.damage.all_damaged((branch, chunk), old)
                     && self.damage.all_damaged((branch, chunk), &c)
@@ -514,11 +516,11 @@ impl World {
                 let was = |d| old.is_some_and(|o| o.member(d).is_some_and(proto::Member::in_sync));
                 let promoted = old.is_some() && adopted.is_none();
                 let promoted: Vec<_> =
-                    c.in_sync().map(|m| m.place.drive).filter(|d| promoted && !was(*d)).collect();
+                    c.in_sync().map(|m| m.location.drive).filter(|d| promoted && !was(*d)).collect();
                 for d in promoted {
                     self.damage.promoted(branch, chunk, d);
                 }
-                let nodes: BTreeSet<NodeId> = c.in_sync().map(|m| m.place.node).collect();
+                let nodes: BTreeSet<NodeId> = c.in_sync().map(|m| m.location.node).collect();
                 if nodes.len() < c.in_sync_count() {
                     self.counts.fault(Fault::OneNode);
                 }
@@ -584,7 +586,7 @@ impl World {
         let at = (now + after).max(s.last);
         s.last = at;
         let (run_id, stream) = (s.run_id, s.number);
-        if let WatchUpdate::Keep { .. } = &update
+        if let WatchUpdate::Retention { .. } = &update
             && self.disturb_retention_list(host, run_id, at, &update)
         {
             return;
@@ -691,7 +693,7 @@ impl World {
         }
         self.metad.leader = true;
         self.metad.service = Service::new();
-        self.metad.wake = Time::FAR;
+        self.metad.wake = Time::NEVER;
         self.serve(ServiceEvent::BecameLeader);
     }
 
@@ -732,7 +734,7 @@ impl World {
     fn handle_admin_response(
         &mut self,
         token: Token,
-        answer: Option<Result<meta::AdminAnswer, meta::AdminRefusal>>,
+        answer: Option<Result<meta::AdminResponse, meta::AdminRefusal>>,
     ) {
         self.trace.note(self.now, || format!("operator <- {answer:?}"));
         if let Some((volume, host)) = self.metad.forced_starts.remove(&token) {
@@ -751,9 +753,9 @@ fn session_is_over(state: &MetaState, op: &Op) -> bool {
         | Op::Release { branch, epoch }
         | Op::Propose { branch, epoch, .. }
         | Op::Created { branch, epoch, .. }
-        | Op::Lost { branch, epoch }
-        | Op::LossOver { branch, epoch }
-        | Op::Settled { branch, epoch, .. }
+        | Op::UnflushedLost { branch, epoch }
+        | Op::LossAcceptanceExpired { branch, epoch }
+        | Op::AbortedSealFlushed { branch, epoch, .. }
         | Op::Sealed { branch, epoch, .. } => state.branches().get(branch).is_some_and(|b| b.epoch > *epoch),
         _ => false,
     }

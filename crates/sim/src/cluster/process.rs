@@ -5,7 +5,7 @@ use crate::cluster::net::HostIndex;
 use crate::world::{Phase, Scheduled, World, boot_id};
 use node::event::DriveParams;
 use node::{Event, Node, NodeParams};
-use proto::{DriveId, OpenId, ProcessNumber, Span};
+use proto::{DriveId, MountId, ProcessNumber, Span};
 use store::event::Failure;
 
 /// The probability, per mille, that the first process after a power loss is killed soon after it starts.
@@ -33,7 +33,7 @@ impl World {
             cluster: self.metad.cluster(),
             node: machine.id,
             process: ProcessNumber(machine.processes),
-            boot: machine.boot,
+            boot_id: machine.boot,
             seed: machine.rng.next(),
         };
         let mut node = Box::new(Node::new(params, machine.clock.local(now)));
@@ -45,20 +45,20 @@ impl World {
             if std::mem::take(&mut d.failing) && d.failed {
                 // The drive was reset and lost its cache, although the machine kept running.
                 let mut rng = machine.rng.fork();
-                d.medium.come_clean();
+                d.medium.honor_flushes();
                 d.medium.power_loss(&mut |n| rng.below(n));
                 reset.push(i);
             }
             d.write_fault = None;
-            d.opening = OpenId(machine.rng.next());
+            d.opening = MountId(machine.rng.next());
             drives.push(DriveParams {
                 handle: u32::try_from(i).expect("the drive index is small"),
                 size: d.medium.size(),
                 volatile_cache: d.medium.is_volatile(),
                 path: format!("/dev/sim{i}"),
-                opening: d.opening,
-                failed: d.failed,
-                disk: 0,
+                mount_id: d.opening,
+                previously_failed: d.failed,
+                disk_sequence: 0,
             });
         }
         let mut lost = self.metad.drives_of(self.hosts[host].id);

@@ -25,7 +25,8 @@ impl World {
     /// Returns the chunk that owns the live block at `offset`, and whether reads are currently served from
     /// there.
     fn chunk_at_offset(&self, host: HostIndex, disk: usize, offset: u64) -> Option<(ChunkKey, bool)> {
-        let (branch, chunk, is_current) = self.store(host, self.drive_of(host, disk))?.home_at(offset)?;
+        let (branch, chunk, is_current) =
+            self.store(host, self.drive_of(host, disk))?.owner_at_offset(offset)?;
         Some(((branch, chunk), is_current))
     }
     /// Counts the healthy in-sync replicas of a chunk on other drives, or returns 0 if `drive` is not
@@ -35,7 +36,7 @@ impl World {
         if !config.member(drive).is_some_and(proto::Member::in_sync) {
             return 0;
         }
-        let usable = |place: proto::Place| {
+        let usable = |place: proto::ReplicaLocation| {
             let h = &self.hosts[index_of(place.node)];
             let available = !reachable || (h.runs() && !h.stopped && !self.in_doubt(place, branch));
             let healthy = h
@@ -47,7 +48,7 @@ impl World {
                 && healthy
                 && !self.damage.is_damaged(branch, chunk, place.drive)
         };
-        config.in_sync().filter(|m| usable(m.place)).count()
+        config.in_sync().filter(|m| usable(m.location)).count()
     }
 
     /// Flips bits in some blocks of one replica, or arranges for the next writeback to be lost or
@@ -59,7 +60,7 @@ impl World {
             self.hosts[host].disks[disk].write_fault = Some(WriteFault::Armed(kind));
             return self.hosts[host].runs();
         }
-        let offsets = self.store(host, drive).map(store::Store::homes).unwrap_or_default();
+        let offsets = self.store(host, drive).map(store::Store::data_offsets).unwrap_or_default();
         let Some(&first) = offsets.get(self.rng.index(offsets.len().max(1))) else { return false };
         let Some((place, _)) = self.chunk_at_offset(host, disk, first) else { return false };
         if self.healthy_peers(drive, place, true) < 2 {
@@ -115,7 +116,7 @@ impl World {
         let mut kind = kind;
         if kind == Fault::Misdirected {
             let drive = self.drive_of(host, disk);
-            let offsets = self.store(host, drive).map(store::Store::homes).unwrap_or_default();
+            let offsets = self.store(host, drive).map(store::Store::data_offsets).unwrap_or_default();
             let other = offsets.get(self.rng.index(offsets.len().max(1))).copied().filter(|o| *o != at);
             if !other.is_some_and(|o| self.corrupt_block(host, disk, o, &written)) {
                 kind = Fault::LostWrite;

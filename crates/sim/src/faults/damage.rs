@@ -44,7 +44,8 @@ impl DamageTracker {
     #[must_use]
     pub fn all_damaged(&self, place: ChunkKey, config: &Configuration) -> bool {
         let damaged = self.damaged.get(&place);
-        config.number.0 > 0 && config.in_sync().all(|m| damaged.is_some_and(|l| l.contains(&m.place.drive)))
+        config.number.0 > 0
+            && config.in_sync().all(|m| damaged.is_some_and(|l| l.contains(&m.location.drive)))
     }
     #[must_use]
     pub fn loss_permitted(&self, branch: BranchId, chunk: ChunkIndex) -> bool {
@@ -103,8 +104,8 @@ impl World {
         for volume_index in 0..self.volumes.len() {
             let Some(branch) = self.branch_of(volume_index) else { continue };
             for (chunk, config) in self.metad.configurations(branch) {
-                for m in config.members.iter().filter(|m| index_of(m.place.node) == host) {
-                    self.damage.mark_damaged((branch, chunk), m.place.drive);
+                for m in config.members.iter().filter(|m| index_of(m.location.node) == host) {
+                    self.damage.mark_damaged((branch, chunk), m.location.drive);
                 }
                 self.permit_loss_if_all_damaged(volume_index, branch, chunk, &config);
             }
@@ -126,10 +127,10 @@ impl World {
             !h.runs() || h.stopped || self.now.since(h.last_fault) < RECENT_FAULT_WINDOW
         };
         self.metad.configurations(branch).iter().any(|(chunk, config)| {
-            let failing = |m: &Member| self.hosts[index_of(m.place.node)].disks.iter().any(|d| d.failing);
-            let damaged = |m: &Member| self.damage.is_damaged(branch, *chunk, m.place.drive) || failing(m);
+            let failing = |m: &Member| self.hosts[index_of(m.location.node)].disks.iter().any(|d| d.failing);
+            let damaged = |m: &Member| self.damage.is_damaged(branch, *chunk, m.location.drive) || failing(m);
             config.in_sync().any(damaged)
-                && config.in_sync().all(|m| damaged(m) || away(index_of(m.place.node)))
+                && config.in_sync().all(|m| damaged(m) || away(index_of(m.location.node)))
         })
     }
 
@@ -167,8 +168,8 @@ impl World {
     fn mark_members_complete(&mut self, branch: BranchId) {
         for (chunk, config) in self.metad.configurations(branch) {
             for m in config.in_sync() {
-                if !self.in_doubt(m.place, branch) {
-                    self.damage.mark_complete(branch, chunk, m.place.drive);
+                if !self.in_doubt(m.location, branch) {
+                    self.damage.mark_complete(branch, chunk, m.location.drive);
                 }
             }
         }

@@ -10,7 +10,7 @@ use crate::counts::Fault;
 use crate::faults::FaultStep;
 use crate::world::{Phase, Scheduled, World};
 use meta::AdminRequest;
-use proto::{BranchId, ChunkIndex, Configuration, DriveId, Place, Span};
+use proto::{BranchId, ChunkIndex, Configuration, DriveId, ReplicaLocation, Span};
 use store::format::FormatParams;
 use store::medium::Medium;
 
@@ -65,7 +65,7 @@ impl World {
         if !d.medium.is_volatile() || d.reverted || d.failing {
             return false;
         }
-        d.medium.lie();
+        d.medium.ignore_flushes();
         let after = Span::millis(self.rng.within(100, 5000));
         self.schedule_step(after, FaultStep::LoseFlushed { host, disk });
         true
@@ -79,7 +79,7 @@ impl World {
         let alone = self.may_lose(host, id) && self.phase == Phase::Faults && self.net.cuts().is_empty();
         let d = &mut self.hosts[host].disks[disk];
         if !alone {
-            return d.medium.come_clean();
+            return d.medium.honor_flushes();
         }
         (d.lost_flushed, d.reverted) = (true, true);
         d.corrupt_blocks.clear();
@@ -109,7 +109,7 @@ impl World {
     /// Returns whether a drive can be lost safely: it is redundant, and no other drive fault is active.
     fn may_lose(&self, host: HostIndex, drive: DriveId) -> bool {
         let busy = self.hosts.iter().flat_map(|h| &h.disks).any(|d| d.failing || d.failed || d.reverted);
-        let moved = self.metad.state.drives().values().any(|d| d.retired || d.stranger);
+        let moved = self.metad.state.drives().values().any(|d| d.retired || d.rolled_back);
         let h = &self.hosts[host];
         self.metad.has_leader() && h.runs() && !h.stopped && !busy && !moved && self.is_redundant(drive)
     }
@@ -119,8 +119,10 @@ impl World {
     fn is_redundant(&self, drive: DriveId) -> bool {
         let recovering = matches!(self.phase, Phase::Recovery { .. });
         let recovered = |place: (BranchId, ChunkIndex), c: &Configuration| {
-            let healthy = |p: Place| self.hosts[index_of(p.node)].runs() && !self.in_doubt(p, place.0);
-            recovering && c.in_sync().filter(|m| m.place.drive != drive && healthy(m.place)).count() >= 2
+            let healthy =
+                |p: ReplicaLocation| self.hosts[index_of(p.node)].runs() && !self.in_doubt(p, place.0);
+            recovering
+                && c.in_sync().filter(|m| m.location.drive != drive && healthy(m.location)).count() >= 2
         };
         let branches = self.metad.state.branches().keys();
         branches.flat_map(|b| self.metad.configurations(*b).into_iter().map(|c| (*b, c))).all(
@@ -177,7 +179,7 @@ impl World {
 
     /// Returns whether a restored metad may still be waiting for this drive's inventory.
     fn is_waited_for(&self, drive: DriveId) -> bool {
-        let gone = self.metad.state.recovery().is_some_and(|r| r.gone.contains(&drive));
+        let gone = self.metad.state.recovery().is_some_and(|r| r.lost_drives.contains(&drive));
         self.frozen_branch().is_some() && !gone
     }
 

@@ -9,7 +9,7 @@ use crate::cluster::metad::wall_ms;
 use crate::counts::Fault;
 use crate::faults::FaultStep;
 use crate::world::World;
-use meta::recovery::NUMBERS;
+use meta::recovery::CONFIG_NUMBER_GAP;
 use meta::{AdminRequest, MetaState};
 use proto::{BranchId, ConfigNumber, DriveId, Member, Span};
 
@@ -59,13 +59,13 @@ impl World {
     fn drives_know_all_configurations(&self) -> bool {
         // Drives are not notified when a restore renumbers a configuration, or when replica creation raises it to
         // 1.
-        let number = |n: ConfigNumber| n.0.max(1) % NUMBERS;
+        let number = |n: ConfigNumber| n.0.max(1) % CONFIG_NUMBER_GAP;
         let branches = (0..self.volumes.len()).filter_map(|volume| self.branch_of(volume));
         let mut sets =
             branches.flat_map(|b| self.metad.configurations(b).into_iter().map(move |config| (b, config)));
         sets.all(|(branch, (chunk, config))| {
             let stored = |m: &Member| {
-                let store = self.store(index_of(m.place.node), m.place.drive);
+                let store = self.store(index_of(m.location.node), m.location.drive);
                 let replica = store.and_then(|s| s.replica(branch, chunk));
                 replica.is_some_and(|(_, n)| number(n) == number(config.number))
             };
@@ -81,7 +81,7 @@ impl World {
             for (chunk, config) in self.metad.configurations(branch) {
                 // Drives are not notified when replica creation raises the number from 0 to 1.
                 let number = |m: &Member| {
-                    let store = self.store(index_of(m.place.node), m.place.drive)?;
+                    let store = self.store(index_of(m.location.node), m.location.drive)?;
                     store.replica(branch, chunk).map(|(_, n)| n.0.max(1))
                 };
                 // A drive whose process is down may hold the newest configuration.
@@ -89,7 +89,7 @@ impl World {
                     config.in_sync().map(|m| number(m).unwrap_or(config.number.0)).max().unwrap_or(1);
                 let has_newest = |m: &&Member| number(m).map_or(config.number.0 <= 1, |n| n >= newest);
                 let outdated: Vec<DriveId> =
-                    config.in_sync().filter(|m| !has_newest(m)).map(|m| m.place.drive).collect();
+                    config.in_sync().filter(|m| !has_newest(m)).map(|m| m.location.drive).collect();
                 for drive in outdated {
                     self.damage.mark_damaged((branch, chunk), drive);
                 }
@@ -100,7 +100,7 @@ impl World {
 
     /// Discards leftover replicas that newer ones have replaced, and schedules the next round.
     pub fn discard_leftovers(&mut self) {
-        for branch in self.metad.state.left_over() {
+        for branch in self.metad.state.branches_with_leftovers() {
             self.submit_admin(AdminRequest::Discard { branch });
         }
         self.schedule_step(Span::secs(1), FaultStep::DiscardLeftovers);
@@ -111,6 +111,6 @@ impl World {
     pub fn frozen_branch(&self) -> Option<String> {
         let state = &self.metad.state;
         let frozen = state.branches().keys().find(|b| state.is_frozen(**b))?;
-        Some(format!("{frozen} is frozen: {}", state.why_frozen(*frozen)))
+        Some(format!("{frozen} is frozen: {}", state.frozen_reason(*frozen)))
     }
 }

@@ -10,7 +10,7 @@ use crate::cluster::inspect::Block;
 use crate::counts::Property;
 use crate::workload::layout::{blocks_of, whole_blocks_of};
 use crate::world::World;
-use proto::record::Sum;
+use proto::record::Checksum;
 use proto::{ChunkIndex, Map, Ticket};
 use volume::{GuestOp, GuestRequest};
 
@@ -24,8 +24,10 @@ impl AckSet {
     pub fn record_request(&mut self, volume: usize, request: &GuestRequest) {
         let contents = |i: usize| match &request.op {
             // Zeroes that keep their space allocated are stored as data.
-            GuestOp::WriteZeroes { no_hole: true, .. } => Block::Data(Sum::of(&[0; proto::limits::BLOCK])),
-            GuestOp::Write { data, .. } => Block::Data(Sum::of(data.payload.block(i))),
+            GuestOp::WriteZeroes { no_hole: true, .. } => {
+                Block::Data(Checksum::of(&[0; proto::limits::BLOCK]))
+            }
+            GuestOp::Write { data, .. } => Block::Data(Checksum::of(data.payload.block(i))),
             _ => Block::Zero,
         };
         let changes = matches!(
@@ -75,13 +77,13 @@ impl World {
                 self.properties.ackset.history.get(&(volume, chunk, block)).cloned().unwrap_or_default();
             let position = history.iter().position(|h| h.0 == ticket).unwrap_or(0);
             for m in config.in_sync() {
-                let Some(held) = self.stored_block(m.place, branch, chunk, block) else { continue };
+                let Some(held) = self.stored_block(m.location, branch, chunk, block) else { continue };
                 self.counts.checked(Property::AckSet, 1);
                 let good = history[position..].iter().any(|h| h.1 == held);
                 // An earlier request that was still in flight may have taken effect later.
                 let concurrent = self.written_concurrently(volume, ticket, &history, held);
-                if !good && !concurrent && !self.in_doubt(m.place, branch) {
-                    let drive = m.place.drive;
+                if !good && !concurrent && !self.in_doubt(m.location, branch) {
+                    let drive = m.location.drive;
                     self.fail(
                         "ACKSET",
                         format!(

@@ -13,7 +13,7 @@ use crate::world::World;
 use oracle::{Value, ZERO};
 use proto::limits::BLOCK;
 use proto::message::View;
-use proto::{BranchId, ChunkIndex, Generation, Place};
+use proto::{BranchId, ChunkIndex, Generation, ReplicaLocation};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use volume::ReadPiece;
@@ -58,7 +58,7 @@ impl World {
         }
         let rows = self.snapshot_rows();
         let mut images = std::mem::take(&mut self.properties.cuts.images);
-        images.retain(|k, _| self.metad.state_for(k.0).kept(k.0).contains(k.1));
+        images.retain(|k, _| self.metad.state_for(k.0).retained(k.0).contains(k.1));
         self.properties.cuts.incomplete.retain(|k| images.contains_key(k));
         self.properties.cuts.images = images;
         for row in rows.iter().filter(|r| r.sealed) {
@@ -89,7 +89,7 @@ impl World {
             s.checked = true;
         }
         self.trace.note(self.now, || format!("snapshot {name} is sealed"));
-        self.record(oracle::Entry::SnapshotMade { snapshot: number, volumes });
+        self.record(oracle::Entry::SnapshotCreated { snapshot: number, volumes });
         self.counts.checked(Property::Cut, 1);
     }
 
@@ -143,12 +143,13 @@ impl World {
         let mut from = None;
         for m in config.in_sync() {
             let asked = if sealed {
-                !self.in_doubt(m.place, branch)
+                !self.in_doubt(m.location, branch)
             } else {
-                self.serves_view(m.place, branch, at.0, generation)
+                self.serves_view(m.location, branch, at.0, generation)
             };
             let view = View::At(generation);
-            let Some(held) = self.stored_block_in(m.place, branch, at.0, at.1, view).filter(|_| asked) else {
+            let Some(held) = self.stored_block_in(m.location, branch, at.0, at.1, view).filter(|_| asked)
+            else {
                 continue;
             };
             let first = *image.own.entry(at).or_insert(held);
@@ -156,11 +157,11 @@ impl World {
             if first != held {
                 let text = format!(
                     "{branch} {generation} is sealed, but {} block {} is {held:?} on {} and {first:?} elsewhere",
-                    at.0, at.1, m.place.drive
+                    at.0, at.1, m.location.drive
                 );
                 return Err(("VIEWS", text));
             }
-            from.get_or_insert((m.place, held));
+            from.get_or_insert((m.location, held));
         }
         let Some((place, held)) = from else { return Ok(()) };
         if let Some(seen) = self.resolve_visible((branch, generation), place, held, layout, block)? {
@@ -174,7 +175,7 @@ impl World {
     fn resolve_visible(
         &self,
         (branch, generation): Key,
-        place: Place,
+        place: ReplicaLocation,
         held: Block,
         layout: &Layout,
         block: u64,
@@ -222,7 +223,7 @@ impl World {
         };
         let layout = self.volumes[image.volume].layout;
         let of = |(at, seen): (&BlockAddress, &VisibleBlock)| {
-            let registers = layout.of_block(block_at(*at)).each();
+            let registers = layout.of_block(block_at(*at)).registers();
             registers.zip(seen.values.clone()).collect::<Vec<_>>()
         };
         image.seen.iter().flat_map(of).collect()

@@ -34,31 +34,33 @@ impl World {
     ) {
         for change in changes {
             let required = match change.cause {
-                ChangeCause::Silent | ChangeCause::NoAnswer if !change.only_if_down.is_empty() => 1,
-                ChangeCause::Silent | ChangeCause::NoAnswer | ChangeCause::TooSlow => MAJORITY,
+                ChangeCause::Disconnected | ChangeCause::Timeout if !change.only_if_down.is_empty() => 1,
+                ChangeCause::Disconnected | ChangeCause::Timeout | ChangeCause::TooSlow => MAJORITY,
                 ChangeCause::Reported | ChangeCause::InDoubt => 1,
                 ChangeCause::Promoted(attempt) => {
-                    let complete = change.members.iter().filter(|m| m.in_sync()).map(|m| m.place.drive);
+                    let complete = change.members.iter().filter(|m| m.in_sync()).map(|m| m.location.drive);
                     self.damage.promotion((branch, change.chunk), (epoch, attempt), complete);
                     continue;
                 }
-                ChangeCause::Left | ChangeCause::Withdrawn => continue,
+                ChangeCause::Removed | ChangeCause::Withdrawn => continue,
             };
             let Some(session) = self.session(host, branch).filter(|s| s.epoch() == epoch) else { continue };
             let old = session.configuration(change.chunk.0);
-            let stays = |d: DriveId| change.members.iter().any(|m| m.place.drive == d && m.in_sync());
-            let Some(dropped) = old.in_sync().map(|m| m.place.drive).find(|d| !stays(*d)) else { continue };
+            let stays = |d: DriveId| change.members.iter().any(|m| m.location.drive == d && m.in_sync());
+            let Some(dropped) = old.in_sync().map(|m| m.location.drive).find(|d| !stays(*d)) else {
+                continue;
+            };
             // The operator has accepted data loss, because the only possible witness is permanently lost.
             if self.metad.state.branches().get(&branch).is_some_and(|b| b.loss_accepted) {
                 continue;
             }
             // The loss of durable writes is proven by the other members' watermarks, even if those members
             // are in doubt.
-            if session.has_lost(change.chunk.0, dropped) {
+            if session.has_lost_durable_writes(change.chunk.0, dropped) {
                 continue;
             }
             let stay = change.members.iter().filter(|m| m.in_sync());
-            let witnesses = stay.filter(|m| session.vouched_by(change.chunk.0, m.place.drive)).count();
+            let witnesses = stay.filter(|m| session.is_witness(change.chunk.0, m.location.drive)).count();
             if !self.properties.evidence.checked.insert((branch, epoch, change.chunk, change.from, dropped)) {
                 continue;
             }

@@ -8,7 +8,7 @@ use crate::counts::{Operator, Property};
 use crate::workload::layout::CHUNK_BLOCKS;
 use crate::world::World;
 use proto::message::View;
-use proto::{BranchId, Place};
+use proto::{BranchId, ReplicaLocation};
 use store::view::BlockView;
 
 impl World {
@@ -17,13 +17,14 @@ impl World {
         let Some(row) = self.metad.state.branches().get(&branch) else { return };
         let parent = row.parent.map_or(0, |l| l.size);
         let blocks = parent.min(row.geometry.size).div_ceil(proto::limits::BLOCK as u64);
-        let kept = self.metad.state.kept(branch);
+        let kept = self.metad.state.retained(branch);
         let views: Vec<View> = kept.iter().map(View::At).chain([View::Head]).collect();
         for (chunk, config) in self.metad.configurations(branch) {
             let here = blocks.saturating_sub(u64::from(chunk.0) * CHUNK_BLOCKS).min(CHUNK_BLOCKS);
             let here = u32::try_from(here).expect("a block index within a chunk fits in u32");
-            let trusted = |p: &Place| !self.in_doubt(*p, branch);
-            let members: Vec<Place> = config.in_sync().map(|m| m.place).filter(trusted).collect();
+            let trusted = |p: &ReplicaLocation| !self.in_doubt(*p, branch);
+            let members: Vec<ReplicaLocation> =
+                config.in_sync().map(|m| m.location).filter(trusted).collect();
             for place in members {
                 let Some(store) = self.store(index_of(place.node), place.drive) else { continue };
                 let absent = |b: &u32, view| {

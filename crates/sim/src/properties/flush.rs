@@ -27,12 +27,12 @@ impl World {
                 continue;
             }
             for m in config.in_sync() {
-                let at = crate::cluster::effects::index_of(m.place.node);
-                let Some((_, version)) = self.block_and_version(at, m.place.drive, branch, chunk, block)
+                let at = crate::cluster::effects::index_of(m.location.node);
+                let Some((_, version)) = self.block_and_version(at, m.location.drive, branch, chunk, block)
                 else {
                     continue;
                 };
-                let Some((_, flushed)) = self.block_and_flushed(at, m.place.drive, branch, chunk, block)
+                let Some((_, flushed)) = self.block_and_flushed(at, m.location.drive, branch, chunk, block)
                 else {
                     continue;
                 };
@@ -41,12 +41,13 @@ impl World {
                 }
                 // A block that a merge has just moved is safe although unflushed, because a crash restores
                 // its old location.
-                if !flushed && self.store(at, m.place.drive).is_some_and(store::Store::has_joined) {
+                if !flushed && self.store(at, m.location.drive).is_some_and(store::Store::has_unflushed_merge)
+                {
                     continue;
                 }
                 self.counts.checked(Property::Flush, 1);
                 if !flushed {
-                    let d = m.place.drive;
+                    let d = m.location.drive;
                     let text = format!(
                         "{branch} {chunk} block {block}: epoch {epoch} serves, but the reconciled block is not flushed on {d}"
                     );

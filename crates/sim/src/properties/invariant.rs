@@ -21,18 +21,18 @@ impl World {
                 let required = self.required(host, branch, chunk);
                 for m in config.in_sync() {
                     self.counts.checked(Property::Invariant, 1);
-                    if !required.contains(&m.place.drive) {
-                        let d = m.place.drive;
+                    if !required.contains(&m.location.drive) {
+                        let d = m.location.drive;
                         let text = format!(
                             "{branch} {chunk}: {d} is in-sync in Raft, but the session requires only {required:?}"
                         );
                         return self.fail("INVARIANT", text);
                     }
                     // The drives' side of ONE: every in-sync replica has stored the serving epoch.
-                    if let Some(known) = self.stored_epoch(m.place, branch) {
+                    if let Some(known) = self.stored_epoch(m.location, branch) {
                         self.counts.checked(Property::One, 1);
                         if known < epoch {
-                            let d = m.place.drive;
+                            let d = m.location.drive;
                             let text = format!(
                                 "{branch} on {d}: epoch {known} is stored while epoch {epoch} serves"
                             );

@@ -26,7 +26,7 @@ impl World {
             match v.current_client() {
                 Some(c) if c.state == ClientState::Open && v.must_grow(c) => {
                     let row = &self.metad.state.branches()[&branch];
-                    let session = self.session(c.host, branch).map(volume::Session::explain);
+                    let session = self.session(c.host, branch).map(volume::Session::debug_summary);
                     return Some(format!("{}: the volume has not grown: {row:?}, {session:?}", v.name));
                 }
                 Some(c) if c.state == ClientState::Open => {}

@@ -84,7 +84,7 @@ impl World {
             matches!(request.op, GuestOp::Discard { .. }) && whole_blocks_of(&request.op).next().is_none();
         // Reporting the whole range as data is always correct. A node without a session does so.
         let all_data = matches!(result, Ok(GuestReply::Map(runs)) if matches!(runs[..], [Run { state: BlockState::Data, .. }]));
-        if result.is_err() || no_op || all_data || matches!(result, Ok(GuestReply::Left)) {
+        if result.is_err() || no_op || all_data || matches!(result, Ok(GuestReply::PartlyDiscarded)) {
             return;
         }
         let now = self.now;

@@ -59,7 +59,7 @@ impl World {
                 let session = self
                     .session(host, branch)
                     .filter(|s| s.epoch() <= ended && s.is_serving() && s.kind() == SessionKind::Guest);
-                let chunks = session.map_or(0, volume::Session::chunks);
+                let chunks = session.map_or(0, volume::Session::chunk_count);
                 for chunk in (0..chunks).filter_map(|c| u32::try_from(c).ok()) {
                     self.counts.checked(Property::One, 1);
                     if self.leased(host, branch, ChunkIndex(chunk)) {

@@ -42,7 +42,7 @@ impl World {
         let blocks = number(from)..number(to);
         let members: Vec<(proto::DriveId, Vec<Block>)> = config
             .in_sync()
-            .map(|m| m.place)
+            .map(|m| m.location)
             .filter(|p| !self.in_doubt(*p, branch))
             .filter_map(|p| Some((p.drive, self.stored_blocks(p, branch, chunk, blocks.clone())?)))
             .collect();

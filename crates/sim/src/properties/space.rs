@@ -11,7 +11,7 @@ use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{Usage, View, ViewUsage};
 use proto::{BranchId, BranchViews, ChunkIndex, DriveId, Generation, Incarnation};
 use std::collections::{BTreeMap, BTreeSet};
-use store::{Store, Tally};
+use store::{Store, UsageCounter};
 
 /// One generation's version of an extent, as (extent index, generation).
 type ExtentVersion = (u32, Generation);
@@ -32,11 +32,11 @@ impl World {
         let versions = store.extents(branch, chunk);
         let two = versions.windows(2).find(|two| {
             let [(extent, old), (next, new)] = [two[0], two[1]];
-            extent == next && old < open && views.kept.at_or_above(old).is_none_or(|view| view >= new)
+            extent == next && old < open && views.retained.at_or_above(old).is_none_or(|view| view >= new)
         })?;
         Some(format!(
             "{drive}: extents {two:?} of {branch} {chunk} have not been merged; {views:?}, the drive has {:?}",
-            store.kept(branch)
+            store.retention(branch)
         ))
     }
 
@@ -47,7 +47,7 @@ impl World {
         for branch in branches {
             let Some(views) = self.metad.state.views(branch) else { continue };
             for (chunk, config) in self.metad.configurations(branch) {
-                let Some(place) = config.in_sync().next().map(|m| m.place) else { continue };
+                let Some(place) = config.in_sync().next().map(|m| m.location) else { continue };
                 let Some(store) = self.store(index_of(place.node), place.drive) else { continue };
                 let of = (branch, chunk, place.incarnation);
                 let (counted, seen) = (counted(store, of, &views), recomputed_usage(store, of, &views));
@@ -65,8 +65,8 @@ impl World {
 }
 
 fn counted(store: &Store, of: (BranchId, ChunkIndex, Incarnation), views: &BranchViews) -> Option<Usage> {
-    let mut tally = Tally::new(&views.kept, views.named);
-    store.tally(of, 0, &mut usize::MAX.clone(), &mut tally).ok()?;
+    let mut tally = UsageCounter::new(&views.retained, views.has_volume);
+    store.count_usage(of, 0, &mut usize::MAX.clone(), &mut tally).ok()?;
     Some(tally.usage())
 }
 
@@ -85,20 +85,23 @@ fn recomputed_usage(
         versions.filter(|h| h.is_none_or(|h| h.1 > Generation(0))).collect()
     };
     let mut all: Vec<(Option<Generation>, BTreeSet<ExtentVersion>)> = Vec::new();
-    for g in views.kept.iter() {
+    for g in views.retained.iter() {
         all.push((Some(g), seen_by(View::At(g))?));
     }
-    if views.named {
+    if views.has_volume {
         all.push((None, seen_by(View::Head)?));
     }
     let mut references: BTreeMap<ExtentVersion, u32> = BTreeMap::new();
     all.iter().flat_map(|(_, versions)| versions).for_each(|h| *references.entry(*h).or_default() += 1);
     let mut usage = Usage { total: versions.len() as u64, ..Usage::default() };
-    usage.unseen = versions.iter().filter(|h| !references.contains_key(h)).count() as u64;
+    usage.unreferenced = versions.iter().filter(|h| !references.contains_key(h)).count() as u64;
     for (generation, versions) in &all {
         let exclusive = versions.iter().filter(|h| references[h] == 1).count() as u64;
-        let view =
-            ViewUsage { generation: generation.unwrap_or_default(), seen: versions.len() as u64, exclusive };
+        let view = ViewUsage {
+            generation: generation.unwrap_or_default(),
+            referenced: versions.len() as u64,
+            exclusive,
+        };
         match generation {
             Some(_) => usage.views.push(view),
             None => usage.head = view,

@@ -10,7 +10,7 @@ use crate::cluster::inspect::Block;
 use crate::counts::Property;
 use crate::world::World;
 use proto::message::View;
-use proto::{BranchId, ChunkIndex, Generation, Place};
+use proto::{BranchId, ChunkIndex, Generation, ReplicaLocation};
 
 impl World {
     /// Occasionally checks one random view of each volume.
@@ -48,7 +48,7 @@ impl World {
         let mut checked = 0;
         for (chunk, _) in self.metad.configurations(branch) {
             for (d, store) in &stores {
-                if !store.serves(branch, chunk, generation) {
+                if !store.serves_snapshot(branch, chunk, generation) {
                     continue;
                 }
                 for ((_, block), kept) in image.own.range((chunk, 0)..=(chunk, u32::MAX)) {
@@ -74,13 +74,13 @@ impl World {
     /// Returns whether the replica would serve this view to a reader.
     pub(super) fn serves_view(
         &self,
-        place: Place,
+        place: ReplicaLocation,
         branch: BranchId,
         chunk: ChunkIndex,
         generation: Generation,
     ) -> bool {
         self.store(index_of(place.node), place.drive).is_some_and(|s| {
-            s.serves(branch, chunk, generation)
+            s.serves_snapshot(branch, chunk, generation)
                 && s.replica(branch, chunk).is_some_and(|r| r.0 == place.incarnation)
         })
     }
@@ -105,7 +105,7 @@ impl World {
     /// views.
     fn pending_branch_work(&mut self, branch: BranchId) -> Option<String> {
         let row = &self.metad.state.branches()[&branch];
-        let (kept, head) = (self.metad.state.kept(branch), row.generation);
+        let (kept, head) = (self.metad.state.retained(branch), row.generation);
         if row.phase != meta::Phase::Ready {
             return Some(format!("{branch} is not ready"));
         }
@@ -117,9 +117,9 @@ impl World {
             for m in config.in_sync() {
                 for g in (Generation::FIRST.0..=head.0).map(Generation) {
                     self.counts.checked(Property::Retention, 1);
-                    let serves_view = self.serves_view(m.place, branch, chunk, g);
+                    let serves_view = self.serves_view(m.location, branch, chunk, g);
                     if serves_view != kept.contains(g) {
-                        let d = m.place.drive;
+                        let d = m.location.drive;
                         let does = if serves_view { "serves" } else { "does not serve" };
                         return Some(format!(
                             "{d} {does} {branch} {chunk} {g}, but the retained generations are {kept:?}"
@@ -141,10 +141,10 @@ impl World {
                 for r in store.replicas() {
                     let config = self.metad.configuration(r.branch, r.chunk);
                     let member = config.as_ref().and_then(|config| config.member(drive));
-                    if member.is_none_or(|m| m.place.incarnation != r.incarnation) {
+                    if member.is_none_or(|m| m.location.incarnation != r.incarnation) {
                         return Some(format!("{drive}: {r:?} belongs to no chunk configuration"));
                     }
-                    let unseen = store.unseen_extents(r.branch, r.chunk);
+                    let unseen = store.unreferenced_extents(r.branch, r.chunk);
                     if !unseen.is_empty() {
                         return Some(format!(
                             "{drive}: {} {} has unreferenced extents {unseen:?}",

@@ -133,7 +133,7 @@ impl World {
         // A flush on a node without the session guarantees nothing about writes made through another node.
         let flush_without_session =
             epoch_here.is_none() && self.volumes[v].is_flush((host, run_id, export), ticket);
-        let result = if flush_without_session { &Err(GuestError::Gone) } else { result };
+        let result = if flush_without_session { &Err(GuestError::SessionClosed) } else { result };
         self.check_completion(v, host, ticket, result);
         if matches!(result, Err(GuestError::Io)) && self.lacks_usable_replica(v) {
             let volume = self.volumes[v].number;

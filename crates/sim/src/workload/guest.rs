@@ -251,7 +251,7 @@ impl Volume {
         if number >= self.served {
             (self.served, self.served_epoch) = (number, epoch);
         }
-        Some(Entry::Serves { volume: self.number, client: number })
+        Some(Entry::Attached { volume: self.number, client: number })
     }
 
     /// Ends a client and returns an unknown outcome for each of its pending requests.
@@ -262,7 +262,7 @@ impl Volume {
         left.into_values()
             .map(|p| {
                 counts.guest(Guest::Unanswered);
-                Entry::Answer { op: p.op, outcome: Outcome::Gone }
+                Entry::Complete { op: p.op, outcome: Outcome::Unknown }
             })
             .collect()
     }
@@ -308,7 +308,7 @@ impl Volume {
         let c = &mut self.clients[index];
         let changes = !matches!(d.kind, OpKind::Read { .. });
         c.pending.insert(ticket, Pending { op, changes, since: d.since, offset: d.offset, len: d.len });
-        let entry = Entry::Ask { op, volume: self.number, client: c.number, kind: d.kind };
+        let entry = Entry::Invoke { op, volume: self.number, client: c.number, kind: d.kind };
         (GuestRequest { ticket, op: d.op }, entry)
     }
 
@@ -429,7 +429,7 @@ impl Volume {
         let mut implied = vec![];
         for run in runs {
             for b in block..block + u64::from(run.count) {
-                let registers = self.layout.of_block(b).each();
+                let registers = self.layout.of_block(b).registers();
                 let seen = image.and_then(|i| i.seen.get(&locate_block(b)));
                 match (p.since, run.state, seen) {
                     (None, BlockState::Zero | BlockState::Absent, _) => {
@@ -444,7 +444,7 @@ impl Volume {
             block += u64::from(run.count);
         }
         let complete = block * BLOCK as u64 == p.offset + p.len;
-        if complete { Outcome::Partly(implied) } else { Outcome::Read(vec![]) }
+        if complete { Outcome::Partial(implied) } else { Outcome::Read(vec![]) }
     }
 
     /// Completes a pending request and returns the checker's entry for its result.
@@ -467,25 +467,25 @@ impl Volume {
             },
             Ok(GuestReply::Map(runs)) => self.status(&p, runs, image),
             // A replica had no space to record the discard, so it may or may not have taken effect.
-            Ok(GuestReply::Left) if self.small_drives => {
+            Ok(GuestReply::PartlyDiscarded) if self.small_drives => {
                 counts.guest(Guest::NoSpace);
-                Outcome::Gone
+                Outcome::Unknown
             }
-            Ok(GuestReply::Left) => Outcome::Failed,
+            Ok(GuestReply::PartlyDiscarded) => Outcome::Failed,
             Ok(_) => Outcome::Done,
             // The base snapshot may have been deleted.
-            Err(_) if p.since.is_some() => Outcome::Gone,
+            Err(_) if p.since.is_some() => Outcome::Unknown,
             // A write that failed for lack of space may or may not have taken effect.
             Err(GuestError::NoSpace) if self.small_drives => {
                 counts.guest(Guest::NoSpace);
-                Outcome::Gone
+                Outcome::Unknown
             }
-            Err(GuestError::Gone) => {
+            Err(GuestError::SessionClosed) => {
                 counts.guest(Guest::Unanswered);
-                Outcome::Gone
+                Outcome::Unknown
             }
             Err(_) => Outcome::Failed,
         };
-        Some(Entry::Answer { op: p.op, outcome })
+        Some(Entry::Complete { op: p.op, outcome })
     }
 }

@@ -106,7 +106,7 @@ impl Layout {
         let registers = self.registers(offset, len);
         let mut out = Vec::new();
         let mut next = 0;
-        for r in registers.each() {
+        for r in registers.registers() {
             let width = if r < self.sub_block * SECTORS { 1 } else { SECTORS };
             let value = sectors[next].0;
             for (k, (v, place)) in sectors[next..]

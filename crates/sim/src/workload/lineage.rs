@@ -163,9 +163,9 @@ impl World {
         for b in layout.each() {
             let seen = image.and_then(|i| i.seen.get(&locate_block(b)));
             let of = |(i, r): (usize, u64)| (r, seen.map(|s| s.values[i]));
-            values.extend(layout.of_block(b).each().enumerate().map(of));
+            values.extend(layout.of_block(b).registers().enumerate().map(of));
         }
-        self.record(Entry::Begins { volume: number, values });
+        self.record(Entry::InitialValues { volume: number, values });
     }
 
     /// Updates the initial contents of a view's clones after more of the view has become known.

@@ -12,7 +12,7 @@ use crate::workload::layout::{CHUNK_BLOCKS, Layout};
 use crate::workload::offline::OfflineOp;
 use crate::world::{Phase, Scheduled, World};
 use meta::AdminRequest;
-use meta::admin::{Shrink, SnapshotName, SnapshotOrder};
+use meta::admin::{ShrinkOptions, SnapshotName, SnapshotSpec};
 use oracle::{Entry, SnapshotNumber};
 use proto::limits::{BLOCK, FULL_PERCENT_DEFAULT, VOLUME_SIZE_MIN};
 use proto::{BranchId, Generation, Span};
@@ -148,7 +148,7 @@ impl World {
         self.snapshots.next += 1;
         let number = SnapshotNumber(self.snapshots.next);
         self.snapshots.requested.insert(name, Snapshot { number, volumes, checked: false });
-        self.record(Entry::SnapshotAsked { snapshot: number });
+        self.record(Entry::SnapshotRequested { snapshot: number });
         number
     }
 
@@ -157,7 +157,7 @@ impl World {
         self.counts.operator(if group { Operator::Group } else { Operator::Snapshot });
         let name = format!("s{}", self.snapshots.next + 1);
         let number = self.record_snapshot_request(name.clone(), volumes.len());
-        let order = |v: &usize| SnapshotOrder {
+        let order = |v: &usize| SnapshotSpec {
             name: SnapshotName { volume: self.volumes[*v].name.clone(), snapshot: name.clone() },
             id: u128::from(number.0) << 32 | *v as u128,
         };
@@ -207,7 +207,7 @@ impl World {
         let Layout { first, blocks, .. } = self.volumes[v].layout;
         let blocks = first + blocks + self.rng.below(3 * CHUNK_BLOCKS);
         let size = (blocks * BLOCK as u64).max(VOLUME_SIZE_MIN);
-        let shrink = (size < from).then_some(Shrink { discard: false });
+        let shrink = (size < from).then_some(ShrinkOptions { discard: false });
         let request = AdminRequest::VolumeResize { name: self.volumes[v].name.clone(), size, shrink };
         if shrink.is_some() { self.begin_offline_op(v, request) } else { self.submit_admin(request) }
     }
@@ -270,7 +270,7 @@ impl World {
     fn flatten(&mut self) {
         let tied = |v: &usize| {
             let row = self.branch_of(*v).and_then(|b| self.metad.state.branches().get(&b));
-            row.is_some_and(|b| b.tied)
+            row.is_some_and(|b| b.parent_linked)
         };
         let tied: Vec<usize> = self.live_volumes().into_iter().filter(tied).collect();
         if tied.is_empty() {
@@ -330,8 +330,8 @@ impl World {
             name: self.volumes[v].name.clone(),
             force: force.then(|| "not needed any more".into()),
             with_snapshots: self.rng.permille(600),
-            now: self.rng.permille(400),
-            despite_clones: self.rng.permille(500),
+            skip_trash: self.rng.permille(400),
+            allow_clones: self.rng.permille(500),
         };
         if force {
             return self.submit_admin(request);

@@ -14,7 +14,7 @@ use node::Event;
 use oracle::ZERO;
 use proto::limits::BLOCK;
 use proto::message::{BlockState, Run};
-use proto::record::Sum;
+use proto::record::Checksum;
 use proto::{BranchId, ExportId, Generation, Span, Ticket, Time};
 use std::collections::BTreeMap;
 use volume::{GuestError, GuestOp, GuestReply, GuestRequest, ReadPiece};
@@ -158,8 +158,8 @@ impl World {
                 self.reader_next_request(at);
             }
             // The node is shutting down, or the snapshot was deleted.
-            Err(GuestError::Gone) => {}
-            Err(_) if matches!(kind, ReadKind::Changes(since) if !self.metad.state.kept(key.0).contains(since)) =>
+            Err(GuestError::SessionClosed) => {}
+            Err(_) if matches!(kind, ReadKind::Changes(since) if !self.metad.state.retained(key.0).contains(since)) =>
             {
                 self.close_reader(at);
             }
@@ -202,7 +202,7 @@ impl World {
             checked += 1;
             let same = match kept {
                 Block::Zero | Block::Absent => bytes.iter().all(|x| *x == 0),
-                Block::Data(sum) => sum == Sum::of(bytes),
+                Block::Data(sum) => sum == Checksum::of(bytes),
             };
             if !same {
                 wrong = Some(format!(

@@ -3,7 +3,7 @@
 use node::{Effect, Event};
 use proto::control::MetaRequest;
 use proto::deframer::{Deframer, Message};
-use proto::frame::PROTOCOL;
+use proto::frame::PROTOCOL_VERSION;
 use proto::message::Scope;
 use store::IoOp;
 
@@ -17,7 +17,7 @@ pub fn event(e: &Event) -> String {
             };
             format!("io {} on {handle}: {result_text}", io.0)
         }
-        Event::AddDrive(d) => format!("drive {} added with mount ID {:?}", d.handle, d.opening),
+        Event::AddDrive(d) => format!("drive {} added with mount ID {:?}", d.handle, d.mount_id),
         Event::Guest { export, request } => {
             format!("guest on {export}: {:?} {:?}", request.ticket, request.op)
         }
@@ -31,7 +31,7 @@ pub fn frames(mut bytes: &[u8]) -> String {
     /// The maximum number of characters shown per frame.
     const CHARS_MAX: usize = 400;
     let mut deframer = Deframer::new();
-    deframer.agree(PROTOCOL);
+    deframer.set_protocol(PROTOCOL_VERSION);
     let mut all = String::new();
     while let Ok(Some(message)) = deframer.next(&mut bytes) {
         let text = match message {
@@ -63,7 +63,7 @@ pub fn code(e: &Event) -> u64 {
         Event::CloseExport { export } => 9 << 32 ^ export.0,
         Event::Guest { request, .. } => 10 << 32 ^ request.ticket.0,
         Event::Wake => 11 << 32,
-        Event::TurnEnd => 12 << 32,
+        Event::IterationEnd => 12 << 32,
         Event::Shutdown => 13 << 32,
     }
 }
@@ -109,7 +109,7 @@ pub fn effect_code(e: &Effect) -> u64 {
         Effect::ExportResized { export, .. } => 11 << 60 ^ export.0,
         Effect::ExportReconnect { export } => 11 << 60 ^ export.0 ^ 1 << 59,
         Effect::Complete { ticket, .. } => 12 << 60 ^ ticket.0,
-        Effect::DriveOpened { .. } => 13 << 60,
+        Effect::DriveMounted { .. } => 13 << 60,
         Effect::DriveFailed { .. } => 14 << 60,
         Effect::Stopped => 15 << 60,
         Effect::Notice(_) => 0,

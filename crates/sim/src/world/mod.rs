@@ -30,7 +30,7 @@ use crate::workload::readers::Readers;
 use crate::world::queue::Queue;
 use crate::world::trace::Trace;
 use node::{Event, LinkId};
-use oracle::{Entry, Judge, VolumeNumber};
+use oracle::{Checker, Entry, VolumeNumber};
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::{BranchId, DriveId, Span, Time};
 use std::collections::{BTreeMap, VecDeque};
@@ -174,7 +174,7 @@ pub struct World {
     pub metad: Metad,
     /// Every volume that has existed in this run. Entries are never removed, so an index identifies a volume.
     pub volumes: Vec<Volume>,
-    pub checker: Judge,
+    pub checker: Checker,
     pub damage: DamageTracker,
     pub properties: PropertyState,
     pub snapshots: Snapshots,
@@ -216,7 +216,7 @@ impl World {
             metad: Metad::new(&scenario, bugs.meta, rng.fork()),
             queue: Queue::default(),
             hosts,
-            checker: Judge::default(),
+            checker: Checker::default(),
             damage: DamageTracker::default(),
             properties: PropertyState::default(),
             snapshots: Snapshots::default(),
@@ -254,7 +254,7 @@ impl World {
         }
         self.counts.checked(Property::Lin, self.checker.counts.linearizable);
         self.counts.checked(Property::Eio, self.checker.counts.errors_forbidden);
-        self.counts.checked(Property::Clones, self.checker.counts.beginnings);
+        self.counts.checked(Property::Clones, self.checker.counts.initial_values);
         self.counts.checked(Property::Flush, self.checker.counts.flush + self.checker.counts.flushes);
     }
 
@@ -269,11 +269,11 @@ impl World {
     /// Passes a history entry to the checker, and fails the run if the entry violates a rule.
     pub fn record(&mut self, entry: Entry) {
         self.trace.note(self.now, || format!("checker <- {entry:?}"));
-        if let Err(v) = self.checker.entry(entry) {
+        if let Err(v) = self.checker.record(entry) {
             let property = match v.rule {
                 oracle::Rule::Linearizable | oracle::Rule::Torn => "LIN",
                 oracle::Rule::Flush => "FLUSH",
-                oracle::Rule::Cut => "CUT",
+                oracle::Rule::Snapshot => "CUT",
                 oracle::Rule::Error => "EIO",
                 oracle::Rule::Log => "LOG",
             };
@@ -359,12 +359,12 @@ impl World {
             }
         };
         self.trace.step(now, 100 + host as u64, code(&input), words);
-        let turn = matches!(input, Input::Event(Event::TurnEnd));
+        let turn = matches!(input, Input::Event(Event::IterationEnd));
         let mut sent = None;
         match input {
             Input::Event(e) => node.handle(local, e),
             Input::Bytes { link, bytes, from } => {
-                node.received(local, link, &bytes);
+                node.receive(local, link, &bytes);
                 sent = Some((from, bytes));
             }
         }
@@ -388,7 +388,13 @@ impl World {
 
     /// Lists the generations in which a replica stores the block's extent. All-zero extents follow in
     /// brackets.
-    fn layers(&self, place: proto::Place, branch: BranchId, chunk: proto::ChunkIndex, block: u32) -> String {
+    fn layers(
+        &self,
+        place: proto::ReplicaLocation,
+        branch: BranchId,
+        chunk: proto::ChunkIndex,
+        block: u32,
+    ) -> String {
         let Some(store) = self.store(crate::cluster::effects::index_of(place.node), place.drive) else {
             return String::new();
         };
@@ -411,14 +417,14 @@ impl World {
         let chunk = proto::ChunkIndex(chunk);
         let Some(branch) = self.branch_of(v) else { return };
         let Some(c) = self.metad.configuration(branch, chunk) else { return };
-        let Some(m) = c.members.iter().find(|m| crate::cluster::effects::index_of(m.place.node) == host)
+        let Some(m) = c.members.iter().find(|m| crate::cluster::effects::index_of(m.location.node) == host)
         else {
             return;
         };
-        let text = match self.stored_block(m.place, branch, chunk, block) {
+        let text = match self.stored_block(m.location, branch, chunk, block) {
             Some(held) => {
                 let by = self.properties.writer_of(v, chunk, block, held);
-                format!("{held:?} ({by}), {}", self.layers(m.place, branch, chunk, block))
+                format!("{held:?} ({by}), {}", self.layers(m.location, branch, chunk, block))
             }
             None => "nothing".into(),
         };
@@ -487,7 +493,7 @@ impl World {
         if machine.run_id != run_id || machine.wake != at {
             return;
         }
-        machine.wake = Time::FAR;
+        machine.wake = Time::NEVER;
         let Some(node) = machine.node.as_ref() else { return };
         if machine.stopped {
             return; // The process checks its timers when it resumes.
@@ -518,7 +524,7 @@ impl World {
             return; // `iteration_pending` stays set, so the iteration ends after the process resumes.
         }
         machine.iteration_pending = false;
-        self.deliver(host, Input::Event(Event::TurnEnd));
+        self.deliver(host, Input::Event(Event::IterationEnd));
     }
 
     /// Resumes a stopped process. Its remaining effects run first, then its queued inputs. Its timer fires
@@ -543,9 +549,9 @@ impl World {
             self.input(host, run_id, input);
         }
         if turn {
-            self.input(host, run_id, Input::Event(Event::TurnEnd));
+            self.input(host, run_id, Input::Event(Event::IterationEnd));
         }
-        self.hosts[host].wake = Time::FAR;
+        self.hosts[host].wake = Time::NEVER;
         self.schedule_wake(host);
     }
 
@@ -615,7 +621,7 @@ fn create_host(index: usize, scenario: &Scenario, rng: &mut Rng) -> Host {
         pending_failure: None,
         iteration_pending: false,
         last_fault: Time::ZERO,
-        wake: Time::FAR,
+        wake: Time::NEVER,
         idle_wakes: (Time::ZERO, 0),
         rng,
     }

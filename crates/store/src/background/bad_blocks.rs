@@ -16,9 +16,9 @@ use crate::journal::overlay::Content;
 use crate::read::ResolvedBlock;
 use crate::space::table::TableEntry;
 use crate::state::Disk;
-use proto::control::Damage;
+use proto::control::BadBlockCount;
 use proto::message::{BadBlock, BlockState, Reply, ReplyFrame, View};
-use proto::record::Sum;
+use proto::record::Checksum;
 use proto::{BranchId, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -164,7 +164,7 @@ impl BadBlockReporter {
         cx: &Context,
         physical: PhysicalExtent,
         block: u32,
-        checksum: Sum,
+        checksum: Checksum,
         unchanged: bool,
     ) -> bool {
         if !cx.disk().bad_blocks.blocks.contains(&(physical, block)) {
@@ -189,7 +189,7 @@ impl BadBlockReporter {
     }
 
     /// Returns the number of bad blocks per branch, and whether a session is needed to repair them.
-    pub fn damage(&self, disk: &Disk) -> Vec<Damage> {
+    pub fn damage(&self, disk: &Disk) -> Vec<BadBlockCount> {
         let mut counts: BTreeMap<BranchId, u32> = BTreeMap::new();
         for owner in disk.bad_blocks.iter().filter_map(|(physical, _)| disk.live_owner(physical)) {
             *counts.entry(owner.branch).or_default() += 1;
@@ -198,12 +198,12 @@ impl BadBlockReporter {
             |branch| self.reminders.get(&branch).is_some_and(|reminder| !reminder.session_seen);
         counts
             .into_iter()
-            .map(|(branch, blocks)| Damage { branch, blocks, wanted: needs_session(branch) })
+            .map(|(branch, blocks)| BadBlockCount { branch, blocks, needs_session: needs_session(branch) })
             .collect()
     }
 
     pub fn deadline(&self) -> Time {
-        let unreported = if self.unreported.is_empty() { Time::FAR } else { self.unreported_due };
+        let unreported = if self.unreported.is_empty() { Time::NEVER } else { self.unreported_due };
         self.reminders.values().map(|reminder| reminder.due).fold(unreported, Time::min)
     }
 
@@ -263,7 +263,7 @@ fn broadcast(cx: &mut Context, blocks: &[BlockAddress]) {
                 version: disk.version(physical),
             };
             by_replica.entry(replica).or_default().push(bad);
-        } else if generation < disk.records.branch_of(replica).record.list.open {
+        } else if generation < disk.records.branch_of(replica).record.retention.first_unsealed {
             // The block is sealed and no view references it, so it will never be read again.
             disk.bad_blocks.remove(physical, block);
         }
@@ -271,7 +271,7 @@ fn broadcast(cx: &mut Context, blocks: &[BlockAddress]) {
     for (replica, blocks) in by_replica {
         let ReplicaRecord { branch, chunk, incarnation, .. } = cx.disk().records.replica(replica).record;
         for blocks in blocks.chunks(BLOCKS_PER_FRAME) {
-            let reply = Reply::Bad { chunk, incarnation, blocks: blocks.to_vec() };
+            let reply = Reply::BadBlocks { chunk, incarnation, blocks: blocks.to_vec() };
             cx.emit(Effect::Broadcast { frame: ReplyFrame { token: 0, branch, drive: cx.drive(), reply } });
         }
     }

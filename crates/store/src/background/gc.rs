@@ -7,7 +7,7 @@
 //!
 //! # Invariants
 //!
-//! - Nothing in an unsealed generation (from the retention list's `open` on) is freed.
+//! - Nothing in an unsealed generation (from the retention list's `first_unsealed` on) is freed.
 //! - Nothing is freed that a retained view references, or that the head of a named branch referenced when the
 //!   list was issued. Generations newer than the list hide nothing, because a snapshot that the drive does not
 //!   know yet may lie below them.
@@ -137,7 +137,7 @@ impl GarbageCollector {
     }
 
     pub fn deadline(&self) -> Time {
-        if self.queue.is_empty() { Time::FAR } else { self.next_step }
+        if self.queue.is_empty() { Time::NEVER } else { self.next_step }
     }
 
     pub fn on_guest_io(&mut self, now: Time) {
@@ -182,7 +182,7 @@ impl GarbageCollector {
             return;
         }
         let branch = records.branch_of(entry.replica);
-        if branch.has_list() && entry.generation <= branch.record.list.head {
+        if branch.has_list() && entry.generation <= branch.record.retention.head {
             self.schedule(cx, entry.replica, u32::from(entry.extent));
         }
     }
@@ -191,7 +191,7 @@ impl GarbageCollector {
     pub fn schedule_if_sealed(&mut self, cx: &mut Context, physical: PhysicalExtent) {
         let (entry, records) = (cx.disk().table.get(physical), &cx.disk().records);
         if records.is_live(entry.replica)
-            && entry.generation < records.branch_of(entry.replica).record.list.open
+            && entry.generation < records.branch_of(entry.replica).record.retention.first_unsealed
         {
             self.schedule(cx, entry.replica, u32::from(entry.extent));
         }
@@ -358,13 +358,13 @@ impl Disk {
         if !branch.has_list() {
             return Vec::new();
         }
-        let list = branch.record.list;
-        let open = if bugs.late_list_frees { Generation(u32::MAX) } else { list.open };
+        let list = branch.record.retention;
+        let open = if bugs.late_list_frees { Generation(u32::MAX) } else { list.first_unsealed };
         let chain = self.chain(self.newest(replica, extent));
         let is_garbage = |index: &usize| {
             let generation = self.table.get(chain[*index]).generation;
-            let retained = if bugs.free_kept { None } else { branch.retained.at_or_above(generation) };
-            let head = list.named.then_some(list.head).filter(|head| *head >= generation);
+            let retained = if bugs.free_retained { None } else { branch.retained.at_or_above(generation) };
+            let head = list.has_volume.then_some(list.head).filter(|head| *head >= generation);
             // Later views see only a subset of what the oldest view that includes this generation sees.
             let oldest_view = retained.into_iter().chain(head).min();
             generation < open && oldest_view.is_none_or(|view| self.visible_mask(&chain[*index..], view) == 0)

@@ -27,7 +27,7 @@ use crate::write::intake::{ExtentRange, LockId};
 use crate::write::op::{Completion, Op};
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::BlockState;
-use proto::record::Sum;
+use proto::record::Checksum;
 use proto::{Generation, Incarnation, Version};
 
 /// A merge that is possible in one chain.
@@ -97,11 +97,11 @@ impl MergePlan {
     ) -> Option<MergePlan> {
         let disk = cx.disk();
         let branch = disk.records.branch_of(replica);
-        let list = branch.has_list().then_some(branch.record.list)?;
+        let list = branch.has_list().then_some(branch.record.retention)?;
         // The head is no target if the branch is unnamed, because then it is not a view. It is no target
         // during a resync either, because fetched blocks must stay distinguishable from the previous content.
-        let into_head = list.named && disk.records.replica(replica).attempt.is_none();
-        let newest = if into_head { list.head } else { Generation(list.open.0 - 1) };
+        let into_head = list.has_volume && disk.records.replica(replica).attempt.is_none();
+        let newest = if into_head { list.head } else { Generation(list.first_unsealed.0 - 1) };
         let chain = disk.chain(disk.newest(replica, extent));
         // Unflushed extents do not count as hiding anything, because a power loss may still drop them.
         let visible = |physical: PhysicalExtent, view: Generation| {
@@ -113,7 +113,7 @@ impl MergePlan {
             let (source, target) = (pair[0], pair[1]);
             // A target with a marker already hides the whole source.
             if branch.has_view_between(source.generation, target.generation)
-                || source.generation >= list.open
+                || source.generation >= list.first_unsealed
                 || target.has_marker
                 || target.physical.is_none()
             {
@@ -128,7 +128,7 @@ impl MergePlan {
                 None => disk.present_mask(source.physical),
             };
             let missing = !disk.present_mask(target.physical);
-            let (blocks, target_is_writable) = (missing & wanted, target.generation >= list.open);
+            let (blocks, target_is_writable) = (missing & wanted, target.generation >= list.first_unsealed);
             // A marker moves only after the blocks, which it would otherwise hide. It occupies no extent, so
             // it may stay below a writable generation.
             let marker_can_move = || {
@@ -217,7 +217,7 @@ impl Merge {
             return false;
         }
         let mut masks = FetchMasks::default();
-        let mut checksums = [Sum(0); 16];
+        let mut checksums = [Checksum(0); 16];
         for (index, block) in job.blocks().iter().enumerate() {
             match block.state {
                 BlockState::Data => {

@@ -63,7 +63,7 @@ impl Scrubber {
     }
 
     pub fn deadline(&self) -> Time {
-        if self.period.is_some() && !self.in_flight { self.next_slice_at } else { Time::FAR }
+        if self.period.is_some() && !self.in_flight { self.next_slice_at } else { Time::NEVER }
     }
 
     /// Starts reading the next slice and metadata page if they are due.

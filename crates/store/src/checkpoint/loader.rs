@@ -12,7 +12,7 @@ use crate::journal::overlay::{Block, Content};
 use crate::read::MEDIA_ERRORS;
 use crate::state::Disk;
 use proto::Payload;
-use proto::record::Sum;
+use proto::record::Checksum;
 use std::collections::{BTreeMap, VecDeque};
 
 /// Maximum pages per read (1 MiB).
@@ -151,7 +151,10 @@ impl Loader {
             IoResult::Read(bytes) if bytes.blocks() as u64 > last - first => {
                 for load in run {
                     let page = bytes.block(usize::try_from(load.position - first).expect("within the run"));
-                    if load.block(cx.disk()).is_some_and(|block| Sum::of(page) != Sum(block.checksum)) {
+                    if load
+                        .block(cx.disk())
+                        .is_some_and(|block| Checksum::of(page) != Checksum(block.checksum))
+                    {
                         mark_bad(cx, reporter, load.at);
                     }
                 }

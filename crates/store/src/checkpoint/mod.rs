@@ -20,7 +20,7 @@ use crate::checkpoint::loader::Loader;
 use crate::context::{Context, Job};
 use crate::event::IoOp;
 use crate::format::page::{
-    PageHead, RECORDS_PER_PAGE, RECORDS_PER_PAGE_U32, RawExtent, TABLE_PER_PAGE, TABLE_PER_PAGE_U32, Zone,
+    PageHeader, RECORDS_PER_PAGE, RECORDS_PER_PAGE_U32, RawExtent, TABLE_PER_PAGE, TABLE_PER_PAGE_U32, Zone,
     put_extent, put_slot, seal_page,
 };
 use crate::ids::{BlockRef, PhysicalExtent, SlotIndex};
@@ -128,12 +128,12 @@ impl Checkpointer {
 
     pub fn deadline(&self, cx: &Context) -> Time {
         match self.stage {
-            _ if is_suspended(cx) => Time::FAR,
+            _ if is_suspended(cx) => Time::NEVER,
             Stage::Idle => {
-                self.retry_at.or(self.start_by.map(|time| time.min(self.idle_at))).unwrap_or(Time::FAR)
+                self.retry_at.or(self.start_by.map(|time| time.min(self.idle_at))).unwrap_or(Time::NEVER)
             }
             _ if self.out_of_budget => self.paused_at,
-            _ => Time::FAR,
+            _ => Time::NEVER,
         }
     }
 
@@ -179,7 +179,7 @@ impl Checkpointer {
         }
         let due_at = (*self.start_by.get_or_insert(cx.now + MAX_INTERVAL)).min(self.idle_at);
         self.retry_at = self.retry_at.filter(|time| *time > cx.now);
-        let (last, early_end) = if cx.bugs().home_before_flush {
+        let (last, early_end) = if cx.bugs().writeback_before_flush {
             (journal.applied, u64::MAX)
         } else if self.retry_at.is_some() || (!cx.is_under_pressure() && due_at > cx.now) {
             return false;
@@ -262,8 +262,8 @@ impl Checkpointer {
                 }
             }
         }
-        let upto = if ahead { disk.journal.next_seq - 1 } else { disk.journal.flushed };
-        seal_page(&mut buffer, zone, disk.drive, u64::from(page), PageHead { sequence, upto });
+        let last_batch = if ahead { disk.journal.next_seq - 1 } else { disk.journal.flushed };
+        seal_page(&mut buffer, zone, disk.drive, u64::from(page), PageHeader { sequence, last_batch });
         let offset = disk.layout.page(zone, u64::from(page), copy);
         self.on_write_submitted(1);
         cx.submit(Job::Page(zone, page), IoOp::Write { offset, pieces: vec![buffer.freeze()] });
@@ -317,7 +317,7 @@ fn fill_table_page(disk: &Disk, page: u32, ahead: bool, buffer: &mut PageBuf) {
                 epoch: version.epoch.0.into(),
                 seq: version.seq.into(),
                 states: entry.states.0.into(),
-                sums: entry.checksums.map(Into::into),
+                checksums: entry.checksums.map(Into::into),
                 ..zerocopy::FromZeros::new_zeroed()
             };
             put_extent(buffer, index, &raw);

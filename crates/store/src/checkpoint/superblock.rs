@@ -76,12 +76,12 @@ impl Context {
         change(&mut next);
         next.sequence += 1;
         next.flushed = next.flushed.max(journal.flushed);
-        next.scrubbed = scrub_position;
+        next.scrub_position = scrub_position;
         next.page_writes = table_pages.writes() + record_pages.writes();
         (next.record_end, next.table_end) = (record_pages.end(), table_pages.end());
         if std::mem::take(&mut state.confirmation_pending) {
             next.trusted = true;
-            next.confirmed = *next.openings.last().expect("the history contains this mount");
+            next.confirmed = *next.mounts.last().expect("the history contains this mount");
         }
         state.update = Some((next, None));
         let op = state.write_op();

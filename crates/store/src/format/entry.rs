@@ -6,8 +6,8 @@
 
 use super::page::{RECORD_SLOT, Slot};
 use proto::limits::BLOCKS_PER_EXTENT;
-use proto::record::{KIND_JOURNAL, KIND_WRITE, KIND_ZERO, RECORD_BYTES, RawRecord, Sum};
-use proto::{BranchId, ChunkIndex, Epoch, Generation, Incarnation, Marks, Version};
+use proto::record::{Checksum, KIND_JOURNAL, KIND_WRITE, KIND_ZERO, RECORD_BYTES, RawRecord};
+use proto::{BranchId, ChunkIndex, Epoch, Generation, Incarnation, Version, Watermarks};
 use zerocopy::FromZeros;
 use zerocopy::little_endian::U32;
 
@@ -93,7 +93,7 @@ impl FetchMasks {
 
 /// Builds a fetch entry. `checksums` is indexed by block.
 #[must_use]
-pub fn fetch(key: &ExtentKey, version: Version, masks: FetchMasks, checksums: &[Sum; 16]) -> RawRecord {
+pub fn fetch(key: &ExtentKey, version: Version, masks: FetchMasks, checksums: &[Checksum; 16]) -> RawRecord {
     let mut raw = head(KIND_FETCH, key.branch, key.chunk, key.incarnation);
     raw.first = U32::new(key.extent * BLOCKS_PER_EXTENT);
     raw.count = U32::new(BLOCKS_PER_EXTENT);
@@ -101,7 +101,7 @@ pub fn fetch(key: &ExtentKey, version: Version, masks: FetchMasks, checksums: &[
     raw.epoch = version.epoch.0.into();
     raw.seq = version.seq.into();
     raw.reserved2 = masks.pack().into();
-    raw.sums = checksums.map(|s| U32::new(s.0));
+    raw.checksums = checksums.map(|s| U32::new(s.0));
     raw
 }
 /// Builds an entry that frees extent `key.extent + i` of `key.generation` for each bit `i` that is set.
@@ -111,27 +111,27 @@ pub fn drop_extents(key: &ExtentKey, bits: &[u32; 16]) -> RawRecord {
     raw.first = key.extent.into();
     raw.count = U32::new(DROP_EXTENTS);
     raw.generation = key.generation.0.into();
-    raw.sums = bits.map(U32::new);
+    raw.checksums = bits.map(U32::new);
     raw
 }
 /// Builds an entry that stores the watermarks of the branch in record slot `slot`.
 #[must_use]
-pub fn watermarks(branch: BranchId, slot: u32, watermarks: Marks) -> RawRecord {
+pub fn watermarks(branch: BranchId, slot: u32, watermarks: Watermarks) -> RawRecord {
     let mut raw = head(KIND_WATERMARKS, branch, ChunkIndex(0), Incarnation(0));
-    raw.home = U32::new(slot + 1);
+    raw.physical_extent = U32::new(slot + 1);
     raw.epoch = watermarks.committed.epoch.0.into();
     raw.seq = watermarks.committed.seq.into();
     let durable = watermarks.durable.seq.to_le_bytes();
-    raw.sums[0] = watermarks.durable.epoch.0.into();
-    raw.sums[1] = U32::from_bytes(durable[..4].try_into().expect("4 bytes"));
-    raw.sums[2] = U32::from_bytes(durable[4..].try_into().expect("4 bytes"));
+    raw.checksums[0] = watermarks.durable.epoch.0.into();
+    raw.checksums[1] = U32::from_bytes(durable[..4].try_into().expect("4 bytes"));
+    raw.checksums[2] = U32::from_bytes(durable[4..].try_into().expect("4 bytes"));
     raw
 }
 /// Builds the head unit of a slot entry. The slot's bytes must follow it.
 #[must_use]
 pub fn slot(branch: BranchId, slot: u32) -> RawRecord {
     let mut raw = head(KIND_SLOT, branch, ChunkIndex(0), Incarnation(0));
-    raw.home = U32::new(slot + 1);
+    raw.physical_extent = U32::new(slot + 1);
     raw
 }
 fn head(kind: u8, branch: BranchId, chunk: ChunkIndex, incarnation: Incarnation) -> RawRecord {
@@ -163,7 +163,10 @@ pub fn version_of(raw: &RawRecord) -> Version {
 /// Returns the durable watermark stored in a watermarks entry.
 #[must_use]
 pub fn durable_of(raw: &RawRecord) -> Version {
-    Version::new(Epoch(raw.sums[0].get()), u64::from(raw.sums[1].get()) | u64::from(raw.sums[2].get()) << 32)
+    Version::new(
+        Epoch(raw.checksums[0].get()),
+        u64::from(raw.checksums[1].get()) | u64::from(raw.checksums[2].get()) << 32,
+    )
 }
 
 /// Returns the extents that a drop entry frees, given its first extent and its bitmap.
@@ -195,7 +198,7 @@ pub enum Entry {
         /// True if the physical extent was allocated for this entry ([`FLAG_NEW`]).
         new: bool,
         /// Checksums of the written blocks, starting at index 0.
-        checksums: [Sum; 16],
+        checksums: [Checksum; 16],
     },
     /// Zeroes a range of blocks, which may span extents of the chunk.
     Zero {
@@ -223,7 +226,7 @@ pub enum Entry {
         /// True if the physical extent was allocated for this entry ([`FLAG_NEW`]).
         new: bool,
         /// Checksums, indexed by block.
-        checksums: [Sum; 16],
+        checksums: [Checksum; 16],
     },
     /// Frees extents of one generation.
     Drop {
@@ -239,7 +242,7 @@ pub enum Entry {
         /// The record slot of the branch.
         slot: u32,
         /// The new watermarks.
-        watermarks: Marks,
+        watermarks: Watermarks,
     },
     /// Replaces a record slot.
     Slot {
@@ -284,19 +287,19 @@ pub fn parse(units: &[u8]) -> Option<Vec<Entry>> {
                 key: key_of(&raw),
                 version: version_of(&raw),
                 masks: FetchMasks::unpack(raw.reserved2.get())?,
-                physical: raw.home.get().checked_sub(1),
+                physical: raw.physical_extent.get().checked_sub(1),
                 new: raw.flags & FLAG_NEW != 0,
-                checksums: raw.sums.map(|s| Sum(s.get())),
+                checksums: raw.checksums.map(|s| Checksum(s.get())),
             },
             KIND_DROP => Entry::Drop {
                 key: ExtentKey { extent: raw.first.get(), ..key_of(&raw) },
-                bits: raw.sums.map(U32::get),
+                bits: raw.checksums.map(U32::get),
             },
             KIND_WATERMARKS => parse_watermarks(&raw)?,
             KIND_SLOT => {
                 let content = Slot::decode(units.get(at * RECORD_BYTES..at * RECORD_BYTES + RECORD_SLOT)?)?;
                 at += SLOT_UNITS - 1;
-                Entry::Slot { slot: raw.home.get().checked_sub(1)?, content }
+                Entry::Slot { slot: raw.physical_extent.get().checked_sub(1)?, content }
             }
             _ => return None,
         });
@@ -305,24 +308,24 @@ pub fn parse(units: &[u8]) -> Option<Vec<Entry>> {
 }
 
 fn parse_watermarks(raw: &RawRecord) -> Option<Entry> {
-    let watermarks = Marks { committed: version_of(raw), durable: durable_of(raw) };
+    let watermarks = Watermarks { committed: version_of(raw), durable: durable_of(raw) };
     let branch = BranchId(raw.branch.get());
-    Some(Entry::Watermarks { branch, slot: raw.home.get().checked_sub(1)?, watermarks })
+    Some(Entry::Watermarks { branch, slot: raw.physical_extent.get().checked_sub(1)?, watermarks })
 }
 
 fn write_or_zero(raw: &RawRecord) -> Option<Entry> {
     let mut plain = *raw;
-    plain.home = U32::ZERO;
+    plain.physical_extent = U32::ZERO;
     plain.flags = 0;
-    let record = plain.record().ok()?;
+    let record = plain.to_record().ok()?;
     let key = key_of(raw);
     let (first, count, version) = (record.range.first, record.range.count, record.version);
-    let physical = raw.home.get().checked_sub(1);
+    let physical = raw.physical_extent.get().checked_sub(1);
     Some(if raw.kind == KIND_ZERO {
         Entry::Zero { key, first, count, version, physical }
     } else {
         let (large, new) = (raw.flags & FLAG_LARGE != 0, raw.flags & FLAG_NEW != 0);
-        let (first, checksums) = (first % BLOCKS_PER_EXTENT, record.sums);
+        let (first, checksums) = (first % BLOCKS_PER_EXTENT, record.checksums);
         Entry::Write { key, first, count, version, physical: physical?, large, new, checksums }
     })
 }

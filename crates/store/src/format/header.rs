@@ -24,7 +24,7 @@ pub struct Header {
     /// The batch's sequence number. Numbers start at 1 and have no gaps.
     pub seq: u64,
     /// The drive's mount count when the batch was written.
-    pub open: u64,
+    pub mount_count: u64,
     /// The batch's journal position, in pages since the format.
     pub position: u64,
     /// The checksum of the previous header.
@@ -77,7 +77,7 @@ impl Header {
             crc: U32::ZERO,
             prev: self.prev.into(),
             seq: self.seq.into(),
-            open: self.open.into(),
+            open: self.mount_count.into(),
             position: self.position.into(),
             flushed: self.flushed.into(),
             drive: drive.0.into(),
@@ -129,7 +129,7 @@ impl Header {
         }
         let header = Header {
             seq: raw.seq.get(),
-            open: raw.open.get(),
+            mount_count: raw.open.get(),
             position: raw.position.get(),
             prev: raw.prev.get(),
             flushed: raw.flushed.get(),

@@ -4,7 +4,7 @@ use crate::event::Failure;
 use crate::format::entry::Entry;
 use crate::format::layout::SUPERBLOCK_PAGES;
 use crate::format::page::{
-    PageHead, RECORDS_PER_PAGE, Slot, States, TABLE_PER_PAGE, Zone, newest_slot, slot_at, table_entries,
+    PageHeader, RECORDS_PER_PAGE, Slot, States, TABLE_PER_PAGE, Zone, newest_slot, slot_at, table_entries,
 };
 use crate::format::superblock::{Superblock, newest};
 use crate::recovery::chain::{ChainEnd, Step, Walk};
@@ -78,7 +78,7 @@ pub struct JournalInfo {
 }
 
 /// The header of a page's newer copy, or `None` if both copies are damaged.
-pub type PageInfo = Option<PageHead>;
+pub type PageInfo = Option<PageHeader>;
 
 /// Pages requested per read.
 const PAGES_PER_READ: u64 = 256;
@@ -143,7 +143,7 @@ pub fn table<E>(
                 generation: Generation(raw.generation.get()),
                 version: Version::new(Epoch(raw.epoch.get()), raw.seq.get()),
                 states: States(raw.states.get()),
-                checksums: raw.sums.map(|superblock| superblock.get()),
+                checksums: raw.checksums.map(|superblock| superblock.get()),
             });
         }
     })

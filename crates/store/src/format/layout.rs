@@ -10,7 +10,7 @@
 use crate::format::chunk::CHUNK_PAGES_MIN;
 use crate::format::page::{RECORDS_PER_PAGE, TABLE_PER_PAGE, Zone};
 use proto::limits::{
-    BLOCK, BLOCKS_PER_EXTENT, DRIVE_MIN, JOURNAL_MAX, JOURNAL_MIN, JOURNAL_SHARE, REPLAY_MAX,
+    BLOCK, BLOCKS_PER_EXTENT, DRIVE_MIN, JOURNAL_DIVISOR, JOURNAL_MAX, JOURNAL_MIN, REPLAY_MAX,
 };
 
 /// Pages in one superblock copy: one for the fields, the rest for the list of dropped entries.
@@ -92,7 +92,7 @@ impl Layout {
             return Err(LayoutError::TooLarge);
         }
         let pages = size / block;
-        let journal = journal.unwrap_or((size / JOURNAL_SHARE).clamp(JOURNAL_MIN, JOURNAL_MAX));
+        let journal = journal.unwrap_or((size / JOURNAL_DIVISOR).clamp(JOURNAL_MIN, JOURNAL_MAX));
         let journal_pages = (journal / block).max(JOURNAL_PAGES_MIN);
         let journal_start = 2 * SUPERBLOCK_PAGES;
         let index_start = journal_start + journal_pages;
@@ -207,7 +207,7 @@ impl Layout {
     /// Returns true if the zones are in order, fit the drive and respect the bounds that [`Layout::plan`]
     /// uses.
     #[must_use]
-    pub fn is_sound(&self) -> bool {
+    pub fn is_valid(&self) -> bool {
         let ends = [
             (2 * SUPERBLOCK_PAGES, self.journal_start),
             (self.journal_start.saturating_add(self.journal_pages), self.index_start),
@@ -236,14 +236,14 @@ mod tests {
     fn zones_fit_on_drives_of_any_size() {
         for size in [256u64 << 20, 1 << 30, 10 << 30, (1 << 40) + 12288, 100 << 40] {
             let layout = Layout::plan(size, None).unwrap();
-            assert!(layout.is_sound(), "{layout:?}");
+            assert!(layout.is_valid(), "{layout:?}");
             assert!((JOURNAL_MIN..=JOURNAL_MAX).contains(&(layout.journal_pages * 4096)));
             let data = u64::from(layout.extents) * 65536;
             assert!(size >= 1 << 30 || data > size / 2);
             assert!(size < 10 << 30 || data > size / 10 * 8, "{layout:?}");
         }
         assert_eq!(Layout::plan(1 << 20, None), Err(LayoutError::TooSmall));
-        assert!(Layout::plan(4 << 20, Some(512 << 10)).unwrap().is_sound());
+        assert!(Layout::plan(4 << 20, Some(512 << 10)).unwrap().is_valid());
     }
 
     #[test]

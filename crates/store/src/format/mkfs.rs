@@ -4,7 +4,7 @@ use crate::format::layout::{Layout, LayoutError};
 use crate::format::superblock::Superblock;
 use arrayvec::ArrayVec;
 use proto::limits::BLOCK;
-use proto::{ClusterId, DriveId, NodeId, OpenId, Payload};
+use proto::{ClusterId, DriveId, MountId, NodeId, Payload};
 
 /// The parameters for formatting a drive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -62,8 +62,8 @@ pub fn format(params: &FormatParams) -> Result<Vec<FormatStep>, LayoutError> {
         clean: true,
         trusted: false,
         write_through: false,
-        boot: [0; 16],
-        open: 0,
+        boot_id: [0; 16],
+        mount_count: 0,
         tail: 0,
         tail_seq: 1,
         tail_prev: 0,
@@ -71,13 +71,13 @@ pub fn format(params: &FormatParams) -> Result<Vec<FormatStep>, LayoutError> {
         chain_end: 1,
         flushed: 0,
         doubt_at: 0,
-        confirmed: OpenId(0),
+        confirmed: MountId(0),
         page_writes: 0,
         record_end: 0,
         table_end: 0,
-        scrubbed: 0,
+        scrub_position: 0,
         layout,
-        openings: ArrayVec::new(),
+        mounts: ArrayVec::new(),
         dropped: Vec::new(),
     };
     Ok(vec![

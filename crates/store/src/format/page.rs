@@ -9,8 +9,8 @@
 use super::crc_without;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::{
-    BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Epoch, Generation, Generations, Geometry,
-    Incarnation, ListIndex, Marks, Member, MemberState, NodeId, PageBuf, Place, Version,
+    BranchId, ChunkIndex, CommitIndex, ConfigNumber, Configuration, DriveId, Epoch, Generation, Generations,
+    Geometry, Incarnation, Member, MemberState, NodeId, PageBuf, ReplicaLocation, Version, Watermarks,
 };
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -74,22 +74,22 @@ const _: () = assert!(size_of::<RawHeader>() == HEADER);
 
 /// The verified header of one copy of a page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct PageHead {
+pub struct PageHeader {
     /// Counts the writes of this page. It is 0 if the page was never written.
     pub sequence: u64,
     /// The page includes the effect of all batches up to this sequence number.
-    pub upto: u64,
+    pub last_batch: u64,
 }
 
 /// Writes the header and checksum of page number `index`, whose body is already filled in.
-pub fn seal_page(page: &mut PageBuf, zone: Zone, drive: DriveId, index: u64, head: PageHead) {
+pub fn seal_page(page: &mut PageBuf, zone: Zone, drive: DriveId, index: u64, head: PageHeader) {
     let raw = RawHeader {
         magic: zone.magic(),
         crc: U32::ZERO,
         reserved: U32::ZERO,
         index: index.into(),
         sequence: head.sequence.into(),
-        upto: head.upto.into(),
+        upto: head.last_batch.into(),
         drive: drive.0.into(),
         rest: [0; HEADER - 48],
     };
@@ -106,15 +106,15 @@ pub fn seal_page(page: &mut PageBuf, zone: Zone, drive: DriveId, index: u64, hea
 ///
 /// Panics if `bytes` is not exactly one page long.
 #[must_use]
-pub fn open_page(bytes: &[u8], zone: Zone, drive: DriveId, index: u64) -> Option<PageHead> {
+pub fn open_page(bytes: &[u8], zone: Zone, drive: DriveId, index: u64) -> Option<PageHeader> {
     assert_eq!(bytes.len(), BLOCK, "one page");
     let (raw, _) = RawHeader::read_from_prefix(bytes).ok()?;
     if raw.magic == [0; 8] {
-        return bytes.iter().all(|byte| *byte == 0).then_some(PageHead::default());
+        return bytes.iter().all(|byte| *byte == 0).then_some(PageHeader::default());
     }
     let ours = raw.magic == zone.magic() && raw.index.get() == index && raw.drive.get() == drive.0;
     let intact = ours && crc_without(bytes, CRC_AT) == raw.crc.get();
-    intact.then(|| PageHead { sequence: raw.sequence.get(), upto: raw.upto.get() })
+    intact.then(|| PageHeader { sequence: raw.sequence.get(), last_batch: raw.upto.get() })
 }
 
 /// Selects the newer valid copy of a page, and returns its number (0 or 1), header and body. Returns `None`
@@ -124,7 +124,7 @@ pub fn open_page(bytes: &[u8], zone: Zone, drive: DriveId, index: u64) -> Option
 ///
 /// Panics if `bytes` is not exactly two pages long.
 #[must_use]
-pub fn newest_slot(bytes: &[u8], zone: Zone, drive: DriveId, index: u64) -> Option<(u8, PageHead, &[u8])> {
+pub fn newest_slot(bytes: &[u8], zone: Zone, drive: DriveId, index: u64) -> Option<(u8, PageHeader, &[u8])> {
     let (a, b) = bytes.split_at(BLOCK);
     let heads = [open_page(a, zone, drive, index), open_page(b, zone, drive, index)];
     let slot = match heads {
@@ -221,7 +221,7 @@ pub struct RawExtent {
     /// Always zero.
     pub reserved: [u8; 16],
     /// The checksum of each block that holds data.
-    pub sums: [U32; BLOCKS_PER_EXTENT as usize],
+    pub checksums: [U32; BLOCKS_PER_EXTENT as usize],
 }
 const _: () = assert!(size_of::<RawExtent>() == TABLE_ENTRY);
 
@@ -260,7 +260,7 @@ pub struct BranchRecord {
     /// The node that fenced with this epoch, or 0 if unknown.
     pub holder: NodeId,
     /// The highest watermarks that a session has reported.
-    pub marks: Marks,
+    pub watermarks: Watermarks,
     /// The journal sequence number at which the record was created or its in-doubt state was last cleared.
     pub clear_seq: u64,
     /// The highest generation named by a `Create` request. Informational only.
@@ -272,29 +272,29 @@ pub struct BranchRecord {
     /// The volume's name, for metadata recovery and salvage. At most 64 bytes are stored.
     pub name: String,
     /// The newest retention list applied.
-    pub list: ListRecord,
+    pub retention: RetentionRecord,
 }
 
 /// The scalar fields of the newest retention list applied to a branch. The retained generations are stored
-/// separately, in [`KeepWindow`]s.
+/// separately, in [`RetentionWindow`]s.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct ListRecord {
+pub struct RetentionRecord {
     /// The list's index, or 0 if no list was ever applied.
-    pub index: ListIndex,
+    pub index: CommitIndex,
     /// All generations below this one are sealed. Never decreases.
-    pub open: Generation,
+    pub first_unsealed: Generation,
     /// The head's generation when the list was issued. Never decreases.
     pub head: Generation,
     /// The list does not apply to replicas with a higher incarnation, which were placed later.
-    pub placed: Incarnation,
+    pub last_incarnation: Incarnation,
     /// True if a volume points at the branch, so that its head is a readable view.
-    pub named: bool,
+    pub has_volume: bool,
 }
 
-impl ListRecord {
+impl RetentionRecord {
     /// Returns true if there is no list, or if the list's generations are in order.
     fn is_possible(&self) -> bool {
-        self.index.0 == 0 || (Generation::FIRST <= self.open && self.open <= self.head)
+        self.index.0 == 0 || (Generation::FIRST <= self.first_unsealed && self.first_unsealed <= self.head)
     }
 }
 
@@ -310,10 +310,10 @@ pub struct ReplicaRecord {
     /// The newest chunk configuration that a session has sent.
     pub configuration: Configuration,
     /// The replica holds every retained generation up to this one (0 for none). Ignored while `whole` is set.
-    pub complete: Generation,
+    pub complete_through: Generation,
     /// True if the newest retention list counts the replica as in-sync. It then holds every retained
     /// generation that is sealed.
-    pub whole: bool,
+    pub is_complete: bool,
     /// The version of the oldest large write that a mount dropped because its data was missing, or zero.
     /// Reset when the branch's doubt ends or a resync of the replica begins.
     pub lost: Version,
@@ -321,28 +321,28 @@ pub struct ReplicaRecord {
     pub clear_seq: u64,
 }
 
-/// Generations covered by one [`KeepWindow`].
-pub const WINDOW: u32 = 1536;
+/// Generations covered by one [`RetentionWindow`].
+pub const GENERATIONS_PER_WINDOW: u32 = 1536;
 
-/// The retained generations of a branch within one range of [`WINDOW`] generations.
+/// The retained generations of a branch within one range of [`GENERATIONS_PER_WINDOW`] generations.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct KeepWindow {
+pub struct RetentionWindow {
     /// The branch.
     pub branch: BranchId,
     /// The window starts at generation `window * WINDOW`.
     pub window: u32,
     /// The retention list that last changed the window. Informational only.
-    pub index: ListIndex,
+    pub index: CommitIndex,
     /// The generations in the window that a list has retained and no later list has withdrawn.
-    pub kept: Generations,
+    pub retained: Generations,
 }
 
 /// Extents covered by one [`ZeroWindow`].
-pub const ZEROES: u32 = 1024;
+pub const EXTENTS_PER_WINDOW: u32 = 1024;
 /// One bit for each extent of a [`ZeroWindow`].
-pub type ZeroBits = [u64; ZEROES as usize / 64];
+pub type ZeroBits = [u64; EXTENTS_PER_WINDOW as usize / 64];
 
-/// The zero markers of one generation of a replica, within one range of [`ZEROES`] extents. A marked extent
+/// The zero markers of one generation of a replica, within one range of [`EXTENTS_PER_WINDOW`] extents. A marked extent
 /// reads as zeroes wherever the generation holds no other block.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ZeroWindow {
@@ -373,7 +373,7 @@ pub enum Slot {
     /// A replica.
     Replica(ReplicaRecord),
     /// A window of a branch's retained generations.
-    Keep(KeepWindow),
+    Retention(RetentionWindow),
     /// A window of a replica's zero markers.
     Zeroes(ZeroWindow),
 }
@@ -443,7 +443,7 @@ struct RawWindow {
     branch: U64,
     index: U64,
     reserved2: U64,
-    bits: [u8; WINDOW as usize / 8],
+    bits: [u8; GENERATIONS_PER_WINDOW as usize / 8],
 }
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
@@ -459,7 +459,7 @@ struct RawZeroes {
     epoch: U32,
     reserved2: U32,
     seq: U64,
-    bits: [U64; ZEROES as usize / 64],
+    bits: [U64; EXTENTS_PER_WINDOW as usize / 64],
 }
 const _: () = assert!(size_of::<RawZeroes>() <= RECORD_SLOT);
 const _: () = assert!(size_of::<RawBranch>() <= RECORD_SLOT && size_of::<RawReplica>() <= RECORD_SLOT);
@@ -482,7 +482,7 @@ impl Slot {
             Slot::Replica(replica) => {
                 out[..size_of::<RawReplica>()].copy_from_slice(RawReplica::of(replica).as_bytes())
             }
-            Slot::Keep(window) => {
+            Slot::Retention(window) => {
                 out[..size_of::<RawWindow>()].copy_from_slice(RawWindow::of(window).as_bytes())
             }
             Slot::Zeroes(window) => {
@@ -498,7 +498,7 @@ impl Slot {
             0 => Some(Slot::Empty),
             &KIND_BRANCH => RawBranch::read_from_prefix(bytes).ok()?.0.record().map(Slot::Branch),
             &KIND_REPLICA => RawReplica::read_from_prefix(bytes).ok()?.0.record().map(Slot::Replica),
-            &KIND_KEEP => RawWindow::read_from_prefix(bytes).ok()?.0.window().map(Slot::Keep),
+            &KIND_KEEP => RawWindow::read_from_prefix(bytes).ok()?.0.window().map(Slot::Retention),
             &KIND_ZEROES => RawZeroes::read_from_prefix(bytes).ok()?.0.window().map(Slot::Zeroes),
             _ => None,
         }
@@ -528,21 +528,21 @@ impl RawBranch {
         raw.branch = branch.branch.0.into();
         raw.holder = branch.holder.0.into();
         raw.generation = branch.generation.0.into();
-        raw.committed_epoch = branch.marks.committed.epoch.0.into();
-        raw.committed_seq = branch.marks.committed.seq.into();
-        raw.durable_epoch = branch.marks.durable.epoch.0.into();
-        raw.durable_seq = branch.marks.durable.seq.into();
+        raw.committed_epoch = branch.watermarks.committed.epoch.0.into();
+        raw.committed_seq = branch.watermarks.committed.seq.into();
+        raw.durable_epoch = branch.watermarks.durable.epoch.0.into();
+        raw.durable_seq = branch.watermarks.durable.seq.into();
         raw.clear_seq = branch.clear_seq.into();
         raw.size = branch.geometry.size.into();
         if let Some((parent, generation)) = branch.parent {
             raw.parent = parent.0.into();
             raw.parent_generation = generation.0.into();
         }
-        raw.list_index = branch.list.index.0.into();
-        raw.list_open = branch.list.open.0.into();
-        raw.list_head = branch.list.head.0.into();
-        raw.list_placed = branch.list.placed.0.into();
-        raw.list_named = u32::from(branch.list.named).into();
+        raw.list_index = branch.retention.index.0.into();
+        raw.list_open = branch.retention.first_unsealed.0.into();
+        raw.list_head = branch.retention.head.0.into();
+        raw.list_placed = branch.retention.last_incarnation.0.into();
+        raw.list_named = u32::from(branch.retention.has_volume).into();
         raw
     }
     fn record(&self) -> Option<BranchRecord> {
@@ -553,7 +553,7 @@ impl RawBranch {
             branch: BranchId(self.branch.get()),
             epoch: Epoch(self.epoch.get()),
             holder: NodeId(self.holder.get()),
-            marks: Marks {
+            watermarks: Watermarks {
                 committed: Version::new(Epoch(self.committed_epoch.get()), self.committed_seq.get()),
                 durable: Version::new(Epoch(self.durable_epoch.get()), self.durable_seq.get()),
             },
@@ -562,15 +562,15 @@ impl RawBranch {
             parent,
             geometry: Geometry { size: self.size.get(), chunk_shift: self.chunk_shift },
             name: std::str::from_utf8(name).ok()?.to_owned(),
-            list: ListRecord {
-                index: ListIndex(self.list_index.get()),
-                open: Generation(self.list_open.get()),
+            retention: RetentionRecord {
+                index: CommitIndex(self.list_index.get()),
+                first_unsealed: Generation(self.list_open.get()),
                 head: Generation(self.list_head.get()),
-                placed: Incarnation(self.list_placed.get()),
-                named: self.list_named.get() != 0,
+                last_incarnation: Incarnation(self.list_placed.get()),
+                has_volume: self.list_named.get() != 0,
             },
         };
-        (record.geometry.is_possible() && record.list.is_possible()).then_some(record)
+        (record.geometry.is_valid() && record.retention.is_possible()).then_some(record)
     }
 }
 
@@ -583,15 +583,15 @@ impl RawReplica {
         raw.branch = replica.branch.0.into();
         raw.incarnation = replica.incarnation.0.into();
         raw.number = replica.configuration.number.0.into();
-        raw.complete = replica.complete.0.into();
-        raw.whole = u8::from(replica.whole);
+        raw.complete = replica.complete_through.0.into();
+        raw.whole = u8::from(replica.is_complete);
         raw.lost_epoch = replica.lost.epoch.0.into();
         raw.lost_seq = replica.lost.seq.into();
         raw.clear_seq = replica.clear_seq.into();
         for (raw, member) in raw.member.iter_mut().zip(&replica.configuration.members) {
-            raw.drive = member.place.drive.0.into();
-            raw.incarnation = member.place.incarnation.0.into();
-            raw.node = member.place.node.0.into();
+            raw.drive = member.location.drive.0.into();
+            raw.incarnation = member.location.incarnation.0.into();
+            raw.node = member.location.node.0.into();
             raw.state = match member.state {
                 MemberState::InSync => 1,
                 MemberState::Stale => 2,
@@ -604,7 +604,7 @@ impl RawReplica {
         let mut configuration =
             Configuration { number: ConfigNumber(self.number.get()), ..Default::default() };
         for member in self.member.get(..usize::from(self.members))? {
-            let place = Place {
+            let location = ReplicaLocation {
                 node: NodeId(member.node.get()),
                 drive: DriveId(member.drive.get()),
                 incarnation: Incarnation(member.incarnation.get()),
@@ -615,15 +615,15 @@ impl RawReplica {
                 3 => MemberState::Leaving,
                 _ => return None,
             };
-            configuration.members.push(Member { place, state });
+            configuration.members.push(Member { location, state });
         }
         Some(ReplicaRecord {
             branch: BranchId(self.branch.get()),
             chunk: ChunkIndex(self.chunk.get()),
             incarnation: Incarnation(self.incarnation.get()),
             configuration,
-            complete: Generation(self.complete.get()),
-            whole: self.whole != 0,
+            complete_through: Generation(self.complete.get()),
+            is_complete: self.whole != 0,
             lost: Version::new(Epoch(self.lost_epoch.get()), self.lost_seq.get()),
             clear_seq: self.clear_seq.get(),
         })
@@ -631,27 +631,32 @@ impl RawReplica {
 }
 
 impl RawWindow {
-    fn of(window: &KeepWindow) -> RawWindow {
+    fn of(window: &RetentionWindow) -> RawWindow {
         let mut raw = RawWindow::new_zeroed();
         raw.kind = KIND_KEEP;
         raw.window = window.window.into();
         raw.branch = window.branch.0.into();
         raw.index = window.index.0.into();
-        for g in window.kept.iter() {
-            assert_eq!(g.0 / WINDOW, window.window, "a generation lies outside its window");
-            let at = (g.0 % WINDOW) as usize;
+        for g in window.retained.iter() {
+            assert_eq!(g.0 / GENERATIONS_PER_WINDOW, window.window, "a generation lies outside its window");
+            let at = (g.0 % GENERATIONS_PER_WINDOW) as usize;
             raw.bits[at / 8] |= 1 << (at % 8);
         }
         raw
     }
-    fn window(&self) -> Option<KeepWindow> {
+    fn window(&self) -> Option<RetentionWindow> {
         let window = self.window.get();
-        let first = window.checked_mul(WINDOW).filter(|f| f.checked_add(WINDOW).is_some())?;
+        let first = window
+            .checked_mul(GENERATIONS_PER_WINDOW)
+            .filter(|f| f.checked_add(GENERATIONS_PER_WINDOW).is_some())?;
         let set = |at: &u32| self.bits[(at / 8) as usize] >> (at % 8) & 1 == 1;
-        let kept: Generations =
-            (0..WINDOW).filter(set).filter(|at| first + at > 0).map(|at| Generation(first + at)).collect();
-        let index = ListIndex(self.index.get());
-        Some(KeepWindow { branch: BranchId(self.branch.get()), window, index, kept })
+        let retained: Generations = (0..GENERATIONS_PER_WINDOW)
+            .filter(set)
+            .filter(|at| first + at > 0)
+            .map(|at| Generation(first + at))
+            .collect();
+        let index = CommitIndex(self.index.get());
+        Some(RetentionWindow { branch: BranchId(self.branch.get()), window, index, retained })
     }
 }
 
@@ -674,7 +679,7 @@ impl RawZeroes {
     fn window(&self) -> Option<ZeroWindow> {
         let (window, generation) = (self.window.get(), Generation(self.generation.get()));
         // A chunk has at most 65,536 extents.
-        let possible = window < 65_536 / ZEROES && generation >= Generation::FIRST;
+        let possible = window < 65_536 / EXTENTS_PER_WINDOW && generation >= Generation::FIRST;
         possible.then(|| ZeroWindow {
             branch: BranchId(self.branch.get()),
             chunk: ChunkIndex(self.chunk.get()),
@@ -696,30 +701,30 @@ mod tests {
     proptest! {
         #[test]
         fn slots_survive_an_encoding_round_trip(
-            numbers: [u64; 8], small: [u32; 6], named: bool, whole: bool, window in 0u32..2_000_000,
-            bits in prop::collection::btree_set(0u32..WINDOW, 0..200), parent: bool, members in 0usize..8,
+            numbers: [u64; 8], small: [u32; 6], has_volume: bool, is_complete: bool, window in 0u32..2_000_000,
+            bits in prop::collection::btree_set(0u32..GENERATIONS_PER_WINDOW, 0..200), parent: bool, members in 0usize..8,
         ) {
-            let list = ListRecord {
-                index: ListIndex(numbers[0]), open: Generation(small[0].min(small[1]).max(1)),
+            let retention = RetentionRecord {
+                index: CommitIndex(numbers[0]), first_unsealed: Generation(small[0].min(small[1]).max(1)),
                 head: Generation(small[0].max(small[1]).max(1)),
-                placed: Incarnation(numbers[1]), named,
+                last_incarnation: Incarnation(numbers[1]), has_volume,
             };
             let branch = Slot::Branch(BranchRecord {
                 branch: BranchId(numbers[2]), epoch: Epoch(small[2]), holder: NodeId(small[3]),
-                marks: Marks { committed: Version::new(Epoch(1), numbers[3]), durable: Version::new(Epoch(1), numbers[4]) },
+                watermarks: Watermarks { committed: Version::new(Epoch(1), numbers[3]), durable: Version::new(Epoch(1), numbers[4]) },
                 clear_seq: numbers[5], generation: Generation(small[4]),
                 parent: parent.then(|| (BranchId(numbers[6]), Generation(small[5].max(1)))),
-                geometry: Geometry { size: numbers[7] % VOLUME_SIZE_MAX, chunk_shift: 24 }, name: "v".into(), list,
+                geometry: Geometry { size: numbers[7] % VOLUME_SIZE_MAX, chunk_shift: 24 }, name: "v".into(), retention,
             });
-            let place = Place { node: NodeId(small[3]), drive: DriveId(numbers[3]), incarnation: Incarnation(numbers[4]) };
-            let member = Member { place, state: MemberState::Stale };
+            let location = ReplicaLocation { node: NodeId(small[3]), drive: DriveId(numbers[3]), incarnation: Incarnation(numbers[4]) };
+            let member = Member { location, state: MemberState::Stale };
             let replica = Slot::Replica(ReplicaRecord {
                 branch: BranchId(numbers[0]), chunk: ChunkIndex(small[0]), incarnation: Incarnation(numbers[1]),
                 configuration: Configuration { number: ConfigNumber(numbers[2]), members: std::iter::repeat_n(member, members).collect() },
-                complete: Generation(small[1]), whole, lost: Version::new(Epoch(small[2]), numbers[6]), clear_seq: numbers[7],
+                complete_through: Generation(small[1]), is_complete, lost: Version::new(Epoch(small[2]), numbers[6]), clear_seq: numbers[7],
             });
-            let kept = bits.into_iter().map(|bit| window * WINDOW + bit).filter(|g| *g > 0).map(Generation).collect();
-            let keep = Slot::Keep(KeepWindow { branch: BranchId(numbers[3]), window, index: ListIndex(numbers[4]), kept });
+            let retained = bits.into_iter().map(|bit| window * GENERATIONS_PER_WINDOW + bit).filter(|g| *g > 0).map(Generation).collect();
+            let keep = Slot::Retention(RetentionWindow { branch: BranchId(numbers[3]), window, index: CommitIndex(numbers[4]), retained });
             let zeroes = Slot::Zeroes(ZeroWindow {
                 branch: BranchId(numbers[3]), chunk: ChunkIndex(small[0]), incarnation: Incarnation(numbers[1]),
                 generation: Generation(small[4].max(1)), window: window % 64, version: Version::new(Epoch(small[2]), numbers[5]),

@@ -8,8 +8,8 @@ use crate::event::Failure;
 use crate::format::layout::{Layout, SUPERBLOCK_PAGES};
 use arrayvec::ArrayVec;
 use proto::limits::BLOCK;
-use proto::message::HeldBy;
-use proto::{ClusterId, DriveId, NodeId, OpenId, PageBuf, Payload};
+use proto::message::DriveOwner;
+use proto::{ClusterId, DriveId, MountId, NodeId, PageBuf, Payload};
 use zerocopy::little_endian::{U16, U32, U64, U128};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -23,7 +23,7 @@ pub const KNOWN_INCOMPATIBLE: u64 = 0;
 /// there is no read-only mount.
 pub const KNOWN_READ_ONLY: u64 = 0;
 /// Maximum length of the mount history.
-pub const OPENINGS_MAX: usize = 32;
+pub const MOUNTS_MAX: usize = 32;
 /// Capacity of [`Superblock::dropped`].
 pub const DROPPED_MAX: usize = (COPY_PAGES - 1) * BLOCK / DROPPED_BYTES;
 const DROPPED_BYTES: usize = 12;
@@ -63,9 +63,9 @@ pub struct Superblock {
     /// True if the drive had no volatile cache when it was mounted.
     pub write_through: bool,
     /// The kernel's boot id at the last mount, or zero if the drive was never mounted.
-    pub boot: [u8; 16],
+    pub boot_id: [u8; 16],
     /// The number of mounts. Journal headers carry it, so that leftovers of earlier mounts can be recognized.
-    pub open: u64,
+    pub mount_count: u64,
     /// The journal position where replay starts, in pages since the format.
     pub tail: u64,
     /// The sequence number of the batch at the tail.
@@ -82,7 +82,7 @@ pub struct Superblock {
     /// A branch is in doubt if its doubt was last cleared before this sequence number.
     pub doubt_at: u64,
     /// The last mount that metad confirmed.
-    pub confirmed: OpenId,
+    pub confirmed: MountId,
     /// The total number of flushed writes of table and record pages when the superblock was written. A mount
     /// that finds fewer has lost the newest copy of a page.
     pub page_writes: u64,
@@ -92,11 +92,11 @@ pub struct Superblock {
     /// The same bound for table pages.
     pub table_end: u32,
     /// The physical extent at which the scrub resumes.
-    pub scrubbed: u32,
+    pub scrub_position: u32,
     /// The positions of the zones.
     pub layout: Layout,
     /// The mount history, oldest first. metad uses it to detect a drive that was rolled back or cloned.
-    pub openings: ArrayVec<OpenId, OPENINGS_MAX>,
+    pub mounts: ArrayVec<MountId, MOUNTS_MAX>,
     /// Entries of large writes whose data did not survive a crash. Every later replay must skip them.
     pub dropped: Vec<EntryId>,
 }
@@ -144,7 +144,7 @@ struct Raw {
     data_start: U64,
     openings: U32,
     dropped: U32,
-    opening: [U64; OPENINGS_MAX],
+    opening: [U64; MOUNTS_MAX],
     page_writes: U64,
     record_end: U32,
     table_end: U32,
@@ -189,13 +189,13 @@ impl Superblock {
         }
         let unknown = raw.incompatible.get() & !KNOWN_INCOMPATIBLE | raw.read_only.get() & !KNOWN_READ_ONLY;
         if raw.version.get() != VERSION {
-            return Some(Err(Failure::Version(raw.version.get())));
+            return Some(Err(Failure::UnsupportedVersion(raw.version.get())));
         }
         if unknown != 0 {
-            return Some(Err(Failure::Features(unknown)));
+            return Some(Err(Failure::UnknownFeatures(unknown)));
         }
         let superblock = raw.superblock(bytes)?;
-        superblock.layout.is_sound().then_some(Ok(superblock))
+        superblock.layout.is_valid().then_some(Ok(superblock))
     }
 
     /// Checks that this node may mount the drive, which now has `size` bytes.
@@ -205,28 +205,28 @@ impl Superblock {
     /// Fails if the drive belongs to another cluster or node, or has shrunk since it was formatted.
     pub fn check_owner(&self, cluster: ClusterId, node: NodeId, size: u64) -> Result<(), Failure> {
         if (self.cluster, self.node) != (cluster, node) {
-            return Err(Failure::Foreign(HeldBy { cluster: self.cluster, node: self.node }));
+            return Err(Failure::Foreign(DriveOwner { cluster: self.cluster, node: self.node }));
         }
-        let then = self.layout.pages * BLOCK as u64;
-        if size < then { Err(Failure::Shrunk { then, now: size }) } else { Ok(()) }
+        let formatted = self.layout.pages * BLOCK as u64;
+        if size < formatted { Err(Failure::Shrunk { formatted, current: size }) } else { Ok(()) }
     }
 
     /// Appends a mount to the history. A full history drops its oldest entry, but never the mount that metad
     /// confirmed last.
-    pub fn add_opening(&mut self, opening: OpenId) {
-        if self.openings.is_full() {
-            let oldest = self.openings.iter().position(|o| *o != self.confirmed).unwrap_or(0);
-            self.openings.remove(oldest);
+    pub fn add_mount(&mut self, opening: MountId) {
+        if self.mounts.is_full() {
+            let oldest = self.mounts.iter().position(|o| *o != self.confirmed).unwrap_or(0);
+            self.mounts.remove(oldest);
         }
-        self.openings.push(opening);
+        self.mounts.push(opening);
     }
 }
 
 impl Raw {
     fn from_superblock(superblock: &Superblock) -> Raw {
         let layout = &superblock.layout;
-        let mut opening = [U64::ZERO; OPENINGS_MAX];
-        for (raw, o) in opening.iter_mut().zip(&superblock.openings) {
+        let mut opening = [U64::ZERO; MOUNTS_MAX];
+        for (raw, o) in opening.iter_mut().zip(&superblock.mounts) {
             *raw = o.0.into();
         }
         Raw {
@@ -246,8 +246,8 @@ impl Raw {
                     | (u32::from(superblock.write_through) * FLAG_WRITE_THROUGH),
             ),
             drive: superblock.drive.0.into(),
-            boot: superblock.boot,
-            open: superblock.open.into(),
+            boot: superblock.boot_id,
+            open: superblock.mount_count.into(),
             tail: superblock.tail.into(),
             tail_seq: superblock.tail_seq.into(),
             tail_prev: superblock.tail_prev.into(),
@@ -264,14 +264,14 @@ impl Raw {
             index_start: layout.index_start.into(),
             index_pages: layout.index_pages.into(),
             chunk_pages: layout.chunk_pages.into(),
-            scrubbed: superblock.scrubbed.into(),
+            scrubbed: superblock.scrub_position.into(),
             tail_chunk: superblock.tail_chunk.into(),
             records_start: layout.records_start.into(),
             record_pages: layout.record_pages.into(),
             table_start: layout.table_start.into(),
             table_pages: layout.table_pages.into(),
             data_start: layout.data_start.into(),
-            openings: U32::new(u32::try_from(superblock.openings.len()).expect("at most 32")),
+            openings: U32::new(u32::try_from(superblock.mounts.len()).expect("at most 32")),
             dropped: U32::new(u32::try_from(superblock.dropped.len()).expect("at most DROPPED_MAX")),
             opening,
             page_writes: superblock.page_writes.into(),
@@ -293,8 +293,8 @@ impl Raw {
             clean: self.flags.get() & FLAG_CLEAN != 0,
             trusted: self.flags.get() & FLAG_TRUSTED != 0,
             write_through: self.flags.get() & FLAG_WRITE_THROUGH != 0,
-            boot: self.boot,
-            open: self.open.get(),
+            boot_id: self.boot,
+            mount_count: self.open.get(),
             tail: self.tail.get(),
             tail_seq: self.tail_seq.get(),
             tail_prev: self.tail_prev.get(),
@@ -302,11 +302,11 @@ impl Raw {
             chain_end: self.chain_end.get(),
             flushed: self.flushed.get(),
             doubt_at: self.doubt_at.get(),
-            confirmed: OpenId(self.confirmed.get()),
+            confirmed: MountId(self.confirmed.get()),
             page_writes: self.page_writes.get(),
             record_end: self.record_end.get(),
             table_end: self.table_end.get(),
-            scrubbed: self.scrubbed.get(),
+            scrub_position: self.scrubbed.get(),
             layout: Layout {
                 pages: self.drive_pages.get(),
                 journal_start: self.journal_start.get(),
@@ -322,7 +322,7 @@ impl Raw {
                 data_start: self.data_start.get(),
                 extents: self.extents.get(),
             },
-            openings: openings.iter().map(|o| OpenId(o.get())).collect(),
+            mounts: openings.iter().map(|o| MountId(o.get())).collect(),
             dropped: list
                 .chunks_exact(DROPPED_BYTES)
                 .map(|entry| EntryId {

@@ -15,7 +15,7 @@ use crate::format::superblock::Superblock;
 use crate::journal::index::Chunk;
 use crate::recovery::decide::{CHAIN, ChainVerdict, PAYLOAD, PayloadVerdict, decide};
 use proto::limits::BLOCK;
-use proto::record::Sum;
+use proto::record::Checksum;
 use proto::{DriveId, PageBuf, Payload};
 use std::collections::{BTreeSet, VecDeque};
 
@@ -104,7 +104,7 @@ impl Walk {
             drive: superblock.drive,
             tail: superblock.tail,
             chain_end: superblock.chain_end,
-            min_mount_count: superblock.open,
+            min_mount_count: superblock.mount_count,
             flushed: superblock.flushed,
             pieces: Vec::new(),
             unreadable: BTreeSet::new(),
@@ -239,8 +239,8 @@ impl Walk {
             None => [false; 5],
             Some((header, _, _)) => {
                 let end = start + pages + u64::from(header.payload_blocks);
-                let current = header.open >= self.mount_count
-                    && (header.seq < self.chain_end || header.open >= self.min_mount_count);
+                let current = header.mount_count >= self.mount_count
+                    && (header.seq < self.chain_end || header.mount_count >= self.min_mount_count);
                 let fits = self.layout.ring(start) + end - start <= self.layout.journal_pages;
                 let expected =
                     header.seq == self.next_seq && header.position == start && end <= self.limit() && fits;
@@ -263,7 +263,7 @@ impl Walk {
             };
             self.position = start + link.pages;
             self.flushed = self.flushed.max(header.flushed);
-            (self.next_seq, self.prev, self.mount_count) = (header.seq + 1, *crc, header.open);
+            (self.next_seq, self.prev, self.mount_count) = (header.seq + 1, *crc, header.mount_count);
             self.links.push(link);
         }
         verdict
@@ -312,7 +312,7 @@ impl Walk {
         let mut at = link.payload;
         for entry in &link.entries {
             for (_, checksum) in block_checksums(entry) {
-                if self.page(at).is_none_or(|p| Sum::of(p.bytes()) != checksum) {
+                if self.page(at).is_none_or(|p| Checksum::of(p.bytes()) != checksum) {
                     return false;
                 }
                 at += 1;
@@ -343,7 +343,7 @@ impl Walk {
 }
 
 /// Returns the index within the extent and the checksum of each payload block of an entry, in payload order.
-pub fn block_checksums(entry: &Entry) -> Vec<(u32, Sum)> {
+pub fn block_checksums(entry: &Entry) -> Vec<(u32, Checksum)> {
     match entry {
         Entry::Write { first, count, large: false, checksums, .. } => {
             (0..*count).map(|i| (first + i, checksums[i as usize])).collect()

@@ -21,18 +21,18 @@ pub mod replay;
 use crate::bugs::Bugs;
 use crate::checkpoint::superblock::SuperblockState;
 use crate::context::{Context, Job, Phase};
-use crate::event::{Effect, Failure, IoOp, IoResult, Notice, Opened};
+use crate::event::{Effect, Failure, IoOp, IoResult, MountInfo, Notice};
 use crate::format::entry::Entry;
 use crate::format::layout::SUPERBLOCK_PAGES;
 use crate::format::page::{
-    PageHead, RECORDS_PER_PAGE, Slot, Zone, newest_slot, record_page_of, slot_at, table_page_of,
+    PageHeader, RECORDS_PER_PAGE, Slot, Zone, newest_slot, record_page_of, slot_at, table_page_of,
 };
 use crate::format::superblock::{self, Superblock};
 use crate::recovery::chain::{Step, Walk};
 use crate::recovery::decide::{DOUBT, decide};
 use crate::recovery::replay::Replay;
 use crate::state::Disk;
-use crate::store::OpenParams;
+use crate::store::MountParams;
 use proto::Payload;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 
@@ -59,7 +59,7 @@ impl OnLoss {
 pub(crate) struct FoundPage {
     /// Which copy (0 or 1) is the newest.
     pub copy: u8,
-    pub header: PageHead,
+    pub header: PageHeader,
 }
 
 /// The state of a mount after an I/O has completed.
@@ -88,7 +88,7 @@ enum Stage {
 
 /// A mount in progress.
 pub(crate) struct Recovery {
-    params: OpenParams,
+    params: MountParams,
     on_loss: OnLoss,
     stage: Stage,
     /// The superblock found on the drive, with the number of its copy.
@@ -110,7 +110,7 @@ pub(crate) struct Recovery {
 
 impl Recovery {
     /// Submits the read of the superblock.
-    pub fn start(cx: &mut Context, params: OpenParams, on_loss: OnLoss) -> Recovery {
+    pub fn start(cx: &mut Context, params: MountParams, on_loss: OnLoss) -> Recovery {
         if params.size < 2 * SUPERBLOCK_PAGES * BLOCK as u64 {
             cx.fail(Failure::NoSuperblock);
         } else {
@@ -342,7 +342,7 @@ impl Recovery {
     fn start_replay(&mut self, cx: &mut Context) -> Result<(), Failure> {
         let walk = self.walk.take().expect("the journal walk is in progress");
         let superblock = self.superblock().clone();
-        let mut upto: Vec<u64> = self.record_pages.iter().map(|page| page.header.upto).collect();
+        let mut upto: Vec<u64> = self.record_pages.iter().map(|page| page.header.last_batch).collect();
         // Pages include only flushed batches, so a chain that ends before such a batch has lost it.
         if upto.iter().any(|seq| *seq >= walk.end().next_seq) {
             self.on_loss.report(Failure::JournalLost)?;
@@ -374,7 +374,7 @@ impl Recovery {
     fn may_have_lost_writes(&self) -> bool {
         let old = self.superblock();
         let cached = self.params.volatile_cache || !old.write_through;
-        decide(DOUBT, [old.clean, old.boot == self.params.boot, cached])
+        decide(DOUBT, [old.clean, old.boot_id == self.params.boot_id, cached])
     }
 
     /// Returns the superblock that records this mount.
@@ -387,14 +387,14 @@ impl Recovery {
         }
         next.sequence += 1;
         next.clean = false;
-        next.trusted &= next.boot == self.params.boot;
-        next.boot = self.params.boot;
+        next.trusted &= next.boot_id == self.params.boot_id;
+        next.boot_id = self.params.boot_id;
         next.write_through = !self.params.volatile_cache;
-        next.open = next.open.max(end.mount_count) + 1;
+        next.mount_count = next.mount_count.max(end.mount_count) + 1;
         next.chain_end = end.next_seq;
         next.flushed = end.next_seq - 1;
         next.dropped = replay.dropped().to_vec();
-        next.add_opening(self.params.opening);
+        next.add_mount(self.params.mount_id);
         next
     }
 
@@ -424,13 +424,13 @@ impl Recovery {
         cx.phase = Phase::Running;
         cx.disk_mut().superblock.install();
         let Disk { superblock, records, layout, drive, .. } = cx.disk();
-        let info = Opened {
+        let info = MountInfo {
             drive: *drive,
             capacity: u64::from(layout.extents) * proto::limits::EXTENT as u64,
-            openings: superblock.current().openings.to_vec(),
+            mounts: superblock.current().mounts.to_vec(),
             replicas: records.held_replicas(),
             in_doubt: records.branches_in_doubt(),
-            replayed: self.replayed_bytes,
+            replayed_bytes: self.replayed_bytes,
             same_boot: superblock.current().trusted,
         };
         if self.replayed_batches > 0 {
@@ -441,6 +441,6 @@ impl Recovery {
                 bytes: self.replayed_bytes,
             });
         }
-        cx.emit(Effect::Opened(Box::new(info)));
+        cx.emit(Effect::Mounted(Box::new(info)));
     }
 }

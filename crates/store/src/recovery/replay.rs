@@ -29,7 +29,7 @@ use crate::replica::records::Records;
 use crate::space::table::{Allocation, Table};
 use crate::state::Disk;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
-use proto::record::Sum;
+use proto::record::Checksum;
 use proto::{Generation, Map, Payload, Set, Version};
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
@@ -85,7 +85,7 @@ struct Check {
     id: EntryId,
     physical: PhysicalExtent,
     key: Key,
-    checksums: [Sum; 16],
+    checksums: [Checksum; 16],
     /// The blocks to verify: those that no newer entry is certain to cover.
     exposed: u16,
 }
@@ -127,7 +127,7 @@ pub(crate) struct Replay {
 }
 
 impl Replay {
-    /// Replays the entries that change records. `upto` holds the newest batch that each record page includes.
+    /// Replays the entries that change records. `last_batch` holds the newest batch that each record page includes.
     pub fn new(
         walk: Walk,
         superblock: Superblock,
@@ -175,7 +175,7 @@ impl Replay {
 
     /// Returns the newest batch that any table page includes.
     pub fn newest_batch_in_table(&self) -> u64 {
-        self.table_pages.iter().map(|page| page.header.upto).max().unwrap_or(0)
+        self.table_pages.iter().map(|page| page.header.last_batch).max().unwrap_or(0)
     }
     pub fn pages_read(&self) -> u64 {
         self.walk.pages_read()
@@ -254,7 +254,13 @@ impl Replay {
                 // An extent of a deleted replica is free.
                 if let Some(key) = self.key(&key) {
                     let version = Version::new(proto::Epoch(raw.epoch.get()), raw.seq.get());
-                    self.set_owner(PhysicalExtent(physical), key, states, raw.sums.map(|s| s.get()), version);
+                    self.set_owner(
+                        PhysicalExtent(physical),
+                        key,
+                        states,
+                        raw.checksums.map(|s| s.get()),
+                        version,
+                    );
                 }
             }
         }
@@ -280,7 +286,9 @@ impl Replay {
     }
     /// Returns true if the extent's table page includes the effect of batch `seq`.
     fn includes(&self, physical: PhysicalExtent, seq: u64) -> bool {
-        self.table_pages.get(physical.index() / TABLE_PER_PAGE).is_some_and(|page| page.header.upto >= seq)
+        self.table_pages
+            .get(physical.index() / TABLE_PER_PAGE)
+            .is_some_and(|page| page.header.last_batch >= seq)
     }
 
     /// Selects the large writes whose data must be verified.
@@ -347,8 +355,9 @@ impl Replay {
         let check = &self.checks[at];
         let hidden =
             self.checks[..at].iter().any(|newer| newer.key == check.key && !self.dropped.contains(&newer.id));
-        let matches =
-            |block: usize| bytes.is_some_and(|bytes| Sum::of(bytes.block(block)) == check.checksums[block]);
+        let matches = |block: usize| {
+            bytes.is_some_and(|bytes| Checksum::of(bytes.block(block)) == check.checksums[block])
+        };
         let good = hidden || (0..16usize).all(|block| check.exposed >> block & 1 == 0 || matches(block));
         if decide(LARGE, [false, false, false, good]) == LargeVerdict::Drop {
             self.dropped.push(check.id);
@@ -506,7 +515,7 @@ impl Replay {
         key: Key,
         physical: PhysicalExtent,
         version: Version,
-        checksums: &[Sum; 16],
+        checksums: &[Checksum; 16],
     ) -> Result<(), Failure> {
         if physical.0 >= self.table.len() {
             return self.on_loss.report(corrupt_entry(physical));
@@ -536,7 +545,7 @@ impl Replay {
         for (position, (block, checksum)) in (payload..).zip(block_checksums(entry)) {
             let page = self.walk.page(position);
             // The payload of a flushed batch may not have been read. It is verified when it is loaded.
-            let bad = page.as_ref().is_some_and(|page| Sum::of(page.bytes()) != checksum);
+            let bad = page.as_ref().is_some_and(|page| Checksum::of(page.bytes()) != checksum);
             let content = if bad { Content::Bad } else { Content::Data };
             self.blocks.put(
                 pending,
@@ -703,14 +712,14 @@ fn replay_records(links: &[Link], slots: &mut [Slot], upto: &[u64]) -> Vec<(Slot
                 (Entry::Watermarks { branch, watermarks, .. }, Slot::Branch(record))
                     if record.branch == *branch =>
                 {
-                    record.marks.raise(*watermarks)
+                    record.watermarks.raise(*watermarks)
                 }
                 (Entry::Slot { content: Slot::Branch(new), .. }, Slot::Branch(old))
                     if old.branch == new.branch =>
                 {
-                    let marks = old.marks;
+                    let marks = old.watermarks;
                     *old = new.clone();
-                    old.marks.raise(marks);
+                    old.watermarks.raise(marks);
                 }
                 (Entry::Slot { content, .. }, slot) => *slot = content.clone(),
                 _ => {}

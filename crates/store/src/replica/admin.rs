@@ -7,7 +7,7 @@
 
 use crate::context::{Context, Phase, ReplyTo};
 use crate::event::{Effect, Source};
-use crate::format::page::{BranchRecord, ListRecord, ReplicaRecord};
+use crate::format::page::{BranchRecord, ReplicaRecord, RetentionRecord};
 use crate::ids::ReplicaIndex;
 use crate::replica::records::{AttemptState, BlockSet, Branch, Replica};
 use crate::space::table::TableEntry;
@@ -15,9 +15,11 @@ use crate::state::Disk;
 use crate::store::Store;
 use crate::write::intake::BlockedRequest;
 use crate::write::op::{Completion, Deferred, Op};
-use proto::control::HeldReplica;
-use proto::limits::REPORT_RUNS;
-use proto::message::{Attempt, BranchInfo, ChunkRecord, Reply, Report, ReportedRun, Request, Scope};
+use proto::control::StoredReplica;
+use proto::limits::REPORT_RUNS_MAX;
+use proto::message::{
+    BranchInfo, ChunkRecord, FenceReport, Reply, ReportedRun, Request, ResyncAttempt, Scope,
+};
 use proto::{BranchId, Configuration, Generation, Incarnation, LogIndex, NodeId, Refusal, Version};
 use std::collections::BTreeSet;
 
@@ -36,7 +38,7 @@ pub(crate) struct Tombstones {
 
 impl Tombstones {
     /// Records a delete order. Returns false if it is older than one already seen and must be ignored.
-    fn record(&mut self, replicas: &[HeldReplica], index: LogIndex) -> bool {
+    fn record(&mut self, replicas: &[StoredReplica], index: LogIndex) -> bool {
         if index < self.newest_order {
             return false;
         }
@@ -75,16 +77,16 @@ impl Store {
                 self.create(scope, &info, &chunks)?;
                 Deferred::Done(to)
             }
-            Request::AttemptBegin { attempt } => {
+            Request::ResyncBegin { attempt } => {
                 self.begin_attempt(to.source, scope, &attempt)?;
                 Deferred::Done(to)
             }
-            Request::EndDoubt => {
+            Request::ClearDoubt => {
                 end_doubt(&mut self.cx, scope)?;
                 Deferred::DoubtEnded(to)
             }
             Request::Configure { configuration } => return configure(&mut self.cx, to, scope, configuration),
-            Request::AttemptEnd { number } => {
+            Request::ResyncEnd { number } => {
                 let target = self.cx.disk().check_replica(scope)?;
                 self.end_attempts(|replica, attempt| {
                     (replica, attempt.number, attempt.source) == (target, number, to.source)
@@ -108,7 +110,7 @@ impl Store {
         if scope.epoch < branch.record.epoch {
             return Err(Refusal::OldEpoch);
         }
-        branch.record.marks.raise(scope.marks);
+        branch.record.watermarks.raise(scope.watermarks);
         if scope.epoch == branch.record.epoch {
             return Ok(());
         }
@@ -202,7 +204,12 @@ impl Store {
     /// Makes a replica the target of a resync attempt. Leftovers of earlier attempts and sessions are
     /// cancelled, so every later write is newer than the data to be fetched. See
     /// `docs/internals/consistency.md#resync`.
-    fn begin_attempt(&mut self, source: Source, scope: &Scope, attempt: &Attempt) -> Result<(), Refusal> {
+    fn begin_attempt(
+        &mut self,
+        source: Source,
+        scope: &Scope,
+        attempt: &ResyncAttempt,
+    ) -> Result<(), Refusal> {
         let replica = self.cx.disk().check_replica(scope)?;
         if (attempt.chunk, attempt.target.incarnation, attempt.target.drive)
             != (scope.chunk, scope.incarnation, self.cx.drive())
@@ -213,7 +220,7 @@ impl Store {
         let cx = &mut self.cx;
         cancel_unordered(cx, &[replica]);
         clear_lost_write(cx, replica);
-        let Attempt { number, generation, size, .. } = *attempt;
+        let ResyncAttempt { number, generation, size, .. } = *attempt;
         let records = &mut cx.disk_mut().records;
         records.begin_attempt(
             replica,
@@ -224,7 +231,7 @@ impl Store {
     }
 
     /// Carries out metad's order to delete exactly these incarnations.
-    pub(crate) fn on_delete(&mut self, replicas: Vec<HeldReplica>, index: LogIndex) {
+    pub(crate) fn on_delete(&mut self, replicas: Vec<StoredReplica>, index: LogIndex) {
         if self.cx.phase != Phase::Running || !self.tombstones.record(&replicas, index) {
             return;
         }
@@ -307,13 +314,13 @@ fn upsert_branch(cx: &mut Context, scope: &Scope, info: &BranchInfo) {
         branch: info.branch,
         epoch: scope.epoch,
         holder: NodeId(0),
-        marks: scope.marks,
+        watermarks: scope.watermarks,
         clear_seq: journal.next_seq,
         generation: info.generation,
         parent: info.parent,
         geometry: info.geometry,
         name: info.name.clone(),
-        list: ListRecord::default(),
+        retention: RetentionRecord::default(),
     });
     cx.queue_slot(info.branch, slot, Completion::None);
 }
@@ -328,8 +335,8 @@ fn upsert_replica(cx: &mut Context, branch: BranchId, chunk: &ChunkRecord) {
             chunk: chunk.chunk,
             incarnation: chunk.incarnation,
             configuration: chunk.configuration.clone(),
-            complete: Generation(0),
-            whole: false,
+            complete_through: Generation(0),
+            is_complete: false,
             lost: Version::ZERO,
             clear_seq: 0,
         }),
@@ -362,7 +369,7 @@ pub(crate) fn respond(cx: &mut Context, response: Deferred) {
             if let Ok(branch) = branch_mut(cx, branch) {
                 branch.flushed_list = branch.flushed_list.max(index);
             }
-            cx.emit(Effect::Kept { branch, index });
+            cx.emit(Effect::RetentionApplied { branch, index });
         }
         Deferred::DoubtEnded(to) => {
             if let Ok(branch) = branch_mut(cx, to.branch) {
@@ -371,9 +378,9 @@ pub(crate) fn respond(cx: &mut Context, response: Deferred) {
             cx.reply(to, Reply::Done);
         }
         Deferred::Report { to, fence } => match fence_report(cx.disk(), to.branch, fence) {
-            Some(report) => split_report(report, REPORT_RUNS)
+            Some(report) => split_report(report, REPORT_RUNS_MAX)
                 .into_iter()
-                .for_each(|part| cx.reply(to, Reply::Report(part))),
+                .for_each(|part| cx.reply(to, Reply::FenceReport(part))),
             None => cx.refuse(to, Refusal::UnknownReplica, Version::ZERO),
         },
     }
@@ -381,16 +388,16 @@ pub(crate) fn respond(cx: &mut Context, response: Deferred) {
 
 /// Builds the response to a fence. It lists the extents changed above the durable watermark, which are the
 /// only ones in which in-sync replicas can differ. Returns `None` if the branch has been deleted.
-fn fence_report(disk: &Disk, branch: BranchId, fence: u32) -> Option<Report> {
+fn fence_report(disk: &Disk, branch: BranchId, fence: u32) -> Option<FenceReport> {
     let branch = disk.records.branch(branch)?;
-    let (in_doubt, watermarks) = (branch.in_doubt, branch.record.marks);
+    let (in_doubt, watermarks) = (branch.in_doubt, branch.record.watermarks);
     let mut runs: Vec<ReportedRun> = Vec::new();
-    let (mut chunks, mut lost) = (Vec::new(), Vec::new());
+    let (mut chunks, mut lost_writes) = (Vec::new(), Vec::new());
     for (&chunk, &index) in &branch.replicas {
         let replica = disk.records.replica(index);
         chunks.push((chunk, replica.record.incarnation));
         if in_doubt && replica.record.lost != Version::ZERO {
-            lost.push((chunk, replica.record.lost));
+            lost_writes.push((chunk, replica.record.lost));
         }
         // A 1 TiB volume has 16 million extents, and few of its chunks were written since the last flush.
         if replica.newest <= watermarks.durable {
@@ -413,17 +420,26 @@ fn fence_report(disk: &Disk, branch: BranchId, fence: u32) -> Option<Report> {
         }
     }
     let free_extents = u64::from(disk.table.free_soon());
-    Some(Report { fence, in_doubt, lost, marks: watermarks, runs, more: false, chunks, free_extents })
+    Some(FenceReport {
+        fence,
+        in_doubt,
+        lost_writes,
+        watermarks: watermarks,
+        runs,
+        more: false,
+        chunks,
+        free_extents,
+    })
 }
 
 /// Splits a report into frames of at most `limit` runs and chunks. Only the last frame lists the chunks and
 /// the lost writes.
-fn split_report(mut report: Report, limit: usize) -> Vec<Report> {
+fn split_report(mut report: FenceReport, limit: usize) -> Vec<FenceReport> {
     let mut parts = vec![];
     while !report.runs.is_empty() && report.runs.len() + report.chunks.len() > limit {
         let rest = report.runs.split_off(report.runs.len().min(limit));
         let runs = std::mem::replace(&mut report.runs, rest);
-        let head = Report { runs, more: true, chunks: vec![], lost: vec![], ..report };
+        let head = FenceReport { runs, more: true, chunks: vec![], lost_writes: vec![], ..report };
         parts.push(head);
     }
     parts.push(report);
@@ -445,7 +461,8 @@ mod tests {
             version: Version::ZERO,
         };
         let chunks = vec![(ChunkIndex(0), Incarnation(1)); 3];
-        let report = Report { fence: 7, runs: (0..10).map(run).collect(), chunks, ..Report::default() };
+        let report =
+            FenceReport { fence: 7, runs: (0..10).map(run).collect(), chunks, ..FenceReport::default() };
         let all = split_report(report.clone(), 4);
         assert_eq!(all.iter().map(|p| p.runs.len()).collect::<Vec<_>>(), [4, 4, 2, 0]);
         assert_eq!(all.iter().map(|p| p.more).collect::<Vec<_>>(), [true, true, true, false]);

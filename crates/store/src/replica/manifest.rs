@@ -162,15 +162,15 @@ impl Disk {
     /// Computes the response to a request that describes a replica's content.
     pub(crate) fn describe(&self, scope: &Scope, request: &Request, bugs: Bugs) -> Result<Reply, Refusal> {
         Ok(match request {
-            Request::Manifest { view, after, from, source_process } => {
+            Request::Manifest { view, after, first_extent, source_process } => {
                 let replica = self.check_reader(scope, *view, source_process.is_some(), bugs)?;
                 self.check_after(replica, *view, *after)?;
-                self.manifest(replica, *view, *after, *from)
+                self.manifest(replica, *view, *after, *first_extent)
             }
-            Request::Digest { views, head, source_process } => {
+            Request::Digest { views, include_head, source_process } => {
                 let replica = self.check_session(scope, source_process.is_some())?;
                 self.check_views(replica, views)?;
-                self.digest(replica, views, *head)
+                self.digest(replica, views, *include_head)
             }
             Request::Map { view, range } => {
                 let replica = self.check_reader(scope, *view, false, bugs)?;
@@ -179,7 +179,7 @@ impl Disk {
             }
             Request::Changes { view, after, range } => {
                 let replica = self.check_reader(scope, *view, false, bugs)?;
-                let withdrawn = |r| if r == Refusal::UnknownView { Refusal::Withdrawn } else { r };
+                let withdrawn = |r| if r == Refusal::UnknownView { Refusal::BaseViewDeleted } else { r };
                 self.check_after(replica, *view, *after).map_err(withdrawn)?;
                 self.check_range(replica, *range)?;
                 let table = &self.table;
@@ -190,10 +190,10 @@ impl Disk {
                 };
                 self.map(replica, *range, state, *view)
             }
-            Request::Absent { views, head, blocks } => {
+            Request::FindAbsent { views, include_head, blocks } => {
                 let replica = self.check_session(scope, false)?;
                 self.check_views(replica, views)?;
-                Reply::Absence { any: self.any_absent(replica, views, *head, *blocks) }
+                Reply::Absence { any: self.any_absent(replica, views, *include_head, *blocks) }
             }
             Request::Usage => {
                 let replica = self.check_replica(scope)?;
@@ -206,7 +206,7 @@ impl Disk {
     /// Refuses a set of views if any of them has been withdrawn.
     fn check_views(&self, replica: ReplicaIndex, views: &Generations) -> Result<(), Refusal> {
         let branch = self.records.branch_of(replica);
-        let open = branch.record.list.open;
+        let open = branch.record.retention.first_unsealed;
         let all_retained = views.below(open).iter().all(|g| !branch.is_withdrawn(g));
         if all_retained { Ok(()) } else { Err(Refusal::UnknownView) }
     }

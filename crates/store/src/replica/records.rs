@@ -7,14 +7,15 @@
 use crate::background::gc::GcSchedule;
 use crate::event::Source;
 use crate::format::page::{
-    BranchRecord, KeepWindow, RECORD_SLOT, ReplicaRecord, Slot, WINDOW, ZEROES, ZeroBits, ZeroWindow,
+    BranchRecord, EXTENTS_PER_WINDOW, GENERATIONS_PER_WINDOW, RECORD_SLOT, ReplicaRecord, RetentionWindow,
+    Slot, ZeroBits, ZeroWindow,
 };
 use crate::ids::{BranchIndex, ReplicaIndex, SlotIndex};
 use crate::space::table::ExtentIndex;
-use proto::control::HeldReplica;
+use proto::control::StoredReplica;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::{
-    BranchId, ChunkIndex, Configuration, Epoch, Generation, Generations, Incarnation, ListIndex, Map, Time,
+    BranchId, ChunkIndex, CommitIndex, Configuration, Epoch, Generation, Generations, Incarnation, Map, Time,
     Version,
 };
 use slab::Slab;
@@ -43,17 +44,17 @@ pub struct Branch {
     /// The slot of each non-empty window of `retained`, by window number.
     pub windows: BTreeMap<u32, SlotIndex>,
     /// The newest retention list whose effects are flushed.
-    pub flushed_list: ListIndex,
+    pub flushed_list: CommitIndex,
 }
 impl Branch {
     /// Returns true if a retention list has been applied. A volume without snapshots has none.
     pub fn has_list(&self) -> bool {
-        self.record.list.index.0 > 0
+        self.record.retention.index.0 > 0
     }
 
     /// Returns true if a volume reads the head, which is assumed as long as there is no retention list.
     pub fn head_is_view(&self) -> bool {
-        self.record.list.named || !self.has_list()
+        self.record.retention.has_volume || !self.has_list()
     }
 
     /// Returns true if a retained view includes generation `older` but not `newer`.
@@ -69,12 +70,12 @@ impl Branch {
     /// Returns true if the generation is sealed but not retained. Blocks of that view may have been freed.
     #[must_use]
     pub fn is_withdrawn(&self, generation: Generation) -> bool {
-        generation < self.record.list.open && !self.retained.contains(generation)
+        generation < self.record.retention.first_unsealed && !self.retained.contains(generation)
     }
     /// Returns true if a sealed, retained view would see a write to this generation.
     #[must_use]
     pub fn is_immutable(&self, generation: Generation) -> bool {
-        self.has_view_between(generation, self.record.list.open)
+        self.has_view_between(generation, self.record.retention.first_unsealed)
     }
 }
 
@@ -119,8 +120,8 @@ impl Replica {
     /// Returns true if a zero marker for the extent has been admitted in this generation.
     #[must_use]
     pub fn has_marker(&self, generation: Generation, extent: u32) -> bool {
-        let at = extent % ZEROES;
-        let window = self.markers.get(&(generation, extent / ZEROES));
+        let at = extent % EXTENTS_PER_WINDOW;
+        let window = self.markers.get(&(generation, extent / EXTENTS_PER_WINDOW));
         window.is_some_and(|w| w.bits[(at / 64) as usize] >> (at % 64) & 1 == 1)
     }
     /// Returns the generations strictly between `after` and `before` in which the extent has a zero marker.
@@ -182,15 +183,19 @@ pub enum Owner {
 
 /// Returns the numbers of the windows needed to store a set of generations.
 fn windows_of(retained: &Generations) -> BTreeSet<u32> {
-    retained.ranges().iter().flat_map(|(a, b)| a.0 / WINDOW..=b.0 / WINDOW).collect()
+    retained
+        .ranges()
+        .iter()
+        .flat_map(|(a, b)| a.0 / GENERATIONS_PER_WINDOW..=b.0 / GENERATIONS_PER_WINDOW)
+        .collect()
 }
 /// Returns the part of a set of generations that falls into one window.
 fn in_window(retained: &Generations, window: u32) -> Generations {
-    let first = window * WINDOW;
-    let last = first + (WINDOW - 1);
+    let first = window * GENERATIONS_PER_WINDOW;
+    let last = first + (GENERATIONS_PER_WINDOW - 1);
     let clipped = retained.ranges().iter().filter(|(a, b)| a.0 <= last && b.0 >= first);
     let ranges = clipped.map(|(a, b)| (Generation(a.0.max(first)), Generation(b.0.min(last)))).collect();
-    Generations::of_ranges(ranges).expect("clipping keeps the ranges valid")
+    Generations::from_ranges(ranges).expect("clipping keeps the ranges valid")
 }
 
 /// All branches and replicas of one drive.
@@ -297,14 +302,14 @@ impl Records {
     }
 
     /// Returns the identities of all live replicas, sorted by branch and chunk.
-    pub fn held_replicas(&self) -> Vec<HeldReplica> {
+    pub fn held_replicas(&self) -> Vec<StoredReplica> {
         let records = self
             .sorted()
             .into_iter()
             .flat_map(|branch| branch.replicas.values())
             .map(|index| &self.replica(*index).record);
         records
-            .map(|&ReplicaRecord { branch, chunk, incarnation, .. }| HeldReplica {
+            .map(|&ReplicaRecord { branch, chunk, incarnation, .. }| StoredReplica {
                 branch,
                 chunk,
                 incarnation,
@@ -373,8 +378,8 @@ impl Records {
     }
     fn insert_branch(&mut self, record: BranchRecord, slot: SlotIndex) {
         let id = record.branch;
-        let stored_durable = record.marks.durable;
-        let flushed_list = record.list.index;
+        let stored_durable = record.watermarks.durable;
+        let flushed_list = record.retention.index;
         let branch = Branch {
             record,
             slot,
@@ -564,8 +569,13 @@ impl Records {
             }
             Owner::Window(owner, window) => {
                 let state = &self.branches[owner.index()];
-                let (branch, index) = (state.record.branch, state.record.list.index);
-                Slot::Keep(KeepWindow { branch, window, index, kept: in_window(&state.retained, window) })
+                let (branch, index) = (state.record.branch, state.record.retention.index);
+                Slot::Retention(RetentionWindow {
+                    branch,
+                    window,
+                    index,
+                    retained: in_window(&state.retained, window),
+                })
             }
         }
     }
@@ -580,7 +590,7 @@ impl Records {
         if let (Slot::Branch(stored), Owner::Branch(owner)) = (&mut content, self.owners[slot.index()]) {
             let now = &self.branches[owner.index()].record;
             if now.branch == stored.branch {
-                stored.marks.raise(now.marks);
+                stored.watermarks.raise(now.watermarks);
             }
         }
         content
@@ -657,14 +667,14 @@ impl Records {
     }
 
     /// Restores a retention window. Returns false if its branch is missing, or if it is empty or a duplicate.
-    fn insert_window(&mut self, stored: &KeepWindow, slot: SlotIndex) -> bool {
+    fn insert_window(&mut self, stored: &RetentionWindow, slot: SlotIndex) -> bool {
         let Some(branch) = self.branch_index(stored.branch) else { return false };
         let state = &mut self.branches[branch.index()];
-        if state.windows.contains_key(&stored.window) || stored.kept.is_empty() {
+        if state.windows.contains_key(&stored.window) || stored.retained.is_empty() {
             return false;
         }
         state.windows.insert(stored.window, slot);
-        stored.kept.iter().for_each(|generation| state.retained.insert(generation));
+        stored.retained.iter().for_each(|generation| state.retained.insert(generation));
         self.owners[slot.index()] = Owner::Window(branch, stored.window);
         true
     }
@@ -697,7 +707,7 @@ impl Records {
                     records.insert_branch(branch, index);
                 }
                 Slot::Replica(replica) => replicas.push((index, replica)),
-                Slot::Keep(window) => windows.push((index, window)),
+                Slot::Retention(window) => windows.push((index, window)),
                 Slot::Zeroes(window) => markers.push((index, window)),
             }
         }

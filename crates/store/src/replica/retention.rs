@@ -10,65 +10,65 @@
 //!
 //! - Only a list newer than the stored one is applied.
 //! - A withdrawn view is never retained again.
-//! - The `open` and `head` generations never decrease.
+//! - The `first_unsealed` and `head` generations never decrease.
 //! - A list does not affect generations from its `head` on, or replicas placed after it was issued.
 
 use crate::background::gc::GarbageCollector;
 use crate::context::{Context, Phase};
 use crate::event::Effect;
-use crate::format::page::ListRecord;
+use crate::format::page::RetentionRecord;
 use crate::ids::ReplicaIndex;
 use crate::replica::records::{Branch, Replica};
 use crate::state::Disk;
 use crate::write::op::{Completion, Deferred};
-use proto::{ChunkIndex, Generation, Generations, Incarnation, KeepList};
+use proto::{ChunkIndex, Generation, Generations, Incarnation, RetentionList};
 use std::collections::BTreeSet;
 
-/// Returns the retained generations after applying `list`.
+/// Returns the retained generations after applying `retention`.
 ///
 /// A generation in the list is accepted only if it was already retained or is too new for the previous list
 /// to have named it (a snapshot takes the generation of the head at that time). Generations too new for
-/// `list` stay as they are.
-fn retained_after(branch: &Branch, list: &KeepList) -> Generations {
-    let head_before = branch.record.list.head;
+/// `retention` stay as they are.
+fn retained_after(branch: &Branch, list: &RetentionList) -> Generations {
+    let head_before = branch.record.retention.head;
     let listed = list
-        .kept
+        .retained
         .iter()
         .filter(|generation| *generation >= head_before || branch.retained.contains(*generation));
     let newer = branch.retained.iter().filter(|generation| *generation >= list.head);
     listed.chain(newer).collect()
 }
 
-/// Returns true if `list` cannot create garbage or allow new merges, so that scanning the branch's extents
+/// Returns true if `retention` cannot create garbage or allow new merges, so that scanning the branch's extents
 /// would find nothing.
 ///
 /// That is so if every retained generation stays retained, and every newly sealed generation and its
 /// predecessor are retained too. The common example is another snapshot of a volume that already has one.
-fn only_adds(branch: &Branch, retained: &Generations, list: &KeepList) -> bool {
-    let previous = &branch.record.list;
-    let first = previous.open.0.saturating_sub(1).max(Generation::FIRST.0);
-    let mut newly_sealed = (first..previous.open.max(list.open).0).map(Generation);
+fn only_adds(branch: &Branch, retained: &Generations, list: &RetentionList) -> bool {
+    let previous = &branch.record.retention;
+    let first = previous.first_unsealed.0.saturating_sub(1).max(Generation::FIRST.0);
+    let mut newly_sealed = (first..previous.first_unsealed.max(list.first_unsealed).0).map(Generation);
     branch.has_list()
-        && previous.named == list.named
+        && previous.has_volume == list.has_volume
         && branch.retained.iter().all(|generation| retained.contains(generation))
         && newly_sealed.all(|generation| retained.contains(generation))
 }
 
 /// Applies a retention list. It takes effect in memory immediately and is confirmed once it is flushed.
-pub(crate) fn apply(cx: &mut Context, collector: &mut GarbageCollector, list: &KeepList) {
-    if cx.phase != Phase::Running || !list.is_possible() {
+pub(crate) fn apply(cx: &mut Context, collector: &mut GarbageCollector, list: &RetentionList) {
+    if cx.phase != Phase::Running || !list.is_valid() {
         return;
     }
     let (id, index) = (list.branch, list.index);
     let records = &mut cx.disk_mut().records;
     let Some((branch_index, branch)) = records.branch_index(id).zip(records.branch(id)) else {
         // The branch has no replica here, and any replica placed later is newer than the list.
-        return cx.emit(Effect::Kept { branch: id, index });
+        return cx.emit(Effect::RetentionApplied { branch: id, index });
     };
-    let previous = branch.record.list;
+    let previous = branch.record.retention;
     if index <= previous.index {
         if index <= branch.flushed_list {
-            cx.emit(Effect::Kept { branch: id, index });
+            cx.emit(Effect::RetentionApplied { branch: id, index });
         }
         return;
     }
@@ -79,13 +79,19 @@ pub(crate) fn apply(cx: &mut Context, collector: &mut GarbageCollector, list: &K
     }
     let creates_garbage = !only_adds(branch, &retained, list);
     let (slot, replicas) = (branch.slot, branch.replica_list());
-    let (open, head) = (previous.open.max(list.open), previous.head.max(list.head));
-    records.branch_mut(id).expect("the branch exists").record.list =
-        ListRecord { index, open, head, placed: list.placed, named: list.named };
+    let (first_unsealed, head) =
+        (previous.first_unsealed.max(list.first_unsealed), previous.head.max(list.head));
+    records.branch_mut(id).expect("the branch exists").record.retention = RetentionRecord {
+        index,
+        first_unsealed,
+        head,
+        last_incarnation: list.last_incarnation,
+        has_volume: list.has_volume,
+    };
     for window in records.set_retained(branch_index, retained) {
         cx.queue_slot(id, window, Completion::None);
     }
-    update_completeness(cx, list, &replicas, previous.open);
+    update_completeness(cx, list, &replicas, previous.first_unsealed);
     cx.queue_slot(
         id,
         slot,
@@ -100,21 +106,21 @@ pub(crate) fn apply(cx: &mut Context, collector: &mut GarbageCollector, list: &K
 /// sealed by the previous list, which are those below `previous_open`.
 fn update_completeness(
     cx: &mut Context,
-    list: &KeepList,
+    list: &RetentionList,
     replicas: &[ReplicaIndex],
     previous_open: Generation,
 ) {
-    let behind: BTreeSet<(ChunkIndex, Incarnation)> = list.behind.iter().copied().collect();
+    let behind: BTreeSet<(ChunkIndex, Incarnation)> = list.incomplete.iter().copied().collect();
     for &replica in replicas {
         let Replica { record, slot, .. } = cx.disk_mut().records.replica_mut(replica);
         // The list cannot vouch for a replica that was placed later, for example by a restored metad.
-        let complete =
-            record.incarnation <= list.placed && !behind.contains(&(record.chunk, record.incarnation));
-        if complete != record.whole {
+        let complete = record.incarnation <= list.last_incarnation
+            && !behind.contains(&(record.chunk, record.incarnation));
+        if complete != record.is_complete {
             if !complete {
-                record.complete = Generation(previous_open.0.saturating_sub(1));
+                record.complete_through = Generation(previous_open.0.saturating_sub(1));
             }
-            record.whole = complete;
+            record.is_complete = complete;
             let slot = *slot;
             cx.queue_slot(list.branch, slot, Completion::None);
         }
@@ -125,8 +131,8 @@ impl Disk {
     /// Returns the generation up to which the replica holds every retained view.
     pub(crate) fn complete_through(&self, replica: ReplicaIndex) -> Generation {
         let record = &self.records.replica(replica).record;
-        let open = self.records.branch_of(replica).record.list.open;
-        if record.whole { Generation(open.0.saturating_sub(1)) } else { record.complete }
+        let open = self.records.branch_of(replica).record.retention.first_unsealed;
+        if record.is_complete { Generation(open.0.saturating_sub(1)) } else { record.complete_through }
     }
     /// Returns true if a reader without a session may read this view. `allow_incomplete` enables a seeded
     /// bug.
@@ -137,7 +143,8 @@ impl Disk {
         allow_incomplete: bool,
     ) -> bool {
         let branch = self.records.branch_of(replica);
-        let sealed = generation < branch.record.list.open && branch.retained.contains(generation);
+        let sealed =
+            generation < branch.record.retention.first_unsealed && branch.retained.contains(generation);
         sealed && (allow_incomplete || generation <= self.complete_through(replica))
     }
 }

@@ -22,7 +22,7 @@ use crate::replica::records::Branch;
 use crate::space::markers::ZeroPlan;
 use crate::state::Disk;
 use proto::limits::BLOCKS_PER_EXTENT;
-use proto::message::{Probe, Reply, Scope};
+use proto::message::{Reply, Scope, SpaceProbe};
 use proto::{BlockRange, Generation, Refusal, Span, Time, Version};
 
 /// When space is short, the credits of a session that has not requested any for this long are revoked,
@@ -61,13 +61,13 @@ pub(crate) struct CreditRequest {
     to: ReplyTo,
     scope: Scope,
     want: u32,
-    probe: Option<Probe>,
+    probe: Option<SpaceProbe>,
     /// The time after which the request no longer waits for space.
     deadline: Time,
 }
 
 impl CreditRequest {
-    pub fn new(to: ReplyTo, scope: Scope, want: u32, probe: Option<Probe>, now: Time) -> CreditRequest {
+    pub fn new(to: ReplyTo, scope: Scope, want: u32, probe: Option<SpaceProbe>, now: Time) -> CreditRequest {
         CreditRequest { to, scope, want, probe, deadline: now + CREDIT_WAIT }
     }
 }
@@ -110,13 +110,13 @@ fn free_extents(disk: &Disk) -> u64 {
 /// physical extent, because no retained view lies between the two.
 fn write_frees_older(disk: &Disk, replica: ReplicaIndex, extent: u32, generation: Generation) -> bool {
     let branch = disk.records.branch_of(replica);
-    let (list, newest) = (branch.record.list, disk.newest(replica, extent));
+    let (list, newest) = (branch.record.retention, disk.newest(replica, extent));
     // A list that predates `generation` may also lack a snapshot before it.
-    if newest.is_none() || newest.is_marker() || !list.named || generation > list.head {
+    if newest.is_none() || newest.is_marker() || !list.has_volume || generation > list.head {
         return false;
     }
     let old = disk.table.get(newest).generation;
-    old < list.open
+    old < list.first_unsealed
         && !branch.has_view_between(old, generation)
         && disk.records.replica(replica).attempt.is_none()
 }
@@ -253,9 +253,9 @@ impl Allocator {
         cx: &Context,
         source: Source,
         scope: &Scope,
-        probe: Probe,
+        probe: SpaceProbe,
     ) -> Result<(bool, bool), Refusal> {
-        let (disk, Probe { generation, range, zero }) = (cx.disk(), probe);
+        let (disk, SpaceProbe { generation, range, zero }) = (cx.disk(), probe);
         let replica = disk.check_replica(scope)?;
         if range.end() > disk.chunk_blocks(replica) {
             return Err(Refusal::Invalid);
@@ -302,7 +302,7 @@ impl Allocator {
     }
 
     pub fn deadline(&self) -> Time {
-        self.waiting.iter().map(|request| request.deadline).min().unwrap_or(Time::FAR)
+        self.waiting.iter().map(|request| request.deadline).min().unwrap_or(Time::NEVER)
     }
 
     /// Evaluates the waiting credit requests again, because space may be free or their time may be up.

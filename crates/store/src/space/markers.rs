@@ -13,7 +13,7 @@
 //! - Blocks of the same generation take precedence over the marker, so a write never changes a marker.
 //! - A marker is cleared only if that changes no view, and no fence report needs it any more.
 
-use crate::format::page::{ZEROES, ZeroBits};
+use crate::format::page::{EXTENTS_PER_WINDOW, ZeroBits};
 use crate::ids::ReplicaIndex;
 use crate::state::Disk;
 use proto::limits::BLOCKS_PER_EXTENT;
@@ -112,7 +112,7 @@ impl Disk {
 pub(crate) fn group_by_window(extents: &[u32]) -> BTreeMap<u32, ZeroBits> {
     let mut windows: BTreeMap<u32, ZeroBits> = BTreeMap::new();
     for extent in extents {
-        let (window, bit) = (extent / ZEROES, extent % ZEROES);
+        let (window, bit) = (extent / EXTENTS_PER_WINDOW, extent % EXTENTS_PER_WINDOW);
         windows.entry(window).or_default()[(bit / 64) as usize] |= 1 << (bit % 64);
     }
     windows
@@ -121,5 +121,5 @@ pub(crate) fn group_by_window(extents: &[u32]) -> BTreeMap<u32, ZeroBits> {
 /// Returns the logical extents that are set in a window's bitmap, in ascending order.
 pub(crate) fn extents_in_window(window: u32, bits: &ZeroBits) -> impl Iterator<Item = u32> + '_ {
     let is_set = |bit: &u32| bits[(bit / 64) as usize] >> (bit % 64) & 1 == 1;
-    (0..ZEROES).filter(is_set).map(move |bit| window * ZEROES + bit)
+    (0..EXTENTS_PER_WINDOW).filter(is_set).map(move |bit| window * EXTENTS_PER_WINDOW + bit)
 }

@@ -8,9 +8,9 @@ use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{Usage, ViewUsage};
 use proto::{BranchId, ChunkIndex, Generation, Generations, Incarnation, Refusal};
 
-/// Accumulates the space usage of one replica for a given set of views. See [`Store::tally`].
+/// Accumulates the space usage of one replica for a given set of views. See [`Store::count_usage`].
 #[derive(Clone, Debug)]
-pub struct Tally {
+pub struct UsageCounter {
     /// The retained generations, in ascending order.
     retained: Vec<Generation>,
     /// True if the head counts as a view.
@@ -21,13 +21,13 @@ pub struct Tally {
     deltas: Vec<i64>,
 }
 
-impl Tally {
+impl UsageCounter {
     /// Starts a count for the `retained` generations, and for the head if `named` is set.
     #[must_use]
-    pub fn new(retained: &Generations, named: bool) -> Tally {
+    pub fn new(retained: &Generations, named: bool) -> UsageCounter {
         let retained: Vec<Generation> = retained.iter().collect();
         let views = retained.iter().map(|g| ViewUsage { generation: *g, ..ViewUsage::default() }).collect();
-        Tally {
+        UsageCounter {
             named,
             usage: Usage { views, ..Usage::default() },
             deltas: vec![0; retained.len() + 1],
@@ -44,9 +44,9 @@ impl Tally {
         self.usage.total += 1;
         self.deltas[first] += 1;
         self.deltas[end] -= 1;
-        self.usage.head.seen += u64::from(head);
+        self.usage.head.referenced += u64::from(head);
         match (end - first, head) {
-            (0, false) => self.usage.unseen += 1,
+            (0, false) => self.usage.unreferenced += 1,
             (0, true) => self.usage.head.exclusive += 1,
             (1, false) => self.usage.views[first].exclusive += 1,
             _ => {}
@@ -58,7 +58,7 @@ impl Tally {
         let mut seen = 0;
         for (view, delta) in self.usage.views.iter_mut().zip(self.deltas) {
             seen += delta;
-            view.seen = u64::try_from(seen).expect("a count is never negative");
+            view.referenced = u64::try_from(seen).expect("a count is never negative");
         }
         self.usage
     }
@@ -73,12 +73,12 @@ impl Store {
     /// # Errors
     ///
     /// Fails if the drive is not mounted or does not hold this replica.
-    pub fn tally(
+    pub fn count_usage(
         &self,
         (branch, chunk, incarnation): (BranchId, ChunkIndex, Incarnation),
         from: u32,
         budget: &mut usize,
-        counter: &mut Tally,
+        counter: &mut UsageCounter,
     ) -> Result<Option<u32>, Refusal> {
         let disk = self.cx.disk.as_ref().ok_or(Refusal::NoDrive)?;
 
@@ -93,17 +93,17 @@ impl Disk {
         let branch = self.records.branch_of(replica);
 
         // A volume without snapshots has no list, and its head is a view.
-        let mut counter = Tally::new(&branch.retained, branch.head_is_view());
+        let mut counter = UsageCounter::new(&branch.retained, branch.head_is_view());
         let mut budget = usize::MAX;
         self.count_replica(replica, 0, &mut budget, &mut counter);
-        Usage { index: branch.record.list.index, ..counter.usage() }
+        Usage { index: branch.record.retention.index, ..counter.usage() }
     }
     fn count_replica(
         &self,
         replica: ReplicaIndex,
         from: u32,
         budget: &mut usize,
-        counter: &mut Tally,
+        counter: &mut UsageCounter,
     ) -> Option<u32> {
         let mut chain = Vec::new();
         for (extent, newest) in self.records.replica(replica).index.range(from, u32::MAX) {
@@ -117,7 +117,7 @@ impl Disk {
         None
     }
     /// Counts the entries of one chain, which is given oldest first.
-    fn count_chain(&self, chain: &[PhysicalExtent], counter: &mut Tally) {
+    fn count_chain(&self, chain: &[PhysicalExtent], counter: &mut UsageCounter) {
         // For each block, the oldest generation visited so far that has it. That generation hides the block
         // in older ones.
         let mut hidden_by = [None; BLOCKS_PER_EXTENT as usize];

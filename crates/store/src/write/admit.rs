@@ -65,7 +65,7 @@ impl Store {
     pub(super) fn check_serving(&self) -> Result<(), Refusal> {
         match self.cx.phase {
             Phase::Failed => Err(Refusal::DriveFailed),
-            Phase::Draining | Phase::MarkingClean | Phase::Closed => Err(Refusal::Closing),
+            Phase::Draining | Phase::MarkingClean | Phase::Closed => Err(Refusal::ShuttingDown),
             Phase::Running if self.trusted => Ok(()),
             Phase::Running | Phase::Mounting => Err(Refusal::DriveNotConfirmed),
         }
@@ -79,7 +79,7 @@ impl Store {
             self.collector.on_guest_io(cx.now);
         }
         match request {
-            Request::Write { record, payload, fresh } => {
+            Request::Write { record, payload, has_credit } => {
                 let range = check_write(cx, &scope, &record, &payload)?;
                 // A correct session never writes into a retained snapshot. Repairs may, because they restore
                 // the existing content.
@@ -87,26 +87,29 @@ impl Store {
                     return Err(Refusal::Invalid);
                 }
                 if cx.intake.conflicts(&range) {
-                    let frame =
-                        RequestFrame { token, scope, request: Request::Write { record, payload, fresh } };
+                    let frame = RequestFrame {
+                        token,
+                        scope,
+                        request: Request::Write { record, payload, has_credit },
+                    };
                     cx.intake.block(BlockedRequest::Write(to.source, frame), range);
                 } else if record.kind == RecordKind::Zero {
                     self.admit_zero(to.source, range, &record)?;
                 } else {
-                    self.admit_write(to.source, range.replica, &record, payload, fresh)?;
+                    self.admit_write(to.source, range.replica, &record, payload, has_credit)?;
                 }
             }
-            Request::Repair { record, payload, failed } => {
+            Request::Repair { record, payload, expected_version } => {
                 let range = check_write(cx, &scope, &record, &payload)?;
-                self.admit_repair(to, &range, &record, payload, failed)?;
+                self.admit_repair(to, &range, &record, payload, expected_version)?;
             }
             Request::Flush => {
                 cx.disk().check_epoch(&scope, cx.bugs())?;
                 cx.flusher.request_for_session(to, cx.intake.close_period());
             }
-            Request::Marks => cx.disk().check_epoch(&scope, cx.bugs())?,
-            Request::Credit { want, probe } => {
-                let request = CreditRequest::new(to, scope, want, probe, cx.now);
+            Request::Watermarks => cx.disk().check_epoch(&scope, cx.bugs())?,
+            Request::Credit { wanted, probe } => {
+                let request = CreditRequest::new(to, scope, wanted, probe, cx.now);
                 self.allocator.request_credits(cx, request, self.collector.is_freeing())?;
             }
             Request::Read { .. } | Request::Verify { .. } => {
@@ -119,7 +122,7 @@ impl Store {
             | Request::Digest { .. }
             | Request::Map { .. }
             | Request::Changes { .. }
-            | Request::Absent { .. }
+            | Request::FindAbsent { .. }
             | Request::Usage => cx.reply(to, cx.disk().describe(&scope, &request, cx.bugs())?),
             Request::Lease { .. } | Request::LeaseReturn { .. } | Request::Ping => {
                 return Err(Refusal::Invalid);
@@ -164,7 +167,7 @@ impl Store {
                 physical
             }
         };
-        let op = cx.data_op(source, RawRecord::of(record), Some(payload), replica, physical);
+        let op = cx.data_op(source, RawRecord::from_record(record), Some(payload), replica, physical);
         cx.queue_data(Op { completion, ..op });
         Ok(())
     }
@@ -198,7 +201,11 @@ impl Store {
             cx.disk_mut().link(physical);
             let first = range.first.max(extent * BLOCKS_PER_EXTENT);
             let end = range.end().min((extent + 1) * BLOCKS_PER_EXTENT);
-            let raw = RawRecord { first: first.into(), count: (end - first).into(), ..RawRecord::of(record) };
+            let raw = RawRecord {
+                first: first.into(),
+                count: (end - first).into(),
+                ..RawRecord::from_record(record)
+            };
             let op = cx.data_op(source, raw, None, replica, physical);
             cx.queue_data(op);
         }
@@ -207,12 +214,12 @@ impl Store {
         let zeroed: Box<[PhysicalExtent]> =
             chains.filter_map(|(extent, _)| cx.disk().find(replica, extent, generation)).collect();
         zeroed.iter().for_each(|physical| cx.intake.add_pending_write(*physical));
-        let op = cx.data_op(source, RawRecord::of(record), None, replica, PhysicalExtent::NONE);
+        let op = cx.data_op(source, RawRecord::from_record(record), None, replica, PhysicalExtent::NONE);
         cx.queue_data(Op { completion: Completion::Ack { extents: 0 }, zeroed: Some(zeroed), ..op });
         Ok(())
     }
 
-    /// Admits the repair of one block, if it is still the block that was reported at version `failed` and no
+    /// Admits the repair of one block, if it is still the block that was reported at version `expected_version` and no
     /// write to its extent is pending. See `docs/internals/consistency.md#corruption-and-repair`.
     fn admit_repair(
         &mut self,
@@ -227,17 +234,17 @@ impl Store {
         }
         let cx = &mut self.cx;
         let physical =
-            cx.disk().find(range.replica, range.first, record.generation).ok_or(Refusal::Changed)?;
+            cx.disk().find(range.replica, range.first, record.generation).ok_or(Refusal::BlockChanged)?;
         let unchanged = !cx.intake.conflicts(range)
             && !cx.intake.has_pending_write(physical)
             && cx.disk().version(physical) == failed;
         let (block, over_newer) = (record.range.first % BLOCKS_PER_EXTENT, cx.bugs().repair_over_newer);
-        if !self.reporter.accepts_repair(cx, physical, block, record.sums[0], unchanged) && !over_newer {
-            return Err(Refusal::Changed);
+        if !self.reporter.accepts_repair(cx, physical, block, record.checksums[0], unchanged) && !over_newer {
+            return Err(Refusal::BlockChanged);
         }
         // A repair restores the previous content, so the extent keeps its version.
         let version = if over_newer { record.version } else { failed };
-        let raw = RawRecord::of(&Record { version, ..record.clone() });
+        let raw = RawRecord::from_record(&Record { version, ..record.clone() });
         let op = cx.data_op(to.source, raw, Some(payload), range.replica, physical);
         cx.queue_data(Op { completion: Completion::Repaired { token: to.token }, ..op });
         Ok(())

@@ -39,7 +39,11 @@ impl Store {
                     self.apply_markers(&change, seq);
                 }
                 let image = op.slot.take().expect("a slot entry has content");
-                self.cx.disk_mut().records.on_slot_applied(seq, SlotIndex(op.raw.home.get() - 1), image);
+                self.cx.disk_mut().records.on_slot_applied(
+                    seq,
+                    SlotIndex(op.raw.physical_extent.get() - 1),
+                    image,
+                );
             }
             _ => {}
         }
@@ -67,7 +71,7 @@ impl Store {
         disk.table.allocate(op.physical, seq);
         disk.raise_version(op.physical, version);
         for (index, block) in blocks.enumerate() {
-            let (checksum, position) = (op.raw.sums[index].get(), position + index as u64);
+            let (checksum, position) = (op.raw.checksums[index].get(), position + index as u64);
             disk.insert_block(
                 op.physical,
                 Block { checksum, position, ..Block::new(block, Content::Data, seq, version) },
@@ -86,7 +90,7 @@ impl Store {
             if cx.disk().table.get(old).allocation == Allocation::Reserved || cx.intake.has_pending_write(old)
             {
                 assert!(
-                    cx.bugs().late_join,
+                    cx.bugs().late_large_entry,
                     "a newer write was admitted to an extent that a large write has locked"
                 );
                 return cx.disk_mut().table.unreserve(op.physical);
@@ -97,7 +101,7 @@ impl Store {
         disk.table.allocate(op.physical, seq);
         let entry = disk.table.get_mut(op.physical);
         entry.states = States::ALL_DATA;
-        entry.checksums = op.raw.sums.map(|checksum| checksum.get());
+        entry.checksums = op.raw.checksums.map(|checksum| checksum.get());
         entry.set_version(version_of(&op.raw));
         disk.link(op.physical);
         self.recheck_older(op.physical);
@@ -136,7 +140,7 @@ impl Store {
 
     fn apply_fetch(&mut self, op: &Op, seq: u64, mut position: u64) {
         let (physical, masks, version) = (op.physical, FetchMasks::of(&op.raw), version_of(&op.raw));
-        let skip_newer = self.cx.bugs().replay_pull_over_newer;
+        let skip_newer = self.cx.bugs().replay_fetch_over_newer;
         let disk = self.cx.disk.as_mut().expect("the drive is mounted");
         disk.table.allocate(physical, seq);
         disk.note_version(physical, version);
@@ -153,7 +157,7 @@ impl Store {
             };
             if !is_in(skipped) {
                 let mut new = Block::new(block, content, seq, version);
-                new.checksum = op.raw.sums[block as usize].get();
+                new.checksum = op.raw.checksums[block as usize].get();
                 if content == Content::Data {
                     new.position = position;
                 } else {
@@ -266,7 +270,7 @@ impl Store {
     }
 }
 
-/// Supports the seeded bug `replay_pull_over_newer`: returns the blocks of a fetch's extent that the session
+/// Supports the seeded bug `replay_fetch_over_newer`: returns the blocks of a fetch's extent that the session
 /// has written since the attempt began.
 fn written_during_attempt(disk: &Disk, op: &Op) -> u16 {
     let attempt = disk.records.replica(op.replica).attempt.as_ref();

@@ -116,7 +116,7 @@ impl Store {
         let (seq, pages) = (journal.next_seq, size.pages());
         let header = Header {
             seq,
-            open: superblock.current().open,
+            mount_count: superblock.current().mount_count,
             position,
             prev: journal.crc,
             flushed: journal.flushed,
@@ -176,7 +176,8 @@ impl Store {
             match op.completion {
                 Completion::None => {}
                 Completion::Ack { extents } => {
-                    let ack = Ack { branch, drive, version: version_of(&op.raw), chunk, extents };
+                    let ack =
+                        Ack { branch, drive, version: version_of(&op.raw), chunk, new_extents: extents };
                     match acks.iter_mut().find(|(source, _)| *source == op.source) {
                         Some((_, list)) => list.push(ack),
                         None => acks.push((op.source, vec![ack])),
@@ -191,7 +192,7 @@ impl Store {
                     self.cx.reply(op.reply_to(token), Reply::Done);
                 }
                 Completion::Fetched { token, written } => {
-                    self.cx.emit(Effect::Pulled { token, result: Ok(written) })
+                    self.cx.emit(Effect::FetchApplied { token, result: Ok(written) })
                 }
                 Completion::Collected => self.collector.on_drop_applied(),
                 Completion::Merged => self.collector.on_merge_applied(seq),

@@ -27,7 +27,7 @@ impl Context {
         physical: PhysicalExtent,
     ) -> Op {
         if physical.is_some() {
-            raw.home = (physical.0 + 1).into();
+            raw.physical_extent = (physical.0 + 1).into();
             let reserved = self.disk().table.get(physical).allocation == Allocation::Reserved;
             if reserved && !self.intake.has_pending_write(physical) {
                 raw.flags |= FLAG_NEW;
@@ -148,7 +148,7 @@ impl Context {
         completion: Completion,
     ) {
         let replica = self.disk().table.get(physical).replica;
-        let raw = RawRecord { flags: FLAG_LARGE, ..RawRecord::of(record) };
+        let raw = RawRecord { flags: FLAG_LARGE, ..RawRecord::from_record(record) };
         let op = self.data_op(source, raw, None, replica, physical);
         let lock = Some(self.intake.lock(ExtentRange::single(replica, record.range.extent())));
         let epoch = self.disk().records.branch_of(replica).record.epoch;
@@ -163,7 +163,7 @@ impl Context {
         let LargeWrite { op, cancelled, .. } = self.intake.remove_large(key);
         let ExtentKey { branch, chunk, .. } = entry::key_of(&op.raw);
         let exists = self.disk().records.replica_index(branch, chunk) == Some(op.replica);
-        if cancelled && !(exists && self.bugs().late_join) {
+        if cancelled && !(exists && self.bugs().late_large_entry) {
             self.cancel(&op);
         } else {
             self.queue_data(op);
@@ -174,7 +174,7 @@ impl Context {
     /// counts its fetches in flight.
     pub fn cancel(&mut self, op: &Op) {
         if let Completion::Fetched { token, .. } = op.completion {
-            self.emit(Effect::Pulled { token, result: Err(Refusal::OldAttempt) });
+            self.emit(Effect::FetchApplied { token, result: Err(Refusal::ResyncAborted) });
         }
         self.intake.leave_period(op.period);
         self.intake.unlock(op.lock);
@@ -188,7 +188,7 @@ impl Context {
     pub fn cancel_blocked(&mut self, matches: impl Fn(&Blocked) -> bool) {
         for blocked in self.intake.remove_blocked(matches) {
             if let BlockedRequest::Fetch(fetched) = blocked.request {
-                self.emit(Effect::Pulled { token: fetched.token, result: Err(Refusal::OldAttempt) });
+                self.emit(Effect::FetchApplied { token: fetched.token, result: Err(Refusal::ResyncAborted) });
             }
         }
     }

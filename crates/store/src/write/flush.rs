@@ -98,7 +98,7 @@ impl Flusher {
     pub fn deadline(&self) -> Time {
         match (&self.in_flight, self.dirty_since) {
             (None, Some(since)) => since + SELF_FLUSH_AFTER,
-            _ => Time::FAR,
+            _ => Time::NEVER,
         }
     }
 

@@ -14,7 +14,7 @@
 //! - An operation never overtakes a lock holder, or an earlier blocked request, on the same extent.
 
 use crate::context::ReplyTo;
-use crate::event::{Pull, Source};
+use crate::event::{FetchedExtent, Source};
 use crate::format::entry::version_of;
 use crate::ids::{PhysicalExtent, ReplicaIndex};
 use crate::write::admit::reply_address;
@@ -70,7 +70,7 @@ pub(crate) struct LockId(u64);
 #[expect(clippy::large_enum_variant, reason = "requests are rarely blocked, so their size does not matter")]
 pub(crate) enum BlockedRequest {
     Write(Source, RequestFrame),
-    Fetch(Pull),
+    Fetch(FetchedExtent),
 }
 
 /// A blocked request, with the extents that it needs and its admission period.

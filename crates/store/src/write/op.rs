@@ -6,7 +6,7 @@ use crate::format::entry::{self, FLAG_LARGE, FetchMasks, KIND_FETCH, SLOT_UNITS}
 use crate::format::page::{RECORD_SLOT, ZeroBits};
 use crate::ids::{PhysicalExtent, ReplicaIndex};
 use crate::write::intake::LockId;
-use proto::control::HeldReplica;
+use proto::control::StoredReplica;
 use proto::record::{KIND_WRITE, KIND_ZERO, RawRecord};
 use proto::{BranchId, Generation, Payload, Version};
 
@@ -87,11 +87,11 @@ pub(crate) enum Deferred {
     },
     DoubtEnded(ReplyTo),
     Deleted {
-        replicas: Vec<HeldReplica>,
+        replicas: Vec<StoredReplica>,
     },
     RetentionApplied {
         branch: BranchId,
-        index: proto::ListIndex,
+        index: proto::CommitIndex,
     },
 }
 
@@ -124,7 +124,7 @@ impl Op {
 
     /// Returns the logical extents that a drop entry frees.
     pub fn dropped_extents(&self) -> impl Iterator<Item = u32> {
-        entry::dropped_extents(self.raw.first.get(), self.raw.sums.map(|word| word.get()))
+        entry::dropped_extents(self.raw.first.get(), self.raw.checksums.map(|word| word.get()))
     }
     /// Returns the number of 128-byte units that the entry occupies in the batch header.
     #[must_use]

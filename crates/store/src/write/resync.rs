@@ -6,7 +6,7 @@
 //! `docs/internals/consistency.md#resync`.
 
 use crate::context::Context;
-use crate::event::{Effect, Pull};
+use crate::event::{Effect, FetchedExtent};
 use crate::format::entry::{self, ExtentKey, FetchMasks};
 use crate::ids::{PhysicalExtent, ReplicaIndex, blocks_in};
 use crate::replica::manifest::mask_of_present;
@@ -18,17 +18,17 @@ use crate::write::intake::{BlockedRequest, ExtentRange};
 use crate::write::op::{Completion, Op};
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{BlockState, View};
-use proto::record::Sum;
+use proto::record::Checksum;
 use proto::{BlockRange, Generation, KeyId, Payload, Record, RecordKind, Refusal, Version};
 
 /// One checksum per block of an extent.
-type Checksums = [Sum; 16];
+type Checksums = [Checksum; 16];
 
 impl Store {
-    pub(crate) fn on_fetch(&mut self, fetched: Pull) {
+    pub(crate) fn on_fetch(&mut self, fetched: FetchedExtent) {
         let token = fetched.token;
         if let Err(refusal) = self.check_serving().and_then(|()| self.admit_fetch(fetched)) {
-            self.cx.emit(Effect::Pulled { token, result: Err(refusal) });
+            self.cx.emit(Effect::FetchApplied { token, result: Err(refusal) });
         }
     }
 
@@ -39,16 +39,16 @@ impl Store {
         }
     }
 
-    fn admit_fetch(&mut self, fetched: Pull) -> Result<(), Refusal> {
+    fn admit_fetch(&mut self, fetched: FetchedExtent) -> Result<(), Refusal> {
         let Store { cx, allocator, .. } = self;
-        let Pull { token, source, extent, generation, .. } = fetched;
+        let FetchedExtent { token, source, extent, generation, .. } = fetched;
         let disk = cx.disk();
         let replica =
             disk.records.replica_index(fetched.branch, fetched.chunk).ok_or(Refusal::UnknownReplica)?;
-        let attempt = disk.records.replica(replica).attempt.as_ref().ok_or(Refusal::OldAttempt)?;
+        let attempt = disk.records.replica(replica).attempt.as_ref().ok_or(Refusal::ResyncAborted)?;
         let epoch = disk.records.branch_of(replica).record.epoch;
         if (attempt.number, epoch, attempt.source) != (fetched.attempt, fetched.epoch, source) {
-            return Err(Refusal::OldAttempt);
+            return Err(Refusal::ResyncAborted);
         }
         let range = ExtentRange::single(replica, extent);
         if cx.intake.conflicts(&range) {
@@ -58,10 +58,10 @@ impl Store {
         let (mut masks, checksums) = decode(disk, replica, &fetched)?;
         // Since the manifests were compared, the source may have freed the previous view and with it the
         // zeroes that hid that view. Here the view still exists, so such absent blocks must become zeroes.
-        let previous = disk.visible_blocks(disk.newest(replica, extent), View::At(fetched.after));
+        let previous = disk.visible_blocks(disk.newest(replica, extent), View::At(fetched.previous_view));
         let hidden = masks.absent & mask_of_present(&previous);
         // Writes since the attempt began belong to the head, so they do not affect fetches of older views.
-        let overwrite = cx.bugs().pull_over_newer || cx.bugs().replay_pull_over_newer;
+        let overwrite = cx.bugs().fetch_over_newer || cx.bugs().replay_fetch_over_newer;
         let newer = if generation == attempt.generation && !overwrite {
             attempt.written.of_extent(extent)
         } else {
@@ -93,7 +93,7 @@ impl Store {
             cx.clear_markers(replica, generation, &[extent]);
         }
         let stored = std::array::from_fn(|block| {
-            if (masks.data | masks.bad) >> block & 1 == 1 { checksums[block] } else { Sum(0) }
+            if (masks.data | masks.bad) >> block & 1 == 1 { checksums[block] } else { Checksum(0) }
         });
         let op = cx.data_op(
             source,
@@ -111,15 +111,19 @@ impl Store {
 }
 
 /// Validates a fetched extent against its checksums, and converts its runs to masks.
-fn decode(disk: &Disk, replica: ReplicaIndex, fetched: &Pull) -> Result<(FetchMasks, Checksums), Refusal> {
+fn decode(
+    disk: &Disk,
+    replica: ReplicaIndex,
+    fetched: &FetchedExtent,
+) -> Result<(FetchMasks, Checksums), Refusal> {
     if fetched.extent >= disk.chunk_blocks(replica) / BLOCKS_PER_EXTENT
         || fetched.generation < Generation::FIRST
-        || fetched.after >= fetched.generation
+        || fetched.previous_view >= fetched.generation
     {
         return Err(Refusal::Invalid);
     }
     let mut masks = FetchMasks::default();
-    let mut checksums = [Sum(0); 16];
+    let mut checksums = [Checksum(0); 16];
     // The checksums of bad blocks follow those of the data blocks.
     let (mut block, mut next_data, mut next_bad) = (0, 0, fetched.payload.blocks());
     for state in fetched.runs.iter().flat_map(|run| (0..run.count).map(|_| run.state)) {
@@ -128,9 +132,9 @@ fn decode(disk: &Disk, replica: ReplicaIndex, fetched: &Pull) -> Result<(FetchMa
         match state {
             BlockState::Data => {
                 masks.data |= bit;
-                *checksum = *fetched.sums.get(next_data).ok_or(Refusal::Invalid)?;
+                *checksum = *fetched.checksums.get(next_data).ok_or(Refusal::Invalid)?;
                 if next_data >= fetched.payload.blocks()
-                    || Sum::of(fetched.payload.block(next_data)) != *checksum
+                    || Checksum::of(fetched.payload.block(next_data)) != *checksum
                 {
                     return Err(Refusal::BadChecksum);
                 }
@@ -140,7 +144,7 @@ fn decode(disk: &Disk, replica: ReplicaIndex, fetched: &Pull) -> Result<(FetchMa
             BlockState::Absent => masks.absent |= bit,
             BlockState::Bad => {
                 masks.bad |= bit;
-                *checksum = *fetched.sums.get(next_bad).ok_or(Refusal::BadBlock)?;
+                *checksum = *fetched.checksums.get(next_bad).ok_or(Refusal::BadBlock)?;
                 next_bad += 1;
             }
         }
@@ -154,7 +158,7 @@ fn decode(disk: &Disk, replica: ReplicaIndex, fetched: &Pull) -> Result<(FetchMa
 fn already_present(
     disk: &Disk,
     replica: ReplicaIndex,
-    fetched: &Pull,
+    fetched: &FetchedExtent,
     mask: u16,
     checksums: &Checksums,
 ) -> u16 {
@@ -172,7 +176,7 @@ fn choose_extent(
     cx: &mut Context,
     allocator: &mut Allocator,
     replica: ReplicaIndex,
-    fetched: &Pull,
+    fetched: &FetchedExtent,
     masks: FetchMasks,
 ) -> Result<PhysicalExtent, Refusal> {
     let (disk, extent, generation) = (cx.disk(), fetched.extent, fetched.generation);
@@ -200,16 +204,21 @@ fn choose_extent(
 ///
 /// The source lacks these blocks, so on the target they can only be unacknowledged writes that must not show
 /// through. The entries precede the fetch's own entry in the journal.
-fn clear_intermediate_generations(cx: &mut Context, replica: ReplicaIndex, fetched: &Pull, absent: u16) {
-    let Pull { extent, after, generation, .. } = *fetched;
+fn clear_intermediate_generations(
+    cx: &mut Context,
+    replica: ReplicaIndex,
+    fetched: &FetchedExtent,
+    absent: u16,
+) {
+    let FetchedExtent { extent, previous_view, generation, .. } = *fetched;
     // Markers are removed entirely. The fetched blocks hide the part of them that is not absent.
-    for marked in cx.disk().records.replica(replica).markers_between(after, generation, extent) {
+    for marked in cx.disk().records.replica(replica).markers_between(previous_view, generation, extent) {
         cx.clear_markers(replica, marked, &[extent]);
     }
     for physical in cx.disk().chain(cx.disk().newest(replica, extent)) {
         let disk = cx.disk();
         let own = disk.table.get(physical).generation;
-        if own <= after || own >= generation || physical.is_marker() {
+        if own <= previous_view || own >= generation || physical.is_marker() {
             continue;
         }
         // A pending write may add any block.
@@ -221,7 +230,7 @@ fn clear_intermediate_generations(cx: &mut Context, replica: ReplicaIndex, fetch
                 &disk.extent_key(replica, extent, own),
                 disk.version(physical),
                 masks,
-                &[Sum(0); 16],
+                &[Checksum(0); 16],
             );
             let op = cx.data_op(fetched.source, raw, None, replica, physical);
             cx.queue_data(op);
@@ -241,7 +250,7 @@ fn full_extent_record(key: &ExtentKey, version: Version, checksums: Checksums) -
         generation,
         incarnation,
         key: KeyId(0),
-        sums: checksums,
+        checksums: checksums,
     }
 }
 

@@ -1,6 +1,6 @@
 //! Persistence of the watermarks that sessions attach to their requests.
 //!
-//! A raised watermark is journaled with the next batch, or in a batch of its own after [`MARKS_EVERY`]. The
+//! A raised watermark is journaled with the next batch, or in a batch of its own after [`WATERMARK_INTERVAL`]. The
 //! stored durable watermark limits how much a fence must report, and determines when zeroed extents may be
 //! freed.
 
@@ -9,7 +9,7 @@ use crate::format::entry;
 use crate::format::page::record_page_of;
 use crate::replica::records::Records;
 use crate::state::Disk;
-use proto::limits::MARKS_EVERY;
+use proto::limits::WATERMARK_INTERVAL;
 use proto::message::Scope;
 use proto::record::RawRecord;
 use proto::{BranchId, Time, Version};
@@ -32,12 +32,12 @@ impl WatermarkWriter {
     /// Adopts the watermarks of a request, if it comes from the branch's current session.
     pub fn observe(&mut self, cx: &mut Context, scope: &Scope) {
         let Some(branch) = cx.disk_mut().records.branch_mut(scope.branch) else { return };
-        let mut raised = branch.record.marks;
-        raised.raise(scope.marks);
-        if scope.epoch != branch.record.epoch || raised == branch.record.marks {
+        let mut raised = branch.record.watermarks;
+        raised.raise(scope.watermarks);
+        if scope.epoch != branch.record.epoch || raised == branch.record.watermarks {
             return;
         }
-        branch.record.marks = raised;
+        branch.record.watermarks = raised;
         if !std::mem::replace(&mut branch.watermarks_dirty, true) {
             self.dirty.push_back(scope.branch);
             self.dirty_since.get_or_insert(cx.now);
@@ -46,7 +46,7 @@ impl WatermarkWriter {
 
     /// Returns the time at which the watermarks need a batch of their own.
     pub fn deadline(&self) -> Time {
-        self.dirty_since.map_or(Time::FAR, |since| since + MARKS_EVERY)
+        self.dirty_since.map_or(Time::NEVER, |since| since + WATERMARK_INTERVAL)
     }
 
     /// Takes the entries for the next batch. Either `on_sealed` or `put_back` must follow.
@@ -57,7 +57,7 @@ impl WatermarkWriter {
         {
             if let Some(branch) = records.branch_mut(id) {
                 branch.watermarks_dirty = false;
-                entries.push(entry::watermarks(id, branch.slot.0, branch.record.marks));
+                entries.push(entry::watermarks(id, branch.slot.0, branch.record.watermarks));
             }
         }
         entries
@@ -82,7 +82,7 @@ impl WatermarkWriter {
         self.dirty_since = (!self.dirty.is_empty()).then_some(now);
         let seq = disk.journal.next_seq;
         for raw in entries {
-            disk.record_pages.mark_dirty(record_page_of(raw.home.get() - 1), seq);
+            disk.record_pages.mark_dirty(record_page_of(raw.physical_extent.get() - 1), seq);
             self.unflushed.push_back((seq, BranchId(raw.branch.get()), entry::durable_of(raw)));
         }
     }

@@ -3,9 +3,9 @@
 
 use proto::message::{BlockState, BranchInfo, ChunkRecord, Reply, Request, RequestFrame, Scope, View};
 use proto::*;
-use store::event::{Failure, Opened};
+use store::event::{Failure, MountInfo};
 use store::medium::Medium;
-use store::{Effect, Event, FormatParams, IoId, OpenParams, Source, Store};
+use store::{Effect, Event, FormatParams, IoId, MountParams, Source, Store};
 
 pub const SIZE: u64 = 16 << 20;
 pub const BRANCH: BranchId = BranchId(5);
@@ -20,13 +20,13 @@ pub fn format_params() -> FormatParams {
     }
 }
 /// Returns the mount parameters for a boot id and a mount id.
-pub fn params(boot: u8, opening: u64) -> OpenParams {
-    OpenParams {
+pub fn params(boot: u8, opening: u64) -> MountParams {
+    MountParams {
         size: SIZE,
-        boot: [boot; 16],
+        boot_id: [boot; 16],
         cluster: ClusterId(1),
         node: NodeId(2),
-        opening: OpenId(opening),
+        mount_id: MountId(opening),
         volatile_cache: true,
         now: Time(1),
     }
@@ -47,7 +47,7 @@ pub struct Bench {
     pub seen: Vec<Effect>,
 }
 impl Bench {
-    pub fn open(medium: Medium, params: OpenParams) -> Bench {
+    pub fn open(medium: Medium, params: MountParams) -> Bench {
         let mut bench = Bench { medium, store: Store::new(params), now: Time(1), seen: Vec::new() };
         bench.settle();
         bench
@@ -84,7 +84,7 @@ impl Bench {
     pub fn request(&mut self, token: u64, scope: Scope, request: Request) -> Vec<Reply> {
         self.seen.clear();
         self.event(Event::Request { source: Source(1), frame: RequestFrame { token, scope, request } });
-        self.event(Event::TurnEnd);
+        self.event(Event::IterationEnd);
         self.replies()
     }
     pub fn replies(&mut self) -> Vec<Reply> {
@@ -94,8 +94,8 @@ impl Bench {
         });
         replies.collect()
     }
-    pub fn opened(&self) -> &Opened {
-        self.seen.iter().find_map(|e| if let Effect::Opened(o) = e { Some(&**o) } else { None }).unwrap()
+    pub fn opened(&self) -> &MountInfo {
+        self.seen.iter().find_map(|e| if let Effect::Mounted(o) = e { Some(&**o) } else { None }).unwrap()
     }
     pub fn failure(&self) -> Option<&Failure> {
         self.seen.iter().find_map(|e| if let Effect::Failed(f) = e { Some(f) } else { None })
@@ -115,7 +115,7 @@ impl Bench {
     }
     pub fn with_replica_on(medium: Medium) -> Bench {
         let size = medium.size();
-        let mut bench = Bench::open(medium, OpenParams { size, ..params(1, 10) });
+        let mut bench = Bench::open(medium, MountParams { size, ..params(1, 10) });
         bench.event(Event::Confirmed);
         let replies = bench.create(1, 7);
         assert_eq!(replies, [Reply::Done]);
@@ -141,12 +141,12 @@ impl Bench {
     }
     pub fn write_payload(&mut self, seq: u64, first: u32, payload: Payload) -> Vec<Reply> {
         let record = write_record(seq, first, &payload);
-        self.request(0, scope(), Request::Write { record, payload, fresh: true })
+        self.request(0, scope(), Request::Write { record, payload, has_credit: true })
     }
     /// Reads from the head, and returns the runs of block states and the data.
     pub fn read(&mut self, first: u32, count: u32) -> (Vec<(u32, BlockState)>, Payload) {
         let range = BlockRange::new(first, count);
-        let request = Request::Read { view: View::Head, range, media: false, source_process: None };
+        let request = Request::Read { view: View::Head, range, bypass_cache: false, source_process: None };
         let replies = self.request(9, scope(), request);
         let [Reply::ReadDone { runs, payload, .. }] = &replies[..] else { panic!("{replies:?}") };
         (runs.iter().map(|r| (r.count, r.state)).collect(), payload.clone())
@@ -160,7 +160,7 @@ pub fn scope() -> Scope {
         epoch: Epoch(1),
         incarnation: Incarnation(7),
         configuration: ConfigNumber(1),
-        marks: Marks::default(),
+        watermarks: Watermarks::default(),
     }
 }
 pub fn refusal(replies: &[Reply]) -> Option<Refusal> {
@@ -178,6 +178,6 @@ pub fn write_record(seq: u64, first: u32, payload: &Payload) -> Record {
         generation: Generation(1),
         incarnation: Incarnation(7),
         key: KeyId(0),
-        sums: Record::sums_of(payload),
+        checksums: Record::checksums_of(payload),
     }
 }

@@ -7,7 +7,7 @@ use proto::*;
 use store::event::Failure;
 use store::layout::Layout;
 use store::medium::Medium;
-use store::{Effect, Event, FormatParams, IoId, IoOp, IoResult, OpenParams, Source, inspect};
+use store::{Effect, Event, FormatParams, IoId, IoOp, IoResult, MountParams, Source, inspect};
 
 /// Writes and flushes eight batches of fifteen blocks. The header of one more batch records that flush.
 fn eight_long_batches() -> Bench {
@@ -46,13 +46,13 @@ fn a_mount_does_not_read_indexed_batches_from_the_ring() {
     let used = bench.store.usage().journal_used;
     assert!(used > 1100, "eighty times fifteen pages: {used}");
     let mut remounted = Bench::open(bench.medium, params(1, 11));
-    let read = remounted.opened().replayed / 4096;
+    let read = remounted.opened().replayed_bytes / 4096;
     assert!((10..400).contains(&read), "read {read} pages of {used}");
     assert_newest_of_eighty(&mut remounted);
     remounted.store.check();
     // Writeback must preserve all of the data.
     remounted.pass(Span::secs(60));
-    assert!(remounted.store.is_at_rest());
+    assert!(remounted.store.is_idle());
     assert_newest_of_eighty(&mut remounted);
 }
 
@@ -64,18 +64,18 @@ fn a_damaged_index_slows_the_mount_but_loses_nothing() {
         let mut medium = bench.medium.clone();
         let at = superblock.layout.chunk(superblock.tail_chunk) + at;
         if damage == 1 {
-            medium.rot(at, 77)
+            medium.flip_bit(at, 77)
         } else {
             medium.make_unreadable(at)
         }
         let mut remounted = Bench::open(medium, params(1, 11));
         assert_eq!(remounted.failure(), None);
-        let read = remounted.opened().replayed / 4096;
+        let read = remounted.opened().replayed_bytes / 4096;
         assert!(read > 1100, "read in the ring, after {damage} at {at}: {read}");
         assert_newest_of_eighty(&mut remounted);
         remounted.store.check();
         remounted.pass(Span::secs(60));
-        assert!(remounted.store.is_at_rest());
+        assert!(remounted.store.is_idle());
         assert_newest_of_eighty(&mut remounted);
     }
 }
@@ -90,7 +90,7 @@ fn a_corrupt_flushed_journal_block_does_not_affect_its_neighbors() {
         if unreadable {
             medium.make_unreadable(at)
         } else {
-            medium.rot(at, 77)
+            medium.flip_bit(at, 77)
         }
         let mut remounted = Bench::open(medium, params(1, 11));
         assert_eq!(remounted.failure(), None);
@@ -98,7 +98,7 @@ fn a_corrupt_flushed_journal_block_does_not_affect_its_neighbors() {
         assert_eq!(runs, [(3, BlockState::Data), (1, BlockState::Bad), (11, BlockState::Data)]);
         assert_eq!(payload.blocks(), 14);
         remounted.pass(Span::secs(60));
-        assert!(remounted.store.is_at_rest(), "the bad block does not stall the checkpoint");
+        assert!(remounted.store.is_idle(), "the bad block does not stall the checkpoint");
         assert_eq!(remounted.read(4 * 16, 15).0, runs, "the block stays bad until it is repaired");
         assert_eq!(remounted.read(0, 15).0, [(15, BlockState::Data)]);
     }
@@ -157,13 +157,13 @@ fn a_mount_fails_if_the_journal_ends_before_the_checkpointed_pages() {
     let mut bench = Bench::with_replica();
     bench.write(1, 0, 5, 1);
     bench.pass(Span::secs(60));
-    assert!(bench.store.is_at_rest());
+    assert!(bench.store.is_idle());
     let mut medium = bench.medium;
     let (slot, _) = inspect::superblock(&mut |at, n| Ok::<_, ()>(medium.get(at, n))).unwrap();
     // The mount falls back to the older superblock, and the batches after that one's tail are corrupt.
-    medium.rot(store::layout::Layout::superblock(slot), 777);
+    medium.flip_bit(store::layout::Layout::superblock(slot), 777);
     for at in headers(&medium) {
-        medium.rot(at, 777);
+        medium.flip_bit(at, 777);
     }
     assert_eq!(Bench::open(medium, params(1, 11)).failure(), Some(&Failure::JournalLost));
 }
@@ -173,7 +173,7 @@ fn start_stalled_read(bench: &mut Bench, block: u32) -> (IoId, u64) {
     let request = Request::Read {
         view: View::Head,
         range: BlockRange::new(block, 1),
-        media: false,
+        bypass_cache: false,
         source_process: None,
     };
     let frame = RequestFrame { token: 77, scope: scope(), request };
@@ -216,7 +216,7 @@ fn a_read_from_the_journal_pins_its_batch() {
         "the read returns the data from the time of its request"
     );
     bench.pass(Span::secs(60));
-    assert!(bench.store.is_at_rest() && bench.store.usage().waiting == 0, "writes resume after the read");
+    assert!(bench.store.is_idle() && bench.store.usage().waiting == 0, "writes resume after the read");
     bench.store.check();
 }
 
@@ -230,9 +230,9 @@ fn blocks_corrupted_in_the_journal_stay_bad_after_a_checkpoint() {
     let page = bench.medium.get(offset, 1);
     bench.store.handle(bench.now, Event::Io { io, result: IoResult::Read(page) });
     bench.settle();
-    bench.medium.rot(offset, 9);
+    bench.medium.flip_bit(offset, 9);
     bench.pass(Span::secs(60));
-    assert!(bench.store.is_at_rest());
+    assert!(bench.store.is_idle());
     let (runs, _) = bench.read(0, 9);
     assert_eq!(runs, [(1, BlockState::Data), (1, BlockState::Bad), (7, BlockState::Data)]);
     bench.store.check();
@@ -289,7 +289,7 @@ fn failed_journal_reads_are_retried_block_by_block() {
     }
     bench.settle();
     bench.pass(Span::secs(60));
-    assert!(bench.store.is_at_rest());
+    assert!(bench.store.is_idle());
     for i in 0..60_u8 {
         let (runs, payload) = bench.read(u32::from(i) * 16, 14);
         assert_eq!(runs, [(14, BlockState::Data)]);
@@ -305,7 +305,7 @@ fn a_non_media_read_error_stops_the_drive_without_marking_blocks_bad() {
     bench.fail(loads[0], ENOMEM);
     let (_, offset, _) = loads[0];
     assert_eq!(bench.failure(), Some(&Failure::Io { errno: ENOMEM, offset }));
-    let mut remounted = Bench::open(bench.medium, OpenParams { size: 64 << 20, ..params(1, 11) });
+    let mut remounted = Bench::open(bench.medium, MountParams { size: 64 << 20, ..params(1, 11) });
     remounted.pass(Span::secs(60));
     assert_eq!(remounted.read(0, 14).0, [(14, BlockState::Data)]);
 }
@@ -315,7 +315,7 @@ fn writeback_waits_for_a_flush() {
     let mut bench = Bench::with_replica();
     assert_eq!(refusal(&bench.write(1, 0, 7, 1)), None);
     bench.pass(Span::secs(60));
-    assert!(bench.store.is_at_rest(), "the block was written back");
+    assert!(bench.store.is_idle(), "the block was written back");
     assert_eq!(refusal(&bench.write(2, 0, 8, 1)), None);
     bench.now = bench.now + Span::secs(60);
     bench.store.handle(bench.now, Event::Wake);

@@ -9,7 +9,7 @@ const EXTENT: u32 = 16;
 
 /// Returns the byte offset of an extent, via its sixth block, which these tests never put in the journal.
 fn data_offset(bench: &Bench, extent: u32) -> u64 {
-    bench.store.home_offset(BRANCH, ChunkIndex(0), extent * EXTENT + 5).unwrap() - 5 * 4096
+    bench.store.data_offset(BRANCH, ChunkIndex(0), extent * EXTENT + 5).unwrap() - 5 * 4096
 }
 
 /// Fills extents 0 to 35, overwrites extent 0 with a large write into the second table page, and then writes
@@ -28,7 +28,7 @@ fn small_write_after_lost_large_write() -> (Bench, u64, u64) {
     assert_ne!(before, after);
     bench.write(42, 0, 4, 1);
     bench.request(3, scope(), Request::Flush);
-    bench.medium.rot(after + 5 * 4096, 77);
+    bench.medium.flip_bit(after + 5 * 4096, 77);
     bench.medium.power_loss(&mut |_| 0);
     (bench, before, after)
 }

@@ -6,12 +6,12 @@ mod journal;
 mod large;
 
 use bench::{BRANCH, Bench, SIZE, medium, params, refusal, scope, write_record};
-use proto::message::{BlockState, HeldBy, Probe, Reply, Request, RequestFrame, Run, Scope};
+use proto::message::{BlockState, DriveOwner, Reply, Request, RequestFrame, Run, Scope, SpaceProbe};
 use proto::*;
-use store::event::{Failure, Pull};
+use store::event::{Failure, FetchedExtent};
 use store::format::page::{Zone, newest_slot};
 use store::medium::Medium;
-use store::{Effect, Event, OpenParams, Source, Store, inspect};
+use store::{Effect, Event, MountParams, Source, Store, inspect};
 
 #[test]
 fn a_drive_without_a_superblock_is_refused() {
@@ -19,26 +19,27 @@ fn a_drive_without_a_superblock_is_refused() {
     medium.put(0, &Payload::copy_of(&[0x53; 8192]));
     let bench = Bench::open(medium, params(1, 1));
     assert_eq!(bench.failure(), Some(&Failure::NoSuperblock));
-    let small = OpenParams { size: 4096, ..params(1, 1) };
+    let small = MountParams { size: 4096, ..params(1, 1) };
     let mut store = Store::new(small);
     assert!(matches!(store.poll(), Some(Effect::Failed(Failure::NoSuperblock))));
 }
 
 #[test]
 fn a_drive_of_another_node_or_cluster_is_refused() {
-    let held = HeldBy { cluster: ClusterId(1), node: NodeId(2) };
-    for p in
-        [OpenParams { node: NodeId(9), ..params(1, 1) }, OpenParams { cluster: ClusterId(9), ..params(1, 1) }]
-    {
+    let held = DriveOwner { cluster: ClusterId(1), node: NodeId(2) };
+    for p in [
+        MountParams { node: NodeId(9), ..params(1, 1) },
+        MountParams { cluster: ClusterId(9), ..params(1, 1) },
+    ] {
         assert_eq!(Bench::open(medium(), p).failure(), Some(&Failure::Foreign(held)));
     }
 }
 
 #[test]
 fn a_drive_that_shrank_is_refused() {
-    let now = SIZE - 65536;
-    let bench = Bench::open(medium(), OpenParams { size: now, ..params(1, 1) });
-    assert_eq!(bench.failure(), Some(&Failure::Shrunk { then: SIZE, now }));
+    let current = SIZE - 65536;
+    let bench = Bench::open(medium(), MountParams { size: current, ..params(1, 1) });
+    assert_eq!(bench.failure(), Some(&Failure::Shrunk { formatted: SIZE, current }));
 }
 
 #[test]
@@ -52,14 +53,14 @@ fn unknown_features_are_refused_and_nothing_is_written() {
     medium.put(0, &bytes.freeze());
     let before = medium.get(0, 32);
     let bench = Bench::open(medium, params(1, 1));
-    assert_eq!(bench.failure(), Some(&Failure::Features(4)));
+    assert_eq!(bench.failure(), Some(&Failure::UnknownFeatures(4)));
     assert_eq!(bench.medium.get(0, 32), before);
 }
 
 #[test]
 fn requests_are_refused_until_metad_confirms_the_mount() {
     let mut bench = Bench::open(medium(), params(1, 10));
-    assert_eq!(bench.opened().openings, [OpenId(10)]);
+    assert_eq!(bench.opened().mounts, [MountId(10)]);
     assert!(!bench.opened().same_boot);
     let replies = bench.request(1, scope(), Request::Flush);
     assert_eq!(refusal(&replies), Some(Refusal::DriveNotConfirmed));
@@ -70,7 +71,7 @@ fn requests_are_refused_until_metad_confirms_the_mount() {
     assert!(remounted.opened().same_boot && remounted.store.is_serving());
     let rebooted = Bench::open(remounted.medium, params(2, 12));
     assert!(!rebooted.opened().same_boot && !rebooted.store.is_serving());
-    assert_eq!(rebooted.opened().openings, [OpenId(10), OpenId(11), OpenId(12)]);
+    assert_eq!(rebooted.opened().mounts, [MountId(10), MountId(11), MountId(12)]);
 }
 
 #[test]
@@ -85,7 +86,7 @@ fn a_write_is_acknowledged_readable_and_survives_a_restart() {
     let mut bench = Bench::with_replica();
     let replies = bench.write(1, 3, 0xaa, 2);
     let [Reply::Acks(acks)] = &replies[..] else { panic!("{replies:?}") };
-    assert_eq!((acks[0].version, acks[0].extents), (Version::new(Epoch(1), 1), 1));
+    assert_eq!((acks[0].version, acks[0].new_extents), (Version::new(Epoch(1), 1), 1));
     let (runs, payload) = bench.read(2, 4);
     assert_eq!(runs, [(1, BlockState::Absent), (2, BlockState::Data), (1, BlockState::Absent)]);
     assert_eq!(payload.bytes(), [0xaa; 8192]);
@@ -101,10 +102,10 @@ fn invalid_checksums_ranges_and_scopes_are_refused() {
     let mut ask = |change: fn(&mut Record, &mut Scope)| {
         let (mut record, mut scope) = (good.clone(), scope());
         change(&mut record, &mut scope);
-        let request = Request::Write { record, payload: payload.clone(), fresh: true };
+        let request = Request::Write { record, payload: payload.clone(), has_credit: true };
         refusal(&bench.request(0, scope, request))
     };
-    assert_eq!(ask(|r, _| r.sums[0].0 ^= 1), Some(Refusal::BadChecksum));
+    assert_eq!(ask(|r, _| r.checksums[0].0 ^= 1), Some(Refusal::BadChecksum));
     assert_eq!(ask(|r, _| r.range.first = 4096), Some(Refusal::Invalid));
     assert_eq!(ask(|r, _| r.range.first = u32::MAX), Some(Refusal::Invalid));
     assert_eq!(ask(|_, scope| scope.incarnation = Incarnation(8)), Some(Refusal::UnknownReplica));
@@ -119,8 +120,8 @@ fn a_corrupt_block_does_not_affect_its_neighbors() {
     let mut bench = Bench::with_replica();
     bench.write(1, 0, 0x11, 16);
     bench.pass(Span::secs(20));
-    let offset = bench.store.home_offset(BRANCH, ChunkIndex(0), 5).unwrap();
-    bench.medium.rot(offset, 77);
+    let offset = bench.store.data_offset(BRANCH, ChunkIndex(0), 5).unwrap();
+    bench.medium.flip_bit(offset, 77);
     let (runs, payload) = bench.read(0, 16);
     assert_eq!(runs, [(5, BlockState::Data), (1, BlockState::Bad), (10, BlockState::Data)]);
     assert_eq!(payload.blocks(), 15);
@@ -136,17 +137,17 @@ fn a_large_write_lost_in_a_power_failure_is_reported_until_the_doubt_ends() {
     bench.write(1, 0, 0x11, 1);
     bench.write(2, 0, 0x22, 16);
     bench.request(3, scope(), Request::Flush);
-    let offset = bench.store.home_offset(BRANCH, ChunkIndex(0), 5).unwrap();
-    bench.medium.rot(offset, 77);
+    let offset = bench.store.data_offset(BRANCH, ChunkIndex(0), 5).unwrap();
+    bench.medium.flip_bit(offset, 77);
     let mut medium = bench.medium;
     let lost = |medium: Medium, epoch: u32| {
         let mut bench = Bench::open(medium, params(epoch.to_le_bytes()[0], 10 + u64::from(epoch)));
         bench.event(Event::Confirmed);
         let fence = Request::Fence { number: 1, holder: NodeId(2), size: 64 << 20 };
         let replies = bench.request(4, Scope { epoch: Epoch(epoch), ..scope() }, fence);
-        let report = replies.iter().find_map(|r| if let Reply::Report(r) = r { Some(r) } else { None });
+        let report = replies.iter().find_map(|r| if let Reply::FenceReport(r) = r { Some(r) } else { None });
         let report = report.unwrap().clone();
-        (report.in_doubt, report.lost.first().map(|l| l.1), bench)
+        (report.in_doubt, report.lost_writes.first().map(|l| l.1), bench)
     };
     for epoch in 2..4 {
         medium.power_loss(&mut |_| 0);
@@ -157,7 +158,7 @@ fn a_large_write_lost_in_a_power_failure_is_reported_until_the_doubt_ends() {
         medium = bench.medium;
     }
     let (.., mut bench) = lost(medium, 4);
-    assert_eq!(bench.request(5, Scope { epoch: Epoch(4), ..scope() }, Request::EndDoubt), [Reply::Done]);
+    assert_eq!(bench.request(5, Scope { epoch: Epoch(4), ..scope() }, Request::ClearDoubt), [Reply::Done]);
     let (in_doubt, version, _) = lost(bench.medium, 5);
     assert_eq!(
         (in_doubt, version),
@@ -171,18 +172,22 @@ fn a_repair_requires_the_version_that_was_reported() {
     let mut bench = Bench::with_replica();
     bench.write(1, 0, 0x11, 16);
     bench.pass(Span::secs(20));
-    let offset = bench.store.home_offset(BRANCH, ChunkIndex(0), 5).unwrap();
-    bench.medium.rot(offset, 77);
+    let offset = bench.store.data_offset(BRANCH, ChunkIndex(0), 5).unwrap();
+    bench.medium.flip_bit(offset, 77);
     assert_eq!(bench.read(5, 1).0, [(1, BlockState::Bad)]);
     let payload = Payload::copy_of(&[0x11; 4096]);
     let record = write_record(1, 5, &payload);
-    let repair = |failed| Request::Repair { record: record.clone(), payload: payload.clone(), failed };
+    let repair = |expected_version| Request::Repair {
+        record: record.clone(),
+        payload: payload.clone(),
+        expected_version,
+    };
     let late = bench.request(4, scope(), repair(Version::new(Epoch(1), 9)));
-    assert_eq!(refusal(&late), Some(Refusal::Changed));
+    assert_eq!(refusal(&late), Some(Refusal::BlockChanged));
     assert_eq!(bench.request(4, scope(), repair(Version::new(Epoch(1), 1))), [Reply::Done]);
     assert_eq!(bench.read(5, 1).0, [(1, BlockState::Data)]);
     bench.pass(Span::secs(20));
-    assert!(bench.store.is_at_rest());
+    assert!(bench.store.is_idle());
     assert_eq!(bench.read(0, 16).0, [(16, BlockState::Data)]);
 }
 
@@ -201,7 +206,7 @@ fn a_mount_fails_if_the_newest_copy_of_a_page_is_corrupt() {
     let newest = newest_slot(both.bytes(), zone, superblock.drive, 0).unwrap().0;
     for (slot, lost) in [(1 - newest, None), (newest, Some(&Failure::PageLost))] {
         let mut medium = bench.medium.clone();
-        medium.rot(superblock.layout.table_page(0, slot), 99);
+        medium.flip_bit(superblock.layout.table_page(0, slot), 99);
         assert_eq!(Bench::open(medium, params(1, 11)).failure(), lost);
     }
 }
@@ -227,7 +232,7 @@ fn the_scrub_finds_and_rewrites_a_corrupt_page() {
     };
     for page in pages {
         let (slot, sequence) = newest(&bench.medium, page);
-        bench.medium.rot(page.1 + u64::from(slot) * 4096, 99);
+        bench.medium.flip_bit(page.1 + u64::from(slot) * 4096, 99);
         bench.seen.clear();
         bench.event(Event::Scrub { period: Span::secs(10) });
         bench.pass(Span::secs(60));
@@ -287,7 +292,7 @@ fn a_mount_finds_pages_written_after_the_superblock() {
 #[test]
 fn a_journal_write_error_stops_the_drive() {
     let mut bench = Bench::with_replica();
-    bench.medium.break_down();
+    bench.medium.fail_all_io();
     let replies = bench.write(1, 0, 1, 1);
     assert!(replies.iter().all(|r| !matches!(r, Reply::Acks(_))));
     assert!(bench.store.has_failed());
@@ -298,25 +303,27 @@ fn a_journal_write_error_stops_the_drive() {
 fn io_failures_report_their_offset_or_the_flush() {
     let mut bench = Bench::with_replica();
     bench.write(1, 0, 1, 1);
-    bench.medium.break_down();
+    bench.medium.fail_all_io();
     bench.seen.clear();
     bench.event(Event::Close);
     assert!(matches!(bench.failure(), Some(Failure::Flush { errno: 5 })), "{:?}", bench.failure());
     let mut broken = medium();
-    broken.break_down();
+    broken.fail_all_io();
     let at_start = Bench::open(broken, params(1, 10));
     assert_eq!(at_start.failure(), Some(&Failure::Io { errno: 5, offset: 0 }));
     // A batch is written to the journal, so its offset is not zero.
     let mut bench = Bench::with_replica();
-    bench.medium.break_down();
-    let scope =
-        Scope { marks: Marks { committed: Version::new(Epoch(1), 1), ..Marks::default() }, ..scope() };
+    bench.medium.fail_all_io();
+    let scope = Scope {
+        watermarks: Watermarks { committed: Version::new(Epoch(1), 1), ..Watermarks::default() },
+        ..scope()
+    };
     bench.seen.clear();
     bench.event(Event::Request {
         source: Source(1),
-        frame: RequestFrame { token: 1, scope, request: Request::Marks },
+        frame: RequestFrame { token: 1, scope, request: Request::Watermarks },
     });
-    bench.event(Event::TurnEnd);
+    bench.event(Event::IterationEnd);
     bench.pass(Span::secs(2));
     assert!(matches!(bench.failure(), Some(Failure::Io { errno: 5, offset: 1.. })), "{:?}", bench.failure());
 }
@@ -338,7 +345,7 @@ fn a_power_loss_causes_doubt_unless_the_drive_was_closed_cleanly() {
     let mut bench = Bench::open(bench.medium, params(3, 13));
     assert_eq!(bench.opened().in_doubt, [BRANCH]);
     bench.event(Event::Confirmed);
-    assert_eq!(bench.request(5, scope(), Request::EndDoubt), [Reply::Done]);
+    assert_eq!(bench.request(5, scope(), Request::ClearDoubt), [Reply::Done]);
     let bench = Bench::open(bench.medium, params(3, 14));
     assert!(bench.opened().in_doubt.is_empty());
 }
@@ -349,11 +356,11 @@ fn doubt_considers_the_cache_setting_of_the_previous_mount() {
     let mut bench = Bench::with_replica();
     bench.write(1, 0, 1, 1);
     bench.medium.power_loss(&mut |_| 0);
-    let through = |boot, opening| OpenParams { volatile_cache: false, ..params(boot, opening) };
+    let through = |boot, opening| MountParams { volatile_cache: false, ..params(boot, opening) };
     let mut bench = Bench::open(bench.medium, through(2, 11));
     assert_eq!(bench.opened().in_doubt, [BRANCH]);
     bench.event(Event::Confirmed);
-    assert_eq!(bench.request(5, scope(), Request::EndDoubt), [Reply::Done]);
+    assert_eq!(bench.request(5, scope(), Request::ClearDoubt), [Reply::Done]);
     let bench = Bench::open(bench.medium, through(3, 12));
     assert!(bench.opened().in_doubt.is_empty(), "without a cache, completed writes are durable");
     let bench = Bench::open(bench.medium, params(4, 13));
@@ -368,17 +375,17 @@ fn an_idle_store_has_an_empty_journal_and_needs_no_wakeup() {
     }
     bench.pass(Span::secs(30));
     bench.store.check();
-    assert!(bench.store.is_at_rest(), "{:?}", bench.store.usage());
-    assert_eq!(bench.store.next_wake(), Time::FAR);
+    assert!(bench.store.is_idle(), "{:?}", bench.store.usage());
+    assert_eq!(bench.store.next_wake(), Time::NEVER);
     assert_eq!(bench.store.usage().journal_used, 0);
 }
 
 #[test]
 fn advance_credits_are_limited_and_end_with_their_session() {
     let mut bench = Bench::with_replica();
-    let request_credits = |bench: &mut Bench, epoch, want| {
+    let request_credits = |bench: &mut Bench, epoch, wanted| {
         let scope = Scope { epoch: Epoch(epoch), ..scope() };
-        let replies = bench.request(2, scope, Request::Credit { want, probe: None });
+        let replies = bench.request(2, scope, Request::Credit { wanted, probe: None });
         let [Reply::Credit { granted, .. }] = replies[..] else { panic!("{replies:?}") };
         granted
     };
@@ -395,10 +402,10 @@ fn advance_credits_are_limited_and_end_with_their_session() {
 
 /// Requests credits for a write of `block`, or in advance if it is `None`. Returns the number granted, and
 /// whether the block already has an extent.
-fn credit(bench: &mut Bench, want: u32, block: Option<u32>) -> (u32, bool) {
+fn credit(bench: &mut Bench, wanted: u32, block: Option<u32>) -> (u32, bool) {
     let probe =
-        block.map(|at| Probe { generation: Generation(1), range: BlockRange::new(at, 1), zero: false });
-    let replies = bench.request(2, scope(), Request::Credit { want, probe });
+        block.map(|at| SpaceProbe { generation: Generation(1), range: BlockRange::new(at, 1), zero: false });
+    let replies = bench.request(2, scope(), Request::Credit { wanted, probe });
     let [Reply::Credit { granted, allocated }] = replies[..] else { panic!("{replies:?}") };
     (granted, allocated)
 }
@@ -438,10 +445,10 @@ fn credits_are_limited_by_space_and_revoked_when_the_connection_closes() {
     assert_eq!(ask(&mut bench, u32::MAX, false), ((free - headroom - 1).div_ceil(4), false));
     // A new fill limit applies immediately, and only to new extents.
     bench.event(Event::SourceClosed { source: Source(1) });
-    bench.event(Event::Full { percent: 0 });
+    bench.event(Event::FullThreshold { percent: 0 });
     assert_eq!(ask(&mut bench, 1, true), (0, true));
     assert_eq!(ask(&mut bench, u32::MAX, false), (0, false));
-    bench.event(Event::Full { percent: 100 });
+    bench.event(Event::FullThreshold { percent: 100 });
     assert_eq!(
         ask(&mut bench, u32::MAX, false),
         ((free - 3).div_ceil(4), false),
@@ -455,13 +462,16 @@ fn deletion_matches_the_incarnation_and_frees_its_extents() {
     let free = bench.store.usage().free_extents;
     bench.write(1, 0, 1, 16);
     bench.write(2, 40, 1, 1);
-    let held =
-        |i| proto::control::HeldReplica { branch: BRANCH, chunk: ChunkIndex(0), incarnation: Incarnation(i) };
+    let held = |i| proto::control::StoredReplica {
+        branch: BRANCH,
+        chunk: ChunkIndex(0),
+        incarnation: Incarnation(i),
+    };
     bench.event(Event::Delete { replicas: vec![held(6)], index: LogIndex(4) });
-    bench.event(Event::TurnEnd);
+    bench.event(Event::IterationEnd);
     assert_eq!(bench.store.replicas(), [held(7)]);
     bench.event(Event::Delete { replicas: vec![held(7)], index: LogIndex(5) });
-    bench.event(Event::TurnEnd);
+    bench.event(Event::IterationEnd);
     assert!(bench.store.replicas().is_empty());
     assert!(bench.seen.iter().any(|e| matches!(e, Effect::Deleted { replicas } if *replicas == [held(7)])));
     assert_eq!(bench.store.usage().free_extents, free);
@@ -482,7 +492,7 @@ fn digests_depend_on_content_and_version_but_not_on_layout() {
         bench.request(
             3,
             scope(),
-            Request::Digest { views: proto::Generations::new(), head: true, source_process: None },
+            Request::Digest { views: proto::Generations::new(), include_head: true, source_process: None },
         )
     };
     let mut reference = Bench::with_replica();
@@ -498,10 +508,10 @@ fn digests_depend_on_content_and_version_but_not_on_layout() {
     let zero = Record {
         kind: RecordKind::Zero,
         range: BlockRange::new(21, 300),
-        sums: Default::default(),
+        checksums: Default::default(),
         ..write_record(19, 21, &Payload::empty())
     };
-    bench.request(0, scope(), Request::Write { record: zero, payload: Payload::empty(), fresh: false });
+    bench.request(0, scope(), Request::Write { record: zero, payload: Payload::empty(), has_credit: false });
     bench.pass(Span::secs(30));
     assert_eq!(digest(&mut reference), digest(&mut bench));
 }
@@ -513,7 +523,7 @@ fn inspection_decodes_the_superblock_and_journal() {
     let medium = bench.medium;
     let mut read = |offset: u64, blocks: u32| Ok::<_, ()>(medium.get(offset, blocks));
     let (_, superblock) = inspect::superblock(&mut read).unwrap();
-    assert_eq!((superblock.drive, superblock.node, superblock.open), (DriveId(3), NodeId(2), 1));
+    assert_eq!((superblock.drive, superblock.node, superblock.mount_count), (DriveId(3), NodeId(2), 1));
     let j = inspect::journal(&superblock, &mut read).unwrap();
     let last = j.batches.last().unwrap().entries.last().unwrap();
     assert!(matches!(last, store::format::entry::Entry::Write { first: 3, count: 2, .. }), "{last:?}");
@@ -534,31 +544,31 @@ fn behind_a_large_write(bench: &mut Bench, request: Request) -> Vec<u64> {
         send(RequestFrame {
             token: 0,
             scope: scope(),
-            request: Request::Write { record, payload, fresh: true },
+            request: Request::Write { record, payload, has_credit: true },
         });
     }
     send(RequestFrame { token: 5, scope: scope(), request });
-    bench.event(Event::TurnEnd);
+    bench.event(Event::IterationEnd);
     bench.pass(Span::secs(3));
     let acks = bench.replies().into_iter().flat_map(|r| if let Reply::Acks(v) = r { v } else { vec![] });
     acks.map(|a| a.version.seq).collect()
 }
 
-fn attempt(number: u64, epoch: Epoch) -> proto::message::Attempt {
+fn attempt(number: u64, epoch: Epoch) -> proto::message::ResyncAttempt {
     let (node, drive) = (NodeId(2), DriveId(3));
-    proto::message::Attempt {
+    proto::message::ResyncAttempt {
         number,
         epoch,
         chunk: ChunkIndex(0),
         configuration: ConfigNumber(1),
         generation: Generation(1),
         views: proto::Generations::new(),
-        head: true,
-        source: Place { node: NodeId(1), drive: DriveId(1), incarnation: Incarnation(1) },
+        include_head: true,
+        source: ReplicaLocation { node: NodeId(1), drive: DriveId(1), incarnation: Incarnation(1) },
         source_process: ProcessNumber(1),
-        target: Place { node, drive, incarnation: Incarnation(7) },
+        target: ReplicaLocation { node, drive, incarnation: Incarnation(7) },
         target_process: ProcessNumber(1),
-        lossy: false,
+        accept_bad_blocks: false,
         size: 64 << 20,
     }
 }
@@ -567,7 +577,7 @@ fn attempt(number: u64, epoch: Epoch) -> proto::message::Attempt {
 fn a_new_resync_attempt_cancels_large_and_blocked_writes() {
     let mut bench = Bench::with_replica();
     let attempt = attempt(2, Epoch(1));
-    assert_eq!(behind_a_large_write(&mut bench, Request::AttemptBegin { attempt }), []);
+    assert_eq!(behind_a_large_write(&mut bench, Request::ResyncBegin { attempt }), []);
     assert_eq!(bench.read(0, 1).0, [(1, BlockState::Absent)]);
     bench.store.check();
 }
@@ -576,13 +586,13 @@ fn a_new_resync_attempt_cancels_large_and_blocked_writes() {
 #[test]
 fn a_blocked_fetch_is_refused_by_the_next_sessions_attempt_of_the_same_number() {
     let mut bench = Bench::with_replica();
-    bench.request(1, scope(), Request::AttemptBegin { attempt: attempt(1, Epoch(1)) });
+    bench.request(1, scope(), Request::ResyncBegin { attempt: attempt(1, Epoch(1)) });
     let payload = Payload::copy_of(&[9; 16 * 4096]);
     let record = write_record(1, 0, &payload);
     let block = Payload::copy_of(&[8; 4096]);
     let run =
         |count, state| Run { count, state, version: Version::new(Epoch(1), 1), generation: Generation(1) };
-    let pull = Pull {
+    let pull = FetchedExtent {
         token: 9,
         attempt: 1,
         epoch: Epoch(1),
@@ -590,11 +600,11 @@ fn a_blocked_fetch_is_refused_by_the_next_sessions_attempt_of_the_same_number() 
         branch: BRANCH,
         chunk: ChunkIndex(0),
         extent: 0,
-        after: Generation(0),
+        previous_view: Generation(0),
         generation: Generation(1),
         version: Version::new(Epoch(1), 1),
         runs: vec![run(1, BlockState::Data), run(15, BlockState::Absent)],
-        sums: Record::sums_of(&block)[..1].to_vec(),
+        checksums: Record::checksums_of(&block)[..1].to_vec(),
         payload: block,
     };
     let request = |scope, request| Event::Request {
@@ -604,20 +614,21 @@ fn a_blocked_fetch_is_refused_by_the_next_sessions_attempt_of_the_same_number() 
     let next = Scope { epoch: Epoch(2), ..scope() };
     // The large write is still in flight when the fetch arrives and when the next session begins.
     for event in [
-        request(scope(), Request::Write { record, payload, fresh: true }),
-        Event::Pull(pull.clone()),
-        request(next, Request::AttemptBegin { attempt: attempt(1, Epoch(2)) }),
-        Event::Pull(Pull { token: 10, ..pull }),
+        request(scope(), Request::Write { record, payload, has_credit: true }),
+        Event::ResyncFetch(pull.clone()),
+        request(next, Request::ResyncBegin { attempt: attempt(1, Epoch(2)) }),
+        Event::ResyncFetch(FetchedExtent { token: 10, ..pull }),
     ] {
         bench.store.handle(bench.now, event);
         bench.collect_effects();
     }
-    bench.event(Event::TurnEnd);
+    bench.event(Event::IterationEnd);
     bench.pass(Span::secs(3));
-    let pulled =
-        |e: &Effect| if let Effect::Pulled { token, result } = e { Some((*token, *result)) } else { None };
+    let pulled = |e: &Effect| {
+        if let Effect::FetchApplied { token, result } = e { Some((*token, *result)) } else { None }
+    };
     let pulled: Vec<_> = bench.seen.iter().filter_map(pulled).collect();
-    assert_eq!(pulled, [(9, Err(Refusal::OldAttempt)), (10, Err(Refusal::OldAttempt))]);
+    assert_eq!(pulled, [(9, Err(Refusal::ResyncAborted)), (10, Err(Refusal::ResyncAborted))]);
     bench.store.check();
 }
 
@@ -640,6 +651,9 @@ fn an_older_format_version_is_refused() {
             crc32c::crc32c_append(crc32c::crc32c_append(crc32c::crc32c(&page[..8]), &[0; 4]), &page[12..]);
         page[8..12].copy_from_slice(&crc.to_le_bytes());
         medium.put(0, &Payload::copy_of(&page));
-        assert_eq!(Bench::open(medium, params(1, 11)).failure(), Some(&Failure::Version(u16::from(old))));
+        assert_eq!(
+            Bench::open(medium, params(1, 11)).failure(),
+            Some(&Failure::UnsupportedVersion(u16::from(old)))
+        );
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::bench::{BRANCH, Bench, CHUNK, INCARNATION, g, list, page, record, set};
 use proto::message::{BadBlock, BlockState, Reply, Request, View};
-use proto::{BlockRange, Epoch, KeepList, Payload, RecordKind, Refusal, Span, Version};
+use proto::{BlockRange, Epoch, Payload, RecordKind, Refusal, RetentionList, Span, Version};
 use store::{Effect, Event};
 
 const SCRUB_PERIOD: Span = Span::secs(60);
@@ -15,18 +15,18 @@ fn written() -> Bench {
     bench.write(1, 2, 8, &values[8..]);
     bench.make_durable(2);
     bench.advance(Span::secs(40));
-    assert!(bench.store.is_at_rest() && bench.store.home_offset(BRANCH, CHUNK, 0).is_some());
+    assert!(bench.store.is_idle() && bench.store.data_offset(BRANCH, CHUNK, 0).is_some());
     bench.effects();
     bench
 }
 fn data_offset(bench: &Bench, block: u32) -> u64 {
-    bench.store.home_offset(BRANCH, CHUNK, block).unwrap()
+    bench.store.data_offset(BRANCH, CHUNK, block).unwrap()
 }
 /// Returns the bad blocks reported to sessions since the last call.
 fn reported(bench: &mut Bench) -> Vec<BadBlock> {
     let of = |e: Effect| match e {
         Effect::Broadcast { frame } if frame.branch == BRANCH => match frame.reply {
-            Reply::Bad { chunk, incarnation, blocks } => {
+            Reply::BadBlocks { chunk, incarnation, blocks } => {
                 assert_eq!((chunk, incarnation), (CHUNK, INCARNATION));
                 blocks
             }
@@ -44,10 +44,11 @@ fn scrub(bench: &mut Bench) {
 fn repair(bench: &mut Bench, bad: &BadBlock, value: u64) -> Vec<Reply> {
     let payload = Payload::copy_of(&page(value));
     let record = record(RecordKind::Write, bad.generation.0, 77, BlockRange::new(bad.block, 1), &payload);
-    bench.request(Request::Repair { record, payload, failed: bad.version })
+    bench.request(Request::Repair { record, payload, expected_version: bad.version })
 }
 fn states(bench: &mut Bench, view: View) -> Vec<(u32, BlockState)> {
-    let read = Request::Read { view, range: BlockRange::new(0, 16), media: false, source_process: None };
+    let read =
+        Request::Read { view, range: BlockRange::new(0, 16), bypass_cache: false, source_process: None };
     let Reply::ReadDone { runs, .. } = bench.request(read).remove(0) else { panic!("the read was refused") };
     runs.iter().map(|r| (r.count, r.state)).collect()
 }
@@ -62,7 +63,7 @@ fn the_scrub_finds_exactly_the_flipped_lost_and_misdirected_blocks() {
     // Inject a flipped bit, a lost write, and a misdirected write that damages two blocks.
     let (corrupt, lost, hit, missed) =
         (data_offset(&bench, 2), data_offset(&bench, 4), data_offset(&bench, 7), data_offset(&bench, 9));
-    bench.medium.rot(corrupt, 9);
+    bench.medium.flip_bit(corrupt, 9);
     bench.medium.put(lost, &Payload::copy_of(&page(555)));
     bench.medium.put(hit, &Payload::copy_of(&page(10)));
     bench.medium.put(missed, &Payload::copy_of(&page(0)));
@@ -71,7 +72,7 @@ fn the_scrub_finds_exactly_the_flipped_lost_and_misdirected_blocks() {
     let bad = |block| BadBlock { block, view: View::Head, generation: g(1), version: v };
     let found = reported(&mut bench);
     assert_eq!(found[..4], [2, 4, 7, 9].map(bad));
-    assert_eq!((bench.store.usage().bad_blocks, bench.store.usage().found_bad), (4, 4));
+    assert_eq!((bench.store.usage().bad_blocks, bench.store.usage().bad_blocks_found), (4, 4));
     bench.store.check();
 }
 
@@ -79,23 +80,27 @@ fn the_scrub_finds_exactly_the_flipped_lost_and_misdirected_blocks() {
 fn a_bad_block_is_repaired_once_with_its_original_data_and_version() {
     let mut bench = written();
     let at = data_offset(&bench, 5);
-    bench.medium.rot(at, 9);
+    bench.medium.flip_bit(at, 9);
     assert_eq!(states(&mut bench, View::Head), [(5, GOOD[0].1), (1, BlockState::Bad), (10, GOOD[0].1)]);
     let bad = reported(&mut bench)[0];
     assert_eq!(
         repair(&mut bench, &bad, 66),
-        [refused(Refusal::Changed)],
+        [refused(Refusal::BlockChanged)],
         "the data does not match the stored checksum"
     );
     assert_eq!(repair(&mut bench, &bad, 6), [Reply::Done]);
-    assert_eq!(repair(&mut bench, &bad, 6), [refused(Refusal::Changed)], "the block is already repaired");
+    assert_eq!(
+        repair(&mut bench, &bad, 6),
+        [refused(Refusal::BlockChanged)],
+        "the block is already repaired"
+    );
     assert_eq!(states(&mut bench, View::Head), GOOD);
     let version = bench.store.block(BRANCH, CHUNK, 5, View::Head).unwrap().1;
     assert_eq!(version, Version::new(Epoch(1), 2), "a repair keeps the version");
     bench.advance(Span::secs(60));
     scrub(&mut bench);
     let u = bench.store.usage();
-    assert_eq!((u.bad_blocks, u.found_bad, u.mended), (0, 1, 1));
+    assert_eq!((u.bad_blocks, u.bad_blocks_found, u.blocks_repaired), (0, 1, 1));
     assert_eq!(data_offset(&bench, 5), at, "a repair keeps the location");
 }
 fn refused(refusal: Refusal) -> Reply {
@@ -106,19 +111,19 @@ fn refused(refusal: Refusal) -> Reply {
 fn a_repair_is_refused_after_a_write_to_its_extent() {
     let mut bench = written();
     let at = data_offset(&bench, 5);
-    bench.medium.rot(at, 9);
+    bench.medium.flip_bit(at, 9);
     states(&mut bench, View::Head);
     let bad = reported(&mut bench)[0];
     bench.write(1, 3, 5, &[1000]);
-    assert_eq!(repair(&mut bench, &bad, 6), [refused(Refusal::Changed)]);
+    assert_eq!(repair(&mut bench, &bad, 6), [refused(Refusal::BlockChanged)]);
     assert_eq!(bench.store.usage().bad_blocks, 0, "overwritten");
     // After a write to a neighbor, the block is reported again with the extent's new version.
     let at = data_offset(&bench, 6);
-    bench.medium.rot(at, 9);
+    bench.medium.flip_bit(at, 9);
     states(&mut bench, View::Head);
     let bad = reported(&mut bench)[0];
     bench.write(1, 4, 7, &[1001]);
-    assert_eq!(repair(&mut bench, &bad, 7), [refused(Refusal::Changed)]);
+    assert_eq!(repair(&mut bench, &bad, 7), [refused(Refusal::BlockChanged)]);
     bench.advance(Span::millis(60));
     let again = reported(&mut bench)[0];
     assert_eq!(again, BadBlock { version: Version::new(Epoch(1), 4), ..bad });
@@ -130,9 +135,9 @@ fn a_repair_is_refused_after_a_write_to_its_extent() {
 #[test]
 fn bad_blocks_are_not_reported_under_the_head_of_an_unnamed_branch() {
     let mut bench = written();
-    bench.apply_list(KeepList { named: false, ..list(1, 2, 2, &[1]) });
+    bench.apply_list(RetentionList { has_volume: false, ..list(1, 2, 2, &[1]) });
     let at = data_offset(&bench, 5);
-    bench.medium.rot(at, 9);
+    bench.medium.flip_bit(at, 9);
     states(&mut bench, View::At(g(1)));
     assert_eq!(reported(&mut bench)[0].view, View::At(g(1)), "only the snapshot is the same on all replicas");
 }
@@ -145,11 +150,11 @@ fn a_sealed_block_is_repaired_under_a_view_that_references_it() {
     bench.make_durable(3);
     bench.advance(Span::secs(40));
     let sealed =
-        |bench: &Bench, block| bench.store.home_offset_in(BRANCH, CHUNK, block, View::At(g(1))).unwrap();
+        |bench: &Bench, block| bench.store.data_offset_in(BRANCH, CHUNK, block, View::At(g(1))).unwrap();
     // The head reads block 3 from the snapshot's generation, but has its own block 1.
     for block in [1, 3] {
         let at = sealed(&bench, block);
-        bench.medium.rot(at, 9);
+        bench.medium.flip_bit(at, 9);
     }
     scrub(&mut bench);
     let mut found = reported(&mut bench);
@@ -173,11 +178,11 @@ fn a_sealed_block_is_repaired_under_a_view_that_references_it() {
 fn reports_repeat_with_backoff_and_request_a_session_until_one_fences() {
     let mut bench = written();
     let at = data_offset(&bench, 5);
-    bench.medium.rot(at, 9);
+    bench.medium.flip_bit(at, 9);
     states(&mut bench, View::Head);
     assert_eq!(reported(&mut bench).len(), 1);
     let wanted = |bench: &Bench| {
-        bench.store.damage().iter().map(|d| (d.branch, d.blocks, d.wanted)).collect::<Vec<_>>()
+        bench.store.damage().iter().map(|d| (d.branch, d.blocks, d.needs_session)).collect::<Vec<_>>()
     };
     assert_eq!(wanted(&bench), [(BRANCH, 1, true)]);
     bench.request(Request::Fence { number: 1, holder: proto::NodeId(2), size: 64 << 20 });
@@ -203,10 +208,10 @@ fn the_scrub_resumes_at_its_position_after_a_restart() {
     bench.advance(Span::secs(30));
     bench.event(Event::Close);
     bench.advance(Span::secs(1));
-    let half = bench.store.usage().scrubbed;
+    let half = bench.store.usage().scrub_position;
     assert!(half > extents / 3 && half < extents, "{half} of {extents}");
     bench.restart(false);
-    assert_eq!(bench.store.usage().scrubbed, half);
+    assert_eq!(bench.store.usage().scrub_position, half);
 }
 
 /// The target receives the other blocks and the checksum of the missing one. The chunk regains its
@@ -217,7 +222,7 @@ fn a_resync_continues_past_a_block_that_is_corrupt_on_the_source() {
     for own in [false, true] {
         let mut source = written();
         let at = data_offset(&source, 5);
-        source.medium.rot(at, 9);
+        source.medium.flip_bit(at, 9);
         let mut bench = Bench::new(false);
         if own {
             // The target is a stale replica that still has an intact copy of the block.
@@ -254,10 +259,10 @@ fn an_unreferenced_bad_block_does_not_prevent_a_merge() {
     bench.make_durable(3);
     bench.advance(Span::secs(40));
     assert_eq!(bench.store.extents(BRANCH, CHUNK).len(), 3);
-    bench.medium.rot(corrupt, 9);
+    bench.medium.flip_bit(corrupt, 9);
     bench.apply_list(list(3, 3, 3, &[]));
     bench.advance(Span::secs(40));
     assert_eq!(bench.store.extents(BRANCH, CHUNK), [(0, g(3))]);
-    let sums = [1, 31, 3, 4].map(|v| Some(proto::record::Sum::of(&page(v))));
+    let sums = [1, 31, 3, 4].map(|v| Some(proto::record::Checksum::of(&page(v))));
     assert_eq!(bench.content(View::Head, false)[..4], sums);
 }

@@ -2,12 +2,12 @@
 //! session and resync it from another fixture.
 
 use proto::message::*;
-use proto::record::Sum;
+use proto::record::Checksum;
 use proto::*;
-use store::event::Pull;
+use store::event::FetchedExtent;
 use store::medium::Medium;
 use store::view::BlockView;
-use store::{Effect, Event, FormatParams, OpenParams, Source, Store};
+use store::{Effect, Event, FormatParams, MountParams, Source, Store};
 
 pub const BRANCH: BranchId = BranchId(5);
 pub const CHUNK: ChunkIndex = ChunkIndex(0);
@@ -131,7 +131,7 @@ impl Bench {
             self.medium.kill(&mut rng);
         }
         self.mounts += 1;
-        self.store = Store::new(OpenParams {
+        self.store = Store::new(MountParams {
             now: self.now,
             ..open_params(self.medium.size(), self.boot, self.mounts)
         });
@@ -162,7 +162,7 @@ impl Bench {
         self.token += 1;
         let token = self.token;
         self.event(Event::Request { source: SESSION, frame: RequestFrame { token, scope, request } });
-        self.event(Event::TurnEnd);
+        self.event(Event::IterationEnd);
         self.advance(Span::micros(1));
         self.replies()
     }
@@ -196,56 +196,56 @@ impl Bench {
         payload: Payload,
     ) -> Vec<Reply> {
         let record = record(kind, generation, seq, range, &payload);
-        self.request(Request::Write { record, payload, fresh: true })
+        self.request(Request::Write { record, payload, has_credit: true })
     }
     /// Flushes, and raises the durable watermark to `seq`.
     pub fn make_durable(&mut self, seq: u64) {
         self.request(Request::Flush);
         let v = Version::new(Epoch(1), seq);
-        let scope = Scope { marks: Marks { committed: v, durable: v }, ..self.scope() };
-        self.request_with(scope, Request::Marks);
+        let scope = Scope { watermarks: Watermarks { committed: v, durable: v }, ..self.scope() };
+        self.request_with(scope, Request::Watermarks);
         self.advance(Span::secs(3));
     }
     /// Returns the checksums of all blocks in a view. Zero blocks are `None`, like absent ones, unless
     /// `parent` is set.
-    pub fn content(&self, view: View, parent: bool) -> Vec<Option<Sum>> {
+    pub fn content(&self, view: View, parent: bool) -> Vec<Option<Checksum>> {
         let block = |b| match self.store.block(BRANCH, CHUNK, b, view).unwrap().0 {
             BlockView::Data(sum) => Some(sum),
-            BlockView::Zero if parent => Some(Sum(0)),
+            BlockView::Zero if parent => Some(Checksum(0)),
             BlockView::Zero | BlockView::Absent => None,
         };
         (0..BLOCKS).map(block).collect()
     }
     /// Returns the content of the view at generation `n`.
-    pub fn at(&self, n: u32, parent: bool) -> Vec<Option<Sum>> {
+    pub fn at(&self, n: u32, parent: bool) -> Vec<Option<Checksum>> {
         self.content(View::At(g(n)), parent)
     }
     pub fn digest(&mut self, views: &Generations) -> Reply {
-        let request = Request::Digest { views: views.clone(), head: true, source_process: None };
+        let request = Request::Digest { views: views.clone(), include_head: true, source_process: None };
         self.request(request).remove(0)
     }
     /// Makes this replica the target of a resync attempt.
     pub fn begin_attempt(&mut self, number: u64, generation: u32, views: &Generations) {
-        let place = Place { node: NodeId(2), drive: DRIVE, incarnation: INCARNATION };
-        let attempt = Attempt {
+        let place = ReplicaLocation { node: NodeId(2), drive: DRIVE, incarnation: INCARNATION };
+        let attempt = ResyncAttempt {
             number,
             epoch: Epoch(1),
             chunk: CHUNK,
             configuration: ConfigNumber(0),
             generation: g(generation),
             views: views.clone(),
-            head: true,
+            include_head: true,
             source: place,
             source_process: ProcessNumber(1),
             target: place,
             target_process: ProcessNumber(1),
-            lossy: false,
+            accept_bad_blocks: false,
             size: 64 << 20,
         };
-        assert_eq!(self.request(Request::AttemptBegin { attempt }), [Reply::Done]);
+        assert_eq!(self.request(Request::ResyncBegin { attempt }), [Reply::Done]);
     }
     fn manifest(&mut self, view: View, after: Generation) -> Option<Vec<ManifestEntry>> {
-        let request = Request::Manifest { view, after, from: 0, source_process: None };
+        let request = Request::Manifest { view, after, first_extent: 0, source_process: None };
         match self.request(request).remove(0) {
             Reply::Manifest { entries, next: None } => Some(entries),
             Reply::Refused { refusal: Refusal::UnknownView, .. } => None,
@@ -271,14 +271,14 @@ impl Bench {
     pub fn fetch(&mut self, source: &mut Bench, attempt: u64, step: (View, u32, u32), extent: u32) -> bool {
         let (view, after, into) = step;
         let range = BlockRange::new(extent * 16, 16);
-        let read = Request::Read { view, range, media: false, source_process: Some(ProcessNumber(1)) };
-        let (runs, sums, payload) = match source.request(read).remove(0) {
-            Reply::ReadDone { runs, sums, payload } => (runs, sums, payload),
+        let read = Request::Read { view, range, bypass_cache: false, source_process: Some(ProcessNumber(1)) };
+        let (runs, checksums, payload) = match source.request(read).remove(0) {
+            Reply::ReadDone { runs, checksums, payload } => (runs, checksums, payload),
             Reply::Refused { refusal: Refusal::UnknownView, .. } => return false,
             other => panic!("{other:?}"),
         };
         self.token += 1;
-        let fetch = Pull {
+        let fetch = FetchedExtent {
             token: self.token,
             attempt,
             epoch: Epoch(1),
@@ -287,28 +287,30 @@ impl Bench {
             chunk: CHUNK,
             extent,
             generation: g(into),
-            after: g(after),
+            previous_view: g(after),
             version: runs.iter().map(|r| r.version).max().unwrap(),
             runs,
-            sums,
+            checksums,
             payload,
         };
         let token = self.token;
-        self.event(Event::Pull(fetch));
-        self.event(Event::TurnEnd);
+        self.event(Event::ResyncFetch(fetch));
+        self.event(Event::IterationEnd);
         self.advance(Span::micros(1));
-        let done =
-            self.seen.iter().any(|e| matches!(e, Effect::Pulled { token: t, result: Ok(_) } if *t == token));
+        let done = self
+            .seen
+            .iter()
+            .any(|e| matches!(e, Effect::FetchApplied { token: t, result: Ok(_) } if *t == token));
         assert!(done, "{:?}", self.seen);
         true
     }
     /// Returns the index for the next retention list.
     pub fn index(&mut self) -> u64 {
-        self.store.kept(BRANCH).unwrap().0.0 + 1
+        self.store.retention(BRANCH).unwrap().0.0 + 1
     }
-    pub fn apply_list(&mut self, list: KeepList) {
-        self.event(Event::Keep(list));
-        self.event(Event::TurnEnd);
+    pub fn apply_list(&mut self, list: RetentionList) {
+        self.event(Event::Retention(list));
+        self.event(Event::IterationEnd);
     }
 }
 
@@ -325,26 +327,26 @@ pub fn resync_steps(views: &Generations, generation: u32) -> Vec<(View, u32, u32
 }
 
 /// Builds a retention list for a named branch whose replica is in-sync.
-pub fn list(index: u64, open: u32, head: u32, kept: &[u32]) -> KeepList {
-    KeepList {
+pub fn list(index: u64, open: u32, head: u32, kept: &[u32]) -> RetentionList {
+    RetentionList {
         branch: BRANCH,
-        index: ListIndex(index),
-        placed: INCARNATION,
-        open: g(open),
+        index: CommitIndex(index),
+        last_incarnation: INCARNATION,
+        first_unsealed: g(open),
         head: g(head),
-        named: true,
-        kept: set(kept),
-        behind: Vec::new(),
+        has_volume: true,
+        retained: set(kept),
+        incomplete: Vec::new(),
     }
 }
 
-fn open_params(size: u64, boot: u8, opening: u64) -> OpenParams {
-    OpenParams {
+fn open_params(size: u64, boot: u8, opening: u64) -> MountParams {
+    MountParams {
         size,
-        boot: [boot; 16],
+        boot_id: [boot; 16],
         cluster: ClusterId(1),
         node: NodeId(2),
-        opening: OpenId(opening),
+        mount_id: MountId(opening),
         volatile_cache: true,
         now: Time(1),
     }
@@ -361,13 +363,13 @@ pub fn record(kind: RecordKind, generation: u32, seq: u64, range: BlockRange, pa
         generation: g(generation),
         incarnation: INCARNATION,
         key: KeyId(0),
-        sums: Record::sums_of(payload),
+        checksums: Record::checksums_of(payload),
     }
 }
 
 /// Returns the entry that [`Bench::content`] has for a block written with `value`.
-pub fn checksum(value: u64) -> Option<Sum> {
-    Some(Sum::of(&page(value)))
+pub fn checksum(value: u64) -> Option<Checksum> {
+    Some(Checksum::of(&page(value)))
 }
 
 /// Returns the logical extent and generation of each physical extent of the replica.

@@ -13,7 +13,7 @@ mod rules;
 use bench::{BLOCKS, Bench, EXTENTS, g, list, resync_steps};
 use proptest::prelude::*;
 use proto::message::{Reply, Request, Usage, View, ViewUsage};
-use proto::{Generations, KeepList, Span};
+use proto::{Generations, RetentionList, Span};
 
 #[derive(Clone, Debug)]
 enum Op {
@@ -55,7 +55,7 @@ impl History {
     fn new() -> History {
         History { generation: 1, seq: 0, kept: Vec::new(), index: 0 }
     }
-    fn list(&mut self) -> KeepList {
+    fn list(&mut self) -> RetentionList {
         self.index += 1;
         list(self.index, self.generation, self.generation, &self.kept)
     }
@@ -130,7 +130,7 @@ fn resync(
 }
 
 /// Returns the content of each retained view and of the head.
-fn all_views(bench: &Bench, history: &History, parent: bool) -> Vec<Vec<Option<proto::record::Sum>>> {
+fn all_views(bench: &Bench, history: &History, parent: bool) -> Vec<Vec<Option<proto::record::Checksum>>> {
     let views = history.kept.iter().map(|n| View::At(g(*n))).chain([View::Head]);
     views.map(|v| bench.content(v, parent)).collect()
 }
@@ -153,11 +153,11 @@ fn expected_usage(bench: &Bench, kept: &[u32]) -> Usage {
         .collect();
     let mut usage = Usage { total: all.len() as u64, ..Usage::default() };
     let by = |x: &(u32, proto::Generation)| seen.iter().filter(|item| item.contains(x)).count();
-    usage.unseen = all.iter().filter(|x| by(x) == 0).count() as u64;
+    usage.unreferenced = all.iter().filter(|x| by(x) == 0).count() as u64;
     for (view, seen) in views.iter().zip(&seen) {
         let generation = if let View::At(g) = view { *g } else { proto::Generation(0) };
         let exclusive = seen.iter().filter(|x| by(x) == 1).count() as u64;
-        let of = ViewUsage { generation, seen: seen.len() as u64, exclusive };
+        let of = ViewUsage { generation, referenced: seen.len() as u64, exclusive };
         if *view == View::Head { usage.head = of } else { usage.views.push(of) }
     }
     usage
@@ -166,11 +166,11 @@ fn expected_usage(bench: &Bench, kept: &[u32]) -> Usage {
 /// Asks the store for the usage of these views, regardless of its own list, in steps of `slice` extents.
 fn counted_usage(bench: &Bench, kept: &[u32], slice: usize) -> Usage {
     let kept: Generations = kept.iter().map(|n| g(*n)).collect();
-    let mut tally = store::Tally::new(&kept, true);
+    let mut tally = store::UsageCounter::new(&kept, true);
     let mut from = Some(0);
     while let Some(extent) = from {
         let replica = (bench::BRANCH, bench::CHUNK, bench::INCARNATION);
-        from = bench.store.tally(replica, extent, &mut slice.clone(), &mut tally).unwrap();
+        from = bench.store.count_usage(replica, extent, &mut slice.clone(), &mut tally).unwrap();
         assert!(from.is_none_or(|next| next > extent), "the count makes no progress");
     }
     tally.usage()
@@ -225,7 +225,7 @@ proptest! {
         let views: Generations = history.kept.iter().map(|n| g(*n)).collect();
         prop_assert_eq!(source.digest(&views), target.digest(&views));
         prop_assert!(resync(&mut source, &mut target, &mut history, (4, 0), &mut Vec::new()));
-        target.request(Request::AttemptEnd { number: 4 });
+        target.request(Request::ResyncEnd { number: 4 });
 
         if drop_last {
             history.kept.pop();
@@ -237,13 +237,13 @@ proptest! {
             prop_assert_eq!(counted_usage(replica, &history.kept, 1), expected_usage(replica, &history.kept));
             replica.apply_list(history.list());
             replica.advance(Span::secs(40));
-            prop_assert!(replica.store.is_at_rest());
+            prop_assert!(replica.store.is_idle());
             prop_assert_eq!(all_views(replica, &history, parent), before.clone());
             let Reply::Usage(usage) = replica.request(Request::Usage).remove(0) else { panic!() };
             let sealed = replica.store.extents(bench::BRANCH, bench::CHUNK);
-            prop_assert_eq!(usage.unseen, 0, "{:?} of {:?}", usage, sealed);
-            prop_assert_eq!(&counted_usage(replica, &history.kept, 2), &Usage { index: proto::ListIndex(0), ..usage.clone() });
-            prop_assert_eq!(Usage { index: proto::ListIndex(0), ..usage }, expected_usage(replica, &history.kept));
+            prop_assert_eq!(usage.unreferenced, 0, "{:?} of {:?}", usage, sealed);
+            prop_assert_eq!(&counted_usage(replica, &history.kept, 2), &Usage { index: proto::CommitIndex(0), ..usage.clone() });
+            prop_assert_eq!(Usage { index: proto::CommitIndex(0), ..usage }, expected_usage(replica, &history.kept));
             replica.restart(power);
             prop_assert_eq!(all_views(replica, &history, parent), before);
             replica.advance(Span::secs(40));

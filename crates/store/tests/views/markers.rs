@@ -2,22 +2,22 @@
 
 use crate::bench::{BRANCH, Bench, CHUNK, EXTENTS, checksum, extents, g, list, set};
 use proto::message::*;
-use proto::record::Sum;
+use proto::record::Checksum;
 use proto::*;
 
 fn markers(bench: &Bench) -> Vec<(u32, Generation)> {
     bench.store.zero_extents(BRANCH, CHUNK)
 }
 fn probe(bench: &mut Bench, generation: u32, first: u32, count: u32) -> bool {
-    let probe = Probe { generation: g(generation), range: BlockRange::new(first, count), zero: true };
-    let replies = bench.request(Request::Credit { want: 0, probe: Some(probe) });
+    let probe = SpaceProbe { generation: g(generation), range: BlockRange::new(first, count), zero: true };
+    let replies = bench.request(Request::Credit { wanted: 0, probe: Some(probe) });
     let [Reply::Credit { granted: 0, allocated }] = replies[..] else { panic!("{replies:?}") };
     allocated
 }
 fn reported(bench: &mut Bench) -> Vec<(u32, Generation, Version)> {
     let scope = bench.scope();
     let replies = bench.request_with(scope, Request::Fence { number: 1, holder: NodeId(2), size: 64 << 20 });
-    let [Reply::Report(report)] = &replies[..] else { panic!("{replies:?}") };
+    let [Reply::FenceReport(report)] = &replies[..] else { panic!("{replies:?}") };
     let expand = |r: &proto::message::ReportedRun| {
         let (generation, version) = (r.generation, r.version);
         (r.first..r.first + r.count).map(move |e| (e, generation, version))
@@ -27,8 +27,8 @@ fn reported(bench: &mut Bench) -> Vec<(u32, Generation, Version)> {
 /// Requests a credit for a write to `extent` in generation 2. Returns whether it was granted, and whether the
 /// request had to wait.
 fn may_write(bench: &mut Bench, extent: u32) -> (bool, bool) {
-    let probe = Probe { generation: g(2), range: BlockRange::new(extent * 16, 1), zero: false };
-    let mut replies = bench.request(Request::Credit { want: 1, probe: Some(probe) });
+    let probe = SpaceProbe { generation: g(2), range: BlockRange::new(extent * 16, 1), zero: false };
+    let mut replies = bench.request(Request::Credit { wanted: 1, probe: Some(probe) });
     let waits = replies.is_empty();
     if waits {
         bench.advance(Span::millis(499));
@@ -41,9 +41,10 @@ fn may_write(bench: &mut Bench, extent: u32) -> (bool, bool) {
 fn fill(bench: &mut Bench, generation: u32) {
     for seq in 1001.. {
         let extent = u32::try_from(seq).unwrap() - 936;
-        let probe = Probe { generation: g(generation), range: BlockRange::new(extent * 16, 1), zero: false };
+        let probe =
+            SpaceProbe { generation: g(generation), range: BlockRange::new(extent * 16, 1), zero: false };
         if let [Reply::Credit { granted: 0, .. }] =
-            bench.request(Request::Credit { want: 1, probe: Some(probe) })[..]
+            bench.request(Request::Credit { wanted: 1, probe: Some(probe) })[..]
         {
             break;
         }
@@ -62,7 +63,7 @@ fn a_discard_over_a_snapshot_needs_no_extent_and_survives_crashes() {
         assert_eq!((extents(&bench), markers(&bench)), (vec![(0, g(1))], vec![(0, g(2))]), "{crash:?}");
         assert_eq!(
             (bench.content(View::Head, true)[3], bench.at(1, true)[3]),
-            (Some(Sum(0)), checksum(1)),
+            (Some(Checksum(0)), checksum(1)),
             "{crash:?}"
         );
         bench.request(Request::Flush);
@@ -73,7 +74,7 @@ fn a_discard_over_a_snapshot_needs_no_extent_and_survives_crashes() {
     let runs: Vec<_> = runs.iter().map(|r| (r.state, r.count)).collect();
     assert_eq!(runs, [(BlockState::Zero, 16), (BlockState::Absent, 1)]);
     let [Reply::Usage(usage)] = &bench.request(Request::Usage)[..] else { panic!() };
-    assert_eq!((usage.total, usage.head.seen, usage.views[0].exclusive), (1, 0, 1));
+    assert_eq!((usage.total, usage.head.referenced, usage.views[0].exclusive), (1, 0, 1));
     assert_eq!(
         reported(&mut bench),
         [(0, g(2), Version::new(Epoch(1), 2)), (0, g(1), Version::new(Epoch(1), 1))]
@@ -103,7 +104,7 @@ fn a_discard_in_a_clone_keeps_its_zeroes_and_frees_its_extents() {
     let view = bench.content(View::Head, true);
     assert_eq!(
         (view[4], view[5], view[6], view[47]),
-        (Some(Sum(0)), checksum(7), Some(Sum(0)), Some(Sum(0)))
+        (Some(Checksum(0)), checksum(7), Some(Checksum(0)), Some(Checksum(0)))
     );
     // After this discard the physical extent adds nothing to the marker.
     bench.zero(1, 5, 5, 1);
@@ -233,9 +234,9 @@ fn a_full_drive_accepts_overwrites_after_its_snapshot_is_deleted() {
 /// Returns a store that is full only because overwrites have borrowed from its headroom.
 fn full_by_borrowing() -> Bench {
     let mut bench = Bench::new(false);
-    bench.event(store::Event::Full { percent: 90 });
+    bench.event(store::Event::FullThreshold { percent: 90 });
     fill(&mut bench, 1);
-    bench.event(store::Event::Full { percent: 95 });
+    bench.event(store::Event::FullThreshold { percent: 95 });
     bench.apply_list(list(1, 2, 2, &[]));
     let borrowed = bench.store.usage().free_extents as usize - 2;
     for (seq, (extent, _)) in (2000..).zip(&extents(&bench)[..borrowed]) {
@@ -254,9 +255,9 @@ fn a_write_to_new_space_waits_for_borrowed_extents() {
 fn a_drive_that_is_still_freeing_extents_reports_space_pending() {
     let mut bench = full_by_borrowing();
     (bench.stalls, bench.checks) = (true, false);
-    let probe = Some(Probe { generation: g(2), range: BlockRange::new(0, 1), zero: false });
+    let probe = Some(SpaceProbe { generation: g(2), range: BlockRange::new(0, 1), zero: false });
     for _ in 0..3 {
-        assert!(bench.request(Request::Credit { want: 1, probe }).is_empty());
+        assert!(bench.request(Request::Credit { wanted: 1, probe }).is_empty());
         bench.advance(Span::millis(500));
         assert!(matches!(bench.replies()[..], [Reply::Refused { refusal: Refusal::SpacePending, .. }]));
     }
@@ -264,7 +265,7 @@ fn a_drive_that_is_still_freeing_extents_reports_space_pending() {
     bench.settle();
     assert!(may_write(&mut bench, 0).0);
     bench.advance(Span::secs(5));
-    bench.event(store::Event::Full { percent: 90 });
+    bench.event(store::Event::FullThreshold { percent: 90 });
     assert_eq!(
         may_write(&mut bench, 0),
         (false, false),
@@ -289,10 +290,10 @@ fn discards_use_extents_when_marker_slots_run_out() {
     let (markers, extents) = (markers(&bench).len(), extents(&bench).len());
     assert!(markers > 10 && extents > 100 && markers + extents == 199, "{markers} {extents}");
     bench.restart(true);
-    assert!((1..200).all(|generation| bench.at(generation, true)[0] == Some(Sum(0))));
+    assert!((1..200).all(|generation| bench.at(generation, true)[0] == Some(Checksum(0))));
     // Retention windows still get a slot.
     bench.apply_list(list(200, 3100, 3100, &[1, 199, 3000]));
-    assert_eq!(bench.store.kept(BRANCH).unwrap().0, ListIndex(200));
+    assert_eq!(bench.store.retention(BRANCH).unwrap().0, CommitIndex(200));
 }
 
 /// The durable watermark cannot advance past a write that is waiting for space, so freeing must not wait for

@@ -2,7 +2,7 @@
 
 use crate::bench::{BLOCKS, BRANCH, Bench, CHUNK, EXTENTS, SESSION, extents, g, list, page, record};
 use proto::message::{Reply, Request, RequestFrame, View};
-use proto::record::Sum;
+use proto::record::Checksum;
 use proto::{BlockRange, Payload, RecordKind, Span};
 use rand::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -18,9 +18,9 @@ struct Model {
     kept: BTreeSet<u32>,
     head: u32,
     /// The content of the head.
-    now: Vec<Option<Sum>>,
+    now: Vec<Option<Checksum>>,
     /// The content of each retained view.
-    contents: BTreeMap<u32, Vec<Option<Sum>>>,
+    contents: BTreeMap<u32, Vec<Option<Checksum>>>,
     seq: u64,
 }
 
@@ -34,7 +34,7 @@ impl Model {
         let at = self.written.entry(self.head).or_default();
         for (block, value) in (first..).zip(values) {
             at.0.insert(block);
-            self.now[block as usize] = Some(Sum::of(&page(*value)));
+            self.now[block as usize] = Some(Checksum::of(&page(*value)));
         }
     }
     /// Discards an extent unless this generation has written to it. The model does not cover zeroes inside a
@@ -99,7 +99,7 @@ impl Model {
     fn check(&self, bench: &mut Bench) {
         bench.make_durable(self.seq);
         bench.advance(Span::secs(40));
-        assert!(bench.store.is_at_rest(), "{:?}", bench.store.usage());
+        assert!(bench.store.is_idle(), "{:?}", bench.store.usage());
         bench.store.check();
         assert_eq!(bench.content(View::Head, false), self.now);
         for (view, image) in &self.contents {
@@ -114,7 +114,7 @@ impl Model {
             self.head
         );
         let [Reply::Usage(usage)] = &bench.request(Request::Usage)[..] else { panic!() };
-        assert_eq!((usage.total, usage.unseen), (self.extents() as u64, 0));
+        assert_eq!((usage.total, usage.unreferenced), (self.extents() as u64, 0));
     }
 }
 
@@ -183,12 +183,12 @@ fn a_merge_waits_for_a_pending_discard() {
     bench.write(2, 2, 5, &[21]);
     let range = BlockRange::new(0, 6);
     let record = record(RecordKind::Zero, 2, 3, range, &Payload::empty());
-    let request = Request::Write { record, payload: Payload::empty(), fresh: true };
+    let request = Request::Write { record, payload: Payload::empty(), has_credit: true };
     let frame = RequestFrame { token: 1000, scope: bench.scope(), request };
     bench.store.handle(bench.now, Event::Request { source: SESSION, frame });
     // Deleting the older view makes a merge possible. Reads complete from here on, but writes do not.
-    bench.store.handle(bench.now, Event::Keep(list(2, 3, 3, &[2])));
-    bench.store.handle(bench.now, Event::TurnEnd);
+    bench.store.handle(bench.now, Event::Retention(list(2, 3, 3, &[2])));
+    bench.store.handle(bench.now, Event::IterationEnd);
     let end = bench.now + Span::secs(5);
     while bench.now < end {
         while let Some(e) = bench.store.poll() {
@@ -220,11 +220,11 @@ fn an_unsealed_generation_is_not_merged() {
     bench.write(2, 3, 5, &[21]);
     bench.advance(Span::secs(5));
     assert!(bench.write(1, 2, 2, &[31]).is_empty());
-    assert_eq!(bench.content(View::Head, false)[2], Some(Sum::of(&page(31))));
+    assert_eq!(bench.content(View::Head, false)[2], Some(Checksum::of(&page(31))));
     bench.apply_list(list(2, 2, 2, &[]));
     bench.advance(Span::secs(40));
     assert_eq!(extents(&bench), [(0, g(2))], "merged once the generation is sealed");
-    assert_eq!(bench.content(View::Head, false)[2], Some(Sum::of(&page(31))));
+    assert_eq!(bench.content(View::Head, false)[2], Some(Checksum::of(&page(31))));
 }
 
 #[test]

@@ -5,8 +5,8 @@ use crate::bench::{BRANCH, Bench, CHUNK, INCARNATION, g};
 use crate::{History, Op, op, resync};
 use proptest::prelude::*;
 use proto::message::View;
-use proto::record::Sum;
-use proto::{Incarnation, KeepList, ListIndex, Span};
+use proto::record::Checksum;
+use proto::{CommitIndex, Incarnation, RetentionList, Span};
 use std::collections::{BTreeMap, BTreeSet};
 use store::{Effect, Event};
 
@@ -59,9 +59,9 @@ struct World {
     kept: BTreeSet<u32>,
     in_sync: bool,
     index: u64,
-    outstanding: Vec<KeepList>,
+    outstanding: Vec<RetentionList>,
     /// The content of each sealed view when its seal was confirmed.
-    contents: BTreeMap<u32, Vec<Option<Sum>>>,
+    contents: BTreeMap<u32, Vec<Option<Checksum>>>,
     /// The views that the target really holds.
     held: BTreeSet<u32>,
     /// The views that the target should serve, by the index of the last list that it applied.
@@ -94,15 +94,15 @@ impl World {
     }
     fn issue_list(&mut self) {
         self.index += 1;
-        self.outstanding.push(KeepList {
+        self.outstanding.push(RetentionList {
             branch: BRANCH,
-            index: ListIndex(self.index),
-            placed: INCARNATION,
-            open: g(self.open),
+            index: CommitIndex(self.index),
+            last_incarnation: INCARNATION,
+            first_unsealed: g(self.open),
             head: g(self.head),
-            named: true,
-            kept: self.kept.iter().map(|n| g(*n)).collect(),
-            behind: if self.in_sync { vec![] } else { vec![(CHUNK, INCARNATION)] },
+            has_volume: true,
+            retained: self.kept.iter().map(|n| g(*n)).collect(),
+            incomplete: if self.in_sync { vec![] } else { vec![(CHUNK, INCARNATION)] },
         });
     }
     fn step(&mut self, step: &Step) {
@@ -168,18 +168,18 @@ impl World {
         self.history.kept = self.kept.iter().copied().filter(|n| *n < self.open).collect();
         let (source, target) = (&mut self.source, &mut self.target);
         assert!(resync(source, target, &mut self.history, (self.attempt, usize::MAX), &mut Vec::new()));
-        target.request(proto::message::Request::AttemptEnd { number: self.attempt });
+        target.request(proto::message::Request::ResyncEnd { number: self.attempt });
         target.request(proto::message::Request::Flush);
         self.in_sync = true;
         self.held.extend(self.history.kept.iter().copied());
         self.issue_list();
     }
-    fn deliver(&mut self, list: KeepList) {
+    fn deliver(&mut self, list: RetentionList) {
         if list.index.0 > self.applied {
             let mut expected = self.expected[&self.applied].clone();
-            expected.retain(|n| list.kept.contains(g(*n)));
-            if list.behind.is_empty() {
-                expected.extend(list.kept.below(list.open).iter().map(|g| g.0));
+            expected.retain(|n| list.retained.contains(g(*n)));
+            if list.incomplete.is_empty() {
+                expected.extend(list.retained.below(list.first_unsealed).iter().map(|g| g.0));
             }
             self.applied = list.index.0;
             self.expected.insert(self.applied, expected);
@@ -190,7 +190,7 @@ impl World {
         self.note_confirmed();
         self.target.restart(power);
         // A confirmed list was flushed, so it must survive.
-        let (index, _, _) = self.target.store.kept(BRANCH).unwrap();
+        let (index, _, _) = self.target.store.retention(BRANCH).unwrap();
         assert!(index.0 >= self.confirmed && index.0 <= self.applied, "{index:?} of {}", self.applied);
         self.applied = index.0;
         // Acknowledged but unflushed writes may be lost, so the session marks the replica stale.
@@ -199,7 +199,7 @@ impl World {
     }
     fn note_confirmed(&mut self) {
         for e in self.target.effects() {
-            if let Effect::Kept { index, .. } = e {
+            if let Effect::RetentionApplied { index, .. } = e {
                 assert!(index.0 <= self.index);
                 self.confirmed = self.confirmed.max(index.0);
             }
@@ -209,7 +209,7 @@ impl World {
         self.target.store.check();
         let expected = &self.expected[&self.applied];
         for n in 1..self.head {
-            let serves = self.target.store.serves(BRANCH, CHUNK, g(n));
+            let serves = self.target.store.serves_snapshot(BRANCH, CHUNK, g(n));
             assert_eq!(serves, expected.contains(&n), "view {n} of {expected:?}");
             assert!(!serves || self.held.contains(&n), "{n} is served but not held");
             let wanted = serves || (self.kept.contains(&n) && self.held.contains(&n));
@@ -259,9 +259,9 @@ proptest! {
         prop_assert_eq!(world.confirmed, world.index);
         for n in 1..world.head {
             let due = world.kept.contains(&n) && n < world.open;
-            prop_assert_eq!(world.target.store.serves(BRANCH, CHUNK, g(n)), due, "view {}", n);
+            prop_assert_eq!(world.target.store.serves_snapshot(BRANCH, CHUNK, g(n)), due, "view {}", n);
         }
-        prop_assert!(world.target.store.is_at_rest());
+        prop_assert!(world.target.store.is_idle());
         let kept: Vec<u32> = world.kept.iter().copied().collect();
         let unseen = |x: &(u32, proto::Generation)| {
             let views = kept.iter().map(|n| View::At(g(*n))).chain([View::Head]);
@@ -278,15 +278,15 @@ proptest! {
 fn a_list_does_not_apply_to_a_replica_placed_after_it() {
     let mut bench = Bench::new(false);
     bench.write(1, 1, 0, &[5]);
-    let behind = |list: KeepList| KeepList { behind: vec![(CHUNK, INCARNATION)], ..list };
+    let behind = |list: RetentionList| RetentionList { incomplete: vec![(CHUNK, INCARNATION)], ..list };
     bench.apply_list(behind(crate::list(4, 2, 2, &[1])));
-    assert!(!bench.store.serves(BRANCH, CHUNK, g(1)), "the replica is stale");
+    assert!(!bench.store.serves_snapshot(BRANCH, CHUNK, g(1)), "the replica is stale");
     let newer = Incarnation(INCARNATION.0 + 1);
     bench.create(false, newer);
     bench.apply_list(crate::list(5, 2, 2, &[1]));
-    assert!(!bench.store.serves(BRANCH, CHUNK, g(1)), "the list predates this replica");
-    bench.apply_list(KeepList { placed: newer, ..crate::list(6, 2, 2, &[1]) });
-    assert!(bench.store.serves(BRANCH, CHUNK, g(1)));
+    assert!(!bench.store.serves_snapshot(BRANCH, CHUNK, g(1)), "the list predates this replica");
+    bench.apply_list(RetentionList { last_incarnation: newer, ..crate::list(6, 2, 2, &[1]) });
+    assert!(bench.store.serves_snapshot(BRANCH, CHUNK, g(1)));
 }
 
 #[test]
@@ -297,20 +297,21 @@ fn a_list_is_confirmed_when_flushed_or_when_its_branch_is_absent() {
         bench
             .effects()
             .iter()
-            .filter_map(|e| if let Effect::Kept { index, .. } = e { Some(index.0) } else { None })
+            .filter_map(|e| if let Effect::RetentionApplied { index, .. } = e { Some(index.0) } else { None })
             .collect()
     };
-    bench.event(Event::Keep(KeepList { branch: proto::BranchId(77), ..crate::list(3, 2, 2, &[1]) }));
+    bench
+        .event(Event::Retention(RetentionList { branch: proto::BranchId(77), ..crate::list(3, 2, 2, &[1]) }));
     assert_eq!(kept(&mut bench), [3]);
-    bench.store.handle(bench.now, Event::Keep(crate::list(4, 2, 2, &[1])));
-    bench.store.handle(bench.now, Event::Keep(crate::list(4, 2, 2, &[1])));
+    bench.store.handle(bench.now, Event::Retention(crate::list(4, 2, 2, &[1])));
+    bench.store.handle(bench.now, Event::Retention(crate::list(4, 2, 2, &[1])));
     assert!(bench.store.poll().is_none(), "nothing is durable yet");
-    bench.event(Event::TurnEnd);
+    bench.event(Event::IterationEnd);
     bench.advance(Span::secs(2));
     assert_eq!(kept(&mut bench), [4]);
     bench.apply_list(crate::list(2, 2, 2, &[]));
     assert_eq!(kept(&mut bench), [2], "an older list is confirmed but changes nothing");
-    assert!(bench.store.serves(BRANCH, CHUNK, g(1)));
+    assert!(bench.store.serves_snapshot(BRANCH, CHUNK, g(1)));
 }
 
 /// The list has more windows than one batch holds. A crash leaves a prefix of its entries, which must not
@@ -330,9 +331,10 @@ fn a_list_interrupted_by_a_crash_is_applied_when_it_is_resent() {
             bench.advance(Span::secs(2));
         }
         let kept = if cut == 2 { &some } else { &many };
-        let list = KeepList { behind: vec![(CHUNK, INCARNATION)], ..crate::list(6, open, open, kept) };
-        bench.store.handle(bench.now, Event::Keep(list.clone()));
-        bench.store.handle(bench.now, Event::TurnEnd);
+        let list =
+            RetentionList { incomplete: vec![(CHUNK, INCARNATION)], ..crate::list(6, open, open, kept) };
+        bench.store.handle(bench.now, Event::Retention(list.clone()));
+        bench.store.handle(bench.now, Event::IterationEnd);
         let mut ios = Vec::new();
         while let Some(e) = bench.store.poll() {
             if let Effect::Io { io, op } = e {
@@ -341,7 +343,7 @@ fn a_list_interrupted_by_a_crash_is_applied_when_it_is_resent() {
             }
         }
         if cut == 0 {
-            assert!(ios.len() == 1 && bench.store.kept(BRANCH).unwrap().0 == ListIndex(6));
+            assert!(ios.len() == 1 && bench.store.retention(BRANCH).unwrap().0 == CommitIndex(6));
         } else {
             assert!(ios.len() > 1, "several batches");
         }
@@ -350,25 +352,28 @@ fn a_list_interrupted_by_a_crash_is_applied_when_it_is_resent() {
         bench.restart(false);
         bench.store.check();
         if cut > 0 {
-            let (index, _, found) = bench.store.kept(BRANCH).unwrap();
-            assert!(index < ListIndex(6), "{index:?}");
+            let (index, _, found) = bench.store.retention(BRANCH).unwrap();
+            assert!(index < CommitIndex(6), "{index:?}");
             assert!(found.count() > 0 && found.iter().all(|n| many.contains(&n.0)));
-            assert!(many.iter().all(|n| !bench.store.serves(BRANCH, CHUNK, g(*n)) || found.contains(g(*n))));
+            assert!(
+                many.iter()
+                    .all(|n| !bench.store.serves_snapshot(BRANCH, CHUNK, g(*n)) || found.contains(g(*n)))
+            );
         }
         bench.advance(Span::secs(3));
         // A view that the prefix withdrew may already be freed.
         let withdrawn = cut == 2;
-        assert!(withdrawn || bench.at(1, false)[0] == Some(Sum::of(&crate::bench::page(1))), "{cut}");
-        assert_eq!(bench.content(View::Head, false)[0], Some(Sum::of(&crate::bench::page(2))));
+        assert!(withdrawn || bench.at(1, false)[0] == Some(Checksum::of(&crate::bench::page(1))), "{cut}");
+        assert_eq!(bench.content(View::Head, false)[0], Some(Checksum::of(&crate::bench::page(2))));
         bench.apply_list(list);
         bench.advance(Span::secs(3));
-        let (index, _, found) = bench.store.kept(BRANCH).unwrap();
+        let (index, _, found) = bench.store.retention(BRANCH).unwrap();
         bench.store.check();
-        assert_eq!((index, found.count()), (ListIndex(6), kept.len() as u64));
-        let serves = bench.store.serves(BRANCH, CHUNK, g(1537));
+        assert_eq!((index, found.count()), (CommitIndex(6), kept.len() as u64));
+        let serves = bench.store.serves_snapshot(BRANCH, CHUNK, g(1537));
         assert_eq!(serves, cut != 1, "views held before stay readable");
         bench.restart(true);
         bench.store.check();
-        assert_eq!(bench.store.kept(BRANCH).unwrap().2, found);
+        assert_eq!(bench.store.retention(BRANCH).unwrap().2, found);
     }
 }

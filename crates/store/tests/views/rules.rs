@@ -6,7 +6,7 @@ use proto::message::*;
 use proto::*;
 
 fn read(view: View) -> Request {
-    Request::Read { view, range: BlockRange::new(0, 4), media: false, source_process: None }
+    Request::Read { view, range: BlockRange::new(0, 4), bypass_cache: false, source_process: None }
 }
 fn refused(refusal: Refusal) -> Vec<Reply> {
     vec![Reply::Refused { refusal, version: Version::ZERO }]
@@ -29,7 +29,7 @@ fn fetching_absent_blocks_clears_the_generations_since_the_previous_view() {
     assert!(target.fetch(&mut source, 1, (View::Head, 1, 4), 0));
     assert_eq!(target.content(View::Head, true), source.content(View::Head, true));
     assert_eq!(target.at(1, true), source.at(1, true));
-    target.request(Request::AttemptEnd { number: 1 });
+    target.request(Request::ResyncEnd { number: 1 });
     target.make_durable(9);
     target.advance(Span::secs(40));
     let left = target.store.extents(BRANCH, CHUNK);
@@ -121,7 +121,7 @@ fn a_withdrawn_view_is_refused_before_it_is_freed() {
     bench.apply_list(list(1, 3, 3, &[1, 2]));
     assert!(matches!(bench.request_without_session(read(View::At(g(1))))[..], [Reply::ReadDone { .. }]));
     let extents = bench.store.extents(BRANCH, CHUNK).len();
-    bench.store.handle(bench.now, store::Event::Keep(list(2, 3, 3, &[2])));
+    bench.store.handle(bench.now, store::Event::Retention(list(2, 3, 3, &[2])));
     assert_eq!(bench.store.extents(BRANCH, CHUNK).len(), extents, "nothing is freed yet");
     assert_eq!(bench.request_without_session(read(View::At(g(1)))), refused(Refusal::UnknownView));
     assert_eq!(
@@ -130,8 +130,8 @@ fn a_withdrawn_view_is_refused_before_it_is_freed() {
         "sessions are refused too"
     );
     let changes = Request::Changes { view: View::Head, after: g(1), range: BlockRange::new(0, 4) };
-    assert_eq!(bench.request(changes), refused(Refusal::Withdrawn));
-    let digest = Request::Digest { views: set(&[1, 2]), head: true, source_process: None };
+    assert_eq!(bench.request(changes), refused(Refusal::BaseViewDeleted));
+    let digest = Request::Digest { views: set(&[1, 2]), include_head: true, source_process: None };
     assert_eq!(bench.request(digest), refused(Refusal::UnknownView));
     bench.advance(Span::secs(3));
     assert_eq!(bench.store.extents(BRANCH, CHUNK), [(0, g(2)), (0, g(3))]);
@@ -142,9 +142,9 @@ fn a_withdrawn_view_is_refused_before_it_is_freed() {
 fn a_reader_without_a_session_gets_only_sealed_retained_complete_views() {
     let mut bench = Bench::new(false);
     bench.write(1, 1, 0, &[1]);
-    let behind = vec![(CHUNK, crate::bench::INCARNATION)];
+    let incomplete = vec![(CHUNK, crate::bench::INCARNATION)];
     assert_eq!(bench.request_without_session(read(View::At(g(1)))), refused(Refusal::UnknownView), "no list");
-    bench.apply_list(KeepList { behind: behind.clone(), ..list(1, 2, 2, &[1]) });
+    bench.apply_list(RetentionList { incomplete: incomplete.clone(), ..list(1, 2, 2, &[1]) });
     assert_eq!(bench.request_without_session(read(View::At(g(1)))), refused(Refusal::UnknownView), "behind");
     bench.apply_list(list(2, 2, 3, &[1, 2]));
     assert!(matches!(bench.request_without_session(read(View::At(g(1))))[..], [Reply::ReadDone { .. }]));
@@ -154,9 +154,9 @@ fn a_reader_without_a_session_gets_only_sealed_retained_complete_views() {
         "not sealed"
     );
     assert_eq!(bench.request_without_session(read(View::Head)), refused(Refusal::OldEpoch));
-    bench.apply_list(KeepList { behind, ..list(3, 4, 4, &[1, 2, 3]) });
+    bench.apply_list(RetentionList { incomplete, ..list(3, 4, 4, &[1, 2, 3]) });
     assert!(
-        bench.store.serves(BRANCH, CHUNK, g(1)) && !bench.store.serves(BRANCH, CHUNK, g(2)),
+        bench.store.serves_snapshot(BRANCH, CHUNK, g(1)) && !bench.store.serves_snapshot(BRANCH, CHUNK, g(2)),
         "a stale replica serves only the views that it already held"
     );
     let done =
@@ -164,7 +164,7 @@ fn a_reader_without_a_session_gets_only_sealed_retained_complete_views() {
     assert_eq!(map(&done), [(BlockState::Data, 1), (BlockState::Absent, 1)]);
     let written = bench.write(2, 9, 0, &[7]);
     assert_eq!(written, [Reply::Refused { refusal: Refusal::Invalid, version: Version::new(Epoch(1), 9) }]);
-    let digest = Request::Digest { views: set(&[]), head: true, source_process: None };
+    let digest = Request::Digest { views: set(&[]), include_head: true, source_process: None };
     assert_eq!(bench.request_without_session(digest), refused(Refusal::OldEpoch));
 }
 
@@ -180,8 +180,9 @@ fn changes_and_absent_blocks_are_reported() {
     assert_eq!(map(&bench.request(changes(View::Head, 1))), [(none, 1), (data, 1), (zero, 1), (none, 1)]);
     assert_eq!(map(&bench.request(changes(View::At(g(2)), 1))), [(none, 1), (data, 1), (none, 2)]);
     assert_eq!(bench.request(changes(View::At(g(1)), 1)), refused(Refusal::Invalid));
-    let absent = |bench: &mut Bench, views, head| {
-        bench.request(Request::Absent { views, head, blocks: u32::MAX }) == [Reply::Absence { any: true }]
+    let absent = |bench: &mut Bench, views, include_head| {
+        bench.request(Request::FindAbsent { views, include_head, blocks: u32::MAX })
+            == [Reply::Absence { any: true }]
     };
     assert!(absent(&mut bench, set(&[]), true));
     for extent in 0..BLOCKS / 16 {

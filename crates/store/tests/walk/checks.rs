@@ -39,7 +39,7 @@ impl World {
     /// Checks that sealed views never change while they are retained, and that only complete replicas serve
     /// them.
     pub fn check_views(&self, flushed_only: bool) -> Result<(), String> {
-        let Some((index, open, retained)) = self.store.kept(BRANCH) else { return Ok(()) };
+        let Some((index, open, retained)) = self.store.retention(BRANCH) else { return Ok(()) };
         if index.0 > self.index || (index.0 < self.confirmed && self.created) {
             return Err(format!("list {index:?}, newest {}, confirmed {}", self.index, self.confirmed));
         }
@@ -49,7 +49,7 @@ impl World {
                 return Err(format!("{generation} is withdrawn: {retained:?} below {open:?}"));
             }
             for chunk in 0..CHUNKS {
-                let serves = self.store.serves(BRANCH, ChunkIndex(chunk), Generation(generation));
+                let serves = self.store.serves_snapshot(BRANCH, ChunkIndex(chunk), Generation(generation));
                 if serves && !self.held[chunk as usize].contains(&generation) {
                     return Err(format!("view {generation} of chunk {chunk} is served but incomplete"));
                 }
@@ -71,7 +71,7 @@ impl World {
             .chain([View::Head])
             .collect();
         for chunk in (0..CHUNKS).map(ChunkIndex) {
-            let unseen = self.store.unseen_extents(BRANCH, chunk);
+            let unseen = self.store.unreferenced_extents(BRANCH, chunk);
             if !unseen.is_empty() {
                 let (extents, markers) =
                     (self.store.extents(BRANCH, chunk), self.store.zero_extents(BRANCH, chunk));
@@ -97,19 +97,19 @@ impl World {
     }
     /// Checks that the bytes in the data zone match their checksums, in every view that is not withdrawn.
     pub fn check_data_zone(&self) -> Result<(), String> {
-        let Some((_, open, retained)) = self.store.kept(BRANCH) else { return Ok(()) };
+        let Some((_, open, retained)) = self.store.retention(BRANCH) else { return Ok(()) };
         let sealed = (1..self.generation)
             .map(Generation)
             .filter(|generation| *generation >= open || retained.contains(*generation));
         for view in sealed.map(View::At).chain([View::Head]) {
             for (chunk, block) in (0..CHUNKS).flat_map(|c| (0..BLOCKS).map(move |block| (c, block))) {
                 let at = ChunkIndex(chunk);
-                let Some(offset) = self.store.home_offset_in(BRANCH, at, block, view) else { continue };
+                let Some(offset) = self.store.data_offset_in(BRANCH, at, block, view) else { continue };
                 let Some((BlockView::Data(sum), _)) = self.store.block(BRANCH, at, block, view) else {
                     continue;
                 };
                 let bytes = self.medium.get(offset, 1);
-                if proto::record::Sum::of(bytes.bytes()) != sum {
+                if proto::record::Checksum::of(bytes.bytes()) != sum {
                     return Err(format!(
                         "checksum mismatch in the data zone for block {block} of chunk {chunk} in {view:?}"
                     ));
@@ -159,11 +159,11 @@ impl World {
         Ok(())
     }
     /// Checks that a fence report lists every block written above its durable watermark.
-    pub fn check_report(&self, report: &proto::message::Report) -> Result<(), String> {
-        if report.marks.durable > self.durable {
+    pub fn check_report(&self, report: &proto::message::FenceReport) -> Result<(), String> {
+        if report.watermarks.durable > self.durable {
             return Err(format!(
                 "durable mark {} is above the real watermark {}",
-                report.marks.durable, self.durable
+                report.watermarks.durable, self.durable
             ));
         }
         for (at, history) in &self.model.blocks {
@@ -178,7 +178,7 @@ impl World {
                 .runs
                 .iter()
                 .any(|r| r.chunk.0 == at.0 && (r.first..r.first + r.count).contains(&(at.1 / 16)));
-            if state != BlockView::Absent && write.version > report.marks.durable && !listed {
+            if state != BlockView::Absent && write.version > report.watermarks.durable && !listed {
                 let v = write.version;
                 return Err(format!("block {at:?} ({v} {state:?}) is not reported: {history:?}"));
             }

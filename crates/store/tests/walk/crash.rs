@@ -66,10 +66,10 @@ impl World {
             if self.fenced && branch.epoch < self.epoch {
                 return Err(format!("stored epoch {} below {}", branch.epoch, self.epoch));
             }
-            if branch.marks.durable > self.durable {
+            if branch.watermarks.durable > self.durable {
                 return Err(format!(
                     "stored durable {} is above the real watermark {}",
-                    branch.marks.durable, self.durable
+                    branch.watermarks.durable, self.durable
                 ));
             }
             self.doubt |= power && self.medium.is_volatile();
@@ -155,7 +155,7 @@ impl World {
             // Deliver the newest retention list. Older lists may still arrive after it.
             let expected = self.generation > 1 && self.confirmed < self.index && self.mounted;
             if expected && let Some(newest) = self.lists.iter().max_by_key(|l| l.index).cloned() {
-                self.event(Event::Keep(newest))?;
+                self.event(Event::Retention(newest))?;
             }
             while !self.queue.is_empty() {
                 self.complete(0)?;
@@ -168,11 +168,11 @@ impl World {
                 self.fence()?;
             }
             self.resend()?;
-            self.event(Event::TurnEnd)?;
+            self.event(Event::IterationEnd)?;
             self.now = self.now + Span::millis(300);
             self.wake()?;
             self.check()?;
-            if round > 20 && self.pending.is_empty() && self.store.is_at_rest() {
+            if round > 20 && self.pending.is_empty() && self.store.is_idle() {
                 break;
             }
         }
@@ -180,7 +180,7 @@ impl World {
             let unacknowledged: Vec<_> = self.pending.iter().map(|pending| pending.record.version).collect();
             return Err(format!("never acknowledged: {unacknowledged:?}"));
         }
-        if !self.store.is_at_rest() {
+        if !self.store.is_idle() {
             return Err(format!("never became idle: {:?}", self.store.usage()));
         }
         self.check_space()?;

@@ -2,7 +2,7 @@
 
 use proto::limits::BLOCK;
 use proto::message::View;
-use proto::record::Sum;
+use proto::record::Checksum;
 use proto::{Payload, Version};
 use std::collections::BTreeMap;
 use store::view::BlockView;
@@ -74,7 +74,7 @@ impl Model {
         history.insert(index, Write { value, version, generation, acked: false, flushed: false, done_at: 0 });
     }
     fn remember(&mut self, value: u64) {
-        self.values_by_checksum.insert(Sum::of(&page(value)).0, value);
+        self.values_by_checksum.insert(Checksum::of(&page(value)).0, value);
     }
     pub fn value_of(&self, state: BlockView) -> Option<u64> {
         match state {

@@ -2,16 +2,17 @@
 
 use crate::model::{ABSENT, Model, pages};
 use proto::message::{
-    Attempt, BlockState, BranchInfo, ChunkRecord, Reply, ReplyFrame, Request, RequestFrame, Run, Scope, View,
+    BlockState, BranchInfo, ChunkRecord, Reply, ReplyFrame, Request, RequestFrame, ResyncAttempt, Run, Scope,
+    View,
 };
 use proto::*;
 use rand::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use store::event::Pull;
+use store::event::FetchedExtent;
 use store::medium::Medium;
 use store::view::BlockView;
-use store::{Bugs, Effect, Event, FormatParams, IoId, OpenParams, Source, Store};
+use store::{Bugs, Effect, Event, FormatParams, IoId, MountParams, Source, Store};
 
 pub const BRANCH: BranchId = BranchId(7);
 const DRIVE: DriveId = DriveId(99);
@@ -91,12 +92,12 @@ pub struct World {
     /// For each chunk, true if metad considers its replica stale.
     pub behind: [bool; CHUNKS as usize],
     /// Retention lists that were issued and may still be delivered.
-    pub lists: Vec<KeepList>,
+    pub lists: Vec<RetentionList>,
     /// The index of the newest list issued.
     pub index: u64,
     /// The index of the newest list that the store has confirmed.
     pub confirmed: u64,
-    /// True while an `EndDoubt` request has no response.
+    /// True while an `ClearDoubt` request has no response.
     pub doubt_ending: bool,
     /// True if the branch is a clone, so that zero and absent blocks differ.
     pub parent: bool,
@@ -182,7 +183,7 @@ impl World {
     pub fn remount(&mut self) {
         self.mounts += 1;
         let params = open_params(self.medium.size(), self.boot, self.mounts, self.medium.is_volatile());
-        self.store = Store::new(OpenParams { now: self.now, ..params });
+        self.store = Store::new(MountParams { now: self.now, ..params });
         self.set_bugs();
         self.mounted = false;
         self.settled = false;
@@ -199,7 +200,7 @@ impl World {
             .iter()
             .map(|pending| pending.record.version)
             .min()
-            .map_or(Version::new(self.epoch, self.seq), |v| v.before());
+            .map_or(Version::new(self.epoch, self.seq), |v| v.previous());
         Scope {
             drive: DRIVE,
             branch: BRANCH,
@@ -207,7 +208,7 @@ impl World {
             epoch: self.epoch,
             incarnation: Incarnation(self.incarnations[chunk as usize]),
             configuration: ConfigNumber(1),
-            marks: Marks { committed, durable: self.durable },
+            watermarks: Watermarks { committed, durable: self.durable },
         }
     }
 
@@ -233,7 +234,7 @@ impl World {
                 }
                 Effect::Reply { source, frame } => self.reply(source, frame)?,
                 Effect::Broadcast { frame } => self.broadcast(&frame.reply),
-                Effect::Pulled { token, result } => {
+                Effect::FetchApplied { token, result } => {
                     self.events += 1;
                     let Some((chunk, extent, version, attempt_start)) = self.fetches.remove(&token) else {
                         continue;
@@ -251,7 +252,7 @@ impl World {
                         }
                     }
                 }
-                Effect::Opened(o) => {
+                Effect::Mounted(o) => {
                     self.mounted = true;
                     if o.drive != DRIVE {
                         return Err("the mount reported the wrong drive id".into());
@@ -259,7 +260,7 @@ impl World {
                 }
                 Effect::Failed(f) => return Err(format!("the store failed: {f}")),
                 Effect::Deleted { replicas } => self.deleted(replicas[0].chunk.0),
-                Effect::Kept { index, .. } => self.confirmed = self.confirmed.max(index.0),
+                Effect::RetentionApplied { index, .. } => self.confirmed = self.confirmed.max(index.0),
                 Effect::Closed | Effect::Notice(_) => {}
             }
         }
@@ -292,7 +293,7 @@ impl World {
                 if let Some((note, begun)) = self.flushes.remove(flush) {
                     self.model.mark_flushed(note, begun);
                     if note.seq > 0 {
-                        self.durable = self.durable.max(note.before());
+                        self.durable = self.durable.max(note.previous());
                     }
                 }
             }
@@ -311,7 +312,7 @@ impl World {
                 }
             }
             Reply::Refused { refusal, version } => self.refused(refusal, version)?,
-            Reply::Report(report) if frame.token == self.fence_token => {
+            Reply::FenceReport(report) if frame.token == self.fence_token => {
                 self.fenced = true;
                 self.check_report(&report)?;
                 self.start_session()?;
@@ -329,9 +330,9 @@ impl World {
                     self.creating = false;
                 }
             }
-            Reply::ReadDone { runs, sums, payload } => {
+            Reply::ReadDone { runs, checksums, payload } => {
                 if let Some(r) = self.reads.remove(&frame.token) {
-                    self.check_read(&r, &runs, sums.len(), &payload)?;
+                    self.check_read(&r, &runs, checksums.len(), &payload)?;
                 }
             }
             _ => {}
@@ -349,9 +350,10 @@ impl World {
 
                 Ok(())
             }
-            Refusal::DriveNotConfirmed | Refusal::UnknownReplica | Refusal::Closing | Refusal::OldAttempt => {
-                Ok(())
-            }
+            Refusal::DriveNotConfirmed
+            | Refusal::UnknownReplica
+            | Refusal::ShuttingDown
+            | Refusal::ResyncAborted => Ok(()),
             other => Err(format!("refused: {other:?} {version}")),
         }
     }
@@ -383,7 +385,7 @@ impl World {
                 0..=21 => self.write_small()?,
                 22..=29 => self.write_large()?,
                 30..=35 => self.zero()?,
-                36..=47 => self.event(Event::TurnEnd)?,
+                36..=47 => self.event(Event::IterationEnd)?,
                 48..=74 => self.complete_some()?,
                 75..=77 => self.flush()?,
                 78..=82 => self.pass_time()?,
@@ -428,10 +430,10 @@ impl World {
         let token = self.token();
         let scope = self.scope(0);
         self.send(self.source, token, scope, Request::Create { info, chunks })?;
-        self.event(Event::TurnEnd)
+        self.event(Event::IterationEnd)
     }
     fn busy(&mut self) -> Result<(), String> {
-        self.event(Event::TurnEnd)?;
+        self.event(Event::IterationEnd)?;
         self.complete_some()
     }
     fn ready(&self) -> bool {
@@ -456,7 +458,7 @@ impl World {
             generation: Generation(self.generation),
             incarnation: Incarnation(self.incarnations[chunk as usize]),
             key: KeyId(0),
-            sums: Record::sums_of(payload),
+            checksums: Record::checksums_of(payload),
         }
     }
     fn write(&mut self, chunk: u32, first: u32, count: u32) -> Result<(), String> {
@@ -481,7 +483,7 @@ impl World {
         let pending = PendingWrite { source: self.source, ..pending };
         self.pending.push(pending.clone());
         let scope = self.scope(pending.record.chunk.0);
-        let request = Request::Write { record: pending.record, payload: pending.payload, fresh: true };
+        let request = Request::Write { record: pending.record, payload: pending.payload, has_credit: true };
         self.send(self.source, 0, scope, request)
     }
     fn write_small(&mut self) -> Result<(), String> {
@@ -563,10 +565,10 @@ impl World {
         let first = self.random(u64::from(BLOCKS)) as u32;
         let count = (1 + self.random(24) as u32).min(BLOCKS - first);
         let sealed = self.random(u64::from(self.generation)) as u32;
-        let withdrawn = |(_, open, retained): (ListIndex, Generation, Generations)| {
+        let withdrawn = |(_, open, retained): (CommitIndex, Generation, Generations)| {
             Generation(sealed) < open && !retained.contains(Generation(sealed))
         };
-        let is_withdrawn = self.store.kept(BRANCH).is_some_and(withdrawn);
+        let is_withdrawn = self.store.retention(BRANCH).is_some_and(withdrawn);
         let view = if sealed == 0 || is_withdrawn { View::Head } else { View::At(Generation(sealed)) };
         let oldest_allowed = (first..first + count)
             .map(|b| self.model.visible((chunk, b), view).iter().rposition(|write| write.acked).unwrap_or(0))
@@ -576,7 +578,7 @@ impl World {
         let request = Request::Read {
             view,
             range: BlockRange::new(first, count),
-            media: self.random(3) == 0,
+            bypass_cache: self.random(3) == 0,
             source_process: None,
         };
         let scope = self.scope(chunk);
@@ -627,10 +629,10 @@ impl World {
         self.fenced = false;
         self.fence_token = self.token();
         let mut scope = self.scope(0);
-        scope.marks = Marks::default();
+        scope.watermarks = Watermarks::default();
         let request = Request::Fence { number: 1, holder: NodeId(1), size: 64 << 20 };
         self.send(self.source, self.fence_token, scope, request)?;
-        self.event(Event::TurnEnd)
+        self.event(Event::IterationEnd)
     }
     pub fn confirm(&mut self) -> Result<(), String> {
         if self.store.is_serving() { Ok(()) } else { self.event(Event::Confirmed) }
@@ -654,15 +656,15 @@ impl World {
     pub fn issue_list(&mut self) {
         self.index += 1;
         let behind = (0..CHUNKS as usize).filter(|c| self.behind[*c]);
-        self.lists.push(KeepList {
+        self.lists.push(RetentionList {
             branch: BRANCH,
-            index: ListIndex(self.index),
-            placed: Incarnation(self.incarnations[0].max(self.incarnations[1])),
-            open: Generation(self.generation),
+            index: CommitIndex(self.index),
+            last_incarnation: Incarnation(self.incarnations[0].max(self.incarnations[1])),
+            first_unsealed: Generation(self.generation),
             head: Generation(self.generation),
-            named: true,
-            kept: self.retained.iter().map(|g| Generation(*g)).collect(),
-            behind: behind.map(|c| (ChunkIndex(c as u32), Incarnation(self.incarnations[c]))).collect(),
+            has_volume: true,
+            retained: self.retained.iter().map(|g| Generation(*g)).collect(),
+            incomplete: behind.map(|c| (ChunkIndex(c as u32), Incarnation(self.incarnations[c]))).collect(),
         });
     }
     /// Deletes a snapshot, marks the stale replicas as complete, or loses a list. Then issues a new list.
@@ -701,19 +703,19 @@ impl World {
         }
         let at = self.random(self.lists.len() as u64) as usize;
         let list = if self.random(3) == 0 { self.lists[at].clone() } else { self.lists.remove(at) };
-        self.event(Event::Keep(list))
+        self.event(Event::Retention(list))
     }
     /// Fetches an extent of a sealed view with the content that it already has, which must change nothing.
     fn fetch_sealed_view(&mut self) -> Result<(), String> {
         let Some((attempt, chunk, _, true)) = self.attempt else { return Ok(()) };
-        let Some((_, open, retained)) = self.store.kept(BRANCH) else { return Ok(()) };
+        let Some((_, open, retained)) = self.store.retention(BRANCH) else { return Ok(()) };
         if !self.ready() || self.deleting == Some(chunk) || self.generation == 1 {
             return Ok(());
         }
         let view = Generation(1 + self.random(u64::from(self.generation) - 1) as u32);
         let extent = self.random(u64::from(EXTENTS)) as u32;
         let mut runs = Vec::new();
-        let (mut sums, mut values) = (Vec::new(), Vec::new());
+        let (mut checksums, mut values) = (Vec::new(), Vec::new());
         for b in extent * 16..extent * 16 + 16 {
             let at = (ChunkIndex(chunk), b, View::At(view));
             let Some((state, version)) = self.store.block(BRANCH, at.0, at.1, at.2) else { return Ok(()) };
@@ -721,7 +723,7 @@ impl World {
                 self.model.value_of(state).ok_or("the block has a checksum that was never written")?;
             let state = match state {
                 BlockView::Data(sum) => {
-                    sums.push(sum);
+                    checksums.push(sum);
                     values.push(value);
                     BlockState::Data
                 }
@@ -735,9 +737,10 @@ impl World {
             return Ok(());
         }
         let version = runs.iter().map(|r| r.version).max().unwrap();
-        let after = retained.before(view).filter(|previous| *previous < view).unwrap_or(Generation(0));
+        let previous_view =
+            retained.before(view).filter(|previous| *previous < view).unwrap_or(Generation(0));
         let token = self.token();
-        let fetch = Pull {
+        let fetch = FetchedExtent {
             token,
             attempt,
             epoch: self.epoch,
@@ -746,13 +749,13 @@ impl World {
             chunk: ChunkIndex(chunk),
             extent,
             generation: view,
-            after,
+            previous_view,
             version,
             runs,
-            sums,
+            checksums,
             payload: pages(&values),
         };
-        self.event(Event::Pull(fetch))
+        self.event(Event::ResyncFetch(fetch))
     }
     fn attempt(&mut self) -> Result<(), String> {
         if !self.ready() || !self.pending.is_empty() {
@@ -763,31 +766,31 @@ impl World {
             return Ok(());
         }
         let token = self.token();
-        let place = Place {
+        let place = ReplicaLocation {
             node: NodeId(1),
             drive: DRIVE,
             incarnation: Incarnation(self.incarnations[chunk as usize]),
         };
-        let attempt = Attempt {
+        let attempt = ResyncAttempt {
             number: token,
             epoch: self.epoch,
             chunk: ChunkIndex(chunk),
             configuration: ConfigNumber(1),
             generation: Generation(self.generation),
             views: self.retained.iter().map(|g| Generation(*g)).collect(),
-            head: true,
+            include_head: true,
             source: place,
             source_process: ProcessNumber(1),
             target: place,
             target_process: ProcessNumber(1),
-            lossy: false,
+            accept_bad_blocks: false,
             size: 64 << 20,
         };
         let attempt_start = Version::new(self.epoch, self.seq + 1);
         self.attempt = Some((token, chunk, attempt_start, false));
         let scope = self.scope(chunk);
-        self.send(self.source, token, scope, Request::AttemptBegin { attempt })?;
-        self.event(Event::TurnEnd)
+        self.send(self.source, token, scope, Request::ResyncBegin { attempt })?;
+        self.event(Event::IterationEnd)
     }
     /// Fetches new random content into the head.
     fn fetch(&mut self) -> Result<(), String> {
@@ -802,7 +805,7 @@ impl World {
         // Use a unique version below all of the session's, which identifies the fetch in the history.
         self.value += 1;
         let version = Version::new(Epoch(0), self.value);
-        let (mut runs, mut sums, mut values) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut runs, mut checksums, mut values) = (Vec::new(), Vec::new(), Vec::new());
         for b in extent * 16..extent * 16 + 16 {
             let data = self.random(3) > 0;
             self.value += 1;
@@ -812,12 +815,12 @@ impl World {
             runs.push(Run { count: 1, state, version, generation: Generation(self.generation) });
             if data {
                 values.push(value);
-                sums.push(proto::record::Sum::of(&crate::model::page(value)));
+                checksums.push(proto::record::Checksum::of(&crate::model::page(value)));
             }
         }
         let token = self.token();
         self.fetches.insert(token, (chunk, extent, version, attempt_start));
-        let fetch = Pull {
+        let fetch = FetchedExtent {
             token,
             attempt,
             epoch: self.epoch,
@@ -825,14 +828,14 @@ impl World {
             branch: BRANCH,
             chunk: ChunkIndex(chunk),
             extent,
-            after: Generation(0),
+            previous_view: Generation(0),
             generation: Generation(self.generation),
             version,
             runs,
-            sums,
+            checksums,
             payload: pages(&values),
         };
-        self.event(Event::Pull(fetch))
+        self.event(Event::ResyncFetch(fetch))
     }
     fn delete(&mut self) -> Result<(), String> {
         let chunk = 1;
@@ -843,9 +846,9 @@ impl World {
         self.deleting = Some(chunk);
         self.reads.clear();
         let incarnation = Incarnation(self.incarnations[chunk as usize]);
-        let held = proto::control::HeldReplica { branch: BRANCH, chunk: ChunkIndex(chunk), incarnation };
+        let held = proto::control::StoredReplica { branch: BRANCH, chunk: ChunkIndex(chunk), incarnation };
         self.event(Event::Delete { replicas: vec![held], index: LogIndex(self.steps) })?;
-        self.event(Event::TurnEnd)
+        self.event(Event::IterationEnd)
     }
     fn end_doubt(&mut self) -> Result<(), String> {
         if !self.ready() || !self.doubt {
@@ -854,7 +857,7 @@ impl World {
         self.doubt_token = self.token();
         self.doubt_ending = true;
         let scope = self.scope(0);
-        self.send(self.source, self.doubt_token, scope, Request::EndDoubt)
+        self.send(self.source, self.doubt_token, scope, Request::ClearDoubt)
     }
     /// Sends a delayed write from a fenced session, which the store must refuse.
     fn old_epoch(&mut self) -> Result<(), String> {
@@ -872,7 +875,7 @@ impl World {
         let mut scope = self.scope(chunk);
         scope.epoch = Epoch(self.epoch.0 - 1);
         let source = Source(1_000_000 + self.steps);
-        self.send(source, 0, scope, Request::Write { record, payload, fresh: true })
+        self.send(source, 0, scope, Request::Write { record, payload, has_credit: true })
     }
 }
 
@@ -886,13 +889,13 @@ fn abbreviate(label: &impl std::fmt::Debug) -> String {
     s
 }
 
-fn open_params(size: u64, boot: u8, opening: u64, volatile: bool) -> OpenParams {
-    OpenParams {
+fn open_params(size: u64, boot: u8, opening: u64, volatile: bool) -> MountParams {
+    MountParams {
         size,
-        boot: [boot; 16],
+        boot_id: [boot; 16],
         cluster: ClusterId(1),
         node: NodeId(1),
-        opening: OpenId(opening),
+        mount_id: MountId(opening),
         volatile_cache: volatile,
         now: Time(1),
     }

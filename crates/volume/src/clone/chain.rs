@@ -14,12 +14,12 @@ use crate::index::{Arena, LookupId, SearchId};
 use crate::io::reads::{Part, ReadData, covers, to_parts};
 use crate::io::split::ChunkRange;
 use crate::rpc::Token;
-use proto::control::{MetaAnswer, MetaRequest};
-use proto::limits::{ANSWER_TIMEOUT, BLOCK, READER_EPOCH};
+use proto::control::{MetaRequest, MetaResponse};
+use proto::limits::{BLOCK, READER_EPOCH, RESPONSE_TIMEOUT};
 use proto::message::{BlockState, Reply, Request, RequestFrame, Run, Scope, View};
 use proto::{
-    BlockRange, ChunkIndex, Configuration, Epoch, Generation, Level, Map, NodeId, Payload, Place, Refusal,
-    Set, Span, Time,
+    BlockRange, ChunkIndex, Configuration, Epoch, Generation, Level, Map, NodeId, Payload, Refusal,
+    ReplicaLocation, Set, Span, Time,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -103,7 +103,7 @@ struct Segment {
     range: BlockRange,
     /// The replicas that failed to deliver the range in this round. `unknown` counts those that do not know
     /// the view, and `bad` the in-sync ones on which the blocks are corrupt.
-    tried: Vec<Place>,
+    tried: Vec<ReplicaLocation>,
     unknown: usize,
     bad: usize,
     /// The blocks were corrupt on all in-sync replicas in the previous round.
@@ -119,7 +119,7 @@ impl Segment {
 #[derive(Clone, Debug)]
 struct InFlight {
     segment: Segment,
-    place: Place,
+    place: ReplicaLocation,
     since: Time,
 }
 
@@ -132,7 +132,7 @@ pub(crate) struct Chain {
     connected: Set<NodeId>,
     searches: Arena<SearchId, Search>,
     pending: BTreeMap<Token, InFlight>,
-    /// Segments with the time of their next try. It is `Time::FAR` while the replica locations are unknown.
+    /// Segments with the time of their next try. It is `Time::NEVER` while the replica locations are unknown.
     waiting: Vec<(Time, Segment)>,
     next_token: u64,
     output: VecDeque<Output>,
@@ -206,14 +206,14 @@ impl Chain {
     }
 
     pub fn next_wake(&self) -> Time {
-        let timeout = self.pending.values().next().map(|pending| pending.since + ANSWER_TIMEOUT);
+        let timeout = self.pending.values().next().map(|pending| pending.since + RESPONSE_TIMEOUT);
         let waits = self.waiting.iter().map(|(at, _)| *at);
         let requests = self.levels.iter().map(|state| match &state.request {
             Some((_, _, since)) => *since + METAD_TIMEOUT,
-            None if state.wanted.is_empty() => Time::FAR,
+            None if state.wanted.is_empty() => Time::NEVER,
             None => state.request_after,
         });
-        waits.chain(requests).chain(timeout).min().unwrap_or(Time::FAR)
+        waits.chain(requests).chain(timeout).min().unwrap_or(Time::NEVER)
     }
 
     /// Starts a lookup at `level`. It ends with an [`Output::Done`] for `id`.
@@ -230,7 +230,7 @@ impl Chain {
         self.connected.insert(node);
         // The waiting segments have a new replica to try.
         for (at, segment) in &mut self.waiting {
-            if *at != Time::FAR {
+            if *at != Time::NEVER {
                 (*at, segment.tried) = (now, vec![]);
                 (segment.unknown, segment.bad) = (0, 0);
             }
@@ -252,8 +252,8 @@ impl Chain {
         let Some(InFlight { segment, place, .. }) = self.pending.remove(&token) else { return };
         let (wants_data, range) = (self.searches[segment.search].want == Want::Data, segment.range);
         match reply {
-            Reply::ReadDone { runs, sums, payload } if wants_data => {
-                let data = ReadData { runs, checksums: sums, payload };
+            Reply::ReadDone { runs, checksums, payload } if wants_data => {
+                let data = ReadData { runs, checksums: checksums, payload };
                 if data.is_valid(range, place.node == self.local_node) {
                     self.received(segment, place, &data.runs, Some(&data.payload));
                 } else {
@@ -274,13 +274,13 @@ impl Chain {
                 }
                 self.try_next_replica(Segment { unknown, ..segment }, place);
             }
-            Reply::Refused { refusal: Refusal::Withdrawn, .. } => self.fail(&segment),
+            Reply::Refused { refusal: Refusal::BaseViewDeleted, .. } => self.fail(&segment),
             _ => self.try_next_replica(segment, place),
         }
     }
 
     /// Handles metad's response. A token that is not the chain's is ignored.
-    pub fn metad_responded(&mut self, now: Time, token: Token, response: &MetaAnswer) {
+    pub fn metad_responded(&mut self, now: Time, token: Token, response: &MetaResponse) {
         self.now = self.now.max(now);
         let is_requester =
             |state: &LevelState| state.request.as_ref().is_some_and(|(sent, ..)| *sent == token);
@@ -288,7 +288,7 @@ impl Chain {
         let state = &mut self.levels[level];
         let (_, mut missing, _) = state.request.take().expect("found above");
         match response {
-            MetaAnswer::Configurations { chunks, .. } => {
+            MetaResponse::Configurations { chunks, .. } => {
                 // Chunks of a growth that are not created yet are requested again.
                 for (chunk, configuration) in chunks.iter().filter(|(_, new)| new.number.0 > 0) {
                     missing.retain(|other| other != chunk);
@@ -299,7 +299,7 @@ impl Chain {
                     }
                 }
             }
-            MetaAnswer::Refused(_) => {
+            MetaResponse::Refused(_) => {
                 self.output.push_back(Output::ViewUnknown);
                 for (at, segment) in self.waiting.iter_mut().filter(|(_, s)| s.level == level && level > 0) {
                     (*at, segment.level) = (now + ROUND_INTERVAL, 0);
@@ -314,7 +314,7 @@ impl Chain {
         }
         for (at, segment) in &mut self.waiting {
             let located = state.chunks.contains_key(&self.searches[segment.search].chunk);
-            if *at == Time::FAR && located && segment.level == level {
+            if *at == Time::NEVER && located && segment.level == level {
                 *at = now;
             }
         }
@@ -325,7 +325,7 @@ impl Chain {
     pub fn advance(&mut self, now: Time) {
         self.now = self.now.max(now);
         while let Some(oldest) = self.pending.first_entry()
-            && self.now.since(oldest.get().since) >= ANSWER_TIMEOUT
+            && self.now.since(oldest.get().since) >= RESPONSE_TIMEOUT
         {
             let InFlight { segment, place, .. } = oldest.remove();
             self.try_next_replica(segment, place);
@@ -397,19 +397,19 @@ impl Chain {
                 return self.fail(&segment);
             }
             self.refresh_locations(segment.level, chunk);
-            return self.waiting.push((Time::FAR, segment));
+            return self.waiting.push((Time::NEVER, segment));
         };
-        let untried = configuration.members.iter().filter(|member| !segment.tried.contains(&member.place));
+        let untried = configuration.members.iter().filter(|member| !segment.tried.contains(&member.location));
         let next = untried
-            .filter(|member| self.connected.contains(&member.place.node))
-            .min_by_key(|member| (member.place.node != self.local_node, !member.in_sync()))
-            .map(|member| member.place);
+            .filter(|member| self.connected.contains(&member.location.node))
+            .min_by_key(|member| (member.location.node != self.local_node, !member.in_sync()))
+            .map(|member| member.location);
         let (number, range) = (configuration.number, segment.range);
         if let Some(place) = next {
             let level = &self.levels[segment.level].level;
             let view = if self.read_heads { View::Head } else { View::At(level.generation) };
             let request = match self.searches[segment.search].want {
-                Want::Data => Request::Read { view, range, media: false, source_process: None },
+                Want::Data => Request::Read { view, range, bypass_cache: false, source_process: None },
                 Want::States | Want::LevelStates => Request::Map { view, range },
                 Want::Changes(after) => Request::Changes { view, after, range },
             };
@@ -455,13 +455,19 @@ impl Chain {
     }
 
     /// Tries another replica after this one has failed to deliver the segment.
-    fn try_next_replica(&mut self, mut segment: Segment, place: Place) {
+    fn try_next_replica(&mut self, mut segment: Segment, place: ReplicaLocation) {
         segment.tried.push(place);
         self.request_segment(segment);
     }
 
     /// Takes the blocks that a replica has delivered, and continues with the absent and the corrupt ones.
-    fn received(&mut self, segment: Segment, place: Place, runs: &[Run], payload: Option<&Payload>) {
+    fn received(
+        &mut self,
+        segment: Segment,
+        place: ReplicaLocation,
+        runs: &[Run],
+        payload: Option<&Payload>,
+    ) {
         let search = &mut self.searches[segment.search];
         let mut follow_ups: Vec<Segment> = vec![];
         for part in to_parts(segment.range, runs, payload) {
@@ -473,7 +479,7 @@ impl Chain {
                     let tried = segment.tried.iter().copied().chain([place]).collect();
                     let configuration = self.levels[segment.level].chunks.get(&search.chunk);
                     let in_sync = configuration
-                        .is_some_and(|known| known.in_sync().any(|member| member.place == place));
+                        .is_some_and(|known| known.in_sync().any(|member| member.location == place));
                     Segment { range: part.range, tried, bad: segment.bad + usize::from(in_sync), ..segment }
                 }
                 _ => {

@@ -84,7 +84,7 @@ pub(crate) struct Parents {
 
 impl Parents {
     pub fn next_wake(&self) -> Time {
-        self.chain.as_ref().map_or(Time::FAR, Chain::next_wake)
+        self.chain.as_ref().map_or(Time::NEVER, Chain::next_wake)
     }
 
     pub fn has_output(&self) -> bool {
@@ -250,7 +250,8 @@ impl Parents {
 
     /// Whether the clone has been detached from its parent and no read or job needs the parents any more.
     pub fn is_obsolete(&self, cx: &Context) -> bool {
-        !cx.attached.views.tied && self.waiting_since(true).or(self.waiting_since(false)).is_none()
+        !cx.attached.views.linked_to_parent
+            && self.waiting_since(true).or(self.waiting_since(false)).is_none()
     }
 
     /// Asserts that every lookup is known to the chain and has a receiver.

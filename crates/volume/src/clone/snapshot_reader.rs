@@ -11,7 +11,7 @@ use crate::io::requests::push_empty;
 use crate::io::split::{Piece, PieceKind, Splitter};
 use crate::request::{GuestError, GuestOp, GuestReply, GuestRequest, ReadPiece};
 use crate::rpc::Token;
-use proto::control::{MetaAnswer, MetaRefusal, MetaRequest, SnapshotFound};
+use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SnapshotInfo};
 use proto::message::{ReplyFrame, RequestFrame, Run};
 use proto::{Generation, Geometry, NodeId, Span, Ticket, Time};
 use std::collections::VecDeque;
@@ -21,7 +21,7 @@ const MAX_PIECES: u32 = 16;
 /// The interval between two checks whether the snapshot still exists.
 const CHECK_INTERVAL: Span = Span::millis(200);
 
-/// An input to a [`Reader`].
+/// An input to a [`SnapshotReader`].
 #[derive(Clone, Debug)]
 pub enum ReaderEvent {
     /// A request from a guest. It is completed exactly once, by [`ReaderEffect::Complete`].
@@ -46,13 +46,13 @@ pub enum ReaderEvent {
         /// The token of the request.
         token: u64,
         /// metad's response.
-        answer: MetaAnswer,
+        response: MetaResponse,
     },
-    /// The time returned by [`Reader::next_wake`] has come.
+    /// The time returned by [`SnapshotReader::next_wake`] has come.
     Wake,
 }
 
-/// An output of a [`Reader`], for the caller to carry out.
+/// An output of a [`SnapshotReader`], for the caller to carry out.
 #[derive(Clone, Debug)]
 #[expect(
     clippy::large_enum_variant,
@@ -81,7 +81,7 @@ pub enum ReaderEffect {
         request: MetaRequest,
     },
     /// A read has failed because the snapshot was deleted. This is reported once.
-    Gone,
+    SnapshotDeleted,
 }
 
 #[derive(Debug)]
@@ -110,10 +110,10 @@ struct Lookup {
 /// The state machine that serves a read-only export of a snapshot. It is driven like a
 /// [`Session`](crate::Session).
 #[derive(Debug)]
-pub struct Reader {
+pub struct SnapshotReader {
     volume: String,
     snapshot: String,
-    found: SnapshotFound,
+    found: SnapshotInfo,
     chain: Chain,
     requests: Arena<RequestId, Request>,
     lookups: Arena<LookupId, Lookup>,
@@ -128,12 +128,18 @@ pub struct Reader {
     next_token: u64,
 }
 
-impl Reader {
+impl SnapshotReader {
     /// Creates a reader on the local `node` for the snapshot that metad has found under these names.
     #[must_use]
-    pub fn new(volume: String, snapshot: String, found: SnapshotFound, node: NodeId, now: Time) -> Reader {
+    pub fn new(
+        volume: String,
+        snapshot: String,
+        found: SnapshotInfo,
+        node: NodeId,
+        now: Time,
+    ) -> SnapshotReader {
         let chain = Chain::new(node, found.geometry.chunk_shift, &found.levels, now);
-        let mut reader = Reader {
+        let mut reader = SnapshotReader {
             volume,
             snapshot,
             found,
@@ -168,11 +174,11 @@ impl Reader {
     pub fn poll(&mut self) -> Option<ReaderEffect> {
         self.effects.pop_front()
     }
-    /// The time at which the reader needs [`ReaderEvent::Wake`], or `Time::FAR` if no timer is running.
+    /// The time at which the reader needs [`ReaderEvent::Wake`], or `Time::NEVER` if no timer is running.
     #[must_use]
     pub fn next_wake(&self) -> Time {
         let next_check =
-            if self.check_wanted && self.check_token.is_none() { self.check_after } else { Time::FAR };
+            if self.check_wanted && self.check_token.is_none() { self.check_after } else { Time::NEVER };
         self.chain.next_wake().min(next_check)
     }
 
@@ -183,12 +189,12 @@ impl Reader {
             ReaderEvent::Connected { node } => self.chain.connected(now, node),
             ReaderEvent::Disconnected { node } => self.chain.disconnected(now, node),
             ReaderEvent::Reply { frame } => self.chain.node_replied(now, Token(frame.token), frame.reply),
-            ReaderEvent::Meta { token, answer } => {
-                self.chain.metad_responded(now, Token(token), &answer);
+            ReaderEvent::Meta { token, response } => {
+                self.chain.metad_responded(now, Token(token), &response);
                 if self.check_token == Some(token) {
                     self.check_token = None;
                     self.check_after = now + CHECK_INTERVAL;
-                    self.check_responded(now, answer);
+                    self.check_responded(now, response);
                 }
             }
             ReaderEvent::Wake => self.chain.advance(now),
@@ -200,15 +206,15 @@ impl Reader {
 
     /// Handles metad's response on whether the snapshot still exists. A renamed snapshot is not found, but
     /// its replicas keep serving it, so reads do not fail.
-    fn check_responded(&mut self, now: Time, response: MetaAnswer) {
+    fn check_responded(&mut self, now: Time, response: MetaResponse) {
         match response {
-            MetaAnswer::Snapshot(current) => {
+            MetaResponse::Snapshot(current) => {
                 self.check_wanted = false;
                 // The name may belong to another snapshot by now. Only the first level identifies it, because
                 // it may have been detached from its parents.
                 self.chain.set_deleted(now, current.levels.first() != self.found.levels.first());
             }
-            MetaAnswer::Refused(MetaRefusal::NoSuchSnapshot | MetaRefusal::NoSuchVolume) => {
+            MetaResponse::Refused(MetaRefusal::NoSuchSnapshot | MetaRefusal::NoSuchVolume) => {
                 self.check_wanted = false;
                 self.chain.set_deleted(now, true);
             }
@@ -229,7 +235,7 @@ impl Reader {
             }
         }
         if self.deleted && !std::mem::replace(&mut self.deletion_reported, true) {
-            self.effects.push_back(ReaderEffect::Gone);
+            self.effects.push_back(ReaderEffect::SnapshotDeleted);
         }
         if self.check_wanted && self.check_token.is_none() && now >= self.check_after {
             self.next_token += 1;

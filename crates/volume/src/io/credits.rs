@@ -12,7 +12,7 @@ use super::op::{Op, OpKind};
 use crate::context::{Context, Phase, TICK};
 use crate::index::{DriveIx, OpId, SlotSet, Table};
 use crate::rpc::Purpose;
-use proto::message::{Probe, Request};
+use proto::message::{Request, SpaceProbe};
 use proto::{Generation, Refusal, Span, Time};
 
 /// The range of the number of credits per refill. In a new generation every write takes a new extent.
@@ -131,8 +131,8 @@ impl Credits {
             cx.members[op.piece.chunk].select(slots, |replica| cx.peers.is_reachable(replica.drive));
         let zero = matches!(op.kind, OpKind::Zero);
         for slot in reachable.iter() {
-            let probe = Some(Probe { generation: cx.generation, range: op.piece.range, zero });
-            let request = Request::Credit { want: u32::from(!zero), probe };
+            let probe = Some(SpaceProbe { generation: cx.generation, range: op.piece.range, zero });
+            let request = Request::Credit { wanted: u32::from(!zero), probe };
             cx.call_replica(op.piece.chunk, slot, Purpose::Probe(id), request);
         }
         (op.space.no_space, op.space.probing, op.space.outstanding) = (false, cx.generation, reachable.len());
@@ -159,7 +159,8 @@ impl Credits {
         match response {
             ProbeResponse::Credits { granted, allocated } => {
                 let full = granted == 0 && !allocated;
-                match slot.filter(|_| granted > 0 || (full && cx.bugs.has(|b| b.full_stays))) {
+                match slot.filter(|_| granted > 0 || (full && cx.bugs.has(|b| b.full_replica_stays_in_sync)))
+                {
                     Some(slot) => space.credits.insert(slot),
                     None => space.no_space |= full && required,
                 }
@@ -249,6 +250,6 @@ impl Stock {
             _ => self.batch,
         };
         (self.batch, self.requested_at, self.refilling) = (batch.clamp(BATCH_MIN, BATCH_MAX), cx.now, true);
-        cx.call_drive(drive, Purpose::Credits, Request::Credit { want: self.batch, probe: None });
+        cx.call_drive(drive, Purpose::Credits, Request::Credit { wanted: self.batch, probe: None });
     }
 }

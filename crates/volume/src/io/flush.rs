@@ -12,7 +12,7 @@ use crate::context::{Context, TICK};
 use crate::index::{DriveIx, Table};
 use crate::rpc::{Purpose, Token};
 use proto::message::Request;
-use proto::{ChunkIndex, Marks, Span, Time, Version};
+use proto::{ChunkIndex, Span, Time, Version, Watermarks};
 use std::collections::VecDeque;
 
 /// The most flush requests in flight per drive.
@@ -105,7 +105,7 @@ impl Flusher {
         if cx.is_serving() {
             let lowest = drives_to_flush(cx, None).map(|drive| self.position(window, drive)).min();
             let durable = lowest.unwrap_or(Version::ZERO).min(cx.watermarks().committed);
-            cx.raise_watermarks(Marks { committed: Version::ZERO, durable });
+            cx.raise_watermarks(Watermarks { committed: Version::ZERO, durable });
         }
     }
 
@@ -177,7 +177,7 @@ pub(crate) fn drives_to_flush(cx: &Context, chunks: Option<&[ChunkIndex]>) -> im
 /// writes it lost.
 pub(crate) fn flushes_are_ignored(cx: &Context, drive: DriveIx) -> bool {
     cx.is_serving()
-        && !cx.bugs.has(|b| b.doubt_raises_mark)
+        && !cx.bugs.has(|b| b.doubt_raises_watermark)
         && cx.peers[drive].in_doubt
         && cx.members.in_sync_on(drive).any(|(_, replica)| cx.peers.is_in_doubt(replica))
 }

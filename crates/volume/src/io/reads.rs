@@ -20,7 +20,7 @@ use crate::request::ReadPiece;
 use crate::rpc::Purpose;
 use proto::limits::BLOCK;
 use proto::message::{BlockState, Request, Run, View};
-use proto::record::Sum;
+use proto::record::Checksum;
 use proto::{BlockRange, ChunkIndex, Payload, Version};
 
 /// Consecutive blocks in the same state, as returned by a read.
@@ -46,7 +46,7 @@ impl Part {
 /// A replica's response to a read.
 pub(crate) struct ReadData {
     pub runs: Vec<Run>,
-    pub checksums: Vec<Sum>,
+    pub checksums: Vec<Checksum>,
     /// The blocks of the runs that hold data, in order.
     pub payload: Payload,
 }
@@ -57,8 +57,11 @@ impl ReadData {
     pub fn is_valid(&self, range: BlockRange, local: bool) -> bool {
         let data_runs = self.runs.iter().filter(|run| run.state == BlockState::Data);
         let blocks = self.payload.blocks();
-        let intact =
-            || (0..blocks).map(|block| Sum::of(self.payload.block(block))).eq(self.checksums.iter().copied());
+        let intact = || {
+            (0..blocks)
+                .map(|block| Checksum::of(self.payload.block(block)))
+                .eq(self.checksums.iter().copied())
+        };
         covers(&self.runs, range)
             && data_runs.map(|run| run.count as usize).sum::<usize>() == blocks
             && (local || intact())
@@ -165,7 +168,7 @@ impl Reads {
         let (excluded, view) = self.source(fetch);
         if let Some(slot) = cx.choose_readable(chunk, tried) {
             cx.peers.begin_read(cx.members[chunk][slot].drive);
-            let request = Request::Read { view, range, media: false, source_process: None };
+            let request = Request::Read { view, range, bypass_cache: false, source_process: None };
             cx.call_replica(chunk, slot, Purpose::Fetch(segment, slot), request);
         } else if !tried.is_superset(cx.members[chunk].in_sync) {
             self.stall(cx, segment);
@@ -259,7 +262,7 @@ impl Reads {
         let mut fetch = (self.fetches[id].outstanding == 0).then(|| self.fetches.remove(id))?;
         fetch.parts.sort_by_key(|part| part.range.first);
         for part in fetch.parts.iter().filter(|part| part.is_bad() && !fetch.refused) {
-            cx.notice(Notice::BadEverywhere { chunk: fetch.chunk, block: part.range.first });
+            cx.notice(Notice::BadOnAllReplicas { chunk: fetch.chunk, block: part.range.first });
         }
         Some(fetch)
     }

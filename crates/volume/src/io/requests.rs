@@ -291,7 +291,7 @@ impl Requests {
         if cx.is_recovering() {
             self.early.push_back(request);
         } else if cx.phase != Phase::Serving {
-            cx.complete(ticket, Err(GuestError::Gone));
+            cx.complete(ticket, Err(GuestError::SessionClosed));
         } else if matches!(request.op, GuestOp::Flush) {
             let (up_to, reply) = (last_acknowledged, GuestReply::Done);
             self.flushes.push_back(PendingFlush { ticket, up_to, chunks: None, reply, locked: 0..0 });
@@ -323,21 +323,21 @@ impl Requests {
         self.early.retain(|request| {
             let cancelled = tickets.contains(&request.ticket);
             if cancelled {
-                cx.complete(request.ticket, Err(GuestError::Withdrawn));
+                cx.complete(request.ticket, Err(GuestError::Cancelled));
             }
             !cancelled
         });
         // Between events, every unfinished request has an operation, whose end will complete the request.
         for request in self.requests.values_mut() {
             if tickets.contains(&request.ticket) && !request.splitter.is_done() {
-                request.error.get_or_insert(GuestError::Withdrawn);
+                request.error.get_or_insert(GuestError::Cancelled);
             }
         }
         for op in self.ops.values_mut() {
             op.cancelled |= op.request().is_some_and(|id| tickets.contains(&self.requests[id].ticket));
         }
         for id in self.take_parked(|op| op.cancelled) {
-            self.end_guest_op(cx, id, Err(GuestError::Withdrawn));
+            self.end_guest_op(cx, id, Err(GuestError::Cancelled));
         }
     }
 
@@ -386,7 +386,7 @@ impl Requests {
         }
         let op = &mut self.ops[id];
         let exclusive = op.needs_exclusive_lock();
-        if !cx.bugs.has(|b| if exclusive { b.no_hold_back } else { b.read_unacknowledged }) {
+        if !cx.bugs.has(|b| if exclusive { b.no_range_lock } else { b.read_unacknowledged }) {
             op.lock.exclusive = exclusive;
             op.lock.waiting_extents = self.lock.lock(id, op.piece.chunk, op.piece.range, exclusive);
         }
@@ -513,7 +513,7 @@ impl Requests {
             let request = op.request().filter(|_| op.writes()).map(|id| &mut self.requests[id]);
             match request.filter(|request| (request.fua || request.ops_in_progress > 1) && request.is_short())
             {
-                Some(request) if !cx.bugs.has(|b| b.let_go_early) => {
+                Some(request) if !cx.bugs.has(|b| b.unlock_early) => {
                     request.holds_locks = true;
                     self.lock.pass_on(id, request.ticket, (chunk, range), &mut self.scratch);
                 }
@@ -584,7 +584,7 @@ impl Requests {
             if request.holds_locks { request.bytes.start..request.splitter.position() } else { 0..0 };
         let reply = match request.response {
             Response::Written { skipped_some: false } => GuestReply::Done,
-            Response::Written { skipped_some: true } => GuestReply::Left,
+            Response::Written { skipped_some: true } => GuestReply::PartlyDiscarded,
             Response::Read(results) => GuestReply::Read(results.into_iter().flatten().collect()),
             Response::Map(results) => GuestReply::Map(results.into_iter().flatten().collect()),
             Response::Verified { mut differing, bytes } => {
@@ -612,7 +612,7 @@ impl Requests {
         tickets.extend(early.iter().map(|request| request.ticket));
         tickets.sort_unstable();
         for ticket in tickets {
-            cx.complete(ticket, Err(GuestError::Gone));
+            cx.complete(ticket, Err(GuestError::SessionClosed));
         }
     }
 

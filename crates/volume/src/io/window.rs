@@ -12,10 +12,10 @@ use crate::context::{Context, Phase};
 use crate::index::{DriveIx, OpId, Slot, SlotSet, Table};
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::Request;
-use proto::record::Sum;
+use proto::record::Checksum;
 use proto::{
-    BlockRange, ChunkIndex, Epoch, Generation, Incarnation, KeyId, Marks, Payload, Record, RecordKind, Span,
-    Time, Version,
+    BlockRange, ChunkIndex, Epoch, Generation, Incarnation, KeyId, Payload, Record, RecordKind, Span, Time,
+    Version, Watermarks,
 };
 use std::collections::VecDeque;
 
@@ -34,13 +34,13 @@ pub(crate) struct NewWrite {
 impl NewWrite {
     /// Builds the write's record, including the checksums of its payload.
     pub fn record(&self, cx: &Context, version: Version, incarnation: Incarnation) -> Record {
-        let (kind, sums) = match &self.payload {
-            Some(payload) => (RecordKind::Write, Record::sums_of(payload)),
-            None => (RecordKind::Zero, [Sum::default(); BLOCKS_PER_EXTENT as usize]),
+        let (kind, checksums) = match &self.payload {
+            Some(payload) => (RecordKind::Write, Record::checksums_of(payload)),
+            None => (RecordKind::Zero, [Checksum::default(); BLOCKS_PER_EXTENT as usize]),
         };
         let NewWrite { chunk, range, generation, .. } = *self;
         let (branch, key) = (cx.branch, KeyId(0));
-        Record { kind, branch, chunk, range, version, generation, incarnation, key, sums }
+        Record { kind, branch, chunk, range, version, generation, incarnation, key, checksums }
     }
 }
 
@@ -91,8 +91,8 @@ impl Write {
             let record = Record { incarnation: replica.location.incarnation, ..self.record.clone() };
             let payload = self.payload.clone().unwrap_or_else(Payload::empty);
             cx.send_configuration(self.chunk(), slot);
-            let fresh = self.credited.contains(slot);
-            cx.send_to_replica(self.chunk(), slot, Request::Write { record, payload, fresh });
+            let has_credit = self.credited.contains(slot);
+            cx.send_to_replica(self.chunk(), slot, Request::Write { record, payload, has_credit });
         }
     }
 }
@@ -303,7 +303,10 @@ impl WriteWindow {
 
     fn raise_committed(&self, cx: &mut Context) {
         if cx.is_serving() {
-            cx.raise_watermarks(Marks { committed: self.version(self.committed), durable: Version::ZERO });
+            cx.raise_watermarks(Watermarks {
+                committed: self.version(self.committed),
+                durable: Version::ZERO,
+            });
         }
     }
 
@@ -453,7 +456,7 @@ impl WriteWindow {
     pub fn check(&self, cx: &Context) {
         assert!(self.committed.max(self.last_done) <= self.last_seq, "a write is done that was never sent");
         if cx.is_serving() {
-            let Marks { committed, durable } = cx.watermarks();
+            let Watermarks { committed, durable } = cx.watermarks();
             assert!(durable <= committed, "the durable watermark exceeds the committed one");
             assert!(committed <= self.version(self.last_seq), "a write is committed that was never sent");
         }

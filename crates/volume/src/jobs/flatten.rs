@@ -19,10 +19,10 @@ use crate::io::requests::JobOpEnded;
 use crate::io::split::{Piece, PieceKind, split_at_multiples};
 use crate::request::GuestError;
 use crate::rpc::{MetaPurpose, Purpose, Token};
-use proto::control::{JobStatus, JobTrouble, MetaRequest};
+use proto::control::{JobBlocker, JobStatus, MetaRequest};
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::message::{BlockState, Request, Run};
-use proto::{BlockRange, ChunkIndex, Generation, Generations, JobId, ListIndex, Span, Time};
+use proto::{BlockRange, ChunkIndex, CommitIndex, Generation, Generations, JobId, Span, Time};
 use std::collections::VecDeque;
 
 /// The most blocks per fill operation: 1 MiB.
@@ -52,7 +52,7 @@ enum Step {
     /// The head is complete. Checking this snapshot.
     CheckingView(Generation),
     /// A snapshot still reads from the parent. Waiting for views newer than this log index.
-    Blocked(ListIndex),
+    Blocked(CommitIndex),
     Detaching,
 }
 
@@ -77,7 +77,7 @@ pub(crate) struct Flatten {
     filled_at: Token,
     detaching: bool,
     resume_at: Time,
-    trouble: Option<JobTrouble>,
+    trouble: Option<JobBlocker>,
 }
 
 impl Flatten {
@@ -95,8 +95,8 @@ impl Flatten {
         let done = if self.step == Step::Filling { position } else { total };
         let waiting_since = parents.and_then(|parents| parents.waiting_since(false));
         let unreachable = waiting_since.is_some_and(|since| cx.now.since(since) >= PARENT_TIMEOUT);
-        let trouble = if unreachable { Some(JobTrouble::Parent) } else { self.trouble };
-        JobStatus { job, done, total, trouble }
+        let blocker = if unreachable { Some(JobBlocker::ParentUnavailable) } else { self.trouble };
+        JobStatus { job, done, total, blocker }
     }
 
     /// Begins a step at the first chunk.
@@ -194,7 +194,7 @@ impl Flatten {
 
     /// Notes that the parents have no good copy of a block in the piece at this byte offset.
     pub fn found_bad_block(&mut self, offset: u64) {
-        self.trouble = Some(JobTrouble::BadBlock { offset });
+        self.trouble = Some(JobBlocker::BadBlock { offset });
     }
 
     pub(super) fn fill_ended(&mut self, JobOpEnded { chunk, error }: JobOpEnded) {
@@ -203,7 +203,7 @@ impl Flatten {
             self.failed = Some(self.failed.map_or(chunk, |first| first.min(chunk)));
         }
         if error == Some(GuestError::NoSpace) {
-            self.trouble = Some(JobTrouble::NoSpace);
+            self.trouble = Some(JobBlocker::NoSpace);
         }
     }
 
@@ -228,16 +228,16 @@ impl Flatten {
             self.resume_at = cx.now + REQUEST_RETRY;
             return;
         }
-        let (views, head) = match self.step {
+        let (views, include_head) = match self.step {
             Step::CheckingView(generation) => (std::iter::once(generation).collect(), false),
-            Step::CheckingAll if !cx.bugs.has(|b| b.cut_under_snapshot) => {
-                (cx.attached.views.kept.clone(), true)
+            Step::CheckingAll if !cx.bugs.has(|b| b.detach_under_snapshot) => {
+                (cx.attached.views.retained.clone(), true)
             }
             _ => (Generations::new(), true),
         };
         (self.outstanding, self.any_absent) = (slots.len(), false);
         for slot in slots.iter() {
-            let request = Request::Absent { views: views.clone(), head, blocks };
+            let request = Request::FindAbsent { views: views.clone(), include_head, blocks };
             cx.call_replica(chunk, slot, Purpose::CheckAbsence(self.round), request);
         }
     }
@@ -267,7 +267,7 @@ impl Flatten {
             (Step::CheckingView(generation), true) => {
                 self.enter(Step::Blocked(cx.attached.views.index));
                 (self.trouble, self.resume_at) =
-                    (Some(JobTrouble::Snapshot { generation }), cx.now + BLOCKED_POLL);
+                    (Some(JobBlocker::Snapshot { generation }), cx.now + BLOCKED_POLL);
             }
             (step, _) => unreachable!("no checks are sent during {step:?}"),
         }
@@ -275,7 +275,8 @@ impl Flatten {
 
     /// Moves on to the next older snapshot, in search of the newest one that still reads from the parent.
     fn check_older_view(&mut self, cx: &Context, than: Option<Generation>) {
-        match cx.attached.views.kept.iter().rfind(|generation| than.is_none_or(|than| *generation < than)) {
+        match cx.attached.views.retained.iter().rfind(|generation| than.is_none_or(|than| *generation < than))
+        {
             Some(generation) => self.step = Step::CheckingView(generation),
             // That snapshot has been deleted since.
             None => (self.step, self.resume_at) = (Step::CheckingAll, cx.now + REQUEST_RETRY),
@@ -292,7 +293,7 @@ impl Flatten {
             self.resume_at = cx.now + REQUEST_RETRY;
         } else if !self.detaching {
             (self.detaching, self.resume_at) = (true, cx.now + DETACH_RETRY);
-            let request = MetaRequest::Cut { branch: cx.branch, epoch: cx.epoch, job };
+            let request = MetaRequest::Flattened { branch: cx.branch, epoch: cx.epoch, job };
             cx.call_metad(MetaPurpose::DetachParent, request);
         }
     }

@@ -17,8 +17,8 @@ use crate::io::split::Piece;
 use crate::io::window::WriteWindow;
 use crate::lifecycle::seal::Seal;
 use flatten::Flatten;
-use proto::control::{JobOrder, JobStatus, JobWork};
-use proto::{JobId, ListIndex, Span};
+use proto::control::{JobAssignment, JobStatus, JobWork};
+use proto::{CommitIndex, JobId, Span};
 use shrink::Shrink;
 
 /// The delay after a request that got no usable response, or that could not be sent yet.
@@ -46,12 +46,12 @@ enum Job {
 pub(crate) struct Jobs {
     current: Option<(JobId, Job)>,
     /// The current job has been cancelled. This order, or none, replaces it once its operations have ended.
-    replacement: Option<Option<JobOrder>>,
-    as_of: ListIndex,
+    replacement: Option<Option<JobAssignment>>,
+    as_of: CommitIndex,
 }
 
 impl Jobs {
-    pub fn new(as_of: ListIndex) -> Jobs {
+    pub fn new(as_of: CommitIndex) -> Jobs {
         Jobs { current: None, replacement: None, as_of }
     }
 
@@ -73,7 +73,13 @@ impl Jobs {
 
     /// Applies metad's order as of log index `at`. `clone` means that the branch still has parents. Returns
     /// true if it cancels a job with operations in progress.
-    pub fn update(&mut self, cx: &mut Context, at: ListIndex, order: Option<JobOrder>, clone: bool) -> bool {
+    pub fn update(
+        &mut self,
+        cx: &mut Context,
+        at: CommitIndex,
+        order: Option<JobAssignment>,
+        clone: bool,
+    ) -> bool {
         if at < self.as_of {
             return false;
         }
@@ -103,7 +109,7 @@ impl Jobs {
         })
     }
 
-    fn begin(&mut self, order: Option<JobOrder>) {
+    fn begin(&mut self, order: Option<JobAssignment>) {
         self.current = order.map(|order| match order.work {
             JobWork::Flatten => (order.job, Job::Flatten(Flatten::default())),
             JobWork::Shrink { from, to, discard } => (order.job, Job::Shrink(Shrink::new(from, to, discard))),

@@ -15,7 +15,7 @@ use crate::io::requests::JobOpEnded;
 use crate::io::split::{ChunkRange, Piece, PieceKind, Splitter, blocks_of};
 use crate::request::GuestError;
 use crate::rpc::{MetaPurpose, Purpose};
-use proto::control::{JobStatus, JobTrouble, MetaRequest};
+use proto::control::{JobBlocker, JobStatus, MetaRequest};
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::message::{BlockState, Run};
 use proto::{BlockRange, JobId, Time};
@@ -50,7 +50,7 @@ pub(crate) struct Shrink {
     failed: bool,
     reporting: bool,
     resume_at: Time,
-    trouble: Option<JobTrouble>,
+    trouble: Option<JobBlocker>,
 }
 
 impl Shrink {
@@ -68,7 +68,7 @@ impl Shrink {
 
     pub(super) fn status(&self, job: JobId) -> JobStatus {
         let (done, total) = (self.old_size - self.zero_from, self.old_size - self.new_size);
-        JobStatus { job, done, total, trouble: self.trouble }
+        JobStatus { job, done, total, blocker: self.trouble }
     }
 
     /// The start of the section that ends at `zero_from`.
@@ -97,9 +97,9 @@ impl Shrink {
             }
             Step::Flushing(_) => cx.flush_dirty = true,
             Step::Reporting(_) if self.reporting => {}
-            Step::Reporting(written) => {
+            Step::Reporting(last_written) => {
                 self.reporting = true;
-                let request = MetaRequest::Shrunk { branch: cx.branch, epoch: cx.epoch, job, written };
+                let request = MetaRequest::Shrunk { branch: cx.branch, epoch: cx.epoch, job, last_written };
                 cx.call_metad(MetaPurpose::Shrunk, request);
             }
         }
@@ -141,7 +141,7 @@ impl Shrink {
         self.writes -= 1;
         self.failed |= error.is_some();
         if error == Some(GuestError::NoSpace) {
-            self.trouble = Some(JobTrouble::NoSpace);
+            self.trouble = Some(JobBlocker::NoSpace);
         }
     }
 

@@ -14,9 +14,9 @@ use crate::event::Effect;
 use crate::index::{DriveIx, Key, Table};
 use crate::rpc::{MetaPurpose, Purpose, backoff};
 use proto::control::MetaRequest;
-use proto::limits::ANSWER_TIMEOUT;
+use proto::limits::RESPONSE_TIMEOUT;
 use proto::message::{BranchInfo, ChunkRecord, Request};
-use proto::{ChunkIndex, Configuration, Geometry, ListIndex, Span, Time};
+use proto::{ChunkIndex, CommitIndex, Configuration, Geometry, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The most records in one message, which keeps it well below `limits::FRAME_BODY_MAX`.
@@ -65,7 +65,7 @@ pub(crate) struct Provisioner {
     /// The geometry that the volume is growing to. The guest does not see it yet.
     growing: Option<Geometry>,
     /// The metad log index as of which the size is known. Older notifications are ignored.
-    size_as_of: ListIndex,
+    size_as_of: CommitIndex,
     size_sent_at: Table<DriveIx, Time>,
 }
 
@@ -119,7 +119,7 @@ impl Provisioner {
             let uncreated = cx.members.iter().filter(|(_, chunk)| !chunk.is_created());
             Creation::new(cx, uncreated.map(|(index, _)| index))
         });
-        let timed_out = cx.now.since(creation.last_progress) > ANSWER_TIMEOUT;
+        let timed_out = cx.now.since(creation.last_progress) > RESPONSE_TIMEOUT;
         for (&drive, records) in
             creation.drives.iter_mut().filter(|(_, records)| !records.remaining.is_empty())
         {
@@ -189,7 +189,13 @@ impl Provisioner {
     }
 
     /// Handles the volume's size as of a metad log index. A volume shrinks only while no guest has it open.
-    pub fn resize(&mut self, cx: &mut Context, index: ListIndex, geometry: Geometry, placement: Option<u32>) {
+    pub fn resize(
+        &mut self,
+        cx: &mut Context,
+        index: CommitIndex,
+        geometry: Geometry,
+        placement: Option<u32>,
+    ) {
         if cx.phase == Phase::Creating || index < self.size_as_of {
             return;
         }
@@ -226,7 +232,7 @@ impl Provisioner {
         if self.committed_growth(cx).is_some() {
             let mut recorded = true;
             for drive in cx.peers.drives() {
-                let needed = cx.members.is_required(drive) && !cx.bugs.has(|b| b.grow_untold);
+                let needed = cx.members.is_required(drive) && !cx.bugs.has(|b| b.grow_before_size_recorded);
                 recorded &= !needed || self.ensure_size_recorded(cx, drive);
             }
             if recorded {

@@ -21,7 +21,7 @@ use crate::io::flush::{Flusher, flushes_are_ignored};
 use crate::io::window::WriteWindow;
 use crate::rpc::MetaPurpose;
 use proto::control::MetaRequest;
-use proto::{BranchViews, Generation, ListIndex, Span, Time};
+use proto::{BranchViews, CommitIndex, Generation, Span, Time};
 
 const MAX_PAUSE: Span = Span::millis(250);
 /// The delay after a pause that did not complete the seal.
@@ -74,7 +74,7 @@ pub(crate) struct Seal {
     /// count as drained once the writes up to this one are acknowledged and flushed.
     undrained_up_to: Option<u64>,
     /// The newest log index for which metad has announced a change of the views.
-    announced: ListIndex,
+    announced: CommitIndex,
     /// There is reason to believe that the known views are outdated.
     refresh_wanted: bool,
     requesting: bool,
@@ -110,7 +110,7 @@ impl Seal {
 
     /// The time at which the current pause must end.
     pub fn deadline(&self) -> Time {
-        if self.step == Step::Draining { self.paused_at + MAX_PAUSE } else { Time::FAR }
+        if self.step == Step::Draining { self.paused_at + MAX_PAUSE } else { Time::NEVER }
     }
 
     /// The write up to which the seal needs all required drives to be flushed.
@@ -145,13 +145,13 @@ impl Seal {
         cx.generation = cx.generation.max(cx.expected_generation());
         if flushed {
             self.drained = Generation(cx.generation.0 - 1);
-        } else if cx.attached.views.open() < cx.generation {
+        } else if cx.attached.views.first_unsealed() < cx.generation {
             self.undrained_up_to = Some(window.last_seq());
         }
     }
 
     /// Handles metad's notification that the views changed at this log index.
-    pub fn views_announced(&mut self, cx: &mut Context, index: ListIndex) {
+    pub fn views_announced(&mut self, cx: &mut Context, index: CommitIndex) {
         if index > cx.attached.views.index.max(self.announced) {
             (self.announced, self.request_after) = (index, cx.now);
             cx.dirty = true;
@@ -227,7 +227,7 @@ impl Seal {
     /// Advances the seal until it must wait or needs the session's help.
     pub fn advance(&mut self, cx: &mut Context, window: &WriteWindow, flusher: &Flusher) -> Option<Action> {
         match self.step {
-            Step::Waiting(until) if cx.now >= until && cx.bugs.has(|b| b.cut_misses_write) => {
+            Step::Waiting(until) if cx.now >= until && cx.bugs.has(|b| b.seal_misses_write) => {
                 return Some(Action::Finish);
             }
             // Resync attempts continue during the wait, because they may be what removes the obstacle.
@@ -273,7 +273,10 @@ impl Seal {
 
     fn resume(&mut self, cx: &mut Context, next: Step) {
         if self.pauses_writes() {
-            cx.notice(Notice::Held { generation: self.generation, span: cx.now.since(self.paused_at) });
+            cx.notice(Notice::WritesPaused {
+                generation: self.generation,
+                span: cx.now.since(self.paused_at),
+            });
         }
         self.step = next;
         cx.dirty = true;
@@ -294,7 +297,7 @@ impl Seal {
     /// Whether metad still considers a generation open that is drained.
     fn has_unreported_drain(&self, cx: &Context) -> bool {
         self.step == Step::Idle
-            && cx.attached.views.open() <= self.drained
+            && cx.attached.views.first_unsealed() <= self.drained
             && self.drained_confirmed < self.drained
     }
 
@@ -318,11 +321,11 @@ impl Seal {
             None => return,
         };
         cx.call_metad(MetaPurpose::Views(report), request);
-        (self.requesting, self.request_after) = (true, Time::FAR);
+        (self.requesting, self.request_after) = (true, Time::NEVER);
     }
 
     pub fn check(&self, cx: &Context, window: &WriteWindow) {
-        let seeded = cx.bugs.has(|b| b.cut_misses_write);
+        let seeded = cx.bugs.has(|b| b.seal_misses_write);
         let drained = window.is_drained_up_to(self.drained);
         assert!(seeded || drained, "a drained generation has a write in flight");
         let stopped = self.awaiting_group_since().is_some() || cx.phase == Phase::Closed;

@@ -6,19 +6,19 @@ use super::peers::Peers;
 use crate::index::{DriveIx, Key, Slot, SlotSet};
 use crate::rpc::Token;
 use proto::control::ChunkChange;
-use proto::{ConfigNumber, Configuration, ConnNumber, Member, MemberState, Place, Time};
+use proto::{ConfigNumber, Configuration, ConnectionNumber, Member, MemberState, ReplicaLocation, Time};
 use std::ops::{Index, IndexMut};
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Replica {
     pub slot: Slot,
-    pub location: Place,
+    pub location: ReplicaLocation,
     pub drive: DriveIx,
     pub state: MemberState,
     /// The replica has left the configuration, and its slot can be reused.
     pub vacant: bool,
     /// The configuration that the replica was sent last, and the connection that carried it.
-    pub(super) announced: (ConfigNumber, ConnNumber),
+    pub(super) announced: (ConfigNumber, ConnectionNumber),
     /// The drive's episode of doubt that this replica's last resync resolved.
     pub(super) resynced_episode: u64,
     /// The replica is known to be missing data: the drive has no record of it, or refused a write.
@@ -156,7 +156,7 @@ impl Chunk {
     }
 
     pub fn configuration(&self) -> Configuration {
-        let members = self.members().map(|r| Member { place: r.location, state: r.state }).collect();
+        let members = self.members().map(|r| Member { location: r.location, state: r.state }).collect();
         Configuration { number: self.number, members }
     }
 
@@ -168,7 +168,7 @@ impl Chunk {
         let mut replaced = SlotSet::EMPTY;
         self.number = new.number;
         for replica in &mut self.slots {
-            match new.members.iter().find(|member| member.place == replica.location) {
+            match new.members.iter().find(|member| member.location == replica.location) {
                 Some(member) if !replica.vacant => replica.state = member.state,
                 _ => {
                     replica.vacant = true;
@@ -177,17 +177,17 @@ impl Chunk {
             }
         }
         for member in &new.members {
-            if self.members().any(|replica| replica.location == member.place) {
+            if self.members().any(|replica| replica.location == member.location) {
                 continue;
             }
             let slot = Slot::new(self.slots.iter().position(|r| r.vacant).unwrap_or(self.slots.len()));
             let replica = Replica {
                 slot,
-                location: member.place,
-                drive: peers.add_drive(now, member.place.drive, member.place.node),
+                location: member.location,
+                drive: peers.add_drive(now, member.location.drive, member.location.node),
                 state: member.state,
                 vacant: false,
-                announced: (ConfigNumber(0), ConnNumber(0)),
+                announced: (ConfigNumber(0), ConnectionNumber(0)),
                 resynced_episode: 0,
                 deficient: false,
                 only_out_of_space: false,

@@ -18,7 +18,7 @@ use crate::recovery::fence::Recovery;
 use crate::recovery::resync::{AttemptId, Resync};
 use crate::rpc::{Call, Purpose, Token};
 use proto::control::ChangeCause;
-use proto::limits::{ANSWER_TIMEOUT, LEASE_WAIT, RECONNECT_GRACE};
+use proto::limits::{LEASE_EXPIRY_WAIT, RECONNECT_GRACE, RESPONSE_TIMEOUT};
 use proto::message::Request;
 use proto::{ChunkIndex, DriveId, MemberState, Span, Time};
 
@@ -111,7 +111,7 @@ impl FailureDetector {
     /// Carries timeouts over from a connection that is ending. A network path that loses large frames still
     /// lets handshakes through, so a node could otherwise reconnect forever without ever becoming overdue.
     pub fn connection_ending(&mut self, cx: &Context, window: &WriteWindow, node: NodeIx) {
-        let timed_out = |since: Time| cx.now.since(since) >= ANSWER_TIMEOUT;
+        let timed_out = |since: Time| cx.now.since(since) >= RESPONSE_TIMEOUT;
         if !timed_out(cx.peers[node].since.max(self.resumed_at)) {
             return;
         }
@@ -137,12 +137,12 @@ impl FailureDetector {
         for drive in cx.peers.drives() {
             let (node, health) = (cx.peers.node_of(drive), &mut self.drives[drive]);
             let connected = node.connection.is_some();
-            if connected && cx.now.since(node.since) > Span(3 * ANSWER_TIMEOUT.0) {
+            if connected && cx.now.since(node.since) > Span(3 * RESPONSE_TIMEOUT.0) {
                 health.silent_connections = 0;
             }
             let lease_overdue = node
                 .lease_wanted
-                .is_some_and(|since| cx.now.since(since.max(self.resumed_at)) > ANSWER_TIMEOUT);
+                .is_some_and(|since| cx.now.since(since.max(self.resumed_at)) > RESPONSE_TIMEOUT);
             let blocks_reads = connected && lease_overdue && cx.members.is_required(drive);
             cx.peers.set_overdue(drive, health.silent_connections >= MAX_SILENT_CONNECTIONS || blocks_reads);
         }
@@ -150,10 +150,10 @@ impl FailureDetector {
         for (token, call) in cx.rpc.calls() {
             let limit = match call.purpose {
                 // The replica first waits for the previous session's lease to expire.
-                Purpose::Fence => Span(LEASE_WAIT.0 + ANSWER_TIMEOUT.0),
+                Purpose::Fence => Span(LEASE_EXPIRY_WAIT.0 + RESPONSE_TIMEOUT.0),
                 Purpose::Verify(..) | Purpose::BeginResync(_) | Purpose::CreateTarget(_) => LONG_TIMEOUT,
                 Purpose::Copy(_) | Purpose::Ping => continue,
-                _ => ANSWER_TIMEOUT,
+                _ => RESPONSE_TIMEOUT,
             };
             if cx.now.since(call.since.max(cx.peers.node_of(call.drive).since).max(self.resumed_at)) <= limit
             {
@@ -180,7 +180,7 @@ impl FailureDetector {
     fn find_write_timeouts(&self, cx: &mut Context, window: &WriteWindow, resync: &Resync) -> Vec<AttemptId> {
         let mut attempts = vec![];
         let now = cx.now;
-        let timed_out = |since: Time| now.since(since) > ANSWER_TIMEOUT;
+        let timed_out = |since: Time| now.since(since) > RESPONSE_TIMEOUT;
         let old = window.iter().take_while(|(_, write)| timed_out(write.sent_at.max(self.resumed_at)));
         for (seq, write) in old.filter(|(_, write)| write.live) {
             let chunk = &cx.members[write.chunk()];
@@ -252,14 +252,14 @@ impl FailureDetector {
         let (drive, node) = (&cx.peers[index], cx.peers.node_of(index));
         let grace = |during_recovery| if cx.is_recovering() { during_recovery } else { RECONNECT_GRACE };
         if node.connection.is_none() {
-            (cx.now.since(node.since) >= grace(RECOVERY_GRACE)).then_some(ChangeCause::Silent)
+            (cx.now.since(node.since) >= grace(RECOVERY_GRACE)).then_some(ChangeCause::Disconnected)
         } else if drive.failed {
             Some(ChangeCause::Reported)
         } else if !drive.serving {
-            (cx.now.since(drive.since.max(node.since)) >= grace(ANSWER_TIMEOUT))
-                .then_some(ChangeCause::Silent)
+            (cx.now.since(drive.since.max(node.since)) >= grace(RESPONSE_TIMEOUT))
+                .then_some(ChangeCause::Disconnected)
         } else if drive.overdue {
-            Some(ChangeCause::NoAnswer)
+            Some(ChangeCause::Timeout)
         } else {
             let slow = self.drives[index].slow_since.is_some_and(|since| cx.now.since(since) >= SLOW_FOR);
             slow.then_some(ChangeCause::TooSlow)
@@ -319,7 +319,7 @@ impl FailureDetector {
     pub fn revalidate(&self, cx: &mut Context, recovery: &Recovery, chunk: ChunkIndex) -> bool {
         let Some(proposal) = &cx.members[chunk].proposal else { return false };
         let (slot, change) = (proposal.subject, &proposal.change);
-        let is_drop = !matches!(change.cause, ChangeCause::Promoted(_) | ChangeCause::Left);
+        let is_drop = !matches!(change.cause, ChangeCause::Promoted(_) | ChangeCause::Removed);
         if proposal.tries == 0 || proposal.withdrawn || !is_drop {
             return true;
         }
@@ -369,7 +369,7 @@ impl FailureDetector {
             if unavailable && wanted && cx.now.since(self.drives[drive].pinged_at) >= PING_INTERVAL {
                 self.drives[drive].pinged_at = cx.now;
                 cx.rpc.cancel(|call| call.drive == drive && matches!(call.purpose, Purpose::Ping));
-                cx.call_drive(drive, Purpose::Ping, Request::Credit { want: 0, probe: None });
+                cx.call_drive(drive, Purpose::Ping, Request::Credit { wanted: 0, probe: None });
             }
         }
     }
@@ -403,7 +403,9 @@ fn evidence(cx: &Context, recovery: &Recovery, chunk: &Chunk, slot: Slot, cause:
     match cause {
         _ if witnesses > u32::from(cx.attached.copies) / 2 => Some(vec![]),
         ChangeCause::InDoubt | ChangeCause::Reported if witnesses >= 1 => Some(vec![]),
-        ChangeCause::Silent | ChangeCause::NoAnswer if witnesses >= 1 && cx.peers.is_down(suspect.drive) => {
+        ChangeCause::Disconnected | ChangeCause::Timeout
+            if witnesses >= 1 && cx.peers.is_down(suspect.drive) =>
+        {
             Some(vec![suspect.location.drive])
         }
         _ => None,

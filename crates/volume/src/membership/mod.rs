@@ -23,7 +23,7 @@ use crate::rpc::{Token, backoff};
 use chunk::{Chunk, Proposal, Replica};
 use peers::Peers;
 use proto::control::{ChangeCause, ChunkChange};
-use proto::{ChunkIndex, Configuration, ConnNumber, DriveId, Member, MemberState, Span, Time};
+use proto::{ChunkIndex, Configuration, ConnectionNumber, DriveId, Member, MemberState, Span, Time};
 use std::collections::BTreeSet;
 use std::ops::Index;
 
@@ -190,7 +190,7 @@ impl Membership {
         let (mut members, mut in_sync) = (vec![], SlotSet::EMPTY);
         for replica in chunk.members() {
             let state = if replica.slot == subject { state } else { Some(replica.state) };
-            members.extend(state.map(|state| Member { place: replica.location, state }));
+            members.extend(state.map(|state| Member { location: replica.location, state }));
             if state.is_some_and(|state| state != MemberState::Stale) {
                 in_sync.insert(replica.slot);
             }
@@ -266,7 +266,12 @@ impl Membership {
 
     /// Returns the chunk's configuration if the replica has not been sent it on this connection, and records
     /// it as sent.
-    pub fn take_unsent(&mut self, chunk: ChunkIndex, slot: Slot, on: ConnNumber) -> Option<Configuration> {
+    pub fn take_unsent(
+        &mut self,
+        chunk: ChunkIndex,
+        slot: Slot,
+        on: ConnectionNumber,
+    ) -> Option<Configuration> {
         let chunk = &mut self.chunks[chunk.get()];
         let current = (chunk.number, on);
         (std::mem::replace(&mut chunk[slot].announced, current) != current).then(|| chunk.configuration())

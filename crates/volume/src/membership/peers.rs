@@ -6,7 +6,7 @@
 use super::chunk::Replica;
 use crate::index::{DriveIx, NodeIx, Table};
 use proto::message::DriveHello;
-use proto::{BranchId, ConnNumber, DriveId, Map, NodeId, ProcessNumber, Span, Time};
+use proto::{BranchId, ConnectionNumber, DriveId, Map, NodeId, ProcessNumber, Span, Time};
 use std::collections::BTreeSet;
 use std::ops::Index;
 
@@ -16,7 +16,7 @@ const DOWN_LIST_LIFETIME: Span = Span::secs(5);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Node {
     pub id: NodeId,
-    pub connection: Option<ConnNumber>,
+    pub connection: Option<ConnectionNumber>,
     /// The process that the last handshake named.
     pub process: Option<ProcessNumber>,
     /// When the node last connected or disconnected.
@@ -141,7 +141,13 @@ impl Peers {
     }
 
     /// Records a new connection. Returns true if the node's process has restarted since the previous one.
-    pub fn connect(&mut self, now: Time, node: NodeIx, number: ConnNumber, process: ProcessNumber) -> bool {
+    pub fn connect(
+        &mut self,
+        now: Time,
+        node: NodeIx,
+        number: ConnectionNumber,
+        process: ProcessNumber,
+    ) -> bool {
         let node = &mut self.nodes[node];
         (node.connection, node.since, node.lease_wanted) = (Some(number), now, None);
         node.process.replace(process).is_some_and(|previous| previous != process)

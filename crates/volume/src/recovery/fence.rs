@@ -14,7 +14,7 @@ use crate::membership::chunk::Replica;
 use crate::membership::failure_detector::chunks_in_doubt;
 use crate::rpc::{MetaPurpose, Purpose, backoff};
 use proto::control::MetaRequest;
-use proto::message::{Report, ReportedRun, Request};
+use proto::message::{FenceReport, ReportedRun, Request};
 use proto::{ChunkIndex, Refusal, Set, Span, Time};
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ const REFUSED_RETRY: Span = Span::millis(200);
 #[derive(Clone, Debug, Default)]
 struct Fenced {
     /// The drive's complete response to the current fence. Its runs are kept in `runs`.
-    report: Option<Report>,
+    report: Option<FenceReport>,
     /// The runs received so far. A long report arrives in several messages.
     runs: Vec<ReportedRun>,
 }
@@ -57,7 +57,7 @@ impl Recovery {
         self.guests_continue = true;
     }
 
-    pub fn report(&self, drive: DriveIx) -> Option<&Report> {
+    pub fn report(&self, drive: DriveIx) -> Option<&FenceReport> {
         self.drives[drive].report.as_ref()
     }
 
@@ -84,7 +84,7 @@ impl Recovery {
     }
 
     /// Handles one message of a drive's report. Returns true if that completes the report.
-    pub fn add_report(&mut self, cx: &mut Context, drive: DriveIx, mut report: Report) -> bool {
+    pub fn add_report(&mut self, cx: &mut Context, drive: DriveIx, mut report: FenceReport) -> bool {
         if cx.phase != Phase::Fencing || report.fence != self.restarts + 1 {
             return false;
         }
@@ -125,10 +125,10 @@ impl Recovery {
     /// all stay.
     fn find_lost_durable_writes(&self, cx: &mut Context) {
         let reports = || cx.members.required_drives().filter_map(|drive| Some((drive, self.report(drive)?)));
-        let durable = reports().map(|(_, report)| report.marks.durable).max().unwrap_or_default();
+        let durable = reports().map(|(_, report)| report.watermarks.durable).max().unwrap_or_default();
         let mut affected: BTreeMap<ChunkIndex, SlotSet> = BTreeMap::new();
         for (drive, report) in reports() {
-            for &(chunk, _) in report.lost.iter().filter(|(_, version)| *version <= durable) {
+            for &(chunk, _) in report.lost_writes.iter().filter(|(_, version)| *version <= durable) {
                 if let Some(slot) = cx.members.get(chunk).and_then(|chunk| chunk.slot_of(drive)) {
                     affected.entry(chunk).or_default().insert(slot);
                 }
@@ -154,7 +154,7 @@ impl Recovery {
             chunk.select(chunk.required, |other| self.reported_sound(other.drive) && !other.deficient);
         self.report(replica.drive).is_some_and(|report| report.in_doubt)
             && chunk.node_count(sound) > u32::from(cx.attached.copies) / 2
-            && !cx.bugs.has(|b| b.believe_flushes)
+            && !cx.bugs.has(|b| b.trust_flushes_in_doubt)
     }
 
     /// Discards all reports and returns to fencing. Returns false if there was no progress to discard.
@@ -210,7 +210,7 @@ impl Recovery {
         if may_have_lost && !self.loss_recorded {
             let reporting = cx.rpc.metad_calls().any(|purpose| matches!(purpose, MetaPurpose::DataLoss));
             if !reporting && cx.now >= self.report_loss_after {
-                let request = MetaRequest::Lost { branch: cx.branch, epoch: cx.epoch };
+                let request = MetaRequest::WritesLost { branch: cx.branch, epoch: cx.epoch };
                 cx.call_metad(MetaPurpose::DataLoss, request);
             }
             return DoubtOutcome::Waiting;
@@ -218,7 +218,7 @@ impl Recovery {
         for drive in in_doubt {
             let pending = cx.rpc.is_pending(drive, |purpose| matches!(purpose, Purpose::EndDoubt));
             if cx.peers.is_reachable(drive) && !pending {
-                cx.call_drive(drive, Purpose::EndDoubt, Request::EndDoubt);
+                cx.call_drive(drive, Purpose::EndDoubt, Request::ClearDoubt);
             }
         }
         DoubtOutcome::Waiting

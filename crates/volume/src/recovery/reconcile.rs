@@ -19,8 +19,8 @@ use crate::io::window::{NewWrite, WriteWindow};
 use crate::rpc::Purpose;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::message::{BlockState, Request, View};
-use proto::record::Sum;
-use proto::{BlockRange, ChunkIndex, Generation, Map, Marks, PageBuf, Payload, Time, Version};
+use proto::record::Checksum;
+use proto::{BlockRange, ChunkIndex, Generation, Map, PageBuf, Payload, Time, Version, Watermarks};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The most extents that are read at once.
@@ -91,13 +91,14 @@ impl Reconciler {
     pub fn begin(cx: &mut Context, recovery: &mut Recovery, has_parents: bool) -> Reconciler {
         let drives: Vec<DriveIx> = cx.members.required_drives().collect();
         let reported =
-            || drives.iter().filter_map(|&drive| recovery.report(drive)).map(|report| report.marks);
+            || drives.iter().filter_map(|&drive| recovery.report(drive)).map(|report| report.watermarks);
         let committed = reported().map(|marks| marks.committed).max().unwrap_or(Version::ZERO);
         let durable = reported().map(|marks| marks.durable).min().unwrap_or(Version::ZERO);
         let identical_up_to =
             if drives.iter().any(|&drive| cx.peers[drive].in_doubt) { durable } else { committed };
-        cx.raise_watermarks(Marks { committed, durable });
-        let (sealed, oldest) = (Generation(cx.attached.views.open().0 - 1), cx.expected_generation());
+        cx.raise_watermarks(Watermarks { committed, durable });
+        let (sealed, oldest) =
+            (Generation(cx.attached.views.first_unsealed().0 - 1), cx.expected_generation());
         let sealing = cx.attached.views.sealing.is_some();
         let mut plan = Reconciler { sealed, oldest, sealing, has_parents, ..Reconciler::default() };
         // A clean detach leaves nothing to reconcile.
@@ -175,7 +176,7 @@ impl Reconciler {
             return self.requeue(cx.now, key);
         }
         let view = if key.generation >= cx.generation { View::Head } else { View::At(key.generation) };
-        let request = Request::Read { view, range: key.range(), media: false, source_process: None };
+        let request = Request::Read { view, range: key.range(), bypass_cache: false, source_process: None };
         cx.call_replica(key.chunk, source.slot, Purpose::Reconcile(key, source.slot), request);
     }
 
@@ -222,7 +223,7 @@ impl Reconciler {
                 BlockState::Data => {
                     let intact = payload_blocks
                         .next()
-                        .filter(|(i, checksum)| Sum::of(data.payload.block(*i)) == **checksum);
+                        .filter(|(i, checksum)| Checksum::of(data.payload.block(*i)) == **checksum);
                     intact.map(|(i, _)| Content::Data(data.payload.slice(i, 1)))
                 }
                 BlockState::Zero => Some(Content::Zero),

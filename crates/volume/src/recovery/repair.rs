@@ -64,7 +64,7 @@ impl Repair {
         let write = NewWrite { chunk, range, generation, payload: copy.payload };
         let record = write.record(cx, copy.version, replica.location.incarnation);
         let payload = write.payload.unwrap_or_else(Payload::empty);
-        let request = Request::Repair { record, payload, failed: self.bad.version };
+        let request = Request::Repair { record, payload, expected_version: self.bad.version };
         cx.call_replica(self.chunk, self.slot, Purpose::Repair(id, self.chunk, self.slot), request);
         true
     }

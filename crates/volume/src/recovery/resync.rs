@@ -28,7 +28,7 @@ use crate::membership::failure_detector::FailureDetector;
 use crate::rpc::{Purpose, Token};
 use proto::control::ChangeCause;
 use proto::message::{self, ChunkRecord, Request};
-use proto::{ChunkIndex, ConfigNumber, MemberState, Place, ProcessNumber, Refusal, Span, Time};
+use proto::{ChunkIndex, ConfigNumber, MemberState, ProcessNumber, Refusal, ReplicaLocation, Span, Time};
 use std::collections::BTreeMap;
 
 /// The most attempts at once, without and with guest requests in progress.
@@ -82,7 +82,7 @@ pub(crate) struct Attempt {
     /// When the target began to receive writes.
     pub ready_at: Time,
     /// The state that the attempt began with.
-    pub location: Place,
+    pub location: ReplicaLocation,
     pub source_process: ProcessNumber,
     configuration: ConfigNumber,
     doubt_episode: u64,
@@ -213,7 +213,7 @@ impl Resync {
             }
             Step::Ready if attempt.source_is_current(window) || cx.bugs.has(|b| b.list_early) => {
                 (attempt.step, attempt.last_message) = (Step::Copying, cx.now);
-                cx.call_replica(chunk, target, Purpose::Copy(id), Request::AttemptList { number: id.number });
+                cx.call_replica(chunk, target, Purpose::Copy(id), Request::ResyncFetch { number: id.number });
                 false
             }
             Step::Ready => {
@@ -279,7 +279,7 @@ impl Resync {
         }
         if members.is_fully_replicated(cx.attached.copies) {
             let slot = members.in_state(MemberState::Leaving).next()?.slot;
-            return Some(Change { slot, state: None, cause: ChangeCause::Left, only_if_down: vec![] });
+            return Some(Change { slot, state: None, cause: ChangeCause::Removed, only_if_down: vec![] });
         }
         // A drive that is down, overdue or recently slow may fail again. It is used only if writes wait for
         // it.
@@ -350,31 +350,31 @@ impl Resync {
     /// created.
     pub fn send_begin(&mut self, cx: &mut Context, id: AttemptId, provisioner: &Provisioner) {
         let AttemptId { chunk, number } = id;
-        let lossy =
+        let accept_bad_blocks =
             self.bad_block_failures.get(&chunk).is_some_and(|&failures| failures >= MAX_BAD_BLOCK_FAILURES);
         let Some(attempt) = self.touch(cx.now, id) else { return };
         let drive = attempt.target_drive(cx);
         let Some(target_process) = cx.peers.node_of(drive).process else { return };
-        let parameters = message::Attempt {
+        let parameters = message::ResyncAttempt {
             number,
             epoch: cx.epoch,
             chunk,
             configuration: cx.members[chunk].number,
             generation: cx.generation,
-            views: cx.attached.views.kept.below(cx.generation),
-            head: cx.attached.views.named,
+            views: cx.attached.views.retained.below(cx.generation),
+            include_head: cx.attached.views.has_volume,
             source: cx.members[chunk][attempt.source].location,
             source_process: attempt.source_process,
             target: attempt.location,
             target_process,
-            lossy,
+            accept_bad_blocks,
             size: provisioner.geometry_to_record(cx).size,
         };
         // A new size counts as recorded only once the drive has confirmed it.
         if provisioner.committed_growth(cx).is_none() {
             cx.peers.record_size(drive, parameters.size);
         }
-        let request = Request::AttemptBegin { attempt: parameters };
+        let request = Request::ResyncBegin { attempt: parameters };
         cx.call_replica(chunk, attempt.target, Purpose::BeginResync(id), request);
     }
 
@@ -511,7 +511,7 @@ impl Resync {
         self.bytes_moved += attempt.bytes_moved;
         let replica = &cx.members[chunk][attempt.target];
         if !replica.vacant && replica.location == attempt.location {
-            cx.send_to_replica(chunk, attempt.target, Request::AttemptEnd { number: attempt.id.number });
+            cx.send_to_replica(chunk, attempt.target, Request::ResyncEnd { number: attempt.id.number });
         }
         Some(attempt)
     }
@@ -578,6 +578,6 @@ pub(crate) fn end_doubt_if_resynced(cx: &mut Context, drive: DriveIx) {
     let resynced =
         |&chunk: &ChunkIndex| cx.members[chunk].in_sync_on(drive).is_some_and(|r| !cx.peers.is_in_doubt(r));
     if cx.peers[drive].in_doubt && cx.is_serving() && cx.members.chunks_on(drive).iter().all(resynced) {
-        cx.call_drive(drive, Purpose::EndDoubt, Request::EndDoubt);
+        cx.call_drive(drive, Purpose::EndDoubt, Request::ClearDoubt);
     }
 }

@@ -10,13 +10,13 @@ use crate::clone::parents::Parents;
 use crate::context::Phase;
 use crate::index::{DriveIx, NodeIx};
 use proto::message::DriveHello;
-use proto::{ConnNumber, NodeId, ProcessNumber, Time};
+use proto::{ConnectionNumber, NodeId, ProcessNumber, Time};
 
 impl Session {
     pub(super) fn connected(
         &mut self,
         id: NodeId,
-        connection: ConnNumber,
+        connection: ConnectionNumber,
         process: ProcessNumber,
         drives: &[DriveHello],
     ) {

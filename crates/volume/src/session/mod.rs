@@ -110,8 +110,8 @@ impl Session {
     /// Declares that guests which had the volume open under the previous session continue under this one.
     ///
     /// If recovery finds that acknowledged writes may be lost, the session then ends with
-    /// [`CloseReason::Doubt`] instead of serving.
-    pub fn continues(&mut self) {
+    /// [`CloseReason::PossibleDataLoss`] instead of serving.
+    pub fn mark_guests_continuing(&mut self) {
         self.recovery.mark_guests_continuing();
     }
 
@@ -132,7 +132,7 @@ impl Session {
         cx.now = cx.now.max(now);
         if cx.phase == Phase::Closed {
             if let Event::Guest(request) = event {
-                cx.complete(request.ticket, Err(GuestError::Gone));
+                cx.complete(request.ticket, Err(GuestError::SessionClosed));
             }
             return;
         }
@@ -141,7 +141,7 @@ impl Session {
         let may_tick = !matches!(event, Event::Disconnected { .. });
         match event {
             Event::Guest(request) => self.requests.accept(cx, request, self.window.last_done()),
-            Event::Withdraw { tickets } => {
+            Event::Cancel { tickets } => {
                 self.requests.cancel(cx, &tickets);
                 self.unpark();
             }
@@ -150,16 +150,16 @@ impl Session {
             }
             Event::Disconnected { node } => self.disconnected(node),
             Event::Reply { node, frame } => self.node_replied(node, frame),
-            Event::Meta { token, answer } => self.metad_responded(Token(token), answer),
+            Event::Meta { token, response } => self.metad_responded(Token(token), response),
             Event::ChunksChanged { chunks } => {
                 cx.members.queue_lookup(chunks);
                 cx.dirty = true;
             }
-            Event::Down { drives } => {
+            Event::DrivesDown { drives } => {
                 cx.peers.set_down(cx.now, &drives);
                 cx.dirty = true;
             }
-            Event::Views { views } => self.seal.views_announced(cx, views.index),
+            Event::ViewsChanged { views } => self.seal.views_announced(cx, views.index),
             Event::Resized { index, geometry, placement } => {
                 self.provisioner.resize(cx, index, geometry, placement)
             }
@@ -179,13 +179,13 @@ impl Session {
         self.cx.poll()
     }
 
-    /// The time at which the session needs [`Event::Wake`], or `Time::FAR` if no timer is running.
+    /// The time at which the session needs [`Event::Wake`], or `Time::NEVER` if no timer is running.
     #[must_use]
     pub fn next_wake(&self) -> Time {
         if self.cx.phase == Phase::Closed {
-            return Time::FAR;
+            return Time::NEVER;
         }
-        let own = if self.needs_ticks() { self.next_tick.min(self.seal.deadline()) } else { Time::FAR };
+        let own = if self.needs_ticks() { self.next_tick.min(self.seal.deadline()) } else { Time::NEVER };
         self.parents.as_ref().map_or(own, |parents| parents.next_wake().min(own))
     }
 
@@ -273,7 +273,7 @@ impl Session {
             || self.window.len() > 0
             || cx.rpc.calls().next().is_some()
             || self.has_work()
-            || self.waits().next().is_some()
+            || self.wait_reasons().next().is_some()
             || cx.is_maintenance()
             || cx.has_unsent_watermarks()
             || self.detector.has_symptoms(cx)

@@ -24,9 +24,9 @@ use crate::jobs::flatten::plan_writes;
 use crate::recovery::repair::Repair;
 use crate::request::GuestError;
 use crate::rpc::Purpose;
-use proto::control::JobOrder;
+use proto::control::JobAssignment;
 use proto::message::{BlockState, Request, Run, View};
-use proto::{BlockRange, ChunkIndex, ListIndex};
+use proto::{BlockRange, ChunkIndex, CommitIndex};
 
 impl Session {
     fn submit(&mut self, id: OpId) {
@@ -73,7 +73,7 @@ impl Session {
     pub(super) fn send_op(&mut self, id: OpId) {
         let op = &mut self.requests[id];
         if op.owner == Owner::Shrink && self.jobs.is_cancelling() {
-            return self.end_op(id, Err(GuestError::Withdrawn));
+            return self.end_op(id, Err(GuestError::Cancelled));
         }
         if self.seal.pauses_writes() {
             return self.seal.pause(id);
@@ -136,7 +136,9 @@ impl Session {
                     self.repair_ended(id, false);
                 }
             }
-            FetchKind::Fill if self.cx.phase != Phase::Serving => self.end_op(id, Err(GuestError::Gone)),
+            FetchKind::Fill if self.cx.phase != Phase::Serving => {
+                self.end_op(id, Err(GuestError::SessionClosed))
+            }
             FetchKind::Fill if parts.iter().any(Part::is_bad) => {
                 let flatten = self.jobs.flatten().expect("a job outlives its operations");
                 flatten.found_bad_block(self.requests[id].piece.start);
@@ -235,11 +237,11 @@ impl Session {
         self.start_repairs();
     }
 
-    pub(super) fn update_job(&mut self, index: ListIndex, order: Option<JobOrder>) {
+    pub(super) fn update_job(&mut self, index: CommitIndex, order: Option<JobAssignment>) {
         if self.jobs.update(&mut self.cx, index, order, self.parents.is_some()) {
             // The zeroes of a cancelled shrink must not be sent once more replicas are available.
             for id in self.requests.take_parked(|op| op.owner == Owner::Shrink) {
-                self.end_op(id, Err(GuestError::Withdrawn));
+                self.end_op(id, Err(GuestError::Cancelled));
             }
         }
     }

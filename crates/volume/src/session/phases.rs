@@ -35,7 +35,7 @@ impl Session {
                 Phase::EndingDoubt => match recovery.end_doubt(cx) {
                     DoubtOutcome::Waiting => {}
                     DoubtOutcome::Ended => self.begin_serving(),
-                    DoubtOutcome::GuestLostWrites => self.end(CloseReason::Doubt),
+                    DoubtOutcome::GuestLostWrites => self.end(CloseReason::PossibleDataLoss),
                 },
                 Phase::Draining | Phase::Detaching => {
                     let action = self.closer.advance(cx, window, flusher, self.requests.is_drained());
@@ -124,7 +124,7 @@ impl Session {
     fn follow_closer(&mut self, action: Option<CloseAction>) {
         match action {
             Some(CloseAction::AbortResyncs) => self.abort_attempts(|_, _| true),
-            Some(CloseAction::GiveUp) => self.end(CloseReason::GivenUp),
+            Some(CloseAction::GiveUp) => self.end(CloseReason::Aborted),
             None => {}
         }
     }

@@ -12,7 +12,7 @@ use crate::membership::failure_detector::abandon_call;
 use crate::membership::{Change, METAD_BATCH};
 use crate::recovery::resync::{Action, Attempt, AttemptId, Step, end_doubt_if_resynced};
 use crate::rpc::{MetaPurpose, Token};
-use proto::control::{ChangeCause, MetaAnswer, MetaRequest};
+use proto::control::{ChangeCause, MetaRequest, MetaResponse};
 use proto::{ChunkIndex, Configuration, Refusal};
 use std::collections::BTreeMap;
 
@@ -58,7 +58,7 @@ impl Session {
     /// Sends the proposals that are due in one request, after withdrawing those that are no longer justified.
     pub(super) fn send_proposals(&mut self) {
         for token in self.cx.rpc.timed_out_metad(self.cx.now) {
-            self.metad_responded(token, MetaAnswer::Unavailable);
+            self.metad_responded(token, MetaResponse::Unavailable);
         }
         let mut changes = vec![];
         for chunk in self.cx.members.undecided().clone() {
@@ -105,7 +105,7 @@ impl Session {
         self.window.retry_refused(&mut self.cx);
         let timeouts = self.detector.find_timeouts(&mut self.cx, &self.window, &self.resync);
         for attempt in timeouts.attempts {
-            self.attempt_refused(attempt, Refusal::Closing);
+            self.attempt_refused(attempt, Refusal::ShuttingDown);
         }
         // A required target delays every flush, so it is given up if it is unreachable or does not flush in
         // time. A slow flush does no harm while nothing waits for one.
@@ -114,7 +114,7 @@ impl Session {
             !self.cx.peers.is_reachable(drive) || (flush_awaited && timeouts.flushes.contains(&drive))
         };
         for attempt in self.resync.select(|attempt| blocks_flushes(attempt.target_drive(&self.cx))) {
-            self.fail_attempt(attempt.number, Refusal::Closing);
+            self.fail_attempt(attempt.number, Refusal::ShuttingDown);
         }
         for token in timeouts.calls {
             if let Some(call) = abandon_call(&mut self.cx, token) {
@@ -148,12 +148,12 @@ impl Session {
         if self.detector.all_in_doubt_timed_out(&self.cx) {
             // The next session's recovery determines whether anything is lost. More replicas may be back by
             // then.
-            self.end(CloseReason::GivenUp);
+            self.end(CloseReason::Aborted);
         }
     }
 
     fn drop_if_failed(&mut self, chunk: ChunkIndex, drive: DriveIx, dropped: &mut Dropped) {
-        use ChangeCause::{InDoubt, NoAnswer, Reported, Silent, TooSlow};
+        use ChangeCause::{Disconnected, InDoubt, Reported, Timeout, TooSlow};
         let Some(change) = self.detector.evaluate(&mut self.cx, &self.recovery, chunk, drive) else { return };
         let cause = change.cause;
         self.abort_attempt(chunk);
@@ -161,7 +161,8 @@ impl Session {
         if cause == TooSlow {
             self.detector.begin_holdoff(self.cx.now, drive);
         }
-        let rank = [Silent, NoAnswer, Reported, InDoubt, TooSlow].iter().position(|other| *other == cause);
+        let rank =
+            [Disconnected, Timeout, Reported, InDoubt, TooSlow].iter().position(|other| *other == cause);
         dropped.entry((drive, rank)).or_insert((0, cause)).0 += 1;
     }
 
@@ -174,7 +175,7 @@ impl Session {
             let Session { cx, resync, window, flusher, provisioner, .. } = self;
             match resync.advance(cx, chunk, window, flusher, provisioner, leases) {
                 Some(Action::Abort) => self.abort_attempt(chunk),
-                Some(Action::Fail(attempt)) => self.fail_attempt(attempt.number, Refusal::Closing),
+                Some(Action::Fail(attempt)) => self.fail_attempt(attempt.number, Refusal::ShuttingDown),
                 Some(Action::Propose(change)) => self.propose(chunk, change),
                 None => {}
             }

@@ -15,7 +15,7 @@ use crate::membership::chunk::Chunk;
 use crate::recovery::fence::fence_refused;
 use crate::request::GuestError;
 use crate::rpc::{Call, MetaPurpose, Purpose, Token};
-use proto::control::{MetaAnswer, MetaRefusal};
+use proto::control::{MetaRefusal, MetaResponse};
 use proto::message::{Reply, ReplyFrame, Run};
 use proto::{BranchId, ChunkIndex, Configuration, NodeId, Refusal};
 use std::collections::BTreeSet;
@@ -42,7 +42,7 @@ impl Session {
             Reply::DriveState { drive, failed, in_doubt } if let Some(drive) = cx.peers.find_drive(drive) => {
                 self.drive_state_changed(drive, failed, in_doubt.contains(&self.cx.branch));
             }
-            Reply::Bad { chunk, incarnation, blocks }
+            Reply::BadBlocks { chunk, incarnation, blocks }
                 if let Some(drive) = cx.peers.find_drive(frame.drive) =>
             {
                 let known = self.repairs.reported(cx, drive, chunk, incarnation, &blocks);
@@ -57,17 +57,17 @@ impl Session {
             }
             // The message concerns an unknown drive, or leases, which the node manages.
             Reply::FlushBegun { .. } | Reply::FlushDone { .. } | Reply::DriveState { .. } => {}
-            Reply::Bad { .. } | Reply::Revoke { .. } | Reply::Leased { .. } => {}
-            Reply::Progress { number, bytes_left, bytes_moved, .. } => {
+            Reply::BadBlocks { .. } | Reply::Revoke { .. } | Reply::Leased { .. } => {}
+            Reply::ResyncProgress { number, bytes_left, bytes_moved, .. } => {
                 self.resync.progress(now, number, bytes_left, bytes_moved)
             }
-            Reply::Pulled { number, bytes_moved } => {
+            Reply::ResyncFetched { number, bytes_moved } => {
                 cx.rpc.take(token);
                 if let Some(chunk) = self.resync.copied(cx, &mut self.window, number, bytes_moved) {
                     self.recompute(chunk);
                 }
             }
-            Reply::AttemptFailed { number, refusal } => {
+            Reply::ResyncFailed { number, refusal } => {
                 cx.rpc.take(token);
                 self.fail_attempt(number, refusal);
             }
@@ -91,14 +91,14 @@ impl Session {
             self.detector.responded(drive);
         }
         match (call.purpose, reply) {
-            (Purpose::Fetch(segment, slot), Reply::ReadDone { runs, sums, payload }) => {
+            (Purpose::Fetch(segment, slot), Reply::ReadDone { runs, checksums, payload }) => {
                 cx.peers.end_read(drive);
-                let data = ReadData { runs, checksums: sums, payload };
+                let data = ReadData { runs, checksums: checksums, payload };
                 let fetch = self.reads.received(cx, self.parents.as_mut(), segment, slot, &data);
                 self.deliver(fetch);
             }
-            (Purpose::Reconcile(key, slot), Reply::ReadDone { runs, sums, payload }) => {
-                let data = ReadData { runs, checksums: sums, payload };
+            (Purpose::Reconcile(key, slot), Reply::ReadDone { runs, checksums, payload }) => {
+                let data = ReadData { runs, checksums: checksums, payload };
                 self.reconciler.received(cx, &mut self.window, key, slot, &data);
             }
             (Purpose::Flush, Reply::Flushed) => self.flusher.responded(cx, drive, token, false),
@@ -106,7 +106,7 @@ impl Session {
             (Purpose::Probe(op), Reply::Credit { granted, allocated }) => {
                 self.probe_responded(op, drive, ProbeResponse::Credits { granted, allocated });
             }
-            (Purpose::Fence, Reply::Report(report)) => {
+            (Purpose::Fence, Reply::FenceReport(report)) => {
                 if report.more {
                     cx.rpc.restore(token, call);
                 }
@@ -151,7 +151,7 @@ impl Session {
     fn call_refused(&mut self, call: Call, token: Token, refusal: Refusal) {
         let (cx, drive) = (&mut self.cx, call.drive);
         match refusal {
-            Refusal::DriveNotConfirmed | Refusal::Closing => cx.peers.set_serving(cx.now, drive, false),
+            Refusal::DriveNotConfirmed | Refusal::ShuttingDown => cx.peers.set_serving(cx.now, drive, false),
             Refusal::DriveFailed => cx.peers.set_failed(drive, true),
             _ => {}
         }
@@ -168,7 +168,9 @@ impl Session {
             Purpose::Probe(op) => self.probe_responded(op, drive, ProbeResponse::Refused(refusal)),
             Purpose::Credits => self.refilled(drive, 0),
             // The generation that the changes were requested against is no longer retained.
-            Purpose::Map(op, _) if refusal == Refusal::Withdrawn => self.end_op(op, Err(GuestError::Io)),
+            Purpose::Map(op, _) if refusal == Refusal::BaseViewDeleted => {
+                self.end_op(op, Err(GuestError::Io))
+            }
             Purpose::Repair(op, ..) => {
                 if refusal == Refusal::UnknownView {
                     self.seal.refresh_views(cx);
@@ -282,7 +284,7 @@ impl Session {
     }
 
     /// Applies the contents of metad's response, and then notifies the sender of the request.
-    pub(super) fn metad_responded(&mut self, token: Token, response: MetaAnswer) {
+    pub(super) fn metad_responded(&mut self, token: Token, response: MetaResponse) {
         let now = self.cx.now;
         if is_chain_token(token) {
             return self.with_chain(|chain| chain.metad_responded(now, token, &response));
@@ -290,19 +292,19 @@ impl Session {
         let Some(purpose) = self.cx.rpc.take_metad(token) else { return };
         self.cx.dirty = true;
         let (is_ok, unavailable) =
-            (matches!(response, MetaAnswer::Ok), matches!(response, MetaAnswer::Unavailable));
-        let has_views = matches!(response, MetaAnswer::Views { .. });
-        let has_configurations = matches!(response, MetaAnswer::Configurations { .. });
+            (matches!(response, MetaResponse::Ok), matches!(response, MetaResponse::Unavailable));
+        let has_views = matches!(response, MetaResponse::Views { .. });
+        let has_configurations = matches!(response, MetaResponse::Configurations { .. });
         match response {
-            MetaAnswer::Configurations { epoch, .. }
-            | MetaAnswer::Views { epoch, .. }
-            | MetaAnswer::Job { epoch, .. }
+            MetaResponse::Configurations { epoch, .. }
+            | MetaResponse::Views { epoch, .. }
+            | MetaResponse::Job { epoch, .. }
                 if epoch != self.cx.epoch =>
             {
                 return self.end(CloseReason::Fenced);
             }
-            MetaAnswer::Refused(MetaRefusal::OldEpoch { .. }) => return self.end(CloseReason::Fenced),
-            MetaAnswer::Configurations { chunks, down, loss_accepted, .. } => {
+            MetaResponse::Refused(MetaRefusal::OldEpoch { .. }) => return self.end(CloseReason::Fenced),
+            MetaResponse::Configurations { chunks, down, loss_accepted, .. } => {
                 self.cx.attached.loss_accepted |= loss_accepted;
                 self.cx.peers.set_down(now, &down);
                 for (chunk, configuration) in chunks {
@@ -313,11 +315,11 @@ impl Session {
                     }
                 }
             }
-            MetaAnswer::Created { configurations, placement } => {
+            MetaResponse::Created { configurations, placement } => {
                 return self.placement_decided(configurations, placement);
             }
-            MetaAnswer::Views { views, .. } => self.seal.views_received(&mut self.cx, views),
-            MetaAnswer::Job { index, job, geometry, placement, .. } => {
+            MetaResponse::Views { views, .. } => self.seal.views_received(&mut self.cx, views),
+            MetaResponse::Job { index, job, geometry, placement, .. } => {
                 self.provisioner.resize(&mut self.cx, index, geometry, placement);
                 self.update_job(index, job);
             }
@@ -364,5 +366,8 @@ impl Session {
 
 /// Whether a refusal means that the drive as a whole does not serve.
 fn is_unavailable(refusal: Refusal) -> bool {
-    matches!(refusal, Refusal::DriveNotConfirmed | Refusal::NoDrive | Refusal::DriveFailed | Refusal::Closing)
+    matches!(
+        refusal,
+        Refusal::DriveNotConfirmed | Refusal::NoDrive | Refusal::DriveFailed | Refusal::ShuttingDown
+    )
 }

@@ -8,8 +8,8 @@ use crate::index::{DriveIx, SlotSet};
 use crate::membership::chunk::Replica;
 use proto::control::{SessionKind, SessionState, SessionStatus};
 use proto::{
-    BlockRange, BranchId, ChunkIndex, Configuration, DriveId, Epoch, Generation, Geometry, Marks, Place,
-    Span, Time, Version,
+    BlockRange, BranchId, ChunkIndex, Configuration, DriveId, Epoch, Generation, Geometry, ReplicaLocation,
+    Span, Time, Version, Watermarks,
 };
 
 /// Waits that are part of normal operation are reported only once they have lasted this long.
@@ -35,7 +35,7 @@ impl Waits {
     fn update(&mut self, cx: &mut Context, reasons: &[(WaitReason, bool)]) {
         for &(reason, waiting) in reasons {
             if waiting != self.active.contains(&reason) {
-                cx.notice(if waiting { Notice::Waiting { reason } } else { Notice::WaitOver { reason } });
+                cx.notice(if waiting { Notice::Waiting { reason } } else { Notice::WaitEnded { reason } });
             }
         }
         self.active = reasons.iter().filter_map(|&(reason, waiting)| waiting.then_some(reason)).collect();
@@ -95,14 +95,14 @@ impl Session {
             resync_moved: self.resync.bytes_moved(),
             resync_rate: self.resync.rate(),
             degraded_chunks: u32::try_from(cx.members.with_stale_replica().count()).unwrap_or(u32::MAX),
-            waiting: self.waits().next().map(|reason| reason.code().to_string()),
+            waiting: self.wait_reasons().next().map(|reason| reason.code().to_string()),
             job: self.jobs.status(cx, self.parents.as_ref()),
             size: cx.geometry.size,
         }
     }
 
     /// The reasons for which I/O is waiting, the most significant first.
-    pub fn waits(&self) -> impl Iterator<Item = WaitReason> + '_ {
+    pub fn wait_reasons(&self) -> impl Iterator<Item = WaitReason> + '_ {
         self.wait_state.active.iter().copied()
     }
 
@@ -150,14 +150,14 @@ impl Session {
 
     /// `Some` while a seal has paused writes. It holds true if the volume is drained and waits for its group.
     #[must_use]
-    pub fn holds_writes(&self) -> Option<bool> {
+    pub fn writes_paused(&self) -> Option<bool> {
         self.seal.pauses_writes().then(|| self.seal.awaiting_group_since().is_some())
     }
 
     /// The number of chunks that the session knows. Methods that take a chunk index panic unless it is below
     /// this.
     #[must_use]
-    pub fn chunks(&self) -> usize {
+    pub fn chunk_count(&self) -> usize {
         self.cx.members.end().0 as usize
     }
 
@@ -169,17 +169,17 @@ impl Session {
 
     /// The replicas that must acknowledge a write to the chunk. They include the in-sync set in Raft.
     #[must_use]
-    pub fn required(&self, chunk: u32) -> Vec<Place> {
+    pub fn required(&self, chunk: u32) -> Vec<ReplicaLocation> {
         self.locations(chunk, self.cx.members[ChunkIndex(chunk)].required)
     }
 
     /// The replicas that are in sync however an undecided change ends. Reads and `min_in_sync` rely on these.
     #[must_use]
-    pub fn intersection(&self, chunk: u32) -> Vec<Place> {
+    pub fn intersection(&self, chunk: u32) -> Vec<ReplicaLocation> {
         self.locations(chunk, self.cx.members[ChunkIndex(chunk)].intersection)
     }
 
-    fn locations(&self, chunk: u32, slots: SlotSet) -> Vec<Place> {
+    fn locations(&self, chunk: u32, slots: SlotSet) -> Vec<ReplicaLocation> {
         self.cx.members[ChunkIndex(chunk)].replicas(slots).map(|replica| replica.location).collect()
     }
 
@@ -196,7 +196,7 @@ impl Session {
 
     /// The committed and durable watermarks.
     #[must_use]
-    pub fn marks(&self) -> Marks {
+    pub fn watermarks(&self) -> Watermarks {
         self.cx.watermarks()
     }
 
@@ -214,14 +214,14 @@ impl Session {
 
     /// Whether the session considers the drive in doubt.
     #[must_use]
-    pub fn doubts(&self, drive: DriveId) -> bool {
+    pub fn is_in_doubt(&self, drive: DriveId) -> bool {
         self.cx.peers.find_drive(drive).is_some_and(|drive| self.cx.peers[drive].in_doubt)
     }
 
     /// Whether the drive's replica of the chunk is reachable and not in doubt, so that it can be a witness
     /// against other replicas.
     #[must_use]
-    pub fn vouched_by(&self, chunk: u32, drive: DriveId) -> bool {
+    pub fn is_witness(&self, chunk: u32, drive: DriveId) -> bool {
         let peers = &self.cx.peers;
         self.replica(chunk, drive)
             .is_some_and(|replica| peers.is_reachable(replica.drive) && !peers.is_in_doubt(replica))
@@ -229,7 +229,7 @@ impl Session {
 
     /// Whether the drive's replica of the chunk has lost writes that other replicas know to be durable.
     #[must_use]
-    pub fn has_lost(&self, chunk: u32, drive: DriveId) -> bool {
+    pub fn has_lost_durable_writes(&self, chunk: u32, drive: DriveId) -> bool {
         self.replica(chunk, drive).is_some_and(|replica| replica.lost_durable)
     }
 
@@ -240,14 +240,14 @@ impl Session {
     /// The end of the last holdoff that keeps a drive dropped for slowness from being resynced, if one is
     /// running.
     #[must_use]
-    pub fn held_out_until(&self) -> Option<Time> {
+    pub fn slow_holdoff_until(&self) -> Option<Time> {
         let holdoffs = self.cx.peers.drives().map(|drive| self.detector.holdoff_until(drive));
         holdoffs.filter(|&until| until > self.cx.now).max()
     }
 
     /// Describes the internal state for the message of a failing test. The format is not stable.
     #[must_use]
-    pub fn explain(&self) -> String {
+    pub fn debug_summary(&self) -> String {
         let Session { cx, flusher, detector, resync, seal, parents, .. } = self;
         let Context { phase, generation, peers, rpc, .. } = cx;
         let proposals: Vec<_> =

@@ -21,7 +21,7 @@ impl Session {
         // A zero write may have been sent to a resync target long after the other replicas.
         let target = self.resync.attempt(chunk).filter(|attempt| attempt.target == slot);
         let sent_at = target.map_or(write.sent_at, |attempt| write.sent_at.max(attempt.ready_at));
-        let credit_unused = write.credited.contains(slot) && ack.extents == 0;
+        let credit_unused = write.credited.contains(slot) && ack.new_extents == 0;
         if !write.refused.is_empty() && !self.resolve_refusals(seq) {
             return;
         }
@@ -93,11 +93,11 @@ impl Session {
         let is_target =
             self.resync.attempt(chunk).is_some_and(|a| a.target == slot && a.step < Step::Proposed);
         match refusal {
-            Refusal::OldConnection | Refusal::Closing => {}
+            Refusal::OldConnection | Refusal::ShuttingDown => {}
             Refusal::DriveNotConfirmed => self.cx.peers.set_serving(self.cx.now, drive, false),
             Refusal::NoSpace if is_target => self.target_missed_write(chunk, Some(slot)),
             _ if !required => self.target_missed_write(chunk, Some(slot)),
-            Refusal::NoSpace if self.cx.bugs.has(|b| b.full_stays) => {
+            Refusal::NoSpace if self.cx.bugs.has(|b| b.full_replica_stays_in_sync) => {
                 self.window.acknowledge(version.seq, slot);
                 self.settle(version.seq);
             }

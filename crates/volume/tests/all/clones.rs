@@ -59,7 +59,7 @@ fn result_of(world: &World, ticket: Ticket) -> Option<Result<Vec<u64>, GuestErro
 /// Runs the world briefly and returns the result of a request, which must have succeeded.
 fn complete(world: &mut World, ticket: Ticket) -> Vec<u64> {
     world.run_rounds(30);
-    result_of(world, ticket).unwrap_or_else(|| panic!("{}", world.hosts[0].session.explain())).unwrap()
+    result_of(world, ticket).unwrap_or_else(|| panic!("{}", world.hosts[0].session.debug_summary())).unwrap()
 }
 fn ancestors(world: &mut World) -> &mut Ancestors {
     world.ancestors.as_mut().unwrap()
@@ -138,7 +138,7 @@ fn only_requests_that_need_an_unavailable_parent_wait() {
     let (parent, merge) = (read(&mut world, 1, 1), write(&mut world, 33 * 4096 + 512, &[1; 512]));
     let unwritten = read(&mut world, 100, 1);
     world.run_rounds(200);
-    assert!(world.hosts[0].session.waits().any(|r| r == WaitReason::Parent));
+    assert!(world.hosts[0].session.wait_reasons().any(|r| r == WaitReason::Parent));
     // Writes, reads of the clone's own blocks (even in the same extent), flushes and seals all proceed.
     let own = write(&mut world, 2 * 4096, &block_of(6));
     complete(&mut world, own);
@@ -150,7 +150,7 @@ fn only_requests_that_need_an_unavailable_parent_wait() {
     assert!(world.snapshot(false));
     world.push_views(0);
     world.run_rounds(60);
-    assert!(world.hosts[0].session.generation() > generation, "{}", world.hosts[0].session.explain());
+    assert!(world.hosts[0].session.generation() > generation, "{}", world.hosts[0].session.debug_summary());
     for ticket in [parent, merge, unwritten] {
         assert!(result_of(&world, ticket).is_none(), "an unavailable parent must not read as zeroes");
     }
@@ -160,7 +160,7 @@ fn only_requests_that_need_an_unavailable_parent_wait() {
     assert_eq!(result_of(&world, parent).unwrap().unwrap(), [11]);
     assert_eq!(result_of(&world, unwritten).unwrap().unwrap(), [0]);
     result_of(&world, merge).unwrap().unwrap();
-    assert!(world.hosts[0].session.waits().next().is_none());
+    assert!(world.hosts[0].session.wait_reasons().next().is_none());
     let ticket = read(&mut world, 33, 1);
     assert_eq!(complete(&mut world, ticket), [12]);
 }
@@ -190,8 +190,8 @@ fn an_incomplete_moved_or_disconnected_parent_replica_is_skipped() {
     let mut world = clone_of(1, &[CHUNK], 0..0);
     set_ancestor_block(&mut world, 0, 1, 11);
     serve(&mut world);
-    let places: Vec<Place> =
-        ancestors(&mut world).places[&(BranchId(20), 0)].members.iter().map(|m| m.place).collect();
+    let places: Vec<ReplicaLocation> =
+        ancestors(&mut world).places[&(BranchId(20), 0)].members.iter().map(|m| m.location).collect();
     // One replica is incomplete, one is replaced, and the third disconnects during the read.
     ancestors(&mut world).incomplete.insert((BranchId(20), 0, places[0]));
     ancestors(&mut world).place(BranchId(20), 0, places[1].node.0);
@@ -273,8 +273,8 @@ fn a_session_closes_while_a_read_waits_for_the_parent() {
     world.event(0, Event::Close);
     world.run_rounds(2000);
     assert!(world.hosts[0].closed.is_some());
-    assert_eq!(result_of(&world, ticket).unwrap(), Err(GuestError::Gone));
-    assert_eq!(world.hosts[0].session.next_wake(), Time::FAR);
+    assert_eq!(result_of(&world, ticket).unwrap(), Err(GuestError::SessionClosed));
+    assert_eq!(world.hosts[0].session.next_wake(), Time::NEVER);
 }
 
 /// Submits random requests, one at a time, while the ancestors suffer faults, and compares the clone with a
@@ -349,7 +349,7 @@ fn complete_despite_faults(world: &mut World, ticket: Ticket) {
         ancestors(world).clear_faults();
         world.run_rounds(600);
     }
-    result_of(world, ticket).unwrap_or_else(|| panic!("{}", world.hosts[0].session.explain())).unwrap();
+    result_of(world, ticket).unwrap_or_else(|| panic!("{}", world.hosts[0].session.debug_summary())).unwrap();
 }
 
 /// Asserts that reads, block status and the replicas' contents agree with the model.

@@ -30,8 +30,9 @@ fn discard_requests(world: &mut World, n: u32, matches: fn(&Request) -> bool) {
 #[test]
 fn two_drives_of_a_node_count_as_one_copy_and_one_witness() {
     let mut metad = Metad::new(vec![configuration(1, &[1, 2, 3], 100)]);
-    let second_location = Place { node: NodeId(1), drive: DriveId(11), incarnation: Incarnation(200) };
-    metad.chunks[0].members.push(Member { place: second_location, state: MemberState::InSync });
+    let second_location =
+        ReplicaLocation { node: NodeId(1), drive: DriveId(11), incarnation: Incarnation(200) };
+    metad.chunks[0].members.push(Member { location: second_location, state: MemberState::InSync });
     let mut world = World::new(1, 3, metad);
     let mut second = Drive::new(DriveId(11));
     second.records.insert((0, Incarnation(200)));
@@ -68,9 +69,10 @@ fn two_drives_of_a_node_count_as_one_copy_and_one_witness() {
 #[test]
 fn a_replica_on_a_node_with_an_in_sync_replica_is_not_resynced() {
     let mut metad = Metad::new(vec![configuration(1, &[1, 2, 3], 100)]);
-    let second_location = Place { node: NodeId(1), drive: DriveId(11), incarnation: Incarnation(200) };
+    let second_location =
+        ReplicaLocation { node: NodeId(1), drive: DriveId(11), incarnation: Incarnation(200) };
     metad.chunks[0].members[2].state = MemberState::Stale;
-    metad.chunks[0].members.insert(1, Member { place: second_location, state: MemberState::Stale });
+    metad.chunks[0].members.insert(1, Member { location: second_location, state: MemberState::Stale });
     let mut world = World::new(1, 3, metad);
     let mut second = Drive::new(DriveId(11));
     second.records.insert((0, Incarnation(200)));

@@ -288,7 +288,7 @@ impl State {
         }
         Err(format!(
             "the world did not settle: {}",
-            self.world.hosts.last().expect("a session exists").session.explain()
+            self.world.hosts.last().expect("a session exists").session.debug_summary()
         ))
     }
 }
@@ -408,7 +408,7 @@ fn seeded_bugs_are_found() {
     for bugs in [
         Bugs { forget_stale: true, ..none },
         Bugs { read_unacknowledged: true, ..none },
-        Bugs { no_hold_back: true, ..none },
+        Bugs { no_range_lock: true, ..none },
     ] {
         let found = search(&Scope { scripts: WRITE_AND_READ, faults: POWER, bugs });
         assert!(found.is_err(), "{bugs:?} was not detected");

@@ -5,7 +5,7 @@
 use crate::world;
 
 use proptest::prelude::*;
-use proto::control::{JobOrder, JobTrouble, JobWork, SessionKind};
+use proto::control::{JobAssignment, JobBlocker, JobWork, SessionKind};
 use proto::*;
 use std::collections::BTreeMap;
 use volume::*;
@@ -30,7 +30,7 @@ fn clone_of(seed: u64, chunks: u32, sizes: &[u64], blocks: impl Iterator<Item = 
 }
 /// Assigns a flatten job to the newest session, or cancels the job with `None`.
 fn assign_flatten(world: &mut World, job: Option<JobId>) {
-    let job = job.map(|job| JobOrder { job, work: JobWork::Flatten });
+    let job = job.map(|job| JobAssignment { job, work: JobWork::Flatten });
     world.metad.attached.job = job;
     let (host, index) = (world.hosts.len() - 1, world.metad.advance_index());
     world.event(host, Event::Job { index, job });
@@ -54,22 +54,23 @@ fn result_of(world: &World, ticket: Ticket) -> Option<Vec<u64>> {
 /// Runs the world briefly and returns the result of a request, which must have succeeded.
 fn complete(world: &mut World, ticket: Ticket) -> Vec<u64> {
     world.run_rounds(60);
-    result_of(world, ticket).unwrap_or_else(|| panic!("{}", world.hosts.last().unwrap().session.explain()))
+    result_of(world, ticket)
+        .unwrap_or_else(|| panic!("{}", world.hosts.last().unwrap().session.debug_summary()))
 }
-fn job_blocker(world: &World) -> Option<JobTrouble> {
-    world.hosts.last().unwrap().session.status().job.unwrap().trouble
+fn job_blocker(world: &World) -> Option<JobBlocker> {
+    world.hosts.last().unwrap().session.status().job.unwrap().blocker
 }
 fn run_until_detached(world: &mut World) {
     for _ in 0..400 {
         world.run_rounds(20);
-        if !world.metad.views().tied {
+        if !world.metad.views().linked_to_parent {
             return;
         }
     }
     panic!(
         "{:?}: {}",
         world.hosts.last().unwrap().session.status(),
-        world.hosts.last().unwrap().session.explain()
+        world.hosts.last().unwrap().session.debug_summary()
     );
 }
 
@@ -113,7 +114,7 @@ fn a_partly_created_clone_is_detached_only_after_all_chunks_are_created_and_fill
     world.attach(NodeId(1), SessionKind::Guest);
     assign_flatten(&mut world, Some(JOB));
     world.run_rounds(400);
-    assert!(world.hosts[0].session.is_serving() && world.metad.views().tied);
+    assert!(world.hosts[0].session.is_serving() && world.metad.views().linked_to_parent);
     world.withhold = |_| false;
     run_until_detached(&mut world);
     for block in 4096..4136 {
@@ -137,7 +138,7 @@ fn the_detach_waits_for_reads_that_started_before_the_last_copy() {
     let held = answers.remove(at).unwrap();
     assign_flatten(&mut world, Some(JOB));
     world.run_rounds(350);
-    assert!(world.metad.views().tied, "the pending read may still need the parent");
+    assert!(world.metad.views().linked_to_parent, "the pending read may still need the parent");
     world.queue_reply(0, NodeId(1), held);
     assert_eq!(complete(&mut world, late), [55, expected[&1]]);
     run_until_detached(&mut world);
@@ -147,16 +148,16 @@ fn the_detach_waits_for_reads_that_started_before_the_last_copy() {
 fn parents_are_released_if_the_job_ends_before_the_detach_response_arrives() {
     let mut world = clone_of(10, 1, &[CHUNK], 0..64);
     assign_flatten(&mut world, Some(JOB));
-    world.withhold = |r| matches!(r, control::MetaRequest::Cut { .. });
+    world.withhold = |r| matches!(r, control::MetaRequest::Flattened { .. });
     let (host, token, request) = world.take_withheld_request();
     let epoch = world.hosts[host].epoch;
-    let answer = world.metad.apply(epoch, &request);
-    assert!(!world.metad.views().tied);
+    let response = world.metad.apply(epoch, &request);
+    assert!(!world.metad.views().linked_to_parent);
     // This read leaves a block status request to the parent pending.
     let ticket = read(&mut world, 100, 1);
     let index = world.metad.views().index;
     world.event(host, Event::Job { index, job: None });
-    world.event(host, Event::Meta { token, answer });
+    world.event(host, Event::Meta { token, response });
     assert_eq!(complete(&mut world, ticket), [0]);
     world.ancestors.as_mut().unwrap().requests.clear();
     for block in [3, 200, 4000] {
@@ -174,13 +175,13 @@ fn a_snapshot_that_needs_the_parent_blocks_the_detach_and_is_reported() {
     world.run_rounds(40);
     assign_flatten(&mut world, Some(JOB));
     world.run_rounds(1500);
-    assert!(world.metad.views().tied);
-    assert_eq!(job_blocker(&world), Some(JobTrouble::Snapshot { generation: Generation(1) }));
+    assert!(world.metad.views().linked_to_parent);
+    assert_eq!(job_blocker(&world), Some(JobBlocker::Snapshot { generation: Generation(1) }));
     // A snapshot taken now contains all blocks, so it does not block the job.
     assert!(world.snapshot(false));
     world.push_views(0);
     world.run_rounds(400);
-    assert_eq!(job_blocker(&world), Some(JobTrouble::Snapshot { generation: Generation(1) }));
+    assert_eq!(job_blocker(&world), Some(JobBlocker::Snapshot { generation: Generation(1) }));
     world.metad.delete(Generation(1));
     world.push_views(0);
     run_until_detached(&mut world);
@@ -194,13 +195,13 @@ fn a_flatten_with_an_unavailable_parent_does_not_block_the_guest() {
     world.ancestors.as_mut().unwrap().refusal_override = Some(Refusal::NoDrive);
     assign_flatten(&mut world, Some(JOB));
     world.run_rounds(600);
-    assert_eq!(job_blocker(&world), Some(JobTrouble::Parent));
+    assert_eq!(job_blocker(&world), Some(JobBlocker::ParentUnavailable));
     let ticket = read(&mut world, 5, 1);
     assert_eq!(complete(&mut world, ticket), [55]);
     let ticket = write(&mut world, 6, 66);
     complete(&mut world, ticket);
     assert!(
-        !world.hosts[0].session.waits().any(|r| r == WaitReason::Parent),
+        !world.hosts[0].session.wait_reasons().any(|r| r == WaitReason::Parent),
         "no guest request waits for the parent"
     );
     // The job does not delay a close either.
@@ -226,8 +227,8 @@ fn a_flatten_without_space_waits_and_reports_it() {
     world.run_rounds(20);
     assign_flatten(&mut world, Some(JOB));
     world.run_rounds(400);
-    assert_eq!(job_blocker(&world), Some(JobTrouble::NoSpace));
-    assert!(world.metad.views().tied);
+    assert_eq!(job_blocker(&world), Some(JobBlocker::NoSpace));
+    assert!(world.metad.views().linked_to_parent);
     for n in 1..=3 {
         world.drive(DriveId(n * 10)).full = false;
     }
@@ -245,7 +246,7 @@ fn a_cancelled_flatten_stops_and_a_new_session_resumes_an_interrupted_one() {
     let blocks_written = world.drive(DriveId(10)).current.len();
     world.run_rounds(100);
     assert_eq!(world.drive(DriveId(10)).current.len(), blocks_written, "nothing more is written");
-    assert!(blocks_written < 4 * 4096 && world.metad.views().tied);
+    assert!(blocks_written < 4 * 4096 && world.metad.views().linked_to_parent);
     assign_flatten(&mut world, Some(JobId(8)));
     world.run_rounds(6);
     world.kill_session(0);
@@ -273,7 +274,7 @@ fn walk(seed: u64) {
             0 => world.disconnect(world.hosts.len() - 1, NodeId(1 + u32::try_from(rng.below(4)).unwrap())),
             1 if world.snapshot(false) => world.push_views(world.hosts.len() - 1),
             2 => {
-                let kept: Vec<Generation> = world.metad.views().kept.iter().collect();
+                let kept: Vec<Generation> = world.metad.views().retained.iter().collect();
                 if !kept.is_empty() {
                     world.metad.delete(kept[rng.below(kept.len())]);
                     world.push_views(world.hosts.len() - 1);
@@ -307,7 +308,7 @@ fn walk(seed: u64) {
         world.run_rounds(rounds);
     }
     world.ancestors.as_mut().unwrap().clear_faults();
-    for g in world.metad.views().kept.iter().collect::<Vec<_>>() {
+    for g in world.metad.views().retained.iter().collect::<Vec<_>>() {
         world.run_rounds(40);
         world.metad.delete(g);
     }
@@ -323,7 +324,8 @@ fn complete_despite_faults(world: &mut World, ticket: Ticket) -> Vec<u64> {
         world.ancestors.as_mut().unwrap().clear_faults();
         world.run_rounds(600);
     }
-    result_of(world, ticket).unwrap_or_else(|| panic!("{}", world.hosts.last().unwrap().session.explain()))
+    result_of(world, ticket)
+        .unwrap_or_else(|| panic!("{}", world.hosts.last().unwrap().session.debug_summary()))
 }
 
 proptest! {
@@ -340,7 +342,7 @@ proptest! {
 #[should_panic(expected = "the clone was detached")]
 fn seeded_bug_that_detaches_under_a_snapshot_is_detected() {
     let mut world = World::new(1, 4, Metad::new(vec![configuration(1, &[1, 2, 3], 100)]));
-    world.bugs = Bugs { cut_under_snapshot: true, ..Bugs::default() };
+    world.bugs = Bugs { detach_under_snapshot: true, ..Bugs::default() };
     world.set_ancestors(Ancestors::new(&mut Rng::seeded(1), 24, &[CHUNK], &[], 4));
     world.attach(NodeId(1), SessionKind::Guest);
     world.run_rounds(20);

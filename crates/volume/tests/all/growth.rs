@@ -69,7 +69,7 @@ fn read(world: &mut World, block: u64) -> Ticket {
 fn complete(world: &mut World, ticket: Ticket) -> Vec<u64> {
     world.run_rounds(60);
     let answer = world.history.ops[&ticket].result.clone();
-    answer.unwrap_or_else(|| panic!("{}", world.hosts.last().unwrap().session.explain())).unwrap()
+    answer.unwrap_or_else(|| panic!("{}", world.hosts.last().unwrap().session.debug_summary())).unwrap()
 }
 fn run_until_size(world: &mut World, to: u64) {
     for _ in 0..200 {
@@ -78,7 +78,7 @@ fn run_until_size(world: &mut World, to: u64) {
             return;
         }
     }
-    panic!("{} instead of {to}: {}", size(world), world.hosts.last().unwrap().session.explain());
+    panic!("{} instead of {to}: {}", size(world), world.hosts.last().unwrap().session.debug_summary());
 }
 
 #[test]
@@ -113,7 +113,7 @@ fn writes_continue_while_the_volume_grows_onto_other_nodes() {
     }
     // An outdated smaller size and a repeated notification have no effect.
     let small = Geometry { size: 2 * CHUNK, chunk_shift: 24 };
-    world.event(0, Event::Resized { index: ListIndex(0), geometry: small, placement: None });
+    world.event(0, Event::Resized { index: CommitIndex(0), geometry: small, placement: None });
     notify_session(&mut world, to);
     world.run_rounds(20);
     assert_eq!(size(&world), 3 * CHUNK);
@@ -166,10 +166,10 @@ fn finishing_a_growth_does_not_reset_existing_chunks() {
         }
         world.run_rounds(1);
     }
-    assert!(begun(&world), "{}", world.hosts[0].session.explain());
+    assert!(begun(&world), "{}", world.hosts[0].session.debug_summary());
     let epoch = world.hosts[host].epoch;
-    let answer = world.metad.apply(epoch, &request);
-    world.event(host, Event::Meta { token, answer });
+    let response = world.metad.apply(epoch, &request);
+    world.event(host, Event::Meta { token, response });
     run_until_size(&mut world, 2 * CHUNK);
     world.run_rounds(400);
     assert_eq!(world.metad.chunks[0].in_sync_count(), 3);
@@ -284,7 +284,7 @@ fn an_unacknowledged_resync_request_does_not_count_as_recording_the_size() {
     let to = grow_in_metad(&mut world, 0, &[]);
     notify_session(&mut world, to);
     guest::run(&mut world, 0, &[1, 2], 300);
-    assert!(guest::sent(&world, 0, 3).iter().any(|r| matches!(r, message::Request::AttemptBegin { .. })));
+    assert!(guest::sent(&world, 0, 3).iter().any(|r| matches!(r, message::Request::ResyncBegin { .. })));
     assert_eq!(size(&world), CHUNK + CHUNK / 2);
     run_until_size(&mut world, 2 * CHUNK);
 }

@@ -29,7 +29,7 @@ fn a_write_goes_to_all_replicas_with_one_version_and_completes_when_all_acknowle
     run(&mut world, 0, &[3], 2);
     assert_eq!(result_of(&world, ticket), Some(Ok(vec![])));
     assert!(world.nodes.values().all(|n| n.drives[0].value(0, 5) == 42));
-    assert_eq!(world.hosts[0].session.marks().committed, v[0][0]);
+    assert_eq!(world.hosts[0].session.watermarks().committed, v[0][0]);
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn a_read_waits_for_the_lease_of_every_member() {
     assert_eq!(result_of(&world, r), None);
     world.now = world.now + Span::millis(400);
     world.wake();
-    assert_eq!(world.hosts[0].session.waits().collect::<Vec<_>>(), [WaitReason::Lease]);
+    assert_eq!(world.hosts[0].session.wait_reasons().collect::<Vec<_>>(), [WaitReason::Lease]);
     world.grant(0, NodeId(3));
     assert_eq!(result_of(&world, r), Some(Ok(vec![1])));
 }
@@ -207,7 +207,7 @@ fn a_flush_reaches_every_drive_and_a_repeated_flush_sends_nothing() {
     assert!(world.nodes.values().all(|n| n.drives[0].stable.contains_key(&(0, 5))));
     let f = submit(&mut world, 0, GuestOp::Flush);
     assert_eq!((flushes(&world), result_of(&world, f)), (0, Some(Ok(vec![]))));
-    let marks = world.hosts[0].session.marks();
+    let marks = world.hosts[0].session.watermarks();
     assert_eq!(marks.durable, marks.committed);
 }
 
@@ -308,7 +308,7 @@ fn neither_of_two_full_drives_is_dropped() {
     let ticket = write(&mut world, 0, 5, 1);
     world.run_rounds(800);
     assert_eq!((result_of(&world, ticket), world.metad.chunks[0].in_sync_count()), (None, 3));
-    assert!(world.hosts[0].session.waits().any(|r| r == WaitReason::Space));
+    assert!(world.hosts[0].session.wait_reasons().any(|r| r == WaitReason::Space));
     world.drive(DriveId(20)).refuse_writes = None;
     world.run_rounds(60);
     assert_eq!(
@@ -316,7 +316,7 @@ fn neither_of_two_full_drives_is_dropped() {
         (Some(Ok(vec![])), Some(MemberState::InSync))
     );
     world.run_rounds(10);
-    assert!(world.hosts[0].session.waits().next().is_none());
+    assert!(world.hosts[0].session.wait_reasons().next().is_none());
 }
 
 #[test]
@@ -446,9 +446,9 @@ fn an_idle_session_sets_no_timer() {
     write(&mut world, 0, 5, 1);
     submit(&mut world, 0, GuestOp::Flush);
     world.run_rounds(500);
-    assert_eq!(world.hosts[0].session.next_wake(), Time::FAR);
+    assert_eq!(world.hosts[0].session.next_wake(), Time::NEVER);
     assert_eq!(world.hosts[0].session.status().state, SessionState::Serving);
-    let marks = world.hosts[0].session.marks();
+    let marks = world.hosts[0].session.watermarks();
     assert!(
         world.nodes.values().all(|n| n.drives[0].watermarks == marks),
         "all drives received the watermarks"

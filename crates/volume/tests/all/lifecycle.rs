@@ -20,7 +20,7 @@ fn a_fenced_session_completes_all_requests_and_closes() {
     assert_eq!(world.hosts[0].closed, Some(CloseReason::Fenced));
     assert!(result_of(&world, ticket).is_some());
     let late = write(&mut world, 0, 5, 2);
-    assert_eq!(result_of(&world, late), Some(Err(GuestError::Gone)));
+    assert_eq!(result_of(&world, late), Some(Err(GuestError::SessionClosed)));
     assert!(world.hosts[1].session.is_serving());
 }
 
@@ -77,7 +77,7 @@ fn a_clean_close_leaves_nothing_to_reconcile() {
     world.run_rounds(20);
     assert_eq!(
         (result_of(&world, ticket), result_of(&world, late)),
-        (Some(Ok(vec![])), Some(Err(GuestError::Gone)))
+        (Some(Ok(vec![])), Some(Err(GuestError::SessionClosed)))
     );
     assert_eq!(world.hosts[0].closed, Some(CloseReason::Clean));
     assert!(world.metad.detached_clean);
@@ -97,8 +97,8 @@ fn a_close_that_cannot_finish_is_aborted() {
         world.now = world.now + Span::millis(100);
         world.wake();
     }
-    assert_eq!(world.hosts[0].closed, Some(CloseReason::GivenUp));
-    assert_eq!(result_of(&world, ticket), Some(Err(GuestError::Gone)));
+    assert_eq!(world.hosts[0].closed, Some(CloseReason::Aborted));
+    assert_eq!(result_of(&world, ticket), Some(Err(GuestError::SessionClosed)));
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn closing_during_volume_creation_leaves_the_volume_clean() {
         world.now = world.now + Span::millis(100);
         world.wake();
     }
-    assert_eq!(world.hosts[host].closed, Some(CloseReason::GivenUp));
+    assert_eq!(world.hosts[host].closed, Some(CloseReason::Aborted));
 }
 
 #[test]

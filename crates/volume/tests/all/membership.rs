@@ -33,7 +33,7 @@ fn a_write_completes_without_a_disconnected_member_only_after_metad_commits_the_
     assert_eq!(result_of(&world, ticket), None);
     // A lost response leaves the proposal undecided.
     let (host, token, request) = world.meta_requests.pop_front().unwrap();
-    world.event(host, Event::Meta { token, answer: control::MetaAnswer::Unavailable });
+    world.event(host, Event::Meta { token, response: control::MetaResponse::Unavailable });
     assert_eq!(result_of(&world, ticket), None);
     assert_eq!(world.hosts[0].session.required(0).len(), 3);
     assert_eq!(world.hosts[0].session.intersection(0).len(), 2);
@@ -42,7 +42,7 @@ fn a_write_completes_without_a_disconnected_member_only_after_metad_commits_the_
     world.wake();
     let (host, token, retry) = world.meta_requests.pop_front().unwrap();
     assert_eq!(retry, request, "the same proposal is retried");
-    world.event(host, Event::Meta { token, answer: decided });
+    world.event(host, Event::Meta { token, response: decided });
     assert_eq!(result_of(&world, ticket), Some(Ok(vec![])));
     assert_eq!(state(&world, 0, 3), Some(MemberState::Stale));
     assert_eq!(world.hosts[0].session.status().degraded_chunks, 1);
@@ -65,7 +65,7 @@ fn a_partitioned_session_drops_no_member() {
     run(&mut world, 0, &[1], 200);
     assert_eq!(world.metad.chunks[0].in_sync_count(), 3);
     assert_eq!(result_of(&world, ticket), None);
-    assert!(world.hosts[0].session.waits().any(|r| r == WaitReason::Evidence));
+    assert!(world.hosts[0].session.wait_reasons().any(|r| r == WaitReason::Evidence));
     // metad reports one of the two drives down, so it can be dropped. The write still needs the other one.
     world.set_down_drives(vec![DriveId(30)]);
     run(&mut world, 0, &[1], 300);
@@ -134,7 +134,7 @@ fn members_with_overdue_responses_are_not_witnesses() {
     let ticket = write(&mut world, 0, 5, 2);
     run(&mut world, 0, &[1], 600);
     assert_eq!(world.metad.chunks[0].in_sync_count(), 3);
-    assert!(world.hosts[0].session.waits().any(|r| r == WaitReason::Evidence));
+    assert!(world.hosts[0].session.wait_reasons().any(|r| r == WaitReason::Evidence));
     run(&mut world, 0, &[1, 2], 100);
     assert_eq!(state(&world, 0, 3), Some(MemberState::Stale));
     assert_eq!(result_of(&world, ticket), Some(Ok(vec![])));
@@ -167,7 +167,7 @@ fn a_member_that_only_completes_handshakes_is_dropped() {
     let host = world.attach(NodeId(1), SessionKind::Guest);
     (1..=3).for_each(|n| world.connect(host, NodeId(n)));
     run_with_handshakes_only(&mut world, host, 3);
-    assert!(world.hosts[host].session.is_serving(), "{}", world.hosts[host].session.explain());
+    assert!(world.hosts[host].session.is_serving(), "{}", world.hosts[host].session.debug_summary());
     assert_eq!(state(&world, 0, 3), Some(MemberState::Stale));
 }
 
@@ -184,7 +184,7 @@ fn a_proposed_drop_is_withdrawn_when_metad_reports_the_drive_up_again() {
     world.metad.down = vec![DriveId(30)];
     world.disconnect(0, NodeId(2));
     run(&mut world, 0, &[1], 400);
-    assert!(world.hosts[0].session.waits().all(|r| r != WaitReason::Undecided));
+    assert!(world.hosts[0].session.wait_reasons().all(|r| r != WaitReason::Undecided));
     // With no proposal pending, node 3 can be resynced and then act as a witness.
     world.set_down_drives(vec![]);
     world.nodes.get_mut(&NodeId(3)).unwrap().up = true;
@@ -330,15 +330,15 @@ fn only_writes_that_were_not_sent_can_be_cancelled() {
         (None, None),
         "both writes wait for min_in_sync"
     );
-    world.event(0, Event::Withdraw { tickets: [sent, waits].into() });
-    assert_eq!((result_of(&world, sent), result_of(&world, waits)), (None, Some(Err(GuestError::Withdrawn))));
+    world.event(0, Event::Cancel { tickets: [sent, waits].into() });
+    assert_eq!((result_of(&world, sent), result_of(&world, waits)), (None, Some(Err(GuestError::Cancelled))));
     world.set_down_drives(vec![]);
     world.run_rounds(400);
     assert_eq!(result_of(&world, sent), Some(Ok(vec![])));
     let ticket = read(&mut world, 0, 5);
     world.run_rounds(10);
     assert_eq!(result_of(&world, ticket), Some(Ok(vec![2])), "the cancelled write had no effect");
-    assert!(world.hosts[0].session.waits().next().is_none());
+    assert!(world.hosts[0].session.wait_reasons().next().is_none());
 }
 
 #[test]
@@ -358,7 +358,7 @@ fn a_returning_member_is_resynced_and_promoted_in_three_steps() {
     world.nodes.get_mut(&NodeId(3)).unwrap().up = true;
     world.connect(0, NodeId(3));
     // The target receives writes from `v0` on, and is not required until it has fetched everything.
-    let begin = |world: &World| sent(world, 0, 3).iter().any(|r| matches!(r, Request::AttemptBegin { .. }));
+    let begin = |world: &World| sent(world, 0, 3).iter().any(|r| matches!(r, Request::ResyncBegin { .. }));
     for _ in 0..50 {
         if begin(&world) {
             break;
@@ -369,7 +369,7 @@ fn a_returning_member_is_resynced_and_promoted_in_three_steps() {
     assert!(begin(&world));
     while world.deliver_to_replica(0, NodeId(3)) {}
     while world.deliver_to_session(0, NodeId(3)) {}
-    assert!(sent(&world, 0, 3).iter().any(|r| matches!(r, Request::AttemptList { .. })));
+    assert!(sent(&world, 0, 3).iter().any(|r| matches!(r, Request::ResyncFetch { .. })));
     write(&mut world, 0, 2, 77);
     assert_eq!(versions(&world, 0, 3), [v0]);
     assert_eq!(world.hosts[0].session.required(0).len(), 2);
@@ -439,7 +439,7 @@ fn a_changed_configuration_is_requested_until_metad_responds() {
     world.run_rounds(10);
     let c = &mut world.metad.chunks[0];
     c.number = ConfigNumber(2);
-    c.members.push(Member { place: place(4, 400), state: MemberState::Stale });
+    c.members.push(Member { location: place(4, 400), state: MemberState::Stale });
     // Two notifications arrive in quick succession, and the first response is lost.
     world.event(0, Event::ChunksChanged { chunks: vec![ChunkIndex(0)] });
     world.metad_step(true);
@@ -461,7 +461,7 @@ fn a_new_replica_is_created_and_resynced_and_the_leaving_member_is_removed() {
     world.run_rounds(10);
     let c = &mut world.metad.chunks[0];
     c.members[2].state = MemberState::Leaving;
-    c.members.push(Member { place: place(4, 200), state: MemberState::Stale });
+    c.members.push(Member { location: place(4, 200), state: MemberState::Stale });
     c.number = c.number.next();
     world.event(0, Event::ChunksChanged { chunks: vec![ChunkIndex(0)] });
     world.run_rounds(100);
@@ -477,11 +477,11 @@ fn a_member_in_doubt_is_dropped_and_resync_clears_the_doubt() {
     world.run_rounds(10);
     world.crash(NodeId(2), true);
     world.run_rounds(3);
-    assert!(world.hosts[0].session.doubts(DriveId(20)));
+    assert!(world.hosts[0].session.is_in_doubt(DriveId(20)));
     world.run_rounds(100);
     assert!(world.metad.chunks[0].number > ConfigNumber(2), "dropped and promoted");
     assert_eq!(world.metad.chunks[0].in_sync_count(), 3);
-    assert!(!world.nodes[&NodeId(2)].drives[0].in_doubt && !world.hosts[0].session.doubts(DriveId(20)));
+    assert!(!world.nodes[&NodeId(2)].drives[0].in_doubt && !world.hosts[0].session.is_in_doubt(DriveId(20)));
     world.check_replicas_equal().unwrap();
 }
 
@@ -496,13 +496,13 @@ fn doubt_ends_when_the_last_stale_replica_is_removed() {
     world.crash(NodeId(2), true);
     world.run_rounds(100);
     assert_eq!(world.metad.chunks.iter().map(Configuration::in_sync_count).collect::<Vec<_>>(), [3, 3]);
-    assert!(world.hosts[0].session.doubts(DriveId(20)), "one of its replicas has not been resynced");
+    assert!(world.hosts[0].session.is_in_doubt(DriveId(20)), "one of its replicas has not been resynced");
     let c = &mut world.metad.chunks[1];
-    c.members.retain(|m| m.place.node != NodeId(2));
+    c.members.retain(|m| m.location.node != NodeId(2));
     c.number = c.number.next();
     world.event(0, Event::ChunksChanged { chunks: vec![ChunkIndex(1)] });
     world.run_rounds(20);
-    assert!(!world.nodes[&NodeId(2)].drives[0].in_doubt && !world.hosts[0].session.doubts(DriveId(20)));
+    assert!(!world.nodes[&NodeId(2)].drives[0].in_doubt && !world.hosts[0].session.is_in_doubt(DriveId(20)));
 }
 
 #[test]
@@ -525,13 +525,13 @@ fn a_total_power_loss_ends_the_session_and_the_next_one_keeps_flushed_writes() {
     }
     let ticket = read(&mut world, 0, 5);
     world.run_rounds(400);
-    assert_eq!(world.hosts[0].closed, Some(CloseReason::GivenUp));
-    assert_eq!(result_of(&world, ticket), Some(Err(GuestError::Gone)));
+    assert_eq!(world.hosts[0].closed, Some(CloseReason::Aborted));
+    assert_eq!(result_of(&world, ticket), Some(Err(GuestError::SessionClosed)));
     let host = world.attach(NodeId(4), SessionKind::Guest);
     // Recovery needs a response from every member.
     run(&mut world, host, &[1, 2], 400);
     assert!(!world.hosts[host].session.is_serving());
-    assert!(world.hosts[host].session.waits().any(|r| r == WaitReason::Doubt));
+    assert!(world.hosts[host].session.wait_reasons().any(|r| r == WaitReason::Doubt));
     assert!(world.metad.loss_reports.is_empty());
     world.run_rounds(100);
     assert!(world.hosts[host].session.is_serving());
@@ -570,7 +570,11 @@ fn an_outvoted_member_is_needed_again_when_the_others_lose_power_too() {
         world.crash(NodeId(3), true);
         world.withhold = |_| false;
         world.run_rounds(1000);
-        assert!(world.hosts[host].session.is_serving(), "{rounds}: {}", world.hosts[host].session.explain());
+        assert!(
+            world.hosts[host].session.is_serving(),
+            "{rounds}: {}",
+            world.hosts[host].session.debug_summary()
+        );
         assert_eq!(world.metad.chunks[0].in_sync_count(), 3, "{rounds}");
         world.check_replicas_equal().unwrap();
     }
@@ -703,9 +707,9 @@ fn a_running_guest_does_not_continue_after_a_possible_data_loss() {
     world.kill_session(0);
     world.partitioned = None;
     let host = world.attach(NodeId(4), SessionKind::Guest);
-    world.hosts[host].session.continues();
+    world.hosts[host].session.mark_guests_continuing();
     world.run_rounds(400);
-    assert_eq!(world.hosts[host].closed, Some(CloseReason::Doubt));
+    assert_eq!(world.hosts[host].closed, Some(CloseReason::PossibleDataLoss));
     assert!(
         world.metad.loss_reports.is_empty()
             && world.nodes.values().any(|n| n.drives.iter().any(|d| d.in_doubt))
@@ -758,7 +762,7 @@ fn a_resync_target_stores_the_epoch_before_writes_and_flushes_before_promotion()
         world.nodes.get_mut(&NodeId(3)).unwrap().up = true;
         world.connect(0, NodeId(3));
         run(&mut world, 0, &[1, 2, 3], steps);
-        let begins = sent(&world, 0, 3).iter().any(|r| matches!(r, Request::AttemptBegin { .. }));
+        let begins = sent(&world, 0, 3).iter().any(|r| matches!(r, Request::ResyncBegin { .. }));
         begun += u32::from(begins);
         write(&mut world, 0, 2, 8);
         assert!(

@@ -94,7 +94,7 @@ fn fault(world: &mut World) {
             .metad
             .chunks
             .iter()
-            .all(|c| c.in_sync().any(|m| m.place.node != n && not_in_doubt(m.place.drive)));
+            .all(|c| c.in_sync().any(|m| m.location.node != n && not_in_doubt(m.location.drive)));
     match world.rng.below(12) {
         10 | 11 => {
             // Start or end a partition. Sessions on the partitioned node still reach its own drive.
@@ -144,7 +144,7 @@ fn random_snapshot_step(world: &mut World) {
         3 => world.metad.commit_seal(),
         4 if world.rng.chance(50) => world.metad.abort_seal(),
         5 => {
-            let kept: Vec<Generation> = world.metad.views().kept.iter().collect();
+            let kept: Vec<Generation> = world.metad.views().retained.iter().collect();
             if let Some(&g) = kept.get(world.rng.below(kept.len().max(1))) {
                 world.metad.delete(g);
             }
@@ -262,7 +262,8 @@ fn walk(seed: u64, steps: usize, faults: u64, bugs: Bugs) -> Result<World, Strin
             return Err(format!("the world did not settle: {}", describe(&world)));
         }
         if round == 2000
-            && let Some(until) = newest(&world).and_then(|host| world.hosts[host].session.held_out_until())
+            && let Some(until) =
+                newest(&world).and_then(|host| world.hosts[host].session.slow_holdoff_until())
         {
             // Skip the holdoff of a replica that was dropped for being slow.
             world.now = world.now.max(until);
@@ -310,11 +311,11 @@ fn describe(world: &World) -> String {
         .hosts
         .iter()
         .filter(|o| o.closed.is_none() && o.epoch < world.metad.epoch)
-        .map(|o| o.session.explain())
+        .map(|o| o.session.debug_summary())
         .collect();
     format!(
         "older {older:?} {:?} nodes {:?} open {:?} metad {:?} {:?}",
-        host.map(|host| host.session.explain()),
+        host.map(|host| host.session.debug_summary()),
         world.nodes.values().map(|n| (n.process, &n.drives[0].attempts)).collect::<Vec<_>>(),
         world.history.pending().len(),
         world.metad.epoch,
@@ -412,9 +413,9 @@ mod seeded_bugs {
         reconcile_lowest,
         serve_before_flush,
         read_unacknowledged,
-        no_hold_back,
+        no_range_lock,
         no_lease_check,
-        cut_misses_write,
+        seal_misses_write,
         reconcile_into_new,
         seal_leaves_attempt,
         parent_head

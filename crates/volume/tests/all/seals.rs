@@ -95,7 +95,7 @@ fn paused() -> (World, Ticket) {
     write(&mut world, 0, 1, 11);
     world.run_rounds(10);
     request_snapshot(&mut world, false);
-    assert_eq!(world.hosts[0].session.holds_writes(), None, "I/O continues during the preliminary flush");
+    assert_eq!(world.hosts[0].session.writes_paused(), None, "I/O continues during the preliminary flush");
     // Delay this write until the preliminary flush has completed.
     write(&mut world, 0, 2, 12);
     let late: Vec<_> =
@@ -104,7 +104,7 @@ fn paused() -> (World, Ticket) {
     for (n, f) in (1..).zip(late) {
         world.hosts[0].links.get_mut(&NodeId(n)).unwrap().to_replica.push_back(f.unwrap());
     }
-    assert_eq!(world.hosts[0].session.holds_writes(), Some(false));
+    assert_eq!(world.hosts[0].session.writes_paused(), Some(false));
     deliver(&mut world, &[1, 2]);
     let held = write(&mut world, 0, 3, 13);
     (world, held)
@@ -153,7 +153,7 @@ fn a_bad_block_of_a_snapshot_is_repaired_in_its_own_generation() {
     };
     let incarnation = d.records.iter().next().unwrap().1;
     let blocks = vec![message::BadBlock { block: 1, view: View::At(G1), generation: G1, version }];
-    let reply = message::Reply::Bad { chunk: ChunkIndex(0), incarnation, blocks };
+    let reply = message::Reply::BadBlocks { chunk: ChunkIndex(0), incarnation, blocks };
     let frame = message::ReplyFrame { token: 0, branch: world::BRANCH, drive: DriveId(10), reply };
     world.event(0, Event::Reply { node: NodeId(1), frame });
     world.run_rounds(20);
@@ -166,15 +166,15 @@ fn a_bad_block_of_a_snapshot_is_repaired_in_its_own_generation() {
 fn a_drain_that_times_out_resumes_writes_in_the_old_generation_and_is_retried() {
     let (mut world, held) = paused();
     for _ in 0..26 {
-        assert_eq!(world.hosts[0].session.holds_writes(), Some(false));
+        assert_eq!(world.hosts[0].session.writes_paused(), Some(false));
         assert!(world.hosts[0].session.next_wake() <= world.now + Span::millis(250));
         world.now = world.now + Span::millis(10);
         world.wake();
-        if world.hosts[0].session.holds_writes().is_none() {
+        if world.hosts[0].session.writes_paused().is_none() {
             break;
         }
     }
-    assert_eq!(world.hosts[0].session.holds_writes(), None, "the pause ends after 250 ms");
+    assert_eq!(world.hosts[0].session.writes_paused(), None, "the pause ends after 250 ms");
     assert_eq!(sent(&world, 0, 1), [(3, G1)]);
     world.run_rounds(200);
     assert_eq!(values_of(&world, held), Some(vec![]));
@@ -186,7 +186,7 @@ fn a_drain_that_times_out_resumes_writes_in_the_old_generation_and_is_retried() 
 fn a_disconnected_member_ends_the_pause() {
     let (mut world, held) = paused();
     world.disconnect(0, NodeId(3));
-    assert_eq!(world.hosts[0].session.holds_writes(), None);
+    assert_eq!(world.hosts[0].session.writes_paused(), None);
     assert_eq!(sent(&world, 0, 1), [(3, G1)]);
     world.run_rounds(400);
     assert_eq!(values_of(&world, held), Some(vec![]));
@@ -203,11 +203,11 @@ fn a_group_seal_pauses_writes_until_metad_commits_or_aborts_it() {
         let early = write(&mut world, 0, 2, 12);
         world.run_rounds(100);
         assert_eq!(values_of(&world, early), Some(vec![]), "the write preceded the pause");
-        assert_eq!(world.hosts[0].session.holds_writes(), Some(true));
+        assert_eq!(world.hosts[0].session.writes_paused(), Some(true));
         let (held, r) = (write(&mut world, 0, 2, 22), read(&mut world, 0, 1));
         world.run_rounds(200);
         assert_eq!((values_of(&world, held), values_of(&world, r)), (None, Some(vec![11])), "reads continue");
-        assert!(world.hosts[0].session.waits().any(|r| r == WaitReason::Sealing));
+        assert!(world.hosts[0].session.wait_reasons().any(|r| r == WaitReason::Sealing));
         assert!(world.metad.drained);
         if sealed {
             world.metad.commit_seal()
@@ -231,7 +231,7 @@ fn writes_after_an_aborted_seal_go_to_the_next_generation() {
     world.metad.abort_seal();
     world.push_views(0);
     world.metad_step(false);
-    assert_eq!(world.hosts[0].session.holds_writes(), None);
+    assert_eq!(world.hosts[0].session.writes_paused(), None);
     assert_eq!(sent(&world, 0, 1), [(3, G2)]);
     assert!(world.snapshot(false));
     world.push_views(0);
@@ -443,7 +443,7 @@ fn a_seal_restarts_resync_and_the_new_attempt_fetches_the_sealed_generation() {
     world.connect(0, NodeId(3));
     let attempts = |world: &World| -> Vec<(u64, Generation, Vec<Generation>)> {
         let of = |f: &message::RequestFrame| match &f.request {
-            Request::AttemptBegin { attempt: a } => Some((a.number, a.generation, a.views.iter().collect())),
+            Request::ResyncBegin { attempt: a } => Some((a.number, a.generation, a.views.iter().collect())),
             _ => None,
         };
         world.hosts[0].links[&NodeId(3)].to_replica.iter().filter_map(of).collect()
@@ -454,7 +454,7 @@ fn a_seal_restarts_resync_and_the_new_attempt_fetches_the_sealed_generation() {
     }
     assert_eq!(attempts(&world), [(1, G1, vec![])]);
     request_snapshot(&mut world, false);
-    let ended = |f: &message::RequestFrame| matches!(f.request, Request::AttemptEnd { number: 1 });
+    let ended = |f: &message::RequestFrame| matches!(f.request, Request::ResyncEnd { number: 1 });
     assert!(world.hosts[0].links[&NodeId(3)].to_replica.iter().any(ended));
     world.hosts[0].links.get_mut(&NodeId(3)).unwrap().to_replica.clear();
     for _ in 0..60 {
@@ -503,7 +503,7 @@ fn credit_requests_grow_under_sustained_writes() {
             write(&mut world, 0, (round * 64 + i) % 4096, 1 + round * 64 + i);
         }
         let wants = world.hosts[0].links[&NodeId(2)].to_replica.iter().filter_map(|f| match f.request {
-            Request::Credit { want, probe: None } => Some(want),
+            Request::Credit { wanted, probe: None } => Some(wanted),
             _ => None,
         });
         largest = largest.max(wants.max().unwrap_or(0));
@@ -528,7 +528,7 @@ fn zeroing_over_a_snapshot_probes_for_space_and_a_discard_without_space_is_skipp
         let ticket = world.history.begin(Kind::Write(vec![0]), 1, 1, epoch);
         world.event(0, Event::Guest(GuestRequest { ticket, op }));
         let probed = world.hosts[0].links[&NodeId(2)].to_replica.iter().any(|f| {
-            matches!(f.request, Request::Credit { probe: Some(message::Probe { zero: true, .. }), .. })
+            matches!(f.request, Request::Credit { probe: Some(message::SpaceProbe { zero: true, .. }), .. })
         });
         world.run_rounds(20);
         (world.history.ops[&ticket].result.clone(), probed)
@@ -581,7 +581,7 @@ fn recovery_after_a_total_power_loss_resumes_when_a_full_member_has_space() {
     let host = world.attach(NodeId(2), SessionKind::Guest);
     world.run_rounds(400);
     assert!(!world.hosts[host].session.is_serving());
-    assert_eq!(world.hosts[host].session.waits().collect::<Vec<_>>(), [WaitReason::Space]);
+    assert_eq!(world.hosts[host].session.wait_reasons().collect::<Vec<_>>(), [WaitReason::Space]);
     world.drive(DriveId(20)).refuse_writes = None;
     world.run_rounds(400);
     assert!(world.hosts[host].session.is_serving());
@@ -596,7 +596,7 @@ fn the_wait_for_space_is_shared_by_writes_and_ends_on_cancel_or_close() {
         world.drive(DriveId(20)).freeing = 100;
         let tickets = [write(&mut world, 0, 1, 11), write(&mut world, 0, 1, 12)];
         match end {
-            "client" => world.event(0, Event::Withdraw { tickets: tickets.into() }),
+            "client" => world.event(0, Event::Cancel { tickets: tickets.into() }),
             "session" => world.event(0, Event::Close),
             _ => {}
         }

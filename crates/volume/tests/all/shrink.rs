@@ -5,7 +5,7 @@
 use crate::world;
 
 use proptest::prelude::*;
-use proto::control::{JobOrder, JobTrouble, JobWork, SessionKind};
+use proto::control::{JobAssignment, JobBlocker, JobWork, SessionKind};
 use proto::*;
 use std::collections::BTreeMap;
 use volume::*;
@@ -37,7 +37,7 @@ fn submit(world: &mut World, op: GuestOp) -> Vec<u64> {
     world.event(host, Event::Guest(GuestRequest { ticket, op }));
     world.run_rounds(40);
     let answer = world.history.ops[&ticket].result.clone();
-    answer.unwrap_or_else(|| panic!("{}", world.hosts[host].session.explain())).unwrap()
+    answer.unwrap_or_else(|| panic!("{}", world.hosts[host].session.debug_summary())).unwrap()
 }
 fn write(world: &mut World, block: u64, value: u64) {
     let mut buf = PageBuf::zeroed(1);
@@ -66,7 +66,7 @@ fn create_shrink_job(world: &mut World, job: u64, to: u64, discard: bool) {
     let from = world.metad.attached.geometry.size;
     world.metad.advance_index();
     world.metad.attached.job =
-        Some(JobOrder { job: JobId(job), work: JobWork::Shrink { from, to, discard } });
+        Some(JobAssignment { job: JobId(job), work: JobWork::Shrink { from, to, discard } });
 }
 fn cancel(world: &mut World) {
     world.metad.advance_index();
@@ -92,7 +92,7 @@ fn run_until_job_ends(world: &mut World) {
         notify_session(world);
     }
     let host = newest_host(world);
-    panic!("{:?}: {}", world.hosts[host].session.status(), world.hosts[host].session.explain());
+    panic!("{:?}: {}", world.hosts[host].session.status(), world.hosts[host].session.debug_summary());
 }
 fn size(world: &World) -> u64 {
     world.metad.attached.geometry.size
@@ -181,7 +181,7 @@ fn a_cancelled_shrink_stops() {
     attach_maintenance(&mut world, 1);
     world.run_rounds(300);
     let status = world.hosts.last().unwrap().session.status().job.unwrap();
-    assert_eq!((status.job, status.trouble), (JobId(1), Some(JobTrouble::NoSpace)));
+    assert_eq!((status.job, status.blocker), (JobId(1), Some(JobBlocker::NoSpace)));
     assert_eq!((status.done, status.total), (0, 2 * CHUNK));
     cancel(&mut world);
     notify_session(&mut world);
@@ -235,8 +235,8 @@ fn an_outdated_shrink_assignment_is_ignored() {
     world.event(
         host,
         Event::Job {
-            index: ListIndex(1 << 40),
-            job: Some(JobOrder {
+            index: CommitIndex(1 << 40),
+            job: Some(JobAssignment {
                 job: JobId(1),
                 work: JobWork::Shrink { from: 3 * CHUNK, to: CHUNK, discard: true },
             }),

@@ -5,10 +5,10 @@
 
 use crate::world::Rng;
 use proptest::prelude::*;
-use proto::control::{MetaAnswer, MetaRefusal, MetaRequest, SnapshotFound};
+use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SnapshotInfo};
 use proto::limits::READER_EPOCH;
 use proto::message::{BlockState, Reply, ReplyFrame, Request, RequestFrame, Run, View};
-use proto::record::Sum;
+use proto::record::Checksum;
 use proto::*;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use volume::*;
@@ -40,7 +40,7 @@ struct Replica {
 struct World {
     rng: Rng,
     now: Time,
-    reader: Reader,
+    reader: SnapshotReader,
     levels: Vec<Level>,
     /// For each level, the values of its own blocks by (chunk, block). The value 0 stands for explicit
     /// zeroes.
@@ -49,7 +49,7 @@ struct World {
     changed: BTreeSet<(u32, u32)>,
     /// Whether generation 2 was deleted.
     base_deleted: bool,
-    replicas: BTreeMap<(BranchId, u32, Place), Replica>,
+    replicas: BTreeMap<(BranchId, u32, ReplicaLocation), Replica>,
     places: BTreeMap<(BranchId, u32), Configuration>,
     next_incarnation: u64,
     connected: BTreeSet<NodeId>,
@@ -61,7 +61,7 @@ struct World {
     /// Whether the snapshot's branch was detached from its parent.
     flattened: bool,
     /// Every block that was ever corrupted, as (branch, chunk, block, location).
-    bad: BTreeSet<(BranchId, u32, u32, Place)>,
+    bad: BTreeSet<(BranchId, u32, u32, ReplicaLocation)>,
     /// The guest's requests, as (offset, length, kind).
     requests: BTreeMap<Ticket, (u64, u64, RequestKind)>,
     results: BTreeMap<Ticket, Result<GuestReply, GuestError>>,
@@ -90,13 +90,13 @@ impl World {
             contents.push(own_blocks);
         }
         let changed = contents[0].keys().copied().filter(|_| rng.chance(50)).collect();
-        let found = SnapshotFound {
+        let found = SnapshotInfo {
             volume: VolumeId(1),
             geometry: Geometry { size: 2 * CHUNK, chunk_shift: 24 },
             levels: levels.clone(),
         };
         let now = Time(1_000_000_000);
-        let reader = Reader::new("v".into(), "s".into(), found, NodeId(1), now);
+        let reader = SnapshotReader::new("v".into(), "s".into(), found, NodeId(1), now);
         let mut world = World {
             rng,
             now,
@@ -133,12 +133,12 @@ impl World {
     fn place(&mut self, branch: BranchId, chunk: u32, n: u32) {
         self.next_incarnation += 1;
         let incarnation = Incarnation(self.next_incarnation);
-        let place = Place { node: NodeId(n), drive: DriveId(u64::from(n) * 10), incarnation };
+        let location = ReplicaLocation { node: NodeId(n), drive: DriveId(u64::from(n) * 10), incarnation };
         let c = self.places.get_mut(&(branch, chunk)).unwrap();
-        c.members.retain(|m| m.place.node.0 != n);
-        c.members.push(Member { place, state: MemberState::InSync });
+        c.members.retain(|m| m.location.node.0 != n);
+        c.members.push(Member { location, state: MemberState::InSync });
         c.number = c.number.next();
-        self.replicas.insert((branch, chunk, place), Replica::default());
+        self.replicas.insert((branch, chunk, location), Replica::default());
     }
 
     fn event(&mut self, e: ReaderEvent) {
@@ -153,7 +153,7 @@ impl World {
                     assert!(self.connected.contains(&node));
                     self.links.get_mut(&node).unwrap().0.push_back(frame);
                 }
-                ReaderEffect::Gone => assert!(self.deleted),
+                ReaderEffect::SnapshotDeleted => assert!(self.deleted),
                 ReaderEffect::Meta { token, request } => self.meta_requests.push_back((token, request)),
                 ReaderEffect::Complete { ticket, result } => {
                     self.check_result(ticket, &result);
@@ -286,10 +286,10 @@ impl World {
         let reply = match place {
             None => refused(Refusal::UnknownReplica),
             Some((_, r)) if r.refusal_override.is_some() => refused(r.refusal_override.unwrap()),
-            _ if kind == RequestKind::Changes && self.base_deleted => refused(Refusal::Withdrawn),
+            _ if kind == RequestKind::Changes && self.base_deleted => refused(Refusal::BaseViewDeleted),
             Some((_, r)) if r.incomplete || self.deleted => refused(Refusal::UnknownView),
             Some((_, r)) => {
-                let (mut runs, mut sums, mut bytes) = (vec![], vec![], vec![]);
+                let (mut runs, mut checksums, mut bytes) = (vec![], vec![], vec![]);
                 for b in range.first..range.end() {
                     let state = match self.contents[level].get(&(s.chunk.0, b)) {
                         _ if kind == RequestKind::Changes && !self.changed.contains(&(s.chunk.0, b)) => {
@@ -300,7 +300,7 @@ impl World {
                         Some(v) => {
                             let mut block = vec![0; 4096];
                             block[..8].copy_from_slice(&v.to_le_bytes());
-                            sums.push(Sum::of(&block));
+                            checksums.push(Checksum::of(&block));
                             bytes.extend(block);
                             BlockState::Data
                         }
@@ -310,7 +310,7 @@ impl World {
                 }
                 let payload = Payload::copy_of(&bytes);
                 if kind == RequestKind::Read {
-                    Reply::ReadDone { runs, sums, payload }
+                    Reply::ReadDone { runs, checksums, payload }
                 } else {
                     Reply::Map { runs }
                 }
@@ -334,26 +334,26 @@ impl World {
     /// Responds to the oldest metad request, with `Unavailable` unless `available` is set.
     fn metad(&mut self, available: bool) {
         let Some((token, request)) = self.meta_requests.pop_front() else { return };
-        let answer = match request {
-            _ if !available => MetaAnswer::Unavailable,
+        let response = match request {
+            _ if !available => MetaResponse::Unavailable,
             MetaRequest::Chunks { branch, epoch, chunks } => {
                 assert_eq!(epoch, READER_EPOCH);
                 let chunks = chunks.iter().map(|c| (*c, self.places[&(branch, c.0)].clone())).collect();
-                MetaAnswer::Configurations { epoch: Epoch(9), chunks, down: vec![], loss_accepted: false }
+                MetaResponse::Configurations { epoch: Epoch(9), chunks, down: vec![], loss_accepted: false }
             }
             MetaRequest::Snapshot { volume, snapshot } => {
                 assert_eq!((volume.as_str(), snapshot.as_str()), ("v", "s"));
                 if self.deleted {
-                    MetaAnswer::Refused(MetaRefusal::NoSuchSnapshot)
+                    MetaResponse::Refused(MetaRefusal::NoSuchSnapshot)
                 } else {
                     let geometry = self.reader.geometry();
                     let levels = self.levels[..if self.flattened { 1 } else { self.levels.len() }].to_vec();
-                    MetaAnswer::Snapshot(Box::new(SnapshotFound { volume: VolumeId(1), geometry, levels }))
+                    MetaResponse::Snapshot(Box::new(SnapshotInfo { volume: VolumeId(1), geometry, levels }))
                 }
             }
             other => panic!("{other:?}"),
         };
-        self.event(ReaderEvent::Meta { token, answer });
+        self.event(ReaderEvent::Meta { token, response });
     }
     fn connect(&mut self, n: NodeId) {
         if self.connected.insert(n) {
@@ -401,7 +401,7 @@ impl World {
                 let (branch, chunk, old) = key;
                 self.replicas.remove(&key);
                 let c = self.places.get_mut(&(branch, chunk)).unwrap();
-                c.members.retain(|m| m.place != old);
+                c.members.retain(|m| m.location != old);
                 self.place(branch, chunk, n.0);
             }
             3 => {
@@ -429,7 +429,7 @@ impl World {
                 let (branch, chunk, place) = key;
                 let c = self.places.get_mut(&(branch, chunk)).unwrap();
                 if c.in_sync_count() > 1
-                    && let Some(m) = c.members.iter_mut().find(|m| m.place == place)
+                    && let Some(m) = c.members.iter_mut().find(|m| m.location == place)
                 {
                     m.state = MemberState::Stale;
                     c.number = c.number.next();
@@ -579,7 +579,7 @@ fn reads_need_no_metad_once_the_locations_are_known() {
         }
     }
     assert!(world.results[&ticket].is_ok() && world.meta_requests.is_empty());
-    assert_eq!(world.reader.next_wake(), Time::FAR, "an idle reader sets no timer");
+    assert_eq!(world.reader.next_wake(), Time::NEVER, "an idle reader sets no timer");
 }
 
 #[test]

@@ -44,11 +44,11 @@ fn random_writes_at_depth_32() {
                                 drive: frame.scope.drive,
                                 version: record.version,
                                 chunk: record.chunk,
-                                extents: 0,
+                                new_extents: 0,
                             };
                             acks[node.0 as usize - 1].push(ack);
-                        } else if let Request::Credit { want, .. } = frame.request {
-                            let reply = Reply::Credit { granted: want, allocated: false };
+                        } else if let Request::Credit { wanted, .. } = frame.request {
+                            let reply = Reply::Credit { granted: wanted, allocated: false };
                             let f = ReplyFrame {
                                 token: frame.token,
                                 branch: BRANCH,

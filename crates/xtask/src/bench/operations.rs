@@ -134,10 +134,11 @@ fn completion_times(log: &Path) -> Result<Vec<Duration>> {
 fn logged_write_pauses(cluster: &Cluster) -> Result<Vec<Duration>> {
     let log = fs::read_to_string(cluster.dir().join("n1/log"))?;
     let parse = |line: &str| {
-        let micros = line.split_whitespace().find_map(|field| field.strip_prefix("us=")?.parse().ok());
+        let micros =
+            line.split_whitespace().find_map(|field| field.strip_prefix("duration_us=")?.parse().ok());
         micros.map(Duration::from_micros).with_context(|| format!("no duration in the log line: {line}"))
     };
-    log.lines().filter(|line| line.contains("writes were held for a snapshot")).map(parse).collect()
+    log.lines().filter(|line| line.contains("writes paused for a snapshot")).map(parse).collect()
 }
 
 /// Returns the longest gap between two of the sorted `completions` that overlaps the window.

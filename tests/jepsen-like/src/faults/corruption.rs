@@ -60,7 +60,7 @@ fn guest_block_offsets(file: &File, start: u64) -> Result<Vec<u64>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use blockctl::load::{Found, Stamp};
+    use blockctl::load::{BlockContent, Stamp};
 
     #[test]
     fn corrupts_only_guest_blocks_after_the_start_offset() {
@@ -80,8 +80,8 @@ mod tests {
             file.read_exact_at(&mut bytes, at).unwrap();
             (Stamp::read(&bytes, 0), bytes[0])
         };
-        assert_eq!(found(inside).0, Found::Torn);
-        assert_eq!(found(before).0, Found::Stamped(Stamp { run: 1, offset: 0, sequence: 1 }));
-        assert_eq!(found(inside + PIECE), (Found::Foreign, 7));
+        assert_eq!(found(inside).0, BlockContent::Torn);
+        assert_eq!(found(before).0, BlockContent::Stamped(Stamp { run: 1, offset: 0, sequence: 1 }));
+        assert_eq!(found(inside + PIECE), (BlockContent::Foreign, 7));
     }
 }

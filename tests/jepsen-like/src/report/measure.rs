@@ -19,10 +19,10 @@ pub fn ops(lines: &[Line]) -> Vec<Op> {
     let mut all = Vec::new();
     for line in lines {
         match &line.entry {
-            Entry::Ask { op, volume, .. } => {
+            Entry::Invoke { op, volume, .. } => {
                 waiting.insert(*op, (*volume, line.us));
             }
-            Entry::Answer { op, outcome } => {
+            Entry::Complete { op, outcome } => {
                 let Some((volume, issued)) = waiting.remove(op) else { continue };
                 let good = matches!(outcome, Outcome::Done | Outcome::Read(_));
                 all.push(Op { volume, issued, latency: good.then_some(line.us - issued) });
@@ -63,11 +63,16 @@ mod tests {
     fn unsuccessful_request_has_no_latency() {
         let ask = |us, op| Line {
             us,
-            entry: Entry::Ask { op: OpId(op), volume: V, client: 1, kind: OpKind::Flush },
+            entry: Entry::Invoke { op: OpId(op), volume: V, client: 1, kind: OpKind::Flush },
         };
-        let answer = |us, op, outcome| Line { us, entry: Entry::Answer { op: OpId(op), outcome } };
-        let lines =
-            [ask(10, 1), ask(11, 2), ask(12, 3), answer(30, 1, Outcome::Done), answer(40, 2, Outcome::Gone)];
+        let answer = |us, op, outcome| Line { us, entry: Entry::Complete { op: OpId(op), outcome } };
+        let lines = [
+            ask(10, 1),
+            ask(11, 2),
+            ask(12, 3),
+            answer(30, 1, Outcome::Done),
+            answer(40, 2, Outcome::Unknown),
+        ];
         let latency: Vec<_> = ops(&lines).iter().map(|o| (o.issued, o.latency)).collect();
         assert_eq!(latency, [(10, Some(20)), (11, None), (12, None)]);
     }

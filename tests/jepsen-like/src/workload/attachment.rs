@@ -17,8 +17,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 const SETTINGS: Settings = Settings {
-    handshake: Duration::from_secs(6),
-    request: Duration::from_secs(8),
+    handshake_timeout: Duration::from_secs(6),
+    request_timeout: Duration::from_secs(8),
     mode: nbd::Mode::Extended,
 };
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -143,10 +143,12 @@ impl Connector<'_> {
     /// Records a failed request as an anomaly, unless a move, a shutdown or a fault explains it.
     pub fn report_error(&self, history: &History, workload: &str, at: Placement, error: &Error) {
         let Error::Request(errno) = error else {
-            if let Error::Broken(how) = error {
+            if let Error::Protocol(how) = error {
                 history.anomaly(format!("{workload}: n{} violated the NBD protocol: {how}", at.node));
             }
-            if matches!(error, Error::Timeout) && history.must_complete(Instant::now() - SETTINGS.request) {
+            if matches!(error, Error::Timeout)
+                && history.must_complete(Instant::now() - SETTINGS.request_timeout)
+            {
                 history.anomaly(format!("{workload}: a request hangs on n{}", at.node));
             }
             return;

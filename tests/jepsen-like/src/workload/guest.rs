@@ -4,7 +4,7 @@
 use crate::history::History;
 use crate::rng::Rng;
 use crate::workload::attachment::{Connector, Placement};
-use blockctl::load::{Found, Stamp};
+use blockctl::load::{BlockContent, Stamp};
 use client::nbd_client::{Client, Error};
 use nbd::Errno;
 use nbd::client::{Command, Outcome as NbdOutcome};
@@ -138,10 +138,10 @@ impl Guest<'_> {
             let mut in_flight = BTreeMap::new();
             let result = self.work(client, placement, &mut in_flight);
             for request in in_flight.into_values() {
-                self.history.record_result(request.op, Outcome::Gone);
+                self.history.record_result(request.op, Outcome::Unknown);
                 self.pattern.requeue(&request.kind);
             }
-            if let Err(Error::Broken(how)) = &result {
+            if let Err(Error::Protocol(how)) = &result {
                 self.history.anomaly(format!(
                     "{}: n{} violated the NBD protocol: {how}",
                     self.workload, placement.node
@@ -190,7 +190,7 @@ impl Guest<'_> {
                 at = now + self.pause();
             }
             let wait = if free { at.clamp(now + POLL_MIN, now + POLL_MAX) } else { now + POLL_MAX };
-            if let Some((cookie, result)) = client.next(wait)? {
+            if let Some((cookie, result)) = client.next_completion(wait)? {
                 let request =
                     in_flight.remove(&cookie).expect("every completion matches a submitted request");
                 self.complete(placement, request, result);
@@ -248,7 +248,7 @@ impl Guest<'_> {
     ) -> Result<(), Error> {
         let until = Instant::now() + DRAIN_TIMEOUT;
         while !in_flight.is_empty() {
-            let (cookie, result) = client.next(until)?.ok_or(Error::Timeout)?;
+            let (cookie, result) = client.next_completion(until)?.ok_or(Error::Timeout)?;
             let request = in_flight.remove(&cookie).expect("every completion matches a submitted request");
             self.complete(placement, request, result);
         }
@@ -257,8 +257,8 @@ impl Guest<'_> {
     }
 
     fn bytes(&self, span: Span, value: u64) -> Vec<u8> {
-        let mut data = vec![0; span.each().count() * BLOCK];
-        for (block, bytes) in span.each().zip(data.chunks_exact_mut(BLOCK)) {
+        let mut data = vec![0; span.registers().count() * BLOCK];
+        for (block, bytes) in span.registers().zip(data.chunks_exact_mut(BLOCK)) {
             Stamp { run: self.run, offset: block * BLOCK as u64, sequence: value }.fill(bytes);
         }
         data
@@ -269,12 +269,12 @@ impl Guest<'_> {
             (Ok(NbdOutcome::Read(data)), OpKind::Read { span }) => decode_stamps(self.run, *span, &data),
             (Ok(_), _) => Outcome::Done,
             // The guests have moved, so the old attachment is expected to fail.
-            (Err(_), _) if self.connector.attachment.current() != placement => Outcome::Gone,
-            (Err(Errno::Shutdown), _) => Outcome::Gone,
+            (Err(_), _) if self.connector.attachment.current() != placement => Outcome::Unknown,
+            (Err(Errno::Shutdown), _) => Outcome::Unknown,
             // The write may have been applied in part.
             (Err(Errno::NoSpace), _) if self.history.may_be_full() => {
                 self.history.count("out-of-space errors", 1);
-                Outcome::Gone
+                Outcome::Unknown
             }
             (Err(errno), _) => {
                 eprintln!("{}: {errno} from n{} for {:?}", self.workload, placement.node, request.kind);
@@ -296,10 +296,10 @@ impl Guest<'_> {
 /// Decodes the stamps in the data of a read.
 pub fn decode_stamps(run: u64, span: Span, data: &[u8]) -> Outcome {
     let mut values = Vec::new();
-    for (block, bytes) in span.each().zip(data.chunks_exact(BLOCK)) {
+    for (block, bytes) in span.registers().zip(data.chunks_exact(BLOCK)) {
         match Stamp::read(bytes, block * BLOCK as u64) {
-            Found::Zeroes => values.push(0),
-            Found::Stamped(s) if s.run == run => values.push(s.sequence),
+            BlockContent::Zeroes => values.push(0),
+            BlockContent::Stamped(s) if s.run == run => values.push(s.sequence),
             _ => return Outcome::Torn(block),
         }
     }
@@ -313,7 +313,7 @@ fn command<'a>(kind: &OpKind, data: &'a [u8]) -> Command<'a> {
         OpKind::Read { span } => Command::Read {
             offset: at(span),
             len: u32::try_from(len(span)).expect("the request length fits in u32"),
-            whole: false,
+            dont_fragment: false,
         },
         OpKind::Write { span, fua, .. } => Command::Write { offset: at(span), data, fua: *fua },
         OpKind::Zero { span, fua } => {

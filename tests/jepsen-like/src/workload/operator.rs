@@ -22,8 +22,8 @@ const UNDRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Phrases in an error message that indicate a bug.
 const BUG_PHRASES: [&str; 3] = ["panicked", "internal error", "assertion"];
 const READ_SETTINGS: Settings = Settings {
-    handshake: Duration::from_secs(5),
-    request: Duration::from_secs(5),
+    handshake_timeout: Duration::from_secs(5),
+    request_timeout: Duration::from_secs(5),
     mode: nbd::Mode::Extended,
 };
 
@@ -139,18 +139,18 @@ impl Operator<'_> {
     fn snapshot(&mut self) {
         let name = format!("registers@{}", self.name('s'));
         let snapshot = SnapshotNumber(self.names_used);
-        self.history.entry(Entry::SnapshotAsked { snapshot });
+        self.history.entry(Entry::SnapshotRequested { snapshot });
         if !self.ctl(&["snapshot", "create", &name]) {
             return;
         }
         // Record the completion now, since later writes must not be in the snapshot. Its contents are filled
         // in below.
-        let index = self.history.reserve(Entry::SnapshotMade { snapshot, volumes: Vec::new() });
+        let index = self.history.reserve(Entry::SnapshotCreated { snapshot, volumes: Vec::new() });
         let node =
             u32::try_from(self.rng.within(1, self.handle.nodes.into())).expect("the node number fits in u32");
         if let Some(values) = self.read(&name, node) {
             let volumes = vec![(VolumeNumber(0), values)];
-            self.history.fill(index, Entry::SnapshotMade { snapshot, volumes });
+            self.history.fill(index, Entry::SnapshotCreated { snapshot, volumes });
             self.history.count("snapshots checked", 1);
         }
         self.ctl(&["snapshot", "delete", &name]);
@@ -160,7 +160,7 @@ impl Operator<'_> {
     fn read(&self, name: &str, node: u32) -> Option<Vec<(u64, u64)>> {
         let mut client = Client::connect(&Uri::unix(self.handle.socket(node), name), READ_SETTINGS).ok()?;
         let refused = |e: Error| match e {
-            Error::Broken(_) => self.history.anomaly(format!("{name}, read on n{node}: {e}")),
+            Error::Protocol(_) => self.history.anomaly(format!("{name}, read on n{node}: {e}")),
             Error::Request(errno) if !matches!(errno, Errno::Io | Errno::Shutdown) => {
                 self.history.anomaly(format!("{name}, read on n{node}: {e}"));
             }
@@ -168,10 +168,10 @@ impl Operator<'_> {
         };
         let mut all = Vec::new();
         for span in Pattern::Registers.spans() {
-            let data = client.read(span.first * BLOCK as u64, span.each().count() * BLOCK);
+            let data = client.read(span.first * BLOCK as u64, span.registers().count() * BLOCK);
             let data = data.map_err(refused).ok()?;
             match decode_stamps(self.run, span, &data) {
-                Outcome::Read(values) => all.extend(span.each().zip(values)),
+                Outcome::Read(values) => all.extend(span.registers().zip(values)),
                 _ => self.history.anomaly(format!("{name} has a block that is torn or was never written")),
             }
         }

@@ -77,7 +77,7 @@ impl Backup {
                 .fix("choose another path"));
         }
         let io_error = |error| CliError::io(&file, &error);
-        let request = v1::BackupRequest { any: self.allow_stale };
+        let request = v1::BackupRequest { allow_stale: self.allow_stale };
         let mut parts = context.control()?.call(request, Rpc::backup).await?;
         let partial = path.with_added_extension("part");
         let result = download(&partial, &mut parts).await.and_then(|header| {
@@ -293,7 +293,7 @@ struct NewMetads {
 
 impl NewMetads {
     /// Adds these metads to the restored cluster one at a time, and reports the result of the whole restore.
-    async fn join(&self, context: &Context, restored: &v1::RestoreAnswer) -> Result<Output> {
+    async fn join(&self, context: &Context, restored: &v1::RestoreResponse) -> Result<Output> {
         let (name, token) = (&restored.name, &restored.token);
         let control = context.control()?.with_timeout(super::JOIN_TIMEOUT);
         for (index, (id, address)) in self.metad.iter().enumerate() {

@@ -109,7 +109,8 @@ impl Command {
                 if let Some(output) = context.preview("balance replicas over the drives") {
                     return Ok(output);
                 }
-                let (control, request) = (context.control()?, v1::BalanceRequest { request: request_id() });
+                let (control, request) =
+                    (context.control()?, v1::BalanceRequest { request_id: request_id() });
                 Ok(job::started("cluster.balance/1", &control.call(request, Rpc::balance).await?))
             }
             Command::Orphans => orphans::list(context).await,
@@ -133,7 +134,7 @@ async fn init(context: &Context, name: String, metads: Vec<(u64, String)>) -> Re
     }
     let member = |(id, address)| v1::MetadMember { id, address, voter: true, matched: None };
     let members = metads.into_iter().map(member).collect();
-    let request = v1::InitRequest { name: name.clone(), members, request: request_id() };
+    let request = v1::InitRequest { name: name.clone(), members, request_id: request_id() };
     let created = context.control()?.call(request, Rpc::init).await?;
     let id = hex::encode(&created.cluster);
     let json = json!({"name": name, "cluster": id, "token": created.token});
@@ -171,7 +172,7 @@ impl Config {
                 if let Some(output) = context.preview(&format!("set {key} to {value}")) {
                     return Ok(output);
                 }
-                let request = v1::SetConfigRequest { key: key.clone(), value, request: request_id() };
+                let request = v1::SetConfigRequest { key: key.clone(), value, request_id: request_id() };
                 (control.call(request, Rpc::set_config).await?, Some(key))
             }
         };

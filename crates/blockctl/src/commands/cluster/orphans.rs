@@ -31,7 +31,7 @@ impl Adopt {
             return Ok(output);
         }
         let request =
-            v1::AdoptVolumeRequest { branch, name: name.unwrap_or_default(), request: request_id() };
+            v1::AdoptVolumeRequest { branch, name: name.unwrap_or_default(), request_id: request_id() };
         let id = context.control()?.call(request, Rpc::adopt_volume).await?.id;
         Ok(Output::message("cluster.adopt/1", format!("Adopted {found} as volume v{id}")))
     }
@@ -53,7 +53,7 @@ impl Discard {
         if let Some(output) = context.confirm(&format!("permanently erase found volume {found}"), &found)? {
             return Ok(output);
         }
-        let request = v1::DiscardFoundRequest { branch, request: request_id() };
+        let request = v1::DiscardFoundRequest { branch, request_id: request_id() };
         context.control()?.call(request, Rpc::discard_found).await?;
         Ok(Output::message("cluster.discard/1", format!("Discarded {found}; its replicas are being erased")))
     }
@@ -84,8 +84,11 @@ fn format_orphans(drives: &[v1::Orphans], found: &[v1::FoundVolume]) -> Output {
     };
     if !found.is_empty() {
         let rows = found.iter().map(|volume| {
-            let adoptable =
-                if volume.waits.is_empty() { "yes".into() } else { format!("no: {}", volume.waits) };
+            let adoptable = if volume.blocked_reason.is_empty() {
+                "yes".into()
+            } else {
+                format!("no: {}", volume.blocked_reason)
+            };
             let (id, size) = (format!("b{}", volume.branch), format_size(volume.size));
             [id, volume.name.clone(), size, volume.replicas.to_string(), adoptable]
         });
@@ -102,7 +105,7 @@ fn format_orphans(drives: &[v1::Orphans], found: &[v1::FoundVolume]) -> Output {
         json!({
             "found": format!("b{}", volume.branch), "name": volume.name, "size_bytes": volume.size,
             "parent": (volume.parent != 0).then(|| format!("b{}", volume.parent)),
-            "replicas": volume.replicas, "blocked_reason": volume.waits,
+            "replicas": volume.replicas, "blocked_reason": volume.blocked_reason,
         })
     }));
     Output::new("cluster.orphans/1", json!({"drives": drives, "found": found}), text)
@@ -129,7 +132,11 @@ mod tests {
 
     #[test]
     fn found_volumes_show_whether_they_can_be_adopted() {
-        let found = |reason: &str| v1::FoundVolume { branch: 12, waits: reason.into(), ..Default::default() };
+        let found = |reason: &str| v1::FoundVolume {
+            branch: 12,
+            blocked_reason: reason.into(),
+            ..Default::default()
+        };
         let Output { text, json, .. } = format_orphans(&[], &[found(""), found("drive x is missing")]);
         assert!(text.contains("b12") && text.contains("no: drive x is missing"), "{text}");
         assert_eq!(json["found"][0]["found"], "b12");

@@ -18,7 +18,7 @@ fn health_name(health: v1::Health) -> &'static str {
     if health == v1::Health::Unspecified { "HEALTH_UNKNOWN" } else { health.as_str_name() }
 }
 
-fn to_text(status: &v1::ClusterStatus, metad: &v1::MetadAnswer) -> String {
+fn to_text(status: &v1::ClusterStatus, metad: &v1::MetadInfo) -> String {
     // The first line is a summary that monitoring scripts can use alone.
     let mut summary = vec![health_name(status.health())];
     summary.extend(status.checks.iter().map(|check| check.code.as_str()));
@@ -32,7 +32,7 @@ fn to_text(status: &v1::ClusterStatus, metad: &v1::MetadAnswer) -> String {
     }
     let members: Vec<_> = metad.members.iter().map(|member| member.id).collect();
     let members = crate::output::list(&members);
-    let (volumes, unhealthy) = (status.volumes, status.volumes_unwell);
+    let (volumes, unhealthy) = (status.volumes, status.volumes_unhealthy);
     let resync =
         format!("{} remaining, {}/s", format_size(status.resync_left), format_size(status.resync_rate));
     let survives = if status.survives_one_node { "can" } else { "cannot" };
@@ -52,7 +52,7 @@ fn to_text(status: &v1::ClusterStatus, metad: &v1::MetadAnswer) -> String {
     format!("{text}\n{details}")
 }
 
-fn to_json(status: &v1::ClusterStatus, metad: &v1::MetadAnswer) -> Value {
+fn to_json(status: &v1::ClusterStatus, metad: &v1::MetadInfo) -> Value {
     let checks = Value::from_iter(status.checks.iter().map(|check| {
         json!({
             "health": health_name(check.health()), "code": check.code, "text": check.text,
@@ -68,7 +68,7 @@ fn to_json(status: &v1::ClusterStatus, metad: &v1::MetadAnswer) -> Value {
         "cluster": hex::encode(&status.cluster),
         "metad": {"leader": metad.leader, "term": metad.term, "members": members, "applied": metad.applied},
         "nodes": status.nodes, "nodes_up": status.nodes_up, "drives": status.drives,
-        "drives_up": status.drives_up, "volumes": status.volumes, "volumes_unhealthy": status.volumes_unwell,
+        "drives_up": status.drives_up, "volumes": status.volumes, "volumes_unhealthy": status.volumes_unhealthy,
         "capacity_bytes": status.capacity, "used_bytes": status.used, "provisioned_bytes": status.provisioned,
         "resync": {"left_bytes": status.resync_left, "rate": status.resync_rate},
     })

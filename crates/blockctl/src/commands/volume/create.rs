@@ -83,7 +83,7 @@ impl Create {
             write_through: options.write_through,
             fail_when_degraded: options.fail_when_degraded,
             near: options.near_node(&control).await?,
-            request: request_id(),
+            request_id: request_id(),
         };
         let id = control.call(request, Rpc::create_volume).await?.id;
         if !options.no_wait {
@@ -143,7 +143,7 @@ impl CloneVolume {
             write_through: options.write_through,
             fail_when_degraded: options.fail_when_degraded,
             near: options.near_node(&control).await?,
-            request: request_id(),
+            request_id: request_id(),
         };
         let id = control.call(request, Rpc::clone_volume).await?.id;
         if !options.no_wait {
@@ -183,7 +183,7 @@ impl Rollback {
         }
         let control = context.control()?.with_timeout(SEAL_TIMEOUT);
         let name = Some(snapshot.to_api());
-        let request = v1::RollbackVolumeRequest { name, no_safety_snapshot, request: request_id() };
+        let request = v1::RollbackVolumeRequest { name, no_safety_snapshot, request_id: request_id() };
         control.call(request, Rpc::rollback_volume).await?;
         wait_until_ready(&control, volume).await?;
         Ok(Output::message("volume.rollback/1", format!("Rolled volume {volume} back to {snapshot}")))

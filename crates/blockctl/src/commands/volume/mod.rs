@@ -107,8 +107,12 @@ impl Migrate {
             return Ok(output);
         }
         let force = force.unwrap_or_default();
-        let request =
-            v1::MigrateVolumeRequest { name: volume.clone(), to: node.clone(), force, request: request_id() };
+        let request = v1::MigrateVolumeRequest {
+            name: volume.clone(),
+            to: node.clone(),
+            force,
+            request_id: request_id(),
+        };
         let attached_elsewhere = context.control()?.call(request, Rpc::migrate_volume).await?.reached;
         let message = match (attached_elsewhere, forced) {
             _ if cancel => format!("Cancelled the migration of volume {volume}"),
@@ -163,7 +167,7 @@ impl Quota {
         if let Some(output) = context.preview(&format!("set {change}")) {
             return Ok(output);
         }
-        let request = v1::SetQuotaRequest { name: volume, snapshots, manual_only, request: request_id() };
+        let request = v1::SetQuotaRequest { name: volume, snapshots, manual_only, request_id: request_id() };
         context.control()?.call(request, Rpc::set_quota).await?;
         Ok(Output::message("volume.quota/1", format!("Set {change}")))
     }
@@ -192,7 +196,7 @@ impl AcceptLoss {
         if let Some(output) = context.confirm(&action, &volume)? {
             return Ok(output);
         }
-        let request = v1::AcceptLossRequest { name: volume.clone(), reason, request: request_id() };
+        let request = v1::AcceptLossRequest { name: volume.clone(), reason, request_id: request_id() };
         context.control()?.call(request, Rpc::accept_loss).await?;
         let message = format!("Gave up the unflushed writes of volume {volume}; it can now be attached");
         Ok(Output::message("volume.accept-loss/1", message))

@@ -78,7 +78,8 @@ impl Resize {
         }
         let control = context.control()?;
         let name = volume.clone();
-        let request = v1::ResizeVolumeRequest { name, size, shrink: force, discard, request: request_id() };
+        let request =
+            v1::ResizeVolumeRequest { name, size, shrink: force, discard, request_id: request_id() };
         if let Some(shrink) = control.call(request, Rpc::resize_volume).await?.job {
             return job.finish(&control, "volume.resize/1", &volume, &shrink).await;
         }
@@ -128,7 +129,7 @@ impl Flatten {
             return Ok(output);
         }
         let control = context.control()?;
-        let request = v1::FlattenVolumeRequest { name: self.volume.clone(), request: request_id() };
+        let request = v1::FlattenVolumeRequest { name: self.volume.clone(), request_id: request_id() };
         let flatten = control.call(request, Rpc::flatten_volume).await?;
         self.job.finish(&control, "volume.flatten/1", &self.volume, &flatten).await
     }

@@ -29,10 +29,10 @@ impl List {
         let volumes = context.control()?.call(v1::ListVolumesRequest {}, Rpc::list_volumes).await?.volumes;
         let (mut rows, mut json) = (Vec::new(), Vec::new());
         for volume in volumes {
-            let node = (volume.attached != 0).then(|| format!("n{}", volume.attached));
+            let node = (volume.attached_node != 0).then(|| format!("n{}", volume.attached_node));
             json.push(json!({
                 "name": volume.name, "id": volume.id, "branch": volume.branch, "size_bytes": volume.size,
-                "copies": volume.copies, "state": volume.state, "unhealthy_chunks": volume.unwell_chunks,
+                "copies": volume.copies, "state": volume.state, "unhealthy_chunks": volume.unhealthy_chunks,
                 "attached": node,
             }));
             let (size, copies) = (format_size(volume.size), volume.copies.to_string());
@@ -106,12 +106,13 @@ pub fn resync_text(volume: &v1::Volume) -> Option<String> {
 pub fn fault_text(fault: &v1::Fault) -> String {
     let (chunks, drive, since) =
         (count(fault.chunks, "chunk"), drive_id(fault.drive), lasting(fault.since_ms));
-    format!("{chunks} on {} drive {drive}: {}{since}; {}", fault.node_name, fault.why, fault.action)
+    format!("{chunks} on {} drive {drive}: {}{since}; {}", fault.node_name, fault.reason, fault.action)
 }
 
 fn to_text(volume: &v1::Volume) -> String {
-    let v1::Volume { unwell_chunks: unhealthy, chunks, least_in_sync: lowest, copies, min_in_sync, .. } =
-        *volume;
+    let v1::Volume {
+        unhealthy_chunks: unhealthy, chunks, lowest_in_sync: lowest, copies, min_in_sync, ..
+    } = *volume;
     let health =
         format!("{unhealthy} of {chunks} chunks; the worst has {lowest} of {copies} replicas in sync");
     let writes = if volume.wait_when_degraded { "block" } else { "fail" };
@@ -125,7 +126,7 @@ fn to_text(volume: &v1::Volume) -> String {
     let quota = volume.snapshot_quota.map(|limit| quota_text(limit, volume.quota_manual_only));
     details(&[
         ("Volume", volume.name.clone()),
-        ("State", format!("{}{}", volume.state, lasting(volume.unwell_since_ms))),
+        ("State", format!("{}{}", volume.state, lasting(volume.unhealthy_since_ms))),
         ("Unhealthy", text_if(unhealthy > 0, health)),
         ("Faults", volume.faults.iter().map(fault_text).collect::<Vec<_>>().join("\n")),
         (
@@ -143,7 +144,10 @@ fn to_text(volume: &v1::Volume) -> String {
         ),
         ("Attached", session("guest").unwrap_or_else(|| "no".into())),
         ("Maintenance", session("maintenance").unwrap_or_default()),
-        ("I/O blocked", volume.session.as_ref().map(|session| session.waiting.clone()).unwrap_or_default()),
+        (
+            "I/O blocked",
+            volume.session.as_ref().map(|session| session.wait_reason.clone()).unwrap_or_default(),
+        ),
         ("Resync", resync_text(volume).unwrap_or_default()),
         ("Placement", placement.collect::<Vec<_>>().join("\n")),
         ("Bad blocks", text_if(volume.bad_blocks > 0, format!("{} awaiting repair", volume.bad_blocks))),
@@ -173,19 +177,19 @@ fn replica_json(replica: &v1::Replica) -> Value {
 fn to_json(volume: &v1::Volume, chunks: &[v1::Chunk]) -> Value {
     let chunks = Value::from_iter(chunks.iter().map(|chunk| {
         let replicas = Value::from_iter(chunk.replicas.iter().map(replica_json));
-        json!({"index": chunk.index, "number": chunk.number, "replicas": replicas})
+        json!({"index": chunk.index, "number": chunk.configuration_number, "replicas": replicas})
     }));
     let faults = Value::from_iter(volume.faults.iter().map(|fault| {
         json!({
             "node": fault.node_name, "drive": drive_id(fault.drive), "chunks": fault.chunks,
-            "reason": fault.why, "since_ms": fault.since_ms, "action": fault.action,
+            "reason": fault.reason, "since_ms": fault.since_ms, "action": fault.action,
         })
     }));
     let session = volume.session.as_ref().map(|session| {
         json!({
             "node": session.node_name, "node_id": session.node, "epoch": session.epoch,
             "kind": session_kind(session), "state": session_state(session), "node_up": session.node_up,
-            "since_ms": session.since_ms, "waiting": session.waiting,
+            "since_ms": session.since_ms, "waiting": session.wait_reason,
         })
     });
     let placement =
@@ -197,8 +201,8 @@ fn to_json(volume: &v1::Volume, chunks: &[v1::Chunk]) -> Value {
         "name": volume.name, "id": volume.id, "branch": volume.branch, "state": volume.state,
         "size_bytes": volume.size, "chunk_bytes": volume.chunk_bytes, "chunk_count": volume.chunks,
         "copies": volume.copies, "min_in_sync": volume.min_in_sync, "write_through": volume.write_through,
-        "wait_when_degraded": volume.wait_when_degraded, "unhealthy_chunks": volume.unwell_chunks,
-        "lowest_in_sync": volume.least_in_sync, "unhealthy_since_ms": volume.unwell_since_ms,
+        "wait_when_degraded": volume.wait_when_degraded, "unhealthy_chunks": volume.unhealthy_chunks,
+        "lowest_in_sync": volume.lowest_in_sync, "unhealthy_since_ms": volume.unhealthy_since_ms,
         "created_ms": volume.created_ms, "session": session, "faults": faults,
         "resync": {
             "left_bytes": resync.left_bytes, "moved_bytes": resync.moved_bytes, "rate": resync.rate,
@@ -219,16 +223,16 @@ mod tests {
         let fault = v1::Fault {
             node_name: "n3".into(),
             chunks: 2,
-            why: "the connection was lost".into(),
+            reason: "the connection was lost".into(),
             action: "resync".into(),
             ..Default::default()
         };
         let volume = v1::Volume {
             state: "degraded".into(),
             chunks: 4,
-            unwell_chunks: 2,
+            unhealthy_chunks: 2,
             copies: 3,
-            least_in_sync: 2,
+            lowest_in_sync: 2,
             faults: vec![fault],
             resync: Some(v1::ResyncProgress { left_bytes: 100 << 20, moved_bytes: 5, rate: 10 << 20 }),
             ..Default::default()

@@ -45,7 +45,7 @@ impl Space {
 /// Measures a volume. The result counts any chunks and replicas that could not be measured.
 pub async fn measure(control: &Control, name: &str, timeout: Duration) -> Result<v1::VolumeSpace> {
     let start = Instant::now();
-    let request = v1::MeasureVolumeRequest { name: name.into(), request: request_id() };
+    let request = v1::MeasureVolumeRequest { name: name.into(), request_id: request_id() };
     loop {
         let space = control.call(request.clone(), Rpc::measure_volume).await?;
         if space.finished {
@@ -62,13 +62,13 @@ pub async fn measure(control: &Control, name: &str, timeout: Duration) -> Result
 fn timeout_error(space: &v1::VolumeSpace, timeout: Duration) -> CliError {
     let message = format!("volume {} is still being measured after {}", space.name, format_duration(timeout));
     let restarts =
-        format!("restarted {} because snapshots were created or deleted", count(space.again, "time"));
+        format!("restarted {} because snapshots were created or deleted", count(space.restarts, "time"));
     let progress = match space.waiting {
         true => "the measurement is queued behind other volumes".to_owned(),
         false => format!("{} of {} chunks are done", space.chunks_done, space.chunks),
     };
     let error = CliError::new(1217, exit::FAILURE, message).cause(progress);
-    error.cause(text_if(space.again > 0, restarts)).fix("use a longer --timeout")
+    error.cause(text_if(space.restarts > 0, restarts)).fix("use a longer --timeout")
 }
 
 /// Returns a warning, starting with a newline, if chunks are missing from all figures.
@@ -83,7 +83,7 @@ fn missing_chunks_warning(space: &v1::VolumeSpace) -> String {
 
 fn format_space(space: &v1::VolumeSpace, elapsed: Duration) -> Output {
     let per_replica = |one, all| format!("{} per replica, {} in total", format_size(one), format_size(all));
-    let shared = space.seen.saturating_sub(space.exclusive);
+    let shared = space.referenced.saturating_sub(space.exclusive);
     let full_name = |snapshot: &v1::SnapshotSpace| {
         // The state from which a volume was cloned directly is retained without a name.
         (!snapshot.name.is_empty()).then(|| format!("{}@{}", space.name, snapshot.name))
@@ -91,19 +91,19 @@ fn format_space(space: &v1::VolumeSpace, elapsed: Duration) -> Output {
     let mut text = details(&[
         ("Volume", space.name.clone()),
         ("Size", format_size(space.size)),
-        ("Referenced", referenced_text(space.seen, space.exclusive)),
+        ("Referenced", referenced_text(space.referenced, space.exclusive)),
         (
             "Parent",
             text_if(!space.parent.is_empty(), format!("{} (its data is not counted here)", space.parent)),
         ),
-        ("Used", per_replica(space.taken, space.taken_all)),
-        ("Being freed", per_replica(space.unseen, space.unseen_all)),
+        ("Used", per_replica(space.allocated, space.allocated_all)),
+        ("Being freed", per_replica(space.reclaimable, space.reclaimable_all)),
     ]);
     if !space.snapshots.is_empty() {
         let rows = space.snapshots.iter().map(|snapshot| {
             let [exclusive, shared, frees] = snapshot_cells(snapshot);
             let name = full_name(snapshot).unwrap_or_default();
-            [name, format_size(snapshot.seen), exclusive, shared, frees, required_by(snapshot)]
+            [name, format_size(snapshot.referenced), exclusive, shared, frees, required_by(snapshot)]
         });
         let header = ["SNAPSHOT", "REFERENCED", "EXCLUSIVE", "SHARED", "FREES", "REQUIRED BY"];
         text += &format!("\n\n{}", table(&header, rows));
@@ -123,10 +123,10 @@ fn format_space(space: &v1::VolumeSpace, elapsed: Duration) -> Output {
     }));
     let complete = space.chunks_missing == 0 && missing == 0;
     let json = json!({
-        "name": space.name, "complete": complete, "size_bytes": space.size, "referenced_bytes": space.seen,
+        "name": space.name, "complete": complete, "size_bytes": space.size, "referenced_bytes": space.referenced,
         "exclusive_bytes": space.exclusive, "shared_bytes": shared, "snapshots": snapshots,
-        "used_bytes": space.taken, "to_free_bytes": space.unseen,
-        "all_copies": {"used_bytes": space.taken_all, "to_free_bytes": space.unseen_all},
+        "used_bytes": space.allocated, "to_free_bytes": space.reclaimable,
+        "all_copies": {"used_bytes": space.allocated_all, "to_free_bytes": space.reclaimable_all},
         "chunk_count": space.chunks, "missing_chunks": space.chunks_missing, "replica_count": replicas,
         "missing_replicas": missing, "parent": space.parent, "seconds": elapsed.as_secs_f64(),
     });
@@ -142,21 +142,22 @@ pub fn referenced_text(referenced: u64, exclusive: u64) -> String {
 
 /// Lists the volumes that read from a snapshot: its clones, and its own volume after a rollback.
 pub fn required_by(snapshot: &v1::SnapshotSpace) -> String {
-    let own_volume = snapshot.own.then_some("the volume itself");
+    let own_volume = snapshot.rollback_base.then_some("the volume itself");
     list(&snapshot.clones.iter().map(String::as_str).chain(own_volume).collect::<Vec<_>>())
 }
 
 pub fn snapshot_json(snapshot: &v1::SnapshotSpace) -> Value {
     json!({
-        "referenced_bytes": snapshot.seen, "exclusive_bytes": snapshot.exclusive,
-        "shared_bytes": snapshot.seen.saturating_sub(snapshot.exclusive), "frees_bytes": snapshot.frees,
-        "clones": snapshot.clones, "required_by_volume": snapshot.own,
+        "referenced_bytes": snapshot.referenced, "exclusive_bytes": snapshot.exclusive,
+        "shared_bytes": snapshot.referenced.saturating_sub(snapshot.exclusive), "frees_bytes": snapshot.freed_by_delete,
+        "clones": snapshot.clones, "required_by_volume": snapshot.rollback_base,
     })
 }
 
 /// Returns the cells of the columns EXCLUSIVE, SHARED and FREES.
 pub fn snapshot_cells(snapshot: &v1::SnapshotSpace) -> [String; 3] {
-    [snapshot.exclusive, snapshot.seen.saturating_sub(snapshot.exclusive), snapshot.frees].map(format_size)
+    [snapshot.exclusive, snapshot.referenced.saturating_sub(snapshot.exclusive), snapshot.freed_by_delete]
+        .map(format_size)
 }
 
 /// The space usage of the snapshots of any number of volumes.
@@ -195,31 +196,32 @@ mod tests {
     use super::*;
 
     fn measured() -> v1::VolumeSpace {
-        let snapshot = |name: &str, exclusive, frees, clones: &[&str], own| v1::SnapshotSpace {
-            name: name.into(),
-            branch: 1,
-            generation: 1,
-            seen: 3 << 16,
-            exclusive,
-            frees,
-            clones: clones.iter().map(ToString::to_string).collect(),
-            own,
-        };
+        let snapshot =
+            |name: &str, exclusive, freed_by_delete, clones: &[&str], rollback_base| v1::SnapshotSpace {
+                name: name.into(),
+                branch: 1,
+                generation: 1,
+                referenced: 3 << 16,
+                exclusive,
+                freed_by_delete,
+                clones: clones.iter().map(ToString::to_string).collect(),
+                rollback_base,
+            };
         v1::VolumeSpace {
             name: "v".into(),
             size: 1 << 30,
             finished: true,
             chunks: 4,
             replicas: 12,
-            seen: 5 << 16,
+            referenced: 5 << 16,
             exclusive: 2 << 16,
             snapshots: vec![
                 snapshot("a", 1 << 16, 1 << 16, &[], false),
                 snapshot("b", 1 << 16, 0, &["c"], true),
                 snapshot("", 0, 0, &["d"], false),
             ],
-            taken: 7 << 16,
-            taken_all: 21 << 16,
+            allocated: 7 << 16,
+            allocated_all: 21 << 16,
             ..Default::default()
         }
     }
@@ -261,7 +263,7 @@ mod tests {
 
     #[test]
     fn a_timeout_reports_why_the_measurement_is_slow() {
-        let space = v1::VolumeSpace { again: 2, chunks_done: 3, finished: false, ..measured() };
+        let space = v1::VolumeSpace { restarts: 2, chunks_done: 3, finished: false, ..measured() };
         let error = timeout_error(&space, Duration::from_secs(60));
         assert!(
             error.cause.contains("3 of 4 chunks") && error.cause.contains("restarted 2 times"),

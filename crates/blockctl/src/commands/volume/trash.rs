@@ -44,12 +44,12 @@ impl Delete {
         let request = v1::DeleteVolumeRequest {
             name: volume.clone(),
             force: force.unwrap_or_default(),
-            request: request_id(),
+            request_id: request_id(),
             with_snapshots,
             now,
             despite_clones: to_trash,
         };
-        let retained_until = context.control()?.call(request, Rpc::delete_volume).await?.rests_until_ms;
+        let retained_until = context.control()?.call(request, Rpc::delete_volume).await?.retained_until_ms;
         let message = match retained_until.map(format_date) {
             None => format!("Deleted volume {volume}"),
             Some(date) => format!(
@@ -81,7 +81,7 @@ impl Restore {
             return Ok(output);
         }
         let to = self.new_name.unwrap_or_default();
-        let request = v1::RestoreVolumeRequest { name: self.volume, to, request: request_id() };
+        let request = v1::RestoreVolumeRequest { name: self.volume, to, request_id: request_id() };
         context.control()?.call(request, Rpc::restore_volume).await?;
         Ok(Output::message("volume.restore/1", format!("Restored {object}")))
     }
@@ -101,7 +101,7 @@ impl Purge {
         if let Some(output) = context.confirm(&format!("permanently erase {object}"), &self.volume)? {
             return Ok(output);
         }
-        let request = v1::PurgeVolumeRequest { name: self.volume, request: request_id() };
+        let request = v1::PurgeVolumeRequest { name: self.volume, request_id: request_id() };
         context.control()?.call(request, Rpc::purge_volume).await?;
         Ok(Output::message("volume.purge/1", format!("Erased {object}")))
     }

@@ -83,7 +83,7 @@ impl Verify {
             let mut blockd = BlockdVerifyClient::new(self.connect(context, control, node).await?);
             let sent = Instant::now();
             loop {
-                let poll = v1::VerificationRequest { request: request.clone() };
+                let poll = v1::VerificationRequest { request_id: request.clone() };
                 let state = blockd.verification(poll).await?.into_inner();
                 if state.finished {
                     return Ok(state);
@@ -113,7 +113,7 @@ impl Verify {
 
     /// Sends the request to metad until the volume has a session, and returns the ID of that session's node.
     async fn send_request(&self, control: &Control, id: &[u8], start: Instant) -> Result<u32> {
-        let request = v1::VerifyVolumeRequest { name: self.volume.clone(), request: id.to_vec() };
+        let request = v1::VerifyVolumeRequest { name: self.volume.clone(), request_id: id.to_vec() };
         loop {
             match control.call(request.clone(), Rpc::verify_volume).await.map_err(CliError::from) {
                 Ok(response) => return Ok(response.node),
@@ -155,13 +155,13 @@ impl Verify {
 
 fn format_result(name: &str, state: &v1::VerificationState, elapsed: Duration) -> Output {
     let (seconds, checked) = (elapsed.as_secs_f64(), format_size(state.checked_bytes));
-    let clean = state.differing.is_empty() && state.error.is_empty();
-    let text = match state.differing.first() {
+    let clean = state.differing_offsets.is_empty() && state.error.is_empty();
+    let text = match state.differing_offsets.first() {
         _ if clean => {
             format!("Volume {name} is clean: all in-sync replicas match ({checked} in {seconds:.1}s)")
         }
         Some(offset) => {
-            let extents = count(state.differing.len(), "extent");
+            let extents = count(state.differing_offsets.len(), "extent");
             format!(
                 "Volume {name} FAILED verification: \
                  replicas differ in {extents} of 64 KiB, first at byte {offset}"
@@ -171,7 +171,7 @@ fn format_result(name: &str, state: &v1::VerificationState, elapsed: Duration) -
     };
     let json = json!({
         "name": name, "clean": clean, "checked_bytes": state.checked_bytes, "total_bytes": state.total_bytes,
-        "differing": state.differing, "error": state.error, "seconds": seconds,
+        "differing": state.differing_offsets, "error": state.error, "seconds": seconds,
     });
     Output::new("volume.verify/1", json, text).fail_unless(clean)
 }
@@ -182,10 +182,10 @@ mod tests {
 
     #[test]
     fn only_a_complete_verification_without_differences_succeeds() {
-        let exit_code = |differing, error: &str| {
+        let exit_code = |differing_offsets, error: &str| {
             let state = v1::VerificationState {
                 finished: true,
-                differing,
+                differing_offsets,
                 error: error.into(),
                 ..Default::default()
             };

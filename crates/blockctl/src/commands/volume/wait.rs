@@ -54,8 +54,8 @@ pub async fn wait_for(control: &Control, name: &str, state: &str, timeout: Durat
     loop {
         // metad responds as soon as the state is reached. Polling from here would double the time of a clone.
         let within = timeout.saturating_sub(start.elapsed()).min(LONG_POLL);
-        let within_ms = u32::try_from(within.as_millis()).expect("LONG_POLL is short");
-        let request = v1::WaitVolumeRequest { name: name.into(), state: state.into(), within_ms };
+        let timeout_ms = u32::try_from(within.as_millis()).expect("LONG_POLL is short");
+        let request = v1::WaitVolumeRequest { name: name.into(), state: state.into(), timeout_ms };
         if control.call(request, Rpc::wait_volume).await?.reached {
             return Ok(start.elapsed());
         }
@@ -77,7 +77,7 @@ pub async fn wait_for(control: &Control, name: &str, state: &str, timeout: Durat
 }
 
 fn status_line(volume: &v1::Volume) -> String {
-    let v1::Volume { name, state, unwell_chunks: unhealthy, chunks, .. } = volume;
+    let v1::Volume { name, state, unhealthy_chunks: unhealthy, chunks, .. } = volume;
     let resync = resync_text(volume).map(|resync| format!(", resync: {resync}")).unwrap_or_default();
     format!("{name} is {state}, {unhealthy} of {chunks} chunks unhealthy{resync}")
 }

@@ -3,10 +3,12 @@
 
 use blockd::shard::machine::StateMachine;
 use blockd::tools::format::{FormatOptions, Tool};
-use nbd::client::{Client, Command, Event as ClientEvent, Goal, Outcome, Wish};
+use nbd::client::{Client, Command, Event as ClientEvent, Goal, Options, Outcome};
 use nbd::memory::{MemoryDisk, Reply};
 use nbd::{Mode, Op};
-use node::{DriveState, DriveView, Effect, Event, ExportError, ExportInfo, JournalFill, LinkId, SeatView};
+use node::{
+    DriveState, DriveView, Effect, Event, ExportError, ExportInfo, JournalUsage, LinkId, PendingAttachment,
+};
 use proto::control::WatchUpdate;
 use proto::{BranchId, ClusterId, DriveId, ExportId, Geometry, NodeId, Ticket, Time};
 use std::collections::VecDeque;
@@ -47,7 +49,7 @@ pub struct FakeNode {
     pub drives: Vec<DriveView>,
     /// The states in which the next drives end up when they are mounted. Any further drives serve.
     pub mount_results: VecDeque<DriveState>,
-    pub attaching: Vec<SeatView>,
+    pub attaching: Vec<PendingAttachment>,
 }
 
 fn op(op: GuestOp) -> Op {
@@ -109,7 +111,7 @@ impl FakeNode {
             return self.effects.push_back(Effect::ExportOpened { export, info });
         }
         let error = match volume.as_str() {
-            "held" => ExportError::Held { holder: "n7".into(), epoch: 41 },
+            "held" => ExportError::AttachedElsewhere { holder: "n7".into(), epoch: 41 },
             "mem@t" => ExportError::NoSuchSnapshot,
             _ => ExportError::NoSuchVolume,
         };
@@ -125,7 +127,7 @@ impl StateMachine for FakeNode {
     fn drives(&self) -> Vec<DriveView> {
         self.drives.clone()
     }
-    fn attaching(&self) -> Vec<SeatView> {
+    fn attaching(&self) -> Vec<PendingAttachment> {
         self.attaching.clone()
     }
 
@@ -138,16 +140,16 @@ impl StateMachine for FakeNode {
                 let (handle, drive) = (d.handle, DriveId(u64::from(d.handle) + 100));
                 self.effects.push_back(match &state {
                     DriveState::Failed(failure) => Effect::DriveFailed { handle, failure: failure.clone() },
-                    _ => Effect::DriveOpened { handle, drive },
+                    _ => Effect::DriveMounted { handle, drive },
                 });
                 self.drives.push(DriveView {
                     handle,
                     drive,
                     state,
                     since: now,
-                    settled: true,
-                    journal: JournalFill::default(),
-                    rot: node::DriveRot::default(),
+                    mount_resolved: true,
+                    journal: JournalUsage::default(),
+                    corruption: node::CorruptionCounters::default(),
                 });
             }
             Event::CloseExport { export } => {
@@ -156,7 +158,7 @@ impl StateMachine for FakeNode {
             }
             Event::Guest { export, .. } if self.stuck == Some(export) => {}
             Event::Guest { export, request } => self.held.push((export, request.ticket, request.op)),
-            Event::TurnEnd => {
+            Event::IterationEnd => {
                 while let Some((export, ticket, guest)) = self.held.pop() {
                     let result = match self.broken.contains(&export) {
                         true => Err(GuestError::Io),
@@ -200,7 +202,7 @@ impl StateMachine for FakeNode {
         self.effects.pop_front()
     }
     fn next_wake(&self) -> Time {
-        Time::FAR
+        Time::NEVER
     }
     fn recycle(&mut self, _: Vec<u8>) {}
 }
@@ -213,7 +215,7 @@ pub struct Guest {
 
 impl Guest {
     pub fn connect(path: &Path, export: &str, goal: Goal) -> (Guest, ClientEvent) {
-        let wish = Wish {
+        let wish = Options {
             export: export.into(),
             goal,
             mode: Mode::Extended,
@@ -255,7 +257,7 @@ impl Guest {
         assert_eq!(self.call(Command::Write { offset, data, fua: false }), Outcome::Done);
     }
     pub fn read(&mut self, offset: u64, len: u32) -> Vec<u8> {
-        let Outcome::Read(data) = self.call(Command::Read { offset, len, whole: false }) else {
+        let Outcome::Read(data) = self.call(Command::Read { offset, len, dont_fragment: false }) else {
             panic!("expected read data")
         };
         data

@@ -12,7 +12,7 @@ use crate::leader::planner::DriveConditions;
 use crate::leader::planner::placement::{Candidate, Placer};
 use crate::leader::service::{ProposalKey, Service};
 use crate::state::MetaState;
-use crate::state::chunks::is_well;
+use crate::state::chunks::is_healthy;
 use crate::state::model::{Branch, Job, JobKind, JobState};
 use proto::{BranchId, ChunkIndex, DriveId, JobId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,7 +59,7 @@ impl Service {
                 _ => state.replicas_to_move(*kind) == 0,
             };
             if done {
-                self.propose_internal(ProposalKey::Job(*job), Op::Moved { job: *job });
+                self.propose_internal(ProposalKey::Job(*job), Op::MoveFinished { job: *job });
             }
         }
         if !running.iter().any(|(_, kind)| *kind == JobKind::Balance) {
@@ -70,7 +70,7 @@ impl Service {
     /// Chooses the next moves. Returns true if the cluster is balanced and all moves have completed.
     fn find_moves(&mut self, state: &MetaState, conditions: &DriveConditions) -> bool {
         let unhealthy: u32 =
-            state.index.unhealthy.iter().filter_map(|b| state.chunks(*b)).map(|c| c.unwell()).sum();
+            state.index.unhealthy.iter().filter_map(|b| state.chunks(*b)).map(|c| c.unhealthy()).sum();
         let up = state.nodes().values().filter(|n| n.down.is_none()).count();
         let budget = (PER_NODE * up).saturating_sub(unhealthy as usize);
         // Drains take priority, because they change where replicas belong.
@@ -110,7 +110,7 @@ impl Service {
         let item = |s: ReplicaMove| {
             let c = state.configuration(branch, s.chunk)?;
             let still =
-                is_well(&c, row.class.copies) && c.member(s.from).is_some() && c.member(s.to).is_none();
+                is_healthy(&c, row.class.copies) && c.member(s.from).is_some() && c.member(s.to).is_none();
             still.then_some(PlaceItem { chunk: s.chunk, from: c.number, drive: s.to, replaces: Some(s.from) })
         };
         let items: Vec<PlaceItem> = moves.into_iter().filter_map(item).collect();
@@ -133,16 +133,16 @@ impl Service {
         let done = u64::try_from(done).unwrap_or(u64::MAX);
         JobView {
             job: id,
-            kind: job.kind.word().to_owned(),
-            of: job.name.clone(),
-            state: job.state.word().to_owned(),
+            kind: job.kind.as_str().to_owned(),
+            target: job.name.clone(),
+            state: job.state.as_str().to_owned(),
             started_ms: job.started_ms,
             ended_ms: job.ended_ms,
             done,
             total: done.saturating_add(left),
             seconds_left: self.progress.seconds_left(id).filter(|_| runs),
             replicas_left: replicas,
-            trouble: if runs { self.move_problem(state, id, job.kind) } else { String::new() },
+            reason: if runs { self.move_problem(state, id, job.kind) } else { String::new() },
         }
     }
 
@@ -208,7 +208,7 @@ impl Loads {
         let copies = row.class.copies;
         if !self.sets.contains_key(&copies) {
             let all: Vec<Candidate> = self.targets.iter().map(|d| self.with_zone(state, *d)).collect();
-            self.sets.insert(copies, Placer::new(all).sets(copies));
+            self.sets.insert(copies, Placer::new(all).copysets(copies));
         }
         let Some(chunks) = state.chunks(branch) else { return Vec::new() };
         let mut found = Vec::new();
@@ -216,8 +216,8 @@ impl Loads {
             if found.len() == max {
                 break;
             }
-            let members: Vec<DriveId> = c.members.iter().map(|m| m.place.drive).collect();
-            if is_well(&c, copies)
+            let members: Vec<DriveId> = c.members.iter().map(|m| m.location.drive).collect();
+            if is_healthy(&c, copies)
                 && let Some((from, to)) = self.best_move(copies, &members)
             {
                 self.drives.get_mut(&from).expect("best_move returns known drives").load -= 1;

@@ -56,18 +56,18 @@ impl Service {
                 continue;
             };
             let concerns = |p: &u32| match lost.is_empty() {
-                true => chunks.page_unwell(*p) > 0,
-                false => lost.iter().any(|d| chunks.page_names(*p, *d)),
+                true => chunks.page_unhealthy(*p) > 0,
+                false => lost.iter().any(|d| chunks.page_has_drive(*p, *d)),
             };
             for (_, c) in (0..chunks.pages()).filter(concerns).flat_map(|p| chunks.page(p)) {
-                let hit = lost.is_empty() || c.members.iter().any(|m| lost.contains(&m.place.drive));
+                let hit = lost.is_empty() || c.members.iter().any(|m| lost.contains(&m.location.drive));
                 let assessment = ChunkAssessment::of(&c, row.class.copies, &without);
                 if !hit || !assessment.missing || assessment.reassignment.is_some() {
                     continue;
                 }
                 capacity.chunks += 1;
                 let (kept, _) = nodes_and_zones(state, &assessment.kept);
-                capacity.unplaceable += u32::from(!placer.has_room(&kept, |d| c.member(d).is_none()));
+                capacity.unplaceable += u32::from(!placer.has_candidate(&kept, |d| c.member(d).is_none()));
             }
         }
         capacity

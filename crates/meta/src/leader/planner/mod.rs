@@ -23,7 +23,7 @@ use crate::leader::status::progress::ResyncWatchdog;
 use crate::state::MetaState;
 use crate::state::apply::volume::ASSIGNED_MAX;
 use crate::state::changelog::Change;
-use crate::state::chunks::is_well;
+use crate::state::chunks::is_healthy;
 use crate::state::model::{Branch, Phase};
 use proto::control::SessionKind;
 use proto::limits::MEMBERS_MAX;
@@ -99,7 +99,7 @@ impl Planner {
         self.watchdog.stalled(branch, now)
     }
     pub(crate) fn next_wake(&self) -> Time {
-        let look = if self.queue.is_empty() { Time::FAR } else { self.next_check };
+        let look = if self.queue.is_empty() { Time::NEVER } else { self.next_check };
         self.next_scan.min(look)
     }
 }
@@ -124,7 +124,7 @@ impl Service {
         let is_out = |id: &DriveId| {
             let d = &state.drives()[id];
             let node = state.nodes().get(&d.node);
-            let emptied = d.retired || d.stranger || node.is_none_or(|n| n.drain);
+            let emptied = d.retired || d.rolled_back || node.is_none_or(|n| n.drain);
             // A drive that its node reports as failed is closed and will not return by itself, so it is out
             // immediately.
             let failed = self.liveness.drive(d.node, *id).is_some_and(|s| s.failed);
@@ -166,7 +166,7 @@ impl Service {
         if self.now >= self.planner.next_scan {
             self.maintain_moves(state, &conditions);
             self.fill_queue(state, &conditions);
-            self.planner.next_scan = Time::FAR;
+            self.planner.next_scan = Time::NEVER;
         }
         let mut placer = Placer::new(self.candidates(state, 1));
         let queue: Vec<BranchId> = self.planner.queue.iter().copied().collect();
@@ -262,7 +262,7 @@ impl Service {
             || !state.index.moves.is_empty()
             || !state.index.assigned.is_empty()
             || state.nodes().values().any(|n| n.down.is_some() || n.drain)
-            || state.drives().values().any(|d| d.down.is_some() || d.stranger || d.retired)
+            || state.drives().values().any(|d| d.down.is_some() || d.rolled_back || d.retired)
     }
 
     /// Drops bookkeeping that has expired or refers to deleted branches.
@@ -273,7 +273,7 @@ impl Service {
         let in_flight: BTreeSet<ProposalKey> = self.internal.values().copied().collect();
         // Assignments that have ended must not count towards their node's load.
         self.planner.assigned.retain(|b, (node, _)| {
-            let active = state.branches().get(b).is_some_and(|r| r.appointed == Some(*node));
+            let active = state.branches().get(b).is_some_and(|r| r.assigned == Some(*node));
             active || in_flight.contains(&ProposalKey::Branch(*b))
         });
         self.resyncs.forget(state);
@@ -294,9 +294,9 @@ impl Service {
         let needed = self.needs_session(state, branch, row, conditions, placer);
         let served = self.serving_session(state, branch, row);
         if !needed {
-            let idle = served != Some(SessionKind::Guest) && row.appointed.is_some();
+            let idle = served != Some(SessionKind::Guest) && row.assigned.is_some();
             if idle {
-                let op = Op::Appoint { branch, epoch: row.epoch, node: None };
+                let op = Op::Assign { branch, epoch: row.epoch, node: None };
                 self.propose_internal(ProposalKey::Branch(branch), op);
             }
             return;
@@ -328,18 +328,18 @@ impl Service {
         conditions: &DriveConditions,
     ) -> bool {
         let chunks = state.chunks(branch).filter(|_| state.index.unhealthy.contains(&branch));
-        let up = |m: &&Member| !state.drive_down(m.place.drive);
+        let up = |m: &&Member| !state.drive_down(m.location.drive);
         let can_resync = |c: &Configuration| {
             c.in_sync().any(|m| up(&m)) && c.members.iter().filter(up).any(|m| m.state == MemberState::Stale)
         };
-        let has_work =
-            !conditions.mass_failure && chunks.is_some_and(|c| c.iter_unwell().any(|(_, c)| can_resync(&c)));
+        let has_work = !conditions.mass_failure
+            && chunks.is_some_and(|c| c.iter_unhealthy().any(|(_, c)| can_resync(&c)));
         let reported = self.session_status(branch, row).map(|s| (s.resync_left, s.resync_moved));
         let (Some(chunks), Some((left, moved)), true) = (chunks, reported, has_work) else {
             self.planner.watchdog.end(branch);
             return false;
         };
-        self.planner.watchdog.should_retry(self.now, branch, (left, moved, chunks.unwell()))
+        self.planner.watchdog.should_retry(self.now, branch, (left, moved, chunks.unhealthy()))
     }
 
     /// Returns the kind of the branch's live session. A session is live if its node is up and has not
@@ -376,7 +376,7 @@ impl Service {
         let ordered = self.planner.wanted.contains_key(&branch)
             || self.planner.balance.wants(branch)
             || self.needs_repair(state, branch);
-        if row.pending().is_some() || to_seal || job || ordered {
+        if row.pending_placement().is_some() || to_seal || job || ordered {
             return true;
         }
         let Some(chunks) = state.chunks(branch) else { return false };
@@ -384,11 +384,11 @@ impl Service {
             let chunk = ChunkAssessment::of(&c, row.class.copies, conditions);
             let can_resync = c.members.iter().any(|m| {
                 m.state == MemberState::Stale
-                    && !state.drive_down(m.place.drive)
+                    && !state.drive_down(m.location.drive)
                     && !shares_node_with_member(&c, m, conditions)
             });
             let (kept, _) = nodes_and_zones(state, &chunk.kept);
-            let room = || placer.has_room(&kept, |d| c.member(d).is_none());
+            let room = || placer.has_candidate(&kept, |d| c.member(d).is_none());
             can_resync
                 || chunk.surplus.is_some()
                 || chunk.reassignment.is_some()
@@ -399,7 +399,7 @@ impl Service {
     /// Assigns a node to run a maintenance session, unless the current assignee still has time to attach.
     fn assign(&mut self, state: &MetaState, branch: BranchId, row: &Branch) {
         let now = self.now;
-        if let Some(node) = row.appointed {
+        if let Some(node) = row.assigned {
             let known = self.planner.assigned.get(&branch).filter(|(n, _)| *n == node).map(|(_, t)| *t);
             let since = known.unwrap_or(now);
             self.planner.assigned.insert(branch, (node, since));
@@ -411,7 +411,7 @@ impl Service {
         self.planner.assigned.insert(branch, (node, now));
         self.propose_internal(
             ProposalKey::Branch(branch),
-            Op::Appoint { branch, epoch: row.epoch, node: Some(node) },
+            Op::Assign { branch, epoch: row.epoch, node: Some(node) },
         );
     }
 
@@ -431,11 +431,11 @@ impl Service {
         state
             .nodes()
             .iter()
-            .filter(|(n, r)| r.down.is_none() && row.appointed != Some(**n))
+            .filter(|(n, r)| r.down.is_none() && row.assigned != Some(**n))
             .map(|(n, _)| *n)
             .filter(|n| load(n) < ASSIGNED_MAX)
             .min_by_key(|n| (!holders.contains(n), load(n), *n))
-            .or_else(|| row.appointed.filter(|n| !state.node_down(*n)))
+            .or_else(|| row.assigned.filter(|n| !state.node_down(*n)))
     }
 
     /// Proposes removing surplus replicas, or else adding missing ones. The branch must have a session.
@@ -449,13 +449,13 @@ impl Service {
     ) {
         let Some(chunks) = state.chunks(branch) else { return };
         let copies = row.class.copies;
-        let sets = placer.sets(copies);
+        let sets = placer.copysets(copies);
         let (mut place, mut prune) = (Vec::new(), Vec::new());
         let mut resyncing = 0;
         for page in pages_to_check(state, branch, conditions) {
             for (chunk, config) in chunks.page(page) {
-                if is_well(&config, copies)
-                    && !config.members.iter().any(|m| conditions.out.contains(&m.place.drive))
+                if is_healthy(&config, copies)
+                    && !config.members.iter().any(|m| conditions.out.contains(&m.location.drive))
                 {
                     continue;
                 }
@@ -471,7 +471,7 @@ impl Service {
                     assessed.evictable.filter(|_| assessed.missing && !assessed.can_grow)
                 {
                     let (kept, _) = nodes_and_zones(state, &assessed.kept);
-                    if placer.has_room(&kept, |d| config.member(d).is_none()) {
+                    if placer.has_candidate(&kept, |d| config.member(d).is_none()) {
                         prune.push(PruneItem { chunk, from: config.number, drive });
                     }
                 } else if assessed.missing
@@ -502,7 +502,7 @@ impl Service {
 fn is_awaited(state: &MetaState, branch: BranchId) -> bool {
     state.branches().get(&branch).is_some_and(|b| {
         let ordered = b.phase == Phase::Creating || b.sealing.is_some_and(|s| !s.drained);
-        ordered && b.session.is_none() && b.appointed.is_none()
+        ordered && b.session.is_none() && b.assigned.is_none()
     })
 }
 
@@ -515,17 +515,17 @@ fn place_one(
     sets: &BTreeSet<Vec<NodeId>>,
     placer: &mut Placer,
 ) -> Option<PlaceItem> {
-    let all: Vec<DriveId> = config.members.iter().map(|m| m.place.drive).collect();
+    let all: Vec<DriveId> = config.members.iter().map(|m| m.location.drive).collect();
     let (kept, mut zones) = nodes_and_zones(state, &assessed.kept);
     zones.retain(|z| !z.is_empty());
     // Prefer a node without any member. Otherwise use a node whose member is about to be removed.
     let (every, _) = nodes_and_zones(state, &all);
-    let apart = placer.one_more_of(sets, &every, &zones, &all);
-    let drive = apart.or_else(|| placer.one_more_of(sets, &kept, &zones, &all))?;
+    let apart = placer.place_replica(sets, &every, &zones, &all);
+    let drive = apart.or_else(|| placer.place_replica(sets, &kept, &zones, &all))?;
     // If the node already has an in-sync member, the new replica replaces that one.
     let node = state.drives().get(&drive)?.node;
-    let colocated = config.members.iter().find(|m| m.state == MemberState::InSync && m.place.node == node);
-    let replaces = colocated.map(|m| m.place.drive).or(assessed.victim);
+    let colocated = config.members.iter().find(|m| m.state == MemberState::InSync && m.location.node == node);
+    let replaces = colocated.map(|m| m.location.drive).or(assessed.victim);
     Some(PlaceItem { chunk, from: config.number, drive, replaces })
 }
 
@@ -533,8 +533,11 @@ fn place_one(
 /// node count as one copy, because they fail together.
 fn shares_node_with_member(config: &Configuration, m: &Member, conditions: &DriveConditions) -> bool {
     config.members.iter().any(|o| {
-        let (other, stays) = (o.place.drive, o.state == MemberState::InSync);
-        stays && o.place.node == m.place.node && other != m.place.drive && !conditions.out.contains(&other)
+        let (other, stays) = (o.location.drive, o.state == MemberState::InSync);
+        stays
+            && o.location.node == m.location.node
+            && other != m.location.drive
+            && !conditions.out.contains(&other)
     })
 }
 
@@ -548,7 +551,7 @@ fn pages_to_check(state: &MetaState, branch: BranchId, conditions: &DriveConditi
         .filter(|d| state.index.uses.get(d).is_some_and(|u| u.contains_key(&branch)))
         .collect();
     (0..chunks.pages())
-        .filter(|p| chunks.page_unwell(*p) > 0 || out.iter().any(|d| chunks.page_names(*p, *d)))
+        .filter(|p| chunks.page_unhealthy(*p) > 0 || out.iter().any(|d| chunks.page_has_drive(*p, *d)))
         .collect()
 }
 
@@ -577,49 +580,53 @@ pub(crate) struct ChunkAssessment {
 impl ChunkAssessment {
     pub(crate) fn of(config: &Configuration, copies: u8, conditions: &DriveConditions) -> ChunkAssessment {
         let copies = usize::from(copies);
-        let is_out = |m: &Member| conditions.out.contains(&m.place.drive);
+        let is_out = |m: &Member| conditions.out.contains(&m.location.drive);
         // A stale member that cannot be resynced does not count as a copy.
         let cannot_resync = |m: &Member| {
-            let lost = is_out(m) || conditions.full.contains(&m.place.drive) || conditions.stalled;
+            let lost = is_out(m) || conditions.full.contains(&m.location.drive) || conditions.stalled;
             m.state == MemberState::Stale && (lost || shares_node_with_member(config, m, conditions))
         };
         let keeps = |m: &&Member| m.state != MemberState::Leaving && !is_out(m) && !cannot_resync(m);
-        let kept: Vec<DriveId> = config.members.iter().filter(keeps).map(|m| m.place.drive).collect();
+        let kept: Vec<DriveId> = config.members.iter().filter(keeps).map(|m| m.location.drive).collect();
         let good = config.members.iter().filter(keeps).filter(|m| m.state == MemberState::InSync).count();
         let resyncing = config.members.iter().filter(keeps).any(|m| m.state == MemberState::Stale);
         // Order of removal: members on drives that are out, then stale or leaving members, then the newest.
-        let rank = |m: &&Member| (is_out(m), m.state != MemberState::InSync, m.place.incarnation);
+        let rank = |m: &&Member| (is_out(m), m.state != MemberState::InSync, m.location.incarnation);
         let surplus = (config.number.0 > 0 && good >= copies && config.members.len() > copies)
-            .then(|| config.members.iter().max_by_key(rank).map(|m| m.place.drive))
+            .then(|| config.members.iter().max_by_key(rank).map(|m| m.location.drive))
             .flatten();
         // Evict the newest member. It has the least data, whereas an older one could be the last copy if the
         // in-sync members are lost.
         let has_live_copy = config.members.iter().any(|m| {
-            m.state == MemberState::InSync && !is_out(m) && !conditions.down.contains(&m.place.drive)
+            m.state == MemberState::InSync && !is_out(m) && !conditions.down.contains(&m.location.drive)
         });
         let evictable = config
             .members
             .iter()
             .filter(|m| has_live_copy && cannot_resync(m))
-            .max_by_key(|m| m.place.incarnation)
-            .map(|m| m.place.drive);
+            .max_by_key(|m| m.location.incarnation)
+            .map(|m| m.location.drive);
         let missing = config.number.0 > 0 && kept.len() < copies;
         let apart = |m: &&Member| {
-            !config.members.iter().any(|o| kept.contains(&o.place.drive) && o.place.node == m.place.node)
+            !config
+                .members
+                .iter()
+                .any(|o| kept.contains(&o.location.drive) && o.location.node == m.location.node)
         };
         let stays = config
             .members
             .iter()
             .filter(|m| missing && !conditions.stalled && m.state == MemberState::Leaving && !is_out(m))
             .find(apart)
-            .map(|m| (m.place.drive, None));
+            .map(|m| (m.location.drive, None));
         let victim = config
             .members
             .iter()
             .find(|m| is_out(m) && m.state == MemberState::InSync)
-            .map(|m| m.place.drive);
+            .map(|m| m.location.drive);
         let successor = config.members.iter().filter(keeps).find(|m| m.state == MemberState::Stale);
-        let successor = successor.filter(|_| !missing && victim.is_some()).map(|m| (m.place.drive, victim));
+        let successor =
+            successor.filter(|_| !missing && victim.is_some()).map(|m| (m.location.drive, victim));
         ChunkAssessment {
             surplus,
             missing,
@@ -639,13 +646,17 @@ impl ChunkAssessment {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::{ConfigNumber, Incarnation, Place};
+    use proto::{ConfigNumber, Incarnation, ReplicaLocation};
 
     #[test]
     fn two_drives_of_one_node_count_as_one_copy() {
         let member = |node: u32, drive: u64, state| {
-            let place = Place { node: NodeId(node), drive: DriveId(drive), incarnation: Incarnation(drive) };
-            Member { place, state }
+            let location = ReplicaLocation {
+                node: NodeId(node),
+                drive: DriveId(drive),
+                incarnation: Incarnation(drive),
+            };
+            Member { location, state }
         };
         let fine = DriveConditions {
             out: BTreeSet::new(),

@@ -50,7 +50,7 @@ impl Candidate {
 
 /// There are fewer usable nodes than copies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct TooFew {
+pub struct TooFewNodes {
     /// The number of nodes with a usable drive.
     pub have: u32,
 }
@@ -89,7 +89,7 @@ impl Placer {
 
     /// Returns the copysets: the sorted sets of nodes that may store a chunk together.
     #[must_use]
-    pub fn sets(&self, copies: u8) -> BTreeSet<Vec<NodeId>> {
+    pub fn copysets(&self, copies: u8) -> BTreeSet<Vec<NodeId>> {
         let zoned = self.use_zones(copies);
         let mut sets = BTreeSet::new();
         for ring in 0..RINGS {
@@ -130,10 +130,10 @@ impl Placer {
         chunks: u32,
         chunk_bytes: u64,
         prefer: Option<NodeId>,
-    ) -> Result<Plan, TooFew> {
-        let mut sets: Vec<Vec<NodeId>> = self.sets(copies).into_iter().collect();
+    ) -> Result<Plan, TooFewNodes> {
+        let mut sets: Vec<Vec<NodeId>> = self.copysets(copies).into_iter().collect();
         if sets.is_empty() {
-            return Err(TooFew { have: u32::try_from(self.nodes.len()).unwrap_or(u32::MAX) });
+            return Err(TooFewNodes { have: u32::try_from(self.nodes.len()).unwrap_or(u32::MAX) });
         }
         if let Some(p) = prefer.filter(|p| self.nodes.contains_key(p)) {
             sets.retain(|s| s.contains(&p));
@@ -182,7 +182,7 @@ impl Placer {
         chunk_bytes: u64,
         prefer: Option<NodeId>,
         like: &[Vec<DriveId>],
-    ) -> Result<Plan, TooFew> {
+    ) -> Result<Plan, TooFewNodes> {
         let mut plan = Plan::default();
         let mut numbers: BTreeMap<Vec<DriveId>, u16> = BTreeMap::new();
         // Reserve half of the group numbers for chunks that are placed independently.
@@ -247,7 +247,7 @@ impl Placer {
     ///
     /// The drive is on none of those nodes and is not in `excluded`. In order of priority, it is outside
     /// `zones`, completes a copyset, and has the best score.
-    pub fn one_more_of(
+    pub fn place_replica(
         &mut self,
         sets: &BTreeSet<Vec<NodeId>>,
         others: &[NodeId],
@@ -273,7 +273,7 @@ impl Placer {
     }
 
     /// Returns whether a `usable` candidate exists on a node that is not in `others`.
-    pub fn has_room(&self, others: &[NodeId], usable: impl Fn(DriveId) -> bool) -> bool {
+    pub fn has_candidate(&self, others: &[NodeId], usable: impl Fn(DriveId) -> bool) -> bool {
         self.candidates.iter().any(|c| !others.contains(&c.node) && usable(c.drive))
     }
 }
@@ -325,10 +325,10 @@ mod tests {
 
     #[test]
     fn too_few_nodes_is_an_error_with_the_node_count() {
-        assert_eq!(Placer::new(cluster(2)).plan(3, 1, GIB, None), Err(TooFew { have: 2 }));
-        assert_eq!(Placer::new(vec![]).plan(1, 1, GIB, None), Err(TooFew { have: 0 }));
+        assert_eq!(Placer::new(cluster(2)).plan(3, 1, GIB, None), Err(TooFewNodes { have: 2 }));
+        assert_eq!(Placer::new(vec![]).plan(1, 1, GIB, None), Err(TooFewNodes { have: 0 }));
         let one_node = vec![candidate(1, 1, "", GIB), candidate(1, 2, "", GIB), candidate(1, 3, "", GIB)];
-        assert_eq!(Placer::new(one_node).plan(2, 1, GIB, None), Err(TooFew { have: 1 }));
+        assert_eq!(Placer::new(one_node).plan(2, 1, GIB, None), Err(TooFewNodes { have: 1 }));
     }
 
     #[test]
@@ -378,29 +378,29 @@ mod tests {
 
     #[test]
     fn copysets_are_few_and_stable_when_a_node_is_added() {
-        let before = Placer::new(cluster(100)).sets(3);
+        let before = Placer::new(cluster(100)).copysets(3);
         assert!(before.len() <= 200, "{}", before.len());
-        let after = Placer::new(cluster(101)).sets(3);
+        let after = Placer::new(cluster(101)).copysets(3);
         assert!(after.intersection(&before).count() >= before.len() - 6);
     }
 
     #[test]
     fn a_replacement_completes_a_copyset() {
         let all = cluster(20);
-        let sets = Placer::new(all.clone()).sets(3);
+        let sets = Placer::new(all.clone()).copysets(3);
         for set in &sets {
             let mut placer = Placer::new(all.clone());
-            let drive = placer.one_more_of(&sets, &set[..2], &[], &[]).unwrap();
+            let drive = placer.place_replica(&sets, &set[..2], &[], &[]).unwrap();
             let mut now = vec![set[0], set[1], node_of(&all, drive)];
             now.sort_unstable();
             assert!(sets.contains(&now), "{now:?}");
         }
         let mut three = Placer::new(cluster(3));
-        let sets = three.sets(3);
+        let sets = three.copysets(3);
         let all = [NodeId(1), NodeId(2), NodeId(3)];
-        assert_eq!(three.one_more_of(&sets, &all, &[], &[]), None);
-        assert_eq!(three.one_more_of(&sets, &all[..2], &[], &[DriveId(3)]), None, "the drive is excluded");
-        assert!(!three.has_room(&all, |_| true) && three.has_room(&all[..2], |_| true));
+        assert_eq!(three.place_replica(&sets, &all, &[], &[]), None);
+        assert_eq!(three.place_replica(&sets, &all[..2], &[], &[DriveId(3)]), None, "the drive is excluded");
+        assert!(!three.has_candidate(&all, |_| true) && three.has_candidate(&all[..2], |_| true));
     }
 
     proptest! {
@@ -417,7 +417,7 @@ mod tests {
             let zones: BTreeSet<&String> = all.iter().map(|c| &c.zone).collect();
             let mut placer = Placer::new(all.clone());
             match placer.plan(copies, chunks, GIB / 2, prefer.map(NodeId)) {
-                Err(TooFew { have }) => {
+                Err(TooFewNodes { have }) => {
                     prop_assert_eq!(have as usize, nodes.len());
                     prop_assert!(nodes.len() < usize::from(copies));
                 }

@@ -35,7 +35,7 @@ struct Totals {
 
 impl Service {
     pub(crate) fn cluster_view(&self, state: &MetaState) -> Result<ClusterView, AdminRefusal> {
-        let cluster = state.head().cluster.as_ref().ok_or(AdminRefusal::NoCluster)?;
+        let cluster = state.header().cluster.as_ref().ok_or(AdminRefusal::NoCluster)?;
         let conditions = self.conditions(state);
         let totals = self.totals(state, &conditions);
         let mut checks = Vec::new();
@@ -58,7 +58,7 @@ impl Service {
             drives: count(state.drives().len()),
             drives_up: count(state.drives().keys().filter(|d| !state.drive_down(**d)).count()),
             volumes: count(state.volumes().len()),
-            volumes_unwell: totals.degraded,
+            volumes_unhealthy: totals.degraded,
             capacity: total(space.iter().map(|s| s.0)),
             used: total(space.iter().map(|s| s.1)),
             provisioned: total(state.branches().values().map(|b| b.geometry.size)),
@@ -81,7 +81,7 @@ impl Service {
             totals.waiting += u32::from(survey.below_min > 0 && survey.unavailable == 0);
             totals.fragile |= survey.fragile > 0;
             let row = &state.branches()[&branch];
-            totals.since = totals.since.into_iter().chain(row.unwell_since).min();
+            totals.since = totals.since.into_iter().chain(row.unhealthy_since).min();
             if let Some(status) = self.session_status(branch, row) {
                 totals.left += status.resync_left;
                 totals.rate += status.resync_rate;
@@ -92,10 +92,10 @@ impl Service {
 
     #[expect(clippy::unused_self, reason = "all health checks are methods of the service")]
     fn volume_checks(&self, totals: &Totals, checks: &mut Vec<HealthCheck>) {
-        let mut add = |n: u32, health, code: &str, text: String, action: &str| {
+        let mut add = |n: u32, health, code: &str, message: String, action: &str| {
             if n > 0 {
                 let (code, action) = (code.to_owned(), action.to_owned());
-                checks.push(HealthCheck { health, code, text, since_ms: totals.since, action });
+                checks.push(HealthCheck { health, code, message, since_ms: totals.since, action });
             }
         };
         add(
@@ -136,7 +136,11 @@ impl Service {
                 checks.push(HealthCheck {
                     health: Health::Warn,
                     code: "NODE_FLAPPING".into(),
-                    text: format!("Node {} has gone down {} times in a row", node.name, state.falls(*id)),
+                    message: format!(
+                        "Node {} has gone down {} times in a row",
+                        node.name,
+                        state.flap_count(*id)
+                    ),
                     since_ms: Some(since),
                     action: format!(
                         "it will be marked up in {} s if it stays reachable; check its log and network",
@@ -160,7 +164,7 @@ impl Service {
             checks.push(HealthCheck {
                 health: Health::Warn,
                 code: "NODE_DOWN".into(),
-                text: format!("Node {} is down", node.name),
+                message: format!("Node {} is down", node.name),
                 since_ms: Some(since),
                 action,
             });
@@ -172,7 +176,7 @@ impl Service {
         for (id, drive) in state.drives() {
             let name = format!("Drive {id} on node {}", state.node_name(drive.node));
             let mut since_ms = drive.down;
-            let found = if drive.stranger {
+            let found = if drive.rolled_back {
                 Some((
                     Health::Err,
                     "DRIVE_ROLLED_BACK",
@@ -209,7 +213,7 @@ impl Service {
                 checks.push(HealthCheck {
                     health,
                     code: code.into(),
-                    text: format!("{name} {problem}"),
+                    message: format!("{name} {problem}"),
                     since_ms,
                     action,
                 });
@@ -234,12 +238,12 @@ fn fill_check(fill: Fill, percent: u64, full: u64) -> (Health, &'static str, Str
 /// Adds the checks that follow a metadata restore: frozen volumes and found volumes.
 fn frozen_checks(state: &MetaState, checks: &mut Vec<HealthCheck>) {
     let Some(r) = state.recovery() else { return };
-    let mut add = |health, code: &str, text, action| {
+    let mut add = |health, code: &str, message, action| {
         let (code, since_ms) = (code.to_owned(), Some(r.restored_ms));
-        checks.push(HealthCheck { health, code, text, since_ms, action });
+        checks.push(HealthCheck { health, code, message, since_ms, action });
     };
     if !state.frozen.is_empty() {
-        let unreported = state.untold().len();
+        let unreported = state.unreported_drives().len();
         let text = format!("{} volumes are frozen after a metadata restore", state.frozen.len());
         let action = match unreported {
             0 => "see blockctl volume list and blockctl volume show".to_owned(),

@@ -9,11 +9,11 @@ mod ok_to_stop;
 pub(super) mod progress;
 pub(super) mod resyncs;
 
-use crate::api::admin::{AdminAnswer, AdminRequest};
-use crate::api::refusal::{AdminRefusal, Noun};
+use crate::api::admin::{AdminRequest, AdminResponse};
+use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::view::{
-    DriveView, EventView, FaultView, JobView, NodeView, OrphanView, SessionView, SnapshotView, VolumeLine,
-    VolumeView, WaitFor, total,
+    DriveView, EventView, FaultView, JobView, NodeView, OrphanView, SessionView, SnapshotView,
+    VolumeListEntry, VolumeView, WaitFor, total,
 };
 use crate::leader::policy::{policy_label, policy_names};
 use crate::leader::requests::{find_node, find_snapshot, find_volume};
@@ -23,69 +23,73 @@ use crate::state::chunks::Chunks;
 use crate::state::model::{Branch, Job, JobKind, JobState, Phase, SnapshotState};
 use crate::state::recovery::Blocker;
 use crate::state::survey::{Fault, Survey};
-use proto::control::{JobTrouble, SessionStatus};
+use proto::control::{JobBlocker, SessionStatus};
 use proto::{BranchId, DriveId, Generation, JobId, NodeId, Span, VolumeId};
 use std::collections::BTreeSet;
 
 impl Service {
     /// Answers a request that changes nothing.
-    pub(crate) fn read(&self, state: &MetaState, request: AdminRequest) -> Result<AdminAnswer, AdminRefusal> {
+    pub(crate) fn read(
+        &self,
+        state: &MetaState,
+        request: AdminRequest,
+    ) -> Result<AdminResponse, AdminRefusal> {
         Ok(match request {
-            AdminRequest::ClusterStatus => AdminAnswer::Cluster(Box::new(self.cluster_view(state)?)),
-            AdminRequest::SettingsGet => AdminAnswer::Settings(
-                state.settings().all().into_iter().map(|s| (s.key().to_owned(), s.show())).collect(),
+            AdminRequest::ClusterStatus => AdminResponse::Cluster(Box::new(self.cluster_view(state)?)),
+            AdminRequest::SettingsGet => AdminResponse::Settings(
+                state.settings().all().into_iter().map(|s| (s.key().to_owned(), s.format_value())).collect(),
             ),
-            AdminRequest::Events { after, limit } => AdminAnswer::Events(events(state, after, limit)),
+            AdminRequest::Events { after, limit } => AdminResponse::Events(events(state, after, limit)),
             AdminRequest::NodeList => {
-                AdminAnswer::Nodes(state.nodes().keys().map(|n| self.node_view(state, *n)).collect())
+                AdminResponse::Nodes(state.nodes().keys().map(|n| self.node_view(state, *n)).collect())
             }
             AdminRequest::NodeShow { node } => {
-                AdminAnswer::Nodes(vec![self.node_view(state, find_node(state, &node)?)])
+                AdminResponse::Nodes(vec![self.node_view(state, find_node(state, &node)?)])
             }
-            AdminRequest::NodeStop { node } => {
-                AdminAnswer::Stop(Box::new(self.stop_view(state, find_node(state, &node)?)))
+            AdminRequest::NodeOkToStop { node } => {
+                AdminResponse::StopImpact(Box::new(self.stop_view(state, find_node(state, &node)?)))
             }
             AdminRequest::DriveList => {
-                AdminAnswer::Drives(state.drives().keys().map(|d| self.drive_view(state, *d)).collect())
+                AdminResponse::Drives(state.drives().keys().map(|d| self.drive_view(state, *d)).collect())
             }
             AdminRequest::DriveShow { drive } if state.drives().contains_key(&drive) => {
-                AdminAnswer::Drives(vec![self.drive_view(state, drive)])
+                AdminResponse::Drives(vec![self.drive_view(state, drive)])
             }
             AdminRequest::DriveShow { drive } => {
-                return Err(AdminRefusal::NotFound { noun: Noun::Drive, name: drive.to_string() });
+                return Err(AdminRefusal::NotFound { noun: ObjectKind::Drive, name: drive.to_string() });
             }
             AdminRequest::VolumeList => {
-                AdminAnswer::Volumes(state.volumes().keys().map(|v| volume_line(state, *v)).collect())
+                AdminResponse::Volumes(state.volumes().keys().map(|v| volume_line(state, *v)).collect())
             }
             AdminRequest::VolumeShow { name } => {
-                AdminAnswer::Volume(Box::new(self.volume_view(state, find_volume(state, &name)?)))
+                AdminResponse::Volume(Box::new(self.volume_view(state, find_volume(state, &name)?)))
             }
             AdminRequest::PolicyList { name } => {
-                AdminAnswer::Policies(self.policy_views(state, name.as_deref())?)
+                AdminResponse::Policies(self.policy_views(state, name.as_deref())?)
             }
-            AdminRequest::OrphanList => AdminAnswer::Orphans(self.orphan_views(state)),
-            AdminRequest::FoundList => AdminAnswer::Found(state.found_views()),
-            AdminRequest::TrashList => AdminAnswer::Trash(state.trash_views()),
+            AdminRequest::OrphanList => AdminResponse::Orphans(self.orphan_views(state)),
+            AdminRequest::FoundList => AdminResponse::Found(state.found_views()),
+            AdminRequest::TrashList => AdminResponse::Trash(state.trash_views()),
             AdminRequest::SnapshotList { volume } => {
                 let volume = volume.map(|name| find_volume(state, &name)).transpose()?;
-                AdminAnswer::Snapshots(snapshot_views(state, volume))
+                AdminResponse::Snapshots(snapshot_views(state, volume))
             }
             AdminRequest::SnapshotShow { name } => {
                 let (key, _) = find_snapshot(state, &name)?;
-                AdminAnswer::Snapshots(snapshot_view(state, key).into_iter().collect())
+                AdminResponse::Snapshots(snapshot_view(state, key).into_iter().collect())
             }
             AdminRequest::JobList => {
-                AdminAnswer::Jobs(state.jobs().keys().filter_map(|j| self.job_view(state, *j)).collect())
+                AdminResponse::Jobs(state.jobs().keys().filter_map(|j| self.job_view(state, *j)).collect())
             }
             AdminRequest::JobShow { job } => {
-                let missing = || AdminRefusal::NotFound { noun: Noun::Job, name: job.to_string() };
-                AdminAnswer::Jobs(vec![self.job_view(state, job).ok_or_else(missing)?])
+                let missing = || AdminRefusal::NotFound { noun: ObjectKind::Job, name: job.to_string() };
+                AdminResponse::Jobs(vec![self.job_view(state, job).ok_or_else(missing)?])
             }
             AdminRequest::VolumeWait { name, state: wanted } => {
-                AdminAnswer::Waited(condition_holds(state, &name, wanted)?)
+                AdminResponse::ConditionMet(condition_holds(state, &name, wanted)?)
             }
             // All other requests are translated into commands before this function is called.
-            _ => AdminAnswer::Done,
+            _ => AdminResponse::Done,
         })
     }
 
@@ -102,8 +106,8 @@ impl Service {
             up: node.down.is_none(),
             down_since_ms: node.down.map(|(t, _)| t),
             draining: node.drain,
-            falls: state.falls(id),
-            held_out_ms: self.hold_down_left(state, id).map(Span::as_millis),
+            flap_count: state.flap_count(id),
+            flap_damping_ms: self.hold_down_left(state, id).map(Span::as_millis),
             replicas: drives.iter().map(|d| state.replicas_on(*d)).sum(),
             drives,
             sessions: u32::try_from(state.sessions_on(id).len()).unwrap_or(u32::MAX),
@@ -122,9 +126,9 @@ impl Service {
         let drive = &state.drives()[&id];
         let node = state.nodes().get(&drive.node);
         let down_since_ms = drive.down.or(node.and_then(|n| n.down).map(|d| d.0));
-        let label = if drive.stranger {
+        let label = if drive.rolled_back {
             "rolled-back"
-        } else if drive.openings.is_empty() {
+        } else if drive.mounts.is_empty() {
             "unconfirmed"
         } else if down_since_ms.is_some() {
             "down"
@@ -146,7 +150,7 @@ impl Service {
             replicas: state.replicas_on(id),
             volumes: state.index.uses.get(&id).map_or(0, |u| u32::try_from(u.len()).unwrap_or(u32::MAX)),
             bad_blocks: self.bad_blocks_on(state, id).iter().map(|d| u64::from(d.blocks)).sum(),
-            scrubbed: self.liveness.drive(drive.node, id).map(|s| s.scrubbed),
+            scrub_percent: self.liveness.drive(drive.node, id).map(|s| s.scrub_percent),
         }
     }
 
@@ -158,26 +162,29 @@ impl Service {
         let row = state.branches().get(&job.branch).filter(|_| job.state == JobState::Running);
         let reported = row.and_then(|row| self.session_status(job.branch, row));
         let status = reported.and_then(|s| s.job).filter(|s| s.job == id);
-        let trouble = match (row, status) {
+        let reason = match (row, status) {
             (None, _) => failure_reason(job),
             (Some(_), None) => "waiting for a session".to_owned(),
             (Some(_), Some(s)) => {
-                s.trouble.map_or_else(String::new, |t| describe_problem(state, job.branch, t))
+                s.blocker.map_or_else(String::new, |t| describe_problem(state, job.branch, t))
             }
         };
         Some(JobView {
             job: id,
-            kind: job.kind.word().to_owned(),
+            kind: job.kind.as_str().to_owned(),
             // A running job shows the volume's current name.
-            of: format!("volume {}", row.map_or_else(|| job.name.clone(), |_| state.branch_name(job.branch))),
-            state: job.state.word().to_owned(),
+            target: format!(
+                "volume {}",
+                row.map_or_else(|| job.name.clone(), |_| state.branch_name(job.branch))
+            ),
+            state: job.state.as_str().to_owned(),
             started_ms: job.started_ms,
             ended_ms: job.ended_ms,
             done: status.map_or(0, |s| s.done),
             total: status.map_or(0, |s| s.total),
             seconds_left: self.progress.seconds_left(id).filter(|_| status.is_some()),
             replicas_left: 0,
-            trouble,
+            reason,
         })
     }
 
@@ -185,7 +192,7 @@ impl Service {
     fn orphan_views(&self, state: &MetaState) -> Vec<OrphanView> {
         // After a restore, a drive's inventory is more accurate than the count from its last mount.
         let found = state.found_by_drive();
-        let reported = |d: &DriveId| state.recovery().is_some_and(|r| r.told.contains(d));
+        let reported = |d: &DriveId| state.recovery().is_some_and(|r| r.reported.contains(d));
         let view = |(id, row): (&DriveId, &crate::state::model::Drive)| {
             let (to_erase, drive) = (state.garbage_count(*id), self.drive_view(state, *id));
             let unknown = if reported(id) { found.get(id).copied().unwrap_or(0) } else { row.unknown };
@@ -209,7 +216,7 @@ impl Service {
         let status = self.session_status(volume.branch, row);
         let drives = state.drives_of(volume.branch);
         // The session's report may be one heartbeat old, so ignore it if the state shows nothing to resync.
-        let resync = status.filter(|_| survey.degraded > 0 || row.unwell_since.is_some());
+        let resync = status.filter(|_| survey.degraded > 0 || row.unhealthy_since.is_some());
         VolumeView {
             volume: id,
             branch: volume.branch,
@@ -222,9 +229,9 @@ impl Service {
             phase: row.phase,
             created_ms: volume.created_ms,
             state: volume_state(state, volume.branch, &survey).to_owned(),
-            unwell_chunks: survey.degraded,
-            least_in_sync: survey.min_usable,
-            unwell_since_ms: row.unwell_since,
+            unhealthy_chunks: survey.degraded,
+            lowest_in_sync: survey.min_usable,
+            unhealthy_since_ms: row.unhealthy_since,
             faults: match frozen_faults(state, volume.branch) {
                 faults if faults.is_empty() => self.fault_views(state, volume.branch, row, &survey),
                 faults => faults,
@@ -235,7 +242,7 @@ impl Service {
             resync_rate: resync.map_or(0, |s| s.resync_rate),
             drives: drives.into_iter().map(|(d, n)| (state.drives()[&d].node, d, n)).collect(),
             snapshots: state.snapshots_of(id).map(|(_, s)| s.name.clone()).collect(),
-            parent: row.tie().map(|link| state.point_name(link.branch, link.generation)),
+            parent: row.parent_link().map(|link| state.point_name(link.branch, link.generation)),
             policies: policy_names(state, id),
             quota: state.quota(id),
             bad_blocks: self.bad_block_count(state, volume.branch),
@@ -305,8 +312,8 @@ impl Service {
                 node,
                 node_name: state.node_name(node),
                 chunks: *chunks,
-                why: reason.to_owned(),
-                since_ms: since.or(row.unwell_since),
+                reason: reason.to_owned(),
+                since_ms: since.or(row.unhealthy_since),
                 action,
             }
         };
@@ -330,7 +337,7 @@ pub(crate) fn snapshot_view(state: &MetaState, key: (BranchId, Generation)) -> O
         protect_until_ms: s.protect_until_ms,
         clones: state.clones_of(key),
         policy: s.policy.map(|made| policy_label(state, made.policy)),
-        unconfirmed: u32::try_from(state.owed_of(key.0).len()).unwrap_or(u32::MAX),
+        unconfirmed: u32::try_from(state.drives_with_pending_list(key.0).len()).unwrap_or(u32::MAX),
     })
 }
 
@@ -361,10 +368,10 @@ fn session_view(state: &MetaState, row: &Branch, status: Option<&SessionStatus>)
 /// Describes what a frozen volume is waiting for. Empty if it is not frozen.
 fn frozen_faults(state: &MetaState, branch: BranchId) -> Vec<FaultView> {
     let Some(since) = state.frozen.get(&branch).copied() else { return Vec::new() };
-    let fault = |drive: DriveId, why: String, action: String| {
+    let fault = |drive: DriveId, reason: String, action: String| {
         let node = state.drives().get(&drive).map_or(NodeId(0), |d| d.node);
         let (node_name, since_ms) = (state.node_name(node), Some(since));
-        FaultView { drive, node, node_name, chunks: 0, why, since_ms, action }
+        FaultView { drive, node, node_name, chunks: 0, reason, since_ms, action }
     };
     match state.blocker(branch) {
         Some(Blocker::Drives(drives)) => {
@@ -380,7 +387,7 @@ fn frozen_faults(state: &MetaState, branch: BranchId) -> Vec<FaultView> {
         }
         _ => {
             let action = "see blockctl cluster orphans, or delete the volume".to_owned();
-            vec![fault(DriveId(0), state.why_frozen(branch), action)]
+            vec![fault(DriveId(0), state.frozen_reason(branch), action)]
         }
     }
 }
@@ -396,18 +403,18 @@ pub(crate) fn volume_state(state: &MetaState, branch: BranchId, survey: &Survey)
     }
 }
 
-fn volume_line(state: &MetaState, id: VolumeId) -> VolumeLine {
+fn volume_line(state: &MetaState, id: VolumeId) -> VolumeListEntry {
     let volume = &state.volumes()[&id];
     let row = &state.branches()[&volume.branch];
     let survey = state.survey(volume.branch);
-    VolumeLine {
+    VolumeListEntry {
         volume: id,
         branch: volume.branch,
         name: volume.name.clone(),
         size: row.geometry.size,
         copies: row.class.copies,
         state: volume_state(state, volume.branch, &survey).to_owned(),
-        unwell_chunks: survey.degraded,
+        unhealthy_chunks: survey.degraded,
         attached: row.guest().map(|s| s.node),
     }
 }
@@ -423,7 +430,7 @@ fn events(state: &MetaState, after: u64, limit: usize) -> Vec<EventView> {
             at_ms: e.at_ms,
             severity: e.kind.severity(),
             kind: e.kind.name().to_owned(),
-            text: e.kind.to_string(),
+            message: e.kind.to_string(),
         })
         .collect()
 }
@@ -437,7 +444,7 @@ fn condition_holds(state: &MetaState, name: &str, wanted: WaitFor) -> Result<boo
     let branch = state.volumes()[&volume].branch;
     let row = &state.branches()[&branch];
     Ok(match wanted {
-        WaitFor::Ready => row.pending().is_none() && !state.is_frozen(branch),
+        WaitFor::Ready => row.pending_placement().is_none() && !state.is_frozen(branch),
         WaitFor::Healthy => state.is_healthy(branch),
         WaitFor::Attached => row.guest().is_some(),
         WaitFor::Detached => row.guest().is_none(),
@@ -457,17 +464,17 @@ fn failure_reason(job: &Job) -> String {
 }
 
 /// Describes the problem that a session reports for its job, and what would help.
-fn describe_problem(state: &MetaState, branch: BranchId, t: JobTrouble) -> String {
+fn describe_problem(state: &MetaState, branch: BranchId, t: JobBlocker) -> String {
     match t {
-        JobTrouble::NoSpace => "out of space: add drives, or delete volumes or snapshots".to_owned(),
-        JobTrouble::BadBlock { offset } => {
+        JobBlocker::NoSpace => "out of space: add drives, or delete volumes or snapshots".to_owned(),
+        JobBlocker::BadBlock { offset } => {
             format!(
                 "the parent's block at byte {offset} is corrupt on every replica: overwrite it, or \
              cancel the job"
             )
         }
-        JobTrouble::Parent => "no replica of the parent is reachable".to_owned(),
-        JobTrouble::Snapshot { generation } => {
+        JobBlocker::ParentUnavailable => "no replica of the parent is reachable".to_owned(),
+        JobBlocker::Snapshot { generation } => {
             if state.snapshots().contains_key(&(branch, generation)) {
                 let name = state.snapshot_name(branch, generation);
                 return format!(

@@ -6,7 +6,7 @@
 
 use crate::api::command::Op;
 use crate::api::refusal::AdminRefusal;
-use crate::api::view::{Loss, StopLoss, StopView};
+use crate::api::view::{ImpactKind, StopImpact, StopImpactView};
 use crate::leader::requests::find_volume;
 use crate::leader::service::Service;
 use crate::state::MetaState;
@@ -15,20 +15,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 impl Service {
     /// Reports how stopping the node would affect volumes.
-    pub(crate) fn stop_view(&self, state: &MetaState, id: NodeId) -> StopView {
+    pub(crate) fn stop_view(&self, state: &MetaState, id: NodeId) -> StopImpactView {
         let node = &state.nodes()[&id];
         let drives = state.drives().iter().filter(|(_, d)| d.node == id).map(|(d, _)| *d);
         let drives: BTreeSet<DriveId> = drives.collect();
         let affected: BTreeSet<BranchId> =
             drives.iter().filter_map(|d| state.index.uses.get(d)).flat_map(|u| u.keys().copied()).collect();
-        let losses = affected.into_iter().flat_map(|b| self.branch_losses(state, b, id, &drives)).collect();
+        let impacts = affected.into_iter().flat_map(|b| self.branch_losses(state, b, id, &drives)).collect();
         let guests = state.sessions_on(id).into_iter().filter(|b| state.branches()[b].guest().is_some());
-        StopView {
+        StopImpactView {
             node: id,
             name: node.name.clone(),
             address: node.address.clone(),
             up: node.down.is_none(),
-            losses,
+            impacts,
             guests: guests.map(|b| state.branch_name(b)).collect(),
         }
     }
@@ -40,17 +40,17 @@ impl Service {
         branch: BranchId,
         id: NodeId,
         drives: &BTreeSet<DriveId>,
-    ) -> Vec<StopLoss> {
+    ) -> Vec<StopImpact> {
         let Some(chunks) = state.chunks(branch) else { return Vec::new() };
         let class = state.branches()[&branch].class;
-        let mut found: BTreeMap<Loss, u32> = BTreeMap::new();
-        let pages = (0..chunks.pages()).filter(|p| drives.iter().any(|d| chunks.page_names(*p, *d)));
+        let mut found: BTreeMap<ImpactKind, u32> = BTreeMap::new();
+        let pages = (0..chunks.pages()).filter(|p| drives.iter().any(|d| chunks.page_has_drive(*p, *d)));
         for (_, config) in pages.flat_map(|p| chunks.page(p)).filter(|(_, config)| config.number.0 > 0) {
             if let Some(loss) = self.chunk_loss(state, branch, &config, id, class.min_in_sync) {
                 *found.entry(loss).or_default() += 1;
             }
         }
-        let loss = |(what, chunks)| StopLoss { volume: state.branch_name(branch), what, chunks };
+        let loss = |(kind, chunks)| StopImpact { volume: state.branch_name(branch), kind, chunks };
         found.into_iter().map(loss).collect()
     }
 
@@ -90,7 +90,7 @@ impl Service {
             };
             // The drive must be marked down, not merely late with a heartbeat, so that loss is not accepted
             // needlessly.
-            let unreachable = config.in_sync().any(|m| state.drive_down(m.place.drive));
+            let unreachable = config.in_sync().any(|m| state.drive_down(m.location.drive));
             is(Availability::InDoubt) && unreachable && !is(Availability::Complete)
         };
         state.chunks(branch).map_or(0, |all| all.iter().filter(|(_, config)| waits(config)).count())
@@ -104,8 +104,8 @@ impl Service {
         config: &Configuration,
         id: NodeId,
         min: u8,
-    ) -> Option<Loss> {
-        let here = |m: &&Member| m.place.node == id;
+    ) -> Option<ImpactKind> {
+        let here = |m: &&Member| m.location.node == id;
         let count = |availability: Availability| {
             let others = config.members.iter().filter(|m| !here(m));
             others.filter(|m| self.availability(state, branch, m) == availability).count()
@@ -117,20 +117,21 @@ impl Service {
         let short = complete < usize::from(min);
         if is(Availability::Complete) {
             return match (complete, in_doubt) {
-                (0, 0) => Some(Loss::All),
-                (0, _) => Some(Loss::Sound),
-                _ => short.then_some(Loss::Writes),
+                (0, 0) => Some(ImpactKind::Unavailable),
+                (0, _) => Some(ImpactKind::InDoubt),
+                _ => short.then_some(ImpactKind::BelowMin),
             };
         }
         // If all replicas lost power, session recovery needs a response from every one of them.
         if is(Availability::InDoubt) && complete == 0 {
-            return Some(Loss::Sound);
+            return Some(ImpactKind::InDoubt);
         }
-        (short && (is(Availability::Resyncing) || is(Availability::InDoubt))).then_some(Loss::Repair)
+        (short && (is(Availability::Resyncing) || is(Availability::InDoubt)))
+            .then_some(ImpactKind::ResyncInterrupted)
     }
 
     fn availability(&self, state: &MetaState, branch: BranchId, m: &Member) -> Availability {
-        let place = m.place;
+        let place = m.location;
         let heartbeat = self.liveness.current(self.now, state.settings().node_dead(), place.node);
         let status = heartbeat.and_then(|h| h.drives.iter().find(|d| d.drive == place.drive));
         match status.filter(|s| s.serving && !s.failed && !state.drive_down(place.drive)) {

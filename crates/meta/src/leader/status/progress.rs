@@ -148,7 +148,7 @@ impl Service {
         let reported = on.iter().filter_map(|b| self.session_status(*b, state.branches().get(b)?));
         let (left, moved) = reported.fold((0, 0), |(l, m), s| (l + s.resync_left, m + s.resync_moved));
         let here = if kind == JobKind::Balance {
-            state.head().last_incarnation
+            state.header().last_incarnation
         } else {
             state.replicas_to_move(kind)
         };

@@ -51,7 +51,7 @@ impl Resyncs {
         }
         self.observe_at = now + OBSERVE_EVERY;
         for branch in &state.index.unhealthy {
-            let since = state.branches().get(branch).and_then(|row| row.unwell_since);
+            let since = state.branches().get(branch).and_then(|row| row.unhealthy_since);
             self.branches.entry(*branch).or_default().restart_if_new_fault(since);
         }
     }
@@ -59,13 +59,13 @@ impl Resyncs {
     pub(crate) fn record_heartbeat(&mut self, state: &MetaState, sessions: &[SessionStatus]) {
         for s in sessions {
             if let Some(row) = state.branches().get(&s.branch) {
-                self.record(s.branch, s.epoch, s.resync_moved, row.unwell_since);
+                self.record(s.branch, s.epoch, s.resync_moved, row.unhealthy_since);
             }
         }
     }
 
-    fn record(&mut self, branch: BranchId, epoch: Epoch, moved: u64, unwell_since: Option<u64>) {
-        if moved == 0 && unwell_since.is_none() && !self.branches.contains_key(&branch) {
+    fn record(&mut self, branch: BranchId, epoch: Epoch, moved: u64, unhealthy_since: Option<u64>) {
+        if moved == 0 && unhealthy_since.is_none() && !self.branches.contains_key(&branch) {
             return;
         }
         let m = self.branches.entry(branch).or_default();
@@ -73,7 +73,7 @@ impl Resyncs {
             return;
         }
         // Reset first, so that the bytes in this report count towards the new fault.
-        m.restart_if_new_fault(unwell_since);
+        m.restart_if_new_fault(unhealthy_since);
         if epoch > m.epoch {
             (m.epoch, m.earlier, m.session) = (epoch, m.total(), 0);
         }

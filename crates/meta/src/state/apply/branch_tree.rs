@@ -15,7 +15,7 @@ impl MetaState {
     /// Returns the chain of parent views that supply the branch's unwritten blocks, nearest first.
     #[must_use]
     pub fn levels_below(&self, branch: BranchId) -> Vec<Level> {
-        let link = |b: BranchId| self.branches.get(&b).and_then(crate::state::model::Branch::tie);
+        let link = |b: BranchId| self.branches.get(&b).and_then(crate::state::model::Branch::parent_link);
         std::iter::successors(link(branch), |level| link(level.branch)).collect()
     }
 
@@ -42,14 +42,14 @@ impl MetaState {
     fn is_unreferenced(&self, branch: BranchId) -> bool {
         self.branches.contains_key(&branch)
             && !self.is_named(branch)
-            && self.kept(branch).is_empty()
+            && self.retained(branch).is_empty()
             && !self.is_frozen(branch)
             && self.found_forks(branch, None).is_empty()
     }
 
     /// Erases the branch of a deleted volume, and then each ancestor that becomes unreferenced.
     pub(crate) fn remove_branch(&mut self, branch: BranchId) {
-        assert!(self.kept(branch).is_empty(), "the caller checked for snapshots and forks");
+        assert!(self.retained(branch).is_empty(), "the caller checked for snapshots and forks");
         if let Some(parent) = self.erase_branch(branch) {
             self.erase_if_unreferenced(parent);
         }
@@ -59,7 +59,7 @@ impl MetaState {
     /// parent, if it had a parent link.
     fn erase_branch(&mut self, branch: BranchId) -> Option<BranchId> {
         let row = &self.branches[&branch];
-        let (epoch, link, volume) = (row.epoch, row.tie(), row.volume);
+        let (epoch, link, volume) = (row.epoch, row.parent_link(), row.volume);
         if let Some(s) = row.session {
             self.record_change(Change::Fenced(s.node, branch, epoch.next().unwrap_or(epoch)));
         }
@@ -70,7 +70,7 @@ impl MetaState {
             for (chunk, c) in chunks.page(page) {
                 self.index.remove_replicas(branch, &c);
                 for m in &c.members {
-                    self.discard(branch, chunk, m.place);
+                    self.discard(branch, chunk, m.location);
                 }
             }
             self.mark_dirty(Key::Chunks(branch, page));
@@ -100,7 +100,7 @@ impl MetaState {
         if forks.is_empty() {
             self.index.forks.remove(&key);
         }
-        if !self.kept(level.branch).contains(level.generation) {
+        if !self.retained(level.branch).contains(level.generation) {
             self.queue_retention_lists(level.branch);
             self.views_changed(level.branch);
         }

@@ -11,9 +11,9 @@
 //!
 //! See `docs/internals/consistency.md#clones`.
 
-use crate::api::admin::AdminAnswer;
+use crate::api::admin::AdminResponse;
 use crate::api::command::{Op, Plan, SnapshotItem};
-use crate::api::refusal::{AdminRefusal, Noun};
+use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::{check_copies, check_name, check_size};
 use crate::state::MetaState;
 use crate::state::apply::Decision;
@@ -40,9 +40,9 @@ impl MetaState {
             Op::CloneCreate { branch, generation, name, size, class, plan } => {
                 self.apply_clone_create(at, (*branch, *generation), name, *size, *class, plan)
             }
-            Op::Rollback { volume, seen, branch, generation, plan, safety } => {
-                self.check_safety(*volume, *seen, *safety)?;
-                self.apply_rollback(at, *volume, *seen, (*branch, *generation), plan)
+            Op::Rollback { volume, current_branch, branch, generation, plan, safety } => {
+                self.check_safety(*volume, *current_branch, *safety)?;
+                self.apply_rollback(at, *volume, *current_branch, (*branch, *generation), plan)
             }
             _ => unreachable!("the caller matched the variant"),
         }
@@ -74,7 +74,7 @@ impl MetaState {
     fn sealed_point(&self, point: Point) -> Result<&Snapshot, AdminRefusal> {
         let full = || self.snapshot_name(point.0, point.1);
         let row = self.snapshots.get(&point).filter(|s| self.volumes.contains_key(&s.volume));
-        let row = row.ok_or_else(|| AdminRefusal::NotFound { noun: Noun::Snapshot, name: full() })?;
+        let row = row.ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name: full() })?;
         if row.state == SnapshotState::Sealing {
             return Err(AdminRefusal::NotSealed { name: full() });
         }
@@ -95,7 +95,7 @@ impl MetaState {
         check_size(size)?;
         check_copies(class.copies, class.min_in_sync)?;
         if self.index.volume_names.contains_key(name) {
-            return Err(AdminRefusal::Exists { noun: Noun::Volume, name: name.to_owned() });
+            return Err(AdminRefusal::Exists { noun: ObjectKind::Volume, name: name.to_owned() });
         }
         let source = self.sealed_point(point)?;
         let level = Level { branch: point.0, generation: point.1, size: source.size };
@@ -114,7 +114,7 @@ impl MetaState {
         }
         self.log_event(at, EventKind::VolumeCloned { name: name.to_owned(), from });
         self.assign_creator(at, branch, plan);
-        Ok(AdminAnswer::VolumeCreated { volume })
+        Ok(AdminResponse::VolumeCreated { volume })
     }
 
     /// Removes a hidden snapshot that no clone was created from.
@@ -145,7 +145,7 @@ impl MetaState {
         let source = self.sealed_point(point)?;
         if source.volume != volume || source.hidden {
             let name = self.snapshot_name(point.0, point.1);
-            return Err(AdminRefusal::NotFound { noun: Noun::Snapshot, name });
+            return Err(AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name });
         }
         self.check_not_frozen(expected)?;
         let branch = &self.branches[&expected];
@@ -160,7 +160,7 @@ impl MetaState {
             return Err(AdminRefusal::SealBusy { name: name() });
         }
         if branch.generation.0 == u32::MAX {
-            return Err(AdminRefusal::TooManySnapshots { name: name(), most: SNAPSHOTS_MAX as u64 });
+            return Err(AdminRefusal::TooManySnapshots { name: name(), max: SNAPSHOTS_MAX as u64 });
         }
         Ok(())
     }
@@ -199,13 +199,13 @@ impl MetaState {
         let new = self.add_branch(at, volume, geometry, class, Some(level), plan);
         self.volumes.get_mut(&volume).expect("checked above").branch = new;
         self.mark_dirty(Key::Volume(volume));
-        self.end_job(at, old, JobState::Void);
+        self.end_job(at, old, JobState::Aborted);
         self.retire_branch(old);
         let name = self.branch_name(new);
         let to = self.snapshot_name(point.0, point.1);
         self.log_event(at, EventKind::RolledBack { name, to });
         self.assign_creator(at, new, plan);
-        Ok(AdminAnswer::Done)
+        Ok(AdminResponse::Done)
     }
 
     /// Retires the branch that a rollback replaced. No guest writes it again, and its last head is not

@@ -36,21 +36,21 @@ impl MetaState {
     /// Records the end of a mass failure. `before` is whether there was one before the nodes changed.
     pub(crate) fn note_mass_failure_end(&mut self, at: u64, before: bool) {
         if before && !self.is_mass_failure() {
-            self.head.mass_over_ms = at;
+            self.header.mass_failure_ended_ms = at;
         }
     }
     /// Returns when the `down_out` interval starts for a node or drive that went down at `since` (Unix ms).
     pub(crate) fn down_out_start(&self, since: u64) -> u64 {
-        since.max(self.head.mass_over_ms)
+        since.max(self.header.mass_failure_ended_ms)
     }
 
     /// Returns how many times in a row the node has gone down, including the current outage.
     #[must_use]
-    pub fn falls(&self, id: NodeId) -> u8 {
+    pub fn flap_count(&self, id: NodeId) -> u8 {
         let Some(node) = self.nodes.get(&id) else { return 0 };
-        let Some((since, _)) = node.down else { return node.falls };
-        let before = if since.saturating_sub(node.up_ms) >= STABLE_AFTER_MS { 0 } else { node.falls };
-        let in_mass_failure = self.is_mass_failure() || self.head.mass_over_ms >= since;
+        let Some((since, _)) = node.down else { return node.flap_count };
+        let before = if since.saturating_sub(node.up_ms) >= STABLE_AFTER_MS { 0 } else { node.flap_count };
+        let in_mass_failure = self.is_mass_failure() || self.header.mass_failure_ended_ms >= since;
         if in_mass_failure || node.process.0 == 0 { before } else { before.saturating_add(1) }
     }
 }

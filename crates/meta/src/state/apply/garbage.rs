@@ -7,8 +7,8 @@
 use crate::state::MetaState;
 use crate::state::changelog::Change;
 use crate::state::rows::{Key, page_of};
-use proto::control::HeldReplica;
-use proto::{BranchId, ChunkIndex, DriveId, Incarnation, LogIndex, Place};
+use proto::control::StoredReplica;
+use proto::{BranchId, ChunkIndex, DriveId, Incarnation, LogIndex, ReplicaLocation};
 use std::collections::BTreeSet;
 
 /// A drive, a branch and a chunk page. Grouping by page keeps the rows small.
@@ -17,7 +17,7 @@ pub(crate) type GarbagePage = BTreeSet<(ChunkIndex, Incarnation)>;
 
 impl MetaState {
     /// Queues a replica for deletion, unless its drive has been removed.
-    pub(crate) fn discard(&mut self, branch: BranchId, chunk: ChunkIndex, place: Place) {
+    pub(crate) fn discard(&mut self, branch: BranchId, chunk: ChunkIndex, place: ReplicaLocation) {
         if !self.drives.contains_key(&place.drive) {
             return;
         }
@@ -28,11 +28,11 @@ impl MetaState {
 
     /// Returns up to `most` replicas that the drive has to erase.
     #[must_use]
-    pub fn garbage(&self, drive: DriveId, max: usize) -> Vec<HeldReplica> {
+    pub fn garbage(&self, drive: DriveId, max: usize) -> Vec<StoredReplica> {
         self.garbage
             .range((drive, BranchId(0), 0)..=(drive, BranchId(u64::MAX), u32::MAX))
             .flat_map(|(key, page)| {
-                page.iter().map(|(chunk, incarnation)| HeldReplica {
+                page.iter().map(|(chunk, incarnation)| StoredReplica {
                     branch: key.1,
                     chunk: *chunk,
                     incarnation: *incarnation,
@@ -55,7 +55,7 @@ impl MetaState {
     }
 
     /// Handles a node's report that it erased these replicas. Returns whether any of them was queued.
-    pub(crate) fn apply_deleted(&mut self, drive: DriveId, replicas: &[HeldReplica]) -> bool {
+    pub(crate) fn apply_deleted(&mut self, drive: DriveId, replicas: &[StoredReplica]) -> bool {
         let mut changed = false;
         for r in replicas {
             let key = (drive, r.branch, page_of(r.chunk));
@@ -76,20 +76,20 @@ impl MetaState {
     }
 
     /// Returns whether this metadata placed the replica and no configuration contains it any more.
-    pub(crate) fn is_orphan(&self, drive: DriveId, r: &HeldReplica) -> bool {
+    pub(crate) fn is_orphan(&self, drive: DriveId, r: &StoredReplica) -> bool {
         // It is not yet known which replicas a frozen branch needs.
         self.was_placed(r) && !self.is_member(drive, r) && !self.is_frozen(r.branch)
     }
 
-    pub(crate) fn is_member(&self, drive: DriveId, r: &HeldReplica) -> bool {
+    pub(crate) fn is_member(&self, drive: DriveId, r: &StoredReplica) -> bool {
         self.configuration(r.branch, r.chunk).is_some_and(|c| {
-            c.members.iter().any(|m| m.place.drive == drive && m.place.incarnation == r.incarnation)
+            c.members.iter().any(|m| m.location.drive == drive && m.location.incarnation == r.incarnation)
         })
     }
 
     /// Returns whether the replica's incarnation was allocated in this metadata's own history.
-    pub(crate) fn was_placed(&self, r: &HeldReplica) -> bool {
-        let given = r.incarnation.0 != 0 && r.incarnation.0 <= self.head.last_incarnation;
+    pub(crate) fn was_placed(&self, r: &StoredReplica) -> bool {
+        let given = r.incarnation.0 != 0 && r.incarnation.0 <= self.header.last_incarnation;
         given && !self.is_lost_incarnation(r.incarnation)
     }
 
@@ -113,6 +113,6 @@ impl MetaState {
     /// Returns the index of the last applied log entry.
     #[must_use]
     pub fn applied(&self) -> LogIndex {
-        self.head.applied
+        self.header.applied
     }
 }

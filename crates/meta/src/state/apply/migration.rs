@@ -13,13 +13,13 @@
 //!
 //! See `docs/internals/consistency.md#live-migration`.
 
-use crate::api::admin::AdminAnswer;
-use crate::api::refusal::{AdminRefusal, Noun};
+use crate::api::admin::AdminResponse;
+use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::state::MetaState;
 use crate::state::event::EventKind;
-use crate::state::model::{Migrates, Phase};
+use crate::state::model::{MigrationPermit, Phase};
 use crate::state::rows::Key;
-use proto::control::{Elsewhere, MetaAnswer, MetaRefusal};
+use proto::control::{MetaRefusal, MetaResponse, RemoteSession};
 use proto::{BranchId, Epoch, NodeId, VolumeId};
 
 /// How long a migration permit is valid.
@@ -37,24 +37,27 @@ impl MetaState {
         id: VolumeId,
         to: Option<NodeId>,
         force: Option<&str>,
-    ) -> Result<AdminAnswer, AdminRefusal> {
+    ) -> Result<AdminResponse, AdminRefusal> {
         let volume = self.live_volume(id)?;
         let (name, branch) = (volume.name.clone(), volume.branch);
         if let Some(node) = to.filter(|n| !self.nodes.contains_key(n)) {
-            return Err(AdminRefusal::NotFound { noun: Noun::Node, name: node.to_string() });
+            return Err(AdminRefusal::NotFound { noun: ObjectKind::Node, name: node.to_string() });
         }
         let row = self.branches.get_mut(&branch).expect("a volume has a branch");
         let attached = row.guest().is_some();
         let from = row.in_use_on(at);
         let target = to.filter(|to| from.is_some_and(|from| from != *to));
         let until_ms = at + PERMIT_VALID_MS;
-        row.migrates = target.map(|to| Migrates { to, until_ms, force: force.is_some() });
+        row.migration = target.map(|to| MigrationPermit { to, until_ms, force: force.is_some() });
         let epoch = row.epoch;
         self.mark_dirty(Key::Branch(branch));
         if let (Some(from), Some(to)) = (from, to)
             && (from != to || force.is_some())
         {
-            self.log_event(at, EventKind::Migrates { name, from, to, force: force.map(str::to_owned) });
+            self.log_event(
+                at,
+                EventKind::MigrationAllowed { name, from, to, force: force.map(str::to_owned) },
+            );
         }
         if let Some(node) = from.filter(|_| force.is_some() && from == to && attached) {
             // The target already holds the volume. It continues with a new session, and any remote attachment
@@ -62,10 +65,10 @@ impl MetaState {
             self.apply_release(at, branch, epoch);
             let row = self.branches.get_mut(&branch).expect("looked up above");
             row.note_guest(node, row.epoch);
-            row.handed_since = row.epoch;
-            row.promised = Some((node, at + RESERVATION_MS));
+            row.handover_chain_start = row.epoch;
+            row.reserved_for = Some((node, at + RESERVATION_MS));
         }
-        Ok(AdminAnswer::Waited(target.is_some()))
+        Ok(AdminResponse::ConditionMet(target.is_some()))
     }
 
     /// Consumes the node's permit, if it has one, and returns the location of the current session.
@@ -74,24 +77,25 @@ impl MetaState {
         at: u64,
         branch: BranchId,
         node: NodeId,
-    ) -> Option<MetaAnswer> {
+    ) -> Option<MetaResponse> {
         let name = self.branch_name(branch);
         let row = self.branches.get_mut(&branch)?;
-        row.migrates.filter(|m| m.to == node && at <= m.until_ms)?;
+        row.migration.filter(|m| m.to == node && at <= m.until_ms)?;
         let holder = row.guest()?.node;
         if row.phase != Phase::Ready {
             // The session does not expose the new size yet.
-            return Some(MetaAnswer::Refused(MetaRefusal::NotReady));
+            return Some(MetaResponse::Refused(MetaRefusal::NotReady));
         }
-        row.migrates = None;
-        let elsewhere = Elsewhere { branch, name, geometry: row.geometry, node: holder, epoch: row.epoch };
+        row.migration = None;
+        let elsewhere =
+            RemoteSession { branch, name, geometry: row.geometry, node: holder, epoch: row.epoch };
         self.mark_dirty(Key::Branch(branch));
-        Some(MetaAnswer::Elsewhere(Box::new(elsewhere)))
+        Some(MetaResponse::RemoteSession(Box::new(elsewhere)))
     }
 
     /// Returns whether the node has a valid forced permit.
     pub(crate) fn may_take_over(&self, at: u64, branch: BranchId, node: NodeId) -> bool {
-        let target = self.branches.get(&branch).and_then(|b| b.migrates);
+        let target = self.branches.get(&branch).and_then(|b| b.migration);
         target.is_some_and(|m| m.force && m.to == node && at <= m.until_ms)
     }
 
@@ -102,13 +106,13 @@ impl MetaState {
         branch: BranchId,
         epoch: Epoch,
         to: NodeId,
-    ) -> MetaAnswer {
+    ) -> MetaResponse {
         let from = self.branches.get(&branch).and_then(|b| b.guest()).map(|s| s.node);
         let response = self.apply_detach(at, branch, epoch, true);
-        if let (Some(from), MetaAnswer::Ok) = (from, &response) {
+        if let (Some(from), MetaResponse::Ok) = (from, &response) {
             let row = self.branches.get_mut(&branch).expect("it had a session");
             row.note_handover(from, to);
-            row.promised = Some((to, at + RESERVATION_MS));
+            row.reserved_for = Some((to, at + RESERVATION_MS));
             self.mark_dirty(Key::Branch(branch));
             let name = self.branch_name(branch);
             self.log_event(at, EventKind::HandedOver { name, from, to });

@@ -23,25 +23,25 @@ mod snapshot;
 mod trash;
 pub(crate) mod volume;
 
-use crate::api::admin::AdminAnswer;
-use crate::api::answer::Answer;
+use crate::api::admin::AdminResponse;
+use crate::api::answer::Response;
 use crate::api::command::{Command, Op};
 use crate::api::refusal::AdminRefusal;
 use crate::state::MetaState;
 
 /// The result of an administrative command.
-pub(super) type Decision = Result<AdminAnswer, AdminRefusal>;
+pub(super) type Decision = Result<AdminResponse, AdminRefusal>;
 
 impl MetaState {
     /// Routes a command to the handler for its topic.
     #[expect(clippy::too_many_lines, reason = "a routing table that lists every operation")]
-    pub(super) fn dispatch(&mut self, command: &Command) -> Answer {
+    pub(super) fn dispatch(&mut self, command: &Command) -> Response {
         let (at, op) = (command.at_ms, &command.op);
         match op {
             Op::ClusterInit { cluster, name, token } => {
-                Answer::Admin(self.apply_cluster_init(at, *cluster, name, token))
+                Response::Admin(self.apply_cluster_init(at, *cluster, name, token))
             }
-            Op::SettingSet { setting } => Answer::Admin(self.apply_setting(at, *setting)),
+            Op::SettingSet { setting } => Response::Admin(self.apply_setting(at, *setting)),
             Op::NodeAdd { .. }
             | Op::NodeRegister { .. }
             | Op::NodeDrain { .. }
@@ -49,7 +49,7 @@ impl MetaState {
             | Op::NodeDown { .. }
             | Op::NodeUp { .. } => self.dispatch_node(at, op),
             Op::DriveAdd { .. }
-            | Op::DriveOpened { .. }
+            | Op::DriveMounted { .. }
             | Op::DriveDown { .. }
             | Op::DriveUp { .. }
             | Op::DriveRetire { .. }
@@ -61,68 +61,75 @@ impl MetaState {
             | Op::VolumeResize { .. }
             | Op::LossAccept { .. }
             | Op::Migrate { .. }
-            | Op::VolumeClass { .. } => Answer::Admin(self.dispatch_volume(at, op)),
+            | Op::VolumeClass { .. } => Response::Admin(self.dispatch_volume(at, op)),
             Op::VolumeTrash { .. } | Op::VolumeRestore { .. } | Op::VolumePurge { .. } => {
-                Answer::Admin(self.dispatch_trash(at, op))
+                Response::Admin(self.dispatch_trash(at, op))
             }
             Op::PolicyCreate { .. }
             | Op::PolicyDelete { .. }
             | Op::PolicyAttach { .. }
             | Op::PolicyDetach { .. }
             | Op::QuotaSet { .. }
-            | Op::PolicyRun { .. } => Answer::Admin(self.dispatch_policy(at, op)),
+            | Op::PolicyRun { .. } => Response::Admin(self.dispatch_policy(at, op)),
             Op::Attach { .. }
             | Op::Detach { .. }
             | Op::HandOver { .. }
             | Op::Release { .. }
             | Op::Propose { .. }
             | Op::Created { .. }
-            | Op::Lost { .. }
-            | Op::LossOver { .. } => self.dispatch_session(at, op),
-            Op::Appoint { .. } | Op::Place { .. } | Op::Prune { .. } => {
-                Answer::Planned(self.dispatch_planned(at, op))
+            | Op::UnflushedLost { .. }
+            | Op::LossAcceptanceExpired { .. } => self.dispatch_session(at, op),
+            Op::Assign { .. } | Op::Place { .. } | Op::Prune { .. } => {
+                Response::Internal(self.dispatch_planned(at, op))
             }
-            Op::Deleted { drive, replicas } => Answer::Planned(self.apply_deleted(*drive, replicas)),
+            Op::ReplicasDeleted { drive, replicas } => {
+                Response::Internal(self.apply_deleted(*drive, replicas))
+            }
             Op::SnapshotCreate { .. }
             | Op::SnapshotDelete { .. }
             | Op::SnapshotRename { .. }
             | Op::SnapshotProtect { .. }
-            | Op::SnapshotLabel { .. } => Answer::Admin(self.dispatch_snapshot(at, op)),
-            Op::Sealed { .. } | Op::Settled { .. } | Op::SealCancel { .. } | Op::ForkPointDrop { .. } => {
-                self.dispatch_seal(at, op)
-            }
+            | Op::SnapshotLabel { .. } => Response::Admin(self.dispatch_snapshot(at, op)),
+            Op::Sealed { .. }
+            | Op::AbortedSealFlushed { .. }
+            | Op::SealAbort { .. }
+            | Op::ForkPointDrop { .. } => self.dispatch_seal(at, op),
             Op::CloneCreate { .. } | Op::Rollback { .. } | Op::ForkPoint { .. } => {
-                Answer::Admin(self.dispatch_clone(at, op))
+                Response::Admin(self.dispatch_clone(at, op))
             }
-            Op::Kept { drive, branch, index } => {
-                Answer::Planned(self.apply_list_acked(*drive, *branch, *index))
+            Op::RetentionListAcked { drive, branch, index } => {
+                Response::Internal(self.apply_list_acked(*drive, *branch, *index))
             }
-            Op::Flatten { .. } | Op::JobCancel { .. } | Op::Cut { .. } | Op::Balance | Op::Moved { .. } => {
-                self.dispatch_job(at, op)
-            }
+            Op::Flatten { .. }
+            | Op::JobCancel { .. }
+            | Op::DetachParent { .. }
+            | Op::Balance
+            | Op::MoveFinished { .. } => self.dispatch_job(at, op),
             Op::VolumeShrink { .. } | Op::Shrunk { .. } => self.dispatch_job(at, op),
-            Op::Rot { branch, rot } => Answer::Node(self.apply_corruption_report(at, *branch, *rot)),
-            Op::Found { .. }
+            Op::CorruptionReported { branch, report } => {
+                Response::Node(self.apply_corruption_report(at, *branch, *report))
+            }
+            Op::Inventory { .. }
             | Op::Adopt { .. }
             | Op::Discard { .. }
             | Op::DriveLost { .. }
-            | Op::NodeReturn { .. } => self.dispatch_recovery(at, op),
+            | Op::NodeRejoin { .. } => self.dispatch_recovery(at, op),
         }
     }
 
-    fn dispatch_seal(&mut self, at: u64, op: &Op) -> Answer {
+    fn dispatch_seal(&mut self, at: u64, op: &Op) -> Response {
         match op {
             Op::Sealed { branch, epoch, generation } => {
-                Answer::Node(self.apply_sealed(at, *branch, *epoch, *generation))
+                Response::Node(self.apply_sealed(at, *branch, *epoch, *generation))
             }
-            Op::Settled { branch, epoch, generation } => {
-                Answer::Node(self.apply_aborted_seal_flushed(*branch, *epoch, *generation))
+            Op::AbortedSealFlushed { branch, epoch, generation } => {
+                Response::Node(self.apply_aborted_seal_flushed(*branch, *epoch, *generation))
             }
-            Op::SealCancel { branch, generation } => {
-                Answer::Planned(self.apply_seal_abort(at, *branch, *generation))
+            Op::SealAbort { branch, generation } => {
+                Response::Internal(self.apply_seal_abort(at, *branch, *generation))
             }
             Op::ForkPointDrop { branch, generation } => {
-                Answer::Planned(self.apply_fork_point_drop(*branch, *generation))
+                Response::Internal(self.apply_fork_point_drop(*branch, *generation))
             }
             _ => unreachable!("the caller matched the variant"),
         }

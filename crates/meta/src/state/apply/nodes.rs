@@ -1,13 +1,13 @@
 //! Commands that change the cluster identity, settings, nodes and drives.
 //!
-//! Liveness commands carry `seen`, the `changes` counter of the node or drive as the leader saw it. They have
+//! Liveness commands carry `expected_changes`, the `changes` counter of the node or drive as the leader saw it. They have
 //! no effect if the counter has moved on, so a delayed command cannot undo a newer one. These handlers return
 //! whether they changed anything.
 
-use crate::api::admin::AdminAnswer;
-use crate::api::answer::Answer;
+use crate::api::admin::AdminResponse;
+use crate::api::answer::Response;
 use crate::api::command::Op;
-use crate::api::refusal::{AdminRefusal, Noun};
+use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::check_name;
 use crate::state::MetaState;
 use crate::state::apply::Decision;
@@ -16,8 +16,8 @@ use crate::state::event::EventKind;
 use crate::state::model::{Cluster, DownCause, Drive, Fill, JobKind, JobState, Node};
 use crate::state::rows::Key;
 use crate::state::settings::Setting;
-use proto::control::{ChangeCause, HeldReplica, MetaAnswer, MetaRefusal};
-use proto::{ChunkIndex, ClusterId, Configuration, DriveId, MemberState, NodeId, OpenId, ProcessNumber};
+use proto::control::{ChangeCause, MetaRefusal, MetaResponse, StoredReplica};
+use proto::{ChunkIndex, ClusterId, Configuration, DriveId, MemberState, MountId, NodeId, ProcessNumber};
 use std::collections::BTreeMap;
 
 /// The number of mounts remembered per drive, to recognize delayed messages from earlier mounts.
@@ -26,56 +26,65 @@ const MOUNTS_MAX: usize = 256;
 impl MetaState {
     pub(crate) fn apply_cluster_init(&mut self, at: u64, id: ClusterId, name: &str, token: &str) -> Decision {
         check_name(name)?;
-        if let Some(c) = &self.head.cluster {
+        if let Some(c) = &self.header.cluster {
             return Err(AdminRefusal::ClusterExists { name: c.name.clone() });
         }
         let cluster = Cluster { id, name: name.to_owned(), token: token.to_owned(), created_ms: at };
-        self.head.cluster = Some(cluster);
+        self.header.cluster = Some(cluster);
         self.mark_dirty(Key::Settings);
         self.log_event(at, EventKind::ClusterCreated { name: name.to_owned() });
-        Ok(AdminAnswer::ClusterCreated { cluster: id, token: token.to_owned() })
+        Ok(AdminResponse::ClusterCreated { cluster: id, token: token.to_owned() })
     }
 
     pub(crate) fn apply_setting(&mut self, at: u64, setting: Setting) -> Decision {
         self.settings.set(setting);
         self.mark_dirty(Key::Settings);
         self.record_change(Change::Settings);
-        self.log_event(at, EventKind::SettingChanged { key: setting.key().into(), value: setting.show() });
-        Ok(AdminAnswer::Done)
+        self.log_event(
+            at,
+            EventKind::SettingChanged { key: setting.key().into(), value: setting.format_value() },
+        );
+        Ok(AdminResponse::Done)
     }
 
-    pub(crate) fn dispatch_node(&mut self, at: u64, op: &Op) -> Answer {
+    pub(crate) fn dispatch_node(&mut self, at: u64, op: &Op) -> Response {
         match op {
             Op::NodeAdd { name, zone, address, identity, token } => {
-                Answer::Admin(self.apply_node_add(at, name, zone, address, *identity, token.as_deref()))
+                Response::Admin(self.apply_node_add(at, name, zone, address, *identity, token.as_deref()))
             }
             Op::NodeRegister { node, zone, address, identity, process } => {
-                Answer::Admin(self.apply_node_register(*node, zone, address, *identity, *process))
+                Response::Admin(self.apply_node_register(*node, zone, address, *identity, *process))
             }
-            Op::NodeDrain { node, drain } => Answer::Admin(self.apply_node_drain(at, *node, *drain)),
-            Op::NodeRemove { node } => Answer::Admin(self.apply_node_remove(at, *node)),
-            Op::NodeDown { node, seen, cause } => {
-                Answer::Planned(self.apply_node_down(at, *node, *seen, *cause))
+            Op::NodeDrain { node, drain } => Response::Admin(self.apply_node_drain(at, *node, *drain)),
+            Op::NodeRemove { node } => Response::Admin(self.apply_node_remove(at, *node)),
+            Op::NodeDown { node, expected_changes, cause } => {
+                Response::Internal(self.apply_node_down(at, *node, *expected_changes, *cause))
             }
-            Op::NodeUp { node, seen, process } => {
-                Answer::Planned(self.apply_node_up(at, *node, *seen, *process))
+            Op::NodeUp { node, expected_changes, process } => {
+                Response::Internal(self.apply_node_up(at, *node, *expected_changes, *process))
             }
             _ => unreachable!("the caller matched the variant"),
         }
     }
 
-    pub(crate) fn dispatch_drive(&mut self, at: u64, op: &Op) -> Answer {
+    pub(crate) fn dispatch_drive(&mut self, at: u64, op: &Op) -> Response {
         match op {
             Op::DriveAdd { node, drive, capacity, path } => {
-                Answer::Admin(self.apply_drive_add(at, *node, *drive, *capacity, path))
+                Response::Admin(self.apply_drive_add(at, *node, *drive, *capacity, path))
             }
-            Op::DriveOpened { .. } => Answer::Node(self.apply_drive_mounted(at, op)),
-            Op::DriveDown { drive, seen } => Answer::Planned(self.apply_drive_down(at, *drive, *seen)),
-            Op::DriveUp { drive, seen } => Answer::Planned(self.apply_drive_up(at, *drive, *seen)),
-            Op::DriveRetire { drive, retire } => Answer::Admin(self.apply_drive_retire(at, *drive, *retire)),
-            Op::DriveRemove { drive } => Answer::Admin(self.apply_drive_remove(at, *drive)),
-            Op::DriveFill { drive, seen, fill, percent } => {
-                Answer::Planned(self.apply_drive_fill(at, *drive, *seen, *fill, *percent))
+            Op::DriveMounted { .. } => Response::Node(self.apply_drive_mounted(at, op)),
+            Op::DriveDown { drive, expected_changes } => {
+                Response::Internal(self.apply_drive_down(at, *drive, *expected_changes))
+            }
+            Op::DriveUp { drive, expected_changes } => {
+                Response::Internal(self.apply_drive_up(at, *drive, *expected_changes))
+            }
+            Op::DriveRetire { drive, retire } => {
+                Response::Admin(self.apply_drive_retire(at, *drive, *retire))
+            }
+            Op::DriveRemove { drive } => Response::Admin(self.apply_drive_remove(at, *drive)),
+            Op::DriveFill { drive, expected_changes, fill, percent } => {
+                Response::Internal(self.apply_drive_fill(at, *drive, *expected_changes, *fill, *percent))
             }
             _ => unreachable!("the caller matched the variant"),
         }
@@ -90,7 +99,7 @@ impl MetaState {
         identity: u128,
         token: Option<&str>,
     ) -> Decision {
-        let cluster = self.head.cluster.as_ref().ok_or(AdminRefusal::NoCluster)?;
+        let cluster = self.header.cluster.as_ref().ok_or(AdminRefusal::NoCluster)?;
         let cluster_id = cluster.id;
         if token.is_some_and(|t| t != cluster.token) {
             return Err(AdminRefusal::BadToken);
@@ -105,16 +114,16 @@ impl MetaState {
             // Only the same machine may join again. Identity 0 means that an administrator is adding a new
             // node.
             if node.identity != identity || identity == 0 {
-                return Err(AdminRefusal::Exists { noun: Noun::Node, name: name.to_owned() });
+                return Err(AdminRefusal::Exists { noun: ObjectKind::Node, name: name.to_owned() });
             }
             address.clone_into(&mut node.address);
             zone.clone_into(&mut node.zone);
             self.mark_dirty(Key::Node(id));
             self.record_change(Change::Nodes);
-            return Ok(AdminAnswer::NodeAdded { node: id, cluster: cluster_id });
+            return Ok(AdminResponse::NodeAdded { node: id, cluster: cluster_id });
         }
-        self.head.last_node += 1;
-        let id = NodeId(self.head.last_node);
+        self.header.last_node += 1;
+        let id = NodeId(self.header.last_node);
         let node = Node {
             name: name.to_owned(),
             zone: zone.to_owned(),
@@ -122,19 +131,19 @@ impl MetaState {
             identity,
             process: ProcessNumber(0),
             // The node is marked up after its first heartbeat.
-            down: Some((at, DownCause::Silent)),
+            down: Some((at, DownCause::NoHeartbeat)),
             changes: 0,
             drain: false,
             added_ms: at,
             up_ms: 0,
-            falls: 0,
+            flap_count: 0,
         };
         self.nodes.insert(id, node);
         self.index.node_names.insert(name.to_owned(), id);
         self.mark_dirty(Key::Node(id));
         self.record_change(Change::Nodes);
         self.log_event(at, EventKind::NodeAdded { node: id, name: name.to_owned() });
-        Ok(AdminAnswer::NodeAdded { node: id, cluster: cluster_id })
+        Ok(AdminResponse::NodeAdded { node: id, cluster: cluster_id })
     }
 
     /// Registers a blockd process. The first process to register binds the node to the identity in its state
@@ -147,7 +156,7 @@ impl MetaState {
         identity: u128,
         process: ProcessNumber,
     ) -> Decision {
-        let cluster = self.head.cluster.as_ref().ok_or(AdminRefusal::NoCluster)?.id;
+        let cluster = self.header.cluster.as_ref().ok_or(AdminRefusal::NoCluster)?.id;
         if !zone.is_empty() {
             check_name(zone)?;
         }
@@ -158,7 +167,7 @@ impl MetaState {
         // A process that has been replaced by a newer one must not change the address.
         let late = process < node.process;
         if late || (node.identity != identity && node.identity != 0 && !continues) {
-            return Err(AdminRefusal::OtherProcess {
+            return Err(AdminRefusal::NodeIdentityMismatch {
                 name: node.name.clone(),
                 node: id,
                 known: node.address.clone(),
@@ -173,7 +182,7 @@ impl MetaState {
         }
         self.mark_dirty(Key::Node(id));
         self.record_change(Change::Nodes);
-        Ok(AdminAnswer::NodeAdded { node: id, cluster })
+        Ok(AdminResponse::NodeAdded { node: id, cluster })
     }
 
     pub(crate) fn apply_node_drain(&mut self, at: u64, id: NodeId, drain: bool) -> Decision {
@@ -187,10 +196,10 @@ impl MetaState {
         }
         let kind = JobKind::DrainNode { node: id };
         if drain {
-            return Ok(AdminAnswer::JobStarted { job: self.start_move(at, format!("node {name}"), kind) });
+            return Ok(AdminResponse::JobStarted { job: self.start_move(at, format!("node {name}"), kind) });
         }
         self.end_move(at, kind, JobState::Cancelled);
-        Ok(AdminAnswer::Done)
+        Ok(AdminResponse::Done)
     }
 
     fn apply_node_remove(&mut self, at: u64, id: NodeId) -> Decision {
@@ -201,7 +210,7 @@ impl MetaState {
             self.drives.iter().filter(|(_, d)| d.node == id).map(|(d, _)| *d).collect();
         let replicas: u64 = drives.iter().map(|d| self.replicas_on(*d)).sum();
         if replicas > 0 {
-            return Err(AdminRefusal::HoldsReplicas { noun: Noun::Node, name, replicas });
+            return Err(AdminRefusal::HoldsReplicas { noun: ObjectKind::Node, name, replicas });
         }
         if node.down.is_none() {
             return Err(AdminRefusal::NodeUp { name });
@@ -223,7 +232,7 @@ impl MetaState {
         self.mark_dirty(Key::Node(id));
         self.record_change(Change::Nodes);
         self.log_event(at, EventKind::NodeRemoved { node: id, name });
-        Ok(AdminAnswer::Done)
+        Ok(AdminResponse::Done)
     }
 
     fn apply_node_down(&mut self, at: u64, id: NodeId, seen: u64, cause: DownCause) -> bool {
@@ -248,11 +257,11 @@ impl MetaState {
         if node.down.is_none() && process == node.process {
             return false;
         }
-        let (flap_count, was_mass_failure) = (self.falls(id), self.is_mass_failure());
+        let (flap_count, was_mass_failure) = (self.flap_count(id), self.is_mass_failure());
         let node = self.nodes.get_mut(&id).expect("just seen");
         let came_back = node.down.take();
         if came_back.is_some() {
-            (node.up_ms, node.falls) = (at, flap_count);
+            (node.up_ms, node.flap_count) = (at, flap_count);
         }
         node.changes += 1;
         node.process = process;
@@ -275,17 +284,17 @@ impl MetaState {
         }
         if let Some(d) = self.drives.get(&id) {
             if d.node == node {
-                return Ok(AdminAnswer::Done);
+                return Ok(AdminResponse::Done);
             }
             let (node, name) = (d.node, self.node_name(d.node));
-            return Err(AdminRefusal::OtherNode { drive: id, node, name });
+            return Err(AdminRefusal::DriveOnOtherNode { drive: id, node, name });
         }
         let drive = Drive {
             node,
             path: path.to_owned(),
             capacity,
-            openings: Vec::new(),
-            stranger: false,
+            mounts: Vec::new(),
+            rolled_back: false,
             down: None,
             changes: 0,
             retired: false,
@@ -298,36 +307,36 @@ impl MetaState {
         self.record_change(Change::Nodes);
         self.log_event(at, EventKind::DriveAdded { drive: id, node });
         self.start_balance(at);
-        Ok(AdminAnswer::Done)
+        Ok(AdminResponse::Done)
     }
 
     /// Confirms a mount. The drive's mount history must contain the last confirmed mount; otherwise the drive
     /// was rolled back or cloned. If its newest mount is already confirmed, the message is a duplicate and
     /// gets the same response.
-    fn apply_drive_mounted(&mut self, at: u64, op: &Op) -> MetaAnswer {
-        let Op::DriveOpened { node, drive: id, openings, capacity, path, orphans, unknown } = op else {
+    fn apply_drive_mounted(&mut self, at: u64, op: &Op) -> MetaResponse {
+        let Op::DriveMounted { node, drive: id, mounts, capacity, path, orphans, unknown } = op else {
             unreachable!("the caller matched the variant")
         };
         let Some(drive) = self.drives.get_mut(id) else {
-            return MetaAnswer::Refused(match self.removed.contains_key(id) {
+            return MetaResponse::Refused(match self.removed.contains_key(id) {
                 true => MetaRefusal::Removed { drive: *id },
                 false => MetaRefusal::UnknownDrive,
             });
         };
-        let Some(newest) = openings.last().filter(|_| drive.node == *node) else {
-            return MetaAnswer::Refused(MetaRefusal::UnknownDrive);
+        let Some(newest) = mounts.last().filter(|_| drive.node == *node) else {
+            return MetaResponse::Refused(MetaRefusal::UnknownDrive);
         };
-        if drive.stranger {
-            return MetaAnswer::Refused(MetaRefusal::Stranger);
+        if drive.rolled_back {
+            return MetaResponse::Refused(MetaRefusal::RolledBack);
         }
-        if drive.openings.contains(newest) {
-            return MetaAnswer::DriveConfirmed { drive: *id };
+        if drive.mounts.contains(newest) {
+            return MetaResponse::DriveConfirmed { drive: *id };
         }
-        if drive.openings.last().is_some_and(|last| !openings.contains(last)) {
+        if drive.mounts.last().is_some_and(|last| !mounts.contains(last)) {
             self.mark_rolled_back(at, *id);
-            return MetaAnswer::Refused(MetaRefusal::Stranger);
+            return MetaResponse::Refused(MetaRefusal::RolledBack);
         }
-        confirm_mounts(drive, openings);
+        confirm_mounts(drive, mounts);
         drive.capacity = *capacity;
         drive.unknown = *unknown;
         path.clone_into(&mut drive.path);
@@ -340,15 +349,19 @@ impl MetaState {
         self.record_change(Change::Nodes);
         self.require_new_inventory(*id);
         self.collect_orphans(*id, orphans);
-        MetaAnswer::DriveConfirmed { drive: *id }
+        MetaResponse::DriveConfirmed { drive: *id }
     }
 
     /// Queues for deletion those of the reported replicas that are still orphans.
-    fn collect_orphans(&mut self, drive: DriveId, orphans: &[HeldReplica]) {
+    fn collect_orphans(&mut self, drive: DriveId, orphans: &[StoredReplica]) {
         let node = self.drives[&drive].node;
         for r in orphans.iter().filter(|r| r.incarnation.0 != 0) {
             if self.is_orphan(drive, r) {
-                self.discard(r.branch, r.chunk, proto::Place { node, drive, incarnation: r.incarnation });
+                self.discard(
+                    r.branch,
+                    r.chunk,
+                    proto::ReplicaLocation { node, drive, incarnation: r.incarnation },
+                );
             }
         }
         self.record_change(Change::Garbage(drive));
@@ -358,7 +371,7 @@ impl MetaState {
     /// its chunk keeps its state, and the chunk stays unavailable until an administrator intervenes.
     fn mark_rolled_back(&mut self, at: u64, id: DriveId) {
         let drive = self.drives.get_mut(&id).expect("looked up by the caller");
-        drive.stranger = true;
+        drive.rolled_back = true;
         drive.changes += 1;
         let node = drive.node;
         let branches: Vec<_> =
@@ -370,13 +383,13 @@ impl MetaState {
             let mut changes: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
             let chunks = &self.chunks[&branch];
             for (chunk, mut config) in (0..chunks.pages())
-                .filter(|p| chunks.page_names(*p, id))
+                .filter(|p| chunks.page_has_drive(*p, id))
                 .flat_map(|p| chunks.page(p))
                 .filter(|(_, config)| config.number.0 > 0)
             {
-                let others = config.in_sync().any(|member| member.place.drive != id);
+                let others = config.in_sync().any(|member| member.location.drive != id);
                 let Some(member) =
-                    config.members.iter_mut().find(|member| member.place.drive == id && member.in_sync())
+                    config.members.iter_mut().find(|member| member.location.drive == id && member.in_sync())
                 else {
                     continue;
                 };
@@ -399,7 +412,7 @@ impl MetaState {
         }
         self.mark_dirty(Key::Drive(id));
         self.record_change(Change::Nodes);
-        self.log_event(at, EventKind::DriveStranger { drive: id, node, stale, last });
+        self.log_event(at, EventKind::DriveRolledBack { drive: id, node, stale, last });
     }
 
     fn apply_drive_down(&mut self, at: u64, id: DriveId, seen: u64) -> bool {
@@ -418,7 +431,7 @@ impl MetaState {
 
     fn apply_drive_up(&mut self, at: u64, id: DriveId, seen: u64) -> bool {
         let Some(drive) = self.drives.get_mut(&id) else { return false };
-        if drive.changes != seen || drive.stranger {
+        if drive.changes != seen || drive.rolled_back {
             return false;
         }
         let Some(since) = drive.down.take() else { return false };
@@ -439,7 +452,7 @@ impl MetaState {
         drive.fill = fill.map(|f| (f, at));
         let node = drive.node;
         self.mark_dirty(Key::Drive(id));
-        self.log_event(at, EventKind::DriveFill { drive: id, node, fill, percent });
+        self.log_event(at, EventKind::DriveUsage { drive: id, node, fill, percent });
         true
     }
 
@@ -453,10 +466,10 @@ impl MetaState {
         }
         let kind = JobKind::DrainDrive { drive: id };
         if retire {
-            return Ok(AdminAnswer::JobStarted { job: self.start_move(at, format!("drive {id}"), kind) });
+            return Ok(AdminResponse::JobStarted { job: self.start_move(at, format!("drive {id}"), kind) });
         }
         self.end_move(at, kind, JobState::Cancelled);
-        Ok(AdminAnswer::Done)
+        Ok(AdminResponse::Done)
     }
 
     fn apply_drive_remove(&mut self, at: u64, id: DriveId) -> Decision {
@@ -464,13 +477,13 @@ impl MetaState {
         let name = id.to_string();
         let replicas = self.replicas_on(id);
         if replicas > 0 {
-            return Err(AdminRefusal::HoldsReplicas { noun: Noun::Drive, name, replicas });
+            return Err(AdminRefusal::HoldsReplicas { noun: ObjectKind::Drive, name, replicas });
         }
-        if !drive.retired && !drive.stranger {
-            return Err(AdminRefusal::NotDrained { noun: Noun::Drive, name });
+        if !drive.retired && !drive.rolled_back {
+            return Err(AdminRefusal::NotDrained { noun: ObjectKind::Drive, name });
         }
         self.remove_drive(at, id);
-        Ok(AdminAnswer::Done)
+        Ok(AdminResponse::Done)
     }
 
     fn remove_drive(&mut self, at: u64, id: DriveId) {
@@ -490,14 +503,14 @@ impl MetaState {
 
 /// Confirms the newest mount and records the earlier ones too. A delayed message from an earlier, unconfirmed
 /// mount would otherwise look like a rolled-back drive.
-pub(crate) fn confirm_mounts(drive: &mut Drive, mounts: &[OpenId]) {
+pub(crate) fn confirm_mounts(drive: &mut Drive, mounts: &[MountId]) {
     for mount in mounts {
-        if !drive.openings.contains(mount) {
-            drive.openings.push(*mount);
+        if !drive.mounts.contains(mount) {
+            drive.mounts.push(*mount);
         }
     }
-    let excess = drive.openings.len().saturating_sub(MOUNTS_MAX);
-    drive.openings.drain(..excess);
+    let excess = drive.mounts.len().saturating_sub(MOUNTS_MAX);
+    drive.mounts.drain(..excess);
 }
 
 impl MetaState {
@@ -509,8 +522,8 @@ impl MetaState {
 }
 
 fn no_node(id: NodeId) -> AdminRefusal {
-    AdminRefusal::NotFound { noun: Noun::Node, name: id.to_string() }
+    AdminRefusal::NotFound { noun: ObjectKind::Node, name: id.to_string() }
 }
 fn no_drive(id: DriveId) -> AdminRefusal {
-    AdminRefusal::NotFound { noun: Noun::Drive, name: id.to_string() }
+    AdminRefusal::NotFound { noun: ObjectKind::Drive, name: id.to_string() }
 }

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 impl MetaState {
     pub(crate) fn dispatch_planned(&mut self, at: u64, op: &Op) -> bool {
         match op {
-            Op::Appoint { branch, epoch, node } => self.apply_assign(*branch, *epoch, *node),
+            Op::Assign { branch, epoch, node } => self.apply_assign(*branch, *epoch, *node),
             Op::Place { branch, epoch, items } => self.apply_place(at, *branch, *epoch, items),
             Op::Prune { branch, epoch, items } => self.apply_prune(at, *branch, *epoch, items),
             _ => unreachable!("the caller matched the variant"),
@@ -25,7 +25,7 @@ impl MetaState {
     pub(crate) fn apply_assign(&mut self, branch: BranchId, epoch: Epoch, node: Option<NodeId>) -> bool {
         let Some(row) = self.branches.get(&branch) else { return false };
         let known = node.is_none_or(|n| self.nodes.contains_key(&n));
-        if row.epoch != epoch || row.appointed == node || !known {
+        if row.epoch != epoch || row.assigned == node || !known {
             return false;
         }
         self.set_assigned(branch, node);
@@ -44,7 +44,7 @@ impl MetaState {
         let mut new: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
         for item in items {
             let Some(mut config) = self.configuration(branch, item.chunk) else { continue };
-            let usable = self.drives.get(&item.drive).is_some_and(|d| !d.stranger && !d.retired);
+            let usable = self.drives.get(&item.drive).is_some_and(|d| !d.rolled_back && !d.retired);
             if config.number != item.from
                 || config.number == ConfigNumber(0)
                 || new.contains_key(&item.chunk)
@@ -53,8 +53,8 @@ impl MetaState {
                 continue;
             }
             let replaced =
-                |m: &&mut Member| Some(m.place.drive) == item.replaces && m.state == MemberState::InSync;
-            let existing = config.members.iter().position(|m| m.place.drive == item.drive);
+                |m: &&mut Member| Some(m.location.drive) == item.replaces && m.state == MemberState::InSync;
+            let existing = config.members.iter().position(|m| m.location.drive == item.drive);
             match existing.map(|i| config.members[i].state) {
                 None if config.members.len() < MEMBERS_MAX.min(usize::from(copies) + 2) => {
                     config
@@ -65,7 +65,7 @@ impl MetaState {
                         .for_each(|m| m.state = MemberState::Leaving);
                     config
                         .members
-                        .push(Member { place: self.new_location(item.drive), state: MemberState::Stale });
+                        .push(Member { location: self.new_location(item.drive), state: MemberState::Stale });
                 }
                 Some(MemberState::Stale) => match config.members.iter_mut().find(replaced) {
                     Some(m) => m.state = MemberState::Leaving,
@@ -73,10 +73,10 @@ impl MetaState {
                 },
                 Some(MemberState::Leaving) => {
                     let stays = existing.expect("just found");
-                    let node = config.members[stays].place.node;
+                    let node = config.members[stays].location.node;
                     // A chunk has one replica per node, so any other in-sync member on this node must leave
                     // instead.
-                    for m in config.members.iter_mut().filter(|m| m.place.node == node) {
+                    for m in config.members.iter_mut().filter(|m| m.location.node == node) {
                         if m.state == MemberState::InSync {
                             m.state = MemberState::Leaving;
                         }
@@ -107,7 +107,9 @@ impl MetaState {
             {
                 continue;
             }
-            let Some(i) = config.members.iter().position(|m| m.place.drive == item.drive) else { continue };
+            let Some(i) = config.members.iter().position(|m| m.location.drive == item.drive) else {
+                continue;
+            };
             let needed =
                 if config.members.remove(i).state == MemberState::Stale { 1 } else { usize::from(copies) };
             let staying = config.members.iter().filter(|m| m.state == MemberState::InSync).count();

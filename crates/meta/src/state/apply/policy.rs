@@ -8,16 +8,16 @@
 //! `manual_only`. Attaching a policy or taking a manual snapshot is refused if it would break that
 //! reservation. A scheduled run therefore never fails because of a quota.
 
-use crate::api::admin::AdminAnswer;
+use crate::api::admin::AdminResponse;
 use crate::api::command::{Op, SnapshotItem};
-use crate::api::refusal::{AdminRefusal, Noun};
+use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::check_name;
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::apply::seal::SnapshotOwner;
 use crate::state::changelog::Change;
 use crate::state::event::EventKind;
-use crate::state::model::{Made, Policy, PolicyId, PolicyUse, Quota, Snapshot, SnapshotState};
+use crate::state::model::{Policy, PolicyBinding, PolicyId, PolicyOrigin, Quota, Snapshot, SnapshotState};
 use crate::state::rows::Key;
 use proto::limits::NAME_MAX;
 use proto::{BranchId, Generation, VolumeId};
@@ -27,7 +27,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The maximum number of schedules in one policy.
 pub const SCHEDULES_MAX: usize = 8;
 /// The maximum number of snapshots that one policy may retain per volume.
-pub const KEEP_MAX: u64 = 1000;
+pub const RETAINED_MAX: u64 = 1000;
 /// The length of the suffix that snapshot names add to the policy's name, such as `-20261122-0304.2`.
 const NAME_SUFFIX_LEN: usize = 16;
 /// The maximum number of names listed in a refusal.
@@ -36,8 +36,8 @@ const NAMES_SHOWN_MAX: usize = 10;
 impl MetaState {
     pub(crate) fn dispatch_policy(&mut self, at: u64, op: &Op) -> Decision {
         match op {
-            Op::PolicyCreate { name, schedules, jitter_ms, retention, keeps } => {
-                self.apply_policy_create(at, name, schedules, *jitter_ms, *retention, *keeps)
+            Op::PolicyCreate { name, schedules, jitter_ms, retention, max_snapshots } => {
+                self.apply_policy_create(at, name, schedules, *jitter_ms, *retention, *max_snapshots)
             }
             Op::PolicyDelete { policy } => self.apply_policy_delete(at, *policy),
             Op::PolicyAttach { policy, volume } => self.apply_policy_attach(at, *policy, *volume),
@@ -55,20 +55,21 @@ impl MetaState {
         schedules: &[Schedule],
         jitter_ms: u64,
         retention: Retention,
-        keeps: u64,
+        max_snapshots: u64,
     ) -> Decision {
-        check_policy(name, schedules, &retention, keeps)?;
+        check_policy(name, schedules, &retention, max_snapshots)?;
         if self.policy_named(name).is_some() {
-            return Err(AdminRefusal::Exists { noun: Noun::Policy, name: name.to_owned() });
+            return Err(AdminRefusal::Exists { noun: ObjectKind::Policy, name: name.to_owned() });
         }
-        self.head.last_policy += 1;
-        let id = PolicyId(self.head.last_policy);
+        self.header.last_policy += 1;
+        let id = PolicyId(self.header.last_policy);
         let schedules = schedules.to_vec();
-        let row = Policy { name: name.to_owned(), schedules, jitter_ms, retention, keeps, created_ms: at };
+        let row =
+            Policy { name: name.to_owned(), schedules, jitter_ms, retention, max_snapshots, created_ms: at };
         self.policies.insert(id, row);
         self.mark_dirty(Key::Policy(id));
         self.log_event(at, EventKind::PolicyCreated { name: name.to_owned() });
-        Ok(AdminAnswer::Done)
+        Ok(AdminResponse::Done)
     }
 
     fn apply_policy_delete(&mut self, at: u64, id: PolicyId) -> Decision {
@@ -80,56 +81,57 @@ impl MetaState {
         }
         // Volumes in the trash lose the policy, and will not have it if they are restored.
         for volume in self.policy_volumes(id).collect::<Vec<_>>() {
-            self.policy_uses.remove(&(volume, id));
+            self.policy_bindings.remove(&(volume, id));
             self.mark_dirty(Key::PolicyUse(volume, id));
         }
         self.policies.remove(&id);
         self.mark_dirty(Key::Policy(id));
         self.log_event(at, EventKind::PolicyDeleted { name });
-        Ok(AdminAnswer::Done)
+        Ok(AdminResponse::Done)
     }
 
     fn apply_policy_attach(&mut self, at: u64, id: PolicyId, volume: VolumeId) -> Decision {
         let policy = self.policies.get(&id).ok_or_else(|| no_policy(id))?;
         let name = self.live_name(volume)?;
-        if self.policy_uses.contains_key(&(volume, id)) {
-            return Ok(AdminAnswer::Done);
+        if self.policy_bindings.contains_key(&(volume, id)) {
+            return Ok(AdminResponse::Done);
         }
         if let Some(quota) = self.quotas.get(&volume).filter(|q| !q.manual_only) {
             let needs = self.quota_demand(volume, Some(id));
-            if needs > u64::from(quota.most) {
-                let (policy, most) = (policy.name.clone(), quota.most);
-                return Err(AdminRefusal::PolicyConflict { policy, name, needs, most });
+            if needs > u64::from(quota.max) {
+                let (policy, max) = (policy.name.clone(), quota.max);
+                return Err(AdminRefusal::PolicyConflict { policy, name, needs, max });
             }
         }
         let policy = policy.name.clone();
         // Slots before the attachment do not count as missed.
-        self.policy_uses.insert((volume, id), PolicyUse { since_ms: at, ran_ms: at, before_ms: at });
+        self.policy_bindings
+            .insert((volume, id), PolicyBinding { since_ms: at, last_slot_ms: at, previous_slot_ms: at });
         self.mark_dirty(Key::PolicyUse(volume, id));
         self.record_change(Change::Policies);
         self.log_event(at, EventKind::PolicyAttached { policy, name });
-        Ok(AdminAnswer::Done)
+        Ok(AdminResponse::Done)
     }
 
     fn apply_policy_detach(&mut self, at: u64, id: PolicyId, volume: VolumeId) -> Decision {
         let policy = self.policies.get(&id).ok_or_else(|| no_policy(id))?.name.clone();
         let name = self.live_name(volume)?;
-        if self.policy_uses.remove(&(volume, id)).is_none() {
+        if self.policy_bindings.remove(&(volume, id)).is_none() {
             return Err(AdminRefusal::PolicyNotAttached { policy, name });
         }
         self.mark_dirty(Key::PolicyUse(volume, id));
         self.record_change(Change::Policies);
         self.log_event(at, EventKind::PolicyDetached { policy, name });
-        Ok(AdminAnswer::Done)
+        Ok(AdminResponse::Done)
     }
 
     fn apply_quota(&mut self, at: u64, volume: VolumeId, quota: Option<Quota>) -> Decision {
         let name = self.live_name(volume)?;
         if let Some(q) = quota.filter(|q| !q.manual_only) {
-            let (needs, mut uses) = (self.quota_demand(volume, None), self.uses_of(volume));
-            if let Some(policy) = uses.next().filter(|_| needs > u64::from(q.most)) {
+            let (needs, mut uses) = (self.quota_demand(volume, None), self.policies_of(volume));
+            if let Some(policy) = uses.next().filter(|_| needs > u64::from(q.max)) {
                 let policy = self.policies[&policy].name.clone();
-                return Err(AdminRefusal::PolicyConflict { policy, name, needs, most: q.most });
+                return Err(AdminRefusal::PolicyConflict { policy, name, needs, max: q.max });
             }
             drop(uses);
         }
@@ -138,27 +140,28 @@ impl MetaState {
             None => drop(self.quotas.remove(&volume)),
         }
         self.mark_dirty(Key::Quota(volume));
-        self.log_event(at, EventKind::QuotaSet { name, most: quota.map(|q| q.most) });
-        Ok(AdminAnswer::Done)
+        self.log_event(at, EventKind::QuotaSet { name, max: quota.map(|q| q.max) });
+        Ok(AdminResponse::Done)
     }
 
     /// Refuses a manual snapshot that would exceed the volume's quota.
     pub(crate) fn check_quota(&self, volume: VolumeId) -> Result<(), AdminRefusal> {
         let Some(quota) = self.quotas.get(&volume) else { return Ok(()) };
-        let by_hand = self.snapshots_of(volume).filter(|(_, s)| self.is_manual(s)).count() as u64;
-        let taken = if quota.manual_only { by_hand } else { self.quota_demand(volume, None) };
-        if taken < u64::from(quota.most) {
+        let manual = self.snapshots_of(volume).filter(|(_, s)| self.is_manual(s)).count() as u64;
+        let taken = if quota.manual_only { manual } else { self.quota_demand(volume, None) };
+        if taken < u64::from(quota.max) {
             return Ok(());
         }
-        let reserved = taken - by_hand.min(taken);
-        Err(AdminRefusal::QuotaFull { name: self.live_name(volume)?, most: quota.most, by_hand, reserved })
+        let reserved = taken - manual.min(taken);
+        Err(AdminRefusal::QuotaFull { name: self.live_name(volume)?, max: quota.max, manual, reserved })
     }
 
     /// Returns whether no attached policy manages the snapshot. Snapshots that a policy took before it was
     /// detached and attached again count as manual, because detaching promised to keep them.
     fn is_manual(&self, s: &Snapshot) -> bool {
-        let uses =
-            |m: &Made| self.policy_uses.get(&(s.volume, m.policy)).is_some_and(|u| u.since_ms < m.slot_ms);
+        let uses = |m: &PolicyOrigin| {
+            self.policy_bindings.get(&(s.volume, m.policy)).is_some_and(|u| u.since_ms < m.slot_ms)
+        };
         !s.policy.as_ref().is_some_and(uses)
     }
 
@@ -173,9 +176,9 @@ impl MetaState {
                 None => manual += 1,
             }
         }
-        let all: BTreeSet<PolicyId> = self.uses_of(volume).chain(more).collect();
+        let all: BTreeSet<PolicyId> = self.policies_of(volume).chain(more).collect();
         let has = |p: &PolicyId| by_policy.get(p).copied().unwrap_or(0);
-        manual + all.iter().filter_map(|p| Some(self.policies.get(p)?.keeps.max(has(p)))).sum::<u64>()
+        manual + all.iter().filter_map(|p| Some(self.policies.get(p)?.max_snapshots.max(has(p)))).sum::<u64>()
     }
 
     /// Starts the snapshot for a slot. It is sealed like any other snapshot.
@@ -184,13 +187,13 @@ impl MetaState {
             return Err(no_policy(id));
         }
         let key = (item.volume, id);
-        let ran_ms = self.policy_uses.get(&key).map(|u| u.ran_ms);
+        let ran_ms = self.policy_bindings.get(&key).map(|u| u.last_slot_ms);
         if ran_ms.is_none_or(|ran| slot_ms <= ran) {
             // The policy was detached in the meantime, or this slot has already run.
             return Err(AdminRefusal::Changed { name: self.live_name(item.volume)? });
         }
         check_name(&item.name)?;
-        let origin = Made { policy: id, slot_ms };
+        let origin = PolicyOrigin { policy: id, slot_ms };
         let response = self.begin_seal(
             at,
             std::slice::from_ref(item),
@@ -198,18 +201,18 @@ impl MetaState {
             0,
             SnapshotOwner::Policy(origin),
         )?;
-        let row = self.policy_uses.get_mut(&key).expect("looked up above");
-        (row.before_ms, row.ran_ms) = (row.ran_ms, slot_ms);
+        let row = self.policy_bindings.get_mut(&key).expect("looked up above");
+        (row.previous_slot_ms, row.last_slot_ms) = (row.last_slot_ms, slot_ms);
         self.mark_dirty(Key::PolicyUse(key.0, key.1));
         self.record_change(Change::Policies);
         Ok(response)
     }
 
     /// Makes the slot due again after the seal of its run was aborted.
-    pub(crate) fn on_run_aborted(&mut self, volume: VolumeId, origin: Made) {
+    pub(crate) fn on_run_aborted(&mut self, volume: VolumeId, origin: PolicyOrigin) {
         let key = (volume, origin.policy);
-        if let Some(row) = self.policy_uses.get_mut(&key).filter(|u| u.ran_ms == origin.slot_ms) {
-            row.ran_ms = row.before_ms;
+        if let Some(row) = self.policy_bindings.get_mut(&key).filter(|u| u.last_slot_ms == origin.slot_ms) {
+            row.last_slot_ms = row.previous_slot_ms;
             self.mark_dirty(Key::PolicyUse(key.0, key.1));
             self.record_change(Change::Policies);
         }
@@ -217,13 +220,13 @@ impl MetaState {
 
     /// Deletes the policy's expired snapshots of a volume. Called when a newer one has been sealed.
     pub(crate) fn apply_retention(&mut self, at: u64, volume: VolumeId, id: PolicyId) {
-        let Some(since_ms) = self.policy_uses.get(&(volume, id)).map(|u| u.since_ms) else { return };
+        let Some(since_ms) = self.policy_bindings.get(&(volume, id)).map(|u| u.since_ms) else { return };
         let Some(policy) = self.policies.get(&id) else { return };
-        let counts = |m: &Made| m.policy == id && m.slot_ms > since_ms;
+        let counts = |m: &PolicyOrigin| m.policy == id && m.slot_ms > since_ms;
         let of = |s: &Snapshot| s.policy.filter(|m| counts(m) && s.state == SnapshotState::Sealed);
         let (keys, slots): (Vec<(BranchId, Generation)>, Vec<u64>) =
             self.snapshots_of(volume).filter_map(|(key, s)| Some((key, of(s)?.slot_ms))).unzip();
-        let kept = policy.retention.kept(&slots);
+        let kept = policy.retention.retained(&slots);
         let mut names = Vec::new();
         let surplus: Vec<_> = (0..keys.len()).filter(|i| !kept.contains(i)).map(|i| keys[i]).collect();
         for key in surplus {
@@ -244,9 +247,9 @@ impl MetaState {
 
     /// Removes the policy bindings and the quota of an erased volume.
     pub(crate) fn forget_policies(&mut self, volume: VolumeId) {
-        let uses: Vec<PolicyId> = self.uses_of(volume).collect();
+        let uses: Vec<PolicyId> = self.policies_of(volume).collect();
         for id in uses {
-            self.policy_uses.remove(&(volume, id));
+            self.policy_bindings.remove(&(volume, id));
             self.mark_dirty(Key::PolicyUse(volume, id));
         }
         if self.quotas.remove(&volume).is_some() {
@@ -268,8 +271,8 @@ impl MetaState {
     }
     /// Returns all bindings of policies to volumes.
     #[must_use]
-    pub fn policy_uses(&self) -> &BTreeMap<(VolumeId, PolicyId), PolicyUse> {
-        &self.policy_uses
+    pub fn policy_bindings(&self) -> &BTreeMap<(VolumeId, PolicyId), PolicyBinding> {
+        &self.policy_bindings
     }
     /// Returns the snapshot quota of a volume.
     #[must_use]
@@ -282,21 +285,21 @@ impl MetaState {
         self.policies.iter().find(|(_, p)| p.name == name).map(|(id, p)| (*id, p))
     }
     pub(crate) fn find_policy(&self, name: &str) -> Result<PolicyId, AdminRefusal> {
-        let not_found = || AdminRefusal::NotFound { noun: Noun::Policy, name: name.to_owned() };
+        let not_found = || AdminRefusal::NotFound { noun: ObjectKind::Policy, name: name.to_owned() };
         self.policy_named(name).map(|(id, _)| id).ok_or_else(not_found)
     }
     /// Returns the policies that are attached to a volume.
-    pub fn uses_of(&self, volume: VolumeId) -> impl Iterator<Item = PolicyId> + '_ {
+    pub fn policies_of(&self, volume: VolumeId) -> impl Iterator<Item = PolicyId> + '_ {
         let range = (volume, PolicyId(0))..=(volume, PolicyId(u64::MAX));
-        self.policy_uses.range(range).map(|((_, p), _)| *p)
+        self.policy_bindings.range(range).map(|((_, p), _)| *p)
     }
     /// Returns the volumes that a policy is attached to, including those in the trash.
     pub fn policy_volumes(&self, id: PolicyId) -> impl Iterator<Item = VolumeId> + '_ {
-        self.policy_uses.keys().filter(move |(_, p)| *p == id).map(|(v, _)| *v)
+        self.policy_bindings.keys().filter(move |(_, p)| *p == id).map(|(v, _)| *v)
     }
 }
 
-/// Validates a policy definition. `keeps` is the number of snapshots per volume that it would retain.
+/// Validates a policy definition. `max_snapshots` is the number of snapshots per volume that it would retain.
 ///
 /// # Errors
 ///
@@ -309,7 +312,7 @@ pub fn check_policy(
     keeps: u64,
 ) -> Result<(), AdminRefusal> {
     check_name(name)?;
-    let bad = |why: String| Err(AdminRefusal::BadPolicy { name: name.to_owned(), why });
+    let bad = |reason: String| Err(AdminRefusal::BadPolicy { name: name.to_owned(), reason });
     if name.len() + NAME_SUFFIX_LEN > NAME_MAX {
         return bad(format!(
             "the name is longer than {} bytes, which leaves no space for the timestamp in snapshot names",
@@ -322,8 +325,8 @@ pub fn check_policy(
     if retention.keeps_all() || keeps == 0 {
         return bad("a policy needs a retention rule".into());
     }
-    if keeps > KEEP_MAX {
-        return bad(format!("it would retain {keeps} snapshots per volume; the limit is {KEEP_MAX}"));
+    if keeps > RETAINED_MAX {
+        return bad(format!("it would retain {keeps} snapshots per volume; the limit is {RETAINED_MAX}"));
     }
     Ok(())
 }
@@ -331,10 +334,10 @@ pub fn check_policy(
 /// Returns a name such as `policy-20261122-0304`. It depends on the slot, not on when the run happens.
 #[must_use]
 pub(crate) fn scheduled_snapshot_name(policy: &str, slot_ms: u64) -> String {
-    let m = Moment::of(slot_ms);
+    let m = Moment::from_unix_ms(slot_ms);
     format!("{policy}-{:04}{:02}{:02}-{:02}{:02}", m.year, m.month, m.day, m.hour, m.minute)
 }
 
 fn no_policy(id: PolicyId) -> AdminRefusal {
-    AdminRefusal::NotFound { noun: Noun::Policy, name: id.to_string() }
+    AdminRefusal::NotFound { noun: ObjectKind::Policy, name: id.to_string() }
 }

@@ -12,10 +12,10 @@
 use crate::state::MetaState;
 use crate::state::changelog::Change;
 use crate::state::rows::Key;
-use proto::control::{MetaAnswer, MetaRefusal};
+use proto::control::{MetaRefusal, MetaResponse};
 use proto::{
-    BranchId, BranchViews, ChunkIndex, DriveId, Generation, Generations, Incarnation, KeepList, ListIndex,
-    Sealing,
+    BranchId, BranchViews, ChunkIndex, CommitIndex, DriveId, Generation, Generations, Incarnation,
+    RetentionList, Sealing,
 };
 use std::collections::BTreeSet;
 
@@ -25,14 +25,14 @@ const LAST: Generation = Generation(u32::MAX);
 impl MetaState {
     /// Returns the version of the current state, which orders retention lists and views.
     #[must_use]
-    pub fn list_index(&self) -> ListIndex {
-        ListIndex::new(self.head.lineage, self.head.applied)
+    pub fn list_index(&self) -> CommitIndex {
+        CommitIndex::new(self.header.lineage, self.header.applied)
     }
 
     /// Returns the retained generations below the head: snapshots, including those being sealed, and fork
     /// points.
     #[must_use]
-    pub fn kept(&self, branch: BranchId) -> Generations {
+    pub fn retained(&self, branch: BranchId) -> Generations {
         let range = (branch, Generation(0))..=(branch, LAST);
         let snapshots = self.snapshots.range(range.clone()).map(|((_, g), _)| *g);
         let forks = self.index.forks.range(range).map(|((_, g), _)| *g);
@@ -50,17 +50,17 @@ impl MetaState {
             head: row.generation,
             unsealed: row.unsealed,
             sealing: row.sealing.map(sealing),
-            kept: self.kept(branch),
-            named: self.is_named(branch),
-            tied: row.tied,
+            retained: self.retained(branch),
+            has_volume: self.is_named(branch),
+            linked_to_parent: row.parent_linked,
         })
     }
 
-    pub(crate) fn current_views(&self, branch: BranchId) -> MetaAnswer {
+    pub(crate) fn current_views(&self, branch: BranchId) -> MetaResponse {
         let (Some(row), Some(views)) = (self.branches.get(&branch), self.views(branch)) else {
-            return MetaAnswer::Refused(MetaRefusal::NoSuchVolume);
+            return MetaResponse::Refused(MetaRefusal::NoSuchVolume);
         };
-        MetaAnswer::Views { epoch: row.epoch, views }
+        MetaResponse::Views { epoch: row.epoch, views }
     }
 
     /// Returns whether a volume, live or in the trash, points at the branch.
@@ -71,12 +71,12 @@ impl MetaState {
 
     /// Computes the current retention list of a branch for one drive.
     #[must_use]
-    pub fn keep_list(&self, branch: BranchId, drive: DriveId) -> Option<KeepList> {
+    pub fn retention_list(&self, branch: BranchId, drive: DriveId) -> Option<RetentionList> {
         let row = self.branches.get(&branch)?;
         // A stale replica makes its chunk unhealthy, so only unhealthy chunks need to be scanned.
         let behind = |(chunk, c): (ChunkIndex, proto::Configuration)| {
             let m = c.member(drive).filter(|m| !m.in_sync())?;
-            Some((chunk, m.place.incarnation))
+            Some((chunk, m.location.incarnation))
         };
         // A discarded replica may still be on the drive. It must not look complete to a reader with outdated
         // locations.
@@ -85,26 +85,32 @@ impl MetaState {
         // The same holds for replicas that were found after a restore and belong to no configuration.
         let left = self.found.get(&(branch, drive)).into_iter().flat_map(|f| &f.replicas);
         let discarded = discarded.chain(left.map(|r| (r.chunk, r.incarnation)));
-        Some(KeepList {
+        Some(RetentionList {
             branch,
             index: self.list_index(),
-            placed: Incarnation(self.head.last_incarnation),
-            open: row.unsealed,
+            last_incarnation: Incarnation(self.header.last_incarnation),
+            first_unsealed: row.unsealed,
             head: row.generation,
-            named: self.is_named(branch),
-            kept: self.kept(branch),
-            behind: self.chunks.get(&branch)?.iter_unwell().filter_map(behind).chain(discarded).collect(),
+            has_volume: self.is_named(branch),
+            retained: self.retained(branch),
+            incomplete: self
+                .chunks
+                .get(&branch)?
+                .iter_unhealthy()
+                .filter_map(behind)
+                .chain(discarded)
+                .collect(),
         })
     }
 
     /// Returns the unacknowledged lists in drive order, each with the index at which it last changed.
-    pub fn owed(&self) -> impl Iterator<Item = (DriveId, BranchId, ListIndex)> + '_ {
+    pub fn pending_retention_lists(&self) -> impl Iterator<Item = (DriveId, BranchId, CommitIndex)> + '_ {
         self.pending_lists.iter().map(|((d, b), index)| (*d, *b, *index))
     }
 
     /// Returns the drives that have not acknowledged the branch's newest list.
     #[must_use]
-    pub fn owed_of(&self, branch: BranchId) -> Vec<DriveId> {
+    pub fn drives_with_pending_list(&self, branch: BranchId) -> Vec<DriveId> {
         let drives = self.index.uses.iter().filter(|(_, u)| u.contains_key(&branch)).map(|(d, _)| *d);
         drives.filter(|d| self.pending_lists.contains_key(&(*d, branch))).collect()
     }
@@ -154,7 +160,7 @@ impl MetaState {
     }
 
     /// Handles a drive's acknowledgement of a list. Returns whether it cleared the pending entry.
-    pub(crate) fn apply_list_acked(&mut self, drive: DriveId, branch: BranchId, index: ListIndex) -> bool {
+    pub(crate) fn apply_list_acked(&mut self, drive: DriveId, branch: BranchId, index: CommitIndex) -> bool {
         let acked = self.acks_pending_list(drive, branch, index);
         if acked {
             self.pending_lists.remove(&(drive, branch));
@@ -164,7 +170,7 @@ impl MetaState {
     }
 
     /// Returns whether a list is pending and `index` is recent enough to acknowledge it.
-    pub(crate) fn acks_pending_list(&self, drive: DriveId, branch: BranchId, index: ListIndex) -> bool {
+    pub(crate) fn acks_pending_list(&self, drive: DriveId, branch: BranchId, index: CommitIndex) -> bool {
         self.pending_lists.get(&(drive, branch)).is_some_and(|owed| *owed <= index)
     }
 

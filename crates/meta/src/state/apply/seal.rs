@@ -8,16 +8,16 @@
 //! A session can therefore act on any seal notification, however late it arrives, and every command here is
 //! idempotent.
 
-use crate::api::admin::AdminAnswer;
+use crate::api::admin::AdminResponse;
 use crate::api::command::SnapshotItem;
-use crate::api::refusal::{AdminRefusal, Noun};
+use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::{check_labels, check_name};
 use crate::state::MetaState;
 use crate::state::changelog::Change;
 use crate::state::event::EventKind;
-use crate::state::model::{Made, Phase, Seal, Snapshot, SnapshotState};
+use crate::state::model::{Phase, PolicyOrigin, Seal, Snapshot, SnapshotState};
 use crate::state::rows::Key;
-use proto::control::{MetaAnswer, MetaRefusal};
+use proto::control::{MetaRefusal, MetaResponse};
 use proto::{BranchId, Epoch, Generation};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +29,7 @@ pub(crate) enum SnapshotOwner {
     Operator,
     /// A hidden snapshot for a clone. Its name is one that administrators cannot use.
     ForkPoint,
-    Policy(Made),
+    Policy(PolicyOrigin),
 }
 
 /// The maximum number of volumes in a snapshot group.
@@ -42,7 +42,7 @@ impl MetaState {
         items: &[SnapshotItem],
         labels: &BTreeMap<String, String>,
         protect_until_ms: u64,
-    ) -> Result<AdminAnswer, AdminRefusal> {
+    ) -> Result<AdminResponse, AdminRefusal> {
         check_labels(labels)?;
         for item in items {
             check_name(&item.name)?;
@@ -59,17 +59,17 @@ impl MetaState {
         labels: &BTreeMap<String, String>,
         protect_until_ms: u64,
         owner: SnapshotOwner,
-    ) -> Result<AdminAnswer, AdminRefusal> {
+    ) -> Result<AdminResponse, AdminRefusal> {
         let branches: BTreeSet<BranchId> = items.iter().map(|i| i.branch).collect();
         let hidden = owner == SnapshotOwner::ForkPoint;
         if items.is_empty() || items.len() > GROUP_MAX || branches.len() != items.len() {
-            return Err(AdminRefusal::BadGroup { most: GROUP_MAX as u64 });
+            return Err(AdminRefusal::BadGroup { max: GROUP_MAX as u64 });
         }
         // Validate every item first, so that a refusal changes nothing.
         for item in items {
             self.check_item(item)?;
         }
-        let group = (items.len() > 1).then_some(self.head.applied);
+        let group = (items.len() > 1).then_some(self.header.applied);
         let started = items.iter().map(|item| {
             let row = self.branches.get_mut(&item.branch).expect("checked above");
             let generation = row.generation;
@@ -105,7 +105,7 @@ impl MetaState {
             self.finish_seal(at, &branches);
         }
         let keys = started.into_iter().map(|(b, g, _)| (b, g)).collect();
-        Ok(AdminAnswer::SnapshotsMade { keys })
+        Ok(AdminResponse::SnapshotsStarted { keys })
     }
 
     /// Checks that the volume can start a seal for this snapshot now.
@@ -117,7 +117,7 @@ impl MetaState {
         }
         let full = format!("{}@{}", volume.name, item.name);
         if self.index.snapshots.contains_key(&(item.volume, item.name.clone())) {
-            return Err(AdminRefusal::Exists { noun: Noun::Snapshot, name: full });
+            return Err(AdminRefusal::Exists { noun: ObjectKind::Snapshot, name: full });
         }
         let row = &self.branches[&item.branch];
         if row.phase == Phase::Creating {
@@ -130,7 +130,7 @@ impl MetaState {
         self.check_not_frozen(item.branch)?;
         let many = self.snapshots_of(item.volume).count() >= SNAPSHOTS_MAX;
         if many || row.generation.0 == u32::MAX {
-            return Err(AdminRefusal::TooManySnapshots { name: name(), most: SNAPSHOTS_MAX as u64 });
+            return Err(AdminRefusal::TooManySnapshots { name: name(), max: SNAPSHOTS_MAX as u64 });
         }
         Ok(())
     }
@@ -143,9 +143,9 @@ impl MetaState {
         branch: BranchId,
         epoch: Epoch,
         generation: Generation,
-    ) -> MetaAnswer {
+    ) -> MetaResponse {
         let Some(row) = self.branches.get(&branch) else {
-            return MetaAnswer::Refused(MetaRefusal::NoSuchVolume);
+            return MetaResponse::Refused(MetaRefusal::NoSuchVolume);
         };
         let current = row.epoch == epoch && row.session.is_some();
         if current && row.sealing.is_some_and(|s| s.generation == generation) {
@@ -160,9 +160,9 @@ impl MetaState {
         branch: BranchId,
         epoch: Epoch,
         generation: Generation,
-    ) -> MetaAnswer {
+    ) -> MetaResponse {
         let row = self.branches.get_mut(&branch).filter(|b| b.epoch == epoch && b.session.is_some());
-        if let Some(row) = row.filter(|b| b.has_left(generation)) {
+        if let Some(row) = row.filter(|b| b.is_left_unsealed(generation)) {
             row.unsealed = Generation(generation.0 + 1);
             if row.unsealed == row.generation {
                 self.index.unclosed.remove(&branch);
@@ -264,7 +264,7 @@ impl MetaState {
             self.views_changed(branch);
         }
         if !names.is_empty() {
-            self.log_event(at, EventKind::SealCalledOff { names });
+            self.log_event(at, EventKind::SealAborted { names });
         }
         true
     }

@@ -7,7 +7,7 @@
 //!
 //! See `docs/internals/consistency.md#membership`.
 
-use crate::api::answer::Answer;
+use crate::api::answer::Response;
 use crate::api::command::{Op, Replacement};
 use crate::state::MetaState;
 use crate::state::apply::jobs::shrink::NO_NODE;
@@ -17,11 +17,11 @@ use crate::state::event::EventKind;
 use crate::state::model::{Class, Phase, Session};
 use crate::state::rows::Key;
 use proto::control::{
-    Attached, ChangeCause, ChunkChange, MetaAnswer, MetaRefusal, Rot, SessionKind, VolumeRef,
+    Attached, ChangeCause, ChunkChange, Corruption, MetaRefusal, MetaResponse, SessionKind, VolumeRef,
 };
 use proto::{
-    BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Epoch, MemberState, NodeId, Place,
-    ProcessNumber,
+    BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Epoch, MemberState, NodeId, ProcessNumber,
+    ReplicaLocation,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,37 +36,38 @@ struct AttachRequest<'a> {
     after: Option<Epoch>,
 }
 
-fn refused(r: MetaRefusal) -> MetaAnswer {
-    MetaAnswer::Refused(r)
+fn refused(r: MetaRefusal) -> MetaResponse {
+    MetaResponse::Refused(r)
 }
 
 impl MetaState {
-    pub(crate) fn dispatch_session(&mut self, at: u64, op: &Op) -> Answer {
-        Answer::Node(match op {
-            Op::Attach { volume, node, process, kind, force, holder_unheard, after } => self.apply_attach(
-                at,
-                &AttachRequest {
-                    volume,
-                    node: *node,
-                    process: *process,
-                    kind: *kind,
-                    force: *force,
-                    holder_unreachable: *holder_unheard,
-                    after: *after,
-                },
-            ),
+    pub(crate) fn dispatch_session(&mut self, at: u64, op: &Op) -> Response {
+        Response::Node(match op {
+            Op::Attach { volume, node, process, kind, force, holder_unreachable, after } => self
+                .apply_attach(
+                    at,
+                    &AttachRequest {
+                        volume,
+                        node: *node,
+                        process: *process,
+                        kind: *kind,
+                        force: *force,
+                        holder_unreachable: *holder_unreachable,
+                        after: *after,
+                    },
+                ),
             Op::Detach { branch, epoch, clean } => self.apply_detach(at, *branch, *epoch, *clean),
             Op::HandOver { branch, epoch, to } => self.apply_hand_over(at, *branch, *epoch, *to),
             Op::Release { branch, epoch } => {
-                return Answer::Planned(self.apply_release(at, *branch, *epoch));
+                return Response::Internal(self.apply_release(at, *branch, *epoch));
             }
             Op::Propose { branch, epoch, changes } => self.apply_propose(at, *branch, *epoch, changes),
             Op::Created { branch, epoch, placement, failed, replacements } => {
                 self.apply_created(at, *branch, *epoch, *placement, failed, replacements)
             }
-            Op::Lost { branch, epoch } => self.apply_unflushed_lost(*branch, *epoch),
-            Op::LossOver { branch, epoch } => {
-                return Answer::Planned(self.apply_loss_acceptance_expired(*branch, *epoch));
+            Op::UnflushedLost { branch, epoch } => self.apply_unflushed_lost(*branch, *epoch),
+            Op::LossAcceptanceExpired { branch, epoch } => {
+                return Response::Internal(self.apply_loss_acceptance_expired(*branch, *epoch));
             }
             _ => unreachable!("the caller matched the variant"),
         })
@@ -90,7 +91,7 @@ impl MetaState {
         }
     }
 
-    fn apply_attach(&mut self, at: u64, request: &AttachRequest<'_>) -> MetaAnswer {
+    fn apply_attach(&mut self, at: u64, request: &AttachRequest<'_>) -> MetaResponse {
         let Some(branch) = self.resolve(request.volume) else {
             return refused(self.unresolved(request.volume));
         };
@@ -115,7 +116,7 @@ impl MetaState {
         }
         match request.kind {
             SessionKind::Guest if row.phase == Phase::Creating => return refused(MetaRefusal::NotReady),
-            SessionKind::Maintenance if row.appointed != Some(request.node) => {
+            SessionKind::Maintenance if row.assigned != Some(request.node) => {
                 return refused(MetaRefusal::OldEpoch { epoch: current });
             }
             _ => {}
@@ -145,11 +146,11 @@ impl MetaState {
                 row.note_guest(NO_NODE, epoch);
             }
             row.note_guest(request.node, epoch);
-            if permitted || request.after.is_none_or(|known| known < row.handed_since) {
-                row.handed_since = epoch;
+            if permitted || request.after.is_none_or(|known| known < row.handover_chain_start) {
+                row.handover_chain_start = epoch;
             }
-            row.migrates = None;
-            row.promised = None;
+            row.migration = None;
+            row.reserved_for = None;
         }
         let session =
             Session { node: request.node, process: request.process, kind: request.kind, since_ms: at };
@@ -164,7 +165,7 @@ impl MetaState {
         if let Some(old) = displaced.filter(|s| s.node != request.node) {
             self.record_change(Change::Fenced(old.node, branch, epoch));
         }
-        MetaAnswer::Attached(Box::new(self.attached(branch, clean).expect("resolved above")))
+        MetaResponse::Attached(Box::new(self.attached(branch, clean).expect("resolved above")))
     }
 
     /// Advances the branch to `epoch` and records the session that holds it.
@@ -193,8 +194,12 @@ impl MetaState {
     /// node is marked down and no other node reaches it over the data network.
     fn blocking_holder(&self, at: u64, branch: BranchId, request: &AttachRequest<'_>) -> Option<MetaRefusal> {
         let row = &self.branches[&branch];
-        let held =
-            |node, live| MetaRefusal::Held { node, name: self.node_name(node), epoch: row.epoch, live };
+        let held = |node, live| MetaRefusal::AttachedElsewhere {
+            node,
+            name: self.node_name(node),
+            epoch: row.epoch,
+            live,
+        };
         if row.guest().is_none() {
             // During a live migration, the volume is reserved for the handover target.
             let target =
@@ -240,7 +245,7 @@ impl MetaState {
             write_through,
             copies,
             configurations: self.chunks.get(&branch)?.iter().map(|(_, c)| c).collect(),
-            placement: row.pending(),
+            placement: row.pending_placement(),
             clean,
             loss_accepted: row.loss_accepted,
             down: self.drives_down(),
@@ -253,13 +258,13 @@ impl MetaState {
         branch: BranchId,
         epoch: Epoch,
         clean: bool,
-    ) -> MetaAnswer {
+    ) -> MetaResponse {
         let Some(row) = self.branches.get_mut(&branch) else { return refused(MetaRefusal::NoSuchVolume) };
         if row.epoch != epoch && !self.bugs.detach_old_epoch {
             return refused(MetaRefusal::OldEpoch { epoch: row.epoch });
         }
         if row.session.is_none() {
-            return MetaAnswer::Ok;
+            return MetaResponse::Ok;
         }
         row.clean = clean;
         self.set_session(branch, None);
@@ -271,19 +276,19 @@ impl MetaState {
         }
         let name = self.branch_name(branch);
         self.log_event(at, EventKind::Detached { name, epoch, clean });
-        MetaAnswer::Ok
+        MetaResponse::Ok
     }
 
     /// Records that unflushed writes may be lost. Earlier guests get errors if they try to resume, because
     /// data that they believe written may be gone.
-    fn apply_unflushed_lost(&mut self, branch: BranchId, epoch: Epoch) -> MetaAnswer {
+    fn apply_unflushed_lost(&mut self, branch: BranchId, epoch: Epoch) -> MetaResponse {
         let Some(row) = self.branches.get(&branch) else { return refused(MetaRefusal::NoSuchVolume) };
         if row.epoch != epoch || row.session.is_none() {
             return refused(MetaRefusal::OldEpoch { epoch: row.epoch });
         }
         self.invalidate_earlier_guests(branch);
         self.set_loss_accepted(branch, false);
-        MetaAnswer::Ok
+        MetaResponse::Ok
     }
 
     /// Withdraws an accepted loss once the session is serving. The session may not have needed it, or may
@@ -313,11 +318,11 @@ impl MetaState {
         &self,
         branch: BranchId,
         chunks: impl IntoIterator<Item = ChunkIndex>,
-    ) -> MetaAnswer {
+    ) -> MetaResponse {
         let Some(row) = self.branches.get(&branch) else { return refused(MetaRefusal::NoSuchVolume) };
         let chunks = chunks.into_iter().filter_map(|c| Some((c, self.configuration(branch, c)?))).collect();
         let (epoch, loss_accepted) = (row.epoch, row.loss_accepted);
-        MetaAnswer::Configurations { epoch, chunks, down: self.drives_down(), loss_accepted }
+        MetaResponse::Configurations { epoch, chunks, down: self.drives_down(), loss_accepted }
     }
 
     /// Applies each acceptable change independently, provided that the session is current.
@@ -327,7 +332,7 @@ impl MetaState {
         branch: BranchId,
         epoch: Epoch,
         changes: &[ChunkChange],
-    ) -> MetaAnswer {
+    ) -> MetaResponse {
         let Some(row) = self.branches.get(&branch) else { return refused(MetaRefusal::NoSuchVolume) };
         let copies = row.class.copies;
         let current = row.epoch == epoch && row.session.is_some();
@@ -378,12 +383,12 @@ impl MetaState {
         placement: u32,
         failed: &[DriveId],
         replacements: &[Replacement],
-    ) -> MetaAnswer {
+    ) -> MetaResponse {
         let Some(row) = self.branches.get(&branch) else { return refused(MetaRefusal::NoSuchVolume) };
         if row.epoch != epoch || row.session.is_none() {
             return refused(MetaRefusal::OldEpoch { epoch: row.epoch });
         }
-        if row.pending() != Some(placement) {
+        if row.pending_placement() != Some(placement) {
             return self.created_response(branch);
         }
         let (first, class) = (row.placement_first, row.class);
@@ -391,7 +396,7 @@ impl MetaState {
         let mut relocated = 0;
         let chunks = &self.chunks[&branch];
         let uncreated: Vec<(ChunkIndex, Configuration)> = chunks
-            .iter_unwell()
+            .iter_unhealthy()
             .filter(|(i, config)| i.0 >= first && config.number == ConfigNumber(0))
             .collect();
         let replacements: BTreeMap<ChunkIndex, &Replacement> =
@@ -420,7 +425,10 @@ impl MetaState {
         self.set_chunks(at, branch, &new);
         let name = self.branch_name(branch);
         if relocated > 0 {
-            self.log_event(at, EventKind::PlacedAround { name, failed: failed.to_vec(), chunks: relocated });
+            self.log_event(
+                at,
+                EventKind::PlacementRetried { name, failed: failed.to_vec(), chunks: relocated },
+            );
         } else if remaining == 0 {
             self.log_event(at, EventKind::VolumeReady { name });
         }
@@ -442,22 +450,22 @@ impl MetaState {
         failed: &[DriveId],
         replacement: Option<&Replacement>,
     ) -> Configuration {
-        let is_failed = |p: &Place| failed.contains(&p.drive);
-        let lost = config.members.iter().filter(|m| is_failed(&m.place)).count();
+        let is_failed = |p: &ReplicaLocation| failed.contains(&p.drive);
+        let lost = config.members.iter().filter(|m| is_failed(&m.location)).count();
         if lost == 0 {
             return Configuration { number: ConfigNumber(1), members: config.members.clone() };
         }
         if let Some(drives) = replacement.map(|r| &r.drives)
             && self.is_valid_group(drives, class.copies, failed)
         {
-            let kept = |d: &DriveId| config.member(*d).map(|m| m.place);
-            let places: Vec<Place> =
+            let kept = |d: &DriveId| config.member(*d).map(|m| m.location);
+            let places: Vec<ReplicaLocation> =
                 drives.iter().map(|d| kept(d).unwrap_or_else(|| self.new_location(*d))).collect();
             return uncreated(places);
         }
         if config.members.len() - lost >= usize::from(class.min_in_sync) {
             let mut created = Configuration { number: ConfigNumber(1), members: config.members.clone() };
-            for m in created.members.iter_mut().filter(|m| is_failed(&m.place)) {
+            for m in created.members.iter_mut().filter(|m| is_failed(&m.location)) {
                 m.state = MemberState::Stale;
             }
             return created;
@@ -470,30 +478,41 @@ impl MetaState {
             drives.iter().filter_map(|d| self.drives.get(d)).map(|d| d.node).collect();
         drives.len() == usize::from(copies)
             && nodes.len() == drives.len()
-            && drives.iter().all(|d| !failed.contains(d) && self.drives.get(d).is_some_and(|r| !r.stranger))
+            && drives
+                .iter()
+                .all(|d| !failed.contains(d) && self.drives.get(d).is_some_and(|r| !r.rolled_back))
     }
 
     /// Returns the configurations of the latest placement, and its number if it is still pending.
-    fn created_response(&self, branch: BranchId) -> MetaAnswer {
+    fn created_response(&self, branch: BranchId) -> MetaResponse {
         let row = &self.branches[&branch];
         let chunks = &self.chunks[&branch];
         let first = row.placement_first;
         let configurations = chunks.iter().filter(|(c, _)| c.0 >= first).collect();
-        MetaAnswer::Created { configurations, placement: row.pending() }
+        MetaResponse::Created { configurations, placement: row.pending_placement() }
     }
 
     /// Records a session's report of bad blocks in the event log.
-    pub(crate) fn apply_corruption_report(&mut self, at: u64, branch: BranchId, report: Rot) -> MetaAnswer {
+    pub(crate) fn apply_corruption_report(
+        &mut self,
+        at: u64,
+        branch: BranchId,
+        report: Corruption,
+    ) -> MetaResponse {
         // Reports about a branch that has been deleted since are dropped.
         if self.branches.contains_key(&branch) {
             let name = self.branch_name(branch);
             let event = match report {
-                Rot::Drive { drive, found, mended } => EventKind::BadBlocks { name, drive, found, mended },
-                Rot::Everywhere { blocks, first } => EventKind::BlocksLost { name, blocks, first },
+                Corruption::Drive { drive, found, repaired } => {
+                    EventKind::BadBlocks { name, drive, found, repaired }
+                }
+                Corruption::Unrecoverable { blocks, first_offset: first } => {
+                    EventKind::BlocksLost { name, blocks, first }
+                }
             };
             self.log_event(at, event);
         }
-        MetaAnswer::Ok
+        MetaResponse::Ok
     }
 
     /// Returns the branches that have a session on the node.
@@ -503,7 +522,7 @@ impl MetaState {
     }
     /// Returns the branches for which the node is assigned to run a maintenance session.
     #[must_use]
-    pub fn appointed_on(&self, node: NodeId) -> Vec<BranchId> {
+    pub fn assigned_to(&self, node: NodeId) -> Vec<BranchId> {
         self.index.assigned.get(&node).map(|s| s.iter().copied().collect()).unwrap_or_default()
     }
 }
@@ -518,10 +537,10 @@ impl MetaState {
 ///
 /// The change must not add a member, and must leave at least one member in-sync.
 pub(crate) fn is_allowed_transition(old: &Configuration, change: &ChunkChange, copies: u8) -> bool {
-    let distinct: BTreeSet<DriveId> = change.members.iter().map(|m| m.place.drive).collect();
-    let known = |p: &Place| old.members.iter().any(|m| m.place == *p);
+    let distinct: BTreeSet<DriveId> = change.members.iter().map(|m| m.location.drive).collect();
+    let known = |p: &ReplicaLocation| old.members.iter().any(|m| m.location == *p);
     if distinct.len() != change.members.len()
-        || !change.members.iter().all(|m| known(&m.place))
+        || !change.members.iter().all(|m| known(&m.location))
         || !change.members.iter().any(|m| m.in_sync())
     {
         return false;
@@ -529,7 +548,7 @@ pub(crate) fn is_allowed_transition(old: &Configuration, change: &ChunkChange, c
     let staying = change.members.iter().filter(|m| m.state == MemberState::InSync).count();
     let promotion = matches!(change.cause, ChangeCause::Promoted(_));
     old.members.iter().all(|from| {
-        let to = change.members.iter().find(|m| m.place == from.place).map(|m| m.state);
+        let to = change.members.iter().find(|m| m.location == from.location).map(|m| m.state);
         match (from.state, to) {
             (MemberState::InSync, Some(MemberState::InSync | MemberState::Stale))
             | (MemberState::Stale, Some(MemberState::Stale))
@@ -549,13 +568,13 @@ struct Cause(ChangeCause);
 impl Cause {
     fn rank(self) -> (u8, u64) {
         match self.0 {
-            ChangeCause::Silent => (0, 0),
-            ChangeCause::NoAnswer => (1, 0),
+            ChangeCause::Disconnected => (0, 0),
+            ChangeCause::Timeout => (1, 0),
             ChangeCause::Reported => (2, 0),
             ChangeCause::InDoubt => (3, 0),
             ChangeCause::TooSlow => (4, 0),
             ChangeCause::Promoted(n) => (5, n),
-            ChangeCause::Left => (6, 0),
+            ChangeCause::Removed => (6, 0),
             ChangeCause::Withdrawn => (7, 0),
         }
     }
@@ -580,11 +599,11 @@ struct Tally {
 impl Tally {
     fn note(&mut self, old: &Configuration, change: &ChunkChange) {
         for m in &change.members {
-            let was = old.members.iter().any(|o| o.place == m.place && o.in_sync());
+            let was = old.members.iter().any(|o| o.location == m.location && o.in_sync());
             if was && !m.in_sync() {
-                *self.stale.entry((m.place.drive, Cause(change.cause))).or_default() += 1;
+                *self.stale.entry((m.location.drive, Cause(change.cause))).or_default() += 1;
             } else if !was && m.in_sync() {
-                *self.in_sync.entry(m.place.drive).or_default() += 1;
+                *self.in_sync.entry(m.location.drive).or_default() += 1;
             }
         }
     }

@@ -4,16 +4,16 @@
 //! Deleting a snapshot removes its row and queues new retention lists (`retention.rs`). The drives free the
 //! space later; the command never waits for them.
 
-use crate::api::admin::AdminAnswer;
+use crate::api::admin::AdminResponse;
 use crate::api::command::Op;
-use crate::api::refusal::{AdminRefusal, Noun};
+use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::{check_labels, check_name};
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::event::EventKind;
 use crate::state::model::{Snapshot, SnapshotState};
 use crate::state::rows::Key;
-use proto::control::{MetaAnswer, MetaRefusal, SnapshotFound};
+use proto::control::{MetaRefusal, MetaResponse, SnapshotInfo};
 use proto::{BranchId, Generation, Geometry, Level, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,7 +46,7 @@ impl MetaState {
 
     /// Returns the snapshot if it is visible, sealed, and still has the expected name.
     pub(crate) fn sealed_snapshot(&self, key: SnapshotKey, name: &str) -> Result<&Snapshot, AdminRefusal> {
-        let not_found = || AdminRefusal::NotFound { noun: Noun::Snapshot, name: name.to_owned() };
+        let not_found = || AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name: name.to_owned() };
         let live = |s: &&Snapshot| !s.hidden && self.volumes.contains_key(&s.volume);
         let row = self.snapshots.get(&key).filter(live).ok_or_else(not_found)?;
         let full_name = self.snapshot_name(key.0, key.1);
@@ -75,7 +75,7 @@ impl MetaState {
         self.views_changed(key.0);
         self.log_event(at, EventKind::SnapshotDeleted { name: full_name });
         self.erase_if_unreferenced(key.0);
-        Ok(AdminAnswer::Done)
+        Ok(AdminResponse::Done)
     }
 
     fn apply_snapshot_rename(&mut self, at: u64, key: SnapshotKey, from: &str, to: &str) -> Decision {
@@ -84,7 +84,7 @@ impl MetaState {
         let old = self.snapshot_name(key.0, key.1);
         if self.index.snapshots.contains_key(&(volume, to.to_owned())) {
             let name = format!("{}@{to}", self.volumes[&volume].name);
-            return Err(AdminRefusal::Exists { noun: Noun::Snapshot, name });
+            return Err(AdminRefusal::Exists { noun: ObjectKind::Snapshot, name });
         }
         self.index.snapshots.remove(&(volume, from.to_owned()));
         self.index.snapshots.insert((volume, to.to_owned()), key);
@@ -92,7 +92,7 @@ impl MetaState {
         self.mark_dirty(Key::Snapshot(key.0, key.1));
         let new = self.snapshot_name(key.0, key.1);
         self.log_event(at, EventKind::SnapshotRenamed { from: old, to: new });
-        Ok(AdminAnswer::Done)
+        Ok(AdminResponse::Done)
     }
 
     /// Sets the protection. Shortening a protection that is in force requires `force`.
@@ -108,13 +108,13 @@ impl MetaState {
         let full_name = self.snapshot_name(key.0, key.1);
         let shorter = old > at && until_ms < old;
         if shorter && force.is_none() {
-            return Err(AdminRefusal::ProtectedLonger { name: full_name, until_ms: old });
+            return Err(AdminRefusal::ProtectionShortened { name: full_name, until_ms: old });
         }
         self.snapshots.get_mut(&key).expect("looked up above").protect_until_ms = until_ms;
         self.mark_dirty(Key::Snapshot(key.0, key.1));
         let forced = force.filter(|_| shorter).cloned();
         self.log_event(at, EventKind::SnapshotProtected { name: full_name, until_ms, forced });
-        Ok(AdminAnswer::Done)
+        Ok(AdminResponse::Done)
     }
 
     fn apply_snapshot_label(
@@ -130,7 +130,7 @@ impl MetaState {
         check_labels(&labels)?;
         self.snapshots.get_mut(&key).expect("looked up above").labels = labels;
         self.mark_dirty(Key::Snapshot(key.0, key.1));
-        Ok(AdminAnswer::Done)
+        Ok(AdminResponse::Done)
     }
 
     // Deleting a volume with snapshots.
@@ -166,7 +166,7 @@ impl MetaState {
 
     /// Removes all snapshots of a branch that is being erased, and any seal in progress.
     pub(crate) fn forget_snapshots(&mut self, branch: BranchId) {
-        for generation in self.kept(branch).iter() {
+        for generation in self.retained(branch).iter() {
             self.remove_snapshot(branch, generation);
         }
         self.branches.get_mut(&branch).expect("the caller looked it up").sealing = None;
@@ -236,20 +236,20 @@ impl MetaState {
     }
 
     /// Returns the geometry and the chain of levels that a node needs to read a snapshot.
-    pub(crate) fn find_snapshot(&self, volume: &str, snapshot: &str) -> MetaAnswer {
+    pub(crate) fn find_snapshot(&self, volume: &str, snapshot: &str) -> MetaResponse {
         let Some((id, _)) = self.volume_named(volume) else {
-            return MetaAnswer::Refused(MetaRefusal::NoSuchVolume);
+            return MetaResponse::Refused(MetaRefusal::NoSuchVolume);
         };
         if self.is_frozen(self.volumes[&id].branch) {
-            return MetaAnswer::Refused(MetaRefusal::Frozen);
+            return MetaResponse::Refused(MetaRefusal::Frozen);
         }
         let readable = |s: &Snapshot| s.state == SnapshotState::Sealed && !s.hidden;
         let found = self.snapshot_named(id, snapshot).filter(|(_, s)| readable(s));
         let Some(((branch, generation), s)) = found else {
-            return MetaAnswer::Refused(MetaRefusal::NoSuchSnapshot);
+            return MetaResponse::Refused(MetaRefusal::NoSuchSnapshot);
         };
         let chunk_shift = self.branches[&branch].geometry.chunk_shift;
-        MetaAnswer::Snapshot(Box::new(SnapshotFound {
+        MetaResponse::Snapshot(Box::new(SnapshotInfo {
             volume: id,
             geometry: Geometry { size: s.size, chunk_shift },
             levels: [Level { branch, generation, size: s.size }]

@@ -7,9 +7,9 @@
 //! The leader purges the volume when its retention expires (`leader/trash.rs`), and an administrator can do
 //! so earlier. A volume with clones is never purged. Neither deleting nor purging waits for any node.
 
-use crate::api::admin::AdminAnswer;
+use crate::api::admin::AdminResponse;
 use crate::api::command::Op;
-use crate::api::refusal::{AdminRefusal, Noun};
+use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::check_name;
 use crate::api::view::TrashView;
 use crate::state::MetaState;
@@ -24,8 +24,8 @@ use std::collections::{BTreeMap, BTreeSet};
 impl MetaState {
     pub(crate) fn dispatch_trash(&mut self, at: u64, op: &Op) -> Decision {
         match op {
-            Op::VolumeTrash { volume, force, with_snapshots, despite_clones } => {
-                self.apply_volume_trash(at, *volume, force.as_ref(), *with_snapshots, *despite_clones)
+            Op::VolumeTrash { volume, force, with_snapshots, allow_clones } => {
+                self.apply_volume_trash(at, *volume, force.as_ref(), *with_snapshots, *allow_clones)
             }
             Op::VolumeRestore { volume, name } => self.apply_volume_restore(at, *volume, name),
             Op::VolumePurge { volume, early } => self.apply_volume_purge(at, *volume, *early),
@@ -42,7 +42,7 @@ impl MetaState {
         allow_clones: bool,
     ) -> Decision {
         let branch = self.check_delete(at, id, force, with_snapshots, allow_clones)?;
-        self.end_job(at, branch, JobState::Void);
+        self.end_job(at, branch, JobState::Aborted);
         if self.branches[&branch].guest().is_some() {
             self.end_session(branch);
         }
@@ -55,7 +55,7 @@ impl MetaState {
         self.trash.insert(id, Trashed { volume, trashed_ms: at, until_ms });
         self.record_change(Change::Branch(branch));
         self.log_event(at, kind);
-        Ok(AdminAnswer::Trashed { until_ms })
+        Ok(AdminResponse::Trashed { until_ms })
     }
 
     /// Restores a volume under `name`, which must be unused.
@@ -63,7 +63,7 @@ impl MetaState {
         check_name(name)?;
         let row = self.trash.get(&id).ok_or_else(|| not_trashed(id.to_string()))?;
         if self.index.volume_names.contains_key(name) {
-            return Err(AdminRefusal::RestoreTaken { name: name.to_owned(), volume: id });
+            return Err(AdminRefusal::RestoreNameTaken { name: name.to_owned(), volume: id });
         }
         let (was, branch) = (row.volume.name.clone(), row.volume.branch);
         let mut volume = self.trash.remove(&id).expect("looked up above").volume;
@@ -74,7 +74,7 @@ impl MetaState {
         self.mark_dirty(Key::Volume(id));
         self.record_change(Change::Branch(branch));
         self.log_event(at, EventKind::VolumeRestored { name: name.to_owned(), was });
-        Ok(AdminAnswer::VolumeCreated { volume: id })
+        Ok(AdminResponse::VolumeCreated { volume: id })
     }
 
     /// Erases a volume from the trash. `early` means that an administrator asked for it, regardless of its
@@ -95,7 +95,7 @@ impl MetaState {
         self.mark_dirty(Key::Trash(id));
         self.erase_volume(at, id, branch);
         self.log_event(at, EventKind::VolumeDeleted { name, forced: None });
-        Ok(AdminAnswer::Done)
+        Ok(AdminResponse::Done)
     }
 
     /// Erases the snapshots, policy bindings and unreferenced branches of a volume whose row has been
@@ -186,5 +186,5 @@ impl MetaState {
 }
 
 fn not_trashed(name: String) -> AdminRefusal {
-    AdminRefusal::NotFound { noun: Noun::Trashed, name }
+    AdminRefusal::NotFound { noun: ObjectKind::Trashed, name }
 }

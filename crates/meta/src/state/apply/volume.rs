@@ -3,9 +3,9 @@
 //! This module also has the helpers that all handlers use to modify a branch (`set_chunks`, `set_session`,
 //! `set_assigned`). They keep the branch's row, its chunk pages, the index and the change log consistent.
 
-use crate::api::admin::AdminAnswer;
+use crate::api::admin::AdminResponse;
 use crate::api::command::{Op, Plan};
-use crate::api::refusal::{AdminRefusal, Noun};
+use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::{check_chunk_shift, check_copies, check_name, check_size};
 use crate::state::MetaState;
 use crate::state::apply::Decision;
@@ -20,7 +20,7 @@ use proto::control::{ChangeCause, SessionKind};
 use proto::limits::MEMBERS_MAX;
 use proto::{
     BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Epoch, Generation, Geometry, Incarnation,
-    Level, Member, MemberState, NodeId, Place, ProcessNumber, VolumeId,
+    Level, Member, MemberState, NodeId, ProcessNumber, ReplicaLocation, VolumeId,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -61,7 +61,7 @@ impl MetaState {
             self.set_loss_accepted(*branch, true);
         }
         self.log_event(at, EventKind::LossAccepted { name, reason: reason.to_owned() });
-        Ok(AdminAnswer::Done)
+        Ok(AdminResponse::Done)
     }
 
     pub(crate) fn set_loss_accepted(&mut self, branch: BranchId, accepted: bool) {
@@ -80,7 +80,7 @@ impl MetaState {
         class: Class,
         plan: &Plan,
     ) -> Decision {
-        if self.head.cluster.is_none() {
+        if self.header.cluster.is_none() {
             return Err(AdminRefusal::NoCluster);
         }
         check_name(name)?;
@@ -88,13 +88,13 @@ impl MetaState {
         check_chunk_shift(geometry.chunk_shift)?;
         check_copies(class.copies, class.min_in_sync)?;
         if self.index.volume_names.contains_key(name) {
-            return Err(AdminRefusal::Exists { noun: Noun::Volume, name: name.to_owned() });
+            return Err(AdminRefusal::Exists { noun: ObjectKind::Volume, name: name.to_owned() });
         }
         self.check_plan(plan, geometry.chunks(), class.copies)?;
         let (volume, branch) = self.add_volume(at, name, geometry, class, None, plan);
         self.log_event(at, EventKind::VolumeCreated { name: name.to_owned(), size: geometry.size });
         self.assign_creator(at, branch, plan);
-        Ok(AdminAnswer::VolumeCreated { volume })
+        Ok(AdminResponse::VolumeCreated { volume })
     }
 
     pub(crate) fn add_volume(
@@ -106,8 +106,8 @@ impl MetaState {
         parent: Option<Level>,
         plan: &Plan,
     ) -> (VolumeId, BranchId) {
-        self.head.last_volume += 1;
-        let volume = VolumeId(self.head.last_volume);
+        self.header.last_volume += 1;
+        let volume = VolumeId(self.header.last_volume);
         let branch = self.add_branch(at, volume, geometry, class, parent, plan);
         self.volumes.insert(volume, Volume { name: name.to_owned(), branch, created_ms: at });
         self.index.volume_names.insert(name.to_owned(), volume);
@@ -125,8 +125,8 @@ impl MetaState {
         parent: Option<Level>,
         plan: &Plan,
     ) -> BranchId {
-        self.head.last_branch += 1;
-        let branch = BranchId(self.head.last_branch);
+        self.header.last_branch += 1;
+        let branch = BranchId(self.header.last_branch);
         let row = Branch {
             volume,
             geometry,
@@ -134,7 +134,7 @@ impl MetaState {
             unsealed: Generation::FIRST,
             sealing: None,
             parent,
-            tied: parent.is_some(),
+            parent_linked: parent.is_some(),
             class,
             phase: Phase::Creating,
             placement: 1,
@@ -142,13 +142,13 @@ impl MetaState {
             epoch: self.first_epoch(),
             session: None,
             guests: [None; 2],
-            handed_since: Epoch::default(),
+            handover_chain_start: Epoch::default(),
             clean: true,
             loss_accepted: false,
-            appointed: None,
-            unwell_since: None,
-            migrates: None,
-            promised: None,
+            assigned: None,
+            unhealthy_since: None,
+            migration: None,
+            reserved_for: None,
         };
         self.branches.insert(branch, row);
         self.chunks.insert(branch, Chunks::new(class.copies));
@@ -189,7 +189,7 @@ impl MetaState {
         let valid = |group: &Vec<DriveId>| {
             let nodes: BTreeSet<NodeId> =
                 group.iter().filter_map(|d| self.drives.get(d)).map(|d| d.node).collect();
-            let usable = |d: &DriveId| self.drives.get(d).is_some_and(|r| !r.retired && !r.stranger);
+            let usable = |d: &DriveId| self.drives.get(d).is_some_and(|r| !r.retired && !r.rolled_back);
             group.len() == usize::from(copies) && nodes.len() == group.len() && group.iter().all(usable)
         };
         let complete = plan.chunks.len() == chunks as usize
@@ -226,10 +226,10 @@ impl MetaState {
         let name = self.volumes.remove(&id).expect("checked above").name;
         self.index.volume_names.remove(&name);
         self.mark_dirty(Key::Volume(id));
-        self.end_job(at, branch, JobState::Void);
+        self.end_job(at, branch, JobState::Aborted);
         self.erase_volume(at, id, branch);
         self.log_event(at, EventKind::VolumeDeleted { name, forced: force.cloned() });
-        Ok(AdminAnswer::Done)
+        Ok(AdminResponse::Done)
     }
 
     /// Checks that the volume can be deleted now, and returns its branch.
@@ -260,14 +260,14 @@ impl MetaState {
             return Err(AdminRefusal::Changed { name: volume.name.clone() });
         }
         if self.index.volume_names.contains_key(to) {
-            return Err(AdminRefusal::Exists { noun: Noun::Volume, name: to.to_owned() });
+            return Err(AdminRefusal::Exists { noun: ObjectKind::Volume, name: to.to_owned() });
         }
         self.index.volume_names.remove(from);
         self.index.volume_names.insert(to.to_owned(), id);
         to.clone_into(&mut self.volumes.get_mut(&id).expect("looked up above").name);
         self.mark_dirty(Key::Volume(id));
         self.log_event(at, EventKind::VolumeRenamed { from: from.to_owned(), to: to.to_owned() });
-        Ok(AdminAnswer::Done)
+        Ok(AdminResponse::Done)
     }
 
     /// Grows a volume. The current session creates the records of the new chunks. If there is none, the
@@ -289,7 +289,7 @@ impl MetaState {
         self.check_not_shrinking(branch)?;
         self.check_not_frozen(branch)?;
         if to == from {
-            return Ok(AdminAnswer::Done);
+            return Ok(AdminResponse::Done);
         }
         // Chunks that remain from before a shrink are reused.
         let old_chunks = self.chunks[&branch].count();
@@ -307,7 +307,7 @@ impl MetaState {
         self.mark_dirty(Key::Branch(branch));
         self.record_change(Change::Resized(branch));
         self.log_event(at, EventKind::VolumeResized { name, from, to });
-        Ok(AdminAnswer::Done)
+        Ok(AdminResponse::Done)
     }
 
     fn apply_volume_class(&mut self, at: u64, id: VolumeId, class: Class) -> Decision {
@@ -317,7 +317,7 @@ impl MetaState {
         self.check_not_frozen(branch)?;
         let row = self.branches.get_mut(&branch).expect("a volume has a branch");
         if row.class == class {
-            return Ok(AdminAnswer::Done);
+            return Ok(AdminResponse::Done);
         }
         if row.phase != Phase::Ready {
             return Err(AdminRefusal::NotReady { name });
@@ -331,8 +331,8 @@ impl MetaState {
         self.chunks.get_mut(&branch).expect("every branch has chunks").set_copies(class.copies);
         self.update_branch_health(at, branch);
         self.mark_dirty(Key::Branch(branch));
-        self.log_event(at, EventKind::VolumeClass { name });
-        Ok(AdminAnswer::Done)
+        self.log_event(at, EventKind::VolumeClassChanged { name });
+        Ok(AdminResponse::Done)
     }
 
     // Helpers.
@@ -343,10 +343,10 @@ impl MetaState {
     }
 
     /// Allocates a replica location on the drive, with a new, unique incarnation.
-    pub(crate) fn new_location(&mut self, drive: DriveId) -> Place {
-        self.head.last_incarnation += 1;
+    pub(crate) fn new_location(&mut self, drive: DriveId) -> ReplicaLocation {
+        self.header.last_incarnation += 1;
         let node = self.drives[&drive].node;
-        Place { node, drive, incarnation: Incarnation(self.head.last_incarnation) }
+        ReplicaLocation { node, drive, incarnation: Incarnation(self.header.last_incarnation) }
     }
 
     /// Replaces the configurations of existing chunks. Also updates the replica counts, queues removed
@@ -369,7 +369,7 @@ impl MetaState {
             let (_, old) = &page[(chunk.0 % PAGE_CHUNKS) as usize];
             assert!(new.number >= old.number, "configuration numbers never decrease");
             let drives = |c: &Configuration| {
-                c.members.iter().map(|m| m.place.drive).collect::<ArrayVec<DriveId, MEMBERS_MAX>>()
+                c.members.iter().map(|m| m.location.drive).collect::<ArrayVec<DriveId, MEMBERS_MAX>>()
             };
             if drives(old) != drives(new) {
                 self.index.remove_replicas(branch, old);
@@ -377,9 +377,9 @@ impl MetaState {
             }
             moved.extend(drives_with_changed_membership(old, new));
             for m in &old.members {
-                if !new.members.iter().any(|n| n.place == m.place) {
-                    self.discard(branch, *chunk, m.place);
-                    self.record_change(Change::Garbage(m.place.drive));
+                if !new.members.iter().any(|n| n.location == m.location) {
+                    self.discard(branch, *chunk, m.location);
+                    self.record_change(Change::Garbage(m.location.drive));
                 }
             }
         }
@@ -393,15 +393,15 @@ impl MetaState {
 
     /// Records whether the branch has unhealthy chunks, and since when.
     pub(crate) fn update_branch_health(&mut self, at: u64, branch: BranchId) {
-        let unhealthy = self.chunks[&branch].unwell() > 0;
+        let unhealthy = self.chunks[&branch].unhealthy() > 0;
         let row = self.branches.get_mut(&branch).expect("every set of chunks has a branch");
         if unhealthy {
             self.index.unhealthy.insert(branch);
         } else {
             self.index.unhealthy.remove(&branch);
         }
-        if row.unwell_since.is_some() != unhealthy {
-            row.unwell_since = unhealthy.then_some(at);
+        if row.unhealthy_since.is_some() != unhealthy {
+            row.unhealthy_since = unhealthy.then_some(at);
             self.mark_dirty(Key::Branch(branch));
         }
         self.record_change(Change::Branch(branch));
@@ -422,7 +422,7 @@ impl MetaState {
 
     pub(crate) fn set_assigned(&mut self, branch: BranchId, node: Option<NodeId>) {
         let row = self.branches.get_mut(&branch).expect("the caller looked it up");
-        let old = std::mem::replace(&mut row.appointed, node);
+        let old = std::mem::replace(&mut row.assigned, node);
         if old == node {
             return;
         }
@@ -475,8 +475,9 @@ impl MetaState {
 }
 
 /// Returns the configuration of a chunk that is placed but whose records do not exist yet.
-pub(crate) fn uncreated(places: impl IntoIterator<Item = Place>) -> Configuration {
-    let members = places.into_iter().map(|place| Member { place, state: MemberState::InSync }).collect();
+pub(crate) fn uncreated(places: impl IntoIterator<Item = ReplicaLocation>) -> Configuration {
+    let members =
+        places.into_iter().map(|location| Member { location, state: MemberState::InSync }).collect();
     Configuration { number: ConfigNumber(0), members }
 }
 
@@ -486,11 +487,13 @@ fn drives_with_changed_membership(
     new: &Configuration,
 ) -> ArrayVec<DriveId, { 2 * MEMBERS_MAX }> {
     let created = (old.number == ConfigNumber(0)) != (new.number == ConfigNumber(0));
-    let state = |c: &Configuration, p: &Place| c.members.iter().find(|m| m.place == *p).map(Member::in_sync);
-    let places = old.members.iter().chain(&new.members).map(|m| m.place);
+    let state = |c: &Configuration, p: &ReplicaLocation| {
+        c.members.iter().find(|m| m.location == *p).map(Member::in_sync)
+    };
+    let places = old.members.iter().chain(&new.members).map(|m| m.location);
     places.filter(|p| created || state(old, p) != state(new, p)).map(|p| p.drive).collect()
 }
 
 fn no_volume(id: VolumeId) -> AdminRefusal {
-    AdminRefusal::NotFound { noun: Noun::Volume, name: id.to_string() }
+    AdminRefusal::NotFound { noun: ObjectKind::Volume, name: id.to_string() }
 }

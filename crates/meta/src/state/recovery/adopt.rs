@@ -4,8 +4,8 @@
 //! that the rollbacks replaced are adopted with it, because they hold the volume's snapshots.
 
 use super::reconstruct::{Blocker, Reconstructed};
-use crate::api::admin::AdminAnswer;
-use crate::api::refusal::{AdminRefusal, Noun};
+use crate::api::admin::AdminResponse;
+use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::check_name;
 use crate::state::MetaState;
 use crate::state::apply::Decision;
@@ -15,7 +15,7 @@ use crate::state::event::EventKind;
 use crate::state::model::{Branch, Class, Phase, Volume};
 use crate::state::rows::Key;
 use proto::limits::COPIES_MAX;
-use proto::{BranchId, Epoch, Generation, Level, Place, VolumeId};
+use proto::{BranchId, Epoch, Generation, Level, ReplicaLocation, VolumeId};
 
 /// The branches that must be adopted together: the requested one, and the ancestors that rollbacks replaced.
 struct Adoption {
@@ -35,18 +35,19 @@ impl MetaState {
         let replaced = adoption.replaced.as_ref().map(|(b, _)| self.branches[b].volume);
         let volume = replaced.filter(|v| self.volumes.get(v).is_some_and(|v| v.name == name));
         if volume.is_none() && self.index.volume_names.contains_key(&name) {
-            return Err(AdminRefusal::Exists { noun: Noun::Volume, name });
+            return Err(AdminRefusal::Exists { noun: ObjectKind::Volume, name });
         }
         if volume.is_none() && adoption.replaced.is_some() {
             // Under another name, the known volume would keep pointing at the parent, which would stay
             // frozen.
-            let waits = "this branch is the result of a rollback and must be adopted under its volume's name"
-                .to_owned();
-            return Err(AdminRefusal::Frozen { name, waits });
+            let reason =
+                "this branch is the result of a rollback and must be adopted under its volume's name"
+                    .to_owned();
+            return Err(AdminRefusal::Frozen { name, reason });
         }
         let volume = volume.unwrap_or_else(|| {
-            self.head.last_volume += 1;
-            VolumeId(self.head.last_volume)
+            self.header.last_volume += 1;
+            VolumeId(self.header.last_volume)
         });
         self.volumes.insert(volume, Volume { name: name.clone(), branch, created_ms: at });
         self.index.volume_names.insert(name.clone(), volume);
@@ -58,7 +59,7 @@ impl MetaState {
             self.insert_found(at, b, volume, reconstructed);
         }
         self.log_event(at, EventKind::Adopted { name, branch });
-        Ok(AdminAnswer::VolumeCreated { volume })
+        Ok(AdminResponse::VolumeCreated { volume })
     }
 
     /// Reconstructs the branch and the ancestors that must be adopted with it, or explains why that is not
@@ -66,16 +67,16 @@ impl MetaState {
     fn adoption(&self, branch: BranchId) -> Result<Adoption, AdminRefusal> {
         let unknown = |b: BranchId| !self.branches.contains_key(&b) && self.found_of(b).next().is_some();
         if !unknown(branch) {
-            return Err(AdminRefusal::NotFound { noun: Noun::Found, name: branch.to_string() });
+            return Err(AdminRefusal::NotFound { noun: ObjectKind::Found, name: branch.to_string() });
         }
         let reconstructed = |b: BranchId| {
             let refuse =
-                |w: Blocker| AdminRefusal::Frozen { name: b.to_string(), waits: self.describe_blocker(&w) };
+                |w: Blocker| AdminRefusal::Frozen { name: b.to_string(), reason: self.describe_blocker(&w) };
             self.reconstruct(b).map_err(refuse)
         };
         if self.was_replaced_by_rollback(branch) {
-            let waits = self.describe_blocker(&Blocker::RolledBack);
-            return Err(AdminRefusal::Frozen { name: branch.to_string(), waits });
+            let reason = self.describe_blocker(&Blocker::RolledBack);
+            return Err(AdminRefusal::Frozen { name: branch.to_string(), reason });
         }
         let mut new = vec![(branch, reconstructed(branch)?)];
         loop {
@@ -84,18 +85,18 @@ impl MetaState {
             if unknown(parent) {
                 let found = reconstructed(parent)?;
                 if !self.was_replaced_by_rollback(parent) {
-                    return Err(AdminRefusal::AdoptFirst { name: found.name, branch: parent });
+                    return Err(AdminRefusal::ParentNotAdopted { name: found.name, branch: parent });
                 }
                 new.push((parent, found));
             } else if !self.branches.contains_key(&parent) {
-                let unreported = self.untold();
+                let unreported = self.unreported_drives();
                 if unreported.is_empty() {
                     // All drives have reported, so the parent was deleted and the branch no longer depends on
                     // it.
                     return Ok(Adoption { new, replaced: None });
                 }
-                let waits = self.describe_blocker(&Blocker::Drives(unreported));
-                return Err(AdminRefusal::Frozen { name: branch.to_string(), waits });
+                let reason = self.describe_blocker(&Blocker::Drives(unreported));
+                return Err(AdminRefusal::Frozen { name: branch.to_string(), reason });
             } else if self.is_frozen(parent) && self.is_named(parent) && self.was_replaced_by_rollback(parent)
             {
                 return Ok(Adoption { new, replaced: Some((parent, reconstructed(parent)?)) });
@@ -110,7 +111,7 @@ impl MetaState {
         let copies = u8::try_from(found.copies).unwrap_or(COPIES_MAX);
         let class = Class::of_copies(copies.clamp(1, COPIES_MAX));
         let parent = found.parent.filter(|(p, _)| *p < branch);
-        let (level, tied) = match parent {
+        let (level, parent_linked) = match parent {
             Some((p, g)) => self.link_to_parent(p, g, found.geometry.size),
             None => (None, false),
         };
@@ -121,7 +122,7 @@ impl MetaState {
             unsealed: Generation::FIRST,
             sealing: None,
             parent: level,
-            tied,
+            parent_linked,
             class,
             phase: Phase::Ready,
             placement: 1,
@@ -129,18 +130,18 @@ impl MetaState {
             epoch: Epoch(0),
             session: None,
             guests: [None; 2],
-            handed_since: Epoch::default(),
+            handover_chain_start: Epoch::default(),
             clean: false,
             loss_accepted: false,
-            appointed: None,
-            unwell_since: None,
-            migrates: None,
-            promised: None,
+            assigned: None,
+            unhealthy_since: None,
+            migration: None,
+            reserved_for: None,
         };
         self.branches.insert(branch, row);
         self.chunks.insert(branch, Chunks::new(class.copies));
         self.index.branches.insert((volume, branch));
-        if let Some(level) = level.filter(|_| tied) {
+        if let Some(level) = level.filter(|_| parent_linked) {
             self.index.forks.entry((level.branch, level.generation)).or_default().insert(branch);
             self.queue_retention_lists(level.branch);
             self.views_changed(level.branch);
@@ -213,11 +214,11 @@ impl MetaState {
         }
         let name = self.found_of(branch).next().map(|(_, f)| f.name.clone());
         let Some(name) = name else {
-            return Err(AdminRefusal::NotFound { noun: Noun::Found, name: branch.to_string() });
+            return Err(AdminRefusal::NotFound { noun: ObjectKind::Found, name: branch.to_string() });
         };
         self.discard_found(branch);
         self.log_event(at, EventKind::Discarded { name, branch });
-        Ok(AdminAnswer::Done)
+        Ok(AdminResponse::Done)
     }
 
     /// Queues all found replicas of the branch for deletion.
@@ -226,7 +227,7 @@ impl MetaState {
         for (drive, f) in rows {
             let Some(node) = self.drives.get(&drive).map(|d| d.node) else { continue };
             for r in f.replicas {
-                self.discard(branch, r.chunk, Place { node, drive, incarnation: r.incarnation });
+                self.discard(branch, r.chunk, ReplicaLocation { node, drive, incarnation: r.incarnation });
             }
             self.found.remove(&(branch, drive));
             self.mark_dirty(Key::Found(branch, drive));

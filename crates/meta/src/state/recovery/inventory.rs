@@ -5,10 +5,10 @@
 
 use super::reconstruct::{Reconstructed, lineage};
 use super::restore::LINEAGE_MAX;
-use crate::api::admin::AdminAnswer;
-use crate::api::answer::Answer;
+use crate::api::admin::AdminResponse;
+use crate::api::answer::Response;
 use crate::api::command::Op;
-use crate::api::refusal::{AdminRefusal, Noun};
+use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::check_name;
 use crate::state::MetaState;
 use crate::state::apply::Decision;
@@ -18,28 +18,28 @@ use crate::state::chunks::Chunks;
 use crate::state::event::EventKind;
 use crate::state::model::{DownCause, Node, Phase, Snapshot, SnapshotState};
 use crate::state::rows::Key;
-use proto::control::{MetaAnswer, MetaRefusal};
-use proto::found::FoundBranch;
+use proto::control::{MetaRefusal, MetaResponse};
+use proto::inventory::BranchInventory;
 use proto::limits::LINEAGE_BITS;
-use proto::{BranchId, ConfigNumber, DriveId, Epoch, Generation, NodeId, OpenId, ProcessNumber};
+use proto::{BranchId, ConfigNumber, DriveId, Epoch, Generation, MountId, NodeId, ProcessNumber};
 use std::collections::BTreeSet;
 
 impl MetaState {
-    pub(crate) fn dispatch_recovery(&mut self, at: u64, op: &Op) -> Answer {
-        Answer::Admin(match op {
-            Op::Found { node, drive, from, openings, part, parts, branches } => {
+    pub(crate) fn dispatch_recovery(&mut self, at: u64, op: &Op) -> Response {
+        Response::Admin(match op {
+            Op::Inventory { node, drive, from, mounts, part, parts, branches } => {
                 let part = (*part, *parts);
                 if *from < self.first_epoch() {
                     // The drive was fenced with an older lineage, so it may since have accepted sessions from
                     // the lost metad group. The leader will request its inventory again.
-                    return Answer::Node(MetaAnswer::Ok);
+                    return Response::Node(MetaResponse::Ok);
                 }
-                return Answer::Node(self.apply_inventory(at, (*node, *drive), openings, part, branches));
+                return Response::Node(self.apply_inventory(at, (*node, *drive), mounts, part, branches));
             }
             Op::Adopt { branch, name } => self.apply_adopt(at, *branch, name.as_ref()),
             Op::Discard { branch } => self.apply_discard(at, *branch),
             Op::DriveLost { drive } => self.apply_drive_lost(at, *drive),
-            Op::NodeReturn { node, name, zone, address, identity, process } => {
+            Op::NodeRejoin { node, name, zone, address, identity, process } => {
                 self.apply_node_return(at, *node, name, (zone, address), *identity, *process)
             }
             _ => unreachable!("the caller matched the variant"),
@@ -51,21 +51,21 @@ impl MetaState {
         &mut self,
         at: u64,
         (node, drive): (NodeId, DriveId),
-        mounts: &[OpenId],
+        mounts: &[MountId],
         (part, parts): (u32, u32),
-        branches: &[FoundBranch],
-    ) -> MetaAnswer {
+        branches: &[BranchInventory],
+    ) -> MetaResponse {
         let known = self.drives.get(&drive).is_some_and(|d| d.node == node);
         let Some(opening) = mounts.last().copied().filter(|_| known) else {
-            return MetaAnswer::Refused(MetaRefusal::UnknownDrive);
+            return MetaResponse::Refused(MetaRefusal::UnknownDrive);
         };
         let row = &self.drives[&drive];
-        if !row.stranger && row.openings.last().is_some_and(|last| !mounts.contains(last)) {
+        if !row.rolled_back && row.mounts.last().is_some_and(|last| !mounts.contains(last)) {
             // This is a delayed message from an earlier mount.
-            return MetaAnswer::Ok;
+            return MetaResponse::Ok;
         }
-        let Some(r) = self.recovery.as_mut().filter(|r| !r.told.contains(&drive)) else {
-            return MetaAnswer::Ok;
+        let Some(r) = self.recovery.as_mut().filter(|r| !r.reported.contains(&drive)) else {
+            return MetaResponse::Ok;
         };
         let (mount, received) = r.parts.entry(drive).or_insert_with(|| (opening, BTreeSet::new()));
         let restarted = *mount != opening;
@@ -74,13 +74,13 @@ impl MetaState {
             (*mount, *received) = (opening, BTreeSet::new());
         }
         if part >= parts || !received.insert(part) {
-            return MetaAnswer::Ok;
+            return MetaResponse::Ok;
         }
         let all = received.len() == parts as usize;
         if all {
             r.parts.remove(&drive);
-            r.told.insert(drive);
-            r.gone.remove(&drive);
+            r.reported.insert(drive);
+            r.lost_drives.remove(&drive);
         }
         self.mark_dirty(Key::Recovery);
         if restarted {
@@ -89,12 +89,12 @@ impl MetaState {
         for reported in branches {
             if self.note_found(drive, reported) && self.advance_past(reported) {
                 self.reset_inventories();
-                return MetaAnswer::Ok;
+                return MetaResponse::Ok;
             }
         }
         if all {
             let row = self.drives.get_mut(&drive).expect("looked up above");
-            if row.openings.is_empty() {
+            if row.mounts.is_empty() {
                 // The drive was mounted before the restore, so it will not ask for confirmation separately.
                 confirm_mounts(row, mounts);
             }
@@ -102,12 +102,12 @@ impl MetaState {
             self.record_change(Change::Nodes);
             self.on_inventory_complete(at, drive);
         }
-        MetaAnswer::Ok
+        MetaResponse::Ok
     }
 
     /// Stores the reported replicas of one branch. Returns false if all of them are already queued for
     /// deletion.
-    fn note_found(&mut self, drive: DriveId, reported: &FoundBranch) -> bool {
+    fn note_found(&mut self, drive: DriveId, reported: &BranchInventory) -> bool {
         let key = (reported.branch, drive);
         // Replicas that are queued for deletion do not count as found.
         let pages = self.garbage.range((drive, reported.branch, 0)..=(drive, reported.branch, u32::MAX));
@@ -135,10 +135,10 @@ impl MetaState {
     ///
     /// The lineage may be used up if the same backup was restored before. The counters may be too low if
     /// clocks were wrong.
-    fn advance_past(&mut self, reported: &FoundBranch) -> bool {
+    fn advance_past(&mut self, reported: &BranchInventory) -> bool {
         let placed = reported.replicas.iter().map(|r| r.incarnation.0).max().unwrap_or(0);
-        let head = &mut self.head;
-        if let Some(lost) = self.recovery.as_mut().and_then(|r| r.lost.last_mut())
+        let head = &mut self.header;
+        if let Some(lost) = self.recovery.as_mut().and_then(|r| r.lost_ids.last_mut())
             && (reported.branch.0 > head.last_branch || placed > head.last_incarnation)
         {
             head.last_branch = head.last_branch.max(reported.branch.0);
@@ -149,13 +149,13 @@ impl MetaState {
         if !self.is_withheld(reported.branch) {
             return false;
         }
-        let list = u8::try_from(reported.list.index.0 >> (64 - LINEAGE_BITS)).expect("a few bits");
+        let list = u8::try_from(reported.retention.index.0 >> (64 - LINEAGE_BITS)).expect("a few bits");
         let found = u8::try_from(lineage(reported.epoch)).expect("a few bits").max(list);
-        let before = self.head.lineage;
+        let before = self.header.lineage;
         if found >= before {
-            self.head.lineage = (found + 1).min(LINEAGE_MAX);
+            self.header.lineage = (found + 1).min(LINEAGE_MAX);
         }
-        self.head.lineage != before
+        self.header.lineage != before
     }
 
     /// Re-examines every branch that may have been waiting for this drive.
@@ -163,7 +163,7 @@ impl MetaState {
         let found = self.found.keys().filter(|(_, d)| *d == drive).map(|(b, _)| *b);
         let used = self.index.uses.get(&drive).into_iter().flat_map(|u| u.keys().copied());
         let mut branches: BTreeSet<BranchId> = found.chain(used).collect();
-        if self.untold().is_empty() {
+        if self.unreported_drives().is_empty() {
             // Some branches wait for all drives, not only for their own.
             branches.extend(self.frozen.keys().chain(self.found.keys().map(|(b, _)| b)));
         }
@@ -180,7 +180,7 @@ impl MetaState {
 
     /// Tries to unfreeze all branches after a drive was removed, in case it was the last one awaited.
     pub(crate) fn retry_unfreeze(&mut self, at: u64) {
-        if self.untold().is_empty() {
+        if self.unreported_drives().is_empty() {
             let frozen: Vec<BranchId> = self.frozen.keys().copied().collect();
             frozen.into_iter().for_each(|b| self.try_unfreeze(at, b));
         }
@@ -193,7 +193,7 @@ impl MetaState {
         if let Ok(reconstructed) = self.reconstruct(branch) {
             self.install(at, branch, reconstructed);
             let name = self.branch_name(branch);
-            self.log_event(at, EventKind::Thawed { name });
+            self.log_event(at, EventKind::Unfrozen { name });
             self.erase_if_unreferenced(branch);
         }
     }
@@ -221,7 +221,7 @@ impl MetaState {
         let phase = if uncreated { row.phase } else { Phase::Ready };
         (row.epoch, row.geometry, row.phase, row.clean) = (epoch, found.geometry, phase, false);
         row.generation = row.generation.max(found.generation);
-        row.unsealed = row.unsealed.max(found.list.open);
+        row.unsealed = row.unsealed.max(found.list.first_unsealed);
         self.frozen.remove(&branch);
         self.mark_dirty(Key::Frozen(branch));
         self.mark_dirty(Key::Branch(branch));
@@ -229,7 +229,7 @@ impl MetaState {
         self.drop_found_members(branch);
         self.update_branch_health(at, branch);
         self.note_unclosed(branch);
-        if found.list.index.0 > 0 || !self.kept(branch).is_empty() {
+        if found.list.index.0 > 0 || !self.retained(branch).is_empty() {
             self.queue_retention_lists(branch);
         }
         self.views_changed(branch);
@@ -254,7 +254,7 @@ impl MetaState {
     /// Applies the snapshot creations and deletions since the backup, according to the newest retention list.
     /// New snapshots get generated names, because drives do not store snapshot names.
     fn install_snapshots(&mut self, at: u64, branch: BranchId, found: &Reconstructed) {
-        let known = self.recovery.as_ref().map_or(proto::ListIndex(0), |r| r.known_of(branch));
+        let known = self.recovery.as_ref().map_or(proto::CommitIndex(0), |r| r.known_as_of(branch));
         if found.list.index <= known {
             return;
         }
@@ -263,15 +263,15 @@ impl MetaState {
             .snapshots
             .range(all)
             .map(|((_, g), _)| *g)
-            .filter(|g| !found.list.kept.contains(*g))
+            .filter(|g| !found.list.retained.contains(*g))
             .collect();
         for generation in deleted {
             self.remove_snapshot(branch, generation);
         }
         let (volume, open) = (self.branches[&branch].volume, self.branches[&branch].unsealed);
-        let retained = self.kept(branch);
+        let retained = self.retained(branch);
         let created: Vec<Generation> =
-            found.list.kept.iter().filter(|g| *g < open && !retained.contains(*g)).collect();
+            found.list.retained.iter().filter(|g| *g < open && !retained.contains(*g)).collect();
         for generation in created {
             let key = (branch, generation);
             let name = self.free_snapshot_name(volume, key);
@@ -306,7 +306,7 @@ impl MetaState {
             let before = row.replicas.len();
             row.replicas.retain(|r| {
                 let matches =
-                    |m: &proto::Member| m.place.drive == drive && m.place.incarnation == r.incarnation;
+                    |m: &proto::Member| m.location.drive == drive && m.location.incarnation == r.incarnation;
                 !chunks.get(r.chunk).is_some_and(|c| c.members.iter().any(matches))
             });
             if row.replicas.is_empty() {
@@ -321,15 +321,15 @@ impl MetaState {
 
     /// Declares a drive permanently lost, and retries the branches that waited for it.
     fn apply_drive_lost(&mut self, at: u64, drive: DriveId) -> Decision {
-        let named = |b: &FoundBranch| b.replicas.iter().any(|r| r.configuration.member(drive).is_some());
+        let named = |b: &BranchInventory| b.replicas.iter().any(|r| r.configuration.member(drive).is_some());
         let known = self.drives.contains_key(&drive) || self.found.values().any(named);
         let Some(r) = self.recovery.as_mut().filter(|_| known) else {
-            return Err(AdminRefusal::NotFound { noun: Noun::Drive, name: drive.to_string() });
+            return Err(AdminRefusal::NotFound { noun: ObjectKind::Drive, name: drive.to_string() });
         };
         // This is allowed even if the drive has reported: a rolled-back drive reports without the expected
         // replicas.
-        if !r.gone.insert(drive) {
-            return Ok(AdminAnswer::Done);
+        if !r.lost_drives.insert(drive) {
+            return Ok(AdminResponse::Done);
         }
         self.mark_dirty(Key::Recovery);
         self.log_event(at, EventKind::DriveLost { drive });
@@ -337,7 +337,7 @@ impl MetaState {
         frozen.into_iter().for_each(|b| self.try_unfreeze(at, b));
         let unknown: BTreeSet<BranchId> = self.found.keys().map(|(b, _)| *b).collect();
         unknown.into_iter().for_each(|b| self.auto_adopt(at, b));
-        Ok(AdminAnswer::Done)
+        Ok(AdminResponse::Done)
     }
 
     /// Re-adds a node that joined after the backup, under the ID that its drives record.
@@ -350,10 +350,10 @@ impl MetaState {
         identity: u128,
         process: ProcessNumber,
     ) -> Decision {
-        let cluster = self.head.cluster.as_ref().ok_or(AdminRefusal::NoCluster)?.id;
+        let cluster = self.header.cluster.as_ref().ok_or(AdminRefusal::NoCluster)?.id;
         check_name(name)?;
-        if self.nodes.contains_key(&id) || !self.was_node(id) {
-            return Err(AdminRefusal::NotFound { noun: Noun::Node, name: id.to_string() });
+        if self.nodes.contains_key(&id) || !self.is_lost_node_id(id) {
+            return Err(AdminRefusal::NotFound { noun: ObjectKind::Node, name: id.to_string() });
         }
         let taken = self.index.node_names.contains_key(name);
         let name = if taken { format!("{name}-{id}") } else { name.to_owned() };
@@ -364,18 +364,18 @@ impl MetaState {
             address: address.to_owned(),
             identity,
             process,
-            down: Some((at, DownCause::Silent)),
+            down: Some((at, DownCause::NoHeartbeat)),
             changes: 0,
             drain: false,
             added_ms: at,
             up_ms: at,
-            falls: 0,
+            flap_count: 0,
         };
         self.nodes.insert(id, node);
         self.index.node_names.insert(name.clone(), id);
         self.mark_dirty(Key::Node(id));
         self.record_change(Change::Nodes);
         self.log_event(at, EventKind::NodeAdded { node: id, name });
-        Ok(AdminAnswer::NodeAdded { node: id, cluster })
+        Ok(AdminResponse::NodeAdded { node: id, cluster })
     }
 }

@@ -1,7 +1,7 @@
 //! Recovery after the metadata was restored from a backup or rebuilt from the drives alone.
 //!
 //! In both cases the drives know more than the metadata does. Each drive therefore reports an *inventory* of
-//! its replicas (`Op::Found`), and until then every branch is *frozen*. A frozen branch cannot be attached,
+//! its replicas (`Op::Inventory`), and until then every branch is *frozen*. A frozen branch cannot be attached,
 //! and none of its replicas are placed, erased or removed. Requests from a session that is still running are
 //! treated as if there were no leader, so its I/O continues.
 //!
@@ -19,14 +19,14 @@ mod restore;
 mod view;
 
 pub(crate) use reconstruct::Blocker;
-pub use reconstruct::NUMBERS;
+pub use reconstruct::CONFIG_NUMBER_GAP;
 
 use crate::api::refusal::AdminRefusal;
 use crate::state::MetaState;
 use crate::state::rows::Key;
-use proto::found::FoundBranch;
+use proto::inventory::BranchInventory;
 use proto::limits::LINEAGE_BITS;
-use proto::{BranchId, DriveId, Epoch, Generation, Incarnation, ListIndex, NodeId, OpenId, VolumeId};
+use proto::{BranchId, CommitIndex, DriveId, Epoch, Generation, Incarnation, MountId, NodeId, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,17 +37,17 @@ pub struct Recovery {
     pub restored_ms: u64,
     /// For each branch in the backup, the version up to which the backup knows its history. A branch that was
     /// already frozen in the backup keeps its earlier version.
-    pub known_of: BTreeMap<BranchId, ListIndex>,
+    pub known_as_of: BTreeMap<BranchId, CommitIndex>,
     /// There was no backup, so complete branches are adopted automatically.
     pub from_drives: bool,
     /// For each restore, the IDs that the lost metadata may have allocated.
-    pub lost: Vec<LostIds>,
+    pub lost_ids: Vec<LostIds>,
     /// Drives whose inventory is complete.
-    pub told: BTreeSet<DriveId>,
+    pub reported: BTreeSet<DriveId>,
     /// For drives with a partial inventory: the mount that is reporting, and the parts received.
-    pub parts: BTreeMap<DriveId, (OpenId, BTreeSet<u32>)>,
+    pub parts: BTreeMap<DriveId, (MountId, BTreeSet<u32>)>,
     /// Drives that an administrator has declared permanently lost.
-    pub gone: BTreeSet<DriveId>,
+    pub lost_drives: BTreeSet<DriveId>,
 }
 
 /// The IDs that the lost metadata may have allocated. Each range excludes its start and includes its end.
@@ -63,8 +63,8 @@ pub struct LostIds {
 
 impl Recovery {
     /// Returns the version up to which the backup knows the branch's history.
-    pub(crate) fn known_of(&self, branch: BranchId) -> ListIndex {
-        self.known_of.get(&branch).copied().unwrap_or_default()
+    pub(crate) fn known_as_of(&self, branch: BranchId) -> CommitIndex {
+        self.known_as_of.get(&branch).copied().unwrap_or_default()
     }
 }
 
@@ -89,37 +89,40 @@ impl MetaState {
         self.frozen.contains_key(&branch)
     }
     /// Returns, by drive, the reported replicas of a branch that are not in a current configuration.
-    pub(crate) fn found_of(&self, branch: BranchId) -> impl Iterator<Item = (DriveId, &FoundBranch)> {
+    pub(crate) fn found_of(&self, branch: BranchId) -> impl Iterator<Item = (DriveId, &BranchInventory)> {
         let range = (branch, DriveId(0))..=(branch, DriveId(u64::MAX));
         self.found.range(range).map(|((_, d), f)| (*d, f))
     }
     /// Returns the recovered branches that have leftover replicas on some drive. An administrator can discard
     /// those replicas.
     #[must_use]
-    pub fn left_over(&self) -> BTreeSet<BranchId> {
+    pub fn branches_with_leftovers(&self) -> BTreeSet<BranchId> {
         let known = |b: &BranchId| self.branches.contains_key(b) && !self.is_frozen(*b);
         self.found.keys().map(|(b, _)| *b).filter(known).collect()
     }
     /// Returns the first epoch of the current lineage. It exceeds every epoch that the lost metadata issued.
     #[must_use]
     pub fn first_epoch(&self) -> Epoch {
-        Epoch(u32::from(self.head.lineage) << (32 - LINEAGE_BITS))
+        Epoch(u32::from(self.header.lineage) << (32 - LINEAGE_BITS))
     }
     /// Returns the drives whose inventory is still awaited.
     #[must_use]
-    pub fn untold(&self) -> BTreeSet<DriveId> {
+    pub fn unreported_drives(&self) -> BTreeSet<DriveId> {
         self.drives.keys().copied().filter(|d| self.awaits_inventory(*d)).collect()
     }
     pub(crate) fn awaits_inventory(&self, drive: DriveId) -> bool {
-        self.recovery.as_ref().is_some_and(|r| !r.told.contains(&drive) && !r.gone.contains(&drive))
+        self.recovery
+            .as_ref()
+            .is_some_and(|r| !r.reported.contains(&drive) && !r.lost_drives.contains(&drive))
     }
     /// Returns whether the branch is missing from the metadata although a drive has it or may have it.
     fn is_lost(&self, branch: BranchId) -> bool {
         let Some(r) = &self.recovery else { return false };
-        let given = r.lost.iter().any(|l| within(branch.0, l.branches));
+        let given = r.lost_ids.iter().any(|l| within(branch.0, l.branches));
         // When rebuilding from the drives alone, not even the set of drives is known at first.
-        let somewhere =
-            || r.from_drives || self.found_of(branch).next().is_some() || !self.untold().is_empty();
+        let somewhere = || {
+            r.from_drives || self.found_of(branch).next().is_some() || !self.unreported_drives().is_empty()
+        };
         given && !self.branches.contains_key(&branch) && somewhere()
     }
     /// Returns whether all decisions about the branch are suspended, because it is frozen or may yet be
@@ -132,7 +135,7 @@ impl MetaState {
         if !self.is_frozen(branch) {
             return Ok(());
         }
-        Err(AdminRefusal::Frozen { name: self.branch_name(branch), waits: self.why_frozen(branch) })
+        Err(AdminRefusal::Frozen { name: self.branch_name(branch), reason: self.frozen_reason(branch) })
     }
     /// Refuses to erase a frozen volume or its snapshots while inventories are outstanding, because they may
     /// reveal clones.
@@ -149,23 +152,24 @@ impl MetaState {
     /// Returns whether the lost metadata may have allocated the incarnation. Such a replica must not be
     /// treated as an orphan.
     pub(crate) fn is_lost_incarnation(&self, i: Incarnation) -> bool {
-        self.recovery.iter().flat_map(|r| &r.lost).any(|l| within(i.0, l.incarnations))
+        self.recovery.iter().flat_map(|r| &r.lost_ids).any(|l| within(i.0, l.incarnations))
     }
     /// Returns whether an unknown drive may have been added after the backup was taken.
     pub(crate) fn may_be_added_since(&self, drive: DriveId) -> bool {
-        !self.drives.contains_key(&drive) && self.recovery.as_ref().is_some_and(|r| !r.told.contains(&drive))
+        !self.drives.contains_key(&drive)
+            && self.recovery.as_ref().is_some_and(|r| !r.reported.contains(&drive))
     }
     /// Returns whether the lost metadata may have allocated the node ID.
     #[must_use]
-    pub fn was_node(&self, node: NodeId) -> bool {
-        self.recovery.iter().flat_map(|r| &r.lost).any(|l| within(node.0, l.nodes))
+    pub fn is_lost_node_id(&self, node: NodeId) -> bool {
+        self.recovery.iter().flat_map(|r| &r.lost_ids).any(|l| within(node.0, l.nodes))
     }
 
     /// Returns the unadopted branches that are forked from this branch: from generation `of`, or from any if
     /// it is `None`.
     pub(crate) fn found_forks(&self, branch: BranchId, of: Option<Generation>) -> BTreeSet<BranchId> {
         let reads =
-            |f: &FoundBranch| f.parent.is_some_and(|(p, g)| p == branch && of.is_none_or(|of| of == g));
+            |f: &BranchInventory| f.parent.is_some_and(|(p, g)| p == branch && of.is_none_or(|of| of == g));
         let unknown = self.found.iter().filter(|((b, _), f)| !self.branches.contains_key(b) && reads(f));
         unknown.map(|((b, _), _)| *b).collect()
     }
@@ -183,10 +187,10 @@ impl MetaState {
     pub(crate) fn require_new_inventory(&mut self, drive: DriveId) {
         let matters = !self.frozen.is_empty() || !self.found.is_empty();
         let Some(r) = self.recovery.as_mut().filter(|_| matters) else { return };
-        if r.told.remove(&drive) {
+        if r.reported.remove(&drive) {
             // The drive may have been declared lost because it lacked some replicas. It is online, and has
             // the others.
-            r.gone.remove(&drive);
+            r.lost_drives.remove(&drive);
             self.mark_dirty(Key::Recovery);
             self.forget_found(drive);
         }
@@ -197,7 +201,7 @@ impl MetaState {
         let drives: BTreeSet<DriveId> = self.found.keys().map(|(_, d)| *d).collect();
         drives.into_iter().for_each(|d| self.forget_found(d));
         let Some(r) = &mut self.recovery else { return };
-        r.told.clear();
+        r.reported.clear();
         r.parts.clear();
         self.mark_dirty(Key::Recovery);
     }
@@ -211,7 +215,7 @@ impl MetaState {
     /// Discards the inventory of a removed drive.
     pub(crate) fn forget_inventory(&mut self, drive: DriveId) {
         let Some(r) = &mut self.recovery else { return };
-        // The drive stays in `told`, so that it is not mistaken for a drive that was added after the backup.
+        // The drive stays in `reported`, so that it is not mistaken for a drive that was added after the backup.
         r.parts.remove(&drive);
         self.mark_dirty(Key::Recovery);
         self.forget_found(drive);

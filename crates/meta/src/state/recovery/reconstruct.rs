@@ -11,7 +11,7 @@ use super::Recovery;
 use crate::state::MetaState;
 use crate::state::chunks::Chunks;
 use crate::state::model::{Branch, Phase};
-use proto::found::{FoundBranch, FoundList, FoundReplica};
+use proto::inventory::{BranchInventory, ReplicaInventory, StoredRetention};
 use proto::limits::LINEAGE_BITS;
 use proto::{
     BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Epoch, Generation, Geometry, Member,
@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The amount by which a reconstructed configuration number is increased. It skips changes that were
 /// committed but reached no member.
-pub const NUMBERS: u64 = 1 << 12;
+pub const CONFIG_NUMBER_GAP: u64 = 1 << 12;
 /// The amount by which the head generation is increased. It skips generations that were started but reached
 /// no drive, and costs as much as taking one snapshot.
 const GENERATION_GAP: u32 = 1 << 10;
@@ -57,7 +57,7 @@ pub(super) struct Reconstructed {
     /// A head generation above every generation that was written.
     pub generation: Generation,
     /// The newest retention list that any drive has applied.
-    pub list: FoundList,
+    pub list: StoredRetention,
 }
 
 pub(super) fn lineage(epoch: Epoch) -> u32 {
@@ -71,11 +71,11 @@ struct Sources<'a> {
     recovery: &'a Recovery,
     row: Option<&'a Branch>,
     chunks: Option<&'a Chunks>,
-    reported: Vec<(DriveId, &'a FoundBranch)>,
+    reported: Vec<(DriveId, &'a BranchInventory)>,
 }
 
 impl Sources<'_> {
-    fn replica(&self, drive: DriveId, chunk: ChunkIndex) -> Option<(&FoundBranch, &FoundReplica)> {
+    fn replica(&self, drive: DriveId, chunk: ChunkIndex) -> Option<(&BranchInventory, &ReplicaInventory)> {
         let (_, b) = self.reported.iter().find(|(d, _)| *d == drive)?;
         let at = b.replicas.binary_search_by_key(&chunk, |r| r.chunk).ok()?;
         Some((b, &b.replicas[at]))
@@ -83,7 +83,7 @@ impl Sources<'_> {
 
     /// Returns the newest known configuration of a chunk, ordered by lineage and then by number.
     fn newest(&self, chunk: ChunkIndex) -> Option<Configuration> {
-        let known = self.recovery.known_of(self.branch).0;
+        let known = self.recovery.known_as_of(self.branch).0;
         let known = u32::try_from(known >> (64 - LINEAGE_BITS)).expect("a few bits");
         let backup = self.chunks.and_then(|c| c.get(chunk)).map(|c| (known, c));
         let found = self.reported.iter().filter_map(|(d, _)| self.replica(*d, chunk));
@@ -97,21 +97,25 @@ impl Sources<'_> {
         let Some(newest) = self.newest(chunk) else { return Ok(None) };
         // A drive that was declared lost still counts if it has reported the replica.
         let is_lost = |m: &Member| {
-            let has =
-                self.replica(m.place.drive, chunk).is_some_and(|(_, r)| r.incarnation == m.place.incarnation);
-            self.recovery.gone.contains(&m.place.drive) && !has
+            let has = self
+                .replica(m.location.drive, chunk)
+                .is_some_and(|(_, r)| r.incarnation == m.location.incarnation);
+            self.recovery.lost_drives.contains(&m.location.drive) && !has
         };
         let members: Vec<&Member> = newest.members.iter().filter(|m| !is_lost(m)).collect();
-        let unreported: BTreeSet<DriveId> =
-            members.iter().map(|m| m.place.drive).filter(|d| !self.recovery.told.contains(d)).collect();
+        let unreported: BTreeSet<DriveId> = members
+            .iter()
+            .map(|m| m.location.drive)
+            .filter(|d| !self.recovery.reported.contains(d))
+            .collect();
         if !unreported.is_empty() {
             return Err(Blocker::Drives(unreported));
         }
         // The newest epoch and configuration number that the member has seen, if it has this incarnation of
         // the chunk.
         let rank = |m: &Member| {
-            let (b, r) = self.replica(m.place.drive, chunk)?;
-            (r.incarnation == m.place.incarnation).then_some((b.epoch, r.configuration.number))
+            let (b, r) = self.replica(m.location.drive, chunk)?;
+            (r.incarnation == m.location.incarnation).then_some((b.epoch, r.configuration.number))
         };
         // A leaving member without the replica has already been removed. It learns that before the other
         // members do.
@@ -132,7 +136,7 @@ impl Sources<'_> {
         if !uncreated && in_sync.iter().any(|m| rank(m).is_none()) {
             return Err(Blocker::Missing);
         }
-        let rolled_back = |m: &Member| self.state.drives.get(&m.place.drive).is_none_or(|d| d.stranger);
+        let rolled_back = |m: &Member| self.state.drives.get(&m.location.drive).is_none_or(|d| d.rolled_back);
         let known: Vec<_> = in_sync.iter().filter(|m| !rolled_back(m)).filter_map(|m| rank(m)).collect();
         let (Some(furthest), Some(newest_reported)) = (known.iter().max(), known.iter().map(|r| r.1).max())
         else {
@@ -141,12 +145,13 @@ impl Sources<'_> {
         // Compare against the newest epoch that served I/O. A session that never served may not have reached
         // every member, but it wrote nothing. Stale members are ignored here, because they may have reported
         // later than the in-sync ones, after a session had moved on.
-        let served = in_sync.iter().filter_map(|m| self.replica(m.place.drive, chunk)).map(|(b, _)| b.served);
+        let served =
+            in_sync.iter().filter_map(|m| self.replica(m.location.drive, chunk)).map(|(b, _)| b.served_epoch);
         let served = served.max().unwrap_or_default();
         // Members are not always notified when only the number changes: after an earlier restore, and from 0
         // to 1 at creation.
         let same_set =
-            |n: ConfigNumber| newest_reported.0.max(1).abs_diff(n.0.max(1)).is_multiple_of(NUMBERS);
+            |n: ConfigNumber| newest_reported.0.max(1).abs_diff(n.0.max(1)).is_multiple_of(CONFIG_NUMBER_GAP);
         let has_all = |(epoch, number): &(Epoch, ConfigNumber)| *epoch >= served && same_set(*number);
         // Drives report at different times, so each may lag another in some respect. In that case only the
         // most advanced members stay in-sync.
@@ -156,7 +161,7 @@ impl Sources<'_> {
             let stays_in_sync = m.in_sync() && !rolled_back(m) && rank(m).is_some_and(stays);
             Member { state: if stays_in_sync { m.state } else { MemberState::Stale }, ..*m }
         };
-        let number = ConfigNumber(newest.number.0 + NUMBERS);
+        let number = ConfigNumber(newest.number.0 + CONFIG_NUMBER_GAP);
         Ok(Some(Configuration { number, members: members.into_iter().map(resolved).collect() }))
     }
 
@@ -186,7 +191,7 @@ impl Sources<'_> {
                 Ok(None) => {
                     // Drives learn a size only after all its chunks exist, so this chunk must be on other
                     // drives.
-                    let outstanding = self.state.untold();
+                    let outstanding = self.state.unreported_drives();
                     missing |= outstanding.is_empty();
                     unreported.extend(outstanding);
                 }
@@ -235,7 +240,7 @@ impl Sources<'_> {
 impl MetaState {
     fn sources(&self, branch: BranchId) -> Option<Sources<'_>> {
         let recovery = self.recovery.as_ref()?;
-        let reported = self.found_of(branch).filter(|(d, _)| recovery.told.contains(d)).collect();
+        let reported = self.found_of(branch).filter(|(d, _)| recovery.reported.contains(d)).collect();
         let (row, chunks) = (self.branches.get(&branch), self.chunks.get(&branch));
         Some(Sources { branch, state: self, recovery, row, chunks, reported })
     }
@@ -243,7 +248,7 @@ impl MetaState {
     /// Reconstructs a branch, or returns the reason why that is not possible yet.
     pub(super) fn reconstruct(&self, branch: BranchId) -> Result<Reconstructed, Blocker> {
         let sources = self.sources(branch).ok_or(Blocker::Missing)?;
-        let unreported = self.untold();
+        let unreported = self.unreported_drives();
         if sources.row.is_some() && !unreported.is_empty() {
             // A known branch may have grown onto drives that no known configuration names, so wait for all of
             // them.
@@ -261,10 +266,10 @@ impl MetaState {
         let list = sources
             .reported
             .iter()
-            .map(|(_, b)| &b.list)
+            .map(|(_, b)| &b.retention)
             .max_by_key(|l| l.index)
             .expect("at least one drive reported");
-        if !list.kept.is_empty() {
+        if !list.retained.is_empty() {
             chunks.extend(sources.reconstruct_beyond_end(expected)?);
         }
         let shrunk = chunks.len() > geometry.chunks() as usize;
@@ -300,16 +305,16 @@ impl MetaState {
             epoch: row.epoch,
             holder: NodeId(0),
             generation: row.generation,
-            list: FoundList::default(),
+            list: StoredRetention::default(),
         }
     }
 
     /// Returns whether a retention list newer than the backup says that no volume points at the branch. The
     /// drives have then freed the data that only its head referenced.
     pub(super) fn was_replaced_by_rollback(&self, branch: BranchId) -> bool {
-        let known = self.recovery.as_ref().map_or(proto::ListIndex(0), |r| r.known_of(branch));
-        let newest = self.found_of(branch).map(|(_, b)| &b.list).max_by_key(|l| l.index);
-        newest.is_some_and(|l| l.index > known && !l.named)
+        let known = self.recovery.as_ref().map_or(proto::CommitIndex(0), |r| r.known_as_of(branch));
+        let newest = self.found_of(branch).map(|(_, b)| &b.retention).max_by_key(|l| l.index);
+        newest.is_some_and(|l| l.index > known && !l.has_volume)
     }
 
     /// Returns the reason why the branch cannot be unfrozen or adopted, if any.

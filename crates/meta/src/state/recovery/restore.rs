@@ -38,11 +38,13 @@ impl MetaState {
         let known = self.list_index();
         let lost = self.raise_ids(at_ms);
         let before = self.recovery.take().unwrap_or_default();
-        let known_of = |b: &BranchId| if self.frozen.contains_key(b) { before.known_of(*b) } else { known };
-        let known_of = self.branches.keys().map(|b| (*b, known_of(b))).collect();
-        let mut all = before.lost;
+        let known_of =
+            |b: &BranchId| if self.frozen.contains_key(b) { before.known_as_of(*b) } else { known };
+        let known_as_of = self.branches.keys().map(|b| (*b, known_of(b))).collect();
+        let mut all = before.lost_ids;
         all.push(lost);
-        self.recovery = Some(Recovery { restored_ms: at_ms, known_of, lost: all, ..Recovery::default() });
+        self.recovery =
+            Some(Recovery { restored_ms: at_ms, known_as_of, lost_ids: all, ..Recovery::default() });
         self.found.clear();
         self.frozen = self.branches.keys().map(|b| (*b, at_ms)).collect();
         self.abort_running_work(at_ms);
@@ -50,12 +52,12 @@ impl MetaState {
         // Frozen branches get no retention lists.
         self.pending_lists.clear();
         for node in self.nodes.values_mut() {
-            (node.down, node.changes) = (Some((at_ms, DownCause::Silent)), node.changes + 1);
+            (node.down, node.changes) = (Some((at_ms, DownCause::NoHeartbeat)), node.changes + 1);
         }
         for drive in self.drives.values_mut() {
             // The drive's bounded mount history may no longer contain the mount that the backup confirmed
             // last.
-            drive.openings.clear();
+            drive.mounts.clear();
             (drive.down, drive.unknown) = (None, 0);
         }
         for t in self.trash.values_mut() {
@@ -63,9 +65,9 @@ impl MetaState {
             // takes time to notice.
             t.until_ms = at_ms.saturating_add(t.until_ms.saturating_sub(t.trashed_ms));
         }
-        self.log_event(at_ms, EventKind::Restored { lineage: self.head.lineage });
+        self.log_event(at_ms, EventKind::MetadataRestored { lineage: self.header.lineage });
         self.clear_dirty();
-        self.changelog = ChangeLog::starting_at(self.head.applied);
+        self.changelog = ChangeLog::starting_at(self.header.applied);
         self.rebuild_index().expect("the state was consistent and all running work was aborted");
         self
     }
@@ -92,7 +94,7 @@ impl MetaState {
     fn raise_ids(&mut self, at_ms: u64) -> LostIds {
         let seconds = (at_ms / 1000).saturating_sub(ID_EPOCH_SECS);
         let above = |last: u64, bits: u32| (last + 1).max(seconds << bits);
-        let header = &mut self.head;
+        let header = &mut self.header;
         let lost = LostIds {
             nodes: (header.last_node, header.last_node.saturating_add(NODE_ID_GAP)),
             branches: (header.last_branch, above(header.last_branch, BRANCHES_PER_SECOND_LOG2)),
@@ -111,12 +113,12 @@ impl MetaState {
     /// running.
     fn abort_running_work(&mut self, at_ms: u64) {
         for b in self.branches.values_mut() {
-            (b.session, b.appointed, b.sealing) = (None, None, None);
+            (b.session, b.assigned, b.sealing) = (None, None, None);
             (b.clean, b.loss_accepted) = (false, false);
         }
         self.snapshots.retain(|_, s| s.state == SnapshotState::Sealed);
         for job in self.jobs.values_mut().filter(|j| j.state == JobState::Running) {
-            (job.state, job.ended_ms) = (JobState::Void, at_ms);
+            (job.state, job.ended_ms) = (JobState::Aborted, at_ms);
         }
     }
 

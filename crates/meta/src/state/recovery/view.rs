@@ -12,7 +12,7 @@ const NAMES_SHOWN_MAX: usize = 4;
 impl MetaState {
     /// Describes why a frozen branch cannot be unfrozen yet. The text is empty if nothing blocks it.
     #[must_use]
-    pub fn why_frozen(&self, branch: BranchId) -> String {
+    pub fn frozen_reason(&self, branch: BranchId) -> String {
         self.blocker(branch).map_or_else(String::new, |w| self.describe_blocker(&w))
     }
 
@@ -56,7 +56,7 @@ impl MetaState {
             let rows: Vec<_> = self.found_of(branch).map(|(_, f)| f).collect();
             let newest = rows.iter().max_by_key(|f| f.epoch).expect("the branch was taken from a found row");
             let known = self.branches.contains_key(&branch);
-            let waits = match self.blocker(branch) {
+            let blocked_reason = match self.blocker(branch) {
                 _ if known => "leftover replicas; the volume has newer ones".to_owned(),
                 _ if self.was_replaced_by_rollback(branch) => {
                     "pre-rollback branch that holds snapshots; adopted together with the current branch"
@@ -76,7 +76,7 @@ impl MetaState {
                 size: newest.geometry.size,
                 parent: newest.parent.map(|(p, _)| p),
                 replicas: rows.iter().map(|f| f.replicas.len() as u64).sum(),
-                waits,
+                blocked_reason,
             }
         };
         all.into_iter().filter(|b| !self.is_frozen(*b)).map(view).collect()

@@ -4,20 +4,20 @@
 //! sessions would: they mark unreachable members stale, promote stale ones, remove leaving ones, confirm
 //! seals and finish jobs. Tests inject faults through the public fields.
 
-use meta::admin::{SnapshotName, SnapshotOrder};
+use meta::admin::{SnapshotName, SnapshotSpec};
 use meta::view::{ClusterView, VolumeView, WaitFor};
 use meta::{
-    AdminAnswer, AdminRefusal, AdminRequest, Answer, Class, Command, MetaState, Op, Proposal, Service,
+    AdminRefusal, AdminRequest, AdminResponse, Class, Command, MetaState, Op, Proposal, Response, Service,
     ServiceEffect, ServiceEvent, Token,
 };
 use proto::control::{
-    Attached, ChangeCause, ChunkChange, DriveStatus, JobOrder, JobStatus, JobTrouble, JobWork, MetaAnswer,
-    MetaRefusal, MetaRequest, SessionKind, SessionState, SessionStatus, VolumeRef, WatchUpdate,
+    Attached, ChangeCause, ChunkChange, DriveStatus, JobAssignment, JobBlocker, JobStatus, JobWork,
+    MetaRefusal, MetaRequest, MetaResponse, SessionKind, SessionState, SessionStatus, VolumeRef, WatchUpdate,
 };
-use proto::space::Measure;
+use proto::space::MeasureRequest;
 use proto::{
-    BranchId, BranchViews, ChunkIndex, ClusterId, Configuration, DriveId, Epoch, KeepList, LogIndex,
-    MemberState, NodeId, OpenId, Place, ProcessNumber, RequestId, Span, Time,
+    BranchId, BranchViews, ChunkIndex, ClusterId, Configuration, DriveId, Epoch, LogIndex, MemberState,
+    MountId, NodeId, ProcessNumber, ReplicaLocation, RequestId, RetentionList, Span, Time,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +29,7 @@ pub struct FakeSession {
     /// The configurations known to the session, which may lag behind metad's.
     pub chunks: BTreeMap<ChunkIndex, Configuration>,
     pub views: BranchViews,
-    pub job: Option<JobOrder>,
+    pub job: Option<JobAssignment>,
     pub size: u64,
 }
 
@@ -41,7 +41,7 @@ pub struct FakeNode {
     pub process: u64,
     /// The id of the drive's latest mount.
     pub last_mount: u64,
-    pub openings: Vec<OpenId>,
+    pub openings: Vec<MountId>,
     /// Peers that this node cannot reach on the data network.
     pub cut: BTreeSet<NodeId>,
     /// Whether the node's drive has failed.
@@ -58,7 +58,7 @@ pub struct FakeNode {
     /// The number of retention lists received.
     pub lists: usize,
     /// The newest retention list received for each branch.
-    pub kept: BTreeMap<BranchId, KeepList>,
+    pub kept: BTreeMap<BranchId, RetentionList>,
     /// The number of view updates received.
     pub views: usize,
 }
@@ -84,9 +84,9 @@ pub struct Fleet {
     request: u128,
     /// Node requests with responses still to be processed.
     outstanding: BTreeMap<Token, (NodeId, Purpose)>,
-    pub responses: BTreeMap<Token, MetaAnswer>,
+    pub responses: BTreeMap<Token, MetaResponse>,
     /// Responses to admin requests. `None` means that the service was not the leader.
-    pub admin_responses: BTreeMap<Token, Option<Result<AdminAnswer, AdminRefusal>>>,
+    pub admin_responses: BTreeMap<Token, Option<Result<AdminResponse, AdminRefusal>>>,
     next_heartbeat: Time,
     /// The maximum number of chunks that a session changes per tick.
     pub fill: usize,
@@ -99,7 +99,7 @@ pub struct Fleet {
     /// The number of free replica slots that each drive reports.
     pub replicas_left: u32,
     /// The bad blocks that each node's drive reports.
-    pub damage: BTreeMap<NodeId, Vec<proto::control::Damage>>,
+    pub damage: BTreeMap<NodeId, Vec<proto::control::BadBlockCount>>,
     /// Proposals fail while this is set.
     pub no_quorum: bool,
     /// While set, sessions do not confirm seals.
@@ -107,11 +107,11 @@ pub struct Fleet {
     /// While set, retention lists and resize and job updates are lost.
     pub updates_lost: bool,
     /// While set, sessions do not finish their jobs, and report this reason.
-    pub trouble: Option<JobTrouble>,
+    pub trouble: Option<JobBlocker>,
     /// How far the nodes' clocks lag behind the leader's.
     pub behind_ms: u64,
     /// Space measurement orders, oldest first. Tests must respond to them; the fake nodes do not.
-    pub measures: Vec<(NodeId, Measure)>,
+    pub measures: Vec<(NodeId, MeasureRequest)>,
     /// The offset at which every shrink job finds data beyond the new end, if any.
     pub written: Option<u64>,
 }
@@ -210,13 +210,13 @@ impl Fleet {
         node.up = true;
         node.process += 1;
         node.last_mount += 1;
-        node.openings.push(OpenId(node.last_mount));
-        let (openings, process) = (node.openings.clone(), ProcessNumber(node.process));
+        node.openings.push(MountId(node.last_mount));
+        let (mounts, process) = (node.openings.clone(), ProcessNumber(node.process));
         let (drive, capacity, path) = (drive(n), 1 << 40, "p".into());
         self.send(
             id,
             Purpose::Other,
-            MetaRequest::DriveOpened { node: id, drive, openings, capacity, replicas: vec![], path },
+            MetaRequest::DriveMounted { node: id, drive, mounts, capacity, replicas: vec![], path },
         );
         self.event(ServiceEvent::WatchOpened { node: id, process });
     }
@@ -249,9 +249,11 @@ impl Fleet {
                         applied |= matches!(outcome, ServiceEvent::Applied { .. });
                         events.push_back(outcome);
                     }
-                    ServiceEffect::AnswerNode { token, answer } => drop(self.responses.insert(token, answer)),
-                    ServiceEffect::AnswerAdmin { token, answer } => {
-                        drop(self.admin_responses.insert(token, answer))
+                    ServiceEffect::RespondToNode { token, response } => {
+                        drop(self.responses.insert(token, response))
+                    }
+                    ServiceEffect::RespondToAdmin { token, response } => {
+                        drop(self.admin_responses.insert(token, response))
                     }
                     ServiceEffect::Push { node, update } => self.deliver(node, update),
                 }
@@ -269,12 +271,12 @@ impl Fleet {
         self.index += 1;
         self.log.push(command.op.clone());
         let index = LogIndex(self.index);
-        let answer = self.state.apply(index, command).answer;
+        let response = self.state.apply(index, command).response;
         assert!(
-            !matches!(answer, Answer::Admin(Err(AdminRefusal::PlacementOutdated))),
+            !matches!(response, Response::Admin(Err(AdminRefusal::PlacementOutdated))),
             "the leader must plan valid placements"
         );
-        ServiceEvent::Applied { proposal, index, answer }
+        ServiceEvent::Applied { proposal, index, response }
     }
 
     fn next_token(&mut self) -> Token {
@@ -291,7 +293,7 @@ impl Fleet {
     }
 
     /// Submits an admin request and returns the response. Panics if the response is not immediate.
-    pub fn admin(&mut self, request: AdminRequest) -> Result<AdminAnswer, AdminRefusal> {
+    pub fn admin(&mut self, request: AdminRequest) -> Result<AdminResponse, AdminRefusal> {
         let token = self.next_token();
         self.request += 1;
         let id = Some(RequestId(self.request));
@@ -313,7 +315,7 @@ impl Fleet {
         }
         let node = self.nodes.get_mut(&id).expect("pushed to a known node");
         match &update {
-            WatchUpdate::Appointed(branches) => node.assigned = branches.iter().copied().collect(),
+            WatchUpdate::Assigned(branches) => node.assigned = branches.iter().copied().collect(),
             WatchUpdate::Fenced { branch, epoch } => {
                 node.sessions.retain(|b, s| b != branch || s.epoch >= *epoch)
             }
@@ -332,7 +334,7 @@ impl Fleet {
             process: ProcessNumber(self.nodes[&node].process),
             kind,
             force,
-            after: None,
+            resume_epoch: None,
         };
         let token = self.send(node, Purpose::Attach, request);
         self.process_responses(false);
@@ -349,7 +351,7 @@ impl Fleet {
     pub fn try_guest(&mut self, n: u32, branch: BranchId) -> Option<MetaRefusal> {
         let token = self.attach(n, branch, SessionKind::Guest, false);
         match self.responses.remove(&token) {
-            Some(MetaAnswer::Refused(r)) => Some(r),
+            Some(MetaResponse::Refused(r)) => Some(r),
             _ => None,
         }
     }
@@ -361,13 +363,13 @@ impl Fleet {
             self.outstanding.keys().copied().filter(|t| self.responses.contains_key(t)).collect();
         for token in tokens {
             let (id, ask) = self.outstanding.remove(&token).expect("listed above");
-            let refused = matches!(self.responses[&token], MetaAnswer::Refused(_));
+            let refused = matches!(self.responses[&token], MetaResponse::Refused(_));
             let keep = refused && !all;
             let answer = if keep { continue } else { self.responses.remove(&token).expect("listed above") };
             let node = self.nodes.get_mut(&id).expect("a known node");
             match (ask, answer) {
-                (Purpose::Attach, MetaAnswer::Attached(a)) => self.opened(id, &a),
-                (Purpose::Session(branch), MetaAnswer::Configurations { epoch, chunks, .. }) => {
+                (Purpose::Attach, MetaResponse::Attached(a)) => self.opened(id, &a),
+                (Purpose::Session(branch), MetaResponse::Configurations { epoch, chunks, .. }) => {
                     if let Some(s) = node.sessions.get_mut(&branch) {
                         s.chunks.extend(chunks);
                         if s.epoch != epoch {
@@ -375,17 +377,17 @@ impl Fleet {
                         }
                     }
                 }
-                (Purpose::Session(branch), MetaAnswer::Views { views, .. }) => {
+                (Purpose::Session(branch), MetaResponse::Views { views, .. }) => {
                     if let Some(s) = node.sessions.get_mut(&branch) {
                         s.views = views;
                     }
                 }
-                (Purpose::Session(branch), MetaAnswer::Job { job, geometry, .. }) => {
+                (Purpose::Session(branch), MetaResponse::Job { job, geometry, .. }) => {
                     if let Some(s) = node.sessions.get_mut(&branch) {
                         (s.job, s.size) = (job, geometry.size);
                     }
                 }
-                (Purpose::Session(branch), MetaAnswer::Created { configurations, placement }) => {
+                (Purpose::Session(branch), MetaResponse::Created { configurations, placement }) => {
                     if let Some(s) = node.sessions.get_mut(&branch) {
                         s.chunks.extend(configurations);
                         let epoch = s.epoch;
@@ -426,7 +428,7 @@ impl Fleet {
             .chunks
             .values()
             .filter(|c| c.number.0 == 0)
-            .flat_map(|c| c.members.iter().map(|m| m.place.drive))
+            .flat_map(|c| c.members.iter().map(|m| m.location.drive))
             .collect();
         let failed = used.into_iter().filter(|d| !self.is_served(*d)).collect();
         self.send(id, Purpose::Session(branch), MetaRequest::Created { branch, epoch, placement, failed });
@@ -443,7 +445,7 @@ impl Fleet {
         let inbox: Vec<WatchUpdate> = self.node_mut(id.0).inbox.drain(..).collect();
         for update in inbox {
             match update {
-                WatchUpdate::Opened(a) => self.opened(id, &a),
+                WatchUpdate::SessionCreated(a) => self.opened(id, &a),
                 WatchUpdate::ChunksChanged { branch, chunks } => {
                     if let Some(epoch) = self.nodes[&id].sessions.get(&branch).map(|s| s.epoch) {
                         self.send(
@@ -483,7 +485,7 @@ impl Fleet {
                         s.job = job;
                     }
                 }
-                WatchUpdate::Keep { drive, lists } if !self.updates_lost => self.keep(id, drive, lists),
+                WatchUpdate::Retention { drive, lists } if !self.updates_lost => self.keep(id, drive, lists),
                 _ => {}
             }
         }
@@ -508,12 +510,12 @@ impl Fleet {
                 self.send(id, Purpose::Other, MetaRequest::Detach { branch, epoch, clean: true });
                 continue;
             }
-            if let Some(JobOrder { job, work }) = s.job.filter(|_| self.trouble.is_none()) {
+            if let Some(JobAssignment { job, work }) = s.job.filter(|_| self.trouble.is_none()) {
                 let request = match work {
-                    JobWork::Flatten => MetaRequest::Cut { branch, epoch, job },
+                    JobWork::Flatten => MetaRequest::Flattened { branch, epoch, job },
                     JobWork::Shrink { .. } => {
                         assert_eq!(s.kind, SessionKind::Maintenance, "no guest is attached during a shrink");
-                        MetaRequest::Shrunk { branch, epoch, job, written: self.written }
+                        MetaRequest::Shrunk { branch, epoch, job, last_written: self.written }
                     }
                 };
                 self.send(id, Purpose::Session(branch), request);
@@ -534,7 +536,7 @@ impl Fleet {
             }
             let changes = self.session_changes(id, branch);
             let s = &self.nodes[&id].sessions[&branch];
-            if s.kind == SessionKind::Maintenance && !s.views.named && changes.is_empty() {
+            if s.kind == SessionKind::Maintenance && !s.views.has_volume && changes.is_empty() {
                 // A session on a branch that no volume points to ends when it has no work. Other maintenance
                 // sessions end when they are unassigned.
                 self.node_mut(id.0).sessions.remove(&branch);
@@ -549,21 +551,21 @@ impl Fleet {
     }
 
     /// Stores and acknowledges retention lists.
-    fn keep(&mut self, id: NodeId, drive: DriveId, lists: Vec<KeepList>) {
+    fn keep(&mut self, id: NodeId, drive: DriveId, lists: Vec<RetentionList>) {
         for list in lists {
-            assert!(list.is_possible());
+            assert!(list.is_valid());
             let node = self.node_mut(id.0);
             node.lists += 1;
             let (branch, index) = (list.branch, list.index);
             if node.kept.get(&branch).is_none_or(|l| l.index < index) {
                 node.kept.insert(branch, list);
             }
-            self.send(id, Purpose::Other, MetaRequest::Kept { drive, branch, index });
+            self.send(id, Purpose::Other, MetaRequest::RetentionStored { drive, branch, index });
         }
     }
 
-    /// Returns whether a stale replica at `place` can be resynced.
-    fn can_resync(&self, place: Place) -> bool {
+    /// Returns whether a stale replica at `location` can be resynced.
+    fn can_resync(&self, place: ReplicaLocation) -> bool {
         let full = self.used.get(&place.node).is_some_and(|u| *u == 1 << 40);
         self.is_served(place.drive) && !self.resync_stalled && !full
     }
@@ -575,19 +577,19 @@ impl Fleet {
         for (chunk, c) in s.chunks.iter().filter(|(_, c)| c.number.0 > 0) {
             let mut members = c.members.to_vec();
             let in_sync = members.iter().filter(|m| m.state == MemberState::InSync).count();
-            let alive = members.iter().any(|m| m.in_sync() && self.is_served(m.place.drive));
-            let unreachable = members.iter().position(|m| m.in_sync() && !self.is_served(m.place.drive));
+            let alive = members.iter().any(|m| m.in_sync() && self.is_served(m.location.drive));
+            let unreachable = members.iter().position(|m| m.in_sync() && !self.is_served(m.location.drive));
             let leaving = members.iter().position(|m| m.state == MemberState::Leaving);
             let stale =
-                members.iter().position(|m| m.state == MemberState::Stale && self.can_resync(m.place));
+                members.iter().position(|m| m.state == MemberState::Stale && self.can_resync(m.location));
             let (cause, only_if_down) = match (unreachable, leaving, stale) {
                 (Some(i), ..) if alive => {
                     members[i].state = MemberState::Stale;
-                    (ChangeCause::Silent, vec![members[i].place.drive])
+                    (ChangeCause::Disconnected, vec![members[i].location.drive])
                 }
                 (_, Some(i), _) if in_sync >= usize::from(s.copies) => {
                     members.remove(i);
-                    (ChangeCause::Left, vec![])
+                    (ChangeCause::Removed, vec![])
                 }
                 (_, _, Some(i)) if alive => {
                     members[i].state = MemberState::InSync;
@@ -605,14 +607,14 @@ impl Fleet {
 
     fn heartbeat(&mut self, id: NodeId) {
         let node = &self.nodes[&id];
-        let reaches = self
+        let reachable = self
             .nodes
             .iter()
             .filter(|(n, fleet)| **n != id && fleet.up && !node.cut.contains(n) && !fleet.cut.contains(&id))
             .map(|(n, _)| *n)
             .collect();
         let status = |(b, s): (&BranchId, &FakeSession)| SessionStatus {
-            job: s.job.map(|o| JobStatus { job: o.job, done: 3, total: 9, trouble: self.trouble }),
+            job: s.job.map(|o| JobStatus { job: o.job, done: 3, total: 9, blocker: self.trouble }),
             size: s.size,
             branch: *b,
             epoch: s.epoch,
@@ -632,11 +634,11 @@ impl Fleet {
             serving: !node.failed,
             capacity: 1 << 40,
             used: self.used.get(&id).copied().unwrap_or(1 << 30),
-            replicas_left: self.replicas_left,
+            free_replica_slots: self.replicas_left,
             path: "p".into(),
             in_doubt: node.in_doubt.clone(),
-            damage: self.damage.get(&id).cloned().unwrap_or_default(),
-            scrubbed: 0,
+            bad_blocks: self.damage.get(&id).cloned().unwrap_or_default(),
+            scrub_percent: 0,
         }];
         let process = ProcessNumber(node.process);
         let wall_ms = (self.now.0 / 1_000_000).saturating_sub(self.behind_ms);
@@ -644,7 +646,7 @@ impl Fleet {
         self.send(
             id,
             Purpose::Other,
-            MetaRequest::Heartbeat { node: id, process, drives, reaches, sessions },
+            MetaRequest::Heartbeat { node: id, process, drives, reachable, sessions },
         );
     }
 
@@ -712,7 +714,7 @@ impl Fleet {
                 .state
                 .branches()
                 .values()
-                .all(|b| b.appointed.is_none() && (b.session.is_none() || b.guest().is_some()))
+                .all(|b| b.assigned.is_none() && (b.session.is_none() || b.guest().is_some()))
         });
     }
 
@@ -720,7 +722,7 @@ impl Fleet {
     pub fn has_reached(&self, name: &str, wanted: WaitFor) -> bool {
         let branch = self.state.volume_named(name).map(|(_, v)| v.branch);
         match wanted {
-            WaitFor::Ready => branch.is_some_and(|b| self.state.branches()[&b].pending().is_none()),
+            WaitFor::Ready => branch.is_some_and(|b| self.state.branches()[&b].pending_placement().is_none()),
             _ => branch.is_some_and(|b| self.state.is_healthy(b)),
         }
     }
@@ -756,7 +758,7 @@ impl Fleet {
 
     pub fn status(&mut self) -> ClusterView {
         match self.admin(AdminRequest::ClusterStatus) {
-            Ok(AdminAnswer::Cluster(view)) => *view,
+            Ok(AdminResponse::Cluster(view)) => *view,
             other => panic!("expected the cluster status: {other:?}"),
         }
     }
@@ -764,14 +766,14 @@ impl Fleet {
     /// Returns the state of each job, and the reason why it is waiting or has failed.
     pub fn job_states(&mut self) -> Vec<(String, String)> {
         match self.admin(AdminRequest::JobList) {
-            Ok(AdminAnswer::Jobs(all)) => all.into_iter().map(|job| (job.state, job.trouble)).collect(),
+            Ok(AdminResponse::Jobs(all)) => all.into_iter().map(|job| (job.state, job.reason)).collect(),
             other => panic!("expected a job list: {other:?}"),
         }
     }
 
     pub fn show(&mut self, name: &str) -> VolumeView {
         match self.admin(AdminRequest::VolumeShow { name: name.into() }) {
-            Ok(AdminAnswer::Volume(v)) => *v,
+            Ok(AdminResponse::Volume(v)) => *v,
             other => panic!("not a volume: {other:?}"),
         }
     }
@@ -790,8 +792,14 @@ pub fn clone_request(snapshot: Option<&str>, name: &str, id: u128) -> AdminReque
 }
 
 /// Builds a request to delete a volume with its snapshots. `now` skips the trash.
-pub fn delete_request(name: &str, now: bool, despite_clones: bool) -> AdminRequest {
-    AdminRequest::VolumeDelete { name: name.into(), force: None, with_snapshots: true, now, despite_clones }
+pub fn delete_request(name: &str, skip_trash: bool, allow_clones: bool) -> AdminRequest {
+    AdminRequest::VolumeDelete {
+        name: name.into(),
+        force: None,
+        with_snapshots: true,
+        skip_trash,
+        allow_clones,
+    }
 }
 
 /// Builds a request to create a volume of `size` bytes with `copies` replicas.
@@ -803,6 +811,6 @@ pub fn create_request(name: &str, size: u64, chunk_shift: Option<u8>, copies: u8
 /// Builds a request for the snapshot `volume@snapshot`, with the given snapshot id.
 pub fn snapshot_request(volume: &str, snapshot: &str, id: u128) -> AdminRequest {
     let name = SnapshotName { volume: volume.into(), snapshot: snapshot.into() };
-    let items = vec![SnapshotOrder { name, id }];
+    let items = vec![SnapshotSpec { name, id }];
     AdminRequest::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 }
 }

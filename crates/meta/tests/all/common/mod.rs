@@ -7,22 +7,22 @@
 pub mod fleet;
 
 use meta::command::{Plan, SnapshotItem};
-use meta::refusal::Noun;
+use meta::refusal::ObjectKind;
 use meta::rows::Row;
-use meta::{AdminAnswer, AdminRefusal, Answer, Class, Command, KeyChange, MetaState, Op, Table};
+use meta::{AdminRefusal, AdminResponse, Class, Command, KeyChange, MetaState, Op, Response, Table};
 use proto::control::{
-    Attached, ChangeCause, ChunkChange, HeldReplica, MetaAnswer, MetaRefusal, SessionKind, VolumeRef,
+    Attached, ChangeCause, ChunkChange, MetaRefusal, MetaResponse, SessionKind, StoredReplica, VolumeRef,
 };
 use proto::{
     BranchId, ChunkIndex, ClusterId, Configuration, DriveId, Epoch, Generation, Geometry, Incarnation,
-    LogIndex, MemberState, NodeId, OpenId, ProcessNumber, RequestId, VolumeId,
+    LogIndex, MemberState, MountId, NodeId, ProcessNumber, RequestId, VolumeId,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub const MIB: u64 = 1 << 20;
 
-pub type AdminResult = Result<AdminAnswer, AdminRefusal>;
+pub type AdminResult = Result<AdminResponse, AdminRefusal>;
 
 /// A [`MetaState`] together with the rows that a database would hold for it.
 ///
@@ -70,21 +70,21 @@ impl World {
             identity: u128::from(n),
             token: Some("secret".into()),
         });
-        assert_eq!(added, Ok(AdminAnswer::NodeAdded { node: NodeId(n), cluster: ClusterId(77) }));
+        assert_eq!(added, Ok(AdminResponse::NodeAdded { node: NodeId(n), cluster: ClusterId(77) }));
         let drive = drive_of(n);
         self.admin(Op::DriveAdd { node: NodeId(n), drive, capacity: 100 << 30, path: "/dev/x".into() })
             .expect("a drive is added");
-        assert_eq!(self.opened(n, &[u64::from(n)]), MetaAnswer::DriveConfirmed { drive });
-        let seen = self.state.nodes()[&NodeId(n)].changes;
-        assert!(self.internal(Op::NodeUp { node: NodeId(n), seen, process: ProcessNumber(1) }));
+        assert_eq!(self.opened(n, &[u64::from(n)]), MetaResponse::DriveConfirmed { drive });
+        let expected_changes = self.state.nodes()[&NodeId(n)].changes;
+        assert!(self.internal(Op::NodeUp { node: NodeId(n), expected_changes, process: ProcessNumber(1) }));
     }
 
     /// Reports a mount of node `n`'s drive with the given mount history.
-    pub fn opened(&mut self, n: u32, openings: &[u64]) -> MetaAnswer {
-        self.node(Op::DriveOpened {
+    pub fn opened(&mut self, n: u32, openings: &[u64]) -> MetaResponse {
+        self.node(Op::DriveMounted {
             node: NodeId(n),
             drive: drive_of(n),
-            openings: openings.iter().map(|o| OpenId(*o)).collect(),
+            mounts: openings.iter().map(|o| MountId(*o)).collect(),
             capacity: 100 << 30,
             path: "/dev/x".into(),
             orphans: vec![],
@@ -94,7 +94,7 @@ impl World {
 
     /// Encodes, decodes and applies a command with an optional request id, stores the changed rows, and
     /// checks consistency.
-    pub fn apply(&mut self, request: Option<u128>, op: Op) -> Answer {
+    pub fn apply(&mut self, request: Option<u128>, op: Op) -> Response {
         self.index += 1;
         self.at_ms += 10;
         let command = Command { at_ms: self.at_ms, request: request.map(RequestId), op };
@@ -107,7 +107,7 @@ impl World {
             }
         }
         self.compare();
-        outcome.answer
+        outcome.response
     }
 
     /// Checks the state's invariants, and that both the stored rows and a full dump load to the same state.
@@ -125,23 +125,23 @@ impl World {
     }
 
     /// Applies an operator's command.
-    pub fn admin(&mut self, op: Op) -> Result<AdminAnswer, AdminRefusal> {
+    pub fn admin(&mut self, op: Op) -> Result<AdminResponse, AdminRefusal> {
         match self.apply(None, op) {
-            Answer::Admin(a) => a,
+            Response::Admin(a) => a,
             other => panic!("expected an admin response: {other:?}"),
         }
     }
     /// Applies a node's command.
-    pub fn node(&mut self, op: Op) -> MetaAnswer {
+    pub fn node(&mut self, op: Op) -> MetaResponse {
         match self.apply(None, op) {
-            Answer::Node(a) => a,
+            Response::Node(a) => a,
             other => panic!("expected a node response: {other:?}"),
         }
     }
     /// Applies one of the leader's own commands, and returns whether it took effect.
     pub fn internal(&mut self, op: Op) -> bool {
         match self.apply(None, op) {
-            Answer::Planned(changed) => changed,
+            Response::Internal(changed) => changed,
             other => panic!("expected an internal response: {other:?}"),
         }
     }
@@ -160,7 +160,7 @@ impl World {
     /// Creates a ready, cleanly detached volume of 16 MiB chunks on `nodes`.
     pub fn volume(&mut self, name: &str, size: u64, nodes: &[u32]) -> (VolumeId, BranchId) {
         let op = self.create_op(name, size, nodes);
-        let Ok(AdminAnswer::VolumeCreated { volume }) = self.admin(op) else { panic!("not created") };
+        let Ok(AdminResponse::VolumeCreated { volume }) = self.admin(op) else { panic!("not created") };
         let branch = self.state.volumes()[&volume].branch;
         if self.state.branches()[&branch].session.is_none() {
             // No session was opened with the volume, because the creating node's process is not known yet.
@@ -171,8 +171,8 @@ impl World {
         let placement = self.state.branches()[&branch].placement;
         let (epoch, replacements) = (self.epoch(branch), vec![]);
         self.node(Op::Created { branch, epoch, placement, failed: vec![], replacements });
-        self.internal(Op::Appoint { branch, epoch, node: None });
-        assert_eq!(self.node(Op::Detach { branch, epoch, clean: true }), MetaAnswer::Ok);
+        self.internal(Op::Assign { branch, epoch, node: None });
+        assert_eq!(self.node(Op::Detach { branch, epoch, clean: true }), MetaResponse::Ok);
         assert!(self.state.is_healthy(branch));
         (volume, branch)
     }
@@ -181,13 +181,13 @@ impl World {
         self.state.branches()[&branch].epoch
     }
 
-    pub fn attach(&mut self, branch: BranchId, node: u32, kind: SessionKind) -> MetaAnswer {
+    pub fn attach(&mut self, branch: BranchId, node: u32, kind: SessionKind) -> MetaResponse {
         self.node(attach_op(branch, node, kind))
     }
     /// Attaches and returns the new session. Panics if the attach is refused.
     pub fn attached(&mut self, branch: BranchId, node: u32, kind: SessionKind) -> Attached {
         match self.attach(branch, node, kind) {
-            MetaAnswer::Attached(a) => *a,
+            MetaResponse::Attached(a) => *a,
             other => panic!("not attached: {other:?}"),
         }
     }
@@ -198,7 +198,7 @@ impl World {
     }
 
     /// Tries to reattach a guest on `node` that last held the volume at epoch `held`.
-    pub fn resume(&mut self, branch: BranchId, node: u32, held: u32) -> MetaAnswer {
+    pub fn resume(&mut self, branch: BranchId, node: u32, held: u32) -> MetaResponse {
         let mut op = attach_op(branch, node, SessionKind::Guest);
         if let Op::Attach { after, .. } = &mut op {
             *after = Some(Epoch(held));
@@ -207,13 +207,13 @@ impl World {
     }
 
     /// Ends the session at `epoch` with a clean detach.
-    pub fn detach(&mut self, branch: BranchId, epoch: Epoch) -> MetaAnswer {
+    pub fn detach(&mut self, branch: BranchId, epoch: Epoch) -> MetaResponse {
         self.node(Op::Detach { branch, epoch, clean: true })
     }
 
     /// Assigns `node` to run a maintenance session for `branch`.
     pub fn assign(&mut self, branch: BranchId, node: u32) {
-        self.internal(Op::Appoint { branch, epoch: self.epoch(branch), node: Some(NodeId(node)) });
+        self.internal(Op::Assign { branch, epoch: self.epoch(branch), node: Some(NodeId(node)) });
     }
 
     /// Starts a snapshot. It is sealed at once if the volume is cleanly detached.
@@ -234,12 +234,12 @@ impl World {
 
     /// Returns the retained generations of `branch`.
     pub fn retained(&self, branch: BranchId) -> Vec<u32> {
-        self.state.kept(branch).iter().map(|g| g.0).collect()
+        self.state.retained(branch).iter().map(|g| g.0).collect()
     }
 
     /// Returns the drive and branch of each retention list that is not acknowledged yet.
     pub fn pending_lists(&self) -> Vec<(DriveId, BranchId)> {
-        self.state.owed().map(|(drive, branch, _)| (drive, branch)).collect()
+        self.state.pending_retention_lists().map(|(drive, branch, _)| (drive, branch)).collect()
     }
 
     pub fn config(&self, branch: BranchId, chunk: u32) -> Configuration {
@@ -254,18 +254,22 @@ impl World {
     /// Proposes `changes` and returns the resulting configuration of the first chunk.
     pub fn propose(&mut self, branch: BranchId, epoch: Epoch, changes: Vec<ChunkChange>) -> Configuration {
         match self.node(Op::Propose { branch, epoch, changes }) {
-            MetaAnswer::Configurations { chunks, .. } => chunks[0].1.clone(),
+            MetaResponse::Configurations { chunks, .. } => chunks[0].1.clone(),
             other => panic!("expected configurations: {other:?}"),
         }
     }
 
     pub fn down(&mut self, n: u32) {
-        let (node, seen) = (NodeId(n), self.state.nodes()[&NodeId(n)].changes);
-        assert!(self.internal(Op::NodeDown { node, seen, cause: meta::model::DownCause::Silent }));
+        let (node, expected_changes) = (NodeId(n), self.state.nodes()[&NodeId(n)].changes);
+        assert!(self.internal(Op::NodeDown {
+            node,
+            expected_changes,
+            cause: meta::model::DownCause::NoHeartbeat
+        }));
     }
     pub fn up(&mut self, n: u32, process: u64) {
-        let (node, seen) = (NodeId(n), self.state.nodes()[&NodeId(n)].changes);
-        assert!(self.internal(Op::NodeUp { node, seen, process: ProcessNumber(process) }));
+        let (node, expected_changes) = (NodeId(n), self.state.nodes()[&NodeId(n)].changes);
+        assert!(self.internal(Op::NodeUp { node, expected_changes, process: ProcessNumber(process) }));
     }
 }
 
@@ -277,7 +281,7 @@ pub fn attach_op(branch: BranchId, node: u32, kind: SessionKind) -> Op {
         process: ProcessNumber(1),
         kind,
         force: false,
-        holder_unheard: false,
+        holder_unreachable: false,
         after: None,
     }
 }
@@ -292,7 +296,7 @@ pub fn change(
     let members = c
         .members
         .iter()
-        .filter_map(|m| Some(proto::Member { place: m.place, state: new(m.place.drive, m.state)? }))
+        .filter_map(|m| Some(proto::Member { location: m.location, state: new(m.location.drive, m.state)? }))
         .collect();
     ChunkChange { chunk: ChunkIndex(chunk), from: c.number, members, cause, only_if_down: vec![] }
 }
@@ -322,8 +326,8 @@ pub fn g(n: u32) -> Generation {
     Generation(n)
 }
 
-pub fn replica(branch: BranchId, chunk: u32, incarnation: u64) -> HeldReplica {
-    HeldReplica { branch, chunk: ChunkIndex(chunk), incarnation: Incarnation(incarnation) }
+pub fn replica(branch: BranchId, chunk: u32, incarnation: u64) -> StoredReplica {
+    StoredReplica { branch, chunk: ChunkIndex(chunk), incarnation: Incarnation(incarnation) }
 }
 
 /// Builds a plan that puts `chunks` chunks on the drives of `nodes`.
@@ -344,17 +348,17 @@ pub fn delete_op(volume: VolumeId) -> Op {
 
 /// Builds a command that moves a volume and its snapshots to the trash.
 pub fn trash_op(volume: VolumeId) -> Op {
-    Op::VolumeTrash { volume, force: None, with_snapshots: true, despite_clones: false }
+    Op::VolumeTrash { volume, force: None, with_snapshots: true, allow_clones: false }
 }
 
-pub fn is_attached(response: &MetaAnswer) -> bool {
-    matches!(response, MetaAnswer::Attached(_))
+pub fn is_attached(response: &MetaResponse) -> bool {
+    matches!(response, MetaResponse::Attached(_))
 }
 
 // Frequently expected refusals.
 
-pub fn old_epoch(current: Epoch) -> MetaAnswer {
-    MetaAnswer::Refused(MetaRefusal::OldEpoch { epoch: current })
+pub fn old_epoch(current: Epoch) -> MetaResponse {
+    MetaResponse::Refused(MetaRefusal::OldEpoch { epoch: current })
 }
 
 pub fn err_changed(name: &str) -> AdminResult {
@@ -369,6 +373,6 @@ pub fn err_seal_busy(name: &str) -> AdminResult {
     Err(AdminRefusal::SealBusy { name: name.into() })
 }
 
-pub fn err_exists(noun: Noun, name: &str) -> AdminResult {
+pub fn err_exists(noun: ObjectKind, name: &str) -> AdminResult {
     Err(AdminRefusal::Exists { noun, name: name.into() })
 }

@@ -5,8 +5,8 @@
 
 use crate::common::fleet::{Fleet, Purpose, drive};
 use meta::view::WaitFor;
-use meta::{AdminAnswer, AdminRequest};
-use proto::control::{Damage, MetaRequest, Rot};
+use meta::{AdminRequest, AdminResponse};
+use proto::control::{BadBlockCount, Corruption, MetaRequest};
 use proto::{BranchId, Epoch, NodeId, RequestId, Span};
 
 fn ready(fleet: &mut Fleet) -> BranchId {
@@ -22,7 +22,7 @@ fn a_maintenance_session_starts_only_while_a_drive_requests_repair() {
     let branch = ready(&mut fleet);
     let epoch = |fleet: &Fleet| fleet.state.branches()[&branch].epoch;
     assert_eq!(epoch(&fleet), Epoch(1));
-    let damage = |wanted| vec![Damage { branch, blocks: 3, wanted }];
+    let damage = |needs_session| vec![BadBlockCount { branch, blocks: 3, needs_session }];
     fleet.damage.insert(NodeId(2), damage(true));
     fleet.until("a session", 5, |fleet| epoch(fleet) == Epoch(2));
     fleet.damage.insert(NodeId(2), damage(false));
@@ -30,10 +30,12 @@ fn a_maintenance_session_starts_only_while_a_drive_requests_repair() {
     let (before, last) = (fleet.log.len(), epoch(&fleet));
     fleet.run(Span::secs(90));
     assert_eq!((fleet.log.len(), epoch(&fleet)), (before, last), "bad blocks alone start no further session");
-    let AdminAnswer::Drives(drives) = fleet.admin(AdminRequest::DriveList).unwrap() else { panic!("drives") };
+    let AdminResponse::Drives(drives) = fleet.admin(AdminRequest::DriveList).unwrap() else {
+        panic!("drives")
+    };
     assert_eq!(drives.iter().map(|d| d.bad_blocks).collect::<Vec<_>>(), [0, 3, 0]);
     let show = AdminRequest::VolumeShow { name: "v".into() };
-    let AdminAnswer::Volume(v) = fleet.admin(show).unwrap() else { panic!("a volume") };
+    let AdminResponse::Volume(v) = fleet.admin(show).unwrap() else { panic!("a volume") };
     assert_eq!(v.bad_blocks, 3);
 }
 
@@ -42,19 +44,19 @@ fn a_repeated_corruption_report_is_logged_once() {
     let mut fleet = Fleet::new(3);
     let branch = ready(&mut fleet);
     let reports = [
-        (1, Rot::Drive { drive: drive(2), found: 5, mended: 4 }),
-        (1, Rot::Drive { drive: drive(2), found: 5, mended: 4 }),
-        (2, Rot::Everywhere { blocks: 1, first: 4096 }),
+        (1, Corruption::Drive { drive: drive(2), found: 5, repaired: 4 }),
+        (1, Corruption::Drive { drive: drive(2), found: 5, repaired: 4 }),
+        (2, Corruption::Unrecoverable { blocks: 1, first_offset: 4096 }),
     ];
-    for (id, rot) in reports {
+    for (id, corruption) in reports {
         let request = RequestId(1 << 100 | id);
-        fleet.send(NodeId(2), Purpose::Other, MetaRequest::Rot { request, branch, rot });
+        fleet.send(NodeId(2), Purpose::Other, MetaRequest::Corruption { request, branch, corruption });
     }
-    let AdminAnswer::Events(events) = fleet.admin(AdminRequest::Events { after: 0, limit: 2 }).unwrap()
+    let AdminResponse::Events(events) = fleet.admin(AdminRequest::Events { after: 0, limit: 2 }).unwrap()
     else {
         panic!("events")
     };
-    let texts: Vec<&str> = events.iter().map(|e| e.text.as_str()).collect();
+    let texts: Vec<&str> = events.iter().map(|e| e.message.as_str()).collect();
     assert!(
         texts[0].starts_with("Volume v: 5 bad blocks found on ") && texts[0].contains(", 4 repaired"),
         "{texts:?}"

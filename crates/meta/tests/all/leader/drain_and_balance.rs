@@ -3,20 +3,20 @@
 use crate::common::fleet::{Fleet, drive};
 use crate::common::{World, drive_of};
 use meta::view::JobView;
-use meta::{AdminAnswer, AdminRefusal, AdminRequest, JobKind, JobState, Op};
+use meta::{AdminRefusal, AdminRequest, AdminResponse, JobKind, JobState, Op};
 use proto::{BranchId, JobId, NodeId, Span};
 
 fn job(fleet: &mut Fleet, id: u64) -> JobView {
     match fleet.admin(AdminRequest::JobShow { job: JobId(id) }) {
-        Ok(AdminAnswer::Jobs(mut all)) => all.remove(0),
+        Ok(AdminResponse::Jobs(mut all)) => all.remove(0),
         other => panic!("{other:?}"),
     }
 }
 fn drain(n: u32, drain: bool) -> AdminRequest {
     AdminRequest::NodeDrain { node: format!("node-{n}"), drain }
 }
-fn started(id: u64) -> Result<AdminAnswer, AdminRefusal> {
-    Ok(AdminAnswer::JobStarted { job: JobId(id) })
+fn started(id: u64) -> Result<AdminResponse, AdminRefusal> {
+    Ok(AdminResponse::JobStarted { job: JobId(id) })
 }
 /// Returns the number of replicas on each node.
 fn loads(fleet: &Fleet) -> Vec<u64> {
@@ -52,7 +52,7 @@ fn a_drain_job_ends_when_the_node_is_empty() {
     assert_eq!(fleet.admin(drain(n, true)), started(1), "a retry returns the same job");
     let at_start = job(&mut fleet, 1);
     assert_eq!(
-        (at_start.kind.as_str(), at_start.of, at_start.state.as_str()),
+        (at_start.kind.as_str(), at_start.target, at_start.state.as_str()),
         ("drain", format!("node node-{n}"), "running")
     );
     assert_eq!((at_start.replicas_left, at_start.done, at_start.total), (initial, 0, 1 << 30));
@@ -61,7 +61,7 @@ fn a_drain_job_ends_when_the_node_is_empty() {
     });
     fleet.run(Span::secs(2));
     let half = job(&mut fleet, 1);
-    assert!(half.done > 0 && half.replicas_left < initial && half.trouble.is_empty(), "{half:?}");
+    assert!(half.done > 0 && half.replicas_left < initial && half.reason.is_empty(), "{half:?}");
     // Cancelling returns the node to service. Replicas that have moved stay where they are.
     fleet.admin(AdminRequest::JobCancel { job: JobId(1) }).expect("the job is running");
     assert!(!fleet.state.nodes()[&NodeId(n)].drain);
@@ -82,7 +82,7 @@ fn a_drain_reports_missing_capacity_and_resumes_when_a_node_is_added() {
     fleet.admin(drain(2, true)).expect("the drain starts");
     fleet.run(Span::secs(90));
     let blocked = job(&mut fleet, 1);
-    assert!(blocked.trouble.starts_with("no other node has capacity for 4 chunks"), "{blocked:?}");
+    assert!(blocked.reason.starts_with("no other node has capacity for 4 chunks"), "{blocked:?}");
     fleet.add(4);
     run_until_job_ends(&mut fleet, 1, branch, 60);
     assert_eq!((fleet.replicas_on_node(branch, 2), fleet.replicas_on_node(branch, 4)), (0, 4));
@@ -124,7 +124,7 @@ fn a_balance_job_pauses_while_a_node_is_down_and_can_be_cancelled() {
     fleet.add(5);
     fleet.run(Span::secs(20));
     assert_eq!(fleet.replicas_on_node(branch, 5), 0);
-    assert_eq!(job(&mut fleet, 1).trouble, "paused until all nodes and drives are up");
+    assert_eq!(job(&mut fleet, 1).reason, "paused until all nodes and drives are up");
     fleet.admin(AdminRequest::JobCancel { job: JobId(1) }).expect("the job is running");
     fleet.start(3);
     fleet.until_healthy("v", 60);
@@ -165,11 +165,11 @@ fn a_drain_job_finishes_only_when_empty_or_when_its_node_is_removed() {
         started(2),
         "retiring the drive is a separate job"
     );
-    assert!(!world.internal(Op::Moved { job: JobId(1) }), "one replica remains");
+    assert!(!world.internal(Op::MoveFinished { job: JobId(1) }), "one replica remains");
     assert_eq!(world.state.jobs()[&JobId(1)].replicas, 1);
     assert_eq!(world.admin(Op::NodeDrain { node: NodeId(4), drain: true }), started(3));
-    assert!(world.internal(Op::Moved { job: JobId(3) }));
-    assert!(!world.internal(Op::Moved { job: JobId(3) }), "the job has already ended");
+    assert!(world.internal(Op::MoveFinished { job: JobId(3) }));
+    assert!(!world.internal(Op::MoveFinished { job: JobId(3) }), "the job has already ended");
     world.admin(Op::JobCancel { job: JobId(2) }).expect("the job is running");
     assert!(!world.state.drives()[&drive_of(1)].retired && world.state.nodes()[&NodeId(1)].drain);
     assert_eq!(world.admin(Op::NodeDrain { node: NodeId(4), drain: true }), started(4));

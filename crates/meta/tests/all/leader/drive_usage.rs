@@ -3,7 +3,7 @@
 
 use crate::common::fleet::{Fleet, drive};
 use meta::view::Health;
-use meta::{AdminAnswer, AdminRequest, Op};
+use meta::{AdminRequest, AdminResponse, Op};
 use proto::control::WatchUpdate;
 use proto::{NodeId, Span};
 
@@ -12,7 +12,7 @@ const PERCENT: u64 = (1 << 40) / 100;
 
 /// Returns the severity, code and message of each health check, and whether it has a start time.
 fn checks(fleet: &mut Fleet) -> Vec<(Health, String, String, bool)> {
-    fleet.status().checks.into_iter().map(|c| (c.health, c.code, c.text, c.since_ms.is_some())).collect()
+    fleet.status().checks.into_iter().map(|c| (c.health, c.code, c.message, c.since_ms.is_some())).collect()
 }
 
 /// Sets the usage of node 2's drive and returns the resulting health check, if any.
@@ -27,10 +27,10 @@ fn used(fleet: &mut Fleet, percent: u64) -> Option<(Health, String)> {
 }
 /// Returns the messages of all drive usage events.
 fn events(fleet: &mut Fleet) -> Vec<String> {
-    let Ok(AdminAnswer::Events(all)) = fleet.admin(AdminRequest::Events { after: 0, limit: 100 }) else {
+    let Ok(AdminResponse::Events(all)) = fleet.admin(AdminRequest::Events { after: 0, limit: 100 }) else {
         panic!()
     };
-    all.into_iter().filter(|e| e.kind == "DriveUsage").map(|e| e.text).collect()
+    all.into_iter().filter(|e| e.kind == "DriveUsage").map(|e| e.message).collect()
 }
 
 #[test]
@@ -66,8 +66,9 @@ fn nodes_receive_the_full_threshold() {
     let mut fleet = Fleet::new(3);
     let inbox = |fleet: &mut Fleet, n: u32| {
         let node = fleet.node_mut(n);
-        let full =
-            |u: &WatchUpdate| if let WatchUpdate::Full { percent } = u { Some(*percent) } else { None };
+        let full = |u: &WatchUpdate| {
+            if let WatchUpdate::FullThreshold { percent } = u { Some(*percent) } else { None }
+        };
         let all: Vec<u8> = node.inbox.iter().filter_map(full).collect();
         node.inbox.clear();
         all
@@ -96,10 +97,10 @@ fn a_full_drive_blocks_policy_snapshots_and_the_reason_is_shown() {
     fleet.run(Span::secs(10 * 60));
     assert!(fleet.state.snapshots().is_empty());
     let waits = format!("drive {} is full", drive(2));
-    let Ok(AdminAnswer::Policies(shown)) = fleet.admin(AdminRequest::PolicyList { name: None }) else {
+    let Ok(AdminResponse::Policies(shown)) = fleet.admin(AdminRequest::PolicyList { name: None }) else {
         panic!()
     };
-    assert_eq!((shown[0].volumes[0].late, &shown[0].volumes[0].waits), (true, &waits));
+    assert_eq!((shown[0].volumes[0].late, &shown[0].volumes[0].blocked_reason), (true, &waits));
     fleet.run(Span::secs(10 * 60));
     let late = checks(&mut fleet)
         .into_iter()

@@ -1,27 +1,27 @@
 //! `node ok-to-stop`, which reports how stopping a node would affect each volume, and `volume accept-impact`.
 
 use crate::common::fleet::{Fleet, Purpose, drive};
-use meta::view::{Loss, StopLoss, StopView};
-use meta::{AdminAnswer, AdminRequest, Class};
+use meta::view::{ImpactKind, StopImpact, StopImpactView};
+use meta::{AdminRequest, AdminResponse, Class};
 use proto::control::MetaRequest;
 use proto::{BranchId, NodeId, Span};
 
-fn ok_to_stop(fleet: &mut Fleet, n: u32) -> StopView {
-    match fleet.admin(AdminRequest::NodeStop { node: format!("n{n}") }) {
-        Ok(AdminAnswer::Stop(v)) => *v,
+fn ok_to_stop(fleet: &mut Fleet, n: u32) -> StopImpactView {
+    match fleet.admin(AdminRequest::NodeOkToStop { node: format!("n{n}") }) {
+        Ok(AdminResponse::StopImpact(v)) => *v,
         other => panic!("{other:?}"),
     }
 }
 /// Returns the volume, the number of chunks and the kind of each impact of stopping node `n`.
-fn impacts(fleet: &mut Fleet, n: u32) -> Vec<(String, u32, Loss)> {
+fn impacts(fleet: &mut Fleet, n: u32) -> Vec<(String, u32, ImpactKind)> {
     ok_to_stop(fleet, n)
-        .losses
+        .impacts
         .into_iter()
-        .map(|StopLoss { volume, chunks, what }| (volume, chunks, what))
+        .map(|StopImpact { volume, chunks, kind }| (volume, chunks, kind))
         .collect()
 }
 /// Returns the expected impact on both chunks of volume `v`.
-fn impact(what: Loss) -> Vec<(String, u32, Loss)> {
+fn impact(what: ImpactKind) -> Vec<(String, u32, ImpactKind)> {
     vec![("v".into(), 2, what)]
 }
 /// Has exactly the given nodes report their replicas of `branch` as in doubt.
@@ -50,7 +50,7 @@ fn only_one_of_three_replica_nodes_can_be_stopped() {
     // A node without a heartbeat for two seconds counts as absent, even before it is marked down.
     fleet.run(Span::millis(2000));
     fleet.run(Span::secs(1));
-    assert_eq!(impacts(&mut fleet, c), impact(Loss::Writes));
+    assert_eq!(impacts(&mut fleet, c), impact(ImpactKind::BelowMin));
     assert_eq!(
         (impacts(&mut fleet, b), ok_to_stop(&mut fleet, b).up),
         (vec![], false),
@@ -59,12 +59,12 @@ fn only_one_of_three_replica_nodes_can_be_stopped() {
     assert_eq!(impacts(&mut fleet, idle), vec![], "the node has no replicas");
     fleet.kill(c);
     fleet.run(Span::secs(3));
-    assert_eq!(impacts(&mut fleet, a), impact(Loss::All));
+    assert_eq!(impacts(&mut fleet, a), impact(ImpactKind::Unavailable));
     // One node is back and is being resynced. Writes wait for that resync.
     fleet.resync_stalled = true;
     fleet.start(b);
     fleet.run(Span::secs(2));
-    assert_eq!(impacts(&mut fleet, b), impact(Loss::Repair));
+    assert_eq!(impacts(&mut fleet, b), impact(ImpactKind::ResyncInterrupted));
     fleet.resync_stalled = false;
     fleet.start(c);
     fleet.until_healthy("v", 30);
@@ -76,13 +76,17 @@ fn only_one_of_three_replica_nodes_can_be_stopped() {
 fn replicas_in_doubt_do_not_count_as_redundancy() {
     let (mut fleet, branch) = Fleet::with_volume(3, 32);
     set_in_doubt(&mut fleet, &[2], branch);
-    assert_eq!(impacts(&mut fleet, 1), impact(Loss::Writes), "only one trusted replica would remain");
+    assert_eq!(impacts(&mut fleet, 1), impact(ImpactKind::BelowMin), "only one trusted replica would remain");
     assert_eq!(impacts(&mut fleet, 2), vec![], "two trusted replicas remain");
     set_in_doubt(&mut fleet, &[2, 3], branch);
-    assert_eq!(impacts(&mut fleet, 1), impact(Loss::Sound));
-    assert_eq!(impacts(&mut fleet, 2), impact(Loss::Repair));
+    assert_eq!(impacts(&mut fleet, 1), impact(ImpactKind::InDoubt));
+    assert_eq!(impacts(&mut fleet, 2), impact(ImpactKind::ResyncInterrupted));
     set_in_doubt(&mut fleet, &[1, 2, 3], branch);
-    assert_eq!(impacts(&mut fleet, 1), impact(Loss::Sound), "after all replicas lost power, all are needed");
+    assert_eq!(
+        impacts(&mut fleet, 1),
+        impact(ImpactKind::InDoubt),
+        "after all replicas lost power, all are needed"
+    );
     set_in_doubt(&mut fleet, &[], branch);
     assert_eq!(impacts(&mut fleet, 1), vec![]);
 }
@@ -99,7 +103,7 @@ fn a_single_copy_is_lost_with_its_node() {
     };
     fleet.admin(create).expect("created");
     fleet.settle(20);
-    assert_eq!(impacts(&mut fleet, 2), impact(Loss::All));
+    assert_eq!(impacts(&mut fleet, 2), impact(ImpactKind::Unavailable));
     assert_eq!(impacts(&mut fleet, 1), vec![]);
     fleet.node_mut(2).failed = true;
     fleet.until("down", 5, |fleet| fleet.state.drives_down() == vec![drive(2)]);
@@ -118,7 +122,7 @@ fn accepting_a_loss_needs_a_blocked_recovery_and_applies_once() {
     assert_eq!(accept(&mut fleet).unwrap_err().code(), 1218, "all replicas are reachable");
     fleet.kill(3);
     fleet.run(Span::secs(3));
-    assert_eq!((accept(&mut fleet), accepted(&fleet)), (Ok(AdminAnswer::Done), true));
+    assert_eq!((accept(&mut fleet), accepted(&fleet)), (Ok(AdminResponse::Done), true));
     // The acceptance outlives a session that gives up. The next session recovers with the loss and consumes
     // it.
     fleet.guest(1, branch);
@@ -127,12 +131,12 @@ fn accepting_a_loss_needs_a_blocked_recovery_and_applies_once() {
     assert!(accepted(&fleet));
     fleet.guest(1, branch);
     let epoch = fleet.state.branches()[&branch].epoch;
-    fleet.send(NodeId(1), Purpose::Other, MetaRequest::Lost { branch, epoch });
+    fleet.send(NodeId(1), Purpose::Other, MetaRequest::WritesLost { branch, epoch });
     assert!(!accepted(&fleet));
     // A session that recovers without a loss consumes the acceptance too, so that it cannot cover a later
     // loss.
     fleet.send(NodeId(1), Purpose::Other, MetaRequest::Detach { branch, epoch, clean: false });
-    assert_eq!(accept(&mut fleet), Ok(AdminAnswer::Done));
+    assert_eq!(accept(&mut fleet), Ok(AdminResponse::Done));
     fleet.guest(1, branch);
     fleet.run(Span::secs(2));
     assert!(!accepted(&fleet));

@@ -2,8 +2,8 @@
 
 use crate::common::fleet::{Fleet, HEARTBEAT_INTERVAL, Purpose, create_request, drive};
 use meta::view::{Health, WaitFor};
-use meta::{AdminAnswer, AdminRefusal, AdminRequest, Service, ServiceEffect, ServiceEvent, Setting, Token};
-use proto::control::{MetaAnswer, MetaRefusal, MetaRequest, SessionKind, WatchUpdate};
+use meta::{AdminRefusal, AdminRequest, AdminResponse, Service, ServiceEffect, ServiceEvent, Setting, Token};
+use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, WatchUpdate};
 use proto::{DriveId, Epoch, NodeId, Span, Time};
 
 #[test]
@@ -124,7 +124,7 @@ fn an_attach_is_refused_until_the_holder_is_unreachable() {
     let (mut fleet, branch) = Fleet::with_guest(5, 16);
     let held = |live| {
         let (node, name) = (NodeId(1), "node-1".into());
-        Some(MetaRefusal::Held { node, name, epoch: Epoch(2), live })
+        Some(MetaRefusal::AttachedElsewhere { node, name, epoch: Epoch(2), live })
     };
     assert_eq!(fleet.try_guest(2, branch), held(true));
     fleet.kill(1);
@@ -138,18 +138,18 @@ fn an_attach_is_refused_until_the_holder_is_unreachable() {
 #[test]
 fn a_holder_that_peers_still_reach_is_not_displaced() {
     let (mut fleet, branch) = Fleet::with_guest(5, 16);
-    // Node 1 sends no heartbeats, but the heartbeats of its peers list it in `reaches`.
+    // Node 1 sends no heartbeats, but the heartbeats of its peers list it in `reachable`.
     let others: Vec<NodeId> = (2..=5).map(NodeId).collect();
     for _ in 0..8 {
         fleet.now = fleet.now + HEARTBEAT_INTERVAL;
         for id in &others {
-            let mut reaches = others.clone();
-            reaches.push(NodeId(1));
+            let mut reachable = others.clone();
+            reachable.push(NodeId(1));
             let request = MetaRequest::Heartbeat {
                 node: *id,
                 process: proto::ProcessNumber(1),
                 drives: vec![],
-                reaches,
+                reachable,
                 sessions: vec![],
             };
             fleet.send(*id, Purpose::Other, request);
@@ -157,10 +157,10 @@ fn a_holder_that_peers_still_reach_is_not_displaced() {
         fleet.event(ServiceEvent::Wake);
     }
     assert!(fleet.state.node_down(NodeId(1)));
-    assert!(matches!(fleet.try_guest(2, branch), Some(MetaRefusal::Held { live: false, .. })));
+    assert!(matches!(fleet.try_guest(2, branch), Some(MetaRefusal::AttachedElsewhere { live: false, .. })));
     // A new leader has no reachability reports yet, and must not displace the holder either.
     fleet.change_leader();
-    assert!(matches!(fleet.try_guest(2, branch), Some(MetaRefusal::Held { live: false, .. })));
+    assert!(matches!(fleet.try_guest(2, branch), Some(MetaRefusal::AttachedElsewhere { live: false, .. })));
 }
 
 #[test]
@@ -209,7 +209,7 @@ fn a_node_that_comes_back_in_time_is_only_resynced() {
     assert!(!fleet.has_reached("held", WaitFor::Healthy) && !fleet.has_reached("idle", WaitFor::Healthy));
     let shown = fleet.show("held");
     assert_eq!(
-        (shown.state.as_str(), shown.least_in_sync, shown.resync_seconds()),
+        (shown.state.as_str(), shown.lowest_in_sync, shown.resync_seconds()),
         ("degraded", 2, Some(1024))
     );
     assert_eq!((shown.faults[0].node, shown.faults[0].chunks as usize), (NodeId(n), before.0));
@@ -259,7 +259,7 @@ fn a_healthy_volume_shows_no_resync_backlog_despite_old_reports() {
     assert_eq!(fleet.show("v").resync_left, 0);
     fleet.kill(2);
     fleet.kill(3);
-    fleet.until("degraded", 5, |fleet| fleet.state.branches()[&branch].unwell_since.is_some());
+    fleet.until("degraded", 5, |fleet| fleet.state.branches()[&branch].unhealthy_since.is_some());
     fleet.run(Span::secs(1));
     assert_eq!(fleet.show("v").resync_left, 1 << 20);
     fleet.start(2);
@@ -303,7 +303,7 @@ fn replicas_of_a_dead_node_are_rebuilt_elsewhere() {
 /// Returns the running nodes among the members of chunk 0, and the total number of members.
 fn members(fleet: &Fleet, branch: proto::BranchId) -> (Vec<NodeId>, usize) {
     let c = fleet.state.configuration(branch, proto::ChunkIndex(0)).expect("the volume has a chunk");
-    let up = c.members.iter().map(|m| m.place.node).filter(|n| fleet.nodes[n].up).collect();
+    let up = c.members.iter().map(|m| m.location.node).filter(|n| fleet.nodes[n].up).collect();
     (up, c.members.len())
 }
 
@@ -378,7 +378,7 @@ fn a_drained_node_is_emptied_without_losing_a_copy() {
     fleet.kill(n);
     fleet.run(Span::secs(4));
     let removed = fleet.admin(AdminRequest::NodeRemove { node: format!("node-{n}") });
-    assert_eq!(removed, Ok(AdminAnswer::Done));
+    assert_eq!(removed, Ok(AdminResponse::Done));
 }
 
 #[test]
@@ -389,7 +389,7 @@ fn no_rebuild_starts_without_a_spare_node() {
     fleet.kill(3);
     fleet.run(Span::secs(60));
     let row = &fleet.state.branches()[&branch];
-    assert!(row.appointed.is_none(), "no maintenance session is assigned");
+    assert!(row.assigned.is_none(), "no maintenance session is assigned");
     assert_eq!(fleet.state.chunks(branch).unwrap().iter().map(|(_, c)| c.members.len()).max(), Some(3));
     fleet.assert_idle(60);
     fleet.start(3);
@@ -420,7 +420,7 @@ fn a_volume_grows_while_detached() {
     let (mut fleet, branch) = Fleet::with_volume(5, 100);
     let grow = |mib: u64| AdminRequest::VolumeResize { name: "v".into(), size: mib << 20, shrink: None };
     assert_eq!(fleet.admin(grow(50)).unwrap_err().code(), 1205);
-    assert_eq!(fleet.admin(grow(300)), Ok(AdminAnswer::Done));
+    assert_eq!(fleet.admin(grow(300)), Ok(AdminResponse::Done));
     fleet.until("ready", 10, |fleet| fleet.has_reached("v", WaitFor::Ready));
     assert_eq!(fleet.state.chunks(branch).unwrap().count(), 19);
     fleet.settle(10);
@@ -433,7 +433,7 @@ fn growth_of_an_attached_volume_is_resent_until_the_session_knows() {
     let epoch = fleet.state.branches()[&branch].epoch;
     fleet.updates_lost = true;
     let grow = AdminRequest::VolumeResize { name: "v".into(), size: 300 << 20, shrink: None };
-    assert_eq!(fleet.admin(grow), Ok(AdminAnswer::Done));
+    assert_eq!(fleet.admin(grow), Ok(AdminResponse::Done));
     fleet.run(Span::secs(3));
     assert!(!fleet.has_reached("v", WaitFor::Ready), "the notification was lost");
     fleet.updates_lost = false;
@@ -481,20 +481,20 @@ fn cluster_status_reports_failures() {
     let status = fleet.status();
     assert_eq!((status.health, status.nodes_up), (Health::Err, 2));
     assert!(status.checks.iter().any(|c| c.code == "VOLUME_BELOW_MIN"), "{status:?}");
-    let Ok(AdminAnswer::Nodes(nodes)) = fleet.admin(AdminRequest::NodeList) else { panic!() };
+    let Ok(AdminResponse::Nodes(nodes)) = fleet.admin(AdminRequest::NodeList) else { panic!() };
     assert_eq!(nodes.iter().map(|n| n.up).collect::<Vec<_>>(), [false, false, true, true]);
-    let Ok(AdminAnswer::Drives(drives)) = fleet.admin(AdminRequest::DriveList) else { panic!() };
+    let Ok(AdminResponse::Drives(drives)) = fleet.admin(AdminRequest::DriveList) else { panic!() };
     assert_eq!(drives[0].state, "down");
-    let Ok(AdminAnswer::Events(events)) = fleet.admin(AdminRequest::Events { after: 0, limit: 3 }) else {
+    let Ok(AdminResponse::Events(events)) = fleet.admin(AdminRequest::Events { after: 0, limit: 3 }) else {
         panic!()
     };
     assert_eq!(events.len(), 3);
     assert_eq!(events[2].kind, "NodeDown");
     let wait = |name: &str, state| AdminRequest::VolumeWait { name: name.into(), state };
-    assert_eq!(fleet.admin(wait("v", WaitFor::Healthy)), Ok(AdminAnswer::Waited(false)));
-    assert_eq!(fleet.admin(wait("v", WaitFor::Detached)), Ok(AdminAnswer::Waited(true)));
-    assert_eq!(fleet.admin(wait("w", WaitFor::Deleted)), Ok(AdminAnswer::Waited(true)));
-    assert_eq!(fleet.admin(wait("w", WaitFor::Ready)).unwrap_err().exit(), 3);
+    assert_eq!(fleet.admin(wait("v", WaitFor::Healthy)), Ok(AdminResponse::ConditionMet(false)));
+    assert_eq!(fleet.admin(wait("v", WaitFor::Detached)), Ok(AdminResponse::ConditionMet(true)));
+    assert_eq!(fleet.admin(wait("w", WaitFor::Deleted)), Ok(AdminResponse::ConditionMet(true)));
+    assert_eq!(fleet.admin(wait("w", WaitFor::Ready)).unwrap_err().exit_code(), 3);
 }
 
 #[test]
@@ -536,11 +536,11 @@ fn a_new_watch_gets_the_full_state_and_then_changes() {
     fleet.event(ServiceEvent::WatchOpened { node, process: proto::ProcessNumber(1) });
     let mut inbox = fleet.nodes[&node].inbox.clone();
     // Ignore the settings, which may arrive in any order.
-    inbox.retain(|u| !matches!(u, WatchUpdate::Scrub { .. } | WatchUpdate::Full { .. }));
+    inbox.retain(|u| !matches!(u, WatchUpdate::Scrub { .. } | WatchUpdate::FullThreshold { .. }));
     let WatchUpdate::Nodes(nodes) = &inbox[0] else { panic!("{inbox:?}") };
     assert_eq!(nodes.iter().map(|n| n.up).collect::<Vec<_>>(), [true, true, false]);
     assert_eq!(inbox[1], WatchUpdate::Down(vec![drive(3)]));
-    assert_eq!(inbox[2], WatchUpdate::Appointed(vec![]));
+    assert_eq!(inbox[2], WatchUpdate::Assigned(vec![]));
     let WatchUpdate::ChunksChanged { branch: b, chunks } = &inbox[3] else { panic!("{inbox:?}") };
     assert_eq!((*b, chunks.len()), (branch, 1));
     fleet.nodes.get_mut(&node).unwrap().inbox.clear();
@@ -565,11 +565,11 @@ fn a_follower_decides_nothing() {
     let token = Token(4);
     let request = MetaRequest::Volumes { name: None };
     let answer = ask(ServiceEvent::Node { from: NodeId(1), token, request });
-    assert_eq!(answer, Some(ServiceEffect::AnswerNode { token, answer: MetaAnswer::Unavailable }));
+    assert_eq!(answer, Some(ServiceEffect::RespondToNode { token, response: MetaResponse::Unavailable }));
     let answer = ask(ServiceEvent::Admin { token, id: None, request: AdminRequest::NodeList });
-    assert_eq!(answer, Some(ServiceEffect::AnswerAdmin { token, answer: None }));
+    assert_eq!(answer, Some(ServiceEffect::RespondToAdmin { token, response: None }));
     assert_eq!(ask(ServiceEvent::StateChanged), None);
-    assert_eq!(follower.next_wake(), Time::FAR);
+    assert_eq!(follower.next_wake(), Time::NEVER);
 }
 
 #[test]
@@ -594,7 +594,7 @@ fn a_verify_request_is_forwarded_to_a_session() {
     let verify = || AdminRequest::VolumeVerify { name: "v".into(), request: proto::RequestId(5) };
     assert_eq!(fleet.admin(verify()).unwrap_err().code(), 1204, "a session must be assigned first");
     fleet.until("a session", 5, |fleet| fleet.state.branches()[&branch].session.is_some());
-    let Ok(AdminAnswer::Verifying { node }) = fleet.admin(verify()) else { panic!() };
+    let Ok(AdminResponse::Verifying { node }) = fleet.admin(verify()) else { panic!() };
     let order = WatchUpdate::Verify { branch, request: proto::RequestId(5) };
     assert!(fleet.nodes[&node].inbox.contains(&order));
     fleet.settle(90);
@@ -608,10 +608,10 @@ fn deleting_a_volume_erases_its_replicas() {
             name: "v".into(),
             force: None,
             with_snapshots: false,
-            now: true,
-            despite_clones: false
+            skip_trash: true,
+            allow_clones: false
         }),
-        Ok(AdminAnswer::Done)
+        Ok(AdminResponse::Done)
     );
     fleet.until("erased", 10, |fleet| (1..=4).all(|n| fleet.state.garbage(drive(n), 1).is_empty()));
     assert_eq!(fleet.nodes.values().map(|n| n.erased).sum::<usize>(), 19 * 3);

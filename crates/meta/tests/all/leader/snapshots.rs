@@ -4,8 +4,8 @@
 //! See `docs/internals/consistency.md#snapshots`.
 
 use crate::common::fleet::{Fleet, Purpose, drive};
-use meta::admin::{SnapshotName, SnapshotOrder};
-use meta::{AdminAnswer, AdminRefusal, AdminRequest, Op, ServiceEvent, SnapshotState, Token};
+use meta::admin::{SnapshotName, SnapshotSpec};
+use meta::{AdminRefusal, AdminRequest, AdminResponse, Op, ServiceEvent, SnapshotState, Token};
 use proto::control::SessionKind;
 use proto::{BranchId, Generation, NodeId, Span};
 use std::collections::BTreeMap;
@@ -16,11 +16,11 @@ fn name(text: &str) -> SnapshotName {
 }
 
 fn create(names: &[&str]) -> AdminRequest {
-    let items = names.iter().map(|n| SnapshotOrder { name: name(n), id: 5 }).collect();
+    let items = names.iter().map(|n| SnapshotSpec { name: name(n), id: 5 }).collect();
     AdminRequest::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 }
 }
 
-type AdminResult = Option<Result<AdminAnswer, AdminRefusal>>;
+type AdminResult = Option<Result<AdminResponse, AdminRefusal>>;
 
 /// Takes the response to an admin request, or returns `None` if the request is still waiting.
 fn answer(fleet: &mut Fleet, token: Token) -> AdminResult {
@@ -30,7 +30,7 @@ fn answer(fleet: &mut Fleet, token: Token) -> AdminResult {
 /// Returns the `volume@snapshot` names in a successful response, and checks that all are sealed.
 fn sealed(answer: AdminResult) -> Vec<String> {
     match answer {
-        Some(Ok(AdminAnswer::Snapshots(all))) => all
+        Some(Ok(AdminResponse::Snapshots(all))) => all
             .into_iter()
             .inspect(|s| assert!(s.sealed))
             .map(|s| format!("{}@{}", s.volume, s.name))
@@ -59,7 +59,7 @@ fn a_volume_without_snapshots_causes_no_snapshot_traffic() {
     fleet.start(3);
     fleet.run(Span::secs(30));
     assert!(fleet.nodes.values().all(|n| n.lists == 0 && n.views == 0));
-    let new = |o: &&Op| matches!(o, Op::Kept { .. } | Op::Sealed { .. } | Op::SealCancel { .. });
+    let new = |o: &&Op| matches!(o, Op::RetentionListAcked { .. } | Op::Sealed { .. } | Op::SealAbort { .. });
     assert_eq!(fleet.log.iter().filter(new).count(), 0);
 }
 
@@ -75,9 +75,12 @@ fn the_response_follows_the_seal_and_drives_get_retention_lists() {
         let node = &fleet.nodes[&NodeId(n)];
         assert_eq!(node.lists, 1, "each drive gets one list");
         let list = &node.kept[&branch];
-        assert_eq!((list.open, list.head, list.kept.count()), (Generation(2), Generation(2), 1));
+        assert_eq!(
+            (list.first_unsealed, list.head, list.retained.count()),
+            (Generation(2), Generation(2), 1)
+        );
     }
-    assert_eq!(fleet.state.owed().count(), 0);
+    assert_eq!(fleet.state.pending_retention_lists().count(), 0);
     // A retry gets the same response and creates nothing.
     let again = fleet.submit(900, create(&["v@a"]));
     assert_eq!(sealed(answer(&mut fleet, again)), ["v@a"]);
@@ -127,7 +130,7 @@ fn a_stalled_seal_is_aborted_after_five_seconds() {
     fleet.run(ms(4_800));
     assert_eq!(answer(&mut fleet, token), None);
     fleet.run(ms(500));
-    assert_eq!(answer(&mut fleet, token), Some(Err(AdminRefusal::SealCalledOff { names: vec!["v".into()] })));
+    assert_eq!(answer(&mut fleet, token), Some(Err(AdminRefusal::SealAborted { names: vec!["v".into()] })));
     let row = &fleet.state.branches()[&branch];
     assert_eq!((row.generation, row.unsealed, row.sealing), (Generation(2), Generation(1), None));
     fleet.run(ms(200));
@@ -161,7 +164,7 @@ fn concurrent_snapshots_of_a_volume_are_sealed_in_turn() {
     fleet.run(ms(300));
     let second = fleet.submit(911, create(&["v@y"]));
     fleet.run(ms(5_500));
-    assert!(matches!(answer(&mut fleet, first), Some(Err(AdminRefusal::SealCalledOff { .. }))));
+    assert!(matches!(answer(&mut fleet, first), Some(Err(AdminRefusal::SealAborted { .. }))));
     assert_eq!(answer(&mut fleet, second), None, "the second seal has its own timeout");
     fleet.seals_stalled = false;
     fleet.run(ms(300));
@@ -193,8 +196,8 @@ fn a_group_is_sealed_together_or_aborted_after_a_second() {
         fleet.until("aborted", 3, |fleet| fleet.state.branches().values().all(|b| b.sealing.is_none()));
     assert!(took <= ms(1_200), "{took:?}");
     let names = vec!["x".into(), "y".into(), "z".into()];
-    assert_eq!(answer(&mut fleet, token), Some(Err(AdminRefusal::SealCalledOff { names })));
-    assert_eq!(fleet.log.iter().filter(|o| matches!(o, Op::SealCancel { .. })).count(), 1);
+    assert_eq!(answer(&mut fleet, token), Some(Err(AdminRefusal::SealAborted { names })));
+    assert_eq!(fleet.log.iter().filter(|o| matches!(o, Op::SealAbort { .. })).count(), 1);
     assert_eq!(fleet.state.snapshots().len(), 3);
 }
 
@@ -214,14 +217,14 @@ fn deleting_a_volume_aborts_the_seal_of_its_group() {
         name,
         force: Some("no".into()),
         with_snapshots: true,
-        now: true,
-        despite_clones: false,
+        skip_trash: true,
+        allow_clones: false,
     };
     fleet.admin(delete).expect("by force");
     fleet.seals_stalled = false;
     fleet.run(Span::secs(1));
     assert!(fleet.state.snapshots().is_empty(), "a group is sealed completely or not at all");
-    assert!(matches!(answer(&mut fleet, token), Some(Err(AdminRefusal::SealCalledOff { .. }))));
+    assert!(matches!(answer(&mut fleet, token), Some(Err(AdminRefusal::SealAborted { .. }))));
 }
 
 #[test]
@@ -256,7 +259,7 @@ fn a_new_leader_resends_pending_lists_and_continues_seals() {
     let token = fleet.submit(900, create(&["v@a"]));
     fleet.run(ms(300));
     assert_eq!(sealed(answer(&mut fleet, token)), ["v@a"]);
-    assert_eq!(fleet.state.owed().count(), 3);
+    assert_eq!(fleet.state.pending_retention_lists().count(), 3);
     fleet.seals_stalled = true;
     let token = fleet.submit(901, create(&["v@b"]));
     fleet.run(ms(300));
@@ -265,7 +268,7 @@ fn a_new_leader_resends_pending_lists_and_continues_seals() {
     fleet.updates_lost = false;
     fleet.event(ServiceEvent::BecameLeader);
     fleet.run(ms(300));
-    assert_eq!(fleet.state.owed().count(), 0, "the new leader resends the lists");
+    assert_eq!(fleet.state.pending_retention_lists().count(), 0, "the new leader resends the lists");
     // The client retries with the same request id.
     let token = fleet.submit(901, create(&["v@b"]));
     fleet.run(ms(300));
@@ -284,20 +287,20 @@ fn a_retention_list_is_resent_every_ten_seconds_and_when_a_watch_opens() {
     fleet.run(Span::secs(5));
     fleet.updates_lost = false;
     fleet.run(Span::secs(3));
-    assert_eq!(fleet.state.owed().count(), 3);
+    assert_eq!(fleet.state.pending_retention_lists().count(), 3);
     fleet.run(Span::secs(3));
-    assert_eq!(fleet.state.owed().count(), 0);
+    assert_eq!(fleet.state.pending_retention_lists().count(), 0);
     // A node that was down receives only the newest list when it returns.
     fleet.kill(3);
     for i in 0..5 {
         fleet.submit(910 + i, create(&[&format!("v@s{i}") as &str]));
     }
     fleet.run(Span::secs(60));
-    assert_eq!(fleet.state.owed().map(|(d, ..)| d).collect::<Vec<_>>(), [drive(3)]);
+    assert_eq!(fleet.state.pending_retention_lists().map(|(d, ..)| d).collect::<Vec<_>>(), [drive(3)]);
     fleet.start(3);
     fleet.run(ms(300));
-    assert_eq!(fleet.state.owed().count(), 0);
-    assert_eq!(fleet.nodes[&NodeId(3)].kept[&branch].kept.count(), 6);
+    assert_eq!(fleet.state.pending_retention_lists().count(), 0);
+    assert_eq!(fleet.nodes[&NodeId(3)].kept[&branch].retained.count(), 6);
     assert_eq!(fleet.nodes[&NodeId(3)].lists, 2, "one list before the outage and one after");
 }
 

@@ -5,14 +5,14 @@
 
 use crate::common::fleet::{Fleet, Purpose, clone_request, delete_request, drive, snapshot_request};
 use meta::admin::SnapshotName;
-use meta::refusal::Noun;
+use meta::refusal::ObjectKind;
 use meta::view::SpaceView;
-use meta::{AdminAnswer, AdminRefusal, AdminRequest};
+use meta::{AdminRefusal, AdminRequest, AdminResponse};
 use proptest::prelude::*;
 use proto::control::MetaRequest;
 use proto::limits::EXTENT;
 use proto::message::{Usage, ViewUsage};
-use proto::space::{Measure, Measured, MeasuredReplica, Sums};
+use proto::space::{MeasureRequest, MeasureResult, MeasuredReplica, UsageTotals};
 use proto::{BranchId, ChunkIndex, Generation, NodeId, RequestId, Span};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +24,7 @@ const VOLUME_MIB: u64 = 80;
 fn space(fleet: &mut Fleet, name: &str, request: u128) -> Result<SpaceView, AdminRefusal> {
     let order = AdminRequest::VolumeSpace { name: name.into(), request: RequestId(request) };
     fleet.admin(order).map(|answer| match answer {
-        AdminAnswer::Space(view) => *view,
+        AdminResponse::Space(view) => *view,
         other => panic!("{other:?}"),
     })
 }
@@ -41,27 +41,33 @@ fn delete_snapshot(fleet: &mut Fleet, volume: &str, name: &str) {
 }
 
 /// Returns synthetic usage for a replica. Only the reclaimable space differs between the drives of a chunk.
-fn usage(order: &Measure, r: &MeasuredReplica) -> Usage {
+fn usage(order: &MeasureRequest, r: &MeasuredReplica) -> Usage {
     let n = u64::from(r.chunk.0) + 10 * order.branch.0;
-    let view = |g: Generation| ViewUsage { generation: g, seen: n + u64::from(g.0), exclusive: 1 };
-    let kept: Vec<ViewUsage> = order.kept.iter().map(view).collect();
-    let head = if order.named {
-        ViewUsage { seen: n, exclusive: 2, ..ViewUsage::default() }
+    let view = |g: Generation| ViewUsage { generation: g, referenced: n + u64::from(g.0), exclusive: 1 };
+    let kept: Vec<ViewUsage> = order.retained.iter().map(view).collect();
+    let head = if order.has_volume {
+        ViewUsage { referenced: n, exclusive: 2, ..ViewUsage::default() }
     } else {
         ViewUsage::default()
     };
-    let unseen = r.drive.0 % 7;
-    Usage { total: 2 * n + kept.len() as u64 + unseen, unseen, views: kept, head, ..Usage::default() }
+    let unreferenced = r.drive.0 % 7;
+    Usage {
+        total: 2 * n + kept.len() as u64 + unreferenced,
+        unreferenced,
+        views: kept,
+        head,
+        ..Usage::default()
+    }
 }
 
 /// Computes a node's result for `order`.
-fn count(order: &Measure) -> Measured {
-    let mut sums = Sums::default();
-    order.replicas.iter().for_each(|r| sums.put(&usage(order, r), r.views));
-    Measured { id: order.id, sums }
+fn count(order: &MeasureRequest) -> MeasureResult {
+    let mut totals = UsageTotals::default();
+    order.replicas.iter().for_each(|r| totals.add_replica(&usage(order, r), r.count_views));
+    MeasureResult { id: order.id, totals }
 }
 
-fn answer(fleet: &mut Fleet, node: NodeId, measured: Measured) {
+fn answer(fleet: &mut Fleet, node: NodeId, measured: MeasureResult) {
     fleet.send(node, Purpose::Other, MetaRequest::Measured { node, measured });
 }
 
@@ -82,49 +88,65 @@ fn expected(fleet: &Fleet, name: &str) -> SpaceView {
     v.size = fleet.state.branches()[&row.branch].geometry.size;
     let mut of_views: BTreeMap<(BranchId, Generation), (u64, u64)> = BTreeMap::new();
     for branch in fleet.state.branches_of(volume) {
-        let kept = fleet.state.kept(branch);
-        let named = branch == row.branch;
+        let kept = fleet.state.retained(branch);
+        let has_volume = branch == row.branch;
         for (chunk, c) in fleet.state.chunks(branch).expect("the branch exists").iter() {
             v.chunks += 1;
             for (at, m) in c.members.iter().enumerate() {
                 let replica = MeasuredReplica {
-                    drive: m.place.drive,
+                    drive: m.location.drive,
                     chunk,
-                    incarnation: m.place.incarnation,
-                    views: at == 0,
+                    incarnation: m.location.incarnation,
+                    count_views: at == 0,
                 };
-                let id =
-                    proto::space::MeasureId { request: RequestId(0), begun: proto::ListIndex(0), part: 0 };
-                let order = Measure { id, branch, kept: kept.clone(), named, replicas: vec![] };
+                let id = proto::space::MeasureId {
+                    request: RequestId(0),
+                    started_at: proto::CommitIndex(0),
+                    part: 0,
+                };
+                let order =
+                    MeasureRequest { id, branch, retained: kept.clone(), has_volume, replicas: vec![] };
                 let u = usage(&order, &replica);
                 v.replicas += 1;
-                v.taken_all += u.total * EXTENT as u64;
-                v.unseen_all += u.unseen * EXTENT as u64;
+                v.used_raw += u.total * EXTENT as u64;
+                v.reclaimable_raw += u.unreferenced * EXTENT as u64;
                 if at == 0 {
-                    v.head.seen += u.head.seen * EXTENT as u64;
+                    v.head.referenced += u.head.referenced * EXTENT as u64;
                     v.head.exclusive += u.head.exclusive * EXTENT as u64;
                     for view in u.views {
                         let sums = of_views.entry((branch, view.generation)).or_default();
-                        *sums = (sums.0 + view.seen * EXTENT as u64, sums.1 + view.exclusive * EXTENT as u64);
+                        *sums = (
+                            sums.0 + view.referenced * EXTENT as u64,
+                            sums.1 + view.exclusive * EXTENT as u64,
+                        );
                     }
                 }
             }
         }
     }
     v.chunks_done = v.chunks;
-    for ((branch, generation), (seen, exclusive)) in of_views {
+    for ((branch, generation), (referenced, exclusive)) in of_views {
         let name =
             fleet.state.snapshots().get(&(branch, generation)).filter(|s| !s.hidden).map(|s| s.name.clone());
-        let frees = if name.is_some() { exclusive } else { 0 };
-        let (clones, own) = (Vec::new(), false);
-        v.views.push(meta::view::ViewSpace { name, branch, generation, seen, exclusive, frees, clones, own });
+        let freed_on_delete = if name.is_some() { exclusive } else { 0 };
+        let (clones, required_by_volume) = (Vec::new(), false);
+        v.views.push(meta::view::ViewSpace {
+            name,
+            branch,
+            generation,
+            referenced,
+            exclusive,
+            freed_on_delete,
+            clones,
+            required_by_volume,
+        });
     }
     v
 }
 
 /// Asserts equality, except for the single-copy totals, which depend on the replicas that the leader chose.
 fn assert_totals(mut found: SpaceView, expected: &SpaceView) {
-    (found.taken, found.unseen) = (expected.taken, expected.unseen);
+    (found.used, found.reclaimable) = (expected.used, expected.reclaimable);
     assert_eq!(&found, expected);
 }
 
@@ -136,19 +158,19 @@ fn each_replica_is_counted_once_and_each_chunk_by_one_in_sync_replica() {
     assert!(!first.finished && first.chunks == 5 && first.chunks_done == 0);
     let (mut all, mut views) = (BTreeSet::new(), BTreeSet::new());
     for (node, order) in &fleet.measures {
-        assert_eq!((order.branch, order.named, order.kept.count()), (branch, true, 1));
+        assert_eq!((order.branch, order.has_volume, order.retained.count()), (branch, true, 1));
         for r in &order.replicas {
             assert_eq!(r.drive, drive(node.0));
             assert!(all.insert((r.drive, r.chunk)), "second attempt");
-            assert!(!r.views || views.insert(r.chunk), "one replica per chunk measures the views");
+            assert!(!r.count_views || views.insert(r.chunk), "one replica per chunk measures the views");
         }
     }
     assert_eq!((all.len(), views.len()), (15, 5));
-    let busy = fleet.measures.iter().filter(|(_, o)| o.replicas.iter().any(|r| r.views)).count();
+    let busy = fleet.measures.iter().filter(|(_, o)| o.replicas.iter().any(|r| r.count_views)).count();
     assert!(busy > 1, "the work is spread");
     respond_to_all(&mut fleet);
     let found = space(&mut fleet, "v", REQUEST).unwrap();
-    assert!(found.taken * 2 < found.taken_all && found.unseen < found.unseen_all);
+    assert!(found.used * 2 < found.used_raw && found.reclaimable < found.reclaimable_raw);
     assert_totals(found, &expected(&fleet, "v"));
 }
 
@@ -267,7 +289,7 @@ fn a_new_leader_starts_over_and_ignores_results_for_the_old_one() {
 #[test]
 fn a_missing_or_deleted_volume_is_not_found() {
     let (mut fleet, _) = Fleet::with_volume(4, VOLUME_MIB);
-    let none = AdminRefusal::NotFound { noun: Noun::Volume, name: "w".into() };
+    let none = AdminRefusal::NotFound { noun: ObjectKind::Volume, name: "w".into() };
     assert_eq!(space(&mut fleet, "w", REQUEST), Err(none));
     space(&mut fleet, "v", REQUEST).unwrap();
     let orders = std::mem::take(&mut fleet.measures);
@@ -278,7 +300,7 @@ fn a_missing_or_deleted_volume_is_not_found() {
     }
     fleet.run(Span::secs(3));
     assert!(fleet.measures.is_empty(), "no orders are sent for a deleted volume");
-    let none = AdminRefusal::NotFound { noun: Noun::Volume, name: "v".into() };
+    let none = AdminRefusal::NotFound { noun: ObjectKind::Volume, name: "v".into() };
     assert_eq!(space(&mut fleet, "v", REQUEST), Err(none));
 }
 
@@ -291,13 +313,13 @@ fn creating_or_deleting_a_snapshot_restarts_the_measurement() {
     respond_to_all(&mut fleet);
     let found = space(&mut fleet, "v", REQUEST).unwrap();
     assert_eq!(found.views.iter().map(|v| v.name.as_deref()).collect::<Vec<_>>(), [Some("a"), Some("b")]);
-    assert_totals(found, &SpaceView { again: 1, ..expected(&fleet, "v") });
+    assert_totals(found, &SpaceView { restarts: 1, ..expected(&fleet, "v") });
     space(&mut fleet, "v", 2).unwrap();
     delete_snapshot(&mut fleet, "v", "a");
     respond_to_all(&mut fleet);
     let found = space(&mut fleet, "v", 2).unwrap();
     assert_eq!(found.views.len(), 1);
-    assert_totals(found, &SpaceView { again: 1, ..expected(&fleet, "v") });
+    assert_totals(found, &SpaceView { restarts: 1, ..expected(&fleet, "v") });
 }
 
 #[test]
@@ -320,8 +342,8 @@ fn earlier_branches_count_and_referenced_snapshots_free_nothing() {
     let mut wanted = expected(&fleet, "v");
     assert_eq!((wanted.chunks, wanted.views.len()), (10, 2));
     wanted.parent = Some("v@a".into());
-    (wanted.views[0].own, wanted.views[0].frees) = (true, 0);
-    (wanted.views[1].clones, wanted.views[1].frees) = (vec!["c".into()], 0);
+    (wanted.views[0].required_by_volume, wanted.views[0].freed_on_delete) = (true, 0);
+    (wanted.views[1].clones, wanted.views[1].freed_on_delete) = (vec!["c".into()], 0);
     assert_totals(found, &wanted);
     // Data that the clone inherits does not count toward the clone.
     space(&mut fleet, "c", 2).unwrap();
@@ -424,7 +446,7 @@ proptest! {
         prop_assert!(partly || found.replicas_missing == 0 && found.chunks_missing == 0);
         // More snapshots may have been created since the measurement finished.
         if found.replicas_missing == 0 && found.views.len() == wanted.views.len() {
-            assert_totals(found.clone(), &SpaceView { again: found.again, ..wanted });
+            assert_totals(found.clone(), &SpaceView { restarts: found.restarts, ..wanted });
         }
     }
 }

@@ -8,11 +8,13 @@ use crate::common::fleet::{Fleet, Purpose, snapshot_request};
 use crate::common::*;
 use meta::admin::SnapshotName;
 use meta::command::{Plan, SnapshotItem};
-use meta::refusal::Noun;
+use meta::refusal::ObjectKind;
 use meta::view::WaitFor;
-use meta::{AdminAnswer, AdminRefusal, AdminRequest, Answer, Class, Op, Phase, ServiceEvent, SnapshotState};
+use meta::{
+    AdminRefusal, AdminRequest, AdminResponse, Class, Op, Phase, Response, ServiceEvent, SnapshotState,
+};
 use proptest::prelude::*;
-use proto::control::{MetaAnswer, MetaRefusal, MetaRequest, SessionKind, VolumeRef};
+use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, VolumeRef};
 use proto::{BranchId, DriveId, Epoch, Generation, Level, NodeId, ProcessNumber, Span, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,9 +25,16 @@ fn fork_point(volume: VolumeId, branch: BranchId, head: u32, id: u128, name: Opt
     Op::ForkPoint { volume, branch, generation: g(head), id, name }
 }
 
-/// Builds a command that rolls `volume` back from its current branch `seen` to generation `n` of `branch`.
-fn rollback(volume: VolumeId, seen: BranchId, branch: BranchId, n: u32) -> Op {
-    Op::Rollback { volume, seen, branch, generation: g(n), plan: plan_on([1, 2, 3], 3), safety: None }
+/// Builds a command that rolls `volume` back from its current branch `current_branch` to generation `n` of `branch`.
+fn rollback(volume: VolumeId, current_branch: BranchId, branch: BranchId, n: u32) -> Op {
+    Op::Rollback {
+        volume,
+        current_branch,
+        branch,
+        generation: g(n),
+        plan: plan_on([1, 2, 3], 3),
+        safety: None,
+    }
 }
 
 /// Returns the id and current branch of the named volume.
@@ -42,18 +51,18 @@ fn run_maintenance(world: &mut World, branch: BranchId, clean: bool) {
     if let Some(placement) = a.placement {
         world.node(created_op(branch, epoch, placement));
     }
-    world.internal(Op::Appoint { branch, epoch, node: None });
-    assert_eq!(world.node(Op::Detach { branch, epoch, clean }), MetaAnswer::Ok);
+    world.internal(Op::Assign { branch, epoch, node: None });
+    assert_eq!(world.node(Op::Detach { branch, epoch, clean }), MetaResponse::Ok);
 }
 
 /// Acknowledges all pending retention lists.
 fn ack_lists(world: &mut World) {
-    let all: Vec<_> = world.state.owed().collect();
+    let all: Vec<_> = world.state.pending_retention_lists().collect();
     let now = world.state.list_index();
     for (drive, branch, _) in all {
-        world.internal(Op::Kept { drive, branch, index: now });
+        world.internal(Op::RetentionListAcked { drive, branch, index: now });
     }
-    assert_eq!(world.state.owed().count(), 0);
+    assert_eq!(world.state.pending_retention_lists().count(), 0);
 }
 
 fn names(all: &[&str]) -> Vec<String> {
@@ -65,19 +74,19 @@ fn a_clone_reads_through_its_snapshot_and_all_ancestors() {
     let (mut world, volume, branch) = World::with_volume(4, SIZE);
     world.snapshot(volume, "a").expect("sealed at once");
     ack_lists(&mut world);
-    let Answer::Admin(Ok(created)) = world.apply(Some(5), clone_op(branch, 1, "c", 64 * MIB)) else {
+    let Response::Admin(Ok(created)) = world.apply(Some(5), clone_op(branch, 1, "c", 64 * MIB)) else {
         panic!("refused")
     };
     let (clone_id, fork) = lookup(&world, "c");
-    assert_eq!(created, AdminAnswer::VolumeCreated { volume: clone_id });
+    assert_eq!(created, AdminResponse::VolumeCreated { volume: clone_id });
     assert_eq!(world.pending_lists(), vec![], "the retained generations are unchanged");
     let row = &world.state.branches()[&fork];
     let level = Level { branch, generation: g(1), size: SIZE };
-    assert_eq!((row.parent, row.tied, row.phase), (Some(level), true, Phase::Creating));
+    assert_eq!((row.parent, row.parent_linked, row.phase), (Some(level), true, Phase::Creating));
     assert_eq!((row.geometry.size, row.geometry.chunk_shift), (64 * MIB, 24));
     // A retry with the same request id gets the same response. Without the id, the name is taken.
-    assert_eq!(world.apply(Some(5), clone_op(branch, 1, "c", 64 * MIB)), Answer::Admin(Ok(created)));
-    assert_eq!(world.admin(clone_op(branch, 1, "c", SIZE)), err_exists(Noun::Volume, "c"));
+    assert_eq!(world.apply(Some(5), clone_op(branch, 1, "c", 64 * MIB)), Response::Admin(Ok(created)));
+    assert_eq!(world.admin(clone_op(branch, 1, "c", SIZE)), err_exists(ObjectKind::Volume, "c"));
     run_maintenance(&mut world, fork, true);
     world.snapshot(clone_id, "x").expect("sealed at once");
     world.admin(clone_op(fork, 1, "d", 64 * MIB)).expect("a clone of a clone");
@@ -93,14 +102,15 @@ fn a_clone_reads_through_its_snapshot_and_all_ancestors() {
 fn invalid_clone_requests_are_refused() {
     let (mut world, volume, branch) = World::with_volume(4, SIZE);
     world.snapshot(volume, "a").expect("sealed at once");
-    let not_found = |name: &str| Err(AdminRefusal::NotFound { noun: Noun::Snapshot, name: name.into() });
+    let not_found =
+        |name: &str| Err(AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name: name.into() });
     assert_eq!(world.admin(clone_op(branch, 2, "c", SIZE)), not_found("b1@g2"));
     assert_eq!(world.admin(clone_op(BranchId(9), 1, "c", SIZE)), not_found("b9@g1"));
     let smaller = AdminRefusal::CloneSmaller { name: "v@a".into(), size: SIZE, to: 32 * MIB };
     assert_eq!(world.admin(clone_op(branch, 1, "c", 32 * MIB)), Err(smaller));
     assert!(matches!(world.admin(clone_op(branch, 1, "-", SIZE)), Err(AdminRefusal::BadName { .. })));
     assert!(matches!(world.admin(clone_op(branch, 1, "c", SIZE + 1)), Err(AdminRefusal::BadSize { .. })));
-    assert_eq!(world.admin(clone_op(branch, 1, "v", SIZE)), err_exists(Noun::Volume, "v"));
+    assert_eq!(world.admin(clone_op(branch, 1, "v", SIZE)), err_exists(ObjectKind::Volume, "v"));
     let class = Class::default();
     let few = Plan { groups: vec![vec![drive_of(1), drive_of(2)]], chunks: vec![0; 3] };
     let op = Op::CloneCreate { branch, generation: g(1), name: "c".into(), size: SIZE, class, plan: few };
@@ -154,7 +164,7 @@ fn a_hidden_fork_point_is_retained_only_by_its_clone() {
     // An operator cannot delete a hidden snapshot.
     let name = world.state.snapshots()[&(branch, g(1))].name.clone();
     let command = Op::SnapshotDelete { branch, generation: g(1), name: name.clone() };
-    let not_found = AdminRefusal::NotFound { noun: Noun::Snapshot, name };
+    let not_found = AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name };
     assert_eq!(world.admin(command), Err(not_found));
     ack_lists(&mut world);
     world.admin(clone_op(branch, 1, "c", SIZE)).expect("cloned");
@@ -208,7 +218,7 @@ fn a_rollback_takes_over_the_name_and_leaves_the_snapshots() {
     world.admin(grown).expect("grows");
     run_maintenance(&mut world, branch, true);
     let epoch = world.guest(branch, 2).epoch;
-    assert_eq!(world.detach(branch, epoch), MetaAnswer::Ok);
+    assert_eq!(world.detach(branch, epoch), MetaResponse::Ok);
     ack_lists(&mut world);
     world.admin(rollback(volume, branch, branch, 1)).expect("rolled back");
     let (_, new) = lookup(&world, "v");
@@ -218,11 +228,11 @@ fn a_rollback_takes_over_the_name_and_leaves_the_snapshots() {
     assert_eq!((row.parent, row.phase, row.geometry.size), (Some(level), Phase::Creating, SIZE));
     let old = &world.state.branches()[&branch];
     assert_eq!((old.generation, old.unsealed), (g(4), g(4)), "the old head is not retained");
-    let list = world.state.keep_list(branch, drive_of(1)).expect("the object exists");
-    assert!(!list.named && list.kept.count() == 2 && world.pending_lists().len() == 3);
+    let list = world.state.retention_list(branch, drive_of(1)).expect("the object exists");
+    assert!(!list.has_volume && list.retained.count() == 2 && world.pending_lists().len() == 3);
     assert_eq!(world.snapshot_names(volume), ["a", "newer"]);
     // An attach by the old branch id finds no volume. An attach by name finds the new branch.
-    let refused = MetaAnswer::Refused(MetaRefusal::NoSuchVolume);
+    let refused = MetaResponse::Refused(MetaRefusal::NoSuchVolume);
     assert_eq!(world.attach(branch, 2, SessionKind::Guest), refused);
     run_maintenance(&mut world, new, true);
     let by_name = Op::Attach {
@@ -231,10 +241,10 @@ fn a_rollback_takes_over_the_name_and_leaves_the_snapshots() {
         process: ProcessNumber(1),
         kind: SessionKind::Guest,
         force: false,
-        holder_unheard: false,
+        holder_unreachable: false,
         after: None,
     };
-    let MetaAnswer::Attached(a) = world.node(by_name) else { panic!("refused") };
+    let MetaResponse::Attached(a) = world.node(by_name) else { panic!("refused") };
     assert_eq!((a.branch, a.parents, a.name), (new, vec![level], "v".to_owned()));
     // A delayed duplicate is refused, and so is a rollback while a guest is attached.
     assert_eq!(world.admin(rollback(volume, branch, branch, 1)), err_changed("v"));
@@ -248,7 +258,7 @@ fn a_rollback_takes_over_the_name_and_leaves_the_snapshots() {
     assert_eq!(world.retained(branch), [1]);
     world.detach(new, a.epoch);
     world.admin(delete_op(volume)).expect("all branches are deleted");
-    assert!(world.state.branches().is_empty() && world.state.owed().count() == 0);
+    assert!(world.state.branches().is_empty() && world.state.pending_retention_lists().count() == 0);
 }
 
 #[test]
@@ -258,7 +268,7 @@ fn invalid_rollback_requests_are_refused() {
     world.snapshot(volume, "a").expect("sealed at once");
     world.snapshot(other, "a").expect("sealed at once");
     world.admin(fork_point(volume, branch, 2, 1, None)).expect("sealed at once");
-    let not_found = |name: &str| AdminRefusal::NotFound { noun: Noun::Snapshot, name: name.into() };
+    let not_found = |name: &str| AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name: name.into() };
     assert_eq!(
         world.admin(rollback(volume, branch, other_branch, 1)),
         Err(not_found("w@a")),
@@ -269,7 +279,7 @@ fn invalid_rollback_requests_are_refused() {
         matches!(world.admin(rollback(volume, branch, branch, 2)), Err(AdminRefusal::NotFound { .. })),
         "the snapshot is hidden"
     );
-    let no_volume = AdminRefusal::NotFound { noun: Noun::Volume, name: "v99".into() };
+    let no_volume = AdminRefusal::NotFound { noun: ObjectKind::Volume, name: "v99".into() };
     assert_eq!(world.admin(rollback(VolumeId(99), branch, branch, 1)), Err(no_volume));
     assert_eq!(world.admin(rollback(volume, other_branch, branch, 1)), err_changed("v"));
     let mut outdated = rollback(volume, branch, branch, 1);
@@ -282,7 +292,7 @@ fn invalid_rollback_requests_are_refused() {
     world.node(Op::Detach { branch, epoch, clean: false });
     world.snapshot(volume, "s").expect("the seal starts");
     assert_eq!(world.admin(rollback(volume, branch, branch, 1)), err_seal_busy("v"));
-    assert!(world.internal(Op::SealCancel { branch, generation: g(3) }));
+    assert!(world.internal(Op::SealAbort { branch, generation: g(3) }));
     let grown = Op::VolumeResize { volume, from: SIZE, to: 64 * MIB, plan: plan_on([1, 2, 3], 1) };
     world.admin(grown).expect("grows");
     assert_eq!(world.admin(rollback(volume, branch, branch, 1)), err_not_ready("v"));
@@ -296,11 +306,11 @@ fn a_rollback_closes_an_unclean_branch_and_deletes_an_unreferenced_one() {
     let epoch = world.guest(branch, 1).epoch;
     world.node(Op::Detach { branch, epoch, clean: false });
     // The rollback fences a running maintenance session.
-    world.internal(Op::Appoint { branch, epoch, node: Some(NodeId(1)) });
+    world.internal(Op::Assign { branch, epoch, node: Some(NodeId(1)) });
     let epoch = world.attached(branch, 1, SessionKind::Maintenance).epoch;
     world.admin(rollback(volume, branch, branch, 1)).expect("rolled back");
     let row = &world.state.branches()[&branch];
-    assert_eq!((row.session, row.appointed, row.generation, row.unsealed), (None, None, g(3), g(2)));
+    assert_eq!((row.session, row.assigned, row.generation, row.unsealed), (None, None, g(3), g(2)));
     assert_eq!(world.detach(branch, epoch), old_epoch(Epoch(epoch.0 + 1)));
     ack_lists(&mut world);
     run_maintenance(&mut world, branch, true);
@@ -332,13 +342,13 @@ fn snapshot(fleet: &mut Fleet, id: u128, name: &str) {
     let request = snapshot_request("v", name, id);
     let token = fleet.submit(id, request);
     fleet.run(Span::secs(1));
-    assert!(matches!(fleet.admin_responses.remove(&token), Some(Some(Ok(AdminAnswer::Snapshots(_))))));
+    assert!(matches!(fleet.admin_responses.remove(&token), Some(Some(Ok(AdminResponse::Snapshots(_))))));
 }
 
 /// Returns the set of drives of each chunk.
 fn drives(fleet: &Fleet, branch: BranchId) -> Vec<BTreeSet<DriveId>> {
     let chunks = fleet.state.chunks(branch).expect("the object exists");
-    chunks.iter().map(|(_, c)| c.members.iter().map(|m| m.place.drive).collect()).collect()
+    chunks.iter().map(|(_, c)| c.members.iter().map(|m| m.location.drive).collect()).collect()
 }
 
 #[test]
@@ -347,14 +357,14 @@ fn a_clone_of_an_attached_volume_is_placed_on_the_same_drives() {
     let token = fleet.submit(900, clone_request(None, "c"));
     assert!(!fleet.admin_responses.contains_key(&token), "the source's session must seal first");
     fleet.run(Span::secs(1));
-    assert!(matches!(fleet.admin_responses[&token], Some(Ok(AdminAnswer::VolumeCreated { .. }))));
+    assert!(matches!(fleet.admin_responses[&token], Some(Ok(AdminResponse::VolumeCreated { .. }))));
     assert!(fleet.state.snapshots().is_empty());
     fleet.until("ready", 10, |fleet| fleet.has_reached("c", WaitFor::Ready));
     let clone = fleet.state.volume_named("c").expect("creation succeeds").1.branch;
     assert_eq!(drives(&fleet, clone), drives(&fleet, branch), "on its parent's drives");
     let again = fleet.submit(900, clone_request(None, "c"));
     assert_eq!(fleet.admin_responses[&again], fleet.admin_responses[&token]);
-    assert_eq!(fleet.admin(clone_request(None, "c")), err_exists(Noun::Volume, "c"));
+    assert_eq!(fleet.admin(clone_request(None, "c")), err_exists(ObjectKind::Volume, "c"));
     assert!(matches!(fleet.admin(clone_request(Some("no"), "d")), Err(AdminRefusal::NotFound { .. })));
     // A retired drive of the parent gets no replicas of a new clone.
     let parent_drives = drives(&fleet, branch);
@@ -394,7 +404,7 @@ fn an_unused_fork_point_is_dropped_after_a_minute() {
     assert_eq!(fleet.state.snapshots().len(), 1);
     fleet.run(Span::secs(15));
     assert!(fleet.state.snapshots().is_empty());
-    fleet.until("lists acknowledged", 5, |fleet| fleet.state.owed().count() == 0);
+    fleet.until("lists acknowledged", 5, |fleet| fleet.state.pending_retention_lists().count() == 0);
     fleet.assert_idle(90);
 }
 
@@ -406,7 +416,7 @@ fn a_clone_whose_source_cannot_be_sealed_is_refused() {
     fleet.run(Span::secs(4));
     assert!(!fleet.admin_responses.contains_key(&token));
     fleet.run(Span::secs(3));
-    let aborted = AdminRefusal::SealCalledOff { names: names(&["v"]) };
+    let aborted = AdminRefusal::SealAborted { names: names(&["v"]) };
     assert_eq!(fleet.admin_responses[&token], Some(Err(aborted)));
     assert!(fleet.state.snapshots().is_empty() && fleet.state.volume_named("c").is_none());
 }
@@ -431,7 +441,7 @@ fn a_rollback_takes_a_safety_snapshot_and_new_snapshots_read_through_the_old_bra
     }
     let token = fleet.submit(901, rollback_request(Some(0xabcd << 112)));
     fleet.run(Span::secs(10));
-    assert_eq!(fleet.admin_responses[&token], Some(Ok(AdminAnswer::Done)));
+    assert_eq!(fleet.admin_responses[&token], Some(Ok(AdminResponse::Done)));
     let (volume, row) = fleet.state.volume_named("v").expect("the object exists");
     let new = row.branch;
     assert_ne!(new, branch);
@@ -440,13 +450,13 @@ fn a_rollback_takes_a_safety_snapshot_and_new_snapshots_read_through_the_old_bra
     fleet.until("ready", 20, |fleet| fleet.has_reached("v", WaitFor::Ready));
     fleet.until("closed", 60, |fleet| {
         let old = &fleet.state.branches()[&branch];
-        old.unsealed == old.generation && fleet.state.owed().count() == 0
+        old.unsealed == old.generation && fleet.state.pending_retention_lists().count() == 0
     });
     // A snapshot of the new branch consists of its own level followed by the old branch's level.
     snapshot(&mut fleet, 902, "b");
     let ask = MetaRequest::Snapshot { volume: "v".into(), snapshot: "b".into() };
     let token = fleet.send(NodeId(2), Purpose::Other, ask);
-    let MetaAnswer::Snapshot(found) = &fleet.responses[&token] else {
+    let MetaResponse::Snapshot(found) = &fleet.responses[&token] else {
         panic!("{:?}", fleet.responses[&token])
     };
     let levels: Vec<(BranchId, Generation)> = found.levels.iter().map(|l| (l.branch, l.generation)).collect();
@@ -499,7 +509,7 @@ fn random_op(world: &World, kind: u8, n: [u32; 3]) -> Option<Op> {
         18 => Op::VolumeDelete { volume: volume?.0, force: Some("test".into()), with_snapshots: true },
         19 | 20 => {
             let (volume, force) = (volume?.0, Some("test".into()));
-            Op::VolumeTrash { volume, force, with_snapshots: true, despite_clones: !n[2].is_multiple_of(3) }
+            Op::VolumeTrash { volume, force, with_snapshots: true, allow_clones: !n[2].is_multiple_of(3) }
         }
         21 => {
             let volume = pick(s.trash().keys().copied().collect(), n[0])?;
@@ -533,13 +543,13 @@ proptest! {
             let new: Vec<BranchId> = world.state.branches().keys().copied().collect();
             for branch in new {
                 for level in world.state.levels_below(branch) {
-                    prop_assert!(world.state.kept(level.branch).contains(level.generation), "{:?}", op);
+                    prop_assert!(world.state.retained(level.branch).contains(level.generation), "{:?}", op);
                     prop_assert!(level.generation < world.state.branches()[&level.branch].unsealed);
                 }
                 let row = &world.state.branches()[&branch];
                 // A clean detach completes a seal that is in progress.
                 let seals = row.sealing.is_some();
-                if row.pending().is_some() || seals {
+                if row.pending_placement().is_some() || seals {
                     run_maintenance(&mut world, branch, clean || seals);
                 }
             }
@@ -561,7 +571,7 @@ proptest! {
             prop_assert!(world.state.branches().len() + world.state.snapshots().len() < before, "deletion makes no progress");
         }
         prop_assert!(world.state.volumes().is_empty() && world.state.trash().is_empty() && world.state.snapshots().is_empty());
-        prop_assert_eq!(world.state.owed().count(), 0);
+        prop_assert_eq!(world.state.pending_retention_lists().count(), 0);
     }
 }
 
@@ -571,15 +581,16 @@ fn a_rollback_is_refused_if_a_guest_attached_after_the_safety_snapshot() {
     world.snapshot(v, "a").expect("sealed at once");
     world.admin(fork_point(v, b, 2, 9, Some("before-rollback".into()))).expect("sealed at once");
     let with = |safety| {
-        let Op::Rollback { volume, seen, branch, generation, plan, .. } = rollback(v, b, b, 1) else {
+        let Op::Rollback { volume, current_branch, branch, generation, plan, .. } = rollback(v, b, b, 1)
+        else {
             unreachable!()
         };
-        Op::Rollback { volume, seen, branch, generation, plan, safety }
+        Op::Rollback { volume, current_branch, branch, generation, plan, safety }
     };
     let changed = err_changed("v");
     assert_eq!(world.admin(with(Some(g(3)))), changed, "the safety snapshot does not exist");
     let epoch = world.guest(b, 2).epoch;
-    assert_eq!(world.detach(b, epoch), MetaAnswer::Ok);
+    assert_eq!(world.detach(b, epoch), MetaResponse::Ok);
     assert_eq!(world.admin(with(Some(g(2)))), changed, "a guest attached after the safety snapshot");
     world.admin(fork_point(v, b, 3, 10, Some("before-rollback-2".into()))).expect("sealed at once");
     world.admin(with(Some(g(3)))).expect("the safety snapshot is current");
@@ -589,7 +600,7 @@ fn a_rollback_is_refused_if_a_guest_attached_after_the_safety_snapshot() {
 fn a_safety_snapshot_counts_toward_the_quota() {
     let (mut world, volume, branch) = World::with_volume(3, SIZE);
     world.snapshot(volume, "a").expect("sealed at once");
-    let quota = Some(meta::model::Quota { most: 1, manual_only: false });
+    let quota = Some(meta::model::Quota { max: 1, manual_only: false });
     world.admin(Op::QuotaSet { volume, quota }).expect("the existing snapshot fits");
     let refused = world.admin(fork_point(volume, branch, 2, 9, Some("before-rollback".into()))).unwrap_err();
     assert_eq!(refused.code(), 1602);
@@ -645,7 +656,7 @@ fn accepting_a_loss_covers_all_branches_of_the_volume() {
     assert_ne!(fleet.state.volume_named("v").expect("the object exists").1.branch, old);
     assert_eq!(
         (accept(&mut fleet, "v"), accepted(&fleet)),
-        (Ok(AdminAnswer::Done), true),
+        (Ok(AdminResponse::Done), true),
         "the old branch holds v's snapshot"
     );
 }

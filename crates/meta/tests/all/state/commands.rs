@@ -5,12 +5,12 @@
 
 use crate::common::*;
 use meta::command::{Plan, Replacement};
-use meta::refusal::Noun;
-use meta::{AdminAnswer, AdminRefusal, Answer, Class, Command, DecodeError, Op, Phase, Setting};
+use meta::refusal::ObjectKind;
+use meta::{AdminRefusal, AdminResponse, Class, Command, DecodeError, Op, Phase, Response, Setting};
 use proto::MemberState::{InSync, Stale};
-use proto::control::{MetaAnswer, MetaRefusal, SessionKind};
+use proto::control::{MetaRefusal, MetaResponse, SessionKind};
 use proto::{
-    BranchId, ChunkIndex, ClusterId, ConfigNumber, DriveId, Epoch, NodeId, OpenId, ProcessNumber, VolumeId,
+    BranchId, ChunkIndex, ClusterId, ConfigNumber, DriveId, Epoch, MountId, NodeId, ProcessNumber, VolumeId,
 };
 
 #[test]
@@ -40,10 +40,10 @@ fn a_cluster_is_initialized_only_once() {
         token: None,
     };
     assert_eq!(world.admin(node), Err(AdminRefusal::NoCluster));
-    let created = AdminAnswer::ClusterCreated { cluster: ClusterId(5), token: "t".into() };
+    let created = AdminResponse::ClusterCreated { cluster: ClusterId(5), token: "t".into() };
     assert_eq!(world.admin(init.clone()), Ok(created));
     assert_eq!(world.admin(init), Err(AdminRefusal::ClusterExists { name: "c".into() }));
-    assert_eq!(world.admin(Op::SettingSet { setting: Setting::DownOut(20_000) }), Ok(AdminAnswer::Done));
+    assert_eq!(world.admin(Op::SettingSet { setting: Setting::DownOut(20_000) }), Ok(AdminResponse::Done));
     assert_eq!(world.state.settings().down_out_ms, 20_000);
 }
 
@@ -51,23 +51,20 @@ fn a_cluster_is_initialized_only_once() {
 fn a_volume_is_created_by_a_maintenance_session_and_then_ready() {
     let mut world = World::with_nodes(3);
     let op = world.create_op("v", 40 * MIB, &[1, 2, 3]);
-    assert_eq!(world.admin(op.clone()), Ok(AdminAnswer::VolumeCreated { volume: VolumeId(1) }));
-    assert_eq!(world.admin(op), Err(AdminRefusal::Exists { noun: Noun::Volume, name: "v".into() }));
+    assert_eq!(world.admin(op.clone()), Ok(AdminResponse::VolumeCreated { volume: VolumeId(1) }));
+    assert_eq!(world.admin(op), Err(AdminRefusal::Exists { noun: ObjectKind::Volume, name: "v".into() }));
     let branch = world.state.volume_named("v").unwrap().1.branch;
-    assert_eq!(world.attach(branch, 1, SessionKind::Guest), MetaAnswer::Refused(MetaRefusal::NotReady));
+    assert_eq!(world.attach(branch, 1, SessionKind::Guest), MetaResponse::Refused(MetaRefusal::NotReady));
     // The maintenance session that creates the replicas is opened together with the volume.
     let row = &world.state.branches()[&branch];
     let session = row.session.expect("the volume is created with a session");
     assert_eq!((row.epoch, row.clean, session.kind), (Epoch(1), false, SessionKind::Maintenance));
-    assert_eq!(
-        (row.appointed, session.node, session.process),
-        (Some(NodeId(1)), NodeId(1), ProcessNumber(1))
-    );
+    assert_eq!((row.assigned, session.node, session.process), (Some(NodeId(1)), NodeId(1), ProcessNumber(1)));
     // Another node can take over the creation, but only after it is assigned.
     let rejected = old_epoch(Epoch(1));
     assert_eq!(world.attach(branch, 2, SessionKind::Maintenance), rejected, "node 2 is not assigned");
-    assert!(world.internal(Op::Appoint { branch, epoch: Epoch(1), node: Some(NodeId(2)) }));
-    assert!(!world.internal(Op::Appoint { branch, epoch: Epoch(1), node: Some(NodeId(2)) }), "duplicate");
+    assert!(world.internal(Op::Assign { branch, epoch: Epoch(1), node: Some(NodeId(2)) }));
+    assert!(!world.internal(Op::Assign { branch, epoch: Epoch(1), node: Some(NodeId(2)) }), "duplicate");
     let attachment = world.attached(branch, 2, SessionKind::Maintenance);
     assert_eq!(
         (attachment.epoch, attachment.placement, attachment.clean, attachment.configurations.len()),
@@ -77,14 +74,14 @@ fn a_volume_is_created_by_a_maintenance_session_and_then_ready() {
     let mut incarnations: Vec<u64> = attachment
         .configurations
         .iter()
-        .flat_map(|c| c.members.iter().map(|m| m.place.incarnation.0))
+        .flat_map(|c| c.members.iter().map(|m| m.location.incarnation.0))
         .collect();
     incarnations.sort_unstable();
     assert_eq!(incarnations, (1..=9).collect::<Vec<u64>>(), "each replica has its own incarnation");
     let created = |epoch, placement| created_op(branch, epoch, placement);
     let old = old_epoch(Epoch(2));
     assert_eq!(world.node(created(Epoch(1), 1)), old);
-    let MetaAnswer::Created { configurations, placement } = world.node(created(Epoch(2), 1)) else {
+    let MetaResponse::Created { configurations, placement } = world.node(created(Epoch(2), 1)) else {
         panic!()
     };
     assert_eq!((configurations.len(), placement), (3, None));
@@ -92,7 +89,7 @@ fn a_volume_is_created_by_a_maintenance_session_and_then_ready() {
     let again = world.node(created(Epoch(2), 1));
     assert_eq!(
         again,
-        MetaAnswer::Created { configurations, placement: None },
+        MetaResponse::Created { configurations, placement: None },
         "a duplicate gets the same response"
     );
     assert_eq!(world.state.branches()[&branch].phase, Phase::Ready);
@@ -104,7 +101,7 @@ fn creation_replaces_a_failed_drive_or_continues_without_it() {
     let op = world.create_op("v", 40 * MIB, &[1, 2, 3]);
     world.admin(op).unwrap();
     let branch = world.state.volume_named("v").unwrap().1.branch;
-    world.internal(Op::Appoint { branch, epoch: Epoch(1), node: Some(NodeId(1)) });
+    world.internal(Op::Assign { branch, epoch: Epoch(1), node: Some(NodeId(1)) });
     let attachment = world.attached(branch, 1, SessionKind::Maintenance);
     let failed = vec![drive_of(3)];
     let replacement = |chunk, n| Replacement {
@@ -114,33 +111,36 @@ fn creation_replaces_a_failed_drive_or_continues_without_it() {
     // Chunk 0 has a valid replacement, chunk 1 an invalid one (the failed drive itself), and chunk 2 none.
     let replacements = vec![replacement(0, 4), replacement(1, 3)];
     let created = Op::Created { branch, epoch: attachment.epoch, placement: 1, failed, replacements };
-    let MetaAnswer::Created { configurations, placement } = world.node(created.clone()) else { panic!() };
+    let MetaResponse::Created { configurations, placement } = world.node(created.clone()) else { panic!() };
     assert_eq!(placement, Some(2), "chunk 0 must be created on the replacement drive");
     let [c0, c1, c2] = [0, 1, 2].map(|i| configurations[i].1.clone());
     assert_eq!(c0.number, ConfigNumber(0));
-    assert_eq!(c0.members[2].place.drive, drive_of(4));
+    assert_eq!(c0.members[2].location.drive, drive_of(4));
     assert_eq!(
-        c0.members[0].place, attachment.configurations[0].members[0].place,
+        c0.members[0].location, attachment.configurations[0].members[0].location,
         "created replicas are kept"
     );
     assert_eq!((c1.number, states(&c1)), (ConfigNumber(1), vec![InSync, InSync, Stale]));
     assert_eq!((c2.number, states(&c2)), (ConfigNumber(1), vec![InSync, InSync, Stale]));
     let erased = world.state.garbage(drive_of(3), 10);
-    assert_eq!(erased, vec![replica(branch, 0, attachment.configurations[0].members[2].place.incarnation.0)]);
+    assert_eq!(
+        erased,
+        vec![replica(branch, 0, attachment.configurations[0].members[2].location.incarnation.0)]
+    );
     let repeat = world.node(created);
     assert_eq!(
         repeat,
-        MetaAnswer::Created { configurations, placement: Some(2) },
+        MetaResponse::Created { configurations, placement: Some(2) },
         "an old placement changes nothing"
     );
     let rest = created_op(branch, attachment.epoch, 2);
-    let MetaAnswer::Created { placement, .. } = world.node(rest) else { panic!() };
+    let MetaResponse::Created { placement, .. } = world.node(rest) else { panic!() };
     assert_eq!(placement, None);
     // With fewer than `min_in_sync` replicas and no replacement, the chunk stays uncreated.
     let op = world.create_op("w", MIB, &[1, 2, 3]);
     world.admin(op).unwrap();
     let branch = world.state.volume_named("w").unwrap().1.branch;
-    world.internal(Op::Appoint { branch, epoch: Epoch(1), node: Some(NodeId(1)) });
+    world.internal(Op::Assign { branch, epoch: Epoch(1), node: Some(NodeId(1)) });
     let attachment = world.attached(branch, 1, SessionKind::Maintenance);
     let failed = vec![drive_of(2), drive_of(3)];
     let answer = world.node(Op::Created {
@@ -150,7 +150,7 @@ fn creation_replaces_a_failed_drive_or_continues_without_it() {
         failed,
         replacements: vec![],
     });
-    let MetaAnswer::Created { placement, configurations } = answer else { panic!() };
+    let MetaResponse::Created { placement, configurations } = answer else { panic!() };
     assert_eq!((placement, configurations[0].1.number), (Some(1), ConfigNumber(0)));
 }
 
@@ -194,15 +194,15 @@ fn a_deleted_volume_leaves_its_replicas_to_be_erased() {
         with_snapshots: false,
     };
     assert_eq!(world.admin(delete(None)), Err(attached));
-    assert_eq!(world.admin(delete(Some("it is a test"))), Ok(AdminAnswer::Done));
-    let removed = AdminRefusal::NotFound { noun: Noun::Volume, name: "v1".into() };
+    assert_eq!(world.admin(delete(Some("it is a test"))), Ok(AdminResponse::Done));
+    let removed = AdminRefusal::NotFound { noun: ObjectKind::Volume, name: "v1".into() };
     assert_eq!(world.admin(delete(None)), Err(removed));
     for n in 1..=3 {
         assert_eq!(world.state.garbage(drive_of(n), 10).len(), 3);
         assert_eq!(world.state.replicas_on(drive_of(n)), 0);
     }
     let c = Op::Propose { branch, epoch, changes: vec![] };
-    assert_eq!(world.node(c), MetaAnswer::Refused(MetaRefusal::NoSuchVolume));
+    assert_eq!(world.node(c), MetaResponse::Refused(MetaRefusal::NoSuchVolume));
     let (again, _) = world.volume("v", MIB, &[1, 2, 3]);
     assert_ne!(again, volume, "ids are never reused");
     assert_eq!(
@@ -215,23 +215,23 @@ fn a_deleted_volume_leaves_its_replicas_to_be_erased() {
 #[test]
 fn orphans_reported_at_mount_become_garbage() {
     let (mut world, _, branch) = World::with_volume(3, MIB);
-    let named = world.config(branch, 0).members[0].place.incarnation.0;
+    let named = world.config(branch, 0).members[0].location.incarnation.0;
     let all = [
         replica(branch, 0, named),
         replica(branch, 5, 2),
         replica(BranchId(9), 0, 3),
         replica(branch, 0, 999),
     ];
-    let op = Op::DriveOpened {
+    let op = Op::DriveMounted {
         node: NodeId(1),
         drive: drive_of(1),
-        openings: vec![OpenId(1), OpenId(50)],
+        mounts: vec![MountId(1), MountId(50)],
         capacity: 1 << 40,
         path: "/dev/y".into(),
         orphans: all.to_vec(),
         unknown: 0,
     };
-    assert_eq!(world.node(op), MetaAnswer::DriveConfirmed { drive: drive_of(1) });
+    assert_eq!(world.node(op), MetaResponse::DriveConfirmed { drive: drive_of(1) });
     let garbage = world.state.garbage(drive_of(1), 10);
     assert_eq!(
         garbage,
@@ -246,8 +246,8 @@ fn a_volume_is_renamed_grown_and_given_another_class() {
     let (mut world, volume, branch) = World::with_volume(4, 20 * MIB);
     world.volume("other", MIB, &[1, 2, 3]);
     let rename = |from: &str, to: &str| Op::VolumeRename { volume, from: from.into(), to: to.into() };
-    assert_eq!(world.admin(rename("v", "other")), err_exists(Noun::Volume, "other"));
-    assert_eq!(world.admin(rename("v", "x")), Ok(AdminAnswer::Done));
+    assert_eq!(world.admin(rename("v", "other")), err_exists(ObjectKind::Volume, "other"));
+    assert_eq!(world.admin(rename("v", "x")), Ok(AdminResponse::Done));
     assert_eq!(world.admin(rename("v", "y")), err_changed("x"));
 
     let group = vec![drive_of(2), drive_of(3), drive_of(4)];
@@ -255,22 +255,22 @@ fn a_volume_is_renamed_grown_and_given_another_class() {
     let resize = |from, to, n| Op::VolumeResize { volume, from: from * MIB, to: to * MIB, plan: plan(n) };
     let shrink = AdminRefusal::Shrink { name: "x".into(), size: 20 * MIB, to: 10 * MIB };
     assert_eq!(world.admin(resize(20, 10, 0)), Err(shrink));
-    assert_eq!(world.admin(resize(20, 30, 0)), Ok(AdminAnswer::Done), "within the last chunk");
+    assert_eq!(world.admin(resize(20, 30, 0)), Ok(AdminResponse::Done), "within the last chunk");
     assert_eq!(world.admin(resize(20, 60, 2)), err_changed("x"));
     assert_eq!(world.admin(resize(30, 60, 1)), Err(AdminRefusal::PlacementOutdated));
     let attachment = world.guest(branch, 1);
-    assert_eq!(world.admin(resize(30, 60, 2)), Ok(AdminAnswer::Done), "an attached volume can grow");
+    assert_eq!(world.admin(resize(30, 60, 2)), Ok(AdminResponse::Done), "an attached volume can grow");
     assert_eq!(world.epoch(branch), attachment.epoch, "the current session continues");
     let attachment = world.guest(branch, 1);
     assert_eq!(attachment.placement, Some(2), "the next session inherits the pending placement");
     world.detach(branch, attachment.epoch);
     assert_eq!(world.admin(resize(60, 90, 2)), err_not_ready("x"));
-    world.internal(Op::Appoint { branch, epoch: attachment.epoch, node: Some(NodeId(2)) });
+    world.internal(Op::Assign { branch, epoch: attachment.epoch, node: Some(NodeId(2)) });
     let m = world.attached(branch, 2, SessionKind::Maintenance);
     let numbers: Vec<u64> = m.configurations.iter().map(|c| c.number.0).collect();
     assert_eq!((m.placement, numbers), (Some(2), vec![1, 1, 0, 0]));
     let created = created_op(branch, m.epoch, 2);
-    let MetaAnswer::Created { configurations, placement: None } = world.node(created) else { panic!() };
+    let MetaResponse::Created { configurations, placement: None } = world.node(created) else { panic!() };
     assert_eq!(
         configurations.iter().map(|(c, _)| c.0).collect::<Vec<u32>>(),
         vec![2, 3],
@@ -281,8 +281,8 @@ fn a_volume_is_renamed_grown_and_given_another_class() {
     let op = |class| Op::VolumeClass { volume, class };
     let bad = Class { min_in_sync: 3, ..class };
     assert_eq!(world.admin(op(bad)), Err(AdminRefusal::BadMinInSync { min_in_sync: 3, copies: 2 }));
-    assert_eq!(world.admin(op(class)), Ok(AdminAnswer::Done));
-    assert_eq!(world.state.chunks(branch).unwrap().unwell(), 4, "every chunk has a surplus replica");
+    assert_eq!(world.admin(op(class)), Ok(AdminResponse::Done));
+    assert_eq!(world.state.chunks(branch).unwrap().unhealthy(), 4, "every chunk has a surplus replica");
     assert!(world.state.is_healthy(branch), "surplus replicas do not make the volume unhealthy");
 }
 
@@ -291,9 +291,9 @@ fn a_repeated_request_gets_the_cached_response() {
     let (mut world, _, branch) = World::with_volume(4, MIB);
     let attach = attach_op(branch, 1, SessionKind::Guest);
     let first = world.apply(Some(1), attach.clone());
-    let Answer::Node(MetaAnswer::Attached(attachment)) = &first else { panic!() };
+    let Response::Node(MetaResponse::Attached(attachment)) = &first else { panic!() };
     let again = world.apply(Some(1), attach.clone());
-    let Answer::Node(MetaAnswer::Attached(mut b)) = again else { panic!() };
+    let Response::Node(MetaResponse::Attached(mut b)) = again else { panic!() };
     assert!(b.views.index > attachment.views.index, "the views in a cached response are refreshed");
     b.views.index = attachment.views.index;
     assert_eq!(&b, attachment);
@@ -304,7 +304,7 @@ fn a_repeated_request_gets_the_cached_response() {
     let late = world.apply(Some(2), attach_op(branch, 2, SessionKind::Guest));
     assert_eq!(late, refused, "a duplicate of a refused request has no effect");
     assert!(world.state.branches()[&branch].session.is_none());
-    let over = Answer::Node(old_epoch(attachment.epoch));
+    let over = Response::Node(old_epoch(attachment.epoch));
     assert_eq!(world.apply(Some(1), attach), over, "a duplicate does not revive an ended session");
 
     let create = world.create_op("w", MIB, &[1, 2, 3]);
@@ -326,16 +326,16 @@ fn every_refusal_has_a_unique_code_a_message_a_cause_and_a_remedy() {
         meta::validate::check_name("").unwrap_err(),
         AdminRefusal::BadSize { size: 1, nearest: MIB },
         meta::validate::check_chunk_shift(1).unwrap_err(),
-        AdminRefusal::BadCopies { copies: 9, most: 5 },
+        AdminRefusal::BadCopies { copies: 9, max: 5 },
         AdminRefusal::BadMinInSync { min_in_sync: 4, copies: 3 },
-        AdminRefusal::NotFound { noun: Noun::Volume, name: name() },
-        AdminRefusal::Exists { noun: Noun::Volume, name: name() },
-        AdminRefusal::HoldsReplicas { noun: Noun::Node, name: name(), replicas: 3 },
-        AdminRefusal::NotDrained { noun: Noun::Drive, name: name() },
+        AdminRefusal::NotFound { noun: ObjectKind::Volume, name: name() },
+        AdminRefusal::Exists { noun: ObjectKind::Volume, name: name() },
+        AdminRefusal::HoldsReplicas { noun: ObjectKind::Node, name: name(), replicas: 3 },
+        AdminRefusal::NotDrained { noun: ObjectKind::Drive, name: name() },
         AdminRefusal::HoldsSessions { name: name(), sessions: 2 },
         AdminRefusal::NodeUp { name: name() },
-        AdminRefusal::OtherNode { drive: DriveId(1), node: NodeId(1), name: name() },
-        AdminRefusal::StrangerDrive { drive: DriveId(1) },
+        AdminRefusal::DriveOnOtherNode { drive: DriveId(1), node: NodeId(1), name: name() },
+        AdminRefusal::RolledBackDrive { drive: DriveId(1) },
         AdminRefusal::Attached { name: name(), node: NodeId(3), node_name: "n3".into(), epoch: Epoch(41) },
         AdminRefusal::NotReady { name: name() },
         AdminRefusal::Shrink { name: name(), size: 2, to: 1 },
@@ -343,30 +343,32 @@ fn every_refusal_has_a_unique_code_a_message_a_cause_and_a_remedy() {
         AdminRefusal::TooFewDomains { need: 3, have: 2, nodes: 2, full: 0 },
         AdminRefusal::PlacementOutdated,
         AdminRefusal::OutcomeUnknown,
-        AdminRefusal::OtherProcess {
+        AdminRefusal::NodeIdentityMismatch {
             name: name(),
             node: NodeId(2),
             known: name(),
             address: name(),
             up: true,
         },
-        AdminRefusal::OtherCluster { node: NodeId(2), said: None, cluster: ClusterId(1) },
+        AdminRefusal::ClusterMismatch { node: NodeId(2), reported: None, cluster: ClusterId(1) },
         AdminRefusal::ShrinkClone { name: name(), parent: name() },
-        AdminRefusal::JobRuns { name: name(), job: "j1".into(), kind: name() },
+        AdminRefusal::JobInProgress { name: name(), job: "j1".into(), kind: name() },
     ];
     for r in &all {
         assert!(codes.insert(r.code()), "{r:?} must have a unique code");
-        assert!(!r.what().is_empty() && !r.cause().is_empty() && !r.fix().is_empty() && r.exit() > 0);
+        assert!(
+            !r.message().is_empty() && !r.cause().is_empty() && !r.remedy().is_empty() && r.exit_code() > 0
+        );
     }
     let in_use =
         AdminRefusal::InUse { name: name(), node: NodeId(3), node_name: "n3".into(), epoch: Epoch(41) };
     assert_eq!(
-        (in_use.code(), in_use.what(), in_use.exit()),
-        (all[18].code(), all[18].what(), all[18].exit())
+        (in_use.code(), in_use.message(), in_use.exit_code()),
+        (all[18].code(), all[18].message(), all[18].exit_code())
     );
-    assert!(!in_use.fix().contains("--force"), "resize has no --force option");
-    assert!(all[18].fix().contains("blockctl volume delete x --force=REASON"));
-    let setting = Setting::parse("down_out", "1s").unwrap_err().fix();
+    assert!(!in_use.remedy().contains("--force"), "resize has no --force option");
+    assert!(all[18].remedy().contains("blockctl volume delete x --force=REASON"));
+    let setting = Setting::parse("down_out", "1s").unwrap_err().remedy();
     assert_eq!(setting, "blockctl cluster config set down_out=5s");
     let typed = setting.rsplit('=').next().unwrap();
     assert_eq!(
@@ -374,13 +376,13 @@ fn every_refusal_has_a_unique_code_a_message_a_cause_and_a_remedy() {
         Ok(Setting::DownOut(5_000)),
         "the remedy is a valid setting"
     );
-    let drive = AdminRefusal::StrangerDrive { drive: DriveId(0xab_cdef) };
+    let drive = AdminRefusal::RolledBackDrive { drive: DriveId(0xab_cdef) };
     assert_eq!(
-        drive.fix(),
+        drive.remedy(),
         "blockctl drive drain 0000000000abcdef, drive remove 0000000000abcdef, then drive add --force=REASON"
     );
-    assert_eq!(all[18].what(), "Volume x is attached on node n3 (epoch 41)");
-    assert_eq!(all[22].what(), "3 copies need 3 nodes with a usable drive; available: 2");
+    assert_eq!(all[18].message(), "Volume x is attached on node n3 (epoch 41)");
+    assert_eq!(all[22].message(), "3 copies need 3 nodes with a usable drive; available: 2");
 }
 
 #[test]

@@ -3,10 +3,10 @@
 
 use crate::common::fleet::{Fleet, clone_request, snapshot_request};
 use crate::common::*;
-use meta::refusal::Noun;
+use meta::refusal::ObjectKind;
 use meta::view::WaitFor;
-use meta::{AdminAnswer, AdminRefusal, AdminRequest, JobState, Op};
-use proto::control::{JobOrder, JobTrouble, JobWork, MetaAnswer, SessionKind};
+use meta::{AdminRefusal, AdminRequest, AdminResponse, JobState, Op};
+use proto::control::{JobAssignment, JobBlocker, JobWork, MetaResponse, SessionKind};
 use proto::{BranchId, Generation, JobId, Level, Span, VolumeId};
 
 const SIZE: u64 = 40 * MIB;
@@ -36,7 +36,7 @@ fn only_a_clone_can_be_flattened_and_by_one_job_at_a_time() {
     let not_a_clone = AdminRefusal::NotAClone { name: "v".into() };
     assert_eq!(world.admin(Op::Flatten { volume, branch }), Err(not_a_clone));
     assert_eq!(world.admin(Op::Flatten { volume: clone_id, branch }), err_changed("c"));
-    let started = Ok(AdminAnswer::JobStarted { job: JobId(1) });
+    let started = Ok(AdminResponse::JobStarted { job: JobId(1) });
     assert_eq!(world.admin(Op::Flatten { volume: clone_id, branch: fork }), started);
     assert_eq!(
         world.admin(Op::Flatten { volume: clone_id, branch: fork }),
@@ -44,13 +44,13 @@ fn only_a_clone_can_be_flattened_and_by_one_job_at_a_time() {
         "a retry returns the same job"
     );
     assert_eq!(world.state.running_job(fork), Some(JobId(1)));
-    assert_eq!(world.admin(Op::JobCancel { job: JobId(1) }), Ok(AdminAnswer::Done));
-    let finished = AdminRefusal::JobOver { name: "j1".into(), state: "cancelled".into() };
+    assert_eq!(world.admin(Op::JobCancel { job: JobId(1) }), Ok(AdminResponse::Done));
+    let finished = AdminRefusal::JobFinished { name: "j1".into(), state: "cancelled".into() };
     assert_eq!(world.admin(Op::JobCancel { job: JobId(1) }), Err(finished));
-    let unknown = AdminRefusal::NotFound { noun: Noun::Job, name: "j9".into() };
+    let unknown = AdminRefusal::NotFound { noun: ObjectKind::Job, name: "j9".into() };
     assert_eq!(world.admin(Op::JobCancel { job: JobId(9) }), Err(unknown));
     assert_eq!(world.state.running_job(fork), None);
-    let again = Ok(AdminAnswer::JobStarted { job: JobId(2) });
+    let again = Ok(AdminResponse::JobStarted { job: JobId(2) });
     assert_eq!(world.admin(Op::Flatten { volume: clone_id, branch: fork }), again);
 }
 
@@ -62,26 +62,26 @@ fn detaching_from_the_parent_needs_the_current_epoch_and_job() {
     let attachment = world.guest(fork, 2);
     let (epoch, job) = (attachment.epoch, JobId(1));
     let level = Level { branch, generation: Generation(1), size: SIZE };
-    let order = JobOrder { job, work: JobWork::Flatten };
+    let order = JobAssignment { job, work: JobWork::Flatten };
     assert_eq!(
         (attachment.job, attachment.parents, attachment.origin),
         (Some(order), vec![level], Some((branch, Generation(1))))
     );
-    let tied = |world: &World| world.state.branches()[&fork].tied;
+    let tied = |world: &World| world.state.branches()[&fork].parent_linked;
     for (epoch, job) in [(proto::Epoch(epoch.0 - 1), job), (epoch, JobId(2))] {
-        world.node(Op::Cut { branch: fork, epoch, job });
+        world.node(Op::DetachParent { branch: fork, epoch, job });
         assert!(tied(&world), "{epoch} {job}");
     }
     // The clone blocks deletion of its parent until it is detached.
     let delete = delete_op(volume);
     assert!(matches!(world.admin(delete.clone()), Err(AdminRefusal::HasClones { .. })));
-    let MetaAnswer::Views { views, .. } = world.node(Op::Cut { branch: fork, epoch, job }) else {
+    let MetaResponse::Views { views, .. } = world.node(Op::DetachParent { branch: fork, epoch, job }) else {
         panic!("no views")
     };
-    assert!(!views.tied && !tied(&world));
+    assert!(!views.linked_to_parent && !tied(&world));
     assert_eq!((state(&world, 1), world.state.running_job(fork)), (JobState::Done, None));
     let before = world.state.clone();
-    world.node(Op::Cut { branch: fork, epoch, job });
+    world.node(Op::DetachParent { branch: fork, epoch, job });
     assert_eq!((before.branches(), before.jobs()), (world.state.branches(), world.state.jobs()), "duplicate");
     world.admin(delete).expect("no clone reads from the volume any more");
     assert!(!world.state.branches().contains_key(&branch));
@@ -104,19 +104,19 @@ fn a_job_ends_with_its_volume() {
     world
         .admin(Op::Rollback {
             volume: clone_id,
-            seen: fork,
+            current_branch: fork,
             branch: fork,
             generation: Generation(1),
             plan: plan_on([1, 2, 3], 3),
             safety: None,
         })
         .expect("detached");
-    assert_eq!(state(&world, 1), JobState::Void);
+    assert_eq!(state(&world, 1), JobState::Aborted);
     let branch = world.state.volumes()[&clone_id].branch;
     // A job on a branch that is still being created is aborted too.
     world.admin(Op::Flatten { volume: clone_id, branch }).expect("a clone can be flattened");
     world.admin(delete_op(clone_id)).expect("detached");
-    assert_eq!((state(&world, 2), world.state.running_job(branch)), (JobState::Void, None));
+    assert_eq!((state(&world, 2), world.state.running_job(branch)), (JobState::Aborted, None));
 }
 
 #[test]
@@ -143,9 +143,9 @@ fn a_flatten_job_reaches_a_new_or_an_existing_session() {
     assert!(fleet.state.branches()[&branch].session.is_none(), "the clone has no session");
     fleet.submit(901, snapshot_request("c", "x", 6));
     fleet.run(Span::secs(1));
-    fleet.trouble = Some(JobTrouble::Snapshot { generation: Generation(1) });
+    fleet.trouble = Some(JobBlocker::Snapshot { generation: Generation(1) });
     let flatten = AdminRequest::VolumeFlatten { name: "c".into() };
-    assert_eq!(fleet.admin(flatten.clone()), Ok(AdminAnswer::JobStarted { job: JobId(1) }));
+    assert_eq!(fleet.admin(flatten.clone()), Ok(AdminResponse::JobStarted { job: JobId(1) }));
     assert_eq!(fleet.job_states(), [("running".to_owned(), "waiting for a session".to_owned())]);
     fleet.until("session opened", 10, |fleet| fleet.state.branches()[&branch].session.is_some());
     fleet.run(Span::secs(2));
@@ -157,11 +157,11 @@ fn a_flatten_job_reaches_a_new_or_an_existing_session() {
     fleet.guest(1, branch);
     fleet.updates_lost = true;
     fleet.trouble = None;
-    assert_eq!(fleet.admin(flatten), Ok(AdminAnswer::JobStarted { job: JobId(2) }));
+    assert_eq!(fleet.admin(flatten), Ok(AdminResponse::JobStarted { job: JobId(2) }));
     fleet.run(Span::secs(3));
-    assert!(fleet.state.branches()[&branch].tied);
+    assert!(fleet.state.branches()[&branch].parent_linked);
     fleet.updates_lost = false;
-    fleet.until("detached from the parent", 5, |fleet| !fleet.state.branches()[&branch].tied);
+    fleet.until("detached from the parent", 5, |fleet| !fleet.state.branches()[&branch].parent_linked);
     fleet.run(Span::secs(2));
     assert_eq!(fleet.state.branches().len(), 2);
     assert_eq!(fleet.job_states().pop(), Some(("done".to_owned(), String::new())));

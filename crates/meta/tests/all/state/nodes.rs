@@ -6,11 +6,11 @@
 use crate::common::*;
 use meta::event::EventKind;
 use meta::model::DownCause;
-use meta::refusal::Noun;
-use meta::{AdminAnswer, AdminRefusal, Op};
+use meta::refusal::ObjectKind;
+use meta::{AdminRefusal, AdminResponse, Op};
 use proto::MemberState::{InSync, Stale};
-use proto::control::{ChangeCause, MetaAnswer, MetaRefusal};
-use proto::{ClusterId, DriveId, JobId, NodeId, OpenId, ProcessNumber};
+use proto::control::{ChangeCause, MetaRefusal, MetaResponse};
+use proto::{ClusterId, DriveId, JobId, MountId, NodeId, ProcessNumber};
 
 #[test]
 fn a_node_joins_with_the_token_and_is_known_by_its_identity() {
@@ -23,12 +23,12 @@ fn a_node_joins_with_the_token_and_is_known_by_its_identity() {
         token: Some(token.into()),
     };
     assert_eq!(world.admin(join("b", 2, "wrong")), Err(AdminRefusal::BadToken));
-    let b = AdminAnswer::NodeAdded { node: NodeId(2), cluster: ClusterId(77) };
+    let b = AdminResponse::NodeAdded { node: NodeId(2), cluster: ClusterId(77) };
     assert_eq!(world.admin(join("b", 2, "secret")), Ok(b.clone()));
     assert_eq!(world.admin(join("b", 2, "secret")), Ok(b), "the same node may join again");
     assert_eq!(
         world.admin(join("b", 3, "secret")),
-        err_exists(Noun::Node, "b"),
+        err_exists(ObjectKind::Node, "b"),
         "the name belongs to another identity"
     );
     assert_eq!(world.admin(join("node-1", 1, "secret")).map(|_| ()), Ok(()));
@@ -54,13 +54,13 @@ fn a_node_belongs_to_the_state_directory_that_registered_first() {
         identity,
         process: ProcessNumber(process),
     };
-    let known = AdminAnswer::NodeAdded { node, cluster: ClusterId(77) };
+    let known = AdminResponse::NodeAdded { node, cluster: ClusterId(77) };
     assert_eq!(
         world.admin(register(5, "a:1", 1)),
-        Err(AdminRefusal::NotFound { noun: Noun::Node, name: "n2".into() })
+        Err(AdminRefusal::NotFound { noun: ObjectKind::Node, name: "n2".into() })
     );
     assert_eq!(world.admin(add("b")), Ok(known.clone()));
-    assert_eq!(world.admin(add("b")), err_exists(Noun::Node, "b"), "identity 0 never matches");
+    assert_eq!(world.admin(add("b")), err_exists(ObjectKind::Node, "b"), "identity 0 never matches");
     assert_eq!(
         world.admin(register(5, "a:1", 1)),
         Ok(known.clone()),
@@ -68,7 +68,7 @@ fn a_node_belongs_to_the_state_directory_that_registered_first() {
     );
     world.up(2, 1);
     assert_eq!(world.admin(register(5, "a:2", 2)), Ok(known.clone()), "the owner may change its address");
-    let other = |up| AdminRefusal::OtherProcess {
+    let other = |up| AdminRefusal::NodeIdentityMismatch {
         name: "b".into(),
         node,
         known: "a:2".into(),
@@ -77,7 +77,7 @@ fn a_node_belongs_to_the_state_directory_that_registered_first() {
     };
     assert_eq!(world.admin(register(6, "c:1", 1)), Err(other(true)));
     assert!(
-        other(true).what().contains("c:1") && other(true).what().contains("a:2"),
+        other(true).message().contains("c:1") && other(true).message().contains("a:2"),
         "the message names both addresses"
     );
     assert_eq!(world.state.nodes()[&node].address, "a:2", "a refusal changes nothing");
@@ -103,19 +103,22 @@ fn a_node_belongs_to_the_state_directory_that_registered_first() {
 fn a_node_is_removed_when_it_is_down_and_empty() {
     let (mut world, volume, _) = World::with_volume(4, MIB);
     let remove = |n| Op::NodeRemove { node: NodeId(n) };
-    let holds = AdminRefusal::HoldsReplicas { noun: Noun::Node, name: "node-1".into(), replicas: 1 };
+    let holds = AdminRefusal::HoldsReplicas { noun: ObjectKind::Node, name: "node-1".into(), replicas: 1 };
     assert_eq!(world.admin(remove(1)), Err(holds));
     assert_eq!(world.admin(remove(4)), Err(AdminRefusal::NodeUp { name: "node-4".into() }));
     world.down(4);
-    assert_eq!(world.admin(remove(4)), Ok(AdminAnswer::Done));
-    assert_eq!(world.admin(remove(4)), Err(AdminRefusal::NotFound { noun: Noun::Node, name: "n4".into() }));
+    assert_eq!(world.admin(remove(4)), Ok(AdminResponse::Done));
+    assert_eq!(
+        world.admin(remove(4)),
+        Err(AdminRefusal::NotFound { noun: ObjectKind::Node, name: "n4".into() })
+    );
     assert!(!world.state.drives().contains_key(&drive_of(4)), "the node's drives are removed too");
     assert_eq!(
         world.admin(Op::VolumeDelete { volume, force: None, with_snapshots: false }),
-        Ok(AdminAnswer::Done)
+        Ok(AdminResponse::Done)
     );
     world.down(1);
-    assert_eq!(world.admin(remove(1)), Ok(AdminAnswer::Done), "pending garbage does not block removal");
+    assert_eq!(world.admin(remove(1)), Ok(AdminResponse::Done), "pending garbage does not block removal");
     assert!(world.state.garbage(drive_of(1), 10).is_empty());
 }
 
@@ -123,73 +126,73 @@ fn a_node_is_removed_when_it_is_down_and_empty() {
 fn liveness_commands_apply_only_at_the_expected_change_count() {
     let mut world = World::with_nodes(1);
     let node = NodeId(1);
-    let seen = world.state.nodes()[&node].changes;
-    let down = Op::NodeDown { node, seen, cause: DownCause::Silent };
+    let expected_changes = world.state.nodes()[&node].changes;
+    let down = Op::NodeDown { node, expected_changes, cause: DownCause::NoHeartbeat };
     assert!(world.internal(down.clone()));
     assert!(!world.internal(down.clone()), "duplicate");
     assert!(world.state.drive_down(drive_of(1)) && world.state.drives_down() == vec![drive_of(1)]);
     world.up(1, 1);
     assert!(!world.internal(down), "delayed command");
     assert!(!world.state.node_down(node));
-    let seen = world.state.nodes()[&node].changes;
+    let expected_changes = world.state.nodes()[&node].changes;
     assert!(
-        !world.internal(Op::NodeUp { node, seen, process: ProcessNumber(1) }),
+        !world.internal(Op::NodeUp { node, expected_changes, process: ProcessNumber(1) }),
         "the process is already known"
     );
     assert!(
-        world.internal(Op::NodeUp { node, seen, process: ProcessNumber(2) }),
+        world.internal(Op::NodeUp { node, expected_changes, process: ProcessNumber(2) }),
         "a newer process is recorded"
     );
-    let seen = world.state.nodes()[&node].changes;
+    let expected_changes = world.state.nodes()[&node].changes;
     assert!(
-        !world.internal(Op::NodeUp { node, seen, process: ProcessNumber(1) }),
+        !world.internal(Op::NodeUp { node, expected_changes, process: ProcessNumber(1) }),
         "an older process is ignored"
     );
 
-    let (drive, seen) = (drive_of(1), world.state.drives()[&drive_of(1)].changes);
-    assert!(world.internal(Op::DriveDown { drive, seen }));
+    let (drive, expected_changes) = (drive_of(1), world.state.drives()[&drive_of(1)].changes);
+    assert!(world.internal(Op::DriveDown { drive, expected_changes }));
     assert!(world.state.drive_down(drive));
-    assert!(!world.internal(Op::DriveUp { drive, seen }), "the change count is outdated");
-    assert!(world.internal(Op::DriveUp { drive, seen: seen + 1 }));
-    assert!(!world.internal(Op::DriveDown { drive, seen }), "delayed command");
+    assert!(!world.internal(Op::DriveUp { drive, expected_changes }), "the change count is outdated");
+    assert!(world.internal(Op::DriveUp { drive, expected_changes: expected_changes + 1 }));
+    assert!(!world.internal(Op::DriveDown { drive, expected_changes }), "delayed command");
     assert!(!world.state.drive_down(drive));
 }
 
 #[test]
 fn a_drive_is_confirmed_only_if_its_mount_history_matches() {
     let mut world = World::with_nodes(1);
-    let (drive, confirmed) = (drive_of(1), MetaAnswer::DriveConfirmed { drive: drive_of(1) });
+    let (drive, confirmed) = (drive_of(1), MetaResponse::DriveConfirmed { drive: drive_of(1) });
     assert_eq!(world.opened(1, &[1, 20]), confirmed);
     assert_eq!(world.opened(1, &[1, 20, 30]), confirmed);
     assert_eq!(world.opened(1, &[1, 20]), confirmed, "a delayed duplicate of an older mount changes nothing");
-    assert_eq!(world.state.drives()[&drive].openings.last(), Some(&OpenId(30)));
+    assert_eq!(world.state.drives()[&drive].mounts.last(), Some(&MountId(30)));
     assert_eq!(world.opened(1, &[20, 30, 31, 32]), confirmed, "a mount with a lost response is tolerated");
-    assert_eq!(world.opened(1, &[1, 20, 99]), MetaAnswer::Refused(MetaRefusal::Stranger), "rolled back");
+    assert_eq!(world.opened(1, &[1, 20, 99]), MetaResponse::Refused(MetaRefusal::RolledBack), "rolled back");
     assert_eq!(
         world.opened(1, &[1, 20, 30, 31, 32, 33]),
-        MetaAnswer::Refused(MetaRefusal::Stranger),
+        MetaResponse::Refused(MetaRefusal::RolledBack),
         "the refusal is permanent"
     );
-    let other = Op::DriveOpened {
+    let other = Op::DriveMounted {
         node: NodeId(1),
         drive: DriveId(9),
-        openings: vec![OpenId(1)],
+        mounts: vec![MountId(1)],
         capacity: 1,
         path: String::new(),
         orphans: vec![],
         unknown: 0,
     };
-    assert_eq!(world.node(other), MetaAnswer::Refused(MetaRefusal::UnknownDrive));
+    assert_eq!(world.node(other), MetaResponse::Refused(MetaRefusal::UnknownDrive));
 }
 
 #[test]
 fn a_drive_belongs_to_one_node() {
     let mut world = World::with_nodes(2);
     let add = |node| Op::DriveAdd { node: NodeId(node), drive: drive_of(1), capacity: 1, path: "p".into() };
-    assert_eq!(world.admin(add(1)), Ok(AdminAnswer::Done), "duplicate");
-    let other = AdminRefusal::OtherNode { drive: drive_of(1), node: NodeId(1), name: "node-1".into() };
+    assert_eq!(world.admin(add(1)), Ok(AdminResponse::Done), "duplicate");
+    let other = AdminRefusal::DriveOnOtherNode { drive: drive_of(1), node: NodeId(1), name: "node-1".into() };
     assert_eq!(world.admin(add(2)), Err(other));
-    let missing = AdminRefusal::NotFound { noun: Noun::Node, name: "n9".into() };
+    let missing = AdminRefusal::NotFound { noun: ObjectKind::Node, name: "n9".into() };
     assert_eq!(world.admin(add(9)), Err(missing));
 }
 
@@ -200,10 +203,10 @@ fn replicas_of_a_rolled_back_drive_become_stale_unless_last_in_sync() {
     // Leave node 1 as the only in-sync replica of chunk 1.
     let config = world.config(branch, 1);
     let alone =
-        change(&config, 1, ChangeCause::Silent, |d, s| Some(if d == drive_of(1) { s } else { Stale }));
+        change(&config, 1, ChangeCause::Disconnected, |d, s| Some(if d == drive_of(1) { s } else { Stale }));
     world.propose(branch, epoch, vec![alone]);
     let before = [world.config(branch, 0), world.config(branch, 1)];
-    assert_eq!(world.opened(1, &[500]), MetaAnswer::Refused(MetaRefusal::Stranger));
+    assert_eq!(world.opened(1, &[500]), MetaResponse::Refused(MetaRefusal::RolledBack));
     let c0 = world.config(branch, 0);
     assert_eq!(states(&c0), vec![Stale, InSync, InSync]);
     assert_eq!(c0.number, before[0].number.next());
@@ -214,7 +217,7 @@ fn replicas_of_a_rolled_back_drive_become_stale_unless_last_in_sync() {
     );
     assert!(world.state.drive_down(drive_of(1)));
     let last = world.state.events().values().last().unwrap();
-    let expected = EventKind::DriveStranger { drive: drive_of(1), node: NodeId(1), stale: 1, last: 1 };
+    let expected = EventKind::DriveRolledBack { drive: drive_of(1), node: NodeId(1), stale: 1, last: 1 };
     assert_eq!(last.kind, expected);
 }
 
@@ -226,16 +229,17 @@ fn a_retired_drive_is_removed_when_empty() {
         |n, retire| Op::DriveRetire { drive: drive_of(n), retire },
         |n| Op::DriveRemove { drive: drive_of(n) },
     );
-    let in_use = AdminRefusal::NotDrained { noun: Noun::Drive, name: drive_of(4).to_string() };
+    let in_use = AdminRefusal::NotDrained { noun: ObjectKind::Drive, name: drive_of(4).to_string() };
     assert_eq!(world.admin(remove(4)), Err(in_use));
-    assert_eq!(world.admin(retire(4, true)), Ok(AdminAnswer::JobStarted { job: JobId(1) }));
-    assert_eq!(world.admin(remove(4)), Ok(AdminAnswer::Done));
-    assert_eq!(world.admin(retire(1, true)), Ok(AdminAnswer::JobStarted { job: JobId(2) }));
+    assert_eq!(world.admin(retire(4, true)), Ok(AdminResponse::JobStarted { job: JobId(1) }));
+    assert_eq!(world.admin(remove(4)), Ok(AdminResponse::Done));
+    assert_eq!(world.admin(retire(1, true)), Ok(AdminResponse::JobStarted { job: JobId(2) }));
     let add = Op::DriveAdd { node: NodeId(4), drive: drive_of(4), capacity: 1, path: "p".into() };
     let removed = Err(AdminRefusal::DriveRemoved { drive: drive_of(4) });
     assert_eq!(world.admin(add), removed, "a removed drive cannot be added again");
-    assert_eq!(world.opened(4, &[1]), MetaAnswer::Refused(MetaRefusal::Removed { drive: drive_of(4) }));
-    let holds = AdminRefusal::HoldsReplicas { noun: Noun::Drive, name: drive_of(1).to_string(), replicas: 1 };
+    assert_eq!(world.opened(4, &[1]), MetaResponse::Refused(MetaRefusal::Removed { drive: drive_of(4) }));
+    let holds =
+        AdminRefusal::HoldsReplicas { noun: ObjectKind::Drive, name: drive_of(1).to_string(), replicas: 1 };
     assert_eq!(world.admin(remove(1)), Err(holds));
     let create = world.create_op("w", MIB, &[1, 2, 3]);
     assert_eq!(

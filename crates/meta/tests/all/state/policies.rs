@@ -7,8 +7,8 @@ use crate::common::fleet::Fleet;
 use crate::common::*;
 use meta::command::SnapshotItem;
 use meta::model::{PolicyId, Quota};
-use meta::refusal::Noun;
-use meta::{AdminAnswer, AdminRefusal, AdminRequest, Answer, Op};
+use meta::refusal::ObjectKind;
+use meta::{AdminRefusal, AdminRequest, AdminResponse, Op, Response};
 use proptest::prelude::*;
 use proto::{BranchId, Generation, Span, VolumeId};
 use schedule::{Retention, Schedule};
@@ -22,9 +22,9 @@ fn keep_last(last: u32) -> Retention {
     Retention { last, ..Retention::default() }
 }
 fn create(name: &str, retention: Retention) -> Op {
-    let keeps = u64::from(retention.last + retention.daily);
+    let max_snapshots = u64::from(retention.last + retention.daily);
     let schedules = vec![Schedule::parse("daily").expect("the schedule is valid")];
-    Op::PolicyCreate { name: name.into(), schedules, jitter_ms: 0, retention, keeps }
+    Op::PolicyCreate { name: name.into(), schedules, jitter_ms: 0, retention, max_snapshots }
 }
 fn attach(volume: VolumeId) -> Op {
     Op::PolicyAttach { policy: POLICY, volume }
@@ -32,8 +32,8 @@ fn attach(volume: VolumeId) -> Op {
 fn detach(volume: VolumeId) -> Op {
     Op::PolicyDetach { policy: POLICY, volume }
 }
-fn quota(volume: VolumeId, most: u32, manual_only: bool) -> Op {
-    Op::QuotaSet { volume, quota: Some(Quota { most, manual_only }) }
+fn quota(volume: VolumeId, max: u32, manual_only: bool) -> Op {
+    Op::QuotaSet { volume, quota: Some(Quota { max, manual_only }) }
 }
 /// Builds the command that takes the policy's snapshot of `volume` for the slot at `slot_ms`.
 fn run_slot(world: &World, volume: VolumeId, slot_ms: u64) -> Op {
@@ -42,7 +42,7 @@ fn run_slot(world: &World, volume: VolumeId, slot_ms: u64) -> Op {
     Op::PolicyRun { policy: POLICY, item, slot_ms }
 }
 fn no_policy() -> AdminRefusal {
-    AdminRefusal::NotFound { noun: Noun::Policy, name: "p1".into() }
+    AdminRefusal::NotFound { noun: ObjectKind::Policy, name: "p1".into() }
 }
 
 #[test]
@@ -50,9 +50,9 @@ fn policies_are_created_attached_detached_and_deleted() {
     let (mut world, volume, _) = World::with_volume(3, SIZE);
     assert_eq!(world.admin(attach(volume)), Err(no_policy()));
     let created = world.apply(Some(3), create("d", keep_last(2)));
-    assert_eq!(created, Answer::Admin(Ok(AdminAnswer::Done)));
+    assert_eq!(created, Response::Admin(Ok(AdminResponse::Done)));
     assert_eq!(world.apply(Some(3), create("d", keep_last(2))), created);
-    assert_eq!(world.admin(create("d", keep_last(3))), err_exists(Noun::Policy, "d"));
+    assert_eq!(world.admin(create("d", keep_last(3))), err_exists(ObjectKind::Policy, "d"));
     for (bad, why) in [
         (create("e", Retention::default()), "retention rule"),
         (create("e", keep_last(1001)), "1001"),
@@ -63,19 +63,19 @@ fn policies_are_created_attached_detached_and_deleted() {
                 schedules: vec![],
                 jitter_ms: 0,
                 retention: keep_last(1),
-                keeps: 1,
+                max_snapshots: 1,
             },
             "1 to 8",
         ),
     ] {
-        let Err(AdminRefusal::BadPolicy { why: actual, .. }) = world.admin(bad) else {
+        let Err(AdminRefusal::BadPolicy { reason: actual, .. }) = world.admin(bad) else {
             panic!("an invalid policy was accepted")
         };
         assert!(actual.contains(why), "{actual}");
     }
     assert!(matches!(world.admin(create("-", keep_last(1))), Err(AdminRefusal::BadName { .. })));
-    assert_eq!(world.admin(attach(volume)), Ok(AdminAnswer::Done));
-    assert_eq!(world.admin(attach(volume)), Ok(AdminAnswer::Done), "duplicate");
+    assert_eq!(world.admin(attach(volume)), Ok(AdminResponse::Done));
+    assert_eq!(world.admin(attach(volume)), Ok(AdminResponse::Done), "duplicate");
     let used = AdminRefusal::PolicyInUse { name: "d".into(), volumes: vec!["v".into()] };
     assert_eq!(world.admin(Op::PolicyDelete { policy: POLICY }), Err(used));
     world.admin(detach(volume)).expect("attached");
@@ -160,7 +160,7 @@ fn snapshots_from_an_earlier_attachment_of_a_policy_are_kept() {
     world.admin(trash_op(volume)).expect("the volume is in the trash");
     world.admin(Op::PolicyDelete { policy: POLICY }).expect("no volume uses it");
     world.admin(Op::VolumeRestore { volume, name: "v".into() }).expect("the volume is restored");
-    assert!(world.state.policy_uses().is_empty());
+    assert!(world.state.policy_bindings().is_empty());
     world.state.check();
 }
 
@@ -197,11 +197,11 @@ fn a_slot_runs_again_after_its_seal_is_aborted() {
     let busy = run_slot(&world, volume, slot + DAY);
     assert_eq!(world.admin(busy), err_seal_busy("v"));
     assert_eq!(
-        world.state.policy_uses()[&(volume, POLICY)].ran_ms,
+        world.state.policy_bindings()[&(volume, POLICY)].last_slot_ms,
         slot,
         "a refused run does not advance the slot"
     );
-    assert!(world.internal(Op::SealCancel { branch, generation: Generation(1) }));
+    assert!(world.internal(Op::SealAbort { branch, generation: Generation(1) }));
     world.admin(run_slot(&world, volume, slot)).expect("the seal starts again");
     world.node(Op::Sealed { branch, epoch, generation: Generation(2) });
     assert_eq!(world.snapshot_names(volume), [format!("run-{slot}")]);
@@ -213,7 +213,7 @@ fn a_quota_limits_manual_snapshots_and_policies() {
     world.admin(create("d", Retention { daily: 7, ..Retention::default() })).expect("creation succeeds");
     world.admin(quota(volume, 5, false)).expect("no policy is attached");
     let conflict =
-        |needs, most| AdminRefusal::PolicyConflict { policy: "d".into(), name: "v".into(), needs, most };
+        |needs, max| AdminRefusal::PolicyConflict { policy: "d".into(), name: "v".into(), needs, max };
     assert_eq!(
         world.admin(attach(volume)),
         Err(conflict(7, 5)),
@@ -224,8 +224,7 @@ fn a_quota_limits_manual_snapshots_and_policies() {
     assert_eq!(world.admin(quota(volume, 6, false)), Err(conflict(7, 6)));
     world.admin(quota(volume, 8, false)).expect("the policy fits the quota");
     world.snapshot(volume, "a").expect("one snapshot is left beside the policy's seven");
-    let full =
-        |reserved, by_hand, most| AdminRefusal::QuotaFull { name: "v".into(), most, by_hand, reserved };
+    let full = |reserved, manual, max| AdminRefusal::QuotaFull { name: "v".into(), max, manual, reserved };
     assert_eq!(world.snapshot(volume, "b"), Err(full(7, 1, 8)), "seven are reserved for the policy");
     world.admin(quota(volume, 1, true)).expect("one manual snapshot fits");
     assert_eq!(world.snapshot(volume, "b"), Err(full(0, 1, 1)));
@@ -243,7 +242,7 @@ fn a_quota_limits_manual_snapshots_and_policies() {
     world.admin(quota(volume, 20, false)).expect("the quota is raised");
     world.admin(attach(volume)).expect("the policy fits the quota");
     world.admin(delete_op(volume)).expect("deleted");
-    assert!(world.state.policy_uses().is_empty() && world.state.quota(volume).is_none());
+    assert!(world.state.policy_bindings().is_empty() && world.state.quota(volume).is_none());
     world.admin(Op::PolicyDelete { policy: POLICY }).expect("not used any more");
 }
 
@@ -282,13 +281,13 @@ fn the_leader_runs_due_slots_and_only_the_last_missed_one() {
     assert_eq!(after.len(), 3);
     assert_eq!(after[1], slots[2], "one run covers all missed slots");
     assert!(after[2] - after[1] >= 1_500_000);
-    let Ok(AdminAnswer::Policies(shown)) = fleet.admin(AdminRequest::PolicyList { name: Some("p".into()) })
+    let Ok(AdminResponse::Policies(shown)) = fleet.admin(AdminRequest::PolicyList { name: Some("p".into()) })
     else {
         panic!("no policy")
     };
     let line = &shown[0].volumes[0];
-    assert_eq!((line.name.as_str(), line.ran_ms, line.late), ("v", Some(after[2]), false));
-    assert_eq!(line.next_ms, after[2] + 300_000);
+    assert_eq!((line.name.as_str(), line.last_run_ms, line.late), ("v", Some(after[2]), false));
+    assert_eq!(line.next_run_ms, after[2] + 300_000);
     fleet.state.check();
 }
 
@@ -337,9 +336,9 @@ proptest! {
         let mut world = World::with_nodes(3);
         world.at_ms = 1_700_000_000_000;
         let (v, b): (VolumeId, BranchId) = world.volume("v", SIZE, &[1, 2, 3]);
-        let keeps = schedule::most_kept(&schedules, &retention, world.at_ms).unwrap() - 1;
+        let max_snapshots = schedule::max_retained(&schedules, &retention, world.at_ms).unwrap() - 1;
         let every = schedules[0].clone();
-        world.admin(Op::PolicyCreate { name: "d".into(), schedules, jitter_ms: 0, retention, keeps }).unwrap();
+        world.admin(Op::PolicyCreate { name: "d".into(), schedules, jitter_ms: 0, retention, max_snapshots }).unwrap();
         world.admin(attach(v)).unwrap();
         let (mut manual, mut last) = (BTreeSet::new(), 0);
         for (i, (action, hours)) in steps.into_iter().enumerate() {
@@ -366,9 +365,9 @@ proptest! {
             let all = world.state.snapshots_of(v);
             let (own, by_hand): (Vec<_>, Vec<_>) = all.map(|(_, s)| s.clone()).partition(|s| s.policy.is_some());
             prop_assert_eq!(by_hand.into_iter().map(|s| s.name).collect::<BTreeSet<_>>(), manual.clone());
-            prop_assert!(own.len() as u64 <= keeps, "{} of {}", own.len(), keeps);
+            prop_assert!(own.len() as u64 <= max_snapshots, "{} of {}", own.len(), max_snapshots);
             prop_assert!(last == 0 || retention.last == 0 || own.iter().any(|s| s.policy.unwrap().slot_ms == last));
         }
-        prop_assert_eq!(world.state.kept(b).count(), world.state.snapshots_of(v).count() as u64);
+        prop_assert_eq!(world.state.retained(b).count(), world.state.snapshots_of(v).count() as u64);
     }
 }

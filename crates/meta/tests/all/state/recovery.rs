@@ -7,11 +7,11 @@
 
 use crate::common::*;
 use meta::command::{PlaceItem, PruneItem, SnapshotItem};
-use meta::{AdminAnswer, AdminRefusal, MetaState, Op};
-use proto::control::{ChangeCause, HeldReplica, MetaAnswer, MetaRefusal, SessionKind, VolumeRef};
-use proto::found::{FoundBranch, FoundList, FoundReplica};
+use meta::{AdminRefusal, AdminResponse, MetaState, Op};
+use proto::control::{ChangeCause, MetaRefusal, MetaResponse, SessionKind, StoredReplica, VolumeRef};
+use proto::inventory::{BranchInventory, ReplicaInventory, StoredRetention};
 use proto::{
-    BranchId, ChunkIndex, ClusterId, DriveId, Epoch, Generation, MemberState, NodeId, OpenId, ProcessNumber,
+    BranchId, ChunkIndex, ClusterId, DriveId, Epoch, Generation, MemberState, MountId, NodeId, ProcessNumber,
     VolumeId,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,36 +23,36 @@ const RESTORE_MS: u64 = 1_893_456_000_000;
 
 /// Returns the inventory of `drive`, assuming that it is up to date with `truth`, the state of the lost
 /// metad.
-fn inventory_of(truth: &MetaState, drive: DriveId) -> Vec<FoundBranch> {
+fn inventory_of(truth: &MetaState, drive: DriveId) -> Vec<BranchInventory> {
     let each = |(id, row): (&BranchId, &meta::Branch)| {
-        let replicas: Vec<FoundReplica> = truth
+        let replicas: Vec<ReplicaInventory> = truth
             .chunks(*id)?
             .iter()
             .filter_map(|(chunk, configuration)| {
-                let incarnation = configuration.member(drive)?.place.incarnation;
-                Some(FoundReplica { chunk, incarnation, configuration })
+                let incarnation = configuration.member(drive)?.location.incarnation;
+                Some(ReplicaInventory { chunk, incarnation, configuration })
             })
             .collect();
         let views = truth.views(*id)?;
         let (holder, _) = row.guests[0].unwrap_or((NodeId(0), Epoch(0)));
-        let snapshots = !views.kept.is_empty() || row.generation > Generation::FIRST;
-        let list = FoundList {
+        let snapshots = !views.retained.is_empty() || row.generation > Generation::FIRST;
+        let list = StoredRetention {
             index: views.index,
-            open: views.unsealed,
+            first_unsealed: views.unsealed,
             head: views.head,
-            kept: views.kept,
-            named: views.named,
+            retained: views.retained,
+            has_volume: views.has_volume,
         };
-        (!replicas.is_empty()).then(|| FoundBranch {
+        (!replicas.is_empty()).then(|| BranchInventory {
             branch: *id,
             name: truth.volumes().get(&row.volume).map_or_else(|| "gone".into(), |v| v.name.clone()),
             geometry: row.geometry,
             parent: row.parent.map(|l| (l.branch, l.generation)),
             epoch: row.epoch,
             holder,
-            served: row.epoch,
+            served_epoch: row.epoch,
             generation: row.generation,
-            list: if snapshots { list } else { FoundList::default() },
+            retention: if snapshots { list } else { StoredRetention::default() },
             replicas,
         })
     };
@@ -62,7 +62,7 @@ fn inventory_of(truth: &MetaState, drive: DriveId) -> Vec<FoundBranch> {
 /// Replaces the state and its rows, as a restore does, and sets the clock to the time of the restore.
 fn install_state(world: &mut World, state: MetaState) {
     world.rows = state.rows().map(|r| ((r.table, r.key), r.value)).collect();
-    (world.index, world.at_ms) = (state.head().applied.0, RESTORE_MS);
+    (world.index, world.at_ms) = (state.header().applied.0, RESTORE_MS);
     world.state = state;
     world.compare();
 }
@@ -75,23 +75,23 @@ fn restore_current(world: &mut World) -> MetaState {
 }
 
 /// Reports `branches` as the whole inventory of node `n`'s drive.
-fn report_inventory(world: &mut World, n: u32, branches: Vec<FoundBranch>) -> MetaAnswer {
-    report_with_mounts(world, n, vec![OpenId(77)], branches)
+fn report_inventory(world: &mut World, n: u32, branches: Vec<BranchInventory>) -> MetaResponse {
+    report_with_mounts(world, n, vec![MountId(77)], branches)
 }
 /// Reports an inventory together with the given mount history.
 fn report_with_mounts(
     world: &mut World,
     n: u32,
-    openings: Vec<OpenId>,
-    branches: Vec<FoundBranch>,
-) -> MetaAnswer {
+    mounts: Vec<MountId>,
+    branches: Vec<BranchInventory>,
+) -> MetaResponse {
     let (node, drive) = (NodeId(n), drive_of(n));
     let from = world.state.first_epoch();
-    world.node(Op::Found { node, drive, from, openings, part: 0, parts: 1, branches })
+    world.node(Op::Inventory { node, drive, from, mounts, part: 0, parts: 1, branches })
 }
 /// Reports the inventory that node `n`'s drive has according to `truth`.
 fn report(world: &mut World, truth: &MetaState, n: u32) {
-    assert_eq!(report_inventory(world, n, inventory_of(truth, drive_of(n))), MetaAnswer::Ok);
+    assert_eq!(report_inventory(world, n, inventory_of(truth, drive_of(n))), MetaResponse::Ok);
 }
 
 /// Calls [`report`] for each of `nodes` in turn.
@@ -100,14 +100,14 @@ fn report_from(world: &mut World, truth: &MetaState, nodes: &[u32]) {
 }
 
 /// Attaches a guest by force. With `after`, the guest tries to resume from that epoch.
-fn attach(world: &mut World, branch: BranchId, node: u32, after: Option<Epoch>) -> MetaAnswer {
+fn attach(world: &mut World, branch: BranchId, node: u32, after: Option<Epoch>) -> MetaResponse {
     world.node(Op::Attach {
         volume: VolumeRef::Branch(branch),
         node: NodeId(node),
         process: ProcessNumber(1),
         kind: SessionKind::Guest,
         force: true,
-        holder_unheard: true,
+        holder_unreachable: true,
         after,
     })
 }
@@ -123,8 +123,8 @@ fn snapshot(world: &mut World, volume: VolumeId, name: &str) {
 fn rejoin(world: &mut World, n: u32) {
     let (node, name, zone) = (NodeId(n), format!("node-{n}"), String::new());
     let (identity, process) = (u128::from(n), ProcessNumber(1));
-    let back = Op::NodeReturn { node, name, zone, address: "a:1".into(), identity, process };
-    assert_eq!(world.admin(back), Ok(AdminAnswer::NodeAdded { node, cluster: ClusterId(77) }));
+    let back = Op::NodeRejoin { node, name, zone, address: "a:1".into(), identity, process };
+    assert_eq!(world.admin(back), Ok(AdminResponse::NodeAdded { node, cluster: ClusterId(77) }));
     let add = Op::DriveAdd { node, drive: drive_of(n), capacity: 1 << 40, path: "p".into() };
     world.admin(add).expect("the node's drive is added");
 }
@@ -146,8 +146,8 @@ fn create_replicas(world: &mut World, branch: BranchId, node: u32) {
     let a = world.attached(branch, node, SessionKind::Maintenance);
     let (placement, epoch) = (a.placement.expect("the branch has a pending placement"), a.epoch);
     world.node(created_op(branch, epoch, placement));
-    world.internal(Op::Appoint { branch, epoch, node: None });
-    assert_eq!(world.detach(branch, epoch), MetaAnswer::Ok);
+    world.internal(Op::Assign { branch, epoch, node: None });
+    assert_eq!(world.detach(branch, epoch), MetaResponse::Ok);
 }
 
 #[test]
@@ -156,10 +156,10 @@ fn a_volume_is_frozen_until_all_of_its_drives_have_reported() {
     let truth = restore_current(&mut world);
     for n in 1..=3 {
         assert!(world.state.is_frozen(branch) && !world.state.is_healthy(branch));
-        assert_eq!(attach(&mut world, branch, 1, None), MetaAnswer::Refused(MetaRefusal::Frozen));
+        assert_eq!(attach(&mut world, branch, 1, None), MetaResponse::Refused(MetaRefusal::Frozen));
         let refused = world.admin(Op::VolumeClass { volume, class: meta::Class::of_copies(2) });
-        let Err(AdminRefusal::Frozen { waits, .. }) = refused else { panic!("changed: {refused:?}") };
-        assert!(waits.contains(&drive_of(3).to_string()), "the reason names the missing drive: {waits}");
+        let Err(AdminRefusal::Frozen { reason, .. }) = refused else { panic!("changed: {refused:?}") };
+        assert!(reason.contains(&drive_of(3).to_string()), "the reason names the missing drive: {reason}");
         report(&mut world, &truth, n);
     }
     assert!(!world.state.is_frozen(branch));
@@ -176,9 +176,9 @@ fn an_unfinished_creation_or_growth_stays_pending() {
     let (mut world, volume, b) = World::with_volume(3, 32 * MIB);
     let plan = plan_on([1, 2, 3], 2);
     let grown = world.admin(Op::VolumeResize { volume, from: 32 * MIB, to: 64 * MIB, plan });
-    assert_eq!(grown, Ok(AdminAnswer::Done));
+    assert_eq!(grown, Ok(AdminResponse::Done));
     let create = world.create_op("young", 32 * MIB, &[1, 2, 3]);
-    let Ok(AdminAnswer::VolumeCreated { volume }) = world.admin(create) else { panic!("not created") };
+    let Ok(AdminResponse::VolumeCreated { volume }) = world.admin(create) else { panic!("not created") };
     let creating = world.state.volumes()[&volume].branch;
     let truth = restore_current(&mut world);
     for n in 1..=3 {
@@ -198,7 +198,7 @@ fn an_unfinished_creation_or_growth_stays_pending() {
     assert!(!world.state.is_healthy(creating));
     for branch in [b, creating] {
         create_replicas(&mut world, branch, 1);
-        assert!(world.state.branches()[&branch].pending().is_none());
+        assert!(world.state.branches()[&branch].pending_placement().is_none());
     }
     assert_eq!(world.states(b, 3), [InSync; 3]);
 }
@@ -207,14 +207,14 @@ fn an_unfinished_creation_or_growth_stays_pending() {
 fn an_unfinished_creation_is_not_restarted_if_a_drive_is_lost() {
     let mut world = World::with_nodes(4);
     let create = world.create_op("young", 16 * MIB, &[1, 2, 3]);
-    let Ok(AdminAnswer::VolumeCreated { volume }) = world.admin(create) else { panic!("not created") };
+    let Ok(AdminResponse::VolumeCreated { volume }) = world.admin(create) else { panic!("not created") };
     let creating = world.state.volumes()[&volume].branch;
     restore_current(&mut world);
     for n in [1, 2, 4] {
         report_inventory(&mut world, n, vec![]);
     }
     // The lost drive may have held the only replica of data written since the backup.
-    assert_eq!(world.admin(Op::DriveLost { drive: drive_of(3) }), Ok(AdminAnswer::Done));
+    assert_eq!(world.admin(Op::DriveLost { drive: drive_of(3) }), Ok(AdminResponse::Done));
     assert!(world.state.is_frozen(creating));
 }
 
@@ -245,16 +245,16 @@ fn a_multipart_inventory_starts_over_after_a_new_mount() {
     let (mut world, _, branch) = World::with_volume(3, 64 * MIB);
     let truth = restore_current(&mut world);
     report_from(&mut world, &truth, &[1, 2]);
-    let all = proto::found::parts(inventory_of(&truth, drive_of(3)), 1);
+    let all = proto::inventory::split_into_parts(inventory_of(&truth, drive_of(3)), 1);
     assert_eq!(all.len(), 5, "four replicas and a final part");
     let part = |world: &mut World, opening: u64, i: usize| {
-        let (node, drive, openings) = (NodeId(3), drive_of(3), vec![OpenId(opening)]);
+        let (node, drive, mounts) = (NodeId(3), drive_of(3), vec![MountId(opening)]);
         let parts = u32::try_from(all.len()).unwrap();
         let part = u32::try_from(i).unwrap();
         let from = world.state.first_epoch();
         let answer =
-            world.node(Op::Found { node, drive, from, openings, part, parts, branches: all[i].clone() });
-        assert_eq!(answer, MetaAnswer::Ok);
+            world.node(Op::Inventory { node, drive, from, mounts, part, parts, branches: all[i].clone() });
+        assert_eq!(answer, MetaResponse::Ok);
     };
     for i in [0, 1, 1, 2] {
         part(&mut world, 7, i);
@@ -293,12 +293,12 @@ fn a_newer_configuration_on_the_drives_overrides_the_backup() {
     assert!(world.state.is_frozen(b), "drive 4 may have newer data than drive 3");
     report(&mut world, &truth, 4);
     let config = world.config(b, 0);
-    let drives: Vec<DriveId> = config.members.iter().map(|m| m.place.drive).collect();
+    let drives: Vec<DriveId> = config.members.iter().map(|m| m.location.drive).collect();
     assert_eq!(drives, [drive_of(1), drive_of(2), drive_of(4)]);
     assert!(config.number > truth.configuration(b, chunk).unwrap().number, "numbers only rise");
     assert_eq!(world.state.garbage(drive_of(3), 9), [], "a leftover replica is not garbage collected");
-    let list = world.state.keep_list(b, drive_of(3)).unwrap();
-    assert_eq!(list.behind, [(chunk, left)], "a leftover replica is hidden from readers");
+    let list = world.state.retention_list(b, drive_of(3)).unwrap();
+    assert_eq!(list.incomplete, [(chunk, left)], "a leftover replica is hidden from readers");
 }
 
 #[test]
@@ -307,7 +307,7 @@ fn a_replica_that_missed_writes_since_the_backup_is_stale() {
     let backup = world.state.clone();
     let epoch = world.guest(branch, 1).epoch;
     let old = inventory_of(&backup, drive_of(3));
-    let changes = vec![to(&world.config(branch, 0), 0, ChangeCause::Silent, drive_of(3), Stale)];
+    let changes = vec![to(&world.config(branch, 0), 0, ChangeCause::Disconnected, drive_of(3), Stale)];
     world.node(Op::Propose { branch, epoch, changes });
     let truth = world.state.clone();
     // The newest configuration on the drives marks replica 3 as stale.
@@ -330,8 +330,9 @@ fn a_replica_that_missed_writes_since_the_backup_is_stale() {
     install_state(&mut world, backup.restored(RESTORE_MS));
     for n in [1, 2] {
         let mut inventory = inventory_of(&truth, drive_of(n));
-        inventory[0].served = old[0].epoch;
-        inventory[0].replicas[0].configuration.number.0 += u64::from(n - 1) * meta::recovery::NUMBERS;
+        inventory[0].served_epoch = old[0].epoch;
+        inventory[0].replicas[0].configuration.number.0 +=
+            u64::from(n - 1) * meta::recovery::CONFIG_NUMBER_GAP;
         report_inventory(&mut world, n, inventory);
     }
     report_inventory(&mut world, 3, old);
@@ -345,7 +346,7 @@ fn a_stale_replica_may_hold_the_newest_configuration() {
     let (mut world, _, branch) = World::with_volume(3, 16 * MIB);
     let epoch = world.guest(branch, 1).epoch;
     let before = world.state.clone();
-    let changes = vec![to(&world.config(branch, 0), 0, ChangeCause::Silent, drive_of(3), Stale)];
+    let changes = vec![to(&world.config(branch, 0), 0, ChangeCause::Disconnected, drive_of(3), Stale)];
     world.node(Op::Propose { branch, epoch, changes });
     let truth = world.state.clone();
     install_state(&mut world, before.clone().restored(RESTORE_MS));
@@ -360,13 +361,13 @@ fn a_stale_replica_may_hold_the_newest_configuration() {
 fn a_replica_stays_in_sync_even_if_reports_are_from_different_times() {
     let (mut world, _, branch) = World::with_volume(3, 16 * MIB);
     let epoch = world.guest(branch, 1).epoch;
-    let changes = vec![to(&world.config(branch, 0), 0, ChangeCause::Silent, drive_of(3), Stale)];
+    let changes = vec![to(&world.config(branch, 0), 0, ChangeCause::Disconnected, drive_of(3), Stale)];
     world.node(Op::Propose { branch, epoch, changes });
     let truth = world.state.clone();
     let later = |n: u32, epochs: u32, numbers: u64| {
         let mut inventory = inventory_of(&truth, drive_of(n));
         inventory[0].epoch = Epoch(epoch.0 + epochs);
-        inventory[0].served = inventory[0].epoch;
+        inventory[0].served_epoch = inventory[0].epoch;
         inventory[0].replicas[0].configuration.number.0 += numbers;
         inventory
     };
@@ -450,7 +451,7 @@ fn a_rolled_back_drive_can_be_declared_lost_after_it_has_reported() {
     report_inventory(&mut world, 3, vec![]);
     report_from(&mut world, &truth, &[1, 2]);
     assert!(world.state.is_frozen(branch));
-    assert_eq!(world.admin(Op::DriveLost { drive: drive_of(3) }), Ok(AdminAnswer::Done));
+    assert_eq!(world.admin(Op::DriveLost { drive: drive_of(3) }), Ok(AdminResponse::Done));
     assert!(!world.state.is_frozen(branch));
 }
 
@@ -460,7 +461,7 @@ fn a_drive_that_never_returns_can_be_declared_lost() {
     let truth = restore_current(&mut world);
     report_from(&mut world, &truth, &[1, 2]);
     assert!(world.state.is_frozen(branch));
-    assert_eq!(world.admin(Op::DriveLost { drive: drive_of(3) }), Ok(AdminAnswer::Done));
+    assert_eq!(world.admin(Op::DriveLost { drive: drive_of(3) }), Ok(AdminResponse::Done));
     assert!(!world.state.is_frozen(branch));
     assert_eq!(world.states(branch, 0), [InSync, InSync], "the lost drive is no longer a member");
 }
@@ -469,8 +470,8 @@ fn a_drive_that_never_returns_can_be_declared_lost() {
 fn an_epoch_issued_since_the_backup_is_never_reused() {
     let (mut world, _, branch) = World::with_volume(3, 16 * MIB);
     let backup = world.state.clone();
-    let MetaAnswer::Attached(first) = attach(&mut world, branch, 1, None) else { panic!("attached") };
-    let MetaAnswer::Attached(last) = attach(&mut world, branch, 2, None) else { panic!("attached") };
+    let MetaResponse::Attached(first) = attach(&mut world, branch, 1, None) else { panic!("attached") };
+    let MetaResponse::Attached(last) = attach(&mut world, branch, 2, None) else { panic!("attached") };
     let truth = world.state.clone();
     let restored = |world: &mut World, from: &MetaState| {
         install_state(world, from.clone().restored(RESTORE_MS));
@@ -479,8 +480,8 @@ fn an_epoch_issued_since_the_backup_is_never_reused() {
     restored(&mut world, &backup);
     // The displaced guest must not resume over the other guest's writes. The last holder may resume.
     let refused = attach(&mut world, branch, 1, Some(first.epoch));
-    assert!(matches!(refused, MetaAnswer::Refused(MetaRefusal::Superseded { .. })), "{refused:?}");
-    let MetaAnswer::Attached(next) = attach(&mut world, branch, 2, Some(last.epoch)) else {
+    assert!(matches!(refused, MetaResponse::Refused(MetaRefusal::Superseded { .. })), "{refused:?}");
+    let MetaResponse::Attached(next) = attach(&mut world, branch, 2, Some(last.epoch)) else {
         panic!("the last holder was refused")
     };
     assert_eq!(next.epoch, Epoch((1 << 26) + 1), "the new lineage is above all earlier epochs");
@@ -490,14 +491,14 @@ fn an_epoch_issued_since_the_backup_is_never_reused() {
     install_state(&mut world, backup.restored(RESTORE_MS + 1000));
     report_from(&mut world, &again, &[1, 2, 3]);
     assert_eq!(
-        world.state.untold(),
+        world.state.unreported_drives(),
         BTreeSet::from([drive_of(1)]),
         "drive 1 may still follow the previous lineage"
     );
     report(&mut world, &again, 1);
-    let MetaAnswer::Attached(third) = attach(&mut world, branch, 2, None) else { panic!("attached") };
+    let MetaResponse::Attached(third) = attach(&mut world, branch, 2, None) else { panic!("attached") };
     assert_eq!(third.epoch, Epoch((2 << 26) + 1));
-    assert!(world.state.head().last_incarnation > again.head().last_incarnation);
+    assert!(world.state.header().last_incarnation > again.header().last_incarnation);
     assert!(world.state.list_index() > again.list_index(), "new retention lists supersede the old ones");
 }
 
@@ -510,14 +511,14 @@ fn a_volume_created_since_the_backup_is_kept_and_can_be_adopted() {
     install_state(&mut world, backup.restored(RESTORE_MS));
     assert_eq!(
         attach(&mut world, branch, 1, None),
-        MetaAnswer::Refused(MetaRefusal::Frozen),
+        MetaResponse::Refused(MetaRefusal::Frozen),
         "the guest must wait"
     );
     for n in 1..=3 {
         report(&mut world, &truth, n);
         // A drive that is mounted now must not be ordered to erase the unknown volume.
         let drive = drive_of(n);
-        let held = |c: u32| HeldReplica {
+        let held = |c: u32| StoredReplica {
             branch,
             chunk: ChunkIndex(c),
             incarnation: truth
@@ -525,34 +526,37 @@ fn a_volume_created_since_the_backup_is_kept_and_can_be_adopted() {
                 .unwrap()
                 .member(drive)
                 .unwrap()
-                .place
+                .location
                 .incarnation,
         };
-        let opened = Op::DriveOpened {
+        let opened = Op::DriveMounted {
             node: NodeId(n),
             drive,
-            openings: vec![OpenId(77), OpenId(78)],
+            mounts: vec![MountId(77), MountId(78)],
             capacity: 1 << 40,
             path: "p".into(),
             orphans: vec![held(0), held(1)],
             unknown: 2,
         };
-        assert_eq!(world.node(opened), MetaAnswer::DriveConfirmed { drive });
+        assert_eq!(world.node(opened), MetaResponse::DriveConfirmed { drive });
         assert_eq!(world.state.garbage(drive, 9), []);
-        assert!(world.state.untold().contains(&drive), "a new mount invalidates the inventory");
+        assert!(world.state.unreported_drives().contains(&drive), "a new mount invalidates the inventory");
         report(&mut world, &truth, n);
-        assert!(world.state.untold().contains(&drive), "a report from the previous mount does not count");
-        report_with_mounts(&mut world, n, vec![OpenId(77), OpenId(78)], inventory_of(&truth, drive));
+        assert!(
+            world.state.unreported_drives().contains(&drive),
+            "a report from the previous mount does not count"
+        );
+        report_with_mounts(&mut world, n, vec![MountId(77), MountId(78)], inventory_of(&truth, drive));
     }
     assert!(!world.state.is_frozen(v) && world.state.volume_named("new").is_none());
     assert_eq!(
         attach(&mut world, branch, 1, None),
-        MetaAnswer::Refused(MetaRefusal::Frozen),
+        MetaResponse::Refused(MetaRefusal::Frozen),
         "the guest must wait for the adoption"
     );
     let adopt = |name: Option<&str>| Op::Adopt { branch, name: name.map(str::to_owned) };
     assert!(matches!(world.admin(adopt(Some("v"))), Err(AdminRefusal::Exists { .. })));
-    assert!(matches!(world.admin(adopt(None)), Ok(AdminAnswer::VolumeCreated { .. })));
+    assert!(matches!(world.admin(adopt(None)), Ok(AdminResponse::VolumeCreated { .. })));
     assert_eq!(world.state.volume_named("new").unwrap().1.branch, branch);
     assert_eq!(world.state.branches()[&branch].geometry.size, 32 * MIB);
     assert!(is_attached(&attach(&mut world, branch, 1, None)));
@@ -571,10 +575,10 @@ fn an_unknown_volume_is_erased_only_by_an_explicit_discard() {
     let truth = world.state.clone();
     install_state(&mut world, backup.restored(RESTORE_MS));
     report_from(&mut world, &truth, &[1, 2, 3]);
-    assert_eq!(world.admin(Op::Discard { branch }), Ok(AdminAnswer::Done));
+    assert_eq!(world.admin(Op::Discard { branch }), Ok(AdminResponse::Done));
     assert_eq!(world.state.garbage(drive_of(2), 9).len(), 1);
     assert!(matches!(world.admin(Op::Adopt { branch, name: None }), Err(AdminRefusal::NotFound { .. })));
-    assert_eq!(attach(&mut world, branch, 1, None), MetaAnswer::Refused(MetaRefusal::NoSuchVolume));
+    assert_eq!(attach(&mut world, branch, 1, None), MetaResponse::Refused(MetaRefusal::NoSuchVolume));
 }
 
 /// The volume was deleted since the backup, so its drives have erased it. Deletion waits for all inventories
@@ -590,11 +594,11 @@ fn a_frozen_volume_can_be_deleted_once_all_drives_have_reported() {
         report_inventory(&mut world, n, vec![]);
     }
     assert!(world.state.is_frozen(branch));
-    assert_eq!(world.admin(delete), Ok(AdminAnswer::Done));
+    assert_eq!(world.admin(delete), Ok(AdminResponse::Done));
     assert!(!world.state.is_frozen(branch) && world.state.branches().is_empty());
     // The state must still load, as it does at each start, and accept further recovery commands.
     world.compare();
-    assert_eq!(world.admin(Op::DriveLost { drive: drive_of(3) }), Ok(AdminAnswer::Done));
+    assert_eq!(world.admin(Op::DriveLost { drive: drive_of(3) }), Ok(AdminResponse::Done));
 }
 
 /// The branch that a rollback left behind is frozen too.
@@ -604,7 +608,14 @@ fn deleting_a_frozen_volume_deletes_its_earlier_branches() {
     snapshot(&mut world, volume, "s");
     let plan = plan_on([1, 2, 3], 1);
     world
-        .admin(Op::Rollback { volume, seen: branch, branch, generation: Generation(1), plan, safety: None })
+        .admin(Op::Rollback {
+            volume,
+            current_branch: branch,
+            branch,
+            generation: Generation(1),
+            plan,
+            safety: None,
+        })
         .unwrap();
     let now = world.state.volumes()[&volume].branch;
     create_replicas(&mut world, now, 1);
@@ -612,7 +623,7 @@ fn deleting_a_frozen_volume_deletes_its_earlier_branches() {
     (1..=3).for_each(|n| drop(report_inventory(&mut world, n, vec![])));
     assert!(world.state.is_frozen(branch) && world.state.is_frozen(now));
     let delete = Op::VolumeDelete { volume, force: None, with_snapshots: true };
-    assert_eq!(world.admin(delete), Ok(AdminAnswer::Done));
+    assert_eq!(world.admin(delete), Ok(AdminResponse::Done));
     assert!(world.state.branches().is_empty());
     world.compare();
 }
@@ -679,7 +690,7 @@ fn an_adopted_volume_keeps_its_number_of_copies() {
     let truth = world.state.clone();
     install_state(&mut world, backup.restored(RESTORE_MS));
     (1..=2).for_each(|n| report(&mut world, &truth, n));
-    assert_eq!(world.admin(Op::DriveLost { drive: drive_of(3) }), Ok(AdminAnswer::Done));
+    assert_eq!(world.admin(Op::DriveLost { drive: drive_of(3) }), Ok(AdminResponse::Done));
     world.admin(Op::Adopt { branch, name: None }).expect("two of three are enough");
     assert_eq!(
         (world.state.branches()[&branch].class.copies, world.states(branch, 0)),
@@ -697,13 +708,17 @@ fn snapshots_created_since_the_backup_are_kept_and_deleted_ones_removed() {
     snapshot(&mut world, volume, "new");
     let truth = world.state.clone();
     install_state(&mut world, backup.restored(RESTORE_MS));
-    assert_eq!(world.state.owed().count(), 0, "no retention lists are sent for a frozen branch");
+    assert_eq!(
+        world.state.pending_retention_lists().count(),
+        0,
+        "no retention lists are sent for a frozen branch"
+    );
     report_from(&mut world, &truth, &[1, 2, 3]);
     assert_eq!(world.snapshot_names(volume), ["old", &format!("found-{branch}-g3")]);
-    let list = world.state.keep_list(branch, drive_of(1)).unwrap();
-    assert_eq!(list.kept.iter().collect::<Vec<_>>(), [Generation(1), Generation(3)]);
+    let list = world.state.retention_list(branch, drive_of(1)).unwrap();
+    assert_eq!(list.retained.iter().collect::<Vec<_>>(), [Generation(1), Generation(3)]);
     assert!(list.index > truth.list_index() && list.head > truth.branches()[&branch].generation);
-    assert_eq!(world.state.owed().count(), 3);
+    assert_eq!(world.state.pending_retention_lists().count(), 3);
 }
 
 #[test]
@@ -712,8 +727,8 @@ fn a_rollback_since_the_backup_is_recovered_by_adopting_the_new_branch() {
     snapshot(&mut world, v, "s");
     let backup = world.state.clone();
     let plan = plan_on([1, 2, 3], 1);
-    let (volume, seen, generation) = (v, branch, Generation(1));
-    world.admin(Op::Rollback { volume, seen, branch, generation, plan, safety: None }).unwrap();
+    let (volume, current_branch, generation) = (v, branch, Generation(1));
+    world.admin(Op::Rollback { volume, current_branch, branch, generation, plan, safety: None }).unwrap();
     let now = world.state.volumes()[&v].branch;
     create_replicas(&mut world, now, 1);
     let truth = world.state.clone();
@@ -724,11 +739,11 @@ fn a_rollback_since_the_backup_is_recovered_by_adopting_the_new_branch() {
     assert!(matches!(refused, Err(AdminRefusal::Frozen { .. })), "{refused:?}");
     assert_eq!(
         world.admin(Op::Adopt { branch: now, name: None }),
-        Ok(AdminAnswer::VolumeCreated { volume: v })
+        Ok(AdminResponse::VolumeCreated { volume: v })
     );
     assert_eq!(world.state.volumes()[&v].branch, now);
-    assert!(!world.state.is_frozen(branch) && world.state.kept(branch).contains(Generation(1)));
-    assert!(matches!(attach(&mut world, now, 1, None), MetaAnswer::Attached(a) if a.parents.len() == 1));
+    assert!(!world.state.is_frozen(branch) && world.state.retained(branch).contains(Generation(1)));
+    assert!(matches!(attach(&mut world, now, 1, None), MetaResponse::Attached(a) if a.parents.len() == 1));
 }
 
 #[test]
@@ -745,7 +760,7 @@ fn volumes_snapshots_and_clones_are_recovered_from_the_drives_alone() {
     assert_eq!(world.state.branches()[&branch].geometry, truth.branches()[&branch].geometry);
     let volume = world.state.volume_named("v").unwrap().0;
     assert_eq!(world.snapshot_names(volume), [format!("found-{branch}-g1")]);
-    let MetaAnswer::Attached(a) = attach(&mut world, c, 1, None) else { panic!("attached") };
+    let MetaResponse::Attached(a) = attach(&mut world, c, 1, None) else { panic!("attached") };
     assert_eq!(
         a.parents.iter().map(|l| (l.branch, l.generation)).collect::<Vec<_>>(),
         [(branch, Generation(1))]
@@ -770,7 +785,7 @@ fn snapshots_and_clones_of_a_shrunk_volume_keep_their_size() {
     let sizes: Vec<u64> = world.state.snapshots_of(row.volume).map(|(_, s)| s.size).collect();
     assert_eq!((row.geometry.size, sizes), (16 * MIB, vec![48 * MIB]));
     assert_eq!(world.state.branches()[&c].parent, truth.branches()[&c].parent);
-    assert_eq!((world.states(branch, 2), world.state.left_over().len()), (vec![InSync; 3], 0));
+    assert_eq!((world.states(branch, 2), world.state.branches_with_leftovers().len()), (vec![InSync; 3], 0));
 }
 
 #[test]
@@ -791,7 +806,7 @@ fn a_clone_reported_first_waits_for_its_parent() {
                 .admin(Op::Adopt { branch: c, name: None })
                 .expect("an operator knows that it was flattened");
         }
-        assert_eq!(world.state.branches()[&c].tied, tied);
+        assert_eq!(world.state.branches()[&c].parent_linked, tied);
     }
 }
 
@@ -812,9 +827,7 @@ fn no_snapshot_is_deleted_before_the_drives_have_reported_its_clones() {
 #[test]
 fn a_frozen_volume_does_not_expire_from_the_trash() {
     let (mut world, volume, _) = World::with_volume(3, 16 * MIB);
-    world
-        .admin(Op::VolumeTrash { volume, force: None, with_snapshots: false, despite_clones: false })
-        .unwrap();
+    world.admin(Op::VolumeTrash { volume, force: None, with_snapshots: false, allow_clones: false }).unwrap();
     restore_current(&mut world);
     (1..=3).for_each(|n| drop(report_inventory(&mut world, n, vec![])));
     world.at_ms = world.state.trash()[&volume].until_ms + 1;
@@ -822,5 +835,5 @@ fn a_frozen_volume_does_not_expire_from_the_trash() {
         world.admin(Op::VolumePurge { volume, early: false }),
         Err(AdminRefusal::Changed { .. })
     ));
-    assert_eq!(world.admin(Op::VolumePurge { volume, early: true }), Ok(AdminAnswer::Done));
+    assert_eq!(world.admin(Op::VolumePurge { volume, early: true }), Ok(AdminResponse::Done));
 }

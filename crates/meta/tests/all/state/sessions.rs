@@ -8,7 +8,7 @@ use crate::common::*;
 use meta::Op;
 use meta::command::{PlaceItem, PruneItem};
 use proto::MemberState::{InSync, Leaving, Stale};
-use proto::control::{ChangeCause, ChunkChange, MetaAnswer, MetaRefusal, SessionKind};
+use proto::control::{ChangeCause, ChunkChange, MetaRefusal, MetaResponse, SessionKind};
 use proto::limits::EPOCH_COUNTER_MAX;
 use proto::{BranchId, ChunkIndex, ConfigNumber, Configuration, Epoch, Incarnation, NodeId};
 
@@ -20,7 +20,7 @@ fn a_guest_holds_its_volume_until_it_is_dead() {
     assert_eq!((attachment.epoch, attachment.clean, attachment.down.clone()), (Epoch(2), true, vec![]));
     let held = |epoch, live| {
         let (node, name) = (NodeId(1), "node-1".into());
-        MetaAnswer::Refused(MetaRefusal::Held { node, name, epoch: Epoch(epoch), live })
+        MetaResponse::Refused(MetaRefusal::AttachedElsewhere { node, name, epoch: Epoch(epoch), live })
     };
     assert_eq!(world.attach(branch, 2, guest), held(2, true));
     let again = world.attached(branch, 1, guest);
@@ -31,14 +31,14 @@ fn a_guest_holds_its_volume_until_it_is_dead() {
         let Op::Attach { volume, node, process, kind, .. } = attach_op(branch, 2, guest) else {
             unreachable!()
         };
-        Op::Attach { volume, node, process, kind, force, holder_unheard: unreachable, after: None }
+        Op::Attach { volume, node, process, kind, force, holder_unreachable: unreachable, after: None }
     };
-    let MetaAnswer::Attached(b) = world.node(attach_with(false, true)) else { panic!() };
+    let MetaResponse::Attached(b) = world.node(attach_with(false, true)) else { panic!() };
     assert_eq!((b.epoch, b.clean, b.down), (Epoch(4), false, vec![drive_of(1)]));
     world.up(1, 1);
     assert!(matches!(
         world.attach(branch, 1, guest),
-        MetaAnswer::Refused(MetaRefusal::Held { live: true, .. })
+        MetaResponse::Refused(MetaRefusal::AttachedElsewhere { live: true, .. })
     ));
     assert!(is_attached(&world.node(attach_with(true, false))), "force displaces a live holder");
     world.up(2, 9);
@@ -56,14 +56,14 @@ fn a_guest_resumes_only_if_no_other_guest_attached_in_between() {
     let (mut world, _, branch) = World::with_volume(4, MIB);
     let guest = SessionKind::Guest;
     let superseded =
-        |epoch, n| MetaAnswer::Refused(MetaRefusal::Superseded { epoch: Epoch(epoch), node: NodeId(n) });
+        |epoch, n| MetaResponse::Refused(MetaRefusal::Superseded { epoch: Epoch(epoch), node: NodeId(n) });
     let detach_cleanly = |world: &mut World, epoch| {
-        assert_eq!(world.detach(branch, Epoch(epoch)), MetaAnswer::Ok);
+        assert_eq!(world.detach(branch, Epoch(epoch)), MetaResponse::Ok);
     };
     assert_eq!(world.attached(branch, 1, guest).epoch, Epoch(2));
     assert!(is_attached(&world.resume(branch, 1, 2)), "no other session came in between");
     world.internal(Op::Release { branch, epoch: Epoch(3) });
-    world.internal(Op::Appoint { branch, epoch: Epoch(4), node: Some(NodeId(3)) });
+    world.internal(Op::Assign { branch, epoch: Epoch(4), node: Some(NodeId(3)) });
     assert_eq!(world.attached(branch, 3, SessionKind::Maintenance).epoch, Epoch(5));
     assert!(is_attached(&world.resume(branch, 1, 3)), "a maintenance session does not change the data");
     detach_cleanly(&mut world, 6);
@@ -84,13 +84,13 @@ fn a_released_guest_cannot_resume_after_unflushed_writes_were_lost() {
     let (mut world, _, branch) = World::with_volume(4, MIB);
     assert_eq!(world.guest(branch, 4).epoch, Epoch(2));
     world.internal(Op::Release { branch, epoch: Epoch(2) });
-    world.internal(Op::Appoint { branch, epoch: Epoch(3), node: Some(NodeId(1)) });
+    world.internal(Op::Assign { branch, epoch: Epoch(3), node: Some(NodeId(1)) });
     assert_eq!(world.attached(branch, 1, SessionKind::Maintenance).epoch, Epoch(4));
-    let lost = |epoch| Op::Lost { branch, epoch: Epoch(epoch) };
+    let lost = |epoch| Op::UnflushedLost { branch, epoch: Epoch(epoch) };
     assert_eq!(world.node(lost(3)), old_epoch(Epoch(4)));
-    assert_eq!([world.node(lost(4)), world.node(lost(4))], [MetaAnswer::Ok, MetaAnswer::Ok]);
+    assert_eq!([world.node(lost(4)), world.node(lost(4))], [MetaResponse::Ok, MetaResponse::Ok]);
     let superseded_by_loss = MetaRefusal::Superseded { epoch: Epoch(4), node: NodeId(0) };
-    assert_eq!(world.resume(branch, 4, 2), MetaAnswer::Refused(superseded_by_loss));
+    assert_eq!(world.resume(branch, 4, 2), MetaResponse::Refused(superseded_by_loss));
     assert_eq!(world.guest(branch, 4).epoch, Epoch(5), "a new guest may attach");
     assert_eq!(world.node(lost(4)), old_epoch(Epoch(5)), "delayed command");
     assert!(is_attached(&world.resume(branch, 4, 5)));
@@ -99,16 +99,16 @@ fn a_released_guest_cannot_resume_after_unflushed_writes_were_lost() {
 #[test]
 fn a_guest_displaces_a_maintenance_session_and_not_the_reverse() {
     let (mut world, _, branch) = World::with_volume(3, MIB);
-    world.internal(Op::Appoint { branch, epoch: Epoch(1), node: Some(NodeId(2)) });
+    world.internal(Op::Assign { branch, epoch: Epoch(1), node: Some(NodeId(2)) });
     let m = world.attached(branch, 2, SessionKind::Maintenance);
     let g = world.guest(branch, 3);
     assert_eq!((m.epoch, g.epoch, g.clean), (Epoch(2), Epoch(3), false));
-    assert_eq!(world.state.branches()[&branch].appointed, None);
-    assert!(world.internal(Op::Appoint { branch, epoch: Epoch(3), node: Some(NodeId(2)) }));
+    assert_eq!(world.state.branches()[&branch].assigned, None);
+    assert!(world.internal(Op::Assign { branch, epoch: Epoch(3), node: Some(NodeId(2)) }));
     let held = world.attach(branch, 2, SessionKind::Maintenance);
-    assert!(matches!(held, MetaAnswer::Refused(MetaRefusal::Held { live: true, .. })));
+    assert!(matches!(held, MetaResponse::Refused(MetaRefusal::AttachedElsewhere { live: true, .. })));
     assert!(
-        !world.internal(Op::Appoint { branch, epoch: Epoch(2), node: None }),
+        !world.internal(Op::Assign { branch, epoch: Epoch(2), node: None }),
         "the planner saw an older epoch"
     );
 }
@@ -116,9 +116,9 @@ fn a_guest_displaces_a_maintenance_session_and_not_the_reverse() {
 #[test]
 fn attach_is_refused_for_an_unknown_branch_or_node() {
     let (mut world, _, branch) = World::with_volume(3, MIB);
-    let none = MetaAnswer::Refused(MetaRefusal::NoSuchVolume);
+    let none = MetaResponse::Refused(MetaRefusal::NoSuchVolume);
     assert_eq!(world.attach(BranchId(99), 1, SessionKind::Guest), none);
-    assert_eq!(world.attach(branch, 9, SessionKind::Guest), MetaAnswer::Refused(MetaRefusal::UnknownNode));
+    assert_eq!(world.attach(branch, 9, SessionKind::Guest), MetaResponse::Refused(MetaRefusal::UnknownNode));
     assert_eq!(Epoch(EPOCH_COUNTER_MAX).next(), None);
 }
 
@@ -129,11 +129,11 @@ fn a_detach_ends_its_own_session_only() {
     let detach = |epoch, clean| Op::Detach { branch, epoch, clean };
     let old = old_epoch(attachment.epoch);
     assert_eq!(world.node(detach(Epoch(1), true)), old);
-    assert_eq!(world.node(detach(attachment.epoch, false)), MetaAnswer::Ok);
-    assert_eq!(world.node(detach(attachment.epoch, true)), MetaAnswer::Ok, "duplicate");
+    assert_eq!(world.node(detach(attachment.epoch, false)), MetaResponse::Ok);
+    assert_eq!(world.node(detach(attachment.epoch, true)), MetaResponse::Ok, "duplicate");
     assert!(!world.guest(branch, 2).clean, "only the first detach counts");
     let removed = Op::Detach { branch: BranchId(9), epoch: Epoch(1), clean: true };
-    assert_eq!(world.node(removed), MetaAnswer::Refused(MetaRefusal::NoSuchVolume));
+    assert_eq!(world.node(removed), MetaResponse::Refused(MetaRefusal::NoSuchVolume));
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn a_release_raises_the_epoch() {
     assert!(world.internal(Op::Release { branch, epoch }));
     assert!(!world.internal(Op::Release { branch, epoch }));
     let config = world.config(branch, 0);
-    let change = to(&config, 0, ChangeCause::Silent, drive_of(2), Stale);
+    let change = to(&config, 0, ChangeCause::Disconnected, drive_of(2), Stale);
     assert_eq!(
         world.propose(branch, epoch, vec![change]),
         config,
@@ -159,11 +159,11 @@ fn a_proposal_needs_the_current_epoch_and_number_and_returns_the_current_state()
     let (mut world, _, branch) = World::with_volume(3, 32 * MIB);
     let attachment = world.guest(branch, 1);
     let config = world.config(branch, 0);
-    let drop3 = to(&config, 0, ChangeCause::Silent, drive_of(3), Stale);
+    let drop3 = to(&config, 0, ChangeCause::Disconnected, drive_of(3), Stale);
     let op = |epoch, changes| Op::Propose { branch, epoch, changes };
     let present = |epoch, chunks| {
         let (down, loss_accepted) = (vec![], false);
-        MetaAnswer::Configurations { epoch, chunks, down, loss_accepted }
+        MetaResponse::Configurations { epoch, chunks, down, loss_accepted }
     };
     let unchanged = present(attachment.epoch, vec![(ChunkIndex(0), config.clone())]);
     assert_eq!(world.node(op(Epoch(1), vec![drop3.clone()])), unchanged, "an old epoch");
@@ -194,12 +194,14 @@ fn a_proposal_needs_the_current_epoch_and_number_and_returns_the_current_state()
 
     // Each chunk is decided separately: the change to chunk 0 is outdated, the change to chunk 1 is current.
     let c1 = world.config(branch, 1);
-    let both = vec![drop3, to(&c1, 1, ChangeCause::Silent, drive_of(2), Stale)];
-    let MetaAnswer::Configurations { chunks, .. } = world.node(op(attachment.epoch, both)) else { panic!() };
+    let both = vec![drop3, to(&c1, 1, ChangeCause::Disconnected, drive_of(2), Stale)];
+    let MetaResponse::Configurations { chunks, .. } = world.node(op(attachment.epoch, both)) else {
+        panic!()
+    };
     assert_eq!(chunks[0].1, renumbered);
     assert_eq!(states(&chunks[1].1), vec![InSync, Stale, InSync]);
     world.detach(branch, attachment.epoch);
-    let late = to(&renumbered, 0, ChangeCause::Silent, drive_of(2), Stale);
+    let late = to(&renumbered, 0, ChangeCause::Disconnected, drive_of(2), Stale);
     assert_eq!(
         world.propose(branch, attachment.epoch, vec![late]),
         renumbered,
@@ -213,18 +215,18 @@ fn only_permitted_member_transitions_are_applied() {
     // Each row is (from, to, cause, allowed) for a fourth member. The other three stay in-sync.
     let table = [
         (InSync, Some(InSync), ChangeCause::Withdrawn, true),
-        (InSync, Some(Stale), ChangeCause::Silent, true),
-        (InSync, Some(Leaving), ChangeCause::Left, false),
-        (InSync, None, ChangeCause::Left, false),
+        (InSync, Some(Stale), ChangeCause::Disconnected, true),
+        (InSync, Some(Leaving), ChangeCause::Removed, false),
+        (InSync, None, ChangeCause::Removed, false),
         (Stale, Some(InSync), promoted, true),
         (Stale, Some(InSync), ChangeCause::Withdrawn, false),
         (Stale, Some(Stale), ChangeCause::Withdrawn, true),
         (Stale, Some(Leaving), promoted, false),
-        (Stale, None, ChangeCause::Left, true),
+        (Stale, None, ChangeCause::Removed, true),
         (Leaving, Some(InSync), promoted, false),
-        (Leaving, Some(Stale), ChangeCause::Silent, true),
+        (Leaving, Some(Stale), ChangeCause::Disconnected, true),
         (Leaving, Some(Leaving), ChangeCause::Withdrawn, true),
-        (Leaving, None, ChangeCause::Left, true),
+        (Leaving, None, ChangeCause::Removed, true),
     ];
     for (from, new, cause, allowed) in table {
         let (mut world, _, branch) = World::with_volume(4, MIB);
@@ -265,7 +267,7 @@ fn a_session_cannot_empty_the_in_sync_set_or_add_members() {
     let all_stale = change(&config, 0, ChangeCause::Reported, |_, _| Some(Stale));
     assert_eq!(world.propose(branch, epoch, vec![all_stale]), config);
     let mut rejected = change(&config, 0, ChangeCause::Promoted(1), |_, s| Some(s));
-    rejected.members[2].place.incarnation = Incarnation(999);
+    rejected.members[2].location.incarnation = Incarnation(999);
     assert_eq!(
         world.propose(branch, epoch, vec![rejected]),
         config,
@@ -274,7 +276,7 @@ fn a_session_cannot_empty_the_in_sync_set_or_add_members() {
     let mut twice = change(&config, 0, ChangeCause::Withdrawn, |_, s| Some(s));
     twice.members.push(twice.members[0]);
     assert_eq!(world.propose(branch, epoch, vec![twice]), config);
-    let fewer = change(&config, 0, ChangeCause::Left, |d, s| (d != drive_of(3)).then_some(s));
+    let fewer = change(&config, 0, ChangeCause::Removed, |d, s| (d != drive_of(3)).then_some(s));
     assert_eq!(world.propose(branch, epoch, vec![fewer]), config, "an in-sync member cannot be removed");
 }
 
@@ -284,8 +286,9 @@ fn only_if_down_is_checked_when_the_command_is_applied() {
     let epoch = world.guest(branch, 1).epoch;
     let config = world.config(branch, 0);
     let drop_both = |config: &Configuration| {
-        let mut d =
-            change(config, 0, ChangeCause::Silent, |d, s| Some(if d == drive_of(1) { s } else { Stale }));
+        let mut d = change(config, 0, ChangeCause::Disconnected, |d, s| {
+            Some(if d == drive_of(1) { s } else { Stale })
+        });
         d.only_if_down = vec![drive_of(2), drive_of(3)];
         d
     };
@@ -329,7 +332,7 @@ fn a_replacement_is_placed_filled_and_the_old_one_removed() {
         attachment.epoch,
         vec![to(&config, 0, ChangeCause::Promoted(4), drive_of(4), InSync)],
     );
-    let removed = config.members[2].place;
+    let removed = config.members[2].location;
     assert!(world.internal(prune(&config, 3)));
     let config = world.config(branch, 0);
     assert_eq!(states(&config), vec![InSync; 3]);
@@ -337,8 +340,8 @@ fn a_replacement_is_placed_filled_and_the_old_one_removed() {
     let garbage = world.state.garbage(drive_of(3), 10);
     assert_eq!(garbage, vec![replica(branch, 0, removed.incarnation.0)]);
     assert!(!world.internal(prune(&config, 1)), "a required replica is not pruned");
-    assert!(world.internal(Op::Deleted { drive: drive_of(3), replicas: garbage.clone() }));
-    assert!(!world.internal(Op::Deleted { drive: drive_of(3), replicas: garbage }), "duplicate");
+    assert!(world.internal(Op::ReplicasDeleted { drive: drive_of(3), replicas: garbage.clone() }));
+    assert!(!world.internal(Op::ReplicasDeleted { drive: drive_of(3), replicas: garbage }), "duplicate");
     assert!(world.state.garbage(drive_of(3), 10).is_empty());
 }
 
@@ -352,8 +355,10 @@ fn a_stale_member_can_be_pruned_while_another_is_in_sync() {
         epoch,
         items: vec![PruneItem { chunk: ChunkIndex(0), from: config.number, drive: drive_of(n) }],
     };
-    let config = world.propose(branch, epoch, vec![to(&config, 0, ChangeCause::Silent, drive_of(3), Stale)]);
-    let config = world.propose(branch, epoch, vec![to(&config, 0, ChangeCause::Silent, drive_of(2), Stale)]);
+    let config =
+        world.propose(branch, epoch, vec![to(&config, 0, ChangeCause::Disconnected, drive_of(3), Stale)]);
+    let config =
+        world.propose(branch, epoch, vec![to(&config, 0, ChangeCause::Disconnected, drive_of(2), Stale)]);
     assert_eq!(states(&config), vec![InSync, Stale, Stale]);
     assert!(!world.internal(prune(&config, 1)), "the only in-sync member is not pruned");
     assert!(world.internal(prune(&config, 3)));
@@ -371,7 +376,7 @@ fn seeded_bugs_disable_their_rule() {
         let (mut world, _, branch) = World::with_volume(3, MIB);
         let attachment = world.guest(branch, 1);
         let config = world.config(branch, 0);
-        let drop3 = to(&config, 0, ChangeCause::Silent, drive_of(3), Stale);
+        let drop3 = to(&config, 0, ChangeCause::Disconnected, drive_of(3), Stale);
         let epoch = if old_epoch { Epoch(1) } else { attachment.epoch };
         if old_configuration {
             let same = change(&config, 0, ChangeCause::Withdrawn, |_, s| Some(s));

@@ -5,9 +5,9 @@
 
 use crate::common::fleet::{Fleet, snapshot_request};
 use crate::common::*;
-use meta::admin::Shrink;
-use meta::{AdminAnswer, AdminRefusal, AdminRequest, JobState, Op};
-use proto::control::{JobOrder, JobTrouble, JobWork, MetaAnswer, MetaRefusal, SessionKind, VolumeRef};
+use meta::admin::ShrinkOptions;
+use meta::{AdminRefusal, AdminRequest, AdminResponse, JobState, Op};
+use proto::control::{JobAssignment, JobBlocker, JobWork, MetaRefusal, MetaResponse, SessionKind, VolumeRef};
 use proto::{BranchId, Epoch, Generation, Geometry, JobId, NodeId, ProcessNumber, Span, VolumeId};
 
 const SIZE: u64 = 40 * MIB;
@@ -30,7 +30,7 @@ fn size(world: &World, branch: BranchId) -> u64 {
 }
 /// Returns the refusal for volume `v` while shrink job `job` runs.
 fn job_in_progress(job: u64) -> AdminRefusal {
-    AdminRefusal::JobRuns { name: "v".into(), job: format!("j{job}"), kind: "shrink".into() }
+    AdminRefusal::JobInProgress { name: "v".into(), job: format!("j{job}"), kind: "shrink".into() }
 }
 
 #[test]
@@ -44,7 +44,7 @@ fn a_refused_shrink_names_the_obstacle() {
     assert_eq!(world.admin(op(SIZE, 100)).map_err(|e| e.code()), Err(1201));
     let epoch = world.guest(b, 2).epoch;
     let refused = world.admin(shrink(volume, b, SMALLER, true)).expect_err("a guest is attached");
-    assert_eq!((refused.code(), refused.fix()), (1203, "detach it on node node-2".into()));
+    assert_eq!((refused.code(), refused.remedy()), (1203, "detach it on node node-2".into()));
     world.node(Op::Detach { branch: b, epoch, clean: false });
     // A seal in progress blocks the shrink.
     world.snapshot(volume, "a").expect("the seal starts");
@@ -62,11 +62,11 @@ fn a_refused_shrink_names_the_obstacle() {
     assert_eq!(world.admin(shrink(clone_id, fork, SMALLER, true)), Err(clone));
     world.admin(Op::Flatten { volume: clone_id, branch: fork }).expect("a clone can be flattened");
     let refused = world.admin(shrink(clone_id, fork, SMALLER, true)).expect_err("a job runs");
-    assert_eq!(refused.what(), "Volume c is busy with job j1 (flatten)");
-    world.node(Op::Cut { branch: fork, epoch, job: JOB });
+    assert_eq!(refused.message(), "Volume c is busy with job j1 (flatten)");
+    world.node(Op::DetachParent { branch: fork, epoch, job: JOB });
     assert_eq!(
         world.admin(shrink(clone_id, fork, SMALLER, true)),
-        Ok(AdminAnswer::JobStarted { job: JobId(2) })
+        Ok(AdminResponse::JobStarted { job: JobId(2) })
     );
     assert_eq!(world.admin(Op::Flatten { volume: clone_id, branch: fork }).map_err(|e| e.code()), Err(1506));
 }
@@ -74,7 +74,7 @@ fn a_refused_shrink_names_the_obstacle() {
 #[test]
 fn a_shrink_job_blocks_attach_snapshot_and_growth() {
     let (mut world, v, b) = World::with_volume(3, SIZE);
-    let started = Ok(AdminAnswer::JobStarted { job: JOB });
+    let started = Ok(AdminResponse::JobStarted { job: JOB });
     assert_eq!(world.admin(shrink(v, b, SMALLER, false)), started);
     assert_eq!(world.admin(shrink(v, b, SMALLER, false)), started, "a retry returns the same job");
     assert_eq!(
@@ -91,15 +91,15 @@ fn a_shrink_job_blocks_attach_snapshot_and_growth() {
     let grow = Op::VolumeResize { volume: v, from: SIZE, to: 60 * MIB, plan: plan_on([1, 2, 3], 1) };
     assert_eq!(world.admin(grow.clone()), Err(job_in_progress(1)));
     for force in [false, true] {
-        let Op::Attach { volume, node, process, kind, holder_unheard, after, .. } =
+        let Op::Attach { volume, node, process, kind, holder_unreachable, after, .. } =
             attach_op(b, 1, SessionKind::Guest)
         else {
             unreachable!()
         };
-        let attach = Op::Attach { volume, node, process, kind, force, holder_unheard, after };
-        assert_eq!(world.node(attach), MetaAnswer::Refused(MetaRefusal::Shrinking { job: JOB }));
+        let attach = Op::Attach { volume, node, process, kind, force, holder_unreachable, after };
+        assert_eq!(world.node(attach), MetaResponse::Refused(MetaRefusal::Shrinking { job: JOB }));
     }
-    let order = JobOrder { job: JOB, work: JobWork::Shrink { from: SIZE, to: SMALLER, discard: false } };
+    let order = JobAssignment { job: JOB, work: JobWork::Shrink { from: SIZE, to: SMALLER, discard: false } };
     world.assign(b, 1);
     let attachment = world.attached(b, 1, SessionKind::Maintenance);
     assert_eq!((attachment.job, attachment.geometry.size), (Some(order), SIZE));
@@ -122,9 +122,9 @@ fn setting_the_size_needs_the_current_epoch_and_job() {
     let epoch = open_maintenance(&mut world, branch, 2);
     world.node(shrunk(branch, Epoch(epoch.0 - 1)));
     world.node(Op::Shrunk { branch, epoch, job: JobId(2), written: None });
-    world.node(Op::Cut { branch, epoch, job: JOB });
+    world.node(Op::DetachParent { branch, epoch, job: JOB });
     assert_eq!((size(&world, branch), world.state.running_job(branch)), (SIZE, Some(JOB)));
-    let MetaAnswer::Job { epoch: now, job, geometry, placement, .. } = world.node(shrunk(branch, epoch))
+    let MetaResponse::Job { epoch: now, job, geometry, placement, .. } = world.node(shrunk(branch, epoch))
     else {
         panic!("expected a job response")
     };
@@ -143,12 +143,12 @@ fn setting_the_size_needs_the_current_epoch_and_job() {
     assert_eq!(world.state.snapshots()[&(branch, Generation(2))].size, SMALLER);
     // Growth reuses those chunks and places only the additional ones.
     let grow = |from, to, n| Op::VolumeResize { volume, from, to, plan: plan_on([1, 2, 3], n) };
-    assert_eq!(world.admin(grow(SMALLER, SIZE, 0)), Ok(AdminAnswer::Done));
-    assert!(world.state.branches()[&branch].pending().is_none(), "no replicas need to be created");
-    assert_eq!(world.admin(grow(SIZE, 80 * MIB, 2)), Ok(AdminAnswer::Done));
+    assert_eq!(world.admin(grow(SMALLER, SIZE, 0)), Ok(AdminResponse::Done));
+    assert!(world.state.branches()[&branch].pending_placement().is_none(), "no replicas need to be created");
+    assert_eq!(world.admin(grow(SIZE, 80 * MIB, 2)), Ok(AdminResponse::Done));
     assert_eq!(world.state.chunks(branch).expect("the branch exists").count(), 5);
     let answer = world.node(created_op(branch, epoch, 2));
-    let MetaAnswer::Created { configurations, .. } = answer else { panic!("not created") };
+    let MetaResponse::Created { configurations, .. } = answer else { panic!("not created") };
     assert_eq!(configurations.iter().map(|(c, _)| c.0).collect::<Vec<_>>(), [3, 4]);
 }
 
@@ -163,7 +163,14 @@ fn clones_of_and_rollbacks_to_a_larger_snapshot_have_its_size() {
     world.admin(clone_op(b, 1, "c", SIZE)).expect("cloned");
     let safety = None;
     world
-        .admin(Op::Rollback { volume, seen: b, branch: b, generation, plan: plan_on([1, 2, 3], 3), safety })
+        .admin(Op::Rollback {
+            volume,
+            current_branch: b,
+            branch: b,
+            generation,
+            plan: plan_on([1, 2, 3], 3),
+            safety,
+        })
         .expect("detached");
     assert_eq!(size(&world, world.state.volumes()[&volume].branch), SIZE);
     assert_eq!(size(&world, b), SMALLER, "the old branch keeps its size");
@@ -199,10 +206,10 @@ fn an_earlier_guest_cannot_resume_after_a_shrink() {
             process: ProcessNumber(1),
             kind,
             force: false,
-            holder_unheard: true,
+            holder_unreachable: true,
             after,
         };
-        let MetaAnswer::Attached(a) = world.node(attach(2, SessionKind::Maintenance, None)) else {
+        let MetaResponse::Attached(a) = world.node(attach(2, SessionKind::Maintenance, None)) else {
             panic!("the dead guest was not displaced")
         };
         world.admin(shrink(volume, branch, SMALLER, discard)).expect("no guest is attached");
@@ -214,7 +221,7 @@ fn an_earlier_guest_cannot_resume_after_a_shrink() {
         world.up(1, 1);
         let refused = world.node(attach(1, SessionKind::Guest, after));
         assert!(
-            matches!(refused, MetaAnswer::Refused(MetaRefusal::Superseded { node: NodeId(0), .. })),
+            matches!(refused, MetaResponse::Refused(MetaRefusal::Superseded { node: NodeId(0), .. })),
             "{refused:?}"
         );
         assert!(is_attached(&world.node(attach(1, SessionKind::Guest, None))), "a new guest may attach");
@@ -226,19 +233,19 @@ fn a_shrink_job_gets_a_session_and_survives_a_leader_change() {
     let (mut fleet, branch) = Fleet::with_volume(3, 40);
     let resize = |mib: u64, shrink| AdminRequest::VolumeResize { name: "v".into(), size: mib << 20, shrink };
     let without = fleet.admin(resize(10, None)).expect_err("shrinking must be requested explicitly");
-    assert_eq!((without.code(), without.fix().contains("--force")), (1205, true));
+    assert_eq!((without.code(), without.remedy().contains("--force")), (1205, true));
     fleet.written = Some(99);
-    let kept = Some(Shrink { discard: false });
-    assert_eq!(fleet.admin(resize(10, kept)), Ok(AdminAnswer::JobStarted { job: JOB }));
+    let kept = Some(ShrinkOptions { discard: false });
+    assert_eq!(fleet.admin(resize(10, kept)), Ok(AdminResponse::JobStarted { job: JOB }));
     fleet.until("the job completes", 10, |fleet| fleet.state.running_job(branch).is_none());
     let (job_state, reason) = fleet.job_states().remove(0);
     assert_eq!(job_state, "failed");
     assert!(reason.contains("byte 99") && reason.contains("--discard"), "{reason}");
     fleet.settle(20);
     fleet.written = None;
-    fleet.trouble = Some(JobTrouble::NoSpace);
-    let all = Some(Shrink { discard: true });
-    assert_eq!(fleet.admin(resize(10, all)), Ok(AdminAnswer::JobStarted { job: JobId(2) }));
+    fleet.trouble = Some(JobBlocker::NoSpace);
+    let all = Some(ShrinkOptions { discard: true });
+    assert_eq!(fleet.admin(resize(10, all)), Ok(AdminResponse::JobStarted { job: JobId(2) }));
     fleet.run(Span::secs(3));
     assert!(fleet.job_states().pop().expect("the job is running").1.contains("out of space"));
     let create = snapshot_request("v", "x", 6);
@@ -251,7 +258,7 @@ fn a_shrink_job_gets_a_session_and_survives_a_leader_change() {
     assert_eq!(fleet.job_states().pop(), Some(("done".into(), String::new())));
     fleet.settle(20);
     // Growing again reuses the existing chunks.
-    assert_eq!(fleet.admin(resize(40, None)), Ok(AdminAnswer::Done));
+    assert_eq!(fleet.admin(resize(40, None)), Ok(AdminResponse::Done));
     fleet.guest(1, branch);
     fleet.run(Span::secs(2));
     assert_eq!(fleet.nodes[&NodeId(1)].sessions[&branch].size, 40 << 20);

@@ -5,11 +5,13 @@
 
 use crate::common::*;
 use meta::command::{PlaceItem, PruneItem, SnapshotItem};
-use meta::refusal::Noun;
-use meta::{AdminAnswer, AdminRefusal, MetaState, Op, Seal, SnapshotState};
+use meta::refusal::ObjectKind;
+use meta::{AdminRefusal, AdminResponse, MetaState, Op, Seal, SnapshotState};
 use proto::MemberState::{InSync, Stale};
-use proto::control::{ChangeCause, MetaAnswer, MetaRefusal, SessionKind};
-use proto::{BranchId, ChunkIndex, DriveId, Epoch, Generations, KeepList, ListIndex, LogIndex, VolumeId};
+use proto::control::{ChangeCause, MetaRefusal, MetaResponse, SessionKind};
+use proto::{
+    BranchId, ChunkIndex, CommitIndex, DriveId, Epoch, Generations, LogIndex, RetentionList, VolumeId,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 fn item(world: &World, volume: VolumeId, name: &str) -> SnapshotItem {
@@ -22,14 +24,14 @@ fn create(items: Vec<SnapshotItem>) -> Op {
 }
 
 /// Returns the expected response for snapshots started at the given branches and generations.
-fn started(keys: &[(BranchId, u32)]) -> Result<AdminAnswer, AdminRefusal> {
-    Ok(AdminAnswer::SnapshotsMade { keys: keys.iter().map(|(b, n)| (*b, g(*n))).collect() })
+fn started(keys: &[(BranchId, u32)]) -> Result<AdminResponse, AdminRefusal> {
+    Ok(AdminResponse::SnapshotsStarted { keys: keys.iter().map(|(b, n)| (*b, g(*n))).collect() })
 }
 
 /// Reports that the session at `epoch` has sealed generation `n`, and returns the resulting views.
 fn confirm(world: &mut World, branch: BranchId, epoch: Epoch, n: u32) -> proto::BranchViews {
     match world.node(Op::Sealed { branch, epoch, generation: g(n) }) {
-        MetaAnswer::Views { views, .. } => views,
+        MetaResponse::Views { views, .. } => views,
         other => panic!("{other:?}"),
     }
 }
@@ -40,11 +42,14 @@ fn delete(branch: BranchId, n: u32, name: &str) -> Op {
 
 /// Acknowledges all pending retention lists, and checks that duplicate acknowledgements are ignored.
 fn ack_lists(world: &mut World) {
-    let all: Vec<_> = world.state.owed().collect();
+    let all: Vec<_> = world.state.pending_retention_lists().collect();
     for (drive, branch, _) in all {
-        let index = world.state.keep_list(branch, drive).expect("the branch exists").index;
-        assert!(world.internal(Op::Kept { drive, branch, index }));
-        assert!(!world.internal(Op::Kept { drive, branch, index }), "a duplicate changes nothing");
+        let index = world.state.retention_list(branch, drive).expect("the branch exists").index;
+        assert!(world.internal(Op::RetentionListAcked { drive, branch, index }));
+        assert!(
+            !world.internal(Op::RetentionListAcked { drive, branch, index }),
+            "a duplicate changes nothing"
+        );
     }
     assert_eq!(world.pending_lists(), []);
 }
@@ -59,7 +64,7 @@ fn a_cleanly_detached_volume_is_sealed_at_once() {
     let branch = &world.state.branches()[&b];
     assert_eq!((branch.generation, branch.unsealed, branch.sealing), (g(2), g(2), None));
     assert_eq!(world.pending_lists(), [1, 2, 3].map(|n| (drive_of(n), b)));
-    assert_eq!(world.snapshot(volume, "a"), err_exists(Noun::Snapshot, "v@a"));
+    assert_eq!(world.snapshot(volume, "a"), err_exists(ObjectKind::Snapshot, "v@a"));
     assert_eq!(world.snapshot(volume, "b"), started(&[(b, 2)]));
     assert_eq!(world.retained(b), [1, 2]);
     ack_lists(&mut world);
@@ -70,14 +75,14 @@ fn a_seal_is_confirmed_only_with_the_current_epoch_and_generation() {
     let (mut world, volume, branch) = World::with_volume(3, MIB);
     let attachment = world.guest(branch, 1);
     assert_eq!(
-        (attachment.views.head, attachment.views.open(), attachment.views.sealing),
+        (attachment.views.head, attachment.views.first_unsealed(), attachment.views.sealing),
         (g(1), g(1), None)
     );
     assert_eq!(world.snapshot(volume, "a"), started(&[(branch, 1)]));
     assert_eq!(world.pending_lists(), [], "no list is pending before the seal completes");
     assert_eq!(world.retained(branch), [1], "the generation is already retained");
     let views = world.state.views(branch).unwrap();
-    assert_eq!((views.head, views.open()), (g(2), g(1)));
+    assert_eq!((views.head, views.first_unsealed()), (g(2), g(1)));
     assert!(views.sealing.is_some_and(|s| s.generation == g(1) && !s.group));
     assert_eq!(world.snapshot(volume, "b"), err_seal_busy("v"));
     let busy = AdminRefusal::NotSealed { name: "v@a".into() };
@@ -89,7 +94,7 @@ fn a_seal_is_confirmed_only_with_the_current_epoch_and_generation() {
     }
     for _ in 0..2 {
         let views = confirm(&mut world, branch, attachment.epoch, 1);
-        assert_eq!((views.sealing, views.open(), views.head), (None, g(2), g(2)));
+        assert_eq!((views.sealing, views.first_unsealed(), views.head), (None, g(2), g(2)));
         assert_eq!(world.pending_lists().len(), 3);
     }
     assert_eq!(world.snapshot(volume, "b"), started(&[(branch, 2)]), "the next seal can start");
@@ -119,12 +124,12 @@ fn a_clean_detach_seals_and_an_unclean_one_does_not() {
         let epoch = world.guest(branch, 1).epoch;
         world.snapshot(volume, &format!("s{round}")).unwrap();
         for _ in 0..2 {
-            assert_eq!(world.node(Op::Detach { branch, epoch, clean }), MetaAnswer::Ok);
+            assert_eq!(world.node(Op::Detach { branch, epoch, clean }), MetaResponse::Ok);
             let sealed = world.state.snapshots()[&(branch, g(round))].state == SnapshotState::Sealed;
             assert_eq!(sealed, clean);
         }
         let late = world.node(Op::Detach { branch, epoch: Epoch(epoch.0 - 1), clean: true });
-        assert!(matches!(late, MetaAnswer::Refused(MetaRefusal::OldEpoch { .. })));
+        assert!(matches!(late, MetaResponse::Refused(MetaRefusal::OldEpoch { .. })));
         assert_eq!(
             world.state.branches()[&branch].sealing.is_some(),
             !clean,
@@ -139,21 +144,21 @@ fn an_aborted_seal_raises_the_head_and_seals_nothing() {
     let (mut world, volume, branch) = World::with_volume(3, MIB);
     let epoch = world.guest(branch, 1).epoch;
     world.snapshot(volume, "a").unwrap();
-    let cancel = |n| Op::SealCancel { branch, generation: g(n) };
+    let cancel = |n| Op::SealAbort { branch, generation: g(n) };
     assert!(!world.internal(cancel(2)) && !world.internal(cancel(0)), "another generation");
     assert!(world.internal(cancel(1)));
     assert!(!world.internal(cancel(1)), "duplicate");
     let row = &world.state.branches()[&branch];
     assert_eq!((row.generation, row.unsealed, row.sealing), (g(2), g(1), None), "g1 may still be written");
     assert_eq!(world.retained(branch), [] as [u32; 0]);
-    assert_eq!(world.state.views(branch).unwrap().open(), g(1));
-    assert!(confirm(&mut world, branch, epoch, 1).open() == g(1), "a late confirmation");
+    assert_eq!(world.state.views(branch).unwrap().first_unsealed(), g(1));
+    assert!(confirm(&mut world, branch, epoch, 1).first_unsealed() == g(1), "a late confirmation");
     assert_eq!(world.state.snapshot_named(volume, "a"), None);
     // The name is free again, but the generation is not reused. The next seal covers both generations.
     assert_eq!(world.snapshot(volume, "a"), started(&[(branch, 2)]));
     assert!(!world.internal(cancel(1)), "delayed command");
     let views = confirm(&mut world, branch, epoch, 2);
-    assert_eq!((views.open(), views.head), (g(3), g(3)));
+    assert_eq!((views.first_unsealed(), views.head), (g(3), g(3)));
     // A clean detach also seals an aborted generation.
     world.snapshot(volume, "c").unwrap();
     assert!(world.internal(cancel(3)));
@@ -167,7 +172,7 @@ fn an_aborted_seal_raises_the_head_and_seals_nothing() {
 fn invalid_snapshot_requests_are_refused() {
     let mut world = World::with_nodes(3);
     let op = world.create_op("v", MIB, &[1, 2, 3]);
-    let Ok(AdminAnswer::VolumeCreated { volume }) = world.admin(op) else { panic!() };
+    let Ok(AdminResponse::VolumeCreated { volume }) = world.admin(op) else { panic!() };
     assert_eq!(world.snapshot(volume, "a"), err_not_ready("v"));
     let (volume, _) = world.volume("w", MIB, &[1, 2, 3]);
     let mut moved = item(&world, volume, "a");
@@ -219,7 +224,7 @@ fn a_group_is_sealed_completely_or_not_at_all() {
     assert_eq!(seal(&world, z), Some(Seal { generation: g(1), group, drained: true }));
     let views = confirm(&mut world, x, epoch, 2);
     assert!(views.sealing.is_some_and(|s| s.group && s.generation == g(2)), "x waits for y");
-    assert_eq!(views.open(), g(2));
+    assert_eq!(views.first_unsealed(), g(2));
     let views = confirm(&mut world, x, epoch, 2);
     assert!(views.sealing.is_some(), "a duplicate does not count for y");
     let late = world.admin(delete(z, 1, "g"));
@@ -236,9 +241,9 @@ fn a_group_is_sealed_completely_or_not_at_all() {
     let op = all(&world, "h");
     world.admin(op).unwrap();
     confirm(&mut world, x, epoch, 3);
-    assert!(world.internal(Op::SealCancel { branch: x, generation: g(3) }));
+    assert!(world.internal(Op::SealAbort { branch: x, generation: g(3) }));
     assert!(
-        !world.internal(Op::SealCancel { branch: y, generation: g(2) }),
+        !world.internal(Op::SealAbort { branch: y, generation: g(2) }),
         "the whole group is already aborted"
     );
     assert_eq!(world.state.snapshots().len(), 4);
@@ -269,9 +274,9 @@ fn snapshots_are_renamed_labelled_protected_and_deleted() {
         from: from.into(),
         to: to.into(),
     };
-    assert_eq!(world.admin(rename("a", "b")), err_exists(Noun::Snapshot, "v@b"));
+    assert_eq!(world.admin(rename("a", "b")), err_exists(ObjectKind::Snapshot, "v@b"));
     assert_eq!(world.admin(rename("a", "-")).unwrap_err().code(), 1006);
-    assert_eq!(world.admin(rename("a", "c")), Ok(AdminAnswer::Done));
+    assert_eq!(world.admin(rename("a", "c")), Ok(AdminResponse::Done));
     let changed = AdminRefusal::SnapshotChanged { name: "v@c".into() };
     assert_eq!(world.admin(rename("a", "d")), Err(changed.clone()), "delayed command");
     assert_eq!(world.admin(delete(branch, 1, "a")), Err(changed), "a delete by the old name is refused");
@@ -283,7 +288,7 @@ fn snapshots_are_renamed_labelled_protected_and_deleted() {
         force: force.map(Into::into),
     };
     let far = world.at_ms + 1_000_000;
-    assert_eq!(world.admin(protect(far, None)), Ok(AdminAnswer::Done));
+    assert_eq!(world.admin(protect(far, None)), Ok(AdminResponse::Done));
     assert_eq!(
         world.admin(delete(branch, 1, "c")),
         Err(AdminRefusal::Protected { name: "v@c".into(), until_ms: far })
@@ -295,8 +300,8 @@ fn snapshots_are_renamed_labelled_protected_and_deleted() {
         "protection also blocks deleting the volume"
     );
     assert_eq!(world.admin(protect(far - 1, None)).unwrap_err().code(), 1406);
-    assert_eq!(world.admin(protect(far + 1, None)), Ok(AdminAnswer::Done));
-    assert_eq!(world.admin(protect(0, Some("mistyped"))), Ok(AdminAnswer::Done));
+    assert_eq!(world.admin(protect(far + 1, None)), Ok(AdminResponse::Done));
+    assert_eq!(world.admin(protect(0, Some("mistyped"))), Ok(AdminResponse::Done));
     let label = Op::SnapshotLabel {
         branch,
         generation: g(1),
@@ -304,14 +309,14 @@ fn snapshots_are_renamed_labelled_protected_and_deleted() {
         set: [("app".to_owned(), "db".to_owned())].into(),
         remove: BTreeSet::new(),
     };
-    assert_eq!(world.admin(label), Ok(AdminAnswer::Done));
+    assert_eq!(world.admin(label), Ok(AdminResponse::Done));
     assert_eq!(world.state.snapshots()[&(branch, g(1))].labels["app"], "db");
     assert_eq!(world.pending_lists(), [], "metadata changes need no retention lists");
     let has =
         AdminRefusal::HasSnapshots { name: "v".into(), count: 2, snapshots: vec!["c".into(), "b".into()] };
     let plain = Op::VolumeDelete { volume, force: Some("x".into()), with_snapshots: false };
     assert_eq!(world.admin(plain), Err(has));
-    assert_eq!(world.admin(delete(branch, 1, "c")), Ok(AdminAnswer::Done));
+    assert_eq!(world.admin(delete(branch, 1, "c")), Ok(AdminResponse::Done));
     assert_eq!(world.admin(delete(branch, 1, "c")).unwrap_err().code(), 1007, "duplicate");
     assert_eq!(world.retained(branch), [2]);
     assert_eq!(world.pending_lists().len(), 3);
@@ -321,7 +326,7 @@ fn snapshots_are_renamed_labelled_protected_and_deleted() {
         1007,
         "a delayed duplicate spares the new snapshot of that name"
     );
-    assert_eq!(world.admin(with), Ok(AdminAnswer::Done));
+    assert_eq!(world.admin(with), Ok(AdminResponse::Done));
     assert!(world.state.snapshots().is_empty() && world.pending_lists().is_empty());
 }
 
@@ -331,11 +336,15 @@ fn a_volume_can_be_deleted_during_a_seal() {
     let epoch = world.guest(branch, 1).epoch;
     world.snapshot(volume, "a").unwrap();
     let removal = Op::VolumeDelete { volume, force: Some("x".into()), with_snapshots: true };
-    assert_eq!(world.admin(removal), Ok(AdminAnswer::Done));
+    assert_eq!(world.admin(removal), Ok(AdminResponse::Done));
     let late = world.node(Op::Sealed { branch, epoch, generation: g(1) });
-    assert_eq!(late, MetaAnswer::Refused(MetaRefusal::NoSuchVolume));
-    assert!(!world.internal(Op::SealCancel { branch, generation: g(1) }));
-    assert!(!world.internal(Op::Kept { drive: drive_of(1), branch, index: ListIndex(u64::MAX) }));
+    assert_eq!(late, MetaResponse::Refused(MetaRefusal::NoSuchVolume));
+    assert!(!world.internal(Op::SealAbort { branch, generation: g(1) }));
+    assert!(!world.internal(Op::RetentionListAcked {
+        drive: drive_of(1),
+        branch,
+        index: CommitIndex(u64::MAX)
+    }));
 }
 
 #[test]
@@ -349,41 +358,41 @@ fn retention_lists_name_stale_replicas_and_follow_membership_changes() {
         let changes = vec![to(&config, 1, cause, drive_of(n), state)];
         world.node(Op::Propose { branch, epoch, changes });
     };
-    set_member(&mut world, plain, p.epoch, 2, Stale, ChangeCause::Silent);
+    set_member(&mut world, plain, p.epoch, 2, Stale, ChangeCause::Disconnected);
     set_member(&mut world, plain, p.epoch, 2, InSync, ChangeCause::Promoted(1));
-    set_member(&mut world, b, attachment.epoch, 2, Stale, ChangeCause::Silent);
+    set_member(&mut world, b, attachment.epoch, 2, Stale, ChangeCause::Disconnected);
     assert_eq!(world.pending_lists(), [], "no list is pending without snapshots");
     world.snapshot(volume, "a").unwrap();
     confirm(&mut world, b, attachment.epoch, 1);
-    let list = world.state.keep_list(b, drive_of(2)).unwrap();
-    let replica = world.config(b, 1).member(drive_of(2)).unwrap().place.incarnation;
-    assert_eq!(list.behind, [(ChunkIndex(1), replica)]);
-    assert_eq!(world.state.keep_list(b, drive_of(1)).unwrap().behind, []);
+    let list = world.state.retention_list(b, drive_of(2)).unwrap();
+    let replica = world.config(b, 1).member(drive_of(2)).unwrap().location.incarnation;
+    assert_eq!(list.incomplete, [(ChunkIndex(1), replica)]);
+    assert_eq!(world.state.retention_list(b, drive_of(1)).unwrap().incomplete, []);
     ack_lists(&mut world);
     set_member(&mut world, b, attachment.epoch, 2, InSync, ChangeCause::Promoted(1));
     assert_eq!(world.pending_lists(), [(drive_of(2), b)], "the promoted replica's drive gets a new list");
-    assert_eq!(world.state.keep_list(b, drive_of(2)).unwrap().behind, []);
+    assert_eq!(world.state.retention_list(b, drive_of(2)).unwrap().incomplete, []);
     ack_lists(&mut world);
-    set_member(&mut world, b, attachment.epoch, 3, Stale, ChangeCause::Silent);
+    set_member(&mut world, b, attachment.epoch, 3, Stale, ChangeCause::Disconnected);
     assert_eq!(world.pending_lists(), [(drive_of(3), b)]);
     // The drive of a new replica gets a list too.
     let config = world.config(b, 1);
     let place = PlaceItem { chunk: ChunkIndex(1), from: config.number, drive: drive_of(4), replaces: None };
     assert!(world.internal(Op::Place { branch: b, epoch: attachment.epoch, items: vec![place] }));
     assert_eq!(world.pending_lists(), [(drive_of(3), b), (drive_of(4), b)]);
-    let list = world.state.keep_list(b, drive_of(4)).unwrap();
-    assert_eq!(list.behind.len(), 1);
-    assert_eq!(list.placed, list.behind[0].1, "the list covers the newest placement");
-    // A pruned replica stays in `behind` until it is erased, because a reader with outdated locations may
+    let list = world.state.retention_list(b, drive_of(4)).unwrap();
+    assert_eq!(list.incomplete.len(), 1);
+    assert_eq!(list.last_incarnation, list.incomplete[0].1, "the list covers the newest placement");
+    // A pruned replica stays in `incomplete` until it is erased, because a reader with outdated locations may
     // still request it.
-    let held = world.state.keep_list(b, drive_of(3)).unwrap().behind;
+    let held = world.state.retention_list(b, drive_of(3)).unwrap().incomplete;
     assert_eq!(held.len(), 1);
     set_member(&mut world, b, attachment.epoch, 4, InSync, ChangeCause::Promoted(1));
     let config = world.config(b, 1);
     let removal = PruneItem { chunk: ChunkIndex(1), from: config.number, drive: drive_of(3) };
     assert!(world.internal(Op::Prune { branch: b, epoch: attachment.epoch, items: vec![removal] }));
     assert!(world.config(b, 1).member(drive_of(3)).is_none());
-    assert_eq!(world.state.keep_list(b, drive_of(3)).unwrap().behind, held);
+    assert_eq!(world.state.retention_list(b, drive_of(3)).unwrap().incomplete, held);
 }
 
 #[test]
@@ -391,17 +400,20 @@ fn an_older_acknowledgement_does_not_clear_a_pending_list() {
     let (mut world, volume, branch) = World::with_volume(3, MIB);
     world.snapshot(volume, "a").unwrap();
     let d = drive_of(1);
-    let first = world.state.keep_list(branch, d).unwrap();
+    let first = world.state.retention_list(branch, d).unwrap();
     world.snapshot(volume, "b").unwrap();
-    assert!(!world.internal(Op::Kept { drive: d, branch, index: first.index }), "an older list");
-    let second = world.state.keep_list(branch, d).unwrap();
-    assert!(second.index > first.index && second.is_possible() && first.is_possible());
-    assert!(world.internal(Op::Kept { drive: d, branch, index: second.index }));
+    assert!(
+        !world.internal(Op::RetentionListAcked { drive: d, branch, index: first.index }),
+        "an older list"
+    );
+    let second = world.state.retention_list(branch, d).unwrap();
+    assert!(second.index > first.index && second.is_valid() && first.is_valid());
+    assert!(world.internal(Op::RetentionListAcked { drive: d, branch, index: second.index }));
     assert_eq!(world.pending_lists(), [2, 3].map(|n| (drive_of(n), branch)));
     // Pending lists survive a reload of the state.
     let loaded = MetaState::load(world.state.rows()).unwrap();
-    assert_eq!(loaded.owed().count(), 2);
-    assert_eq!(loaded.keep_list(branch, d), world.state.keep_list(branch, d));
+    assert_eq!(loaded.pending_retention_lists().count(), 2);
+    assert_eq!(loaded.retention_list(branch, d), world.state.retention_list(branch, d));
 }
 
 #[test]
@@ -418,42 +430,42 @@ fn growth_sends_retention_lists_for_the_new_replicas() {
     world.node(Op::Created { branch, epoch, placement, failed, replacements: vec![] });
     assert_eq!(world.pending_lists(), [1, 2, 3].map(|n| (drive_of(n), branch)));
     assert_eq!(
-        world.state.keep_list(branch, drive_of(3)).unwrap().behind.len(),
+        world.state.retention_list(branch, drive_of(3)).unwrap().incomplete.len(),
         1,
         "drive 3 failed during creation"
     );
-    assert_eq!(world.state.keep_list(branch, drive_of(1)).unwrap().behind, []);
+    assert_eq!(world.state.retention_list(branch, drive_of(1)).unwrap().incomplete, []);
     assert_eq!(world.state.snapshots()[&(branch, g(1))].size, 16 * MIB, "the snapshot keeps its size");
 }
 
 /// Computes a retention list by scanning the whole state, as a reference for the indexed implementation.
-fn reference_list(s: &MetaState, branch: BranchId, drive: DriveId) -> KeepList {
+fn reference_list(s: &MetaState, branch: BranchId, drive: DriveId) -> RetentionList {
     let row = &s.branches()[&branch];
-    let mut kept = Generations::new();
+    let mut retained = Generations::new();
     for (b, g) in s.snapshots().keys() {
         if *b == branch {
-            kept.insert(*g);
+            retained.insert(*g);
         }
     }
-    let mut behind = Vec::new();
+    let mut incomplete = Vec::new();
     for (chunk, c) in s.chunks(branch).expect("the branch exists").iter() {
         for m in &c.members {
-            if m.place.drive == drive && m.state == Stale {
-                behind.push((chunk, m.place.incarnation));
+            if m.location.drive == drive && m.state == Stale {
+                incomplete.push((chunk, m.location.incarnation));
             }
         }
     }
     let pruned = s.garbage(drive, usize::MAX).into_iter().filter(|r| r.branch == branch);
-    behind.extend(pruned.map(|r| (r.chunk, r.incarnation)));
-    KeepList {
+    incomplete.extend(pruned.map(|r| (r.chunk, r.incarnation)));
+    RetentionList {
         branch,
-        index: ListIndex::new(0, s.applied()),
-        placed: proto::Incarnation(s.head().last_incarnation),
-        open: row.unsealed,
+        index: CommitIndex::new(0, s.applied()),
+        last_incarnation: proto::Incarnation(s.header().last_incarnation),
+        first_unsealed: row.unsealed,
         head: row.generation,
-        named: s.volumes().values().any(|v| v.branch == branch),
-        kept,
-        behind,
+        has_volume: s.volumes().values().any(|v| v.branch == branch),
+        retained,
+        incomplete,
     }
 }
 
@@ -463,7 +475,7 @@ mod random {
 
     /// The last retention list that each drive received for each branch.
     #[derive(Default)]
-    struct Drives(BTreeMap<(DriveId, BranchId), KeepList>);
+    struct Drives(BTreeMap<(DriveId, BranchId), RetentionList>);
 
     fn one_step(
         world: &mut World,
@@ -485,7 +497,7 @@ mod random {
                 epoch: row.epoch,
                 generation: g(row.generation.0 - 1),
             })),
-            6 => drop(world.internal(Op::SealCancel { branch: b, generation: g(row.generation.0 - 1) })),
+            6 => drop(world.internal(Op::SealAbort { branch: b, generation: g(row.generation.0 - 1) })),
             7 | 8 => {
                 let all: Vec<_> = world.state.snapshots().iter().map(|(k, s)| (*k, s.name.clone())).collect();
                 let Some(((branch, generation), name)) = all.get(n[1] as usize % all.len().max(1)) else {
@@ -502,10 +514,10 @@ mod random {
                 let c = world.config(b, chunk);
                 let m = c.members[n[2] as usize % c.members.len()];
                 let (state, cause) = match m.state {
-                    InSync => (Stale, ChangeCause::Silent),
+                    InSync => (Stale, ChangeCause::Disconnected),
                     _ => (InSync, ChangeCause::Promoted(1)),
                 };
-                let changes = vec![to(&c, chunk, cause, m.place.drive, state)];
+                let changes = vec![to(&c, chunk, cause, m.location.drive, state)];
                 world.node(Op::Propose { branch: b, epoch: row.epoch, changes });
             }
             13 => {
@@ -515,12 +527,12 @@ mod random {
                 world.internal(Op::Place { branch: b, epoch: row.epoch, items: vec![place] });
             }
             _ => {
-                let all: Vec<_> = world.state.owed().collect();
+                let all: Vec<_> = world.state.pending_retention_lists().collect();
                 let Some((d, b, _)) = all.get(n[1] as usize % all.len().max(1)) else { return };
-                let list = world.state.keep_list(*b, *d).expect("the branch exists");
+                let list = world.state.retention_list(*b, *d).expect("the branch exists");
                 let index = list.index;
                 drives.0.insert((*d, *b), list);
-                world.internal(Op::Kept { drive: *d, branch: *b, index });
+                world.internal(Op::RetentionListAcked { drive: *d, branch: *b, index });
             }
         }
     }
@@ -528,7 +540,7 @@ mod random {
     /// Checks that a drive without a pending list knows the retained and sealed generations and its stale
     /// replicas.
     fn check(world: &World, drives: &Drives, volumes: &[(VolumeId, BranchId)]) {
-        let owed: BTreeSet<_> = world.state.owed().map(|(d, b, _)| (d, b)).collect();
+        let owed: BTreeSet<_> = world.state.pending_retention_lists().map(|(d, b, _)| (d, b)).collect();
         for (_, b) in volumes {
             let members = world
                 .state
@@ -536,15 +548,15 @@ mod random {
                 .expect("the branch exists")
                 .iter()
                 .flat_map(|(_, c)| c.members.to_vec());
-            let uses: BTreeSet<DriveId> = members.map(|m| m.place.drive).collect();
+            let uses: BTreeSet<DriveId> = members.map(|m| m.location.drive).collect();
             for d in uses {
-                let list = world.state.keep_list(*b, d).expect("the branch exists");
+                let list = world.state.retention_list(*b, d).expect("the branch exists");
                 assert_eq!(list, reference_list(&world.state, *b, d));
-                assert!(list.is_possible());
+                assert!(list.is_valid());
                 if owed.contains(&(d, *b)) {
                     continue;
                 }
-                let sealed = |l: &KeepList| l.kept.below(l.open);
+                let sealed = |l: &RetentionList| l.retained.below(l.first_unsealed);
                 let Some(received) = drives.0.get(&(d, *b)) else {
                     assert!(sealed(&list).is_empty(), "{b} on {d}: no list was ever sent");
                     continue;
@@ -554,13 +566,13 @@ mod random {
                     // The drive's list may still name replicas that have since been pruned and erased.
                     let member = |(chunk, i): &(ChunkIndex, proto::Incarnation)| {
                         let c = world.config(*b, chunk.0);
-                        c.members.iter().any(|m| m.place.drive == d && m.place.incarnation == *i)
+                        c.members.iter().any(|m| m.location.drive == d && m.location.incarnation == *i)
                     };
-                    assert!(list.behind.iter().all(|r| received.behind.contains(r)), "{b} on {d}");
-                    let members = |l: &KeepList| l.behind.iter().filter(|r| member(r)).count();
+                    assert!(list.incomplete.iter().all(|r| received.incomplete.contains(r)), "{b} on {d}");
+                    let members = |l: &RetentionList| l.incomplete.iter().filter(|r| member(r)).count();
                     assert_eq!(members(received), members(&list), "{b} on {d}");
                 }
-                assert!(received.open <= list.open);
+                assert!(received.first_unsealed <= list.first_unsealed);
             }
         }
     }

@@ -4,10 +4,10 @@
 
 use crate::common::fleet::{Fleet, clone_request, delete_request};
 use crate::common::*;
-use meta::refusal::Noun;
+use meta::refusal::ObjectKind;
 use meta::view::WaitFor;
-use meta::{AdminAnswer, AdminRefusal, AdminRequest, Answer, Op, Setting};
-use proto::control::{MetaAnswer, MetaRefusal, SessionKind};
+use meta::{AdminRefusal, AdminRequest, AdminResponse, Op, Response, Setting};
+use proto::control::{MetaRefusal, MetaResponse, SessionKind};
 use proto::{Generation, Span, VolumeId};
 
 const SIZE: u64 = 40 * MIB;
@@ -20,10 +20,10 @@ fn purge(volume: VolumeId, early: bool) -> Op {
     Op::VolumePurge { volume, early }
 }
 fn not_trashed(volume: VolumeId) -> AdminRefusal {
-    AdminRefusal::NotFound { noun: Noun::Trashed, name: volume.to_string() }
+    AdminRefusal::NotFound { noun: ObjectKind::Trashed, name: volume.to_string() }
 }
 fn no_volume(volume: VolumeId) -> AdminRefusal {
-    AdminRefusal::NotFound { noun: Noun::Volume, name: volume.to_string() }
+    AdminRefusal::NotFound { noun: ObjectKind::Volume, name: volume.to_string() }
 }
 
 #[test]
@@ -32,17 +32,17 @@ fn a_trashed_volume_frees_its_name_and_is_restored_intact() {
     world.snapshot(volume, "a").expect("sealed at once");
     let answer = world.apply(Some(5), trash_op(volume));
     let until_ms = world.at_ms + DAY;
-    assert_eq!(answer, Answer::Admin(Ok(AdminAnswer::Trashed { until_ms })));
+    assert_eq!(answer, Response::Admin(Ok(AdminResponse::Trashed { until_ms })));
     assert_eq!(world.apply(Some(5), trash_op(volume)), answer, "a retry gets the same response");
     assert_eq!(world.admin(trash_op(volume)), Err(no_volume(volume)), "delayed command");
     assert_eq!(world.state.trash()[&volume].until_ms, until_ms);
     // The volume cannot be found or attached, but its branch and snapshot are retained.
     assert!(world.state.volume_named("v").is_none() && world.state.branches().contains_key(&b));
-    assert_eq!(world.attach(b, 1, SessionKind::Guest), MetaAnswer::Refused(MetaRefusal::NoSuchVolume));
+    assert_eq!(world.attach(b, 1, SessionKind::Guest), MetaResponse::Refused(MetaRefusal::NoSuchVolume));
     let views = world.state.views(b).expect("the branch exists");
-    assert!(views.named && views.kept.count() == 1, "{views:?}");
+    assert!(views.has_volume && views.retained.count() == 1, "{views:?}");
     // Delayed commands for the volume change nothing.
-    let missing = |name: &str| Err(AdminRefusal::NotFound { noun: Noun::Snapshot, name: name.into() });
+    let missing = |name: &str| Err(AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name: name.into() });
     let (branch, generation) = (b, Generation(1));
     assert_eq!(
         world.admin(Op::SnapshotRename { branch, generation, from: "a".into(), to: "z".into() }),
@@ -63,11 +63,11 @@ fn a_trashed_volume_frees_its_name_and_is_restored_intact() {
     let (other, _) = world.volume("v", SIZE, &[1, 2, 3]);
     assert_eq!(
         world.admin(restore(volume, "v")),
-        Err(AdminRefusal::RestoreTaken { name: "v".into(), volume })
+        Err(AdminRefusal::RestoreNameTaken { name: "v".into(), volume })
     );
     assert!(matches!(world.admin(restore(volume, "-")), Err(AdminRefusal::BadName { .. })));
     let restored = world.apply(Some(6), restore(volume, "w"));
-    assert_eq!(restored, Answer::Admin(Ok(AdminAnswer::VolumeCreated { volume })));
+    assert_eq!(restored, Response::Admin(Ok(AdminResponse::VolumeCreated { volume })));
     assert_eq!(world.apply(Some(6), restore(volume, "w")), restored);
     assert_eq!(world.admin(restore(volume, "x")), Err(not_trashed(volume)), "delayed command");
     assert_eq!(world.state.volume_named("w").map(|(id, r)| (id, r.branch)), Some((volume, b)));
@@ -86,13 +86,13 @@ fn protection_snapshots_and_guests_block_trashing() {
     world
         .admin(Op::SnapshotProtect { branch, generation, name, until_ms: 0, force: Some("x".into()) })
         .expect("by force");
-    let plain = Op::VolumeTrash { volume, force: None, with_snapshots: false, despite_clones: false };
+    let plain = Op::VolumeTrash { volume, force: None, with_snapshots: false, allow_clones: false };
     assert!(matches!(world.admin(plain), Err(AdminRefusal::HasSnapshots { count: 1, .. })));
     let epoch = world.guest(b, 1).epoch;
     assert!(matches!(world.admin(trash_op(volume)), Err(AdminRefusal::Attached { .. })));
     // Force fences the guest. After a restore the volume is reconciled, as after any unclean detach.
     let forced =
-        Op::VolumeTrash { volume, force: Some("x".into()), with_snapshots: true, despite_clones: false };
+        Op::VolumeTrash { volume, force: Some("x".into()), with_snapshots: true, allow_clones: false };
     world.admin(forced).expect("by force");
     let row = &world.state.branches()[&b];
     assert_eq!((row.session, row.epoch.0, row.clean), (None, epoch.0 + 1, false));
@@ -112,7 +112,7 @@ fn a_volume_with_clones_stays_in_the_trash_until_they_are_purged() {
         clones: names.iter().map(|n| (*n).to_owned()).collect(),
     };
     assert_eq!(world.admin(trash_op(volume)), Err(clones(&["c"])));
-    let allow_clones = Op::VolumeTrash { volume, force: None, with_snapshots: true, despite_clones: true };
+    let allow_clones = Op::VolumeTrash { volume, force: None, with_snapshots: true, allow_clones: true };
     world.admin(allow_clones).expect("the volume is in the trash");
     world.at_ms += 2 * DAY;
     let named = |list: &[&str]| AdminRefusal::TrashedHasClones {
@@ -142,7 +142,7 @@ fn a_trashed_volume_expires_only_after_its_retention_time() {
     assert!(world.state.branches().contains_key(&branch));
     world.at_ms += DAY;
     let purged = world.apply(Some(9), purge(volume, false));
-    assert_eq!(purged, Answer::Admin(Ok(AdminAnswer::Done)));
+    assert_eq!(purged, Response::Admin(Ok(AdminResponse::Done)));
     assert_eq!(world.apply(Some(9), purge(volume, false)), purged);
     assert_eq!(world.admin(purge(volume, true)), Err(not_trashed(volume)));
     assert_eq!(world.admin(restore(volume, "v")), Err(not_trashed(volume)));
@@ -157,10 +157,10 @@ fn a_trashed_volume_expires_only_after_its_retention_time() {
 // The following tests mostly go through the leader service.
 
 /// Returns whether a successful delete moved the volume to the trash instead of erasing it.
-fn is_trashed(answer: Result<AdminAnswer, AdminRefusal>) -> bool {
+fn is_trashed(answer: Result<AdminResponse, AdminRefusal>) -> bool {
     match answer.expect("deleted") {
-        AdminAnswer::Trashed { .. } => true,
-        AdminAnswer::Done => false,
+        AdminResponse::Trashed { .. } => true,
+        AdminResponse::Done => false,
         other => panic!("{other:?}"),
     }
 }
@@ -174,7 +174,7 @@ fn the_leader_purges_expired_volumes_even_while_nodes_are_down() {
     fleet.kill(2);
     assert!(is_trashed(fleet.admin(delete_request("v", false, false))));
     let wait = AdminRequest::VolumeWait { name: "v".into(), state: WaitFor::Deleted };
-    assert_eq!(fleet.admin(wait), Ok(AdminAnswer::Waited(true)));
+    assert_eq!(fleet.admin(wait), Ok(AdminResponse::ConditionMet(true)));
     fleet.run(Span::secs(25));
     assert!(fleet.state.branches().contains_key(&branch));
     fleet.run(Span::secs(10));
@@ -191,7 +191,7 @@ fn the_leader_purges_expired_volumes_even_while_nodes_are_down() {
 fn orphans_are_listed_by_drive() {
     let mut fleet = Fleet::new(3);
     let orphans = |fleet: &mut Fleet| match fleet.admin(AdminRequest::OrphanList) {
-        Ok(AdminAnswer::Orphans(all)) => all,
+        Ok(AdminResponse::Orphans(all)) => all,
         other => panic!("{other:?}"),
     };
     fleet.ready("v", 60);
@@ -211,10 +211,10 @@ fn orphans_are_listed_by_drive() {
 #[test]
 fn a_mount_records_the_number_of_unknown_replicas() {
     let mut world = World::with_nodes(1);
-    let op = |opening, unknown| Op::DriveOpened {
+    let op = |opening, unknown| Op::DriveMounted {
         node: proto::NodeId(1),
         drive: drive_of(1),
-        openings: [1, opening].map(proto::OpenId).to_vec(),
+        mounts: [1, opening].map(proto::MountId).to_vec(),
         capacity: 1 << 30,
         path: "/dev/x".into(),
         orphans: vec![],
@@ -249,7 +249,7 @@ fn deleting_the_last_clone_lets_its_expired_source_be_purged() {
     assert_eq!(fleet.admin(delete_request("v", false, false)).unwrap_err().code(), 1408);
     assert!(is_trashed(fleet.admin(delete_request("v", false, true))));
     fleet.run(Span::secs(60));
-    let Ok(AdminAnswer::Trash(list)) = fleet.admin(AdminRequest::TrashList) else { panic!("no list") };
+    let Ok(AdminResponse::Trash(list)) = fleet.admin(AdminRequest::TrashList) else { panic!("no list") };
     assert_eq!((list.len(), list[0].name.as_str(), &list[0].clones[..]), (1, "v", &["c".to_owned()][..]));
     assert!(!is_trashed(fleet.admin(delete_request("c", true, false))));
     fleet.until("erased", 10, |fleet| fleet.state.branches().is_empty());
@@ -274,10 +274,10 @@ fn a_name_selects_the_last_deleted_volume_and_an_id_selects_any() {
     assert_eq!(fleet.state.volume_named("v").map(|v| v.0), Some(ids[2]));
     let taken = fleet.admin(restore("v", None)).unwrap_err();
     assert_eq!(taken.code(), 1504);
-    assert_eq!(taken.fix(), format!("blockctl volume restore {} --as v-restored", ids[1]));
+    assert_eq!(taken.remedy(), format!("blockctl volume restore {} --as v-restored", ids[1]));
     fleet.admin(AdminRequest::VolumePurge { name: "v".into() }).expect("in the trash");
     assert_eq!(fleet.admin(AdminRequest::VolumePurge { name: "v".into() }).unwrap_err().code(), 1007);
-    let Ok(AdminAnswer::Volumes(all)) = fleet.admin(AdminRequest::VolumeList) else { panic!("no list") };
+    let Ok(AdminResponse::Volumes(all)) = fleet.admin(AdminRequest::VolumeList) else { panic!("no list") };
     assert_eq!(all.len(), 2, "trashed volumes are not listed");
 }
 
@@ -336,6 +336,6 @@ fn an_unsealed_protected_snapshot_blocks_trashing() {
     let until = world.at_ms + DAY;
     world.protected_snapshot(volume, "a", until).expect("the seal starts");
     let epoch = world.epoch(branch);
-    assert_eq!(world.node(Op::Detach { branch, epoch, clean: false }), MetaAnswer::Ok);
+    assert_eq!(world.node(Op::Detach { branch, epoch, clean: false }), MetaResponse::Ok);
     assert_eq!(world.admin(trash_op(volume)).unwrap_err().code(), 1406);
 }

@@ -7,7 +7,7 @@
     reason = "each test file uses a subset of the helpers, and test values are small"
 )]
 
-use nbd::memory::{MemoryDisk, MemoryOwner};
+use nbd::memory::{MemoryBackend, MemoryDisk};
 use nbd::{Close, Server};
 
 /// A builder for big-endian byte strings.
@@ -75,13 +75,13 @@ pub fn ext_chunk(flags: u16, kind: u16, cookie: u64, offset: u64, len: u64) -> B
 /// A server with an in-memory disk, exported as `vol`.
 pub struct Fixture {
     pub server: Server,
-    pub backend: MemoryOwner,
+    pub backend: MemoryBackend,
 }
 
 impl Fixture {
     /// Returns a server that has exchanged the greeting and client flags.
     pub fn new(size: u64) -> Fixture {
-        let backend = MemoryOwner { name: "vol".into(), read_only: false, disk: MemoryDisk::new(size) };
+        let backend = MemoryBackend { name: "vol".into(), read_only: false, disk: MemoryDisk::new(size) };
         let mut fixture = Fixture { server: Server::new(), backend };
         let greeting = fixture.exchange(&3u32.to_be_bytes());
         assert_eq!(greeting, Bytes::new().raw(b"NBDMAGICIHAVEOPT").u16(3).0);

@@ -8,13 +8,13 @@
 //! - A lease is granted only for exactly the newest known epoch. If the epoch is unknown, for example because
 //!   the drive is not mounted yet, nothing is granted.
 //! - A fence for a newer epoch reaches a store only when no other node can still rely on a lease for the
-//!   branch. Each such lease must have been returned, have expired (`LEASE_WAIT` after the last grant), or
+//!   branch. Each such lease must have been returned, have expired (`LEASE_EXPIRY_WAIT` after the last grant), or
 //!   belong to a process that has since been replaced.
 //! - Grants are not persisted. Leases granted by an earlier process of this node are assumed to last until
-//!   `LEASE_WAIT` after this process started.
+//!   `LEASE_EXPIRY_WAIT` after this process started.
 
 use crate::bugs::SeededBugs;
-use proto::limits::LEASE_WAIT;
+use proto::limits::LEASE_EXPIRY_WAIT;
 use proto::{BranchId, Epoch, Map, NodeId, ProcessNumber, Time};
 use std::collections::BTreeMap;
 
@@ -101,7 +101,7 @@ impl Granter {
                 _ => not_granted.unknown.push(branch),
             }
         }
-        grantee.grants.retain(|_, c| now < c.granted_at + LEASE_WAIT);
+        grantee.grants.retain(|_, c| now < c.granted_at + LEASE_EXPIRY_WAIT);
         not_granted
     }
     pub fn on_returned(&mut self, node: NodeId, branches: &[BranchId]) {
@@ -121,7 +121,7 @@ impl Granter {
     fn conflicting_leases(&self, now: Time, fence: Fence) -> impl Iterator<Item = (NodeId, Grant)> + '_ {
         self.grantees.iter().filter(move |(n, _)| **n != fence.holder).filter_map(move |(&n, g)| {
             let grant = *g.grants.get(&fence.branch)?;
-            (grant.epoch < fence.epoch && now < grant.granted_at + LEASE_WAIT).then_some((n, grant))
+            (grant.epoch < fence.epoch && now < grant.granted_at + LEASE_EXPIRY_WAIT).then_some((n, grant))
         })
     }
     /// Returns the earliest time at which the fence may be passed to the store. The wait gets shorter if a
@@ -130,11 +130,14 @@ impl Granter {
         if self.bugs.has(|b| b.fence_before_lease) {
             return now;
         }
-        let leases =
-            self.conflicting_leases(now, fence).map(|(_, c)| c.granted_at + LEASE_WAIT).max().unwrap_or(now);
+        let leases = self
+            .conflicting_leases(now, fence)
+            .map(|(_, c)| c.granted_at + LEASE_EXPIRY_WAIT)
+            .max()
+            .unwrap_or(now);
         let held_elsewhere = fence.stored.is_some_and(|(e, node)| e < fence.epoch && node != fence.holder);
         let restart_grace = if held_elsewhere && !self.bugs.has(|b| b.lease_through_restart) {
-            self.started + LEASE_WAIT
+            self.started + LEASE_EXPIRY_WAIT
         } else {
             now
         };
@@ -145,7 +148,7 @@ impl Granter {
         self.grantees.iter().flat_map(move |(&n, g)| {
             g.grants
                 .iter()
-                .filter(move |(_, c)| now < c.granted_at + LEASE_WAIT)
+                .filter(move |(_, c)| now < c.granted_at + LEASE_EXPIRY_WAIT)
                 .map(move |(&b, c)| (n, b, c.epoch, c.granted_at))
         })
     }
@@ -178,14 +181,14 @@ mod tests {
         assert_eq!(granter.grant(LATE, NodeId(1), &[(BRANCH, Epoch(1))]), NotGranted::default());
         let later = LATE + Span::millis(500);
         assert_eq!(granter.on_fence(later, fence(2, 2)), [NodeId(1)]);
-        assert_eq!(granter.clear_at(later, fence(2, 2)), LATE + LEASE_WAIT);
+        assert_eq!(granter.clear_at(later, fence(2, 2)), LATE + LEASE_EXPIRY_WAIT);
         assert_eq!(
             granter.grant(later, NodeId(1), &[(BRANCH, Epoch(1))]),
             refused(),
             "no renewal for the older epoch"
         );
-        assert_eq!(granter.clear_at(later, fence(2, 2)), LATE + LEASE_WAIT);
-        assert_eq!(granter.clear_at(LATE + LEASE_WAIT, fence(2, 2)), LATE + LEASE_WAIT);
+        assert_eq!(granter.clear_at(later, fence(2, 2)), LATE + LEASE_EXPIRY_WAIT);
+        assert_eq!(granter.clear_at(LATE + LEASE_EXPIRY_WAIT, fence(2, 2)), LATE + LEASE_EXPIRY_WAIT);
     }
 
     #[test]
@@ -239,7 +242,7 @@ mod tests {
     fn after_a_restart_only_the_stored_holder_fences_without_waiting() {
         let granter = new_granter();
         let early = Time::ZERO + Span::millis(100);
-        assert_eq!(granter.clear_at(early, fence(2, 2)), Time::ZERO + LEASE_WAIT);
+        assert_eq!(granter.clear_at(early, fence(2, 2)), Time::ZERO + LEASE_EXPIRY_WAIT);
         assert_eq!(granter.clear_at(early, fence(2, 1)), early);
         let unknown = Fence { stored: None, ..fence(2, 2) };
         assert_eq!(granter.clear_at(early, unknown), early);
@@ -254,7 +257,7 @@ mod tests {
         granter.set_bugs(SeededBugs::new(Bugs { fence_before_lease: true, ..Bugs::default() }));
         assert_eq!(granter.clear_at(early, fence(2, 2)), early);
         granter.set_bugs(SeededBugs::new(Bugs { lease_through_restart: true, ..Bugs::default() }));
-        assert_eq!(granter.clear_at(early, fence(2, 2)), early + LEASE_WAIT);
+        assert_eq!(granter.clear_at(early, fence(2, 2)), early + LEASE_EXPIRY_WAIT);
         assert_eq!(granter.clear_at(early, Fence { branch: BranchId(8), ..fence(2, 2) }), early);
     }
 }

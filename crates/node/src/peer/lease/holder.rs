@@ -1,11 +1,11 @@
 //! The session's side of read leases: requesting them, and tracking how long each is valid.
 //!
 //! One request per peer renews the leases of all branches for which a local session has fenced that peer. A
-//! lease is valid for `LEASE_HELD`, counted from when the request was *sent*, so it always ends before the
+//! lease is valid for `LEASE_HOLDER_VALIDITY`, counted from when the request was *sent*, so it always ends before the
 //! granter considers it expired. Only a reply extends a lease.
 
 use super::granter::NotGranted;
-use proto::limits::{LEASE_HELD, LEASE_RENEW};
+use proto::limits::{LEASE_HOLDER_VALIDITY, LEASE_RENEW_INTERVAL};
 use proto::{BranchId, Epoch, NodeId, Time};
 use std::collections::{BTreeMap, VecDeque};
 
@@ -86,13 +86,13 @@ impl Holder {
     }
     pub fn next_wake(&self) -> Time {
         let active = self.peers.values().filter(|peer| peer.connected && !peer.wanted.is_empty());
-        active.map(|peer| peer.renew_at).min().unwrap_or(Time::FAR)
+        active.map(|peer| peer.renew_at).min().unwrap_or(Time::NEVER)
     }
     /// Records a request to `node` with the given token, and returns the epochs that it must list.
     pub fn start_request(&mut self, now: Time, node: NodeId, token: u64) -> Vec<(BranchId, Epoch)> {
         let peer = self.peers.entry(node).or_default();
         let epochs: Vec<_> = peer.wanted.iter().map(|(b, e)| (*b, *e)).collect();
-        peer.renew_at = now + LEASE_RENEW;
+        peer.renew_at = now + LEASE_RENEW_INTERVAL;
         peer.pending.push_back(PendingRequest { token, sent_at: now, epochs: epochs.clone() });
         epochs
     }
@@ -123,7 +123,7 @@ impl Holder {
                 changes.refused.push((branch, epoch));
                 continue;
             }
-            let until = request.sent_at + LEASE_HELD;
+            let until = request.sent_at + LEASE_HOLDER_VALIDITY;
             let previous_expiry = peer.granted.insert(branch, (epoch, until)).map_or(Time::ZERO, |c| c.1);
             if previous_expiry <= now && until > now {
                 changes.gained.push((branch, epoch));
@@ -179,15 +179,18 @@ mod tests {
         assert_eq!(holder.due(NOW), []);
         let later = NOW + Span::millis(400);
         assert_eq!(holder.on_reply(later, PEER, 1, &NotGranted::default()).gained, [(BRANCH, EPOCH)]);
-        assert_eq!(holder.valid_until(PEER, BRANCH, EPOCH), NOW + LEASE_HELD);
+        assert_eq!(holder.valid_until(PEER, BRANCH, EPOCH), NOW + LEASE_HOLDER_VALIDITY);
         assert_eq!(holder.valid_until(PEER, BRANCH, Epoch(4)), Time::ZERO);
-        assert_eq!(holder.due(NOW + LEASE_RENEW), [PEER]);
-        holder.start_request(NOW + LEASE_RENEW, PEER, 2);
+        assert_eq!(holder.due(NOW + LEASE_RENEW_INTERVAL), [PEER]);
+        holder.start_request(NOW + LEASE_RENEW_INTERVAL, PEER, 2);
         assert_eq!(
-            holder.on_reply(NOW + LEASE_RENEW, PEER, 2, &NotGranted::default()),
+            holder.on_reply(NOW + LEASE_RENEW_INTERVAL, PEER, 2, &NotGranted::default()),
             LeaseChanges::default()
         );
-        assert_eq!(holder.valid_until(PEER, BRANCH, EPOCH), NOW + LEASE_RENEW + LEASE_HELD);
+        assert_eq!(
+            holder.valid_until(PEER, BRANCH, EPOCH),
+            NOW + LEASE_RENEW_INTERVAL + LEASE_HOLDER_VALIDITY
+        );
     }
 
     #[test]
@@ -195,7 +198,7 @@ mod tests {
         let mut holder = tracking_holder();
         holder.start_request(NOW, PEER, 1);
         assert_eq!(
-            holder.on_reply(NOW + LEASE_HELD, PEER, 1, &NotGranted::default()),
+            holder.on_reply(NOW + LEASE_HOLDER_VALIDITY, PEER, 1, &NotGranted::default()),
             LeaseChanges::default()
         );
     }
@@ -209,7 +212,7 @@ mod tests {
             [(BRANCH, EPOCH)]
         );
         assert_eq!(holder.valid_until(PEER, BRANCH, EPOCH), Time::ZERO);
-        assert_eq!(holder.due(NOW + LEASE_RENEW), []);
+        assert_eq!(holder.due(NOW + LEASE_RENEW_INTERVAL), []);
     }
 
     #[test]
@@ -220,7 +223,7 @@ mod tests {
         assert_eq!(holder.on_reply(NOW, PEER, 1, &unknown), LeaseChanges::default());
         assert_eq!(holder.valid_until(PEER, BRANCH, EPOCH), Time::ZERO);
         assert_eq!(
-            holder.start_request(NOW + LEASE_RENEW, PEER, 2),
+            holder.start_request(NOW + LEASE_RENEW_INTERVAL, PEER, 2),
             [(BRANCH, EPOCH)],
             "the lease is requested again"
         );

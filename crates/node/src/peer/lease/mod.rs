@@ -147,7 +147,7 @@ impl Leases {
     pub fn renew(&mut self, now: Time, links: &mut Links, metad: &mut MetadClient) {
         for node in self.holder.due(now) {
             let token = metad.next_peer_token();
-            let request = Request::Lease { shown: self.holder.start_request(now, node, token) };
+            let request = Request::Lease { epochs: self.holder.start_request(now, node, token) };
             links.request(now, node, &RequestFrame { token, scope: Scope::default(), request });
         }
     }
@@ -198,6 +198,6 @@ impl volume::Leases for SessionLeases<'_> {
         if node != self.leases.me {
             return self.leases.holder.valid_until(node, branch, self.epoch);
         }
-        if self.leases.granter.known(branch) == self.epoch { Time::FAR } else { Time::ZERO }
+        if self.leases.granter.known(branch) == self.epoch { Time::NEVER } else { Time::ZERO }
     }
 }

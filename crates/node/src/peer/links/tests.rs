@@ -23,13 +23,13 @@ fn dialled(out: &mut VecDeque<Effect>) -> Option<LinkId> {
         other => panic!("{other:?}"),
     }
 }
-fn agreed(process: u64, connection: u64) -> Agreed {
-    Agreed {
-        protocol: frame::PROTOCOL,
+fn agreed(process: u64, connection: u64) -> Negotiated {
+    Negotiated {
+        protocol: frame::PROTOCOL_VERSION,
         features: 0,
         peer: NodeId(2),
         process: ProcessNumber(process),
-        connection: ConnNumber(connection),
+        connection: ConnectionNumber(connection),
         drives: vec![],
     }
 }
@@ -95,7 +95,7 @@ fn pings_that_are_due_soon_are_coalesced() {
         .collect();
     for (n, (link, sent_at)) in (2..).zip(dials.iter().zip(sent_at)) {
         links.on_dialled(sent_at, *link, &mut out);
-        links.on_hello_response(sent_at, *link, Agreed { peer: NodeId(n), ..agreed(3, 1) });
+        links.on_hello_response(sent_at, *link, Negotiated { peer: NodeId(n), ..agreed(3, 1) });
     }
     out.clear();
     assert_eq!(links.next_wake(), T0 + PING_INTERVAL);

@@ -2,31 +2,37 @@
 
 use super::throttle::{BATCH, GUEST_ACTIVE_FOR, PAUSE_FACTOR};
 use super::*;
-use proto::message::Attempt;
-use proto::record::Sum;
-use proto::{ChunkIndex, ConfigNumber, Epoch, Generation, Incarnation, Payload, Place, ProcessNumber};
+use proto::message::ResyncAttempt;
+use proto::record::Checksum;
+use proto::{
+    ChunkIndex, ConfigNumber, Epoch, Generation, Incarnation, Payload, ProcessNumber, ReplicaLocation,
+};
 
 const SESSION: Source = Source(5);
 const BRANCH: BranchId = BranchId(3);
 const NOW: Time = Time(1_000_000_000);
 
-fn location(n: u32) -> Place {
-    Place { node: NodeId(n), drive: DriveId(u64::from(n) + 100), incarnation: Incarnation(u64::from(n)) }
+fn location(n: u32) -> ReplicaLocation {
+    ReplicaLocation {
+        node: NodeId(n),
+        drive: DriveId(u64::from(n) + 100),
+        incarnation: Incarnation(u64::from(n)),
+    }
 }
-fn attempt(number: u64) -> Attempt {
-    Attempt {
+fn attempt(number: u64) -> ResyncAttempt {
+    ResyncAttempt {
         number,
         epoch: Epoch(4),
         chunk: ChunkIndex(2),
         configuration: ConfigNumber(9),
         generation: Generation(1),
         views: proto::Generations::new(),
-        head: true,
+        include_head: true,
         source: location(1),
         source_process: ProcessNumber(11),
         target: location(2),
         target_process: ProcessNumber(12),
-        lossy: false,
+        accept_bad_blocks: false,
         size: 64 << 20,
     }
 }
@@ -95,7 +101,7 @@ fn data(seq: u64) -> Reply {
     let run = |count, state, version| Run { count, state, version, generation: Generation(1) };
     Reply::ReadDone {
         runs: vec![run(1, BlockState::Data, version), run(15, BlockState::Absent, Version::ZERO)],
-        sums: vec![Sum::of(payload.block(0))],
+        checksums: vec![Checksum::of(payload.block(0))],
         payload,
     }
 }
@@ -104,7 +110,7 @@ fn data(seq: u64) -> Reply {
 fn equal_digests_skip_the_manifests() {
     let mut resyncs = started();
     digests(&mut resyncs, 5, 5);
-    assert_eq!(session_replies(drain(&mut resyncs)), [Reply::Pulled { number: 7, bytes_moved: 0 }]);
+    assert_eq!(session_replies(drain(&mut resyncs)), [Reply::ResyncFetched { number: 7, bytes_moved: 0 }]);
     assert_eq!(resyncs.attempts().count(), 0);
 }
 
@@ -138,7 +144,7 @@ fn differing_extents_are_fetched_before_completion_is_reported() {
         resyncs.on_applied(NOW, pull.token, Ok(1));
         last_output = drain(&mut resyncs);
     }
-    assert_eq!(session_replies(last_output), [Reply::Pulled { number: 7, bytes_moved: 3 * 4096 }]);
+    assert_eq!(session_replies(last_output), [Reply::ResyncFetched { number: 7, bytes_moved: 3 * 4096 }]);
     assert_eq!(resyncs.in_flight, 0);
 }
 
@@ -160,7 +166,8 @@ fn manifest_is_paged_and_a_stalled_cursor_fails_the_attempt() {
     let outs = drain(&mut resyncs);
     let [
         Output::Source {
-            frame: RequestFrame { token, request: Request::Manifest { from: 10, .. }, .. }, ..
+            frame: RequestFrame { token, request: Request::Manifest { first_extent: 10, .. }, .. },
+            ..
         },
     ] = outs[..]
     else {
@@ -169,20 +176,21 @@ fn manifest_is_paged_and_a_stalled_cursor_fails_the_attempt() {
     resyncs.on_reply(NOW, token, Reply::Manifest { entries: vec![entry(12, 1)], next: Some(12) });
     assert_eq!(
         session_replies(drain(&mut resyncs)),
-        [Reply::AttemptFailed { number: 7, refusal: Refusal::Invalid }]
+        [Reply::ResyncFailed { number: 7, refusal: Refusal::Invalid }]
     );
 }
 
 #[test]
 fn a_bad_block_at_the_source_or_a_refusal_fails_the_attempt() {
     let bad = Run { count: 16, state: BlockState::Bad, version: Version::ZERO, generation: Generation(1) };
-    let bad = Reply::ReadDone { runs: vec![bad], sums: vec![Sum(1); 16], payload: Payload::empty() };
+    let bad =
+        Reply::ReadDone { runs: vec![bad], checksums: vec![Checksum(1); 16], payload: Payload::empty() };
     let refused = Reply::Refused { refusal: Refusal::InDoubt, version: Version::ZERO };
     for (reply, refusal) in [(bad, Refusal::BadBlock), (refused, Refusal::InDoubt)] {
         let mut resyncs = listed(vec![entry(1, 5), entry(2, 5)], vec![]);
         let (source, _) = tokens(&drain(&mut resyncs));
         resyncs.on_reply(NOW, source[0], reply);
-        assert_eq!(session_replies(drain(&mut resyncs)), [Reply::AttemptFailed { number: 7, refusal }]);
+        assert_eq!(session_replies(drain(&mut resyncs)), [Reply::ResyncFailed { number: 7, refusal }]);
         resyncs.on_reply(NOW, source[1], data(1));
         assert!(drain(&mut resyncs).is_empty(), "further replies are ignored");
         assert_eq!(resyncs.in_flight, 0);
@@ -204,7 +212,7 @@ fn an_attempt_ends_with_its_connection_and_fails_with_its_source() {
     resyncs.on_source_lost(NodeId(1));
     assert_eq!(
         session_replies(drain(&mut resyncs)),
-        [Reply::AttemptFailed { number: 7, refusal: Refusal::OldConnection }]
+        [Reply::ResyncFailed { number: 7, refusal: Refusal::OldConnection }]
     );
 }
 
@@ -216,7 +224,7 @@ fn comparing_an_unknown_attempt_fails() {
     resyncs.compare(SESSION, BRANCH, location(2).drive, 7, 77);
     assert_eq!(
         session_replies(drain(&mut resyncs)),
-        [Reply::AttemptFailed { number: 7, refusal: Refusal::OldAttempt }]
+        [Reply::ResyncFailed { number: 7, refusal: Refusal::ResyncAborted }]
     );
 }
 
@@ -249,14 +257,14 @@ fn local_guest_io_throttles_the_resync() {
     // Without further guest I/O, the throttle lifts.
     resyncs.advance(NOW + GUEST_ACTIVE_FOR);
     assert_eq!(drain(&mut resyncs).len(), WINDOW - BATCH);
-    assert_eq!(resyncs.next_wake(), Time::FAR);
+    assert_eq!(resyncs.next_wake(), Time::NEVER);
 }
 
 #[test]
 fn new_session_on_the_same_connection_discards_older_requests() {
     let mut resyncs = listed(vec![entry(1, 5)], vec![]);
     let (requests, _) = tokens(&drain(&mut resyncs));
-    let next = Attempt { epoch: Epoch(5), chunk: ChunkIndex(3), ..attempt(7) };
+    let next = ResyncAttempt { epoch: Epoch(5), chunk: ChunkIndex(3), ..attempt(7) };
     resyncs.begin(SESSION, BRANCH, next);
     resyncs.on_reply(NOW, requests[0], data(1));
     assert!(drain(&mut resyncs).is_empty(), "an extent of another chunk is not applied to this one");
@@ -268,9 +276,9 @@ fn late_attempt_of_an_older_session_does_not_abort_the_current_one() {
     let mut resyncs = listed(vec![entry(1, 5)], vec![]);
     let (requests, _) = tokens(&drain(&mut resyncs));
     let old = Source(4);
-    resyncs.begin(old, BRANCH, Attempt { epoch: Epoch(3), ..attempt(7) });
+    resyncs.begin(old, BRANCH, ResyncAttempt { epoch: Epoch(3), ..attempt(7) });
     resyncs.compare(old, BRANCH, location(2).drive, 7, 78);
-    let refused = Reply::AttemptFailed { number: 7, refusal: Refusal::OldAttempt };
+    let refused = Reply::ResyncFailed { number: 7, refusal: Refusal::ResyncAborted };
     let outs = drain(&mut resyncs);
     assert!(
         matches!(&outs[..], [Output::Reply { source, frame }] if *source == old && frame.reply == refused)
@@ -280,19 +288,23 @@ fn late_attempt_of_an_older_session_does_not_abort_the_current_one() {
     let [Output::Apply { pull, .. }] = &outs[..] else { panic!("{outs:?}") };
     assert_eq!((pull.attempt, pull.epoch), (7, Epoch(4)));
     resyncs.on_applied(NOW, pull.token, Ok(1));
-    assert_eq!(session_replies(drain(&mut resyncs)), [Reply::Pulled { number: 7, bytes_moved: 4096 }]);
+    assert_eq!(session_replies(drain(&mut resyncs)), [Reply::ResyncFetched { number: 7, bytes_moved: 4096 }]);
 }
 
 #[test]
 fn views_are_synchronized_one_at_a_time_oldest_first() {
     let views: proto::Generations = [Generation(2), Generation(5)].into_iter().collect();
     let mut resyncs = Resyncs::default();
-    resyncs.begin(SESSION, BRANCH, Attempt { generation: Generation(7), views: views.clone(), ..attempt(7) });
+    resyncs.begin(
+        SESSION,
+        BRANCH,
+        ResyncAttempt { generation: Generation(7), views: views.clone(), ..attempt(7) },
+    );
     resyncs.compare(SESSION, BRANCH, location(2).drive, 7, 77);
     let requests = drain(&mut resyncs);
     assert!(requests.iter().all(|output| matches!(output,
         Output::Source { frame, .. } | Output::Target(frame)
-            if matches!(&frame.request, Request::Digest { views: v, head: true, .. } if *v == views))));
+            if matches!(&frame.request, Request::Digest { views: v, include_head: true, .. } if *v == views))));
     let (source, target) = tokens(&requests);
     resyncs.on_reply(NOW, source[0], Reply::Digest { hash: 1, extents: 1 });
     resyncs.on_reply(NOW, target[0], Reply::Digest { hash: 2, extents: 1 });
@@ -302,7 +314,7 @@ fn views_are_synchronized_one_at_a_time_oldest_first() {
         let lists = drain(&mut resyncs);
         let is_manifest_request = |output: &Output| match output {
             Output::Source { frame, .. } | Output::Target(frame) => {
-                matches!(frame.request, Request::Manifest { view: v, after: a, from: 0, .. } if (v, a) == (view, Generation(after)))
+                matches!(frame.request, Request::Manifest { view: v, after: a, first_extent: 0, .. } if (v, a) == (view, Generation(after)))
             }
             _ => false,
         };
@@ -317,31 +329,31 @@ fn views_are_synchronized_one_at_a_time_oldest_first() {
         resyncs.on_reply(NOW, frame.token, data(1));
         let outs = drain(&mut resyncs);
         let [Output::Apply { pull, .. }] = &outs[..] else { panic!("{outs:?}") };
-        assert_eq!((pull.generation, pull.after), (Generation(into), Generation(after)));
+        assert_eq!((pull.generation, pull.previous_view), (Generation(into), Generation(after)));
         let token = pull.token;
         resyncs.on_applied(NOW, token, Ok(1));
         if view == View::Head {
             last_output = drain(&mut resyncs);
         }
     }
-    assert_eq!(session_replies(last_output), [Reply::Pulled { number: 7, bytes_moved: 3 * 4096 }]);
+    assert_eq!(session_replies(last_output), [Reply::ResyncFetched { number: 7, bytes_moved: 3 * 4096 }]);
     assert_eq!((resyncs.in_flight, resyncs.attempts().count()), (0, 0));
 }
 
 #[test]
 fn attempt_without_views_fetches_nothing() {
     let mut resyncs = Resyncs::default();
-    resyncs.begin(SESSION, BRANCH, Attempt { head: false, ..attempt(7) });
+    resyncs.begin(SESSION, BRANCH, ResyncAttempt { include_head: false, ..attempt(7) });
     resyncs.compare(SESSION, BRANCH, location(2).drive, 7, 77);
     digests(&mut resyncs, 1, 2);
-    assert_eq!(session_replies(drain(&mut resyncs)), [Reply::Pulled { number: 7, bytes_moved: 0 }]);
+    assert_eq!(session_replies(drain(&mut resyncs)), [Reply::ResyncFetched { number: 7, bytes_moved: 0 }]);
 }
 
 #[test]
 fn comparing_many_views_reports_progress() {
     let mut resyncs = Resyncs::default();
     let views = (1..=50).map(Generation).collect();
-    resyncs.begin(SESSION, BRANCH, Attempt { views, generation: Generation(51), ..attempt(7) });
+    resyncs.begin(SESSION, BRANCH, ResyncAttempt { views, generation: Generation(51), ..attempt(7) });
     resyncs.compare(SESSION, BRANCH, location(2).drive, 7, 77);
     digests(&mut resyncs, 1, 2);
     let mut left = vec![];
@@ -358,14 +370,15 @@ fn comparing_many_views_reports_progress() {
             resyncs.on_reply(now, token, Reply::Manifest { entries: vec![entry(1, 5)], next: None });
         }
         left.extend(outs.iter().filter_map(|output| match output {
-            Output::Reply { frame: ReplyFrame { reply: Reply::Progress { bytes_left, .. }, .. }, .. } => {
-                Some(*bytes_left)
-            }
+            Output::Reply {
+                frame: ReplyFrame { reply: Reply::ResyncProgress { bytes_left, .. }, .. },
+                ..
+            } => Some(*bytes_left),
             _ => None,
         }));
     }
     assert!(left.len() >= 10 && left.is_sorted_by(|a, b| a > b), "{left:?}");
-    assert_eq!(session_replies(drain(&mut resyncs)), [Reply::Pulled { number: 7, bytes_moved: 0 }]);
+    assert_eq!(session_replies(drain(&mut resyncs)), [Reply::ResyncFetched { number: 7, bytes_moved: 0 }]);
 }
 
 #[test]

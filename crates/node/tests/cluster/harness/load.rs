@@ -1,7 +1,7 @@
 //! A guest that writes continuously, and whose history is checked by the `oracle` crate.
 
 use super::Cluster;
-use oracle::{Entry, Judge, OpId, OpKind, Outcome, VolumeNumber};
+use oracle::{Checker, Entry, OpId, OpKind, Outcome, VolumeNumber};
 use proto::limits::BLOCK;
 use proto::{ExportId, Span, Ticket, Time};
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +21,7 @@ pub struct Load {
     in_flight: BTreeMap<Ticket, u64>,
     /// The blocks with at least one acknowledged write.
     written: BTreeSet<u64>,
-    checker: Judge,
+    checker: Checker,
     /// The checker's number for the current export.
     client: u32,
     last_ack: Time,
@@ -41,7 +41,7 @@ impl Load {
     }
 
     fn record(&mut self, entry: Entry) {
-        self.checker.entry(entry).unwrap();
+        self.checker.record(entry).unwrap();
     }
 
     /// Keeps the queue full for `duration`.
@@ -60,7 +60,7 @@ impl Load {
                 self.in_flight.insert(ticket, block);
                 let span = oracle::history::Span { first: block, count: 1 };
                 let kind = OpKind::Write { span, value: stamp, fua: false };
-                self.record(Entry::Ask { op: OpId(ticket.0), volume: VOLUME, client: self.client, kind });
+                self.record(Entry::Invoke { op: OpId(ticket.0), volume: VOLUME, client: self.client, kind });
             }
             cluster.run(Span::millis(4));
             self.collect(cluster);
@@ -74,7 +74,7 @@ impl Load {
                 continue;
             };
             assert!(result.is_ok(), "{ticket} at {at:?}: {result:?}; {}", cluster.diagnostics());
-            self.record(Entry::Answer { op: OpId(ticket.0), outcome: Outcome::Done });
+            self.record(Entry::Complete { op: OpId(ticket.0), outcome: Outcome::Done });
             self.in_flight.remove(&ticket);
             self.written.insert(block);
             self.longest_pause = self.longest_pause.max(at.since(self.last_ack));
@@ -94,10 +94,10 @@ impl Load {
     /// Continues on another export, which must be open. Writes still in flight may or may not have taken effect.
     pub fn move_to(&mut self, node: u32, export: u64) {
         for ticket in std::mem::take(&mut self.in_flight).into_keys() {
-            self.record(Entry::Answer { op: OpId(ticket.0), outcome: Outcome::Gone });
+            self.record(Entry::Complete { op: OpId(ticket.0), outcome: Outcome::Unknown });
         }
         (self.node, self.export, self.client) = (node, export, self.client + 1);
-        self.record(Entry::Serves { volume: VOLUME, client: self.client });
+        self.record(Entry::Attached { volume: VOLUME, client: self.client });
     }
 
     /// Reads every written block through the given export, and checks that the history is linearizable.
@@ -109,12 +109,12 @@ impl Load {
             // The reads are sequential, and no ticket is 0, so they can share this id.
             let (op, kind) =
                 (OpId(0), OpKind::Read { span: oracle::history::Span { first: block, count: 1 } });
-            self.record(Entry::Ask { op, volume: VOLUME, client: self.client, kind });
+            self.record(Entry::Invoke { op, volume: VOLUME, client: self.client, kind });
             let data = cluster.read(node, export, block * BLOCK as u64, 4096);
             let stamp = u64::from_le_bytes(*data.first_chunk().unwrap());
             let outcome =
                 if data == block_data(stamp) { Outcome::Read(vec![stamp]) } else { Outcome::Torn(block) };
-            let result = self.checker.entry(Entry::Answer { op, outcome });
+            let result = self.checker.record(Entry::Complete { op, outcome });
             assert!(result.is_ok(), "{result:?}; {}", cluster.diagnostics());
         }
     }

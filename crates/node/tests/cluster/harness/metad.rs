@@ -6,9 +6,9 @@
 use super::{CLUSTER, DRIVE_SIZE, drive_of};
 use meta::command::{Plan, SnapshotItem};
 use meta::{
-    Answer, Branch, Class, Command, MetaState, Op, Phase, Service, ServiceEffect, ServiceEvent, Token,
+    Branch, Class, Command, MetaState, Op, Phase, Response, Service, ServiceEffect, ServiceEvent, Token,
 };
-use proto::control::{ChangeCause, ChunkChange, MetaAnswer, MetaRequest, WatchUpdate};
+use proto::control::{ChangeCause, ChunkChange, MetaRequest, MetaResponse, WatchUpdate};
 use proto::{
     BranchId, ChunkIndex, Configuration, Geometry, LogIndex, Member, MemberState, NodeId, Time, VolumeId,
 };
@@ -29,7 +29,7 @@ pub struct Metad {
     /// Watch updates that the cluster has yet to deliver.
     pub(super) outgoing: Vec<(NodeId, WatchUpdate)>,
     /// Every request except heartbeats, with its sender and metad's response.
-    pub log: Vec<(NodeId, MetaRequest, MetaAnswer)>,
+    pub log: Vec<(NodeId, MetaRequest, MetaResponse)>,
     /// Fault: the number of successful attach responses still to be lost.
     pub attach_responses_to_lose: u32,
     /// Fault: the nodes whose requests do not reach metad.
@@ -65,13 +65,13 @@ impl Metad {
         WALL_CLOCK_START_MS + self.now.0 / 1_000_000
     }
 
-    fn commit(&mut self, command: &Command) -> (LogIndex, Answer) {
+    fn commit(&mut self, command: &Command) -> (LogIndex, Response) {
         let index = LogIndex(self.state.applied().0 + 1);
-        (index, self.state.apply(index, command).answer)
+        (index, self.state.apply(index, command).response)
     }
 
     /// Runs the service until it is idle. Returns the response if `event` is a request from a node.
-    pub(super) fn handle(&mut self, event: ServiceEvent) -> Option<MetaAnswer> {
+    pub(super) fn handle(&mut self, event: ServiceEvent) -> Option<MetaResponse> {
         let (mut events, mut response) = (VecDeque::from([event]), None);
         while let Some(event) = events.pop_front() {
             self.service.handle(self.now, self.wall_ms(), &self.state, event);
@@ -80,13 +80,15 @@ impl Metad {
                     ServiceEffect::Propose { proposal, command } => {
                         let (index, answer) = self.commit(&command);
                         events.extend([
-                            ServiceEvent::Applied { proposal, index, answer },
+                            ServiceEvent::Applied { proposal, index, response: answer },
                             ServiceEvent::StateChanged,
                         ]);
                     }
-                    ServiceEffect::AnswerNode { answer, .. } => response = Some(answer),
+                    ServiceEffect::RespondToNode { response: answer, .. } => response = Some(answer),
                     ServiceEffect::Push { node, update } => self.outgoing.push((node, update)),
-                    ServiceEffect::AnswerAdmin { .. } => unreachable!("tests apply admin commands directly"),
+                    ServiceEffect::RespondToAdmin { .. } => {
+                        unreachable!("tests apply admin commands directly")
+                    }
                 }
             }
         }
@@ -98,9 +100,9 @@ impl Metad {
     }
 
     /// Handles a request from a node, subject to the injected faults.
-    pub(super) fn request(&mut self, from: NodeId, request: MetaRequest) -> MetaAnswer {
+    pub(super) fn request(&mut self, from: NodeId, request: MetaRequest) -> MetaResponse {
         if self.unreachable_from.contains(&from) {
-            return MetaAnswer::Unavailable;
+            return MetaResponse::Unavailable;
         }
         let response =
             self.handle(ServiceEvent::Node { from, token: Token(0), request: request.clone() }).unwrap();
@@ -108,9 +110,9 @@ impl Metad {
             MetaRequest::Heartbeat { node, .. } => assert_eq!(node, from),
             request => self.log.push((from, request, response.clone())),
         }
-        if self.attach_responses_to_lose > 0 && matches!(response, MetaAnswer::Attached(_)) {
+        if self.attach_responses_to_lose > 0 && matches!(response, MetaResponse::Attached(_)) {
             self.attach_responses_to_lose -= 1;
-            return MetaAnswer::Unavailable;
+            return MetaResponse::Unavailable;
         }
         response
     }
@@ -127,7 +129,10 @@ impl Metad {
     pub fn apply(&mut self, op: Op) {
         let command = Command { at_ms: self.wall_ms(), request: None, op };
         let (_, answer) = self.commit(&command);
-        assert!(!matches!(answer, Answer::Admin(Err(_)) | Answer::Planned(false)), "{command:?}: {answer:?}");
+        assert!(
+            !matches!(answer, Response::Admin(Err(_)) | Response::Internal(false)),
+            "{command:?}: {answer:?}"
+        );
         self.handle(ServiceEvent::StateChanged);
     }
 
@@ -191,7 +196,7 @@ impl Metad {
     pub fn mark_stale(&mut self, branch: BranchId, node: u32) {
         let (chunk, current) = (ChunkIndex(0), &self.chunks(branch)[0]);
         let mut members = current.members.to_vec();
-        members.iter_mut().find(|member| member.place.node == NodeId(node)).unwrap().state =
+        members.iter_mut().find(|member| member.location.node == NodeId(node)).unwrap().state =
             MemberState::Stale;
         let change = ChunkChange {
             chunk,
@@ -247,12 +252,14 @@ impl Metad {
 
     pub fn is_sealed(&self, branch: BranchId, name: &str) -> bool {
         let snapshot = self.state.snapshot_named(self.volume(branch), name);
-        snapshot.is_some_and(|((_, generation), _)| generation < self.state.views(branch).unwrap().open())
+        snapshot.is_some_and(|((_, generation), _)| {
+            generation < self.state.views(branch).unwrap().first_unsealed()
+        })
     }
 
     /// Returns the logged requests that metad has accepted with `Ok`.
     pub fn accepted(&self) -> impl Iterator<Item = &MetaRequest> {
-        self.log.iter().filter(|(.., response)| *response == MetaAnswer::Ok).map(|(_, request, _)| request)
+        self.log.iter().filter(|(.., response)| *response == MetaResponse::Ok).map(|(_, request, _)| request)
     }
 
     pub fn clean_detaches(&self) -> usize {

@@ -13,7 +13,7 @@ use metad::Metad;
 use node::event::{DriveParams, Notice};
 use node::{Effect, Event, ExportError, ExportInfo, LinkId, Node, NodeParams};
 use proto::control::WatchUpdate;
-use proto::{ClusterId, DriveId, ExportId, NodeId, OpenId, Payload, ProcessNumber, Span, Ticket, Time};
+use proto::{ClusterId, DriveId, ExportId, MountId, NodeId, Payload, ProcessNumber, Span, Ticket, Time};
 use rand::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use std::collections::{BTreeMap, BTreeSet};
@@ -185,8 +185,8 @@ impl Cluster {
         host.process.0 += 1;
         host.paused = false;
         let process = host.process;
-        let (boot, seed) = ([host.boot_count; 16], u64::from(number) << 32 | process.0);
-        host.node = Some(Node::new(NodeParams { cluster: CLUSTER, node, process, boot, seed }, now));
+        let (boot_id, seed) = ([host.boot_count; 16], u64::from(number) << 32 | process.0);
+        host.node = Some(Node::new(NodeParams { cluster: CLUSTER, node, process, boot_id, seed }, now));
         for handle in 0..u32::try_from(host.media.len()).unwrap() {
             self.add_drive(number, handle);
         }
@@ -196,15 +196,15 @@ impl Cluster {
 
     /// Adds one of a host's media to its process.
     pub fn add_drive(&mut self, node: u32, handle: u32) {
-        let (mount_id, host) = (OpenId(self.next_id()), self.host(node));
+        let (mount_id, host) = (MountId(self.next_id()), self.host(node));
         let params = DriveParams {
             handle,
             size: host.medium(handle).size(),
             volatile_cache: host.medium(handle).is_volatile(),
             path: format!("n{node}/drive{}", handle % HANDLE_STRIDE),
-            opening: mount_id,
-            failed: host.failed_drives.contains(&handle),
-            disk: host.disk_sequence,
+            mount_id: mount_id,
+            previously_failed: host.failed_drives.contains(&handle),
+            disk_sequence: host.disk_sequence,
         };
         self.schedule(self.drive_delay, NodeId(node), Input::Event(Event::AddDrive(params)));
     }
@@ -212,7 +212,7 @@ impl Cluster {
     /// Makes all further I/O on the node's drive fail.
     pub fn break_drive(&mut self, node: u32) {
         self.host(node).expects_drive_failure = true;
-        self.host(node).media[0].break_down();
+        self.host(node).media[0].fail_all_io();
     }
 
     /// Kills a node's process. The drive's write cache survives.
@@ -263,7 +263,7 @@ impl Cluster {
     pub fn run_until(&mut self, limit: Span, mut condition: impl FnMut(&Cluster) -> bool) -> bool {
         let (end, mut steps_without_time) = (self.now + limit, 0);
         while !condition(self) {
-            let queued = self.queue.first_key_value().map_or(Time::FAR, |((at, _), _)| *at);
+            let queued = self.queue.first_key_value().map_or(Time::NEVER, |((at, _), _)| *at);
             let running =
                 self.hosts.values().filter(|host| !host.paused).filter_map(|host| host.node.as_ref());
             let next = running
@@ -308,7 +308,7 @@ impl Cluster {
                 continue;
             }
             match input {
-                Input::Bytes(link, bytes) => node.received(self.now, link, &bytes),
+                Input::Bytes(link, bytes) => node.receive(self.now, link, &bytes),
                 Input::Event(event) => node.handle(self.now, event),
                 Input::Io(handle, io) => {
                     let result = host.media[(handle % HANDLE_STRIDE) as usize].complete(io);
@@ -328,7 +328,7 @@ impl Cluster {
         for id in active {
             self.seen.iterations += 1;
             self.drain_effects(id);
-            self.hosts.get_mut(&id).unwrap().node.as_mut().unwrap().handle(self.now, Event::TurnEnd);
+            self.hosts.get_mut(&id).unwrap().node.as_mut().unwrap().handle(self.now, Event::IterationEnd);
             self.drain_effects(id);
         }
         if self.metad.next_wake() <= self.now {
@@ -365,7 +365,7 @@ impl Cluster {
             }
             Effect::Meta { token, request } => {
                 let response = self.metad.request(id, request);
-                self.schedule(self.metad_delay, id, Input::Event(Event::Meta { token, answer: response }));
+                self.schedule(self.metad_delay, id, Input::Event(Event::Meta { token, response: response }));
             }
             Effect::ExportOpened { export, info } => drop(self.seen.opened.insert(export, info)),
             Effect::ExportRefused { export, error } => drop(self.seen.refused.insert(export, error)),
@@ -385,7 +385,7 @@ impl Cluster {
                 self.host(id.0).failed_drives.insert(handle);
                 self.seen.drive_failures.push((id, failure));
             }
-            Effect::DriveOpened { .. } | Effect::ExportReconnect { .. } => {}
+            Effect::DriveMounted { .. } | Effect::ExportReconnect { .. } => {}
         }
     }
 

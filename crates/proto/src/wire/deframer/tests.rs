@@ -1,16 +1,16 @@
 //! Round trips of every message with arbitrary fragmentation, and rejection of invalid input.
 
 use super::*;
-use crate::configuration::{Configuration, Member, MemberState, Place};
-use crate::frame::{MAGIC, PROTOCOL, encode_hello, encode_refuse, encode_reply, encode_request};
+use crate::configuration::{Configuration, Member, MemberState, ReplicaLocation};
+use crate::frame::{MAGIC, PROTOCOL_VERSION, encode_hello, encode_refuse, encode_reply, encode_request};
 use crate::generations::Generations;
 use crate::ids::*;
 use crate::limits::{BLOCK, FRAME_HEADER};
 use crate::message::*;
 use crate::record::RecordKind;
 use crate::units::{BlockRange, Geometry};
-use crate::views::ListIndex;
-use crate::watermarks::{Marks, Version};
+use crate::views::CommitIndex;
+use crate::watermarks::{Version, Watermarks};
 use proptest::prelude::*;
 
 fn version() -> impl Strategy<Value = Version> {
@@ -19,8 +19,8 @@ fn version() -> impl Strategy<Value = Version> {
 fn range() -> impl Strategy<Value = BlockRange> {
     (0..1000u32, 1..64u32).prop_map(|(f, c)| BlockRange::new(f, c))
 }
-fn location() -> impl Strategy<Value = Place> {
-    (1..9u32, any::<u64>(), any::<u64>()).prop_map(|(n, d, i)| Place {
+fn location() -> impl Strategy<Value = ReplicaLocation> {
+    (1..9u32, any::<u64>(), any::<u64>()).prop_map(|(n, d, i)| ReplicaLocation {
         node: NodeId(n),
         drive: DriveId(d),
         incarnation: Incarnation(i),
@@ -32,7 +32,7 @@ fn configuration() -> impl Strategy<Value = Configuration> {
         members: ms
             .into_iter()
             .map(|(location, s)| Member {
-                place: location,
+                location: location,
                 state: [MemberState::InSync, MemberState::Stale, MemberState::Leaving][s as usize],
             })
             .collect(),
@@ -47,7 +47,7 @@ fn scope() -> impl Strategy<Value = Scope> {
             epoch: Epoch(b[1]),
             incarnation: Incarnation(a[2]),
             configuration: ConfigNumber(a[3]),
-            marks: Marks { committed, durable },
+            watermarks: Watermarks { committed, durable },
         }
     })
 }
@@ -72,7 +72,7 @@ fn write_record() -> impl Strategy<Value = (Record, Payload)> {
                 generation: Generation(1),
                 incarnation: Incarnation(4),
                 key: KeyId(0),
-                sums: Record::sums_of(&payload),
+                checksums: Record::checksums_of(&payload),
             };
             (record, payload)
         },
@@ -105,21 +105,23 @@ fn info() -> impl Strategy<Value = BranchInfo> {
         },
     )
 }
-fn attempt() -> impl Strategy<Value = Attempt> {
-    (any::<u64>(), generations(), location(), location()).prop_map(|(n, views, source, target)| Attempt {
-        number: n,
-        epoch: Epoch(3),
-        chunk: ChunkIndex(4),
-        configuration: ConfigNumber(n ^ 1),
-        generation: Generation(99),
-        views,
-        head: n % 5 != 0,
-        source,
-        source_process: ProcessNumber(n),
-        target,
-        target_process: ProcessNumber(n ^ 7),
-        lossy: false,
-        size: n >> 20,
+fn attempt() -> impl Strategy<Value = ResyncAttempt> {
+    (any::<u64>(), generations(), location(), location()).prop_map(|(n, views, source, target)| {
+        ResyncAttempt {
+            number: n,
+            epoch: Epoch(3),
+            chunk: ChunkIndex(4),
+            configuration: ConfigNumber(n ^ 1),
+            generation: Generation(99),
+            views,
+            include_head: n % 5 != 0,
+            source,
+            source_process: ProcessNumber(n),
+            target,
+            target_process: ProcessNumber(n ^ 7),
+            accept_bad_blocks: false,
+            size: n >> 20,
+        }
     })
 }
 
@@ -143,13 +145,13 @@ fn create() -> impl Strategy<Value = Request> {
 fn request_of() -> impl Strategy<Value = Request> {
     let n = any::<u64>();
     prop_oneof![
-        (write_record(), any::<bool>()).prop_map(|((record, payload), fresh)| Request::Write {
+        (write_record(), any::<bool>()).prop_map(|((record, payload), has_credit)| Request::Write {
             record,
             payload,
-            fresh
+            has_credit
         }),
         Just(Request::Flush),
-        Just(Request::Marks),
+        Just(Request::Watermarks),
         configuration().prop_map(|configuration| Request::Configure { configuration }),
         any::<u32>().prop_map(|number| Request::Fence {
             number,
@@ -157,43 +159,40 @@ fn request_of() -> impl Strategy<Value = Request> {
             size: u64::from(number)
         }),
         create(),
-        attempt().prop_map(|attempt| Request::AttemptBegin { attempt }),
-        n.prop_map(|number| Request::AttemptList { number }),
-        n.prop_map(|number| Request::AttemptEnd { number }),
-        Just(Request::EndDoubt),
-        (view(), range(), any::<bool>(), process()).prop_map(|(view, range, media, source_process)| {
-            Request::Read { view, range, media, source_process }
+        attempt().prop_map(|attempt| Request::ResyncBegin { attempt }),
+        n.prop_map(|number| Request::ResyncFetch { number }),
+        n.prop_map(|number| Request::ResyncEnd { number }),
+        Just(Request::ClearDoubt),
+        (view(), range(), any::<bool>(), process()).prop_map(
+            |(view, range, bypass_cache, source_process)| {
+                Request::Read { view, range, bypass_cache, source_process }
+            }
+        ),
+        (view_after(), 0..65536u32, process()).prop_map(|((view, after), first_extent, source_process)| {
+            Request::Manifest { view, after, first_extent, source_process }
         }),
-        (view_after(), 0..65536u32, process()).prop_map(|((view, after), from, source_process)| {
-            Request::Manifest { view, after, from, source_process }
-        }),
-        (generations(), any::<bool>(), process()).prop_map(|(views, head, source_process)| Request::Digest {
-            views,
-            head,
-            source_process
+        (generations(), any::<bool>(), process()).prop_map(|(views, include_head, source_process)| {
+            Request::Digest { views, include_head, source_process }
         }),
         (view_after(), range()).prop_map(|((view, after), range)| Request::Changes { view, after, range }),
-        (generations(), any::<bool>(), any::<u32>()).prop_map(|(views, head, blocks)| Request::Absent {
-            views,
-            head,
-            blocks
-        }),
+        (generations(), any::<bool>(), any::<u32>())
+            .prop_map(|(views, include_head, blocks)| Request::FindAbsent { views, include_head, blocks }),
         Just(Request::Usage),
-        (write_record(), version()).prop_map(|((record, payload), failed)| Request::Repair {
+        (write_record(), version()).prop_map(|((record, payload), expected_version)| Request::Repair {
             record,
             payload,
-            failed
+            expected_version
         }),
         (any::<u32>(), prop::option::of((1..9u32, range(), any::<bool>())))
             .prop_map(|(want, p)| (
                 want,
-                p.map(|(g, range, zero)| Probe { generation: Generation(g), range, zero })
+                p.map(|(g, range, zero)| SpaceProbe { generation: Generation(g), range, zero })
             ))
-            .prop_map(|(want, probe)| Request::Credit { want, probe }),
+            .prop_map(|(wanted, probe)| Request::Credit { wanted, probe }),
         (view(), range()).prop_map(|(view, range)| Request::Map { view, range }),
         (view(), 0..9999u32).prop_map(|(view, e)| Request::Verify { view, first_extent: e, extents: 7 }),
         prop::collection::vec((any::<u64>(), any::<u32>()), 0..9).prop_map(|v| Request::Lease {
-            shown: v.into_iter().map(|(b, e)| (BranchId(b), Epoch(e))).collect()
+            epochs: v.into_iter().map(|(b, e)| (BranchId(b), Epoch(e))).collect()
         }),
         prop::collection::vec(any::<u64>().prop_map(BranchId), 0..9)
             .prop_map(|branches| Request::LeaseReturn { branches }),
@@ -201,7 +200,7 @@ fn request_of() -> impl Strategy<Value = Request> {
         (0..(1u64 << 32) - 256, 1..257u32)
             .prop_map(|(block, n)| Request::GuestRead { offset: block << 12, len: n << 12 }),
         Just(Request::HandOver),
-        Just(Request::Inherit),
+        Just(Request::HandOverWhenIdle),
     ]
 }
 
@@ -223,21 +222,21 @@ fn read_done() -> impl Strategy<Value = Reply> {
         let (data, bad) =
             (count_blocks(BlockState::Data), if resync { count_blocks(BlockState::Bad) } else { 0 });
         let payload = Payload::copy_of(&vec![fill; data as usize * BLOCK]);
-        let sums = (0..payload.blocks()).map(|i| Sum::of(payload.block(i)));
-        let sums = sums.chain((0..bad).map(Sum)).collect();
-        Reply::ReadDone { runs, sums, payload }
+        let sums = (0..payload.blocks()).map(|i| Checksum::of(payload.block(i)));
+        let checksums = sums.chain((0..bad).map(Checksum)).collect();
+        Reply::ReadDone { runs, checksums, payload }
     })
 }
 fn refusal_of() -> impl Strategy<Value = Refusal> {
     (0..Refusal::ALL.len()).prop_map(|i| Refusal::ALL[i])
 }
-fn report() -> impl Strategy<Value = Report> {
+fn report() -> impl Strategy<Value = FenceReport> {
     (any::<u32>(), any::<bool>(), version(), prop::collection::vec((0..65535u32, version()), 0..9)).prop_map(
-        |(fence, in_doubt, v, es)| Report {
+        |(fence, in_doubt, v, es)| FenceReport {
             fence,
             in_doubt,
-            lost: vec![(ChunkIndex(fence), v)],
-            marks: Marks { committed: v, durable: v },
+            lost_writes: vec![(ChunkIndex(fence), v)],
+            watermarks: Watermarks { committed: v, durable: v },
             more: fence % 2 == 1,
             runs: es
                 .into_iter()
@@ -255,25 +254,31 @@ fn report() -> impl Strategy<Value = Report> {
     )
 }
 fn usage() -> impl Strategy<Value = Usage> {
-    let view = any::<(u32, u64, u64)>().prop_map(|(g, seen, exclusive)| ViewUsage {
+    let view = any::<(u32, u64, u64)>().prop_map(|(g, referenced, exclusive)| ViewUsage {
         generation: Generation(g),
-        seen,
+        referenced,
         exclusive,
     });
     (any::<[u64; 3]>(), prop::collection::vec(view.clone(), 0..5), view).prop_map(
-        |([index, total, unseen], views, head)| Usage { index: ListIndex(index), total, unseen, views, head },
+        |([index, total, unreferenced], views, head)| Usage {
+            index: CommitIndex(index),
+            total,
+            unreferenced,
+            views,
+            head,
+        },
     )
 }
 fn reply_of() -> impl Strategy<Value = Reply> {
     let (n, d) = (any::<u64>(), any::<u64>().prop_map(DriveId));
     prop_oneof![
         prop::collection::vec((any::<u64>(), version(), any::<[u32; 2]>()), 0..20).prop_map(|acks| {
-            let ack = |(b, version, [chunk, extents]): (u64, Version, [u32; 2])| Ack {
+            let ack = |(b, version, [chunk, new_extents]): (u64, Version, [u32; 2])| Ack {
                 branch: BranchId(b),
                 drive: DriveId(6),
                 version,
                 chunk: ChunkIndex(chunk),
-                extents,
+                new_extents,
             };
             Reply::Acks(acks.into_iter().map(ack).collect())
         }),
@@ -282,16 +287,16 @@ fn reply_of() -> impl Strategy<Value = Reply> {
         n.prop_map(|flush| Reply::FlushDone { drive: DriveId(2), flush }),
         Just(Reply::Flushed),
         Just(Reply::Busy),
-        report().prop_map(Reply::Report),
+        report().prop_map(Reply::FenceReport),
         Just(Reply::Done),
-        any::<[u64; 4]>().prop_map(|[number, bytes_done, bytes_left, bytes_moved]| Reply::Progress {
+        any::<[u64; 4]>().prop_map(|[number, bytes_done, bytes_left, bytes_moved]| Reply::ResyncProgress {
             number,
             bytes_done,
             bytes_left,
             bytes_moved
         }),
-        any::<[u64; 2]>().prop_map(|[number, bytes_moved]| Reply::Pulled { number, bytes_moved }),
-        (any::<u64>(), refusal_of()).prop_map(|(number, refusal)| Reply::AttemptFailed { number, refusal }),
+        any::<[u64; 2]>().prop_map(|[number, bytes_moved]| Reply::ResyncFetched { number, bytes_moved }),
+        (any::<u64>(), refusal_of()).prop_map(|(number, refusal)| Reply::ResyncFailed { number, refusal }),
         read_done(),
         (prop::collection::vec((0..1u32 << 16, version(), any::<u64>()), 0..9), any::<Option<u32>>())
             .prop_map(|(es, next)| Reply::Manifest {
@@ -320,7 +325,7 @@ fn reply_of() -> impl Strategy<Value = Reply> {
         (any::<bool>(), prop::collection::vec(any::<u64>().prop_map(BranchId), 0..4))
             .prop_map(|(failed, in_doubt)| Reply::DriveState { drive: DriveId(2), failed, in_doubt }),
         prop::collection::vec((0..65_536_u32, any::<Option<u32>>(), version()), 0..4).prop_map(|v| {
-            Reply::Bad {
+            Reply::BadBlocks {
                 chunk: ChunkIndex(3),
                 incarnation: Incarnation(4),
                 blocks: v
@@ -356,7 +361,7 @@ fn encode(out: &mut Vec<u8>, m: &Message) {
 }
 fn negotiated() -> Deframer {
     let mut d = Deframer::new();
-    d.agree(PROTOCOL);
+    d.set_protocol(PROTOCOL_VERSION);
     d
 }
 /// Feeds `bytes` in pieces, cycling through the given sizes. Returns the messages up to the first error, and
@@ -463,7 +468,7 @@ fn each_invalid_header_field_is_reported() {
     assert_eq!(error_of(&mut negotiated(), &bytes), FrameError::Magic);
     let mut bytes = ping();
     bytes[40] ^= 1;
-    assert_eq!(error_of(&mut negotiated(), &bytes), FrameError::HeaderSum);
+    assert_eq!(error_of(&mut negotiated(), &bytes), FrameError::HeaderChecksum);
     let mut bytes = ping();
     rewrite_frame(&mut bytes, 999, &[], 0);
     assert_eq!(error_of(&mut negotiated(), &bytes), FrameError::Kind(999));
@@ -479,8 +484,8 @@ fn each_invalid_header_field_is_reported() {
         assert_eq!(error_of(&mut negotiated(), &bytes), want);
     }
     let mut later = Deframer::new();
-    later.agree(PROTOCOL + 1);
-    assert_eq!(error_of(&mut later, &ping()), FrameError::Version(PROTOCOL));
+    later.set_protocol(PROTOCOL_VERSION + 1);
+    assert_eq!(error_of(&mut later, &ping()), FrameError::Version(PROTOCOL_VERSION));
 }
 
 #[test]
@@ -488,7 +493,7 @@ fn only_handshake_frames_are_accepted_at_first() {
     assert_eq!(error_of(&mut Deframer::new(), &ping()), FrameError::Unexpected(Kind::Ping.code()));
     let hello =
         crate::handshake::Identity { cluster: ClusterId(1), node: NodeId(1), process: ProcessNumber(1) }
-            .dial(NodeId(2), ConnNumber(1));
+            .initiate(NodeId(2), ConnectionNumber(1));
     let mut bytes = Vec::new();
     encode_hello(&mut bytes, &hello);
     let (got, error) = feed(&mut Deframer::new(), &bytes, &[11]);
@@ -499,7 +504,7 @@ fn only_handshake_frames_are_accepted_at_first() {
 #[test]
 fn an_announced_body_length_allocates_no_memory() {
     let mut bytes = ping();
-    rewrite_frame(&mut bytes, Kind::Report.code(), &[], 0);
+    rewrite_frame(&mut bytes, Kind::FenceReport.code(), &[], 0);
     let length = u32::try_from(crate::limits::FRAME_BODY_MAX).unwrap();
     bytes[12..16].copy_from_slice(&length.to_le_bytes());
     let sum = crc32c::crc32c(&bytes[8..FRAME_HEADER]);
@@ -521,22 +526,23 @@ fn a_write_with_a_corrupt_payload_is_rejected() {
         generation: Generation(1),
         incarnation: Incarnation(1),
         key: KeyId(0),
-        sums: Record::sums_of(&payload),
+        checksums: Record::checksums_of(&payload),
     };
     let mut bytes = Vec::new();
-    let request = Request::Write { record, payload, fresh: false };
+    let request = Request::Write { record, payload, has_credit: false };
     encode_request(&mut bytes, &RequestFrame { token: 0, scope: Scope::default(), request });
     assert_eq!(bytes.len(), FRAME_HEADER + RECORD_BYTES + BLOCK);
     let last = bytes.len() - 1;
     bytes[last] ^= 1;
-    assert_eq!(error_of(&mut negotiated(), &bytes), FrameError::PayloadSum);
+    assert_eq!(error_of(&mut negotiated(), &bytes), FrameError::PayloadChecksum);
 }
 
 /// Offsets and lengths that could overflow must be rejected before any other code computes with them.
 #[test]
 fn invalid_ranges_and_geometries_are_rejected() {
     let overflowing = BlockRange::new(u32::MAX, 2);
-    let read = Request::Read { view: View::Head, range: overflowing, media: false, source_process: None };
+    let read =
+        Request::Read { view: View::Head, range: overflowing, bypass_cache: false, source_process: None };
     let info = BranchInfo {
         branch: BranchId(1),
         name: String::new(),
@@ -544,14 +550,15 @@ fn invalid_ranges_and_geometries_are_rejected() {
         parent: None,
         generation: Generation(1),
     };
-    let manifest = |view, after, from| Request::Manifest { view, after, from, source_process: None };
+    let manifest =
+        |view, after, first_extent| Request::Manifest { view, after, first_extent, source_process: None };
     let requests = [
         (read, Kind::Read),
         (Request::Map { view: View::Head, range: BlockRange::new(1, 0) }, Kind::Map),
         (
             Request::Credit {
-                want: 1,
-                probe: Some(Probe { generation: Generation(1), range: overflowing, zero: false }),
+                wanted: 1,
+                probe: Some(SpaceProbe { generation: Generation(1), range: overflowing, zero: false }),
             },
             Kind::Credit,
         ),
@@ -598,7 +605,7 @@ fn header_offsets_match_the_specification() {
             epoch: Epoch(0x44),
             incarnation: Incarnation(0x55),
             configuration: ConfigNumber(0x66),
-            marks: Marks {
+            watermarks: Watermarks {
                 committed: Version::new(Epoch(0x77), 0x88),
                 durable: Version::new(Epoch(0x99), 0xaa),
             },

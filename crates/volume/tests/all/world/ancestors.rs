@@ -2,10 +2,10 @@
 //! them refuse requests, move, or lack the snapshot.
 
 use super::{BRANCH, Rng};
-use proto::control::MetaAnswer;
+use proto::control::MetaResponse;
 use proto::limits::READER_EPOCH;
 use proto::message::*;
-use proto::record::Sum;
+use proto::record::Checksum;
 use proto::*;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ pub struct Ancestors {
     /// The configuration of each chunk of each ancestor.
     pub places: BTreeMap<(BranchId, u32), Configuration>,
     /// Replicas that do not hold the snapshot.
-    pub incomplete: BTreeSet<(BranchId, u32, Place)>,
+    pub incomplete: BTreeSet<(BranchId, u32, ReplicaLocation)>,
     /// If set, every replica refuses every request for this reason.
     pub refusal_override: Option<Refusal>,
     /// The requests received so far, as (level, whether it reads data, range).
@@ -82,10 +82,10 @@ impl Ancestors {
     /// Creates a replica on node `n`. It replaces any replica of the chunk on that node.
     pub fn place(&mut self, branch: BranchId, chunk: u32, n: u32) {
         self.incarnation += 1;
-        let place = super::metad::place(n, self.incarnation);
+        let location = super::metad::place(n, self.incarnation);
         let c = self.places.get_mut(&(branch, chunk)).unwrap();
-        c.members.retain(|m| m.place.node.0 != n);
-        c.members.push(Member { place, state: MemberState::InSync });
+        c.members.retain(|m| m.location.node.0 != n);
+        c.members.push(Member { location, state: MemberState::InSync });
         c.number = c.number.next();
     }
 
@@ -110,11 +110,11 @@ impl Ancestors {
     }
 
     /// Responds in metad's place to a request for an ancestor's chunk configurations.
-    pub fn chunks(&self, branch: BranchId, chunks: &[ChunkIndex], epoch: Epoch) -> MetaAnswer {
+    pub fn chunks(&self, branch: BranchId, chunks: &[ChunkIndex], epoch: Epoch) -> MetaResponse {
         assert_eq!(epoch, READER_EPOCH, "another branch is looked up with the reader epoch");
         let of = |c: &ChunkIndex| Some((*c, self.places.get(&(branch, c.0))?.clone()));
         let chunks = chunks.iter().filter_map(of).collect();
-        MetaAnswer::Configurations { epoch: Epoch(77), chunks, down: vec![], loss_accepted: false }
+        MetaResponse::Configurations { epoch: Epoch(77), chunks, down: vec![], loss_accepted: false }
     }
 
     /// Responds to a read or block status request for an ancestor's replica on `node`.
@@ -132,8 +132,8 @@ impl Ancestors {
         self.requests.push((level, data, range));
         let chunk = scope.chunk.0;
         let c = &self.places[&(scope.branch, chunk)];
-        let here = c.members.iter().find(|m| m.place.node == node && m.place.drive == scope.drive);
-        let Some(place) = here.map(|m| m.place).filter(|p| p.incarnation == scope.incarnation) else {
+        let here = c.members.iter().find(|m| m.location.node == node && m.location.drive == scope.drive);
+        let Some(place) = here.map(|m| m.location).filter(|p| p.incarnation == scope.incarnation) else {
             return refused(Refusal::UnknownReplica);
         };
         if let Some(r) = self.refusal_override {
@@ -148,7 +148,7 @@ impl Ancestors {
             }
         }
         assert!(range.end() <= self.blocks);
-        let (mut runs, mut sums, mut bytes): (Vec<Run>, _, _) = (vec![], vec![], vec![]);
+        let (mut runs, mut checksums, mut bytes): (Vec<Run>, _, _) = (vec![], vec![], vec![]);
         for b in range.first..range.end() {
             // The parent's head has diverged from the snapshot, so reading it by mistake yields a wrong
             // value.
@@ -158,7 +158,7 @@ impl Ancestors {
                 Some(0) => BlockState::Zero,
                 Some(v) => {
                     let block = block_of(v);
-                    sums.push(Sum::of(&block));
+                    checksums.push(Checksum::of(&block));
                     if data {
                         bytes.extend(block);
                     }
@@ -171,7 +171,7 @@ impl Ancestors {
             }
         }
         if data {
-            frame(Reply::ReadDone { runs, sums, payload: Payload::copy_of(&bytes) })
+            frame(Reply::ReadDone { runs, checksums, payload: Payload::copy_of(&bytes) })
         } else {
             frame(Reply::Map { runs })
         }
@@ -181,12 +181,13 @@ impl Ancestors {
     pub fn inject_fault(&mut self, rng: &mut Rng) {
         let keys: Vec<(BranchId, u32)> = self.places.keys().copied().collect();
         let (branch, chunk) = keys[rng.below(keys.len())];
-        let members: Vec<Place> = self.places[&(branch, chunk)].members.iter().map(|m| m.place).collect();
+        let members: Vec<ReplicaLocation> =
+            self.places[&(branch, chunk)].members.iter().map(|m| m.location).collect();
         let p = members[rng.below(members.len())];
         match rng.below(5) {
             0 => {
                 self.refusal_override =
-                    Some([Refusal::NoDrive, Refusal::Closing, Refusal::UnknownView][rng.below(3)])
+                    Some([Refusal::NoDrive, Refusal::ShuttingDown, Refusal::UnknownView][rng.below(3)])
             }
             1 => self.refusal_override = None,
             2 => drop(self.incomplete.insert((branch, chunk, p))),

@@ -102,7 +102,7 @@ impl History {
                 self.verified.insert(ticket, (differing, bytes));
                 vec![]
             }
-            GuestReply::Done | GuestReply::Left => vec![],
+            GuestReply::Done | GuestReply::PartlyDiscarded => vec![],
         }));
     }
 
@@ -180,12 +180,12 @@ impl History {
                 let register = registers.entry(block).or_insert_with(|| self.initial_register(block));
                 match (&op.kind, &op.result) {
                     (Kind::Write(values), _) if now == op.begun => {
-                        register.asked(values[i], now, self.deadline(op));
+                        register.write_invoked(values[i], now, self.deadline(op));
                         Ok(())
                     }
-                    (Kind::Write(_), Some(Ok(_))) => register.acknowledged(op.begun, now),
+                    (Kind::Write(_), Some(Ok(_))) => register.write_acknowledged(op.begun, now),
                     (Kind::Read, Some(Ok(values))) if now != op.begun => {
-                        register.returned(values[i], op.begun, now)
+                        register.read_returned(values[i], op.begun, now)
                     }
                     _ => Ok(()),
                 }
@@ -198,7 +198,7 @@ impl History {
     fn initial_register(&self, block: u64) -> Register {
         let mut register = Register::default();
         let value = self.inherited.get(&block).copied().unwrap_or(ZERO);
-        register.begins(Some(value), 0).expect("the register has not been read");
+        register.set_initial(Some(value), 0).expect("the register has not been read");
         register
     }
 

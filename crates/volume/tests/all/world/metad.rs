@@ -34,14 +34,20 @@ pub struct Metad {
 }
 
 /// Returns the location of a replica on the default drive of `node`.
-pub fn place(node: u32, incarnation: u64) -> Place {
-    Place { node: NodeId(node), drive: DriveId(u64::from(node) * 10), incarnation: Incarnation(incarnation) }
+pub fn place(node: u32, incarnation: u64) -> ReplicaLocation {
+    ReplicaLocation {
+        node: NodeId(node),
+        drive: DriveId(u64::from(node) * 10),
+        incarnation: Incarnation(incarnation),
+    }
 }
 
 /// Returns a configuration with an in-sync replica on each of `nodes`.
 pub fn configuration(number: u64, nodes: &[u32], incarnation: u64) -> Configuration {
-    let members =
-        nodes.iter().map(|&n| Member { place: place(n, incarnation), state: MemberState::InSync }).collect();
+    let members = nodes
+        .iter()
+        .map(|&n| Member { location: place(n, incarnation), state: MemberState::InSync })
+        .collect();
     Configuration { number: ConfigNumber(number), members }
 }
 
@@ -55,7 +61,7 @@ impl Metad {
             epoch: Epoch(0),
             kind: SessionKind::Guest,
             geometry: Geometry { size, chunk_shift: 24 },
-            views: proto::BranchViews::plain(Generation::FIRST),
+            views: proto::BranchViews::without_snapshots(Generation::FIRST),
             parents: vec![],
             origin: None,
             job: None,
@@ -100,13 +106,13 @@ impl Metad {
     }
 
     /// Advances the commit index, as any change to the branch does, and returns it.
-    pub fn advance_index(&mut self) -> ListIndex {
+    pub fn advance_index(&mut self) -> CommitIndex {
         self.changed().index
     }
 
     fn changed(&mut self) -> &mut BranchViews {
         let views = &mut self.attached.views;
-        views.index = ListIndex(views.index.0 + 1);
+        views.index = CommitIndex(views.index.0 + 1);
         views
     }
 
@@ -119,7 +125,7 @@ impl Metad {
         let views = self.changed();
         let generation = views.head;
         views.sealing = Some(Sealing { generation, group });
-        views.kept.insert(generation);
+        views.retained.insert(generation);
         views.head = Generation(generation.0 + 1);
         true
     }
@@ -129,7 +135,7 @@ impl Metad {
         if let Some(s) = self.views().sealing {
             let views = self.changed();
             views.sealing = None;
-            views.kept.remove(s.generation);
+            views.retained.remove(s.generation);
         }
     }
 
@@ -146,7 +152,7 @@ impl Metad {
     /// Deletes the snapshot of a generation, unless it is still being sealed.
     pub fn delete(&mut self, g: Generation) {
         if self.views().sealing.is_none_or(|s| s.generation != g) {
-            self.changed().kept.remove(g);
+            self.changed().retained.remove(g);
         }
     }
 
@@ -171,12 +177,12 @@ impl Metad {
         Attached { epoch, kind, configurations, down, ..self.attached.clone() }
     }
 
-    fn configurations_response(&self, chunks: impl Iterator<Item = u32>) -> MetaAnswer {
+    fn configurations_response(&self, chunks: impl Iterator<Item = u32>) -> MetaResponse {
         let chunks = chunks.map(|c| (ChunkIndex(c), self.chunks[c as usize].clone())).collect();
         let (epoch, down, loss_accepted) = (self.epoch, self.down.clone(), self.attached.loss_accepted);
-        MetaAnswer::Configurations { epoch, chunks, down, loss_accepted }
+        MetaResponse::Configurations { epoch, chunks, down, loss_accepted }
     }
-    fn created(&mut self, failed: &Vec<DriveId>) -> MetaAnswer {
+    fn created(&mut self, failed: &Vec<DriveId>) -> MetaResponse {
         self.failed_at_creation.clone_from(failed);
         self.creation_requests += 1;
         if !self.creates_nothing {
@@ -184,11 +190,11 @@ impl Metad {
             self.attached.placement = None;
         }
         let all = (0..).map(ChunkIndex).zip(self.chunks.clone()).collect();
-        MetaAnswer::Created { configurations: all, placement: self.attached.placement }
+        MetaResponse::Created { configurations: all, placement: self.attached.placement }
     }
 
     /// Applies a session's request and returns the response.
-    pub fn apply(&mut self, _from: Epoch, request: &MetaRequest) -> MetaAnswer {
+    pub fn apply(&mut self, _from: Epoch, request: &MetaRequest) -> MetaResponse {
         match request {
             MetaRequest::Propose { branch: _, epoch, changes } => {
                 for c in changes {
@@ -200,7 +206,7 @@ impl Metad {
             MetaRequest::Created { failed, .. } => self.created(failed),
             MetaRequest::Detach { epoch, clean, .. } => {
                 if *epoch != self.epoch {
-                    return MetaAnswer::Refused(MetaRefusal::OldEpoch { epoch: self.epoch });
+                    return MetaResponse::Refused(MetaRefusal::OldEpoch { epoch: self.epoch });
                 }
                 self.detached_clean = *clean;
                 match self.views().sealing {
@@ -211,41 +217,43 @@ impl Metad {
                     }
                     _ => {}
                 }
-                MetaAnswer::Ok
+                MetaResponse::Ok
             }
             MetaRequest::Sealed { epoch, generation, .. } => {
                 if *epoch == self.epoch {
                     self.confirm(*generation);
                 }
-                MetaAnswer::Views { epoch: self.epoch, views: self.views().clone() }
+                MetaResponse::Views { epoch: self.epoch, views: self.views().clone() }
             }
-            MetaRequest::Views { .. } => MetaAnswer::Views { epoch: self.epoch, views: self.views().clone() },
-            MetaRequest::Cut { epoch, job, .. } => {
+            MetaRequest::Views { .. } => {
+                MetaResponse::Views { epoch: self.epoch, views: self.views().clone() }
+            }
+            MetaRequest::Flattened { epoch, job, .. } => {
                 if *epoch == self.epoch && self.attached.job.is_some_and(|o| o.job == *job) {
-                    self.changed().tied = false;
+                    self.changed().linked_to_parent = false;
                     (self.attached.parents, self.attached.job) = (vec![], None);
                 }
-                MetaAnswer::Views { epoch: self.epoch, views: self.views().clone() }
+                MetaResponse::Views { epoch: self.epoch, views: self.views().clone() }
             }
-            MetaRequest::Shrunk { epoch, job, written, .. } => {
+            MetaRequest::Shrunk { epoch, job, last_written, .. } => {
                 let order = self.attached.job.filter(|o| *epoch == self.epoch && o.job == *job);
                 if let Some(JobWork::Shrink { from, to, .. }) = order.map(|o| o.work) {
                     assert_eq!(self.attached.geometry.size, from);
                     self.advance_index();
-                    (self.attached.job, self.last_written) = (None, *written);
-                    if written.is_none() {
+                    (self.attached.job, self.last_written) = (None, *last_written);
+                    if last_written.is_none() {
                         self.attached.geometry.size = to;
                     }
                 }
                 let Attached { geometry, job, placement, .. } = self.attached;
-                MetaAnswer::Job { epoch: self.epoch, index: self.views().index, job, geometry, placement }
+                MetaResponse::Job { epoch: self.epoch, index: self.views().index, job, geometry, placement }
             }
-            MetaRequest::Lost { epoch, .. } => {
+            MetaRequest::WritesLost { epoch, .. } => {
                 if *epoch != self.epoch {
-                    return MetaAnswer::Refused(MetaRefusal::OldEpoch { epoch: self.epoch });
+                    return MetaResponse::Refused(MetaRefusal::OldEpoch { epoch: self.epoch });
                 }
                 self.loss_reports.push(*epoch);
-                MetaAnswer::Ok
+                MetaResponse::Ok
             }
             other => panic!("unexpected request from a session: {other:?}"),
         }

@@ -60,7 +60,7 @@ impl Rng {
 pub struct HeldLeases(pub BTreeSet<NodeId>);
 impl Leases for HeldLeases {
     fn until(&self, node: NodeId, _: BranchId) -> Time {
-        if self.0.contains(&node) { Time::FAR } else { Time::ZERO }
+        if self.0.contains(&node) { Time::NEVER } else { Time::ZERO }
     }
 }
 
@@ -150,7 +150,7 @@ impl World {
             let mut disk = Drive::new(DriveId(u64::from(node_id) * 10));
             for (chunk, c) in world.metad.chunks.iter().enumerate() {
                 if let Some(m) = c.member(disk.id).filter(|_| c.number.0 > 0) {
-                    disk.records.insert((u32::try_from(chunk).unwrap(), m.place.incarnation));
+                    disk.records.insert((u32::try_from(chunk).unwrap(), m.location.incarnation));
                 }
             }
             world.nodes.insert(NodeId(node_id), Node { up: true, process: 1, drives: vec![disk] });
@@ -162,7 +162,7 @@ impl World {
     pub fn set_ancestors(&mut self, ancestors: ancestors::Ancestors) {
         self.metad.attached.parents = ancestors.levels.clone();
         self.metad.attached.origin = ancestors.levels.first().map(|l| (l.branch, l.generation));
-        self.metad.attached.views.tied = true;
+        self.metad.attached.views.linked_to_parent = true;
         self.history.inherited = ancestors.values();
         self.ancestors = Some(ancestors);
     }
@@ -199,7 +199,7 @@ impl World {
     pub fn set_down_drives(&mut self, drives: Vec<DriveId>) {
         self.metad.down.clone_from(&drives);
         for host_id in 0..self.hosts.len() {
-            self.event(host_id, Event::Down { drives: drives.clone() });
+            self.event(host_id, Event::DrivesDown { drives: drives.clone() });
         }
     }
 
@@ -250,7 +250,7 @@ impl World {
         if self.hosts[host_id].closed.is_none() {
             let epoch = self.hosts[host_id].epoch;
             self.history.abandoned(epoch);
-            self.closed(host_id, CloseReason::GivenUp);
+            self.closed(host_id, CloseReason::Aborted);
         }
     }
 
@@ -279,7 +279,7 @@ impl World {
             })
             .collect();
         let process = ProcessNumber(node.process);
-        let connection = ConnNumber(self.connections);
+        let connection = ConnectionNumber(self.connections);
         self.event(host_id, Event::Connected { node: node_id, connection, process, drives });
     }
 
@@ -404,7 +404,7 @@ impl World {
         disk.fencing = None;
         disk.epoch = disk.epoch.max(epoch);
         let report = disk.report(number);
-        let (drive, reply) = (disk.id, Reply::Report(report));
+        let (drive, reply) = (disk.id, Reply::FenceReport(report));
         self.queue_reply(newer, node_id, ReplyFrame { token, branch: BRANCH, drive, reply });
     }
 
@@ -464,7 +464,7 @@ impl World {
         }
         panic!(
             "the session never sent the expected request: {}",
-            self.hosts.last().unwrap().session.explain()
+            self.hosts.last().unwrap().session.debug_summary()
         );
     }
 
@@ -481,7 +481,7 @@ impl World {
         // The session cannot distinguish a lost request from a lost response.
         let request_lost = lose && self.rng.chance(50);
         let answer = if request_lost {
-            control::MetaAnswer::Unavailable
+            control::MetaResponse::Unavailable
         } else {
             match &request {
                 control::MetaRequest::Chunks { branch, epoch, chunks } if *branch != BRANCH => {
@@ -489,10 +489,10 @@ impl World {
                     ancestors.chunks(*branch, chunks, *epoch)
                 }
                 _ => {
-                    let tied = self.metad.views().tied;
+                    let tied = self.metad.views().linked_to_parent;
                     let size = self.metad.attached.geometry.size;
                     let answer = self.metad.apply(self.hosts[host_id].epoch, &request);
-                    if tied && !self.metad.views().tied {
+                    if tied && !self.metad.views().linked_to_parent {
                         self.check_flattened();
                     }
                     if self.metad.attached.geometry.size < size {
@@ -502,18 +502,18 @@ impl World {
                 }
             }
         };
-        let answer = if lose { control::MetaAnswer::Unavailable } else { answer };
+        let response = if lose { control::MetaResponse::Unavailable } else { answer };
         self.record_snapshots();
-        self.event(host_id, Event::Meta { token, answer });
+        self.event(host_id, Event::Meta { token, response });
     }
 
     /// Asserts that a flattened clone no longer needs its parent: every in-sync replica has flushed every
     /// block of every view.
     fn check_flattened(&self) {
         let views = self.metad.views();
-        let all: Vec<View> = views.kept.iter().map(View::At).chain([View::Head]).collect();
+        let all: Vec<View> = views.retained.iter().map(View::At).chain([View::Head]).collect();
         for (chunk, c) in (0..).zip(&self.metad.chunks) {
-            for disk in c.in_sync().filter_map(|m| self.find(m.place.drive)) {
+            for disk in c.in_sync().filter_map(|m| self.find(m.location.drive)) {
                 for (b, v) in (0..4096).flat_map(|b| all.iter().map(move |v| (b, *v))) {
                     assert!(
                         disk.is_stable(chunk, b, v),
@@ -530,7 +530,7 @@ impl World {
     fn check_shrunk(&self) {
         let geometry = self.metad.attached.geometry;
         for (chunk, c) in (0..).zip(&self.metad.chunks) {
-            for disk in c.in_sync().filter_map(|m| self.find(m.place.drive)) {
+            for disk in c.in_sync().filter_map(|m| self.find(m.location.drive)) {
                 for b in disk.current.keys().filter(|k| k.0 == chunk).map(|k| k.1) {
                     let beyond = geometry.offset(ChunkIndex(chunk), b) >= geometry.size;
                     let actual = (disk.value(chunk, b), disk.stable_at(chunk, b, View::Head));
@@ -556,7 +556,7 @@ impl World {
     /// Sends metad's current views to a session, as its watch would.
     pub fn push_views(&mut self, host_id: usize) {
         let views = self.metad.views().clone();
-        self.event(host_id, Event::Views { views });
+        self.event(host_id, Event::ViewsChanged { views });
     }
 
     /// Records the contents of each newly sealed generation. Asserts that they are equal and flushed on all
@@ -566,7 +566,7 @@ impl World {
             let view = View::At(g);
             let mut image = BTreeMap::new();
             for (chunk, c) in (0..).zip(&self.metad.chunks) {
-                for disk in c.in_sync().filter_map(|m| self.find(m.place.drive)) {
+                for disk in c.in_sync().filter_map(|m| self.find(m.location.drive)) {
                     for b in disk.current.keys().filter(|k| k.0 == chunk).map(|k| k.1) {
                         let v = *image.entry((chunk, b)).or_insert(disk.value_at(chunk, b, view));
                         assert_eq!(
@@ -594,9 +594,9 @@ impl World {
 
     /// Checks that no retained snapshot has changed on any in-sync replica since its seal.
     pub fn check_frozen(&self) -> Result<(), String> {
-        for (g, image) in self.images.iter().filter(|(g, _)| self.metad.views().kept.contains(**g)) {
+        for (g, image) in self.images.iter().filter(|(g, _)| self.metad.views().retained.contains(**g)) {
             for (chunk, c) in (0..).zip(&self.metad.chunks) {
-                for disk in c.in_sync().filter_map(|m| self.find(m.place.drive)) {
+                for disk in c.in_sync().filter_map(|m| self.find(m.location.drive)) {
                     for b in disk.current.keys().filter(|k| k.0 == chunk).map(|k| k.1) {
                         let actual = disk.value_at(chunk, b, View::At(*g));
                         let expected = image.get(&(chunk, b)).copied().unwrap_or(0);
@@ -688,8 +688,8 @@ impl World {
         };
         for (i, c) in self.metad.chunks.iter().enumerate() {
             let required = host_id.session.required(u32::try_from(i).unwrap());
-            if let Some(m) = c.in_sync().find(|m| !required.contains(&m.place)) {
-                return Err(format!("chunk {i}: {:?} is in-sync and not required", m.place));
+            if let Some(m) = c.in_sync().find(|m| !required.contains(&m.location)) {
+                return Err(format!("chunk {i}: {:?} is in-sync and not required", m.location));
             }
         }
         Ok(())
@@ -714,7 +714,7 @@ impl World {
                     self.nodes
                         .values()
                         .flat_map(|node_id| &node_id.drives)
-                        .find(|disk| disk.id == m.place.drive)
+                        .find(|disk| disk.id == m.location.drive)
                 })
                 .filter(|disk| !disk.in_doubt)
                 .collect();

@@ -6,7 +6,7 @@
 
 use super::{BRANCH, Rng};
 use proto::message::*;
-use proto::record::Sum;
+use proto::record::Checksum;
 use proto::*;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -75,8 +75,8 @@ pub struct Drive {
     pub older_stable: Layers,
     /// Generations that were removed from the retention list.
     pub withdrawn: BTreeSet<Generation>,
-    pub watermarks: Marks,
-    pub watermarks_stable: Marks,
+    pub watermarks: Watermarks,
+    pub watermarks_stable: Watermarks,
     /// Whether the drive may have lost unflushed writes.
     pub in_doubt: bool,
     /// The pending fence, as (session index, token, epoch, fence number).
@@ -84,7 +84,7 @@ pub struct Drive {
     /// The resync attempts that target this drive, by chunk.
     pub attempts: BTreeMap<u32, ResyncTarget>,
     /// The contents that the flush in progress will make stable.
-    pub flush: Option<(Blocks, Layers, Marks)>,
+    pub flush: Option<(Blocks, Layers, Watermarks)>,
     pub flush_number: u64,
     /// Pending flush requests, as (session index, token, number of the flush that satisfies it).
     pub flush_wanted: Vec<(u64, u64, u64)>,
@@ -117,8 +117,8 @@ impl Drive {
             older: Layers::new(),
             older_stable: Layers::new(),
             withdrawn: BTreeSet::new(),
-            watermarks: Marks::default(),
-            watermarks_stable: Marks::default(),
+            watermarks: Watermarks::default(),
+            watermarks_stable: Watermarks::default(),
             in_doubt: false,
             fencing: None,
             attempts: BTreeMap::new(),
@@ -216,13 +216,13 @@ impl Drive {
 
     /// Applies a retention list, and frees the blocks that no retained view references.
     pub fn apply_retention(&mut self, views: &BranchViews) {
-        for g in (1..views.open().0).map(Generation).filter(|g| !views.kept.contains(*g)) {
+        for g in (1..views.first_unsealed().0).map(Generation).filter(|g| !views.retained.contains(*g)) {
             self.withdrawn.insert(g);
             let unseen: Vec<_> = self.older.keys().copied().filter(|k| k.2 == g).collect();
             for k in unseen {
                 let next = self.older.range(k..).nth(1).filter(|n| n.0.0 == k.0 && n.0.1 == k.1);
                 let hides = next.map_or(self.current[&(k.0, k.1)].generation, |n| n.0.2);
-                if views.kept.at_or_above(g).is_none_or(|kept| kept >= hides) {
+                if views.retained.at_or_above(g).is_none_or(|kept| kept >= hides) {
                     self.older.remove(&k);
                 }
             }
@@ -240,7 +240,7 @@ impl Drive {
     }
 
     /// Builds the response to a fence. It lists the extents that are newer than the durable watermark.
-    pub fn report(&self, fence: u32) -> Report {
+    pub fn report(&self, fence: u32) -> FenceReport {
         let all = all_generations(&self.current, &self.older);
         let runs: BTreeSet<_> = all.keys().map(|&(c, b, g)| (c, b / 16, g)).collect();
         let runs = runs
@@ -255,11 +255,11 @@ impl Drive {
             .filter(|e| e.version > self.watermarks.durable)
             .collect();
         let chunks = self.records.iter().map(|&(c, i)| (ChunkIndex(c), i)).collect();
-        Report {
+        FenceReport {
             fence,
             in_doubt: self.in_doubt,
-            lost: self.lost.into_iter().map(|v| (ChunkIndex(0), v)).collect(),
-            marks: self.watermarks,
+            lost_writes: self.lost.into_iter().map(|v| (ChunkIndex(0), v)).collect(),
+            watermarks: self.watermarks,
             runs,
             more: false,
             chunks,
@@ -285,7 +285,7 @@ impl Drive {
             f.request,
             Request::Fence { .. }
                 | Request::Create { .. }
-                | Request::AttemptBegin { .. }
+                | Request::ResyncBegin { .. }
                 | Request::Credit { .. }
         );
         if scope.epoch > self.epoch && !may_raise_epoch {
@@ -296,7 +296,7 @@ impl Drive {
             return refused(Refusal::UnknownReplica, version);
         }
         if scope.epoch == self.epoch {
-            self.watermarks.raise(scope.marks);
+            self.watermarks.raise(scope.watermarks);
         }
         match f.request {
             Request::Write { record, payload, .. } => self.write(&record, &payload, token),
@@ -307,7 +307,7 @@ impl Drive {
                 }
                 vec![]
             }
-            Request::Marks | Request::LeaseReturn { .. } => vec![],
+            Request::Watermarks | Request::LeaseReturn { .. } => vec![],
             Request::Configure { configuration } => {
                 self.configurations_received.push((scope.chunk.0, configuration.number));
                 vec![]
@@ -324,11 +324,11 @@ impl Drive {
                 self.records.extend(chunks.iter().map(|c| (c.chunk.0, c.incarnation)));
                 vec![frame(Reply::Done)]
             }
-            Request::AttemptBegin { attempt } => {
+            Request::ResyncBegin { attempt } => {
                 self.epoch = scope.epoch;
                 self.size = attempt.size;
-                self.watermarks.raise(scope.marks);
-                self.watermarks_stable.raise(scope.marks);
+                self.watermarks.raise(scope.watermarks);
+                self.watermarks_stable.raise(scope.watermarks);
                 let target = ResyncTarget {
                     number: attempt.number,
                     session: source,
@@ -347,7 +347,7 @@ impl Drive {
                 self.attempts.insert(attempt.chunk.0, target);
                 vec![frame(Reply::Done)]
             }
-            Request::AttemptList { number } => {
+            Request::ResyncFetch { number } => {
                 if let Some(resync) =
                     self.attempts.get_mut(&scope.chunk.0).filter(|resync| resync.number == number)
                 {
@@ -355,15 +355,15 @@ impl Drive {
                     resync.token = token;
                     vec![]
                 } else {
-                    let refusal = Refusal::OldAttempt;
-                    vec![frame(Reply::AttemptFailed { number, refusal })]
+                    let refusal = Refusal::ResyncAborted;
+                    vec![frame(Reply::ResyncFailed { number, refusal })]
                 }
             }
-            Request::AttemptEnd { number } => {
+            Request::ResyncEnd { number } => {
                 self.attempts.retain(|&c, resync| c != scope.chunk.0 || resync.number != number);
                 vec![]
             }
-            Request::EndDoubt => {
+            Request::ClearDoubt => {
                 (self.in_doubt, self.lost) = (false, None);
                 vec![frame(Reply::Done)]
             }
@@ -375,10 +375,10 @@ impl Drive {
                 let report = bad.map(|reply| ReplyFrame { token: 0, branch: BRANCH, drive, reply });
                 std::iter::once(frame(self.read(scope.chunk.0, range, view))).chain(report).collect()
             }
-            Request::Repair { record, payload, failed } => {
+            Request::Repair { record, payload, expected_version } => {
                 let c = record.chunk.0;
-                if self.extent_version(c, record.range.extent(), record.generation) != failed {
-                    return refused(Refusal::Changed, Version::ZERO);
+                if self.extent_version(c, record.range.extent(), record.generation) != expected_version {
+                    return refused(Refusal::BlockChanged, Version::ZERO);
                 }
                 self.apply(&record, &payload);
                 vec![frame(Reply::Done)]
@@ -387,12 +387,12 @@ impl Drive {
                 self.freeing -= 1;
                 refused(Refusal::SpacePending, Version::ZERO)
             }
-            Request::Credit { want, probe } => {
-                let is_allocated = |p: &Probe| {
+            Request::Credit { wanted, probe } => {
+                let is_allocated = |p: &SpaceProbe| {
                     self.extent_version(scope.chunk.0, p.range.extent(), p.generation) != Version::ZERO
                 };
                 let allocated = probe.is_some_and(|p| is_allocated(&p) || (p.zero && !self.full));
-                let granted = if self.full || self.freeing > 0 { 0 } else { want };
+                let granted = if self.full || self.freeing > 0 { 0 } else { wanted };
                 vec![frame(Reply::Credit { granted, allocated })]
             }
             Request::Map { range, view } => {
@@ -401,11 +401,11 @@ impl Drive {
                 };
                 vec![frame(Reply::Map { runs })]
             }
-            Request::Absent { views, .. } if views.iter().any(|g| self.withdrawn.contains(&g)) => {
+            Request::FindAbsent { views, .. } if views.iter().any(|g| self.withdrawn.contains(&g)) => {
                 refused(Refusal::UnknownView, Version::ZERO)
             }
-            Request::Absent { views, head, blocks } => {
-                let mut all = views.iter().map(View::At).chain(head.then_some(View::Head));
+            Request::FindAbsent { views, include_head, blocks } => {
+                let mut all = views.iter().map(View::At).chain(include_head.then_some(View::Head));
                 let any =
                     all.any(|v| (0..blocks.min(4096)).any(|b| self.visible(scope.chunk.0, b, v).is_none()));
                 vec![frame(Reply::Absence { any })]
@@ -430,7 +430,7 @@ impl Drive {
             return vec![ReplyFrame { token, branch: BRANCH, drive, reply }];
         }
         if record.kind == RecordKind::Write {
-            assert_eq!(Record::sums_of(payload), record.sums, "the checksums match the payload");
+            assert_eq!(Record::checksums_of(payload), record.checksums, "the checksums match the payload");
             assert!(record.range.in_one_extent());
             assert_eq!(payload.blocks(), record.range.count as usize);
         }
@@ -438,7 +438,7 @@ impl Drive {
         if let Some(resync) = self.attempts.get_mut(&record.chunk.0) {
             resync.written.extend(record.range.first..record.range.end());
         }
-        let ack = Ack { branch: BRANCH, drive, version: record.version, chunk: record.chunk, extents: 0 };
+        let ack = Ack { branch: BRANCH, drive, version: record.version, chunk: record.chunk, new_extents: 0 };
         vec![ReplyFrame { token: 0, branch: BranchId(0), drive, reply: Reply::Acks(vec![ack]) }]
     }
 
@@ -468,18 +468,18 @@ impl Drive {
         };
         let mut blocks: Vec<BadBlock> = (range.first..range.end()).filter_map(visible).collect();
         blocks.retain(|b| self.reported_bad.insert((chunk.0, b.block)));
-        (!blocks.is_empty()).then_some(Reply::Bad { chunk, incarnation, blocks })
+        (!blocks.is_empty()).then_some(Reply::BadBlocks { chunk, incarnation, blocks })
     }
 
     fn read(&self, chunk: u32, range: BlockRange, view: View) -> Reply {
-        let (mut runs, mut sums, mut bytes) = (vec![], vec![], vec![]);
+        let (mut runs, mut checksums, mut bytes) = (vec![], vec![], vec![]);
         for b in range.first..range.end() {
             let block = self.visible(chunk, b, view).cloned().unwrap_or_default();
             let version = self.extent_version(chunk, b / 16, block.generation);
             let state = match &block.payload {
                 _ if block.bad => BlockState::Bad,
                 Some(p) => {
-                    sums.push(Sum::of(p.bytes()));
+                    checksums.push(Checksum::of(p.bytes()));
                     bytes.extend_from_slice(p.bytes());
                     BlockState::Data
                 }
@@ -488,7 +488,7 @@ impl Drive {
             };
             runs.push(Run { count: 1, state, version, generation: block.generation });
         }
-        Reply::ReadDone { runs, sums, payload: Payload::copy_of(&bytes) }
+        Reply::ReadDone { runs, checksums, payload: Payload::copy_of(&bytes) }
     }
 
     /// Starts a flush, or completes the one in progress. Returns the replies, each with the index of the
@@ -522,13 +522,13 @@ impl Drive {
         let (Some(&g), head) = (resync.views.first(), resync.views.len() == 1) else {
             let (number, bytes_moved) = (resync.number, resync.moved);
             self.attempts.remove(&chunk);
-            return Some(Reply::Pulled { number, bytes_moved });
+            return Some(Reply::ResyncFetched { number, bytes_moved });
         };
         let view = if head { View::Head } else { View::At(g) };
         if !head && source.withdrawn.contains(&g) {
             let number = resync.number;
             self.attempts.remove(&chunk);
-            return Some(Reply::AttemptFailed { number, refusal: Refusal::UnknownView });
+            return Some(Reply::ResyncFailed { number, refusal: Refusal::UnknownView });
         }
         let Some(differing) = &mut resync.differing else {
             let of =

@@ -118,5 +118,5 @@ fn oldest_generation(cluster: &Cluster, volume: &str) -> Result<String> {
     let listing = list.arg(drives_option(cluster, ALL_NODES)).outcome()?.success()?.json()?;
     let entry = listing.list("volumes")?.iter().find(|entry| entry["name"] == volume);
     let entry = entry.with_context(|| format!("{volume} is not listed: {listing}"))?;
-    Ok(entry.string("kept_generations")?.chars().take_while(char::is_ascii_digit).collect())
+    Ok(entry.string("retained_generations")?.chars().take_while(char::is_ascii_digit).collect())
 }

@@ -43,7 +43,7 @@ fn refusals_have_an_error_code_and_an_exit_code() -> Result<()> {
         .exit_code(3)?
         .mentions(&["/nowhere/drive"])?;
     let in_use = add_drive(&cluster.drive_path("n1"))?.error_code("E1970")?.exit_code(4)?;
-    in_use.mentions(&["this blockd has it already"])?;
+    in_use.mentions(&["already in use by this blockd"])?;
     cluster.destroy()
 }
 

@@ -35,7 +35,7 @@ impl Space {
     fn of(cluster: &Cluster, volume: &str) -> Result<Space> {
         let json = cluster.json(&format!("volume space {volume}"))?;
         let used =
-            |json| Ok::<_, anyhow::Error>(extents(json, "taken_bytes")? - extents(json, "to_free_bytes")?);
+            |json| Ok::<_, anyhow::Error>(extents(json, "used_bytes")? - extents(json, "to_free_bytes")?);
         let mut space =
             Space::new(extents(&json, "referenced_bytes")?, extents(&json, "exclusive_bytes")?, used(&json)?);
         for snapshot in json.list("snapshots")? {
@@ -142,7 +142,7 @@ fn check_with_a_node_down(cluster: &Cluster, used: u64) -> Result<()> {
     cluster.wait_until_degraded("v", "n3")?;
     let json = query()?.json()?;
     assert_eq!(json.uint("missing_chunks")?, 0, "{json}");
-    assert_eq!((extents(&json, "taken_bytes")?, extents(&json, "all_copies/taken_bytes")?), (used, 2 * used));
+    assert_eq!((extents(&json, "used_bytes")?, extents(&json, "all_copies/taken_bytes")?), (used, 2 * used));
     cluster.start("n3")?;
     cluster.wait("v", "healthy")
 }

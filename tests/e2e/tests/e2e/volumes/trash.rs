@@ -12,7 +12,7 @@ fn deleted_volume_can_be_restored_until_it_expires() -> Result<()> {
     write_and_detach(&cluster, "n1", "v", "v.log")?;
     cluster.ctl("snapshot create v@a")?;
     cluster.refused("volume delete v --yes", "E1407")?;
-    cluster.json("volume delete v --with-snapshots --yes")?.uint("rests_until_ms")?;
+    cluster.json("volume delete v --with-snapshots --yes")?.uint("retained_until_ms")?;
 
     // The name is free at once, so restoring may need another one.
     cluster.ctl("volume create v --size 64MiB")?;

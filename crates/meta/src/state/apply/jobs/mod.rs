@@ -11,41 +11,41 @@
 mod moves;
 pub(super) mod shrink;
 
-use crate::api::admin::AdminAnswer;
-use crate::api::answer::Answer;
+use crate::api::admin::AdminResponse;
+use crate::api::answer::Response;
 use crate::api::command::Op;
-use crate::api::refusal::{AdminRefusal, Noun};
+use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::changelog::Change;
 use crate::state::event::EventKind;
 use crate::state::model::{Job, JobKind, JobState};
 use crate::state::rows::Key;
-use proto::control::MetaAnswer;
+use proto::control::MetaResponse;
 use proto::{BranchId, Epoch, JobId, VolumeId};
 
 /// The number of finished jobs that remain listed.
 const FINISHED_JOBS_MAX: usize = 256;
 
 impl MetaState {
-    pub(crate) fn dispatch_job(&mut self, at: u64, op: &Op) -> Answer {
+    pub(crate) fn dispatch_job(&mut self, at: u64, op: &Op) -> Response {
         match op {
-            Op::Flatten { volume, branch } => Answer::Admin(self.apply_flatten(at, *volume, *branch)),
-            Op::JobCancel { job } => Answer::Admin(self.apply_job_cancel(at, *job)),
-            Op::Cut { branch, epoch, job } => {
-                Answer::Node(self.apply_detach_parent(at, *branch, *epoch, *job))
+            Op::Flatten { volume, branch } => Response::Admin(self.apply_flatten(at, *volume, *branch)),
+            Op::JobCancel { job } => Response::Admin(self.apply_job_cancel(at, *job)),
+            Op::DetachParent { branch, epoch, job } => {
+                Response::Node(self.apply_detach_parent(at, *branch, *epoch, *job))
             }
             Op::VolumeShrink { volume, branch, from, to, discard } => {
-                Answer::Admin(self.apply_volume_shrink(at, *volume, *branch, (*from, *to), *discard))
+                Response::Admin(self.apply_volume_shrink(at, *volume, *branch, (*from, *to), *discard))
             }
             Op::Shrunk { branch, epoch, job, written } => {
-                Answer::Node(self.apply_shrunk(at, *branch, *epoch, *job, *written))
+                Response::Node(self.apply_shrunk(at, *branch, *epoch, *job, *written))
             }
             Op::Balance => {
                 let job = self.start_move(at, "all drives".to_owned(), JobKind::Balance);
-                Answer::Admin(Ok(AdminAnswer::JobStarted { job }))
+                Response::Admin(Ok(AdminResponse::JobStarted { job }))
             }
-            Op::Moved { job } => Answer::Planned(self.apply_move_finished(at, *job)),
+            Op::MoveFinished { job } => Response::Internal(self.apply_move_finished(at, *job)),
             _ => unreachable!("the caller matched the variant"),
         }
     }
@@ -61,22 +61,22 @@ impl MetaState {
         if let Some(job) = self.index.jobs.get(&branch) {
             let same = self.jobs[job].kind == JobKind::Flatten;
             return if same {
-                Ok(AdminAnswer::JobStarted { job: *job })
+                Ok(AdminResponse::JobStarted { job: *job })
             } else {
                 Err(self.job_in_progress(*job))
             };
         }
         let row = &self.branches[&branch];
-        if row.tie().is_none() {
+        if row.parent_link().is_none() {
             return Err(AdminRefusal::NotAClone { name });
         }
         let job = self.start_job(at, branch, name, JobKind::Flatten);
-        Ok(AdminAnswer::JobStarted { job })
+        Ok(AdminResponse::JobStarted { job })
     }
 
     pub(crate) fn start_job(&mut self, at: u64, branch: BranchId, name: String, kind: JobKind) -> JobId {
-        self.head.last_job += 1;
-        let job = JobId(self.head.last_job);
+        self.header.last_job += 1;
+        let job = JobId(self.header.last_job);
         let row =
             Job { kind, branch, name, state: JobState::Running, started_ms: at, ended_ms: 0, replicas: 0 };
         self.jobs.insert(job, row);
@@ -89,9 +89,13 @@ impl MetaState {
 
     pub(crate) fn apply_job_cancel(&mut self, at: u64, job: JobId) -> Decision {
         let row = self.jobs.get(&job);
-        let row = row.ok_or_else(|| AdminRefusal::NotFound { noun: Noun::Job, name: job.to_string() })?;
+        let row =
+            row.ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Job, name: job.to_string() })?;
         if row.state != JobState::Running {
-            return Err(AdminRefusal::JobOver { name: job.to_string(), state: row.state.word().to_owned() });
+            return Err(AdminRefusal::JobFinished {
+                name: job.to_string(),
+                state: row.state.as_str().to_owned(),
+            });
         }
         match row.kind {
             JobKind::DrainNode { node } => return self.apply_node_drain(at, node, false),
@@ -102,7 +106,7 @@ impl MetaState {
                 self.end_job(at, branch, JobState::Cancelled);
             }
         }
-        Ok(AdminAnswer::Done)
+        Ok(AdminResponse::Done)
     }
 
     /// Completes a flatten job, after the session has verified that nothing is read from the parent any more.
@@ -113,12 +117,12 @@ impl MetaState {
         branch: BranchId,
         epoch: Epoch,
         job: JobId,
-    ) -> MetaAnswer {
+    ) -> MetaResponse {
         let Some(row) = self.branches.get(&branch) else { return self.current_views(branch) };
         let current = row.epoch == epoch && row.session.is_some();
         let wanted = self.index.jobs.get(&branch) == Some(&job);
-        if let Some(level) = row.tie().filter(|_| current && wanted) {
-            self.branches.get_mut(&branch).expect("looked up above").tied = false;
+        if let Some(level) = row.parent_link().filter(|_| current && wanted) {
+            self.branches.get_mut(&branch).expect("looked up above").parent_linked = false;
             self.views_changed(branch);
             let parent = self.release(level, branch);
             self.erase_if_unreferenced(parent);

@@ -49,8 +49,8 @@ impl MetaState {
         if let Some(job) = self.running_move(kind) {
             return job;
         }
-        self.head.last_job += 1;
-        let job = JobId(self.head.last_job);
+        self.header.last_job += 1;
+        let job = JobId(self.header.last_job);
         let row = Job {
             kind,
             branch: BranchId(0),
@@ -87,7 +87,7 @@ impl MetaState {
         self.end_move(at, kind, JobState::Done);
         let event = match kind {
             JobKind::Balance => EventKind::Balanced,
-            _ => EventKind::Emptied { of: self.jobs[&job].name.clone() },
+            _ => EventKind::Drained { of: self.jobs[&job].name.clone() },
         };
         self.log_event(at, event);
         true

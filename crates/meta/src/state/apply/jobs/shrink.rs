@@ -15,7 +15,7 @@
 //!
 //! See `docs/internals/consistency.md#resizing`.
 
-use crate::api::admin::AdminAnswer;
+use crate::api::admin::AdminResponse;
 use crate::api::refusal::AdminRefusal;
 use crate::api::validate::check_size;
 use crate::state::MetaState;
@@ -24,7 +24,7 @@ use crate::state::changelog::Change;
 use crate::state::event::EventKind;
 use crate::state::model::{JobKind, JobState, Phase};
 use crate::state::rows::Key;
-use proto::control::{JobOrder, JobWork, MetaAnswer, MetaRefusal};
+use proto::control::{JobAssignment, JobWork, MetaRefusal, MetaResponse};
 use proto::{BranchId, Epoch, JobId, NodeId, VolumeId};
 
 /// A node ID that no node has. Recording it as the newest guest prevents all earlier guests from resuming.
@@ -55,7 +55,7 @@ impl MetaState {
         if let Some(job) = self.index.jobs.get(&branch) {
             let same = self.jobs[job].kind == kind;
             return if same {
-                Ok(AdminAnswer::JobStarted { job: *job })
+                Ok(AdminResponse::JobStarted { job: *job })
             } else {
                 Err(self.job_in_progress(*job))
             };
@@ -64,7 +64,7 @@ impl MetaState {
             let (node_name, epoch) = (self.node_name(s.node), row.epoch);
             return Err(AdminRefusal::InUse { name, node: s.node, node_name, epoch });
         }
-        if let Some(link) = row.tie() {
+        if let Some(link) = row.parent_link() {
             let parent = self.point_name(link.branch, link.generation);
             return Err(AdminRefusal::ShrinkClone { name, parent });
         }
@@ -77,7 +77,7 @@ impl MetaState {
             self.invalidate_earlier_guests(branch);
         }
         self.log_event(at, EventKind::Shrinking { name, from, to, discard });
-        Ok(AdminAnswer::JobStarted { job })
+        Ok(AdminResponse::JobStarted { job })
     }
 
     /// Handles the session's result. The response is the branch's current job and geometry, whether or not
@@ -89,7 +89,7 @@ impl MetaState {
         epoch: Epoch,
         job: JobId,
         written: Option<u64>,
-    ) -> MetaAnswer {
+    ) -> MetaResponse {
         let row = self.branches.get(&branch);
         let current = row.is_some_and(|b| b.epoch == epoch && b.session.is_some());
         let wanted = self.shrinking(branch) == Some(job);
@@ -142,31 +142,31 @@ impl MetaState {
     }
     pub(crate) fn job_in_progress(&self, job: JobId) -> AdminRefusal {
         let row = &self.jobs[&job];
-        let (kind, name) = (row.kind.word().to_owned(), self.branch_name(row.branch));
-        AdminRefusal::JobRuns { name, job: job.to_string(), kind }
+        let (kind, name) = (row.kind.as_str().to_owned(), self.branch_name(row.branch));
+        AdminRefusal::JobInProgress { name, job: job.to_string(), kind }
     }
 
     /// Returns the description of the running job for the branch's session.
-    pub(crate) fn job_order(&self, branch: BranchId) -> Option<JobOrder> {
+    pub(crate) fn job_order(&self, branch: BranchId) -> Option<JobAssignment> {
         let job = self.running_job(branch)?;
         let work = match self.jobs[&job].kind {
             JobKind::Flatten => JobWork::Flatten,
             JobKind::Shrink { from, to, discard } => JobWork::Shrink { from, to, discard },
             JobKind::DrainNode { .. } | JobKind::DrainDrive { .. } | JobKind::Balance => return None,
         };
-        Some(JobOrder { job, work })
+        Some(JobAssignment { job, work })
     }
 
-    fn current_job(&self, branch: BranchId) -> MetaAnswer {
+    fn current_job(&self, branch: BranchId) -> MetaResponse {
         let Some(row) = self.branches.get(&branch) else {
-            return MetaAnswer::Refused(MetaRefusal::NoSuchVolume);
+            return MetaResponse::Refused(MetaRefusal::NoSuchVolume);
         };
-        MetaAnswer::Job {
+        MetaResponse::Job {
             epoch: row.epoch,
             index: self.list_index(),
             job: self.job_order(branch),
             geometry: row.geometry,
-            placement: row.pending(),
+            placement: row.pending_placement(),
         }
     }
 
@@ -174,10 +174,10 @@ impl MetaState {
     pub(crate) fn job_preconditions_hold(&self, branch: BranchId, kind: JobKind) -> bool {
         let Some(row) = self.branches.get(&branch).filter(|_| self.is_named(branch)) else { return false };
         match kind {
-            JobKind::Flatten => row.tie().is_some(),
+            JobKind::Flatten => row.parent_link().is_some(),
             JobKind::Shrink { from, to, .. } => {
                 let still = row.geometry.size == from && to < from && row.phase == Phase::Ready;
-                still && row.tie().is_none() && row.guest().is_none() && row.sealing.is_none()
+                still && row.parent_link().is_none() && row.guest().is_none() && row.sealing.is_none()
             }
             JobKind::DrainNode { .. } | JobKind::DrainDrive { .. } | JobKind::Balance => false,
         }

@@ -7,7 +7,7 @@ use crate::configuration::Configuration;
 use crate::generations::Generations;
 use crate::ids::{BranchId, ChunkIndex, Epoch, Generation, Incarnation, NodeId};
 use crate::units::Geometry;
-use crate::views::ListIndex;
+use crate::views::CommitIndex;
 use serde::{Deserialize, Serialize};
 
 /// The maximum number of replicas in one message. It keeps a message well below one megabyte.
@@ -15,7 +15,7 @@ pub const REPLICAS_MAX: usize = 4096;
 
 /// One drive's records of a branch.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct FoundBranch {
+pub struct BranchInventory {
     /// The branch's ID.
     pub branch: BranchId,
     /// The name of the volume.
@@ -29,33 +29,33 @@ pub struct FoundBranch {
     /// The node whose session fenced this drive with that epoch, or 0 if no session did.
     pub holder: NodeId,
     /// The newest epoch whose session served I/O, judging by the writes and watermarks on this drive.
-    pub served: Epoch,
+    pub served_epoch: Epoch,
     /// The newest generation that was written on this drive or reported to it.
     pub generation: Generation,
     /// The newest retention list that the drive applied.
-    pub list: FoundList,
+    pub retention: StoredRetention,
     /// The branch's replicas on this drive, ordered by chunk.
-    pub replicas: Vec<FoundReplica>,
+    pub replicas: Vec<ReplicaInventory>,
 }
 
 /// The part of a retention list that a drive stores.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct FoundList {
+pub struct StoredRetention {
     /// The list's commit index, or 0 if the drive never received a list.
-    pub index: ListIndex,
+    pub index: CommitIndex,
     /// All generations below this one are sealed.
-    pub open: Generation,
+    pub first_unsealed: Generation,
     /// The head generation at that index. Lower generations that are not retained have been released.
     pub head: Generation,
     /// The retained generations.
-    pub kept: Generations,
+    pub retained: Generations,
     /// Whether a volume pointed at the branch.
-    pub named: bool,
+    pub has_volume: bool,
 }
 
 /// One drive's record of a replica.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct FoundReplica {
+pub struct ReplicaInventory {
     /// The chunk's index within its branch.
     pub chunk: ChunkIndex,
     /// The incarnation of the replica.
@@ -67,14 +67,14 @@ pub struct FoundReplica {
 /// Splits an inventory into messages of at most `max_replicas` replicas each. A branch may span several
 /// messages. The result has at least one message, even for an empty drive.
 #[must_use]
-pub fn parts(branches: Vec<FoundBranch>, max_replicas: usize) -> Vec<Vec<FoundBranch>> {
+pub fn split_into_parts(branches: Vec<BranchInventory>, max_replicas: usize) -> Vec<Vec<BranchInventory>> {
     let mut parts = vec![Vec::new()];
     let mut remaining = max_replicas;
     for mut branch in branches {
         loop {
             let rest = branch.replicas.split_off(branch.replicas.len().min(remaining));
             remaining -= branch.replicas.len();
-            let more = FoundBranch { replicas: rest, ..branch.clone() };
+            let more = BranchInventory { replicas: rest, ..branch.clone() };
             parts.last_mut().expect("there is always a current part").push(branch);
             if more.replicas.is_empty() {
                 break;
@@ -96,18 +96,18 @@ mod tests {
 
     #[test]
     fn splitting_preserves_every_replica() {
-        let branch = |b: u64, n: u32| FoundBranch {
+        let branch = |b: u64, n: u32| BranchInventory {
             branch: BranchId(b),
             name: String::new(),
             geometry: Geometry { size: 0, chunk_shift: 24 },
             parent: None,
             epoch: Epoch(1),
             holder: NodeId(1),
-            served: Epoch(1),
+            served_epoch: Epoch(1),
             generation: Generation(1),
-            list: FoundList::default(),
+            retention: StoredRetention::default(),
             replicas: (0..n)
-                .map(|c| FoundReplica {
+                .map(|c| ReplicaInventory {
                     chunk: ChunkIndex(c),
                     incarnation: Incarnation(u64::from(c)),
                     configuration: Configuration::default(),
@@ -115,13 +115,13 @@ mod tests {
                 .collect(),
         };
         let sizes = |branches| -> Vec<Vec<(u64, usize)>> {
-            let each = |p: &Vec<FoundBranch>| p.iter().map(|b| (b.branch.0, b.replicas.len())).collect();
-            parts(branches, 4).iter().map(each).collect()
+            let each = |p: &Vec<BranchInventory>| p.iter().map(|b| (b.branch.0, b.replicas.len())).collect();
+            split_into_parts(branches, 4).iter().map(each).collect()
         };
         assert_eq!(sizes(vec![]), [vec![]], "an empty drive still sends one message");
         assert_eq!(sizes(vec![branch(1, 3), branch(2, 2)]), [vec![(1, 3), (2, 1)], vec![(2, 1)]]);
         assert_eq!(sizes(vec![branch(1, 9)]), [vec![(1, 4)], vec![(1, 4)], vec![(1, 1)]]);
-        let split = parts(vec![branch(1, 9)], 4);
+        let split = split_into_parts(vec![branch(1, 9)], 4);
         let chunks: Vec<u32> = split.iter().flatten().flat_map(|b| &b.replicas).map(|r| r.chunk.0).collect();
         assert_eq!(chunks, (0..9).collect::<Vec<_>>());
     }

@@ -20,9 +20,9 @@ pub struct Counts {
     /// Completed flushes.
     pub flushes: u64,
     /// Register values checked in snapshots.
-    pub cuts: u64,
+    pub snapshot_values: u64,
     /// Initial register values given for clones and rolled-back volumes.
-    pub beginnings: u64,
+    pub initial_values: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -59,7 +59,7 @@ pub(crate) struct Volume {
 
 /// Checks a history incrementally, one entry at a time.
 #[derive(Default, Debug)]
-pub struct Judge {
+pub struct Checker {
     pub(crate) now: Stamp,
     ops: BTreeMap<OpId, Op>,
     pub(crate) volumes: BTreeMap<VolumeNumber, Volume>,
@@ -69,16 +69,16 @@ pub struct Judge {
     pub counts: Counts,
 }
 
-impl Judge {
+impl Checker {
     /// Checks a complete history.
     ///
     /// # Errors
     ///
     /// Returns the first violation.
-    pub fn whole(history: &History) -> Result<Counts, Violation> {
-        let mut checker = Judge::default();
+    pub fn check_history(history: &History) -> Result<Counts, Violation> {
+        let mut checker = Checker::default();
         for e in &history.0 {
-            checker.entry(e.clone())?;
+            checker.record(e.clone())?;
         }
         Ok(checker.counts)
     }
@@ -92,21 +92,21 @@ impl Judge {
     /// # Panics
     ///
     /// Panics if the ID of a pending operation is reused, or a non-zero value is written to a register twice.
-    pub fn entry(&mut self, entry: Entry) -> Result<(), Violation> {
+    pub fn record(&mut self, entry: Entry) -> Result<(), Violation> {
         self.now += 1;
         match entry {
-            Entry::Ask { op, volume, client, kind } => self.invoke(op, volume, client, kind),
-            Entry::Answer { op, outcome } => return self.complete(op, &outcome),
-            Entry::Serves { volume, client } => self.attached(volume, client),
+            Entry::Invoke { op, volume, client, kind } => self.invoke(op, volume, client, kind),
+            Entry::Complete { op, outcome } => return self.complete(op, &outcome),
+            Entry::Attached { volume, client } => self.attached(volume, client),
             Entry::LossPermitted { volume, span } => {
                 let now = self.now;
                 let state = self.volume(volume);
                 state.pending_loss.push(span);
                 state.loss_permitted_at = now;
             }
-            Entry::SnapshotAsked { snapshot } => drop(self.snapshots.insert(snapshot, self.now)),
-            Entry::SnapshotMade { snapshot, volumes } => return self.snapshot_created(snapshot, &volumes),
-            Entry::Begins { volume, values } => return self.set_initial_values(volume, &values),
+            Entry::SnapshotRequested { snapshot } => drop(self.snapshots.insert(snapshot, self.now)),
+            Entry::SnapshotCreated { snapshot, volumes } => return self.snapshot_created(snapshot, &volumes),
+            Entry::InitialValues { volume, values } => return self.set_initial_values(volume, &values),
             Entry::ErrorsPermitted { volume, permitted } => {
                 self.volume(volume).errors_permitted = permitted;
                 for op in self.ops.values_mut().filter(|o| o.volume == volume) {
@@ -139,9 +139,9 @@ impl Judge {
                 value: read,
                 detail,
             };
-            r.begins(*value, now).map_err(violation)?;
+            r.set_initial(*value, now).map_err(violation)?;
         }
-        self.counts.beginnings += values.len() as u64;
+        self.counts.initial_values += values.len() as u64;
         Ok(())
     }
 
@@ -152,8 +152,8 @@ impl Judge {
         if let Some((span, value)) = kind.writes() {
             let deadline =
                 if client < state.newest_client { state.attached_at } else { crate::register::NEVER };
-            for r in span.each() {
-                state.registers.entry(r).or_default().asked(value, now, deadline);
+            for r in span.registers() {
+                state.registers.entry(r).or_default().write_invoked(value, now, deadline);
             }
             state.pending_writes.insert(now, client);
         }
@@ -175,9 +175,10 @@ impl Judge {
         let fail = |rule, register, value, detail| {
             Err(Violation { rule, volume: op.volume, register, op: id, value, detail })
         };
-        self.counts.errors_forbidden += u64::from(!op.error_permitted && !matches!(outcome, Outcome::Gone));
+        self.counts.errors_forbidden +=
+            u64::from(!op.error_permitted && !matches!(outcome, Outcome::Unknown));
         match (outcome, &op.kind) {
-            (Outcome::Gone, _) => Ok(()),
+            (Outcome::Unknown, _) => Ok(()),
             (Outcome::Failed, _) if op.error_permitted => {
                 self.counts.errors_permitted += 1;
                 Ok(())
@@ -192,10 +193,12 @@ impl Judge {
                 if values.len() as u64 != span.count {
                     return fail(Rule::Log, span.first, 0, "read returned the wrong number of values");
                 }
-                let values = span.each().zip(values.iter().copied());
+                let values = span.registers().zip(values.iter().copied());
                 self.read_done(id, &op, values)
             }
-            (Outcome::Partly(values), OpKind::Read { .. }) => self.read_done(id, &op, values.iter().copied()),
+            (Outcome::Partial(values), OpKind::Read { .. }) => {
+                self.read_done(id, &op, values.iter().copied())
+            }
             (Outcome::Done, OpKind::Flush) => {
                 let state = self.volumes.entry(op.volume).or_default();
                 if op.client >= state.newest_client {
@@ -219,7 +222,7 @@ impl Judge {
         for (register, value) in values {
             let r = state.registers.entry(register).or_default();
             self.counts.linearizable += 1;
-            if let Err(detail) = r.returned(value, op.invoked, self.now) {
+            if let Err(detail) = r.read_returned(value, op.invoked, self.now) {
                 let rule = if detail.contains("flush") { Rule::Flush } else { Rule::Linearizable };
                 return Err(Violation { rule, volume: op.volume, register, op: id, value, detail });
             }
@@ -234,10 +237,10 @@ impl Judge {
         if op.kind.fua() {
             state.fua.insert(op.invoked);
         }
-        for register in span.each() {
+        for register in span.registers() {
             let r = state.registers.entry(register).or_default();
             self.counts.linearizable += 1;
-            if let Err(detail) = r.acknowledged(op.invoked, self.now) {
+            if let Err(detail) = r.write_acknowledged(op.invoked, self.now) {
                 return Err(Violation {
                     rule: Rule::Linearizable,
                     volume: op.volume,
@@ -286,14 +289,14 @@ impl Judge {
         }
         let mut lost = BTreeSet::new();
         for span in std::mem::take(&mut state.pending_loss) {
-            lost.extend(state.registers.range(span.each()).map(|(r, _)| *r));
+            lost.extend(state.registers.range(span.registers()).map(|(r, _)| *r));
         }
         if !lost.is_empty() {
             state.loss_resolved_at = now;
         }
         for r in lost {
             if let Some(register) = state.registers.get_mut(&r) {
-                register.lose(now, state.flushed, |invoked| state.fua.contains(&invoked));
+                register.lose_unflushed(now, state.flushed, |invoked| state.fua.contains(&invoked));
                 self.counts.flush += 1;
             }
         }
