@@ -5,6 +5,18 @@ use super::*;
 /// Longer than the node's resend interval, and shorter than the I/O layer's timeout.
 const SLOW_RESPONSE: Span = Span::millis(2500);
 
+/// Waits until node 1 has ended its session, which metad has superseded.
+#[track_caller]
+fn wait_fenced(cluster: &mut Cluster, branch: BranchId) {
+    cluster.wait_for(Span::secs(1), |cluster| cluster.node(1).session(branch).is_none());
+}
+
+/// Asks a node for the inventory of its drive, as a restored metad does.
+fn request_inventory(cluster: &mut Cluster, node: u32) {
+    let update = WatchUpdate::ReportInventory { drives: vec![drive_of(node)], min_epoch: Epoch(1 << 26) };
+    cluster.inject(node, Event::Watch(update));
+}
+
 #[test]
 fn late_attach_response_does_not_release_the_session() {
     let (mut cluster, branch) = with_volume(1);
@@ -26,7 +38,7 @@ fn initial_session_of_a_branch_is_started_only_once() {
     let branch = cluster.metad.create("v", 32 << 20, &[1, 2, 3]);
     wait_created(&mut cluster, branch, 1);
     assert!(cluster.metad.is_healthy(branch) && cluster.metad.holder(branch).is_none());
-    assert_eq!(cluster.metad.branch(branch).epoch, Epoch(1), "the node requested no other session");
+    assert_eq!(cluster.metad.epoch(branch), Epoch(1), "the node requested no other session");
     let update =
         cluster.seen.updates.iter().find(|update| matches!(update, WatchUpdate::SessionCreated(_))).unwrap();
     cluster.inject(1, Event::Watch(update.clone()));
@@ -57,9 +69,7 @@ fn drive_is_confirmed_by_a_late_response() {
 
 #[test]
 fn node_without_mounted_drives_neither_grants_nor_refuses_leases() {
-    let (mut cluster, branch) = with_volume(1);
-    cluster.open(1, 1, "v");
-    cluster.write(1, 1, 0, &[1; 4096]);
+    let (mut cluster, branch) = with_written_block();
     cluster.run(Span::secs(2));
     assert!(cluster.node(1).lease_until(drive_of(3), branch) > cluster.now);
     cluster.kill(3);
@@ -75,7 +85,7 @@ fn node_without_mounted_drives_neither_grants_nor_refuses_leases() {
         "a lease was granted; {}",
         cluster.diagnostics()
     );
-    assert_eq!(cluster.metad.branch(branch).epoch, Epoch(2), "the session continues");
+    assert_eq!(cluster.metad.epoch(branch), Epoch(2), "the session continues");
     cluster.run(Span::secs(3));
     wait_healthy(&mut cluster, branch);
     cluster.wait_for(Span::secs(3), has_lease);
@@ -84,15 +94,10 @@ fn node_without_mounted_drives_neither_grants_nor_refuses_leases() {
 
 #[test]
 fn open_export_follows_a_renamed_volume() {
-    let (mut cluster, branch) = with_volume(1);
-    cluster.open(1, 1, "v");
-    cluster.write(1, 1, 0, &[1; 4096]);
+    let (mut cluster, branch) = with_written_block();
     cluster.metad.rename(branch, "v", "renamed");
     cluster.metad.release_session(branch);
-    assert!(
-        cluster.run_until(Span::secs(1), |cluster| cluster.node(1).session(branch).is_none()),
-        "the session is fenced"
-    );
+    wait_fenced(&mut cluster, branch);
     cluster.write(1, 1, 4096, &[2; 4096]);
     assert_eq!(cluster.read(1, 1, 0, 4096), [1; 4096]);
     assert_eq!(cluster.node(1).session(branch).map(|s| s.epoch()), Some(Epoch(4)));
@@ -100,14 +105,12 @@ fn open_export_follows_a_renamed_volume() {
     // No volume has the old name.
     cluster.wait_for(Span::secs(7), |cluster| cluster.is_refused(2));
     cluster.open(1, 3, "renamed");
-    assert_eq!(cluster.metad.branch(branch).epoch, Epoch(4), "they share the session");
+    assert_eq!(cluster.metad.epoch(branch), Epoch(4), "they share the session");
 }
 
 #[test]
 fn opening_the_new_name_only_pauses_the_existing_export() {
-    let (mut cluster, branch) = with_volume(1);
-    cluster.open(1, 1, "v");
-    cluster.write(1, 1, 0, &[1; 4096]);
+    let (mut cluster, branch) = with_written_block();
     cluster.metad.rename(branch, "v", "renamed");
     cluster.host(3).paused = true;
     let write = cluster.submit_write(1, 1, 0, &[2; 4096]);
@@ -117,22 +120,17 @@ fn opening_the_new_name_only_pauses_the_existing_export() {
     cluster.run(Span::millis(500));
     cluster.host(3).paused = false;
     cluster.wait_for(Span::secs(8), |cluster| cluster.is_open(2));
-    assert_eq!(cluster.metad.branch(branch).epoch, Epoch(3), "a new session has started");
+    assert_eq!(cluster.metad.epoch(branch), Epoch(3), "a new session has started");
     assert!(cluster.wait(1, write, Span::secs(5)).is_ok());
     assert_eq!([cluster.read(1, 1, 0, 4096), cluster.read(1, 2, 0, 4096)], [[2; 4096], [2; 4096]]);
 }
 
 #[test]
 fn open_export_never_gets_a_new_volume_of_the_same_name() {
-    let (mut cluster, branch) = with_volume(1);
-    cluster.open(1, 1, "v");
-    cluster.write(1, 1, 0, &[1; 4096]);
+    let (mut cluster, branch) = with_written_block();
     cluster.metad.delete(branch);
     let other = cluster.metad.create("v", 16 << 20, &[1, 2, 3]);
-    assert!(
-        cluster.run_until(Span::secs(1), |cluster| cluster.node(1).session(branch).is_none()),
-        "the session is fenced"
-    );
+    wait_fenced(&mut cluster, branch);
     let queued = cluster.submit_write(1, 1, 0, &[2; 4096]);
     cluster.wait_for(Span::secs(8), |cluster| cluster.is_broken(1));
     assert!(matches!(cluster.result(1, queued), Some(Err(GuestError::Io))));
@@ -167,19 +165,14 @@ fn open_export_learns_that_its_volume_grew_between_sessions() {
         to: 32 << 20,
         plan: meta::command::Plan::default(),
     });
-    assert!(
-        cluster.run_until(Span::secs(1), |cluster| cluster.node(1).session(branch).is_none()),
-        "the session is fenced"
-    );
+    wait_fenced(&mut cluster, branch);
     cluster.wait_for(Span::secs(5), |cluster| cluster.seen.opened[&ExportId(1)].geometry.size == 32 << 20);
     cluster.write(1, 1, 30 << 20, &[2; 4096]);
 }
 
 #[test]
 fn epoch_that_ends_before_its_response_arrives_does_not_break_the_export() {
-    let (mut cluster, branch) = with_volume(1);
-    cluster.open(1, 1, "v");
-    cluster.write(1, 1, 0, &[1; 4096]);
+    let (mut cluster, branch) = with_written_block();
     cluster.metad.attach_responses_to_lose = 1;
     cluster.metad.release_session(branch);
     // The node attaches again, and the response is lost.
@@ -192,9 +185,7 @@ fn epoch_that_ends_before_its_response_arrives_does_not_break_the_export() {
 
 #[test]
 fn new_export_waits_for_the_writes_of_a_disconnected_client() {
-    let (mut cluster, _) = with_volume(1);
-    cluster.open(1, 1, "v");
-    cluster.write(1, 1, 0, &[1; 4096]);
+    let (mut cluster, _) = with_written_block();
     cluster.host(3).paused = true;
     let write = cluster.submit_write(1, 1, 0, &[2; 4096]);
     cluster.run(Span::millis(20));
@@ -209,10 +200,8 @@ fn new_export_waits_for_the_writes_of_a_disconnected_client() {
 
 #[test]
 fn blocked_writes_of_a_disconnected_client_are_resolved_by_a_new_session() {
-    let (mut cluster, branch) = with_volume(1);
-    cluster.open(1, 1, "v");
-    cluster.write(1, 1, 0, &[1; 4096]);
-    let epoch = cluster.metad.branch(branch).epoch;
+    let (mut cluster, branch) = with_written_block();
+    let epoch = cluster.metad.epoch(branch);
     cluster.kill(2);
     cluster.kill(3);
     let write = cluster.submit_write(1, 1, 0, &[2; 4096]);
@@ -232,7 +221,7 @@ fn blocked_writes_of_a_disconnected_client_are_resolved_by_a_new_session() {
     cluster.start(2);
     cluster.start(3);
     cluster.wait_for(Span::secs(8), |cluster| cluster.is_open(3));
-    assert!(cluster.metad.branch(branch).epoch > epoch);
+    assert!(cluster.metad.epoch(branch) > epoch);
     let read = cluster.read(1, 3, 0, 4096);
     assert!(read == [1; 4096] || read == [2; 4096]);
     cluster.run(Span::secs(5));
@@ -254,23 +243,13 @@ fn update_that_overtakes_the_attach_response_is_not_lost() {
 
 #[test]
 fn decisions_of_a_lost_metad_are_refused_after_the_inventory_report() {
-    let request_inventory = |cluster: &mut Cluster| {
-        for node in 2..=3 {
-            let min_epoch = Epoch(1 << 26);
-            cluster.inject(
-                node,
-                Event::Watch(WatchUpdate::ReportInventory { drives: vec![drive_of(node)], min_epoch }),
-            );
-        }
-    };
     // The running guest continues, but no new session can fence the drives.
-    let (mut cluster, branch) = with_volume(1);
-    cluster.open(1, 1, "v");
-    request_inventory(&mut cluster);
+    let (mut cluster, branch) = with_guest(3, 1);
+    (2..=3).for_each(|node| request_inventory(&mut cluster, node));
     cluster.write(1, 1, 0, &[1; 4096]);
     cluster.metad.migrate("v", 2, true);
     cluster.request_open(2, 2, "v");
-    cluster.wait_for(Span::secs(1), |cluster| cluster.metad.branch(branch).epoch == Epoch(3));
+    cluster.wait_for(Span::secs(1), |cluster| cluster.metad.epoch(branch) == Epoch(3));
     cluster.metad.set_leader(false);
     cluster.run(Span::secs(3));
     assert!(!cluster.is_open(2), "{}", cluster.diagnostics());
@@ -279,9 +258,8 @@ fn decisions_of_a_lost_metad_are_refused_after_the_inventory_report() {
         assert_eq!(stored.map(|b| b.epoch), Some(Epoch(2)));
     }
     // A smaller in-sync set does not take effect either.
-    let (mut cluster, branch) = with_volume(1);
-    cluster.open(1, 1, "v");
-    request_inventory(&mut cluster);
+    let (mut cluster, branch) = with_guest(3, 1);
+    (2..=3).for_each(|node| request_inventory(&mut cluster, node));
     cluster.metad.mark_stale(branch, 3);
     cluster.run(Span::millis(20));
     cluster.metad.set_leader(false);
@@ -292,17 +270,13 @@ fn decisions_of_a_lost_metad_are_refused_after_the_inventory_report() {
 
 #[test]
 fn watermarks_of_older_sessions_are_ignored_after_the_inventory_report() {
-    let (mut cluster, branch) = with_volume(1);
-    cluster.open(1, 1, "v");
+    let (mut cluster, branch) = with_guest(3, 1);
     let watermarks = |cluster: &Cluster, node: u32| {
         let stored = cluster.node(node).stores().find_map(|(_, store)| store.branch(branch));
         stored.expect("the node has a replica").watermarks
     };
     cluster.write(1, 1, 0, &[1; 4096]);
-    cluster.inject(
-        3,
-        Event::Watch(WatchUpdate::ReportInventory { drives: vec![drive_of(3)], min_epoch: Epoch(1 << 26) }),
-    );
+    request_inventory(&mut cluster, 3);
     let before = watermarks(&cluster, 3);
     for i in 0..5 {
         cluster.write(1, 1, 4096 * i, &[2; 4096]);

@@ -6,8 +6,7 @@ use volume::event::WaitReason;
 /// Creates the volume `v` on nodes 1 to 3, writes it, takes the snapshot `s` and writes it again. Then
 /// clones `s` as `c`. Returns the branches of `v` and `c`.
 fn with_clone(nodes: u32, replica_nodes: &[u32]) -> (Cluster, BranchId, BranchId) {
-    let (mut cluster, parent) = with_nodes_and_volume(nodes, 2);
-    cluster.open(1, 1, "v");
+    let (mut cluster, parent) = with_guest(nodes, 2);
     cluster.write(1, 1, (16 << 20) - 65_536, &pattern(1, 200_704));
     cluster.write(1, 1, 4096, &pattern(2, 8192));
     take_snapshot(&mut cluster, parent, "s");
@@ -22,11 +21,7 @@ fn with_clone(nodes: u32, replica_nodes: &[u32]) -> (Cluster, BranchId, BranchId
 
 /// Returns the block status of the first `len` bytes of an export.
 fn block_status(cluster: &mut Cluster, node: u32, export: u64, len: u64) -> Vec<BlockState> {
-    let GuestReply::Map(runs) =
-        cluster.execute(node, export, GuestOp::Map { offset: 0, len }, Span::secs(4)).unwrap()
-    else {
-        panic!("expected a block map")
-    };
+    let runs = cluster.map(node, export, GuestOp::Map { offset: 0, len }, Span::secs(4));
     runs.iter().flat_map(|r| (0..r.count).map(|_| r.state)).collect()
 }
 

@@ -5,10 +5,8 @@ use proto::control::Corruption;
 
 #[test]
 fn scrub_finds_bad_blocks_which_are_repaired_and_reported() {
-    let (mut cluster, branch) = with_volume(1);
-    cluster.open(1, 1, "v");
-    let mut load = Load::new(&cluster, 1, 1, 300);
-    load.run(&mut cluster, Span::millis(400));
+    let (mut cluster, branch) = with_guest(3, 1);
+    let mut load = Load::start(&mut cluster, 1, 1, 300, Span::millis(400));
     load.drain(&mut cluster);
     let data_offsets = |cluster: &Cluster| {
         (0..300).filter_map(|b| cluster.store(3).data_offset(branch, ChunkIndex(0), b)).collect::<Vec<u64>>()
@@ -39,10 +37,8 @@ fn scrub_finds_bad_blocks_which_are_repaired_and_reported() {
 
 #[test]
 fn verification_reads_all_replicas_and_finds_corruption() {
-    let (mut cluster, branch) = with_volume(1);
-    cluster.open(1, 1, "v");
-    let mut load = Load::new(&cluster, 1, 1, 300);
-    load.run(&mut cluster, Span::millis(400));
+    let (mut cluster, branch) = with_guest(3, 1);
+    let mut load = Load::start(&mut cluster, 1, 1, 300, Span::millis(400));
     load.drain(&mut cluster);
     let data_offset = |cluster: &Cluster| {
         (0..300).find_map(|block| cluster.store(3).data_offset(branch, ChunkIndex(0), block))
@@ -64,11 +60,8 @@ fn verification_reads_all_replicas_and_finds_corruption() {
         cluster.wait_for(Span::secs(10), |cluster| {
             cluster.node(1).verification(request).is_some_and(|v| v.finished)
         });
-        assert!(
-            cluster.seen.iterations - iterations < 500,
-            "{} iterations",
-            cluster.seen.iterations - iterations
-        );
+        let iterations = cluster.seen.iterations - iterations;
+        assert!(iterations < 500, "{iterations} iterations");
         let state = cluster.node(1).verification(request).unwrap();
         assert_eq!((state.verified_bytes, state.error), (1 << 24, None));
         assert_eq!(state.mismatch_offsets.len(), usize::from(corrupt), "{state:?}");
@@ -85,8 +78,7 @@ fn unrecoverable_block_does_not_affect_the_rest_of_its_chunk() {
 }
 
 fn lose_one_block(snapshot: bool) {
-    let (mut cluster, branch) = with_volume(1);
-    cluster.open(1, 1, "v");
+    let (mut cluster, branch) = with_guest(3, 1);
     let write =
         |cluster: &mut Cluster, block: u64, value: u8| cluster.write(1, 1, block * 4096, &[value; 4096]);
     (0..16).for_each(|block| write(&mut cluster, block, 1));

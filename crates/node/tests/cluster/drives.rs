@@ -60,10 +60,8 @@ fn drive_state(cluster: &Cluster, node: u32, handle: u32) -> Option<DriveState> 
 
 #[test]
 fn failed_drive_added_again_waits_for_confirmation() {
-    let (mut cluster, branch) = with_volume(1);
-    cluster.open(1, 1, "v");
-    let mut load = Load::new(&cluster, 1, 1, 500);
-    load.run(&mut cluster, Span::millis(300));
+    let (mut cluster, branch) = with_guest(3, 1);
+    let mut load = Load::start(&mut cluster, 1, 1, 500, Span::millis(300));
     assert_eq!(drive_state(&cluster, 3, 0), Some(DriveState::Serving));
     cluster.break_drive(3);
     load.run(&mut cluster, Span::secs(4));
@@ -115,10 +113,8 @@ fn disk_unplugged_between_two_processes_waits_for_confirmation() {
 /// The host did not reboot, but the failed drive may still have lost its cache.
 #[test]
 fn drive_that_failed_under_the_previous_process_waits_for_confirmation() {
-    let (mut cluster, _) = with_volume(1);
-    cluster.open(1, 1, "v");
-    let mut load = Load::new(&cluster, 1, 1, 500);
-    load.run(&mut cluster, Span::millis(300));
+    let (mut cluster, _) = with_guest(3, 1);
+    let mut load = Load::start(&mut cluster, 1, 1, 500, Span::millis(300));
     cluster.metad.set_leader(false);
     // Without a failure, an unchanged boot id lets the drive serve without metad.
     cluster.kill(3);
@@ -157,10 +153,8 @@ fn retries_to_mount_a_drive_reuse_its_slot() {
 
 #[test]
 fn copy_of_a_mounted_drive_is_refused() {
-    let (mut cluster, branch) = with_volume(1);
-    cluster.open(1, 1, "v");
-    let mut load = Load::new(&cluster, 1, 1, 300);
-    load.run(&mut cluster, Span::millis(300));
+    let (mut cluster, branch) = with_guest(3, 1);
+    let mut load = Load::start(&mut cluster, 1, 1, 300, Span::millis(300));
     let media = &mut cluster.host(2).media;
     let copy = media[0].clone();
     media.push(copy);
@@ -217,8 +211,7 @@ fn node_stops_using_a_removed_drive() {
 /// another.
 #[test]
 fn node_stops_reporting_a_failed_drive_once_it_is_removed() {
-    let (mut cluster, branch) = with_volume(1);
-    cluster.open(1, 1, "v");
+    let (mut cluster, branch) = with_guest(3, 1);
     cluster.break_drive(3);
     Load::new(&cluster, 1, 1, 500).run(&mut cluster, Span::secs(1));
     assert!(matches!(

@@ -4,15 +4,12 @@ use super::*;
 
 #[test]
 fn returning_replica_resyncs_only_the_changed_extents() {
-    let (mut cluster, branch) = with_volume(2);
-    cluster.open(1, 1, "v");
-    let mut load = Load::new(&cluster, 1, 1, 4000);
-    load.run(&mut cluster, Span::millis(1500));
+    let (mut cluster, branch) = with_guest(3, 2);
+    let mut load = Load::start(&mut cluster, 1, 1, 4000, Span::millis(1500));
     load.drain(&mut cluster);
     cluster.kill(3);
     // The 320 blocks written while the replica is down lie in 20 extents.
-    let mut load = Load::new(&cluster, 1, 1, 320);
-    load.run(&mut cluster, Span::secs(2));
+    let mut load = Load::start(&mut cluster, 1, 1, 320, Span::secs(2));
     assert!(load.longest_pause < Span::secs(1), "longest pause {} ms", load.longest_pause.as_millis());
     let stale = cluster.metad.chunks(branch).iter().all(|c| c.in_sync_count() == 2);
     assert!(stale, "the dead replica is marked stale");
@@ -34,10 +31,8 @@ fn returning_replica_resyncs_only_the_changed_extents() {
 
 #[test]
 fn another_node_opens_within_six_seconds_of_the_holders_crash() {
-    let (mut cluster, branch) = with_volume(2);
-    cluster.open(1, 1, "v");
-    let mut load = Load::new(&cluster, 1, 1, 2000);
-    load.run(&mut cluster, Span::millis(1200));
+    let (mut cluster, branch) = with_guest(3, 2);
+    let mut load = Load::start(&mut cluster, 1, 1, 2000, Span::millis(1200));
     cluster.kill(1);
     let killed = cluster.now;
     cluster.open(2, 2, "v");
@@ -51,10 +46,8 @@ fn another_node_opens_within_six_seconds_of_the_holders_crash() {
 
 #[test]
 fn restarted_holder_reattaches_without_waiting() {
-    let (mut cluster, branch) = with_volume(1);
-    cluster.open(1, 1, "v");
-    let mut load = Load::new(&cluster, 1, 1, 500);
-    load.run(&mut cluster, Span::millis(1200));
+    let (mut cluster, branch) = with_guest(3, 1);
+    let mut load = Load::start(&mut cluster, 1, 1, 500, Span::millis(1200));
     cluster.kill(1);
     cluster.run(Span::millis(50));
     cluster.start(1);
@@ -72,8 +65,7 @@ fn simultaneous_crash_of_all_nodes_loses_no_acknowledged_write() {
     for round in 0..3u32 {
         export += 1;
         cluster.open(1, export, "v");
-        let mut load = Load::new(&cluster, 1, export, 300);
-        load.run(&mut cluster, Span::millis(700 + u64::from(round) * 130));
+        let mut load = Load::start(&mut cluster, 1, export, 300, Span::millis(700 + u64::from(round) * 130));
         (1..=3).for_each(|node| cluster.kill(node));
         (1..=3).for_each(|node| cluster.start(node));
         export += 1;
@@ -88,10 +80,8 @@ fn simultaneous_crash_of_all_nodes_loses_no_acknowledged_write() {
 
 #[test]
 fn power_loss_on_all_nodes_loses_no_flushed_write() {
-    let (mut cluster, branch) = with_volume(1);
-    cluster.open(1, 1, "v");
-    let mut load = Load::new(&cluster, 1, 1, 200);
-    load.run(&mut cluster, Span::millis(800));
+    let (mut cluster, branch) = with_guest(3, 1);
+    let mut load = Load::start(&mut cluster, 1, 1, 200, Span::millis(800));
     load.drain(&mut cluster);
     cluster.execute(1, 1, GuestOp::Flush, Span::secs(8)).unwrap();
     (1..=3).for_each(|node| cluster.power_off(node));
@@ -105,8 +95,7 @@ fn power_loss_on_all_nodes_loses_no_flushed_write() {
 
 #[test]
 fn connection_resets_cause_only_a_short_pause() {
-    let (mut cluster, branch) = with_volume(2);
-    cluster.open(1, 1, "v");
+    let (mut cluster, branch) = with_guest(3, 2);
     let mut load = Load::new(&cluster, 1, 1, 1000);
     for i in 0..12u32 {
         load.run(&mut cluster, Span::millis(97));
@@ -122,10 +111,8 @@ fn connection_resets_cause_only_a_short_pause() {
 
 #[test]
 fn hung_replica_is_marked_stale_and_resyncs_when_it_resumes() {
-    let (mut cluster, branch) = with_volume(1);
-    cluster.open(1, 1, "v");
-    let mut load = Load::new(&cluster, 1, 1, 500);
-    load.run(&mut cluster, Span::millis(500));
+    let (mut cluster, branch) = with_guest(3, 1);
+    let mut load = Load::start(&mut cluster, 1, 1, 500, Span::millis(500));
     cluster.host(2).paused = true;
     load.run(&mut cluster, Span::secs(6));
     assert!(load.longest_pause < Span::millis(3500), "{} ms", load.longest_pause.as_millis());
@@ -144,8 +131,7 @@ fn hung_replica_is_marked_stale_and_resyncs_when_it_resumes() {
 #[test]
 fn pending_discard_reaches_a_resyncing_replica() {
     for late in [false, true] {
-        let (mut cluster, branch) = with_nodes_and_volume(4, 1);
-        cluster.open(1, 1, "v");
+        let (mut cluster, branch) = with_guest(4, 1);
         cluster.kill(3);
         for block in 0..32 {
             cluster.write(1, 1, block * 4096, &[1; 4096]);
@@ -178,8 +164,7 @@ fn pending_discard_reaches_a_resyncing_replica() {
 
 #[test]
 fn invalid_input_closes_only_its_own_connection() {
-    let (mut cluster, branch) = with_volume(1);
-    cluster.open(1, 1, "v");
+    let (mut cluster, branch) = with_guest(3, 1);
     let mut load = Load::new(&cluster, 1, 1, 200);
     let hello = |cluster_id: u128, to: u32| {
         let me = proto::handshake::Identity {
@@ -223,9 +208,7 @@ fn invalid_input_closes_only_its_own_connection() {
 
 #[test]
 fn paused_holder_does_not_resume_after_another_guest_has_written() {
-    let (mut cluster, branch) = with_volume(1);
-    cluster.open(1, 1, "v");
-    cluster.write(1, 1, 0, &[1; 4096]);
+    let (mut cluster, branch) = with_written_block();
     cluster.host(1).paused = true;
     let pending = cluster.submit_write(1, 1, 0, &[2; 4096]);
     cluster.take_over(2, 2, "v");

@@ -49,6 +49,20 @@ fn with_nodes_and_volume(nodes: u32, chunks: u32) -> (Cluster, BranchId) {
     (cluster, branch)
 }
 
+/// Like [`with_nodes_and_volume`], with the volume open as export 1 on node 1.
+fn with_guest(nodes: u32, chunks: u32) -> (Cluster, BranchId) {
+    let (mut cluster, branch) = with_nodes_and_volume(nodes, chunks);
+    cluster.open(1, 1, "v");
+    (cluster, branch)
+}
+
+/// Like [`with_guest`] for three nodes and one chunk, with the first block filled with ones.
+fn with_written_block() -> (Cluster, BranchId) {
+    let (mut cluster, branch) = with_guest(3, 1);
+    cluster.write(1, 1, 0, &[1; 4096]);
+    (cluster, branch)
+}
+
 /// Waits until the maintenance session on `node` has created the replicas of `branch` and has closed.
 fn wait_created(cluster: &mut Cluster, branch: BranchId, node: u32) {
     cluster.wait_for(Span::secs(5), |cluster| cluster.metad.is_ready(branch));

@@ -14,15 +14,14 @@ fn migrating(chunks: u32) -> (Cluster, BranchId) {
     cluster.write(1, 1, 0, &[1; 4096]);
     cluster.metad.migrate("v", 2, false);
     cluster.open(2, 2, "v");
-    assert_eq!(cluster.metad.branch(branch).epoch, Epoch(2), "opening the target starts no new session");
+    assert_eq!(cluster.metad.epoch(branch), Epoch(2), "opening the target starts no new session");
     (cluster, branch)
 }
 
 #[test]
 fn guest_migrates_with_a_short_pause_and_no_error() {
     let (mut cluster, branch) = migrating(2);
-    let mut load = Load::new(&cluster, 1, 1, 2000);
-    load.run(&mut cluster, Span::millis(500));
+    let mut load = Load::start(&mut cluster, 1, 1, 2000, Span::millis(500));
     // The target reads meanwhile: an unaligned range, and a range larger than one frame.
     assert_eq!(cluster.read(2, 2, 512, 1024), [1; 1024]);
     assert_eq!(cluster.read(2, 2, 20 * MIB + 512, 5 << 19), vec![0; 5 << 19]);
@@ -38,15 +37,12 @@ fn guest_migrates_with_a_short_pause_and_no_error() {
     assert!(cluster.now.since(before) < Span::millis(200), "{:?}", cluster.now.since(before));
     load.run(&mut cluster, Span::millis(500));
     load.drain(&mut cluster);
-    assert_eq!(
-        (cluster.metad.holder(branch), cluster.metad.branch(branch).epoch),
-        (Some(NodeId(2)), Epoch(3))
-    );
+    assert_eq!((cluster.metad.holder(branch), cluster.metad.epoch(branch)), (Some(NodeId(2)), Epoch(3)));
     assert_eq!(cluster.read(1, 1, 30 * MIB, 4096), [7; 4096], "the source's export reads through the target");
     cluster.close(1, 1);
     cluster.run(Span::secs(4));
     load.check(&mut cluster, 2, 2);
-    assert_eq!(cluster.metad.branch(branch).epoch, Epoch(3));
+    assert_eq!(cluster.metad.epoch(branch), Epoch(3));
 }
 
 #[test]
@@ -57,10 +53,7 @@ fn cancelled_migration_changes_nothing() {
     cluster.close(2, 2);
     cluster.run(Span::secs(4));
     cluster.write(1, 1, 4096, &[2; 4096]);
-    assert_eq!(
-        (cluster.metad.holder(branch), cluster.metad.branch(branch).epoch),
-        (Some(NodeId(1)), Epoch(2))
-    );
+    assert_eq!((cluster.metad.holder(branch), cluster.metad.epoch(branch)), (Some(NodeId(1)), Epoch(2)));
     // The permission to migrate was valid for one open only.
     cluster.request_open(2, 3, "v");
     cluster.wait_for(Span::secs(8), |cluster| cluster.is_refused(3));
@@ -75,20 +68,15 @@ fn session_returns_to_a_source_that_writes_again() {
         cluster.write(1, 1, 8192, &[20 + i; 4096]);
         assert_eq!(cluster.read(2, 2, 8192, 4096), [20 + i; 4096]);
     }
-    assert_eq!(
-        (cluster.metad.holder(branch), cluster.metad.branch(branch).epoch),
-        (Some(NodeId(1)), Epoch(12))
-    );
+    assert_eq!((cluster.metad.holder(branch), cluster.metad.epoch(branch)), (Some(NodeId(1)), Epoch(12)));
 }
 
 #[test]
 fn target_takes_over_from_a_crashed_source() {
     let (mut cluster, branch) = migrating(1);
     cluster.kill(1);
-    let (read, write) = (
-        cluster.submit(2, 2, GuestOp::Read { offset: 0, len: 4096 }),
-        cluster.submit_write(2, 2, 4096, &[3; 4096]),
-    );
+    let read = cluster.submit(2, 2, GuestOp::Read { offset: 0, len: 4096 });
+    let write = cluster.submit_write(2, 2, 4096, &[3; 4096]);
     cluster.wait(2, write, Span::secs(20)).unwrap();
     cluster.wait(2, read, Span::secs(1)).unwrap();
     assert_eq!(cluster.read(2, 2, 0, 4096), [1; 4096]);
@@ -118,10 +106,7 @@ fn source_refuses_new_exports_after_the_handover() {
     cluster.request_open(1, 3, "v");
     cluster.wait_for(Span::secs(8), |cluster| cluster.is_refused(3));
     assert_eq!(cluster.read(1, 1, 4096, 4096), [2; 4096], "the existing export keeps working");
-    assert_eq!(
-        (cluster.metad.holder(branch), cluster.metad.branch(branch).epoch),
-        (Some(NodeId(2)), Epoch(3))
-    );
+    assert_eq!((cluster.metad.holder(branch), cluster.metad.epoch(branch)), (Some(NodeId(2)), Epoch(3)));
 }
 
 #[test]
@@ -134,7 +119,7 @@ fn target_that_has_only_read_inherits_the_session() {
     assert_eq!(cluster.read(2, 2, 0, 4096), [1; 4096]);
     assert!(cluster.now.since(before) < Span::millis(200), "{:?}", cluster.now.since(before));
     cluster.write(2, 2, 4096, &[2; 4096]);
-    assert_eq!(cluster.metad.branch(branch).epoch, Epoch(3));
+    assert_eq!(cluster.metad.epoch(branch), Epoch(3));
 }
 
 #[test]
@@ -175,10 +160,7 @@ fn target_does_not_inherit_while_the_source_guest_reconnects() {
     cluster.run(Span::secs(1));
     cluster.open(1, 3, "v");
     cluster.write(1, 3, 4096, &[2; 4096]);
-    assert_eq!(
-        (cluster.metad.holder(branch), cluster.metad.branch(branch).epoch),
-        (Some(NodeId(1)), Epoch(2))
-    );
+    assert_eq!((cluster.metad.holder(branch), cluster.metad.epoch(branch)), (Some(NodeId(1)), Epoch(2)));
     // The source restarts, and its guest is slow to reconnect.
     cluster.kill(1);
     cluster.start(1);

@@ -4,8 +4,7 @@ use super::*;
 
 #[test]
 fn volume_is_created_written_and_read() {
-    let (mut cluster, _) = with_volume(2);
-    cluster.open(1, 1, "v");
+    let (mut cluster, _) = with_guest(3, 2);
     let (first, second) = (pattern(1, 4096), pattern(2, 200_000));
     cluster.write(1, 1, 8192, &first);
     cluster.write(1, 1, (16 << 20) - 65_536, &second);
@@ -17,10 +16,8 @@ fn volume_is_created_written_and_read() {
 
 #[test]
 fn attached_volume_is_refused_elsewhere_unless_forced() {
-    let (mut cluster, _) = with_volume(1);
-    cluster.open(1, 1, "v");
-    let mut load = Load::new(&cluster, 1, 1, 500);
-    load.run(&mut cluster, Span::millis(600));
+    let (mut cluster, _) = with_guest(3, 1);
+    let mut load = Load::start(&mut cluster, 1, 1, 500, Span::millis(600));
     cluster.request_open(2, 2, "v");
     cluster.wait_for(Span::secs(5), |cluster| cluster.is_refused(2));
     assert!(
@@ -38,8 +35,7 @@ fn attached_volume_is_refused_elsewhere_unless_forced() {
 
 #[test]
 fn shutdown_closes_sessions_and_drives_cleanly() {
-    let (mut cluster, branch) = with_volume(1);
-    cluster.open(1, 1, "v");
+    let (mut cluster, branch) = with_guest(3, 1);
     cluster.write(1, 1, 0, &pattern(3, 65_536));
     let before = cluster.metad.clean_detaches();
     cluster.inject(1, Event::Shutdown);
@@ -54,11 +50,10 @@ fn shutdown_closes_sessions_and_drives_cleanly() {
 
 #[test]
 fn exports_share_a_session_that_closes_soon_after_the_last_one() {
-    let (mut cluster, branch) = with_volume(1);
-    cluster.open(1, 1, "v");
-    let epoch = cluster.metad.branch(branch).epoch;
+    let (mut cluster, branch) = with_guest(3, 1);
+    let epoch = cluster.metad.epoch(branch);
     cluster.open(1, 2, "v");
-    assert_eq!(cluster.metad.branch(branch).epoch, epoch, "the second export shares the session");
+    assert_eq!(cluster.metad.epoch(branch), epoch, "the second export shares the session");
     cluster.write(1, 1, 0, &[5; 4096]);
     assert_eq!(cluster.read(1, 2, 0, 4096), [5; 4096]);
     cluster.close(1, 1);
@@ -77,8 +72,7 @@ fn exports_share_a_session_that_closes_soon_after_the_last_one() {
 
 #[test]
 fn volume_opens_on_another_node_right_after_a_disconnect() {
-    let (mut cluster, _) = with_volume(1);
-    cluster.open(1, 1, "v");
+    let (mut cluster, _) = with_guest(3, 1);
     cluster.write(1, 1, 4096, &[6; 4096]);
     cluster.close(1, 1);
     cluster.run(Span::millis(1));
@@ -88,10 +82,8 @@ fn volume_opens_on_another_node_right_after_a_disconnect() {
 
 #[test]
 fn io_continues_without_metad_but_new_exports_are_refused() {
-    let (mut cluster, _) = with_volume(1);
-    cluster.open(1, 1, "v");
-    let mut load = Load::new(&cluster, 1, 1, 500);
-    load.run(&mut cluster, Span::millis(300));
+    let (mut cluster, _) = with_guest(3, 1);
+    let mut load = Load::start(&mut cluster, 1, 1, 500, Span::millis(300));
     cluster.metad.set_leader(false);
     load.run(&mut cluster, Span::secs(4));
     assert!(load.longest_pause < Span::millis(100), "{} ms", load.longest_pause.as_millis());
@@ -109,8 +101,7 @@ fn io_continues_without_metad_but_new_exports_are_refused() {
 
 #[test]
 fn fenced_session_reattaches_if_no_other_guest_has_attached() {
-    let (mut cluster, branch) = with_volume(1);
-    cluster.open(1, 1, "v");
+    let (mut cluster, branch) = with_guest(3, 1);
     let mut load = Load::new(&cluster, 1, 1, 500);
     for _ in 0..3 {
         load.run(&mut cluster, Span::millis(300));
@@ -125,9 +116,7 @@ fn fenced_session_reattaches_if_no_other_guest_has_attached() {
 
 #[test]
 fn takeover_waits_for_the_lease_of_an_unresponsive_holder() {
-    let (mut cluster, branch) = with_volume(1);
-    cluster.open(1, 1, "v");
-    cluster.write(1, 1, 0, &[1; 4096]);
+    let (mut cluster, branch) = with_written_block();
     cluster.run(Span::millis(1500));
     let granted = cluster.node(2).leases_granted(cluster.now);
     assert!(granted.iter().any(|l| l.node == NodeId(1) && l.branch == branch), "{granted:?}");
@@ -150,9 +139,7 @@ fn takeover_waits_for_the_lease_of_an_unresponsive_holder() {
 
 #[test]
 fn idle_cluster_rarely_wakes() {
-    let (mut cluster, _) = with_volume(1);
-    cluster.open(1, 1, "v");
-    cluster.write(1, 1, 0, &[1; 4096]);
+    let (mut cluster, _) = with_written_block();
     cluster.run(Span::secs(20));
     let before = cluster.seen.iterations;
     cluster.run(Span::secs(10));
@@ -163,8 +150,7 @@ fn idle_cluster_rarely_wakes() {
 
 #[test]
 fn export_opened_during_a_close_waits_for_the_next_session() {
-    let (mut cluster, branch) = with_volume(1);
-    cluster.open(1, 1, "v");
+    let (mut cluster, branch) = with_guest(3, 1);
     cluster.write(1, 1, 0, &[4; 4096]);
     cluster.close(1, 1);
     let closing = |cluster: &Cluster| {
@@ -173,18 +159,13 @@ fn export_opened_during_a_close_waits_for_the_next_session() {
     };
     cluster.wait_for(Span::secs(3), closing);
     cluster.open(1, 2, "v");
-    assert_eq!(
-        cluster.metad.branch(branch).epoch,
-        Epoch(3),
-        "one epoch each for creation and the two guests"
-    );
+    assert_eq!(cluster.metad.epoch(branch), Epoch(3), "one epoch each for creation and the two guests");
     assert_eq!(cluster.read(1, 2, 0, 4096), [4; 4096]);
 }
 
 #[test]
 fn pending_attachment_is_listed_with_its_reason() {
-    let (mut cluster, _) = with_volume(1);
-    cluster.open(1, 1, "v");
+    let (mut cluster, _) = with_guest(3, 1);
     cluster.request_open(2, 2, "v");
     cluster.run(Span::secs(1));
     let waiting = cluster.node(2).pending_attachments();

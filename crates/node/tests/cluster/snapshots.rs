@@ -4,8 +4,7 @@ use super::*;
 
 #[test]
 fn snapshot_is_read_on_a_node_without_replicas_while_the_volume_is_written() {
-    let (mut cluster, branch) = with_nodes_and_volume(4, 2);
-    cluster.open(1, 1, "v");
+    let (mut cluster, branch) = with_guest(4, 2);
     let (first, second) = (pattern(1, 200_704), pattern(2, 8192));
     cluster.write(1, 1, (16 << 20) - 65_536, &first);
     cluster.write(1, 1, 4096, &second);
@@ -22,11 +21,7 @@ fn snapshot_is_read_on_a_node_without_replicas_while_the_volume_is_written() {
     assert_eq!(cluster.read(4, 7, 0, 16_384), [vec![0; 4096], second.clone(), vec![0; 4096]].concat());
     assert_eq!(cluster.read(1, 1, 4096, 4096), pattern(9, 4096), "the volume has the newer data");
     // Block status works too.
-    let GuestReply::Map(runs) =
-        cluster.execute(4, 7, GuestOp::Map { offset: 0, len: 32 << 20 }, Span::secs(2)).unwrap()
-    else {
-        panic!("expected a block map")
-    };
+    let runs = cluster.map(4, 7, GuestOp::Map { offset: 0, len: 32 << 20 }, Span::secs(2));
     let data: u32 = runs.iter().filter(|r| r.state == BlockState::Data).map(|r| r.count).sum();
     assert_eq!(data, 2 + 49);
     // Writes are refused.
@@ -62,8 +57,7 @@ fn snapshot_reader_survives_the_crash_of_each_replica_in_turn() {
 
 #[test]
 fn reading_a_deleted_snapshot_fails_instead_of_returning_zeroes() {
-    let (mut cluster, branch) = with_nodes_and_volume(4, 1);
-    cluster.open(1, 1, "v");
+    let (mut cluster, branch) = with_guest(4, 1);
     cluster.write(1, 1, 0, &pattern(3, 4096));
     take_snapshot(&mut cluster, branch, "s");
     cluster.write(1, 1, 0, &pattern(4, 4096));
@@ -71,15 +65,10 @@ fn reading_a_deleted_snapshot_fails_instead_of_returning_zeroes() {
     assert_eq!(cluster.read(4, 2, 0, 4096), pattern(3, 4096));
     cluster.metad.delete_snapshot(branch, "s");
     cluster.run(Span::secs(2));
-    assert_eq!(
-        cluster.execute(4, 2, GuestOp::Read { offset: 0, len: 4096 }, Span::secs(3)).unwrap_err(),
-        GuestError::Io
-    );
+    let read = GuestOp::Read { offset: 0, len: 4096 };
+    assert_eq!(cluster.execute(4, 2, read.clone(), Span::secs(3)).unwrap_err(), GuestError::Io);
     assert!(cluster.is_broken(2), "the export of a deleted snapshot breaks");
-    assert_eq!(
-        cluster.execute(4, 2, GuestOp::Read { offset: 0, len: 4096 }, Span::secs(1)).unwrap_err(),
-        GuestError::Io
-    );
+    assert_eq!(cluster.execute(4, 2, read, Span::secs(1)).unwrap_err(), GuestError::Io);
     cluster.request_open(4, 3, "v@s");
     cluster.run(Span::secs(1));
     assert_eq!(cluster.seen.refused[&ExportId(3)], ExportError::NoSuchSnapshot);
@@ -87,8 +76,7 @@ fn reading_a_deleted_snapshot_fails_instead_of_returning_zeroes() {
 
 #[test]
 fn snapshot_exports_are_independent_and_missing_snapshots_are_refused() {
-    let (mut cluster, branch) = with_volume(1);
-    cluster.open(1, 1, "v");
+    let (mut cluster, branch) = with_guest(3, 1);
     cluster.write(1, 1, 0, &pattern(3, 4096));
     cluster.request_open(2, 2, "v@s");
     cluster.request_open(2, 3, "u@s");
@@ -107,8 +95,7 @@ fn snapshot_exports_are_independent_and_missing_snapshots_are_refused() {
 
 #[test]
 fn next_session_seals_the_snapshot_requested_from_a_crashed_one() {
-    let (mut cluster, branch) = with_volume(1);
-    cluster.open(1, 1, "v");
+    let (mut cluster, branch) = with_guest(3, 1);
     let first = pattern(5, 4096);
     cluster.write(1, 1, 0, &first);
     cluster.kill(1);
@@ -127,9 +114,7 @@ fn next_session_seals_the_snapshot_requested_from_a_crashed_one() {
 /// Returns the blocks among the first `count` that have changed since the generation `since`.
 fn changed_blocks(cluster: &mut Cluster, node: u32, export: u64, count: u64, since: u32) -> Vec<u64> {
     let op = GuestOp::Changes { offset: 0, len: count * 4096, since: Generation(since) };
-    let GuestReply::Map(runs) = cluster.execute(node, export, op, Span::secs(2)).unwrap() else {
-        panic!("expected a block map")
-    };
+    let runs = cluster.map(node, export, op, Span::secs(2));
     let flags =
         runs.iter().flat_map(|r| std::iter::repeat_n(r.state != BlockState::Absent, r.count as usize));
     (0..).zip(flags).filter(|(_, c)| *c).map(|(i, _)| i).collect()
@@ -137,8 +122,7 @@ fn changed_blocks(cluster: &mut Cluster, node: u32, export: u64, count: u64, sin
 
 #[test]
 fn sessions_and_readers_report_the_blocks_changed_since_a_snapshot() {
-    let (mut cluster, branch) = with_nodes_and_volume(4, 2);
-    cluster.open(1, 1, "v");
+    let (mut cluster, branch) = with_guest(4, 2);
     let write =
         |cluster: &mut Cluster, block: u64, seed| cluster.write(1, 1, block * 4096, &pattern(seed, 4096));
     (0..6).for_each(|b| write(&mut cluster, b, 1));
@@ -168,18 +152,9 @@ fn sessions_and_readers_report_the_blocks_changed_since_a_snapshot() {
     cluster.metad.delete_snapshot(branch, "a");
     cluster.run(Span::secs(2));
     for (node, export) in [(1, 1), (4, 7)] {
-        assert_eq!(
-            cluster
-                .execute(
-                    node,
-                    export,
-                    GuestOp::Changes { offset: 0, len: 4096, since: Generation(1) },
-                    Span::secs(5)
-                )
-                .unwrap_err(),
-            GuestError::Io,
-            "snapshot a is deleted"
-        );
+        let op = GuestOp::Changes { offset: 0, len: 4096, since: Generation(1) };
+        let result = cluster.execute(node, export, op, Span::secs(5));
+        assert_eq!(result.unwrap_err(), GuestError::Io, "snapshot a is deleted");
     }
     assert_eq!(changed_blocks(&mut cluster, 1, 1, 64, 2), [2, 3], "snapshot b still exists");
 }

@@ -86,8 +86,7 @@ fn measure(cluster: &mut Cluster, node: u32, request: &MeasureRequest) -> UsageT
 
 #[test]
 fn scan_matches_a_block_by_block_count() {
-    let (mut cluster, branch) = with_nodes_and_volume(4, 2);
-    cluster.open(1, 1, "v");
+    let (mut cluster, branch) = with_guest(4, 2);
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(5);
     for round in 0..5u32 {
         for _ in 0..30 {
@@ -136,8 +135,7 @@ fn scan_matches_a_block_by_block_count() {
 
 #[test]
 fn scan_runs_in_slices_and_skips_missing_replicas() {
-    let (mut cluster, branch) = with_volume(1);
-    cluster.open(1, 1, "v");
+    let (mut cluster, branch) = with_guest(3, 1);
     cluster.write(1, 1, 0, &pattern(1, 1 << 20));
     let local = scan_request(&cluster, branch, 1, 1, |_| true);
     let once = measure(&mut cluster, 1, &local);
@@ -158,11 +156,8 @@ fn scan_runs_in_slices_and_skips_missing_replicas() {
     assert!(results(&cluster).is_empty());
     let done = cluster.run_until(Span::secs(5), |cluster| !results(cluster).is_empty());
     assert!(done && cluster.now.since(started) > Span::millis(5), "{}", cluster.diagnostics());
-    assert!(
-        cluster.seen.iterations - iterations < 200,
-        "{} iterations",
-        cluster.seen.iterations - iterations
-    );
+    let iterations = cluster.seen.iterations - iterations;
+    assert!(iterations < 200, "{iterations} iterations");
     let sums = results(&cluster)[0].1.totals.clone();
     assert_eq!((sums.replicas, sums.chunks, sums.allocated), (200, 200, 3200));
     cluster.run(Span::millis(50));

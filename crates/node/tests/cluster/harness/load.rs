@@ -40,6 +40,13 @@ impl Load {
         Load { node, export, blocks, last_ack: cluster.now, ..Load::default() }
     }
 
+    /// Creates a load and runs it for `duration`. Its last writes are still in flight.
+    pub fn start(cluster: &mut Cluster, node: u32, export: u64, blocks: u64, duration: Span) -> Load {
+        let mut load = Load::new(cluster, node, export, blocks);
+        load.run(cluster, duration);
+        load
+    }
+
     fn record(&mut self, entry: Entry) {
         self.checker.record(entry).unwrap();
     }

@@ -10,7 +10,8 @@ use meta::{
 };
 use proto::control::{ChangeCause, ChunkChange, MetaRequest, MetaResponse, WatchUpdate};
 use proto::{
-    BranchId, ChunkIndex, Configuration, Geometry, LogIndex, Member, MemberState, NodeId, Time, VolumeId,
+    BranchId, ChunkIndex, Configuration, Epoch, Geometry, LogIndex, Member, MemberState, NodeId, Time,
+    VolumeId,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -72,19 +73,19 @@ impl Metad {
 
     /// Runs the service until it is idle. Returns the response if `event` is a request from a node.
     pub(super) fn handle(&mut self, event: ServiceEvent) -> Option<MetaResponse> {
-        let (mut events, mut response) = (VecDeque::from([event]), None);
+        let (mut events, mut to_node) = (VecDeque::from([event]), None);
         while let Some(event) = events.pop_front() {
             self.service.handle(self.now, self.wall_ms(), &self.state, event);
             while let Some(effect) = self.service.poll() {
                 match effect {
                     ServiceEffect::Propose { proposal, command } => {
-                        let (index, answer) = self.commit(&command);
+                        let (index, response) = self.commit(&command);
                         events.extend([
-                            ServiceEvent::Applied { proposal, index, response: answer },
+                            ServiceEvent::Applied { proposal, index, response },
                             ServiceEvent::StateChanged,
                         ]);
                     }
-                    ServiceEffect::RespondToNode { response: answer, .. } => response = Some(answer),
+                    ServiceEffect::RespondToNode { response, .. } => to_node = Some(response),
                     ServiceEffect::Push { node, update } => self.outgoing.push((node, update)),
                     ServiceEffect::RespondToAdmin { .. } => {
                         unreachable!("tests apply admin commands directly")
@@ -92,7 +93,7 @@ impl Metad {
                 }
             }
         }
-        response
+        to_node
     }
 
     pub(super) fn next_wake(&self) -> Time {
@@ -128,10 +129,10 @@ impl Metad {
     #[track_caller]
     pub fn apply(&mut self, op: Op) {
         let command = Command { at_ms: self.wall_ms(), request: None, op };
-        let (_, answer) = self.commit(&command);
+        let (_, response) = self.commit(&command);
         assert!(
-            !matches!(answer, Response::Admin(Err(_)) | Response::Internal(false)),
-            "{command:?}: {answer:?}"
+            !matches!(response, Response::Admin(Err(_)) | Response::Internal(false)),
+            "{command:?}: {response:?}"
         );
         self.handle(ServiceEvent::StateChanged);
     }
@@ -189,7 +190,7 @@ impl Metad {
 
     /// Fences the current session of `branch` by raising the epoch, without another guest attaching.
     pub fn release_session(&mut self, branch: BranchId) {
-        self.apply(Op::Release { branch, epoch: self.branch(branch).epoch });
+        self.apply(Op::Release { branch, epoch: self.epoch(branch) });
     }
 
     /// Marks the replica of chunk 0 on `node` as stale without the session's knowledge, then notifies the session.
@@ -205,7 +206,7 @@ impl Metad {
             cause: ChangeCause::Reported,
             only_if_down: vec![],
         };
-        self.apply(Op::Propose { branch, epoch: self.branch(branch).epoch, changes: vec![change] });
+        self.apply(Op::Propose { branch, epoch: self.epoch(branch), changes: vec![change] });
         self.outgoing
             .push((self.holder(branch).unwrap(), WatchUpdate::ChunksChanged { branch, chunks: vec![chunk] }));
     }
@@ -230,6 +231,11 @@ impl Metad {
 
     pub fn volume(&self, branch: BranchId) -> VolumeId {
         self.branch(branch).volume
+    }
+
+    /// Returns the epoch of the newest session of a branch.
+    pub fn epoch(&self, branch: BranchId) -> Epoch {
+        self.branch(branch).epoch
     }
 
     /// Returns the node that has the session of `branch`.

@@ -202,7 +202,7 @@ impl Cluster {
             size: host.medium(handle).size(),
             volatile_cache: host.medium(handle).is_volatile(),
             path: format!("n{node}/drive{}", handle % HANDLE_STRIDE),
-            mount_id: mount_id,
+            mount_id,
             previously_failed: host.failed_drives.contains(&handle),
             disk_sequence: host.disk_sequence,
         };
@@ -365,7 +365,7 @@ impl Cluster {
             }
             Effect::Meta { token, request } => {
                 let response = self.metad.request(id, request);
-                self.schedule(self.metad_delay, id, Input::Event(Event::Meta { token, response: response }));
+                self.schedule(self.metad_delay, id, Input::Event(Event::Meta { token, response }));
             }
             Effect::ExportOpened { export, info } => drop(self.seen.opened.insert(export, info)),
             Effect::ExportRefused { export, error } => drop(self.seen.refused.insert(export, error)),
@@ -519,6 +519,14 @@ impl Cluster {
         }
         assert_eq!(data.len(), len as usize);
         data
+    }
+
+    /// Executes a block status or changes request and returns its runs.
+    #[track_caller]
+    pub fn map(&mut self, node: u32, export: u64, op: GuestOp, limit: Span) -> Vec<proto::message::Run> {
+        let reply = self.execute(node, export, op, limit);
+        let Ok(GuestReply::Map(runs)) = reply else { panic!("expected a block map, got {reply:?}") };
+        runs
     }
 
     pub fn count_notices(&self, filter: impl Fn(&Notice) -> bool) -> usize {
