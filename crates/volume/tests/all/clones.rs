@@ -12,15 +12,15 @@ use proto::*;
 use std::collections::BTreeMap;
 use volume::*;
 use world::ancestors::{Ancestors, block_of};
-use world::metad::{Metad, configuration};
+use world::guest::{result_of, zeroes_op};
+use world::metad::Metad;
+use world::newest::{complete_despite_faults, complete_within, read, submit};
 use world::{Rng, *};
-
-const CHUNK: u64 = 16 << 20;
 
 /// Returns a clone with one chunk on nodes 1 to 3. Its ancestors have the given sizes, are on nodes 2 to 4,
 /// and hold a random subset of `blocks`.
 fn clone_of(seed: u64, sizes: &[u64], blocks: impl Iterator<Item = u32>) -> World {
-    let mut world = World::new(seed, 4, Metad::new(vec![configuration(1, &[1, 2, 3], 100)]));
+    let mut world = World::new(seed, 4, Metad::with_chunks(1));
     let places: Vec<(u32, u32)> = blocks.map(|b| (0, b)).collect();
     let ancestors = Ancestors::new(&mut Rng::seeded(seed), 24, sizes, &places, 4);
     world.set_ancestors(ancestors);
@@ -35,12 +35,6 @@ fn set_ancestor_block(world: &mut World, level: usize, block: u32, value: u64) {
     world.ancestors.as_mut().unwrap().contents[level].insert((0, block), value);
 }
 
-fn submit(world: &mut World, op: GuestOp) -> Ticket {
-    guest::submit(world, 0, op)
-}
-fn read(world: &mut World, block: u64, blocks: u32) -> Ticket {
-    submit(world, GuestOp::Read { offset: block * 4096, len: blocks * 4096 })
-}
 /// Submits a write of `bytes` at a byte offset.
 fn write(world: &mut World, offset: u64, bytes: &[u8]) -> Ticket {
     let first = offset / 4096 * 4096;
@@ -53,16 +47,22 @@ fn write(world: &mut World, offset: u64, bytes: &[u8]) -> Ticket {
     let len = u32::try_from(bytes.len()).unwrap();
     submit(world, GuestOp::Write { offset, len, data: GuestData { payload: buf.freeze() }, fua: false })
 }
-fn result_of(world: &World, ticket: Ticket) -> Option<Result<Vec<u64>, GuestError>> {
-    world.history.ops[&ticket].result.clone()
-}
 /// Runs the world briefly and returns the result of a request, which must have succeeded.
 fn complete(world: &mut World, ticket: Ticket) -> Vec<u64> {
-    world.run_rounds(30);
-    result_of(world, ticket).unwrap_or_else(|| panic!("{}", world.hosts[0].session.debug_summary())).unwrap()
+    complete_within(world, ticket, 30)
 }
 fn ancestors(world: &mut World) -> &mut Ancestors {
     world.ancestors.as_mut().unwrap()
+}
+
+fn write_and_wait(world: &mut World, offset: u64, bytes: &[u8]) {
+    let ticket = write(world, offset, bytes);
+    complete(world, ticket);
+}
+
+fn read_and_wait(world: &mut World, first: u64, count: u32) -> Vec<u64> {
+    let ticket = read(world, first, count);
+    complete(world, ticket)
 }
 
 #[test]
@@ -75,15 +75,12 @@ fn an_absent_block_reads_from_the_nearest_ancestor_or_as_zeroes() {
     set_ancestor_block(&mut world, 2, 3, 33);
     set_ancestor_block(&mut world, 2, 4, 34);
     serve(&mut world);
-    let ticket = read(&mut world, 0, 6);
-    assert_eq!(complete(&mut world, ticket), [0, 11, 22, 0, 34, 0]);
+    assert_eq!(read_and_wait(&mut world, 0, 6), [0, 11, 22, 0, 34, 0]);
     // A write or a discard in the clone hides the ancestors' data.
-    let ticket = write(&mut world, 2 * 4096, &block_of(99));
-    complete(&mut world, ticket);
+    write_and_wait(&mut world, 2 * 4096, &block_of(99));
     let ticket = submit(&mut world, GuestOp::Discard { offset: 4 * 4096, len: 4096, fua: false });
     complete(&mut world, ticket);
-    let ticket = read(&mut world, 0, 6);
-    assert_eq!(complete(&mut world, ticket), [0, 11, 99, 0, 0, 0]);
+    assert_eq!(read_and_wait(&mut world, 0, 6), [0, 11, 99, 0, 0, 0]);
 }
 
 #[test]
@@ -118,8 +115,7 @@ fn a_sector_write_merges_with_the_parents_block_and_copies_nothing_else() {
         assert_eq!(d.current.len(), 1, "one block was written");
     }
     // Zeroing a sector merges in the same way.
-    let ticket =
-        submit(&mut world, GuestOp::WriteZeroes { offset: 40 * 4096, len: 512, fua: false, no_hole: false });
+    let ticket = submit(&mut world, zeroes_op(40 * 4096, 512));
     complete(&mut world, ticket);
     let mut expected = block_of(78);
     expected[..512].fill(0);
@@ -133,17 +129,14 @@ fn only_requests_that_need_an_unavailable_parent_wait() {
     set_ancestor_block(&mut world, 0, 33, 12);
     ancestors(&mut world).refusal_override = Some(Refusal::UnknownView);
     serve(&mut world);
-    let first = write(&mut world, 64 * 4096, &block_of(5));
-    complete(&mut world, first);
+    write_and_wait(&mut world, 64 * 4096, &block_of(5));
     let (parent, merge) = (read(&mut world, 1, 1), write(&mut world, 33 * 4096 + 512, &[1; 512]));
     let unwritten = read(&mut world, 100, 1);
     world.run_rounds(200);
     assert!(world.hosts[0].session.wait_reasons().any(|r| r == WaitReason::Parent));
     // Writes, reads of the clone's own blocks (even in the same extent), flushes and seals all proceed.
-    let own = write(&mut world, 2 * 4096, &block_of(6));
-    complete(&mut world, own);
-    let own = read(&mut world, 2, 1);
-    assert_eq!(complete(&mut world, own), [6]);
+    write_and_wait(&mut world, 2 * 4096, &block_of(6));
+    assert_eq!(read_and_wait(&mut world, 2, 1), [6]);
     let flush = submit(&mut world, GuestOp::Flush);
     complete(&mut world, flush);
     let generation = world.hosts[0].session.generation();
@@ -161,8 +154,7 @@ fn only_requests_that_need_an_unavailable_parent_wait() {
     assert_eq!(result_of(&world, unwritten).unwrap().unwrap(), [0]);
     result_of(&world, merge).unwrap().unwrap();
     assert!(world.hosts[0].session.wait_reasons().next().is_none());
-    let ticket = read(&mut world, 33, 1);
-    assert_eq!(complete(&mut world, ticket), [12]);
+    assert_eq!(read_and_wait(&mut world, 33, 1), [12]);
 }
 
 #[test]
@@ -175,10 +167,7 @@ fn parent_reads_need_no_metad_once_the_locations_are_known() {
     let ticket = read(&mut world, 1, 1);
     for _ in 0..40 {
         world.now = world.now + Span::millis(5);
-        for n in 1..=4 {
-            while world.deliver_to_replica(0, NodeId(n)) {}
-            while world.deliver_to_session(0, NodeId(n)) {}
-        }
+        world.exchange(&[1, 2, 3, 4]);
         world.wake();
     }
     assert_eq!(result_of(&world, ticket).unwrap().unwrap(), [11]);
@@ -207,8 +196,7 @@ fn repeated_reads_access_only_the_level_that_has_the_data() {
         set_ancestor_block(&mut world, 4, b, 100 + u64::from(b));
     }
     serve(&mut world);
-    let ticket = read(&mut world, 0, 48);
-    complete(&mut world, ticket);
+    read_and_wait(&mut world, 0, 48);
     // Let the session learn which level has which blocks.
     world.run_rounds(50);
     ancestors(&mut world).requests.clear();
@@ -217,11 +205,9 @@ fn repeated_reads_access_only_the_level_that_has_the_data() {
     assert_eq!(complete(&mut world, ticket), expected);
     assert_eq!(ancestors(&mut world).requests, [(4, true, BlockRange::new(16, 16))]);
     // Reading a block that the clone has written involves no ancestor.
-    let ticket = write(&mut world, 16 * 4096, &block_of(1));
-    complete(&mut world, ticket);
+    write_and_wait(&mut world, 16 * 4096, &block_of(1));
     ancestors(&mut world).requests.clear();
-    let ticket = read(&mut world, 16, 1);
-    assert_eq!(complete(&mut world, ticket), [1]);
+    assert_eq!(read_and_wait(&mut world, 16, 1), [1]);
     assert_eq!(ancestors(&mut world).requests, []);
 }
 
@@ -234,8 +220,7 @@ fn block_status_combines_all_levels() {
     set_ancestor_block(&mut world, 1, 3, 23);
     set_ancestor_block(&mut world, 1, 4000, 24);
     serve(&mut world);
-    let ticket = write(&mut world, 8 * 4096, &block_of(5));
-    complete(&mut world, ticket);
+    write_and_wait(&mut world, 8 * 4096, &block_of(5));
     let ticket = submit(&mut world, GuestOp::Map { offset: 0, len: CHUNK });
     complete(&mut world, ticket);
     let states: Vec<BlockState> =
@@ -256,8 +241,7 @@ fn verify_compares_only_the_clones_own_blocks() {
     let mut world = clone_of(1, &[CHUNK], 0..64);
     ancestors(&mut world).refusal_override = Some(Refusal::NoDrive);
     serve(&mut world);
-    let ticket = write(&mut world, 0, &block_of(5));
-    complete(&mut world, ticket);
+    write_and_wait(&mut world, 0, &block_of(5));
     let ticket = submit(&mut world, GuestOp::Verify { offset: 0, len: CHUNK });
     complete(&mut world, ticket);
     assert_eq!(world.history.verified[&ticket], (vec![], CHUNK));
@@ -299,7 +283,7 @@ fn compare_with_model(seed: u64) {
         }
         world.ancestors = Some(f);
         if rng.chance(5) {
-            let n = NodeId(1 + u32::try_from(rng.below(4)).unwrap());
+            let n = rng.node(4);
             world.disconnect(0, n);
         }
         let sectors = 64 * 8;
@@ -312,10 +296,7 @@ fn compare_with_model(seed: u64) {
             _ => vec![i + 1; len],
         };
         let ticket = match rng.below(6) {
-            0 if bytes[0] == 0 => submit(
-                &mut world,
-                GuestOp::WriteZeroes { offset, len: len as u64, fua: false, no_hole: false },
-            ),
+            0 if bytes[0] == 0 => submit(&mut world, zeroes_op(offset, len as u64)),
             0..=2 => write(&mut world, offset, &bytes),
             3 => {
                 let ticket = submit(&mut world, GuestOp::Discard { offset, len: len as u64, fua: false });
@@ -340,16 +321,6 @@ fn compare_with_model(seed: u64) {
     }
     ancestors(&mut world).clear_faults();
     assert_matches_model(&mut world, &expected, &absent);
-}
-
-/// Waits for a request to succeed, and clears the ancestors' faults if they block it.
-fn complete_despite_faults(world: &mut World, ticket: Ticket) {
-    world.run_rounds(10);
-    if result_of(world, ticket).is_none() {
-        ancestors(world).clear_faults();
-        world.run_rounds(600);
-    }
-    result_of(world, ticket).unwrap_or_else(|| panic!("{}", world.hosts[0].session.debug_summary())).unwrap();
 }
 
 /// Asserts that reads, block status and the replicas' contents agree with the model.
@@ -389,7 +360,7 @@ proptest! {
 #[cfg(feature = "bugs")]
 #[test]
 fn seeded_bug_that_reads_the_parents_head_is_detected() {
-    let mut world = World::new(1, 4, Metad::new(vec![configuration(1, &[1, 2, 3], 100)]));
+    let mut world = World::new(1, 4, Metad::with_chunks(1));
     world.bugs = Bugs { parent_head: true, ..Bugs::default() };
     let mut f = Ancestors::new(&mut Rng::seeded(1), 24, &[CHUNK], &[], 4);
     f.contents[0].insert((0, 1), 11);

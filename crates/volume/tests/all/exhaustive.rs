@@ -12,9 +12,9 @@ use proto::collections::Set;
 use proto::control::SessionKind;
 use proto::*;
 use volume::*;
-use world::guest::data;
+use world::guest::{read_op, write_op};
 use world::history::Kind;
-use world::metad::{Metad, configuration};
+use world::metad::Metad;
 use world::*;
 
 /// A guest request. Writes and reads name a block.
@@ -89,11 +89,9 @@ const GUEST: usize = 6;
 
 impl State {
     fn new(scope: &Scope) -> State {
-        let mut world = World::new(1, 3, Metad::new(vec![configuration(1, &[1, 2, 3], 100)]));
+        let mut world = World::new(1, 3, Metad::with_chunks(1));
         world.bugs = scope.bugs;
-        world.attach(NodeId(1), SessionKind::Guest);
-        world.run_rounds(20);
-        assert!(world.hosts[0].session.is_serving());
+        world.start_guest(1);
         State { world, input_hashes: [0; 7], submitted: [0; 2], faults: 0 }
     }
 
@@ -286,10 +284,7 @@ impl State {
             }
             self.check()?;
         }
-        Err(format!(
-            "the world did not settle: {}",
-            self.world.hosts.last().expect("a session exists").session.debug_summary()
-        ))
+        Err(format!("the world did not settle: {}", self.world.session().debug_summary()))
     }
 }
 
@@ -305,19 +300,11 @@ fn fingerprint(text: &mut String) -> u64 {
 }
 
 fn submit(world: &mut World, host: usize, request: Op, value: u64) {
-    let epoch = world.hosts[host].epoch;
-    let (ticket, op) = match request {
-        Op::Write(block) => {
-            let op = GuestOp::Write { offset: block * 4096, len: 4096, data: data(value, 1), fua: false };
-            (world.history.begin(Kind::Write(vec![value]), block, 1, epoch), op)
-        }
-        Op::Read(block) => (
-            world.history.begin(Kind::Read, block, 1, epoch),
-            GuestOp::Read { offset: block * 4096, len: 4096 },
-        ),
-        Op::Flush => (world.history.begin(Kind::Other, 0, 0, epoch), GuestOp::Flush),
+    match request {
+        Op::Write(block) => world.submit(host, Kind::Write(vec![value]), block, 1, write_op(block, value)),
+        Op::Read(block) => world.submit(host, Kind::Read, block, 1, read_op(block, 1)),
+        Op::Flush => world.submit(host, Kind::Other, 0, 0, GuestOp::Flush),
     };
-    world.event(host, Event::Guest(GuestRequest { ticket, op }));
 }
 
 fn inject_fault(world: &mut World, fault: Fault, n: NodeId) {

@@ -9,23 +9,20 @@ use proto::control::{JobAssignment, JobBlocker, JobWork, SessionKind};
 use proto::*;
 use std::collections::BTreeMap;
 use volume::*;
-use world::ancestors::{Ancestors, block_of};
+use world::ancestors::Ancestors;
 use world::metad::{Metad, configuration};
+use world::newest::*;
 use world::{Rng, *};
 
-const CHUNK: u64 = 16 << 20;
 const JOB: JobId = JobId(7);
 
 /// Returns a serving clone with `chunks` chunks on nodes 1 to 3. Its ancestors have the given sizes, are on
 /// nodes 2 to 4, and hold a random subset of `blocks` in each chunk.
 fn clone_of(seed: u64, chunks: u32, sizes: &[u64], blocks: impl Iterator<Item = u32>) -> World {
-    let all = (0..chunks).map(|_| configuration(1, &[1, 2, 3], 100)).collect();
-    let mut world = World::new(seed, 4, Metad::new(all));
+    let mut world = World::new(seed, 4, Metad::with_chunks(chunks));
     let places: Vec<(u32, u32)> = blocks.flat_map(|b| (0..chunks).map(move |c| (c, b))).collect();
     world.set_ancestors(Ancestors::new(&mut Rng::seeded(seed), 24, sizes, &places, 4));
-    world.attach(NodeId(1), SessionKind::Guest);
-    world.run_rounds(20);
-    assert!(world.hosts[0].session.is_serving());
+    world.start_guest(1);
     world
 }
 /// Assigns a flatten job to the newest session, or cancels the job with `None`.
@@ -35,30 +32,8 @@ fn assign_flatten(world: &mut World, job: Option<JobId>) {
     let (host, index) = (world.hosts.len() - 1, world.metad.advance_index());
     world.event(host, Event::Job { index, job });
 }
-fn submit(world: &mut World, op: GuestOp) -> Ticket {
-    let host = world.hosts.len() - 1;
-    guest::submit(world, host, op)
-}
-fn write(world: &mut World, block: u64, value: u64) -> Ticket {
-    let mut buf = PageBuf::zeroed(1);
-    buf.bytes_mut().copy_from_slice(&block_of(value));
-    let data = GuestData { payload: buf.freeze() };
-    submit(world, GuestOp::Write { offset: block * 4096, len: 4096, data, fua: false })
-}
-fn read(world: &mut World, block: u64, blocks: u32) -> Ticket {
-    submit(world, GuestOp::Read { offset: block * 4096, len: blocks * 4096 })
-}
-fn result_of(world: &World, ticket: Ticket) -> Option<Vec<u64>> {
-    world.history.ops[&ticket].result.clone().map(|r| r.unwrap())
-}
-/// Runs the world briefly and returns the result of a request, which must have succeeded.
-fn complete(world: &mut World, ticket: Ticket) -> Vec<u64> {
-    world.run_rounds(60);
-    result_of(world, ticket)
-        .unwrap_or_else(|| panic!("{}", world.hosts.last().unwrap().session.debug_summary()))
-}
 fn job_blocker(world: &World) -> Option<JobBlocker> {
-    world.hosts.last().unwrap().session.status().job.unwrap().blocker
+    world.session().status().job.unwrap().blocker
 }
 fn run_until_detached(world: &mut World) {
     for _ in 0..400 {
@@ -67,11 +42,7 @@ fn run_until_detached(world: &mut World) {
             return;
         }
     }
-    panic!(
-        "{:?}: {}",
-        world.hosts.last().unwrap().session.status(),
-        world.hosts.last().unwrap().session.debug_summary()
-    );
+    panic!("{:?}: {}", world.session().status(), world.session().debug_summary());
 }
 
 #[test]
@@ -79,8 +50,7 @@ fn flatten_copies_all_absent_blocks_and_then_detaches() {
     let mut world = clone_of(1, 2, &[2 * CHUNK, CHUNK + 40 * 4096], (0..600).chain(4000..4096));
     let expected = world.ancestors.as_ref().unwrap().values();
     for (block, value) in [(3, 5001), (500, 5002), (4095, 5003)] {
-        let ticket = write(&mut world, block, value);
-        complete(&mut world, ticket);
+        write_and_wait(&mut world, block, value);
     }
     assign_flatten(&mut world, Some(JOB));
     run_until_detached(&mut world);
@@ -89,8 +59,7 @@ fn flatten_copies_all_absent_blocks_and_then_detaches() {
     world.ancestors.as_mut().unwrap().requests.clear();
     world.ancestors.as_mut().unwrap().refusal_override = Some(Refusal::UnknownView);
     for (block, value) in [(3, 5001), (500, 5002), (4095, 5003)] {
-        let ticket = read(&mut world, block, 1);
-        assert_eq!(complete(&mut world, ticket), [value]);
+        assert_eq!(read_and_wait(&mut world, block, 1), [value]);
     }
     for first in (0..8192).step_by(256) {
         let ticket = read(&mut world, first, 256);
@@ -118,8 +87,7 @@ fn a_partly_created_clone_is_detached_only_after_all_chunks_are_created_and_fill
     world.withhold = |_| false;
     run_until_detached(&mut world);
     for block in 4096..4136 {
-        let ticket = read(&mut world, block, 1);
-        assert_eq!(complete(&mut world, ticket), [expected.get(&block).copied().unwrap_or(0)]);
+        assert_eq!(read_and_wait(&mut world, block, 1), [expected.get(&block).copied().unwrap_or(0)]);
     }
 }
 
@@ -129,8 +97,7 @@ fn a_partly_created_clone_is_detached_only_after_all_chunks_are_created_and_fill
 fn the_detach_waits_for_reads_that_started_before_the_last_copy() {
     let mut world = clone_of(9, 1, &[CHUNK], 0..64);
     let expected = world.ancestors.as_ref().unwrap().values();
-    let ticket = write(&mut world, 0, 55);
-    complete(&mut world, ticket);
+    write_and_wait(&mut world, 0, 55);
     let late = read(&mut world, 0, 2);
     while world.deliver_to_replica(0, NodeId(1)) {}
     let answers = &mut world.hosts[0].links.get_mut(&NodeId(1)).unwrap().to_session;
@@ -161,8 +128,7 @@ fn parents_are_released_if_the_job_ends_before_the_detach_response_arrives() {
     assert_eq!(complete(&mut world, ticket), [0]);
     world.ancestors.as_mut().unwrap().requests.clear();
     for block in [3, 200, 4000] {
-        let ticket = read(&mut world, block, 1);
-        complete(&mut world, ticket);
+        read_and_wait(&mut world, block, 1);
     }
     assert_eq!(world.ancestors.as_ref().unwrap().requests, [], "no request goes to a parent");
 }
@@ -190,16 +156,13 @@ fn a_snapshot_that_needs_the_parent_blocks_the_detach_and_is_reported() {
 #[test]
 fn a_flatten_with_an_unavailable_parent_does_not_block_the_guest() {
     let mut world = clone_of(3, 1, &[CHUNK], 0..64);
-    let ticket = write(&mut world, 5, 55);
-    complete(&mut world, ticket);
+    write_and_wait(&mut world, 5, 55);
     world.ancestors.as_mut().unwrap().refusal_override = Some(Refusal::NoDrive);
     assign_flatten(&mut world, Some(JOB));
     world.run_rounds(600);
     assert_eq!(job_blocker(&world), Some(JobBlocker::ParentUnavailable));
-    let ticket = read(&mut world, 5, 1);
-    assert_eq!(complete(&mut world, ticket), [55]);
-    let ticket = write(&mut world, 6, 66);
-    complete(&mut world, ticket);
+    assert_eq!(read_and_wait(&mut world, 5, 1), [55]);
+    write_and_wait(&mut world, 6, 66);
     assert!(
         !world.hosts[0].session.wait_reasons().any(|r| r == WaitReason::Parent),
         "no guest request waits for the parent"
@@ -215,23 +178,19 @@ fn a_flatten_with_an_unavailable_parent_does_not_block_the_guest() {
 
 #[test]
 fn a_flatten_without_space_waits_and_reports_it() {
-    let mut world = World::new(4, 4, Metad::new(vec![configuration(1, &[1, 2, 3], 100)]));
+    let mut world = World::new(4, 4, Metad::with_chunks(1));
     let mut f = Ancestors::new(&mut Rng::seeded(4), 24, &[CHUNK], &[], 4);
     // Fill entire extents. Otherwise the zeroes next to the data would allocate the extent first.
     f.contents[0].extend((0..64).map(|b| ((0, b), 100 + u64::from(b))));
     world.set_ancestors(f);
-    for n in 1..=3 {
-        world.drive(DriveId(n * 10)).full = true;
-    }
+    world.set_full(&[1, 2, 3], true);
     world.attach(NodeId(1), SessionKind::Guest);
     world.run_rounds(20);
     assign_flatten(&mut world, Some(JOB));
     world.run_rounds(400);
     assert_eq!(job_blocker(&world), Some(JobBlocker::NoSpace));
     assert!(world.metad.views().linked_to_parent);
-    for n in 1..=3 {
-        world.drive(DriveId(n * 10)).full = false;
-    }
+    world.set_full(&[1, 2, 3], false);
     run_until_detached(&mut world);
 }
 
@@ -271,7 +230,7 @@ fn walk(seed: u64) {
         }
         world.ancestors = Some(f);
         match rng.below(12) {
-            0 => world.disconnect(world.hosts.len() - 1, NodeId(1 + u32::try_from(rng.below(4)).unwrap())),
+            0 => world.disconnect(world.hosts.len() - 1, rng.node(4)),
             1 if world.snapshot(false) => world.push_views(world.hosts.len() - 1),
             2 => {
                 let kept: Vec<Generation> = world.metad.views().retained.iter().collect();
@@ -283,7 +242,7 @@ fn walk(seed: u64) {
             3 if rng.chance(40) => {
                 let host = world.hosts.len() - 1;
                 world.kill_session(host);
-                world.attach(NodeId(1 + u32::try_from(rng.below(3)).unwrap()), SessionKind::Guest);
+                world.attach(rng.node(3), SessionKind::Guest);
                 world.run_rounds(60);
             }
             4..8 => {
@@ -317,16 +276,6 @@ fn walk(seed: u64) {
     let ticket = read(&mut world, 0, 96);
     assert_eq!(complete_despite_faults(&mut world, ticket), expected.values().copied().collect::<Vec<_>>());
 }
-/// Waits for a request to succeed, and clears the ancestors' faults if they block it.
-fn complete_despite_faults(world: &mut World, ticket: Ticket) -> Vec<u64> {
-    world.run_rounds(10);
-    if result_of(world, ticket).is_none() {
-        world.ancestors.as_mut().unwrap().clear_faults();
-        world.run_rounds(600);
-    }
-    result_of(world, ticket)
-        .unwrap_or_else(|| panic!("{}", world.hosts.last().unwrap().session.debug_summary()))
-}
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, failure_persistence: None, ..ProptestConfig::default() })]
@@ -341,7 +290,7 @@ proptest! {
 #[test]
 #[should_panic(expected = "the clone was detached")]
 fn seeded_bug_that_detaches_under_a_snapshot_is_detected() {
-    let mut world = World::new(1, 4, Metad::new(vec![configuration(1, &[1, 2, 3], 100)]));
+    let mut world = World::new(1, 4, Metad::with_chunks(1));
     world.bugs = Bugs { detach_under_snapshot: true, ..Bugs::default() };
     world.set_ancestors(Ancestors::new(&mut Rng::seeded(1), 24, &[CHUNK], &[], 4));
     world.attach(NodeId(1), SessionKind::Guest);

@@ -8,18 +8,15 @@ use proto::control::SessionKind;
 use proto::*;
 use std::collections::BTreeMap;
 use volume::*;
-use world::ancestors::block_of;
-use world::metad::{Metad, configuration};
-use world::{Rng, *};
 
-const CHUNK: u64 = 16 << 20;
+use world::metad::{Metad, configuration};
+use world::newest::*;
+use world::{Rng, *};
 
 /// Returns a world with five nodes, one chunk on nodes 1 to 3, and a serving session on node 1.
 fn serving_world(seed: u64) -> World {
-    let mut world = World::new(seed, 5, Metad::new(vec![configuration(1, &[1, 2, 3], 100)]));
-    world.attach(NodeId(1), SessionKind::Guest);
-    world.run_rounds(20);
-    assert!(world.hosts[0].session.is_serving());
+    let mut world = World::new(seed, 5, Metad::with_chunks(1));
+    world.start_guest(1);
     world
 }
 /// Grows the volume in metad by `chunks` chunks placed on `nodes`. With zero chunks, it grows to the end of
@@ -43,33 +40,7 @@ fn notify_session(world: &mut World, geometry: Geometry) {
 }
 /// Returns the size that the newest session exposes to the guest.
 fn size(world: &World) -> u64 {
-    world.hosts.last().unwrap().session.geometry().size
-}
-fn submit(world: &mut World, op: GuestOp) -> Ticket {
-    let host = world.hosts.len() - 1;
-    guest::submit(world, host, op)
-}
-fn write(world: &mut World, block: u64, value: u64) -> Ticket {
-    let mut buf = PageBuf::zeroed(1);
-    buf.bytes_mut().copy_from_slice(&block_of(value));
-    submit(
-        world,
-        GuestOp::Write {
-            offset: block * 4096,
-            len: 4096,
-            data: GuestData { payload: buf.freeze() },
-            fua: false,
-        },
-    )
-}
-fn read(world: &mut World, block: u64) -> Ticket {
-    submit(world, GuestOp::Read { offset: block * 4096, len: 4096 })
-}
-/// Runs the world briefly and returns the result of a request, which must have succeeded.
-fn complete(world: &mut World, ticket: Ticket) -> Vec<u64> {
-    world.run_rounds(60);
-    let answer = world.history.ops[&ticket].result.clone();
-    answer.unwrap_or_else(|| panic!("{}", world.hosts.last().unwrap().session.debug_summary())).unwrap()
+    world.session().geometry().size
 }
 fn run_until_size(world: &mut World, to: u64) {
     for _ in 0..200 {
@@ -78,14 +49,13 @@ fn run_until_size(world: &mut World, to: u64) {
             return;
         }
     }
-    panic!("{} instead of {to}: {}", size(world), world.hosts.last().unwrap().session.debug_summary());
+    panic!("{} instead of {to}: {}", size(world), world.session().debug_summary());
 }
 
 #[test]
 fn writes_continue_while_the_volume_grows_onto_other_nodes() {
     let mut world = serving_world(1);
-    let ticket = write(&mut world, 1, 11);
-    complete(&mut world, ticket);
+    write_and_wait(&mut world, 1, 11);
     let to = grow_in_metad(&mut world, 2, &[3, 4, 5]);
     notify_session(&mut world, to);
     assert_eq!(size(&world), CHUNK, "the new chunks are not committed yet");
@@ -102,14 +72,12 @@ fn writes_continue_while_the_volume_grows_onto_other_nodes() {
     assert!((1..=5).all(|n| world.drive(DriveId(n * 10)).size == 3 * CHUNK));
     assert_eq!(world.hosts.len(), 1, "growth needs no new session");
     assert!(world.metad.chunks.iter().all(|c| c.number.0 > 0));
-    let late = write(&mut world, 2 * 4096 + 7, 44);
-    complete(&mut world, late);
+    write_and_wait(&mut world, 2 * 4096 + 7, 44);
     for n in 3..=5 {
         assert_eq!(world.drive(DriveId(n * 10)).value(2, 7), 44);
     }
     for (block, value) in [(1, 11), (2, 22), (2 * 4096 + 7, 44), (2 * 4096 + 8, 0)] {
-        let ticket = read(&mut world, block);
-        assert_eq!(complete(&mut world, ticket), [value]);
+        assert_eq!(read_and_wait(&mut world, block, 1), [value]);
     }
     // An outdated smaller size and a repeated notification have no effect.
     let small = Geometry { size: 2 * CHUNK, chunk_shift: 24 };
@@ -121,7 +89,7 @@ fn writes_continue_while_the_volume_grows_onto_other_nodes() {
 
 #[test]
 fn growth_within_the_last_chunk_waits_until_the_drives_record_the_size() {
-    let mut world = World::new(1, 3, Metad::new(vec![configuration(1, &[1, 2, 3], 100)]));
+    let mut world = World::new(1, 3, Metad::with_chunks(1));
     world.metad.attached.geometry.size = CHUNK / 2;
     world.attach(NodeId(1), SessionKind::Guest);
     world.run_rounds(20);
@@ -139,8 +107,7 @@ fn an_unreachable_drive_is_reported_and_does_not_block_growth() {
     world.disconnect(0, NodeId(5));
     let to = grow_in_metad(&mut world, 1, &[3, 4, 5]);
     notify_session(&mut world, to);
-    let ticket = write(&mut world, 2, 22);
-    complete(&mut world, ticket);
+    write_and_wait(&mut world, 2, 22);
     run_until_size(&mut world, 2 * CHUNK);
     assert_eq!(world.metad.failed_at_creation, [DriveId(50)]);
 }
@@ -149,8 +116,7 @@ fn an_unreachable_drive_is_reported_and_does_not_block_growth() {
 #[test]
 fn finishing_a_growth_does_not_reset_existing_chunks() {
     let mut world = serving_world(5);
-    let ticket = write(&mut world, 1, 11);
-    complete(&mut world, ticket);
+    write_and_wait(&mut world, 1, 11);
     let to = grow_in_metad(&mut world, 1, &[3, 4, 5]);
     notify_session(&mut world, to);
     world.withhold = |r| matches!(r, control::MetaRequest::Created { .. });
@@ -178,8 +144,7 @@ fn finishing_a_growth_does_not_reset_existing_chunks() {
 #[test]
 fn a_new_session_serves_the_existing_chunks_and_finishes_the_growth() {
     let mut world = serving_world(4);
-    let ticket = write(&mut world, 1, 11);
-    complete(&mut world, ticket);
+    write_and_wait(&mut world, 1, 11);
     let to = grow_in_metad(&mut world, 2, &[2, 4, 5]);
     notify_session(&mut world, to);
     world.kill_session(0);
@@ -193,8 +158,7 @@ fn a_new_session_serves_the_existing_chunks_and_finishes_the_growth() {
     }
     assert!(world.hosts[host].session.is_serving());
     run_until_size(&mut world, 3 * CHUNK);
-    let ticket = read(&mut world, 1);
-    assert_eq!(complete(&mut world, ticket), [11]);
+    assert_eq!(read_and_wait(&mut world, 1, 1), [11]);
 }
 
 /// Grows the volume at random times while links and sessions fail. No acknowledged write may be lost.
@@ -214,17 +178,16 @@ fn walk(seed: u64) {
                     notify_session(&mut world, to);
                 }
             }
-            1 => world.disconnect(world.hosts.len() - 1, NodeId(1 + u32::try_from(rng.below(5)).unwrap())),
+            1 => world.disconnect(world.hosts.len() - 1, rng.node(5)),
             2 if rng.chance(30) => {
                 world.kill_session(world.hosts.len() - 1);
-                world.attach(NodeId(1 + u32::try_from(rng.below(3)).unwrap()), SessionKind::Guest);
+                world.attach(rng.node(3), SessionKind::Guest);
                 world.run_rounds(60);
             }
             3 => notify_session(&mut world, to),
             _ => {
                 let block = rng.next() % blocks;
-                let ticket = write(&mut world, block, 100 + i);
-                complete(&mut world, ticket);
+                write_and_wait(&mut world, block, 100 + i);
                 expected.insert(block, 100 + i);
             }
         }
@@ -234,8 +197,7 @@ fn walk(seed: u64) {
     notify_session(&mut world, to);
     run_until_size(&mut world, to.size);
     for (block, value) in expected {
-        let ticket = read(&mut world, block);
-        assert_eq!(complete(&mut world, ticket), [value], "block {block}");
+        assert_eq!(read_and_wait(&mut world, block, 1), [value], "block {block}");
     }
 }
 
@@ -250,7 +212,7 @@ proptest! {
 
 #[test]
 fn a_resync_during_growth_sends_the_new_size_to_its_target() {
-    let mut world = World::new(1, 3, Metad::new(vec![configuration(1, &[1, 2, 3], 100)]));
+    let mut world = World::new(1, 3, Metad::with_chunks(1));
     world.metad.attached.geometry.size = CHUNK / 2;
     world.attach(NodeId(1), SessionKind::Guest);
     world.run_rounds(20);
@@ -258,7 +220,7 @@ fn a_resync_during_growth_sends_the_new_size_to_its_target() {
     guest::run(&mut world, 0, &[1, 2], 100);
     let to = grow_in_metad(&mut world, 0, &[]);
     notify_session(&mut world, to);
-    world.nodes.get_mut(&NodeId(3)).unwrap().up = true;
+    world.start_node(3);
     // Node 2 receives nothing, so the growth stays pending.
     while world.drive(DriveId(30)).attempts.is_empty() {
         guest::run(&mut world, 0, &[1, 3], 1);
@@ -279,8 +241,7 @@ fn an_unacknowledged_resync_request_does_not_count_as_recording_the_size() {
     // Node 3 is dropped from one chunk and stays required for the other. After that, it receives nothing.
     world.drive(DriveId(30)).refuse_writes = Some(Refusal::NoSpace);
     write(&mut world, 0, 1);
-    while world.deliver_to_replica(0, NodeId(3)) {}
-    while world.deliver_to_session(0, NodeId(3)) {}
+    world.exchange(&[3]);
     let to = grow_in_metad(&mut world, 0, &[]);
     notify_session(&mut world, to);
     guest::run(&mut world, 0, &[1, 2], 300);

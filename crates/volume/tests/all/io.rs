@@ -8,11 +8,9 @@ use proto::control::{SessionKind, SessionState};
 use proto::message::{BlockState, Request};
 use proto::*;
 use volume::*;
-use world::guest::{
-    data, read, result_of, run, sent, serving_world, serving_world_with, state, submit, versions, write,
-};
-use world::history::Kind;
-use world::metad::{Metad, configuration};
+use world::guest::*;
+
+use world::metad::Metad;
 use world::*;
 
 #[test]
@@ -59,9 +57,7 @@ fn only_overlapping_writes_wait_for_each_other() {
 
 #[test]
 fn a_read_waits_for_earlier_and_concurrent_overlapping_writes() {
-    let mut world = serving_world();
-    write(&mut world, 0, 5, 1);
-    world.run_rounds(10);
+    let mut world = written_world(5, 1);
     // While an overlapping write is in flight, the read is not sent.
     let first = write(&mut world, 0, 5, 2);
     let r = read(&mut world, 0, 5);
@@ -80,20 +76,13 @@ fn a_read_waits_for_earlier_and_concurrent_overlapping_writes() {
 
 #[test]
 fn a_read_waits_for_the_lease_of_every_member() {
-    let mut world = serving_world();
-    write(&mut world, 0, 5, 1);
-    world.run_rounds(10);
+    let mut world = written_world(5, 1);
     world.hosts[0].leases.0.remove(&NodeId(3));
     let r = read(&mut world, 0, 5);
-    for n in [1, 2] {
-        while world.deliver_to_replica(0, NodeId(n)) {}
-        while world.deliver_to_session(0, NodeId(n)) {}
-    }
-    world.now = world.now + Span::millis(400);
-    world.wake();
+    world.exchange(&[1, 2]);
+    world.advance(Span::millis(400));
     assert_eq!(result_of(&world, r), None);
-    world.now = world.now + Span::millis(400);
-    world.wake();
+    world.advance(Span::millis(400));
     assert_eq!(world.hosts[0].session.wait_reasons().collect::<Vec<_>>(), [WaitReason::Lease]);
     world.grant(0, NodeId(3));
     assert_eq!(result_of(&world, r), Some(Ok(vec![1])));
@@ -107,14 +96,8 @@ fn sector_writes_are_merged_with_the_existing_blocks() {
     world.run_rounds(10);
     // Write from the last sector of block 15 to the first of block 17. This spans three blocks and two
     // extents.
-    let mut buf = PageBuf::zeroed(3);
-    buf.bytes_mut().fill(0xee);
-    let op = GuestOp::Write {
-        offset: 16 * 4096 - 512,
-        len: 512 + 4096 + 512,
-        data: GuestData { payload: buf.freeze() },
-        fua: false,
-    };
+    let data = GuestData { payload: Payload::copy_of(&[0xee; 3 * 4096]) };
+    let op = GuestOp::Write { offset: 16 * 4096 - 512, len: 512 + 4096 + 512, data, fua: false };
     let ticket = submit(&mut world, 0, op);
     world.run_rounds(20);
     assert_eq!(result_of(&world, ticket), Some(Ok(vec![])));
@@ -142,11 +125,7 @@ fn write_zeroes_has_sector_granularity_and_discard_has_block_granularity() {
     let values =
         |world: &World| (3..8).map(|b| world.nodes[&NodeId(2)].drives[0].value(0, b)).collect::<Vec<_>>();
     assert_eq!(values(&world), [3, 0, 5, 6, 7]);
-    let ticket = submit(
-        &mut world,
-        0,
-        GuestOp::WriteZeroes { offset: 5 * 4096 + 512, len, fua: false, no_hole: false },
-    );
+    let ticket = submit(&mut world, 0, zeroes_op(5 * 4096 + 512, len));
     world.run_rounds(10);
     assert_eq!(result_of(&world, ticket), Some(Ok(vec![])));
     assert_eq!(
@@ -162,9 +141,7 @@ fn write_zeroes_has_sector_granularity_and_discard_has_block_granularity() {
 #[test]
 fn write_zeroes_with_no_hole_allocates_every_affected_block() {
     let mut world = serving_world();
-    let mut buf = PageBuf::zeroed(1);
-    buf.bytes_mut().fill(0xee);
-    let old = GuestData { payload: buf.freeze() };
+    let old = GuestData { payload: Payload::copy_of(&[0xee; 4096]) };
     submit(&mut world, 0, GuestOp::Write { offset: 20 * 4096, len: 4096, data: old, fua: false });
     world.run_rounds(10);
     // Zero from the middle of block 3 to the first sector of block 20. The range crosses an extent boundary
@@ -195,9 +172,7 @@ fn flushes(world: &World) -> usize {
 
 #[test]
 fn a_flush_reaches_every_drive_and_a_repeated_flush_sends_nothing() {
-    let mut world = serving_world();
-    write(&mut world, 0, 5, 1);
-    world.run_rounds(10);
+    let mut world = written_world(5, 1);
     let f = submit(&mut world, 0, GuestOp::Flush);
     assert_eq!(flushes(&world), 3);
     run(&mut world, 0, &[1, 2], 5);
@@ -232,7 +207,7 @@ fn a_fua_write_completes_after_a_flush() {
 
 #[test]
 fn a_write_through_volume_flushes_every_write() {
-    let mut metad = Metad::new(vec![configuration(1, &[1, 2, 3], 100)]);
+    let mut metad = Metad::with_chunks(1);
     metad.write_through();
     let mut world = serving_world_with(metad, 3);
     let ticket = write(&mut world, 0, 0, 1);
@@ -260,10 +235,8 @@ fn unacknowledged_writes_are_resent_with_the_same_versions_after_a_reconnect() {
 
 #[test]
 fn a_write_without_space_fails_before_it_is_sent() {
-    let mut world = serving_world();
-    write(&mut world, 0, 5, 1);
-    world.run_rounds(10);
-    world.nodes.get_mut(&NodeId(2)).unwrap().drives[0].full = true;
+    let mut world = written_world(5, 1);
+    world.drive_of(2).full = true;
     // Start a new session, which holds no credits.
     world.kill_session(0);
     let host = world.attach(NodeId(1), SessionKind::Guest);
@@ -283,16 +256,12 @@ fn a_write_without_space_fails_before_it_is_sent() {
 #[test]
 fn a_write_fails_if_all_drives_are_full_and_a_single_full_drive_is_dropped() {
     let mut world = serving_world();
-    for n in world.nodes.values_mut() {
-        n.drives[0].refuse_writes = Some(Refusal::NoSpace);
-    }
+    world.refuse_writes(&[1, 2, 3], Some(Refusal::NoSpace));
     let ticket = write(&mut world, 0, 5, 1);
     world.run_rounds(20);
     assert_eq!(result_of(&world, ticket), Some(Err(GuestError::NoSpace)));
     assert_eq!(world.metad.chunks[0].in_sync_count(), 3);
-    for n in [1, 2] {
-        world.nodes.get_mut(&NodeId(n)).unwrap().drives[0].refuse_writes = None;
-    }
+    world.refuse_writes(&[1, 2], None);
     let ticket = write(&mut world, 0, 5, 2);
     world.run_rounds(60);
     assert_eq!(result_of(&world, ticket), Some(Ok(vec![])));
@@ -302,9 +271,7 @@ fn a_write_fails_if_all_drives_are_full_and_a_single_full_drive_is_dropped() {
 #[test]
 fn neither_of_two_full_drives_is_dropped() {
     let mut world = serving_world();
-    for n in [20, 30] {
-        world.drive(DriveId(n)).refuse_writes = Some(Refusal::NoSpace);
-    }
+    world.refuse_writes(&[2, 3], Some(Refusal::NoSpace));
     let ticket = write(&mut world, 0, 5, 1);
     world.run_rounds(800);
     assert_eq!((result_of(&world, ticket), world.metad.chunks[0].in_sync_count()), (None, 3));
@@ -321,29 +288,19 @@ fn neither_of_two_full_drives_is_dropped() {
 
 #[test]
 fn resending_a_write_invalidates_its_earlier_refusal() {
-    let mut world = serving_world();
-    write(&mut world, 0, 8, 1);
-    world.run_rounds(10);
-    let all = |world: &mut World, refuse| {
-        for n in world.nodes.values_mut() {
-            n.drives[0].refuse_writes = refuse;
-        }
-    };
-    all(&mut world, Some(Refusal::NoSpace));
+    let mut world = written_world(8, 1);
+
+    world.refuse_writes(&[1, 2, 3], Some(Refusal::NoSpace));
     let ticket = write(&mut world, 0, 5, 1);
-    while world.deliver_to_replica(0, NodeId(3)) {}
-    while world.deliver_to_session(0, NodeId(3)) {}
+    world.exchange(&[3]);
     world.disconnect(0, NodeId(3));
     world.connect(0, NodeId(3));
     world.drive(DriveId(30)).refuse_writes = None;
     while world.deliver_to_replica(0, NodeId(3)) {}
     // Node 3 has now applied the write. The other nodes' refusals arrive before its acknowledgement.
-    for n in [1, 2] {
-        while world.deliver_to_replica(0, NodeId(n)) {}
-        while world.deliver_to_session(0, NodeId(n)) {}
-    }
+    world.exchange(&[1, 2]);
     assert_eq!(result_of(&world, ticket), None, "the write must not fail while in-sync replicas differ");
-    all(&mut world, None);
+    world.refuse_writes(&[1, 2, 3], None);
     world.run_rounds(600);
     assert_eq!(result_of(&world, ticket), Some(Ok(vec![])));
     world.check_replicas_equal().unwrap();
@@ -351,10 +308,8 @@ fn resending_a_write_invalidates_its_earlier_refusal() {
 
 #[test]
 fn a_bad_block_is_read_elsewhere_and_repaired() {
-    let mut world = serving_world();
-    write(&mut world, 0, 5, 9);
-    world.run_rounds(10);
-    world.nodes.get_mut(&NodeId(1)).unwrap().drives[0].current.get_mut(&(0, 5)).unwrap().bad = true;
+    let mut world = written_world(5, 9);
+    world.drive_of(1).current.get_mut(&(0, 5)).unwrap().bad = true;
     let r = submit(&mut world, 0, GuestOp::Read { offset: 4 * 4096, len: 3 * 4096 });
     world.run_rounds(20);
     assert_eq!(result_of(&world, r), Some(Ok(vec![0, 9, 0])));
@@ -378,15 +333,12 @@ fn a_bad_block_is_read_elsewhere_and_repaired() {
 
 #[test]
 fn a_repair_neither_delays_nor_overwrites_a_newer_write() {
-    let mut world = serving_world();
-    write(&mut world, 0, 5, 9);
-    world.run_rounds(10);
+    let mut world = written_world(5, 9);
     let bad = &mut world.drive(DriveId(10)).current;
     bad.get_mut(&(0, 5)).unwrap().bad = true;
     read(&mut world, 0, 5);
     // Node 1 reports the bad block, and the session requests an intact copy.
-    while world.deliver_to_replica(0, NodeId(1)) {}
-    while world.deliver_to_session(0, NodeId(1)) {}
+    world.exchange(&[1]);
     let fetch_sent =
         |world: &World| [2, 3].iter().any(|n| !world.hosts[0].links[&NodeId(*n)].to_replica.is_empty());
     assert!(fetch_sent(&world), "a request went to another replica");
@@ -394,11 +346,7 @@ fn a_repair_neither_delays_nor_overwrites_a_newer_write() {
         while world.deliver_to_replica(0, NodeId(n)) {}
     }
     let newer = write(&mut world, 0, 5, 10);
-    let sent = |world: &World, n: u32| {
-        let frames = &world.hosts[0].links[&NodeId(n)].to_replica;
-        frames.iter().any(|f| matches!(f.request, proto::message::Request::Write { .. }))
-    };
-    assert!(sent(&world, 1), "the write does not wait for the repair");
+    assert!(!versions(&world, 0, 1).is_empty(), "the write does not wait for the repair");
     world.run_rounds(40);
     assert_eq!(result_of(&world, newer), Some(Ok(vec![])));
     let r = read(&mut world, 0, 5);
@@ -420,19 +368,15 @@ fn verify_reports_the_extents_that_differ() {
         world.history.verified.get(&ticket).cloned().expect("the verify has completed")
     };
     assert_eq!(verify(&mut world), (vec![], 16 << 20));
-    let d = &mut world.nodes.get_mut(&NodeId(3)).unwrap().drives[0];
+    let d = world.drive_of(3);
     d.current.get_mut(&(0, 20)).unwrap().payload = Some(data(1234, 1).payload);
     assert_eq!(verify(&mut world), (vec![65536], 16 << 20));
 }
 
 #[test]
 fn block_status_is_returned_as_runs() {
-    let mut world = serving_world();
-    write(&mut world, 0, 2, 1);
-    world.run_rounds(10);
-    let ticket = world.history.begin(Kind::Other, 0, 0, Epoch(1));
-    let op = GuestOp::Map { offset: 0, len: 4 * 4096 };
-    world.event(0, Event::Guest(GuestRequest { ticket, op }));
+    let mut world = written_world(2, 1);
+    let ticket = submit(&mut world, 0, GuestOp::Map { offset: 0, len: 4 * 4096 });
     world.run_rounds(10);
     let runs = world.history.maps.get(&ticket).expect("the request has completed");
     let states: Vec<_> = runs.iter().map(|r| (r.count, r.state)).collect();
@@ -457,11 +401,9 @@ fn an_idle_session_sets_no_timer() {
 
 #[test]
 fn a_wiped_drive_is_resynced_and_never_read_as_zeroes() {
-    let mut world = serving_world();
-    write(&mut world, 0, 5, 1);
-    world.run_rounds(10);
+    let mut world = written_world(5, 1);
     world.kill_session(0);
-    let d = &mut world.nodes.get_mut(&NodeId(1)).unwrap().drives[0];
+    let d = world.drive_of(1);
     *d = world::replica::Drive::new(DriveId(10));
     let host = world.attach(NodeId(1), SessionKind::Guest);
     let r = read(&mut world, host, 5);
@@ -476,9 +418,7 @@ fn a_wiped_drive_is_resynced_and_never_read_as_zeroes() {
 #[test]
 fn a_write_does_not_fail_while_a_resend_is_in_flight() {
     let mut world = serving_world();
-    for n in [10, 20] {
-        world.drive(DriveId(n)).refuse_writes = Some(Refusal::NoSpace);
-    }
+    world.refuse_writes(&[1, 2], Some(Refusal::NoSpace));
     let ticket = write(&mut world, 0, 5, 1);
     world.run_rounds(10);
     world.drive(DriveId(20)).refuse_writes = None;

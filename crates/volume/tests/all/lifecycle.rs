@@ -7,9 +7,16 @@ use proto::control::SessionKind;
 use proto::message::Request;
 use proto::*;
 use volume::*;
-use world::guest::{read, result_of, run, sent, serving_world, write};
+use world::guest::*;
 use world::metad::{Metad, configuration};
 use world::*;
+
+/// Returns a world whose volume has `chunks` chunks that are placed, but not yet created on the drives.
+fn world_before_creation(chunks: usize) -> World {
+    let mut metad = Metad::new(vec![configuration(0, &[1, 2, 3], 100); chunks]);
+    metad.attached.placement = Some(1);
+    World::new(1, 3, metad)
+}
 
 #[test]
 fn a_fenced_session_completes_all_requests_and_closes() {
@@ -26,9 +33,7 @@ fn a_fenced_session_completes_all_requests_and_closes() {
 
 #[test]
 fn a_write_on_only_one_replica_is_reconciled_before_the_next_session_serves() {
-    let mut world = serving_world();
-    write(&mut world, 0, 5, 1);
-    world.run_rounds(10);
+    let mut world = written_world(5, 1);
     write(&mut world, 0, 5, 2);
     while world.deliver_to_replica(0, NodeId(3)) {}
     world.kill_session(0);
@@ -94,8 +99,7 @@ fn a_close_that_cannot_finish_is_aborted() {
     let ticket = write(&mut world, 0, 5, 1);
     world.event(0, Event::Close);
     for _ in 0..100 {
-        world.now = world.now + Span::millis(100);
-        world.wake();
+        world.advance(Span::millis(100));
     }
     assert_eq!(world.hosts[0].closed, Some(CloseReason::Aborted));
     assert_eq!(result_of(&world, ticket), Some(Err(GuestError::SessionClosed)));
@@ -103,9 +107,7 @@ fn a_close_that_cannot_finish_is_aborted() {
 
 #[test]
 fn a_volume_is_created_by_a_maintenance_session_that_then_closes() {
-    let mut metad = Metad::new((0..3).map(|_| configuration(0, &[1, 2, 3], 100)).collect());
-    metad.attached.placement = Some(1);
-    let mut world = World::new(1, 3, metad);
+    let mut world = world_before_creation(3);
     let host = world.attach(NodeId(1), SessionKind::Maintenance);
     world.connect(host, NodeId(1));
     let creates: Vec<usize> = sent(&world, host, 1)
@@ -126,9 +128,7 @@ fn a_volume_is_created_by_a_maintenance_session_that_then_closes() {
 #[test]
 fn closing_during_volume_creation_leaves_the_volume_clean() {
     let begun = || {
-        let mut metad = Metad::new(vec![configuration(0, &[1, 2, 3], 100)]);
-        metad.attached.placement = Some(1);
-        let mut world = World::new(1, 3, metad);
+        let mut world = world_before_creation(1);
         world.clean = true;
         let host = world.attach(NodeId(1), SessionKind::Maintenance);
         world.event(host, Event::Close);
@@ -141,17 +141,14 @@ fn closing_during_volume_creation_leaves_the_volume_clean() {
     let (mut world, host) = begun();
     let until = world.now + Span::millis(1500);
     while world.now < until {
-        world.now = world.now + Span::millis(100);
-        world.wake();
+        world.advance(Span::millis(100));
     }
     assert_eq!(world.hosts[host].closed, Some(CloseReason::Aborted));
 }
 
 #[test]
 fn a_drive_that_fails_at_creation_is_reported() {
-    let mut metad = Metad::new(vec![configuration(0, &[1, 2, 3], 100)]);
-    metad.attached.placement = Some(1);
-    let mut world = World::new(1, 3, metad);
+    let mut world = world_before_creation(1);
     let host = world.attach(NodeId(1), SessionKind::Maintenance);
     run(&mut world, host, &[1, 2], 500);
     assert_eq!(world.metad.failed_at_creation, [DriveId(30)]);
@@ -159,9 +156,8 @@ fn a_drive_that_fails_at_creation_is_reported() {
 
 #[test]
 fn creation_without_usable_drives_is_retried_once_a_second() {
-    let mut metad = Metad::new(vec![configuration(0, &[1, 2, 3], 100)]);
-    (metad.attached.placement, metad.creates_nothing) = (Some(1), true);
-    let mut world = World::new(1, 3, metad);
+    let mut world = world_before_creation(1);
+    world.metad.creates_nothing = true;
     world.attach(NodeId(1), SessionKind::Maintenance);
     let until = world.now + Span::millis(3500);
     while world.now < until {
@@ -175,7 +171,7 @@ fn creation_without_usable_drives_is_retried_once_a_second() {
 
 #[test]
 fn a_maintenance_session_resyncs_and_closes() {
-    let mut metad = Metad::new(vec![configuration(1, &[1, 2, 3], 100)]);
+    let mut metad = Metad::with_chunks(1);
     metad.chunks[0].members[2].state = MemberState::Stale;
     let mut world = World::new(1, 3, metad);
     let host = world.attach(NodeId(1), SessionKind::Maintenance);

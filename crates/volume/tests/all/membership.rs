@@ -3,30 +3,24 @@
 
 use crate::world;
 
+use proto::MemberState::{InSync, Stale};
 use proto::control::MetaRequest;
 use proto::control::SessionKind;
 use proto::message::Request;
 use proto::*;
 use volume::*;
-use world::guest::{
-    data, read, result_of, run, sent, serving_world, serving_world_with, state, submit, versions, write,
-};
+use world::guest::*;
 use world::metad::{Metad, configuration, place};
 use world::*;
 
 #[test]
 fn a_write_completes_without_a_disconnected_member_only_after_metad_commits_the_drop() {
-    let mut world = serving_world();
-    write(&mut world, 0, 5, 1);
-    world.run_rounds(10);
+    let mut world = written_world(5, 1);
     world.crash(NodeId(3), false);
     let ticket = write(&mut world, 0, 5, 2);
     for _ in 0..100 {
         world.now = world.now + Span::millis(5);
-        for n in [1, 2] {
-            while world.deliver_to_replica(0, NodeId(n)) {}
-            while world.deliver_to_session(0, NodeId(n)) {}
-        }
+        world.exchange(&[1, 2]);
         world.wake();
     }
     assert_eq!(world.meta_requests.len(), 1, "the drop is proposed once");
@@ -38,13 +32,12 @@ fn a_write_completes_without_a_disconnected_member_only_after_metad_commits_the_
     assert_eq!(world.hosts[0].session.required(0).len(), 3);
     assert_eq!(world.hosts[0].session.intersection(0).len(), 2);
     let decided = world.metad.apply(Epoch(1), &request);
-    world.now = world.now + Span::secs(1);
-    world.wake();
+    world.advance(Span::secs(1));
     let (host, token, retry) = world.meta_requests.pop_front().unwrap();
     assert_eq!(retry, request, "the same proposal is retried");
     world.event(host, Event::Meta { token, response: decided });
     assert_eq!(result_of(&world, ticket), Some(Ok(vec![])));
-    assert_eq!(state(&world, 0, 3), Some(MemberState::Stale));
+    assert_eq!(state(&world, 0, 3), Some(Stale));
     assert_eq!(world.hosts[0].session.status().degraded_chunks, 1);
     // The remaining members receive the configuration immediately. There may be no further write to carry it,
     // and metad may be lost.
@@ -56,9 +49,7 @@ fn a_write_completes_without_a_disconnected_member_only_after_metad_commits_the_
 
 #[test]
 fn a_partitioned_session_drops_no_member() {
-    let mut world = serving_world();
-    write(&mut world, 0, 5, 1);
-    world.run_rounds(10);
+    let mut world = written_world(5, 1);
     world.disconnect(0, NodeId(2));
     world.disconnect(0, NodeId(3));
     let ticket = write(&mut world, 0, 5, 2);
@@ -79,24 +70,17 @@ fn a_partitioned_session_drops_no_member() {
 
 #[test]
 fn a_suspended_session_does_not_count_its_own_pause_against_members() {
-    let mut world = serving_world();
-    write(&mut world, 0, 5, 1);
-    world.run_rounds(10);
+    let mut world = written_world(5, 1);
     // Two members acknowledge and the third does not. The session's process is then suspended for 3 s.
     let ticket = write(&mut world, 0, 5, 2);
     run(&mut world, 0, &[1, 2], 10);
-    world.now = world.now + Span::secs(3);
-    world.wake();
+    world.advance(Span::secs(3));
     run(&mut world, 0, &[1, 2], 200);
-    assert_eq!(
-        state(&world, 0, 3),
-        Some(MemberState::InSync),
-        "one second after resuming, the member is still in sync"
-    );
+    assert_eq!(state(&world, 0, 3), Some(InSync), "one second after resuming, the member is still in sync");
     run(&mut world, 0, &[1, 2], 300);
     assert_eq!(
         state(&world, 0, 3),
-        Some(MemberState::Stale),
+        Some(Stale),
         "the member is dropped after two seconds without a response"
     );
     assert_eq!(result_of(&world, ticket), Some(Ok(vec![])));
@@ -104,7 +88,7 @@ fn a_suspended_session_does_not_count_its_own_pause_against_members() {
 
 #[test]
 fn simultaneous_disconnects_are_all_considered_before_a_drop() {
-    let mut world = serving_world_with(Metad::new(vec![configuration(1, &[1, 2, 3], 100)]), 4);
+    let mut world = serving_world_with(Metad::with_chunks(1), 4);
     write(&mut world, 0, 5, 1);
     world.run_rounds(10);
     world.disconnect(0, NodeId(3));
@@ -128,15 +112,13 @@ fn simultaneous_disconnects_are_all_considered_before_a_drop() {
 
 #[test]
 fn members_with_overdue_responses_are_not_witnesses() {
-    let mut world = serving_world();
-    write(&mut world, 0, 5, 1);
-    world.run_rounds(10);
+    let mut world = written_world(5, 1);
     let ticket = write(&mut world, 0, 5, 2);
     run(&mut world, 0, &[1], 600);
     assert_eq!(world.metad.chunks[0].in_sync_count(), 3);
     assert!(world.hosts[0].session.wait_reasons().any(|r| r == WaitReason::Evidence));
     run(&mut world, 0, &[1, 2], 100);
-    assert_eq!(state(&world, 0, 3), Some(MemberState::Stale));
+    assert_eq!(state(&world, 0, 3), Some(Stale));
     assert_eq!(result_of(&world, ticket), Some(Ok(vec![])));
 }
 
@@ -153,32 +135,28 @@ fn run_with_handshakes_only(world: &mut World, host: usize, times: usize) {
 
 #[test]
 fn a_member_that_only_completes_handshakes_is_dropped() {
-    let mut world = serving_world();
-    write(&mut world, 0, 5, 1);
-    world.run_rounds(10);
+    let mut world = written_world(5, 1);
     let ticket = write(&mut world, 0, 5, 2);
     run_with_handshakes_only(&mut world, 0, 1);
-    assert_eq!(state(&world, 0, 3), Some(MemberState::Stale));
+    assert_eq!(state(&world, 0, 3), Some(Stale));
     assert_eq!(result_of(&world, ticket), Some(Ok(vec![])));
     // Session recovery waits longer, because a fence may have to wait for an older lease to expire.
     world.run_rounds(400);
-    assert_eq!(state(&world, 0, 3), Some(MemberState::InSync));
+    assert_eq!(state(&world, 0, 3), Some(InSync));
     world.kill_session(0);
     let host = world.attach(NodeId(1), SessionKind::Guest);
     (1..=3).for_each(|n| world.connect(host, NodeId(n)));
     run_with_handshakes_only(&mut world, host, 3);
     assert!(world.hosts[host].session.is_serving(), "{}", world.hosts[host].session.debug_summary());
-    assert_eq!(state(&world, 0, 3), Some(MemberState::Stale));
+    assert_eq!(state(&world, 0, 3), Some(Stale));
 }
 
 #[test]
 fn a_proposed_drop_is_withdrawn_when_metad_reports_the_drive_up_again() {
-    let mut world = serving_world();
-    write(&mut world, 0, 5, 1);
-    world.run_rounds(10);
+    let mut world = written_world(5, 1);
     world.crash(NodeId(3), false);
     run(&mut world, 0, &[1, 2], 200);
-    assert_eq!(state(&world, 0, 3), Some(MemberState::Stale));
+    assert_eq!(state(&world, 0, 3), Some(Stale));
     // Node 2 disconnects too. metad reports it down, but considers it up again before the proposal arrives.
     world.set_down_drives(vec![DriveId(20), DriveId(30)]);
     world.metad.down = vec![DriveId(30)];
@@ -187,19 +165,14 @@ fn a_proposed_drop_is_withdrawn_when_metad_reports_the_drive_up_again() {
     assert!(world.hosts[0].session.wait_reasons().all(|r| r != WaitReason::Undecided));
     // With no proposal pending, node 3 can be resynced and then act as a witness.
     world.set_down_drives(vec![]);
-    world.nodes.get_mut(&NodeId(3)).unwrap().up = true;
+    world.start_node(3);
     run(&mut world, 0, &[1, 3], 600);
-    assert_eq!(
-        (state(&world, 0, 2), state(&world, 0, 3)),
-        (Some(MemberState::Stale), Some(MemberState::InSync))
-    );
+    assert_eq!((state(&world, 0, 2), state(&world, 0, 3)), (Some(Stale), Some(InSync)));
 }
 
 #[test]
 fn below_min_in_sync_writes_wait_while_reads_and_flushes_continue() {
-    let mut world = serving_world();
-    write(&mut world, 0, 5, 1);
-    world.run_rounds(10);
+    let mut world = written_world(5, 1);
     world.set_down_drives(vec![DriveId(20), DriveId(30)]);
     world.crash(NodeId(2), false);
     world.crash(NodeId(3), false);
@@ -256,7 +229,7 @@ fn a_write_that_spans_two_chunks_waits_for_both() {
 
 #[test]
 fn writes_fail_below_min_in_sync_if_the_class_does_not_wait() {
-    let mut metad = Metad::new(vec![configuration(1, &[1, 2, 3], 100)]);
+    let mut metad = Metad::with_chunks(1);
     metad.attached.wait_when_degraded = false;
     let mut world = serving_world_with(metad, 3);
     world.set_down_drives(vec![DriveId(20), DriveId(30)]);
@@ -275,37 +248,31 @@ fn writes_fail_below_min_in_sync_if_the_class_does_not_wait() {
 #[test]
 fn a_drive_that_reports_its_failure_is_dropped_without_further_witnesses() {
     let mut world = serving_world();
-    world.metad.chunks[0].members[2].state = MemberState::Stale;
+    world.metad.chunks[0].members[2].state = Stale;
     world.metad.chunks[0].number = ConfigNumber(2);
     world.event(0, Event::ChunksChanged { chunks: vec![ChunkIndex(0)] });
-    world.nodes.get_mut(&NodeId(3)).unwrap().drives[0].refuse_writes = Some(Refusal::DriveFailed);
-    world.nodes.get_mut(&NodeId(2)).unwrap().drives[0].refuse_writes = Some(Refusal::DriveFailed);
+    world.drive_of(3).refuse_writes = Some(Refusal::DriveFailed);
+    world.drive_of(2).refuse_writes = Some(Refusal::DriveFailed);
     run(&mut world, 0, &[1], 20);
     let ticket = write(&mut world, 0, 5, 2);
     run(&mut world, 0, &[1, 2], 100);
-    assert_eq!(state(&world, 0, 2), Some(MemberState::Stale));
+    assert_eq!(state(&world, 0, 2), Some(Stale));
     assert_eq!(result_of(&world, ticket), None, "the write waits for min_in_sync");
 }
 
 #[test]
 fn a_write_refused_by_all_other_members_fails_once_the_disconnected_member_is_dropped() {
-    let mut world = serving_world();
-    write(&mut world, 0, 5, 1);
-    world.run_rounds(10);
-    for n in [1, 2] {
-        world.nodes.get_mut(&NodeId(n)).unwrap().drives[0].refuse_writes = Some(Refusal::NoSpace);
-    }
+    let mut world = written_world(5, 1);
+    world.refuse_writes(&[1, 2], Some(Refusal::NoSpace));
     let ticket = write(&mut world, 0, 5, 2);
     world.crash(NodeId(3), false);
     run(&mut world, 0, &[1, 2], 40);
     assert_eq!(result_of(&world, ticket), None, "node 3 may have applied the write");
     world.set_down_drives(vec![DriveId(30)]);
     run(&mut world, 0, &[1, 2], 300);
-    assert_eq!(state(&world, 0, 3), Some(MemberState::Stale));
+    assert_eq!(state(&world, 0, 3), Some(Stale));
     assert_eq!(result_of(&world, ticket), Some(Err(GuestError::NoSpace)));
-    for n in [1, 2] {
-        world.nodes.get_mut(&NodeId(n)).unwrap().drives[0].refuse_writes = None;
-    }
+    world.refuse_writes(&[1, 2], None);
     let ticket = write(&mut world, 0, 5, 3);
     run(&mut world, 0, &[1, 2], 20);
     assert_eq!(result_of(&world, ticket), Some(Ok(vec![])), "the failed write has released its range lock");
@@ -313,9 +280,7 @@ fn a_write_refused_by_all_other_members_fails_once_the_disconnected_member_is_dr
 
 #[test]
 fn only_writes_that_were_not_sent_can_be_cancelled() {
-    let mut world = serving_world();
-    write(&mut world, 0, 5, 1);
-    world.run_rounds(10);
+    let mut world = written_world(5, 1);
     world.crash(NodeId(2), false);
     world.crash(NodeId(3), false);
     let sent = write(&mut world, 0, 5, 2);
@@ -350,12 +315,12 @@ fn a_returning_member_is_resynced_and_promoted_in_three_steps() {
     world.run_rounds(10);
     world.crash(NodeId(3), false);
     run(&mut world, 0, &[1, 2], 100);
-    assert_eq!(state(&world, 0, 3), Some(MemberState::Stale));
+    assert_eq!(state(&world, 0, 3), Some(Stale));
     let ticket = write(&mut world, 0, 1, 99);
     run(&mut world, 0, &[1, 2], 5);
     assert_eq!(result_of(&world, ticket), Some(Ok(vec![])));
     let v0 = world.hosts[0].session.submitted().next();
-    world.nodes.get_mut(&NodeId(3)).unwrap().up = true;
+    world.start_node(3);
     world.connect(0, NodeId(3));
     // The target receives writes from `v0` on, and is not required until it has fetched everything.
     let begin = |world: &World| sent(world, 0, 3).iter().any(|r| matches!(r, Request::ResyncBegin { .. }));
@@ -363,18 +328,16 @@ fn a_returning_member_is_resynced_and_promoted_in_three_steps() {
         if begin(&world) {
             break;
         }
-        world.now = world.now + Span::millis(10);
-        world.wake();
+        world.advance(Span::millis(10));
     }
     assert!(begin(&world));
-    while world.deliver_to_replica(0, NodeId(3)) {}
-    while world.deliver_to_session(0, NodeId(3)) {}
+    world.exchange(&[3]);
     assert!(sent(&world, 0, 3).iter().any(|r| matches!(r, Request::ResyncFetch { .. })));
     write(&mut world, 0, 2, 77);
     assert_eq!(versions(&world, 0, 3), [v0]);
     assert_eq!(world.hosts[0].session.required(0).len(), 2);
     world.run_rounds(60);
-    assert_eq!(state(&world, 0, 3), Some(MemberState::InSync));
+    assert_eq!(state(&world, 0, 3), Some(InSync));
     world.check_replicas_equal().unwrap();
     let moved = world.hosts[0].notices.iter().find_map(|n| match n {
         Notice::Promoted { bytes_moved, .. } => Some(*bytes_moved),
@@ -389,28 +352,19 @@ fn a_returning_member_is_resynced_and_promoted_in_three_steps() {
 
 #[test]
 fn a_member_reported_down_is_resynced_only_if_writes_wait_for_it() {
-    let mut world = serving_world();
-    let down = |world: &mut World, drives: &[u64]| {
-        let drives: Vec<DriveId> = drives.iter().map(|d| DriveId(*d)).collect();
-        world.set_down_drives(drives);
-    };
-    write(&mut world, 0, 5, 1);
-    world.run_rounds(10);
-    down(&mut world, &[30]);
+    let mut world = written_world(5, 1);
+    world.set_down_drives(vec![DriveId(30)]);
     world.crash(NodeId(3), false);
     run(&mut world, 0, &[1, 2], 100);
-    assert_eq!(state(&world, 0, 3), Some(MemberState::Stale));
+    assert_eq!(state(&world, 0, 3), Some(Stale));
     // The node is reachable again, but metad still reports it down, as it does for a flapping node.
     world.run_rounds(200);
-    assert_eq!(state(&world, 0, 3), Some(MemberState::Stale));
-    down(&mut world, &[20, 30]);
+    assert_eq!(state(&world, 0, 3), Some(Stale));
+    world.set_down_drives(vec![DriveId(20), DriveId(30)]);
     world.crash(NodeId(2), false);
     run(&mut world, 0, &[1, 3], 400);
-    assert_eq!(
-        (state(&world, 0, 2), state(&world, 0, 3)),
-        (Some(MemberState::Stale), Some(MemberState::InSync))
-    );
-    down(&mut world, &[]);
+    assert_eq!((state(&world, 0, 2), state(&world, 0, 3)), (Some(Stale), Some(InSync)));
+    world.set_down_drives(vec![]);
     world.run_rounds(400);
     assert_eq!(world.metad.chunks[0].in_sync_count(), 3);
     world.check_replicas_equal().unwrap();
@@ -418,36 +372,33 @@ fn a_member_reported_down_is_resynced_only_if_writes_wait_for_it() {
 
 #[test]
 fn the_session_polls_metad_about_a_member_reported_down() {
-    let mut world = serving_world();
-    write(&mut world, 0, 5, 1);
-    world.run_rounds(10);
+    let mut world = written_world(5, 1);
     world.set_down_drives(vec![DriveId(30)]);
     world.crash(NodeId(3), false);
     run(&mut world, 0, &[1, 2], 100);
-    assert_eq!(state(&world, 0, 3), Some(MemberState::Stale));
+    assert_eq!(state(&world, 0, 3), Some(Stale));
     // The drive is up again, but the session missed it, as if an older response had overwritten the
     // notification.
     world.metad.down.clear();
     world.run_rounds(1400);
-    assert_eq!(state(&world, 0, 3), Some(MemberState::InSync));
+    assert_eq!(state(&world, 0, 3), Some(InSync));
     world.check_replicas_equal().unwrap();
 }
 
 #[test]
 fn a_changed_configuration_is_requested_until_metad_responds() {
-    let mut world = serving_world_with(Metad::new(vec![configuration(1, &[1, 2, 3], 100)]), 4);
+    let mut world = serving_world_with(Metad::with_chunks(1), 4);
     world.run_rounds(10);
     let c = &mut world.metad.chunks[0];
     c.number = ConfigNumber(2);
-    c.members.push(Member { location: place(4, 400), state: MemberState::Stale });
+    c.members.push(Member { location: place(4, 400), state: Stale });
     // Two notifications arrive in quick succession, and the first response is lost.
     world.event(0, Event::ChunksChanged { chunks: vec![ChunkIndex(0)] });
     world.metad_step(true);
     world.event(0, Event::ChunksChanged { chunks: vec![ChunkIndex(0)] });
     assert!(world.meta_requests.is_empty(), "the retry is delayed");
     for _ in 0..10 {
-        world.now = world.now + Span::millis(50);
-        world.wake();
+        world.advance(Span::millis(50));
         world.metad_step(true);
     }
     world.run_rounds(100);
@@ -456,25 +407,23 @@ fn a_changed_configuration_is_requested_until_metad_responds() {
 
 #[test]
 fn a_new_replica_is_created_and_resynced_and_the_leaving_member_is_removed() {
-    let mut world = serving_world_with(Metad::new(vec![configuration(1, &[1, 2, 3], 100)]), 4);
+    let mut world = serving_world_with(Metad::with_chunks(1), 4);
     write(&mut world, 0, 5, 6);
     world.run_rounds(10);
     let c = &mut world.metad.chunks[0];
     c.members[2].state = MemberState::Leaving;
-    c.members.push(Member { location: place(4, 200), state: MemberState::Stale });
+    c.members.push(Member { location: place(4, 200), state: Stale });
     c.number = c.number.next();
     world.event(0, Event::ChunksChanged { chunks: vec![ChunkIndex(0)] });
     world.run_rounds(100);
-    assert_eq!((state(&world, 0, 3), state(&world, 0, 4)), (None, Some(MemberState::InSync)));
+    assert_eq!((state(&world, 0, 3), state(&world, 0, 4)), (None, Some(InSync)));
     assert_eq!(world.nodes[&NodeId(4)].drives[0].value(0, 5), 6);
     assert_eq!(world.metad.chunks[0].members.len(), 3);
 }
 
 #[test]
 fn a_member_in_doubt_is_dropped_and_resync_clears_the_doubt() {
-    let mut world = serving_world();
-    write(&mut world, 0, 5, 6);
-    world.run_rounds(10);
+    let mut world = written_world(5, 6);
     world.crash(NodeId(2), true);
     world.run_rounds(3);
     assert!(world.hosts[0].session.is_in_doubt(DriveId(20)));
@@ -507,9 +456,8 @@ fn doubt_ends_when_the_last_stale_replica_is_removed() {
 
 #[test]
 fn a_total_power_loss_ends_the_session_and_the_next_one_keeps_flushed_writes() {
-    let mut world = World::new(3, 4, Metad::new(vec![configuration(1, &[1, 2, 3], 100)]));
-    world.attach(NodeId(4), SessionKind::Guest);
-    world.run_rounds(20);
+    let mut world = World::new(3, 4, Metad::with_chunks(1));
+    world.start_guest(4);
     for b in 0..8 {
         write(&mut world, 0, b, 10 + b);
     }
@@ -520,9 +468,7 @@ fn a_total_power_loss_ends_the_session_and_the_next_one_keeps_flushed_writes() {
         write(&mut world, 0, b, 20 + b);
     }
     world.run_rounds(10);
-    for n in 1..=3 {
-        world.crash(NodeId(n), true);
-    }
+    world.power_off(&[1, 2, 3]);
     let ticket = read(&mut world, 0, 5);
     world.run_rounds(400);
     assert_eq!(world.hosts[0].closed, Some(CloseReason::Aborted));
@@ -553,21 +499,19 @@ fn a_total_power_loss_ends_the_session_and_the_next_one_keeps_flushed_writes() {
 #[test]
 fn an_outvoted_member_is_needed_again_when_the_others_lose_power_too() {
     for rounds in 0..40 {
-        let mut world = World::new(3, 4, Metad::new(vec![configuration(1, &[1, 2, 3], 100)]));
-        world.attach(NodeId(4), SessionKind::Guest);
-        world.run_rounds(20);
+        let mut world = World::new(3, 4, Metad::with_chunks(1));
+        world.start_guest(4);
         write(&mut world, 0, 5, 6);
         world.run_rounds(10);
         world.kill_session(0);
         world.crash(NodeId(2), true);
-        world.nodes.get_mut(&NodeId(2)).unwrap().up = true;
+        world.start_node(2);
         let host = world.attach(NodeId(4), SessionKind::Guest);
         // No proposal reaches metad.
         world.withhold = |r| matches!(r, MetaRequest::Propose { .. });
         run(&mut world, host, &[1, 2, 3], rounds);
         world.meta_requests.retain(|q| !matches!(q.2, MetaRequest::Propose { .. }));
-        world.crash(NodeId(1), true);
-        world.crash(NodeId(3), true);
+        world.power_off(&[1, 3]);
         world.withhold = |_| false;
         world.run_rounds(1000);
         assert!(
@@ -584,18 +528,14 @@ fn an_outvoted_member_is_needed_again_when_the_others_lose_power_too() {
 fn recovery_stops_waiting_for_a_member_when_the_operator_accepts_the_loss() {
     // Either the waiting session learns of the decision, or a new session starts with it.
     for waits in [true, false] {
-        let mut world = serving_world();
-        write(&mut world, 0, 5, 1);
-        world.run_rounds(10);
+        let mut world = written_world(5, 1);
         submit(&mut world, 0, GuestOp::Flush);
         world.run_rounds(10);
-        for n in 1..=3 {
-            world.crash(NodeId(n), true);
-        }
+        world.power_off(&[1, 2, 3]);
         world.kill_session(0);
         // Node 3 never returns.
         for n in 1..=2 {
-            world.nodes.get_mut(&NodeId(n)).unwrap().up = true;
+            world.start_node(n);
         }
         world.set_down_drives(vec![DriveId(30)]);
         let mut host = world.attach(NodeId(1), SessionKind::Guest);
@@ -615,9 +555,7 @@ fn recovery_stops_waiting_for_a_member_when_the_operator_accepts_the_loss() {
 
 #[test]
 fn a_drive_that_lost_a_durable_write_is_resynced() {
-    let mut world = serving_world();
-    write(&mut world, 0, 5, 1);
-    world.run_rounds(10);
+    let mut world = written_world(5, 1);
     submit(&mut world, 0, GuestOp::Flush);
     world.run_rounds(10);
     write(&mut world, 0, 90, 2);
@@ -626,10 +564,8 @@ fn a_drive_that_lost_a_durable_write_is_resynced() {
     world.run_rounds(10);
     world.kill_session(0);
     // All nodes lose power. Node 3 finds a flushed journal entry corrupt and discards it.
-    for n in 1..=3 {
-        world.crash(NodeId(n), true);
-    }
-    let d = &mut world.nodes.get_mut(&NodeId(3)).unwrap().drives[0];
+    world.power_off(&[1, 2, 3]);
+    let d = world.drive_of(3);
     let lost = d.current.remove(&(0, 5)).unwrap().version;
     d.stable.remove(&(0, 5));
     d.lost = Some(lost);
@@ -637,27 +573,22 @@ fn a_drive_that_lost_a_durable_write_is_resynced() {
     let host = world.attach(NodeId(2), SessionKind::Guest);
     world.run_rounds(400);
     assert!(world.hosts[host].session.is_serving());
-    assert_eq!(
-        (state(&world, 0, 3), world.nodes[&NodeId(3)].drives[0].value(0, 5)),
-        (Some(MemberState::InSync), 1)
-    );
+    assert_eq!((state(&world, 0, 3), world.nodes[&NodeId(3)].drives[0].value(0, 5)), (Some(InSync), 1));
     world.check_replicas_equal().unwrap();
 }
 
 #[test]
 fn a_member_is_promoted_only_after_the_others_have_flushed() {
-    let mut world = serving_world();
-    write(&mut world, 0, 5, 1);
-    world.run_rounds(10);
+    let mut world = written_world(5, 1);
     submit(&mut world, 0, GuestOp::Flush);
     world.run_rounds(10);
     world.crash(NodeId(3), false);
-    world.nodes.get_mut(&NodeId(3)).unwrap().drives[0].current.clear();
+    world.drive_of(3).current.clear();
     run(&mut world, 0, &[1, 2], 100);
     // The block becomes zeroes. It is absent on node 3, so the resync finds no difference to copy.
     submit(&mut world, 0, GuestOp::Discard { offset: 5 * 4096, len: 4096, fua: false });
     world.run_rounds(400);
-    assert_eq!(state(&world, 0, 3), Some(MemberState::InSync));
+    assert_eq!(state(&world, 0, 3), Some(InSync));
     for n in 1..=2 {
         let d = &world.nodes[&NodeId(n)].drives[0];
         assert!(d.stable[&(0, 5)].zero, "the discard is durable on node {n}");
@@ -667,25 +598,20 @@ fn a_member_is_promoted_only_after_the_others_have_flushed() {
 /// The disconnected member can be dropped only with the returning member as a witness.
 #[test]
 fn a_disconnected_member_that_cannot_be_dropped_does_not_block_a_promotion() {
-    let mut world = serving_world();
-    write(&mut world, 0, 5, 1);
-    world.run_rounds(10);
+    let mut world = written_world(5, 1);
     world.set_down_drives(vec![DriveId(30)]);
     world.crash(NodeId(3), false);
     run(&mut world, 0, &[1, 2], 100);
-    assert_eq!(state(&world, 0, 3), Some(MemberState::Stale));
+    assert_eq!(state(&world, 0, 3), Some(Stale));
     write(&mut world, 0, 6, 2);
     run(&mut world, 0, &[1, 2], 5);
     world.set_down_drives(vec![]);
-    world.nodes.get_mut(&NodeId(3)).unwrap().up = true;
+    world.start_node(3);
     world.disconnect(0, NodeId(2));
     // This write also waits for the disconnected member.
     let waits = write(&mut world, 0, 8, 9);
     run(&mut world, 0, &[1, 3], 1200);
-    assert_eq!(
-        (state(&world, 0, 2), state(&world, 0, 3)),
-        (Some(MemberState::Stale), Some(MemberState::InSync))
-    );
+    assert_eq!((state(&world, 0, 2), state(&world, 0, 3)), (Some(Stale), Some(InSync)));
     let ticket = write(&mut world, 0, 7, 3);
     run(&mut world, 0, &[1, 3], 20);
     assert_eq!([result_of(&world, waits), result_of(&world, ticket)], [Some(Ok(vec![])), Some(Ok(vec![]))]);
@@ -693,9 +619,8 @@ fn a_disconnected_member_that_cannot_be_dropped_does_not_block_a_promotion() {
 
 #[test]
 fn a_running_guest_does_not_continue_after_a_possible_data_loss() {
-    let mut world = World::new(3, 4, Metad::new(vec![configuration(1, &[1, 2, 3], 100)]));
-    world.attach(NodeId(4), SessionKind::Guest);
-    world.run_rounds(20);
+    let mut world = World::new(3, 4, Metad::with_chunks(1));
+    world.start_guest(4);
     write(&mut world, 0, 5, 1);
     world.run_rounds(10);
     // The guest's node is partitioned during the power loss. It then starts a new session for the same guest.
@@ -723,14 +648,12 @@ fn a_running_guest_does_not_continue_after_a_possible_data_loss() {
 
 #[test]
 fn a_slow_replica_is_dropped_and_returns_after_a_holdoff() {
-    let mut world = serving_world();
-    write(&mut world, 0, 5, 1);
-    world.run_rounds(10);
+    let mut world = written_world(5, 1);
     let start = world.now;
     let (mut value, mut next) = (1, None);
     // Write at queue depth 1. Node 3 acknowledges each write after 140 ms.
     let mut since = start;
-    while state(&world, 0, 3) == Some(MemberState::InSync) {
+    while state(&world, 0, 3) == Some(InSync) {
         assert!(world.now.since(start) < Span::secs(5), "the slow replica was not dropped");
         if next.is_none_or(|ticket| result_of(&world, ticket).is_some()) {
             value += 1;
@@ -742,7 +665,7 @@ fn a_slow_replica_is_dropped_and_returns_after_a_holdoff() {
     // Without load the replica responds promptly. That does not prove that it recovered, so the holdoff
     // applies.
     let dropped = world.now;
-    while state(&world, 0, 3) != Some(MemberState::InSync) {
+    while state(&world, 0, 3) != Some(InSync) {
         assert!(world.now.since(dropped) < Span::secs(40), "the replica was never promoted");
         run(&mut world, 0, &[1, 2, 3], 1);
     }
@@ -759,7 +682,7 @@ fn a_resync_target_stores_the_epoch_before_writes_and_flushes_before_promotion()
         world.crash(NodeId(3), false);
         write(&mut world, 0, 1, 7);
         run(&mut world, 0, &[1, 2], 100);
-        world.nodes.get_mut(&NodeId(3)).unwrap().up = true;
+        world.start_node(3);
         world.connect(0, NodeId(3));
         run(&mut world, 0, &[1, 2, 3], steps);
         let begins = sent(&world, 0, 3).iter().any(|r| matches!(r, Request::ResyncBegin { .. }));
@@ -771,11 +694,10 @@ fn a_resync_target_stores_the_epoch_before_writes_and_flushes_before_promotion()
         );
         // The target acknowledges writes but completes no flush.
         for _ in 0..5 {
-            while world.deliver_to_replica(0, NodeId(3)) {}
-            while world.deliver_to_session(0, NodeId(3)) {}
+            world.exchange(&[3]);
             run(&mut world, 0, &[1, 2], 1);
         }
-        let stale = |world: &World| state(world, 0, 3) == Some(MemberState::Stale);
+        let stale = |world: &World| state(world, 0, 3) == Some(Stale);
         let is_required = world.hosts[0].session.required(0).len() == 3;
         required += u32::from(is_required && stale(&world));
         let flush = submit(&mut world, 0, GuestOp::Flush);
@@ -796,9 +718,7 @@ fn a_resync_target_stores_the_epoch_before_writes_and_flushes_before_promotion()
 #[test]
 fn a_member_that_was_full_is_needed_again_when_all_others_lose_power() {
     for (in_recovery, steps) in [true, false].into_iter().flat_map(|o| (0..40).map(move |s| (o, s))) {
-        let mut world = serving_world();
-        write(&mut world, 0, 5, 1);
-        world.run_rounds(10);
+        let mut world = written_world(5, 1);
         world.drive(DriveId(10)).refuse_writes = Some(Refusal::NoSpace);
         write(&mut world, 0, 5, 2);
         let mut host = 0;
@@ -807,13 +727,10 @@ fn a_member_that_was_full_is_needed_again_when_all_others_lose_power() {
             world.kill_session(0);
             host = world.attach(NodeId(1), SessionKind::Guest);
         } else {
-            for n in [3, 2, 1] {
-                while world.deliver_to_replica(0, NodeId(n)) {}
-                while world.deliver_to_session(0, NodeId(n)) {}
-            }
+            world.exchange(&[3, 2, 1]);
         }
         world.run_rounds(steps);
-        (2..=3).for_each(|n| world.crash(NodeId(n), true));
+        world.power_off(&[2, 3]);
         world.drive(DriveId(10)).refuse_writes = None;
         world.run_rounds(400);
         if world.hosts[host].closed.is_some() {

@@ -12,19 +12,16 @@ use proto::control::SessionKind;
 use proto::*;
 use volume::*;
 use world::ancestors::Ancestors;
+use world::guest::{read_op, zeroes_op};
 use world::history::Kind;
 use world::metad::{Metad, configuration};
 use world::{Rng, *};
 
-const CHUNK: u64 = 16 << 20;
 const CHUNK_BLOCKS: u64 = 4096;
 
 fn new_world(seed: u64) -> World {
-    World::new(
-        seed,
-        4,
-        Metad::new(vec![configuration(1, &[1, 2, 3], 100), configuration(1, &[2, 3, 4], 101)]),
-    )
+    let chunks = vec![configuration(1, &[1, 2, 3], 100), configuration(1, &[2, 3, 4], 101)];
+    World::new(seed, 4, Metad::new(chunks))
 }
 
 /// Returns the index of the newest open session.
@@ -34,12 +31,11 @@ fn newest(world: &World) -> Option<usize> {
 
 /// Submits a random guest request.
 fn random_request(world: &mut World) {
-    let alive: Vec<usize> =
-        (0..world.hosts.len()).filter(|&host| world.hosts[host].closed.is_none()).collect();
+    let alive = world.open_hosts();
     let Some(&newest) = alive.last() else { return };
     // Superseded sessions that are still open also receive some requests.
     let host = if world.rng.chance(25) { alive[world.rng.below(alive.len())] } else { newest };
-    let epoch = world.hosts[host].epoch;
+
     // Use few blocks, so that requests overlap: around an extent boundary, and in the second chunk. Zeroing
     // and sector writes go to the end of the first chunk, which the history does not check.
     let first = [12, 14, CHUNK_BLOCKS + 2][world.rng.below(3)] + world.rng.below(3) as u64;
@@ -63,26 +59,20 @@ fn random_request(world: &mut World) {
     } else if roll < 96 {
         let offset = CHUNK - (2 + world.rng.below(20) as u64) * 4096;
         let len = (1 + world.rng.below(30) as u64) * 2048;
-        (
-            Kind::Other,
-            GuestOp::WriteZeroes { offset, len: len.min(CHUNK - offset), fua: false, no_hole: false },
-        )
+        (Kind::Other, zeroes_op(offset, len.min(CHUNK - offset)))
     } else {
         let mut buf = PageBuf::zeroed(1);
         buf.bytes_mut()[512..1024].fill(7);
         let offset = CHUNK - (1 + world.rng.below(20) as u64) * 4096 + 512;
-        (
-            Kind::Other,
-            GuestOp::Write { offset, len: 512, data: GuestData { payload: buf.freeze() }, fua: false },
-        )
+        let data = GuestData { payload: buf.freeze() };
+        (Kind::Other, GuestOp::Write { offset, len: 512, data, fua: false })
     };
-    let ticket = world.history.begin(kind, first, count, epoch);
-    world.event(host, Event::Guest(GuestRequest { ticket, op }));
+    world.submit(host, kind, first, count, op);
 }
 
 /// Injects one random fault, within the limits that the system is designed to tolerate.
 fn fault(world: &mut World) {
-    let n = NodeId(1 + u32::try_from(world.rng.below(4)).unwrap());
+    let n = world.rng.node(4);
     // A power loss is tolerated only if each chunk keeps an in-sync member that is not in doubt. A pending
     // proposal might drop that member.
     let not_in_doubt =
@@ -151,12 +141,11 @@ fn random_snapshot_step(world: &mut World) {
         }
         6 => {
             let views = world.metad.views().clone();
-            let n = NodeId(1 + u32::try_from(world.rng.below(4)).unwrap());
+            let n = world.rng.node(4);
             world.nodes.get_mut(&n).unwrap().drives[0].apply_retention(&views);
         }
         _ => {
-            let alive: Vec<usize> =
-                (0..world.hosts.len()).filter(|&host| world.hosts[host].closed.is_none()).collect();
+            let alive = world.open_hosts();
             if !alive.is_empty() {
                 let host = alive[world.rng.below(alive.len())];
                 world.push_views(host);
@@ -171,9 +160,8 @@ fn step(world: &mut World, faults: u64) {
     let pause = world.rng.below(10);
     world.now =
         world.now + Span::millis(if pause == 0 { world.rng.next() % 200 } else { world.rng.next() % 4 });
-    let alive: Vec<usize> =
-        (0..world.hosts.len()).filter(|&host| world.hosts[host].closed.is_none()).collect();
-    let n = NodeId(1 + u32::try_from(world.rng.below(4)).unwrap());
+    let alive = world.open_hosts();
+    let n = world.rng.node(4);
     match world.rng.below(20) {
         0..=3 => random_request(world),
         4 if world.rng.chance(20) => random_snapshot_step(world),
@@ -288,12 +276,7 @@ fn walk(seed: u64, steps: usize, faults: u64, bugs: Bugs) -> Result<World, Strin
     // Read all checked blocks, so that a lost write shows in the history.
     let host = newest(&world).expect("a session is serving");
     for first in [12, 14, CHUNK_BLOCKS + 2] {
-        let epoch = world.hosts[host].epoch;
-        let ticket = world.history.begin(Kind::Read, first, 6, epoch);
-        world.event(
-            host,
-            Event::Guest(GuestRequest { ticket, op: GuestOp::Read { offset: first * 4096, len: 6 * 4096 } }),
-        );
+        world.submit(host, Kind::Read, first, 6, read_op(first, 6));
     }
     world.run_rounds(200);
     if !world.history.pending().is_empty() {

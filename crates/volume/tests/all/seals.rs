@@ -9,27 +9,26 @@ use proto::control::{MetaRequest, SessionKind};
 use proto::message::{Request, View};
 use proto::*;
 use volume::*;
-use world::guest::serving_world;
+use world::guest::{read_op, serving_world, write_op};
 use world::history::Kind;
 use world::*;
 
 fn write(world: &mut World, host: usize, block: u64, value: u64) -> Ticket {
-    let mut buf = PageBuf::zeroed(1);
-    buf.bytes_mut()[..8].copy_from_slice(&value.to_le_bytes());
-    let epoch = world.hosts[host].epoch;
-    let ticket = world.history.begin(Kind::Write(vec![value]), block, 1, epoch);
-    let data = GuestData { payload: buf.freeze() };
-    let op = GuestOp::Write { offset: block * 4096, len: 4096, data, fua: false };
-    world.event(host, Event::Guest(GuestRequest { ticket, op }));
-    ticket
+    world.submit(host, Kind::Write(vec![value]), block, 1, write_op(block, value))
+}
+
+/// Returns a serving world in which block 1 holds the value 11.
+fn world_with_block_1() -> World {
+    let mut world = serving_world();
+    write(&mut world, 0, 1, 11);
+    world.run_rounds(10);
+    world
 }
 
 /// Returns a world whose session was killed during a write. Block 1 holds 11, and only node 3 has received
 /// the write of 12.
 fn killed_during_write() -> World {
-    let mut world = serving_world();
-    write(&mut world, 0, 1, 11);
-    world.run_rounds(10);
+    let mut world = world_with_block_1();
     write(&mut world, 0, 1, 12);
     while world.deliver_to_replica(0, NodeId(3)) {}
     world.kill_session(0);
@@ -37,11 +36,7 @@ fn killed_during_write() -> World {
 }
 
 fn read(world: &mut World, host: usize, block: u64) -> Ticket {
-    let epoch = world.hosts[host].epoch;
-    let ticket = world.history.begin(Kind::Read, block, 1, epoch);
-    let op = GuestOp::Read { offset: block * 4096, len: 4096 };
-    world.event(host, Event::Guest(GuestRequest { ticket, op }));
-    ticket
+    world.submit(host, Kind::Read, block, 1, read_op(block, 1))
 }
 
 fn values_of(world: &World, ticket: Ticket) -> Option<Vec<u64>> {
@@ -91,9 +86,7 @@ const G2: Generation = Generation(2);
 /// Returns a world in which a seal has paused writes and waits for node 3 to receive the write of block 2.
 /// The ticket belongs to a paused write of block 3.
 fn paused() -> (World, Ticket) {
-    let mut world = serving_world();
-    write(&mut world, 0, 1, 11);
-    world.run_rounds(10);
+    let mut world = world_with_block_1();
     request_snapshot(&mut world, false);
     assert_eq!(world.hosts[0].session.writes_paused(), None, "I/O continues during the preliminary flush");
     // Delay this write until the preliminary flush has completed.
@@ -118,8 +111,7 @@ fn a_seal_pauses_writes_until_all_replicas_have_flushed() {
     world.grant(0, NodeId(3));
     deliver(&mut world, &[1, 2]);
     assert_eq!(values_of(&world, r), Some(vec![11]), "reads continue");
-    while world.deliver_to_replica(0, NodeId(3)) {}
-    while world.deliver_to_session(0, NodeId(3)) {}
+    world.exchange(&[3]);
     assert!(sent(&world, 0, 1).is_empty(), "drained, but not yet flushed");
     assert_eq!(world.hosts[0].session.generation(), G1);
     deliver(&mut world, &[1, 2]);
@@ -137,9 +129,7 @@ fn a_seal_pauses_writes_until_all_replicas_have_flushed() {
 
 #[test]
 fn a_bad_block_of_a_snapshot_is_repaired_in_its_own_generation() {
-    let mut world = serving_world();
-    write(&mut world, 0, 1, 11);
-    world.run_rounds(10);
+    let mut world = world_with_block_1();
     request_snapshot(&mut world, false);
     world.run_rounds(100);
     assert_eq!(world.hosts[0].session.generation(), G2);
@@ -168,8 +158,7 @@ fn a_drain_that_times_out_resumes_writes_in_the_old_generation_and_is_retried() 
     for _ in 0..26 {
         assert_eq!(world.hosts[0].session.writes_paused(), Some(false));
         assert!(world.hosts[0].session.next_wake() <= world.now + Span::millis(250));
-        world.now = world.now + Span::millis(10);
-        world.wake();
+        world.advance(Span::millis(10));
         if world.hosts[0].session.writes_paused().is_none() {
             break;
         }
@@ -196,9 +185,7 @@ fn a_disconnected_member_ends_the_pause() {
 #[test]
 fn a_group_seal_pauses_writes_until_metad_commits_or_aborts_it() {
     for sealed in [true, false] {
-        let mut world = serving_world();
-        write(&mut world, 0, 1, 11);
-        world.run_rounds(10);
+        let mut world = world_with_block_1();
         request_snapshot(&mut world, true);
         let early = write(&mut world, 0, 2, 12);
         world.run_rounds(100);
@@ -278,14 +265,13 @@ fn a_new_session_completes_a_pending_seal() {
 #[test]
 fn reconciliation_waits_while_all_drives_are_full() {
     let mut world = killed_during_write();
-    let all =
-        |world: &mut World, refuse| world.nodes.values_mut().for_each(|n| n.drives[0].refuse_writes = refuse);
-    all(&mut world, Some(proto::Refusal::NoSpace));
+
+    world.refuse_writes(&[1, 2, 3], Some(proto::Refusal::NoSpace));
     let host = world.attach(NodeId(2), SessionKind::Guest);
     world.run_rounds(100);
     assert!(!world.hosts[host].session.is_serving(), "the session must not serve while replicas differ");
     assert_eq!(world.metad.chunks[0].in_sync_count(), 3);
-    all(&mut world, None);
+    world.refuse_writes(&[1, 2, 3], None);
     world.run_rounds(100);
     assert!(world.hosts[host].session.is_serving());
     for n in world.nodes.values() {
@@ -298,16 +284,12 @@ fn reconciliation_waits_while_all_drives_are_full() {
 #[test]
 fn reconciliation_does_not_drop_full_replicas_below_min_in_sync() {
     let mut world = killed_during_write();
-    for n in [1, 2] {
-        world.nodes.get_mut(&NodeId(n)).unwrap().drives[0].refuse_writes = Some(proto::Refusal::NoSpace);
-    }
+    world.refuse_writes(&[1, 2], Some(proto::Refusal::NoSpace));
     let host = world.attach(NodeId(2), SessionKind::Guest);
     world.run_rounds(200);
     assert!(!world.hosts[host].session.is_serving());
     assert_eq!(world.metad.chunks[0].in_sync_count(), 3, "dropping one of the two would not help");
-    for n in [1, 2] {
-        world.nodes.get_mut(&NodeId(n)).unwrap().drives[0].refuse_writes = None;
-    }
+    world.refuse_writes(&[1, 2], None);
     world.run_rounds(400);
     assert!(world.hosts[host].session.is_serving());
     assert_eq!(world.metad.chunks[0].in_sync_count(), 3);
@@ -315,9 +297,7 @@ fn reconciliation_does_not_drop_full_replicas_below_min_in_sync() {
 
 #[test]
 fn a_new_session_continues_in_the_generation_that_its_predecessor_started() {
-    let mut world = serving_world();
-    write(&mut world, 0, 1, 11);
-    world.run_rounds(10);
+    let mut world = world_with_block_1();
     request_snapshot(&mut world, false);
     deliver(&mut world, &[1, 2, 3]);
     deliver(&mut world, &[1, 2, 3]);
@@ -345,9 +325,7 @@ fn a_new_session_continues_in_the_generation_that_its_predecessor_started() {
 
 #[test]
 fn a_new_session_starts_with_writes_paused_during_a_group_seal() {
-    let mut world = serving_world();
-    write(&mut world, 0, 1, 11);
-    world.run_rounds(10);
+    let mut world = world_with_block_1();
     world.kill_session(0);
     assert!(world.snapshot(true));
     let host = world.attach(NodeId(2), SessionKind::Guest);
@@ -385,9 +363,7 @@ fn a_seal_aborted_during_session_recovery_moves_to_the_next_generation() {
 /// When metad aborts a group seal, it forgets which sessions had drained.
 #[test]
 fn a_new_session_reports_its_drain_again_after_a_group_seal_is_aborted() {
-    let mut world = serving_world();
-    write(&mut world, 0, 1, 11);
-    world.run_rounds(10);
+    let mut world = world_with_block_1();
     world.kill_session(0);
     assert!(world.snapshot(true));
     let host = world.attach(NodeId(2), SessionKind::Guest);
@@ -401,9 +377,7 @@ fn a_new_session_reports_its_drain_again_after_a_group_seal_is_aborted() {
 
 #[test]
 fn a_superseded_session_ignores_a_later_seal() {
-    let mut world = serving_world();
-    write(&mut world, 0, 1, 11);
-    world.run_rounds(10);
+    let mut world = world_with_block_1();
     world.attach(NodeId(2), SessionKind::Guest);
     assert!(world.snapshot(false));
     world.push_views(0);
@@ -432,14 +406,12 @@ fn a_clean_close_completes_a_pending_seal() {
 
 #[test]
 fn a_seal_restarts_resync_and_the_new_attempt_fetches_the_sealed_generation() {
-    let mut world = serving_world();
-    write(&mut world, 0, 1, 11);
-    world.run_rounds(10);
+    let mut world = world_with_block_1();
     world.crash(NodeId(3), false);
     run_without_node_3(&mut world);
     write(&mut world, 0, 2, 12);
     deliver(&mut world, &[1, 2]);
-    world.nodes.get_mut(&NodeId(3)).unwrap().up = true;
+    world.start_node(3);
     world.connect(0, NodeId(3));
     let attempts = |world: &World| -> Vec<(u64, Generation, Vec<Generation>)> {
         let of = |f: &message::RequestFrame| match &f.request {
@@ -449,8 +421,7 @@ fn a_seal_restarts_resync_and_the_new_attempt_fetches_the_sealed_generation() {
         world.hosts[0].links[&NodeId(3)].to_replica.iter().filter_map(of).collect()
     };
     for _ in 0..40 {
-        world.now = world.now + Span::millis(10);
-        world.wake();
+        world.advance(Span::millis(10));
     }
     assert_eq!(attempts(&world), [(1, G1, vec![])]);
     request_snapshot(&mut world, false);
@@ -474,9 +445,7 @@ fn a_seal_restarts_resync_and_the_new_attempt_fetches_the_sealed_generation() {
 
 #[test]
 fn a_resync_source_without_a_view_makes_the_session_refresh_its_views() {
-    let mut world = serving_world();
-    write(&mut world, 0, 1, 11);
-    world.run_rounds(10);
+    let mut world = world_with_block_1();
     request_snapshot(&mut world, false);
     world.run_rounds(40);
     write(&mut world, 0, 1, 12);
@@ -520,13 +489,9 @@ fn credit_requests_grow_under_sustained_writes() {
 /// refuses a write that others have applied.
 #[test]
 fn zeroing_over_a_snapshot_probes_for_space_and_a_discard_without_space_is_skipped() {
-    let mut world = serving_world();
-    write(&mut world, 0, 1, 11);
-    world.run_rounds(10);
+    let mut world = world_with_block_1();
     let zero = |world: &mut World, op: GuestOp| {
-        let epoch = world.hosts[0].epoch;
-        let ticket = world.history.begin(Kind::Write(vec![0]), 1, 1, epoch);
-        world.event(0, Event::Guest(GuestRequest { ticket, op }));
+        let ticket = world.submit(0, Kind::Write(vec![0]), 1, 1, op);
         let probed = world.hosts[0].links[&NodeId(2)].to_replica.iter().any(|f| {
             matches!(f.request, Request::Credit { probe: Some(message::SpaceProbe { zero: true, .. }), .. })
         });
@@ -541,12 +506,12 @@ fn zeroing_over_a_snapshot_probes_for_space_and_a_discard_without_space_is_skipp
     world.run_rounds(40);
     assert_eq!(world.hosts[0].session.generation(), G2);
     let holds = |world: &World, value: u64| world.nodes.values().all(|n| n.drives[0].value(0, 1) == value);
-    world.nodes.get_mut(&NodeId(2)).unwrap().drives[0].full = true;
+    world.drive_of(2).full = true;
     assert_eq!(zero(&mut world, discard()), (Some(Ok(vec![])), true));
     assert!(holds(&world, 12), "no replica was changed");
     assert_eq!(zero(&mut world, zeroes()), (Some(Err(GuestError::NoSpace)), true));
     assert!(holds(&world, 12));
-    world.nodes.get_mut(&NodeId(2)).unwrap().drives[0].full = false;
+    world.drive_of(2).full = false;
     assert_eq!(zero(&mut world, zeroes()), (Some(Ok(vec![])), true));
     assert!(holds(&world, 0) && world.metad.chunks[0].in_sync_count() == 3);
 }
@@ -576,7 +541,7 @@ fn recovery_after_a_total_power_loss_resumes_when_a_full_member_has_space() {
     let mut world = killed_during_write();
     world.drive(DriveId(30)).self_flush = true;
     world.drive_steps(NodeId(3));
-    (1..=3).for_each(|n| world.crash(NodeId(n), true));
+    world.power_off(&[1, 2, 3]);
     world.drive(DriveId(20)).refuse_writes = Some(Refusal::NoSpace);
     let host = world.attach(NodeId(2), SessionKind::Guest);
     world.run_rounds(400);

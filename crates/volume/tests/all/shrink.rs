@@ -9,21 +9,16 @@ use proto::control::{JobAssignment, JobBlocker, JobWork, SessionKind};
 use proto::*;
 use std::collections::BTreeMap;
 use volume::*;
-use world::ancestors::block_of;
-use world::history::Kind;
+
 use world::metad::{Metad, configuration};
 use world::{Rng, *};
 
-const CHUNK: u64 = 16 << 20;
 const BLOCKS: u64 = CHUNK / 4096;
 
 /// Returns a world with three chunks on nodes 1 to 3 and a guest session on node 1.
 fn serving_world(seed: u64) -> World {
-    let all = (0..3).map(|_| configuration(1, &[1, 2, 3], 100)).collect();
-    let mut world = World::new(seed, 3, Metad::new(all));
-    world.attach(NodeId(1), SessionKind::Guest);
-    world.run_rounds(20);
-    assert!(world.hosts[0].session.is_serving());
+    let mut world = World::new(seed, 3, Metad::with_chunks(3));
+    world.start_guest(1);
     world
 }
 /// Returns the index of the newest session.
@@ -32,18 +27,12 @@ fn newest_host(world: &World) -> usize {
 }
 /// Runs a request on the newest session. The request must succeed.
 fn submit(world: &mut World, op: GuestOp) -> Vec<u64> {
-    let host = newest_host(world);
-    let ticket = world.history.begin(Kind::Other, 0, 0, world.hosts[host].epoch);
-    world.event(host, Event::Guest(GuestRequest { ticket, op }));
-    world.run_rounds(40);
-    let answer = world.history.ops[&ticket].result.clone();
-    answer.unwrap_or_else(|| panic!("{}", world.hosts[host].session.debug_summary())).unwrap()
+    let ticket = newest::submit(world, op);
+    newest::complete_within(world, ticket, 40)
 }
 fn write(world: &mut World, block: u64, value: u64) {
-    let mut buf = PageBuf::zeroed(1);
-    buf.bytes_mut().copy_from_slice(&block_of(value));
-    let data = GuestData { payload: buf.freeze() };
-    submit(world, GuestOp::Write { offset: block * 4096, len: 4096, data, fua: false });
+    let ticket = newest::write(world, block, value);
+    newest::complete_within(world, ticket, 40);
 }
 fn read(world: &mut World, block: u64, count: u32) -> Vec<u64> {
     submit(world, GuestOp::Read { offset: block * 4096, len: count * 4096 })
@@ -91,8 +80,7 @@ fn run_until_job_ends(world: &mut World) {
         world.run_rounds(10);
         notify_session(world);
     }
-    let host = newest_host(world);
-    panic!("{:?}: {}", world.hosts[host].session.status(), world.hosts[host].session.debug_summary());
+    panic!("{:?}: {}", world.session().status(), world.session().debug_summary());
 }
 fn size(world: &World) -> u64 {
     world.metad.attached.geometry.size
@@ -105,7 +93,7 @@ fn grow(world: &mut World) {
     world.metad.attached.geometry.size = 3 * CHUNK;
     world.attach(NodeId(2), SessionKind::Guest);
     world.run_rounds(60);
-    assert!(world.hosts.last().unwrap().session.is_serving());
+    assert!(world.session().is_serving());
 }
 
 #[test]
@@ -119,8 +107,8 @@ fn data_beyond_the_new_end_fails_the_job_and_its_last_byte_is_reported() {
     attach_maintenance(&mut world, 2);
     run_until_job_ends(&mut world);
     assert_eq!(world.metad.last_written, Some((2 * BLOCKS + 8) * 4096 - 1));
-    assert_eq!((size(&world), world.hosts.last().unwrap().session.geometry().size), (3 * CHUNK, 3 * CHUNK));
-    assert_eq!(world.hosts.last().unwrap().session.status().job, None, "the job has ended");
+    assert_eq!((size(&world), world.session().geometry().size), (3 * CHUNK, 3 * CHUNK));
+    assert_eq!(world.session().status().job, None, "the job has ended");
     create_shrink_job(&mut world, 2, 2 * CHUNK + 8 * 4096, false);
     notify_session(&mut world);
     run_until_job_ends(&mut world);
@@ -129,7 +117,7 @@ fn data_beyond_the_new_end_fails_the_job_and_its_last_byte_is_reported() {
         (None, 2 * CHUNK + 8 * 4096),
         "the volume can end directly after the last written block"
     );
-    assert_eq!(world.hosts.last().unwrap().session.geometry().size, size(&world));
+    assert_eq!(world.session().geometry().size, size(&world));
     grow(&mut world);
     assert_eq!(read(&mut world, 2 * BLOCKS + 6, 4), [0, 77, 0, 0]);
 }
@@ -174,22 +162,18 @@ fn a_cancelled_shrink_stops() {
     write(&mut world, BLOCKS, 11);
     snapshot(&mut world);
     detach(&mut world);
-    for n in 1..=3 {
-        world.drive(DriveId(n * 10)).full = true;
-    }
+    world.set_full(&[1, 2, 3], true);
     create_shrink_job(&mut world, 1, CHUNK, true);
     attach_maintenance(&mut world, 1);
     world.run_rounds(300);
-    let status = world.hosts.last().unwrap().session.status().job.unwrap();
+    let status = world.session().status().job.unwrap();
     assert_eq!((status.job, status.blocker), (JobId(1), Some(JobBlocker::NoSpace)));
     assert_eq!((status.done, status.total), (0, 2 * CHUNK));
     cancel(&mut world);
     notify_session(&mut world);
     world.run_rounds(20);
-    assert_eq!(world.hosts.last().unwrap().session.status().job, None);
-    for n in 1..=3 {
-        world.drive(DriveId(n * 10)).full = false;
-    }
+    assert_eq!(world.session().status().job, None);
+    world.set_full(&[1, 2, 3], false);
     world.run_rounds(300);
     assert_eq!((world.drive(DriveId(10)).value(2, 0), size(&world)), (22, 3 * CHUNK));
 }
@@ -204,11 +188,11 @@ fn cancelling_a_shrink_cancels_its_waiting_zeroing() {
     create_shrink_job(&mut world, 1, CHUNK, true);
     attach_maintenance(&mut world, 1);
     world.run_rounds(100);
-    assert_eq!(world.hosts.last().unwrap().session.status().job.unwrap().job, JobId(1));
+    assert_eq!(world.session().status().job.unwrap().job, JobId(1));
     cancel(&mut world);
     notify_session(&mut world);
     world.run_rounds(10);
-    assert_eq!(world.hosts.last().unwrap().session.status().job, None);
+    assert_eq!(world.session().status().job, None);
     world.metad.chunks[2] = configuration(3, &[1, 2, 3], 100);
     let host = newest_host(&world);
     world.event(host, Event::ChunksChanged { chunks: vec![ChunkIndex(2)] });
@@ -231,17 +215,9 @@ fn an_outdated_shrink_assignment_is_ignored() {
     world.run_rounds(40);
     write(&mut world, 2 * BLOCKS, 22);
     // A guest session never runs a shrink, even if the assignment is recent.
-    let host = newest_host(&world);
-    world.event(
-        host,
-        Event::Job {
-            index: CommitIndex(1 << 40),
-            job: Some(JobAssignment {
-                job: JobId(1),
-                work: JobWork::Shrink { from: 3 * CHUNK, to: CHUNK, discard: true },
-            }),
-        },
-    );
+    let work = JobWork::Shrink { from: 3 * CHUNK, to: CHUNK, discard: true };
+    let job = Some(JobAssignment { job: JobId(1), work });
+    world.event(newest_host(&world), Event::Job { index: CommitIndex(1 << 40), job });
     world.run_rounds(100);
     assert_eq!(read(&mut world, 2 * BLOCKS, 1), [22]);
     detach(&mut world);
@@ -272,8 +248,7 @@ fn a_new_session_finishes_an_interrupted_shrink() {
         create_shrink_job(&mut world, 1, BLOCKS * 4096 + 4096, true);
         attach_maintenance(&mut world, 2);
         world.run_rounds(usize::try_from(rounds).unwrap());
-        let host = newest_host(&world);
-        world.kill_session(host);
+        world.kill_session(newest_host(&world));
         world.crash(NodeId(1 + u32::try_from(rounds % 3).unwrap()), true);
         attach_maintenance(&mut world, 3);
         run_until_job_ends(&mut world);
@@ -310,13 +285,12 @@ fn walk(seed: u64) {
         let mut cancelled = false;
         for _ in 0..rng.below(30) {
             match rng.below(12) {
-                0 => world.disconnect(newest_host(&world), NodeId(1 + u32::try_from(rng.below(3)).unwrap())),
+                0 => world.disconnect(newest_host(&world), rng.node(3)),
                 1 => world.metad_step(true),
                 2 if rng.chance(30) => {
-                    let host = newest_host(&world);
-                    world.kill_session(host);
+                    world.kill_session(newest_host(&world));
                     if rng.chance(50) {
-                        world.crash(NodeId(1 + u32::try_from(rng.below(3)).unwrap()), true);
+                        world.crash(rng.node(3), true);
                     }
                     attach_maintenance(&mut world, 1 + u32::try_from(rng.below(3)).unwrap());
                 }

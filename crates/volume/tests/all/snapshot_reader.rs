@@ -3,7 +3,8 @@
 //! Every successful result must match the snapshot, and every request must complete once the faults stop. The
 //! reader has its own events and effects, so this file has its own model cluster.
 
-use crate::world::Rng;
+use crate::world::history::bytes_of;
+use crate::world::{CHUNK, Rng};
 use proptest::prelude::*;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SnapshotInfo};
 use proto::limits::READER_EPOCH;
@@ -13,7 +14,6 @@ use proto::*;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use volume::*;
 
-const CHUNK: u64 = 16 << 20;
 /// The number of blocks at each end of a chunk that the tests use.
 const EDGE: u32 = 12;
 /// The number of blocks in a chunk.
@@ -176,23 +176,12 @@ impl World {
             return assert!(result.is_err(), "only an invalid request may bypass `submit`");
         };
         let at = |i: u64| {
-            let block = (offset + i * 4096) / 4096;
-            (
-                u32::try_from(block / u64::from(BLOCKS)).unwrap(),
-                u32::try_from(block % u64::from(BLOCKS)).unwrap(),
-            )
+            let block = u32::try_from(offset / 4096 + i).unwrap();
+            (block / BLOCKS, block % BLOCKS)
         };
         match result {
             Ok(GuestReply::Read(pieces)) => {
-                let mut bytes = vec![];
-                for p in pieces {
-                    match p {
-                        ReadPiece::Zero { bytes: n } => bytes.resize(bytes.len() + *n as usize, 0),
-                        ReadPiece::Data { payload, skip, len } => {
-                            bytes.extend_from_slice(&payload.bytes()[*skip as usize..(*skip + *len) as usize])
-                        }
-                    }
-                }
+                let bytes = bytes_of(pieces);
                 assert_eq!(bytes.len() as u64, len);
                 for (i, b) in (0..).zip(bytes.chunks(4096)) {
                     let (chunk, block) = at(i);
@@ -392,7 +381,7 @@ impl World {
     fn fault(&mut self) {
         let keys: Vec<_> = self.replicas.keys().copied().collect();
         let key = keys[self.rng.below(keys.len())];
-        let n = NodeId(1 + u32::try_from(self.rng.below(4)).unwrap());
+        let n = self.rng.node(4);
         match self.rng.below(8) {
             0 => self.connect(n),
             1 if n.0 != 1 => self.disconnect(n),
@@ -445,22 +434,18 @@ fn walk(seed: u64, depth: u64, faults: u64) {
     let mut world = World::new(seed, depth);
     for _ in 0..600 {
         world.now = world.now + Span::millis(world.rng.next() % 60);
-        let n = NodeId(1 + u32::try_from(world.rng.below(4)).unwrap());
+        let n = world.rng.node(4);
         match world.rng.below(10) {
             0 | 1 => {
-                let (chunk, count) = (
-                    u32::try_from(world.rng.below(2)).unwrap(),
-                    1 + u32::try_from(world.rng.below(8)).unwrap(),
-                );
+                let chunk = u32::try_from(world.rng.below(2)).unwrap();
+                let count = 1 + u32::try_from(world.rng.below(8)).unwrap();
                 let first = if world.rng.chance(50) { 0 } else { BLOCKS - EDGE };
                 let first = first + u32::try_from(world.rng.below(EDGE as usize - 8)).unwrap();
-                let kind = [
-                    RequestKind::Map,
-                    RequestKind::Changes,
-                    RequestKind::Read,
-                    RequestKind::Read,
-                    RequestKind::Read,
-                ][world.rng.below(5)];
+                let kind = match world.rng.below(5) {
+                    0 => RequestKind::Map,
+                    1 => RequestKind::Changes,
+                    _ => RequestKind::Read,
+                };
                 world.submit(chunk, first, count, kind);
             }
             2 if world.rng.chance(faults) => world.fault(),
@@ -518,14 +503,9 @@ fn a_read_stops_waiting_for_a_parent_after_a_flatten() {
     let mut world = World::new(4, 2);
     world.run_rounds(10);
     let parent = world.levels[1].branch;
-    let set_parent_refusal = |world: &mut World, refusal_override| {
-        world
-            .replicas
-            .iter_mut()
-            .filter(|(k, _)| k.0 == parent)
-            .for_each(|(_, r)| r.refusal_override = refusal_override);
-    };
-    set_parent_refusal(&mut world, Some(Refusal::UnknownView));
+    for (_, replica) in world.replicas.iter_mut().filter(|(key, _)| key.0 == parent) {
+        replica.refusal_override = Some(Refusal::UnknownView);
+    }
     let ticket = world.submit(0, 0, 6, RequestKind::Read);
     world.run_rounds(300);
     assert!(!world.results.contains_key(&ticket), "the read needs blocks of the parent");

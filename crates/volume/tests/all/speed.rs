@@ -6,14 +6,14 @@ use crate::world;
 use proto::message::{Ack, Reply, ReplyFrame, Request};
 use proto::*;
 use volume::*;
-use world::metad::{Metad, configuration};
+use world::metad::Metad;
 use world::*;
 
 #[test]
 #[ignore = "benchmark: cargo test --release -p volume --test all speed -- --ignored --nocapture"]
 #[expect(clippy::disallowed_types, reason = "the benchmark measures real time")]
 fn random_writes_at_depth_32() {
-    let mut world = World::new(1, 3, Metad::new(vec![configuration(1, &[1, 2, 3], 100)]));
+    let mut world = World::new(1, 3, Metad::with_chunks(1));
     let host_id = world.attach(NodeId(1), control::SessionKind::Guest);
     world.run_rounds(20);
     let now = world.now;

@@ -10,7 +10,7 @@ use proto::*;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The chain of snapshots from which a clone inherits its blocks.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct Ancestors {
     /// The ancestors, nearest first.
     pub levels: Vec<Level>,
@@ -43,17 +43,8 @@ impl Ancestors {
     /// the (chunk, block) pairs in `places`. The replicas are on the last three nodes.
     pub fn new(rng: &mut Rng, shift: u8, sizes: &[u64], places: &[(u32, u32)], nodes: u32) -> Ancestors {
         let chunk = 1 << shift;
-        let mut f = Ancestors {
-            levels: vec![],
-            contents: vec![],
-            places: BTreeMap::new(),
-            incomplete: BTreeSet::new(),
-            refusal_override: None,
-            requests: vec![],
-            incarnation: 1000,
-            chunk,
-            blocks: u32::try_from(chunk / 4096).unwrap(),
-        };
+        let blocks = u32::try_from(chunk / 4096).unwrap();
+        let mut f = Ancestors { incarnation: 1000, chunk, blocks, ..Ancestors::default() };
         for (i, &size) in sizes.iter().enumerate() {
             let branch = BranchId(20 + i as u64);
             f.levels.push(Level { branch, generation: Generation(3), size });

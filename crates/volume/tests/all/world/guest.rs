@@ -1,22 +1,19 @@
 //! Helpers for scripted tests: they submit guest requests and inspect results, queued frames and membership.
 
 use super::history::Kind;
-use super::metad::{Metad, configuration};
+use super::metad::Metad;
 use super::*;
-use proto::control::SessionKind;
 use proto::message::Request;
 
 /// Returns a world with three nodes, one chunk, and a serving session on node 1.
 pub fn serving_world() -> World {
-    serving_world_with(Metad::new(vec![configuration(1, &[1, 2, 3], 100)]), 3)
+    serving_world_with(Metad::with_chunks(1), 3)
 }
 
 /// Returns a world with the given metad state and number of nodes, and a serving session on node 1.
 pub fn serving_world_with(metad: Metad, nodes: u32) -> World {
     let mut world = World::new(1, nodes, metad);
-    world.attach(NodeId(1), SessionKind::Guest);
-    world.run_rounds(20);
-    assert!(world.hosts[0].session.is_serving());
+    world.start_guest(1);
     world
 }
 
@@ -31,18 +28,11 @@ pub fn data(value: u64, blocks: usize) -> GuestData {
 
 /// Submits a guest request. Its result is recorded, but not checked for linearizability.
 pub fn submit(world: &mut World, host_id: usize, op: GuestOp) -> Ticket {
-    let epoch = world.hosts[host_id].epoch;
-    let ticket = world.history.begin(Kind::Other, 0, 0, epoch);
-    world.event(host_id, Event::Guest(GuestRequest { ticket, op }));
-    ticket
+    world.submit(host_id, Kind::Other, 0, 0, op)
 }
 
 pub fn write(world: &mut World, host_id: usize, block: u64, value: u64) -> Ticket {
-    submit(
-        world,
-        host_id,
-        GuestOp::Write { offset: block * 4096, len: 4096, data: data(value, 1), fua: false },
-    )
+    submit(world, host_id, write_op(block, value))
 }
 
 pub fn read(world: &mut World, host_id: usize, block: u64) -> Ticket {
@@ -91,4 +81,27 @@ pub fn run(world: &mut World, host_id: usize, nodes: &[u32], rounds: usize) {
 /// Returns the state that metad lists for a node's replica of a chunk, or `None` if it is not a member.
 pub fn state(world: &World, chunk: usize, node: u32) -> Option<MemberState> {
     world.metad.chunks[chunk].member(DriveId(u64::from(node) * 10)).map(|m| m.state)
+}
+
+/// Returns a request that writes `value` to one block.
+pub fn write_op(block: u64, value: u64) -> GuestOp {
+    GuestOp::Write { offset: block * 4096, len: 4096, data: data(value, 1), fua: false }
+}
+
+/// Returns a request that reads `count` blocks.
+pub fn read_op(first: u64, count: u32) -> GuestOp {
+    GuestOp::Read { offset: first * 4096, len: count * 4096 }
+}
+
+/// Returns a request that zeroes a byte range and may deallocate it.
+pub fn zeroes_op(offset: u64, len: u64) -> GuestOp {
+    GuestOp::WriteZeroes { offset, len, fua: false, no_hole: false }
+}
+
+/// Returns a [`serving_world`] in which `value` has been written to `block`.
+pub fn written_world(block: u64, value: u64) -> World {
+    let mut world = serving_world();
+    write(&mut world, 0, block, value);
+    world.run_rounds(10);
+    world
 }

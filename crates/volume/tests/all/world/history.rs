@@ -214,6 +214,11 @@ impl History {
 
 /// Returns the value of each block of a read.
 pub fn values(pieces: &[ReadPiece]) -> Vec<u64> {
+    bytes_of(pieces).chunks(4096).map(|b| u64::from_le_bytes(b[..8].try_into().unwrap())).collect()
+}
+
+/// Concatenates the pieces of a read.
+pub fn bytes_of(pieces: &[ReadPiece]) -> Vec<u8> {
     let mut bytes = vec![];
     for p in pieces {
         match p {
@@ -223,5 +228,5 @@ pub fn values(pieces: &[ReadPiece]) -> Vec<u64> {
             }
         }
     }
-    bytes.chunks(4096).map(|b| u64::from_le_bytes(b[..8].try_into().unwrap())).collect()
+    bytes
 }

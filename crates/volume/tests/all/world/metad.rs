@@ -91,6 +91,11 @@ impl Metad {
         }
     }
 
+    /// Creates a volume of `count` chunks, each with in-sync replicas on nodes 1 to 3.
+    pub fn with_chunks(count: u32) -> Metad {
+        Metad::new((0..count).map(|_| configuration(1, &[1, 2, 3], 100)).collect())
+    }
+
     /// Gives the volume a write-through storage class.
     pub fn write_through(&mut self) {
         self.attached.write_through = true;

@@ -19,9 +19,10 @@ pub mod ancestors;
 pub mod guest;
 pub mod history;
 pub mod metad;
+pub mod newest;
 pub mod replica;
 
-use history::History;
+use history::{History, Kind};
 use metad::Metad;
 use proto::control::SessionKind;
 use proto::message::{DriveHello, Reply, ReplyFrame, RequestFrame, View};
@@ -34,6 +35,8 @@ use volume::*;
 
 /// The branch that the sessions serve.
 pub const BRANCH: BranchId = BranchId(7);
+/// The chunk size of the test volumes, in bytes.
+pub const CHUNK: u64 = 16 << 20;
 
 /// The seeded generator from which the tests draw all random choices.
 #[derive(Clone)]
@@ -52,6 +55,11 @@ impl Rng {
     /// Returns true with a probability of `percent` in 100.
     pub fn chance(&mut self, percent: u64) -> bool {
         self.next() % 100 < percent
+    }
+
+    /// Returns a random node in `1..=nodes`.
+    pub fn node(&mut self, nodes: usize) -> NodeId {
+        NodeId(1 + u32::try_from(self.below(nodes)).unwrap())
     }
 }
 
@@ -192,7 +200,70 @@ impl World {
     }
 
     pub fn drive(&mut self, id: DriveId) -> &mut Drive {
-        self.nodes.values_mut().flat_map(|node_id| &mut node_id.drives).find(|disk| disk.id == id).unwrap()
+        self.nodes.values_mut().flat_map(|node| &mut node.drives).find(|disk| disk.id == id).unwrap()
+    }
+
+    /// Returns the first drive of a node.
+    pub fn drive_of(&mut self, node: u32) -> &mut Drive {
+        &mut self.nodes.get_mut(&NodeId(node)).unwrap().drives[0]
+    }
+
+    /// Returns the newest session.
+    pub fn session(&self) -> &Session {
+        &self.hosts.last().unwrap().session
+    }
+
+    /// Returns the indexes of the hosts whose sessions have not closed.
+    pub fn open_hosts(&self) -> Vec<usize> {
+        (0..self.hosts.len()).filter(|&host| self.hosts[host].closed.is_none()).collect()
+    }
+
+    /// Attaches a guest session on `node` and runs until it serves.
+    pub fn start_guest(&mut self, node: u32) {
+        self.attach(NodeId(node), SessionKind::Guest);
+        self.run_rounds(20);
+        assert!(self.session().is_serving());
+    }
+
+    /// Submits a guest request and records it in the history as an access to `count` blocks from `first`.
+    pub fn submit(&mut self, host_id: usize, kind: Kind, first: u64, count: u64, op: GuestOp) -> Ticket {
+        let ticket = self.history.begin(kind, first, count, self.hosts[host_id].epoch);
+        self.event(host_id, Event::Guest(GuestRequest { ticket, op }));
+        ticket
+    }
+
+    /// Makes the drives of `nodes` refuse writes, or accept them again if `refusal` is `None`.
+    pub fn refuse_writes(&mut self, nodes: &[u32], refusal: Option<Refusal>) {
+        nodes.iter().for_each(|&node| self.drive_of(node).refuse_writes = refusal);
+    }
+
+    /// Sets whether the drives of `nodes` are out of space.
+    pub fn set_full(&mut self, nodes: &[u32], full: bool) {
+        nodes.iter().for_each(|&node| self.drive_of(node).full = full);
+    }
+
+    /// Crashes `nodes` with a power loss.
+    pub fn power_off(&mut self, nodes: &[u32]) {
+        nodes.iter().for_each(|&node| self.crash(NodeId(node), true));
+    }
+
+    /// Starts a crashed node again.
+    pub fn start_node(&mut self, node: u32) {
+        self.nodes.get_mut(&NodeId(node)).unwrap().up = true;
+    }
+
+    /// Delivers the first session's requests to each of `nodes`, and the replies. No time passes and no drive flushes.
+    pub fn exchange(&mut self, nodes: &[u32]) {
+        for &node in nodes {
+            while self.deliver_to_replica(0, NodeId(node)) {}
+            while self.deliver_to_session(0, NodeId(node)) {}
+        }
+    }
+
+    /// Advances the clock and fires the sessions' timers, without delivering any message.
+    pub fn advance(&mut self, span: Span) {
+        self.now = self.now + span;
+        self.wake();
     }
 
     /// Replaces the set of drives that metad considers down, and notifies every session.
@@ -228,7 +299,7 @@ impl World {
                 Effect::Opened { .. } => self.history.started_serving(self.hosts[host_id].epoch),
                 Effect::Closed { reason } => self.closed(host_id, reason),
                 Effect::Resized { .. } => {}
-                Effect::Notice(node_id) => self.hosts[host_id].notices.push(node_id),
+                Effect::Notice(notice) => self.hosts[host_id].notices.push(notice),
             }
         }
     }
@@ -336,16 +407,12 @@ impl World {
             self.nodes.get_mut(&node_id).unwrap().drives.iter_mut().find(|disk| disk.id == f.scope.drive);
         let Some(disk) = disk else {
             let reply = Reply::Refused { refusal: Refusal::NoDrive, version: Version::ZERO };
-            self.queue_reply(
-                host_id,
-                node_id,
-                ReplyFrame { token: f.token, branch: BRANCH, drive: f.scope.drive, reply },
-            );
+            let frame = ReplyFrame { token: f.token, branch: BRANCH, drive: f.scope.drive, reply };
+            self.queue_reply(host_id, node_id, frame);
             return true;
         };
-        let replies = disk.handle(host_id as u64, holder, f);
-        for a in replies {
-            self.queue_reply(host_id, node_id, a);
+        for reply in disk.handle(host_id as u64, holder, f) {
+            self.queue_reply(host_id, node_id, reply);
         }
         true
     }
@@ -420,11 +487,8 @@ impl World {
             if let Some(reply) = disk.resync_step(a.chunk, &source) {
                 let drive = disk.id;
                 let host_id = usize::try_from(a.session).unwrap();
-                self.queue_reply(
-                    host_id,
-                    node_id,
-                    ReplyFrame { token: a.token, branch: BRANCH, drive, reply },
-                );
+                let frame = ReplyFrame { token: a.token, branch: BRANCH, drive, reply };
+                self.queue_reply(host_id, node_id, frame);
             }
         }
     }
@@ -454,7 +518,7 @@ impl World {
     }
 
     /// Runs the world until a request that `withhold` selects is queued, and removes that request.
-    #[allow(dead_code, reason = "not all tests withhold requests")]
+
     pub fn take_withheld_request(&mut self) -> (usize, u64, control::MetaRequest) {
         for _ in 0..4000 {
             self.run_round();
@@ -462,10 +526,7 @@ impl World {
                 return self.meta_requests.remove(at).unwrap();
             }
         }
-        panic!(
-            "the session never sent the expected request: {}",
-            self.hosts.last().unwrap().session.debug_summary()
-        );
+        panic!("the session never sent the expected request: {}", self.session().debug_summary());
     }
 
     /// Lets metad handle one queued request, chosen at random. With `lose`, the session receives
@@ -480,7 +541,7 @@ impl World {
         let (host_id, token, request) = self.meta_requests.remove(i).unwrap();
         // The session cannot distinguish a lost request from a lost response.
         let request_lost = lose && self.rng.chance(50);
-        let answer = if request_lost {
+        let response = if request_lost {
             control::MetaResponse::Unavailable
         } else {
             match &request {
@@ -489,20 +550,20 @@ impl World {
                     ancestors.chunks(*branch, chunks, *epoch)
                 }
                 _ => {
-                    let tied = self.metad.views().linked_to_parent;
+                    let was_linked = self.metad.views().linked_to_parent;
                     let size = self.metad.attached.geometry.size;
-                    let answer = self.metad.apply(self.hosts[host_id].epoch, &request);
-                    if tied && !self.metad.views().linked_to_parent {
+                    let response = self.metad.apply(self.hosts[host_id].epoch, &request);
+                    if was_linked && !self.metad.views().linked_to_parent {
                         self.check_flattened();
                     }
                     if self.metad.attached.geometry.size < size {
                         self.check_shrunk();
                     }
-                    answer
+                    response
                 }
             }
         };
-        let response = if lose { control::MetaResponse::Unavailable } else { answer };
+        let response = if lose { control::MetaResponse::Unavailable } else { response };
         self.record_snapshots();
         self.event(host_id, Event::Meta { token, response });
     }
@@ -512,15 +573,13 @@ impl World {
     fn check_flattened(&self) {
         let views = self.metad.views();
         let all: Vec<View> = views.retained.iter().map(View::At).chain([View::Head]).collect();
-        for (chunk, c) in (0..).zip(&self.metad.chunks) {
-            for disk in c.in_sync().filter_map(|m| self.find(m.location.drive)) {
-                for (b, v) in (0..4096).flat_map(|b| all.iter().map(move |v| (b, *v))) {
-                    assert!(
-                        disk.is_stable(chunk, b, v),
-                        "block {b} is absent in {v:?} on {:?}, but the clone was detached",
-                        disk.id
-                    );
-                }
+        for (chunk, disk) in self.in_sync_replicas() {
+            for (b, v) in (0..4096).flat_map(|b| all.iter().map(move |v| (b, *v))) {
+                assert!(
+                    disk.is_stable(chunk, b, v),
+                    "block {b} is absent in {v:?} on {:?}, but the clone was detached",
+                    disk.id
+                );
             }
         }
     }
@@ -529,17 +588,15 @@ impl World {
     /// loss.
     fn check_shrunk(&self) {
         let geometry = self.metad.attached.geometry;
-        for (chunk, c) in (0..).zip(&self.metad.chunks) {
-            for disk in c.in_sync().filter_map(|m| self.find(m.location.drive)) {
-                for b in disk.current.keys().filter(|k| k.0 == chunk).map(|k| k.1) {
-                    let beyond = geometry.offset(ChunkIndex(chunk), b) >= geometry.size;
-                    let actual = (disk.value(chunk, b), disk.stable_at(chunk, b, View::Head));
-                    assert!(
-                        !beyond || actual == (0, 0),
-                        "chunk {chunk} block {b} of {:?} is {actual:?}",
-                        disk.id
-                    );
-                }
+        for (chunk, disk) in self.in_sync_replicas() {
+            for b in disk.blocks(chunk) {
+                let beyond = geometry.offset(ChunkIndex(chunk), b) >= geometry.size;
+                let actual = (disk.value(chunk, b), disk.stable_at(chunk, b, View::Head));
+                assert!(
+                    !beyond || actual == (0, 0),
+                    "chunk {chunk} block {b} of {:?} is {actual:?}",
+                    disk.id
+                );
             }
         }
     }
@@ -565,23 +622,21 @@ impl World {
         for g in std::mem::take(&mut self.metad.sealed) {
             let view = View::At(g);
             let mut image = BTreeMap::new();
-            for (chunk, c) in (0..).zip(&self.metad.chunks) {
-                for disk in c.in_sync().filter_map(|m| self.find(m.location.drive)) {
-                    for b in disk.current.keys().filter(|k| k.0 == chunk).map(|k| k.1) {
-                        let v = *image.entry((chunk, b)).or_insert(disk.value_at(chunk, b, view));
-                        assert_eq!(
-                            disk.value_at(chunk, b, view),
-                            v,
-                            "{g}: chunk {chunk} block {b} of {:?}",
-                            disk.id
-                        );
-                        let lost = disk.stable_at(chunk, b, view) != v && !disk.in_doubt;
-                        assert!(!lost, "{g}: chunk {chunk} block {b} of {:?} is not flushed", disk.id);
-                    }
+            for (chunk, disk) in self.in_sync_replicas() {
+                for b in disk.blocks(chunk) {
+                    let v = *image.entry((chunk, b)).or_insert(disk.value_at(chunk, b, view));
+                    assert_eq!(
+                        disk.value_at(chunk, b, view),
+                        v,
+                        "{g}: chunk {chunk} block {b} of {:?}",
+                        disk.id
+                    );
+                    let lost = disk.stable_at(chunk, b, view) != v && !disk.in_doubt;
+                    assert!(!lost, "{g}: chunk {chunk} block {b} of {:?} is not flushed", disk.id);
                 }
             }
             let blocks =
-                u64::from(self.hosts.last().map_or(1, |host_id| host_id.session.geometry().chunk_blocks()));
+                u64::from(self.hosts.last().map_or(1, |host| host.session.geometry().chunk_blocks()));
             let flat = image.iter().map(|((c, b), v)| (u64::from(*c) * blocks + u64::from(*b), *v)).collect();
             self.history.check_snapshot(self.snapshot_requested_at, &flat);
             self.images.insert(g, image);
@@ -589,23 +644,28 @@ impl World {
     }
 
     fn find(&self, drive: DriveId) -> Option<&Drive> {
-        self.nodes.values().flat_map(|node_id| &node_id.drives).find(|disk| disk.id == drive)
+        self.nodes.values().flat_map(|node| &node.drives).find(|disk| disk.id == drive)
+    }
+
+    /// Returns the chunk index and the drive of every replica that metad lists as in sync.
+    fn in_sync_replicas(&self) -> impl Iterator<Item = (u32, &Drive)> {
+        let members =
+            (0..).zip(&self.metad.chunks).flat_map(|(chunk, c)| c.in_sync().map(move |m| (chunk, m)));
+        members.filter_map(|(chunk, member)| Some((chunk, self.find(member.location.drive)?)))
     }
 
     /// Checks that no retained snapshot has changed on any in-sync replica since its seal.
     pub fn check_frozen(&self) -> Result<(), String> {
         for (g, image) in self.images.iter().filter(|(g, _)| self.metad.views().retained.contains(**g)) {
-            for (chunk, c) in (0..).zip(&self.metad.chunks) {
-                for disk in c.in_sync().filter_map(|m| self.find(m.location.drive)) {
-                    for b in disk.current.keys().filter(|k| k.0 == chunk).map(|k| k.1) {
-                        let actual = disk.value_at(chunk, b, View::At(*g));
-                        let expected = image.get(&(chunk, b)).copied().unwrap_or(0);
-                        if actual != expected {
-                            return Err(format!(
-                                "{g}: chunk {chunk} block {b} of {:?}: {actual}, was {expected}",
-                                disk.id
-                            ));
-                        }
+            for (chunk, disk) in self.in_sync_replicas() {
+                for b in disk.blocks(chunk) {
+                    let actual = disk.value_at(chunk, b, View::At(*g));
+                    let expected = image.get(&(chunk, b)).copied().unwrap_or(0);
+                    if actual != expected {
+                        return Err(format!(
+                            "{g}: chunk {chunk} block {b} of {:?}: {actual}, was {expected}",
+                            disk.id
+                        ));
                     }
                 }
             }
@@ -626,10 +686,8 @@ impl World {
     /// delivers frames, grants leases and fences older sessions.
     pub fn run_round(&mut self) {
         self.now = self.now + Span::millis(5);
-        for node_id in self.nodes.keys().copied().collect::<Vec<_>>() {
-            self.nodes.get_mut(&node_id).unwrap().up = true;
-        }
-        let newest = self.hosts.last().map_or(Epoch(0), |host_id| host_id.epoch);
+        self.nodes.values_mut().for_each(|node| node.up = true);
+        let newest = self.hosts.last().map_or(Epoch(0), |host| host.epoch);
         for host_id in 0..self.hosts.len() {
             for node_id in self.nodes.keys().copied().collect::<Vec<_>>() {
                 if self.hosts[host_id].closed.is_some() {
@@ -681,13 +739,13 @@ impl World {
     /// Checks that the current session requires an acknowledgement from every replica that metad lists as
     /// in-sync. See `docs/internals/consistency.md#the-check_invariant`.
     pub fn check_invariant(&self) -> Result<(), String> {
-        let Some(host_id) =
-            self.hosts.iter().find(|host_id| host_id.epoch == self.metad.epoch && host_id.closed.is_none())
+        let Some(host) =
+            self.hosts.iter().find(|host| host.epoch == self.metad.epoch && host.closed.is_none())
         else {
             return Ok(());
         };
         for (i, c) in self.metad.chunks.iter().enumerate() {
-            let required = host_id.session.required(u32::try_from(i).unwrap());
+            let required = host.session.required(u32::try_from(i).unwrap());
             if let Some(m) = c.in_sync().find(|m| !required.contains(&m.location)) {
                 return Err(format!("chunk {i}: {:?} is in-sync and not required", m.location));
             }
@@ -698,30 +756,20 @@ impl World {
     /// Checks that the in-sync replicas are equal while the current session is serving. Replicas in doubt and
     /// blocks with a write in flight are exempt.
     pub fn check_replicas_equal(&self) -> Result<(), String> {
-        let Some(host_id) = self
-            .hosts
-            .iter()
-            .find(|host_id| host_id.epoch == self.metad.epoch && host_id.session.is_serving())
+        let Some(host) =
+            self.hosts.iter().find(|host| host.epoch == self.metad.epoch && host.session.is_serving())
         else {
             return Ok(());
         };
         for (i, c) in self.metad.chunks.iter().enumerate() {
             let chunk = u32::try_from(i).unwrap();
-            let busy: Vec<BlockRange> = host_id.session.in_flight(chunk).map(|f| f.0).collect();
+            let busy: Vec<BlockRange> = host.session.in_flight(chunk).map(|f| f.0).collect();
             let drives: Vec<&Drive> = c
                 .in_sync()
-                .filter_map(|m| {
-                    self.nodes
-                        .values()
-                        .flat_map(|node_id| &node_id.drives)
-                        .find(|disk| disk.id == m.location.drive)
-                })
+                .filter_map(|m| self.find(m.location.drive))
                 .filter(|disk| !disk.in_doubt)
                 .collect();
-            let blocks: BTreeSet<u32> = drives
-                .iter()
-                .flat_map(|disk| disk.current.keys().filter(|k| k.0 == chunk).map(|k| k.1))
-                .collect();
+            let blocks: BTreeSet<u32> = drives.iter().flat_map(|disk| disk.blocks(chunk)).collect();
             for b in blocks {
                 if busy.iter().any(|r| r.first <= b && b < r.end()) {
                     continue;

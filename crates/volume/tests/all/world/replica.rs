@@ -57,7 +57,7 @@ pub type Blocks = BTreeMap<(u32, u32), Block>;
 pub type Layers = BTreeMap<(u32, u32, Generation), Block>;
 
 /// A drive. Tests inject faults by setting its fields.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Drive {
     pub id: DriveId,
     pub epoch: Epoch,
@@ -106,40 +106,11 @@ pub struct Drive {
 
 impl Drive {
     pub fn new(id: DriveId) -> Drive {
-        Drive {
-            id,
-            epoch: Epoch(0),
-            holder: NodeId(0),
-            size: 0,
-            records: BTreeSet::new(),
-            current: BTreeMap::new(),
-            stable: BTreeMap::new(),
-            older: Layers::new(),
-            older_stable: Layers::new(),
-            withdrawn: BTreeSet::new(),
-            watermarks: Watermarks::default(),
-            watermarks_stable: Watermarks::default(),
-            in_doubt: false,
-            fencing: None,
-            attempts: BTreeMap::new(),
-            flush: None,
-            flush_number: 0,
-            flush_wanted: vec![],
-            self_flush: false,
-            full: false,
-            freeing: 0,
-            configurations_received: vec![],
-            refuse_writes: None,
-            lost: None,
-            reported_bad: BTreeSet::new(),
-        }
+        Drive { id, ..Drive::default() }
     }
 
     pub fn value(&self, chunk: u32, block: u32) -> Value {
-        self.current
-            .get(&(chunk, block))
-            .and_then(|b| b.payload.as_ref())
-            .map_or(0, |p| u64::from_le_bytes(p.bytes()[..8].try_into().unwrap()))
+        self.value_at(chunk, block, View::Head)
     }
 
     /// Drops the pending requests and resync attempts of a session whose connection has ended.
@@ -149,6 +120,11 @@ impl Drive {
             self.fencing = None;
         }
         self.attempts.retain(|_, resync| resync.session != source);
+    }
+
+    /// Returns the blocks of `chunk` that exist in any generation.
+    pub fn blocks(&self, chunk: u32) -> impl Iterator<Item = u32> {
+        self.current.keys().filter(move |key| key.0 == chunk).map(|key| key.1)
     }
 
     pub fn restart(&mut self) {
@@ -496,7 +472,7 @@ impl Drive {
     pub fn flush_step(&mut self) -> Vec<(Option<u64>, ReplyFrame)> {
         let drive = self.id;
         let frame = |token, reply| ReplyFrame { token, branch: BranchId(0), drive, reply };
-        let Some((cover, older, marks)) = self.flush.take() else {
+        let Some((cover, older, watermarks)) = self.flush.take() else {
             if self.flush_wanted.is_empty() && !std::mem::take(&mut self.self_flush) {
                 return vec![];
             }
@@ -506,7 +482,7 @@ impl Drive {
         };
         self.stable = cover;
         self.older_stable = older;
-        self.watermarks_stable.raise(marks);
+        self.watermarks_stable.raise(watermarks);
         let done = self.flush_number;
         let mut v = vec![(None, frame(0, Reply::FlushDone { drive, flush: done }))];
         for (source, token, _) in self.flush_wanted.extract_if(.., |f| f.2 <= done) {
@@ -531,8 +507,7 @@ impl Drive {
             return Some(Reply::ResyncFailed { number, refusal: Refusal::UnknownView });
         }
         let Some(differing) = &mut resync.differing else {
-            let of =
-                |d: &Drive| d.current.keys().filter(|k| k.0 == chunk).map(|k| k.1).collect::<BTreeSet<u32>>();
+            let of = |drive: &Drive| drive.blocks(chunk).collect::<BTreeSet<u32>>();
             let mut differing: Vec<u32> = of(self).union(&of(source)).copied().collect();
             differing.retain(|&b| !same_data(self.visible(chunk, b, view), source.visible(chunk, b, view)));
             self.attempts.get_mut(&chunk)?.differing = Some(differing);
@@ -581,9 +556,9 @@ impl Block {
     }
 }
 
-fn same_data(resync: Option<&Block>, b: Option<&Block>) -> bool {
+fn same_data(a: Option<&Block>, b: Option<&Block>) -> bool {
     let bytes = |x: Option<&Block>| x.and_then(|x| x.payload.clone()).map(|p| p.bytes().to_vec());
-    bytes(resync) == bytes(b)
+    bytes(a) == bytes(b)
 }
 
 /// Merges the newest and the older generations into one map.
@@ -592,13 +567,13 @@ fn all_generations(current: &Blocks, older: &Layers) -> Layers {
     older.iter().map(|(k, b)| (*k, b.clone())).chain(newest).collect()
 }
 
-fn visible<'resync>(
-    current: &'resync Blocks,
-    older: &'resync Layers,
+fn visible<'a>(
+    current: &'a Blocks,
+    older: &'a Layers,
     chunk: u32,
     block: u32,
     view: View,
-) -> Option<&'resync Block> {
+) -> Option<&'a Block> {
     let newest = current.get(&(chunk, block))?;
     match view {
         View::At(g) if newest.generation > g => {
