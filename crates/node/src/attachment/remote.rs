@@ -301,7 +301,7 @@ pub(super) fn read_reply(result: Result<GuestReply, GuestError>) -> Reply {
         Ok(GuestReply::Read(pieces)) => {
             let payload = concatenate(&pieces);
             let checksums = (0..payload.blocks()).map(|block| Checksum::of(payload.block(block))).collect();
-            Reply::ReadDone { runs: vec![data_run(payload.blocks() as u64)], checksums: checksums, payload }
+            Reply::ReadDone { runs: vec![data_run(payload.blocks() as u64)], checksums, payload }
         }
         Err(GuestError::Io) => Reply::Refused { refusal: Refusal::BadBlock, version: Version::ZERO },
         _ => Reply::Refused { refusal: Refusal::ShuttingDown, version: Version::ZERO },

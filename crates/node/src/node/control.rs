@@ -25,18 +25,10 @@ impl Node {
                 attachments.on_attach_response(cx, id, request_id, token, response);
             }),
             Purpose::Session(id, instance, token) => {
-                self.outbox.defer(Task::Session(
-                    id,
-                    instance,
-                    volume::Event::Meta { token, response: response },
-                ));
+                self.outbox.defer(Task::Session(id, instance, volume::Event::Meta { token, response }));
             }
             Purpose::Reader(id, instance, token) => {
-                self.outbox.defer(Task::Reader(
-                    id,
-                    instance,
-                    ReaderEvent::Meta { token, response: response },
-                ));
+                self.outbox.defer(Task::Reader(id, instance, ReaderEvent::Meta { token, response }));
             }
             Purpose::ConfirmDrive(index) => {
                 let drive = &mut self.drives[index];

@@ -159,9 +159,9 @@ impl Node {
             ResyncOutput::Source { frame, .. } | ResyncOutput::Target(frame) => {
                 self.serve(now, Endpoints::RESYNC, me, frame);
             }
-            ResyncOutput::Apply { drive, pull } => match self.drives.mounted(drive) {
-                Some(drive) => drive.send(&mut self.outbox, store::Event::ResyncFetch(*pull)),
-                None => self.resyncs.on_applied(now, pull.token, Err(Refusal::NoDrive)),
+            ResyncOutput::Apply { drive, fetched } => match self.drives.mounted(drive) {
+                Some(drive) => drive.send(&mut self.outbox, store::Event::ResyncFetch(*fetched)),
+                None => self.resyncs.on_applied(now, fetched.token, Err(Refusal::NoDrive)),
             },
             ResyncOutput::Reply { source, frame } => self.deliver(now, source, frame),
         }

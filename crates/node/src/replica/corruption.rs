@@ -72,7 +72,7 @@ impl CorruptionReporter {
             return Some((branch, Corruption::Unrecoverable { blocks, first_offset }));
         }
         let ((branch, drive), (found, repaired)) = self.on_drives.pop_first()?;
-        Some((branch, Corruption::Drive { drive, found, repaired: repaired }))
+        Some((branch, Corruption::Drive { drive, found, repaired }))
     }
 
     /// Sends the next report, or resends the current one, if it is due.
@@ -82,14 +82,14 @@ impl CorruptionReporter {
         }
         if self.in_flight.is_none() {
             self.in_flight =
-                self.take_report().map(|(branch, report)| (metad.new_request_id(), branch, report));
+                self.take_report().map(|(branch, corruption)| (metad.new_request_id(), branch, corruption));
         }
-        let Some((request, branch, report)) = self.in_flight else { return };
+        let Some((request, branch, corruption)) = self.in_flight else { return };
         self.send_at = now + RESEND_INTERVAL;
         metad.request(
             outbox,
             Purpose::ReportCorruption(request),
-            MetaRequest::Corruption { request, branch, corruption: report },
+            MetaRequest::Corruption { request, branch, corruption },
         );
     }
 

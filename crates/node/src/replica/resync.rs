@@ -43,7 +43,7 @@ pub(crate) enum Output {
     /// A request for the local store that holds the target replica.
     Target(RequestFrame),
     /// A fetched extent for the local store to apply.
-    Apply { drive: DriveId, pull: Box<store::event::FetchedExtent> },
+    Apply { drive: DriveId, fetched: Box<store::event::FetchedExtent> },
     /// A reply to the session that began the attempt.
     Reply { source: Source, frame: ReplyFrame },
 }
@@ -409,7 +409,7 @@ impl Resyncs {
         let token = self.token(key, Purpose::Apply(extent));
         let Some(resync) = self.attempts.get_mut(&key) else { return };
         resync.bytes_moved += payload.len() as u64;
-        let pull = store::event::FetchedExtent {
+        let fetched = store::event::FetchedExtent {
             token,
             attempt: key.number,
             epoch: resync.attempt.epoch,
@@ -424,7 +424,7 @@ impl Resyncs {
             checksums,
             payload,
         };
-        self.out.push_back(Output::Apply { drive: resync.attempt.target.drive, pull: Box::new(pull) });
+        self.out.push_back(Output::Apply { drive: resync.attempt.target.drive, fetched: Box::new(fetched) });
     }
     /// Handles the store's result for a fetched extent.
     pub fn on_applied(&mut self, now: Time, token: u64, result: Result<u32, Refusal>) {

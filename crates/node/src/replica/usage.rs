@@ -29,7 +29,7 @@ struct Scan {
     /// The extent of that replica at which the scan continues.
     next_extent: u32,
     /// The usage of the current replica so far.
-    tally: UsageCounter,
+    counter: UsageCounter,
     /// The usage of the completed replicas.
     totals: UsageTotals,
 }
@@ -40,22 +40,25 @@ impl Scan {
     fn advance(&mut self, drives: &Drives, replica: MeasuredReplica, budget: &mut usize) {
         let key = (self.request.branch, replica.chunk, replica.incarnation);
         let store = drives.serving_store(replica.drive);
-        match store.map(|store| store.count_usage(key, self.next_extent, budget, &mut self.tally)) {
+        match store.map(|store| store.count_usage(key, self.next_extent, budget, &mut self.counter)) {
             Some(Ok(Some(next_extent))) => {
                 self.next_extent = next_extent;
                 return;
             }
             Some(Ok(None)) => {
-                let usage = self.take_tally().usage();
+                let usage = self.take_counter().usage();
                 self.totals.add_replica(&usage, replica.count_views);
             }
-            Some(Err(_)) | None => drop(self.take_tally()),
+            Some(Err(_)) | None => drop(self.take_counter()),
         }
         (self.replica, self.next_extent) = (self.replica + 1, 0);
     }
 
-    fn take_tally(&mut self) -> UsageCounter {
-        std::mem::replace(&mut self.tally, UsageCounter::new(&self.request.retained, self.request.has_volume))
+    fn take_counter(&mut self) -> UsageCounter {
+        std::mem::replace(
+            &mut self.counter,
+            UsageCounter::new(&self.request.retained, self.request.has_volume),
+        )
     }
 }
 
@@ -79,12 +82,12 @@ impl UsageScans {
         if self.queue.len() == QUEUE_MAX || self.queue.iter().any(|scan| scan.request.id == request.id) {
             return;
         }
-        let tally = UsageCounter::new(&request.retained, request.has_volume);
+        let counter = UsageCounter::new(&request.retained, request.has_volume);
         self.queue.push_back(Scan {
             request,
             replica: 0,
             next_extent: 0,
-            tally,
+            counter,
             totals: UsageTotals::default(),
         });
     }

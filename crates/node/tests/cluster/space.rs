@@ -46,7 +46,7 @@ fn scan_request(
 
 /// Computes the expected result of a scan by looking at every block.
 fn count_by_block(cluster: &Cluster, node: u32, request: &MeasureRequest) -> UsageTotals {
-    let mut sums = UsageTotals::default();
+    let mut totals = UsageTotals::default();
     for replica in &request.replicas {
         let store = cluster.store(node);
         let blocks = cluster.metad.branch(request.branch).geometry.chunk_blocks();
@@ -67,9 +67,9 @@ fn count_by_block(cluster: &Cluster, node: u32, request: &MeasureRequest) -> Usa
             let view_usage = ViewUsage { generation, referenced: seen.len() as u64, exclusive };
             if *view == View::Head { usage.head = view_usage } else { usage.views.push(view_usage) }
         }
-        sums.add_replica(&usage, replica.count_views);
+        totals.add_replica(&usage, replica.count_views);
     }
-    sums
+    totals
 }
 
 /// Sends a scan request to a node and waits for the result.
@@ -111,26 +111,26 @@ fn scan_matches_a_block_by_block_count() {
             for (part, delay) in [(1, Span(0)), (2, Span::secs(20))] {
                 cluster.run(delay);
                 let request = scan_request(&cluster, branch, node, part, |chunk| chunk % 3 == node - 1);
-                let sums = measure(&mut cluster, node, &request);
+                let totals = measure(&mut cluster, node, &request);
                 // So few extents fit in one slice, so none were merged or freed during the scan.
                 let expected = count_by_block(&cluster, node, &request);
                 let non_empty_views: Vec<ViewUsage> =
                     expected.views.views.iter().filter(|v| v.referenced > 0).copied().collect();
-                assert_eq!(sums.views.views, non_empty_views);
-                assert_eq!(UsageTotals { views: expected.views.clone(), ..sums.clone() }, expected);
-                assert_eq!(sums.views.head, expected.views.head);
-                assert_eq!((sums.replicas, sums.chunks), (2, u32::from(node < 3)));
-                assert!(round == 0 || sums.allocated > 0);
-                assert!(part == 1 || sums.unreferenced == 0, "unreferenced extents have been freed");
+                assert_eq!(totals.views.views, non_empty_views);
+                assert_eq!(UsageTotals { views: expected.views.clone(), ..totals.clone() }, expected);
+                assert_eq!(totals.views.head, expected.views.head);
+                assert_eq!((totals.replicas, totals.chunks), (2, u32::from(node < 3)));
+                assert!(round == 0 || totals.allocated > 0);
+                assert!(part == 1 || totals.unreferenced == 0, "unreferenced extents have been freed");
             }
         }
     }
     // The scan uses the views in the request, not the drive's own retention list.
     let request =
         MeasureRequest { retained: Generations::new(), ..scan_request(&cluster, branch, 1, 3, |_| true) };
-    let sums = measure(&mut cluster, 1, &request);
-    assert_eq!(sums, count_by_block(&cluster, 1, &request));
-    assert!(sums.unreferenced > 0 && sums.views.views.is_empty());
+    let totals = measure(&mut cluster, 1, &request);
+    assert_eq!(totals, count_by_block(&cluster, 1, &request));
+    assert!(totals.unreferenced > 0 && totals.views.views.is_empty());
 }
 
 #[test]
@@ -158,8 +158,8 @@ fn scan_runs_in_slices_and_skips_missing_replicas() {
     assert!(done && cluster.now.since(started) > Span::millis(5), "{}", cluster.diagnostics());
     let iterations = cluster.seen.iterations - iterations;
     assert!(iterations < 200, "{iterations} iterations");
-    let sums = results(&cluster)[0].1.totals.clone();
-    assert_eq!((sums.replicas, sums.chunks, sums.allocated), (200, 200, 3200));
+    let totals = results(&cluster)[0].1.totals.clone();
+    assert_eq!((totals.replicas, totals.chunks, totals.allocated), (200, 200, 3200));
     cluster.run(Span::millis(50));
     assert_eq!(results(&cluster).len(), 1, "duplicates of a queued request are ignored");
     // A restarted measurement replaces the earlier one, and a completed request can be repeated.
@@ -174,6 +174,6 @@ fn scan_runs_in_slices_and_skips_missing_replicas() {
     cluster.break_drive(1);
     cluster.write(1, 1, 0, &pattern(3, 4096));
     cluster.run(Span::secs(3));
-    let sums = measure(&mut cluster, 1, &local);
-    assert_eq!(sums, UsageTotals::default());
+    let totals = measure(&mut cluster, 1, &local);
+    assert_eq!(totals, UsageTotals::default());
 }

@@ -119,7 +119,7 @@ impl Segment {
 #[derive(Clone, Debug)]
 struct InFlight {
     segment: Segment,
-    place: ReplicaLocation,
+    location: ReplicaLocation,
     since: Time,
 }
 
@@ -241,7 +241,7 @@ impl Chain {
     pub fn disconnected(&mut self, now: Time, node: NodeId) {
         self.now = self.now.max(now);
         self.connected.remove(&node);
-        let lost: Vec<_> = self.pending.extract_if(.., |_, pending| pending.place.node == node).collect();
+        let lost: Vec<_> = self.pending.extract_if(.., |_, pending| pending.location.node == node).collect();
         for (_, pending) in lost {
             self.start_segment(pending.segment);
         }
@@ -249,19 +249,19 @@ impl Chain {
 
     pub fn node_replied(&mut self, now: Time, token: Token, reply: Reply) {
         self.now = self.now.max(now);
-        let Some(InFlight { segment, place, .. }) = self.pending.remove(&token) else { return };
+        let Some(InFlight { segment, location, .. }) = self.pending.remove(&token) else { return };
         let (wants_data, range) = (self.searches[segment.search].want == Want::Data, segment.range);
         match reply {
             Reply::ReadDone { runs, checksums, payload } if wants_data => {
-                let data = ReadData { runs, checksums: checksums, payload };
-                if data.is_valid(range, place.node == self.local_node) {
-                    self.received(segment, place, &data.runs, Some(&data.payload));
+                let data = ReadData { runs, checksums, payload };
+                if data.is_valid(range, location.node == self.local_node) {
+                    self.received(segment, location, &data.runs, Some(&data.payload));
                 } else {
-                    self.try_next_replica(segment, place);
+                    self.try_next_replica(segment, location);
                 }
             }
             Reply::Map { runs } if !wants_data && covers(&runs, range) => {
-                self.received(segment, place, &runs, None)
+                self.received(segment, location, &runs, None)
             }
             Reply::Refused {
                 refusal: refusal @ (Refusal::UnknownView | Refusal::UnknownReplica), ..
@@ -272,10 +272,10 @@ impl Chain {
                     let chunk = self.searches[segment.search].chunk;
                     self.refresh_locations(segment.level, chunk);
                 }
-                self.try_next_replica(Segment { unknown, ..segment }, place);
+                self.try_next_replica(Segment { unknown, ..segment }, location);
             }
             Reply::Refused { refusal: Refusal::BaseViewDeleted, .. } => self.fail(&segment),
-            _ => self.try_next_replica(segment, place),
+            _ => self.try_next_replica(segment, location),
         }
     }
 
@@ -327,8 +327,8 @@ impl Chain {
         while let Some(oldest) = self.pending.first_entry()
             && self.now.since(oldest.get().since) >= RESPONSE_TIMEOUT
         {
-            let InFlight { segment, place, .. } = oldest.remove();
-            self.try_next_replica(segment, place);
+            let InFlight { segment, location, .. } = oldest.remove();
+            self.try_next_replica(segment, location);
         }
         let due: Vec<(Time, Segment)> = self.waiting.extract_if(.., |(at, _)| *at <= now).collect();
         for (_, segment) in due {
@@ -405,7 +405,7 @@ impl Chain {
             .min_by_key(|member| (member.location.node != self.local_node, !member.in_sync()))
             .map(|member| member.location);
         let (number, range) = (configuration.number, segment.range);
-        if let Some(place) = next {
+        if let Some(location) = next {
             let level = &self.levels[segment.level].level;
             let view = if self.read_heads { View::Head } else { View::At(level.generation) };
             let request = match self.searches[segment.search].want {
@@ -414,20 +414,20 @@ impl Chain {
                 Want::Changes(after) => Request::Changes { view, after, range },
             };
             let scope = Scope {
-                drive: place.drive,
+                drive: location.drive,
                 branch: level.branch,
                 chunk,
                 epoch: if self.read_heads { Epoch(u32::MAX) } else { READER_EPOCH },
-                incarnation: place.incarnation,
+                incarnation: location.incarnation,
                 configuration: number,
                 ..Scope::default()
             };
             self.next_token += 1;
             let token = Token(CHAIN_TOKEN_BIT | self.next_token);
             let since = self.now;
-            self.pending.insert(token, InFlight { segment, place, since });
+            self.pending.insert(token, InFlight { segment, location, since });
             let frame = RequestFrame { token: token.0, scope, request };
-            return self.output.push_back(Output::Send { node: place.node, frame });
+            return self.output.push_back(Output::Send { node: location.node, frame });
         }
         // No untried replica is reachable. One that does not know the view is enough to suspect a deletion,
         // because the others may never return.
@@ -455,8 +455,8 @@ impl Chain {
     }
 
     /// Tries another replica after this one has failed to deliver the segment.
-    fn try_next_replica(&mut self, mut segment: Segment, place: ReplicaLocation) {
-        segment.tried.push(place);
+    fn try_next_replica(&mut self, mut segment: Segment, location: ReplicaLocation) {
+        segment.tried.push(location);
         self.request_segment(segment);
     }
 
@@ -464,7 +464,7 @@ impl Chain {
     fn received(
         &mut self,
         segment: Segment,
-        place: ReplicaLocation,
+        location: ReplicaLocation,
         runs: &[Run],
         payload: Option<&Payload>,
     ) {
@@ -476,10 +476,10 @@ impl Chain {
                     Segment::new(segment.search, segment.level + 1, part.range)
                 }
                 (BlockState::Bad, Want::Data) => {
-                    let tried = segment.tried.iter().copied().chain([place]).collect();
+                    let tried = segment.tried.iter().copied().chain([location]).collect();
                     let configuration = self.levels[segment.level].chunks.get(&search.chunk);
                     let in_sync = configuration
-                        .is_some_and(|known| known.in_sync().any(|member| member.location == place));
+                        .is_some_and(|known| known.in_sync().any(|member| member.location == location));
                     Segment { range: part.range, tried, bad: segment.bad + usize::from(in_sync), ..segment }
                 }
                 _ => {

@@ -92,8 +92,8 @@ impl Reconciler {
         let drives: Vec<DriveIx> = cx.members.required_drives().collect();
         let reported =
             || drives.iter().filter_map(|&drive| recovery.report(drive)).map(|report| report.watermarks);
-        let committed = reported().map(|marks| marks.committed).max().unwrap_or(Version::ZERO);
-        let durable = reported().map(|marks| marks.durable).min().unwrap_or(Version::ZERO);
+        let committed = reported().map(|watermarks| watermarks.committed).max().unwrap_or(Version::ZERO);
+        let durable = reported().map(|watermarks| watermarks.durable).min().unwrap_or(Version::ZERO);
         let identical_up_to =
             if drives.iter().any(|&drive| cx.peers[drive].in_doubt) { durable } else { committed };
         cx.raise_watermarks(Watermarks { committed, durable });

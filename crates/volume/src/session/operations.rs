@@ -237,8 +237,8 @@ impl Session {
         self.start_repairs();
     }
 
-    pub(super) fn update_job(&mut self, index: CommitIndex, order: Option<JobAssignment>) {
-        if self.jobs.update(&mut self.cx, index, order, self.parents.is_some()) {
+    pub(super) fn update_job(&mut self, index: CommitIndex, job: Option<JobAssignment>) {
+        if self.jobs.update(&mut self.cx, index, job, self.parents.is_some()) {
             // The zeroes of a cancelled shrink must not be sent once more replicas are available.
             for id in self.requests.take_parked(|op| op.owner == Owner::Shrink) {
                 self.end_op(id, Err(GuestError::Cancelled));

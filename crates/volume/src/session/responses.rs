@@ -93,12 +93,12 @@ impl Session {
         match (call.purpose, reply) {
             (Purpose::Fetch(segment, slot), Reply::ReadDone { runs, checksums, payload }) => {
                 cx.peers.end_read(drive);
-                let data = ReadData { runs, checksums: checksums, payload };
+                let data = ReadData { runs, checksums, payload };
                 let fetch = self.reads.received(cx, self.parents.as_mut(), segment, slot, &data);
                 self.deliver(fetch);
             }
             (Purpose::Reconcile(key, slot), Reply::ReadDone { runs, checksums, payload }) => {
-                let data = ReadData { runs, checksums: checksums, payload };
+                let data = ReadData { runs, checksums, payload };
                 self.reconciler.received(cx, &mut self.window, key, slot, &data);
             }
             (Purpose::Flush, Reply::Flushed) => self.flusher.responded(cx, drive, token, false),

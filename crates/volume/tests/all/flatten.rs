@@ -100,9 +100,9 @@ fn the_detach_waits_for_reads_that_started_before_the_last_copy() {
     write_and_wait(&mut world, 0, 55);
     let late = read(&mut world, 0, 2);
     while world.deliver_to_replica(0, NodeId(1)) {}
-    let answers = &mut world.hosts[0].links.get_mut(&NodeId(1)).unwrap().to_session;
-    let at = answers.iter().position(|f| matches!(f.reply, message::Reply::ReadDone { .. })).unwrap();
-    let held = answers.remove(at).unwrap();
+    let replies = &mut world.hosts[0].links.get_mut(&NodeId(1)).unwrap().to_session;
+    let at = replies.iter().position(|f| matches!(f.reply, message::Reply::ReadDone { .. })).unwrap();
+    let held = replies.remove(at).unwrap();
     assign_flatten(&mut world, Some(JOB));
     world.run_rounds(350);
     assert!(world.metad.views().linked_to_parent, "the pending read may still need the parent");
@@ -233,9 +233,9 @@ fn walk(seed: u64) {
             0 => world.disconnect(world.hosts.len() - 1, rng.node(4)),
             1 if world.snapshot(false) => world.push_views(world.hosts.len() - 1),
             2 => {
-                let kept: Vec<Generation> = world.metad.views().retained.iter().collect();
-                if !kept.is_empty() {
-                    world.metad.delete(kept[rng.below(kept.len())]);
+                let retained: Vec<Generation> = world.metad.views().retained.iter().collect();
+                if !retained.is_empty() {
+                    world.metad.delete(retained[rng.below(retained.len())]);
                     world.push_views(world.hosts.len() - 1);
                 }
             }

@@ -182,8 +182,8 @@ fn a_flush_reaches_every_drive_and_a_repeated_flush_sends_nothing() {
     assert!(world.nodes.values().all(|n| n.drives[0].stable.contains_key(&(0, 5))));
     let f = submit(&mut world, 0, GuestOp::Flush);
     assert_eq!((flushes(&world), result_of(&world, f)), (0, Some(Ok(vec![]))));
-    let marks = world.hosts[0].session.watermarks();
-    assert_eq!(marks.durable, marks.committed);
+    let watermarks = world.hosts[0].session.watermarks();
+    assert_eq!(watermarks.durable, watermarks.committed);
 }
 
 #[test]
@@ -392,9 +392,9 @@ fn an_idle_session_sets_no_timer() {
     world.run_rounds(500);
     assert_eq!(world.hosts[0].session.next_wake(), Time::NEVER);
     assert_eq!(world.hosts[0].session.status().state, SessionState::Serving);
-    let marks = world.hosts[0].session.watermarks();
+    let watermarks = world.hosts[0].session.watermarks();
     assert!(
-        world.nodes.values().all(|n| n.drives[0].watermarks == marks),
+        world.nodes.values().all(|n| n.drives[0].watermarks == watermarks),
         "all drives received the watermarks"
     );
 }

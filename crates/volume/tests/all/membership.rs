@@ -10,7 +10,7 @@ use proto::message::Request;
 use proto::*;
 use volume::*;
 use world::guest::*;
-use world::metad::{Metad, configuration, place};
+use world::metad::{Metad, configuration, location};
 use world::*;
 
 #[test]
@@ -391,7 +391,7 @@ fn a_changed_configuration_is_requested_until_metad_responds() {
     world.run_rounds(10);
     let c = &mut world.metad.chunks[0];
     c.number = ConfigNumber(2);
-    c.members.push(Member { location: place(4, 400), state: Stale });
+    c.members.push(Member { location: location(4, 400), state: Stale });
     // Two notifications arrive in quick succession, and the first response is lost.
     world.event(0, Event::ChunksChanged { chunks: vec![ChunkIndex(0)] });
     world.metad_step(true);
@@ -412,7 +412,7 @@ fn a_new_replica_is_created_and_resynced_and_the_leaving_member_is_removed() {
     world.run_rounds(10);
     let c = &mut world.metad.chunks[0];
     c.members[2].state = MemberState::Leaving;
-    c.members.push(Member { location: place(4, 200), state: Stale });
+    c.members.push(Member { location: location(4, 200), state: Stale });
     c.number = c.number.next();
     world.event(0, Event::ChunksChanged { chunks: vec![ChunkIndex(0)] });
     world.run_rounds(100);

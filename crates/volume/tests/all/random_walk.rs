@@ -134,8 +134,8 @@ fn random_snapshot_step(world: &mut World) {
         3 => world.metad.commit_seal(),
         4 if world.rng.chance(50) => world.metad.abort_seal(),
         5 => {
-            let kept: Vec<Generation> = world.metad.views().retained.iter().collect();
-            if let Some(&g) = kept.get(world.rng.below(kept.len().max(1))) {
+            let retained: Vec<Generation> = world.metad.views().retained.iter().collect();
+            if let Some(&g) = retained.get(world.rng.below(retained.len().max(1))) {
                 world.metad.delete(g);
             }
         }

@@ -43,7 +43,7 @@ fn drain(resyncs: &mut Resyncs) -> Vec<Output> {
 fn started() -> Resyncs {
     let mut resyncs = Resyncs::default();
     resyncs.begin(SESSION, BRANCH, attempt(7));
-    assert!(drain(&mut resyncs).is_empty(), "nothing is requested before AttemptList");
+    assert!(drain(&mut resyncs).is_empty(), "nothing is requested before `ResyncFetch`");
     resyncs.compare(SESSION, BRANCH, location(2).drive, 7, 77);
     resyncs
 }
@@ -138,10 +138,10 @@ fn differing_extents_are_fetched_before_completion_is_reported() {
     for (i, token) in tokens(&reads).0.into_iter().enumerate() {
         resyncs.on_reply(NOW, token, data(i as u64));
         let outs = drain(&mut resyncs);
-        let [Output::Apply { drive: DriveId(102), pull }] = &outs[..] else { panic!("{outs:?}") };
-        assert_eq!((pull.attempt, pull.source, pull.version.seq), (7, SESSION, i as u64));
-        assert_eq!((pull.generation, pull.runs.len()), (Generation(1), 2));
-        resyncs.on_applied(NOW, pull.token, Ok(1));
+        let [Output::Apply { drive: DriveId(102), fetched }] = &outs[..] else { panic!("{outs:?}") };
+        assert_eq!((fetched.attempt, fetched.source, fetched.version.seq), (7, SESSION, i as u64));
+        assert_eq!((fetched.generation, fetched.runs.len()), (Generation(1), 2));
+        resyncs.on_applied(NOW, fetched.token, Ok(1));
         last_output = drain(&mut resyncs);
     }
     assert_eq!(session_replies(last_output), [Reply::ResyncFetched { number: 7, bytes_moved: 3 * 4096 }]);
@@ -247,8 +247,8 @@ fn local_guest_io_throttles_the_resync() {
         resyncs.advance(completed);
         resyncs.on_reply(completed, t, data(1));
         let pulls = drain(&mut resyncs);
-        let [Output::Apply { pull, .. }] = &pulls[..] else { panic!("{pulls:?}") };
-        resyncs.on_applied(completed, pull.token, Ok(16));
+        let [Output::Apply { fetched, .. }] = &pulls[..] else { panic!("{pulls:?}") };
+        resyncs.on_applied(completed, fetched.token, Ok(16));
     }
     let resumed = completed + Span::millis(3 * PAUSE_FACTOR);
     assert_eq!((drain(&mut resyncs).len(), resyncs.next_wake()), (0, resumed));
@@ -285,9 +285,9 @@ fn late_attempt_of_an_older_session_does_not_abort_the_current_one() {
     );
     resyncs.on_reply(NOW, requests[0], data(1));
     let outs = drain(&mut resyncs);
-    let [Output::Apply { pull, .. }] = &outs[..] else { panic!("{outs:?}") };
-    assert_eq!((pull.attempt, pull.epoch), (7, Epoch(4)));
-    resyncs.on_applied(NOW, pull.token, Ok(1));
+    let [Output::Apply { fetched, .. }] = &outs[..] else { panic!("{outs:?}") };
+    assert_eq!((fetched.attempt, fetched.epoch), (7, Epoch(4)));
+    resyncs.on_applied(NOW, fetched.token, Ok(1));
     assert_eq!(session_replies(drain(&mut resyncs)), [Reply::ResyncFetched { number: 7, bytes_moved: 4096 }]);
 }
 
@@ -328,9 +328,9 @@ fn views_are_synchronized_one_at_a_time_oldest_first() {
         assert!(matches!(frame.request, Request::Read { view: v, .. } if v == view));
         resyncs.on_reply(NOW, frame.token, data(1));
         let outs = drain(&mut resyncs);
-        let [Output::Apply { pull, .. }] = &outs[..] else { panic!("{outs:?}") };
-        assert_eq!((pull.generation, pull.previous_view), (Generation(into), Generation(after)));
-        let token = pull.token;
+        let [Output::Apply { fetched, .. }] = &outs[..] else { panic!("{outs:?}") };
+        assert_eq!((fetched.generation, fetched.previous_view), (Generation(into), Generation(after)));
+        let token = fetched.token;
         resyncs.on_applied(NOW, token, Ok(1));
         if view == View::Head {
             last_output = drain(&mut resyncs);
@@ -391,8 +391,8 @@ fn guest_io_on_the_source_throttles_the_resync() {
         resyncs.on_reply(NOW, t, Reply::Busy);
         resyncs.on_reply(completed, t, data(1));
         let pulls = drain(&mut resyncs);
-        let [Output::Apply { pull, .. }] = &pulls[..] else { panic!("{pulls:?}") };
-        resyncs.on_applied(completed, pull.token, Ok(16));
+        let [Output::Apply { fetched, .. }] = &pulls[..] else { panic!("{pulls:?}") };
+        resyncs.on_applied(completed, fetched.token, Ok(16));
     }
     assert!(
         !resyncs.serves_guests(NOW),

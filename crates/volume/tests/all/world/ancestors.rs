@@ -73,7 +73,7 @@ impl Ancestors {
     /// Creates a replica on node `n`. It replaces any replica of the chunk on that node.
     pub fn place(&mut self, branch: BranchId, chunk: u32, n: u32) {
         self.incarnation += 1;
-        let location = super::metad::place(n, self.incarnation);
+        let location = super::metad::location(n, self.incarnation);
         let c = self.places.get_mut(&(branch, chunk)).unwrap();
         c.members.retain(|m| m.location.node.0 != n);
         c.members.push(Member { location, state: MemberState::InSync });

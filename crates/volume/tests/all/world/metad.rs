@@ -34,7 +34,7 @@ pub struct Metad {
 }
 
 /// Returns the location of a replica on the default drive of `node`.
-pub fn place(node: u32, incarnation: u64) -> ReplicaLocation {
+pub fn location(node: u32, incarnation: u64) -> ReplicaLocation {
     ReplicaLocation {
         node: NodeId(node),
         drive: DriveId(u64::from(node) * 10),
@@ -46,7 +46,7 @@ pub fn place(node: u32, incarnation: u64) -> ReplicaLocation {
 pub fn configuration(number: u64, nodes: &[u32], incarnation: u64) -> Configuration {
     let members = nodes
         .iter()
-        .map(|&n| Member { location: place(n, incarnation), state: MemberState::InSync })
+        .map(|&n| Member { location: location(n, incarnation), state: MemberState::InSync })
         .collect();
     Configuration { number: ConfigNumber(number), members }
 }
@@ -241,8 +241,8 @@ impl Metad {
                 MetaResponse::Views { epoch: self.epoch, views: self.views().clone() }
             }
             MetaRequest::Shrunk { epoch, job, last_written, .. } => {
-                let order = self.attached.job.filter(|o| *epoch == self.epoch && o.job == *job);
-                if let Some(JobWork::Shrink { from, to, .. }) = order.map(|o| o.work) {
+                let assignment = self.attached.job.filter(|o| *epoch == self.epoch && o.job == *job);
+                if let Some(JobWork::Shrink { from, to, .. }) = assignment.map(|o| o.work) {
                     assert_eq!(self.attached.geometry.size, from);
                     self.advance_index();
                     (self.attached.job, self.last_written) = (None, *last_written);
