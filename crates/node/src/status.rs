@@ -124,7 +124,6 @@ pub struct VerifyState {
 }
 
 /// Explains a refusal by metad to an operator. The text is a clause that can follow a colon.
-#[must_use]
 pub fn describe_refusal(refusal: &MetaRefusal) -> String {
     match refusal {
         MetaRefusal::NoSuchVolume => "the volume does not exist".into(),

@@ -274,7 +274,6 @@ pub enum WaitReason {
 
 impl WaitReason {
     /// The stable code that status output shows for this reason.
-    #[must_use]
     pub const fn code(self) -> &'static str {
         match self {
             WaitReason::Fencing => "fencing",

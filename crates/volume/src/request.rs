@@ -91,7 +91,6 @@ pub enum GuestOp {
 
 impl GuestOp {
     /// Whether the operation can change the result of a later read.
-    #[must_use]
     pub fn writes(&self) -> bool {
         matches!(self, GuestOp::Write { .. } | GuestOp::Discard { .. } | GuestOp::WriteZeroes { .. })
     }

@@ -57,7 +57,6 @@ pub struct Node {
 
 impl Node {
     /// Creates a node without drives or peers.
-    #[must_use]
     pub fn new(params: NodeParams, now: Time) -> Node {
         let identity = Identity { cluster: params.cluster, node: params.node, process: params.process };
         Node {
@@ -148,7 +147,6 @@ impl Node {
     /// Returns when the node next needs an [`Event::Wake`], or `Time::NEVER` if it has no deadline.
     ///
     /// The time is in the past while output is waiting for [`Event::IterationEnd`].
-    #[must_use]
     pub fn next_wake(&self) -> Time {
         if self.links.has_output() {
             return Time::ZERO;
@@ -333,13 +331,11 @@ impl Node {
 /// Read-only status, for the admin socket, the simulator's checkers and tests.
 impl Node {
     /// Describes every drive that was added, including failed and closed ones.
-    #[must_use]
     pub fn drive_views(&self) -> Vec<DriveView> {
         self.drives.views()
     }
 
     /// Describes the drives as they are reported to metad in heartbeats.
-    #[must_use]
     pub fn drives(&self) -> Vec<DriveStatus> {
         self.drives.heartbeat_statuses()
     }
@@ -350,45 +346,38 @@ impl Node {
     }
 
     /// Describes the attachments that are waiting for metad to grant a session.
-    #[must_use]
     pub fn pending_attachments(&self) -> Vec<PendingAttachment> {
         self.attachments.pending()
     }
 
     /// Returns the session of `branch` on this node, even if it is still recovering or already closing.
-    #[must_use]
     pub fn session(&self, branch: BranchId) -> Option<&Session> {
         self.attachments.session(branch).map(|(session, _)| session)
     }
 
     /// Describes the sessions as they are reported to metad in heartbeats.
-    #[must_use]
     pub fn session_statuses(&self) -> Vec<SessionStatus> {
         self.attachments.sessions().map(Session::status).collect()
     }
 
     /// Returns the branch of the local or remote session that serves `export`.
-    #[must_use]
     pub fn branch_of_export(&self, export: ExportId) -> Option<BranchId> {
         self.attachments.branch_of_export(export)
     }
 
     /// Returns the unexpired read leases that this node has granted to others.
-    #[must_use]
     pub fn leases_granted(&self, now: Time) -> Vec<LeaseStatus> {
         self.leases.granted(now)
     }
 
     /// Returns until when the local session of `branch` may rely on its lease for `drive`, or `Time::ZERO` if it
     /// has none.
-    #[must_use]
     pub fn lease_until(&self, drive: DriveId, branch: BranchId) -> Time {
         let Some((session, epoch)) = self.attachments.session(branch) else { return Time::ZERO };
         session.lease_until(drive, &self.leases.for_session(epoch))
     }
 
     /// Returns the peers to which an outgoing link is established.
-    #[must_use]
     pub fn links(&self) -> Vec<LinkStatus> {
         let handshakes = self.links.outgoing_handshakes().into_iter();
         handshakes.map(|handshake| LinkStatus { node: handshake.peer, process: handshake.process }).collect()
@@ -401,7 +390,6 @@ impl Node {
     }
 
     /// Returns the progress or result of a verification run by this node. The latest 64 are remembered.
-    #[must_use]
     pub fn verification(&self, request: RequestId) -> Option<&VerifyState> {
         self.verifications.get(request)
     }

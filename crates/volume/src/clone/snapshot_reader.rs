@@ -130,7 +130,6 @@ pub struct SnapshotReader {
 
 impl SnapshotReader {
     /// Creates a reader on the local `node` for the snapshot that metad has found under these names.
-    #[must_use]
     pub fn new(
         volume: String,
         snapshot: String,
@@ -158,12 +157,10 @@ impl SnapshotReader {
         reader
     }
     /// The size and chunk size of the snapshot.
-    #[must_use]
     pub fn geometry(&self) -> Geometry {
         self.found.geometry
     }
     /// The branch that the snapshot belongs to.
-    #[must_use]
     pub fn branch(&self) -> proto::BranchId {
         self.found.levels.first().map_or(proto::BranchId(0), |level| level.branch)
     }
@@ -175,7 +172,6 @@ impl SnapshotReader {
         self.effects.pop_front()
     }
     /// The time at which the reader needs [`ReaderEvent::Wake`], or `Time::NEVER` if no timer is running.
-    #[must_use]
     pub fn next_wake(&self) -> Time {
         let next_check =
             if self.check_wanted && self.check_token.is_none() { self.check_after } else { Time::NEVER };

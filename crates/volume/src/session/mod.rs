@@ -75,7 +75,6 @@ impl Session {
     /// Creates the session that metad has granted in `attached`, running on `local_node`.
     ///
     /// The caller must then deliver [`Event::Connected`] for every connected node, including the local one.
-    #[must_use]
     pub fn new(mut attached: Attached, local_node: NodeId, now: Time) -> Session {
         let configurations = std::mem::take(&mut attached.configurations);
         let (index, job) = (attached.views.index, attached.job);
@@ -180,7 +179,6 @@ impl Session {
     }
 
     /// The time at which the session needs [`Event::Wake`], or `Time::NEVER` if no timer is running.
-    #[must_use]
     pub fn next_wake(&self) -> Time {
         if self.cx.phase == Phase::Closed {
             return Time::NEVER;

@@ -78,7 +78,6 @@ impl Session {
     }
 
     /// The status that the node reports to metad.
-    #[must_use]
     pub fn status(&self) -> SessionStatus {
         let cx = &self.cx;
         SessionStatus {
@@ -107,74 +106,62 @@ impl Session {
     }
 
     /// The branch that the session writes.
-    #[must_use]
     pub fn branch(&self) -> BranchId {
         self.cx.branch
     }
 
     /// The epoch that metad assigned to the session. Replicas refuse it once they have seen a higher one.
-    #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.cx.epoch
     }
 
     /// Whether the session serves a guest or only performs maintenance.
-    #[must_use]
     pub fn kind(&self) -> SessionKind {
         self.cx.attached.kind
     }
 
     /// The volume's name at the time of the attach.
-    #[must_use]
     pub fn name(&self) -> &str {
         &self.cx.attached.name
     }
 
     /// The volume's size and chunk size as the guest sees them. A growth in progress is not included.
-    #[must_use]
     pub fn geometry(&self) -> Geometry {
         self.cx.geometry
     }
 
     /// The generation that new writes belong to.
-    #[must_use]
     pub fn generation(&self) -> Generation {
         self.cx.generation
     }
 
     /// Whether guest I/O can be in progress: from the end of recovery to the end of the drain.
-    #[must_use]
     pub fn is_serving(&self) -> bool {
         self.cx.is_serving()
     }
 
     /// `Some` while a seal has paused writes. It holds true if the volume is drained and waits for its group.
-    #[must_use]
     pub fn writes_paused(&self) -> Option<bool> {
         self.seal.pauses_writes().then(|| self.seal.awaiting_group_since().is_some())
     }
 
     /// The number of chunks that the session knows. Methods that take a chunk index panic unless it is below
     /// this.
-    #[must_use]
     pub fn chunk_count(&self) -> usize {
         self.cx.members.end().0 as usize
     }
 
     /// The chunk's configuration, as last received from metad.
-    #[must_use]
     pub fn configuration(&self, chunk: u32) -> Configuration {
         self.cx.members[ChunkIndex(chunk)].configuration()
     }
 
     /// The replicas that must acknowledge a write to the chunk. They include the in-sync set in Raft.
-    #[must_use]
     pub fn required(&self, chunk: u32) -> Vec<ReplicaLocation> {
         self.locations(chunk, self.cx.members[ChunkIndex(chunk)].required)
     }
 
     /// The replicas that are in sync however an undecided change ends. Reads and `min_in_sync` rely on these.
-    #[must_use]
     pub fn intersection(&self, chunk: u32) -> Vec<ReplicaLocation> {
         self.locations(chunk, self.cx.members[ChunkIndex(chunk)].intersection)
     }
@@ -195,32 +182,27 @@ impl Session {
     }
 
     /// The committed and durable watermarks.
-    #[must_use]
     pub fn watermarks(&self) -> Watermarks {
         self.cx.watermarks()
     }
 
     /// The version of the newest write that has been sent.
-    #[must_use]
     pub fn submitted(&self) -> Version {
         self.window.version(self.window.last_seq())
     }
 
     /// The expiry of the lease that covers the drive, or `Time::ZERO` if there is none.
-    #[must_use]
     pub fn lease_until(&self, drive: DriveId, leases: &dyn Leases) -> Time {
         self.cx.peers.find_drive(drive).map_or(Time::ZERO, |drive| self.cx.lease_until(drive, leases))
     }
 
     /// Whether the session considers the drive in doubt.
-    #[must_use]
     pub fn is_in_doubt(&self, drive: DriveId) -> bool {
         self.cx.peers.find_drive(drive).is_some_and(|drive| self.cx.peers[drive].in_doubt)
     }
 
     /// Whether the drive's replica of the chunk is reachable and not in doubt, so that it can be a witness
     /// against other replicas.
-    #[must_use]
     pub fn is_witness(&self, chunk: u32, drive: DriveId) -> bool {
         let peers = &self.cx.peers;
         self.replica(chunk, drive)
@@ -228,7 +210,6 @@ impl Session {
     }
 
     /// Whether the drive's replica of the chunk has lost writes that other replicas know to be durable.
-    #[must_use]
     pub fn has_lost_durable_writes(&self, chunk: u32, drive: DriveId) -> bool {
         self.replica(chunk, drive).is_some_and(|replica| replica.lost_durable)
     }
@@ -239,14 +220,12 @@ impl Session {
 
     /// The end of the last holdoff that keeps a drive dropped for slowness from being resynced, if one is
     /// running.
-    #[must_use]
     pub fn slow_holdoff_until(&self) -> Option<Time> {
         let holdoffs = self.cx.peers.drives().map(|drive| self.detector.holdoff_until(drive));
         holdoffs.filter(|&until| until > self.cx.now).max()
     }
 
     /// Describes the internal state for the message of a failing test. The format is not stable.
-    #[must_use]
     pub fn debug_summary(&self) -> String {
         let Session { cx, flusher, detector, resync, seal, parents, .. } = self;
         let Context { phase, generation, peers, rpc, .. } = cx;
