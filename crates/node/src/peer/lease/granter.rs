@@ -170,6 +170,11 @@ mod tests {
     fn refused() -> NotGranted {
         NotGranted { refused: vec![BRANCH], unknown: vec![] }
     }
+
+    /// Requests a lease for node 1.
+    fn request(granter: &mut Granter, now: Time, epoch: u32) -> NotGranted {
+        granter.grant(now, NodeId(1), &[(BRANCH, Epoch(epoch))])
+    }
     fn fence(epoch: u32, holder: u32) -> Fence {
         let stored = Some((Epoch(1), NodeId(1)));
         Fence { branch: BRANCH, epoch: Epoch(epoch), holder: NodeId(holder), stored }
@@ -178,15 +183,11 @@ mod tests {
     #[test]
     fn fence_waits_for_the_older_lease_to_expire() {
         let mut granter = new_granter();
-        assert_eq!(granter.grant(LATE, NodeId(1), &[(BRANCH, Epoch(1))]), NotGranted::default());
+        assert_eq!(request(&mut granter, LATE, 1), NotGranted::default());
         let later = LATE + Span::millis(500);
         assert_eq!(granter.on_fence(later, fence(2, 2)), [NodeId(1)]);
         assert_eq!(granter.clear_at(later, fence(2, 2)), LATE + LEASE_EXPIRY_WAIT);
-        assert_eq!(
-            granter.grant(later, NodeId(1), &[(BRANCH, Epoch(1))]),
-            refused(),
-            "no renewal for the older epoch"
-        );
+        assert_eq!(request(&mut granter, later, 1), refused(), "no renewal for the older epoch");
         assert_eq!(granter.clear_at(later, fence(2, 2)), LATE + LEASE_EXPIRY_WAIT);
         assert_eq!(granter.clear_at(LATE + LEASE_EXPIRY_WAIT, fence(2, 2)), LATE + LEASE_EXPIRY_WAIT);
     }
@@ -195,25 +196,21 @@ mod tests {
     fn unknown_epoch_is_neither_granted_nor_refused() {
         let mut granter = Granter::new(Time::ZERO, SeededBugs::default());
         let unknown = NotGranted { refused: vec![], unknown: vec![BRANCH] };
-        assert_eq!(granter.grant(LATE, NodeId(1), &[(BRANCH, Epoch(2))]), unknown, "no drive is mounted yet");
+        assert_eq!(request(&mut granter, LATE, 2), unknown, "no drive is mounted yet");
         granter.record_epoch(BRANCH, Epoch(1));
-        assert_eq!(
-            granter.grant(LATE, NodeId(1), &[(BRANCH, Epoch(2))]),
-            unknown,
-            "only an older epoch is stored"
-        );
+        assert_eq!(request(&mut granter, LATE, 2), unknown, "only an older epoch is stored");
         assert_eq!(granter.active(LATE).count(), 0);
         granter.record_epoch(BRANCH, Epoch(2));
-        assert_eq!(granter.grant(LATE, NodeId(1), &[(BRANCH, Epoch(2))]), NotGranted::default());
+        assert_eq!(request(&mut granter, LATE, 2), NotGranted::default());
         assert_eq!(granter.active(LATE).count(), 1);
         granter.record_epoch(BRANCH, Epoch(3));
-        assert_eq!(granter.grant(LATE, NodeId(1), &[(BRANCH, Epoch(2))]), refused());
+        assert_eq!(request(&mut granter, LATE, 2), refused());
     }
 
     #[test]
     fn fence_does_not_wait_for_a_returned_lease() {
         let mut granter = new_granter();
-        granter.grant(LATE, NodeId(1), &[(BRANCH, Epoch(1))]);
+        request(&mut granter, LATE, 1);
         granter.on_fence(LATE, fence(2, 2));
         granter.on_returned(NodeId(1), &[BRANCH]);
         assert_eq!(granter.clear_at(LATE, fence(2, 2)), LATE);
@@ -223,7 +220,7 @@ mod tests {
     fn holder_restart_drops_its_leases() {
         let mut granter = new_granter();
         granter.on_connected(NodeId(1), ProcessNumber(4));
-        granter.grant(LATE, NodeId(1), &[(BRANCH, Epoch(1))]);
+        request(&mut granter, LATE, 1);
         granter.on_connected(NodeId(1), ProcessNumber(4));
         assert!(granter.clear_at(LATE, fence(2, 2)) > LATE);
         granter.on_connected(NodeId(1), ProcessNumber(5));
@@ -233,7 +230,7 @@ mod tests {
     #[test]
     fn fence_from_the_lease_holder_does_not_wait() {
         let mut granter = new_granter();
-        granter.grant(LATE, NodeId(1), &[(BRANCH, Epoch(1))]);
+        request(&mut granter, LATE, 1);
         assert_eq!(granter.on_fence(LATE, fence(2, 1)), []);
         assert_eq!(granter.clear_at(LATE, fence(2, 1)), LATE);
     }
@@ -253,7 +250,7 @@ mod tests {
     fn seeded_bugs_skip_their_waits() {
         let early = Time::ZERO + Span::millis(100);
         let mut granter = new_granter();
-        granter.grant(early, NodeId(1), &[(BRANCH, Epoch(1))]);
+        request(&mut granter, early, 1);
         granter.set_bugs(SeededBugs::new(Bugs { fence_before_lease: true, ..Bugs::default() }));
         assert_eq!(granter.clear_at(early, fence(2, 2)), early);
         granter.set_bugs(SeededBugs::new(Bugs { lease_through_restart: true, ..Bugs::default() }));

@@ -171,6 +171,18 @@ mod tests {
         holder
     }
 
+    /// Returns a holder that has sent the request with token 1.
+    fn requesting_holder() -> Holder {
+        let mut holder = tracking_holder();
+        holder.start_request(NOW, PEER, 1);
+        holder
+    }
+
+    /// Delivers a reply that grants every lease of the request.
+    fn grant(holder: &mut Holder, now: Time, token: u64) -> LeaseChanges {
+        holder.on_reply(now, PEER, token, &NotGranted::default())
+    }
+
     #[test]
     fn validity_counts_from_when_the_request_was_sent() {
         let mut holder = tracking_holder();
@@ -178,15 +190,12 @@ mod tests {
         assert_eq!(holder.start_request(NOW, PEER, 1), [(BRANCH, EPOCH)]);
         assert_eq!(holder.due(NOW), []);
         let later = NOW + Span::millis(400);
-        assert_eq!(holder.on_reply(later, PEER, 1, &NotGranted::default()).gained, [(BRANCH, EPOCH)]);
+        assert_eq!(grant(&mut holder, later, 1).gained, [(BRANCH, EPOCH)]);
         assert_eq!(holder.valid_until(PEER, BRANCH, EPOCH), NOW + LEASE_HOLDER_VALIDITY);
         assert_eq!(holder.valid_until(PEER, BRANCH, Epoch(4)), Time::ZERO);
         assert_eq!(holder.due(NOW + LEASE_RENEW_INTERVAL), [PEER]);
         holder.start_request(NOW + LEASE_RENEW_INTERVAL, PEER, 2);
-        assert_eq!(
-            holder.on_reply(NOW + LEASE_RENEW_INTERVAL, PEER, 2, &NotGranted::default()),
-            LeaseChanges::default()
-        );
+        assert_eq!(grant(&mut holder, NOW + LEASE_RENEW_INTERVAL, 2), LeaseChanges::default());
         assert_eq!(
             holder.valid_until(PEER, BRANCH, EPOCH),
             NOW + LEASE_RENEW_INTERVAL + LEASE_HOLDER_VALIDITY
@@ -195,18 +204,13 @@ mod tests {
 
     #[test]
     fn late_reply_grants_nothing() {
-        let mut holder = tracking_holder();
-        holder.start_request(NOW, PEER, 1);
-        assert_eq!(
-            holder.on_reply(NOW + LEASE_HOLDER_VALIDITY, PEER, 1, &NotGranted::default()),
-            LeaseChanges::default()
-        );
+        let mut holder = requesting_holder();
+        assert_eq!(grant(&mut holder, NOW + LEASE_HOLDER_VALIDITY, 1), LeaseChanges::default());
     }
 
     #[test]
     fn refused_lease_is_dropped() {
-        let mut holder = tracking_holder();
-        holder.start_request(NOW, PEER, 1);
+        let mut holder = requesting_holder();
         assert_eq!(
             holder.on_reply(NOW, PEER, 1, &NotGranted { refused: vec![BRANCH], unknown: vec![] }).refused,
             [(BRANCH, EPOCH)]
@@ -217,8 +221,7 @@ mod tests {
 
     #[test]
     fn lease_for_an_unknown_epoch_is_requested_again() {
-        let mut holder = tracking_holder();
-        holder.start_request(NOW, PEER, 1);
+        let mut holder = requesting_holder();
         let unknown = NotGranted { refused: vec![], unknown: vec![BRANCH] };
         assert_eq!(holder.on_reply(NOW, PEER, 1, &unknown), LeaseChanges::default());
         assert_eq!(holder.valid_until(PEER, BRANCH, EPOCH), Time::ZERO);
@@ -231,30 +234,27 @@ mod tests {
 
     #[test]
     fn reply_does_not_restore_a_revoked_lease() {
-        let mut holder = tracking_holder();
-        holder.start_request(NOW, PEER, 1);
+        let mut holder = requesting_holder();
         holder.on_revoked(PEER, BRANCH, Epoch(4));
-        assert_eq!(holder.on_reply(NOW, PEER, 1, &NotGranted::default()), LeaseChanges::default());
+        assert_eq!(grant(&mut holder, NOW, 1), LeaseChanges::default());
         assert_eq!(holder.valid_until(PEER, BRANCH, EPOCH), Time::ZERO);
     }
 
     #[test]
     fn reply_for_an_older_session_does_not_cover_the_next_one() {
-        let mut holder = tracking_holder();
-        holder.start_request(NOW, PEER, 1);
+        let mut holder = requesting_holder();
         assert_eq!(holder.forget(BRANCH), [PEER]);
         holder.track(NOW, PEER, BRANCH, Epoch(5));
-        assert_eq!(holder.on_reply(NOW, PEER, 1, &NotGranted::default()), LeaseChanges::default());
+        assert_eq!(grant(&mut holder, NOW, 1), LeaseChanges::default());
         assert_eq!(holder.valid_until(PEER, BRANCH, Epoch(5)), Time::ZERO);
     }
 
     #[test]
     fn reply_from_before_a_reconnect_is_ignored() {
-        let mut holder = tracking_holder();
-        holder.start_request(NOW, PEER, 1);
+        let mut holder = requesting_holder();
         holder.on_disconnected(PEER);
         holder.on_connected(PEER, NOW);
-        assert_eq!(holder.on_reply(NOW, PEER, 1, &NotGranted::default()), LeaseChanges::default());
+        assert_eq!(grant(&mut holder, NOW, 1), LeaseChanges::default());
         assert_eq!(holder.due(NOW), [PEER], "a new request is due immediately");
     }
 }

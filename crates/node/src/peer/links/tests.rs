@@ -10,10 +10,13 @@ const T0: Time = Time(1_000_000_000);
 fn identity(node: u32) -> Identity {
     Identity { cluster: ClusterId(1), node: NodeId(node), process: ProcessNumber(5) }
 }
+
+fn node(n: u32) -> NodeSummary {
+    NodeSummary { node: NodeId(n), name: String::new(), address: format!("a{n}"), up: true }
+}
 fn new_links() -> (Links, VecDeque<Effect>) {
     let mut links = Links::new(identity(1), SeededBugs::default());
-    let node =
-        |n: u32| NodeSummary { node: NodeId(n), name: String::new(), address: format!("a{n}"), up: true };
+
     links.set_nodes(T0, &[node(1), node(2)]);
     (links, VecDeque::new())
 }
@@ -84,8 +87,7 @@ fn idle_link_is_pinged_and_times_out_without_a_response() {
 #[test]
 fn pings_that_are_due_soon_are_coalesced() {
     let (mut links, mut out) = new_links();
-    let node =
-        |n: u32| NodeSummary { node: NodeId(n), name: String::new(), address: format!("a{n}"), up: true };
+
     links.set_nodes(T0, &[2, 3, 4].map(node));
     links.maintain(T0, &mut out);
     let sent_at = [0, 250, 251].map(|ms| T0 + Span::millis(ms));
@@ -153,5 +155,5 @@ fn seeded_bug_keeps_old_connections() {
         Links::new(identity(1), SeededBugs::new(Bugs { old_connection: true, ..Bugs::default() }));
     assert_eq!(accept(&mut links, 100, 3, 10), Ok(None));
     assert_eq!(accept(&mut links, 101, 3, 11), Ok(None));
-    assert!(links.links.get(&LinkId(100)).is_some_and(|links| links.is_up()));
+    assert!(links.links.get(&LinkId(100)).is_some_and(Link::is_up));
 }

@@ -2,11 +2,9 @@
 
 use super::throttle::{BATCH, GUEST_ACTIVE_FOR, PAUSE_FACTOR};
 use super::*;
-use proto::message::ResyncAttempt;
+
 use proto::record::Checksum;
-use proto::{
-    ChunkIndex, ConfigNumber, Epoch, Generation, Incarnation, Payload, ProcessNumber, ReplicaLocation,
-};
+use proto::{ConfigNumber, Epoch, Incarnation, Payload, ProcessNumber, ReplicaLocation};
 
 const SESSION: Source = Source(5);
 const BRANCH: BranchId = BranchId(3);
@@ -40,9 +38,9 @@ fn attempt(number: u64) -> ResyncAttempt {
 fn drain(resyncs: &mut Resyncs) -> Vec<Output> {
     std::iter::from_fn(|| resyncs.poll()).collect()
 }
-fn started() -> Resyncs {
+fn started(attempt: ResyncAttempt) -> Resyncs {
     let mut resyncs = Resyncs::default();
-    resyncs.begin(SESSION, BRANCH, attempt(7));
+    resyncs.begin(SESSION, BRANCH, attempt);
     assert!(drain(&mut resyncs).is_empty(), "nothing is requested before `ResyncFetch`");
     resyncs.compare(SESSION, BRANCH, location(2).drive, 7, 77);
     resyncs
@@ -79,6 +77,23 @@ fn session_replies(outs: Vec<Output>) -> Vec<Reply> {
     };
     outs.into_iter().map(reply).collect()
 }
+
+/// Asserts that the only output reports the attempt's failure to the session.
+#[track_caller]
+fn assert_failed(resyncs: &mut Resyncs, refusal: Refusal) {
+    assert_eq!(session_replies(drain(resyncs)), [Reply::ResyncFailed { number: 7, refusal }]);
+}
+
+/// Takes the only output, which must be an extent for the target drive, and reports it as applied.
+fn apply(resyncs: &mut Resyncs, now: Time, blocks: u32) -> Box<store::event::FetchedExtent> {
+    let mut outs = drain(resyncs);
+    assert_eq!(outs.len(), 1, "{outs:?}");
+    let Some(Output::Apply { drive: DriveId(102), fetched }) = outs.pop() else {
+        panic!("expected an extent")
+    };
+    resyncs.on_applied(now, fetched.token, Ok(blocks));
+    fetched
+}
 fn digests(resyncs: &mut Resyncs, source_hash: u64, target_hash: u64) {
     let (source, target) = tokens(&drain(resyncs));
     resyncs.on_reply(NOW, source[0], Reply::Digest { hash: source_hash, extents: 1 });
@@ -88,7 +103,7 @@ fn entry(extent: u32, hash: u64) -> ManifestEntry {
     ManifestEntry { extent, version: Version::new(Epoch(1), 1), hash }
 }
 fn listed(on_source: Vec<ManifestEntry>, on_target: Vec<ManifestEntry>) -> Resyncs {
-    let mut resyncs = started();
+    let mut resyncs = started(attempt(7));
     digests(&mut resyncs, 1, 2);
     let (source, target) = tokens(&drain(&mut resyncs));
     resyncs.on_reply(NOW, source[0], Reply::Manifest { entries: on_source, next: None });
@@ -108,7 +123,7 @@ fn data(seq: u64) -> Reply {
 
 #[test]
 fn equal_digests_skip_the_manifests() {
-    let mut resyncs = started();
+    let mut resyncs = started(attempt(7));
     digests(&mut resyncs, 5, 5);
     assert_eq!(session_replies(drain(&mut resyncs)), [Reply::ResyncFetched { number: 7, bytes_moved: 0 }]);
     assert_eq!(resyncs.attempts().count(), 0);
@@ -119,15 +134,11 @@ fn differing_extents_are_fetched_before_completion_is_reported() {
     let mut resyncs =
         listed(vec![entry(1, 5), entry(2, 6), entry(4, 7)], vec![entry(1, 5), entry(2, 0), entry(9, 1)]);
     let reads = drain(&mut resyncs);
-    let range = |output: &Output| match output {
-        Output::Source {
-            frame: RequestFrame { request: Request::Read { range, source_process, .. }, .. },
-            ..
-        } => {
-            assert_eq!(*source_process, Some(ProcessNumber(11)));
-            range.first / 16
-        }
-        other => panic!("{other:?}"),
+    let range = |output: &Output| {
+        let Output::Source { frame, .. } = output else { panic!("{output:?}") };
+        let Request::Read { range, source_process, .. } = frame.request else { panic!("{frame:?}") };
+        assert_eq!(source_process, Some(ProcessNumber(11)));
+        range.first / 16
     };
     assert_eq!(
         reads.iter().map(range).collect::<Vec<_>>(),
@@ -137,11 +148,10 @@ fn differing_extents_are_fetched_before_completion_is_reported() {
     let mut last_output = vec![];
     for (i, token) in tokens(&reads).0.into_iter().enumerate() {
         resyncs.on_reply(NOW, token, data(i as u64));
-        let outs = drain(&mut resyncs);
-        let [Output::Apply { drive: DriveId(102), fetched }] = &outs[..] else { panic!("{outs:?}") };
+        let fetched = apply(&mut resyncs, NOW, 1);
         assert_eq!((fetched.attempt, fetched.source, fetched.version.seq), (7, SESSION, i as u64));
         assert_eq!((fetched.generation, fetched.runs.len()), (Generation(1), 2));
-        resyncs.on_applied(NOW, fetched.token, Ok(1));
+
         last_output = drain(&mut resyncs);
     }
     assert_eq!(session_replies(last_output), [Reply::ResyncFetched { number: 7, bytes_moved: 3 * 4096 }]);
@@ -159,25 +169,15 @@ fn extent_with_another_version_is_fetched_despite_an_equal_hash() {
 
 #[test]
 fn manifest_is_paged_and_a_stalled_cursor_fails_the_attempt() {
-    let mut resyncs = started();
+    let mut resyncs = started(attempt(7));
     digests(&mut resyncs, 1, 2);
     let (source, _) = tokens(&drain(&mut resyncs));
     resyncs.on_reply(NOW, source[0], Reply::Manifest { entries: vec![entry(3, 1)], next: Some(10) });
     let outs = drain(&mut resyncs);
-    let [
-        Output::Source {
-            frame: RequestFrame { token, request: Request::Manifest { first_extent: 10, .. }, .. },
-            ..
-        },
-    ] = outs[..]
-    else {
-        panic!("{outs:?}")
-    };
-    resyncs.on_reply(NOW, token, Reply::Manifest { entries: vec![entry(12, 1)], next: Some(12) });
-    assert_eq!(
-        session_replies(drain(&mut resyncs)),
-        [Reply::ResyncFailed { number: 7, refusal: Refusal::Invalid }]
-    );
+    let [Output::Source { frame, .. }] = &outs[..] else { panic!("{outs:?}") };
+    assert!(matches!(frame.request, Request::Manifest { first_extent: 10, .. }), "{frame:?}");
+    resyncs.on_reply(NOW, frame.token, Reply::Manifest { entries: vec![entry(12, 1)], next: Some(12) });
+    assert_failed(&mut resyncs, Refusal::Invalid);
 }
 
 #[test]
@@ -190,7 +190,7 @@ fn a_bad_block_at_the_source_or_a_refusal_fails_the_attempt() {
         let mut resyncs = listed(vec![entry(1, 5), entry(2, 5)], vec![]);
         let (source, _) = tokens(&drain(&mut resyncs));
         resyncs.on_reply(NOW, source[0], reply);
-        assert_eq!(session_replies(drain(&mut resyncs)), [Reply::ResyncFailed { number: 7, refusal }]);
+        assert_failed(&mut resyncs, refusal);
         resyncs.on_reply(NOW, source[1], data(1));
         assert!(drain(&mut resyncs).is_empty(), "further replies are ignored");
         assert_eq!(resyncs.in_flight, 0);
@@ -210,22 +210,16 @@ fn an_attempt_ends_with_its_connection_and_fails_with_its_source() {
     resyncs.on_source_lost(NodeId(3));
     assert!(drain(&mut resyncs).is_empty());
     resyncs.on_source_lost(NodeId(1));
-    assert_eq!(
-        session_replies(drain(&mut resyncs)),
-        [Reply::ResyncFailed { number: 7, refusal: Refusal::OldConnection }]
-    );
+    assert_failed(&mut resyncs, Refusal::OldConnection);
 }
 
 #[test]
 fn comparing_an_unknown_attempt_fails() {
-    let mut resyncs = started();
+    let mut resyncs = started(attempt(7));
     drain(&mut resyncs);
     resyncs.end(SESSION, BRANCH, 7);
     resyncs.compare(SESSION, BRANCH, location(2).drive, 7, 77);
-    assert_eq!(
-        session_replies(drain(&mut resyncs)),
-        [Reply::ResyncFailed { number: 7, refusal: Refusal::ResyncAborted }]
-    );
+    assert_failed(&mut resyncs, Refusal::ResyncAborted);
 }
 
 #[test]
@@ -246,9 +240,7 @@ fn local_guest_io_throttles_the_resync() {
     for t in batch {
         resyncs.advance(completed);
         resyncs.on_reply(completed, t, data(1));
-        let pulls = drain(&mut resyncs);
-        let [Output::Apply { fetched, .. }] = &pulls[..] else { panic!("{pulls:?}") };
-        resyncs.on_applied(completed, fetched.token, Ok(16));
+        apply(&mut resyncs, completed, 16);
     }
     let resumed = completed + Span::millis(3 * PAUSE_FACTOR);
     assert_eq!((drain(&mut resyncs).len(), resyncs.next_wake()), (0, resumed));
@@ -284,23 +276,17 @@ fn late_attempt_of_an_older_session_does_not_abort_the_current_one() {
         matches!(&outs[..], [Output::Reply { source, frame }] if *source == old && frame.reply == refused)
     );
     resyncs.on_reply(NOW, requests[0], data(1));
-    let outs = drain(&mut resyncs);
-    let [Output::Apply { fetched, .. }] = &outs[..] else { panic!("{outs:?}") };
+    let fetched = apply(&mut resyncs, NOW, 1);
     assert_eq!((fetched.attempt, fetched.epoch), (7, Epoch(4)));
-    resyncs.on_applied(NOW, fetched.token, Ok(1));
+
     assert_eq!(session_replies(drain(&mut resyncs)), [Reply::ResyncFetched { number: 7, bytes_moved: 4096 }]);
 }
 
 #[test]
 fn views_are_synchronized_one_at_a_time_oldest_first() {
     let views: proto::Generations = [Generation(2), Generation(5)].into_iter().collect();
-    let mut resyncs = Resyncs::default();
-    resyncs.begin(
-        SESSION,
-        BRANCH,
-        ResyncAttempt { generation: Generation(7), views: views.clone(), ..attempt(7) },
-    );
-    resyncs.compare(SESSION, BRANCH, location(2).drive, 7, 77);
+    let mut resyncs =
+        started(ResyncAttempt { generation: Generation(7), views: views.clone(), ..attempt(7) });
     let requests = drain(&mut resyncs);
     assert!(requests.iter().all(|output| matches!(output,
         Output::Source { frame, .. } | Output::Target(frame)
@@ -327,11 +313,9 @@ fn views_are_synchronized_one_at_a_time_oldest_first() {
         let [Output::Source { frame, .. }] = &reads[..] else { panic!("{reads:?}") };
         assert!(matches!(frame.request, Request::Read { view: v, .. } if v == view));
         resyncs.on_reply(NOW, frame.token, data(1));
-        let outs = drain(&mut resyncs);
-        let [Output::Apply { fetched, .. }] = &outs[..] else { panic!("{outs:?}") };
+        let fetched = apply(&mut resyncs, NOW, 1);
         assert_eq!((fetched.generation, fetched.previous_view), (Generation(into), Generation(after)));
-        let token = fetched.token;
-        resyncs.on_applied(NOW, token, Ok(1));
+
         if view == View::Head {
             last_output = drain(&mut resyncs);
         }
@@ -342,40 +326,33 @@ fn views_are_synchronized_one_at_a_time_oldest_first() {
 
 #[test]
 fn attempt_without_views_fetches_nothing() {
-    let mut resyncs = Resyncs::default();
-    resyncs.begin(SESSION, BRANCH, ResyncAttempt { include_head: false, ..attempt(7) });
-    resyncs.compare(SESSION, BRANCH, location(2).drive, 7, 77);
+    let mut resyncs = started(ResyncAttempt { include_head: false, ..attempt(7) });
     digests(&mut resyncs, 1, 2);
     assert_eq!(session_replies(drain(&mut resyncs)), [Reply::ResyncFetched { number: 7, bytes_moved: 0 }]);
 }
 
 #[test]
 fn comparing_many_views_reports_progress() {
-    let mut resyncs = Resyncs::default();
     let views = (1..=50).map(Generation).collect();
-    resyncs.begin(SESSION, BRANCH, ResyncAttempt { views, generation: Generation(51), ..attempt(7) });
-    resyncs.compare(SESSION, BRANCH, location(2).drive, 7, 77);
+    let mut resyncs = started(ResyncAttempt { views, generation: Generation(51), ..attempt(7) });
     digests(&mut resyncs, 1, 2);
     let mut left = vec![];
     for step in 0..51 {
         let now = NOW + Span::millis(50 * step);
-        let outs = drain(&mut resyncs);
-        let requests =
-            outs.iter().filter(|output| !matches!(output, Output::Reply { .. })).collect::<Vec<_>>();
-        let token = |output: &&Output| match output {
-            Output::Source { frame, .. } | Output::Target(frame) => frame.token,
-            other => panic!("{other:?}"),
-        };
-        for token in requests.iter().map(token) {
-            resyncs.on_reply(now, token, Reply::Manifest { entries: vec![entry(1, 5)], next: None });
+        for output in drain(&mut resyncs) {
+            match output {
+                Output::Source { frame, .. } | Output::Target(frame) => {
+                    let manifest = Reply::Manifest { entries: vec![entry(1, 5)], next: None };
+                    resyncs.on_reply(now, frame.token, manifest);
+                }
+                Output::Reply { frame, .. } => {
+                    if let Reply::ResyncProgress { bytes_left, .. } = frame.reply {
+                        left.push(bytes_left);
+                    }
+                }
+                other => panic!("{other:?}"),
+            }
         }
-        left.extend(outs.iter().filter_map(|output| match output {
-            Output::Reply {
-                frame: ReplyFrame { reply: Reply::ResyncProgress { bytes_left, .. }, .. },
-                ..
-            } => Some(*bytes_left),
-            _ => None,
-        }));
     }
     assert!(left.len() >= 10 && left.is_sorted_by(|a, b| a > b), "{left:?}");
     assert_eq!(session_replies(drain(&mut resyncs)), [Reply::ResyncFetched { number: 7, bytes_moved: 0 }]);
@@ -390,9 +367,7 @@ fn guest_io_on_the_source_throttles_the_resync() {
     for t in window {
         resyncs.on_reply(NOW, t, Reply::Busy);
         resyncs.on_reply(completed, t, data(1));
-        let pulls = drain(&mut resyncs);
-        let [Output::Apply { fetched, .. }] = &pulls[..] else { panic!("{pulls:?}") };
-        resyncs.on_applied(completed, fetched.token, Ok(16));
+        apply(&mut resyncs, completed, 16);
     }
     assert!(
         !resyncs.serves_guests(NOW),
