@@ -191,11 +191,8 @@ impl Attachments {
             (Phase::Remote(_), _) | (_, VolumeRef::Branch(_)) => false,
             (_, VolumeRef::Name(requested)) => *requested == name,
         };
-        match self
-            .all
-            .iter()
-            .find(|(_, attachment)| attachment.kind == SessionKind::Guest && has_name(attachment))
-        {
+        let mut guests = self.all.iter().filter(|(_, attachment)| attachment.kind == SessionKind::Guest);
+        match guests.find(|(_, attachment)| has_name(attachment)) {
             Some((id, _)) => *id,
             None => self.create(cx, VolumeRef::Name(name), SessionKind::Guest),
         }

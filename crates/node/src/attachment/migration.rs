@@ -87,10 +87,8 @@ impl Attachments {
             && let Some(attachment) = self.all.get_mut(&id)
         {
             attachment.last_session = Some((branch, epoch));
-            attachment.become_remote(
-                cx,
-                Remote::new(node, ExportInfo { name, branch, geometry, read_only: false }),
-            );
+            let info = ExportInfo { name, branch, geometry, read_only: false };
+            attachment.become_remote(cx, Remote::new(node, info));
         }
     }
 

@@ -342,10 +342,8 @@ impl Attachments {
                 Some(&local.attachment),
                 "a branch has one session"
             );
-            assert_eq!(
-                endpoints.get(local.source),
-                Some(Endpoint::Attachment(local.attachment, local.instance))
-            );
+            let endpoint = Endpoint::Attachment(local.attachment, local.instance);
+            assert_eq!(endpoints.get(local.source), Some(endpoint));
         }
         for snapshot in self.snapshots() {
             let endpoint = Endpoint::Attachment(snapshot.attachment, snapshot.instance);

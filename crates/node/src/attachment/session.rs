@@ -70,11 +70,8 @@ impl LocalSession {
             volume::Notice::Waiting { reason } => self.wait_reason = Some(reason),
             volume::Notice::WaitEnded { .. } => self.wait_reason = None,
             volume::Notice::BadOnAllReplicas { chunk, block } => {
-                cx.corruption.on_unrecoverable(
-                    cx.now,
-                    (self.branch, chunk, block),
-                    self.geometry.offset(chunk, block),
-                );
+                let offset = self.geometry.offset(chunk, block);
+                cx.corruption.on_unrecoverable(cx.now, (self.branch, chunk, block), offset);
             }
             _ => {}
         }
@@ -413,10 +410,8 @@ impl Attachments {
     ) {
         match effect {
             ReaderEffect::Complete { ticket, result } => {
-                self.all
-                    .get_mut(&id)
-                    .expect("a running reader has an attachment")
-                    .on_completed(cx, ticket, result);
+                let attachment = self.all.get_mut(&id).expect("a running reader has an attachment");
+                attachment.on_completed(cx, ticket, result);
             }
             // The snapshot was deleted. Its exports break, and new ones look the name up again.
             ReaderEffect::SnapshotDeleted => self.remove(cx, id),

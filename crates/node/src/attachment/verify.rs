@@ -56,14 +56,10 @@ impl Verifications {
     pub(super) fn take_next_ranges(&mut self) -> Vec<(BranchId, PendingRequest)> {
         let next_range = |id| {
             let state = self.all.get(&id)?;
-            let op = GuestOp::Verify {
-                offset: state.verified_bytes,
-                len: RANGE_BYTES.min(state.total_bytes - state.verified_bytes),
-            };
-            Some((
-                state.branch,
-                PendingRequest { requester: Requester::Verification(id), ticket: Ticket(0), op },
-            ))
+            let len = RANGE_BYTES.min(state.total_bytes - state.verified_bytes);
+            let op = GuestOp::Verify { offset: state.verified_bytes, len };
+            let requester = Requester::Verification(id);
+            Some((state.branch, PendingRequest { requester, ticket: Ticket(0), op }))
         };
         self.ready.drain(..).filter_map(next_range).collect()
     }

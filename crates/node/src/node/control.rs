@@ -77,11 +77,8 @@ impl Node {
                 attachments.on_metad_update(outbox, Some(branch), volume::Event::ChunksChanged { chunks });
             }
             WatchUpdate::Resized { branch, index, geometry, placement } => {
-                attachments.on_metad_update(
-                    outbox,
-                    Some(branch),
-                    volume::Event::Resized { index, geometry, placement },
-                );
+                let event = volume::Event::Resized { index, geometry, placement };
+                attachments.on_metad_update(outbox, Some(branch), event);
             }
             WatchUpdate::Views { branch, views } => {
                 attachments.on_metad_update(outbox, Some(branch), volume::Event::ViewsChanged { views });

@@ -127,11 +127,8 @@ impl Node {
                 for acks in acks.chunk_by(|a, b| a.branch == b.branch) {
                     let (branch, reply) = (acks[0].branch, Reply::Acks(acks.to_vec()));
                     let frame = ReplyFrame { token: 0, branch, drive: frame.drive, reply };
-                    self.attachments.send_to_branch(
-                        &mut self.outbox,
-                        branch,
-                        volume::Event::Reply { node, frame },
-                    );
+                    let event = volume::Event::Reply { node, frame };
+                    self.attachments.send_to_branch(&mut self.outbox, branch, event);
                 }
             }
             _ => self.attachments.route_reply(now, node, frame, &mut self.leases, &mut self.outbox),
@@ -142,11 +139,8 @@ impl Node {
         let changes = self.leases.on_reply(now, node, token, not_granted);
         for (branch, epoch) in changes.gained {
             if self.attachments.session(branch).is_some_and(|(_, current)| current == epoch) {
-                self.attachments.send_to_branch(
-                    &mut self.outbox,
-                    branch,
-                    volume::Event::LeaseGained { node },
-                );
+                let event = volume::Event::LeaseGained { node };
+                self.attachments.send_to_branch(&mut self.outbox, branch, event);
             }
         }
         // The peer knows a newer epoch but does not name it. The next one is a lower bound.

@@ -99,13 +99,8 @@ impl Node {
         };
         match stored {
             Ok(stored) => {
-                self.leases.hold_fence(
-                    now,
-                    &mut self.links,
-                    source,
-                    Fence { branch, epoch, holder, stored },
-                    frame,
-                );
+                let fence = Fence { branch, epoch, holder, stored };
+                self.leases.hold_fence(now, &mut self.links, source, fence, frame);
                 // An older local session must stop before the store sees the new epoch.
                 self.attachments.revoke(&mut self.outbox, self.params.node, branch, epoch);
                 self.release_fences(now);
@@ -220,12 +215,9 @@ impl Node {
         let Some(drive) = self.drives[index].id() else { return };
         let reply =
             Reply::DriveState { drive, failed: false, in_doubt: self.drives[index].store().in_doubt() };
+        let frame = ReplyFrame { token: 0, branch: BranchId(0), drive, reply };
         for source in self.endpoints.connections() {
-            self.deliver(
-                now,
-                source,
-                ReplyFrame { token: 0, branch: BranchId(0), drive, reply: reply.clone() },
-            );
+            self.deliver(now, source, frame.clone());
         }
     }
 }

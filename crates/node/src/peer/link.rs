@@ -12,7 +12,7 @@ use proto::deframer::Deframer;
 use proto::frame;
 use proto::handshake::Negotiated;
 use proto::message::{Ack, Reply, ReplyFrame, RequestFrame};
-use proto::{BranchId, ConnectionNumber, DriveId, NodeId, Time};
+use proto::{BranchId, ConnectionNumber, DriveId, NodeId, Span, Time};
 use store::Source;
 
 /// The side of the connection that this node is on.
@@ -77,6 +77,11 @@ impl Link {
     }
     pub fn is_up(&self) -> bool {
         matches!(self.phase, Phase::Up(_))
+    }
+
+    /// Returns when the link will have sent nothing for `idle`. Only established outgoing links send pings.
+    pub fn ping_at(&self, idle: Span) -> Time {
+        if self.is_up() && self.role != Role::Acceptor { self.last_sent + idle } else { Time::NEVER }
     }
     /// Returns the node that was dialled or, on an incoming link, the sender of a valid `Hello`.
     pub fn peer(&self) -> Option<NodeId> {

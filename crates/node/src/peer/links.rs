@@ -271,19 +271,12 @@ impl Links {
     /// Dials the peers whose backoff has expired and pings idle links. Returns the links that have timed out,
     /// which the caller must close.
     pub fn maintain(&mut self, now: Time, out: &mut VecDeque<Effect>) -> Vec<LinkId> {
-        let due: Vec<NodeId> = self
-            .peers
-            .iter()
-            .filter(|(_, peer)| peer.listed && peer.dialled.is_none() && peer.dial_at <= now)
-            .map(|(n, _)| *n)
-            .collect();
-        for node in due {
+        let due = self.undialled().filter(|(_, peer)| peer.dial_at <= now);
+        for node in due.map(|(node, _)| *node).collect::<Vec<_>>() {
             self.dial(now, node, out);
         }
         let mut ids = self.all();
-        let needs_ping = |link: &Link, after: Span| {
-            link.is_up() && link.role != Role::Acceptor && link.last_sent + after <= now
-        };
+        let needs_ping = |link: &Link, after: Span| link.ping_at(after) <= now;
         let ping_due = self.links.values().any(|link| needs_ping(link, PING_INTERVAL));
         for id in ids.iter().filter(|_| ping_due) {
             let link = self.links.get_mut(id).expect("the id was taken from the map");
@@ -309,18 +302,15 @@ impl Links {
             _ => link.since + HANDSHAKE_TIMEOUT,
         }
     }
+
+    /// Returns the listed peers that have no outgoing link.
+    fn undialled(&self) -> impl Iterator<Item = (&NodeId, &Peer)> {
+        self.peers.iter().filter(|(_, peer)| peer.listed && peer.dialled.is_none())
+    }
     /// Returns the time of the next dial, ping or timeout.
     pub fn next_wake(&self) -> Time {
-        let dials =
-            self.peers.values().filter(|peer| peer.listed && peer.dialled.is_none()).map(|peer| peer.dial_at);
-        let links = self.links.values().map(|link| {
-            let ping = if link.is_up() && link.role != Role::Acceptor {
-                link.last_sent + PING_INTERVAL
-            } else {
-                Time::NEVER
-            };
-            ping.min(Links::deadline(link))
-        });
+        let dials = self.undialled().map(|(_, peer)| peer.dial_at);
+        let links = self.links.values().map(|link| link.ping_at(PING_INTERVAL).min(Links::deadline(link)));
         dials.chain(links).min().unwrap_or(Time::NEVER)
     }
 

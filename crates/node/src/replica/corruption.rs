@@ -86,11 +86,8 @@ impl CorruptionReporter {
         }
         let Some((request, branch, corruption)) = self.in_flight else { return };
         self.send_at = now + RESEND_INTERVAL;
-        metad.request(
-            outbox,
-            Purpose::ReportCorruption(request),
-            MetaRequest::Corruption { request, branch, corruption },
-        );
+        let report = MetaRequest::Corruption { request, branch, corruption };
+        metad.request(outbox, Purpose::ReportCorruption(request), report);
     }
 
     /// Completes the current report unless metad was unavailable.

@@ -301,11 +301,8 @@ impl Drive {
         if !self.deleted.is_empty() && self.report_deleted_at <= now {
             self.report_deleted_at = now + RESEND_INTERVAL;
             let purpose = Purpose::ReportDeleted(self.index, self.deleted.len());
-            let token = metad.request(
-                outbox,
-                purpose,
-                MetaRequest::Deleted { drive, replicas: self.deleted.clone() },
-            );
+            let request = MetaRequest::Deleted { drive, replicas: self.deleted.clone() };
+            let token = metad.request(outbox, purpose, request);
             if let Some(previous) = self.deleted_token.replace(token) {
                 metad.take(previous);
             }
@@ -394,10 +391,8 @@ impl Drive {
         let parts = u32::try_from(inventory.len()).expect("there are fewer parts than replicas");
         for (part, branches) in (0..).zip(inventory) {
             let (drive, mounts) = (mount.drive, mount.mounts.clone());
-            metad.notify(
-                outbox,
-                MetaRequest::Inventory { node, drive, min_epoch, mounts, part, parts, branches },
-            );
+            let request = MetaRequest::Inventory { node, drive, min_epoch, mounts, part, parts, branches };
+            metad.notify(outbox, request);
         }
     }
 

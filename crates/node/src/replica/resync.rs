@@ -27,7 +27,10 @@ use proto::limits::{BLOCKS_PER_EXTENT, EXTENT};
 use proto::message::{
     BlockState, ManifestEntry, Reply, ReplyFrame, Request, RequestFrame, ResyncAttempt, Run, Scope, View,
 };
-use proto::{BlockRange, BranchId, ChunkIndex, DriveId, Generation, NodeId, Refusal, Span, Time, Version};
+use proto::record::Checksum;
+use proto::{
+    BlockRange, BranchId, ChunkIndex, DriveId, Generation, NodeId, Payload, Refusal, Span, Time, Version,
+};
 use std::collections::{BTreeMap, VecDeque};
 use store::Source;
 use throttle::{Throttle, WINDOW};
@@ -127,6 +130,14 @@ struct Resync {
     progress_at: Time,
 }
 
+impl Resync {
+    /// Returns the number of extents that the current view still needs, or `None` until it has been compared.
+    fn extents_left(&self) -> Option<usize> {
+        let Stage::Fetching { queued, in_flight } = &self.stage else { return None };
+        Some(queued.len() + in_flight)
+    }
+}
+
 /// All resync attempts whose target replica is on this node.
 #[derive(Default)]
 pub(crate) struct Resyncs {
@@ -162,14 +173,9 @@ impl Resyncs {
     }
     /// Returns the branch and parameters of each attempt, and the extents left in its current view.
     pub fn attempts(&self) -> impl Iterator<Item = (BranchId, &ResyncAttempt, usize)> + '_ {
-        self.attempts.iter().map(|(key, resync)| {
-            let left = if let Stage::Fetching { queued, in_flight } = &resync.stage {
-                queued.len() + in_flight
-            } else {
-                0
-            };
-            (key.branch, &resync.attempt, left)
-        })
+        self.attempts
+            .iter()
+            .map(|(key, resync)| (key.branch, &resync.attempt, resync.extents_left().unwrap_or(0)))
     }
 
     /// Registers an attempt on `ResyncBegin`.
@@ -178,22 +184,14 @@ impl Resyncs {
     /// session on the same node reuses the connection and numbers its attempts from 1 again. A late request
     /// from an older epoch is ignored here and refused by the store.
     pub fn begin(&mut self, session: Source, branch: BranchId, attempt: ResyncAttempt) {
-        if self
-            .attempts
-            .iter()
-            .any(|(key, resync)| key.branch == branch && resync.attempt.epoch > attempt.epoch)
-        {
+        let mut of_branch = self.attempts.iter().filter(|(key, _)| key.branch == branch);
+        if of_branch.any(|(_, resync)| resync.attempt.epoch > attempt.epoch) {
             return;
         }
-        let older: Vec<AttemptKey> = self
-            .attempts
-            .iter()
-            .filter(|(key, resync)| {
-                let same = resync.attempt.target == attempt.target && resync.attempt.chunk == attempt.chunk;
-                key.branch == branch && (same || resync.attempt.epoch < attempt.epoch)
-            })
-            .map(|(key, _)| *key)
-            .collect();
+        let older = self.matching(|key, resync| {
+            let same = resync.attempt.target == attempt.target && resync.attempt.chunk == attempt.chunk;
+            key.branch == branch && (same || resync.attempt.epoch < attempt.epoch)
+        });
         older.into_iter().for_each(|key| self.remove(key));
         let number = attempt.number;
         let resync = Resync {
@@ -236,9 +234,7 @@ impl Resyncs {
     }
     /// Drops the attempts that were begun on a connection that has closed.
     pub fn on_connection_closed(&mut self, session: Source) {
-        let keys: Vec<AttemptKey> =
-            self.attempts.keys().filter(|key| key.session == session).copied().collect();
-        keys.into_iter().for_each(|key| self.remove(key));
+        self.matching(|key, _| key.session == session).into_iter().for_each(|key| self.remove(key));
     }
     /// Fails the running attempts that fetch from `node`, which has become unreachable.
     pub fn on_source_lost(&mut self, node: NodeId) {
@@ -252,10 +248,12 @@ impl Resyncs {
     }
 
     fn fail_matching(&mut self, refusal: Refusal, filter: impl Fn(&Resync) -> bool) {
-        let matching = self.attempts.iter().filter(|(_, resync)| filter(resync));
-        for key in matching.map(|(key, _)| *key).collect::<Vec<_>>() {
-            self.fail(key, refusal);
-        }
+        self.matching(|_, resync| filter(resync)).into_iter().for_each(|key| self.fail(key, refusal));
+    }
+
+    /// Returns the keys of the attempts that satisfy `filter`.
+    fn matching(&self, filter: impl Fn(&AttemptKey, &Resync) -> bool) -> Vec<AttemptKey> {
+        self.attempts.iter().filter(|(key, resync)| filter(key, resync)).map(|(key, _)| *key).collect()
     }
     fn remove(&mut self, key: AttemptKey) {
         if let Some(Resync { stage: Stage::Fetching { in_flight, queued }, attempt, step, .. }) =
@@ -326,7 +324,7 @@ impl Resyncs {
                 self.on_page(now, key, purpose, &entries, next);
             }
             (Purpose::Read(extent), Reply::ReadDone { runs, checksums, payload }) => {
-                self.on_read(key, extent, (runs, checksums, payload));
+                self.on_read(key, extent, runs, checksums, payload);
             }
             (_, Reply::Refused { refusal, .. }) => self.fail(key, refusal),
             _ => self.fail(key, Refusal::Invalid),
@@ -396,9 +394,10 @@ impl Resyncs {
         &mut self,
         key: AttemptKey,
         extent: u32,
-        data: (Vec<Run>, Vec<proto::record::Checksum>, proto::Payload),
+        runs: Vec<Run>,
+        checksums: Vec<Checksum>,
+        payload: Payload,
     ) {
-        let (runs, checksums, payload) = data;
         let lossy = self.attempts.get(&key).is_some_and(|resync| resync.attempt.accept_bad_blocks);
         if !lossy && runs.iter().any(|r| r.state == BlockState::Bad) {
             return self.fail(key, Refusal::BadBlock);
@@ -456,18 +455,12 @@ impl Resyncs {
             return;
         }
         let views = resync.steps.len() - resync.step;
-        let extents = if let Stage::Fetching { queued, in_flight } = &resync.stage {
-            queued.len() + in_flight + views - 1
-        } else {
-            views
-        };
+        let extents = resync.extents_left().map_or(views, |left| left + views - 1);
         resync.progress_at = now + PROGRESS_INTERVAL;
         let Resync { bytes_done, bytes_moved, .. } = *resync;
         let bytes_left = (extents * EXTENT) as u64;
-        self.reply_to_session(
-            key,
-            Reply::ResyncProgress { number: key.number, bytes_done, bytes_left, bytes_moved },
-        );
+        let progress = Reply::ResyncProgress { number: key.number, bytes_done, bytes_left, bytes_moved };
+        self.reply_to_session(key, progress);
     }
     /// Starts as many reads as the throttle allows, round-robin across attempts, and advances attempts whose
     /// current view is complete.
@@ -521,11 +514,8 @@ impl Resyncs {
         }
     }
     fn finish(&mut self, key: AttemptKey) {
-        let Some(resync) = self.attempts.get(&key) else { return };
-        self.reply_to_session(
-            key,
-            Reply::ResyncFetched { number: key.number, bytes_moved: resync.bytes_moved },
-        );
+        let Some(&Resync { bytes_moved, .. }) = self.attempts.get(&key) else { return };
+        self.reply_to_session(key, Reply::ResyncFetched { number: key.number, bytes_moved });
         self.remove(key);
     }
 }

@@ -4,8 +4,7 @@
 //! Every such change ends in [`Session::recompute`], which lets the writes in flight see the new sets.
 
 use super::Session;
-use crate::context::Context;
-use crate::context::Phase;
+use crate::context::{Context, Phase};
 use crate::event::{CloseReason, Leases, Notice};
 use crate::index::DriveIx;
 use crate::membership::failure_detector::abandon_call;

@@ -45,8 +45,7 @@ impl Session {
             Reply::BadBlocks { chunk, incarnation, blocks }
                 if let Some(drive) = cx.peers.find_drive(frame.drive) =>
             {
-                let known = self.repairs.reported(cx, drive, chunk, incarnation, &blocks);
-                if known {
+                if self.repairs.reported(cx, drive, chunk, incarnation, &blocks) {
                     self.start_repairs();
                 }
             }
@@ -128,8 +127,10 @@ impl Session {
                 self.resync.send_begin(cx, attempt, &self.provisioner)
             }
             (Purpose::Map(op, _), Reply::Map { runs }) => self.map_received(op, runs),
-            (Purpose::Presence(_), Reply::Map { runs })
-            | (Purpose::FindAbsent(..) | Purpose::FindWritten(..), Reply::Map { runs }) => {
+            (
+                Purpose::Presence(_) | Purpose::FindAbsent(..) | Purpose::FindWritten(..),
+                Reply::Map { runs },
+            ) => {
                 self.scan_ended(call, Some(&runs));
             }
             (Purpose::CheckAbsence(round), Reply::Absence { any }) => self.absence_checked(round, Some(any)),

@@ -14,6 +14,7 @@
 //!   `LEASE_EXPIRY_WAIT` after this process started.
 
 use crate::bugs::SeededBugs;
+use crate::status::LeaseStatus;
 use proto::limits::LEASE_EXPIRY_WAIT;
 use proto::{BranchId, Epoch, Map, NodeId, ProcessNumber, Time};
 use std::collections::BTreeMap;
@@ -144,12 +145,16 @@ impl Granter {
         leases.max(restart_grace)
     }
     /// Returns the unexpired leases as (holder, branch, epoch, time of the last grant).
-    pub fn active(&self, now: Time) -> impl Iterator<Item = (NodeId, BranchId, Epoch, Time)> + '_ {
-        self.grantees.iter().flat_map(move |(&n, g)| {
-            g.grants
-                .iter()
-                .filter(move |(_, c)| now < c.granted_at + LEASE_EXPIRY_WAIT)
-                .map(move |(&b, c)| (n, b, c.epoch, c.granted_at))
+    pub fn active(&self, now: Time) -> impl Iterator<Item = LeaseStatus> + '_ {
+        self.grantees.iter().flat_map(move |(&node, grantee)| {
+            let active =
+                grantee.grants.iter().filter(move |(_, grant)| now < grant.granted_at + LEASE_EXPIRY_WAIT);
+            active.map(move |(&branch, &Grant { epoch, granted_at })| LeaseStatus {
+                node,
+                branch,
+                epoch,
+                granted_at,
+            })
         })
     }
 }

@@ -121,10 +121,7 @@ impl Leases {
 
     /// Returns the unexpired leases that this node has granted.
     pub fn granted(&self, now: Time) -> Vec<LeaseStatus> {
-        let active = self.granter.active(now);
-        active
-            .map(|(node, branch, epoch, granted_at)| LeaseStatus { node, branch, epoch, granted_at })
-            .collect()
+        self.granter.active(now).collect()
     }
 
     // The session's side.

@@ -3,8 +3,7 @@
 use super::throttle::{BATCH, GUEST_ACTIVE_FOR, PAUSE_FACTOR};
 use super::*;
 
-use proto::record::Checksum;
-use proto::{ConfigNumber, Epoch, Incarnation, Payload, ProcessNumber, ReplicaLocation};
+use proto::{ConfigNumber, Epoch, Incarnation, ProcessNumber, ReplicaLocation};
 
 const SESSION: Source = Source(5);
 const BRANCH: BranchId = BranchId(3);
