@@ -4,7 +4,6 @@
 //! An unavailable ancestor must never be taken for zeroes. See `docs/internals/consistency.md#clones`.
 
 use crate::world;
-
 use proptest::prelude::*;
 use proto::control::SessionKind;
 use proto::message::BlockState;

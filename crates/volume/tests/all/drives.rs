@@ -2,7 +2,6 @@
 //! stays connected.
 
 use crate::world;
-
 use proto::MemberState::{InSync, Stale};
 use proto::message::{Reply, ReplyFrame, Request};
 use proto::*;

@@ -7,7 +7,6 @@
 //! identified by a hash of their components' `Debug` output.
 
 use crate::world;
-
 use proto::collections::Set;
 use proto::control::SessionKind;
 use proto::*;

@@ -3,7 +3,6 @@
 //! metad commits the detach. See `docs/internals/consistency.md#clones`.
 
 use crate::world;
-
 use proptest::prelude::*;
 use proto::control::{JobAssignment, JobBlocker, JobWork, SessionKind};
 use proto::*;

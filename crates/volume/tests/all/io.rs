@@ -3,13 +3,11 @@
 //! `docs/internals/consistency.md#writes`.
 
 use crate::world;
-
 use proto::control::{SessionKind, SessionState};
 use proto::message::{BlockState, Request};
 use proto::*;
 use volume::*;
 use world::guest::*;
-
 use world::metad::Metad;
 use world::*;
 

@@ -2,7 +2,6 @@
 //! `docs/internals/consistency.md#session-recovery`.
 
 use crate::world;
-
 use proto::control::SessionKind;
 use proto::message::Request;
 use proto::*;

@@ -2,7 +2,6 @@
 //! handled after a power loss. See `docs/internals/consistency.md#membership`.
 
 use crate::world;
-
 use proto::MemberState::{InSync, Stale};
 use proto::control::MetaRequest;
 use proto::control::SessionKind;

@@ -6,7 +6,6 @@
 //! and all replicas must return to in-sync.
 
 use crate::world;
-
 use proptest::prelude::*;
 use proto::control::SessionKind;
 use proto::*;

@@ -4,7 +4,6 @@
 //! The file also covers credits, and writes and session recovery on full drives.
 
 use crate::world;
-
 use proto::control::{MetaRequest, SessionKind};
 use proto::message::{Request, View};
 use proto::*;

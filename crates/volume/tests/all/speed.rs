@@ -2,7 +2,6 @@
 //! manually in a release build.
 
 use crate::world;
-
 use proto::message::{Ack, Reply, ReplyFrame, Request};
 use proto::*;
 use volume::*;

@@ -2,7 +2,6 @@
 
 use super::throttle::{BATCH, GUEST_ACTIVE_FOR, PAUSE_FACTOR};
 use super::*;
-
 use proto::{ConfigNumber, Epoch, Incarnation, ProcessNumber, ReplicaLocation};
 
 const SESSION: Source = Source(5);

@@ -252,7 +252,7 @@ impl World {
         self.nodes.get_mut(&NodeId(node)).unwrap().up = true;
     }
 
-    /// Delivers the first session's requests to each of `nodes`, and the replies. No time passes and no drive flushes.
+    /// Delivers the first session's requests to each of `nodes`, and the replies. No time passes.
     pub fn exchange(&mut self, nodes: &[u32]) {
         for &node in nodes {
             while self.deliver_to_replica(0, NodeId(node)) {}
@@ -518,7 +518,6 @@ impl World {
     }
 
     /// Runs the world until a request that `withhold` selects is queued, and removes that request.
-
     pub fn take_withheld_request(&mut self) -> (usize, u64, control::MetaRequest) {
         for _ in 0..4000 {
             self.run_round();
