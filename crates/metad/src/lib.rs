@@ -34,7 +34,6 @@ pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Returns the text of `--version`: the build version and the supported database, command and protocol
 /// versions.
-#[must_use]
 pub fn long_version() -> &'static str {
     static TEXT: std::sync::OnceLock<String> = std::sync::OnceLock::new();
     let text = || {

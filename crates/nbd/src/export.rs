@@ -29,7 +29,6 @@ impl Export {
     ///
     /// `NBD_FLAG_CAN_MULTI_CONN` is safe because all connections to an export share one session, whose flush
     /// covers every write that it has acknowledged.
-    #[must_use]
     pub fn flags(&self, mode: Mode) -> u16 {
         let mut f = tflag::HAS_FLAGS
             | tflag::SEND_FLUSH

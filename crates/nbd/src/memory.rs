@@ -39,7 +39,6 @@ impl MemoryDisk {
     /// # Panics
     ///
     /// Panics if `size` is not a multiple of 512.
-    #[must_use]
     pub fn new(size: u64) -> MemoryDisk {
         assert!(size.is_multiple_of(SECTOR as u64), "size must be a multiple of 512");
         MemoryDisk {
@@ -56,7 +55,6 @@ impl MemoryDisk {
         self.generation += 1;
     }
     /// Returns the size in bytes.
-    #[must_use]
     pub fn size(&self) -> u64 {
         self.size
     }

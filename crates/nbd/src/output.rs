@@ -33,7 +33,6 @@ pub enum Piece {
 
 impl Piece {
     /// Returns the length in bytes.
-    #[must_use]
     pub fn len(&self) -> usize {
         match self {
             Piece::Bytes(b) => b.len(),
@@ -41,7 +40,6 @@ impl Piece {
         }
     }
     /// Returns whether the piece has no bytes.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

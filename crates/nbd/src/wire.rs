@@ -265,7 +265,6 @@ pub enum Errno {
 
 impl Errno {
     /// Returns the value on the wire.
-    #[must_use]
     pub const fn code(self) -> u32 {
         match self {
             Errno::Perm => 1,
@@ -280,7 +279,6 @@ impl Errno {
         }
     }
     /// Returns the error for a non-zero value on the wire.
-    #[must_use]
     pub const fn from_code(code: u32) -> Errno {
         match code {
             1 => Errno::Perm,

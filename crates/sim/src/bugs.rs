@@ -27,7 +27,6 @@ pub struct Bug {
 
 impl Bug {
     /// Returns the set in which only this bug is enabled.
-    #[must_use]
     pub fn bugs(&self) -> Bugs {
         let mut b = Bugs::default();
         (self.set)(&mut b);
@@ -36,7 +35,6 @@ impl Bug {
 }
 
 /// Looks up a bug by name.
-#[must_use]
 pub fn named(name: &str) -> Option<&'static Bug> {
     ALL.iter().find(|b| b.name == name)
 }

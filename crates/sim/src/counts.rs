@@ -11,7 +11,6 @@ macro_rules! counted {
             /// Every variant, in declaration order.
             pub const ALL: &[$name] = &[$($name::$variant),*];
             /// Returns the label used in reports.
-            #[must_use]
             pub const fn name(self) -> &'static str {
                 match self { $($name::$variant => $text),* }
             }
@@ -174,12 +173,10 @@ impl Counts {
         self.operator[o as usize] += 1;
     }
     /// Returns the total number of faults injected.
-    #[must_use]
     pub fn faults_done(&self) -> u64 {
         self.faults.iter().sum()
     }
     /// Returns the number of guest reads, writes, discards, zeroing requests and flushes.
-    #[must_use]
     pub fn operations(&self) -> u64 {
         [Guest::Read, Guest::Write, Guest::SubBlock, Guest::Discard, Guest::Zeroes, Guest::Flush]
             .iter()
@@ -201,7 +198,6 @@ impl Counts {
         }
     }
     /// Returns the labels of all counters that are zero.
-    #[must_use]
     pub fn zeroes(&self) -> Vec<&'static str> {
         let f = Fault::ALL.iter().filter(|f| self.faults[**f as usize] == 0).map(|f| f.name());
         let p = Property::ALL.iter().filter(|p| self.properties[**p as usize] == 0).map(|p| p.name());

@@ -170,7 +170,6 @@ impl Focus {
 }
 
 impl Scenario {
-    #[must_use]
     pub fn draw(seed: u64, nodes: Option<usize>, focus: Focus) -> Scenario {
         let mut rng = Rng::new(seed);
         let nodes = nodes.unwrap_or_else(|| rng.pick(&[3, 3, 3, 4, 4, 5, 7]));
@@ -245,12 +244,10 @@ impl Scenario {
     }
 
     /// Returns whether the operator takes snapshots, which clones also require.
-    #[must_use]
     pub fn has_views(&self) -> bool {
         self.operator.snapshots > 0
     }
     /// Returns the size in bytes of each of a node's drives.
-    #[must_use]
     pub fn drive(&self, node: usize) -> u64 {
         // Besides its extents, a drive holds the journal, the journal index and half a MiB of tables.
         let others = self.journal / 16 * 17 + (1 << 19);
@@ -261,13 +258,11 @@ impl Scenario {
         }
     }
     /// Returns the size in bytes with which the volume for this region is created.
-    #[must_use]
     pub fn initial_size(&self, layout: &Layout) -> u64 {
         let crosses = layout.first < CHUNK_BLOCKS && layout.first + layout.blocks > CHUNK_BLOCKS;
         if self.sizing.grows && crosses { CHUNK_BLOCKS * BLOCK as u64 } else { self.bytes_of(layout) }
     }
     /// Returns the size in bytes of the volume for this region after it has grown.
-    #[must_use]
     pub fn bytes_of(&self, layout: &Layout) -> u64 {
         let blocks = if self.sizing.ends_early {
             layout.first + layout.blocks

@@ -485,7 +485,6 @@ pub enum DecodeError {
 
 impl Command {
     /// Encodes the command for the Raft log.
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_extend(self, vec![self.op.format()]).expect("writing to a vector does not fail")
     }

@@ -29,7 +29,6 @@ pub enum ObjectKind {
 }
 impl ObjectKind {
     /// Returns the term used in messages.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             ObjectKind::Volume => "volume",
@@ -227,7 +226,6 @@ pub mod exit {
 
 impl AdminRefusal {
     /// Returns the stable error code, which is displayed like `E1203`.
-    #[must_use]
     pub fn code(&self) -> u16 {
         match self {
             AdminRefusal::NoCluster => 1001,
@@ -289,7 +287,6 @@ impl AdminRefusal {
     }
 
     /// Returns the exit code for `blockctl`, one of the constants in [`exit`].
-    #[must_use]
     pub fn exit_code(&self) -> u8 {
         match self {
             AdminRefusal::UnknownSetting { .. }

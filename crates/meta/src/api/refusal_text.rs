@@ -9,7 +9,6 @@ use proto::text::{format_date, format_size};
 impl AdminRefusal {
     /// Returns the first line of the error: the problem, and the object that it concerns.
     #[expect(clippy::too_many_lines, reason = "one match arm per refusal")]
-    #[must_use]
     pub fn message(&self) -> String {
         match self {
             AdminRefusal::NoCluster => "The cluster is not initialized".into(),
@@ -139,7 +138,6 @@ impl AdminRefusal {
 
     /// Returns the second line of the error: the reason for the refusal.
     #[expect(clippy::too_many_lines, reason = "one match arm per refusal")]
-    #[must_use]
     pub fn cause(&self) -> String {
         match self {
             AdminRefusal::NoCluster => {
@@ -277,7 +275,6 @@ impl AdminRefusal {
 
     /// Returns the third line of the error: a command or action that resolves it.
     #[expect(clippy::too_many_lines, reason = "one match arm per refusal")]
-    #[must_use]
     pub fn remedy(&self) -> String {
         match self {
             AdminRefusal::NoCluster => "blockctl cluster init".into(),

@@ -49,7 +49,6 @@ pub fn check_name(name: &str) -> Result<(), AdminRefusal> {
 }
 
 /// Returns the valid volume size that is closest to `size`, in bytes.
-#[must_use]
 pub fn nearest_size(size: u64) -> u64 {
     let rest = size % VOLUME_SIZE_STEP;
     let down = size - rest;

@@ -23,7 +23,6 @@ pub enum Health {
 }
 impl Health {
     /// Returns the label shown in `cluster status`.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Health::Ok => "HEALTH_OK",
@@ -160,7 +159,6 @@ pub enum ImpactKind {
 }
 impl ImpactKind {
     /// Describes the effect for an administrator.
-    #[must_use]
     pub fn text(self) -> &'static str {
         match self {
             ImpactKind::Unavailable => "no other in-sync replica is reachable: reads and writes would block",
@@ -298,7 +296,6 @@ pub struct VolumeView {
 }
 impl VolumeView {
     /// Estimates the seconds until full redundancy. Returns `None` if no resync is progressing.
-    #[must_use]
     pub fn resync_seconds(&self) -> Option<u64> {
         (self.resync_left > 0 && self.resync_rate > 0).then(|| self.resync_left.div_ceil(self.resync_rate))
     }
@@ -576,7 +573,6 @@ pub enum WaitFor {
 }
 impl WaitFor {
     /// Parses the lowercase name of a condition.
-    #[must_use]
     pub fn parse(word: &str) -> Option<WaitFor> {
         Some(match word {
             "ready" => WaitFor::Ready,

@@ -201,7 +201,6 @@ pub(crate) enum ProposalKey {
 
 impl Service {
     /// Returns a service that is not the leader.
-    #[must_use]
     pub fn new() -> Service {
         Service::default()
     }
@@ -269,7 +268,6 @@ impl Service {
     }
 
     /// Returns when to deliver [`ServiceEvent::Wake`] if no other event arrives first.
-    #[must_use]
     pub fn next_wake(&self) -> Time {
         if !self.leader {
             return Time::NEVER;
@@ -286,7 +284,6 @@ impl Service {
     }
 
     /// Returns whether the service currently acts as the leader.
-    #[must_use]
     pub fn is_leader(&self) -> bool {
         self.leader
     }

@@ -45,7 +45,6 @@ pub struct Chunks {
 
 /// Returns whether a chunk is healthy: its records exist, and it has exactly `copies` members, all in-sync
 /// and none leaving. Whether their drives are up is not considered.
-#[must_use]
 pub fn is_healthy(c: &Configuration, copies: u8) -> bool {
     c.number > ConfigNumber(0)
         && c.members.len() == usize::from(copies)
@@ -58,22 +57,18 @@ impl Chunks {
     }
 
     /// Returns the number of chunks. After a shrink this includes chunks beyond the end of the volume.
-    #[must_use]
     pub fn count(&self) -> u32 {
         self.count
     }
     /// Returns the number of chunks for which [`is_healthy`] is false.
-    #[must_use]
     pub fn unhealthy(&self) -> u32 {
         self.unhealthy
     }
     /// Returns the number of pages.
-    #[must_use]
     pub fn pages(&self) -> u32 {
         u32::try_from(self.pages.len()).expect("chunk indexes are 32 bits")
     }
     /// Returns the total encoded size in bytes.
-    #[must_use]
     pub fn bytes(&self) -> usize {
         self.pages.iter().map(|p| p.bytes.len()).sum()
     }
@@ -82,7 +77,6 @@ impl Chunks {
     }
 
     /// Decodes the configuration of one chunk.
-    #[must_use]
     pub fn get(&self, chunk: ChunkIndex) -> Option<Configuration> {
         let page = self.pages.get((chunk.0 / PAGE_CHUNKS) as usize)?;
         let mut reader = PageReader::new(&page.bytes)?;
@@ -90,7 +84,6 @@ impl Chunks {
     }
 
     /// Decodes all chunks of one page. The result is empty if the page does not exist.
-    #[must_use]
     pub fn page(&self, page: u32) -> Vec<(ChunkIndex, Configuration)> {
         let Some(p) = self.pages.get(page as usize) else { return Vec::new() };
         let reader = PageReader::new(&p.bytes).expect("pages are checked when loaded");
@@ -98,13 +91,11 @@ impl Chunks {
     }
 
     /// Returns the number of unhealthy chunks in one page.
-    #[must_use]
     pub fn page_unhealthy(&self, page: u32) -> u32 {
         self.pages.get(page as usize).map_or(0, |p| p.unhealthy)
     }
 
     /// Returns whether any chunk of the page has a replica on the drive, without decoding the chunks.
-    #[must_use]
     pub fn page_has_drive(&self, page: u32, drive: DriveId) -> bool {
         self.pages
             .get(page as usize)

@@ -103,7 +103,6 @@ pub enum EventKind {
 
 impl EventKind {
     /// Returns the name of the variant, which clients use to filter events.
-    #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
             EventKind::ClusterCreated { .. } => "ClusterCreated",
@@ -166,7 +165,6 @@ impl EventKind {
     }
 
     /// Returns how much attention the event needs.
-    #[must_use]
     pub fn severity(&self) -> Severity {
         match self {
             EventKind::DriveRolledBack { .. }
@@ -389,7 +387,6 @@ impl fmt::Display for EventKind {
 }
 
 /// Describes why a replica was marked stale.
-#[must_use]
 pub fn cause_text(cause: ChangeCause) -> &'static str {
     match cause {
         ChangeCause::Disconnected => "the connection was lost",

@@ -117,7 +117,6 @@ impl PartialEq for MetaState {
 
 impl MetaState {
     /// Returns the empty state, before any log entry.
-    #[must_use]
     pub fn new() -> MetaState {
         MetaState::default()
     }
@@ -179,88 +178,71 @@ impl MetaState {
     // Read-only accessors.
 
     /// Returns the cluster settings.
-    #[must_use]
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
     /// Returns the running jobs and the most recently finished ones.
-    #[must_use]
     pub fn jobs(&self) -> &BTreeMap<JobId, Job> {
         &self.jobs
     }
     /// Returns the cluster identity and the ID counters.
-    #[must_use]
     pub fn header(&self) -> &Header {
         &self.header
     }
     /// Returns all nodes.
-    #[must_use]
     pub fn nodes(&self) -> &BTreeMap<NodeId, Node> {
         &self.nodes
     }
     /// Returns all drives.
-    #[must_use]
     pub fn drives(&self) -> &BTreeMap<DriveId, Drive> {
         &self.drives
     }
     /// Returns the volumes that are not in the trash.
-    #[must_use]
     pub fn volumes(&self) -> &BTreeMap<VolumeId, Volume> {
         &self.volumes
     }
     /// Returns all branches, including those of volumes in the trash.
-    #[must_use]
     pub fn branches(&self) -> &BTreeMap<BranchId, Branch> {
         &self.branches
     }
     /// Returns the chunk configurations of a branch.
-    #[must_use]
     pub fn chunks(&self, branch: BranchId) -> Option<&Chunks> {
         self.chunks.get(&branch)
     }
     /// Returns the event log, keyed by sequence number.
-    #[must_use]
     pub fn events(&self) -> &BTreeMap<u64, EventRecord> {
         &self.events
     }
     /// Returns the configuration of one chunk.
-    #[must_use]
     pub fn configuration(&self, branch: BranchId, chunk: ChunkIndex) -> Option<Configuration> {
         self.chunks.get(&branch)?.get(chunk)
     }
     /// Looks up a volume by name. Volumes in the trash are not found.
-    #[must_use]
     pub fn volume_named(&self, name: &str) -> Option<(VolumeId, &Volume)> {
         let id = *self.index.volume_names.get(name)?;
         Some((id, &self.volumes[&id]))
     }
     /// Looks up a node by name.
-    #[must_use]
     pub fn node_named(&self, name: &str) -> Option<NodeId> {
         self.index.node_names.get(name).copied()
     }
     /// Returns the number of replicas on a drive, including those whose records do not exist yet.
-    #[must_use]
     pub fn replicas_on(&self, drive: DriveId) -> u64 {
         self.index.replicas.get(&drive).copied().unwrap_or(0)
     }
     /// Returns whether the node is marked down or unknown.
-    #[must_use]
     pub fn node_down(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_none_or(|n| n.down.is_some())
     }
     /// Returns whether the drive is marked down, rolled back, unknown, or on a node that is down.
-    #[must_use]
     pub fn drive_down(&self, drive: DriveId) -> bool {
         self.drives.get(&drive).is_none_or(|d| d.down.is_some() || d.rolled_back || self.node_down(d.node))
     }
     /// Returns all drives for which [`MetaState::drive_down`] is true.
-    #[must_use]
     pub fn drives_down(&self) -> Vec<DriveId> {
         self.drives.keys().copied().filter(|d| self.drive_down(*d)).collect()
     }
     /// Returns the node's name for messages, or its ID if the node is unknown.
-    #[must_use]
     pub fn node_name(&self, node: NodeId) -> String {
         self.nodes.get(&node).map_or_else(|| node.to_string(), |n| n.name.clone())
     }

@@ -153,7 +153,6 @@ impl Default for Class {
 }
 impl Class {
     /// Returns the default settings for the given number of copies.
-    #[must_use]
     pub fn of_copies(copies: u8) -> Class {
         Class {
             copies,
@@ -342,14 +341,12 @@ pub struct MigrationPermit {
 
 impl Branch {
     /// Returns whether an aborted seal left `generation` unsealed, although it is no longer the head.
-    #[must_use]
     pub fn is_left_unsealed(&self, generation: Generation) -> bool {
         let below = self.sealing.map_or(self.generation, |s| s.generation);
         (self.unsealed..below).contains(&generation)
     }
     /// Returns the newest guest attach from another node if it is later than `after`, the last epoch that the
     /// guest on `node` held. In that case the guest must not resume, because the contents may have changed.
-    #[must_use]
     pub fn superseded(&self, node: NodeId, after: Option<Epoch>) -> Option<(NodeId, Epoch)> {
         let after = after?;
         // Two entries suffice: they name different nodes, so at least one differs from `node`.
@@ -372,23 +369,19 @@ impl Branch {
         self.guests = [Some((to, self.epoch)), others.max_by_key(|(_, epoch)| *epoch)];
     }
     /// Returns the number of the placement whose replica records a session still has to create.
-    #[must_use]
     pub fn pending_placement(&self) -> Option<u32> {
         (self.phase != Phase::Ready).then_some(self.placement)
     }
     /// Returns the parent view, unless the branch has been flattened.
-    #[must_use]
     pub fn parent_link(&self) -> Option<Level> {
         self.parent.filter(|_| self.parent_linked)
     }
     /// Returns the node on which a guest is attached, or for which the volume is reserved at time `at`.
-    #[must_use]
     pub fn in_use_on(&self, at: u64) -> Option<NodeId> {
         let reserved = self.reserved_for.filter(|(_, until)| at <= *until).map(|(node, _)| node);
         self.guest().map(|s| s.node).or(reserved)
     }
     /// Returns the current session if it serves a guest.
-    #[must_use]
     pub fn guest(&self) -> Option<&Session> {
         self.session.as_ref().filter(|s| s.kind == SessionKind::Guest)
     }
@@ -463,7 +456,6 @@ pub enum JobKind {
 }
 impl JobKind {
     /// Returns the name shown to administrators.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             JobKind::Flatten => "flatten",
@@ -493,7 +485,6 @@ pub enum JobState {
 }
 impl JobState {
     /// Returns the name shown to administrators.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             JobState::Running => "running",

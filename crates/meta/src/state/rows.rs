@@ -81,7 +81,6 @@ impl Table {
         Table::Removed,
     ];
     /// Returns the table with the given on-disk number.
-    #[must_use]
     pub fn from_number(n: u8) -> Option<Table> {
         Table::ALL.into_iter().find(|t| *t as u8 == n)
     }

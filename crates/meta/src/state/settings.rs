@@ -110,7 +110,6 @@ impl Setting {
     }
 
     /// Returns the key under which administrators know the setting.
-    #[must_use]
     pub fn key(self) -> &'static str {
         match self {
             Setting::DownOut(_) => "down_out",
@@ -123,7 +122,6 @@ impl Setting {
         }
     }
     /// Formats the value so that [`Setting::parse`] accepts it.
-    #[must_use]
     pub fn format_value(self) -> String {
         match self {
             Setting::DownOut(n) | Setting::NodeDead(n) | Setting::Trash(n) | Setting::Scrub(n) => {
@@ -147,7 +145,6 @@ impl Settings {
         }
     }
     /// Returns every setting with its current value.
-    #[must_use]
     pub fn all(&self) -> Vec<Setting> {
         vec![
             Setting::DownOut(self.down_out_ms),
@@ -161,7 +158,6 @@ impl Settings {
     }
     /// Returns the usage level of a drive that is `percent` full. A drive keeps its `previous` level down to
     /// one percent below the threshold, so that the level does not oscillate.
-    #[must_use]
     pub fn fill(&self, percent: u64, previous: Option<Fill>) -> Option<Fill> {
         let levels = [
             (Fill::Full, self.full_percent),
@@ -177,7 +173,6 @@ impl Settings {
         u8::try_from(self.full_percent).unwrap_or(FULL_PERCENT_DEFAULT)
     }
     /// Returns the heartbeat timeout.
-    #[must_use]
     pub fn node_dead(&self) -> Span {
         Span::millis(self.node_dead_ms)
     }

@@ -106,14 +106,12 @@ impl MetaState {
     }
 
     /// Returns whether the branch is ready and every chunk has all its copies in-sync on drives that are up.
-    #[must_use]
     pub fn is_healthy(&self, branch: BranchId) -> bool {
         let created = self.branches.get(&branch).is_some_and(|b| b.pending_placement().is_none());
         created && !self.is_frozen(branch) && self.survey(branch).degraded == 0
     }
 
     /// Returns the unhealthy chunks of a branch. The simulator's checks use this.
-    #[must_use]
     pub fn unhealthy_chunks(&self, branch: BranchId) -> Vec<(ChunkIndex, Configuration)> {
         self.chunks.get(&branch).map(|chunks| chunks.iter_unhealthy().collect()).unwrap_or_default()
     }

@@ -47,7 +47,6 @@ impl Responsiveness {
     }
 
     /// Returns the peers that have been unresponsive for at least `limit`, with the duration for each.
-    #[must_use]
     pub fn unresponsive(&self, now: Instant, limit: Duration) -> BTreeMap<MetadId, Duration> {
         let since = |u: &Unanswered| now.saturating_duration_since(u.first);
         self.peers().iter().map(|(id, u)| (*id, since(u))).filter(|(_, d)| *d >= limit).collect()

@@ -54,7 +54,6 @@ impl Peer {
 ///
 /// `configs` holds the set of voters. During a membership change it holds two sets, and each needs its own
 /// majority.
-#[must_use]
 pub fn assess(
     configs: &[BTreeSet<MetadId>],
     peers: &BTreeMap<MetadId, Peer>,
@@ -85,7 +84,6 @@ pub fn assess(
 
 /// Checks whether the other voters have a responsive majority without metad `id`. If not, returns the
 /// unresponsive ones. Removing `id` would then block this change and every later one.
-#[must_use]
 pub fn missing_without(
     id: MetadId,
     voters: &BTreeSet<MetadId>,
@@ -102,7 +100,6 @@ pub fn missing_without(
 ///
 /// Machines are identified by the host part of their addresses. Loopback addresses are ignored, because
 /// processes on a development cluster are stopped individually.
-#[must_use]
 pub fn needed_at(
     address: &str,
     configs: &[BTreeSet<MetadId>],

@@ -214,7 +214,6 @@ pub struct Client {
 
 impl Client {
     /// Creates the state for a new connection, which waits for the server's greeting.
-    #[must_use]
     pub fn new(options: Options) -> Client {
         Client {
             phase: Phase::Handshake(Box::new(Handshake::new(options))),
@@ -265,7 +264,6 @@ impl Client {
     }
 
     /// Returns the number of requests that have not completed.
-    #[must_use]
     pub fn in_flight(&self) -> usize {
         match &self.phase {
             Phase::Transmission(transmission) => transmission.in_flight(),

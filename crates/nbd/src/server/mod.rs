@@ -234,7 +234,6 @@ impl Default for Server {
 
 impl Server {
     /// Creates the state for a new connection and queues the server's greeting.
-    #[must_use]
     pub fn new() -> Server {
         let mut out = Output::default();
         let handshake = Handshake::new(&mut out);
@@ -249,7 +248,6 @@ impl Server {
 
     /// Returns whether the server accepts input. It does not while a handshake query is pending, while it is
     /// paused or at its limit of in-flight requests or bytes, or once the connection is closing.
-    #[must_use]
     pub fn wants_input(&self) -> bool {
         self.closing.is_none()
             && match &self.phase {
@@ -424,7 +422,6 @@ impl Server {
 
     /// Returns whether the connection is in the transmission phase with no request in flight and no payload
     /// arriving.
-    #[must_use]
     pub fn is_idle(&self) -> bool {
         matches!(&self.phase, Phase::Transmission(transmission) if transmission.is_idle())
     }
@@ -444,7 +441,6 @@ impl Server {
     }
 
     /// Returns the open export, or `None` during the handshake.
-    #[must_use]
     pub fn export(&self) -> Option<&Export> {
         match &self.phase {
             Phase::Transmission(transmission) => Some(transmission.export()),
@@ -453,7 +449,6 @@ impl Server {
     }
 
     /// Returns the number of requests that were passed to the backend and have not completed.
-    #[must_use]
     pub fn in_flight(&self) -> usize {
         match &self.phase {
             Phase::Transmission(transmission) => transmission.in_flight(),
@@ -462,7 +457,6 @@ impl Server {
     }
 
     /// Returns the size in bytes of the buffer held for a write whose payload is still arriving.
-    #[must_use]
     pub fn partial_write_bytes(&self) -> usize {
         match &self.phase {
             Phase::Transmission(transmission) => transmission.awaited(),
@@ -472,13 +466,11 @@ impl Server {
 
     /// Returns the reason for closing once no further output will be produced. The caller then sends the
     /// queued output and closes the socket.
-    #[must_use]
     pub fn finished(&self) -> Option<Close> {
         self.closing.filter(|_| self.in_flight() == 0)
     }
 
     /// Returns the number of queued output bytes.
-    #[must_use]
     pub fn output_len(&self) -> usize {
         self.out.len()
     }

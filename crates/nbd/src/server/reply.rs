@@ -174,7 +174,6 @@ pub(crate) fn status(
 
 impl ReadPiece {
     /// Returns the length in bytes.
-    #[must_use]
     pub fn len(&self) -> u32 {
         match self {
             ReadPiece::Zero { bytes } => *bytes,
@@ -182,7 +181,6 @@ impl ReadPiece {
         }
     }
     /// Returns whether the piece has no bytes.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

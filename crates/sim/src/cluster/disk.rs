@@ -67,7 +67,6 @@ pub struct Disk {
 }
 
 impl Disk {
-    #[must_use]
     pub fn new(id: DriveId, medium: Medium, latency: DiskLatency) -> Disk {
         Disk {
             id,
@@ -98,7 +97,6 @@ impl Disk {
         done
     }
     /// Returns the block at offset `at` as it would be without injected corruption.
-    #[must_use]
     pub fn uncorrupted_block(&self, at: u64) -> Payload {
         let stored = self.medium.get(at, 1);
         let corrupt_blocks = self.corrupt_blocks.iter().find(|r| r.at == at && r.corrupt == stored);

@@ -12,12 +12,10 @@ use proto::{NodeId, Span};
 use volume::Notice::Reconciled;
 
 /// Returns the index of a node's host.
-#[must_use]
 pub fn index_of(node: NodeId) -> HostIndex {
     node.0 as usize - 1
 }
 /// Returns the ID of a host's node.
-#[must_use]
 pub fn node_of(host: HostIndex) -> NodeId {
     NodeId(u32::try_from(host + 1).expect("the host index fits in u32"))
 }

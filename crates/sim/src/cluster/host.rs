@@ -59,7 +59,6 @@ pub struct Host {
 }
 
 impl Host {
-    #[must_use]
     pub fn runs(&self) -> bool {
         self.node.is_some()
     }
@@ -87,23 +86,19 @@ pub struct Clock {
 }
 
 impl Clock {
-    #[must_use]
     pub fn new(booted: Time, start: u64, drift: i64) -> Clock {
         Clock { booted, start, drift }
     }
-    #[must_use]
     pub fn drift(&self) -> i64 {
         self.drift
     }
     /// Converts simulator time to this clock's reading.
-    #[must_use]
     pub fn local(&self, now: Time) -> Time {
         let passed = i128::from(now.since(self.booted).0);
         let shown = passed + passed * i128::from(self.drift) / 1_000_000;
         Time(self.start + u64::try_from(shown).expect("clocks go forward"))
     }
     /// Returns the simulator time at which this clock reads `local`, rounded up.
-    #[must_use]
     pub fn global(&self, local: Time) -> Time {
         if local == Time::NEVER {
             return Time::NEVER;

@@ -36,58 +36,48 @@ impl World {
         let reverted = |drive| h.disks.iter().any(|d| d.id == drive && d.reverted);
         h.node.iter().flat_map(|n| n.stores()).filter(move |(drive, _)| !reverted(*drive))
     }
-    #[must_use]
     pub fn store(&self, host: HostIndex, drive: DriveId) -> Option<&store::Store> {
         self.stores(host).find(|s| s.0 == drive).map(|s| s.1)
     }
-    #[must_use]
     pub fn session(&self, host: HostIndex, branch: BranchId) -> Option<&volume::Session> {
         self.hosts[host].node.as_ref()?.session(branch)
     }
 
     /// Returns the host whose session of this epoch is serving.
-    #[must_use]
     pub fn serving_host(&self, branch: BranchId, epoch: Epoch) -> Option<HostIndex> {
         (0..self.hosts.len())
             .find(|h| self.session(*h, branch).is_some_and(|s| s.epoch() == epoch && s.is_serving()))
     }
     /// Returns the chunk count of the host's session, if that session is older than `epoch` and still
     /// serving.
-    #[must_use]
     pub fn older_session(&self, host: HostIndex, branch: BranchId, epoch: Epoch) -> Option<u32> {
         let s = self.session(host, branch).filter(|s| s.epoch() < epoch && s.is_serving())?;
         u32::try_from(s.chunk_count()).ok()
     }
     /// Returns whether the host's session holds all leases needed to serve a read of this chunk now.
-    #[must_use]
     pub fn leased(&self, host: HostIndex, branch: BranchId, chunk: ChunkIndex) -> bool {
         let Some(node) = self.hosts[host].node.as_ref() else { return false };
         let now = self.hosts[host].clock.local(self.now);
         let required = self.session(host, branch).map(|s| s.required(chunk.0)).unwrap_or_default();
         !required.is_empty() && required.iter().all(|p| node.lease_until(p.drive, branch) > now)
     }
-    #[must_use]
     pub fn session_epoch(&self, host: HostIndex, branch: BranchId) -> Option<Epoch> {
         Some(self.session(host, branch)?.epoch())
     }
     /// Returns whether the chunk lies within the size that the host's session presents to guests.
-    #[must_use]
     pub fn is_served(&self, host: HostIndex, branch: BranchId, chunk: ChunkIndex) -> bool {
         self.session(host, branch).is_some_and(|s| chunk.0 < s.geometry().chunks())
     }
-    #[must_use]
     pub fn required(&self, host: HostIndex, branch: BranchId, chunk: ChunkIndex) -> Vec<DriveId> {
         let places = self.session(host, branch).map(|s| s.required(chunk.0)).unwrap_or_default();
         places.into_iter().map(|p| p.drive).collect()
     }
     /// Returns the block ranges of a chunk that have a write in flight.
-    #[must_use]
     pub fn in_flight(&self, host: HostIndex, branch: BranchId, chunk: ChunkIndex) -> Vec<BlockRange> {
         self.session(host, branch).map(|s| s.in_flight(chunk.0).map(|f| f.0).collect()).unwrap_or_default()
     }
 
     /// Returns a replica's contents of a block in the head.
-    #[must_use]
     pub fn stored_block(
         &self,
         place: ReplicaLocation,
@@ -98,7 +88,6 @@ impl World {
         self.stored_block_in(place, branch, chunk, block, View::Head)
     }
     /// Returns a replica's contents of a block in the given view.
-    #[must_use]
     pub fn stored_block_in(
         &self,
         place: ReplicaLocation,
@@ -111,7 +100,6 @@ impl World {
         Some(self.block_of(branch, seen.0))
     }
     /// Returns a replica's contents of a range of blocks in the head.
-    #[must_use]
     pub fn stored_blocks(
         &self,
         place: ReplicaLocation,
@@ -128,7 +116,6 @@ impl World {
         Block::of(view, self.has_parent(branch))
     }
     /// Returns the data of a written block in a view, without injected corruption.
-    #[must_use]
     pub fn bytes_in(
         &self,
         place: ReplicaLocation,
@@ -146,17 +133,14 @@ impl World {
             }
         })
     }
-    #[must_use]
     pub fn in_doubt(&self, place: ReplicaLocation, branch: BranchId) -> bool {
         self.store(index_of(place.node), place.drive)
             .is_none_or(|s| s.branch(branch).is_none_or(|b| b.in_doubt))
     }
-    #[must_use]
     pub fn stored_epoch(&self, place: ReplicaLocation, branch: BranchId) -> Option<Epoch> {
         Some(self.store(index_of(place.node), place.drive)?.branch(branch)?.epoch)
     }
     /// Returns the ranges that a mounted drive is currently writing to its journal.
-    #[must_use]
     pub fn journal_in_flight(
         &self,
         host: HostIndex,
@@ -166,7 +150,6 @@ impl World {
     }
     /// Returns the contents of a block, which must survive a process crash, and whether they are flushed and
     /// so must survive a power loss too.
-    #[must_use]
     pub fn block_and_flushed(
         &self,
         host: HostIndex,
@@ -180,7 +163,6 @@ impl World {
         Some((self.block_of(branch, view), store.is_flushed(branch, chunk, block)))
     }
     /// Returns the contents and version of a block in the head.
-    #[must_use]
     pub fn block_and_version(
         &self,
         host: HostIndex,
@@ -195,7 +177,6 @@ impl World {
 
     /// For a block stored in the data zone, returns the contents according to the store and according to the
     /// medium.
-    #[must_use]
     pub fn data_zone_block(
         &self,
         host: HostIndex,
@@ -211,7 +192,6 @@ impl World {
         Some((self.block_of(branch, view), Block::Data(Checksum::of(disk.uncorrupted_block(offset).bytes()))))
     }
     /// Returns a drive's index within its host, which is the last decimal digit of its ID.
-    #[must_use]
     pub fn disk_of(&self, drive: DriveId) -> usize {
         usize::try_from(drive.0 % 10).expect("the drive index is small")
     }

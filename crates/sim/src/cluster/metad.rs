@@ -137,13 +137,11 @@ const CLUSTER: ClusterId = ClusterId(0x5107);
 /// clock to skip the IDs that may have been issued since its backup.
 const START_UNIX_MS: u64 = 1_767_225_600_000;
 
-#[must_use]
 pub fn wall_ms(now: Time) -> u64 {
     START_UNIX_MS + now.0 / 1_000_000
 }
 
 impl Metad {
-    #[must_use]
     pub fn new(scenario: &Scenario, bugs: meta::Bugs, rng: Rng) -> Metad {
         let mut state = MetaState::new();
         state.set_bugs(bugs);
@@ -174,13 +172,11 @@ impl Metad {
         }
     }
 
-    #[must_use]
     pub fn cluster(&self) -> ClusterId {
         CLUSTER
     }
     /// Returns the authoritative state for a branch. That is the state from before a metadata loss for as
     /// long as the restored metad keeps the branch frozen.
-    #[must_use]
     pub fn state_for(&self, branch: BranchId) -> &MetaState {
         self.lost.as_deref().filter(|_| self.state.is_frozen(branch)).unwrap_or(&self.state)
     }
@@ -190,41 +186,33 @@ impl Metad {
         self.index = self.state.applied();
         self.first_term = self.term;
     }
-    #[must_use]
     pub fn branch(&self, volume: &str) -> Option<BranchId> {
         self.state.volume_named(volume).map(|(_, v)| v.branch)
     }
-    #[must_use]
     pub fn configurations(&self, branch: BranchId) -> Vec<(ChunkIndex, Configuration)> {
         self.state_for(branch).chunks(branch).map(|c| c.iter().collect()).unwrap_or_default()
     }
-    #[must_use]
     pub fn configuration(&self, branch: BranchId, chunk: ChunkIndex) -> Option<Configuration> {
         self.state_for(branch).configuration(branch, chunk)
     }
     /// Returns the current epoch and `min_in_sync` of a branch that has a session.
-    #[must_use]
     pub fn session_of(&self, branch: BranchId) -> Option<(Epoch, u8)> {
         let b = self.state_for(branch).branches().get(&branch)?;
         b.session.as_ref()?;
         Some((b.epoch, b.class.min_in_sync))
     }
     /// Returns the name and branch of every volume.
-    #[must_use]
     pub fn volumes(&self) -> Vec<(String, BranchId)> {
         self.state.volumes().values().map(|v| (v.name.clone(), v.branch)).collect()
     }
     /// Returns the branches of the volumes in the trash.
-    #[must_use]
     pub fn trash(&self) -> Vec<BranchId> {
         self.state.trash().values().map(|t| t.volume.branch).collect()
     }
-    #[must_use]
     pub fn drives_of(&self, node: proto::NodeId) -> Vec<proto::DriveId> {
         self.state.drives().iter().filter(|d| d.1.node == node).map(|d| *d.0).collect()
     }
     /// Returns whether a volume's replicas have been created.
-    #[must_use]
     pub fn ready(&self, volume: &str) -> bool {
         let phase = self.branch(volume).and_then(|b| self.state.branches().get(&b)).map(|b| b.phase);
         phase == Some(meta::Phase::Ready)
@@ -237,12 +225,10 @@ impl Metad {
             self.state.check();
         }
     }
-    #[must_use]
     pub fn has_leader(&self) -> bool {
         self.leader
     }
     /// Describes a retention list that a drive has not acknowledged yet, if there is one.
-    #[must_use]
     pub fn unacknowledged_list(&self) -> Option<String> {
         self.state.pending_retention_lists().next().map(|o| format!("{o:?}"))
     }

@@ -71,7 +71,6 @@ pub struct Net {
 }
 
 impl Net {
-    #[must_use]
     pub fn new(base: Span, jitter: Span) -> Net {
         Net {
             conns: BTreeMap::new(),
@@ -85,7 +84,6 @@ impl Net {
         }
     }
 
-    #[must_use]
     pub fn is_reachable(&self, from: HostIndex, to: HostIndex) -> bool {
         !self.cut.contains(&(from, to))
     }
@@ -103,7 +101,6 @@ impl Net {
         self.slow.remove(&host);
     }
 
-    #[must_use]
     pub fn delay(&self, from: HostIndex, to: HostIndex, rng: &mut Rng) -> Span {
         let extra = |h| self.slow.get(&h).map_or(0, |s: &Span| s.0);
         let slow = extra(from) + extra(to);
@@ -132,24 +129,20 @@ impl Net {
     }
 
     /// Returns the link ID that the accepting node gets for the next connection.
-    #[must_use]
     pub fn accepted_link(&self) -> LinkId {
         LinkId(1 << 63 | self.next)
     }
 
-    #[must_use]
     pub fn end(&self, conn: ConnId, end: usize) -> Option<Endpoint> {
         self.conns.get(&conn).filter(|c| !c.closed[end]).map(|c| c.ends[end])
     }
 
     /// Returns the host that sends to this end. Panics if the connection does not exist.
-    #[must_use]
     pub fn sender(&self, conn: ConnId, end: usize) -> HostIndex {
         self.conns[&conn].ends[1 - end].host
     }
 
     /// Returns whether the connection is broken, so that arriving bytes were sent before the break.
-    #[must_use]
     pub fn is_late(&self, conn: ConnId) -> bool {
         self.conns.get(&conn).is_some_and(|c| c.broken)
     }
@@ -160,13 +153,11 @@ impl Net {
         }
     }
 
-    #[must_use]
     pub fn hosts_of(&self, conn: ConnId) -> Vec<HostIndex> {
         self.conns.get(&conn).map(|c| c.ends.iter().map(|e| e.host).collect()).unwrap_or_default()
     }
 
     /// Returns the connections that are open at both ends.
-    #[must_use]
     pub fn live(&self) -> Vec<ConnId> {
         self.conns
             .iter()
@@ -341,7 +332,6 @@ impl Net {
     }
 
     /// Returns the directions that are fully or partly blocked.
-    #[must_use]
     pub fn cuts(&self) -> Vec<(HostIndex, HostIndex)> {
         self.cut.union(&self.mtu_limited).copied().collect()
     }

@@ -41,17 +41,14 @@ struct Promotion {
 
 impl DamageTracker {
     /// Returns whether every in-sync member of the configuration is damaged.
-    #[must_use]
     pub fn all_damaged(&self, place: ChunkKey, config: &Configuration) -> bool {
         let damaged = self.damaged.get(&place);
         config.number.0 > 0
             && config.in_sync().all(|m| damaged.is_some_and(|l| l.contains(&m.location.drive)))
     }
-    #[must_use]
     pub fn loss_permitted(&self, branch: BranchId, chunk: ChunkIndex) -> bool {
         self.permitted.contains(&(branch, chunk))
     }
-    #[must_use]
     pub fn is_damaged(&self, branch: BranchId, chunk: ChunkIndex, drive: DriveId) -> bool {
         self.damaged.get(&(branch, chunk)).is_some_and(|l| l.contains(&drive))
     }
@@ -116,11 +113,9 @@ impl World {
     ///
     /// That is the case if every in-sync member is damaged, on a failing drive or recently unreachable, and
     /// at least one of them is worse than unreachable.
-    #[must_use]
     pub fn lacks_usable_replica(&self, volume_index: usize) -> bool {
         self.branch_of(volume_index).is_none_or(|branch| self.branch_lacks_usable_replica(branch))
     }
-    #[must_use]
     pub fn branch_lacks_usable_replica(&self, branch: BranchId) -> bool {
         let away = |h: usize| {
             let h = &self.hosts[h];

@@ -107,7 +107,6 @@ impl World {
     }
 
     /// Describes a branch that the restored metad has not reconstructed yet, if there is one.
-    #[must_use]
     pub fn frozen_branch(&self) -> Option<String> {
         let state = &self.metad.state;
         let frozen = state.branches().keys().find(|b| state.is_frozen(**b))?;

@@ -52,7 +52,6 @@ fn distance(a: (ChunkIndex, u32), b: (ChunkIndex, u32)) -> usize {
 
 impl PropertyState {
     /// Names the latest request that wrote `held` to a block, for use in messages.
-    #[must_use]
     pub fn writer_of(&self, volume: usize, chunk: ChunkIndex, block: u32, held: Block) -> String {
         let history = self.ackset.history.get(&(volume, chunk, block));
         let writer = history.and_then(|h| h.iter().rev().find(|h| h.1 == held));

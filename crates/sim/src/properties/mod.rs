@@ -59,7 +59,6 @@ impl PropertyState {
         self.times.insert((volume, request.ticket), (now, None));
     }
     /// Returns whether `first` may have taken effect after `second` was issued.
-    #[must_use]
     pub fn overlapped(&self, volume: usize, first: Ticket, second: Ticket) -> bool {
         let issued = self.times.get(&(volume, second)).map_or(Time::ZERO, |t| t.0);
         self.times.get(&(volume, first)).is_none_or(|t| t.1.is_none_or(|done| done >= issued))

@@ -29,7 +29,6 @@ impl World {
     }
 
     /// Returns whether the guests have issued as many requests as the scenario requires.
-    #[must_use]
     pub fn all_issued(&self) -> bool {
         self.operations >= self.scenario.operations
     }
@@ -308,7 +307,6 @@ impl World {
     }
 
     /// Picks a random host other than `host`.
-    #[must_use]
     pub fn other_host(&mut self, host: HostIndex) -> HostIndex {
         let n = self.hosts.len();
         (host + 1 + self.rng.index(n - 1)) % n

@@ -59,11 +59,9 @@ pub struct Client {
 }
 
 impl Client {
-    #[must_use]
     pub fn pending_count(&self) -> usize {
         self.pending.len()
     }
-    #[must_use]
     pub fn alive(&self) -> bool {
         self.state != ClientState::Closed
     }
@@ -134,7 +132,6 @@ struct Generated {
 }
 
 impl Volume {
-    #[must_use]
     pub fn new(
         name: String,
         number: VolumeNumber,
@@ -167,7 +164,6 @@ impl Volume {
             .find(|c| c.host == host && c.run_id == run_id && c.export == export && c.alive())
     }
     /// Returns whether the volume is neither deleted nor in the trash.
-    #[must_use]
     pub fn is_live(&self) -> bool {
         self.ended_at.is_none() && !self.trashed
     }
@@ -181,7 +177,6 @@ impl Volume {
         self.clients.extract_if(.., is).collect()
     }
     /// Returns the client on which the guest currently runs.
-    #[must_use]
     pub fn current_client(&self) -> Option<&Client> {
         self.clients.iter().rev().find(|c| c.alive() && !c.displaced)
     }
@@ -212,7 +207,6 @@ impl Volume {
 
     /// Returns whether the guest's region extends beyond the size known to `client`, so that the volume must
     /// grow.
-    #[must_use]
     pub fn must_grow(&self, client: &Client) -> bool {
         client.size < self.layout.first + self.layout.blocks
     }

@@ -42,7 +42,6 @@ pub enum InvalidRead {
 
 impl Layout {
     /// Returns the registers of a byte range of the volume. The range must be aligned to registers.
-    #[must_use]
     pub fn registers(&self, offset: u64, len: u64) -> Span {
         let at = |byte: u64| {
             let sector = byte / SECTOR as u64 - self.first * SECTORS;
@@ -57,7 +56,6 @@ impl Layout {
     }
 
     /// Returns the registers that lie in a chunk, if any.
-    #[must_use]
     pub fn of_chunk(&self, chunk: ChunkIndex) -> Option<Span> {
         let from = (u64::from(chunk.0) * CHUNK_BLOCKS).max(self.first);
         let to = ((u64::from(chunk.0) + 1) * CHUNK_BLOCKS).min(self.first + self.blocks);
@@ -69,7 +67,6 @@ impl Layout {
     }
 
     /// Builds the stamped payload for a write of `value` to the bytes `offset..offset + len`.
-    #[must_use]
     pub fn payload(&self, offset: u64, len: u64, value: Value) -> Payload {
         let first = offset / BLOCK as u64;
         let end = (offset + len).div_ceil(BLOCK as u64);
@@ -130,7 +127,6 @@ impl Layout {
         self.first..self.first + self.blocks
     }
     /// Returns the registers of one block.
-    #[must_use]
     pub fn of_block(&self, block: u64) -> Span {
         self.registers(block * BLOCK as u64, BLOCK as u64)
     }
@@ -167,13 +163,11 @@ fn blocks(first: u64, end: u64) -> impl Iterator<Item = (ChunkIndex, u32)> {
 }
 
 /// Splits a volume block number into its chunk and the block within that chunk.
-#[must_use]
 pub fn locate_block(block: u64) -> (ChunkIndex, u32) {
     let chunk = ChunkIndex(u32::try_from(block / CHUNK_BLOCKS).expect("the chunk index fits in u32"));
     (chunk, u32::try_from(block % CHUNK_BLOCKS).expect("a block index within a chunk fits in u32"))
 }
 /// The inverse of `locate_block`.
-#[must_use]
 pub fn block_at((chunk, block): (ChunkIndex, u32)) -> u64 {
     u64::from(chunk.0) * CHUNK_BLOCKS + u64::from(block)
 }

@@ -20,35 +20,29 @@ const REGION_GROWTH_MAX: u64 = 32;
 
 impl World {
     /// Returns a volume's branch, unless the volume was deleted or rolled back.
-    #[must_use]
     pub fn branch_of(&self, v: usize) -> Option<BranchId> {
         self.volumes.get(v).filter(|v| v.ended_at.is_none())?.branch
     }
     /// Returns the index of the volume that uses or used a branch.
-    #[must_use]
     pub fn volume_of_branch(&self, branch: BranchId) -> Option<usize> {
         self.volumes.iter().position(|v| v.branch == Some(branch))
     }
     /// Returns the indexes of the volumes that are neither deleted nor in the trash.
-    #[must_use]
     pub fn live_volumes(&self) -> Vec<usize> {
         (0..self.volumes.len()).filter(|v| self.volumes[*v].is_live()).collect()
     }
     /// Picks a random live volume.
-    #[must_use]
     pub fn random_volume(&mut self) -> usize {
         let live = self.live_volumes();
         live[self.rng.index(live.len())]
     }
     /// Returns the branch, current epoch and `min_in_sync` of a volume that has a session.
-    #[must_use]
     pub fn session_of(&self, v: usize) -> Option<(BranchId, Epoch, u8)> {
         let branch = self.branch_of(v)?;
         let (epoch, min) = self.metad.session_of(branch)?;
         Some((branch, epoch, min))
     }
     /// Returns whether absent blocks of the branch come from a parent instead of reading as zero.
-    #[must_use]
     pub fn has_parent(&self, branch: BranchId) -> bool {
         self.volumes.iter().any(|v| v.branch == Some(branch) && v.parent.is_some())
     }

@@ -59,7 +59,6 @@ pub struct SnapshotRow {
 
 impl World {
     /// Returns metad's snapshots of the guests' volumes.
-    #[must_use]
     pub fn snapshot_rows(&self) -> Vec<SnapshotRow> {
         let row = |((branch, generation), s): (&(BranchId, Generation), &meta::Snapshot)| {
             Some(SnapshotRow {
@@ -122,7 +121,6 @@ impl World {
     }
 
     /// Returns whether all snapshots are deleted and the full threshold is at its default.
-    #[must_use]
     pub fn space_is_freed(&self) -> bool {
         let settings = self.metad.state.settings();
         self.visible_rows().is_empty() && settings.full_percent == u64::from(FULL_PERCENT_DEFAULT)

@@ -277,7 +277,6 @@ impl World {
     }
 
     /// Describes a reader that has not finished during the recovery phase, if there is one.
-    #[must_use]
     pub fn unfinished_reader(&self) -> Option<String> {
         let rest = matches!(self.phase, Phase::Recovery { .. });
         let (at, reader) = self.readers.open.iter().next().filter(|_| rest)?;

@@ -7,7 +7,6 @@ use proto::frame::PROTOCOL_VERSION;
 use proto::message::Scope;
 use store::IoOp;
 
-#[must_use]
 pub fn event(e: &Event) -> String {
     match e {
         Event::Io { handle, io, result } => {
@@ -26,7 +25,6 @@ pub fn event(e: &Event) -> String {
 }
 
 /// Describes the complete frames in `bytes`, up to the first partial one.
-#[must_use]
 pub fn frames(mut bytes: &[u8]) -> String {
     /// The maximum number of characters shown per frame.
     const CHARS_MAX: usize = 400;
@@ -49,7 +47,6 @@ pub fn frames(mut bytes: &[u8]) -> String {
 }
 
 /// Returns an event's contribution to the trace digest.
-#[must_use]
 pub fn code(e: &Event) -> u64 {
     match e {
         Event::AddDrive(d) => 1 << 32 | u64::from(d.handle),
@@ -68,7 +65,6 @@ pub fn code(e: &Event) -> u64 {
     }
 }
 
-#[must_use]
 pub fn effect(e: &Effect) -> String {
     match e {
         Effect::Io { handle, io, op } => match op {
@@ -87,7 +83,6 @@ pub fn effect(e: &Effect) -> String {
 }
 
 /// Returns an effect's contribution to the trace digest.
-#[must_use]
 pub fn effect_code(e: &Effect) -> u64 {
     match e {
         Effect::Io { io, op, .. } => {

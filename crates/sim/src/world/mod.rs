@@ -201,7 +201,6 @@ const EVENTS_PER_INSTANT_MAX: u64 = 100_000;
 const IDLE_WAKES_MAX: u32 = 100;
 
 impl World {
-    #[must_use]
     pub fn new(scenario: Scenario, bugs: Bugs, print: bool) -> World {
         let mut rng = Rng::new(scenario.seed ^ 0x5eed);
         let hosts = (0..scenario.nodes).map(|i| create_host(i, &scenario, &mut rng)).collect();
@@ -628,7 +627,6 @@ fn create_host(index: usize, scenario: &Scenario, rng: &mut Rng) -> Host {
 }
 
 /// Draws a random kernel boot ID.
-#[must_use]
 pub fn boot_id(rng: &mut Rng) -> [u8; 16] {
     let mut id = [0; 16];
     id[..8].copy_from_slice(&rng.next().to_le_bytes());

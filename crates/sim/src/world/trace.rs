@@ -12,7 +12,6 @@ pub struct Trace {
 }
 
 impl Trace {
-    #[must_use]
     pub fn new(print: bool) -> Trace {
         Trace { print, ..Trace::default() }
     }
@@ -32,11 +31,9 @@ impl Trace {
             println!("        {} {}", Stamp(now), describe());
         }
     }
-    #[must_use]
     pub fn digest(&self) -> u64 {
         self.digest
     }
-    #[must_use]
     pub fn steps(&self) -> u64 {
         self.steps
     }

@@ -65,7 +65,6 @@ pub struct Placer {
 
 impl Placer {
     /// Creates a placer. The order of the candidates does not affect the result.
-    #[must_use]
     pub fn new(mut candidates: Vec<Candidate>) -> Placer {
         candidates.sort_by_key(|c| (c.node, c.drive));
         candidates.dedup_by_key(|c| c.drive);
@@ -88,7 +87,6 @@ impl Placer {
     }
 
     /// Returns the copysets: the sorted sets of nodes that may store a chunk together.
-    #[must_use]
     pub fn copysets(&self, copies: u8) -> BTreeSet<Vec<NodeId>> {
         let zoned = self.use_zones(copies);
         let mut sets = BTreeSet::new();

@@ -13,7 +13,6 @@ use proto::{BranchId, Generation, Level, VolumeId};
 
 impl MetaState {
     /// Returns the chain of parent views that supply the branch's unwritten blocks, nearest first.
-    #[must_use]
     pub fn levels_below(&self, branch: BranchId) -> Vec<Level> {
         let link = |b: BranchId| self.branches.get(&b).and_then(crate::state::model::Branch::parent_link);
         std::iter::successors(link(branch), |level| link(level.branch)).collect()

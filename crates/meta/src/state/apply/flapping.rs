@@ -28,7 +28,6 @@ pub(crate) fn hold_down(flap_count: u8) -> Span {
 
 impl MetaState {
     /// Returns whether more than a third of the nodes are down. Nodes that have never run are not counted.
-    #[must_use]
     pub fn is_mass_failure(&self) -> bool {
         let known = || self.nodes.values().filter(|n| n.process.0 > 0);
         known().filter(|n| n.down.is_some()).count() * 3 > known().count()
@@ -45,7 +44,6 @@ impl MetaState {
     }
 
     /// Returns how many times in a row the node has gone down, including the current outage.
-    #[must_use]
     pub fn flap_count(&self, id: NodeId) -> u8 {
         let Some(node) = self.nodes.get(&id) else { return 0 };
         let Some((since, _)) = node.down else { return node.flap_count };

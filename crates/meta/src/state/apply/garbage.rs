@@ -27,7 +27,6 @@ impl MetaState {
     }
 
     /// Returns up to `most` replicas that the drive has to erase.
-    #[must_use]
     pub fn garbage(&self, drive: DriveId, max: usize) -> Vec<StoredReplica> {
         self.garbage
             .range((drive, BranchId(0), 0)..=(drive, BranchId(u64::MAX), u32::MAX))
@@ -94,7 +93,6 @@ impl MetaState {
     }
 
     /// Returns the number of replicas that the drive has to erase.
-    #[must_use]
     pub fn garbage_count(&self, drive: DriveId) -> u64 {
         let range = (drive, BranchId(0), 0)..=(drive, BranchId(u64::MAX), u32::MAX);
         self.garbage.range(range).map(|(_, page)| page.len() as u64).sum()
@@ -111,7 +109,6 @@ impl MetaState {
     }
 
     /// Returns the index of the last applied log entry.
-    #[must_use]
     pub fn applied(&self) -> LogIndex {
         self.header.applied
     }

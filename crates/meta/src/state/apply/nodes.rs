@@ -515,7 +515,6 @@ pub(crate) fn confirm_mounts(drive: &mut Drive, mounts: &[MountId]) {
 
 impl MetaState {
     /// Returns whether the drive was removed from the cluster.
-    #[must_use]
     pub fn was_removed(&self, drive: DriveId) -> bool {
         self.removed.contains_key(&drive)
     }

@@ -265,22 +265,18 @@ impl MetaState {
     // Read-only accessors.
 
     /// Returns all policies.
-    #[must_use]
     pub fn policies(&self) -> &BTreeMap<PolicyId, Policy> {
         &self.policies
     }
     /// Returns all bindings of policies to volumes.
-    #[must_use]
     pub fn policy_bindings(&self) -> &BTreeMap<(VolumeId, PolicyId), PolicyBinding> {
         &self.policy_bindings
     }
     /// Returns the snapshot quota of a volume.
-    #[must_use]
     pub fn quota(&self, volume: VolumeId) -> Option<Quota> {
         self.quotas.get(&volume).copied()
     }
     /// Looks up a policy by name.
-    #[must_use]
     pub fn policy_named(&self, name: &str) -> Option<(PolicyId, &Policy)> {
         self.policies.iter().find(|(_, p)| p.name == name).map(|(id, p)| (*id, p))
     }
@@ -332,7 +328,6 @@ pub fn check_policy(
 }
 
 /// Returns a name such as `policy-20261122-0304`. It depends on the slot, not on when the run happens.
-#[must_use]
 pub(crate) fn scheduled_snapshot_name(policy: &str, slot_ms: u64) -> String {
     let m = Moment::from_unix_ms(slot_ms);
     format!("{policy}-{:04}{:02}{:02}-{:02}{:02}", m.year, m.month, m.day, m.hour, m.minute)

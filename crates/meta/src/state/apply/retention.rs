@@ -24,14 +24,12 @@ const LAST: Generation = Generation(u32::MAX);
 
 impl MetaState {
     /// Returns the version of the current state, which orders retention lists and views.
-    #[must_use]
     pub fn list_index(&self) -> CommitIndex {
         CommitIndex::new(self.header.lineage, self.header.applied)
     }
 
     /// Returns the retained generations below the head: snapshots, including those being sealed, and fork
     /// points.
-    #[must_use]
     pub fn retained(&self, branch: BranchId) -> Generations {
         let range = (branch, Generation(0))..=(branch, LAST);
         let snapshots = self.snapshots.range(range.clone()).map(|((_, g), _)| *g);
@@ -40,7 +38,6 @@ impl MetaState {
     }
 
     /// Returns the current generations of the branch, as its session needs them.
-    #[must_use]
     pub fn views(&self, branch: BranchId) -> Option<BranchViews> {
         let row = self.branches.get(&branch)?;
         let sealing =
@@ -70,7 +67,6 @@ impl MetaState {
     }
 
     /// Computes the current retention list of a branch for one drive.
-    #[must_use]
     pub fn retention_list(&self, branch: BranchId, drive: DriveId) -> Option<RetentionList> {
         let row = self.branches.get(&branch)?;
         // A stale replica makes its chunk unhealthy, so only unhealthy chunks need to be scanned.
@@ -109,7 +105,6 @@ impl MetaState {
     }
 
     /// Returns the drives that have not acknowledged the branch's newest list.
-    #[must_use]
     pub fn drives_with_pending_list(&self, branch: BranchId) -> Vec<DriveId> {
         let drives = self.index.uses.iter().filter(|(_, u)| u.contains_key(&branch)).map(|(d, _)| *d);
         drives.filter(|d| self.pending_lists.contains_key(&(*d, branch))).collect()

@@ -74,7 +74,6 @@ impl MetaState {
     }
 
     /// Returns the branch that a volume reference denotes.
-    #[must_use]
     pub fn resolve(&self, volume: &VolumeRef) -> Option<BranchId> {
         match volume {
             VolumeRef::Name(name) => self.volume_named(name).map(|(_, v)| v.branch),
@@ -516,12 +515,10 @@ impl MetaState {
     }
 
     /// Returns the branches that have a session on the node.
-    #[must_use]
     pub fn sessions_on(&self, node: NodeId) -> Vec<BranchId> {
         self.index.sessions.get(&node).map(|s| s.iter().copied().collect()).unwrap_or_default()
     }
     /// Returns the branches for which the node is assigned to run a maintenance session.
-    #[must_use]
     pub fn assigned_to(&self, node: NodeId) -> Vec<BranchId> {
         self.index.assigned.get(&node).map(|s| s.iter().copied().collect()).unwrap_or_default()
     }

@@ -197,7 +197,6 @@ impl MetaState {
     // Read-only accessors.
 
     /// Returns all snapshots, including hidden ones and those being sealed.
-    #[must_use]
     pub fn snapshots(&self) -> &BTreeMap<(BranchId, Generation), Snapshot> {
         &self.snapshots
     }
@@ -211,14 +210,12 @@ impl MetaState {
     }
 
     /// Looks up a snapshot of a volume by name. Hidden snapshots are found too.
-    #[must_use]
     pub fn snapshot_named(&self, volume: VolumeId, name: &str) -> Option<(SnapshotKey, &Snapshot)> {
         let key = *self.index.snapshots.get(&(volume, name.to_owned()))?;
         Some((key, &self.snapshots[&key]))
     }
 
     /// Returns `volume@snapshot`, or `branch@generation` if there is no such snapshot.
-    #[must_use]
     pub fn snapshot_name(&self, branch: BranchId, generation: Generation) -> String {
         let Some(s) = self.snapshots.get(&(branch, generation)) else {
             return format!("{branch}@{generation}");

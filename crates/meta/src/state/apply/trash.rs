@@ -121,7 +121,6 @@ impl MetaState {
     }
 
     /// Returns the names of the other volumes that depend on this one.
-    #[must_use]
     pub fn clones_of_volume(&self, id: VolumeId) -> Vec<String> {
         let found = self.branches_of(id).flat_map(|b| self.found_clones(b, None));
         let all: BTreeSet<String> =
@@ -141,7 +140,6 @@ impl MetaState {
     }
 
     /// Returns the volumes in the trash.
-    #[must_use]
     pub fn trash(&self) -> &BTreeMap<VolumeId, Trashed> {
         &self.trash
     }

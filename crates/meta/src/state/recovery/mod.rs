@@ -79,12 +79,10 @@ fn found_name(branch: BranchId, generation: Generation) -> String {
 
 impl MetaState {
     /// Returns the recovery state, or `None` if the metadata was never restored.
-    #[must_use]
     pub fn recovery(&self) -> Option<&Recovery> {
         self.recovery.as_ref()
     }
     /// Returns whether the branch is in the backup and has not been reconstructed yet.
-    #[must_use]
     pub fn is_frozen(&self, branch: BranchId) -> bool {
         self.frozen.contains_key(&branch)
     }
@@ -95,18 +93,15 @@ impl MetaState {
     }
     /// Returns the recovered branches that have leftover replicas on some drive. An administrator can discard
     /// those replicas.
-    #[must_use]
     pub fn branches_with_leftovers(&self) -> BTreeSet<BranchId> {
         let known = |b: &BranchId| self.branches.contains_key(b) && !self.is_frozen(*b);
         self.found.keys().map(|(b, _)| *b).filter(known).collect()
     }
     /// Returns the first epoch of the current lineage. It exceeds every epoch that the lost metadata issued.
-    #[must_use]
     pub fn first_epoch(&self) -> Epoch {
         Epoch(u32::from(self.header.lineage) << (32 - LINEAGE_BITS))
     }
     /// Returns the drives whose inventory is still awaited.
-    #[must_use]
     pub fn unreported_drives(&self) -> BTreeSet<DriveId> {
         self.drives.keys().copied().filter(|d| self.awaits_inventory(*d)).collect()
     }
@@ -127,7 +122,6 @@ impl MetaState {
     }
     /// Returns whether all decisions about the branch are suspended, because it is frozen or may yet be
     /// found.
-    #[must_use]
     pub fn is_withheld(&self, branch: BranchId) -> bool {
         self.is_frozen(branch) || self.is_lost(branch)
     }
@@ -160,7 +154,6 @@ impl MetaState {
             && self.recovery.as_ref().is_some_and(|r| !r.reported.contains(&drive))
     }
     /// Returns whether the lost metadata may have allocated the node ID.
-    #[must_use]
     pub fn is_lost_node_id(&self, node: NodeId) -> bool {
         self.recovery.iter().flat_map(|r| &r.lost_ids).any(|l| within(node.0, l.nodes))
     }

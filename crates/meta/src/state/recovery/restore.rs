@@ -78,7 +78,6 @@ impl MetaState {
     /// # Panics
     ///
     /// Panics if `name` is not a valid name.
-    #[must_use]
     pub fn from_drives(cluster: ClusterId, name: &str, token: &str, at_ms: u64) -> MetaState {
         let mut state = MetaState::new();
         // The caller has checked the name.

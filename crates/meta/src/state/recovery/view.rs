@@ -11,7 +11,6 @@ const NAMES_SHOWN_MAX: usize = 4;
 
 impl MetaState {
     /// Describes why a frozen branch cannot be unfrozen yet. The text is empty if nothing blocks it.
-    #[must_use]
     pub fn frozen_reason(&self, branch: BranchId) -> String {
         self.blocker(branch).map_or_else(String::new, |w| self.describe_blocker(&w))
     }

@@ -156,7 +156,6 @@ impl MetaState {
     }
 
     /// Returns the job that the branch's session has to work on.
-    #[must_use]
     pub fn running_job(&self, branch: BranchId) -> Option<JobId> {
         self.index.jobs.get(&branch).copied()
     }
