@@ -60,10 +60,6 @@ pub mod opt {
     pub const ABORT: u32 = 2;
     /// `NBD_OPT_LIST`.
     pub const LIST: u32 = 3;
-    /// `NBD_OPT_PEEK_EXPORT`.
-    pub const PEEK_EXPORT: u32 = 4;
-    /// `NBD_OPT_STARTTLS`.
-    pub const STARTTLS: u32 = 5;
     /// `NBD_OPT_INFO`.
     pub const INFO: u32 = 6;
     /// `NBD_OPT_GO`.
@@ -96,16 +92,10 @@ pub mod rep {
     pub const ERR_POLICY: u32 = ERROR + 2;
     /// `NBD_REP_ERR_INVALID`.
     pub const ERR_INVALID: u32 = ERROR + 3;
-    /// `NBD_REP_ERR_PLATFORM`.
-    pub const ERR_PLATFORM: u32 = ERROR + 4;
-    /// `NBD_REP_ERR_TLS_REQD`.
-    pub const ERR_TLS_REQD: u32 = ERROR + 5;
     /// `NBD_REP_ERR_UNKNOWN`.
     pub const ERR_UNKNOWN: u32 = ERROR + 6;
     /// `NBD_REP_ERR_SHUTDOWN`.
     pub const ERR_SHUTDOWN: u32 = ERROR + 7;
-    /// `NBD_REP_ERR_BLOCK_SIZE_REQD`.
-    pub const ERR_BLOCK_SIZE_REQD: u32 = ERROR + 8;
     /// `NBD_REP_ERR_TOO_BIG`.
     pub const ERR_TOO_BIG: u32 = ERROR + 9;
     /// `NBD_REP_ERR_EXT_HEADER_REQD`.
@@ -134,8 +124,6 @@ pub mod tflag {
     pub const SEND_FLUSH: u16 = 1 << 2;
     /// `NBD_FLAG_SEND_FUA`.
     pub const SEND_FUA: u16 = 1 << 3;
-    /// `NBD_FLAG_ROTATIONAL`.
-    pub const ROTATIONAL: u16 = 1 << 4;
     /// `NBD_FLAG_SEND_TRIM`.
     pub const SEND_TRIM: u16 = 1 << 5;
     /// `NBD_FLAG_SEND_WRITE_ZEROES`.
@@ -144,14 +132,10 @@ pub mod tflag {
     pub const SEND_DF: u16 = 1 << 7;
     /// `NBD_FLAG_CAN_MULTI_CONN`.
     pub const CAN_MULTI_CONN: u16 = 1 << 8;
-    /// `NBD_FLAG_SEND_RESIZE`.
-    pub const SEND_RESIZE: u16 = 1 << 9;
     /// `NBD_FLAG_SEND_CACHE`.
     pub const SEND_CACHE: u16 = 1 << 10;
     /// `NBD_FLAG_SEND_FAST_ZERO`.
     pub const SEND_FAST_ZERO: u16 = 1 << 11;
-    /// `NBD_FLAG_BLOCK_STATUS_PAYLOAD`.
-    pub const BLOCK_STATUS_PAYLOAD: u16 = 1 << 12;
 }
 
 /// Request types.

@@ -340,6 +340,33 @@ pub struct MigrationPermit {
 }
 
 impl Branch {
+    /// Returns a branch without a parent or session, whose replicas have yet to be created.
+    pub(crate) fn new(volume: VolumeId, geometry: Geometry, class: Class, epoch: Epoch) -> Branch {
+        Branch {
+            volume,
+            geometry,
+            generation: Generation::FIRST,
+            unsealed: Generation::FIRST,
+            sealing: None,
+            parent: None,
+            parent_linked: false,
+            class,
+            phase: Phase::Creating,
+            placement: 1,
+            placement_first: 0,
+            epoch,
+            session: None,
+            guests: [None; 2],
+            handover_chain_start: Epoch::default(),
+            clean: true,
+            loss_accepted: false,
+            assigned: None,
+            unhealthy_since: None,
+            migration: None,
+            reserved_for: None,
+        }
+    }
+
     /// Returns whether an aborted seal left `generation` unsealed, although it is no longer the head.
     pub fn is_left_unsealed(&self, generation: Generation) -> bool {
         let below = self.sealing.map_or(self.generation, |s| s.generation);

@@ -71,8 +71,13 @@ pub fn register_answer(
     v1::RegisterResponse { node: node.0, name, cluster: cluster.0.to_be_bytes().to_vec(), metad }
 }
 
-fn unexpected(answer: &AdminResponse) -> Status {
-    Status::internal(format!("unexpected response from the metadata service: {answer:?}"))
+/// Converts an optional protobuf string, which is empty if unset.
+fn non_empty(text: String) -> Option<String> {
+    (!text.is_empty()).then_some(text)
+}
+
+fn unexpected(response: &AdminResponse) -> Status {
+    Status::internal(format!("unexpected response from the metadata service: {response:?}"))
 }
 
 impl ClusterRpc {
@@ -82,7 +87,7 @@ impl ClusterRpc {
         let id = request_id(id)?;
         self.leadership.confirm().await?;
         match self.driver.handle_admin_request(id, request).await.map_err(shutting_down)? {
-            Some(answer) => answer.map_err(|refusal| refused(&refusal)),
+            Some(response) => response.map_err(|refusal| refused(&refusal)),
             None => Err(self.leadership.check().err().unwrap_or_else(|| api::error::not_leader(None))),
         }
     }
@@ -91,6 +96,13 @@ impl ClusterRpc {
     async fn perform(&self, id: &[u8], request: AdminRequest) -> RpcResult<Done> {
         self.execute(id, request).await?;
         Ok(Response::new(Done {}))
+    }
+
+    /// Confirms leadership and returns the token with which nodes and metads join the cluster.
+    async fn join_token(&self) -> Result<String, Status> {
+        self.leadership.confirm().await?;
+        let token = self.driver.read(|s| s.header().cluster.as_ref().map(|c| c.token.clone())).await;
+        token.map_err(shutting_down)?.ok_or_else(|| refused(&AdminRefusal::NoCluster))
     }
 
     async fn settings(&self) -> RpcResult<v1::Settings> {
@@ -188,24 +200,13 @@ impl ClusterService for ClusterRpc {
     }
 
     async fn token(&self, _: Request<v1::TokenRequest>) -> RpcResult<v1::TokenResponse> {
-        self.leadership.confirm().await?;
-        let token = self.driver.read(|s| s.header().cluster.as_ref().map(|c| c.token.clone())).await;
-        let token = token.map_err(shutting_down)?.ok_or_else(|| refused(&AdminRefusal::NoCluster))?;
-        Ok(Response::new(v1::TokenResponse { token }))
+        Ok(Response::new(v1::TokenResponse { token: self.join_token().await? }))
     }
 
     async fn add_metad(&self, request: Request<v1::AddMetadRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        self.leadership.confirm().await?;
-        let token = self
-            .driver
-            .read(|s| s.header().cluster.as_ref().map(|c| c.token.clone()))
-            .await
-            .map_err(shutting_down)?;
-        match token {
-            None => return Err(refused(&AdminRefusal::NoCluster)),
-            Some(t) if t != args.token => return Err(refused(&AdminRefusal::BadToken)),
-            Some(_) => {}
+        if self.join_token().await? != args.token {
+            return Err(refused(&AdminRefusal::BadToken));
         }
         self.members.add(args.id, &args.address).await?;
         Ok(Response::new(Done {}))
@@ -247,14 +248,8 @@ impl ClusterService for ClusterRpc {
 
     async fn adopt_volume(&self, request: Request<v1::AdoptVolumeRequest>) -> RpcResult<v1::VolumeCreated> {
         let args = request.into_inner();
-        let name = (!args.name.is_empty()).then_some(args.name);
-        match self
-            .execute(&args.request_id, AdminRequest::Adopt { branch: BranchId(args.branch), name })
-            .await?
-        {
-            AdminResponse::VolumeCreated { volume } => Ok(Response::new(v1::VolumeCreated { id: volume.0 })),
-            other => Err(unexpected(&other)),
-        }
+        let op = AdminRequest::Adopt { branch: BranchId(args.branch), name: non_empty(args.name) };
+        self.create(&args.request_id, op).await
     }
 
     async fn discard_found(&self, request: Request<v1::DiscardFoundRequest>) -> RpcResult<Done> {
@@ -374,11 +369,8 @@ impl ClusterService for ClusterRpc {
 
     async fn drain_drive(&self, request: Request<v1::DrainDriveRequest>) -> RpcResult<v1::DrainResponse> {
         let args = request.into_inner();
-        self.drain(
-            &args.request_id,
-            AdminRequest::DriveRetire { drive: DriveId(args.drive), retire: args.drain },
-        )
-        .await
+        let op = AdminRequest::DriveRetire { drive: DriveId(args.drive), retire: args.drain };
+        self.drain(&args.request_id, op).await
     }
 
     async fn balance(&self, request: Request<v1::BalanceRequest>) -> RpcResult<v1::Job> {
@@ -483,10 +475,9 @@ impl ClusterService for ClusterRpc {
         request: Request<v1::MigrateVolumeRequest>,
     ) -> RpcResult<v1::ConditionResponse> {
         let args = request.into_inner();
-        let to = (!args.to.is_empty()).then_some(args.to);
-        let force = (!args.force.is_empty()).then_some(args.force);
-        self.check_condition(&args.request_id, AdminRequest::VolumeMigrate { name: args.name, to, force })
-            .await
+        let (to, force) = (non_empty(args.to), non_empty(args.force));
+        let op = AdminRequest::VolumeMigrate { name: args.name, to, force };
+        self.check_condition(&args.request_id, op).await
     }
 
     async fn reconnect_volume(
@@ -500,7 +491,7 @@ impl ClusterService for ClusterRpc {
         let args = request.into_inner();
         let op = AdminRequest::VolumeDelete {
             name: args.name,
-            force: (!args.force.is_empty()).then_some(args.force),
+            force: non_empty(args.force),
             with_snapshots: args.with_snapshots,
             skip_trash: args.now,
             allow_clones: args.despite_clones,
@@ -542,8 +533,7 @@ impl ClusterService for ClusterRpc {
         request: Request<v1::RestoreVolumeRequest>,
     ) -> RpcResult<v1::VolumeCreated> {
         let args = request.into_inner();
-        let op =
-            AdminRequest::VolumeRestore { name: args.name, to: (!args.to.is_empty()).then_some(args.to) };
+        let op = AdminRequest::VolumeRestore { name: args.name, to: non_empty(args.to) };
         self.create(&args.request_id, op).await
     }
 
@@ -554,11 +544,8 @@ impl ClusterService for ClusterRpc {
 
     async fn accept_loss(&self, request: Request<v1::AcceptLossRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        self.perform(
-            &args.request_id,
-            AdminRequest::VolumeAcceptLoss { name: args.name, reason: args.reason },
-        )
-        .await
+        let op = AdminRequest::VolumeAcceptLoss { name: args.name, reason: args.reason };
+        self.perform(&args.request_id, op).await
     }
 
     async fn create_policy(&self, request: Request<v1::CreatePolicyRequest>) -> RpcResult<Done> {
@@ -568,7 +555,7 @@ impl ClusterService for ClusterRpc {
     }
 
     async fn list_policies(&self, request: Request<v1::ListPoliciesRequest>) -> RpcResult<v1::Policies> {
-        let name = Some(request.into_inner().name).filter(|n| !n.is_empty());
+        let name = non_empty(request.into_inner().name);
         match self.execute(&[], AdminRequest::PolicyList { name }).await? {
             AdminResponse::Policies(all) => {
                 let policies = all.into_iter().map(policies::policy).collect();
@@ -653,18 +640,15 @@ impl ClusterService for ClusterRpc {
     }
 
     async fn list_snapshots(&self, request: Request<v1::ListSnapshotsRequest>) -> RpcResult<v1::Snapshots> {
-        let volume = Some(request.into_inner().volume).filter(|v| !v.is_empty());
+        let volume = non_empty(request.into_inner().volume);
         self.snapshots(&[], AdminRequest::SnapshotList { volume }).await
     }
 
     async fn show_snapshot(&self, request: Request<v1::ShowSnapshotRequest>) -> RpcResult<v1::Snapshot> {
         let name = snapshots::name(request.into_inner().name)?;
         let mut found = self.snapshots(&[], AdminRequest::SnapshotShow { name }).await?.into_inner();
-        found
-            .snapshots
-            .pop()
-            .map(Response::new)
-            .ok_or_else(|| Status::internal("the metadata service returned no snapshot"))
+        let snapshot = found.snapshots.pop().map(Response::new);
+        snapshot.ok_or_else(|| Status::internal("the metadata service returned no snapshot"))
     }
 
     async fn rename_snapshot(&self, request: Request<v1::RenameSnapshotRequest>) -> RpcResult<Done> {
@@ -681,7 +665,7 @@ impl ClusterService for ClusterRpc {
 
     async fn protect_snapshot(&self, request: Request<v1::ProtectSnapshotRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        let force = (!args.force.is_empty()).then_some(args.force);
+        let force = non_empty(args.force);
         let name = snapshots::name(args.name)?;
         self.perform(&args.request_id, AdminRequest::SnapshotProtect { name, until_ms: args.until_ms, force })
             .await

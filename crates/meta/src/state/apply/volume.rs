@@ -127,29 +127,8 @@ impl MetaState {
     ) -> BranchId {
         self.header.last_branch += 1;
         let branch = BranchId(self.header.last_branch);
-        let row = Branch {
-            volume,
-            geometry,
-            generation: Generation::FIRST,
-            unsealed: Generation::FIRST,
-            sealing: None,
-            parent,
-            parent_linked: parent.is_some(),
-            class,
-            phase: Phase::Creating,
-            placement: 1,
-            placement_first: 0,
-            epoch: self.first_epoch(),
-            session: None,
-            guests: [None; 2],
-            handover_chain_start: Epoch::default(),
-            clean: true,
-            loss_accepted: false,
-            assigned: None,
-            unhealthy_since: None,
-            migration: None,
-            reserved_for: None,
-        };
+        let new = Branch::new(volume, geometry, class, self.first_epoch());
+        let row = Branch { parent, parent_linked: parent.is_some(), ..new };
         self.branches.insert(branch, row);
         self.chunks.insert(branch, Chunks::new(class.copies));
         self.append_chunks(at, branch, plan);

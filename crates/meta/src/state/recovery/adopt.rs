@@ -115,29 +115,8 @@ impl MetaState {
             Some((p, g)) => self.link_to_parent(p, g, found.geometry.size),
             None => (None, false),
         };
-        let row = Branch {
-            volume,
-            geometry: found.geometry,
-            generation: Generation::FIRST,
-            unsealed: Generation::FIRST,
-            sealing: None,
-            parent: level,
-            parent_linked,
-            class,
-            phase: Phase::Ready,
-            placement: 1,
-            placement_first: 0,
-            epoch: Epoch(0),
-            session: None,
-            guests: [None; 2],
-            handover_chain_start: Epoch::default(),
-            clean: false,
-            loss_accepted: false,
-            assigned: None,
-            unhealthy_since: None,
-            migration: None,
-            reserved_for: None,
-        };
+        let new = Branch::new(volume, found.geometry, class, Epoch(0));
+        let row = Branch { parent: level, parent_linked, phase: Phase::Ready, clean: false, ..new };
         self.branches.insert(branch, row);
         self.chunks.insert(branch, Chunks::new(class.copies));
         self.index.branches.insert((volume, branch));
