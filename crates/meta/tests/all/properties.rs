@@ -394,20 +394,15 @@ impl CommandBuilder<'_> {
                 Op::Shrunk { branch, epoch, job, written }
             }
             None => Op::Assign { branch, epoch: row.epoch, node: Some(self.node(1)) },
-            Some(node) => {
-                let process = self.state.nodes().get(&node).map_or(ProcessNumber(1), |n| n.process);
-                let (volume, kind) = (VolumeRef::Branch(branch), SessionKind::Maintenance);
-                Op::Attach {
-                    volume,
-                    node,
-                    process,
-                    kind,
-                    force: false,
-                    holder_unreachable: true,
-                    after: None,
-                }
-            }
+            Some(node) => self.maintenance_attach(branch, node),
         })
+    }
+
+    /// Builds the attach with which `node` opens its assigned maintenance session.
+    fn maintenance_attach(&self, branch: BranchId, node: NodeId) -> Op {
+        let process = self.state.nodes().get(&node).map_or(ProcessNumber(1), |n| n.process);
+        let (volume, kind) = (VolumeRef::Branch(branch), SessionKind::Maintenance);
+        Op::Attach { volume, node, process, kind, force: false, holder_unreachable: true, after: None }
     }
 
     /// Starts a flatten job on a clone, or builds a likely next command for a running one.
@@ -424,23 +419,10 @@ impl CommandBuilder<'_> {
             }
             None => Op::Flatten { volume: row.volume, branch },
             Some(job) if row.session.is_some() => Op::DetachParent { branch, epoch, job },
-            Some(_) if row.assigned.is_none() => {
-                Op::Assign { branch, epoch: row.epoch, node: Some(self.node(1)) }
-            }
-            Some(_) => {
-                let node = row.assigned.expect("the previous arm handles an unassigned branch");
-                let process = self.state.nodes().get(&node).map_or(ProcessNumber(1), |n| n.process);
-                let (volume, kind) = (VolumeRef::Branch(branch), SessionKind::Maintenance);
-                Op::Attach {
-                    volume,
-                    node,
-                    process,
-                    kind,
-                    force: false,
-                    holder_unreachable: true,
-                    after: None,
-                }
-            }
+            Some(_) => match row.assigned {
+                None => Op::Assign { branch, epoch: row.epoch, node: Some(self.node(1)) },
+                Some(node) => self.maintenance_attach(branch, node),
+            },
         })
     }
 

@@ -42,6 +42,11 @@ impl TestMetad {
     async fn client(&self) -> ClusterServiceClient<Channel> {
         ClusterServiceClient::connect(format!("http://{}", self.address)).await.unwrap()
     }
+    /// Creates a cluster `t` with this metad as its only member.
+    async fn init_alone(&self) -> v1::InitResponse {
+        let init = v1::InitRequest { name: "t".into(), members: Vec::new(), request_id: vec![1; 16] };
+        self.client().await.init(init).await.unwrap().into_inner()
+    }
     fn member(&self) -> MetadMember {
         MetadMember { id: self.id, address: self.address.clone(), voter: true, matched: None }
     }
@@ -155,10 +160,7 @@ async fn group_survives_leader_loss_and_membership_changes() {
     let m4 = start(dir.path(), 4).await;
     let join = v1::AddMetadRequest { id: 4, address: m4.address.clone(), token: created.token.clone() };
     let wrong = v1::AddMetadRequest { token: "x".into(), ..join.clone() };
-    assert_eq!(
-        api::error::detail(&lead.client().await.add_metad(wrong).await.unwrap_err()).unwrap().code,
-        1003
-    );
+    assert_eq!(code(lead.client().await.add_metad(wrong).await), 1003);
     lead.client().await.add_metad(join).await.unwrap();
     let wait = m4.raft.wait(Some(Duration::from_secs(5)));
     wait.metrics(|m| m.snapshot.is_some_and(|s| s.index >= index), "the snapshot is installed")
@@ -188,8 +190,7 @@ fn code<T: std::fmt::Debug>(answer: Result<T, tonic::Status>) -> u32 {
 async fn registration_requires_matching_identity_cluster_and_token() {
     let dir = tempfile::tempdir().unwrap();
     let m1 = start(dir.path(), 1).await;
-    let init = v1::InitRequest { name: "t".into(), members: Vec::new(), request_id: vec![1; 16] };
-    let created = m1.client().await.init(init).await.unwrap().into_inner();
+    let created = m1.init_alone().await;
     add_node(&[&m1], "a").await;
     let mut node_client = NodeServiceClient::connect(format!("http://{}", m1.address)).await.unwrap();
     let owner = v1::RegisterRequest {
@@ -282,8 +283,7 @@ async fn init_with_a_wrong_member_fails_and_can_be_retried() {
 async fn a_message_for_another_metad_or_cluster_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let m1 = start(dir.path(), 1).await;
-    let init = v1::InitRequest { name: "t".into(), members: Vec::new(), request_id: vec![1; 16] };
-    m1.client().await.init(init).await.unwrap();
+    m1.init_alone().await;
     let mut peer = RaftServiceClient::connect(format!("http://{}", m1.address)).await.unwrap();
     let envelope =
         |to, cluster: Vec<u8>| v1::RaftEnvelope { to, from: 2, cluster, voter: false, last_log_index: 0 };
@@ -351,8 +351,7 @@ async fn a_member_whose_state_is_lost_neither_votes_nor_follows() {
 async fn acknowledged_changes_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let m1 = start(dir.path(), 1).await;
-    let init = v1::InitRequest { name: "t".into(), members: Vec::new(), request_id: vec![1; 16] };
-    m1.client().await.init(init).await.unwrap();
+    m1.init_alone().await;
     for name in ["a", "b"] {
         add_node(&[&m1], name).await;
     }
@@ -369,8 +368,7 @@ async fn acknowledged_changes_survive_a_restart() {
 async fn backup_restores_into_a_new_group() {
     let dir = tempfile::tempdir().unwrap();
     let m1 = start(dir.path(), 1).await;
-    let init = v1::InitRequest { name: "t".into(), members: Vec::new(), request_id: vec![1; 16] };
-    let first = m1.client().await.init(init).await.unwrap().into_inner();
+    let first = m1.init_alone().await;
     add_node(&[&m1], "a").await;
     let mut stream =
         m1.client().await.backup(v1::BackupRequest { allow_stale: false }).await.unwrap().into_inner();
@@ -415,8 +413,7 @@ async fn join_token(m: &TestMetad) -> String {
 async fn new_member_becomes_a_voter_only_after_catching_up() {
     let dir = tempfile::tempdir().unwrap();
     let (m1, m2) = (start(dir.path(), 1).await, start(dir.path(), 2).await);
-    let init = v1::InitRequest { name: "t".into(), members: Vec::new(), request_id: vec![1; 16] };
-    let token = m1.client().await.init(init).await.unwrap().into_inner().token;
+    let token = m1.init_alone().await.token;
     for n in 0..20 {
         add_node(&[&m1], &format!("n{n}")).await;
     }

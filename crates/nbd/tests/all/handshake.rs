@@ -15,6 +15,19 @@ const MIB: u64 = 1 << 20;
 const FLAGS: u16 = 1 | 4 | 8 | 32 | 64 | 256 | 1024 | 2048;
 const DF: u16 = 128;
 
+/// Returns a server that is still in the handshake, with structured replies negotiated.
+fn structured() -> Fixture {
+    let mut fixture = Fixture::new(MIB);
+    fixture.exchange(&option(8, &[]));
+    fixture
+}
+
+/// Builds option `id`, which lists or selects the meta contexts of `export` that match `queries`.
+fn contexts(id: u32, export: &str, queries: &[&str]) -> Vec<u8> {
+    let data = Bytes::new().string(export).u32(queries.len() as u32);
+    option(id, &queries.iter().fold(data, |b, q| b.string(q)).0)
+}
+
 fn infos(option: u32, size: u64, flags: u16) -> Vec<u8> {
     let export = Bytes::new().u16(0).u64(size).u16(flags).0;
     let sizes = Bytes::new().u16(3).u32(512).u32(4096).u32(32 << 20).0;
@@ -203,45 +216,34 @@ fn meta_contexts_need_structured_replies() {
 
 #[test]
 fn meta_contexts_are_listed_by_name_and_by_namespace() {
-    let mut fixture = Fixture::new(MIB);
-    fixture.exchange(&option(8, &[]));
+    let mut fixture = structured();
     let found = [option_reply(9, 4, &Bytes::new().u32(0).raw(b"base:allocation").0), option_reply(9, 1, &[])];
     let none = option_reply(9, 1, &[]);
-    let list = |queries: &[&str]| {
-        let data = Bytes::new().string("vol").u32(queries.len() as u32);
-        option(9, &queries.iter().fold(data, |b, q| b.string(q)).0)
-    };
+    let list = |queries: &[&str]| contexts(9, "vol", queries);
     assert_eq!(fixture.exchange(&list(&[])), found.concat());
     assert_eq!(fixture.exchange(&list(&["base:"])), found.concat());
     assert_eq!(fixture.exchange(&list(&["x:y", "base:allocation"])), found.concat());
     assert_eq!(fixture.exchange(&list(&["x:y", "base:other"])), none);
     assert_eq!(fixture.exchange(&list(&["nonsense"])), error_reply(9, 3, "a query without a namespace"));
-    let unknown = Bytes::new().string("other").u32(0).0;
-    assert_eq!(fixture.exchange(&option(9, &unknown)), error_reply(9, 6, "no volume \"other\""));
+    assert_eq!(fixture.exchange(&contexts(9, "other", &[])), error_reply(9, 6, "no volume \"other\""));
 }
 
 #[test]
 fn selecting_by_namespace_selects_nothing() {
-    let mut fixture = Fixture::new(MIB);
-    fixture.exchange(&option(8, &[]));
+    let mut fixture = structured();
     for query in ["base:", "x:y", "base:none"] {
-        let data = Bytes::new().string("vol").u32(1).string(query).0;
-        assert_eq!(fixture.exchange(&option(10, &data)), option_reply(10, 1, &[]));
+        assert_eq!(fixture.exchange(&contexts(10, "vol", &[query])), option_reply(10, 1, &[]));
     }
 }
 
 #[test]
 fn changed_contexts_exist_for_known_snapshots() {
     let context = |o, id: u32, name: &str| option_reply(o, 4, &Bytes::new().u32(id).raw(name.as_bytes()).0);
-    let mut fixture = Fixture::new(MIB);
-    fixture.exchange(&option(8, &[]));
+    let mut fixture = structured();
     fixture.backend.disk.snapshot("mon");
     fixture.backend.disk.snapshot("tue");
     let queries = ["blockd:changed:tue", "base:allocation", "blockd:changed:none", "blockd:changed:mon"];
-    let query = |o, name: &str, queries: &[&str]| {
-        let data = Bytes::new().string(name).u32(queries.len() as u32);
-        option(o, &queries.iter().fold(data, |b, q| b.string(q)).0)
-    };
+
     for (o, ids) in [(9, [0, 0, 0]), (10, [1, 2, 3])] {
         let found = [
             context(o, ids[0], "base:allocation"),
@@ -249,9 +251,9 @@ fn changed_contexts_exist_for_known_snapshots() {
             context(o, ids[2], "blockd:changed:mon"),
             option_reply(o, 1, &[]),
         ];
-        assert_eq!(fixture.exchange(&query(o, "vol", &queries)), found.concat());
+        assert_eq!(fixture.exchange(&contexts(o, "vol", &queries)), found.concat());
     }
-    let unknown = query(10, "other", &["blockd:changed:mon"]);
+    let unknown = contexts(10, "other", &["blockd:changed:mon"]);
     assert_eq!(fixture.exchange(&unknown), error_reply(10, 6, "no volume \"other\""));
     // Empty names, duplicates and snapshots beyond the fourth are not selected.
     let names: Vec<String> = (0..6).map(|i| format!("s{i}")).collect();
@@ -259,7 +261,7 @@ fn changed_contexts_exist_for_known_snapshots() {
     let queries: Vec<String> = names.iter().map(|n| format!("blockd:changed:{n}")).collect();
     let queries: Vec<&str> =
         ["blockd:changed:", "blockd:changed:s0"].into_iter().chain(queries.iter().map(|q| &q[..])).collect();
-    let response = fixture.exchange(&query(10, "vol", &queries));
+    let response = fixture.exchange(&contexts(10, "vol", &queries));
     let selected: Vec<Vec<u8>> =
         (0..4).map(|i| context(10, i + 1, &format!("blockd:changed:s{i}"))).collect();
     assert_eq!(response, [selected.concat(), option_reply(10, 1, &[])].concat());
@@ -280,8 +282,7 @@ fn a_selection_applies_to_its_export_until_replaced() {
     let too_long = option(10, &vec![0; 1 << 20]);
     let selections = [select("other", "base:allocation"), select("vol", "nonsense"), select("vol", "x:y")];
     for failing in selections.into_iter().chain([too_long, option(10, &[])]) {
-        let mut fixture = Fixture::new(MIB);
-        fixture.exchange(&option(8, &[]));
+        let mut fixture = structured();
         fixture.exchange(&select("vol", "base:allocation"));
         fixture.exchange(&failing);
         fixture.exchange(&go);

@@ -41,7 +41,7 @@ enum Action {
     Status {
         sector: u64,
         count: u64,
-        one: bool,
+        only_first: bool,
     },
     Flush,
     /// The backend completes the request at this position in its queue.
@@ -58,7 +58,7 @@ fn action() -> impl Strategy<Value = Action> {
             .prop_map(|((sector, count), fill, fua)| Action::Write { sector, count, fill, fua }),
         1 => range().prop_map(|(sector, count)| Action::Zeroes { sector, count }),
         1 => range().prop_map(|(sector, count)| Action::Trim { sector, count }),
-        1 => (range(), any::<bool>()).prop_map(|((sector, count), one)| Action::Status { sector, count, one }),
+        1 => (range(), any::<bool>()).prop_map(|((sector, count), only_first)| Action::Status { sector, count, only_first }),
         1 => Just(Action::Flush),
         4 => any::<prop::sample::Index>().prop_map(|which| Action::Complete { which }),
     ]
@@ -66,6 +66,10 @@ fn action() -> impl Strategy<Value = Action> {
 
 fn mode() -> impl Strategy<Value = Mode> {
     prop_oneof![Just(Mode::Simple), Just(Mode::Structured), Just(Mode::Extended)]
+}
+
+fn options(export: &str, goal: Goal, mode: Mode) -> Options {
+    Options { export: export.into(), goal, mode, context: Some("base:allocation".into()) }
 }
 
 /// A connected client and server. Bytes move between them in pieces whose sizes cycle through `piece_sizes`.
@@ -99,9 +103,8 @@ enum Expected {
 
 impl Pair {
     fn new(mode: Mode, goal: Goal, piece_sizes: Vec<usize>) -> Pair {
-        let options = Options { export: "vol".into(), goal, mode, context: Some("base:allocation".into()) };
         let mut pair = Pair {
-            client: Client::new(options),
+            client: Client::new(options("vol", goal, mode)),
             server: Server::new(),
             backend: MemoryBackend { name: "vol".into(), read_only: false, disk: MemoryDisk::new(SIZE) },
             held: VecDeque::new(),
@@ -150,7 +153,7 @@ impl Pair {
                 let (offset, len) = bytes(sector, count);
                 let dont_fragment = dont_fragment && structured;
                 (
-                    Command::Read { offset, len: len as u32, dont_fragment: dont_fragment },
+                    Command::Read { offset, len: len as u32, dont_fragment },
                     fits(sector, count),
                     Errno::Invalid,
                 )
@@ -162,23 +165,18 @@ impl Pair {
             }
             Action::Zeroes { sector, count } => {
                 let (offset, len) = bytes(sector, count);
-                let command = Command::WriteZeroes {
-                    offset,
-                    len,
-                    fua: false,
-                    no_hole: count % 2 == 0,
-                    fast: count % 2 == 1,
-                };
+                let fast = count % 2 == 1;
+                let command = Command::WriteZeroes { offset, len, fua: false, no_hole: !fast, fast };
                 (command, fits(sector, count), Errno::NoSpace)
             }
             Action::Trim { sector, count } => {
                 let (offset, len) = bytes(sector, count);
                 (Command::Trim { offset, len, fua: true }, fits(sector, count), Errno::Invalid)
             }
-            Action::Status { sector, count, one } => {
+            Action::Status { sector, count, only_first } => {
                 let (offset, len) = bytes(sector, count);
                 (
-                    Command::Status { offset, len, only_first: one },
+                    Command::Status { offset, len, only_first },
                     structured && fits(sector, count),
                     Errno::Invalid,
                 )
@@ -338,7 +336,7 @@ proptest! {
             }
             pair.client
         } else {
-            Client::new(Options { export: "vol".into(), goal: Goal::Go, mode, context: Some("base:allocation".into()) })
+            Client::new(options("vol", Goal::Go, mode))
         };
         for bytes in &inputs {
             client.receive(bytes);
@@ -377,8 +375,7 @@ proptest! {
             rest = &rest[n..];
             fixture.backend.serve(&mut fixture.server, None);
         }
-        let mut replies = Vec::new();
-        fixture.server.write_output(&mut replies);
+        let replies = fixture.output();
         prop_assert!(well_formed(&replies), "{:?}", replies);
     }
 }
@@ -450,13 +447,7 @@ fn info_and_list_goals_return_results() {
     let query = |goal, export: &str| {
         let mut pair = Pair::new(Mode::Extended, goal, vec![7]);
         if export != "vol" {
-            let options = Options {
-                export: export.into(),
-                goal,
-                mode: Mode::Extended,
-                context: Some("base:allocation".into()),
-            };
-            (pair.client, pair.server) = (Client::new(options), Server::new());
+            (pair.client, pair.server) = (Client::new(options(export, goal, Mode::Extended)), Server::new());
             pair.pump();
         }
         let event = pair.client.poll().expect("the handshake produces an event");
@@ -477,12 +468,7 @@ fn info_and_list_goals_return_results() {
 
 #[test]
 fn the_client_falls_back_to_simple_replies() {
-    let mut client = Client::new(Options {
-        export: "v".into(),
-        goal: Goal::Go,
-        mode: Mode::Extended,
-        context: Some("base:allocation".into()),
-    });
+    let mut client = Client::new(options("v", Goal::Go, Mode::Extended));
     let mut sent = Vec::new();
     client.receive(b"NBDMAGICIHAVEOPT\0\x03");
     client.receive(&common::error_reply(11, 1, "no"));

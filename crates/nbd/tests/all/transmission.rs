@@ -114,21 +114,22 @@ fn block_status_gives_runs_of_base_allocation() {
     assert_eq!(fixture.exchange(&compact(8, STATUS, 4, BLOCK + 512, 512)), clipped);
 }
 
-/// With both `blockd:changed:` and `base:allocation` selected, the reply has one chunk for each.
-#[test]
-fn block_status_reports_changes_since_a_snapshot() {
-    let mut fixture = Fixture::new(MIB);
+/// Takes the snapshot `mon`, and connects with `blockd:changed:mon` and `base:allocation` selected.
+fn connect_with_changes(fixture: &mut Fixture) {
     fixture.exchange(&option(8, &[]));
-    fixture.backend.disk.apply(nbd::Op::Write {
-        offset: 0,
-        len: 3 * 4096,
-        data: proto::Payload::copy_of(&[1; 3 * 4096]),
-        fua: false,
-    });
     fixture.backend.disk.snapshot("mon");
     let meta = Bytes::new().string("vol").u32(2).string("blockd:changed:mon").string("base:allocation").0;
     fixture.exchange(&option(10, &meta));
     fixture.exchange(&option(7, &Bytes::new().string("vol").u16(0).0));
+}
+
+/// With both `blockd:changed:` and `base:allocation` selected, the reply has one chunk for each.
+#[test]
+fn block_status_reports_changes_since_a_snapshot() {
+    let mut fixture = Fixture::new(MIB);
+    let data = proto::Payload::copy_of(&[1; 3 * 4096]);
+    fixture.backend.disk.apply(Op::Write { offset: 0, len: 3 * 4096, data, fua: false });
+    connect_with_changes(&mut fixture);
     fixture.exchange(&write(1, BLOCK, &[2; 4096]));
     fixture.exchange(&compact(0, TRIM, 2, 2 * BLOCK, 4096));
     let allocation = chunk(0, 5, 3, 4 + 2 * 8).u32(1).u32(8192).u32(0).u32(8192).u32(3).0;
@@ -142,11 +143,7 @@ fn block_status_reports_changes_since_a_snapshot() {
 #[test]
 fn a_status_may_fail_in_its_second_context() {
     let mut fixture = Fixture::new(MIB);
-    fixture.exchange(&option(8, &[]));
-    fixture.backend.disk.snapshot("mon");
-    let meta = Bytes::new().string("vol").u32(2).string("blockd:changed:mon").string("base:allocation").0;
-    fixture.exchange(&option(10, &meta));
-    fixture.exchange(&option(7, &Bytes::new().string("vol").u16(0).0));
+    connect_with_changes(&mut fixture);
     let mut held = std::collections::VecDeque::new();
     fixture.server.receive(&compact(0, STATUS, 3, 0, 4096));
     fixture.backend.serve(&mut fixture.server, Some(&mut held));
@@ -157,8 +154,7 @@ fn a_status_may_fail_in_its_second_context() {
     let (id, op) = held.pop_front().unwrap();
     assert!(matches!(op, nbd::Op::Changes { since: proto::Generation(1), .. }));
     fixture.server.fail(id, nbd::Errno::Io, "unavailable");
-    let mut out = Vec::new();
-    fixture.server.write_output(&mut out);
+    let out = fixture.output();
     let first = chunk(0, 5, 3, 4 + 8).u32(1).u32(4096).u32(3).0;
     assert!(out.starts_with(&first));
     assert_eq!(error_of(1, &out[first.len()..], 3, 0), EIO);
@@ -177,17 +173,8 @@ fn block_status_needs_a_context_and_a_length() {
 fn trim_zeroes_and_cache_succeed_with_their_flags() {
     for mode in 0..3 {
         let mut fixture = Fixture::connected(MIB, mode);
-        for (flags, command) in [
-            (0, TRIM),
-            (1, TRIM),
-            (0, ZEROES),
-            (1, ZEROES),
-            (2, ZEROES),
-            (16, ZEROES),
-            (17, ZEROES),
-            (3, ZEROES),
-            (1, CACHE),
-        ] {
+        let zeroes = [0, 1, 2, 16, 17, 3].map(|flags| (flags, ZEROES));
+        for (flags, command) in [(0, TRIM), (1, TRIM), (1, CACHE)].into_iter().chain(zeroes) {
             let (request, success) = if mode == 2 {
                 (extended(flags, command, 4, BLOCK, BLOCK), ext_chunk(1, 0, 4, BLOCK, 0).0)
             } else {
@@ -374,22 +361,18 @@ fn zero_length_requests_succeed() {
 #[test]
 fn bad_magic_closes_after_in_flight_requests() {
     let mut fixture = Fixture::connected(MIB, 0);
-    fixture.server.receive(&compact(0, READ, 1, 0, 512));
-    let Some(Query::Request { id, .. }) = fixture.server.poll() else { panic!() };
+    let id = fixture.start(&compact(0, READ, 1, 0, 512));
     fixture.server.receive(&extended(0, READ, 1, 0, 512));
     assert_eq!(fixture.closed(), None);
     fixture.server.fail(id, Errno::Io, "unavailable");
     assert_eq!(fixture.closed(), Some(Close::Violation(Violation::RequestMagic)));
-    let mut out = Vec::new();
-    fixture.server.write_output(&mut out);
-    assert_eq!(out, simple(EIO, 1).0);
+    assert_eq!(fixture.output(), simple(EIO, 1).0);
 }
 
 #[test]
 fn disconnect_waits_for_in_flight_requests() {
     let mut fixture = Fixture::connected(MIB, 0);
-    fixture.server.receive(&write(1, 0, &[1; 512]));
-    let Some(Query::Request { id, .. }) = fixture.server.poll() else { panic!() };
+    let id = fixture.start(&write(1, 0, &[1; 512]));
     let disc = compact(0, DISC, 2, 0, 0);
     assert_eq!(
         fixture.server.receive(&[disc, vec![0; 100]].concat()),
@@ -399,16 +382,13 @@ fn disconnect_waits_for_in_flight_requests() {
     assert_eq!(fixture.closed(), None);
     fixture.server.done(id);
     assert_eq!(fixture.closed(), Some(Close::Disconnected));
-    let mut out = Vec::new();
-    fixture.server.write_output(&mut out);
-    assert_eq!(out, simple(0, 1).0);
+    assert_eq!(fixture.output(), simple(0, 1).0);
 }
 
 #[test]
 fn a_draining_server_completes_in_flight_requests_and_closes() {
     let mut fixture = Fixture::connected(MIB, 0);
-    fixture.server.receive(&write(1, 0, &[1; 512]));
-    let Some(Query::Request { id, .. }) = fixture.server.poll() else { panic!("a request") };
+    let id = fixture.start(&write(1, 0, &[1; 512]));
     let half = write(2, 0, &[1; 512]);
     fixture.server.receive(&half[..100]);
     fixture.server.drain();
@@ -416,9 +396,7 @@ fn a_draining_server_completes_in_flight_requests_and_closes() {
     assert_eq!(fixture.closed(), None);
     fixture.server.done(id);
     assert_eq!(fixture.closed(), Some(Close::Drained));
-    let mut out = Vec::new();
-    fixture.server.write_output(&mut out);
-    assert_eq!(out, simple(0, 1).0, "the partial write gets no reply, not even an error");
+    assert_eq!(fixture.output(), simple(0, 1).0, "the partial write gets no reply, not even an error");
 }
 
 #[test]
@@ -432,9 +410,7 @@ fn an_abandoned_request_closes_the_connection_without_a_reply() {
     assert_eq!(fixture.closed(), None);
     fixture.server.done(ids[1]);
     assert_eq!(fixture.closed(), Some(Close::Drained));
-    let mut out = Vec::new();
-    fixture.server.write_output(&mut out);
-    assert_eq!(out, simple(0, 2).0);
+    assert_eq!(fixture.output(), simple(0, 2).0);
 }
 
 #[test]
@@ -486,8 +462,7 @@ fn in_flight_bytes_are_limited_including_unsent_replies() {
 #[should_panic(expected = "exactly once")]
 fn completing_twice_is_a_bug() {
     let mut fixture = Fixture::connected(MIB, 0);
-    fixture.server.receive(&compact(0, FLUSH, 1, 0, 0));
-    let Some(Query::Request { id, .. }) = fixture.server.poll() else { panic!() };
+    let id = fixture.start(&compact(0, FLUSH, 1, 0, 0));
     fixture.server.done(id);
     fixture.server.done(id);
 }
@@ -496,8 +471,7 @@ fn completing_twice_is_a_bug() {
 #[should_panic(expected = "was completed with")]
 fn a_short_read_is_a_bug() {
     let mut fixture = Fixture::connected(MIB, 0);
-    fixture.server.receive(&compact(0, READ, 1, 0, 1024));
-    let Some(Query::Request { id, .. }) = fixture.server.poll() else { panic!() };
+    let id = fixture.start(&compact(0, READ, 1, 0, 1024));
     fixture.server.read_done(id, [nbd::ReadPiece::Zero { bytes: 512 }]);
 }
 
@@ -522,8 +496,7 @@ fn block_status_range_and_reply_are_bounded() {
         .map(|i| run(1, if i % 2 == 0 { BlockState::Data } else { BlockState::Zero }))
         .collect();
     fixture.server.status_done(id, &runs);
-    let mut reply = Vec::new();
-    fixture.server.write_output(&mut reply);
+    let reply = fixture.output();
     let extents: u32 = 1 << 16;
     let head = ext_chunk(1, 6, 1, 0, 8 + 16 * u64::from(extents)).u32(1).u32(extents).0;
     assert_eq!(reply[..40], head);
@@ -534,12 +507,9 @@ fn block_status_range_and_reply_are_bounded() {
 fn a_map_may_be_shorter_or_longer_than_the_request() {
     let mut fixture = Fixture::connected(MIB, 1);
     let response = |fixture: &mut Fixture, flags, offset, len, runs: &[Run]| {
-        fixture.server.receive(&compact(flags, STATUS, 1, offset, len));
-        let Some(Query::Request { id, .. }) = fixture.server.poll() else { panic!() };
+        let id = fixture.start(&compact(flags, STATUS, 1, offset, len));
         fixture.server.status_done(id, runs);
-        let mut reply = Vec::new();
-        fixture.server.write_output(&mut reply);
-        reply
+        fixture.output()
     };
     // Adjacent runs with equal flags are merged. Absent and zero blocks are holes, and bad blocks are data.
     let runs = [run(1, BlockState::Absent), run(2, BlockState::Zero), run(1, BlockState::Bad)];
@@ -566,9 +536,7 @@ fn a_paused_server_finishes_started_requests_only() {
     let next = compact(0, FLUSH, 10, 0, 0);
     assert_eq!(fixture.server.receive(&next), 0, "no new request is started");
     fixture.backend.serve(&mut fixture.server, None);
-    let mut out = Vec::new();
-    fixture.server.write_output(&mut out);
-    assert_eq!(out, simple(0, 9).0);
+    assert_eq!(fixture.output(), simple(0, 9).0);
     assert!(fixture.server.is_idle() && fixture.server.finished().is_none());
     fixture.server.pause(false);
     assert_eq!(fixture.exchange(&next), simple(0, 10).0);

@@ -19,8 +19,8 @@ use arrayvec::ArrayVec;
 use proto::control::{ChangeCause, SessionKind};
 use proto::limits::MEMBERS_MAX;
 use proto::{
-    BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Epoch, Generation, Geometry, Incarnation,
-    Level, Member, MemberState, NodeId, ProcessNumber, ReplicaLocation, VolumeId,
+    BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Geometry, Incarnation, Level, Member,
+    MemberState, NodeId, ProcessNumber, ReplicaLocation, VolumeId,
 };
 use std::collections::{BTreeMap, BTreeSet};
 

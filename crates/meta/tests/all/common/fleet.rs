@@ -72,6 +72,7 @@ pub enum Purpose {
 }
 
 /// The leader service, its state, and the fake nodes.
+#[derive(Default)]
 pub struct Fleet {
     pub state: MetaState,
     pub service: Service,
@@ -128,31 +129,11 @@ impl Fleet {
     /// Creates a cluster with nodes 1 to `nodes`, and runs it until they are up.
     pub fn new(nodes: u32) -> Fleet {
         let mut fleet = Fleet {
-            state: MetaState::new(),
-            service: Service::new(),
             now: Time(5_000_000_000),
-            nodes: BTreeMap::new(),
-            log: Vec::new(),
-            index: 0,
-            token: 0,
-            request: 0,
-            outstanding: BTreeMap::new(),
-            responses: BTreeMap::new(),
-            admin_responses: BTreeMap::new(),
-            next_heartbeat: Time::ZERO,
             fill: 50,
             moved: 1 << 10,
-            resync_stalled: false,
-            used: BTreeMap::new(),
             replicas_left: u32::MAX,
-            damage: BTreeMap::new(),
-            no_quorum: false,
-            seals_stalled: false,
-            updates_lost: false,
-            trouble: None,
-            behind_ms: 0,
-            measures: Vec::new(),
-            written: None,
+            ..Fleet::default()
         };
         fleet.event(ServiceEvent::BecameLeader);
         let init = AdminRequest::ClusterInit { cluster: ClusterId(7), name: "c".into(), token: "t".into() };
@@ -213,11 +194,8 @@ impl Fleet {
         node.openings.push(MountId(node.last_mount));
         let (mounts, process) = (node.openings.clone(), ProcessNumber(node.process));
         let (drive, capacity, path) = (drive(n), 1 << 40, "p".into());
-        self.send(
-            id,
-            Purpose::Other,
-            MetaRequest::DriveMounted { node: id, drive, mounts, capacity, replicas: vec![], path },
-        );
+        let mounted = MetaRequest::DriveMounted { node: id, drive, mounts, capacity, replicas: vec![], path };
+        self.send(id, Purpose::Other, mounted);
         self.event(ServiceEvent::WatchOpened { node: id, process });
     }
 
@@ -233,6 +211,12 @@ impl Fleet {
         node.assigned.clear();
         self.outstanding.retain(|_, (sender, _)| *sender != id);
         self.event(ServiceEvent::WatchClosed { node: id });
+    }
+
+    /// Crashes node `n`, runs until it is marked down, and returns the elapsed time.
+    pub fn kill_until_down(&mut self, n: u32, secs: u64) -> Span {
+        self.kill(n);
+        self.until("down", secs, |fleet| fleet.state.node_down(NodeId(n)))
     }
 
     /// Feeds `event` to the service, and executes all effects that follow from it.
@@ -448,11 +432,8 @@ impl Fleet {
                 WatchUpdate::SessionCreated(a) => self.opened(id, &a),
                 WatchUpdate::ChunksChanged { branch, chunks } => {
                     if let Some(epoch) = self.nodes[&id].sessions.get(&branch).map(|s| s.epoch) {
-                        self.send(
-                            id,
-                            Purpose::Session(branch),
-                            MetaRequest::Chunks { branch, epoch, chunks },
-                        );
+                        let request = MetaRequest::Chunks { branch, epoch, chunks };
+                        self.send(id, Purpose::Session(branch), request);
                     }
                 }
                 WatchUpdate::Delete { drive, replicas, .. } => {
@@ -643,11 +624,8 @@ impl Fleet {
         let process = ProcessNumber(node.process);
         let wall_ms = (self.now.0 / 1_000_000).saturating_sub(self.behind_ms);
         self.event(ServiceEvent::Clock { node: id, wall_ms });
-        self.send(
-            id,
-            Purpose::Other,
-            MetaRequest::Heartbeat { node: id, process, drives, reachable, sessions },
-        );
+        let heartbeat = MetaRequest::Heartbeat { node: id, process, drives, reachable, sessions };
+        self.send(id, Purpose::Other, heartbeat);
     }
 
     /// Advances time by `span` in ticks of 100 ms, running the service's timers, the heartbeats and the
@@ -688,13 +666,7 @@ impl Fleet {
 
     /// Starts creating a volume of `mib` MiB with 16 MiB chunks.
     pub fn create(&mut self, name: &str, mib: u64) -> BranchId {
-        let create = AdminRequest::VolumeCreate {
-            name: name.into(),
-            size: mib << 20,
-            chunk_shift: Some(24),
-            class: Class::default(),
-            prefer: None,
-        };
+        let create = create_request(name, mib << 20, Some(24), Class::default().copies);
         self.admin(create).expect("a volume is created");
         self.state.volume_named(name).expect("the object exists").1.branch
     }
@@ -709,13 +681,8 @@ impl Fleet {
 
     /// Runs until no branch is assigned and all maintenance sessions have ended.
     pub fn settle(&mut self, secs: u64) {
-        self.until("settled", secs, |fleet| {
-            fleet
-                .state
-                .branches()
-                .values()
-                .all(|b| b.assigned.is_none() && (b.session.is_none() || b.guest().is_some()))
-        });
+        let settled = |b: &meta::Branch| b.assigned.is_none() && (b.session.is_none() || b.guest().is_some());
+        self.until("settled", secs, |fleet| fleet.state.branches().values().all(settled));
     }
 
     /// Returns whether the volume is ready, for `WaitFor::Ready`, or healthy, for any other condition.

@@ -6,7 +6,8 @@
 
 pub mod fleet;
 
-use meta::command::{Plan, SnapshotItem};
+use meta::command::{PlaceItem, Plan, PruneItem, SnapshotItem};
+use meta::model::DownCause;
 use meta::refusal::ObjectKind;
 use meta::rows::Row;
 use meta::{AdminRefusal, AdminResponse, Class, Command, KeyChange, MetaState, Op, Response, Table};
@@ -63,13 +64,8 @@ impl World {
 
     /// Adds node `n` with a confirmed drive, and marks it up.
     pub fn add_node(&mut self, n: u32) {
-        let added = self.admin(Op::NodeAdd {
-            name: format!("node-{n}"),
-            zone: String::new(),
-            address: format!("10.0.0.{n}:1"),
-            identity: u128::from(n),
-            token: Some("secret".into()),
-        });
+        let added =
+            self.admin(node_add_op(&format!("node-{n}"), &format!("10.0.0.{n}:1"), n.into(), Some("secret")));
         assert_eq!(added, Ok(AdminResponse::NodeAdded { node: NodeId(n), cluster: ClusterId(77) }));
         let drive = drive_of(n);
         self.admin(Op::DriveAdd { node: NodeId(n), drive, capacity: 100 << 30, path: "/dev/x".into() })
@@ -80,16 +76,8 @@ impl World {
     }
 
     /// Reports a mount of node `n`'s drive with the given mount history.
-    pub fn opened(&mut self, n: u32, openings: &[u64]) -> MetaResponse {
-        self.node(Op::DriveMounted {
-            node: NodeId(n),
-            drive: drive_of(n),
-            mounts: openings.iter().map(|o| MountId(*o)).collect(),
-            capacity: 100 << 30,
-            path: "/dev/x".into(),
-            orphans: vec![],
-            unknown: 0,
-        })
+    pub fn opened(&mut self, n: u32, mounts: &[u64]) -> MetaResponse {
+        self.node(mount_op(n, mounts, 100 << 30, vec![], 0))
     }
 
     /// Encodes, decodes and applies a command with an optional request id, stores the changed rows, and
@@ -131,6 +119,11 @@ impl World {
             other => panic!("expected an admin response: {other:?}"),
         }
     }
+    /// Applies an operator's command that must be refused, and returns the error code.
+    #[track_caller]
+    pub fn refusal_code(&mut self, op: Op) -> u16 {
+        self.admin(op).expect_err("the command is refused").code()
+    }
     /// Applies a node's command.
     pub fn node(&mut self, op: Op) -> MetaResponse {
         match self.apply(None, op) {
@@ -164,13 +157,11 @@ impl World {
         let branch = self.state.volumes()[&volume].branch;
         if self.state.branches()[&branch].session.is_none() {
             // No session was opened with the volume, because the creating node's process is not known yet.
-            let node = nodes[0];
-            self.assign(branch, node);
-            self.attached(branch, node, SessionKind::Maintenance);
+            self.maintenance(branch, nodes[0]);
         }
         let placement = self.state.branches()[&branch].placement;
-        let (epoch, replacements) = (self.epoch(branch), vec![]);
-        self.node(Op::Created { branch, epoch, placement, failed: vec![], replacements });
+        let epoch = self.epoch(branch);
+        self.node(created_op(branch, epoch, placement));
         self.internal(Op::Assign { branch, epoch, node: None });
         assert_eq!(self.node(Op::Detach { branch, epoch, clean: true }), MetaResponse::Ok);
         assert!(self.state.is_healthy(branch));
@@ -199,11 +190,7 @@ impl World {
 
     /// Tries to reattach a guest on `node` that last held the volume at epoch `held`.
     pub fn resume(&mut self, branch: BranchId, node: u32, held: u32) -> MetaResponse {
-        let mut op = attach_op(branch, node, SessionKind::Guest);
-        if let Op::Attach { after, .. } = &mut op {
-            *after = Some(Epoch(held));
-        }
-        self.node(op)
+        self.node(attach_with(branch, node, SessionKind::Guest, Takeover::Never, Some(Epoch(held))))
     }
 
     /// Ends the session at `epoch` with a clean detach.
@@ -214,6 +201,12 @@ impl World {
     /// Assigns `node` to run a maintenance session for `branch`.
     pub fn assign(&mut self, branch: BranchId, node: u32) {
         self.internal(Op::Assign { branch, epoch: self.epoch(branch), node: Some(NodeId(node)) });
+    }
+
+    /// Assigns `node` to `branch` and opens its maintenance session.
+    pub fn maintenance(&mut self, branch: BranchId, node: u32) -> Attached {
+        self.assign(branch, node);
+        self.attached(branch, node, SessionKind::Maintenance)
     }
 
     /// Starts a snapshot. It is sealed at once if the volume is cleanly detached.
@@ -242,6 +235,23 @@ impl World {
         self.state.pending_retention_lists().map(|(drive, branch, _)| (drive, branch)).collect()
     }
 
+    /// Acknowledges all pending retention lists, and checks that duplicate acknowledgements are ignored.
+    pub fn ack_lists(&mut self) {
+        for (drive, branch) in self.pending_lists() {
+            let index = self.state.retention_list(branch, drive).expect("the branch exists").index;
+            let ack = Op::RetentionListAcked { drive, branch, index };
+            assert!(self.internal(ack.clone()));
+            assert!(!self.internal(ack), "a duplicate changes nothing");
+        }
+        assert_eq!(self.pending_lists(), []);
+    }
+
+    /// Returns the id and current branch of the named volume.
+    pub fn lookup(&self, name: &str) -> (VolumeId, BranchId) {
+        let (volume, row) = self.state.volume_named(name).expect("the volume exists");
+        (volume, row.branch)
+    }
+
     pub fn config(&self, branch: BranchId, chunk: u32) -> Configuration {
         self.state.configuration(branch, ChunkIndex(chunk)).expect("the chunk exists")
     }
@@ -259,13 +269,31 @@ impl World {
         }
     }
 
+    /// Proposes a new state for the member of `chunk` on node `n`, and returns the resulting configuration.
+    pub fn set_member(&mut self, branch: BranchId, chunk: u32, n: u32, state: MemberState) -> Configuration {
+        let cause =
+            if state == MemberState::Stale { ChangeCause::Disconnected } else { ChangeCause::Promoted(1) };
+        let change = to(&self.config(branch, chunk), chunk, cause, drive_of(n), state);
+        self.propose(branch, self.epoch(branch), vec![change])
+    }
+
+    /// Places a new replica of `chunk` on node `n`, and returns whether the command took effect.
+    pub fn place(&mut self, branch: BranchId, chunk: u32, n: u32, replaces: Option<DriveId>) -> bool {
+        let from = self.config(branch, chunk).number;
+        let items = vec![PlaceItem { chunk: ChunkIndex(chunk), from, drive: drive_of(n), replaces }];
+        self.internal(Op::Place { branch, epoch: self.epoch(branch), items })
+    }
+
+    /// Prunes the replica of `chunk` on node `n`, and returns whether the command took effect.
+    pub fn prune(&mut self, branch: BranchId, chunk: u32, n: u32) -> bool {
+        let from = self.config(branch, chunk).number;
+        let items = vec![PruneItem { chunk: ChunkIndex(chunk), from, drive: drive_of(n) }];
+        self.internal(Op::Prune { branch, epoch: self.epoch(branch), items })
+    }
+
     pub fn down(&mut self, n: u32) {
         let (node, expected_changes) = (NodeId(n), self.state.nodes()[&NodeId(n)].changes);
-        assert!(self.internal(Op::NodeDown {
-            node,
-            expected_changes,
-            cause: meta::model::DownCause::NoHeartbeat
-        }));
+        assert!(self.internal(Op::NodeDown { node, expected_changes, cause: DownCause::NoHeartbeat }));
     }
     pub fn up(&mut self, n: u32, process: u64) {
         let (node, expected_changes) = (NodeId(n), self.state.nodes()[&NodeId(n)].changes);
@@ -275,15 +303,48 @@ impl World {
 
 /// Builds an unforced attach from process 1 of `node`.
 pub fn attach_op(branch: BranchId, node: u32, kind: SessionKind) -> Op {
-    Op::Attach {
-        volume: VolumeRef::Branch(branch),
-        node: NodeId(node),
-        process: ProcessNumber(1),
-        kind,
-        force: false,
-        holder_unreachable: false,
-        after: None,
-    }
+    attach_with(branch, node, kind, Takeover::Never, None)
+}
+
+/// The grounds on which an attach asks to displace the volume's holder.
+#[derive(Clone, Copy)]
+pub enum Takeover {
+    Never,
+    Unreachable,
+    Forced,
+    ForcedAndUnreachable,
+}
+
+/// Builds an attach from process 1 of `node`. With `after`, a guest tries to resume from that epoch.
+pub fn attach_with(
+    branch: BranchId,
+    node: u32,
+    kind: SessionKind,
+    how: Takeover,
+    after: Option<Epoch>,
+) -> Op {
+    let force = matches!(how, Takeover::Forced | Takeover::ForcedAndUnreachable);
+    let holder_unreachable = matches!(how, Takeover::Unreachable | Takeover::ForcedAndUnreachable);
+    let (volume, node, process) = (VolumeRef::Branch(branch), NodeId(node), ProcessNumber(1));
+    Op::Attach { volume, node, process, kind, force, holder_unreachable, after }
+}
+
+/// Builds a command that adds a node without a zone.
+pub fn node_add_op(name: &str, address: &str, identity: u128, token: Option<&str>) -> Op {
+    let (name, address, token) = (name.into(), address.into(), token.map(Into::into));
+    Op::NodeAdd { name, zone: String::new(), address, identity, token }
+}
+
+/// Builds the report of a mount of node `n`'s drive, with the given mount history.
+pub fn mount_op(n: u32, mounts: &[u64], capacity: u64, orphans: Vec<StoredReplica>, unknown: u32) -> Op {
+    let (node, drive, mounts) = (NodeId(n), drive_of(n), mounts.iter().copied().map(MountId).collect());
+    Op::DriveMounted { node, drive, mounts, capacity, path: "/dev/x".into(), orphans, unknown }
+}
+
+/// Builds a command that rolls a volume of three chunks back to generation `n` of `branch`.
+pub fn rollback_op(volume: VolumeId, current_branch: BranchId, branch: BranchId, n: u32) -> Op {
+    let plan = plan_on([1, 2, 3], 3);
+    Op::Rollback { volume, current_branch, branch, generation: g(n), plan, safety: None }
 }
 
 /// Builds a change that maps each member of `c` to a new state. Returning `None` removes the member.
@@ -375,4 +436,8 @@ pub fn err_seal_busy(name: &str) -> AdminResult {
 
 pub fn err_exists(noun: ObjectKind, name: &str) -> AdminResult {
     Err(AdminRefusal::Exists { noun, name: name.into() })
+}
+
+pub fn err_not_found(noun: ObjectKind, name: &str) -> AdminResult {
+    Err(AdminRefusal::NotFound { noun, name: name.into() })
 }

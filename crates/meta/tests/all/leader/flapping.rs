@@ -7,8 +7,7 @@ use proto::{NodeId, Span};
 
 /// Takes node `n` down and restarts it. Returns the seconds until it is marked up again.
 fn flap(fleet: &mut Fleet, n: u32) -> u64 {
-    fleet.kill(n);
-    fleet.until("down", 5, |fleet| fleet.state.node_down(NodeId(n)));
+    fleet.kill_until_down(n, 5);
     fleet.start(n);
     fleet.until("up", 90, |fleet| !fleet.state.node_down(NodeId(n))).as_millis() / 1000
 }
@@ -20,8 +19,7 @@ fn a_flapping_node_stays_marked_down_longer_each_time() {
     assert_eq!(took, [0, 0, 5, 10, 20, 40, 60, 60]);
     assert_eq!(flap(&mut fleet, 3), 0, "other nodes are not affected");
     // A new leader knows the flap count, and restarts the damping period.
-    fleet.kill(2);
-    fleet.until("down", 5, |fleet| fleet.state.node_down(NodeId(2)));
+    fleet.kill_until_down(2, 5);
     fleet.start(2);
     fleet.run(Span::secs(30));
     fleet.change_leader();
@@ -38,8 +36,7 @@ fn damping_is_reported_and_restarts_if_the_node_fails_again() {
     for _ in 0..3 {
         flap(&mut fleet, 2);
     }
-    fleet.kill(2);
-    fleet.until("down", 5, |fleet| fleet.state.node_down(NodeId(2)));
+    fleet.kill_until_down(2, 5);
     fleet.start(2);
     fleet.run(Span::secs(4));
     let c = fleet.status();

@@ -65,8 +65,7 @@ fn creation_avoids_a_node_that_died_unnoticed() {
 #[test]
 fn a_node_is_marked_down_without_heartbeats_and_up_when_they_resume() {
     let mut fleet = Fleet::new(3);
-    fleet.kill(2);
-    let took = fleet.until("down", 5, |fleet| fleet.state.node_down(NodeId(2)));
+    let took = fleet.kill_until_down(2, 5);
     assert!(took <= Span::millis(2600), "{took:?}");
     assert!(took >= Span::millis(1500), "{took:?}: the timeout less one heartbeat interval");
     fleet.start(2);
@@ -242,8 +241,7 @@ fn a_wrong_leader_clock_does_not_start_a_rebuild() {
 fn after_an_hour_without_a_leader_nodes_have_a_minute_to_come_back() {
     let (mut fleet, branch) = Fleet::with_volume(5, 200);
     let n = (1..=5).find(|n| fleet.replicas_on_node(branch, *n) > 0).unwrap();
-    fleet.kill(n);
-    fleet.until("down", 5, |fleet| fleet.state.node_down(NodeId(n)));
+    fleet.kill_until_down(n, 5);
     fleet.event(ServiceEvent::LostLeader);
     fleet.now = fleet.now + Span::secs(3600);
     fleet.event(ServiceEvent::BecameLeader);
@@ -352,8 +350,7 @@ fn a_dead_guests_volume_is_healed_without_it() {
     fleet.set("down_out", "20s");
     let branch = fleet.ready("v", 400);
     fleet.guest(2, branch);
-    fleet.kill(2);
-    fleet.until("down", 4, |fleet| fleet.state.node_down(NodeId(2)));
+    fleet.kill_until_down(2, 4);
     fleet.until_healthy("v", 60);
     fleet.settle(20);
     assert_eq!(fleet.replicas_on_node(branch, 2), 0);

@@ -39,12 +39,12 @@ fn sealed(answer: AdminResult) -> Vec<String> {
     }
 }
 
-/// Ends the session on node 1 with an unclean detach.
-fn detach_uncleanly(fleet: &mut Fleet, branch: BranchId) {
-    let epoch = fleet.nodes[&NodeId(1)].sessions[&branch].epoch;
-    fleet.node_mut(1).sessions.clear();
+/// Ends the session on node `n` with an unclean detach.
+fn detach_uncleanly(fleet: &mut Fleet, n: u32, branch: BranchId) {
+    let epoch = fleet.nodes[&NodeId(n)].sessions[&branch].epoch;
+    fleet.node_mut(n).sessions.clear();
     let request = proto::control::MetaRequest::Detach { branch, epoch, clean: false };
-    fleet.send(NodeId(1), Purpose::Other, request);
+    fleet.send(NodeId(n), Purpose::Other, request);
 }
 
 fn ms(n: u64) -> Span {
@@ -98,7 +98,7 @@ fn a_cleanly_detached_volume_is_sealed_without_a_session() {
 #[test]
 fn an_uncleanly_detached_volume_is_sealed_by_a_maintenance_session() {
     let (mut fleet, branch) = Fleet::with_guest(3, 40);
-    detach_uncleanly(&mut fleet, branch);
+    detach_uncleanly(&mut fleet, 1, branch);
     let token = fleet.submit(900, create(&["v@a"]));
     let took = fleet.until("sealed", 5, |fleet| {
         fleet.state.snapshots().values().all(|s| s.state == SnapshotState::Sealed)
@@ -116,7 +116,7 @@ fn a_session_that_ends_during_a_seal_is_replaced_at_once() {
     fleet.seals_stalled = true;
     let token = fleet.submit(900, create(&["v@a"]));
     fleet.run(ms(50));
-    detach_uncleanly(&mut fleet, branch);
+    detach_uncleanly(&mut fleet, 1, branch);
     fleet.seals_stalled = false;
     fleet.run(ms(100));
     assert_eq!(sealed(answer(&mut fleet, token)), ["v@a"]);
@@ -234,10 +234,7 @@ fn a_group_waits_for_all_sessions_before_pausing_any_writes() {
     let y = fleet.ready("y", 20);
     fleet.guest(1, x);
     fleet.attach(2, y, SessionKind::Guest, false);
-    let epoch = fleet.nodes[&NodeId(2)].sessions[&y].epoch;
-    fleet.node_mut(2).sessions.clear();
-    let detach = proto::control::MetaRequest::Detach { branch: y, epoch, clean: false };
-    fleet.send(NodeId(2), Purpose::Other, detach);
+    detach_uncleanly(&mut fleet, 2, y);
     let token = fleet.submit(900, create(&["x@a", "y@a"]));
     assert_eq!(fleet.state.snapshots().len(), 0, "x is not paused while y has no session");
     fleet.run(Span::secs(4));

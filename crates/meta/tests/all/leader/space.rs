@@ -71,14 +71,25 @@ fn answer(fleet: &mut Fleet, node: NodeId, measured: MeasureResult) {
     fleet.send(node, Purpose::Other, MetaRequest::Measured { node, measured });
 }
 
+/// Responds to the measurement orders that have been sent so far.
+fn respond_to_pending(fleet: &mut Fleet) {
+    for (node, order) in std::mem::take(&mut fleet.measures) {
+        answer(fleet, node, count(&order));
+    }
+}
+
 /// Responds to all measurement orders until the leader sends no more.
 fn respond_to_all(fleet: &mut Fleet) {
     while !fleet.measures.is_empty() {
-        for (node, order) in std::mem::take(&mut fleet.measures) {
-            answer(fleet, node, count(&order));
-        }
+        respond_to_pending(fleet);
         fleet.run(Span::millis(200));
     }
+}
+
+/// Responds to all orders, and returns the result of the measurement with id `request`.
+fn finish(fleet: &mut Fleet, name: &str, request: u128) -> SpaceView {
+    respond_to_all(fleet);
+    space(fleet, name, request).unwrap()
 }
 
 /// Computes the expected totals directly from the state.
@@ -115,10 +126,8 @@ fn expected(fleet: &Fleet, name: &str) -> SpaceView {
                     v.head.exclusive += u.head.exclusive * EXTENT as u64;
                     for view in u.views {
                         let sums = of_views.entry((branch, view.generation)).or_default();
-                        *sums = (
-                            sums.0 + view.referenced * EXTENT as u64,
-                            sums.1 + view.exclusive * EXTENT as u64,
-                        );
+                        sums.0 += view.referenced * EXTENT as u64;
+                        sums.1 += view.exclusive * EXTENT as u64;
                     }
                 }
             }
@@ -168,8 +177,7 @@ fn each_replica_is_counted_once_and_each_chunk_by_one_in_sync_replica() {
     assert_eq!((all.len(), views.len()), (15, 5));
     let busy = fleet.measures.iter().filter(|(_, o)| o.replicas.iter().any(|r| r.count_views)).count();
     assert!(busy > 1, "the work is spread");
-    respond_to_all(&mut fleet);
-    let found = space(&mut fleet, "v", REQUEST).unwrap();
+    let found = finish(&mut fleet, "v", REQUEST);
     assert!(found.used * 2 < found.used_raw && found.reclaimable < found.reclaimable_raw);
     assert_totals(found, &expected(&fleet, "v"));
 }
@@ -187,8 +195,7 @@ fn a_lost_order_is_resent_and_a_duplicate_result_counts_once() {
         answer(&mut fleet, node, count(&order));
         answer(&mut fleet, node, count(&order));
     }
-    respond_to_all(&mut fleet);
-    let found = space(&mut fleet, "v", REQUEST).unwrap();
+    let found = finish(&mut fleet, "v", REQUEST);
     assert_totals(found.clone(), &expected(&fleet, "v"));
     assert_eq!(space(&mut fleet, "v", REQUEST).unwrap(), found, "polling again returns the same result");
 }
@@ -207,8 +214,7 @@ fn a_result_for_another_node_part_or_request_is_ignored() {
     // The sender claims to be another node.
     let request = MetaRequest::Measured { node, measured: count(&order) };
     fleet.send(NodeId(node.0 % 4 + 1), Purpose::Other, request);
-    respond_to_all(&mut fleet);
-    assert_totals(space(&mut fleet, "v", REQUEST).unwrap(), &expected(&fleet, "v"));
+    assert_totals(finish(&mut fleet, "v", REQUEST), &expected(&fleet, "v"));
 }
 
 #[test]
@@ -237,8 +243,7 @@ fn an_unresponsive_node_times_out_and_its_replicas_are_reported_missing() {
 fn a_measurement_skips_nodes_that_are_down_or_go_down() {
     let (mut fleet, branch) = Fleet::with_volume(4, VOLUME_MIB);
     fleet.resync_stalled = true;
-    fleet.kill(1);
-    fleet.until("down", 10, |fleet| fleet.state.node_down(NodeId(1)));
+    fleet.kill_until_down(1, 10);
     let on = [1, 2].map(|n| fleet.replicas_on_node(branch, n) as u64);
     space(&mut fleet, "v", REQUEST).unwrap();
     assert!(fleet.measures.iter().all(|(n, _)| *n != NodeId(1)));
@@ -254,8 +259,7 @@ fn a_measurement_skips_nodes_that_are_down_or_go_down() {
     assert!(found.finished && found.replicas_missing == on[0] + on[1], "{on:?} {found:?}");
     // The next measurement covers all chunks with the remaining replicas.
     space(&mut fleet, "v", 2).unwrap();
-    respond_to_all(&mut fleet);
-    let found = space(&mut fleet, "v", 2).unwrap();
+    let found = finish(&mut fleet, "v", 2);
     assert_eq!((found.finished, found.chunks_missing, found.replicas_missing), (true, 0, on[0] + on[1]));
 }
 
@@ -282,8 +286,7 @@ fn a_new_leader_starts_over_and_ignores_results_for_the_old_one() {
         !space(&mut fleet, "v", REQUEST).unwrap().finished,
         "results for the previous leader do not count"
     );
-    respond_to_all(&mut fleet);
-    assert_totals(space(&mut fleet, "v", REQUEST).unwrap(), &expected(&fleet, "v"));
+    assert_totals(finish(&mut fleet, "v", REQUEST), &expected(&fleet, "v"));
 }
 
 #[test]
@@ -310,14 +313,12 @@ fn creating_or_deleting_a_snapshot_restarts_the_measurement() {
     snapshot(&mut fleet, "v", "a");
     space(&mut fleet, "v", REQUEST).unwrap();
     snapshot(&mut fleet, "v", "b");
-    respond_to_all(&mut fleet);
-    let found = space(&mut fleet, "v", REQUEST).unwrap();
+    let found = finish(&mut fleet, "v", REQUEST);
     assert_eq!(found.views.iter().map(|v| v.name.as_deref()).collect::<Vec<_>>(), [Some("a"), Some("b")]);
     assert_totals(found, &SpaceView { restarts: 1, ..expected(&fleet, "v") });
     space(&mut fleet, "v", 2).unwrap();
     delete_snapshot(&mut fleet, "v", "a");
-    respond_to_all(&mut fleet);
-    let found = space(&mut fleet, "v", 2).unwrap();
+    let found = finish(&mut fleet, "v", 2);
     assert_eq!(found.views.len(), 1);
     assert_totals(found, &SpaceView { restarts: 1, ..expected(&fleet, "v") });
 }
@@ -337,8 +338,7 @@ fn earlier_branches_count_and_referenced_snapshots_free_nothing() {
     fleet.until("cloned", 20, |fleet| fleet.state.volume_named("c").is_some());
     fleet.settle(30);
     space(&mut fleet, "v", REQUEST).unwrap();
-    respond_to_all(&mut fleet);
-    let found = space(&mut fleet, "v", REQUEST).unwrap();
+    let found = finish(&mut fleet, "v", REQUEST);
     let mut wanted = expected(&fleet, "v");
     assert_eq!((wanted.chunks, wanted.views.len()), (10, 2));
     wanted.parent = Some("v@a".into());
@@ -347,8 +347,7 @@ fn earlier_branches_count_and_referenced_snapshots_free_nothing() {
     assert_totals(found, &wanted);
     // Data that the clone inherits does not count toward the clone.
     space(&mut fleet, "c", 2).unwrap();
-    respond_to_all(&mut fleet);
-    let found = space(&mut fleet, "c", 2).unwrap();
+    let found = finish(&mut fleet, "c", 2);
     assert_totals(found, &SpaceView { parent: Some("v@b".into()), ..expected(&fleet, "c") });
 }
 
@@ -432,9 +431,7 @@ proptest! {
         }
         for round in 0.. {
             prop_assert!(round < 20, "the measurement must finish");
-            for (node, order) in std::mem::take(&mut fleet.measures) {
-                answer(&mut fleet, node, count(&order));
-            }
+            respond_to_pending(&mut fleet);
             fleet.run(Span::secs(2));
             if space(&mut fleet, "v", REQUEST).unwrap().finished {
                 break;
@@ -461,12 +458,9 @@ fn a_large_volume_is_measured_in_batches() {
     assert_eq!(most(&fleet), Some(1024));
     let parts: BTreeSet<u32> = fleet.measures.iter().map(|(_, o)| o.id.part).collect();
     assert_eq!(parts.len(), 1);
-    for (node, order) in std::mem::take(&mut fleet.measures) {
-        answer(&mut fleet, node, count(&order));
-    }
+    respond_to_pending(&mut fleet);
     assert_eq!(most(&fleet), Some(176));
     assert_eq!(fleet.measures[0].1.replicas[0].chunk, ChunkIndex(1024));
     assert_eq!(space(&mut fleet, "v", REQUEST).unwrap().chunks_done, 1024);
-    respond_to_all(&mut fleet);
-    assert_totals(space(&mut fleet, "v", REQUEST).unwrap(), &expected(&fleet, "v"));
+    assert_totals(finish(&mut fleet, "v", REQUEST), &expected(&fleet, "v"));
 }

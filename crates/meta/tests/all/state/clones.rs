@@ -25,44 +25,15 @@ fn fork_point(volume: VolumeId, branch: BranchId, head: u32, id: u128, name: Opt
     Op::ForkPoint { volume, branch, generation: g(head), id, name }
 }
 
-/// Builds a command that rolls `volume` back from its current branch `current_branch` to generation `n` of `branch`.
-fn rollback(volume: VolumeId, current_branch: BranchId, branch: BranchId, n: u32) -> Op {
-    Op::Rollback {
-        volume,
-        current_branch,
-        branch,
-        generation: g(n),
-        plan: plan_on([1, 2, 3], 3),
-        safety: None,
-    }
-}
-
-/// Returns the id and current branch of the named volume.
-fn lookup(world: &World, name: &str) -> (VolumeId, BranchId) {
-    let (volume, row) = world.state.volume_named(name).expect("the object exists");
-    (volume, row.branch)
-}
-
 /// Runs a maintenance session that creates any pending replicas of `branch` and then detaches.
 fn run_maintenance(world: &mut World, branch: BranchId, clean: bool) {
-    world.assign(branch, 1);
-    let a = world.attached(branch, 1, SessionKind::Maintenance);
+    let a = world.maintenance(branch, 1);
     let epoch = a.epoch;
     if let Some(placement) = a.placement {
         world.node(created_op(branch, epoch, placement));
     }
     world.internal(Op::Assign { branch, epoch, node: None });
     assert_eq!(world.node(Op::Detach { branch, epoch, clean }), MetaResponse::Ok);
-}
-
-/// Acknowledges all pending retention lists.
-fn ack_lists(world: &mut World) {
-    let all: Vec<_> = world.state.pending_retention_lists().collect();
-    let now = world.state.list_index();
-    for (drive, branch, _) in all {
-        world.internal(Op::RetentionListAcked { drive, branch, index: now });
-    }
-    assert_eq!(world.state.pending_retention_lists().count(), 0);
 }
 
 fn names(all: &[&str]) -> Vec<String> {
@@ -73,11 +44,11 @@ fn names(all: &[&str]) -> Vec<String> {
 fn a_clone_reads_through_its_snapshot_and_all_ancestors() {
     let (mut world, volume, branch) = World::with_volume(4, SIZE);
     world.snapshot(volume, "a").expect("sealed at once");
-    ack_lists(&mut world);
+    world.ack_lists();
     let Response::Admin(Ok(created)) = world.apply(Some(5), clone_op(branch, 1, "c", 64 * MIB)) else {
         panic!("refused")
     };
-    let (clone_id, fork) = lookup(&world, "c");
+    let (clone_id, fork) = world.lookup("c");
     assert_eq!(created, AdminResponse::VolumeCreated { volume: clone_id });
     assert_eq!(world.pending_lists(), vec![], "the retained generations are unchanged");
     let row = &world.state.branches()[&fork];
@@ -90,7 +61,7 @@ fn a_clone_reads_through_its_snapshot_and_all_ancestors() {
     run_maintenance(&mut world, fork, true);
     world.snapshot(clone_id, "x").expect("sealed at once");
     world.admin(clone_op(fork, 1, "d", 64 * MIB)).expect("a clone of a clone");
-    let (_, nested_branch) = lookup(&world, "d");
+    let (_, nested_branch) = world.lookup("d");
     run_maintenance(&mut world, nested_branch, true);
     let below = vec![Level { branch: fork, generation: g(1), size: 64 * MIB }, level];
     assert_eq!(world.guest(nested_branch, 2).parents, below);
@@ -102,8 +73,7 @@ fn a_clone_reads_through_its_snapshot_and_all_ancestors() {
 fn invalid_clone_requests_are_refused() {
     let (mut world, volume, branch) = World::with_volume(4, SIZE);
     world.snapshot(volume, "a").expect("sealed at once");
-    let not_found =
-        |name: &str| Err(AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name: name.into() });
+    let not_found = |name: &str| err_not_found(ObjectKind::Snapshot, name);
     assert_eq!(world.admin(clone_op(branch, 2, "c", SIZE)), not_found("b1@g2"));
     assert_eq!(world.admin(clone_op(BranchId(9), 1, "c", SIZE)), not_found("b9@g1"));
     let smaller = AdminRefusal::CloneSmaller { name: "v@a".into(), size: SIZE, to: 32 * MIB };
@@ -133,7 +103,7 @@ fn a_clone_blocks_deletion_of_its_snapshot_and_source_volume() {
     let (mut world, volume, branch) = World::with_volume(4, SIZE);
     world.snapshot(volume, "a").expect("sealed at once");
     world.admin(clone_op(branch, 1, "c", SIZE)).expect("cloned");
-    let (clone_id, fork) = lookup(&world, "c");
+    let (clone_id, fork) = world.lookup("c");
     let snapshot = Op::SnapshotDelete { branch, generation: g(1), name: "a".into() };
     let clones = AdminRefusal::HasClones { name: "v@a".into(), clones: names(&["c"]) };
     assert_eq!(world.admin(snapshot.clone()), Err(clones));
@@ -141,13 +111,13 @@ fn a_clone_blocks_deletion_of_its_snapshot_and_source_volume() {
         world.admin(delete_op(volume)),
         Err(AdminRefusal::HasClones { name: "v".into(), clones: names(&["c"]) })
     );
-    ack_lists(&mut world);
+    world.ack_lists();
     // The clone is deleted while it is being created. The snapshot still retains the generation.
     world.admin(delete_op(clone_id)).expect("the volume has no clones");
     assert!(!world.state.branches().contains_key(&fork));
     assert_eq!((world.retained(branch), world.pending_lists()), (vec![1], vec![]));
     assert_eq!(world.admin(clone_op(branch, 1, "c", SIZE)).map(drop), Ok(()));
-    let (clone_id, _) = lookup(&world, "c");
+    let (clone_id, _) = world.lookup("c");
     world.admin(delete_op(clone_id)).expect("the volume has no clones");
     world.admin(snapshot).expect("no clones any more");
     world.admin(delete_op(volume)).expect("the volume has no clones");
@@ -166,7 +136,7 @@ fn a_hidden_fork_point_is_retained_only_by_its_clone() {
     let command = Op::SnapshotDelete { branch, generation: g(1), name: name.clone() };
     let not_found = AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name };
     assert_eq!(world.admin(command), Err(not_found));
-    ack_lists(&mut world);
+    world.ack_lists();
     world.admin(clone_op(branch, 1, "c", SIZE)).expect("cloned");
     assert!(world.state.snapshots().is_empty());
     assert_eq!(
@@ -179,7 +149,7 @@ fn a_hidden_fork_point_is_retained_only_by_its_clone() {
     assert_eq!(world.admin(point(1, 3)), err_changed("v"), "delayed command");
     let clones = AdminRefusal::HasClones { name: "v".into(), clones: names(&["c"]) };
     assert_eq!(world.admin(delete_op(volume)), Err(clones));
-    let (clone_id, _) = lookup(&world, "c");
+    let (clone_id, _) = world.lookup("c");
     world.admin(delete_op(clone_id)).expect("the volume has no clones");
     assert_eq!(world.retained(branch), vec![0u32; 0]);
     assert_eq!(world.pending_lists().len(), 3, "the parent's drives get new retention lists");
@@ -219,9 +189,9 @@ fn a_rollback_takes_over_the_name_and_leaves_the_snapshots() {
     run_maintenance(&mut world, branch, true);
     let epoch = world.guest(branch, 2).epoch;
     assert_eq!(world.detach(branch, epoch), MetaResponse::Ok);
-    ack_lists(&mut world);
-    world.admin(rollback(volume, branch, branch, 1)).expect("rolled back");
-    let (_, new) = lookup(&world, "v");
+    world.ack_lists();
+    world.admin(rollback_op(volume, branch, branch, 1)).expect("rolled back");
+    let (_, new) = world.lookup("v");
     assert_ne!(new, branch);
     let row = &world.state.branches()[&new];
     let level = Level { branch, generation: g(1), size: SIZE };
@@ -247,9 +217,9 @@ fn a_rollback_takes_over_the_name_and_leaves_the_snapshots() {
     let MetaResponse::Attached(a) = world.node(by_name) else { panic!("refused") };
     assert_eq!((a.branch, a.parents, a.name), (new, vec![level], "v".to_owned()));
     // A delayed duplicate is refused, and so is a rollback while a guest is attached.
-    assert_eq!(world.admin(rollback(volume, branch, branch, 1)), err_changed("v"));
+    assert_eq!(world.admin(rollback_op(volume, branch, branch, 1)), err_changed("v"));
     assert!(matches!(
-        world.admin(rollback(volume, new, branch, 2)),
+        world.admin(rollback_op(volume, new, branch, 2)),
         Err(AdminRefusal::InUse { node: NodeId(3), .. })
     ));
     // The snapshot that the volume was rolled back to can be deleted, but its generation is retained.
@@ -270,32 +240,34 @@ fn invalid_rollback_requests_are_refused() {
     world.admin(fork_point(volume, branch, 2, 1, None)).expect("sealed at once");
     let not_found = |name: &str| AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name: name.into() };
     assert_eq!(
-        world.admin(rollback(volume, branch, other_branch, 1)),
+        world.admin(rollback_op(volume, branch, other_branch, 1)),
         Err(not_found("w@a")),
         "the snapshot belongs to another volume"
     );
-    assert_eq!(world.admin(rollback(volume, branch, branch, 7)), Err(not_found("b1@g7")));
+    assert_eq!(world.admin(rollback_op(volume, branch, branch, 7)), Err(not_found("b1@g7")));
     assert!(
-        matches!(world.admin(rollback(volume, branch, branch, 2)), Err(AdminRefusal::NotFound { .. })),
+        matches!(world.admin(rollback_op(volume, branch, branch, 2)), Err(AdminRefusal::NotFound { .. })),
         "the snapshot is hidden"
     );
-    let no_volume = AdminRefusal::NotFound { noun: ObjectKind::Volume, name: "v99".into() };
-    assert_eq!(world.admin(rollback(VolumeId(99), branch, branch, 1)), Err(no_volume));
-    assert_eq!(world.admin(rollback(volume, other_branch, branch, 1)), err_changed("v"));
-    let mut outdated = rollback(volume, branch, branch, 1);
+    assert_eq!(
+        world.admin(rollback_op(VolumeId(99), branch, branch, 1)),
+        err_not_found(ObjectKind::Volume, "v99")
+    );
+    assert_eq!(world.admin(rollback_op(volume, other_branch, branch, 1)), err_changed("v"));
+    let mut outdated = rollback_op(volume, branch, branch, 1);
     if let Op::Rollback { plan, .. } = &mut outdated {
         plan.chunks.pop();
     }
     assert_eq!(world.admin(outdated), Err(AdminRefusal::PlacementOutdated));
     let epoch = world.guest(branch, 1).epoch;
-    assert!(matches!(world.admin(rollback(volume, branch, branch, 1)), Err(AdminRefusal::InUse { .. })));
+    assert!(matches!(world.admin(rollback_op(volume, branch, branch, 1)), Err(AdminRefusal::InUse { .. })));
     world.node(Op::Detach { branch, epoch, clean: false });
     world.snapshot(volume, "s").expect("the seal starts");
-    assert_eq!(world.admin(rollback(volume, branch, branch, 1)), err_seal_busy("v"));
+    assert_eq!(world.admin(rollback_op(volume, branch, branch, 1)), err_seal_busy("v"));
     assert!(world.internal(Op::SealAbort { branch, generation: g(3) }));
     let grown = Op::VolumeResize { volume, from: SIZE, to: 64 * MIB, plan: plan_on([1, 2, 3], 1) };
     world.admin(grown).expect("grows");
-    assert_eq!(world.admin(rollback(volume, branch, branch, 1)), err_not_ready("v"));
+    assert_eq!(world.admin(rollback_op(volume, branch, branch, 1)), err_not_ready("v"));
     assert_eq!(world.state.volumes()[&volume].branch, branch);
 }
 
@@ -306,23 +278,22 @@ fn a_rollback_closes_an_unclean_branch_and_deletes_an_unreferenced_one() {
     let epoch = world.guest(branch, 1).epoch;
     world.node(Op::Detach { branch, epoch, clean: false });
     // The rollback fences a running maintenance session.
-    world.internal(Op::Assign { branch, epoch, node: Some(NodeId(1)) });
-    let epoch = world.attached(branch, 1, SessionKind::Maintenance).epoch;
-    world.admin(rollback(volume, branch, branch, 1)).expect("rolled back");
+    let epoch = world.maintenance(branch, 1).epoch;
+    world.admin(rollback_op(volume, branch, branch, 1)).expect("rolled back");
     let row = &world.state.branches()[&branch];
     assert_eq!((row.session, row.assigned, row.generation, row.unsealed), (None, None, g(3), g(2)));
     assert_eq!(world.detach(branch, epoch), old_epoch(Epoch(epoch.0 + 1)));
-    ack_lists(&mut world);
+    world.ack_lists();
     run_maintenance(&mut world, branch, true);
     assert_eq!(world.state.branches()[&branch].unsealed, g(3), "the old head can now be freed");
     assert_eq!(world.pending_lists().len(), 3);
     // After a second rollback nothing refers to the intermediate branch.
-    let (_, second) = lookup(&world, "v");
+    let (_, second) = world.lookup("v");
     run_maintenance(&mut world, second, true);
-    world.admin(rollback(volume, second, branch, 1)).expect("rolled back");
+    world.admin(rollback_op(volume, second, branch, 1)).expect("rolled back");
     assert!(!world.state.branches().contains_key(&second));
     assert!(!world.state.garbage(drive_of(1), 9).is_empty());
-    assert_eq!(world.state.branches_of(volume).collect::<Vec<_>>(), [branch, lookup(&world, "v").1]);
+    assert_eq!(world.state.branches_of(volume).collect::<Vec<_>>(), [branch, world.lookup("v").1]);
 }
 
 // The following tests go through the leader service.
@@ -500,7 +471,7 @@ fn random_op(world: &World, kind: u8, n: [u32; 3]) -> Option<Op> {
             let ((branch, generation), row) = point?;
             let own = (row.volume, s.volumes().get(&row.volume)?.branch);
             let (volume, seen) = if n[2].is_multiple_of(8) { volume? } else { own };
-            rollback(volume, seen, branch, generation.0)
+            rollback_op(volume, seen, branch, generation.0)
         }
         15..=17 => {
             let ((branch, generation), row) = point?;
@@ -581,11 +552,8 @@ fn a_rollback_is_refused_if_a_guest_attached_after_the_safety_snapshot() {
     world.snapshot(v, "a").expect("sealed at once");
     world.admin(fork_point(v, b, 2, 9, Some("before-rollback".into()))).expect("sealed at once");
     let with = |safety| {
-        let Op::Rollback { volume, current_branch, branch, generation, plan, .. } = rollback(v, b, b, 1)
-        else {
-            unreachable!()
-        };
-        Op::Rollback { volume, current_branch, branch, generation, plan, safety }
+        let plan = plan_on([1, 2, 3], 3);
+        Op::Rollback { volume: v, current_branch: b, branch: b, generation: g(1), plan, safety }
     };
     let changed = err_changed("v");
     assert_eq!(world.admin(with(Some(g(3)))), changed, "the safety snapshot does not exist");
@@ -613,19 +581,17 @@ fn the_name_sent_to_drives_never_exceeds_the_limit() {
     let long = "n".repeat(proto::limits::NAME_MAX);
     let (volume, branch) = world.volume(&long, SIZE, &[1, 2, 3]);
     world.snapshot(volume, "a").expect("sealed at once");
-    world.admin(rollback(volume, branch, branch, 1)).expect("rolled back");
-    let (_, new) = lookup(&world, &long);
+    world.admin(rollback_op(volume, branch, branch, 1)).expect("rolled back");
+    let (_, new) = world.lookup(&long);
     run_maintenance(&mut world, new, true);
-    world.assign(branch, 1);
-    let old = world.attached(branch, 1, SessionKind::Maintenance);
+    let old = world.maintenance(branch, 1);
     assert_eq!(
         (old.branch, old.name),
         (branch, long.clone()),
         "drives refuse longer names, which would block resync"
     );
     world.admin(trash_op(volume)).expect("the volume is trashed");
-    world.assign(new, 1);
-    assert_eq!(world.attached(new, 1, SessionKind::Maintenance).name, long);
+    assert_eq!(world.maintenance(new, 1).name, long);
 }
 
 #[test]

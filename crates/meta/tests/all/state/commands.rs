@@ -9,9 +9,7 @@ use meta::refusal::ObjectKind;
 use meta::{AdminRefusal, AdminResponse, Class, Command, DecodeError, Op, Phase, Response, Setting};
 use proto::MemberState::{InSync, Stale};
 use proto::control::{MetaRefusal, MetaResponse, SessionKind};
-use proto::{
-    BranchId, ChunkIndex, ClusterId, ConfigNumber, DriveId, Epoch, MountId, NodeId, ProcessNumber, VolumeId,
-};
+use proto::{BranchId, ChunkIndex, ClusterId, ConfigNumber, DriveId, Epoch, NodeId, ProcessNumber, VolumeId};
 
 #[test]
 fn an_unknown_command_is_an_error_and_never_skipped() {
@@ -32,13 +30,7 @@ fn an_unknown_command_is_an_error_and_never_skipped() {
 fn a_cluster_is_initialized_only_once() {
     let mut world = World::default();
     let init = Op::ClusterInit { cluster: ClusterId(5), name: "c".into(), token: "t".into() };
-    let node = Op::NodeAdd {
-        name: "a".into(),
-        zone: String::new(),
-        address: "x:1".into(),
-        identity: 1,
-        token: None,
-    };
+    let node = node_add_op("a", "x:1", 1, None);
     assert_eq!(world.admin(node), Err(AdminRefusal::NoCluster));
     let created = AdminResponse::ClusterCreated { cluster: ClusterId(5), token: "t".into() };
     assert_eq!(world.admin(init.clone()), Ok(created));
@@ -53,7 +45,7 @@ fn a_volume_is_created_by_a_maintenance_session_and_then_ready() {
     let op = world.create_op("v", 40 * MIB, &[1, 2, 3]);
     assert_eq!(world.admin(op.clone()), Ok(AdminResponse::VolumeCreated { volume: VolumeId(1) }));
     assert_eq!(world.admin(op), Err(AdminRefusal::Exists { noun: ObjectKind::Volume, name: "v".into() }));
-    let branch = world.state.volume_named("v").unwrap().1.branch;
+    let branch = world.lookup("v").1;
     assert_eq!(world.attach(branch, 1, SessionKind::Guest), MetaResponse::Refused(MetaRefusal::NotReady));
     // The maintenance session that creates the replicas is opened together with the volume.
     let row = &world.state.branches()[&branch];
@@ -100,9 +92,8 @@ fn creation_replaces_a_failed_drive_or_continues_without_it() {
     let mut world = World::with_nodes(5);
     let op = world.create_op("v", 40 * MIB, &[1, 2, 3]);
     world.admin(op).unwrap();
-    let branch = world.state.volume_named("v").unwrap().1.branch;
-    world.internal(Op::Assign { branch, epoch: Epoch(1), node: Some(NodeId(1)) });
-    let attachment = world.attached(branch, 1, SessionKind::Maintenance);
+    let branch = world.lookup("v").1;
+    let attachment = world.maintenance(branch, 1);
     let failed = vec![drive_of(3)];
     let replacement = |chunk, n| Replacement {
         chunk: ChunkIndex(chunk),
@@ -139,17 +130,10 @@ fn creation_replaces_a_failed_drive_or_continues_without_it() {
     // With fewer than `min_in_sync` replicas and no replacement, the chunk stays uncreated.
     let op = world.create_op("w", MIB, &[1, 2, 3]);
     world.admin(op).unwrap();
-    let branch = world.state.volume_named("w").unwrap().1.branch;
-    world.internal(Op::Assign { branch, epoch: Epoch(1), node: Some(NodeId(1)) });
-    let attachment = world.attached(branch, 1, SessionKind::Maintenance);
+    let branch = world.lookup("w").1;
+    let epoch = world.maintenance(branch, 1).epoch;
     let failed = vec![drive_of(2), drive_of(3)];
-    let answer = world.node(Op::Created {
-        branch,
-        epoch: attachment.epoch,
-        placement: 1,
-        failed,
-        replacements: vec![],
-    });
+    let answer = world.node(Op::Created { branch, epoch, placement: 1, failed, replacements: vec![] });
     let MetaResponse::Created { placement, configurations } = answer else { panic!() };
     assert_eq!((placement, configurations[0].1.number), (Some(1), ConfigNumber(0)));
 }
@@ -195,8 +179,7 @@ fn a_deleted_volume_leaves_its_replicas_to_be_erased() {
     };
     assert_eq!(world.admin(delete(None)), Err(attached));
     assert_eq!(world.admin(delete(Some("it is a test"))), Ok(AdminResponse::Done));
-    let removed = AdminRefusal::NotFound { noun: ObjectKind::Volume, name: "v1".into() };
-    assert_eq!(world.admin(delete(None)), Err(removed));
+    assert_eq!(world.admin(delete(None)), err_not_found(ObjectKind::Volume, "v1"));
     for n in 1..=3 {
         assert_eq!(world.state.garbage(drive_of(n), 10).len(), 3);
         assert_eq!(world.state.replicas_on(drive_of(n)), 0);
@@ -205,11 +188,7 @@ fn a_deleted_volume_leaves_its_replicas_to_be_erased() {
     assert_eq!(world.node(c), MetaResponse::Refused(MetaRefusal::NoSuchVolume));
     let (again, _) = world.volume("v", MIB, &[1, 2, 3]);
     assert_ne!(again, volume, "ids are never reused");
-    assert_eq!(
-        world.admin(delete(None)).map(|_| ()).unwrap_err().code(),
-        1007,
-        "a delayed duplicate does not delete the new volume"
-    );
+    assert_eq!(world.refusal_code(delete(None)), 1007, "a delayed duplicate does not delete the new volume");
 }
 
 #[test]
@@ -222,15 +201,7 @@ fn orphans_reported_at_mount_become_garbage() {
         replica(BranchId(9), 0, 3),
         replica(branch, 0, 999),
     ];
-    let op = Op::DriveMounted {
-        node: NodeId(1),
-        drive: drive_of(1),
-        mounts: vec![MountId(1), MountId(50)],
-        capacity: 1 << 40,
-        path: "/dev/y".into(),
-        orphans: all.to_vec(),
-        unknown: 0,
-    };
+    let op = mount_op(1, &[1, 50], 1 << 40, all.to_vec(), 0);
     assert_eq!(world.node(op), MetaResponse::DriveConfirmed { drive: drive_of(1) });
     let garbage = world.state.garbage(drive_of(1), 10);
     assert_eq!(
@@ -265,8 +236,7 @@ fn a_volume_is_renamed_grown_and_given_another_class() {
     assert_eq!(attachment.placement, Some(2), "the next session inherits the pending placement");
     world.detach(branch, attachment.epoch);
     assert_eq!(world.admin(resize(60, 90, 2)), err_not_ready("x"));
-    world.internal(Op::Assign { branch, epoch: attachment.epoch, node: Some(NodeId(2)) });
-    let m = world.attached(branch, 2, SessionKind::Maintenance);
+    let m = world.maintenance(branch, 2);
     let numbers: Vec<u64> = m.configurations.iter().map(|c| c.number.0).collect();
     assert_eq!((m.placement, numbers), (Some(2), vec![1, 1, 0, 0]));
     let created = created_op(branch, m.epoch, 2);

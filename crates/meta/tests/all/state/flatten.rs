@@ -6,7 +6,7 @@ use crate::common::*;
 use meta::refusal::ObjectKind;
 use meta::view::WaitFor;
 use meta::{AdminRefusal, AdminRequest, AdminResponse, JobState, Op};
-use proto::control::{JobAssignment, JobBlocker, JobWork, MetaResponse, SessionKind};
+use proto::control::{JobAssignment, JobBlocker, JobWork, MetaResponse};
 use proto::{BranchId, Generation, JobId, Level, Span, VolumeId};
 
 const SIZE: u64 = 40 * MIB;
@@ -16,14 +16,15 @@ fn volume_with_clone(world: &mut World) -> (VolumeId, BranchId, VolumeId, Branch
     let (v, b) = world.volume("v", SIZE, &[1, 2, 3]);
     world.snapshot(v, "a").expect("sealed at once");
     world.admin(clone_op(b, 1, "c", SIZE)).expect("cloned");
-    let (c, row) = world.state.volume_named("c").expect("creation succeeds");
-    let fork = row.branch;
-    world.assign(fork, 1);
-    let a = world.attached(fork, 1, SessionKind::Maintenance);
+    let (c, fork) = world.lookup("c");
+    let a = world.maintenance(fork, 1);
     let (epoch, placement) = (a.epoch, a.placement.expect("a placement is pending"));
     world.node(created_op(fork, epoch, placement));
     world.detach(fork, epoch);
     (v, b, c, fork)
+}
+fn flatten(volume: VolumeId, branch: BranchId) -> Op {
+    Op::Flatten { volume, branch }
 }
 fn state(world: &World, job: u64) -> JobState {
     world.state.jobs()[&JobId(job)].state
@@ -37,28 +38,23 @@ fn only_a_clone_can_be_flattened_and_by_one_job_at_a_time() {
     assert_eq!(world.admin(Op::Flatten { volume, branch }), Err(not_a_clone));
     assert_eq!(world.admin(Op::Flatten { volume: clone_id, branch }), err_changed("c"));
     let started = Ok(AdminResponse::JobStarted { job: JobId(1) });
-    assert_eq!(world.admin(Op::Flatten { volume: clone_id, branch: fork }), started);
-    assert_eq!(
-        world.admin(Op::Flatten { volume: clone_id, branch: fork }),
-        started,
-        "a retry returns the same job"
-    );
+    assert_eq!(world.admin(flatten(clone_id, fork)), started);
+    assert_eq!(world.admin(flatten(clone_id, fork)), started, "a retry returns the same job");
     assert_eq!(world.state.running_job(fork), Some(JobId(1)));
     assert_eq!(world.admin(Op::JobCancel { job: JobId(1) }), Ok(AdminResponse::Done));
     let finished = AdminRefusal::JobFinished { name: "j1".into(), state: "cancelled".into() };
     assert_eq!(world.admin(Op::JobCancel { job: JobId(1) }), Err(finished));
-    let unknown = AdminRefusal::NotFound { noun: ObjectKind::Job, name: "j9".into() };
-    assert_eq!(world.admin(Op::JobCancel { job: JobId(9) }), Err(unknown));
+    assert_eq!(world.admin(Op::JobCancel { job: JobId(9) }), err_not_found(ObjectKind::Job, "j9"));
     assert_eq!(world.state.running_job(fork), None);
     let again = Ok(AdminResponse::JobStarted { job: JobId(2) });
-    assert_eq!(world.admin(Op::Flatten { volume: clone_id, branch: fork }), again);
+    assert_eq!(world.admin(flatten(clone_id, fork)), again);
 }
 
 #[test]
 fn detaching_from_the_parent_needs_the_current_epoch_and_job() {
     let mut world = World::with_nodes(3);
     let (volume, branch, clone_id, fork) = volume_with_clone(&mut world);
-    world.admin(Op::Flatten { volume: clone_id, branch: fork }).expect("a clone can be flattened");
+    world.admin(flatten(clone_id, fork)).expect("a clone can be flattened");
     let attachment = world.guest(fork, 2);
     let (epoch, job) = (attachment.epoch, JobId(1));
     let level = Level { branch, generation: Generation(1), size: SIZE };
@@ -92,7 +88,7 @@ fn detaching_from_the_parent_needs_the_current_epoch_and_job() {
         (None, vec![], Some((branch, Generation(1))))
     );
     let not_a_clone = AdminRefusal::NotAClone { name: "c".into() };
-    assert_eq!(world.admin(Op::Flatten { volume: clone_id, branch: fork }), Err(not_a_clone));
+    assert_eq!(world.admin(flatten(clone_id, fork)), Err(not_a_clone));
 }
 
 #[test]
@@ -100,17 +96,8 @@ fn a_job_ends_with_its_volume() {
     let mut world = World::with_nodes(3);
     let (_, _, clone_id, fork) = volume_with_clone(&mut world);
     world.snapshot(clone_id, "x").expect("sealed at once");
-    world.admin(Op::Flatten { volume: clone_id, branch: fork }).expect("a clone can be flattened");
-    world
-        .admin(Op::Rollback {
-            volume: clone_id,
-            current_branch: fork,
-            branch: fork,
-            generation: Generation(1),
-            plan: plan_on([1, 2, 3], 3),
-            safety: None,
-        })
-        .expect("detached");
+    world.admin(flatten(clone_id, fork)).expect("a clone can be flattened");
+    world.admin(rollback_op(clone_id, fork, fork, 1)).expect("detached");
     assert_eq!(state(&world, 1), JobState::Aborted);
     let branch = world.state.volumes()[&clone_id].branch;
     // A job on a branch that is still being created is aborted too.
@@ -124,7 +111,7 @@ fn the_job_history_is_bounded() {
     let mut world = World::with_nodes(3);
     let (_, _, clone_id, fork) = volume_with_clone(&mut world);
     for job in 1..=300 {
-        world.admin(Op::Flatten { volume: clone_id, branch: fork }).expect("a clone can be flattened");
+        world.admin(flatten(clone_id, fork)).expect("a clone can be flattened");
         world.admin(Op::JobCancel { job: JobId(job) }).expect("the job is running");
     }
     assert_eq!(world.state.jobs().len(), 256);

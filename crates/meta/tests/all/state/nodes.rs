@@ -39,13 +39,7 @@ fn a_node_joins_with_the_token_and_is_known_by_its_identity() {
 #[test]
 fn a_node_belongs_to_the_state_directory_that_registered_first() {
     let mut world = World::with_nodes(1);
-    let add = |name: &str| Op::NodeAdd {
-        name: name.into(),
-        zone: String::new(),
-        address: "127.0.0.1:0".into(),
-        identity: 0,
-        token: None,
-    };
+    let add = |name| node_add_op(name, "127.0.0.1:0", 0, None);
     let node = NodeId(2);
     let register = |identity, address: &str, process| Op::NodeRegister {
         node,
@@ -55,10 +49,7 @@ fn a_node_belongs_to_the_state_directory_that_registered_first() {
         process: ProcessNumber(process),
     };
     let known = AdminResponse::NodeAdded { node, cluster: ClusterId(77) };
-    assert_eq!(
-        world.admin(register(5, "a:1", 1)),
-        Err(AdminRefusal::NotFound { noun: ObjectKind::Node, name: "n2".into() })
-    );
+    assert_eq!(world.admin(register(5, "a:1", 1)), err_not_found(ObjectKind::Node, "n2"));
     assert_eq!(world.admin(add("b")), Ok(known.clone()));
     assert_eq!(world.admin(add("b")), err_exists(ObjectKind::Node, "b"), "identity 0 never matches");
     assert_eq!(
@@ -83,11 +74,7 @@ fn a_node_belongs_to_the_state_directory_that_registered_first() {
     assert_eq!(world.state.nodes()[&node].address, "a:2", "a refusal changes nothing");
     world.down(2);
     assert_eq!(world.admin(register(6, "c:1", 9)), Err(other(false)), "refused even while the owner is down");
-    assert_eq!(
-        world.admin(register(6, "a:2", 1)).map(drop).map_err(|r| r.code()),
-        Err(1107),
-        "the process number restarted at 1"
-    );
+    assert_eq!(world.refusal_code(register(6, "a:2", 1)), 1107, "the process number restarted at 1");
     assert_eq!(
         world.admin(register(7, "a:2", 2)),
         Ok(known),
@@ -108,10 +95,7 @@ fn a_node_is_removed_when_it_is_down_and_empty() {
     assert_eq!(world.admin(remove(4)), Err(AdminRefusal::NodeUp { name: "node-4".into() }));
     world.down(4);
     assert_eq!(world.admin(remove(4)), Ok(AdminResponse::Done));
-    assert_eq!(
-        world.admin(remove(4)),
-        Err(AdminRefusal::NotFound { noun: ObjectKind::Node, name: "n4".into() })
-    );
+    assert_eq!(world.admin(remove(4)), err_not_found(ObjectKind::Node, "n4"));
     assert!(!world.state.drives().contains_key(&drive_of(4)), "the node's drives are removed too");
     assert_eq!(
         world.admin(Op::VolumeDelete { volume, force: None, with_snapshots: false }),
@@ -192,8 +176,7 @@ fn a_drive_belongs_to_one_node() {
     assert_eq!(world.admin(add(1)), Ok(AdminResponse::Done), "duplicate");
     let other = AdminRefusal::DriveOnOtherNode { drive: drive_of(1), node: NodeId(1), name: "node-1".into() };
     assert_eq!(world.admin(add(2)), Err(other));
-    let missing = AdminRefusal::NotFound { noun: ObjectKind::Node, name: "n9".into() };
-    assert_eq!(world.admin(add(9)), Err(missing));
+    assert_eq!(world.admin(add(9)), err_not_found(ObjectKind::Node, "n9"));
 }
 
 #[test]

@@ -6,18 +6,17 @@
 //! determine its current replicas. See `docs/internals/consistency.md#metadata-loss`.
 
 use crate::common::*;
-use meta::command::{PlaceItem, PruneItem, SnapshotItem};
 use meta::{AdminRefusal, AdminResponse, MetaState, Op};
-use proto::control::{ChangeCause, MetaRefusal, MetaResponse, SessionKind, StoredReplica, VolumeRef};
+use proto::control::{MetaRefusal, MetaResponse, SessionKind};
 use proto::inventory::{BranchInventory, ReplicaInventory, StoredRetention};
 use proto::{
     BranchId, ChunkIndex, ClusterId, DriveId, Epoch, Generation, MemberState, MountId, NodeId, ProcessNumber,
-    VolumeId,
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use MemberState::{InSync, Stale};
 
+const FROZEN: MetaResponse = MetaResponse::Refused(MetaRefusal::Frozen);
 /// The time of the restore: 2030-01-01 in Unix milliseconds.
 const RESTORE_MS: u64 = 1_893_456_000_000;
 
@@ -67,11 +66,16 @@ fn install_state(world: &mut World, state: MetaState) {
     world.compare();
 }
 
+/// Restores `backup`, and returns the state as it was before.
+fn restore(world: &mut World, backup: &MetaState) -> MetaState {
+    let truth = world.state.clone();
+    install_state(world, backup.clone().restored(RESTORE_MS));
+    truth
+}
+
 /// Restores a backup of the current state, and returns the state as it was before.
 fn restore_current(world: &mut World) -> MetaState {
-    let truth = world.state.clone();
-    install_state(world, truth.clone().restored(RESTORE_MS));
-    truth
+    restore(world, &world.state.clone())
 }
 
 /// Reports `branches` as the whole inventory of node `n`'s drive.
@@ -101,22 +105,7 @@ fn report_from(world: &mut World, truth: &MetaState, nodes: &[u32]) {
 
 /// Attaches a guest by force. With `after`, the guest tries to resume from that epoch.
 fn attach(world: &mut World, branch: BranchId, node: u32, after: Option<Epoch>) -> MetaResponse {
-    world.node(Op::Attach {
-        volume: VolumeRef::Branch(branch),
-        node: NodeId(node),
-        process: ProcessNumber(1),
-        kind: SessionKind::Guest,
-        force: true,
-        holder_unreachable: true,
-        after,
-    })
-}
-
-fn snapshot(world: &mut World, volume: VolumeId, name: &str) {
-    let branch = world.state.volumes()[&volume].branch;
-    let items = vec![SnapshotItem { volume, branch, name: name.into(), id: 5 }];
-    let order = Op::SnapshotCreate { items, labels: BTreeMap::new(), protect_until_ms: 0 };
-    world.admin(order).expect("the snapshot is created");
+    world.node(attach_with(branch, node, SessionKind::Guest, Takeover::ForcedAndUnreachable, after))
 }
 
 /// Rejoins node `n`, which the restored state does not know, and adds its drive.
@@ -135,15 +124,14 @@ fn clone(world: &mut World, b: BranchId, on: [u32; 3]) -> BranchId {
     let (name, size) = ("c".into(), 48 * MIB);
     let clone = Op::CloneCreate { branch, generation, name, size, class, plan: plan_on(on, 3) };
     world.admin(clone).expect("the clone is created");
-    let c = world.state.volume_named("c").expect("the clone exists").1.branch;
+    let c = world.lookup("c").1;
     create_replicas(world, c, on[0]);
     c
 }
 
 /// Runs a maintenance session on `node` that creates the pending replicas of `branch`.
 fn create_replicas(world: &mut World, branch: BranchId, node: u32) {
-    world.assign(branch, node);
-    let a = world.attached(branch, node, SessionKind::Maintenance);
+    let a = world.maintenance(branch, node);
     let (placement, epoch) = (a.placement.expect("the branch has a pending placement"), a.epoch);
     world.node(created_op(branch, epoch, placement));
     world.internal(Op::Assign { branch, epoch, node: None });
@@ -156,7 +144,7 @@ fn a_volume_is_frozen_until_all_of_its_drives_have_reported() {
     let truth = restore_current(&mut world);
     for n in 1..=3 {
         assert!(world.state.is_frozen(branch) && !world.state.is_healthy(branch));
-        assert_eq!(attach(&mut world, branch, 1, None), MetaResponse::Refused(MetaRefusal::Frozen));
+        assert_eq!(attach(&mut world, branch, 1, None), FROZEN);
         let refused = world.admin(Op::VolumeClass { volume, class: meta::Class::of_copies(2) });
         let Err(AdminRefusal::Frozen { reason, .. }) = refused else { panic!("changed: {refused:?}") };
         assert!(reason.contains(&drive_of(3).to_string()), "the reason names the missing drive: {reason}");
@@ -272,21 +260,15 @@ fn a_newer_configuration_on_the_drives_overrides_the_backup() {
     let (mut world, _, b) = World::with_volume(4, 16 * MIB);
     let backup = world.state.clone();
     // Move the replica from node 3 to node 4.
-    let attachment = world.guest(b, 1);
-    let (branch, epoch, chunk) = (b, attachment.epoch, ChunkIndex(0));
-    let from = world.config(b, 0).number;
-    let replaces = Some(drive_of(3));
-    let items = vec![PlaceItem { chunk, from, drive: drive_of(4), replaces }];
-    assert!(world.internal(Op::Place { branch, epoch, items }));
-    let changes = vec![to(&world.config(b, 0), 0, ChangeCause::Promoted(1), drive_of(4), InSync)];
-    world.node(Op::Propose { branch, epoch, changes });
+    world.guest(b, 1);
+    let chunk = ChunkIndex(0);
+    assert!(world.place(b, 0, 4, Some(drive_of(3))));
+    world.set_member(b, 0, 4, InSync);
     // Save the inventory of drive 3 as it was before its replica was pruned.
     let old = inventory_of(&world.state, drive_of(3));
     let left = old[0].replicas[0].incarnation;
-    let items = vec![PruneItem { chunk, from: world.config(b, 0).number, drive: drive_of(3) }];
-    assert!(world.internal(Op::Prune { branch, epoch, items }));
-    let truth = world.state.clone();
-    install_state(&mut world, backup.restored(RESTORE_MS));
+    assert!(world.prune(b, 0, 3));
+    let truth = restore(&mut world, &backup);
     // Drive 3 reports first. Its configuration names drive 4, so recovery waits for drive 4.
     report_inventory(&mut world, 3, old);
     report_from(&mut world, &truth, &[1, 2]);
@@ -305,10 +287,9 @@ fn a_newer_configuration_on_the_drives_overrides_the_backup() {
 fn a_replica_that_missed_writes_since_the_backup_is_stale() {
     let (mut world, _, branch) = World::with_volume(3, 16 * MIB);
     let backup = world.state.clone();
-    let epoch = world.guest(branch, 1).epoch;
+    world.guest(branch, 1);
     let old = inventory_of(&backup, drive_of(3));
-    let changes = vec![to(&world.config(branch, 0), 0, ChangeCause::Disconnected, drive_of(3), Stale)];
-    world.node(Op::Propose { branch, epoch, changes });
+    world.set_member(branch, 0, 3, Stale);
     let truth = world.state.clone();
     // The newest configuration on the drives marks replica 3 as stale.
     install_state(&mut world, backup.clone().restored(RESTORE_MS));
@@ -316,12 +297,10 @@ fn a_replica_that_missed_writes_since_the_backup_is_stale() {
     report_from(&mut world, &truth, &[1, 2]);
     assert_eq!(world.states(branch, 0), [InSync, InSync, Stale]);
     // Drive 3 was rolled back: the configuration lists it as in-sync, but it missed the last session.
-    let mut late = backup.clone();
-    install_state(&mut world, std::mem::take(&mut late));
+    install_state(&mut world, backup.clone());
     world.index += 100;
     world.guest(branch, 1);
-    let truth = world.state.clone();
-    install_state(&mut world, backup.clone().restored(RESTORE_MS));
+    let truth = restore(&mut world, &backup);
     report_inventory(&mut world, 3, old.clone());
     report_from(&mut world, &truth, &[1, 2]);
     assert_eq!(world.states(branch, 0), [InSync, InSync, Stale]);
@@ -344,12 +323,10 @@ fn a_replica_that_missed_writes_since_the_backup_is_stale() {
 #[test]
 fn a_stale_replica_may_hold_the_newest_configuration() {
     let (mut world, _, branch) = World::with_volume(3, 16 * MIB);
-    let epoch = world.guest(branch, 1).epoch;
+    world.guest(branch, 1);
     let before = world.state.clone();
-    let changes = vec![to(&world.config(branch, 0), 0, ChangeCause::Disconnected, drive_of(3), Stale)];
-    world.node(Op::Propose { branch, epoch, changes });
-    let truth = world.state.clone();
-    install_state(&mut world, before.clone().restored(RESTORE_MS));
+    world.set_member(branch, 0, 3, Stale);
+    let truth = restore(&mut world, &before);
     report(&mut world, &truth, 3);
     report_from(&mut world, &before, &[1, 2]);
     assert_eq!(world.states(branch, 0), [InSync, InSync, Stale]);
@@ -361,8 +338,7 @@ fn a_stale_replica_may_hold_the_newest_configuration() {
 fn a_replica_stays_in_sync_even_if_reports_are_from_different_times() {
     let (mut world, _, branch) = World::with_volume(3, 16 * MIB);
     let epoch = world.guest(branch, 1).epoch;
-    let changes = vec![to(&world.config(branch, 0), 0, ChangeCause::Disconnected, drive_of(3), Stale)];
-    world.node(Op::Propose { branch, epoch, changes });
+    world.set_member(branch, 0, 3, Stale);
     let truth = world.state.clone();
     let later = |n: u32, epochs: u32, numbers: u64| {
         let mut inventory = inventory_of(&truth, drive_of(n));
@@ -507,37 +483,17 @@ fn a_volume_created_since_the_backup_is_kept_and_can_be_adopted() {
     let (mut world, _, v) = World::with_volume(3, 16 * MIB);
     let backup = world.state.clone();
     let (_, branch) = world.volume("new", 32 * MIB, &[1, 2, 3]);
-    let truth = world.state.clone();
-    install_state(&mut world, backup.restored(RESTORE_MS));
-    assert_eq!(
-        attach(&mut world, branch, 1, None),
-        MetaResponse::Refused(MetaRefusal::Frozen),
-        "the guest must wait"
-    );
+    let truth = restore(&mut world, &backup);
+    assert_eq!(attach(&mut world, branch, 1, None), FROZEN, "the guest must wait");
     for n in 1..=3 {
         report(&mut world, &truth, n);
         // A drive that is mounted now must not be ordered to erase the unknown volume.
         let drive = drive_of(n);
-        let held = |c: u32| StoredReplica {
-            branch,
-            chunk: ChunkIndex(c),
-            incarnation: truth
-                .configuration(branch, ChunkIndex(c))
-                .unwrap()
-                .member(drive)
-                .unwrap()
-                .location
-                .incarnation,
+        let held = |chunk| {
+            let config = truth.configuration(branch, ChunkIndex(chunk)).unwrap();
+            replica(branch, chunk, config.member(drive).unwrap().location.incarnation.0)
         };
-        let opened = Op::DriveMounted {
-            node: NodeId(n),
-            drive,
-            mounts: vec![MountId(77), MountId(78)],
-            capacity: 1 << 40,
-            path: "p".into(),
-            orphans: vec![held(0), held(1)],
-            unknown: 2,
-        };
+        let opened = mount_op(n, &[77, 78], 1 << 40, vec![held(0), held(1)], 2);
         assert_eq!(world.node(opened), MetaResponse::DriveConfirmed { drive });
         assert_eq!(world.state.garbage(drive, 9), []);
         assert!(world.state.unreported_drives().contains(&drive), "a new mount invalidates the inventory");
@@ -549,15 +505,11 @@ fn a_volume_created_since_the_backup_is_kept_and_can_be_adopted() {
         report_with_mounts(&mut world, n, vec![MountId(77), MountId(78)], inventory_of(&truth, drive));
     }
     assert!(!world.state.is_frozen(v) && world.state.volume_named("new").is_none());
-    assert_eq!(
-        attach(&mut world, branch, 1, None),
-        MetaResponse::Refused(MetaRefusal::Frozen),
-        "the guest must wait for the adoption"
-    );
+    assert_eq!(attach(&mut world, branch, 1, None), FROZEN, "the guest must wait for the adoption");
     let adopt = |name: Option<&str>| Op::Adopt { branch, name: name.map(str::to_owned) };
     assert!(matches!(world.admin(adopt(Some("v"))), Err(AdminRefusal::Exists { .. })));
     assert!(matches!(world.admin(adopt(None)), Ok(AdminResponse::VolumeCreated { .. })));
-    assert_eq!(world.state.volume_named("new").unwrap().1.branch, branch);
+    assert_eq!(world.lookup("new").1, branch);
     assert_eq!(world.state.branches()[&branch].geometry.size, 32 * MIB);
     assert!(is_attached(&attach(&mut world, branch, 1, None)));
     // New volumes do not reuse the ids of adopted ones.
@@ -572,8 +524,7 @@ fn an_unknown_volume_is_erased_only_by_an_explicit_discard() {
     let mut world = World::with_nodes(3);
     let backup = world.state.clone();
     let (_, branch) = world.volume("new", 16 * MIB, &[1, 2, 3]);
-    let truth = world.state.clone();
-    install_state(&mut world, backup.restored(RESTORE_MS));
+    let truth = restore(&mut world, &backup);
     report_from(&mut world, &truth, &[1, 2, 3]);
     assert_eq!(world.admin(Op::Discard { branch }), Ok(AdminResponse::Done));
     assert_eq!(world.state.garbage(drive_of(2), 9).len(), 1);
@@ -605,18 +556,11 @@ fn a_frozen_volume_can_be_deleted_once_all_drives_have_reported() {
 #[test]
 fn deleting_a_frozen_volume_deletes_its_earlier_branches() {
     let (mut world, volume, branch) = World::with_volume(3, 16 * MIB);
-    snapshot(&mut world, volume, "s");
+    world.snapshot(volume, "s").unwrap();
     let plan = plan_on([1, 2, 3], 1);
-    world
-        .admin(Op::Rollback {
-            volume,
-            current_branch: branch,
-            branch,
-            generation: Generation(1),
-            plan,
-            safety: None,
-        })
-        .unwrap();
+    let (current_branch, generation) = (branch, Generation(1));
+    let rollback = Op::Rollback { volume, current_branch, branch, generation, plan, safety: None };
+    world.admin(rollback).unwrap();
     let now = world.state.volumes()[&volume].branch;
     create_replicas(&mut world, now, 1);
     restore_current(&mut world);
@@ -687,8 +631,7 @@ fn an_adopted_volume_keeps_its_number_of_copies() {
     let mut world = World::with_nodes(3);
     let backup = world.state.clone();
     let (_, branch) = world.volume("new", 32 * MIB, &[1, 2, 3]);
-    let truth = world.state.clone();
-    install_state(&mut world, backup.restored(RESTORE_MS));
+    let truth = restore(&mut world, &backup);
     (1..=2).for_each(|n| report(&mut world, &truth, n));
     assert_eq!(world.admin(Op::DriveLost { drive: drive_of(3) }), Ok(AdminResponse::Done));
     world.admin(Op::Adopt { branch, name: None }).expect("two of three are enough");
@@ -701,13 +644,12 @@ fn an_adopted_volume_keeps_its_number_of_copies() {
 #[test]
 fn snapshots_created_since_the_backup_are_kept_and_deleted_ones_removed() {
     let (mut world, volume, branch) = World::with_volume(3, 16 * MIB);
-    snapshot(&mut world, volume, "old");
-    snapshot(&mut world, volume, "deleted");
+    world.snapshot(volume, "old").unwrap();
+    world.snapshot(volume, "deleted").unwrap();
     let backup = world.state.clone();
     world.admin(Op::SnapshotDelete { branch, generation: Generation(2), name: "deleted".into() }).unwrap();
-    snapshot(&mut world, volume, "new");
-    let truth = world.state.clone();
-    install_state(&mut world, backup.restored(RESTORE_MS));
+    world.snapshot(volume, "new").unwrap();
+    let truth = restore(&mut world, &backup);
     assert_eq!(
         world.state.pending_retention_lists().count(),
         0,
@@ -724,15 +666,14 @@ fn snapshots_created_since_the_backup_are_kept_and_deleted_ones_removed() {
 #[test]
 fn a_rollback_since_the_backup_is_recovered_by_adopting_the_new_branch() {
     let (mut world, v, branch) = World::with_volume(3, 16 * MIB);
-    snapshot(&mut world, v, "s");
+    world.snapshot(v, "s").unwrap();
     let backup = world.state.clone();
     let plan = plan_on([1, 2, 3], 1);
     let (volume, current_branch, generation) = (v, branch, Generation(1));
     world.admin(Op::Rollback { volume, current_branch, branch, generation, plan, safety: None }).unwrap();
     let now = world.state.volumes()[&v].branch;
     create_replicas(&mut world, now, 1);
-    let truth = world.state.clone();
-    install_state(&mut world, backup.restored(RESTORE_MS));
+    let truth = restore(&mut world, &backup);
     report_from(&mut world, &truth, &[1, 2, 3]);
     assert!(world.state.is_frozen(branch), "the old branch's head has been freed");
     let refused = world.admin(Op::Adopt { branch: now, name: Some("other".into()) });
@@ -749,14 +690,14 @@ fn a_rollback_since_the_backup_is_recovered_by_adopting_the_new_branch() {
 #[test]
 fn volumes_snapshots_and_clones_are_recovered_from_the_drives_alone() {
     let (mut world, v, branch) = World::with_volume(3, 48 * MIB);
-    snapshot(&mut world, v, "s");
+    world.snapshot(v, "s").unwrap();
     let c = clone(&mut world, branch, [1, 2, 3]);
     let truth = world.state.clone();
     install_state(&mut world, MetaState::from_drives(ClusterId(77), "c", "t", RESTORE_MS));
     (1..=3).for_each(|n| rejoin(&mut world, n));
     report_from(&mut world, &truth, &[1, 2, 3]);
-    assert_eq!(world.state.volume_named("v").unwrap().1.branch, branch);
-    assert_eq!(world.state.volume_named("c").unwrap().1.branch, c);
+    assert_eq!(world.lookup("v").1, branch);
+    assert_eq!(world.lookup("c").1, c);
     assert_eq!(world.state.branches()[&branch].geometry, truth.branches()[&branch].geometry);
     let volume = world.state.volume_named("v").unwrap().0;
     assert_eq!(world.snapshot_names(volume), [format!("found-{branch}-g1")]);
@@ -771,7 +712,7 @@ fn volumes_snapshots_and_clones_are_recovered_from_the_drives_alone() {
 #[test]
 fn snapshots_and_clones_of_a_shrunk_volume_keep_their_size() {
     let (mut world, volume, branch) = World::with_volume(3, 48 * MIB);
-    snapshot(&mut world, volume, "s");
+    world.snapshot(volume, "s").unwrap();
     let c = clone(&mut world, branch, [1, 2, 3]);
     let truth = world.state.clone();
     install_state(&mut world, MetaState::from_drives(ClusterId(77), "c", "t", RESTORE_MS));
@@ -791,7 +732,7 @@ fn snapshots_and_clones_of_a_shrunk_volume_keep_their_size() {
 #[test]
 fn a_clone_reported_first_waits_for_its_parent() {
     let (mut world, volume, branch) = World::with_volume(6, 48 * MIB);
-    snapshot(&mut world, volume, "s");
+    world.snapshot(volume, "s").unwrap();
     let c = clone(&mut world, branch, [4, 5, 6]);
     let truth = world.state.clone();
     for (nodes, tied) in [(1..=6, true), (4..=6, false)] {
@@ -813,11 +754,10 @@ fn a_clone_reported_first_waits_for_its_parent() {
 #[test]
 fn no_snapshot_is_deleted_before_the_drives_have_reported_its_clones() {
     let (mut world, volume, branch) = World::with_volume(3, 48 * MIB);
-    snapshot(&mut world, volume, "s");
+    world.snapshot(volume, "s").unwrap();
     let backup = world.state.clone();
     clone(&mut world, branch, [1, 2, 3]);
-    let truth = world.state.clone();
-    install_state(&mut world, backup.restored(RESTORE_MS));
+    let truth = restore(&mut world, &backup);
     let delete = Op::SnapshotDelete { branch, generation: Generation(1), name: "s".into() };
     assert!(matches!(world.admin(delete.clone()), Err(AdminRefusal::Frozen { .. })));
     report_from(&mut world, &truth, &[1, 2, 3]);

@@ -6,7 +6,7 @@
 
 use crate::common::*;
 use meta::Op;
-use meta::command::{PlaceItem, PruneItem};
+use meta::command::PlaceItem;
 use proto::MemberState::{InSync, Leaving, Stale};
 use proto::control::{ChangeCause, ChunkChange, MetaRefusal, MetaResponse, SessionKind};
 use proto::limits::EPOCH_COUNTER_MAX;
@@ -27,20 +27,15 @@ fn a_guest_holds_its_volume_until_it_is_dead() {
     assert_eq!((again.epoch, again.clean), (Epoch(3), false), "the same node attaches over itself");
     world.down(1);
     assert_eq!(world.attach(branch, 2, guest), held(3, false), "a peer still reaches the holder");
-    let attach_with = |force, unreachable| {
-        let Op::Attach { volume, node, process, kind, .. } = attach_op(branch, 2, guest) else {
-            unreachable!()
-        };
-        Op::Attach { volume, node, process, kind, force, holder_unreachable: unreachable, after: None }
-    };
-    let MetaResponse::Attached(b) = world.node(attach_with(false, true)) else { panic!() };
+    let take_over = |how| attach_with(branch, 2, guest, how, None);
+    let MetaResponse::Attached(b) = world.node(take_over(Takeover::Unreachable)) else { panic!() };
     assert_eq!((b.epoch, b.clean, b.down), (Epoch(4), false, vec![drive_of(1)]));
     world.up(1, 1);
     assert!(matches!(
         world.attach(branch, 1, guest),
         MetaResponse::Refused(MetaRefusal::AttachedElsewhere { live: true, .. })
     ));
-    assert!(is_attached(&world.node(attach_with(true, false))), "force displaces a live holder");
+    assert!(is_attached(&world.node(take_over(Takeover::Forced))), "force displaces a live holder");
     world.up(2, 9);
     assert_eq!(
         world.attached(branch, 1, guest).epoch,
@@ -63,8 +58,7 @@ fn a_guest_resumes_only_if_no_other_guest_attached_in_between() {
     assert_eq!(world.attached(branch, 1, guest).epoch, Epoch(2));
     assert!(is_attached(&world.resume(branch, 1, 2)), "no other session came in between");
     world.internal(Op::Release { branch, epoch: Epoch(3) });
-    world.internal(Op::Assign { branch, epoch: Epoch(4), node: Some(NodeId(3)) });
-    assert_eq!(world.attached(branch, 3, SessionKind::Maintenance).epoch, Epoch(5));
+    assert_eq!(world.maintenance(branch, 3).epoch, Epoch(5));
     assert!(is_attached(&world.resume(branch, 1, 3)), "a maintenance session does not change the data");
     detach_cleanly(&mut world, 6);
     assert_eq!(world.attached(branch, 2, guest).epoch, Epoch(7));
@@ -84,8 +78,7 @@ fn a_released_guest_cannot_resume_after_unflushed_writes_were_lost() {
     let (mut world, _, branch) = World::with_volume(4, MIB);
     assert_eq!(world.guest(branch, 4).epoch, Epoch(2));
     world.internal(Op::Release { branch, epoch: Epoch(2) });
-    world.internal(Op::Assign { branch, epoch: Epoch(3), node: Some(NodeId(1)) });
-    assert_eq!(world.attached(branch, 1, SessionKind::Maintenance).epoch, Epoch(4));
+    assert_eq!(world.maintenance(branch, 1).epoch, Epoch(4));
     let lost = |epoch| Op::UnflushedLost { branch, epoch: Epoch(epoch) };
     assert_eq!(world.node(lost(3)), old_epoch(Epoch(4)));
     assert_eq!([world.node(lost(4)), world.node(lost(4))], [MetaResponse::Ok, MetaResponse::Ok]);
@@ -99,8 +92,7 @@ fn a_released_guest_cannot_resume_after_unflushed_writes_were_lost() {
 #[test]
 fn a_guest_displaces_a_maintenance_session_and_not_the_reverse() {
     let (mut world, _, branch) = World::with_volume(3, MIB);
-    world.internal(Op::Assign { branch, epoch: Epoch(1), node: Some(NodeId(2)) });
-    let m = world.attached(branch, 2, SessionKind::Maintenance);
+    let m = world.maintenance(branch, 2);
     let g = world.guest(branch, 3);
     assert_eq!((m.epoch, g.epoch, g.clean), (Epoch(2), Epoch(3), false));
     assert_eq!(world.state.branches()[&branch].assigned, None);
@@ -233,9 +225,7 @@ fn only_permitted_member_transitions_are_applied() {
         let epoch = world.guest(branch, 1).epoch;
         let extra = drive_of(4);
         // Bring the fourth member into the state `from`.
-        let number = world.config(branch, 0).number;
-        let item = PlaceItem { chunk: ChunkIndex(0), from: number, drive: extra, replaces: None };
-        assert!(world.internal(Op::Place { branch, epoch, items: vec![item] }));
+        assert!(world.place(branch, 0, 4, None));
         let config = world.config(branch, 0);
         assert_eq!(states(&config), vec![InSync, InSync, InSync, Stale]);
         if from != Stale {
@@ -244,10 +234,7 @@ fn only_permitted_member_transitions_are_applied() {
         }
         if from == Leaving {
             world.add_node(5);
-            let number = world.config(branch, 0).number;
-            let item =
-                PlaceItem { chunk: ChunkIndex(0), from: number, drive: drive_of(5), replaces: Some(extra) };
-            assert!(world.internal(Op::Place { branch, epoch, items: vec![item] }));
+            assert!(world.place(branch, 0, 5, Some(extra)));
         }
         let config = world.config(branch, 0);
         let proposal = change(&config, 0, cause, |d, s| if d == extra { new } else { Some(s) });
@@ -321,25 +308,16 @@ fn a_replacement_is_placed_filled_and_the_old_one_removed() {
     let config = world.config(branch, 0);
     assert_eq!(states(&config), vec![InSync, InSync, Leaving, Stale]);
     assert_eq!(config.in_sync_count(), 3, "a leaving member still counts as in-sync");
-    let prune = |config: &Configuration, n| Op::Prune {
-        branch,
-        epoch: attachment.epoch,
-        items: vec![PruneItem { chunk: ChunkIndex(0), from: config.number, drive: drive_of(n) }],
-    };
-    assert!(!world.internal(prune(&config, 3)), "too few others are in-sync");
-    let config = world.propose(
-        branch,
-        attachment.epoch,
-        vec![to(&config, 0, ChangeCause::Promoted(4), drive_of(4), InSync)],
-    );
+
+    assert!(!world.prune(branch, 0, 3), "too few others are in-sync");
+    let config = world.set_member(branch, 0, 4, InSync);
     let removed = config.members[2].location;
-    assert!(world.internal(prune(&config, 3)));
-    let config = world.config(branch, 0);
-    assert_eq!(states(&config), vec![InSync; 3]);
+    assert!(world.prune(branch, 0, 3));
+    assert_eq!(world.states(branch, 0), vec![InSync; 3]);
     assert!(world.state.is_healthy(branch));
     let garbage = world.state.garbage(drive_of(3), 10);
     assert_eq!(garbage, vec![replica(branch, 0, removed.incarnation.0)]);
-    assert!(!world.internal(prune(&config, 1)), "a required replica is not pruned");
+    assert!(!world.prune(branch, 0, 1), "a required replica is not pruned");
     assert!(world.internal(Op::ReplicasDeleted { drive: drive_of(3), replicas: garbage.clone() }));
     assert!(!world.internal(Op::ReplicasDeleted { drive: drive_of(3), replicas: garbage }), "duplicate");
     assert!(world.state.garbage(drive_of(3), 10).is_empty());
@@ -348,24 +326,15 @@ fn a_replacement_is_placed_filled_and_the_old_one_removed() {
 #[test]
 fn a_stale_member_can_be_pruned_while_another_is_in_sync() {
     let (mut world, _, branch) = World::with_volume(4, MIB);
-    let epoch = world.guest(branch, 1).epoch;
-    let config = world.config(branch, 0);
-    let prune = |config: &Configuration, n| Op::Prune {
-        branch,
-        epoch,
-        items: vec![PruneItem { chunk: ChunkIndex(0), from: config.number, drive: drive_of(n) }],
-    };
-    let config =
-        world.propose(branch, epoch, vec![to(&config, 0, ChangeCause::Disconnected, drive_of(3), Stale)]);
-    let config =
-        world.propose(branch, epoch, vec![to(&config, 0, ChangeCause::Disconnected, drive_of(2), Stale)]);
+    world.guest(branch, 1);
+    world.set_member(branch, 0, 3, Stale);
+    let config = world.set_member(branch, 0, 2, Stale);
     assert_eq!(states(&config), vec![InSync, Stale, Stale]);
-    assert!(!world.internal(prune(&config, 1)), "the only in-sync member is not pruned");
-    assert!(world.internal(prune(&config, 3)));
-    let config = world.config(branch, 0);
-    assert_eq!(states(&config), vec![InSync, Stale]);
-    assert!(world.internal(prune(&config, 2)));
-    assert!(!world.internal(prune(&world.config(branch, 0), 1)), "the last member is not pruned");
+    assert!(!world.prune(branch, 0, 1), "the only in-sync member is not pruned");
+    assert!(world.prune(branch, 0, 3));
+    assert_eq!(world.states(branch, 0), vec![InSync, Stale]);
+    assert!(world.prune(branch, 0, 2));
+    assert!(!world.prune(branch, 0, 1), "the last member is not pruned");
 }
 
 /// Checks that the bugs seeded for the simulator really disable the rules that they are named after.

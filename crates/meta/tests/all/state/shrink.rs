@@ -7,8 +7,8 @@ use crate::common::fleet::{Fleet, snapshot_request};
 use crate::common::*;
 use meta::admin::ShrinkOptions;
 use meta::{AdminRefusal, AdminRequest, AdminResponse, JobState, Op};
-use proto::control::{JobAssignment, JobBlocker, JobWork, MetaRefusal, MetaResponse, SessionKind, VolumeRef};
-use proto::{BranchId, Epoch, Generation, Geometry, JobId, NodeId, ProcessNumber, Span, VolumeId};
+use proto::control::{JobAssignment, JobBlocker, JobWork, MetaRefusal, MetaResponse, SessionKind};
+use proto::{BranchId, Epoch, Generation, Geometry, JobId, NodeId, Span, VolumeId};
 
 const SIZE: u64 = 40 * MIB;
 const SMALLER: u64 = 10 * MIB;
@@ -16,11 +16,6 @@ const JOB: JobId = JobId(1);
 
 fn shrink(volume: VolumeId, branch: BranchId, to: u64, discard: bool) -> Op {
     Op::VolumeShrink { volume, branch, from: SIZE, to, discard }
-}
-/// Opens a maintenance session on `node` and returns its epoch.
-fn open_maintenance(world: &mut World, branch: BranchId, node: u32) -> Epoch {
-    world.assign(branch, node);
-    world.attached(branch, node, SessionKind::Maintenance).epoch
 }
 fn shrunk(branch: BranchId, epoch: Epoch) -> Op {
     Op::Shrunk { branch, epoch, job: JOB, written: None }
@@ -41,7 +36,7 @@ fn a_refused_shrink_names_the_obstacle() {
     assert_eq!(world.admin(op(SIZE + MIB, SMALLER)), changed);
     assert_eq!(world.admin(op(SIZE, SIZE)), changed);
     assert_eq!(world.admin(shrink(volume, BranchId(9), SMALLER, false)), changed);
-    assert_eq!(world.admin(op(SIZE, 100)).map_err(|e| e.code()), Err(1201));
+    assert_eq!(world.refusal_code(op(SIZE, 100)), 1201);
     let epoch = world.guest(b, 2).epoch;
     let refused = world.admin(shrink(volume, b, SMALLER, true)).expect_err("a guest is attached");
     assert_eq!((refused.code(), refused.remedy()), (1203, "detach it on node node-2".into()));
@@ -49,14 +44,13 @@ fn a_refused_shrink_names_the_obstacle() {
     // A seal in progress blocks the shrink.
     world.snapshot(volume, "a").expect("the seal starts");
     assert_eq!(world.admin(shrink(volume, b, SMALLER, true)), err_seal_busy("v"));
-    let epoch = open_maintenance(&mut world, b, 1);
+    let epoch = world.maintenance(b, 1).epoch;
     world.detach(b, epoch);
     // A clone cannot shrink while it is being created, is linked to its parent, or is being flattened.
     world.admin(clone_op(b, 1, "c", SIZE)).expect("cloned");
-    let (clone_id, row) = world.state.volume_named("c").expect("creation succeeds");
-    let fork = row.branch;
+    let (clone_id, fork) = world.lookup("c");
     assert_eq!(world.admin(shrink(clone_id, fork, SMALLER, true)), err_not_ready("c"));
-    let epoch = open_maintenance(&mut world, fork, 1);
+    let epoch = world.maintenance(fork, 1).epoch;
     world.node(created_op(fork, epoch, 1));
     let clone = AdminRefusal::ShrinkClone { name: "c".into(), parent: "v@a".into() };
     assert_eq!(world.admin(shrink(clone_id, fork, SMALLER, true)), Err(clone));
@@ -68,7 +62,7 @@ fn a_refused_shrink_names_the_obstacle() {
         world.admin(shrink(clone_id, fork, SMALLER, true)),
         Ok(AdminResponse::JobStarted { job: JobId(2) })
     );
-    assert_eq!(world.admin(Op::Flatten { volume: clone_id, branch: fork }).map_err(|e| e.code()), Err(1506));
+    assert_eq!(world.refusal_code(Op::Flatten { volume: clone_id, branch: fork }), 1506);
 }
 
 #[test]
@@ -90,18 +84,12 @@ fn a_shrink_job_blocks_attach_snapshot_and_growth() {
     );
     let grow = Op::VolumeResize { volume: v, from: SIZE, to: 60 * MIB, plan: plan_on([1, 2, 3], 1) };
     assert_eq!(world.admin(grow.clone()), Err(job_in_progress(1)));
-    for force in [false, true] {
-        let Op::Attach { volume, node, process, kind, holder_unreachable, after, .. } =
-            attach_op(b, 1, SessionKind::Guest)
-        else {
-            unreachable!()
-        };
-        let attach = Op::Attach { volume, node, process, kind, force, holder_unreachable, after };
+    for how in [Takeover::Never, Takeover::Forced] {
+        let attach = attach_with(b, 1, SessionKind::Guest, how, None);
         assert_eq!(world.node(attach), MetaResponse::Refused(MetaRefusal::Shrinking { job: JOB }));
     }
     let order = JobAssignment { job: JOB, work: JobWork::Shrink { from: SIZE, to: SMALLER, discard: false } };
-    world.assign(b, 1);
-    let attachment = world.attached(b, 1, SessionKind::Maintenance);
+    let attachment = world.maintenance(b, 1);
     assert_eq!((attachment.job, attachment.geometry.size), (Some(order), SIZE));
     // Cancelling the job unblocks the volume.
     world.admin(Op::JobCancel { job: JOB }).expect("the job is running");
@@ -119,7 +107,7 @@ fn setting_the_size_needs_the_current_epoch_and_job() {
     let (mut world, volume, branch) = World::with_volume(3, SIZE);
     world.snapshot(volume, "a").expect("sealed at once");
     world.admin(shrink(volume, branch, SMALLER, true)).expect("the shrink starts");
-    let epoch = open_maintenance(&mut world, branch, 2);
+    let epoch = world.maintenance(branch, 2).epoch;
     world.node(shrunk(branch, Epoch(epoch.0 - 1)));
     world.node(Op::Shrunk { branch, epoch, job: JobId(2), written: None });
     world.node(Op::DetachParent { branch, epoch, job: JOB });
@@ -131,7 +119,7 @@ fn setting_the_size_needs_the_current_epoch_and_job() {
     let small = Geometry { size: SMALLER, chunk_shift: 24 };
     assert_eq!((now, job, geometry, placement), (epoch, None, small, None));
     assert_eq!((size(&world, branch), world.state.jobs()[&JOB].state), (SMALLER, JobState::Done));
-    assert_eq!(world.admin(Op::JobCancel { job: JOB }).map_err(|e| e.code()), Err(1503), "too late");
+    assert_eq!(world.refusal_code(Op::JobCancel { job: JOB }), 1503, "too late");
     let before = world.state.clone();
     world.node(shrunk(branch, epoch));
     assert_eq!((before.branches(), before.jobs()), (world.state.branches(), world.state.jobs()), "duplicate");
@@ -157,21 +145,10 @@ fn clones_of_and_rollbacks_to_a_larger_snapshot_have_its_size() {
     let (mut world, volume, b) = World::with_volume(3, SIZE);
     world.snapshot(volume, "a").expect("sealed at once");
     world.admin(shrink(volume, b, SMALLER, true)).expect("the shrink starts");
-    let epoch = open_maintenance(&mut world, b, 2);
+    let epoch = world.maintenance(b, 2).epoch;
     world.node(shrunk(b, epoch));
-    let generation = Generation(1);
     world.admin(clone_op(b, 1, "c", SIZE)).expect("cloned");
-    let safety = None;
-    world
-        .admin(Op::Rollback {
-            volume,
-            current_branch: b,
-            branch: b,
-            generation,
-            plan: plan_on([1, 2, 3], 3),
-            safety,
-        })
-        .expect("detached");
+    world.admin(rollback_op(volume, b, b, 1)).expect("detached");
     assert_eq!(size(&world, world.state.volumes()[&volume].branch), SIZE);
     assert_eq!(size(&world, b), SMALLER, "the old branch keeps its size");
 }
@@ -180,7 +157,7 @@ fn clones_of_and_rollbacks_to_a_larger_snapshot_have_its_size() {
 fn data_beyond_the_new_end_fails_the_job_and_changes_nothing() {
     let (mut world, volume, branch) = World::with_volume(3, SIZE);
     world.admin(shrink(volume, branch, SMALLER, false)).expect("the shrink starts");
-    let epoch = open_maintenance(&mut world, branch, 2);
+    let epoch = world.maintenance(branch, 2).epoch;
     let found = Op::Shrunk { branch, epoch, job: JOB, written: Some(12_345) };
     world.node(found.clone());
     assert_eq!(world.state.jobs()[&JOB].state, JobState::Failed { written: 12_345 });
@@ -200,15 +177,7 @@ fn an_earlier_guest_cannot_resume_after_a_shrink() {
         let after = Some(world.guest(branch, 1).epoch);
         world.down(1);
         world.assign(branch, 2);
-        let attach = |node, kind, after| Op::Attach {
-            volume: VolumeRef::Branch(branch),
-            node: NodeId(node),
-            process: ProcessNumber(1),
-            kind,
-            force: false,
-            holder_unreachable: true,
-            after,
-        };
+        let attach = |node, kind, after| attach_with(branch, node, kind, Takeover::Unreachable, after);
         let MetaResponse::Attached(a) = world.node(attach(2, SessionKind::Maintenance, None)) else {
             panic!("the dead guest was not displaced")
         };

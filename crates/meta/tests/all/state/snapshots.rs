@@ -4,7 +4,7 @@
 //! its drive acknowledges it. See `docs/internals/consistency.md#snapshots`.
 
 use crate::common::*;
-use meta::command::{PlaceItem, PruneItem, SnapshotItem};
+use meta::command::SnapshotItem;
 use meta::refusal::ObjectKind;
 use meta::{AdminRefusal, AdminResponse, MetaState, Op, Seal, SnapshotState};
 use proto::MemberState::{InSync, Stale};
@@ -40,20 +40,6 @@ fn delete(branch: BranchId, n: u32, name: &str) -> Op {
     Op::SnapshotDelete { branch, generation: g(n), name: name.into() }
 }
 
-/// Acknowledges all pending retention lists, and checks that duplicate acknowledgements are ignored.
-fn ack_lists(world: &mut World) {
-    let all: Vec<_> = world.state.pending_retention_lists().collect();
-    for (drive, branch, _) in all {
-        let index = world.state.retention_list(branch, drive).expect("the branch exists").index;
-        assert!(world.internal(Op::RetentionListAcked { drive, branch, index }));
-        assert!(
-            !world.internal(Op::RetentionListAcked { drive, branch, index }),
-            "a duplicate changes nothing"
-        );
-    }
-    assert_eq!(world.pending_lists(), []);
-}
-
 #[test]
 fn a_cleanly_detached_volume_is_sealed_at_once() {
     let (mut world, volume, b) = World::with_volume(3, 40 * MIB);
@@ -67,7 +53,7 @@ fn a_cleanly_detached_volume_is_sealed_at_once() {
     assert_eq!(world.snapshot(volume, "a"), err_exists(ObjectKind::Snapshot, "v@a"));
     assert_eq!(world.snapshot(volume, "b"), started(&[(b, 2)]));
     assert_eq!(world.retained(b), [1, 2]);
-    ack_lists(&mut world);
+    world.ack_lists();
 }
 
 #[test]
@@ -162,7 +148,7 @@ fn an_aborted_seal_raises_the_head_and_seals_nothing() {
     // A clean detach also seals an aborted generation.
     world.snapshot(volume, "c").unwrap();
     assert!(world.internal(cancel(3)));
-    ack_lists(&mut world);
+    world.ack_lists();
     world.detach(branch, epoch);
     assert_eq!(world.state.branches()[&branch].unsealed, g(4));
     assert_eq!(world.pending_lists().len(), 3, "the drives may now merge the aborted generation");
@@ -180,7 +166,7 @@ fn invalid_snapshot_requests_are_refused() {
     assert_eq!(world.admin(create(vec![moved])), err_changed("w"));
     let mut unknown = item(&world, volume, "a");
     unknown.volume = VolumeId(99);
-    assert_eq!(world.admin(create(vec![unknown])).unwrap_err().code(), 1007);
+    assert_eq!(world.refusal_code(create(vec![unknown])), 1007);
     for (op, code) in [
         (create(vec![item(&world, volume, "a@b")]), 1006),
         (create(vec![]), 1410),
@@ -194,7 +180,7 @@ fn invalid_snapshot_requests_are_refused() {
             1411,
         ),
     ] {
-        assert_eq!(world.admin(op).unwrap_err().code(), code);
+        assert_eq!(world.refusal_code(op), code);
     }
     assert!(world.state.snapshots().is_empty() && world.pending_lists().is_empty());
 }
@@ -267,7 +253,7 @@ fn snapshots_are_renamed_labelled_protected_and_deleted() {
     let (mut world, volume, branch) = World::with_volume(3, MIB);
     world.snapshot(volume, "a").unwrap();
     world.snapshot(volume, "b").unwrap();
-    ack_lists(&mut world);
+    world.ack_lists();
     let rename = |from: &str, to: &str| Op::SnapshotRename {
         branch,
         generation: g(1),
@@ -275,7 +261,7 @@ fn snapshots_are_renamed_labelled_protected_and_deleted() {
         to: to.into(),
     };
     assert_eq!(world.admin(rename("a", "b")), err_exists(ObjectKind::Snapshot, "v@b"));
-    assert_eq!(world.admin(rename("a", "-")).unwrap_err().code(), 1006);
+    assert_eq!(world.refusal_code(rename("a", "-")), 1006);
     assert_eq!(world.admin(rename("a", "c")), Ok(AdminResponse::Done));
     let changed = AdminRefusal::SnapshotChanged { name: "v@c".into() };
     assert_eq!(world.admin(rename("a", "d")), Err(changed.clone()), "delayed command");
@@ -294,12 +280,8 @@ fn snapshots_are_renamed_labelled_protected_and_deleted() {
         Err(AdminRefusal::Protected { name: "v@c".into(), until_ms: far })
     );
     let with = delete_op(volume);
-    assert_eq!(
-        world.admin(with.clone()).unwrap_err().code(),
-        1406,
-        "protection also blocks deleting the volume"
-    );
-    assert_eq!(world.admin(protect(far - 1, None)).unwrap_err().code(), 1406);
+    assert_eq!(world.refusal_code(with.clone()), 1406, "protection also blocks deleting the volume");
+    assert_eq!(world.refusal_code(protect(far - 1, None)), 1406);
     assert_eq!(world.admin(protect(far + 1, None)), Ok(AdminResponse::Done));
     assert_eq!(world.admin(protect(0, Some("mistyped"))), Ok(AdminResponse::Done));
     let label = Op::SnapshotLabel {
@@ -317,12 +299,12 @@ fn snapshots_are_renamed_labelled_protected_and_deleted() {
     let plain = Op::VolumeDelete { volume, force: Some("x".into()), with_snapshots: false };
     assert_eq!(world.admin(plain), Err(has));
     assert_eq!(world.admin(delete(branch, 1, "c")), Ok(AdminResponse::Done));
-    assert_eq!(world.admin(delete(branch, 1, "c")).unwrap_err().code(), 1007, "duplicate");
+    assert_eq!(world.refusal_code(delete(branch, 1, "c")), 1007, "duplicate");
     assert_eq!(world.retained(branch), [2]);
     assert_eq!(world.pending_lists().len(), 3);
     assert_eq!(world.snapshot(volume, "c"), started(&[(branch, 3)]), "a generation is used once");
     assert_eq!(
-        world.admin(delete(branch, 1, "c")).unwrap_err().code(),
+        world.refusal_code(delete(branch, 1, "c")),
         1007,
         "a delayed duplicate spares the new snapshot of that name"
     );
@@ -340,11 +322,8 @@ fn a_volume_can_be_deleted_during_a_seal() {
     let late = world.node(Op::Sealed { branch, epoch, generation: g(1) });
     assert_eq!(late, MetaResponse::Refused(MetaRefusal::NoSuchVolume));
     assert!(!world.internal(Op::SealAbort { branch, generation: g(1) }));
-    assert!(!world.internal(Op::RetentionListAcked {
-        drive: drive_of(1),
-        branch,
-        index: CommitIndex(u64::MAX)
-    }));
+    let ack = Op::RetentionListAcked { drive: drive_of(1), branch, index: CommitIndex(u64::MAX) };
+    assert!(!world.internal(ack));
 }
 
 #[test]
@@ -352,15 +331,10 @@ fn retention_lists_name_stale_replicas_and_follow_membership_changes() {
     let (mut world, volume, b) = World::with_volume(4, 40 * MIB);
     let (_, plain) = world.volume("plain", 40 * MIB, &[1, 2, 3]);
     let attachment = world.guest(b, 1);
-    let p = world.guest(plain, 1);
-    let set_member = |world: &mut World, branch, epoch, n: u32, state, cause| {
-        let config = world.config(branch, 1);
-        let changes = vec![to(&config, 1, cause, drive_of(n), state)];
-        world.node(Op::Propose { branch, epoch, changes });
-    };
-    set_member(&mut world, plain, p.epoch, 2, Stale, ChangeCause::Disconnected);
-    set_member(&mut world, plain, p.epoch, 2, InSync, ChangeCause::Promoted(1));
-    set_member(&mut world, b, attachment.epoch, 2, Stale, ChangeCause::Disconnected);
+    world.guest(plain, 1);
+    world.set_member(plain, 1, 2, Stale);
+    world.set_member(plain, 1, 2, InSync);
+    world.set_member(b, 1, 2, Stale);
     assert_eq!(world.pending_lists(), [], "no list is pending without snapshots");
     world.snapshot(volume, "a").unwrap();
     confirm(&mut world, b, attachment.epoch, 1);
@@ -368,17 +342,15 @@ fn retention_lists_name_stale_replicas_and_follow_membership_changes() {
     let replica = world.config(b, 1).member(drive_of(2)).unwrap().location.incarnation;
     assert_eq!(list.incomplete, [(ChunkIndex(1), replica)]);
     assert_eq!(world.state.retention_list(b, drive_of(1)).unwrap().incomplete, []);
-    ack_lists(&mut world);
-    set_member(&mut world, b, attachment.epoch, 2, InSync, ChangeCause::Promoted(1));
+    world.ack_lists();
+    world.set_member(b, 1, 2, InSync);
     assert_eq!(world.pending_lists(), [(drive_of(2), b)], "the promoted replica's drive gets a new list");
     assert_eq!(world.state.retention_list(b, drive_of(2)).unwrap().incomplete, []);
-    ack_lists(&mut world);
-    set_member(&mut world, b, attachment.epoch, 3, Stale, ChangeCause::Disconnected);
+    world.ack_lists();
+    world.set_member(b, 1, 3, Stale);
     assert_eq!(world.pending_lists(), [(drive_of(3), b)]);
     // The drive of a new replica gets a list too.
-    let config = world.config(b, 1);
-    let place = PlaceItem { chunk: ChunkIndex(1), from: config.number, drive: drive_of(4), replaces: None };
-    assert!(world.internal(Op::Place { branch: b, epoch: attachment.epoch, items: vec![place] }));
+    assert!(world.place(b, 1, 4, None));
     assert_eq!(world.pending_lists(), [(drive_of(3), b), (drive_of(4), b)]);
     let list = world.state.retention_list(b, drive_of(4)).unwrap();
     assert_eq!(list.incomplete.len(), 1);
@@ -387,10 +359,8 @@ fn retention_lists_name_stale_replicas_and_follow_membership_changes() {
     // still request it.
     let held = world.state.retention_list(b, drive_of(3)).unwrap().incomplete;
     assert_eq!(held.len(), 1);
-    set_member(&mut world, b, attachment.epoch, 4, InSync, ChangeCause::Promoted(1));
-    let config = world.config(b, 1);
-    let removal = PruneItem { chunk: ChunkIndex(1), from: config.number, drive: drive_of(3) };
-    assert!(world.internal(Op::Prune { branch: b, epoch: attachment.epoch, items: vec![removal] }));
+    world.set_member(b, 1, 4, InSync);
+    assert!(world.prune(b, 1, 3));
     assert!(world.config(b, 1).member(drive_of(3)).is_none());
     assert_eq!(world.state.retention_list(b, drive_of(3)).unwrap().incomplete, held);
 }
@@ -420,11 +390,10 @@ fn an_older_acknowledgement_does_not_clear_a_pending_list() {
 fn growth_sends_retention_lists_for_the_new_replicas() {
     let (mut world, volume, branch) = World::with_volume(3, 16 * MIB);
     world.snapshot(volume, "a").unwrap();
-    ack_lists(&mut world);
+    world.ack_lists();
     let plan = plan_on([1, 2, 3], 1);
     world.admin(Op::VolumeResize { volume, from: 16 * MIB, to: 32 * MIB, plan }).unwrap();
-    world.assign(branch, 1);
-    let attachment = world.attached(branch, 1, SessionKind::Maintenance);
+    let attachment = world.maintenance(branch, 1);
     let failed = vec![drive_of(3)];
     let (epoch, placement) = (attachment.epoch, attachment.placement.unwrap());
     world.node(Op::Created { branch, epoch, placement, failed, replacements: vec![] });
@@ -492,11 +461,7 @@ mod random {
                     volumes.iter().map(|(v, _)| item(world, *v, &format!("g{}", n[1] % 9))).collect();
                 drop(world.admin(create(all)));
             }
-            3..=5 => drop(world.node(Op::Sealed {
-                branch: b,
-                epoch: row.epoch,
-                generation: g(row.generation.0 - 1),
-            })),
+            3..=5 => drop(confirm(world, b, row.epoch, row.generation.0 - 1)),
             6 => drop(world.internal(Op::SealAbort { branch: b, generation: g(row.generation.0 - 1) })),
             7 | 8 => {
                 let all: Vec<_> = world.state.snapshots().iter().map(|(k, s)| (*k, s.name.clone())).collect();
@@ -520,12 +485,7 @@ mod random {
                 let changes = vec![to(&c, chunk, cause, m.location.drive, state)];
                 world.node(Op::Propose { branch: b, epoch: row.epoch, changes });
             }
-            13 => {
-                let chunk = ChunkIndex(n[1] % 3);
-                let from = world.config(b, chunk.0).number;
-                let place = PlaceItem { chunk, from, drive: drive_of(n[2] % 4 + 1), replaces: None };
-                world.internal(Op::Place { branch: b, epoch: row.epoch, items: vec![place] });
-            }
+            13 => drop(world.place(b, n[1] % 3, n[2] % 4 + 1, None)),
             _ => {
                 let all: Vec<_> = world.state.pending_retention_lists().collect();
                 let Some((d, b, _)) = all.get(n[1] as usize % all.len().max(1)) else { return };

@@ -42,7 +42,7 @@ fn a_trashed_volume_frees_its_name_and_is_restored_intact() {
     let views = world.state.views(b).expect("the branch exists");
     assert!(views.has_volume && views.retained.count() == 1, "{views:?}");
     // Delayed commands for the volume change nothing.
-    let missing = |name: &str| Err(AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name: name.into() });
+    let missing = |name: &str| err_not_found(ObjectKind::Snapshot, name);
     let (branch, generation) = (b, Generation(1));
     assert_eq!(
         world.admin(Op::SnapshotRename { branch, generation, from: "a".into(), to: "z".into() }),
@@ -105,8 +105,7 @@ fn a_volume_with_clones_stays_in_the_trash_until_they_are_purged() {
     let (mut world, volume, branch) = World::with_volume(3, SIZE);
     world.snapshot(volume, "a").expect("sealed at once");
     world.admin(clone_op(branch, 1, "c", SIZE)).expect("cloned");
-    let (clone_id, _) =
-        world.state.volume_named("c").map(|(id, r)| (id, r.branch)).expect("creation succeeds");
+    let (clone_id, _) = world.lookup("c");
     let clones = |names: &[&str]| AdminRefusal::HasClones {
         name: "v".into(),
         clones: names.iter().map(|n| (*n).to_owned()).collect(),
@@ -211,15 +210,7 @@ fn orphans_are_listed_by_drive() {
 #[test]
 fn a_mount_records_the_number_of_unknown_replicas() {
     let mut world = World::with_nodes(1);
-    let op = |opening, unknown| Op::DriveMounted {
-        node: proto::NodeId(1),
-        drive: drive_of(1),
-        mounts: [1, opening].map(proto::MountId).to_vec(),
-        capacity: 1 << 30,
-        path: "/dev/x".into(),
-        orphans: vec![],
-        unknown,
-    };
+    let op = |mount, unknown| mount_op(1, &[1, mount], 1 << 30, vec![], unknown);
     world.node(op(7, 3));
     assert_eq!(world.state.drives()[&drive_of(1)].unknown, 3);
     world.node(op(7, 5));
@@ -337,5 +328,5 @@ fn an_unsealed_protected_snapshot_blocks_trashing() {
     world.protected_snapshot(volume, "a", until).expect("the seal starts");
     let epoch = world.epoch(branch);
     assert_eq!(world.node(Op::Detach { branch, epoch, clean: false }), MetaResponse::Ok);
-    assert_eq!(world.admin(trash_op(volume)).unwrap_err().code(), 1406);
+    assert_eq!(world.refusal_code(trash_op(volume)), 1406);
 }

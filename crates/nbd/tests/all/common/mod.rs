@@ -8,7 +8,7 @@
 )]
 
 use nbd::memory::{MemoryBackend, MemoryDisk};
-use nbd::{Close, Server};
+use nbd::{Close, Query, RequestId, Server};
 
 /// A builder for big-endian byte strings.
 #[derive(Clone, Default)]
@@ -123,6 +123,18 @@ impl Fixture {
             }
             assert!(n > 0 || out.len() > before, "the server makes no progress");
         }
+    }
+    /// Sends one request without running the backend, and returns its id.
+    pub fn start(&mut self, request: &[u8]) -> RequestId {
+        self.server.receive(request);
+        let Some(Query::Request { id, .. }) = self.server.poll() else { panic!("expected a request") };
+        id
+    }
+    /// Takes the server's pending output.
+    pub fn output(&mut self) -> Vec<u8> {
+        let mut out = Vec::new();
+        self.server.write_output(&mut out);
+        out
     }
     pub fn closed(&self) -> Option<Close> {
         self.server.finished()
