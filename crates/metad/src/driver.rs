@@ -368,8 +368,8 @@ impl Task {
 async fn propose(raft: &Raft, command: EncodedCommand) -> Option<(LogIndex, Response)> {
     match raft.client_write(command).await {
         Ok(written) => {
-            let answer = written.data.0.expect("an entry with a command has a result");
-            Some((to_index(written.log_id), answer))
+            let response = written.data.0.expect("an entry with a command has a result");
+            Some((to_index(written.log_id), response))
         }
         Err(e) => {
             tracing::info!(error = %e, "Raft did not accept a command");

@@ -38,8 +38,8 @@ impl AdminRefusal {
             AdminRefusal::NodeIdentityMismatch { name, known, address, .. } => {
                 format!("The process at {address} is not node {name}, which is registered at {known}")
             }
-            AdminRefusal::ClusterMismatch { node, reported: Some(said), cluster } => {
-                format!("Node {node} belongs to cluster {:032x}, not to {:032x}", said.0, cluster.0)
+            AdminRefusal::ClusterMismatch { node, reported: Some(reported), cluster } => {
+                format!("Node {node} belongs to cluster {:032x}, not to {:032x}", reported.0, cluster.0)
             }
             AdminRefusal::ClusterMismatch { node, reported: None, cluster } => {
                 format!("Node {node} has no cluster ID; this cluster is {:032x}", cluster.0)
@@ -68,11 +68,11 @@ impl AdminRefusal {
             AdminRefusal::TrashedHasClones { name, .. } => {
                 format!("Volume {name} in the trash has clones")
             }
-            AdminRefusal::TooManySnapshots { name, max: most } => {
-                format!("Volume {name} has reached the limit of {most} snapshots")
+            AdminRefusal::TooManySnapshots { name, max } => {
+                format!("Volume {name} has reached the limit of {max} snapshots")
             }
-            AdminRefusal::BadGroup { max: most } => {
-                format!("A snapshot group needs 1 to {most} distinct volumes")
+            AdminRefusal::BadGroup { max } => {
+                format!("A snapshot group needs 1 to {max} distinct volumes")
             }
             AdminRefusal::BadLabel { key } => format!("Invalid label \"{key}\""),
             AdminRefusal::CloneSmaller { name, size, to } => {
@@ -81,13 +81,13 @@ impl AdminRefusal {
             AdminRefusal::NothingInDoubt { name } => format!("Volume {name} has no data loss to accept"),
             AdminRefusal::NotAClone { name } => format!("Volume {name} has no parent"),
             AdminRefusal::JobFinished { name, state } => format!("Job {name} has already ended ({state})"),
-            AdminRefusal::PolicyConflict { policy, name, needs, max: most } => {
+            AdminRefusal::PolicyConflict { policy, name, needs, max } => {
                 format!(
-                    "Volume {name} has a quota of {most} snapshots, but needs {needs} with policy {policy}"
+                    "Volume {name} has a quota of {max} snapshots, but needs {needs} with policy {policy}"
                 )
             }
-            AdminRefusal::QuotaFull { name, max: most, .. } => {
-                format!("Volume {name} has reached its quota of {most} snapshots")
+            AdminRefusal::QuotaFull { name, max, .. } => {
+                format!("Volume {name} has reached its quota of {max} snapshots")
             }
             AdminRefusal::PolicyInUse { name, .. } => format!("Policy {name} is attached to volumes"),
             AdminRefusal::PolicyNotAttached { policy, name } => {
@@ -100,11 +100,13 @@ impl AdminRefusal {
             AdminRefusal::AmbiguousTrashed { word, .. } => {
                 format!("\"{word}\" matches two volumes in the trash")
             }
-            AdminRefusal::ControlVersionMismatch { node_version: 0, metad_version: known } => {
-                format!("This blockd reports no control protocol version; metad uses version {known}")
+            AdminRefusal::ControlVersionMismatch { node_version: 0, metad_version } => {
+                format!("This blockd reports no control protocol version; metad uses version {metad_version}")
             }
-            AdminRefusal::ControlVersionMismatch { node_version: said, metad_version: known } => {
-                format!("This blockd uses control protocol version {said}; metad uses version {known}")
+            AdminRefusal::ControlVersionMismatch { node_version, metad_version } => {
+                format!(
+                    "This blockd uses control protocol version {node_version}; metad uses version {metad_version}"
+                )
             }
             AdminRefusal::BadSize { size, .. } => format!("Invalid volume size: {size} bytes"),
             AdminRefusal::BadChunkSize { .. } => "Invalid chunk size".into(),
@@ -217,11 +219,11 @@ impl AdminRefusal {
             AdminRefusal::PolicyConflict { .. } => {
                 "the quota counts both manual snapshots and those that policies retain".into()
             }
-            AdminRefusal::QuotaFull { manual: by_hand, reserved: 0, .. } => {
-                format!("it has {by_hand} manual snapshots")
+            AdminRefusal::QuotaFull { manual, reserved: 0, .. } => {
+                format!("it has {manual} manual snapshots")
             }
-            AdminRefusal::QuotaFull { manual: by_hand, reserved, .. } => {
-                format!("it has {by_hand} manual snapshots, and {reserved} are reserved for its policies")
+            AdminRefusal::QuotaFull { manual, reserved, .. } => {
+                format!("it has {manual} manual snapshots, and {reserved} are reserved for its policies")
             }
             AdminRefusal::PolicyInUse { volumes, .. } => volumes.join(", "),
             AdminRefusal::PolicyNotAttached { .. } => "it was never attached, or has been detached".into(),
@@ -248,7 +250,7 @@ impl AdminRefusal {
                 "its replicas are still being created, or it has no session yet".into()
             }
             AdminRefusal::Shrink { .. } => "data beyond the new size would be lost".into(),
-            AdminRefusal::Frozen { reason: waits, .. } => format!("metadata was restored: {waits}"),
+            AdminRefusal::Frozen { reason, .. } => format!("metadata was restored: {reason}"),
             AdminRefusal::ParentNotAdopted { .. } => {
                 "metadata was restored, and contains neither the clone nor its parent".into()
             }

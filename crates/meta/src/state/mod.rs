@@ -136,11 +136,11 @@ impl MetaState {
         self.header.applied = index;
         let cached = command.request.and_then(|r| self.cached_response(r));
         let response = cached.unwrap_or_else(|| {
-            let answer = self.dispatch(command);
+            let response = self.dispatch(command);
             if let Some(request) = command.request {
-                self.cache_response(request, &answer);
+                self.cache_response(request, &response);
             }
-            answer
+            response
         });
         Outcome { response, changes: self.take_changes() }
     }

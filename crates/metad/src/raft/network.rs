@@ -216,9 +216,9 @@ impl RaftNetwork<Types> for Peer {
         let call = self.call(encode(&rpc), option.hard_ttl());
         self.responsiveness.record_request(self.to, Instant::now());
         let result = self.client()?.append(call).await;
-        let answer = self.decode_response::<_, RaftError<MetadId>>(result)?;
+        let response = self.decode_response::<_, RaftError<MetadId>>(result)?;
         self.responsiveness.record_response(self.to);
-        answer.map_err(|e| RPCError::RemoteError(RemoteError::new(self.to, e)))
+        response.map_err(|e| RPCError::RemoteError(RemoteError::new(self.to, e)))
     }
 
     async fn vote(
@@ -255,9 +255,9 @@ impl RaftNetwork<Types> for Peer {
             return Err(StorageIOError::read_snapshot(None, AnyError::new(&e)).into_streaming());
         }
         let result = result.map_err(|_| CallError::TimedOut(self.to))?;
-        let answer = self.decode_response::<_, Fatal<MetadId>>(result)?;
+        let response = self.decode_response::<_, Fatal<MetadId>>(result)?;
         self.responsiveness.record_response(self.to);
-        answer.map_err(|e| StreamingError::RemoteError(RemoteError::new(self.to, e)))
+        response.map_err(|e| StreamingError::RemoteError(RemoteError::new(self.to, e)))
     }
 
     fn backoff(&self) -> Backoff {

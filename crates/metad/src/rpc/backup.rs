@@ -119,7 +119,7 @@ impl Backups {
             .cluster
             .as_ref()
             .ok_or_else(|| invalid_backup("the backup contains no cluster"))?;
-        let answer = RestoreResponse {
+        let response = RestoreResponse {
             cluster: cluster.id.0.to_be_bytes().to_vec(),
             name: cluster.name.clone(),
             token: cluster.token.clone(),
@@ -147,7 +147,7 @@ impl Backups {
             .await;
         elected.map_err(internal)?;
         self.leadership.confirm().await?;
-        Ok(answer)
+        Ok(response)
     }
 }
 

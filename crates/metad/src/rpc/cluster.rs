@@ -60,7 +60,7 @@ pub fn refused(refusal: &AdminRefusal) -> Status {
     api::error::status(code, &detail)
 }
 
-pub fn register_answer(
+pub fn register_response(
     node: NodeId,
     name: String,
     cluster: ClusterId,

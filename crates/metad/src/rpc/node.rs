@@ -1,6 +1,6 @@
 //! Implements `NodeService`, the API that blockd uses. `node.proto` documents the calls.
 
-use super::cluster::{refused, register_answer};
+use super::cluster::{refused, register_response};
 use super::convert::parse_id;
 use super::leadership::Leadership;
 use crate::driver::{Driver, ShuttingDown};
@@ -94,7 +94,7 @@ impl NodeRpc {
     async fn admin(&self, request: AdminRequest) -> Result<AdminResponse, Status> {
         match self.driver.handle_admin_request(None, request).await.map_err(shutting_down)? {
             None => Err(self.leadership.check().err().unwrap_or_else(|| api::error::not_leader(None))),
-            Some(answer) => answer.map_err(|refusal| refused(&refusal)),
+            Some(result) => result.map_err(|refusal| refused(&refusal)),
         }
     }
 }
@@ -146,7 +146,7 @@ impl NodeService for NodeRpc {
             .await?;
         }
         let name = self.driver.read(move |s| s.node_name(node)).await.map_err(shutting_down)?;
-        Ok(Response::new(register_answer(node, name, cluster, &self.leadership)))
+        Ok(Response::new(register_response(node, name, cluster, &self.leadership)))
     }
 
     async fn call(&self, request: Request<NodeRequest>) -> Result<Response<NodeResponse>, Status> {
@@ -161,12 +161,12 @@ impl NodeService for NodeRpc {
         if let MetaRequest::Heartbeat { node, .. } = request {
             self.driver.report_clock(node, call.wall_ms);
         }
-        let answer =
+        let result =
             self.driver.handle_node_request(sender(&request), request).await.map_err(shutting_down)?;
-        if answer == MetaResponse::Unavailable {
+        if result == MetaResponse::Unavailable {
             self.leadership.check()?;
         }
-        let response = postcard::to_stdvec(&answer).expect("writing to a vector does not fail");
+        let response = postcard::to_stdvec(&result).expect("writing to a vector does not fail");
         Ok(Response::new(NodeResponse { response }))
     }
 

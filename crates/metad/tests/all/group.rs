@@ -182,8 +182,8 @@ async fn group_survives_leader_loss_and_membership_changes() {
 }
 
 /// Returns the error code of a failed call.
-fn code<T: std::fmt::Debug>(answer: Result<T, tonic::Status>) -> u32 {
-    api::error::detail(&answer.unwrap_err()).expect("the status has an ErrorDetail").code
+fn code<T: std::fmt::Debug>(response: Result<T, tonic::Status>) -> u32 {
+    api::error::detail(&response.unwrap_err()).expect("the status has an ErrorDetail").code
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

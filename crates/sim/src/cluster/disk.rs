@@ -25,7 +25,7 @@ const STALL_MAX_US: u64 = 300_000;
 /// A corrupted block of a replica, with its correct and its corrupt contents.
 #[derive(Debug)]
 pub struct CorruptBlock {
-    pub place: (BranchId, ChunkIndex),
+    pub chunk_key: (BranchId, ChunkIndex),
     /// The byte offset on the drive.
     pub at: u64,
     pub correct: Payload,
@@ -49,7 +49,7 @@ pub struct Disk {
     pub slow: Option<(Time, Span)>,
     /// No flush completes before this time.
     pub flushes_from: Time,
-    pub opening: MountId,
+    pub mount_id: MountId,
     /// All I/O fails until the process restarts.
     pub failing: bool,
     /// The store reported a failure, so unflushed data is lost. The I/O layer remembers this until the drive
@@ -74,7 +74,7 @@ impl Disk {
             latency,
             slow: None,
             flushes_from: Time::ZERO,
-            opening: MountId(0),
+            mount_id: MountId(0),
             failing: false,
             failed: false,
             corrupt_blocks: vec![],
@@ -87,12 +87,12 @@ impl Disk {
 
     /// Silently overwrites the block at offset `at`. Returns false if the contents are identical or a write
     /// to the block is in flight.
-    pub fn corrupt_block(&mut self, place: (BranchId, ChunkIndex), at: u64, corrupt: &Payload) -> bool {
+    pub fn corrupt_block(&mut self, chunk_key: (BranchId, ChunkIndex), at: u64, corrupt: &Payload) -> bool {
         let correct = self.uncorrupted_block(at);
         let done = correct != *corrupt && self.medium.replace(at, corrupt);
         if done {
             self.corrupt_blocks.retain(|r| r.at != at);
-            self.corrupt_blocks.push(CorruptBlock { place, at, correct, corrupt: corrupt.clone() });
+            self.corrupt_blocks.push(CorruptBlock { chunk_key, at, correct, corrupt: corrupt.clone() });
         }
         done
     }

@@ -80,35 +80,35 @@ impl World {
     /// Returns a replica's contents of a block in the head.
     pub fn stored_block(
         &self,
-        place: ReplicaLocation,
+        location: ReplicaLocation,
         branch: BranchId,
         chunk: ChunkIndex,
         block: u32,
     ) -> Option<Block> {
-        self.stored_block_in(place, branch, chunk, block, View::Head)
+        self.stored_block_in(location, branch, chunk, block, View::Head)
     }
     /// Returns a replica's contents of a block in the given view.
     pub fn stored_block_in(
         &self,
-        place: ReplicaLocation,
+        location: ReplicaLocation,
         branch: BranchId,
         chunk: ChunkIndex,
         block: u32,
         view: View,
     ) -> Option<Block> {
-        let seen = self.store(index_of(place.node), place.drive)?.block(branch, chunk, block, view)?;
+        let seen = self.store(index_of(location.node), location.drive)?.block(branch, chunk, block, view)?;
         Some(self.block_of(branch, seen.0))
     }
     /// Returns a replica's contents of a range of blocks in the head.
     pub fn stored_blocks(
         &self,
-        place: ReplicaLocation,
+        location: ReplicaLocation,
         branch: BranchId,
         chunk: ChunkIndex,
         blocks: std::ops::Range<u32>,
     ) -> Option<Vec<Block>> {
         let seen =
-            self.store(index_of(place.node), place.drive)?.blocks(branch, chunk, blocks, View::Head)?;
+            self.store(index_of(location.node), location.drive)?.blocks(branch, chunk, blocks, View::Head)?;
         let inherits = self.has_parent(branch);
         Some(seen.map(|(view, _)| Block::of(view, inherits)).collect())
     }
@@ -118,27 +118,27 @@ impl World {
     /// Returns the data of a written block in a view, without injected corruption.
     pub fn bytes_in(
         &self,
-        place: ReplicaLocation,
+        location: ReplicaLocation,
         branch: BranchId,
         chunk: ChunkIndex,
         block: u32,
         view: View,
     ) -> Option<Payload> {
-        let host = index_of(place.node);
-        let store = self.store(host, place.drive)?;
+        let host = index_of(location.node);
+        let store = self.store(host, location.drive)?;
         Some(match store.bytes_at(branch, chunk, block, view)? {
             BytesAt::Memory(payload) => payload,
             BytesAt::Drive(offset) => {
-                self.hosts[host].disks[self.disk_of(place.drive)].uncorrupted_block(offset)
+                self.hosts[host].disks[self.disk_of(location.drive)].uncorrupted_block(offset)
             }
         })
     }
-    pub fn in_doubt(&self, place: ReplicaLocation, branch: BranchId) -> bool {
-        self.store(index_of(place.node), place.drive)
+    pub fn in_doubt(&self, location: ReplicaLocation, branch: BranchId) -> bool {
+        self.store(index_of(location.node), location.drive)
             .is_none_or(|s| s.branch(branch).is_none_or(|b| b.in_doubt))
     }
-    pub fn stored_epoch(&self, place: ReplicaLocation, branch: BranchId) -> Option<Epoch> {
-        Some(self.store(index_of(place.node), place.drive)?.branch(branch)?.epoch)
+    pub fn stored_epoch(&self, location: ReplicaLocation, branch: BranchId) -> Option<Epoch> {
+        Some(self.store(index_of(location.node), location.drive)?.branch(branch)?.epoch)
     }
     /// Returns the ranges that a mounted drive is currently writing to its journal.
     pub fn journal_in_flight(

@@ -35,7 +35,7 @@ pub enum MetadEvent {
         host: HostIndex,
         run_id: u64,
         token: u64,
-        answer: MetaResponse,
+        response: MetaResponse,
     },
     /// A node's request times out.
     Timeout {
@@ -256,8 +256,8 @@ impl World {
             MetadEvent::Request { host, run_id, token, request } => {
                 self.handle_node_request(host, run_id, token, request)
             }
-            MetadEvent::Answer { host, run_id, token, answer } => {
-                self.deliver_metad_response(host, run_id, token, answer)
+            MetadEvent::Answer { host, run_id, token, response } => {
+                self.deliver_metad_response(host, run_id, token, response)
             }
             MetadEvent::Timeout { host, run_id, token } => {
                 self.deliver_metad_response(host, run_id, token, MetaResponse::Unavailable);
@@ -346,10 +346,10 @@ impl World {
     fn metad_effect(&mut self, effect: ServiceEffect) {
         match effect {
             ServiceEffect::Propose { proposal, command } => self.propose(proposal, command),
-            ServiceEffect::RespondToNode { token, response: answer } => {
+            ServiceEffect::RespondToNode { token, response } => {
                 let metad = &mut self.metad;
                 let Some(a) = metad.tokens.remove(&token) else { return };
-                let plain_ok = matches!(answer, MetaResponse::Ok);
+                let plain_ok = matches!(response, MetaResponse::Ok);
                 if metad.faults.drop_responses.contains(&a.host) {
                     return;
                 }
@@ -359,7 +359,7 @@ impl World {
                     return;
                 }
                 let after = metad.delay();
-                let message = MetadEvent::Answer { host: a.host, run_id: a.run_id, token: a.token, answer };
+                let message = MetadEvent::Answer { host: a.host, run_id: a.run_id, token: a.token, response };
                 self.schedule_metad(after, message);
             }
             ServiceEffect::RespondToAdmin { token, response } => self.handle_admin_response(token, response),
@@ -720,11 +720,11 @@ impl World {
     fn handle_admin_response(
         &mut self,
         token: Token,
-        answer: Option<Result<meta::AdminResponse, meta::AdminRefusal>>,
+        response: Option<Result<meta::AdminResponse, meta::AdminRefusal>>,
     ) {
-        self.trace.note(self.now, || format!("operator <- {answer:?}"));
+        self.trace.note(self.now, || format!("operator <- {response:?}"));
         if let Some((volume, host)) = self.metad.forced_starts.remove(&token) {
-            let done = matches!(answer, Some(Ok(_)));
+            let done = matches!(response, Some(Ok(_)));
             let after = if done { Span(1) } else { Span::millis(300) };
             self.schedule(after, Scheduled::Attach { volume, host: Some(host), force: !done });
         }

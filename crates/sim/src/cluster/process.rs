@@ -50,13 +50,13 @@ impl World {
                 reset.push(i);
             }
             d.write_fault = None;
-            d.opening = MountId(machine.rng.next());
+            d.mount_id = MountId(machine.rng.next());
             drives.push(DriveParams {
                 handle: u32::try_from(i).expect("the drive index is small"),
                 size: d.medium.size(),
                 volatile_cache: d.medium.is_volatile(),
                 path: format!("/dev/sim{i}"),
-                mount_id: d.opening,
+                mount_id: d.mount_id,
                 previously_failed: d.failed,
                 disk_sequence: 0,
             });

@@ -36,17 +36,17 @@ impl World {
         if !config.member(drive).is_some_and(proto::Member::in_sync) {
             return 0;
         }
-        let usable = |place: proto::ReplicaLocation| {
-            let h = &self.hosts[index_of(place.node)];
-            let available = !reachable || (h.runs() && !h.stopped && !self.in_doubt(place, branch));
+        let usable = |location: proto::ReplicaLocation| {
+            let h = &self.hosts[index_of(location.node)];
+            let available = !reachable || (h.runs() && !h.stopped && !self.in_doubt(location, branch));
             let healthy = h
                 .disks
                 .iter()
-                .all(|d| !d.failing && d.corrupt_blocks.iter().all(|r| r.place != (branch, chunk)));
-            place.drive != drive
+                .all(|d| !d.failing && d.corrupt_blocks.iter().all(|r| r.chunk_key != (branch, chunk)));
+            location.drive != drive
                 && available
                 && healthy
-                && !self.damage.is_damaged(branch, chunk, place.drive)
+                && !self.damage.is_damaged(branch, chunk, location.drive)
         };
         config.in_sync().filter(|m| usable(m.location)).count()
     }
@@ -62,8 +62,8 @@ impl World {
         }
         let offsets = self.store(host, drive).map(store::Store::data_offsets).unwrap_or_default();
         let Some(&first) = offsets.get(self.rng.index(offsets.len().max(1))) else { return false };
-        let Some((place, _)) = self.chunk_at_offset(host, disk, first) else { return false };
-        if self.healthy_peers(drive, place, true) < 2 {
+        let Some((chunk_key, _)) = self.chunk_at_offset(host, disk, first) else { return false };
+        if self.healthy_peers(drive, chunk_key, true) < 2 {
             return false;
         }
         let mut remaining = 1 + self.rng.below(CORRUPT_BLOCKS_MAX);
@@ -71,17 +71,18 @@ impl World {
             if remaining == 0 {
                 break;
             }
-            if self.chunk_at_offset(host, disk, at).is_none_or(|h| h.0 != place) {
+            if self.chunk_at_offset(host, disk, at).is_none_or(|h| h.0 != chunk_key) {
                 continue;
             }
             remaining -= 1;
             let mut page = PageBuf::copy_of(self.hosts[host].disks[disk].medium.get(at, 1).bytes());
             let byte = self.rng.index(BLOCK);
             page.bytes_mut()[byte] ^= 1 << self.rng.below(8);
-            self.hosts[host].disks[disk].corrupt_block(place, at, &page.freeze());
+            self.hosts[host].disks[disk].corrupt_block(chunk_key, at, &page.freeze());
         }
         self.counts.fault(kind);
-        self.trace.step(self.now, 3, kind as u64, || format!("FAULT {} ({drive} {place:?})", kind.name()));
+        self.trace
+            .step(self.now, 3, kind as u64, || format!("FAULT {} ({drive} {chunk_key:?})", kind.name()));
         true
     }
 
@@ -94,8 +95,8 @@ impl World {
             return;
         }
         let at = offset + (self.rng.index(pieces.len()) * BLOCK) as u64;
-        let Some((place, _)) = self.chunk_at_offset(host, disk, at) else { return };
-        if self.healthy_peers(self.drive_of(host, disk), place, true) >= 2 {
+        let Some((chunk_key, _)) = self.chunk_at_offset(host, disk, at) else { return };
+        if self.healthy_peers(self.drive_of(host, disk), chunk_key, true) >= 2 {
             let d = &mut self.hosts[host].disks[disk];
             let before = d.medium.get(at, 1);
             d.write_fault = Some(WriteFault::InFlight { kind, io, at, before });
@@ -128,9 +129,9 @@ impl World {
     }
     /// Corrupts one block if its chunk can survive that, and returns whether the block changed.
     fn corrupt_block(&mut self, host: HostIndex, disk: usize, at: u64, bytes: &Payload) -> bool {
-        let Some((place, _)) = self.chunk_at_offset(host, disk, at) else { return false };
-        let usable = self.healthy_peers(self.drive_of(host, disk), place, true) >= 2;
-        usable && self.hosts[host].disks[disk].corrupt_block(place, at, bytes)
+        let Some((chunk_key, _)) = self.chunk_at_offset(host, disk, at) else { return false };
+        let usable = self.healthy_peers(self.drive_of(host, disk), chunk_key, true) >= 2;
+        usable && self.hosts[host].disks[disk].corrupt_block(chunk_key, at, bytes)
     }
 
     /// Forgets corruption that has been overwritten, and undoes corruption on a chunk's last healthy replica.
@@ -145,10 +146,10 @@ impl World {
                         self.counts.checked(Property::Repair, u64::from(stored == r.correct));
                         continue;
                     }
-                    let member = self.metad.configuration(r.place.0, r.place.1);
+                    let member = self.metad.configuration(r.chunk_key.0, r.chunk_key.1);
                     let in_sync =
                         member.is_some_and(|config| config.member(drive).is_some_and(proto::Member::in_sync));
-                    let last = in_sync && self.healthy_peers(drive, r.place, false) == 0;
+                    let last = in_sync && self.healthy_peers(drive, r.chunk_key, false) == 0;
                     let d = &mut self.hosts[host].disks[disk];
                     if !(last && d.medium.replace(r.at, &r.correct)) {
                         d.corrupt_blocks.push(r);
@@ -163,9 +164,15 @@ impl World {
         self.keep_corruption_survivable();
         for host in 0..self.hosts.len() {
             for disk in 0..self.hosts[host].disks.len() {
-                let bad = |r: &&CorruptBlock| self.chunk_at_offset(host, disk, r.at) == Some((r.place, true));
+                let bad =
+                    |r: &&CorruptBlock| self.chunk_at_offset(host, disk, r.at) == Some((r.chunk_key, true));
                 if let Some(r) = self.hosts[host].disks[disk].corrupt_blocks.iter().find(bad) {
-                    return Some(format!("n{}: {:?} at {} has not been repaired", host + 1, r.place, r.at));
+                    return Some(format!(
+                        "n{}: {:?} at {} has not been repaired",
+                        host + 1,
+                        r.chunk_key,
+                        r.at
+                    ));
                 }
             }
         }

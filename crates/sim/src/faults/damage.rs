@@ -41,8 +41,8 @@ struct Promotion {
 
 impl DamageTracker {
     /// Returns whether every in-sync member of the configuration is damaged.
-    pub fn all_damaged(&self, place: ChunkKey, config: &Configuration) -> bool {
-        let damaged = self.damaged.get(&place);
+    pub fn all_damaged(&self, chunk_key: ChunkKey, config: &Configuration) -> bool {
+        let damaged = self.damaged.get(&chunk_key);
         config.number.0 > 0
             && config.in_sync().all(|m| damaged.is_some_and(|l| l.contains(&m.location.drive)))
     }
@@ -56,12 +56,12 @@ impl DamageTracker {
     /// ignored, because the drives may have lost power since the first one.
     pub fn promotion(
         &mut self,
-        place: ChunkKey,
+        chunk_key: ChunkKey,
         attempt: (Epoch, u64),
         drives: impl Iterator<Item = DriveId>,
     ) {
-        if self.promotions.get(&place).is_none_or(|p| p.attempt != attempt) {
-            self.promotions.insert(place, Promotion { attempt, drives: drives.collect() });
+        if self.promotions.get(&chunk_key).is_none_or(|p| p.attempt != attempt) {
+            self.promotions.insert(chunk_key, Promotion { attempt, drives: drives.collect() });
         }
     }
     /// Records that Raft has committed a drive's promotion to in-sync.
@@ -71,9 +71,9 @@ impl DamageTracker {
         }
     }
     /// Records that a drive may lack data of this chunk.
-    pub fn mark_damaged(&mut self, place: ChunkKey, drive: DriveId) {
-        self.damaged.entry(place).or_default().insert(drive);
-        if let Some(p) = self.promotions.get_mut(&place) {
+    pub fn mark_damaged(&mut self, chunk_key: ChunkKey, drive: DriveId) {
+        self.damaged.entry(chunk_key).or_default().insert(drive);
+        if let Some(p) = self.promotions.get_mut(&chunk_key) {
             p.drives.remove(&drive);
         }
     }

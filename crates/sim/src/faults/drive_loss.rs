@@ -118,9 +118,9 @@ impl World {
     /// that lost power counts as healthy once it is no longer in doubt.
     fn is_redundant(&self, drive: DriveId) -> bool {
         let recovering = matches!(self.phase, Phase::Recovery { .. });
-        let recovered = |place: (BranchId, ChunkIndex), c: &Configuration| {
+        let recovered = |chunk_key: (BranchId, ChunkIndex), c: &Configuration| {
             let healthy =
-                |p: ReplicaLocation| self.hosts[index_of(p.node)].runs() && !self.in_doubt(p, place.0);
+                |p: ReplicaLocation| self.hosts[index_of(p.node)].runs() && !self.in_doubt(p, chunk_key.0);
             recovering
                 && c.in_sync().filter(|m| m.location.drive != drive && healthy(m.location)).count() >= 2
         };
@@ -128,8 +128,8 @@ impl World {
         branches.flat_map(|b| self.metad.configurations(*b).into_iter().map(|c| (*b, c))).all(
             |(branch, (chunk, c))| {
                 let last = c.member(drive).is_some_and(proto::Member::in_sync);
-                let place = (branch, chunk);
-                !last || self.healthy_peers(drive, place, true) >= 2 || recovered(place, &c)
+                let chunk_key = (branch, chunk);
+                !last || self.healthy_peers(drive, chunk_key, true) >= 2 || recovered(chunk_key, &c)
             },
         )
     }

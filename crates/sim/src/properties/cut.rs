@@ -163,8 +163,8 @@ impl World {
             }
             from.get_or_insert((m.location, held));
         }
-        let Some((place, held)) = from else { return Ok(()) };
-        if let Some(seen) = self.resolve_visible((branch, generation), place, held, layout, block)? {
+        let Some((location, held)) = from else { return Ok(()) };
+        if let Some(seen) = self.resolve_visible((branch, generation), location, held, layout, block)? {
             image.seen.insert(at, seen);
         }
         Ok(())
@@ -175,7 +175,7 @@ impl World {
     fn resolve_visible(
         &self,
         (branch, generation): Key,
-        place: ReplicaLocation,
+        location: ReplicaLocation,
         held: Block,
         layout: &Layout,
         block: u64,
@@ -203,12 +203,14 @@ impl World {
             }
             Block::Data(_) => {
                 let view = View::At(generation);
-                let Some(payload) = self.bytes_in(place, branch, at.0, at.1, view) else { return Ok(None) };
+                let Some(payload) = self.bytes_in(location, branch, at.0, at.1, view) else {
+                    return Ok(None);
+                };
                 let piece = ReadPiece::Data { payload, skip: 0, len: 4096 };
                 match layout.values(block * BLOCK as u64, BLOCK as u64, &[piece]) {
                     Ok(values) => Ok(Some(VisibleBlock { block: held, values })),
                     Err(odd) => {
-                        let d = place.drive;
+                        let d = location.drive;
                         Err(("CUT", format!("{branch} {generation} {} block {} on {d}: {odd:?}", at.0, at.1)))
                     }
                 }

@@ -25,8 +25,8 @@ impl World {
             let trusted = |p: &ReplicaLocation| !self.in_doubt(*p, branch);
             let members: Vec<ReplicaLocation> =
                 config.in_sync().map(|m| m.location).filter(trusted).collect();
-            for place in members {
-                let Some(store) = self.store(index_of(place.node), place.drive) else { continue };
+            for location in members {
+                let Some(store) = self.store(index_of(location.node), location.drive) else { continue };
                 let absent = |b: &u32, view| {
                     store.block(branch, chunk, *b, view).is_some_and(|s| s.0 == BlockView::Absent)
                 };
@@ -36,7 +36,7 @@ impl World {
                 if let Some((view, block)) = found {
                     let text = format!(
                         "{branch} {chunk} block {block} of {view:?} is absent on {} after the parent was detached",
-                        place.drive
+                        location.drive
                     );
                     return self.fail("FLATTEN", text);
                 }

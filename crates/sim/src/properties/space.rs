@@ -47,15 +47,15 @@ impl World {
         for branch in branches {
             let Some(views) = self.metad.state.views(branch) else { continue };
             for (chunk, config) in self.metad.configurations(branch) {
-                let Some(place) = config.in_sync().next().map(|m| m.location) else { continue };
-                let Some(store) = self.store(index_of(place.node), place.drive) else { continue };
-                let of = (branch, chunk, place.incarnation);
+                let Some(location) = config.in_sync().next().map(|m| m.location) else { continue };
+                let Some(store) = self.store(index_of(location.node), location.drive) else { continue };
+                let of = (branch, chunk, location.incarnation);
                 let (counted, seen) = (counted(store, of, &views), recomputed_usage(store, of, &views));
                 self.counts.checked(Property::Space, 1);
                 if counted != seen {
                     let text = format!(
                         "{} of {branch} {chunk}: reported usage {counted:?}, actual usage {seen:?}",
-                        place.drive
+                        location.drive
                     );
                     return self.fail("SPACE", text);
                 }

@@ -74,14 +74,14 @@ impl World {
     /// Returns whether the replica would serve this view to a reader.
     pub(super) fn serves_view(
         &self,
-        place: ReplicaLocation,
+        location: ReplicaLocation,
         branch: BranchId,
         chunk: ChunkIndex,
         generation: Generation,
     ) -> bool {
-        self.store(index_of(place.node), place.drive).is_some_and(|s| {
+        self.store(index_of(location.node), location.drive).is_some_and(|s| {
             s.serves_snapshot(branch, chunk, generation)
-                && s.replica(branch, chunk).is_some_and(|r| r.0 == place.incarnation)
+                && s.replica(branch, chunk).is_some_and(|r| r.0 == location.incarnation)
         })
     }
 
@@ -91,8 +91,8 @@ impl World {
         if let Some(r) = rows.iter().find(|r| !r.sealed) {
             return Some(format!("{} of {} is not sealed", r.name, self.volumes[r.volume].name));
         }
-        if let Some(owed) = self.metad.unacknowledged_list() {
-            return Some(format!("a retention list is unacknowledged: {owed}"));
+        if let Some(list) = self.metad.unacknowledged_list() {
+            return Some(format!("a retention list is unacknowledged: {list}"));
         }
         if let Some(r) = rows.iter().find(|r| r.hidden) {
             return Some(format!("a fork point without a clone remains: {r:?}"));

@@ -63,7 +63,7 @@ impl World {
     fn exempt_corrupt_chunks(&mut self, host: HostIndex, drives: &[DriveId]) {
         for d in drives {
             let corrupt_blocks: Vec<_> =
-                self.hosts[host].disks[self.disk_of(*d)].corrupt_blocks.iter().map(|r| r.place).collect();
+                self.hosts[host].disks[self.disk_of(*d)].corrupt_blocks.iter().map(|r| r.chunk_key).collect();
             if let Some(ended) = self.properties.wal.ended.get_mut(d) {
                 ended.retain(|(branch, chunk, _), _| !corrupt_blocks.contains(&(*branch, *chunk)));
             }

@@ -389,12 +389,12 @@ impl World {
     /// brackets.
     fn layers(
         &self,
-        place: proto::ReplicaLocation,
+        location: proto::ReplicaLocation,
         branch: BranchId,
         chunk: proto::ChunkIndex,
         block: u32,
     ) -> String {
-        let Some(store) = self.store(crate::cluster::effects::index_of(place.node), place.drive) else {
+        let Some(store) = self.store(crate::cluster::effects::index_of(location.node), location.drive) else {
             return String::new();
         };
         let of = |all: Vec<(u32, proto::Generation)>| {

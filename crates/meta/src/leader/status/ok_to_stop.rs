@@ -131,10 +131,10 @@ impl Service {
     }
 
     fn availability(&self, state: &MetaState, branch: BranchId, m: &Member) -> Availability {
-        let place = m.location;
-        let heartbeat = self.liveness.current(self.now, state.settings().node_dead(), place.node);
-        let status = heartbeat.and_then(|h| h.drives.iter().find(|d| d.drive == place.drive));
-        match status.filter(|s| s.serving && !s.failed && !state.drive_down(place.drive)) {
+        let location = m.location;
+        let heartbeat = self.liveness.current(self.now, state.settings().node_dead(), location.node);
+        let status = heartbeat.and_then(|h| h.drives.iter().find(|d| d.drive == location.drive));
+        match status.filter(|s| s.serving && !s.failed && !state.drive_down(location.drive)) {
             None => Availability::Unreachable,
             Some(_) if m.state == MemberState::Stale => Availability::Resyncing,
             Some(s) if s.in_doubt.contains(&branch) => Availability::InDoubt,

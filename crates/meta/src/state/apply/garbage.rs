@@ -17,12 +17,12 @@ pub(crate) type GarbagePage = BTreeSet<(ChunkIndex, Incarnation)>;
 
 impl MetaState {
     /// Queues a replica for deletion, unless its drive has been removed.
-    pub(crate) fn discard(&mut self, branch: BranchId, chunk: ChunkIndex, place: ReplicaLocation) {
-        if !self.drives.contains_key(&place.drive) {
+    pub(crate) fn discard(&mut self, branch: BranchId, chunk: ChunkIndex, location: ReplicaLocation) {
+        if !self.drives.contains_key(&location.drive) {
             return;
         }
-        let key = (place.drive, branch, page_of(chunk));
-        self.garbage.entry(key).or_default().insert((chunk, place.incarnation));
+        let key = (location.drive, branch, page_of(chunk));
+        self.garbage.entry(key).or_default().insert((chunk, location.incarnation));
         self.mark_dirty(Key::Garbage(key.0, key.1, key.2));
     }
 

@@ -166,7 +166,7 @@ impl MetaState {
 
     /// Returns whether a list is pending and `index` is recent enough to acknowledge it.
     pub(crate) fn acks_pending_list(&self, drive: DriveId, branch: BranchId, index: CommitIndex) -> bool {
-        self.pending_lists.get(&(drive, branch)).is_some_and(|owed| *owed <= index)
+        self.pending_lists.get(&(drive, branch)).is_some_and(|pending| *pending <= index)
     }
 
     /// Drops the pending lists of an erased branch.

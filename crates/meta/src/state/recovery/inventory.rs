@@ -56,7 +56,7 @@ impl MetaState {
         branches: &[BranchInventory],
     ) -> MetaResponse {
         let known = self.drives.get(&drive).is_some_and(|d| d.node == node);
-        let Some(opening) = mounts.last().copied().filter(|_| known) else {
+        let Some(latest_mount) = mounts.last().copied().filter(|_| known) else {
             return MetaResponse::Refused(MetaRefusal::UnknownDrive);
         };
         let row = &self.drives[&drive];
@@ -67,11 +67,11 @@ impl MetaState {
         let Some(r) = self.recovery.as_mut().filter(|r| !r.reported.contains(&drive)) else {
             return MetaResponse::Ok;
         };
-        let (mount, received) = r.parts.entry(drive).or_insert_with(|| (opening, BTreeSet::new()));
-        let restarted = *mount != opening;
+        let (mount, received) = r.parts.entry(drive).or_insert_with(|| (latest_mount, BTreeSet::new()));
+        let restarted = *mount != latest_mount;
         if restarted {
             // The drive was remounted, and its inventory starts over.
-            (*mount, *received) = (opening, BTreeSet::new());
+            (*mount, *received) = (latest_mount, BTreeSet::new());
         }
         if part >= parts || !received.insert(part) {
             return MetaResponse::Ok;

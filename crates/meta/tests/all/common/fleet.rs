@@ -41,7 +41,7 @@ pub struct FakeNode {
     pub process: u64,
     /// The id of the drive's latest mount.
     pub last_mount: u64,
-    pub openings: Vec<MountId>,
+    pub mounts: Vec<MountId>,
     /// Peers that this node cannot reach on the data network.
     pub cut: BTreeSet<NodeId>,
     /// Whether the node's drive has failed.
@@ -108,7 +108,7 @@ pub struct Fleet {
     /// While set, retention lists and resize and job updates are lost.
     pub updates_lost: bool,
     /// While set, sessions do not finish their jobs, and report this reason.
-    pub trouble: Option<JobBlocker>,
+    pub job_blocker: Option<JobBlocker>,
     /// How far the nodes' clocks lag behind the leader's.
     pub behind_ms: u64,
     /// Space measurement orders, oldest first. Tests must respond to them; the fake nodes do not.
@@ -191,8 +191,8 @@ impl Fleet {
         node.up = true;
         node.process += 1;
         node.last_mount += 1;
-        node.openings.push(MountId(node.last_mount));
-        let (mounts, process) = (node.openings.clone(), ProcessNumber(node.process));
+        node.mounts.push(MountId(node.last_mount));
+        let (mounts, process) = (node.mounts.clone(), ProcessNumber(node.process));
         let (drive, capacity, path) = (drive(n), 1 << 40, "p".into());
         let mounted = MetaRequest::DriveMounted { node: id, drive, mounts, capacity, replicas: vec![], path };
         self.send(id, Purpose::Other, mounted);
@@ -286,9 +286,9 @@ impl Fleet {
     }
 
     /// Submits a request from node `from`.
-    pub fn send(&mut self, from: NodeId, what: Purpose, request: MetaRequest) -> Token {
+    pub fn send(&mut self, from: NodeId, purpose: Purpose, request: MetaRequest) -> Token {
         let token = self.next_token();
-        self.outstanding.insert(token, (from, what));
+        self.outstanding.insert(token, (from, purpose));
         self.event(ServiceEvent::Node { from, token, request });
         token
     }
@@ -346,12 +346,12 @@ impl Fleet {
         let tokens: Vec<Token> =
             self.outstanding.keys().copied().filter(|t| self.responses.contains_key(t)).collect();
         for token in tokens {
-            let (id, ask) = self.outstanding.remove(&token).expect("listed above");
+            let (id, purpose) = self.outstanding.remove(&token).expect("listed above");
             let refused = matches!(self.responses[&token], MetaResponse::Refused(_));
             let keep = refused && !all;
-            let answer = if keep { continue } else { self.responses.remove(&token).expect("listed above") };
+            let response = if keep { continue } else { self.responses.remove(&token).expect("listed above") };
             let node = self.nodes.get_mut(&id).expect("a known node");
-            match (ask, answer) {
+            match (purpose, response) {
                 (Purpose::Attach, MetaResponse::Attached(a)) => self.opened(id, &a),
                 (Purpose::Session(branch), MetaResponse::Configurations { epoch, chunks, .. }) => {
                     if let Some(s) = node.sessions.get_mut(&branch) {
@@ -402,7 +402,7 @@ impl Fleet {
     }
 
     fn is_served(&self, d: DriveId) -> bool {
-        self.nodes.iter().any(|(n, fleet)| drive(n.0) == d && fleet.up && !fleet.failed)
+        self.nodes.iter().any(|(n, peer)| drive(n.0) == d && peer.up && !peer.failed)
     }
 
     /// Reports a placement as created, listing the drives that are unavailable as failed.
@@ -491,7 +491,7 @@ impl Fleet {
                 self.send(id, Purpose::Other, MetaRequest::Detach { branch, epoch, clean: true });
                 continue;
             }
-            if let Some(JobAssignment { job, work }) = s.job.filter(|_| self.trouble.is_none()) {
+            if let Some(JobAssignment { job, work }) = s.job.filter(|_| self.job_blocker.is_none()) {
                 let request = match work {
                     JobWork::Flatten => MetaRequest::Flattened { branch, epoch, job },
                     JobWork::Shrink { .. } => {
@@ -546,9 +546,9 @@ impl Fleet {
     }
 
     /// Returns whether a stale replica at `location` can be resynced.
-    fn can_resync(&self, place: ReplicaLocation) -> bool {
-        let full = self.used.get(&place.node).is_some_and(|u| *u == 1 << 40);
-        self.is_served(place.drive) && !self.resync_stalled && !full
+    fn can_resync(&self, location: ReplicaLocation) -> bool {
+        let full = self.used.get(&location.node).is_some_and(|u| *u == 1 << 40);
+        self.is_served(location.drive) && !self.resync_stalled && !full
     }
 
     /// Returns the membership changes that the session would propose now, at most one per chunk.
@@ -591,11 +591,11 @@ impl Fleet {
         let reachable = self
             .nodes
             .iter()
-            .filter(|(n, fleet)| **n != id && fleet.up && !node.cut.contains(n) && !fleet.cut.contains(&id))
+            .filter(|(n, peer)| **n != id && peer.up && !node.cut.contains(n) && !peer.cut.contains(&id))
             .map(|(n, _)| *n)
             .collect();
         let status = |(b, s): (&BranchId, &FakeSession)| SessionStatus {
-            job: s.job.map(|o| JobStatus { job: o.job, done: 3, total: 9, blocker: self.trouble }),
+            job: s.job.map(|o| JobStatus { job: o.job, done: 3, total: 9, blocker: self.job_blocker }),
             size: s.size,
             branch: *b,
             epoch: s.epoch,
@@ -652,12 +652,12 @@ impl Fleet {
     }
 
     /// Runs until `holds` returns true, and returns the elapsed time. Panics after `secs` simulated seconds.
-    pub fn until(&mut self, what: &str, secs: u64, holds: impl Fn(&Fleet) -> bool) -> Span {
+    pub fn until(&mut self, condition: &str, secs: u64, holds: impl Fn(&Fleet) -> bool) -> Span {
         let start = self.now;
         while !holds(self) {
             if self.now.since(start) >= Span::secs(secs) {
                 let last: Vec<&Op> = self.log.iter().rev().take(8).collect();
-                panic!("not within {secs} s: {what}; last: {last:?}; {:?}", self.state.branches());
+                panic!("not within {secs} s: {condition}; last: {last:?}; {:?}", self.state.branches());
             }
             self.run(Span::millis(100));
         }
@@ -758,7 +758,7 @@ pub fn clone_request(snapshot: Option<&str>, name: &str, id: u128) -> AdminReque
     AdminRequest::VolumeClone { source, snapshot, name, size: None, class: None, prefer: None, id }
 }
 
-/// Builds a request to delete a volume with its snapshots. `now` skips the trash.
+/// Builds a request to delete a volume with its snapshots.
 pub fn delete_request(name: &str, skip_trash: bool, allow_clones: bool) -> AdminRequest {
     AdminRequest::VolumeDelete {
         name: name.into(),

@@ -70,13 +70,13 @@ impl World {
         let drive = drive_of(n);
         self.admin(Op::DriveAdd { node: NodeId(n), drive, capacity: 100 << 30, path: "/dev/x".into() })
             .expect("a drive is added");
-        assert_eq!(self.opened(n, &[u64::from(n)]), MetaResponse::DriveConfirmed { drive });
+        assert_eq!(self.mount(n, &[u64::from(n)]), MetaResponse::DriveConfirmed { drive });
         let expected_changes = self.state.nodes()[&NodeId(n)].changes;
         assert!(self.internal(Op::NodeUp { node: NodeId(n), expected_changes, process: ProcessNumber(1) }));
     }
 
     /// Reports a mount of node `n`'s drive with the given mount history.
-    pub fn opened(&mut self, n: u32, mounts: &[u64]) -> MetaResponse {
+    pub fn mount(&mut self, n: u32, mounts: &[u64]) -> MetaResponse {
         self.node(mount_op(n, mounts, 100 << 30, vec![], 0))
     }
 

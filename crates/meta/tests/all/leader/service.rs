@@ -553,7 +553,7 @@ fn a_new_watch_gets_the_full_state_and_then_changes() {
 fn a_follower_decides_nothing() {
     let fleet = Fleet::new(3);
     let mut follower = Service::new();
-    let mut ask = |event| {
+    let mut handle = |event| {
         follower.handle(Time(1), 1, &fleet.state, event);
         let effect = follower.poll();
         assert_eq!(follower.poll(), None);
@@ -561,11 +561,11 @@ fn a_follower_decides_nothing() {
     };
     let token = Token(4);
     let request = MetaRequest::Volumes { name: None };
-    let answer = ask(ServiceEvent::Node { from: NodeId(1), token, request });
-    assert_eq!(answer, Some(ServiceEffect::RespondToNode { token, response: MetaResponse::Unavailable }));
-    let answer = ask(ServiceEvent::Admin { token, id: None, request: AdminRequest::NodeList });
-    assert_eq!(answer, Some(ServiceEffect::RespondToAdmin { token, response: None }));
-    assert_eq!(ask(ServiceEvent::StateChanged), None);
+    let response = handle(ServiceEvent::Node { from: NodeId(1), token, request });
+    assert_eq!(response, Some(ServiceEffect::RespondToNode { token, response: MetaResponse::Unavailable }));
+    let response = handle(ServiceEvent::Admin { token, id: None, request: AdminRequest::NodeList });
+    assert_eq!(response, Some(ServiceEffect::RespondToAdmin { token, response: None }));
+    assert_eq!(handle(ServiceEvent::StateChanged), None);
     assert_eq!(follower.next_wake(), Time::NEVER);
 }
 

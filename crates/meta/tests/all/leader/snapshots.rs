@@ -23,13 +23,13 @@ fn create(names: &[&str]) -> AdminRequest {
 type AdminResult = Option<Result<AdminResponse, AdminRefusal>>;
 
 /// Takes the response to an admin request, or returns `None` if the request is still waiting.
-fn answer(fleet: &mut Fleet, token: Token) -> AdminResult {
+fn take_response(fleet: &mut Fleet, token: Token) -> AdminResult {
     fleet.admin_responses.remove(&token).map(|a| a.expect("the service is the leader"))
 }
 
 /// Returns the `volume@snapshot` names in a successful response, and checks that all are sealed.
-fn sealed(answer: AdminResult) -> Vec<String> {
-    match answer {
+fn sealed(response: AdminResult) -> Vec<String> {
+    match response {
         Some(Ok(AdminResponse::Snapshots(all))) => all
             .into_iter()
             .inspect(|s| assert!(s.sealed))
@@ -67,9 +67,9 @@ fn a_volume_without_snapshots_causes_no_snapshot_traffic() {
 fn the_response_follows_the_seal_and_drives_get_retention_lists() {
     let (mut fleet, branch) = Fleet::with_guest(3, 40);
     let token = fleet.submit(900, create(&["v@a"]));
-    assert_eq!(answer(&mut fleet, token), None, "the session has not sealed yet");
+    assert_eq!(take_response(&mut fleet, token), None, "the session has not sealed yet");
     fleet.run(ms(200));
-    assert_eq!(sealed(answer(&mut fleet, token)), ["v@a"]);
+    assert_eq!(sealed(take_response(&mut fleet, token)), ["v@a"]);
     fleet.run(ms(500));
     for n in 1..=3 {
         let node = &fleet.nodes[&NodeId(n)];
@@ -83,7 +83,7 @@ fn the_response_follows_the_seal_and_drives_get_retention_lists() {
     assert_eq!(fleet.state.pending_retention_lists().count(), 0);
     // A retry gets the same response and creates nothing.
     let again = fleet.submit(900, create(&["v@a"]));
-    assert_eq!(sealed(answer(&mut fleet, again)), ["v@a"]);
+    assert_eq!(sealed(take_response(&mut fleet, again)), ["v@a"]);
     assert_eq!(fleet.state.snapshots().len(), 1);
     fleet.assert_idle(30);
 }
@@ -92,7 +92,7 @@ fn the_response_follows_the_seal_and_drives_get_retention_lists() {
 fn a_cleanly_detached_volume_is_sealed_without_a_session() {
     let (mut fleet, _) = Fleet::with_volume(3, 40);
     let token = fleet.submit(900, create(&["v@a"]));
-    assert_eq!(sealed(answer(&mut fleet, token)), ["v@a"], "at once");
+    assert_eq!(sealed(take_response(&mut fleet, token)), ["v@a"], "at once");
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn an_uncleanly_detached_volume_is_sealed_by_a_maintenance_session() {
         fleet.state.snapshots().values().all(|s| s.state == SnapshotState::Sealed)
     });
     assert!(took < Span::secs(1), "{took:?}");
-    assert_eq!(sealed(answer(&mut fleet, token)), ["v@a"]);
+    assert_eq!(sealed(take_response(&mut fleet, token)), ["v@a"]);
     fleet.settle(5);
     assert!(fleet.state.branches()[&branch].clean, "the maintenance session detaches cleanly");
 }
@@ -119,7 +119,7 @@ fn a_session_that_ends_during_a_seal_is_replaced_at_once() {
     detach_uncleanly(&mut fleet, 1, branch);
     fleet.seals_stalled = false;
     fleet.run(ms(100));
-    assert_eq!(sealed(answer(&mut fleet, token)), ["v@a"]);
+    assert_eq!(sealed(take_response(&mut fleet, token)), ["v@a"]);
 }
 
 #[test]
@@ -128,9 +128,10 @@ fn a_stalled_seal_is_aborted_after_five_seconds() {
     fleet.seals_stalled = true;
     let token = fleet.submit(900, create(&["v@a"]));
     fleet.run(ms(4_800));
-    assert_eq!(answer(&mut fleet, token), None);
+    assert_eq!(take_response(&mut fleet, token), None);
     fleet.run(ms(500));
-    assert_eq!(answer(&mut fleet, token), Some(Err(AdminRefusal::SealAborted { names: vec!["v".into()] })));
+    let aborted = AdminRefusal::SealAborted { names: vec!["v".into()] };
+    assert_eq!(take_response(&mut fleet, token), Some(Err(aborted)));
     let row = &fleet.state.branches()[&branch];
     assert_eq!((row.generation, row.unsealed, row.sealing), (Generation(2), Generation(1), None));
     fleet.run(ms(200));
@@ -147,7 +148,7 @@ fn a_stalled_seal_is_aborted_after_five_seconds() {
     fleet.seals_stalled = false;
     let token = fleet.submit(901, create(&["v@a"]));
     fleet.run(ms(200));
-    assert_eq!(sealed(answer(&mut fleet, token)), ["v@a"]);
+    assert_eq!(sealed(take_response(&mut fleet, token)), ["v@a"]);
 }
 
 #[test]
@@ -157,18 +158,18 @@ fn concurrent_snapshots_of_a_volume_are_sealed_in_turn() {
         (0..4).map(|i| fleet.submit(900 + i, create(&[&format!("v@s{i}") as &str]))).collect();
     fleet.run(ms(1_000));
     for (i, token) in tokens.into_iter().enumerate() {
-        assert_eq!(sealed(answer(&mut fleet, token)), [format!("v@s{i}")]);
+        assert_eq!(sealed(take_response(&mut fleet, token)), [format!("v@s{i}")]);
     }
     fleet.seals_stalled = true;
     let first = fleet.submit(910, create(&["v@x"]));
     fleet.run(ms(300));
     let second = fleet.submit(911, create(&["v@y"]));
     fleet.run(ms(5_500));
-    assert!(matches!(answer(&mut fleet, first), Some(Err(AdminRefusal::SealAborted { .. }))));
-    assert_eq!(answer(&mut fleet, second), None, "the second seal has its own timeout");
+    assert!(matches!(take_response(&mut fleet, first), Some(Err(AdminRefusal::SealAborted { .. }))));
+    assert_eq!(take_response(&mut fleet, second), None, "the second seal has its own timeout");
     fleet.seals_stalled = false;
     fleet.run(ms(300));
-    assert_eq!(sealed(answer(&mut fleet, second)), ["v@y"]);
+    assert_eq!(sealed(take_response(&mut fleet, second)), ["v@y"]);
 }
 
 #[test]
@@ -187,7 +188,7 @@ fn a_group_is_sealed_together_or_aborted_after_a_second() {
     };
     let token = order(&mut fleet, 900, "a");
     fleet.run(ms(500));
-    assert_eq!(sealed(answer(&mut fleet, token)), all("a"));
+    assert_eq!(sealed(take_response(&mut fleet, token)), all("a"));
     let groups: Vec<_> = fleet.state.snapshots().values().map(|s| s.group).collect();
     assert!(groups[0].is_some() && groups.iter().all(|g| *g == groups[0]));
     fleet.seals_stalled = true;
@@ -196,7 +197,7 @@ fn a_group_is_sealed_together_or_aborted_after_a_second() {
         fleet.until("aborted", 3, |fleet| fleet.state.branches().values().all(|b| b.sealing.is_none()));
     assert!(took <= ms(1_200), "{took:?}");
     let names = vec!["x".into(), "y".into(), "z".into()];
-    assert_eq!(answer(&mut fleet, token), Some(Err(AdminRefusal::SealAborted { names })));
+    assert_eq!(take_response(&mut fleet, token), Some(Err(AdminRefusal::SealAborted { names })));
     assert_eq!(fleet.log.iter().filter(|o| matches!(o, Op::SealAbort { .. })).count(), 1);
     assert_eq!(fleet.state.snapshots().len(), 3);
 }
@@ -224,7 +225,7 @@ fn deleting_a_volume_aborts_the_seal_of_its_group() {
     fleet.seals_stalled = false;
     fleet.run(Span::secs(1));
     assert!(fleet.state.snapshots().is_empty(), "a group is sealed completely or not at all");
-    assert!(matches!(answer(&mut fleet, token), Some(Err(AdminRefusal::SealAborted { .. }))));
+    assert!(matches!(take_response(&mut fleet, token), Some(Err(AdminRefusal::SealAborted { .. }))));
 }
 
 #[test]
@@ -238,7 +239,7 @@ fn a_group_waits_for_all_sessions_before_pausing_any_writes() {
     let token = fleet.submit(900, create(&["x@a", "y@a"]));
     assert_eq!(fleet.state.snapshots().len(), 0, "x is not paused while y has no session");
     fleet.run(Span::secs(4));
-    assert_eq!(sealed(answer(&mut fleet, token)), ["x@a", "y@a"]);
+    assert_eq!(sealed(take_response(&mut fleet, token)), ["x@a", "y@a"]);
     // If a session's node is unresponsive, the request is refused before any seal starts.
     fleet.kill(1);
     fleet.run(ms(1_500));
@@ -246,7 +247,8 @@ fn a_group_waits_for_all_sessions_before_pausing_any_writes() {
     fleet.run(Span::secs(9));
     assert!(fleet.state.branches().values().all(|b| b.generation == Generation(2)));
     fleet.run(Span::secs(2));
-    assert_eq!(answer(&mut fleet, token), Some(Err(AdminRefusal::GroupNotReady { names: vec!["x".into()] })));
+    let not_ready = AdminRefusal::GroupNotReady { names: vec!["x".into()] };
+    assert_eq!(take_response(&mut fleet, token), Some(Err(not_ready)));
 }
 
 #[test]
@@ -255,7 +257,7 @@ fn a_new_leader_resends_pending_lists_and_continues_seals() {
     fleet.updates_lost = true;
     let token = fleet.submit(900, create(&["v@a"]));
     fleet.run(ms(300));
-    assert_eq!(sealed(answer(&mut fleet, token)), ["v@a"]);
+    assert_eq!(sealed(take_response(&mut fleet, token)), ["v@a"]);
     assert_eq!(fleet.state.pending_retention_lists().count(), 3);
     fleet.seals_stalled = true;
     let token = fleet.submit(901, create(&["v@b"]));
@@ -269,10 +271,10 @@ fn a_new_leader_resends_pending_lists_and_continues_seals() {
     // The client retries with the same request id.
     let token = fleet.submit(901, create(&["v@b"]));
     fleet.run(ms(300));
-    assert_eq!(answer(&mut fleet, token), None);
+    assert_eq!(take_response(&mut fleet, token), None);
     fleet.seals_stalled = false;
     fleet.run(ms(300));
-    assert_eq!(sealed(answer(&mut fleet, token)), ["v@b"]);
+    assert_eq!(sealed(take_response(&mut fleet, token)), ["v@b"]);
     assert_eq!(fleet.state.snapshots().len(), 2);
 }
 
@@ -309,8 +311,7 @@ fn a_lost_seal_notification_is_resent() {
     fleet.submit(900, create(&["v@a"]));
     // Drop the notification, so that the session keeps writing to the previous head.
     let views = fleet.nodes[&NodeId(1)].views;
-    let node = fleet.node_mut(1);
-    node.inbox.clear();
+    fleet.node_mut(1).inbox.clear();
     fleet.run(Span::secs(1));
     assert!(fleet.nodes[&NodeId(1)].views > views);
     assert!(fleet.nodes[&NodeId(1)].sessions[&branch].views.sealing.is_some());

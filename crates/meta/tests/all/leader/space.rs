@@ -23,7 +23,7 @@ const VOLUME_MIB: u64 = 80;
 /// Starts the measurement with id `request`, or polls it if it is already running.
 fn space(fleet: &mut Fleet, name: &str, request: u128) -> Result<SpaceView, AdminRefusal> {
     let order = AdminRequest::VolumeSpace { name: name.into(), request: RequestId(request) };
-    fleet.admin(order).map(|answer| match answer {
+    fleet.admin(order).map(|response| match response {
         AdminResponse::Space(view) => *view,
         other => panic!("{other:?}"),
     })
@@ -67,14 +67,14 @@ fn count(order: &MeasureRequest) -> MeasureResult {
     MeasureResult { id: order.id, totals }
 }
 
-fn answer(fleet: &mut Fleet, node: NodeId, measured: MeasureResult) {
+fn respond(fleet: &mut Fleet, node: NodeId, measured: MeasureResult) {
     fleet.send(node, Purpose::Other, MetaRequest::Measured { node, measured });
 }
 
 /// Responds to the measurement orders that have been sent so far.
 fn respond_to_pending(fleet: &mut Fleet) {
     for (node, order) in std::mem::take(&mut fleet.measures) {
-        answer(fleet, node, count(&order));
+        respond(fleet, node, count(&order));
     }
 }
 
@@ -192,8 +192,8 @@ fn a_lost_order_is_resent_and_a_duplicate_result_counts_once() {
     fleet.run(Span::secs(1));
     assert_eq!(fleet.measures, lost, "the same orders are resent");
     for (node, order) in lost {
-        answer(&mut fleet, node, count(&order));
-        answer(&mut fleet, node, count(&order));
+        respond(&mut fleet, node, count(&order));
+        respond(&mut fleet, node, count(&order));
     }
     let found = finish(&mut fleet, "v", REQUEST);
     assert_totals(found.clone(), &expected(&fleet, "v"));
@@ -207,10 +207,10 @@ fn a_result_for_another_node_part_or_request_is_ignored() {
     let (node, order) = fleet.measures[0].clone();
     let mut wrong = count(&order);
     wrong.id.part += 1;
-    answer(&mut fleet, node, wrong);
+    respond(&mut fleet, node, wrong);
     let mut wrong = count(&order);
     wrong.id.request = RequestId(5);
-    answer(&mut fleet, node, wrong);
+    respond(&mut fleet, node, wrong);
     // The sender claims to be another node.
     let request = MetaRequest::Measured { node, measured: count(&order) };
     fleet.send(NodeId(node.0 % 4 + 1), Purpose::Other, request);
@@ -225,7 +225,7 @@ fn an_unresponsive_node_times_out_and_its_replicas_are_reported_missing() {
         assert!(secs < 70, "the measurement must finish");
         for (node, order) in std::mem::take(&mut fleet.measures) {
             if node != NodeId(1) {
-                answer(&mut fleet, node, count(&order));
+                respond(&mut fleet, node, count(&order));
             }
         }
         if space(&mut fleet, "v", REQUEST).unwrap().finished {
@@ -250,7 +250,7 @@ fn a_measurement_skips_nodes_that_are_down_or_go_down() {
     fleet.kill(2);
     for (node, order) in std::mem::take(&mut fleet.measures) {
         if node != NodeId(2) {
-            answer(&mut fleet, node, count(&order));
+            respond(&mut fleet, node, count(&order));
         }
     }
     fleet.until("the other one is down", 10, |fleet| fleet.state.node_down(NodeId(2)));
@@ -272,14 +272,14 @@ fn a_new_leader_starts_over_and_ignores_results_for_the_old_one() {
     // Advance the log index, as a new leader's first entry does.
     fleet.set("down_out", "1h");
     for (node, order) in &old {
-        answer(&mut fleet, *node, count(order));
+        respond(&mut fleet, *node, count(order));
     }
     let begun = space(&mut fleet, "v", REQUEST).unwrap();
     assert!(!begun.finished && begun.chunks_done == 0);
     let orders = fleet.measures.clone();
     assert_eq!(orders.len(), old.len());
     for (node, order) in &old {
-        answer(&mut fleet, *node, count(order));
+        respond(&mut fleet, *node, count(order));
     }
     fleet.run(Span::millis(300));
     assert!(
@@ -299,7 +299,7 @@ fn a_missing_or_deleted_volume_is_not_found() {
     let delete = delete_request("v", true, false);
     fleet.admin(delete).unwrap();
     for (node, order) in orders {
-        answer(&mut fleet, node, count(&order));
+        respond(&mut fleet, node, count(&order));
     }
     fleet.run(Span::secs(3));
     assert!(fleet.measures.is_empty(), "no orders are sent for a deleted volume");
@@ -385,7 +385,7 @@ enum Step {
     /// Let this many milliseconds pass.
     Wait(u64),
     Snapshot,
-    Purpose,
+    Poll,
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -394,7 +394,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => any::<usize>().prop_map(Step::PartialResult),
         2 => (1u64..4000).prop_map(Step::Wait),
         1 => Just(Step::Snapshot),
-        2 => Just(Step::Purpose),
+        2 => Just(Step::Poll),
     ]
 }
 
@@ -413,12 +413,12 @@ proptest! {
                 Step::Answer(_) | Step::PartialResult(_) if ordered == 0 => {}
                 Step::Answer(n) => {
                     let (node, order) = fleet.measures[n % ordered].clone();
-                    answer(&mut fleet, node, count(&order));
+                    respond(&mut fleet, node, count(&order));
                 }
                 Step::PartialResult(n) => {
                     let (node, mut order) = fleet.measures[n % ordered].clone();
                     order.replicas.pop();
-                    answer(&mut fleet, node, count(&order));
+                    respond(&mut fleet, node, count(&order));
                     partly = true;
                 }
                 Step::Wait(ms) => fleet.run(Span::millis(ms)),
@@ -426,7 +426,7 @@ proptest! {
                     snapshots += 1;
                     snapshot(&mut fleet, "v", &format!("s{snapshots}"));
                 }
-                Step::Purpose => drop(space(&mut fleet, "v", REQUEST).unwrap()),
+                Step::Poll => drop(space(&mut fleet, "v", REQUEST).unwrap()),
             }
         }
         for round in 0.. {

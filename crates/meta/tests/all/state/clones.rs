@@ -425,8 +425,8 @@ fn a_rollback_takes_a_safety_snapshot_and_new_snapshots_read_through_the_old_bra
     });
     // A snapshot of the new branch consists of its own level followed by the old branch's level.
     snapshot(&mut fleet, 902, "b");
-    let ask = MetaRequest::Snapshot { volume: "v".into(), snapshot: "b".into() };
-    let token = fleet.send(NodeId(2), Purpose::Other, ask);
+    let request = MetaRequest::Snapshot { volume: "v".into(), snapshot: "b".into() };
+    let token = fleet.send(NodeId(2), Purpose::Other, request);
     let MetaResponse::Snapshot(found) = &fleet.responses[&token] else {
         panic!("{:?}", fleet.responses[&token])
     };

@@ -133,8 +133,8 @@ fn creation_replaces_a_failed_drive_or_continues_without_it() {
     let branch = world.lookup("w").1;
     let epoch = world.maintenance(branch, 1).epoch;
     let failed = vec![drive_of(2), drive_of(3)];
-    let answer = world.node(Op::Created { branch, epoch, placement: 1, failed, replacements: vec![] });
-    let MetaResponse::Created { placement, configurations } = answer else { panic!() };
+    let response = world.node(Op::Created { branch, epoch, placement: 1, failed, replacements: vec![] });
+    let MetaResponse::Created { placement, configurations } = response else { panic!() };
     assert_eq!((placement, configurations[0].1.number), (Some(1), ConfigNumber(0)));
 }
 

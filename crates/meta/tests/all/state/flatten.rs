@@ -63,10 +63,10 @@ fn detaching_from_the_parent_needs_the_current_epoch_and_job() {
         (attachment.job, attachment.parents, attachment.origin),
         (Some(order), vec![level], Some((branch, Generation(1))))
     );
-    let tied = |world: &World| world.state.branches()[&fork].parent_linked;
+    let linked = |world: &World| world.state.branches()[&fork].parent_linked;
     for (epoch, job) in [(proto::Epoch(epoch.0 - 1), job), (epoch, JobId(2))] {
         world.node(Op::DetachParent { branch: fork, epoch, job });
-        assert!(tied(&world), "{epoch} {job}");
+        assert!(linked(&world), "{epoch} {job}");
     }
     // The clone blocks deletion of its parent until it is detached.
     let delete = delete_op(volume);
@@ -74,7 +74,7 @@ fn detaching_from_the_parent_needs_the_current_epoch_and_job() {
     let MetaResponse::Views { views, .. } = world.node(Op::DetachParent { branch: fork, epoch, job }) else {
         panic!("no views")
     };
-    assert!(!views.linked_to_parent && !tied(&world));
+    assert!(!views.linked_to_parent && !linked(&world));
     assert_eq!((state(&world, 1), world.state.running_job(fork)), (JobState::Done, None));
     let before = world.state.clone();
     world.node(Op::DetachParent { branch: fork, epoch, job });
@@ -130,20 +130,20 @@ fn a_flatten_job_reaches_a_new_or_an_existing_session() {
     assert!(fleet.state.branches()[&branch].session.is_none(), "the clone has no session");
     fleet.submit(901, snapshot_request("c", "x", 6));
     fleet.run(Span::secs(1));
-    fleet.trouble = Some(JobBlocker::Snapshot { generation: Generation(1) });
+    fleet.job_blocker = Some(JobBlocker::Snapshot { generation: Generation(1) });
     let flatten = AdminRequest::VolumeFlatten { name: "c".into() };
     assert_eq!(fleet.admin(flatten.clone()), Ok(AdminResponse::JobStarted { job: JobId(1) }));
     assert_eq!(fleet.job_states(), [("running".to_owned(), "waiting for a session".to_owned())]);
     fleet.until("session opened", 10, |fleet| fleet.state.branches()[&branch].session.is_some());
     fleet.run(Span::secs(2));
-    let (job_state, trouble) = fleet.job_states().remove(0);
+    let (job_state, reason) = fleet.job_states().remove(0);
     assert_eq!(job_state, "running");
-    assert!(trouble.contains("c@x") && trouble.contains("delete"), "{trouble}");
+    assert!(reason.contains("c@x") && reason.contains("delete"), "{reason}");
     // A guest attaches. The job update is lost, and is sent again because heartbeats do not mention the job.
     fleet.admin(AdminRequest::JobCancel { job: JobId(1) }).expect("the job is running");
     fleet.guest(1, branch);
     fleet.updates_lost = true;
-    fleet.trouble = None;
+    fleet.job_blocker = None;
     assert_eq!(fleet.admin(flatten), Ok(AdminResponse::JobStarted { job: JobId(2) }));
     fleet.run(Span::secs(3));
     assert!(fleet.state.branches()[&branch].parent_linked);

@@ -23,8 +23,8 @@ fn permit(world: &mut World, volume: VolumeId, to: Option<u32>) -> Result<AdminR
 fn hand_over(world: &mut World, branch: BranchId, epoch: u32, to: u32) -> MetaResponse {
     world.node(Op::HandOver { branch, epoch: Epoch(epoch), to: NodeId(to) })
 }
-fn is_held(answer: &MetaResponse) -> bool {
-    matches!(answer, MetaResponse::Refused(MetaRefusal::AttachedElsewhere { .. }))
+fn is_held(response: &MetaResponse) -> bool {
+    matches!(response, MetaResponse::Refused(MetaRefusal::AttachedElsewhere { .. }))
 }
 
 #[test]

@@ -146,14 +146,14 @@ fn liveness_commands_apply_only_at_the_expected_change_count() {
 fn a_drive_is_confirmed_only_if_its_mount_history_matches() {
     let mut world = World::with_nodes(1);
     let (drive, confirmed) = (drive_of(1), MetaResponse::DriveConfirmed { drive: drive_of(1) });
-    assert_eq!(world.opened(1, &[1, 20]), confirmed);
-    assert_eq!(world.opened(1, &[1, 20, 30]), confirmed);
-    assert_eq!(world.opened(1, &[1, 20]), confirmed, "a delayed duplicate of an older mount changes nothing");
+    assert_eq!(world.mount(1, &[1, 20]), confirmed);
+    assert_eq!(world.mount(1, &[1, 20, 30]), confirmed);
+    assert_eq!(world.mount(1, &[1, 20]), confirmed, "a delayed duplicate of an older mount changes nothing");
     assert_eq!(world.state.drives()[&drive].mounts.last(), Some(&MountId(30)));
-    assert_eq!(world.opened(1, &[20, 30, 31, 32]), confirmed, "a mount with a lost response is tolerated");
-    assert_eq!(world.opened(1, &[1, 20, 99]), MetaResponse::Refused(MetaRefusal::RolledBack), "rolled back");
+    assert_eq!(world.mount(1, &[20, 30, 31, 32]), confirmed, "a mount with a lost response is tolerated");
+    assert_eq!(world.mount(1, &[1, 20, 99]), MetaResponse::Refused(MetaRefusal::RolledBack), "rolled back");
     assert_eq!(
-        world.opened(1, &[1, 20, 30, 31, 32, 33]),
+        world.mount(1, &[1, 20, 30, 31, 32, 33]),
         MetaResponse::Refused(MetaRefusal::RolledBack),
         "the refusal is permanent"
     );
@@ -189,7 +189,7 @@ fn replicas_of_a_rolled_back_drive_become_stale_unless_last_in_sync() {
         change(&config, 1, ChangeCause::Disconnected, |d, s| Some(if d == drive_of(1) { s } else { Stale }));
     world.propose(branch, epoch, vec![alone]);
     let before = [world.config(branch, 0), world.config(branch, 1)];
-    assert_eq!(world.opened(1, &[500]), MetaResponse::Refused(MetaRefusal::RolledBack));
+    assert_eq!(world.mount(1, &[500]), MetaResponse::Refused(MetaRefusal::RolledBack));
     let c0 = world.config(branch, 0);
     assert_eq!(states(&c0), vec![Stale, InSync, InSync]);
     assert_eq!(c0.number, before[0].number.next());
@@ -220,7 +220,7 @@ fn a_retired_drive_is_removed_when_empty() {
     let add = Op::DriveAdd { node: NodeId(4), drive: drive_of(4), capacity: 1, path: "p".into() };
     let removed = Err(AdminRefusal::DriveRemoved { drive: drive_of(4) });
     assert_eq!(world.admin(add), removed, "a removed drive cannot be added again");
-    assert_eq!(world.opened(4, &[1]), MetaResponse::Refused(MetaRefusal::Removed { drive: drive_of(4) }));
+    assert_eq!(world.mount(4, &[1]), MetaResponse::Refused(MetaRefusal::Removed { drive: drive_of(4) }));
     let holds =
         AdminRefusal::HoldsReplicas { noun: ObjectKind::Drive, name: drive_of(1).to_string(), replicas: 1 };
     assert_eq!(world.admin(remove(1)), Err(holds));

@@ -310,12 +310,8 @@ fn jitter_spreads_the_volumes_and_a_failed_run_is_retried() {
     assert_eq!((policy_slots(&fleet, "a").len(), policy_slots(&fleet, "b").len()), (2, 2));
     let created = |v: &str| {
         let (volume, _) = fleet.state.volume_named(v).expect("the volume exists");
-        fleet
-            .state
-            .snapshots_of(volume)
-            .last()
-            .map(|(_, s)| s.created_ms % 600_000)
-            .expect("creation succeeds")
+        let (_, newest) = fleet.state.snapshots_of(volume).last().expect("the policy has run");
+        newest.created_ms % 600_000
     };
     assert!(created("a").abs_diff(created("b")) > 1000, "the volumes run at different times");
 }
@@ -363,8 +359,8 @@ proptest! {
                 }
             }
             let all = world.state.snapshots_of(v);
-            let (own, by_hand): (Vec<_>, Vec<_>) = all.map(|(_, s)| s.clone()).partition(|s| s.policy.is_some());
-            prop_assert_eq!(by_hand.into_iter().map(|s| s.name).collect::<BTreeSet<_>>(), manual.clone());
+            let (own, unscheduled): (Vec<_>, Vec<_>) = all.map(|(_, s)| s.clone()).partition(|s| s.policy.is_some());
+            prop_assert_eq!(unscheduled.into_iter().map(|s| s.name).collect::<BTreeSet<_>>(), manual.clone());
             prop_assert!(own.len() as u64 <= max_snapshots, "{} of {}", own.len(), max_snapshots);
             prop_assert!(last == 0 || retention.last == 0 || own.iter().any(|s| s.policy.unwrap().slot_ms == last));
         }

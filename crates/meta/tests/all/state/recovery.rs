@@ -171,7 +171,7 @@ fn an_unfinished_creation_or_growth_stays_pending() {
     let truth = restore_current(&mut world);
     for n in 1..=3 {
         let mut inventory = inventory_of(&truth, drive_of(n));
-        inventory.retain(|fleet| fleet.branch == b);
+        inventory.retain(|entry| entry.branch == b);
         // Drives learn the new size only after all new chunks are created.
         inventory[0].geometry.size = 32 * MIB;
         // One drive already has a replica of the first new chunk.
@@ -219,7 +219,7 @@ fn an_unused_growth_is_restarted_even_if_a_drive_is_lost() {
         install_state(&mut world, grown.clone().restored(RESTORE_MS));
         for n in 1..=3 {
             let mut inventory = inventory_of(truth, drive_of(n));
-            inventory.iter_mut().for_each(|fleet| fleet.replicas.retain(|r| r.chunk.0 == 0));
+            inventory.iter_mut().for_each(|entry| entry.replicas.retain(|r| r.chunk.0 == 0));
             report_inventory(&mut world, n, inventory);
         }
         assert!(world.state.is_frozen(branch));
@@ -235,14 +235,14 @@ fn a_multipart_inventory_starts_over_after_a_new_mount() {
     report_from(&mut world, &truth, &[1, 2]);
     let all = proto::inventory::split_into_parts(inventory_of(&truth, drive_of(3)), 1);
     assert_eq!(all.len(), 5, "four replicas and a final part");
-    let part = |world: &mut World, opening: u64, i: usize| {
-        let (node, drive, mounts) = (NodeId(3), drive_of(3), vec![MountId(opening)]);
+    let part = |world: &mut World, mount: u64, i: usize| {
+        let (node, drive, mounts) = (NodeId(3), drive_of(3), vec![MountId(mount)]);
         let parts = u32::try_from(all.len()).unwrap();
         let part = u32::try_from(i).unwrap();
         let from = world.state.first_epoch();
-        let answer =
+        let response =
             world.node(Op::Inventory { node, drive, from, mounts, part, parts, branches: all[i].clone() });
-        assert_eq!(answer, MetaResponse::Ok);
+        assert_eq!(response, MetaResponse::Ok);
     };
     for i in [0, 1, 1, 2] {
         part(&mut world, 7, i);
@@ -382,7 +382,7 @@ fn a_leaving_member_without_a_replica_is_removed() {
     // Drives 1 and 2 know that replica 3 is leaving, but not that it has left and was erased.
     for n in [1, 2] {
         let mut inventory = inventory_of(&truth, drive_of(n));
-        for c in inventory.iter_mut().flat_map(|fleet| &mut fleet.replicas).map(|r| &mut r.configuration) {
+        for c in inventory.iter_mut().flat_map(|entry| &mut entry.replicas).map(|r| &mut r.configuration) {
             c.number = c.number.next();
             c.members[2].state = MemberState::Leaving;
         }
@@ -400,7 +400,7 @@ fn a_backup_of_a_frozen_volume_is_no_newer_than_the_original_backup() {
     let (mut world, _, branch) = World::with_volume(4, 16 * MIB);
     let old = world.state.clone();
     let mut truth = inventory_of(&old, drive_of(1));
-    for c in truth.iter_mut().flat_map(|fleet| &mut fleet.replicas).map(|r| &mut r.configuration) {
+    for c in truth.iter_mut().flat_map(|entry| &mut entry.replicas).map(|r| &mut r.configuration) {
         c.number = c.number.next();
         c.members[2].state = Stale;
     }

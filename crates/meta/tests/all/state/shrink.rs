@@ -135,8 +135,8 @@ fn setting_the_size_needs_the_current_epoch_and_job() {
     assert!(world.state.branches()[&branch].pending_placement().is_none(), "no replicas need to be created");
     assert_eq!(world.admin(grow(SIZE, 80 * MIB, 2)), Ok(AdminResponse::Done));
     assert_eq!(world.state.chunks(branch).expect("the branch exists").count(), 5);
-    let answer = world.node(created_op(branch, epoch, 2));
-    let MetaResponse::Created { configurations, .. } = answer else { panic!("not created") };
+    let response = world.node(created_op(branch, epoch, 2));
+    let MetaResponse::Created { configurations, .. } = response else { panic!("not created") };
     assert_eq!(configurations.iter().map(|(c, _)| c.0).collect::<Vec<_>>(), [3, 4]);
 }
 
@@ -212,7 +212,7 @@ fn a_shrink_job_gets_a_session_and_survives_a_leader_change() {
     assert!(reason.contains("byte 99") && reason.contains("--discard"), "{reason}");
     fleet.settle(20);
     fleet.written = None;
-    fleet.trouble = Some(JobBlocker::NoSpace);
+    fleet.job_blocker = Some(JobBlocker::NoSpace);
     let all = Some(ShrinkOptions { discard: true });
     assert_eq!(fleet.admin(resize(10, all)), Ok(AdminResponse::JobStarted { job: JobId(2) }));
     fleet.run(Span::secs(3));
@@ -222,7 +222,7 @@ fn a_shrink_job_gets_a_session_and_survives_a_leader_change() {
     fleet.run(Span::secs(1));
     assert_eq!(fleet.admin_responses[&token], Some(Err(job_in_progress(2))));
     fleet.change_leader();
-    fleet.trouble = None;
+    fleet.job_blocker = None;
     fleet.until("shrunk", 20, |fleet| fleet.state.branches()[&branch].geometry.size == 10 << 20);
     assert_eq!(fleet.job_states().pop(), Some(("done".into(), String::new())));
     fleet.settle(20);

@@ -500,20 +500,16 @@ mod random {
     /// Checks that a drive without a pending list knows the retained and sealed generations and its stale
     /// replicas.
     fn check(world: &World, drives: &Drives, volumes: &[(VolumeId, BranchId)]) {
-        let owed: BTreeSet<_> = world.state.pending_retention_lists().map(|(d, b, _)| (d, b)).collect();
+        let pending: BTreeSet<_> = world.state.pending_retention_lists().map(|(d, b, _)| (d, b)).collect();
         for (_, b) in volumes {
-            let members = world
-                .state
-                .chunks(*b)
-                .expect("the branch exists")
-                .iter()
-                .flat_map(|(_, c)| c.members.to_vec());
+            let chunks = world.state.chunks(*b).expect("the branch exists");
+            let members = chunks.iter().flat_map(|(_, c)| c.members.to_vec());
             let uses: BTreeSet<DriveId> = members.map(|m| m.location.drive).collect();
             for d in uses {
                 let list = world.state.retention_list(*b, d).expect("the branch exists");
                 assert_eq!(list, reference_list(&world.state, *b, d));
                 assert!(list.is_valid());
-                if owed.contains(&(d, *b)) {
+                if pending.contains(&(d, *b)) {
                     continue;
                 }
                 let sealed = |l: &RetentionList| l.retained.below(l.first_unsealed);

@@ -30,10 +30,10 @@ fn no_volume(volume: VolumeId) -> AdminRefusal {
 fn a_trashed_volume_frees_its_name_and_is_restored_intact() {
     let (mut world, volume, b) = World::with_volume(3, SIZE);
     world.snapshot(volume, "a").expect("sealed at once");
-    let answer = world.apply(Some(5), trash_op(volume));
+    let response = world.apply(Some(5), trash_op(volume));
     let until_ms = world.at_ms + DAY;
-    assert_eq!(answer, Response::Admin(Ok(AdminResponse::Trashed { until_ms })));
-    assert_eq!(world.apply(Some(5), trash_op(volume)), answer, "a retry gets the same response");
+    assert_eq!(response, Response::Admin(Ok(AdminResponse::Trashed { until_ms })));
+    assert_eq!(world.apply(Some(5), trash_op(volume)), response, "a retry gets the same response");
     assert_eq!(world.admin(trash_op(volume)), Err(no_volume(volume)), "delayed command");
     assert_eq!(world.state.trash()[&volume].until_ms, until_ms);
     // The volume cannot be found or attached, but its branch and snapshot are retained.
@@ -156,8 +156,8 @@ fn a_trashed_volume_expires_only_after_its_retention_time() {
 // The following tests mostly go through the leader service.
 
 /// Returns whether a successful delete moved the volume to the trash instead of erasing it.
-fn is_trashed(answer: Result<AdminResponse, AdminRefusal>) -> bool {
-    match answer.expect("deleted") {
+fn is_trashed(response: Result<AdminResponse, AdminRefusal>) -> bool {
+    match response.expect("deleted") {
         AdminResponse::Trashed { .. } => true,
         AdminResponse::Done => false,
         other => panic!("{other:?}"),
