@@ -6,7 +6,6 @@ pub type Map<K, V> = hashbrown::HashMap<K, V, rustc_hash::FxBuildHasher>;
 pub type Set<K> = hashbrown::HashSet<K, rustc_hash::FxBuildHasher>;
 
 /// Hashes `value` with the fixed hasher, so that the result is the same in every process.
-#[must_use]
 pub fn stable_hash(value: &impl std::hash::Hash) -> u64 {
     std::hash::BuildHasher::hash_one(&rustc_hash::FxBuildHasher, value)
 }

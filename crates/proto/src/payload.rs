@@ -146,7 +146,6 @@ pub struct PageBuf {
 
 impl PageBuf {
     /// Returns a buffer of `blocks` zeroed blocks.
-    #[must_use]
     pub fn zeroed(blocks: usize) -> PageBuf {
         let (mut pages, zeroed) = Pages::take(blocks);
         if !zeroed {
@@ -156,12 +155,10 @@ impl PageBuf {
     }
     /// Returns a buffer with arbitrary contents, which may be the data of another request. The caller must
     /// overwrite all of it or discard it.
-    #[must_use]
     pub fn for_overwrite(blocks: usize) -> PageBuf {
         PageBuf { pages: Pages::take(blocks).0, count: blocks }
     }
     /// Returns a copy of `bytes`, padded with zeroes to a multiple of the block size.
-    #[must_use]
     pub fn copy_of(bytes: &[u8]) -> PageBuf {
         let mut b = PageBuf::for_overwrite(bytes.len().div_ceil(BLOCK));
         let (copied, padding) = b.bytes_mut().split_at_mut(bytes.len());
@@ -170,12 +167,10 @@ impl PageBuf {
         b
     }
     /// Returns the length in blocks.
-    #[must_use]
     pub fn blocks(&self) -> usize {
         self.count
     }
     /// Returns the contents.
-    #[must_use]
     pub fn bytes(&self) -> &[u8] {
         self.pages.0[..self.count].as_bytes()
     }
@@ -200,32 +195,26 @@ pub struct Payload {
 
 impl Payload {
     /// Returns a payload of zero blocks.
-    #[must_use]
     pub fn empty() -> Payload {
         PageBuf::default().freeze()
     }
     /// Returns a copy of `bytes`, padded with zeroes to a multiple of the block size.
-    #[must_use]
     pub fn copy_of(bytes: &[u8]) -> Payload {
         PageBuf::copy_of(bytes).freeze()
     }
     /// Returns whether the payload has no blocks.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
     /// Returns the length in blocks.
-    #[must_use]
     pub fn blocks(&self) -> usize {
         self.count
     }
     /// Returns the length in bytes.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.count * BLOCK
     }
     /// Returns the contents.
-    #[must_use]
     pub fn bytes(&self) -> &[u8] {
         self.pages.0[self.start..self.start + self.count].as_bytes()
     }
@@ -234,7 +223,6 @@ impl Payload {
     /// # Panics
     ///
     /// Panics if `i` is out of bounds.
-    #[must_use]
     pub fn block(&self, i: usize) -> &[u8] {
         &self.bytes()[i * BLOCK..(i + 1) * BLOCK]
     }

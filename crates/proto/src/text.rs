@@ -54,7 +54,6 @@ pub fn parse_duration(text: &str) -> Result<Duration, ParseError> {
 /// assert_eq!(format_duration(Duration::from_secs(90)), "1m 30s");
 /// assert_eq!(format_duration(Duration::from_secs(45 * 86_400)), "45d");
 /// ```
-#[must_use]
 pub fn format_duration(duration: Duration) -> String {
     let days = duration.as_secs() / SECONDS_PER_DAY;
     let rest = duration - Duration::from_secs(days * SECONDS_PER_DAY);
@@ -102,7 +101,6 @@ pub fn parse_size(text: &str) -> Result<u64, ParseError> {
 /// assert_eq!(format_size(4 << 30), "4 GiB");
 /// assert_eq!(format_size(3 << 39), "1.5 TiB");
 /// ```
-#[must_use]
 pub fn format_size(bytes: u64) -> String {
     ByteSize(bytes).display().iec().to_string().replace(".0 ", " ")
 }
@@ -141,7 +139,6 @@ pub fn parse_date(text: &str) -> Result<u64, ParseError> {
 /// assert_eq!(format_date(1_795_316_645_000), "2026-11-22T03:04:05Z");
 /// assert_eq!(format_date(0), "1970-01-01");
 /// ```
-#[must_use]
 pub fn format_date(unix_ms: u64) -> String {
     let date = i64::try_from(unix_ms).ok().and_then(DateTime::from_timestamp_millis);
     let midnight = (unix_ms / 1000).is_multiple_of(SECONDS_PER_DAY);

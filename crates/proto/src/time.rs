@@ -16,22 +16,18 @@ pub struct Span(pub u64);
 
 impl Span {
     /// Returns a span of `n` milliseconds.
-    #[must_use]
     pub const fn millis(n: u64) -> Span {
         Span(n * 1_000_000)
     }
     /// Returns a span of `n` microseconds.
-    #[must_use]
     pub const fn micros(n: u64) -> Span {
         Span(n * 1_000)
     }
     /// Returns a span of `n` seconds.
-    #[must_use]
     pub const fn secs(n: u64) -> Span {
         Span(n * 1_000_000_000)
     }
     /// Returns the length in milliseconds, rounded down.
-    #[must_use]
     pub const fn as_millis(self) -> u64 {
         self.0 / 1_000_000
     }

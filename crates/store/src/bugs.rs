@@ -12,7 +12,6 @@ macro_rules! bugs {
             /// The names of all bugs, in declaration order.
             pub const NAMES: &[&str] = &[$(stringify!($name)),*];
             /// Returns a set with only the named bug enabled, or `None` if the name is unknown.
-            #[must_use]
             pub fn named(name: &str) -> Option<Bugs> {
                 match name { $(stringify!($name) => Some(Bugs { $name: true, ..Bugs::NONE }),)* _ => None }
             }

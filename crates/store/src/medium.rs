@@ -71,7 +71,6 @@ impl Medium {
     /// # Panics
     ///
     /// Panics if `size` is not a multiple of 4 KiB.
-    #[must_use]
     pub fn new(size: u64, volatile: bool) -> Medium {
         assert!(size.is_multiple_of(BLOCK as u64), "the size must be a multiple of the sector size");
         Medium {
@@ -87,12 +86,10 @@ impl Medium {
         }
     }
     /// Returns the size in bytes.
-    #[must_use]
     pub fn size(&self) -> u64 {
         self.size
     }
     /// Returns true if the drive has a volatile write cache.
-    #[must_use]
     pub fn is_volatile(&self) -> bool {
         self.volatile
     }
@@ -101,12 +98,10 @@ impl Medium {
         self.pending.keys().copied()
     }
     /// Returns true if no I/O is in flight.
-    #[must_use]
     pub fn is_idle(&self) -> bool {
         self.pending.is_empty()
     }
     /// Returns the number of sectors that a power loss could still change.
-    #[must_use]
     pub fn unflushed(&self) -> usize {
         self.unflushed.len()
     }
@@ -119,7 +114,6 @@ impl Medium {
         }
     }
     /// Reads blocks immediately. Each sector has the content of its newest completed write.
-    #[must_use]
     pub fn get(&self, offset: u64, blocks: u32) -> Payload {
         let first = self.sector(offset, u64::from(blocks));
         if let (1, Some(bytes)) = (blocks, self.newest(first)) {
@@ -136,7 +130,6 @@ impl Medium {
     }
 
     /// Returns a hash of the drive's contents, for comparing the outcome of two simulator runs.
-    #[must_use]
     pub fn content_hash(&self) -> u64 {
         let sectors: BTreeSet<u64> = self.durable.keys().chain(self.unflushed.keys()).copied().collect();
         let contents: Vec<_> = sectors.into_iter().map(|s| (s, self.newest(s).map(Payload::bytes))).collect();

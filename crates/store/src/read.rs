@@ -198,7 +198,6 @@ pub(crate) struct Reader {
 
 impl Reader {
     /// Submits the I/Os of a job. If it needs none, the job is finished and is returned immediately.
-    #[must_use]
     pub fn start(
         &mut self,
         cx: &mut Context,

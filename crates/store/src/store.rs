@@ -64,7 +64,6 @@ pub struct Store {
 impl Store {
     /// Starts mounting a drive. The store emits I/O effects and finally [`Effect::Mounted`] or
     /// [`Effect::Failed`].
-    #[must_use]
     pub fn new(params: MountParams) -> Store {
         Store::mount(params, OnLoss::Fail)
     }
@@ -73,7 +72,6 @@ impl Store {
     ///
     /// The caller must report the store's writes as successful without performing them. Once mounted, the
     /// store does no background work, and the remaining data can be located with [`Store::bytes_at`].
-    #[must_use]
     pub fn salvage(params: MountParams) -> Store {
         Store::mount(params, OnLoss::Skip)
     }
@@ -135,7 +133,6 @@ impl Store {
     }
 
     /// Returns the time at which the store needs an [`Event::Wake`], or `Time::NEVER` if it needs none.
-    #[must_use]
     pub fn next_wake(&self) -> Time {
         let cx = &self.cx;
         if !cx.phase.is_mounted() {

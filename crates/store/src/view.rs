@@ -122,27 +122,22 @@ impl Store {
     }
 
     /// Returns true from the end of the mount until the store fails or has closed.
-    #[must_use]
     pub fn is_mounted(&self) -> bool {
         self.cx.phase.is_mounted()
     }
     /// Returns true if the store accepts requests: it is mounted, not closing, and trusted by metad.
-    #[must_use]
     pub fn is_serving(&self) -> bool {
         self.cx.phase == Phase::Running && self.trusted
     }
     /// Returns true if the mount failed or the drive has stopped.
-    #[must_use]
     pub fn has_failed(&self) -> bool {
         self.cx.phase == Phase::Failed
     }
     /// Returns the drive's id, or `None` until the mount has read the metadata.
-    #[must_use]
     pub fn drive_id(&self) -> Option<DriveId> {
         self.cx.disk.as_ref().map(|disk| disk.drive)
     }
     /// Returns the acknowledged state of a block in a view, and the version of the extent that provides it.
-    #[must_use]
     pub fn block(
         &self,
         branch: BranchId,
@@ -173,7 +168,6 @@ impl Store {
     }
     /// Returns the generation of the physical extent that provides a block in a view. Returns generation 0 if
     /// the block is absent or comes from a zero marker.
-    #[must_use]
     pub fn generation(
         &self,
         branch: BranchId,
@@ -186,12 +180,10 @@ impl Store {
         Some(if resolved.physical.is_marker() { Generation(0) } else { resolved.generation })
     }
     /// Like [`Store::is_flushed_in`], for the head.
-    #[must_use]
     pub fn is_flushed(&self, branch: BranchId, chunk: ChunkIndex, block: u32) -> bool {
         self.is_flushed_in(branch, chunk, block, View::Head)
     }
     /// Returns true if the block is present in the view and its current state would survive a power loss.
-    #[must_use]
     pub fn is_flushed_in(&self, branch: BranchId, chunk: ChunkIndex, block: u32, view: View) -> bool {
         let Some((disk, replica)) = self.locate(branch, chunk) else { return false };
         let index = block % BLOCKS_PER_EXTENT;
@@ -210,13 +202,11 @@ impl Store {
     }
     /// Returns true if an extent merge has been applied but not flushed. After a power loss the merged blocks
     /// may be back in their old extent.
-    #[must_use]
     pub fn has_unflushed_merge(&self) -> bool {
         self.cx.disk.as_ref().is_some_and(|disk| disk.journal.flushed < self.collector.last_merge_seq())
     }
     /// Returns the block ranges changed by batches that are submitted but not applied. If the process dies
     /// now, each change may or may not survive.
-    #[must_use]
     pub fn ranges_in_flight(&self) -> Vec<(BranchId, ChunkIndex, BlockRange)> {
         let Some(disk) = &self.cx.disk else { return Vec::new() };
         let batches =
@@ -236,7 +226,6 @@ impl Store {
         batches.flat_map(|b| b.ops.iter().filter_map(range)).collect()
     }
     /// Returns the location of a block's bytes, or `None` if the view has no readable data there.
-    #[must_use]
     pub fn bytes_at(&self, branch: BranchId, chunk: ChunkIndex, block: u32, view: View) -> Option<BytesAt> {
         let (disk, replica) = self.locate(branch, chunk)?;
         match disk.lookup(replica, block, view).location {
@@ -246,20 +235,17 @@ impl Store {
         }
     }
     /// Like [`Store::data_offset_in`], for the head.
-    #[must_use]
     pub fn data_offset(&self, branch: BranchId, chunk: ChunkIndex, block: u32) -> Option<u64> {
         self.data_offset_in(branch, chunk, block, View::Head)
     }
     /// Returns the byte offset of a block on the drive, if reads of it go to the data zone. Used for fault
     /// injection.
-    #[must_use]
     pub fn data_offset_in(&self, branch: BranchId, chunk: ChunkIndex, block: u32, view: View) -> Option<u64> {
         let (disk, replica) = self.locate(branch, chunk)?;
         Some(disk.lookup(replica, block, view)).filter(ResolvedBlock::is_in_data_zone)?.offset()
     }
     /// Returns the replica that owns the data-zone block at a byte offset, if any view references the block.
     /// The flag is true if reads go to that offset, and false if they still go to the journal.
-    #[must_use]
     pub fn owner_at_offset(&self, offset: u64) -> Option<(BranchId, ChunkIndex, bool)> {
         let disk = self.cx.disk.as_ref()?;
         let page = (offset / proto::limits::BLOCK as u64).checked_sub(disk.layout.data_start)?;
@@ -273,7 +259,6 @@ impl Store {
     }
     /// Returns the byte offsets of all referenced blocks that are read from the data zone, in ascending
     /// order. Scans the whole table; used for fault injection.
-    #[must_use]
     pub fn data_offsets(&self) -> Vec<u64> {
         let Some(disk) = &self.cx.disk else { return Vec::new() };
         let extents =
@@ -283,7 +268,6 @@ impl Store {
         offsets.filter(|offset| matches!(self.owner_at_offset(*offset), Some((_, _, true)))).collect()
     }
     /// Returns the state of a branch.
-    #[must_use]
     pub fn branch(&self, branch: BranchId) -> Option<BranchView> {
         let &Branch { ref record, in_doubt, credits, .. } = self.cx.disk.as_ref()?.records.branch(branch)?;
         Some(BranchView {
@@ -296,34 +280,28 @@ impl Store {
         })
     }
     /// Returns the branches that are in doubt, sorted by id. The node reports them in handshakes.
-    #[must_use]
     pub fn in_doubt(&self) -> Vec<BranchId> {
         self.cx.disk.as_ref().map_or_else(Vec::new, |disk| disk.records.branches_in_doubt())
     }
     /// Returns true if a mount dropped a large write of this replica that other replicas may still have.
-    #[must_use]
     pub fn has_lost_write(&self, branch: BranchId, chunk: ChunkIndex) -> bool {
         self.find_replica(branch, chunk).is_some_and(|replica| replica.record.lost != Version::ZERO)
     }
     /// Returns a replica's incarnation and the number of its stored chunk configuration.
-    #[must_use]
     pub fn replica(&self, branch: BranchId, chunk: ChunkIndex) -> Option<(Incarnation, ConfigNumber)> {
         let record = &self.find_replica(branch, chunk)?.record;
         Some((record.incarnation, record.configuration.number))
     }
     /// Returns the newest chunk configuration that a session has sent.
-    #[must_use]
     pub fn configuration(&self, branch: BranchId, chunk: ChunkIndex) -> Option<&Configuration> {
         Some(&self.find_replica(branch, chunk)?.record.configuration)
     }
     /// Returns all replicas, sorted by branch and chunk.
-    #[must_use]
     pub fn replicas(&self) -> Vec<StoredReplica> {
         self.cx.disk.as_ref().map_or_else(Vec::new, |disk| disk.records.held_replicas())
     }
     /// Returns the drive's inventory for a metad that was restored from a backup, sorted by branch and chunk.
     /// Scans the whole table.
-    #[must_use]
     pub fn inventory(&self) -> Vec<BranchInventory> {
         let Some(Disk { table, records, .. }) = &self.cx.disk else { return Vec::new() };
         // The records learn of a new generation late or never, so take it from the extents. Otherwise the
@@ -372,20 +350,17 @@ impl Store {
     }
     /// Returns the index of the branch's newest retention list, its first unsealed generation, and the
     /// retained generations.
-    #[must_use]
     pub fn retention(&self, branch: BranchId) -> Option<(CommitIndex, Generation, Generations)> {
         let Branch { record, retained, .. } = self.cx.disk.as_ref()?.records.branch(branch)?;
         Some((record.retention.index, record.retention.first_unsealed, retained.clone()))
     }
     /// Returns true if a reader without a session may read this generation of the replica.
-    #[must_use]
     pub fn serves_snapshot(&self, branch: BranchId, chunk: ChunkIndex, generation: Generation) -> bool {
         self.locate(branch, chunk)
             .is_some_and(|(disk, replica)| disk.serves(replica, generation, self.cx.bugs().serve_incomplete))
     }
     /// Returns the logical extent and generation of each physical extent of a replica. Extents freed by an
     /// applied entry are excluded.
-    #[must_use]
     pub fn extents(&self, branch: BranchId, chunk: ChunkIndex) -> Vec<(u32, Generation)> {
         self.list_entries(branch, chunk, |disk, replica, extent| {
             disk.chain(disk.newest(replica, extent))
@@ -395,7 +370,6 @@ impl Store {
         })
     }
     /// Returns the logical extent and generation of each zero marker of a replica.
-    #[must_use]
     pub fn zero_extents(&self, branch: BranchId, chunk: ChunkIndex) -> Vec<(u32, Generation)> {
         self.list_entries(branch, chunk, |disk, replica, extent| {
             disk.chain(disk.newest(replica, extent))
@@ -406,19 +380,16 @@ impl Store {
     }
     /// Returns the physical extents and zero markers that no view references and that garbage collection has
     /// not freed yet.
-    #[must_use]
     pub fn unreferenced_extents(&self, branch: BranchId, chunk: ChunkIndex) -> Vec<(u32, Generation)> {
         self.list_entries(branch, chunk, |disk, replica, extent| {
             disk.unreferenced(replica, extent, self.cx.bugs())
         })
     }
     /// Returns the number of the resync attempt that targets the replica.
-    #[must_use]
     pub fn attempt(&self, branch: BranchId, chunk: ChunkIndex) -> Option<u64> {
         Some(self.find_replica(branch, chunk)?.attempt.as_ref()?.number)
     }
     /// Returns the drive's statistics, which are all zero before the mount.
-    #[must_use]
     pub fn usage(&self) -> Usage {
         let Some(disk) = &self.cx.disk else { return Usage::default() };
         let (found, repaired) = self.reporter.counts();
@@ -443,12 +414,10 @@ impl Store {
     }
 
     /// Returns the number of known bad blocks per branch, sorted by branch.
-    #[must_use]
     pub fn damage(&self) -> Vec<BadBlockCount> {
         self.cx.disk.as_ref().map_or_else(Vec::new, |disk| self.reporter.damage(disk))
     }
     /// Returns true if no work is in flight or pending: all blocks are written back and the journal is empty.
-    #[must_use]
     pub fn is_idle(&self) -> bool {
         let Some(disk) = &self.cx.disk else { return false };
         self.cx.intake.is_empty()

@@ -478,7 +478,6 @@ pub enum MetaRequest {
 impl MetaRequest {
     /// Returns how long the I/O layer waits for a response before it reports [`MetaResponse::Unavailable`].
     /// Requests with large responses get more time.
-    #[must_use]
     pub fn timeout(&self) -> Span {
         match self {
             MetaRequest::Attach { .. } | MetaRequest::Created { .. } | MetaRequest::DriveMounted { .. } => {

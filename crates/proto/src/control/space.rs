@@ -106,7 +106,6 @@ impl Usage {
         }
     }
     /// Returns the usage of one view, which is zero if the view is not listed.
-    #[must_use]
     pub fn view(&self, generation: crate::ids::Generation) -> ViewUsage {
         let at = self.views.binary_search_by_key(&generation, |v| v.generation);
         at.map_or(ViewUsage { generation, ..ViewUsage::default() }, |at| self.views[at])

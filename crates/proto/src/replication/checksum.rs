@@ -45,7 +45,6 @@ fn fold(a: u64, b: u64) -> u64 {
 
 impl Checksum {
     /// Computes the checksum of `block`, which must be exactly [`BLOCK`] bytes long.
-    #[must_use]
     pub fn of(block: &[u8]) -> Checksum {
         debug_assert_eq!(block.len(), BLOCK);
         let word = |b: &[u8]| u64::from_le_bytes(b.try_into().expect("eight bytes"));

@@ -41,7 +41,6 @@ pub struct Member {
 }
 impl Member {
     /// Returns whether writes require this replica's acknowledgement. This includes leaving replicas.
-    #[must_use]
     pub fn in_sync(&self) -> bool {
         self.state != MemberState::Stale
     }
@@ -61,12 +60,10 @@ impl Configuration {
         self.members.iter().filter(|m| m.in_sync())
     }
     /// Returns the number of in-sync members, including leaving ones.
-    #[must_use]
     pub fn in_sync_count(&self) -> usize {
         self.in_sync().count()
     }
     /// Returns the member on `drive`, if there is one.
-    #[must_use]
     pub fn member(&self, drive: DriveId) -> Option<&Member> {
         self.members.iter().find(|m| m.location.drive == drive)
     }

@@ -26,35 +26,29 @@ pub struct Generations(Vec<(Generation, Generation)>);
 
 impl Generations {
     /// Returns an empty set.
-    #[must_use]
     pub const fn new() -> Generations {
         Generations(Vec::new())
     }
     /// Builds a set from inclusive ranges. Returns `None` if they violate the module's invariant or number
     /// more than [`RANGES_MAX`].
-    #[must_use]
     pub fn from_ranges(ranges: Vec<(Generation, Generation)>) -> Option<Generations> {
         let valid = ranges.iter().all(|(a, b)| a.0 > 0 && a <= b);
         let separated = ranges.is_sorted_by(|a, b| a.1.0.checked_add(1).is_some_and(|next| next < b.0.0));
         (valid && separated && ranges.len() <= RANGES_MAX).then_some(Generations(ranges))
     }
     /// Returns the inclusive ranges in ascending order.
-    #[must_use]
     pub fn ranges(&self) -> &[(Generation, Generation)] {
         &self.0
     }
     /// Returns whether the set is empty.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
     /// Returns the number of generations.
-    #[must_use]
     pub fn count(&self) -> u64 {
         self.0.iter().map(|(a, b)| u64::from(b.0 - a.0) + 1).sum()
     }
     /// Returns whether the set contains `g`.
-    #[must_use]
     pub fn contains(&self, g: Generation) -> bool {
         let at = self.0.partition_point(|(_, last)| *last < g);
         self.0.get(at).is_some_and(|(first, _)| *first <= g)
@@ -96,20 +90,17 @@ impl Generations {
     }
     /// Returns the smallest generation that is at least `g`. This is the first view that can see a block
     /// written in `g`.
-    #[must_use]
     pub fn at_or_above(&self, g: Generation) -> Option<Generation> {
         let at = self.0.partition_point(|(_, last)| *last < g);
         self.0.get(at).map(|(first, _)| (*first).max(g))
     }
     /// Returns the largest generation below `g`, which is the previous view.
-    #[must_use]
     pub fn before(&self, g: Generation) -> Option<Generation> {
         let at = self.0.partition_point(|(first, _)| *first < g);
         let (_, last) = self.0.get(at.checked_sub(1)?)?;
         Some((*last).min(Generation(g.0 - 1)))
     }
     /// Returns the largest generation.
-    #[must_use]
     pub fn last(&self) -> Option<Generation> {
         self.0.last().map(|(_, last)| *last)
     }

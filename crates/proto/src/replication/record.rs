@@ -58,7 +58,6 @@ pub struct Record {
 impl Record {
     /// Returns the checksums of the blocks of `payload`, padded with zeroes, for use in a write record.
     /// Blocks beyond the length of one extent are ignored.
-    #[must_use]
     pub fn checksums_of(payload: &crate::payload::Payload) -> [Checksum; BLOCKS_PER_EXTENT as usize] {
         let mut sums = [Checksum::default(); BLOCKS_PER_EXTENT as usize];
         for (i, s) in sums.iter_mut().enumerate().take(payload.blocks()) {
@@ -70,7 +69,6 @@ impl Record {
 
 impl Record {
     /// Encodes the record for the wire. The fields that only the journal uses are zero.
-    #[must_use]
     pub fn encode(&self) -> [u8; RECORD_BYTES] {
         RawRecord::from_record(self).to_bytes()
     }
@@ -146,7 +144,6 @@ const _: () = assert!(std::mem::offset_of!(RawRecord, checksums) == 64);
 
 impl RawRecord {
     /// Converts a record to its binary layout, with the journal-only fields set to 0.
-    #[must_use]
     pub fn from_record(r: &Record) -> RawRecord {
         RawRecord {
             kind: match r.kind {
@@ -170,12 +167,10 @@ impl RawRecord {
         }
     }
     /// Returns the encoded bytes.
-    #[must_use]
     pub fn to_bytes(self) -> [u8; RECORD_BYTES] {
         zerocopy::transmute!(self)
     }
     /// Reads the layout without validating it. Returns `None` unless `bytes` is exactly one record long.
-    #[must_use]
     pub fn read(bytes: &[u8]) -> Option<RawRecord> {
         RawRecord::read_from_bytes(bytes).ok()
     }

@@ -23,7 +23,6 @@ impl CommitIndex {
     ///
     /// Panics if the lineage does not fit in 6 bits or the log index does not fit in 58. At a million
     /// commands per second, 58 bits last for 9,000 years.
-    #[must_use]
     pub fn new(lineage: u8, index: LogIndex) -> CommitIndex {
         let shift = 64 - LINEAGE_BITS;
         assert!(index.0 >> shift == 0 && lineage >> LINEAGE_BITS == 0, "lineage or log index out of range");
@@ -70,7 +69,6 @@ pub struct BranchViews {
 
 impl BranchViews {
     /// Returns the state of a branch that has no snapshots and no parent.
-    #[must_use]
     pub fn without_snapshots(head: Generation) -> BranchViews {
         BranchViews {
             index: CommitIndex::default(),
@@ -86,7 +84,6 @@ impl BranchViews {
     ///
     /// It can be more than one below the head, because an aborted seal leaves the head advanced without
     /// sealing anything.
-    #[must_use]
     pub fn first_unsealed(&self) -> Generation {
         self.sealing.map_or(self.unsealed, |s| s.generation.min(self.unsealed))
     }
@@ -122,7 +119,6 @@ pub struct RetentionList {
 impl RetentionList {
     /// Returns whether the generations are consistent with each other. Check this for every list received
     /// over the network.
-    #[must_use]
     pub fn is_valid(&self) -> bool {
         self.first_unsealed.0 > 0
             && self.first_unsealed <= self.head

@@ -21,12 +21,10 @@ impl Version {
     /// The version that precedes every write.
     pub const ZERO: Version = Version { epoch: Epoch(0), seq: 0 };
     /// Returns the version with this epoch and sequence number.
-    #[must_use]
     pub const fn new(epoch: Epoch, seq: u64) -> Version {
         Version { epoch, seq }
     }
     /// Returns the version below all writes of `epoch` and above all writes of older epochs.
-    #[must_use]
     pub const fn start_of(epoch: Epoch) -> Version {
         Version { epoch, seq: 0 }
     }

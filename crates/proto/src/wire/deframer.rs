@@ -90,7 +90,6 @@ const BODY_REUSE_MAX: usize = 64 << 10;
 
 impl Deframer {
     /// Returns a deframer for a new connection, which accepts only handshake frames.
-    #[must_use]
     pub fn new() -> Deframer {
         Deframer { header: [0; FRAME_HEADER], body: Vec::new(), state: State::Header(0), negotiated: None }
     }

@@ -74,10 +74,8 @@ macro_rules! kinds {
             /// Every kind.
             pub const ALL: &[Kind] = &[$(Kind::$name),*];
             /// Returns the wire code.
-            #[must_use]
             pub const fn code(self) -> u16 { self as u16 }
             /// Returns the kind with this wire code, or `None` if the code is unknown.
-            #[must_use]
             pub const fn from_code(code: u16) -> Option<Kind> {
                 match code { $($code => Some(Kind::$name),)* _ => None }
             }
@@ -97,22 +95,18 @@ kinds! {
 }
 impl Kind {
     /// Returns whether the frame belongs to the handshake, which all protocol versions understand.
-    #[must_use]
     pub const fn is_handshake(self) -> bool {
         matches!(self, Kind::Hello | Kind::Refuse)
     }
     /// Returns whether the frame is a [`Reply`].
-    #[must_use]
     pub const fn is_reply(self) -> bool {
         self.code() >= Kind::Acks.code()
     }
     /// Returns whether the frame may carry a payload.
-    #[must_use]
     pub const fn has_payload(self) -> bool {
         matches!(self, Kind::Write | Kind::Repair | Kind::ReadDone)
     }
     /// Returns the maximum body length in bytes.
-    #[must_use]
     pub const fn body_max(self) -> usize {
         match self {
             Kind::Write => RECORD_BYTES,
@@ -191,12 +185,10 @@ pub struct RawVersion {
 }
 impl RawVersion {
     /// Converts a version to its binary layout.
-    #[must_use]
     pub fn of(v: Version) -> RawVersion {
         RawVersion { epoch: v.epoch.0.into(), reserved: U32::ZERO, seq: v.seq.into() }
     }
     /// Returns the decoded version.
-    #[must_use]
     pub fn get(self) -> Version {
         Version::new(Epoch(self.epoch.get()), self.seq.get())
     }

@@ -58,7 +58,6 @@ impl Identity {
         }
     }
     /// Returns the initiator's first frame.
-    #[must_use]
     pub fn initiate(&self, to: NodeId, connection: ConnectionNumber) -> Hello {
         self.hello(to, connection, Vec::new())
     }

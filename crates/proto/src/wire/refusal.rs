@@ -15,10 +15,8 @@ macro_rules! refusals {
             /// Every refusal, in the order of their codes.
             pub const ALL: &[Refusal] = &[$(Refusal::$name),*];
             /// Returns the wire code.
-            #[must_use]
             pub const fn code(self) -> u16 { self as u16 }
             /// Returns the refusal with this wire code, or `None` if the code is unknown.
-            #[must_use]
             pub fn from_code(code: u16) -> Option<Refusal> {
                 match code { $($code => Some(Refusal::$name),)* _ => None }
             }

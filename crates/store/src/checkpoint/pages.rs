@@ -37,7 +37,6 @@ pub struct Pages {
 }
 
 impl Pages {
-    #[must_use]
     pub fn new(count: u64) -> Pages {
         let clean = Page { sequence: 0, copy: 0, dirty: CLEAN, writing: CLEAN, write: None };
         let count = usize::try_from(count).expect("fits in memory");
@@ -56,19 +55,16 @@ impl Pages {
         zone
     }
     /// Returns the number of the first page after all pages that were ever written or dirtied.
-    #[must_use]
     pub fn end(&self) -> u32 {
         self.end
     }
     /// Returns the number of flushed page writes since the format. If a mount finds fewer than the superblock
     /// records, the newest copy of some page was lost.
-    #[must_use]
     pub fn writes(&self) -> u64 {
         self.writes
     }
     /// Returns the sequence number of the page's newest flushed copy, or `None` if the page was never written
     /// or is about to be rewritten.
-    #[must_use]
     pub fn clean_sequence(&self, page: u32) -> Option<u64> {
         let state = &self.pages[page as usize];
         (state.sequence > 0 && state.write.is_none() && state.dirty == CLEAN).then_some(state.sequence)
@@ -83,7 +79,6 @@ impl Pages {
         self.end = self.end.max(page + 1);
     }
     /// Returns the pages that batches up to `last` have dirtied, in ascending order.
-    #[must_use]
     pub fn dirty_pages(&self, last: u64) -> Vec<u32> {
         self.dirty.iter().copied().filter(|page| self.pages[*page as usize].dirty <= last).collect()
     }
@@ -121,12 +116,10 @@ impl Pages {
         });
     }
     /// Returns true if any page write is in flight or waiting for a flush.
-    #[must_use]
     pub fn has_unflushed(&self) -> bool {
         !self.writing.is_empty()
     }
     /// Returns the oldest batch that any page pins, or [`CLEAN`].
-    #[must_use]
     pub fn pinned(&self) -> u64 {
         let all = self.dirty.iter().chain(&self.writing);
         all.map(|page| self.pages[*page as usize])

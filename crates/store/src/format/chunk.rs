@@ -46,7 +46,6 @@ pub fn seal(bytes: &mut [u8], used: usize, drive: DriveId, number: u64) {
 
 /// Returns the batch headers in a chunk, or `None` if the chunk is damaged, belongs to another drive or has a
 /// different number.
-#[must_use]
 pub fn open(bytes: &[u8], drive: DriveId, number: u64) -> Option<&[u8]> {
     let (raw, _) = Raw::read_from_prefix(bytes).ok()?;
     let used = raw.used.get() as usize;

@@ -58,7 +58,6 @@ pub struct FetchMasks {
 }
 impl FetchMasks {
     /// Extracts the masks from an entry that this store built, without validating them.
-    #[must_use]
     pub fn of(raw: &RawRecord) -> FetchMasks {
         FetchMasks::split(raw.reserved2.get())
     }
@@ -80,19 +79,16 @@ impl FetchMasks {
     /// Returns true if the entry sets all 16 blocks. The extent then takes the entry's version. Otherwise it
     /// keeps the higher of the two versions, so that a fence report still covers the newer blocks that were
     /// left out.
-    #[must_use]
     pub fn covers_extent(self) -> bool {
         self.all() == u16::MAX
     }
     /// Returns the union of the masks.
-    #[must_use]
     pub fn all(self) -> u16 {
         self.data | self.zero | self.absent | self.bad
     }
 }
 
 /// Builds a fetch entry. `checksums` is indexed by block.
-#[must_use]
 pub fn fetch(key: &ExtentKey, version: Version, masks: FetchMasks, checksums: &[Checksum; 16]) -> RawRecord {
     let mut raw = head(KIND_FETCH, key.branch, key.chunk, key.incarnation);
     raw.first = U32::new(key.extent * BLOCKS_PER_EXTENT);
@@ -105,7 +101,6 @@ pub fn fetch(key: &ExtentKey, version: Version, masks: FetchMasks, checksums: &[
     raw
 }
 /// Builds an entry that frees extent `key.extent + i` of `key.generation` for each bit `i` that is set.
-#[must_use]
 pub fn drop_extents(key: &ExtentKey, bits: &[u32; 16]) -> RawRecord {
     let mut raw = head(KIND_DROP, key.branch, key.chunk, key.incarnation);
     raw.first = key.extent.into();
@@ -115,7 +110,6 @@ pub fn drop_extents(key: &ExtentKey, bits: &[u32; 16]) -> RawRecord {
     raw
 }
 /// Builds an entry that stores the watermarks of the branch in record slot `slot`.
-#[must_use]
 pub fn watermarks(branch: BranchId, slot: u32, watermarks: Watermarks) -> RawRecord {
     let mut raw = head(KIND_WATERMARKS, branch, ChunkIndex(0), Incarnation(0));
     raw.physical_extent = U32::new(slot + 1);
@@ -128,7 +122,6 @@ pub fn watermarks(branch: BranchId, slot: u32, watermarks: Watermarks) -> RawRec
     raw
 }
 /// Builds the head unit of a slot entry. The slot's bytes must follow it.
-#[must_use]
 pub fn slot(branch: BranchId, slot: u32) -> RawRecord {
     let mut raw = head(KIND_SLOT, branch, ChunkIndex(0), Incarnation(0));
     raw.physical_extent = U32::new(slot + 1);
@@ -144,7 +137,6 @@ fn head(kind: u8, branch: BranchId, chunk: ChunkIndex, incarnation: Incarnation)
 }
 
 /// Returns the key of the extent that contains the entry's first block.
-#[must_use]
 pub fn key_of(raw: &RawRecord) -> ExtentKey {
     ExtentKey {
         branch: BranchId(raw.branch.get()),
@@ -155,13 +147,11 @@ pub fn key_of(raw: &RawRecord) -> ExtentKey {
     }
 }
 /// Returns the version stored in an entry.
-#[must_use]
 pub fn version_of(raw: &RawRecord) -> Version {
     Version::new(Epoch(raw.epoch.get()), raw.seq.get())
 }
 
 /// Returns the durable watermark stored in a watermarks entry.
-#[must_use]
 pub fn durable_of(raw: &RawRecord) -> Version {
     Version::new(
         Epoch(raw.checksums[0].get()),
@@ -255,7 +245,6 @@ pub enum Entry {
 
 impl Entry {
     /// Returns the number of payload blocks that the entry contributes to its batch.
-    #[must_use]
     pub fn payload_blocks(&self) -> u32 {
         match self {
             Entry::Write { count, large: false, .. } => *count,
@@ -274,7 +263,6 @@ fn unit(bytes: &[u8], at: usize) -> Option<&[u8]> {
 ///
 /// Returns `None` if an entry is invalid. The header's checksum has already been verified, so that indicates
 /// a different software version or a bug.
-#[must_use]
 pub fn parse(units: &[u8]) -> Option<Vec<Entry>> {
     let mut entries = Vec::new();
     let mut at = 0;

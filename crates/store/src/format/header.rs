@@ -55,7 +55,6 @@ struct Raw {
 const _: () = assert!(size_of::<Raw>() == RECORD_BYTES);
 
 /// Returns the length in pages of a header with `units` entry units.
-#[must_use]
 pub fn header_pages(units: usize) -> usize {
     ((units + 1) * RECORD_BYTES).div_ceil(BLOCK)
 }
@@ -66,7 +65,6 @@ impl Header {
     /// # Panics
     ///
     /// Panics if `units` exceeds [`UNITS_MAX`].
-    #[must_use]
     pub fn encode(&self, drive: DriveId, units: usize, fill: impl FnOnce(&mut [u8])) -> (Payload, u32) {
         assert!(units <= UNITS_MAX, "a batch has at most UNITS_MAX units");
         let pages = header_pages(units);
@@ -96,7 +94,6 @@ impl Header {
 
     /// Returns the unverified length in pages of the header at the start of `page`, or `None` if the page
     /// does not start with a header of this drive.
-    #[must_use]
     pub fn claimed_pages(page: &[u8], drive: DriveId) -> Option<usize> {
         let (raw, _) = Raw::read_from_prefix(page).ok()?;
         let pages = usize::from(raw.pages.get());
@@ -106,7 +103,6 @@ impl Header {
 
     /// Returns the unverified length in bytes, without padding, of the header at the start of `bytes`, or
     /// `None` if there is no header of this drive.
-    #[must_use]
     pub fn used(bytes: &[u8], drive: DriveId) -> Option<usize> {
         Header::claimed_pages(bytes, drive)?;
         let (raw, _) = Raw::read_from_prefix(bytes).ok()?;
@@ -116,7 +112,6 @@ impl Header {
 
     /// Verifies a header that fills `bytes` exactly, and returns its fields, its checksum and its entry
     /// units. Returns `None` if it is damaged.
-    #[must_use]
     pub fn decode(bytes: &[u8], drive: DriveId) -> Option<(Header, u32, &[u8])> {
         let pages = Header::claimed_pages(bytes, drive)?;
         let (raw, _) = Raw::read_from_prefix(bytes).ok()?;

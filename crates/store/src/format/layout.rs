@@ -138,29 +138,24 @@ impl Layout {
     }
 
     /// Returns the byte offset of superblock copy 0 or 1.
-    #[must_use]
     pub fn superblock(copy: u8) -> u64 {
         u64::from(copy) * SUPERBLOCK_PAGES * BLOCK as u64
     }
     /// Converts a journal position (pages since the format) to a page index within the ring.
-    #[must_use]
     pub fn ring(&self, position: u64) -> u64 {
         position % self.journal_pages
     }
     /// Returns the byte offset of a journal position.
-    #[must_use]
     pub fn journal(&self, position: u64) -> u64 {
         (self.journal_start + self.ring(position)) * BLOCK as u64
     }
     /// Returns the byte offset of a chunk of the journal index.
-    #[must_use]
     pub fn chunk(&self, number: u64) -> u64 {
         let pages = u64::from(self.chunk_pages);
         (self.index_start + number % (self.index_pages / pages) * pages) * BLOCK as u64
     }
     /// Returns the first position at or after `position` where a batch may start. Batches never wrap, so the
     /// end of the ring is skipped if the longest batch would not fit there.
-    #[must_use]
     pub fn batch_start(&self, position: u64) -> u64 {
         let left = self.journal_pages - self.ring(position);
         if left < u64::from(self.batch_pages) { position + left } else { position }
@@ -172,41 +167,34 @@ impl Layout {
         (self.journal_pages / 16).clamp(1, 2048)
     }
     /// Returns the byte offset of copy 0 or 1 of a record page.
-    #[must_use]
     pub fn record_page(&self, page: u64, copy: u8) -> u64 {
         (self.records_start + 2 * page + u64::from(copy)) * BLOCK as u64
     }
     /// Returns the byte offset of copy 0 or 1 of a table page.
-    #[must_use]
     pub fn table_page(&self, page: u64, copy: u8) -> u64 {
         (self.table_start + 2 * page + u64::from(copy)) * BLOCK as u64
     }
     /// Returns the byte offset of copy 0 or 1 of a page in either zone.
-    #[must_use]
     pub fn page(&self, zone: Zone, page: u64, copy: u8) -> u64 {
         if zone == Zone::Table { self.table_page(page, copy) } else { self.record_page(page, copy) }
     }
 
     /// Returns the byte offset of a block of the physical extent with index `extent`.
-    #[must_use]
     pub fn data(&self, extent: u32, block: u32) -> u64 {
         (self.data_start + u64::from(extent) * u64::from(BLOCKS_PER_EXTENT) + u64::from(block)) * BLOCK as u64
     }
     /// Returns the index within its extent (0 to 15) of the block at a byte offset in the data zone.
-    #[must_use]
     pub fn block_at(&self, offset: u64) -> u32 {
         let block = (offset / BLOCK as u64 - self.data_start) % u64::from(BLOCKS_PER_EXTENT);
         u32::try_from(block).expect("below 16")
     }
     /// Returns the number of record slots.
-    #[must_use]
     pub fn record_slots(&self) -> u32 {
         u32::try_from(self.record_pages).expect("at most RECORDS_MAX slots")
             * u32::try_from(RECORDS_PER_PAGE).expect("a small constant")
     }
     /// Returns true if the zones are in order, fit the drive and respect the bounds that [`Layout::plan`]
     /// uses.
-    #[must_use]
     pub fn is_valid(&self) -> bool {
         let ends = [
             (2 * SUPERBLOCK_PAGES, self.journal_start),

@@ -27,12 +27,10 @@ pub const RECORDS_PER_PAGE: usize = (BLOCK - HEADER) / RECORD_SLOT;
 const CRC_AT: usize = 8;
 
 /// Returns the table page that holds the entry of the physical extent with this index.
-#[must_use]
 pub const fn table_page_of(extent: u32) -> u32 {
     extent / TABLE_PER_PAGE_U32
 }
 /// Returns the record page that holds a slot.
-#[must_use]
 pub const fn record_page_of(slot: u32) -> u32 {
     slot / RECORDS_PER_PAGE_U32
 }
@@ -105,7 +103,6 @@ pub fn seal_page(page: &mut PageBuf, zone: Zone, drive: DriveId, index: u64, hea
 /// # Panics
 ///
 /// Panics if `bytes` is not exactly one page long.
-#[must_use]
 pub fn open_page(bytes: &[u8], zone: Zone, drive: DriveId, index: u64) -> Option<PageHeader> {
     assert_eq!(bytes.len(), BLOCK, "one page");
     let (raw, _) = RawHeader::read_from_prefix(bytes).ok()?;
@@ -123,7 +120,6 @@ pub fn open_page(bytes: &[u8], zone: Zone, drive: DriveId, index: u64) -> Option
 /// # Panics
 ///
 /// Panics if `bytes` is not exactly two pages long.
-#[must_use]
 pub fn newest_slot(bytes: &[u8], zone: Zone, drive: DriveId, index: u64) -> Option<(u8, PageHeader, &[u8])> {
     let (a, b) = bytes.split_at(BLOCK);
     let heads = [open_page(a, zone, drive, index), open_page(b, zone, drive, index)];
@@ -157,7 +153,6 @@ impl States {
     /// Every block is zero.
     pub const ALL_ZERO: States = States(0xaaaa_aaaa);
     /// Returns the state of a block (0 to 15).
-    #[must_use]
     pub fn get(self, block: u32) -> Presence {
         match self.0 >> (2 * block) & 3 {
             0 => Presence::Absent,
@@ -175,17 +170,14 @@ impl States {
         self.0 = self.0 & !(3 << (2 * block)) | bits << (2 * block);
     }
     /// Returns true if any block holds data.
-    #[must_use]
     pub fn any_data(self) -> bool {
         self.0 & 0x5555_5555 != 0
     }
     /// Returns true if any block is zero.
-    #[must_use]
     pub fn any_zero(self) -> bool {
         self.0 & 0xaaaa_aaaa != 0
     }
     /// Returns true if no block has the unused bit pattern `11`.
-    #[must_use]
     pub fn is_valid(self) -> bool {
         self.0 & (self.0 >> 1) & 0x5555_5555 == 0
     }
@@ -227,7 +219,6 @@ const _: () = assert!(size_of::<RawExtent>() == TABLE_ENTRY);
 
 impl RawExtent {
     /// Returns true if the entry describes an unallocated extent.
-    #[must_use]
     pub fn is_free(&self) -> bool {
         self.generation.get() == 0
     }
@@ -239,7 +230,6 @@ pub fn put_extent(page: &mut PageBuf, at: usize, entry: &RawExtent) {
     page.bytes_mut()[from..from + TABLE_ENTRY].copy_from_slice(entry.as_bytes());
 }
 /// Reads entry number `at` from the body of a table page.
-#[must_use]
 pub fn extent_at(body: &[u8], at: usize) -> RawExtent {
     RawExtent::read_from_bytes(&body[at * TABLE_ENTRY..(at + 1) * TABLE_ENTRY])
         .expect("the slice has the size of an entry")
@@ -471,7 +461,6 @@ const KIND_ZEROES: u8 = 4;
 
 impl Slot {
     /// Encodes the slot. Unused bytes are zero.
-    #[must_use]
     pub fn encode(&self) -> [u8; RECORD_SLOT] {
         let mut out = [0; RECORD_SLOT];
         match self {
@@ -492,7 +481,6 @@ impl Slot {
         out
     }
     /// Decodes a slot, or returns `None` if its kind is unknown or its fields are invalid.
-    #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Slot> {
         match bytes.first()? {
             0 => Some(Slot::Empty),
@@ -510,7 +498,6 @@ pub fn put_slot(page: &mut PageBuf, at: usize, slot: &Slot) {
     page.bytes_mut()[from..from + RECORD_SLOT].copy_from_slice(&slot.encode());
 }
 /// Decodes slot number `at` from the body of a record page.
-#[must_use]
 pub fn slot_at(body: &[u8], at: usize) -> Option<Slot> {
     Slot::decode(&body[at * RECORD_SLOT..(at + 1) * RECORD_SLOT])
 }

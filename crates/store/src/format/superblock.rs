@@ -157,7 +157,6 @@ impl Superblock {
     /// # Panics
     ///
     /// Panics if there are more than [`DROPPED_MAX`] dropped entries.
-    #[must_use]
     pub fn encode(&self) -> Payload {
         assert!(self.dropped.len() <= DROPPED_MAX, "too many dropped entries for the superblock");
         let pages = 1 + (self.dropped.len() * DROPPED_BYTES).div_ceil(BLOCK);

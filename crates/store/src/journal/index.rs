@@ -27,7 +27,6 @@ pub struct Chunk {
 }
 impl Chunk {
     /// Describes a chunk that a mount found on the drive.
-    #[must_use]
     pub fn found(number: u64, last: u64) -> Chunk {
         Chunk { number, last, bytes: None, stamp: Some(0) }
     }
@@ -55,7 +54,6 @@ pub struct Index {
 
 impl Index {
     /// Creates the index from the chunks on the drive and the number of the next chunk.
-    #[must_use]
     pub fn new(layout: &Layout, drive: DriveId, full: VecDeque<Chunk>, next: u64) -> Index {
         let chunk_pages = layout.chunk_pages as usize;
         Index {
@@ -91,7 +89,6 @@ impl Index {
         self.used = CHUNK_HEAD;
     }
     /// Returns the number of the chunk where a replay from batch `seq` starts.
-    #[must_use]
     pub fn chunk_of(&self, seq: u64) -> u64 {
         self.full.iter().find(|chunk| chunk.last >= seq).map_or(self.next, |chunk| chunk.number)
     }
@@ -125,7 +122,6 @@ impl Index {
         }
     }
     /// Returns the last batch in the chunks that are durable once all writes up to stamp `mark` are flushed.
-    #[must_use]
     pub fn last_durable_batch(&self, mark: u64) -> Option<u64> {
         self.full
             .iter()

@@ -51,7 +51,6 @@ pub struct Batch {
 }
 impl Batch {
     /// Creates a batch without operations or live blocks.
-    #[must_use]
     pub fn new(position: u64, pages: u64, header_pages: u64, crc: u32) -> Batch {
         Batch {
             position,
@@ -102,7 +101,6 @@ pub struct Journal {
 impl Journal {
     /// Creates an empty journal whose first batch will be `first_seq` at position `tail`. `crc` is the
     /// checksum of the preceding header.
-    #[must_use]
     pub fn new(layout: Layout, tail: u64, first_seq: u64, crc: u32) -> Journal {
         Journal {
             layout,
@@ -121,7 +119,6 @@ impl Journal {
         }
     }
     /// Returns the size of the ring in pages.
-    #[must_use]
     pub fn capacity(&self) -> u64 {
         self.layout.journal_pages
     }
@@ -137,7 +134,6 @@ impl Journal {
     }
     /// Returns true if the unindexed batches are close to their limit. Relief takes up to two flushes: one
     /// for the batches and one for their index chunk.
-    #[must_use]
     pub fn index_lags(&self) -> bool {
         self.unindexed * 8 > self.unindexed_limit() * 7
     }
@@ -151,25 +147,21 @@ impl Journal {
         assert!(self.indexed <= self.flushed, "the index lists an unflushed batch");
     }
     /// Returns true if more than three quarters of the ring are in use.
-    #[must_use]
     pub fn is_nearly_full(&self) -> bool {
         self.used() * 4 > self.capacity() * 3
     }
     /// Returns true if a checkpoint should free room now.
-    #[must_use]
     pub fn is_under_pressure(&self) -> bool {
         // Both thresholds are high enough that the index's normal lag of two flushes does not count as
         // pressure, and low enough that the longest batches cannot fill a short ring first.
         self.is_nearly_full() || self.index_lags()
     }
     /// Returns the number of pages between tail and head.
-    #[must_use]
     pub fn used(&self) -> u64 {
         self.head - self.tail
     }
     /// Returns the position for a new batch of `pages` pages. Returns `None` if the ring is full or a mount
     /// would have to read too much.
-    #[must_use]
     pub fn next_position(&self, pages: u64) -> Option<u64> {
         let start = self.layout.batch_start(self.head);
         let fits = start + pages <= self.tail + self.capacity();
@@ -206,7 +198,6 @@ impl Journal {
             self.unindexed -= self.get(self.indexed).map_or(0, |batch| batch.pages);
         }
     }
-    #[must_use]
     pub fn get(&self, seq: u64) -> Option<&Batch> {
         seq.checked_sub(self.first_seq).and_then(|i| self.batches.get(usize::try_from(i).ok()?))
     }
@@ -215,7 +206,6 @@ impl Journal {
         &mut self.batches[at]
     }
     /// Returns the sequence number of the oldest batch in the ring.
-    #[must_use]
     pub fn first_seq(&self) -> u64 {
         self.first_seq
     }
@@ -238,7 +228,6 @@ impl Journal {
     }
     /// Returns the oldest batch that the tail must not pass. `pinned_by_pages` is the oldest batch whose
     /// effect is missing from the flushed metadata pages.
-    #[must_use]
     pub fn oldest_needed(&self, pinned_by_pages: u64) -> u64 {
         let unflushed = self.flushed + 1;
         let superseded =
@@ -249,7 +238,6 @@ impl Journal {
     }
     /// Returns the position and preceding checksum for a tail at batch `seq`. `prev` is the checksum that
     /// precedes the current tail.
-    #[must_use]
     pub fn tail_at(&self, seq: u64, prev: u32) -> (u64, u32) {
         let crc =
             if seq == self.first_seq { prev } else { self.get(seq - 1).map_or(self.crc, |batch| batch.crc) };

@@ -81,7 +81,6 @@ impl Overlay {
     ///
     /// Capacity is reserved up front so that no guest write has to wait for a reallocation. A single discard
     /// of many blocks can still exceed it.
-    #[must_use]
     pub fn new(extents: u32, blocks: u64) -> Overlay {
         let capacity = usize::try_from(blocks).expect("the journal's page count fits in memory");
         Overlay {
@@ -91,7 +90,6 @@ impl Overlay {
         }
     }
     /// Returns the number of blocks in the overlay.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.blocks.len()
     }
@@ -100,7 +98,6 @@ impl Overlay {
     fn key(&self, physical: PhysicalExtent) -> Option<usize> {
         (self.keys.get(physical.index()).copied().unwrap_or(0) as usize).checked_sub(1)
     }
-    #[must_use]
     pub fn extent(&self, physical: PhysicalExtent) -> Option<&DirtyExtent> {
         self.extents.get(self.key(physical)?)
     }
@@ -127,7 +124,6 @@ impl Overlay {
         self.keys[physical.index()] = 0;
         Some(self.extents.remove(key))
     }
-    #[must_use]
     pub fn get(&self, physical: PhysicalExtent, block: u32) -> Option<&Block> {
         self.at(self.extent(physical)?.slots[block as usize])
     }
@@ -203,7 +199,6 @@ impl Block {
         BlockRef { seq: self.seq, physical, block: u32::from(self.block) }
     }
 
-    #[must_use]
     pub fn new(block: u32, content: Content, seq: u64, version: Version) -> Block {
         Block {
             block: u8::try_from(block).expect("16 blocks"),

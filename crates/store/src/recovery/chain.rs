@@ -97,7 +97,6 @@ pub struct Walk {
 }
 
 impl Walk {
-    #[must_use]
     pub fn new(superblock: &Superblock) -> Walk {
         Walk {
             layout: superblock.layout,
@@ -126,7 +125,6 @@ impl Walk {
         self.tail + self.layout.journal_pages
     }
     /// Returns a page of the ring, if it has been read.
-    #[must_use]
     pub fn page(&self, position: u64) -> Option<Payload> {
         let at = self.pieces.partition_point(|c| c.0 <= position).checked_sub(1)?;
         let (start, bytes) = &self.pieces[at];
@@ -326,12 +324,10 @@ impl Walk {
         (std::mem::take(&mut self.index_chunks), self.next_chunk)
     }
     /// Returns the number of pages read from the ring and the index.
-    #[must_use]
     pub fn pages_read(&self) -> u64 {
         self.index_pages + self.pieces.iter().map(|c| c.1.blocks() as u64).sum::<u64>()
     }
     /// Returns the point where the next batch continues the chain.
-    #[must_use]
     pub fn end(&self) -> ChainEnd {
         ChainEnd {
             position: self.position,

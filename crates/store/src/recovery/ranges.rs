@@ -24,7 +24,6 @@ impl Ranges {
         }
         self.0.insert(first, end);
     }
-    #[must_use]
     pub fn contains(&self, at: u32) -> bool {
         self.0.range(..=at).next_back().is_some_and(|(_, end)| at < *end)
     }

@@ -68,12 +68,10 @@ impl Branch {
     }
 
     /// Returns true if the generation is sealed but not retained. Blocks of that view may have been freed.
-    #[must_use]
     pub fn is_withdrawn(&self, generation: Generation) -> bool {
         generation < self.record.retention.first_unsealed && !self.retained.contains(generation)
     }
     /// Returns true if a sealed, retained view would see a write to this generation.
-    #[must_use]
     pub fn is_immutable(&self, generation: Generation) -> bool {
         self.has_view_between(generation, self.record.retention.first_unsealed)
     }
@@ -118,14 +116,12 @@ impl Replica {
     }
 
     /// Returns true if a zero marker for the extent has been admitted in this generation.
-    #[must_use]
     pub fn has_marker(&self, generation: Generation, extent: u32) -> bool {
         let at = extent % EXTENTS_PER_WINDOW;
         let window = self.markers.get(&(generation, extent / EXTENTS_PER_WINDOW));
         window.is_some_and(|w| w.bits[(at / 64) as usize] >> (at % 64) & 1 == 1)
     }
     /// Returns the generations strictly between `after` and `before` in which the extent has a zero marker.
-    #[must_use]
     pub fn markers_between(&self, after: Generation, before: Generation, extent: u32) -> Vec<Generation> {
         let all =
             self.markers.keys().map(|k| k.0).filter(|generation| *generation > after && *generation < before);
@@ -160,7 +156,6 @@ impl BlockSet {
         }
     }
     /// Returns the members within one extent, as one bit per block.
-    #[must_use]
     pub fn of_extent(&self, extent: u32) -> u16 {
         self.words.get(extent as usize).copied().unwrap_or(0)
     }
@@ -219,7 +214,6 @@ pub struct Records {
 }
 
 impl Records {
-    #[must_use]
     pub fn new(slots: u32) -> Records {
         // Reserve the maximum capacity. It costs no memory until it is used, whereas a reallocation stalls
         // the whole node (43 ms with 32,000 replicas).
@@ -238,29 +232,24 @@ impl Records {
             deleted: VecDeque::new(),
         }
     }
-    #[must_use]
     pub fn branch_index(&self, branch: BranchId) -> Option<BranchIndex> {
         self.by_branch.get(&branch).copied()
     }
-    #[must_use]
     pub fn branch(&self, branch: BranchId) -> Option<&Branch> {
         self.branch_index(branch).map(|n| &self.branches[n.index()])
     }
     pub fn branch_mut(&mut self, branch: BranchId) -> Option<&mut Branch> {
         self.branch_index(branch).map(|n| &mut self.branches[n.index()])
     }
-    #[must_use]
     pub fn replica_index(&self, branch: BranchId, chunk: ChunkIndex) -> Option<ReplicaIndex> {
         self.by_chunk.get(&(branch, chunk)).copied()
     }
-    #[must_use]
     pub fn replica(&self, index: ReplicaIndex) -> &Replica {
         &self.replicas[index.index()]
     }
     pub fn replica_mut(&mut self, index: ReplicaIndex) -> &mut Replica {
         &mut self.replicas[index.index()]
     }
-    #[must_use]
     pub fn branch_of(&self, replica: ReplicaIndex) -> &Branch {
         &self.branches[self.replica(replica).branch.index()]
     }
@@ -344,18 +333,15 @@ impl Records {
     }
 
     /// Returns the number of unused slots.
-    #[must_use]
     pub fn free_slots(&self) -> usize {
         self.free.len()
     }
     /// Returns the number of slots that new replicas may not take, so that retention lists can still be
     /// stored.
-    #[must_use]
     pub fn spare_slots(&self) -> usize {
         (self.owners.len() / 16).min(64)
     }
     /// Returns true if the replica exists and is not being deleted.
-    #[must_use]
     pub fn is_live(&self, index: ReplicaIndex) -> bool {
         let replica = self.replicas.get(index.index());
         replica.is_some_and(|replica| {
@@ -363,7 +349,6 @@ impl Records {
         })
     }
     /// Returns all branches, sorted by id.
-    #[must_use]
     pub fn sorted(&self) -> Vec<&Branch> {
         let mut all: Vec<&Branch> = self.branches().collect();
         all.sort_by_key(|b| b.record.branch);
@@ -426,7 +411,6 @@ impl Records {
 
     /// Returns the number of additional slots that the branch needs to store this set of retained
     /// generations.
-    #[must_use]
     pub fn missing_windows(&self, branch: BranchIndex, retained: &Generations) -> usize {
         let existing = &self.branches[branch.index()].windows;
         windows_of(retained).iter().filter(|w| !existing.contains_key(w)).count()
@@ -553,7 +537,6 @@ impl Records {
     }
 
     /// Returns the admitted content of a slot, for its journal entry.
-    #[must_use]
     pub fn content(&self, slot: SlotIndex) -> Slot {
         match self.owners[slot.index()] {
             Owner::Free => Slot::Empty,
@@ -583,7 +566,6 @@ impl Records {
     ///
     /// A branch's watermarks are the exception and are written as they are now. They only rise, and a
     /// watermark from a session is true whether or not this drive has flushed it.
-    #[must_use]
     pub fn stored(&self, slot: SlotIndex) -> Slot {
         let Some(image) = &self.stored[slot.index()] else { return Slot::Empty };
         let mut content = Slot::decode(&image[..]).expect("the slot was encoded by this store");
@@ -596,7 +578,6 @@ impl Records {
         content
     }
     /// Returns the total number of slots.
-    #[must_use]
     pub fn slots(&self) -> u32 {
         u32::try_from(self.owners.len()).expect("the slot count fits in 32 bits")
     }

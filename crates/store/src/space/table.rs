@@ -69,7 +69,6 @@ impl TableEntry {
         extent: 0,
         allocation: Allocation::Free,
     };
-    #[must_use]
     pub fn version(&self) -> Version {
         Version::new(self.epoch, u64::from(self.seq[0]) | u64::from(self.seq[1]) << 32)
     }
@@ -80,13 +79,11 @@ impl TableEntry {
         self.seq = [half(0), half(4)];
     }
     /// Converts the index of a block within this extent to its index within the chunk.
-    #[must_use]
     pub fn chunk_block(&self, block: u32) -> u32 {
         u32::from(self.extent) * proto::limits::BLOCKS_PER_EXTENT + block
     }
 
     /// Returns true if a table page written now must show the extent as owned.
-    #[must_use]
     pub fn in_page(&self) -> bool {
         matches!(self.allocation, Allocation::Owned | Allocation::Freed)
     }
@@ -148,7 +145,6 @@ fn free_segment() -> Box<[TableEntry; SEGMENT]> {
 }
 
 impl Table {
-    #[must_use]
     pub fn new(extents: u32) -> Table {
         let n = extents as usize;
         Table {
@@ -166,11 +162,9 @@ impl Table {
         }
     }
     /// Returns the number of physical extents.
-    #[must_use]
     pub fn len(&self) -> u32 {
         self.count
     }
-    #[must_use]
     pub fn get(&self, physical: PhysicalExtent) -> &TableEntry {
         if physical >= PhysicalExtent::FIRST_MARKER {
             return &self.markers[marker_key(physical)].entry;
@@ -193,7 +187,6 @@ impl Table {
         self.segments.iter().flatten().count() * size_of::<[TableEntry; SEGMENT]>()
     }
     /// Returns the number of zero markers.
-    #[must_use]
     pub fn marker_count(&self) -> usize {
         self.markers.len()
     }
@@ -202,7 +195,6 @@ impl Table {
         self.markers.iter().map(|(i, _)| marker_with_key(i))
     }
     /// Returns true unless `physical` refers to a zero marker that has been removed.
-    #[must_use]
     pub fn exists(&self, physical: PhysicalExtent) -> bool {
         physical < PhysicalExtent::FIRST_MARKER || self.markers.contains(marker_key(physical))
     }
@@ -229,7 +221,6 @@ impl Table {
         self.markers.remove(marker_key(physical));
     }
     /// Returns the batch that last set a zero marker.
-    #[must_use]
     pub fn marker_seq(&self, physical: PhysicalExtent) -> u64 {
         self.markers[marker_key(physical)].seq
     }
@@ -237,12 +228,10 @@ impl Table {
         self.markers[marker_key(physical)].seq = seq;
     }
     /// Returns the number of extents that can be allocated now.
-    #[must_use]
     pub fn free_count(&self) -> u32 {
         self.free_count
     }
     /// Returns the number of extents that can be allocated now or after the next flush.
-    #[must_use]
     pub fn free_soon(&self) -> u32 {
         self.free_count + u32::try_from(self.freed.len()).expect("bounded by the extent count")
     }
@@ -286,7 +275,6 @@ impl Table {
         self.quarantined = (extents, until);
     }
     /// Returns the number of quarantined extents.
-    #[must_use]
     pub fn quarantined_count(&self) -> u32 {
         u32::try_from(self.quarantined.0.len()).expect("bounded by the extent count")
     }
@@ -431,12 +419,10 @@ impl Table {
             }
         }
     }
-    #[must_use]
     pub fn is_pinned(&self, physical: PhysicalExtent, block: u32) -> bool {
         self.pins.get(&physical).is_some_and(|b| b.blocks[block as usize] > 0)
     }
     /// Counts the extents that are free, reserved, allocated in any form, and draining, in that order.
-    #[must_use]
     pub fn census(&self) -> [u32; 4] {
         let mut counts = [0; 4];
         for physical in (0..self.count).map(PhysicalExtent) {
@@ -461,7 +447,6 @@ const LEAF: usize = 64;
 
 impl ExtentIndex {
     /// Returns the newest entry of the extent's chain, or [`PhysicalExtent::NONE`].
-    #[must_use]
     pub fn get(&self, extent: u32) -> PhysicalExtent {
         let at = extent as usize;
         match self.leaves.get(at / LEAF) {
@@ -502,12 +487,10 @@ impl Table {
     }
 
     /// Returns the physical extent of exactly this generation. Zero markers are ignored.
-    #[must_use]
     pub fn find(&self, index: &ExtentIndex, extent: u32, generation: Generation) -> Option<PhysicalExtent> {
         self.first_in_generation(index, extent, generation).filter(|physical| !physical.is_marker())
     }
     /// Returns the zero marker of exactly this generation.
-    #[must_use]
     pub fn find_marker(
         &self,
         index: &ExtentIndex,

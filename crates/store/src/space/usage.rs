@@ -23,7 +23,6 @@ pub struct UsageCounter {
 
 impl UsageCounter {
     /// Starts a count for the `retained` generations, and for the head if `named` is set.
-    #[must_use]
     pub fn new(retained: &Generations, named: bool) -> UsageCounter {
         let retained: Vec<Generation> = retained.iter().collect();
         let views = retained.iter().map(|g| ViewUsage { generation: *g, ..ViewUsage::default() }).collect();
@@ -53,7 +52,6 @@ impl UsageCounter {
         }
     }
     /// Finishes the count and returns the result.
-    #[must_use]
     pub fn usage(mut self) -> Usage {
         let mut seen = 0;
         for (view, delta) in self.usage.views.iter_mut().zip(self.deltas) {

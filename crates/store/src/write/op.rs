@@ -97,7 +97,6 @@ pub(crate) enum Deferred {
 
 impl Op {
     /// Creates an operation without a payload, physical extent, lock or completion action.
-    #[must_use]
     pub fn new(raw: RawRecord, period: u64) -> Op {
         Op {
             raw,
@@ -127,12 +126,10 @@ impl Op {
         entry::dropped_extents(self.raw.first.get(), self.raw.checksums.map(|word| word.get()))
     }
     /// Returns the number of 128-byte units that the entry occupies in the batch header.
-    #[must_use]
     pub fn units(&self) -> usize {
         if self.slot.is_some() { SLOT_UNITS } else { 1 }
     }
     /// Returns the number of payload blocks that the entry adds to its batch.
-    #[must_use]
     pub fn blocks(&self) -> usize {
         let blocks = match self.raw.kind {
             KIND_WRITE if !self.is_large() => self.raw.count.get(),
@@ -142,13 +139,11 @@ impl Op {
         blocks as usize
     }
     /// Returns true for a large write, whose data bypasses the journal.
-    #[must_use]
     pub fn is_large(&self) -> bool {
         self.raw.flags & FLAG_LARGE != 0
     }
     /// Returns true if the operation changes blocks. Only such operations may be cancelled while they are
     /// queued.
-    #[must_use]
     pub fn is_data(&self) -> bool {
         matches!(self.raw.kind, KIND_WRITE | KIND_ZERO | KIND_FETCH)
     }
