@@ -2,38 +2,24 @@
 //! immediately.
 //!
 //! Run it with `cargo run --release -p store --example write_cost`.
-#![allow(
-    clippy::disallowed_types,
-    clippy::unwrap_used,
-    clippy::too_many_lines,
-    reason = "a benchmark needs a clock and may panic"
-)]
+#![allow(clippy::disallowed_types, reason = "a benchmark needs a clock ")]
 
-use proto::message::{BranchInfo, ChunkRecord, Request, RequestFrame, Scope};
+#[path = "../tests/common/mod.rs"]
+mod common;
+
+use proto::message::{Request, RequestFrame, Scope};
 use proto::*;
 use rand::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use std::collections::VecDeque;
-use store::{Effect, Event, FormatParams, IoId, IoOp, IoResult, MountParams, Source, Store};
+use store::{Effect, Event, IoId, IoOp, IoResult, Store};
 
 fn main() {
     let size = 4u64 << 30;
-    let format =
-        FormatParams { size, cluster: ClusterId(1), node: NodeId(1), drive: DriveId(1), journal: None };
-    let mut medium = store::medium::Medium::new(size, true);
-    medium.format(&format).unwrap();
-    let open = MountParams {
-        size,
-        boot_id: [1; 16],
-        cluster: ClusterId(1),
-        node: NodeId(1),
-        mount_id: MountId(1),
-        volatile_cache: true,
-        now: Time(1),
-    };
-    let mut store = Store::new(open);
+    let medium = common::formatted(size, None, true);
+    let mut store = Store::new(common::mount_params(size, 1, 1));
     let mut queue: VecDeque<(IoId, IoOp)> = VecDeque::new();
-    let run = |store: &mut Store, queue: &mut VecDeque<(IoId, IoOp)>| {
+    let mut run = |store: &mut Store| {
         loop {
             while let Some(e) = store.poll() {
                 if let Effect::Io { io, op } = e {
@@ -49,41 +35,21 @@ fn main() {
             store.handle(Time(1), Event::Io { io, result });
         }
     };
-    run(&mut store, &mut queue);
+    run(&mut store);
     store.handle(Time(1), Event::Confirmed);
-    run(&mut store, &mut queue);
+    run(&mut store);
     let geometry = Geometry { size: 2 << 30, chunk_shift: 28 };
-    let info = BranchInfo {
-        branch: BranchId(1),
-        name: "v".into(),
-        geometry,
-        parent: None,
-        generation: Generation(1),
-    };
-    let chunk = |c| ChunkRecord {
-        chunk: ChunkIndex(c),
-        incarnation: Incarnation(1),
-        configuration: Configuration::default(),
-    };
-    let mut scope = Scope {
-        drive: DriveId(1),
-        branch: BranchId(1),
-        epoch: Epoch(1),
-        incarnation: Incarnation(1),
-        ..Scope::default()
-    };
+    let mut scope = common::scope();
     let send = |store: &mut Store, scope: Scope, request| {
-        store.handle(
-            Time(1),
-            Event::Request { source: Source(1), frame: RequestFrame { token: 0, scope, request } },
-        );
+        let frame = RequestFrame { token: 0, scope, request };
+        store.handle(Time(1), Event::Request { source: common::SESSION, frame });
     };
-    send(&mut store, scope, Request::Create { info, chunks: (0..8).map(chunk).collect() });
-    run(&mut store, &mut queue);
+    send(&mut store, scope, common::create(geometry, None, 1, &[common::INCARNATION.0; 8]));
+    run(&mut store);
     store.handle(Time(1), Event::IterationEnd);
-    run(&mut store, &mut queue);
+    run(&mut store);
     let payload = Payload::copy_of(&[7; 4096]);
-    let checksums = Record::checksums_of(&payload);
+    let template = common::record(RecordKind::Write, 1, 0, BlockRange::new(0, 1), &payload);
     for depth in [1u64, 32, 128] {
         let writes = 400_000u64;
         let mut seq = depth << 32;
@@ -96,33 +62,17 @@ fn main() {
                 let block: u32 = rng.random_range(0..8 * 65536);
                 scope.chunk = ChunkIndex(block / 65536);
                 scope.watermarks.committed = Version::new(Epoch(1), seq - depth);
-                let record = Record {
-                    kind: RecordKind::Write,
-                    branch: BranchId(1),
-                    chunk: scope.chunk,
-                    range: BlockRange::new(block % 65536, 1),
-                    version: Version::new(Epoch(1), seq),
-                    generation: Generation(1),
-                    incarnation: Incarnation(1),
-                    key: KeyId(0),
-                    checksums,
-                };
-                send(
-                    &mut store,
-                    scope,
-                    Request::Write { record, payload: payload.clone(), has_credit: true },
-                );
-                run(&mut store, &mut queue);
+                let (range, version) = (BlockRange::new(block % 65536, 1), Version::new(Epoch(1), seq));
+                let record = Record { chunk: scope.chunk, range, version, ..template };
+                let write = Request::Write { record, payload: payload.clone(), has_credit: true };
+                send(&mut store, scope, write);
+                run(&mut store);
             }
             now = now + Span::micros(depth * 10);
             store.handle(now, Event::IterationEnd);
-            run(&mut store, &mut queue);
+            run(&mut store);
         }
-        let spent = start.elapsed();
-        println!(
-            "depth {depth}: {:.2} us per write, {:?}",
-            spent.as_secs_f64() * 1e6 / writes as f64,
-            store.usage()
-        );
+        let micros = start.elapsed().as_secs_f64() * 1e6 / writes as f64;
+        println!("depth {depth}: {micros:.2} us per write, {:?}", store.usage());
     }
 }

@@ -1,41 +1,26 @@
 //! A test fixture: a store on a simulated drive, with helpers to send it requests. The fuzz targets use it
 //! too.
 
-use proto::message::{BlockState, BranchInfo, ChunkRecord, Reply, Request, RequestFrame, Scope, View};
+// Declared here because the fuzz targets include only this file.
+#[path = "../common/mod.rs"]
+pub mod common;
+
+pub use common::{BRANCH, scope};
+use proto::message::{BlockState, Reply, Request, RequestFrame, Scope, View};
 use proto::*;
 use store::event::{Failure, MountInfo};
 use store::medium::Medium;
-use store::{Effect, Event, FormatParams, IoId, MountParams, Source, Store};
+use store::{Effect, Event, IoId, MountParams, Store};
 
 pub const SIZE: u64 = 16 << 20;
-pub const BRANCH: BranchId = BranchId(5);
 
-pub fn format_params() -> FormatParams {
-    FormatParams {
-        size: SIZE,
-        cluster: ClusterId(1),
-        node: NodeId(2),
-        drive: DriveId(3),
-        journal: Some(1 << 20),
-    }
-}
 /// Returns the mount parameters for a boot id and a mount id.
-pub fn params(boot: u8, opening: u64) -> MountParams {
-    MountParams {
-        size: SIZE,
-        boot_id: [boot; 16],
-        cluster: ClusterId(1),
-        node: NodeId(2),
-        mount_id: MountId(opening),
-        volatile_cache: true,
-        now: Time(1),
-    }
+pub fn params(boot: u8, mount: u64) -> MountParams {
+    common::mount_params(SIZE, boot, mount)
 }
 /// Returns a freshly formatted drive.
 pub fn medium() -> Medium {
-    let mut m = Medium::new(SIZE, true);
-    m.format(&format_params()).unwrap();
-    m
+    common::formatted(SIZE, Some(1 << 20), true)
 }
 
 /// A store and its drive. Every I/O completes immediately.
@@ -51,6 +36,19 @@ impl Bench {
         let mut bench = Bench { medium, store: Store::new(params), now: Time(1), seen: Vec::new() };
         bench.settle();
         bench
+    }
+
+    /// Mounts `medium` and confirms the mount as metad would.
+    pub fn confirmed(medium: Medium, params: MountParams) -> Bench {
+        let mut bench = Bench::open(medium, params);
+        bench.event(Event::Confirmed);
+        bench
+    }
+
+    /// Passes a request to the store without collecting its effects.
+    pub fn submit(&mut self, token: u64, scope: Scope, request: Request) {
+        let frame = RequestFrame { token, scope, request };
+        self.store.handle(self.now, Event::Request { source: common::SESSION, frame });
     }
     /// Collects the store's effects and completes its I/O until there is none left.
     pub fn settle(&mut self) {
@@ -83,7 +81,8 @@ impl Bench {
     }
     pub fn request(&mut self, token: u64, scope: Scope, request: Request) -> Vec<Reply> {
         self.seen.clear();
-        self.event(Event::Request { source: Source(1), frame: RequestFrame { token, scope, request } });
+        self.submit(token, scope, request);
+        self.settle();
         self.event(Event::IterationEnd);
         self.replies()
     }
@@ -114,27 +113,14 @@ impl Bench {
         Bench::with_replica_on(medium())
     }
     pub fn with_replica_on(medium: Medium) -> Bench {
-        let size = medium.size();
-        let mut bench = Bench::open(medium, MountParams { size, ..params(1, 10) });
-        bench.event(Event::Confirmed);
-        let replies = bench.create(1, 7);
-        assert_eq!(replies, [Reply::Done]);
+        let params = common::mount_params(medium.size(), 1, 10);
+        let mut bench = Bench::confirmed(medium, params);
+        assert_eq!(bench.create(1, 7), [Reply::Done]);
         bench
     }
     pub fn create(&mut self, token: u64, incarnation: u64) -> Vec<Reply> {
-        let info = BranchInfo {
-            branch: BRANCH,
-            name: "vol1".into(),
-            geometry: Geometry { size: 16 << 20, chunk_shift: 24 },
-            parent: None,
-            generation: Generation(1),
-        };
-        let chunk = ChunkRecord {
-            chunk: ChunkIndex(0),
-            incarnation: Incarnation(incarnation),
-            configuration: Configuration::default(),
-        };
-        self.request(token, scope(), Request::Create { info, chunks: vec![chunk] })
+        let geometry = Geometry { size: 16 << 20, chunk_shift: 24 };
+        self.request(token, scope(), common::create(geometry, None, 1, &[incarnation]))
     }
     pub fn write(&mut self, seq: u64, first: u32, fill: u8, blocks: u32) -> Vec<Reply> {
         self.write_payload(seq, first, Payload::copy_of(&vec![fill; blocks as usize * 4096]))
@@ -145,22 +131,9 @@ impl Bench {
     }
     /// Reads from the head, and returns the runs of block states and the data.
     pub fn read(&mut self, first: u32, count: u32) -> (Vec<(u32, BlockState)>, Payload) {
-        let range = BlockRange::new(first, count);
-        let request = Request::Read { view: View::Head, range, bypass_cache: false, source_process: None };
-        let replies = self.request(9, scope(), request);
+        let replies = self.request(9, scope(), common::read(View::Head, first, count));
         let [Reply::ReadDone { runs, payload, .. }] = &replies[..] else { panic!("{replies:?}") };
         (runs.iter().map(|r| (r.count, r.state)).collect(), payload.clone())
-    }
-}
-pub fn scope() -> Scope {
-    Scope {
-        drive: DriveId(3),
-        branch: BRANCH,
-        chunk: ChunkIndex(0),
-        epoch: Epoch(1),
-        incarnation: Incarnation(7),
-        configuration: ConfigNumber(1),
-        watermarks: Watermarks::default(),
     }
 }
 pub fn refusal(replies: &[Reply]) -> Option<Refusal> {
@@ -169,15 +142,6 @@ pub fn refusal(replies: &[Reply]) -> Option<Refusal> {
 
 /// Builds the record for a write of `payload` at block `first` of the fixture's replica.
 pub fn write_record(seq: u64, first: u32, payload: &Payload) -> Record {
-    Record {
-        kind: RecordKind::Write,
-        branch: BRANCH,
-        chunk: ChunkIndex(0),
-        range: BlockRange::new(first, u32::try_from(payload.blocks()).unwrap()),
-        version: Version::new(Epoch(1), seq),
-        generation: Generation(1),
-        incarnation: Incarnation(7),
-        key: KeyId(0),
-        checksums: Record::checksums_of(payload),
-    }
+    let range = BlockRange::new(first, u32::try_from(payload.blocks()).unwrap());
+    common::record(RecordKind::Write, 1, seq, range, payload)
 }

@@ -1,13 +1,14 @@
 //! Tests of the journal and its index: how much a mount reads, how corruption is handled, and when blocks are
 //! written back.
 
-use crate::bench::{Bench, SIZE, format_params, params, refusal, scope};
-use proto::message::{BlockState, Reply, Request, RequestFrame, View};
+use crate::bench::common::{formatted, read};
+use crate::bench::{Bench, SIZE, params, refusal, scope};
+use proto::message::{BlockState, Reply, Request, View};
 use proto::*;
 use store::event::Failure;
 use store::layout::Layout;
 use store::medium::Medium;
-use store::{Effect, Event, FormatParams, IoId, IoOp, IoResult, MountParams, Source, inspect};
+use store::{Effect, Event, IoId, IoOp, IoResult, MountParams, inspect};
 
 /// Writes and flushes eight batches of fifteen blocks. The header of one more batch records that flush.
 fn eight_long_batches() -> Bench {
@@ -23,9 +24,7 @@ fn eight_long_batches() -> Bench {
 /// Writes and flushes eighty batches of fourteen blocks in an 8 MiB ring, which is more than one index chunk
 /// lists.
 fn eighty_batches() -> Bench {
-    let mut medium = Medium::new(SIZE, true);
-    medium.format(&FormatParams { journal: Some(8 << 20), ..format_params() }).unwrap();
-    let mut bench = Bench::with_replica_on(medium);
+    let mut bench = Bench::with_replica_on(formatted(SIZE, Some(8 << 20), true));
     for i in 0..80_u8 {
         assert_eq!(refusal(&bench.write(1 + u64::from(i), u32::from(i % 8) * 16, 1 + i, 14)), None);
     }
@@ -38,6 +37,15 @@ fn assert_newest_of_eighty(bench: &mut Bench) {
         assert_eq!(runs, [(14, BlockState::Data)]);
         assert!(payload.bytes().iter().all(|x| *x == 1 + i));
     }
+}
+
+/// Checks the data after a mount and again after the checkpoint.
+fn assert_recovers_eighty(bench: &mut Bench) {
+    assert_newest_of_eighty(bench);
+    bench.store.check();
+    bench.pass(Span::secs(60));
+    assert!(bench.store.is_idle());
+    assert_newest_of_eighty(bench);
 }
 
 #[test]
@@ -72,11 +80,7 @@ fn a_damaged_index_slows_the_mount_but_loses_nothing() {
         assert_eq!(remounted.failure(), None);
         let read = remounted.opened().replayed_bytes / 4096;
         assert!(read > 1100, "read in the ring, after {damage} at {at}: {read}");
-        assert_newest_of_eighty(&mut remounted);
-        remounted.store.check();
-        remounted.pass(Span::secs(60));
-        assert!(remounted.store.is_idle());
-        assert_newest_of_eighty(&mut remounted);
+        assert_recovers_eighty(&mut remounted);
     }
 }
 
@@ -107,9 +111,7 @@ fn a_corrupt_flushed_journal_block_does_not_affect_its_neighbors() {
 #[test]
 fn the_smallest_ring_never_stalls_at_any_wrap_position() {
     for before in 0..60_u32 {
-        let mut medium = Medium::new(SIZE, true);
-        medium.format(&FormatParams { journal: Some(128 * 4096), ..format_params() }).unwrap();
-        let mut bench = Bench::with_replica_on(medium);
+        let mut bench = Bench::with_replica_on(formatted(SIZE, Some(128 * 4096), true));
         for i in 0..before + 30 {
             if i == before {
                 // Empty the ring at a position where the next batch may not fit before its end.
@@ -117,12 +119,8 @@ fn the_smallest_ring_never_stalls_at_any_wrap_position() {
             }
             bench.write(1 + u64::from(i), (i % 8) * 16, 1, if i < before { 1 } else { 15 });
             bench.pass(Span::millis(300));
-            assert_eq!(
-                bench.store.usage().waiting,
-                0,
-                "write {i}, {before} short ones: {:?}",
-                bench.store.usage()
-            );
+            let usage = bench.store.usage();
+            assert_eq!(usage.waiting, 0, "write {i}, {before} short ones: {usage:?}");
         }
     }
 }
@@ -170,14 +168,7 @@ fn a_mount_fails_if_the_journal_ends_before_the_checkpointed_pages() {
 
 /// Requests a block and leaves the resulting I/O incomplete. Returns the I/O's id and offset.
 fn start_stalled_read(bench: &mut Bench, block: u32) -> (IoId, u64) {
-    let request = Request::Read {
-        view: View::Head,
-        range: BlockRange::new(block, 1),
-        bypass_cache: false,
-        source_process: None,
-    };
-    let frame = RequestFrame { token: 77, scope: scope(), request };
-    bench.store.handle(bench.now, Event::Request { source: Source(1), frame });
+    bench.submit(77, scope(), read(View::Head, block, 1));
     let Some(Effect::Io { io, op: IoOp::Read { offset, blocks: 1 } }) = bench.store.poll() else {
         panic!("expected a read of one block")
     };
@@ -207,10 +198,10 @@ fn a_read_from_the_journal_pins_its_batch() {
     let page = bench.medium.get(offset, 1);
     bench.store.handle(bench.now, Event::Io { io, result: IoResult::Read(page) });
     bench.settle();
-    let replies = bench.replies();
-    let data = replies
-        .iter()
-        .find_map(|r| if let Reply::ReadDone { payload, .. } = r { Some(payload) } else { None });
+    let data = bench.replies().into_iter().find_map(|reply| match reply {
+        Reply::ReadDone { payload, .. } => Some(payload),
+        _ => None,
+    });
     assert!(
         data.unwrap().bytes().iter().all(|x| *x == 1),
         "the read returns the data from the time of its request"
@@ -241,9 +232,7 @@ fn blocks_corrupted_in_the_journal_stay_bad_after_a_checkpoint() {
 /// Writes and flushes sixty batches of fourteen blocks in a 32 MiB ring, and starts a checkpoint. Returns its
 /// first two journal reads, which are the only I/O in flight.
 fn two_loads() -> (Bench, Vec<(IoId, u64, u32)>) {
-    let mut medium = Medium::new(64 << 20, true);
-    medium.format(&FormatParams { size: 64 << 20, journal: Some(32 << 20), ..format_params() }).unwrap();
-    let mut bench = Bench::with_replica_on(medium);
+    let mut bench = Bench::with_replica_on(formatted(64 << 20, Some(32 << 20), true));
     for i in 0..60_u8 {
         assert_eq!(refusal(&bench.write(1 + u64::from(i), u32::from(i) * 16, 1 + i, 14)), None);
     }
@@ -319,10 +308,10 @@ fn writeback_waits_for_a_flush() {
     assert_eq!(refusal(&bench.write(2, 0, 8, 1)), None);
     bench.now = bench.now + Span::secs(60);
     bench.store.handle(bench.now, Event::Wake);
-    let asked: Vec<(IoId, IoOp)> = std::iter::from_fn(|| bench.store.poll())
+    let ios: Vec<(IoId, IoOp)> = std::iter::from_fn(|| bench.store.poll())
         .filter_map(|e| if let Effect::Io { io, op } = e { Some((io, op)) } else { None })
         .collect();
-    let [(io, IoOp::Flush)] = asked[..] else { panic!("expected only a flush and no writeback: {asked:?}") };
+    let [(io, IoOp::Flush)] = ios[..] else { panic!("expected only a flush and no writeback: {ios:?}") };
     bench.store.handle(bench.now, Event::Io { io, result: IoResult::Flushed });
     let mut loads = bench.loads();
     bench.now = bench.now + Span::secs(1);

@@ -36,8 +36,7 @@ fn small_write_after_lost_large_write() -> (Bench, u64, u64) {
 #[test]
 fn the_extent_of_a_dropped_write_is_not_reused_while_an_entry_refers_to_it() {
     let (bench, before, after) = small_write_after_lost_large_write();
-    let mut bench = Bench::open(bench.medium, params(2, 11));
-    bench.event(Event::Confirmed);
+    let mut bench = Bench::confirmed(bench.medium, params(2, 11));
     assert_eq!(data_offset(&bench, 0), before);
     let free = bench.store.usage().free_extents;
     bench.write(43, 0, 5, EXTENT);

@@ -5,7 +5,9 @@ mod bench;
 mod journal;
 mod large;
 
+use bench::common::{attempt, fetched};
 use bench::{BRANCH, Bench, SIZE, medium, params, refusal, scope, write_record};
+use proto::control::StoredReplica;
 use proto::message::{BlockState, DriveOwner, Reply, Request, RequestFrame, Run, Scope, SpaceProbe};
 use proto::*;
 use store::event::{Failure, FetchedExtent};
@@ -141,8 +143,7 @@ fn a_large_write_lost_in_a_power_failure_is_reported_until_the_doubt_ends() {
     bench.medium.flip_bit(offset, 77);
     let mut medium = bench.medium;
     let lost = |medium: Medium, epoch: u32| {
-        let mut bench = Bench::open(medium, params(epoch.to_le_bytes()[0], 10 + u64::from(epoch)));
-        bench.event(Event::Confirmed);
+        let mut bench = Bench::confirmed(medium, params(epoch.to_le_bytes()[0], 10 + u64::from(epoch)));
         let fence = Request::Fence { number: 1, holder: NodeId(2), size: 64 << 20 };
         let replies = bench.request(4, Scope { epoch: Epoch(epoch), ..scope() }, fence);
         let report = replies.iter().find_map(|r| if let Reply::FenceReport(r) = r { Some(r) } else { None });
@@ -273,16 +274,14 @@ fn a_mount_finds_pages_written_after_the_superblock() {
     };
     let sequence = written(&bench);
     bench.medium.put(0, &before);
-    let mut bench = Bench::open(bench.medium, params(1, 11));
-    bench.event(Event::Confirmed);
+    let mut bench = Bench::confirmed(bench.medium, params(1, 11));
     write(&mut bench, 36..40, 7);
     bench.pass(Span::secs(60));
     assert!(
         sequence > 3 && written(&bench) > sequence,
         "the sequence must continue, or an older copy would look newer: {sequence}"
     );
-    let mut bench = Bench::open(bench.medium, params(1, 12));
-    bench.event(Event::Confirmed);
+    let mut bench = Bench::confirmed(bench.medium, params(1, 12));
     for (extent, fill) in [(0, 1), (35, 1), (36, 7), (39, 7)] {
         let (runs, payload) = bench.read(extent * 16, 1);
         assert_eq!((runs, payload.bytes()), (vec![(1, BlockState::Data)], &[fill; 4096][..]), "{extent}");
@@ -319,10 +318,8 @@ fn io_failures_report_their_offset_or_the_flush() {
         ..scope()
     };
     bench.seen.clear();
-    bench.event(Event::Request {
-        source: Source(1),
-        frame: RequestFrame { token: 1, scope, request: Request::Watermarks },
-    });
+    bench.submit(1, scope, Request::Watermarks);
+    bench.settle();
     bench.event(Event::IterationEnd);
     bench.pass(Span::secs(2));
     assert!(matches!(bench.failure(), Some(Failure::Io { errno: 5, offset: 1.. })), "{:?}", bench.failure());
@@ -356,7 +353,7 @@ fn doubt_considers_the_cache_setting_of_the_previous_mount() {
     let mut bench = Bench::with_replica();
     bench.write(1, 0, 1, 1);
     bench.medium.power_loss(&mut |_| 0);
-    let through = |boot, opening| MountParams { volatile_cache: false, ..params(boot, opening) };
+    let through = |boot, mount| MountParams { volatile_cache: false, ..params(boot, mount) };
     let mut bench = Bench::open(bench.medium, through(2, 11));
     assert_eq!(bench.opened().in_doubt, [BRANCH]);
     bench.event(Event::Confirmed);
@@ -462,11 +459,7 @@ fn deletion_matches_the_incarnation_and_frees_its_extents() {
     let free = bench.store.usage().free_extents;
     bench.write(1, 0, 1, 16);
     bench.write(2, 40, 1, 1);
-    let held = |i| proto::control::StoredReplica {
-        branch: BRANCH,
-        chunk: ChunkIndex(0),
-        incarnation: Incarnation(i),
-    };
+    let held = |i| StoredReplica { branch: BRANCH, chunk: ChunkIndex(0), incarnation: Incarnation(i) };
     bench.event(Event::Delete { replicas: vec![held(6)], index: LogIndex(4) });
     bench.event(Event::IterationEnd);
     assert_eq!(bench.store.replicas(), [held(7)]);
@@ -488,13 +481,8 @@ fn deletion_matches_the_incarnation_and_frees_its_extents() {
 
 #[test]
 fn digests_depend_on_content_and_version_but_not_on_layout() {
-    let digest = |bench: &mut Bench| {
-        bench.request(
-            3,
-            scope(),
-            Request::Digest { views: proto::Generations::new(), include_head: true, source_process: None },
-        )
-    };
+    let request = Request::Digest { views: Generations::new(), include_head: true, source_process: None };
+    let digest = |bench: &mut Bench| bench.request(3, scope(), request.clone());
     let mut reference = Bench::with_replica();
     reference.write(16, 0, 7, 16);
     reference.write(19, 20, 8, 1);
@@ -534,49 +522,26 @@ fn inspection_decodes_the_superblock_and_journal() {
 /// Starts a large write and blocks a small write behind it. Then sends `request` and completes all I/O.
 /// Returns the sequence numbers of the acknowledged writes.
 fn behind_a_large_write(bench: &mut Bench, request: Request) -> Vec<u64> {
-    let mut send = |frame: RequestFrame| {
-        bench.store.handle(bench.now, Event::Request { source: Source(1), frame });
+    let mut send = |token, request| {
+        bench.submit(token, scope(), request);
         bench.collect_effects();
     };
     for (seq, blocks) in [(1, 16), (2, 1)] {
         let payload = Payload::copy_of(&vec![9; blocks as usize * 4096]);
         let record = write_record(seq, 0, &payload);
-        send(RequestFrame {
-            token: 0,
-            scope: scope(),
-            request: Request::Write { record, payload, has_credit: true },
-        });
+        send(0, Request::Write { record, payload, has_credit: true });
     }
-    send(RequestFrame { token: 5, scope: scope(), request });
+    send(5, request);
     bench.event(Event::IterationEnd);
     bench.pass(Span::secs(3));
     let acks = bench.replies().into_iter().flat_map(|r| if let Reply::Acks(v) = r { v } else { vec![] });
     acks.map(|a| a.version.seq).collect()
 }
 
-fn attempt(number: u64, epoch: Epoch) -> proto::message::ResyncAttempt {
-    let (node, drive) = (NodeId(2), DriveId(3));
-    proto::message::ResyncAttempt {
-        number,
-        epoch,
-        chunk: ChunkIndex(0),
-        configuration: ConfigNumber(1),
-        generation: Generation(1),
-        views: proto::Generations::new(),
-        include_head: true,
-        source: ReplicaLocation { node: NodeId(1), drive: DriveId(1), incarnation: Incarnation(1) },
-        source_process: ProcessNumber(1),
-        target: ReplicaLocation { node, drive, incarnation: Incarnation(7) },
-        target_process: ProcessNumber(1),
-        accept_bad_blocks: false,
-        size: 64 << 20,
-    }
-}
-
 #[test]
 fn a_new_resync_attempt_cancels_large_and_blocked_writes() {
     let mut bench = Bench::with_replica();
-    let attempt = attempt(2, Epoch(1));
+    let attempt = attempt(scope(), 2, 1, Generations::new());
     assert_eq!(behind_a_large_write(&mut bench, Request::ResyncBegin { attempt }), []);
     assert_eq!(bench.read(0, 1).0, [(1, BlockState::Absent)]);
     bench.store.check();
@@ -586,27 +551,14 @@ fn a_new_resync_attempt_cancels_large_and_blocked_writes() {
 #[test]
 fn a_blocked_fetch_is_refused_by_the_next_sessions_attempt_of_the_same_number() {
     let mut bench = Bench::with_replica();
-    bench.request(1, scope(), Request::ResyncBegin { attempt: attempt(1, Epoch(1)) });
+    let begin = |scope| Request::ResyncBegin { attempt: attempt(scope, 1, 1, Generations::new()) };
+    bench.request(1, scope(), begin(scope()));
     let payload = Payload::copy_of(&[9; 16 * 4096]);
     let record = write_record(1, 0, &payload);
     let block = Payload::copy_of(&[8; 4096]);
     let run =
         |count, state| Run { count, state, version: Version::new(Epoch(1), 1), generation: Generation(1) };
-    let pull = FetchedExtent {
-        token: 9,
-        attempt: 1,
-        epoch: Epoch(1),
-        source: Source(1),
-        branch: BRANCH,
-        chunk: ChunkIndex(0),
-        extent: 0,
-        previous_view: Generation(0),
-        generation: Generation(1),
-        version: Version::new(Epoch(1), 1),
-        runs: vec![run(1, BlockState::Data), run(15, BlockState::Absent)],
-        checksums: Record::checksums_of(&block)[..1].to_vec(),
-        payload: block,
-    };
+    let fetch = fetched(9, 1, 0, vec![run(1, BlockState::Data), run(15, BlockState::Absent)], block);
     let request = |scope, request| Event::Request {
         source: Source(1),
         frame: RequestFrame { token: 0, scope, request },
@@ -615,20 +567,20 @@ fn a_blocked_fetch_is_refused_by_the_next_sessions_attempt_of_the_same_number() 
     // The large write is still in flight when the fetch arrives and when the next session begins.
     for event in [
         request(scope(), Request::Write { record, payload, has_credit: true }),
-        Event::ResyncFetch(pull.clone()),
-        request(next, Request::ResyncBegin { attempt: attempt(1, Epoch(2)) }),
-        Event::ResyncFetch(FetchedExtent { token: 10, ..pull }),
+        Event::ResyncFetch(fetch.clone()),
+        request(next, begin(next)),
+        Event::ResyncFetch(FetchedExtent { token: 10, ..fetch }),
     ] {
         bench.store.handle(bench.now, event);
         bench.collect_effects();
     }
     bench.event(Event::IterationEnd);
     bench.pass(Span::secs(3));
-    let pulled = |e: &Effect| {
+    let applied = |e: &Effect| {
         if let Effect::FetchApplied { token, result } = e { Some((*token, *result)) } else { None }
     };
-    let pulled: Vec<_> = bench.seen.iter().filter_map(pulled).collect();
-    assert_eq!(pulled, [(9, Err(Refusal::ResyncAborted)), (10, Err(Refusal::ResyncAborted))]);
+    let applied: Vec<_> = bench.seen.iter().filter_map(applied).collect();
+    assert_eq!(applied, [(9, Err(Refusal::ResyncAborted)), (10, Err(Refusal::ResyncAborted))]);
     bench.store.check();
 }
 

@@ -1,6 +1,6 @@
 //! Tests of the detection, reporting and repair of corrupt blocks.
 
-use crate::bench::{BRANCH, Bench, CHUNK, INCARNATION, g, list, page, record, set};
+use crate::bench::{BRANCH, Bench, CHUNK, INCARNATION, g, list, page, read, record, refused, set};
 use proto::message::{BadBlock, BlockState, Reply, Request, View};
 use proto::{BlockRange, Epoch, Payload, RecordKind, Refusal, RetentionList, Span, Version};
 use store::{Effect, Event};
@@ -21,6 +21,12 @@ fn written() -> Bench {
 }
 fn data_offset(bench: &Bench, block: u32) -> u64 {
     bench.store.data_offset(BRANCH, CHUNK, block).unwrap()
+}
+/// Flips a bit of `block` in the data zone and returns the block's offset.
+fn corrupt_block(bench: &mut Bench, block: u32) -> u64 {
+    let at = data_offset(bench, block);
+    bench.medium.flip_bit(at, 9);
+    at
 }
 /// Returns the bad blocks reported to sessions since the last call.
 fn reported(bench: &mut Bench) -> Vec<BadBlock> {
@@ -47,9 +53,8 @@ fn repair(bench: &mut Bench, bad: &BadBlock, value: u64) -> Vec<Reply> {
     bench.request(Request::Repair { record, payload, expected_version: bad.version })
 }
 fn states(bench: &mut Bench, view: View) -> Vec<(u32, BlockState)> {
-    let read =
-        Request::Read { view, range: BlockRange::new(0, 16), bypass_cache: false, source_process: None };
-    let Reply::ReadDone { runs, .. } = bench.request(read).remove(0) else { panic!("the read was refused") };
+    let replies = bench.request(read(view, 0, 16));
+    let Reply::ReadDone { runs, .. } = &replies[0] else { panic!("the read was refused") };
     runs.iter().map(|r| (r.count, r.state)).collect()
 }
 const GOOD: [(u32, BlockState); 1] = [(16, BlockState::Data)];
@@ -79,21 +84,16 @@ fn the_scrub_finds_exactly_the_flipped_lost_and_misdirected_blocks() {
 #[test]
 fn a_bad_block_is_repaired_once_with_its_original_data_and_version() {
     let mut bench = written();
-    let at = data_offset(&bench, 5);
-    bench.medium.flip_bit(at, 9);
+    let at = corrupt_block(&mut bench, 5);
     assert_eq!(states(&mut bench, View::Head), [(5, GOOD[0].1), (1, BlockState::Bad), (10, GOOD[0].1)]);
     let bad = reported(&mut bench)[0];
     assert_eq!(
         repair(&mut bench, &bad, 66),
-        [refused(Refusal::BlockChanged)],
+        refused(Refusal::BlockChanged),
         "the data does not match the stored checksum"
     );
     assert_eq!(repair(&mut bench, &bad, 6), [Reply::Done]);
-    assert_eq!(
-        repair(&mut bench, &bad, 6),
-        [refused(Refusal::BlockChanged)],
-        "the block is already repaired"
-    );
+    assert_eq!(repair(&mut bench, &bad, 6), refused(Refusal::BlockChanged), "the block is already repaired");
     assert_eq!(states(&mut bench, View::Head), GOOD);
     let version = bench.store.block(BRANCH, CHUNK, 5, View::Head).unwrap().1;
     assert_eq!(version, Version::new(Epoch(1), 2), "a repair keeps the version");
@@ -103,27 +103,22 @@ fn a_bad_block_is_repaired_once_with_its_original_data_and_version() {
     assert_eq!((u.bad_blocks, u.bad_blocks_found, u.blocks_repaired), (0, 1, 1));
     assert_eq!(data_offset(&bench, 5), at, "a repair keeps the location");
 }
-fn refused(refusal: Refusal) -> Reply {
-    Reply::Refused { refusal, version: Version::ZERO }
-}
 
 #[test]
 fn a_repair_is_refused_after_a_write_to_its_extent() {
     let mut bench = written();
-    let at = data_offset(&bench, 5);
-    bench.medium.flip_bit(at, 9);
+    corrupt_block(&mut bench, 5);
     states(&mut bench, View::Head);
     let bad = reported(&mut bench)[0];
     bench.write(1, 3, 5, &[1000]);
-    assert_eq!(repair(&mut bench, &bad, 6), [refused(Refusal::BlockChanged)]);
+    assert_eq!(repair(&mut bench, &bad, 6), refused(Refusal::BlockChanged));
     assert_eq!(bench.store.usage().bad_blocks, 0, "overwritten");
     // After a write to a neighbor, the block is reported again with the extent's new version.
-    let at = data_offset(&bench, 6);
-    bench.medium.flip_bit(at, 9);
+    corrupt_block(&mut bench, 6);
     states(&mut bench, View::Head);
     let bad = reported(&mut bench)[0];
     bench.write(1, 4, 7, &[1001]);
-    assert_eq!(repair(&mut bench, &bad, 7), [refused(Refusal::BlockChanged)]);
+    assert_eq!(repair(&mut bench, &bad, 7), refused(Refusal::BlockChanged));
     bench.advance(Span::millis(60));
     let again = reported(&mut bench)[0];
     assert_eq!(again, BadBlock { version: Version::new(Epoch(1), 4), ..bad });
@@ -136,8 +131,7 @@ fn a_repair_is_refused_after_a_write_to_its_extent() {
 fn bad_blocks_are_not_reported_under_the_head_of_an_unnamed_branch() {
     let mut bench = written();
     bench.apply_list(RetentionList { has_volume: false, ..list(1, 2, 2, &[1]) });
-    let at = data_offset(&bench, 5);
-    bench.medium.flip_bit(at, 9);
+    corrupt_block(&mut bench, 5);
     states(&mut bench, View::At(g(1)));
     assert_eq!(reported(&mut bench)[0].view, View::At(g(1)), "only the snapshot is the same on all replicas");
 }
@@ -177,8 +171,7 @@ fn a_sealed_block_is_repaired_under_a_view_that_references_it() {
 #[test]
 fn reports_repeat_with_backoff_and_request_a_session_until_one_fences() {
     let mut bench = written();
-    let at = data_offset(&bench, 5);
-    bench.medium.flip_bit(at, 9);
+    corrupt_block(&mut bench, 5);
     states(&mut bench, View::Head);
     assert_eq!(reported(&mut bench).len(), 1);
     let wanted = |bench: &Bench| {
@@ -221,8 +214,7 @@ fn a_resync_continues_past_a_block_that_is_corrupt_on_the_source() {
     let lost = [(5, GOOD[0].1), (1, BlockState::Bad), (10, GOOD[0].1)];
     for own in [false, true] {
         let mut source = written();
-        let at = data_offset(&source, 5);
-        source.medium.flip_bit(at, 9);
+        corrupt_block(&mut source, 5);
         let mut bench = Bench::new(false);
         if own {
             // The target is a stale replica that still has an intact copy of the block.

@@ -1,22 +1,19 @@
 //! A test fixture: a store with one replica whose I/O completes immediately, and helpers that act as its
 //! session and resync it from another fixture.
 
+use crate::common::{self, formatted, mount_params, pages};
+pub use crate::common::{BRANCH, CHUNK, INCARNATION, SESSION, page, read, record, scope};
 use proto::message::*;
 use proto::record::Checksum;
 use proto::*;
 use store::event::FetchedExtent;
 use store::medium::Medium;
 use store::view::BlockView;
-use store::{Effect, Event, FormatParams, MountParams, Source, Store};
+use store::{Effect, Event, MountParams, Store};
 
-pub const BRANCH: BranchId = BranchId(5);
-pub const CHUNK: ChunkIndex = ChunkIndex(0);
 pub const EXTENTS: u32 = 3;
 pub const BLOCKS: u32 = EXTENTS * 16;
 const SIZE: u64 = 12 << 20;
-const DRIVE: DriveId = DriveId(3);
-pub const INCARNATION: Incarnation = Incarnation(7);
-pub const SESSION: Source = Source(1);
 
 pub struct Bench {
     pub medium: Medium,
@@ -39,28 +36,15 @@ pub fn g(n: u32) -> Generation {
 pub fn set(all: &[u32]) -> Generations {
     all.iter().map(|n| g(*n)).collect()
 }
-/// Returns a block whose bytes repeat `value`.
-pub fn page(value: u64) -> Vec<u8> {
-    value.to_le_bytes().repeat(limits::BLOCK / 8)
-}
 
 impl Bench {
     pub fn new(parent: bool) -> Bench {
         Bench::sized(SIZE, parent)
     }
     pub fn sized(size: u64, parent: bool) -> Bench {
-        let mut medium = Medium::new(size, true);
-        let params = FormatParams {
-            size,
-            cluster: ClusterId(1),
-            node: NodeId(2),
-            drive: DRIVE,
-            journal: Some(1 << 20),
-        };
-        medium.format(&params).unwrap();
         let mut bench = Bench {
-            medium,
-            store: Store::new(open_params(size, 1, 1)),
+            medium: formatted(size, Some(1 << 20), true),
+            store: Store::new(mount_params(size, 1, 1)),
             now: Time(1),
             checks: true,
             stalls: false,
@@ -75,15 +59,9 @@ impl Bench {
         bench
     }
     pub fn create(&mut self, parent: bool, incarnation: Incarnation) {
-        let info = BranchInfo {
-            branch: BRANCH,
-            name: "v".into(),
-            geometry: Geometry { size: u64::from(BLOCKS) * 4096, chunk_shift: 24 },
-            parent: parent.then_some((BranchId(1), g(4))),
-            generation: g(1),
-        };
-        let chunks = vec![ChunkRecord { chunk: CHUNK, incarnation, configuration: Configuration::default() }];
-        assert_eq!(self.request(Request::Create { info, chunks }), [Reply::Done]);
+        let geometry = Geometry { size: u64::from(BLOCKS) * 4096, chunk_shift: 24 };
+        let request = common::create(geometry, parent.then_some((BranchId(1), g(4))), 1, &[incarnation.0]);
+        assert_eq!(self.request(request), [Reply::Done]);
     }
     /// Collects the store's effects and completes its I/O until there is none left.
     pub fn settle(&mut self) {
@@ -133,30 +111,18 @@ impl Bench {
         self.mounts += 1;
         self.store = Store::new(MountParams {
             now: self.now,
-            ..open_params(self.medium.size(), self.boot, self.mounts)
+            ..mount_params(self.medium.size(), self.boot, self.mounts)
         });
         self.seen.clear();
         self.settle();
         self.event(Event::Confirmed);
     }
-    pub fn scope(&self) -> Scope {
-        Scope {
-            drive: DRIVE,
-            branch: BRANCH,
-            chunk: CHUNK,
-            epoch: Epoch(1),
-            incarnation: INCARNATION,
-            ..Scope::default()
-        }
-    }
     pub fn request(&mut self, request: Request) -> Vec<Reply> {
-        let scope = self.scope();
-        self.request_with(scope, request)
+        self.request_with(scope(), request)
     }
     /// Sends a request as a reader without a session.
     pub fn request_without_session(&mut self, request: Request) -> Vec<Reply> {
-        let scope = Scope { epoch: limits::READER_EPOCH, ..self.scope() };
-        self.request_with(scope, request)
+        self.request_with(Scope { epoch: limits::READER_EPOCH, ..scope() }, request)
     }
     pub fn request_with(&mut self, scope: Scope, request: Request) -> Vec<Reply> {
         self.token += 1;
@@ -176,33 +142,26 @@ impl Bench {
     }
     /// Writes one block per value. Returns the refusal, if any; acknowledgements are not returned.
     pub fn write(&mut self, generation: u32, seq: u64, first: u32, values: &[u64]) -> Vec<Reply> {
-        let payload = Payload::copy_of(&values.iter().flat_map(|v| page(*v)).collect::<Vec<_>>());
-        let count = u32::try_from(values.len()).unwrap();
-        self.send_record(RecordKind::Write, generation, seq, BlockRange::new(first, count), payload)
+        let range = BlockRange::new(first, u32::try_from(values.len()).unwrap());
+        let payload = pages(values);
+        self.send_record(record(RecordKind::Write, generation, seq, range, &payload), payload)
     }
     pub fn zero(&mut self, generation: u32, seq: u64, first: u32, count: u32) -> Vec<Reply> {
-        self.send_record(RecordKind::Zero, generation, seq, BlockRange::new(first, count), Payload::empty())
+        let (range, payload) = (BlockRange::new(first, count), Payload::empty());
+        self.send_record(record(RecordKind::Zero, generation, seq, range, &payload), payload)
     }
     /// Writes one block of an extent outside the range that [`Bench::content`] covers, to consume space.
     pub fn write_filler(&mut self, generation: u32, seq: u64, extent: u32) -> Vec<Reply> {
         self.write(generation, seq, extent * 16, &[seq])
     }
-    fn send_record(
-        &mut self,
-        kind: RecordKind,
-        generation: u32,
-        seq: u64,
-        range: BlockRange,
-        payload: Payload,
-    ) -> Vec<Reply> {
-        let record = record(kind, generation, seq, range, &payload);
+    fn send_record(&mut self, record: Record, payload: Payload) -> Vec<Reply> {
         self.request(Request::Write { record, payload, has_credit: true })
     }
     /// Flushes, and raises the durable watermark to `seq`.
     pub fn make_durable(&mut self, seq: u64) {
         self.request(Request::Flush);
         let v = Version::new(Epoch(1), seq);
-        let scope = Scope { watermarks: Watermarks { committed: v, durable: v }, ..self.scope() };
+        let scope = Scope { watermarks: Watermarks { committed: v, durable: v }, ..scope() };
         self.request_with(scope, Request::Watermarks);
         self.advance(Span::secs(3));
     }
@@ -226,22 +185,7 @@ impl Bench {
     }
     /// Makes this replica the target of a resync attempt.
     pub fn begin_attempt(&mut self, number: u64, generation: u32, views: &Generations) {
-        let place = ReplicaLocation { node: NodeId(2), drive: DRIVE, incarnation: INCARNATION };
-        let attempt = ResyncAttempt {
-            number,
-            epoch: Epoch(1),
-            chunk: CHUNK,
-            configuration: ConfigNumber(0),
-            generation: g(generation),
-            views: views.clone(),
-            include_head: true,
-            source: place,
-            source_process: ProcessNumber(1),
-            target: place,
-            target_process: ProcessNumber(1),
-            accept_bad_blocks: false,
-            size: 64 << 20,
-        };
+        let attempt = common::attempt(scope(), number, generation, views.clone());
         assert_eq!(self.request(Request::ResyncBegin { attempt }), [Reply::Done]);
     }
     fn manifest(&mut self, view: View, after: Generation) -> Option<Vec<ManifestEntry>> {
@@ -278,30 +222,15 @@ impl Bench {
             other => panic!("{other:?}"),
         };
         self.token += 1;
-        let fetch = FetchedExtent {
-            token: self.token,
-            attempt,
-            epoch: Epoch(1),
-            source: SESSION,
-            branch: BRANCH,
-            chunk: CHUNK,
-            extent,
-            generation: g(into),
-            previous_view: g(after),
-            version: runs.iter().map(|r| r.version).max().unwrap(),
-            runs,
-            checksums,
-            payload,
-        };
         let token = self.token;
+        let fetch = common::fetched(token, attempt, extent, runs, payload);
+        let fetch = FetchedExtent { generation: g(into), previous_view: g(after), checksums, ..fetch };
         self.event(Event::ResyncFetch(fetch));
         self.event(Event::IterationEnd);
         self.advance(Span::micros(1));
-        let done = self
-            .seen
-            .iter()
-            .any(|e| matches!(e, Effect::FetchApplied { token: t, result: Ok(_) } if *t == token));
-        assert!(done, "{:?}", self.seen);
+        let applied =
+            |e: &Effect| matches!(e, Effect::FetchApplied { token: t, result: Ok(_) } if *t == token);
+        assert!(self.seen.iter().any(applied), "{:?}", self.seen);
         true
     }
     /// Returns the index for the next retention list.
@@ -340,33 +269,6 @@ pub fn list(index: u64, open: u32, head: u32, kept: &[u32]) -> RetentionList {
     }
 }
 
-fn open_params(size: u64, boot: u8, opening: u64) -> MountParams {
-    MountParams {
-        size,
-        boot_id: [boot; 16],
-        cluster: ClusterId(1),
-        node: NodeId(2),
-        mount_id: MountId(opening),
-        volatile_cache: true,
-        now: Time(1),
-    }
-}
-
-/// Builds a record for the fixture's replica.
-pub fn record(kind: RecordKind, generation: u32, seq: u64, range: BlockRange, payload: &Payload) -> Record {
-    Record {
-        kind,
-        branch: BRANCH,
-        chunk: CHUNK,
-        range,
-        version: Version::new(Epoch(1), seq),
-        generation: g(generation),
-        incarnation: INCARNATION,
-        key: KeyId(0),
-        checksums: Record::checksums_of(payload),
-    }
-}
-
 /// Returns the entry that [`Bench::content`] has for a block written with `value`.
 pub fn checksum(value: u64) -> Option<Checksum> {
     Some(Checksum::of(&page(value)))
@@ -375,4 +277,9 @@ pub fn checksum(value: u64) -> Option<Checksum> {
 /// Returns the logical extent and generation of each physical extent of the replica.
 pub fn extents(bench: &Bench) -> Vec<(u32, Generation)> {
     bench.store.extents(BRANCH, CHUNK)
+}
+
+/// Returns the only reply to a request that is refused for `refusal`.
+pub fn refused(refusal: Refusal) -> [Reply; 1] {
+    [Reply::Refused { refusal, version: Version::ZERO }]
 }

@@ -5,6 +5,8 @@
 
 mod bad_blocks;
 mod bench;
+#[path = "../common/mod.rs"]
+mod common;
 mod markers;
 mod merges;
 mod retention;
@@ -33,8 +35,9 @@ enum Op {
 
 fn op() -> impl Strategy<Value = Op> {
     let few = prop::collection::vec(1u64..40, 1..4);
-    let whole = (0..EXTENTS, prop::collection::vec(1u64..40, 16)).prop_map(|(e, values)| (e * 16, values));
-    let write = prop_oneof![4 => (0..BLOCKS, few), 1 => whole].prop_map(|(first, mut values)| {
+    let full_extent =
+        (0..EXTENTS, prop::collection::vec(1u64..40, 16)).prop_map(|(e, values)| (e * 16, values));
+    let write = prop_oneof![4 => (0..BLOCKS, few), 1 => full_extent].prop_map(|(first, mut values)| {
         values.truncate((16 - first % 16) as usize);
         Op::Write { first, values }
     });

@@ -15,8 +15,7 @@ fn probe(bench: &mut Bench, generation: u32, first: u32, count: u32) -> bool {
     allocated
 }
 fn reported(bench: &mut Bench) -> Vec<(u32, Generation, Version)> {
-    let scope = bench.scope();
-    let replies = bench.request_with(scope, Request::Fence { number: 1, holder: NodeId(2), size: 64 << 20 });
+    let replies = bench.request(Request::Fence { number: 1, holder: NodeId(2), size: 64 << 20 });
     let [Reply::FenceReport(report)] = &replies[..] else { panic!("{replies:?}") };
     let expand = |r: &proto::message::ReportedRun| {
         let (generation, version) = (r.generation, r.version);

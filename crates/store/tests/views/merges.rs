@@ -1,6 +1,6 @@
 //! Tests of extent merging: snapshots deleted in any order must release every extent that they alone needed.
 
-use crate::bench::{BLOCKS, BRANCH, Bench, CHUNK, EXTENTS, SESSION, extents, g, list, page, record};
+use crate::bench::{BLOCKS, BRANCH, Bench, CHUNK, EXTENTS, SESSION, extents, g, list, page, record, scope};
 use proto::message::{Reply, Request, RequestFrame, View};
 use proto::record::Checksum;
 use proto::{BlockRange, Payload, RecordKind, Span};
@@ -184,7 +184,7 @@ fn a_merge_waits_for_a_pending_discard() {
     let range = BlockRange::new(0, 6);
     let record = record(RecordKind::Zero, 2, 3, range, &Payload::empty());
     let request = Request::Write { record, payload: Payload::empty(), has_credit: true };
-    let frame = RequestFrame { token: 1000, scope: bench.scope(), request };
+    let frame = RequestFrame { token: 1000, scope: scope(), request };
     bench.store.handle(bench.now, Event::Request { source: SESSION, frame });
     // Deleting the older view makes a merge possible. Reads complete from here on, but writes do not.
     bench.store.handle(bench.now, Event::Retention(list(2, 3, 3, &[2])));

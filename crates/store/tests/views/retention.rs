@@ -94,16 +94,10 @@ impl World {
     }
     fn issue_list(&mut self) {
         self.index += 1;
-        self.outstanding.push(RetentionList {
-            branch: BRANCH,
-            index: CommitIndex(self.index),
-            last_incarnation: INCARNATION,
-            first_unsealed: g(self.open),
-            head: g(self.head),
-            has_volume: true,
-            retained: self.kept.iter().map(|n| g(*n)).collect(),
-            incomplete: if self.in_sync { vec![] } else { vec![(CHUNK, INCARNATION)] },
-        });
+        let retained: Vec<u32> = self.kept.iter().copied().collect();
+        let incomplete = if self.in_sync { vec![] } else { vec![(CHUNK, INCARNATION)] };
+        let list = crate::list(self.index, self.open, self.head, &retained);
+        self.outstanding.push(RetentionList { incomplete, ..list });
     }
     fn step(&mut self, step: &Step) {
         match step {
@@ -265,8 +259,8 @@ proptest! {
         let kept: Vec<u32> = world.kept.iter().copied().collect();
         let unseen = |x: &(u32, proto::Generation)| {
             let views = kept.iter().map(|n| View::At(g(*n))).chain([View::Head]);
-            let mut seen = views.flat_map(|v| (x.0 * 16..x.0 * 16 + 16).map(move |bench| (v, bench)));
-            !seen.any(|(v, bench)| world.target.store.generation(BRANCH, CHUNK, bench, v) == Some(x.1))
+            let mut seen = views.flat_map(|v| (x.0 * 16..x.0 * 16 + 16).map(move |block| (v, block)));
+            !seen.any(|(v, block)| world.target.store.generation(BRANCH, CHUNK, block, v) == Some(x.1))
         };
         let mut left = world.target.store.extents(BRANCH, CHUNK);
         left.retain(|x| x.1 < g(world.open) && unseen(x));
@@ -318,7 +312,7 @@ fn a_list_is_confirmed_when_flushed_or_when_its_branch_is_absent() {
 /// lose or free anything that is retained.
 #[test]
 fn a_list_interrupted_by_a_crash_is_applied_when_it_is_resent() {
-    let many: Vec<u32> = (0..90).map(|world| world * 1536 + 1).collect();
+    let many: Vec<u32> = (0..90).map(|window| window * 1536 + 1).collect();
     let some: Vec<u32> = many.iter().copied().filter(|n| n / 1536 % 3 == 1).collect();
     for cut in 0..3 {
         let mut bench = Bench::new(false);

@@ -1,15 +1,12 @@
 //! Tests of individual rules for resync and for access to views.
 
-use crate::bench::{BLOCKS, BRANCH, Bench, CHUNK, checksum, g, list, set};
+use crate::bench::{BLOCKS, BRANCH, Bench, CHUNK, checksum, g, list, refused, set};
 use proto::message::*;
 
 use proto::*;
 
 fn read(view: View) -> Request {
-    Request::Read { view, range: BlockRange::new(0, 4), bypass_cache: false, source_process: None }
-}
-fn refused(refusal: Refusal) -> Vec<Reply> {
-    vec![Reply::Refused { refusal, version: Version::ZERO }]
+    crate::bench::read(view, 0, 4)
 }
 fn map(reply: &[Reply]) -> Vec<(BlockState, u32)> {
     let [Reply::Map { runs }] = reply else { panic!("{reply:?}") };
@@ -92,7 +89,7 @@ fn an_unchanged_view_has_an_empty_manifest() {
     let equal = |first: &mut Bench, second: &mut Bench, views| first.digest(&views) == second.digest(&views);
     assert!(!equal(&mut first, &mut second, set(&[1])));
     second.write(2, 3, 17, &[3]);
-    assert!(equal(&mut first, &mut second, set(&[1])), "the generation in between is not first view");
+    assert!(equal(&mut first, &mut second, set(&[1])), "the generation in between is not a view");
     assert!(!equal(&mut first, &mut second, set(&[2])));
 }
 

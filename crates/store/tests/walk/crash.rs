@@ -84,7 +84,7 @@ impl World {
         for chunk in 0..2 {
             let held = self.store.replica(BRANCH, ChunkIndex(chunk));
             let expected = self.incarnations[chunk as usize];
-            if existed && held.map(|history| history.0.0) != Some(expected) {
+            if existed && held.map(|(incarnation, _)| incarnation.0) != Some(expected) {
                 return Err(format!("replica of chunk {chunk}: {held:?}, should be {expected}"));
             }
             if !existed && held.is_none() {

@@ -10,6 +10,8 @@
 #![allow(clippy::disallowed_methods, reason = "the seeds are configurable through the environment")]
 
 mod checks;
+#[path = "../common/mod.rs"]
+mod common;
 mod crash;
 mod model;
 mod world;
@@ -46,7 +48,7 @@ fn random_walks_match_the_model() {
 /// probes a full drive. The simulator finds these bugs.
 #[cfg(feature = "bugs")]
 const NOT_FOUND_BY_WALKS: [&str; 4] =
-    ["index_early", "home_before_flush", "repair_over_newer", "refuse_freed"];
+    ["index_early", "writeback_before_flush", "repair_over_newer", "refuse_freed"];
 
 /// Most bugs are found within the first thirty seeds.
 #[cfg(feature = "bugs")]

@@ -1,9 +1,9 @@
 //! The reference model: for each block, the history of its writes in the order in which they were sent.
 
-use proto::limits::BLOCK;
+use crate::common::page;
+use proto::Version;
 use proto::message::View;
 use proto::record::Checksum;
-use proto::{Payload, Version};
 use std::collections::BTreeMap;
 use store::view::BlockView;
 
@@ -33,13 +33,6 @@ pub struct Model {
 
 /// The value of an unwritten block in a clone, where it differs from zeroes.
 pub const ABSENT: u64 = u64::MAX;
-
-pub fn page(value: u64) -> Vec<u8> {
-    value.to_le_bytes().repeat(BLOCK / 8)
-}
-pub fn pages(values: &[u64]) -> Payload {
-    Payload::copy_of(&values.iter().flat_map(|v| page(*v)).collect::<Vec<_>>())
-}
 
 impl Model {
     pub fn history(&mut self, at: (u32, u32)) -> &mut Vec<Write> {

@@ -1,10 +1,9 @@
 //! The test environment: a store, its simulated drive, and stand-ins for a session and for metad.
 
-use crate::model::{ABSENT, Model, pages};
-use proto::message::{
-    BlockState, BranchInfo, ChunkRecord, Reply, ReplyFrame, Request, RequestFrame, ResyncAttempt, Run, Scope,
-    View,
-};
+pub use crate::common::BRANCH;
+use crate::common::{self, DRIVE, formatted, mount_params, pages};
+use crate::model::{ABSENT, Model};
+use proto::message::{BlockState, Reply, ReplyFrame, Request, RequestFrame, Run, Scope, View};
 use proto::*;
 use rand::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -12,10 +11,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use store::event::FetchedExtent;
 use store::medium::Medium;
 use store::view::BlockView;
-use store::{Bugs, Effect, Event, FormatParams, IoId, MountParams, Source, Store};
+use store::{Bugs, Effect, Event, IoId, MountParams, Source, Store};
 
-pub const BRANCH: BranchId = BranchId(7);
-const DRIVE: DriveId = DriveId(99);
 pub const CHUNKS: u32 = 2;
 /// The number of extents per chunk that the walk uses.
 pub const EXTENTS: u32 = 5;
@@ -53,7 +50,6 @@ pub struct World {
     pub model: Model,
     pub pending: Vec<PendingWrite>,
     pub source: Source,
-    old_sources: Vec<Source>,
     pub epoch: Epoch,
     /// True unless a fence is waiting for its report.
     pub fenced: bool,
@@ -111,16 +107,8 @@ impl World {
         // Odd seeds use a ring that is long enough to fill index chunks.
         let ring = 128 + 256 * (seed % 2);
         let size = (32 + ring + 20 + 10 + 6 + 16 * rng.random_range(30..50u64)) * 4096;
-        let mut medium = Medium::new(size, volatile);
-        let params = FormatParams {
-            size,
-            cluster: ClusterId(1),
-            node: NodeId(1),
-            drive: DRIVE,
-            journal: Some(ring * 4096),
-        };
-        medium.format(&params).unwrap();
-        let store = Store::new(open_params(size, 1, 1, volatile));
+        let medium = formatted(size, Some(ring * 4096), volatile);
+        let store = Store::new(MountParams { volatile_cache: volatile, ..mount_params(size, 1, 1) });
         let mut world = World {
             rng,
             bugs,
@@ -132,7 +120,6 @@ impl World {
             model: Model::default(),
             pending: Vec::new(),
             source: Source(1),
-            old_sources: Vec::new(),
             epoch: Epoch(1),
             fenced: true,
             seq: 0,
@@ -182,8 +169,9 @@ impl World {
     }
     pub fn remount(&mut self) {
         self.mounts += 1;
-        let params = open_params(self.medium.size(), self.boot, self.mounts, self.medium.is_volatile());
-        self.store = Store::new(MountParams { now: self.now, ..params });
+        let params = mount_params(self.medium.size(), self.boot, self.mounts);
+        let volatile_cache = self.medium.is_volatile();
+        self.store = Store::new(MountParams { now: self.now, volatile_cache, ..params });
         self.set_bugs();
         self.mounted = false;
         self.settled = false;
@@ -193,22 +181,24 @@ impl World {
         self.token += 1;
         self.token
     }
+    /// Returns the version of the oldest unacknowledged write.
+    fn oldest_pending(&self) -> Option<Version> {
+        self.pending.iter().map(|pending| pending.record.version).min()
+    }
+    /// Returns a random number below `bound`.
+    fn below(&mut self, bound: u32) -> u32 {
+        self.random(u64::from(bound)) as u32
+    }
     /// Returns the scope for a request, with the session's current watermarks.
     fn scope(&self, chunk: u32) -> Scope {
-        let committed = self
-            .pending
-            .iter()
-            .map(|pending| pending.record.version)
-            .min()
-            .map_or(Version::new(self.epoch, self.seq), |v| v.previous());
+        let committed = self.oldest_pending().map_or(Version::new(self.epoch, self.seq), Version::previous);
         Scope {
-            drive: DRIVE,
-            branch: BRANCH,
             chunk: ChunkIndex(chunk),
             epoch: self.epoch,
             incarnation: Incarnation(self.incarnations[chunk as usize]),
-            configuration: ConfigNumber(1),
+
             watermarks: Watermarks { committed, durable: self.durable },
+            ..common::scope()
         }
     }
 
@@ -285,8 +275,7 @@ impl World {
         }
         match reply {
             Reply::FlushBegun { flush, .. } => {
-                let least = self.pending.iter().map(|pending| pending.record.version).min();
-                let note = least.unwrap_or(Version::new(self.epoch, self.seq + 1));
+                let note = self.oldest_pending().unwrap_or(Version::new(self.epoch, self.seq + 1));
                 self.flushes.insert(*flush, (note, self.events));
             }
             Reply::FlushDone { flush, .. } => {
@@ -368,7 +357,7 @@ impl World {
                 write.acked = true;
             }
         }
-        self.durable = self.durable.max(Version::ZERO);
+
         Ok(())
     }
 
@@ -412,24 +401,12 @@ impl World {
             return self.busy();
         }
         let geometry = Geometry { size: 64 << 20, chunk_shift: 24 };
-        let info = BranchInfo {
-            branch: BRANCH,
-            name: "v".into(),
-            geometry,
-            parent: self.parent.then_some((BranchId(3), Generation(2))),
-            generation: Generation(self.generation),
-        };
-        let chunks = (0..CHUNKS)
-            .map(|c| ChunkRecord {
-                chunk: ChunkIndex(c),
-                incarnation: Incarnation(self.incarnations[c as usize]),
-                configuration: Configuration::default(),
-            })
-            .collect();
+        let parent = self.parent.then_some((BranchId(3), Generation(2)));
+        let request = common::create(geometry, parent, self.generation, &self.incarnations);
         self.creating = true;
         let token = self.token();
         let scope = self.scope(0);
-        self.send(self.source, token, scope, Request::Create { info, chunks })?;
+        self.send(self.source, token, scope, request)?;
         self.event(Event::IterationEnd)
     }
     fn busy(&mut self) -> Result<(), String> {
@@ -449,28 +426,17 @@ impl World {
     }
     fn record(&mut self, kind: RecordKind, chunk: u32, first: u32, payload: &Payload, count: u32) -> Record {
         self.seq += 1;
-        Record {
-            kind,
-            branch: BRANCH,
-            chunk: ChunkIndex(chunk),
-            range: BlockRange::new(first, count),
-            version: Version::new(self.epoch, self.seq),
-            generation: Generation(self.generation),
-            incarnation: Incarnation(self.incarnations[chunk as usize]),
-            key: KeyId(0),
-            checksums: Record::checksums_of(payload),
-        }
+        let range = BlockRange::new(first, count);
+        let record = common::record(kind, self.generation, self.seq, range, payload);
+        let Scope { chunk, incarnation, epoch, .. } = self.scope(chunk);
+        Record { chunk, incarnation, version: Version::new(epoch, self.seq), ..record }
     }
     fn write(&mut self, chunk: u32, first: u32, count: u32) -> Result<(), String> {
         if !self.ready() || self.is_busy(chunk, first, count) {
             return Ok(());
         }
-        let values: Vec<u64> = (0..count)
-            .map(|_| {
-                self.value += 1;
-                self.value
-            })
-            .collect();
+        let values: Vec<u64> = (1..=u64::from(count)).map(|i| self.value + i).collect();
+        self.value += u64::from(count);
         let payload = pages(&values);
         let record = self.record(RecordKind::Write, chunk, first, &payload, count);
         for (b, v) in (first..).zip(&values) {
@@ -487,20 +453,20 @@ impl World {
         self.send(self.source, 0, scope, request)
     }
     fn write_small(&mut self) -> Result<(), String> {
-        let chunk = self.random(u64::from(CHUNKS)) as u32;
-        let first = self.random(u64::from(BLOCKS)) as u32;
+        let chunk = self.below(CHUNKS);
+        let first = self.below(BLOCKS);
         let count = 1 + self.random(3) as u32;
         let count = count.min(16 - first % 16);
         self.write(chunk, first, count)
     }
     fn write_large(&mut self) -> Result<(), String> {
-        let chunk = self.random(u64::from(CHUNKS)) as u32;
-        let extent = self.random(u64::from(EXTENTS)) as u32;
+        let chunk = self.below(CHUNKS);
+        let extent = self.below(EXTENTS);
         self.write(chunk, extent * 16, 16)
     }
     fn zero(&mut self) -> Result<(), String> {
-        let chunk = self.random(u64::from(CHUNKS)) as u32;
-        let mut first = self.random(u64::from(BLOCKS)) as u32;
+        let chunk = self.below(CHUNKS);
+        let mut first = self.below(BLOCKS);
         let mut count = (1 + self.random(40) as u32).min(BLOCKS - first);
         if self.random(2) == 0 {
             first = first / 16 * 16;
@@ -561,10 +527,10 @@ impl World {
         if !self.ready() {
             return Ok(());
         }
-        let chunk = self.random(u64::from(CHUNKS)) as u32;
-        let first = self.random(u64::from(BLOCKS)) as u32;
+        let chunk = self.below(CHUNKS);
+        let first = self.below(BLOCKS);
         let count = (1 + self.random(24) as u32).min(BLOCKS - first);
-        let sealed = self.random(u64::from(self.generation)) as u32;
+        let sealed = self.below(self.generation);
         let withdrawn = |(_, open, retained): (CommitIndex, Generation, Generations)| {
             Generation(sealed) < open && !retained.contains(Generation(sealed))
         };
@@ -586,7 +552,6 @@ impl World {
     }
     /// Switches to a new connection, and forgets the requests of the old one.
     pub fn new_source(&mut self) {
-        self.old_sources.push(self.source);
         self.source = Source(self.source.0 + 1);
         self.flushes.clear();
         self.reads.clear();
@@ -713,17 +678,15 @@ impl World {
             return Ok(());
         }
         let view = Generation(1 + self.random(u64::from(self.generation) - 1) as u32);
-        let extent = self.random(u64::from(EXTENTS)) as u32;
-        let mut runs = Vec::new();
-        let (mut checksums, mut values) = (Vec::new(), Vec::new());
+        let extent = self.below(EXTENTS);
+        let (mut runs, mut values) = (Vec::new(), Vec::new());
         for b in extent * 16..extent * 16 + 16 {
             let at = (ChunkIndex(chunk), b, View::At(view));
             let Some((state, version)) = self.store.block(BRANCH, at.0, at.1, at.2) else { return Ok(()) };
             let value =
                 self.model.value_of(state).ok_or("the block has a checksum that was never written")?;
             let state = match state {
-                BlockView::Data(sum) => {
-                    checksums.push(sum);
+                BlockView::Data(_) => {
                     values.push(value);
                     BlockState::Data
                 }
@@ -736,56 +699,29 @@ impl World {
         if withdrawn || (values.is_empty() && self.random(4) > 0) {
             return Ok(());
         }
-        let version = runs.iter().map(|r| r.version).max().unwrap();
+
         let previous_view =
             retained.before(view).filter(|previous| *previous < view).unwrap_or(Generation(0));
-        let token = self.token();
-        let fetch = FetchedExtent {
-            token,
-            attempt,
-            epoch: self.epoch,
-            source: self.source,
-            branch: BRANCH,
-            chunk: ChunkIndex(chunk),
-            extent,
-            generation: view,
-            previous_view,
-            version,
-            runs,
-            checksums,
-            payload: pages(&values),
-        };
+        let fetch = common::fetched(self.token(), attempt, extent, runs, pages(&values));
+        self.send_fetch(chunk, FetchedExtent { generation: view, previous_view, ..fetch })
+    }
+    /// Delivers `fetch` to `chunk` on behalf of the current session.
+    fn send_fetch(&mut self, chunk: u32, fetch: FetchedExtent) -> Result<(), String> {
+        let fetch =
+            FetchedExtent { epoch: self.epoch, source: self.source, chunk: ChunkIndex(chunk), ..fetch };
         self.event(Event::ResyncFetch(fetch))
     }
     fn attempt(&mut self) -> Result<(), String> {
         if !self.ready() || !self.pending.is_empty() {
             return Ok(());
         }
-        let chunk = self.random(u64::from(CHUNKS)) as u32;
+        let chunk = self.below(CHUNKS);
         if self.deleting == Some(chunk) {
             return Ok(());
         }
         let token = self.token();
-        let place = ReplicaLocation {
-            node: NodeId(1),
-            drive: DRIVE,
-            incarnation: Incarnation(self.incarnations[chunk as usize]),
-        };
-        let attempt = ResyncAttempt {
-            number: token,
-            epoch: self.epoch,
-            chunk: ChunkIndex(chunk),
-            configuration: ConfigNumber(1),
-            generation: Generation(self.generation),
-            views: self.retained.iter().map(|g| Generation(*g)).collect(),
-            include_head: true,
-            source: place,
-            source_process: ProcessNumber(1),
-            target: place,
-            target_process: ProcessNumber(1),
-            accept_bad_blocks: false,
-            size: 64 << 20,
-        };
+        let views = self.retained.iter().map(|g| Generation(*g)).collect();
+        let attempt = common::attempt(self.scope(chunk), token, self.generation, views);
         let attempt_start = Version::new(self.epoch, self.seq + 1);
         self.attempt = Some((token, chunk, attempt_start, false));
         let scope = self.scope(chunk);
@@ -798,14 +734,14 @@ impl World {
         if !self.ready() || self.deleting == Some(chunk) {
             return Ok(());
         }
-        let extent = self.random(u64::from(EXTENTS)) as u32;
+        let extent = self.below(EXTENTS);
         if self.fetches.values().any(|pending| (pending.0, pending.1) == (chunk, extent)) {
             return Ok(());
         }
         // Use a unique version below all of the session's, which identifies the fetch in the history.
         self.value += 1;
         let version = Version::new(Epoch(0), self.value);
-        let (mut runs, mut checksums, mut values) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut runs, mut values) = (Vec::new(), Vec::new());
         for b in extent * 16..extent * 16 + 16 {
             let data = self.random(3) > 0;
             self.value += 1;
@@ -815,27 +751,12 @@ impl World {
             runs.push(Run { count: 1, state, version, generation: Generation(self.generation) });
             if data {
                 values.push(value);
-                checksums.push(proto::record::Checksum::of(&crate::model::page(value)));
             }
         }
         let token = self.token();
         self.fetches.insert(token, (chunk, extent, version, attempt_start));
-        let fetch = FetchedExtent {
-            token,
-            attempt,
-            epoch: self.epoch,
-            source: self.source,
-            branch: BRANCH,
-            chunk: ChunkIndex(chunk),
-            extent,
-            previous_view: Generation(0),
-            generation: Generation(self.generation),
-            version,
-            runs,
-            checksums,
-            payload: pages(&values),
-        };
-        self.event(Event::ResyncFetch(fetch))
+        let fetch = common::fetched(token, attempt, extent, runs, pages(&values));
+        self.send_fetch(chunk, FetchedExtent { generation: Generation(self.generation), ..fetch })
     }
     fn delete(&mut self) -> Result<(), String> {
         let chunk = 1;
@@ -864,7 +785,7 @@ impl World {
         if !self.ready() || self.epoch.0 < 2 {
             return Ok(());
         }
-        let (chunk, block) = (0, self.random(u64::from(BLOCKS)) as u32);
+        let (chunk, block) = (0, self.below(BLOCKS));
         if self.is_busy(chunk, block, 1) {
             return Ok(());
         }
@@ -882,21 +803,9 @@ impl World {
 /// Formats an event or effect for the trace, without checksums and payloads.
 fn abbreviate(label: &impl std::fmt::Debug) -> String {
     let mut s = format!("{label:?}");
-    if let Some(at) = s.find(", sums: [") {
+    if let Some(at) = s.find(", checksums: [") {
         s.truncate(at);
     }
     s.truncate(420);
     s
-}
-
-fn open_params(size: u64, boot: u8, opening: u64, volatile: bool) -> MountParams {
-    MountParams {
-        size,
-        boot_id: [boot; 16],
-        cluster: ClusterId(1),
-        node: NodeId(1),
-        mount_id: MountId(opening),
-        volatile_cache: volatile,
-        now: Time(1),
-    }
 }
