@@ -4,7 +4,7 @@
 
 pub use crate::checksum::Checksum;
 use crate::ids::{BranchId, ChunkIndex, Epoch, Generation, Incarnation, KeyId};
-use crate::limits::{BLOCK, BLOCKS_PER_EXTENT, CHUNK_BLOCKS_MAX};
+use crate::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use crate::refusal::Refusal;
 use crate::units::BlockRange;
 use crate::watermarks::Version;
@@ -65,9 +65,6 @@ impl Record {
         }
         sums
     }
-}
-
-impl Record {
     /// Encodes the record for the wire. The fields that only the journal uses are zero.
     pub fn encode(&self) -> [u8; RECORD_BYTES] {
         RawRecord::from_record(self).to_bytes()
@@ -188,9 +185,7 @@ impl RawRecord {
         };
         let range = BlockRange::new(self.first.get(), self.count.get());
         let used = if kind == RecordKind::Write { range.count as usize } else { 0 };
-        let valid_range = range.count > 0
-            && range.first.checked_add(range.count).is_some_and(|end| end <= CHUNK_BLOCKS_MAX)
-            && (kind == RecordKind::Zero || range.in_one_extent());
+        let valid_range = range.is_valid() && (kind == RecordKind::Zero || range.in_one_extent());
         let reserved = self.reserved.get() == 0 && self.reserved2.get() == 0;
         if !valid_range
             || !reserved

@@ -24,10 +24,6 @@ impl Version {
     pub const fn new(epoch: Epoch, seq: u64) -> Version {
         Version { epoch, seq }
     }
-    /// Returns the version below all writes of `epoch` and above all writes of older epochs.
-    pub const fn start_of(epoch: Epoch) -> Version {
-        Version { epoch, seq: 0 }
-    }
     /// Returns the next version in the same epoch.
     #[must_use]
     pub const fn next(self) -> Version {

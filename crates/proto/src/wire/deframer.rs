@@ -104,13 +104,7 @@ impl Deframer {
     ///
     /// Fails if a frame is invalid. Every later call returns the same error.
     pub fn next(&mut self, input: &mut &[u8]) -> Result<Option<Message>, FrameError> {
-        match self.advance(input) {
-            Err(e) => {
-                self.state = State::Failed(e);
-                Err(e)
-            }
-            other => other,
-        }
+        self.advance(input).inspect_err(|error| self.state = State::Failed(*error))
     }
 
     fn advance(&mut self, input: &mut &[u8]) -> Result<Option<Message>, FrameError> {
@@ -288,9 +282,10 @@ fn query(header: &Header, body: &[u8]) -> Result<Request, FrameError> {
             Request::Read { view, range, bypass_cache, source_process }
         }
         Kind::Manifest => {
-            let (view, after, from, source_process): (View, Generation, _, _) = decode_body(header, body)?;
-            require(header, from <= EXTENTS_MAX && view_follows(view, after))?;
-            Request::Manifest { view, after, first_extent: from, source_process }
+            let (view, after, first_extent, source_process): (View, Generation, _, _) =
+                decode_body(header, body)?;
+            require(header, first_extent <= EXTENTS_MAX && view_follows(view, after))?;
+            Request::Manifest { view, after, first_extent, source_process }
         }
         Kind::Digest => {
             let (views, include_head, source_process) = decode_body(header, body)?;

@@ -383,36 +383,35 @@ impl Header {
 struct FrameBuilder<'a> {
     out: &'a mut Vec<u8>,
     start: usize,
-    kind: Kind,
     token: u64,
     scope: Scope,
     flags: u32,
 }
 
 impl FrameBuilder<'_> {
-    fn new(out: &mut Vec<u8>, kind: Kind, token: u64, scope: Scope) -> FrameBuilder<'_> {
+    fn new(out: &mut Vec<u8>, token: u64, scope: Scope) -> FrameBuilder<'_> {
         let start = out.len();
         out.resize(start + FRAME_HEADER, 0);
-        FrameBuilder { out, start, kind, token, scope, flags: 0 }
+        FrameBuilder { out, start, token, scope, flags: 0 }
     }
-    fn bytes(self, body: &[u8]) -> Self {
-        self.out.extend_from_slice(body);
-        self
+    fn append(&mut self, bytes: &[u8]) {
+        self.out.extend_from_slice(bytes);
     }
-    fn postcard(self, body: &impl Serialize) -> Self {
+    /// Completes a frame whose body is the postcard encoding of `body`.
+    fn postcard(self, kind: Kind, body: impl Serialize) {
         let buffer = std::mem::take(self.out);
-        *self.out = postcard::to_extend(body, buffer).expect("writing to a Vec cannot fail");
-        self
+        *self.out = postcard::to_extend(&body, buffer).expect("writing to a Vec cannot fail");
+        self.end(kind);
     }
     /// Completes the frame by writing its header and appending the payload.
-    fn payload(self, payload: &Payload) {
+    fn end_with(self, kind: Kind, payload: &Payload) {
         let body_at = self.start + FRAME_HEADER;
         let body_len = self.out.len() - body_at;
-        assert!(body_len <= self.kind.body_max(), "body of {body_len} bytes is too long for {:?}", self.kind);
+        assert!(body_len <= kind.body_max(), "body of {body_len} bytes is too long for {kind:?}");
         assert!(payload.len() <= FRAME_PAYLOAD_MAX, "payload of {} bytes is too long", payload.len());
-        assert!(payload.is_empty() || self.kind.has_payload(), "{:?} cannot carry a payload", self.kind);
+        assert!(payload.is_empty() || kind.has_payload(), "{kind:?} cannot carry a payload");
         let header = Header {
-            kind: self.kind,
+            kind,
             protocol: PROTOCOL_VERSION,
             body_len,
             payload_len: payload.len(),
@@ -424,19 +423,21 @@ impl FrameBuilder<'_> {
         header.write(&mut self.out[self.start..body_at]);
         self.out.extend_from_slice(payload.bytes());
     }
-    fn end(self) {
-        self.payload(&Payload::empty());
+    fn end(self, kind: Kind) {
+        self.end_with(kind, &Payload::empty());
     }
 }
 
 /// Appends a [`Hello`] frame to `out`.
 pub fn encode_hello(out: &mut Vec<u8>, hello: &Hello) {
-    FrameBuilder::new(out, Kind::Hello, 0, Scope::default()).postcard(hello).end();
+    FrameBuilder::new(out, 0, Scope::default()).postcard(Kind::Hello, hello);
 }
 
 /// Appends a frame that refuses a handshake or ends a connection.
 pub fn encode_refuse(out: &mut Vec<u8>, refusal: Refusal) {
-    FrameBuilder::new(out, Kind::Refuse, 0, Scope::default()).bytes(&refusal.code().to_le_bytes()).end();
+    let mut builder = FrameBuilder::new(out, 0, Scope::default());
+    builder.append(&refusal.code().to_le_bytes());
+    builder.end(Kind::Refuse);
 }
 
 /// Appends a request frame to `out`.
@@ -445,55 +446,52 @@ pub fn encode_refuse(out: &mut Vec<u8>, refusal: Refusal) {
 ///
 /// Panics if the body or payload exceeds its limit.
 pub fn encode_request(out: &mut Vec<u8>, frame: &RequestFrame) {
-    let builder = |out, kind| FrameBuilder::new(out, kind, frame.token, frame.scope);
+    let mut builder = FrameBuilder::new(out, frame.token, frame.scope);
     match &frame.request {
         Request::Write { record, payload, has_credit } => {
-            let mut d = builder(out, Kind::Write).bytes(&record.encode());
-            d.flags = if *has_credit { FLAG_HAS_CREDIT } else { 0 };
-            d.payload(payload);
+            builder.flags = if *has_credit { FLAG_HAS_CREDIT } else { 0 };
+            builder.append(&record.encode());
+            builder.end_with(Kind::Write, payload);
         }
-        Request::Repair { record, payload, expected_version } => builder(out, Kind::Repair)
-            .bytes(&record.encode())
-            .bytes(RawVersion::of(*expected_version).as_bytes())
-            .payload(payload),
-        Request::Flush => builder(out, Kind::Flush).end(),
-        Request::Watermarks => builder(out, Kind::Watermarks).end(),
-        Request::Configure { configuration } => builder(out, Kind::Configure).postcard(configuration).end(),
-        Request::Fence { number, holder, size } => {
-            builder(out, Kind::Fence).postcard(&(number, holder, size)).end();
+        Request::Repair { record, payload, expected_version } => {
+            builder.append(&record.encode());
+            builder.append(RawVersion::of(*expected_version).as_bytes());
+            builder.end_with(Kind::Repair, payload);
         }
-        Request::Create { info, chunks } => builder(out, Kind::Create).postcard(&(info, chunks)).end(),
-        Request::ResyncBegin { attempt } => builder(out, Kind::ResyncBegin).postcard(attempt).end(),
-        Request::ResyncFetch { number } => builder(out, Kind::ResyncFetch).postcard(number).end(),
-        Request::ResyncEnd { number } => builder(out, Kind::ResyncEnd).postcard(number).end(),
-        Request::ClearDoubt => builder(out, Kind::ClearDoubt).end(),
+        Request::Flush => builder.end(Kind::Flush),
+        Request::Watermarks => builder.end(Kind::Watermarks),
+        Request::Configure { configuration } => builder.postcard(Kind::Configure, configuration),
+        Request::Fence { number, holder, size } => builder.postcard(Kind::Fence, (number, holder, size)),
+        Request::Create { info, chunks } => builder.postcard(Kind::Create, (info, chunks)),
+        Request::ResyncBegin { attempt } => builder.postcard(Kind::ResyncBegin, attempt),
+        Request::ResyncFetch { number } => builder.postcard(Kind::ResyncFetch, number),
+        Request::ResyncEnd { number } => builder.postcard(Kind::ResyncEnd, number),
+        Request::ClearDoubt => builder.end(Kind::ClearDoubt),
         Request::Read { view, range, bypass_cache, source_process } => {
-            builder(out, Kind::Read).postcard(&(view, range, bypass_cache, source_process)).end();
+            builder.postcard(Kind::Read, (view, range, bypass_cache, source_process))
         }
-        Request::Manifest { view, after, first_extent: from, source_process } => {
-            builder(out, Kind::Manifest).postcard(&(view, after, from, source_process)).end();
+        Request::Manifest { view, after, first_extent, source_process } => {
+            builder.postcard(Kind::Manifest, (view, after, first_extent, source_process))
         }
         Request::Digest { views, include_head, source_process } => {
-            builder(out, Kind::Digest).postcard(&(views, include_head, source_process)).end();
+            builder.postcard(Kind::Digest, (views, include_head, source_process))
         }
-        Request::Changes { view, after, range } => {
-            builder(out, Kind::Changes).postcard(&(view, after, range)).end();
-        }
+        Request::Changes { view, after, range } => builder.postcard(Kind::Changes, (view, after, range)),
         Request::FindAbsent { views, include_head, blocks } => {
-            builder(out, Kind::FindAbsent).postcard(&(views, include_head, blocks)).end()
+            builder.postcard(Kind::FindAbsent, (views, include_head, blocks))
         }
-        Request::Usage => builder(out, Kind::Usage).end(),
-        Request::Credit { wanted, probe } => builder(out, Kind::Credit).postcard(&(wanted, probe)).end(),
-        Request::Map { view, range } => builder(out, Kind::Map).postcard(&(view, range)).end(),
+        Request::Usage => builder.end(Kind::Usage),
+        Request::Credit { wanted, probe } => builder.postcard(Kind::Credit, (wanted, probe)),
+        Request::Map { view, range } => builder.postcard(Kind::Map, (view, range)),
         Request::Verify { view, first_extent, extents } => {
-            builder(out, Kind::Verify).postcard(&(view, first_extent, extents)).end();
+            builder.postcard(Kind::Verify, (view, first_extent, extents))
         }
-        Request::Lease { epochs } => builder(out, Kind::Lease).postcard(epochs).end(),
-        Request::LeaseReturn { branches } => builder(out, Kind::LeaseReturn).postcard(branches).end(),
-        Request::Ping => builder(out, Kind::Ping).end(),
-        Request::GuestRead { offset, len } => builder(out, Kind::GuestRead).postcard(&(offset, len)).end(),
-        Request::HandOver => builder(out, Kind::HandOver).end(),
-        Request::HandOverWhenIdle => builder(out, Kind::HandOverWhenIdle).end(),
+        Request::Lease { epochs } => builder.postcard(Kind::Lease, epochs),
+        Request::LeaseReturn { branches } => builder.postcard(Kind::LeaseReturn, branches),
+        Request::Ping => builder.end(Kind::Ping),
+        Request::GuestRead { offset, len } => builder.postcard(Kind::GuestRead, (offset, len)),
+        Request::HandOver => builder.end(Kind::HandOver),
+        Request::HandOverWhenIdle => builder.end(Kind::HandOverWhenIdle),
     }
 }
 
@@ -505,58 +503,53 @@ pub fn encode_request(out: &mut Vec<u8>, frame: &RequestFrame) {
 /// or a read reply has fewer checksums than blocks.
 pub fn encode_reply(out: &mut Vec<u8>, frame: &ReplyFrame) {
     let scope = Scope { drive: frame.drive, branch: frame.branch, ..Scope::default() };
-    let builder = |out, kind| FrameBuilder::new(out, kind, frame.token, scope);
+    let mut builder = FrameBuilder::new(out, frame.token, scope);
     match &frame.reply {
-        Reply::Acks(acks) => acks
-            .iter()
-            .fold(builder(out, Kind::Acks), |d, ack| {
+        Reply::Acks(acks) => {
+            for ack in acks {
                 assert_eq!(ack.drive, frame.drive, "all acks in a frame must be for its drive");
-                d.bytes(RawAck::of(ack).as_bytes())
-            })
-            .end(),
+                builder.append(RawAck::of(ack).as_bytes());
+            }
+            builder.end(Kind::Acks);
+        }
         Reply::ReadDone { runs, checksums, payload } => {
             assert!(checksums.len() >= payload.blocks(), "every block needs a checksum");
             let count = u32::try_from(runs.len()).expect("a run is at least one block");
-            let d = builder(out, Kind::ReadDone).bytes(&count.to_le_bytes());
-            let d = runs.iter().fold(d, |d, run| d.bytes(RawRun::of(run).as_bytes()));
-            checksums.iter().fold(d, |d, sum| d.bytes(&sum.0.to_le_bytes())).payload(payload);
+            builder.append(&count.to_le_bytes());
+            runs.iter().for_each(|run| builder.append(RawRun::of(run).as_bytes()));
+            checksums.iter().for_each(|checksum| builder.append(&checksum.0.to_le_bytes()));
+            builder.end_with(Kind::ReadDone, payload);
         }
-        Reply::Refused { refusal, version } => {
-            builder(out, Kind::Refused).postcard(&(refusal.code(), version)).end();
-        }
-        Reply::FlushBegun { drive, flush } => builder(out, Kind::FlushBegun).postcard(&(drive, flush)).end(),
-        Reply::FlushDone { drive, flush } => builder(out, Kind::FlushDone).postcard(&(drive, flush)).end(),
-        Reply::Busy => builder(out, Kind::Busy).end(),
-        Reply::Flushed => builder(out, Kind::Flushed).end(),
-        Reply::FenceReport(report) => builder(out, Kind::FenceReport).postcard(report).end(),
-        Reply::Done => builder(out, Kind::Done).end(),
+        Reply::Refused { refusal, version } => builder.postcard(Kind::Refused, (refusal.code(), version)),
+        Reply::FlushBegun { drive, flush } => builder.postcard(Kind::FlushBegun, (drive, flush)),
+        Reply::FlushDone { drive, flush } => builder.postcard(Kind::FlushDone, (drive, flush)),
+        Reply::Busy => builder.end(Kind::Busy),
+        Reply::Flushed => builder.end(Kind::Flushed),
+        Reply::FenceReport(report) => builder.postcard(Kind::FenceReport, report),
+        Reply::Done => builder.end(Kind::Done),
         Reply::ResyncProgress { number, bytes_done, bytes_left, bytes_moved } => {
-            builder(out, Kind::ResyncProgress).postcard(&(number, bytes_done, bytes_left, bytes_moved)).end();
+            builder.postcard(Kind::ResyncProgress, (number, bytes_done, bytes_left, bytes_moved))
         }
         Reply::ResyncFetched { number, bytes_moved } => {
-            builder(out, Kind::ResyncFetched).postcard(&(number, bytes_moved)).end();
+            builder.postcard(Kind::ResyncFetched, (number, bytes_moved))
         }
         Reply::ResyncFailed { number, refusal } => {
-            builder(out, Kind::ResyncFailed).postcard(&(number, refusal.code())).end();
+            builder.postcard(Kind::ResyncFailed, (number, refusal.code()))
         }
-        Reply::Manifest { entries, next } => {
-            builder(out, Kind::ManifestPage).postcard(&(entries, next)).end()
-        }
-        Reply::Digest { hash, extents } => builder(out, Kind::DigestDone).postcard(&(hash, extents)).end(),
-        Reply::Credit { granted, allocated } => {
-            builder(out, Kind::CreditGranted).postcard(&(granted, allocated)).end();
-        }
-        Reply::Absence { any } => builder(out, Kind::AbsenceDone).postcard(any).end(),
-        Reply::Usage(usage) => builder(out, Kind::UsageDone).postcard(usage).end(),
-        Reply::Map { runs } => builder(out, Kind::MapDone).postcard(runs).end(),
-        Reply::Verified { extents, bad } => builder(out, Kind::Verified).postcard(&(extents, bad)).end(),
-        Reply::Leased { refused, unknown } => builder(out, Kind::Leased).postcard(&(refused, unknown)).end(),
-        Reply::Revoke { branches } => builder(out, Kind::Revoke).postcard(branches).end(),
+        Reply::Manifest { entries, next } => builder.postcard(Kind::ManifestPage, (entries, next)),
+        Reply::Digest { hash, extents } => builder.postcard(Kind::DigestDone, (hash, extents)),
+        Reply::Credit { granted, allocated } => builder.postcard(Kind::CreditGranted, (granted, allocated)),
+        Reply::Absence { any } => builder.postcard(Kind::AbsenceDone, any),
+        Reply::Usage(usage) => builder.postcard(Kind::UsageDone, usage),
+        Reply::Map { runs } => builder.postcard(Kind::MapDone, runs),
+        Reply::Verified { extents, bad } => builder.postcard(Kind::Verified, (extents, bad)),
+        Reply::Leased { refused, unknown } => builder.postcard(Kind::Leased, (refused, unknown)),
+        Reply::Revoke { branches } => builder.postcard(Kind::Revoke, branches),
         Reply::DriveState { drive, failed, in_doubt } => {
-            builder(out, Kind::DriveState).postcard(&(drive, failed, in_doubt)).end();
+            builder.postcard(Kind::DriveState, (drive, failed, in_doubt))
         }
         Reply::BadBlocks { chunk, incarnation, blocks } => {
-            builder(out, Kind::BadBlocks).postcard(&(chunk, incarnation, blocks)).end();
+            builder.postcard(Kind::BadBlocks, (chunk, incarnation, blocks))
         }
     }
 }

@@ -68,37 +68,6 @@ impl Identity {
     /// Returns the refusal to send if the cluster or node is wrong, there is no common protocol version, or
     /// the peer requires an unknown feature.
     pub fn accept(&self, hello: &Hello) -> Result<Negotiated, Refusal> {
-        self.check(hello)
-    }
-    /// Returns the response to an accepted `Hello`.
-    #[must_use]
-    pub fn respond(&self, agreed: &Negotiated, drives: Vec<DriveHello>) -> Hello {
-        self.hello(agreed.peer, agreed.connection, drives)
-    }
-    /// Validates the acceptor's response on the initiating side. `to` and `connection` are the arguments that
-    /// were passed to [`Identity::initiate`].
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`Identity::accept`], and also if the response comes from another node or names another
-    /// connection.
-    pub fn finish(
-        &self,
-        to: NodeId,
-        connection: ConnectionNumber,
-        response: &Hello,
-    ) -> Result<Negotiated, Refusal> {
-        let agreed = self.check(response)?;
-        if response.from != to {
-            return Err(Refusal::WrongNode);
-        }
-        if response.connection != connection {
-            return Err(Refusal::OldConnection);
-        }
-        Ok(agreed)
-    }
-
-    fn check(&self, hello: &Hello) -> Result<Negotiated, Refusal> {
         if hello.cluster != self.cluster {
             return Err(Refusal::WrongCluster);
         }
@@ -121,6 +90,33 @@ impl Identity {
             connection: hello.connection,
             drives: hello.drives.clone(),
         })
+    }
+    /// Returns the response to an accepted `Hello`.
+    #[must_use]
+    pub fn respond(&self, agreed: &Negotiated, drives: Vec<DriveHello>) -> Hello {
+        self.hello(agreed.peer, agreed.connection, drives)
+    }
+    /// Validates the acceptor's response on the initiating side. `to` and `connection` are the arguments that
+    /// were passed to [`Identity::initiate`].
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Identity::accept`], and also if the response comes from another node or names another
+    /// connection.
+    pub fn finish(
+        &self,
+        to: NodeId,
+        connection: ConnectionNumber,
+        response: &Hello,
+    ) -> Result<Negotiated, Refusal> {
+        let agreed = self.accept(response)?;
+        if response.from != to {
+            return Err(Refusal::WrongNode);
+        }
+        if response.connection != connection {
+            return Err(Refusal::OldConnection);
+        }
+        Ok(agreed)
     }
 }
 

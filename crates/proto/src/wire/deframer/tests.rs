@@ -27,15 +27,11 @@ fn location() -> impl Strategy<Value = ReplicaLocation> {
     })
 }
 fn configuration() -> impl Strategy<Value = Configuration> {
-    (any::<u64>(), prop::collection::vec((location(), 0..3u8), 0..8)).prop_map(|(n, ms)| Configuration {
-        number: ConfigNumber(n),
-        members: ms
-            .into_iter()
-            .map(|(location, s)| Member {
-                location: location,
-                state: [MemberState::InSync, MemberState::Stale, MemberState::Leaving][s as usize],
-            })
-            .collect(),
+    let state = prop::sample::select(&[MemberState::InSync, MemberState::Stale, MemberState::Leaving][..]);
+    let member = (location(), state).prop_map(|(location, state)| Member { location, state });
+    (any::<u64>(), prop::collection::vec(member, 0..8)).prop_map(|(number, members)| Configuration {
+        number: ConfigNumber(number),
+        members: members.into_iter().collect(),
     })
 }
 fn scope() -> impl Strategy<Value = Scope> {
@@ -126,24 +122,22 @@ fn attempt() -> impl Strategy<Value = ResyncAttempt> {
 }
 
 fn create() -> impl Strategy<Value = Request> {
-    (info(), prop::collection::vec((any::<u32>(), any::<u64>(), configuration()), 0..5)).prop_map(
-        |(info, cs)| Request::Create {
-            info,
-            chunks: cs
-                .into_iter()
-                .map(|(c, i, configuration)| ChunkRecord {
-                    chunk: ChunkIndex(c),
-                    incarnation: Incarnation(i),
-                    configuration,
-                })
-                .collect(),
-        },
-    )
+    let chunk = (any::<u32>(), any::<u64>(), configuration()).prop_map(|(c, i, configuration)| ChunkRecord {
+        chunk: ChunkIndex(c),
+        incarnation: Incarnation(i),
+        configuration,
+    });
+    (info(), prop::collection::vec(chunk, 0..5)).prop_map(|(info, chunks)| Request::Create { info, chunks })
 }
 
 /// Generates every kind of request. `the_generators_cover_every_frame_kind` fails if one is missing.
 fn request_of() -> impl Strategy<Value = Request> {
     let n = any::<u64>();
+    let probe = (1..9u32, range(), any::<bool>()).prop_map(|(g, range, zero)| SpaceProbe {
+        generation: Generation(g),
+        range,
+        zero,
+    });
     prop_oneof![
         (write_record(), any::<bool>()).prop_map(|((record, payload), has_credit)| Request::Write {
             record,
@@ -183,19 +177,11 @@ fn request_of() -> impl Strategy<Value = Request> {
             payload,
             expected_version
         }),
-        (any::<u32>(), prop::option::of((1..9u32, range(), any::<bool>())))
-            .prop_map(|(want, p)| (
-                want,
-                p.map(|(g, range, zero)| SpaceProbe { generation: Generation(g), range, zero })
-            ))
-            .prop_map(|(wanted, probe)| Request::Credit { wanted, probe }),
+        (any::<u32>(), prop::option::of(probe)).prop_map(|(wanted, probe)| Request::Credit { wanted, probe }),
         (view(), range()).prop_map(|(view, range)| Request::Map { view, range }),
         (view(), 0..9999u32).prop_map(|(view, e)| Request::Verify { view, first_extent: e, extents: 7 }),
-        prop::collection::vec((any::<u64>(), any::<u32>()), 0..9).prop_map(|v| Request::Lease {
-            epochs: v.into_iter().map(|(b, e)| (BranchId(b), Epoch(e))).collect()
-        }),
-        prop::collection::vec(any::<u64>().prop_map(BranchId), 0..9)
-            .prop_map(|branches| Request::LeaseReturn { branches }),
+        epochs().prop_map(|epochs| Request::Lease { epochs }),
+        branches().prop_map(|branches| Request::LeaseReturn { branches }),
         Just(Request::Ping),
         (0..(1u64 << 32) - 256, 1..257u32)
             .prop_map(|(block, n)| Request::GuestRead { offset: block << 12, len: n << 12 }),
@@ -205,16 +191,16 @@ fn request_of() -> impl Strategy<Value = Request> {
 }
 
 fn runs() -> impl Strategy<Value = Vec<Run>> {
-    prop::collection::vec((1..9u32, 0..4u8, version(), any::<u32>()), 0..6).prop_map(|rs| {
-        rs.into_iter()
-            .map(|(count, s, version, g)| Run {
-                count,
-                state: [BlockState::Data, BlockState::Zero, BlockState::Absent, BlockState::Bad][s as usize],
-                version,
-                generation: Generation(g),
-            })
-            .collect()
-    })
+    let states = vec![BlockState::Data, BlockState::Zero, BlockState::Absent, BlockState::Bad];
+    let run = (1..9u32, prop::sample::select(states), version(), any::<u32>().prop_map(Generation))
+        .prop_map(|(count, state, version, generation)| Run { count, state, version, generation });
+    prop::collection::vec(run, 0..6)
+}
+fn branches() -> impl Strategy<Value = Vec<BranchId>> {
+    prop::collection::vec(any::<u64>().prop_map(BranchId), 0..9)
+}
+fn epochs() -> impl Strategy<Value = Vec<(BranchId, Epoch)>> {
+    prop::collection::vec((any::<u64>().prop_map(BranchId), any::<u32>().prop_map(Epoch)), 0..9)
 }
 fn read_done() -> impl Strategy<Value = Reply> {
     (runs(), any::<u8>(), any::<bool>()).prop_map(|(runs, fill, resync)| {
@@ -271,6 +257,17 @@ fn usage() -> impl Strategy<Value = Usage> {
 }
 fn reply_of() -> impl Strategy<Value = Reply> {
     let (n, d) = (any::<u64>(), any::<u64>().prop_map(DriveId));
+    let entry = (0..1u32 << 16, version(), n).prop_map(|(extent, version, hash)| ManifestEntry {
+        extent,
+        version,
+        hash,
+    });
+    let bad_block = (0..65_536_u32, view(), version()).prop_map(|(block, view, version)| BadBlock {
+        block,
+        view,
+        generation: Generation(2),
+        version,
+    });
     prop_oneof![
         prop::collection::vec((any::<u64>(), version(), any::<[u32; 2]>()), 0..20).prop_map(|acks| {
             let ack = |(b, version, [chunk, new_extents]): (u64, Version, [u32; 2])| Ack {
@@ -298,14 +295,8 @@ fn reply_of() -> impl Strategy<Value = Reply> {
         any::<[u64; 2]>().prop_map(|[number, bytes_moved]| Reply::ResyncFetched { number, bytes_moved }),
         (any::<u64>(), refusal_of()).prop_map(|(number, refusal)| Reply::ResyncFailed { number, refusal }),
         read_done(),
-        (prop::collection::vec((0..1u32 << 16, version(), any::<u64>()), 0..9), any::<Option<u32>>())
-            .prop_map(|(es, next)| Reply::Manifest {
-                entries: es
-                    .into_iter()
-                    .map(|(extent, version, hash)| ManifestEntry { extent, version, hash })
-                    .collect(),
-                next
-            }),
+        (prop::collection::vec(entry, 0..9), any::<Option<u32>>())
+            .prop_map(|(entries, next)| Reply::Manifest { entries, next }),
         any::<[u64; 2]>().prop_map(|[hash, extents]| Reply::Digest { hash, extents }),
         (any::<u32>(), any::<bool>()).prop_map(|(granted, allocated)| Reply::Credit { granted, allocated }),
         runs().prop_map(|runs| Reply::Map { runs }),
@@ -316,26 +307,17 @@ fn reply_of() -> impl Strategy<Value = Reply> {
             prop::collection::vec(0..1u32 << 20, 0..5)
         )
             .prop_map(|(extents, bad)| Reply::Verified { extents, bad }),
-        [(); 2]
-            .map(|()| prop::collection::vec(any::<u64>().prop_map(BranchId), 0..9))
-            .prop_map(|[refused, unknown]| Reply::Leased { refused, unknown }),
-        prop::collection::vec((any::<u64>(), any::<u32>()), 0..9).prop_map(|v| Reply::Revoke {
-            branches: v.into_iter().map(|(b, e)| (BranchId(b), Epoch(e))).collect()
+        (branches(), branches()).prop_map(|(refused, unknown)| Reply::Leased { refused, unknown }),
+        epochs().prop_map(|branches| Reply::Revoke { branches }),
+        (any::<bool>(), branches()).prop_map(|(failed, in_doubt)| Reply::DriveState {
+            drive: DriveId(2),
+            failed,
+            in_doubt
         }),
-        (any::<bool>(), prop::collection::vec(any::<u64>().prop_map(BranchId), 0..4))
-            .prop_map(|(failed, in_doubt)| Reply::DriveState { drive: DriveId(2), failed, in_doubt }),
-        prop::collection::vec((0..65_536_u32, any::<Option<u32>>(), version()), 0..4).prop_map(|v| {
-            Reply::BadBlocks {
-                chunk: ChunkIndex(3),
-                incarnation: Incarnation(4),
-                blocks: v
-                    .into_iter()
-                    .map(|(block, at, version)| {
-                        let view = at.map_or(View::Head, |g| View::At(Generation(g)));
-                        BadBlock { block, view, generation: Generation(2), version }
-                    })
-                    .collect(),
-            }
+        prop::collection::vec(bad_block, 0..4).prop_map(|blocks| Reply::BadBlocks {
+            chunk: ChunkIndex(3),
+            incarnation: Incarnation(4),
+            blocks
         }),
     ]
 }
@@ -450,11 +432,13 @@ fn rewrite_frame(bytes: &mut Vec<u8>, kind: u16, body: &[u8], payload: usize) {
     bytes.extend_from_slice(body);
     bytes.resize(bytes.len() + payload, 0);
 }
-fn ping() -> Vec<u8> {
+fn encoded(request: Request) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let frame = RequestFrame { token: 3, scope: Scope::default(), request: Request::Ping };
-    encode_request(&mut bytes, &frame);
+    encode_request(&mut bytes, &RequestFrame { token: 3, scope: Scope::default(), request });
     bytes
+}
+fn ping() -> Vec<u8> {
+    encoded(Request::Ping)
 }
 fn error_of(d: &mut Deframer, bytes: &[u8]) -> FrameError {
     feed(d, bytes, &[usize::MAX]).1.expect("an error")
@@ -528,9 +512,7 @@ fn a_write_with_a_corrupt_payload_is_rejected() {
         key: KeyId(0),
         checksums: Record::checksums_of(&payload),
     };
-    let mut bytes = Vec::new();
-    let request = Request::Write { record, payload, has_credit: false };
-    encode_request(&mut bytes, &RequestFrame { token: 0, scope: Scope::default(), request });
+    let mut bytes = encoded(Request::Write { record, payload, has_credit: false });
     assert_eq!(bytes.len(), FRAME_HEADER + RECORD_BYTES + BLOCK);
     let last = bytes.len() - 1;
     bytes[last] ^= 1;
@@ -552,28 +534,17 @@ fn invalid_ranges_and_geometries_are_rejected() {
     };
     let manifest =
         |view, after, first_extent| Request::Manifest { view, after, first_extent, source_process: None };
+    let changes = |view, range| Request::Changes { view, after: Generation(5), range };
+    let probe = Some(SpaceProbe { generation: Generation(1), range: overflowing, zero: false });
     let requests = [
         (read, Kind::Read),
         (Request::Map { view: View::Head, range: BlockRange::new(1, 0) }, Kind::Map),
-        (
-            Request::Credit {
-                wanted: 1,
-                probe: Some(SpaceProbe { generation: Generation(1), range: overflowing, zero: false }),
-            },
-            Kind::Credit,
-        ),
+        (Request::Credit { wanted: 1, probe }, Kind::Credit),
         (Request::Verify { view: View::Head, first_extent: u32::MAX, extents: 1 }, Kind::Verify),
         (manifest(View::Head, Generation(0), u32::MAX), Kind::Manifest),
         (manifest(View::At(Generation(3)), Generation(3), 0), Kind::Manifest),
-        (
-            Request::Changes {
-                view: View::At(Generation(2)),
-                after: Generation(5),
-                range: BlockRange::new(0, 1),
-            },
-            Kind::Changes,
-        ),
-        (Request::Changes { view: View::Head, after: Generation(5), range: overflowing }, Kind::Changes),
+        (changes(View::At(Generation(2)), BlockRange::new(0, 1)), Kind::Changes),
+        (changes(View::Head, overflowing), Kind::Changes),
         (Request::Create { info, chunks: vec![] }, Kind::Create),
         (Request::GuestRead { offset: 512, len: 4096 }, Kind::GuestRead),
         (Request::GuestRead { offset: u64::MAX << 12, len: 4096 }, Kind::GuestRead),
@@ -581,9 +552,7 @@ fn invalid_ranges_and_geometries_are_rejected() {
         (Request::GuestRead { offset: 0, len: 0 }, Kind::GuestRead),
     ];
     for (request, kind) in requests {
-        let mut bytes = Vec::new();
-        encode_request(&mut bytes, &RequestFrame { token: 0, scope: Scope::default(), request });
-        assert_eq!(error_of(&mut negotiated(), &bytes), FrameError::Body(kind.code()));
+        assert_eq!(error_of(&mut negotiated(), &encoded(request)), FrameError::Body(kind.code()));
     }
     let run =
         |count| Run { count, state: BlockState::Absent, version: Version::ZERO, generation: Generation(0) };
