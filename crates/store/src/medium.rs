@@ -44,7 +44,7 @@ enum Pending {
 }
 
 /// A simulated drive.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct Medium {
     /// Size in bytes.
     size: u64,
@@ -73,17 +73,7 @@ impl Medium {
     /// Panics if `size` is not a multiple of 4 KiB.
     pub fn new(size: u64, volatile: bool) -> Medium {
         assert!(size.is_multiple_of(BLOCK as u64), "the size must be a multiple of the sector size");
-        Medium {
-            size,
-            volatile,
-            durable: Map::default(),
-            unflushed: BTreeMap::new(),
-            pending: BTreeMap::new(),
-            stamp: 0,
-            unreadable: BTreeSet::new(),
-            broken: false,
-            ignored_flush: None,
-        }
+        Medium { size, volatile, ..Medium::default() }
     }
     /// Returns the size in bytes.
     pub fn size(&self) -> u64 {

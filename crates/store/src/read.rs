@@ -302,7 +302,7 @@ impl ReadJob {
                 let first = first_extent.checked_mul(BLOCKS_PER_EXTENT).ok_or(Refusal::Invalid)?;
                 (
                     view,
-                    BlockRange { first, count: extents * BLOCKS_PER_EXTENT },
+                    BlockRange::new(first, extents * BLOCKS_PER_EXTENT),
                     Purpose::Verify { to, first_extent },
                 )
             }
@@ -383,7 +383,7 @@ impl ReadJob {
         if resync {
             checksums.extend(checksums_of(BlockState::Bad));
         }
-        Reply::ReadDone { runs, checksums: checksums, payload }
+        Reply::ReadDone { runs, checksums, payload }
     }
 
     /// Returns the job's `count` intact data blocks in order. They are copied only if several I/Os read them.

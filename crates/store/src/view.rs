@@ -362,20 +362,17 @@ impl Store {
     /// Returns the logical extent and generation of each physical extent of a replica. Extents freed by an
     /// applied entry are excluded.
     pub fn extents(&self, branch: BranchId, chunk: ChunkIndex) -> Vec<(u32, Generation)> {
-        self.list_entries(branch, chunk, |disk, replica, extent| {
-            disk.chain(disk.newest(replica, extent))
-                .into_iter()
-                .filter(|physical| !physical.is_marker())
-                .collect()
-        })
+        self.list_chains(branch, chunk, false)
     }
     /// Returns the logical extent and generation of each zero marker of a replica.
     pub fn zero_extents(&self, branch: BranchId, chunk: ChunkIndex) -> Vec<(u32, Generation)> {
+        self.list_chains(branch, chunk, true)
+    }
+    /// Lists either the zero markers or the physical extents of a replica.
+    fn list_chains(&self, branch: BranchId, chunk: ChunkIndex, markers: bool) -> Vec<(u32, Generation)> {
         self.list_entries(branch, chunk, |disk, replica, extent| {
-            disk.chain(disk.newest(replica, extent))
-                .into_iter()
-                .filter(|physical| physical.is_marker())
-                .collect()
+            let chain = disk.chain(disk.newest(replica, extent));
+            chain.into_iter().filter(|physical| physical.is_marker() == markers).collect()
         })
     }
     /// Returns the physical extents and zero markers that no view references and that garbage collection has

@@ -42,7 +42,7 @@ struct Raw {
     crc: U32,
     prev: U32,
     seq: U64,
-    open: U64,
+    mount_count: U64,
     position: U64,
     flushed: U64,
     drive: U64,
@@ -75,7 +75,7 @@ impl Header {
             crc: U32::ZERO,
             prev: self.prev.into(),
             seq: self.seq.into(),
-            open: self.mount_count.into(),
+            mount_count: self.mount_count.into(),
             position: self.position.into(),
             flushed: self.flushed.into(),
             drive: drive.0.into(),
@@ -124,7 +124,7 @@ impl Header {
         }
         let header = Header {
             seq: raw.seq.get(),
-            mount_count: raw.open.get(),
+            mount_count: raw.mount_count.get(),
             position: raw.position.get(),
             prev: raw.prev.get(),
             flushed: raw.flushed.get(),

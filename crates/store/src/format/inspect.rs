@@ -7,7 +7,7 @@ use crate::format::page::{
     PageHeader, RECORDS_PER_PAGE, Slot, States, TABLE_PER_PAGE, Zone, newest_slot, slot_at, table_entries,
 };
 use crate::format::superblock::{Superblock, newest};
-use crate::recovery::chain::{ChainEnd, Step, Walk};
+use crate::recovery::chain::{ChainEnd, Link, Step, Walk};
 
 use proto::limits::BLOCK;
 use proto::{BranchId, ChunkIndex, Epoch, Generation, Incarnation, Payload, Version};
@@ -143,7 +143,7 @@ pub fn table<E>(
                 generation: Generation(raw.generation.get()),
                 version: Version::new(Epoch(raw.epoch.get()), raw.seq.get()),
                 states: States(raw.states.get()),
-                checksums: raw.checksums.map(|superblock| superblock.get()),
+                checksums: raw.checksums.map(|checksum| checksum.get()),
             });
         }
     })
@@ -198,15 +198,7 @@ pub fn journal<E>(superblock: &Superblock, read: ReadFn<'_, E>) -> Result<Journa
         }
     };
     let ChainEnd { position: end, next_seq, .. } = walk.end();
-    let batches = walk
-        .links
-        .iter()
-        .map(|link| BatchInfo {
-            seq: link.seq,
-            position: link.position,
-            pages: link.pages,
-            entries: link.entries.clone(),
-        })
-        .collect();
+    let info = |Link { seq, position, pages, entries, .. }| BatchInfo { seq, position, pages, entries };
+    let batches = walk.links.into_iter().map(info).collect();
     Ok(JournalInfo { batches, flushed: walk.flushed, next_seq, end, lost })
 }

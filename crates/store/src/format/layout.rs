@@ -162,7 +162,6 @@ impl Layout {
     }
     /// Returns how many pages of the ring are loaded at a time for writeback. The limit of 8 MiB bounds both
     /// memory use and the delay for guest I/O.
-    #[must_use]
     pub fn slice(&self) -> u64 {
         (self.journal_pages / 16).clamp(1, 2048)
     }

@@ -64,7 +64,7 @@ struct RawHeader {
     reserved: U32,
     index: U64,
     sequence: U64,
-    upto: U64,
+    last_batch: U64,
     drive: U64,
     rest: [u8; HEADER - 48],
 }
@@ -87,7 +87,7 @@ pub fn seal_page(page: &mut PageBuf, zone: Zone, drive: DriveId, index: u64, hea
         reserved: U32::ZERO,
         index: index.into(),
         sequence: head.sequence.into(),
-        upto: head.last_batch.into(),
+        last_batch: head.last_batch.into(),
         drive: drive.0.into(),
         rest: [0; HEADER - 48],
     };
@@ -111,7 +111,7 @@ pub fn open_page(bytes: &[u8], zone: Zone, drive: DriveId, index: u64) -> Option
     }
     let ours = raw.magic == zone.magic() && raw.index.get() == index && raw.drive.get() == drive.0;
     let intact = ours && crc_without(bytes, CRC_AT) == raw.crc.get();
-    intact.then(|| PageHeader { sequence: raw.sequence.get(), last_batch: raw.upto.get() })
+    intact.then(|| PageHeader { sequence: raw.sequence.get(), last_batch: raw.last_batch.get() })
 }
 
 /// Selects the newer valid copy of a page, and returns its number (0 or 1), header and body. Returns `None`
@@ -390,10 +390,10 @@ struct RawBranch {
     reserved2: U32,
     name: [u8; 64],
     list_index: U64,
-    list_open: U32,
+    list_first_unsealed: U32,
     list_head: U32,
-    list_placed: U64,
-    list_named: U32,
+    list_last_incarnation: U64,
+    list_has_volume: U32,
     reserved3: U32,
 }
 
@@ -418,7 +418,7 @@ struct RawReplica {
     number: U64,
     member: [RawMember; proto::limits::MEMBERS_MAX],
     complete: U32,
-    whole: u8,
+    is_complete: u8,
     lost_epoch: U32,
     lost_seq: U64,
     clear_seq: U64,
@@ -456,27 +456,20 @@ const _: () = assert!(size_of::<RawBranch>() <= RECORD_SLOT && size_of::<RawRepl
 const _: () = assert!(size_of::<RawWindow>() <= RECORD_SLOT);
 const KIND_BRANCH: u8 = 1;
 const KIND_REPLICA: u8 = 2;
-const KIND_KEEP: u8 = 3;
+const KIND_RETENTION: u8 = 3;
 const KIND_ZEROES: u8 = 4;
 
 impl Slot {
     /// Encodes the slot. Unused bytes are zero.
     pub fn encode(&self) -> [u8; RECORD_SLOT] {
         let mut out = [0; RECORD_SLOT];
+        let mut put = |raw: &[u8]| out[..raw.len()].copy_from_slice(raw);
         match self {
             Slot::Empty => {}
-            Slot::Branch(branch) => {
-                out[..size_of::<RawBranch>()].copy_from_slice(RawBranch::of(branch).as_bytes())
-            }
-            Slot::Replica(replica) => {
-                out[..size_of::<RawReplica>()].copy_from_slice(RawReplica::of(replica).as_bytes())
-            }
-            Slot::Retention(window) => {
-                out[..size_of::<RawWindow>()].copy_from_slice(RawWindow::of(window).as_bytes())
-            }
-            Slot::Zeroes(window) => {
-                out[..size_of::<RawZeroes>()].copy_from_slice(RawZeroes::of(window).as_bytes())
-            }
+            Slot::Branch(branch) => put(RawBranch::of(branch).as_bytes()),
+            Slot::Replica(replica) => put(RawReplica::of(replica).as_bytes()),
+            Slot::Retention(window) => put(RawWindow::of(window).as_bytes()),
+            Slot::Zeroes(window) => put(RawZeroes::of(window).as_bytes()),
         }
         out
     }
@@ -486,7 +479,7 @@ impl Slot {
             0 => Some(Slot::Empty),
             &KIND_BRANCH => RawBranch::read_from_prefix(bytes).ok()?.0.record().map(Slot::Branch),
             &KIND_REPLICA => RawReplica::read_from_prefix(bytes).ok()?.0.record().map(Slot::Replica),
-            &KIND_KEEP => RawWindow::read_from_prefix(bytes).ok()?.0.window().map(Slot::Retention),
+            &KIND_RETENTION => RawWindow::read_from_prefix(bytes).ok()?.0.window().map(Slot::Retention),
             &KIND_ZEROES => RawZeroes::read_from_prefix(bytes).ok()?.0.window().map(Slot::Zeroes),
             _ => None,
         }
@@ -526,10 +519,10 @@ impl RawBranch {
             raw.parent_generation = generation.0.into();
         }
         raw.list_index = branch.retention.index.0.into();
-        raw.list_open = branch.retention.first_unsealed.0.into();
+        raw.list_first_unsealed = branch.retention.first_unsealed.0.into();
         raw.list_head = branch.retention.head.0.into();
-        raw.list_placed = branch.retention.last_incarnation.0.into();
-        raw.list_named = u32::from(branch.retention.has_volume).into();
+        raw.list_last_incarnation = branch.retention.last_incarnation.0.into();
+        raw.list_has_volume = u32::from(branch.retention.has_volume).into();
         raw
     }
     fn record(&self) -> Option<BranchRecord> {
@@ -551,10 +544,10 @@ impl RawBranch {
             name: std::str::from_utf8(name).ok()?.to_owned(),
             retention: RetentionRecord {
                 index: CommitIndex(self.list_index.get()),
-                first_unsealed: Generation(self.list_open.get()),
+                first_unsealed: Generation(self.list_first_unsealed.get()),
                 head: Generation(self.list_head.get()),
-                last_incarnation: Incarnation(self.list_placed.get()),
-                has_volume: self.list_named.get() != 0,
+                last_incarnation: Incarnation(self.list_last_incarnation.get()),
+                has_volume: self.list_has_volume.get() != 0,
             },
         };
         (record.geometry.is_valid() && record.retention.is_possible()).then_some(record)
@@ -571,7 +564,7 @@ impl RawReplica {
         raw.incarnation = replica.incarnation.0.into();
         raw.number = replica.configuration.number.0.into();
         raw.complete = replica.complete_through.0.into();
-        raw.whole = u8::from(replica.is_complete);
+        raw.is_complete = u8::from(replica.is_complete);
         raw.lost_epoch = replica.lost.epoch.0.into();
         raw.lost_seq = replica.lost.seq.into();
         raw.clear_seq = replica.clear_seq.into();
@@ -610,7 +603,7 @@ impl RawReplica {
             incarnation: Incarnation(self.incarnation.get()),
             configuration,
             complete_through: Generation(self.complete.get()),
-            is_complete: self.whole != 0,
+            is_complete: self.is_complete != 0,
             lost: Version::new(Epoch(self.lost_epoch.get()), self.lost_seq.get()),
             clear_seq: self.clear_seq.get(),
         })
@@ -620,7 +613,7 @@ impl RawReplica {
 impl RawWindow {
     fn of(window: &RetentionWindow) -> RawWindow {
         let mut raw = RawWindow::new_zeroed();
-        raw.kind = KIND_KEEP;
+        raw.kind = KIND_RETENTION;
         raw.window = window.window.into();
         raw.branch = window.branch.0.into();
         raw.index = window.index.0.into();

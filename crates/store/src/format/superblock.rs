@@ -117,7 +117,7 @@ struct Raw {
     flags: U32,
     drive: U64,
     boot: [u8; 16],
-    open: U64,
+    mount_count: U64,
     tail: U64,
     tail_seq: U64,
     tail_prev: U32,
@@ -135,16 +135,16 @@ struct Raw {
     index_start: U64,
     index_pages: U64,
     chunk_pages: U32,
-    scrubbed: U32,
+    scrub_position: U32,
     tail_chunk: U64,
     records_start: U64,
     record_pages: U64,
     table_start: U64,
     table_pages: U64,
     data_start: U64,
-    openings: U32,
+    mounts_len: U32,
     dropped: U32,
-    opening: [U64; MOUNTS_MAX],
+    mounts: [U64; MOUNTS_MAX],
     page_writes: U64,
     record_end: U32,
     table_end: U32,
@@ -212,20 +212,20 @@ impl Superblock {
 
     /// Appends a mount to the history. A full history drops its oldest entry, but never the mount that metad
     /// confirmed last.
-    pub fn add_mount(&mut self, opening: MountId) {
+    pub fn add_mount(&mut self, mount: MountId) {
         if self.mounts.is_full() {
             let oldest = self.mounts.iter().position(|o| *o != self.confirmed).unwrap_or(0);
             self.mounts.remove(oldest);
         }
-        self.mounts.push(opening);
+        self.mounts.push(mount);
     }
 }
 
 impl Raw {
     fn from_superblock(superblock: &Superblock) -> Raw {
         let layout = &superblock.layout;
-        let mut opening = [U64::ZERO; MOUNTS_MAX];
-        for (raw, o) in opening.iter_mut().zip(&superblock.mounts) {
+        let mut mounts = [U64::ZERO; MOUNTS_MAX];
+        for (raw, o) in mounts.iter_mut().zip(&superblock.mounts) {
             *raw = o.0.into();
         }
         Raw {
@@ -246,7 +246,7 @@ impl Raw {
             ),
             drive: superblock.drive.0.into(),
             boot: superblock.boot_id,
-            open: superblock.mount_count.into(),
+            mount_count: superblock.mount_count.into(),
             tail: superblock.tail.into(),
             tail_seq: superblock.tail_seq.into(),
             tail_prev: superblock.tail_prev.into(),
@@ -263,16 +263,16 @@ impl Raw {
             index_start: layout.index_start.into(),
             index_pages: layout.index_pages.into(),
             chunk_pages: layout.chunk_pages.into(),
-            scrubbed: superblock.scrub_position.into(),
+            scrub_position: superblock.scrub_position.into(),
             tail_chunk: superblock.tail_chunk.into(),
             records_start: layout.records_start.into(),
             record_pages: layout.record_pages.into(),
             table_start: layout.table_start.into(),
             table_pages: layout.table_pages.into(),
             data_start: layout.data_start.into(),
-            openings: U32::new(u32::try_from(superblock.mounts.len()).expect("at most 32")),
+            mounts_len: U32::new(u32::try_from(superblock.mounts.len()).expect("at most 32")),
             dropped: U32::new(u32::try_from(superblock.dropped.len()).expect("at most DROPPED_MAX")),
-            opening,
+            mounts,
             page_writes: superblock.page_writes.into(),
             record_end: superblock.record_end.into(),
             table_end: superblock.table_end.into(),
@@ -280,7 +280,7 @@ impl Raw {
     }
 
     fn superblock(&self, bytes: &[u8]) -> Option<Superblock> {
-        let openings = self.opening.get(..self.openings.get() as usize)?;
+        let mounts = self.mounts.get(..self.mounts_len.get() as usize)?;
         let dropped = self.dropped.get() as usize;
         let list = bytes[BLOCK..].get(..dropped.checked_mul(DROPPED_BYTES)?)?;
         Some(Superblock {
@@ -293,7 +293,7 @@ impl Raw {
             trusted: self.flags.get() & FLAG_TRUSTED != 0,
             write_through: self.flags.get() & FLAG_WRITE_THROUGH != 0,
             boot_id: self.boot,
-            mount_count: self.open.get(),
+            mount_count: self.mount_count.get(),
             tail: self.tail.get(),
             tail_seq: self.tail_seq.get(),
             tail_prev: self.tail_prev.get(),
@@ -305,7 +305,7 @@ impl Raw {
             page_writes: self.page_writes.get(),
             record_end: self.record_end.get(),
             table_end: self.table_end.get(),
-            scrub_position: self.scrubbed.get(),
+            scrub_position: self.scrub_position.get(),
             layout: Layout {
                 pages: self.drive_pages.get(),
                 journal_start: self.journal_start.get(),
@@ -321,7 +321,7 @@ impl Raw {
                 data_start: self.data_start.get(),
                 extents: self.extents.get(),
             },
-            mounts: openings.iter().map(|o| MountId(o.get())).collect(),
+            mounts: mounts.iter().map(|o| MountId(o.get())).collect(),
             dropped: list
                 .chunks_exact(DROPPED_BYTES)
                 .map(|entry| EntryId {
@@ -352,9 +352,6 @@ pub fn newest(copies: [&[u8]; 2]) -> Result<(u8, Superblock), Failure> {
             best = Some((slot, found));
         }
     }
-    match best {
-        None => Err(Failure::NoSuperblock),
-        Some((_, Err(e))) => Err(e),
-        Some((slot, Ok(superblock))) => Ok((slot, superblock)),
-    }
+    let (slot, found) = best.ok_or(Failure::NoSuperblock)?;
+    Ok((slot, found?))
 }

@@ -230,11 +230,8 @@ impl Recovery {
         match self.walk().step() {
             Step::Read { position, pages } => self.read_ring(cx, position, pages),
             Step::Chunk(number) => {
-                self.submit(
-                    cx,
-                    Stage::ReadIndexChunk,
-                    IoOp::Read { offset: layout.chunk(number), blocks: layout.chunk_pages },
-                );
+                let read = IoOp::Read { offset: layout.chunk(number), blocks: layout.chunk_pages };
+                self.submit(cx, Stage::ReadIndexChunk, read);
             }
             Step::Lost => {
                 self.on_loss.report(Failure::JournalLost)?;

@@ -132,10 +132,10 @@ impl Replay {
         walk: Walk,
         superblock: Superblock,
         mut slots: Vec<Slot>,
-        upto: &[u64],
+        last_batches: &[u64],
         on_loss: OnLoss,
     ) -> Replay {
-        let changed_slots = replay_records(&walk.links, &mut slots, upto);
+        let changed_slots = replay_records(&walk.links, &mut slots, last_batches);
         slots.truncate(superblock.layout.record_slots() as usize);
         let (records, orphans) = Records::restore(slots);
         let table = Table::new(superblock.layout.extents);
@@ -186,6 +186,17 @@ impl Replay {
         Some((self.records.find_replica(key.branch, key.chunk, key.incarnation)?, key.extent, key.generation))
     }
 
+    /// Resolves the extent that `entry` changes. Returns `None` if it changes none or its replica was deleted.
+    fn entry_key(&self, entry: &Entry) -> Option<Key> {
+        match entry {
+            Entry::Write { key, .. }
+            | Entry::Fetch { key, .. }
+            | Entry::Zero { key, .. }
+            | Entry::Drop { key, .. } => self.key(key),
+            Entry::Watermarks { .. } | Entry::Slot { .. } => None,
+        }
+    }
+
     /// Collects the extents that the journal refers to.
     fn collect_keys(&mut self) {
         let mut wanted = Set::default();
@@ -200,20 +211,15 @@ impl Replay {
                 }
                 _ => {}
             }
+            let Some(key @ (replica, extent, generation)) = self.entry_key(entry) else { continue };
             match entry {
-                Entry::Write { key, .. } | Entry::Fetch { key, .. } => wanted.extend(self.key(key)),
-                Entry::Zero { key, first, count, .. } => {
-                    if let Some((replica, _, _)) = self.key(key) {
-                        let end = (first + count).div_ceil(BLOCKS_PER_EXTENT);
-                        zeroed.entry(replica).or_default().insert(first / BLOCKS_PER_EXTENT, end);
-                    }
+                Entry::Write { .. } | Entry::Fetch { .. } => _ = wanted.insert(key),
+                Entry::Zero { first, count, .. } => {
+                    let end = (first + count).div_ceil(BLOCKS_PER_EXTENT);
+                    zeroed.entry(replica).or_default().insert(first / BLOCKS_PER_EXTENT, end);
                 }
-                Entry::Drop { key, bits } => {
-                    if let Some((replica, first, generation)) = self.key(key) {
-                        wanted.extend(
-                            dropped_extents(first, *bits).map(|extent| (replica, extent, generation)),
-                        );
-                    }
+                Entry::Drop { bits, .. } => {
+                    wanted.extend(dropped_extents(extent, *bits).map(|extent| (replica, extent, generation)));
                 }
                 Entry::Watermarks { .. } | Entry::Slot { .. } => {}
             }
@@ -254,13 +260,8 @@ impl Replay {
                 // An extent of a deleted replica is free.
                 if let Some(key) = self.key(&key) {
                     let version = Version::new(proto::Epoch(raw.epoch.get()), raw.seq.get());
-                    self.set_owner(
-                        PhysicalExtent(physical),
-                        key,
-                        states,
-                        raw.checksums.map(|s| s.get()),
-                        version,
-                    );
+                    let checksums = raw.checksums.map(|checksum| checksum.get());
+                    self.set_owner(PhysicalExtent(physical), key, states, checksums, version);
                 }
             }
         }
@@ -306,9 +307,9 @@ impl Replay {
             for (index, entry) in link.entries.iter().enumerate().rev() {
                 let index = u32::try_from(index).expect("a batch has few entries");
                 let id = EntryId { seq: link.seq, index };
+                let Some(key) = self.entry_key(entry) else { continue };
                 match entry {
-                    Entry::Write { key, first, count, large, physical, checksums, .. } => {
-                        let Some(key) = self.key(key) else { continue };
+                    Entry::Write { first, count, large, physical, checksums, .. } => {
                         let mask = u16::try_from((1u32 << count) - 1).expect("16 bits") << first;
                         let (physical, skip) = (PhysicalExtent(*physical), dropped.contains(&id));
                         let included = physical.0 < self.table.len() && self.includes(physical, link.seq);
@@ -329,15 +330,11 @@ impl Replay {
                             *covered.entry(key).or_insert(0) |= mask;
                         }
                     }
-                    Entry::Fetch { key, masks, .. } => {
-                        if let Some(key) = self.key(key) {
-                            *covered.entry(key).or_insert(0) |= masks.all();
-                        }
+                    Entry::Fetch { masks, .. } => {
+                        *covered.entry(key).or_insert(0) |= masks.all();
                     }
-                    Entry::Zero { key, first, count, .. } => {
-                        if let Some(key) = self.key(key) {
-                            zeroes.entry((key.0, key.2)).or_default().insert(*first, first + count);
-                        }
+                    Entry::Zero { first, count, .. } => {
+                        zeroes.entry((key.0, key.2)).or_default().insert(*first, first + count);
                     }
                     _ => {}
                 }
@@ -400,59 +397,49 @@ impl Replay {
 
     /// Applies one entry of batch `seq`, whose payload starts at journal position `payload`.
     fn apply(&mut self, seq: u64, payload: u64, entry: &Entry) -> Result<(), Failure> {
+        let Some(key @ (replica, extent, generation)) = self.entry_key(entry) else { return Ok(()) };
         match entry {
-            Entry::Write { key, large: true, version, physical, checksums, .. } => {
-                if let Some(key) = self.key(key) {
-                    self.apply_large(seq, key, PhysicalExtent(*physical), *version, checksums)?;
-                }
+            Entry::Write { large: true, version, physical, checksums, .. } => {
+                self.apply_large(seq, key, PhysicalExtent(*physical), *version, checksums)?;
             }
-            Entry::Write { key, version, physical, .. } => {
-                if let Some(key) = self.key(key) {
-                    self.claim(seq, key, PhysicalExtent(*physical))?;
+            Entry::Write { version, physical, .. } => {
+                self.claim(seq, key, PhysicalExtent(*physical))?;
+                self.raise_version(key, *version);
+                self.add_data(seq, payload, key, *version, entry);
+            }
+            Entry::Fetch { version, masks, physical, checksums, .. } => {
+                let Some(physical) = *physical else {
+                    // The extent had no physical extent at that time, so the zeroes that older entries
+                    // left pending no longer apply. A physical extent allocated later may already be in
+                    // its table page.
+                    self.pending.remove(&key);
+                    return Ok(());
+                };
+                self.claim(seq, key, PhysicalExtent(physical))?;
+                if masks.covers_extent() {
+                    self.pending.entry(key).or_default().version = Some(*version);
+                } else {
                     self.raise_version(key, *version);
-                    self.add_data(seq, payload, key, *version, entry);
+                }
+                self.add_data(seq, payload, key, *version, entry);
+                self.add_dataless(seq, key, *version, masks.zero, Content::Zero);
+                self.add_dataless(seq, key, *version, masks.absent, Content::Absent);
+                self.add_dataless(seq, key, *version, masks.bad, Content::Bad);
+                for block in blocks_in(masks.bad) {
+                    let put = self.blocks.find(&self.pending[&key], u8::try_from(block).expect("below 16"));
+                    put.expect("the block was just added").checksum = checksums[block as usize].0;
                 }
             }
-            Entry::Fetch { key, version, masks, physical, checksums, .. } => {
-                if let Some(key) = self.key(key) {
-                    let Some(physical) = *physical else {
-                        // The extent had no physical extent at that time, so the zeroes that older entries
-                        // left pending no longer apply. A physical extent allocated later may already be in
-                        // its table page.
-                        self.pending.remove(&key);
-                        return Ok(());
-                    };
-                    self.claim(seq, key, PhysicalExtent(physical))?;
-                    if masks.covers_extent() {
-                        self.pending.entry(key).or_default().version = Some(*version);
-                    } else {
-                        self.raise_version(key, *version);
-                    }
-                    self.add_data(seq, payload, key, *version, entry);
-                    self.add_dataless(seq, key, *version, masks.zero, Content::Zero);
-                    self.add_dataless(seq, key, *version, masks.absent, Content::Absent);
-                    self.add_dataless(seq, key, *version, masks.bad, Content::Bad);
-                    for block in blocks_in(masks.bad) {
-                        let put =
-                            self.blocks.find(&self.pending[&key], u8::try_from(block).expect("below 16"));
-                        put.expect("the block was just added").checksum = checksums[block as usize].0;
-                    }
+            Entry::Zero { first, count, version, physical, .. } => {
+                if let Some(physical) = physical {
+                    self.claim(seq, key, PhysicalExtent(*physical))?;
                 }
+                self.apply_zero(seq, (replica, generation), (*first, first + count), *version);
             }
-            Entry::Zero { key, first, count, version, physical } => {
-                if let Some((replica, extent, generation)) = self.key(key) {
-                    if let Some(physical) = physical {
-                        self.claim(seq, (replica, extent, generation), PhysicalExtent(*physical))?;
-                    }
-                    self.apply_zero(seq, (replica, generation), (*first, first + count), *version);
-                }
-            }
-            Entry::Drop { key, bits } => {
-                if let Some((replica, first, generation)) = self.key(key) {
-                    for key in dropped_extents(first, *bits).map(|extent| (replica, extent, generation)) {
-                        self.pending.remove(&key);
-                        self.free_others(seq, key, PhysicalExtent::NONE);
-                    }
+            Entry::Drop { bits, .. } => {
+                for key in dropped_extents(extent, *bits).map(|extent| (replica, extent, generation)) {
+                    self.pending.remove(&key);
+                    self.free_others(seq, key, PhysicalExtent::NONE);
                 }
             }
             Entry::Watermarks { .. } | Entry::Slot { .. } => {}
@@ -699,13 +686,13 @@ fn fill_overlay(
 
 /// Applies slot and watermark entries to the checkpointed slots. Returns each changed slot with the batch
 /// that changed it.
-fn replay_records(links: &[Link], slots: &mut [Slot], upto: &[u64]) -> Vec<(SlotIndex, u64)> {
+fn replay_records(links: &[Link], slots: &mut [Slot], last_batches: &[u64]) -> Vec<(SlotIndex, u64)> {
     let mut changed = Vec::new();
     for link in links {
         for entry in &link.entries {
             let (Entry::Watermarks { slot, .. } | Entry::Slot { slot, .. }) = entry else { continue };
             let at = *slot as usize;
-            if at >= slots.len() || upto[at / RECORDS_PER_PAGE] >= link.seq {
+            if at >= slots.len() || last_batches[at / RECORDS_PER_PAGE] >= link.seq {
                 continue;
             }
             match (entry, &mut slots[at]) {
@@ -717,9 +704,9 @@ fn replay_records(links: &[Link], slots: &mut [Slot], upto: &[u64]) -> Vec<(Slot
                 (Entry::Slot { content: Slot::Branch(new), .. }, Slot::Branch(old))
                     if old.branch == new.branch =>
                 {
-                    let marks = old.watermarks;
+                    let watermarks = old.watermarks;
                     *old = new.clone();
-                    old.watermarks.raise(marks);
+                    old.watermarks.raise(watermarks);
                 }
                 (Entry::Slot { content, .. }, slot) => *slot = content.clone(),
                 _ => {}

@@ -420,16 +420,7 @@ fn fence_report(disk: &Disk, branch: BranchId, fence: u32) -> Option<FenceReport
         }
     }
     let free_extents = u64::from(disk.table.free_soon());
-    Some(FenceReport {
-        fence,
-        in_doubt,
-        lost_writes,
-        watermarks: watermarks,
-        runs,
-        more: false,
-        chunks,
-        free_extents,
-    })
+    Some(FenceReport { fence, in_doubt, lost_writes, watermarks, runs, more: false, chunks, free_extents })
 }
 
 /// Splits a report into frames of at most `limit` runs and chunks. Only the last frame lists the chunks and

@@ -278,14 +278,12 @@ impl Disk {
             } else {
                 let states = self.visible_blocks(newest, view);
                 for b in block..end {
-                    append(
-                        match state(states[(b % BLOCKS_PER_EXTENT) as usize]) {
-                            Presence::Data => BlockState::Data,
-                            Presence::Zero => BlockState::Zero,
-                            Presence::Absent => BlockState::Absent,
-                        },
-                        1,
-                    );
+                    let block_state = match state(states[(b % BLOCKS_PER_EXTENT) as usize]) {
+                        Presence::Data => BlockState::Data,
+                        Presence::Zero => BlockState::Zero,
+                        Presence::Absent => BlockState::Absent,
+                    };
+                    append(block_state, 1);
                 }
             }
             block = end;

@@ -194,6 +194,7 @@ fn in_window(retained: &Generations, window: u32) -> Generations {
 }
 
 /// All branches and replicas of one drive.
+#[derive(Default)]
 pub struct Records {
     branches: Slab<Branch>,
     replicas: Slab<Replica>,
@@ -220,16 +221,13 @@ impl Records {
         let mut by_chunk = Map::default();
         by_chunk.reserve(slots as usize);
         Records {
-            branches: Slab::new(),
             replicas: Slab::with_capacity(slots as usize),
-            attempts: BTreeSet::new(),
-            by_branch: Map::default(),
+
             by_chunk,
             owners: vec![Owner::Free; slots as usize],
             free: (0..slots).rev().map(SlotIndex).collect(),
             stored: vec![None; slots as usize],
-            unflushed: VecDeque::new(),
-            deleted: VecDeque::new(),
+            ..Records::default()
         }
     }
     pub fn branch_index(&self, branch: BranchId) -> Option<BranchIndex> {
@@ -292,18 +290,11 @@ impl Records {
 
     /// Returns the identities of all live replicas, sorted by branch and chunk.
     pub fn held_replicas(&self) -> Vec<StoredReplica> {
-        let records = self
-            .sorted()
-            .into_iter()
-            .flat_map(|branch| branch.replicas.values())
-            .map(|index| &self.replica(*index).record);
-        records
-            .map(|&ReplicaRecord { branch, chunk, incarnation, .. }| StoredReplica {
-                branch,
-                chunk,
-                incarnation,
-            })
-            .collect()
+        let stored = |index: &ReplicaIndex| {
+            let ReplicaRecord { branch, chunk, incarnation, .. } = self.replica(*index).record;
+            StoredReplica { branch, chunk, incarnation }
+        };
+        self.sorted().into_iter().flat_map(|branch| branch.replicas.values()).map(stored).collect()
     }
 
     /// Returns the branches that are in doubt, sorted by id.
@@ -493,10 +484,8 @@ impl Records {
     /// Otherwise a crash could leave the replica without its markers, which would expose the data that they
     /// hide.
     pub fn delete_replica(&mut self, index: ReplicaIndex) -> Vec<SlotIndex> {
-        let (branch, slot, key) = {
-            let replica = self.replica(index);
-            (replica.branch, replica.slot, (replica.record.branch, replica.record.chunk))
-        };
+        let Replica { branch, slot, ref record, .. } = *self.replica(index);
+        let key = (record.branch, record.chunk);
         self.by_chunk.remove(&key);
         let markers = std::mem::take(&mut self.replica_mut(index).markers);
         let mut emptied: Vec<SlotIndex> = markers.into_values().map(|w| w.slot).collect();
@@ -545,20 +534,15 @@ impl Records {
             Owner::Markers(owner, generation, window) => {
                 let replica = self.replica(owner);
                 let markers = &replica.markers[&(generation, window)];
-                let (branch, chunk, incarnation) =
-                    (replica.record.branch, replica.record.chunk, replica.record.incarnation);
+                let ReplicaRecord { branch, chunk, incarnation, .. } = replica.record;
                 let (version, bits) = (markers.version, markers.bits);
                 Slot::Zeroes(ZeroWindow { branch, chunk, incarnation, generation, window, version, bits })
             }
             Owner::Window(owner, window) => {
                 let state = &self.branches[owner.index()];
                 let (branch, index) = (state.record.branch, state.record.retention.index);
-                Slot::Retention(RetentionWindow {
-                    branch,
-                    window,
-                    index,
-                    retained: in_window(&state.retained, window),
-                })
+                let retained = in_window(&state.retained, window);
+                Slot::Retention(RetentionWindow { branch, window, index, retained })
             }
         }
     }
@@ -684,9 +668,7 @@ impl Records {
             records.stored[index.index()] = (slot != Slot::Empty).then(|| Box::new(slot.encode()));
             match slot {
                 Slot::Empty => empty.push(index),
-                Slot::Branch(branch) => {
-                    records.insert_branch(branch, index);
-                }
+                Slot::Branch(branch) => records.insert_branch(branch, index),
                 Slot::Replica(replica) => replicas.push((index, replica)),
                 Slot::Retention(window) => windows.push((index, window)),
                 Slot::Zeroes(window) => markers.push((index, window)),
@@ -700,24 +682,12 @@ impl Records {
                 records.insert_replica(replica, index);
             } else {
                 orphans.push(index);
-                records.stored[index.index()] = None;
             }
         }
-        let mut unknown: Vec<SlotIndex> = Vec::new();
-        unknown.extend(
-            windows
-                .iter()
-                .filter(|(slot, window)| !records.insert_window(window, *slot))
-                .map(|window| window.0),
-        );
-        unknown.extend(
-            markers
-                .iter()
-                .filter(|(slot, window)| !records.insert_markers(window, *slot))
-                .map(|window| window.0),
-        );
-        for index in unknown {
-            orphans.push(index);
+        windows.retain(|(slot, window)| !records.insert_window(window, *slot));
+        markers.retain(|(slot, window)| !records.insert_markers(window, *slot));
+        orphans.extend(windows.iter().map(|(slot, _)| *slot).chain(markers.iter().map(|(slot, _)| *slot)));
+        for index in &orphans {
             records.stored[index.index()] = None;
         }
         records.free = empty.into_iter().chain(orphans.iter().copied()).rev().collect();

@@ -60,15 +60,21 @@ impl Budget {
 pub(crate) struct CreditRequest {
     to: ReplyTo,
     scope: Scope,
-    want: u32,
+    wanted: u32,
     probe: Option<SpaceProbe>,
     /// The time after which the request no longer waits for space.
     deadline: Time,
 }
 
 impl CreditRequest {
-    pub fn new(to: ReplyTo, scope: Scope, want: u32, probe: Option<SpaceProbe>, now: Time) -> CreditRequest {
-        CreditRequest { to, scope, want, probe, deadline: now + CREDIT_WAIT }
+    pub fn new(
+        to: ReplyTo,
+        scope: Scope,
+        wanted: u32,
+        probe: Option<SpaceProbe>,
+        now: Time,
+    ) -> CreditRequest {
+        CreditRequest { to, scope, wanted, probe, deadline: now + CREDIT_WAIT }
     }
 }
 
@@ -84,6 +90,7 @@ struct Reservation {
 }
 
 /// Accounts for credits and reservations, and decides which allocations may proceed.
+#[derive(Default)]
 pub(crate) struct Allocator {
     /// The sum of all branches' credits.
     credits: u64,
@@ -123,14 +130,7 @@ fn write_frees_older(disk: &Disk, replica: ReplicaIndex, extent: u32, generation
 
 impl Allocator {
     pub fn new() -> Allocator {
-        Allocator {
-            credits: 0,
-            reservations: Vec::new(),
-            waiting: Vec::new(),
-            borrowed_until: Time::ZERO,
-            space_low: false,
-            full_percent: proto::limits::FULL_PERCENT_DEFAULT,
-        }
+        Allocator { full_percent: proto::limits::FULL_PERCENT_DEFAULT, ..Allocator::default() }
     }
 
     pub fn set_full_percent(&mut self, percent: u8) {
@@ -203,7 +203,7 @@ impl Allocator {
         request: CreditRequest,
         gc_freeing: bool,
     ) -> Result<(), Refusal> {
-        let CreditRequest { to, scope, want, probe, .. } = request;
+        let CreditRequest { to, scope, wanted, probe, .. } = request;
         let (now, holder) = (cx.now, (to.source, scope.epoch));
         cx.disk().check_epoch(&scope, cx.bugs())?;
         let (allocated, frees_older) =
@@ -211,7 +211,7 @@ impl Allocator {
         self.revoke_credits(cx, |branch| {
             branch.record.branch == scope.branch && branch.credit_holder != holder
         });
-        if self.available_to_guests(cx) < u64::from(want) * 4 {
+        if self.available_to_guests(cx) < u64::from(wanted) * 4 {
             self.revoke_credits(cx, |branch| {
                 branch.record.branch != scope.branch
                     && now.since(branch.last_credit_request) > CREDIT_IDLE_TIMEOUT
@@ -221,7 +221,7 @@ impl Allocator {
         let granted = if allocated {
             // An overwrite needs no credit, but having one saves its session the next probe. Half of the
             // free space stays available for writes that do need one.
-            u32::from(want > 0 && available > 0 && self.credits < free / 2)
+            u32::from(wanted > 0 && available > 0 && self.credits < free / 2)
         } else if probe.is_some() {
             let Some(granted) = self.grant_for_write(cx, request, frees_older, gc_freeing)? else {
                 return Ok(());
@@ -231,13 +231,13 @@ impl Allocator {
             // Credits in advance. Other sessions and resyncs need space too, so one request gets at most a
             // quarter of what is available, and all unspent credits stay below a quarter of the free space.
             let limit = available.div_ceil(4).min((free / 4).saturating_sub(self.credits));
-            u32::try_from(limit).unwrap_or(u32::MAX).min(want)
+            u32::try_from(limit).unwrap_or(u32::MAX).min(wanted)
         };
         self.credits += u64::from(granted);
         let branch = cx.disk_mut().records.branch_mut(scope.branch).ok_or(Refusal::UnknownReplica)?;
         branch.credits += u64::from(granted);
         (branch.credit_holder, branch.last_credit_request) = (holder, now);
-        if granted < want && !allocated && !std::mem::replace(&mut self.space_low, true) {
+        if granted < wanted && !allocated && !std::mem::replace(&mut self.space_low, true) {
             cx.notice(Notice::SpaceLow { free_extents: free });
         } else if available > 2 * self.headroom(cx.disk()) {
             self.space_low = false;
@@ -283,9 +283,9 @@ impl Allocator {
         let disk = cx.disk();
         let full_at = self.reserved_extents(cx.now) + if frees_older { 0 } else { self.headroom(disk) };
         let promised = self.committed(cx.now) + emergency_reserve(disk);
-        let suffices = |free: u64| request.want > 0 && free > full_at && free > promised;
+        let suffices = |free: u64| request.wanted > 0 && free > full_at && free > promised;
         let granted = suffices(free_extents(disk));
-        if request.want > 0 && !granted && !cx.bugs().refuse_freed {
+        if request.wanted > 0 && !granted && !cx.bugs().refuse_freed {
             let space_pending =
                 cx.now < self.borrowed_until || gc_freeing || suffices(u64::from(disk.table.free_soon()));
             if (frees_older || space_pending) && cx.now < request.deadline {

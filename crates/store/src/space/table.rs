@@ -107,6 +107,7 @@ struct Marker {
 const SEGMENT: usize = 1024;
 
 /// The extent table of one drive. Memory for entries is allocated only for segments that are in use.
+#[derive(Default)]
 pub struct Table {
     count: u32,
     /// A segment is `None` if all its extents are free.
@@ -150,15 +151,9 @@ impl Table {
         Table {
             count: extents,
             segments: vec![None; n.div_ceil(SEGMENT)],
-            markers: Slab::new(),
+
             free: vec![0; n.div_ceil(64)],
-            free_count: 0,
-            cursor: 0,
-            high_water: 0,
-            unflushed: VecDeque::new(),
-            freed: VecDeque::new(),
-            pins: Map::default(),
-            quarantined: (Vec::new(), 0),
+            ..Table::default()
         }
     }
     /// Returns the number of physical extents.

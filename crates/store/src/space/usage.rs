@@ -14,7 +14,7 @@ pub struct UsageCounter {
     /// The retained generations, in ascending order.
     retained: Vec<Generation>,
     /// True if the head counts as a view.
-    named: bool,
+    has_volume: bool,
     usage: Usage,
     /// A difference array: for each view, the change in the number of referenced extents from the previous
     /// view.
@@ -22,12 +22,12 @@ pub struct UsageCounter {
 }
 
 impl UsageCounter {
-    /// Starts a count for the `retained` generations, and for the head if `named` is set.
-    pub fn new(retained: &Generations, named: bool) -> UsageCounter {
+    /// Starts a count for the `retained` generations, and for the head if `has_volume` is set.
+    pub fn new(retained: &Generations, has_volume: bool) -> UsageCounter {
         let retained: Vec<Generation> = retained.iter().collect();
         let views = retained.iter().map(|g| ViewUsage { generation: *g, ..ViewUsage::default() }).collect();
         UsageCounter {
-            named,
+            has_volume,
             usage: Usage { views, ..Usage::default() },
             deltas: vec![0; retained.len() + 1],
             retained,
@@ -39,7 +39,7 @@ impl UsageCounter {
         let first = self.retained.partition_point(|v| *v < generation);
         let end =
             hidden.map_or(self.retained.len(), |h| self.retained.partition_point(|v| *v < h)).max(first);
-        let head = self.named && hidden.is_none();
+        let head = self.has_volume && hidden.is_none();
         self.usage.total += 1;
         self.deltas[first] += 1;
         self.deltas[end] -= 1;

@@ -100,10 +100,8 @@ impl Context {
     ) {
         for (window, bits) in group_by_window(extents) {
             let slot = self.disk_mut().records.set_markers(replica, (generation, window), &bits, version);
-            self.queue_markers(
-                slot,
-                MarkerChange { replica, generation, window, bits, version: Some(version), moved },
-            );
+            let change = MarkerChange { replica, generation, window, bits, version: Some(version), moved };
+            self.queue_markers(slot, change);
         }
     }
 
@@ -111,10 +109,8 @@ impl Context {
     pub fn clear_markers(&mut self, replica: ReplicaIndex, generation: Generation, extents: &[u32]) {
         for (window, bits) in group_by_window(extents) {
             if let Some(slot) = self.disk_mut().records.clear_markers(replica, (generation, window), &bits) {
-                self.queue_markers(
-                    slot,
-                    MarkerChange { replica, generation, window, bits, version: None, moved: false },
-                );
+                let change = MarkerChange { replica, generation, window, bits, version: None, moved: false };
+                self.queue_markers(slot, change);
             }
         }
     }

@@ -250,7 +250,7 @@ fn full_extent_record(key: &ExtentKey, version: Version, checksums: Checksums) -
         generation,
         incarnation,
         key: KeyId(0),
-        checksums: checksums,
+        checksums,
     }
 }
 
