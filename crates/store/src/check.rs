@@ -39,12 +39,7 @@ impl Store {
 
 /// Asserts that the ring is within its bounds, and that its block counts match the overlay.
 fn check_journal(Disk { journal, overlay, table, .. }: &Disk, stamp: u64) {
-    assert!(journal.tail <= journal.head && journal.used() <= journal.capacity(), "the ring has overflowed");
-    journal.check_replay();
-    assert!(
-        journal.flushed <= journal.applied && journal.applied < journal.next_seq,
-        "expected flushed <= applied <= sealed"
-    );
+    journal.check();
     let mut live: Map<u64, u32> = Map::default();
     for (physical, dirty) in overlay.iter() {
         let allocation = table.get(physical).allocation;
@@ -58,7 +53,7 @@ fn check_journal(Disk { journal, overlay, table, .. }: &Disk, stamp: u64) {
             "overlay blocks are miscounted"
         );
         for block in overlay.blocks_of(physical) {
-            assert!(block.seq <= journal.applied, "the overlay has a block of an unapplied batch");
+            assert!(block.seq <= journal.applied(), "the overlay has a block of an unapplied batch");
             assert!(
                 !matches!(block.writeback, Writeback::Written(at) if at > stamp),
                 "a write stamp is in the future"
@@ -66,7 +61,7 @@ fn check_journal(Disk { journal, overlay, table, .. }: &Disk, stamp: u64) {
             *live.entry(block.seq).or_insert(0) += 1;
         }
     }
-    for seq in journal.first_seq()..journal.next_seq {
+    for seq in journal.first_seq()..journal.next_seq() {
         let batch = journal.get(seq).expect("the ring has no gaps");
         assert_eq!(
             batch.live,

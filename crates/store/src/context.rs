@@ -185,7 +185,7 @@ impl Context {
             return;
         }
         let open_period = self.intake.oldest_open_period();
-        let applied = self.disk().journal.applied;
+        let applied = self.disk().journal.applied();
         if !self.flusher.is_due(self.now, open_period, applied) {
             return;
         }

@@ -184,11 +184,12 @@ impl Disk {
         record_pages.on_flushed(mark);
         journal.flush_to(upto);
         if let Some(indexed) = index.last_durable_batch(mark) {
-            journal.index_to(indexed.min(journal.flushed));
+            journal.index_to(indexed.min(journal.flushed()));
         }
-        table.on_flushed(journal.flushed, |physical, seq| {
+        table.on_flushed(journal.flushed(), |physical, seq| {
             table_pages.mark_dirty(table_page_of(physical.0), seq)
         });
-        records.on_flushed(journal.flushed, |slot, seq| record_pages.mark_dirty(record_page_of(slot.0), seq));
+        records
+            .on_flushed(journal.flushed(), |slot, seq| record_pages.mark_dirty(record_page_of(slot.0), seq));
     }
 }

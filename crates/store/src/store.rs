@@ -273,7 +273,7 @@ impl Store {
         disk.on_flushed(flush.mark, flush.upto);
         cx.flusher.commit_blocks(disk, &mut self.reclaimer);
         self.watermarks.on_flushed(disk);
-        let flushed = disk.journal.flushed;
+        let flushed = disk.journal.flushed();
         while let Some(response) = cx.flusher.pop_deferred(flushed) {
             admin::respond(cx, response);
         }
@@ -286,7 +286,7 @@ impl Store {
         }
         let early = self.cx.bugs().index_early;
         let disk = self.cx.disk_mut();
-        let flushed = if early { u64::MAX } else { disk.journal.flushed };
+        let flushed = if early { u64::MAX } else { disk.journal.flushed() };
         if let Some((number, bytes)) = disk.index.start_write(flushed, disk.superblock.current().tail_chunk) {
             let offset = disk.layout.chunk(number);
             self.cx.submit(Job::IndexChunk(number), IoOp::Write { offset, pieces: vec![bytes] });
@@ -319,7 +319,7 @@ impl Store {
             if superblock.current().clean {
                 self.finish_close();
             }
-        } else if journal.flushed < journal.applied || cx.stamp() > cx.flusher.durable_mark() {
+        } else if journal.flushed() < journal.applied() || cx.stamp() > cx.flusher.durable_mark() {
             cx.flusher.request();
             cx.start_flush_if_due();
         } else {

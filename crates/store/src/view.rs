@@ -192,10 +192,10 @@ impl Store {
             let present = seq.is_some() || entry.states.get(index) != Presence::Absent;
             if present && entry.generation <= newest_generation(view) {
                 if physical.is_marker() {
-                    return disk.table.marker_seq(physical) <= disk.journal.flushed;
+                    return disk.table.marker_seq(physical) <= disk.journal.flushed();
                 }
                 return entry.allocation == Allocation::Owned
-                    && seq.is_none_or(|seq| seq <= disk.journal.flushed);
+                    && seq.is_none_or(|seq| seq <= disk.journal.flushed());
             }
         }
         false
@@ -203,14 +203,14 @@ impl Store {
     /// Returns true if an extent merge has been applied but not flushed. After a power loss the merged blocks
     /// may be back in their old extent.
     pub fn has_unflushed_merge(&self) -> bool {
-        self.cx.disk.as_ref().is_some_and(|disk| disk.journal.flushed < self.collector.last_merge_seq())
+        self.cx.disk.as_ref().is_some_and(|disk| disk.journal.flushed() < self.collector.last_merge_seq())
     }
     /// Returns the block ranges changed by batches that are submitted but not applied. If the process dies
     /// now, each change may or may not survive.
     pub fn ranges_in_flight(&self) -> Vec<(BranchId, ChunkIndex, BlockRange)> {
         let Some(disk) = &self.cx.disk else { return Vec::new() };
         let batches =
-            (disk.journal.applied + 1..disk.journal.next_seq).filter_map(|seq| disk.journal.get(seq));
+            (disk.journal.applied() + 1..disk.journal.next_seq()).filter_map(|seq| disk.journal.get(seq));
         let range = |op: &Op| {
             let branch = BranchId(op.raw.branch.get());
             if let Some(change) = op.markers.as_ref().filter(|change| change.version.is_some()) {
@@ -421,7 +421,7 @@ impl Store {
             && !self.cx.has_io_in_flight()
             && self.collector.is_idle()
             && disk.overlay.len() == 0
-            && disk.journal.first_seq() == disk.journal.next_seq
+            && disk.journal.first_seq() == disk.journal.next_seq()
             && !disk.superblock.is_writing()
     }
 }

@@ -135,7 +135,7 @@ impl Scrubber {
         else {
             return;
         };
-        let seq = disk.journal.next_seq;
+        let seq = disk.journal.next_seq();
         disk.pages_mut(zone).mark_dirty(page, seq);
         cx.queue_slot(branch, slot, Completion::None);
         cx.notice(Notice::BadPage { records: zone == Zone::Records, page });

@@ -173,24 +173,24 @@ impl Checkpointer {
     fn start_if_due(&mut self, cx: &mut Context) -> bool {
         let journal = &cx.disk().journal;
         let first = journal.first_seq();
-        if first == journal.next_seq {
+        if first == journal.next_seq() {
             (self.start_by, self.retry_at) = (None, None);
             return false;
         }
         let due_at = (*self.start_by.get_or_insert(cx.now + MAX_INTERVAL)).min(self.idle_at);
         self.retry_at = self.retry_at.filter(|time| *time > cx.now);
         let (last, early_end) = if cx.bugs().writeback_before_flush {
-            (journal.applied, u64::MAX)
+            (journal.applied(), u64::MAX)
         } else if self.retry_at.is_some() || (!cx.is_under_pressure() && due_at > cx.now) {
             return false;
-        } else if first > journal.flushed {
+        } else if first > journal.flushed() {
             cx.flusher.request();
             self.retry_at = Some(cx.now + RETRY_INTERVAL);
             return false;
         } else {
             // Measure from the first batch, because the unused end of the ring may lie between it and the tail.
-            let start = journal.get(first).map_or(journal.tail, |batch| batch.position);
-            (journal.flushed, start + (journal.capacity() / PRESSURE_FRACTION).max(1))
+            let start = journal.get(first).expect("the ring is not empty").position;
+            (journal.flushed(), start + (journal.capacity() / PRESSURE_FRACTION).max(1))
         };
         self.stage =
             Stage::Writeback(WritebackProgress { next: first, last, early_end, extents: VecDeque::new() });
@@ -262,7 +262,7 @@ impl Checkpointer {
                 }
             }
         }
-        let last_batch = if ahead { disk.journal.next_seq - 1 } else { disk.journal.flushed };
+        let last_batch = if ahead { disk.journal.next_seq() - 1 } else { disk.journal.flushed() };
         seal_page(&mut buffer, zone, disk.drive, u64::from(page), PageHeader { sequence, last_batch });
         let offset = disk.layout.page(zone, u64::from(page), copy);
         self.on_write_submitted(1);

@@ -75,7 +75,7 @@ impl Context {
         let mut next = state.current.clone();
         change(&mut next);
         next.sequence += 1;
-        next.flushed = next.flushed.max(journal.flushed);
+        next.flushed = next.flushed.max(journal.flushed());
         next.scrub_position = scrub_position;
         next.page_writes = table_pages.writes() + record_pages.writes();
         (next.record_end, next.table_end) = (record_pages.end(), table_pages.end());

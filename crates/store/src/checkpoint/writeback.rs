@@ -59,7 +59,7 @@ impl Checkpointer {
     /// keep the journal full forever.
     fn collect_ready(&self, cx: &Context, physical: PhysicalExtent, ready: &mut Vec<(BlockRef, Payload)>) {
         let (disk, early) = (cx.disk(), cx.bugs().writeback_before_flush);
-        let flushed = if early { disk.journal.applied } else { disk.journal.flushed };
+        let flushed = if early { disk.journal.applied() } else { disk.journal.flushed() };
         let allocation = disk.table.get(physical).allocation;
         if !(allocation == Allocation::Owned || early && allocation == Allocation::Unflushed) {
             return;

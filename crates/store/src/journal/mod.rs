@@ -22,9 +22,10 @@ use std::collections::VecDeque;
 /// Maximum pages of index and ring that a mount reads.
 pub const REPLAY_PAGES: u64 = REPLAY_MAX / BLOCK as u64;
 /// Maximum journal writes in flight. A higher limit would produce smaller batches.
-pub const MAX_BATCHES_IN_FLIGHT: usize = 2;
+const MAX_BATCHES_IN_FLIGHT: usize = 2;
 
 /// A batch in the ring.
+#[derive(Default)]
 pub struct Batch {
     /// The position of the header, in pages since the format.
     pub position: u64,
@@ -52,20 +53,7 @@ pub struct Batch {
 impl Batch {
     /// Creates a batch without operations or live blocks.
     pub fn new(position: u64, pages: u64, header_pages: u64, crc: u32) -> Batch {
-        Batch {
-            position,
-            pages,
-            header_pages,
-
-            crc,
-            live: 0,
-            oldest_superseded: u64::MAX,
-            extents: Vec::new(),
-            ops: Vec::new(),
-            written: false,
-            large_writes: 0,
-            readers: 0,
-        }
+        Batch { position, pages, header_pages, crc, oldest_superseded: u64::MAX, ..Batch::default() }
     }
 }
 
@@ -73,29 +61,29 @@ impl Batch {
 pub struct Journal {
     layout: Layout,
     /// The tail in the flushed superblock. The ring before it may be overwritten.
-    pub tail: u64,
+    tail: u64,
     /// The position after the newest batch.
-    pub head: u64,
+    head: u64,
     /// The sequence number of the next batch.
-    pub next_seq: u64,
+    next_seq: u64,
     /// The checksum of the newest header.
-    pub crc: u32,
+    crc: u32,
     /// The batches from `first_seq` on.
     batches: VecDeque<Batch>,
     first_seq: u64,
     /// All batches up to this sequence number have taken effect in memory.
-    pub applied: u64,
+    applied: u64,
     /// All batches up to this sequence number are durable.
-    pub flushed: u64,
+    flushed: u64,
     /// Batch writes in flight.
-    pub in_flight: usize,
+    in_flight: usize,
     /// All batches up to this sequence number are in the flushed index, so a mount need not read them from
     /// the ring.
     indexed: u64,
     /// Total pages of the batches that are not indexed.
     unindexed: u64,
     /// The number of large-write entries in unflushed batches.
-    pub unflushed_large_writes: u32,
+    unflushed_large_writes: u32,
 }
 
 impl Journal {
@@ -122,6 +110,30 @@ impl Journal {
     pub fn capacity(&self) -> u64 {
         self.layout.journal_pages
     }
+    /// Returns the sequence number of the next batch.
+    pub fn next_seq(&self) -> u64 {
+        self.next_seq
+    }
+    /// Returns the newest batch that has taken effect in memory.
+    pub fn applied(&self) -> u64 {
+        self.applied
+    }
+    /// Returns the newest durable batch.
+    pub fn flushed(&self) -> u64 {
+        self.flushed
+    }
+    /// Returns the checksum of the newest header.
+    pub fn crc(&self) -> u32 {
+        self.crc
+    }
+    /// Returns the number of large-write entries in unflushed batches.
+    pub fn unflushed_large_writes(&self) -> u32 {
+        self.unflushed_large_writes
+    }
+    /// Returns true if another batch write may be in flight.
+    pub fn can_write(&self) -> bool {
+        self.in_flight < MAX_BATCHES_IN_FLIGHT
+    }
     /// Returns the maximum for `unindexed` that keeps a mount within [`REPLAY_PAGES`].
     fn unindexed_limit(&self) -> u64 {
         let layout = &self.layout;
@@ -137,8 +149,14 @@ impl Journal {
     pub fn index_lags(&self) -> bool {
         self.unindexed * 8 > self.unindexed_limit() * 7
     }
-    /// Asserts that the amount a mount would read is counted correctly and is within its limit.
-    pub fn check_replay(&self) {
+    /// Asserts that the positions are in order, and that the amount a mount would read is counted correctly
+    /// and is within its limit.
+    pub fn check(&self) {
+        assert!(self.tail <= self.head && self.used() <= self.capacity(), "the ring has overflowed");
+        assert!(
+            self.flushed <= self.applied && self.applied < self.next_seq,
+            "expected flushed <= applied < next"
+        );
         let listed = |i: usize| self.first_seq + i as u64 <= self.indexed;
         let sum: u64 =
             self.batches.iter().enumerate().filter(|(i, _)| !listed(*i)).map(|(_, batch)| batch.pages).sum();
@@ -174,6 +192,7 @@ impl Journal {
         self.crc = batch.crc;
         self.unflushed_large_writes += batch.large_writes;
         self.next_seq += 1;
+        self.in_flight += 1;
         self.unindexed += batch.pages;
         self.batches.push_back(batch);
         seq
@@ -289,14 +308,14 @@ mod tests {
         assert!(journal.used() > journal.unindexed_limit() - 256 && journal.unindexed_limit() > 40_000);
         (journal.applied, journal.flushed) = (journal.next_seq - 1, journal.next_seq - 1);
         journal.index_to(listed);
-        journal.check_replay();
+        journal.check();
         assert!(
             journal.next_position(128).is_some() && !journal.is_under_pressure(),
             "indexing makes room without moving the tail"
         );
         journal.advance_tail(listed / 2, journal.get(listed / 2).unwrap().position);
-        journal.check_replay();
+        journal.check();
         journal.advance_tail(listed + 9, journal.get(listed + 9).unwrap().position);
-        journal.check_replay();
+        journal.check();
     }
 }

@@ -580,18 +580,19 @@ impl Replay {
         let indexed = chunks.back().map_or(0, |chunk| chunk.last);
         let mut index = Index::new(&layout, drive, chunks, next_chunk);
         for link in &self.walk.links {
-            let batch = Batch::new(link.position, link.pages, link.payload - link.position, link.crc);
-            journal.push(Batch { written: true, ..batch });
+            let seq =
+                journal.push(Batch::new(link.position, link.pages, link.payload - link.position, link.crc));
+            journal.on_written(seq);
+            journal.apply_next();
             if let Some(header) = &link.raw_header {
                 index.add(link.seq, header);
             }
         }
-        journal.applied = journal.next_seq - 1;
-        journal.flushed = journal.applied;
+        journal.flush_to(journal.applied());
         journal.index_to(indexed);
         let end = self.walk.end();
         debug_assert_eq!(
-            (journal.head, journal.next_seq, journal.crc),
+            (tail + journal.used(), journal.next_seq(), journal.crc()),
             (end.position, end.next_seq, end.crc)
         );
         (journal, index)
@@ -616,7 +617,7 @@ impl Replay {
         }
         let (mut table, mut records) = (self.table, self.records);
         table.build_free_list();
-        table.quarantine(self.quarantined.into_iter().collect(), journal.next_seq);
+        table.quarantine(self.quarantined.into_iter().collect(), journal.next_seq());
         records.remove_empty_branches();
         let overlay = Overlay::new(layout.extents, layout.journal_pages);
         let mut disk = Disk {

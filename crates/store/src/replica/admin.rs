@@ -282,7 +282,7 @@ fn cancel_unordered(cx: &mut Context, replicas: &[ReplicaIndex]) {
 /// Updates a branch's record to say that its doubt has ended. The in-memory flag follows after the flush.
 fn end_doubt(cx: &mut Context, scope: &Scope) -> Result<(), Refusal> {
     cx.disk().check_epoch(scope, cx.bugs())?;
-    let seq = cx.disk().journal.next_seq;
+    let seq = cx.disk().journal.next_seq();
     let branch = branch_mut(cx, scope.branch)?;
     branch.record.clear_seq = seq;
     branch.replica_list().into_iter().for_each(|replica| clear_lost_write(cx, replica));
@@ -291,7 +291,7 @@ fn end_doubt(cx: &mut Context, scope: &Scope) -> Result<(), Refusal> {
 
 /// Forgets that a mount dropped a large write of this replica.
 fn clear_lost_write(cx: &mut Context, replica: ReplicaIndex) {
-    let seq = cx.disk().journal.next_seq;
+    let seq = cx.disk().journal.next_seq();
     let Replica { record, slot, .. } = cx.disk_mut().records.replica_mut(replica);
     if record.lost != Version::ZERO {
         (record.lost, record.clear_seq) = (Version::ZERO, seq);
@@ -315,7 +315,7 @@ fn upsert_branch(cx: &mut Context, scope: &Scope, info: &BranchInfo) {
         epoch: scope.epoch,
         holder: NodeId(0),
         watermarks: scope.watermarks,
-        clear_seq: journal.next_seq,
+        clear_seq: journal.next_seq(),
         generation: info.generation,
         parent: info.parent,
         geometry: info.geometry,

@@ -311,7 +311,7 @@ impl Allocator {
             return;
         }
         // Freed extents become available only after a flush.
-        cx.flusher.request_if(cx.disk().journal.applied > cx.disk().journal.flushed);
+        cx.flusher.request_if(cx.disk().journal.applied() > cx.disk().journal.flushed());
         for request in std::mem::take(&mut self.waiting) {
             if let Err(refusal) = self.request_credits(cx, request, gc_freeing) {
                 cx.refuse(request.to, refusal, Version::ZERO);

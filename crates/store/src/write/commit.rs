@@ -8,7 +8,7 @@ use crate::event::{Effect, IoOp, Notice, Source};
 use crate::format::entry::{self, ExtentKey, KIND_WATERMARKS, version_of};
 use crate::format::header::{Header, UNITS_MAX, header_pages};
 use crate::format::superblock::DROPPED_MAX;
-use crate::journal::{Batch, MAX_BATCHES_IN_FLIGHT};
+use crate::journal::Batch;
 use crate::replica::admin;
 use crate::state::Disk;
 use crate::store::Store;
@@ -42,7 +42,7 @@ impl BatchSize {
         let disk = cx.disk();
         // A mount may have to list every unflushed large write in the superblock as dropped.
         let mut droppable =
-            disk.superblock.current().dropped.len() + disk.journal.unflushed_large_writes as usize;
+            disk.superblock.current().dropped.len() + disk.journal.unflushed_large_writes() as usize;
         let mut size = BatchSize { ops: 0, units, blocks: 0 };
         for op in cx.intake.queued() {
             let next = BatchSize {
@@ -66,7 +66,7 @@ impl BatchSize {
 
 impl Store {
     pub(crate) fn can_seal(&self) -> bool {
-        self.cx.disk().journal.in_flight < MAX_BATCHES_IN_FLIGHT && !self.cx.intake.is_stalled()
+        self.cx.disk().journal.can_write() && !self.cx.intake.is_stalled()
     }
 
     /// Seals queued operations into batches, as far as the journal and the throttle allow.
@@ -75,11 +75,7 @@ impl Store {
             let cx = &self.cx;
             let throttled = cx.intake.throttle.next_batch_at() > cx.now && cx.phase == Phase::Running;
             let has_work = cx.intake.has_queued() || self.watermarks.deadline() <= cx.now;
-            if cx.disk().journal.in_flight >= MAX_BATCHES_IN_FLIGHT
-                || throttled
-                || !has_work
-                || !self.seal_batch()
-            {
+            if !cx.disk().journal.can_write() || throttled || !has_work || !self.seal_batch() {
                 break;
             }
         }
@@ -113,13 +109,13 @@ impl Store {
         let mut ops = cx.intake.take_batch(size.ops);
         let Disk { journal, index, superblock, layout, drive, .. } =
             cx.disk.as_mut().expect("the drive is mounted");
-        let (seq, pages) = (journal.next_seq, size.pages());
+        let (seq, pages) = (journal.next_seq(), size.pages());
         let header = Header {
             seq,
             mount_count: superblock.current().mount_count,
             position,
-            prev: journal.crc,
-            flushed: journal.flushed,
+            prev: journal.crc(),
+            flushed: journal.flushed(),
             payload_blocks: u32::try_from(size.blocks).expect("at most MAX_PAYLOAD_BLOCKS"),
         };
         let (header, crc) =
@@ -133,7 +129,6 @@ impl Store {
         extents.extend(ops.iter().map(|op| op.physical).filter(|physical| physical.is_some()));
         let large_writes = ops.iter().map(|op| u32::from(op.is_large())).sum();
         journal.push(Batch { extents, ops, large_writes, ..batch });
-        journal.in_flight += 1;
         // A large write dirties up to two table pages: those of its new and its old physical extent.
         let work = pages + 2 * u64::from(large_writes);
         self.checkpointer.on_batch_sealed(cx.now, work, journal.capacity(), journal.used());

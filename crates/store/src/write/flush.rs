@@ -172,7 +172,7 @@ impl Flusher {
             }
             !durable
         });
-        while let Some(at) = self.dataless.pop_front_if(|at| at.seq <= disk.journal.flushed) {
+        while let Some(at) = self.dataless.pop_front_if(|at| at.seq <= disk.journal.flushed()) {
             if disk.current_block(at).is_some_and(|block| block.content != Content::Data) {
                 disk.commit_block(at.physical, at.block);
                 if disk.holds_no_data(at.physical) {

@@ -80,7 +80,7 @@ impl WatermarkWriter {
     /// Records that the entries go into the next batch of the journal.
     pub fn on_sealed(&mut self, disk: &mut Disk, now: Time, entries: &[RawRecord]) {
         self.dirty_since = (!self.dirty.is_empty()).then_some(now);
-        let seq = disk.journal.next_seq;
+        let seq = disk.journal.next_seq();
         for raw in entries {
             disk.record_pages.mark_dirty(record_page_of(raw.physical_extent.get() - 1), seq);
             self.unflushed.push_back((seq, BranchId(raw.branch.get()), entry::durable_of(raw)));
@@ -89,7 +89,7 @@ impl WatermarkWriter {
 
     pub fn on_flushed(&mut self, disk: &mut Disk) {
         while let Some((_, id, durable)) =
-            self.unflushed.pop_front_if(|(seq, ..)| *seq <= disk.journal.flushed)
+            self.unflushed.pop_front_if(|(seq, ..)| *seq <= disk.journal.flushed())
         {
             if let Some(branch) = disk.records.branch_mut(id) {
                 branch.stored_durable = branch.stored_durable.max(durable);
