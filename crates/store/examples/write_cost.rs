@@ -2,7 +2,7 @@
 //! immediately.
 //!
 //! Run it with `cargo run --release -p store --example write_cost`.
-#![allow(clippy::disallowed_types, reason = "a benchmark needs a clock ")]
+#![allow(clippy::disallowed_types, reason = "a benchmark needs a clock")]
 
 #[path = "../tests/common/mod.rs"]
 mod common;

@@ -39,7 +39,7 @@ fn assert_newest_of_eighty(bench: &mut Bench) {
     }
 }
 
-/// Checks the data after a mount and again after the checkpoint.
+/// Checks the data after a mount, and again after writeback, which must preserve all of it.
 fn assert_recovers_eighty(bench: &mut Bench) {
     assert_newest_of_eighty(bench);
     bench.store.check();
@@ -56,12 +56,7 @@ fn a_mount_does_not_read_indexed_batches_from_the_ring() {
     let mut remounted = Bench::open(bench.medium, params(1, 11));
     let read = remounted.opened().replayed_bytes / 4096;
     assert!((10..400).contains(&read), "read {read} pages of {used}");
-    assert_newest_of_eighty(&mut remounted);
-    remounted.store.check();
-    // Writeback must preserve all of the data.
-    remounted.pass(Span::secs(60));
-    assert!(remounted.store.is_idle());
-    assert_newest_of_eighty(&mut remounted);
+    assert_recovers_eighty(&mut remounted);
 }
 
 #[test]

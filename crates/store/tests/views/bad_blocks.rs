@@ -256,5 +256,5 @@ fn an_unreferenced_bad_block_does_not_prevent_a_merge() {
     bench.advance(Span::secs(40));
     assert_eq!(bench.store.extents(BRANCH, CHUNK), [(0, g(3))]);
     let sums = [1, 31, 3, 4].map(|v| Some(proto::record::Checksum::of(&page(v))));
-    assert_eq!(bench.content(View::Head, false)[..4], sums);
+    assert_eq!(bench.head(false)[..4], sums);
 }

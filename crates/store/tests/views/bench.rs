@@ -179,6 +179,10 @@ impl Bench {
     pub fn at(&self, n: u32, parent: bool) -> Vec<Option<Checksum>> {
         self.content(View::At(g(n)), parent)
     }
+    /// Returns the content of the head.
+    pub fn head(&self, parent: bool) -> Vec<Option<Checksum>> {
+        self.content(View::Head, parent)
+    }
     pub fn digest(&mut self, views: &Generations) -> Reply {
         let request = Request::Digest { views: views.clone(), include_head: true, source_process: None };
         self.request(request).remove(0)

@@ -61,7 +61,7 @@ fn a_discard_over_a_snapshot_needs_no_extent_and_survives_crashes() {
         crash.into_iter().for_each(|power| bench.restart(power));
         assert_eq!((extents(&bench), markers(&bench)), (vec![(0, g(1))], vec![(0, g(2))]), "{crash:?}");
         assert_eq!(
-            (bench.content(View::Head, true)[3], bench.at(1, true)[3]),
+            (bench.head(true)[3], bench.at(1, true)[3]),
             (Some(Checksum(0)), checksum(1)),
             "{crash:?}"
         );
@@ -100,7 +100,7 @@ fn a_discard_in_a_clone_keeps_its_zeroes_and_frees_its_extents() {
     bench.write(1, 4, 5, &[7]);
     bench.request(Request::Flush);
     bench.restart(true);
-    let view = bench.content(View::Head, true);
+    let view = bench.head(true);
     assert_eq!(
         (view[4], view[5], view[6], view[47]),
         (Some(Checksum(0)), checksum(7), Some(Checksum(0)), Some(Checksum(0)))
@@ -136,13 +136,13 @@ fn a_fetch_sets_and_clears_markers() {
     for extent in 0..3 {
         assert!(target.fetch(&mut source, 1, (View::Head, 1, 2), extent));
     }
-    assert_eq!(target.content(View::Head, true), source.content(View::Head, true));
+    assert_eq!(target.head(true), source.head(true));
     assert_eq!(target.at(1, true), source.at(1, true));
     assert_eq!(markers(&target), [(0, g(2))]);
     assert_eq!(full - target.store.usage().free_extents, 2);
     assert_eq!(source.digest(&set(&[1])), target.digest(&set(&[1])));
     target.restart(false);
-    assert_eq!(target.content(View::Head, true), source.content(View::Head, true));
+    assert_eq!(target.head(true), source.head(true));
 }
 
 #[test]
@@ -154,7 +154,7 @@ fn a_concurrent_discard_survives_a_fetch_that_clears_the_marker() {
         bench.zero(1, 5, 3, 2);
     }
     assert!(target.fetch(&mut source, 1, (View::Head, 0, 1), 0));
-    assert_eq!(target.content(View::Head, true), source.content(View::Head, true));
+    assert_eq!(target.head(true), source.head(true));
 }
 
 /// The table page already shows the new extent, but the superblock that would move the tail past the discard
@@ -168,12 +168,12 @@ fn a_discard_is_not_replayed_over_an_extent_allocated_later() {
     assert!(target.fetch(&mut source, 1, (View::At(g(1)), 0, 1), 0));
     target.write(2, 3, 5, &[8]);
     let superblocks = target.medium.get(0, 32);
-    let before = target.content(View::Head, false);
+    let before = target.head(false);
     assert_eq!((before[0], before[5]), (checksum(7), checksum(8)));
     target.advance(Span::secs(60));
     target.medium.put(0, &superblocks);
     target.restart(false);
-    assert_eq!(target.content(View::Head, false), before);
+    assert_eq!(target.head(false), before);
 }
 
 /// Once a probe has succeeded, the discard is not refused even if other writes take the remaining space.
@@ -205,7 +205,7 @@ fn a_reserved_discard_succeeds_on_a_full_drive() {
     assert!(
         !probe(&mut bench, 2, 512, 1) || bench.store.generation(BRANCH, CHUNK, 512, View::Head) == Some(g(0))
     );
-    assert_eq!((bench.content(View::Head, false)[16], bench.at(1, false)[16]), (None, checksum(2)));
+    assert_eq!((bench.head(false)[16], bench.at(1, false)[16]), (None, checksum(2)));
 }
 
 #[test]
@@ -309,7 +309,7 @@ fn a_full_drive_frees_discarded_extents_above_the_durable_watermark() {
     assert!(bench.write_filler(1, u64::from(refused), refused).is_empty());
     bench.advance(Span::secs(5));
     bench.restart(true);
-    assert_eq!((markers(&bench), bench.content(View::Head, false)[0]), (vec![(0, g(1))], None));
+    assert_eq!((markers(&bench), bench.head(false)[0]), (vec![(0, g(1))], None));
     assert!(
         reported(&mut bench).iter().any(|(extent, _, v)| (*extent, v.seq) == (0, 2000)),
         "the fence report still lists the discard"

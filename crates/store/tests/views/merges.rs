@@ -1,7 +1,7 @@
 //! Tests of extent merging: snapshots deleted in any order must release every extent that they alone needed.
 
 use crate::bench::{BLOCKS, BRANCH, Bench, CHUNK, EXTENTS, SESSION, extents, g, list, page, record, scope};
-use proto::message::{Reply, Request, RequestFrame, View};
+use proto::message::{Reply, Request, RequestFrame};
 use proto::record::Checksum;
 use proto::{BlockRange, Payload, RecordKind, Span};
 use rand::{Rng, SeedableRng};
@@ -101,7 +101,7 @@ impl Model {
         bench.advance(Span::secs(40));
         assert!(bench.store.is_idle(), "{:?}", bench.store.usage());
         bench.store.check();
-        assert_eq!(bench.content(View::Head, false), self.now);
+        assert_eq!(bench.head(false), self.now);
         for (view, image) in &self.contents {
             assert_eq!(&bench.at(*view, false), image, "view {view}");
         }
@@ -220,11 +220,11 @@ fn an_unsealed_generation_is_not_merged() {
     bench.write(2, 3, 5, &[21]);
     bench.advance(Span::secs(5));
     assert!(bench.write(1, 2, 2, &[31]).is_empty());
-    assert_eq!(bench.content(View::Head, false)[2], Some(Checksum::of(&page(31))));
+    assert_eq!(bench.head(false)[2], Some(Checksum::of(&page(31))));
     bench.apply_list(list(2, 2, 2, &[]));
     bench.advance(Span::secs(40));
     assert_eq!(extents(&bench), [(0, g(2))], "merged once the generation is sealed");
-    assert_eq!(bench.content(View::Head, false)[2], Some(Checksum::of(&page(31))));
+    assert_eq!(bench.head(false)[2], Some(Checksum::of(&page(31))));
 }
 
 #[test]
@@ -258,17 +258,11 @@ fn merging_changes_neither_views_nor_digests() {
     left.sort_unstable();
     assert_eq!(left, [(0, g(3)), (0, g(4)), (1, g(3))]);
     assert_eq!(merged.store.zero_extents(BRANCH, CHUNK), [(1, g(3))], "the marker moved with the blocks");
-    assert_eq!(
-        (merged.content(View::Head, true), merged.at(3, true)),
-        (unmerged.content(View::Head, true), unmerged.at(3, true))
-    );
+    assert_eq!((merged.head(true), merged.at(3, true)), (unmerged.head(true), unmerged.at(3, true)));
     let views = crate::bench::set(&[3]);
     assert_eq!(merged.digest(&views), unmerged.digest(&views));
     merged.restart(true);
-    assert_eq!(
-        (merged.content(View::Head, true), merged.at(3, true)),
-        (unmerged.content(View::Head, true), unmerged.at(3, true))
-    );
+    assert_eq!((merged.head(true), merged.at(3, true)), (unmerged.head(true), unmerged.at(3, true)));
 }
 
 #[test]

@@ -212,11 +212,7 @@ impl World {
             }
         }
         if self.in_sync {
-            assert_eq!(
-                self.target.content(View::Head, false),
-                self.source.content(View::Head, false),
-                "the head"
-            );
+            assert_eq!(self.target.head(false), self.source.head(false), "the head");
         }
     }
 }
@@ -358,7 +354,7 @@ fn a_list_interrupted_by_a_crash_is_applied_when_it_is_resent() {
         // A view that the prefix withdrew may already be freed.
         let withdrawn = cut == 2;
         assert!(withdrawn || bench.at(1, false)[0] == Some(Checksum::of(&crate::bench::page(1))), "{cut}");
-        assert_eq!(bench.content(View::Head, false)[0], Some(Checksum::of(&crate::bench::page(2))));
+        assert_eq!(bench.head(false)[0], Some(Checksum::of(&crate::bench::page(2))));
         bench.apply_list(list);
         bench.advance(Span::secs(3));
         let (index, _, found) = bench.store.retention(BRANCH).unwrap();

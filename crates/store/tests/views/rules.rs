@@ -8,6 +8,10 @@ use proto::*;
 fn read(view: View) -> Request {
     crate::bench::read(view, 0, 4)
 }
+/// Reads the snapshot of `generation` without a session.
+fn read_snapshot(bench: &mut Bench, generation: u32) -> Vec<Reply> {
+    bench.request_without_session(read(View::At(g(generation))))
+}
 fn map(reply: &[Reply]) -> Vec<(BlockState, u32)> {
     let [Reply::Map { runs }] = reply else { panic!("{reply:?}") };
     runs.iter().map(|r| (r.state, r.count)).collect()
@@ -24,7 +28,7 @@ fn fetching_absent_blocks_clears_the_generations_since_the_previous_view() {
     source.write(4, 4, 3, &[4]);
     target.begin_attempt(1, 4, &set(&[1]));
     assert!(target.fetch(&mut source, 1, (View::Head, 1, 4), 0));
-    assert_eq!(target.content(View::Head, true), source.content(View::Head, true));
+    assert_eq!(target.head(true), source.head(true));
     assert_eq!(target.at(1, true), source.at(1, true));
     target.request(Request::ResyncEnd { number: 1 });
     target.make_durable(9);
@@ -41,7 +45,7 @@ fn concurrent_writes_override_fetched_blocks_only_in_the_head() {
     target.write(2, 5, 0, &[5]);
     assert!(target.fetch(&mut source, 1, (View::At(g(1)), 0, 1), 0));
     assert!(target.fetch(&mut source, 1, (View::Head, 1, 2), 0));
-    assert_eq!((target.at(1, false)[0], target.content(View::Head, false)[0]), (checksum(1), checksum(5)));
+    assert_eq!((target.at(1, false)[0], target.head(false)[0]), (checksum(1), checksum(5)));
 }
 
 #[test]
@@ -54,7 +58,7 @@ fn a_discard_hides_older_data_that_is_fetched_later() {
     }
     assert!(target.fetch(&mut source, 1, (View::At(g(1)), 0, 1), 0));
     assert_eq!(target.at(1, false)[..2], [checksum(1), checksum(2)]);
-    assert_eq!(target.content(View::Head, false)[..2], [None, None]);
+    assert_eq!(target.head(false)[..2], [None, None]);
 }
 
 /// The source frees the older view during the resync, and with it the zeroes that hid that view.
@@ -74,7 +78,7 @@ fn zeroes_freed_on_the_source_still_hide_a_previously_fetched_view() {
     assert!(target.fetch(&mut source, 1, (View::At(g(2)), 1, 2), 0));
     assert_eq!(target.at(1, false)[..2], [checksum(1), checksum(2)]);
     assert_eq!(target.at(2, false)[..2], [None, None]);
-    assert_eq!(target.content(View::Head, false)[..2], [None, None]);
+    assert_eq!(target.head(false)[..2], [None, None]);
 }
 
 #[test]
@@ -106,7 +110,7 @@ fn a_large_write_frees_older_data_only_after_it_is_flushed() {
     assert_eq!(bench.store.extents(BRANCH, CHUNK), [(0, g(1)), (0, g(2))], "not flushed yet");
     bench.advance(Span::secs(3));
     assert_eq!(bench.store.extents(BRANCH, CHUNK), [(0, g(2))]);
-    assert_eq!(bench.content(View::Head, false)[0], checksum(2));
+    assert_eq!(bench.head(false)[0], checksum(2));
 }
 
 #[test]
@@ -116,11 +120,11 @@ fn a_withdrawn_view_is_refused_before_it_is_freed() {
     bench.write(2, 2, 0, &[2]);
     bench.write(3, 3, 0, &[3]);
     bench.apply_list(list(1, 3, 3, &[1, 2]));
-    assert!(matches!(bench.request_without_session(read(View::At(g(1))))[..], [Reply::ReadDone { .. }]));
+    assert!(matches!(read_snapshot(&mut bench, 1)[..], [Reply::ReadDone { .. }]));
     let extents = bench.store.extents(BRANCH, CHUNK).len();
     bench.store.handle(bench.now, store::Event::Retention(list(2, 3, 3, &[2])));
     assert_eq!(bench.store.extents(BRANCH, CHUNK).len(), extents, "nothing is freed yet");
-    assert_eq!(bench.request_without_session(read(View::At(g(1)))), refused(Refusal::UnknownView));
+    assert_eq!(read_snapshot(&mut bench, 1), refused(Refusal::UnknownView));
     assert_eq!(
         bench.request(read(View::At(g(1)))),
         refused(Refusal::UnknownView),
@@ -132,7 +136,7 @@ fn a_withdrawn_view_is_refused_before_it_is_freed() {
     assert_eq!(bench.request(digest), refused(Refusal::UnknownView));
     bench.advance(Span::secs(3));
     assert_eq!(bench.store.extents(BRANCH, CHUNK), [(0, g(2)), (0, g(3))]);
-    assert_eq!((bench.at(2, false)[0], bench.content(View::Head, false)[0]), (checksum(2), checksum(3)));
+    assert_eq!((bench.at(2, false)[0], bench.head(false)[0]), (checksum(2), checksum(3)));
 }
 
 #[test]
@@ -140,16 +144,12 @@ fn a_reader_without_a_session_gets_only_sealed_retained_complete_views() {
     let mut bench = Bench::new(false);
     bench.write(1, 1, 0, &[1]);
     let incomplete = vec![(CHUNK, crate::bench::INCARNATION)];
-    assert_eq!(bench.request_without_session(read(View::At(g(1)))), refused(Refusal::UnknownView), "no list");
+    assert_eq!(read_snapshot(&mut bench, 1), refused(Refusal::UnknownView), "no list");
     bench.apply_list(RetentionList { incomplete: incomplete.clone(), ..list(1, 2, 2, &[1]) });
-    assert_eq!(bench.request_without_session(read(View::At(g(1)))), refused(Refusal::UnknownView), "behind");
+    assert_eq!(read_snapshot(&mut bench, 1), refused(Refusal::UnknownView), "behind");
     bench.apply_list(list(2, 2, 3, &[1, 2]));
-    assert!(matches!(bench.request_without_session(read(View::At(g(1))))[..], [Reply::ReadDone { .. }]));
-    assert_eq!(
-        bench.request_without_session(read(View::At(g(2)))),
-        refused(Refusal::UnknownView),
-        "not sealed"
-    );
+    assert!(matches!(read_snapshot(&mut bench, 1)[..], [Reply::ReadDone { .. }]));
+    assert_eq!(read_snapshot(&mut bench, 2), refused(Refusal::UnknownView), "not sealed");
     assert_eq!(bench.request_without_session(read(View::Head)), refused(Refusal::OldEpoch));
     bench.apply_list(RetentionList { incomplete, ..list(3, 4, 4, &[1, 2, 3]) });
     assert!(

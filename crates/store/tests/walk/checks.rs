@@ -64,12 +64,8 @@ impl World {
     }
     /// Checks that an idle store holds no extent that no view references.
     pub fn check_space(&self) -> Result<(), String> {
-        let views: Vec<View> = self
-            .retained
-            .iter()
-            .map(|generation| View::At(Generation(*generation)))
-            .chain([View::Head])
-            .collect();
+        let snapshots = self.retained.iter().map(|generation| View::At(Generation(*generation)));
+        let views: Vec<View> = snapshots.chain([View::Head]).collect();
         for chunk in (0..CHUNKS).map(ChunkIndex) {
             let unseen = self.store.unreferenced_extents(BRANCH, chunk);
             if !unseen.is_empty() {

@@ -44,7 +44,7 @@ fn random_walks_match_the_model() {
 }
 
 /// Seeded bugs that a walk cannot find. A walk is too short to fill an index chunk, or to lose power between
-/// a writeback and the next flush (the `opening` tests cover that rule). It also never corrupts blocks or
+/// a writeback and the next flush (the `mount` tests cover that rule). It also never corrupts blocks or
 /// probes a full drive. The simulator finds these bugs.
 #[cfg(feature = "bugs")]
 const NOT_FOUND_BY_WALKS: [&str; 4] =

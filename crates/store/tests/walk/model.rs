@@ -20,6 +20,12 @@ pub struct Write {
     pub done_at: u64,
 }
 
+impl Write {
+    fn new(value: u64, version: Version, generation: u32) -> Write {
+        Write { value, version, generation, acked: false, flushed: false, done_at: 0 }
+    }
+}
+
 /// The histories of all blocks.
 #[derive(Default)]
 pub struct Model {
@@ -36,21 +42,12 @@ pub const ABSENT: u64 = u64::MAX;
 
 impl Model {
     pub fn history(&mut self, at: (u32, u32)) -> &mut Vec<Write> {
-        let unwritten = self.unwritten;
-        self.blocks.entry(at).or_insert_with(|| {
-            vec![Write {
-                value: unwritten,
-                version: Version::ZERO,
-                generation: 1,
-                acked: true,
-                flushed: true,
-                done_at: 0,
-            }]
-        })
+        let unwritten = Write { acked: true, flushed: true, ..Write::new(self.unwritten, Version::ZERO, 1) };
+        self.blocks.entry(at).or_insert_with(|| vec![unwritten])
     }
     pub fn sent(&mut self, at: (u32, u32), value: u64, version: Version, generation: u32) {
         self.remember(value);
-        self.history(at).push(Write { value, version, generation, acked: false, flushed: false, done_at: 0 });
+        self.history(at).push(Write::new(value, version, generation));
     }
     /// Records a fetched value. It precedes all writes from `attempt_start` on, which are newer.
     pub fn fetched(
@@ -64,7 +61,7 @@ impl Model {
         self.remember(value);
         let history = self.history(at);
         let index = history.iter().position(|write| write.version >= attempt_start).unwrap_or(history.len());
-        history.insert(index, Write { value, version, generation, acked: false, flushed: false, done_at: 0 });
+        history.insert(index, Write::new(value, version, generation));
     }
     fn remember(&mut self, value: u64) {
         self.values_by_checksum.insert(Checksum::of(&page(value)).0, value);
@@ -83,13 +80,8 @@ impl Model {
     }
     /// Marks as flushed the acknowledged writes below version `limit` that completed before event `begun`.
     pub fn mark_flushed(&mut self, limit: Version, begun: u64) {
-        for write in self
-            .blocks
-            .values_mut()
-            .flatten()
-            .filter(|write| write.acked && write.version < limit && write.done_at <= begun)
-        {
-            write.flushed = true;
+        for write in self.blocks.values_mut().flatten() {
+            write.flushed |= write.acked && write.version < limit && write.done_at <= begun;
         }
     }
     /// Returns the part of a block's history that a view includes.

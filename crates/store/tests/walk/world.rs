@@ -196,7 +196,6 @@ impl World {
             chunk: ChunkIndex(chunk),
             epoch: self.epoch,
             incarnation: Incarnation(self.incarnations[chunk as usize]),
-
             watermarks: Watermarks { committed, durable: self.durable },
             ..common::scope()
         }
@@ -357,7 +356,6 @@ impl World {
                 write.acked = true;
             }
         }
-
         Ok(())
     }
 
@@ -418,11 +416,8 @@ impl World {
     }
     fn is_busy(&self, chunk: u32, first: u32, count: u32) -> bool {
         let range = BlockRange::new(first, count);
-        self.deleting == Some(chunk)
-            || self
-                .pending
-                .iter()
-                .any(|pending| pending.record.chunk.0 == chunk && pending.record.range.overlaps(range))
+        let overlaps = |record: &Record| record.chunk.0 == chunk && record.range.overlaps(range);
+        self.deleting == Some(chunk) || self.pending.iter().any(|pending| overlaps(&pending.record))
     }
     fn record(&mut self, kind: RecordKind, chunk: u32, first: u32, payload: &Payload, count: u32) -> Record {
         self.seq += 1;
@@ -636,7 +631,8 @@ impl World {
     fn change_snapshots(&mut self) {
         match self.random(4) {
             0 => {
-                if let Some(g) = self.retained.iter().nth(self.pick_by_step(self.retained.len())).copied() {
+                let index = self.steps as usize % self.retained.len().max(1);
+                if let Some(g) = self.retained.iter().nth(index).copied() {
                     self.retained.remove(&g);
                 }
             }
@@ -657,9 +653,6 @@ impl World {
         if self.generation > 1 {
             self.issue_list();
         }
-    }
-    fn pick_by_step(&self, n: usize) -> usize {
-        (self.steps as usize) % n.max(1)
     }
     /// Delivers a random outstanding list, and sometimes keeps it for another delivery.
     fn deliver_list(&mut self) -> Result<(), String> {
@@ -699,7 +692,6 @@ impl World {
         if withdrawn || (values.is_empty() && self.random(4) > 0) {
             return Ok(());
         }
-
         let previous_view =
             retained.before(view).filter(|previous| *previous < view).unwrap_or(Generation(0));
         let fetch = common::fetched(self.token(), attempt, extent, runs, pages(&values));
