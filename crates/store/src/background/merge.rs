@@ -178,13 +178,8 @@ impl MergePlan {
         else {
             return false;
         };
-        cx.set_markers(
-            self.replica,
-            self.target.generation,
-            &[self.extent],
-            disk.table.get(marker).version(),
-            true,
-        );
+        let version = disk.table.get(marker).version();
+        cx.set_markers(self.replica, self.target.generation, &[self.extent], version, true);
         true
     }
 

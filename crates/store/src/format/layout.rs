@@ -8,7 +8,7 @@
 //! Each record page and each table page is stored as two adjacent copies that are written alternately.
 
 use crate::format::chunk::CHUNK_PAGES_MIN;
-use crate::format::page::{RECORDS_PER_PAGE, TABLE_PER_PAGE, Zone};
+use crate::format::page::{RECORDS_PER_PAGE, RECORDS_PER_PAGE_U32, TABLE_PER_PAGE, Zone};
 use proto::limits::{
     BLOCK, BLOCKS_PER_EXTENT, DRIVE_MIN, JOURNAL_DIVISOR, JOURNAL_MAX, JOURNAL_MIN, REPLAY_MAX,
 };
@@ -189,8 +189,7 @@ impl Layout {
     }
     /// Returns the number of record slots.
     pub fn record_slots(&self) -> u32 {
-        u32::try_from(self.record_pages).expect("at most RECORDS_MAX slots")
-            * u32::try_from(RECORDS_PER_PAGE).expect("a small constant")
+        u32::try_from(self.record_pages).expect("at most RECORDS_MAX slots") * RECORDS_PER_PAGE_U32
     }
     /// Returns true if the zones are in order, fit the drive and respect the bounds that [`Layout::plan`]
     /// uses.

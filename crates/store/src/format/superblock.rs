@@ -11,7 +11,7 @@ use proto::limits::BLOCK;
 use proto::message::DriveOwner;
 use proto::{ClusterId, DriveId, MountId, NodeId, PageBuf, Payload};
 use zerocopy::little_endian::{U16, U32, U64, U128};
-use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
+use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 const MAGIC: [u8; 8] = *b"BLOCKDSB";
 /// The version of the disk format. A drive with any other version is refused.
@@ -230,12 +230,8 @@ impl Raw {
         }
         Raw {
             magic: MAGIC,
-            crc: U32::ZERO,
             version: VERSION.into(),
-            pages: U16::ZERO,
             compatible: superblock.compatible.into(),
-            read_only: U64::ZERO,
-            incompatible: U64::ZERO,
             sequence: superblock.sequence.into(),
             cluster: superblock.cluster.0.into(),
             node: superblock.node.0.into(),
@@ -255,7 +251,6 @@ impl Raw {
             flushed: superblock.flushed.into(),
             doubt_at: superblock.doubt_at.into(),
             confirmed: superblock.confirmed.0.into(),
-            key: U32::ZERO,
             extents: layout.extents.into(),
             drive_pages: layout.pages.into(),
             journal_start: layout.journal_start.into(),
@@ -276,6 +271,7 @@ impl Raw {
             page_writes: superblock.page_writes.into(),
             record_end: superblock.record_end.into(),
             table_end: superblock.table_end.into(),
+            ..Raw::new_zeroed()
         }
     }
 

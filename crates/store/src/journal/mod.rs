@@ -185,7 +185,7 @@ impl Journal {
         let fits = start + pages <= self.tail + self.capacity();
         (fits && self.unindexed + pages <= self.unindexed_limit()).then_some(start)
     }
-    /// Appends a batch and returns its sequence number.
+    /// Appends a batch, which is in flight until [`Journal::on_written`], and returns its sequence number.
     pub fn push(&mut self, batch: Batch) -> u64 {
         let seq = self.next_seq;
         self.head = batch.position + batch.pages;

@@ -52,6 +52,7 @@ pub enum Step {
 }
 
 /// The point where the next batch continues the chain.
+#[derive(Clone, Copy)]
 pub struct ChainEnd {
     pub position: u64,
     pub next_seq: u64,
@@ -65,7 +66,6 @@ pub struct ChainEnd {
 pub struct Walk {
     layout: Layout,
     drive: DriveId,
-    tail: u64,
     /// Batches from `chain_end` on are valid only if their mount count is at least `min_mount_count`.
     chain_end: u64,
     min_mount_count: u64,
@@ -77,14 +77,10 @@ pub struct Walk {
     unreadable: BTreeSet<u64>,
     /// The batches found so far.
     pub links: Vec<Link>,
-    /// The position after the last link. The next three fields are also what the next header must follow.
-    position: u64,
-    next_seq: u64,
-    prev: u32,
-    mount_count: u64,
-    /// The values of `prev` and `next_seq` at the tail.
-    first_prev: u32,
-    first_seq: u64,
+    /// The end of the chain before its first link.
+    start: ChainEnd,
+    /// The end of the chain so far, which the next header must continue.
+    end: ChainEnd,
     /// Set once all headers are known. The payloads of the links before this index have been verified.
     verified: Option<usize>,
     /// The index chunks followed so far.
@@ -98,22 +94,19 @@ pub struct Walk {
 
 impl Walk {
     pub fn new(superblock: &Superblock) -> Walk {
+        let Superblock { tail, tail_seq, tail_prev, .. } = *superblock;
+        let start = ChainEnd { position: tail, next_seq: tail_seq, crc: tail_prev, mount_count: 0 };
         Walk {
             layout: superblock.layout,
             drive: superblock.drive,
-            tail: superblock.tail,
             chain_end: superblock.chain_end,
             min_mount_count: superblock.mount_count,
             flushed: superblock.flushed,
             pieces: Vec::new(),
             unreadable: BTreeSet::new(),
             links: Vec::new(),
-            position: superblock.tail,
-            next_seq: superblock.tail_seq,
-            prev: superblock.tail_prev,
-            mount_count: 0,
-            first_prev: superblock.tail_prev,
-            first_seq: superblock.tail_seq,
+            start,
+            end: start,
             verified: None,
             index_chunks: VecDeque::new(),
             next_chunk: superblock.tail_chunk,
@@ -122,7 +115,7 @@ impl Walk {
         }
     }
     fn limit(&self) -> u64 {
-        self.tail + self.layout.journal_pages
+        self.start.position + self.layout.journal_pages
     }
     /// Returns a page of the ring, if it has been read.
     pub fn page(&self, position: u64) -> Option<Payload> {
@@ -153,12 +146,12 @@ impl Walk {
     /// chunk the walk continues in the ring.
     pub fn supply_chunk(&mut self, bytes: &Payload) {
         self.index_pages += bytes.blocks() as u64;
-        let before = (self.links.len(), self.position, self.next_seq, self.prev, self.mount_count);
+        let (links, end) = (self.links.len(), self.end);
         let followed =
             chunk::open(bytes.bytes(), self.drive, self.next_chunk).and_then(|header| self.follow(header));
         let Some(last) = followed else {
-            self.links.truncate(before.0);
-            (_, self.position, self.next_seq, self.prev, self.mount_count) = before;
+            self.links.truncate(links);
+            self.end = end;
             self.in_index = false;
             return;
         };
@@ -179,10 +172,10 @@ impl Walk {
             padded.resize(used.next_multiple_of(BLOCK), 0);
             let found = Header::decode(&padded, self.drive)?;
             last = Some(found.0.seq);
-            if found.0.seq < self.next_seq {
+            if found.0.seq < self.end.next_seq {
                 continue;
             }
-            let start = self.layout.batch_start(self.position);
+            let start = self.layout.batch_start(self.end.position);
             if self.try_append(start, (padded.len() / BLOCK) as u64, Some(&found)) != ChainVerdict::Take {
                 return None;
             }
@@ -199,7 +192,7 @@ impl Walk {
             return Step::Chunk(self.next_chunk);
         }
         loop {
-            let start = self.layout.batch_start(self.position);
+            let start = self.layout.batch_start(self.end.position);
             if start >= self.limit() {
                 return self.finish_headers();
             }
@@ -237,17 +230,19 @@ impl Walk {
             None => [false; 5],
             Some((header, _, _)) => {
                 let end = start + pages + u64::from(header.payload_blocks);
-                let current = header.mount_count >= self.mount_count
+                let current = header.mount_count >= self.end.mount_count
                     && (header.seq < self.chain_end || header.mount_count >= self.min_mount_count);
                 let fits = self.layout.ring(start) + end - start <= self.layout.journal_pages;
-                let expected =
-                    header.seq == self.next_seq && header.position == start && end <= self.limit() && fits;
-                [true, expected, header.prev == self.prev, current, entries.is_some()]
+                let expected = header.seq == self.end.next_seq
+                    && header.position == start
+                    && end <= self.limit()
+                    && fits;
+                [true, expected, header.prev == self.end.crc, current, entries.is_some()]
             }
         };
         let [intact, expected, linked, current, decoded] = facts;
         let verdict =
-            decide(CHAIN, [intact, expected, linked, current, decoded, self.next_seq <= self.flushed]);
+            decide(CHAIN, [intact, expected, linked, current, decoded, self.end.next_seq <= self.flushed]);
         if let (ChainVerdict::Take, Some((header, crc, _)), Some(entries)) = (verdict, found, entries) {
             let payload = start + pages;
             let link = Link {
@@ -259,9 +254,9 @@ impl Walk {
                 payload,
                 raw_header: None,
             };
-            self.position = start + link.pages;
             self.flushed = self.flushed.max(header.flushed);
-            (self.next_seq, self.prev, self.mount_count) = (header.seq + 1, *crc, header.mount_count);
+            let (position, mount_count) = (start + link.pages, header.mount_count);
+            self.end = ChainEnd { position, next_seq: header.seq + 1, crc: *crc, mount_count };
             self.links.push(link);
         }
         verdict
@@ -270,14 +265,14 @@ impl Walk {
     /// Ends the chain after a [`Step::Lost`], abandoning the flushed batches behind the gap. Used for
     /// salvage.
     pub fn end_here(&mut self) {
-        self.flushed = self.next_seq.saturating_sub(1);
+        self.flushed = self.end.next_seq.saturating_sub(1);
         self.verified = Some(0);
     }
 
     /// Called once all headers are known, and with them the highest flushed batch. Continues with the
     /// payloads.
     fn finish_headers(&mut self) -> Step {
-        if self.next_seq <= self.flushed {
+        if self.end.next_seq <= self.flushed {
             return Step::Lost;
         }
         self.verify_payloads(0)
@@ -301,9 +296,9 @@ impl Walk {
         }
         self.verified = Some(self.links.len());
         let last = self.links.last();
-        self.position = last.map_or(self.tail, |l| l.position + l.pages);
-        self.prev = last.map_or(self.first_prev, |l| l.crc);
-        self.next_seq = last.map_or(self.first_seq, |l| l.seq + 1);
+        self.end.position = last.map_or(self.start.position, |l| l.position + l.pages);
+        self.end.crc = last.map_or(self.start.crc, |l| l.crc);
+        self.end.next_seq = last.map_or(self.start.next_seq, |l| l.seq + 1);
         Step::End
     }
     fn payload_is_intact(&self, link: &Link) -> bool {
@@ -329,12 +324,7 @@ impl Walk {
     }
     /// Returns the point where the next batch continues the chain.
     pub fn end(&self) -> ChainEnd {
-        ChainEnd {
-            position: self.position,
-            next_seq: self.next_seq,
-            crc: self.prev,
-            mount_count: self.mount_count,
-        }
+        self.end
     }
 }
 

@@ -16,7 +16,7 @@ use crate::store::Store;
 use crate::write::intake::BlockedRequest;
 use crate::write::op::{Completion, Deferred, Op};
 use proto::control::StoredReplica;
-use proto::limits::REPORT_RUNS_MAX;
+use proto::limits::{CHUNK_SHIFT_MAX, CHUNK_SHIFT_MIN, NAME_MAX, REPORT_RUNS_MAX};
 use proto::message::{
     BranchInfo, ChunkRecord, FenceReport, Reply, ReportedRun, Request, ResyncAttempt, Scope,
 };
@@ -147,9 +147,8 @@ impl Store {
     /// Creates or updates a branch and some of its replicas. An older incarnation of a replica is deleted.
     fn create(&mut self, scope: &Scope, info: &BranchInfo, chunks: &[ChunkRecord]) -> Result<(), Refusal> {
         let valid = info.branch == scope.branch
-            && info.name.len() <= proto::limits::NAME_MAX
-            && (proto::limits::CHUNK_SHIFT_MIN..=proto::limits::CHUNK_SHIFT_MAX)
-                .contains(&info.geometry.chunk_shift);
+            && info.name.len() <= NAME_MAX
+            && (CHUNK_SHIFT_MIN..=CHUNK_SHIFT_MAX).contains(&info.geometry.chunk_shift);
         if !valid {
             return Err(Refusal::Invalid);
         }

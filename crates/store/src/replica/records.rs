@@ -222,7 +222,6 @@ impl Records {
         by_chunk.reserve(slots as usize);
         Records {
             replicas: Slab::with_capacity(slots as usize),
-
             by_chunk,
             owners: vec![Owner::Free; slots as usize],
             free: (0..slots).rev().map(SlotIndex).collect(),

@@ -92,23 +92,20 @@ pub(crate) fn apply(cx: &mut Context, collector: &mut GarbageCollector, list: &R
         cx.queue_slot(id, window, Completion::None);
     }
     update_completeness(cx, list, &replicas, previous.first_unsealed);
-    cx.queue_slot(
-        id,
-        slot,
-        Completion::AfterFlush(Box::new(Deferred::RetentionApplied { branch: id, index })),
-    );
+    let response = Deferred::RetentionApplied { branch: id, index };
+    cx.queue_slot(id, slot, Completion::AfterFlush(Box::new(response)));
     if creates_garbage {
         replicas.into_iter().for_each(|replica| collector.schedule_all(cx, replica));
     }
 }
 
 /// Updates which replicas hold every retained view. A replica that falls behind keeps the views that were
-/// sealed by the previous list, which are those below `previous_open`.
+/// sealed by the previous list, which are those below `previous_unsealed`.
 fn update_completeness(
     cx: &mut Context,
     list: &RetentionList,
     replicas: &[ReplicaIndex],
-    previous_open: Generation,
+    previous_unsealed: Generation,
 ) {
     let behind: BTreeSet<(ChunkIndex, Incarnation)> = list.incomplete.iter().copied().collect();
     for &replica in replicas {
@@ -118,7 +115,7 @@ fn update_completeness(
             && !behind.contains(&(record.chunk, record.incarnation));
         if complete != record.is_complete {
             if !complete {
-                record.complete_through = Generation(previous_open.0.saturating_sub(1));
+                record.complete_through = Generation(previous_unsealed.0.saturating_sub(1));
             }
             record.is_complete = complete;
             let slot = *slot;

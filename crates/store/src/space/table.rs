@@ -151,7 +151,6 @@ impl Table {
         Table {
             count: extents,
             segments: vec![None; n.div_ceil(SEGMENT)],
-
             free: vec![0; n.div_ceil(64)],
             ..Table::default()
         }
@@ -569,16 +568,13 @@ mod tests {
         table.on_flushed(1, |_, _| ());
         table.free(physical, 4);
         table.pin(physical, 3);
+        let state = |table: &Table| {
+            (table.free_count(), table.get(physical).allocation, table.get(physical).in_page())
+        };
         table.on_flushed(3, |_, _| ());
-        assert_eq!(
-            (table.free_count(), table.get(physical).allocation, table.get(physical).in_page()),
-            (1, Allocation::Freed, true)
-        );
+        assert_eq!(state(&table), (1, Allocation::Freed, true));
         table.on_flushed(4, |_, _| ());
-        assert_eq!(
-            (table.free_count(), table.get(physical).allocation, table.get(physical).in_page()),
-            (1, Allocation::Draining, false)
-        );
+        assert_eq!(state(&table), (1, Allocation::Draining, false));
         table.unpin(physical, 3);
         assert_eq!((table.free_count(), table.get(physical).allocation), (2, Allocation::Free));
     }
@@ -624,17 +620,12 @@ mod tests {
             let physical = table.reserve(REPLICA, 9, Generation(g)).unwrap();
             assert!(table.try_link(&mut index, physical));
         }
-        let at = |table: &Table, index: &ExtentIndex, g| table.find(index, 9, Generation(g));
+        let at =
+            |table: &Table, index: &ExtentIndex, g| table.find(index, 9, Generation(g)).map(|found| found.0);
         assert_eq!(at(&table, &index, 4), None);
-        assert_eq!(
-            [at(&table, &index, 3), at(&table, &index, 2), at(&table, &index, 1)],
-            [Some(PhysicalExtent(2)), Some(PhysicalExtent(0)), Some(PhysicalExtent(1))]
-        );
+        assert_eq!([3, 2, 1].map(|g| at(&table, &index, g)), [Some(2), Some(0), Some(1)]);
         table.unlink(&mut index, PhysicalExtent(0));
-        assert_eq!(
-            [at(&table, &index, 3), at(&table, &index, 2), at(&table, &index, 1)],
-            [Some(PhysicalExtent(2)), None, Some(PhysicalExtent(1))]
-        );
+        assert_eq!([3, 2, 1].map(|g| at(&table, &index, g)), [Some(2), None, Some(1)]);
         assert_eq!(index.range(0, 4096).collect::<Vec<_>>(), [(9, PhysicalExtent(2))]);
         assert_eq!(index.range(10, 4096).count(), 0);
     }
@@ -678,14 +669,9 @@ mod tests {
         let two = 2 * 1024 * size_of::<TableEntry>();
         assert_eq!(table.memory(), two);
         table.unreserve(taken[1200]);
-        assert_eq!(
-            (
-                table.memory(),
-                table.get(PhysicalExtent(1200)).allocation,
-                table.get(PhysicalExtent(1201)).allocation
-            ),
-            (two, Allocation::Free, Allocation::Reserved)
-        );
+        assert_eq!(table.memory(), two);
+        assert_eq!(table.get(PhysicalExtent(1200)).allocation, Allocation::Free);
+        assert_eq!(table.get(PhysicalExtent(1201)).allocation, Allocation::Reserved);
         taken[..1024].iter().for_each(|physical| table.unreserve(*physical));
         assert_eq!((table.memory(), table.free_count()), (two / 2, (1 << 20) - 475));
         assert_eq!(table.census(), [(1 << 20) - 475, 475, 0, 0]);

@@ -39,11 +39,8 @@ impl Store {
                     self.apply_markers(&change, seq);
                 }
                 let image = op.slot.take().expect("a slot entry has content");
-                self.cx.disk_mut().records.on_slot_applied(
-                    seq,
-                    SlotIndex(op.raw.physical_extent.get() - 1),
-                    image,
-                );
+                let slot = SlotIndex(op.raw.physical_extent.get() - 1);
+                self.cx.disk_mut().records.on_slot_applied(seq, slot, image);
             }
             _ => {}
         }

@@ -95,17 +95,10 @@ impl Store {
         let stored = std::array::from_fn(|block| {
             if (masks.data | masks.bad) >> block & 1 == 1 { checksums[block] } else { Checksum(0) }
         });
-        let op = cx.data_op(
-            source,
-            entry::fetch(&key, fetched.version, masks, &stored),
-            payload,
-            replica,
-            physical,
-        );
-        cx.queue_data(Op {
-            completion: Completion::Fetched { token, written: masks.all().count_ones() },
-            ..op
-        });
+        let raw = entry::fetch(&key, fetched.version, masks, &stored);
+        let op = cx.data_op(source, raw, payload, replica, physical);
+        let completion = Completion::Fetched { token, written: masks.all().count_ones() };
+        cx.queue_data(Op { completion, ..op });
         Ok(())
     }
 }
@@ -226,12 +219,8 @@ fn clear_intermediate_generations(
             & if cx.intake.has_pending_write(physical) { u16::MAX } else { disk.present_mask(physical) };
         if absent != 0 {
             let masks = FetchMasks { absent, ..FetchMasks::default() };
-            let raw = entry::fetch(
-                &disk.extent_key(replica, extent, own),
-                disk.version(physical),
-                masks,
-                &[Checksum(0); 16],
-            );
+            let key = disk.extent_key(replica, extent, own);
+            let raw = entry::fetch(&key, disk.version(physical), masks, &[Checksum(0); 16]);
             let op = cx.data_op(fetched.source, raw, None, replica, physical);
             cx.queue_data(op);
         }
